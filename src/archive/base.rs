@@ -9,9 +9,9 @@ use std::time::Duration;
 use futures::executor::block_on;
 
 use crate::error::{Error, Result};
-use crate::host::Job;
+use crate::host::BackgroundJob;
 use crate::lineage;
-use crate::names::{Entry, Kind};
+use crate::names::{Entry, ObjectKind};
 use crate::objects::Archive;
 use crate::timeline::Timeline;
 use kat_core::replica::Replica;
@@ -22,13 +22,13 @@ use kat_proto::kat::archive::{Lease, Object, State};
 /// A running upload of a base snapshot. Dropping it joins the thread, which holds the store open.
 pub(crate) struct BaseUpload {
     /// The upload thread, which returns the base object and its state object (leases and users).
-    pub(crate) job: Job<[Entry; 2]>,
+    pub(crate) job: BackgroundJob<[Entry; 2]>,
     pub(crate) began: Duration,
 }
 
 /// Converts the store's leases and users into a complete `State` object, which depends on no
 /// earlier one.
-pub(crate) fn complete_state(cut: &UnversionedState) -> State {
+pub(crate) fn full_lease_and_auth_state(cut: &UnversionedState) -> State {
     let granted = cut.leases.iter().map(|(&id, &ttl)| Lease { id, ttl }).collect();
     State { since: 0, granted, ended: Vec::new(), accounts: Some(cut.accounts.clone()) }
 }
@@ -37,7 +37,7 @@ pub(crate) fn complete_state(cut: &UnversionedState) -> State {
 /// is recorded as a finding of the replica.
 pub(crate) fn is_store_readable(archive: &Archive, replica: &Replica) -> bool {
     let (paced, mut is_read) = (archive.clone(), false);
-    let reader = replica.reader().paced(Arc::new(move || paced.check_stop().is_ok()));
+    let reader = replica.reader().paced(Arc::new(move || paced.check_not_cancelled().is_ok()));
     let read = |_: &_| {
         reader.scheduled_snapshot(false, &mut |_, snapshot| {
             is_read = snapshot(&mut io::sink()).is_ok();
@@ -59,13 +59,14 @@ impl BaseUpload {
         let (archive, replica, timeline) = (archive.clone(), replica.clone(), timeline.clone());
         let work = move || {
             let paced = archive.clone();
-            let reader = replica.reader().paced(Arc::new(move || paced.check_stop().is_ok()));
+            let reader =
+                replica.reader().paced(Arc::new(move || paced.check_not_cancelled().is_ok()));
             let mut outcome = Err(Error::interrupted());
             let write = |_: &_| {
                 reader.scheduled_snapshot(may_postpone, &mut |cut, snapshot| {
                     block_on(replica.applied(LogIndex(cut.index)));
                     sender.send(cut.clone()).ok();
-                    outcome = upload(&archive, &replica, &timeline, &cut, snapshot);
+                    outcome = upload_base_and_state(&archive, &replica, &timeline, &cut, snapshot);
                 });
             };
             match replica.contain(|| replica.read_whole(write)) {
@@ -73,7 +74,7 @@ impl BaseUpload {
                 _ => outcome,
             }
         };
-        let base = BaseUpload { job: Job::begin(host, "archive-base", work)?, began };
+        let base = BaseUpload { job: BackgroundJob::spawn(host, "archive-base", work)?, began };
         Ok((base, cut.recv().map_err(|_ended| Error::interrupted())?))
     }
 }
@@ -84,17 +85,24 @@ impl Drop for BaseUpload {
     }
 }
 
-fn upload(
+fn upload_base_and_state(
     archive: &Archive,
     replica: &Replica,
     timeline: &Timeline,
     cut: &UnversionedState,
     snapshot: &mut WriteSnapshot<'_>,
 ) -> Result<[Entry; 2]> {
-    let name =
-        timeline.ordered_name(archive.name(&timeline.name, Kind::Base, cut.revision, cut.index));
-    let (state, lineage) = (Some(complete_state(cut)), Some(lineage::of(replica, cut.revision)));
+    let name = timeline.with_time_after_equal_names(archive.new_object_name(
+        &timeline.name,
+        ObjectKind::Base,
+        cut.revision,
+        cut.index,
+    ));
+    let (state, lineage) = (
+        Some(full_lease_and_auth_state(cut)),
+        Some(lineage::member_lineage(replica, cut.revision)),
+    );
     let (base, base_sha256) = archive.write_base(name.clone(), snapshot)?;
     let object = Object { state, lineage, base_sha256, ..Object::default() };
-    Ok([base, archive.write(name.with(Kind::State), object)?])
+    Ok([base, archive.write_object(name.with_kind(ObjectKind::State), object)?])
 }

@@ -8,12 +8,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, Fault, Result};
 use crate::moment::{Moment, show_time};
-use crate::names::{Kind, Name};
+use crate::names::{Name, ObjectKind};
 use crate::objects::Archive;
-use crate::replay::not_covered;
+use crate::replay::not_archived_error;
 use crate::restore::RESTORE_REVISION_BUMP;
 use crate::timeline::Timeline;
-use crate::times::{self, TimeFit};
+use crate::times::{self, TimePosition};
 
 /// The restore target that the operator has chosen. The default is the newest state.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -70,7 +70,11 @@ impl RestoreTarget {
     /// # Errors
     /// Fails if no timeline matches, or if several could be the newest.
     pub fn current<'a>(&self, archive: &Archive, all: &'a [Timeline]) -> Result<&'a Timeline> {
-        single_timeline(archive, "could be the newest", &heads(&self.timelines(archive, all)?))
+        require_single_timeline(
+            archive,
+            "could be the newest",
+            &unreplaced_timelines(&self.timelines(archive, all)?),
+        )
     }
 
     /// Finds the timeline and the revision to restore.
@@ -78,23 +82,25 @@ impl RestoreTarget {
     /// # Errors
     /// Fails if no timeline has the requested time or revision, or if several do.
     pub fn find<'a>(&self, archive: &Archive, all: &'a [Timeline]) -> Result<RestorePoint<'a>> {
-        let Some(moment) = self.moment else { return newest(self.current(archive, all)?) };
+        let Some(moment) = self.moment else {
+            return newest_restore_point(self.current(archive, all)?);
+        };
         let timelines = self.timelines(archive, all)?;
-        let heads = heads(&timelines);
+        let heads = unreplaced_timelines(&timelines);
         let could_have = |it: &&Timeline| match moment {
             // An idle cluster uploads nothing, so a current timeline also covers later times.
             Moment::Time(time) => {
                 let is_head = heads.iter().any(|head| head.name == it.name);
-                it.uploads().any(|name| name.time <= time)
-                    && (is_head || it.uploads().any(|name| name.time >= time))
+                it.upload_names().any(|name| name.time <= time)
+                    && (is_head || it.upload_names().any(|name| name.time >= time))
             }
             Moment::Revision(revision) => has_revision(it, revision),
         };
         let candidates: Vec<_> = timelines.iter().copied().filter(could_have).collect();
         let candidates = if candidates.is_empty() { &heads[..1] } else { &candidates };
-        let timeline = single_timeline(archive, "have that point", candidates)?;
+        let timeline = require_single_timeline(archive, "have that point", candidates)?;
         match moment {
-            Moment::Time(time) => at_time(archive, timeline, time),
+            Moment::Time(time) => restore_point_at_time(archive, timeline, time),
             Moment::Revision(revision) if has_revision(timeline, revision) => Ok(RestorePoint {
                 timeline,
                 revision,
@@ -102,31 +108,40 @@ impl RestoreTarget {
                 is_exact: true,
                 lost_until: None,
             }),
-            Moment::Revision(at) => Err(not_covered(timeline, &format!("revision {at}"))),
+            Moment::Revision(at) => Err(not_archived_error(timeline, &format!("revision {at}"))),
         }
     }
 }
 
 pub(crate) fn has_revision(timeline: &Timeline, revision: i64) -> bool {
-    timeline.spans().iter().any(|it| (it.from_revision..=it.to_revision).contains(&revision))
+    timeline
+        .restorable_spans()
+        .iter()
+        .any(|it| (it.from_revision..=it.to_revision).contains(&revision))
 }
 
 /// Returns the timelines that no other of `timelines` has replaced. The result is never empty.
-fn heads<'a>(timelines: &[&'a Timeline]) -> Vec<&'a Timeline> {
-    let has_data = |it: &Timeline| it.tip().is_some();
-    let is_head = |it: &&Timeline| has_data(it) && !timelines.iter().any(|new| replaces(new, it));
+fn unreplaced_timelines<'a>(timelines: &[&'a Timeline]) -> Vec<&'a Timeline> {
+    let has_data = |it: &Timeline| it.newest_upload().is_some();
+    let is_head =
+        |it: &&Timeline| has_data(it) && !timelines.iter().any(|new| replaces_timeline(new, it));
     let heads: Vec<_> = timelines.iter().copied().filter(is_head).collect();
     if heads.is_empty() { timelines[..1].to_vec() } else { heads }
 }
 
-fn replaces(new: &Timeline, old: &Timeline) -> bool {
-    let (Some(base), Some(tip)) = (new.bases().next(), old.tip()) else { return false };
-    if new.number() <= old.number() || old.marked(Kind::Outlived).any(|it| it.index == new.number())
+fn replaces_timeline(new: &Timeline, old: &Timeline) -> bool {
+    let (Some(base), Some(tip)) = (new.complete_bases().next(), old.newest_upload()) else {
+        return false;
+    };
+    if new.number() <= old.number()
+        || old.markers_of_kind(ObjectKind::Outlived).any(|it| it.index == new.number())
     {
         return false;
     }
-    if new.marked(Kind::Origin).next().is_some() {
-        return new.marked(Kind::Origin).any(|it| it.index == old.number() && it.to >= tip.name.to);
+    if new.markers_of_kind(ObjectKind::Origin).next().is_some() {
+        return new
+            .markers_of_kind(ObjectKind::Origin)
+            .any(|it| it.index == old.number() && it.to >= tip.name.to);
     }
     // kat 0.3.0 wrote no origin marker. A restore raises the revision, and follows the last upload.
     let is_before = |name: &Name| name.time <= base.name.time;
@@ -136,15 +151,15 @@ fn replaces(new: &Timeline, old: &Timeline) -> bool {
 
 /// Returns the only one of `timelines`. If there are several, the error says "several timelines",
 /// then `why`, and lists them for the operator to choose from.
-fn single_timeline<'a>(
+fn require_single_timeline<'a>(
     archive: &Archive,
     why: &str,
     timelines: &[&'a Timeline],
 ) -> Result<&'a Timeline> {
     let line = |it: &&Timeline| {
-        let keys = it.tip().and_then(|tip| archive.read(tip).ok()?.lineage?.keys);
+        let keys = it.newest_upload().and_then(|tip| archive.read_object(tip).ok()?.lineage?.keys);
         let keys = keys.map_or("an unknown number of".to_owned(), |keys| keys.to_string());
-        let [first, last] = [it.uploads().next(), it.uploads().next_back()]
+        let [first, last] = [it.upload_names().next(), it.upload_names().next_back()]
             .map(|name| name.map_or("never".to_owned(), |name| show_time(name.time)));
         let (name, summary) = (&it.name, it.summary());
         let origin = summary.continues.map(|it| format!("; continues {it}")).unwrap_or_default();
@@ -159,12 +174,13 @@ fn single_timeline<'a>(
     Err(Fault::Usage.error(format!("several timelines {why}"), fix))
 }
 
-fn newest(timeline: &Timeline) -> Result<RestorePoint<'_>> {
-    let (spans, tip) = (timeline.spans(), timeline.tip().map_or(0, |tip| tip.name.to));
+fn newest_restore_point(timeline: &Timeline) -> Result<RestorePoint<'_>> {
+    let (spans, tip) =
+        (timeline.restorable_spans(), timeline.newest_upload().map_or(0, |tip| tip.name.to));
     let damaged = |what, fix: &str| Err::<_, Error>(Fault::Damaged.error(what, fix));
     match spans.last() {
         Some(span) if span.to_revision == tip => {
-            let lost_until = Some(timeline.known_revision()).filter(|known| *known > tip);
+            let lost_until = Some(timeline.highest_known_revision()).filter(|known| *known > tip);
             Ok(RestorePoint { timeline, revision: tip, millis: None, is_exact: true, lost_until })
         }
         Some(span) => {
@@ -184,28 +200,36 @@ fn newest(timeline: &Timeline) -> Result<RestorePoint<'_>> {
 }
 
 /// Finds the state at `time`: the revision before the first one that was written after `time`.
-pub(crate) fn at_time<'a>(
+pub(crate) fn restore_point_at_time<'a>(
     archive: &Archive,
     timeline: &'a Timeline,
     time: i64,
 ) -> Result<RestorePoint<'a>> {
-    let place =
-        times::locate_time(times::stamps(archive, timeline, time)?, time, archive.host.millis());
+    let place = times::estimate_revision_at(
+        times::collect_timestamps(archive, timeline, time)?,
+        time,
+        archive.host.unix_millis(),
+    );
     let (revision, is_exact) = (place.low, place.low == place.high);
-    let is_gap = !is_exact && !timeline.all(Kind::Changes).any(|it| it.name.holds(revision + 1));
+    let is_gap = !is_exact
+        && !timeline
+            .objects_of_kind(ObjectKind::Changes)
+            .any(|it| it.name.contains_revision(revision + 1));
     match &place.fit {
-        TimeFit::Ambiguous(crossings) => Err(times::ambiguous(time, &place, crossings)),
-        TimeFit::Inside if has_revision(timeline, revision) && !is_gap => {
+        TimePosition::Ambiguous(crossings) => {
+            Err(times::ambiguous_time_error(time, &place, crossings))
+        }
+        TimePosition::Inside if has_revision(timeline, revision) && !is_gap => {
             Ok(RestorePoint { timeline, revision, millis: Some(time), is_exact, lost_until: None })
         }
-        _ => Err(not_covered(timeline, &show_time(time))),
+        _ => Err(not_archived_error(timeline, &show_time(time))),
     }
 }
 
 impl RestorePoint<'_> {
     /// Returns the time of this state in Unix milliseconds, if known, for display.
     pub fn time(&self) -> Option<i64> {
-        let last = self.timeline.uploads().next_back().filter(|last| last.to == self.revision);
+        let last = self.timeline.upload_names().next_back().filter(|last| last.to == self.revision);
         self.millis.or(last.map(|last| last.time))
     }
 }
@@ -220,8 +244,8 @@ mod tests {
     fn a_timeline_of_0_3_replaces_the_one_that_was_restored_and_ended_before() {
         let later = |text| Timeline { name: timeline_name(2, 1, 1), ..timeline(text) };
         let old = timeline("b1 2-9");
-        assert!(replaces(&later("b1000000009@20"), &old));
-        assert!(!replaces(&later("b1@20"), &old), "it began empty");
-        assert!(!replaces(&later("b2000000005@7"), &old), "the old one ran on");
+        assert!(replaces_timeline(&later("b1000000009@20"), &old));
+        assert!(!replaces_timeline(&later("b1@20"), &old), "it began empty");
+        assert!(!replaces_timeline(&later("b2000000005@7"), &old), "the old one ran on");
     }
 }

@@ -16,7 +16,7 @@ use kat_proto::small_file::{SECRET_BYTES_MAX, read_text};
 const ZSTD_LEVEL: i32 = 1;
 /// The size limit of the header of an age-encrypted file. A header has about 2 KB for a
 /// post-quantum key.
-const HEADER_BYTES_MAX: u64 = 16 << 10;
+const AGE_HEADER_BYTES_MAX: u64 = 16 << 10;
 
 /// The age keys from the archive's key file. The first key encrypts, and all keys decrypt.
 pub(crate) struct Codec(Vec<KeyPair>);
@@ -36,8 +36,8 @@ impl Codec {
     /// encrypted.
     pub(crate) fn of(key: &Key) -> Result<Codec> {
         let Key::File(path) = key else { return Ok(Codec(Vec::new())) };
-        let text = read_text(path, SECRET_BYTES_MAX).map_err(|why| unusable(path, why))?;
-        Codec::parse(&text).map_err(|why| unusable(path, why))
+        let text = read_text(path, SECRET_BYTES_MAX).map_err(|why| key_file_error(path, why))?;
+        Codec::parse(&text).map_err(|why| key_file_error(path, why))
     }
 
     /// Returns a fingerprint of the keys: all public keys, concatenated.
@@ -51,8 +51,8 @@ impl Codec {
         let keys = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
         let keys = keys.map(|(number, line)| {
             match (line.parse::<x25519::Identity>(), line.parse::<pq::Identity>()) {
-                (Ok(key), _) => Ok(pair(key.to_public(), key)),
-                (_, Ok(key)) => Ok(pair(key.to_public(), key)),
+                (Ok(key), _) => Ok(key_pair(key.to_public(), key)),
+                (_, Ok(key)) => Ok(key_pair(key.to_public(), key)),
                 _ if line.starts_with("age1") => Err(format!("line {number} is a public key")),
                 _ => Err(format!("line {number} is no key that begins with AGE-SECRET-KEY-")),
             }
@@ -95,7 +95,7 @@ impl Codec {
                 .error(what, "if this timeline was written without a key: --key-file none"));
         }
         let source = if name.is_encrypted { self.decrypt(name, source)? } else { source };
-        let decoder = zstd::Decoder::new(source).map_err(|why| Error::damaged(name, why))?;
+        let decoder = zstd::Decoder::new(source).map_err(|why| Error::damaged_object(name, why))?;
         Ok(Box::new(decoder))
     }
 
@@ -111,10 +111,10 @@ impl Codec {
         }
         // The `age` crate would read a header of any length.
         let mut head = Vec::new();
-        let read = source.by_ref().take(HEADER_BYTES_MAX).read_to_end(&mut head);
+        let read = source.by_ref().take(AGE_HEADER_BYTES_MAX).read_to_end(&mut head);
         read.map_err(|why| Error::io(format_args!("read {name}"), &why))?;
         if !head.windows(5).any(|bytes| bytes == b"\n--- ") {
-            return Err(Error::damaged(name, "its header is invalid"));
+            return Err(Error::damaged_object(name, "its header is invalid"));
         }
         let source = io::Cursor::new(head).chain(source);
         let decryptor = Decryptor::new_buffered(BufReader::with_capacity(128 << 10, source));
@@ -125,19 +125,23 @@ impl Codec {
                 Err(Fault::Key.error(what, fix))
             }
             Err(DecryptError::Io(why)) => {
-                Err(Error::downcast_from_io(&why).unwrap_or_else(|| Error::damaged(name, why)))
+                Err(Error::downcast_from_io(&why)
+                    .unwrap_or_else(|| Error::damaged_object(name, why)))
             }
-            Err(_) => Err(Error::damaged(name, "its header is invalid")),
+            Err(_) => Err(Error::damaged_object(name, "its header is invalid")),
         }
     }
 }
 
-fn pair(public: impl Recipient + ToString + 'static, secret: impl Identity + 'static) -> KeyPair {
+fn key_pair(
+    public: impl Recipient + ToString + 'static,
+    secret: impl Identity + 'static,
+) -> KeyPair {
     let text = public.to_string();
     (Box::new(secret), Box::new(public), text)
 }
 
-fn unusable(path: &Path, why: impl std::fmt::Display) -> Error {
+fn key_file_error(path: &Path, why: impl std::fmt::Display) -> Error {
     let fix = "name a file of age-keygen or of: kat-agent archive keygen FILE";
     Fault::Key.error(format!("cannot use the key file {}: {why}", path.display()), fix)
 }

@@ -21,20 +21,22 @@ struct CredentialsFile {
 
 /// Returns an environment variable without the quotes and line end that an env file may leave. An
 /// empty value counts as unset.
-pub(crate) fn variable(name: &str) -> Option<String> {
+pub(crate) fn read_env_variable(name: &str) -> Option<String> {
     let value = std::env::var(name).ok()?;
     Some(kat_core::store::unquoted(&value).to_owned()).filter(|value| !value.is_empty())
 }
 
 /// Returns an S3 client builder, configured from the `AWS_*` variables and a source of credentials.
-pub(crate) fn builder(credentials: &Credentials) -> Result<AmazonS3Builder> {
+pub(crate) fn s3_builder_from_env(credentials: &Credentials) -> Result<AmazonS3Builder> {
     let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
     // Sorted, so that if a setting has two names, the same name wins at each start.
     let names: std::collections::BTreeSet<_> = names.filter(|it| it.starts_with("AWS_")).collect();
     let mut builder = AmazonS3Builder::new();
     for name in names {
-        if let (Ok(key), Some(value)) = (name.to_ascii_lowercase().parse(), variable(&name)) {
-            check(key, &value)
+        if let (Ok(key), Some(value)) =
+            (name.to_ascii_lowercase().parse(), read_env_variable(&name))
+        {
+            validate_aws_setting(key, &value)
                 .map_err(|why| Fault::Usage.error(format!("{name} {why}"), "correct it"))?;
             // With a virtual host, the slash would become a part of each key.
             let is_endpoint = matches!(key, Variable::Endpoint | Variable::S3Endpoint);
@@ -42,14 +44,14 @@ pub(crate) fn builder(credentials: &Credentials) -> Result<AmazonS3Builder> {
                 .with_config(key, if is_endpoint { value.trim_end_matches('/') } else { &value });
         }
     }
-    let profile = variable("AWS_PROFILE").unwrap_or_else(|| "default".to_owned());
+    let profile = read_env_variable("AWS_PROFILE").unwrap_or_else(|| "default".to_owned());
     let file = match credentials {
         Credentials::File(path) => Some(path.clone()),
-        _ => default_file("AWS_SHARED_CREDENTIALS_FILE", "credentials"),
+        _ => aws_file_path("AWS_SHARED_CREDENTIALS_FILE", "credentials"),
     };
     if builder.get_config_value(&Variable::Region).is_none() {
-        let files = file.iter().cloned().chain(default_file("AWS_CONFIG_FILE", "config"));
-        if let Some(region) = region(files, &profile)? {
+        let files = file.iter().cloned().chain(aws_file_path("AWS_CONFIG_FILE", "config"));
+        if let Some(region) = find_profile_region(files, &profile)? {
             builder = builder.with_region(region);
         }
     }
@@ -74,7 +76,7 @@ pub(crate) fn builder(credentials: &Credentials) -> Result<AmazonS3Builder> {
 }
 
 /// Returns the `host:port` of the configured services that hand out credentials to this machine.
-pub(crate) fn local_services(builder: &AmazonS3Builder) -> Vec<String> {
+pub(crate) fn credential_service_addresses(builder: &AmazonS3Builder) -> Vec<String> {
     let address = |key: &Variable| {
         let url = url::Url::parse(&builder.get_config_value(key)?).ok()?;
         Some(format!("{}:{}", url.host_str()?, url.port_or_known_default()?))
@@ -85,13 +87,19 @@ pub(crate) fn local_services(builder: &AmazonS3Builder) -> Vec<String> {
 
 /// Returns the region of an AWS profile from the first file that has one. An unreadable file is
 /// skipped: a service may have no access to its home directory.
-fn region(files: impl Iterator<Item = PathBuf>, profile: &str) -> Result<Option<String>> {
+fn find_profile_region(
+    files: impl Iterator<Item = PathBuf>,
+    profile: &str,
+) -> Result<Option<String>> {
     for path in files {
-        let mut values = values(&read_text(&path, SECRET_BYTES_MAX).unwrap_or_default(), profile);
+        let mut values = parse_profile_settings(
+            &read_text(&path, SECRET_BYTES_MAX).unwrap_or_default(),
+            profile,
+        );
         let names = ["region", "aws_region", "aws_default_region"];
         if let Some(region) = names.into_iter().find_map(|name| values.remove(name)) {
             let what = |why| format!("the region of [{profile}] in {} {why}", path.display());
-            check(Variable::Region, &region)
+            validate_aws_setting(Variable::Region, &region)
                 .map_err(|why| Fault::Usage.error(what(why), "correct it"))?;
             return Ok(Some(region));
         }
@@ -100,7 +108,7 @@ fn region(files: impl Iterator<Item = PathBuf>, profile: &str) -> Result<Option<
 }
 
 /// Refuses the values on which `object_store` would panic, or send a token without TLS.
-fn check(key: Variable, value: &str) -> std::result::Result<(), &'static str> {
+fn validate_aws_setting(key: Variable, value: &str) -> std::result::Result<(), &'static str> {
     let is_header = |text: &str| text.bytes().all(|byte| byte.is_ascii_graphic());
     let is_url = |text: &str, schemes: &[&str]| {
         let uri = text.parse::<http::Uri>().ok().filter(|_| !text.contains(['@', '#']));
@@ -136,14 +144,16 @@ fn check(key: Variable, value: &str) -> std::result::Result<(), &'static str> {
 }
 
 /// Returns the path in the variable `named_by`, or else `~/.aws/NAME` if that file exists.
-fn default_file(named_by: &str, name: &str) -> Option<PathBuf> {
-    let in_home = || Some(Path::new(&variable("HOME")?).join(".aws").join(name));
-    variable(named_by).map(PathBuf::from).or_else(|| in_home().filter(|path| path.exists()))
+fn aws_file_path(named_by: &str, name: &str) -> Option<PathBuf> {
+    let in_home = || Some(Path::new(&read_env_variable("HOME")?).join(".aws").join(name));
+    read_env_variable(named_by)
+        .map(PathBuf::from)
+        .or_else(|| in_home().filter(|path| path.exists()))
 }
 
 /// Parses the settings of one AWS profile. Lines before any profile count too, so an env file
 /// works.
-fn values(text: &str, profile: &str) -> BTreeMap<String, String> {
+fn parse_profile_settings(text: &str, profile: &str) -> BTreeMap<String, String> {
     let (mut values, mut is_wanted) = (BTreeMap::new(), true);
     // The indentation of a name without a value, such as `s3 =`. Deeper lines belong to it.
     let mut parent = usize::MAX;
@@ -170,8 +180,8 @@ fn values(text: &str, profile: &str) -> BTreeMap<String, String> {
 
 /// Parses the credentials of one profile from the text of an AWS credentials file. Returns `None`
 /// if the key ID or the secret key is missing.
-pub(crate) fn parse(text: &str, profile: &str) -> Option<AwsCredential> {
-    let mut values = values(text, profile);
+pub(crate) fn parse_credentials(text: &str, profile: &str) -> Option<AwsCredential> {
+    let mut values = parse_profile_settings(text, profile);
     // The request signer panics on characters that an HTTP header cannot hold.
     values.retain(|_, value| value.bytes().all(|it| it.is_ascii_graphic()));
     Some(AwsCredential {
@@ -190,7 +200,7 @@ impl CredentialProvider for CredentialsFile {
         let lacks =
             || format!("it has no aws_access_key_id and aws_secret_access_key in [{profile}]");
         let text = read_text(path, SECRET_BYTES_MAX).map_err(|why| why.to_string());
-        let found = text.and_then(|text| parse(&text, profile).ok_or_else(lacks));
+        let found = text.and_then(|text| parse_credentials(&text, profile).ok_or_else(lacks));
         found.map(Arc::new).map_err(|why| {
             let what = format!("cannot read the credentials in {}: {why}", path.display());
             let source = Box::new(Fault::Denied.error(what, "correct the file"));
@@ -212,9 +222,9 @@ mod tests {
             (Variable::Region, "eu west"),
             (Variable::Token, "a\nb"),
         ] {
-            assert!(check(key, value).is_err(), "{value}");
+            assert!(validate_aws_setting(key, value).is_err(), "{value}");
         }
-        assert_eq!(check(Variable::Endpoint, "https://S3.example.com:443/"), Ok(()));
+        assert_eq!(validate_aws_setting(Variable::Endpoint, "https://S3.example.com:443/"), Ok(()));
     }
 
     #[test]
@@ -227,7 +237,7 @@ mod tests {
                       [profile  \"a b\"]\n  Region: 'eu-west-3'\n[profile both]\nregion = other\n\
                       [sso-session none]\nregion = other\n[profile bad]\nregion = eu west\n";
         std::fs::write(&files[2], config).unwrap();
-        let of = |profile| region(files.iter().cloned(), profile);
+        let of = |profile| find_profile_region(files.iter().cloned(), profile);
         for (profile, found) in [("both", 1), ("default", 2), ("a b", 3)] {
             assert_eq!(of(profile), Ok(Some(format!("eu-west-{found}"))));
         }
@@ -241,9 +251,9 @@ mod tests {
                         aws_access_key_id = id\n#aws_session_token=t\naws_secret_access_key = a/b=";
         let variables = "export AWS_ACCESS_KEY_ID=\"id\"\nAWS_SECRET_ACCESS_KEY='a/b=' # new\n";
         for text in [profiles, variables] {
-            let found = parse(text, "default").unwrap();
+            let found = parse_credentials(text, "default").unwrap();
             assert_eq!((&*found.key_id, &*found.secret_key, found.token), ("id", "a/b=", None));
         }
-        assert!(parse(profiles, "other").is_none());
+        assert!(parse_credentials(profiles, "other").is_none());
     }
 }

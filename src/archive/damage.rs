@@ -8,25 +8,25 @@ use std::io;
 use std::ops::ControlFlow;
 
 use crate::error::{Error, Result};
-use crate::names::{Entry, Kind, Name};
+use crate::names::{Entry, Name, ObjectKind};
 use crate::objects::Archive;
 use crate::replay::check_state_continuity;
 use crate::timeline::Timeline;
 
 /// The number of damage markers after which further unreadable objects are not all marked. A lost
 /// key, for example, makes every object unreadable.
-const MARKS_MAX: usize = 100;
+const DAMAGE_MARKERS_MAX: usize = 100;
 
 /// Marks the object that a failed read names as damaged, in memory, and returns the read's error as
 /// `Some`. An error that names no object is returned as `Err`.
-fn mark_if_blamed(timeline: &mut Timeline, outcome: Result<()>) -> Result<Option<Error>> {
+fn mark_unreadable_object(timeline: &mut Timeline, outcome: Result<()>) -> Result<Option<Error>> {
     let Err(why) = outcome else { return Ok(None) };
     timeline.marks.insert(why.object.as_ref().ok_or_else(|| why.clone())?.damage_marker());
     Ok(Some(why))
 }
 
 fn intact_bases(timeline: &Timeline) -> Vec<Entry> {
-    timeline.bases().filter(|base| timeline.is_intact(base)).cloned().collect()
+    timeline.complete_bases().filter(|base| timeline.is_intact(base)).cloned().collect()
 }
 
 /// Checks that the newest CA object opens, and tries the base snapshots from each end of the
@@ -36,12 +36,17 @@ fn intact_bases(timeline: &Timeline) -> Vec<Entry> {
 /// # Errors
 /// Fails if the archive does not answer.
 pub fn probe(archive: &Archive, timeline: &mut Timeline) -> Result<Option<Error>> {
-    let files = timeline.all(Kind::Files).next_back().filter(|it| timeline.is_intact(it));
-    let outcome = files.map_or(Ok(()), |files| archive.probe(files));
-    let (mut first, mut bases) = (mark_if_blamed(timeline, outcome)?, intact_bases(timeline));
+    let files =
+        timeline.objects_of_kind(ObjectKind::Files).next_back().filter(|it| timeline.is_intact(it));
+    let outcome = files.map_or(Ok(()), |files| archive.check_object_opens(files));
+    let (mut first, mut bases) =
+        (mark_unreadable_object(timeline, outcome)?, intact_bases(timeline));
     for _ in ["newest", "oldest"] {
         while let Some(base) = bases.pop() {
-            let Some(why) = mark_if_blamed(timeline, archive.probe(&base))? else { break };
+            let Some(why) = mark_unreadable_object(timeline, archive.check_object_opens(&base))?
+            else {
+                break;
+            };
             first.get_or_insert(why);
         }
         bases.reverse();
@@ -51,10 +56,17 @@ pub fn probe(archive: &Archive, timeline: &mut Timeline) -> Result<Option<Error>
 
 /// Reads a base snapshot to its end. If it is damaged, marks it in memory and returns the error as
 /// `Some`.
-fn read_base(archive: &Archive, timeline: &mut Timeline, base: &Entry) -> Result<Option<Error>> {
-    let state = timeline.find(&base.name.with(Kind::State)).expect("the base is complete");
-    let read = archive.read(state).and_then(|it| archive.read_base(base, &it, &mut io::sink()));
-    mark_if_blamed(timeline, read)
+fn read_base_or_mark_damage(
+    archive: &Archive,
+    timeline: &mut Timeline,
+    base: &Entry,
+) -> Result<Option<Error>> {
+    let state = timeline
+        .find_object(&base.name.with_kind(ObjectKind::State))
+        .expect("the base is complete");
+    let read =
+        archive.read_object(state).and_then(|it| archive.read_base(base, &it, &mut io::sink()));
+    mark_unreadable_object(timeline, read)
 }
 
 /// Returns whether a base snapshot can be read to its end. If not, marks it as damaged in the
@@ -65,31 +77,35 @@ pub(crate) fn verify_base(
     base: &Entry,
 ) -> Result<bool> {
     let known = timeline.marks.clone();
-    if read_base(archive, timeline, base)?.is_none() {
+    if read_base_or_mark_damage(archive, timeline, base)?.is_none() {
         return Ok(true);
     }
     // The damage may be in the base's state object.
     timeline.marks.insert(base.name.damage_marker());
     // An error is ignored: the disk may have no space for the markers.
-    record(archive, &known, timeline).ok();
+    sync_damage_markers(archive, &known, timeline).ok();
     Ok(false)
 }
 
 /// Reads every object that some restorable state needs. Replaces the damage markers in memory with
 /// the result, and returns the first failure.
-pub(crate) fn read_all(archive: &Archive, timeline: &mut Timeline) -> Result<Option<Error>> {
+pub(crate) fn find_damaged_objects(
+    archive: &Archive,
+    timeline: &mut Timeline,
+) -> Result<Option<Error>> {
     let (known, mut first) = (timeline.clone(), None);
-    let is_there = |mark: &Name| known.find(&Name { is_damage: false, ..mark.clone() }).is_some();
+    let is_there =
+        |mark: &Name| known.find_object(&Name { is_damage: false, ..mark.clone() }).is_some();
     timeline.marks.retain(|mark| !mark.is_damage || !is_there(mark));
-    for base in known.bases() {
-        first = first.or(read_base(archive, timeline, base)?);
+    for base in known.complete_bases() {
+        first = first.or(read_base_or_mark_damage(archive, timeline, base)?);
     }
-    let files = known.all(Kind::Files).next_back();
-    let mut others: Vec<_> = known.all(Kind::Changes).chain(files).collect();
+    let files = known.objects_of_kind(ObjectKind::Files).next_back();
+    let mut others: Vec<_> = known.objects_of_kind(ObjectKind::Changes).chain(files).collect();
     let (bases, mut index) = (intact_bases(timeline), 0);
     loop {
         // The loss of an object without revisions shows only in the next object.
-        let read = archive.read_each(&others, &mut |name, object| {
+        let read = archive.read_each_object(&others, &mut |name, object| {
             let base = bases[..bases.partition_point(|base| base.name < *name)].last();
             if let Some((state, base)) = object.state.zip(base) {
                 check_state_continuity(name, &state, base.name.index.max(index))?;
@@ -97,11 +113,11 @@ pub(crate) fn read_all(archive: &Archive, timeline: &mut Timeline) -> Result<Opt
             }
             Ok(ControlFlow::Continue(()))
         });
-        let Some(why) = mark_if_blamed(timeline, read)? else { return Ok(first) };
+        let Some(why) = mark_unreadable_object(timeline, read)? else { return Ok(first) };
         index = why.object.as_ref().map_or(index, |name| name.index.max(index));
         let damaged = others.iter().position(|it| Some(&it.name) == why.object.as_deref());
         others.drain(..=damaged.unwrap_or(others.len() - 1));
-        if timeline.marks.len() > MARKS_MAX {
+        if timeline.marks.len() > DAMAGE_MARKERS_MAX {
             // One marker already rules out all states up to the next base.
             let next = bases.iter().find(|it| Some(&it.name) > why.object.as_deref());
             others.retain(|it| Some(*it) == files || next.is_some_and(|next| *it > next));
@@ -111,12 +127,16 @@ pub(crate) fn read_all(archive: &Archive, timeline: &mut Timeline) -> Result<Opt
 }
 
 /// Uploads the timeline's markers that are not in `known`, and deletes the `known` ones it lacks.
-pub(crate) fn record(archive: &Archive, known: &BTreeSet<Name>, timeline: &Timeline) -> Result<()> {
+pub(crate) fn sync_damage_markers(
+    archive: &Archive,
+    known: &BTreeSet<Name>,
+    timeline: &Timeline,
+) -> Result<()> {
     for mark in timeline.marks.difference(known) {
         let (event, object) = ("archive_damaged", Name { is_damage: false, ..mark.clone() });
         let hint = "put the object or its key back, and run: kat-agent archive verify --all";
         tracing::warn!(event, %object, hint, "an object of the archive cannot be read");
-        archive.mark(mark.clone())?;
+        archive.write_marker(mark.clone())?;
     }
     let mended: Vec<_> = known.difference(&timeline.marks).cloned().collect();
     if mended.is_empty() { Ok(()) } else { archive.storage.delete(&mended) }

@@ -1,4 +1,4 @@
-//! [`Directory`]: an archive in a file system, which several members may share.
+//! [`DirectoryStorage`]: an archive in a file system, which several members may share.
 
 use std::fs::{self, DirEntry, File};
 use std::io::{self, ErrorKind, Read, Write};
@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tempfile::TempPath;
 
 use crate::error::{Error, Result};
-use crate::names::{Entry, Kind, Name, parse_timeline_name};
+use crate::names::{Entry, Name, ObjectKind, parse_timeline_name};
 use crate::room::SpaceLimitedFile;
 use crate::storage::{SkipAhead, Storage, Upload};
 use kat_core::engine::pinned::{self, DirectoryBookmark, Pin, PinnedPath};
@@ -20,14 +20,14 @@ use kat_core::engine::synced::sync_directory;
 use kat_proto::paths::unless_missing;
 
 /// The name prefix of a file that is still being written.
-const PARTIAL_PREFIX: &str = ".partial-";
+const PARTIAL_FILE_PREFIX: &str = ".partial-";
 /// The time without a change after which a partial file counts as left by a crash.
-const ABANDONED_AFTER: Duration = Duration::from_secs(600);
+const PARTIAL_FILE_AGE_MAX: Duration = Duration::from_secs(600);
 /// The bytes written between two fsyncs of an archive file, so that the raft log's fsyncs do not
 /// wait for a whole snapshot.
-const SYNC_BYTES: u64 = 8 << 20;
+const BYTES_BETWEEN_FSYNCS: u64 = 8 << 20;
 
-pub(crate) struct Directory {
+pub(crate) struct DirectoryStorage {
     path: PathBuf,
     /// The disk space, in bytes, that new objects must leave free.
     reserve: Arc<AtomicU64>,
@@ -42,7 +42,7 @@ struct PartialFile<'a> {
     /// The pinned path of the timeline's directory. Dropped after `temporary`, whose path leads
     /// through it.
     _timeline: PinnedPath,
-    archive: &'a Directory,
+    archive: &'a DirectoryStorage,
     path: PathBuf,
     /// Whether another member's object with the same name is equivalent, so a collision is no
     /// error.
@@ -51,23 +51,25 @@ struct PartialFile<'a> {
 }
 
 /// Lists a directory, which need not exist.
-fn children(path: &Path) -> io::Result<impl Iterator<Item = io::Result<DirEntry>> + use<>> {
+fn read_dir_if_exists(
+    path: &Path,
+) -> io::Result<impl Iterator<Item = io::Result<DirEntry>> + use<>> {
     match fs::read_dir(path) {
         Err(why) if why.kind() == ErrorKind::NotFound => Ok(None.into_iter().flatten()),
         entries => Ok(Some(entries?).into_iter().flatten()),
     }
 }
 
-fn cannot_read(name: &Name, why: &io::Error) -> Error {
+fn object_read_error(name: &Name, why: &io::Error) -> Error {
     match why.kind() {
-        ErrorKind::NotFound => Error::damaged(name, "it is gone"),
+        ErrorKind::NotFound => Error::damaged_object(name, "it is gone"),
         _ => Error::io(format_args!("read {name}"), why),
     }
 }
 
-impl Directory {
-    pub(crate) fn new(path: PathBuf, reserve: Arc<AtomicU64>) -> Directory {
-        Directory {
+impl DirectoryStorage {
+    pub(crate) fn new(path: PathBuf, reserve: Arc<AtomicU64>) -> DirectoryStorage {
+        DirectoryStorage {
             path,
             reserve,
             bookmark: DirectoryBookmark::default(),
@@ -83,14 +85,14 @@ impl Directory {
     }
 
     /// Visits the files of all timelines. There may be a million, so they are not collected.
-    fn visit(&self, mut visit: impl FnMut(&str, DirEntry) -> Result<()>) -> Result<()> {
-        let failed = |why| self.failed("list", &why);
+    fn visit_files(&self, mut visit: impl FnMut(&str, DirEntry) -> Result<()>) -> Result<()> {
+        let failed = |why| self.io_error("list", &why);
         let _pin = self.pin_directory().map_err(failed)?;
-        for timeline in children(&self.path).map_err(failed)? {
+        for timeline in read_dir_if_exists(&self.path).map_err(failed)? {
             let timeline = timeline.map_err(failed)?;
             let name = timeline.file_name().to_string_lossy().into_owned();
             if parse_timeline_name(&name).is_some() {
-                for file in children(&timeline.path()).map_err(failed)? {
+                for file in read_dir_if_exists(&timeline.path()).map_err(failed)? {
                     let file = file.map_err(failed)?;
                     visit(&format!("{name}/{}", file.file_name().display()), file)?;
                 }
@@ -99,7 +101,7 @@ impl Directory {
         Ok(())
     }
 
-    fn begin(&self, name: &Name) -> io::Result<PartialFile<'_>> {
+    fn create_partial_file(&self, name: &Name) -> io::Result<PartialFile<'_>> {
         let directory = self.path.join(&*name.timeline);
         if !directory.exists() {
             let _pin = self.pin_directory()?;
@@ -110,15 +112,15 @@ impl Directory {
         }
         let _pin = self.pin_directory()?;
         let timeline = pinned::inside(&directory)?;
-        let created = tempfile::Builder::new().prefix(PARTIAL_PREFIX).tempfile_in(&*timeline);
+        let created = tempfile::Builder::new().prefix(PARTIAL_FILE_PREFIX).tempfile_in(&*timeline);
         let (file, temporary) = created.map_err(|why| timeline.explain(why))?.into_parts();
         let file = SpaceLimitedFile::new(file, self.reserve.load(Ordering::Relaxed));
         let path = self.path.join(name.to_string());
-        let (archive, is_shared) = (self, name.kind > Kind::State || name.is_damage);
+        let (archive, is_shared) = (self, name.kind > ObjectKind::State || name.is_damage);
         Ok(PartialFile { file, temporary, _timeline: timeline, archive, path, is_shared, bytes: 0 })
     }
 
-    fn failed(&self, action: &str, why: &io::Error) -> Error {
+    fn io_error(&self, action: &str, why: &io::Error) -> Error {
         let mut error =
             Error::io(format_args!("{action} the archive {}", self.path.display()), why);
         if why
@@ -131,17 +133,19 @@ impl Directory {
     }
 }
 
-impl Storage for Directory {
+impl Storage for DirectoryStorage {
     fn list(&self, _: &mut SkipAhead<'_>) -> Result<Vec<Entry>> {
         let mut entries = Vec::new();
-        self.visit(|name, file| {
+        self.visit_files(|name, file| {
             let Some(name) = Name::parse(name) else { return Ok(()) };
             match fs::metadata(file.path()) {
-                Ok(metadata) => Entry { name, bytes: metadata.len() }.add_to(&mut entries),
+                Ok(metadata) => {
+                    Entry { name, bytes: metadata.len() }.append_to_listing(&mut entries)
+                }
                 // The file has just been deleted. Any other error fails the listing: with an object
                 // omitted, an older state would look newest.
                 Err(why) if why.kind() == ErrorKind::NotFound && !file.path().is_symlink() => {}
-                Err(why) => return Err(cannot_read(&name, &why)),
+                Err(why) => return Err(object_read_error(&name, &why)),
             }
             Ok(())
         })?;
@@ -152,7 +156,7 @@ impl Storage for Directory {
 
     fn has_objects(&self) -> Result<bool> {
         let mut has_any = false;
-        self.visit(|name, _| {
+        self.visit_files(|name, _| {
             has_any = has_any || Name::parse(name).is_some();
             Ok(())
         })?;
@@ -161,32 +165,32 @@ impl Storage for Directory {
 
     fn open(&self, Entry { name, .. }: &Entry) -> Result<Box<dyn Read + '_>> {
         let file = File::open(self.path.join(name.to_string()));
-        Ok(Box::new(file.map_err(|why| cannot_read(name, &why))?))
+        Ok(Box::new(file.map_err(|why| object_read_error(name, &why))?))
     }
 
     fn read_all(&self, entries: &[&Entry]) -> Result<Vec<Bytes>> {
         let read = |entry: &&Entry| {
             let mut bytes = Vec::new();
             let read = self.open(entry)?.take(entry.bytes).read_to_end(&mut bytes);
-            read.map(|_| bytes.into()).map_err(|why| cannot_read(&entry.name, &why))
+            read.map(|_| bytes.into()).map_err(|why| object_read_error(&entry.name, &why))
         };
         entries.iter().map(read).collect()
     }
 
     fn create(&self, name: &Name) -> Result<Box<dyn Upload + '_>> {
-        Ok(Box::new(self.begin(name).map_err(|why| self.failed("write to", &why))?))
+        Ok(Box::new(self.create_partial_file(name).map_err(|why| self.io_error("write to", &why))?))
     }
 
     /// Deletes objects, and also the partial files that crashes have left.
     fn delete(&self, names: &[Name]) -> Result<()> {
-        let _pin = self.pin_directory().map_err(|why| self.failed("delete from", &why))?;
+        let _pin = self.pin_directory().map_err(|why| self.io_error("delete from", &why))?;
         let modified = |file: &DirEntry| file.metadata().ok()?.modified().ok();
         let mut partial = Vec::new();
         let note = |name: &str, file| {
-            partial.extend(name.contains(PARTIAL_PREFIX).then_some(file));
+            partial.extend(name.contains(PARTIAL_FILE_PREFIX).then_some(file));
             Ok(())
         };
-        self.visit(note).ok();
+        self.visit_files(note).ok();
         // Use the file system's clock, which may differ from this member's clock.
         let now = || {
             let file = tempfile::tempfile_in(&*pinned::inside(&self.path).ok()?).ok()?;
@@ -194,12 +198,12 @@ impl Storage for Directory {
         };
         let partial = partial.iter().filter(|file| {
             let age = now().zip(modified(file)).and_then(|(now, it)| now.duration_since(it).ok());
-            age.is_some_and(|age| age > ABANDONED_AFTER)
+            age.is_some_and(|age| age > PARTIAL_FILE_AGE_MAX)
         });
         let paths = names.iter().map(|name| self.path.join(name.to_string()));
         for path in paths.chain(partial.map(DirEntry::path)) {
             unless_missing(pinned::remove_file(path))
-                .map_err(|why| self.failed("delete from", &why))?;
+                .map_err(|why| self.io_error("delete from", &why))?;
         }
         Ok(())
     }
@@ -209,7 +213,7 @@ impl Write for PartialFile<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let (before, written) = (self.bytes, self.file.write(bytes)?);
         self.bytes += written as u64;
-        if self.bytes / SYNC_BYTES > before / SYNC_BYTES {
+        if self.bytes / BYTES_BETWEEN_FSYNCS > before / BYTES_BETWEEN_FSYNCS {
             self.file.file.sync_data()?;
         }
         Ok(written)

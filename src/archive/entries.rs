@@ -1,4 +1,4 @@
-//! [`Entries`]: the objects of a timeline, in their order.
+//! [`SortedObjectSet`]: the objects of a timeline, in their order.
 //!
 //! A week has 120,960 objects for each writer, and the writer, its listing thread and a
 //! verification each hold a timeline. So the entries of a listing are in one vector, which all
@@ -13,25 +13,25 @@ use crate::names::Entry;
 /// A sorted set of archive objects that is cheap to clone. It consists of the first `kept` entries
 /// of the shared `listed`, followed by `later`.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Entries {
+pub(crate) struct SortedObjectSet {
     listed: Arc<Vec<Entry>>,
     kept: usize,
     later: Vec<Entry>,
 }
 
-impl Entries {
+impl SortedObjectSet {
     /// Creates the set from entries that are sorted and distinct.
-    pub(crate) fn of_sorted(mut listed: Vec<Entry>) -> Entries {
+    pub(crate) fn from_sorted(mut listed: Vec<Entry>) -> SortedObjectSet {
         listed.shrink_to_fit();
-        Entries { kept: listed.len(), listed: listed.into(), later: Vec::new() }
+        SortedObjectSet { kept: listed.len(), listed: listed.into(), later: Vec::new() }
     }
 
-    fn parts(&self) -> [&[Entry]; 2] {
+    fn shared_and_own_slices(&self) -> [&[Entry]; 2] {
         [&self.listed[..self.kept], &self.later]
     }
 
     pub(crate) fn iter(&self) -> Chain<Iter<'_, Entry>, Iter<'_, Entry>> {
-        let [listed, later] = self.parts();
+        let [listed, later] = self.shared_and_own_slices();
         listed.iter().chain(later)
     }
 
@@ -48,16 +48,21 @@ impl Entries {
     }
 
     /// Returns the first entry that is greater than or equal to `entry`.
-    pub(crate) fn first_from(&self, entry: &Entry) -> Option<&Entry> {
-        self.parts().into_iter().find_map(|part| part.get(part.partition_point(|it| it < entry)))
+    pub(crate) fn first_at_or_after(&self, entry: &Entry) -> Option<&Entry> {
+        self.shared_and_own_slices()
+            .into_iter()
+            .find_map(|part| part.get(part.partition_point(|it| it < entry)))
     }
 
     pub(crate) fn contains(&self, entry: &Entry) -> bool {
-        self.first_from(entry) == Some(entry)
+        self.first_at_or_after(entry) == Some(entry)
     }
 
     /// Returns the entries that another set lacks.
-    pub(crate) fn difference<'a>(&'a self, other: &'a Entries) -> impl Iterator<Item = &'a Entry> {
+    pub(crate) fn difference<'a>(
+        &'a self,
+        other: &'a SortedObjectSet,
+    ) -> impl Iterator<Item = &'a Entry> {
         let mut others = other.iter().peekable();
         self.iter().filter(move |entry| {
             while others.next_if(|it| it < entry).is_some() {}
@@ -66,7 +71,7 @@ impl Entries {
     }
 
     pub(crate) fn insert(&mut self, entry: Entry) {
-        let kept = self.parts()[0].partition_point(|it| *it < entry);
+        let kept = self.shared_and_own_slices()[0].partition_point(|it| *it < entry);
         self.later.splice(..0, self.listed[kept..self.kept].iter().cloned());
         self.kept = kept;
         if let Err(at) = self.later.binary_search(&entry) {
@@ -76,7 +81,7 @@ impl Entries {
 
     pub(crate) fn retain(&mut self, is_kept: impl Fn(&Entry) -> bool) {
         self.later.retain(&is_kept);
-        if !self.parts()[0].iter().all(&is_kept) {
+        if !self.shared_and_own_slices()[0].iter().all(&is_kept) {
             let listed = Arc::make_mut(&mut self.listed);
             listed.truncate(self.kept);
             listed.retain(is_kept);
@@ -96,7 +101,7 @@ mod tests {
     fn clones_share_their_listing_and_change_like_sets() {
         let words = Vec::from_iter((2..40).map(|at| format!("{at}-{at}")));
         let all = Vec::from_iter(timeline(&words.join(" ")).entries.iter().cloned());
-        let listed = Entries::of_sorted(all.iter().step_by(2).cloned().collect());
+        let listed = SortedObjectSet::from_sorted(all.iter().step_by(2).cloned().collect());
         let (mut entries, mut model) = (listed.clone(), BTreeSet::from_iter(listed.iter()));
         for at in [37, 35, 36, 21, 21, 22, 1] {
             entries.insert(all[at].clone());

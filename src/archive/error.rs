@@ -76,21 +76,21 @@ impl Error {
         why.get_ref()?.downcast_ref::<Error>().cloned()
     }
 
-    pub(crate) fn damaged(name: impl fmt::Display, why: impl fmt::Display) -> Error {
+    pub(crate) fn damaged_object(name: impl fmt::Display, why: impl fmt::Display) -> Error {
         let fix = "put the object back, or choose a revision that does not need it: see \
                    kat-agent archive status";
         Fault::Damaged.error(format!("the object {name} is damaged: {why}"), fix)
     }
 
     /// Records `name` as the unreadable object, if the fault is damage or a wrong key.
-    pub(crate) fn blame_object(self, name: &Name) -> Error {
+    pub(crate) fn with_unreadable_object(self, name: &Name) -> Error {
         let is_own = matches!(self.fault, Fault::Damaged | Fault::Key);
         Error { object: self.object.or(is_own.then(|| Box::new(name.clone()))), ..self }
     }
 
     /// Returns whether a write failed for lack of space. False for a base snapshot that was
     /// postponed to spare the store's disk.
-    pub(crate) fn is_overflow(&self) -> bool {
+    pub(crate) fn is_out_of_space(&self) -> bool {
         self.fault == Fault::Full && !self.is_postponed
     }
 

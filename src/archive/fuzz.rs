@@ -10,9 +10,9 @@ use prost::Message as _;
 use tokio_util::sync::CancellationToken;
 
 use crate::codec::Codec;
-use crate::kubernetes::{Metadata, resource};
-use crate::names::{Kind, Name, timeline_name};
-use crate::objects::{Archive, decode};
+use crate::kubernetes::{ObjectMetadata, resource_in_namespace};
+use crate::names::{Name, ObjectKind, timeline_name};
+use crate::objects::{Archive, decode_object};
 use crate::{
     HistoryReader, ListingDepth, Moment, RestoreTarget, Scratch, Settings, credentials, history,
     verify,
@@ -26,22 +26,28 @@ pub fn run(data: &[u8]) {
     let Some((choice, data)) = data.split_first() else { return };
     let text = String::from_utf8_lossy(data);
     match choice % 4 {
-        0 => Object::decode(Bytes::copy_from_slice(data)).into_iter().for_each(restore),
+        0 => Object::decode(Bytes::copy_from_slice(data))
+            .into_iter()
+            .for_each(verify_archive_with_object),
         1 => {
             let name = Name::parse(&text);
             assert!(name.is_none_or(|name| name.to_string() == text));
             drop((Moment::parse(&text), Settings::parse([&text, &text, &text, ""])));
         }
-        2 => drop((Codec::parse(&text), credentials::parse(&text, "default"))),
+        2 => drop((Codec::parse(&text), credentials::parse_credentials(&text, "default"))),
         _ => {
             let codec = Codec::of(&crate::Key::None).expect("no key is needed");
-            drop((decode(&codec, &changes(), data), Metadata::read(data), resource(data, "a")));
+            drop((
+                decode_object(&codec, &sample_changes_name(), data),
+                ObjectMetadata::parse(data),
+                resource_in_namespace(data, "a"),
+            ));
         }
     }
 }
 
-fn changes() -> Name {
-    let (timeline, kind) = (timeline_name(1, 1, 1), Kind::Changes);
+fn sample_changes_name() -> Name {
+    let (timeline, kind) = (timeline_name(1, 1, 1), ObjectKind::Changes);
     Name {
         timeline,
         to: 5,
@@ -55,18 +61,19 @@ fn changes() -> Name {
 }
 
 /// Builds an archive of an empty base and this object, and reads it with verify and history.
-fn restore(object: Object) {
+fn verify_archive_with_object(object: Object) {
     let folder = tempfile::tempdir().expect("there is a temporary directory");
     let settings = Settings::parse([&folder.path().to_string_lossy(), "", "", ""]);
     let settings = settings.ok().flatten().expect("the path is absolute");
     let archive = Archive::open(&settings, CancellationToken::new()).expect("it needs no key");
-    let base = Name { to: 1, index: 1, time: 1000, kind: Kind::Base, ..changes() };
+    let base =
+        Name { to: 1, index: 1, time: 1000, kind: ObjectKind::Base, ..sample_changes_name() };
     let empty = |file: &mut bolt::Writer<'_>| file.bucket(b"key", |_| io::Result::Ok(()));
     let written =
         archive.write_base(base.clone(), &mut |sink| bolt::write(empty, |_| sink).map(drop));
     let state = Object { base_sha256: written.expect("the disk works").1, ..Object::default() };
-    archive.write(base.with(Kind::State), state).expect("the disk works");
-    archive.write(changes(), object).expect("the disk works");
+    archive.write_object(base.with_kind(ObjectKind::State), state).expect("the disk works");
+    archive.write_object(sample_changes_name(), object).expect("the disk works");
     let scratch = Scratch { directory: folder.path().to_owned(), reserve: 0 };
     for moment in [None, Some(Moment::Time(1500))] {
         verify::alone(&archive, &RestoreTarget { moment, timeline: None }, &scratch, false).ok();
@@ -98,7 +105,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         Some(State { granted: vec![Lease { id: 7, ttl: 9 }], accounts, ..State::default() });
     let object = Object { revisions: vec![revision(2), revision(4)], state, ..Object::default() };
     let texts = [
-        (1, changes().to_string()),
+        (1, sample_changes_name().to_string()),
         (1, "2026-12-26 14:02:00".to_owned()),
         (1, "s3://bucket/prefix".to_owned()),
         (2, "[default]\naws_access_key_id=a\naws_secret_access_key=b".to_owned()),

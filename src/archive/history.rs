@@ -12,8 +12,8 @@ use similar::TextDiff;
 use crate::error::{Fault, Result};
 use crate::listing::ListingDepth;
 use crate::moment::Moment;
-use crate::past::{HistoryReader, range_of};
-use crate::times::TimeFit;
+use crate::past::{HistoryReader, parse_key_range};
+use crate::times::TimePosition;
 use kat_core::store::{KeyRange, key_text};
 use kat_proto::kat::archive::{Cause, Revision};
 use kat_proto::mvccpb::KeyValue;
@@ -21,12 +21,12 @@ use kat_proto::units::size;
 
 pub const QUERY: &str = "history";
 /// The time limit of a history search. The report then says at which revision it stopped.
-const SEARCH_TIMEOUT: Duration = Duration::from_secs(60);
-const ROWS_MAX: usize = 10_000;
+const HISTORY_SEARCH_TIMEOUT: Duration = Duration::from_secs(60);
+const REPORT_ROWS_MAX: usize = 10_000;
 /// The limits of diffs: keys per revision, bytes per value, and bytes in the whole report.
 const DIFF_KEYS_MAX: usize = 20;
-const DIFF_BYTES_MAX: usize = 256 << 10;
-const DIFFS_BYTES_MAX: usize = 16 << 20;
+const DIFF_VALUE_BYTES_MAX: usize = 256 << 10;
+const DIFF_TOTAL_BYTES_MAX: usize = 16 << 20;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -100,50 +100,70 @@ pub fn history(past: &HistoryReader, arguments: &Arguments) -> Result<Report> {
             Fault::Usage.error("the key is empty", "name a key, or add --prefix for all keys")
         );
     }
-    let (range, began) = (range_of(key, *prefix), Instant::now());
+    let (range, began) = (parse_key_range(key, *prefix), Instant::now());
     let (mut report, mut shown, mut bytes) = (Report::default(), Vec::new(), 0);
     past.is_impatient.set(true);
     let mut bound = |moment: Option<Moment>, shift: i64| match moment {
         None => Ok((0, i64::MAX)),
         Some(Moment::Revision(revision)) => Ok((revision, revision)),
-        Some(Moment::Time(time)) => past.locate_time(time - shift).map(|place| {
-            if matches!(place.fit, TimeFit::Ambiguous(_)) {
+        Some(Moment::Time(time)) => past.estimate_revision_at(time - shift).map(|place| {
+            if matches!(place.fit, TimePosition::Ambiguous(_)) {
                 let (low, high) = (place.low, place.high);
                 let note = format!(
                     "A clock was wrong: the time may be any revision from {low} to {high}."
                 );
                 report.notes.push(note);
             }
-            (place.low + shift, if place.fit == TimeFit::After { i64::MAX } else { place.high })
+            (
+                place.low + shift,
+                if place.fit == TimePosition::After { i64::MAX } else { place.high },
+            )
         }),
     };
     let ((first, _), (_, last)) = (bound(*since, 1)?, bound(*until, 0)?);
-    let gaps = past.walk(&range, (first, last.min(past.newest())), true, &mut |revision, _| {
-        let row = (!revision.keys.is_empty()).then(|| row(&revision));
-        let row = row.filter(|row| client.as_deref().is_none_or(|client| is_by(row, client)));
-        let is_full = report.rows.len() >= (*limit).clamp(1, ROWS_MAX) || bytes > DIFFS_BYTES_MAX;
-        if is_full && row.is_some() || began.elapsed() > SEARCH_TIMEOUT {
-            report.more_until = Some(revision.revision);
-            return ControlFlow::Break(());
-        }
-        if *diff && row.is_some() {
-            let keys: Vec<_> = revision.keys.iter().take(DIFF_KEYS_MAX).map(Value::of).collect();
-            bytes += keys.iter().map(|(key, value)| key.len() + value.bytes()).sum::<usize>();
-            shown.push(keys);
-        }
-        report.rows.extend(row);
-        ControlFlow::Continue(())
-    })?;
+    let gaps = past.walk_revisions(
+        &range,
+        (first, last.min(past.newest_revision())),
+        true,
+        &mut |revision, _| {
+            let row = (!revision.keys.is_empty()).then(|| history_row(&revision));
+            let row =
+                row.filter(|row| client.as_deref().is_none_or(|client| is_written_by(row, client)));
+            let is_full = report.rows.len() >= (*limit).clamp(1, REPORT_ROWS_MAX)
+                || bytes > DIFF_TOTAL_BYTES_MAX;
+            if is_full && row.is_some() || began.elapsed() > HISTORY_SEARCH_TIMEOUT {
+                report.more_until = Some(revision.revision);
+                return ControlFlow::Break(());
+            }
+            if *diff && row.is_some() {
+                let keys: Vec<_> = revision
+                    .keys
+                    .iter()
+                    .take(DIFF_KEYS_MAX)
+                    .map(DiffValue::with_key_from)
+                    .collect();
+                bytes +=
+                    keys.iter().map(|(key, value)| key.len() + value.text_bytes()).sum::<usize>();
+                shown.push(keys);
+            }
+            report.rows.extend(row);
+            ControlFlow::Continue(())
+        },
+    )?;
     report.rows.reverse();
     shown.reverse();
     if *diff && let Err(why) = add_diffs(past, &range, &mut report.rows, &shown) {
         report.notes.push(format!("There are no diffs: {why}."));
     }
-    report.notes.extend(notes(past, &report, &gaps));
+    report.notes.extend(missing_history_notes(past, &report, &gaps));
     Ok(report)
 }
 
-fn notes(past: &HistoryReader, report: &Report, gaps: &[(i64, i64)]) -> Vec<String> {
+fn missing_history_notes(
+    past: &HistoryReader,
+    report: &Report,
+    gaps: &[(i64, i64)],
+) -> Vec<String> {
     let gap = |(from, to): &(i64, i64)| match from {
         2 => format!("The changes up to revision {to} are not kept."),
         _ => format!("The changes of revisions {from} to {to} are not kept."),
@@ -160,13 +180,13 @@ fn notes(past: &HistoryReader, report: &Report, gaps: &[(i64, i64)]) -> Vec<Stri
     notes
 }
 
-fn is_by(row: &Row, client: &str) -> bool {
+fn is_written_by(row: &Row, client: &str) -> bool {
     row.by == client
         || row.user.as_deref() == Some(client)
         || row.address.is_some() && client.parse().ok() == row.address
 }
 
-pub(crate) fn row(revision: &Revision) -> Row {
+pub(crate) fn history_row(revision: &Revision) -> Row {
     let keys = &revision.keys;
     let deletes = keys.iter().filter(|kv| kv.version == 0).count();
     let (puts, first) = (keys.len() - deletes, keys.first().map_or(&[][..], |kv| &kv.key));
@@ -214,7 +234,7 @@ pub(crate) fn row(revision: &Revision) -> Row {
 
 /// A key's value, in the form that a diff needs.
 #[derive(Clone, Default)]
-enum Value {
+enum DiffValue {
     #[default]
     Absent,
     Text(String),
@@ -222,31 +242,31 @@ enum Value {
     Other(usize),
 }
 
-impl Value {
-    fn of(kv: &KeyValue) -> (Bytes, Value) {
+impl DiffValue {
+    fn with_key_from(kv: &KeyValue) -> (Bytes, DiffValue) {
         let is_text =
             |text: &&str| !text.contains(|c: char| c.is_control() && !"\n\r\t".contains(c));
         let value = match str::from_utf8(&kv.value)
             .ok()
-            .filter(|it| it.len() <= DIFF_BYTES_MAX)
+            .filter(|it| it.len() <= DIFF_VALUE_BYTES_MAX)
             .filter(is_text)
         {
-            _ if kv.version == 0 => Value::Absent,
-            Some(text) => Value::Text(text.to_owned()),
-            None => Value::Other(kv.value.len()),
+            _ if kv.version == 0 => DiffValue::Absent,
+            Some(text) => DiffValue::Text(text.to_owned()),
+            None => DiffValue::Other(kv.value.len()),
         };
         (Bytes::copy_from_slice(&kv.key), value)
     }
 
-    fn bytes(&self) -> usize {
-        if let Value::Text(text) = self { text.len() } else { 0 }
+    fn text_bytes(&self) -> usize {
+        if let DiffValue::Text(text) = self { text.len() } else { 0 }
     }
 
-    fn text(&self) -> String {
+    fn display_text(&self) -> String {
         match self {
-            Value::Absent => String::new(),
-            Value::Text(text) => format!("{}\n", text.strip_suffix('\n').unwrap_or(text)),
-            Value::Other(bytes) => {
+            DiffValue::Absent => String::new(),
+            DiffValue::Text(text) => format!("{}\n", text.strip_suffix('\n').unwrap_or(text)),
+            DiffValue::Other(bytes) => {
                 format!("({}, binary or too large to show)\n", size(*bytes as u64))
             }
         }
@@ -259,7 +279,7 @@ fn add_diffs(
     past: &HistoryReader,
     range: &KeyRange,
     rows: &mut [Row],
-    shown: &[Vec<(Bytes, Value)>],
+    shown: &[Vec<(Bytes, DiffValue)>],
 ) -> Result<()> {
     let Some((first, last)) = rows.first().zip(rows.last()) else { return Ok(()) };
     let (first, last) = (first.revision, last.revision);
@@ -268,10 +288,12 @@ fn add_diffs(
     // For each key, the revision whose diff still needs the key's previous value.
     let mut waiting: BTreeMap<Bytes, i64> = BTreeMap::new();
     let mut before = BTreeMap::new();
-    let gaps = past.newest_first(range, (first, last), &mut |revision, _| {
+    let gaps = past.visit_revisions_newest_first(range, (first, last), &mut |revision, _| {
         for kv in revision.keys.iter().rev() {
             before.extend(
-                waiting.remove_entry(&kv.key).map(|(key, of)| ((of, key), Value::of(kv).1)),
+                waiting
+                    .remove_entry(&kv.key)
+                    .map(|(key, of)| ((of, key), DiffValue::with_key_from(kv).1)),
             );
         }
         let keys = places.get(&revision.revision).into_iter().flat_map(|keys| keys.iter());
@@ -282,22 +304,22 @@ fn add_diffs(
     if !gaps.is_empty() {
         return Err(Fault::NotCovered.error("the changes span a gap; narrow them with --since", ""));
     }
-    for (key, kv) in past.values(&waiting, first - 1)? {
-        before.insert((waiting[&key], key), Value::of(&kv).1);
+    for (key, kv) in past.values_at_revision(&waiting, first - 1)? {
+        before.insert((waiting[&key], key), DiffValue::with_key_from(&kv).1);
     }
     for (row, keys) in rows.iter_mut().zip(shown) {
-        let diff = |(key, new): &(Bytes, Value)| {
+        let diff = |(key, new): &(Bytes, DiffValue)| {
             let old = before.get(&(row.revision, key.clone())).cloned().unwrap_or_default();
-            Diff { key: key_text(key), lines: lines(&old, new) }
+            Diff { key: key_text(key), lines: diff_lines(&old, new) }
         };
         row.diffs = keys.iter().map(diff).collect();
     }
     Ok(())
 }
 
-fn lines(old: &Value, new: &Value) -> Vec<String> {
-    let (before, after) = (old.text(), new.text());
-    if matches!((old, new), (Value::Other(_), Value::Other(_))) {
+fn diff_lines(old: &DiffValue, new: &DiffValue) -> Vec<String> {
+    let (before, after) = (old.display_text(), new.display_text());
+    if matches!((old, new), (DiffValue::Other(_), DiffValue::Other(_))) {
         return vec![format!("-{}", before.trim_end()), format!("+{}", after.trim_end())];
     }
     let diff = TextDiff::configure().timeout(Duration::from_millis(50)).diff_lines(&before, &after);

@@ -1,5 +1,5 @@
 //! [`Host`]: the clocks, the threads and the disk space of the archive, which the simulator
-//! replaces; and [`Job`], work on such a thread.
+//! replaces; and [`BackgroundJob`], work on such a thread.
 
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -37,30 +37,33 @@ impl Host for SystemClock {
 
 impl dyn Host {
     /// Returns the wall-clock time in Unix milliseconds. The clock may be wrong.
-    pub(crate) fn millis(&self) -> i64 {
+    pub(crate) fn unix_millis(&self) -> i64 {
         i64::try_from(self.time().as_millis()).unwrap_or(0)
     }
 }
 
 /// Background work on its own thread, for tasks too slow to run between two uploads of changes.
-pub(crate) struct Job<T> {
+pub(crate) struct BackgroundJob<T> {
     outcome: Receiver<Result<T>>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl<T: Send + 'static> Job<T> {
-    pub(crate) fn begin(
+impl<T: Send + 'static> BackgroundJob<T> {
+    pub(crate) fn spawn(
         host: &dyn Host,
         name: &str,
         work: impl FnOnce() -> Result<T> + Send + 'static,
-    ) -> Result<Job<T>> {
+    ) -> Result<BackgroundJob<T>> {
         let (sender, outcome) = channel();
         let thread = host.spawn(name, Box::new(move || drop(sender.send(work()))));
-        Ok(Job { outcome, thread: thread.map_err(|why| Error::io("start a thread", &why))? })
+        Ok(BackgroundJob {
+            outcome,
+            thread: thread.map_err(|why| Error::io("start a thread", &why))?,
+        })
     }
 
     /// Waits up to `limit` for the result. Returns `None` if the work is still running.
-    pub(crate) fn wait(&self, limit: Duration) -> Option<Result<T>> {
+    pub(crate) fn wait_for_result(&self, limit: Duration) -> Option<Result<T>> {
         match self.outcome.recv_timeout(limit) {
             Ok(outcome) => Some(outcome),
             Err(RecvTimeoutError::Timeout) => None,

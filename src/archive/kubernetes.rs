@@ -11,9 +11,9 @@ use serde::{Deserialize, Serialize};
 
 use kat_proto::mvccpb::KeyValue;
 
-pub(crate) const REGISTRY: &str = "/registry/";
+pub(crate) const REGISTRY_KEY_PREFIX: &str = "/registry/";
 /// The magic prefix of a Kubernetes object that is stored as protobuf.
-const MAGIC: &[u8] = b"k8s\0";
+const PROTOBUF_MAGIC: &[u8] = b"k8s\0";
 
 /// The kinds of owners that recreate a missing pod. A `Node` recreates the mirror of a static pod.
 const POD_CONTROLLERS: [(&str, &str); 5] = [
@@ -42,17 +42,17 @@ pub struct Object {
 
 /// The fields of a Kubernetes object's `metadata` that an undo needs.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Metadata {
+pub(crate) struct ObjectMetadata {
     pub(crate) uid: String,
     /// Whether the object has a `deletionTimestamp`.
     pub(crate) is_terminating: bool,
-    pub(crate) owners: Vec<Owner>,
+    pub(crate) owners: Vec<OwnerReference>,
     labels: BTreeMap<String, String>,
 }
 
 /// Kubernetes' `runtime.Unknown`: the protobuf envelope around a stored object.
 #[derive(Message)]
-struct Envelope {
+struct ProtobufEnvelope {
     #[prost(message, optional, tag = "1")]
     kind: Option<TypeMeta>,
     #[prost(bytes = "bytes", tag = "2")]
@@ -68,7 +68,7 @@ struct TypeMeta {
 }
 
 #[derive(Message)]
-struct Contents {
+struct ObjectWithMetadata {
     #[prost(message, optional, tag = "1")]
     metadata: Option<ObjectMeta>,
 }
@@ -86,13 +86,13 @@ struct ObjectMeta {
     #[prost(btree_map = "string, string", tag = "11")]
     labels: BTreeMap<String, String>,
     #[prost(message, repeated, tag = "13")]
-    owner_references: Vec<Owner>,
+    owner_references: Vec<OwnerReference>,
 }
 
 /// Kubernetes' `OwnerReference`.
 #[derive(Message, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(crate) struct Owner {
+pub(crate) struct OwnerReference {
     #[prost(string, tag = "1")]
     pub(crate) kind: String,
     #[prost(string, tag = "3")]
@@ -120,9 +120,9 @@ struct PodStatus {
 impl Object {
     /// Parses a stored value. Returns `None` unless it is a Kubernetes object in protobuf.
     pub fn read(value: &[u8]) -> Option<Object> {
-        let envelope = Envelope::decode(value.strip_prefix(MAGIC)?).ok()?;
+        let envelope = ProtobufEnvelope::decode(value.strip_prefix(PROTOBUF_MAGIC)?).ok()?;
         let TypeMeta { api_version, kind } = envelope.kind?;
-        let contents = Contents::decode(envelope.object).ok().unwrap_or_default();
+        let contents = ObjectWithMetadata::decode(envelope.object).ok().unwrap_or_default();
         let ObjectMeta { name, namespace, .. } = contents.metadata.unwrap_or_default();
         Some(Object { api_version, kind, namespace, name })
     }
@@ -136,13 +136,15 @@ impl std::fmt::Display for Object {
     }
 }
 
-impl Metadata {
+impl ObjectMetadata {
     /// Parses the metadata of an object in protobuf or JSON. Returns `None` for other values, such
     /// as an encrypted object.
-    pub(crate) fn read(value: &[u8]) -> Option<Metadata> {
-        if let Some(envelope) = value.strip_prefix(MAGIC) {
-            let meta = Contents::decode(Envelope::decode(envelope).ok()?.object).ok()?.metadata?;
-            return Some(Metadata {
+    pub(crate) fn parse(value: &[u8]) -> Option<ObjectMetadata> {
+        if let Some(envelope) = value.strip_prefix(PROTOBUF_MAGIC) {
+            let meta = ObjectWithMetadata::decode(ProtobufEnvelope::decode(envelope).ok()?.object)
+                .ok()?
+                .metadata?;
+            return Some(ObjectMetadata {
                 uid: meta.uid,
                 is_terminating: meta.deletion_timestamp.is_some(),
                 owners: meta.owner_references,
@@ -151,7 +153,7 @@ impl Metadata {
         }
         let object: serde_json::Value = serde_json::from_slice(value).ok()?;
         let meta = object.get("metadata")?;
-        Some(Metadata {
+        Some(ObjectMetadata {
             uid: meta["uid"].as_str().unwrap_or_default().to_owned(),
             is_terminating: meta["deletionTimestamp"].is_string(),
             owners: Vec::deserialize(&meta["ownerReferences"]).unwrap_or_default(),
@@ -162,13 +164,13 @@ impl Metadata {
 
 /// Returns whether a key holds a Kubernetes object whose deletion has begun.
 pub(crate) fn is_terminating(kv: &KeyValue) -> bool {
-    kv.key.starts_with(REGISTRY.as_bytes())
-        && Metadata::read(&kv.value).is_some_and(|it| it.is_terminating)
+    kv.key.starts_with(REGISTRY_KEY_PREFIX.as_bytes())
+        && ObjectMetadata::parse(&kv.value).is_some_and(|it| it.is_terminating)
 }
 
 /// Returns whether Kubernetes' own controllers recreate an object after its deletion.
-pub(crate) fn is_recreated(resource: &str, value: &[u8]) -> bool {
-    let Metadata { owners, labels, .. } = Metadata::read(value).unwrap_or_default();
+pub(crate) fn is_recreated_by_controller(resource: &str, value: &[u8]) -> bool {
+    let ObjectMetadata { owners, labels, .. } = ObjectMetadata::parse(value).unwrap_or_default();
     match resource {
         "events" => true,
         "endpointslices" | "services/endpoints" => {
@@ -177,7 +179,7 @@ pub(crate) fn is_recreated(resource: &str, value: &[u8]) -> bool {
         "pods" => {
             owners.iter().filter(|it| it.controller).any(|it| match (&*it.api_version, &*it.kind) {
                 ("batch/v1", "Job") => {
-                    !matches!(phase(value).as_deref(), Some("Succeeded" | "Failed"))
+                    !matches!(pod_phase(value).as_deref(), Some("Succeeded" | "Failed"))
                 }
                 owner => POD_CONTROLLERS.contains(&owner),
             })
@@ -186,9 +188,11 @@ pub(crate) fn is_recreated(resource: &str, value: &[u8]) -> bool {
     }
 }
 
-fn phase(pod: &[u8]) -> Option<String> {
-    if let Some(envelope) = pod.strip_prefix(MAGIC) {
-        return Some(Pod::decode(Envelope::decode(envelope).ok()?.object).ok()?.status?.phase);
+fn pod_phase(pod: &[u8]) -> Option<String> {
+    if let Some(envelope) = pod.strip_prefix(PROTOBUF_MAGIC) {
+        return Some(
+            Pod::decode(ProtobufEnvelope::decode(envelope).ok()?.object).ok()?.status?.phase,
+        );
     }
     let object: serde_json::Value = serde_json::from_slice(pod).ok()?;
     object["status"]["phase"].as_str().map(str::to_owned)
@@ -196,8 +200,8 @@ fn phase(pod: &[u8]) -> Option<String> {
 
 /// Returns a key's resource type, such as `pods`, if the key is in `namespace` or is that
 /// namespace.
-pub(crate) fn resource<'a>(key: &'a [u8], namespace: &str) -> Option<&'a str> {
-    let path = str::from_utf8(key).ok()?.strip_prefix(REGISTRY)?;
+pub(crate) fn resource_in_namespace<'a>(key: &'a [u8], namespace: &str) -> Option<&'a str> {
+    let path = str::from_utf8(key).ok()?.strip_prefix(REGISTRY_KEY_PREFIX)?;
     let (first, rest) = path.split_once('/')?;
     if first == "namespaces" {
         return (rest == namespace).then_some(first);
@@ -226,7 +230,11 @@ mod tests {
             ("example.com/web/global", None),
             ("example.com/widgets/web", None),
         ] {
-            assert_eq!(resource(format!("{REGISTRY}{key}").as_bytes(), "web"), expected, "{key}");
+            assert_eq!(
+                resource_in_namespace(format!("{REGISTRY_KEY_PREFIX}{key}").as_bytes(), "web"),
+                expected,
+                "{key}"
+            );
         }
     }
 
@@ -235,16 +243,17 @@ mod tests {
         let json = br#"{"metadata":{"uid":"u","deletionTimestamp":"1970-01-01T00:00:07Z",
             "ownerReferences":[{}]}}"#;
         let protobuf = b"k8s\0\x12\x0b\x0a\x09\x2a\x01u\x4a\x02\x08\x07\x6a\x00";
-        let (uid, owners) = ("u".to_owned(), vec![Owner::default()]);
-        let expected = Metadata { uid, is_terminating: true, owners, labels: BTreeMap::new() };
-        assert_eq!(Metadata::read(json).as_ref(), Some(&expected));
-        assert_eq!(Metadata::read(protobuf), Some(expected));
-        assert_eq!(Metadata::read(b"k8s:enc:aescbc:v1:a:..."), None);
+        let (uid, owners) = ("u".to_owned(), vec![OwnerReference::default()]);
+        let expected =
+            ObjectMetadata { uid, is_terminating: true, owners, labels: BTreeMap::new() };
+        assert_eq!(ObjectMetadata::parse(json).as_ref(), Some(&expected));
+        assert_eq!(ObjectMetadata::parse(protobuf), Some(expected));
+        assert_eq!(ObjectMetadata::parse(b"k8s:enc:aescbc:v1:a:..."), None);
     }
 
     #[test]
     fn the_phase_of_a_pod_is_read_from_protobuf() {
-        assert_eq!(phase(b"k8s\0\x12\x0a\x1a\x08\x0a\x06Failed").as_deref(), Some("Failed"));
+        assert_eq!(pod_phase(b"k8s\0\x12\x0a\x1a\x08\x0a\x06Failed").as_deref(), Some("Failed"));
     }
 
     /// A pod as the API server of Kubernetes writes it, with few fields.

@@ -16,9 +16,9 @@ use sha2::{Digest as _, Sha256};
 
 use crate::error::{Error, Fault, Result};
 use crate::listing::ListingDepth;
-use crate::names::{Entry, Kind, Name, parse_timeline_name, timeline_name};
+use crate::names::{Entry, Name, ObjectKind, parse_timeline_name, timeline_name};
 use crate::objects::Archive;
-use crate::past::{all_keys, scan_store};
+use crate::past::{all_keys_range, scan_store};
 use crate::replay::Replay;
 use crate::restore::RESTORE_REVISION_BUMP;
 use crate::room::Scratch;
@@ -44,7 +44,7 @@ pub(crate) enum NewTimelineReason {
 
 /// How a member's history relates to the history in a timeline.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Relation {
+pub(crate) enum HistoryRelation {
     Same,
     /// The member's cluster has replaced the timeline's cluster. The text says how.
     Continues(&'static str),
@@ -54,14 +54,14 @@ pub(crate) enum Relation {
 }
 
 /// Returns the facts that identify a member's history, as of a revision that it has applied.
-pub(crate) fn of(replica: &Replica, revision: i64) -> Lineage {
+pub(crate) fn member_lineage(replica: &Replica, revision: i64) -> Lineage {
     replica.complete_history();
     let history = replica.history().map(|it| vec![it.revision, it.checksum, it.run]);
     Lineage {
         cluster: replica.identity().cluster.0,
         history: history.unwrap_or_default(),
         voters: replica.reader().voters().iter().map(|voter| voter.0).collect(),
-        checksums: checksums(replica.reader(), revision),
+        checksums: recent_revision_checksums(replica.reader(), revision),
         removed: replica.reader().removed_members().iter().map(|member| member.0).collect(),
         keys: Some(replica.reader().keys_total()),
     }
@@ -69,9 +69,9 @@ pub(crate) fn of(replica: &Replica, revision: i64) -> Lineage {
 
 /// Returns checksums of the puts in the latest revisions up to `last`. Deletions are left out,
 /// because a compaction removes those of its own revision.
-fn checksums(reader: &Reader, last: i64) -> BTreeMap<i64, u64> {
+fn recent_revision_checksums(reader: &Reader, last: i64) -> BTreeMap<i64, u64> {
     let checksum = |revision: i64| {
-        let history = reader.history(&all_keys(), ids::Revision(revision), 1).ok()?;
+        let history = reader.history(&all_keys_range(), ids::Revision(revision), 1).ok()?;
         let changes = history.changes.iter().filter(|it| it.revision.0 == revision);
         let puts = changes.flat_map(|it| &it.events).filter(|event| !event.deleted);
         let hash = puts.fold(Sha256::new(), |hash, put| hash.chain_update(put.kv.encode_to_vec()));
@@ -82,8 +82,12 @@ fn checksums(reader: &Reader, last: i64) -> BTreeMap<i64, u64> {
 
 /// Compares the history of a member that has applied all committed entries with `archived`, the
 /// lineage of an archive object that ends at `revision`.
-pub(crate) fn relation(replica: &Replica, archived: &Lineage, revision: i64) -> Relation {
-    let (own, member) = (of(replica, revision), replica.identity().member.0);
+pub(crate) fn compare_with_lineage(
+    replica: &Replica,
+    archived: &Lineage,
+    revision: i64,
+) -> HistoryRelation {
+    let (own, member) = (member_lineage(replica, revision), replica.identity().member.0);
     let history = |numbers: &[u64]| match *numbers {
         [revision, checksum, run] => Some(History { revision, checksum, run }),
         _ => None,
@@ -107,47 +111,53 @@ pub(crate) fn relation(replica: &Replica, archived: &Lineage, revision: i64) -> 
         || is_unproven
         || histories.is_some_and(|(own, archived)| own.conflicts_with(archived))
     {
-        Relation::Foreign
+        HistoryRelation::Foreign
     } else if own.voters.iter().chain([&member]).any(has_removed) {
-        Relation::Diverged("that cluster has removed members of this one")
+        HistoryRelation::Diverged("that cluster has removed members of this one")
     } else if own.cluster != archived.cluster {
-        Relation::Continues("the cluster was recovered")
+        HistoryRelation::Continues("the cluster was recovered")
     } else if own.voters.len() == 1 && archived.voters.len() > 1 {
         // The removed voters may have kept running too.
-        Relation::Continues("all other voters were removed")
+        HistoryRelation::Continues("all other voters were removed")
     } else if is_older {
-        Relation::Diverged("the store is older than the archive")
+        HistoryRelation::Diverged("the store is older than the archive")
     } else if has_others {
-        Relation::Diverged("the store has other writes than the archive")
+        HistoryRelation::Diverged("the store has other writes than the archive")
     } else {
-        Relation::Same
+        HistoryRelation::Same
     }
 }
 
 /// Compares a member's history with a timeline's. Marks damaged objects that it reads, in memory.
-fn relation_to(archive: &Archive, replica: &Replica, timeline: &mut Timeline) -> Result<Relation> {
-    let is_own = timeline.name.ends_with(&next_name(replica, 0)[4..]);
-    let Some(tip) = timeline.tip().cloned() else {
+fn compare_with_timeline(
+    archive: &Archive,
+    replica: &Replica,
+    timeline: &mut Timeline,
+) -> Result<HistoryRelation> {
+    let is_own = timeline.name.ends_with(&own_timeline_name(replica, 0)[4..]);
+    let Some(tip) = timeline.newest_upload().cloned() else {
         // The timeline has no data yet: another member has just begun it.
-        let origin = timeline.origin.as_ref().filter(|_| is_own).map(|it| archive.read(it));
+        let origin = timeline.origin.as_ref().filter(|_| is_own).map(|it| archive.read_object(it));
         let origin = match origin.transpose() {
             Err(why) if why.fault == Fault::Damaged => None,
             read => read?.and_then(|it| it.lineage),
         };
         let is_own = is_own
             && origin.is_none_or(|it| {
-                relation(replica, &it, replica.reader().revision()) == Relation::Same
+                compare_with_lineage(replica, &it, replica.reader().revision())
+                    == HistoryRelation::Same
             });
-        return Ok(if is_own { Relation::Same } else { Relation::Foreign });
+        return Ok(if is_own { HistoryRelation::Same } else { HistoryRelation::Foreign });
     };
     let mut reader = archive.clone();
     if !tip.name.is_encrypted {
         reader.settings.key = Key::None;
     }
     let has_all = replica.reader().revision() >= tip.name.to;
-    let state = timeline.all(Kind::State).next_back().filter(|it| **it != tip).cloned();
+    let state =
+        timeline.objects_of_kind(ObjectKind::State).next_back().filter(|it| **it != tip).cloned();
     for Entry { name, bytes } in [Some(tip.clone()), state].into_iter().flatten() {
-        let lineage = match reader.read(&Entry { name: name.clone(), bytes }) {
+        let lineage = match reader.read_object(&Entry { name: name.clone(), bytes }) {
             Ok(object) => object.lineage.unwrap_or_default(),
             Err(why) if why.fault == Fault::Damaged => {
                 timeline.marks.insert(name.damage_marker());
@@ -155,19 +165,21 @@ fn relation_to(archive: &Archive, replica: &Replica, timeline: &mut Timeline) ->
             }
             Err(why) => return Err(why),
         };
-        return Ok(match relation(replica, &lineage, name.to) {
-            Relation::Same if !has_all => Relation::Diverged("the store is older than the archive"),
-            Relation::Same if archive.is_encrypted() && !tip.name.is_encrypted => {
-                Relation::Continues("the last one is not encrypted")
+        return Ok(match compare_with_lineage(replica, &lineage, name.to) {
+            HistoryRelation::Same if !has_all => {
+                HistoryRelation::Diverged("the store is older than the archive")
+            }
+            HistoryRelation::Same if archive.is_encrypted() && !tip.name.is_encrypted => {
+                HistoryRelation::Continues("the last one is not encrypted")
             }
             relation => relation,
         });
     }
     let may_continue = is_own && has_all && replica.status().applied.0 >= tip.name.index;
     Ok(if may_continue {
-        Relation::Continues("the last one cannot be read")
+        HistoryRelation::Continues("the last one cannot be read")
     } else {
-        Relation::Foreign
+        HistoryRelation::Foreign
     })
 }
 
@@ -176,7 +188,7 @@ fn relation_to(archive: &Archive, replica: &Replica, timeline: &mut Timeline) ->
 ///
 /// # Errors
 /// Fails if the archive belongs to another cluster, or is encrypted with another key.
-pub(crate) fn choose(
+pub(crate) fn choose_timeline(
     archive: &Archive,
     replica: &Replica,
     (all, cause): (&[Timeline], Option<NewTimelineReason>),
@@ -186,9 +198,9 @@ pub(crate) fn choose(
     for timeline in all.iter().filter(|_| cause != Some(NewTimelineReason::Forked)) {
         let mut timeline = timeline.clone();
         let is_last = all.last().is_some_and(|last| last.name == timeline.name);
-        match relation_to(archive, replica, &mut timeline) {
-            Ok(Relation::Foreign) => {}
-            Ok(_) if timeline.tip().is_none() && (cause.is_some() || !is_last) => {}
+        match compare_with_timeline(archive, replica, &mut timeline) {
+            Ok(HistoryRelation::Foreign) => {}
+            Ok(_) if timeline.newest_upload().is_none() && (cause.is_some() || !is_last) => {}
             Ok(relation) => {
                 kin.push((relation, timeline));
                 locked = None;
@@ -200,11 +212,12 @@ pub(crate) fn choose(
     // After a compaction, a copy's timeline may match too. The member's own has the highest
     // revision.
     let best = kin.iter().max_by_key(|(relation, timeline)| {
-        let fit = (*relation == Relation::Same, matches!(relation, Relation::Continues(_)));
-        (fit, timeline.tip().map(|tip| tip.name.to))
+        let fit =
+            (*relation == HistoryRelation::Same, matches!(relation, HistoryRelation::Continues(_)));
+        (fit, timeline.newest_upload().map(|tip| tip.name.to))
     });
     let (parent, why) = match (cause, best, all.last()) {
-        (None, Some((Relation::Same, own)), _) => return Ok(own.clone()),
+        (None, Some((HistoryRelation::Same, own)), _) => return Ok(own.clone()),
         // A later timeline with another key may be the member's own.
         (_, Some(_), _) if locked.is_some() => return Err(locked.expect("it is set")),
         (Some(NewTimelineReason::Forked), ..) => {
@@ -213,13 +226,13 @@ pub(crate) fn choose(
         (Some(NewTimelineReason::Forced), Some((_, old)), _) => {
             (Some(old), "the member has forced a new cluster")
         }
-        (_, Some((Relation::Continues(how), old)), _) => (Some(old), *how),
-        (_, Some((Relation::Diverged(how), _)), _) => (None, *how),
+        (_, Some((HistoryRelation::Continues(how), old)), _) => (Some(old), *how),
+        (_, Some((HistoryRelation::Diverged(how), _)), _) => (None, *how),
         (.., None) => (None, "the archive is empty"),
         (.., Some(last)) if replica.history().is_some_and(|it| it.revision == 0) => {
-            return Err(locked.unwrap_or_else(|| foreign(archive, last)));
+            return Err(locked.unwrap_or_else(|| foreign_archive_error(archive, last)));
         }
-        _ => match (restored_from(archive, replica, all, scratch)?, locked) {
+        _ => match (find_restore_source_timeline(archive, replica, all, scratch)?, locked) {
             (None, Some(locked)) => return Err(locked),
             (None, None) => (None, "the archive has none of this history"),
             (parent, _) => (parent, "it was restored"),
@@ -227,11 +240,11 @@ pub(crate) fn choose(
     };
     let last =
         all.iter().filter_map(|it| parse_timeline_name(&it.name)).map(|(number, _)| number).max();
-    let mut own = Timeline::new(next_name(replica, last.unwrap_or(0) + 1));
-    let end = parent.and_then(Timeline::tip).map_or(1, |tip| tip.name.to);
-    own.marks.insert(archive.name(
+    let mut own = Timeline::new(own_timeline_name(replica, last.unwrap_or(0) + 1));
+    let end = parent.and_then(Timeline::newest_upload).map_or(1, |tip| tip.name.to);
+    own.marks.insert(archive.new_object_name(
         &own.name,
-        Kind::Origin,
+        ObjectKind::Origin,
         end,
         parent.map_or(0, Timeline::number),
     ));
@@ -240,7 +253,7 @@ pub(crate) fn choose(
     Ok(own)
 }
 
-fn foreign(archive: &Archive, last: &Timeline) -> Error {
+fn foreign_archive_error(archive: &Archive, last: &Timeline) -> Error {
     let (place, name) = (&archive.settings.location, &last.name);
     let what = format!(
         "the archive {place} holds an earlier or another cluster (timeline {name}), so this one, \
@@ -253,32 +266,33 @@ fn foreign(archive: &Archive, last: &Timeline) -> Error {
 
 /// Finds the timeline from which this member's store was restored: the one that holds the store's
 /// last write before the restore.
-fn restored_from<'a>(
+fn find_restore_source_timeline<'a>(
     archive: &Archive,
     replica: &Replica,
     all: &'a [Timeline],
     scratch: &Scratch,
 ) -> Result<Option<&'a Timeline>> {
     let restored = replica.history().and_then(|it| i64::try_from(it.revision).ok());
-    let highest = all.iter().map(Timeline::known_revision).max().unwrap_or(0);
+    let highest = all.iter().map(Timeline::highest_known_revision).max().unwrap_or(0);
     let (bound, mut last) = (restored.unwrap_or(highest), KeyValue::default());
-    scan_store(replica.reader(), &all_keys(), 0, &mut |kv| {
+    scan_store(replica.reader(), &all_keys_range(), 0, &mut |kv| {
         if (last.mod_revision..=bound).contains(&kv.mod_revision) {
             last = kv;
         }
-        archive.check_stop()
+        archive.check_not_cancelled()
     })?;
-    let holds = |name: &Name| name.holds(last.mod_revision);
+    let holds = |name: &Name| name.contains_revision(last.mod_revision);
     let has_write = |timeline: &Timeline| match timeline.entries.iter().find(|it| holds(&it.name)) {
         Some(changes) => {
-            Ok(archive.read(changes)?.revisions.iter().any(|it| it.keys.contains(&last)))
+            Ok(archive.read_object(changes)?.revisions.iter().any(|it| it.keys.contains(&last)))
         }
         // A base has the writes of earlier timelines too.
         None if all.len() > 1 => Ok(false),
         None => {
-            let base = timeline.bases().find(|base| base.name.to >= last.mod_revision);
+            let base = timeline.complete_bases().find(|base| base.name.to >= last.mod_revision);
             let Some(base) = base else { return Ok(false) };
-            let replay = Replay::begin(archive, timeline, (base.name.to, i64::MAX), scratch)?;
+            let replay =
+                Replay::download_base(archive, timeline, (base.name.to, i64::MAX), scratch)?;
             let (row, mut is_found) = (last.encode_to_vec(), false);
             replay.scan_base(&mut |_, _, value| {
                 is_found |= value == row;
@@ -299,7 +313,7 @@ fn restored_from<'a>(
     Ok(None)
 }
 
-fn next_name(replica: &Replica, number: u32) -> Arc<str> {
+fn own_timeline_name(replica: &Replica, number: u32) -> Arc<str> {
     // Uses `checksum` and not `run`, which the members learn at different times.
     let history = replica.history().map_or(0, |it| it.checksum & u64::from(u32::MAX));
     let history = u32::try_from(history).expect("it is masked");

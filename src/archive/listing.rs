@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::error::Result;
-use crate::names::{Entry, Kind, Name};
+use crate::names::{Entry, Name, ObjectKind};
 use crate::objects::Archive;
 use crate::timeline::Timeline;
 
@@ -37,16 +37,16 @@ impl Archive {
     pub fn list(&self, reach: ListingDepth) -> Result<Vec<Timeline>> {
         let (mut bases, mut floors) = (Vec::new(), BTreeMap::<Arc<str>, i64>::new());
         let mut skip = |page: &[Entry]| {
-            let names = page.iter().map(|entry| &entry.name).filter(|name| !name.is_mark());
-            bases.extend(names.filter(|name| name.kind == Kind::Base).cloned());
+            let names = page.iter().map(|entry| &entry.name).filter(|name| !name.is_marker());
+            bases.extend(names.filter(|name| name.kind == ObjectKind::Base).cloned());
             let (first, last) = (&page.first()?.name, &page.last()?.name);
             let Name { timeline, from, to, .. } = last;
-            if reach == ListingDepth::All || last.kind != Kind::Changes || last.is_mark() {
+            if reach == ListingDepth::All || last.kind != ObjectKind::Changes || last.is_marker() {
                 return None;
             }
             bases.retain(|base| base.timeline == *timeline);
             // An object may begin before the base that it follows, so one more base is listed.
-            let needed = &bases[..needed_bases(&bases, reach)];
+            let needed = &bases[..count_bases_older_than(&bases, reach)];
             let (text, floor) = match needed.last_chunk() {
                 Some([before, base]) if *from < before.to => {
                     (format!("{:012}", before.to), base.to)
@@ -58,14 +58,14 @@ impl Archive {
             *known = floor.max(*known);
             Some(format!("{timeline}/changes-{text}"))
         };
-        let mut all = Timeline::of(self.storage.list(&mut skip)?);
+        let mut all = Timeline::group_by_timeline(self.storage.list(&mut skip)?);
         all.iter_mut().for_each(|it| it.listed_after = floors.get(&it.name).copied());
         Ok(all)
     }
 }
 
 /// Counts the base snapshots up to and including the last one that is certainly older than `reach`.
-fn needed_bases(bases: &[Name], reach: ListingDepth) -> usize {
+fn count_bases_older_than(bases: &[Name], reach: ListingDepth) -> usize {
     match reach {
         ListingDepth::All => 0,
         ListingDepth::Revision(revision) => bases.partition_point(|base| base.to < revision),
@@ -142,7 +142,7 @@ mod tests {
             (ListingDepth::Revision(i64::MAX), 950, 16),
             (ListingDepth::Time(940), 900, 21),
         ] {
-            let spans = archive.list(reach).unwrap()[0].spans();
+            let spans = archive.list(reach).unwrap()[0].restorable_spans();
             let spans: Vec<_> = spans.iter().map(|it| (it.from_revision, it.to_revision)).collect();
             assert_eq!(spans, [(first, 999)], "{reach:?}");
             assert!(pages.1.swap(0, Ordering::Relaxed) <= pages_max, "{reach:?}");

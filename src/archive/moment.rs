@@ -34,15 +34,15 @@ impl Moment {
         if let Ok(revision @ 1..) = text.parse() {
             return Ok(Moment::Revision(revision));
         }
-        if let Some(age) = age(text.strip_suffix("ago").unwrap_or(text).trim()) {
+        if let Some(age) = parse_age_millis(text.strip_suffix("ago").unwrap_or(text).trim()) {
             return Ok(Moment::Time((now.timestamp().as_millisecond() - age).max(0)));
         }
         let with_offset = text.strip_suffix(" UTC").map_or(text.to_owned(), |it| format!("{it}Z"));
         if let Ok(time) = with_offset.parse::<Timestamp>() {
             return Ok(Moment::Time(time.as_millisecond()));
         }
-        let local =
-            local(text, now).ok_or_else(|| format!("this is no time: {TIME_FORMATS_HINT}"))?;
+        let local = parse_local_time(text, now)
+            .ok_or_else(|| format!("this is no time: {TIME_FORMATS_HINT}"))?;
         let zoned = now.time_zone().to_ambiguous_zoned_datetime(local).unambiguous().ok().ok_or(
             "this local time is ambiguous or does not exist, because the clocks changed then: add \
              the offset, as in 2026-10-25T02:30:00+02:00",
@@ -52,14 +52,14 @@ impl Moment {
 }
 
 /// Parses an age such as `90s`, `2h` or `1d12h` into milliseconds.
-fn age(text: &str) -> Option<i64> {
+fn parse_age_millis(text: &str) -> Option<i64> {
     // Without a unit, `14:02:00` is a time of the day.
     let age = parse_duration(text).filter(|_| text.ends_with(char::is_alphabetic))?;
     age.as_millis().try_into().ok()
 }
 
 /// Parses a local date and time. The year or the date may be omitted, as in kat's own output.
-fn local(text: &str, now: &ZonedDateTime) -> Option<DateTime> {
+fn parse_local_time(text: &str, now: &ZonedDateTime) -> Option<DateTime> {
     // The parser would drop an offset, and the name of a time zone.
     let clock = text.rsplit([' ', 'T']).next().filter(|_| text.contains(':'));
     if text.contains('[') || clock.is_some_and(|clock| clock.contains(['+', '-', 'Z', 'z'])) {
@@ -81,19 +81,19 @@ pub fn now_millis() -> i64 {
     Timestamp::now().as_millisecond()
 }
 
-fn zoned(millis: i64) -> ZonedDateTime {
+fn to_local_time(millis: i64) -> ZonedDateTime {
     Timestamp::from_millisecond(millis).unwrap_or_default().to_zoned_datetime(TimeZone::system())
 }
 
 /// Formats Unix milliseconds with the UTC offset, so that [`Moment::parse`] reads it in any zone.
 pub fn show_time(millis: i64) -> String {
-    zoned(millis).strftime("%Y-%m-%dT%H:%M:%S%:z").to_string()
+    to_local_time(millis).strftime("%Y-%m-%dT%H:%M:%S%:z").to_string()
 }
 
 /// Formats Unix milliseconds as a local time without the year. The date is omitted if it is today,
 /// unless `needs_date` is set.
 pub fn short_time(millis: i64, needs_date: bool) -> String {
-    let time = zoned(millis);
+    let time = to_local_time(millis);
     let has_date = needs_date || time.date() != ZonedDateTime::now().date();
     time.strftime(if has_date { "%m-%d %H:%M:%S" } else { "%H:%M:%S" }).to_string()
 }

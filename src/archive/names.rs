@@ -21,14 +21,14 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
-const TIME_FORMAT: &str = "%Y%m%dT%H%M%S%.3fZ";
-const DAMAGED_PREFIX: &str = "damaged-";
+const NAME_TIME_FORMAT: &str = "%Y%m%dT%H%M%S%.3fZ";
+const DAMAGE_MARKER_PREFIX: &str = "damaged-";
 /// The exclusive upper bound of a valid revision. As in the store, it leaves room to add to a
 /// revision without overflow.
 pub(crate) const REVISION_MAX: i64 = i64::MAX / 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Kind {
+pub(crate) enum ObjectKind {
     Base,
     State,
     Changes,
@@ -39,15 +39,15 @@ pub(crate) enum Kind {
     Outlived,
 }
 
-const KINDS: [(Kind, &str); 8] = [
-    (Kind::Base, "base"),
-    (Kind::State, "state"),
-    (Kind::Changes, "changes"),
-    (Kind::Files, "files"),
-    (Kind::Verified, "verified"),
-    (Kind::Failed, "failed"),
-    (Kind::Origin, "origin"),
-    (Kind::Outlived, "outlived"),
+const OBJECT_KIND_NAMES: [(ObjectKind, &str); 8] = [
+    (ObjectKind::Base, "base"),
+    (ObjectKind::State, "state"),
+    (ObjectKind::Changes, "changes"),
+    (ObjectKind::Files, "files"),
+    (ObjectKind::Verified, "verified"),
+    (ObjectKind::Failed, "failed"),
+    (ObjectKind::Origin, "origin"),
+    (ObjectKind::Outlived, "outlived"),
 ];
 
 /// The parsed name of an archive object. Names sort in the order in which a restore applies
@@ -62,7 +62,7 @@ pub struct Name {
     /// The object's time, in Unix milliseconds. None of its revisions is later, apart from clock
     /// skew.
     pub time: i64,
-    pub(crate) kind: Kind,
+    pub(crate) kind: ObjectKind,
     /// The first revision of an object with changes. For other kinds it is `to + 1`.
     pub(crate) from: i64,
     pub(crate) is_encrypted: bool,
@@ -79,7 +79,7 @@ pub struct Entry {
 
 impl Entry {
     /// Appends this entry to a listing. Entries of one timeline share the allocation of its name.
-    pub(crate) fn add_to(mut self, entries: &mut Vec<Entry>) {
+    pub(crate) fn append_to_listing(mut self, entries: &mut Vec<Entry>) {
         if let Some(last) = entries.last().filter(|it| it.name.timeline == self.name.timeline) {
             self.name.timeline = Arc::clone(&last.name.timeline);
         }
@@ -93,16 +93,16 @@ impl Name {
         let (timeline, file) =
             text.split_once('/').filter(|(it, _)| parse_timeline_name(it).is_some())?;
         let (is_damage, file) =
-            (file.starts_with(DAMAGED_PREFIX), file.trim_start_matches(DAMAGED_PREFIX));
+            (file.starts_with(DAMAGE_MARKER_PREFIX), file.trim_start_matches(DAMAGE_MARKER_PREFIX));
         let mut parts = file.split_inclusive('Z').next()?.split('-');
         let word = parts.next()?;
-        let (kind, _) = KINDS.into_iter().find(|(_, name)| *name == word)?;
+        let (kind, _) = OBJECT_KIND_NAMES.into_iter().find(|(_, name)| *name == word)?;
         let mut revision =
             || parts.next()?.parse().ok().filter(|it| (1..REVISION_MAX).contains(it));
-        let from = if kind == Kind::Changes { Some(revision()?) } else { None };
+        let from = if kind == ObjectKind::Changes { Some(revision()?) } else { None };
         let to = revision()?;
         let (from, index) = (from.unwrap_or(to + 1), parts.next()?.parse().ok()?);
-        let time = DateTime::strptime(TIME_FORMAT, parts.next()?)
+        let time = DateTime::strptime(NAME_TIME_FORMAT, parts.next()?)
             .ok()?
             .to_zoned_datetime(TimeZone::UTC)
             .ok()?;
@@ -112,23 +112,23 @@ impl Name {
         (from <= to + 1 && name.to_string() == text).then_some(name)
     }
 
-    pub(crate) fn with(&self, kind: Kind) -> Name {
+    pub(crate) fn with_kind(&self, kind: ObjectKind) -> Name {
         Name { kind, ..self.clone() }
     }
 
     /// Returns the name of the marker object that records this object as unreadable. A base
     /// snapshot and its state object share one marker.
     pub(crate) fn damage_marker(&self) -> Name {
-        let kind = if self.kind == Kind::State { Kind::Base } else { self.kind };
+        let kind = if self.kind == ObjectKind::State { ObjectKind::Base } else { self.kind };
         Name { kind, is_damage: true, ..self.clone() }
     }
 
-    pub(crate) fn is_mark(&self) -> bool {
-        self.is_damage || self.kind >= Kind::Origin
+    pub(crate) fn is_marker(&self) -> bool {
+        self.is_damage || self.kind >= ObjectKind::Origin
     }
 
     /// Returns whether the object contains the changes of `revision`.
-    pub(crate) fn holds(&self, revision: i64) -> bool {
+    pub(crate) fn contains_revision(&self, revision: i64) -> bool {
         (self.from..=self.to).contains(&revision)
     }
 }
@@ -136,13 +136,14 @@ impl Name {
 impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Name { timeline, to, index, kind, from, .. } = self;
-        let damaged = if self.is_damage { DAMAGED_PREFIX } else { "" };
-        write!(f, "{timeline}/{damaged}{}-", KINDS[*kind as usize].1)?;
-        if *kind == Kind::Changes {
+        let damaged = if self.is_damage { DAMAGE_MARKER_PREFIX } else { "" };
+        write!(f, "{timeline}/{damaged}{}-", OBJECT_KIND_NAMES[*kind as usize].1)?;
+        if *kind == ObjectKind::Changes {
             write!(f, "{from:012}-")?;
         }
-        let time = Timestamp::from_millisecond(self.time).unwrap_or_default().strftime(TIME_FORMAT);
-        let database = if *kind == Kind::Base { ".db" } else { "" };
+        let time =
+            Timestamp::from_millisecond(self.time).unwrap_or_default().strftime(NAME_TIME_FORMAT);
+        let database = if *kind == ObjectKind::Base { ".db" } else { "" };
         let age = if self.is_encrypted { ".age" } else { "" };
         write!(f, "{to:012}-{index}-{time}{database}.zst{age}")
     }

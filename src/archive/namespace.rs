@@ -13,21 +13,24 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use crate::error::{Error, Fault, Result};
-use crate::kubernetes::{Metadata, Owner, REGISTRY, is_recreated, is_terminating, resource};
+use crate::kubernetes::{
+    ObjectMetadata, OwnerReference, REGISTRY_KEY_PREFIX, is_recreated_by_controller,
+    is_terminating, resource_in_namespace,
+};
 use crate::moment::Moment;
-use crate::past::{Keys, range_of};
-use crate::undo::{Outcome, Planner, list};
+use crate::past::{KeyValueMap, parse_key_range};
+use crate::undo::{Outcome, UndoPlanner, join_with_limit};
 use kat_core::store::{KeyRange, Reader, key_text};
 use kat_proto::etcdserverpb::RangeRequest;
 use kat_proto::mvccpb::KeyValue;
 
 /// How many revisions before a namespace's deletion are searched for deletions of its objects.
-const RECENT_REVISIONS: i64 = 5000;
+const RECENT_DELETION_REVISIONS: i64 = 5000;
 /// The most levels of owner references that are followed, since owners may form a cycle.
 const OWNER_DEPTH_MAX: usize = 16;
 
 /// Pods, and the resources that create pods. `controllers` are replication controllers.
-const WORKLOADS: [&str; 8] = [
+const WORKLOAD_RESOURCES: [&str; 8] = [
     "pods",
     "replicasets",
     "deployments",
@@ -43,7 +46,7 @@ const ADOPTED_RESOURCES: [&str; 3] = ["secrets", "configmaps", "persistentvolume
 const REPLACEABLE_RESOURCES: [&str; 3] = ["replicasets", "controllerrevisions", "leases"];
 
 /// Advice for the operator, by the resource whose objects an undo restores.
-const NOTES: [(&str, &str); 3] = [
+const NOTES_BY_RESOURCE: [(&str, &str); 3] = [
     (
         "services/specs",
         "Services get their old cluster IPs and node ports. If another service has taken one \
@@ -56,32 +59,35 @@ const NOTES: [(&str, &str); 3] = [
     ),
     ("jobs", "Jobs that had not finished start their pods again."),
 ];
-const NOTE: &str = "Only objects return. The data of deleted volumes, load balancers and other \
-                    resources outside the cluster do not.";
-const RESTART_NOTE: &str = "After the undo, restart the kube-controller-manager: its garbage \
-                       collector remembers the owners as deleted, and may delete their objects \
-                       later.";
+const EXTERNAL_DATA_NOTE: &str = "\
+    Only objects return. The data of deleted volumes, load balancers and other \
+    resources outside the cluster do not.";
+const RESTART_CONTROLLER_MANAGER_NOTE: &str = "\
+    After the undo, restart the kube-controller-manager: its garbage \
+    collector remembers the owners as deleted, and may delete their objects \
+    later.";
 
 /// The Kubernetes objects that must exist in a namespace after its deletion is undone.
 pub struct ExpectedObjects {
     namespace: String,
-    objects: Keys,
+    objects: KeyValueMap,
 }
 
 impl ExpectedObjects {
     /// Returns the keys of the expected objects that the store lacks now, each with the reason.
     pub fn lost(&self, reader: &Reader) -> BTreeMap<String, String> {
-        let lost = |old: &KeyValue| Some((key_text(&old.key), self.loss(old, reader)?.to_owned()));
+        let lost =
+            |old: &KeyValue| Some((key_text(&old.key), self.loss_reason(old, reader)?.to_owned()));
         self.objects.values().filter_map(lost).collect()
     }
 
-    fn loss(&self, old: &KeyValue, reader: &Reader) -> Option<&'static str> {
+    fn loss_reason(&self, old: &KeyValue, reader: &Reader) -> Option<&'static str> {
         let get = |revision| {
             let request = RangeRequest { key: old.key.clone(), revision, ..Default::default() };
             reader.range(&request).ok()?.kvs.pop()
         };
-        let resource = resource(&old.key, &self.namespace).unwrap_or_default();
-        let is_readable = Metadata::read(&old.value).is_some();
+        let resource = resource_in_namespace(&old.key, &self.namespace).unwrap_or_default();
+        let is_readable = ObjectMetadata::parse(&old.value).is_some();
         let Some(now) = get(0) else {
             // An encrypted EndpointSlice may be a controller's, and is deleted with its pods.
             return (is_readable || resource != "endpointslices").then_some("deleted");
@@ -90,7 +96,7 @@ impl ExpectedObjects {
         let is_updated = || {
             now.version > 1 && get(now.create_revision).is_none_or(|first| first.value == old.value)
         };
-        let is_fine = is_same(old, &now)
+        let is_fine = is_same_object(old, &now)
             || !is_readable && is_updated()
             || REPLACEABLE_RESOURCES.contains(&resource)
             || resource == "configmaps" && old.key.ends_with(b"/kube-root-ca.crt");
@@ -98,58 +104,80 @@ impl ExpectedObjects {
     }
 }
 
-impl Planner<'_> {
-    pub(crate) fn namespace(&mut self, name: &str, to: Option<Moment>) -> Result<ExpectedObjects> {
+impl UndoPlanner<'_> {
+    pub(crate) fn plan_namespace_undo(
+        &mut self,
+        name: &str,
+        to: Option<Moment>,
+    ) -> Result<ExpectedObjects> {
         let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
         if name.is_empty() || !name.chars().all(is_plain) {
             return Err(Fault::Usage.error("this is no name of a namespace", "use a-z, 0-9 and -"));
         }
-        let own = range_of(&format!("{REGISTRY}namespaces/{name}"), false);
-        let current = self.past.state(&own, self.now, &|_| true)?.remove(&own.from);
+        let own = parse_key_range(&format!("{REGISTRY_KEY_PREFIX}namespaces/{name}"), false);
+        let current = self.past.range_at_revision(&own, self.now, &|_| true)?.remove(&own.from);
         if current.as_ref().is_some_and(is_terminating) {
             let fix = "wait until it is gone; its controller would delete the objects again";
             return Err(Fault::Unsafe.error(format!("namespace {name} is still terminating"), fix));
         }
         let last = current.as_ref().map_or(self.now, |kv| kv.create_revision);
-        let ended = self.end_of_deletion(&own, name, last)?;
-        let to = self.before_deletion(&own, name, to, ended)?;
-        let mut objects =
-            self.past.state(&range_of(REGISTRY, true), to, &|key| resource(key, name).is_some())?;
-        let old = objects.get(&own.from).ok_or_else(|| unknown_start(name))?;
-        if !current.is_none_or(|current| is_same(old, &current)) {
+        let ended = self.namespace_deletion_revision(&own, name, last)?;
+        let to = self.revision_before_deletion(&own, name, to, ended)?;
+        let mut objects = self.past.range_at_revision(
+            &parse_key_range(REGISTRY_KEY_PREFIX, true),
+            to,
+            &|key| resource_in_namespace(key, name).is_some(),
+        )?;
+        let old = objects.get(&own.from).ok_or_else(|| unknown_prior_state_error(name))?;
+        if !current.is_none_or(|current| is_same_object(old, &current)) {
             let fix = format!("wait until it is gone, or delete the new one; then add --to {to}");
             return Err(Fault::Unsafe.error(format!("namespace {name} was created again"), fix));
         }
-        self.note_recent_deletions(name, (old.create_revision.max(to - RECENT_REVISIONS), to));
-        self.leave_to_controllers(&mut objects, name);
-        self.decide(&order(&objects, name), &mut objects, (to, ended))?;
+        self.note_recent_deletions(
+            name,
+            (old.create_revision.max(to - RECENT_DELETION_REVISIONS), to),
+        );
+        self.skip_recreated_objects(&mut objects, name);
+        self.plan_steps_for_keys(
+            &keys_in_restore_order(&objects, name),
+            &mut objects,
+            (to, ended),
+        )?;
         let report = &mut self.report;
-        for resource in self.steps.iter().filter_map(|step| resource(&step.key, name)) {
+        for resource in self.steps.iter().filter_map(|step| resource_in_namespace(&step.key, name))
+        {
             *report.resources.entry(resource.to_owned()).or_default() += 1;
         }
-        let notes = NOTES.iter().filter(|(resource, _)| report.resources.contains_key(*resource));
-        report
-            .notes
-            .extend(notes.map(|(_, note)| *note).chain([NOTE, RESTART_NOTE]).map(str::to_owned));
+        let notes = NOTES_BY_RESOURCE
+            .iter()
+            .filter(|(resource, _)| report.resources.contains_key(*resource));
+        report.notes.extend(
+            notes
+                .map(|(_, note)| *note)
+                .chain([EXTERNAL_DATA_NOTE, RESTART_CONTROLLER_MANAGER_NOTE])
+                .map(str::to_owned),
+        );
         objects.retain(|_, kv| kv.lease == 0);
         Ok(ExpectedObjects { namespace: name.to_owned(), objects })
     }
 
     /// Returns the last revision up to `last` that deleted the namespace's own key.
-    fn end_of_deletion(&self, own: &KeyRange, name: &str, last: i64) -> Result<i64> {
+    fn namespace_deletion_revision(&self, own: &KeyRange, name: &str, last: i64) -> Result<i64> {
         let mut ended = None;
-        self.past.newest_first(own, (0, last), &mut |it, _| {
+        self.past.visit_revisions_newest_first(own, (0, last), &mut |it, _| {
             ended = it.keys.last().filter(|kv| kv.version == 0).map(|_| it.revision);
             if ended.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
         let what = format!("neither the store nor an archive has a deletion of namespace {name}");
-        let fix = format!("check the name with: kat-agent history {REGISTRY}namespaces/ --prefix");
+        let fix = format!(
+            "check the name with: kat-agent history {REGISTRY_KEY_PREFIX}namespaces/ --prefix"
+        );
         ended.ok_or_else(|| Fault::NotCovered.error(what, fix))
     }
 
     /// Returns the last revision up to `to` at which a namespace was not yet terminating. `own` is
     /// the namespace's key, and `ended` the revision that deleted that key.
-    fn before_deletion(
+    fn revision_before_deletion(
         &mut self,
         own: &KeyRange,
         name: &str,
@@ -157,30 +185,37 @@ impl Planner<'_> {
         ended: i64,
     ) -> Result<i64> {
         let last = to.map_or(Ok(ended), |to| self.revision_at(to))?.min(ended - 1);
-        let mut values = self.past.values(&[(own.from.clone(), ())].into(), last)?;
-        match self.rewind(std::slice::from_ref(&own.from), &mut values)?.remove(&own.from) {
+        let mut values = self.past.values_at_revision(&[(own.from.clone(), ())].into(), last)?;
+        match self
+            .rewind_terminating_objects(std::slice::from_ref(&own.from), &mut values)?
+            .remove(&own.from)
+        {
             Some(began) => Ok(began - 1),
             None if to.is_some() && !values.values().any(is_terminating) => Ok(last),
-            None => Err(unknown_start(name)),
+            None => Err(unknown_prior_state_error(name)),
         }
     }
 
     /// Removes from `objects` those that controllers recreate, and those that only such objects
     /// own.
-    fn leave_to_controllers(&mut self, objects: &mut Keys, name: &str) {
+    fn skip_recreated_objects(&mut self, objects: &mut KeyValueMap, name: &str) {
         let (mut left, mut dependents) = (BTreeSet::new(), Vec::new());
         for _ in 0..OWNER_DEPTH_MAX {
             let count = objects.len();
             objects.retain(|key, kv| {
-                let Metadata { uid, owners, .. } = Metadata::read(&kv.value).unwrap_or_default();
-                if !is_recreated(resource(key, name).unwrap_or_default(), &kv.value) {
+                let ObjectMetadata { uid, owners, .. } =
+                    ObjectMetadata::parse(&kv.value).unwrap_or_default();
+                if !is_recreated_by_controller(
+                    resource_in_namespace(key, name).unwrap_or_default(),
+                    &kv.value,
+                ) {
                     if owners.is_empty() || !owners.iter().all(|it| left.contains(&it.uid)) {
                         return true;
                     }
                     dependents.push(key_text(key));
                 }
                 left.insert(uid);
-                self.report.add(Outcome::Recreated, key);
+                self.report.record_key_outcome(Outcome::Recreated, key);
                 false
             });
             if objects.len() == count {
@@ -189,7 +224,7 @@ impl Planner<'_> {
         }
         if !dependents.is_empty() {
             let note = "Left out, because their owners are created anew, with other UIDs";
-            self.report.notes.push(format!("{note}: {}.", list(dependents.into_iter())));
+            self.report.notes.push(format!("{note}: {}.", join_with_limit(dependents.into_iter())));
         }
     }
 
@@ -197,21 +232,27 @@ impl Planner<'_> {
     /// revision: `helm uninstall` and `kubectl delete -f` delete objects before their namespace.
     fn note_recent_deletions(&mut self, name: &str, revisions: (i64, i64)) {
         let (mut changes, mut matters) = (Vec::new(), BTreeMap::new());
-        let read = self.past.newest_first(&range_of(REGISTRY, true), revisions, &mut |it, _| {
-            for kv in &it.keys {
-                let Some(resource) = resource(&kv.key, name) else { continue };
-                let key = key_text(&kv.key);
-                // A deletion has no value, so judge by the resource until an older write is found.
-                let is_routine = match kv.version {
-                    0 => ["events", "pods", "endpointslices"].contains(&resource),
-                    _ => is_recreated(resource, &kv.value),
-                };
-                changes
-                    .extend((kv.version <= 1).then(|| (it.revision, key.clone(), kv.version == 0)));
-                matters.insert(key, !is_routine);
-            }
-            ControlFlow::Continue(())
-        });
+        let read = self.past.visit_revisions_newest_first(
+            &parse_key_range(REGISTRY_KEY_PREFIX, true),
+            revisions,
+            &mut |it, _| {
+                for kv in &it.keys {
+                    let Some(resource) = resource_in_namespace(&kv.key, name) else { continue };
+                    let key = key_text(&kv.key);
+                    // A deletion has no value, so judge by the resource until an older write is
+                    // found.
+                    let is_routine = match kv.version {
+                        0 => ["events", "pods", "endpointslices"].contains(&resource),
+                        _ => is_recreated_by_controller(resource, &kv.value),
+                    };
+                    changes.extend(
+                        (kv.version <= 1).then(|| (it.revision, key.clone(), kv.version == 0)),
+                    );
+                    matters.insert(key, !is_routine);
+                }
+                ControlFlow::Continue(())
+            },
+        );
         if let Err(why) = read {
             self.report.notes.push(format!("Earlier deletions in it are not known: {why}."));
         }
@@ -229,7 +270,7 @@ impl Planner<'_> {
             since.map(|(_, key, is_deletion)| (key, is_deletion)).collect();
         deleted.retain(|_, is_deletion| *is_deletion);
         if !deleted.is_empty() {
-            let (keys, to) = (list(deleted.into_keys()), first - 1);
+            let (keys, to) = (join_with_limit(deleted.into_keys()), first - 1);
             self.report.notes.push(format!(
                 "Deleted shortly before the namespace, and not part of this undo: {keys}. To bring \
                  them back too, use --namespace {name} --to {to}"
@@ -239,12 +280,12 @@ impl Planner<'_> {
 }
 
 /// Returns the keys of a namespace in the order in which they are restored.
-fn order(objects: &Keys, namespace: &str) -> Vec<Bytes> {
+fn keys_in_restore_order(objects: &KeyValueMap, namespace: &str) -> Vec<Bytes> {
     let (mut places, mut owners) = (Vec::new(), Vec::new());
     let (mut by_uid, mut unreadable) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());
     for (at, kv) in objects.values().enumerate() {
-        let resource = resource(&kv.key, namespace).unwrap_or_default();
-        let metadata = Metadata::read(&kv.value);
+        let resource = resource_in_namespace(&kv.key, namespace).unwrap_or_default();
+        let metadata = ObjectMetadata::parse(&kv.value);
         places.push((restore_rank(resource, metadata.is_some()), kv.create_revision, 0));
         if let Some(metadata) = metadata {
             by_uid.insert(metadata.uid, at);
@@ -255,7 +296,7 @@ fn order(objects: &Keys, namespace: &str) -> Vec<Bytes> {
         }
     }
     // An encrypted owner shows only its key, which has the plural of its kind.
-    let find = |Owner { uid, kind, name, .. }: &Owner| {
+    let find = |OwnerReference { uid, kind, name, .. }: &OwnerReference| {
         let kind = kind.to_lowercase();
         let mut named = unreadable.get(name.as_bytes()).into_iter().flatten();
         let found = named.find(|(resource, _)| resource.contains(kind.trim_end_matches('y')));
@@ -278,20 +319,21 @@ fn restore_rank(resource: &str, is_readable: bool) -> u8 {
         _ if resource == "namespaces" => 5,
         false if ADOPTED_RESOURCES.contains(&resource) => 4,
         false => 3,
-        true if WORKLOADS.contains(&resource) => 2,
+        true if WORKLOAD_RESOURCES.contains(&resource) => 2,
         true => u8::from(resource.contains('.')),
     }
 }
 
 /// Returns whether two values are the same Kubernetes object: equal, or with the same UID. An
 /// encrypted object has no readable UID.
-fn is_same(old: &KeyValue, new: &KeyValue) -> bool {
-    let uid =
-        |kv: &KeyValue| Metadata::read(&kv.value).map(|it| it.uid).filter(|it| !it.is_empty());
+fn is_same_object(old: &KeyValue, new: &KeyValue) -> bool {
+    let uid = |kv: &KeyValue| {
+        ObjectMetadata::parse(&kv.value).map(|it| it.uid).filter(|it| !it.is_empty())
+    };
     old.value == new.value || uid(old).is_some_and(|old| Some(old) == uid(new))
 }
 
-fn unknown_start(name: &str) -> Error {
+fn unknown_prior_state_error(name: &str) -> Error {
     let what = format!("the state of namespace {name} before its deletion is not known");
     Fault::NotCovered.error(what, "name a time or a revision before the deletion began with --to")
 }

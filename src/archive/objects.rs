@@ -14,10 +14,10 @@ use sha2::{Digest as _, Sha256};
 use tokio_util::sync::CancellationToken;
 
 use crate::codec::Codec;
-use crate::directory::Directory;
+use crate::directory::DirectoryStorage;
 use crate::error::{Error, Fault, Result};
 use crate::host::Host;
-use crate::names::{Entry, Kind, Name, REVISION_MAX, parse_timeline_name};
+use crate::names::{Entry, Name, ObjectKind, REVISION_MAX, parse_timeline_name};
 use crate::settings::{Key, Location, Settings};
 use crate::storage::{Role, Storage};
 use crate::timeline::Timeline;
@@ -25,18 +25,18 @@ use kat_core::replica::SystemClock;
 use kat_proto::kat::archive::Object;
 use kat_wire::net::chunked::ChunkedWriter;
 
-const FORMAT_VERSION: u32 = 1;
+const OBJECT_FORMAT_VERSION: u32 = 1;
 /// The size limit, in bytes before compression, of an archive object other than a base snapshot.
 pub(crate) const OBJECT_BYTES_MAX: u64 = 256 << 20;
 /// The most revisions, keys, leases and users in one object, in total. Each takes about 100 bytes
 /// of memory, even if it takes 2 in the object.
 pub(crate) const OBJECT_FIELDS_MAX: usize = 4 << 20;
-/// The most objects that are fetched at a time. `BATCH_BYTES` limits their total size.
-const BATCH_OBJECTS: usize = 16;
-const BATCH_BYTES: u64 = 4 << 20;
+/// The most objects that are fetched at a time. `READ_BATCH_BYTES_MAX` limits their total size.
+const READ_BATCH_OBJECTS_MAX: usize = 16;
+const READ_BATCH_BYTES_MAX: u64 = 4 << 20;
 /// How many leading bytes of an object a probe reads: enough for the encryption header.
-const HEAD_BYTES: u64 = 32 << 10;
-const HASH_BYTES: usize = 32;
+const PROBE_READ_BYTES: u64 = 32 << 10;
+const SHA256_BYTES: usize = 32;
 
 /// A handle for reading and writing the objects of an archive. It is cheap to clone.
 #[derive(Clone)]
@@ -74,12 +74,17 @@ impl Archive {
                 return Err(Fault::Usage.error(what, "name it with --data-dir"));
             }
             Location::Directory(path) => {
-                Arc::new(Directory::new(path.clone(), Arc::clone(&reserve)))
+                Arc::new(DirectoryStorage::new(path.clone(), Arc::clone(&reserve)))
             }
             #[cfg(feature = "full")]
             Location::Bucket { name, prefix } => {
                 let (credentials, stop) = (&settings.credentials, stop.clone());
-                Arc::new(crate::bucket::Bucket::new((name, prefix), credentials, role, stop)?)
+                Arc::new(crate::bucket::BucketStorage::new(
+                    (name, prefix),
+                    credentials,
+                    role,
+                    stop,
+                )?)
             }
             #[cfg(not(feature = "full"))]
             Location::Bucket { .. } => return Err(crate::codec::absent()),
@@ -113,19 +118,26 @@ impl Archive {
     /// # Errors
     /// Fails if the key is wrong, or if the archive cannot be read.
     pub fn check_access(&self, timeline: &Timeline) -> Result<()> {
-        timeline.tip().map_or(Ok(()), |tip| self.read(tip).map(drop))
+        timeline.newest_upload().map_or(Ok(()), |tip| self.read_object(tip).map(drop))
     }
 
     /// Checks that the start of an object can be read, and that the archive key decrypts it.
-    pub(crate) fn probe(&self, entry: &Entry) -> Result<()> {
+    pub(crate) fn check_object_opens(&self, entry: &Entry) -> Result<()> {
         let (codec, name) = (Codec::of(&self.settings.key)?, &entry.name);
-        let head = Entry { bytes: entry.bytes.min(HEAD_BYTES), ..entry.clone() };
-        let head = self.storage.read_all(&[&head]).map_err(|why| why.blame_object(name))?.concat();
-        codec.decode(name, Box::new(&head[..])).map(drop).map_err(|why| why.blame_object(name))
+        let head = Entry { bytes: entry.bytes.min(PROBE_READ_BYTES), ..entry.clone() };
+        let head = self
+            .storage
+            .read_all(&[&head])
+            .map_err(|why| why.with_unreadable_object(name))?
+            .concat();
+        codec
+            .decode(name, Box::new(&head[..]))
+            .map(drop)
+            .map_err(|why| why.with_unreadable_object(name))
     }
 
     /// Returns a fingerprint of the keys that the key file has now.
-    pub(crate) fn key_id(&self) -> Result<String> {
+    pub(crate) fn key_fingerprint(&self) -> Result<String> {
         Ok(Codec::of(&self.settings.key)?.id())
     }
 
@@ -133,26 +145,32 @@ impl Archive {
         matches!(self.settings.key, Key::File(_))
     }
 
-    pub(crate) fn check_stop(&self) -> Result<()> {
+    pub(crate) fn check_not_cancelled(&self) -> Result<()> {
         if self.stop.is_cancelled() { Err(Error::interrupted()) } else { Ok(()) }
     }
 
     /// Returns the name for a new object without revisions, with the current time.
-    pub(crate) fn name(&self, timeline: &Arc<str>, kind: Kind, to: i64, index: u64) -> Name {
+    pub(crate) fn new_object_name(
+        &self,
+        timeline: &Arc<str>,
+        kind: ObjectKind,
+        to: i64,
+        index: u64,
+    ) -> Name {
         let (timeline, is_encrypted) = (Arc::clone(timeline), self.is_encrypted());
-        let time = self.host.millis();
+        let time = self.host.unix_millis();
         Name { timeline, to, index, time, kind, from: to + 1, is_encrypted, is_damage: false }
     }
 
     /// Uploads a marker: an object without content, whose name alone records a fact such as damage.
-    pub(crate) fn mark(&self, name: Name) -> Result<Entry> {
-        self.write(name, Object::default())
+    pub(crate) fn write_marker(&self, name: Name) -> Result<Entry> {
+        self.write_object(name, Object::default())
     }
 
-    pub(crate) fn write(&self, name: Name, object: Object) -> Result<Entry> {
-        let bytes =
-            Object { format: FORMAT_VERSION, name: name.to_string(), ..object }.encode_to_vec();
-        self.upload(name, &mut |sink| sink.write_all(&bytes))
+    pub(crate) fn write_object(&self, name: Name, object: Object) -> Result<Entry> {
+        let bytes = Object { format: OBJECT_FORMAT_VERSION, name: name.to_string(), ..object }
+            .encode_to_vec();
+        self.encode_and_upload(name, &mut |sink| sink.write_all(&bytes))
     }
 
     /// Uploads a base snapshot with its SHA-256 appended. Returns the object and that hash.
@@ -162,7 +180,7 @@ impl Archive {
         fill: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>,
     ) -> Result<(Entry, Bytes)> {
         let mut hash = Bytes::new();
-        let entry = self.upload(name, &mut |sink| {
+        let entry = self.encode_and_upload(name, &mut |sink| {
             hash = self.write_with_hash(sink, fill)?;
             Ok(())
         })?;
@@ -178,7 +196,7 @@ impl Archive {
     ) -> io::Result<Bytes> {
         let mut hash = Sha256::new();
         let mut chunks = ChunkedWriter::new(256 << 10, |chunk| {
-            self.check_stop()?;
+            self.check_not_cancelled()?;
             hash.update(&chunk);
             sink.write_all(&chunk)
         });
@@ -187,7 +205,7 @@ impl Archive {
         sink.write_all(&hash).map(|()| hash)
     }
 
-    fn upload(
+    fn encode_and_upload(
         &self,
         name: Name,
         fill: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>,
@@ -199,9 +217,9 @@ impl Archive {
         Ok(Entry { name, bytes: upload.finish()? })
     }
 
-    pub(crate) fn read(&self, entry: &Entry) -> Result<Object> {
+    pub(crate) fn read_object(&self, entry: &Entry) -> Result<Object> {
         let mut found = Object::default();
-        self.read_each(&[entry], &mut |_, object| {
+        self.read_each_object(&[entry], &mut |_, object| {
             found = object;
             Ok(ControlFlow::Break(()))
         })?;
@@ -210,7 +228,7 @@ impl Archive {
 
     /// Downloads and decodes `entries` in order, and passes each to `visit` until it returns
     /// `Break`.
-    pub(crate) fn read_each(
+    pub(crate) fn read_each_object(
         &self,
         mut entries: &[&Entry],
         visit: &mut dyn FnMut(&Name, Object) -> Result<ControlFlow<()>>,
@@ -220,14 +238,13 @@ impl Archive {
             let mut bytes = 0_u64;
             let fits = |entry: &&&Entry| {
                 bytes = bytes.saturating_add(entry.bytes);
-                bytes <= BATCH_BYTES
+                bytes <= READ_BATCH_BYTES_MAX
             };
-            let count = entries.iter().take(BATCH_OBJECTS).take_while(fits).count();
+            let count = entries.iter().take(READ_BATCH_OBJECTS_MAX).take_while(fits).count();
             let (batch, rest) = entries.split_at(count.max(1));
             if batch[0].bytes > 2 * OBJECT_BYTES_MAX {
-                return Err(
-                    Error::damaged(&batch[0].name, "it is too large").blame_object(&batch[0].name)
-                );
+                return Err(Error::damaged_object(&batch[0].name, "it is too large")
+                    .with_unreadable_object(&batch[0].name));
             }
             let mut fetched = match self.storage.read_all(batch) {
                 // One object of the batch is gone, but may not be needed: fetch them one by one.
@@ -235,13 +252,16 @@ impl Archive {
                 fetched => fetched?.into_iter(),
             };
             for entry in batch {
-                self.check_stop()?;
+                self.check_not_cancelled()?;
                 let alone = || Ok(self.storage.read_all(&[entry])?.concat().into());
                 let object = fetched.next().map_or_else(alone, Ok);
-                let object = object.and_then(|bytes| decode(&codec, &entry.name, &bytes));
+                let object = object.and_then(|bytes| decode_object(&codec, &entry.name, &bytes));
                 self.progress[1].fetch_add(entry.bytes, Ordering::Relaxed);
-                if visit(&entry.name, object.map_err(|why| why.blame_object(&entry.name))?)?
-                    .is_break()
+                if visit(
+                    &entry.name,
+                    object.map_err(|why| why.with_unreadable_object(&entry.name))?,
+                )?
+                .is_break()
                 {
                     return Ok(());
                 }
@@ -260,7 +280,8 @@ impl Archive {
         sink: &mut dyn Write,
     ) -> Result<()> {
         let codec = Codec::of(&self.settings.key)?;
-        self.copy_base(&codec, base, state, sink).map_err(|why| why.blame_object(&base.name))
+        self.copy_base(&codec, base, state, sink)
+            .map_err(|why| why.with_unreadable_object(&base.name))
     }
 
     fn copy_base(
@@ -274,54 +295,55 @@ impl Archive {
         let mut source = codec.decode(&base.name, Box::new(source))?;
         let (mut buffer, mut tail) = (vec![0; 256 << 10], Vec::new());
         loop {
-            self.check_stop()?;
-            let count = source.read(&mut buffer).map_err(|why| unreadable(&base.name, &why))?;
+            self.check_not_cancelled()?;
+            let count =
+                source.read(&mut buffer).map_err(|why| object_read_error(&base.name, &why))?;
             if count == 0 {
                 let is_named = tail == state.base_sha256;
                 return if is_named {
                     Ok(())
                 } else {
-                    Err(Error::damaged(&base.name, SWAPPED_OBJECT_TEXT))
+                    Err(Error::damaged_object(&base.name, WRONG_CONTENT_REASON))
                 };
             }
             sink.write_all(&buffer[..count]).map_err(|why| Error::io("copy a base", &why))?;
-            tail.extend_from_slice(&buffer[count.saturating_sub(HASH_BYTES)..count]);
-            tail.drain(..tail.len().saturating_sub(HASH_BYTES));
+            tail.extend_from_slice(&buffer[count.saturating_sub(SHA256_BYTES)..count]);
+            tail.drain(..tail.len().saturating_sub(SHA256_BYTES));
         }
     }
 }
 
-const SWAPPED_OBJECT_TEXT: &str = "it has the content of another object";
+const WRONG_CONTENT_REASON: &str = "it has the content of another object";
 
-pub(crate) fn unreadable(name: &Name, why: &io::Error) -> Error {
+pub(crate) fn object_read_error(name: &Name, why: &io::Error) -> Error {
     match why.raw_os_error() {
         Some(_) => Error::io(format_args!("read {name}"), why),
-        None => Error::downcast_from_io(why).unwrap_or_else(|| Error::damaged(name, why)),
+        None => Error::downcast_from_io(why).unwrap_or_else(|| Error::damaged_object(name, why)),
     }
 }
 
-pub(crate) fn decode(codec: &Codec, name: &Name, bytes: &[u8]) -> Result<Object> {
+pub(crate) fn decode_object(codec: &Codec, name: &Name, bytes: &[u8]) -> Result<Object> {
     let mut plain = Vec::new();
     let mut source = codec.decode(name, Box::new(bytes))?.take(OBJECT_BYTES_MAX + 1);
-    source.read_to_end(&mut plain).map_err(|why| unreadable(name, &why))?;
+    source.read_to_end(&mut plain).map_err(|why| object_read_error(name, &why))?;
     if source.limit() == 0 {
-        return Err(Error::damaged(name, "it is too large"));
+        return Err(Error::damaged_object(name, "it is too large"));
     }
-    parse(name, plain.into())
+    parse_and_validate_object(name, plain.into())
 }
 
 /// Decodes an object, and checks it against its name.
-pub(crate) fn parse(name: &Name, plain: Bytes) -> Result<Object> {
-    if count_fields(&plain, &[]) > OBJECT_FIELDS_MAX {
-        return Err(Error::damaged(name, "it is too large"));
+pub(crate) fn parse_and_validate_object(name: &Name, plain: Bytes) -> Result<Object> {
+    if count_protobuf_fields(&plain, &[]) > OBJECT_FIELDS_MAX {
+        return Err(Error::damaged_object(name, "it is too large"));
     }
-    let object = Object::decode(plain).map_err(|why| Error::damaged(name, why))?;
-    if object.format > FORMAT_VERSION {
+    let object = Object::decode(plain).map_err(|why| Error::damaged_object(name, why))?;
+    if object.format > OBJECT_FORMAT_VERSION {
         let what = format!("a newer release of kat wrote the object {name}");
         return Err(Fault::Usage.error(what, "use that release"));
     }
     if object.name != name.to_string() {
-        return Err(Error::damaged(name, SWAPPED_OBJECT_TEXT));
+        return Err(Error::damaged_object(name, WRONG_CONTENT_REASON));
     }
     let revisions = &object.revisions;
     let mut keys = revisions.iter().flat_map(|it| &it.keys);
@@ -329,12 +351,16 @@ pub(crate) fn parse(name: &Name, plain: Bytes) -> Result<Object> {
     let is_valid = revisions.is_sorted_by(|a, b| a.revision < b.revision)
         && revisions.iter().all(|it| (name.from..=name.to).contains(&it.revision))
         && keys.all(|kv| [kv.create_revision, kv.mod_revision, kv.version].iter().all(is_count));
-    if is_valid { Ok(object) } else { Err(Error::damaged(name, "its revisions are invalid")) }
+    if is_valid {
+        Ok(object)
+    } else {
+        Err(Error::damaged_object(name, "its revisions are invalid"))
+    }
 }
 
 /// Counts the length-delimited fields of the protobuf message at `path` (field numbers) in an
 /// object, including nested messages that have lists. Stops at the first error, as decoding does.
-fn count_fields(mut bytes: &[u8], path: &[u32]) -> usize {
+fn count_protobuf_fields(mut bytes: &[u8], path: &[u32]) -> usize {
     let mut count = 0;
     while let Ok((tag, wire_type)) = decode_key(&mut bytes) {
         let mut content = bytes;
@@ -346,7 +372,7 @@ fn count_fields(mut bytes: &[u8], path: &[u32]) -> usize {
             // The messages with lists: a revision, the state, and the state's users and roles.
             let has_lists = matches!((path, tag), ([], 3 | 5) | ([5], 4));
             let inside = if has_lists {
-                count_fields(&content[..length], &[path, &[tag]].concat())
+                count_protobuf_fields(&content[..length], &[path, &[tag]].concat())
             } else {
                 0
             };

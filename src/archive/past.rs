@@ -15,12 +15,12 @@ use crate::choice::{RestoreTarget, has_revision};
 use crate::error::{Error, Fault, Result};
 use crate::listing::ListingDepth;
 use crate::moment::{CLOCK_TOLERANCE_MILLIS, Moment, now_millis, show_time};
-use crate::names::{Entry, Kind};
+use crate::names::{Entry, ObjectKind};
 use crate::objects::Archive;
-use crate::replay::{KeyAndLease, ROW_KEY_BYTES, Replay};
+use crate::replay::{KeyAndLease, REVISION_KEY_BYTES, Replay};
 use crate::room::Scratch;
 use crate::timeline::Timeline;
-use crate::times::{self, RevisionEstimate, Stamp, TimeFit};
+use crate::times::{self, RevisionEstimate, RevisionTimestamp, TimePosition};
 use kat_core::budget;
 use kat_core::replica::Replica;
 use kat_core::store::{KeyRange, Reader, parse_key_text};
@@ -32,13 +32,13 @@ use tokio_util::sync::CancellationToken;
 use kat_proto::units::size;
 
 /// The memory limit, in bytes, for the keys and values of one past state. An undo holds two states.
-const STATE_BYTES_MAX: usize = 512 << 20;
+const PAST_STATE_BYTES_MAX: usize = 512 << 20;
 /// The initial number of revisions per read when the store's history is walked backwards.
-const WINDOW_REVISIONS: i64 = 64;
+const INITIAL_READ_REVISIONS: i64 = 64;
 
-pub(crate) type Keys = BTreeMap<Bytes, KeyValue>;
+pub(crate) type KeyValueMap = BTreeMap<Bytes, KeyValue>;
 /// A callback that gets a revision, and an upper bound on its time in Unix milliseconds, if known.
-pub(crate) type Visit<'a> = dyn FnMut(Revision, Option<i64>) -> ControlFlow<()> + 'a;
+pub(crate) type RevisionVisitor<'a> = dyn FnMut(Revision, Option<i64>) -> ControlFlow<()> + 'a;
 
 /// A function that lists the archive back to a `ListingDepth`. If its second argument is false, the
 /// listing is optional, and fails unless the archive answers soon.
@@ -63,23 +63,23 @@ pub struct HistoryReader {
     stop: CancellationToken,
 }
 
-pub(crate) fn all_keys() -> KeyRange {
+pub(crate) fn all_keys_range() -> KeyRange {
     KeyRange { from: Bytes::from_static(&[0]), to: None }
 }
 
 /// Returns the range of a key or a prefix, in which `\xNN` escapes a byte.
-pub(crate) fn range_of(key: &str, is_prefix: bool) -> KeyRange {
+pub(crate) fn parse_key_range(key: &str, is_prefix: bool) -> KeyRange {
     let from = Bytes::from(parse_key_text(key));
     if !is_prefix {
         return KeyRange::new(&from, &Bytes::new());
     }
     let last = from.iter().rposition(|byte| *byte != 0xff);
     let to = last.map(|last| [&from[..last], &[from[last] + 1]].concat().into());
-    KeyRange { from: from.max(all_keys().from), to }
+    KeyRange { from: from.max(all_keys_range().from), to }
 }
 
 /// Returns the smallest range that contains all of `keys`, or `None` if there are none.
-pub(crate) fn span<T>(keys: &BTreeMap<Bytes, T>) -> Option<KeyRange> {
+pub(crate) fn covering_key_range<T>(keys: &BTreeMap<Bytes, T>) -> Option<KeyRange> {
     let (first, last) = keys.keys().next().zip(keys.keys().next_back())?;
     Some(KeyRange { from: first.clone(), to: Some([&last[..], &[0]].concat().into()) })
 }
@@ -91,7 +91,7 @@ pub(crate) fn scan_store(
     revision: i64,
     visit: &mut dyn FnMut(KeyValue) -> Result<()>,
 ) -> Result<bool> {
-    let range_end = range.to.clone().unwrap_or(all_keys().from);
+    let range_end = range.to.clone().unwrap_or(all_keys_range().from);
     let request =
         RangeRequest { key: range.from.clone(), range_end, revision, ..RangeRequest::default() };
     let Ok(mut pages) = reader.range_stream(&request, 1 << 20) else { return Ok(false) };
@@ -132,12 +132,12 @@ impl HistoryReader {
         };
         let past =
             HistoryReader::new(None, Some(Box::new(open)), scratch, CancellationToken::new());
-        past.list(reach, true)?;
+        past.listing_back_to(reach, true)?;
         Ok(past)
     }
 
-    pub(crate) fn newest(&self) -> i64 {
-        let archived = || Some(self.listed.borrow().as_ref()?.own.tip()?.name.to);
+    pub(crate) fn newest_revision(&self) -> i64 {
+        let archived = || Some(self.listed.borrow().as_ref()?.own.newest_upload()?.name.to);
         self.replica.as_ref().map(|it| it.reader().revision()).or_else(archived).unwrap_or(0)
     }
 
@@ -148,13 +148,17 @@ impl HistoryReader {
         problem.or(self.open.is_none().then(|| "There is no archive".to_owned()))
     }
 
-    fn check_stop(&self) -> Result<()> {
+    fn check_not_cancelled(&self) -> Result<()> {
         if self.stop.is_cancelled() { Err(Error::interrupted()) } else { Ok(()) }
     }
 
     /// Returns a listing of the archive that goes back to `reach`, cached if possible. Returns
     /// `None` if there is no archive, or if it does not answer and `is_needed` is false.
-    fn list(&self, reach: ListingDepth, is_needed: bool) -> Result<Option<Rc<ArchiveListing>>> {
+    fn listing_back_to(
+        &self,
+        reach: ListingDepth,
+        is_needed: bool,
+    ) -> Result<Option<Rc<ArchiveListing>>> {
         let is_needed = is_needed && !self.is_impatient.get() || self.replica.is_none();
         let Some(open) =
             self.open.as_ref().filter(|_| is_needed || self.problem.borrow().is_none())
@@ -166,28 +170,29 @@ impl HistoryReader {
             (None, _) => reach,
             // The member may have dropped revisions that were uploaded after the listing.
             (Some((own, _)), ListingDepth::Revision(at))
-                if at > own.known_revision() && self.replica.is_some() =>
+                if at > own.highest_known_revision() && self.replica.is_some() =>
             {
                 reach
             }
             (Some((_, None | Some(0))), _) => return Ok(known),
             (Some((_, Some(after))), ListingDepth::Revision(at)) if at > after => return Ok(known),
             (Some((own, _)), ListingDepth::Time(time))
-                if own.uploads().next().is_some_and(|first| first.time < time) =>
+                if own.upload_names().next().is_some_and(|first| first.time < time) =>
             {
                 return Ok(known);
             }
             _ => ListingDepth::All,
         };
-        let listed = self.tolerate(open(reach, is_needed || known.is_some()), is_needed)?;
+        let listed =
+            self.tolerate_archive_error(open(reach, is_needed || known.is_some()), is_needed)?;
         self.listed.borrow_mut().clone_from(&listed.map(Rc::new));
         Ok(self.listed.borrow().clone())
     }
 
     /// Passes on the result of an archive operation. If it failed and the query can do without the
     /// archive, records the error and returns `None`.
-    fn tolerate<T>(&self, outcome: Result<T>, is_needed: bool) -> Result<Option<T>> {
-        self.check_stop()?;
+    fn tolerate_archive_error<T>(&self, outcome: Result<T>, is_needed: bool) -> Result<Option<T>> {
+        self.check_not_cancelled()?;
         if is_needed && !self.is_impatient.get() || self.replica.is_none() {
             return outcome.map(Some);
         }
@@ -196,38 +201,38 @@ impl HistoryReader {
 
     /// Visits the revisions within `bounds` that change a key range, the newest first. Returns the
     /// gaps that it has passed: the revision ranges that neither the member nor the archive has.
-    pub(crate) fn newest_first(
+    pub(crate) fn visit_revisions_newest_first(
         &self,
         range: &KeyRange,
         bounds: (i64, i64),
-        visit: &mut Visit<'_>,
+        visit: &mut RevisionVisitor<'_>,
     ) -> Result<Vec<(i64, i64)>> {
-        self.walk(range, bounds, false, visit)
+        self.walk_revisions(range, bounds, false, visit)
     }
 
-    /// Visits revisions like `newest_first`. With `wants_times`, also reads the archive for
-    /// revisions whose times and authors the member no longer has.
-    pub(crate) fn walk(
+    /// Visits revisions like `visit_revisions_newest_first`. With `wants_times`, also reads the
+    /// archive for revisions whose times and authors the member no longer has.
+    pub(crate) fn walk_revisions(
         &self,
         range: &KeyRange,
         (first, mut next): (i64, i64),
         wants_times: bool,
-        visit: &mut Visit<'_>,
+        visit: &mut RevisionVisitor<'_>,
     ) -> Result<Vec<(i64, i64)>> {
         let (first, mut gaps, mut lost, mut bad) = (first.max(2), Vec::new(), 0, BTreeSet::new());
         while next >= first {
-            self.check_stop()?;
+            self.check_not_cancelled()?;
             let journal = self.replica.as_ref().map(|it| (it.journal(), it.reader()));
             let stored = journal.map_or(i64::MAX, |(it, reader)| it.oldest(reader)).max(lost + 1);
             let timed = journal.and_then(|(journal, _)| journal.oldest_time());
             let preferred =
                 if wants_times { stored.max(timed.unwrap_or(i64::MAX)) } else { stored };
             let listed = match next < preferred {
-                true => self.list(ListingDepth::Revision(next), next < stored)?,
+                true => self.listing_back_to(ListingDepth::Revision(next), next < stored)?,
                 false => None,
             };
             let own = listed.as_ref().map(|it| &it.own);
-            let changes = own.into_iter().flat_map(|own| own.all(Kind::Changes));
+            let changes = own.into_iter().flat_map(|own| own.objects_of_kind(ObjectKind::Changes));
             let changes =
                 changes.filter(|it| it.name.from <= it.name.to && !bad.contains(&it.name));
             let mut objects: Vec<_> = changes.filter(|it| it.name.from <= next).collect();
@@ -238,21 +243,25 @@ impl HistoryReader {
             let before = next;
             let flow = match listed.as_ref().filter(|_| archived >= next) {
                 Some(listed) => {
-                    let read =
-                        visit_objects(&listed.archive, &objects, range, (first, &mut next), visit);
+                    let (archive, revisions) = (&listed.archive, (first, &mut next));
+                    let read = visit_archived_revisions(archive, &objects, range, revisions, visit);
                     // Damage that is already marked counts as a gap, as it does in the status.
                     let blamed = read.as_ref().err().and_then(|why| why.object.clone());
                     let known =
                         blamed.filter(|name| listed.own.marks.contains(&name.damage_marker()));
-                    let read =
-                        if known.is_some() { None } else { self.tolerate(read, next < stored)? };
+                    let read = if known.is_some() {
+                        None
+                    } else {
+                        self.tolerate_archive_error(read, next < stored)?
+                    };
                     bad.extend(known.map(|name| *name));
                     read.unwrap_or(ControlFlow::Continue(()))
                 }
                 None if next >= stored => {
                     let until =
                         if next >= preferred { preferred } else { stored.max(archived + 1) };
-                    let flow = self.visit_store(range, (first.max(until), &mut next), visit)?;
+                    let flow =
+                        self.visit_store_revisions(range, (first.max(until), &mut next), visit)?;
                     // A compaction or an upload may have dropped the member's next revision.
                     lost = if next == before { next } else { lost };
                     flow
@@ -272,19 +281,20 @@ impl HistoryReader {
 
     /// Visits the member's revisions from `last` down to `first`, and lowers `last` past those
     /// visited.
-    fn visit_store(
+    fn visit_store_revisions(
         &self,
         range: &KeyRange,
         (first, last): (i64, &mut i64),
-        visit: &mut Visit<'_>,
+        visit: &mut RevisionVisitor<'_>,
     ) -> Result<ControlFlow<()>> {
         let replica = self.replica.as_ref().expect("only a member has revisions in a store");
-        let (journal, reader, mut window) = (replica.journal(), replica.reader(), WINDOW_REVISIONS);
+        let (journal, reader, mut window) =
+            (replica.journal(), replica.reader(), INITIAL_READ_REVISIONS);
         'windows: while *last >= first {
             let from = first.max(*last - window + 1);
             let (mut found, mut next) = (Vec::new(), from);
             while next <= *last {
-                self.check_stop()?;
+                self.check_not_cancelled()?;
                 match journal.read(reader, range, (next, *last)) {
                     Some((more, after)) => {
                         found.extend(more);
@@ -300,9 +310,9 @@ impl HistoryReader {
             // Adapt the window, so that a quiet range needs few reads, and a busy one little
             // memory.
             window = if found.len() < 16 {
-                (2 * window).min(WINDOW_REVISIONS << 10)
+                (2 * window).min(INITIAL_READ_REVISIONS << 10)
             } else {
-                WINDOW_REVISIONS
+                INITIAL_READ_REVISIONS
             };
             for revision in found.into_iter().rev() {
                 let time = Some(revision.millis).filter(|millis| *millis != 0);
@@ -316,21 +326,27 @@ impl HistoryReader {
     }
 
     /// Finds the revisions that may have been current at `time`, from the archive and the member.
-    pub(crate) fn locate_time(&self, time: i64) -> Result<RevisionEstimate> {
+    pub(crate) fn estimate_revision_at(&self, time: i64) -> Result<RevisionEstimate> {
         let times = self.replica.iter().flat_map(|it| it.journal().times());
-        let mut stamps: Vec<_> = times.map(|(at, millis)| Stamp::of_write(at, millis)).collect();
+        let mut stamps: Vec<_> =
+            times.map(|(at, millis)| RevisionTimestamp::of_write(at, millis)).collect();
         let is_needed = !stamps.iter().any(|it| it.millis() <= time);
-        let listed = self.list(ListingDepth::Time(time), is_needed)?;
-        let read = listed.as_ref().map(|it| times::stamps(&it.archive, &it.own, time));
-        stamps.extend(self.tolerate(read.transpose(), is_needed)?.flatten().into_iter().flatten());
-        let now = listed.map_or_else(now_millis, |it| it.archive.host.millis());
-        let mut place = times::locate_time(stamps, time, now);
-        if place.fit == TimeFit::After
+        let listed = self.listing_back_to(ListingDepth::Time(time), is_needed)?;
+        let read = listed.as_ref().map(|it| times::collect_timestamps(&it.archive, &it.own, time));
+        stamps.extend(
+            self.tolerate_archive_error(read.transpose(), is_needed)?
+                .flatten()
+                .into_iter()
+                .flatten(),
+        );
+        let now = listed.map_or_else(now_millis, |it| it.archive.host.unix_millis());
+        let mut place = times::estimate_revision_at(stamps, time, now);
+        if place.fit == TimePosition::After
             && self.replica.is_some()
             && time <= now + CLOCK_TOLERANCE_MILLIS
         {
-            place.fit = TimeFit::Inside;
-            place.high = self.newest();
+            place.fit = TimePosition::Inside;
+            place.high = self.newest_revision();
         }
         Ok(place)
     }
@@ -346,22 +362,26 @@ impl HistoryReader {
         if self.open.is_none() {
             return Err(Fault::NotCovered.error("without an archive, revisions have no times", fix));
         }
-        let (place, shown) = (self.locate_time(time)?, show_time(time));
+        let (place, shown) = (self.estimate_revision_at(time)?, show_time(time));
         let (next, is_exact) = (place.low + 1, place.low == place.high);
         let has_next = || {
             let gaps =
-                self.newest_first(&all_keys(), (next, next), &mut |_, _| ControlFlow::Break(()));
+                self.visit_revisions_newest_first(&all_keys_range(), (next, next), &mut |_, _| {
+                    ControlFlow::Break(())
+                });
             gaps.map(|gaps| gaps.is_empty())
         };
         let what = match &place.fit {
-            TimeFit::Inside if is_exact || has_next()? => return Ok((place.low, is_exact)),
-            TimeFit::Ambiguous(crossings) => return Err(times::ambiguous(time, &place, crossings)),
-            TimeFit::After => {
+            TimePosition::Inside if is_exact || has_next()? => return Ok((place.low, is_exact)),
+            TimePosition::Ambiguous(crossings) => {
+                return Err(times::ambiguous_time_error(time, &place, crossings));
+            }
+            TimePosition::After => {
                 let what = format!("{shown} is in the future, by the clock of the member");
                 return Err(Fault::Usage.error(what, format!("check the time zone, or {fix}")));
             }
-            TimeFit::Inside => format!("{shown} is in a gap of the archive"),
-            TimeFit::Before => format!("{shown} is before the timeline of this cluster"),
+            TimePosition::Inside => format!("{shown} is in a gap of the archive"),
+            TimePosition::Before => format!("{shown} is before the timeline of this cluster"),
         };
         Err(Fault::NotCovered.error(what, "choose another time; see kat-agent archive status"))
     }
@@ -370,11 +390,13 @@ impl HistoryReader {
     pub(crate) fn suggest_other_timeline(&self, moment: Moment, why: Error) -> Error {
         let has_it = |it: &&Timeline| match moment {
             Moment::Revision(revision) => has_revision(it, revision),
-            Moment::Time(time) => {
-                it.spans().iter().any(|it| (it.from_millis..=it.to_millis).contains(&time))
-            }
+            Moment::Time(time) => it
+                .restorable_spans()
+                .iter()
+                .any(|it| (it.from_millis..=it.to_millis).contains(&time)),
         };
-        let listed = (why.fault == Fault::NotCovered).then(|| self.list(ListingDepth::All, false));
+        let listed = (why.fault == Fault::NotCovered)
+            .then(|| self.listing_back_to(ListingDepth::All, false));
         let Some(Ok(Some(listed))) = listed else { return why };
         let mut others = listed.others.iter().filter(|it| it.name != listed.own.name);
         let Some(other) = others.rfind(has_it) else { return why };
@@ -389,25 +411,30 @@ impl HistoryReader {
     }
 
     /// Returns the keys of a range that `is_wanted` selects, as they were at a revision.
-    pub(crate) fn state(
+    pub(crate) fn range_at_revision(
         &self,
         range: &KeyRange,
         revision: i64,
         is_wanted: &dyn Fn(&[u8]) -> bool,
-    ) -> Result<Keys> {
+    ) -> Result<KeyValueMap> {
         let is_wanted = |key: &[u8]| range.holds(key) && is_wanted(key);
         if let Some(replica) = &self.replica {
             let mut state = CollectedKeys::default();
-            let mut take =
-                |kv: KeyValue| if is_wanted(&kv.key) { state.take(&kv) } else { self.check_stop() };
+            let mut take = |kv: KeyValue| {
+                if is_wanted(&kv.key) {
+                    state.apply_change(&kv)
+                } else {
+                    self.check_not_cancelled()
+                }
+            };
             if scan_store(replica.reader(), range, revision, &mut take)? {
                 return Ok(state.keys);
             }
         }
-        let mut listed = self.list(ListingDepth::Revision(revision), true)?;
+        let mut listed = self.listing_back_to(ListingDepth::Revision(revision), true)?;
         if listed.as_ref().is_some_and(|it| !has_revision(&it.own, revision)) {
             // The listing may begin at a base that was never completed.
-            listed = self.list(ListingDepth::All, true)?;
+            listed = self.listing_back_to(ListingDepth::All, true)?;
         }
         let Some(ArchiveListing { archive, own: timeline, .. }) = listed.as_deref() else {
             let lack = self.missing_archive_reason().unwrap_or_default().to_lowercase();
@@ -417,24 +444,29 @@ impl HistoryReader {
             );
         };
         let mut state = CollectedKeys::default();
-        let mut replay = Replay::begin(archive, timeline, (revision, i64::MAX), &self.scratch)?;
+        let mut replay =
+            Replay::download_base(archive, timeline, (revision, i64::MAX), &self.scratch)?;
         replay.scan_base(&mut |bucket, key, value| {
             if bucket == b"key" && is_wanted(&KeyAndLease::decode(value)?.key) {
                 let kv = KeyValue::decode(value)?;
-                let version = if key.len() > ROW_KEY_BYTES { 0 } else { kv.version };
-                state.take(&KeyValue { version, ..kv })?;
+                let version = if key.len() > REVISION_KEY_BYTES { 0 } else { kv.version };
+                state.apply_change(&KeyValue { version, ..kv })?;
             }
             Ok(())
         })?;
         replay.apply_changes(&mut |it| {
-            it.keys.iter().filter(|kv| is_wanted(&kv.key)).try_for_each(|kv| state.take(kv))
+            it.keys.iter().filter(|kv| is_wanted(&kv.key)).try_for_each(|kv| state.apply_change(kv))
         })?;
         Ok(state.keys)
     }
 
     /// Returns the key-values for the keys of `names`, as they were at a revision.
-    pub(crate) fn values<T>(&self, names: &BTreeMap<Bytes, T>, revision: i64) -> Result<Keys> {
-        let Some(range) = span(names) else { return Ok(Keys::new()) };
+    pub(crate) fn values_at_revision<T>(
+        &self,
+        names: &BTreeMap<Bytes, T>,
+        revision: i64,
+    ) -> Result<KeyValueMap> {
+        let Some(range) = covering_key_range(names) else { return Ok(KeyValueMap::new()) };
         if let Some(replica) = &self.replica {
             let mut state = CollectedKeys::default();
             let get = |key: &Bytes| {
@@ -444,34 +476,34 @@ impl HistoryReader {
             };
             let mut read = 0;
             for found in names.keys().map_while(get) {
-                found.kvs.iter().try_for_each(|kv| state.take(kv))?;
+                found.kvs.iter().try_for_each(|kv| state.apply_change(kv))?;
                 read += 1;
             }
             if read == names.len() {
                 return Ok(state.keys);
             }
         }
-        self.state(&range, revision, &|key| names.contains_key(key))
+        self.range_at_revision(&range, revision, &|key| names.contains_key(key))
     }
 }
 
 /// Visits the revisions of contiguous objects from `next` downwards, and lowers `next` past them.
-fn visit_objects(
+fn visit_archived_revisions(
     archive: &Archive,
     objects: &[&Entry],
     range: &KeyRange,
     (first, next): (i64, &mut i64),
-    visit: &mut Visit<'_>,
+    visit: &mut RevisionVisitor<'_>,
 ) -> Result<ControlFlow<()>> {
     let mut wanted = *next;
     let joins = |it: &&Entry| {
-        let has_it = wanted >= first && it.name.holds(wanted);
+        let has_it = wanted >= first && it.name.contains_revision(wanted);
         wanted = if has_it { it.name.from - 1 } else { wanted };
         has_it
     };
     let (chain, mut flow): (Vec<_>, _) =
         (objects.iter().rev().copied().filter(joins).collect(), ControlFlow::Continue(()));
-    archive.read_each(&chain, &mut |name, object| {
+    archive.read_each_object(&chain, &mut |name, object| {
         let inside =
             object.revisions.into_iter().filter(|it| (first..=*next).contains(&it.revision));
         flow = inside.rev().try_for_each(|mut revision| {
@@ -488,12 +520,12 @@ fn visit_objects(
 /// The key-values of a past state, collected in memory up to a size limit.
 #[derive(Default)]
 struct CollectedKeys {
-    keys: Keys,
+    keys: KeyValueMap,
     bytes: usize,
 }
 
 impl CollectedKeys {
-    fn take(&mut self, kv: &KeyValue) -> Result<()> {
+    fn apply_change(&mut self, kv: &KeyValue) -> Result<()> {
         let weight = |kv: &KeyValue| 200 + kv.key.len() + kv.value.len();
         self.bytes -= self.keys.remove(&kv.key).as_ref().map_or(0, weight);
         if kv.version != 0 {
@@ -504,7 +536,7 @@ impl CollectedKeys {
         }
         let limit =
             budget::limit().map_or(usize::MAX, |it| usize::try_from(it / 16).unwrap_or(usize::MAX));
-        let limit = limit.min(STATE_BYTES_MAX);
+        let limit = limit.min(PAST_STATE_BYTES_MAX);
         if self.bytes > limit {
             let what = format!("the keys and their values exceed {}", size(limit as u64));
             return Err(Fault::Usage.error(what, "go through smaller prefixes, one at a time"));

@@ -10,18 +10,18 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 
 use crate::error::{Error, Fault, Result};
-use crate::names::{Entry, Kind, Name};
-use crate::objects::{Archive, unreadable};
+use crate::names::{Entry, Name, ObjectKind};
+use crate::objects::{Archive, object_read_error};
 use crate::room::Scratch;
 use crate::timeline::Timeline;
 use kat_core::engine::bolt;
 use kat_proto::kat::archive::{Accounts, Object, Revision, State};
 
 /// The key length of a row in etcd's bbolt bucket `key`. A tombstone's key has one byte more.
-pub(crate) const ROW_KEY_BYTES: usize = 17;
+pub(crate) const REVISION_KEY_BYTES: usize = 17;
 
 /// A callback that gets the bbolt bucket, the key and the value of a row.
-type VisitRow<'a> = dyn FnMut(&[u8], &[u8], &[u8]) -> io::Result<()> + 'a;
+type RowVisitor<'a> = dyn FnMut(&[u8], &[u8], &[u8]) -> io::Result<()> + 'a;
 
 /// Reconstructs the state at one revision from a base snapshot and the changes after it.
 pub(crate) struct Replay<'a> {
@@ -51,17 +51,21 @@ pub(crate) struct LeasesAndAuth {
 impl<'a> Replay<'a> {
     /// Downloads the base snapshot from which `revision` can be reconstructed. Leases and users
     /// will be replayed up to `until`, in Unix milliseconds.
-    pub(crate) fn begin(
+    pub(crate) fn download_base(
         archive: &'a Archive,
         timeline: &'a Timeline,
         (revision, until): (i64, i64),
         scratch: &Scratch,
     ) -> Result<Replay<'a>> {
-        let spans = [timeline.intact_spans(), timeline.spans()].concat();
+        let spans = [timeline.intact_spans(), timeline.restorable_spans()].concat();
         let span = spans.iter().find(|it| (it.from_revision..=it.to_revision).contains(&revision));
-        let first = span.ok_or_else(|| not_covered(timeline, &format!("revision {revision}")))?;
-        let bases =
-            || timeline.bases().filter(|it| (first.from_revision..=revision).contains(&it.name.to));
+        let first =
+            span.ok_or_else(|| not_archived_error(timeline, &format!("revision {revision}")))?;
+        let bases = || {
+            timeline
+                .complete_bases()
+                .filter(|it| (first.from_revision..=revision).contains(&it.name.to))
+        };
         let is_early = |it: &&Entry| it.name.to < revision || it.name.time <= until;
         let intact = || bases().filter(|it| timeline.is_intact(it));
         let base = intact().rfind(is_early).or(intact().next()).or(bases().next_back());
@@ -70,30 +74,33 @@ impl<'a> Replay<'a> {
             (it.name.to, it.name.index) > (base.name.to, base.name.index)
                 && (it.name.from <= revision || it.name.to == revision)
         };
-        let changes: Vec<_> = timeline.all(Kind::Changes).filter(is_needed).collect();
+        let changes: Vec<_> =
+            timeline.objects_of_kind(ObjectKind::Changes).filter(is_needed).collect();
         let total = changes.iter().fold(base.bytes, |sum, it| sum.saturating_add(it.bytes));
         archive.progress[0].store(total, Ordering::Relaxed);
-        let state = timeline.find(&base.name.with(Kind::State)).expect("the base is complete");
-        let state = archive.read(state)?;
-        let mut file = scratch.file()?;
+        let state = timeline
+            .find_object(&base.name.with_kind(ObjectKind::State))
+            .expect("the base is complete");
+        let state = archive.read_object(state)?;
+        let mut file = scratch.create_temporary_file()?;
         archive.read_base(base, &state, &mut file)?;
         let mut held = LeasesAndAuth::default();
         held.apply(&base.name, state.state.unwrap_or_default())?;
-        let (file, has_all) = (scratch.close(file)?, timeline.listed_after.is_none());
+        let (file, has_all) = (scratch.flush_into_file(file)?, timeline.listed_after.is_none());
         Ok(Replay { archive, base, changes, file, revision, until, has_all, held })
     }
 
     /// Visits the bbolt bucket, key and value of each row in the base snapshot.
-    pub(crate) fn scan_base(&self, visit: &mut VisitRow<'_>) -> Result<()> {
+    pub(crate) fn scan_base(&self, visit: &mut RowVisitor<'_>) -> Result<()> {
         let mut rows = 0_u64;
         let read = bolt::each_row(&self.file, &[], |bucket, key, value| {
             rows += 1;
             if rows.is_multiple_of(1024) {
-                self.archive.check_stop()?;
+                self.archive.check_not_cancelled()?;
             }
             visit(bucket, key, value)
         });
-        read.map_err(|why| unreadable(&self.base.name, &why))
+        read.map_err(|why| object_read_error(&self.base.name, &why))
     }
 
     /// Visits each revision after the base snapshot once, up to the target revision, and applies
@@ -104,12 +111,12 @@ impl<'a> Replay<'a> {
     ) -> Result<()> {
         let (mut reached, last, until) = (self.base.name.to, self.revision, self.until);
         let (held, has_all) = (&mut self.held, self.has_all);
-        let mut seen = OverlapChecksums::of(reached, &self.changes);
-        self.archive.read_each(&self.changes, &mut |name, object| {
+        let mut seen = OverlapChecksums::for_changes(reached, &self.changes);
+        self.archive.read_each_object(&self.changes, &mut |name, object| {
             let Object { revisions, used, state, .. } = object;
             // An object that does not continue from `reached` is covered by a later object.
             if name.from <= reached + 1 {
-                seen.check(name, &revisions)?;
+                seen.check_revisions_match(name, &revisions)?;
                 let is_new = |it: &Revision| (reached + 1..=last).contains(&it.revision);
                 revisions.into_iter().filter(is_new).try_for_each(&mut *visit)?;
                 reached = name.to;
@@ -135,12 +142,12 @@ struct OverlapChecksums {
 }
 
 impl OverlapChecksums {
-    fn of(base: i64, changes: &[&Entry]) -> OverlapChecksums {
+    fn for_changes(base: i64, changes: &[&Entry]) -> OverlapChecksums {
         let overlaps = changes.windows(2).any(|pair| pair[1].name.from <= pair[0].name.to);
         OverlapChecksums { base, sums: overlaps.then(Vec::new), hasher: RandomState::new() }
     }
 
-    fn check(&mut self, name: &Name, revisions: &[Revision]) -> Result<()> {
+    fn check_revisions_match(&mut self, name: &Name, revisions: &[Revision]) -> Result<()> {
         let Some(sums) = &mut self.sums else { return Ok(()) };
         for Revision { revision, keys, .. } in revisions {
             let Ok(place) = usize::try_from(revision - self.base - 1) else { continue };
@@ -150,7 +157,7 @@ impl OverlapChecksums {
                 let what =
                     format!("two clusters have written revision {revision} of this timeline");
                 let fix = format!("choose a later timeline, or --revision {}", revision - 1);
-                return Err(Fault::Damaged.error(what, fix).blame_object(name));
+                return Err(Fault::Damaged.error(what, fix).with_unreadable_object(name));
             }
         }
         Ok(())
@@ -164,7 +171,9 @@ pub(crate) fn check_state_continuity(name: &Name, state: &State, index: u64) -> 
         return Ok(());
     }
     let what = format!("the object with the index {} before {name} is missing", state.since);
-    Err(Fault::Damaged.error(what, "put it back, or choose an earlier revision").blame_object(name))
+    Err(Fault::Damaged
+        .error(what, "put it back, or choose an earlier revision")
+        .with_unreadable_object(name))
 }
 
 impl LeasesAndAuth {
@@ -196,11 +205,11 @@ pub(crate) struct KeyAndLease {
 }
 
 /// Returns the error for a revision or time that a timeline lacks, with the ranges that it has.
-pub(crate) fn not_covered(timeline: &Timeline, wanted: &str) -> Error {
-    const SPANS_MAX: usize = 5;
+pub(crate) fn not_archived_error(timeline: &Timeline, wanted: &str) -> Error {
+    const SHOWN_SPANS_MAX: usize = 5;
     let show = crate::moment::show_time;
     let spans = timeline.intact_spans();
-    let spans = spans[spans.len().saturating_sub(SPANS_MAX)..].iter().map(|it| {
+    let spans = spans[spans.len().saturating_sub(SHOWN_SPANS_MAX)..].iter().map(|it| {
         let (from, to) = (show(it.from_millis + 999), show(it.to_millis));
         format!("\n  revisions {} to {}, from {from} to {to}", it.from_revision, it.to_revision)
     });

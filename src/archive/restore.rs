@@ -13,9 +13,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::choice::RestorePoint;
 use crate::error::{Error, Result};
-use crate::names::Kind;
+use crate::names::ObjectKind;
 use crate::objects::Archive;
-use crate::replay::{KeyAndLease, LeasesAndAuth, ROW_KEY_BYTES, Replay};
+use crate::replay::{KeyAndLease, LeasesAndAuth, REVISION_KEY_BYTES, Replay};
 use crate::room::Scratch;
 use crate::timeline::Timeline;
 use kat_core::engine::bolt;
@@ -25,10 +25,10 @@ use kat_proto::kat::archive::{Lease, Row};
 /// later writes that were lost.
 pub(crate) const RESTORE_REVISION_BUMP: i64 = 1_000_000_000;
 /// The TTL, in seconds, for a lease that began and ended while no member could record it.
-const FALLBACK_TTL_SECONDS: i64 = 60;
+const FALLBACK_LEASE_TTL_SECONDS: i64 = 60;
 /// The size limit, in bytes, of the bbolt buckets that a restore copies unchanged from the base
 /// snapshot.
-const COPIED_BYTES_MAX: usize = 16 << 20;
+const COPIED_BUCKETS_BYTES_MAX: usize = 16 << 20;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -46,8 +46,8 @@ pub struct RestoreSummary {
 /// # Errors
 /// Fails if the object with the files cannot be read.
 pub fn files(archive: &Archive, timeline: &Timeline) -> Result<Vec<Row>> {
-    let newest = timeline.all(Kind::Files).rfind(|it| it.name.is_encrypted);
-    newest.map_or(Ok(Vec::new()), |entry| Ok(archive.read(entry)?.files))
+    let newest = timeline.objects_of_kind(ObjectKind::Files).rfind(|it| it.name.is_encrypted);
+    newest.map_or(Ok(Vec::new()), |entry| Ok(archive.read_object(entry)?.files))
 }
 
 /// Tracks the latest row of each live key during a restore, by a hash of the key.
@@ -60,7 +60,7 @@ struct LiveKeys {
 }
 
 impl LiveKeys {
-    fn take(&mut self, key: &[u8], lease: i64, is_deletion: bool) {
+    fn record_row(&mut self, key: &[u8], lease: i64, is_deletion: bool) {
         let hash = self.hashers.each_ref().map(|hasher| hasher.hash_one(key));
         // An earlier restore has left a row without a key.
         if is_deletion || key.is_empty() {
@@ -72,7 +72,7 @@ impl LiveKeys {
     }
 }
 
-type Bucket = BTreeMap<Vec<u8>, Vec<u8>>;
+type BoltBucketRows = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// Writes the state at `point` to `sink` as an etcd snapshot. After an error it is incomplete.
 ///
@@ -86,32 +86,36 @@ pub fn restore(
     sink: &mut dyn Write,
 ) -> Result<RestoreSummary> {
     let until = point.millis.unwrap_or(i64::MAX);
-    let mut replay = Replay::begin(archive, point.timeline, (point.revision, until), scratch)?;
+    let mut replay =
+        Replay::download_base(archive, point.timeline, (point.revision, until), scratch)?;
     let mut live = LiveKeys::default();
-    let mut buckets = read_base(&replay, &mut live)?;
-    let mut spool = scratch.file()?;
+    let mut buckets = collect_base_rows(&replay, &mut live)?;
+    let mut spool = scratch.create_temporary_file()?;
     replay.apply_changes(&mut |revision| {
         for (sub, kv) in (0..).zip(&revision.keys) {
-            live.take(&kv.key, kv.lease, kv.version == 0);
+            live.record_row(&kv.key, kv.lease, kv.version == 0);
             let length = u32::try_from(kv.encoded_len()).expect("an object has a size limit");
-            let parts =
-                [&row_key(revision.revision, sub)[..], &length.to_be_bytes(), &kv.encode_to_vec()];
+            let parts = [
+                &encode_revision_key(revision.revision, sub)[..],
+                &length.to_be_bytes(),
+                &kv.encode_to_vec(),
+            ];
             parts
                 .iter()
                 .try_for_each(|it| spool.write_all(it))
-                .map_err(|why| scratch.failed(&why))?;
+                .map_err(|why| scratch.write_error(&why))?;
         }
         Ok(())
     })?;
-    let (spool, keys) = (scratch.close(spool)?, live.keys.len());
-    let highest = all.iter().map(Timeline::known_revision).max();
+    let (spool, keys) = (scratch.flush_into_file(spool)?, live.keys.len());
+    let highest = all.iter().map(Timeline::highest_known_revision).max();
     let revision_after = highest.unwrap_or(0).max(point.revision) + RESTORE_REVISION_BUMP;
     let is_live = add_leases_and_auth(&mut buckets, live, &replay.held, revision_after);
     let fill = |file: &mut bolt::Writer<'_>| {
         buckets.iter().try_for_each(|(name, rows)| {
             file.bucket(name, |file| {
                 if name == b"key" {
-                    write_keys(&replay, &spool, &is_live, file)?;
+                    write_live_keys(&replay, &spool, &is_live, file)?;
                 }
                 rows.iter().try_for_each(|(key, value)| file.put(key, value))
             })
@@ -125,20 +129,24 @@ pub fn restore(
 }
 
 /// Adds the base's keys to `live`, and returns the bbolt buckets that a restore copies unchanged.
-fn read_base(replay: &Replay<'_>, live: &mut LiveKeys) -> Result<BTreeMap<Vec<u8>, Bucket>> {
+fn collect_base_rows(
+    replay: &Replay<'_>,
+    live: &mut LiveKeys,
+) -> Result<BTreeMap<Vec<u8>, BoltBucketRows>> {
     let copied = ["cluster", "members", "members_removed", "meta"];
-    let mut buckets = BTreeMap::from(copied.map(|name| (name.as_bytes().to_vec(), Bucket::new())));
-    let (last, mut bytes) = (row_key(replay.base.name.to, u64::MAX), 0);
-    let mut previous = [0; ROW_KEY_BYTES];
+    let mut buckets =
+        BTreeMap::from(copied.map(|name| (name.as_bytes().to_vec(), BoltBucketRows::new())));
+    let (last, mut bytes) = (encode_revision_key(replay.base.name.to, u64::MAX), 0);
+    let mut previous = [0; REVISION_KEY_BYTES];
     replay.scan_base(&mut |bucket, key, value| {
         if bucket == b"key" {
             let place = key.first_chunk().filter(|place| previous < **place && **place <= last);
             previous = *place.ok_or_else(|| io::Error::other("it has an invalid revision"))?;
             let KeyAndLease { key: name, lease } = KeyAndLease::decode(value)?;
-            live.take(&name, lease, key.len() > ROW_KEY_BYTES);
+            live.record_row(&name, lease, key.len() > REVISION_KEY_BYTES);
         } else if let Some(rows) = buckets.get_mut(bucket) {
             bytes += key.len() + value.len();
-            if bytes > COPIED_BYTES_MAX {
+            if bytes > COPIED_BUCKETS_BYTES_MAX {
                 return Err(io::Error::other("its list of members is too large"));
             }
             rows.insert(key.to_vec(), value.to_vec());
@@ -151,7 +159,7 @@ fn read_base(replay: &Replay<'_>, live: &mut LiveKeys) -> Result<BTreeMap<Vec<u8
 /// Adds the leases, the users and the bumped revision `raised` to `buckets`. Returns, for each
 /// replayed row in order, whether it is the latest row of a live key.
 fn add_leases_and_auth(
-    buckets: &mut BTreeMap<Vec<u8>, Bucket>,
+    buckets: &mut BTreeMap<Vec<u8>, BoltBucketRows>,
     live: LiveKeys,
     held: &LeasesAndAuth,
     raised: i64,
@@ -160,7 +168,7 @@ fn add_leases_and_auth(
     live.keys.into_values().for_each(|(row, lease)| {
         is_live[row] = true;
         // A key whose lease is missing would never expire.
-        leases.insert(lease, held.ttls.get(&lease).copied().unwrap_or(FALLBACK_TTL_SECONDS));
+        leases.insert(lease, held.ttls.get(&lease).copied().unwrap_or(FALLBACK_LEASE_TTL_SECONDS));
     });
     leases.remove(&0);
     // Our `Lease` is etcd's message without the remaining TTL, so each lease gets its full TTL.
@@ -171,22 +179,22 @@ fn add_leases_and_auth(
         named.map(|row| (row.key.to_vec(), row.value.to_vec())).collect()
     };
     // As after `etcdutl snapshot restore --bump-revision --mark-compacted`.
-    let raised = row_key(raised, 0).to_vec();
+    let raised = encode_revision_key(raised, 0).to_vec();
     let meta = buckets.entry(b"meta".to_vec()).or_default();
     meta.insert(b"scheduledCompactRev".to_vec(), raised.clone());
     let made = [
-        ("alarm", Bucket::new()),
+        ("alarm", BoltBucketRows::new()),
         ("auth", of(&held.accounts.auth)),
         ("authRoles", of(&held.accounts.roles)),
         ("authUsers", of(&held.accounts.users)),
-        ("key", Bucket::from([(raised, Vec::new())])),
+        ("key", BoltBucketRows::from([(raised, Vec::new())])),
         ("lease", leases.into_iter().map(lease).collect()),
     ];
     buckets.extend(made.map(|(name, rows)| (name.as_bytes().to_vec(), rows)));
     is_live
 }
 
-fn write_keys(
+fn write_live_keys(
     replay: &Replay<'_>,
     mut spool: &File,
     is_live: &[bool],
@@ -202,7 +210,7 @@ fn write_keys(
     spool.rewind()?;
     let (mut spool, mut value) = (BufReader::with_capacity(256 << 10, spool), Vec::new());
     while !spool.fill_buf()?.is_empty() {
-        let (mut key, mut length) = ([0; ROW_KEY_BYTES], [0; 4]);
+        let (mut key, mut length) = ([0; REVISION_KEY_BYTES], [0; 4]);
         spool.read_exact(&mut key).and_then(|()| spool.read_exact(&mut length))?;
         let length = u32::from_be_bytes(length);
         if is_live.next() == Some(true) {
@@ -215,8 +223,8 @@ fn write_keys(
     Ok(())
 }
 
-fn row_key(revision: i64, sub: u64) -> [u8; ROW_KEY_BYTES] {
-    let mut key = [b'_'; ROW_KEY_BYTES];
+fn encode_revision_key(revision: i64, sub: u64) -> [u8; REVISION_KEY_BYTES] {
+    let mut key = [b'_'; REVISION_KEY_BYTES];
     key[..8].copy_from_slice(&revision.to_be_bytes());
     key[9..].copy_from_slice(&sub.to_be_bytes());
     key

@@ -7,34 +7,34 @@
 //! or a wrong clock keeps objects longer. Only several forward jumps, of up to 26 hours each, can
 //! be mistaken for elapsed time.
 
-use crate::names::{Entry, Kind, Name};
+use crate::names::{Entry, Name, ObjectKind};
 use crate::timeline::Timeline;
 
 /// The longest gap between two objects' times, in milliseconds, that counts towards the age of a
 /// base snapshot. A cluster verifies its archive daily, so a longer gap is downtime or a wrong
 /// clock.
-const STEP_MILLIS_MAX: i64 = 26 * 3_600_000;
+const COUNTED_GAP_MILLIS_MAX: i64 = 26 * 3_600_000;
 
 /// Returns the objects that no state within the last `retention` milliseconds needs. The last
 /// verified base snapshot is kept.
-pub(crate) fn expired(timeline: &Timeline, retention: i64, now: i64) -> Vec<Name> {
-    let verified = timeline.all(Kind::Verified).next_back().map(|it| &it.name);
+pub(crate) fn expired_objects(timeline: &Timeline, retention: i64, now: i64) -> Vec<Name> {
+    let verified = timeline.objects_of_kind(ObjectKind::Verified).next_back().map(|it| &it.name);
     let is_verified = |name: &Name| {
-        matches!(name.kind, Kind::Base | Kind::State | Kind::Verified)
+        matches!(name.kind, ObjectKind::Base | ObjectKind::State | ObjectKind::Verified)
             && verified.is_some_and(|verified| verified.index == name.index)
     };
-    let first = last_base_of_age(timeline, retention, now);
-    let mut names = first.map(|first| before(timeline, first)).unwrap_or_default();
+    let first = newest_base_older_than(timeline, retention, now);
+    let mut names = first.map(|first| objects_before_base(timeline, first)).unwrap_or_default();
     names.retain(|name| !is_verified(name));
     names
 }
 
-fn last_base_of_age(timeline: &Timeline, wanted: i64, now: i64) -> Option<&Entry> {
+fn newest_base_older_than(timeline: &Timeline, wanted: i64, now: i64) -> Option<&Entry> {
     let (mut earliest, mut age, mut longest, mut later) = (now, 0, 0, None);
     timeline.entries.iter().rev().find(|entry| {
         let Name { to, index, kind, .. } = entry.name;
         // A verification has its base's index, so it may be newer than changes that sort after it.
-        if kind < Kind::Verified {
+        if kind < ObjectKind::Verified {
             later = Some((to, index));
         } else if later.is_some_and(|later| later.0 == to && later.1 > index) {
             return false;
@@ -42,21 +42,22 @@ fn last_base_of_age(timeline: &Timeline, wanted: i64, now: i64) -> Option<&Entry
         // A time that is after a later object's time is wrong, and adds nothing.
         let step = (earliest - entry.name.time).max(0);
         earliest -= step;
-        if step <= STEP_MILLIS_MAX {
+        if step <= COUNTED_GAP_MILLIS_MAX {
             (age, longest) = (age + step, longest.max(step));
         }
         // The longest step is subtracted: a clock jump of under 26 hours lies within one step.
         age - longest >= wanted
-            && kind == Kind::Base
+            && kind == ObjectKind::Base
             && timeline.is_intact(entry)
-            && timeline.find(&entry.name.with(Kind::State)).is_some()
+            && timeline.find_object(&entry.name.with_kind(ObjectKind::State)).is_some()
     })
 }
 
 /// Returns the objects that precede `base`, in the order for deletion. Bases come first, so an
 /// interrupted deletion leaves no base without its changes. Damage markers come last.
-pub(crate) fn before(timeline: &Timeline, base: &Entry) -> Vec<Name> {
-    let (files, check) = (timeline.all(Kind::Files).next_back(), timeline.last_check());
+pub(crate) fn objects_before_base(timeline: &Timeline, base: &Entry) -> Vec<Name> {
+    let (files, check) =
+        (timeline.objects_of_kind(ObjectKind::Files).next_back(), timeline.last_verification());
     let older = timeline.entries.iter().take_while(|entry| *entry < base);
     let older = older.filter(|entry| Some(*entry) != files && Some(&entry.name) != check);
     let marks = timeline.marks.iter().filter(|mark| mark.is_damage && **mark < base.name);
@@ -77,8 +78,8 @@ mod tests {
     fn first_left(days: &[i64], now: i64) -> i64 {
         let words = (1..).zip(days).map(|(at, day)| format!("b{at}@{}", day * DAY));
         let mut timeline = timeline(&words.collect::<Vec<_>>().join(" "));
-        timeline.remove(&expired(&timeline, 2 * DAY, now * DAY));
-        timeline.spans()[0].from_revision
+        timeline.remove_objects(&expired_objects(&timeline, 2 * DAY, now * DAY));
+        timeline.restorable_spans()[0].from_revision
     }
 
     #[test]
@@ -94,8 +95,8 @@ mod tests {
     #[test]
     fn the_last_verified_base_never_expires() {
         let mut timeline = timeline("b1 v1 2-10 b10 v10 11-19 20-20 b20 21-30 31-40");
-        timeline.remove(&expired(&timeline, 10, 40));
-        let spans: Vec<_> = timeline.spans().iter().map(|it| it.from_revision).collect();
+        timeline.remove_objects(&expired_objects(&timeline, 10, 40));
+        let spans: Vec<_> = timeline.restorable_spans().iter().map(|it| it.from_revision).collect();
         assert_eq!(spans, [10, 20]);
     }
 }

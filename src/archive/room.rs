@@ -27,7 +27,7 @@ pub(crate) struct SpaceLimitedFile {
 }
 
 /// Returns the free bytes that the archive leaves to a store on a disk of `total` bytes.
-pub(crate) fn reserve(total: u64, store_bytes: u64) -> u64 {
+pub(crate) fn store_reserve_bytes(total: u64, store_bytes: u64) -> u64 {
     // RocksDB may write the whole store once more.
     (2 * store_bytes).max(1 << 30).min(total / 3)
 }
@@ -38,7 +38,7 @@ impl Scratch {
         let total = Space::at(data_dir).map_or(0, |space| space.total);
         Scratch {
             directory: data_dir.to_owned(),
-            reserve: reserve(total, store_bytes.unsigned_abs()),
+            reserve: store_reserve_bytes(total, store_bytes.unsigned_abs()),
         }
     }
 
@@ -46,16 +46,16 @@ impl Scratch {
         free_bytes(&self.directory) >= self.reserve.saturating_add(bytes)
     }
 
-    pub(crate) fn file(&self) -> Result<BufWriter<SpaceLimitedFile>> {
-        let file = tempfile::tempfile_in(&self.directory).map_err(|why| self.failed(&why))?;
+    pub(crate) fn create_temporary_file(&self) -> Result<BufWriter<SpaceLimitedFile>> {
+        let file = tempfile::tempfile_in(&self.directory).map_err(|why| self.write_error(&why))?;
         Ok(BufWriter::with_capacity(256 << 10, SpaceLimitedFile::new(file, self.reserve)))
     }
 
-    pub(crate) fn close(&self, file: BufWriter<SpaceLimitedFile>) -> Result<File> {
-        file.into_inner().map(|it| it.file).map_err(|why| self.failed(why.error()))
+    pub(crate) fn flush_into_file(&self, file: BufWriter<SpaceLimitedFile>) -> Result<File> {
+        file.into_inner().map(|it| it.file).map_err(|why| self.write_error(why.error()))
     }
 
-    pub(crate) fn failed(&self, why: &io::Error) -> Error {
+    pub(crate) fn write_error(&self, why: &io::Error) -> Error {
         Error::io(format_args!("write a temporary file in {}", self.directory.display()), why)
     }
 }

@@ -1,4 +1,4 @@
-//! [`Schedule`]: decides when the writer starts uploading a base (a full snapshot).
+//! [`BaseSnapshotSchedule`]: decides when the writer starts uploading a base (a full snapshot).
 //!
 //! A base's age is measured on both the wall clock and the uptime of this writer. If the time in
 //! its name is from another clock, the age counts from when the writer first saw the base. So a
@@ -13,25 +13,25 @@ use std::time::Duration;
 
 use crate::error::Error;
 use crate::host::Host;
-use crate::names::{Kind, Name};
+use crate::names::{Name, ObjectKind};
 use crate::timeline::Timeline;
 
-/// The age of a base snapshot at which the next one is due. `CHANGED_BYTES_MIN` is the least volume
-/// of changes that makes one due earlier.
-const BASE_INTERVAL: Duration = Duration::from_secs(6 * 3600);
-const CHANGED_BYTES_MIN: u64 = 64 << 20;
+/// The age of a base snapshot at which the next one is due. `EARLY_BASE_CHANGED_BYTES_MIN` is the
+/// least volume of changes that makes one due earlier.
+const BASE_SNAPSHOT_INTERVAL: Duration = Duration::from_secs(6 * 3600);
+const EARLY_BASE_CHANGED_BYTES_MIN: u64 = 64 << 20;
 /// The most that correct clocks differ, in milliseconds. A join refuses a greater skew.
-const SKEW_MILLIS: i64 = 60_000;
+const CLOCK_SKEW_MILLIS_MAX: i64 = 60_000;
 /// The longest delay before a failed base upload is retried.
-const FAILED_PAUSE_MAX: Duration = Duration::from_secs(1800);
+const FAILED_BASE_BACKOFF_MAX: Duration = Duration::from_secs(1800);
 /// The delay before retrying a base upload that was aborted because the store was nearly full.
-const POSTPONED_PAUSE: Duration = Duration::from_secs(60);
+const POSTPONED_BASE_DELAY: Duration = Duration::from_secs(60);
 /// The initial delay before another base snapshot is uploaded, when new ones keep turning out
 /// unreadable. It doubles each time.
 const UNREADABLE_BASE_BACKOFF: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
-pub(crate) struct Schedule {
+pub(crate) struct BaseSnapshotSchedule {
     /// The newest base, with the wall-clock time (in milliseconds) and uptime from which its age
     /// counts.
     newest: Option<(Name, i64, Duration)>,
@@ -44,33 +44,43 @@ pub(crate) struct Schedule {
     not_before: Duration,
 }
 
-impl Schedule {
+impl BaseSnapshotSchedule {
     /// Creates the schedule of a writer that takes over an existing timeline.
-    pub(crate) fn resume(own: &Timeline, host: &(dyn Host + 'static)) -> Schedule {
-        let Some(base) = own.bases().next_back() else { return Schedule::default() };
-        let after = own.all(Kind::Changes).filter(|it| it.name.to > base.name.to);
-        let is_future = base.name.time > host.millis() + SKEW_MILLIS;
-        Schedule {
+    pub(crate) fn for_existing_timeline(
+        own: &Timeline,
+        host: &(dyn Host + 'static),
+    ) -> BaseSnapshotSchedule {
+        let Some(base) = own.complete_bases().next_back() else {
+            return BaseSnapshotSchedule::default();
+        };
+        let after = own.objects_of_kind(ObjectKind::Changes).filter(|it| it.name.to > base.name.to);
+        let is_future = base.name.time > host.unix_millis() + CLOCK_SKEW_MILLIS_MAX;
+        BaseSnapshotSchedule {
             newest: Some((
                 base.name.clone(),
                 if is_future { 0 } else { base.name.time },
                 host.now(),
             )),
             bytes: after.fold(0, |sum, it| sum.saturating_add(it.bytes)),
-            ..Schedule::default()
+            ..BaseSnapshotSchedule::default()
         }
     }
 
     /// Records the timeline's newest base snapshot, whichever member uploaded it. Returns whether
     /// it differs from the one known before.
-    pub(crate) fn take_new_base(&mut self, own: &Timeline, host: &(dyn Host + 'static)) -> bool {
+    pub(crate) fn observe_newest_base(
+        &mut self,
+        own: &Timeline,
+        host: &(dyn Host + 'static),
+    ) -> bool {
         let known = self.newest.as_ref().map(|(name, ..)| name);
-        let Some(base) = own.bases().next_back().filter(|it| Some(&it.name) != known) else {
+        let Some(base) = own.complete_bases().next_back().filter(|it| Some(&it.name) != known)
+        else {
             return false;
         };
         // Use the base's own time if this writer's clock could have produced it.
-        let (earliest, now) = (self.newest.as_ref().map_or(0, |it| it.1), host.millis());
-        let is_plausible = (earliest - SKEW_MILLIS..=now).contains(&base.name.time);
+        let (earliest, now) = (self.newest.as_ref().map_or(0, |it| it.1), host.unix_millis());
+        let is_plausible = (earliest - CLOCK_SKEW_MILLIS_MAX..=now).contains(&base.name.time);
         let millis = if is_plausible { base.name.time } else { now };
         (self.newest, self.bytes) = (Some((base.name.clone(), millis, host.now())), 0);
         true
@@ -84,35 +94,43 @@ impl Schedule {
         store_bytes: u64,
     ) -> bool {
         let is_due = self.newest.as_ref().is_none_or(|(base, millis, uptime)| {
-            let by_day = Duration::from_millis(host.millis().abs_diff(*millis));
-            let is_old = by_day.max(host.now().saturating_sub(*uptime)) > BASE_INTERVAL;
-            is_old && own.tip().is_some_and(|tip| tip.name.index > base.index)
-                || own.all(Kind::Failed).any(|it| it.name.index == base.index && it.name > *base)
+            let by_day = Duration::from_millis(host.unix_millis().abs_diff(*millis));
+            let is_old = by_day.max(host.now().saturating_sub(*uptime)) > BASE_SNAPSHOT_INTERVAL;
+            is_old && own.newest_upload().is_some_and(|tip| tip.name.index > base.index)
+                || own
+                    .objects_of_kind(ObjectKind::Failed)
+                    .any(|it| it.name.index == base.index && it.name > *base)
         });
-        let is_large = self.bytes > (2 * store_bytes).max(CHANGED_BYTES_MIN);
+        let is_large = self.bytes > (2 * store_bytes).max(EARLY_BASE_CHANGED_BYTES_MIN);
         if !(is_due || is_large || self.is_demanded || !own.is_whole()) {
             self.failure = None;
             return false;
         }
-        if self.is_pausing(host.now()) {
+        if self.is_backing_off(host.now()) {
             return false;
         }
-        let is_wasted = own.bases().next_back().is_some_and(|base| !own.is_intact(base));
+        let is_wasted = own.complete_bases().next_back().is_some_and(|base| !own.is_intact(base));
         self.wasted = if is_wasted { self.wasted + 1 } else { 0 };
         let pause = UNREADABLE_BASE_BACKOFF * ((1 << self.wasted.saturating_sub(1).min(10)) - 1);
-        (self.not_before, self.is_demanded) = (host.now() + pause.min(BASE_INTERVAL), false);
+        (self.not_before, self.is_demanded) =
+            (host.now() + pause.min(BASE_SNAPSHOT_INTERVAL), false);
         true
     }
 
-    pub(crate) fn on_end(&mut self, failure: Option<&Error>, now: Duration, took: Duration) {
+    pub(crate) fn on_upload_ended(
+        &mut self,
+        failure: Option<&Error>,
+        now: Duration,
+        took: Duration,
+    ) {
         let is_first = std::mem::replace(&mut self.failure, failure.cloned()).is_none();
         if failure.is_some() {
             // Short attempts take at most a fifth of the time.
             let pause = match self.was_postponed() {
-                true => POSTPONED_PAUSE,
+                true => POSTPONED_BASE_DELAY,
                 // Retry at once: `shortage.rs` frees space now, and no changes fit until then.
-                false if is_first && failure.is_some_and(Error::is_overflow) => Duration::ZERO,
-                false => FAILED_PAUSE_MAX.min(4 * took),
+                false if is_first && failure.is_some_and(Error::is_out_of_space) => Duration::ZERO,
+                false => FAILED_BASE_BACKOFF_MAX.min(4 * took),
             };
             (self.not_before, self.is_demanded) = (now + pause, true);
             self.wasted = self.wasted.saturating_sub(1);
@@ -120,7 +138,7 @@ impl Schedule {
     }
 
     /// Returns whether the next base upload has to wait for a backoff.
-    pub(crate) fn is_pausing(&self, now: Duration) -> bool {
+    pub(crate) fn is_backing_off(&self, now: Duration) -> bool {
         now < self.not_before
     }
 
@@ -131,7 +149,7 @@ impl Schedule {
     }
 
     /// Returns the error of the last base upload, for as long as another base is due.
-    pub(crate) fn failure(&self) -> Option<&Error> {
+    pub(crate) fn last_upload_error(&self) -> Option<&Error> {
         self.failure.as_ref()
     }
 }
@@ -148,24 +166,26 @@ mod tests {
 
     #[test]
     fn only_the_first_base_that_overflows_is_repeated_at_once() {
-        let (mut schedule, now) = (Schedule::default(), Duration::from_secs(100));
+        let (mut schedule, now) = (BaseSnapshotSchedule::default(), Duration::from_secs(100));
         for pauses in [false, true] {
-            schedule.on_end(Some(&Fault::Full.error("it does not fit", "")), now, now);
-            assert_eq!(schedule.is_pausing(now), pauses);
+            schedule.on_upload_ended(Some(&Fault::Full.error("it does not fit", "")), now, now);
+            assert_eq!(schedule.is_backing_off(now), pauses);
         }
     }
 
     #[test]
     fn a_postponed_base_is_reported_as_a_full_disk_and_repeated_after_a_minute() {
         let failure = |why: io::Error| Error::io("write to the archive", &why);
-        let (mut schedule, now) = (Schedule::default(), Duration::from_secs(1000));
-        schedule.on_end(Some(&failure(io::Error::other(SnapshotPostponed))), now, now);
+        let (mut schedule, now) = (BaseSnapshotSchedule::default(), Duration::from_secs(1000));
+        schedule.on_upload_ended(Some(&failure(io::Error::other(SnapshotPostponed))), now, now);
         assert!(schedule.was_postponed() && schedule.is_demanded);
-        assert_eq!(schedule.not_before, now + POSTPONED_PAUSE);
-        assert!(schedule.is_pausing(now) && !schedule.is_pausing(now + POSTPONED_PAUSE));
-        assert_eq!(Report::from(schedule.failure().unwrap().clone()).exit, 14);
+        assert_eq!(schedule.not_before, now + POSTPONED_BASE_DELAY);
+        assert!(
+            schedule.is_backing_off(now) && !schedule.is_backing_off(now + POSTPONED_BASE_DELAY)
+        );
+        assert_eq!(Report::from(schedule.last_upload_error().unwrap().clone()).exit, 14);
         for kind in [io::ErrorKind::StorageFull, io::ErrorKind::ResourceBusy] {
-            schedule.on_end(Some(&failure(kind.into())), now, now);
+            schedule.on_upload_ended(Some(&failure(kind.into())), now, now);
             assert!(!schedule.was_postponed());
         }
     }

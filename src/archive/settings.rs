@@ -12,7 +12,7 @@ pub const VARIABLES: [&str; 4] = [
     "KAT_ARCHIVE_RETENTION_DAYS",
 ];
 
-const RETENTION_DAYS: u32 = 7;
+const DEFAULT_RETENTION_DAYS: u32 = 7;
 const RETENTION_DAYS_MAX: u32 = 3650;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -64,7 +64,7 @@ impl Settings {
         }
         let parsed = days.parse().ok().filter(|days| (1..=RETENTION_DAYS_MAX).contains(days));
         let retention_days =
-            parsed.or(days.is_empty().then_some(RETENTION_DAYS)).ok_or_else(|| {
+            parsed.or(days.is_empty().then_some(DEFAULT_RETENTION_DAYS)).ok_or_else(|| {
                 format!("the retention is {days:?}: it must be 1 to {RETENTION_DAYS_MAX} days")
             })?;
         if key.contains("AGE-SECRET-KEY-") {
@@ -121,14 +121,15 @@ impl FromStr for Location {
 
     /// Parses a location. The error does not repeat the text, which may hold a password.
     fn from_str(text: &str) -> Result<Location, String> {
-        const FORMS: &str = "the archive must be s3://BUCKET/PREFIX, a directory, or local";
+        const LOCATION_FORMS_HINT: &str =
+            "the archive must be s3://BUCKET/PREFIX, a directory, or local";
         let scheme = text.split_once(':').filter(|(scheme, _)| !scheme.contains('/'));
         let Some((scheme, rest)) = scheme else {
             return match text {
                 "local" => Ok(Location::Local),
                 // A word such as `true` is more likely a mistake than a directory.
                 _ if !text.contains('/') || text.contains('\0') => {
-                    Err(format!("{FORMS}; a relative directory begins with ./"))
+                    Err(format!("{LOCATION_FORMS_HINT}; a relative directory begins with ./"))
                 }
                 _ => Ok(Location::Directory(Path::new(text).components().collect())),
             };
@@ -151,7 +152,9 @@ impl FromStr for Location {
                 }
                 Ok(Location::Bucket { name: name.to_owned(), prefix: parts.join("/") })
             }
-            _ => Err(format!("{FORMS}; another server of S3 belongs in AWS_ENDPOINT_URL")),
+            _ => Err(format!(
+                "{LOCATION_FORMS_HINT}; another server of S3 belongs in AWS_ENDPOINT_URL"
+            )),
         }
     }
 }

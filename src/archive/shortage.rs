@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use crate::error::{Error, Fault, Result};
-use crate::names::{Entry, Kind, Name};
+use crate::names::{Entry, Name, ObjectKind};
 use crate::objects::Archive;
 use crate::settings::Location;
 use crate::timeline::Timeline;
@@ -26,7 +26,7 @@ use kat_proto::units::size;
 const SHORTAGE_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// The archive size, in bytes, below which no objects are deleted to free space: that would not
 /// help the store. A small disk lowers this threshold.
-const WORTH_DELETING_BYTES: u64 = 4 << 20;
+const DELETABLE_ARCHIVE_BYTES_MIN: u64 = 4 << 20;
 
 #[derive(Default)]
 pub(crate) struct DiskShortage {
@@ -42,7 +42,7 @@ pub(crate) struct DiskShortage {
 
 /// The archive writer's current activity, which decides what may be deleted to free disk space.
 #[derive(Clone, Copy)]
-pub(crate) struct Activity {
+pub(crate) struct WriterActivity {
     /// The store's estimate of its own size on disk.
     pub(crate) store_bytes: u64,
     pub(crate) is_writing_base: bool,
@@ -60,13 +60,15 @@ impl DiskShortage {
         archive: &Archive,
         own: &mut Timeline,
         data_dir: &Path,
-        Activity { store_bytes, is_writing_base, base_overflowed, is_listing }: Activity,
+        activity: WriterActivity,
         can_write_base: impl FnOnce() -> bool,
     ) -> Result<()> {
+        let WriterActivity { store_bytes, is_writing_base, base_overflowed, is_listing } = activity;
         let Location::Directory(path) = &archive.settings.location else { return Ok(()) };
         let space = || archive.host.shared_disk(data_dir, path);
         let free = || space().map_or(u64::MAX, |space| space.free);
-        let reserve = space().map_or(0, |space| room::reserve(space.total, store_bytes));
+        let reserve =
+            space().map_or(0, |space| room::store_reserve_bytes(space.total, store_bytes));
         // A base is at most a little larger than the store.
         let (floor, base_max, now) =
             (reserve / 2, store_bytes + store_bytes / 16, archive.host.now());
@@ -74,20 +76,24 @@ impl DiskShortage {
         self.since = (free() < target).then(|| self.since.unwrap_or(now));
         let lasts = self.since.is_some_and(|since| now > since + SHORTAGE_GRACE_PERIOD);
         let may_delete = (lasts || base_overflowed || free() < reserve / 4 * 3)
-            && bytes(own) >= WORTH_DELETING_BYTES.min(reserve / 16);
+            && timeline_bytes(own) >= DELETABLE_ARCHIVE_BYTES_MIN.min(reserve / 16);
         while may_delete && free() < target {
             let Some(second) = intact_bases(own).nth(1).cloned() else { break };
             if free() < reserve / 4 || damage::verify_base(archive, own, &second)? {
-                delete(archive, own, &retention::before(own, &second))?;
+                delete_objects_for_space(
+                    archive,
+                    own,
+                    &retention::objects_before_base(own, &second),
+                )?;
             }
         }
         // A base that is being written fails first, and frees its own space.
         if may_delete && free() < reserve / 4 && !is_writing_base {
             let all = own.entries.iter().map(|it| &it.name).chain(&own.marks);
-            delete(archive, own, &all.cloned().collect::<Vec<_>>())?;
+            delete_objects_for_space(archive, own, &all.cloned().collect::<Vec<_>>())?;
         }
-        let last = intact_bases(own).next_back().or(own.bases().next_back()).cloned();
-        let (last_bytes, total) = (last.as_ref().map_or(0, |it| it.bytes), bytes(own));
+        let last = intact_bases(own).next_back().or(own.complete_bases().next_back()).cloned();
+        let (last_bytes, total) = (last.as_ref().map_or(0, |it| it.bytes), timeline_bytes(own));
         // A new base must fit beside the last one, and leave the reserve once it is alone.
         let room = free().saturating_add(total);
         let missing = |base: u64| (base + reserve.max(floor + last_bytes)).saturating_sub(room);
@@ -104,9 +110,9 @@ impl DiskShortage {
             && missing(base_max) == 0
         {
             let wanted = (reserve + base_max).saturating_sub(free());
-            let names = newest(own, last.as_ref(), wanted);
+            let names = newest_objects_to_delete(own, last.as_ref(), wanted);
             if !names.is_empty() && can_write_base() {
-                delete(archive, own, &names)?;
+                delete_objects_for_space(archive, own, &names)?;
             }
         }
         let may_borrow = is_writing_base || missing(base) == 0;
@@ -117,24 +123,26 @@ impl DiskShortage {
     }
 
     /// Replaces an out-of-space error with one that says how much space to free.
-    pub(crate) fn explain(&self, why: &Error) -> Error {
-        self.lack.as_ref().filter(|_| why.is_overflow()).unwrap_or(why).clone()
+    pub(crate) fn explain_out_of_space(&self, why: &Error) -> Error {
+        self.lack.as_ref().filter(|_| why.is_out_of_space()).unwrap_or(why).clone()
     }
 }
 
 fn intact_bases(own: &Timeline) -> impl DoubleEndedIterator<Item = &Entry> {
-    own.bases().filter(|base| own.is_intact(base))
+    own.complete_bases().filter(|base| own.is_intact(base))
 }
 
-fn bytes(own: &Timeline) -> u64 {
+fn timeline_bytes(own: &Timeline) -> u64 {
     own.entries.iter().fold(0, |sum, entry| sum.saturating_add(entry.bytes))
 }
 
 /// Returns the newest changes and unusable bases that add up to `wanted` bytes. The newest come
 /// first, so an interrupted deletion leaves no gap.
-fn newest(own: &Timeline, kept: Option<&Entry>, mut wanted: u64) -> Vec<Name> {
-    let is_kept = |it: &Entry| kept.is_some_and(|base| it.name.with(Kind::Base) == base.name);
-    let spare = own.entries.iter().rev().filter(|it| it.name.kind <= Kind::Changes && !is_kept(it));
+fn newest_objects_to_delete(own: &Timeline, kept: Option<&Entry>, mut wanted: u64) -> Vec<Name> {
+    let is_kept =
+        |it: &Entry| kept.is_some_and(|base| it.name.with_kind(ObjectKind::Base) == base.name);
+    let spare =
+        own.entries.iter().rev().filter(|it| it.name.kind <= ObjectKind::Changes && !is_kept(it));
     let needed = |it: &Entry| {
         let left = wanted;
         wanted = left.saturating_sub(it.bytes);
@@ -143,11 +151,11 @@ fn newest(own: &Timeline, kept: Option<&Entry>, mut wanted: u64) -> Vec<Name> {
     spare.map_while(needed).collect()
 }
 
-fn delete(archive: &Archive, own: &mut Timeline, names: &[Name]) -> Result<()> {
+fn delete_objects_for_space(archive: &Archive, own: &mut Timeline, names: &[Name]) -> Result<()> {
     let (event, objects) = ("archive_gave_way", names.len());
     tracing::warn!(event, objects, "the disk is short of space: deleting from the archive");
     archive.storage.delete(names)?;
-    own.remove(names);
+    own.remove_objects(names);
     Ok(())
 }
 

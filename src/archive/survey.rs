@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use crate::error::Result;
-use crate::host::Job;
-use crate::names::{Entry, Kind, Name};
+use crate::host::BackgroundJob;
+use crate::names::{Entry, Name, ObjectKind};
 use crate::objects::Archive;
 use crate::timeline::Timeline;
 use crate::{damage, retention};
@@ -13,39 +13,46 @@ use crate::{damage, retention};
 pub(crate) struct ListingJob {
     /// The timeline as the writer knew it when the listing began.
     known: Timeline,
-    pub(crate) job: Job<Vec<Timeline>>,
+    pub(crate) job: BackgroundJob<Vec<Timeline>>,
 }
 
 impl ListingJob {
-    pub(crate) fn begin(archive: &Archive, own: &Timeline) -> Result<ListingJob> {
+    pub(crate) fn spawn(archive: &Archive, own: &Timeline) -> Result<ListingJob> {
         let (host, archive, known) = (&*archive.host, archive.clone(), own.clone());
         let work = move || {
             let mut all = archive.timelines()?;
             if let Some(own) = all.iter_mut().find(|it| it.name == known.name) {
-                expire(&archive, own);
+                delete_expired_objects(&archive, own);
                 let marks = own.marks.clone();
-                own.marks.extend(vanished(&archive, &known, own));
+                own.marks.extend(markers_for_vanished_objects(&archive, &known, own));
                 damage::probe(&archive, own)?;
-                damage::record(&archive, &marks, own)?;
+                damage::sync_damage_markers(&archive, &marks, own)?;
             }
             Ok(all)
         };
-        Ok(ListingJob { known: own.clone(), job: Job::begin(host, "archive-list", work)? })
+        Ok(ListingJob {
+            known: own.clone(),
+            job: BackgroundJob::spawn(host, "archive-list", work)?,
+        })
     }
 
     /// Replaces the writer's timeline with the listing, but keeps the writer's changes since the
     /// listing began. Returns other writers' new objects, and whether the newest state still has
     /// all its objects.
-    pub(crate) fn reconcile(&self, all: &[Timeline], own: &mut Timeline) -> (Vec<Entry>, bool) {
+    pub(crate) fn merge_listing_into_timeline(
+        &self,
+        all: &[Timeline],
+        own: &mut Timeline,
+    ) -> (Vec<Entry>, bool) {
         let known = &self.known;
         let listed = all.iter().find(|it| it.name == own.name).cloned();
         let mut listed = listed.unwrap_or_else(|| Timeline::new(own.name.clone()));
-        let base = known.bases().next_back();
+        let base = known.complete_bases().next_back();
         let needed = known.entries.iter().filter(|it| base.is_none_or(|base| *it >= base));
-        let is_needed = |it: &&Entry| it.name.kind <= Kind::Changes;
+        let is_needed = |it: &&Entry| it.name.kind <= ObjectKind::Changes;
         let is_whole = needed.filter(is_needed).all(|entry| listed.entries.contains(entry))
             // Another member that shares the directory may have deleted them after a newer base.
-            || listed.bases().next_back() > base;
+            || listed.complete_bases().next_back() > base;
         let deleted: BTreeSet<&Entry> = known.entries.difference(&own.entries).collect();
         listed.entries.retain(|entry| !deleted.contains(entry));
         // After a partial listing, older objects and those without revisions only seem new.
@@ -62,26 +69,32 @@ impl ListingJob {
 /// Returns damage markers for objects of changes that the writer knew, but that are now gone or
 /// have another size: the first such object after each base snapshot. Names alone do not reveal the
 /// loss of an object without revisions.
-fn vanished(archive: &Archive, known: &Timeline, listed: &Timeline) -> Vec<Name> {
+fn markers_for_vanished_objects(
+    archive: &Archive,
+    known: &Timeline,
+    listed: &Timeline,
+) -> Vec<Name> {
     // Another member that shares the directory may have deleted the expired objects.
-    let expired = BTreeSet::from_iter(expired(archive, known));
-    let bases: Vec<_> = listed.bases().collect();
+    let expired = BTreeSet::from_iter(objects_past_retention(archive, known));
+    let bases: Vec<_> = listed.complete_bases().collect();
     let mut gone: Vec<_> = known.entries.difference(&listed.entries).collect();
     gone.retain(|it| !expired.contains(&it.name));
-    gone.retain(|it| it.name.kind == Kind::Changes && bases.first().is_some_and(|base| it > base));
+    gone.retain(|it| {
+        it.name.kind == ObjectKind::Changes && bases.first().is_some_and(|base| it > base)
+    });
     gone.dedup_by_key(|it| bases.partition_point(|base| base < it));
     gone.into_iter().map(|it| it.name.damage_marker()).collect()
 }
 
-fn expired(archive: &Archive, own: &Timeline) -> Vec<Name> {
+fn objects_past_retention(archive: &Archive, own: &Timeline) -> Vec<Name> {
     let retention = i64::from(archive.settings.retention_days) * 86_400_000;
-    retention::expired(own, retention, archive.host.millis())
+    retention::expired_objects(own, retention, archive.host.unix_millis())
 }
 
-fn expire(archive: &Archive, own: &mut Timeline) {
-    let expired = expired(archive, own);
+fn delete_expired_objects(archive: &Archive, own: &mut Timeline) {
+    let expired = objects_past_retention(archive, own);
     match archive.storage.delete(&expired) {
-        Ok(()) => own.remove(&expired),
+        Ok(()) => own.remove_objects(&expired),
         // A bucket may forbid deletions, and remove old objects by itself.
         Err(why) => tracing::warn!(why = why.what, "the expired objects of the archive stay"),
     }

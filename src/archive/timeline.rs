@@ -8,15 +8,15 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::entries::Entries;
+use crate::entries::SortedObjectSet;
 use crate::moment::CLOCK_TOLERANCE_MILLIS;
-use crate::names::{Entry, Kind, Name, parse_timeline_name};
+use crate::names::{Entry, Name, ObjectKind, parse_timeline_name};
 
 #[derive(Clone, Debug)]
 pub struct Timeline {
     pub name: Arc<str>,
     /// The objects other than markers, sorted by their last revisions.
-    pub(crate) entries: Entries,
+    pub(crate) entries: SortedObjectSet,
     pub(crate) marks: BTreeSet<Name>,
     /// The marker object that records where the timeline began. Its content identifies the cluster
     /// before any other object exists.
@@ -77,7 +77,7 @@ pub struct Summary {
 
 impl Timeline {
     /// Sorts objects into their timelines, the oldest first.
-    pub(crate) fn of(mut entries: Vec<Entry>) -> Vec<Timeline> {
+    pub(crate) fn group_by_timeline(mut entries: Vec<Entry>) -> Vec<Timeline> {
         entries.sort_unstable();
         entries.dedup();
         let mut all = Vec::new();
@@ -87,8 +87,8 @@ impl Timeline {
                 at => entries.split_off(at),
             };
             let mut timeline = Timeline::new(name);
-            own.extract_if(.., |it| it.name.is_mark()).for_each(|mark| timeline.add(mark));
-            all.push(Timeline { entries: Entries::of_sorted(own), ..timeline });
+            own.extract_if(.., |it| it.name.is_marker()).for_each(|mark| timeline.add_object(mark));
+            all.push(Timeline { entries: SortedObjectSet::from_sorted(own), ..timeline });
         }
         all.sort_by_key(|it| (parse_timeline_name(&it.name), Arc::clone(&it.name)));
         all
@@ -108,31 +108,31 @@ impl Timeline {
         parse_timeline_name(&self.name).map(|(_, cluster)| cluster)
     }
 
-    pub(crate) fn add(&mut self, entry: Entry) {
-        if entry.name.kind == Kind::Origin && !entry.name.is_damage {
+    pub(crate) fn add_object(&mut self, entry: Entry) {
+        if entry.name.kind == ObjectKind::Origin && !entry.name.is_damage {
             self.origin = Some(entry.clone());
         }
-        if entry.name.is_mark() {
+        if entry.name.is_marker() {
             self.marks.insert(entry.name);
         } else {
             self.entries.insert(entry);
         }
     }
 
-    pub(crate) fn remove(&mut self, names: &[Name]) {
+    pub(crate) fn remove_objects(&mut self, names: &[Name]) {
         let names: BTreeSet<_> = names.iter().collect();
         self.entries.retain(|entry| !names.contains(&entry.name));
         self.marks.retain(|mark| !names.contains(mark));
     }
 
     /// Raises a new name's time so that it sorts after all names with the same revision and index.
-    pub(crate) fn ordered_name(&self, name: Name) -> Name {
+    pub(crate) fn with_time_after_equal_names(&self, name: Name) -> Name {
         let names = self.entries.iter().map(|entry| &entry.name).chain(&self.marks);
         let equal = names.filter(|it| (it.to, it.index) == (name.to, name.index));
         Name { time: equal.map(|it| it.time + 1).fold(name.time, i64::max), ..name }
     }
 
-    pub(crate) fn marked(&self, kind: Kind) -> impl Iterator<Item = &Name> {
+    pub(crate) fn markers_of_kind(&self, kind: ObjectKind) -> impl Iterator<Item = &Name> {
         self.marks.iter().filter(move |mark| mark.kind == kind && !mark.is_damage)
     }
 
@@ -141,29 +141,35 @@ impl Timeline {
         self.marks.is_empty() || !self.marks.contains(&entry.name.damage_marker())
     }
 
-    pub(crate) fn all(&self, kind: Kind) -> impl DoubleEndedIterator<Item = &Entry> {
+    pub(crate) fn objects_of_kind(
+        &self,
+        kind: ObjectKind,
+    ) -> impl DoubleEndedIterator<Item = &Entry> {
         self.entries.iter().filter(move |entry| entry.name.kind == kind)
     }
 
-    pub(crate) fn find(&self, name: &Name) -> Option<&Entry> {
+    pub(crate) fn find_object(&self, name: &Name) -> Option<&Entry> {
         let first = Entry { name: name.clone(), bytes: 0 };
-        self.entries.first_from(&first).filter(|entry| entry.name == *name)
+        self.entries.first_at_or_after(&first).filter(|entry| entry.name == *name)
     }
 
     /// Returns the base snapshots whose upload is complete: those whose state object (leases and
     /// users) exists.
-    pub(crate) fn bases(&self) -> impl DoubleEndedIterator<Item = &Entry> {
-        self.all(Kind::Base).filter(|base| self.find(&base.name.with(Kind::State)).is_some())
+    pub(crate) fn complete_bases(&self) -> impl DoubleEndedIterator<Item = &Entry> {
+        self.objects_of_kind(ObjectKind::Base)
+            .filter(|base| self.find_object(&base.name.with_kind(ObjectKind::State)).is_some())
     }
 
     /// Returns the newest object that holds changes, or a base snapshot's leases and users. Only
     /// those two kinds record the lineage that identifies the cluster.
-    pub(crate) fn tip(&self) -> Option<&Entry> {
-        self.entries.iter().rfind(|it| matches!(it.name.kind, Kind::Changes | Kind::State))
+    pub(crate) fn newest_upload(&self) -> Option<&Entry> {
+        self.entries
+            .iter()
+            .rfind(|it| matches!(it.name.kind, ObjectKind::Changes | ObjectKind::State))
     }
 
     /// Returns the highest revision that the cluster is known to have reached.
-    pub(crate) fn known_revision(&self) -> i64 {
+    pub(crate) fn highest_known_revision(&self) -> i64 {
         let damaged = self.marks.iter().filter(|mark| mark.is_damage);
         let names = self.entries.last().map(|entry| &entry.name).into_iter().chain(damaged);
         names.map(|name| name.to).max().unwrap_or(0)
@@ -171,28 +177,30 @@ impl Timeline {
 
     /// Returns the revision ranges that a reader may try. Damage markers are ignored, because the
     /// object or its key may have been put back.
-    pub(crate) fn spans(&self) -> Vec<Span> {
+    pub(crate) fn restorable_spans(&self) -> Vec<Span> {
         self.spans_without(std::iter::empty()).0
     }
 
     /// Returns the restorable revision ranges that need no damaged object. The status shows these.
     pub(crate) fn intact_spans(&self) -> Vec<Span> {
-        self.spans_without(self.damaged_states()).0
+        self.spans_without(self.data_damage_markers()).0
     }
 
-    fn damaged_states(&self) -> impl Iterator<Item = &Name> {
-        self.marks.iter().filter(|mark| mark.is_damage && mark.kind <= Kind::Changes)
+    fn data_damage_markers(&self) -> impl Iterator<Item = &Name> {
+        self.marks.iter().filter(|mark| mark.is_damage && mark.kind <= ObjectKind::Changes)
     }
 
     /// Returns the spans that need no `damaged` object, and whether later changes could extend the
     /// last span.
     fn spans_without<'a>(&'a self, damaged: impl Iterator<Item = &'a Name>) -> (Vec<Span>, bool) {
-        let is_complete = |name: &Name| self.find(&name.with(Kind::State)).is_some();
+        let is_complete =
+            |name: &Name| self.find_object(&name.with_kind(ObjectKind::State)).is_some();
         let names = self.entries.iter().map(|entry| &entry.name);
         let names = names.filter(|it| it.to >= self.listed_after.unwrap_or(0));
-        let names = names.filter(|it| it.kind == Kind::Changes || it.kind == Kind::Base);
+        let names =
+            names.filter(|it| it.kind == ObjectKind::Changes || it.kind == ObjectKind::Base);
         let mut names: Vec<_> =
-            names.filter(|it| it.kind != Kind::Base || is_complete(it)).collect();
+            names.filter(|it| it.kind != ObjectKind::Base || is_complete(it)).collect();
         names.extend(damaged);
         // A damage marker sorts right after its object.
         names.sort();
@@ -211,7 +219,7 @@ impl Timeline {
                 closed = spans.len();
                 continue;
             }
-            if name.kind == Kind::Base {
+            if name.kind == ObjectKind::Base {
                 let (from_revision, from_millis) = (name.to, name.time);
                 let (to_revision, to_millis) = (from_revision, from_millis);
                 spans.push(Span { from_revision, from_millis, to_revision, to_millis });
@@ -237,35 +245,37 @@ impl Timeline {
 
     /// Tells whether the newest revision can be restored.
     pub fn is_whole(&self) -> bool {
-        let tip = self.tip().map(|tip| tip.name.to);
-        let (spans, is_open) = self.spans_without(self.damaged_states());
+        let tip = self.newest_upload().map(|tip| tip.name.to);
+        let (spans, is_open) = self.spans_without(self.data_damage_markers());
         is_open && spans.last().map(|span| span.to_revision) == tip
     }
 
     /// Returns the names of the uploaded changes and complete base snapshots, in revision order.
     /// Each name's time shows when its last revision was current.
-    pub(crate) fn uploads(&self) -> impl DoubleEndedIterator<Item = &Name> {
+    pub(crate) fn upload_names(&self) -> impl DoubleEndedIterator<Item = &Name> {
         let names = self.entries.iter().map(|entry| &entry.name);
         let names = names.filter(|it| it.to >= self.listed_after.unwrap_or(0));
-        names.filter(|it| matches!(it.kind, Kind::Changes | Kind::State))
+        names.filter(|it| matches!(it.kind, ObjectKind::Changes | ObjectKind::State))
     }
 
-    pub(crate) fn last_check(&self) -> Option<&Name> {
+    pub(crate) fn last_verification(&self) -> Option<&Name> {
         // By revision first: the clock of one member may be wrong.
-        let checks = self.all(Kind::Verified).chain(self.all(Kind::Failed));
+        let checks = self
+            .objects_of_kind(ObjectKind::Verified)
+            .chain(self.objects_of_kind(ObjectKind::Failed));
         checks.map(|entry| &entry.name).max()
     }
 
     /// Returns whether the timeline holds the nodes' CA files.
     pub fn has_files(&self) -> bool {
-        self.all(Kind::Files).next().is_some()
+        self.objects_of_kind(ObjectKind::Files).next().is_some()
     }
 
     pub fn summary(&self) -> Summary {
         let check = |name: &Name| VerificationResult {
             millis: name.time,
             revision: name.to,
-            passed: name.kind == Kind::Verified,
+            passed: name.kind == ObjectKind::Verified,
         };
         let step = |(before, name): (&Name, &Name)| {
             let step =
@@ -277,13 +287,21 @@ impl Timeline {
         let first = spans.first().map_or(0, |span| span.from_revision);
         Summary {
             timeline: self.name.to_string(),
-            continues: self.marked(Kind::Origin).map(|it| it.index).find(|number| *number > 0),
+            continues: self
+                .markers_of_kind(ObjectKind::Origin)
+                .map(|it| it.index)
+                .find(|number| *number > 0),
             damaged: damaged.clone().count(),
-            lacks_beginning: damaged.any(|it| it.kind == Kind::Base && it.to <= first),
-            clock_step: self.uploads().rev().skip(1).zip(self.uploads().rev()).find_map(step),
+            lacks_beginning: damaged.any(|it| it.kind == ObjectKind::Base && it.to <= first),
+            clock_step: self
+                .upload_names()
+                .rev()
+                .skip(1)
+                .zip(self.upload_names().rev())
+                .find_map(step),
             spans,
-            revision: self.tip().map_or(0, |tip| tip.name.to),
-            last_check: self.last_check().map(check),
+            revision: self.newest_upload().map_or(0, |tip| tip.name.to),
+            last_check: self.last_verification().map(check),
             objects: self.entries.len(),
             bytes: self.entries.iter().fold(0, |sum, entry| sum.saturating_add(entry.bytes)),
         }
@@ -291,7 +309,7 @@ impl Timeline {
 }
 
 impl Summary {
-    pub(crate) fn number(&self) -> u64 {
+    pub(crate) fn timeline_number(&self) -> u64 {
         parse_timeline_name(&self.timeline).map_or(0, |(number, _)| number.into())
     }
 
@@ -316,13 +334,14 @@ pub(crate) mod tests {
         for (index, word) in (1..).zip(text.split(' ')) {
             let (word, time) = word.split_once('@').unwrap_or((word, ""));
             let (is_damaged, word) = (word.starts_with('!'), word.trim_start_matches('!'));
-            let (kinds, from, to): (&[Kind], _, _) = match word.split_once('-') {
-                Some((from, to)) => (&[Kind::Changes], from.parse().ok(), to),
-                None if word.starts_with('v') => (&[Kind::Verified], None, &word[1..]),
-                None => (&[Kind::Base, Kind::State], None, &word[1..]),
+            let (kinds, from, to): (&[ObjectKind], _, _) = match word.split_once('-') {
+                Some((from, to)) => (&[ObjectKind::Changes], from.parse().ok(), to),
+                None if word.starts_with('v') => (&[ObjectKind::Verified], None, &word[1..]),
+                None => (&[ObjectKind::Base, ObjectKind::State], None, &word[1..]),
             };
             let to: i64 = to.parse().unwrap();
-            let base = timeline.bases().next_back().filter(|_| kinds == [Kind::Verified]);
+            let base =
+                timeline.complete_bases().next_back().filter(|_| kinds == [ObjectKind::Verified]);
             let index = base.map_or(index, |base| base.name.index);
             for &kind in kinds {
                 let (from, time) = (from.unwrap_or(to + 1), time.parse().unwrap_or(to));
@@ -330,7 +349,7 @@ pub(crate) mod tests {
                 let name =
                     Name { timeline: of, to, index, time, kind, from, is_encrypted, is_damage };
                 timeline.marks.extend(is_damaged.then(|| name.damage_marker()));
-                timeline.add(Entry { name, bytes: 1 });
+                timeline.add_object(Entry { name, bytes: 1 });
             }
         }
         timeline

@@ -17,21 +17,21 @@ use std::ops::ControlFlow;
 
 use crate::error::{Error, Fault, Result};
 use crate::moment::{CLOCK_TOLERANCE_MILLIS, show_time};
-use crate::names::{Kind, Name};
+use crate::names::{Name, ObjectKind};
 use crate::objects::Archive;
 use crate::timeline::Timeline;
 use kat_proto::kat::archive::Revision;
 
 /// A wrong clock can make the timestamps pass a wanted time more than once. This many of the first,
 /// and of the last, such crossings are read and reported.
-const CROSSINGS_MAX: usize = 3;
+const REPORTED_CROSSINGS_MAX: usize = 3;
 
 /// The most uploads with an outdated time that are read to check whether clients wrote in them.
-const READS_MAX: usize = 64;
+const MISDATED_UPLOAD_READS_MAX: usize = 64;
 
 /// A revision with a timestamp: the time of its write, or of an upload when it was the newest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Stamp {
+pub(crate) struct RevisionTimestamp {
     revision: i64,
     is_upload: bool,
     /// The raft index, which orders the uploads of one revision.
@@ -44,11 +44,11 @@ pub(crate) struct Stamp {
 pub(crate) struct RevisionEstimate {
     pub(crate) low: i64,
     pub(crate) high: i64,
-    pub(crate) fit: TimeFit,
+    pub(crate) fit: TimePosition,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum TimeFit {
+pub(crate) enum TimePosition {
     /// The time lies between two timestamps. Any revisions after `low` up to `high` have no
     /// timestamp.
     Inside,
@@ -56,38 +56,47 @@ pub(crate) enum TimeFit {
     /// The time is later than the last write and the last upload.
     After,
     /// The timestamps contradict each other. Holds the adjacent pairs that enclose the time.
-    Ambiguous(Vec<[Stamp; 2]>),
+    Ambiguous(Vec<[RevisionTimestamp; 2]>),
 }
 
-impl Stamp {
-    pub(crate) fn of_write(revision: i64, millis: i64) -> Stamp {
-        Stamp { revision, is_upload: false, index: 0, millis }
+impl RevisionTimestamp {
+    pub(crate) fn of_write(revision: i64, millis: i64) -> RevisionTimestamp {
+        RevisionTimestamp { revision, is_upload: false, index: 0, millis }
     }
 
     pub(crate) fn millis(self) -> i64 {
         self.millis
     }
 
-    fn of_upload(name: &Name) -> Stamp {
-        Stamp { revision: name.to, is_upload: true, index: name.index, millis: name.time }
+    fn of_upload(name: &Name) -> RevisionTimestamp {
+        RevisionTimestamp {
+            revision: name.to,
+            is_upload: true,
+            index: name.index,
+            millis: name.time,
+        }
     }
 }
 
 /// Returns the adjacent pairs of timestamps that enclose `time`: only the first and the last few.
-fn crossings(stamps: &[Stamp], time: i64) -> Vec<[Stamp; 2]> {
-    let passes = |pair: &&[Stamp]| pair[0].millis <= time && time < pair[1].millis;
+fn pairs_enclosing_time(stamps: &[RevisionTimestamp], time: i64) -> Vec<[RevisionTimestamp; 2]> {
+    let passes = |pair: &&[RevisionTimestamp]| pair[0].millis <= time && time < pair[1].millis;
     let mut all: Vec<_> = stamps.windows(2).filter(passes).map(|it| [it[0], it[1]]).collect();
-    if all.len() > 2 * CROSSINGS_MAX {
-        all.drain(CROSSINGS_MAX..all.len() - CROSSINGS_MAX);
+    if all.len() > 2 * REPORTED_CROSSINGS_MAX {
+        all.drain(REPORTED_CROSSINGS_MAX..all.len() - REPORTED_CROSSINGS_MAX);
     }
     all
 }
 
 /// Returns the timestamps of all uploads, and of the writes near `time`.
-pub(crate) fn stamps(archive: &Archive, timeline: &Timeline, time: i64) -> Result<Vec<Stamp>> {
+pub(crate) fn collect_timestamps(
+    archive: &Archive,
+    timeline: &Timeline,
+    time: i64,
+) -> Result<Vec<RevisionTimestamp>> {
     let (mut stamps, mut undated) = (Vec::new(), Vec::new());
-    let (mut before, mut reads) = (i64::MIN, 0..READS_MAX);
-    for name in timeline.uploads() {
+    let (mut before, mut reads) = (i64::MIN, 0..MISDATED_UPLOAD_READS_MAX);
+    for name in timeline.upload_names() {
         // A machine may boot with an old clock, which matters only if clients write meanwhile. A
         // step back that ends beside the time stays: the clock may have been ahead before it.
         let is_old = name.time + CLOCK_TOLERANCE_MILLIS < before;
@@ -95,22 +104,27 @@ pub(crate) fn stamps(archive: &Archive, timeline: &Timeline, time: i64) -> Resul
         if is_old && (name.to < name.from || has_none()) {
             undated.push(name);
         } else {
-            stamps.push(Stamp::of_upload(name));
+            stamps.push(RevisionTimestamp::of_upload(name));
             before = if name.time <= time { name.time } else { before };
         }
     }
     let first = stamps.first().filter(|first| first.millis > time).map(|first| first.revision);
-    let near = crossings(&stamps, time).into_iter().map(|[before, _]| before.revision);
+    let near = pairs_enclosing_time(&stamps, time).into_iter().map(|[before, _]| before.revision);
     let near: Vec<_> = near.chain(first).collect();
     let is_near = |name: &Name| {
         name.from <= name.to && (name.time - time).abs() <= 2 * CLOCK_TOLERANCE_MILLIS
-            || near.iter().any(|revision| name.holds(*revision) || name.holds(revision + 1))
+            || near.iter().any(|revision| {
+                name.contains_revision(*revision) || name.contains_revision(revision + 1)
+            })
     };
     let is_dated = |name: &Name| undated.binary_search(&name).is_err();
-    for entry in timeline.all(Kind::Changes).filter(|it| is_near(&it.name) && is_dated(&it.name)) {
-        let read = archive.read_each(&[entry], &mut |_, object| {
+    for entry in timeline
+        .objects_of_kind(ObjectKind::Changes)
+        .filter(|it| is_near(&it.name) && is_dated(&it.name))
+    {
+        let read = archive.read_each_object(&[entry], &mut |_, object| {
             let stamped = object.revisions.iter().filter(|it| it.millis != 0);
-            stamps.extend(stamped.map(|it| Stamp::of_write(it.revision, it.millis)));
+            stamps.extend(stamped.map(|it| RevisionTimestamp::of_write(it.revision, it.millis)));
             Ok(ControlFlow::Continue(()))
         });
         // The revisions of an object with known damage count as a gap.
@@ -121,7 +135,7 @@ pub(crate) fn stamps(archive: &Archive, timeline: &Timeline, time: i64) -> Resul
 
 /// Returns whether an upload may contain writes other than those that a node makes at startup.
 fn has_client_writes(archive: &Archive, timeline: &Timeline, name: &Name) -> bool {
-    let read = || archive.read(timeline.find(name)?).ok();
+    let read = || archive.read_object(timeline.find_object(name)?).ok();
     let is_of_node =
         |revision: &Revision| revision.keys.iter().all(|it| it.key.starts_with(b"/kat/"));
     !read().is_some_and(|object| object.revisions.iter().all(is_of_node))
@@ -129,12 +143,16 @@ fn has_client_writes(archive: &Archive, timeline: &Timeline, name: &Name) -> boo
 
 /// Finds the revisions that may have been current at `time`. `now` is the reader's time, which no
 /// correct timestamp exceeds.
-pub(crate) fn locate_time(mut stamps: Vec<Stamp>, time: i64, now: i64) -> RevisionEstimate {
+pub(crate) fn estimate_revision_at(
+    mut stamps: Vec<RevisionTimestamp>,
+    time: i64,
+    now: i64,
+) -> RevisionEstimate {
     stamps.sort_unstable();
     let newest = stamps.last().map_or(0, |last| last.revision);
     let Some(any) = stamps.iter().rposition(|it| it.millis <= time) else {
         let high = stamps.first().map_or(i64::MAX, |it| it.revision - i64::from(!it.is_upload));
-        return RevisionEstimate { low: 0, high, fit: TimeFit::Before };
+        return RevisionEstimate { low: 0, high, fit: TimePosition::Before };
     };
     // Skip leading timestamps from a clock that was in the future from the beginning.
     let start =
@@ -142,13 +160,18 @@ pub(crate) fn locate_time(mut stamps: Vec<Stamp>, time: i64, now: i64) -> Revisi
     let (high, stamps) = (stamps[any].revision, &stamps[start..]);
     let first = stamps.iter().take_while(|it| it.millis > time).count();
     if stamps[..first].iter().any(|it| it.millis > stamps[first].millis + CLOCK_TOLERANCE_MILLIS) {
-        return RevisionEstimate { low: 1, high, fit: TimeFit::Ambiguous(crossings(stamps, time)) };
+        return RevisionEstimate {
+            low: 1,
+            high,
+            fit: TimePosition::Ambiguous(pairs_enclosing_time(stamps, time)),
+        };
     }
     let stamps = &stamps[first..];
     let (before, after) = stamps.split_at(stamps.iter().take_while(|it| it.millis <= time).count());
     let (last, latest) = (before[before.len() - 1], before.iter().max_by_key(|it| it.millis));
     let behind = latest.filter(|latest| latest.millis > last.millis + CLOCK_TOLERANCE_MILLIS);
-    let present = Stamp { revision: newest, is_upload: true, index: u64::MAX, millis: now };
+    let present =
+        RevisionTimestamp { revision: newest, is_upload: true, index: u64::MAX, millis: now };
     // If `time` is in the reader's future too, the reader's clock is the wrong one.
     let mut later = after.iter().chain((time <= now + CLOCK_TOLERANCE_MILLIS).then_some(&present));
     let next = after.first();
@@ -156,24 +179,28 @@ pub(crate) fn locate_time(mut stamps: Vec<Stamp>, time: i64, now: i64) -> Revisi
         next.and_then(|next| later.rfind(|it| it.millis < next.millis - CLOCK_TOLERANCE_MILLIS));
     let high = next.map_or(newest, |next| next.revision - i64::from(!next.is_upload));
     let fit = match (behind, ahead, next) {
-        (None, None, Some(_)) => TimeFit::Inside,
-        (None, None, None) if last.millis == time => TimeFit::Inside,
-        (None, None, None) => TimeFit::After,
+        (None, None, Some(_)) => TimePosition::Inside,
+        (None, None, None) if last.millis == time => TimePosition::Inside,
+        (None, None, None) => TimePosition::After,
         _ => {
-            let end = Stamp { millis: now.max(time + 1), ..present };
-            TimeFit::Ambiguous(crossings(&[stamps, &[end]].concat(), time))
+            let end = RevisionTimestamp { millis: now.max(time + 1), ..present };
+            TimePosition::Ambiguous(pairs_enclosing_time(&[stamps, &[end]].concat(), time))
         }
     };
-    let is_open = start > 0 && matches!(fit, TimeFit::Ambiguous(_));
+    let is_open = start > 0 && matches!(fit, TimePosition::Ambiguous(_));
     let low = if is_open { 1 } else { behind.unwrap_or(&last).revision };
     RevisionEstimate { low, high: ahead.map_or(high, |it| it.revision.max(high)), fit }
 }
 
 /// Returns the error for an ambiguous time, which lists the candidate revisions.
-pub(crate) fn ambiguous(time: i64, place: &RevisionEstimate, crossings: &[[Stamp; 2]]) -> Error {
+pub(crate) fn ambiguous_time_error(
+    time: i64,
+    place: &RevisionEstimate,
+    crossings: &[[RevisionTimestamp; 2]],
+) -> Error {
     let (RevisionEstimate { low, high, .. }, time) = (place, show_time(time));
     let what = format!("a clock was wrong, so {time} may be any revision from {low} to {high}");
-    let line = |[before, after]: &[Stamp; 2]| {
+    let line = |[before, after]: &[RevisionTimestamp; 2]| {
         let (from, to) = (show_time(before.millis), show_time(after.millis));
         format!("\n  revision {}, by the clocks from {from} to {to}", before.revision)
     };
@@ -187,13 +214,14 @@ pub(crate) fn ambiguous(time: i64, place: &RevisionEstimate, crossings: &[[Stamp
 mod tests {
     use super::*;
 
-    /// Calls `locate_time` for writes at `minutes`, from revision 1 on. The current time is minute
-    /// 100.
+    /// Calls `estimate_revision_at` for writes at `minutes`, from revision 1 on. The current time
+    /// is minute 100.
     fn placed(minutes: &[i64], time: i64) -> (i64, i64, bool) {
-        let stamps = (1..).zip(minutes).map(|(at, it)| Stamp::of_write(at, it * 60_000));
+        let stamps =
+            (1..).zip(minutes).map(|(at, it)| RevisionTimestamp::of_write(at, it * 60_000));
         let RevisionEstimate { low, high, fit } =
-            locate_time(stamps.collect(), time * 60_000, 100 * 60_000);
-        (low, high, matches!(fit, TimeFit::Ambiguous(_)))
+            estimate_revision_at(stamps.collect(), time * 60_000, 100 * 60_000);
+        (low, high, matches!(fit, TimePosition::Ambiguous(_)))
     }
 
     #[test]

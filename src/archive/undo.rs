@@ -11,10 +11,12 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, Fault, Result};
-use crate::history::{Row, row};
-use crate::kubernetes::{Metadata, is_terminating};
+use crate::history::{Row, history_row};
+use crate::kubernetes::{ObjectMetadata, is_terminating};
 use crate::moment::Moment;
-use crate::past::{HistoryReader, Keys, all_keys, range_of, span};
+use crate::past::{
+    HistoryReader, KeyValueMap, all_keys_range, covering_key_range, parse_key_range,
+};
 use kat_core::store::{KeyRange, key_text};
 use kat_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kat_proto::etcdserverpb::request_op::Request;
@@ -31,11 +33,11 @@ pub const QUERY: &str = "undo";
 const TXN_KEYS_MAX: usize = 1000;
 const TXN_BYTES_MAX: usize = 256 << 10;
 /// The most keys that a report lists for each outcome.
-const EXAMPLES_MAX: usize = 100;
+const KEYS_PER_OUTCOME_MAX: usize = 100;
 /// The most keys that an error or a message in the undo report lists.
 const LISTED_KEYS_MAX: usize = 20;
 /// How many revisions the search for the start of a deletion reads first. Each round doubles that.
-const SEARCH_REVISIONS: i64 = 1000;
+const DELETION_SEARCH_REVISIONS: i64 = 1000;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Target {
@@ -86,7 +88,7 @@ pub enum Outcome {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Count {
     pub count: usize,
-    /// The first keys with this outcome, up to `EXAMPLES_MAX`.
+    /// The first keys with this outcome, up to `KEYS_PER_OUTCOME_MAX`.
     pub keys: Vec<String>,
 }
 
@@ -131,10 +133,10 @@ pub struct Plan {
 }
 
 impl Report {
-    pub(crate) fn add(&mut self, outcome: Outcome, key: &[u8]) {
+    pub(crate) fn record_key_outcome(&mut self, outcome: Outcome, key: &[u8]) {
         let count = self.outcomes.entry(outcome).or_default();
         count.count += 1;
-        if count.keys.len() < EXAMPLES_MAX {
+        if count.keys.len() < KEYS_PER_OUTCOME_MAX {
             count.keys.push(key_text(&key[..key.len().min(2048)]));
         }
     }
@@ -155,14 +157,14 @@ impl Report {
                 (Some(_), 0) => Outcome::Restored,
                 (Some(_), _) => Outcome::Reverted,
             };
-            self.add(outcome, &step.key);
+            self.record_key_outcome(outcome, &step.key);
         }
     }
 
     /// Returns an error if objects are still missing after the undo.
     pub fn loss(&self) -> Option<Error> {
         let lost = self.lost.as_ref().filter(|it| !it.is_empty())?;
-        let names = list(lost.iter().map(|(key, why)| format!("{key} ({why})")));
+        let names = join_with_limit(lost.iter().map(|(key, why)| format!("{key} ({why})")));
         let fix = format!(
             "restart the kube-controller-manager; then put back each object that you need, owners \
              first, by adding --to {} --confirm to an undo of its key",
@@ -173,7 +175,7 @@ impl Report {
 }
 
 /// Joins the first `LISTED_KEYS_MAX` names with commas, and adds the count of the others.
-pub(crate) fn list(names: impl ExactSizeIterator<Item = String>) -> String {
+pub(crate) fn join_with_limit(names: impl ExactSizeIterator<Item = String>) -> String {
     let more = names.len().saturating_sub(LISTED_KEYS_MAX);
     let more = (more > 0).then(|| format!("and {more} more"));
     names.take(LISTED_KEYS_MAX).chain(more).collect::<Vec<_>>().join(", ")
@@ -213,28 +215,32 @@ pub fn txn(steps: &[Step]) -> TxnRequest {
 /// # Errors
 /// Fails if the earlier state is not known, or if it is that of a terminating Kubernetes object.
 pub fn plan(past: &HistoryReader, target: &Target, internal: Option<&str>) -> Result<Plan> {
-    let now = past.newest();
+    let now = past.newest_revision();
     let (report, steps, refused) = Default::default();
-    let mut planner = Planner { past, now, internal, report, steps, refused };
+    let mut planner = UndoPlanner { past, now, internal, report, steps, refused };
     let mut expected = None;
     let refer = |moment: Moment| move |why| past.suggest_other_timeline(moment, why);
     match target {
-        Target::Revision(at) => planner.revision(*at).map_err(refer(Moment::Revision(*at)))?,
+        Target::Revision(at) => {
+            planner.plan_revision_undo(*at).map_err(refer(Moment::Revision(*at)))?
+        }
         Target::Keys { key, prefix: false, .. } if key.is_empty() => {
             return Err(
                 Fault::Usage.error("the key is empty", "name a key, or add --prefix for all keys")
             );
         }
         Target::Keys { key, prefix, to, until } => {
-            planner.keys(&range_of(key, *prefix), *to, *until).map_err(refer(*to))?;
+            planner
+                .plan_range_undo(&parse_key_range(key, *prefix), *to, *until)
+                .map_err(refer(*to))?;
         }
         Target::Namespace { name, to } => {
-            let planned = planner.namespace(name, *to);
+            let planned = planner.plan_namespace_undo(name, *to);
             expected = Some(planned.map_err(|why| to.iter().fold(why, |why, to| refer(*to)(why)))?);
         }
     }
     // One terminating object must not block the undo of a whole namespace; it counts as lost there.
-    if let Some(refusal) = planner.refusal() {
+    if let Some(refusal) = planner.terminating_objects_error() {
         if expected.is_none() {
             return Err(refusal);
         }
@@ -242,7 +248,7 @@ pub fn plan(past: &HistoryReader, target: &Target, internal: Option<&str>) -> Re
     }
     // Kubernetes expects a revision for each object. But encrypted objects hide their owners, and
     // the garbage collector would delete one that came first: they share a txn with the rest.
-    let is_readable = |step: &Step| step.value.as_deref().and_then(Metadata::read).is_some();
+    let is_readable = |step: &Step| step.value.as_deref().and_then(ObjectMetadata::parse).is_some();
     let has_room =
         |txn: &[Step]| txn.len() < TXN_KEYS_MAX && (expected.is_none() || !is_readable(&txn[0]));
     let (mut txns, mut bytes): (Vec<Vec<Step>>, _) = (Vec::new(), 0);
@@ -260,7 +266,7 @@ pub fn plan(past: &HistoryReader, target: &Target, internal: Option<&str>) -> Re
     Ok(Plan { report: planner.report, txns, expected })
 }
 
-pub(crate) struct Planner<'a> {
+pub(crate) struct UndoPlanner<'a> {
     pub(crate) past: &'a HistoryReader,
     pub(crate) now: i64,
     internal: Option<&'a str>,
@@ -271,7 +277,7 @@ pub(crate) struct Planner<'a> {
     refused: BTreeMap<Bytes, i64>,
 }
 
-impl Planner<'_> {
+impl UndoPlanner<'_> {
     pub(crate) fn revision_at(&mut self, moment: Moment) -> Result<i64> {
         let (revision, is_exact) = self.past.revision_at(moment)?;
         if !(1..=self.now).contains(&revision) {
@@ -289,10 +295,10 @@ impl Planner<'_> {
         Ok(revision)
     }
 
-    fn revision(&mut self, revision: i64) -> Result<()> {
+    fn plan_revision_undo(&mut self, revision: i64) -> Result<()> {
         self.revision_at(Moment::Revision(revision))?;
         let mut found = None;
-        self.past.walk(&all_keys(), (revision, revision), true, &mut |it, _| {
+        self.past.walk_revisions(&all_keys_range(), (revision, revision), true, &mut |it, _| {
             found = Some(it);
             ControlFlow::Break(())
         })?;
@@ -302,53 +308,65 @@ impl Planner<'_> {
             Fault::NotCovered
                 .error(what, "kat-agent history KEY   shows the revisions that are kept")
         })?;
-        self.report.change = Some(row(&found));
-        let changed: Keys = found.keys.into_iter().map(|kv| (kv.key.clone(), kv)).collect();
+        self.report.change = Some(history_row(&found));
+        let changed: KeyValueMap = found.keys.into_iter().map(|kv| (kv.key.clone(), kv)).collect();
         // A key that the revision has created needs no earlier state.
         let older =
             changed.iter().filter(|(_, kv)| kv.version != 1).map(|(key, _)| (key.clone(), ()));
-        let mut before = self.past.values(&older.collect(), revision - 1)?;
-        self.decide(&changed.into_keys().collect::<Vec<_>>(), &mut before, (revision - 1, revision))
+        let mut before = self.past.values_at_revision(&older.collect(), revision - 1)?;
+        self.plan_steps_for_keys(
+            &changed.into_keys().collect::<Vec<_>>(),
+            &mut before,
+            (revision - 1, revision),
+        )
     }
 
-    fn keys(&mut self, range: &KeyRange, to: Moment, until: Option<Moment>) -> Result<()> {
+    fn plan_range_undo(
+        &mut self,
+        range: &KeyRange,
+        to: Moment,
+        until: Option<Moment>,
+    ) -> Result<()> {
         let to = self.revision_at(to)?;
         let until = until.map_or(Ok(self.now), |until| self.revision_at(until))?;
         if until < to {
             return Err(Fault::Usage.error("--until is before --to", "swap them"));
         }
-        let mut before = self.past.state(range, to, &|_| true)?;
-        let after = self.past.state(range, until, &|_| true)?;
-        let revision = |keys: &Keys, key: &Bytes| keys.get(key).map(|kv| kv.mod_revision);
+        let mut before = self.past.range_at_revision(range, to, &|_| true)?;
+        let after = self.past.range_at_revision(range, until, &|_| true)?;
+        let revision = |keys: &KeyValueMap, key: &Bytes| keys.get(key).map(|kv| kv.mod_revision);
         let all: BTreeSet<_> = before.keys().chain(after.keys()).cloned().collect();
         let changed: Vec<_> =
             all.into_iter().filter(|it| revision(&before, it) != revision(&after, it)).collect();
         drop(after);
-        self.decide(&changed, &mut before, (to, until))
+        self.plan_steps_for_keys(&changed, &mut before, (to, until))
     }
 
     /// Plans a write, or records why it is skipped, for each of `keys` in order. The keys changed
     /// between the revisions `to` and `until`, and `before` has their values at `to`. Terminating
     /// objects in `before` are replaced by their values from before the deletion.
-    pub(crate) fn decide(
+    pub(crate) fn plan_steps_for_keys(
         &mut self,
         keys: &[Bytes],
-        before: &mut Keys,
+        before: &mut KeyValueMap,
         (to, until): (i64, i64),
     ) -> Result<()> {
-        let began = self.rewind(keys, before)?;
+        let began = self.rewind_terminating_objects(keys, before)?;
         (self.report.to_revision, self.report.until_revision) = (to, until);
         let mut is_touched: BTreeMap<_, _> = keys.iter().map(|key| (key.clone(), false)).collect();
-        let current = self.past.values(&is_touched, self.now)?;
+        let current = self.past.values_at_revision(&is_touched, self.now)?;
         // A key that was written and deleted again has no `mod_revision` that shows it.
-        if let Some(range) = span(&is_touched) {
-            let gaps =
-                self.past.newest_first(&range, (until + 1, self.now), &mut |revision, _| {
+        if let Some(range) = covering_key_range(&is_touched) {
+            let gaps = self.past.visit_revisions_newest_first(
+                &range,
+                (until + 1, self.now),
+                &mut |revision, _| {
                     for kv in &revision.keys {
                         is_touched.get_mut(&kv.key).into_iter().for_each(|it| *it = true);
                     }
                     ControlFlow::Continue(())
-                })?;
+                },
+            )?;
             let note =
                 "Some later changes are not kept: a key that was deleted again there comes back.";
             self.report.notes.extend((!gaps.is_empty()).then(|| note.to_owned()));
@@ -376,18 +394,18 @@ impl Planner<'_> {
                 });
                 continue;
             };
-            self.report.add(skipped, key);
+            self.report.record_key_outcome(skipped, key);
         }
-        self.note_deletions(before, &began);
+        self.note_terminating_objects(before, &began);
         Ok(())
     }
 
-    fn note_deletions(&mut self, before: &Keys, began: &BTreeMap<Bytes, i64>) {
+    fn note_terminating_objects(&mut self, before: &KeyValueMap, began: &BTreeMap<Bytes, i64>) {
         let values = || self.steps.iter().filter_map(|step| before.get(&step.key));
         let rewound = values().filter_map(|kv| {
             Some(format!("{} (revision {})", key_text(&kv.key), began.get(&kv.key)? - 1))
         });
-        let rewound = list(rewound.collect::<Vec<_>>().into_iter());
+        let rewound = join_with_limit(rewound.collect::<Vec<_>>().into_iter());
         // A deletion begins with an update, so a first version is not terminating.
         let is_opaque = |kv: &KeyValue| kv.version > 1 && kv.value.starts_with(b"k8s:enc:");
         if !rewound.is_empty() {
@@ -401,9 +419,9 @@ impl Planner<'_> {
         }
     }
 
-    fn refusal(&self) -> Option<Error> {
+    fn terminating_objects_error(&self) -> Option<Error> {
         let to = self.refused.values().min()? - 1;
-        let names = list(self.refused.keys().map(|key| key_text(key)));
+        let names = join_with_limit(self.refused.keys().map(|key| key_text(key)));
         let what = format!("every known value is terminating, and would be deleted again: {names}");
         let fix = format!(
             "undo that key with --to {to}, or with an earlier revision if \
@@ -415,7 +433,11 @@ impl Planner<'_> {
     /// Replaces each terminating object among `keys` by its last value before the deletion, and
     /// returns the revisions at which the deletions began. An object stays terminating if that
     /// value is not known.
-    pub(crate) fn rewind(&self, keys: &[Bytes], values: &mut Keys) -> Result<BTreeMap<Bytes, i64>> {
+    pub(crate) fn rewind_terminating_objects(
+        &self,
+        keys: &[Bytes],
+        values: &mut KeyValueMap,
+    ) -> Result<BTreeMap<Bytes, i64>> {
         let terminating =
             keys.iter().filter_map(|key| values.get(key)).filter(|kv| is_terminating(kv));
         // The keys that are still searched, each with the revision of its oldest known value.
@@ -423,7 +445,7 @@ impl Planner<'_> {
             .filter(|kv| kv.version > 1)
             .map(|kv| (kv.key.clone(), kv.mod_revision))
             .collect();
-        let (mut began, mut window) = (BTreeMap::new(), SEARCH_REVISIONS);
+        let (mut began, mut window) = (BTreeMap::new(), DELETION_SEARCH_REVISIONS);
         let mut offer = |open: &mut BTreeMap<Bytes, i64>, kv: KeyValue| {
             let Some(known) = values.get_mut(&kv.key) else { return };
             // The versions show whether a gap hides a value.
@@ -438,17 +460,22 @@ impl Planner<'_> {
                 *known = kv;
             }
         };
-        while let Some((range, last)) = span(&open).zip(open.values().copied().max()) {
+        while let Some((range, last)) = covering_key_range(&open).zip(open.values().copied().max())
+        {
             let first = last.saturating_sub(window);
-            self.past.newest_first(&range, (first, last - 1), &mut |revision, _| {
-                revision.keys.into_iter().for_each(|kv| offer(&mut open, kv));
-                if open.is_empty() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-            })?;
+            self.past.visit_revisions_newest_first(
+                &range,
+                (first, last - 1),
+                &mut |revision, _| {
+                    revision.keys.into_iter().for_each(|kv| offer(&mut open, kv));
+                    if open.is_empty() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+                },
+            )?;
             // A value may be far older than the deletion. One read of a past state gets them all.
             let mut reached = open.clone();
             reached.retain(|_, revision| first <= *revision);
             if let Some(oldest) = reached.values().min() {
-                match self.past.values(&reached, oldest - 1) {
+                match self.past.values_at_revision(&reached, oldest - 1) {
                     Err(why) if why.fault == Fault::NotCovered => {}
                     found => found?.into_values().for_each(|kv| offer(&mut open, kv)),
                 }

@@ -13,9 +13,9 @@ use crate::choice::{RestorePoint, RestoreTarget};
 use crate::damage;
 use crate::error::{Error, Fault, Result};
 use crate::moment::Moment;
-use crate::names::{Kind, Name};
+use crate::names::{Name, ObjectKind};
 use crate::objects::Archive;
-use crate::past::{all_keys, scan_store};
+use crate::past::{all_keys_range, scan_store};
 use crate::restore::{RestoreSummary, files, restore};
 use crate::room::Scratch;
 use crate::timeline::Timeline;
@@ -74,9 +74,10 @@ pub fn alone(
 ) -> Result<VerifyReport> {
     let timelines = archive.timelines()?;
     let point = wanted.find(archive, &timelines)?;
-    let (restored, _) = restore_and_read(archive, &timelines, point, scratch, &mut |_| {})?;
+    let (restored, _) =
+        restore_and_scan_snapshot(archive, &timelines, point, scratch, &mut |_| {})?;
     if all {
-        read_all(archive, &mut point.timeline.clone())?;
+        verify_all_objects(archive, &mut point.timeline.clone())?;
     }
     Ok(VerifyReport { restored, compared: false, all, lost_until: point.lost_until })
 }
@@ -93,7 +94,7 @@ pub fn against(
     all: bool,
 ) -> Result<VerifyReport> {
     // Read the store first: a compaction may remove the revision at any time.
-    let live = sum_of_store(archive, expected)?;
+    let live = checksum_store_keys(archive, expected)?;
     let timelines = archive.timelines()?;
     let timeline = timelines.iter().find(|it| *it.name == *expected.timeline);
     let gone =
@@ -104,50 +105,56 @@ pub fn against(
         .check_access(timeline)
         .or_else(|why| if why.fault == Fault::Key { Err(why) } else { Ok(()) })?;
     let mut checked = timeline.clone();
-    let mut outcome = compare(archive, (&timelines, timeline), expected, live, scratch);
+    let mut outcome =
+        compare_restore_with_store(archive, (&timelines, timeline), expected, live, scratch);
     let blamed =
         outcome.as_ref().err().and_then(|why| why.object.as_deref().map(Name::damage_marker));
     if all {
-        outcome = read_all(archive, &mut checked).and(outcome);
+        outcome = verify_all_objects(archive, &mut checked).and(outcome);
     } else if blamed.is_some() {
         damage::probe(archive, &mut checked).ok();
     }
     checked.marks.extend(blamed);
-    let recorded = damage::record(archive, &timeline.marks, &checked);
+    let recorded = damage::sync_damage_markers(archive, &timeline.marks, &checked);
     let kind = match &outcome {
-        Ok(_) => Kind::Verified,
+        Ok(_) => ObjectKind::Verified,
         Err(why) if matches!(why.fault, Fault::Damaged | Fault::Key | Fault::Denied) => {
-            Kind::Failed
+            ObjectKind::Failed
         }
         // Not recorded as a failed verification, because a new base would not help.
         Err(why) => return Err(why.clone()),
     };
-    let base = timeline.bases().rfind(|base| base.name.to <= expected.revision);
-    let earlier = timeline.last_check().filter(|check| check.to == expected.revision);
+    let base = timeline.complete_bases().rfind(|base| base.name.to <= expected.revision);
+    let earlier = timeline.last_verification().filter(|check| check.to == expected.revision);
     let index = base.map(|it| it.name.index).max(earlier.map(|it| it.index)).unwrap_or(0);
-    let name = timeline.ordered_name(archive.name(&timeline.name, kind, expected.revision, index));
-    let recorded = archive.mark(name).and(recorded);
+    let name = timeline.with_time_after_equal_names(archive.new_object_name(
+        &timeline.name,
+        kind,
+        expected.revision,
+        index,
+    ));
+    let recorded = archive.write_marker(name).and(recorded);
     let verified = |restored| VerifyReport { restored, compared: true, all, lost_until: None };
     outcome.and_then(|restored| recorded.map(|()| verified(restored)))
 }
 
-fn comparison_interrupted() -> Error {
+fn comparison_interrupted_error() -> Error {
     let what = "a compaction or a change of the users has overtaken the comparison";
     Fault::Interrupted.error(what, "try again")
 }
 
-fn sum_of_store(archive: &Archive, expected: &ExpectedState<'_>) -> Result<KeysChecksum> {
+fn checksum_store_keys(archive: &Archive, expected: &ExpectedState<'_>) -> Result<KeysChecksum> {
     let mut live = KeysChecksum { hasher: RandomState::new(), total: 0, keys: 0 };
-    let is_read = scan_store(expected.reader, &all_keys(), expected.revision, &mut |kv| {
+    let is_read = scan_store(expected.reader, &all_keys_range(), expected.revision, &mut |kv| {
         let (key, value, lease) = (&*kv.key, &*kv.value, kv.lease);
         let (create_revision, version) = (kv.create_revision, kv.version);
         live.add(KeyVersion { key, value, create_revision, version, lease });
-        archive.check_stop()
+        archive.check_not_cancelled()
     })?;
-    if is_read { Ok(live) } else { Err(comparison_interrupted()) }
+    if is_read { Ok(live) } else { Err(comparison_interrupted_error()) }
 }
 
-fn compare(
+fn compare_restore_with_store(
     archive: &Archive,
     (timelines, timeline): (&[Timeline], &Timeline),
     expected: &ExpectedState<'_>,
@@ -158,7 +165,7 @@ fn compare(
     // Read after the listing, so the archive's leases and users lie between `before` and `after`.
     let after = reader.cut();
     if before.accounts != after.accounts {
-        return Err(comparison_interrupted());
+        return Err(comparison_interrupted_error());
     }
     let mut archived = KeysChecksum { hasher: live.hasher, total: 0, keys: 0 };
     let differs = |what: &str| {
@@ -171,14 +178,15 @@ fn compare(
     };
     let point = wanted.find(archive, timelines).map_err(|_gap| differs("an object is missing"))?;
     let (restored, file) =
-        restore_and_read(archive, timelines, point, scratch, &mut |kv| archived.add(kv))?;
+        restore_and_scan_snapshot(archive, timelines, point, scratch, &mut |kv| archived.add(kv))?;
     if (archived.keys, archived.total) != (live.keys, live.total) {
         return Err(differs(&format!(
             "its {} keys are not the store's {}",
             archived.keys, live.keys
         )));
     }
-    let (leases, accounts) = leases_and_accounts(&file).map_err(|why| scratch.failed(&why))?;
+    let (leases, accounts) =
+        read_leases_and_auth(&file).map_err(|why| scratch.write_error(&why))?;
     let mut lasting = before.leases.iter().filter(|(id, ttl)| after.leases.get(id) == Some(ttl));
     let is_still = before.index == after.index;
     if !lasting.all(|(id, ttl)| leases.get(id) == Some(ttl)) || is_still && leases != after.leases {
@@ -191,23 +199,23 @@ fn compare(
     }
 }
 
-fn restore_and_read(
+fn restore_and_scan_snapshot(
     archive: &Archive,
     timelines: &[Timeline],
     point: RestorePoint<'_>,
     scratch: &Scratch,
     visit: &mut dyn FnMut(KeyVersion<'_>),
 ) -> Result<(RestoreSummary, File)> {
-    let mut file = scratch.file()?;
+    let mut file = scratch.create_temporary_file()?;
     let restored = restore(archive, timelines, point, scratch, &mut file)?;
-    let file = scratch.close(file)?;
+    let file = scratch.flush_into_file(file)?;
     examine_snapshot(&file, visit)
-        .map_err(|why| Error::damaged(format!("of revision {}", point.revision), why))?;
+        .map_err(|why| Error::damaged_object(format!("of revision {}", point.revision), why))?;
     files(archive, point.timeline)?;
     Ok((restored, file))
 }
 
-pub(crate) fn leases_and_accounts(file: &File) -> io::Result<(BTreeMap<i64, i64>, Accounts)> {
+pub(crate) fn read_leases_and_auth(file: &File) -> io::Result<(BTreeMap<i64, i64>, Accounts)> {
     let (mut leases, mut accounts) = (BTreeMap::new(), Accounts::default());
     bolt::each_row(file, &[], |bucket, key, value| {
         let row = || Row { key: key.to_vec().into(), value: value.to_vec().into() };
@@ -224,15 +232,15 @@ pub(crate) fn leases_and_accounts(file: &File) -> io::Result<(BTreeMap<i64, i64>
 }
 
 /// Reads every object that some restorable state needs, and marks the damaged ones in memory.
-fn read_all(archive: &Archive, timeline: &mut Timeline) -> Result<()> {
-    let Some(why) = damage::read_all(archive, timeline)? else { return Ok(()) };
+fn verify_all_objects(archive: &Archive, timeline: &mut Timeline) -> Result<()> {
+    let Some(why) = damage::find_damaged_objects(archive, timeline)? else { return Ok(()) };
     // The oldest objects may have expired meanwhile.
     let now = archive.timelines()?.into_iter().find(|it| it.name == timeline.name);
     let Some(shorter) = now.filter(|now| now.entries.first() != timeline.entries.first()) else {
         return Err(why);
     };
     *timeline = shorter;
-    damage::read_all(archive, timeline)?.map_or(Ok(()), Err)
+    damage::find_damaged_objects(archive, timeline)?.map_or(Ok(()), Err)
 }
 
 // The names that release 0.5.0 has for these types.

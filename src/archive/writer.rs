@@ -11,16 +11,16 @@ use std::time::Duration;
 use futures::executor::block_on;
 use prost::Message as _;
 
-use crate::base::{BaseUpload, complete_state, is_store_readable};
+use crate::base::{BaseUpload, full_lease_and_auth_state, is_store_readable};
 use crate::error::{Error, Fault, Result};
-use crate::lineage::{self, NewTimelineReason, Relation};
+use crate::lineage::{self, HistoryRelation, NewTimelineReason};
 use crate::listing::ListingDepth;
-use crate::names::{Entry, Kind, Name};
+use crate::names::{Entry, Name, ObjectKind};
 use crate::objects::{Archive, OBJECT_BYTES_MAX, OBJECT_FIELDS_MAX};
-use crate::past::all_keys;
+use crate::past::all_keys_range;
 use crate::room::Scratch;
-use crate::schedule::Schedule;
-use crate::shortage::{Activity, DiskShortage};
+use crate::schedule::BaseSnapshotSchedule;
+use crate::shortage::{DiskShortage, WriterActivity};
 use crate::survey::ListingJob;
 use crate::timeline::{Summary, Timeline};
 use kat_core::replica::Replica;
@@ -29,13 +29,13 @@ use kat_proto::ids::{LogIndex, MemberId};
 use kat_proto::kat::archive::{Lease, Object, Revision, Row, State};
 
 /// The target size of an object of changes. The object ends with the revision that exceeds it.
-const CHANGES_BYTES: usize = 4 << 20;
-/// The minimum interval between two listings. It grows to `LIST_INTERVAL_PER_OBJECT` per object,
+const CHANGES_OBJECT_TARGET_BYTES: usize = 4 << 20;
+/// The minimum interval between two listings. It grows to `LISTING_INTERVAL_PER_OBJECT` per object,
 /// because listing a bucket costs money.
-const LIST_EVERY: Duration = Duration::from_secs(60);
-const LIST_INTERVAL_PER_OBJECT: Duration = Duration::from_millis(30);
+const LISTING_INTERVAL_MIN: Duration = Duration::from_secs(60);
+const LISTING_INTERVAL_PER_OBJECT: Duration = Duration::from_millis(30);
 /// How long the writer waits for a listing that an operator's command has requested.
-const DEMANDED_LISTING_TIMEOUT: Duration = Duration::from_secs(4);
+const REQUESTED_LISTING_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The directory of a node's certificates, and the function that reads the files in it that an
 /// encrypted archive stores.
@@ -71,7 +71,7 @@ pub struct Writer {
     uploaded_files: Vec<Row>,
     key_id: Option<String>,
     base: Option<BaseUpload>,
-    schedule: Schedule,
+    schedule: BaseSnapshotSchedule,
     shortage: DiskShortage,
 }
 
@@ -103,7 +103,7 @@ impl Writer {
             uploaded_files: Vec::new(),
             key_id: None,
             base: None,
-            schedule: Schedule::default(),
+            schedule: BaseSnapshotSchedule::default(),
             shortage: DiskShortage::default(),
         }
     }
@@ -116,7 +116,7 @@ impl Writer {
     /// to close a gap.
     pub fn is_whole(&self) -> bool {
         let reaches = |(own, revision): (&Timeline, i64)| {
-            own.tip().is_some_and(|tip| tip.name.to >= revision) && own.is_whole()
+            own.newest_upload().is_some_and(|tip| tip.name.to >= revision) && own.is_whole()
         };
         self.timeline.as_ref().zip(self.revision).is_some_and(reaches)
     }
@@ -143,11 +143,11 @@ impl Writer {
             self.upload_changes(false).ok();
         }
         let restorable = self.restorable();
-        self.forget();
+        self.forget_timeline();
         restorable
     }
 
-    fn forget(&mut self) {
+    fn forget_timeline(&mut self) {
         (self.timeline, self.listing, self.survey, self.arrived) = Default::default();
         (self.revision, self.cut) = (None, None);
     }
@@ -156,21 +156,21 @@ impl Writer {
     /// base snapshot.
     fn reset_upload_position(&mut self) {
         (self.revision, self.cut) = (None, None);
-        self.want_from(None);
+        self.retain_revisions_from(None);
     }
 
-    fn want_from(&self, next: Option<i64>) {
+    fn retain_revisions_from(&self, next: Option<i64>) {
         self.replica.journal().want_from(self.replica.reader(), next, self.archive.host.now());
     }
 
     /// Lists the archive if that is due or demanded. The caller then waits until the member has
-    /// applied all committed entries, and calls [`Writer::turn`].
+    /// applied all committed entries, and calls [`Writer::write_next_batch`].
     ///
     /// # Errors
     /// Fails if the key file cannot be read, or if the archive cannot be listed.
     pub fn survey(&mut self, is_demanded: bool) -> Result<()> {
-        self.collect_base();
-        let key_id = self.archive.key_id()?;
+        self.collect_finished_base();
+        let key_id = self.archive.key_fingerprint()?;
         if self.key_id.replace(key_id.clone()).is_some_and(|known| known != key_id) {
             // The key file has changed, and the old key may be gone: write a new base.
             (self.schedule.is_demanded, self.listed) = (true, None);
@@ -179,42 +179,47 @@ impl Writer {
             self.listing = Some(self.archive.list(ListingDepth::Revision(i64::MAX))?);
             return Ok(());
         }
-        let limit = if is_demanded { DEMANDED_LISTING_TIMEOUT } else { Duration::ZERO };
+        let limit = if is_demanded { REQUESTED_LISTING_TIMEOUT } else { Duration::ZERO };
         let was_running = self.survey.is_some();
-        self.collect_survey(limit);
-        let objects = u32::try_from(self.own().entries.len()).unwrap_or(u32::MAX);
-        let (every, now) =
-            (LIST_EVERY.max(LIST_INTERVAL_PER_OBJECT * objects), self.archive.host.now());
+        self.collect_finished_listing(limit);
+        let objects = u32::try_from(self.own_timeline().entries.len()).unwrap_or(u32::MAX);
+        let (every, now) = (
+            LISTING_INTERVAL_MIN.max(LISTING_INTERVAL_PER_OBJECT * objects),
+            self.archive.host.now(),
+        );
         let is_fresh = match &self.listed {
             Some(Ok(listed)) => now < *listed + every,
             _ => was_running,
         };
         // A listing that has just ended may have begun before the demand.
         if self.survey.is_none() && (is_demanded || !is_fresh) {
-            self.survey = Some(ListingJob::begin(&self.archive, self.own())?);
-            self.collect_survey(limit);
+            self.survey = Some(ListingJob::spawn(&self.archive, self.own_timeline())?);
+            self.collect_finished_listing(limit);
         }
         Ok(())
     }
 
-    fn collect_survey(&mut self, limit: Duration) {
-        let Some(listing) = self.survey.as_ref().and_then(|it| it.job.wait(limit)) else { return };
+    fn collect_finished_listing(&mut self, limit: Duration) {
+        let Some(listing) = self.survey.as_ref().and_then(|it| it.job.wait_for_result(limit))
+        else {
+            return;
+        };
         let (Some(survey), Some(own)) = (self.survey.take(), &mut self.timeline) else { return };
         if let Ok(all) = &listing {
-            let (arrived, is_whole) = survey.reconcile(all, own);
+            let (arrived, is_whole) = survey.merge_listing_into_timeline(all, own);
             self.arrived.extend(arrived);
             if !is_whole {
                 let hint = "find out what deletes them; a new base follows";
                 tracing::warn!(event = "archive_lost", hint, "objects of the archive are gone");
                 self.reset_upload_position();
             }
-            self.on_listed(all);
+            self.summarize_other_timelines(all);
         }
         self.listed = Some(listing.map(|_| self.archive.host.now()));
     }
 
-    fn on_listed(&mut self, all: &[Timeline]) {
-        let others = all.iter().filter(|it| it.name != self.own().name);
+    fn summarize_other_timelines(&mut self, all: &[Timeline]) {
+        let others = all.iter().filter(|it| it.name != self.own_timeline().name);
         self.others = others.map(Timeline::summary).collect();
     }
 
@@ -226,20 +231,20 @@ impl Writer {
     /// Fails if the archive is not up to date with the member after the round.
     pub fn turn(&mut self, is_current: bool) -> Result<()> {
         if self.timeline.is_none() {
-            let all = self.listing.take().filter(|_| is_current).ok_or_else(no_quorum)?;
-            self.resume(&all)?;
+            let all = self.listing.take().filter(|_| is_current).ok_or_else(no_quorum_error)?;
+            self.resume_or_begin_timeline(&all)?;
         }
         if is_current {
-            self.check_for_copies()?;
+            self.detect_cluster_copies()?;
         }
-        let uploaded = self.upload(is_current);
+        let uploaded = self.upload_pending_objects(is_current);
         // While the archive fails, the store must not retain revisions for it.
         let next = self.revision.filter(|_| uploaded.is_ok()).map(|revision| revision + 1);
-        self.want_from(next);
-        match (uploaded.as_ref().err().or(self.schedule.failure()), &self.listed) {
-            (Some(why), _) | (_, Some(Err(why))) => Err(self.shortage.explain(why)),
+        self.retain_revisions_from(next);
+        match (uploaded.as_ref().err().or(self.schedule.last_upload_error()), &self.listed) {
+            (Some(why), _) | (_, Some(Err(why))) => Err(self.shortage.explain_out_of_space(why)),
             _ if is_current => Ok(()),
-            _ => Err(no_quorum()),
+            _ => Err(no_quorum_error()),
         }
     }
 
@@ -247,41 +252,42 @@ impl Writer {
     fn may_begin_base(&self, is_current: bool) -> bool {
         is_current
             && !self.replica.has_finding()
-            && !self.schedule.is_pausing(self.archive.host.now())
+            && !self.schedule.is_backing_off(self.archive.host.now())
     }
 
-    fn make_room(&mut self, is_current: bool) -> Result<()> {
-        let activity = Activity {
+    fn free_disk_space(&mut self, is_current: bool) -> Result<()> {
+        let activity = WriterActivity {
             store_bytes: self.replica.reader().stored_bytes(),
             is_writing_base: self.base.is_some(),
-            base_overflowed: self.schedule.failure().is_some_and(Error::is_overflow),
+            base_overflowed: self.schedule.last_upload_error().is_some_and(Error::is_out_of_space),
             is_listing: self.survey.is_some(),
         };
         let may_begin = self.may_begin_base(is_current);
         let can_write = || may_begin && is_store_readable(&self.archive, &self.replica);
         let own = self.timeline.as_mut().expect("a turn has a timeline");
-        let tip = own.tip().cloned();
+        let tip = own.newest_upload().cloned();
         let room =
             self.shortage.free_disk_space(&self.archive, own, &self.data_dir, activity, can_write);
-        if own.tip() != tip.as_ref() {
+        if own.newest_upload() != tip.as_ref() {
             self.reset_upload_position();
         }
         room.map(|()| self.schedule.is_demanded |= self.shortage.wants_base)
     }
 
-    fn upload(&mut self, is_current: bool) -> Result<()> {
-        self.make_room(is_current)?;
-        for mark in self.marks.difference(&self.own().marks).cloned().collect::<Vec<_>>() {
-            let lineage = (mark.kind == Kind::Origin).then(|| lineage::of(&self.replica, 1));
-            let entry = self.archive.write(mark, Object { lineage, ..Object::default() })?;
-            self.add(entry);
+    fn upload_pending_objects(&mut self, is_current: bool) -> Result<()> {
+        self.free_disk_space(is_current)?;
+        for mark in self.marks.difference(&self.own_timeline().marks).cloned().collect::<Vec<_>>() {
+            let lineage = (mark.kind == ObjectKind::Origin)
+                .then(|| lineage::member_lineage(&self.replica, 1));
+            let entry = self.archive.write_object(mark, Object { lineage, ..Object::default() })?;
+            self.add_to_timeline(entry);
         }
         self.marks.retain(|mark| !mark.is_damage);
         let reached = self.revision;
         match self.upload_changes(is_current) {
             // The next changes exceed the space that was just freed, so a base replaces them.
             Err(why)
-                if why.is_overflow()
+                if why.is_out_of_space()
                     && self.shortage.has_room_for_base
                     && self.may_begin_base(is_current)
                     && self.revision == reached =>
@@ -294,80 +300,90 @@ impl Writer {
             uploaded => uploaded?,
         }
         // The base of a member that lags would date an old revision with the present time.
-        if is_current || !self.own().is_whole() {
+        if is_current || !self.own_timeline().is_whole() {
             self.maybe_begin_base()?;
         }
-        self.upload_files()
+        self.upload_certificate_files()
     }
 
-    fn own(&self) -> &Timeline {
+    fn own_timeline(&self) -> &Timeline {
         self.timeline.as_ref().expect("a turn has a timeline")
     }
 
-    fn scratch(&self) -> Scratch {
+    fn temporary_file_space(&self) -> Scratch {
         Scratch::beside_store(&self.data_dir, self.replica.reader().stored_bytes().cast_signed())
     }
 
-    fn add(&mut self, entry: Entry) {
+    fn add_to_timeline(&mut self, entry: Entry) {
         if let Some(timeline) = self.timeline.as_mut().filter(|it| it.name == entry.name.timeline) {
-            timeline.add(entry);
+            timeline.add_object(entry);
         }
     }
 
     /// Continues the timeline that has the history of this member, or begins one.
-    fn resume(&mut self, all: &[Timeline]) -> Result<()> {
-        let mut own =
-            lineage::choose(&self.archive, &self.replica, (all, self.cause), &self.scratch())?;
+    fn resume_or_begin_timeline(&mut self, all: &[Timeline]) -> Result<()> {
+        let mut own = lineage::choose_timeline(
+            &self.archive,
+            &self.replica,
+            (all, self.cause),
+            &self.temporary_file_space(),
+        )?;
         let listed = all.iter().find(|it| it.name == own.name).map(|it| it.marks.clone());
         self.marks = std::mem::replace(&mut own.marks, listed.unwrap_or_default());
         // A base may be ahead of the changes.
         let oldest = self.replica.journal().oldest(self.replica.reader());
-        let changes = own.all(Kind::Changes).next_back().filter(|it| it.name.to + 1 >= oldest);
-        self.revision = changes.or(own.tip()).map(|last| last.name.to);
-        self.schedule = Schedule::resume(&own, &*self.archive.host);
+        let changes = own
+            .objects_of_kind(ObjectKind::Changes)
+            .next_back()
+            .filter(|it| it.name.to + 1 >= oldest);
+        self.revision = changes.or(own.newest_upload()).map(|last| last.name.to);
+        self.schedule = BaseSnapshotSchedule::for_existing_timeline(&own, &*self.archive.host);
         // The first `ListingJob` completes the listing, and probes the bases.
         (self.timeline, self.listed, self.cut, self.cause) = (Some(own), None, None, None);
         self.uploaded_files.clear();
-        self.on_listed(all);
+        self.summarize_other_timelines(all);
         Ok(())
     }
 
     /// Looks for a copy of this cluster: one that writes to the same timeline, or one whose
     /// timeline continues this one as if this cluster were lost.
-    fn check_for_copies(&mut self) -> Result<()> {
+    fn detect_cluster_copies(&mut self) -> Result<()> {
         let own = self.timeline.as_ref().expect("a turn has a timeline");
         let children = self.others.iter().filter(|it| it.continues == Some(own.number()));
-        for number in children.map(Summary::number) {
-            let name = self.archive.name(&own.name, Kind::Outlived, 1, number);
+        for number in children.map(Summary::timeline_number) {
+            let name = self.archive.new_object_name(&own.name, ObjectKind::Outlived, 1, number);
             let is_it = |it: &Name| (it.kind, it.index) == (name.kind, number);
-            if !own.marked(Kind::Outlived).chain(&self.marks).any(is_it) {
+            if !own.markers_of_kind(ObjectKind::Outlived).chain(&self.marks).any(is_it) {
                 self.marks.insert(name);
             }
         }
-        self.arrived.retain(|it| matches!(it.name.kind, Kind::Changes | Kind::State));
+        self.arrived.retain(|it| matches!(it.name.kind, ObjectKind::Changes | ObjectKind::State));
         let Some((first, last)) = self.arrived.first().zip(self.arrived.last()) else {
             return Ok(());
         };
-        let relation = match self.archive.read(last) {
-            Ok(it) => {
-                lineage::relation(&self.replica, &it.lineage.unwrap_or_default(), last.name.to)
-            }
+        let relation = match self.archive.read_object(last) {
+            Ok(it) => lineage::compare_with_lineage(
+                &self.replica,
+                &it.lineage.unwrap_or_default(),
+                last.name.to,
+            ),
             // An unreadable object is left to the verification.
-            Err(_) => Relation::Same,
+            Err(_) => HistoryRelation::Same,
         };
-        if matches!(relation, Relation::Same | Relation::Continues(_)) {
+        if matches!(relation, HistoryRelation::Same | HistoryRelation::Continues(_)) {
             self.arrived.clear();
             return Ok(());
         }
-        let mixed = own.bases().filter(|base| base.name.to >= first.name.from).chain([first]);
+        let mixed =
+            own.complete_bases().filter(|base| base.name.to >= first.name.from).chain([first]);
         mixed
             .into_iter()
-            .try_for_each(|it| self.archive.mark(it.name.damage_marker()).map(drop))?;
+            .try_for_each(|it| self.archive.write_marker(it.name.damage_marker()).map(drop))?;
         let what = format!("another cluster writes to timeline {}", own.name);
         let fix = "give each cluster its own archive, or set KAT_ARCHIVE=off for a copy";
         tracing::error!(event = "archive_forked", hint = fix, "{what}");
         self.cause = Some(NewTimelineReason::Forked);
-        self.forget();
+        self.forget_timeline();
         Err(Fault::Unsafe.error(what, fix))
     }
 
@@ -375,13 +391,13 @@ impl Writer {
         let applied = self.replica.status().applied.0;
         let is_idle = self.cut.as_ref().is_some_and(|cut| cut.index == applied);
         let Some(mut reached) = self.revision.filter(|_| !is_idle) else { return Ok(()) };
-        let (cut, time) = (self.replica.reader().cut(), self.archive.host.millis());
+        let (cut, time) = (self.replica.reader().cut(), self.archive.host.unix_millis());
         block_on(self.replica.applied(LogIndex(cut.index)));
         let grants = self.replica.journal().grants();
-        let state = self
-            .cut
-            .as_ref()
-            .map_or_else(|| complete_state(&cut), |last| difference(last, &cut, &grants));
+        let state = self.cut.as_ref().map_or_else(
+            || full_lease_and_auth_state(&cut),
+            |last| lease_and_auth_changes(last, &cut, &grants),
+        );
         let voters = self.replica.reader().voters();
         self.is_behind = (reached, &voters) != (cut.revision, &self.voters)
             || state != (State { since: state.since, ..State::default() });
@@ -410,16 +426,22 @@ impl Writer {
             let used: BTreeSet<_> =
                 revisions.iter().flat_map(|it| &it.keys).map(|kv| kv.lease).collect();
             let used = used.into_iter().filter_map(|id| Some(Lease { id, ttl: *ttls.get(&id)? }));
-            let lineage = Some(lineage::of(&self.replica, to));
+            let lineage = Some(lineage::member_lineage(&self.replica, to));
             let object =
                 Object { revisions, used: used.collect(), state, lineage, ..Object::default() };
-            let name = self.archive.name(&self.own().name, Kind::Changes, to, cut.index);
+            let name = self.archive.new_object_name(
+                &self.own_timeline().name,
+                ObjectKind::Changes,
+                to,
+                cut.index,
+            );
             let bytes = object.encoded_len() as u64;
-            let entry = self.archive.write(Name { from: reached + 1, time, ..name }, object)?;
-            self.add(entry);
+            let entry =
+                self.archive.write_object(Name { from: reached + 1, time, ..name }, object)?;
+            self.add_to_timeline(entry);
             self.schedule.bytes += bytes;
             (reached, self.revision) = (to, Some(to));
-            self.want_from(Some(to + 1));
+            self.retain_revisions_from(Some(to + 1));
         }
         self.replica.journal().forget_through(reached, cut.index);
         (self.cut, self.voters, self.is_behind) = (Some(cut), voters, false);
@@ -431,8 +453,8 @@ impl Writer {
     fn read_changes(&self, from: i64, last: i64) -> Option<(Vec<Revision>, i64)> {
         let (journal, reader) = (self.replica.journal(), self.replica.reader());
         let (mut revisions, mut next, mut bytes) = (Vec::new(), from, 0);
-        while next <= last && bytes < CHANGES_BYTES {
-            let Some((more, after)) = journal.read(reader, &all_keys(), (next, last)) else {
+        while next <= last && bytes < CHANGES_OBJECT_TARGET_BYTES {
+            let Some((more, after)) = journal.read(reader, &all_keys_range(), (next, last)) else {
                 break;
             };
             bytes += more.iter().map(Revision::encoded_len).sum::<usize>();
@@ -448,7 +470,7 @@ impl Writer {
 
     fn maybe_begin_base(&mut self) -> Result<()> {
         let (own, host) = (self.timeline.as_ref().expect("a turn has one"), &*self.archive.host);
-        if self.schedule.take_new_base(own, host) {
+        if self.schedule.observe_newest_base(own, host) {
             // Upload the CA files again: the new base's key may be the only one that is kept.
             self.uploaded_files.clear();
         }
@@ -470,31 +492,38 @@ impl Writer {
         Ok(())
     }
 
-    fn collect_base(&mut self) {
+    fn collect_finished_base(&mut self) {
         let Some(base) = &self.base else { return };
-        let Some(outcome) = base.job.wait(Duration::ZERO) else { return };
+        let Some(outcome) = base.job.wait_for_result(Duration::ZERO) else { return };
         let now = self.archive.host.now();
         let took = now.saturating_sub(base.began);
         self.base = None;
-        self.schedule.on_end(outcome.as_ref().err(), now, took);
+        self.schedule.on_upload_ended(outcome.as_ref().err(), now, took);
         let Ok(entries) = outcome else { return };
         let (event, revision, bytes) = ("archive_base", entries[0].name.to, entries[0].bytes);
         tracing::info!(event, revision, bytes, ?took, "the archive has a new base");
-        entries.into_iter().for_each(|entry| self.add(entry));
+        entries.into_iter().for_each(|entry| self.add_to_timeline(entry));
     }
 
-    fn upload_files(&mut self) -> Result<()> {
-        let (own, files) = (self.own(), self.files.as_ref());
-        let is_there = own.all(Kind::Files).next_back().is_some_and(|it| own.is_intact(it));
+    fn upload_certificate_files(&mut self) -> Result<()> {
+        let (own, files) = (self.own_timeline(), self.files.as_ref());
+        let is_there =
+            own.objects_of_kind(ObjectKind::Files).next_back().is_some_and(|it| own.is_intact(it));
         let files = files.and_then(|(directory, read)| read(directory));
         let Some(files) = files.filter(|files| !is_there || *files != self.uploaded_files) else {
             return Ok(());
         };
         let (revision, index) = (self.replica.reader().revision(), self.replica.status().applied.0);
-        let name = own.ordered_name(self.archive.name(&own.name, Kind::Files, revision, index));
-        let entry =
-            self.archive.write(name, Object { files: files.clone(), ..Object::default() })?;
-        self.add(entry);
+        let name = own.with_time_after_equal_names(self.archive.new_object_name(
+            &own.name,
+            ObjectKind::Files,
+            revision,
+            index,
+        ));
+        let entry = self
+            .archive
+            .write_object(name, Object { files: files.clone(), ..Object::default() })?;
+        self.add_to_timeline(entry);
         self.uploaded_files = files;
         Ok(())
     }
@@ -502,7 +531,11 @@ impl Writer {
 
 /// Returns the changes of leases and users from `last` to `cut`. A lease that began and ended in
 /// between counts as ended: a base or another writer may have seen it.
-fn difference(last: &UnversionedState, cut: &UnversionedState, grants: &[(i64, i64)]) -> State {
+fn lease_and_auth_changes(
+    last: &UnversionedState,
+    cut: &UnversionedState,
+    grants: &[(i64, i64)],
+) -> State {
     let granted = cut.leases.iter().filter(|(id, ttl)| last.leases.get(id) != Some(ttl));
     let granted = granted.map(|(&id, &ttl)| Lease { id, ttl }).collect();
     let known = last.leases.keys().chain(grants.iter().map(|(id, _)| id));
@@ -511,7 +544,7 @@ fn difference(last: &UnversionedState, cut: &UnversionedState, grants: &[(i64, i
     State { since: last.index, granted, ended, accounts }
 }
 
-fn no_quorum() -> Error {
+fn no_quorum_error() -> Error {
     Fault::Unreachable
         .error("this member has no quorum, and may lack writes", "see: kat-agent status")
 }

@@ -10,9 +10,12 @@ use serde_json::json;
 use tokio::task::block_in_place;
 
 use crate::endpoints::EndpointArgs;
-use crate::global::{Format, GlobalArgs, block_on, print, print_error};
+use crate::global::{GlobalArgs, OutputFormat, block_on, print, print_error};
 use crate::progress;
-use crate::source::{PointArgs, Source, SourceArgs, open, query_member, scratch_directory};
+use crate::source::{
+    ArchiveSource, ArchiveSourceArgs, RestorePointArgs, open_archive, query_member,
+    scratch_directory,
+};
 use kat_archive::verify::{self, VerifyReport};
 use kat_archive::{
     ClockStep, Fault, Key, RestorePoint, RestoreSummary, RestoreTarget, Scratch, Settings, Summary,
@@ -59,8 +62,8 @@ const KEYGEN_EXAMPLES: &str = "Example:
   kat-agent archive keygen archive.key
 ";
 
-const STATUS_WITHIN: Duration = Duration::from_secs(30);
-const VERIFY_WITHIN: Duration = Duration::from_secs(24 * 3600);
+const STATUS_QUERY_TIMEOUT: Duration = Duration::from_secs(30);
+const VERIFY_QUERY_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// `kat-agent archive ...`
 #[derive(Args, Debug)]
@@ -74,7 +77,7 @@ pub(crate) struct ArchiveArgs {
 enum ArchiveCommand {
     /// Show which times can be restored, the lag, the gaps and the last verification
     #[command(before_help = STATUS_EXAMPLES)]
-    Status(ReadArgs),
+    Status(ReadArchiveArgs),
     /// Restore the archive, and compare keys, leases and users with the cluster
     #[command(before_help = VERIFY_EXAMPLES)]
     Verify(VerifyArgs),
@@ -90,9 +93,9 @@ enum ArchiveCommand {
 }
 
 #[derive(Args, Clone, Debug)]
-struct ReadArgs {
+struct ReadArchiveArgs {
     #[command(flatten)]
-    source: SourceArgs,
+    source: ArchiveSourceArgs,
     #[command(flatten)]
     endpoints: EndpointArgs,
 }
@@ -103,9 +106,9 @@ struct VerifyArgs {
     #[arg(long)]
     all: bool,
     #[command(flatten)]
-    point: PointArgs,
+    point: RestorePointArgs,
     #[command(flatten)]
-    read: ReadArgs,
+    read: ReadArchiveArgs,
 }
 
 #[derive(Args, Debug)]
@@ -120,16 +123,16 @@ struct RestoreArgs {
     #[arg(long, short = 'n')]
     dry_run: bool,
     #[command(flatten)]
-    point: PointArgs,
+    point: RestorePointArgs,
     #[command(flatten)]
-    source: SourceArgs,
+    source: ArchiveSourceArgs,
 }
 
 /// The restore point that a time or a revision has selected in the archive (kat's continuous
 /// backup), in the form that the command prints.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct SelectedState {
+pub(crate) struct SelectedRestorePoint {
     timeline: String,
     revision: i64,
     millis: Option<i64>,
@@ -138,10 +141,10 @@ pub(crate) struct SelectedState {
     pub(crate) lost_until: Option<i64>,
 }
 
-impl SelectedState {
-    fn of(point: RestorePoint<'_>) -> SelectedState {
+impl SelectedRestorePoint {
+    fn from_restore_point(point: RestorePoint<'_>) -> SelectedRestorePoint {
         let RestorePoint { timeline, revision, is_exact, lost_until, .. } = point;
-        SelectedState {
+        SelectedRestorePoint {
             timeline: timeline.name.to_string(),
             revision,
             millis: point.time(),
@@ -152,8 +155,8 @@ impl SelectedState {
     }
 
     /// Describes the selected state in one line.
-    pub(crate) fn line(&self) -> String {
-        let SelectedState { revision, timeline, millis, exact, .. } = self;
+    pub(crate) fn summary_line(&self) -> String {
+        let SelectedRestorePoint { revision, timeline, millis, exact, .. } = self;
         let time = millis.map(|it| format!(", the state at {}", show_time(it))).unwrap_or_default();
         let doubt = if *exact { "" } else { "; the next revisions have no time, and may be older" };
         format!("revision {revision} of timeline {timeline}{time}{doubt}")
@@ -161,7 +164,7 @@ impl SelectedState {
 }
 
 /// Warns if the archive lacks the cluster's last writes, which go up to revision `lost_until`.
-pub(crate) fn warn_of_loss(lost_until: Option<i64>) {
+pub(crate) fn warn_of_missing_writes(lost_until: Option<i64>) {
     if let Some(revision) = lost_until {
         print_error(format!(
             "warning: the cluster has reached revision {revision}, but the archive lacks its last \
@@ -173,30 +176,37 @@ pub(crate) fn warn_of_loss(lost_until: Option<i64>) {
 /// Runs a command of `kat-agent archive`.
 pub(crate) fn run(args: &ArchiveArgs, global: &GlobalArgs) -> Result<(), Failure> {
     match &args.command {
-        ArchiveCommand::Status(args) => block_on(status(args, global))?,
-        ArchiveCommand::Verify(args) => block_on(verify(args, global))?,
-        ArchiveCommand::Restore(args) => block_on(restore(args, global))?,
-        ArchiveCommand::Keygen { file } => keygen(file, global),
+        ArchiveCommand::Status(args) => block_on(run_status(args, global))?,
+        ArchiveCommand::Verify(args) => block_on(run_verify(args, global))?,
+        ArchiveCommand::Restore(args) => block_on(run_restore(args, global))?,
+        ArchiveCommand::Keygen { file } => run_keygen(file, global),
     }
 }
 
-async fn status(args: &ReadArgs, global: &GlobalArgs) -> Result<(), Failure> {
+async fn run_status(args: &ReadArchiveArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let (standing, asked): (ArchiveState, _) =
-        match args.source.choose(&args.endpoints, global).await? {
-            Source::Member(target) => query_member(&target, STATUS, &(), STATUS_WITHIN).await?,
-            Source::Archive(settings) => (
-                block_in_place(|| archive_status(&settings, args.source.within.timeline.clone()))?,
+        match args.source.choose_source(&args.endpoints, global).await? {
+            ArchiveSource::Member(target) => {
+                query_member(&target, STATUS, &(), STATUS_QUERY_TIMEOUT).await?
+            }
+            ArchiveSource::Archive(settings) => (
+                block_in_place(|| {
+                    read_archive_status(&settings, args.source.within.timeline.clone())
+                })?,
                 None,
             ),
         };
-    global.show_answer(asked.as_ref(), &standing, &status_lines(&standing).join("\n"));
+    global.print_query_result(asked.as_ref(), &standing, &status_lines(&standing).join("\n"));
     standing.problem.clone().or(standing.failed_check()).map_or(Ok(()), |why| Err(why.into()))
 }
 
 /// Reads the status of an archive directly, without a member. The result includes the reason if the
 /// archive's newest revision cannot be restored.
-fn archive_status(settings: &Settings, timeline: Option<String>) -> Result<ArchiveState, Failure> {
-    let archive = open(settings, &Progress::default())?;
+fn read_archive_status(
+    settings: &Settings,
+    timeline: Option<String>,
+) -> Result<ArchiveState, Failure> {
+    let archive = open_archive(settings, &Progress::default())?;
     let (all, wanted) = (archive.timelines()?, RestoreTarget { moment: None, timeline });
     let newest = wanted.timelines(&archive, &all)?[0];
     let mut own = wanted.current(&archive, &all).unwrap_or(newest).clone();
@@ -263,26 +273,33 @@ fn status_lines(standing: &ArchiveState) -> Vec<String> {
     lines
 }
 
-async fn verify(args: &VerifyArgs, global: &GlobalArgs) -> Result<(), Failure> {
-    let (ReadArgs { source, endpoints }, all) = (&args.read, args.all);
-    let wanted = args.point.wanted(&source.within);
+async fn run_verify(args: &VerifyArgs, global: &GlobalArgs) -> Result<(), Failure> {
+    let (ReadArchiveArgs { source, endpoints }, all) = (&args.read, args.all);
+    let wanted = args.point.restore_target(&source.within);
     let source = match wanted.moment {
-        Some(_) => Source::Archive(source.settings(global)?),
-        None => source.choose(endpoints, global).await?,
+        Some(_) => ArchiveSource::Archive(source.archive_settings(global)?),
+        None => source.choose_source(endpoints, global).await?,
     };
-    if global.format() == Format::Text {
+    if global.format() == OutputFormat::Text {
         print_error("Restoring the archive");
     }
     let (verified, asked): (VerifyReport, _) = match source {
-        Source::Member(target) => query_member(&target, VERIFY, &all, VERIFY_WITHIN).await?,
-        Source::Archive(settings) => {
+        ArchiveSource::Member(target) => {
+            query_member(&target, VERIFY, &all, VERIFY_QUERY_TIMEOUT).await?
+        }
+        ArchiveSource::Archive(settings) => {
             let work = move |progress: &Progress| {
-                Ok(verify::alone(&open(&settings, progress)?, &wanted, &scratch_directory(), all)?)
+                Ok(verify::alone(
+                    &open_archive(&settings, progress)?,
+                    &wanted,
+                    &scratch_directory(),
+                    all,
+                )?)
             };
-            (progress::blocking(&Progress::default(), work).await?, None)
+            (progress::run_blocking_with_progress(&Progress::default(), work).await?, None)
         }
     };
-    warn_of_loss(verified.lost_until);
+    warn_of_missing_writes(verified.lost_until);
     let it = &verified.restored;
     let outcome = if verified.compared {
         "equal to the cluster"
@@ -291,24 +308,26 @@ async fn verify(args: &VerifyArgs, global: &GlobalArgs) -> Result<(), Failure> {
     };
     let counts = format!("{} keys, {} leases, {} users", it.keys, it.leases, it.users);
     let text = format!("revision {} is {outcome}: {counts}", it.revision);
-    global.show_answer(asked.as_ref(), &verified, &text);
+    global.print_query_result(asked.as_ref(), &verified, &text);
     Ok(())
 }
 
-async fn restore(args: &RestoreArgs, global: &GlobalArgs) -> Result<(), Failure> {
-    let source = SourceArgs {
+async fn run_restore(args: &RestoreArgs, global: &GlobalArgs) -> Result<(), Failure> {
+    let source = ArchiveSourceArgs {
         archive: args.url.clone().or(args.source.archive.clone()),
         ..args.source.clone()
     };
-    let (settings, wanted) = (source.settings(global)?, args.point.wanted(&source.within));
+    let (settings, wanted) =
+        (source.archive_settings(global)?, args.point.restore_target(&source.within));
     let (url, to) = (settings.location.to_string(), args.to.clone().filter(|_| !args.dry_run));
     let path = to.clone();
-    let (chosen, restored) = progress::blocking(&Progress::default(), move |progress| {
-        restore_to(&settings, &wanted, path.as_deref(), progress)
-    })
-    .await?;
-    warn_of_loss(chosen.lost_until);
-    if global.format() == Format::Json {
+    let (chosen, restored) =
+        progress::run_blocking_with_progress(&Progress::default(), move |progress| {
+            restore_to_file(&settings, &wanted, path.as_deref(), progress)
+        })
+        .await?;
+    warn_of_missing_writes(chosen.lost_until);
+    if global.format() == OutputFormat::Json {
         let mut all = json!(chosen);
         for (name, value) in json!(restored).as_object().into_iter().flatten() {
             all[name] = value.clone();
@@ -320,11 +339,11 @@ async fn restore(args: &RestoreArgs, global: &GlobalArgs) -> Result<(), Failure>
     let contents =
         format!("{} keys, {} leases, {} users", restored.keys, restored.leases, restored.users);
     let Some(file) = to else {
-        print(format!("Would restore {}: {contents}", chosen.line()));
+        print(format!("Would restore {}: {contents}", chosen.summary_line()));
         return Ok(());
     };
     let file = printable(&quoted(&file)).into_owned();
-    print(format!("Restored  {}", chosen.line()));
+    print(format!("Restored  {}", chosen.summary_line()));
     print(format!("Saved     {file}: {contents}"));
     print(format!(
         "Revision  raised to {}; all before it count as compacted",
@@ -347,55 +366,58 @@ async fn restore(args: &RestoreArgs, global: &GlobalArgs) -> Result<(), Failure>
 
 /// Restores the archive to a new snapshot file, which is renamed into place when it is complete.
 /// Without a path, reads the same objects and keeps nothing.
-fn restore_to(
+fn restore_to_file(
     settings: &Settings,
     wanted: &RestoreTarget,
     path: Option<&Path>,
     progress: &Progress,
-) -> Result<(SelectedState, RestoreSummary), Failure> {
-    let partial = path.map(create_partial).transpose()?;
-    let archive = open(settings, progress)?;
+) -> Result<(SelectedRestorePoint, RestoreSummary), Failure> {
+    let partial = path.map(create_partial_file).transpose()?;
+    let archive = open_archive(settings, progress)?;
     let all = archive.timelines()?;
     let point = wanted.find(&archive, &all)?;
     let Some((partial, path)) = partial.zip(path) else {
         let restored =
             kat_archive::restore(&archive, &all, point, &scratch_directory(), &mut io::sink())?;
-        return Ok((SelectedState::of(point), restored));
+        return Ok((SelectedRestorePoint::from_restore_point(point), restored));
     };
     let directory = path.parent().filter(|it| *it != Path::new("")).unwrap_or(Path::new("."));
     let scratch = Scratch { directory: directory.to_owned(), reserve: 0 };
     let restored = kat_archive::restore(&archive, &all, point, &scratch, &mut partial.file())?;
-    publish(partial, path)?;
-    Ok((SelectedState::of(point), restored))
+    sync_and_rename(partial, path)?;
+    Ok((SelectedRestorePoint::from_restore_point(point), restored))
 }
 
 /// Restores the `wanted` point of the archive to a temporary snapshot file, for `kat-agent snapshot
 /// restore`. Returns the selected point and the snapshot.
-pub(crate) fn fetch(
+pub(crate) fn restore_to_temporary_file(
     settings: &Settings,
     wanted: &RestoreTarget,
     progress: &Progress,
-) -> Result<(SelectedState, ArchiveSnapshot), Failure> {
-    let (archive, scratch) = (open(settings, progress)?, scratch_directory());
+) -> Result<(SelectedRestorePoint, ArchiveSnapshot), Failure> {
+    let (archive, scratch) = (open_archive(settings, progress)?, scratch_directory());
     let all = archive.timelines()?;
     let point = wanted.find(&archive, &all)?;
     let certificates = files(&archive, point.timeline)?;
     let file = tempfile::tempfile_in(&scratch.directory)
         .map_err(|why| cannot_write(&scratch.directory, &why))?;
     kat_archive::restore(&archive, &all, point, &scratch, &mut &file)?;
-    Ok((SelectedState::of(point), ArchiveSnapshot { file, millis: point.time(), certificates }))
+    Ok((
+        SelectedRestorePoint::from_restore_point(point),
+        ArchiveSnapshot { file, millis: point.time(), certificates },
+    ))
 }
 
 /// Generates an encryption key for an archive, and writes it to a file that only this user can
 /// read.
-fn keygen(file: &Path, global: &GlobalArgs) -> Result<(), Failure> {
+fn run_keygen(file: &Path, global: &GlobalArgs) -> Result<(), Failure> {
     let key = kat_archive::new_key().expect("the program has the archive");
-    let partial = create_partial(file)?;
+    let partial = create_partial_file(file)?;
     partial.file().write_all(key.as_bytes()).map_err(|why| cannot_write(file, &why))?;
-    publish(partial, file)?;
+    sync_and_rename(partial, file)?;
     match global.format() {
-        Format::Json => print(json!({ "file": file.to_string_lossy() })),
-        Format::Text => {
+        OutputFormat::Json => print(json!({ "file": file.to_string_lossy() })),
+        OutputFormat::Text => {
             print(format!("Saved  {}", printable(&quoted(file))));
             print("Next   give it to every member, and keep a copy elsewhere: a restore needs it");
         }
@@ -403,7 +425,7 @@ fn keygen(file: &Path, global: &GlobalArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-fn create_partial(path: &Path) -> Result<PartialFile, Report> {
+fn create_partial_file(path: &Path) -> Result<PartialFile, Report> {
     if path == Path::new("-") {
         return Err(Report::usage("this cannot be written to standard output", "name a file"));
     }
@@ -414,7 +436,7 @@ fn create_partial(path: &Path) -> Result<PartialFile, Report> {
     PartialFile::create(with_suffix(path, ".partial")).map_err(|why| cannot_write(path, &why))
 }
 
-fn publish(partial: PartialFile, path: &Path) -> Result<(), Report> {
+fn sync_and_rename(partial: PartialFile, path: &Path) -> Result<(), Report> {
     let published = partial.file().sync_all().and_then(|()| partial.publish(path));
     published.map_err(|why| cannot_write(path, &why))
 }

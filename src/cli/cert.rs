@@ -6,10 +6,10 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use crate::global::{Format, GlobalArgs, block_on, print, print_error};
-use crate::rotate_ca::{self, RotateArgs, publish_certificates};
-use crate::table::table;
-use crate::token::duration;
+use crate::global::{GlobalArgs, OutputFormat, block_on, print, print_error};
+use crate::rotate_ca::{self, RotateCaArgs, publish_certificates};
+use crate::table::format_table;
+use crate::token::parse_ttl;
 use kat_node::{
     ClientFiles, LagCause, LaggingMember, RevocationResult, issue_certificate, list_certificates,
     local_node,
@@ -24,28 +24,29 @@ const EXAMPLES: &str = "Examples:
   kat-agent cert revoke alice         revoke alice's certificates
 ";
 
-const ISSUE: &str = "Example:
+const ISSUE_EXAMPLES: &str = "Example:
   kat-agent cert issue carol --ttl 24h    write carol.crt, carol.key and ca.crt here
 ";
 
-const LIST: &str = "Example:
+const LIST_EXAMPLES: &str = "Example:
   kat-agent cert list
 ";
 
-const REVOKE: &str = "Example:
+const REVOKE_EXAMPLES: &str = "Example:
   kat-agent cert revoke alice    on all nodes, and for open connections too
 ";
 
 /// The words that `kat-agent cert NAME` rejects as client names, because the operator probably
 /// meant a subcommand. `cert issue NAME` accepts them.
-const VERBS: &str = "add ca-rotate cancel check create del delete describe disable drop expire \
-                     export gen generate get help info init inspect invalidate issue lis list \
-                     lists ls lsit lst make new print recreate refresh regenerate reissue reload \
-                     remove renew replace reset revocations revoke revoked rm roll rollover \
-                     rotate rotate-ca rotation show sign status unrevoke update verify view";
+const SUBCOMMAND_LIKE_WORDS: &str = "\
+    add ca-rotate cancel check create del delete describe disable drop expire \
+    export gen generate get help info init inspect invalidate issue lis list \
+    lists ls lsit lst make new print recreate refresh regenerate reissue reload \
+    remove renew replace reset revocations revoke revoked rm roll rollover \
+    rotate rotate-ca rotation show sign status unrevoke update verify view";
 
 /// Subcommands whose one-letter misspellings count as typing errors, not as client names.
-const LONG_VERBS: [&str; 4] = ["issue", "revoke", "rotate", "rotate-ca"];
+const TYPO_CHECKED_SUBCOMMANDS: [&str; 4] = ["issue", "revoke", "rotate", "rotate-ca"];
 
 /// `kat-agent cert ...`
 #[derive(Args, Debug)]
@@ -55,61 +56,61 @@ pub(crate) struct CertArgs {
     #[arg(required = true)]
     name: Option<String>,
     #[command(flatten)]
-    files: FileArgs,
+    files: IssueArgs,
     #[command(subcommand)]
     command: Option<CertCommand>,
 }
 
 #[derive(Args, Debug)]
-struct FileArgs {
+struct IssueArgs {
     /// The directory for the files; it is created if it is missing [default: .]
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
     /// How long the certificate is valid, such as 30m, 12h or 365d [default: tls.certLifetimeDays]
-    #[arg(long, value_name = "TIME", value_parser = duration)]
+    #[arg(long, value_name = "TIME", value_parser = parse_ttl)]
     ttl: Option<Duration>,
 }
 
 #[derive(Subcommand, Debug)]
 enum CertCommand {
     /// Issue a certificate for a remote client
-    #[command(before_help = ISSUE)]
+    #[command(before_help = ISSUE_EXAMPLES)]
     Issue {
         /// The client's name, which is also its etcd user name
         name: String,
         #[command(flatten)]
-        files: FileArgs,
+        files: IssueArgs,
     },
     /// List the CA, and the certificates that were issued or revoked
-    #[command(before_help = LIST)]
+    #[command(before_help = LIST_EXAMPLES)]
     List,
     /// Revoke all certificates that a client or a former node has now
-    #[command(before_help = REVOKE)]
+    #[command(before_help = REVOKE_EXAMPLES)]
     Revoke {
         /// The name in the certificates; they need not be in the list
         name: String,
     },
     /// Rotate the CA of the running cluster, or resume a rotation
-    RotateCa(RotateArgs),
+    RotateCa(RotateCaArgs),
 }
 
 /// Runs a subcommand of `kat-agent cert`.
 pub(crate) fn run(args: &CertArgs, global: &GlobalArgs) -> Result<(), Failure> {
-    let FileArgs { out, ttl } = &args.files;
+    let IssueArgs { out, ttl } = &args.files;
     let has_flags = out.is_some() || ttl.is_some();
     match (&args.name, &args.command) {
-        (Some(name), None) if is_verb(name) => {
+        (Some(name), None) if looks_like_subcommand(name) => {
             let what = format!("\"{name}\" is not a command of cert, and nothing was issued");
             let fix = "the commands are issue, list, revoke and rotate-ca\n\
                        kat-agent cert issue NAME   writes a new certificate, for any name";
             Err(Report::usage(what, fix).into())
         }
-        (Some(name), None) => issue(name, out.as_deref(), *ttl, global),
+        (Some(name), None) => run_issue(name, out.as_deref(), *ttl, global),
         (None, Some(CertCommand::Issue { name, files })) => {
-            issue(name, files.out.as_deref().or(out.as_deref()), files.ttl.or(*ttl), global)
+            run_issue(name, files.out.as_deref().or(out.as_deref()), files.ttl.or(*ttl), global)
         }
-        (None, Some(CertCommand::List)) if !has_flags => list(global),
-        (None, Some(CertCommand::Revoke { name })) if !has_flags => revoke(name, global),
+        (None, Some(CertCommand::List)) if !has_flags => run_list(global),
+        (None, Some(CertCommand::Revoke { name })) if !has_flags => run_revoke(name, global),
         (None, Some(CertCommand::RotateCa(args))) if !has_flags => rotate_ca::run(args, global),
         _ => {
             let what = "the command comes first, and only issue has --out and --ttl";
@@ -119,25 +120,26 @@ pub(crate) fn run(args: &CertArgs, global: &GlobalArgs) -> Result<(), Failure> {
 }
 
 /// Whether a client name looks like a subcommand of `cert`, or a misspelled subcommand.
-fn is_verb(name: &str) -> bool {
+fn looks_like_subcommand(name: &str) -> bool {
     let name = name.to_ascii_lowercase().replace('_', "-");
     let first = name.split('-').next().unwrap_or_default();
-    VERBS.split(' ').any(|verb| verb == name)
+    SUBCOMMAND_LIKE_WORDS.split(' ').any(|verb| verb == name)
         || ["list", "renew", "revoke", "rotate"].contains(&first)
-        || LONG_VERBS.iter().any(|verb| strsim::damerau_levenshtein(verb, &name) <= 1)
+        || TYPO_CHECKED_SUBCOMMANDS.iter().any(|verb| strsim::damerau_levenshtein(verb, &name) <= 1)
 }
 
 /// Issues a client certificate, and writes it with its key and the CA's certificate.
-fn issue(
+fn run_issue(
     name: &str,
     out: Option<&Path>,
     ttl: Option<Duration>,
     global: &GlobalArgs,
 ) -> Result<(), Failure> {
-    let issued = issue_certificate(global.inputs(), name, out.unwrap_or(Path::new(".")), ttl)?;
-    block_on(publish_certificates(global.inputs()))?;
+    let issued =
+        issue_certificate(global.config_inputs(), name, out.unwrap_or(Path::new(".")), ttl)?;
+    block_on(publish_certificates(global.config_inputs()))?;
     let ClientFiles { authority, certificate, key, endpoint, days } = &issued.files;
-    if global.format() == Format::Json {
+    if global.format() == OutputFormat::Json {
         let row = json!({
             "ca": authority, "certificate": certificate, "key": key, "endpoint": endpoint,
             "days": days, "expires": issued.expires, "serial": issued.serial,
@@ -156,13 +158,13 @@ fn issue(
     Ok(())
 }
 
-fn list(global: &GlobalArgs) -> Result<(), Failure> {
-    let is_current = block_on(publish_certificates(global.inputs()))?;
-    let (rows, exposed_to) = list_certificates(global.inputs())?;
+fn run_list(global: &GlobalArgs) -> Result<(), Failure> {
+    let is_current = block_on(publish_certificates(global.config_inputs()))?;
+    let (rows, exposed_to) = list_certificates(global.config_inputs())?;
     if !is_current {
         print_error("This may be outdated: the node does not run, or has no quorum.");
     }
-    if global.format() == Format::Json {
+    if global.format() == OutputFormat::Json {
         print(json!(rows));
         return Ok(());
     }
@@ -172,16 +174,16 @@ fn list(global: &GlobalArgs) -> Result<(), Failure> {
         [&*row.name, row.kind, row.state, &expires, serial].map(str::to_owned)
     });
     let headings = ["NAME", "KIND", "STATE", "EXPIRES", "SERIAL"];
-    print(table(headings, &cells.collect::<Vec<_>>()).trim_end());
-    rotate_ca::warn_of_exposure(&exposed_to);
+    print(format_table(headings, &cells.collect::<Vec<_>>()).trim_end());
+    rotate_ca::warn_of_key_exposure(&exposed_to);
     Ok(())
 }
 
 /// Revokes all certificates with the common name `name`. Fails if a running node still accepts
 /// them.
-fn revoke(name: &str, global: &GlobalArgs) -> Result<(), Failure> {
+fn run_revoke(name: &str, global: &GlobalArgs) -> Result<(), Failure> {
     let revoked: RevocationResult =
-        block_on(local_node(global.inputs())?.post("/certs/revoke", &name))??;
+        block_on(local_node(global.config_inputs())?.post("/certs/revoke", &name))??;
     let name = name.escape_debug();
     if revoked.pending.iter().any(|laggard| laggard.cause != LagCause::Silent) {
         let what = format!("{name} is revoked, but not every node refuses it yet");
@@ -190,7 +192,7 @@ fn revoke(name: &str, global: &GlobalArgs) -> Result<(), Failure> {
         let why = LaggingMember::lines(&revoked.pending);
         return Err(Kind::INCOMPLETE.report(what, fix).because(why).into());
     }
-    if global.format() == Format::Json {
+    if global.format() == OutputFormat::Json {
         print(json!(revoked));
         return Ok(());
     }
@@ -213,10 +215,10 @@ mod tests {
     #[test]
     fn verbs_and_their_misspellings_are_no_names() {
         for verb in ["rotate", "renew", "ls", "List", "rotate_ca", "revok", "rveoke", "renew-all"] {
-            assert!(is_verb(verb), "{verb}");
+            assert!(looks_like_subcommand(verb), "{verb}");
         }
         for name in ["alice", "lisa", "root", "admin", "prometheus", "remote", "rene", "listener"] {
-            assert!(!is_verb(name), "{name}");
+            assert!(!looks_like_subcommand(name), "{name}");
         }
     }
 }

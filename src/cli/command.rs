@@ -97,7 +97,8 @@ enum Command {
     /// Print the environment variables for etcdctl
     Env(EnvArgs),
     /// Run as a drop-in etcd server; `kat-agent etcd --help` lists its flags
-    #[command(disable_help_flag = true, before_help = etcd::EXAMPLES, after_help = etcd::VARIABLES)]
+    #[command(disable_help_flag = true, before_help = etcd::EXAMPLES)]
+    #[command(after_help = etcd::VARIABLES_HELP)]
     Etcd {
         /// etcd's own flags
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
@@ -189,14 +190,14 @@ pub fn main() -> ExitCode {
         }
     };
     let Err(failure) = result else { return ExitCode::SUCCESS };
-    print_error(global.format().describe(&failure));
+    print_error(global.format().format_failure(&failure));
     ExitCode::from(failure.exit())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::global::Format;
+    use crate::global::OutputFormat;
     use kat_server::config::ConfigSource;
 
     #[test]
@@ -208,8 +209,8 @@ mod tests {
     fn a_global_flag_may_stand_behind_the_command() {
         let words = ["kat-agent", "init", "--config", "-", "--data-dir", "/d", "--json"];
         let parsed = CommandLine::try_parse_from(words).unwrap();
-        assert_eq!(parsed.global.format(), Format::Json);
-        let inputs = parsed.global.inputs();
+        assert_eq!(parsed.global.format(), OutputFormat::Json);
+        let inputs = parsed.global.config_inputs();
         assert_eq!(inputs.config, Some(ConfigSource::Stdin));
         assert_eq!(inputs.flags[0].field, "dataDir");
     }

@@ -10,7 +10,7 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value as Json, json};
 
-use crate::global::{Format, GlobalArgs, block_on, escaped};
+use crate::global::{GlobalArgs, OutputFormat, block_on, escape_control_characters};
 use kat_node::{Paths, apply_config, choose_paths, remember};
 use kat_server::config::{
     Change, ChangeTiming, Changes, Config, ConfigSource, Difference, EXAMPLE, Inputs,
@@ -25,31 +25,31 @@ const EXAMPLES: &str = "Examples:
   kat-agent config apply cluster.kat        change it, on all nodes
 ";
 
-const VALIDATE: &str = "Examples:
+const VALIDATE_EXAMPLES: &str = "Examples:
   kat-agent config validate cluster.kat
   kat-agent config example | kat-agent config validate -
 ";
 
-const PRINT: &str = "Examples:
+const PRINT_EXAMPLES: &str = "Examples:
   kat-agent config print --show-origin
   kat-agent config print --config cluster.kat --set storeProfile=wan
 ";
 
-const APPLY: &str = "Examples:
+const APPLY_EXAMPLES: &str = "Examples:
   kat-agent config apply cluster.kat --dry-run    show what would change, and when
   kat-agent config apply cluster.kat              change it, on all nodes
 ";
 
-const EXAMPLE_HELP: &str = "Example:
+const EXAMPLE_COMMAND_HELP: &str = "Example:
   kat-agent config example > cluster.kat
 ";
 
-const SCHEMA: &str = "Example:
+const SCHEMA_EXAMPLES: &str = "Example:
   kat-agent config schema > cluster.schema.json
 ";
 
 /// The exit code of `config apply` if the cluster rejected a field. The other fields were applied.
-const EXIT_REFUSED: u8 = 12;
+const EXIT_FIELD_REFUSED: u8 = 12;
 
 /// The arguments of `kat-agent config`.
 #[derive(Args, Debug)]
@@ -63,7 +63,7 @@ pub(crate) struct ConfigArgs {
 #[derive(Subcommand, Debug)]
 pub(crate) enum ConfigCommand {
     /// Validate a file and report all errors
-    #[command(before_help = VALIDATE)]
+    #[command(before_help = VALIDATE_EXAMPLES)]
     Validate {
         /// The file, `-` for standard input; if omitted, the default locations are searched
         file: Option<PathBuf>,
@@ -71,7 +71,7 @@ pub(crate) enum ConfigCommand {
     /// Apply a configuration file to the running cluster
     ///
     /// Fields that the file omits keep their values.
-    #[command(before_help = APPLY)]
+    #[command(before_help = APPLY_EXAMPLES)]
     Apply {
         /// The file, `-` for standard input; if omitted, the default locations are searched
         file: Option<PathBuf>,
@@ -80,7 +80,7 @@ pub(crate) enum ConfigCommand {
         dry_run: bool,
     },
     /// Print the effective values
-    #[command(before_help = PRINT)]
+    #[command(before_help = PRINT_EXAMPLES)]
     Print {
         /// Print the origin of each value: flag, env, file, store or default
         #[arg(long)]
@@ -96,16 +96,16 @@ pub(crate) enum ConfigCommand {
         port_offset: u16,
     },
     /// Print a complete example file
-    #[command(before_help = EXAMPLE_HELP)]
+    #[command(before_help = EXAMPLE_COMMAND_HELP)]
     Example,
     /// Print the JSON Schema of the file, for editors
-    #[command(before_help = SCHEMA)]
+    #[command(before_help = SCHEMA_EXAMPLES)]
     Schema,
 }
 
 /// A command's standard output, standard error and exit code.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Output {
+pub(crate) struct CommandOutput {
     pub(crate) out: String,
     pub(crate) err: String,
     pub(crate) exit: u8,
@@ -113,40 +113,46 @@ pub(crate) struct Output {
 
 /// Runs a command of `kat-agent config`.
 pub(crate) fn run(args: &ConfigArgs, global: &GlobalArgs) -> ExitCode {
-    let inputs = global.inputs();
+    let inputs = global.config_inputs();
     // An error in the file is reported by the command itself.
     let inputs = match args.command {
         ConfigCommand::Print { file_only: true, .. } => inputs,
         _ => remember(inputs.clone()).unwrap_or(inputs),
     };
-    let Output { out, err, exit } = output(args, &inputs, global.format());
-    let written = io::stdout().write_all(escaped(&out).as_bytes());
-    let reported = io::stderr().write_all(escaped(&err).as_bytes());
+    let CommandOutput { out, err, exit } = run_subcommand(args, &inputs, global.format());
+    let written = io::stdout().write_all(escape_control_characters(&out).as_bytes());
+    let reported = io::stderr().write_all(escape_control_characters(&err).as_bytes());
     match written.and(reported) {
         Ok(()) => ExitCode::from(exit),
         Err(_) => ExitCode::from(exit.max(1)),
     }
 }
 
-fn output(args: &ConfigArgs, inputs: &Inputs, format: Format) -> Output {
+fn run_subcommand(args: &ConfigArgs, inputs: &Inputs, format: OutputFormat) -> CommandOutput {
     let result = match &args.command {
-        ConfigCommand::Validate { file } => validate(file.as_deref(), inputs, format),
+        ConfigCommand::Validate { file } => run_validate(file.as_deref(), inputs, format),
         ConfigCommand::Print { show_origin, set, port_offset, .. } => {
             let inputs = Inputs { port_offset: *port_offset, ..inputs.clone() };
-            print(*show_origin, set, inputs, format)
+            run_print(*show_origin, set, inputs, format)
         }
-        ConfigCommand::Apply { file, dry_run } => apply(inputs, file.as_deref(), *dry_run, format),
-        ConfigCommand::Example => Ok(out(EXAMPLE.to_owned())),
-        ConfigCommand::Schema => Ok(out(format!("{:#}\n", schema()))),
+        ConfigCommand::Apply { file, dry_run } => {
+            run_apply(inputs, file.as_deref(), *dry_run, format)
+        }
+        ConfigCommand::Example => Ok(success_output(EXAMPLE.to_owned())),
+        ConfigCommand::Schema => Ok(success_output(format!("{:#}\n", schema()))),
     };
     result.unwrap_or_else(|failure| {
-        let err = format!("{}\n", format.describe(&failure));
-        Output { err, exit: failure.exit(), ..Output::default() }
+        let err = format!("{}\n", format.format_failure(&failure));
+        CommandOutput { err, exit: failure.exit(), ..CommandOutput::default() }
     })
 }
 
 /// Validates the configuration file alone, without environment variables or this node's state.
-fn validate(file: Option<&Path>, inputs: &Inputs, format: Format) -> Result<Output, Failure> {
+fn run_validate(
+    file: Option<&Path>,
+    inputs: &Inputs,
+    format: OutputFormat,
+) -> Result<CommandOutput, Failure> {
     let config = load(&inputs.of_file(file.map(ConfigSource::of_flag)))?;
     let Some(source) = &config.source else {
         let fix = "kat-agent config example > cluster.kat   writes a file to start from";
@@ -157,12 +163,12 @@ fn validate(file: Option<&Path>, inputs: &Inputs, format: Format) -> Result<Outp
         ))
         .into());
     };
-    if format == Format::Json {
+    if format == OutputFormat::Json {
         let (notes, reserved) = (&config.notes, config.reserved());
         let output = json!({
             "file": source, "valid": true, "notes": notes, "reserved": reserved,
         });
-        return Ok(out(format!("{output}\n")));
+        return Ok(success_output(format!("{output}\n")));
     }
     let name = if source == Path::new("-") { Path::new("<stdin>") } else { source };
     let mut text = format!("{}: valid\n", name.display());
@@ -173,24 +179,27 @@ fn validate(file: Option<&Path>, inputs: &Inputs, format: Format) -> Result<Outp
     if !reserved.is_empty() {
         text += &format!("reserved for later phases of KAT, without effect yet: {reserved}\n");
     }
-    Ok(out(text))
+    Ok(success_output(text))
 }
 
 /// Applies a configuration file to the running cluster, or with `is_dry_run` only lists the
 /// changes.
-fn apply(
+fn run_apply(
     inputs: &Inputs,
     file: Option<&Path>,
     is_dry_run: bool,
-    format: Format,
-) -> Result<Output, Failure> {
+    format: OutputFormat,
+) -> Result<CommandOutput, Failure> {
     let file = file.map(ConfigSource::of_flag);
     let changes = block_on(apply_config(inputs.clone(), file, is_dry_run))??;
     let text = match format {
-        Format::Text => changes_text(&changes, is_dry_run),
-        Format::Json => format!("{}\n", json!(changes)),
+        OutputFormat::Text => changes_text(&changes, is_dry_run),
+        OutputFormat::Json => format!("{}\n", json!(changes)),
     };
-    Ok(Output { exit: if changes.refused.is_empty() { 0 } else { EXIT_REFUSED }, ..out(text) })
+    Ok(CommandOutput {
+        exit: if changes.refused.is_empty() { 0 } else { EXIT_FIELD_REFUSED },
+        ..success_output(text)
+    })
 }
 
 /// Describes each changed field and when it takes effect, and each rejected field.
@@ -227,12 +236,12 @@ fn changes_text(changes: &Changes, is_dry_run: bool) -> String {
     text
 }
 
-fn print(
+fn run_print(
     show_origin: bool,
     sets: &[String],
     mut inputs: Inputs,
-    format: Format,
-) -> Result<Output, Failure> {
+    format: OutputFormat,
+) -> Result<CommandOutput, Failure> {
     for set in sets {
         inputs.flags.push(Override::set(set)?);
     }
@@ -240,18 +249,18 @@ fn print(
     let config = load(&inputs)?;
     let paths = choose_paths(&config, Purpose::Look, &inputs.environment)?;
     let mut derived = config.derived_urls();
-    derived.extend(unset_paths(&config, &paths));
+    derived.extend(default_path_fields(&config, &paths));
     let out = match format {
-        Format::Json => config.json(show_origin, &derived),
-        Format::Text => config.yaml(show_origin, &derived),
+        OutputFormat::Json => config.json(show_origin, &derived),
+        OutputFormat::Text => config.yaml(show_origin, &derived),
     };
-    let notes = config.notes.iter().cloned().chain(stored_note(&config, &paths));
-    Ok(Output { out, err: notes.map(|note| format!("{note}\n")).collect(), exit: 0 })
+    let notes = config.notes.iter().cloned().chain(stored_values_note(&config, &paths));
+    Ok(CommandOutput { out, err: notes.map(|note| format!("{note}\n")).collect(), exit: 0 })
 }
 
 /// Returns a note that `config print` shows the values stored by the local node, not those of the
 /// configuration file; `None` if the operator cannot have expected the file's values.
-fn stored_note(config: &Config, paths: &Paths) -> Option<String> {
+fn stored_values_note(config: &Config, paths: &Paths) -> Option<String> {
     let is_given = config.source.is_some() || !config.differences.is_empty();
     if !is_given || !config.is_of_node() {
         return None;
@@ -270,7 +279,7 @@ fn stored_note(config: &Config, paths: &Paths) -> Option<String> {
 }
 
 /// Returns the default values of the path fields that the configuration does not set.
-fn unset_paths(config: &Config, paths: &Paths) -> Map<String, Json> {
+fn default_path_fields(config: &Config, paths: &Paths) -> Map<String, Json> {
     [
         ("dataDir", &paths.data_dir),
         ("volumeBasePath", &paths.volume_base_path),
@@ -283,8 +292,8 @@ fn unset_paths(config: &Config, paths: &Paths) -> Map<String, Json> {
     .collect()
 }
 
-fn out(out: String) -> Output {
-    Output { out, ..Output::default() }
+fn success_output(out: String) -> CommandOutput {
+    CommandOutput { out, ..CommandOutput::default() }
 }
 
 #[cfg(test)]

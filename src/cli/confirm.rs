@@ -8,7 +8,7 @@ use kat_server::errors::{Failure, Report};
 /// Makes the operator confirm a dangerous command with the cluster's name: from `--confirm`
 /// (`given`), or else at a terminal prompt that starts with the text `about`. Fails if the name is
 /// missing or wrong.
-pub(crate) async fn confirm(
+pub(crate) async fn confirm_cluster_name(
     given: Option<&str>,
     cluster: &str,
     about: &str,

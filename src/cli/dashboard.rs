@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::endpoints::EndpointArgs;
 use crate::env;
-use crate::global::{Format, GlobalArgs, block_on, print, print_error};
+use crate::global::{GlobalArgs, OutputFormat, block_on, print, print_error};
 use kat_node::{Verdict, direct_fixes, serve_dashboard};
 use kat_server::errors::Failure;
 use kat_server::process::{SecondSignal, StopSignal};
@@ -20,14 +20,15 @@ const EXAMPLES: &str = "Examples:
 It runs until Ctrl-C. The page shows names of keys, and never a value.
 ";
 
-const LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 2382);
+const DEFAULT_LISTEN_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 2382);
 
 /// `kat-agent dashboard ...`
 #[derive(Args, Debug)]
 #[command(before_help = EXAMPLES)]
 pub(crate) struct DashboardArgs {
     /// The address of the page: `localhost` or a loopback address, a port, or both
-    #[arg(long, value_name = "ADDRESS", default_value_t = LISTEN, value_parser = address)]
+    #[arg(long, value_name = "ADDRESS", default_value_t = DEFAULT_LISTEN_ADDRESS)]
+    #[arg(value_parser = parse_listen_address)]
     listen: SocketAddr,
     #[command(flatten)]
     endpoints: EndpointArgs,
@@ -35,17 +36,17 @@ pub(crate) struct DashboardArgs {
 
 /// Prints the URL of the status page, and serves the page until SIGINT or SIGTERM.
 pub(crate) fn run(args: &DashboardArgs, global: &GlobalArgs) -> Result<(), Failure> {
-    let target = args.endpoints.target(global)?;
+    let target = args.endpoints.query_target(global)?;
     let on_ready = |url: &str| match global.format() {
-        Format::Text => {
+        OutputFormat::Text => {
             print(format!("The status page is at {url}"));
             print_error("Ctrl-C stops it.");
         }
-        Format::Json => print(json!({ "url": url })),
+        OutputFormat::Json => print(json!({ "url": url })),
     };
-    let (credentials, own) = (args.endpoints.credentials(), global.clone());
+    let (credentials, own) = (args.endpoints.non_secret_credential_variables(), global.clone());
     let direct = Arc::new(move |verdict: &mut Verdict| {
-        direct_fixes(verdict, &credentials, &|all| env::variables(all, &own).ok());
+        direct_fixes(verdict, &credentials, &|all| env::etcdctl_variables(all, &own).ok());
     });
     block_on(async {
         let stop = StopSignal::listen(SecondSignal::Exits)?;
@@ -53,9 +54,9 @@ pub(crate) fn run(args: &DashboardArgs, global: &GlobalArgs) -> Result<(), Failu
     })?
 }
 
-/// Parses `--listen`. A missing host or port is that of [`LISTEN`].
-fn address(text: &str) -> Result<SocketAddr, &'static str> {
-    let (ip, port) = (LISTEN.ip().to_string(), LISTEN.port());
+/// Parses `--listen`. A missing host or port is that of [`DEFAULT_LISTEN_ADDRESS`].
+fn parse_listen_address(text: &str) -> Result<SocketAddr, &'static str> {
+    let (ip, port) = (DEFAULT_LISTEN_ADDRESS.ip().to_string(), DEFAULT_LISTEN_ADDRESS.port());
     let text = text.trim().to_lowercase();
     let text = text.trim_start_matches("http://").trim_end_matches('/');
     let text = match text.split_at(text.find(':').unwrap_or(text.len())) {
@@ -81,7 +82,7 @@ mod tests {
             ("localhost1 localhost.example:80 localhost:65536 https://localhost :", None),
         ] {
             for text in texts.split(' ') {
-                let found = address(text).ok().map(|address| address.to_string());
+                let found = parse_listen_address(text).ok().map(|address| address.to_string());
                 assert_eq!(found.as_deref(), expected, "{text}");
             }
         }

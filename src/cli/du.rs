@@ -7,7 +7,7 @@ use clap::Args;
 
 use crate::endpoints::EndpointArgs;
 use crate::global::{GlobalArgs, block_on};
-use crate::table::table;
+use crate::table::format_table;
 use kat_core::store::key_text;
 use kat_proto::units::{duration, size};
 use kat_server::errors::Failure;
@@ -25,7 +25,7 @@ Both are exact, and counted as the store's quota counts them. LAST HOUR is the c
 sum; ~ marks an estimate.
 ";
 
-const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+const DU_QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 const HOUR_SECONDS: u64 = 3600;
 
 /// `kat-agent du ...`
@@ -44,18 +44,18 @@ pub(crate) struct DuArgs {
 
 /// Queries one member for the sizes of its prefixes, and prints them.
 pub(crate) fn run(args: &DuArgs, global: &GlobalArgs) -> Result<(), Failure> {
-    let target = args.endpoints.target(global)?;
-    let prefix = args.prefix.as_deref().map(with_raw_bytes).unwrap_or_default();
+    let target = args.endpoints.query_target(global)?;
+    let prefix = args.prefix.as_deref().map(escape_non_utf8_argument).unwrap_or_default();
     let arguments = Arguments { prefix, limit: Some(args.limit.into()) };
     let (report, asked): (Report, _) =
-        block_on(target.ask_named(QUERY, &arguments, ANSWER_WITHIN))??;
-    global.show_answer(Some(&asked), &report, text(&report).trim_end());
+        block_on(target.ask_named(QUERY, &arguments, DU_QUERY_TIMEOUT))??;
+    global.print_query_result(Some(&asked), &report, format_report(&report).trim_end());
     Ok(())
 }
 
 /// Recovers the original bytes of an argument whose invalid UTF-8 was replaced before parsing, and
 /// returns the argument with those bytes as `\xNN`.
-pub(crate) fn with_raw_bytes(argument: &str) -> String {
+pub(crate) fn escape_non_utf8_argument(argument: &str) -> String {
     let Some(raw) = std::env::args_os().rfind(|word| word.to_string_lossy() == argument) else {
         return argument.to_owned();
     };
@@ -65,7 +65,7 @@ pub(crate) fn with_raw_bytes(argument: &str) -> String {
 
 /// Escapes a leading `(`, and a leading or trailing space, so that a key in the table cannot look
 /// like a summary row such as `(total)`, or like another key.
-fn name(prefix: &str) -> String {
+fn escape_key_name(prefix: &str) -> String {
     let prefix = prefix.strip_suffix(' ').map_or(prefix.to_owned(), |rest| format!("{rest}\\x20"));
     match prefix.as_bytes().first() {
         Some(first @ (b' ' | b'(')) => format!("\\x{first:02x}{}", &prefix[1..]),
@@ -73,17 +73,19 @@ fn name(prefix: &str) -> String {
     }
 }
 
-fn text(report: &Report) -> String {
-    let mut rows: Vec<_> = report.rows.iter().map(|row| cells(&name(&row.prefix), row)).collect();
-    rows.extend(report.others.iter().map(|row| cells("(others)", row)));
+fn format_report(report: &Report) -> String {
+    let mut rows: Vec<_> =
+        report.rows.iter().map(|row| table_cells(&escape_key_name(&row.prefix), row)).collect();
+    rows.extend(report.others.iter().map(|row| table_cells("(others)", row)));
     if rows.len() != 1 {
-        rows.push(cells("(total)", &report.total));
+        rows.push(table_cells("(total)", &report.total));
     }
-    let mut parts = vec![table(["PREFIX", "KEYS", "LIVE", "HISTORY", "LAST HOUR"], &rows)];
+    let mut parts = vec![format_table(["PREFIX", "KEYS", "LIVE", "HISTORY", "LAST HOUR"], &rows)];
     let histories = report.long_histories.iter();
-    let histories = histories.map(|it| [name(&it.key), count(it.versions), size(it.history_bytes)]);
+    let histories = histories
+        .map(|it| [escape_key_name(&it.key), format_count(it.versions), size(it.history_bytes)]);
     if !report.long_histories.is_empty() {
-        parts.push(table(
+        parts.push(format_table(
             ["KEY WITH A LONG HISTORY", "VERSIONS", "HISTORY"],
             &Vec::from_iter(histories),
         ));
@@ -91,19 +93,19 @@ fn text(report: &Report) -> String {
     let quotas = report.quotas.iter().map(|it| {
         let quota = if it.auto { "auto".to_owned() } else { size(it.quota_bytes) };
         let state = if it.closed { "closed" } else { "open" };
-        [name(&it.prefix), size(it.live_bytes), quota, state.to_owned()]
+        [escape_key_name(&it.prefix), size(it.live_bytes), quota, state.to_owned()]
     });
     if !report.quotas.is_empty() {
-        parts.push(table(
+        parts.push(format_table(
             ["PREFIX WITH A QUOTA", "LIVE", "QUOTA", "STATE"],
             &Vec::from_iter(quotas),
         ));
     }
-    parts.push(notes(report).join("\n"));
+    parts.push(report_footnotes(report).join("\n"));
     parts.join("\n")
 }
 
-fn notes(report: &Report) -> Vec<String> {
+fn report_footnotes(report: &Report) -> Vec<String> {
     let closed = report.quotas.iter().filter(|it| it.closed).map(|it| {
         let (problem, fix) = it.explain();
         format!("!  {problem}. {fix}")
@@ -128,18 +130,18 @@ fn notes(report: &Report) -> Vec<String> {
     notes
 }
 
-fn cells(name: &str, row: &Row) -> [String; 5] {
+fn table_cells(name: &str, row: &Row) -> [String; 5] {
     let about = if row.growth_is_estimate { "~" } else { "" };
     let growth = match row.growth_bytes {
         0 => format!("{about}0"),
         ..0 => format!("{about}-{}", size(row.growth_bytes.unsigned_abs())),
         1.. => format!("{about}+{}", size(row.growth_bytes.unsigned_abs())),
     };
-    [name.to_owned(), count(row.keys), size(row.live_bytes), size(row.history_bytes), growth]
+    [name.to_owned(), format_count(row.keys), size(row.live_bytes), size(row.history_bytes), growth]
 }
 
 /// Formats a count: `812`, `54K` or `1.6M`.
-fn count(count: u64) -> String {
+fn format_count(count: u64) -> String {
     match count {
         ..10_000 => count.to_string(),
         10_000..1_000_000 => format!("{}K", count / 1000),
@@ -162,15 +164,15 @@ mod tests {
             ..Row::default()
         };
         assert_eq!(
-            cells("a/", &row(310_000_000, false)),
+            table_cells("a/", &row(310_000_000, false)),
             ["a/", "1.6M", "1.3GiB", "90B", "+295MiB"]
         );
-        assert_eq!(cells("a/", &row(-2500, true))[4], "~-2.4KiB");
+        assert_eq!(table_cells("a/", &row(-2500, true))[4], "~-2.4KiB");
     }
 
     #[test]
     fn no_key_looks_like_a_summary_or_a_blank_row() {
-        let names = ["(total)", " ", " a ", "a (b)"].map(name);
+        let names = ["(total)", " ", " a ", "a (b)"].map(escape_key_name);
         assert_eq!(names, ["\\x28total)", "\\x20", "\\x20a\\x20", "a (b)"]);
     }
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use clap::Args;
 
-use crate::global::{GlobalArgs, environment};
+use crate::global::{GlobalArgs, environment_variables};
 use crate::password;
 use kat_node::admin::{Login, QueryTarget, RemoteCluster};
 use kat_node::place_of;
@@ -30,11 +30,11 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The variable that makes etcdctl discover its endpoints in DNS, instead of using the default.
-const DISCOVERY_SRV: &str = "ETCDCTL_DISCOVERY_SRV";
+const DISCOVERY_SRV_VARIABLE: &str = "ETCDCTL_DISCOVERY_SRV";
 
 /// The hint to use `--endpoints`, which is added to the error for a data directory without a kat
 /// node.
-pub(crate) const WITHOUT_NODE: &str =
+pub(crate) const USE_ENDPOINTS_HINT: &str =
     "for a member of `kat-agent etcd`, an embedded one or stock etcd, add --endpoints URL";
 
 /// The flags that name members by their client URLs.
@@ -89,30 +89,36 @@ impl std::fmt::Debug for EndpointArgs {
 }
 
 /// The merged values of the connection flags and their `ETCDCTL_*` variables, by flag name.
-struct ConnectionValues(BTreeMap<&'static str, String>);
+struct ConnectionSettings(BTreeMap<&'static str, String>);
 
 impl EndpointArgs {
     /// Returns where to send a query: the members that the connection flags or `ETCDCTL_*`
     /// variables name, or else the local node.
-    pub(crate) fn target(&self, global: &GlobalArgs) -> Result<QueryTarget, Failure> {
-        if let Some(remote) = self.remote(global)? {
+    pub(crate) fn query_target(&self, global: &GlobalArgs) -> Result<QueryTarget, Failure> {
+        if let Some(remote) = self.remote_cluster(global)? {
             return Ok(QueryTarget::Remote(Arc::new(remote)));
         }
-        let node = place_of(global.inputs()).and_then(|place| place.node());
+        let node = place_of(global.config_inputs()).and_then(|place| place.node());
         node.map(QueryTarget::Node).map_err(with_endpoints_hint)
     }
 
     /// Returns the member on etcdctl's default endpoint.
-    pub(crate) fn default_target(&self) -> Result<QueryTarget, Report> {
-        Ok(QueryTarget::Remote(Arc::new(self.values(&self.environment()?)?.connect()?)))
+    pub(crate) fn default_endpoint_target(&self) -> Result<QueryTarget, Report> {
+        Ok(QueryTarget::Remote(Arc::new(
+            self.merge_with_environment(&self.environment_with_pod_defaults()?)?
+                .to_remote_cluster()?,
+        )))
     }
 
     /// Returns the members that the connection flags or `ETCDCTL_*` variables name; `None` means
     /// that the command should use the local node.
-    pub(crate) fn remote(&self, global: &GlobalArgs) -> Result<Option<RemoteCluster>, Failure> {
-        let environment = self.environment()?;
+    pub(crate) fn remote_cluster(
+        &self,
+        global: &GlobalArgs,
+    ) -> Result<Option<RemoteCluster>, Failure> {
+        let environment = self.environment_with_pod_defaults()?;
         let means_node = || {
-            let inputs = global.inputs();
+            let inputs = global.config_inputs();
             // A configuration is not read twice: it may be standard input.
             let is_named = global.data_dir().is_some() || inputs.config.is_some();
             is_named
@@ -127,20 +133,20 @@ impl EndpointArgs {
         if !self.is_remote(&environment, means_node) {
             return Ok(None);
         }
-        Ok(Some(self.values(&environment)?.connect()?))
+        Ok(Some(self.merge_with_environment(&environment)?.to_remote_cluster()?))
     }
 
     /// Returns the members that the connection flags or `ETCDCTL_*` variables name, for `migrate
     /// finish`, which uses neither the local node nor a default endpoint. Here a flag overrides its
     /// variable, because earlier releases of that command read no variables.
-    pub(crate) fn named_members(&self) -> Result<RemoteCluster, Report> {
-        let mut environment = self.environment()?;
-        for (name, _) in self.flags().iter().filter(|(_, flag)| flag.is_some()) {
-            environment.remove(&variable(name));
+    pub(crate) fn explicit_remote_cluster(&self) -> Result<RemoteCluster, Report> {
+        let mut environment = self.environment_with_pod_defaults()?;
+        for (name, _) in self.flag_values().iter().filter(|(_, flag)| flag.is_some()) {
+            environment.remove(&etcdctl_variable_name(name));
         }
-        let mut values = self.values(&environment)?;
+        let mut values = self.merge_with_environment(&environment)?;
         // Earlier releases also accepted a host without a port.
-        let scheme = if values.is_secure()? { "https" } else { "http" };
+        let scheme = if values.uses_tls()? { "https" } else { "http" };
         let as_url = |host: &str| {
             let (host, url) = (host.trim(), format!("{scheme}://{}", host.trim()));
             let is_bare = !host.contains(':') || host.starts_with('[');
@@ -148,29 +154,32 @@ impl EndpointArgs {
         };
         let listed = values.0.entry("endpoints").or_default();
         *listed = Vec::from_iter(listed.split(',').map(as_url)).join(",");
-        values.connect()
+        values.to_remote_cluster()
     }
 
     /// Returns the process's environment variables. In a StatefulSet's pod, it adds defaults for
     /// the unset `ETCDCTL_*` variables that point at the pod's own member. It adds none if
     /// endpoints are named, so that the pod's credentials go to no other server.
-    fn environment(&self) -> Result<BTreeMap<String, String>, Report> {
-        let (mut environment, flags) = (environment(), self.flags());
+    fn environment_with_pod_defaults(&self) -> Result<BTreeMap<String, String>, Report> {
+        let (mut environment, flags) = (environment_variables(), self.flag_values());
         let is_set = |name: &&str| {
             flags.iter().any(|(flag, value)| flag == name && value.is_some())
-                || environment.get(&variable(name)).is_some_and(|value| !value.is_empty())
+                || environment
+                    .get(&etcdctl_variable_name(name))
+                    .is_some_and(|value| !value.is_empty())
         };
         if !is_set(&"endpoints") {
             let has_login =
                 self.password_file.is_some() || ["password", "auth-jwt-token"].iter().any(is_set);
             let mut own = client_variables(&environment)?;
             own.retain(|(name, _)| !(is_set(name) || *name == "user" && has_login));
-            environment.extend(own.into_iter().map(|(name, value)| (variable(name), value)));
+            environment
+                .extend(own.into_iter().map(|(name, value)| (etcdctl_variable_name(name), value)));
         }
         Ok(environment)
     }
 
-    fn flags(&self) -> [(&'static str, Option<String>); 11] {
+    fn flag_values(&self) -> [(&'static str, Option<String>); 11] {
         [
             ("endpoints", (!self.endpoints.is_empty()).then(|| self.endpoints.join(","))),
             ("cacert", self.cacert.clone()),
@@ -188,15 +197,15 @@ impl EndpointArgs {
 
     /// Returns the TLS flags and the user name as `ETCDCTL_*` variables, without any password or
     /// token.
-    pub(crate) fn credentials(&self) -> Vec<(String, String)> {
+    pub(crate) fn non_secret_credential_variables(&self) -> Vec<(String, String)> {
         let public = |(name, value): (&str, Option<String>)| match name {
-            "user" => Some((variable(name), value?.split(':').next()?.to_owned())),
+            "user" => Some((etcdctl_variable_name(name), value?.split(':').next()?.to_owned())),
             "cacert" | "cert" | "key" | "insecure-skip-tls-verify" => {
-                Some((variable(name), value?))
+                Some((etcdctl_variable_name(name), value?))
             }
             _ => None,
         };
-        self.flags().into_iter().filter_map(public).collect()
+        self.flag_values().into_iter().filter_map(public).collect()
     }
 
     fn is_remote(
@@ -204,18 +213,23 @@ impl EndpointArgs {
         environment: &BTreeMap<String, String>,
         means_node: impl Fn() -> bool,
     ) -> bool {
-        let is_set = |name: &str| environment.get(&variable(name)).is_some_and(|it| !it.is_empty());
-        self.has_flags() || self.flags().iter().any(|(name, _)| is_set(name)) && !means_node()
+        let is_set = |name: &str| {
+            environment.get(&etcdctl_variable_name(name)).is_some_and(|it| !it.is_empty())
+        };
+        self.has_flags() || self.flag_values().iter().any(|(name, _)| is_set(name)) && !means_node()
     }
 
     pub(crate) fn has_flags(&self) -> bool {
-        self.password_file.is_some() || self.flags().iter().any(|(_, value)| value.is_some())
+        self.password_file.is_some() || self.flag_values().iter().any(|(_, value)| value.is_some())
     }
 
-    fn values(&self, environment: &BTreeMap<String, String>) -> Result<ConnectionValues, Report> {
+    fn merge_with_environment(
+        &self,
+        environment: &BTreeMap<String, String>,
+    ) -> Result<ConnectionSettings, Report> {
         let mut values = BTreeMap::new();
-        for (name, flag) in self.flags() {
-            let variable = variable(name);
+        for (name, flag) in self.flag_values() {
+            let variable = etcdctl_variable_name(name);
             let inherited = environment.get(&variable).filter(|value| !value.is_empty());
             if flag.as_ref().is_some_and(|flag| inherited.is_some_and(|value| value != flag)) {
                 let what = format!("--{name} and the variable {variable} have different values");
@@ -231,9 +245,10 @@ impl EndpointArgs {
                 value.filter(|it| name == "endpoints" || !it.is_empty()).map(|it| (name, it)),
             );
         }
-        let has_domain = environment.get(DISCOVERY_SRV).is_some_and(|domain| !domain.is_empty());
+        let has_domain =
+            environment.get(DISCOVERY_SRV_VARIABLE).is_some_and(|domain| !domain.is_empty());
         if has_domain && !values.contains_key("endpoints") {
-            let what = format!("{DISCOVERY_SRV} is not supported");
+            let what = format!("{DISCOVERY_SRV_VARIABLE} is not supported");
             return Err(Report::usage(what, "name a member of that cluster with --endpoints"));
         }
         if let Some(file) = &self.password_file {
@@ -241,9 +256,9 @@ impl EndpointArgs {
                 return Err(Report::usage("--password-file has no user", "add --user NAME"));
             }
             values.remove("auth-jwt-token");
-            values.insert("password", password::first_line(file)?);
+            values.insert("password", password::read_first_line(file)?);
         }
-        Ok(ConnectionValues(values))
+        Ok(ConnectionSettings(values))
     }
 }
 
@@ -251,11 +266,11 @@ impl EndpointArgs {
 pub(crate) fn with_endpoints_hint(failure: Failure) -> Failure {
     match failure {
         Failure::Other(report) if report.is(Kind::NO_CLUSTER) || report.is(Kind::ETCD_STORE) => {
-            Report { fix: format!("{}\n{WITHOUT_NODE}", report.fix), ..*report }.into()
+            Report { fix: format!("{}\n{USE_ENDPOINTS_HINT}", report.fix), ..*report }.into()
         }
         Failure::Config(mut invalid) => {
             for problem in invalid.problems.iter_mut().filter(|it| it.kind == ConfigKind::NOTHING) {
-                problem.fix = format!("{}; {WITHOUT_NODE}", problem.fix).into();
+                problem.fix = format!("{}; {USE_ENDPOINTS_HINT}", problem.fix).into();
             }
             Failure::Config(invalid)
         }
@@ -263,15 +278,17 @@ pub(crate) fn with_endpoints_hint(failure: Failure) -> Failure {
     }
 }
 
-fn variable(flag: &str) -> String {
+fn etcdctl_variable_name(flag: &str) -> String {
     format!("ETCDCTL_{}", flag.to_uppercase().replace('-', "_"))
 }
 
-impl ConnectionValues {
-    fn connect(&self) -> Result<RemoteCluster, Report> {
-        let trusts_all = self.parse("insecure-skip-tls-verify", parse_boolean, false)?;
-        let dial = self.parse("dial-timeout", parse_duration, DIAL_TIMEOUT)?;
-        let command = self.parse("command-timeout", parse_duration, COMMAND_TIMEOUT)?;
+impl ConnectionSettings {
+    fn to_remote_cluster(&self) -> Result<RemoteCluster, Report> {
+        let trusts_all =
+            self.parse_flag_or_default("insecure-skip-tls-verify", parse_boolean, false)?;
+        let dial = self.parse_flag_or_default("dial-timeout", parse_duration, DIAL_TIMEOUT)?;
+        let command =
+            self.parse_flag_or_default("command-timeout", parse_duration, COMMAND_TIMEOUT)?;
         let path = |name: &str| self.0.get(name).map(PathBuf::from);
         let (certificate, key) = (path("cert"), path("key"));
         if certificate.is_some() != key.is_some() {
@@ -280,7 +297,7 @@ impl ConnectionValues {
         let has_certificate = certificate.is_some();
         let files = TlsFiles { authority: path("cacert"), certificate, key };
         let options = TlsOptions { trusts_all, ..files.options() };
-        let urls = self.urls()?;
+        let urls = self.endpoint_urls()?;
         let tls = match ClientTls::new(&options) {
             Ok(tls) => Some(tls),
             // The system may have no CAs, which matters only for TLS.
@@ -295,28 +312,33 @@ impl ConnectionValues {
         Ok(RemoteCluster::new(
             urls,
             tls,
-            self.login(password::prompt)?,
+            self.login_credentials(password::prompt_for_password)?,
             has_certificate,
             dial.saturating_add(command),
         ))
     }
 
-    fn parse<T>(&self, name: &str, parse: fn(&str) -> Option<T>, default: T) -> Result<T, Report> {
+    fn parse_flag_or_default<T>(
+        &self,
+        name: &str,
+        parse: fn(&str) -> Option<T>,
+        default: T,
+    ) -> Result<T, Report> {
         let Some(text) = self.0.get(name) else { return Ok(default) };
-        let fix = format!("correct --{name} or {}", variable(name));
+        let fix = format!("correct --{name} or {}", etcdctl_variable_name(name));
         parse(text)
             .ok_or_else(|| Report::usage(format!("{text:?} is not a value of --{name}"), fix))
     }
 
-    fn is_secure(&self) -> Result<bool, Report> {
+    fn uses_tls(&self) -> Result<bool, Report> {
         Ok(["cacert", "cert", "key"].iter().any(|name| self.0.contains_key(name))
-            || self.parse("insecure-skip-tls-verify", parse_boolean, false)?
-            || !self.parse("insecure-transport", parse_boolean, true)?)
+            || self.parse_flag_or_default("insecure-skip-tls-verify", parse_boolean, false)?
+            || !self.parse_flag_or_default("insecure-transport", parse_boolean, true)?)
     }
 
     /// The endpoints as URLs. With a TLS flag, sockets and endpoints without a scheme use TLS.
-    fn urls(&self) -> Result<Vec<String>, Report> {
-        let is_secure = self.is_secure()?;
+    fn endpoint_urls(&self) -> Result<Vec<String>, Report> {
+        let is_secure = self.uses_tls()?;
         let fix =
             "name client URLs such as https://10.0.0.1:2379 in --endpoints or ETCDCTL_ENDPOINTS";
         let mut urls = Vec::new();
@@ -345,7 +367,7 @@ impl ConnectionValues {
         if urls.is_empty() { Err(Report::usage("there is no endpoint", fix)) } else { Ok(urls) }
     }
 
-    fn login(&self, ask: fn() -> Result<String, Report>) -> Result<Login, Report> {
+    fn login_credentials(&self, ask: fn() -> Result<String, Report>) -> Result<Login, Report> {
         if let Some(token) = self.0.get("auth-jwt-token") {
             return Ok(Login::Token(token.clone()));
         }
@@ -380,9 +402,9 @@ mod tests {
         (Line::parse_from(["command"].into_iter().chain(flags)).args, environment)
     }
 
-    fn values(line: &str) -> Result<ConnectionValues, Report> {
+    fn values(line: &str) -> Result<ConnectionSettings, Report> {
         let (args, environment) = parse(line);
-        args.values(&environment)
+        args.merge_with_environment(&environment)
     }
 
     #[test]
@@ -399,7 +421,7 @@ mod tests {
 
     #[test]
     fn named_members_need_no_port() {
-        let remote = parse("--endpoints a,b:1,[::1],").0.named_members().unwrap();
+        let remote = parse("--endpoints a,b:1,[::1],").0.explicit_remote_cluster().unwrap();
         let urls = Vec::from_iter(remote.connections.iter().map(|it| &it.url[..]));
         assert_eq!(urls, ["http://a", "http://b:1", "http://[::1]"]);
     }
@@ -416,7 +438,11 @@ mod tests {
             ("ETCDCTL_ENDPOINTS= --endpoints unix:///run/etcd", "unix:///run/etcd"),
             ("--endpoints unix:///run/etcd --cacert ca", "unixs:///run/etcd"),
         ] {
-            assert_eq!(values(line).unwrap().urls().unwrap().join(" "), expected, "{line}");
+            assert_eq!(
+                values(line).unwrap().endpoint_urls().unwrap().join(" "),
+                expected,
+                "{line}"
+            );
         }
     }
 
@@ -433,7 +459,7 @@ mod tests {
             ("--cert a.crt", "--key"),
             ("ETCDCTL_DIAL_TIMEOUT=soon", "--dial-timeout"),
         ] {
-            let error = values(line).and_then(|values| values.connect()).err().unwrap();
+            let error = values(line).and_then(|values| values.to_remote_cluster()).err().unwrap();
             assert!(error.exit == 2 && error.what.contains(named), "{line}: {error}");
         }
         assert!(values("ETCDCTL_ENDPOINTS=a:1 --endpoints a:1").is_ok());
@@ -442,7 +468,7 @@ mod tests {
     #[test]
     fn the_password_follows_the_first_colon_unless_it_has_its_own_flag() {
         let is = |line, user: &str, password: &str| {
-            let login = values(line).unwrap().login(|| Ok("typed".to_owned())).unwrap();
+            let login = values(line).unwrap().login_credentials(|| Ok("typed".to_owned())).unwrap();
             login == Login::Password { user: user.to_owned(), password: password.to_owned() }
         };
         assert!(is("--user root:a:b", "root", "a:b") && is("--user root", "root", "typed"));

@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use clap::{Args, ValueEnum};
 use serde_json::json;
 
-use crate::global::{Format, GlobalArgs, block_on, print, print_error, print_for_shell};
+use crate::global::{GlobalArgs, OutputFormat, block_on, print, print_error, print_for_shell};
 use kat_node::{client_certificate, endpoint, endpoints_of_members, local_node};
 use kat_server::errors::Failure;
 
 /// The variable with etcdctl's endpoints.
-const ENDPOINTS: &str = "ETCDCTL_ENDPOINTS";
+const ENDPOINTS_VARIABLE: &str = "ETCDCTL_ENDPOINTS";
 /// etcdctl's variables for the CA, the client certificate and its key, for endpoints with TLS.
-const CERTIFICATES: [&str; 3] = ["ETCDCTL_CACERT", "ETCDCTL_CERT", "ETCDCTL_KEY"];
+const TLS_FILE_VARIABLES: [&str; 3] = ["ETCDCTL_CACERT", "ETCDCTL_CERT", "ETCDCTL_KEY"];
 
 const EXAMPLES: &str = "Examples:
   eval \"$(kat-agent env)\"           point etcdctl at this node
@@ -53,47 +53,49 @@ enum Shell {
 /// Prints the shell commands that set or unset etcdctl's variables.
 pub(crate) fn run(args: &EnvArgs, global: &GlobalArgs) -> Result<(), Failure> {
     if args.unset {
-        print(args.shell.unset());
+        print(args.shell.unset_variables_command());
         return Ok(());
     }
-    let values = variables(args.all, global)?;
+    let values = etcdctl_variables(args.all, global)?;
     if args.all
-        && let Ok(asked) = block_on(local_node(global.inputs())?.asked())?
+        && let Ok(asked) = block_on(local_node(global.config_inputs())?.asked())?
         && !asked.is_current
     {
         print_error(format!("warning: the list of members is from {asked}"));
     }
     match global.format() {
-        Format::Text => {
-            values.iter().for_each(|(name, value)| print_for_shell(&args.shell.set(name, value)));
+        OutputFormat::Text => {
+            values.iter().for_each(|(name, value)| {
+                print_for_shell(&args.shell.set_variable_command(name, value))
+            });
         }
-        Format::Json => print(json!(BTreeMap::from_iter(values))),
+        OutputFormat::Json => print(json!(BTreeMap::from_iter(values))),
     }
     Ok(())
 }
 
 /// Returns the `ETCDCTL_*` variables that point etcdctl at this node, or at every member if `all`
 /// is set.
-pub(crate) fn variables(
+pub(crate) fn etcdctl_variables(
     all: bool,
     global: &GlobalArgs,
 ) -> Result<Vec<(&'static str, String)>, Failure> {
     let endpoints = match all {
-        false => endpoint(global.inputs())?,
-        true => block_on(endpoints_of_members(global.inputs()))??.join(","),
+        false => endpoint(global.config_inputs())?,
+        true => block_on(endpoints_of_members(global.config_inputs()))??.join(","),
     };
-    let mut values = vec![(ENDPOINTS, endpoints)];
+    let mut values = vec![(ENDPOINTS_VARIABLE, endpoints)];
     if values[0].1.contains("https://") {
-        let files = client_certificate(global.inputs())?;
+        let files = client_certificate(global.config_inputs())?;
         let files = files.map(|path| path.to_string_lossy().into_owned());
-        values.extend(CERTIFICATES.into_iter().zip(files));
+        values.extend(TLS_FILE_VARIABLES.into_iter().zip(files));
     }
     Ok(values)
 }
 
 impl Shell {
     /// Returns this shell's command for setting an environment variable.
-    fn set(self, name: &str, value: &str) -> String {
+    fn set_variable_command(self, name: &str, value: &str) -> String {
         let value = match self {
             Shell::Bash | Shell::Zsh => value.replace('\'', r"'\''"),
             Shell::Fish => value.replace('\'', r"\'"),
@@ -109,8 +111,8 @@ impl Shell {
     }
 
     /// Returns this shell's command for unsetting all variables that `kat-agent env` sets.
-    fn unset(self) -> String {
-        let names = [&[ENDPOINTS][..], &CERTIFICATES].concat();
+    fn unset_variables_command(self) -> String {
+        let names = [&[ENDPOINTS_VARIABLE][..], &TLS_FILE_VARIABLES].concat();
         let each = |command: &str| {
             names.iter().map(|name| format!("{command}{name}")).collect::<Vec<_>>().join("; ")
         };

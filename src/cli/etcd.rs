@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use crate::global::{block_on, environment, print, print_error};
+use crate::global::{block_on, environment_variables, print, print_error};
 use crate::version;
 use kat_server::dropin::{
     FlagError, Flags, ProcessExit, Settings, help as etcd_help, is_proxy,
@@ -16,7 +16,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
   kat-agent etcd --version                  print the version as etcd does
 ";
 
-pub(crate) const VARIABLES: &str = "Variables:
+pub(crate) const VARIABLES_HELP: &str = "Variables:
 
   ETCD_*
     The flag of that name, such as ETCD_DATA_DIR for --data-dir.
@@ -54,7 +54,7 @@ pub(crate) fn run(arguments: &[String]) -> ExitCode {
                 print_error(format_args!("Error: {error}"));
                 ExitCode::FAILURE
             }
-            Ok(Ok(signal)) => end_by_signal(signal),
+            Ok(Ok(signal)) => exit_by_signal(signal),
             Err(failure) => {
                 print_error(failure);
                 ExitCode::FAILURE
@@ -63,28 +63,28 @@ pub(crate) fn run(arguments: &[String]) -> ExitCode {
     }
     let flags = match Flags::parse(arguments) {
         Ok(flags) => flags,
-        Err(error) => return refuse(&error),
+        Err(error) => return report_flag_error(&error),
     };
     if flags.wants_help {
         print(format_args!("{EXAMPLES}\n{}\n{VARIABLES}", etcd_help()));
         return ExitCode::SUCCESS;
     }
     if flags.is_on("version") {
-        print(version::as_etcd().trim_end());
+        print(version::etcd_version_text().trim_end());
         return ExitCode::SUCCESS;
     }
-    let settings = flags.complete(&environment()).and_then(|flags| {
+    let settings = flags.complete(&environment_variables()).and_then(|flags| {
         start_etcd_log(&flags)?;
         Settings::from_flags(&flags)
     });
     let settings = match settings {
         Ok(settings) => settings,
-        Err(error) => return refuse(&error),
+        Err(error) => return report_flag_error(&error),
     };
     allow_restart(std::env::args_os().skip(1).collect());
     match block_on(serve_etcd(settings)) {
         Ok(ProcessExit::Failed(exit)) => ExitCode::from(exit),
-        Ok(ProcessExit::Signal(signal)) => end_by_signal(signal),
+        Ok(ProcessExit::Signal(signal)) => exit_by_signal(signal),
         Ok(ProcessExit::Removed) => ExitCode::SUCCESS,
         Err(failure) => {
             print_error(failure);
@@ -94,7 +94,7 @@ pub(crate) fn run(arguments: &[String]) -> ExitCode {
 }
 
 /// Reports an invalid command line: on standard error if it cannot be parsed, else in the log.
-fn refuse(error: &FlagError) -> ExitCode {
+fn report_flag_error(error: &FlagError) -> ExitCode {
     if error.exit == 2 {
         print_error(format_args!(
             "{error}\nUsage:\n\n  etcd [flags]\n    Start an etcd server.\n\n  etcd --help\n    \
@@ -108,7 +108,7 @@ fn refuse(error: &FlagError) -> ExitCode {
 
 /// Ends the process by the signal that stopped it, as etcd does. The first process of a
 /// container exits with 0 instead.
-fn end_by_signal(signal: i32) -> ExitCode {
+fn exit_by_signal(signal: i32) -> ExitCode {
     if std::process::id() == 1 {
         return ExitCode::SUCCESS;
     }
@@ -124,7 +124,7 @@ mod tests {
 
     #[test]
     fn the_help_names_every_variable_of_a_member() {
-        let named = VARIABLES.split_whitespace().filter(|word| word.starts_with("KAT_"));
+        let named = VARIABLES_HELP.split_whitespace().filter(|word| word.starts_with("KAT_"));
         assert_eq!(named.collect::<Vec<_>>(), MemberSettings::VARIABLES);
     }
 }

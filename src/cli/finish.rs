@@ -15,14 +15,14 @@ use kat_proto::ids::ClusterId;
 use kat_proto::kat::migration::{FinishRequest, FinishResponse};
 use kat_server::errors::{Failure, Kind, Report};
 
-const FINISH: &str = "/kat.migration.Migration/Finish";
+const FINISH_METHOD_PATH: &str = "/kat.migration.Migration/Finish";
 
 /// The timeout of the call that finishes the migration, in which all members read their stores.
-const FINISH_WITHIN: Duration = Duration::from_secs(200);
+const FINISH_CALL_TIMEOUT: Duration = Duration::from_secs(200);
 
 /// How long the finish call is retried while the cluster elects a leader or changes its members.
-const RETRY_FOR: Duration = Duration::from_secs(10);
-const RETRY_AFTER: Duration = Duration::from_millis(500);
+const RETRY_TIME_MAX: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Args, Debug)]
 pub(crate) struct FinishArgs {
@@ -35,44 +35,60 @@ pub(crate) struct FinishArgs {
 
 /// Finishes the migration from etcd, and prints whether it was already finished.
 pub(crate) fn run(args: &FinishArgs, global: &GlobalArgs) -> Result<(), Failure> {
-    let FinishResponse { cluster_id, was_finished } = block_on(finish(args))??;
+    let FinishResponse { cluster_id, was_finished } = block_on(finish_migration(args))??;
     let cluster = ClusterId(cluster_id);
     let text = match was_finished {
         true => format!("Cluster {cluster} was finished already."),
         false => format!("The migration of cluster {cluster} is finished."),
     };
-    global.show(&json!({"cluster_id": cluster.to_string(), "changed": !was_finished}), text);
+    global
+        .print_result(&json!({"cluster_id": cluster.to_string(), "changed": !was_finished}), text);
     Ok(())
 }
 
 /// Finishes the migration through the first endpoint that runs kat. The response shows whether the
 /// migration was already finished before this call.
-async fn finish(args: &FinishArgs) -> Result<FinishResponse, Report> {
+async fn finish_migration(args: &FinishArgs) -> Result<FinishResponse, Report> {
     // Scripts expect the exit code 2 from this command for unusable TLS files.
-    let remote =
-        args.endpoints.named_members().map_err(|why| match why.is(Kind::CERTIFICATES) {
+    let remote = args.endpoints.explicit_remote_cluster().map_err(|why| {
+        match why.is(Kind::CERTIFICATES) {
             true => Report { why: why.why, ..Report::usage(why.what, why.fix) },
             false => why,
-        })?;
+        }
+    })?;
     let mut failure = Report::usage("there is no endpoint", "name a member with --endpoints");
     for member in &remote.connections {
         let endpoint = &member.url;
-        match phase(member, remote.timeout).await {
+        match query_migration_phase(member, remote.timeout).await {
             Ok(before) => {
-                check_confirmed(ClusterId(before.cluster_id), args.confirm.as_deref(), endpoint)?;
+                check_confirmed_cluster_id(
+                    ClusterId(before.cluster_id),
+                    args.confirm.as_deref(),
+                    endpoint,
+                )?;
                 let is_transient = |why: &Status| why.code() == Code::Unavailable;
                 let request = FinishRequest { cluster_id: before.cluster_id };
-                let call = || member.call::<_, FinishResponse>(FINISH, request, FINISH_WITHIN);
-                let finished = retry(call, is_transient).await;
-                return finished.map(|_| before).map_err(|why| report(endpoint, &why));
+                let call = || {
+                    member.call::<_, FinishResponse>(
+                        FINISH_METHOD_PATH,
+                        request,
+                        FINISH_CALL_TIMEOUT,
+                    )
+                };
+                let finished = retry_while_transient(call, is_transient).await;
+                return finished.map(|_| before).map_err(|why| finish_error_report(endpoint, &why));
             }
-            Err(why) => failure = report(endpoint, &why),
+            Err(why) => failure = finish_error_report(endpoint, &why),
         }
     }
     Err(failure)
 }
 
-fn check_confirmed(cluster: ClusterId, given: Option<&str>, endpoint: &str) -> Result<(), Report> {
+fn check_confirmed_cluster_id(
+    cluster: ClusterId,
+    given: Option<&str>,
+    endpoint: &str,
+) -> Result<(), Report> {
     let parse = |id: &str| u64::from_str_radix(id.trim().trim_start_matches("0x"), 16);
     let what = match given {
         Some(id) if parse(id) == Ok(cluster.0) => return Ok(()),
@@ -85,28 +101,32 @@ fn check_confirmed(cluster: ClusterId, given: Option<&str>, endpoint: &str) -> R
 
 /// Logs in, and asks a member for its cluster ID and whether its migration is already finished,
 /// without changing anything. If the login fails, the caller tries the next endpoint.
-async fn phase(member: &Connection, limit: Duration) -> Result<FinishResponse, Status> {
-    let login = timeout(limit, Box::pin(retry(|| member.log_in(), lacks_quorum))).await;
+async fn query_migration_phase(
+    member: &Connection,
+    limit: Duration,
+) -> Result<FinishResponse, Status> {
+    let login =
+        timeout(limit, Box::pin(retry_while_transient(|| member.log_in(), lacks_quorum))).await;
     login.map_err(|_elapsed| Status::deadline_exceeded("timed out"))??;
     // No cluster has the id 0, so this call changes nothing.
-    member.call(FINISH, FinishRequest { cluster_id: 0 }, limit).await
+    member.call(FINISH_METHOD_PATH, FinishRequest { cluster_id: 0 }, limit).await
 }
 
-/// Retries a call for up to `RETRY_FOR` while its error is transient.
-async fn retry<T, F: Future<Output = Result<T, Status>>>(
+/// Retries a call for up to `RETRY_TIME_MAX` while its error is transient.
+async fn retry_while_transient<T, F: Future<Output = Result<T, Status>>>(
     call: impl Fn() -> F,
     is_transient: fn(&Status) -> bool,
 ) -> Result<T, Status> {
-    let deadline = Instant::now() + RETRY_FOR;
+    let deadline = Instant::now() + RETRY_TIME_MAX;
     loop {
         match call().await {
-            Err(why) if is_transient(&why) && Instant::now() < deadline => sleep(RETRY_AFTER).await,
+            Err(why) if is_transient(&why) && Instant::now() < deadline => sleep(RETRY_DELAY).await,
             outcome => return outcome,
         }
     }
 }
 
-fn report(endpoint: &str, why: &Status) -> Report {
+fn finish_error_report(endpoint: &str, why: &Status) -> Report {
     let (what, text) = ("cannot finish the migration", why.message());
     let is = |refusal: refusals::Refusal| text == refusal.text();
     let (kind, fix) = match why.code() {
@@ -156,16 +176,17 @@ mod tests {
             (refusals::NOT_FOR_LEARNER.into(), "check --endpoints"),
             (Status::deadline_exceeded("no answer in time"), "may have lost their way back"),
         ] {
-            let fix = report("a:2379", &why).fix;
+            let fix = finish_error_report("a:2379", &why).fix;
             assert!(fix.contains(advice), "{why}: {fix}");
         }
     }
 
     #[test]
     fn only_the_id_of_the_cluster_confirms() {
-        assert_eq!(check_confirmed(ClusterId(0xab), Some(" 0xAB"), "a:2379"), Ok(()));
+        assert_eq!(check_confirmed_cluster_id(ClusterId(0xab), Some(" 0xAB"), "a:2379"), Ok(()));
         for confirmed in [None, Some(""), Some("ab0"), Some("171")] {
-            let report = check_confirmed(ClusterId(0xab), confirmed, "a:2379").unwrap_err();
+            let report =
+                check_confirmed_cluster_id(ClusterId(0xab), confirmed, "a:2379").unwrap_err();
             assert!(report.fix.ends_with(&format!("--confirm {}", ClusterId(0xab))), "{report:?}");
         }
     }

@@ -27,7 +27,7 @@ pub(crate) struct GlobalArgs {
     /// The format of results and errors
     #[arg(long, short, global = true, value_enum, default_value = "text", env = "KAT_OUTPUT")]
     #[arg(visible_short_alias = 'w', visible_alias = "write-out")]
-    output: Format,
+    output: OutputFormat,
     /// The same as --output json
     #[arg(long, global = true)]
     json: bool,
@@ -41,7 +41,7 @@ pub(crate) struct GlobalArgs {
 
 /// The format of results and errors.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Format {
+pub(crate) enum OutputFormat {
     /// Human-readable text
     #[default]
     #[value(aliases = ["simple", "table"])]
@@ -50,42 +50,42 @@ pub(crate) enum Format {
     Json,
 }
 
-impl Format {
+impl OutputFormat {
     /// Formats a failure as text or as JSON.
-    pub(crate) fn describe(self, failure: &Failure) -> String {
+    pub(crate) fn format_failure(self, failure: &Failure) -> String {
         match self {
-            Format::Text => failure.to_string(),
-            Format::Json => failure.to_json().to_string(),
+            OutputFormat::Text => failure.to_string(),
+            OutputFormat::Json => failure.to_json().to_string(),
         }
     }
 }
 
 impl GlobalArgs {
     /// The format of results and errors.
-    pub(crate) fn format(&self) -> Format {
-        if self.json { Format::Json } else { self.output }
+    pub(crate) fn format(&self) -> OutputFormat {
+        if self.json { OutputFormat::Json } else { self.output }
     }
 
     /// Prints a command's result: `json` if the output format is JSON, and otherwise `text`.
-    pub(crate) fn show(&self, json: &impl Serialize, text: impl Display) {
+    pub(crate) fn print_result(&self, json: &impl Serialize, text: impl Display) {
         match self.format() {
-            Format::Json => print(serde_json::json!(json)),
-            Format::Text => print(text),
+            OutputFormat::Json => print(serde_json::json!(json)),
+            OutputFormat::Text => print(text),
         }
     }
 
     /// Prints a query's result as `json` or `text`, depending on the output format. If `asked` is
     /// given, the output also names that member as the one that answered.
-    pub(crate) fn show_answer(
+    pub(crate) fn print_query_result(
         &self,
         asked: Option<&PingResponse>,
         json: &impl Serialize,
         text: &str,
     ) {
-        let Some(asked) = asked else { return self.show(json, text) };
+        let Some(asked) = asked else { return self.print_result(json, text) };
         let mut json = serde_json::json!(json);
         json["asked"] = serde_json::json!(asked);
-        self.show(&json, format!("{text}\nAsked {asked}"));
+        self.print_result(&json, format!("{text}\nAsked {asked}"));
     }
 
     /// The data directory, if the flag names one.
@@ -103,7 +103,7 @@ impl GlobalArgs {
 
     /// Returns the global flags as arguments for a restart; `None` if the configuration comes from
     /// standard input, which can be read only once.
-    pub(crate) fn arguments(&self) -> Option<Vec<OsString>> {
+    pub(crate) fn restart_arguments(&self) -> Option<Vec<OsString>> {
         let texts = [
             ("--data-dir", &self.data_dir),
             ("--log-level", &self.log_level),
@@ -113,7 +113,7 @@ impl GlobalArgs {
             |(name, value): (&str, &Option<String>)| Some(format!("{name}={}", value.as_ref()?));
         let mut arguments: Vec<_> =
             texts.into_iter().filter_map(flag).map(OsString::from).collect();
-        arguments.extend((self.format() == Format::Json).then(|| "--json".into()));
+        arguments.extend((self.format() == OutputFormat::Json).then(|| "--json".into()));
         match self.config.as_deref() {
             Some(path) if ConfigSource::of_flag(path) == ConfigSource::Stdin => return None,
             Some(path) => arguments.extend(["--config".into(), path.into()]),
@@ -124,7 +124,7 @@ impl GlobalArgs {
 
     /// Collects the sources from which the configuration is loaded: the `--config` file, the
     /// overrides from global flags, and the environment variables.
-    pub(crate) fn inputs(&self) -> Inputs {
+    pub(crate) fn config_inputs(&self) -> Inputs {
         let named = |flag: &str, field: &str, value: &Option<String>| {
             value.as_ref().map(|value| Override::of_flag(flag, field, value))
         };
@@ -136,14 +136,14 @@ impl GlobalArgs {
         Inputs {
             config: self.config.as_deref().map(ConfigSource::of_flag),
             flags: flags.into_iter().flatten().collect(),
-            environment: environment(),
+            environment: environment_variables(),
             ..Inputs::default()
         }
     }
 }
 
 /// The environment, without variables that are not UTF-8.
-pub(crate) fn environment() -> BTreeMap<String, String> {
+pub(crate) fn environment_variables() -> BTreeMap<String, String> {
     let text = |(name, value): (OsString, OsString)| {
         Some((name.into_string().ok()?, value.into_string().ok()?))
     };
@@ -154,16 +154,16 @@ pub(crate) fn environment() -> BTreeMap<String, String> {
 /// from the store must not control a terminal. JSON stays valid and keeps its meaning.
 ///
 /// A value that belongs on one line is passed through [`printable`] first.
-pub(crate) fn escaped(text: &str) -> String {
+pub(crate) fn escape_control_characters(text: &str) -> String {
     let cells = |line: &str| line.split('\t').map(printable).collect::<Vec<_>>().join("\t");
     text.split('\n').map(cells).collect::<Vec<_>>().join("\n")
 }
 
-/// Prints text to standard output with its control characters [`escaped`], and ignores write
-/// errors. `println!` would panic if the reader has exited, as `head` does, or if the terminal is
-/// closed.
+/// Prints text to standard output with its control characters [`escape_control_characters`], and
+/// ignores write errors. `println!` would panic if the reader has exited, as `head` does, or if the
+/// terminal is closed.
 pub(crate) fn print(text: impl Display) {
-    writeln!(io::stdout(), "{}", escaped(&text.to_string())).ok();
+    writeln!(io::stdout(), "{}", escape_control_characters(&text.to_string())).ok();
 }
 
 /// Prints a line for a shell to `eval`. Control characters are escaped only if standard output is a
@@ -175,9 +175,10 @@ pub(crate) fn print_for_shell(text: &str) {
     }
 }
 
-/// Prints text to standard error with its control characters [`escaped`], and ignores write errors.
+/// Prints text to standard error with its control characters [`escape_control_characters`], and
+/// ignores write errors.
 pub(crate) fn print_error(text: impl Display) {
-    writeln!(io::stderr(), "{}", escaped(&text.to_string())).ok();
+    writeln!(io::stderr(), "{}", escape_control_characters(&text.to_string())).ok();
 }
 
 /// Runs a future to completion, on a new tokio runtime with one thread per processor.

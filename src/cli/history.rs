@@ -5,11 +5,13 @@ use std::time::Duration;
 use clap::Args;
 use tokio::task::block_in_place;
 
-use crate::du::with_raw_bytes;
+use crate::du::escape_non_utf8_argument;
 use crate::endpoints::EndpointArgs;
 use crate::global::{GlobalArgs, block_on};
-use crate::source::{Source, SourceArgs, open, query_member, scratch_directory};
-use crate::table::table;
+use crate::source::{
+    ArchiveSource, ArchiveSourceArgs, open_archive, query_member, scratch_directory,
+};
+use crate::table::format_table;
 use kat_archive::history::{Arguments, QUERY, Report, Row, history};
 use kat_archive::{HistoryReader, Moment, short_time};
 use kat_node::Progress;
@@ -25,7 +27,7 @@ A time is 14:02:00, \"2026-12-26 14:02:00\", 2026-12-26T14:02:00Z or an age; a n
 Without an archive, it shows what the store still has, without times and authors.
 ";
 
-const ANSWER_WITHIN: Duration = Duration::from_secs(3600);
+const HISTORY_QUERY_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// `kat-agent history ...`
 #[derive(Args, Debug)]
@@ -54,7 +56,7 @@ pub(crate) struct HistoryArgs {
     #[arg(value_parser = clap::value_parser!(u16).range(1..=10_000))]
     limit: u16,
     #[command(flatten)]
-    source: SourceArgs,
+    source: ArchiveSourceArgs,
     #[command(flatten)]
     endpoints: EndpointArgs,
 }
@@ -62,43 +64,45 @@ pub(crate) struct HistoryArgs {
 /// Queries a member or reads the archive, and prints the matching revisions.
 pub(crate) fn run(args: &HistoryArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let &HistoryArgs { prefix, since, until, diff, limit, .. } = args;
-    let (key, client) = (with_raw_bytes(&args.target), args.client.clone());
+    let (key, client) = (escape_non_utf8_argument(&args.target), args.client.clone());
     let arguments = Arguments { key, prefix, since, until, client, diff, limit: limit.into() };
     let (report, asked) = block_on(async {
-        Ok::<(Report, _), Failure>(match args.source.choose(&args.endpoints, global).await? {
-            Source::Member(target) => {
-                query_member(&target, QUERY, &arguments, ANSWER_WITHIN).await?
-            }
-            Source::Archive(settings) => block_in_place(|| {
-                let archive = open(&settings, &Progress::default())?;
-                let timeline = args.source.within.timeline.clone();
-                history(
-                    &HistoryReader::of_archive(
-                        archive,
-                        (timeline, arguments.reach()),
-                        scratch_directory(),
-                    )?,
-                    &arguments,
-                )
-                .map(|report| (report, None))
-            })?,
-        })
+        Ok::<(Report, _), Failure>(
+            match args.source.choose_source(&args.endpoints, global).await? {
+                ArchiveSource::Member(target) => {
+                    query_member(&target, QUERY, &arguments, HISTORY_QUERY_TIMEOUT).await?
+                }
+                ArchiveSource::Archive(settings) => block_in_place(|| {
+                    let archive = open_archive(&settings, &Progress::default())?;
+                    let timeline = args.source.within.timeline.clone();
+                    history(
+                        &HistoryReader::of_archive(
+                            archive,
+                            (timeline, arguments.reach()),
+                            scratch_directory(),
+                        )?,
+                        &arguments,
+                    )
+                    .map(|report| (report, None))
+                })?,
+            },
+        )
     })??;
-    global.show_answer(asked.as_ref(), &report, &text(&report, diff).join("\n"));
+    global.print_query_result(asked.as_ref(), &report, &format_report(&report, diff).join("\n"));
     Ok(())
 }
 
 /// Formats revisions as a table: a line of headings, and one line per revision.
-pub(crate) fn rows(rows: &[Row]) -> String {
+pub(crate) fn format_revision_table(rows: &[Row]) -> String {
     let cells = |row: &Row| {
         let time = row.millis.map_or("unknown".to_owned(), |millis| short_time(millis, false));
         [row.revision.to_string(), time, row.change.clone(), row.by.clone()]
     };
-    table(["REVISION", "TIME", "CHANGE", "BY"], &rows.iter().map(cells).collect::<Vec<_>>())
+    format_table(["REVISION", "TIME", "CHANGE", "BY"], &rows.iter().map(cells).collect::<Vec<_>>())
 }
 
-fn text(report: &Report, has_diffs: bool) -> Vec<String> {
-    let table = rows(&report.rows);
+fn format_report(report: &Report, has_diffs: bool) -> Vec<String> {
+    let table = format_revision_table(&report.rows);
     let mut table = table.lines().map(str::to_owned);
     let mut lines = Vec::from_iter(table.next());
     for (row, line) in report.rows.iter().zip(table) {

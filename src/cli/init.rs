@@ -3,7 +3,7 @@
 use clap::Args;
 
 use crate::global::{GlobalArgs, block_on, print};
-use crate::node_args::{NodeArgs, greet_when_ready};
+use crate::node_args::{NodeArgs, ready_banner_printer};
 use kat_node::{init, plan};
 use kat_server::config::Purpose;
 use kat_server::errors::Failure;
@@ -29,7 +29,7 @@ pub(crate) struct InitArgs {
 
 /// Creates a cluster, or runs the node of an existing one, until the process is asked to stop.
 pub(crate) fn run(args: &InitArgs, global: &GlobalArgs) -> Result<(), Failure> {
-    let mut inputs = args.node.inputs(global)?;
+    let mut inputs = args.node.config_inputs(global)?;
     inputs.port_offset = args.port_offset;
     if args.dry_run {
         let text = block_on(plan(inputs))??;
@@ -37,7 +37,7 @@ pub(crate) fn run(args: &InitArgs, global: &GlobalArgs) -> Result<(), Failure> {
         return Ok(());
     }
     match args.node.endpoints.is_empty() {
-        true => block_on(init(inputs, greet_when_ready()))?,
-        false => args.node.run_external(Purpose::Init, inputs),
+        true => block_on(init(inputs, ready_banner_printer()))?,
+        false => args.node.run_with_external_store(Purpose::Init, inputs),
     }
 }

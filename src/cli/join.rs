@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 
 use crate::global::{GlobalArgs, block_on, print};
-use crate::node_args::{NodeIdentityArgs, greet_when_ready};
+use crate::node_args::{NodeIdentityArgs, ready_banner_printer};
 use kat_node::{
     JoinProgress, JoinRequest, OnJoinProgress, join as join_cluster, join_and_exit, read_secret,
     unreadable_token,
@@ -24,10 +24,10 @@ const EXAMPLES: &str = "Examples:
 ";
 
 /// How often progress is printed if standard output is not a terminal.
-const PROGRESS_EVERY: Duration = Duration::from_secs(5);
+const PROGRESS_PRINT_EVERY: Duration = Duration::from_secs(5);
 
 /// The terminal column at which the duration of each join step is printed.
-const DURATION_COLUMN: usize = 48;
+const STEP_DURATION_COLUMN: usize = 48;
 
 /// `kat-agent join ...`
 #[derive(Args, Debug)]
@@ -62,7 +62,7 @@ pub(crate) struct JoinArgs {
 
 /// Joins a cluster, and runs the node until the process is asked to stop, or until it has joined.
 pub(crate) fn run(args: &JoinArgs, global: &GlobalArgs) -> Result<(), Failure> {
-    let mut inputs = args.node.inputs(global)?;
+    let mut inputs = args.node.config_inputs(global)?;
     inputs.port_offset = args.port_offset;
     let token = match (&args.token, &args.token_file) {
         (Some(token), _) => token.clone(),
@@ -81,7 +81,7 @@ pub(crate) fn run(args: &JoinArgs, global: &GlobalArgs) -> Result<(), Failure> {
         true => block_on(join_and_exit(inputs, request, progress_printer()))?,
         false => {
             args.node.allow_restart(global);
-            block_on(join_cluster(inputs, request, progress_printer(), greet_when_ready()))?
+            block_on(join_cluster(inputs, request, progress_printer(), ready_banner_printer()))?
         }
     }
 }
@@ -103,13 +103,13 @@ fn progress_printer() -> OnJoinProgress {
                 *last = Some(Instant::now());
             }
             JoinProgress::Progress(text) => {
-                if last.is_none_or(|last| last.elapsed() >= PROGRESS_EVERY) {
+                if last.is_none_or(|last| last.elapsed() >= PROGRESS_PRINT_EVERY) {
                     print(text);
                     *last = Some(Instant::now());
                 }
             }
             JoinProgress::Done(what, took) => {
-                print(format_args!("{what:<DURATION_COLUMN$}{:>7.2} s", took.as_secs_f64()));
+                print(format_args!("{what:<STEP_DURATION_COLUMN$}{:>7.2} s", took.as_secs_f64()));
                 *last = None;
             }
             JoinProgress::Note(text) => {

@@ -3,8 +3,8 @@
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use crate::confirm::{confirm, read_line};
-use crate::global::{Format, GlobalArgs, block_on, print};
+use crate::confirm::{confirm_cluster_name, read_line};
+use crate::global::{GlobalArgs, OutputFormat, block_on, print};
 use kat_node::{Removal, remove_member};
 use kat_server::errors::Failure;
 use kat_server::log::printable;
@@ -41,24 +41,24 @@ enum MemberCommand {
 /// Shows the fault tolerance that would remain, asks for confirmation, and removes the member.
 pub(crate) fn run(args: &MemberArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let MemberCommand::Remove { name, dry_run, confirm: name_given } = &args.command;
-    let inputs = global.inputs();
+    let inputs = global.config_inputs();
     let plan = block_on(remove_member(inputs.clone(), name, true))??;
     if *dry_run {
-        show(&plan, false, global.format());
+        print_removal(&plan, false, global.format());
         return Ok(());
     }
-    let about = format!("Remove {}", text(&plan));
+    let about = format!("Remove {}", removal_summary(&plan));
     let given = name_given.as_deref();
-    block_on(confirm(given, &plan.cluster, &about, async || read_line()))??;
+    block_on(confirm_cluster_name(given, &plan.cluster, &about, async || read_line()))??;
     // Remove by ID, because another node may have the name by now.
     let done = block_on(remove_member(inputs, &plan.id, false))??;
-    show(&done, true, global.format());
+    print_removal(&done, true, global.format());
     Ok(())
 }
 
-fn show(removal: &Removal, is_removed: bool, format: Format) {
+fn print_removal(removal: &Removal, is_removed: bool, format: OutputFormat) {
     let Removal { cluster, id, name, voters, tolerates, .. } = removal;
-    if format == Format::Json {
+    if format == OutputFormat::Json {
         let row = json!({
             "cluster": cluster, "id": id, "name": name, "voters": voters,
             "tolerates": tolerates, "removed": is_removed, "revoked": removal.is_revoked,
@@ -69,9 +69,9 @@ fn show(removal: &Removal, is_removed: bool, format: Format) {
     print(format_args!(
         "{}{}",
         if is_removed { "Removed " } else { "Would remove " },
-        text(removal)
+        removal_summary(removal)
     ));
-    access(removal, is_removed).into_iter().for_each(print);
+    remaining_access_lines(removal, is_removed).into_iter().for_each(print);
     if is_removed {
         print("Next      kat-agent token create   prints the join command for a new node");
     }
@@ -79,7 +79,7 @@ fn show(removal: &Removal, is_removed: bool, format: Format) {
 
 /// Returns the output lines on whether a removed machine can still access the cluster, through its
 /// certificate or its copy of the CA's private key.
-fn access(removal: &Removal, is_removed: bool) -> Vec<String> {
+fn remaining_access_lines(removal: &Removal, is_removed: bool) -> Vec<String> {
     let name = removal.name.escape_debug();
     let mut lines = Vec::new();
     if is_removed {
@@ -101,7 +101,7 @@ fn access(removal: &Removal, is_removed: bool) -> Vec<String> {
     lines
 }
 
-fn text(removal: &Removal) -> String {
+fn removal_summary(removal: &Removal) -> String {
     let Removal { name, voters, tolerates, .. } = removal;
     let [voter, failure] = [(voters, "voter"), (tolerates, "failure")]
         .map(|(count, noun)| format!("{count} {noun}{}", if *count == 1 { "" } else { "s" }));
@@ -117,7 +117,7 @@ mod tests {
         let text = |voters, tolerates| {
             let [cluster, id, name] = ["home", "c1", "node-c"].map(str::to_owned);
             let (deletes_key, is_revoked, pending) = (true, true, Vec::new());
-            text(&Removal {
+            removal_summary(&Removal {
                 cluster,
                 id,
                 name,

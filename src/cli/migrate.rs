@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use crate::finish::{self, FinishArgs};
-use crate::global::{Format, GlobalArgs, block_on, print};
+use crate::global::{GlobalArgs, OutputFormat, block_on, print};
 use kat_proto::units::{duration, size};
 use kat_server::errors::{Failure, Report};
 use kat_server::log::printable;
@@ -36,14 +36,14 @@ The first endpoint that runs kat is used.
 #[command(before_help = EXAMPLES)]
 pub(crate) struct MigrateArgs {
     #[command(subcommand)]
-    command: Command,
+    command: MigrateCommand,
 }
 
 #[derive(Subcommand, Debug)]
-enum Command {
+enum MigrateCommand {
     /// Check whether kat can take over the data directory of a stopped etcd; changes nothing
     #[command(before_help = CHECK_EXAMPLES)]
-    Check(CheckArgs),
+    Check(TakeoverCheckArgs),
     /// Make the data directory of a stopped member etcd's again, with all writes
     #[command(before_help = BACK_EXAMPLES)]
     Back {
@@ -57,7 +57,7 @@ enum Command {
 }
 
 #[derive(Args, Debug)]
-struct CheckArgs {
+struct TakeoverCheckArgs {
     /// etcd's --wal-dir, if it has one
     #[arg(long, value_name = "DIR")]
     wal_dir: Option<PathBuf>,
@@ -80,25 +80,25 @@ pub(crate) fn run(args: &MigrateArgs, global: &GlobalArgs) -> Result<(), Failure
         global.data_dir().map(Path::new).ok_or_else(missing)
     };
     match &args.command {
-        Command::Check(args) => {
+        MigrateCommand::Check(args) => {
             let tls = TlsFiles {
                 authority: args.peer_trusted_ca_file.clone(),
                 certificate: args.peer_cert_file.clone(),
                 key: args.peer_key_file.clone(),
             };
             let checked = block_on(migration::check(data_dir()?, args.wal_dir.as_deref(), &tls))??;
-            print_checked(&checked, global.format());
+            print_takeover_check(&checked, global.format());
         }
-        Command::Back { wal_dir } => {
+        MigrateCommand::Back { wal_dir } => {
             let returned = migration::back(data_dir()?, wal_dir.as_deref())?;
-            print_returned(returned.as_ref(), global.format());
+            print_reverted_member(returned.as_ref(), global.format());
         }
-        Command::Finish(args) => finish::run(args, global)?,
+        MigrateCommand::Finish(args) => finish::run(args, global)?,
     }
     Ok(())
 }
 
-fn print_checked(checked: &TakeoverCheck, format: Format) {
+fn print_takeover_check(checked: &TakeoverCheck, format: OutputFormat) {
     let TakeoverCheck {
         identity,
         cluster_version,
@@ -109,7 +109,7 @@ fn print_checked(checked: &TakeoverCheck, format: Format) {
         others,
     } = checked;
     let (cluster, member) = (identity.cluster.to_string(), identity.member.to_string());
-    if format == Format::Json {
+    if format == OutputFormat::Json {
         let others = others.iter().map(|(id, name, program)| {
             json!({"member_id": id.to_string(), "name": name, "program": program})
         });
@@ -138,17 +138,17 @@ fn print_checked(checked: &TakeoverCheck, format: Format) {
 
 /// Returns the etcd release for a cluster version, such as `3.5` for `3.5.0`. `None` for 3.0.0,
 /// which etcd sets until it knows the versions of all members.
-fn release(cluster_version: &str) -> Option<&str> {
+fn etcd_release_name(cluster_version: &str) -> Option<&str> {
     cluster_version.strip_suffix(".0").filter(|it| *it != "3.0")
 }
 
-fn print_returned(returned: Option<&RevertedMember>, format: Format) {
+fn print_reverted_member(returned: Option<&RevertedMember>, format: OutputFormat) {
     match (returned, format) {
-        (None, Format::Json) => print(json!({"changed": false})),
-        (None, Format::Text) => print("The data directory belongs to etcd already."),
+        (None, OutputFormat::Json) => print(json!({"changed": false})),
+        (None, OutputFormat::Text) => print("The data directory belongs to etcd already."),
         (
             Some(RevertedMember { identity, cluster_version, applied, wal_dir, excess }),
-            Format::Json,
+            OutputFormat::Json,
         ) => {
             print(json!({
                 "changed": true, "cluster_id": identity.cluster.to_string(),
@@ -157,9 +157,12 @@ fn print_returned(returned: Option<&RevertedMember>, format: Format) {
                 "needed_quota_bytes": excess.as_ref().map(QuotaExcess::needed_quota),
             }));
         }
-        (Some(RevertedMember { identity, cluster_version, wal_dir, excess, .. }), Format::Text) => {
+        (
+            Some(RevertedMember { identity, cluster_version, wal_dir, excess, .. }),
+            OutputFormat::Text,
+        ) => {
             let (member, wal_dir) = (identity.member, wal_dir.display());
-            let version = cluster_version.as_deref().and_then(release);
+            let version = cluster_version.as_deref().and_then(etcd_release_name);
             print(format!("Member {member} belongs to etcd again; its WAL is in {wal_dir}."));
             print(format!("Start etcd {} with its flags.", version.unwrap_or("as before,")));
             if let Some(excess) = excess {
@@ -171,10 +174,13 @@ fn print_returned(returned: Option<&RevertedMember>, format: Format) {
 
 #[cfg(test)]
 mod tests {
-    use super::release;
+    use super::etcd_release_name;
 
     #[test]
     fn an_undecided_cluster_version_names_no_release() {
-        assert_eq!(["3.0.0", "3.4.0", "3.10.0"].map(release), [None, Some("3.4"), Some("3.10")]);
+        assert_eq!(
+            ["3.0.0", "3.4.0", "3.10.0"].map(etcd_release_name),
+            [None, Some("3.4"), Some("3.10")]
+        );
     }
 }

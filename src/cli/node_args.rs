@@ -67,7 +67,7 @@ impl NodeIdentityArgs {
     /// Records the arguments with which this process re-executes itself to repair a damaged store:
     /// `kat-agent run` with the current flags.
     pub(crate) fn allow_restart(&self, global: &GlobalArgs) {
-        let Some(mut arguments) = global.arguments() else { return };
+        let Some(mut arguments) = global.restart_arguments() else { return };
         let name = self.node_name.iter().map(|name| format!("--node-name={name}"));
         let address = self.advertise_address.iter().map(|it| format!("--advertise-address={it}"));
         let fields = self.set.iter().map(|field| format!("--set={field}"));
@@ -78,8 +78,8 @@ impl NodeIdentityArgs {
 
     /// Collects the sources from which the configuration is loaded, with the overrides from the
     /// node's flags and the global flags.
-    pub(crate) fn inputs(&self, global: &GlobalArgs) -> Result<Inputs, Failure> {
-        let mut inputs = global.inputs();
+    pub(crate) fn config_inputs(&self, global: &GlobalArgs) -> Result<Inputs, Failure> {
+        let mut inputs = global.config_inputs();
         inputs.node_name.clone_from(&self.node_name);
         if let Some(address) = &self.advertise_address {
             let flag = Override::of_flag("--advertise-address", "advertiseAddress", address);
@@ -95,37 +95,42 @@ impl NodeIdentityArgs {
 impl NodeArgs {
     /// Collects the sources from which the configuration is loaded, with the overrides from the
     /// node's flags and the global flags. Also records those flags for a restart of the process.
-    pub(crate) fn inputs(&self, global: &GlobalArgs) -> Result<Inputs, Failure> {
+    pub(crate) fn config_inputs(&self, global: &GlobalArgs) -> Result<Inputs, Failure> {
         self.description.allow_restart(global);
-        self.description.inputs(global)
+        self.description.config_inputs(global)
     }
 
     /// Runs a node that uses the external store at `--endpoints` instead of an embedded store.
-    pub(crate) fn run_external(&self, purpose: Purpose, inputs: Inputs) -> Result<(), Failure> {
-        let password = self.password_file.as_deref().map(password::read).transpose()?;
+    pub(crate) fn run_with_external_store(
+        &self,
+        purpose: Purpose,
+        inputs: Inputs,
+    ) -> Result<(), Failure> {
+        let password =
+            self.password_file.as_deref().map(password::read_password_file).transpose()?;
         let user = self.user.clone().zip(password);
         let endpoints = self.endpoints.clone();
         let remote = RemoteStore { endpoints, user, allow_plaintext: self.insecure_plaintext };
         let (authority, certificate) = (self.cacert.clone(), self.cert.clone());
         let files = TlsFiles { authority, certificate, key: self.key.clone() };
-        block_on(with_external_store(purpose, inputs, remote, files, greet_when_ready()))?
+        block_on(with_external_store(purpose, inputs, remote, files, ready_banner_printer()))?
     }
 }
 
 /// Returns a callback that prints the cluster's name and suggested next commands once the node is
 /// ready, if standard output is a terminal.
-pub(crate) fn greet_when_ready() -> OnReady {
+pub(crate) fn ready_banner_printer() -> OnReady {
     Box::new(|ready: &ReadyInfo| {
         if stdout().is_terminal() {
             let (program, path) = (env::current_exe().unwrap_or_default(), env::var_os("PATH"));
-            print(greeting(ready, &program, &path.unwrap_or_default()));
+            print(ready_banner(ready, &program, &path.unwrap_or_default()));
         }
     })
 }
 
 /// Returns the text that is printed when the node is ready. Its suggested commands work in a shell
 /// whose `PATH` is `path`, even if that lacks etcdctl or this executable (`program`).
-fn greeting(ready: &ReadyInfo, program: &Path, path: &OsStr) -> String {
+fn ready_banner(ready: &ReadyInfo, program: &Path, path: &OsStr) -> String {
     let ReadyInfo { cluster, uid, node, client_urls, data_dir } = ready;
     let text = format!("\nCluster   {cluster}  (uid {uid})\nNode      {node}\n");
     if client_urls.is_empty() {
@@ -166,7 +171,7 @@ mod tests {
         std::fs::create_dir(&bin).unwrap();
         files.iter().for_each(|name| std::fs::write(bin.join(name), "").unwrap());
         let path = if is_in_path { &bin } else { folder.path() };
-        greeting(&ready, &bin.join("kat-agent"), path.as_os_str())
+        ready_banner(&ready, &bin.join("kat-agent"), path.as_os_str())
     }
 
     #[test]

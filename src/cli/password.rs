@@ -10,12 +10,12 @@ use kat_node::read_secret;
 use kat_server::errors::{Kind, Report};
 
 /// The byte of Ctrl-C.
-const INTERRUPT: u8 = 3;
+const CTRL_C_BYTE: u8 = 3;
 
 /// Reads `--password-file`, and strips trailing line ends.
-pub(crate) fn read(file: &Path) -> Result<String, Report> {
+pub(crate) fn read_password_file(file: &Path) -> Result<String, Report> {
     if file == Path::new("-") && io::stdin().is_terminal() {
-        return prompt();
+        return prompt_for_password();
     }
     let text = read_secret(file).map_err(|why| {
         let what = format!("cannot read the password from {}: {why}", file.display());
@@ -31,31 +31,36 @@ pub(crate) fn read(file: &Path) -> Result<String, Report> {
 }
 
 /// Returns the first line of `--password-file`. Spaces may be a part of the password.
-pub(crate) fn first_line(file: &Path) -> Result<String, Report> {
-    read(file)?.lines().next().filter(|line| !line.is_empty()).map(str::to_owned).ok_or_else(|| {
-        let what = format!("the first line of {} has no password", file.display());
-        Report::usage(what, "correct --password-file")
-    })
+pub(crate) fn read_first_line(file: &Path) -> Result<String, Report> {
+    read_password_file(file)?
+        .lines()
+        .next()
+        .filter(|line| !line.is_empty())
+        .map(str::to_owned)
+        .ok_or_else(|| {
+            let what = format!("the first line of {} has no password", file.display());
+            Report::usage(what, "correct --password-file")
+        })
 }
 
 /// Reads a password from standard input, without echo on a terminal.
-pub(crate) fn prompt() -> Result<String, Report> {
+pub(crate) fn prompt_for_password() -> Result<String, Report> {
     let stdin = io::stdin();
     let before = stdin.is_terminal().then(|| tcgetattr(&stdin).ok()).flatten();
     if let Some(before) = &before {
         // Treat Ctrl-C as the end of the line: as a signal it would leave the echo turned off.
         let mut silent = before.clone();
         silent.local_modes.remove(LocalModes::ECHO | LocalModes::ISIG);
-        silent.special_codes[SpecialCodeIndex::VEOL] = INTERRUPT;
+        silent.special_codes[SpecialCodeIndex::VEOL] = CTRL_C_BYTE;
         tcsetattr(&stdin, OptionalActions::Flush, &silent).ok();
         eprint!("Password: ");
     }
-    let line = read_line(&stdin);
+    let line = read_line_until_interrupt(&stdin);
     if let Some(before) = &before {
         tcsetattr(&stdin, OptionalActions::Now, before).ok();
         eprintln!();
     }
-    if line.last() == Some(&INTERRUPT) {
+    if line.last() == Some(&CTRL_C_BYTE) {
         return Err(Kind::INTERRUPTED.report("the login was interrupted", "run the command again"));
     }
     let password = String::from_utf8_lossy(&line).trim_end_matches(['\r', '\n']).to_owned();
@@ -67,11 +72,11 @@ pub(crate) fn prompt() -> Result<String, Report> {
     }
 }
 
-fn read_line(stdin: &io::Stdin) -> Vec<u8> {
+fn read_line_until_interrupt(stdin: &io::Stdin) -> Vec<u8> {
     let mut line = Vec::new();
     for byte in stdin.lock().take(4096).bytes().map_while(Result::ok) {
         line.push(byte);
-        if [b'\n', INTERRUPT].contains(&byte) {
+        if [b'\n', CTRL_C_BYTE].contains(&byte) {
             break;
         }
     }
@@ -87,7 +92,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let read = |text: &str| {
             std::fs::write(&file, text).unwrap();
-            first_line(file.path()).ok()
+            read_first_line(file.path()).ok()
         };
         for text in ["a b ", "a b \n", "\u{feff}a b \r\n  \r\n"] {
             assert_eq!(read(text).as_deref(), Some("a b "), "{text:?}");

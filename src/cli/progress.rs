@@ -14,18 +14,18 @@ use kat_server::errors::{Failure, Report};
 use kat_server::process::take_over_signals;
 
 /// How often the progress line is redrawn on a terminal.
-const CHANGE_EVERY: Duration = Duration::from_millis(100);
+const TERMINAL_REDRAW_EVERY: Duration = Duration::from_millis(100);
 /// How often a new progress line is printed if standard error is not a terminal.
-const LINE_EVERY: Duration = Duration::from_secs(5);
+const PROGRESS_LINE_EVERY: Duration = Duration::from_secs(5);
 /// The width of the progress bar, in characters.
-const BAR_LENGTH: u64 = 20;
+const BAR_WIDTH_CHARS: u64 = 20;
 /// The exit codes after SIGINT and SIGTERM.
-const INTERRUPTED: u8 = 130;
-const TERMINATED: u8 = 143;
+const EXIT_SIGINT: u8 = 130;
+const EXIT_SIGTERM: u8 = 143;
 
 /// Runs a command, and shows its progress. The first SIGINT or SIGTERM asks the command to stop,
 /// and a second signal ends the process.
-pub(crate) async fn run<T: Send + 'static>(
+pub(crate) async fn run_with_progress<T: Send + 'static>(
     progress: &Progress,
     work: impl Future<Output = Result<T, Failure>> + Send + 'static,
 ) -> Result<T, Failure> {
@@ -36,19 +36,19 @@ pub(crate) async fn run<T: Send + 'static>(
         (catch(SignalKind::interrupt())?, catch(SignalKind::terminate())?);
     take_over_signals();
     let mut work = tokio::spawn(work);
-    let mut line = Line::new();
+    let mut line = ProgressLine::new();
     let mut ended_by = None;
     let outcome = loop {
         tokio::select! {
             outcome = &mut work => break outcome,
-            exit = either(&mut interrupt, &mut terminate) => {
+            exit = wait_for_stop_signal(&mut interrupt, &mut terminate) => {
                 if ended_by.replace(exit).is_some() {
                     line.clear();
                     signal_hook::low_level::exit(exit.into());
                 }
                 progress.stop();
             }
-            () = tokio::time::sleep(line.pause()) => line.show(progress),
+            () = tokio::time::sleep(line.refresh_interval()) => line.draw(progress),
         }
     };
     line.clear();
@@ -61,43 +61,43 @@ pub(crate) async fn run<T: Send + 'static>(
     })
 }
 
-/// Runs blocking work and shows its progress, like [`run`].
-pub(crate) async fn blocking<T: Send + 'static>(
+/// Runs blocking work and shows its progress, like [`run_with_progress`].
+pub(crate) async fn run_blocking_with_progress<T: Send + 'static>(
     progress: &Progress,
     work: impl FnOnce(&Progress) -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, Failure> {
     let shared = progress.clone();
-    run(progress, async move { tokio::task::block_in_place(|| work(&shared)) }).await
+    run_with_progress(progress, async move { tokio::task::block_in_place(|| work(&shared)) }).await
 }
 
 /// Waits for SIGINT or SIGTERM, and returns the exit code for that signal.
-async fn either(interrupt: &mut Signal, terminate: &mut Signal) -> u8 {
+async fn wait_for_stop_signal(interrupt: &mut Signal, terminate: &mut Signal) -> u8 {
     tokio::select! {
-        _ = interrupt.recv() => INTERRUPTED,
-        _ = terminate.recv() => TERMINATED,
+        _ = interrupt.recv() => EXIT_SIGINT,
+        _ = terminate.recv() => EXIT_SIGTERM,
     }
 }
 
 /// Reads one line from standard input, and exits the process at SIGINT or SIGTERM. At the end of
 /// input the line is empty.
 pub(crate) async fn read_line() -> String {
-    read(crate::confirm::read_line).await
+    read_or_exit_on_signal(crate::confirm::read_line).await
 }
 
 /// Runs the blocking input function `read`, and exits the process at SIGINT or SIGTERM. That is
-/// needed because [`run`] has replaced the default signal handlers.
-pub(crate) async fn read<T: Default + Send + 'static>(read: fn() -> T) -> T {
+/// needed because [`run_with_progress`] has replaced the default signal handlers.
+pub(crate) async fn read_or_exit_on_signal<T: Default + Send + 'static>(read: fn() -> T) -> T {
     let read = tokio::task::spawn_blocking(read);
     let terminated = async { signal(SignalKind::terminate()).ok()?.recv().await };
     tokio::select! {
         input = read => input.unwrap_or_default(),
-        _ = tokio::signal::ctrl_c() => signal_hook::low_level::exit(INTERRUPTED.into()),
-        Some(()) = terminated => signal_hook::low_level::exit(TERMINATED.into()),
+        _ = tokio::signal::ctrl_c() => signal_hook::low_level::exit(EXIT_SIGINT.into()),
+        Some(()) = terminated => signal_hook::low_level::exit(EXIT_SIGTERM.into()),
     }
 }
 
 /// The progress line on standard error, with the state for computing the current step's speed.
-struct Line {
+struct ProgressLine {
     is_terminal: bool,
     step: &'static str,
     /// When the step was first seen, and how many bytes were done then.
@@ -106,26 +106,26 @@ struct Line {
     is_shown: bool,
 }
 
-impl Line {
-    fn new() -> Line {
+impl ProgressLine {
+    fn new() -> ProgressLine {
         let is_terminal = stderr().is_terminal();
-        Line { is_terminal, step: "", begin: Instant::now(), before: 0, is_shown: false }
+        ProgressLine { is_terminal, step: "", begin: Instant::now(), before: 0, is_shown: false }
     }
 
-    fn pause(&self) -> Duration {
-        if self.is_terminal { CHANGE_EVERY } else { LINE_EVERY }
+    fn refresh_interval(&self) -> Duration {
+        if self.is_terminal { TERMINAL_REDRAW_EVERY } else { PROGRESS_LINE_EVERY }
     }
 
-    fn show(&mut self, progress: &Progress) {
+    fn draw(&mut self, progress: &Progress) {
         let Some((step, done, total)) = progress.now() else { return };
         if step != self.step {
             (self.step, self.begin, self.before) = (step, Instant::now(), done);
         }
         let recent = done.saturating_sub(self.before);
-        let text = describe(step, done, total, recent, self.begin.elapsed());
+        let text = describe_progress(step, done, total, recent, self.begin.elapsed());
         // The terminal may have been closed.
         if self.is_terminal {
-            write!(stderr(), "\r\x1b[K{} {text}", bar(done, total)).ok();
+            write!(stderr(), "\r\x1b[K{} {text}", format_progress_bar(done, total)).ok();
             self.is_shown = true;
         } else {
             writeln!(stderr(), "{text}").ok();
@@ -139,15 +139,15 @@ impl Line {
     }
 }
 
-fn bar(done: u64, total: u64) -> String {
-    let full = done * BAR_LENGTH / total.max(1);
+fn format_progress_bar(done: u64, total: u64) -> String {
+    let full = done * BAR_WIDTH_CHARS / total.max(1);
     let part = |sign: &str, length| sign.repeat(usize::try_from(length).unwrap_or_default());
-    format!("[{}{}]", part("#", full), part(" ", BAR_LENGTH - full))
+    format!("[{}{}]", part("#", full), part(" ", BAR_WIDTH_CHARS - full))
 }
 
 /// Formats a progress line, such as `Saving 312MiB/980MiB  41MiB/s  17 s left`. `done` and `total`
 /// are bytes, and the speed is `recent` bytes per `time`.
-fn describe(step: &str, done: u64, total: u64, recent: u64, time: Duration) -> String {
+fn describe_progress(step: &str, done: u64, total: u64, recent: u64, time: Duration) -> String {
     let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX).max(1);
     let speed = recent.saturating_mul(1000) / millis;
     let text = format!("{step} {}/{}", size(done), size(total));
@@ -164,11 +164,14 @@ mod tests {
     #[test]
     fn a_line_tells_speed_and_remaining_time() {
         let mib = |count: u64| count << 20;
-        let text = describe("Saving", mib(312), mib(980), mib(82), Duration::from_secs(2));
+        let text = describe_progress("Saving", mib(312), mib(980), mib(82), Duration::from_secs(2));
         assert_eq!(text, "Saving 312MiB/980MiB  41MiB/s  17 s left");
         // What was done before the first look says nothing about the speed.
-        assert_eq!(describe("Saving", mib(1), mib(2), 0, Duration::ZERO), "Saving 1MiB/2MiB");
-        assert_eq!(bar(5, 10), "[##########          ]");
-        assert_eq!(bar(0, 0), "[                    ]");
+        assert_eq!(
+            describe_progress("Saving", mib(1), mib(2), 0, Duration::ZERO),
+            "Saving 1MiB/2MiB"
+        );
+        assert_eq!(format_progress_bar(5, 10), "[##########          ]");
+        assert_eq!(format_progress_bar(0, 0), "[                    ]");
     }
 }

@@ -3,7 +3,7 @@
 use clap::Args;
 use serde_json::json;
 
-use crate::global::{Format, GlobalArgs, block_on, print};
+use crate::global::{GlobalArgs, OutputFormat, block_on, print};
 use kat_node::{RECONNECT, Reconnection, local_node};
 use kat_server::errors::Failure;
 
@@ -23,9 +23,9 @@ pub(crate) struct ReconnectArgs {
 
 /// Asks the local node to look for the other nodes at these addresses, and prints which answer.
 pub(crate) fn run(args: &ReconnectArgs, global: &GlobalArgs) -> Result<(), Failure> {
-    let node = local_node(global.inputs())?;
+    let node = local_node(global.config_inputs())?;
     let found: Reconnection = block_on(node.post(RECONNECT, &args.addresses))??;
-    if global.format() == Format::Json {
+    if global.format() == OutputFormat::Json {
         print(json!(found));
         return Ok(());
     }

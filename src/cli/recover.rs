@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use crate::confirm::{confirm, read_line};
+use crate::confirm::{confirm_cluster_name, read_line};
 use crate::global::{GlobalArgs, block_on, print};
 use kat_node::examine;
 use kat_server::errors::Failure;
@@ -33,7 +33,7 @@ pub(crate) fn run(args: &RecoverArgs, global: &GlobalArgs) -> Result<(), Failure
 }
 
 async fn recover(args: &RecoverArgs, global: &GlobalArgs) -> Result<(), Failure> {
-    let node = examine(global.inputs()).await?;
+    let node = examine(global.config_inputs()).await?;
     let next = format!("Next         {}", node.next);
     print(&node.summary);
     if !node.has_other_members {
@@ -53,7 +53,7 @@ async fn recover(args: &RecoverArgs, global: &GlobalArgs) -> Result<(), Failure>
         return Ok(());
     }
     node.check(args.allow_older)?;
-    confirm(args.confirm.as_deref(), &node.cluster, "", async || read_line()).await?;
+    confirm_cluster_name(args.confirm.as_deref(), &node.cluster, "", async || read_line()).await?;
     node.remove_other_members().await?;
     print(format!("\nThis node is a cluster of one now.\n{next}"));
     Ok(())

@@ -16,13 +16,16 @@ use kat_server::config::field_rows;
 use kat_server::dropin::{flag_rows as etcd_flag_rows, gate_rows as etcd_gate_rows};
 
 /// The files that define error codes. The line above each code describes it.
-const ERROR_FILES: [&str; 2] = ["src/server/config/diagnose.rs", "src/proto/report.rs"];
+const ERROR_CODE_FILES: [&str; 2] = ["src/server/config/diagnose.rs", "src/proto/report.rs"];
 
-fn path(file: &str) -> PathBuf {
+fn repository_path(file: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(file)
 }
 
-fn table<const N: usize>(head: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> String {
+fn markdown_table<const N: usize>(
+    head: [&str; N],
+    rows: impl IntoIterator<Item = [String; N]>,
+) -> String {
     let line = |cells: [String; N]| {
         let cells = cells.map(|cell| cell.replace('|', "\\|").replace('\n', " "));
         format!("| {} |\n", cells.join(" | "))
@@ -31,7 +34,7 @@ fn table<const N: usize>(head: [&str; N], rows: impl IntoIterator<Item = [String
     format!("{}|{}\n{rows}", line(head.map(str::to_owned)), "---|".repeat(N))
 }
 
-fn argument(argument: &Arg) -> [String; 2] {
+fn argument_row(argument: &Arg) -> [String; 2] {
     let value = argument.get_value_names().and_then(<[_]>::first).map(ToString::to_string);
     let value = value.filter(|_| argument.get_action().takes_values());
     let short = argument.get_short().map(|short| format!("-{short},"));
@@ -55,12 +58,12 @@ fn argument(argument: &Arg) -> [String; 2] {
 }
 
 /// Returns the table of a command's flags that have this help heading.
-fn shared(command: &Command, heading: &str) -> String {
+fn shared_flags_table(command: &Command, heading: &str) -> String {
     let flags = command.get_arguments().filter(|it| it.get_help_heading() == Some(heading));
-    table(["argument", "meaning"], flags.map(argument))
+    markdown_table(["argument", "meaning"], flags.map(argument_row))
 }
 
-fn arguments(command: &Command, is_global: bool) -> String {
+fn arguments_table(command: &Command, is_global: bool) -> String {
     let is_listed = |argument: &&Arg| {
         let is_builtin = ["help", "version"].contains(&argument.get_id().as_str());
         argument.is_global_set() == is_global && !argument.is_hide_set() && !is_builtin
@@ -70,34 +73,35 @@ fn arguments(command: &Command, is_global: bool) -> String {
             let name = format!("{} flags", heading.to_lowercase());
             ["`--endpoints` …".to_owned(), format!("The [{name}](#{})", name.replace(' ', "-"))]
         }
-        None => argument(flag),
+        None => argument_row(flag),
     };
     let mut rows: Vec<_> = command.get_arguments().filter(is_listed).map(row).collect();
     rows.dedup();
     if rows.is_empty() {
         String::new()
     } else {
-        format!("\n{}", table(["argument", "meaning"], rows))
+        format!("\n{}", markdown_table(["argument", "meaning"], rows))
     }
 }
 
-fn commands(parent: &Command, prefix: &str) -> String {
+fn command_sections(parent: &Command, prefix: &str) -> String {
     let section = |command: &Command| {
         let name = format!("{prefix}{}", command.get_name());
         let about = command.get_about().map(ToString::to_string).unwrap_or_default();
-        let (own, below) = (arguments(command, false), commands(command, &format!("{name} ")));
+        let (own, below) =
+            (arguments_table(command, false), command_sections(command, &format!("{name} ")));
         format!("\n### {name}\n\n{about}.\n{own}{below}")
     };
     let is_listed = |command: &&Command| command.get_name() != "help" && !command.is_hide_set();
     parent.get_subcommands().filter(is_listed).map(section).collect()
 }
 
-fn error_codes() -> String {
+fn error_code_table() -> String {
     let mut rows = std::collections::BTreeMap::new();
-    for file in ERROR_FILES {
-        let source = fs::read_to_string(path(file)).unwrap();
+    for file in ERROR_CODE_FILES {
+        let source = fs::read_to_string(repository_path(file)).unwrap();
         for (above, line) in source.lines().zip(source.lines().skip(1)) {
-            let Some((_, rest)) = line.split_once(": Kind = ") else { continue };
+            let Some((_, rest)) = line.split_once("Kind = ") else { continue };
             let [_, code, exit] = rest.split('"').collect::<Vec<_>>()[..] else { continue };
             let text = above.trim().strip_prefix("/// ");
             let text = text.unwrap_or_else(|| panic!("{code} needs a doc comment of one line"));
@@ -105,30 +109,33 @@ fn error_codes() -> String {
             rows.insert(code.to_owned(), [format!("`{code}`"), exit.to_owned(), text.to_owned()]);
         }
     }
-    table(["code", "exit", "meaning"], rows.into_values())
+    markdown_table(["code", "exit", "meaning"], rows.into_values())
 }
 
 /// Returns the table of metrics. In the source, each metric's name is followed by its help text.
-fn metrics() -> String {
+fn metrics_table() -> String {
     let mut rows = Vec::new();
-    for file in files(&path("src")).iter().filter(|it| it.extension().is_some_and(|it| it == "rs"))
+    for file in files(&repository_path("src"))
+        .iter()
+        .filter(|it| it.extension().is_some_and(|it| it == "rs"))
     {
         let mut texts = Vec::new();
         literals(fs::read_to_string(file).unwrap().parse().unwrap(), &mut texts);
         for (name, help) in texts.iter().zip(texts.iter().skip(1)) {
             let is_name = name.bytes().all(|at| at.is_ascii_lowercase() || at == b'_');
             if name.starts_with("kat_") && is_name && help.ends_with('.') {
-                let members = if file.starts_with(path("src/node")) { "nodes" } else { "all" };
+                let members =
+                    if file.starts_with(repository_path("src/node")) { "nodes" } else { "all" };
                 rows.push([format!("`{name}`"), members.to_owned(), help.clone()]);
             }
         }
     }
     rows.sort();
-    table(["metric", "members", "value"], rows)
+    markdown_table(["metric", "members", "value"], rows)
 }
 
 /// Replaces the Go template actions in a Prometheus alert's summary by placeholders for the manual.
-fn without_templates(summary: &str) -> String {
+fn replace_alert_templates(summary: &str) -> String {
     let mut parts = summary.split("{{ ");
     let (mut text, mut is_skipped) = (parts.next().unwrap().to_owned(), false);
     for (action, rest) in parts.map(|part| part.split_once(" }}").unwrap()) {
@@ -146,8 +153,8 @@ fn without_templates(summary: &str) -> String {
     text
 }
 
-fn alerts() -> String {
-    let rules = fs::read_to_string(path("deploy/helm/kat/alerts.yml")).unwrap();
+fn alerts_table() -> String {
+    let rules = fs::read_to_string(repository_path("deploy/helm/kat/alerts.yml")).unwrap();
     let row = |rule: &str| {
         let rule = rule.split_whitespace().collect::<Vec<_>>().join(" ");
         let field = |key: &str, end: char| rule.split_once(key)?.1.split(end).next();
@@ -155,16 +162,16 @@ fn alerts() -> String {
             format!("`{}`", rule.split(' ').next().unwrap()),
             field("severity: ", '}').unwrap().to_owned(),
             field(" for: ", ' ').unwrap_or("0s").to_owned(),
-            without_templates(field("summary: \"", '"').unwrap()),
+            replace_alert_templates(field("summary: \"", '"').unwrap()),
         ]
     };
     let mut rows: Vec<_> = rules.split("- alert: ").skip(1).map(row).collect();
     rows.sort_by(|one, other| (&one[1], &one[0]).cmp(&(&other[1], &other[0])));
-    table(["alert", "severity", "after", "summary"], rows)
+    markdown_table(["alert", "severity", "after", "summary"], rows)
 }
 
-fn check(page: &str, tables: &[(&str, String)]) {
-    let found = fs::read_to_string(path(page)).unwrap();
+fn check_generated_tables(page: &str, tables: &[(&str, String)]) {
+    let found = fs::read_to_string(repository_path(page)).unwrap();
     let mut wanted = found.clone();
     for (name, table) in tables {
         let mark = format!("<!-- generated: {name} -->\n");
@@ -173,7 +180,7 @@ fn check(page: &str, tables: &[(&str, String)]) {
         wanted = format!("{before}{mark}\n{}\n\n<!-- end -->{after}", table.trim());
     }
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
-        return fs::write(path(page), wanted).unwrap();
+        return fs::write(repository_path(page), wanted).unwrap();
     }
     let first = found.lines().zip(wanted.lines()).find(|(found, wanted)| found != wanted);
     assert!(found == wanted, "{page} is outdated: UPDATE_GOLDENFILES=1 make quick\n{first:?}");
@@ -183,38 +190,51 @@ fn check(page: &str, tables: &[(&str, String)]) {
 fn the_page_of_commands_equals_the_code() {
     let mut root = CommandLine::command();
     root.build();
-    let (global, all) = (arguments(&root, true), commands(&root, ""));
-    let connection = ("connection", shared(root.find_subcommand("status").unwrap(), "Connection"));
-    let external =
-        ("external", shared(root.find_subcommand("run").unwrap(), EXTERNAL_STORE_HEADING));
-    check(
+    let (global, all) = (arguments_table(&root, true), command_sections(&root, ""));
+    let connection =
+        ("connection", shared_flags_table(root.find_subcommand("status").unwrap(), "Connection"));
+    let external = (
+        "external",
+        shared_flags_table(root.find_subcommand("run").unwrap(), EXTERNAL_STORE_HEADING),
+    );
+    check_generated_tables(
         "docs/cli.md",
-        &[("global", global), connection, external, ("commands", all), ("errors", error_codes())],
+        &[
+            ("global", global),
+            connection,
+            external,
+            ("commands", all),
+            ("errors", error_code_table()),
+        ],
     );
 }
 
 #[test]
 fn the_page_of_the_configuration_equals_the_code() {
     let head = ["field", "value", "default", "meaning", "scope", "change", "variable"];
-    let flags = |has_effect| table(["flag", "default", "meaning"], etcd_flag_rows(has_effect));
+    let flags =
+        |has_effect| markdown_table(["flag", "default", "meaning"], etcd_flag_rows(has_effect));
     let tables = [
-        ("fields", table(head, field_rows())),
+        ("fields", markdown_table(head, field_rows())),
         ("flags", flags(Some(true))),
         ("flags without effect", flags(Some(false))),
         ("refused flags", flags(None)),
-        ("gates", table(["gate", "default", "effect"], etcd_gate_rows())),
+        ("gates", markdown_table(["gate", "default", "effect"], etcd_gate_rows())),
     ];
-    check("docs/configuration.md", &tables);
+    check_generated_tables("docs/configuration.md", &tables);
 }
 
 #[test]
 fn the_page_of_metrics_and_alerts_equals_the_code() {
-    check("docs/monitoring.md", &[("metrics", metrics()), ("alerts", alerts())]);
+    check_generated_tables(
+        "docs/monitoring.md",
+        &[("metrics", metrics_table()), ("alerts", alerts_table())],
+    );
 }
 
 #[test]
 fn the_help_says_what_kat_is_in_the_words_of_the_readme() {
     let about = CommandLine::command().get_about().unwrap().to_string();
-    let readme = fs::read_to_string(path("README.md")).unwrap();
+    let readme = fs::read_to_string(repository_path("README.md")).unwrap();
     assert!(readme.starts_with(&format!("# kat\n\n{about}. ")), "{about}");
 }

@@ -12,8 +12,8 @@ use clap::Args;
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::confirm::{confirm, read_line};
-use crate::global::{Format, GlobalArgs, block_on, print, print_error};
+use crate::confirm::{confirm_cluster_name, read_line};
+use crate::global::{GlobalArgs, OutputFormat, block_on, print, print_error};
 use kat_node::{LagCause, LaggingMember, RotationGoal, RotationState, local_node};
 use kat_server::config::Inputs;
 use kat_server::errors::{Failure, Kind, Report};
@@ -28,17 +28,17 @@ Without a flag, the old CA is dropped unless a client on record has no certifica
 
 /// The timeout for the local node to synchronise its certificate records with the cluster. Commands
 /// continue without that step if it times out.
-const PUBLISH_WITHIN: Duration = Duration::from_secs(3);
+const CERTIFICATE_PUBLISH_TIMEOUT: Duration = Duration::from_secs(3);
 /// The timeouts of one step of a CA rotation: the normal one, and the shorter one for when all
 /// remaining members are unreachable, stuck or on an older version.
-const STEPS_WITHIN: Duration = Duration::from_secs(60);
+const ROTATION_STEP_TIMEOUT: Duration = Duration::from_secs(60);
 const STUCK_MEMBER_TIMEOUT: Duration = Duration::from_secs(5);
-const POLL_EVERY: Duration = Duration::from_millis(100);
+const ROTATION_POLL_EVERY: Duration = Duration::from_millis(100);
 
 /// `kat-agent cert rotate-ca ...`
 #[derive(Args, Debug)]
 #[command(before_help = EXAMPLES)]
-pub(crate) struct RotateArgs {
+pub(crate) struct RotateCaArgs {
     /// Show the state, and change nothing
     #[arg(long, short = 'n')]
     dry_run: bool,
@@ -51,40 +51,43 @@ pub(crate) struct RotateArgs {
 }
 
 /// Runs `kat-agent cert rotate-ca`: begins a CA rotation, or resumes an unfinished one.
-pub(crate) fn run(args: &RotateArgs, global: &GlobalArgs) -> Result<(), Failure> {
-    let go = |goal| block_on(rotate_ca(global.inputs(), goal))?;
+pub(crate) fn run(args: &RotateCaArgs, global: &GlobalArgs) -> Result<(), Failure> {
+    let go = |goal| block_on(advance_rotation(global.config_inputs(), goal))?;
     if !args.dry_run {
         // A node that has just come back does not know yet how far the rotation is.
-        block_on(publish_certificates(global.inputs()))?;
+        block_on(publish_certificates(global.config_inputs()))?;
     }
     let state = go(RotationGoal::Look)?;
     if args.dry_run {
-        show(&state, false, global.format());
+        print_rotation_state(&state, false, global.format());
         return Ok(());
     }
-    check_version(&state)?;
+    check_node_version(&state)?;
     if let Some(given) = &args.confirm {
-        block_on(confirm(Some(given), &state.cluster, "", async || read_line()))??;
+        block_on(confirm_cluster_name(Some(given), &state.cluster, "", async || read_line()))??;
     }
     let report_end = |state: &RotationState| {
-        show(state, true, global.format());
+        print_rotation_state(state, true, global.format());
         // If this fails, the next command reports the same end again.
         go(RotationGoal::Reported).ok();
     };
     if state.is_unreported && !args.keep_old {
         let state = RotationState { clients: Vec::new(), ..state };
         report_end(&state);
-        return Ok(check_not_exposed(&state)?);
+        return Ok(check_key_not_exposed(&state)?);
     }
     let state = if state.finishes { state } else { go(RotationGoal::TrustBoth)? };
     let needs_old = !state.clients.is_empty() && args.confirm.is_none() && !state.finishes;
     if args.keep_old {
-        show(&state, false, global.format());
+        print_rotation_state(&state, false, global.format());
         return Ok(());
     }
     if needs_old {
-        show(&state, false, global.format());
-        let what = format!("the old CA is kept, because it is needed by {}", names(&state.clients));
+        print_rotation_state(&state, false, global.format());
+        let what = format!(
+            "the old CA is kept, because it is needed by {}",
+            join_escaped_names(&state.clients)
+        );
         let report = Report::unconfirmed(what, &state.cluster);
         let fix = format!("give them new certificates, or lock them out: {}", report.fix);
         return Err(Report { fix, ..report }.into());
@@ -98,11 +101,14 @@ pub(crate) fn run(args: &RotateArgs, global: &GlobalArgs) -> Result<(), Failure>
 /// that succeeded; if not, the node retries later.
 pub(crate) async fn publish_certificates(inputs: Inputs) -> bool {
     let Ok(node) = local_node(inputs) else { return false };
-    matches!(timeout(PUBLISH_WITHIN, node.post("/certs/publish", &())).await, Ok(Ok(())))
+    matches!(
+        timeout(CERTIFICATE_PUBLISH_TIMEOUT, node.post("/certs/publish", &())).await,
+        Ok(Ok(()))
+    )
 }
 
 /// Advances the CA rotation to `goal`, and waits until all members have reached that stage.
-async fn rotate_ca(inputs: Inputs, goal: RotationGoal) -> Result<RotationState, Failure> {
+async fn advance_rotation(inputs: Inputs, goal: RotationGoal) -> Result<RotationState, Failure> {
     let (node, begin) = (local_node(inputs)?, Instant::now());
     let mut state: RotationState = node.post("/certs/rotate", &goal).await?;
     loop {
@@ -118,7 +124,8 @@ async fn rotate_ca(inputs: Inputs, goal: RotationGoal) -> Result<RotationState, 
             matches!(it.cause, LagCause::Silent | LagCause::OldVersion | LagCause::Stuck)
         };
         let is_held_up = !state.waiting.is_empty() && state.waiting.iter().all(is_absent);
-        if begin.elapsed() >= if is_held_up { STUCK_MEMBER_TIMEOUT } else { STEPS_WITHIN } {
+        if begin.elapsed() >= if is_held_up { STUCK_MEMBER_TIMEOUT } else { ROTATION_STEP_TIMEOUT }
+        {
             let what = "the rotation of the CA is not complete: the old CA is still trusted";
             let fix = "the cluster works meanwhile. When all members are up with this version, \
                        kat-agent cert rotate-ca --dry-run   shows what is left to do";
@@ -128,14 +135,14 @@ async fn rotate_ca(inputs: Inputs, goal: RotationGoal) -> Result<RotationState, 
             };
             return Err(Kind::INCOMPLETE.report(what, fix).because(why).into());
         }
-        sleep(POLL_EVERY).await;
+        sleep(ROTATION_POLL_EVERY).await;
         state = node.post("/certs/rotate", &RotationGoal::Look).await?;
     }
 }
 
 /// Fails if the local node runs an older version of kat, which would not replace its private key in
 /// a CA rotation.
-fn check_version(state: &RotationState) -> Result<(), Report> {
+fn check_node_version(state: &RotationState) -> Result<(), Report> {
     if state.replaces_key {
         return Ok(());
     }
@@ -147,7 +154,7 @@ fn check_version(state: &RotationState) -> Result<(), Report> {
 /// Fails if a removed member has had the current CA's private key. It runs when `rotate-ca` only
 /// reports an earlier rotation, because the operator may have wanted a new rotation for that
 /// reason.
-fn check_not_exposed(state: &RotationState) -> Result<(), Report> {
+fn check_key_not_exposed(state: &RotationState) -> Result<(), Report> {
     if state.exposed_to.is_empty() {
         return Ok(());
     }
@@ -157,7 +164,7 @@ fn check_not_exposed(state: &RotationState) -> Result<(), Report> {
     Err(Kind::INCOMPLETE.report(what, fix))
 }
 
-fn show(state: &RotationState, is_done: bool, format: Format) {
+fn print_rotation_state(state: &RotationState, is_done: bool, format: OutputFormat) {
     let RotationState { is_open, is_trusted, finishes, waiting, clients, exposed_to, .. } = state;
     let (phase, text) = match (is_done, is_open, is_trusted, finishes) {
         (true, ..) => ("done", "all nodes have certificates of the new CA, and trust no other"),
@@ -168,7 +175,7 @@ fn show(state: &RotationState, is_done: bool, format: Format) {
         _ => ("switching", "the nodes get new certificates, and then drop the old CA"),
     };
     let is_repeated = is_done && state.is_unreported;
-    if format == Format::Json {
+    if format == OutputFormat::Json {
         return print(json!({
             "cluster": state.cluster, "phase": phase, "waiting": waiting, "clients": clients,
             "exposedTo": exposed_to, "keptKeys": state.kept_keys, "repeated": is_repeated,
@@ -181,12 +188,12 @@ fn show(state: &RotationState, is_done: bool, format: Format) {
     }
     waiting.iter().for_each(|laggard| print(format_args!("Waiting   {laggard}")));
     if !state.kept_keys.is_empty() {
-        let nodes = names(&state.kept_keys);
+        let nodes = join_escaped_names(&state.kept_keys);
         print(format_args!("Old keys  still work until these nodes run this version: {nodes}"));
     }
     if !clients.is_empty() {
         let verb = if is_done { "locked out" } else { "need a certificate of the new CA" };
-        print(format_args!("Clients   {verb}: {}", names(clients)));
+        print(format_args!("Clients   {verb}: {}", join_escaped_names(clients)));
     }
     match phase {
         "trusted" => {
@@ -200,19 +207,19 @@ fn show(state: &RotationState, is_done: bool, format: Format) {
         _ => {}
     }
     if is_done {
-        warn_of_exposure(exposed_to);
+        warn_of_key_exposure(exposed_to);
     }
 }
 
 /// Warns that these removed nodes have had the key of the newest CA, unless the list is empty.
-pub(crate) fn warn_of_exposure(nodes: &[String]) {
+pub(crate) fn warn_of_key_exposure(nodes: &[String]) {
     if !nodes.is_empty() {
-        let nodes = names(nodes);
+        let nodes = join_escaped_names(nodes);
         print_error(format_args!("Removed nodes have had the key of the newest CA: {nodes}."));
         print_error("Unless they have deleted it, replace the CA: kat-agent cert rotate-ca");
     }
 }
 
-fn names(names: &[String]) -> String {
+fn join_escaped_names(names: &[String]) -> String {
     names.iter().map(|name| name.escape_debug().to_string()).collect::<Vec<_>>().join(", ")
 }

@@ -3,7 +3,7 @@
 use clap::Args;
 
 use crate::global::{GlobalArgs, block_on};
-use crate::node_args::{NodeArgs, greet_when_ready};
+use crate::node_args::{NodeArgs, ready_banner_printer};
 use kat_node::{run as run_node, run_or_init};
 use kat_server::config::Purpose;
 use kat_server::errors::Failure;
@@ -27,10 +27,10 @@ pub(crate) struct RunArgs {
 
 /// Runs a node until the process is asked to stop.
 pub(crate) fn run(args: &RunArgs, global: &GlobalArgs) -> Result<(), Failure> {
-    let inputs = args.node.inputs(global)?;
+    let inputs = args.node.config_inputs(global)?;
     match args.node.endpoints.is_empty() {
-        true if args.init => block_on(run_or_init(inputs, greet_when_ready()))?,
-        true => block_on(run_node(inputs, greet_when_ready()))?,
-        false => args.node.run_external(Purpose::Run, inputs),
+        true if args.init => block_on(run_or_init(inputs, ready_banner_printer()))?,
+        true => block_on(run_node(inputs, ready_banner_printer()))?,
+        false => args.node.run_with_external_store(Purpose::Run, inputs),
     }
 }

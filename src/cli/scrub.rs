@@ -9,9 +9,9 @@ use serde::de::IgnoredAny;
 use tokio::time::{Instant, sleep};
 
 use crate::endpoints::EndpointArgs;
-use crate::global::{Format, GlobalArgs, block_on, print_error};
+use crate::global::{GlobalArgs, OutputFormat, block_on, print_error};
 use crate::progress;
-use crate::table::table;
+use crate::table::format_table;
 use kat_node::Progress;
 use kat_node::admin::QueryTarget;
 use kat_proto::units::{duration, size};
@@ -33,10 +33,10 @@ Exit codes: 0; 10 a member could not finish; 11 damage, or stores that differ.
 
 /// The timeout for a member's response to one query.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
-const POLL_EVERY: Duration = Duration::from_millis(100);
+const SCRUB_POLL_EVERY: Duration = Duration::from_millis(100);
 /// How long a member may stay unreachable during a scrub, such as for a restart, before the command
 /// reports it as failed.
-const ABSENCE_MAX: Duration = Duration::from_secs(30);
+const UNREACHABLE_MEMBER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// `kat-agent scrub ...`
 #[derive(Args, Debug)]
@@ -49,7 +49,7 @@ pub(crate) struct ScrubArgs {
 /// One member's result of a scrub (the integrity check of its files and store). A member that does
 /// not support scrubs has no outcome and no error.
 #[derive(Debug, Serialize)]
-struct MemberScrub {
+struct MemberScrubResult {
     id: String,
     name: String,
     outcome: Option<Outcome>,
@@ -59,8 +59,8 @@ struct MemberScrub {
 
 /// The progress of one scrub across all members.
 #[derive(Default)]
-struct ScrubRound {
-    members: Vec<MemberScrub>,
+struct ClusterScrubProgress {
+    members: Vec<MemberScrubResult>,
     /// The arguments of the query, which name the members that have no result yet.
     arguments: Arguments,
     /// For each member that scrubs: the time of its last response, its bytes read, and its total.
@@ -69,38 +69,43 @@ struct ScrubRound {
 
 /// Runs a scrub, and prints the result of each member.
 pub(crate) fn run(args: &ScrubArgs, global: &GlobalArgs) -> Result<(), Failure> {
-    let (target, progress) = (args.endpoints.target(global)?, Progress::default());
-    if global.format() == Format::Text {
+    let (target, progress) = (args.endpoints.query_target(global)?, Progress::default());
+    if global.format() == OutputFormat::Text {
         print_error("Scrubbing all members");
     }
-    let (members, asked) = block_on(progress::run(&progress, scrub(target, progress.clone())))??;
-    global.show_answer(
+    let (members, asked) = block_on(progress::run_with_progress(
+        &progress,
+        scrub_all_members(target, progress.clone()),
+    ))??;
+    global.print_query_result(
         Some(&asked),
         &serde_json::json!({ "members": members }),
-        text(&members).trim_end(),
+        format_results(&members).trim_end(),
     );
     Ok(check_results(&members)?)
 }
 
 /// Starts a scrub on all members, and polls until each has a result. Returns the results and the
 /// member that was queried. If the command is interrupted, the members continue to scrub.
-async fn scrub(
+async fn scrub_all_members(
     target: QueryTarget,
     progress: Progress,
-) -> Result<(Vec<MemberScrub>, PingResponse), Failure> {
+) -> Result<(Vec<MemberScrubResult>, PingResponse), Failure> {
     let work = async {
         let (IgnoredAny, asked) = target.ask_named("ping", &(), QUERY_TIMEOUT).await?;
-        let mut round = ScrubRound::default();
-        round.begin(target.ask_all(QUERY, &Arguments::default(), QUERY_TIMEOUT).await?);
+        let mut round = ClusterScrubProgress::default();
+        round.record_first_answers(
+            target.ask_all(QUERY, &Arguments::default(), QUERY_TIMEOUT).await?,
+        );
         while !round.arguments.since.is_empty() {
             // The queried member may itself be down for a repair.
             let answers = target.ask_all(QUERY, &round.arguments, QUERY_TIMEOUT).await;
-            round.update(answers.unwrap_or_default());
+            round.record_poll_answers(answers.unwrap_or_default());
             let (done, total) =
                 round.seen.values().fold((0, 0), |sum, it| (sum.0 + it.1, sum.1 + it.2));
             progress.begin("Scrubbing", total);
             progress.advance(usize::try_from(done).unwrap_or(usize::MAX)).ok();
-            sleep(POLL_EVERY).await;
+            sleep(SCRUB_POLL_EVERY).await;
         }
         Ok::<_, Failure>((round.members, asked))
     };
@@ -113,8 +118,8 @@ async fn scrub(
     }
 }
 
-impl ScrubRound {
-    fn begin(&mut self, answers: Vec<MemberAnswer<ScrubStatus>>) {
+impl ClusterScrubProgress {
+    fn record_first_answers(&mut self, answers: Vec<MemberAnswer<ScrubStatus>>) {
         for MemberAnswer { member: id, name, answer } in answers {
             let mut error = None;
             match answer {
@@ -126,11 +131,11 @@ impl ScrubRound {
                 Err(why) => error = Some(why.to_string()),
             }
             let name = if name.is_empty() { id.clone() } else { name };
-            self.members.push(MemberScrub { id, name, outcome: None, error });
+            self.members.push(MemberScrubResult { id, name, outcome: None, error });
         }
     }
 
-    fn update(&mut self, answers: Vec<MemberAnswer<ScrubStatus>>) {
+    fn record_poll_answers(&mut self, answers: Vec<MemberAnswer<ScrubStatus>>) {
         let standings = answers.into_iter().filter_map(|it| Some((it.member, it.answer.ok()?)));
         let mut standings: BTreeMap<_, _> = standings.collect();
         for member in &mut self.members {
@@ -144,7 +149,7 @@ impl ScrubRound {
                     *total = running.total_bytes;
                     *done = running.done_bytes.min(*total);
                 }
-            } else if at.elapsed() > ABSENCE_MAX {
+            } else if at.elapsed() > UNREACHABLE_MEMBER_TIMEOUT {
                 member.error = Some("it has stopped answering".to_owned());
             }
             if member.outcome.is_some() || member.error.is_some() {
@@ -156,11 +161,11 @@ impl ScrubRound {
 }
 
 /// Fails unless all members that can scrub have finished, and have found their data intact.
-fn check_results(members: &[MemberScrub]) -> Result<(), Report> {
-    let has = |member: &MemberScrub, least: FindingKind| {
+fn check_results(members: &[MemberScrubResult]) -> Result<(), Report> {
+    let has = |member: &MemberScrubResult, least: FindingKind| {
         member.outcome.as_ref().and_then(Outcome::gravest).is_some_and(|it| it.kind <= least)
     };
-    let names = |selects: &dyn Fn(&MemberScrub) -> bool| {
+    let names = |selects: &dyn Fn(&MemberScrubResult) -> bool| {
         let names: Vec<_> = members.iter().filter(|it| selects(it)).map(|it| &*it.name).collect();
         Some(names.join(", ")).filter(|_| !names.is_empty())
     };
@@ -178,9 +183,9 @@ fn check_results(members: &[MemberScrub]) -> Result<(), Report> {
     }
 }
 
-fn text(members: &[MemberScrub]) -> String {
-    let rows: Vec<_> = members.iter().map(row).collect();
-    let mut text = table(["NAME", "READ", "TOOK", "COMPARED WITH", "RESULT"], &rows);
+fn format_results(members: &[MemberScrubResult]) -> String {
+    let rows: Vec<_> = members.iter().map(result_row).collect();
+    let mut text = format_table(["NAME", "READ", "TOOK", "COMPARED WITH", "RESULT"], &rows);
     for member in members {
         let findings = member.outcome.iter().flat_map(|it| &it.findings).map(|it| &it.text);
         for detail in findings.chain(&member.error) {
@@ -190,7 +195,7 @@ fn text(members: &[MemberScrub]) -> String {
     text
 }
 
-fn row(member: &MemberScrub) -> [String; 5] {
+fn result_row(member: &MemberScrubResult) -> [String; 5] {
     let (name, none) = (member.name.clone(), || "-".to_owned());
     let Some(outcome) = &member.outcome else {
         let result = if member.error.is_some() { "no result" } else { "does not scrub" };

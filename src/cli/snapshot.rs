@@ -10,12 +10,14 @@ use flate2::write::GzEncoder;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
-use crate::archive::{fetch, warn_of_loss};
-use crate::confirm::confirm;
+use crate::archive::{restore_to_temporary_file, warn_of_missing_writes};
+use crate::confirm::confirm_cluster_name;
 use crate::endpoints::{EndpointArgs, with_endpoints_hint};
-use crate::global::{Format, GlobalArgs, block_on, environment, print, print_error};
+use crate::global::{
+    GlobalArgs, OutputFormat, block_on, environment_variables, print, print_error,
+};
 use crate::progress;
-use crate::source::{OpenArchiveArgs, PointArgs, SourceArgs};
+use crate::source::{ArchiveSourceArgs, OpenArchiveArgs, RestorePointArgs};
 use kat_archive::{Archive, RestoreTarget, Settings};
 use kat_node::{
     ListedSnapshot, Progress, RestoreOptions, RestorePlan, SavedSnapshot, SnapshotTarget,
@@ -34,7 +36,7 @@ const EXAMPLES: &str = "Examples:
   kat-agent snapshot restore home.db --dry-run   show what a restore would do
 ";
 
-const SAVE: &str = "Examples:
+const SAVE_EXAMPLES: &str = "Examples:
   kat-agent snapshot save                  in this node's backup directory
   kat-agent snapshot save home.db
   gzip -k home.db                          compress it, once it is saved and verified
@@ -47,14 +49,15 @@ From a pod of the chart. Use all four lines: kubectl can cut its output short an
     gzip -t $PART && mv $PART kat.db.gz || { rm $PART; false; }
 ";
 
-const MAY_BE_CUT: &str = "warning: kubectl exec can cut this snapshot short and still exit with 0\n\
-                          kat-agent snapshot save --help   shows a command that verifies it";
+const KUBECTL_TRUNCATION_WARNING: &str = "\
+    warning: kubectl exec can cut this snapshot short and still exit with 0\n\
+    kat-agent snapshot save --help   shows a command that verifies it";
 
-const LIST: &str = "Example:
+const LIST_EXAMPLES: &str = "Example:
   kat-agent snapshot list
 ";
 
-const RESTORE: &str = "Examples:
+const RESTORE_EXAMPLES: &str = "Examples:
   kat-agent snapshot restore home.db --dry-run         show what would be done
   kat-agent snapshot restore home.db --confirm home    do it; home is the cluster's name
   zstd -dc home.db.zst | kat-agent snapshot restore - --confirm home
@@ -78,7 +81,7 @@ pub(crate) struct SnapshotArgs {
 #[derive(Subcommand, Debug)]
 enum SnapshotCommand {
     /// Save a snapshot of this node, running or stopped, or of the member at an endpoint
-    #[command(before_help = SAVE)]
+    #[command(before_help = SAVE_EXAMPLES)]
     Save {
         /// The new file, `-` for standard output; by default a file in the backup directory
         file: Option<PathBuf>,
@@ -89,10 +92,10 @@ enum SnapshotCommand {
         endpoints: EndpointArgs,
     },
     /// Verify and list the backups, the newest first
-    #[command(before_help = LIST)]
+    #[command(before_help = LIST_EXAMPLES)]
     List,
     /// Restore a snapshot as a new single-node cluster; the node must be stopped
-    #[command(before_help = RESTORE)]
+    #[command(before_help = RESTORE_EXAMPLES)]
     Restore(RestoreArgs),
 }
 
@@ -123,7 +126,7 @@ struct RestoreArgs {
     #[arg(long, value_name = "N", default_value_t = 0)]
     port_offset: u16,
     #[command(flatten)]
-    point: PointArgs,
+    point: RestorePointArgs,
     #[command(flatten)]
     within: OpenArchiveArgs,
 }
@@ -134,18 +137,18 @@ pub(crate) fn run(args: &SnapshotArgs, global: &GlobalArgs) -> Result<(), Failur
         SnapshotCommand::Save { file, transfer, endpoints } => {
             // Hashing and writing compete with the running node, whose clients have priority.
             yield_to_others();
-            block_on(save(file.as_deref(), *transfer, endpoints, global))?
+            block_on(run_save(file.as_deref(), *transfer, endpoints, global))?
         }
-        SnapshotCommand::List => block_on(list(global))?,
-        SnapshotCommand::Restore(args) => block_on(restore(args, global))?,
+        SnapshotCommand::List => block_on(run_list(global))?,
+        SnapshotCommand::Restore(args) => block_on(run_restore(args, global))?,
     }
 }
 
 /// A writer that gzips to standard output. Only a complete snapshot ends with gzip's checksum.
-struct Gzip;
+struct GzipStdout;
 
-impl Gzip {
-    fn encoder() -> MutexGuard<'static, GzEncoder<Stdout>> {
+impl GzipStdout {
+    fn lock_encoder() -> MutexGuard<'static, GzEncoder<Stdout>> {
         // A static is never dropped. A drop would append the checksum to an incomplete snapshot.
         static ENCODER: LazyLock<Mutex<GzEncoder<Stdout>>> =
             LazyLock::new(|| Mutex::new(GzEncoder::new(stdout(), Compression::fast())));
@@ -153,17 +156,17 @@ impl Gzip {
     }
 }
 
-impl Write for Gzip {
+impl Write for GzipStdout {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        Gzip::encoder().write(bytes)
+        GzipStdout::lock_encoder().write(bytes)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        Gzip::encoder().flush()
+        GzipStdout::lock_encoder().flush()
     }
 }
 
-async fn save(
+async fn run_save(
     file: Option<&Path>,
     is_transfer: bool,
     endpoints: &EndpointArgs,
@@ -175,10 +178,10 @@ async fn save(
             let fix = "name a file, or send the output to one; run kubectl exec without -t";
             return Err(Report::usage("cannot write a snapshot to a terminal", fix).into());
         }
-        _ if is_transfer => SnapshotTarget::Stream(Box::new(Gzip)),
+        _ if is_transfer => SnapshotTarget::Stream(Box::new(GzipStdout)),
         _ if is_stdout => {
-            if environment().contains_key("KUBERNETES_SERVICE_HOST") {
-                print_error(MAY_BE_CUT);
+            if environment_variables().contains_key("KUBERNETES_SERVICE_HOST") {
+                print_error(KUBECTL_TRUNCATION_WARNING);
             }
             SnapshotTarget::Stream(Box::new(stdout()))
         }
@@ -187,36 +190,37 @@ async fn save(
     };
     let progress = Progress::default();
     // Like --data-dir, this variable names the directory of a stopped member.
-    let is_local = !endpoints.has_flags() && environment().contains_key("KAT_DATA_DIR");
-    let remote = if is_local { None } else { endpoints.remote(global)? };
+    let is_local = !endpoints.has_flags() && environment_variables().contains_key("KAT_DATA_DIR");
+    let remote = if is_local { None } else { endpoints.remote_cluster(global)? };
     let is_remote = remote.is_some();
     let (saved, warning) = if let Some(remote) = remote {
-        progress::run(&progress, save_remote(remote, target, progress.clone())).await?
+        progress::run_with_progress(&progress, save_remote(remote, target, progress.clone()))
+            .await?
     } else {
-        let inputs = global.with_absolute_data_dir().inputs();
+        let inputs = global.with_absolute_data_dir().config_inputs();
         let work = save_with_warning(inputs, target, progress.clone());
-        progress::run(&progress, work).await.map_err(with_endpoints_hint)?
+        progress::run_with_progress(&progress, work).await.map_err(with_endpoints_hint)?
     };
     warning.iter().flat_map(|it| it.lines()).for_each(|it| print_error(format!("warning: {it}")));
     if is_transfer {
-        let ended = Gzip::encoder().try_finish().and_then(|()| stdout().flush());
+        let ended = GzipStdout::lock_encoder().try_finish().and_then(|()| stdout().flush());
         let fix = "run the command again";
         ended
             .map_err(|why| Kind::IO.report("cannot write to standard output", fix).because(why))?;
         // Kubernetes drops the output that is still on its way when the command exits.
-        progress::read(|| io::copy(&mut io::stdin(), &mut io::sink()).ok()).await;
+        progress::read_or_exit_on_signal(|| io::copy(&mut io::stdin(), &mut io::sink()).ok()).await;
     }
     let may_be_drop_in = is_remote || warning.is_some();
     let other = if may_be_drop_in { "as docs/backups.md says; on a node: " } else { "" };
     let Some(SavedSnapshot { file, bytes, revision }) = saved else { return Ok(()) };
     match global.format() {
-        Format::Json => {
+        OutputFormat::Json => {
             let file = file.to_string_lossy();
             print(
                 json!({ "file": file, "bytes": bytes, "revision": revision, "warning": warning }),
             );
         }
-        Format::Text => {
+        OutputFormat::Text => {
             print(format!("Saved     {}", printable_path(&file)));
             print(format!("Revision  {revision}, {}", size(bytes)));
             let file = printable(&quoted(&file)).into_owned();
@@ -226,49 +230,50 @@ async fn save(
     Ok(())
 }
 
-async fn list(global: &GlobalArgs) -> Result<(), Failure> {
-    let (inputs, format) = (global.inputs(), global.format());
+async fn run_list(global: &GlobalArgs) -> Result<(), Failure> {
+    let (inputs, format) = (global.config_inputs(), global.format());
     let work = move |progress: &Progress| {
         let mut found = Vec::new();
         let mut show = |snapshot: ListedSnapshot| {
-            if format == Format::Text {
+            if format == OutputFormat::Text {
                 if found.is_empty() {
                     print("AGE    REVISION    SIZE       NODE        FILE");
                 }
-                print(row(&snapshot, Timestamp::now()));
+                print(format_snapshot_row(&snapshot, Timestamp::now()));
             }
-            found.push(to_json(&snapshot));
+            found.push(snapshot_to_json(&snapshot));
         };
         Ok((list_snapshots(&inputs, progress, &mut show)?, found))
     };
-    let (directory, found) = progress::blocking(&Progress::default(), work).await?;
+    let (directory, found) =
+        progress::run_blocking_with_progress(&Progress::default(), work).await?;
     match format {
-        Format::Json => print(json!({ "directory": directory, "snapshots": found })),
-        Format::Text if found.is_empty() => {
+        OutputFormat::Json => print(json!({ "directory": directory, "snapshots": found })),
+        OutputFormat::Text if found.is_empty() => {
             print_error(format!("there are no backups in {}", printable_path(&directory)));
         }
-        Format::Text => {}
+        OutputFormat::Text => {}
     }
     Ok(())
 }
 
-fn row(snapshot: &ListedSnapshot, now: Timestamp) -> String {
+fn format_snapshot_row(snapshot: &ListedSnapshot, now: Timestamp) -> String {
     let ListedSnapshot { file, node, bytes, revision, .. } = snapshot;
-    let age = snapshot.saved().map_or("-".to_owned(), |time| age(now.duration_since(time)));
+    let age = snapshot.saved().map_or("-".to_owned(), |time| format_age(now.duration_since(time)));
     let (revision, note) = match revision {
         Ok(revision) => (revision.to_string(), String::new()),
         Err(report) if report.is_newer() => ("NEWER".to_owned(), format!("  {}", report.fix)),
         Err(report) if report.is(Kind::BAD_SNAPSHOT) => {
-            ("DAMAGED".to_owned(), format!("  {}", damage(report)))
+            ("DAMAGED".to_owned(), format!("  {}", damage_reason(report)))
         }
-        Err(report) => ("UNCHECKED".to_owned(), format!("  {}", unchecked(report))),
+        Err(report) => ("UNCHECKED".to_owned(), format!("  {}", unverified_reason(report))),
     };
     let (size, node, file) = (size(*bytes), node.as_deref().unwrap_or("-"), file.display());
     printable(&format!("{age:<7}{revision:<11} {size:<11}{node:<11} {file}{note}")).into_owned()
 }
 
 /// Describes why a backup file could not be verified. The file may still be intact.
-fn unchecked(report: &Report) -> String {
+fn unverified_reason(report: &Report) -> String {
     report.why.as_ref().map_or(report.what.clone(), |why| format!("{}: {why}", report.what))
 }
 
@@ -276,17 +281,17 @@ fn printable_path(path: &Path) -> String {
     printable(&path.to_string_lossy()).into_owned()
 }
 
-fn damage(report: &Report) -> &str {
+fn damage_reason(report: &Report) -> &str {
     report.why.as_ref().unwrap_or(&report.what)
 }
 
-fn to_json(snapshot: &ListedSnapshot) -> Value {
+fn snapshot_to_json(snapshot: &ListedSnapshot) -> Value {
     let ListedSnapshot { file, node, time, bytes, revision } = snapshot;
     let (newer, damaged, unchecked) = match revision {
         Ok(_) => (None, None, None),
         Err(report) if report.is_newer() => (Some(&report.fix), None, None),
-        Err(report) if report.is(Kind::BAD_SNAPSHOT) => (None, Some(damage(report)), None),
-        Err(report) => (None, None, Some(unchecked(report))),
+        Err(report) if report.is(Kind::BAD_SNAPSHOT) => (None, Some(damage_reason(report)), None),
+        Err(report) => (None, None, Some(unverified_reason(report))),
     };
     let saved = snapshot.saved();
     json!({
@@ -304,30 +309,30 @@ fn to_json(snapshot: &ListedSnapshot) -> Value {
     })
 }
 
-async fn restore(args: &RestoreArgs, global: &GlobalArgs) -> Result<(), Failure> {
+async fn run_restore(args: &RestoreArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let &RestoreArgs { dry_run, skip_hash_check, .. } = args;
     let options = RestoreOptions { file: args.file.clone(), skip_hash_check, dry_run };
     if global.data_dir().is_none()
-        && let Some(path) = upload_path(&environment(), dry_run)?
+        && let Some(path) = upload_path(&environment_variables(), dry_run)?
     {
-        return upload(args, options, path, global).await;
+        return upload_to_pod_member(args, options, path, global).await;
     }
-    let mut inputs = global.inputs();
+    let mut inputs = global.config_inputs();
     inputs.node_name.clone_from(&args.node_name);
     inputs.port_offset = args.port_offset;
     let progress = Progress::default();
-    let archive = archive(args, global)?;
+    let archive = archive_to_restore(args, global)?;
     let planning = move |progress: &Progress| {
         let mut chosen = None;
         let fetch = || {
             let Some((settings, wanted)) = archive else { return Ok(None) };
-            let (state, fetched) = fetch(&settings, &wanted, progress)?;
+            let (state, fetched) = restore_to_temporary_file(&settings, &wanted, progress)?;
             chosen = Some(state);
             Ok(Some(fetched))
         };
         Ok((plan_from(&inputs, &options, fetch, progress)?, chosen))
     };
-    let (mut planned, chosen) = progress::blocking(&progress, planning).await?;
+    let (mut planned, chosen) = progress::run_blocking_with_progress(&progress, planning).await?;
     planned.raise(args.above_revision, args.bump_revision)?;
     let mut plan = plan_to_json(&planned.plan);
     if let Some(chosen) = &chosen {
@@ -335,19 +340,19 @@ async fn restore(args: &RestoreArgs, global: &GlobalArgs) -> Result<(), Failure>
     }
     plan["writesArchive"] = json!(planned.archive());
     match global.format() {
-        Format::Json if dry_run => print(&plan),
-        Format::Json => {}
-        Format::Text => {
-            chosen.iter().for_each(|it| print(format!("Archive      {}", it.line())));
-            print(describe(&planned.plan, Timestamp::now()));
+        OutputFormat::Json if dry_run => print(&plan),
+        OutputFormat::Json => {}
+        OutputFormat::Text => {
+            chosen.iter().for_each(|it| print(format!("Archive      {}", it.summary_line())));
+            print(describe_restore_plan(&planned.plan, Timestamp::now()));
         }
     }
     match global.format() {
-        Format::Json => print_error(planned.warning()),
-        Format::Text => print(planned.warning()),
+        OutputFormat::Json => print_error(planned.warning()),
+        OutputFormat::Text => print(planned.warning()),
     }
-    chosen.iter().for_each(|it| warn_of_loss(it.lost_until));
-    if let Some(url) = planned.archive().filter(|_| global.format() == Format::Text) {
+    chosen.iter().for_each(|it| warn_of_missing_writes(it.lost_until));
+    if let Some(url) = planned.archive().filter(|_| global.format() == OutputFormat::Text) {
         print(format!("Writes to    the archive {}, as a new timeline", printable(&url)));
         print("             for a trial, set KAT_ARCHIVE=off for every start of this node");
     }
@@ -355,9 +360,10 @@ async fn restore(args: &RestoreArgs, global: &GlobalArgs) -> Result<(), Failure>
         return Ok(());
     }
     let (given, cluster) = (args.confirm.as_deref(), &planned.plan.cluster);
-    confirm(given, cluster, "", progress::read_line).await?;
-    let restored = progress::blocking(&progress, |it| planned.carry_out(it)).await?;
-    if global.format() == Format::Json {
+    confirm_cluster_name(given, cluster, "", progress::read_line).await?;
+    let restored =
+        progress::run_blocking_with_progress(&progress, |it| planned.carry_out(it)).await?;
+    if global.format() == OutputFormat::Json {
         print(json!({ "restored": plan, "oldDataDir": restored.old }));
         return Ok(());
     }
@@ -371,33 +377,37 @@ async fn restore(args: &RestoreArgs, global: &GlobalArgs) -> Result<(), Failure>
 
 /// Passes a snapshot to the member in this Kubernetes pod, which is waiting to restore one. The
 /// member has no data yet, so the command needs no confirmation.
-async fn upload(
+async fn upload_to_pod_member(
     args: &RestoreArgs,
     options: RestoreOptions,
     path: PathBuf,
     global: &GlobalArgs,
 ) -> Result<(), Failure> {
-    if args.above_revision.or(args.bump_revision).is_some() || archive(args, global)?.is_some() {
+    if args.above_revision.or(args.bump_revision).is_some()
+        || archive_to_restore(args, global)?.is_some()
+    {
         let fix = "name only a snapshot; for an archive, set the chart's archive.restore";
         return Err(Report::usage("a pod takes no archive and no revision here", fix).into());
     }
     let work = move |progress: &Progress| Ok(upload_snapshot(&options, &path, progress)?);
-    let revision = progress::blocking(&Progress::default(), work).await?;
+    let revision = progress::run_blocking_with_progress(&Progress::default(), work).await?;
     let next = if args.dry_run { "" } else { ". This pod restores it now, and the others join" };
     match global.format() {
-        Format::Json => print(json!({ "revision": revision })),
-        Format::Text => print(format!("The snapshot of revision {revision} is intact{next}.")),
+        OutputFormat::Json => print(json!({ "revision": revision })),
+        OutputFormat::Text => {
+            print(format!("The snapshot of revision {revision} is intact{next}."))
+        }
     }
     Ok(())
 }
 
 /// Returns the archive's settings and the state to restore, if the argument is a URL or an archive
 /// directory; `None` if the argument is a snapshot file.
-fn archive(
+fn archive_to_restore(
     args: &RestoreArgs,
     global: &GlobalArgs,
 ) -> Result<Option<(Settings, RestoreTarget)>, Failure> {
-    let (text, wanted) = (args.file.to_string_lossy(), args.point.wanted(&args.within));
+    let (text, wanted) = (args.file.to_string_lossy(), args.point.restore_target(&args.within));
     let is_url = text.contains("://") && !args.file.exists();
     if !is_url && !Archive::is_in(&args.file) {
         if wanted.moment.is_some() || wanted.timeline.is_some() || args.within.key_file.is_some() {
@@ -412,8 +422,8 @@ fn archive(
         return Ok(None);
     }
     let url = if text.contains('/') { text.into_owned() } else { format!("./{text}") };
-    let source = SourceArgs { archive: Some(url), within: args.within.clone() };
-    Ok(Some((source.settings(global)?, wanted)))
+    let source = ArchiveSourceArgs { archive: Some(url), within: args.within.clone() };
+    Ok(Some((source.archive_settings(global)?, wanted)))
 }
 
 fn plan_to_json(plan: &RestorePlan) -> Value {
@@ -436,12 +446,12 @@ fn plan_to_json(plan: &RestorePlan) -> Value {
     })
 }
 
-fn describe(plan: &RestorePlan, now: Timestamp) -> String {
+fn describe_restore_plan(plan: &RestorePlan, now: Timestamp) -> String {
     let mut lines = Vec::new();
     let mut line = |name: &str, what: String| lines.push(format!("{name:<13}{}", printable(&what)));
     line("Snapshot", plan.file.display().to_string());
     let saved = plan.saved.map_or("at an unknown time".to_owned(), |time| {
-        format!("{} ago, at {time:.0}", age(now.duration_since(time)))
+        format!("{} ago, at {time:.0}", format_age(now.duration_since(time)))
     });
     let by = plan.saved_by.as_ref().map_or("etcd".to_owned(), |name| format!("cluster {name}"));
     line("Saved", format!("{saved}, by {by}"));
@@ -473,7 +483,7 @@ fn describe(plan: &RestorePlan, now: Timestamp) -> String {
 }
 
 /// Formats an age; a time in the future is 0s ago.
-fn age(age: SignedDuration) -> String {
+fn format_age(age: SignedDuration) -> String {
     duration(age.as_secs().try_into().unwrap_or(0))
 }
 
@@ -492,21 +502,21 @@ mod tests {
             bytes: 20 << 20,
             revision,
         };
-        let shown = row(&snapshot(Ok(88102)), now);
+        let shown = format_snapshot_row(&snapshot(Ok(88102)), now);
         assert_eq!(shown, "12m    88102       20MiB      node-a      b.db");
         let report = Report::usage("it is cut off", "use another");
         let damaged = snapshot(Err(Report { code: "KAT-E0401".into(), ..report.clone() }));
-        let shown = row(&damaged, now);
+        let shown = format_snapshot_row(&damaged, now);
         assert_eq!(shown, "12m    DAMAGED     20MiB      node-a      b.db  it is cut off");
-        assert_eq!(to_json(&damaged)["damage"], "it is cut off");
-        assert_eq!(to_json(&damaged)["newer"], Value::Null);
+        assert_eq!(snapshot_to_json(&damaged)["damage"], "it is cut off");
+        assert_eq!(snapshot_to_json(&damaged)["newer"], Value::Null);
         let copy = ListedSnapshot { node: None, ..snapshot(Err(report)) };
-        assert!(row(&copy, now).starts_with("-      UNCHECKED   20MiB"));
+        assert!(format_snapshot_row(&copy, now).starts_with("-      UNCHECKED   20MiB"));
     }
 
     #[test]
     fn an_age_is_never_negative() {
-        let ages = [5, 61, 3 * 3600, 3 * 86_400, -4].map(SignedDuration::from_secs).map(age);
+        let ages = [5, 61, 3 * 3600, 3 * 86_400, -4].map(SignedDuration::from_secs).map(format_age);
         assert_eq!(ages, ["5s", "1m", "3h", "3d", "0s"]);
     }
 }

@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::endpoints::EndpointArgs;
-use crate::global::{GlobalArgs, environment, print_error};
+use crate::global::{GlobalArgs, environment_variables, print_error};
 use kat_archive::{Archive, Error, Key, Moment, RestoreTarget, Scratch, Settings, VARIABLES};
 use kat_core::store::unquoted;
 use kat_node::admin::QueryTarget;
@@ -20,11 +20,11 @@ use kat_server::errors::{Failure, Kind, Report};
 use kat_server::member::archive::{ArchiveState, STANDING};
 use kat_server::member::status::PingResponse;
 
-const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+const ARCHIVE_QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The flags that name an archive.
 #[derive(Args, Clone, Debug, Default)]
-pub(crate) struct SourceArgs {
+pub(crate) struct ArchiveSourceArgs {
     /// Read this archive itself, and ask no member
     #[arg(long, value_name = "URL")]
     pub(crate) archive: Option<String>,
@@ -45,7 +45,7 @@ pub(crate) struct OpenArchiveArgs {
 
 /// The flags that choose a state.
 #[derive(Args, Clone, Debug, Default)]
-pub(crate) struct PointArgs {
+pub(crate) struct RestorePointArgs {
     /// The archive's state at this time: 14:02:00, 2026-12-26T14:02:00Z, or 2h for two hours ago
     #[arg(long, value_name = "TIME", value_parser = Moment::parse)]
     at: Option<Moment>,
@@ -56,13 +56,13 @@ pub(crate) struct PointArgs {
 }
 
 /// The way a command reads the archive: through a member, or directly.
-pub(crate) enum Source {
+pub(crate) enum ArchiveSource {
     Member(QueryTarget),
     Archive(Settings),
 }
 
-impl PointArgs {
-    pub(crate) fn wanted(&self, within: &OpenArchiveArgs) -> RestoreTarget {
+impl RestorePointArgs {
+    pub(crate) fn restore_target(&self, within: &OpenArchiveArgs) -> RestoreTarget {
         RestoreTarget {
             moment: self.at.or(self.revision.map(Moment::Revision)),
             timeline: within.timeline.clone(),
@@ -70,18 +70,20 @@ impl PointArgs {
     }
 }
 
-impl SourceArgs {
+impl ArchiveSourceArgs {
     /// Returns the archive's settings from the flags, the environment or the node, in that order.
-    pub(crate) fn settings(&self, global: &GlobalArgs) -> Result<Settings, Failure> {
+    pub(crate) fn archive_settings(&self, global: &GlobalArgs) -> Result<Settings, Failure> {
         let fix = "name it with --archive URL or KAT_ARCHIVE";
-        Ok(self.find(global)?.ok_or_else(|| Report::usage("no archive is configured here", fix))?)
+        Ok(self
+            .find_archive_settings(global)?
+            .ok_or_else(|| Report::usage("no archive is configured here", fix))?)
     }
 
-    fn find(&self, global: &GlobalArgs) -> Result<Option<Settings>, Failure> {
+    fn find_archive_settings(&self, global: &GlobalArgs) -> Result<Option<Settings>, Failure> {
         let global = global.with_absolute_data_dir();
-        let place = place_of(global.inputs()).ok();
+        let place = place_of(global.config_inputs()).ok();
         let of_node = place.as_ref().and_then(|place| place.config.spec.member_settings().archive);
-        let settings = match (self.named()?, of_node) {
+        let settings = match (self.explicit_archive_settings()?, of_node) {
             (Some(named @ Settings { key: Key::Unset, .. }), Some(own)) => {
                 Settings { key: own.key, ..named }
             }
@@ -97,8 +99,8 @@ impl SourceArgs {
         Ok(Some(data_dir.into_iter().fold(settings, |it, data_dir| it.in_data_dir(&data_dir))))
     }
 
-    fn named(&self) -> Result<Option<Settings>, Report> {
-        let environment = environment();
+    fn explicit_archive_settings(&self) -> Result<Option<Settings>, Report> {
+        let environment = environment_variables();
         let [url, key, credentials, _] =
             VARIABLES.map(|name| environment.get(name).map_or("", |it| unquoted(it)));
         let (url, key) = (
@@ -116,18 +118,18 @@ impl SourceArgs {
     /// Returns the member to query about the archive: the one that the connection flags name, or
     /// the local node. Failing both, it is the member on etcd's default endpoint, if that member
     /// uses the archive named in the environment.
-    pub(crate) async fn member(
+    pub(crate) async fn member_to_query(
         &self,
         endpoints: &EndpointArgs,
         global: &GlobalArgs,
     ) -> Result<QueryTarget, Failure> {
-        let no_target = match endpoints.target(global) {
+        let no_target = match endpoints.query_target(global) {
             Ok(target) => return Ok(target),
             Err(failure) => failure,
         };
-        let Some(named) = self.named()? else { return Err(no_target) };
-        let Ok(target) = endpoints.default_target() else { return Err(no_target) };
-        let standing = target.ask::<_, ArchiveState>(STANDING, &(), ANSWER_WITHIN).await;
+        let Some(named) = self.explicit_archive_settings()? else { return Err(no_target) };
+        let Ok(target) = endpoints.default_endpoint_target() else { return Err(no_target) };
+        let standing = target.ask::<_, ArchiveState>(STANDING, &(), ARCHIVE_QUERY_TIMEOUT).await;
         if standing.is_ok_and(|it| it.url == named.location.to_string()) {
             Ok(target)
         } else {
@@ -137,26 +139,28 @@ impl SourceArgs {
 
     /// Chooses how a command reads the archive: through a member, or directly if the flags name an
     /// archive or a timeline, or if no member answers.
-    pub(crate) async fn choose(
+    pub(crate) async fn choose_source(
         &self,
         endpoints: &EndpointArgs,
         global: &GlobalArgs,
-    ) -> Result<Source, Failure> {
+    ) -> Result<ArchiveSource, Failure> {
         if self.archive.is_some() || self.within.timeline.is_some() {
-            return self.settings(global).map(Source::Archive);
+            return self.archive_settings(global).map(ArchiveSource::Archive);
         }
-        let failure = match self.member(endpoints, global).await {
-            Ok(target) => match target.ask::<_, ArchiveState>(STANDING, &(), ANSWER_WITHIN).await {
-                Ok(_) => return Ok(Source::Member(target)),
-                Err(failure) if failure.exit() == Kind::UNREACHABLE.exit() => failure,
-                Err(failure) => return Err(failure),
-            },
-            Err(failure) if endpoints.remote(global).is_err() => return Err(failure),
+        let failure = match self.member_to_query(endpoints, global).await {
+            Ok(target) => {
+                match target.ask::<_, ArchiveState>(STANDING, &(), ARCHIVE_QUERY_TIMEOUT).await {
+                    Ok(_) => return Ok(ArchiveSource::Member(target)),
+                    Err(failure) if failure.exit() == Kind::UNREACHABLE.exit() => failure,
+                    Err(failure) => return Err(failure),
+                }
+            }
+            Err(failure) if endpoints.remote_cluster(global).is_err() => return Err(failure),
             Err(failure) => failure,
         };
-        let settings = self.find(global)?.ok_or(failure)?;
+        let settings = self.find_archive_settings(global)?.ok_or(failure)?;
         print_error("note: no member answers, so this is the archive alone; --endpoints names one");
-        Ok(Source::Archive(settings))
+        Ok(ArchiveSource::Archive(settings))
     }
 }
 
@@ -173,7 +177,7 @@ pub(crate) async fn query_member<A: DeserializeOwned>(
 }
 
 /// Opens an archive. Its reads are counted in `progress`, and stop if the command is interrupted.
-pub(crate) fn open(settings: &Settings, progress: &Progress) -> Result<Archive, Error> {
+pub(crate) fn open_archive(settings: &Settings, progress: &Progress) -> Result<Archive, Error> {
     let (counters, stop) = progress.share("Reading the archive");
     let mut archive = Archive::open(settings, stop)?;
     archive.progress = counters.map(Arc::clone);

@@ -5,8 +5,8 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use crate::global::{Format, GlobalArgs, block_on, print, print_error};
-use crate::table::table;
+use crate::global::{GlobalArgs, OutputFormat, block_on, print, print_error};
+use crate::table::format_table;
 use kat_node::{NewToken, TokenRow, create_token, delete_token, list_tokens};
 use kat_proto::units::parse_duration;
 use kat_server::errors::Failure;
@@ -17,16 +17,16 @@ const EXAMPLES: &str = "Examples:
   kat-agent token list
 ";
 
-const CREATE: &str = "Examples:
+const CREATE_EXAMPLES: &str = "Examples:
   kat-agent token create
   kat-agent token create --learner    for a node that receives all data and never votes
 ";
 
-const LIST: &str = "Example:
+const LIST_EXAMPLES: &str = "Example:
   kat-agent token list
 ";
 
-const DELETE: &str = "Example:
+const DELETE_EXAMPLES: &str = "Example:
   kat-agent token delete 3f9a2c41
 ";
 
@@ -41,20 +41,20 @@ pub(crate) struct TokenArgs {
 #[derive(Subcommand, Debug)]
 enum TokenCommand {
     /// Create a single-use token and print the join command
-    #[command(before_help = CREATE)]
+    #[command(before_help = CREATE_EXAMPLES)]
     Create {
         /// The node stays a learner: it receives all data and never votes
         #[arg(long)]
         learner: bool,
         /// How long the token is valid, such as 30m, 1h or 2d
-        #[arg(long, value_name = "TIME", default_value = "1h", value_parser = duration)]
+        #[arg(long, value_name = "TIME", default_value = "1h", value_parser = parse_ttl)]
         ttl: Duration,
     },
     /// List the tokens
-    #[command(before_help = LIST)]
+    #[command(before_help = LIST_EXAMPLES)]
     List,
     /// Delete a token, so that no node can use it; a join that uses it is undone
-    #[command(before_help = DELETE)]
+    #[command(before_help = DELETE_EXAMPLES)]
     Delete {
         /// The id of the token: its second part
         id: String,
@@ -63,15 +63,15 @@ enum TokenCommand {
 
 /// Runs a subcommand of `kat-agent token`, which manages join tokens.
 pub(crate) fn run(args: &TokenArgs, global: &GlobalArgs) -> Result<(), Failure> {
-    let inputs = global.inputs();
+    let inputs = global.config_inputs();
     match &args.command {
         TokenCommand::Create { learner, ttl } => {
             let token = block_on(create_token(inputs, *learner, *ttl))??;
-            show(&token, global.format());
+            print_new_token(&token, global.format());
         }
         TokenCommand::List => {
             let tokens = block_on(list_tokens(inputs))??;
-            if global.format() == Format::Json {
+            if global.format() == OutputFormat::Json {
                 print(json!(tokens));
                 return Ok(());
             }
@@ -81,7 +81,7 @@ pub(crate) fn run(args: &TokenArgs, global: &GlobalArgs) -> Result<(), Failure> 
                 [token.id, token.state, token.expires, node]
             };
             let rows: Vec<_> = tokens.into_iter().map(row).collect();
-            print(table(["ID", "STATE", "EXPIRES", "NODE"], &rows).trim_end());
+            print(format_table(["ID", "STATE", "EXPIRES", "NODE"], &rows).trim_end());
         }
         TokenCommand::Delete { id } => {
             let existed = block_on(delete_token(inputs, id))??;
@@ -95,10 +95,10 @@ pub(crate) fn run(args: &TokenArgs, global: &GlobalArgs) -> Result<(), Failure> 
 }
 
 /// Prints a new token. Only the join command goes to standard output, so that a script can use it.
-fn show(token: &NewToken, format: Format) {
+fn print_new_token(token: &NewToken, format: OutputFormat) {
     let NewToken { token, url, expires } = token;
     let command = format!("kat-agent join {url} --token {token}");
-    if format == Format::Json {
+    if format == OutputFormat::Json {
         let row = json!({"command": command, "token": token, "url": url, "expires": expires});
         return print(row);
     }
@@ -112,7 +112,7 @@ fn show(token: &NewToken, format: Format) {
 }
 
 /// Parses the lifetime of a token or certificate. It must be at least 1s, the resolution of expiry.
-pub(crate) fn duration(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_ttl(text: &str) -> Result<Duration, String> {
     let found = parse_duration(text).filter(|time| time.as_secs() > 0);
     found.ok_or_else(|| "write a duration of at least 1s, such as 30m, 1h30m or 2d".to_owned())
 }
@@ -123,12 +123,12 @@ mod tests {
 
     #[test]
     fn a_duration_has_a_number_and_a_unit() {
-        let seconds = |text| duration(text).map(|time| time.as_secs());
+        let seconds = |text| parse_ttl(text).map(|time| time.as_secs());
         assert_eq!((seconds("90s"), seconds("30m")), (Ok(90), Ok(1800)));
         assert_eq!((seconds("1h"), seconds("2d")), (Ok(3600), Ok(172_800)));
         assert_eq!((seconds("1h30m"), seconds("1.5h")), (Ok(5400), Ok(5400)));
         for text in ["", "1", "h", "0", "0s", "-1h", "500ms"] {
-            assert!(duration(text).is_err(), "{text}");
+            assert!(parse_ttl(text).is_err(), "{text}");
         }
     }
 }

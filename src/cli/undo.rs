@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use clap::{ArgGroup, Args};
 
-use crate::du::with_raw_bytes;
+use crate::du::escape_non_utf8_argument;
 use crate::endpoints::EndpointArgs;
 use crate::global::{GlobalArgs, block_on};
-use crate::history::rows;
-use crate::source::{SourceArgs, query_member};
+use crate::history::format_revision_table;
+use crate::source::{ArchiveSourceArgs, query_member};
 use kat_archive::Moment;
 use kat_archive::undo::{Arguments, Outcome, QUERY, Report, Target};
 use kat_server::errors::Failure;
@@ -24,7 +24,7 @@ It writes ordinary txns, which watchers see. Keys that were changed since, and k
 are skipped. A repeat is safe.
 ";
 
-const ANSWER_WITHIN: Duration = Duration::from_secs(3600);
+const UNDO_QUERY_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The maximum number of skipped keys that the output lists for each reason.
 const LISTED_KEYS_MAX: usize = 5;
 
@@ -68,27 +68,29 @@ pub(crate) fn run(args: &UndoArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let target = match (args.revision, args.namespace.clone(), args.target.as_deref().zip(to)) {
         (Some(revision), ..) => Target::Revision(revision),
         (_, Some(name), _) => Target::Namespace { name, to },
-        (.., Some((key, to))) => Target::Keys { key: with_raw_bytes(key), prefix, to, until },
+        (.., Some((key, to))) => {
+            Target::Keys { key: escape_non_utf8_argument(key), prefix, to, until }
+        }
         (None, None, None) => unreachable!("the parser requires one of them"),
     };
     let is_open = matches!(target, Target::Keys { .. });
     let is_namespace = matches!(target, Target::Namespace { .. });
     let (mut report, asked): (Report, _) = block_on(async {
-        let member = SourceArgs::default().member(&args.endpoints, global).await?;
+        let member = ArchiveSourceArgs::default().member_to_query(&args.endpoints, global).await?;
         let arguments = Arguments { target, confirm, reads_lost: true };
-        query_member(&member, QUERY, &arguments, ANSWER_WITHIN).await
+        query_member(&member, QUERY, &arguments, UNDO_QUERY_TIMEOUT).await
     })??;
     if is_namespace && report.done && report.lost.is_none() {
         let note = "This member is too old to check that the objects stay: check with kubectl.";
         report.notes.push(note.to_owned());
     }
-    global.show_answer(asked.as_ref(), &report, &text(&report, is_open).join("\n"));
+    global.print_query_result(asked.as_ref(), &report, &format_report(&report, is_open).join("\n"));
     report.loss().map_or(Ok(()), |loss| Err(loss.into()))
 }
 
 /// Returns a phrase such as `3 keys came back` for `count` keys with this undo outcome. It is in
 /// the past tense if the undo was carried out (`is_done`).
-fn phrase(outcome: Outcome, count: usize, is_done: bool) -> String {
+fn describe_outcome(outcome: Outcome, count: usize, is_done: bool) -> String {
     let one = count == 1;
     let (keys, is, was, has, s) =
         if one { ("key", "is", "was", "has", "s") } else { ("keys", "are", "were", "have", "") };
@@ -110,10 +112,10 @@ fn phrase(outcome: Outcome, count: usize, is_done: bool) -> String {
 
 /// Describes an undo plan or its result. `is_open` means that a later run could select other
 /// revisions, so the suggested command names the revisions explicitly.
-fn text(report: &Report, is_open: bool) -> Vec<String> {
+fn format_report(report: &Report, is_open: bool) -> Vec<String> {
     let (to, until) = (report.to_revision, report.until_revision);
     let mut lines = vec![match &report.change {
-        Some(change) => rows(std::slice::from_ref(change)).trim_end().to_owned(),
+        Some(change) => format_revision_table(std::slice::from_ref(change)).trim_end().to_owned(),
         None => format!("Back to the state of revision {to}, from that of {until}"),
     }];
     lines.extend(
@@ -134,8 +136,10 @@ fn text(report: &Report, is_open: bool) -> Vec<String> {
     }
     lines.extend(report.lost.iter().flatten().map(|(key, why)| format!("  {why}: {key}")));
     lines.extend(report.notes.iter().cloned());
-    let phrases =
-        report.outcomes.iter().map(|(outcome, it)| phrase(*outcome, it.count, report.done));
+    let phrases = report
+        .outcomes
+        .iter()
+        .map(|(outcome, it)| describe_outcome(*outcome, it.count, report.done));
     let phrases = phrases.collect::<Vec<_>>().join("; ");
     let has_work = report.outcomes.keys().any(|outcome| *outcome <= Outcome::Removed);
     let next = match report.revision_after {

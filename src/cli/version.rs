@@ -28,11 +28,11 @@ pub(crate) fn run(global: &GlobalArgs) {
         text = format!("{text}, commit {COMMIT}");
         json["commit"] = json!(COMMIT);
     }
-    global.show(&json, text);
+    global.print_result(&json, text);
 }
 
 /// The output of `etcd --version`. Scripts parse its first line.
-pub(crate) fn as_etcd() -> String {
+pub(crate) fn etcd_version_text() -> String {
     let arch = match std::env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
@@ -51,7 +51,7 @@ mod tests {
 
     #[test]
     fn the_version_of_etcd_has_four_lines() {
-        let text = as_etcd();
+        let text = etcd_version_text();
         assert_eq!(text.lines().count(), 4);
         assert_eq!(text.lines().next(), Some("etcd Version: 3.7.5"));
     }

@@ -31,15 +31,15 @@ pub fn limit() -> Option<u64> {
 /// Returns the anonymous resident memory of the process in bytes, which the kernel cannot drop.
 pub fn used_bytes() -> u64 {
     // Some sandboxes report only the resident size.
-    status_bytes("RssAnon:").unwrap_or_else(resident_bytes)
+    read_proc_status_bytes("RssAnon:").unwrap_or_else(resident_bytes)
 }
 
 /// Returns the resident set size of the process in bytes, including the pages of the executable.
 pub fn resident_bytes() -> u64 {
-    status_bytes("VmRSS:").unwrap_or(0)
+    read_proc_status_bytes("VmRSS:").unwrap_or(0)
 }
 
-fn status_bytes(name: &str) -> Option<u64> {
+fn read_proc_status_bytes(name: &str) -> Option<u64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix(name))?;
     Some(line.split_whitespace().next()?.parse::<u64>().ok()? << 10)

@@ -11,7 +11,7 @@ use std::task::{Context, Poll};
 use futures::future::BoxFuture;
 use tokio::task::{JoinError, JoinHandle};
 
-type AnyOutput = Box<dyn Any + Send>;
+type ErasedTaskOutput = Box<dyn Any + Send>;
 
 /// Boxes a future, so that tokio's `spawn` functions are compiled once per output type instead of
 /// once per future type.
@@ -21,16 +21,18 @@ pub fn boxed<'a, T>(task: impl Future<Output = T> + Send + 'a) -> BoxFuture<'a, 
 
 /// Starts `work` on tokio's blocking pool. Dropping the returned future does not stop the work.
 pub fn spawn_blocking<T: Any + Send>(work: impl FnOnce() -> T + Send + 'static) -> BlockingTask<T> {
-    BlockingTask(spawn_any(Box::new(move || Box::new(work()))), PhantomData)
+    BlockingTask(spawn_blocking_erased(Box::new(move || Box::new(work()))), PhantomData)
 }
 
 #[inline(never)]
-fn spawn_any(work: Box<dyn FnOnce() -> AnyOutput + Send>) -> JoinHandle<AnyOutput> {
+fn spawn_blocking_erased(
+    work: Box<dyn FnOnce() -> ErasedTaskOutput + Send>,
+) -> JoinHandle<ErasedTaskOutput> {
     tokio::task::spawn_blocking(work)
 }
 
 /// The future of the work that [`spawn_blocking`] has started.
-pub struct BlockingTask<T>(JoinHandle<AnyOutput>, PhantomData<fn() -> T>);
+pub struct BlockingTask<T>(JoinHandle<ErasedTaskOutput>, PhantomData<fn() -> T>);
 
 impl<T: Any> Future for BlockingTask<T> {
     type Output = Result<T, JoinError>;

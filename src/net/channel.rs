@@ -14,7 +14,7 @@ use tower::ServiceExt as _;
 use crate::connector::{Connector, page};
 use crate::http2;
 use crate::io::AnyIo;
-use crate::tls::{ClientTls, await_acceptance, explain_certificate_alert};
+use crate::tls::{ClientTls, await_certificate_acceptance, explain_certificate_alert};
 
 /// The timeout for opening a connection, including its TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -22,7 +22,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// If connecting and the TLS handshake took longer than this duration, the client skips the extra
 /// round trip that detects a rejected client certificate, for lack of time. A rejection then
 /// appears as a broken connection.
-const SLOW_HANDSHAKE: Duration = Duration::from_millis(1500);
+const SLOW_HANDSHAKE_THRESHOLD: Duration = Duration::from_millis(1500);
 
 /// Creates a gRPC channel to an endpoint, which connects lazily on its first call. An `https`
 /// endpoint needs `tls`; an endpoint without a scheme is reached without TLS.
@@ -41,10 +41,10 @@ pub fn with_pings(endpoint: &str, tls: Option<&ClientTls>) -> Result<Channel, ht
 
 /// Creates gRPC channels to one endpoint, each with its own connection.
 #[derive(Clone)]
-pub struct Dialer(Destination);
+pub struct Dialer(DialTarget);
 
 #[derive(Clone)]
-enum Destination {
+enum DialTarget {
     Url(Uri, Box<Connector>),
     /// An existing gRPC channel that the caller has supplied. The dialer returns clones of it.
     Channel(Channel),
@@ -52,7 +52,7 @@ enum Destination {
 
 impl From<Channel> for Dialer {
     fn from(channel: Channel) -> Dialer {
-        Dialer(Destination::Channel(channel))
+        Dialer(DialTarget::Channel(channel))
     }
 }
 
@@ -60,28 +60,28 @@ impl Dialer {
     /// Creates a dialer for an endpoint. As for [`connect_to`], an `https` endpoint needs `tls`.
     pub fn new(endpoint: &str, tls: Option<&ClientTls>) -> Result<Dialer, http::Error> {
         let connector = Box::new(Connector { tls: tls.map(ClientTls::for_grpc), local: None });
-        Ok(Dialer(Destination::Url(page(&with_scheme(endpoint), "/")?, connector)))
+        Ok(Dialer(DialTarget::Url(page(&with_scheme(endpoint), "/")?, connector)))
     }
 
     /// Creates a gRPC channel without keep-alive pings or an overall connect timeout. It sends its
     /// first request without waiting for the server to accept the client certificate.
     pub fn plain(&self) -> Channel {
-        self.channel(http2::channel(), Duration::MAX, Duration::ZERO)
+        self.build_channel(http2::channel(), Duration::MAX, Duration::ZERO)
     }
 
     /// Creates a gRPC channel whose calls fail if the server stops answering HTTP/2 pings, or
     /// rejects the client certificate.
     pub fn monitored(&self) -> Channel {
-        self.channel(http2::monitored_channel(), CONNECT_TIMEOUT, SLOW_HANDSHAKE)
+        self.build_channel(http2::monitored_channel(), CONNECT_TIMEOUT, SLOW_HANDSHAKE_THRESHOLD)
     }
 
-    fn channel(&self, builder: Endpoint, limit: Duration, slow_after: Duration) -> Channel {
+    fn build_channel(&self, builder: Endpoint, limit: Duration, slow_after: Duration) -> Channel {
         let (uri, connector) = match self.0.clone() {
-            Destination::Url(uri, connector) => (uri, *connector),
-            Destination::Channel(channel) => return channel,
+            DialTarget::Url(uri, connector) => (uri, *connector),
+            DialTarget::Channel(channel) => return channel,
         };
         let builder = builder.origin(uri.clone());
-        let connect = move || connect(connector.clone(), uri.clone(), limit, slow_after);
+        let connect = move || open_connection(connector.clone(), uri.clone(), limit, slow_after);
         lazy_channel(
             &builder,
             Box::new(move || Box::pin(connect().map_err(explain_certificate_alert))),
@@ -101,7 +101,7 @@ pub fn lazy_channel(builder: &Endpoint, connect: Connect) -> Channel {
     }))
 }
 
-async fn connect(
+async fn open_connection(
     connector: Connector,
     uri: Uri,
     limit: Duration,
@@ -114,7 +114,9 @@ async fn connect(
         let (began, connecting) = (Instant::now(), connector.clone().oneshot(uri.clone()));
         let io =
             match timeout(limit, connecting).await.unwrap_or_else(late).map(TokioIo::into_inner) {
-                Ok(io) if is_secure && began.elapsed() < slow_after => await_acceptance(io).await,
+                Ok(io) if is_secure && began.elapsed() < slow_after => {
+                    await_certificate_acceptance(io).await
+                }
                 io => io,
             };
         // tonic polls this future only while a call waits. A result that arrives long after the

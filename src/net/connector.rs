@@ -21,7 +21,7 @@ use crate::tls::ClientTls;
 use kat_proto::endpoint::{Endpoint, Socket};
 
 /// How long the TLS handshake may take.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The TCP user timeout: how long sent data may stay unacknowledged. It is long because a member
 /// that receives a snapshot may be waiting for its disk.
@@ -68,7 +68,7 @@ pub fn host_and_port(uri: &Uri) -> Option<(String, u16)> {
 }
 
 /// Decodes the Unix socket path that is hex-encoded in the host of a request URI.
-fn socket_path(host: &str) -> Option<String> {
+fn decode_socket_path(host: &str) -> Option<String> {
     String::from_utf8(hex::decode(host).ok()?).ok()
 }
 
@@ -77,7 +77,7 @@ impl Connector {
         let host = uri.host().unwrap_or_default();
         let (io, name): (Box<dyn AnyIo>, _) = match uri.scheme_str() {
             Some("unix" | "unixs") => {
-                let path = socket_path(host).ok_or(io::ErrorKind::InvalidInput)?;
+                let path = decode_socket_path(host).ok_or(io::ErrorKind::InvalidInput)?;
                 let name = path.split([':', '/']).next().unwrap_or_default().to_owned();
                 let stream = UnixStream::connect(&path).await;
                 let failed =
@@ -103,7 +103,11 @@ impl Connector {
                     let text = format!("the TLS handshake with {name} timed out");
                     io::Error::new(io::ErrorKind::TimedOut, text)
                 };
-                Box::new(timeout(HANDSHAKE_TIMEOUT, tls.connect(io, &name)).await.map_err(late)??)
+                Box::new(
+                    timeout(TLS_HANDSHAKE_TIMEOUT, tls.connect(io, &name))
+                        .await
+                        .map_err(late)??,
+                )
             }
             _ => io,
         };
@@ -153,13 +157,17 @@ mod tests {
         for path in ["localhost:20000", "/run/a b/%.sock", "x"] {
             let page = page(&format!("unix://{path}"));
             assert_eq!((page.scheme_str(), page.path()), (Some("unix"), "/raft"));
-            assert_eq!(socket_path(page.host().unwrap()).as_deref(), Some(path));
+            assert_eq!(decode_socket_path(page.host().unwrap()).as_deref(), Some(path));
         }
         assert_eq!(page("unix:/run/a"), page("unix:///run/a"));
         let link_local = host_and_port(&page("http://[fe80::1%25eth0]:2380"));
         assert_eq!(link_local, Some(("fe80::1%eth0".to_owned(), 2380)));
         for nonsense in ["", "a", "abc", "zz", "ff"] {
-            assert_eq!(socket_path(nonsense).filter(|path| !path.is_empty()), None, "{nonsense}");
+            assert_eq!(
+                decode_socket_path(nonsense).filter(|path| !path.is_empty()),
+                None,
+                "{nonsense}"
+            );
         }
     }
 }

@@ -22,14 +22,14 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const NEXT_ATTEMPT_DELAY: Duration = Duration::from_millis(300);
 
 /// The maximum number of addresses that are tried for one host name.
-const ADDRESSES_MAX: usize = 16;
+const ADDRESSES_PER_HOST_MAX: usize = 16;
 
 /// Opens a TCP connection to a host, with `local` as the source address if it is given. The error
 /// names the host, and the cause of the failure for each of the host's addresses.
 pub async fn dial(host: &str, port: u16, local: Option<IpAddr>) -> io::Result<TcpStream> {
     let connected = async {
         let addresses = resolver::SYSTEM.resolve(host, port).await?;
-        race(interleave_ip_versions(addresses, local), local).await
+        race_connections(interleave_ip_versions(addresses, local), local).await
     };
     connected.await.map_err(|why| {
         let host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
@@ -49,16 +49,19 @@ fn interleave_ip_versions(addresses: Vec<SocketAddr>, local: Option<IpAddr>) -> 
     }
     let rounds = 0..preferred.len().max(others.len());
     let pairs = rounds.flat_map(|at| [preferred.get(at), others.get(at)]);
-    pairs.flatten().copied().take(ADDRESSES_MAX).collect()
+    pairs.flatten().copied().take(ADDRESSES_PER_HOST_MAX).collect()
 }
 
-async fn race(addresses: Vec<SocketAddr>, local: Option<IpAddr>) -> io::Result<TcpStream> {
+async fn race_connections(
+    addresses: Vec<SocketAddr>,
+    local: Option<IpAddr>,
+) -> io::Result<TcpStream> {
     let mut waiting = addresses.into_iter();
     let mut running = FuturesUnordered::new();
     let mut failures = Vec::new();
     loop {
         if let Some(address) = waiting.next() {
-            running.push(async move { (address, connect(address, local).await) });
+            running.push(async move { (address, connect_to_address(address, local).await) });
         }
         tokio::select! {
             ended = running.next() => match ended {
@@ -71,7 +74,7 @@ async fn race(addresses: Vec<SocketAddr>, local: Option<IpAddr>) -> io::Result<T
     }
 }
 
-async fn connect(address: SocketAddr, local: Option<IpAddr>) -> io::Result<TcpStream> {
+async fn connect_to_address(address: SocketAddr, local: Option<IpAddr>) -> io::Result<TcpStream> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     if let Some(local) = local {
         socket.bind((local, 0).into())?;
@@ -123,7 +126,7 @@ mod tests {
         let bound = TcpSocket::new_v4().unwrap();
         bound.bind(([127, 0, 0, 2], 0).into()).unwrap();
         let closed = bound.local_addr().unwrap();
-        let stream = race(vec![closed, open], None).await.unwrap();
+        let stream = race_connections(vec![closed, open], None).await.unwrap();
         assert_eq!(stream.peer_addr().unwrap(), open);
         let failed = dial("127.0.0.2", closed.port(), None).await.unwrap_err();
         assert_eq!(failed.kind(), ErrorKind::ConnectionRefused);

@@ -14,23 +14,23 @@ use tokio::time::timeout;
 
 use kat_proto::small_file;
 
-const PORT: u16 = 53;
-const SERVERS_MAX: usize = 3;
+const DNS_PORT: u16 = 53;
+const NAME_SERVERS_MAX: usize = 3;
 const DATAGRAM_BYTES_MAX: usize = 4096;
 const LABEL_BYTES_MAX: u8 = 63;
 const HEADER_BYTES: usize = 12;
 
 /// The maximum number of labels and compression pointers in a name, which stops pointer loops.
-const NAME_STEPS_MAX: usize = 256;
+const NAME_DECODE_STEPS_MAX: usize = 256;
 
 /// The masks of the DNS header: three flags in its third byte, then one flag and the response code
 /// in its fourth byte.
-const IS_RESPONSE: u8 = 0x80;
-const IS_AUTHORITATIVE: u8 = 0x04;
-const IS_TRUNCATED: u8 = 0x02;
-const CAN_RECURSE: u8 = 0x80;
+const RESPONSE_FLAG: u8 = 0x80;
+const AUTHORITATIVE_FLAG: u8 = 0x04;
+const TRUNCATED_FLAG: u8 = 0x02;
+const RECURSION_AVAILABLE_FLAG: u8 = 0x80;
 const RESPONSE_CODE_MASK: u8 = 0x0f;
-const NO_SUCH_NAME: u8 = 3;
+const NXDOMAIN_CODE: u8 = 3;
 
 /// The EDNS OPT record that allows UDP responses of up to 1232 bytes (RFC 6891).
 const EDNS_RECORD: [u8; 11] = [0, 0, 41, 0x04, 0xd0, 0, 0, 0, 0, 0, 0];
@@ -53,10 +53,10 @@ impl NameServers {
     pub fn of_system() -> NameServers {
         let text = small_file::read("/etc/resolv.conf", small_file::CONFIG_BYTES_MAX);
         let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-        NameServers::parse(&String::from_utf8_lossy(&text.unwrap_or_default()), &host)
+        NameServers::parse_resolv_conf(&String::from_utf8_lossy(&text.unwrap_or_default()), &host)
     }
 
-    fn parse(text: &str, host: &str) -> NameServers {
+    fn parse_resolv_conf(text: &str, host: &str) -> NameServers {
         let mut found = NameServers {
             servers: Vec::new(),
             search: Vec::new(),
@@ -68,16 +68,20 @@ impl NameServers {
         for line in text.lines() {
             let mut words = line.split_whitespace().take_while(|it| !it.starts_with(['#', ';']));
             match words.next() {
-                Some("nameserver") => found.servers.extend(words.next().and_then(parse_server)),
+                Some("nameserver") => {
+                    found.servers.extend(words.next().and_then(parse_server_address))
+                }
                 Some("search" | "domain") => found.search = words.map(str::to_owned).collect(),
                 Some("options") => words.for_each(|option| found.set_option(option)),
                 _ => {}
             }
         }
-        found.servers.truncate(SERVERS_MAX);
+        found.servers.truncate(NAME_SERVERS_MAX);
         if found.servers.is_empty() {
-            found.servers =
-                vec![(Ipv4Addr::LOCALHOST, PORT).into(), (Ipv6Addr::LOCALHOST, PORT).into()];
+            found.servers = vec![
+                (Ipv4Addr::LOCALHOST, DNS_PORT).into(),
+                (Ipv6Addr::LOCALHOST, DNS_PORT).into(),
+            ];
         }
         if found.search.is_empty() {
             found.search.extend(host.split_once('.').map(|(_, domain)| domain.to_owned()));
@@ -129,11 +133,11 @@ impl NameServers {
         for _ in 0..self.attempts {
             failures.clear();
             for server in &self.servers {
-                let response = timeout(self.timeout, self.exchange(*server, &question)).await;
+                let response = timeout(self.timeout, self.query_server(*server, &question)).await;
                 let response = response.unwrap_or_else(|late| Err(late.into()));
                 let decoded = response.and_then(|response| {
-                    check(&response)?;
-                    decode(&response).ok_or_else(malformed)
+                    check_response_code(&response)?;
+                    decode(&response).ok_or_else(malformed_response_error)
                 });
                 match decoded {
                     Ok(decoded) => return Ok(decoded),
@@ -145,14 +149,14 @@ impl NameServers {
     }
 
     /// Queries one server over UDP, and again over TCP if the response is truncated.
-    async fn exchange(&self, server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
+    async fn query_server(&self, server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
         let mut id = [0; 2];
         getrandom::fill(&mut id).map_err(|why| io::Error::other(why.to_string()))?;
         // Recursion is desired; one question and one additional record follow.
         let query = [&id[..], &[1, 0, 0, 1, 0, 0, 0, 0, 0, 1], question, &EDNS_RECORD].concat();
         if !self.uses_tcp {
-            let response = over_udp(server, &query).await?;
-            if response[2] & IS_TRUNCATED == 0 {
+            let response = query_over_udp(server, &query).await?;
+            if response[2] & TRUNCATED_FLAG == 0 {
                 return Ok(response);
             }
         }
@@ -161,14 +165,18 @@ impl NameServers {
         stream.write_all(&[&length.to_be_bytes()[..], &query].concat()).await?;
         let mut response = vec![0; stream.read_u16().await?.into()];
         stream.read_exact(&mut response).await?;
-        if responds_to(&response, &query) { Ok(response) } else { Err(malformed()) }
+        if is_response_to(&response, &query) {
+            Ok(response)
+        } else {
+            Err(malformed_response_error())
+        }
     }
 }
 
 /// Parses the address of a name server, which may name its interface: `fe80::1%eth0`.
-fn parse_server(text: &str) -> Option<SocketAddr> {
+fn parse_server_address(text: &str) -> Option<SocketAddr> {
     text.split('%').next()?.parse::<IpAddr>().ok()?;
-    (text, PORT).to_socket_addrs().ok()?.next()
+    (text, DNS_PORT).to_socket_addrs().ok()?.next()
 }
 
 /// Encodes a question of the class IN (RFC 1035 §4.1.2).
@@ -183,7 +191,7 @@ fn encode_question(full_name: &str, kind: u16) -> Option<Vec<u8>> {
     Some([&question[..], &[0], &kind.to_be_bytes(), &[0, 1]].concat())
 }
 
-async fn over_udp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
+async fn query_over_udp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     let any: IpAddr =
         if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0)).await?;
@@ -192,7 +200,7 @@ async fn over_udp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     let mut response = vec![0; DATAGRAM_BYTES_MAX];
     loop {
         let length = socket.recv(&mut response).await?;
-        if responds_to(&response[..length], query) {
+        if is_response_to(&response[..length], query) {
             response.truncate(length);
             return Ok(response);
         }
@@ -200,21 +208,22 @@ async fn over_udp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
 }
 
 /// Whether `response` answers `query`: it must have the query's ID and question.
-fn responds_to(response: &[u8], query: &[u8]) -> bool {
+fn is_response_to(response: &[u8], query: &[u8]) -> bool {
     let question = HEADER_BYTES..query.len() - EDNS_RECORD.len();
     response.get(question.clone()).is_some_and(|found| found.eq_ignore_ascii_case(&query[question]))
         && response[..2] == query[..2]
-        && response[2] & IS_RESPONSE != 0
+        && response[2] & RESPONSE_FLAG != 0
         && response[4..6] == query[4..6]
 }
 
 /// Fails if a DNS response does not answer the question: it has an error code other than NXDOMAIN,
 /// or it is a lame referral (empty, and from a server that is neither authoritative nor recursive).
-fn check(response: &[u8]) -> io::Result<()> {
-    let knows = response[2] & IS_AUTHORITATIVE != 0 || response[3] & CAN_RECURSE != 0;
+fn check_response_code(response: &[u8]) -> io::Result<()> {
+    let knows =
+        response[2] & AUTHORITATIVE_FLAG != 0 || response[3] & RECURSION_AVAILABLE_FLAG != 0;
     match response[3] & RESPONSE_CODE_MASK {
         0 if !knows && response[6..8] == [0, 0] => Err(io::Error::other("lame referral")),
-        0 | NO_SUCH_NAME => Ok(()),
+        0 | NXDOMAIN_CODE => Ok(()),
         2 => Err(io::Error::other("server failure")),
         5 => Err(io::Error::other("query refused")),
         code => Err(io::Error::other(format!("response code {code}"))),
@@ -227,15 +236,15 @@ fn check(response: &[u8]) -> io::Result<()> {
 pub fn records<const N: usize>(response: &[u8], kind: u16) -> Option<Vec<([u8; N], String)>> {
     let mut records = Vec::new();
     // The name of the question is followed by its type and class.
-    let mut at = name_at(response, HEADER_BYTES)?.1 + 4;
+    let mut at = decode_name_at(response, HEADER_BYTES)?.1 + 4;
     for _ in 0..u16::from_be_bytes([response[6], response[7]]) {
-        let (_, after_owner) = name_at(response, at)?;
+        let (_, after_owner) = decode_name_at(response, at)?;
         // Type, class, time to live, and the length of the data.
         let fields = response.get(after_owner..after_owner + 10)?;
         let data = after_owner + fields.len();
         if fields[..2] == kind.to_be_bytes() && fields[2..4] == [0, 1] {
             let numbers = *response.get(data..)?.first_chunk::<N>()?;
-            records.push((numbers, name_at(response, data + N)?.0));
+            records.push((numbers, decode_name_at(response, data + N)?.0));
         }
         at = data + usize::from(u16::from_be_bytes([fields[8], fields[9]]));
     }
@@ -244,10 +253,10 @@ pub fn records<const N: usize>(response: &[u8], kind: u16) -> Option<Vec<([u8; N
 
 /// Decodes the possibly compressed domain name at offset `at` of a DNS message. Returns the name
 /// and the offset after it.
-fn name_at(message: &[u8], mut at: usize) -> Option<(String, usize)> {
+fn decode_name_at(message: &[u8], mut at: usize) -> Option<(String, usize)> {
     let mut labels = Vec::new();
     let mut end = None;
-    for _ in 0..NAME_STEPS_MAX {
+    for _ in 0..NAME_DECODE_STEPS_MAX {
         match usize::from(*message.get(at)?) {
             0 => return Some((labels.join("."), end.unwrap_or(at + 1))),
             length @ 1..64 => {
@@ -265,7 +274,7 @@ fn name_at(message: &[u8], mut at: usize) -> Option<(String, usize)> {
     None
 }
 
-fn malformed() -> io::Error {
+fn malformed_response_error() -> io::Error {
     io::Error::other("the response is malformed")
 }
 
@@ -281,13 +290,13 @@ mod tests {
                     nameserver fe80::1%1\nnameserver 192.0.2.1\nnameserver 192.0.2.2\n\
                     domain old.test\nsearch a.test. . b.test\n\
                     options rotate ndots:2 timeout:0 attempts:3 use-vc\n";
-        let found = NameServers::parse(text, "host.c.test");
+        let found = NameServers::parse_resolv_conf(text, "host.c.test");
         assert_eq!(format!("{:?}", found.servers), "[[::1]:53, [fe80::1%1]:53, 192.0.2.1:53]");
         assert_eq!((found.timeout.as_secs(), found.attempts, found.uses_tcp), (1, 3, true));
         assert_eq!(found.full_names("x.y"), ["x.y.a.test", "x.y.b.test", "x.y"]);
         assert_eq!(found.full_names("x.y.z"), ["x.y.z", "x.y.z.a.test", "x.y.z.b.test"]);
         assert_eq!(found.full_names("x."), ["x"]);
-        let empty = NameServers::parse("", "host.c.test");
+        let empty = NameServers::parse_resolv_conf("", "host.c.test");
         assert_eq!(format!("{:?}", empty.servers), "[127.0.0.1:53, [::1]:53]");
         assert_eq!(empty.full_names("x"), ["x.c.test", "x"]);
     }
@@ -329,7 +338,8 @@ mod tests {
 
     /// Returns the mark of the accepted response. A response with the mark 0 counts as malformed.
     async fn ask(servers: Vec<SocketAddr>) -> io::Result<u8> {
-        let settings = NameServers { servers, ..NameServers::parse("options timeout:2", "") };
+        let settings =
+            NameServers { servers, ..NameServers::parse_resolv_conf("options timeout:2", "") };
         settings.ask("a.test", 33, |response| response.last().copied().filter(|it| *it != 0)).await
     }
 

@@ -31,7 +31,7 @@ const HTTP_STREAM_ERRORS_MAX: Option<usize> = Some(1024);
 const CANCELLED_STREAMS_MAX: usize = 4096;
 
 /// The size limit of one request's headers. It bounds the memory of an unauthenticated client.
-const HEADERS_BYTES_MAX: u32 = 64 << 10;
+const REQUEST_HEADERS_BYTES_MAX: u32 = 64 << 10;
 
 /// The server's flow-control window per connection: the unread request bytes of all its streams.
 const SERVER_WINDOW_BYTES: u32 = 4 << 20;
@@ -46,17 +46,17 @@ const PROXY_STREAM_WINDOW_BYTES: u32 = 256 << 10;
 
 /// The idle time after which a client pings on a connection with open calls. etcd rejects more than
 /// one ping in 5 s.
-const PING_EVERY: Duration = Duration::from_secs(6);
+const CLIENT_PING_EVERY: Duration = Duration::from_secs(6);
 
 /// The idle time after which the gRPC proxy pings a member. The proxy also probes with calls.
 const PROXY_PING_EVERY: Duration = Duration::from_secs(10);
 
 /// How long a client waits for a ping's acknowledgement before it closes the connection. It equals
 /// the client's default request timeout, so that a connection that serves calls stays open.
-const PING_TIMEOUT: Duration = Duration::from_secs(5);
+const CLIENT_PING_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A placeholder URL for tonic, which rejects `https` if another crate enables tonic's own TLS.
-const UNUSED_URL: &str = "http://unused";
+const PLACEHOLDER_URL: &str = "http://unused";
 
 /// The kind of requests that a server expects.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -95,7 +95,7 @@ impl Server {
             .initial_stream_window_size(self.stream_window_bytes)
             .initial_connection_window_size(SERVER_WINDOW_BYTES)
             .max_concurrent_streams(self.streams_max)
-            .max_header_list_size(HEADERS_BYTES_MAX)
+            .max_header_list_size(REQUEST_HEADERS_BYTES_MAX)
             .max_pending_accept_reset_streams(CANCELLED_STREAMS_MAX)
             .max_local_error_reset_streams(errors_max)
             .keep_alive_interval(Some(self.ping_every).filter(|every| !every.is_zero()))
@@ -111,7 +111,7 @@ impl Server {
 /// Returns the HTTP/2 settings of a gRPC client without keep-alive pings, which therefore waits
 /// indefinitely for a slow server.
 pub fn channel() -> Endpoint {
-    Endpoint::from_static(UNUSED_URL)
+    Endpoint::from_static(PLACEHOLDER_URL)
         .initial_connection_window_size(CLIENT_WINDOW_BYTES)
         .http2_max_local_error_reset_streams(GRPC_STREAM_ERRORS_MAX)
 }
@@ -119,7 +119,7 @@ pub fn channel() -> Endpoint {
 /// Returns the HTTP/2 settings of a gRPC client with keep-alive pings, whose calls fail if the
 /// server stops answering.
 pub fn monitored_channel() -> Endpoint {
-    channel().http2_keep_alive_interval(PING_EVERY).keep_alive_timeout(PING_TIMEOUT)
+    channel().http2_keep_alive_interval(CLIENT_PING_EVERY).keep_alive_timeout(CLIENT_PING_TIMEOUT)
 }
 
 /// Returns the HTTP/2 settings of the gRPC proxy's connection to a member, which all clients of the
@@ -133,6 +133,6 @@ pub fn proxy_client() -> legacy::Builder {
         .http2_initial_connection_window_size(CLIENT_WINDOW_BYTES)
         .http2_max_local_error_reset_streams(GRPC_STREAM_ERRORS_MAX)
         .http2_keep_alive_interval(PROXY_PING_EVERY)
-        .http2_keep_alive_timeout(PING_TIMEOUT);
+        .http2_keep_alive_timeout(CLIENT_PING_TIMEOUT);
     builder
 }

@@ -20,11 +20,11 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(20);
 const SLOW_LOOKUP_WAIT: Duration = Duration::from_millis(300);
 
 /// How long a cached result may be used in place of a slow lookup.
-const RESULT_AGE_MAX: Duration = Duration::from_secs(60);
+const CACHED_RESULT_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// The maximum number of cached names, since unknown senders can cause lookups of any name. Lookups
 /// of further names are neither shared nor cached.
-const NAMES_MAX: usize = 256;
+const CACHED_NAMES_MAX: usize = 256;
 
 /// The process-wide host name resolver, which uses the C library's `getaddrinfo`.
 pub static SYSTEM: Resolver = Resolver::new(system_lookup);
@@ -36,24 +36,24 @@ type LookupResult = Result<Vec<SocketAddr>, String>;
 /// A host name resolver that shares concurrent lookups and caches their results.
 pub struct Resolver {
     lookup: fn(&str) -> LookupResult,
-    names: Mutex<BTreeMap<String, NameLookups>>,
+    names: Mutex<BTreeMap<String, HostLookupState>>,
 }
 
-struct NameLookups {
+struct HostLookupState {
     /// The result channel of the newest lookup. The lookup runs as long as the sender exists.
     newest: watch::Receiver<Option<LookupResult>>,
     /// The time and result of the last finished lookup, if it succeeded.
     previous: Option<(Instant, Vec<SocketAddr>)>,
 }
 
-impl NameLookups {
+impl HostLookupState {
     fn is_running(&self) -> bool {
         self.newest.has_changed().is_ok() && self.newest.borrow().is_none()
     }
 
-    fn recent(&self) -> Option<&Vec<SocketAddr>> {
+    fn recent_addresses(&self) -> Option<&Vec<SocketAddr>> {
         let (at, addresses) = self.previous.as_ref()?;
-        (at.elapsed() < RESULT_AGE_MAX).then_some(addresses)
+        (at.elapsed() < CACHED_RESULT_AGE_MAX).then_some(addresses)
     }
 }
 
@@ -69,7 +69,7 @@ impl Resolver {
         if let Ok(ip) = host.parse::<IpAddr>() {
             return Ok(vec![SocketAddr::new(ip.to_canonical(), port)]);
         }
-        let (mut lookup, previous) = self.join_or_start(host);
+        let (mut lookup, previous) = self.join_or_start_lookup(host);
         let patience = if previous.is_some() { SLOW_LOOKUP_WAIT } else { LOOKUP_TIMEOUT };
         let ended = async { lookup.wait_for(Option::is_some).await.ok()?.clone() };
         let found = timeout(patience, ended).await.ok().flatten().or(previous.map(Ok));
@@ -81,21 +81,24 @@ impl Resolver {
         Ok(found)
     }
 
-    fn join_or_start(
+    fn join_or_start_lookup(
         &'static self,
         host: &str,
     ) -> (watch::Receiver<Option<LookupResult>>, Option<Vec<SocketAddr>>) {
         let mut names = self.names.lock();
-        names.retain(|_, name| name.is_running() || name.recent().is_some());
-        let previous = names.get(host).and_then(NameLookups::recent).cloned();
+        names.retain(|_, name| name.is_running() || name.recent_addresses().is_some());
+        let previous = names.get(host).and_then(HostLookupState::recent_addresses).cloned();
         if let Some(name) = names.get(host).filter(|name| name.is_running()) {
             return (name.newest.clone(), previous);
         }
         let (result, lookup) = watch::channel(None);
         if let Some(name) = names.get_mut(host) {
             name.newest = lookup.clone();
-        } else if names.len() < NAMES_MAX {
-            names.insert(host.to_owned(), NameLookups { newest: lookup.clone(), previous: None });
+        } else if names.len() < CACHED_NAMES_MAX {
+            names.insert(
+                host.to_owned(),
+                HostLookupState { newest: lookup.clone(), previous: None },
+            );
         }
         drop(names);
         let host = host.to_owned();
@@ -136,7 +139,7 @@ mod tests {
         for _ in 0..3 {
             assert_eq!(resolve().await, "127.0.0.1:7");
         }
-        let (mut lookup, _) = RESOLVER.join_or_start("a.test");
+        let (mut lookup, _) = RESOLVER.join_or_start_lookup("a.test");
         drop(stalled);
         lookup.wait_for(Option::is_some).await.unwrap();
         assert_eq!(LOOKUPS.load(Ordering::SeqCst), 2);

@@ -18,7 +18,7 @@ use crate::admin::ErrorResponse;
 use crate::context::node::NodeContext;
 use crate::data_dir::place;
 use crate::keys;
-use crate::options::quota;
+use crate::options::store_quota_bytes;
 use kat_proto::ids::Revision;
 use kat_proto::units;
 use kat_server::config::{
@@ -30,12 +30,12 @@ use kat_server::errors::{Failure, Kind as Reason, store};
 const APPLY_CONFIG_ROUTE: &str = "/config";
 
 /// How long the handler waits for this node to write the new configuration to `kat-state.json`.
-const RECORD_TIMEOUT: Duration = Duration::from_secs(3);
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const STATE_FILE_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
+const STATE_FILE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The request that `kat-agent config apply` sends to the local node.
 #[derive(Debug, Serialize, Deserialize)]
-struct Request {
+struct ApplyConfigRequest {
     wanted: DesiredFields,
     /// Whether to report the changes without applying them.
     is_dry_run: bool,
@@ -61,20 +61,20 @@ pub async fn apply_config(
     // Standard input and pipes can be read only once.
     let config = file.or_else(|| inputs.config.clone());
     let config = config.filter(|it| matches!(it, ConfigSource::File(path) if path.is_file()));
-    let request = Request { wanted: parsed.wanted(), is_dry_run };
+    let request = ApplyConfigRequest { wanted: parsed.wanted(), is_dry_run };
     place::local_node(Inputs { config, ..inputs })?.post(APPLY_CONFIG_ROUTE, &request).await
 }
 
 /// Returns the admin socket route of `kat-agent config apply`.
 pub(super) fn routes() -> Router<NodeContext> {
-    Router::new().route(APPLY_CONFIG_ROUTE, post(apply))
+    Router::new().route(APPLY_CONFIG_ROUTE, post(handle_apply_config))
 }
 
-async fn apply(
+async fn handle_apply_config(
     State(local): State<NodeContext>,
-    Json(Request { wanted, is_dry_run }): Json<Request>,
+    Json(ApplyConfigRequest { wanted, is_dry_run }): Json<ApplyConfigRequest>,
 ) -> Result<Json<Changes>, ErrorResponse> {
-    let record = local.record()?;
+    let record = local.read_record()?;
     if wanted.cluster != record.cluster_name {
         let (theirs, ours) = (&wanted.cluster, &record.cluster_name);
         let what = format!("the file is for cluster \"{theirs}\", not for \"{ours}\"");
@@ -92,12 +92,12 @@ async fn apply(
             return Ok(Json(changes));
         }
         let json = spec.cluster_json();
-        let value = keys::with_uid(&json, &record.uid);
+        let value = keys::config_with_uid(&json, &record.uid);
         if keys::replace_config(&*local.state, &value, version).await.map_err(failed)? {
             // Wait for `kat-state.json`, because `config print` reads that file.
-            let deadline = Instant::now() + RECORD_TIMEOUT;
-            while local.record()?.newest_config() != json && Instant::now() < deadline {
-                sleep(POLL_INTERVAL).await;
+            let deadline = Instant::now() + STATE_FILE_WAIT_TIMEOUT;
+            while local.read_record()?.newest_config() != json && Instant::now() < deadline {
+                sleep(STATE_FILE_POLL_INTERVAL).await;
             }
             return Ok(Json(changes));
         }
@@ -109,7 +109,8 @@ fn rejection_reason(local: &NodeContext, field: &str, to: &Value) -> Option<Stri
     let reader = local.replica.reader();
     match field {
         "storeQuotaMiB" => {
-            let (quota, size) = (quota(to.as_u64()?, &local.paths.data_dir), reader.sizes().in_use);
+            let (quota, size) =
+                (store_quota_bytes(to.as_u64()?, &local.paths.data_dir), reader.sizes().in_use);
             let used = units::size(size.unsigned_abs());
             (quota <= size).then(|| format!("the store is larger than that: it has {used}"))
         }

@@ -24,10 +24,10 @@ use kat_state::{Compare, Error, EtcdStore, KV, LEADER_ELECTION, Op, StateStore a
 const LEASE_ID_PREFIX: u64 = 0x6b_6174;
 
 /// The maximum number of waiting candidates' keys that one transaction deletes.
-const DELETED_KEYS_MAX: usize = 100;
+const DELETIONS_PER_TXN_MAX: usize = 100;
 
 /// How long the KAT Leader may take to resign before its node is removed.
-const RESIGN_WITHIN: Duration = Duration::from_secs(1);
+const RESIGN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The 24-bit id of the agent (the kat process on a node) that owns a key of the KAT Leader
 /// election.
@@ -35,22 +35,22 @@ const RESIGN_WITHIN: Duration = Duration::from_secs(1);
 pub(super) struct AgentId(u64);
 
 impl AgentId {
-    pub(super) fn of_agent(member: Option<&Replica>) -> AgentId {
-        AgentId::of_id(member.map_or_else(random, |it| it.identity().member.0))
+    pub(super) fn from_member_or_random(member: Option<&Replica>) -> AgentId {
+        AgentId::from_low_bits(member.map_or_else(random_u64, |it| it.identity().member.0))
     }
 
     /// Returns the owner of an election key; `None` for a key of another program, or of an agent
     /// before 0.5.0.
-    pub(super) fn of_key(key: &str) -> Option<AgentId> {
+    pub(super) fn from_election_key(key: &str) -> Option<AgentId> {
         let lease = u64::from_str_radix(key.rsplit('/').next()?, 16).ok()?;
-        (lease >> 40 == LEASE_ID_PREFIX).then(|| AgentId::of_id(lease >> 16))
+        (lease >> 40 == LEASE_ID_PREFIX).then(|| AgentId::from_low_bits(lease >> 16))
     }
 
-    pub(super) fn first_lease(self) -> LeaseId {
-        LeaseId(((LEASE_ID_PREFIX << 40) | (self.0 << 16) | (random() & 0xffff)).cast_signed())
+    pub(super) fn first_lease_id(self) -> LeaseId {
+        LeaseId(((LEASE_ID_PREFIX << 40) | (self.0 << 16) | (random_u64() & 0xffff)).cast_signed())
     }
 
-    fn of_id(id: u64) -> AgentId {
+    fn from_low_bits(id: u64) -> AgentId {
         AgentId(id & 0xff_ffff)
     }
 }
@@ -62,13 +62,13 @@ impl std::fmt::Display for AgentId {
     }
 }
 
-fn random() -> u64 {
+fn random_u64() -> u64 {
     getrandom::u64().expect("the system has random numbers")
 }
 
 /// Lists the keys of the KAT Leader election. It reads through `EtcdStore::view`, which skips keys
 /// that are not UTF-8.
-async fn list(store: &EtcdStore) -> Result<Vec<KV>, Error> {
+async fn list_election_keys(store: &EtcdStore) -> Result<Vec<KV>, Error> {
     Ok(store.view(&format!("{LEADER_ELECTION}/")).await?.list()?.items)
 }
 
@@ -77,27 +77,28 @@ async fn list(store: &EtcdStore) -> Result<Vec<KV>, Error> {
 ///
 /// The agents queued after a stale key may have crashed too, so the same transaction deletes their
 /// keys. None of them can lead while the stale key exists, and a live agent campaigns again.
-pub(super) async fn remove_stale(
+pub(super) async fn remove_stale_keys(
     store: &EtcdStore,
     (member, node): (&Replica, &str),
     held: Option<ElectionKey>,
 ) -> Result<(), Error> {
-    let (all, own) = (list(store).await?, Some(AgentId::of_agent(Some(member))));
+    let (all, own) =
+        (list_election_keys(store).await?, Some(AgentId::from_member_or_random(Some(member))));
     let is_own = |kv: &&KV| {
         let is_held = |it: &ElectionKey| it.key == kv.key && it.create_revision == kv.version.0;
         held.as_ref().is_some_and(is_held)
-            || AgentId::of_key(&kv.key) == own && kv.value == node.as_bytes()
+            || AgentId::from_election_key(&kv.key) == own && kv.value == node.as_bytes()
     };
     let leader = store.election(LEADER_ELECTION).leader().await?;
     for stale in all.iter().filter(is_own) {
         // Only a leader's key is ever written twice. During an alarm, no agent gets a new lease.
         let waits = |kv: &&KV| {
             stale.version < kv.version
-                && AgentId::of_key(&kv.key).is_some()
+                && AgentId::from_election_key(&kv.key).is_some()
                 && leader.as_ref().is_some_and(|it| it.key != kv.key)
                 && member.reader().alarms().is_empty()
         };
-        let keys = all.iter().filter(waits).take(DELETED_KEYS_MAX).chain([stale]);
+        let keys = all.iter().filter(waits).take(DELETIONS_PER_TXN_MAX).chain([stale]);
         let deletions = Vec::from_iter(keys.map(|kv| Op::delete(&kv.key)));
         let exists = Compare { key: stale.key.clone(), expected_version: stale.version };
         if store.do_transaction(&[exists], &deletions, &[]).await?.committed {
@@ -110,14 +111,15 @@ pub(super) async fn remove_stale(
 
 /// Ends the leadership or the candidacy of a node that is about to be removed. After its removal
 /// the node cannot resign, and the election would wait until its lease expires.
-pub(super) async fn withdraw(local: &NodeContext, member: &Member) {
+pub(super) async fn withdraw_from_election(local: &NodeContext, member: &Member) {
     let (store, node) = (&*local.state, member.name.as_str());
     let is_its = |kv: &KV| {
         kv.value == node.as_bytes()
-            && AgentId::of_key(&kv.key).is_none_or(|it| it == AgentId::of_id(member.id))
+            && AgentId::from_election_key(&kv.key)
+                .is_none_or(|it| it == AgentId::from_low_bits(member.id))
     };
     let withdrawn = async {
-        for KV { key, .. } in list(store).await?.into_iter().filter(is_its) {
+        for KV { key, .. } in list_election_keys(store).await?.into_iter().filter(is_its) {
             let leader = store.election(LEADER_ELECTION).leader().await?;
             if let Some(other) = leader.filter(|leader| leader.key != key) {
                 let leads = Compare { key: other.key, expected_version: other.create_revision };
@@ -125,7 +127,7 @@ pub(super) async fn withdraw(local: &NodeContext, member: &Member) {
                     continue;
                 }
             }
-            timeout(RESIGN_WITHIN, ask_to_resign(local, &key)).await.ok();
+            timeout(RESIGN_TIMEOUT, ask_to_resign(local, &key)).await.ok();
             store.delete(&key).await?;
         }
         Ok::<_, Error>(())
@@ -152,10 +154,10 @@ mod tests {
 
     #[test]
     fn a_key_names_its_agent() {
-        for owner in [0, 1, u64::MAX].map(AgentId::of_id) {
-            let key = format!("{LEADER_ELECTION}/{}", owner.first_lease());
-            assert_eq!(AgentId::of_key(&key), Some(owner));
+        for owner in [0, 1, u64::MAX].map(AgentId::from_low_bits) {
+            let key = format!("{LEADER_ELECTION}/{}", owner.first_lease_id());
+            assert_eq!(AgentId::from_election_key(&key), Some(owner));
         }
-        assert_eq!(AgentId::of_key("/kat/leader_election/694d9b3e8a7c1f05"), None);
+        assert_eq!(AgentId::from_election_key("/kat/leader_election/694d9b3e8a7c1f05"), None);
     }
 }

@@ -14,16 +14,18 @@ use tokio::time::{MissedTickBehavior, interval};
 use crate::context::node::NodeContext;
 use crate::data_dir::copy;
 use crate::data_dir::paths::Paths;
-use crate::data_dir::state_file::{DataDirContents, NodeRecord, State, inspect};
-use crate::pki::{NODE_DNS_NAME, NodeTls, Pki, Subject, log_failure, retire};
+use crate::data_dir::state_file::{DataDirContents, NodeRecord, NodeState, inspect_data_dir};
+use crate::pki::{
+    CertificateSubject, NODE_DNS_NAME, NodeTls, Pki, log_renewal_failure, retire_pki_files,
+};
 use kat_server::config::Config;
 use kat_server::errors::Report;
 
 /// How often a running node checks whether its certificate is due for renewal.
-const CHECK_EVERY: Duration = Duration::from_secs(60);
+const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Returns the subject of this node's certificate: its name, host names, addresses and lifetime.
-pub(super) fn subject(config: &Config) -> Subject {
+pub(super) fn node_subject(config: &Config) -> CertificateSubject {
     let local = ["localhost", "127.0.0.1", "::1", NODE_DNS_NAME].map(str::to_owned);
     let own = [config.node_name.clone(), config.address.host.clone()];
     let mut hosts: Vec<String> = local.into_iter().chain(own).collect();
@@ -37,32 +39,41 @@ pub(super) fn subject(config: &Config) -> Subject {
     }
     hosts.sort_unstable();
     hosts.dedup();
-    Subject { name: config.node_name.clone(), hosts, days: config.spec.cert_lifetime_days }
+    CertificateSubject {
+        name: config.node_name.clone(),
+        hosts,
+        days: config.spec.cert_lifetime_days,
+    }
 }
 
 /// Returns whether [`prepare`] would only read files, and write none.
-pub(super) fn are_prepared(config: &Config, paths: &Paths) -> bool {
-    Pki::is_prepared(&paths.pki_dir, &subject(config))
+pub(super) fn are_up_to_date(config: &Config, paths: &Paths) -> bool {
+    Pki::is_up_to_date(&paths.pki_dir, &node_subject(config))
 }
 
 /// Creates or renews the node's certificates, and loads them. Logs a failure and returns `None`.
-pub(super) fn prepare(config: &Config, paths: &Paths, record: &NodeRecord) -> Option<NodeTls> {
+pub(super) fn prepare_node_tls(
+    config: &Config,
+    paths: &Paths,
+    record: &NodeRecord,
+) -> Option<NodeTls> {
     // Other members would not accept the certificates of another CA.
     let is_alone = record.members <= 1;
-    let pki = Pki::prepare(&paths.pki_dir, &record.cluster_name, &subject(config), is_alone);
+    let pki =
+        Pki::create_or_renew(&paths.pki_dir, &record.cluster_name, &node_subject(config), is_alone);
     let load = |pki: Pki| {
         let expires = pki.not_after().to_string();
         tracing::debug!(event = "certificate_loaded", expires, "loaded the certificates");
-        pki.tls()
+        pki.load_tls()
     };
-    pki.and_then(load).inspect_err(log_failure).ok()
+    pki.and_then(load).inspect_err(log_renewal_failure).ok()
 }
 
 /// Renews the certificates when they are due, checking periodically and on SIGHUP. Never returns.
 pub(super) async fn run_renewals(local: NodeContext) {
     // If this fails, the signal is ignored: `StopSignal::listen` has installed a handler.
     let Ok(mut hangups) = signal(SignalKind::hangup()) else { return };
-    let mut ticks = interval(CHECK_EVERY);
+    let mut ticks = interval(RENEWAL_CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut has_failed = false;
     loop {
@@ -70,7 +81,7 @@ pub(super) async fn run_renewals(local: NodeContext) {
             _ = ticks.tick() => {}
             _ = hangups.recv() => {}
         }
-        let renewed = local.access.renew(&subject(&local.location.config()));
+        let renewed = local.access.renew_if_due(&node_subject(&local.location.current_config()));
         let failure = match &renewed {
             Err(Report { what, fix, .. }) => Some((what.clone(), fix.clone())),
             Ok(()) if local.access.has_tls => None,
@@ -80,22 +91,22 @@ pub(super) async fn run_renewals(local: NodeContext) {
             }
         };
         local.memory.update(|findings| findings.authority.failure = failure);
-        publish_facts(&local);
+        update_expiry_status(&local);
         if let Err(why) = &renewed
             && !has_failed
         {
-            log_failure(why);
+            log_renewal_failure(why);
         }
         has_failed = renewed.is_err();
     }
 }
 
 /// Publishes the expiry times of the node and CA certificates to the status and to Prometheus.
-pub(super) fn publish_facts(local: &NodeContext) {
+pub(super) fn update_expiry_status(local: &NodeContext) {
     let Ok(pki) = Pki::open(&local.paths.pki_dir) else { return };
     let (end, authority_end) = (pki.not_after(), pki.ca().facts.not_after);
-    let is_renewed = local.access.has_renewed(&pki);
-    let is_rotating = local.access.ledger().open_rotation().is_some();
+    let is_renewed = local.access.has_renewed_ca(&pki);
+    let is_rotating = local.access.ledger().active_rotation().is_some();
     local.memory.update(|findings| {
         findings.certificate_ends = Some(end);
         findings.authority.ends = Timestamp::from_second(authority_end).ok();
@@ -106,19 +117,19 @@ pub(super) fn publish_facts(local: &NodeContext) {
 
 /// Moves the keys and certificates of a removed node into a subdirectory. They are not deleted,
 /// because the removal may be a mistake, and they may be the last copy of the CA.
-pub(super) fn set_aside_if_removed(paths: &Paths) {
+pub(super) fn retire_keys_if_removed(paths: &Paths) {
     let is_removed = |found| match found {
         // Keys outside the data directory may serve the member that has replaced this one.
         DataDirContents::Node(node) => {
-            node.state == State::Removed && !copy::pki_belongs_to_successor(paths, &node)
+            node.state == NodeState::Removed && !copy::pki_belongs_to_successor(paths, &node)
         }
         _ => false,
     };
-    if !inspect(&paths.data_dir).is_ok_and(is_removed) || !paths.pki_dir.exists() {
+    if !inspect_data_dir(&paths.data_dir).is_ok_and(is_removed) || !paths.pki_dir.exists() {
         return;
     }
     let hint = "delete that directory when the removal is final: it may hold the key of the CA";
-    match retire(&paths.pki_dir) {
+    match retire_pki_files(&paths.pki_dir) {
         Ok(None) => {}
         Ok(Some(kept)) => {
             let path = kept.display().to_string();

@@ -32,11 +32,11 @@ use kat_state::{Error, EtcdStore, Leader, Leadership, LostReason, Revision, Stat
 const CAMPAIGN_DELAY: Duration = Duration::from_secs(1);
 
 /// How long a KAT Leader that shuts down waits for the store to confirm its resignation.
-const RESIGN_WITHIN: Duration = Duration::from_secs(3);
+const RESIGN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The role of this node in the KAT Leader election, which is separate from raft's election.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Role {
+pub(super) enum ElectionRole {
     /// The leader is not known.
     Unknown,
     /// This node is the KAT Leader, and holds the given election key.
@@ -50,7 +50,7 @@ pub(super) struct Election {
     store: Arc<dyn StateStore>,
     tasks: JoinSet<()>,
     leaving: CancellationToken,
-    role: watch::Receiver<Role>,
+    role: watch::Receiver<ElectionRole>,
 }
 
 impl Election {
@@ -63,10 +63,10 @@ impl Election {
         node: &str,
         ttl_seconds: i64,
     ) -> Election {
-        let owner = AgentId::of_agent(member.as_ref());
-        store.number_leases(owner.first_lease());
+        let owner = AgentId::from_member_or_random(member.as_ref());
+        store.number_leases(owner.first_lease_id());
         let leaving = CancellationToken::new();
-        let (role_sender, role) = watch::channel(Role::Unknown);
+        let (role_sender, role) = watch::channel(ElectionRole::Unknown);
         let candidate = Candidate {
             store: store.clone(),
             member,
@@ -79,13 +79,13 @@ impl Election {
         let candidate = Arc::new(candidate);
         let mut tasks = JoinSet::new();
         let observer = candidate.clone();
-        tasks.spawn(boxed(async move { observer.observe().await }));
+        tasks.spawn(boxed(async move { observer.observe_leader().await }));
         tasks.spawn(boxed(async move { candidate.campaign().await }));
         Election { store, tasks, leaving, role }
     }
 
     /// Returns a receiver for the node's current role in the election.
-    pub(super) fn role(&self) -> watch::Receiver<Role> {
+    pub(super) fn role_receiver(&self) -> watch::Receiver<ElectionRole> {
         self.role.clone()
     }
 
@@ -93,7 +93,7 @@ impl Election {
     /// node's shutdown, so that another node can become the KAT Leader.
     pub(super) async fn shut_down(mut self) {
         let step = "1/4";
-        let leads = matches!(*self.role.borrow(), Role::Leader(_));
+        let leads = matches!(*self.role.borrow(), ElectionRole::Leader(_));
         if leads {
             tracing::info!(event = "shutdown", step, "Shutting down: resigning as KAT Leader");
         } else {
@@ -104,7 +104,7 @@ impl Election {
             let resigned = self.store.resign().await;
             resigned.and(self.store.close().await)
         };
-        match timeout(if leads { RESIGN_WITHIN } else { CAMPAIGN_DELAY }, resigned).await {
+        match timeout(if leads { RESIGN_TIMEOUT } else { CAMPAIGN_DELAY }, resigned).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::warn!(%error, "the lease is left to expire"),
             Err(_) => tracing::warn!("the store does not answer; the lease is left to expire"),
@@ -124,7 +124,7 @@ struct Candidate {
     node: String,
     ttl_seconds: i64,
     leaving: CancellationToken,
-    role: watch::Sender<Role>,
+    role: watch::Sender<ElectionRole>,
 }
 
 impl Candidate {
@@ -156,11 +156,13 @@ impl Candidate {
         self.on_elected(leadership);
         tokio::select! {
             biased;
-            () = leadership.lost.cancelled() => return self.on_lost(leadership.lost_reason()),
+            () = leadership.lost.cancelled() => {
+                return self.on_leadership_lost(leadership.lost_reason());
+            }
             () = self.wait_until_stuck() => {}
             () = self.wait_for_resign_request(leadership) => {}
         }
-        self.on_lost(Some(LostReason::Resigned));
+        self.on_leadership_lost(Some(LostReason::Resigned));
         // The other members apply the resignation, although a stuck member cannot confirm it.
         self.store.resign().await.ok();
     }
@@ -204,11 +206,11 @@ impl Candidate {
             create_revision: leadership.create_revision.0,
             since: Some(Timestamp::now()),
         };
-        self.role.send_replace(Role::Leader(held));
+        self.role.send_replace(ElectionRole::Leader(held));
     }
 
-    fn on_lost(&self, reason: Option<LostReason>) {
-        self.role.send_replace(Role::Unknown);
+    fn on_leadership_lost(&self, reason: Option<LostReason>) {
+        self.role.send_replace(ElectionRole::Unknown);
         let reason = reason.unwrap_or(LostReason::ConnectionLost);
         let (event, node, word) = ("lost_leadership", self.node.as_str(), reason.as_str());
         let (agent, text) = (self.owner.to_string(), format!("Lost KAT leadership: {reason}"));
@@ -219,14 +221,14 @@ impl Candidate {
         }
     }
 
-    async fn observe(&self) {
+    async fn observe_leader(&self) {
         let mut last = None;
         loop {
             match self.store.observe().await {
                 Ok(mut leaders) => {
                     while let Some(Ok(leader)) = leaders.next().await {
                         if leader != last && !self.leaving.is_cancelled() {
-                            self.on_leader(leader.as_ref());
+                            self.on_leader_changed(leader.as_ref());
                             last = leader;
                         }
                     }
@@ -243,16 +245,16 @@ impl Candidate {
 
     /// Handles a change of the KAT Leader to another node. `on_elected` handles this node's own
     /// win.
-    fn on_leader(&self, leader: Option<&Leader>) {
+    fn on_leader_changed(&self, leader: Option<&Leader>) {
         let Some(Leader { id, key, .. }) = leader else {
             return tracing::debug!("there is no leader");
         };
-        if *id == self.node && AgentId::of_key(key) == Some(self.owner) {
+        if *id == self.node && AgentId::from_election_key(key) == Some(self.owner) {
             return tracing::debug!("the leader has this node's key");
         }
         // Two agents on one machine have the same name.
         let (event, agent) = ("observing_leader", self.owner.to_string());
-        let leader_agent = AgentId::of_key(key).map(|owner| owner.to_string());
+        let leader_agent = AgentId::from_election_key(key).map(|owner| owner.to_string());
         tracing::info!(
             event,
             scope = "kat",
@@ -263,9 +265,9 @@ impl Candidate {
             "observing leader {id}"
         );
         self.role.send_if_modified(|role| match role {
-            Role::Leader(_) => false,
+            ElectionRole::Leader(_) => false,
             _ => {
-                *role = Role::Observer(id.clone());
+                *role = ElectionRole::Observer(id.clone());
                 true
             }
         });

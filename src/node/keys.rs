@@ -19,21 +19,21 @@ use kat_server::config::StoredConfig;
 use kat_state::{Compare, Error, KV, Op, OpResult, StateStore};
 
 /// The common prefix of the cluster's UID, name and configuration keys.
-const PREFIX: &str = "/kat/config/";
+const CLUSTER_KEYS_PREFIX: &str = "/kat/config/";
 
-pub(super) const CLUSTER_UID: &str = "/kat/config/cluster_uid";
-pub(super) const CLUSTER_NAME: &str = "/kat/config/cluster_name";
-pub(super) const CLUSTER_CONFIG: &str = "/kat/config/cluster_config";
+pub(super) const CLUSTER_UID_KEY: &str = "/kat/config/cluster_uid";
+pub(super) const CLUSTER_NAME_KEY: &str = "/kat/config/cluster_name";
+pub(super) const CLUSTER_CONFIG_KEY: &str = "/kat/config/cluster_config";
 
 /// The field of the stored configuration that holds the cluster UID. Releases up to 0.4.0 ignore
 /// it.
 const UID_FIELD: &str = "clusterUID";
 /// How long to wait before accepting a changed configuration that has no UID field. If a mirror
 /// copied it from another cluster, that cluster's UID key arrives within this time.
-const MIRROR_DELAY: Duration = Duration::from_secs(1);
+const MIRRORED_UID_WAIT: Duration = Duration::from_secs(1);
 
 /// The maximum number of attempts for a transaction whose response may have been lost.
-const ATTEMPTS_MAX: u32 = 5;
+const TXN_ATTEMPTS_MAX: u32 = 5;
 
 /// The cluster's UID, name and configuration, as stored under `/kat/config/`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,21 +43,22 @@ pub(super) struct ClusterKeys {
 }
 
 /// The delay before the cluster's keys are read again when they cannot be watched.
-const RETRY_AFTER: Duration = Duration::from_secs(5);
+const WATCH_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Reads the cluster's UID, name and configuration; `None` if the store has no UID.
 pub(super) async fn read(store: &dyn StateStore) -> Result<Option<ClusterKeys>, Error> {
-    let ([uid, name, config], _) = get_all(store).await?;
+    let ([uid, name, config], _) = get_raw_cluster_keys(store).await?;
     let stored = StoredConfig {
-        name: name.as_ref().map(text).unwrap_or_default(),
-        cluster_json: config.map_or_else(|| "{}".to_owned(), |it| without_uid(&text(&it)).0),
+        name: name.as_ref().map(value_text).unwrap_or_default(),
+        cluster_json: config
+            .map_or_else(|| "{}".to_owned(), |it| split_config_and_uid(&value_text(&it)).0),
     };
-    Ok(uid.map(|uid| ClusterKeys { uid: text(&uid), stored }))
+    Ok(uid.map(|uid| ClusterKeys { uid: value_text(&uid), stored }))
 }
 
 /// Returns a JSON configuration with the cluster UID added as a field, as it is written to the
 /// store.
-pub(super) fn with_uid(json: &str, uid: &str) -> String {
+pub(super) fn config_with_uid(json: &str, uid: &str) -> String {
     let Ok(mut fields) = serde_json::from_str::<Map<String, Value>>(json) else {
         return json.to_owned();
     };
@@ -66,7 +67,7 @@ pub(super) fn with_uid(json: &str, uid: &str) -> String {
 }
 
 /// Splits a stored value into the JSON configuration and its cluster UID field, if it has one.
-pub(super) fn without_uid(value: &str) -> (String, Option<Value>) {
+pub(super) fn split_config_and_uid(value: &str) -> (String, Option<Value>) {
     let mut fields = serde_json::from_str::<Map<String, Value>>(value).unwrap_or_default();
     match fields.remove(UID_FIELD) {
         Some(uid) => (Value::Object(fields).to_string(), Some(uid)),
@@ -74,13 +75,15 @@ pub(super) fn without_uid(value: &str) -> (String, Option<Value>) {
     }
 }
 
-fn text(kv: &KV) -> String {
+fn value_text(kv: &KV) -> String {
     String::from_utf8_lossy(&kv.value).into_owned()
 }
 
 /// Reads the UID, name and configuration keys, and returns them with the revision of the read.
-async fn get_all(store: &dyn StateStore) -> Result<([Option<KV>; 3], Revision), Error> {
-    let gets = [CLUSTER_UID, CLUSTER_NAME, CLUSTER_CONFIG].map(Op::get);
+async fn get_raw_cluster_keys(
+    store: &dyn StateStore,
+) -> Result<([Option<KV>; 3], Revision), Error> {
+    let gets = [CLUSTER_UID_KEY, CLUSTER_NAME_KEY, CLUSTER_CONFIG_KEY].map(Op::get);
     let done = store.do_transaction(&[], &gets, &[]).await?;
     let mut found = done.results.into_iter().map(|result| match result {
         OpResult::Get(found) => found,
@@ -94,8 +97,8 @@ async fn get_all(store: &dyn StateStore) -> Result<([Option<KV>; 3], Revision), 
 pub(super) async fn read_config(
     store: &dyn StateStore,
 ) -> Result<Option<(String, Revision)>, Error> {
-    let ([_, _, config], _) = get_all(store).await?;
-    Ok(config.map(|config| (without_uid(&text(&config)).0, config.version)))
+    let ([_, _, config], _) = get_raw_cluster_keys(store).await?;
+    Ok(config.map(|config| (split_config_and_uid(&value_text(&config)).0, config.version)))
 }
 
 /// Replaces the stored configuration if its key still has `expected_version`. Returns whether it
@@ -105,15 +108,15 @@ pub(super) async fn replace_config(
     value: &str,
     expected_version: Revision,
 ) -> Result<bool, Error> {
-    let checks = [Compare { key: CLUSTER_CONFIG.to_owned(), expected_version }];
-    let puts = [Op::put(CLUSTER_CONFIG, value)];
+    let checks = [Compare { key: CLUSTER_CONFIG_KEY.to_owned(), expected_version }];
+    let puts = [Op::put(CLUSTER_CONFIG_KEY, value)];
     Ok(store.do_transaction(&checks, &puts, &[]).await?.committed)
 }
 
 /// Rewrites deleted cluster keys from the node's `copy`. The KAT Leader also reverts a changed UID
 /// or name, and overwrites another cluster's configuration with `newest`, the last one known to
 /// this node. Returns the configuration to use, and the revision at which the keys were read.
-pub(super) async fn restore(
+pub(super) async fn repair_cluster_keys(
     store: &dyn StateStore,
     copy: &ClusterKeys,
     newest: &str,
@@ -122,12 +125,13 @@ pub(super) async fn restore(
     let ClusterKeys { uid, stored: StoredConfig { name, cluster_json } } = copy;
     let mut has_waited = false;
     loop {
-        let (found, revision) = get_all(store).await?;
-        let (mut config, named) =
-            found[2].as_ref().map_or((cluster_json.clone(), None), |it| without_uid(&text(it)));
+        let (found, revision) = get_raw_cluster_keys(store).await?;
+        let (mut config, named) = found[2]
+            .as_ref()
+            .map_or((cluster_json.clone(), None), |it| split_config_and_uid(&value_text(it)));
         let is_new = found[2].is_some() && named.is_none() && config != newest;
         if is_new && !std::mem::replace(&mut has_waited, true) {
-            sleep(MIRROR_DELAY).await;
+            sleep(MIRRORED_UID_WAIT).await;
             continue;
         }
         let has_other_uid = found[0].as_ref().is_some_and(|it| it.value != uid.as_bytes());
@@ -136,11 +140,12 @@ pub(super) async fn restore(
             newest.clone_into(&mut config);
         }
         let kept = found[2].as_ref().filter(|_| !is_foreign);
-        let stored = kept.map_or_else(|| with_uid(&config, uid), text);
-        let wanted = [(CLUSTER_UID, uid), (CLUSTER_NAME, name), (CLUSTER_CONFIG, &stored)];
+        let stored = kept.map_or_else(|| config_with_uid(&config, uid), value_text);
+        let wanted =
+            [(CLUSTER_UID_KEY, uid), (CLUSTER_NAME_KEY, name), (CLUSTER_CONFIG_KEY, &stored)];
         let (mut checks, mut puts) = (Vec::new(), Vec::new());
         for ((key, value), found) in wanted.into_iter().zip(&found) {
-            if !found.as_ref().is_some_and(|kv| !is_leader || text(kv) == *value) {
+            if !found.as_ref().is_some_and(|kv| !is_leader || value_text(kv) == *value) {
                 let expected_version = found.as_ref().map_or(Revision(0), |kv| kv.version);
                 checks.push(Compare { key: key.to_owned(), expected_version });
                 puts.push(Op::put(key, value.as_str()));
@@ -160,30 +165,30 @@ pub(super) async fn restore(
 
 /// Waits until a key under `/kat/config/` may have changed after the revision `since`. If `since`
 /// is `None` or the watch fails, returns after a delay.
-pub(super) async fn changed(store: &dyn StateStore, since: Option<Revision>) {
-    let Some(since) = since else { return sleep(RETRY_AFTER).await };
-    let event = match store.watch_prefix(PREFIX, Revision(since.0 + 1)).await {
+pub(super) async fn wait_for_change(store: &dyn StateStore, since: Option<Revision>) {
+    let Some(since) = since else { return sleep(WATCH_RETRY_DELAY).await };
+    let event = match store.watch_prefix(CLUSTER_KEYS_PREFIX, Revision(since.0 + 1)).await {
         Ok(mut events) => events.next().await,
         Err(error) => Some(Err(error)),
     };
     if !matches!(event, Some(Ok(_))) {
         tracing::debug!(?event, "cannot watch the cluster's keys");
-        sleep(RETRY_AFTER).await;
+        sleep(WATCH_RETRY_DELAY).await;
     }
 }
 
 /// Writes the cluster's UID, name and configuration, unless the store has a UID already. Returns
 /// the values that are in the store afterwards.
-pub(super) async fn create(
+pub(super) async fn create_if_absent(
     store: &dyn StateStore,
     cluster: &ClusterKeys,
 ) -> Result<ClusterKeys, Error> {
-    let checks = [Compare { key: CLUSTER_UID.into(), expected_version: Revision(0) }];
+    let checks = [Compare { key: CLUSTER_UID_KEY.into(), expected_version: Revision(0) }];
     let ClusterKeys { uid, stored } = cluster;
     let puts = [
-        Op::put(CLUSTER_UID, uid.as_str()),
-        Op::put(CLUSTER_NAME, stored.name.as_str()),
-        Op::put(CLUSTER_CONFIG, with_uid(&stored.cluster_json, uid)),
+        Op::put(CLUSTER_UID_KEY, uid.as_str()),
+        Op::put(CLUSTER_NAME_KEY, stored.name.as_str()),
+        Op::put(CLUSTER_CONFIG_KEY, config_with_uid(&stored.cluster_json, uid)),
     ];
     let mut attempt = 1;
     loop {
@@ -195,12 +200,12 @@ pub(super) async fn create(
         match done {
             Ok(Some(found)) => {
                 if found.uid == *uid {
-                    log_created(&found);
+                    log_keys_created(&found);
                 }
                 return Ok(found);
             }
             Ok(None) => {}
-            Err(error) if error.is_unavailable() && attempt < ATTEMPTS_MAX => {
+            Err(error) if error.is_unavailable() && attempt < TXN_ATTEMPTS_MAX => {
                 tracing::debug!(%error, attempt, "storing the cluster's keys again");
             }
             Err(error) => return Err(error),
@@ -209,16 +214,16 @@ pub(super) async fn create(
     }
 }
 
-fn log_created(cluster: &ClusterKeys) {
+fn log_keys_created(cluster: &ClusterKeys) {
     let uid = cluster.uid.as_str();
-    tracing::info!(event = "cluster_uid", key = CLUSTER_UID, uid, "Cluster UID stored");
-    let key = CLUSTER_CONFIG;
+    tracing::info!(event = "cluster_uid", key = CLUSTER_UID_KEY, uid, "Cluster UID stored");
+    let key = CLUSTER_CONFIG_KEY;
     tracing::info!(event = "cluster_config", key, "Cluster configuration stored");
 }
 
 /// Logs that the configuration in the store is not used, and what the operator can do.
 pub(super) fn log_unusable_config(why: &str) {
-    let hint = format!("correct it, or delete it: etcdctl del {CLUSTER_CONFIG}");
+    let hint = format!("correct it, or delete it: etcdctl del {CLUSTER_CONFIG_KEY}");
     let event = "config_unusable";
     tracing::warn!(event, why, hint, "the stored configuration cannot be used, and is ignored");
 }

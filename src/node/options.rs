@@ -12,7 +12,10 @@ use kat_wire::api;
 /// Returns the raft and store options. The store's quota may depend on the size of the file system
 /// that holds `data_dir`.
 pub(super) fn replica_options(config: &Config, data_dir: &Path) -> replica::Options {
-    member::replica_options(&api_options(config), quota(config.spec.store_quota_mib, data_dir))
+    member::replica_options(
+        &api_options(config),
+        store_quota_bytes(config.spec.store_quota_mib, data_dir),
+    )
 }
 
 /// Returns the options of the etcd API server.
@@ -32,7 +35,7 @@ pub(super) fn api_options(config: &Config) -> api::Options {
 
 /// Converts a value of `storeQuotaMiB` to the store's quota in bytes. For 0, the quota is a share
 /// of the data directory's file system.
-pub(super) fn quota(mib: u64, data_dir: &Path) -> i64 {
+pub(super) fn store_quota_bytes(mib: u64, data_dir: &Path) -> i64 {
     let bytes = match mib {
         0 => space::default_quota(data_dir),
         mib => mib.saturating_mul(1 << 20),
@@ -41,7 +44,7 @@ pub(super) fn quota(mib: u64, data_dir: &Path) -> i64 {
 }
 
 /// Returns how much key history automatic compaction keeps, from `storeCompactionHours`.
-pub(super) fn history(spec: &Spec) -> HistoryRetention {
+pub(super) fn history_retention(spec: &Spec) -> HistoryRetention {
     match u64::from(spec.store_compaction_hours) {
         0 => HistoryRetention::All,
         hours => HistoryRetention::Period(Duration::from_secs(3600 * hours)),

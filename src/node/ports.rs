@@ -46,16 +46,19 @@ impl Ports {
     /// Binds every port of a configuration.
     pub(super) async fn bind(config: &Config) -> Result<Ports, Report> {
         check_open_files()?;
-        Ports::bind_new(config, None).await
+        Ports::bind_unbound(config, None).await
     }
 
     /// Binds the ports at a node's new address, except those that `start`, its configuration at
     /// startup, has bound already.
-    pub(super) async fn bind_moved(config: &Config, start: &Config) -> Result<Ports, Report> {
-        Ports::bind_new(config, Some(start)).await
+    pub(super) async fn bind_at_new_address(
+        config: &Config,
+        start: &Config,
+    ) -> Result<Ports, Report> {
+        Ports::bind_unbound(config, Some(start)).await
     }
 
-    async fn bind_new(config: &Config, start: Option<&Config>) -> Result<Ports, Report> {
+    async fn bind_unbound(config: &Config, start: Option<&Config>) -> Result<Ports, Report> {
         let mut bound = Vec::new();
         if let Some(start) = start {
             let urls = start.client_urls().into_iter().chain(start.peer_urls());
@@ -86,19 +89,19 @@ impl Ports {
     }
 
     /// Adds TLS to the listeners that need it. If `tls` is `None`, those listeners are closed.
-    pub(super) fn secure(self, tls: Option<&NodeTls>) -> NodeListeners {
+    pub(super) fn with_tls(self, tls: Option<&NodeTls>) -> NodeListeners {
         NodeListeners {
             member: Listeners {
-                clients: secure(self.clients, tls.map(|tls| &tls.clients)),
-                peers: secure(self.peers, tls.map(|tls| &tls.members)),
-                metrics: secure(self.metrics, None),
+                clients: add_tls(self.clients, tls.map(|tls| &tls.clients)),
+                peers: add_tls(self.peers, tls.map(|tls| &tls.members)),
+                metrics: add_tls(self.metrics, None),
             },
-            joining: secure(self.joining, tls.map(|tls| &tls.joining)),
+            joining: add_tls(self.joining, tls.map(|tls| &tls.joining)),
         }
     }
 }
 
-fn secure(ports: Vec<BoundListener>, tls: Option<&Tls>) -> Vec<Listener> {
+fn add_tls(ports: Vec<BoundListener>, tls: Option<&Tls>) -> Vec<Listener> {
     let secure = |BoundListener { listener, is_secure }| match (is_secure, tls) {
         (false, _) => Some(listener),
         (true, None) => None,
@@ -131,7 +134,7 @@ async fn bind_all(
             Ok(listener) => {
                 bound.push(BoundListener { listener: listener.into(), is_secure: *is_secure });
             }
-            Err(why) if is_absent(*address, &why) && places.len() > 1 => {
+            Err(why) if is_missing_ipv6_loopback(*address, &why) && places.len() > 1 => {
                 tracing::debug!(%address, "this machine does not have the address");
             }
             Err(why) => return Err(bind_error(*address, &why)),
@@ -150,7 +153,7 @@ fn bind_with_freebind(address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(LISTEN_BACKLOG)
 }
 
-fn is_absent(address: SocketAddr, why: &io::Error) -> bool {
+fn is_missing_ipv6_loopback(address: SocketAddr, why: &io::Error) -> bool {
     let kinds = [io::ErrorKind::AddrNotAvailable, io::ErrorKind::Unsupported];
     address.is_ipv6() && address.ip().is_loopback() && kinds.contains(&why.kind())
 }
@@ -165,7 +168,7 @@ fn bind_error(address: SocketAddr, why: &io::Error) -> Report {
         }
         io::ErrorKind::AddrInUse => {
             let port = address.port();
-            let (process, remedy) = match process_on(port) {
+            let (process, remedy) = match process_on_port(port) {
                 Some((id, name)) => {
                     (format!("process {id} ({name})"), format!("stop that process: kill {id}"))
                 }
@@ -187,7 +190,7 @@ fn bind_error(address: SocketAddr, why: &io::Error) -> Report {
 }
 
 /// Returns the id and name of the process that listens on a port, if this user may see it.
-fn process_on(port: u16) -> Option<(u32, String)> {
+fn process_on_port(port: u16) -> Option<(u32, String)> {
     let inode = ["/proc/net/tcp", "/proc/net/tcp6"].iter().find_map(|table| {
         fs::read_to_string(table).ok()?.lines().skip(1).find_map(|line| {
             let columns: Vec<&str> = line.split_whitespace().collect();

@@ -20,9 +20,9 @@ use crate::admin::ErrorResponse;
 use crate::context::facts::LogPosition;
 use crate::context::node::NodeContext;
 use crate::data_dir::lineage;
-use crate::data_dir::place::last_written;
-use crate::pki::{Pki, Subject};
-use crate::status::{UNLESS_REPLACED, reason};
+use crate::data_dir::place::newest_mtime;
+use crate::pki::{CertificateSubject, Pki};
+use crate::status::{REPLACED_CLUSTER_WARNING, reason};
 use kat_core::replica::Identity;
 use kat_core::tasks::spawn_blocking;
 use kat_proto::etcdserverpb::Member;
@@ -42,7 +42,7 @@ pub(super) const POSITION_ROUTE: &str = OPEN_TO_REVOKED;
 pub(super) const JOIN_POSITION_ROUTE: &str = "/join/position/";
 
 /// The timeout for a member's log position response. All members are queried concurrently.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const POSITION_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A member's response to the position request: its log position, and its relation to the caller's
 /// cluster.
@@ -79,7 +79,7 @@ impl PositionResponse {
     /// Returns the name of the node whose recovery or restore has replaced the caller's cluster, if
     /// this response from `member` proves that. An unrelated cluster at the member's address proves
     /// nothing.
-    pub(super) fn replacement(self, member: &Member) -> Option<String> {
+    pub(super) fn replacing_node(self, member: &Member) -> Option<String> {
         match self.cluster {
             ClusterRelation::Recovered if member.name.is_empty() => {
                 Some(member.peer_ur_ls.join(", "))
@@ -113,27 +113,28 @@ pub(super) struct PeerPosition {
 
 /// Returns the peer port route that reports this member's log position.
 pub(super) fn peer_router() -> Router<NodeContext> {
-    Router::new().route(&format!("{POSITION_ROUTE}{{cluster}}"), get(answer))
+    Router::new().route(&format!("{POSITION_ROUTE}{{cluster}}"), get(serve_log_position))
 }
 
 /// Returns the join port route that reports whether this cluster has replaced the caller's.
 pub(super) fn join_port_router() -> Router<NodeContext> {
-    Router::new().route(&format!("{JOIN_POSITION_ROUTE}{{cluster}}"), get(answer_outsider))
+    Router::new()
+        .route(&format!("{JOIN_POSITION_ROUTE}{{cluster}}"), get(serve_unauthenticated_position))
 }
 
 /// Responds to a caller without a valid certificate. The caller learns only whether this cluster
 /// has replaced the caller's cluster.
-async fn answer_outsider(
+async fn serve_unauthenticated_position(
     State(local): State<NodeContext>,
     UrlPath(asking): UrlPath<String>,
 ) -> Result<Json<PositionResponse>, ErrorResponse> {
-    let cluster = relation(&local, &asking);
+    let cluster = cluster_relation(&local, &asking);
     if cluster == ClusterRelation::Same {
         let fix = "kat-agent token create   on a member prints the command to join again";
         return Err(Kind::CERTIFICATES.report("the caller has no valid certificate", fix).into());
     }
     let data_dir = local.paths.data_dir.clone();
-    let read = spawn_blocking(move || lineage::predecessors(&data_dir));
+    let read = spawn_blocking(move || lineage::read_predecessor_ids(&data_dir));
     let predecessors = read.await.unwrap_or_default();
     let position = LogPosition::new((LogIndex(0), Term(0)), 0, None);
     Ok(Json(PositionResponse {
@@ -145,7 +146,7 @@ async fn answer_outsider(
     }))
 }
 
-fn relation(local: &NodeContext, asking: &str) -> ClusterRelation {
+fn cluster_relation(local: &NodeContext, asking: &str) -> ClusterRelation {
     let asking = ClusterId(u64::from_str_radix(asking, 16).unwrap_or_default());
     match local.replica.identity().cluster == asking {
         true => ClusterRelation::Same,
@@ -154,25 +155,26 @@ fn relation(local: &NodeContext, asking: &str) -> ClusterRelation {
     }
 }
 
-async fn answer(
+async fn serve_log_position(
     State(local): State<NodeContext>,
     UrlPath(asking): UrlPath<String>,
     revoked: Option<Extension<RevokedCertificate>>,
     uri: Uri,
 ) -> Result<Json<PositionResponse>, ErrorResponse> {
     if revoked.is_some() {
-        return answer_outsider(State(local), UrlPath(asking)).await;
+        return serve_unauthenticated_position(State(local), UrlPath(asking)).await;
     }
     let replica = &local.replica;
     let stops = || Kind::STORE.report("the store stops", "start the node again");
     let last = replica.last_log_entry().await.ok_or_else(stops)?;
     let data_dir = local.paths.data_dir.clone();
-    let read = move || (last_written(&data_dir.join(MEMBER)), lineage::predecessors(&data_dir));
+    let read =
+        move || (newest_mtime(&data_dir.join(MEMBER)), lineage::read_predecessor_ids(&data_dir));
     let (written, predecessors) = spawn_blocking(read).await.unwrap_or_default();
     let position = LogPosition::new(last, replica.reader().revision(), written);
     let member = uri.query().and_then(|id| u64::from_str_radix(id, 16).ok()).unwrap_or_default();
     let (term, index) = local.peers.promised(MemberId(member));
-    let cluster = relation(&local, &asking);
+    let cluster = cluster_relation(&local, &asking);
     let (promised, replaced_by) = ((term.0, index.0), local.memory.findings().replaced_by);
     Ok(Json(PositionResponse { cluster, position, promised, predecessors, replaced_by }))
 }
@@ -180,7 +182,7 @@ async fn answer(
 /// Queries the log positions of `members`, authenticating as this node with the keys in `pki_dir`.
 pub(super) async fn query_positions(
     own: Identity,
-    node: &Subject,
+    node: &CertificateSubject,
     pki_dir: &Path,
     members: Vec<Member>,
 ) -> Vec<PeerPosition> {
@@ -188,7 +190,7 @@ pub(super) async fn query_positions(
     // The certificate is read for each connection.
     let folder = tempdir().map_err(|why| format!("cannot create a temporary directory: {why}"));
     let client = folder.as_ref().map_err(Clone::clone).and_then(|folder| {
-        let tls = Pki::for_command(pki_dir, node, &folder.path().join("node.crt"));
+        let tls = Pki::temporary_client_tls(pki_dir, node, &folder.path().join("node.crt"));
         tls.map(AgentClient::new).map_err(|why| why.what)
     });
     join_all(members.into_iter().map(|member| query_position(&client, &page, member))).await
@@ -199,7 +201,7 @@ async fn query_position(
     page: &str,
     member: Member,
 ) -> PeerPosition {
-    let answer = timeout(ANSWER_WITHIN, request_position(client, page, &member)).await;
+    let answer = timeout(POSITION_QUERY_TIMEOUT, request_position(client, page, &member)).await;
     let answer = answer.unwrap_or_else(|_elapsed| Err("timed out".to_owned()));
     PeerPosition { member, answer }
 }
@@ -212,7 +214,7 @@ async fn request_position(
     let client = client.as_ref().map_err(Clone::clone)?;
     let mut failure = "it has no address".to_owned();
     for url in &member.peer_ur_ls {
-        match client.ask(url, page, None, ANSWER_WITHIN).await {
+        match client.ask(url, page, None, POSITION_QUERY_TIMEOUT).await {
             Ok((StatusCode::OK, body)) => return PositionResponse::parse(&body, member),
             Ok((status, _)) => failure = format!("it has no such route ({status})"),
             Err(why) => failure = reason(&why.to_string()),
@@ -286,8 +288,10 @@ impl RecoveryAdvice {
         let voters = others.iter().filter(is_voter).count() + usize::from(has_vote);
         let up = of(ClusterRelation::Same).filter(|(other, _)| is_voter(other)).count();
         let has_quorum = up + usize::from(has_vote && !is_refused) > voters / 2;
-        let newest = of(ClusterRelation::Same).max_by_key(|(_, answer)| answer.position.recency());
-        let newer = newest.filter(|(_, answer)| answer.position.recency() > position.recency());
+        let newest =
+            of(ClusterRelation::Same).max_by_key(|(_, answer)| answer.position.term_and_index());
+        let newer = newest
+            .filter(|(_, answer)| answer.position.term_and_index() > position.term_and_index());
         let name = |(other, _): (&PeerPosition, &PositionResponse)| other.name().to_owned();
         match (of(ClusterRelation::Recovered).next(), newest) {
             (Some(recovered), _) if has_quorum => RecoveryAdvice::Choose {
@@ -321,7 +325,7 @@ impl RecoveryAdvice {
                 "the cluster has not lost its quorum: it lacks only this node".to_owned(),
                 format!(
                     "{START}   starts this node\n\
-                     {UNLESS_REPLACED}\n\
+                     {REPLACED_CLUSTER_WARNING}\n\
                      if the others are given up, stop them first"
                 ),
             ),
@@ -412,7 +416,7 @@ mod tests {
         let replacement = |cluster: &str, more: &str| {
             let position = r#""position": {"term": 1, "index": 1, "revision": 1}"#;
             let body = format!(r#"{{"cluster": "{cluster}", {position}{more}}}"#);
-            PositionResponse::parse(body.as_bytes(), &member).unwrap().replacement(&member)
+            PositionResponse::parse(body.as_bytes(), &member).unwrap().replacing_node(&member)
         };
         let by = |name: &str| Some(name.to_owned());
         assert_eq!(replacement("recovered", ""), by("a"));

@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-const FILES: &[&str] = &[
+const PROTO_FILES: &[&str] = &[
     "etcd/kv.proto",
     "etcd/auth.proto",
     "etcd/rpc.proto",
@@ -17,17 +17,17 @@ const FILES: &[&str] = &[
     "kat/query.proto",
     "kat/archive.proto",
 ];
-const FOLDERS: &[&str] = &["files/etcd", "files/grpc", "files/kat"];
+const PROTO_FOLDERS: &[&str] = &["files/etcd", "files/grpc", "files/kat"];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    for folder in FOLDERS {
+    for folder in PROTO_FOLDERS {
         println!("cargo::rerun-if-changed={folder}");
     }
     // Git clones share a build directory (see `Makefile`). All crates of kat depend on this crate,
     // so a change of checkout rebuilds them all.
     println!("cargo::rerun-if-env-changed=KAT_CHECKOUT");
-    let files = Vec::from_iter(FILES.iter().map(|file| Path::new("files").join(file)));
-    let folders = Vec::from_iter(FOLDERS.iter().map(PathBuf::from));
+    let files = Vec::from_iter(PROTO_FILES.iter().map(|file| Path::new("files").join(file)));
+    let folders = Vec::from_iter(PROTO_FOLDERS.iter().map(PathBuf::from));
     tonic_prost_build::configure()
         // The API reads its methods from this descriptor set, and the JSON gateway its messages.
         .file_descriptor_set_path(Path::new(&std::env::var("OUT_DIR")?).join("descriptors.bin"))

@@ -45,7 +45,7 @@ impl Endpoint {
     /// # Errors
     /// Fails if the URL is malformed or has no port.
     pub fn parse(url: &str) -> Result<Endpoint, BadUrl> {
-        parse(url, None)
+        parse_url(url, None)
     }
 
     /// Parses a URL, and uses `port_default` if the URL has no port.
@@ -53,7 +53,7 @@ impl Endpoint {
     /// # Errors
     /// Fails if the URL is malformed.
     pub fn parse_or_port(url: &str, port_default: u16) -> Result<Endpoint, BadUrl> {
-        parse(url, Some(port_default))
+        parse_url(url, Some(port_default))
     }
 
     /// Returns the listen address; `None` for a Unix socket or a DNS name other than `localhost`.
@@ -100,7 +100,7 @@ impl fmt::Display for Endpoint {
     }
 }
 
-fn parse(url: &str, port_default: Option<u16>) -> Result<Endpoint, BadUrl> {
+fn parse_url(url: &str, port_default: Option<u16>) -> Result<Endpoint, BadUrl> {
     let (scheme, after) = url.split_once(':').ok_or(BadUrl::Scheme)?;
     let scheme = scheme.to_ascii_lowercase();
     let rest = after.strip_prefix("//");

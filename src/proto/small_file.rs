@@ -46,20 +46,20 @@ pub fn read_text(path: impl AsRef<Path>, bytes_max: u64) -> io::Result<String> {
 pub fn decode(bytes: &[u8]) -> io::Result<String> {
     let text = match bytes {
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => {
-            return Err(invalid("the file is UTF-32 text: save it as UTF-8"));
+            return Err(invalid_data_error("the file is UTF-32 text: save it as UTF-8"));
         }
         // Without a byte order mark, zero bytes in the first two characters indicate UTF-16.
         [0xff, 0xfe, ..] | [1..=0x7f, 0, 1..=0x7f, 0, ..] => utf16(bytes, u16::from_le_bytes)?,
         [0xfe, 0xff, ..] | [0, 1..=0x7f, 0, 1..=0x7f, ..] => utf16(bytes, u16::from_be_bytes)?,
-        _ => utf8(bytes)?,
+        _ => decode_utf8(bytes)?,
     };
     Ok(text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n"))
 }
 
-fn utf8(bytes: &[u8]) -> io::Result<String> {
+fn decode_utf8(bytes: &[u8]) -> io::Result<String> {
     str::from_utf8(bytes).map(str::to_owned).map_err(|error| {
         let line = bytes[..error.valid_up_to()].split(|byte| *byte == b'\n').count();
-        invalid(&format!("line {line} is not UTF-8 text: save the file as UTF-8"))
+        invalid_data_error(&format!("line {line} is not UTF-8 text: save the file as UTF-8"))
     })
 }
 
@@ -67,11 +67,13 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> io::Result<String> {
     let (pairs, rest) = bytes.as_chunks::<2>();
     let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();
     text.ok().filter(|_| rest.is_empty()).ok_or_else(|| {
-        invalid("the file begins as UTF-16 text, but is not valid UTF-16: save it as UTF-8")
+        invalid_data_error(
+            "the file begins as UTF-16 text, but is not valid UTF-16: save it as UTF-8",
+        )
     })
 }
 
-fn invalid(text: &str) -> io::Error {
+fn invalid_data_error(text: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 

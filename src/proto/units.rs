@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use jiff::fmt::friendly::SpanParser;
 
-const MINUTE: u64 = 60;
-const HOUR: u64 = 60 * MINUTE;
-const DAY: u64 = 24 * HOUR;
+const MINUTE_SECONDS: u64 = 60;
+const HOUR_SECONDS: u64 = 60 * MINUTE_SECONDS;
+const DAY_SECONDS: u64 = 24 * HOUR_SECONDS;
 
 /// The longest duration, a century. Longer ones are clamped, so that no deadline overflows.
-const DURATION_MAX: Duration = Duration::from_secs(100 * 365 * DAY);
+const DURATION_MAX: Duration = Duration::from_secs(100 * 365 * DAY_SECONDS);
 
 /// Parses the duration of any flag: `0`, or a sum of numbers with units, such as `1.5s`, `1h30m` or
 /// `2d`. A day has 24 hours.
@@ -38,11 +38,11 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
 /// Formats a duration for display: `12s`, `4m`, `9h` or `3d 4h`.
 pub fn duration(seconds: u64) -> String {
     match seconds {
-        0..MINUTE => format!("{seconds}s"),
-        MINUTE..HOUR => format!("{}m", seconds / MINUTE),
-        HOUR..DAY => format!("{}h", seconds / HOUR),
-        _ if seconds % DAY < HOUR => format!("{}d", seconds / DAY),
-        _ => format!("{}d {}h", seconds / DAY, seconds % DAY / HOUR),
+        0..MINUTE_SECONDS => format!("{seconds}s"),
+        MINUTE_SECONDS..HOUR_SECONDS => format!("{}m", seconds / MINUTE_SECONDS),
+        HOUR_SECONDS..DAY_SECONDS => format!("{}h", seconds / HOUR_SECONDS),
+        _ if seconds % DAY_SECONDS < HOUR_SECONDS => format!("{}d", seconds / DAY_SECONDS),
+        _ => format!("{}d {}h", seconds / DAY_SECONDS, seconds % DAY_SECONDS / HOUR_SECONDS),
     }
 }
 

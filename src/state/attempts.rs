@@ -1,4 +1,4 @@
-//! [`Attempts`]: retries and hedges one call across the client's endpoints.
+//! [`CallAttempts`]: retries and hedges one call across the client's endpoints.
 //!
 //! A call begins at the endpoint that answered last. The next attempt begins when an attempt fails,
 //! or when the running attempts are late, and the first response wins. An attempt is cancelled
@@ -15,14 +15,14 @@ use futures::{FutureExt as _, StreamExt as _};
 use tokio::time::{Instant, timeout_at};
 
 use crate::error::{Error, Fault, Obstacle, Result, is_stale_token};
-use crate::login::Login;
-use crate::route::{Clients, Route};
+use crate::login::SharedLogin;
+use crate::route::{EndpointClients, EndpointConnections};
 use crate::send_once::SendOnce;
-use crate::traffic::{ATTEMPT_TRAFFIC, Traffic, TrafficSample, await_losers};
+use crate::traffic::{ATTEMPT_TRAFFIC, TrafficMeter, TrafficSample, await_attempts_to_cancel};
 
 /// The most logins during one attempt of a call. Each change of a user or a role can invalidate the
 /// auth token again.
-const LOGINS_MAX: usize = 16;
+const LOGINS_PER_ATTEMPT_MAX: usize = 16;
 
 /// The shortest wait for a running attempt before the next attempt begins in parallel.
 const HEDGE_DELAY_MIN: Duration = Duration::from_millis(20);
@@ -30,7 +30,7 @@ const HEDGE_DELAY_MIN: Duration = Duration::from_millis(20);
 /// A type-erased response, so that the retry code is not compiled for each response type.
 pub(crate) type AnyResponse = Box<dyn Any + Send>;
 pub(crate) type AnyCall<'a> =
-    dyn Fn(Clients) -> BoxFuture<'a, Result<AnyResponse, etcd_client::Error>> + Sync + 'a;
+    dyn Fn(EndpointClients) -> BoxFuture<'a, Result<AnyResponse, etcd_client::Error>> + Sync + 'a;
 
 /// The retry policy of a call.
 pub(crate) enum RetryPolicy {
@@ -48,9 +48,9 @@ pub(crate) enum RetryPolicy {
 }
 
 /// The endpoints, retry policy and deadline for the attempts of one call.
-pub(crate) struct Attempts<'a> {
-    pub(crate) routes: &'a [Arc<Route>],
-    pub(crate) login: Option<&'a Arc<Login>>,
+pub(crate) struct CallAttempts<'a> {
+    pub(crate) routes: &'a [Arc<EndpointConnections>],
+    pub(crate) login: Option<&'a Arc<SharedLogin>>,
     pub(crate) kind: &'a RetryPolicy,
     pub(crate) deadline: Instant,
     pub(crate) request_timeout: Duration,
@@ -61,10 +61,10 @@ pub(crate) struct Attempts<'a> {
 /// A handle to measure the traffic of one read attempt, and to cancel the attempt.
 struct AttemptHandle {
     abort: AbortHandle,
-    traffic: Arc<Traffic>,
+    traffic: Arc<TrafficMeter>,
 }
 
-impl Attempts<'_> {
+impl CallAttempts<'_> {
     /// Runs `call` with retries and hedging, beginning at the endpoint with index `first`. Returns
     /// the result, and the index of the endpoint at which the next call should begin.
     pub(crate) async fn run(
@@ -75,7 +75,7 @@ impl Attempts<'_> {
         let (total, interval) = (self.routes.len(), self.hedge_delay());
         let (mut attempts, mut running) = (FuturesUnordered::new(), vec![0; total]);
         let (mut started, mut next, mut wants_another) = (0, first, true);
-        let (mut samples, mut failure) = (self.samples(), None::<Error>);
+        let (mut samples, mut failure) = (self.sample_traffic(), None::<Error>);
         let mut handles = Vec::new();
         let (running_max, usual) = match self.kind {
             RetryPolicy::KeepAlive => (2, Duration::ZERO),
@@ -96,12 +96,14 @@ impl Attempts<'_> {
             let ended = tokio::select! {
                 biased;
                 ended = timeout_at(due, attempts.next()) => ended,
-                () = self.cancel_losers(&handles) => timeout_at(due, attempts.next()).await,
+                () = self.cancel_slower_attempts(&handles) => {
+                    timeout_at(due, attempts.next()).await
+                }
             };
             wants_another = match ended {
                 Ok(Some((at, None))) => {
                     running[at] -= 1;
-                    (samples, due) = (self.samples(), Instant::now() + interval);
+                    (samples, due) = (self.sample_traffic(), Instant::now() + interval);
                     false
                 }
                 Ok(Some((at, Some(Err(error))))) if is_endpoint_specific(&error) => {
@@ -141,17 +143,17 @@ impl Attempts<'_> {
         samples: &mut Vec<TrafficSample>,
         interval: Duration,
     ) -> bool {
-        let before = std::mem::replace(samples, self.samples());
+        let before = std::mem::replace(samples, self.sample_traffic());
         let left = self.deadline.saturating_duration_since(Instant::now());
-        let delivers = |at: usize| samples[at].is_on_time(before[at], interval, left);
+        let delivers = |at: usize| samples[at].will_meet_deadline(before[at], interval, left);
         matches!(self.kind, RetryPolicy::Read)
             && (0..running.len()).any(|at| running[at] > 0 && delivers(at))
     }
 
     /// Waits until the responses to a read compete for bandwidth, and cancels all but the fastest.
-    async fn cancel_losers(&self, handles: &[AttemptHandle]) {
+    async fn cancel_slower_attempts(&self, handles: &[AttemptHandle]) {
         let traffic = Vec::from_iter(handles.iter().map(|handle| &*handle.traffic));
-        for loser in await_losers(&traffic, self.deadline).await {
+        for loser in await_attempts_to_cancel(&traffic, self.deadline).await {
             handles[loser].abort.abort();
         }
     }
@@ -160,11 +162,12 @@ impl Attempts<'_> {
     /// also adds a cancellation handle to `handles`.
     fn cancellable_attempt<'a>(
         &'a self,
-        route: &'a Arc<Route>,
+        route: &'a Arc<EndpointConnections>,
         call: &'a AnyCall<'_>,
         handles: &mut Vec<AttemptHandle>,
     ) -> BoxFuture<'a, Option<Result<AnyResponse>>> {
-        let ((attempt, abort), traffic) = (abortable(self.attempt(route, call)), Arc::default());
+        let ((attempt, abort), traffic) =
+            (abortable(self.attempt_with_login(route, call)), Arc::default());
         if matches!(self.kind, RetryPolicy::Read) {
             handles.push(AttemptHandle { abort, traffic: Arc::clone(&traffic) });
         }
@@ -183,29 +186,33 @@ impl Attempts<'_> {
         interval.min(self.request_timeout).max(HEDGE_DELAY_MIN)
     }
 
-    fn samples(&self) -> Vec<TrafficSample> {
+    fn sample_traffic(&self) -> Vec<TrafficSample> {
         self.routes.iter().map(|route| route.traffic.sample()).collect()
     }
 
     /// Calls one endpoint. Logs in again and retries whenever the endpoint rejects a stale token.
-    async fn attempt(&self, route: &Arc<Route>, call: &AnyCall<'_>) -> Result<AnyResponse> {
-        let Some(login) = self.login else { return self.send(route, call).await };
+    async fn attempt_with_login(
+        &self,
+        route: &Arc<EndpointConnections>,
+        call: &AnyCall<'_>,
+    ) -> Result<AnyResponse> {
+        let Some(login) = self.login else { return self.send_to_endpoint(route, call).await };
         let mut logins = 0;
         loop {
             let token =
                 timeout_at(self.deadline, login.ensure_token(&route.name, &route.auth)).await;
-            let token =
-                token.unwrap_or_else(|_| Err(Error::timed_out(&self.describe_at(route), false)))?;
-            let result = self.send(route, call).await;
+            let token = token
+                .unwrap_or_else(|_| Err(Error::timed_out(&self.describe_call_at(route), false)))?;
+            let result = self.send_to_endpoint(route, call).await;
             match &result {
-                Err(error) if is_stale_token(error) && logins < LOGINS_MAX => {
+                Err(error) if is_stale_token(error) && logins < LOGINS_PER_ATTEMPT_MAX => {
                     logins += 1;
                     login.invalidate_token(token);
                     continue;
                 }
                 // After a restore, etcd waits for the raft index in an old cluster's token.
                 Err(Error::Unavailable { why: Obstacle::TimedOut, .. }) => {
-                    login.refresh(token, &route.name, &route.auth);
+                    login.refresh_token_in_background(token, &route.name, &route.auth);
                 }
                 _ => {}
             }
@@ -213,16 +220,22 @@ impl Attempts<'_> {
         }
     }
 
-    async fn send(&self, route: &Arc<Route>, call: &AnyCall<'_>) -> Result<AnyResponse> {
+    async fn send_to_endpoint(
+        &self,
+        route: &Arc<EndpointConnections>,
+        call: &AnyCall<'_>,
+    ) -> Result<AnyResponse> {
         let sending = timeout_at(self.deadline, call(route.clients()));
         let (result, has_written) = match self.kind {
-            RetryPolicy::Write(write) => write.attempt(sending).await,
+            RetryPolicy::Write(write) => write.run_attempt(sending).await,
             _ => (sending.await, false),
         };
         let error = match result {
             Ok(Ok(response)) => return Ok(response),
-            Ok(Err(error)) => Error::from_client(&error, &self.describe_at(route), has_written),
-            Err(_) => Error::timed_out(&self.describe_at(route), has_written),
+            Ok(Err(error)) => {
+                Error::from_etcd_client_error(&error, &self.describe_call_at(route), has_written)
+            }
+            Err(_) => Error::timed_out(&self.describe_call_at(route), has_written),
         };
         if let RetryPolicy::Write(write) = self.kind
             && has_written
@@ -230,14 +243,14 @@ impl Attempts<'_> {
         {
             // After a final refusal, no attempt that is still connecting may send the write.
             if !(is_endpoint_specific(&error) || self.login.is_some() && is_stale_token(&error)) {
-                write.finish();
+                write.stop_all_attempts();
             }
-            write.allow_again();
+            write.allow_resend();
         }
         Err(error)
     }
 
-    fn describe_at(&self, route: &Route) -> String {
+    fn describe_call_at(&self, route: &EndpointConnections) -> String {
         format!("{} at {}", self.doing, route.name)
     }
 }

@@ -1,4 +1,5 @@
-//! [`Backlog`]: the unread events of a watch, within the memory that all watches of a client share.
+//! [`WatchBacklog`]: the unread events of a watch, within the memory that all watches of a client
+//! share.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,7 +22,7 @@ const CLIENT_BACKLOG_BYTES_MAX: usize = 32 << 20;
 /// The hard limit on the unread events of a client's watches, in bytes. Below it, a waiting reader
 /// gets a whole response even if its queue is full. Above it, the reader gets only one revision,
 /// because it may never read the rest.
-const OVERDRAFT_BYTES: usize = 64 << 20;
+const CLIENT_OVERDRAFT_BYTES_MAX: usize = 64 << 20;
 
 /// The memory that a watch may always use, in bytes.
 const WATCH_RESERVED_BYTES: usize = 8 << 10;
@@ -31,19 +32,19 @@ const EVENT_OVERHEAD_BYTES: usize = 2 * size_of::<WatchEvent>() + 64;
 
 /// The time within which a woken watch reader must poll again, to prove that its future was not
 /// dropped.
-const READER_TIMEOUT: Duration = Duration::from_millis(20);
+const READER_POLL_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// The queue between the task of a watch and its reader.
 #[derive(Debug)]
-pub(crate) struct Backlog {
+pub(crate) struct WatchBacklog {
     /// The total bytes of the unread events of all of the client's watches.
     client_bytes: Arc<AtomicUsize>,
-    state: Mutex<State>,
+    state: Mutex<BacklogState>,
     drained: Notify,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct BacklogState {
     events: VecDeque<WatchEvent>,
     bytes: usize,
     /// The reader's waker, if the reader has found the queue empty.
@@ -54,9 +55,9 @@ struct State {
     error: Option<Error>,
 }
 
-impl Backlog {
-    pub(crate) fn new(client_bytes: Arc<AtomicUsize>) -> Backlog {
-        Backlog { client_bytes, state: Mutex::default(), drained: Notify::new() }
+impl WatchBacklog {
+    pub(crate) fn new(client_bytes: Arc<AtomicUsize>) -> WatchBacklog {
+        WatchBacklog { client_bytes, state: Mutex::default(), drained: Notify::new() }
     }
 
     /// Adds the events of whole revisions. Returns the first revision that did not fit, if any.
@@ -66,7 +67,7 @@ impl Backlog {
             if !self.has_waiting_reader().await {
                 return Some(first);
             }
-            if OVERDRAFT_BYTES < self.client_bytes.load(Ordering::Relaxed) {
+            if CLIENT_OVERDRAFT_BYTES_MAX < self.client_bytes.load(Ordering::Relaxed) {
                 left_out = events.iter().map(|it| it.kv.version).find(|it| first < *it);
                 events.retain(|it| it.kv.version == first);
             }
@@ -87,7 +88,7 @@ impl Backlog {
         }
         let Some(reader) = self.state.lock().reader.take() else { return false };
         reader.wake();
-        timeout(READER_TIMEOUT, self.await_reader()).await.is_ok()
+        timeout(READER_POLL_TIMEOUT, self.wait_until_drained()).await.is_ok()
     }
 
     fn has_room(&self, bytes: usize) -> bool {
@@ -97,7 +98,7 @@ impl Backlog {
     }
 
     /// Ends the queue with `error` as its last item, unless the queue has already ended.
-    pub(crate) fn end(&self, error: Error) {
+    pub(crate) fn end_with_error(&self, error: Error) {
         let mut state = self.state.lock();
         if !std::mem::replace(&mut state.has_ended, true) {
             state.error = Some(error);
@@ -106,7 +107,7 @@ impl Backlog {
     }
 
     /// Waits until the reader has drained the queue and polls for the next event.
-    pub(crate) async fn await_reader(&self) {
+    pub(crate) async fn wait_until_drained(&self) {
         while self.state.lock().reader.is_none() {
             self.drained.notified().await;
         }
@@ -133,7 +134,7 @@ impl Backlog {
     }
 }
 
-impl Drop for Backlog {
+impl Drop for WatchBacklog {
     fn drop(&mut self) {
         self.client_bytes.fetch_sub(self.state.get_mut().bytes, Ordering::Relaxed);
     }
@@ -156,14 +157,14 @@ mod tests {
             WatchEvent { kind: EventKind::Put, kv, prev_kv: None }
         };
         let bytes = Arc::<AtomicUsize>::default();
-        let backlogs = Vec::from_iter((0..100).map(|_| Backlog::new(Arc::clone(&bytes))));
+        let backlogs = Vec::from_iter((0..100).map(|_| WatchBacklog::new(Arc::clone(&bytes))));
         let mut left_out = Vec::new();
         for backlog in &backlogs {
             assert!(backlog.poll_next(&Context::from_waker(Waker::noop())).is_pending());
-            backlog.await_reader().await;
+            backlog.wait_until_drained().await;
             left_out.push(backlog.extend((1..=50).map(event).collect()).await);
         }
         assert_eq!((left_out[0], left_out[99]), (None, Some(Revision(2))));
-        assert!(bytes.load(Ordering::Relaxed) < OVERDRAFT_BYTES + (16 << 20));
+        assert!(bytes.load(Ordering::Relaxed) < CLIENT_OVERDRAFT_BYTES_MAX + (16 << 20));
     }
 }

@@ -5,7 +5,7 @@ use crate::types::{Compare, Op, OpType};
 use kat_proto::ids::Revision;
 
 /// The most compares in a transaction, and the most operations in each branch, as in etcd.
-const TXN_ENTRIES_MAX: usize = 128;
+const TXN_OPS_MAX: usize = 128;
 
 /// Refuses an empty key.
 pub(crate) fn check_key(key: &str) -> Result<()> {
@@ -16,7 +16,7 @@ pub(crate) fn check_key(key: &str) -> Result<()> {
 }
 
 /// Refuses a negative start revision for a watch.
-pub(crate) fn check_start(start: Revision) -> Result<()> {
+pub(crate) fn check_start_revision(start: Revision) -> Result<()> {
     match start.0 < 0 {
         true => Err(Error::misuse(format!("a watch cannot start at revision {start}"))),
         false => Ok(()),
@@ -27,8 +27,8 @@ pub(crate) fn check_start(start: Revision) -> Result<()> {
 /// twice in one branch.
 pub(crate) fn check_transaction(checks: &[Compare], branches: [&[Op]; 2]) -> Result<()> {
     let longest = branches.map(<[Op]>::len).into_iter().max().unwrap_or(0).max(checks.len());
-    if longest > TXN_ENTRIES_MAX {
-        let what = format!("a transaction has {longest} entries, more than {TXN_ENTRIES_MAX}");
+    if longest > TXN_OPS_MAX {
+        let what = format!("a transaction has {longest} entries, more than {TXN_OPS_MAX}");
         return Err(Error::misuse(what));
     }
     for check in checks {
@@ -38,10 +38,10 @@ pub(crate) fn check_transaction(checks: &[Compare], branches: [&[Op]; 2]) -> Res
             return Err(Error::misuse(what));
         }
     }
-    branches.into_iter().try_for_each(check_branch)
+    branches.into_iter().try_for_each(check_txn_branch)
 }
 
-fn check_branch(branch: &[Op]) -> Result<()> {
+fn check_txn_branch(branch: &[Op]) -> Result<()> {
     branch.iter().try_for_each(|op| check_key(&op.key))?;
     let mut written: Vec<&str> =
         branch.iter().filter(|op| op.op_type != OpType::Get).map(|op| op.key.as_str()).collect();

@@ -19,24 +19,24 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::attempts::{AnyCall, AnyResponse, Attempts, RetryPolicy};
-use crate::backlog::Backlog;
+use crate::attempts::{AnyCall, AnyResponse, CallAttempts, RetryPolicy};
+use crate::backlog::WatchBacklog;
 use crate::error::{Error, Obstacle, Result};
-use crate::login::{Credentials, Login};
-use crate::route::{Clients, Route};
+use crate::login::{Credentials, SharedLogin};
+use crate::route::{EndpointClients, EndpointConnections};
 use crate::scope::Scope;
 use crate::send_once::SendOnce;
 use kat_net::channel::Dialer;
 use kat_proto::ids::LeaseId;
 
 /// The cap on the request timeout. A longer timeout would overflow a deadline.
-const TIMEOUT_MAX: Duration = Duration::from_secs(1 << 30);
+const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(1 << 30);
 
 /// The longest time spent probing for a responsive endpoint before the first write.
-const PROBE_TIMEOUT_MAX: Duration = Duration::from_secs(3);
+const ENDPOINT_PROBE_TIMEOUT_MAX: Duration = Duration::from_secs(3);
 
-const BACKOFF_MIN: Duration = Duration::from_millis(100);
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
+const RETRY_BACKOFF_MIN: Duration = Duration::from_millis(100);
+const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// The settings of a client's connection.
 #[derive(Clone, Debug)]
@@ -55,13 +55,15 @@ impl Default for Options {
 
 /// A function that sends one request to the clients of an endpoint. It may run several times, also
 /// concurrently.
-pub(crate) trait Call<T>: Fn(Clients) -> <Self as Call<T>>::Response + Sync {
+pub(crate) trait RequestFn<T>:
+    Fn(EndpointClients) -> <Self as RequestFn<T>>::Response + Sync
+{
     type Response: Future<Output = Result<T, etcd_client::Error>> + Send;
 }
 
-impl<T, F, R> Call<T> for F
+impl<T, F, R> RequestFn<T> for F
 where
-    F: Fn(Clients) -> R + Sync,
+    F: Fn(EndpointClients) -> R + Sync,
     R: Future<Output = Result<T, etcd_client::Error>> + Send,
 {
     type Response = R;
@@ -69,13 +71,13 @@ where
 
 /// A client's connection to all endpoints of one store. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Connection(Arc<Inner>);
+pub(crate) struct Connection(Arc<ConnectionState>);
 
-struct Inner {
-    endpoints: Vec<Arc<Route>>,
+struct ConnectionState {
+    endpoints: Vec<Arc<EndpointConnections>>,
     current: AtomicUsize,
     request_timeout: Duration,
-    login: Option<Arc<Login>>,
+    login: Option<Arc<SharedLogin>>,
     scope: Scope,
     closed: CancellationToken,
     /// The ID for the next lease grant; `None` lets the store choose the ID.
@@ -94,16 +96,18 @@ impl fmt::Debug for Connection {
 
 impl Connection {
     /// Creates a connection to `endpoints`, each given as its name and its dialer.
-    pub(crate) fn over(
+    pub(crate) fn new(
         endpoints: Vec<(String, Dialer)>,
         options: Options,
         scope: Scope,
     ) -> Connection {
         let Options { request_timeout, credentials } = options;
-        let request_timeout = request_timeout.min(TIMEOUT_MAX);
-        let login = credentials.map(|it| Login::new(it, request_timeout));
-        let new = |(index, (name, dial))| Arc::new(Route::new(index, name, dial, login.clone()));
-        Connection(Arc::new(Inner {
+        let request_timeout = request_timeout.min(REQUEST_TIMEOUT_MAX);
+        let login = credentials.map(|it| SharedLogin::new(it, request_timeout));
+        let new = |(index, (name, dial))| {
+            Arc::new(EndpointConnections::new(index, name, dial, login.clone()))
+        };
+        Connection(Arc::new(ConnectionState {
             endpoints: endpoints.into_iter().enumerate().map(new).collect(),
             current: AtomicUsize::new(0),
             request_timeout,
@@ -118,54 +122,89 @@ impl Connection {
 
     /// Sends a read, or another KV request that is safe to repeat. `doing` describes the request in
     /// error messages.
-    pub(crate) async fn read<T: Any + Send>(&self, doing: &str, call: impl Call<T>) -> Result<T> {
-        self.call(RetryPolicy::Read, self.0.request_timeout, &self.0.closed, doing, call).await
+    pub(crate) async fn send_read<T: Any + Send>(
+        &self,
+        doing: &str,
+        call: impl RequestFn<T>,
+    ) -> Result<T> {
+        self.send_with_policy(
+            RetryPolicy::Read,
+            self.0.request_timeout,
+            &self.0.closed,
+            doing,
+            call,
+        )
+        .await
     }
 
     /// Sends an idempotent lease or watch request, which may be retried or hedged on several
     /// endpoints.
-    pub(crate) async fn call_repeatable<T: Any + Send>(
+    pub(crate) async fn send_idempotent<T: Any + Send>(
         &self,
         timeout: Duration,
         doing: &str,
-        call: impl Call<T>,
+        call: impl RequestFn<T>,
     ) -> Result<T> {
-        self.call(RetryPolicy::Repeatable, timeout, &self.0.closed, doing, call).await
+        self.send_with_policy(RetryPolicy::Repeatable, timeout, &self.0.closed, doing, call).await
     }
 
     /// Sends a write, which is applied at most once. `doing` describes the write in error messages.
-    pub(crate) async fn write<T: Any + Send>(&self, doing: &str, call: impl Call<T>) -> Result<T> {
+    pub(crate) async fn send_write<T: Any + Send>(
+        &self,
+        doing: &str,
+        call: impl RequestFn<T>,
+    ) -> Result<T> {
         let kind = RetryPolicy::Write(SendOnce::default());
-        self.call(kind, self.0.request_timeout, &self.0.closed, doing, call).await
+        self.send_with_policy(kind, self.0.request_timeout, &self.0.closed, doing, call).await
     }
 
     /// Sends a request that may be a write, without a timeout. It is applied at most once.
-    pub(crate) async fn write_without_timeout<T: Any + Send>(
+    pub(crate) async fn send_write_without_timeout<T: Any + Send>(
         &self,
         doing: &str,
-        call: impl Call<T>,
+        call: impl RequestFn<T>,
     ) -> Result<T> {
-        self.call(RetryPolicy::Write(SendOnce::default()), TIMEOUT_MAX, &self.0.closed, doing, call)
-            .await
+        self.send_with_policy(
+            RetryPolicy::Write(SendOnce::default()),
+            REQUEST_TIMEOUT_MAX,
+            &self.0.closed,
+            doing,
+            call,
+        )
+        .await
     }
 
     /// Sends a keep-alive. Its timeout is `left`, the remaining lifetime of the lease.
-    pub(crate) async fn keep_alive<T: Any + Send>(
+    pub(crate) async fn send_keep_alive<T: Any + Send>(
         &self,
         left: Duration,
-        call: impl Call<T>,
+        call: impl RequestFn<T>,
     ) -> Result<T> {
-        self.call(RetryPolicy::KeepAlive, left, &self.0.closed, "keep a lease alive", call).await
+        self.send_with_policy(
+            RetryPolicy::KeepAlive,
+            left,
+            &self.0.closed,
+            "keep a lease alive",
+            call,
+        )
+        .await
     }
 
     /// Sends a request that is safe to repeat. Works even after the connection was closed.
-    pub(crate) async fn call_even_if_closed<T: Any + Send>(
+    pub(crate) async fn send_even_if_closed<T: Any + Send>(
         &self,
         doing: &str,
-        call: impl Call<T>,
+        call: impl RequestFn<T>,
     ) -> Result<T> {
         let never_closed = CancellationToken::new();
-        self.call(RetryPolicy::Repeatable, self.0.request_timeout, &never_closed, doing, call).await
+        self.send_with_policy(
+            RetryPolicy::Repeatable,
+            self.0.request_timeout,
+            &never_closed,
+            doing,
+            call,
+        )
+        .await
     }
 
     pub(crate) fn request_timeout(&self) -> Duration {
@@ -178,14 +217,14 @@ impl Connection {
     }
 
     /// Returns the endpoints other than the one in use.
-    pub(crate) fn standbys(&self) -> impl Iterator<Item = &Arc<Route>> {
+    pub(crate) fn standby_endpoints(&self) -> impl Iterator<Item = &Arc<EndpointConnections>> {
         let current = self.0.current.load(Ordering::Relaxed);
         self.0.endpoints.iter().filter(move |route| route.index != current)
     }
 
     /// Returns an empty queue for the events of a watch.
-    pub(crate) fn backlog(&self) -> Backlog {
-        Backlog::new(Arc::clone(&self.0.backlog_bytes))
+    pub(crate) fn new_watch_backlog(&self) -> WatchBacklog {
+        WatchBacklog::new(Arc::clone(&self.0.backlog_bytes))
     }
 
     /// Cancels all calls, and ends the client's watches and sessions.
@@ -194,7 +233,7 @@ impl Connection {
         self.0.closed.cancel();
     }
 
-    pub(crate) fn scope(&self) -> &Scope {
+    pub(crate) fn shutdown_scope(&self) -> &Scope {
         &self.0.scope
     }
 
@@ -208,7 +247,7 @@ impl Connection {
     }
 
     /// Returns the ID for the next lease grant. An ID of 0 lets the store choose.
-    pub(crate) fn next_lease(&self) -> LeaseId {
+    pub(crate) fn take_next_lease_id(&self) -> LeaseId {
         let Some(LeaseId(id)) = &mut *self.0.next_lease.lock() else { return LeaseId(0) };
         LeaseId(std::mem::replace(id, (*id & !0xffff) | (id.wrapping_add(1) & 0xffff)))
     }
@@ -222,20 +261,20 @@ impl Connection {
         self.0.current.compare_exchange(from, to, Ordering::Relaxed, Ordering::Relaxed).ok();
     }
 
-    async fn call<T: Any + Send>(
+    async fn send_with_policy<T: Any + Send>(
         &self,
         kind: RetryPolicy,
         timeout: Duration,
         closed: &CancellationToken,
         doing: &str,
-        call: impl Call<T>,
+        call: impl RequestFn<T>,
     ) -> Result<T> {
         let call = |clients| call(clients).map_ok(|it| Box::new(it) as AnyResponse).boxed();
-        let response = self.call_any(kind, timeout, closed, doing, &call).boxed().await?;
+        let response = self.send_type_erased(kind, timeout, closed, doing, &call).boxed().await?;
         Ok(*response.downcast().expect("the call has made the response"))
     }
 
-    async fn call_any(
+    async fn send_type_erased(
         &self,
         kind: RetryPolicy,
         timeout: Duration,
@@ -247,7 +286,7 @@ impl Connection {
         if matches!(kind, RetryPolicy::Write(_)) {
             self.probe_endpoints().await;
         }
-        let attempts = Attempts {
+        let attempts = CallAttempts {
             routes: &self.0.endpoints,
             login: self.0.login.as_ref(),
             kind: &kind,
@@ -262,7 +301,9 @@ impl Connection {
         self.log_reachability(result.as_ref().err());
         match (result, kind) {
             // The client was closed, or another attempt has failed, while the write was under way.
-            (Err(error), RetryPolicy::Write(write)) if write.finish() && !error.maybe_applied() => {
+            (Err(error), RetryPolicy::Write(write))
+                if write.stop_all_attempts() && !error.maybe_applied() =>
+            {
                 let (why, detail) = (Obstacle::Unreachable, format!("{doing}: {error}"));
                 Err(Error::Unavailable { why, maybe_applied: true, detail })
             }
@@ -277,8 +318,8 @@ impl Connection {
         if self.0.endpoints.len() == 1 || self.0.login.is_some() || self.received_bytes() > 0 {
             return;
         }
-        let timeout = PROBE_TIMEOUT_MAX.min(self.0.request_timeout / 10);
-        let attempts = Attempts {
+        let timeout = ENDPOINT_PROBE_TIMEOUT_MAX.min(self.0.request_timeout / 10);
+        let attempts = CallAttempts {
             routes: &self.0.endpoints,
             login: None,
             kind: &RetryPolicy::Repeatable,
@@ -286,7 +327,7 @@ impl Connection {
             request_timeout: timeout,
             doing: "probe",
         };
-        let probe = |mut clients: Clients| {
+        let probe = |mut clients: EndpointClients| {
             let options = Some(GetOptions::new().with_count_only().with_serializable());
             async move { Ok(Box::new(clients.kv.get([0], options).await?) as AnyResponse) }.boxed()
         };
@@ -318,17 +359,17 @@ pub(crate) struct Backoff(Duration);
 
 impl Backoff {
     pub(crate) fn new() -> Backoff {
-        Backoff(BACKOFF_MIN)
+        Backoff(RETRY_BACKOFF_MIN)
     }
 
     pub(crate) async fn wait(&mut self) {
-        sleep(jittered(self.0)).await;
-        self.0 = (self.0 * 2).min(BACKOFF_MAX);
+        sleep(with_jitter(self.0)).await;
+        self.0 = (self.0 * 2).min(RETRY_BACKOFF_MAX);
     }
 }
 
 /// Returns a random duration between half of `full` and `full`.
-fn jittered(full: Duration) -> Duration {
+fn with_jitter(full: Duration) -> Duration {
     let random = RandomState::new().hash_one(()) % 1024;
     let half = full / 2;
     half + half * u32::try_from(random).expect("below 1024") / 1024
@@ -357,7 +398,7 @@ mod tests {
     fn a_wait_is_never_cut_below_half() {
         let full = Duration::from_millis(100);
         for _ in 0..100 {
-            let wait = jittered(full);
+            let wait = with_jitter(full);
             assert!(full / 2 <= wait && wait <= full, "{wait:?}");
         }
     }

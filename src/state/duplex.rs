@@ -24,16 +24,16 @@ use kat_proto::etcdserverpb::{
 };
 
 /// The responses of a stream. The first poll opens the stream.
-pub(crate) type Responses<T> = BoxStream<'static, Result<T, Status>>;
+pub(crate) type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
 
 /// Opens a watch stream, and returns its request sender and its responses. The stream ends if its
 /// member has no raft leader. Adds the size of the responses to `received_bytes`.
-pub(crate) fn watch(
+pub(crate) fn open_watch_stream(
     channel: Channel,
     token: Option<HeaderValue>,
     received_bytes: Arc<AtomicUsize>,
-) -> (UnboundedSender<WatchRequest>, Responses<WatchResponse>) {
-    let (requests, mut request) = request(token);
+) -> (UnboundedSender<WatchRequest>, ResponseStream<WatchResponse>) {
+    let (requests, mut request) = new_streaming_request(token);
     request.metadata_mut().as_mut().insert("hasleader", HeaderValue::from_static("true"));
     let count = move |body: Body| {
         Body::new(body.map_frame(move |frame| {
@@ -49,11 +49,12 @@ pub(crate) fn watch(
     (requests, stream::once(opening).try_flatten().boxed())
 }
 
-pub(crate) fn keep_alive(
+pub(crate) fn open_keep_alive_stream(
     channel: Channel,
     token: Option<HeaderValue>,
-) -> (UnboundedSender<LeaseKeepAliveRequest>, Responses<LeaseKeepAliveResponse>) {
-    let ((requests, request), mut client) = (request(token), LeaseClient::new(channel));
+) -> (UnboundedSender<LeaseKeepAliveRequest>, ResponseStream<LeaseKeepAliveResponse>) {
+    let ((requests, request), mut client) =
+        (new_streaming_request(token), LeaseClient::new(channel));
     let opening = async move { client.lease_keep_alive(request).await.map(Response::into_inner) };
     (requests, stream::once(opening).try_flatten().boxed())
 }
@@ -63,7 +64,7 @@ pub(crate) fn stream_ended_status() -> Status {
     Status::unavailable("the stream ended")
 }
 
-fn request<T>(
+fn new_streaming_request<T>(
     token: Option<HeaderValue>,
 ) -> (UnboundedSender<T>, Request<UnboundedReceiverStream<T>>) {
     let (sender, receiver) = unbounded_channel();

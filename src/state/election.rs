@@ -11,19 +11,19 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use crate::connection::{Backoff, Connection, retry_until_available};
-use crate::error::{Error, Result, is_lease_gone};
+use crate::error::{Error, Result, is_lease_not_found};
 use crate::leadership::{Elected, Leadership};
-use crate::lease::{Lease, LostReason, is_alive};
+use crate::lease::{Lease, LostReason, lease_exists};
 use crate::multiplexer::WatchGroup;
 use crate::observer::{self, LeaderStream};
 use crate::queue::{CandidateQueue, Leader};
-use crate::route::Clients;
+use crate::route::EndpointClients;
 use crate::source::{RawWatch, WatchTarget};
 use crate::types::LEADER_ELECTION;
 use kat_proto::ids::{LeaseId, Revision};
 
 /// The timeout for looking up why an election key was lost, which delays the report of the loss.
-const LOSS_REASON_TIMEOUT: Duration = Duration::from_millis(500);
+const LOSS_REASON_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A named election, compatible with `etcdctl elect NAME`. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -46,26 +46,30 @@ impl Election {
     /// Waits without a timeout until this candidate leads. Each call is a separate candidate.
     /// Dropping the future withdraws the candidate, and dropping the result resigns.
     pub async fn campaign(&self, leader_id: &str, ttl_seconds: i64) -> Result<Elected> {
-        self.win(leader_id, ttl_seconds, self.connection.clone()?.shutdown_token())
-            .await
-            .map(Elected)
+        self.campaign_until_elected(
+            leader_id,
+            ttl_seconds,
+            self.connection.clone()?.shutdown_token(),
+        )
+        .await
+        .map(Elected)
     }
 
     /// Returns the current leader, if there is one.
     pub async fn leader(&self) -> Result<Option<Leader>> {
-        Ok(CandidateQueue::read(&self.connection.clone()?, &self.prefix, Revision(0))
+        Ok(CandidateQueue::fetch_at_revision(&self.connection.clone()?, &self.prefix, Revision(0))
             .await?
             .leader())
     }
 
     /// Returns a stream that yields the current leader, and then every change of leader.
     pub async fn observe(&self) -> Result<LeaderStream> {
-        observer::open(self.connection.clone()?, &self.prefix).await
+        observer::open_leader_stream(self.connection.clone()?, &self.prefix).await
     }
 
     /// Campaigns until elected, with a new lease after each lost one. Fails with [`Error::Closed`]
     /// once `withdrawn` is cancelled, which also ends the leadership.
-    pub(crate) async fn win(
+    pub(crate) async fn campaign_until_elected(
         &self,
         leader_id: &str,
         ttl_seconds: i64,
@@ -75,8 +79,9 @@ impl Election {
         loop {
             let grant = retry_until_available(|| Lease::grant(&connection, ttl_seconds, withdrawn));
             let lease = withdrawn.run_until_cancelled(grant).await.ok_or(Error::Closed)??;
-            let (lost, place) = (lease.tenure.lost.clone(), self.candidate(lease.id)?);
-            let won = lost.run_until_cancelled(Box::pin(place.await_first(leader_id))).await;
+            let (lost, place) = (lease.tenure.lost.clone(), self.new_candidate(lease.id)?);
+            let won =
+                lost.run_until_cancelled(Box::pin(place.join_and_await_election(leader_id))).await;
             if let Some(won) = won.filter(|_| !lost.is_cancelled())
                 && let Some((leader, read_at)) = won?
             {
@@ -89,17 +94,18 @@ impl Election {
     }
 
     /// Becomes leader if there is no other candidate, and otherwise returns `None`. Unlike
-    /// [`Election::win`], it does not wait for an unavailable store.
-    pub(crate) async fn try_win(&self, ttl_seconds: i64) -> Result<Option<Leadership>> {
+    /// [`Election::campaign_until_elected`], it does not wait for an unavailable store.
+    pub(crate) async fn campaign_if_vacant(&self, ttl_seconds: i64) -> Result<Option<Leadership>> {
         let connection = self.connection.clone()?;
         // A caller that polls a held lock writes nothing, so it blocks no other candidate.
         if self.leader().await?.is_some() {
             return Ok(None);
         }
         let lease = Lease::grant(&connection, ttl_seconds, connection.shutdown_token()).await?;
-        let place = self.candidate(lease.id)?;
-        place.enter("").await?;
-        let queue = CandidateQueue::read(&connection, &self.prefix, Revision(0)).await?;
+        let place = self.new_candidate(lease.id)?;
+        place.join_queue("").await?;
+        let queue =
+            CandidateQueue::fetch_at_revision(&connection, &self.prefix, Revision(0)).await?;
         match queue.leader() {
             _ if lease.tenure.lost.is_cancelled() => Err(Error::timed_out("take a lock", false)),
             Some(it) if it.key == place.key => {
@@ -109,7 +115,7 @@ impl Election {
         }
     }
 
-    fn candidate(&self, lease_id: LeaseId) -> Result<Candidate> {
+    fn new_candidate(&self, lease_id: LeaseId) -> Result<Candidate> {
         let (connection, prefix) = (self.connection.clone()?, self.prefix.clone());
         Ok(Candidate { key: format!("{prefix}{lease_id}"), connection, prefix, lease_id })
     }
@@ -128,59 +134,61 @@ impl Candidate {
     fn into_leadership(self, leader: Leader, read_at: Revision, lease: Lease) -> Leadership {
         let Leader { id: leader_id, key, create_revision } = leader;
         let (lost, tenure) = (lease.tenure.lost.clone(), lease.tenure.clone());
-        let guard = async move { tenure.end(self.await_loss(read_at).await) };
+        let guard = async move { tenure.mark_lost(self.await_leadership_loss(read_at).await) };
         tokio::spawn(lost.clone().run_until_cancelled_owned(guard));
         Leadership { lost, key, create_revision, lease_id: lease.id, leader_id, lease }
     }
 
     /// Joins the election queue with `value` as the key's value, and waits until this candidate is
     /// first. Returns it with a revision at which it was first; `None` if its key is gone.
-    async fn await_first(&self, value: &str) -> Result<Option<(Leader, Revision)>> {
-        retry_until_available(|| self.enter(value)).await?;
+    async fn join_and_await_election(&self, value: &str) -> Result<Option<(Leader, Revision)>> {
+        retry_until_available(|| self.join_queue(value)).await?;
         loop {
-            let queue = self.read().await?;
+            let queue = self.read_queue().await?;
             // Delete non-candidate keys only in kat's own election: other prefixes may hold user
             // data.
             if self.prefix.strip_suffix('/') == Some(LEADER_ELECTION) {
-                retry_until_available(|| queue.remove_strays(&self.connection)).await?;
+                retry_until_available(|| queue.delete_non_candidate_keys(&self.connection)).await?;
             }
             let Some(own) = queue.get(&self.key) else { return Ok(None) };
-            let Some(rival) = queue.before(own) else {
+            let Some(rival) = queue.predecessor_of(own) else {
                 return Ok(Some((own.clone(), queue.revision)));
             };
-            self.await_change(&rival.key, queue.revision).await?;
+            self.await_key_change(&rival.key, queue.revision).await?;
         }
     }
 
     /// Writes the candidate's key unless it exists. Safe to repeat: the key has no other writer.
-    async fn enter(&self, value: &str) -> Result<()> {
-        let call = |mut clients: Clients| async move {
+    async fn join_queue(&self, value: &str) -> Result<()> {
+        let call = |mut clients: EndpointClients| async move {
             let put = PutOptions::new().with_lease(self.lease_id.0);
             let txn = Txn::new()
                 .when([Check::create_revision(&*self.key, CompareOp::Equal, 0)])
                 .and_then([TxnOp::put(&*self.key, value, Some(put))]);
             match clients.kv.txn(txn).await {
-                Err(error) if is_lease_gone(&error) => Ok(()),
+                Err(error) if is_lease_not_found(&error) => Ok(()),
                 response => response.map(drop),
             }
         };
-        self.connection.read(&format!("enter the queue {:?}", self.prefix), call).await
+        self.connection.send_read(&format!("enter the queue {:?}", self.prefix), call).await
     }
 
-    async fn read(&self) -> Result<CandidateQueue> {
-        retry_until_available(|| CandidateQueue::read(&self.connection, &self.prefix, Revision(0)))
-            .await
+    async fn read_queue(&self) -> Result<CandidateQueue> {
+        retry_until_available(|| {
+            CandidateQueue::fetch_at_revision(&self.connection, &self.prefix, Revision(0))
+        })
+        .await
     }
 
     /// Waits until `key` may have changed after revision `after`. Returns true if the key has left
     /// the queue.
-    async fn await_change(&self, key: &str, after: Revision) -> Result<bool> {
+    async fn await_key_change(&self, key: &str, after: Revision) -> Result<bool> {
         let target = WatchTarget::key(key).in_group(WatchGroup::Elections);
         let changed = async {
             let mut source =
                 RawWatch::open(&self.connection, &target, Revision(after.0 + 1)).await?;
             loop {
-                if let Some(event) = source.next().await?.events.first() {
+                if let Some(event) = source.next_response().await?.events.first() {
                     return Ok(event.kv.as_ref().is_some_and(|kv| kv.lease == 0));
                 }
             }
@@ -193,10 +201,10 @@ impl Candidate {
     }
 
     /// Waits until the candidate's key is no longer first in the queue, and returns the reason.
-    async fn await_loss(&self, mut read_at: Revision) -> LostReason {
+    async fn await_leadership_loss(&self, mut read_at: Revision) -> LostReason {
         let mut backoff = Backoff::new();
         loop {
-            match self.await_change(&self.key, read_at).await {
+            match self.await_key_change(&self.key, read_at).await {
                 Ok(true) => break,
                 Ok(false) => {}
                 Err(error) => {
@@ -205,14 +213,16 @@ impl Candidate {
                     backoff.wait().await;
                 }
             }
-            let Ok(queue) = self.read().await else { continue };
+            let Ok(queue) = self.read_queue().await else { continue };
             // After a restore, earlier candidates may be back.
             if queue.leader().is_none_or(|leader| leader.key != self.key) {
                 break;
             }
             read_at = queue.revision;
         }
-        match timeout(LOSS_REASON_TIMEOUT, is_alive(&self.connection, self.lease_id)).await {
+        match timeout(LOSS_REASON_LOOKUP_TIMEOUT, lease_exists(&self.connection, self.lease_id))
+            .await
+        {
             Ok(Ok(false)) => LostReason::LeaseExpired,
             _ => LostReason::KeyDeleted,
         }

@@ -34,14 +34,17 @@ impl TlsFiles {
 }
 
 /// Returns the name and a dialer for each endpoint.
-pub(crate) fn dialers(
+pub(crate) fn build_dialers(
     endpoints: &[String],
     files: Option<&TlsFiles>,
 ) -> Result<Vec<(String, Dialer)>> {
     if endpoints.is_empty() {
         return Err(Error::misuse("no store endpoint is configured"));
     }
-    let urls = endpoints.iter().map(|it| url(it, files.is_some())).collect::<Result<Vec<_>>>()?;
+    let urls = endpoints
+        .iter()
+        .map(|it| normalize_endpoint_url(it, files.is_some()))
+        .collect::<Result<Vec<_>>>()?;
     let is_secure = |url: &String| url.starts_with("https:") || url.starts_with("unixs:");
     let tls = match urls.iter().any(is_secure) {
         true => Some(files.cloned().unwrap_or_default().load()?),
@@ -49,31 +52,36 @@ pub(crate) fn dialers(
         false => None,
     };
     let dialer = |(endpoint, url): (&String, String)| {
-        let dialer = Dialer::new(&url, tls.as_ref()).map_err(|why| invalid(endpoint, why))?;
+        let dialer =
+            Dialer::new(&url, tls.as_ref()).map_err(|why| invalid_endpoint_error(endpoint, why))?;
         Ok((endpoint.clone(), dialer))
     };
     endpoints.iter().zip(urls).map(dialer).collect()
 }
 
 /// Returns an endpoint's full URL, adding the default scheme and port where they are missing.
-fn url(endpoint: &str, has_files: bool) -> Result<String> {
+fn normalize_endpoint_url(endpoint: &str, has_files: bool) -> Result<String> {
     if let Some((scheme @ ("unix" | "unixs"), path)) = endpoint.split_once(':') {
         return Ok(format!("{scheme}://{}", path.strip_prefix("//").unwrap_or(path)));
     }
     let (scheme, rest) = endpoint.split_once("://").unwrap_or(("", endpoint));
-    let uri: Uri = format!("http://{rest}").parse().map_err(|why| invalid(endpoint, why))?;
+    let uri: Uri =
+        format!("http://{rest}").parse().map_err(|why| invalid_endpoint_error(endpoint, why))?;
     let (scheme, port) = match (&*scheme.to_ascii_lowercase(), has_files) {
         ("https", _) | ("", true) => ("https", 443),
         ("http", _) | (_, false) => ("http", 80),
-        _ => return Err(invalid(endpoint, "unknown scheme")),
+        _ => return Err(invalid_endpoint_error(endpoint, "unknown scheme")),
     };
     let host = uri.host().unwrap_or_default();
     let is_bare = uri.authority().is_some_and(|it| it.as_str().rsplit('@').next() == Some(host));
     let port = if is_bare { Some(port) } else { uri.port_u16() };
-    Ok(format!("{scheme}://{host}:{}", port.ok_or_else(|| invalid(endpoint, "invalid port"))?))
+    Ok(format!(
+        "{scheme}://{host}:{}",
+        port.ok_or_else(|| invalid_endpoint_error(endpoint, "invalid port"))?
+    ))
 }
 
-fn invalid(endpoint: &str, why: impl std::fmt::Display) -> Error {
+fn invalid_endpoint_error(endpoint: &str, why: impl std::fmt::Display) -> Error {
     Error::misuse(format!("{endpoint:?} is not a valid endpoint: {why}"))
 }
 
@@ -92,10 +100,10 @@ mod tests {
             ("unix:///run/kat.sock", false, "unix:///run/kat.sock"),
             ("unix:kat.sock", false, "unix://kat.sock"),
         ] {
-            assert_eq!(url(endpoint, has_files).unwrap(), expected);
+            assert_eq!(normalize_endpoint_url(endpoint, has_files).unwrap(), expected);
         }
         for endpoint in ["http://", "not an endpoint", "htps://a:1", "a:99999", "a:1,b:1"] {
-            assert!(url(endpoint, true).is_err(), "{endpoint}");
+            assert!(normalize_endpoint_url(endpoint, true).is_err(), "{endpoint}");
         }
     }
 }

@@ -11,13 +11,13 @@ use kat_net::tls::CERTIFICATE_REFUSED;
 use kat_proto::ids::Revision;
 use kat_proto::report::causes;
 
-pub(crate) const LEASE_GONE: &str = "etcdserver: requested lease not found";
+pub(crate) const LEASE_NOT_FOUND_MESSAGE: &str = "etcdserver: requested lease not found";
 
 /// The suffix of the error message of a failed write that may have been applied.
-const MAYBE_APPLIED: &str = " (it may have been applied)";
+const MAYBE_APPLIED_SUFFIX: &str = " (it may have been applied)";
 
 /// The prefix of the error message of a call on a session that has ended.
-pub(crate) const SESSION_ENDED: &str = "the session has ended";
+pub(crate) const SESSION_ENDED_PREFIX: &str = "the session has ended";
 
 /// The result of a call to the store.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -39,7 +39,7 @@ pub enum Error {
         compact_revision: Revision,
     },
     /// The store cannot serve the call at present: wait and retry.
-    #[error("{why}: {detail}{}", if *.maybe_applied { MAYBE_APPLIED } else { "" })]
+    #[error("{why}: {detail}{}", if *.maybe_applied { MAYBE_APPLIED_SUFFIX } else { "" })]
     Unavailable {
         /// The reason why the store is unavailable.
         why: Obstacle,
@@ -149,7 +149,7 @@ impl Error {
     pub fn maybe_applied(&self) -> bool {
         match self {
             Error::Unavailable { maybe_applied, .. } => *maybe_applied,
-            Error::Operator { detail, .. } => detail.ends_with(MAYBE_APPLIED),
+            Error::Operator { detail, .. } => detail.ends_with(MAYBE_APPLIED_SUFFIX),
             _ => false,
         }
     }
@@ -158,7 +158,7 @@ impl Error {
     /// has changed nothing, and needs a new session.
     pub fn is_session_lost(&self) -> bool {
         matches!(self, Error::Misuse { what }
-            if what.starts_with(SESSION_ENDED) || what.ends_with(LEASE_GONE))
+            if what.starts_with(SESSION_ENDED_PREFIX) || what.ends_with(LEASE_NOT_FOUND_MESSAGE))
     }
 
     pub(crate) fn is_certificate_refused(&self) -> bool {
@@ -167,7 +167,7 @@ impl Error {
 
     /// Returns whether the refusal of the client certificate is only inferred from a closed
     /// connection, without a TLS alert.
-    pub(crate) fn is_refusal_a_guess(&self) -> bool {
+    pub(crate) fn is_certificate_refusal_suspected(&self) -> bool {
         let guess = format!("probably {CERTIFICATE_REFUSED}");
         matches!(self, Error::Unavailable { detail, .. } if detail.ends_with(&guess))
     }
@@ -182,11 +182,15 @@ impl Error {
     }
 
     /// Converts an error of the `etcd_client` crate. `doing` names the operation.
-    pub(crate) fn from_client(error: &etcd_client::Error, doing: &str, is_write: bool) -> Error {
+    pub(crate) fn from_etcd_client_error(
+        error: &etcd_client::Error,
+        doing: &str,
+        is_write: bool,
+    ) -> Error {
         match error {
             etcd_client::Error::GRpcStatus(status) => {
-                let said = full_message(status);
-                classify(status).into_error(format!("{doing}: {said}"), is_write)
+                let said = message_with_causes(status);
+                classify_status(status).into_error(format!("{doing}: {said}"), is_write)
             }
             etcd_client::Error::InvalidArgs(_)
             | etcd_client::Error::InvalidUri(_)
@@ -210,7 +214,7 @@ impl ErrorClass {
             ErrorClass::Denied(why) => Error::Denied { why, detail },
             ErrorClass::Operator(why) => Error::Operator { why, detail },
             ErrorClass::QuotaExceeded => {
-                let detail = if is_write { detail + MAYBE_APPLIED } else { detail };
+                let detail = if is_write { detail + MAYBE_APPLIED_SUFFIX } else { detail };
                 Error::Operator { why: Fault::NoSpace, detail }
             }
         }
@@ -218,7 +222,7 @@ impl ErrorClass {
 }
 
 /// Returns the message of a gRPC status, followed by those of its causes that add information.
-fn full_message(status: &Status) -> String {
+fn message_with_causes(status: &Status) -> String {
     let mut said = status.message().to_owned();
     for cause in causes(status).skip(1) {
         let words = cause.to_string();
@@ -229,15 +233,15 @@ fn full_message(status: &Status) -> String {
     said
 }
 
-fn classify(status: &Status) -> ErrorClass {
-    if never_sent(status) {
+fn classify_status(status: &Status) -> ErrorClass {
+    if is_connect_failure(status) {
         return ErrorClass::Unavailable(Obstacle::Unreachable, false);
     }
     classify_message(status.message()).unwrap_or_else(|| classify_code(status.code()))
 }
 
 /// Returns whether connecting failed, so that the request was never sent.
-fn never_sent(status: &Status) -> bool {
+fn is_connect_failure(status: &Status) -> bool {
     causes(status).any(<dyn std::error::Error>::is::<ConnectError>)
 }
 
@@ -256,8 +260,9 @@ pub(crate) fn is_auth_off(error: &etcd_client::Error) -> bool {
 }
 
 /// Returns whether the error says that the request's lease does not exist.
-pub(crate) fn is_lease_gone(error: &etcd_client::Error) -> bool {
-    matches!(error, etcd_client::Error::GRpcStatus(status) if status.message() == LEASE_GONE)
+pub(crate) fn is_lease_not_found(error: &etcd_client::Error) -> bool {
+    matches!(error, etcd_client::Error::GRpcStatus(status)
+        if status.message() == LEASE_NOT_FOUND_MESSAGE)
 }
 
 fn classify_message(text: &str) -> Option<ErrorClass> {
@@ -327,7 +332,11 @@ mod tests {
     use super::*;
 
     fn of(status: Status, is_write: bool) -> Error {
-        Error::from_client(&etcd_client::Error::GRpcStatus(status), "put a at b", is_write)
+        Error::from_etcd_client_error(
+            &etcd_client::Error::GRpcStatus(status),
+            "put a at b",
+            is_write,
+        )
     }
 
     fn unavailable(error: Error) -> (Obstacle, bool) {

@@ -12,17 +12,17 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
-use crate::checks::{check_key, check_start};
+use crate::checks::{check_key, check_start_revision};
 use crate::connection::{Connection, Options};
 use crate::election::Election;
-use crate::endpoints::{TlsFiles, dialers};
+use crate::endpoints::{TlsFiles, build_dialers};
 use crate::error::{Error, Result};
-use crate::keys::{self, first_key, key_value, prefix_range_end, revision};
+use crate::keys::{self, convert_key_value, header_revision, prefix_range_end, prefix_start_key};
 use crate::leadership::{Elected, Leadership, Lock};
 use crate::observer::LeaderStream;
 use crate::pages::{self, Pages};
 use crate::raw;
-use crate::route::Clients;
+use crate::route::EndpointClients;
 use crate::scope::Scope;
 use crate::session::Session;
 use crate::source::WatchTarget;
@@ -38,10 +38,10 @@ use kat_proto::ids::{LeaseId, Revision};
 /// A watch, view, session, lock or leadership lives until it is dropped, or until
 /// [`close`](StateStore::close).
 #[derive(Clone, Debug)]
-pub struct EtcdStore(Arc<Inner>);
+pub struct EtcdStore(Arc<ClientState>);
 
 #[derive(Debug)]
-struct Inner {
+struct ClientState {
     /// The connection to the store; `None` after `close`.
     connection: Mutex<Option<Connection>>,
     scope: Scope,
@@ -63,7 +63,7 @@ impl EtcdStore {
     /// Must run within the async runtime. If the store is unreachable, later calls fail with
     /// [`Error::Unavailable`].
     pub fn connect(endpoints: &[String], options: Options) -> Result<EtcdStore> {
-        Ok(EtcdStore::new(dialers(endpoints, None)?, options, Scope::default()))
+        Ok(EtcdStore::new(build_dialers(endpoints, None)?, options, Scope::default()))
     }
 
     /// Connects like [`EtcdStore::connect`], with a CA or a client certificate. An endpoint without
@@ -73,7 +73,7 @@ impl EtcdStore {
         options: Options,
         tls: &TlsFiles,
     ) -> Result<EtcdStore> {
-        Ok(EtcdStore::new(dialers(endpoints, Some(tls))?, options, Scope::default()))
+        Ok(EtcdStore::new(build_dialers(endpoints, Some(tls))?, options, Scope::default()))
     }
 
     /// Creates a client that uses an existing gRPC channel to a store.
@@ -98,16 +98,21 @@ impl EtcdStore {
 
     /// Counts the keys that start with `prefix`.
     pub async fn count(&self, prefix: &str) -> Result<u64> {
-        let call = |mut clients: Clients| async move {
+        let call = |mut clients: EndpointClients| async move {
             let options = GetOptions::new().with_range(prefix_range_end(prefix)).with_count_only();
-            Ok(clients.kv.get(first_key(prefix), Some(options)).await?.count().unsigned_abs())
+            Ok(clients
+                .kv
+                .get(prefix_start_key(prefix), Some(options))
+                .await?
+                .count()
+                .unsigned_abs())
         };
-        self.connection()?.read(&format!("count {prefix:?}"), call).await
+        self.connection()?.send_read(&format!("count {prefix:?}"), call).await
     }
 
     /// Returns a pager over the keys that start with `prefix`. Sends no request yet.
     pub fn list_pages(&self, prefix: &str) -> Pages {
-        Pages::new(self.connection(), prefix, |kv| Some(key_value(kv)))
+        Pages::new(self.connection(), prefix, |kv| Some(convert_key_value(kv)))
     }
 
     /// Deletes all keys that start with `prefix` in one revision, and returns their number. An
@@ -116,11 +121,11 @@ impl EtcdStore {
         if prefix.is_empty() {
             return Err(Error::misuse("the prefix is empty, which would delete every key"));
         }
-        let call = |mut clients: Clients| async move {
+        let call = |mut clients: EndpointClients| async move {
             let options = DeleteOptions::new().with_range(prefix_range_end(prefix));
             Ok(clients.kv.delete(prefix, Some(options)).await?.deleted().unsigned_abs())
         };
-        self.connection()?.write(&format!("delete the prefix {prefix:?}"), call).await
+        self.connection()?.send_write(&format!("delete the prefix {prefix:?}"), call).await
     }
 
     /// Reads a key, and stores the value that `change` returns if the key is still unchanged.
@@ -157,7 +162,7 @@ impl EtcdStore {
     /// Its calls have no timeout, because some take long. Each is treated as a write, and goes to
     /// another endpoint only if it was not applied. Its streams do not resume, and outlive `close`.
     pub fn client(&self) -> Result<Client> {
-        self.connection().map(raw::client)
+        self.connection().map(raw::build_raw_client)
     }
 
     /// Lists the keys of a prefix into an in-memory copy, which a watch keeps current.
@@ -185,7 +190,7 @@ impl EtcdStore {
     /// Takes the lock of [`EtcdStore::lock`] if it is free, and otherwise returns `None`. It fails
     /// instead of waiting for an unavailable store, and makes up to five requests.
     pub async fn try_lock(&self, name: &str, ttl_seconds: i64) -> Result<Option<Lock>> {
-        let held = self.election(name).try_win(ttl_seconds).await?;
+        let held = self.election(name).campaign_if_vacant(ttl_seconds).await?;
         Ok(held.map(|held| Lock { lost: held.lost.clone(), held: Elected(held) }))
     }
 
@@ -196,8 +201,8 @@ impl EtcdStore {
     }
 
     fn new(endpoints: Vec<(String, Dialer)>, options: Options, scope: Scope) -> EtcdStore {
-        let connection = Mutex::new(Some(Connection::over(endpoints, options, scope.clone())));
-        EtcdStore(Arc::new(Inner { connection, scope, candidacy: Mutex::default() }))
+        let connection = Mutex::new(Some(Connection::new(endpoints, options, scope.clone())));
+        EtcdStore(Arc::new(ClientState { connection, scope, candidacy: Mutex::default() }))
     }
 
     fn connection(&self) -> Result<Connection> {
@@ -219,38 +224,39 @@ impl EtcdStore {
 impl StateStore for EtcdStore {
     async fn put(&self, key: &str, value: &[u8]) -> Result<Revision> {
         check_key(key)?;
-        let call = |mut clients: Clients| async move { clients.kv.put(key, value, None).await };
-        let answer = self.connection()?.write(&format!("put {key:?}"), call).await?;
-        Ok(revision(answer.header()))
+        let call =
+            |mut clients: EndpointClients| async move { clients.kv.put(key, value, None).await };
+        let answer = self.connection()?.send_write(&format!("put {key:?}"), call).await?;
+        Ok(header_revision(answer.header()))
     }
 
     async fn get(&self, key: &str) -> Result<Option<KV>> {
         check_key(key)?;
-        let call = |mut clients: Clients| async move { clients.kv.get(key, None).await };
-        let answer = self.connection()?.read(&format!("get {key:?}"), call).await?;
-        answer.kvs().first().map(key_value).transpose()
+        let call = |mut clients: EndpointClients| async move { clients.kv.get(key, None).await };
+        let answer = self.connection()?.send_read(&format!("get {key:?}"), call).await?;
+        answer.kvs().first().map(convert_key_value).transpose()
     }
 
     async fn delete(&self, key: &str) -> Result<bool> {
         check_key(key)?;
-        let call = |mut clients: Clients| async move { clients.kv.delete(key, None).await };
-        let answer = self.connection()?.write(&format!("delete {key:?}"), call).await?;
+        let call = |mut clients: EndpointClients| async move { clients.kv.delete(key, None).await };
+        let answer = self.connection()?.send_write(&format!("delete {key:?}"), call).await?;
         Ok(answer.deleted() > 0)
     }
 
     async fn list(&self, prefix: &str) -> Result<Listing> {
-        pages::list(&self.connection()?, prefix, |kv| Some(key_value(kv))).await
+        pages::list_prefix(&self.connection()?, prefix, |kv| Some(convert_key_value(kv))).await
     }
 
     async fn watch_key(&self, key: &str, start: Revision) -> Result<WatchStream> {
         check_key(key)?;
-        check_start(start)?;
-        watch::open(&self.connection()?, WatchTarget::key(key), start).await
+        check_start_revision(start)?;
+        watch::open_resumable_watch(&self.connection()?, WatchTarget::key(key), start).await
     }
 
     async fn watch_prefix(&self, prefix: &str, start: Revision) -> Result<WatchStream> {
-        check_start(start)?;
-        watch::open(&self.connection()?, WatchTarget::prefix(prefix), start).await
+        check_start_revision(start)?;
+        watch::open_resumable_watch(&self.connection()?, WatchTarget::prefix(prefix), start).await
     }
 
     async fn do_transaction(
@@ -259,7 +265,8 @@ impl StateStore for EtcdStore {
         on_success: &[Op],
         on_failure: &[Op],
     ) -> Result<TxnResult> {
-        keys::transact(&self.connection()?, checks, [on_success, on_failure], LeaseId(0)).await
+        keys::run_transaction(&self.connection()?, checks, [on_success, on_failure], LeaseId(0))
+            .await
     }
 
     async fn campaign(&self, leader_id: &str, lease_ttl_seconds: i64) -> Result<Leadership> {
@@ -269,8 +276,10 @@ impl StateStore for EtcdStore {
         let connection = self.connection()?;
         let withdrawn = self.begin_candidacy(&connection)?;
         let waiting = withdrawn.clone().drop_guard();
-        let won =
-            self.election(LEADER_ELECTION).win(leader_id, lease_ttl_seconds, &withdrawn).await;
+        let won = self
+            .election(LEADER_ELECTION)
+            .campaign_until_elected(leader_id, lease_ttl_seconds, &withdrawn)
+            .await;
         let mut candidacy = self.0.candidacy.lock();
         if withdrawn.is_cancelled() && !connection.shutdown_token().is_cancelled() {
             return Err(Error::misuse("the candidacy was withdrawn"));

@@ -19,7 +19,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::duplex::{self, Responses};
+use crate::duplex::{self, ResponseStream};
 use crate::scope::Scope;
 use kat_net::channel::Dialer;
 use kat_proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
@@ -27,12 +27,12 @@ use kat_proto::ids::LeaseId;
 
 /// How long the client waits for the server to end a stream that has no leases left. etcd 3.5 and
 /// 3.6 count a stream that the client resets as a failed call.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+const STREAM_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The longest TTL for which a late keep-alive response closes its stream. On an open stream,
 /// etcd's gRPC proxy answers only at its own next renewal, which drifts by up to 500 ms each time.
 /// A short lease cannot wait that long.
-const SHORT_TTL: Duration = Duration::from_secs(5);
+const SHORT_LEASE_TTL_MAX: Duration = Duration::from_secs(5);
 const LATE_RESPONSE_THRESHOLD: Duration = Duration::from_millis(100);
 
 /// The keep-alive streams of one endpoint.
@@ -41,20 +41,20 @@ pub(crate) struct KeepAliveStreams {
     leases: Channel,
     dial: Dialer,
     /// The endpoint's streams. The first entry is the stream on the `leases` connection.
-    streams: Mutex<Vec<Weak<SharedStream>>>,
+    streams: Mutex<Vec<Weak<KeepAliveStream>>>,
     /// The time of the last attempt to open an idle stream.
     standby_opened: Mutex<Option<Instant>>,
 }
 
 /// The sender of one lease's keep-alives. It keeps the streams that it has used open.
-pub(crate) struct Renewer {
+pub(crate) struct LeaseRenewer {
     lease: LeaseId,
     pub(crate) ttl: Duration,
     scope: Scope,
-    streams: Mutex<Vec<Arc<SharedStream>>>,
+    streams: Mutex<Vec<Arc<KeepAliveStream>>>,
 }
 
-struct SharedStream {
+struct KeepAliveStream {
     /// The request sender; `None` after the client has closed its side of the stream.
     requests: Mutex<Option<mpsc::UnboundedSender<LeaseKeepAliveRequest>>>,
     /// The unanswered keep-alives by lease ID; `None` after the stream has failed.
@@ -69,7 +69,7 @@ struct PendingKeepAlive {
     recipient: oneshot::Sender<Result<Duration, Status>>,
 }
 
-type Acknowledgement = oneshot::Receiver<Result<Duration, Status>>;
+type KeepAliveAckReceiver = oneshot::Receiver<Result<Duration, Status>>;
 
 impl KeepAliveStreams {
     pub(crate) fn new(leases: Channel, dial: Dialer) -> KeepAliveStreams {
@@ -78,9 +78,9 @@ impl KeepAliveStreams {
     }
 }
 
-impl Renewer {
-    pub(crate) fn new(lease: LeaseId, ttl: Duration, scope: Scope) -> Renewer {
-        Renewer { lease, ttl, scope, streams: Mutex::default() }
+impl LeaseRenewer {
+    pub(crate) fn new(lease: LeaseId, ttl: Duration, scope: Scope) -> LeaseRenewer {
+        LeaseRenewer { lease, ttl, scope, streams: Mutex::default() }
     }
 
     /// Sends one keep-alive to an endpoint, and returns the lease's remaining TTL; 0 if the lease
@@ -90,28 +90,34 @@ impl Renewer {
         at: &KeepAliveStreams,
         token: Option<HeaderValue>,
     ) -> Result<Duration, Status> {
-        let acknowledgement = self.send(at, token).ok_or_else(duplex::stream_ended_status)?;
+        let acknowledgement =
+            self.send_to_endpoint(at, token).ok_or_else(duplex::stream_ended_status)?;
         acknowledgement.await.unwrap_or_else(|_| Err(duplex::stream_ended_status()))
     }
 
     /// Keeps an idle keep-alive stream open to a standby endpoint, for a fast failover. All leases
     /// together open at most one such stream per quarter of the TTL.
-    pub(crate) fn hold_idle_stream(&self, at: &KeepAliveStreams, token: Option<HeaderValue>) {
+    pub(crate) fn ensure_standby_stream(&self, at: &KeepAliveStreams, token: Option<HeaderValue>) {
         let (mut streams, mut opened) = (at.streams.lock(), at.standby_opened.lock());
         if let Some(stream) = streams[0].upgrade().filter(|it| it.is_open()) {
-            self.hold(stream);
+            self.retain_stream(stream);
         } else if opened.is_none_or(|opened| self.ttl / 4 < opened.elapsed()) {
-            let stream = SharedStream::open(at.leases.clone(), token, &self.scope);
+            let stream = KeepAliveStream::open(at.leases.clone(), token, &self.scope);
             (streams[0], *opened) = (Arc::downgrade(&stream), Some(Instant::now()));
-            self.hold(stream);
+            self.retain_stream(stream);
         }
     }
 
-    fn send(&self, at: &KeepAliveStreams, token: Option<HeaderValue>) -> Option<Acknowledgement> {
+    fn send_to_endpoint(
+        &self,
+        at: &KeepAliveStreams,
+        token: Option<HeaderValue>,
+    ) -> Option<KeepAliveAckReceiver> {
         let mut streams = at.streams.lock();
-        let is_open = |it: &Weak<SharedStream>| it.upgrade().is_some_and(|it| it.is_open());
+        let is_open = |it: &Weak<KeepAliveStream>| it.upgrade().is_some_and(|it| it.is_open());
         let (channel, place) = if is_open(&streams[0]) {
-            let sent = streams.iter().filter_map(Weak::upgrade).find_map(|it| self.send_on(it));
+            let sent =
+                streams.iter().filter_map(Weak::upgrade).find_map(|it| self.send_on_stream(it));
             if sent.is_some() {
                 return sent;
             }
@@ -119,22 +125,22 @@ impl Renewer {
         } else {
             (at.leases.clone(), 0)
         };
-        let (stream, count) = (SharedStream::open(channel, token, &self.scope), streams.len());
+        let (stream, count) = (KeepAliveStream::open(channel, token, &self.scope), streams.len());
         streams.resize(count.max(place + 1), Weak::new());
         streams[place] = Arc::downgrade(&stream);
-        self.send_on(stream)
+        self.send_on_stream(stream)
     }
 
-    fn send_on(&self, stream: Arc<SharedStream>) -> Option<Acknowledgement> {
-        let acknowledgement = stream.send(self.lease, self.ttl)?;
-        self.hold(stream);
+    fn send_on_stream(&self, stream: Arc<KeepAliveStream>) -> Option<KeepAliveAckReceiver> {
+        let acknowledgement = stream.send_keep_alive(self.lease, self.ttl)?;
+        self.retain_stream(stream);
         Some(acknowledgement)
     }
 
-    fn hold(&self, stream: Arc<SharedStream>) {
+    fn retain_stream(&self, stream: Arc<KeepAliveStream>) {
         let mut used = self.streams.lock();
         // A closed stream may still answer an earlier attempt.
-        let is_awaited = |it: &SharedStream| {
+        let is_awaited = |it: &KeepAliveStream| {
             let unanswered = it.unanswered.lock();
             unanswered
                 .as_ref()
@@ -146,19 +152,22 @@ impl Renewer {
     }
 }
 
-impl SharedStream {
-    fn open(channel: Channel, token: Option<HeaderValue>, scope: &Scope) -> Arc<SharedStream> {
-        let (requests, responses) = duplex::keep_alive(channel, token);
-        let (unused, entered) = (CancellationToken::new(), scope.enter());
+impl KeepAliveStream {
+    fn open(channel: Channel, token: Option<HeaderValue>, scope: &Scope) -> Arc<KeepAliveStream> {
+        let (requests, responses) = duplex::open_keep_alive_stream(channel, token);
+        let (unused, entered) = (CancellationToken::new(), scope.register_task());
         let (requests, unanswered) =
             (Mutex::new(Some(requests)), Mutex::new(Some(BTreeMap::new())));
-        let stream =
-            Arc::new(SharedStream { requests, unanswered, _in_use: unused.clone().drop_guard() });
-        let receiving = receive(Arc::downgrade(&stream), responses);
+        let stream = Arc::new(KeepAliveStream {
+            requests,
+            unanswered,
+            _in_use: unused.clone().drop_guard(),
+        });
+        let receiving = dispatch_responses(Arc::downgrade(&stream), responses);
         tokio::spawn(async move {
             tokio::select! {
                 () = receiving => {}
-                () = async { unused.cancelled().await; sleep(CLOSE_TIMEOUT).await } => {}
+                () = async { unused.cancelled().await; sleep(STREAM_CLOSE_TIMEOUT).await } => {}
             }
             drop(entered);
         });
@@ -172,7 +181,7 @@ impl SharedStream {
 
     /// Sends a keep-alive, and returns the receiver of its response. Returns `None` if the stream
     /// has failed, or has not answered the lease's previous keep-alive.
-    fn send(&self, LeaseId(id): LeaseId, ttl: Duration) -> Option<Acknowledgement> {
+    fn send_keep_alive(&self, LeaseId(id): LeaseId, ttl: Duration) -> Option<KeepAliveAckReceiver> {
         let mut unanswered = self.unanswered.lock();
         if let Some(earlier) = unanswered.as_ref()?.get(&id) {
             // A stream that is silent for a whole TTL has failed.
@@ -189,7 +198,10 @@ impl SharedStream {
 }
 
 /// Passes each response to the lease that waits for it, until the server ends the stream.
-async fn receive(stream: Weak<SharedStream>, mut responses: Responses<LeaseKeepAliveResponse>) {
+async fn dispatch_responses(
+    stream: Weak<KeepAliveStream>,
+    mut responses: ResponseStream<LeaseKeepAliveResponse>,
+) {
     let failure = loop {
         let LeaseKeepAliveResponse { id, ttl, .. } = match responses.next().await {
             Some(Ok(response)) => response,
@@ -202,7 +214,7 @@ async fn receive(stream: Weak<SharedStream>, mut responses: Responses<LeaseKeepA
             continue;
         };
         let ttl = Duration::from_secs(ttl.try_into().unwrap_or(0));
-        if ttl <= SHORT_TTL && LATE_RESPONSE_THRESHOLD < renewal.sent.elapsed() {
+        if ttl <= SHORT_LEASE_TTL_MAX && LATE_RESPONSE_THRESHOLD < renewal.sent.elapsed() {
             *stream.requests.lock() = None;
         }
         renewal.recipient.send(Ok(ttl)).ok();

@@ -6,22 +6,22 @@ use etcd_client::{Txn, TxnOp, TxnOpResponse};
 use crate::checks::check_transaction;
 use crate::connection::Connection;
 use crate::error::{Error, Result};
-use crate::route::Clients;
+use crate::route::EndpointClients;
 use crate::types::{Compare, KV, Op, OpResult, OpType, TxnResult};
 use kat_proto::ids::{LeaseId, Revision};
 
-pub(crate) fn revision(header: Option<&etcd_client::ResponseHeader>) -> Revision {
+pub(crate) fn header_revision(header: Option<&etcd_client::ResponseHeader>) -> Revision {
     Revision(header.map_or(0, etcd_client::ResponseHeader::revision))
 }
 
 /// Converts etcd's key-value pair to a `KV`. Fails if the key is not UTF-8.
-pub(crate) fn key_value(kv: &KeyValue) -> Result<KV> {
+pub(crate) fn convert_key_value(kv: &KeyValue) -> Result<KV> {
     let key = kv.key_str().ok().ok_or_else(|| Error::key_not_utf8(kv.key()))?.to_owned();
     Ok(KV { key, value: kv.value().to_vec(), version: Revision(kv.mod_revision()) })
 }
 
 /// Returns the smallest key that starts with `prefix`.
-pub(crate) fn first_key(prefix: &str) -> &[u8] {
+pub(crate) fn prefix_start_key(prefix: &str) -> &[u8] {
     if prefix.is_empty() { &[0] } else { prefix.as_bytes() }
 }
 
@@ -37,7 +37,7 @@ pub(crate) fn prefix_range_end(prefix: &str) -> Vec<u8> {
 }
 
 /// Runs a transaction whose puts attach their keys to `lease`; 0 means no lease.
-pub(crate) async fn transact(
+pub(crate) async fn run_transaction(
     connection: &Connection,
     checks: &[Compare],
     branches: [&[Op]; 2],
@@ -48,22 +48,26 @@ pub(crate) async fn transact(
     let is_bare = branches.iter().all(|ops| ops.is_empty());
     let padding = checks.first().filter(|_| is_bare).map(|check| Op::get(&check.key));
     let branches = if is_bare { [&[][..], padding.as_slice()] } else { branches };
-    let call = |mut clients: Clients| async move {
-        clients.kv.txn(transaction(checks, branches, lease)).await
+    let call = |mut clients: EndpointClients| async move {
+        clients.kv.txn(build_etcd_txn(checks, branches, lease)).await
     };
     // A read-only transaction is safe to send twice.
     let is_read = branches.into_iter().flatten().all(|op| op.op_type == OpType::Get);
     let answer = match is_read {
-        true => connection.read("transaction", call).await?,
-        false => connection.write("transaction", call).await?,
+        true => connection.send_read("transaction", call).await?,
+        false => connection.send_write("transaction", call).await?,
     };
-    let results =
-        answer.op_responses().iter().filter(|_| !is_bare).map(result).collect::<Result<_>>()?;
-    let revision = revision(answer.header());
+    let results = answer
+        .op_responses()
+        .iter()
+        .filter(|_| !is_bare)
+        .map(convert_op_response)
+        .collect::<Result<_>>()?;
+    let revision = header_revision(answer.header());
     Ok(TxnResult { committed: answer.succeeded(), revision, results })
 }
 
-fn transaction(checks: &[Compare], [on_success, on_failure]: [&[Op]; 2], lease: LeaseId) -> Txn {
+fn build_etcd_txn(checks: &[Compare], [on_success, on_failure]: [&[Op]; 2], lease: LeaseId) -> Txn {
     let leased = || Some(PutOptions::new().with_lease(lease.0));
     let check = |check: &Compare| match check.expected_version.0 {
         0 => Check::create_revision(check.key.as_str(), CompareOp::Equal, 0),
@@ -80,11 +84,13 @@ fn transaction(checks: &[Compare], [on_success, on_failure]: [&[Op]; 2], lease: 
         .or_else(on_failure.iter().map(op).collect::<Vec<_>>())
 }
 
-fn result(response: &TxnOpResponse) -> Result<OpResult> {
+fn convert_op_response(response: &TxnOpResponse) -> Result<OpResult> {
     Ok(match response {
         TxnOpResponse::Put(_) => OpResult::Put,
         TxnOpResponse::Delete(deleted) => OpResult::Delete { existed: deleted.deleted() > 0 },
-        TxnOpResponse::Get(found) => OpResult::Get(found.kvs().first().map(key_value).transpose()?),
+        TxnOpResponse::Get(found) => {
+            OpResult::Get(found.kvs().first().map(convert_key_value).transpose()?)
+        }
         TxnOpResponse::Txn(_) => {
             return Err(Error::misuse("the response does not match the request"));
         }

@@ -31,7 +31,7 @@ pub struct Leadership {
 impl Leadership {
     /// Returns why the leadership ended; `None` while it lasts.
     pub fn lost_reason(&self) -> Option<LostReason> {
-        self.lease.tenure.reason()
+        self.lease.tenure.lost_reason()
     }
 
     /// Returns a fencing condition: a transaction with it succeeds only while this leader's

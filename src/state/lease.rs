@@ -16,14 +16,14 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::connection::{Connection, retry_until_available};
-use crate::error::{Error, Result, is_lease_gone};
-use crate::keep_alive::Renewer;
-use crate::route::Clients;
+use crate::error::{Error, Result, is_lease_not_found};
+use crate::keep_alive::LeaseRenewer;
+use crate::route::EndpointClients;
 use kat_proto::ids::LeaseId;
 
 /// The interval between checks of the boot clock. It bounds how long a suspend goes unnoticed after
 /// the machine wakes up, because the runtime's timers stand still during a suspend.
-const CLOCK_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const BOOT_CLOCK_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The delay before a failed keep-alive is retried.
 const KEEP_ALIVE_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The cap on the safety margin by which the holder treats an unrenewed lease as lost before its
@@ -85,14 +85,14 @@ impl LeaseLiveness {
         LeaseLiveness { lost: parent.child_token(), closed: closed.clone(), reason: Arc::default() }
     }
 
-    pub(crate) fn end(&self, reason: LostReason) {
-        if self.reason().is_none() {
+    pub(crate) fn mark_lost(&self, reason: LostReason) {
+        if self.lost_reason().is_none() {
             self.reason.set(reason).ok();
             self.lost.cancel();
         }
     }
 
-    pub(crate) fn reason(&self) -> Option<LostReason> {
+    pub(crate) fn lost_reason(&self) -> Option<LostReason> {
         let by_caller = || match self.closed.is_cancelled() {
             true => LostReason::Shutdown,
             false => LostReason::Resigned,
@@ -143,8 +143,8 @@ impl Lease {
     /// Ends the lease, and waits for the first attempt to revoke it. Returns `Ok` at once if the
     /// lease was already lost.
     pub(crate) async fn release(&self) -> Result<()> {
-        self.tenure.end(LostReason::Resigned);
-        if !matches!(self.tenure.reason(), Some(LostReason::Resigned | LostReason::Shutdown)) {
+        self.tenure.mark_lost(LostReason::Resigned);
+        if !matches!(self.tenure.lost_reason(), Some(LostReason::Resigned | LostReason::Shutdown)) {
             return Ok(());
         }
         let mut revoked = self.revoked.clone();
@@ -154,12 +154,12 @@ impl Lease {
 }
 
 /// Returns whether the lease still exists in the store.
-pub(crate) async fn is_alive(connection: &Connection, lease: LeaseId) -> Result<bool> {
+pub(crate) async fn lease_exists(connection: &Connection, lease: LeaseId) -> Result<bool> {
     let doing = format!("read lease {lease}");
-    let call = |mut clients: Clients| async move {
+    let call = |mut clients: EndpointClients| async move {
         Ok(clients.lease.time_to_live(lease.0, None).await?.ttl() >= 0)
     };
-    connection.call_repeatable(connection.request_timeout(), &doing, call).await
+    connection.send_idempotent(connection.request_timeout(), &doing, call).await
 }
 
 struct LeaseTask {
@@ -171,31 +171,31 @@ struct LeaseTask {
 /// Ends the lease when its task is dropped: the lease's handles may outlive the task's runtime.
 impl Drop for LeaseTask {
     fn drop(&mut self) {
-        self.tenure.end(LostReason::Shutdown);
+        self.tenure.mark_lost(LostReason::Shutdown);
     }
 }
 
 impl LeaseTask {
     async fn run(self, ttl_seconds: i64, on_granted: oneshot::Sender<Result<LeaseId>>) {
         let LeaseTask { connection, tenure, on_revoked } = &self;
-        let grant = |mut clients: Clients| async move {
-            let options = LeaseGrantOptions::new().with_id(connection.next_lease().0);
-            Ok((boot_time(), clients.lease.grant(ttl_seconds, Some(options)).await?))
+        let grant = |mut clients: EndpointClients| async move {
+            let options = LeaseGrantOptions::new().with_id(connection.take_next_lease_id().0);
+            Ok((time_since_boot(), clients.lease.grant(ttl_seconds, Some(options)).await?))
         };
-        let (sent, granted) = match connection.call_even_if_closed("grant a lease", grant).await {
+        let (sent, granted) = match connection.send_even_if_closed("grant a lease", grant).await {
             Ok(granted) => granted,
             Err(error) => return drop(on_granted.send(Err(error))),
         };
-        let (lease, entered) = (LeaseId(granted.id()), connection.scope().enter());
+        let (lease, entered) = (LeaseId(granted.id()), connection.shutdown_scope().register_task());
         on_granted.send(Ok(lease)).ok();
         let ttl = Duration::from_secs(granted.ttl().unsigned_abs());
         let lost = tenure.lost.run_until_cancelled(self.renew_until_lost(lease, ttl, sent)).await;
-        tenure.end(lost.unwrap_or(LostReason::Resigned));
+        tenure.mark_lost(lost.unwrap_or(LostReason::Resigned));
 
         let revoked = self.revoke(lease).await;
         on_revoked.send_replace(Some(revoked.clone()));
-        if tenure.reason() == Some(LostReason::Shutdown) {
-            connection.scope().record_revocation(&revoked);
+        if tenure.lost_reason() == Some(LostReason::Shutdown) {
+            connection.shutdown_scope().record_failed_revocation(&revoked);
         }
         drop(entered);
         if let Err(error) = revoked {
@@ -213,17 +213,17 @@ impl LeaseTask {
         ttl: Duration,
         mut sent: Duration,
     ) -> LostReason {
-        let renewer = Renewer::new(lease, ttl, self.connection.scope().clone());
+        let renewer = LeaseRenewer::new(lease, ttl, self.connection.shutdown_scope().clone());
         let mut due = sent + ttl / 3;
         loop {
-            for route in self.connection.standbys() {
-                renewer.hold_idle_stream(&route.keep_alives, route.token());
+            for route in self.connection.standby_endpoints() {
+                renewer.ensure_standby_stream(&route.keep_alives, route.auth_token());
             }
             let expiry = sent + ttl - EXPIRY_MARGIN_MAX.min(ttl / 10);
             let renewed = tokio::select! {
                 biased;
                 () = sleep_until_boot_time(expiry) => return LostReason::ConnectionLost,
-                renewed = self.renew(&renewer, due, expiry) => renewed,
+                renewed = self.renew_when_due(&renewer, due, expiry) => renewed,
             };
             match renewed {
                 Ok(Some(at)) => {
@@ -232,7 +232,7 @@ impl LeaseTask {
                 Ok(None) => return LostReason::LeaseExpired,
                 Err(error) => {
                     tracing::debug!(%lease, %error, "keep-alive failed");
-                    due = boot_time() + KEEP_ALIVE_RETRY_DELAY;
+                    due = time_since_boot() + KEEP_ALIVE_RETRY_DELAY;
                 }
             }
         }
@@ -240,35 +240,35 @@ impl LeaseTask {
 
     /// Sends a keep-alive at the boot-clock time `due`, with `expiry` as its deadline. Returns the
     /// time from which the renewed TTL counts, or `None` if the lease is gone.
-    async fn renew(
+    async fn renew_when_due(
         &self,
-        renewer: &Renewer,
+        renewer: &LeaseRenewer,
         due: Duration,
         expiry: Duration,
     ) -> Result<Option<Duration>> {
         sleep_until_boot_time(due).await;
-        let call = |Clients { route, .. }| async move {
-            let sent = boot_time();
-            let left = renewer.renew(&route.keep_alives, route.token()).await?;
+        let call = |EndpointClients { route, .. }| async move {
+            let sent = time_since_boot();
+            let left = renewer.renew(&route.keep_alives, route.auth_token()).await?;
             // etcd's gRPC proxy can report the remaining TTL without having renewed the lease.
             Ok((!left.is_zero()).then(|| sent.saturating_sub(renewer.ttl.saturating_sub(left))))
         };
-        self.connection.keep_alive(expiry.saturating_sub(boot_time()), call).await
+        self.connection.send_keep_alive(expiry.saturating_sub(time_since_boot()), call).await
     }
 
     async fn revoke(&self, lease: LeaseId) -> Result<()> {
-        let call = |mut clients: Clients| async move {
+        let call = |mut clients: EndpointClients| async move {
             match clients.lease.revoke(lease.0).await {
-                Err(error) if is_lease_gone(&error) => Ok(()),
+                Err(error) if is_lease_not_found(&error) => Ok(()),
                 done => done.map(drop),
             }
         };
-        self.connection.call_even_if_closed(&format!("revoke lease {lease}"), call).await
+        self.connection.send_even_if_closed(&format!("revoke lease {lease}"), call).await
     }
 }
 
 /// Returns the time since the machine booted, including suspends.
-fn boot_time() -> Duration {
+fn time_since_boot() -> Duration {
     let time = clock_gettime(ClockId::Boottime);
     let seconds = u64::try_from(time.tv_sec).expect("the clock begins at zero");
     let nanoseconds = u32::try_from(time.tv_nsec).expect("less than a second");
@@ -277,11 +277,11 @@ fn boot_time() -> Duration {
 
 async fn sleep_until_boot_time(moment: Duration) {
     loop {
-        let left = moment.saturating_sub(boot_time());
+        let left = moment.saturating_sub(time_since_boot());
         if left.is_zero() {
             return;
         }
-        sleep(left.min(CLOCK_CHECK_INTERVAL)).await;
+        sleep(left.min(BOOT_CLOCK_CHECK_INTERVAL)).await;
     }
 }
 
@@ -293,12 +293,12 @@ mod tests {
     fn the_first_reason_stays() {
         let closed = CancellationToken::new();
         let [first, second] = [(); 2].map(|()| LeaseLiveness::new(&closed, &closed));
-        assert_eq!(first.reason(), None, "it has not ended yet");
-        first.end(LostReason::Resigned);
+        assert_eq!(first.lost_reason(), None, "it has not ended yet");
+        first.mark_lost(LostReason::Resigned);
         closed.cancel();
         for (tenure, reason) in [(first, LostReason::Resigned), (second, LostReason::Shutdown)] {
-            tenure.end(LostReason::KeyDeleted);
-            assert_eq!(tenure.reason(), Some(reason));
+            tenure.mark_lost(LostReason::KeyDeleted);
+            assert_eq!(tenure.lost_reason(), Some(reason));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! [`Login`]: the single auth token that a client uses for all its calls and endpoints.
+//! [`SharedLogin`]: the single auth token that a client uses for all its calls and endpoints.
 //!
 //! A login runs as a task. All calls that need it share its result, even a refusal, because the
 //! server hashes the password for each login. A login that hangs at one endpoint delays no call at
@@ -35,14 +35,14 @@ impl fmt::Debug for Credentials {
 
 type PendingLogin = Shared<BoxFuture<'static, Result<u64>>>;
 
-pub(crate) struct Login {
+pub(crate) struct SharedLogin {
     credentials: Credentials,
     timeout: Duration,
-    state: Mutex<State>,
+    state: Mutex<LoginState>,
 }
 
 #[derive(Default)]
-struct State {
+struct LoginState {
     /// The auth token; `None` while authentication is off.
     token: Option<HeaderValue>,
     /// The serial number of the current token, which counts the successful logins.
@@ -52,9 +52,9 @@ struct State {
     running: BTreeMap<String, PendingLogin>,
 }
 
-impl Login {
-    pub(crate) fn new(credentials: Credentials, timeout: Duration) -> Arc<Login> {
-        Arc::new(Login { credentials, timeout, state: Mutex::default() })
+impl SharedLogin {
+    pub(crate) fn new(credentials: Credentials, timeout: Duration) -> Arc<SharedLogin> {
+        Arc::new(SharedLogin { credentials, timeout, state: Mutex::default() })
     }
 
     pub(crate) fn token(&self) -> Option<HeaderValue> {
@@ -73,17 +73,22 @@ impl Login {
             if state.is_valid {
                 return Ok(state.number);
             }
-            self.start(&mut state, name, auth)
+            self.start_or_join_login(&mut state, name, auth)
         };
         running.await
     }
 
     /// Logs in again in the background, unless the token with serial `number` has already been
     /// replaced.
-    pub(crate) fn refresh(self: &Arc<Self>, number: u64, name: &str, auth: &AuthClient) {
+    pub(crate) fn refresh_token_in_background(
+        self: &Arc<Self>,
+        number: u64,
+        name: &str,
+        auth: &AuthClient,
+    ) {
         let mut state = self.state.lock();
         if state.number == number {
-            drop(self.start(&mut state, name, auth));
+            drop(self.start_or_join_login(&mut state, name, auth));
         }
     }
 
@@ -93,7 +98,12 @@ impl Login {
         state.is_valid &= state.number != number;
     }
 
-    fn start(self: &Arc<Self>, state: &mut State, name: &str, auth: &AuthClient) -> PendingLogin {
+    fn start_or_join_login(
+        self: &Arc<Self>,
+        state: &mut LoginState,
+        name: &str,
+        auth: &AuthClient,
+    ) -> PendingLogin {
         let spawn = || {
             let task = tokio::spawn(Arc::clone(self).log_in(name.to_owned(), auth.clone()));
             task.map(|ended| ended.unwrap_or(Err(Error::Closed))).boxed().shared()
@@ -109,7 +119,7 @@ impl Login {
         let token = match timeout(self.timeout, auth.authenticate(user, password)).await {
             Ok(Ok(response)) => Ok(response.token().parse().ok()),
             Ok(Err(error)) if is_auth_off(&error) => Ok(None),
-            Ok(Err(error)) => Err(Error::from_client(&error, &doing, false)),
+            Ok(Err(error)) => Err(Error::from_etcd_client_error(&error, &doing, false)),
             Err(_) => Err(Error::timed_out(&doing, false)),
         };
         let mut state = self.state.lock();

@@ -1,4 +1,4 @@
-//! [`Multiplexer`]: runs a group of watchers of an endpoint on one gRPC stream.
+//! [`WatchMultiplexer`]: runs a group of watchers of an endpoint on one gRPC stream.
 //!
 //! Proxies allow about 100 streams on a connection. The stream's task never waits for a
 //! [`Watcher`], so a watcher's owner must read it promptly, or drop it.
@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::duplex::{self, Responses};
+use crate::duplex::{self, ResponseStream};
 use kat_net::channel::Dialer;
 use kat_proto::etcdserverpb::watch_request::RequestUnion;
 use kat_proto::etcdserverpb::{
@@ -37,14 +37,14 @@ const EXCESS_CANCELLED_WATCHERS_MAX: usize = 8;
 
 /// A stream counts as congested if more bytes than this arrive while a new watcher waits for its
 /// confirmation.
-const CONGESTED_BYTES: usize = 64 << 10;
+const CONGESTION_THRESHOLD_BYTES: usize = 64 << 10;
 
 /// The error message of a watch stream that the client has ended itself, and whose endpoint has
 /// therefore not failed.
-pub(crate) const STREAM_REPLACED: &str = "the client replaces the watch stream";
+pub(crate) const STREAM_REPLACED_MESSAGE: &str = "the client replaces the watch stream";
 
 /// The most streams on one connection. A further stream gets a new connection.
-const STREAMS_MAX: usize = 32;
+const STREAMS_PER_CONNECTION_MAX: usize = 32;
 
 /// A class of watchers. Each class has its own stream to an endpoint.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -61,20 +61,20 @@ pub(crate) enum WatchGroup {
 }
 
 /// The watch streams of one endpoint and group.
-pub(crate) struct Multiplexer {
+pub(crate) struct WatchMultiplexer {
     group: WatchGroup,
     dial: Dialer,
     /// Whether the server ignores the client's watch IDs, as etcd's gRPC proxy does. That proxy
     /// also confirms watchers in any order, so watchers are then created one at a time.
     ignores_ids: Arc<AtomicBool>,
-    state: Mutex<State>,
+    state: Mutex<MultiplexerState>,
 }
 
-struct State {
+struct MultiplexerState {
     channel: Channel,
     /// The streams on `channel`. New watchers use the newest stream; each stream ends with its last
     /// watcher.
-    streams: Vec<WeakUnboundedSender<Command>>,
+    streams: Vec<WeakUnboundedSender<WatchStreamCommand>>,
     /// The bytes received on the newest stream.
     received_bytes: Arc<AtomicUsize>,
     /// The auth token with which the newest stream was opened.
@@ -85,67 +85,75 @@ struct State {
 /// One watcher on a shared stream. Dropping it cancels the watcher in the server.
 pub(crate) struct Watcher {
     id: i64,
-    commands: UnboundedSender<Command>,
+    commands: UnboundedSender<WatchStreamCommand>,
     responses: UnboundedReceiver<Result<WatchResponse, Status>>,
 }
 
-type Recipient = UnboundedSender<Result<WatchResponse, Status>>;
+type WatchResponseSender = UnboundedSender<Result<WatchResponse, Status>>;
 
-enum Command {
-    Create(WatchCreateRequest, Recipient),
+enum WatchStreamCommand {
+    Create(WatchCreateRequest, WatchResponseSender),
     Cancel(i64),
     RequestProgress(i64),
 }
 
-impl Multiplexer {
-    pub(crate) fn new(dial: Dialer, group: WatchGroup) -> Multiplexer {
-        let state = State {
+impl WatchMultiplexer {
+    pub(crate) fn new(dial: Dialer, group: WatchGroup) -> WatchMultiplexer {
+        let state = MultiplexerState {
             channel: dial.monitored(),
             streams: Vec::new(),
             received_bytes: Arc::default(),
             token: None,
             next_id: WATCH_ID_BASE,
         };
-        Multiplexer { group, dial, ignores_ids: Arc::default(), state: Mutex::new(state) }
+        WatchMultiplexer { group, dial, ignores_ids: Arc::default(), state: Mutex::new(state) }
     }
 
     /// Creates a watcher, and returns it with its first response, which confirms or refuses it. If
     /// other watchers' events delay that response beyond `late_after`, a new connection is tried
     /// too.
-    pub(crate) async fn watch(
+    pub(crate) async fn create_watcher(
         &self,
         request: &WatchCreateRequest,
         token: Option<&HeaderValue>,
         late_after: Duration,
     ) -> Result<(Watcher, WatchResponse), Status> {
-        let mut first = Box::pin(self.confirm(self.request(request, token), request, token));
+        let mut first = Box::pin(self.await_confirmation(
+            self.send_create_request(request, token),
+            request,
+            token,
+        ));
         let received = Arc::clone(&self.state.lock().received_bytes);
         let before = received.load(Ordering::Relaxed);
         loop {
             if let Ok(confirmed) = timeout(late_after, &mut first).await {
                 return confirmed;
             }
-            if before + CONGESTED_BYTES < received.load(Ordering::Relaxed) {
+            if before + CONGESTION_THRESHOLD_BYTES < received.load(Ordering::Relaxed) {
                 break;
             }
         }
-        self.leave_connection(&received);
-        let second = Box::pin(self.confirm(self.request(request, token), request, token));
+        self.switch_to_new_connection(&received);
+        let second = Box::pin(self.await_confirmation(
+            self.send_create_request(request, token),
+            request,
+            token,
+        ));
         select_ok([first, second]).await.map(|(confirmed, _)| confirmed)
     }
 
     /// Waits for the response that confirms or refuses a new watcher. If the client replaces the
     /// stream meanwhile, the create request is sent again.
-    async fn confirm(
+    async fn await_confirmation(
         &self,
         mut watcher: Watcher,
         request: &WatchCreateRequest,
         token: Option<&HeaderValue>,
     ) -> Result<(Watcher, WatchResponse), Status> {
         loop {
-            match watcher.next().await {
-                Err(why) if why.message() == STREAM_REPLACED => {
-                    watcher = self.request(request, token);
+            match watcher.next_response().await {
+                Err(why) if why.message() == STREAM_REPLACED_MESSAGE => {
+                    watcher = self.send_create_request(request, token);
                 }
                 response => return Ok((watcher, response?)),
             }
@@ -154,7 +162,7 @@ impl Multiplexer {
 
     /// Moves future watchers to a new connection, unless the stream that `received_bytes` counts
     /// has already been replaced.
-    fn leave_connection(&self, received_bytes: &Arc<AtomicUsize>) {
+    fn switch_to_new_connection(&self, received_bytes: &Arc<AtomicUsize>) {
         let mut state = self.state.lock();
         if Arc::ptr_eq(&state.received_bytes, received_bytes) {
             (state.channel, state.streams) = (self.dial.monitored(), Vec::new());
@@ -162,18 +170,22 @@ impl Multiplexer {
         }
     }
 
-    fn request(&self, request: &WatchCreateRequest, token: Option<&HeaderValue>) -> Watcher {
+    fn send_create_request(
+        &self,
+        request: &WatchCreateRequest,
+        token: Option<&HeaderValue>,
+    ) -> Watcher {
         let mut state = self.state.lock();
         let open = state.streams.last().and_then(WeakUnboundedSender::upgrade);
         let commands = match open.filter(|stream| !stream.is_closed()) {
             Some(stream) if state.token.as_ref() == token => stream,
             // A stream with an old token keeps its watchers, but gets no new ones.
-            _ => self.open(&mut state, token.cloned()),
+            _ => self.open_stream(&mut state, token.cloned()),
         };
         state.next_id += 1;
         let (id, (recipient, responses)) = (state.next_id, mpsc::unbounded_channel());
         commands
-            .send(Command::Create(
+            .send(WatchStreamCommand::Create(
                 WatchCreateRequest { watch_id: id, ..request.clone() },
                 recipient,
             ))
@@ -181,18 +193,23 @@ impl Multiplexer {
         Watcher { id, commands, responses }
     }
 
-    fn open(&self, state: &mut State, token: Option<HeaderValue>) -> UnboundedSender<Command> {
+    fn open_stream(
+        &self,
+        state: &mut MultiplexerState,
+        token: Option<HeaderValue>,
+    ) -> UnboundedSender<WatchStreamCommand> {
         state.streams.retain(|stream| stream.strong_count() > 0);
-        if STREAMS_MAX <= state.streams.len() {
+        if STREAMS_PER_CONNECTION_MAX <= state.streams.len() {
             (state.channel, state.streams) = (self.dial.monitored(), Vec::new());
         }
         state.received_bytes = Arc::default();
         let counter = Arc::clone(&state.received_bytes);
-        let (requests, responses) = duplex::watch(state.channel.clone(), token.clone(), counter);
+        let (requests, responses) =
+            duplex::open_watch_stream(state.channel.clone(), token.clone(), counter);
         let (commands, received) = mpsc::unbounded_channel();
         let (unsent, unconfirmed, watchers, server_ids, awaiting_progress) = Default::default();
         let ignores_ids = Arc::clone(&self.ignores_ids);
-        let stream = SharedStream {
+        let stream = WatchStreamTask {
             group: self.group,
             cancelled: 0,
             has_pipelined: false,
@@ -212,49 +229,52 @@ impl Multiplexer {
 }
 
 impl Watcher {
-    pub(crate) async fn next(&mut self) -> Result<WatchResponse, Status> {
-        self.responses.recv().await.unwrap_or_else(|| Err(Status::unavailable(STREAM_REPLACED)))
+    pub(crate) async fn next_response(&mut self) -> Result<WatchResponse, Status> {
+        self.responses
+            .recv()
+            .await
+            .unwrap_or_else(|| Err(Status::unavailable(STREAM_REPLACED_MESSAGE)))
     }
 
     /// Requests a progress notification.
     pub(crate) fn request_progress(&self) {
-        self.commands.send(Command::RequestProgress(self.id)).ok();
+        self.commands.send(WatchStreamCommand::RequestProgress(self.id)).ok();
     }
 }
 
 impl Drop for Watcher {
     fn drop(&mut self) {
         self.responses.close();
-        self.commands.send(Command::Cancel(self.id)).ok();
+        self.commands.send(WatchStreamCommand::Cancel(self.id)).ok();
     }
 }
 
 /// The state of the task that runs one gRPC watch stream.
-struct SharedStream {
+struct WatchStreamTask {
     group: WatchGroup,
     cancelled: usize,
     /// Whether two watchers have ever been unconfirmed at once.
     has_pipelined: bool,
     requests: UnboundedSender<WatchRequest>,
     ignores_ids: Arc<AtomicBool>,
-    unsent: VecDeque<(WatchCreateRequest, Recipient)>,
+    unsent: VecDeque<(WatchCreateRequest, WatchResponseSender)>,
     /// The watchers that await confirmation, with the client's ID, in request order. A refusal has
     /// no ID, so responses are matched by position.
-    unconfirmed: VecDeque<(i64, Recipient)>,
+    unconfirmed: VecDeque<(i64, WatchResponseSender)>,
     /// The confirmed watchers, by the server's id.
-    watchers: BTreeMap<i64, Recipient>,
+    watchers: BTreeMap<i64, WatchResponseSender>,
     /// Maps each of the client's watch IDs to the server's watch ID.
     server_ids: BTreeMap<i64, i64>,
     /// The watchers that have requested progress. Other watchers do not get the notification: etcd
     /// before 3.5.13 can send it ahead of events, and a resumed watch would skip those events.
-    awaiting_progress: BTreeMap<i64, Recipient>,
+    awaiting_progress: BTreeMap<i64, WatchResponseSender>,
 }
 
-impl SharedStream {
+impl WatchStreamTask {
     async fn run(
         mut self,
-        mut commands: UnboundedReceiver<Command>,
-        mut responses: Responses<WatchResponse>,
+        mut commands: UnboundedReceiver<WatchStreamCommand>,
+        mut responses: ResponseStream<WatchResponse>,
     ) {
         let failure = loop {
             tokio::select! {
@@ -273,9 +293,9 @@ impl SharedStream {
             if self.group == WatchGroup::Resumed
                 && EXCESS_CANCELLED_WATCHERS_MAX + self.watchers.len() < self.cancelled
             {
-                break Status::unavailable(STREAM_REPLACED);
+                break Status::unavailable(STREAM_REPLACED_MESSAGE);
             }
-            self.create_watchers();
+            self.send_queued_create_requests();
         };
         commands.close();
         let unconfirmed = self.unconfirmed.iter().map(|(_, recipient)| recipient);
@@ -285,32 +305,34 @@ impl SharedStream {
         }
     }
 
-    fn on_command(&mut self, command: Command) {
+    fn on_command(&mut self, command: WatchStreamCommand) {
         match command {
-            Command::Create(request, recipient) => self.unsent.push_back((request, recipient)),
-            Command::Cancel(id) => {
+            WatchStreamCommand::Create(request, recipient) => {
+                self.unsent.push_back((request, recipient))
+            }
+            WatchStreamCommand::Cancel(id) => {
                 let Some(watch_id) = self.server_ids.remove(&id) else { return };
                 self.cancelled += 1;
                 self.watchers.remove(&watch_id);
                 self.awaiting_progress.remove(&watch_id);
-                self.send(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }));
+                self.send_request(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }));
             }
             // etcd's gRPC proxy would log an error, and not respond.
-            Command::RequestProgress(_) if self.ignores_ids.load(Ordering::Relaxed) => {}
-            Command::RequestProgress(id) => {
+            WatchStreamCommand::RequestProgress(_) if self.ignores_ids.load(Ordering::Relaxed) => {}
+            WatchStreamCommand::RequestProgress(id) => {
                 self.awaiting_progress.extend(self.watchers.get(&id).map(|it| (id, it.clone())));
-                self.send(RequestUnion::ProgressRequest(WatchProgressRequest {}));
+                self.send_request(RequestUnion::ProgressRequest(WatchProgressRequest {}));
             }
         }
     }
 
-    fn create_watchers(&mut self) {
+    fn send_queued_create_requests(&mut self) {
         while self.unconfirmed.is_empty() || !self.ignores_ids.load(Ordering::Relaxed) {
             let Some((request, recipient)) = self.unsent.pop_front() else { return };
             if !recipient.is_closed() {
                 self.has_pipelined |= !self.unconfirmed.is_empty();
                 self.unconfirmed.push_back((request.watch_id, recipient));
-                self.send(RequestUnion::CreateRequest(request));
+                self.send_request(RequestUnion::CreateRequest(request));
             }
         }
     }
@@ -335,20 +357,20 @@ impl SharedStream {
             if response.watch_id != id {
                 self.ignores_ids.store(true, Ordering::Relaxed);
                 if self.has_pipelined {
-                    return Err(Status::unavailable(STREAM_REPLACED));
+                    return Err(Status::unavailable(STREAM_REPLACED_MESSAGE));
                 }
             }
             self.server_ids.insert(id, response.watch_id);
             self.watchers.insert(response.watch_id, recipient.clone());
         }
         if recipient.send(Ok(response)).is_err() {
-            self.on_command(Command::Cancel(id));
+            self.on_command(WatchStreamCommand::Cancel(id));
         }
         Ok(())
     }
 
     /// Sends a request. Errors are ignored, because a broken stream also fails its responses.
-    fn send(&self, request: RequestUnion) {
+    fn send_request(&self, request: RequestUnion) {
         self.requests.send(WatchRequest { request_union: Some(request) }).ok();
     }
 }

@@ -18,7 +18,7 @@ use crate::source::{RawWatch, WatchTarget};
 use kat_proto::ids::{LeaseId, Revision};
 
 /// The most leader changes buffered for a slow reader. The watch pauses while the buffer is full.
-const BUFFERED_CHANGES_MAX: usize = 256;
+const BUFFERED_LEADER_CHANGES_MAX: usize = 256;
 
 /// A stream of an election's leaders: the current one, then every change. `None` means no leader.
 ///
@@ -35,14 +35,17 @@ impl Stream for LeaderStream {
 }
 
 /// Starts observing the election at `prefix`. Returns once the current leader is known.
-pub(crate) async fn open(connection: Connection, prefix: &str) -> Result<LeaderStream> {
-    let begun = begin(&connection, prefix, Revision(0)).await?;
-    let (sender, receiver) = mpsc::channel(BUFFERED_CHANGES_MAX);
+pub(crate) async fn open_leader_stream(
+    connection: Connection,
+    prefix: &str,
+) -> Result<LeaderStream> {
+    let begun = read_and_watch_queue(&connection, prefix, Revision(0)).await?;
+    let (sender, receiver) = mpsc::channel(BUFFERED_LEADER_CHANGES_MAX);
     tokio::spawn(async move {
         let error = tokio::select! {
             () = sender.closed() => return,
             () = connection.shutdown_token().cancelled() => Error::Closed,
-            Err(error) = follow(&connection, begun, &sender) => error,
+            Err(error) = forward_leader_changes(&connection, begun, &sender) => error,
         };
         drop(connection);
         // This fails only if the reader has gone.
@@ -51,15 +54,15 @@ pub(crate) async fn open(connection: Connection, prefix: &str) -> Result<LeaderS
     Ok(LeaderStream(receiver))
 }
 
-async fn begin(
+async fn read_and_watch_queue(
     connection: &Connection,
     prefix: &str,
     at: Revision,
 ) -> Result<(CandidateQueue, RawWatch)> {
-    let queue = match CandidateQueue::read(connection, prefix, at).await {
+    let queue = match CandidateQueue::fetch_at_revision(connection, prefix, at).await {
         // After a restore, the revision may lie in the future.
         Err(Error::Compacted { .. } | Error::Misuse { .. }) => {
-            CandidateQueue::read(connection, prefix, Revision(0)).await?
+            CandidateQueue::fetch_at_revision(connection, prefix, Revision(0)).await?
         }
         queue => queue?,
     };
@@ -69,7 +72,7 @@ async fn begin(
 }
 
 /// Sends each change of leader to `leaders`, until an error that a retry cannot fix.
-async fn follow(
+async fn forward_leader_changes(
     connection: &Connection,
     (mut queue, source): (CandidateQueue, RawWatch),
     leaders: &mpsc::Sender<Result<Option<Leader>>>,
@@ -84,19 +87,21 @@ async fn follow(
         }
         let Some(watch) = &mut source else {
             Backoff::new().wait().await;
-            let again =
-                retry_until_available(|| begin(connection, &queue.prefix, queue.revision)).await?;
+            let again = retry_until_available(|| {
+                read_and_watch_queue(connection, &queue.prefix, queue.revision)
+            })
+            .await?;
             (queue, source) = (again.0, Some(again.1));
             found.push(queue.leader());
             continue;
         };
-        match watch.next().await {
+        match watch.next_response().await {
             Ok(response) => {
                 let keys = Vec::from_iter(response.events.into_iter().filter_map(|event| event.kv));
                 for revision in keys.chunk_by(|a, b| a.mod_revision == b.mod_revision) {
                     for kv in revision {
                         queue.revision = queue.revision.max(Revision(kv.mod_revision));
-                        queue.apply(
+                        queue.apply_key_change(
                             &kv.key,
                             &kv.value,
                             LeaseId(kv.lease),

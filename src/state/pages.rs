@@ -4,19 +4,19 @@ use etcd_client::{GetOptions, KeyValue};
 
 use crate::connection::Connection;
 use crate::error::{Error, Obstacle, Result};
-use crate::keys::{first_key, prefix_range_end, revision};
-use crate::route::Clients;
+use crate::keys::{header_revision, prefix_range_end, prefix_start_key};
+use crate::route::EndpointClients;
 use crate::types::{KV, Listing};
 use kat_proto::ids::Revision;
 
 /// The key limit of the first page. Later pages grow up to `PAGE_KEYS_MAX` keys.
-const PAGE_KEYS_FIRST: usize = 8;
+const FIRST_PAGE_KEYS_MAX: usize = 8;
 const PAGE_KEYS_MAX: usize = 1_000;
 /// The target size of a page, in bytes. A page must arrive within one request timeout.
-const PAGE_BYTES: usize = 4 << 20;
+const PAGE_TARGET_BYTES: usize = 4 << 20;
 
 /// A function that converts a listed key, or returns `None` to skip the key.
-type ConvertKey = fn(&KeyValue) -> Option<Result<KV>>;
+type KeyValueConverter = fn(&KeyValue) -> Option<Result<KV>>;
 
 /// A list of keys that is read one page at a time. All pages use the first page's revision.
 #[derive(Debug)]
@@ -24,7 +24,7 @@ pub struct Pages {
     /// The client's connection; an error if the client was closed.
     connection: Result<Connection>,
     prefix: String,
-    each: ConvertKey,
+    each: KeyValueConverter,
     /// The first key of the next page; `None` after the last page.
     from: Option<Vec<u8>>,
     /// The revision at which all pages are read; 0 before the first page.
@@ -34,9 +34,14 @@ pub struct Pages {
 }
 
 impl Pages {
-    pub(crate) fn new(connection: Result<Connection>, prefix: &str, each: ConvertKey) -> Pages {
-        let (from, prefix) = (Some(first_key(prefix).to_vec()), prefix.to_owned());
-        let (revision, keys_max, page_bytes) = (Revision(0), PAGE_KEYS_FIRST, PAGE_BYTES);
+    pub(crate) fn new(
+        connection: Result<Connection>,
+        prefix: &str,
+        each: KeyValueConverter,
+    ) -> Pages {
+        let (from, prefix) = (Some(prefix_start_key(prefix).to_vec()), prefix.to_owned());
+        let (revision, keys_max, page_bytes) =
+            (Revision(0), FIRST_PAGE_KEYS_MAX, PAGE_TARGET_BYTES);
         Pages { connection, prefix, each, from, revision, keys_max, page_bytes }
     }
 
@@ -52,7 +57,7 @@ impl Pages {
         let (connection, at) = (self.connection.clone()?, self.revision.0);
         let page = loop {
             let count = self.keys_max;
-            let call = |mut clients: Clients| async move {
+            let call = |mut clients: EndpointClients| async move {
                 let options = GetOptions::new().with_range(end).with_limit(count as i64);
                 clients.kv.get(from, Some(options.with_revision(at))).await
             };
@@ -60,7 +65,7 @@ impl Pages {
             // A first page without any response shows an outage, which fewer keys would not help.
             let may_shrink = || 1 < count && (at != 0 || before < connection.received_bytes());
             let gone = Error::Compacted { compact_revision: Revision(at + 1) };
-            match connection.read(&doing, call).await {
+            match connection.send_read(&doing, call).await {
                 Err(Error::Compacted { .. }) => return Err(gone),
                 Err(Error::Misuse { what }) if what.ends_with("future revision") => {
                     return Err(gone);
@@ -73,7 +78,7 @@ impl Pages {
             }
         };
         if at == 0 {
-            self.revision = revision(page.header());
+            self.revision = header_revision(page.header());
         }
         let items = page.kvs().iter().filter_map(self.each).collect::<Result<_>>()?;
         self.from = page.kvs().last().filter(|_| page.more()).map(|kv| [kv.key(), &[0]].concat());
@@ -86,18 +91,22 @@ impl Pages {
 
 /// Reads all keys of a prefix at one revision. Starts over once if a compaction or a restore
 /// removes that revision.
-pub(crate) async fn list(
+pub(crate) async fn list_prefix(
     connection: &Connection,
     prefix: &str,
-    each: ConvertKey,
+    each: KeyValueConverter,
 ) -> Result<Listing> {
-    match read_pages(connection, prefix, each).await {
-        Err(Error::Compacted { .. }) => read_pages(connection, prefix, each).await,
+    match read_all_pages(connection, prefix, each).await {
+        Err(Error::Compacted { .. }) => read_all_pages(connection, prefix, each).await,
         listed => listed,
     }
 }
 
-async fn read_pages(connection: &Connection, prefix: &str, each: ConvertKey) -> Result<Listing> {
+async fn read_all_pages(
+    connection: &Connection,
+    prefix: &str,
+    each: KeyValueConverter,
+) -> Result<Listing> {
     let (mut pages, mut items) = (Pages::new(Ok(connection.clone()), prefix, each), Vec::new());
     while let Some(page) = pages.next_page().await? {
         items.extend(page.items);

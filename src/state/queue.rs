@@ -11,8 +11,8 @@ use etcd_client::{Compare as Check, CompareOp, GetOptions, KeyValue, Txn, TxnOp}
 
 use crate::connection::Connection;
 use crate::error::Result;
-use crate::keys::revision;
-use crate::route::Clients;
+use crate::keys::header_revision;
+use crate::route::EndpointClients;
 use kat_proto::ids::{LeaseId, Revision};
 
 /// An election's leader, as read from its election key.
@@ -39,22 +39,23 @@ pub(crate) struct CandidateQueue {
 impl CandidateQueue {
     /// Reads the candidates under `prefix` from the store, at revision `at`; 0 means the current
     /// revision.
-    pub(crate) async fn read(
+    pub(crate) async fn fetch_at_revision(
         connection: &Connection,
         prefix: &str,
         at: Revision,
     ) -> Result<CandidateQueue> {
-        let call = |mut clients: Clients| async move {
+        let call = |mut clients: EndpointClients| async move {
             clients.kv.get(prefix, Some(GetOptions::new().with_prefix().with_revision(at.0))).await
         };
-        let mut response = connection.read(&format!("read the queue {prefix:?}"), call).await?;
-        let revision = if at.0 == 0 { revision(response.header()) } else { at };
+        let mut response =
+            connection.send_read(&format!("read the queue {prefix:?}"), call).await?;
+        let revision = if at.0 == 0 { header_revision(response.header()) } else { at };
         let mut queue =
             CandidateQueue { prefix: prefix.to_owned(), revision, ..CandidateQueue::default() };
         for kv in response.take_kvs() {
             match kv.lease() == 0 || kv.key_str().is_err() {
                 true => queue.strays.push(kv),
-                false => queue.apply(
+                false => queue.apply_key_change(
                     kv.key(),
                     kv.value(),
                     LeaseId(kv.lease()),
@@ -66,7 +67,7 @@ impl CandidateQueue {
     }
 
     /// Updates the queue with the new state of a key. A deleted key has lease 0.
-    pub(crate) fn apply(
+    pub(crate) fn apply_key_change(
         &mut self,
         key: &[u8],
         value: &[u8],
@@ -91,7 +92,7 @@ impl CandidateQueue {
     }
 
     /// Returns the candidate directly before `own` in the queue.
-    pub(crate) fn before(&self, own: &Leader) -> Option<&Leader> {
+    pub(crate) fn predecessor_of(&self, own: &Leader) -> Option<&Leader> {
         let earlier =
             self.candidates.values().filter(|it| it.create_revision < own.create_revision);
         earlier.max_by_key(|it| it.create_revision)
@@ -99,15 +100,15 @@ impl CandidateQueue {
 
     /// Deletes the keys under the election's prefix that have no lease or are not UTF-8, unless
     /// they have changed since the queue was read.
-    pub(crate) async fn remove_strays(&self, connection: &Connection) -> Result<()> {
+    pub(crate) async fn delete_non_candidate_keys(&self, connection: &Connection) -> Result<()> {
         for kv in &self.strays {
-            let call = |mut clients: Clients| async move {
+            let call = |mut clients: EndpointClients| async move {
                 let txn = Txn::new()
                     .when([Check::mod_revision(kv.key(), CompareOp::Equal, kv.mod_revision())])
                     .and_then([TxnOp::delete(kv.key(), None)]);
                 clients.kv.txn(txn).await
             };
-            if connection.read("remove a stray election key", call).await?.succeeded() {
+            if connection.send_read("remove a stray election key", call).await?.succeeded() {
                 let key = String::from_utf8_lossy(kv.key());
                 let event = "stray_election_key";
                 tracing::warn!(event, %key, "removed an election key that no agent wrote");
@@ -130,7 +131,10 @@ mod tests {
         });
         let candidates = [&first, &second, &third].map(|it| (it.key.clone(), it.clone())).into();
         let queue = CandidateQueue { candidates, ..CandidateQueue::default() };
-        assert_eq!((queue.before(&first), queue.before(&third)), (None, Some(&second)));
+        assert_eq!(
+            (queue.predecessor_of(&first), queue.predecessor_of(&third)),
+            (None, Some(&second))
+        );
         assert_eq!(queue.leader(), Some(first));
     }
 }

@@ -1,5 +1,5 @@
-//! The transport of [`EtcdStore::client`](crate::EtcdStore::client): any request of etcd's API,
-//! with the client's endpoints and login.
+//! The transport of [`EtcdStore::client`](crate::EtcdStore::build_raw_client): any request of
+//! etcd's API, with the client's endpoints and login.
 
 use etcd_client::{Client, GetOptions};
 use futures::future::BoxFuture;
@@ -13,7 +13,7 @@ use tower::{BoxError, ServiceExt as _};
 
 use crate::connection::Connection;
 use crate::error::Error;
-use crate::route::{Clients, Service, client_over};
+use crate::route::{EndpointClients, GrpcService, client_from_service};
 
 /// The streaming RPCs that cannot be retried, or whose first response may never come.
 const STREAMING_RPC_PATHS: [&str; 3] = [
@@ -22,30 +22,33 @@ const STREAMING_RPC_PATHS: [&str; 3] = [
     "/v3electionpb.Election/Observe",
 ];
 
-pub(crate) fn client(connection: Connection) -> Client {
-    client_over(Service::new(tower::service_fn(move |request: Request<Body>| {
+pub(crate) fn build_raw_client(connection: Connection) -> Client {
+    client_from_service(GrpcService::new(tower::service_fn(move |request: Request<Body>| {
         let sending = match STREAMING_RPC_PATHS.contains(&request.uri().path()) {
             true => open_stream(connection.clone(), request).boxed(),
-            false => send(connection.clone(), request).boxed(),
+            false => send_at_most_once(connection.clone(), request).boxed(),
         };
         sending.map(|sent| sent.map_err(BoxError::from))
     })))
 }
 
 /// Sends a request at most once, like a write. Fails with the server's own status if there is one.
-async fn send(connection: Connection, request: Request<Body>) -> Result<Response<Body>, Status> {
+async fn send_at_most_once(
+    connection: Connection,
+    request: Request<Body>,
+) -> Result<Response<Body>, Status> {
     let (head, body) = request.into_parts();
     let (head, message, last) = (&head, &body.collect().await?.to_bytes(), &Mutex::new(None));
-    let call = |Clients { route, .. }| async move {
+    let call = |EndpointClients { route, .. }| async move {
         let request = Request::from_parts(head.clone(), Body::new(Full::new(message.clone())));
-        let response = refuse_errors(exchange(route.raw.clone(), request).await?).await;
+        let response = fail_on_grpc_error(call_service(route.raw.clone(), request).await?).await;
         Ok(response.inspect_err(|status| *last.lock() = Some(status.clone()))?)
     };
-    connection.write_without_timeout(head.uri.path(), call).await.map_err(|error| {
+    connection.send_write_without_timeout(head.uri.path(), call).await.map_err(|error| {
         let is_its_cause = |status: &Status| {
             matches!(error, Error::Compacted { .. }) || error.to_string().contains(status.message())
         };
-        last.lock().take().filter(is_its_cause).unwrap_or_else(|| status_of(&error))
+        last.lock().take().filter(is_its_cause).unwrap_or_else(|| error_to_status(&error))
     })
 }
 
@@ -54,7 +57,7 @@ async fn open_stream(
     connection: Connection,
     request: Request<Body>,
 ) -> Result<Response<Body>, Status> {
-    let probe = |mut clients: Clients| async move {
+    let probe = |mut clients: EndpointClients| async move {
         match clients.kv.get([0], Some(GetOptions::new().with_count_only())).await {
             Err(etcd_client::Error::GRpcStatus(why)) if why.code() == Code::PermissionDenied => {}
             read => drop(read?),
@@ -62,19 +65,20 @@ async fn open_stream(
         Ok(clients.route)
     };
     let doing = request.uri().path().to_owned();
-    let route = connection.read(&doing, probe).await.map_err(|error| status_of(&error))?;
-    exchange(route.raw.clone(), request).await
+    let route =
+        connection.send_read(&doing, probe).await.map_err(|error| error_to_status(&error))?;
+    call_service(route.raw.clone(), request).await
 }
 
-fn exchange(
-    service: Service,
+fn call_service(
+    service: GrpcService,
     request: Request<Body>,
 ) -> BoxFuture<'static, Result<Response<Body>, Status>> {
     service.oneshot(request).map(|sent| sent.map_err(Status::from_error)).boxed()
 }
 
 /// Fails if a gRPC response has an error status, in its headers or trailers, before any message.
-async fn refuse_errors(response: Response<Body>) -> Result<Response<Body>, Status> {
+async fn fail_on_grpc_error(response: Response<Body>) -> Result<Response<Body>, Status> {
     let (head, mut body) = response.into_parts();
     let first = body.frame().await.transpose()?;
     let fields = first.as_ref().and_then(|frame| frame.trailers_ref()).unwrap_or(&head.headers);
@@ -85,7 +89,7 @@ async fn refuse_errors(response: Response<Body>) -> Result<Response<Body>, Statu
     Ok(Response::from_parts(head, Body::new(StreamBody::new(frames))))
 }
 
-fn status_of(error: &Error) -> Status {
+fn error_to_status(error: &Error) -> Status {
     let code = match error {
         Error::Denied { .. } => Code::Unauthenticated,
         Error::Closed => Code::Cancelled,

@@ -1,4 +1,4 @@
-//! [`Route`]: the connections and the shared streams of one endpoint.
+//! [`EndpointConnections`]: the connections and the shared streams of one endpoint.
 //!
 //! Keys, leases and watches have separate connections, so that neither events nor large values
 //! delay a keep-alive.
@@ -17,17 +17,17 @@ use tower::util::BoxCloneSyncService;
 use tower::{BoxError, ServiceExt as _};
 
 use crate::keep_alive::KeepAliveStreams;
-use crate::login::Login;
-use crate::multiplexer::{Multiplexer, WatchGroup};
+use crate::login::SharedLogin;
+use crate::multiplexer::{WatchGroup, WatchMultiplexer};
 use crate::send_once;
-use crate::traffic::{ATTEMPT_TRAFFIC, Reconnect, Traffic};
+use crate::traffic::{ATTEMPT_TRAFFIC, ReconnectFn, TrafficMeter};
 use kat_net::channel::Dialer;
 
 /// A gRPC connection as a type-erased tower service, so that middleware can wrap it.
-pub(crate) type Service = BoxCloneSyncService<Request<Body>, Response<Body>, BoxError>;
+pub(crate) type GrpcService = BoxCloneSyncService<Request<Body>, Response<Body>, BoxError>;
 
 /// The connections and streams of one endpoint. Each connection is made on first use.
-pub(crate) struct Route {
+pub(crate) struct EndpointConnections {
     pub(crate) name: String,
     /// The endpoint's position in the client's list of endpoints.
     pub(crate) index: usize,
@@ -36,40 +36,48 @@ pub(crate) struct Route {
     pub(crate) auth: AuthClient,
     /// The separate connection for [`EtcdStore::client`](crate::EtcdStore::client), whose streams
     /// may use up the server's limit of streams per connection.
-    pub(crate) raw: Service,
-    pub(crate) traffic: Arc<Traffic>,
+    pub(crate) raw: GrpcService,
+    pub(crate) traffic: Arc<TrafficMeter>,
     /// The watch multiplexers, indexed by [`WatchGroup`].
-    pub(crate) watches: [Multiplexer; 4],
+    pub(crate) watches: [WatchMultiplexer; 4],
     pub(crate) keep_alives: KeepAliveStreams,
     kv: KvClient,
     lease: LeaseClient,
-    login: Option<Arc<Login>>,
+    login: Option<Arc<SharedLogin>>,
 }
 
 /// The gRPC clients of one endpoint, for one attempt of a call.
-pub(crate) struct Clients {
+pub(crate) struct EndpointClients {
     pub(crate) kv: KvClient,
     pub(crate) lease: LeaseClient,
-    pub(crate) route: Arc<Route>,
+    pub(crate) route: Arc<EndpointConnections>,
 }
 
-impl Route {
+impl EndpointConnections {
     pub(crate) fn new(
         index: usize,
         name: String,
         dial: Dialer,
-        login: Option<Arc<Login>>,
-    ) -> Route {
-        let ((calls, reconnect), traffic) = (replaceable(dial.clone()), Arc::<Traffic>::default());
-        let metered =
-            client_over(metered(service(calls.clone(), login.clone()), &traffic, reconnect));
+        login: Option<Arc<SharedLogin>>,
+    ) -> EndpointConnections {
+        let ((calls, reconnect), traffic) =
+            (reconnectable_service(dial.clone()), Arc::<TrafficMeter>::default());
+        let metered = client_from_service(with_traffic_metering(
+            with_token_and_write_guard(calls.clone(), login.clone()),
+            &traffic,
+            reconnect,
+        ));
         let leases = dial.monitored();
-        Route {
-            lease: client_over(service(erased(leases.clone()), login.clone())).lease_client(),
+        EndpointConnections {
+            lease: client_from_service(with_token_and_write_guard(
+                boxed_service(leases.clone()),
+                login.clone(),
+            ))
+            .lease_client(),
             name,
             index,
-            auth: client_over(calls).auth_client(),
-            raw: service(erased(dial.monitored()), login.clone()),
+            auth: client_from_service(calls).auth_client(),
+            raw: with_token_and_write_guard(boxed_service(dial.monitored()), login.clone()),
             traffic,
             watches: [
                 WatchGroup::Watches,
@@ -77,7 +85,7 @@ impl Route {
                 WatchGroup::Resumed,
                 WatchGroup::Elections,
             ]
-            .map(|it| Multiplexer::new(dial.clone(), it)),
+            .map(|it| WatchMultiplexer::new(dial.clone(), it)),
             keep_alives: KeepAliveStreams::new(leases, dial),
             // As in etcd's own client, a response may be of any size.
             kv: metered.kv_client().max_decoding_message_size(usize::MAX),
@@ -85,23 +93,23 @@ impl Route {
         }
     }
 
-    pub(crate) fn clients(self: &Arc<Route>) -> Clients {
-        Clients { kv: self.kv.clone(), lease: self.lease.clone(), route: Arc::clone(self) }
+    pub(crate) fn clients(self: &Arc<EndpointConnections>) -> EndpointClients {
+        EndpointClients { kv: self.kv.clone(), lease: self.lease.clone(), route: Arc::clone(self) }
     }
 
     /// Returns the client's current auth token.
-    pub(crate) fn token(&self) -> Option<HeaderValue> {
-        self.login.as_deref().and_then(Login::token)
+    pub(crate) fn auth_token(&self) -> Option<HeaderValue> {
+        self.login.as_deref().and_then(SharedLogin::token)
     }
 }
 
-fn erased(channel: Channel) -> Service {
-    Service::new(channel.map_err(BoxError::from))
+fn boxed_service(channel: Channel) -> GrpcService {
+    GrpcService::new(channel.map_err(BoxError::from))
 }
 
 /// Returns a gRPC service, and a function that moves it to a new connection. The old connection
 /// closes after its last call.
-fn replaceable(dial: Dialer) -> (Service, Reconnect) {
+fn reconnectable_service(dial: Dialer) -> (GrpcService, ReconnectFn) {
     let (current, runtime) = (Arc::new(Mutex::new(dial.monitored())), Handle::try_current());
     let shared = Arc::clone(&current);
     let send = move |request| shared.lock().clone().oneshot(request).map_err(BoxError::from);
@@ -110,29 +118,36 @@ fn replaceable(dial: Dialer) -> (Service, Reconnect) {
         let _entered = runtime.as_ref().map(Handle::enter);
         *current.lock() = dial.monitored();
     };
-    (Service::new(tower::service_fn(send)), Arc::new(reconnect))
+    (GrpcService::new(tower::service_fn(send)), Arc::new(reconnect))
 }
 
 /// Adds the auth token to the requests of a channel, and sends each write at most once.
-fn service(channel: Service, login: Option<Arc<Login>>) -> Service {
+fn with_token_and_write_guard(
+    channel: GrpcService,
+    login: Option<Arc<SharedLogin>>,
+) -> GrpcService {
     let prepare = move |mut request: Request<Body>| {
-        if let Some(token) = login.as_deref().and_then(Login::token) {
+        if let Some(token) = login.as_deref().and_then(SharedLogin::token) {
             request.headers_mut().insert("token", token);
         }
-        request.map(send_once::guard_body)
+        request.map(send_once::guard_write_body)
     };
-    Service::new(channel.map_request(prepare))
+    GrpcService::new(channel.map_request(prepare))
 }
 
 /// Wraps a service so that its responses count in `traffic` and in the current attempt's traffic.
-fn metered(service: Service, traffic: &Arc<Traffic>, reconnect: Reconnect) -> Service {
+fn with_traffic_metering(
+    service: GrpcService,
+    traffic: &Arc<TrafficMeter>,
+    reconnect: ReconnectFn,
+) -> GrpcService {
     let traffic = Arc::clone(traffic);
-    Service::new(service.map_future(move |response| {
+    GrpcService::new(service.map_future(move |response| {
         let (traffic, reconnect, began) = (Arc::clone(&traffic), reconnect.clone(), Instant::now());
         let of_attempt = ATTEMPT_TRAFFIC.try_with(Arc::clone).unwrap_or_default();
         let count = move |body| {
-            let body = of_attempt.count(body, began.elapsed(), None);
-            traffic.count(body, began.elapsed(), Some(reconnect))
+            let body = of_attempt.meter_response_body(body, began.elapsed(), None);
+            traffic.meter_response_body(body, began.elapsed(), Some(reconnect))
         };
         response.map_ok(|response| response.map(count))
     }))
@@ -140,14 +155,14 @@ fn metered(service: Service, traffic: &Arc<Traffic>, reconnect: Reconnect) -> Se
 
 /// Returns an ordinary etcd client that uses an existing gRPC channel to a store.
 pub fn client(channel: &Channel) -> Client {
-    client_with(etcd_client::Channel::Tonic(channel.clone()))
+    client_from_channel(etcd_client::Channel::Tonic(channel.clone()))
 }
 
-pub(crate) fn client_over(service: Service) -> Client {
-    client_with(etcd_client::Channel::Custom(service))
+pub(crate) fn client_from_service(service: GrpcService) -> Client {
+    client_from_channel(etcd_client::Channel::Custom(service))
 }
 
-fn client_with(channel: etcd_client::Channel) -> Client {
+fn client_from_channel(channel: etcd_client::Channel) -> Client {
     Client::from_channel(channel, Some(ConnectOptions::new()))
         .now_or_never()
         .and_then(Result::ok)

@@ -29,7 +29,7 @@ impl Scope {
     }
 
     /// Records a lease revocation that failed during shutdown, so that `end` returns the error.
-    pub(crate) fn record_revocation(&self, revoked: &Result<()>) {
+    pub(crate) fn record_failed_revocation(&self, revoked: &Result<()>) {
         if let Err(error) = revoked {
             *self.failure.lock() = Some(error.clone());
         }
@@ -43,7 +43,7 @@ impl Scope {
 
     /// Registers a running task, so that [`Scope::end`] waits until the returned tokens are
     /// dropped.
-    pub(crate) fn enter(&self) -> Vec<TaskTrackerToken> {
+    pub(crate) fn register_task(&self) -> Vec<TaskTrackerToken> {
         self.outer.iter().chain([&self.sessions]).map(TaskTracker::token).collect()
     }
 }

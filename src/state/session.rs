@@ -3,7 +3,7 @@
 use tokio_util::sync::CancellationToken;
 
 use crate::connection::Connection;
-use crate::error::{Error, Result, SESSION_ENDED};
+use crate::error::{Error, Result, SESSION_ENDED_PREFIX};
 use crate::keys;
 use crate::lease::{Lease, LostReason};
 use crate::types::{Compare, Op, TxnResult};
@@ -41,19 +41,19 @@ impl Session {
         on_failure: &[Op],
     ) -> Result<TxnResult> {
         if let Some(reason) = self.lost_reason() {
-            return Err(Error::misuse(format!("{SESSION_ENDED}: {reason}")));
+            return Err(Error::misuse(format!("{SESSION_ENDED_PREFIX}: {reason}")));
         }
         let branches = [on_success, on_failure];
-        let result = keys::transact(&self.connection, checks, branches, self.lease.id).await;
+        let result = keys::run_transaction(&self.connection, checks, branches, self.lease.id).await;
         if result.as_ref().is_err_and(Error::is_session_lost) {
-            self.lease.tenure.end(LostReason::LeaseExpired);
+            self.lease.tenure.mark_lost(LostReason::LeaseExpired);
         }
         result
     }
 
     /// Returns why the session ended; `None` while it lasts.
     pub fn lost_reason(&self) -> Option<LostReason> {
-        self.lease.tenure.reason()
+        self.lease.tenure.lost_reason()
     }
 
     /// Ends the session, and waits until its keys are deleted. If the session was already lost,

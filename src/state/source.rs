@@ -6,9 +6,9 @@ use tonic::Status;
 
 use crate::connection::Connection;
 use crate::error::{Error, Obstacle, Result, is_stale_token};
-use crate::keys::{first_key, prefix_range_end};
-use crate::multiplexer::{STREAM_REPLACED, WatchGroup, Watcher};
-use crate::route::Clients;
+use crate::keys::{prefix_range_end, prefix_start_key};
+use crate::multiplexer::{STREAM_REPLACED_MESSAGE, WatchGroup, Watcher};
+use crate::route::EndpointClients;
 use crate::types::{EventKind, KV, WatchEvent};
 use kat_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use kat_proto::ids::Revision;
@@ -16,7 +16,7 @@ use kat_proto::mvccpb::event::EventType;
 use kat_proto::mvccpb::{Event, KeyValue};
 
 /// The shortest wait for a confirmation on a congested stream, before a new connection is tried.
-const CONFIRMATION_WAIT_MIN: Duration = Duration::from_millis(100);
+const WATCH_CONFIRMATION_WAIT_MIN: Duration = Duration::from_millis(100);
 
 /// The limit on the growing timeout of [`RawWatch::reopen`], which gives up beyond this limit.
 const REOPEN_TIMEOUT_MAX: Duration = Duration::from_secs(600);
@@ -72,12 +72,12 @@ impl RawWatch {
         start: Revision,
     ) -> Result<RawWatch> {
         let timeout = connection.request_timeout();
-        RawWatch::open_within(
+        RawWatch::open_with_timeout(
             connection,
             target,
             start,
             timeout,
-            CONFIRMATION_WAIT_MIN.max(timeout / 5),
+            WATCH_CONFIRMATION_WAIT_MIN.max(timeout / 5),
         )
         .await
     }
@@ -93,7 +93,9 @@ impl RawWatch {
         let mut timeout = connection.request_timeout();
         loop {
             // A second connection would fetch the missed events twice.
-            match RawWatch::open_within(connection, target, start, timeout, Duration::MAX).await {
+            match RawWatch::open_with_timeout(connection, target, start, timeout, Duration::MAX)
+                .await
+            {
                 Err(Error::Unavailable { why: Obstacle::TimedOut, .. })
                     if !timeout.is_zero() && timeout < REOPEN_TIMEOUT_MAX =>
                 {
@@ -104,16 +106,16 @@ impl RawWatch {
         }
     }
 
-    async fn open_within(
+    async fn open_with_timeout(
         connection: &Connection,
         target: &WatchTarget,
         start: Revision,
         timeout: Duration,
         late_after: Duration,
     ) -> Result<RawWatch> {
-        let create = |Clients { route, .. }| async move {
+        let create = |EndpointClients { route, .. }| async move {
             let request = WatchCreateRequest {
-                key: first_key(&target.key).to_vec().into(),
+                key: prefix_start_key(&target.key).to_vec().into(),
                 range_end: if target.is_prefix {
                     prefix_range_end(&target.key)
                 } else {
@@ -125,27 +127,28 @@ impl RawWatch {
                 progress_notify: true,
                 ..WatchCreateRequest::default()
             };
-            let (watches, token) = (&route.watches[target.group as usize], route.token());
-            let (watcher, first) = watches.watch(&request, token.as_ref(), late_after).await?;
-            let created = last_revision(&fail_if_cancelled(first)?);
+            let (watches, token) = (&route.watches[target.group as usize], route.auth_token());
+            let (watcher, first) =
+                watches.create_watcher(&request, token.as_ref(), late_after).await?;
+            let created = progress_revision(&fail_if_cancelled(first)?);
             Ok((watcher, created, route.index))
         };
         let doing = format!("watch {:?}", target.key);
         let (watcher, created, endpoint) =
-            connection.call_repeatable(timeout, &doing, create).await?;
+            connection.send_idempotent(timeout, &doing, create).await?;
         Ok(RawWatch { created, watcher, connection: connection.clone(), endpoint, doing })
     }
 
     /// Returns the next response, which has the events of whole revisions or is a progress
     /// notification. After [`Error::Unavailable`], a new watch may succeed.
-    pub(crate) async fn next(&mut self) -> Result<WatchResponse> {
-        let response = self.watcher.next().await;
+    pub(crate) async fn next_response(&mut self) -> Result<WatchResponse> {
+        let response = self.watcher.next_response().await;
         if let Ok(WatchResponse { compact_revision: compacted @ 1.., .. }) = response {
             return Err(Error::Compacted { compact_revision: Revision(compacted) });
         }
         response.and_then(fail_if_cancelled).map_err(|status| {
-            let is_replaced = status.message() == STREAM_REPLACED;
-            let error = Error::from_client(&status.into(), &self.doing, false);
+            let is_replaced = status.message() == STREAM_REPLACED_MESSAGE;
+            let error = Error::from_etcd_client_error(&status.into(), &self.doing, false);
             if is_stale_token(&error) {
                 // The next watch logs in, or is refused.
                 let (why, detail) = (Obstacle::Unreachable, error.to_string());
@@ -172,14 +175,14 @@ fn fail_if_cancelled(response: WatchResponse) -> Result<WatchResponse, Status> {
 }
 
 /// Returns the revision up to which a watch has all events, after this response.
-pub(crate) fn last_revision(response: &WatchResponse) -> Revision {
+pub(crate) fn progress_revision(response: &WatchResponse) -> Revision {
     let last = response.events.last().and_then(|event| event.kv.as_ref());
     let of_header = response.header.as_ref().map_or(0, |header| header.revision);
     Revision(last.map_or(of_header, |kv| kv.mod_revision))
 }
 
 /// Converts the events of a response. Skips keys that are not UTF-8, instead of ending the watch.
-pub(crate) fn events(response: &WatchResponse) -> Vec<WatchEvent> {
+pub(crate) fn convert_events(response: &WatchResponse) -> Vec<WatchEvent> {
     let key_value = |kv: &Option<KeyValue>| {
         let KeyValue { key, value, mod_revision, .. } = kv.as_ref()?;
         let key = str::from_utf8(key).ok()?.to_owned();

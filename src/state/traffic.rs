@@ -1,4 +1,5 @@
-//! [`Traffic`]: measures the responses of an endpoint, to distinguish a slow one from a hung one.
+//! [`TrafficMeter`]: measures the responses of an endpoint, to distinguish a slow one from a hung
+//! one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,24 +14,24 @@ const GRPC_PREFIX_BYTES: u64 = 5;
 
 /// If a cancelled response has more outstanding bytes than this, its connection is replaced.
 /// Resetting the stream does not stop the bytes that sockets and proxies have already buffered.
-const ABANDONED_BYTES_MAX: u64 = 64 << 10;
+const CANCELLED_RESPONSE_BYTES_MAX: u64 = 64 << 10;
 
 /// The interval at which the download rates of a read's competing attempts are compared.
 const RATE_COMPARISON_INTERVAL: Duration = Duration::from_millis(150);
 
 tokio::task_local! {
     /// The traffic of the attempt that is being polled.
-    pub(crate) static ATTEMPT_TRAFFIC: Arc<Traffic>;
+    pub(crate) static ATTEMPT_TRAFFIC: Arc<TrafficMeter>;
 }
 
 /// Byte and latency counters for the unary responses of one endpoint, or of one attempt.
 #[derive(Default)]
-pub(crate) struct Traffic(Mutex<TrafficSample>);
+pub(crate) struct TrafficMeter(Mutex<TrafficSample>);
 
 /// A function that replaces the connection of a cancelled large response.
-pub(crate) type Reconnect = Arc<dyn Fn() + Send + Sync>;
+pub(crate) type ReconnectFn = Arc<dyn Fn() + Send + Sync>;
 
-/// The counters of [`Traffic`] at one time.
+/// The counters of [`TrafficMeter`] at one time.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct TrafficSample {
     pub(crate) received_bytes: u64,
@@ -40,29 +41,29 @@ pub(crate) struct TrafficSample {
     pub(crate) latency: Duration,
 }
 
-/// A response body that is being received. Its bytes count in [`Traffic`] until it is dropped.
-struct Download {
-    traffic: Arc<Traffic>,
-    reconnect: Option<Reconnect>,
+/// A response body that is being received. Its bytes count in [`TrafficMeter`] until it is dropped.
+struct MeteredDownload {
+    traffic: Arc<TrafficMeter>,
+    reconnect: Option<ReconnectFn>,
     /// The bytes of the response that have not arrived yet; `None` before the first chunk.
     missing_bytes: Option<u64>,
 }
 
-impl Traffic {
+impl TrafficMeter {
     pub(crate) fn sample(&self) -> TrafficSample {
         *self.0.lock()
     }
 
     /// Records a response's `latency`, and wraps its body so that the received bytes are counted.
     /// `reconnect` is called if the body is dropped with many bytes outstanding.
-    pub(crate) fn count(
-        self: Arc<Traffic>,
+    pub(crate) fn meter_response_body(
+        self: Arc<TrafficMeter>,
         body: Body,
         latency: Duration,
-        reconnect: Option<Reconnect>,
+        reconnect: Option<ReconnectFn>,
     ) -> Body {
         self.0.lock().latency = latency;
-        let mut download = Download { traffic: self, reconnect, missing_bytes: None };
+        let mut download = MeteredDownload { traffic: self, reconnect, missing_bytes: None };
         Body::new(body.map_frame(move |frame| {
             frame.data_ref().inspect(|chunk| download.on_chunk(chunk));
             frame
@@ -73,7 +74,7 @@ impl Traffic {
 impl TrafficSample {
     /// Returns whether response bytes have arrived since the sample `before`, taken one `interval`
     /// ago, and fast enough to complete the responses within the time `left`.
-    pub(crate) fn is_on_time(
+    pub(crate) fn will_meet_deadline(
         self,
         before: TrafficSample,
         interval: Duration,
@@ -86,7 +87,7 @@ impl TrafficSample {
     }
 }
 
-impl Download {
+impl MeteredDownload {
     fn on_chunk(&mut self, chunk: &[u8]) {
         let mut total = self.traffic.0.lock();
         let missing = self.missing_bytes.get_or_insert_with(|| {
@@ -102,11 +103,11 @@ impl Download {
     }
 }
 
-impl Drop for Download {
+impl Drop for MeteredDownload {
     fn drop(&mut self) {
         self.traffic.0.lock().missing_bytes -= self.missing_bytes.unwrap_or(0);
         if let Some(reconnect) = &self.reconnect
-            && Some(ABANDONED_BYTES_MAX) < self.missing_bytes
+            && Some(CANCELLED_RESPONSE_BYTES_MAX) < self.missing_bytes
         {
             reconnect();
         }
@@ -115,7 +116,10 @@ impl Drop for Download {
 
 /// Waits until the responses to a hedged read's `attempts` compete for bandwidth, and one needs it
 /// all to meet the deadline. Returns the positions of the other attempts, to be cancelled.
-pub(crate) async fn await_losers(attempts: &[&Traffic], deadline: Instant) -> Vec<usize> {
+pub(crate) async fn await_attempts_to_cancel(
+    attempts: &[&TrafficMeter],
+    deadline: Instant,
+) -> Vec<usize> {
     if attempts.len() < 2 {
         return std::future::pending().await;
     }
@@ -129,7 +133,9 @@ pub(crate) async fn await_losers(attempts: &[&Traffic], deadline: Instant) -> Ve
         });
         if samples.len() < 2 || !positions.clone().eq(before.iter().map(|(at, _)| *at)) {
             (since, before) = (now, samples);
-        } else if let Some(best) = winner(&Vec::from_iter(rivals), now - since, deadline - now) {
+        } else if let Some(best) =
+            response_to_prioritize(&Vec::from_iter(rivals), now - since, deadline - now)
+        {
             return positions.filter(|at| *at != samples[best].0).collect();
         }
         sleep(RATE_COMPARISON_INTERVAL).await;
@@ -139,7 +145,11 @@ pub(crate) async fn await_losers(attempts: &[&Traffic], deadline: Instant) -> Ve
 /// Returns the position of the response that will finish first, if it needs the others' bandwidth
 /// to finish within the time `left`. Each element of `rivals` has a response's outstanding bytes,
 /// and the bytes that it received during `elapsed`.
-fn winner(rivals: &[(u64, u64)], elapsed: Duration, left: Duration) -> Option<usize> {
+fn response_to_prioritize(
+    rivals: &[(u64, u64)],
+    elapsed: Duration,
+    left: Duration,
+) -> Option<usize> {
     let micros = |(missing, received): (u64, u64)| {
         (u128::from(missing) * elapsed.as_micros())
             .checked_div(received.into())
@@ -157,7 +167,8 @@ mod tests {
 
     #[test]
     fn a_response_wins_only_if_the_bandwidth_of_its_rivals_decides() {
-        let choose = |rivals| winner(rivals, Duration::from_secs(1), Duration::from_secs(6));
+        let choose =
+            |rivals| response_to_prioritize(rivals, Duration::from_secs(1), Duration::from_secs(6));
         assert_eq!(choose(&[(1000, 100), (900, 100)]), Some(1));
         assert_eq!(choose(&[(10, 0), (900, 200)]), Some(1), "the first one hangs");
         assert_eq!(choose(&[(1000, 100), (200, 100)]), None, "it is early anyway");

@@ -15,10 +15,10 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::connection::{Backoff, Connection};
 use crate::error::{Error, Result};
-use crate::keys::key_value;
+use crate::keys::convert_key_value;
 use crate::multiplexer::WatchGroup;
 use crate::pages;
-use crate::source::{RawWatch, WatchTarget, events, last_revision};
+use crate::source::{RawWatch, WatchTarget, convert_events, progress_revision};
 use crate::types::{EventKind, KV, Listing, WatchEvent};
 use kat_proto::ids::Revision;
 
@@ -29,12 +29,12 @@ const PROGRESS_REQUEST_DELAY_MAX: Duration = Duration::from_millis(500);
 
 /// The number of consecutive refusals of the client certificate that make a view fail. A server
 /// that is stopping can look like one refusal.
-const CERTIFICATE_REFUSALS_MIN: u32 = 3;
+const CERTIFICATE_REFUSALS_TO_FAIL: u32 = 3;
 
 /// The number of consecutive suspected certificate refusals, without a TLS alert, that make a view
 /// fail. They take about 15 s. A TLS proxy also closes connections without an alert while its
 /// server restarts.
-const GUESSED_REFUSALS_MIN: u32 = 22;
+const SUSPECTED_REFUSALS_TO_FAIL: u32 = 22;
 
 /// An in-memory copy of the keys of a prefix, kept current by a watch. The copy is always of one
 /// revision, which lags while the cluster is unreachable: see [`View::status`].
@@ -50,13 +50,13 @@ pub struct View {
 
 #[derive(Debug, Default)]
 struct SharedView {
-    state: Mutex<State>,
+    state: Mutex<ViewState>,
     changed: Notify,
     wants_progress: Notify,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct ViewState {
     items: BTreeMap<String, KV>,
     /// The revision of the last list or event.
     applied: Revision,
@@ -78,24 +78,24 @@ struct State {
 }
 
 /// A guard that closes the view when its task is dropped, such as at the runtime's shutdown.
-struct CloseGuard(Arc<SharedView>);
+struct CloseViewOnDrop(Arc<SharedView>);
 
-impl Drop for CloseGuard {
+impl Drop for CloseViewOnDrop {
     fn drop(&mut self) {
-        self.0.update(|state| state.error = state.error.take().or(Some(Error::Closed)));
+        self.0.update_and_notify(|state| state.error = state.error.take().or(Some(Error::Closed)));
     }
 }
 
 impl View {
     pub(crate) async fn open(connection: Connection, prefix: &str) -> Result<View> {
         let (shared, prefix) = (Arc::<SharedView>::default(), prefix.to_owned());
-        shared.update(|state| state.has_changed = true);
-        let source = shared.load(&connection, &prefix).await?;
-        let own = CloseGuard(Arc::clone(&shared));
+        shared.update_and_notify(|state| state.has_changed = true);
+        let source = shared.watch_and_list(&connection, &prefix).await?;
+        let own = CloseViewOnDrop(Arc::clone(&shared));
         let task = tokio::spawn(async move {
-            let following = own.0.follow(&connection, &prefix, source);
+            let following = own.0.keep_synchronized(&connection, &prefix, source);
             let ended = connection.shutdown_token().run_until_cancelled(following).await;
-            own.0.update(|state| state.error = ended.and_then(Result::err));
+            own.0.update_and_notify(|state| state.error = ended.and_then(Result::err));
         });
         Ok(View { shared, _task: AbortOnDropHandle::new(task) })
     }
@@ -103,18 +103,18 @@ impl View {
     /// Returns a key from the in-memory copy; `None` if it does not exist. `key` includes the
     /// view's prefix.
     pub fn get(&self, key: &str) -> Result<Option<KV>> {
-        Ok(self.state()?.items.get(key).cloned())
+        Ok(self.lock_state()?.items.get(key).cloned())
     }
 
     /// Returns a copy of all keys.
     pub fn list(&self) -> Result<Listing> {
-        let state = self.state()?;
+        let state = self.lock_state()?;
         Ok(Listing { items: state.items.values().cloned().collect(), revision: state.revision })
     }
 
     /// Returns the revision at which the view is known to be current.
     pub fn revision(&self) -> Result<Revision> {
-        Ok(self.state()?.revision)
+        Ok(self.lock_state()?.revision)
     }
 
     /// Returns `Ok` while the view is current, and otherwise the reason why it is not.
@@ -122,7 +122,7 @@ impl View {
     /// A current view has an open watch at a member that has a leader. Events may be on their way,
     /// and a silent connection is noticed only after 11 s. [`View::wait_for`] gives certainty.
     pub fn status(&self) -> Result<()> {
-        self.state()?.outage.clone().map_or(Ok(()), Err)
+        self.lock_state()?.outage.clone().map_or(Ok(()), Err)
     }
 
     /// Waits without a timeout until the view has all changes up to `revision`, such as a write's.
@@ -152,35 +152,41 @@ impl View {
     pub async fn changed(&mut self) -> Result<Vec<WatchEvent>> {
         loop {
             let changed = self.shared.changed.notified();
-            if let Some(events) = self.shared.state.lock().take_report()? {
+            if let Some(events) = self.shared.state.lock().take_changes_or_error()? {
                 return Ok(events);
             }
             changed.await;
         }
     }
 
-    fn state(&self) -> Result<MutexGuard<'_, State>> {
+    fn lock_state(&self) -> Result<MutexGuard<'_, ViewState>> {
         let state = self.shared.state.lock();
-        state.error.clone().or_else(|| state.refusal()).map_or(Ok(state), Err)
+        state.error.clone().or_else(|| state.certificate_refusal()).map_or(Ok(state), Err)
     }
 }
 
 impl SharedView {
-    fn update(&self, change: impl FnOnce(&mut State)) {
+    fn update_and_notify(&self, change: impl FnOnce(&mut ViewState)) {
         change(&mut self.state.lock());
         self.changed.notify_waiters();
     }
 
-    async fn load(&self, connection: &Connection, prefix: &str) -> Result<RawWatch> {
+    async fn watch_and_list(&self, connection: &Connection, prefix: &str) -> Result<RawWatch> {
         // The watch comes first, so that a restore during the list breaks it.
         let target = WatchTarget::prefix(prefix).in_group(WatchGroup::Views);
         let source = RawWatch::open(connection, &target, Revision(0)).await?;
-        let listing = pages::list(connection, prefix, |kv| key_value(kv).ok().map(Ok)).await?;
-        self.update(|state| state.replace(listing));
+        let listing =
+            pages::list_prefix(connection, prefix, |kv| convert_key_value(kv).ok().map(Ok)).await?;
+        self.update_and_notify(|state| state.replace_with_listing(listing));
         Ok(source)
     }
 
-    async fn follow(&self, to: &Connection, prefix: &str, first: RawWatch) -> Result<Infallible> {
+    async fn keep_synchronized(
+        &self,
+        to: &Connection,
+        prefix: &str,
+        first: RawWatch,
+    ) -> Result<Infallible> {
         let (mut source, mut backoff) = (Ok(first), Backoff::new());
         loop {
             let Err(ended) = match source {
@@ -189,7 +195,7 @@ impl SharedView {
             };
             match ended {
                 error @ (Error::Unavailable { .. } | Error::Compacted { .. }) => {
-                    self.update(|state| {
+                    self.update_and_notify(|state| {
                         state.refusals =
                             if error.is_certificate_refused() { state.refusals + 1 } else { 0 };
                         state.outage = Some(error);
@@ -198,7 +204,7 @@ impl SharedView {
                 }
                 error => return Err(error),
             }
-            source = self.load(to, prefix).await;
+            source = self.watch_and_list(to, prefix).await;
         }
     }
 
@@ -213,10 +219,12 @@ impl SharedView {
         let mut requested_at = None;
         loop {
             tokio::select! {
-                response = source.next() => {
+                response = source.next_response() => {
                     let response = response?;
                     (*backoff, requested_at) = (Backoff::new(), None);
-                    self.update(|state| state.apply(events(&response), last_revision(&response)));
+                    self.update_and_notify(|state| {
+                        state.apply_events(convert_events(&response), progress_revision(&response))
+                    });
                 }
                 () = self.wants_progress.notified() => {
                     if timeout < requested_at.get_or_insert_with(Instant::now).elapsed() {
@@ -229,32 +237,34 @@ impl SharedView {
     }
 }
 
-impl State {
-    fn refusal(&self) -> Option<Error> {
-        let outage = self.outage.as_ref().filter(|_| CERTIFICATE_REFUSALS_MIN <= self.refusals)?;
-        let is_certain = !outage.is_refusal_a_guess() || GUESSED_REFUSALS_MIN <= self.refusals;
+impl ViewState {
+    fn certificate_refusal(&self) -> Option<Error> {
+        let outage =
+            self.outage.as_ref().filter(|_| CERTIFICATE_REFUSALS_TO_FAIL <= self.refusals)?;
+        let is_certain = !outage.is_certificate_refusal_suspected()
+            || SUSPECTED_REFUSALS_TO_FAIL <= self.refusals;
         is_certain.then(|| outage.clone())
     }
 
-    fn replace(&mut self, Listing { items, revision }: Listing) {
+    fn replace_with_listing(&mut self, Listing { items, revision }: Listing) {
         (self.applied, self.revision) = (revision, revision);
         (self.outage, self.refusals, self.has_reported_refusal) = (None, 0, false);
         let is_gone = |key: &&String| items.binary_search_by(|kv| kv.key.cmp(key)).is_err();
         let gone = Vec::from_iter(self.items.keys().filter(is_gone).cloned());
-        gone.into_iter().for_each(|key| self.set(key, None));
-        items.into_iter().for_each(|kv| self.set(kv.key.clone(), Some(kv)));
+        gone.into_iter().for_each(|key| self.set_key(key, None));
+        items.into_iter().for_each(|kv| self.set_key(kv.key.clone(), Some(kv)));
     }
 
-    fn apply(&mut self, events: Vec<WatchEvent>, up_to: Revision) {
+    fn apply_events(&mut self, events: Vec<WatchEvent>, up_to: Revision) {
         let known = self.applied;
         self.revision = self.revision.max(up_to);
         for WatchEvent { kind, kv, .. } in events.into_iter().filter(|it| known < it.kv.version) {
             self.applied = kv.version;
-            self.set(kv.key.clone(), (kind == EventKind::Put).then_some(kv));
+            self.set_key(kv.key.clone(), (kind == EventKind::Put).then_some(kv));
         }
     }
 
-    fn set(&mut self, key: String, new: Option<KV>) {
+    fn set_key(&mut self, key: String, new: Option<KV>) {
         if self.items.get(&key) == new.as_ref() {
             return;
         }
@@ -268,8 +278,8 @@ impl State {
     }
 
     /// Returns the result for [`View::changed`], or `None` if there is nothing to report yet.
-    fn take_report(&mut self) -> Result<Option<Vec<WatchEvent>>> {
-        let refusal = self.refusal().filter(|_| !self.has_reported_refusal);
+    fn take_changes_or_error(&mut self) -> Result<Option<Vec<WatchEvent>>> {
+        let refusal = self.certificate_refusal().filter(|_| !self.has_reported_refusal);
         self.has_reported_refusal |= refusal.is_some();
         self.error.clone().or(refusal).map_or_else(|| Ok(self.take_events()), Err)
     }

@@ -23,13 +23,13 @@ use futures::Stream;
 use tokio::task::coop;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::backlog::Backlog;
+use crate::backlog::WatchBacklog;
 use crate::connection::{Backoff, Connection, retry_until_available};
 use crate::error::{Error, Result};
-use crate::keys::{first_key, revision};
+use crate::keys::{header_revision, prefix_start_key};
 use crate::multiplexer::WatchGroup;
-use crate::route::Clients;
-use crate::source::{RawWatch, WatchTarget, events, last_revision};
+use crate::route::EndpointClients;
+use crate::source::{RawWatch, WatchTarget, convert_events, progress_revision};
 use crate::types::WatchEvent;
 use kat_proto::ids::Revision;
 
@@ -40,7 +40,7 @@ use kat_proto::ids::Revision;
 #[derive(Debug)]
 pub struct WatchStream {
     created: Revision,
-    backlog: Arc<Backlog>,
+    backlog: Arc<WatchBacklog>,
     _task: AbortOnDropHandle<()>,
 }
 
@@ -68,7 +68,7 @@ impl Stream for WatchStream {
 }
 
 /// Opens a watch that resumes after failures. Returns once the store has confirmed the watch.
-pub(crate) async fn open(
+pub(crate) async fn open_resumable_watch(
     connection: &Connection,
     target: WatchTarget,
     start: Revision,
@@ -77,13 +77,14 @@ pub(crate) async fn open(
     let source = RawWatch::open(connection, &target, start).await?;
     let created = source.created;
     let next = if start.0 == 0 { Revision(created.0 + 1) } else { start };
-    let (backlog, ended) = (Arc::new(connection.backlog()), connection.shutdown_token().clone());
+    let (backlog, ended) =
+        (Arc::new(connection.new_watch_backlog()), connection.shutdown_token().clone());
     let connection = connection.clone();
     let mut pump =
         WatchTask { connection, target, backlog: Arc::clone(&backlog), next, reached: created };
     let task = tokio::spawn(async move {
         if let Some(Err(error)) = ended.run_until_cancelled(pump.run(source)).await {
-            pump.backlog.end(error);
+            pump.backlog.end_with_error(error);
         }
     });
     Ok(WatchStream { created, backlog, _task: AbortOnDropHandle::new(task) })
@@ -92,7 +93,7 @@ pub(crate) async fn open(
 struct WatchTask {
     connection: Connection,
     target: WatchTarget,
-    backlog: Arc<Backlog>,
+    backlog: Arc<WatchBacklog>,
     /// The first revision that was not delivered yet.
     next: Revision,
     /// The highest revision seen in any response from the cluster.
@@ -102,7 +103,7 @@ struct WatchTask {
 /// Ends the stream with `Closed` when the task is dropped, as when its client or runtime ends.
 impl Drop for WatchTask {
     fn drop(&mut self) {
-        self.backlog.end(Error::Closed);
+        self.backlog.end_with_error(Error::Closed);
     }
 }
 
@@ -113,7 +114,7 @@ impl WatchTask {
             match self.fill_backlog(source, &mut backoff).await {
                 Ok(()) => {
                     self.target.group = WatchGroup::Resumed;
-                    self.backlog.await_reader().await;
+                    self.backlog.wait_until_drained().await;
                 }
                 Err(error) if error.is_unavailable() => backoff.wait().await,
                 Err(error) => return Err(error),
@@ -125,9 +126,9 @@ impl WatchTask {
     /// Moves the watch's events into the reader's queue. Returns `Ok` once that queue is full.
     async fn fill_backlog(&mut self, mut source: RawWatch, backoff: &mut Backoff) -> Result<()> {
         loop {
-            let response = source.next().await?;
+            let response = source.next_response().await?;
             *backoff = Backoff::new();
-            let (mut events, last) = (events(&response), last_revision(&response));
+            let (mut events, last) = (convert_events(&response), progress_revision(&response));
             events.retain(|event| self.next <= event.kv.version);
             self.reached = self.reached.max(last);
             if let Some(left_out) = self.backlog.extend(events).await {
@@ -145,11 +146,13 @@ impl WatchTask {
         let source = RawWatch::reopen(&self.connection, &self.target, self.next).await?;
         if source.created < self.reached {
             // The member may only be lagging, so check with a linearizable read.
-            let call = |mut clients: Clients| async move {
+            let call = |mut clients: EndpointClients| async move {
                 let options = Some(GetOptions::new().with_count_only());
-                clients.kv.get(first_key(&self.target.key), options).await
+                clients.kv.get(prefix_start_key(&self.target.key), options).await
             };
-            let current = revision(self.connection.read("read the revision", call).await?.header());
+            let current = header_revision(
+                self.connection.send_read("read the revision", call).await?.header(),
+            );
             if current < self.reached {
                 return Err(Error::Compacted { compact_revision: current });
             }

@@ -27,7 +27,7 @@ const STALLED_REPAIR_TIMEOUT: Duration = Duration::from_secs(30);
 /// The purpose label of the secret that authenticates a member when it fetches a store.
 pub(crate) const STORE_SECRET_PURPOSE: &str = "store";
 /// How many peer URLs of recent callers a member remembers while it is closed for a repair.
-const CALLERS_MAX: usize = 8;
+const REMEMBERED_CALLERS_MAX: usize = 8;
 
 /// The repair and scaling state that a process announces on its peer port, even while its member is
 /// closed (neither serving nor voting) for a repair.
@@ -119,7 +119,7 @@ impl Beacon {
     }
 
     /// Sets the repair state. A closed member's return to `Waiting` does not count as progress.
-    pub(crate) fn set(&self, state: State) {
+    pub(crate) fn set_repair_state(&self, state: State) {
         let (last, since) = &mut *self.state.lock();
         if state != State::Waiting || !matches!(last, State::Waiting | State::Fetching) {
             *since = self.clock.now();
@@ -148,10 +148,10 @@ impl Beacon {
     /// for a repair.
     pub fn on_caller(&self, urls: Vec<String>) {
         let mut callers = self.callers.lock();
-        for url in urls.into_iter().filter(|url| !url.is_empty()).take(CALLERS_MAX) {
+        for url in urls.into_iter().filter(|url| !url.is_empty()).take(REMEMBERED_CALLERS_MAX) {
             callers.retain(|known| *known != url);
             callers.insert(0, url);
-            callers.truncate(CALLERS_MAX);
+            callers.truncate(REMEMBERED_CALLERS_MAX);
         }
     }
 
@@ -180,7 +180,7 @@ impl Beacon {
     }
 
     /// Returns the state that a running member announces to its peers.
-    pub(crate) fn announce(&self, replica: &Replica) -> Announcement {
+    pub(crate) fn running_announcement(&self, replica: &Replica) -> Announcement {
         let (reader, status) = (replica.reader(), replica.status());
         Announcement {
             history: replica.history().map(|it| [it.revision, it.checksum, it.run]),
@@ -219,11 +219,11 @@ mod tests {
             (beacon.state(), beacon.is_stuck())
         };
         assert_eq!(after(3 * SILENCE_MAX), (State::Serving, false));
-        beacon.set(State::Fetching);
+        beacon.set_repair_state(State::Fetching);
         assert_eq!(after(Duration::ZERO), (State::Fetching, false));
         assert_eq!(after(STALLED_REPAIR_TIMEOUT), (State::Damaged, false));
         assert_eq!(after(2 * SILENCE_MAX), (State::Damaged, true));
-        beacon.set(State::Waiting);
+        beacon.set_repair_state(State::Waiting);
         assert_eq!(after(Duration::ZERO), (State::Damaged, false));
     }
 }

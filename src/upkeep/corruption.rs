@@ -19,11 +19,11 @@ use kat_proto::etcdserverpb::alarm_request::AlarmAction;
 use kat_proto::ids::MemberId;
 
 /// The timeout for another member to compute a HashKV checksum.
-const HASH_TIMEOUT: Duration = Duration::from_secs(60);
+const HASH_KV_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How much longer than this member the others may take for HashKV in the check at startup. It is
 /// short because the cluster may need this member's vote.
-const STARTUP_HASH_MARGIN: Duration = Duration::from_secs(5);
+const STARTUP_HASH_KV_GRACE: Duration = Duration::from_secs(5);
 
 /// The intervals of the leader's periodic corruption checks. `None` disables a check.
 #[derive(Clone, Copy, Debug, Default)]
@@ -35,7 +35,7 @@ pub struct CheckIntervals {
 }
 
 /// Another member's ID and its HashKV response, which is `None` if the member did not answer.
-type Answer = (MemberId, Option<pb::HashKvResponse>);
+type MemberHashResponse = (MemberId, Option<pb::HashKvResponse>);
 
 /// Runs the periodic corruption checks, which compare all members' HashKV, whenever this member is
 /// the raft leader.
@@ -50,7 +50,7 @@ pub async fn run(
         let mut last = host.clock().now();
         loop {
             await_interval_as_leader(host, replica, every, &mut last).await;
-            if let Err(why) = compare_stores(host, replica, network).await {
+            if let Err(why) = check_store_hashes(host, replica, network).await {
                 tracing::warn!(why, "failed to check hash KV");
             }
         }
@@ -60,7 +60,7 @@ pub async fn run(
         let (mut last, mut compared) = (host.clock().now(), 0);
         loop {
             await_interval_as_leader(host, replica, every, &mut last).await;
-            compare_compactions(replica, network, &mut compared).await;
+            check_compaction_hashes(replica, network, &mut compared).await;
         }
     };
     tokio::join!(stores, compactions);
@@ -97,10 +97,10 @@ pub async fn check_at_start(
     let own = replica.identity().member;
     tracing::info!("local-member-id" = own.to_string(), "starting initial corruption check");
     let begin = host.clock().now();
-    let hashed = hash(host, replica).await?;
-    let limit = host.clock().now() - begin + STARTUP_HASH_MARGIN;
+    let hashed = hash_own_store(host, replica).await?;
+    let limit = host.clock().now() - begin + STARTUP_HASH_KV_GRACE;
     for (member, answer) in query_hashes(replica, network, hashed.revision, limit).await {
-        if answer.is_some_and(|answer| differs(&hashed, &answer)) {
+        if answer.is_some_and(|answer| is_hash_mismatch(&hashed, &answer)) {
             let other = member.to_string();
             tracing::warn!(
                 "remote-peer-id" = other,
@@ -114,20 +114,21 @@ pub async fn check_at_start(
 }
 
 /// Returns whether another member has the same compact revision, but a different checksum.
-fn differs(own: &KvHash, answer: &pb::HashKvResponse) -> bool {
+fn is_hash_mismatch(own: &KvHash, answer: &pb::HashKvResponse) -> bool {
     own.compact_revision == answer.compact_revision && own.hash != answer.hash
 }
 
-async fn compare_stores(
+async fn check_store_hashes(
     host: &dyn Host,
     replica: &Replica,
     network: &dyn Network,
 ) -> Result<(), String> {
-    let before = hash(host, replica).await?;
-    let answers = query_hashes(replica, network, before.revision, HASH_TIMEOUT).await;
+    let before = hash_own_store(host, replica).await?;
+    let answers = query_hashes(replica, network, before.revision, HASH_KV_TIMEOUT).await;
     replica.linearize().await.map_err(|why| why.to_string())?;
-    let after = hash(host, replica).await?;
-    if let Some(member) = suspect(replica.identity().member, &before, &after, &answers) {
+    let after = hash_own_store(host, replica).await?;
+    if let Some(member) = find_corrupt_member(replica.identity().member, &before, &after, &answers)
+    {
         raise_alarm(replica, member).await;
     }
     let checked = answers.iter().filter(|(_, answer)| answer.is_some()).count();
@@ -137,11 +138,11 @@ async fn compare_stores(
 
 /// Returns the first member whose data must be wrong, judged by the raft leader's checksums from
 /// before and after it queried the others.
-fn suspect(
+fn find_corrupt_member(
     leader: MemberId,
     before: &KvHash,
     after: &KvHash,
-    answers: &[Answer],
+    answers: &[MemberHashResponse],
 ) -> Option<MemberId> {
     let is_same_history =
         (before.revision, before.compact_revision) == (after.revision, after.compact_revision);
@@ -152,7 +153,7 @@ fn suspect(
         let revision = answer.header.as_ref().map_or(0, |header| header.revision);
         revision > after.revision
             || answer.compact_revision > after.compact_revision
-            || differs(before, answer)
+            || is_hash_mismatch(before, answer)
     };
     let wrong = answers.iter().find(|(_, answer)| answer.as_ref().is_some_and(is_wrong));
     wrong.map(|(member, _)| *member)
@@ -160,16 +161,16 @@ fn suspect(
 
 /// Compares the checksums of compactions, newest first, until one is confirmed by all members or a
 /// mismatch is found. `compared` is the newest revision that all members have confirmed.
-async fn compare_compactions(replica: &Replica, network: &dyn Network, compared: &mut i64) {
+async fn check_compaction_hashes(replica: &Replica, network: &dyn Network, compared: &mut i64) {
     let mut hashes = replica.reader().compaction_hashes();
     hashes.retain(|hashed| hashed.revision > *compared);
     let count = hashes.len();
     for hashed in hashes.into_iter().rev() {
-        let answers = query_hashes(replica, network, hashed.revision, HASH_TIMEOUT).await;
-        match judge(replica.identity().member, &hashed, &answers) {
-            Agreement::Equal => *compared = hashed.revision,
-            Agreement::Incomplete => continue,
-            Agreement::Corrupt(members) => {
+        let answers = query_hashes(replica, network, hashed.revision, HASH_KV_TIMEOUT).await;
+        match compare_compaction_hashes(replica.identity().member, &hashed, &answers) {
+            HashComparison::Equal => *compared = hashed.revision,
+            HashComparison::Incomplete => continue,
+            HashComparison::Corrupt(members) => {
                 for member in members {
                     tracing::error!(
                         "peer-id" = member.to_string(),
@@ -186,7 +187,7 @@ async fn compare_compactions(replica: &Replica, network: &dyn Network, compared:
 
 /// The result of comparing the checksums of one compaction.
 #[derive(Debug, PartialEq, Eq)]
-enum Agreement {
+enum HashComparison {
     /// All members have the same checksum.
     Equal,
     /// Some members have sent no checksum, and the others agree.
@@ -195,26 +196,34 @@ enum Agreement {
     Corrupt(Vec<MemberId>),
 }
 
-fn judge(leader: MemberId, hashed: &KvHash, answers: &[Answer]) -> Agreement {
-    let comparable = |(member, answer): &Answer| {
+fn compare_compaction_hashes(
+    leader: MemberId,
+    hashed: &KvHash,
+    answers: &[MemberHashResponse],
+) -> HashComparison {
+    let comparable = |(member, answer): &MemberHashResponse| {
         let answer = answer.as_ref().filter(|it| it.compact_revision == hashed.compact_revision);
         Some((*member, answer?.hash))
     };
     let mut all = vec![(leader, hashed.hash)];
     all.extend(answers.iter().filter_map(comparable));
     if all.iter().all(|(_, hash)| *hash == hashed.hash) {
-        return if answers.len() < all.len() { Agreement::Equal } else { Agreement::Incomplete };
+        return if answers.len() < all.len() {
+            HashComparison::Equal
+        } else {
+            HashComparison::Incomplete
+        };
     }
-    Agreement::Corrupt(match majority(all.iter().map(|(_, hash)| *hash), answers.len() + 1) {
+    HashComparison::Corrupt(match majority(all.iter().map(|(_, hash)| *hash), answers.len() + 1) {
         Some(right) => all.iter().filter(|(_, hash)| *hash != right).map(|it| it.0).collect(),
         None => vec![MemberId(0)],
     })
 }
 
 /// Computes the HashKV of this member's store at its current revision.
-async fn hash(host: &dyn Host, replica: &Replica) -> Result<KvHash, String> {
+async fn hash_own_store(host: &dyn Host, replica: &Replica) -> Result<KvHash, String> {
     let reader = replica.reader().clone();
-    let hashed = host.blocking(move || reader.hash_kv(0)).await;
+    let hashed = host.run_blocking(move || reader.hash_kv(0)).await;
     hashed.map_err(|why| why.text)?.map_err(|why| why.to_string())
 }
 
@@ -224,7 +233,7 @@ async fn query_hashes(
     network: &dyn Network,
     revision: i64,
     limit: Duration,
-) -> Vec<Answer> {
+) -> Vec<MemberHashResponse> {
     let ask = async |member: pb::Member| {
         let asking = hashes::ask(network, replica, &member, revision, Some);
         let answer = network.clock().timeout(limit, asking).await;
@@ -263,7 +272,7 @@ mod tests {
     }
 
     /// Builds member `id`'s HashKV response, from the same arguments as [`hashed`].
-    fn answer(id: u64, hash: u32, compact_revision: i64, revision: i64) -> Answer {
+    fn answer(id: u64, hash: u32, compact_revision: i64, revision: i64) -> MemberHashResponse {
         let header = Some(pb::ResponseHeader { revision, ..pb::ResponseHeader::default() });
         let hash_revision = revision;
         let answer = pb::HashKvResponse { header, hash, compact_revision, hash_revision };
@@ -273,27 +282,28 @@ mod tests {
     #[test]
     fn a_member_with_other_data_is_found() {
         let (before, after) = (hashed(7, 2, 9), hashed(8, 2, 10));
-        let suspect = |answer| suspect(LEADER, &before, &after, &[answer]);
+        let suspect = |answer| find_corrupt_member(LEADER, &before, &after, &[answer]);
         assert_eq!(suspect(answer(2, 7, 2, 9)), None);
         assert_eq!(suspect((MemberId(2), None)), None);
         assert_eq!(suspect(answer(2, 6, 1, 9)), None, "it has not compacted yet");
         assert_eq!(suspect(answer(2, 6, 2, 9)), Some(MemberId(2)));
         assert_eq!(suspect(answer(2, 7, 2, 11)), Some(MemberId(2)), "a revision too many");
         assert_eq!(suspect(answer(2, 7, 3, 9)), Some(MemberId(2)), "a compaction too many");
-        let own = super::suspect(LEADER, &before, &hashed(8, 2, 9), &[]);
+        let own = super::find_corrupt_member(LEADER, &before, &hashed(8, 2, 9), &[]);
         assert_eq!(own, Some(LEADER), "the same revision has another checksum");
     }
 
     #[test]
     fn the_majority_decides_which_compaction_is_right() {
         let own = hashed(7, 2, 9);
-        let judge = |answers: &[Answer]| judge(LEADER, &own, answers);
+        let judge =
+            |answers: &[MemberHashResponse]| compare_compaction_hashes(LEADER, &own, answers);
         let equal = |id| answer(id, 7, 2, 9);
-        assert_eq!(judge(&[equal(2), equal(3)]), Agreement::Equal);
-        assert_eq!(judge(&[equal(2), (MemberId(3), None)]), Agreement::Incomplete);
-        assert_eq!(judge(&[equal(2), answer(3, 6, 1, 9)]), Agreement::Incomplete);
+        assert_eq!(judge(&[equal(2), equal(3)]), HashComparison::Equal);
+        assert_eq!(judge(&[equal(2), (MemberId(3), None)]), HashComparison::Incomplete);
+        assert_eq!(judge(&[equal(2), answer(3, 6, 1, 9)]), HashComparison::Incomplete);
         let corrupt =
-            |ids: &[u64]| Agreement::Corrupt(ids.iter().map(|id| MemberId(*id)).collect());
+            |ids: &[u64]| HashComparison::Corrupt(ids.iter().map(|id| MemberId(*id)).collect());
         assert_eq!(judge(&[equal(2), answer(3, 6, 2, 9)]), corrupt(&[3]));
         assert_eq!(judge(&[answer(2, 6, 2, 9), answer(3, 6, 2, 9)]), corrupt(&[1]));
         assert_eq!(judge(&[answer(2, 6, 2, 9)]), corrupt(&[0]));

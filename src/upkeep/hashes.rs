@@ -10,7 +10,7 @@ use kat_core::replica::Replica;
 use kat_proto::etcdserverpb::{HashKvResponse, Member};
 
 /// The delay before a HashKV request is retried: the member may lag, or still be compacting.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+const HASH_KV_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The HashKV of a member, or the reason why it has sent none.
 pub type Answer = Result<HashKvResponse, String>;
@@ -34,7 +34,7 @@ pub async fn ask<T>(
         if let Some(result) = accept(answer) {
             return result;
         }
-        network.clock().sleep(RETRY_DELAY).await;
+        network.clock().sleep(HASH_KV_RETRY_DELAY).await;
     }
 }
 

@@ -115,12 +115,12 @@ pub trait Host: Send + Sync {
 
 impl dyn Host + '_ {
     /// Returns the wall-clock time.
-    pub(crate) fn time(&self) -> Timestamp {
+    pub(crate) fn wall_clock_time(&self) -> Timestamp {
         Timestamp::UNIX_EPOCH.checked_add(self.clock().time()).unwrap_or(Timestamp::MAX)
     }
 
     /// Runs blocking work like [`Host::run`], and returns its result.
-    pub(crate) async fn blocking<T: Send + 'static>(
+    pub(crate) async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Panic> {
@@ -130,7 +130,7 @@ impl dyn Host + '_ {
     }
 
     /// Parses a side file. One that cannot be read counts as missing.
-    pub(crate) fn read<T: DeserializeOwned>(&self, file: MemberPath) -> Option<T> {
+    pub(crate) fn read_json<T: DeserializeOwned>(&self, file: MemberPath) -> Option<T> {
         let value = self.load(file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
         if let Some(error) = value.as_ref().err().filter(|_| self.exists(file)) {
             let path = self.path(file).display().to_string();
@@ -140,7 +140,11 @@ impl dyn Host + '_ {
     }
 
     /// Replaces a side file with `value` as JSON.
-    pub(crate) fn write(&self, file: MemberPath, value: &impl Serialize) -> Result<(), Report> {
+    pub(crate) fn write_json(
+        &self,
+        file: MemberPath,
+        value: &impl Serialize,
+    ) -> Result<(), Report> {
         let text = serde_json::to_string_pretty(value).expect("numbers and text are JSON") + "\n";
         self.save(file, Some(text.as_bytes()))
     }

@@ -92,7 +92,7 @@ impl dyn Network + '_ {
     }
 
     /// Sends a request like [`Network::send`], and parses the JSON response.
-    pub(crate) async fn call<T: DeserializeOwned>(
+    pub(crate) async fn request_json<T: DeserializeOwned>(
         &self,
         url: &str,
         call: Call,

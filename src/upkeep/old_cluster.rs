@@ -34,18 +34,18 @@ use kat_core::replica::{History, Replica};
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{ClusterId, MemberId};
 
-/// The timeout for a member of the suspected old cluster to return its member list. `URLS_MAX` is
-/// how many of that member's URLs are tried.
-const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(2);
-const URLS_MAX: usize = 4;
+/// The timeout for a member of the suspected old cluster to return its member list.
+/// `QUERIED_URLS_MAX` is how many of that member's URLs are tried.
+const MEMBER_LIST_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+const QUERIED_URLS_MAX: usize = 4;
 /// The most voters of the suspected old cluster that are queried.
-const VOTERS_MAX: usize = 16;
+const QUERIED_VOTERS_MAX: usize = 16;
 /// The age at which a new cluster with data counts as established, unless it restarts earlier.
 const NEW_CLUSTER_AGE_MAX: Duration = Duration::from_secs(600);
-const WARN_EVERY: Duration = Duration::from_secs(60);
+const OLD_CLUSTER_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a single member waits for calls from an old cluster at its first start, before it
 /// serves clients. Members call every 100 ms.
-const FIRST_START_WAIT: Duration = Duration::from_millis(150);
+const OLD_CLUSTER_CALL_WAIT: Duration = Duration::from_millis(150);
 
 /// The member that sent a peer request, as the request's headers describe it.
 pub struct Sender {
@@ -61,7 +61,7 @@ pub struct Sender {
 
 /// The facts that decide whether a newly bootstrapped member stops when its old cluster calls.
 #[derive(Clone, Copy, Debug, Default)]
-struct Evidence {
+struct AccidentalBootstrapEvidence {
     /// Both clusters have the same ID, and so the same token and the same initial members.
     has_same_flags: bool,
     /// The member's flags name only itself and no new token. A kubeadm upgrade leaves such flags on
@@ -73,10 +73,11 @@ struct Evidence {
     is_young: bool,
 }
 
-impl Evidence {
+impl AccidentalBootstrapEvidence {
     /// Returns whether the member must stop, given whether a majority of the old voters answers.
-    fn stops(self, has_old_majority: bool) -> bool {
-        let Evidence { has_same_flags, has_bare_flags, is_unused, is_young } = self;
+    fn must_stop_member(self, has_old_majority: bool) -> bool {
+        let AccidentalBootstrapEvidence { has_same_flags, has_bare_flags, is_unused, is_young } =
+            self;
         match has_old_majority {
             true => (has_same_flags || has_bare_flags) && (is_unused || is_young),
             false => has_same_flags && is_unused,
@@ -98,10 +99,10 @@ pub(crate) fn is_new_cluster(replica: &Replica) -> bool {
 /// has arrived: the member must then serve no client.
 pub async fn is_called(network: &dyn Network, replica: &Replica, served: Duration) -> bool {
     if replica.reader().members().len() == 1 {
-        network.clock().sleep(FIRST_START_WAIT.saturating_sub(served)).await;
+        network.clock().sleep(OLD_CLUSTER_CALL_WAIT.saturating_sub(served)).await;
     }
     // Wait until a call that has already arrived is checked.
-    drop(network.clock().timeout(IDENTIFY_TIMEOUT, network.beacon().warned.lock()).await);
+    drop(network.clock().timeout(MEMBER_LIST_QUERY_TIMEOUT, network.beacon().warned.lock()).await);
     network.beacon().old_cluster.borrow().is_some()
 }
 
@@ -119,7 +120,7 @@ pub async fn is_old(network: &dyn Network, replica: &Replica, sender: Sender) ->
     let (beacon, Sender { id, urls, cluster, history }) = (network.beacon(), sender);
     let Some(&(start, since)) = beacon.bootstrapped.get() else { return false };
     let has_served = |it: &Member| it.id == id.0 && !it.client_ur_ls.is_empty();
-    if !is_foreign(replica, cluster, history)
+    if !is_foreign_cluster(replica, cluster, history)
         || !is_new_cluster(replica)
         || replica.reader().members().iter().any(has_served)
     {
@@ -129,18 +130,22 @@ pub async fn is_old(network: &dyn Network, replica: &Replica, sender: Sender) ->
     if beacon.old_cluster.borrow().is_some() {
         return true;
     }
-    let asked = urls.iter().take(URLS_MAX).map(|url| query_caller(network, replica, id, url));
+    let asked = urls
+        .iter()
+        .take(QUERIED_URLS_MAX)
+        .map(|url| query_caller_cluster(network, replica, id, url));
     let answer = join_all(asked).await.into_iter().flatten().next();
     let Some((old, theirs)) = answer else { return false };
     let now = network.clock().now();
-    let evidence = collect_evidence(replica, &old, start, now - since);
-    if evidence.stops(false)
-        || evidence.stops(true) && has_majority(network, replica, &old, &theirs).await
+    let evidence = collect_bootstrap_evidence(replica, &old, start, now - since);
+    if evidence.must_stop_member(false)
+        || evidence.must_stop_member(true)
+            && has_old_cluster_majority(network, replica, &old, &theirs).await
     {
         beacon.old_cluster.send_replace(Some(old));
         return true;
     }
-    if warned.is_none_or(|at| now - at >= WARN_EVERY) {
+    if warned.is_none_or(|at| now - at >= OLD_CLUSTER_WARNING_INTERVAL) {
         *warned = Some(now);
         let (cluster, caller) = (ClusterId(old.cluster).to_string(), urls.join(","));
         let hint = "if that cluster was given up, stop the caller. Otherwise stop this member, \
@@ -152,23 +157,23 @@ pub async fn is_old(network: &dyn Network, replica: &Replica, sender: Sender) ->
 }
 
 /// Tells whether a majority of the old voters answers for the old cluster.
-async fn has_majority(
+async fn has_old_cluster_majority(
     network: &dyn Network,
     replica: &Replica,
     old: &OldCluster,
     theirs: &[Member],
 ) -> bool {
     let answers = async |voter: &Member| {
-        let urls = voter.peer_ur_ls.iter().take(URLS_MAX);
-        let asked = urls.map(|url| network.identify(url, IDENTIFY_TIMEOUT));
+        let urls = voter.peer_ur_ls.iter().take(QUERIED_URLS_MAX);
+        let asked = urls.map(|url| network.identify(url, MEMBER_LIST_QUERY_TIMEOUT));
         join_all(asked).await.into_iter().flatten().any(|it| {
             let is_old = it.cluster.0 == old.cluster && !it.members.is_empty();
-            is_old && is_foreign(replica, Some(it.cluster), it.history)
+            is_old && is_foreign_cluster(replica, Some(it.cluster), it.history)
         })
     };
     let voters: Vec<_> = theirs.iter().filter(|member| !member.is_learner).collect();
     let mut asked = FuturesUnordered::new();
-    for voter in voters.iter().take(VOTERS_MAX) {
+    for voter in voters.iter().take(QUERIED_VOTERS_MAX) {
         asked.extend((voter.id != old.member).then(|| answers(voter)));
     }
     let mut count = 0;
@@ -181,34 +186,35 @@ async fn has_majority(
 
 /// Queries the sender `id` of a peer request at its peer URL. Returns the sender's cluster and
 /// member list, if that list has both the sender and this member.
-async fn query_caller(
+async fn query_caller_cluster(
     network: &dyn Network,
     replica: &Replica,
     id: MemberId,
     url: &str,
 ) -> Option<(OldCluster, Vec<Member>)> {
     let PeerIdentity { cluster, members: theirs, .. } =
-        network.identify(url, IDENTIFY_TIMEOUT).await.ok()?;
+        network.identify(url, MEMBER_LIST_QUERY_TIMEOUT).await.ok()?;
     let own = replica.identity().member.0;
     let own = replica.reader().members().into_iter().find(|member| member.id == own)?;
-    let member = find_own_id(&own, &theirs).filter(|_| theirs.iter().any(|it| it.id == id.0))?;
+    let member =
+        find_own_member_id(&own, &theirs).filter(|_| theirs.iter().any(|it| it.id == id.0))?;
     let others = theirs.iter().filter(|other| other.id != member);
     let peer_urls = others.flat_map(|other| other.peer_ur_ls.clone()).collect();
     Some((OldCluster { cluster: cluster.0, member, peer_urls }, theirs))
 }
 
-fn collect_evidence(
+fn collect_bootstrap_evidence(
     replica: &Replica,
     old: &OldCluster,
     start: BootstrapFacts,
     age: Duration,
-) -> Evidence {
+) -> AccidentalBootstrapEvidence {
     let (own, status, reader) = (replica.identity(), replica.status(), replica.reader());
     // After a restart, the log may have writes that the store has not yet applied.
     let knows_all = start.is_first_start || status.last <= status.applied;
     // The ID of an initial member is derived from the cluster token.
     let has_new_token = start.has_token && old.member != own.member.0;
-    Evidence {
+    AccidentalBootstrapEvidence {
         has_same_flags: old.cluster == own.cluster.0,
         has_bare_flags: reader.members().len() == 1 && !has_new_token,
         is_unused: knows_all && reader.revision() <= 1 && reader.users().is_empty(),
@@ -217,7 +223,11 @@ fn collect_evidence(
 }
 
 /// Returns whether a cluster has a different origin than this member's cluster.
-fn is_foreign(replica: &Replica, cluster: Option<ClusterId>, history: Option<History>) -> bool {
+fn is_foreign_cluster(
+    replica: &Replica,
+    cluster: Option<ClusterId>,
+    history: Option<History>,
+) -> bool {
     let both = replica.history().zip(history);
     // Only a lone member knows without a comparison that its cluster has no other member.
     let is_alone = || replica.reader().members().len() == 1;
@@ -228,7 +238,7 @@ fn is_foreign(replica: &Replica, cluster: Option<ClusterId>, history: Option<His
 
 /// Returns this member's ID in another cluster's member list, if it has served there, or is a
 /// learner that replaces such a member.
-fn find_own_id(own: &Member, theirs: &[Member]) -> Option<u64> {
+fn find_own_member_id(own: &Member, theirs: &[Member]) -> Option<u64> {
     let is_own = |member: &&Member| {
         member.peer_ur_ls.iter().any(|url| own.peer_ur_ls.contains(url))
             && (member.name == own.name || member.id == own.id)
@@ -244,14 +254,26 @@ mod tests {
 
     #[test]
     fn a_minority_stops_no_cluster_with_data_and_a_majority_no_established_one() {
-        let outcomes = |evidence: Evidence| [false, true].map(|majority| evidence.stops(majority));
-        let same = Evidence { has_same_flags: true, ..Evidence::default() };
+        let outcomes = |evidence: AccidentalBootstrapEvidence| {
+            [false, true].map(|majority| evidence.must_stop_member(majority))
+        };
+        let same = AccidentalBootstrapEvidence {
+            has_same_flags: true,
+            ..AccidentalBootstrapEvidence::default()
+        };
         assert_eq!(outcomes(same), [false, false]);
-        assert_eq!(outcomes(Evidence { is_young: true, ..same }), [false, true]);
-        assert_eq!(outcomes(Evidence { is_unused: true, ..same }), [true, true]);
-        let on_purpose = Evidence { is_unused: true, is_young: true, ..Evidence::default() };
+        assert_eq!(outcomes(AccidentalBootstrapEvidence { is_young: true, ..same }), [false, true]);
+        assert_eq!(outcomes(AccidentalBootstrapEvidence { is_unused: true, ..same }), [true, true]);
+        let on_purpose = AccidentalBootstrapEvidence {
+            is_unused: true,
+            is_young: true,
+            ..AccidentalBootstrapEvidence::default()
+        };
         assert_eq!(outcomes(on_purpose), [false, false]);
-        assert_eq!(outcomes(Evidence { has_bare_flags: true, ..on_purpose }), [false, true]);
+        assert_eq!(
+            outcomes(AccidentalBootstrapEvidence { has_bare_flags: true, ..on_purpose }),
+            [false, true]
+        );
     }
 
     #[test]
@@ -263,7 +285,7 @@ mod tests {
             client_ur_ls: has_served.then(|| url.to_owned()).into_iter().collect(),
             is_learner: false,
         };
-        let find = |theirs| find_own_id(&member(1, "a", "http://a:1", false), &[theirs]);
+        let find = |theirs| find_own_member_id(&member(1, "a", "http://a:1", false), &[theirs]);
         assert_eq!(find(member(7, "a", "http://a:1", true)), Some(7));
         assert_eq!(find(member(1, "renamed", "http://a:1", true)), Some(1));
         assert_eq!(find(member(7, "b", "http://a:1", true)), None, "its address was reused");

@@ -16,7 +16,7 @@ use futures::stream::FuturesUnordered;
 use crate::messages::{Call, ClaimRequest, ClaimantInfo, Decision, Reply};
 use crate::network::Network;
 use crate::sizing;
-use crate::states::{PeerReport, survey};
+use crate::states::{PeerRepairState, query_repair_states};
 use crate::succession::{self, Claim, Cluster, Denial, Step, decide, find};
 use crate::turns::State::Older;
 use kat_core::replica::{Identity, Replica};
@@ -25,15 +25,15 @@ use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{ClusterId, LogIndex, MemberId};
 
 /// The timeout for the process at a peer URL to answer. A silent process counts as gone.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+const PEER_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The leader's timeout for one replacement request. The sender waits a little longer, and retries.
-const DECISION_TIMEOUT: Duration = Duration::from_secs(10);
+const REPLACEMENT_DECISION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The time that a healthy follower is given to apply the entries that the leader has applied.
-pub(crate) const FOLLOWER_LAG_MAX: Duration = Duration::from_millis(250);
+pub(crate) const FOLLOWER_CATCH_UP_WAIT: Duration = Duration::from_millis(250);
 
-const NO_LEADER: &str = "the other members have no raft leader";
-const LEADER_TOO_OLD: &str =
+const NO_LEADER_REASON: &str = "the other members have no raft leader";
+const LEADER_TOO_OLD_REASON: &str =
     "the raft leader runs stock etcd, or a release of kat that replaces no member";
 
 impl From<Denial> for Decision {
@@ -50,13 +50,17 @@ impl From<Denial> for Decision {
 
 /// Tells whether a process with an empty data directory waits at one of these peer URLs.
 pub async fn is_empty_at(network: &dyn Network, urls: &[String]) -> bool {
-    claimants_at(network, urls).await.iter().any(|it| it.is_empty)
+    query_closed_members(network, urls).await.iter().any(|it| it.is_empty)
 }
 
 /// Returns whether the pod at these peer URLs has an empty data directory, or `None` unless that
 /// pod is waiting there. An outdated DNS record can lead to another pod.
 pub(crate) async fn is_pod_empty(network: &dyn Network, urls: &[String]) -> Option<bool> {
-    claimants_at(network, urls).await.iter().find(|it| it.pod_urls == urls).map(|it| it.is_empty)
+    query_closed_members(network, urls)
+        .await
+        .iter()
+        .find(|it| it.pod_urls == urls)
+        .map(|it| it.is_empty)
 }
 
 /// Checks that the raft leader, one of `others`, could replace this member under a new ID. Fails
@@ -64,11 +68,11 @@ pub(crate) async fn is_pod_empty(network: &dyn Network, urls: &[String]) -> Opti
 pub(crate) fn check_replaceable(
     network: &dyn Network,
     replica: &Replica,
-    others: &[PeerReport],
+    others: &[PeerRepairState],
 ) -> Result<(), String> {
     let leader = replica.status().leader;
     if others.iter().any(|it| Some(it.peer.id) == leader && it.peer.state == Older) {
-        return Err(LEADER_TOO_OLD.to_owned());
+        return Err(LEADER_TOO_OLD_REASON.to_owned());
     }
     let claim =
         Claim { name: String::new(), peer_urls: Vec::new(), old: Some(replica.identity().member) };
@@ -77,14 +81,15 @@ pub(crate) fn check_replaceable(
     })
 }
 
-async fn claimants_at(network: &dyn Network, urls: &[String]) -> Vec<ClaimantInfo> {
-    let asked = urls.iter().map(|url| network.call(url, Call::Claimant, PROBE_TIMEOUT));
+async fn query_closed_members(network: &dyn Network, urls: &[String]) -> Vec<ClaimantInfo> {
+    let asked =
+        urls.iter().map(|url| network.request_json(url, Call::Claimant, PEER_PROBE_TIMEOUT));
     join_all(asked).await.into_iter().flatten().flatten().collect()
 }
 
 /// Sends a replacement request once to the members at `urls`, and returns the leader's decision if
 /// there is one. If `cluster` is `None`, any cluster that has the member is accepted.
-pub(crate) async fn claim(
+pub(crate) async fn request_new_member_id(
     network: &dyn Network,
     claim: &Claim,
     cluster: Option<ClusterId>,
@@ -96,7 +101,7 @@ pub(crate) async fn claim(
     let number = network.beacon().introduce().number;
     let asked = ClaimRequest { name, peer_urls, old: old.map(|id| id.0), number };
     let mut replies: FuturesUnordered<_> =
-        urls.iter().map(|url| claim_through(network, url, cluster, &asked)).collect();
+        urls.iter().map(|url| request_replacement_via(network, url, cluster, &asked)).collect();
     let (mut of_follower, mut failures, mut has_older) = (None, Vec::new(), false);
     while let Some(reply) = replies.next().await {
         match reply {
@@ -115,14 +120,14 @@ pub(crate) async fn claim(
     }
     failures.sort_unstable();
     of_follower.unwrap_or_else(|| match has_older {
-        true => Decision::Denied(LEADER_TOO_OLD.to_owned()),
+        true => Decision::Denied(LEADER_TOO_OLD_REASON.to_owned()),
         false => Decision::NoMajority(format!("no member can decide: {}", failures.join("; "))),
     })
 }
 
 /// Sends a replacement request to a member, and then to the leader that it names. Returns `None` if
 /// the member lacks the route.
-async fn claim_through(
+async fn request_replacement_via(
     network: &dyn Network,
     url: &str,
     cluster: Option<ClusterId>,
@@ -131,16 +136,17 @@ async fn claim_through(
     let failed = |why| format!("{url}: {why}");
     let cluster = match cluster {
         Some(cluster) => cluster,
-        None => network.identify(url, PROBE_TIMEOUT).await.map_err(failed)?.cluster,
+        None => network.identify(url, PEER_PROBE_TIMEOUT).await.map_err(failed)?.cluster,
     };
-    let (call, limit) = (Call::Claim(cluster, asked.clone()), DECISION_TIMEOUT + PROBE_TIMEOUT);
-    let reply = network.call(url, call.clone(), limit).await.map_err(failed)?;
+    let (call, limit) =
+        (Call::Claim(cluster, asked.clone()), REPLACEMENT_DECISION_TIMEOUT + PEER_PROBE_TIMEOUT);
+    let reply = network.request_json(url, call.clone(), limit).await.map_err(failed)?;
     let Some(Reply::Follower(_, Some(leader))) = &reply else {
         return Ok(reply);
     };
-    let of_leader = network.call(leader, call, limit).await;
+    let of_leader = network.request_json(leader, call, limit).await;
     Ok(match of_leader {
-        Ok(None) => Some(Reply::Leader(Decision::Denied(LEADER_TOO_OLD.to_owned()))),
+        Ok(None) => Some(Reply::Leader(Decision::Denied(LEADER_TOO_OLD_REASON.to_owned()))),
         Ok(of_leader) => of_leader,
         Err(_) => reply,
     })
@@ -155,14 +161,16 @@ pub async fn answer(
 ) -> Reply {
     let claim = Claim { name, peer_urls, old: old.map(MemberId) };
     let (cluster, no_leader) =
-        (replica.identity().cluster.0, Decision::NoMajority(NO_LEADER.to_owned()));
+        (replica.identity().cluster.0, Decision::NoMajority(NO_LEADER_REASON.to_owned()));
     if replica.status().is_leader {
         let judging = Box::pin(replace_as_leader(network, replica, claim, number));
-        return Reply::Leader(match network.clock().timeout(DECISION_TIMEOUT, judging).await {
-            Some(Ok(member)) => Decision::Admitted { cluster, member },
-            Some(Err(decision)) => decision,
-            None => no_leader,
-        });
+        return Reply::Leader(
+            match network.clock().timeout(REPLACEMENT_DECISION_TIMEOUT, judging).await {
+                Some(Ok(member)) => Decision::Admitted { cluster, member },
+                Some(Err(decision)) => decision,
+                None => no_leader,
+            },
+        );
     }
     let decision = match with_cluster_view(network, replica, &[], &[], |it| {
         find(&claim, it).map(drop)
@@ -184,17 +192,17 @@ async fn replace_as_leader(
     number: u64,
 ) -> Result<u64, Decision> {
     let Identity { cluster, member: own } = replica.identity();
-    let no_leader = || Decision::NoMajority(NO_LEADER.to_owned());
+    let no_leader = || Decision::NoMajority(NO_LEADER_REASON.to_owned());
     let _turn = network.beacon().claims.acquire().await;
     loop {
         replica.linearize().await.map_err(|_unavailable| no_leader())?;
         let matched = replica.matched().await.ok_or_else(no_leader)?;
         let seen = replica.reader().members();
-        match Box::pin(admit_pod(network, replica, (&claim, number), &matched)).await? {
+        match Box::pin(decide_pod_join(network, replica, (&claim, number), &matched)).await? {
             Some(Step::Admit(id)) => return Ok(id.0),
             Some(Step::Change(add)) => {
                 tracing::info!(event = "adding_member", name = claim.name, "a new pod joins");
-                change_members(replica, add, &seen).await?;
+                propose_member_change(replica, add, &seen).await?;
                 continue;
             }
             None => {}
@@ -203,12 +211,12 @@ async fn replace_as_leader(
             find(&claim, cluster).cloned()
         })?;
         let old_id = MemberId(old.id);
-        let claimants = claimants_at(network, &old.peer_ur_ls).await;
+        let claimants = query_closed_members(network, &old.peer_ur_ls).await;
         let is_listed_url = claimants.iter().any(|it| it.number == number);
         let ids = matched.iter().map(|(id, _)| *id);
         let mut answering: Vec<_> =
             ids.filter(|id| *id == own || network.is_connected(*id)).collect();
-        let found = old.peer_ur_ls.iter().map(|url| network.identify(url, PROBE_TIMEOUT));
+        let found = old.peer_ur_ls.iter().map(|url| network.identify(url, PEER_PROBE_TIMEOUT));
         answering.extend(join_all(found).await.into_iter().filter_map(|found| match found {
             Ok(responder) => responder.member.filter(|_| responder.cluster == cluster),
             // A member that is starting, or repairing its store, does not report its ID.
@@ -235,13 +243,13 @@ async fn replace_as_leader(
         let (name, old) = (claim.name.as_str(), old_id.to_string());
         let text = "changing the members for one that has lost its raft log";
         tracing::warn!(event = "replacing_member", name, old, "{text}");
-        change_members(replica, change, &seen).await?;
+        propose_member_change(replica, change, &seen).await?;
     }
 }
 
 /// Decides on the join request of a pod that has never been a member, or whose member was removed.
 /// Returns `None` for any other request.
-async fn admit_pod(
+async fn decide_pod_join(
     network: &dyn Network,
     replica: &Replica,
     (claim, number): (&Claim, u64),
@@ -257,7 +265,7 @@ async fn admit_pod(
     });
     if step.is_some() {
         let urls = set.urls(pod);
-        if claimants_at(network, &urls).await.iter().all(|it| it.number != number) {
+        if query_closed_members(network, &urls).await.iter().all(|it| it.number != number) {
             let text = format!("the raft leader does not reach this pod at {}", urls.join(","));
             return Err(Decision::Wait(text));
         }
@@ -266,7 +274,7 @@ async fn admit_pod(
     Ok(step)
 }
 
-async fn change_members(
+async fn propose_member_change(
     replica: &Replica,
     change: Request,
     seen: &[Member],
@@ -284,11 +292,11 @@ pub async fn check_stores(
 ) -> Result<(), Denial> {
     let (has_finding, applied) = (replica.has_finding(), replica.status().applied);
     if has_finding {
-        network.clock().sleep(FOLLOWER_LAG_MAX).await;
+        network.clock().sleep(FOLLOWER_CATCH_UP_WAIT).await;
     }
     let others = replica.reader().members().into_iter().filter(|member| member.id != needy.0);
     let urls: Vec<_> = others.flat_map(|member| member.peer_ur_ls).collect();
-    let states = survey(network, replica.identity(), replica.history(), &urls).await;
+    let states = query_repair_states(network, replica.identity(), replica.history(), &urls).await;
     let peers: Vec<_> = states.iter().map(|other| other.peer).collect();
     let checked =
         succession::check_stores(replica.is_suspect(), &replica.reader().voters(), &peers);

@@ -49,7 +49,8 @@ pub fn admit(set: &StatefulSet, pod: usize, cluster: &Cluster<'_>) -> Option<Ste
     let mut listed = cluster.members.iter().filter(|it| set.pod_at(&it.peer_ur_ls) == Some(pod));
     if let Some(member) = listed.next() {
         // A voter without a name was added by an operator, and has never started.
-        let is_new = (member.is_learner || member.name.is_empty()) && cluster.is_unstarted(member);
+        let is_new =
+            (member.is_learner || member.name.is_empty()) && cluster.has_never_started(member);
         return (is_new && listed.next().is_none()).then_some(Step::Admit(MemberId(member.id)));
     }
     let (urls, salt) = (set.urls(pod), format!("{:?} {}", cluster.now, cluster.removed.len()));
@@ -67,7 +68,9 @@ pub fn admit(set: &StatefulSet, pod: usize, cluster: &Cluster<'_>) -> Option<Ste
 impl View<'_> {
     /// Returns whether a promotion or a removal may be due. Does not read `healthy`.
     pub fn has_work(&self) -> bool {
-        self.members.iter().any(|member| self.is_surplus(member) || self.is_to_vote(member))
+        self.members
+            .iter()
+            .any(|member| self.is_beyond_replica_count(member) || self.should_promote(member))
     }
 
     /// Returns the next membership change, if one is due.
@@ -75,27 +78,33 @@ impl View<'_> {
     /// # Errors
     /// Fails with a reason to wait if a removal or a promotion is due, but is not safe now.
     pub fn decide(&self) -> Result<Option<Change>, WaitReason> {
-        if let Some(learner) = self.members.iter().find(|it| it.is_learner && self.is_surplus(it)) {
+        if let Some(learner) =
+            self.members.iter().find(|it| it.is_learner && self.is_beyond_replica_count(it))
+        {
             return Ok(Some(Change::Remove(MemberId(learner.id))));
         }
-        let ready = self.members.iter().filter(|it| self.is_to_vote(it) && self.is_healthy(it));
+        let ready = self.members.iter().filter(|it| self.should_promote(it) && self.is_healthy(it));
         let ready: Vec<_> = ready.map(|member| MemberId(member.id)).collect();
         // A cluster of two voters fails with either one, so a lone voter gets two more at once.
         let count = if self.voters().count() == 1 && 3 <= self.size { 2 } else { 1 };
         if count <= ready.len() {
             return Ok(Some(Change::Promote(ready[..count].to_vec())));
         }
-        let surplus = self.voters().filter(|member| self.is_surplus(member));
+        let surplus = self.voters().filter(|member| self.is_beyond_replica_count(member));
         let order = |it: &&Member| (!self.is_healthy(it), self.set.pod_at(&it.peer_ur_ls));
         let Some(next) = surplus.max_by_key(order) else {
             let reason = "a learner gets its vote only with a second one, which has not caught up";
             let wait = WaitReason::new(reason, "start the other pods, or set the size to 2");
             return if ready.is_empty() { Ok(None) } else { Err(wait) };
         };
-        self.check_quorum(|member| !self.is_surplus(member))?;
-        self.check_quorum(|member| member.id != next.id)?;
-        if self.voters().any(|member| member.id == self.leader.0 && self.is_surplus(member)) {
-            let heir = self.voters().find(|it| !self.is_surplus(it) && self.is_healthy(it));
+        self.check_remaining_quorum(|member| !self.is_beyond_replica_count(member))?;
+        self.check_remaining_quorum(|member| member.id != next.id)?;
+        if self
+            .voters()
+            .any(|member| member.id == self.leader.0 && self.is_beyond_replica_count(member))
+        {
+            let heir =
+                self.voters().find(|it| !self.is_beyond_replica_count(it) && self.is_healthy(it));
             return Ok(heir.map(|member| Change::HandOver(MemberId(member.id))));
         }
         Ok(Some(Change::Remove(MemberId(next.id))))
@@ -129,11 +138,11 @@ impl View<'_> {
 
     /// Returns whether the replica count excludes the pod of any voter.
     pub fn has_surplus_voter(&self) -> bool {
-        self.voters().any(|member| self.is_surplus(member))
+        self.voters().any(|member| self.is_beyond_replica_count(member))
     }
 
     /// Checks that a majority of the voters that `remains` selects is healthy.
-    fn check_quorum(&self, remains: impl Fn(&&Member) -> bool) -> Result<(), WaitReason> {
+    fn check_remaining_quorum(&self, remains: impl Fn(&&Member) -> bool) -> Result<(), WaitReason> {
         let (healthy, others): (Vec<_>, Vec<_>) =
             self.voters().filter(remains).partition(|member| self.is_healthy(member));
         if others.len() < healthy.len() {
@@ -162,13 +171,13 @@ impl View<'_> {
 
     /// Returns whether the replica count excludes a member's pod. A count of 0 only stops the
     /// cluster, and excludes no member.
-    fn is_surplus(&self, member: &Member) -> bool {
+    fn is_beyond_replica_count(&self, member: &Member) -> bool {
         0 < self.size && self.set.pod_at(&member.peer_ur_ls).is_some_and(|pod| self.size <= pod)
     }
 
     /// Returns whether a learner is to be promoted. It must have published its client URLs: until
     /// then, the leader may give out its ID again.
-    fn is_to_vote(&self, member: &Member) -> bool {
+    fn should_promote(&self, member: &Member) -> bool {
         member.is_learner
             && !self.is_compatible
             && !member.client_ur_ls.is_empty()

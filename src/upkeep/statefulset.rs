@@ -11,12 +11,12 @@ use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::MemberId;
 
 /// The most pods that become members. A greater replica count is capped to this number.
-const PODS_MAX: usize = 9;
+const MEMBER_PODS_MAX: usize = 9;
 /// How many pods, from ordinal 0, a member queries if it knows neither the replica count nor its
 /// peers.
 pub const FIRST_PODS: usize = 3;
 /// How often an unchanged reason for a wait is logged.
-const LOG_EVERY: Duration = Duration::from_secs(60);
+const WAIT_REASON_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The calls to Kubernetes' API that scaling needs. No answer is cached.
 #[async_trait]
@@ -71,7 +71,7 @@ impl WaitReason {
 
 impl KubernetesError {
     /// Tells whether the API has refused the pod's account, as it does after `helm uninstall`.
-    pub(crate) fn is_denial(&self) -> bool {
+    pub(crate) fn is_access_denied(&self) -> bool {
         matches!(self, Self::Silent(why) if why.starts_with("401") || why.starts_with("403"))
     }
 }
@@ -95,7 +95,7 @@ impl StatefulSet {
         peer_urls: &[String],
         api: Arc<dyn Kubernetes>,
     ) -> Result<StatefulSet, String> {
-        let own = pod.strip_prefix(&format!("{name}-")).and_then(ordinal);
+        let own = pod.strip_prefix(&format!("{name}-")).and_then(parse_pod_ordinal);
         let own = own.ok_or(format!("--name must be that of the pod, such as {name}-0"))?;
         let pattern = |url: &String| {
             let (scheme, rest) = url.split_once("://").unwrap_or_default();
@@ -125,7 +125,7 @@ impl StatefulSet {
     /// Returns the ordinal of the pod that has one of these peer URLs.
     pub fn pod_at(&self, urls: &[String]) -> Option<usize> {
         let of = |url: &String, (before, after): &(String, String)| {
-            ordinal(url.strip_prefix(before)?.strip_suffix(after)?)
+            parse_pod_ordinal(url.strip_prefix(before)?.strip_suffix(after)?)
         };
         urls.iter().find_map(|url| self.patterns.iter().find_map(|pattern| of(url, pattern)))
     }
@@ -164,12 +164,13 @@ impl StatefulSet {
         (is_new && members.len() == 2).then_some(MemberId(own.id))
     }
 
-    /// Returns the number of pods that should be members: the replica count, capped at `PODS_MAX`.
+    /// Returns the number of pods that should be members: the replica count, capped at
+    /// `MEMBER_PODS_MAX`.
     ///
     /// # Errors
     /// Fails if Kubernetes' API does not return the replica count.
     pub async fn size(&self) -> Result<usize, KubernetesError> {
-        Ok(self.api.replicas().await?.min(PODS_MAX))
+        Ok(self.api.replicas().await?.min(MEMBER_PODS_MAX))
     }
 
     /// Returns the replica count, if it includes the ordinal `pod`.
@@ -178,9 +179,9 @@ impl StatefulSet {
     /// Fails with a reason to wait if the replica count excludes the pod, or is unknown.
     pub async fn size_with(&self, pod: usize) -> Result<usize, WaitReason> {
         let size = self.size().await?;
-        let hint = match pod < PODS_MAX {
+        let hint = match pod < MEMBER_PODS_MAX {
             true => "Kubernetes ends such a pod".to_owned(),
-            false => format!("a cluster has at most {PODS_MAX} members: scale down"),
+            false => format!("a cluster has at most {MEMBER_PODS_MAX} members: scale down"),
         };
         let surplus =
             WaitReason::new(format!("{} is above the size of {size}", self.pod(pod)), hint);
@@ -188,8 +189,8 @@ impl StatefulSet {
     }
 
     /// Checks that no pod with an ordinal of `size` or more has left a volume, which may hold data.
-    pub(crate) async fn check_no_volume_above(&self, size: usize) -> Result<(), WaitReason> {
-        for pod in (size..PODS_MAX).rev() {
+    pub(crate) async fn check_no_surplus_volumes(&self, size: usize) -> Result<(), WaitReason> {
+        for pod in (size..MEMBER_PODS_MAX).rev() {
             let Some(claim) = self.api.bound_claim(pod).await? else { continue };
             let reason = format!(
                 "no pod serves a cluster, and the claim {claim} may hold its data: it needs a size \
@@ -214,8 +215,9 @@ impl StatefulSet {
     /// minute.
     pub fn report(&self, clock: &dyn Clock, wait: Option<WaitReason>) {
         let (mut last, now) = (self.wait.lock(), clock.now());
-        if last.as_ref().is_some_and(|(it, at)| Some(it) == wait.as_ref() && now - *at < LOG_EVERY)
-        {
+        if last.as_ref().is_some_and(|(it, at)| {
+            Some(it) == wait.as_ref() && now - *at < WAIT_REASON_LOG_INTERVAL
+        }) {
             return;
         }
         if let Some(WaitReason { reason, hint }) = &wait {
@@ -231,6 +233,6 @@ impl StatefulSet {
 }
 
 /// Parses a pod's ordinal as Kubernetes writes it: without a sign or leading zeros.
-fn ordinal(text: &str) -> Option<usize> {
+fn parse_pod_ordinal(text: &str) -> Option<usize> {
     text.parse().ok().filter(|pod: &usize| pod.to_string() == text)
 }

@@ -24,7 +24,7 @@ pub(crate) const STATE_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Another member's answer to a query for its repair state.
 #[derive(Clone, Debug)]
-pub(crate) struct PeerReport {
+pub(crate) struct PeerRepairState {
     /// The member's ID, repair state, applied index and leader.
     pub(crate) peer: Peer,
     /// The peer URL at which the member answered.
@@ -55,7 +55,7 @@ pub fn announce(network: &dyn Network, replica: &Replica) -> Announcement {
         let ids = replica.reader().members().into_iter().map(|member| member.id);
         ids.filter(|id| network.is_connected(MemberId(*id))).collect()
     });
-    Announcement { links, ..network.beacon().announce(replica) }
+    Announcement { links, ..network.beacon().running_announcement(replica) }
 }
 
 /// Authenticates a member that requests this member's store, by querying it at its peer `urls`.
@@ -72,11 +72,11 @@ pub async fn admit(
 ) -> Result<OwnedSemaphorePermit, TransferRefusal> {
     let expected = (replica.identity().cluster.0, fetch.member, hash_of_secret(&fetch.secret));
     for url in urls {
-        let Ok(Some(theirs)) = announcement(network, url).await else { continue };
+        let Ok(Some(theirs)) = fetch_announcement(network, url).await else { continue };
         if (theirs.cluster, theirs.member, theirs.secret_hash) != expected {
             break;
         }
-        let is_fit = network.beacon().announce(replica).state == State::Serving;
+        let is_fit = network.beacon().running_announcement(replica).state == State::Serving;
         let turn = network.beacon().transfers.clone().try_acquire_owned();
         return turn.ok().filter(|_| is_fit).ok_or(TransferRefusal::Unfit);
     }
@@ -85,26 +85,27 @@ pub async fn admit(
 
 /// Queries the members at these peer URLs for their repair states. Omits this member, and members
 /// of another cluster or history.
-pub(crate) async fn survey(
+pub(crate) async fn query_repair_states(
     network: &dyn Network,
     own: Identity,
     history: Option<History>,
     urls: &[String],
-) -> Vec<PeerReport> {
-    let answers = join_all(urls.iter().map(|url| state_at(network, own, history, url))).await;
+) -> Vec<PeerRepairState> {
+    let answers =
+        join_all(urls.iter().map(|url| query_repair_state_at(network, own, history, url))).await;
     let mut found: Vec<_> = answers.into_iter().flatten().collect();
     found.sort_by_key(|surveyed| surveyed.peer.id);
     found.dedup_by_key(|surveyed| surveyed.peer.id);
     found
 }
 
-async fn state_at(
+async fn query_repair_state_at(
     network: &dyn Network,
     own: Identity,
     own_history: Option<History>,
     url: &str,
-) -> Option<PeerReport> {
-    let announced = announcement(network, url).await.ok()?;
+) -> Option<PeerRepairState> {
+    let announced = fetch_announcement(network, url).await.ok()?;
     let responder = match network.identify(url, STATE_QUERY_TIMEOUT).await {
         Err(why) if why.kind() == io::ErrorKind::ResourceBusy => None,
         responder => Some(responder.ok()?),
@@ -129,7 +130,7 @@ async fn state_at(
     let members = responder.map(|it| it.members).unwrap_or_default();
     let is_peer =
         cluster == own.cluster.0 && id != own.member && !histories_conflict(own_history, history);
-    is_peer.then(|| PeerReport { peer, url: url.to_owned(), members, store_bytes, links })
+    is_peer.then(|| PeerRepairState { peer, url: url.to_owned(), members, store_bytes, links })
 }
 
 /// Returns whether the origins (`History`) of two clusters are both known, and differ.
@@ -139,12 +140,13 @@ pub(crate) fn histories_conflict(own: Option<History>, theirs: Option<History>) 
 
 /// Returns the store size, in bytes, of the first member of `cluster` that answers at these URLs,
 /// or 0 if none does.
-pub(crate) async fn store_bytes(
+pub(crate) async fn query_store_bytes(
     network: &dyn Network,
     cluster: Option<ClusterId>,
     urls: &[String],
 ) -> u64 {
-    let mut asked: FuturesUnordered<_> = urls.iter().map(|it| announcement(network, it)).collect();
+    let mut asked: FuturesUnordered<_> =
+        urls.iter().map(|it| fetch_announcement(network, it)).collect();
     while let Some(answer) = asked.next().await {
         if let Ok(Some(theirs)) = answer
             && theirs.applied > 0
@@ -157,8 +159,8 @@ pub(crate) async fn store_bytes(
 }
 
 /// Fetches the announcement at a peer URL. Returns `None` if that process does not support repairs.
-async fn announcement(network: &dyn Network, url: &str) -> io::Result<Option<Announcement>> {
-    network.call(url, Call::State, STATE_QUERY_TIMEOUT).await
+async fn fetch_announcement(network: &dyn Network, url: &str) -> io::Result<Option<Announcement>> {
+    network.request_json(url, Call::State, STATE_QUERY_TIMEOUT).await
 }
 
 // The names that release 0.5.0 has for these types.

@@ -23,8 +23,8 @@ use kat_proto::kat::log::{MemberAdd, MemberRemove};
 
 /// The number of low bits in a successor's ID that hold the minute of the replacement, and one bit
 /// for whether it will vote. The other bits are a hash of the predecessor's ID.
-const STAMP_BITS: u32 = 24;
-const STAMP_MINUTES: u64 = 1 << (STAMP_BITS - 1);
+const ID_TIMESTAMP_BITS: u32 = 24;
+const ID_TIMESTAMP_PERIOD_MINUTES: u64 = 1 << (ID_TIMESTAMP_BITS - 1);
 const MINUTES_PER_DAY: u64 = 24 * 60;
 
 /// The most replacements of one member in a day. A disk that needs more is failing.
@@ -126,7 +126,7 @@ pub fn decide(claim: &Claim, cluster: &Cluster<'_>) -> Result<Step, Denial> {
         return Err(Denial::Answers(id));
     }
     // An earlier leader may have seen this member acknowledge entries, and added a successor.
-    if cluster.is_unused(old) && cluster.successor_of(id).is_none() {
+    if cluster.is_unstarted_successor(old) && cluster.successor_of(id).is_none() {
         return Ok(Step::Admit(id));
     }
     let answers = |voter: &&Member| cluster.answering.contains(&MemberId(voter.id));
@@ -137,7 +137,7 @@ pub fn decide(claim: &Claim, cluster: &Cluster<'_>) -> Result<Step, Denial> {
         return Ok(Step::Change(Request::MemberRemove(MemberRemove { member: old.id })));
     }
     let member = Member {
-        id: cluster.new_id(old).0,
+        id: cluster.derive_successor_id(old).0,
         name: claim.name.clone(),
         peer_ur_ls: old.peer_ur_ls.clone(),
         client_ur_ls: Vec::new(),
@@ -175,7 +175,7 @@ pub fn find<'a>(claim: &Claim, cluster: &Cluster<'a>) -> Result<&'a Member, Deni
     }
     let old = match claim.old {
         Some(id) if cluster.removed.contains(&id) => {
-            let unused = cluster.successor_of(id).filter(|it| cluster.is_unused(it));
+            let unused = cluster.successor_of(id).filter(|it| cluster.is_unstarted_successor(it));
             return unused.ok_or(Denial::Removed);
         }
         Some(id) => cluster.members.iter().find(|member| member.id == id.0),
@@ -190,8 +190,8 @@ pub fn find<'a>(claim: &Claim, cluster: &Cluster<'a>) -> Result<&'a Member, Deni
     if !old.is_learner && cluster.voters().count() < 3 {
         return Err(Denial::TooFewVoters);
     }
-    if !cluster.is_unused(old)
-        && cluster.replacements_today(MemberId(old.id)) >= DAILY_REPLACEMENTS_MAX
+    if !cluster.is_unstarted_successor(old)
+        && cluster.replacements_in_last_day(MemberId(old.id)) >= DAILY_REPLACEMENTS_MAX
     {
         return Err(Denial::Limit);
     }
@@ -200,19 +200,19 @@ pub fn find<'a>(claim: &Claim, cluster: &Cluster<'a>) -> Result<&'a Member, Deni
 
 /// Returns whether the ID `new` was derived from `old`: `new` has replaced `old`, or is about to.
 pub fn succeeds(new: MemberId, old: MemberId) -> bool {
-    new.0 >> STAMP_BITS == hash(old)
+    new.0 >> ID_TIMESTAMP_BITS == successor_id_prefix(old)
 }
 
 /// Tells whether a learner has replaced a voter, and so is to be promoted.
 pub fn is_to_vote(learner: MemberId, removed: &[MemberId]) -> bool {
-    learner.0 & 1 == 1 && predecessor(learner, removed).is_some()
+    learner.0 & 1 == 1 && find_predecessor(learner, removed).is_some()
 }
 
 /// Returns whether a member is a learner that replaces a removed member, and has not taken over its
 /// role yet.
 pub fn is_joining(member: &Member, removed: &[MemberId]) -> bool {
     member.is_learner
-        && predecessor(MemberId(member.id), removed).is_some()
+        && find_predecessor(MemberId(member.id), removed).is_some()
         && (member.id & 1 == 1 || member.client_ur_ls.is_empty())
 }
 
@@ -224,16 +224,16 @@ pub fn is_continued(old: MemberId, members: &[Member], removed: &[MemberId]) -> 
 
 /// Returns the members that `id` has replaced, directly or indirectly, the latest first.
 pub fn predecessors(id: MemberId, removed: &[MemberId]) -> impl Iterator<Item = MemberId> {
-    let earlier = move |id: &MemberId| predecessor(*id, removed);
+    let earlier = move |id: &MemberId| find_predecessor(*id, removed);
     std::iter::successors(earlier(&id), earlier).take(removed.len())
 }
 
-fn predecessor(id: MemberId, removed: &[MemberId]) -> Option<MemberId> {
+fn find_predecessor(id: MemberId, removed: &[MemberId]) -> Option<MemberId> {
     removed.iter().copied().find(|old| succeeds(id, *old))
 }
 
-fn hash(old: MemberId) -> u64 {
-    MemberId::derived(&[old.to_string()], "successor").0 >> STAMP_BITS
+fn successor_id_prefix(old: MemberId) -> u64 {
+    MemberId::derived(&[old.to_string()], "successor").0 >> ID_TIMESTAMP_BITS
 }
 
 impl<'a> Cluster<'a> {
@@ -247,38 +247,38 @@ impl<'a> Cluster<'a> {
 
     /// Returns whether a member is a successor that can still start with an empty log. Such a
     /// member cannot have voted: it publishes its client URLs before it promotes itself.
-    fn is_unused(&self, member: &Member) -> bool {
-        is_joining(member, self.removed) && self.is_unstarted(member)
+    fn is_unstarted_successor(&self, member: &Member) -> bool {
+        is_joining(member, self.removed) && self.has_never_started(member)
     }
 
     /// Tells whether a member has published no client URLs, and acknowledged no entry.
-    pub(crate) fn is_unstarted(&self, member: &Member) -> bool {
+    pub(crate) fn has_never_started(&self, member: &Member) -> bool {
         let has_entries = |(id, last): &(MemberId, LogIndex)| id.0 == member.id && last.0 > 0;
         member.client_ur_ls.is_empty() && !self.matched.iter().any(has_entries)
     }
 
-    fn minute(&self) -> u64 {
-        self.now.as_secs() / 60 % STAMP_MINUTES
+    fn timestamp_minute(&self) -> u64 {
+        self.now.as_secs() / 60 % ID_TIMESTAMP_PERIOD_MINUTES
     }
 
     /// Counts the replacements in the last 24 hours that led to the member `id`, up to
     /// `DAILY_REPLACEMENTS_MAX`.
-    fn replacements_today(&self, id: MemberId) -> usize {
+    fn replacements_in_last_day(&self, id: MemberId) -> usize {
         let is_recent = |id: &MemberId| {
-            let age = self.minute().wrapping_sub(id.0 >> 1) % STAMP_MINUTES;
+            let age = self.timestamp_minute().wrapping_sub(id.0 >> 1) % ID_TIMESTAMP_PERIOD_MINUTES;
             // The clock of an earlier leader may be ahead.
-            age.min(STAMP_MINUTES - age) < MINUTES_PER_DAY
+            age.min(ID_TIMESTAMP_PERIOD_MINUTES - age) < MINUTES_PER_DAY
         };
-        let earlier = |id: &MemberId| predecessor(*id, self.removed).filter(|_| is_recent(id));
+        let earlier = |id: &MemberId| find_predecessor(*id, self.removed).filter(|_| is_recent(id));
         std::iter::successors(earlier(&id), earlier).take(DAILY_REPLACEMENTS_MAX).count()
     }
 
-    fn new_id(&self, old: &Member) -> MemberId {
+    fn derive_successor_id(&self, old: &Member) -> MemberId {
         let votes = !old.is_learner || is_to_vote(MemberId(old.id), self.removed);
-        let high = hash(MemberId(old.id)) << STAMP_BITS | u64::from(votes);
+        let high = successor_id_prefix(MemberId(old.id)) << ID_TIMESTAMP_BITS | u64::from(votes);
         // An operator may have removed an earlier successor in this minute.
-        let minutes =
-            (0..STAMP_MINUTES).map(|back| self.minute().wrapping_sub(back) % STAMP_MINUTES);
+        let minutes = (0..ID_TIMESTAMP_PERIOD_MINUTES)
+            .map(|back| self.timestamp_minute().wrapping_sub(back) % ID_TIMESTAMP_PERIOD_MINUTES);
         let mut ids = minutes.map(|minute| MemberId(high | minute << 1));
         ids.find(|id| !self.removed.contains(id)).expect("fewer members were removed")
     }

@@ -114,14 +114,14 @@ impl View<'_> {
     /// # Errors
     /// Fails with the obstacle if the member has to keep voting for now.
     pub fn may_leave(&self, applied: LogIndex) -> Result<(), Obstacle> {
-        self.check(&[State::Leaving, State::Fetching])?;
+        self.check_repair_preconditions(&[State::Leaving, State::Fetching])?;
         if let Some(closed) = self.peers.iter().find(|peer| peer.state == State::Waiting) {
             return Err(Obstacle::Closed(closed.id));
         }
         let works = |peer: &&Peer| {
             applied <= peer.applied && (peer.leader.is_some() || peer.state == State::Older)
         };
-        if self.other_voters().filter(works).count() <= self.voters.len() / 2 {
+        if self.answering_other_voters().filter(works).count() <= self.voters.len() / 2 {
             return Err(Obstacle::Quorum);
         }
         self.sources(applied).map(drop)
@@ -133,7 +133,7 @@ impl View<'_> {
     /// # Errors
     /// Fails with the obstacle if no store may be fetched now.
     pub fn sources(&self, cut: LogIndex) -> Result<Vec<MemberId>, Obstacle> {
-        self.check(&[State::Fetching])?;
+        self.check_repair_preconditions(&[State::Fetching])?;
         let fits = |peer: &&Peer| peer.state == State::Serving && cut <= peer.applied;
         let mut sources: Vec<_> = self.peers.iter().filter(fits).collect();
         sources.sort_by_key(|peer| Reverse((peer.leader == Some(peer.id), peer.applied)));
@@ -141,20 +141,20 @@ impl View<'_> {
             return Ok(sources.iter().map(|peer| peer.id).collect());
         }
         let all_are_older = self.peers.iter().all(|peer| peer.state == State::Older)
-            && self.answering() == self.voters.len();
+            && self.answering_voter_count() == self.voters.len();
         Err(if all_are_older { Obstacle::Older } else { Obstacle::NoSource })
     }
 
     /// Checks that a majority answers, that no migration runs, and that no peer is in a `claims`
     /// state.
-    fn check(&self, claims: &[State]) -> Result<(), Obstacle> {
+    fn check_repair_preconditions(&self, claims: &[State]) -> Result<(), Obstacle> {
         if self.voters == [self.own] {
             return Err(Obstacle::Alone);
         }
         if self.peers.iter().any(|peer| peer.state == State::Migrating) {
             return Err(Obstacle::Migration);
         }
-        let (answering, voters) = (self.answering(), self.voters.len());
+        let (answering, voters) = (self.answering_voter_count(), self.voters.len());
         if answering <= voters / 2 {
             return Err(Obstacle::NoMajority { answering, voters });
         }
@@ -162,12 +162,12 @@ impl View<'_> {
         claiming.map(|peer| peer.id).min().map_or(Ok(()), |first| Err(Obstacle::Turn(first)))
     }
 
-    fn other_voters(&self) -> impl Iterator<Item = &Peer> {
+    fn answering_other_voters(&self) -> impl Iterator<Item = &Peer> {
         self.peers.iter().filter(|peer| self.voters.contains(&peer.id))
     }
 
-    fn answering(&self) -> usize {
-        self.other_voters().count() + usize::from(self.voters.contains(&self.own))
+    fn answering_voter_count(&self) -> usize {
+        self.answering_other_voters().count() + usize::from(self.voters.contains(&self.own))
     }
 }
 

@@ -1,4 +1,5 @@
-//! [`list`]: follows the pages of a listing to its end, whichever parameters the server ignores.
+//! [`list_all_pages`]: follows the pages of a listing to its end, whichever parameters the server
+//! ignores.
 //!
 //! The pages are parsed here. `object_store` ignores `IsTruncated`, mistakes any XML for an empty
 //! listing, and fails on an unrelated key that is not a valid path.
@@ -13,12 +14,12 @@ use crate::storage::SkipAhead;
 
 /// The object count at which a listing is rejected as endless. Ten years of uploads make fewer
 /// objects.
-const OBJECTS_MAX: usize = 64 << 20;
+const LISTED_OBJECTS_MAX: usize = 64 << 20;
 /// The most empty pages in one listing. In a versioned bucket, a page that covers only deleted
 /// objects is empty.
 const EMPTY_PAGES_MAX: usize = 10_000;
 /// The number of keys in a full page of an S3 listing.
-const PAGE_KEYS: usize = 1000;
+const FULL_PAGE_KEYS: usize = 1000;
 
 /// Where the next page of a listing starts.
 pub(super) enum PageStart {
@@ -32,9 +33,9 @@ pub(super) enum PageStart {
 
 #[derive(Clone, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Page {
+pub(super) struct ListingPage {
     #[serde(default)]
-    contents: Vec<Object>,
+    contents: Vec<ListedObject>,
     is_truncated: Option<bool>,
     next_continuation_token: Option<String>,
     next_marker: Option<String>,
@@ -42,16 +43,16 @@ pub(super) struct Page {
 
 #[derive(Clone, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Object {
+struct ListedObject {
     key: String,
     size: u64,
 }
 
-impl Page {
-    pub(super) fn parse(body: &[u8]) -> Result<Page> {
+impl ListingPage {
+    pub(super) fn parse(body: &[u8]) -> Result<ListingPage> {
         #[derive(Deserialize)]
         enum Document {
-            ListBucketResult(Page),
+            ListBucketResult(ListingPage),
         }
         match quick_xml::de::from_str(&String::from_utf8_lossy(body)) {
             Ok(Document::ListBucketResult(page)) => Ok(page),
@@ -62,8 +63,8 @@ impl Page {
         }
     }
 
-    fn entries(&self, prefix: &str) -> Vec<Entry> {
-        let entry = |Object { key, size }: &Object| {
+    fn archive_entries(&self, prefix: &str) -> Vec<Entry> {
+        let entry = |ListedObject { key, size }: &ListedObject| {
             Some(Entry { name: Name::parse(key.strip_prefix(prefix)?)?, bytes: *size })
         };
         self.contents.iter().filter_map(entry).collect()
@@ -72,16 +73,16 @@ impl Page {
 
 /// Lists the archive objects below a prefix, which is empty or ends in a slash. Stops early once it
 /// has `enough` objects.
-pub(super) fn list(
+pub(super) fn list_all_pages(
     (url, prefix): (&str, &str),
-    fetch: impl Fn(PageStart) -> Result<Page>,
+    fetch: impl Fn(PageStart) -> Result<ListingPage>,
     skip: &mut SkipAhead<'_>,
     enough: usize,
 ) -> Result<Vec<Entry>> {
     let (mut entries, mut start, mut reached) = (Vec::new(), PageStart::First, String::new());
     let (mut tokens, mut last_keys) = (BTreeSet::new(), BTreeSet::new());
     let (mut objects, mut empty_pages, mut is_ordered) = (0, 0, true);
-    while objects < OBJECTS_MAX && empty_pages < EMPTY_PAGES_MAX {
+    while objects < LISTED_OBJECTS_MAX && empty_pages < EMPTY_PAGES_MAX {
         let has_skipped = matches!(start, PageStart::After(_));
         let page = fetch(start)?;
         let keys = || page.contents.iter().map(|object| &object.key);
@@ -93,10 +94,12 @@ pub(super) fn list(
         objects += page.contents.len();
         empty_pages += usize::from(page.contents.is_empty());
         let known = entries.len();
-        page.entries(prefix).into_iter().for_each(|entry| entry.add_to(&mut entries));
+        page.archive_entries(prefix)
+            .into_iter()
+            .for_each(|entry| entry.append_to_listing(&mut entries));
         let token = page.next_continuation_token.clone().filter(|token| !token.is_empty());
         let marker = page.next_marker.as_ref().filter(|marker| !marker.is_empty());
-        let seems_truncated = token.is_some() || marker.is_some() || PAGE_KEYS <= keys().len();
+        let seems_truncated = token.is_some() || marker.is_some() || FULL_PAGE_KEYS <= keys().len();
         let has_new_token = token.clone().is_some_and(|token| tokens.insert(token));
         if !(page.is_truncated.unwrap_or(seems_truncated) || has_new_token)
             || enough <= entries.len()
@@ -106,7 +109,7 @@ pub(super) fn list(
         let last = keys().next_back().or(marker);
         if token.is_some() != has_new_token || last.is_some_and(|it| !last_keys.insert(it.clone()))
         {
-            return Err(truncated(url, "repeats a page"));
+            return Err(truncated_listing_error(url, "repeats a page"));
         }
         reached = last.cloned().unwrap_or(reached);
         // Skipping ahead is safe only if the server lists in the order of the names.
@@ -117,13 +120,13 @@ pub(super) fn list(
             (Some(_), Some(target)) => PageStart::After(target),
             (Some(token), None) => PageStart::Token(token),
             (None, _) if last.is_some() => PageStart::Marker(reached.clone()),
-            (None, _) => return Err(truncated(url, "gives no way to continue")),
+            (None, _) => return Err(truncated_listing_error(url, "gives no way to continue")),
         };
     }
-    Err(truncated(url, "never ends it"))
+    Err(truncated_listing_error(url, "never ends it"))
 }
 
-fn truncated(url: &str, why: &str) -> Error {
+fn truncated_listing_error(url: &str, why: &str) -> Error {
     let what = format!("cannot list {url}: the listing is truncated, and the server {why}");
     Fault::Usage.error(what, "upgrade the server, or use one that implements ListObjectsV2")
 }

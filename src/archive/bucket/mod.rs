@@ -15,4 +15,4 @@ mod store;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use store::Bucket;
+pub(crate) use store::BucketStorage;

@@ -8,10 +8,11 @@ use crate::names::Name;
 use kat_proto::report::causes;
 use kat_wire::net::outside::Failure;
 
-const CHECK_SERVER: &str = "check AWS_ENDPOINT_URL, AWS_REGION and the server";
-const CHECK_PROXY: &str = "check HTTPS_PROXY, HTTP_PROXY, NO_PROXY and the rules of the proxy";
-const CHECK_TLS: &str = "install ca-certificates, or set AWS_CA_BUNDLE to a file with the server's \
-                         CA; check the scheme and the host of AWS_ENDPOINT_URL, and the clock";
+const CHECK_SERVER_HINT: &str = "check AWS_ENDPOINT_URL, AWS_REGION and the server";
+const CHECK_PROXY_HINT: &str = "check HTTPS_PROXY, HTTP_PROXY, NO_PROXY and the rules of the proxy";
+const CHECK_TLS_HINT: &str = "\
+    install ca-certificates, or set AWS_CA_BUNDLE to a file with the server's \
+    CA; check the scheme and the host of AWS_ENDPOINT_URL, and the clock";
 
 /// Substrings of the error codes with which S3, STS and credential agents request a retry, whatever
 /// the HTTP status is.
@@ -30,13 +31,13 @@ const TRANSIENT_ERROR_CODES: [&str; 12] = [
     "IDPCommunicationError",
 ];
 
-pub(super) fn of_failure(failure: Failure) -> Error {
+pub(super) fn transport_error(failure: Failure) -> Error {
     match failure {
         Failure::TimedOut(why) | Failure::Broken(why) => {
-            Fault::Unreachable.error(why, CHECK_SERVER)
+            Fault::Unreachable.error(why, CHECK_SERVER_HINT)
         }
-        Failure::Tls(why) => Fault::Usage.error(why, CHECK_TLS),
-        Failure::Proxy(why) => Fault::Usage.error(why, CHECK_PROXY),
+        Failure::Tls(why) => Fault::Usage.error(why, CHECK_TLS_HINT),
+        Failure::Proxy(why) => Fault::Usage.error(why, CHECK_PROXY_HINT),
         Failure::Invalid(why) => {
             Fault::Usage.error(why, "check the scheme and the port of AWS_ENDPOINT_URL")
         }
@@ -45,7 +46,7 @@ pub(super) fn of_failure(failure: Failure) -> Error {
 
 /// Converts an S3 error response into an `Error`. `read` names the archive object, if the request
 /// was to read one.
-pub(super) fn of_response(response: &Response<Bytes>, read: Option<&Name>) -> Error {
+pub(super) fn response_error(response: &Response<Bytes>, read: Option<&Name>) -> Error {
     let text = String::from_utf8_lossy(response.body());
     // The rest of a server's answer may repeat the signed request.
     let tag = |name: &str| text.split_once(&format!("<{name}>"))?.1.split('<').next();
@@ -55,8 +56,9 @@ pub(super) fn of_response(response: &Response<Bytes>, read: Option<&Name>) -> Er
         code => format!("{code}: {}", tag("Message").unwrap_or_default()),
     };
     let region = response.headers().get("x-amz-bucket-region").and_then(|it| it.to_str().ok());
-    let region = region.or_else(|| tag("Region")).filter(|it| !it.is_empty()).map(one_line);
-    let (reason, has) = (one_line(&reason), |word: &str| code.contains(word));
+    let region =
+        region.or_else(|| tag("Region")).filter(|it| !it.is_empty()).map(sanitize_server_text);
+    let (reason, has) = (sanitize_server_text(&reason), |word: &str| code.contains(word));
     // S3 names the region in other refusals too.
     let is_elsewhere = status.is_redirection()
         || ["AuthorizationHeaderMalformed", "LocationConstraint", "Region"].into_iter().any(has);
@@ -65,12 +67,14 @@ pub(super) fn of_response(response: &Response<Bytes>, read: Option<&Name>) -> Er
         (_, Some(name), _) if has("InvalidObjectState") => {
             let why = "it is in cold storage (InvalidObjectState): thaw it, and keep the archive \
                        out of lifecycle rules that move objects there";
-            return Error::damaged(name, why);
+            return Error::damaged_object(name, why);
         }
-        (404, Some(name), _) if has("NoSuchKey") => return Error::damaged(name, "it is gone"),
+        (404, Some(name), _) if has("NoSuchKey") => {
+            return Error::damaged_object(name, "it is gone");
+        }
         // A proxy answers with a bare 404 while it has no route.
-        (404, Some(_), _) => (Fault::Unreachable, CHECK_SERVER),
-        (416, Some(name), _) => return Error::damaged(name, "it is shorter than listed"),
+        (404, Some(_), _) => (Fault::Unreachable, CHECK_SERVER_HINT),
+        (416, Some(name), _) => return Error::damaged_object(name, "it is shorter than listed"),
         (_, _, Some(region)) if is_elsewhere => {
             let what = format!("the bucket is in the region {region}: {reason}");
             return Fault::Usage.error(what, format!("set AWS_REGION={region}"));
@@ -84,23 +88,23 @@ pub(super) fn of_response(response: &Response<Bytes>, read: Option<&Name>) -> Er
             (Fault::Full, "free space in the bucket, or raise its quota")
         }
         // A credential agent answers in JSON or plain text.
-        _ if is_transient(if code.is_empty() { &text } else { code }) => {
+        _ if is_transient_error_code(if code.is_empty() { &text } else { code }) => {
             (Fault::Unreachable, "try again later, and check the load of the server")
         }
         _ if has("InvalidIdentityToken") => {
             (Fault::Denied, "check AWS_WEB_IDENTITY_TOKEN_FILE, and the role's identity provider")
         }
-        (407, ..) => (Fault::Denied, CHECK_PROXY),
+        (407, ..) => (Fault::Denied, CHECK_PROXY_HINT),
         (401 | 403, ..) => {
             (Fault::Denied, "check the credentials, the policy of the bucket, and the clock")
         }
-        (408 | 429 | 500 | 502..=504 | 506.., ..) => (Fault::Unreachable, CHECK_SERVER),
+        (408 | 429 | 500 | 502..=504 | 506.., ..) => (Fault::Unreachable, CHECK_SERVER_HINT),
         _ => (Fault::Usage, "check the variables AWS_*, and the settings of the bucket"),
     };
     fault.error(reason, fix)
 }
 
-fn is_transient(code: &str) -> bool {
+fn is_transient_error_code(code: &str) -> bool {
     TRANSIENT_ERROR_CODES.iter().any(|part| code.contains(part))
 }
 
@@ -111,20 +115,20 @@ pub(super) fn may_be_transient(response: &Response<Bytes>) -> bool {
     response.status().is_client_error()
         && ![407, 408, 416, 429].contains(&response.status().as_u16())
         && (!text.contains("<Code>") || text.contains("<Code>InvalidIdentityToken<"))
-        && !is_transient(&text)
+        && !is_transient_error_code(&text)
 }
 
 /// Cuts a server's text to one short line without control characters, for a terminal or a log.
-fn one_line(text: &str) -> String {
+fn sanitize_server_text(text: &str) -> String {
     text.trim().chars().take_while(|c| !c.is_control()).take(300).collect()
 }
 
 /// Extracts this crate's error from an `object_store` error, or else converts that error.
-pub(super) fn of_store(why: &object_store::Error) -> Error {
+pub(super) fn object_store_error(why: &object_store::Error) -> Error {
     let own = causes(why).find_map(|cause| cause.downcast_ref::<Error>()).cloned();
     own.unwrap_or_else(|| {
         let reason = causes(why).last().map(ToString::to_string).unwrap_or_default();
         let fix = "check the variables AWS_*, and that the server implements S3";
-        Fault::Usage.error(one_line(&reason), fix)
+        Fault::Usage.error(sanitize_server_text(&reason), fix)
     })
 }

@@ -1,4 +1,5 @@
-//! [`Http`]: sends the requests of `object_store`, and retries them while that may help.
+//! [`RetryingHttpClient`]: sends the requests of `object_store`, and retries them while that may
+//! help.
 //!
 //! All our requests are safe to retry. A failure passes through `object_store` as our own error.
 //!
@@ -36,7 +37,7 @@ use object_store::client::{
 use parking_lot::Mutex;
 use url::{Position, Url};
 
-use super::listing::Page;
+use super::listing::ListingPage;
 use super::refusals;
 use crate::error::{Error, Fault, Result};
 use crate::names::Name;
@@ -44,40 +45,40 @@ use crate::storage::Role;
 use kat_wire::net::outside::{ExternalClient, Failure};
 
 /// The base timeout of an S3 request: the longest time without progress.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const REQUEST_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The fewest bytes that network buffers are assumed to drain per request timeout. An upload may
-/// seem stalled while they drain, for up to `DRAIN_TIMEOUTS` times that timeout.
+/// seem stalled while they drain, for up to `DRAIN_TIMEOUT_FACTOR_MAX` times that timeout.
 const DRAIN_BYTES_PER_TIMEOUT: usize = 64 << 10;
-const DRAIN_TIMEOUTS: u32 = 6;
+const DRAIN_TIMEOUT_FACTOR_MAX: u32 = 6;
 /// The time that a server gets to complete a multipart upload, as a multiple of the base request
 /// timeout.
-const COMPLETION_TIMEOUTS: u32 = 14;
+const MULTIPART_COMPLETION_TIMEOUT_FACTOR: u32 = 14;
 /// How long a slow server may be silent (the first number), and how long a failing server is
 /// retried (the second), as multiples of the base request timeout.
-const READER_TIMEOUTS: (u32, u32) = (12, 12);
-const WRITER_TIMEOUTS: (u32, u32) = (3, 6);
-/// The most timed-out attempts of a writer's request. `BROKEN_ATTEMPTS_MAX` limits the attempts
-/// that lose their connection or are refused.
+const READER_TIMEOUT_FACTORS: (u32, u32) = (12, 12);
+const WRITER_TIMEOUT_FACTORS: (u32, u32) = (3, 6);
+/// The most timed-out attempts of a writer's request. `FAILED_CONNECTION_ATTEMPTS_MAX` limits the
+/// attempts that lose their connection or are refused.
 const TIMED_OUT_ATTEMPTS_MAX: u32 = 3;
-const BROKEN_ATTEMPTS_MAX: u32 = 5;
+const FAILED_CONNECTION_ATTEMPTS_MAX: u32 = 5;
 
 #[derive(Clone)]
-pub(super) struct Http {
+pub(super) struct RetryingHttpClient {
     pub(super) outside: Arc<ExternalClient>,
-    /// The base request timeout: [`TIMEOUT`], except in tests. All other timeouts and delays derive
-    /// from it.
+    /// The base request timeout: [`REQUEST_IDLE_TIMEOUT`], except in tests. All other timeouts and
+    /// delays derive from it.
     pub(super) timeout: Duration,
     pub(super) role: Role,
     /// The duration of the last attempt that succeeded.
     pub(super) last_success: Arc<Mutex<Option<Duration>>>,
     /// The request signer. `None` if `object_store` signs the requests, or they need no signature.
-    pub(super) signer: Option<Signer>,
+    pub(super) signer: Option<RequestSigner>,
 }
 
 /// The credentials for signing requests here instead of in `object_store`, because S3 refuses a
 /// header that is added after the signature.
 #[derive(Clone)]
-pub(super) struct Signer {
+pub(super) struct RequestSigner {
     pub(super) credentials: AwsCredentialProvider,
     pub(super) region: String,
     pub(super) pays: bool,
@@ -85,11 +86,15 @@ pub(super) struct Signer {
 
 /// A request extension that carries a listing's `marker` parameter, which `object_store` lacks.
 #[derive(Clone)]
-pub(super) struct Marker(pub(super) String);
+pub(super) struct ListingMarker(pub(super) String);
 
-impl Http {
-    pub(super) fn new(outside: ExternalClient, role: Role, timeout: Duration) -> Http {
-        Http {
+impl RetryingHttpClient {
+    pub(super) fn new(
+        outside: ExternalClient,
+        role: Role,
+        timeout: Duration,
+    ) -> RetryingHttpClient {
+        RetryingHttpClient {
             outside: Arc::new(outside),
             timeout,
             role,
@@ -98,11 +103,13 @@ impl Http {
         }
     }
 
-    async fn exchange(&self, request: HttpRequest) -> Result<Response<Bytes>> {
-        let request = complete(request, self.signer.is_some()).await.map_err(invalid)?;
+    async fn send_for_object_store(&self, request: HttpRequest) -> Result<Response<Bytes>> {
+        let request = add_missing_request_parts(request, self.signer.is_some())
+            .await
+            .map_err(invalid_request_error)?;
         let mut response = self.send_with_retries(&request).await?;
-        if is_listing(&request) {
-            let page = Page::parse(response.body())?;
+        if is_list_request(&request) {
+            let page = ListingPage::parse(response.body())?;
             response.extensions_mut().insert(page);
             *response.body_mut() = "<ListBucketResult/>".into();
         }
@@ -116,12 +123,12 @@ impl Http {
     async fn send_with_retries(&self, request: &Request<Bytes>) -> Result<Response<Bytes>> {
         let drain = u32::try_from(request.body().len() / DRAIN_BYTES_PER_TIMEOUT);
         let timeouts = match request.method() == Method::POST && !request.body().is_empty() {
-            true => COMPLETION_TIMEOUTS,
-            false => 1 + drain.unwrap_or(u32::MAX).min(DRAIN_TIMEOUTS),
+            true => MULTIPART_COMPLETION_TIMEOUT_FACTOR,
+            false => 1 + drain.unwrap_or(u32::MAX).min(DRAIN_TIMEOUT_FACTOR_MAX),
         };
         let (slow, retry) = match self.role {
-            Role::Reader => READER_TIMEOUTS,
-            Role::Writer => WRITER_TIMEOUTS,
+            Role::Reader => READER_TIMEOUT_FACTORS,
+            Role::Writer => WRITER_TIMEOUT_FACTORS,
         };
         let mut first_failure = None;
         let (mut pause, mut timed_out, mut broken) = (self.timeout / 100, 0, 0);
@@ -133,7 +140,7 @@ impl Http {
             let timeout = self.timeout * factor;
             let sent = self.outside.send(signed, (timeout, timeout * timeouts));
             let (error, asked, is_doubtful) = match sent.await {
-                Ok(response) => match refusal(request, &response) {
+                Ok(response) => match error_in_response(request, &response) {
                     Some(error) => {
                         (error, retry_after(&response), refusals::may_be_transient(&response))
                     }
@@ -147,7 +154,7 @@ impl Http {
                     timed_out +=
                         timeouts.min(2) * u32::from(matches!(failure, Failure::TimedOut(_)));
                     broken += u32::from(matches!(failure, Failure::Broken(_)));
-                    (refusals::of_failure(failure), None, false)
+                    (refusals::transport_error(failure), None, false)
                 }
             };
             broken += u32::from(is_doubtful);
@@ -155,9 +162,13 @@ impl Http {
             let left = (self.timeout * retry).saturating_sub(spent);
             let has_attempts = match self.role {
                 Role::Reader => {
-                    broken < BROKEN_ATTEMPTS_MAX || last_success.is_some() || spent < self.timeout
+                    broken < FAILED_CONNECTION_ATTEMPTS_MAX
+                        || last_success.is_some()
+                        || spent < self.timeout
                 }
-                Role::Writer => broken < BROKEN_ATTEMPTS_MAX && timed_out < TIMED_OUT_ATTEMPTS_MAX,
+                Role::Writer => {
+                    broken < FAILED_CONNECTION_ATTEMPTS_MAX && timed_out < TIMED_OUT_ATTEMPTS_MAX
+                }
             };
             let may_pass = error.fault == Fault::Unreachable || is_doubtful;
             if !may_pass || left.is_zero() || !has_attempts {
@@ -172,28 +183,30 @@ impl Http {
 
     /// Signs a request. Each attempt is signed anew, because a signature expires.
     async fn sign(&self, mut request: Request<Bytes>) -> Result<Request<Bytes>> {
-        let Some(Signer { credentials, region, pays }) = &self.signer else { return Ok(request) };
+        let Some(RequestSigner { credentials, region, pays }) = &self.signer else {
+            return Ok(request);
+        };
         let credential =
-            credentials.get_credential().await.map_err(|why| refusals::of_store(&why))?;
+            credentials.get_credential().await.map_err(|why| refusals::object_store_error(&why))?;
         let mut signed = request.clone().map(Into::into);
         let authorizer = AwsAuthorizer::new(&credential, "s3", region).with_request_payer(*pays);
-        authorizer.try_authorize(&mut signed, None).map_err(invalid)?;
+        authorizer.try_authorize(&mut signed, None).map_err(invalid_request_error)?;
         request.headers_mut().extend(signed.into_parts().0.headers);
         Ok(request)
     }
 }
 
-fn invalid(why: impl fmt::Display) -> Error {
+fn invalid_request_error(why: impl fmt::Display) -> Error {
     Fault::Usage.error(format!("the request is invalid: {why}"), "check the variables AWS_*")
 }
 
 /// Adds what `object_store` omits: the `marker` parameter, `Host`, and `Content-MD5`.
-async fn complete(
+async fn add_missing_request_parts(
     mut request: HttpRequest,
     is_signed_here: bool,
 ) -> std::result::Result<Request<Bytes>, Box<dyn std::error::Error + Send + Sync>> {
     let mut url = Url::parse(&request.uri().to_string())?;
-    if let Some(Marker(key)) = request.extensions_mut().remove() {
+    if let Some(ListingMarker(key)) = request.extensions_mut().remove() {
         url.query_pairs_mut().append_pair("marker", &key);
         *request.uri_mut() = url.as_str().parse()?;
     }
@@ -209,13 +222,13 @@ async fn complete(
     Ok(Request::from_parts(head, body))
 }
 
-fn is_listing(request: &Request<Bytes>) -> bool {
+fn is_list_request(request: &Request<Bytes>) -> bool {
     request.uri().query().is_some_and(|query| query.split('&').any(|it| it == "list-type=2"))
 }
 
 /// Returns the error that an S3 response reports, or `None` if the response is to be passed on to
 /// `object_store`.
-fn refusal(request: &Request<Bytes>, response: &Response<Bytes>) -> Option<Error> {
+fn error_in_response(request: &Request<Bytes>, response: &Response<Bytes>) -> Option<Error> {
     let (method, path, status) = (request.method(), request.uri().path(), response.status());
     let name = path.rmatch_indices('/').nth(1).and_then(|(at, _)| Name::parse(&path[at + 1..]));
     let read = name.as_ref().filter(|_| method == Method::GET);
@@ -225,29 +238,29 @@ fn refusal(request: &Request<Bytes>, response: &Response<Bytes>) -> Option<Error
         || status == StatusCode::NOT_FOUND && method == Method::DELETE
         // `object_store` needs to see this 403, for `AWS_IMDSV1_FALLBACK`.
         || status == StatusCode::FORBIDDEN && path.ends_with("/latest/api/token");
-    (!is_expected).then(|| refusals::of_response(response, read))
+    (!is_expected).then(|| refusals::response_error(response, read))
 }
 
 fn retry_after(response: &Response<Bytes>) -> Option<Duration> {
     response.headers().get("retry-after")?.to_str().ok()?.parse().ok().map(Duration::from_secs)
 }
 
-impl fmt::Debug for Http {
+impl fmt::Debug for RetryingHttpClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Http")
     }
 }
 
-impl HttpConnector for Http {
+impl HttpConnector for RetryingHttpClient {
     fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
         Ok(HttpClient::new(self.clone()))
     }
 }
 
 #[async_trait::async_trait]
-impl HttpService for Http {
+impl HttpService for RetryingHttpClient {
     async fn call(&self, request: HttpRequest) -> std::result::Result<HttpResponse, HttpError> {
-        let response = self.exchange(request).await;
+        let response = self.send_for_object_store(request).await;
         Ok(response.map_err(|why| HttpError::new(HttpErrorKind::Unknown, why))?.map(Into::into))
     }
 }

@@ -1,4 +1,4 @@
-//! [`Bucket`]: the storage of an archive in S3.
+//! [`BucketStorage`]: the storage of an archive in S3.
 //!
 //! It needs list, get, put, multipart upload and delete, and no conditional request. A bucket has
 //! its own tokio runtime, which runs only while a caller waits.
@@ -18,10 +18,10 @@ use object_store::{MultipartUpload, ObjectStoreExt as _, RetryConfig};
 use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
 
-use super::listing::{self, Page, PageStart};
+use super::listing::{self, ListingPage, PageStart};
 use super::refusals;
-use super::requests::{Http, Marker, Signer, TIMEOUT};
-use crate::credentials::{builder, local_services, variable};
+use super::requests::{ListingMarker, REQUEST_IDLE_TIMEOUT, RequestSigner, RetryingHttpClient};
+use crate::credentials::{credential_service_addresses, read_env_variable, s3_builder_from_env};
 use crate::error::{Error, Fault, Result};
 use crate::names::{Entry, Name};
 use crate::settings::Credentials;
@@ -30,12 +30,13 @@ use kat_wire::net::outside::ExternalClient;
 use kat_wire::net::proxy::Proxies;
 
 /// The part size of a multipart upload. S3 allows 10,000 parts, so a full snapshot may have 160 GB.
-const PART_BYTES: usize = 16 << 20;
-/// How many byte ranges of a large object are downloaded in parallel, each of `RANGE_BYTES`.
-const PARALLEL_RANGES: usize = 4;
-const RANGE_BYTES: u64 = 4 << 20;
+const MULTIPART_PART_BYTES: usize = 16 << 20;
+/// How many byte ranges of a large object are downloaded in parallel, each of
+/// `DOWNLOAD_RANGE_BYTES`.
+const PARALLEL_RANGE_DOWNLOADS: usize = 4;
+const DOWNLOAD_RANGE_BYTES: u64 = 4 << 20;
 
-pub(crate) struct Bucket {
+pub(crate) struct BucketStorage {
     store: AmazonS3,
     url: String,
     /// The key prefix of the archive: empty, or ending in a slash.
@@ -45,33 +46,35 @@ pub(crate) struct Bucket {
     runtime: Option<Runtime>,
 }
 
-impl Bucket {
+impl BucketStorage {
     pub(crate) fn new(
         (name, prefix): (&str, &str),
         credentials: &Credentials,
         role: Role,
         stop: CancellationToken,
-    ) -> Result<Bucket> {
-        let builder = builder(credentials)?;
-        let proxies = Proxies::new(variable, &local_services(&builder));
-        let outside =
-            ExternalClient::new(variable("AWS_CA_BUNDLE").as_ref().map(AsRef::as_ref), proxies);
-        let http = Http::new(outside, role, TIMEOUT);
-        Bucket::with_http(http, builder, (name, prefix), stop)
+    ) -> Result<BucketStorage> {
+        let builder = s3_builder_from_env(credentials)?;
+        let proxies = Proxies::new(read_env_variable, &credential_service_addresses(&builder));
+        let outside = ExternalClient::new(
+            read_env_variable("AWS_CA_BUNDLE").as_ref().map(AsRef::as_ref),
+            proxies,
+        );
+        let http = RetryingHttpClient::new(outside, role, REQUEST_IDLE_TIMEOUT);
+        BucketStorage::with_http(http, builder, (name, prefix), stop)
     }
 
     pub(super) fn with_http(
-        http: Http,
+        http: RetryingHttpClient,
         builder: AmazonS3Builder,
         (name, prefix): (&str, &str),
         stop: CancellationToken,
-    ) -> Result<Bucket> {
-        let is_set = |key| builder.get_config_value(&key).is_some_and(|it| is_true(&it));
+    ) -> Result<BucketStorage> {
+        let is_set = |key| builder.get_config_value(&key).is_some_and(|it| is_truthy_setting(&it));
         // The sessions of S3 Express have their own signatures, and no Object Lock.
         let signs = !is_set(Variable::SkipSignature) && !is_set(Variable::S3Express);
         let (pays, region) =
             (is_set(Variable::RequestPayer), builder.get_config_value(&Variable::Region));
-        // `Http` does the retries.
+        // `RetryingHttpClient` does the retries.
         let retry = RetryConfig { max_retries: 0, ..RetryConfig::default() };
         // Not all servers support bulk deletion.
         let builder =
@@ -84,44 +87,45 @@ impl Bucket {
         if signs {
             let credentials = Arc::clone(store.credentials());
             let region = region.unwrap_or_else(|| "us-east-1".to_owned());
-            let signer = Some(Signer { credentials, region, pays });
-            store = build(builder.with_skip_signature(true), Http { signer, ..http })?;
+            let signer = Some(RequestSigner { credentials, region, pays });
+            store =
+                build(builder.with_skip_signature(true), RetryingHttpClient { signer, ..http })?;
         }
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = Some(runtime.map_err(|why| Error::io("start a runtime", &why))?);
         let url = format!("s3://{name}/{prefix}");
         let prefix = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
-        Ok(Bucket { store, url, prefix, stop, runtime })
+        Ok(BucketStorage { store, url, prefix, stop, runtime })
     }
 
-    fn path(&self, name: &Name) -> Path {
+    fn object_path(&self, name: &Name) -> Path {
         format!("{}{name}", self.prefix).into()
     }
 
-    fn wait<T>(
+    fn block_on_request<T>(
         &self,
         action: &str,
         work: impl Future<Output = object_store::Result<T>>,
     ) -> Result<T> {
         let runtime = self.runtime.as_ref().expect("the bucket is not dropped");
         let done = runtime.block_on(self.stop.run_until_cancelled(work));
-        done.ok_or_else(Error::interrupted)?.map_err(|why| self.explain(action, &why))
+        done.ok_or_else(Error::interrupted)?.map_err(|why| self.describe_error(action, &why))
     }
 
-    fn explain(&self, action: &str, why: &object_store::Error) -> Error {
-        let mut error = refusals::of_store(why);
+    fn describe_error(&self, action: &str, why: &object_store::Error) -> Error {
+        let mut error = refusals::object_store_error(why);
         if error.fault != Fault::Damaged {
             error.what = format!("cannot {action} {}: {}", self.url, error.what);
         }
         error
     }
 
-    fn list_until(&self, enough: usize, skip: &mut SkipAhead<'_>) -> Result<Vec<Entry>> {
-        let fetch = |start| self.wait("list", self.page(start));
-        listing::list((&self.url, &self.prefix), fetch, skip, enough)
+    fn list_until_enough(&self, enough: usize, skip: &mut SkipAhead<'_>) -> Result<Vec<Entry>> {
+        let fetch = |start| self.block_on_request("list", self.fetch_listing_page(start));
+        listing::list_all_pages((&self.url, &self.prefix), fetch, skip, enough)
     }
 
-    async fn page(&self, start: PageStart) -> object_store::Result<Page> {
+    async fn fetch_listing_page(&self, start: PageStart) -> object_store::Result<ListingPage> {
         let mut options = PaginatedListOptions::default();
         match start {
             PageStart::First => {}
@@ -129,7 +133,7 @@ impl Bucket {
             PageStart::After(key) => options.offset = Some(key),
             PageStart::Marker(key) => {
                 options.offset = Some(key.clone());
-                options.extensions.insert(Marker(key));
+                options.extensions.insert(ListingMarker(key));
             }
         }
         let prefix = Some(&*self.prefix).filter(|prefix| !prefix.is_empty());
@@ -142,90 +146,93 @@ impl Bucket {
             true => Ok(Bytes::new()),
             false => self.store.get_range(&path, range).await,
         };
-        self.wait("read", try_join_all(ranges.into_iter().map(read)))
+        self.block_on_request("read", try_join_all(ranges.into_iter().map(read)))
     }
 }
 
 /// Parses a boolean setting as `object_store` does.
-fn is_true(value: &str) -> bool {
+fn is_truthy_setting(value: &str) -> bool {
     ["1", "true", "on", "yes", "y", "requester"].contains(&&*value.to_ascii_lowercase())
 }
 
-impl Drop for Bucket {
+impl Drop for BucketStorage {
     fn drop(&mut self) {
         // A plain drop would panic in a task of another runtime.
         self.runtime.take().into_iter().for_each(Runtime::shutdown_background);
     }
 }
 
-impl Storage for Bucket {
+impl Storage for BucketStorage {
     fn list(&self, skip: &mut SkipAhead<'_>) -> Result<Vec<Entry>> {
-        self.list_until(usize::MAX, skip)
+        self.list_until_enough(usize::MAX, skip)
     }
 
     fn has_objects(&self) -> Result<bool> {
-        Ok(!self.list_until(1, &mut |_| None)?.is_empty())
+        Ok(!self.list_until_enough(1, &mut |_| None)?.is_empty())
     }
 
     fn open(&self, entry: &Entry) -> Result<Box<dyn Read + '_>> {
-        let (path, left) = (self.path(&entry.name), 0..entry.bytes);
-        Ok(Box::new(Download { bucket: self, path, left, chunks: VecDeque::new() }))
+        let (path, left) = (self.object_path(&entry.name), 0..entry.bytes);
+        Ok(Box::new(ObjectDownload { bucket: self, path, left, chunks: VecDeque::new() }))
     }
 
     fn read_all(&self, entries: &[&Entry]) -> Result<Vec<Bytes>> {
         if let [large] = entries
-            && large.bytes > RANGE_BYTES
+            && large.bytes > DOWNLOAD_RANGE_BYTES
         {
             let mut bytes = Vec::new();
             self.open(large)?.read_to_end(&mut bytes).map_err(|why| Error::io("read", &why))?;
             return Ok(vec![bytes.into()]);
         }
-        self.read_ranges(entries.iter().map(|it| (self.path(&it.name), 0..it.bytes)).collect())
+        self.read_ranges(
+            entries.iter().map(|it| (self.object_path(&it.name), 0..it.bytes)).collect(),
+        )
     }
 
     fn create(&self, name: &Name) -> Result<Box<dyn Upload + '_>> {
-        let path = self.path(name);
+        let path = self.object_path(name);
         Ok(Box::new(ObjectUpload { bucket: self, path, part: Vec::new(), upload: None, bytes: 0 }))
     }
 
     fn delete(&self, names: &[Name]) -> Result<()> {
-        let delete = async |name: &Name| match self.store.delete(&self.path(name)).await {
+        let delete = async |name: &Name| match self.store.delete(&self.object_path(name)).await {
             Err(object_store::Error::NotFound { .. }) => Ok(()),
             outcome => outcome,
         };
         let mut groups = names.chunk_by(|a, b| a.kind == b.kind).flat_map(|it| it.chunks(16));
         groups.try_for_each(|it| {
-            self.wait("delete from", try_join_all(it.iter().map(delete))).map(drop)
+            self.block_on_request("delete from", try_join_all(it.iter().map(delete))).map(drop)
         })
     }
 }
 
-struct Download<'a> {
-    bucket: &'a Bucket,
+struct ObjectDownload<'a> {
+    bucket: &'a BucketStorage,
     path: Path,
     left: Range<u64>,
     chunks: VecDeque<Bytes>,
 }
 
-impl Read for Download<'_> {
+impl Read for ObjectDownload<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.chunks.retain(|chunk| !chunk.is_empty());
         if self.chunks.is_empty() {
             let next = |_| {
                 let start = self.left.start;
-                self.left.start = self.left.end.min(start + RANGE_BYTES);
+                self.left.start = self.left.end.min(start + DOWNLOAD_RANGE_BYTES);
                 (self.path.clone(), start..self.left.start)
             };
-            let ranges = (0..PARALLEL_RANGES).map(next).collect();
+            let ranges = (0..PARALLEL_RANGE_DOWNLOADS).map(next).collect();
             self.chunks = self.bucket.read_ranges(ranges)?.into();
         }
         self.chunks.front_mut().map_or(Ok(0), |chunk| chunk.reader().read(buffer))
     }
 }
 
-/// The upload of one object, which becomes a multipart upload once it exceeds `PART_BYTES`.
+/// The upload of one object, which becomes a multipart upload once it exceeds
+/// `MULTIPART_PART_BYTES`.
 struct ObjectUpload<'a> {
-    bucket: &'a Bucket,
+    bucket: &'a BucketStorage,
     path: Path,
     part: Vec<u8>,
     upload: Option<Box<dyn MultipartUpload>>,
@@ -237,19 +244,21 @@ impl ObjectUpload<'_> {
         let (bucket, part) = (self.bucket, std::mem::take(&mut self.part));
         let upload = match &mut self.upload {
             Some(upload) => upload,
-            none => none.insert(bucket.wait("write to", bucket.store.put_multipart(&self.path))?),
+            none => none.insert(
+                bucket.block_on_request("write to", bucket.store.put_multipart(&self.path))?,
+            ),
         };
-        bucket.wait("write to", async { upload.put_part(part.into()).await })
+        bucket.block_on_request("write to", async { upload.put_part(part.into()).await })
     }
 }
 
 impl Write for ObjectUpload<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         // Some servers need parts of one size.
-        if self.part.len() == PART_BYTES {
+        if self.part.len() == MULTIPART_PART_BYTES {
             self.send_part()?;
         }
-        let taken = bytes.len().min(PART_BYTES - self.part.len());
+        let taken = bytes.len().min(MULTIPART_PART_BYTES - self.part.len());
         self.part.extend_from_slice(&bytes[..taken]);
         self.bytes += taken as u64;
         Ok(taken)
@@ -265,12 +274,12 @@ impl Upload for ObjectUpload<'_> {
         let bucket = self.bucket;
         if self.upload.is_none() {
             let whole = std::mem::take(&mut self.part);
-            bucket.wait("write to", bucket.store.put(&self.path, whole.into()))?;
+            bucket.block_on_request("write to", bucket.store.put(&self.path, whole.into()))?;
             return Ok(self.bytes);
         }
         self.send_part()?;
         if let Some(upload) = &mut self.upload {
-            bucket.wait("write to", upload.complete())?;
+            bucket.block_on_request("write to", upload.complete())?;
         }
         self.upload = None;
         Ok(self.bytes)

@@ -8,8 +8,8 @@ use std::time::Duration;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Variable};
 use tokio_util::sync::CancellationToken;
 
-use super::Bucket;
-use super::requests::Http;
+use super::BucketStorage;
+use super::requests::RetryingHttpClient;
 use crate::error::{Fault, Result};
 use crate::names::{Entry, Name};
 use crate::storage::{Role, Storage as _};
@@ -23,12 +23,16 @@ const SHORT: Duration = Duration::from_millis(500);
 /// The parameters and the headers of a request.
 type Fields = BTreeMap<String, String>;
 
-fn open(builder: AmazonS3Builder, role: Role, timeout: Duration) -> Bucket {
-    let http = Http::new(ExternalClient::new(None, Proxies::new(|_| None, &[])), role, timeout);
-    Bucket::with_http(http, builder, ("b", "p"), CancellationToken::new()).unwrap()
+fn open(builder: AmazonS3Builder, role: Role, timeout: Duration) -> BucketStorage {
+    let http = RetryingHttpClient::new(
+        ExternalClient::new(None, Proxies::new(|_| None, &[])),
+        role,
+        timeout,
+    );
+    BucketStorage::with_http(http, builder, ("b", "p"), CancellationToken::new()).unwrap()
 }
 
-fn bucket_at(address: &str, role: Role, timeout: Duration) -> Bucket {
+fn bucket_at(address: &str, role: Role, timeout: Duration) -> BucketStorage {
     let builder = AmazonS3Builder::new().with_endpoint(format!("http://{address}"));
     open(builder.with_access_key_id("id").with_secret_access_key("secret"), role, timeout)
 }
@@ -80,7 +84,7 @@ fn serve_slowly(
     })
 }
 
-fn bucket(answer: impl FnMut(&Fields) -> String + Send + 'static) -> Bucket {
+fn bucket(answer: impl FnMut(&Fields) -> String + Send + 'static) -> BucketStorage {
     bucket_at(&serve(answer), Role::Writer, Duration::from_secs(2))
 }
 
@@ -134,7 +138,7 @@ fn list(known: &'static [&str], skip_to: Option<i64>) -> Result<Vec<i64>> {
     Ok(revisions)
 }
 
-fn write(bucket: &Bucket, bytes: &[u8]) -> Result<u64> {
+fn write(bucket: &BucketStorage, bytes: &[u8]) -> Result<u64> {
     let mut upload = bucket.create(&entry(1).name)?;
     upload.write_all(bytes).unwrap();
     upload.finish()

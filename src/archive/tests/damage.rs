@@ -3,7 +3,7 @@
 use std::fs;
 
 use super::site::Site;
-use crate::names::Kind;
+use crate::names::ObjectKind;
 use crate::verify::{ExpectedState, against};
 use crate::{Archive, Fault, Key, Moment, Settings, fuzz, new_key};
 
@@ -32,7 +32,9 @@ fn site(is_encrypted: bool) -> Site {
 fn no_flipped_or_truncated_object_is_restored_wrongly() {
     for site in [site(true), site(false)] {
         let newest = |kind| site.files(kind).pop().unwrap();
-        for path in [newest(Kind::Base), newest(Kind::State), newest(Kind::Changes)] {
+        for path in
+            [newest(ObjectKind::Base), newest(ObjectKind::State), newest(ObjectKind::Changes)]
+        {
             let bytes = fs::read(&path).unwrap();
             for at in (0..bytes.len()).step_by(bytes.len() / 12).chain([bytes.len() - 1]) {
                 let mut flipped = bytes.clone();
@@ -55,7 +57,7 @@ fn no_flipped_or_truncated_object_is_restored_wrongly() {
 
 #[test]
 fn a_swapped_object_is_named() {
-    for kind in [Kind::Base, Kind::State, Kind::Changes] {
+    for kind in [ObjectKind::Base, ObjectKind::State, ObjectKind::Changes] {
         let site = site(true);
         let files = site.files(kind);
         fs::copy(&files[0], files.last().unwrap()).unwrap();
@@ -66,7 +68,7 @@ fn a_swapped_object_is_named() {
 #[test]
 fn a_missing_object_is_an_error_until_the_writer_has_replaced_it() {
     let mut site = site(true);
-    let changes = site.files(Kind::Changes);
+    let changes = site.files(ObjectKind::Changes);
     fs::remove_file(&changes[changes.len() - 2]).unwrap();
     let why = site.restore(None).unwrap_err();
     assert!(why.fault == Fault::Damaged && why.fix.contains("--revision 3"), "{why:?}");
@@ -83,7 +85,7 @@ fn a_missing_object_without_revisions_is_noticed_too() {
     let mut site = site(true);
     site.grant(7, 777);
     site.turn();
-    let lost = site.files(Kind::Changes).pop().unwrap();
+    let lost = site.files(ObjectKind::Changes).pop().unwrap();
     site.put("/a", "5");
     site.turn();
     fs::remove_file(lost).unwrap();
@@ -194,5 +196,10 @@ fn an_object_of_very_many_empty_keys_is_refused_before_it_is_decoded() {
     let mut object = Vec::new();
     prost::encoding::bytes::encode(3, &keys, &mut object);
     let name = Site::new().timeline().entries.first().unwrap().name.clone();
-    assert!(crate::objects::parse(&name, object.into()).unwrap_err().what.contains("too large"));
+    assert!(
+        crate::objects::parse_and_validate_object(&name, object.into())
+            .unwrap_err()
+            .what
+            .contains("too large")
+    );
 }

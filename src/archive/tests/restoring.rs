@@ -53,7 +53,7 @@ fn every_revision_and_time_equals_the_model_or_lies_in_a_gap() {
         site.turn();
         assert_eq!(site.archive.timelines().unwrap().len(), 1, "seed {seed}");
         assert_eq!(Vec::from_iter(site.restore(None).unwrap().leases.into_keys()), leases);
-        let spans = site.timeline().spans();
+        let spans = site.timeline().restorable_spans();
         for (&revision, keys) in &model {
             let is_covered =
                 spans.iter().any(|it| (it.from_revision..=it.to_revision).contains(&revision));
@@ -74,7 +74,7 @@ fn every_revision_and_time_equals_the_model_or_lies_in_a_gap() {
         }
         let all = site.archive.timelines().unwrap();
         for (time, revision) in times {
-            match crate::choice::at_time(&site.archive, &all[0], time) {
+            match crate::choice::restore_point_at_time(&site.archive, &all[0], time) {
                 Ok(point) if point.is_exact => assert_eq!(point.revision, revision, "seed {seed}"),
                 Ok(point) => assert!(point.revision <= revision, "seed {seed}"),
                 Err(why) => assert_eq!(why.fault, Fault::NotCovered),
@@ -170,5 +170,5 @@ fn a_verification_notices_other_keys_and_is_followed_by_a_base() {
     assert!(site.timeline().summary().last_check.is_some_and(|check| !check.passed));
     instant();
     site.turn();
-    assert_eq!(site.timeline().bases().count(), 2);
+    assert_eq!(site.timeline().complete_bases().count(), 2);
 }

@@ -10,8 +10,8 @@ use tempfile::TempDir;
 use tokio_util::sync::CancellationToken;
 
 use crate::error::Result;
-use crate::names::{Entry, Kind};
-use crate::verify::leases_and_accounts;
+use crate::names::{Entry, ObjectKind};
+use crate::verify::read_leases_and_auth;
 use crate::{
     Archive, ArchiveListing, HistoryReader, ListArchive, Moment, RestoreTarget, Scratch, Settings,
     Timeline, Writer, new_key, now_millis, restore,
@@ -181,9 +181,9 @@ impl Site {
         )
     }
 
-    pub(super) fn files(&self, kind: Kind) -> Vec<PathBuf> {
+    pub(super) fn files(&self, kind: ObjectKind) -> Vec<PathBuf> {
         let path = |it: &Entry| self.folder.path().join("archive").join(it.name.to_string());
-        self.timeline().all(kind).map(path).collect()
+        self.timeline().objects_of_kind(kind).map(path).collect()
     }
 
     pub(super) fn restore(&self, moment: Option<Moment>) -> Result<Snapshot> {
@@ -196,7 +196,7 @@ impl Site {
         let examined = examine_snapshot(&file, &mut |kv| {
             assert!(keys.insert(kv.key.to_vec(), (kv.value.to_vec(), kv.lease)).is_none());
         });
-        let (examined, (leases, _)) = (examined.unwrap(), leases_and_accounts(&file).unwrap());
+        let (examined, (leases, _)) = (examined.unwrap(), read_leases_and_auth(&file).unwrap());
         Ok(Snapshot {
             revision: point.revision,
             raised: examined.revision,

@@ -3,8 +3,8 @@
 use std::fs;
 
 use super::site::{Site, instant};
-use crate::lineage::{self, Relation};
-use crate::names::{Kind, Name};
+use crate::lineage::{self, HistoryRelation};
+use crate::names::{Name, ObjectKind};
 use crate::undo::{Target, plan};
 use crate::{Fault, Moment, RestoreTarget, Timeline, new_key};
 use kat_proto::kat::archive::Lineage;
@@ -98,7 +98,7 @@ fn a_restore_says_that_the_cluster_was_further() {
     let mut site = with_three_writes();
     site.put("/a", "last");
     site.turn();
-    fs::remove_file(site.files(Kind::Changes).pop().unwrap()).unwrap();
+    fs::remove_file(site.files(ObjectKind::Changes).pop().unwrap()).unwrap();
     site.writer.survey(true).unwrap();
     let all = site.archive.timelines().unwrap();
     let point = RestoreTarget::default().find(&site.archive, &all).unwrap();
@@ -121,13 +121,16 @@ fn a_member_continues_its_own_timeline_and_not_that_of_a_forced_copy() {
 #[test]
 fn neither_a_migrated_cluster_nor_a_recovered_clone_is_taken_for_the_own() {
     let site = with_three_writes();
-    let own = lineage::of(&site.replica, 4);
+    let own = lineage::member_lineage(&site.replica, 4);
     let migrated = Lineage { history: Vec::new(), ..own.clone() };
-    assert!(lineage::relation(&site.replica, &own, 4) == Relation::Same);
-    assert!(lineage::relation(&site.replica, &migrated, 9) == Relation::Foreign);
+    assert!(lineage::compare_with_lineage(&site.replica, &own, 4) == HistoryRelation::Same);
+    assert!(lineage::compare_with_lineage(&site.replica, &migrated, 9) == HistoryRelation::Foreign);
     // A clone on which the others were removed.
     let clone = Lineage { cluster: 9, removed: own.voters.clone(), ..own };
-    assert!(matches!(lineage::relation(&site.replica, &clone, 4), Relation::Diverged(_)));
+    assert!(matches!(
+        lineage::compare_with_lineage(&site.replica, &clone, 4),
+        HistoryRelation::Diverged(_)
+    ));
 }
 
 #[test]
@@ -144,9 +147,11 @@ fn a_boot_with_an_old_clock_makes_no_time_ambiguous_unless_clients_write() {
         let boot = timeline.entries.last().unwrap();
         // The same object, as the old clock would have named it.
         let name = Name { time: boot.name.time - 200 * 86_400_000, ..boot.name.clone() };
-        turned.remove(std::slice::from_ref(&boot.name));
-        turned.add(site.archive.write(name, site.archive.read(boot).unwrap()).unwrap());
-        let point = crate::choice::at_time(&site.archive, &turned, time);
+        turned.remove_objects(std::slice::from_ref(&boot.name));
+        turned.add_object(
+            site.archive.write_object(name, site.archive.read_object(boot).unwrap()).unwrap(),
+        );
+        let point = crate::choice::restore_point_at_time(&site.archive, &turned, time);
         assert_eq!(point.map(|it| it.revision).ok(), is_clear.then_some(4), "{key:?}");
     }
 }

@@ -3,8 +3,8 @@
 use clap::Parser;
 use serde_json::json;
 
-use super::{ConfigArgs, Output, changes_text, output};
-use crate::global::Format;
+use super::{CommandOutput, ConfigArgs, changes_text, run_subcommand};
+use crate::global::OutputFormat;
 use kat_server::config::{Change, ChangeTiming, Changes, ConfigSource, EXAMPLE, Inputs};
 
 #[derive(Parser)]
@@ -14,7 +14,7 @@ struct Line {
 }
 
 /// Runs a command in a directory with a file, which the command may name.
-fn run(line: &str, file: &str, json: bool) -> Output {
+fn run(line: &str, file: &str, json: bool) -> CommandOutput {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("cluster.kat");
     std::fs::write(&path, file).unwrap();
@@ -25,9 +25,9 @@ fn run(line: &str, file: &str, json: bool) -> Output {
     let environment = variables.map(|(name, value)| (name.to_owned(), value.to_owned()));
     let config = Some(ConfigSource::of_flag(&path));
     let inputs = Inputs { config, environment: environment.into(), ..Inputs::default() };
-    let format = if json { Format::Json } else { Format::Text };
-    let Output { out, err, exit } = output(&args.config, &inputs, format);
-    Output { out: out.replace(&here, "."), err: err.replace(&here, "."), exit }
+    let format = if json { OutputFormat::Json } else { OutputFormat::Text };
+    let CommandOutput { out, err, exit } = run_subcommand(&args.config, &inputs, format);
+    CommandOutput { out: out.replace(&here, "."), err: err.replace(&here, "."), exit }
 }
 
 #[test]

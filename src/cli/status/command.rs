@@ -11,8 +11,8 @@ use unicode_width::UnicodeWidthStr as _;
 use super::wrap;
 use crate::endpoints::{EndpointArgs, with_endpoints_hint};
 use crate::env;
-use crate::global::{Format, GlobalArgs, block_on, print};
-use crate::table::table;
+use crate::global::{GlobalArgs, OutputFormat, block_on, print};
+use crate::table::format_table;
 use kat_node::{
     ClusterSetup, Fault, Health, MemberState, NodeFacts, NodeStatus, Role, Status, StoppedStatus,
     Verdict, at_endpoints, direct_fixes, verdict,
@@ -35,23 +35,23 @@ different clusters).
 ";
 
 /// The exit code if the node does not run.
-const EXIT_STOPPED: u8 = 3;
+const EXIT_NODE_STOPPED: u8 = 3;
 /// The exit codes of `status --check` for a degraded and for a critical cluster.
 const EXIT_DEGRADED: u8 = 20;
 const EXIT_CRITICAL: u8 = 21;
 
 /// The table cell for a value that this node does not know.
-const UNKNOWN: &str = "unknown";
+const UNKNOWN_CELL: &str = "unknown";
 /// The table cell for a value that does not exist.
-const NONE: &str = "-";
+const NO_VALUE_CELL: &str = "-";
 
 /// The column headings of the member table.
-const COLUMNS: [&str; 9] =
+const MEMBER_TABLE_HEADINGS: [&str; 9] =
     ["NAME", "ROLE", "STATE", "LOG (LAG)", "SYNC p99", "DB", "CERT", "VERSION", "ADDRESS"];
-const COLUMNS_MIN: usize = 3;
+const SHOWN_COLUMNS_MIN: usize = 3;
 
 /// One row of the member table.
-type Row = [String; COLUMNS.len()];
+type MemberRow = [String; MEMBER_TABLE_HEADINGS.len()];
 
 /// `kat-agent status ...`
 #[derive(Args, Debug)]
@@ -66,15 +66,21 @@ pub(crate) struct StatusArgs {
 
 /// Prints the status, and returns the exit code.
 pub(crate) fn run(args: &StatusArgs, global: &GlobalArgs) -> Result<ExitCode, Failure> {
-    let found = match args.endpoints.remote(global)? {
-        None => block_on(verdict::<Verdict>(global.inputs()))?.map_err(with_endpoints_hint)?,
+    let found = match args.endpoints.remote_cluster(global)? {
+        None => {
+            block_on(verdict::<Verdict>(global.config_inputs()))?.map_err(with_endpoints_hint)?
+        }
         Some(remote) => match block_on(at_endpoints(&remote))? {
             // The login has failed for lack of a quorum, which is enough for the verdict.
             Err(report) if args.check && report.is(Kind::NO_QUORUM) => {
                 let summary = format!("NO QUORUM: {}", report.what);
                 let json =
                     json!({"health": Health::Critical, "hasQuorum": false, "summary": summary});
-                print(if global.format() == Format::Json { json.to_string() } else { summary });
+                print(if global.format() == OutputFormat::Json {
+                    json.to_string()
+                } else {
+                    summary
+                });
                 return Ok(ExitCode::from(EXIT_CRITICAL));
             }
             verdict => Ok(verdict?),
@@ -84,10 +90,12 @@ pub(crate) fn run(args: &StatusArgs, global: &GlobalArgs) -> Result<ExitCode, Fa
     let columns = tcgetwinsize(std::io::stdout()).map_or(0, |size| size.ws_col);
     let width = if columns == 0 { usize::MAX } else { columns.into() };
     let (text, json, exit) = match found {
-        Err(status) => (stopped(&status), json!(Status::Stopped(status)), EXIT_STOPPED),
+        Err(status) => {
+            (format_stopped_node(&status), json!(Status::Stopped(status)), EXIT_NODE_STOPPED)
+        }
         Ok(mut verdict) => {
-            let of_node = |all| env::variables(all, global).ok();
-            direct_fixes(&mut verdict, &args.endpoints.credentials(), &of_node);
+            let of_node = |all| env::etcdctl_variables(all, global).ok();
+            direct_fixes(&mut verdict, &args.endpoints.non_secret_credential_variables(), &of_node);
             let exit = match verdict.health {
                 Health::Degraded if args.check => EXIT_DEGRADED,
                 Health::Critical if args.check => EXIT_CRITICAL,
@@ -95,24 +103,29 @@ pub(crate) fn run(args: &StatusArgs, global: &GlobalArgs) -> Result<ExitCode, Fa
             };
             let mut json = json!(verdict);
             json["agent"] = json!("running");
-            (cluster(&verdict, width), json, exit)
+            (format_cluster_status(&verdict, width), json, exit)
         }
     };
     match (global.format(), args.check) {
-        (Format::Json, _) => print(json),
-        (Format::Text, true) => print(text.lines().next().unwrap_or_default()),
-        (Format::Text, false) => text.lines().for_each(|it| print(wrap::line(it, width))),
+        (OutputFormat::Json, _) => print(json),
+        (OutputFormat::Text, true) => print(text.lines().next().unwrap_or_default()),
+        (OutputFormat::Text, false) => {
+            text.lines().for_each(|it| print(wrap::wrap_line(it, width)))
+        }
     }
     Ok(ExitCode::from(exit))
 }
 
-fn cluster(status: &Verdict, width: usize) -> String {
+fn format_cluster_status(status: &Verdict, width: usize) -> String {
     let (mut text, has_nodes) = (String::new(), status.setup == ClusterSetup::Nodes);
     let title = match has_nodes {
-        true => title(&status.cluster, &status.uid),
+        true => cluster_title(&status.cluster, &status.uid),
         false => format!("Cluster  {}", status.cluster),
     };
-    line(&mut text, &format!("{title}   {} (asked {})", status.summary, status.seen_by));
+    push_escaped_line(
+        &mut text,
+        &format!("{title}   {} (asked {})", status.summary, status.seen_by),
+    );
     let kat_leader = match &status.kat_leader {
         Some(leader) => match leader.since {
             Some(since) => {
@@ -121,65 +134,69 @@ fn cluster(status: &Verdict, width: usize) -> String {
             }
             None => leader.name.clone(),
         },
-        None => UNKNOWN.to_owned(),
+        None => UNKNOWN_CELL.to_owned(),
     };
-    let raft_leader = status.raft_leader.as_deref().unwrap_or(UNKNOWN);
+    let raft_leader = status.raft_leader.as_deref().unwrap_or(UNKNOWN_CELL);
     let term = status.term;
     let kat_leader =
         if has_nodes { format!("KAT Leader   {kat_leader}      ") } else { String::new() };
-    line(&mut text, &format!("{kat_leader}Raft leader  {raft_leader}  (term {term})"));
-    text += &members(status, width);
-    let backups: Vec<_> = status.nodes.iter().filter_map(|node| backup(node, status)).collect();
+    push_escaped_line(&mut text, &format!("{kat_leader}Raft leader  {raft_leader}  (term {term})"));
+    text += &format_member_table(status, width);
+    let backups: Vec<_> =
+        status.nodes.iter().filter_map(|node| describe_last_backup(node, status)).collect();
     if !backups.is_empty() {
-        line(&mut text, &format!("Backups  {}", backups.join(", ")));
+        push_escaped_line(&mut text, &format!("Backups  {}", backups.join(", ")));
     }
     for each in &status.lines {
-        line(&mut text, &format!("{:<7}  {}", each.heading, each.text));
+        push_escaped_line(&mut text, &format!("{:<7}  {}", each.heading, each.text));
     }
     for problem in &status.problems {
-        line(&mut text, &format!("!  {}. {}", problem.text, sentence(&problem.fix)));
+        push_escaped_line(
+            &mut text,
+            &format!("!  {}. {}", problem.text, capitalize_first_letter(&problem.fix)),
+        );
     }
     text
 }
 
 /// Formats the table of members, and drops columns from the right until it fits into `width`.
-fn members(status: &Verdict, width: usize) -> String {
-    let mut rows: Vec<_> = status.nodes.iter().map(|node| row(node, status)).collect();
-    let mut columns = COLUMNS;
-    for at in (COLUMNS_MIN..COLUMNS.len()).rev() {
-        if table(columns, &rows).lines().any(|line| width < line.width()) {
+fn format_member_table(status: &Verdict, width: usize) -> String {
+    let mut rows: Vec<_> = status.nodes.iter().map(|node| member_row(node, status)).collect();
+    let mut columns = MEMBER_TABLE_HEADINGS;
+    for at in (SHOWN_COLUMNS_MIN..MEMBER_TABLE_HEADINGS.len()).rev() {
+        if format_table(columns, &rows).lines().any(|line| width < line.width()) {
             columns[at] = "";
             rows.iter_mut().for_each(|row| row[at].clear());
         }
     }
-    table(columns, &rows)
+    format_table(columns, &rows)
 }
 
-fn title(cluster: &str, uid: &str) -> String {
+fn cluster_title(cluster: &str, uid: &str) -> String {
     let begin: String = uid.chars().take(4).collect();
     format!("Cluster  {cluster} (uid {begin}..)")
 }
 
 /// Appends one line, with control characters escaped so that no name can break the line.
-fn line(text: &mut String, line: &str) {
+fn push_escaped_line(text: &mut String, line: &str) {
     writeln!(text, "{}", printable(line)).expect("memory takes any text");
 }
 
 /// Capitalises the first letter.
-fn sentence(text: &str) -> String {
+fn capitalize_first_letter(text: &str) -> String {
     let mut letters = text.chars();
     letters.next().map_or(String::new(), |first| first.to_uppercase().chain(letters).collect())
 }
 
 /// Returns a member's row of the member table.
-fn row(node: &NodeStatus, status: &Verdict) -> Row {
+fn member_row(node: &NodeStatus, status: &Verdict) -> MemberRow {
     let is_up = node.state == MemberState::Up;
     let name = if node.name.is_empty() { &node.member } else { &node.name };
     let own = node.facts.as_ref().filter(|_| is_up);
     let of_own = |show: &dyn Fn(&NodeFacts) -> Option<String>| match own {
-        Some(facts) => show(facts).unwrap_or_else(|| UNKNOWN.to_owned()),
-        None if is_up => UNKNOWN.to_owned(),
-        None => NONE.to_owned(),
+        Some(facts) => show(facts).unwrap_or_else(|| UNKNOWN_CELL.to_owned()),
+        None if is_up => UNKNOWN_CELL.to_owned(),
+        None => NO_VALUE_CELL.to_owned(),
     };
     let state = match (node.state, node.down_seconds) {
         (MemberState::Up, _) if node.reason.is_some() => "STUCK".to_owned(),
@@ -190,7 +207,7 @@ fn row(node: &NodeStatus, status: &Verdict) -> Row {
         (MemberState::Down, Some(seconds)) => format!("DOWN {}", duration(seconds)),
         (MemberState::Down, None) => "DOWN".to_owned(),
     };
-    let log = node.log_index.map_or(UNKNOWN.to_owned(), |index| {
+    let log = node.log_index.map_or(UNKNOWN_CELL.to_owned(), |index| {
         format!("{index} ({})", node.lag.map_or("?".to_owned(), |lag| lag.to_string()))
     });
     let certificate = node.facts.as_ref().and_then(|facts| facts.certificate_ends);
@@ -209,51 +226,57 @@ fn row(node: &NodeStatus, status: &Verdict) -> Row {
                 [facts.store_bytes, facts.quota_bytes].map(|it| size(it.unsigned_abs()));
             Some(if facts.quota_bytes > 0 { format!("{used} of {quota}") } else { used })
         }),
-        certificate.map_or(NONE.to_owned(), |ends| format!("{}d", days(ends))),
-        node.version.clone().unwrap_or_else(|| UNKNOWN.to_owned()),
-        address(node),
+        certificate.map_or(NO_VALUE_CELL.to_owned(), |ends| format!("{}d", days(ends))),
+        node.version.clone().unwrap_or_else(|| UNKNOWN_CELL.to_owned()),
+        peer_addresses(node),
     ]
 }
 
 /// The hosts and ports at which other members connect to a member.
-fn address(node: &NodeStatus) -> String {
+fn peer_addresses(node: &NodeStatus) -> String {
     let urls = node.peer_urls.iter();
     let hosts: Vec<_> = urls.map(|url| url.split_once("://").map_or(&**url, |it| it.1)).collect();
-    if hosts.is_empty() { UNKNOWN.to_owned() } else { hosts.join(",") }
+    if hosts.is_empty() { UNKNOWN_CELL.to_owned() } else { hosts.join(",") }
 }
 
-fn backup(node: &NodeStatus, status: &Verdict) -> Option<String> {
+fn describe_last_backup(node: &NodeStatus, status: &Verdict) -> Option<String> {
     let backup = node.facts.as_ref()?.backup.as_ref()?;
     let age = status.now.as_second() - backup.made.as_second();
     Some(format!("{} {} ago", node.name, duration(age.max(0).unsigned_abs())))
 }
 
-fn stopped(status: &StoppedStatus) -> String {
+fn format_stopped_node(status: &StoppedStatus) -> String {
     let StoppedStatus { cluster, uid, node, data_dir, cause, store, next, warning } = status;
     let reason = cause.as_ref().map_or("nothing prevents it from starting", |cause| &cause.what);
     let mut text = String::new();
     let is_in_repair = cause.as_ref().is_some_and(|it| it.is(Kind::REPAIR_DUE));
     let state = if is_in_repair { "IN REPAIR" } else { "NOT RUNNING" };
-    line(&mut text, &format!("{}   {state}: {node}: {reason}", title(cluster, uid)));
-    line(&mut text, &format!("Directory  {}", data_dir.display()));
-    let store = store.map_or(UNKNOWN.to_owned(), |store| store.to_string());
-    line(&mut text, &format!("Store      {store}"));
+    push_escaped_line(
+        &mut text,
+        &format!("{}   {state}: {node}: {reason}", cluster_title(cluster, uid)),
+    );
+    push_escaped_line(&mut text, &format!("Directory  {}", data_dir.display()));
+    let store = store.map_or(UNKNOWN_CELL.to_owned(), |store| store.to_string());
+    push_escaped_line(&mut text, &format!("Store      {store}"));
     if let Some(cause) = cause {
         for (heading, lines) in [("Why", cause.why.as_deref()), ("Fix", Some(&cause.fix))] {
             for (at, each) in lines.unwrap_or_default().lines().enumerate() {
-                line(&mut text, &format!("{:<11}{each}", if at == 0 { heading } else { "" }));
+                push_escaped_line(
+                    &mut text,
+                    &format!("{:<11}{each}", if at == 0 { heading } else { "" }),
+                );
             }
         }
     }
     if is_in_repair {
         return text;
     }
-    line(
+    push_escaped_line(
         &mut text,
         &format!("{}{next}", if cause.is_some() { "Then       " } else { "Next       " }),
     );
     if let (None, Some(warning)) = (cause, warning) {
-        line(&mut text, &format!("But        {warning}"));
+        push_escaped_line(&mut text, &format!("But        {warning}"));
     }
     text
 }

@@ -2,10 +2,10 @@
 
 use unicode_width::UnicodeWidthStr as _;
 
-const INDENT: &str = "   ";
+const CONTINUATION_INDENT: &str = "   ";
 
 /// Word-wraps a line to `width` columns. Trailing shell commands stay on one line, for copying.
-pub(crate) fn line(text: &str, width: usize) -> String {
+pub(crate) fn wrap_line(text: &str, width: usize) -> String {
     if text.width() <= width {
         return text.to_owned();
     }
@@ -18,9 +18,9 @@ pub(crate) fn line(text: &str, width: usize) -> String {
             Some(last) if word == " " || last.width() + word.trim_end().width() <= width => {
                 last.push_str(word);
             }
-            Some(_) => lines.push([INDENT, word].concat()),
+            Some(_) => lines.push([CONTINUATION_INDENT, word].concat()),
         }
     }
-    lines.extend((!commands.is_empty()).then(|| [INDENT, commands].concat()));
+    lines.extend((!commands.is_empty()).then(|| [CONTINUATION_INDENT, commands].concat()));
     Vec::from_iter(lines.iter().map(|line| line.trim_end())).join("\n")
 }

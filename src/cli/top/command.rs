@@ -7,10 +7,10 @@ use clap::Args;
 use tokio::task::JoinSet;
 
 use super::columns::TopAnswer;
-use super::screen::{KEYS, Mode, Screen, VIEWS};
+use super::screen::{InputMode, KEY_BINDINGS_HELP, Screen, VIEWS};
 use super::terminal::{self, Terminal};
 use crate::endpoints::EndpointArgs;
-use crate::global::{Format, GlobalArgs, block_on};
+use crate::global::{GlobalArgs, OutputFormat, block_on};
 use kat_node::admin::QueryTarget;
 use kat_server::errors::{Failure, Report};
 use kat_server::member::top::{Arguments, MEMBER_TIMEOUT};
@@ -27,17 +27,17 @@ that all calls have caused; the last seconds count most.
 /// The interval at which the interactive `top` view refreshes its data, and the longest wait for a
 /// key press before it handles signals and query results.
 const QUERY_EVERY: Duration = Duration::from_secs(1);
-const POLL_EVERY: Duration = Duration::from_millis(50);
+const INPUT_POLL_EVERY: Duration = Duration::from_millis(50);
 /// The time that the queried member gets to merge the load statistics of all members, in addition
 /// to its timeout for their answers.
-const MERGE_TIMEOUT: Duration = Duration::from_secs(8);
+const LOAD_MERGE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The default number of rows fetched for the interactive view, to scroll, sort and filter.
-const SCREEN_ROWS: usize = 1000;
+const INTERACTIVE_ROWS_DEFAULT: usize = 1000;
 
 /// `kat-agent top ...`
 #[derive(Args, Debug)]
-#[command(before_help = EXAMPLES, after_help = KEYS)]
+#[command(before_help = EXAMPLES, after_help = KEY_BINDINGS_HELP)]
 pub(crate) struct TopArgs {
     /// What the rows are
     #[arg(long, value_name = "ROWS", default_value = "prefix")]
@@ -56,38 +56,47 @@ pub(crate) struct TopArgs {
 /// Prints the table once, or shows it until the operator quits.
 pub(crate) fn run(args: &TopArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let view = VIEWS.iter().position(|(_, name)| *name == args.by).expect("clap has checked it");
-    let target = args.endpoints.target(global)?;
-    let width = io::stdout().is_terminal().then(|| terminal::size().0);
+    let target = args.endpoints.query_target(global)?;
+    let width = io::stdout().is_terminal().then(|| terminal::columns_and_lines().0);
     let is_dumb = std::env::var_os("TERM").is_some_and(|name| name == "dumb");
-    let is_once = args.once || is_dumb || width.is_none() || global.format() == Format::Json;
-    let limit = args.limit.map(usize::from).or((!is_once).then_some(SCREEN_ROWS));
+    let is_once = args.once || is_dumb || width.is_none() || global.format() == OutputFormat::Json;
+    let limit = args.limit.map(usize::from).or((!is_once).then_some(INTERACTIVE_ROWS_DEFAULT));
     block_on(async {
-        let answer = ask(target.clone(), view, limit).await?;
+        let answer = query_top(target.clone(), view, limit).await?;
         if is_once {
-            global.show(&answer, answer.text(width));
+            global.print_result(&answer, answer.format_text(width));
             return Ok(());
         }
-        interact(Screen::new(view, answer), &target, limit).map_err(|why| {
+        run_interactive_view(Screen::new(view, answer), &target, limit).map_err(|why| {
             Report::system(format!("cannot use the terminal: {why}"), "add --once").into()
         })
     })?
 }
 
-async fn ask(target: QueryTarget, view: usize, limit: Option<usize>) -> Result<TopAnswer, Failure> {
+async fn query_top(
+    target: QueryTarget,
+    view: usize,
+    limit: Option<usize>,
+) -> Result<TopAnswer, Failure> {
     let arguments = Arguments { by: VIEWS[view].0, limit };
-    let (top, asked) = target.ask_named("top", &arguments, MEMBER_TIMEOUT + MERGE_TIMEOUT).await?;
+    let (top, asked) =
+        target.ask_named("top", &arguments, MEMBER_TIMEOUT + LOAD_MERGE_TIMEOUT).await?;
     Ok(TopAnswer { top, asked })
 }
 
 /// Runs the interactive view: handles keys on this thread, while queries run on the runtime. A
 /// query error is shown in place of the table and is not fatal, as the member may be restarting.
-fn interact(mut screen: Screen, target: &QueryTarget, limit: Option<usize>) -> io::Result<()> {
+fn run_interactive_view(
+    mut screen: Screen,
+    target: &QueryTarget,
+    limit: Option<usize>,
+) -> io::Result<()> {
     let mut terminal = Terminal::open()?;
     let (mut query, mut asked_at, mut drawn) = (JoinSet::new(), Instant::now(), None);
     let start = Instant::now();
-    while screen.mode != Mode::Quit {
+    while screen.mode != InputMode::Quit {
         let view = screen.view;
-        if let Some(key) = terminal.key(POLL_EVERY)? {
+        if let Some(key) = terminal.poll_key(INPUT_POLL_EVERY)? {
             screen.on_key(key);
             drawn = None;
         }
@@ -100,14 +109,15 @@ fn interact(mut screen: Screen, target: &QueryTarget, limit: Option<usize>) -> i
         let is_due =
             screen.answer.is_none() || !screen.is_paused && QUERY_EVERY <= asked_at.elapsed();
         if is_due && query.is_empty() {
-            query.spawn(ask(target.clone(), screen.view, limit));
+            query.spawn(query_top(target.clone(), screen.view, limit));
             asked_at = Instant::now();
         }
         screen.is_late = !query.is_empty() && MEMBER_TIMEOUT + QUERY_EVERY < asked_at.elapsed();
         // Redrawing every second also repairs the screen after a suspend, or after other output.
-        let frame @ ((width, height), _) = (terminal::size(), start.elapsed().as_secs());
+        let frame @ ((width, height), _) =
+            (terminal::columns_and_lines(), start.elapsed().as_secs());
         if drawn.replace(frame) != Some(frame) {
-            terminal.draw(&screen.lines(width, height))?;
+            terminal.draw(&screen.render_lines(width, height))?;
         }
     }
     Ok(())

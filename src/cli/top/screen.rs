@@ -2,14 +2,14 @@
 
 use termina::event::{KeyCode, KeyEvent, Modifiers};
 
-use super::columns::{self, Column, TopAnswer, WORK};
-use super::terminal::Line;
+use super::columns::{self, Column, TopAnswer, WORK_SHARE_COLUMN};
+use super::terminal::ScreenLine;
 use crate::status::wrap;
-use crate::table::shorten;
+use crate::table::elide_middle;
 use kat_server::log::printable;
 use kat_server::member::top::{LoadGrouping, Row};
 
-pub(super) const KEYS: &str = "Keys:
+pub(super) const KEY_BINDINGS_HELP: &str = "Keys:
   q, F10, Ctrl-C         quit
   1 to 4, Tab, Right     change the view; back with Shift-Tab, Left
   /, F3, F4              filter by words; !WORD excludes; Esc clears
@@ -19,7 +19,7 @@ pub(super) const KEYS: &str = "Keys:
   p, Space               pause, or continue
   ?, h, F1               show the keys";
 
-const HINTS: &str = "q quit  Tab view  / filter  s sort  p pause  ? help";
+const FOOTER_KEY_HINTS: &str = "q quit  Tab view  / filter  s sort  p pause  ? help";
 
 /// The views of `top`: each grouping of the load, with its name for `--by`.
 pub(super) const VIEWS: [(LoadGrouping, &str); 4] = [
@@ -39,9 +39,10 @@ pub(super) struct Screen {
     /// Whether the next answer is overdue.
     pub(super) is_late: bool,
     pub(super) is_paused: bool,
-    pub(super) mode: Mode,
+    pub(super) mode: InputMode,
     filter: String,
-    /// The sort column, as an offset among the view's numeric columns; 0 is the column `WORK`.
+    /// The sort column, as an offset among the view's numeric columns; 0 is the column
+    /// `WORK_SHARE_COLUMN`.
     sort: isize,
     selected: usize,
     /// The index of the first visible row; `page` is the number of rows that fit on the screen.
@@ -51,7 +52,7 @@ pub(super) struct Screen {
 
 /// The input mode, which decides how the next key press is handled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Mode {
+pub(super) enum InputMode {
     #[default]
     Table,
     Filter,
@@ -75,20 +76,24 @@ impl Screen {
             (_, true) => return,
             (code, false) => code,
         };
-        let is_typing = self.mode == Mode::Filter;
+        let is_typing = self.mode == InputMode::Filter;
         match code {
             Char(letter) if is_typing => self.filter.push(letter),
             KeyCode::Backspace if is_typing => drop(self.filter.pop()),
-            Char('q' | 'Q') | Function(10) => self.mode = Mode::Quit,
-            _ if self.mode == Mode::Help || code == KeyCode::Enter => self.mode = Mode::Table,
-            KeyCode::Escape => (self.mode, self.filter) = (Mode::Table, String::new()),
-            Char('/' | '\\') | Function(3 | 4) => (self.mode, self.selected) = (Mode::Filter, 0),
-            Char('?' | 'h') | Function(1) => self.mode = Mode::Help,
+            Char('q' | 'Q') | Function(10) => self.mode = InputMode::Quit,
+            _ if self.mode == InputMode::Help || code == KeyCode::Enter => {
+                self.mode = InputMode::Table
+            }
+            KeyCode::Escape => (self.mode, self.filter) = (InputMode::Table, String::new()),
+            Char('/' | '\\') | Function(3 | 4) => {
+                (self.mode, self.selected) = (InputMode::Filter, 0)
+            }
+            Char('?' | 'h') | Function(1) => self.mode = InputMode::Help,
             Char('p' | ' ' | 'Z') => self.is_paused = !self.is_paused,
-            Char(digit @ '1'..='4') => self.show(digit as usize - '1' as usize),
-            KeyCode::Tab | KeyCode::Right => self.show((self.view + 1) % VIEWS.len()),
+            Char(digit @ '1'..='4') => self.switch_view(digit as usize - '1' as usize),
+            KeyCode::Tab | KeyCode::Right => self.switch_view((self.view + 1) % VIEWS.len()),
             KeyCode::BackTab | KeyCode::Left => {
-                self.show((self.view + VIEWS.len() - 1) % VIEWS.len());
+                self.switch_view((self.view + VIEWS.len() - 1) % VIEWS.len());
             }
             Char('s' | '>') | Function(6) => (self.sort, self.selected) = (self.sort + 1, 0),
             Char('<') => (self.sort, self.selected) = (self.sort - 1, 0),
@@ -104,47 +109,54 @@ impl Screen {
 
     /// Renders `height` lines of at most `width` columns. In a short terminal, table rows have
     /// priority over headers and notes.
-    pub(super) fn lines(&mut self, width: usize, height: usize) -> Vec<Line> {
-        let has_footer = height > 4 || self.mode == Mode::Filter;
+    pub(super) fn render_lines(&mut self, width: usize, height: usize) -> Vec<ScreenLine> {
+        let has_footer = height > 4 || self.mode == InputMode::Filter;
         let room = height - usize::from(has_footer);
         let text = |text: &str| {
-            text.lines().flat_map(|line| wrapped(line, width)).map(|it| (it, false)).collect()
+            text.lines()
+                .flat_map(|line| escape_and_wrap(line, width))
+                .map(|it| (it, false))
+                .collect()
         };
         let answer = self.answer.take();
         let mut lines = match &answer {
-            _ if self.mode == Mode::Help => text(KEYS),
+            _ if self.mode == InputMode::Help => text(KEY_BINDINGS_HELP),
             None => text("Waiting for an answer"),
             Some(Err(failure)) => text(failure),
-            Some(Ok(answer)) => self.table(answer, width, room),
+            Some(Ok(answer)) => self.render_table(answer, width, room),
         };
         self.answer = answer;
-        lines.resize(room, Line::default());
-        lines.extend(has_footer.then(|| (self.footer(width), false)));
-        lines.into_iter().map(|(text, mark)| (shorten(&printable(&text), width), mark)).collect()
+        lines.resize(room, ScreenLine::default());
+        lines.extend(has_footer.then(|| (self.render_footer(width), false)));
+        lines
+            .into_iter()
+            .map(|(text, mark)| (elide_middle(&printable(&text), width), mark))
+            .collect()
     }
 
-    fn show(&mut self, view: usize) {
+    fn switch_view(&mut self, view: usize) {
         if view != self.view {
             let filter = std::mem::take(&mut self.filter);
             *self = Screen { view, filter, ..Screen::default() };
         }
     }
 
-    fn table(&mut self, answer: &TopAnswer, width: usize, height: usize) -> Vec<Line> {
-        let order = self.order();
-        let mut rows: Vec<_> = answer.top.rows.iter().filter(|row| self.matches(row)).collect();
-        rows.sort_by(|first, second| order.value(second).total_cmp(&order.value(first)));
+    fn render_table(&mut self, answer: &TopAnswer, width: usize, height: usize) -> Vec<ScreenLine> {
+        let order = self.sort_column();
+        let mut rows: Vec<_> =
+            answer.top.rows.iter().filter(|row| self.matches_filter(row)).collect();
+        rows.sort_by(|first, second| order.sort_value(second).total_cmp(&order.sort_value(first)));
         self.selected = self.selected.min(rows.len().saturating_sub(1));
 
-        let mut above = wrapped(&answer.source(), width);
+        let mut above = escape_and_wrap(&answer.data_source_line(), width);
         if height < 6 * above.len() {
-            above = Vec::from_iter((height > 3).then(|| answer.source()));
+            above = Vec::from_iter((height > 3).then(|| answer.data_source_line()));
         }
-        above.extend((height > 6).then(|| self.tabs(rows.len(), width)));
-        let mut below = answer.notes();
+        above.extend((height > 6).then(|| self.render_tab_bar(rows.len(), width)));
+        let mut below = answer.footnotes();
         below.truncate(height.saturating_sub(4) / 3);
         if let Some(row) = rows.get(self.selected).filter(|_| height > 15) {
-            below.push(format!("> {}", columns::operation(row)));
+            below.push(format!("> {}", columns::format_operation(row)));
             below.push(format!("> by {} at {}", row.client, row.members.join(", ")));
         }
         self.page = (height - above.len() - below.len()).saturating_sub(1).max(1);
@@ -152,25 +164,26 @@ impl Screen {
         self.first = first.max((self.selected + 1).saturating_sub(self.page));
 
         let visible = &rows[self.first..rows.len().min(self.first + self.page)];
-        let table = columns::table(VIEWS[self.view].0, visible, order, Some(width));
+        let table = columns::format_view_table(VIEWS[self.view].0, visible, order, Some(width));
         let marked =
             |(at, line): (usize, &str)| (line.into(), self.first + at == self.selected + 1);
         let mut lines: Vec<_> = above.into_iter().map(|line| (line, false)).collect();
         lines.extend(table.lines().enumerate().map(marked).skip(usize::from(height < 2)));
-        lines.resize(height - below.len(), Line::default());
+        lines.resize(height - below.len(), ScreenLine::default());
         lines.extend(below.into_iter().map(|line| (line, false)));
         lines
     }
 
-    fn order(&self) -> &'static Column {
-        let figures = || columns::of(VIEWS[self.view].0).iter().filter(|it| it.is_figure());
+    fn sort_column(&self) -> &'static Column {
+        let figures =
+            || columns::columns_of_view(VIEWS[self.view].0).iter().filter(|it| it.is_numeric());
         // WORK is the last numeric column of every view.
         let at = (self.sort - 1).rem_euclid(figures().count().cast_signed());
-        figures().nth(at.cast_unsigned()).unwrap_or(&WORK)
+        figures().nth(at.cast_unsigned()).unwrap_or(&WORK_SHARE_COLUMN)
     }
 
-    fn matches(&self, row: &Row) -> bool {
-        let names = || [columns::operation(row), row.client.clone(), row.members.join(",")];
+    fn matches_filter(&self, row: &Row) -> bool {
+        let names = || [columns::format_operation(row), row.client.clone(), row.members.join(",")];
         let has = |word: &str| names().iter().any(|name| name.to_lowercase().contains(word));
         self.filter.to_lowercase().split_whitespace().all(|word| match word.strip_prefix('!') {
             Some(word) => word.is_empty() || !has(word),
@@ -178,7 +191,7 @@ impl Screen {
         })
     }
 
-    fn tabs(&self, rows: usize, width: usize) -> String {
+    fn render_tab_bar(&self, rows: usize, width: usize) -> String {
         let tab = |at: usize| match at == self.view {
             true => format!("[{} {}]", at + 1, VIEWS[at].1),
             false if width < 64 => String::new(),
@@ -186,11 +199,11 @@ impl Screen {
         };
         let (tabs, row) =
             (String::from_iter((0..VIEWS.len()).map(tab)), rows.min(self.selected + 1));
-        format!("{tabs}  by {}, row {row} of {rows}", self.order().heading)
+        format!("{tabs}  by {}, row {row} of {rows}", self.sort_column().heading)
     }
 
-    fn footer(&self, width: usize) -> String {
-        let (filter, is_typing) = (&self.filter, self.mode == Mode::Filter);
+    fn render_footer(&self, width: usize) -> String {
+        let (filter, is_typing) = (&self.filter, self.mode == InputMode::Filter);
         let states = [
             self.is_paused.then(|| "PAUSED  ".to_owned()),
             self.is_late.then(|| "NO ANSWER YET  ".to_owned()),
@@ -198,7 +211,9 @@ impl Screen {
             (!is_typing && !filter.is_empty()).then(|| format!("Filter: {filter}  ")),
         ];
         let mut line: String = states.into_iter().flatten().collect();
-        for hint in if is_typing { "Enter keep  Esc clear" } else { HINTS }.split_inclusive("  ") {
+        for hint in
+            if is_typing { "Enter keep  Esc clear" } else { FOOTER_KEY_HINTS }.split_inclusive("  ")
+        {
             if line.len() + hint.trim_end().len() <= width {
                 line += hint;
             }
@@ -207,6 +222,6 @@ impl Screen {
     }
 }
 
-fn wrapped(line: &str, width: usize) -> Vec<String> {
-    wrap::line(&printable(line), width).lines().map(str::to_owned).collect()
+fn escape_and_wrap(line: &str, width: usize) -> Vec<String> {
+    wrap::wrap_line(&printable(line), width).lines().map(str::to_owned).collect()
 }

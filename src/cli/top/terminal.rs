@@ -19,8 +19,8 @@ use kat_server::process::take_over_signals;
 
 /// The escape sequence that selects the alternate screen, hides the cursor, and turns line wrapping
 /// off, because a terminal may draw a character wider than Unicode says.
-const ENTER: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l";
-const LEAVE: &str = "\x1b[m\r\n\x1b[?7h\x1b[?25h\x1b[?1049l";
+const ENTER_ALTERNATE_SCREEN: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l";
+const LEAVE_ALTERNATE_SCREEN: &str = "\x1b[m\r\n\x1b[?7h\x1b[?25h\x1b[?1049l";
 
 /// The terminal that the interactive `top` view draws on and reads keys from. Dropping it restores
 /// the terminal's normal mode.
@@ -33,10 +33,10 @@ pub(super) struct Terminal {
 }
 
 /// A line without control characters, and whether it is highlighted.
-pub(super) type Line = (String, bool);
+pub(super) type ScreenLine = (String, bool);
 
 /// Returns the terminal's columns and lines; 80 by 24 if it reports none, as a serial line does.
-pub(super) fn size() -> (usize, usize) {
+pub(super) fn columns_and_lines() -> (usize, usize) {
     let size = tcgetwinsize(stdout()).ok().filter(|size| size.ws_col > 0 && size.ws_row > 0);
     size.map_or((80, 24), |size| (size.ws_col.into(), size.ws_row.into()))
 }
@@ -50,22 +50,22 @@ impl Terminal {
     }
 
     /// Draws lines from the top of the screen.
-    pub(super) fn draw(&mut self, lines: &[Line]) -> io::Result<()> {
+    pub(super) fn draw(&mut self, lines: &[ScreenLine]) -> io::Result<()> {
         if !std::mem::replace(&mut self.is_entered, true) {
-            write(ENTER)?;
+            write_to_stdout(ENTER_ALTERNATE_SCREEN)?;
         }
-        let line = |((text, is_highlighted), at): (&Line, usize)| {
+        let line = |((text, is_highlighted), at): (&ScreenLine, usize)| {
             let style = if *is_highlighted { "\x1b[7m" } else { "" };
             format!("\x1b[{at}H\x1b[K{style}{text}\x1b[m")
         };
-        write(&lines.iter().zip(1..).map(line).collect::<String>())
+        write_to_stdout(&lines.iter().zip(1..).map(line).collect::<String>())
     }
 
     /// Handles signals, which may end the process, and waits up to `limit` for a key.
-    pub(super) fn key(&mut self, limit: Duration) -> io::Result<Option<KeyEvent>> {
+    pub(super) fn poll_key(&mut self, limit: Duration) -> io::Result<Option<KeyEvent>> {
         self.signals.pending().try_for_each(|signal| self.on_signal(signal))?;
         if !self.is_raw && is_foreground() {
-            self.is_raw = self.make_raw().is_ok();
+            self.is_raw = self.enter_raw_mode().is_ok();
         }
         let Some(keyboard) = self.keyboard.as_ref().filter(|_| self.is_raw) else {
             std::thread::sleep(limit);
@@ -76,7 +76,7 @@ impl Terminal {
     }
 
     fn on_signal(&mut self, signal: i32) -> io::Result<()> {
-        self.restore();
+        self.restore_normal_mode();
         match signal {
             // No shell would continue the first process group of a session, as under `ssh -t`.
             SIGTSTP if getsid(None) != Ok(getpgrp()) => emulate_default_handler(signal),
@@ -87,12 +87,14 @@ impl Terminal {
         }
     }
 
-    fn make_raw(&mut self) -> io::Result<()> {
+    fn enter_raw_mode(&mut self) -> io::Result<()> {
         let keyboard = match &mut self.keyboard {
             Some(keyboard) => keyboard,
             None => {
                 let keyboard = self.keyboard.insert(PlatformTerminal::new()?);
-                keyboard.set_panic_hook(|output| drop(output.write_all(LEAVE.as_bytes())));
+                keyboard.set_panic_hook(|output| {
+                    drop(output.write_all(LEAVE_ALTERNATE_SCREEN.as_bytes()))
+                });
                 keyboard
             }
         };
@@ -104,9 +106,9 @@ impl Terminal {
     }
 
     /// Leaves the alternate screen and raw mode. Errors are ignored: the terminal is then closed.
-    fn restore(&mut self) {
+    fn restore_normal_mode(&mut self) {
         if std::mem::take(&mut self.is_entered) {
-            write(LEAVE).ok();
+            write_to_stdout(LEAVE_ALTERNATE_SCREEN).ok();
         }
         if let Some(keyboard) = self.keyboard.as_mut().filter(|_| is_foreground()) {
             keyboard.enter_cooked_mode().ok();
@@ -117,7 +119,7 @@ impl Terminal {
 
 impl Drop for Terminal {
     fn drop(&mut self) {
-        self.restore();
+        self.restore_normal_mode();
     }
 }
 
@@ -125,6 +127,6 @@ fn is_foreground() -> bool {
     tcgetpgrp(stdout()).ok().is_none_or(|group| group == getpgrp())
 }
 
-fn write(text: &str) -> io::Result<()> {
+fn write_to_stdout(text: &str) -> io::Result<()> {
     stdout().write_all(text.as_bytes()).and_then(|()| stdout().flush())
 }

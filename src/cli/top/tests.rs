@@ -1,8 +1,8 @@
 //! Tests the table and the screen without a terminal; `tests/wire/terminal.rs` uses a real one.
 
 use super::columns::TopAnswer;
-use super::screen::{Mode, Screen, VIEWS};
-use crate::table::width;
+use super::screen::{InputMode, Screen, VIEWS};
+use crate::table::display_width;
 use kat_server::member::status::PingResponse;
 use kat_server::member::top::{MissingMember, Row, Top};
 
@@ -53,7 +53,7 @@ PREFIX           OP    CALLS/s  IN/s   OUT/s    p99    WORK  CLIENT
 Asked a: the last 60s of a, b, not c\\u001b
 !  without the load of c\\u001b: it is down
 ~  an estimate, which may be too low: there were too many rows to count all";
-    assert_eq!(answer(vec![pods()]).text(None), expected);
+    assert_eq!(answer(vec![pods()]).format_text(None), expected);
 }
 
 #[test]
@@ -62,8 +62,9 @@ fn every_size_shows_the_heaviest_row_and_no_line_overflows() {
     for (view, name) in (0..VIEWS.len()).flat_map(|view| names.iter().map(move |it| (view, it))) {
         let mut screen = screen(view, name);
         for (columns, height) in (1..90).chain([300]).zip([1, 2, 3, 4, 5, 8, 17].repeat(13)) {
-            let lines = screen.lines(columns, height);
-            let fits = |line: &str| width(line) <= columns && !line.contains(char::is_control);
+            let lines = screen.render_lines(columns, height);
+            let fits =
+                |line: &str| display_width(line) <= columns && !line.contains(char::is_control);
             assert!(lines.len() == height && lines.iter().all(|it| fits(&it.0)), "{lines:#?}");
             let (selected, _) = lines.iter().find(|(_, is_selected)| *is_selected).unwrap();
             assert!(columns < 6 || selected.contains("  93%"), "{columns}: {lines:#?}");
@@ -92,11 +93,11 @@ fn keys_select_sort_and_filter_the_rows() {
         while let Some(termina::Event::Key(key)) = parser.pop() {
             screen.on_key(key);
         }
-        let lines = screen.lines(60, 23);
+        let lines = screen.render_lines(60, 23);
         let selected = lines.iter().find(|it| it.1).and_then(|it| it.0.split('/').nth(2));
         assert_eq!(selected.map(|at| at.parse::<u8>().unwrap()), row, "{keys:?}: {lines:#?}");
-        let is_shown = screen.lines(70, 23).iter().any(|(line, _)| line.contains(text));
+        let is_shown = screen.render_lines(70, 23).iter().any(|(line, _)| line.contains(text));
         assert!(is_shown, "{keys:?}: {lines:#?}");
     }
-    assert_eq!((screen.view, screen.mode), (3, Mode::Table));
+    assert_eq!((screen.view, screen.mode), (3, InputMode::Table));
 }

@@ -14,8 +14,8 @@ pub(super) fn merge_appends(messages: Vec<Message>, bytes_max: u64) -> Vec<Messa
     let mut joined: Vec<Message> = Vec::with_capacity(messages.len());
     for message in messages {
         let last = joined.iter_mut().rfind(|last| last.to == message.to && is_append(last));
-        match last.filter(|last| follows(last, &message)) {
-            Some(last) if entry_bytes(last) + entry_bytes(&message) <= bytes_max => {
+        match last.filter(|last| continues_append(last, &message)) {
+            Some(last) if entry_data_bytes(last) + entry_data_bytes(&message) <= bytes_max => {
                 last.entries.extend(message.entries);
                 last.commit = message.commit;
             }
@@ -30,7 +30,7 @@ fn is_append(message: &Message) -> bool {
 }
 
 /// Whether `message` is an append that begins where the append `last` ends.
-fn follows(last: &Message, message: &Message) -> bool {
+fn continues_append(last: &Message, message: &Message) -> bool {
     let end = last.entries.last().map_or((last.log_term, last.index), |end| (end.term, end.index));
     is_append(message)
         && message.term == last.term
@@ -38,7 +38,7 @@ fn follows(last: &Message, message: &Message) -> bool {
         && message.commit >= last.commit
 }
 
-fn entry_bytes(message: &Message) -> u64 {
+fn entry_data_bytes(message: &Message) -> u64 {
     message.entries.iter().map(|entry| entry.data.len() as u64).sum()
 }
 

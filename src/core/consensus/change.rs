@@ -51,7 +51,7 @@ struct RaftConfChangeSingle {
 impl Change {
     /// Encodes the change as the data of a `ConfChangeV2` entry.
     pub(super) fn encode(self) -> Vec<u8> {
-        let (kind, member) = self.parts();
+        let (kind, member) = self.raft_type_and_member();
         let change = RaftConfChangeSingle { kind: kind as i32, member: member.0 };
         RaftConfChange { transition: 0, changes: vec![change] }.encode_to_vec()
     }
@@ -75,7 +75,7 @@ impl Change {
 
     /// Decodes a `ConfChange` of stock etcd. Returns the change, and the context for its in-memory
     /// raft entry: `CONF_CHANGE_TAG` followed by `data`.
-    pub(super) fn from_etcd(data: &[u8]) -> Result<(Change, Vec<u8>), String> {
+    pub(super) fn decode_etcd_conf_change(data: &[u8]) -> Result<(Change, Vec<u8>), String> {
         let bad = |why: &dyn std::fmt::Display| format!("a change of members: {why}");
         let ConfChange { kind, member, .. } = ConfChange::decode(data).map_err(|why| bad(&why))?;
         let change = match Kind::try_from(kind.unwrap_or_default()).map_err(|why| bad(&why))? {
@@ -95,7 +95,7 @@ impl Change {
         }
         let change = |entry: &peer::Entry| match entry.r#type() {
             EntryType::Normal => None,
-            EntryType::ConfChange => Change::from_etcd(&entry.data).ok(),
+            EntryType::ConfChange => Change::decode_etcd_conf_change(&entry.data).ok(),
             EntryType::ConfChangeV2 => {
                 Some((Change::decode(&entry.data).ok()?, entry.context.to_vec()))
             }
@@ -103,7 +103,7 @@ impl Change {
         message.entries.iter().filter_map(change).collect()
     }
 
-    fn parts(self) -> (eraftpb::ConfChangeType, MemberId) {
+    fn raft_type_and_member(self) -> (eraftpb::ConfChangeType, MemberId) {
         use eraftpb::ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
         match self {
             Change::Vote(member) => (AddNode, member),
@@ -115,7 +115,7 @@ impl Change {
     }
 
     pub(super) fn to_raft(self) -> eraftpb::ConfChangeV2 {
-        let (kind, member) = self.parts();
+        let (kind, member) = self.raft_type_and_member();
         let change = eraftpb::ConfChangeSingle {
             change_type: kind,
             node_id: member.0,

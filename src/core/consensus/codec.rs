@@ -50,7 +50,7 @@ pub(super) fn entry_to_raft(entry: peer::Entry) -> Result<eraftpb::Entry, String
             (EntryConfChangeV2, Change::decode(&entry.data)?.encode().into(), entry.context)
         }
         Ok(peer::EntryType::ConfChange) => {
-            let (change, context) = Change::from_etcd(&entry.data)?;
+            let (change, context) = Change::decode_etcd_conf_change(&entry.data)?;
             (EntryConfChangeV2, change.encode().into(), context.into())
         }
         Err(unknown) => return Err(format!("entry type {unknown}")),
@@ -79,7 +79,7 @@ pub(super) fn hard_state_to_raft(state: &peer::HardState) -> eraftpb::HardState 
 }
 
 /// Each message type of the `raft` crate, with its equivalent in `peer.proto`.
-const MESSAGE_TYPES: &[(eraftpb::MessageType, peer::MessageType)] = {
+const MESSAGE_TYPE_PAIRS: &[(eraftpb::MessageType, peer::MessageType)] = {
     use eraftpb::MessageType as Raft;
     use peer::MessageType as Ours;
     &[
@@ -106,7 +106,7 @@ const MESSAGE_TYPES: &[(eraftpb::MessageType, peer::MessageType)] = {
 };
 
 pub(super) fn message_from_raft(message: eraftpb::Message) -> peer::Message {
-    let kind = MESSAGE_TYPES.iter().find(|(theirs, _)| *theirs == message.msg_type);
+    let kind = MESSAGE_TYPE_PAIRS.iter().find(|(theirs, _)| *theirs == message.msg_type);
     let (_, kind) = kind.expect("the table names every kind of message");
     peer::Message {
         r#type: (*kind).into(),
@@ -129,7 +129,7 @@ pub(super) fn message_from_raft(message: eraftpb::Message) -> peer::Message {
 }
 
 /// Returns the `MsgPropose` with which the member `from` proposes entries.
-pub(super) fn proposal(from: MemberId, entries: Vec<Vec<u8>>) -> eraftpb::Message {
+pub(super) fn build_propose_message(from: MemberId, entries: Vec<Vec<u8>>) -> eraftpb::Message {
     let entry = |data: Vec<u8>| {
         assert!(!data.is_empty(), "an empty entry is raft's own");
         eraftpb::Entry { data: data.into(), ..eraftpb::Entry::default() }
@@ -173,7 +173,7 @@ pub(super) fn snapshot_to_raft(snapshot: peer::Snapshot) -> eraftpb::Snapshot {
 pub(super) fn message_to_raft(message: peer::Message) -> Result<eraftpb::Message, String> {
     let ours =
         peer::MessageType::try_from(message.r#type).map_err(|unknown| unknown.to_string())?;
-    let kind = MESSAGE_TYPES.iter().find(|(_, kind)| *kind == ours);
+    let kind = MESSAGE_TYPE_PAIRS.iter().find(|(_, kind)| *kind == ours);
     let (kind, _) = kind.ok_or_else(|| format!("{ours:?} is not a raft message"))?;
     if raft::raw_node::is_local_msg(*kind) {
         return Err(format!("{ours:?} does not come from a peer"));

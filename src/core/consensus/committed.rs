@@ -37,7 +37,9 @@ impl CommittedEntry {
             }
             EntryType::EntryConfChangeV2 => {
                 let change = match entry.context.split_first() {
-                    Some((&CONF_CHANGE_TAG, etcd)) => Change::from_etcd(etcd).map(|(it, _)| it),
+                    Some((&CONF_CHANGE_TAG, etcd)) => {
+                        Change::decode_etcd_conf_change(etcd).map(|(it, _)| it)
+                    }
                     _ => Change::decode(&entry.data),
                 };
                 let change = change.unwrap_or_else(|why| panic!("entry {index}: {why}"));

@@ -19,22 +19,22 @@ use super::appends::merge_appends;
 use super::change::Change;
 use super::committed::CommittedEntry;
 use super::departure::RemovedLeader;
-use super::durable_commit::DurableCommit;
+use super::durable_commit::CommitSyncPolicy;
 use super::fetch::FetchedEntries;
 use super::followers::{
-    Followers, is_sending_snapshot, is_stale_rejection, stale_snapshot_receivers,
+    FollowerHealth, is_sending_snapshot, is_stale_rejection, stale_snapshot_receivers,
 };
 use super::forks::ForkDetector;
 use super::log::Log;
-use super::logger::logger;
-use super::options::{APPEND_BYTES_MAX, Options};
-use super::retention::FlushPoints;
+use super::logger::raft_logger;
+use super::options::{APPEND_MESSAGE_BYTES_MAX, Options};
+use super::retention::StoreFlushPoints;
 use super::rows::Identity;
 use super::stalls::{StallLevel, StallPolicy};
-use super::stock_reads::{self, StockReads};
-use super::succession::{expedite_election, shorten_first_timeout, successor};
-use super::turn::{ReadReady, Role, Turn, parse_round};
-use super::write::{LogWrite, PersistedWrites, Restore, waits_for_disk};
+use super::stock_reads::{self, EtcdReadIndexPrefixer};
+use super::succession::{best_transfer_target, expedite_election, shorten_first_election_timeout};
+use super::turn::{ReadReady, Role, Turn, parse_read_index_context};
+use super::write::{LogWrite, PersistedWrites, SnapshotRestore, waits_for_disk};
 use super::{codec, fetched_store, follower_reads};
 use kat_proto::ids::{LogIndex, MemberId, Term};
 use kat_proto::kat::peer;
@@ -47,12 +47,12 @@ pub struct Core {
     node: RawNode<Log>,
     /// The member id and boot number (a count of restarts), which prefix each ReadIndex context.
     asker: (u64, u64),
-    stock_reads: StockReads,
+    stock_reads: EtcdReadIndexPrefixer,
     member: MemberId,
     /// The indexes that the store has reported as flushed, at which the log may be truncated.
-    durable: FlushPoints,
+    durable: StoreFlushPoints,
     /// The followers that still respond to this leader, and so still need its log.
-    followers: Followers,
+    followers: FollowerHealth,
     stalls: StallPolicy,
     fork: ForkDetector,
     cut: Option<(u64, u64)>,
@@ -65,7 +65,7 @@ pub struct Core {
     restored: LogIndex,
     /// A hard state whose commit index is not on disk yet. It is written with the next entries.
     unwritten: Option<HardState>,
-    durable_commit: DurableCommit,
+    durable_commit: CommitSyncPolicy,
     /// The numbers of the last `Ready` that was handed to the writer, and of the last one written.
     handed: u64,
     reported: u64,
@@ -93,15 +93,15 @@ impl Core {
     pub fn new(log: Log, options: &Options) -> Core {
         let Identity { member, .. } = log.identity();
         let asker = (member.0, log.boot());
-        let config = options.config(member);
-        let node = RawNode::new(&config, log, &logger()).expect("the configuration is legal");
+        let config = options.to_raft_config(member);
+        let node = RawNode::new(&config, log, &raft_logger()).expect("the configuration is legal");
         let mut core = Core {
             node,
             asker,
-            stock_reads: StockReads::default(),
+            stock_reads: EtcdReadIndexPrefixer::default(),
             member,
-            durable: FlushPoints::new(options.retention),
-            followers: Followers::default(),
+            durable: StoreFlushPoints::new(options.retention),
+            followers: FollowerHealth::default(),
             stalls: StallPolicy::default(),
             fork: ForkDetector::default(),
             cut: None,
@@ -109,7 +109,7 @@ impl Core {
             is_restoring: false,
             restored: LogIndex::default(),
             unwritten: None,
-            durable_commit: DurableCommit::default(),
+            durable_commit: CommitSyncPolicy::default(),
             handed: 0,
             reported: 0,
             term_written: (0, 0),
@@ -152,11 +152,11 @@ impl Core {
 
     /// Shortens the first election timeout of a member that has just started.
     pub fn advance_election(&mut self) {
-        shorten_first_timeout(&mut self.node.raft);
+        shorten_first_election_timeout(&mut self.node.raft);
     }
 
     /// Sets whether this member is healthy, slow or stuck. The next tick acts on that stall level.
-    pub(crate) fn set_condition(&mut self, condition: StallLevel) {
+    pub(crate) fn set_stall_level(&mut self, condition: StallLevel) {
         self.stalls.condition = condition;
     }
 
@@ -173,12 +173,12 @@ impl Core {
             // A sole voter would become leader at once, and raft then expects the log on disk.
             return;
         }
-        self.followers.before_tick(raft);
-        if self.stalls.before_tick(&mut self.node, &self.followers) {
+        self.followers.save_recent_activity(raft);
+        if self.stalls.handle_stall_before_tick(&mut self.node, &self.followers) {
             self.node.tick();
         }
         if let Some(departure) = &self.departure {
-            self.messages.extend(departure.messages(self.role()));
+            self.messages.extend(departure.commit_heartbeats(self.role()));
         }
     }
 
@@ -200,15 +200,16 @@ impl Core {
             tracing::debug!(from = message.from, "the sender is not a member");
             return;
         }
-        if !self.fork.admits(&self.node.raft, &message, &mut self.messages) {
+        if !self.fork.admits_message(&self.node.raft, &message, &mut self.messages) {
             return;
         }
         self.followers.on_message(&self.node.raft, &message);
         if let Some(departure) = &mut self.departure {
             departure.on_message(&message);
         }
-        self.messages.extend(fetched_store::acknowledge(&self.node.raft, &message));
-        if let Some(answer) = follower_reads::answer(&self.node.raft, &message) {
+        self.messages
+            .extend(fetched_store::maybe_acknowledge_fetched_store(&self.node.raft, &message));
+        if let Some(answer) = follower_reads::maybe_answer_read_index(&self.node.raft, &message) {
             return self.messages.push(answer);
         }
         if self.node.raft.state == StateRole::Leader {
@@ -226,7 +227,7 @@ impl Core {
     }
 
     /// Whether the leader lacks entries that this member has committed.
-    pub(crate) fn is_forked(&self) -> bool {
+    pub(crate) fn has_diverged_from_leader(&self) -> bool {
         self.fork.is_found
     }
 
@@ -282,7 +283,7 @@ impl Core {
 
     /// Hands raft the old log entries that the caller has read from disk for an earlier `Fetch`.
     pub fn on_fetched(&mut self, fetched: FetchedEntries) {
-        let context = self.node.mut_store().on_fetched(fetched);
+        let context = self.node.mut_store().cache_fetched_entries(fetched);
         self.node.on_entries_fetched(context);
     }
 
@@ -290,13 +291,14 @@ impl Core {
     /// uncommitted, or a leadership transfer is in progress.
     #[must_use]
     pub fn propose(&mut self, data: Vec<u8>) -> bool {
-        self.propose_all(vec![data])
+        self.propose_entries(vec![data])
     }
 
     /// Proposes entries in one message. Returns whether raft accepted them: all or none.
     #[must_use]
-    pub(crate) fn propose_all(&mut self, entries: Vec<Vec<u8>>) -> bool {
-        !entries.is_empty() && self.node.raft.step(codec::proposal(self.member, entries)).is_ok()
+    pub(crate) fn propose_entries(&mut self, entries: Vec<Vec<u8>>) -> bool {
+        !entries.is_empty()
+            && self.node.raft.step(codec::build_propose_message(self.member, entries)).is_ok()
     }
 
     /// Whether a membership change can be proposed: a leader is known and, if this member is the
@@ -316,7 +318,12 @@ impl Core {
 
     /// Proposes a membership change whose precondition was checked at log index `at`. A follower
     /// sends `at` to the leader in the field `index`, which raft ignores in a proposal.
-    pub(crate) fn propose_checked(&mut self, change: Change, data: Vec<u8>, at: LogIndex) -> bool {
+    pub(crate) fn propose_checked_change(
+        &mut self,
+        change: Change,
+        data: Vec<u8>,
+        at: LogIndex,
+    ) -> bool {
         let is_taken = self.propose_change(change, data);
         let is_forwarded = is_taken && !self.role().is_leader;
         if let Some(message) = self.node.raft.msgs.last_mut().filter(|_| is_forwarded) {
@@ -353,7 +360,7 @@ impl Core {
 
     /// Returns the best voter to transfer leadership to; `None` unless this member is the leader.
     pub fn successor(&self) -> Option<MemberId> {
-        successor(&self.node.raft, &self.followers)
+        best_transfer_target(&self.node.raft, &self.followers)
     }
 
     /// Whether a leadership transfer is in progress. raft drops proposals meanwhile.
@@ -375,7 +382,7 @@ impl Core {
     }
 
     /// Returns the data of the entries after `applied`; `None` if some have been truncated.
-    pub(crate) fn entries_after(&self, applied: LogIndex) -> Option<Vec<Bytes>> {
+    pub(crate) fn entry_data_after(&self, applied: LogIndex) -> Option<Vec<Bytes>> {
         let log = &self.node.raft.raft_log;
         let entries = log.entries(applied.0 + 1, None, GetEntriesContext::empty(false)).ok()?;
         Some(entries.into_iter().map(|entry| entry.data).collect())
@@ -447,10 +454,10 @@ impl Core {
         if index <= cut {
             return;
         }
-        self.durable.seed(index, cut, |earlier| self.node.store().term(earlier).ok());
+        self.durable.seed_initial_point(index, cut, |earlier| self.node.store().term(earlier).ok());
         // Read the term now, while the entry is in memory.
         let term = self.node.store().term(index).expect("what is applied is in the log");
-        self.durable.push((index, term), bytes);
+        self.durable.record_flush((index, term), bytes);
         let raft = &self.node.raft;
         let needed = (!self.is_only_member).then(|| self.followers.lowest_match_index(raft));
         let sends_store = is_sending_snapshot(raft);
@@ -477,14 +484,14 @@ impl Core {
 
     /// Returns this member's term, leader, commit index and last index.
     pub fn role(&self) -> Role {
-        Role::of(&self.node.raft)
+        Role::from_raft(&self.node.raft)
     }
 
     /// Takes raft's output since the last call: messages, log writes, committed entries and reads.
     pub fn turn(&mut self) -> Turn {
         let mut turn = Turn { messages: std::mem::take(&mut self.messages), ..Turn::default() };
         while self.node.has_ready() {
-            self.take_ready(&mut turn);
+            self.process_ready(&mut turn);
         }
         // After a restart without a quorum, the member applies entries up to this index.
         if !self.is_sole_voter()
@@ -492,7 +499,7 @@ impl Core {
         {
             turn.writes.push(LogWrite { hard_state: Some(hard_state), ..LogWrite::default() });
         }
-        let sync = self.durable_commit.sync_after(&turn.writes, &self.node.raft);
+        let sync = self.durable_commit.maybe_build_sync_write(&turn.writes, &self.node.raft);
         turn.writes.extend(sync);
         if let Some(cut) = self.cut.take() {
             turn.writes.push(LogWrite { cut: Some(cut), ..LogWrite::default() });
@@ -500,19 +507,19 @@ impl Core {
         if self.reported >= self.change_written {
             turn.committed = std::mem::take(&mut self.committed);
         }
-        turn.messages = merge_appends(turn.messages, APPEND_BYTES_MAX);
-        self.stalls.flag_heartbeat_responses(&mut turn.messages);
+        turn.messages = merge_appends(turn.messages, APPEND_MESSAGE_BYTES_MAX);
+        self.stalls.report_stall_in_heartbeats(&mut turn.messages);
         turn.fetches = self.node.mut_store().take_fetch_requests();
         turn
     }
 
-    fn take_ready(&mut self, turn: &mut Turn) {
+    fn process_ready(&mut self, turn: &mut Turn) {
         let mut ready = self.node.ready();
         let messages = ready.take_messages().into_iter().map(codec::message_from_raft);
         let messages = messages.map(stock_reads::strip_context_prefix);
         // An answer to an earlier boot may come late; its caller is gone.
         turn.reads.extend(ready.take_read_states().into_iter().filter_map(|state| {
-            let (asker, round) = parse_round(&state.request_ctx)?;
+            let (asker, round) = parse_read_index_context(&state.request_ctx)?;
             (asker == self.asker).then_some(ReadReady { round, index: LogIndex(state.index) })
         }));
         let mut changes_members = false;
@@ -526,7 +533,7 @@ impl Core {
         if changes_members {
             (write.sync, self.change_written) = (true, write.number);
         }
-        self.send_or_hold(messages, &mut write, turn);
+        self.send_or_hold_messages(messages, &mut write, turn);
         self.node.advance_append_async(ready);
         if write.sync || !write.messages.is_empty() {
             self.handed = write.number;
@@ -546,7 +553,7 @@ impl Core {
     /// membership change is not on disk yet. Otherwise a sole voter, which needs no votes, could
     /// lead the same term again after a crash, with other entries than its learners have; and a
     /// removed member could exit before the removal is durable here.
-    fn send_or_hold(
+    fn send_or_hold_messages(
         &mut self,
         messages: impl Iterator<Item = peer::Message>,
         write: &mut LogWrite,
@@ -567,11 +574,11 @@ impl Core {
     fn build_log_write(&mut self, ready: &mut Ready, turn: &mut Turn) -> LogWrite {
         let restore = self.restoring.take_if(|_| !ready.snapshot().is_empty()).map(|generation| {
             let metadata = ready.snapshot().get_metadata();
-            Restore { place: (metadata.index, metadata.term), generation }
+            SnapshotRestore { place: (metadata.index, metadata.term), generation }
         });
         let log = self.node.mut_store();
-        if let Some(Restore { place, .. }) = &restore {
-            log.restore(*place);
+        if let Some(SnapshotRestore { place, .. }) = &restore {
+            log.reset_to_snapshot(*place);
         }
         let hard_state = ready.hs().cloned();
         if let Some(hard_state) = &hard_state {

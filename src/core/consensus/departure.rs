@@ -34,7 +34,7 @@ impl RemovedLeader {
 
     /// Returns the heartbeats that send the commit index to the members which lack it. Returns none
     /// once `role`, this member's current raft state, has a new term or another leader.
-    pub(super) fn messages(&self, role: Role) -> Vec<Message> {
+    pub(super) fn commit_heartbeats(&self, role: Role) -> Vec<Message> {
         if role.term != self.term || role.leader.is_some() {
             return Vec::new();
         }

@@ -1,4 +1,4 @@
-//! [`DurableCommit`]: decides when the commit index is worth a sync of its own.
+//! [`CommitSyncPolicy`]: decides when the commit index is worth a sync of its own.
 //!
 //! Raft does not need a durable commit index, so no client waits for one. The commit index on disk
 //! matters to a member that restarts without a quorum:
@@ -19,14 +19,14 @@ const COMMIT_SYNC_IDLE_TICKS: u8 = 2;
 
 /// Decides when the raft commit index, which is normally written without fsync, gets its own fsync.
 #[derive(Default)]
-pub(super) struct DurableCommit {
+pub(super) struct CommitSyncPolicy {
     /// Ticks since a commit index was written without a sync; `None` if a sync has followed.
     unsynced_ticks: Option<u8>,
     /// The term in which this member was the leader at the last check; `None` if it was not.
     led: Option<u64>,
 }
 
-impl DurableCommit {
+impl CommitSyncPolicy {
     /// Counts one tick towards the sync of an unsynced commit index.
     pub(super) fn tick(&mut self) {
         self.unsynced_ticks = self.unsynced_ticks.map(|ticks| ticks.saturating_add(1));
@@ -34,7 +34,11 @@ impl DurableCommit {
 
     /// Returns an extra log write that fsyncs the commit index after `writes`, if the log has been
     /// idle, or this member has stepped down with entries that were never acknowledged.
-    pub(super) fn sync_after(&mut self, writes: &[LogWrite], raft: &Raft<Log>) -> Option<LogWrite> {
+    pub(super) fn maybe_build_sync_write(
+        &mut self,
+        writes: &[LogWrite],
+        raft: &Raft<Log>,
+    ) -> Option<LogWrite> {
         for write in writes {
             if write.sync {
                 self.unsynced_ticks = None;

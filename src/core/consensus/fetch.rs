@@ -10,14 +10,14 @@ use std::ops::ControlFlow;
 use raft::GetEntriesContext;
 use raft::eraftpb::Entry;
 
-use super::rows::{ENTRIES, decode_entry, entry_memory_bytes};
+use super::rows::{ENTRIES_FAMILY, decode_entry, entry_memory_bytes};
 use crate::engine::Engine;
 
 /// The size, in bytes, at which one disk read of old log entries for a lagging follower stops.
 const FETCH_BYTES_MAX: usize = 4 << 20;
 /// How many completed reads stay in memory: one or two for each follower that is catching up. A
 /// further read evicts the oldest, which is repeated if raft still needs its entries.
-const CACHED_READS_MAX: usize = 4;
+const CACHED_FETCHES_MAX: usize = 4;
 
 /// A request to read a range of log entries from disk.
 #[derive(Debug)]
@@ -31,12 +31,12 @@ pub struct Fetch {
 #[derive(Debug)]
 pub struct FetchedEntries {
     pub(super) context: GetEntriesContext,
-    run: EntryRun,
+    run: ConsecutiveEntries,
 }
 
 /// Consecutive log entries, starting at the index `first`.
 #[derive(Debug)]
-struct EntryRun {
+struct ConsecutiveEntries {
     first: u64,
     entries: Vec<Entry>,
 }
@@ -47,33 +47,43 @@ impl Fetch {
     pub fn read(self, engine: &dyn Engine) -> FetchedEntries {
         let Fetch { context, low, high } = self;
         let (mut entries, mut bytes) = (Vec::new(), 0);
-        engine.scan(ENTRIES, &low.to_be_bytes(), Some(&high.to_be_bytes()), &mut |key, value| {
-            let entry = decode_entry(key, value).unwrap_or_else(|why| panic!("raft log: {why}"));
-            if entry.index != low + entries.len() as u64 {
-                return ControlFlow::Break(());
-            }
-            bytes += entry_memory_bytes(&entry);
-            entries.push(entry);
-            if bytes < FETCH_BYTES_MAX { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-        });
-        FetchedEntries { context, run: EntryRun { first: low, entries } }
+        engine.scan(
+            ENTRIES_FAMILY,
+            &low.to_be_bytes(),
+            Some(&high.to_be_bytes()),
+            &mut |key, value| {
+                let entry =
+                    decode_entry(key, value).unwrap_or_else(|why| panic!("raft log: {why}"));
+                if entry.index != low + entries.len() as u64 {
+                    return ControlFlow::Break(());
+                }
+                bytes += entry_memory_bytes(&entry);
+                entries.push(entry);
+                if bytes < FETCH_BYTES_MAX {
+                    ControlFlow::Continue(())
+                } else {
+                    ControlFlow::Break(())
+                }
+            },
+        );
+        FetchedEntries { context, run: ConsecutiveEntries { first: low, entries } }
     }
 }
 
 /// The pending requests for old log entries, and a cache of the entries that were read.
 #[derive(Default)]
-pub(super) struct FetchCache {
-    runs: VecDeque<EntryRun>,
+pub(super) struct EntryFetchCache {
+    runs: VecDeque<ConsecutiveEntries>,
     wanted: Vec<Fetch>,
     /// The first log index of each disk read that is in progress.
     reading: Vec<u64>,
 }
 
-impl FetchCache {
+impl EntryFetchCache {
     /// Returns cached entries in `low..high`, up to `bytes_max` but at least one; `None` if they
     /// must be read from disk first.
     pub(super) fn get(&self, low: u64, high: u64, bytes_max: u64) -> Option<Vec<Entry>> {
-        let run = self.runs.iter().find(|run| run.holds(low))?;
+        let run = self.runs.iter().find(|run| run.contains_index(low))?;
         let skip = usize::try_from(low - run.first).expect("a run is in memory");
         let mut bytes = 0;
         let fits = |entry: &&Entry| {
@@ -85,7 +95,7 @@ impl FetchCache {
     }
 
     /// Requests the entries in `low..high`, unless a read from `low` is already in progress.
-    pub(super) fn request(&mut self, low: u64, high: u64, context: GetEntriesContext) {
+    pub(super) fn request_entries(&mut self, low: u64, high: u64, context: GetEntriesContext) {
         if !self.reading.contains(&low) {
             self.reading.push(low);
             self.wanted.push(Fetch { context, low, high });
@@ -105,7 +115,7 @@ impl FetchCache {
             self.reading.swap_remove(at);
             self.runs.push_back(run);
         }
-        if self.runs.len() > CACHED_READS_MAX {
+        if self.runs.len() > CACHED_FETCHES_MAX {
             self.runs.pop_front();
         }
         context
@@ -113,12 +123,12 @@ impl FetchCache {
 
     /// Drops the cache and all reads in progress, because log entries were replaced.
     pub(super) fn clear(&mut self) {
-        *self = FetchCache::default();
+        *self = EntryFetchCache::default();
     }
 }
 
-impl EntryRun {
-    fn holds(&self, index: u64) -> bool {
+impl ConsecutiveEntries {
+    fn contains_index(&self, index: u64) -> bool {
         index >= self.first && index < self.first + self.entries.len() as u64
     }
 }

@@ -13,7 +13,10 @@ use kat_proto::kat::peer::{Message, MessageType};
 ///
 /// The entry must be of the leader's term: it is then in the leader's log too, and so are all
 /// earlier entries (raft paper §5.3). The leader of a later term probes for the match by itself.
-pub(super) fn acknowledge(raft: &Raft<Log>, message: &Message) -> Option<Message> {
+pub(super) fn maybe_acknowledge_fetched_store(
+    raft: &Raft<Log>,
+    message: &Message,
+) -> Option<Message> {
     (message.r#type() == MessageType::MsgHeartbeat && message.term == raft.term).then_some(())?;
     let (log, &Message { from, term, commit, .. }) = (&raft.raft_log, message);
     let index = log.first_index() - 1;

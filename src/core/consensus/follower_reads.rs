@@ -9,15 +9,16 @@
 use raft::{Raft, StateRole};
 
 use super::log::Log;
-use super::turn::parse_round;
+use super::turn::parse_read_index_context;
 use kat_proto::kat::peer::{Message, MessageType};
 
 /// Returns the response to a follower's ReadIndex request, if this leader may answer without a
 /// round of heartbeats; `None` for any other message.
-pub(super) fn answer(raft: &Raft<Log>, request: &Message) -> Option<Message> {
+pub(super) fn maybe_answer_read_index(raft: &Raft<Log>, request: &Message) -> Option<Message> {
     let is_request = request.r#type() == MessageType::MsgReadIndex
         && request.term <= raft.term
-        && matches!(&request.entries[..], [entry] if parse_round(&entry.data).is_some());
+        && matches!(&request.entries[..],
+            [entry] if parse_read_index_context(&entry.data).is_some());
     // A membership change that is not applied yet may make the quorum larger.
     let is_settled = || {
         raft.state == StateRole::Leader && raft.commit_to_current_term() && !raft.has_pending_conf()

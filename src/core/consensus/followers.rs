@@ -1,4 +1,5 @@
-//! [`Followers`]: which members answer a raft leader, and how much of the log it keeps for them.
+//! [`FollowerHealth`]: which members answer a raft leader, and how much of the log it keeps for
+//! them.
 
 use raft::{Progress, ProgressState, Raft, StateRole, eraftpb};
 
@@ -8,7 +9,7 @@ use kat_proto::kat::peer::{Message, MessageType};
 
 /// A leader's view of which followers respond, are unreachable, or are slow.
 #[derive(Debug, Default)]
-pub(super) struct Followers {
+pub(super) struct FollowerHealth {
     /// The members that responded during the previous election timeout.
     answered: Vec<u64>,
     /// The members to which a message was lost, and that have sent nothing since.
@@ -17,7 +18,7 @@ pub(super) struct Followers {
     slow: Vec<u64>,
 }
 
-impl Followers {
+impl FollowerHealth {
     /// Marks a member as unreachable, because a message to it was lost.
     pub(super) fn on_unreachable(&mut self, raft: &Raft<Log>, member: u64) {
         self.unreachable.retain(|id| *id != member && raft.prs().get(*id).is_some());
@@ -46,14 +47,14 @@ impl Followers {
     }
 
     /// Whether a member has responded during the current or the previous election timeout.
-    pub(super) fn has_answered(&self, member: u64, progress: &Progress) -> bool {
+    pub(super) fn has_responded_recently(&self, member: u64, progress: &Progress) -> bool {
         progress.recent_active || self.answered.contains(&member)
     }
 
     /// Saves which members have responded, before a tick resets raft's `recent_active` flags. raft
     /// resets them once per election timeout, and a live member would then look dead until its next
     /// response.
-    pub(super) fn before_tick(&mut self, raft: &Raft<Log>) {
+    pub(super) fn save_recent_activity(&mut self, raft: &Raft<Log>) {
         if raft.state != StateRole::Leader {
             self.answered.clear();
             self.slow.clear();
@@ -71,7 +72,7 @@ impl Followers {
         }
         // raft puts a member into the probe state when messages to it are lost.
         let active = raft.prs().iter().filter(|(id, progress)| {
-            self.has_answered(**id, progress) || progress.state != ProgressState::Probe
+            self.has_responded_recently(**id, progress) || progress.state != ProgressState::Probe
         });
         let has = |progress: &Progress| progress.matched.max(progress.pending_snapshot);
         active.map(|(_, progress)| has(progress)).min().unwrap_or(u64::MAX)

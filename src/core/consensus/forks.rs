@@ -30,7 +30,7 @@ impl ForkDetector {
     ///
     /// # Panics
     /// Panics if the message proves that this member has lost committed entries.
-    pub(super) fn admits(
+    pub(super) fn admits_message(
         &mut self,
         raft: &Raft<Log>,
         message: &Message,
@@ -81,7 +81,8 @@ impl ForkDetector {
             MessageType::MsgAppend => {
                 let was_found = self.is_found;
                 let matches = || log.committed < index && log.match_term(index, message.log_term);
-                self.is_found = conflicts(raft, message).unwrap_or_else(|| was_found && !matches());
+                self.is_found = append_conflicts_with_commit(raft, message)
+                    .unwrap_or_else(|| was_found && !matches());
                 // Refuse only once, because the leader answers each response with an append.
                 out.extend((self.is_found && !was_found).then(refusal));
                 // raft rejects an append after the commit index, but would acknowledge an earlier
@@ -106,7 +107,7 @@ pub fn held_by_sender(message: &Message) -> u64 {
 
 /// Returns whether an append conflicts with this member's last committed entry; `None` if the
 /// append does not show that. Relies on terms never decreasing within a log.
-fn conflicts(raft: &Raft<Log>, append: &Message) -> Option<bool> {
+fn append_conflicts_with_commit(raft: &Raft<Log>, append: &Message) -> Option<bool> {
     let committed = Some(raft.raft_log.committed).filter(|it| append.index <= *it)?;
     let own = raft.raft_log.term(committed).ok().filter(|term| *term > 0)?;
     let entries = append.entries.iter().map(|entry| (entry.index, entry.term));

@@ -9,7 +9,7 @@
 use std::fmt;
 use std::ops::ControlFlow;
 
-use super::rows::{ENTRIES, META, decode_entry, encode_pair, read_pair};
+use super::rows::{ENTRIES_FAMILY, META_FAMILY, decode_entry, encode_u64_pair, read_meta_pair};
 use crate::engine::{Batch, Engine};
 use kat_proto::ids::LogIndex;
 
@@ -43,27 +43,31 @@ impl History {
 
     /// Reads the cluster's fingerprint from a raft log. Logs of earlier releases have none, and a
     /// new member's log has none until the leader contacts that member.
-    pub(crate) fn read(log: &dyn Engine) -> Option<History> {
-        let (revision, checksum) = read_pair(log, b"history").ok()?;
-        let (_, run) = read_pair(log, b"run").ok()?;
+    pub(crate) fn read_from_log(log: &dyn Engine) -> Option<History> {
+        let (revision, checksum) = read_meta_pair(log, b"history").ok()?;
+        let (_, run) = read_meta_pair(log, b"run").ok()?;
         Some(History { revision, checksum, run })
     }
 
     /// Writes the cluster's fingerprint into a raft log, and syncs the log. `start` is the index
     /// before the cluster's first entry, if this member knows that index.
-    pub(crate) fn write(self, log: &dyn Engine, start: Option<LogIndex>) {
+    pub(crate) fn write_to_log(self, log: &dyn Engine, start: Option<LogIndex>) {
         let mut batch = Batch::default();
-        batch.put(META, b"history", &encode_pair(self.revision, self.checksum));
-        batch.put(META, b"run", &encode_pair(start.map_or(0, |start| start.0), self.run));
+        batch.put(META_FAMILY, b"history", &encode_u64_pair(self.revision, self.checksum));
+        batch.put(
+            META_FAMILY,
+            b"run",
+            &encode_u64_pair(start.map_or(0, |start| start.0), self.run),
+        );
         log.write_synced(batch);
     }
 
     /// Computes the checksum of the cluster's first command, for [`History::run`]; `None` unless
     /// that command is applied and still in the log.
     pub(crate) fn first_command_checksum(log: &dyn Engine, applied: LogIndex) -> Option<u64> {
-        let (mut last, _) = read_pair(log, b"run").ok().filter(|(start, _)| *start > 0)?;
+        let (mut last, _) = read_meta_pair(log, b"run").ok().filter(|(start, _)| *start > 0)?;
         let mut run = None;
-        log.scan(ENTRIES, &(last + 1).to_be_bytes(), None, &mut |key, row| {
+        log.scan(ENTRIES_FAMILY, &(last + 1).to_be_bytes(), None, &mut |key, row| {
             let entry = decode_entry(key, row).ok();
             let Some(entry) = entry.filter(|it| it.index == last + 1 && it.index <= applied.0)
             else {
@@ -85,7 +89,7 @@ impl History {
 /// member, so that proposal ids never repeat.
 pub fn set_first_boot(log: &dyn Engine, boot: u64) {
     let mut batch = Batch::default();
-    batch.put(META, b"boot", &boot.to_be_bytes());
+    batch.put(META_FAMILY, b"boot", &boot.to_be_bytes());
     log.write_synced(batch);
 }
 

@@ -20,10 +20,10 @@ use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 use super::change::Change;
 use super::codec;
 use super::committed::CommittedEntry;
-use super::fetch::{Fetch, FetchCache, FetchedEntries};
+use super::fetch::{EntryFetchCache, Fetch, FetchedEntries};
 use super::rows::{
-    ENTRIES, Identity, META, RaftLogError, decode_entry, encode_pair, entry_memory_bytes,
-    read_boot, read_hard_state, read_pair,
+    ENTRIES_FAMILY, Identity, META_FAMILY, RaftLogError, decode_entry, encode_u64_pair,
+    entry_memory_bytes, read_boot_number, read_hard_state, read_meta_pair,
 };
 use crate::budget;
 use crate::engine::{Batch, Damage, Engine, Gap};
@@ -32,7 +32,7 @@ use kat_proto::kat::peer;
 
 /// The bytes of recent entries that stay in memory although they are on disk: enough for a follower
 /// that lags by a few seconds. Older entries are read from the engine.
-const TAIL_BYTES_MAX: usize = 4 << 20;
+const MEMORY_TAIL_BYTES_MAX: usize = 4 << 20;
 
 /// The raft log of one member.
 pub struct Log {
@@ -56,7 +56,7 @@ pub struct Log {
     applied: u64,
     /// Old entries that were read from disk for followers. It is a `RefCell` because raft reads
     /// through a shared reference.
-    fetches: RefCell<FetchCache>,
+    fetches: RefCell<EntryFetchCache>,
 }
 
 impl Log {
@@ -64,16 +64,20 @@ impl Log {
     pub fn create(engine: &dyn Engine, identity: Identity, index: LogIndex, term: Term) {
         let hard_state = peer::HardState { term: term.0, vote: 0, commit: index.0 };
         let mut batch = Batch::default();
-        batch.put(META, b"identity", &encode_pair(identity.cluster.0, identity.member.0));
-        batch.put(META, b"cut", &encode_pair(index.0, term.0));
-        batch.put(META, b"boot", &0u64.to_be_bytes());
-        batch.put(META, b"hard_state", &hard_state.encode_to_vec());
+        batch.put(
+            META_FAMILY,
+            b"identity",
+            &encode_u64_pair(identity.cluster.0, identity.member.0),
+        );
+        batch.put(META_FAMILY, b"cut", &encode_u64_pair(index.0, term.0));
+        batch.put(META_FAMILY, b"boot", &0u64.to_be_bytes());
+        batch.put(META_FAMILY, b"hard_state", &hard_state.encode_to_vec());
         engine.write_synced(batch);
     }
 
     /// Whether `engine` holds a raft log.
     pub fn exists(engine: &dyn Engine) -> bool {
-        engine.get(META, b"identity").is_some()
+        engine.get(META_FAMILY, b"identity").is_some()
     }
 
     /// Opens the log of a member whose store has applied all entries up to `applied`, and
@@ -87,24 +91,24 @@ impl Log {
         voters: &[MemberId],
         applied: LogIndex,
     ) -> Result<Log, RaftLogError> {
-        let mut log = Log::inspect(engine, applied, None)?;
+        let mut log = Log::open_read_only(engine, applied, None)?;
         log.set_members(voters, &[]);
-        log.resume().map_err(|why| RaftLogError(why.to_string()))?;
+        log.make_writable().map_err(|why| RaftLogError(why.to_string()))?;
         Ok(log)
     }
 
     /// Loads and checks the log like [`Log::open`], but writes nothing. `term` is the term of the
     /// entry at `applied`. If it is given, a log that has lost only applied entries is accepted,
     /// and begins after `applied`.
-    pub(crate) fn inspect(
+    pub(crate) fn open_read_only(
         engine: Arc<dyn Engine>,
         applied: LogIndex,
         term: Option<Term>,
     ) -> Result<Log, RaftLogError> {
-        let (cluster, member) = read_pair(&*engine, b"identity")?;
-        let cut = read_pair(&*engine, b"cut")?;
+        let (cluster, member) = read_meta_pair(&*engine, b"identity")?;
+        let cut = read_meta_pair(&*engine, b"cut")?;
         let hard_state = read_hard_state(&*engine)?;
-        let boot = read_boot(&*engine)? + 1;
+        let boot = read_boot_number(&*engine)? + 1;
         let mut log = Log {
             identity: Identity { cluster: ClusterId(cluster), member: MemberId(member) },
             boot,
@@ -123,10 +127,10 @@ impl Log {
             engine,
         };
         match log.engine.gap() {
-            Some(gap) => log.load_after(&gap, term)?,
-            None => log.load()?,
+            Some(gap) => log.load_entries_after_gap(&gap, term)?,
+            None => log.load_entries()?,
         }
-        log.check(applied)?;
+        log.check_index_bounds(applied)?;
         // Entries that were in the log at startup may leave the tail before they are applied.
         log.released = log.last.0;
         // The commit index is written lazily; what is applied was committed.
@@ -135,23 +139,31 @@ impl Log {
     }
 
     /// Makes a log that was opened read-only writable, and stores its incremented boot number.
-    pub(crate) fn resume(&self) -> Result<(), Damage> {
+    pub(crate) fn make_writable(&self) -> Result<(), Damage> {
         let mut batch = Batch::default();
-        batch.put(META, b"boot", &self.boot.to_be_bytes());
+        batch.put(META_FAMILY, b"boot", &self.boot.to_be_bytes());
         if self.engine.gap().is_some() {
-            batch.put(META, b"cut", &encode_pair(self.cut.0, self.cut.1));
-            batch.delete_range(ENTRIES, &0u64.to_be_bytes(), &(self.cut.0 + 1).to_be_bytes());
+            batch.put(META_FAMILY, b"cut", &encode_u64_pair(self.cut.0, self.cut.1));
+            batch.delete_range(
+                ENTRIES_FAMILY,
+                &0u64.to_be_bytes(),
+                &(self.cut.0 + 1).to_be_bytes(),
+            );
         }
         self.engine.resume(batch)
     }
 
     /// Loads a damaged log from the applied index on, skipping the unreadable `gap`. Fails if an
     /// unapplied entry is missing: the member may have acknowledged it, and must not vote.
-    fn load_after(&mut self, gap: &Gap, term: Option<Term>) -> Result<(), RaftLogError> {
+    fn load_entries_after_gap(
+        &mut self,
+        gap: &Gap,
+        term: Option<Term>,
+    ) -> Result<(), RaftLogError> {
         let (applied, last) = (self.applied, gap.last_key.max(self.cut.0));
         if let Some(term) = term.filter(|_| self.cut.0 <= applied) {
             (self.cut, self.last, self.persisted) = ((applied, term.0), (applied, term.0), applied);
-            if self.load().is_ok() && self.last.0 == last {
+            if self.load_entries().is_ok() && self.last.0 == last {
                 return Ok(());
             }
         }
@@ -161,10 +173,10 @@ impl Log {
         )))
     }
 
-    fn load(&mut self) -> Result<(), RaftLogError> {
+    fn load_entries(&mut self) -> Result<(), RaftLogError> {
         let mut failure = None;
         let engine = self.engine.clone();
-        engine.scan(ENTRIES, &(self.cut.0 + 1).to_be_bytes(), None, &mut |key, value| {
+        engine.scan(ENTRIES_FAMILY, &(self.cut.0 + 1).to_be_bytes(), None, &mut |key, value| {
             let expected = self.last.0 + 1;
             match decode_entry(key, value) {
                 Ok(entry) if entry.index == expected && entry.term < self.last.1 => {
@@ -172,7 +184,7 @@ impl Log {
                     let terms = format!("term {term} follows an entry of term {before}");
                     failure = Some(format!("entry {expected} of {terms}"));
                 }
-                Ok(entry) if entry.index == expected => self.push(entry),
+                Ok(entry) if entry.index == expected => self.push_to_tail(entry),
                 Ok(entry) => {
                     failure = Some(format!("entry {expected} is missing before {}", entry.index));
                 }
@@ -185,7 +197,7 @@ impl Log {
         failure.map_or(Ok(()), |why| Err(RaftLogError(why)))
     }
 
-    fn check(&self, applied: LogIndex) -> Result<(), RaftLogError> {
+    fn check_index_bounds(&self, applied: LogIndex) -> Result<(), RaftLogError> {
         let (commit, last) = (self.hard_state.commit, self.last.0);
         if applied.0 > last {
             return Err(RaftLogError(format!("it ends at {last}, but {applied} was applied")));
@@ -216,7 +228,7 @@ impl Log {
         let mut failure = None;
         if from < to {
             let (from, to) = (from.to_be_bytes(), to.to_be_bytes());
-            self.engine.scan(ENTRIES, &from, Some(&to), &mut |key, value| {
+            self.engine.scan(ENTRIES_FAMILY, &from, Some(&to), &mut |key, value| {
                 match decode_entry(key, value) {
                     Ok(entry) => visit(CommittedEntry::from_raft(entry)),
                     Err(why) => failure = Some(RaftLogError(format!("an entry to replay: {why}"))),
@@ -238,8 +250,8 @@ impl Log {
     /// The commit index on disk is only a lower bound: a power cut loses its last updates, and a
     /// follower learns of a commit after the client does. An upper bound is known only if this
     /// member recorded one when it stepped down as leader (`durable_commit.rs`).
-    pub(crate) fn commit_tail(&mut self) {
-        let last = match read_pair(&*self.engine, b"abandoned") {
+    pub(crate) fn commit_possibly_acknowledged(&mut self) {
+        let last = match read_meta_pair(&*self.engine, b"abandoned") {
             Ok((commit, term)) if term == self.last.1 => commit.min(self.last.0),
             _ => self.last.0,
         };
@@ -254,12 +266,16 @@ impl Log {
     /// Replaces the uncommitted entries with the membership `changes`, commits those without a
     /// quorum, and syncs the log. Each change is paired with its encoded command for the store.
     pub fn force(&mut self, changes: Vec<(Change, Vec<u8>)>) {
-        self.force_as(self.identity.member, changes);
+        self.force_changes_as_member(self.identity.member, changes);
     }
 
     /// Forces membership changes like [`Log::force`], and changes this member's id to `member` in
     /// the same write.
-    pub(crate) fn force_as(&mut self, member: MemberId, changes: Vec<(Change, Vec<u8>)>) {
+    pub(crate) fn force_changes_as_member(
+        &mut self,
+        member: MemberId,
+        changes: Vec<(Change, Vec<u8>)>,
+    ) {
         self.identity.member = member;
         // A new term keeps these entries apart from those that other members still write.
         self.hard_state.term += 1;
@@ -275,21 +291,21 @@ impl Log {
         };
         let entries: Vec<_> = (begin..).zip(changes).map(entry).collect();
         if begin <= self.last.0 {
-            self.truncate(begin);
+            self.truncate_suffix(begin);
         }
         self.append(&entries);
         self.hard_state.commit = self.last.0;
         let mut batch = Batch::default();
-        batch.delete_range(ENTRIES, &begin.to_be_bytes(), &u64::MAX.to_be_bytes());
+        batch.delete_range(ENTRIES_FAMILY, &begin.to_be_bytes(), &u64::MAX.to_be_bytes());
         let mut value = Vec::new();
         for entry in &entries {
             value.clear();
             codec::encode_entry(entry, &mut value);
-            batch.put(ENTRIES, &entry.index.to_be_bytes(), &value);
+            batch.put(ENTRIES_FAMILY, &entry.index.to_be_bytes(), &value);
         }
-        batch.put(META, b"identity", &encode_pair(self.identity.cluster.0, member.0));
+        batch.put(META_FAMILY, b"identity", &encode_u64_pair(self.identity.cluster.0, member.0));
         let row = codec::hard_state_from_raft(&self.hard_state);
-        batch.put(META, b"hard_state", &row.encode_to_vec());
+        batch.put(META_FAMILY, b"hard_state", &row.encode_to_vec());
         self.engine.write_synced(batch);
         self.persisted = self.last.0;
     }
@@ -344,7 +360,7 @@ impl Log {
     }
 
     /// Empties the log in memory, so that it continues after a snapshot's index and term.
-    pub(super) fn restore(&mut self, place: (u64, u64)) {
+    pub(super) fn reset_to_snapshot(&mut self, place: (u64, u64)) {
         self.cut = place;
         self.last = place;
         self.persisted = place.0;
@@ -361,7 +377,7 @@ impl Log {
     }
 
     /// Caches entries that were read from disk. Returns raft's context, which names the follower.
-    pub(super) fn on_fetched(&mut self, fetched: FetchedEntries) -> GetEntriesContext {
+    pub(super) fn cache_fetched_entries(&mut self, fetched: FetchedEntries) -> GetEntriesContext {
         self.fetches.get_mut().insert(fetched)
     }
 
@@ -371,17 +387,17 @@ impl Log {
         assert!(first.index > self.cut.0, "raft appended below the cut");
         let replaces = first.index <= self.last.0;
         if replaces {
-            self.truncate(first.index);
+            self.truncate_suffix(first.index);
             self.fetches.get_mut().clear();
         }
         for entry in entries {
             assert_eq!(entry.index, self.last.0 + 1, "raft appended with a gap");
-            self.push(entry.clone());
+            self.push_to_tail(entry.clone());
         }
         replaces
     }
 
-    fn truncate(&mut self, from: u64) {
+    fn truncate_suffix(&mut self, from: u64) {
         let before = self.term(from - 1).expect("the entry before a conflict is in the log");
         while self.tail.back().is_some_and(|entry| entry.index >= from) {
             let entry = self.tail.pop_back().expect("the tail has a last entry");
@@ -391,7 +407,7 @@ impl Log {
         self.persisted = self.persisted.min(from - 1);
     }
 
-    fn push(&mut self, entry: Entry) {
+    fn push_to_tail(&mut self, entry: Entry) {
         self.last = (entry.index, entry.term);
         self.appended_bytes += entry_memory_bytes(&entry) as u64;
         self.tail_bytes += entry_memory_bytes(&entry);
@@ -411,7 +427,8 @@ impl Log {
     }
 
     fn shrink_tail(&mut self) {
-        while self.tail_bytes > budget::scaled(TAIL_BYTES_MAX).max(TAIL_BYTES_MAX / 2) {
+        while self.tail_bytes > budget::scaled(MEMORY_TAIL_BYTES_MAX).max(MEMORY_TAIL_BYTES_MAX / 2)
+        {
             match self.tail.front() {
                 Some(entry) if entry.index <= self.persisted.min(self.released) => {
                     self.tail_bytes -= entry_memory_bytes(entry);
@@ -436,21 +453,21 @@ impl Log {
         self.cut
     }
 
-    fn read(&self, index: u64) -> Entry {
+    fn read_entry_from_disk(&self, index: u64) -> Entry {
         let key = index.to_be_bytes();
-        let value = self.engine.get(ENTRIES, &key);
+        let value = self.engine.get(ENTRIES_FAMILY, &key);
         let value = value.unwrap_or_else(|| panic!("raft log: entry {index} is missing on disk"));
         decode_entry(&key, &value).unwrap_or_else(|why| panic!("raft log: entry {index}: {why}"))
     }
 
-    fn tail_first(&self) -> u64 {
+    fn tail_first_index(&self) -> u64 {
         self.tail.front().map_or(self.last.0 + 1, |entry| entry.index)
     }
 
-    fn entry(&self, index: u64) -> Entry {
-        match index.checked_sub(self.tail_first()) {
+    fn entry_at(&self, index: u64) -> Entry {
+        match index.checked_sub(self.tail_first_index()) {
             Some(at) => self.tail[usize::try_from(at).expect("the tail is in memory")].clone(),
-            None => self.read(index),
+            None => self.read_entry_from_disk(index),
         }
     }
 }
@@ -474,18 +491,18 @@ impl Storage for Log {
         }
         assert!(high <= self.last.0 + 1, "raft asked for entries that it never wrote");
         let max = max_size.into().unwrap_or(u64::MAX);
-        let tail_first = self.tail_first();
+        let tail_first = self.tail_first_index();
         if low < tail_first && context.can_async() {
             let mut fetches = self.fetches.borrow_mut();
             return fetches.get(low, high, max).ok_or_else(|| {
-                fetches.request(low, high.min(tail_first), context);
+                fetches.request_entries(low, high.min(tail_first), context);
                 raft::Error::Store(StorageError::LogTemporarilyUnavailable)
             });
         }
         let mut bytes = 0u64;
         let mut entries = Vec::new();
         for index in low..high {
-            let entry = self.entry(index);
+            let entry = self.entry_at(index);
             bytes = bytes.saturating_add(entry_memory_bytes(&entry) as u64);
             if bytes > max && !entries.is_empty() {
                 break;
@@ -508,7 +525,7 @@ impl Storage for Log {
         if index > self.last.0 {
             return Err(raft::Error::Store(StorageError::Unavailable));
         }
-        Ok(self.entry(index).term)
+        Ok(self.entry_at(index).term)
     }
 
     fn first_index(&self) -> raft::Result<u64> {

@@ -5,9 +5,9 @@
 
 use slog::{Drain, Level, Logger, Never, OwnedKVList, Record, o};
 
-struct ToTracing;
+struct SlogToTracingDrain;
 
-impl Drain for ToTracing {
+impl Drain for SlogToTracingDrain {
     type Ok = ();
     type Err = Never;
 
@@ -25,6 +25,6 @@ impl Drain for ToTracing {
 }
 
 /// Returns a slog logger for raft that forwards to `tracing`.
-pub(super) fn logger() -> Logger {
-    Logger::root(ToTracing, o!())
+pub(super) fn raft_logger() -> Logger {
+    Logger::root(SlogToTracingDrain, o!())
 }

@@ -8,9 +8,9 @@
 //!   ticks, messages, proposals, reads        what the disk has done
 //!                  │                                   │
 //!                  ▼                                   ▼
-//!               Core ── turn ──▶ messages · LogWrite · Committed · ReadReady
+//!               Core ── turn ──▶ messages · LogWrite · CommittedEntry · ReadReady
 //!                  │                         │
-//!                 Log ◀── reads ──           └─▶ persist(engine) ─▶ Persisted
+//!                 Log ◀── reads ──           └─▶ persist(engine) ─▶ PersistedWrites
 //! ```
 //!
 //! - A message that depends on a write is sent only after [`persist`] has returned.
@@ -93,9 +93,9 @@ pub use self::history::{History, set_first_boot};
 pub use self::log::Log;
 pub use self::options::Options;
 pub(crate) use self::options::UNCOMMITTED_BYTES_MAX;
-pub(crate) use self::rebase::{check_log_without_store, rebase};
-pub(crate) use self::remains::replay_remains;
-pub(crate) use self::retention::CATCH_UP_BYTES_MAX;
+pub(crate) use self::rebase::{build_rebase_batch, check_log_without_store};
+pub(crate) use self::remains::replay_salvaged_entries;
+pub(crate) use self::retention::CATCH_UP_LOG_BYTES_MAX;
 pub use self::retention::Retention;
 pub use self::rows::GENERATION_ROW;
 pub use self::rows::{

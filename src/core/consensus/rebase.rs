@@ -19,8 +19,8 @@ use prost::Message as _;
 
 use super::log::Log;
 use super::rows::{
-    ENTRIES, GENERATION_ROW, META, RaftLogError, decode_entry, encode_pair, read_hard_state,
-    read_pair,
+    ENTRIES_FAMILY, GENERATION_ROW, META_FAMILY, RaftLogError, decode_entry, encode_u64_pair,
+    read_hard_state, read_meta_pair,
 };
 use crate::engine::{Batch, Engine};
 use kat_proto::ids::{LogIndex, Term};
@@ -28,19 +28,19 @@ use kat_proto::ids::{LogIndex, Term};
 /// Checks a raft log for damage without opening the store. Returns the index before the log's first
 /// entry.
 pub(crate) fn check_log_without_store(engine: &Arc<dyn Engine>) -> Result<LogIndex, RaftLogError> {
-    let cut = LogIndex(read_pair(&**engine, b"cut")?.0);
-    Log::inspect(Arc::clone(engine), cut, None).map(|_| cut)
+    let cut = LogIndex(read_meta_pair(&**engine, b"cut")?.0);
+    Log::open_read_only(Arc::clone(engine), cut, None).map(|_| cut)
 }
 
 /// Returns the write batch that makes a raft log continue from a store that was copied from another
 /// member. That store holds the entries up to `index` and `term`, and is in the numbered store
 /// directory `generation`.
-pub(crate) fn rebase(
+pub(crate) fn build_rebase_batch(
     engine: &dyn Engine,
     (LogIndex(index), Term(term)): (LogIndex, Term),
     generation: u64,
 ) -> Result<Batch, RaftLogError> {
-    let (cut, cut_term) = read_pair(engine, b"cut")?;
+    let (cut, cut_term) = read_meta_pair(engine, b"cut")?;
     let mut hard_state = read_hard_state(engine)?;
     if index < cut {
         return Err(RaftLogError(format!(
@@ -48,7 +48,7 @@ pub(crate) fn rebase(
         )));
     }
     let key = index.to_be_bytes();
-    let own_term = match engine.get(ENTRIES, &key) {
+    let own_term = match engine.get(ENTRIES_FAMILY, &key) {
         _ if index == cut => Some(cut_term),
         Some(row) => Some(decode_entry(&key, &row).map_err(RaftLogError)?.term),
         None => None,
@@ -58,15 +58,15 @@ pub(crate) fn rebase(
         if index <= hard_state.commit.max(cut) {
             return Err(RaftLogError(format!("its committed entry {index} is not of term {term}")));
         }
-        batch.delete_range(ENTRIES, &0u64.to_be_bytes(), &u64::MAX.to_be_bytes());
-        batch.put(META, b"cut", &encode_pair(index, term));
+        batch.delete_range(ENTRIES_FAMILY, &0u64.to_be_bytes(), &u64::MAX.to_be_bytes());
+        batch.put(META_FAMILY, b"cut", &encode_u64_pair(index, term));
     }
     if hard_state.term < term {
         (hard_state.term, hard_state.vote) = (term, 0);
     }
     hard_state.commit = hard_state.commit.max(index);
-    batch.put(META, b"hard_state", &hard_state.encode_to_vec());
-    batch.put(META, GENERATION_ROW, &generation.to_be_bytes());
+    batch.put(META_FAMILY, b"hard_state", &hard_state.encode_to_vec());
+    batch.put(META_FAMILY, GENERATION_ROW, &generation.to_be_bytes());
     Ok(batch)
 }
 
@@ -87,14 +87,16 @@ mod tests {
         let mut batch = Batch::default();
         for index in 11..=20_u64 {
             let entry = peer::Entry { index, term: 2, ..peer::Entry::default() };
-            batch.put(ENTRIES, &index.to_be_bytes(), &entry.encode_to_vec());
+            batch.put(ENTRIES_FAMILY, &index.to_be_bytes(), &entry.encode_to_vec());
         }
         let hard_state = peer::HardState { term: 3, vote: 7, commit: 15 };
-        batch.put(META, b"hard_state", &hard_state.encode_to_vec());
+        batch.put(META_FAMILY, b"hard_state", &hard_state.encode_to_vec());
         log.write_synced(batch);
-        log.write_synced(rebase(&*log, (LogIndex(index), Term(term)), 4).map_err(|why| why.0)?);
+        log.write_synced(
+            build_rebase_batch(&*log, (LogIndex(index), Term(term)), 4).map_err(|why| why.0)?,
+        );
         assert_eq!(generation(&*log).unwrap(), 4);
-        Log::inspect(log.clone(), LogIndex(index), Some(Term(term))).unwrap();
+        Log::open_read_only(log.clone(), LogIndex(index), Some(Term(term))).unwrap();
         let peer::HardState { term, vote, commit } = read_hard_state(&*log).unwrap();
         let (cut, last) = (check_log_without_store(&log).unwrap(), last_entry(&*log).unwrap().0);
         Ok([cut.0 + 1, last.0, term, vote, commit])

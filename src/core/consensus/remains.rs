@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 
 use super::committed::CommittedEntry;
-use super::rows::{ENTRIES, decode_entry, read_hard_state};
+use super::rows::{ENTRIES_FAMILY, decode_entry, read_hard_state};
 use crate::engine::Engine;
 use kat_proto::ids::LogIndex;
 
@@ -13,7 +13,7 @@ use kat_proto::ids::LogIndex;
 /// Stops at the salvaged commit index, because a lost write may have overwritten later entries. A
 /// sole voter continues past it: no leader overwrites its entries, and it writes its commit index
 /// lazily. `visit` returns whether the cluster has a sole voter after the visited entry.
-pub(crate) fn replay_remains(
+pub(crate) fn replay_salvaged_entries(
     writes: &dyn Engine,
     applied: LogIndex,
     mut is_sole_voter: bool,
@@ -21,7 +21,7 @@ pub(crate) fn replay_remains(
 ) {
     let commit = read_hard_state(writes).map_or(0, |state| state.commit);
     let mut next = applied.0 + 1;
-    writes.scan(ENTRIES, &next.to_be_bytes(), None, &mut |key, value| {
+    writes.scan(ENTRIES_FAMILY, &next.to_be_bytes(), None, &mut |key, value| {
         let entry = decode_entry(key, value).ok();
         let is_committed = is_sole_voter || next <= commit;
         let Some(entry) = entry.filter(|entry| entry.index == next && is_committed) else {
@@ -48,13 +48,13 @@ mod tests {
         let mut batch = Batch::default();
         for index in 1..=3_u64 {
             let entry = Entry { index, term: 1, ..Entry::default() };
-            batch.put(ENTRIES, &index.to_be_bytes(), &entry.encode_to_vec());
+            batch.put(ENTRIES_FAMILY, &index.to_be_bytes(), &entry.encode_to_vec());
         }
         writes.write(batch);
         for (is_sole_voter, expected) in [(false, &[][..]), (true, &[1, 2])] {
             let mut visited = Vec::new();
             // Entry 2 adds a voter.
-            replay_remains(&writes, LogIndex(0), is_sole_voter, &mut |entry| {
+            replay_salvaged_entries(&writes, LogIndex(0), is_sole_voter, &mut |entry| {
                 visited.push(entry.index.0);
                 entry.index.0 < 2
             });

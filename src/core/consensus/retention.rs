@@ -7,15 +7,15 @@ use std::collections::VecDeque;
 
 /// The maximum bytes of raft log entries that are kept for lagging members. A limit on the number
 /// of entries is not enough, because one entry may hold a megabyte.
-const RETAINED_BYTES_MAX: u64 = 256 << 20;
+const RETAINED_LOG_BYTES_MAX: u64 = 256 << 20;
 /// The maximum bytes of entries that are kept while a member receives a snapshot and then catches
 /// up. Without the entries after the snapshot, it would need another snapshot. The limit covers
 /// writes of 15 MB/s during a transfer of 100 GB at 50 MB/s.
-pub(crate) const CATCH_UP_BYTES_MAX: u64 = 32 << 30;
+pub(crate) const CATCH_UP_LOG_BYTES_MAX: u64 = 32 << 30;
 /// The entries kept for other members use at most the disk's free space divided by this number. A
 /// full disk would stop the log, whereas lagging members can get a snapshot. The engine may also
 /// keep a few files with truncated entries.
-const FREE_SPACE_DIVISOR: u64 = 4;
+const RETENTION_FREE_SPACE_DIVISOR: u64 = 4;
 /// The maximum number of store flushes whose log positions are remembered as truncation points.
 const FLUSH_POINTS_MAX: usize = 1024;
 
@@ -40,7 +40,7 @@ type LogPosition = (u64, u64);
 /// The log positions at which the store was flushed since the last truncation. The next truncation
 /// point is chosen among them.
 #[derive(Debug)]
-pub(super) struct FlushPoints {
+pub(super) struct StoreFlushPoints {
     retention: Retention,
     /// The flush positions in ascending order, each with the log's total appended bytes by then.
     places: VecDeque<(LogPosition, u64)>,
@@ -50,15 +50,20 @@ pub(super) struct FlushPoints {
     catches_up: bool,
 }
 
-impl FlushPoints {
-    pub(super) fn new(retention: Retention) -> FlushPoints {
-        FlushPoints { retention, places: VecDeque::new(), cut_bytes: 0, catches_up: false }
+impl StoreFlushPoints {
+    pub(super) fn new(retention: Retention) -> StoreFlushPoints {
+        StoreFlushPoints { retention, places: VecDeque::new(), cut_bytes: 0, catches_up: false }
     }
 
     /// Adds a truncation point `retention.entries` before `index`, if no flush is recorded yet and
     /// the point is after the current truncation index `cut`. A restart forgets all points, so a
     /// member that restarts often would otherwise never truncate its log.
-    pub(super) fn seed(&mut self, index: u64, cut: u64, term_of: impl FnOnce(u64) -> Option<u64>) {
+    pub(super) fn seed_initial_point(
+        &mut self,
+        index: u64,
+        cut: u64,
+        term_of: impl FnOnce(u64) -> Option<u64>,
+    ) {
         let earlier = index.saturating_sub(self.retention.entries.max(1));
         if self.places.is_empty()
             && earlier > cut
@@ -70,7 +75,7 @@ impl FlushPoints {
 
     /// Records that the store was flushed up to the entry `place`. `appended` is the total bytes
     /// ever appended to the log.
-    pub(super) fn push(&mut self, place: LogPosition, appended: u64) {
+    pub(super) fn record_flush(&mut self, place: LogPosition, appended: u64) {
         self.places.push_back((place, appended));
         if self.places.len() > FLUSH_POINTS_MAX {
             self.places.remove(1);
@@ -101,8 +106,9 @@ impl FlushPoints {
         let ((last, _), _) = *self.places.back()?;
         let is_behind = slowest.is_some_and(|slowest| slowest < last);
         self.catches_up = sends_store || (self.catches_up && is_behind);
-        let bytes_max = if self.catches_up { CATCH_UP_BYTES_MAX } else { RETAINED_BYTES_MAX };
-        let bytes_max = bytes_max.min(free / FREE_SPACE_DIVISOR);
+        let bytes_max =
+            if self.catches_up { CATCH_UP_LOG_BYTES_MAX } else { RETAINED_LOG_BYTES_MAX };
+        let bytes_max = bytes_max.min(free / RETENTION_FREE_SPACE_DIVISOR);
         // A position's byte count includes later entries, so the remainder may appear to be 0.
         let is_large = |bytes: u64| free == 0 || appended.saturating_sub(bytes) > bytes_max;
         let is_due =
@@ -130,10 +136,10 @@ mod tests {
     use super::*;
 
     /// Returns flush positions at `indexes`, for a log with `bytes` bytes per entry.
-    fn durable(indexes: &[u64], bytes: u64) -> FlushPoints {
-        let mut durable = FlushPoints::new(Retention { cut_after: 100, entries: 50 });
+    fn durable(indexes: &[u64], bytes: u64) -> StoreFlushPoints {
+        let mut durable = StoreFlushPoints::new(Retention { cut_after: 100, entries: 50 });
         for index in indexes {
-            durable.push((*index, 1), index * bytes);
+            durable.record_flush((*index, 1), index * bytes);
         }
         durable
     }
@@ -142,7 +148,7 @@ mod tests {
     fn a_log_without_free_space_is_cut_also_after_a_late_report() {
         let mut places = durable(&[], 1);
         for index in [10, 20, 20] {
-            places.push((index, 1), 20);
+            places.record_flush((index, 1), 20);
         }
         assert_eq!(places.take_truncation_point(1, Some(0), 20, false, 0), Some((20, 1)));
     }
@@ -152,7 +158,7 @@ mod tests {
         let mut places = durable(&[10, 20, 30], 1);
         assert_eq!(places.take_truncation_point(1, None, 30, false, u64::MAX), Some((20, 1)));
         assert_eq!(places.take_truncation_point(20, None, 30, false, u64::MAX), None);
-        places.push((40, 1), 40);
+        places.record_flush((40, 1), 40);
         assert_eq!(places.take_truncation_point(20, None, 40, false, u64::MAX), Some((30, 1)));
     }
 
@@ -164,7 +170,7 @@ mod tests {
             None,
             "it is short"
         );
-        places.push((140, 1), 140);
+        places.record_flush((140, 1), 140);
         assert_eq!(
             places.take_truncation_point(1, Some(30), 140, false, u64::MAX),
             Some((20, 1)),
@@ -200,18 +206,18 @@ mod tests {
             places.take_truncation_point(1, Some(100), 400 * MIB, true, u64::MAX),
             Some((100, 1))
         );
-        places.push((500, 1), 500 * MIB);
+        places.record_flush((500, 1), 500 * MIB);
         assert_eq!(
             places.take_truncation_point(100, Some(150), 500 * MIB, false, u64::MAX),
             None,
             "it needs the rest"
         );
-        places.push((600, 1), 600 * MIB);
+        places.record_flush((600, 1), 600 * MIB);
         assert_eq!(
             places.take_truncation_point(100, Some(600), 600 * MIB, false, u64::MAX),
             Some((500, 1))
         );
-        places.push((900, 1), 900 * MIB);
+        places.record_flush((900, 1), 900 * MIB);
         let cut = places.take_truncation_point(500, Some(510), 900 * MIB, false, u64::MAX);
         assert_eq!(cut, Some((600, 1)), "it falls behind anew");
     }
@@ -229,15 +235,15 @@ mod tests {
 
     #[test]
     fn what_the_log_had_at_the_start_counts_too() {
-        let mut places = FlushPoints::new(Retention::default());
-        places.push((200, 1), 200 * MIB);
-        places.push((210, 1), 201 * MIB);
+        let mut places = StoreFlushPoints::new(Retention::default());
+        places.record_flush((200, 1), 200 * MIB);
+        places.record_flush((210, 1), 201 * MIB);
         assert_eq!(places.take_truncation_point(1, Some(5), 201 * MIB, false, u64::MAX), None);
         assert_eq!(
             places.take_truncation_point(1, Some(5), 201 * MIB, false, 100 * MIB),
             Some((200, 1))
         );
-        places.push((220, 1), 202 * MIB);
+        places.record_flush((220, 1), 202 * MIB);
         assert_eq!(places.take_truncation_point(200, Some(5), 202 * MIB, false, 100 * MIB), None);
     }
 
@@ -247,8 +253,8 @@ mod tests {
             let mut cut = 1;
             for index in (10..2000).step_by(10) {
                 let mut places = durable(&[], 1);
-                places.seed(index, cut, |_| Some(1));
-                places.push((index, 1), index - cut);
+                places.seed_initial_point(index, cut, |_| Some(1));
+                places.record_flush((index, 1), index - cut);
                 let place =
                     places.take_truncation_point(cut, slowest, index - cut, false, u64::MAX);
                 cut = place.map_or(cut, |(index, _)| index);

@@ -27,8 +27,8 @@ use kat_proto::kat::peer;
 
 /// The column families of the log engine, in the order of their numbers.
 pub const FAMILIES: &[&str] = &["entries", "meta"];
-pub(super) const ENTRIES: Family = Family(0);
-pub(super) const META: Family = Family(1);
+pub(super) const ENTRIES_FAMILY: Family = Family(0);
+pub(super) const META_FAMILY: Family = Family(1);
 /// The key of the log's metadata row that names the store generation (a numbered store directory)
 /// in use.
 pub const GENERATION_ROW: &[u8] = b"state";
@@ -49,7 +49,7 @@ pub struct Identity {
 
 /// Reads the cluster id and member id from a log engine, if it has them.
 pub fn identity(engine: &dyn Engine) -> Option<Identity> {
-    let (cluster, member) = read_pair(engine, b"identity").ok()?;
+    let (cluster, member) = read_meta_pair(engine, b"identity").ok()?;
     Some(Identity { cluster: ClusterId(cluster), member: MemberId(member) })
 }
 
@@ -58,8 +58,8 @@ pub fn identity(engine: &dyn Engine) -> Option<Identity> {
 /// # Errors
 /// Fails if a row of the log is missing or cannot be read.
 pub fn last_entry(engine: &dyn Engine) -> Result<(LogIndex, Term), RaftLogError> {
-    let (cut, term) = read_pair(engine, b"cut")?;
-    let row = |index: u64| engine.get(ENTRIES, &index.to_be_bytes());
+    let (cut, term) = read_meta_pair(engine, b"cut")?;
+    let row = |index: u64| engine.get(ENTRIES_FAMILY, &index.to_be_bytes());
     // The entries have no holes, so a binary search finds the last one.
     let mut step = 1_u64;
     while row(cut + step).is_some() {
@@ -80,7 +80,7 @@ pub fn last_entry(engine: &dyn Engine) -> Result<(LogIndex, Term), RaftLogError>
 
 /// Returns the ids that the log's cluster had before a recovery gave it a new id.
 pub fn former_clusters(engine: &dyn Engine) -> Vec<ClusterId> {
-    let row = engine.get(META, b"former").unwrap_or_default();
+    let row = engine.get(META_FAMILY, b"former").unwrap_or_default();
     let (ids, _) = row.as_chunks::<8>();
     ids.iter().map(|id| ClusterId(u64::from_be_bytes(*id))).collect()
 }
@@ -91,12 +91,12 @@ pub fn former_clusters(engine: &dyn Engine) -> Vec<ClusterId> {
 /// Fails if the log's identity row is missing or cannot be read.
 pub fn rename_cluster(engine: &dyn Engine, cluster: ClusterId) -> Result<(), RaftLogError> {
     let Identity { cluster: former, member } =
-        identity(engine).ok_or_else(|| missing(b"identity"))?;
-    let mut ids = engine.get(META, b"former").unwrap_or_default().to_vec();
+        identity(engine).ok_or_else(|| missing_row_error(b"identity"))?;
+    let mut ids = engine.get(META_FAMILY, b"former").unwrap_or_default().to_vec();
     ids.extend_from_slice(&former.0.to_be_bytes());
     let mut batch = Batch::default();
-    batch.put(META, b"former", &ids);
-    batch.put(META, b"identity", &encode_pair(cluster.0, member.0));
+    batch.put(META_FAMILY, b"former", &ids);
+    batch.put(META_FAMILY, b"identity", &encode_u64_pair(cluster.0, member.0));
     engine.write_synced(batch);
     Ok(())
 }
@@ -108,15 +108,19 @@ pub(super) fn entry_memory_bytes(entry: &Entry) -> usize {
 }
 
 /// Encodes two numbers as a row value, 8 bytes big-endian each.
-pub(super) fn encode_pair(first: u64, second: u64) -> [u8; 16] {
+pub(super) fn encode_u64_pair(first: u64, second: u64) -> [u8; 16] {
     (u128::from(first) << 64 | u128::from(second)).to_be_bytes()
 }
 
 /// Reads the log's metadata row `key`, which holds two big-endian `u64`s.
-pub(super) fn read_pair(engine: &dyn Engine, key: &[u8]) -> Result<(u64, u64), RaftLogError> {
-    let row = engine.get(META, key).ok_or_else(|| missing(key))?;
+pub(super) fn read_meta_pair(engine: &dyn Engine, key: &[u8]) -> Result<(u64, u64), RaftLogError> {
+    let row = engine.get(META_FAMILY, key).ok_or_else(|| missing_row_error(key))?;
     let Ok(bytes) = <[u8; 16]>::try_from(row.as_ref()) else {
-        return Err(RaftLogError(format!("row {} has {} bytes, not 16", name(key), row.len())));
+        return Err(RaftLogError(format!(
+            "row {} has {} bytes, not 16",
+            row_key_text(key),
+            row.len()
+        )));
     };
     let (first, second) = bytes.split_at(8);
     let number = |half: &[u8]| u64::from_be_bytes(half.try_into().expect("half of 16 bytes is 8"));
@@ -125,8 +129,8 @@ pub(super) fn read_pair(engine: &dyn Engine, key: &[u8]) -> Result<(u64, u64), R
 
 /// Reads the boot number, a counter of the member's starts that increases each time the log is
 /// opened.
-pub(super) fn read_boot(engine: &dyn Engine) -> Result<u64, RaftLogError> {
-    read_number(engine, b"boot")?.ok_or_else(|| missing(b"boot"))
+pub(super) fn read_boot_number(engine: &dyn Engine) -> Result<u64, RaftLogError> {
+    read_meta_u64(engine, b"boot")?.ok_or_else(|| missing_row_error(b"boot"))
 }
 
 /// Reads from a raft log which store generation (a numbered store directory) belongs to that log.
@@ -134,27 +138,28 @@ pub(super) fn read_boot(engine: &dyn Engine) -> Result<u64, RaftLogError> {
 /// # Errors
 /// Fails if the row is malformed.
 pub fn generation(engine: &dyn Engine) -> Result<u64, RaftLogError> {
-    Ok(read_number(engine, GENERATION_ROW)?.unwrap_or(0))
+    Ok(read_meta_u64(engine, GENERATION_ROW)?.unwrap_or(0))
 }
 
-fn read_number(engine: &dyn Engine, key: &[u8]) -> Result<Option<u64>, RaftLogError> {
-    let Some(row) = engine.get(META, key) else { return Ok(None) };
+fn read_meta_u64(engine: &dyn Engine, key: &[u8]) -> Result<Option<u64>, RaftLogError> {
+    let Some(row) = engine.get(META_FAMILY, key) else { return Ok(None) };
     let bytes: Result<[u8; 8], _> = row.as_ref().try_into();
     let number = bytes.map(u64::from_be_bytes);
-    number.map(Some).map_err(|why| RaftLogError(format!("row {}: {why}", name(key))))
+    number.map(Some).map_err(|why| RaftLogError(format!("row {}: {why}", row_key_text(key))))
 }
 
 /// Reads raft's hard state (term, vote and commit index) from the log.
 pub(super) fn read_hard_state(engine: &dyn Engine) -> Result<peer::HardState, RaftLogError> {
-    let row = engine.get(META, b"hard_state").ok_or_else(|| missing(b"hard_state"))?;
+    let row =
+        engine.get(META_FAMILY, b"hard_state").ok_or_else(|| missing_row_error(b"hard_state"))?;
     peer::HardState::decode(row).map_err(|why| RaftLogError(format!("row hard_state: {why}")))
 }
 
-fn missing(key: &[u8]) -> RaftLogError {
-    RaftLogError(format!("row {} is missing", name(key)))
+fn missing_row_error(key: &[u8]) -> RaftLogError {
+    RaftLogError(format!("row {} is missing", row_key_text(key)))
 }
 
-fn name(key: &[u8]) -> String {
+fn row_key_text(key: &[u8]) -> String {
     String::from_utf8_lossy(key).into_owned()
 }
 

@@ -14,13 +14,13 @@
 
 use raft::{Raft, RawNode, StateRole};
 
-use super::followers::Followers;
+use super::followers::FollowerHealth;
 use super::log::Log;
 use super::succession::healthy_voters;
 use kat_proto::kat::peer::{Message, MessageType};
 
 /// Election timeouts by which a stuck member delays its campaign.
-const CAMPAIGN_DELAY_TIMEOUTS: usize = 3;
+const STUCK_CAMPAIGN_DELAY_TIMEOUTS: usize = 3;
 
 /// Whether a member is making progress with its work, as its watchdog measures it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,7 +50,11 @@ pub(super) struct StallPolicy {
 impl StallPolicy {
     /// Transfers leadership or delays a campaign if this member is stuck. Returns whether the
     /// caller should tick raft.
-    pub(super) fn before_tick(&mut self, node: &mut RawNode<Log>, followers: &Followers) -> bool {
+    pub(super) fn handle_stall_before_tick(
+        &mut self,
+        node: &mut RawNode<Log>,
+        followers: &FollowerHealth,
+    ) -> bool {
         if self.condition != StallLevel::Stuck {
             *self = StallPolicy { condition: self.condition, ..StallPolicy::default() };
             return true;
@@ -60,12 +64,12 @@ impl StallPolicy {
             return true;
         }
         (self.yielding, self.asked) = (0, None);
-        !self.delays_campaign(&mut node.raft)
+        !self.maybe_delay_campaign(&mut node.raft)
     }
 
-    fn yield_leadership(&mut self, node: &mut RawNode<Log>, followers: &Followers) {
+    fn yield_leadership(&mut self, node: &mut RawNode<Log>, followers: &FollowerHealth) {
         let well = healthy_voters(&node.raft, followers);
-        if well.len() <= voters(&node.raft) / 2 {
+        if well.len() <= voter_count(&node.raft) / 2 {
             return;
         }
         let timeout = node.raft.election_timeout();
@@ -79,11 +83,11 @@ impl StallPolicy {
         self.yielding += 1;
     }
 
-    fn delays_campaign(&mut self, raft: &mut Raft<Log>) -> bool {
+    fn maybe_delay_campaign(&mut self, raft: &mut Raft<Log>) -> bool {
         let due = raft.randomized_election_timeout();
         let delays = raft.election_elapsed + 1 >= due
-            && self.delayed < CAMPAIGN_DELAY_TIMEOUTS * raft.election_timeout()
-            && voters(raft) > 1;
+            && self.delayed < STUCK_CAMPAIGN_DELAY_TIMEOUTS * raft.election_timeout()
+            && voter_count(raft) > 1;
         if delays {
             // The timeout has passed, so this member votes for others.
             raft.election_elapsed = due;
@@ -93,7 +97,7 @@ impl StallPolicy {
     }
 
     /// Sets `reject` in outgoing heartbeat responses, to report a stall to the leader.
-    pub(super) fn flag_heartbeat_responses(&self, messages: &mut [Message]) {
+    pub(super) fn report_stall_in_heartbeats(&self, messages: &mut [Message]) {
         if self.condition != StallLevel::Well {
             for message in messages {
                 message.reject |= message.r#type() == MessageType::MsgHeartbeatResponse;
@@ -102,6 +106,6 @@ impl StallPolicy {
     }
 }
 
-fn voters(raft: &Raft<Log>) -> usize {
+fn voter_count(raft: &Raft<Log>) -> usize {
     raft.prs().conf().voters().ids().iter().count()
 }

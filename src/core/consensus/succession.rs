@@ -1,13 +1,13 @@
-//! Chooses the next leader for a leadership transfer ([`successor`]), and shortens the election
-//! timeout when the leader's process has exited ([`expedite_election`]) or a member starts
-//! ([`shorten_first_timeout`]).
+//! Chooses the next leader for a leadership transfer ([`best_transfer_target`]), and shortens the
+//! election timeout when the leader's process has exited ([`expedite_election`]) or a member starts
+//! ([`shorten_first_election_timeout`]).
 //!
 //! raft waits for an election timeout because a silent leader may only be slow. But when a process
 //! has exited, its operating system refuses connections at once.
 
 use raft::{Raft, StateRole};
 
-use super::followers::Followers;
+use super::followers::FollowerHealth;
 use super::log::Log;
 use kat_proto::ids::MemberId;
 
@@ -17,7 +17,7 @@ const LEADER_SILENCE_TICKS_MIN: usize = 2;
 
 /// Counts most of an election timeout as passed, for a member that has just started. If the
 /// cluster has a leader, the other voters refuse the pre-vote, and nothing changes.
-pub(super) fn shorten_first_timeout(raft: &mut Raft<Log>) {
+pub(super) fn shorten_first_election_timeout(raft: &mut Raft<Log>) {
     raft.election_elapsed = raft.election_timeout().saturating_sub(LEADER_SILENCE_TICKS_MIN);
 }
 
@@ -44,23 +44,26 @@ pub(super) fn expedite_election(raft: &mut Raft<Log>, gone: MemberId) -> bool {
 ///
 /// Reachability and health rank first, because a member that stopped a moment ago has also
 /// responded recently, and may have the whole log.
-pub(super) fn successor(raft: &Raft<Log>, followers: &Followers) -> Option<MemberId> {
+pub(super) fn best_transfer_target(
+    raft: &Raft<Log>,
+    followers: &FollowerHealth,
+) -> Option<MemberId> {
     if raft.state != StateRole::Leader {
         return None;
     }
-    answering_voters(raft, followers).pop().map(MemberId)
+    responsive_voters(raft, followers).pop().map(MemberId)
 }
 
 /// Returns the other voters that respond to this leader and are healthy, the best successor last.
-pub(super) fn healthy_voters(raft: &Raft<Log>, followers: &Followers) -> Vec<u64> {
-    answering_voters(raft, followers).into_iter().filter(|id| followers.is_healthy(*id)).collect()
+pub(super) fn healthy_voters(raft: &Raft<Log>, followers: &FollowerHealth) -> Vec<u64> {
+    responsive_voters(raft, followers).into_iter().filter(|id| followers.is_healthy(*id)).collect()
 }
 
 /// Returns the other voters that respond to this leader, the best successor last.
-fn answering_voters(raft: &Raft<Log>, followers: &Followers) -> Vec<u64> {
+fn responsive_voters(raft: &Raft<Log>, followers: &FollowerHealth) -> Vec<u64> {
     let voters = raft.prs().conf().voters();
     let able = raft.prs().iter().filter(|(id, progress)| {
-        **id != raft.id && voters.contains(**id) && followers.has_answered(**id, progress)
+        **id != raft.id && voters.contains(**id) && followers.has_responded_recently(**id, progress)
     });
     let mut able: Vec<_> = able.collect();
     able.sort_by_key(|(id, progress)| {

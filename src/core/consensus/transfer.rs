@@ -7,7 +7,8 @@ use prost::Message as _;
 use super::codec;
 use super::committed::CommittedEntry;
 use super::rows::{
-    ENTRIES, Identity, META, RaftLogError, decode_entry, encode_pair, read_hard_state,
+    ENTRIES_FAMILY, Identity, META_FAMILY, RaftLogError, decode_entry, encode_u64_pair,
+    read_hard_state,
 };
 use crate::engine::{Batch, Engine};
 use kat_proto::ids::{LogIndex, Term};
@@ -17,14 +18,14 @@ use kat_proto::kat::peer;
 const IMPORT_BATCH_BYTES: usize = 2 << 20;
 
 /// The key of the log row that forbids a rollback of this member from kat to etcd.
-const NO_WAY_BACK: &[u8] = b"no_way_back";
+const ETCD_ROLLBACK_FORBIDDEN_KEY: &[u8] = b"no_way_back";
 
 /// Returns the bytes that the store applies for a log entry: its data, or the command of its
 /// membership change.
 ///
 /// # Errors
 /// Fails if the entry is malformed, or has an unknown type.
-pub(crate) fn payload(entry: peer::Entry) -> Result<bytes::Bytes, String> {
+pub(crate) fn entry_data_for_store(entry: peer::Entry) -> Result<bytes::Bytes, String> {
     Ok(CommittedEntry::from_raft(codec::entry_to_raft(entry)?).data)
 }
 
@@ -33,7 +34,7 @@ pub(crate) fn payload(entry: peer::Entry) -> Result<bytes::Bytes, String> {
 ///
 /// # Errors
 /// Fails with the first error that `entries` yields. The engine then holds no log.
-pub(crate) fn import<E>(
+pub(crate) fn import_etcd_entries<E>(
     engine: &dyn Engine,
     identity: Identity,
     cut: (LogIndex, Term),
@@ -43,15 +44,15 @@ pub(crate) fn import<E>(
     let mut batch = Batch::default();
     for entry in entries {
         let entry = entry?;
-        batch.put(ENTRIES, &entry.index.to_be_bytes(), &entry.encode_to_vec());
+        batch.put(ENTRIES_FAMILY, &entry.index.to_be_bytes(), &entry.encode_to_vec());
         if batch.bytes() >= IMPORT_BATCH_BYTES {
             engine.write(std::mem::take(&mut batch));
         }
     }
-    batch.put(META, b"identity", &encode_pair(identity.cluster.0, identity.member.0));
-    batch.put(META, b"cut", &encode_pair(cut.0.0, cut.1.0));
-    batch.put(META, b"boot", &0u64.to_be_bytes());
-    batch.put(META, b"hard_state", &hard_state.encode_to_vec());
+    batch.put(META_FAMILY, b"identity", &encode_u64_pair(identity.cluster.0, identity.member.0));
+    batch.put(META_FAMILY, b"cut", &encode_u64_pair(cut.0.0, cut.1.0));
+    batch.put(META_FAMILY, b"boot", &0u64.to_be_bytes());
+    batch.put(META_FAMILY, b"hard_state", &hard_state.encode_to_vec());
     engine.write_synced(batch);
     Ok(())
 }
@@ -61,13 +62,13 @@ pub(crate) fn import<E>(
 ///
 /// # Errors
 /// Fails if `visit` fails, or a row is missing or cannot be read.
-pub(crate) fn export<E: From<RaftLogError>>(
+pub(crate) fn export_entries_for_etcd<E: From<RaftLogError>>(
     engine: &dyn Engine,
     after: LogIndex,
     mut visit: impl FnMut(peer::Entry) -> Result<(), E>,
 ) -> Result<peer::HardState, E> {
     let (mut last, mut outcome) = (after.0, Ok(()));
-    engine.scan(ENTRIES, &(last + 1).to_be_bytes(), None, &mut |key, row| {
+    engine.scan(ENTRIES_FAMILY, &(last + 1).to_be_bytes(), None, &mut |key, row| {
         last += 1;
         outcome = match decode_entry(key, row) {
             Ok(entry) if entry.index == last => visit(codec::entry_from_raft(&entry)),
@@ -87,13 +88,13 @@ pub(crate) fn export<E: From<RaftLogError>>(
 }
 
 /// Records durably in the raft log that this member may no longer be rolled back to etcd.
-pub(crate) fn close_way_back(engine: &dyn Engine) {
+pub(crate) fn forbid_etcd_rollback(engine: &dyn Engine) {
     let mut batch = Batch::default();
-    batch.put(META, NO_WAY_BACK, &[]);
+    batch.put(META_FAMILY, ETCD_ROLLBACK_FORBIDDEN_KEY, &[]);
     engine.write_synced(batch);
 }
 
-/// Whether [`close_way_back`] has forbidden a rollback of this member to etcd.
-pub(crate) fn is_way_back_closed(engine: &dyn Engine) -> bool {
-    engine.get(META, NO_WAY_BACK).is_some()
+/// Whether [`forbid_etcd_rollback`] has forbidden a rollback of this member to etcd.
+pub(crate) fn is_etcd_rollback_forbidden(engine: &dyn Engine) -> bool {
+    engine.get(META_FAMILY, ETCD_ROLLBACK_FORBIDDEN_KEY).is_some()
 }

@@ -21,7 +21,7 @@ pub struct ReadReady {
 
 /// Parses a ReadIndex context into `((member id, boot number), request id)`; `None` if the context
 /// is not in kat's format.
-pub(super) fn parse_round(context: &[u8]) -> Option<((u64, u64), u64)> {
+pub(super) fn parse_read_index_context(context: &[u8]) -> Option<((u64, u64), u64)> {
     let (words, rest) = context.as_chunks::<8>();
     if words.len() != 3 || !rest.is_empty() {
         return None;
@@ -75,7 +75,7 @@ pub struct Role {
 
 impl Role {
     /// Reads the current state of a raft node.
-    pub(super) fn of(raft: &Raft<Log>) -> Role {
+    pub(super) fn from_raft(raft: &Raft<Log>) -> Role {
         let is_leader = raft.state == StateRole::Leader;
         Role {
             term: Term(raft.term),

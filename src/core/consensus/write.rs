@@ -5,12 +5,14 @@ use prost::Message as _;
 use raft::eraftpb::{Entry, HardState};
 
 use super::codec;
-use super::rows::{ENTRIES, GENERATION_ROW, META, encode_pair, entry_memory_bytes};
+use super::rows::{
+    ENTRIES_FAMILY, GENERATION_ROW, META_FAMILY, encode_u64_pair, entry_memory_bytes,
+};
 use crate::engine::{Batch, Engine};
 use kat_proto::kat::peer;
 
 /// The memory, in bytes, of a queued log write and its acknowledgement, without its entries.
-const WRITE_OVERHEAD_BYTES: usize = 1 << 10;
+const LOG_WRITE_OVERHEAD_BYTES: usize = 1 << 10;
 
 /// The changes to the log on disk that one raft `Ready` requires.
 #[derive(Debug, Default)]
@@ -24,14 +26,14 @@ pub struct LogWrite {
     /// The final commit index of a term that this member has led, and that term.
     pub(super) abandoned: Option<(u64, u64)>,
     /// The snapshot that replaces the whole log in this write, if any.
-    pub(super) restore: Option<Restore>,
+    pub(super) restore: Option<SnapshotRestore>,
     pub(super) sync: bool,
     pub(super) messages: Vec<peer::Message>,
 }
 
 /// A snapshot that replaces the whole log.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Restore {
+pub(super) struct SnapshotRestore {
     /// The index and term of the last entry that the snapshot covers.
     pub(super) place: (u64, u64),
     /// The store generation (a numbered store directory) into which the snapshot was imported.
@@ -46,7 +48,7 @@ impl LogWrite {
 
     /// Returns the memory, in bytes, that this write uses while it is queued.
     pub fn weight(&self) -> usize {
-        self.bytes() + WRITE_OVERHEAD_BYTES
+        self.bytes() + LOG_WRITE_OVERHEAD_BYTES
     }
 }
 
@@ -77,28 +79,28 @@ pub fn persist(engine: &dyn Engine, writes: Vec<LogWrite>) -> PersistedWrites {
         persisted.synced |= write.sync;
         persisted.messages.extend(write.messages);
         hard_state = write.hard_state.or(hard_state);
-        if let Some(Restore { place, generation }) = write.restore {
+        if let Some(SnapshotRestore { place, generation }) = write.restore {
             // One batch, so that a crash leaves either the old log with the old store, or an empty
             // log with the new store.
-            batch.delete_range(ENTRIES, &0u64.to_be_bytes(), &u64::MAX.to_be_bytes());
-            batch.put(META, b"cut", &encode_pair(place.0, place.1));
-            batch.put(META, GENERATION_ROW, &generation.to_be_bytes());
+            batch.delete_range(ENTRIES_FAMILY, &0u64.to_be_bytes(), &u64::MAX.to_be_bytes());
+            batch.put(META_FAMILY, b"cut", &encode_u64_pair(place.0, place.1));
+            batch.put(META_FAMILY, GENERATION_ROW, &generation.to_be_bytes());
             persisted.is_restored = true;
             persisted.last = None;
         }
         if let (true, Some(first)) = (write.replaces, write.entries.first()) {
-            batch.delete_range(ENTRIES, &first.index.to_be_bytes(), &u64::MAX.to_be_bytes());
+            batch.delete_range(ENTRIES_FAMILY, &first.index.to_be_bytes(), &u64::MAX.to_be_bytes());
         }
         for entry in &write.entries {
             let key = entry.index.to_be_bytes();
-            batch.put_with(ENTRIES, &key, |value| codec::encode_entry(entry, value));
+            batch.put_with(ENTRIES_FAMILY, &key, |value| codec::encode_entry(entry, value));
             persisted.last = Some((entry.index, entry.term));
         }
         if let Some((commit, term)) = write.abandoned {
-            batch.put(META, b"abandoned", &encode_pair(commit, term));
+            batch.put(META_FAMILY, b"abandoned", &encode_u64_pair(commit, term));
         }
         if let Some((index, term)) = write.cut {
-            batch.put(META, b"cut", &encode_pair(index, term));
+            batch.put(META_FAMILY, b"cut", &encode_u64_pair(index, term));
             // After a crash, the log must not look for entries that were discarded.
             persisted.synced = true;
             cut = Some(index);
@@ -106,7 +108,7 @@ pub fn persist(engine: &dyn Engine, writes: Vec<LogWrite>) -> PersistedWrites {
     }
     if let Some(hard_state) = hard_state {
         let row = codec::hard_state_from_raft(&hard_state);
-        batch.put(META, b"hard_state", &row.encode_to_vec());
+        batch.put(META_FAMILY, b"hard_state", &row.encode_to_vec());
     }
     if persisted.synced {
         engine.write_synced(batch);
@@ -114,7 +116,7 @@ pub fn persist(engine: &dyn Engine, writes: Vec<LogWrite>) -> PersistedWrites {
         engine.write(batch);
     }
     if let Some(cut) = cut {
-        engine.discard(ENTRIES, &cut.to_be_bytes());
+        engine.discard(ENTRIES_FAMILY, &cut.to_be_bytes());
     }
     persisted
 }

@@ -21,11 +21,11 @@ pub enum Change<'a> {
 pub struct Batch {
     /// The keys, values and bounds of all changes, one after the other.
     pub(super) bytes: Vec<u8>,
-    steps: Vec<Step>,
+    steps: Vec<ChangeLocation>,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Kind {
+enum ChangeKind {
     Put,
     Delete,
     DeleteRange,
@@ -34,8 +34,8 @@ enum Kind {
 /// The location of one change in `Batch::bytes`. The change starts where the previous one ends. Its
 /// key or lower bound ends at offset `split`, its value or upper bound at `end`.
 #[derive(Clone, Copy, Debug)]
-struct Step {
-    kind: Kind,
+struct ChangeLocation {
+    kind: ChangeKind,
     family: Family,
     split: usize,
     end: usize,
@@ -51,7 +51,7 @@ impl Batch {
 
     /// Sets a key.
     pub fn put(&mut self, family: Family, key: &[u8], value: &[u8]) {
-        self.push(Kind::Put, family, key, value);
+        self.push_change(ChangeKind::Put, family, key, value);
     }
 
     /// Sets a key to the value that `write` appends to a buffer. Returns the value's length.
@@ -64,7 +64,12 @@ impl Batch {
         self.bytes.extend_from_slice(key);
         let split = self.bytes.len();
         write(&mut self.bytes);
-        self.steps.push(Step { kind: Kind::Put, family, split, end: self.bytes.len() });
+        self.steps.push(ChangeLocation {
+            kind: ChangeKind::Put,
+            family,
+            split,
+            end: self.bytes.len(),
+        });
         self.bytes.len() - split
     }
 
@@ -75,19 +80,19 @@ impl Batch {
 
     /// Deletes a key, if it exists.
     pub fn delete(&mut self, family: Family, key: &[u8]) {
-        self.push(Kind::Delete, family, key, &[]);
+        self.push_change(ChangeKind::Delete, family, key, &[]);
     }
 
     /// Removes all keys from `from` up to, not including, `to`.
     pub fn delete_range(&mut self, family: Family, from: &[u8], to: &[u8]) {
-        self.push(Kind::DeleteRange, family, from, to);
+        self.push_change(ChangeKind::DeleteRange, family, from, to);
     }
 
-    fn push(&mut self, kind: Kind, family: Family, first: &[u8], second: &[u8]) {
+    fn push_change(&mut self, kind: ChangeKind, family: Family, first: &[u8], second: &[u8]) {
         self.bytes.extend_from_slice(first);
         let split = self.bytes.len();
         self.bytes.extend_from_slice(second);
-        self.steps.push(Step { kind, family, split, end: self.bytes.len() });
+        self.steps.push(ChangeLocation { kind, family, split, end: self.bytes.len() });
     }
 
     /// Returns whether the batch has no changes.
@@ -113,9 +118,9 @@ impl Batch {
                 (&self.bytes[start..step.split], &self.bytes[step.split..step.end]);
             start = step.end;
             let change = match step.kind {
-                Kind::Put => Change::Put(first, second),
-                Kind::Delete => Change::Delete(first),
-                Kind::DeleteRange => Change::DeleteRange(first, second),
+                ChangeKind::Put => Change::Put(first, second),
+                ChangeKind::Delete => Change::Delete(first),
+                ChangeKind::DeleteRange => Change::DeleteRange(first, second),
             };
             (step.family, change)
         })

@@ -40,7 +40,7 @@ impl Directory {
     /// Opens a directory through the path `via`. `path` is its configured path, which messages show
     /// and `check` verifies.
     pub(super) fn open(path: &Path, via: &Path) -> io::Result<Directory> {
-        let descriptor = open(via)?;
+        let descriptor = open_descriptor(via)?;
         let stable = PathBuf::from(format!("/proc/self/fd/{}", descriptor.as_raw_fd()));
         let works = fs::metadata(&stable).is_ok_and(|found| is_same_inode(&found, &descriptor));
         let stable = if works { stable } else { path.to_owned() };
@@ -61,11 +61,11 @@ impl Directory {
 
     /// Recreates the directory at the path `via` if it was deleted. Fails if another program has
     /// created it first.
-    pub(super) fn recreate(&self, via: &Path) -> io::Result<()> {
+    pub(super) fn recreate_if_deleted(&self, via: &Path) -> io::Result<()> {
         let mut descriptor = self.descriptor.write();
         if self.is_deleted(&descriptor) {
             DirBuilder::new().mode(0o700).create(via)?;
-            dup3(open(via)?, &mut descriptor, DupFlags::CLOEXEC)?;
+            dup3(open_descriptor(via)?, &mut descriptor, DupFlags::CLOEXEC)?;
         }
         Ok(())
     }
@@ -83,7 +83,7 @@ impl Directory {
     }
 }
 
-fn open(path: &Path) -> io::Result<OwnedFd> {
+fn open_descriptor(path: &Path) -> io::Result<OwnedFd> {
     Ok(rustix::fs::open(path, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?)
 }
 

@@ -15,7 +15,7 @@ use super::pinned;
 
 thread_local! {
     /// Whether this thread is inside [`tolerate`].
-    static TOLERATES: Cell<bool> = const { Cell::new(false) };
+    static IS_INSIDE_TOLERATE: Cell<bool> = const { Cell::new(false) };
 }
 
 /// The latest panics with a cause, newest first, so that `Panic::of` can look up a cause by its
@@ -95,9 +95,9 @@ struct ToleratedPanic(Panic);
 /// # Errors
 /// Returns the failure if an engine fails during `read`.
 pub fn tolerate<T>(read: impl FnOnce() -> T) -> Result<T, Panic> {
-    let before = TOLERATES.replace(true);
+    let before = IS_INSIDE_TOLERATE.replace(true);
     let done = catch_unwind(AssertUnwindSafe(read));
-    TOLERATES.set(before);
+    IS_INSIDE_TOLERATE.set(before);
     done.map_err(|payload| match payload.downcast::<ToleratedPanic>() {
         Ok(failure) => failure.0,
         Err(other) => resume_unwind(other),
@@ -106,16 +106,16 @@ pub fn tolerate<T>(read: impl FnOnce() -> T) -> Result<T, Panic> {
 
 /// The first disk failure of a storage engine, recorded when it panics.
 #[derive(Default)]
-pub(super) struct Failure(OnceLock<Panic>);
+pub(super) struct FirstFailure(OnceLock<Panic>);
 
-impl Failure {
+impl FirstFailure {
     /// Derives the cause from the disk error `why`, records it and panics. The contents of a failed
     /// disk are unknown, so the member must stop; the next start replays the raft log. `is_damage`
     /// means that the error reports corrupt data.
-    pub(super) fn raise(&self, path: &Path, why: &dyn Display, is_damage: bool) -> ! {
+    pub(super) fn classify_and_panic(&self, path: &Path, why: &dyn Display, is_damage: bool) -> ! {
         // If the directory was replaced, the error says nothing about this engine's own files.
         if let Err(changed) = pinned::check(path) {
-            self.raise_as(Cause::DirectoryChanged.with(changed));
+            self.record_and_panic(Cause::DirectoryChanged.with(changed));
         }
         let why = why.to_string();
         // In the first two cases the disk is healthy, and a later restart can succeed.
@@ -130,12 +130,12 @@ impl Failure {
         } else {
             (Cause::Disk, "disk failure in")
         };
-        self.raise_as(cause.with(format!("{what} {}: {why}", path.display())))
+        self.record_and_panic(cause.with(format!("{what} {}: {why}", path.display())))
     }
 
     /// Records a failure whose cause is already known, and panics. Inside `tolerate`, only unwinds.
-    pub(super) fn raise_as(&self, panic: Panic) -> ! {
-        if TOLERATES.get() {
+    pub(super) fn record_and_panic(&self, panic: Panic) -> ! {
+        if IS_INSIDE_TOLERATE.get() {
             // This does not run the panic hook, which ends the process.
             resume_unwind(Box::new(ToleratedPanic(panic)));
         }
@@ -162,7 +162,8 @@ mod tests {
             ("IO error: While pread offset 0", false, Cause::Unreadable(path.to_owned())),
             ("While fsync: /spread/1.sst: Read-only file system", false, Cause::Disk),
         ] {
-            let raised = catch_unwind(|| Failure::default().raise(path, &why, is_damage));
+            let raised =
+                catch_unwind(|| FirstFailure::default().classify_and_panic(path, &why, is_damage));
             assert_eq!(Panic::of(&*raised.unwrap_err()).cause, cause);
         }
     }

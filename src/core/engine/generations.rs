@@ -13,7 +13,7 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 
 use super::pinned;
-use super::rocks_files::{CURRENT, restore_current};
+use super::rocks_files::{CURRENT_FILE, restore_current_file};
 use super::synced::sync_directory;
 use super::{Damage, Engine, Memory, Options, Rocks, free_bytes, saved};
 
@@ -21,7 +21,7 @@ use super::{Damage, Engine, Memory, Options, Rocks, free_bytes, saved};
 pub const SUPERSEDED: &str = "superseded";
 
 /// An upper bound on the bytes that RocksDB writes at startup before it deletes unfinished files.
-const OPENING_BYTES: u64 = 64 << 20;
+const STARTUP_WRITE_BYTES_MAX: u64 = 64 << 20;
 
 /// Returns the free space, in bytes, that is required to keep files of size `bytes` for the
 /// operator: enough for a snapshot and a backup, plus a margin.
@@ -119,7 +119,7 @@ impl RocksGenerations {
     #[doc(hidden)]
     pub fn open_copy(&self, generation: u64) -> Result<Arc<dyn Engine>, Damage> {
         // An error is ignored: `open` reports any damage that remains.
-        restore_current(&self.directory(generation)).ok();
+        restore_current_file(&self.directory(generation)).ok();
         self.open(generation)
     }
 
@@ -127,8 +127,8 @@ impl RocksGenerations {
     /// to replace it.
     fn needs_rescue_copy(&self, generation: u64) -> bool {
         let directory = self.directory(generation);
-        let verified = || Rocks::inspect(&directory, self.options)?.verify();
-        saved::path(&directory).exists() && verified().is_err()
+        let verified = || Rocks::open_read_only(&directory, self.options)?.verify_all_rows();
+        saved::rescue_copy_path(&directory).exists() && verified().is_err()
     }
 
     /// Returns the numbers of the store generations that have a directory, in ascending order.
@@ -137,7 +137,7 @@ impl RocksGenerations {
         let Ok(entries) = fs::read_dir(&self.parent) else { return Vec::new() };
         let number = |entry: fs::DirEntry| {
             let name = entry.file_name().into_string().ok()?;
-            match name.trim_end_matches(saved::SAVED_SUFFIX).strip_prefix(self.name)? {
+            match name.trim_end_matches(saved::RESCUE_COPY_SUFFIX).strip_prefix(self.name)? {
                 "" => Some(0),
                 later => later.strip_prefix('.')?.parse().ok(),
             }
@@ -155,7 +155,7 @@ impl RocksGenerations {
             opened.remove(&old);
             let directory = self.directory(old);
             let removed = saved::remove_directory(&directory);
-            if let Err(why) = removed.and_then(|()| saved::remove(&directory)) {
+            if let Err(why) = removed.and_then(|()| saved::remove_rescue_copy(&directory)) {
                 let directory = directory.display().to_string();
                 tracing::warn!(directory, %why, "an old store could not be removed");
             }
@@ -168,9 +168,12 @@ impl Generations for RocksGenerations {
         // The lock is held throughout, so that `retain` cannot remove a directory being opened.
         let mut opened = self.opened.lock();
         let directory = self.directory(generation);
-        let adopted =
-            if self.needs_rescue_copy(generation) { saved::adopt(&directory) } else { Ok(()) };
-        let cleared = adopted.and_then(|()| saved::remove(&directory));
+        let adopted = if self.needs_rescue_copy(generation) {
+            saved::restore_rescue_copy(&directory)
+        } else {
+            Ok(())
+        };
+        let cleared = adopted.and_then(|()| saved::remove_rescue_copy(&directory));
         cleared.map_err(|why| Damage::Io(format!("{}: {why}", directory.display())))?;
         let engine = Arc::new(Rocks::open(&directory, self.options)?);
         // The raft log will name the generation, so its directory must survive a power cut.
@@ -182,13 +185,14 @@ impl Generations for RocksGenerations {
 
     fn inspect(&self, generation: u64) -> Result<Arc<dyn Engine>, Damage> {
         let own = self.directory(generation);
-        let directory = if self.needs_rescue_copy(generation) { saved::path(&own) } else { own };
-        Ok(Arc::new(Rocks::inspect(&directory, self.options)?))
+        let directory =
+            if self.needs_rescue_copy(generation) { saved::rescue_copy_path(&own) } else { own };
+        Ok(Arc::new(Rocks::open_read_only(&directory, self.options)?))
     }
 
     fn exists(&self, generation: u64) -> bool {
         let directory = self.directory(generation);
-        directory.join(CURRENT).exists() || saved::path(&directory).exists()
+        directory.join(CURRENT_FILE).exists() || saved::rescue_copy_path(&directory).exists()
     }
 
     fn place(&self, generation: u64) -> String {
@@ -205,9 +209,11 @@ impl Generations for RocksGenerations {
 
     fn remove_unfinished(&self, generation: u64) {
         let directory = self.directory(generation);
-        if free_bytes(&directory) < OPENING_BYTES && !saved::path(&directory).exists() {
+        if free_bytes(&directory) < STARTUP_WRITE_BYTES_MAX
+            && !saved::rescue_copy_path(&directory).exists()
+        {
             // An error is ignored: `open` reports it later.
-            Rocks::remove_unlisted(&directory, self.options).ok();
+            Rocks::remove_orphan_sst_files(&directory, self.options).ok();
         }
     }
 

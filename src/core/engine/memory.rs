@@ -11,22 +11,22 @@ use bytes::Bytes;
 
 use super::{Batch, Change, Engine, Family, Frozen, Options, Visit};
 
-type Rows = Vec<BTreeMap<Vec<u8>, Bytes>>;
+type RowsByFamily = Vec<BTreeMap<Vec<u8>, Bytes>>;
 
 /// A storage engine that keeps its rows in memory and can simulate a power cut, for tests and the
 /// simulator.
 pub struct Memory {
     wal: bool,
-    inner: Mutex<Inner>,
+    inner: Mutex<MemoryState>,
     /// If set, `is_cold` is true, and each prefetch sends its number of keys to this channel.
     #[cfg(test)]
     pub(crate) prefetches: std::sync::OnceLock<std::sync::mpsc::SyncSender<usize>>,
 }
 
-struct Inner {
-    rows: Rows,
+struct MemoryState {
+    rows: RowsByFamily,
     /// The rows that survive a crash.
-    durable: Rows,
+    durable: RowsByFamily,
     /// The batches written since the last sync or flush, in order.
     unsynced: Vec<Batch>,
 }
@@ -34,8 +34,8 @@ struct Inner {
 impl Memory {
     /// Creates an empty engine.
     pub fn new(options: Options) -> Memory {
-        let rows: Rows = options.families.iter().map(|_| BTreeMap::new()).collect();
-        let inner = Inner { durable: rows.clone(), rows, unsynced: Vec::new() };
+        let rows: RowsByFamily = options.families.iter().map(|_| BTreeMap::new()).collect();
+        let inner = MemoryState { durable: rows.clone(), rows, unsynced: Vec::new() };
         Memory {
             wal: options.wal,
             inner: Mutex::new(inner),
@@ -59,12 +59,12 @@ impl Memory {
         inner.rows = inner.durable.clone();
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner> {
+    fn lock(&self) -> MutexGuard<'_, MemoryState> {
         self.inner.lock().expect("no engine method panics while it holds the lock")
     }
 }
 
-impl Inner {
+impl MemoryState {
     fn write_unsynced(&mut self, batch: Batch) {
         apply_batch(&mut self.rows, &batch);
         self.unsynced.push(batch);
@@ -77,7 +77,7 @@ impl Inner {
     }
 }
 
-fn apply_batch(rows: &mut Rows, batch: &Batch) {
+fn apply_batch(rows: &mut RowsByFamily, batch: &Batch) {
     for (family, change) in batch.changes() {
         let rows = &mut rows[usize::from(family.0)];
         match change {
@@ -113,7 +113,7 @@ impl Engine for Memory {
         // The rows are copied so that `visit` can call the engine without a deadlock.
         let rows: Vec<(Vec<u8>, Bytes)> = {
             let inner = self.lock();
-            let within = within(&inner.rows[usize::from(family.0)], from, to);
+            let within = rows_in_range(&inner.rows[usize::from(family.0)], from, to);
             within.map(|(key, value)| (key.clone(), value.clone())).collect()
         };
         for (key, value) in rows {
@@ -171,7 +171,7 @@ impl Engine for Memory {
 
 /// Copies `families` into memory. They must be the engine's first families, in order, and the
 /// engine must not be written meanwhile.
-pub(super) fn copy_of(engine: &dyn Engine, families: &[Family]) -> Box<dyn Frozen> {
+pub(super) fn copy_into_memory(engine: &dyn Engine, families: &[Family]) -> Box<dyn Frozen> {
     let rows = |family: &Family| {
         let mut rows = BTreeMap::new();
         engine.scan(*family, &[], None, &mut |key, value| {
@@ -184,7 +184,7 @@ pub(super) fn copy_of(engine: &dyn Engine, families: &[Family]) -> Box<dyn Froze
 }
 
 /// A point-in-time copy of all rows, in memory.
-struct FrozenCopy(Rows);
+struct FrozenCopy(RowsByFamily);
 
 impl Frozen for FrozenCopy {
     fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
@@ -192,7 +192,7 @@ impl Frozen for FrozenCopy {
     }
 
     fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) {
-        for (key, value) in within(&self.0[usize::from(family.0)], from, to) {
+        for (key, value) in rows_in_range(&self.0[usize::from(family.0)], from, to) {
             if visit(key, value) == ControlFlow::Break(()) {
                 return;
             }
@@ -200,7 +200,7 @@ impl Frozen for FrozenCopy {
     }
 }
 
-fn within<'a>(
+fn rows_in_range<'a>(
     rows: &'a BTreeMap<Vec<u8>, Bytes>,
     from: &[u8],
     to: Option<&[u8]>,

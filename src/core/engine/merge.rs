@@ -14,21 +14,21 @@
 use std::ops::Range;
 
 /// The minimum number of SST files in one merge.
-const RUN_TABLES_MIN: usize = 16;
+const MERGE_FILES_MIN: usize = 16;
 /// The maximum number of SST files in one merge. The flusher waits until they are deleted.
-const RUN_TABLES_MAX: usize = 2048;
+const MERGE_FILES_MAX: usize = 2048;
 /// The maximum total size, in bytes, of a run: the adjacent SST files that one merge combines.
-const RUN_BYTES_MAX: u64 = 16 << 20;
+const MERGE_RUN_BYTES_MAX: u64 = 16 << 20;
 
 /// The most bytes that one merge may rewrite: the run, and the tables it overlaps on other levels.
-const REWRITTEN_BYTES_MAX: u64 = 128 << 20;
+const MERGE_REWRITE_BYTES_MAX: u64 = 128 << 20;
 
 /// The free bytes that a merge must leave. RocksDB rejects all writes once a merge fills the disk.
-pub(super) const FREE_BYTES_MIN: u64 = 32 << 20;
+pub(super) const MERGE_FREE_BYTES_MIN: u64 = 32 << 20;
 
 /// The metadata of an SST file: one of RocksDB's files of sorted rows.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Table {
+pub(super) struct SstFile {
     pub(super) family: String,
     pub(super) level: i32,
     pub(super) first_key: Vec<u8>,
@@ -38,29 +38,32 @@ pub(super) struct Table {
 }
 
 /// Returns the next run of small, adjacent SST files to merge, if any. The run is described as one
-/// `Table` with the run's key range, whose `bytes` are the total that the merge rewrites.
-pub(super) fn next_run(mut tables: Vec<Table>) -> Option<Table> {
+/// `SstFile` with the run's key range, whose `bytes` are the total that the merge rewrites.
+pub(super) fn next_run_to_merge(mut tables: Vec<SstFile>) -> Option<SstFile> {
     tables.sort_by(|a, b| {
         (&a.family, a.level, &a.first_key).cmp(&(&b.family, b.level, &b.first_key))
     });
     tables.chunk_by(|a, b| a.family == b.family).find_map(|family| {
         let levels: Vec<_> = family.chunk_by(|a, b| a.level == b.level).collect();
         // RocksDB empties level 0 by itself.
-        levels.iter().filter(|level| level[0].level > 0).find_map(|level| run_in(level, &levels))
+        levels
+            .iter()
+            .filter(|level| level[0].level > 0)
+            .find_map(|level| find_run_in_level(level, &levels))
     })
 }
 
 /// Finds the first run of adjacent SST files in `level` that is cheap enough to merge. `levels` are
 /// all levels of the same column family.
-fn run_in(level: &[Table], levels: &[&[Table]]) -> Option<Table> {
+fn find_run_in_level(level: &[SstFile], levels: &[&[SstFile]]) -> Option<SstFile> {
     let sizes: Vec<_> = level.iter().map(|table| table.bytes).collect();
     let mut from = 0;
     loop {
-        let run = find_run(&sizes[from..])?;
+        let run = find_mergeable_run(&sizes[from..])?;
         let (first, last) = (&level[from + run.start], &level[from + run.end - 1]);
-        let bytes = rewritten_bytes(levels, &first.first_key, &last.last_key);
-        if bytes <= REWRITTEN_BYTES_MAX {
-            return Some(Table {
+        let bytes = estimate_rewritten_bytes(levels, &first.first_key, &last.last_key);
+        if bytes <= MERGE_REWRITE_BYTES_MAX {
+            return Some(SstFile {
                 family: first.family.clone(),
                 level: first.level,
                 first_key: first.first_key.clone(),
@@ -69,18 +72,22 @@ fn run_in(level: &[Table], levels: &[&[Table]]) -> Option<Table> {
                 deletions: 0,
             });
         }
-        from += run.start + run.len() / RUN_TABLES_MIN;
+        from += run.start + run.len() / MERGE_FILES_MIN;
     }
 }
 
 /// Returns an upper bound on the bytes that a merge of the key range rewrites. The merge goes from
 /// the first level to the last, and each table that it overlaps widens the range for lower levels.
-fn rewritten_bytes<'a>(levels: &[&'a [Table]], mut first: &'a [u8], mut last: &'a [u8]) -> u64 {
+fn estimate_rewritten_bytes<'a>(
+    levels: &[&'a [SstFile]],
+    mut first: &'a [u8],
+    mut last: &'a [u8],
+) -> u64 {
     let mut bytes = 0;
     for &level in levels {
         // The tables of level 0 overlap one another, so one may bring in all the others.
         let met = if level[0].level == 0 {
-            let meets = |it: &Table| *it.first_key <= *last && *first <= *it.last_key;
+            let meets = |it: &SstFile| *it.first_key <= *last && *first <= *it.last_key;
             if level.iter().any(meets) { level } else { &[] }
         } else {
             let rest = &level[level.partition_point(|it| *it.last_key < *first)..];
@@ -95,16 +102,16 @@ fn rewritten_bytes<'a>(levels: &[&'a [Table]], mut first: &'a [u8], mut last: &'
 }
 
 /// Returns the index range of the first mergeable run, given the sizes of adjacent tables.
-fn find_run(sizes: &[u64]) -> Option<Range<usize>> {
-    for start in 0..(sizes.len() + 1).saturating_sub(RUN_TABLES_MIN) {
+fn find_mergeable_run(sizes: &[u64]) -> Option<Range<usize>> {
+    for start in 0..(sizes.len() + 1).saturating_sub(MERGE_FILES_MIN) {
         let (mut count, mut bytes) = (0, 0);
-        for size in sizes[start..].iter().take(RUN_TABLES_MAX) {
-            if bytes + size > RUN_BYTES_MAX {
+        for size in sizes[start..].iter().take(MERGE_FILES_MAX) {
+            if bytes + size > MERGE_RUN_BYTES_MAX {
                 break;
             }
             (count, bytes) = (count + 1, bytes + size);
         }
-        if count >= RUN_TABLES_MIN && 2 * sizes[start] <= bytes {
+        if count >= MERGE_FILES_MIN && 2 * sizes[start] <= bytes {
             return Some(start..start + count);
         }
     }
@@ -124,7 +131,7 @@ mod tests {
             sizes.push(flush);
             // Earlier tables were already considered.
             let from = sizes.len().saturating_sub(64);
-            while let Some(run) = find_run(&sizes[from..]) {
+            while let Some(run) = find_mergeable_run(&sizes[from..]) {
                 let bytes = sizes.drain(from + run.start..from + run.end).sum();
                 sizes.insert(from + run.start, bytes);
                 rewritten += bytes;
@@ -154,7 +161,7 @@ mod tests {
     fn a_run_that_would_rewrite_a_large_store_is_passed_over() {
         let table = |level, first: u8, last: u8, bytes| {
             let (first_key, last_key) = (vec![first], vec![last]);
-            Table {
+            SstFile {
                 family: "revisions".to_owned(),
                 level,
                 first_key,
@@ -163,10 +170,10 @@ mod tests {
                 deletions: 0,
             }
         };
-        let next = |deletions: Table| {
+        let next = |deletions: SstFile| {
             let old = (0..50).map(|key| table(6, key, key, 64 << 20));
             let new = (100..120).map(|key| table(5, key, key, 1000));
-            let run = next_run(old.chain(new).chain([deletions]).collect());
+            let run = next_run_to_merge(old.chain(new).chain([deletions]).collect());
             run.map(|run| (run.first_key[0], run.last_key[0], run.bytes))
         };
         assert_eq!(next(table(5, 3, 99, 1000)), Some((100, 119, 20_000)));

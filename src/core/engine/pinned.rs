@@ -19,7 +19,7 @@ use rustix::fs::{AtFlags, CWD, StatxFlags, statvfs, statx};
 use super::directory::Directory;
 pub use super::directory::DirectoryChanged;
 
-static PINS: Mutex<Vec<Weak<Directory>>> = Mutex::new(Vec::new());
+static PINNED_DIRECTORIES: Mutex<Vec<Weak<Directory>>> = Mutex::new(Vec::new());
 
 /// Binds a path to the directory that it named when opened, until the last clone is dropped.
 pub type Pin = Arc<Directory>;
@@ -71,7 +71,7 @@ impl DirectoryBookmark {
         check(path)?;
         let pin = path.is_dir().then(|| pin(path)).transpose()?;
         let mut last = self.0.lock();
-        let now = DirectoryIdentity::of(path)?;
+        let now = DirectoryIdentity::of_path(path)?;
         let is_empty = || !fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_some());
         let follows = |last: DirectoryIdentity| {
             last == now || last.mount == now.mount && (last.inode.is_none() || is_empty())
@@ -85,7 +85,7 @@ impl DirectoryBookmark {
 }
 
 impl DirectoryIdentity {
-    fn of(path: &Path) -> io::Result<DirectoryIdentity> {
+    fn of_path(path: &Path) -> io::Result<DirectoryIdentity> {
         let existing = path.ancestors().find(|it| it.exists()).unwrap_or(Path::new("."));
         let found = fs::metadata(existing)?;
         // Bind mounts share a device. Linux reports the mount ID from 5.8 on.
@@ -100,11 +100,11 @@ impl DirectoryIdentity {
 /// that directory. Returns the current pin if there is one.
 pub fn pin(path: &Path) -> io::Result<Pin> {
     let via = inside(path)?;
-    if let Some(pin) = find(path).filter(|pin| pin.path == path) {
+    if let Some(pin) = find_enclosing_pin(path).filter(|pin| pin.path == path) {
         return Ok(pin);
     }
     let pin = Arc::new(Directory::open(path, &via)?);
-    let mut pins = PINS.lock();
+    let mut pins = PINNED_DIRECTORIES.lock();
     pins.retain(|pin| pin.strong_count() > 0);
     pins.push(Arc::downgrade(&pin));
     Ok(pin)
@@ -112,7 +112,7 @@ pub fn pin(path: &Path) -> io::Result<Pin> {
 
 /// Checks that the pinned directory above a path, if there is one, has not been replaced.
 pub fn check(path: &Path) -> Result<(), DirectoryChanged> {
-    find(path).map_or(Ok(()), |pin| pin.check())
+    find_enclosing_pin(path).map_or(Ok(()), |pin| pin.check())
 }
 
 /// Returns the path to use for creating, renaming or removing `path`. Below a pinned directory, the
@@ -128,7 +128,7 @@ pub fn resolve(path: &Path) -> io::Result<PinnedPath> {
 /// Returns the path to use for working inside `directory`. At or below a pinned directory, the
 /// result goes through the pinned directory's descriptor.
 pub fn inside(directory: &Path) -> io::Result<PinnedPath> {
-    let Some(pin) = find(directory) else {
+    let Some(pin) = find_enclosing_pin(directory) else {
         return Ok(PinnedPath { path: directory.to_owned(), pin: None });
     };
     pin.check()?;
@@ -138,9 +138,11 @@ pub fn inside(directory: &Path) -> io::Result<PinnedPath> {
 
 /// Creates a directory and its missing ancestors, with mode 0700.
 pub fn create_dir_all(path: &Path) -> io::Result<()> {
-    if let Some(deleted) = find(path).filter(|pin| pin.check().is_ok() && !pin.path.exists()) {
+    if let Some(deleted) =
+        find_enclosing_pin(path).filter(|pin| pin.check().is_ok() && !pin.path.exists())
+    {
         deleted.path.parent().map_or(Ok(()), create_dir_all)?;
-        deleted.recreate(&resolve(&deleted.path)?)?;
+        deleted.recreate_if_deleted(&resolve(&deleted.path)?)?;
     }
     DirBuilder::new().recursive(true).mode(0o700).create(&*inside(path)?)
 }
@@ -177,8 +179,8 @@ pub fn remove_dir_all(path: impl AsRef<Path>) -> io::Result<()> {
 }
 
 /// Returns the innermost pin at or above a path.
-fn find(path: &Path) -> Option<Pin> {
-    let pins: Vec<_> = PINS.lock().iter().filter_map(Weak::upgrade).collect();
+fn find_enclosing_pin(path: &Path) -> Option<Pin> {
+    let pins: Vec<_> = PINNED_DIRECTORIES.lock().iter().filter_map(Weak::upgrade).collect();
     let above = pins.into_iter().filter(|pin| path.starts_with(&pin.path));
     above.max_by_key(|pin| pin.path.components().count())
 }

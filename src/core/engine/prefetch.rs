@@ -14,10 +14,10 @@ use crate::budget;
 
 /// The duration above which a read may have waited for the disk.
 const SLOW_READ_THRESHOLD: Duration = Duration::from_micros(200);
-/// How long an engine counts as cold after a page cache miss. `CONFIRM_EVERY` is the minimum
+/// How long an engine counts as cold after a page cache miss. `MISS_CHECK_INTERVAL` is the minimum
 /// interval between two checks of whether a slow read was such a miss.
-const COLD_FOR: Duration = Duration::from_secs(1);
-const CONFIRM_EVERY: Duration = Duration::from_millis(50);
+const COLD_CACHE_PERIOD: Duration = Duration::from_secs(1);
+const MISS_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The bounds on one caller's concurrent prefetch reads. The reads queue after a compaction's
 /// writes, and an fsync of the raft log may queue after the reads.
 const PARALLEL_READS_MIN: usize = 8;
@@ -25,11 +25,11 @@ const PARALLEL_READS_MAX: usize = 32;
 /// The number of rows that justifies starting one more prefetch thread.
 const ROWS_PER_THREAD: usize = 8;
 /// The number of rows that are read first, as a sample. If all are cached, nothing is prefetched.
-const SAMPLE_ROWS: usize = 8;
+const PREFETCH_SAMPLE_ROWS: usize = 8;
 
 /// Tracks whether recent reads have missed the page cache and waited for the disk.
 #[derive(Default)]
-pub(super) struct CacheMisses {
+pub(super) struct CacheMissDetector {
     may_be_cold: AtomicBool,
     last: Mutex<MissHistory>,
 }
@@ -41,23 +41,23 @@ struct MissHistory {
     disk_bytes: Option<u64>,
 }
 
-impl CacheMisses {
+impl CacheMissDetector {
     pub(super) fn is_cold(&self) -> bool {
         self.may_be_cold.load(Ordering::Relaxed) && {
             let last = self.last.lock();
-            let is_cold = last.miss.is_some_and(|at| at.elapsed() < COLD_FOR);
+            let is_cold = last.miss.is_some_and(|at| at.elapsed() < COLD_CACHE_PERIOD);
             self.may_be_cold.store(is_cold, Ordering::Relaxed);
             is_cold
         }
     }
 
     /// Runs a read, and also returns whether it was slow.
-    pub(super) fn timed<T>(&self, read: impl FnOnce() -> T) -> (T, bool) {
+    pub(super) fn time_read<T>(&self, read: impl FnOnce() -> T) -> (T, bool) {
         let began = Instant::now();
         let (found, now) = (read(), Instant::now());
         let is_slow = SLOW_READ_THRESHOLD < now - began;
         if is_slow {
-            self.confirm(now, disk_read_bytes);
+            self.record_if_cache_miss(now, disk_read_bytes);
         }
         (found, is_slow)
     }
@@ -65,9 +65,9 @@ impl CacheMisses {
     /// Records a slow read as a cache miss if the process's count of bytes read from disk has
     /// changed, since a busy CPU also makes reads slow. Without that count, any slow read is a
     /// miss.
-    fn confirm(&self, now: Instant, disk_bytes: impl FnOnce() -> Option<u64>) {
+    fn record_if_cache_miss(&self, now: Instant, disk_bytes: impl FnOnce() -> Option<u64>) {
         let Some(mut last) = self.last.try_lock() else { return };
-        if last.check.is_none_or(|at| at + CONFIRM_EVERY <= now) {
+        if last.check.is_none_or(|at| at + MISS_CHECK_INTERVAL <= now) {
             let bytes = disk_bytes();
             if bytes.is_none() || last.disk_bytes.is_some() && last.disk_bytes != bytes {
                 last.miss = Some(now);
@@ -79,12 +79,13 @@ impl CacheMisses {
 
     /// Reads keys one by one until a read is slow, and then reads the rest in parallel.
     pub(super) fn prefetch(&self, keys: &[&[u8]], read: &(dyn Fn(&[u8]) + Sync)) {
-        let first = keys.iter().take(SAMPLE_ROWS).position(|key| self.timed(|| read(key)).1);
+        let first =
+            keys.iter().take(PREFETCH_SAMPLE_ROWS).position(|key| self.time_read(|| read(key)).1);
         let Some(rest) = first.map(|at| &keys[at + 1..]) else { return };
         let next = AtomicUsize::new(0);
         let work = || {
             while let Some(key) = rest.get(next.fetch_add(1, Ordering::Relaxed)) {
-                self.timed(|| read(key));
+                self.time_read(|| read(key));
             }
         };
         let readers = (rest.len() / ROWS_PER_THREAD)
@@ -115,12 +116,13 @@ mod tests {
     #[test]
     fn a_slow_read_is_a_miss_only_if_the_disk_was_read() {
         let is_cold = |first: Instant, bytes: [Option<u64>; 2]| {
-            let misses = CacheMisses::default();
-            misses.confirm(first, || bytes[0]);
-            misses.confirm(first + CONFIRM_EVERY, || bytes[1]);
+            let misses = CacheMissDetector::default();
+            misses.record_if_cache_miss(first, || bytes[0]);
+            misses.record_if_cache_miss(first + MISS_CHECK_INTERVAL, || bytes[1]);
             misses.is_cold()
         };
-        let (recent, old) = (Instant::now() + 3600 * COLD_FOR, Instant::now() - 2 * COLD_FOR);
+        let (recent, old) =
+            (Instant::now() + 3600 * COLD_CACHE_PERIOD, Instant::now() - 2 * COLD_CACHE_PERIOD);
         assert!(is_cold(recent, [Some(1), Some(2)]) && is_cold(recent, [None, None]));
         assert!(!is_cold(recent, [Some(1), Some(1)]) && !is_cold(old, [Some(1), Some(2)]));
     }
@@ -130,7 +132,7 @@ mod tests {
         let (together, reads) = (Barrier::new(PARALLEL_READS_MAX), AtomicUsize::new(0));
         let mut keys = [&b"other"[..]; 1 + ROWS_PER_THREAD * PARALLEL_READS_MAX];
         keys[0] = b"slow";
-        CacheMisses::default().prefetch(&keys, &|key| {
+        CacheMissDetector::default().prefetch(&keys, &|key| {
             let began = Instant::now();
             while key == b"slow" && began.elapsed() <= SLOW_READ_THRESHOLD {}
             if key == b"other" {

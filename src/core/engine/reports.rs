@@ -35,7 +35,7 @@ pub fn engine_failure(why: &Damage) -> Report {
         Damage::Io(text) if text.ends_with(&Damage::Locked(String::new()).to_string()) => {
             Kind::LOCKED.report(text, "stop the process that uses it")
         }
-        Damage::Io(text) if is_full(text) => {
+        Damage::Io(text) if is_disk_full_error(text) => {
             let fix = "free space on that file system; nothing was overwritten";
             Kind::NO_SPACE.report("the store's disk is full", fix).because(text)
         }
@@ -64,7 +64,7 @@ impl From<&DirectoryChanged> for Report {
 }
 
 /// Returns whether an error message means that the disk is full or the quota is exceeded.
-fn is_full(text: &str) -> bool {
+fn is_disk_full_error(text: &str) -> bool {
     text.contains("No space left") || text.contains("Disk quota exceeded")
 }
 

@@ -18,36 +18,36 @@ use std::sync::atomic::Ordering;
 
 use rocksdb::{BottommostLevelCompaction, CompactOptions, LiveFile, WaitForCompactOptions};
 
-use super::headroom::Headroom;
-use super::merge::{self, Table};
-use super::rocks_options::{LEVEL_BYTES, state_memtable_bytes};
+use super::headroom::DiskReservation;
+use super::merge::{self, SstFile};
+use super::rocks_options::{BASE_LEVEL_BYTES, state_memtable_bytes};
 use super::{Engine as _, Family, Rocks, SpanRoom};
 
 /// An upper bound on the bytes of one RocksDB compaction, also with tables of earlier releases.
 const COMPACTION_BYTES_MAX: u64 = 2 << 30;
 /// The disk space, in bytes, that is left for client writes during an automatic compaction.
-const MARGIN_BYTES: u64 = 256 << 20;
+const CLIENT_WRITE_MARGIN_BYTES: u64 = 256 << 20;
 /// The free bytes below which reclaiming space is urgent. A node needs about this much free space
 /// to accept writes again.
-const NEARLY_FULL_BYTES: u64 = 128 << 20;
+const LOW_DISK_SPACE_BYTES: u64 = 128 << 20;
 /// The minimum bytes of deleted rows that make reclaiming urgent. Without a purge, overwritten rows
 /// grow the tables by less.
-const URGENT_BYTES_MIN: u64 = 1 << 20;
+const URGENT_RECLAIM_BYTES_MIN: u64 = 1 << 20;
 /// RocksDB's defaults: the target size of an SST file, the number of level-0 files that triggers a
 /// compaction, and the number of the last level.
-const TABLE_BYTES: u64 = 64 << 20;
+const DEFAULT_SST_FILE_BYTES: u64 = 64 << 20;
 const LEVEL0_COMPACTION_TRIGGER: usize = 4;
 const LAST_LEVEL: i32 = 6;
 /// The most manual compactions between two flushes. Truncating the raft log waits for the flush.
-const STEPS_MAX: usize = 64;
+const MANUAL_COMPACTIONS_MAX: usize = 64;
 /// The longest wait for RocksDB to delete the input files of a manual compaction, in microseconds.
 /// The wait is limited because another, long compaction may have begun meanwhile.
-const CLEANUP_MICROS_MAX: u64 = 2_000_000;
+const COMPACTION_WAIT_MICROS_MAX: u64 = 2_000_000;
 /// An upper bound on the size of one tombstone in an SST file, in bytes.
 const TOMBSTONE_BYTES_MAX: u64 = 32;
 
 /// The first and the last key of a range.
-type Span<'a> = (&'a [u8], &'a [u8]);
+type KeySpan<'a> = (&'a [u8], &'a [u8]);
 
 /// The state that manual compactions keep between two calls of [`Rocks::reclaim_space`].
 #[derive(Default)]
@@ -55,8 +55,8 @@ pub(super) struct ManualCompactions {
     pub(super) compactions: CompactionMode,
     /// The SST files whose compaction did not fit on the disk. They are retried after all other
     /// files.
-    unfit: BTreeSet<Table>,
-    headroom: Headroom,
+    unfit: BTreeSet<SstFile>,
+    headroom: DiskReservation,
 }
 
 /// Whether RocksDB's automatic compactions are on.
@@ -73,36 +73,41 @@ pub(super) enum CompactionMode {
 impl CompactionMode {
     /// Returns the mode in which to open a store with `free` bytes of disk space. By default,
     /// RocksDB would begin to compact at once.
-    pub(super) fn at_start(free: u64) -> CompactionMode {
-        match CompactionMode::of(free, u64::MAX) {
+    pub(super) fn for_startup(free: u64) -> CompactionMode {
+        match CompactionMode::for_free_space(free, u64::MAX) {
             CompactionMode::Automatic => CompactionMode::Automatic,
             _ => CompactionMode::Suspended,
         }
     }
 
-    fn of(free: u64, table_bytes: u64) -> CompactionMode {
-        if table_bytes.min(COMPACTION_BYTES_MAX) + MARGIN_BYTES <= free {
+    fn for_free_space(free: u64, table_bytes: u64) -> CompactionMode {
+        if table_bytes.min(COMPACTION_BYTES_MAX) + CLIENT_WRITE_MARGIN_BYTES <= free {
             return CompactionMode::Automatic;
         }
-        CompactionMode::InSteps((free / 32).next_power_of_two().clamp(256 << 10, TABLE_BYTES))
+        CompactionMode::InSteps(
+            (free / 32).next_power_of_two().clamp(256 << 10, DEFAULT_SST_FILE_BYTES),
+        )
     }
 }
 
 impl Rocks {
     /// Switches between automatic and manual compactions, and sets their sizes, by the free space.
     pub(super) fn update_compaction_mode(&self, compactions: &mut CompactionMode) {
-        let wanted = CompactionMode::of(self.free_bytes(), self.table_bytes());
+        let wanted = CompactionMode::for_free_space(self.free_bytes(), self.live_sst_bytes());
         if std::mem::replace(compactions, wanted) != wanted {
-            self.options.families.iter().for_each(|family| self.tune(family, wanted, 0));
+            self.options
+                .families
+                .iter()
+                .for_each(|family| self.set_compaction_options(family, wanted, 0));
         }
     }
 
     /// Sets a column family's compaction mode and its table, level and memtable sizes. RocksDB will
     /// not split a compaction of up to `whole_bytes`.
-    fn tune(&self, family: &str, compactions: CompactionMode, whole_bytes: u64) {
+    fn set_compaction_options(&self, family: &str, compactions: CompactionMode, whole_bytes: u64) {
         let numbers = match compactions {
             CompactionMode::InSteps(it) => [1, it.max(2 << 20), it, (2 * it).max(whole_bytes + 1)],
-            _ => [0, TABLE_BYTES, LEVEL_BYTES, LEVEL_BYTES],
+            _ => [0, DEFAULT_SST_FILE_BYTES, BASE_LEVEL_BYTES, BASE_LEVEL_BYTES],
         };
         let [is_off, table, level, compaction] = numbers.map(|number| number.to_string());
         // Limits the unflushed rows during manual compactions: the next startup must write them.
@@ -115,7 +120,7 @@ impl Rocks {
             ("write_buffer_size", &memtable),
         ];
         // The options take effect even if the disk has no space for RocksDB's OPTIONS file.
-        self.db.set_options_cf(self.family(self.family_by_name(family)), &options).ok();
+        self.db.set_options_cf(self.family_handle(self.family_by_name(family)), &options).ok();
     }
 
     /// Runs some manual compactions if the disk is low on space. Returns whether more of them would
@@ -123,7 +128,7 @@ impl Rocks {
     pub(super) fn reclaim_space(&self, live_bytes: u64) -> bool {
         let steps = &mut *self.steps.lock();
         let has_more = self.run_manual_compactions(steps, live_bytes);
-        self.unreclaimed.fetch_min(self.deleted_bytes(live_bytes), Ordering::Relaxed);
+        self.unreclaimed.fetch_min(self.deleted_row_bytes(live_bytes), Ordering::Relaxed);
         if steps.compactions != CompactionMode::Automatic {
             let unflushed = self.sum_property("rocksdb.cur-size-all-mem-tables");
             steps
@@ -137,9 +142,9 @@ impl Rocks {
     /// could not remove do not count.
     pub(super) fn is_reclaim_urgent(&self, live_bytes: u64) -> bool {
         let (free, left) = (self.free_bytes(), self.unreclaimed.load(Ordering::Relaxed));
-        free < NEARLY_FULL_BYTES
-            && left + URGENT_BYTES_MIN.max(free / 4) < self.deleted_bytes(live_bytes)
-            && self.may_delete_tables()
+        free < LOW_DISK_SPACE_BYTES
+            && left + URGENT_RECLAIM_BYTES_MIN.max(free / 4) < self.deleted_row_bytes(live_bytes)
+            && self.may_delete_sst_files()
     }
 
     fn run_manual_compactions(
@@ -147,57 +152,64 @@ impl Rocks {
         ManualCompactions { compactions, unfit, headroom }: &mut ManualCompactions,
         live_bytes: u64,
     ) -> bool {
-        let (before, mut work) = (self.table_bytes(), 0);
-        for _ in 0..STEPS_MAX {
+        let (before, mut work) = (self.live_sst_bytes(), 0);
+        for _ in 0..MANUAL_COMPACTIONS_MAX {
             self.update_compaction_mode(compactions);
-            if *compactions == CompactionMode::Automatic || !self.may_rewrite() {
+            if *compactions == CompactionMode::Automatic || !self.may_start_compaction() {
                 return false;
             }
             let reclaims = self.frozen_count() == 0
                 && self.free_bytes() / 4
-                    < before.min(self.table_bytes()).saturating_sub(live_bytes);
+                    < before.min(self.live_sst_bytes()).saturating_sub(live_bytes);
             if reclaims && self.sum_property("rocksdb.num-deletes-active-mem-table") > 0 {
                 self.flush();
             }
-            let (tables, room) = (self.tables(), self.free_bytes() / 4 * 3);
+            let (tables, room) = (self.live_sst_files(), self.free_bytes() / 4 * 3);
             let due = tables.iter().filter(|it| !unfit.contains(it));
-            let due = due.filter(|it| self.is_due(it, &tables, reclaims));
+            let due = due.filter(|it| self.needs_compaction(it, &tables, reclaims));
             let Some(table) = due.min_by_key(|it| (it.level, &it.first_key)) else {
                 // The tables that did not fit may fit now.
-                let has_more = !std::mem::take(unfit).is_empty() && self.table_bytes() < before;
+                let has_more = !std::mem::take(unfit).is_empty() && self.live_sst_bytes() < before;
                 if reclaims && !has_more {
-                    self.unreclaimed.store(self.deleted_bytes(live_bytes), Ordering::Relaxed);
+                    self.unreclaimed.store(self.deleted_row_bytes(live_bytes), Ordering::Relaxed);
                 }
                 return has_more;
             };
             // Clients may use up released headroom, so it goes only to a step that can regain it.
-            let found = self.find_span(table, &tables, room, reclaims).or_else(|| {
+            let found = self.find_span_to_compact(table, &tables, room, reclaims).or_else(|| {
                 (reclaims && 0 < table.deletions.min(headroom.bytes())).then_some(())?;
-                let found = self.find_span(table, &tables, room + headroom.bytes() / 4 * 3, true);
+                let found = self.find_span_to_compact(
+                    table,
+                    &tables,
+                    room + headroom.bytes() / 4 * 3,
+                    true,
+                );
                 found
                     .filter(|(_, read)| headroom.bytes() / 8 < *read)
                     .inspect(|_| headroom.release())
             });
             if let Some((span, read)) = found {
                 // Compacting only half of a table's tombstones would rewrite half of its dead rows.
-                let tune =
-                    |bytes| (room < read).then(|| self.tune(&table.family, *compactions, bytes));
+                let tune = |bytes| {
+                    (room < read)
+                        .then(|| self.set_compaction_options(&table.family, *compactions, bytes))
+                };
                 tune(read);
-                self.rewrite(&table.family, Some(span), table.level == LAST_LEVEL);
+                self.compact_range(&table.family, Some(span), table.level == LAST_LEVEL);
                 tune(0);
                 work += read;
             } else {
                 unfit.insert(table.clone());
                 work += room;
             }
-            if TABLE_BYTES < work {
+            if DEFAULT_SST_FILE_BYTES < work {
                 break;
             }
         }
-        self.table_bytes() < before
+        self.live_sst_bytes() < before
     }
 
-    fn is_due(&self, table: &Table, tables: &[Table], reclaims: bool) -> bool {
+    fn needs_compaction(&self, table: &SstFile, tables: &[SstFile], reclaims: bool) -> bool {
         let flushed = tables.iter().filter(|it| it.level == 0 && it.family == table.family);
         match table.level {
             _ if reclaims && 0 < table.deletions => true,
@@ -210,21 +222,24 @@ impl Rocks {
     /// Finds a manual compaction that starts at `table` and whose output fits in `room` bytes.
     /// Returns its key range, and the bytes that it reads. With `reclaims`, deleted rows are not
     /// counted as output.
-    fn find_span<'a>(
+    fn find_span_to_compact<'a>(
         &self,
-        table: &'a Table,
-        tables: &'a [Table],
+        table: &'a SstFile,
+        tables: &'a [SstFile],
         room: u64,
         reclaims: bool,
-    ) -> Option<(Span<'a>, u64)> {
+    ) -> Option<(KeySpan<'a>, u64)> {
         let tables = Vec::from_iter(tables.iter().filter(|it| it.family == table.family));
         let mut span = (&table.first_key[..], &table.first_key[..]);
         // Only rows inside the span are sure to meet their tombstones: a wider span may write less.
         loop {
-            let inputs = inputs(&tables, self.base_level(table), span);
-            let (read, widest) = (inputs.iter().map(|it| it.bytes).sum(), widen(span, &inputs));
-            let wider = widen(span, &overlapping_tables(&inputs, LAST_LEVEL, widest));
-            if read <= room || reclaims && wider == span && self.fits(&inputs, span, room) {
+            let inputs = compaction_inputs(&tables, self.base_level(table), span);
+            let (read, widest) =
+                (inputs.iter().map(|it| it.bytes).sum(), widen_span(span, &inputs));
+            let wider = widen_span(span, &overlapping_tables(&inputs, LAST_LEVEL, widest));
+            if read <= room
+                || reclaims && wider == span && self.compaction_output_fits(&inputs, span, room)
+            {
                 return Some((span, read));
             }
             span = [wider, widest].into_iter().find(|it| *it != span)?;
@@ -232,22 +247,22 @@ impl Rocks {
     }
 
     /// Returns whether the output of compacting `inputs` over `span` fits in `room` bytes.
-    fn fits(&self, inputs: &[&Table], span: Span<'_>, room: u64) -> bool {
-        let beside = |it: &&Table| match widen(span, &[it]) == span {
+    fn compaction_output_fits(&self, inputs: &[&SstFile], span: KeySpan<'_>, room: u64) -> bool {
+        let beside = |it: &&SstFile| match widen_span(span, &[it]) == span {
             true => it.bytes.min(it.deletions * TOMBSTONE_BYTES_MAX),
             // The tombstones for this table's rows are on level 0 too, and so among the inputs.
             false if it.level == 0 && it.deletions == 0 => {
-                self.live_bytes(&it.family, (&it.first_key, &it.last_key), it.bytes)
+                self.live_bytes_in_span(&it.family, (&it.first_key, &it.last_key), it.bytes)
             }
             false => it.bytes,
         };
         let left = room.checked_sub(inputs.iter().map(beside).sum());
-        left.is_some_and(|left| self.live_bytes(&inputs[0].family, span, left) <= left)
+        left.is_some_and(|left| self.live_bytes_in_span(&inputs[0].family, span, left) <= left)
     }
 
     /// Sums the sizes of the live rows in a key range, and stops once the sum exceeds `limit`
     /// bytes.
-    fn live_bytes(&self, family: &str, (first, last): Span<'_>, limit: u64) -> u64 {
+    fn live_bytes_in_span(&self, family: &str, (first, last): KeySpan<'_>, limit: u64) -> u64 {
         let (mut bytes, end) = (0, [last, &[0]].concat());
         self.scan_long(self.family_by_name(family), first, Some(&end), &mut |key, value| {
             bytes += (key.len() + value.len()) as u64;
@@ -258,34 +273,40 @@ impl Rocks {
 
     /// Merges one run of small, adjacent SST files (`merge.rs`). Returns whether another run is
     /// ready to merge.
-    pub(super) fn merge_run(&self) -> bool {
-        let tables = self.tables();
+    pub(super) fn merge_small_sst_files(&self) -> bool {
+        let tables = self.live_sst_files();
         let before = tables.len();
-        let Some(run) = merge::next_run(tables) else { return false };
-        if !self.may_rewrite() || self.free_bytes() < merge::FREE_BYTES_MIN + run.bytes {
+        let Some(run) = merge::next_run_to_merge(tables) else { return false };
+        if !self.may_start_compaction()
+            || self.free_bytes() < merge::MERGE_FREE_BYTES_MIN + run.bytes
+        {
             return false;
         }
-        self.rewrite(&run.family, Some((&run.first_key, &run.last_key)), true);
-        let tables = self.tables();
-        tables.len() < before && merge::next_run(tables).is_some()
+        self.compact_range(&run.family, Some((&run.first_key, &run.last_key)), true);
+        let tables = self.live_sst_files();
+        tables.len() < before && merge::next_run_to_merge(tables).is_some()
     }
 
     /// Returns how many bytes of rows can be replaced and then compacted within the free space. The
     /// rewrite may write the new rows twice, the first two levels, and a table at each end. The new
     /// rows meet each table of the span on their way down, and so split a wide table.
-    pub(super) fn room_for_span(&self, family: Family) -> SpanRoom {
-        if 0 < self.frozen_count() || !self.may_delete_tables() {
+    pub(super) fn space_for_span_rewrite(&self, family: Family) -> SpanRoom {
+        if 0 < self.frozen_count() || !self.may_delete_sst_files() {
             return SpanRoom::Held;
         }
         self.await_compactions();
-        if !self.may_rewrite() {
+        if !self.may_start_compaction() {
             return SpanRoom::Busy;
         }
-        if CompactionMode::of(self.free_bytes(), self.table_bytes()) == CompactionMode::Automatic {
+        if CompactionMode::for_free_space(self.free_bytes(), self.live_sst_bytes())
+            == CompactionMode::Automatic
+        {
             return SpanRoom::Bytes(u64::MAX);
         }
-        let tables =
-            self.tables().into_iter().filter(|it| self.family_by_name(&it.family) == family);
+        let tables = self
+            .live_sst_files()
+            .into_iter()
+            .filter(|it| self.family_by_name(&it.family) == family);
         let tables = Vec::from_iter(tables);
         let first_level = tables.first().map_or(0, |it| self.base_level(it).min(LAST_LEVEL - 1));
         let beside =
@@ -293,40 +314,45 @@ impl Rocks {
                 + 2 * tables.iter().map(|it| it.bytes).max().unwrap_or(0)
                 + self.sum_property("rocksdb.cur-size-all-mem-tables");
         // The rewrite must not make the disk nearly full for clients.
-        SpanRoom::Bytes(self.free_bytes().saturating_sub(NEARLY_FULL_BYTES + beside) / 2)
+        SpanRoom::Bytes(self.free_bytes().saturating_sub(LOW_DISK_SPACE_BYTES + beside) / 2)
     }
 
     /// Compacts one key range, whatever the free space. Uses small tables: with the normal sizes,
     /// one table would hold the range and the newest rows, and all tables between them would be
     /// rewritten.
-    pub(super) fn rewrite_span(&self, family: Family, span: Span<'_>) {
+    pub(super) fn flush_and_compact_span(&self, family: Family, span: KeySpan<'_>) {
         let (steps, family) = (self.steps.lock(), self.options.families[usize::from(family.0)]);
-        self.tune(family, CompactionMode::InSteps(TABLE_BYTES / 4), 0);
+        self.set_compaction_options(family, CompactionMode::InSteps(DEFAULT_SST_FILE_BYTES / 4), 0);
         self.flush();
-        self.rewrite(family, Some(span), false);
-        self.tune(family, steps.compactions, 0);
+        self.compact_range(family, Some(span), false);
+        self.set_compaction_options(family, steps.compactions, 0);
     }
 
-    fn may_rewrite(&self) -> bool {
+    fn may_start_compaction(&self) -> bool {
         // A rewrite might have to wait for a compaction, which can take hours.
-        self.sum_property("rocksdb.num-running-compactions") == 0 && self.may_delete_tables()
+        self.sum_property("rocksdb.num-running-compactions") == 0 && self.may_delete_sst_files()
     }
 
     /// Returns whether a compaction may delete its input SST files: not during a scrub, nor after
     /// damage.
-    fn may_delete_tables(&self) -> bool {
+    fn may_delete_sst_files(&self) -> bool {
         self.sum_property("rocksdb.is-file-deletions-enabled") > 0
             && !self.is_damaged.load(Ordering::Relaxed)
     }
 
     /// Compacts a key range, or the whole column family if `span` is `None`, and waits for the end.
-    pub(super) fn rewrite(&self, family: &str, span: Option<Span<'_>>, includes_last_level: bool) {
+    pub(super) fn compact_range(
+        &self,
+        family: &str,
+        span: Option<KeySpan<'_>>,
+        includes_last_level: bool,
+    ) {
         let (first, last) = span.unzip();
         let mut options = CompactOptions::default();
         if includes_last_level {
             options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
         }
-        let family = self.family(self.family_by_name(family));
+        let family = self.family_handle(self.family_by_name(family));
         self.db.compact_range_cf_opt(family, first, last, &options);
         // That call can return before RocksDB's thread has deleted the inputs.
         self.await_compactions();
@@ -334,12 +360,12 @@ impl Rocks {
 
     fn await_compactions(&self) {
         let mut wait = WaitForCompactOptions::default();
-        wait.set_timeout(CLEANUP_MICROS_MAX);
+        wait.set_timeout(COMPACTION_WAIT_MICROS_MAX);
         self.db.wait_for_compact(&wait).ok();
     }
 
-    fn tables(&self) -> Vec<Table> {
-        let table = |file: LiveFile| Table {
+    fn live_sst_files(&self) -> Vec<SstFile> {
+        let table = |file: LiveFile| SstFile {
             family: file.column_family_name,
             level: file.level,
             first_key: file.start_key.unwrap_or_default(),
@@ -354,17 +380,17 @@ impl Rocks {
         self.db.live_files().unwrap_or_default().into_iter().map(table).collect()
     }
 
-    fn table_bytes(&self) -> u64 {
+    fn live_sst_bytes(&self) -> u64 {
         self.sum_property("rocksdb.live-sst-files-size")
     }
 
-    fn deleted_bytes(&self, live_bytes: u64) -> u64 {
-        self.table_bytes().saturating_sub(live_bytes)
+    fn deleted_row_bytes(&self, live_bytes: u64) -> u64 {
+        self.live_sst_bytes().saturating_sub(live_bytes)
     }
 
     /// Returns the base level of the table's column family: the level that level 0 compacts into.
-    fn base_level(&self, table: &Table) -> i32 {
-        let family = self.family(self.family_by_name(&table.family));
+    fn base_level(&self, table: &SstFile) -> i32 {
+        let family = self.family_handle(self.family_by_name(&table.family));
         let level = self.db.property_int_value_cf(family, "rocksdb.base-level").ok().flatten();
         level.and_then(|level| level.try_into().ok()).unwrap_or(LAST_LEVEL)
     }
@@ -377,30 +403,35 @@ impl Rocks {
 
 /// Returns the input tables of a manual compaction: on each level, the tables that overlap `span`
 /// or the inputs from the level above.
-fn inputs<'a>(tables: &[&'a Table], first_level: i32, span: Span<'a>) -> Vec<&'a Table> {
+fn compaction_inputs<'a>(
+    tables: &[&'a SstFile],
+    first_level: i32,
+    span: KeySpan<'a>,
+) -> Vec<&'a SstFile> {
     let (mut above, mut inputs) = (span, overlapping_tables(tables, 0, span));
     // The tables of level 0 overlap one another.
-    while widen(above, &inputs) != above {
-        above = widen(above, &inputs);
+    while widen_span(above, &inputs) != above {
+        above = widen_span(above, &inputs);
         inputs = overlapping_tables(tables, 0, above);
     }
     for level in first_level..=LAST_LEVEL {
         inputs.extend(overlapping_tables(tables, level, above));
-        above = widen(span, &overlapping_tables(tables, level, span));
+        above = widen_span(span, &overlapping_tables(tables, level, span));
     }
     inputs
 }
 
 fn overlapping_tables<'a>(
-    tables: &[&'a Table],
+    tables: &[&'a SstFile],
     level: i32,
-    (first, last): Span<'_>,
-) -> Vec<&'a Table> {
-    let meets = |it: &&Table| it.level == level && *it.first_key <= *last && *first <= *it.last_key;
+    (first, last): KeySpan<'_>,
+) -> Vec<&'a SstFile> {
+    let meets =
+        |it: &&SstFile| it.level == level && *it.first_key <= *last && *first <= *it.last_key;
     tables.iter().copied().filter(meets).collect()
 }
 
-fn widen<'a>(span: Span<'a>, tables: &[&'a Table]) -> Span<'a> {
+fn widen_span<'a>(span: KeySpan<'a>, tables: &[&'a SstFile]) -> KeySpan<'a> {
     tables
         .iter()
         .fold(span, |(first, last), it| (first.min(&it.first_key[..]), last.max(&it.last_key[..])))

@@ -16,14 +16,14 @@ use rocksdb::{
 use tempfile::TempDir;
 
 use super::directory::Directory;
-use super::failure::{Cause, Failure, Panic};
+use super::failure::{Cause, FirstFailure, Panic};
 use super::pinned;
-use super::prefetch::CacheMisses;
+use super::prefetch::CacheMissDetector;
 use super::rewrites::{CompactionMode, ManualCompactions};
-use super::rocks_files::{SUSPECT_MARKER_FILE, lock, open_directory};
+use super::rocks_files::{SUSPECT_MARKER_FILE, lock_directory, open_directory};
 use super::rocks_frozen::OwnedSnapshot;
-use super::rocks_options::{db_options, descriptors};
-use super::scrub::{ScrubError, THROTTLE_STEP_BYTES, Throttle, evict_in, is_data_loss};
+use super::rocks_options::{db_options, family_descriptors};
+use super::scrub::{ScrubError, THROTTLE_STEP_BYTES, Throttle, evict_matching_files, is_data_loss};
 use super::space::free_bytes;
 use super::wal::{self, SyncMark, TornWrite};
 use super::{
@@ -33,12 +33,12 @@ use super::{
 /// The bytes that a long scan reads per system call. Other reads fetch one block of 4 KiB.
 const READAHEAD_BYTES: usize = 256 << 10;
 /// The number of files that a scrub keeps open. RocksDB accepts no lower limit.
-const SCRUB_FILES_MAX: i32 = 20;
+const SCRUB_OPEN_FILES_MAX: i32 = 20;
 
 /// The total SST size, in bytes, above which `discard` only deletes whole files. A range tombstone
 /// for the oldest rows is flushed with the newest ones, so their file overlaps all others. RocksDB
 /// would then rewrite the whole retained raft log after each truncation.
-const RANGE_DELETE_BYTES_MAX: u64 = 32 << 20;
+const RANGE_DELETE_SST_BYTES_MAX: u64 = 32 << 20;
 
 /// The wording, in errors, for a file that another program has deleted or emptied.
 const LOST_FILE_TEXT: &str = "missing or truncated";
@@ -54,8 +54,8 @@ pub struct Rocks {
     /// The marker for the next batch, which records how far the write-ahead log is synced. With a
     /// write-ahead log, this lock also serializes writers.
     mark: Mutex<SyncMark>,
-    failure: Failure,
-    misses: CacheMisses,
+    failure: FirstFailure,
+    misses: CacheMissDetector,
     pub(super) is_damaged: AtomicBool,
     /// The state of manual compactions (`rewrites.rs`), locked while they run.
     pub(super) steps: Mutex<ManualCompactions>,
@@ -76,7 +76,7 @@ impl Rocks {
     /// Fails with [`Damage`] if the files are locked, corrupt or unreadable. The only damage that
     /// opening repairs is a torn write from a power cut.
     pub fn open(path: &Path, options: Options) -> Result<Rocks, Damage> {
-        Rocks::open_locked(path, options, Some(lock(path)?))
+        Rocks::open_locked(path, options, Some(lock_directory(path)?))
     }
 
     /// Opens the engine like `open`, in a directory that is already locked. `lock` is the lock for
@@ -86,17 +86,17 @@ impl Rocks {
         options: Options,
         lock: Option<File>,
     ) -> Result<Rocks, Damage> {
-        wal::check(path, options.wal)?.iter().try_for_each(TornWrite::remove)?;
+        wal::find_torn_writes(path, options.wal)?.iter().try_for_each(TornWrite::remove)?;
         let directory = open_directory(path)?;
         let mut compactions = if options.wal {
             CompactionMode::Automatic
         } else {
-            CompactionMode::at_start(free_bytes(path))
+            CompactionMode::for_startup(free_bytes(path))
         };
-        let families = descriptors(options, compactions == CompactionMode::Automatic);
+        let families = family_descriptors(options, compactions == CompactionMode::Automatic);
         let db = db_options(path, options.wal)
             .and_then(|it| DB::open_cf_descriptors(&it, &directory.stable, families))
-            .map_err(|why| damage(&directory, &why))?;
+            .map_err(|why| to_open_error(&directory, &why))?;
         pinned::remove_file(path.join(SUSPECT_MARKER_FILE)).ok();
         let rocks = Rocks::new(db, directory, options, lock);
         if compactions == CompactionMode::Suspended {
@@ -108,58 +108,65 @@ impl Rocks {
 
     /// Deletes the SST files that an interrupted flush or compaction has left in a closed engine.
     /// RocksDB deletes them only at the end of opening, but opening needs their space.
-    pub(super) fn remove_unlisted(path: &Path, options: Options) -> Result<(), Damage> {
-        let (_lock, rocks) = (lock(path)?, Rocks::inspect(path, options)?);
-        let tables = rocks.db.live_files().map_err(|why| damage(&rocks.directory, &why))?;
+    pub(super) fn remove_orphan_sst_files(path: &Path, options: Options) -> Result<(), Damage> {
+        let (_lock, rocks) = (lock_directory(path)?, Rocks::open_read_only(path, options)?);
+        let tables = rocks.db.live_files().map_err(|why| to_open_error(&rocks.directory, &why))?;
         let names = tables.iter().map(|table| table.name.trim_matches('/')).collect();
-        rocks_files::remove_unlisted(path, &names).map_err(|why| Damage::Io(why.to_string()))
+        rocks_files::remove_orphan_files(path, &names).map_err(|why| Damage::Io(why.to_string()))
     }
 
     /// Opens an existing engine for reading, as [`Rocks::open`] would find it, and changes no file.
-    pub(super) fn inspect(path: &Path, options: Options) -> Result<Rocks, Damage> {
-        Rocks::inspect_without(path, options, &wal::check(path, options.wal)?)
+    pub(super) fn open_read_only(path: &Path, options: Options) -> Result<Rocks, Damage> {
+        Rocks::open_without_torn_writes(path, options, &wal::find_torn_writes(path, options.wal)?)
     }
 
-    /// Opens an engine read-only like `inspect`, as if the `torn` ends of its files were truncated.
-    pub(super) fn inspect_without(
+    /// Opens an engine read-only like `open_read_only`, as if the `torn` ends of its files were
+    /// truncated.
+    pub(super) fn open_without_torn_writes(
         path: &Path,
         options: Options,
         torn: &[TornWrite],
     ) -> Result<Rocks, Damage> {
         let lost =
             |file: PathBuf| Damage::Corrupt(format!("{} is {LOST_FILE_TEXT}", file.display()));
-        rocks_files::first_lost(path, []).map_or(Ok(()), |file| Err(lost(file)))?;
+        rocks_files::first_lost_file(path, []).map_or(Ok(()), |file| Err(lost(file)))?;
         let (name, directory) = (path.display(), open_directory(path)?);
-        let preview = (!torn.is_empty()).then(|| wal::preview(path, torn)).transpose();
+        let preview =
+            (!torn.is_empty()).then(|| wal::mirror_without_torn_writes(path, torn)).transpose();
         let preview = preview.map_err(|why| Damage::Io(format!("{name}: {why}")))?;
         let files = preview.as_ref().map_or(path, TempDir::path);
         let db = db_options(path, options.wal)
             .and_then(|it| {
-                DB::open_cf_descriptors_read_only(&it, files, descriptors(options, false), false)
+                DB::open_cf_descriptors_read_only(
+                    &it,
+                    files,
+                    family_descriptors(options, false),
+                    false,
+                )
             })
-            .map_err(|why| damage(&directory, &why))?;
+            .map_err(|why| to_open_error(&directory, &why))?;
         let mut rocks = Rocks::new(db, directory, options, None);
         rocks.preview = preview;
-        rocks.lost_file().map_or(Ok(rocks), |file| Err(lost(file)))
+        rocks.find_lost_file().map_or(Ok(rocks), |file| Err(lost(file)))
     }
 
     /// Reads all rows to verify their checksums. Returns damage as an error, where any other read
     /// would panic.
-    pub(super) fn verify(&self) -> Result<(), Damage> {
-        for family in self.all_families() {
+    pub(super) fn verify_all_rows(&self) -> Result<(), Damage> {
+        for family in self.family_handles() {
             let mut rows = self.db.raw_iterator_cf_opt(family, scan_options(None));
             rows.seek_to_first();
             while rows.valid() {
                 rows.next();
             }
-            rows.status().map_err(|why| damage(&self.directory, &why))?;
+            rows.status().map_err(|why| to_open_error(&self.directory, &why))?;
         }
         Ok(())
     }
 
     /// Disables RocksDB's deletion of obsolete files if `keeps` is true, and re-enables it
     /// otherwise. Calls come in pairs.
-    pub(super) fn keep_files(&self, keeps: bool) {
+    pub(super) fn set_file_deletions_disabled(&self, keeps: bool) {
         let db = &self.db;
         self.unwrap_or_fail(if keeps {
             db.disable_file_deletions()
@@ -169,8 +176,8 @@ impl Rocks {
     }
 
     /// Verifies the files of an open engine whose file deletions are disabled
-    /// ([`Rocks::keep_files`]). A second, read-only instance reads them, to bypass the first one's
-    /// caches.
+    /// ([`Rocks::set_file_deletions_disabled`]). A second, read-only instance reads them, to bypass
+    /// the first one's caches.
     pub(super) fn scrub_files(
         path: &Path,
         options: Options,
@@ -178,13 +185,15 @@ impl Rocks {
     ) -> Result<(), ScrubError> {
         let directory = open_directory(path).map_err(|why| ScrubError::Unread(why.to_string()))?;
         // Direct I/O bypasses the page cache, but RocksDB uses it only for SST files.
-        evict_in(path, |name| name == rocks_files::CURRENT || name.starts_with("MANIFEST-"));
-        let read = read_files(path, options, true, throttle).or_else(|_unconfirmed| {
-            // Some file systems have no direct reads.
-            evict_in(path, |name| name.ends_with(".sst"));
-            read_files(path, options, false, throttle)
+        evict_matching_files(path, |name| {
+            name == rocks_files::CURRENT_FILE || name.starts_with("MANIFEST-")
         });
-        match read.map_err(|why| damage(&directory, &why)) {
+        let read = read_all_rows(path, options, true, throttle).or_else(|_unconfirmed| {
+            // Some file systems have no direct reads.
+            evict_matching_files(path, |name| name.ends_with(".sst"));
+            read_all_rows(path, options, false, throttle)
+        });
+        match read.map_err(|why| to_open_error(&directory, &why)) {
             Ok(true) => Ok(()),
             Ok(false) => Err(ScrubError::stopped()),
             Err(why) if is_data_loss(&why) && directory.check().is_ok() => {
@@ -199,7 +208,7 @@ impl Rocks {
     pub(super) fn mark_damaged(&self) {
         self.is_damaged.store(true, Ordering::Relaxed);
         let delay = [("bottommost_file_compaction_delay", "1000000000")];
-        for family in self.all_families() {
+        for family in self.family_handles() {
             self.db.set_options_cf(family, &delay).ok();
         }
     }
@@ -218,7 +227,7 @@ impl Rocks {
 
     /// Returns the last key of a family.
     pub(super) fn last_key(&self, family: Family) -> Option<Vec<u8>> {
-        let mut rows = self.db.raw_iterator_cf_opt(self.family(family), scan_options(None));
+        let mut rows = self.db.raw_iterator_cf_opt(self.family_handle(family), scan_options(None));
         rows.seek_to_last();
         self.unwrap_or_fail(rows.status());
         rows.key().map(<[u8]>::to_vec)
@@ -228,14 +237,15 @@ impl Rocks {
     pub(super) fn flush_memtables(&self) {
         let mut options = FlushOptions::default();
         options.set_wait(true);
-        self.unwrap_or_fail(self.db.flush_cfs_opt(&self.all_families(), &options));
+        self.unwrap_or_fail(self.db.flush_cfs_opt(&self.family_handles(), &options));
     }
 
-    /// Returns the path of an SST file, MANIFEST or `CURRENT` file that is missing or too short.
-    pub(super) fn lost_file(&self) -> Option<PathBuf> {
+    /// Returns the path of an SST file, MANIFEST or `CURRENT` file that is missing or too
+    /// short.
+    pub(super) fn find_lost_file(&self) -> Option<PathBuf> {
         let find = || {
             let tables = self.db.live_files().unwrap_or_default().into_iter();
-            rocks_files::first_lost(
+            rocks_files::first_lost_file(
                 &self.directory.stable,
                 tables.map(|it| (it.name, it.size as u64)),
             )
@@ -256,26 +266,34 @@ impl Rocks {
     pub(super) fn check_lost_files(&self) {
         let _guarding = self.guarding.lock();
         if let Err(changed) = self.directory.check() {
-            self.failure.raise_as(Cause::DirectoryChanged.with(changed));
+            self.failure.record_and_panic(Cause::DirectoryChanged.with(changed));
         }
-        let Some(file) = self.lost_file().filter(|_| self.failure.get().is_none()) else { return };
+        let Some(file) = self.find_lost_file().filter(|_| self.failure.get().is_none()) else {
+            return;
+        };
         let why = format!("{} is {LOST_FILE_TEXT}", file.display());
         tracing::error!(event = "store_saving", "{why}: saving the store; do not stop the member");
-        match saved::write(self, &self.directory.path, Options { wal: false, ..self.options }) {
+        match saved::write_rescue_copy(
+            self,
+            &self.directory.path,
+            Options { wal: false, ..self.options },
+        ) {
             Ok(copy) => {
                 let text = format!("file lost: {why}; saved {}", copy.display());
-                self.failure.raise_as(Cause::FileLost.with(text))
+                self.failure.record_and_panic(Cause::FileLost.with(text))
             }
-            Err(error) => {
-                self.failure.raise(&self.directory.path, &format!("{why}; {error}"), true)
-            }
+            Err(error) => self.failure.classify_and_panic(
+                &self.directory.path,
+                &format!("{why}; {error}"),
+                true,
+            ),
         }
     }
 
     /// Deletes all rows of a column family whose keys have eight bytes, and frees their space.
-    pub(super) fn clear(&self, family: Family) {
+    pub(super) fn clear_family(&self, family: Family) {
         self.unwrap_or_fail(self.db.delete_file_in_range_cf(
-            self.family(family),
+            self.family_handle(family),
             &[][..],
             &[0xff; 8],
         ));
@@ -300,8 +318,8 @@ impl Rocks {
             buffered,
             synced,
             mark: Mutex::new(mark),
-            failure: Failure::default(),
-            misses: CacheMisses::default(),
+            failure: FirstFailure::default(),
+            misses: CacheMissDetector::default(),
             is_damaged: AtomicBool::new(false),
             steps: Mutex::default(),
             unreclaimed: AtomicU64::new(0),
@@ -311,17 +329,20 @@ impl Rocks {
         }
     }
 
-    pub(super) fn family(&self, family: Family) -> &ColumnFamily {
+    pub(super) fn family_handle(&self, family: Family) -> &ColumnFamily {
         let name = self.options.families[usize::from(family.0)];
         self.db.cf_handle(name).expect("every family was opened with the engine")
     }
 
-    pub(super) fn all_families(&self) -> Vec<&ColumnFamily> {
-        (0u8..).zip(self.options.families).map(|(number, _)| self.family(Family(number))).collect()
+    pub(super) fn family_handles(&self) -> Vec<&ColumnFamily> {
+        (0u8..)
+            .zip(self.options.families)
+            .map(|(number, _)| self.family_handle(Family(number)))
+            .collect()
     }
 
     fn write_batch(&self, batch: Batch, options: &WriteOptions, mark: Option<SyncMark>) {
-        let families = self.all_families();
+        let families = self.family_handles();
         let mut rows = WriteBatch::with_capacity_bytes(batch.bytes() + 8 * batch.len() + 64);
         if let Some(mark) = mark {
             rows.put_log_data(mark.encode());
@@ -342,18 +363,23 @@ impl Rocks {
     pub(super) fn unwrap_or_fail<T>(&self, outcome: Result<T, Error>) -> T {
         outcome.unwrap_or_else(|why| {
             let text = self.directory.with_configured_path(why.as_ref());
-            self.raise(&text, why.kind() == ErrorKind::Corruption)
+            self.panic_on_disk_error(&text, why.kind() == ErrorKind::Corruption)
         })
     }
 
-    fn raise(&self, why: &str, is_damage: bool) -> ! {
+    fn panic_on_disk_error(&self, why: &str, is_damage: bool) -> ! {
         if (is_damage || why.contains("While pread")) && !self.options.wal && self.lock.is_some() {
             pinned::write(&self.directory.path.join(SUSPECT_MARKER_FILE), "").ok();
         }
-        self.failure.raise(&self.directory.path, &why, is_damage)
+        self.failure.classify_and_panic(&self.directory.path, &why, is_damage)
     }
 
-    pub(super) fn walk(&self, mut rows: DBRawIterator<'_>, from: &[u8], visit: &mut Visit<'_>) {
+    pub(super) fn visit_rows_from(
+        &self,
+        mut rows: DBRawIterator<'_>,
+        from: &[u8],
+        visit: &mut Visit<'_>,
+    ) {
         rows.seek(from);
         while let Some((key, value)) = rows.item() {
             if visit(key, value) == ControlFlow::Break(()) {
@@ -366,13 +392,14 @@ impl Rocks {
 
     pub(super) fn sum_property(&self, property: &str) -> u64 {
         let of = |family| self.db.property_int_value_cf(family, property).ok().flatten();
-        self.all_families().into_iter().filter_map(of).sum()
+        self.family_handles().into_iter().filter_map(of).sum()
     }
 }
 
 impl Engine for Rocks {
     fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
-        let (value, _) = self.misses.timed(|| self.db.get_pinned_cf(self.family(family), key));
+        let (value, _) =
+            self.misses.time_read(|| self.db.get_pinned_cf(self.family_handle(family), key));
         self.unwrap_or_fail(value).map(|value| Bytes::copy_from_slice(&value))
     }
 
@@ -380,8 +407,9 @@ impl Engine for Rocks {
         let mut options = ReadOptions::default();
         // A multi-key read would only evict the blocks of point reads from the cache.
         options.fill_cache(keys.len() == 1);
-        let read = || self.db.batched_multi_get_cf_opt(self.family(family), keys, false, &options);
-        let (values, _) = self.misses.timed(read);
+        let read =
+            || self.db.batched_multi_get_cf_opt(self.family_handle(family), keys, false, &options);
+        let (values, _) = self.misses.time_read(read);
         let owned = |value: Option<_>| {
             value.map(|value: rocksdb::DBPinnableSlice<'_>| Bytes::copy_from_slice(&value))
         };
@@ -393,23 +421,28 @@ impl Engine for Rocks {
     }
 
     fn prefetch(&self, family: Family, keys: &[&[u8]]) {
-        self.misses.prefetch(keys, &|key| drop(self.db.get_pinned_cf(self.family(family), key)));
+        self.misses
+            .prefetch(keys, &|key| drop(self.db.get_pinned_cf(self.family_handle(family), key)));
     }
 
     fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) {
-        let rows = self.db.raw_iterator_cf_opt(self.family(family), scan_options(to));
-        self.walk(rows, from, visit);
+        let rows = self.db.raw_iterator_cf_opt(self.family_handle(family), scan_options(to));
+        self.visit_rows_from(rows, from, visit);
     }
 
     fn scan_long(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) {
-        let rows = self.db.raw_iterator_cf_opt(self.family(family), long_scan_options(to));
-        self.walk(rows, from, visit);
+        let rows = self.db.raw_iterator_cf_opt(self.family_handle(family), long_scan_options(to));
+        self.visit_rows_from(rows, from, visit);
     }
 
     fn scan_unverified(&self, family: Family, from: &[u8], to: &[u8], visit: &mut Visit<'_>) {
         let mut options = scan_options(Some(to));
         options.set_verify_checksums(false);
-        self.walk(self.db.raw_iterator_cf_opt(self.family(family), options), from, visit);
+        self.visit_rows_from(
+            self.db.raw_iterator_cf_opt(self.family_handle(family), options),
+            from,
+            visit,
+        );
     }
 
     fn write(&self, batch: Batch) {
@@ -452,20 +485,20 @@ impl Engine for Rocks {
         // log discards whole files instead.
         let includes_last_level = scrubbed == Some(Ok(()));
         for family in self.options.families {
-            self.rewrite(family, None, includes_last_level);
+            self.compact_range(family, None, includes_last_level);
         }
     }
 
     fn span_room(&self, family: Family) -> SpanRoom {
-        self.room_for_span(family)
+        self.space_for_span_rewrite(family)
     }
 
     fn compact_span(&self, family: Family, first: &[u8], last: &[u8]) {
-        self.rewrite_span(family, (first, last));
+        self.flush_and_compact_span(family, (first, last));
     }
 
     fn merge_tables(&self) -> bool {
-        self.merge_run()
+        self.merge_small_sst_files()
     }
 
     fn reclaim(&self, live_bytes: u64) -> bool {
@@ -481,8 +514,12 @@ impl Engine for Rocks {
     }
 
     fn discard(&self, family: Family, last: &[u8]) {
-        self.unwrap_or_fail(self.db.delete_file_in_range_cf(self.family(family), &[][..], last));
-        if self.sum_property("rocksdb.live-sst-files-size") <= RANGE_DELETE_BYTES_MAX {
+        self.unwrap_or_fail(self.db.delete_file_in_range_cf(
+            self.family_handle(family),
+            &[][..],
+            last,
+        ));
+        if self.sum_property("rocksdb.live-sst-files-size") <= RANGE_DELETE_SST_BYTES_MAX {
             self.write(Batch::deleting_up_to(family, last));
         }
     }
@@ -501,9 +538,9 @@ impl Engine for Rocks {
     }
 
     fn scrub(&self, throttle: &mut Throttle<'_>) -> Result<(), ScrubError> {
-        self.keep_files(true);
+        self.set_file_deletions_disabled(true);
         let scrubbed = Rocks::scrub_files(&self.directory.path, self.options, throttle);
-        self.keep_files(false);
+        self.set_file_deletions_disabled(false);
         if matches!(scrubbed, Err(ScrubError::Damaged(_))) {
             self.mark_damaged();
         }
@@ -511,7 +548,7 @@ impl Engine for Rocks {
     }
 
     fn fail(&self, why: &str) -> ! {
-        self.raise(why, true)
+        self.panic_on_disk_error(why, true)
     }
 
     fn has_read_damage(&self) -> bool {
@@ -532,7 +569,7 @@ impl Engine for Rocks {
 }
 
 /// Reads all rows of the database in a directory. Returns false if the throttle stopped the read.
-fn read_files(
+fn read_all_rows(
     path: &Path,
     options: Options,
     is_direct: bool,
@@ -541,9 +578,14 @@ fn read_files(
     let mut tuning = db_options(path, options.wal)?;
     tuning.create_if_missing(false);
     tuning.set_use_direct_reads(is_direct);
-    tuning.set_max_open_files(SCRUB_FILES_MAX);
+    tuning.set_max_open_files(SCRUB_OPEN_FILES_MAX);
     tuning.set_max_file_opening_threads(1);
-    let db = DB::open_cf_descriptors_read_only(&tuning, path, descriptors(options, false), false)?;
+    let db = DB::open_cf_descriptors_read_only(
+        &tuning,
+        path,
+        family_descriptors(options, false),
+        false,
+    )?;
     let mut bytes = 0;
     for family in options.families.iter().filter_map(|name| db.cf_handle(name)) {
         let mut rows = db.raw_iterator_cf_opt(family, long_scan_options(None));
@@ -576,7 +618,7 @@ pub(super) fn long_scan_options(to: Option<&[u8]>) -> ReadOptions {
     options
 }
 
-fn damage(directory: &Directory, why: &Error) -> Damage {
+fn to_open_error(directory: &Directory, why: &Error) -> Damage {
     let path = directory.path.display();
     let text = format!("{path}: {}", directory.with_configured_path(why.as_ref()));
     match why.kind() {

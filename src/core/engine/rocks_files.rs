@@ -12,14 +12,14 @@ use super::directory::Directory;
 use super::{Damage, pinned};
 
 /// The file that names the MANIFEST. Every database has it.
-pub(super) const CURRENT: &str = "CURRENT";
+pub(super) const CURRENT_FILE: &str = "CURRENT";
 /// A marker file, written when the store reads damage. It makes the next startup verify all values.
 pub(super) const SUSPECT_MARKER_FILE: &str = "suspect";
-const IDENTITY: &str = "IDENTITY";
+const IDENTITY_FILE: &str = "IDENTITY";
 
 /// Locks a directory, and creates it (with mode 0700) if there is none. RocksDB takes a lock of its
 /// own, but only when it reads the files.
-pub(super) fn lock(path: &Path) -> Result<File, Damage> {
+pub(super) fn lock_directory(path: &Path) -> Result<File, Damage> {
     let name = path.display().to_string();
     let failed = |why| Damage::Io(format!("{name}: {why}"));
     pinned::create_dir_all(path).map_err(failed)?;
@@ -37,29 +37,31 @@ pub(super) fn open_directory(path: &Path) -> Result<Directory, Damage> {
     opened.map_err(|why| Damage::Io(format!("{}: {why}", path.display())))
 }
 
-/// Returns the first file that is missing or too short, among `CURRENT`, the MANIFEST and `tables`
-/// (names with expected sizes). Other file system errors do not count as a lost file.
-pub(super) fn first_lost(
+/// Returns the first file that is missing or too short, among `CURRENT`, the MANIFEST and
+/// `tables` (names with expected sizes). Other file system errors do not count as a lost file.
+pub(super) fn first_lost_file(
     directory: &Path,
     tables: impl IntoIterator<Item = (String, u64)>,
 ) -> Option<PathBuf> {
-    let current = directory.join(CURRENT);
-    if is_shorter(&current, 1) {
+    let current = directory.join(CURRENT_FILE);
+    if is_missing_or_shorter(&current, 1) {
         return Some(current);
     }
     let manifest = fs::read_to_string(current).map(|name| directory.join(name.trim_end()));
-    let manifest = manifest.ok().filter(|path| is_shorter(path, 1) || starts_with_hole(path));
+    let manifest =
+        manifest.ok().filter(|path| is_missing_or_shorter(path, 1) || starts_with_zeros(path));
     manifest.or_else(|| {
         let tables = tables.into_iter();
         let mut tables = tables.map(|(name, size)| (directory.join(name.trim_matches('/')), size));
-        tables.find(|(path, size)| is_shorter(path, *size)).map(|(path, _)| path)
+        tables.find(|(path, size)| is_missing_or_shorter(path, *size)).map(|(path, _)| path)
     })
 }
 
 /// Returns whether the write-ahead log is missing or emptied. Call only if it should hold rows.
 pub(super) fn is_wal_lost(directory: &Path) -> bool {
     wal_files(directory).is_ok_and(|files| {
-        files.iter().all(|path| is_shorter(path, 1)) || files.iter().any(|it| starts_with_hole(it))
+        files.iter().all(|path| is_missing_or_shorter(path, 1))
+            || files.iter().any(|it| starts_with_zeros(it))
     })
 }
 
@@ -78,7 +80,7 @@ pub(super) fn wal_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// Returns whether a file is missing, or is shorter than `bytes`.
-pub(super) fn is_shorter(path: &Path, bytes: u64) -> bool {
+pub(super) fn is_missing_or_shorter(path: &Path, bytes: u64) -> bool {
     match path.metadata() {
         Ok(found) => found.len() < bytes,
         Err(why) => why.kind() == io::ErrorKind::NotFound,
@@ -86,34 +88,34 @@ pub(super) fn is_shorter(path: &Path, bytes: u64) -> bool {
 }
 
 /// Returns whether a file starts with zeros: it was emptied, and its writer kept the old offset.
-fn starts_with_hole(path: &Path) -> bool {
+fn starts_with_zeros(path: &Path) -> bool {
     let mut header = [0; 7];
     File::open(path).and_then(|mut file| file.read_exact(&mut header)).is_ok() && header == [0; 7]
 }
 
 /// Returns a checksum of RocksDB's random `IDENTITY` file, which differs between databases.
 pub(super) fn identity_checksum(directory: &Path) -> u32 {
-    fs::read(directory.join(IDENTITY)).map_or(0, |identity| crc32c::crc32c(&identity))
+    fs::read(directory.join(IDENTITY_FILE)).map_or(0, |identity| crc32c::crc32c(&identity))
 }
 
 /// Returns a number that changes whenever a database is opened for writing, which begins a new
 /// MANIFEST.
 pub(super) fn manifest_generation_checksum(directory: &Path) -> Option<u32> {
-    let current = fs::read(directory.join(CURRENT)).ok()?;
+    let current = fs::read(directory.join(CURRENT_FILE)).ok()?;
     Some(crc32c::crc32c_append(identity_checksum(directory), &current))
 }
 
 /// Rewrites the `CURRENT` file, if the database has exactly one MANIFEST for it to name.
-pub(super) fn restore_current(directory: &Path) -> io::Result<()> {
+pub(super) fn restore_current_file(directory: &Path) -> io::Result<()> {
     let names = fs::read_dir(directory)?.flatten().flat_map(|it| it.file_name().into_string());
     match &names.filter(|name| name.starts_with("MANIFEST-")).collect::<Vec<_>>()[..] {
-        [only] => pinned::write(&directory.join(CURRENT), format!("{only}\n")),
+        [only] => pinned::write(&directory.join(CURRENT_FILE), format!("{only}\n")),
         _ => Ok(()),
     }
 }
 
 /// Deletes the temporary files of a closed database, and all SST files that are not in `tables`.
-pub(super) fn remove_unlisted(directory: &Path, tables: &BTreeSet<&str>) -> io::Result<()> {
+pub(super) fn remove_orphan_files(directory: &Path, tables: &BTreeSet<&str>) -> io::Result<()> {
     let names = fs::read_dir(directory)?.flatten().flat_map(|it| it.file_name().into_string());
     let is_left =
         |name: &str| name.ends_with(".dbtmp") || name.ends_with(".sst") && !tables.contains(name);
@@ -123,12 +125,12 @@ pub(super) fn remove_unlisted(directory: &Path, tables: &BTreeSet<&str>) -> io::
 }
 
 /// Deletes a database from a directory that also has other files.
-pub(super) fn remove_all(directory: &Path) -> io::Result<()> {
+pub(super) fn remove_database_files(directory: &Path) -> io::Result<()> {
     let mut files = wal_files(directory)?;
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        let starts = [CURRENT, IDENTITY, "MANIFEST-", "OPTIONS-"];
+        let starts = [CURRENT_FILE, IDENTITY_FILE, "MANIFEST-", "OPTIONS-"];
         if name.ends_with(".sst") || starts.iter().any(|start| name.starts_with(start)) {
             files.push(entry.path());
         }

@@ -30,20 +30,20 @@ impl Drop for RocksSnapshot<'_> {
 
 impl Frozen for RocksSnapshot<'_> {
     fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
-        let value = self.snapshot.get_cf(self.rocks.family(family), key);
+        let value = self.snapshot.get_cf(self.rocks.family_handle(family), key);
         self.rocks.unwrap_or_fail(value).map(Bytes::from)
     }
 
     fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) {
-        let family = self.rocks.family(family);
+        let family = self.rocks.family_handle(family);
         let rows = self.snapshot.raw_iterator_cf_opt(family, scan_options(to));
-        self.rocks.walk(rows, from, visit);
+        self.rocks.visit_rows_from(rows, from, visit);
     }
 
     fn scan_long(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) {
-        let family = self.rocks.family(family);
+        let family = self.rocks.family_handle(family);
         let rows = self.snapshot.raw_iterator_cf_opt(family, long_scan_options(to));
-        self.rocks.walk(rows, from, visit);
+        self.rocks.visit_rows_from(rows, from, visit);
     }
 
     fn fail(&self, why: &str) -> ! {

@@ -24,23 +24,24 @@ const STATE_MEMTABLE_BYTES: usize = 16 << 20;
 /// The size of each column family's block cache. The store has its own cache for live values.
 const BLOCK_CACHE_BYTES: usize = 8 << 20;
 /// The most SST files kept open, if the descriptor limit allows. A memory limit scales it down to
-/// no less than `OPEN_FILES_LIMITED`. A file holds 4 to 64 MiB, and opening it takes several reads.
+/// no less than `SCALED_OPEN_FILES_MIN`. A file holds 4 to 64 MiB, and opening it takes several
+/// reads.
 const OPEN_FILES_MAX: usize = 2048;
-const OPEN_FILES_LIMITED: usize = 256;
+const SCALED_OPEN_FILES_MIN: usize = 256;
 /// The readahead of a compaction. An fsync of the raft log would queue after RocksDB's default of
 /// 2 MiB.
-const COMPACTION_READ_BYTES: usize = 256 << 10;
+const COMPACTION_READAHEAD_BYTES: usize = 256 << 10;
 /// The size of the base level, and roughly of one compaction. One thread runs all compactions, and
 /// writes are slowed down if level 0 fills meanwhile. RocksDB's default of 1.6 GiB takes a minute
 /// on a network volume.
-pub(super) const LEVEL_BYTES: u64 = 128 << 20;
+pub(super) const BASE_LEVEL_BYTES: u64 = 128 << 20;
 /// The numbers of level-0 files at which writes are slowed down, and stopped. Each file has only a
 /// few MiB.
 const LEVEL0_STALL_TRIGGERS: [i32; 2] = [40, 60];
 /// The size ratio between adjacent levels in the family of large values. A tombstone counts as two
 /// values, so up to a quarter of the values may be deleted ones. With RocksDB's default of 10 it is
 /// an eighteenth, and a purge of that many rewrites all values.
-const VALUES_LEVEL_FACTOR: f64 = 3.0;
+const VALUES_LEVEL_MULTIPLIER: f64 = 3.0;
 /// The column family that every RocksDB database has. A store keeps its large values there.
 const DEFAULT_FAMILY: &str = "default";
 /// The size limit of the write-ahead log, which the next startup replays. A log file can be deleted
@@ -52,19 +53,19 @@ const WAL_BYTES_MAX: u64 = 32 << 20;
 const MANIFEST_BYTES_MAX: usize = 4 << 20;
 /// The chunk size in which an SST file, except its last MiB, is written back on ext4 and XFS. A
 /// file that is written back at once fills the disk's queue, and delays the raft log's fsyncs.
-const WRITEBACK_BYTES: u64 = 256 << 10;
+const EXT4_XFS_WRITEBACK_BYTES: u64 = 256 << 10;
 /// The writeback chunk size on file systems other than ext4 and XFS. On some, such as ZFS, RocksDB
 /// cannot write a range back, and syncs the whole file for each chunk.
-const OTHER_WRITEBACK_BYTES: u64 = 1 << 20;
+const DEFAULT_WRITEBACK_BYTES: u64 = 1 << 20;
 /// The magic numbers of 9p, tmpfs and overlayfs, the file systems of gVisor. Writeback does not
 /// wait for the previous chunk there: gVisor rejects that form of `sync_file_range`, and RocksDB
 /// stops.
 const SANDBOX_FILE_SYSTEMS: [FsWord; 3] = [0x0102_1997, 0x0102_1994, 0x794c_7630];
 /// The write buffer of an SST file. RocksDB's default grows to 1 MiB, in new pages for each file.
-const FILE_BUFFER_BYTES: u64 = 128 << 10;
+const SST_WRITE_BUFFER_BYTES: u64 = 128 << 10;
 
 /// Returns the column family descriptors. `compacts` enables RocksDB's automatic compactions.
-pub(super) fn descriptors(
+pub(super) fn family_descriptors(
     options: Options,
     compacts: bool,
 ) -> impl Iterator<Item = ColumnFamilyDescriptor> {
@@ -85,9 +86,9 @@ pub(super) fn db_options(directory: &Path, wal: bool) -> Result<rocksdb::Options
     let text = format!("strict_bytes_per_sync={waits};allow_fallocate={wal}");
     let mut options = rocksdb::Options::default().get_options_from_string(text)?;
     options.set_bytes_per_sync(if overwrites_in_place(statfs(directory)) {
-        WRITEBACK_BYTES
+        EXT4_XFS_WRITEBACK_BYTES
     } else {
-        OTHER_WRITEBACK_BYTES
+        DEFAULT_WRITEBACK_BYTES
     });
     options.create_if_missing(true);
     options.create_missing_column_families(true);
@@ -101,8 +102,8 @@ pub(super) fn db_options(directory: &Path, wal: bool) -> Result<rocksdb::Options
     options.set_max_total_wal_size(WAL_BYTES_MAX);
     options.set_max_manifest_file_size(MANIFEST_BYTES_MAX);
     options.set_max_open_files(open_files_max(wal));
-    options.set_writable_file_max_buffer_size(FILE_BUFFER_BYTES);
-    options.set_compaction_readahead_size(COMPACTION_READ_BYTES);
+    options.set_writable_file_max_buffer_size(SST_WRITE_BUFFER_BYTES);
+    options.set_compaction_readahead_size(COMPACTION_READAHEAD_BYTES);
     options.set_max_background_jobs(2);
     options.set_allow_concurrent_memtable_write(false);
     options.set_stats_dump_period_sec(0);
@@ -115,14 +116,14 @@ pub(super) fn db_options(directory: &Path, wal: bool) -> Result<rocksdb::Options
 fn family_options(family: &str, wal: bool) -> rocksdb::Options {
     let (mut options, mut blocks) = (rocksdb::Options::default(), BlockBasedOptions::default());
     if family == DEFAULT_FAMILY {
-        options.set_max_bytes_for_level_multiplier(VALUES_LEVEL_FACTOR);
+        options.set_max_bytes_for_level_multiplier(VALUES_LEVEL_MULTIPLIER);
         // The tombstones of a purge span all keys, so without a filter a read would try each level.
         blocks.set_bloom_filter(10.0, false);
     }
     blocks.set_block_cache(&Cache::new_lru_cache(budget::scaled(BLOCK_CACHE_BYTES)));
     options.set_block_based_table_factory(&blocks);
-    options.set_max_bytes_for_level_base(LEVEL_BYTES);
-    options.set_max_compaction_bytes(LEVEL_BYTES);
+    options.set_max_bytes_for_level_base(BASE_LEVEL_BYTES);
+    options.set_max_compaction_bytes(BASE_LEVEL_BYTES);
     options.set_level_zero_slowdown_writes_trigger(LEVEL0_STALL_TRIGGERS[0]);
     options.set_level_zero_stop_writes_trigger(LEVEL0_STALL_TRIGGERS[1]);
     // The default depends on the build of RocksDB, and each build must read the other's tables.
@@ -141,7 +142,7 @@ pub(super) fn state_memtable_bytes() -> usize {
 /// and most descriptors are for clients (`api/listen/limit.rs`).
 fn open_files_max(wal: bool) -> i32 {
     let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    let wanted = budget::scaled(OPEN_FILES_MAX).max(OPEN_FILES_LIMITED) as u64;
+    let wanted = budget::scaled(OPEN_FILES_MAX).max(SCALED_OPEN_FILES_MIN) as u64;
     i32::try_from(wanted.min(limit / if wal { 64 } else { 16 })).expect("it is a small number")
 }
 

@@ -12,21 +12,26 @@ use super::{Batch, Engine, Family, Options, Rocks, synced};
 use kat_proto::paths::with_suffix;
 
 /// The suffix of the directory that holds a complete rescue copy of a store.
-pub(super) const SAVED_SUFFIX: &str = ".saved";
-const SAVING_SUFFIX: &str = ".saving";
+pub(super) const RESCUE_COPY_SUFFIX: &str = ".saved";
+const UNFINISHED_COPY_SUFFIX: &str = ".saving";
 
 /// Bytes of rows that are copied in one batch.
 const COPY_BATCH_BYTES: usize = 1 << 20;
 
 /// Returns the directory for the rescue copy of the engine at `original`.
-pub(super) fn path(original: &Path) -> PathBuf {
-    with_suffix(original, SAVED_SUFFIX)
+pub(super) fn rescue_copy_path(original: &Path) -> PathBuf {
+    with_suffix(original, RESCUE_COPY_SUFFIX)
 }
 
 /// Writes a rescue copy of the engine at `original`, and returns the copy's directory.
-pub(super) fn write(engine: &dyn Engine, original: &Path, options: Options) -> io::Result<PathBuf> {
-    let (saving, saved) = (with_suffix(original, SAVING_SUFFIX), path(original));
-    remove(original)?;
+pub(super) fn write_rescue_copy(
+    engine: &dyn Engine,
+    original: &Path,
+    options: Options,
+) -> io::Result<PathBuf> {
+    let (saving, saved) =
+        (with_suffix(original, UNFINISHED_COPY_SUFFIX), rescue_copy_path(original));
+    remove_rescue_copy(original)?;
     let copy = Rocks::open(&saving, options).map_err(io::Error::other)?;
     let (frozen, mut batch) = (engine.freeze(), Batch::default());
     for family in (0u8..).zip(options.families).map(|(number, _)| Family(number)) {
@@ -45,9 +50,9 @@ pub(super) fn write(engine: &dyn Engine, original: &Path, options: Options) -> i
 }
 
 /// Replaces the engine at `original` with its rescue copy.
-pub(super) fn adopt(original: &Path) -> io::Result<()> {
+pub(super) fn restore_rescue_copy(original: &Path) -> io::Result<()> {
     remove_directory(original)?;
-    pinned::rename(path(original), original)?;
+    pinned::rename(rescue_copy_path(original), original)?;
     let directory = original.display().to_string();
     let text = "continuing with the copy that was saved when files of the store were lost";
     tracing::warn!(event = "store_restored", directory, "{text}");
@@ -55,8 +60,8 @@ pub(super) fn adopt(original: &Path) -> io::Result<()> {
 }
 
 /// Removes the rescue copy of an engine, complete or not, if there is one.
-pub(super) fn remove(original: &Path) -> io::Result<()> {
-    [SAVING_SUFFIX, SAVED_SUFFIX]
+pub(super) fn remove_rescue_copy(original: &Path) -> io::Result<()> {
+    [UNFINISHED_COPY_SUFFIX, RESCUE_COPY_SUFFIX]
         .into_iter()
         .try_for_each(|end| remove_directory(&with_suffix(original, end)))
 }

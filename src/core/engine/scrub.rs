@@ -46,14 +46,16 @@ pub(super) fn is_data_loss(damage: &Damage) -> bool {
 }
 
 /// Drops a file from the page cache, so that the next read reaches the disk. Dirty pages stay.
-pub(super) fn evict(file: &File) {
+pub(super) fn evict_from_page_cache(file: &File) {
     // A file system without a page cache may refuse.
     fadvise(file, 0, None, Advice::DontNeed).ok();
 }
 
-/// Calls [`evict`] for each file in a directory whose name `selects` accepts.
-pub(super) fn evict_in(directory: &Path, selects: impl Fn(&str) -> bool) {
+/// Calls [`evict_from_page_cache`] for each file in a directory whose name `selects` accepts.
+pub(super) fn evict_matching_files(directory: &Path, selects: impl Fn(&str) -> bool) {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let entries = entries.filter(|entry| selects(&entry.file_name().to_string_lossy()));
-    entries.flat_map(|entry| File::open(entry.path())).for_each(|file| evict(&file));
+    entries
+        .flat_map(|entry| File::open(entry.path()))
+        .for_each(|file| evict_from_page_cache(&file));
 }

@@ -15,12 +15,12 @@ pub const DEFAULT_MODE: u32 = 0o666;
 
 /// Creates a file that must not exist, and syncs its contents.
 pub fn create(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
-    fill(pinned::open(path, |it| it.create_new(true).mode(mode))?, bytes)
+    write_and_sync(pinned::open(path, |it| it.create_new(true).mode(mode))?, bytes)
 }
 
 /// Creates or overwrites a file, and syncs its contents.
 pub fn write(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
-    fill(pinned::open(path, |it| it.create(true).truncate(true).mode(mode))?, bytes)
+    write_and_sync(pinned::open(path, |it| it.create(true).truncate(true).mode(mode))?, bytes)
 }
 
 /// Atomically replaces a file via `temporary`, beside it. A crash leaves the old file or the new.
@@ -40,7 +40,7 @@ pub fn sync_directory(directory: &Path) -> io::Result<()> {
     File::open(&*pinned::inside(directory)?)?.sync_all()
 }
 
-fn fill(mut file: File, bytes: &[u8]) -> io::Result<()> {
+fn write_and_sync(mut file: File, bytes: &[u8]) -> io::Result<()> {
     file.write_all(bytes)?;
     file.sync_all()
 }

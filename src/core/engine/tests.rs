@@ -264,7 +264,7 @@ fn a_compaction_frees_the_rows_that_an_earlier_one_kept_for_a_frozen_engine() {
     rocks.compact();
     // Not RocksDB's own compaction after the release, which a crash or a tight disk prevents.
     let off = [("disable_auto_compactions", "true")];
-    rocks.db.set_options_cf(rocks.family(ROWS), &off).unwrap();
+    rocks.db.set_options_cf(rocks.family_handle(ROWS), &off).unwrap();
     let (frozen, mut batch) = (rocks.freeze(), put("kept", "x"));
     batch.delete(ROWS, b"gone");
     rocks.write(batch);

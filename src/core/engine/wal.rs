@@ -42,7 +42,7 @@ use tempfile::TempDir;
 
 use super::Damage;
 use super::pinned;
-use super::rocks_files::{CURRENT, wal_files};
+use super::rocks_files::{CURRENT_FILE, wal_files};
 use kat_proto::varint;
 
 const BLOCK_BYTES: usize = 32 << 10;
@@ -50,24 +50,24 @@ const SECTOR_BYTES: usize = 512;
 /// The size of a fragment's header, in bytes: checksum, length and kind.
 const FRAGMENT_HEADER_BYTES: usize = 7;
 /// Kinds of fragments: a whole record, or the first, a middle or the last part.
-const WHOLE: u8 = 1;
-const FIRST: u8 = 2;
-const MIDDLE: u8 = 3;
-const LAST: u8 = 4;
+const FULL_FRAGMENT: u8 = 1;
+const FIRST_FRAGMENT: u8 = 2;
+const MIDDLE_FRAGMENT: u8 = 3;
+const LAST_FRAGMENT: u8 = 4;
 
 /// The size of the header of each batch, in bytes: the sequence number and the number of rows.
 const BATCH_HEADER_BYTES: usize = 12;
 /// RocksDB's tag for data that only the write-ahead log holds, followed by the length of a
 /// `SyncMark`.
-const MARK_TAG: [u8; 2] = [3, 12];
+const SYNC_MARK_TAG: [u8; 2] = [3, 12];
 /// The number of leading bytes of a batch that are examined: its header and its mark. They may span
 /// two blocks.
-const BATCH_PREFIX_BYTES: usize = BATCH_HEADER_BYTES + MARK_TAG.len() + 12;
+const BATCH_PREFIX_BYTES: usize = BATCH_HEADER_BYTES + SYNC_MARK_TAG.len() + 12;
 
 /// RocksDB's tags of fields in a record of the MANIFEST.
-const LOG_NUMBER: u64 = 2;
-const NEXT_FILE_NUMBER: u64 = 3;
-const PREVIOUS_LOG_NUMBER: u64 = 9;
+const LOG_NUMBER_TAG: u64 = 2;
+const NEXT_FILE_NUMBER_TAG: u64 = 3;
+const PREVIOUS_LOG_NUMBER_TAG: u64 = 9;
 
 /// A marker in each batch of RocksDB's write-ahead log that records how far the log was synced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,8 +89,8 @@ impl SyncMark {
     }
 
     /// Decodes the sync mark at the start of a RocksDB write batch, if the batch has one.
-    fn of(batch: &[u8]) -> Option<SyncMark> {
-        let rows = batch.get(BATCH_HEADER_BYTES..)?.strip_prefix(&MARK_TAG)?;
+    fn from_batch(batch: &[u8]) -> Option<SyncMark> {
+        let rows = batch.get(BATCH_HEADER_BYTES..)?.strip_prefix(&SYNC_MARK_TAG)?;
         let (key, rest) = rows.split_first_chunk()?;
         let synced = rest.first_chunk()?;
         Some(SyncMark { key: u32::from_le_bytes(*key), synced: u64::from_le_bytes(*synced) })
@@ -108,7 +108,7 @@ struct BadRecord {
 
 /// The state of a scan of RocksDB's write-ahead log, gathered from the valid records read so far.
 #[derive(Clone, Copy, Debug, Default)]
-struct ScanState {
+struct WalScanState {
     /// The last RocksDB sequence number that was read.
     last: u64,
     /// The `SyncMark::key` of the last batch, or `None` if that batch has no mark.
@@ -145,21 +145,21 @@ impl TornWrite {
 ///
 /// # Errors
 /// Fails if synced data is damaged, or on an I/O error.
-pub(super) fn check(folder: &Path, has_wal: bool) -> Result<Vec<TornWrite>, Damage> {
+pub(super) fn find_torn_writes(folder: &Path, has_wal: bool) -> Result<Vec<TornWrite>, Damage> {
     let failed = |why: io::Error| Damage::Io(format!("{}: {why}", folder.display()));
-    let manifest = match fs::read(folder.join(CURRENT)) {
+    let manifest = match fs::read(folder.join(CURRENT_FILE)) {
         Ok(name) => folder.join(String::from_utf8_lossy(&name).trim_end()),
         Err(why) if why.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         Err(why) => return Err(failed(why)),
     };
     let mut torn = Vec::new();
     if manifest.is_file() {
-        torn.extend(check_files(&[manifest], false)?);
+        torn.extend(find_torn_write_in(&[manifest], false)?);
     }
     let logs = wal_files(folder).map_err(failed)?;
-    match (check_files(&logs, true), logs.split_first()) {
+    match (find_torn_write_in(&logs, true), logs.split_first()) {
         (Err(Damage::Corrupt(_)), Some((path, later))) if !has_wal => {
-            let size = read(path)?.len();
+            let size = read_file(path)?.len();
             torn.push(TornWrite { path: path.clone(), end: 0, size, later: later.to_vec() });
         }
         (checked, _) => torn.extend(checked?),
@@ -169,11 +169,11 @@ pub(super) fn check(folder: &Path, has_wal: bool) -> Result<Vec<TornWrite>, Dama
 
 /// Finds the first invalid record of the write-ahead log, synced or not, and returns the log from
 /// there on as a `TornWrite`.
-pub(super) fn first_flaw(folder: &Path) -> Option<TornWrite> {
-    let (logs, mut known) = (wal_files(folder).ok()?, ScanState::default());
+pub(super) fn tail_from_first_damage(folder: &Path) -> Option<TornWrite> {
+    let (logs, mut known) = (wal_files(folder).ok()?, WalScanState::default());
     logs.iter().enumerate().find_map(|(number, path)| {
         let bytes = fs::read(path).ok()?;
-        let BadRecord { end, .. } = find_flaw(&bytes, &mut known, true)?;
+        let BadRecord { end, .. } = find_bad_record(&bytes, &mut known, true)?;
         let later = logs[number + 1..].to_vec();
         Some(TornWrite { path: path.clone(), end, size: bytes.len(), later })
     })
@@ -181,7 +181,7 @@ pub(super) fn first_flaw(folder: &Path) -> Option<TornWrite> {
 
 /// Makes a temporary directory that shows an engine without its torn writes: shortened copies of
 /// the files that have one, and links to the others.
-pub(super) fn preview(folder: &Path, torn: &[TornWrite]) -> io::Result<TempDir> {
+pub(super) fn mirror_without_torn_writes(folder: &Path, torn: &[TornWrite]) -> io::Result<TempDir> {
     let preview_in = |parent: &Path| {
         let preview = tempfile::Builder::new().prefix("kat-agent-").tempdir_in(parent)?;
         fs::set_permissions(preview.path(), Permissions::from_mode(0o700))?;
@@ -203,20 +203,21 @@ pub(super) fn preview(folder: &Path, torn: &[TornWrite]) -> io::Result<TempDir> 
         .or_else(|_| preview_in(folder.parent().unwrap_or(folder)))
 }
 
-/// Finds the torn write like [`check`], in the consecutive files of one log.
-fn check_files(paths: &[PathBuf], has_marks: bool) -> Result<Option<TornWrite>, Damage> {
-    let mut known = ScanState::default();
+/// Finds the torn write like [`find_torn_writes`], in the consecutive files of one log.
+fn find_torn_write_in(paths: &[PathBuf], has_marks: bool) -> Result<Option<TornWrite>, Damage> {
+    let mut known = WalScanState::default();
     for (number, path) in paths.iter().enumerate() {
-        let bytes = read(path)?;
-        let Some(BadRecord { end, is_torn }) = find_flaw(&bytes, &mut known, has_marks) else {
+        let bytes = read_file(path)?;
+        let Some(BadRecord { end, is_torn }) = find_bad_record(&bytes, &mut known, has_marks)
+        else {
             continue;
         };
         let later = &paths[number + 1..];
         let behind = &bytes[end..];
         let mut was_synced =
-            if has_marks { proves_synced(behind, known) } else { spans_several_syncs(behind) };
+            if has_marks { has_proof_of_sync(behind, known) } else { spans_several_syncs(behind) };
         for path in later {
-            was_synced = was_synced || proves_synced(&read(path)?, known);
+            was_synced = was_synced || has_proof_of_sync(&read_file(path)?, known);
         }
         let (file, size) = (path.display(), bytes.len());
         if was_synced || !is_torn {
@@ -228,7 +229,7 @@ fn check_files(paths: &[PathBuf], has_marks: bool) -> Result<Option<TornWrite>, 
     Ok(None)
 }
 
-fn read(path: &Path) -> Result<Vec<u8>, Damage> {
+fn read_file(path: &Path) -> Result<Vec<u8>, Damage> {
     fs::read(path).map_err(|why| Damage::Io(format!("{}: {why}", path.display())))
 }
 
@@ -240,16 +241,16 @@ fn truncate_file(path: &Path, length: usize) -> Result<(), Damage> {
 
 /// Scans the records of a log file, and updates `known` from the valid ones. Returns the first
 /// invalid record, if any. `has_marks` is true for a write-ahead log, and false for a MANIFEST.
-fn find_flaw(bytes: &[u8], known: &mut ScanState, has_marks: bool) -> Option<BadRecord> {
+fn find_bad_record(bytes: &[u8], known: &mut WalScanState, has_marks: bool) -> Option<BadRecord> {
     let mut end = 0;
     loop {
-        let (head, next) = match record(bytes, end) {
+        let (head, next) = match read_record(bytes, end) {
             Ok(Some(record)) => record,
             Ok(None) => return None,
             Err(is_torn) => return Some(BadRecord { end, is_torn }),
         };
-        if let (true, Some((first, rows))) = (has_marks, sequence(&head)) {
-            let mark = SyncMark::of(&head);
+        if let (true, Some((first, rows))) = (has_marks, sequence_and_row_count(&head)) {
+            let mark = SyncMark::from_batch(&head);
             // If two files were written since the last sync, the second may have survived without
             // the end of the first.
             if mark.is_some_and(|mark| known.last > 0 && mark.synced <= known.last)
@@ -265,7 +266,7 @@ fn find_flaw(bytes: &[u8], known: &mut ScanState, has_marks: bool) -> Option<Bad
 }
 
 /// Returns the sequence number of a batch's first row, and its number of rows.
-fn sequence(batch: &[u8]) -> Option<(u64, u32)> {
+fn sequence_and_row_count(batch: &[u8]) -> Option<(u64, u32)> {
     let (first, rest) = batch.split_first_chunk()?;
     Some((u64::from_le_bytes(*first), u32::from_le_bytes(*rest.first_chunk()?)))
 }
@@ -279,32 +280,32 @@ struct Fragment<'a> {
 }
 
 /// The leading bytes of a record, and the byte offset at which the record ends.
-type Record<'a> = (Cow<'a, [u8]>, usize);
+type RecordPrefix<'a> = (Cow<'a, [u8]>, usize);
 
 /// Reads the record at offset `start`, or `None` at the end of the file. For an invalid record, the
 /// error is true if a power cut can have caused it.
-fn record(bytes: &[u8], start: usize) -> Result<Option<Record<'_>>, bool> {
-    let Some(Fragment { kind, data, mut end }) = fragment(bytes, start)? else {
+fn read_record(bytes: &[u8], start: usize) -> Result<Option<RecordPrefix<'_>>, bool> {
+    let Some(Fragment { kind, data, mut end }) = read_fragment(bytes, start)? else {
         return Ok(None);
     };
     let mut head = Cow::Borrowed(data);
     match kind {
-        FIRST => {}
-        MIDDLE | LAST => return Err(false),
-        WHOLE => return Ok(Some((head, end))),
+        FIRST_FRAGMENT => {}
+        MIDDLE_FRAGMENT | LAST_FRAGMENT => return Err(false),
+        FULL_FRAGMENT => return Ok(Some((head, end))),
         // RocksDB's own records.
         _ => return Ok(Some((Cow::Borrowed(&[]), end))),
     }
     loop {
-        let Some(next) = fragment(bytes, end)? else { return Err(true) };
-        if !matches!(next.kind, MIDDLE | LAST) {
+        let Some(next) = read_fragment(bytes, end)? else { return Err(true) };
+        if !matches!(next.kind, MIDDLE_FRAGMENT | LAST_FRAGMENT) {
             return Err(false);
         }
         if head.len() < BATCH_PREFIX_BYTES {
             head.to_mut().extend(next.data.iter().take(BATCH_PREFIX_BYTES));
         }
         end = next.end;
-        if next.kind == LAST {
+        if next.kind == LAST_FRAGMENT {
             return Ok(Some((head, end)));
         }
     }
@@ -312,7 +313,7 @@ fn record(bytes: &[u8], start: usize) -> Result<Option<Record<'_>>, bool> {
 
 /// Reads the fragment at offset `start`, or `None` at the end of the file. For an invalid fragment,
 /// the error is true if a power cut can have caused it.
-fn fragment(bytes: &[u8], start: usize) -> Result<Option<Fragment<'_>>, bool> {
+fn read_fragment(bytes: &[u8], start: usize) -> Result<Option<Fragment<'_>>, bool> {
     let left = BLOCK_BYTES - start % BLOCK_BYTES;
     // No header spans two blocks.
     let start = if left < FRAGMENT_HEADER_BYTES { start + left } else { start };
@@ -328,10 +329,10 @@ fn fragment(bytes: &[u8], start: usize) -> Result<Option<Fragment<'_>>, bool> {
     if end > limit {
         // The fragment was truncated with the file, unless only its length field is wrong.
         let is_cut = limit == bytes.len() && !has_valid_checksum(&bytes[start..limit]);
-        return Err(is_cut || has_hole(bytes, start..limit));
+        return Err(is_cut || has_zeroed_sector(bytes, start..limit));
     }
     if !has_valid_checksum(&bytes[start..end]) {
-        return Err(has_hole(bytes, start..end));
+        return Err(has_zeroed_sector(bytes, start..end));
     }
     Ok(Some(Fragment { kind: header[6], data: &bytes[start + FRAGMENT_HEADER_BYTES..end], end }))
 }
@@ -345,7 +346,7 @@ fn has_valid_checksum(fragment: &[u8]) -> bool {
 }
 
 /// Returns whether, in some sector, all bytes of `range` are zero.
-fn has_hole(bytes: &[u8], range: Range<usize>) -> bool {
+fn has_zeroed_sector(bytes: &[u8], range: Range<usize>) -> bool {
     let Range { mut start, end } = range;
     while start < end {
         let next = end.min(start - start % SECTOR_BYTES + SECTOR_BYTES);
@@ -359,10 +360,10 @@ fn has_hole(bytes: &[u8], range: Range<usize>) -> bool {
 
 /// Returns whether `bytes`, which begin at an invalid record, contain a later record that proves
 /// the invalid one was synced. `known` describes the valid records before it.
-fn proves_synced(bytes: &[u8], known: ScanState) -> bool {
-    possible_records(bytes).any(|(fragment, head)| {
+fn has_proof_of_sync(bytes: &[u8], known: WalScanState) -> bool {
+    candidate_records(bytes).any(|(fragment, head)| {
         let proves = known.key.is_none_or(|key| {
-            let mark = SyncMark::of(&head);
+            let mark = SyncMark::from_batch(&head);
             mark.is_some_and(|mark| mark.key == key && mark.synced > known.last)
         });
         proves && has_valid_checksum(fragment)
@@ -372,7 +373,7 @@ fn proves_synced(bytes: &[u8], known: ScanState) -> bool {
 /// Returns whether the MANIFEST records in `bytes`, after the invalid record at their start, come
 /// from more than one sync.
 fn spans_several_syncs(bytes: &[u8]) -> bool {
-    let records = possible_records(bytes).filter(|(fragment, _)| has_valid_checksum(fragment));
+    let records = candidate_records(bytes).filter(|(fragment, _)| has_valid_checksum(fragment));
     let numbers: BTreeSet<_> = records.map(|(_, head)| next_file_number(&head)).collect();
     // Records without a number begin a MANIFEST, which is synced before it is used.
     numbers.len() > 1 || numbers.contains(&None)
@@ -380,15 +381,15 @@ fn spans_several_syncs(bytes: &[u8]) -> bool {
 
 /// Yields the first fragment and the leading bytes of each record that may start after the first
 /// byte. Every offset is tried, because a damaged length hides where the next record starts.
-fn possible_records(bytes: &[u8]) -> impl Iterator<Item = (&[u8], Cow<'_, [u8]>)> {
+fn candidate_records(bytes: &[u8]) -> impl Iterator<Item = (&[u8], Cow<'_, [u8]>)> {
     let headers = bytes.windows(FRAGMENT_HEADER_BYTES).enumerate().skip(1);
-    let starts = headers.filter(|(_, header)| matches!(header[6], WHOLE | FIRST));
+    let starts = headers.filter(|(_, header)| matches!(header[6], FULL_FRAGMENT | FIRST_FRAGMENT));
     starts.filter_map(|(start, header)| {
         let end =
             start + FRAGMENT_HEADER_BYTES + usize::from(u16::from_le_bytes([header[4], header[5]]));
         let fragment = bytes.get(start..end)?;
         let mut head = Cow::Borrowed(&fragment[FRAGMENT_HEADER_BYTES..]);
-        if header[6] == FIRST && head.len() < BATCH_PREFIX_BYTES {
+        if header[6] == FIRST_FRAGMENT && head.len() < BATCH_PREFIX_BYTES {
             // The next fragment begins with the next block.
             let next = bytes.get(end + FRAGMENT_HEADER_BYTES..).unwrap_or_default();
             head.to_mut().extend(next.iter().take(BATCH_PREFIX_BYTES));
@@ -403,8 +404,8 @@ fn next_file_number(mut record: &[u8]) -> Option<u64> {
     loop {
         let (tag, value) = (varint::take(&mut record)?, varint::take(&mut record)?);
         match tag {
-            LOG_NUMBER | PREVIOUS_LOG_NUMBER => {}
-            NEXT_FILE_NUMBER => return Some(value),
+            LOG_NUMBER_TAG | PREVIOUS_LOG_NUMBER_TAG => {}
+            NEXT_FILE_NUMBER_TAG => return Some(value),
             _ => return None,
         }
     }

@@ -18,7 +18,7 @@ use kat_proto::etcdserverpb::RangeRequest;
 use kat_proto::mvccpb::KeyValue;
 
 /// The number of most recent revisions whose keys are checksummed to compare two stores' histories.
-const COMPARED_REVISIONS: i64 = 1000;
+const WITNESS_REVISIONS_MAX: i64 = 1000;
 
 /// Checksums of what a store still has of the writes up to a revision. Comparing the witnesses of
 /// two stores shows whether they share a history.
@@ -26,13 +26,13 @@ const COMPARED_REVISIONS: i64 = 1000;
 pub struct Witness {
     /// The checksum of the writes at the compared revision; `None` if some may have been compacted.
     writes: Option<u32>,
-    /// The modification revision and checksum of each key that the last `COMPARED_REVISIONS`
+    /// The modification revision and checksum of each key that the last `WITNESS_REVISIONS_MAX`
     /// revisions wrote.
     keys: BTreeSet<(i64, u32)>,
 }
 
 impl Witness {
-    fn of(reader: &Reader, revision: i64) -> Option<Witness> {
+    fn from_store(reader: &Reader, revision: i64) -> Option<Witness> {
         if reader.revision() < revision {
             return Some(Witness { writes: Some(0), keys: BTreeSet::new() });
         }
@@ -44,7 +44,7 @@ impl Witness {
             key: Bytes::from_static(&[0]),
             range_end: Bytes::from_static(&[0]),
             keys_only: true,
-            min_mod_revision: (revision - COMPARED_REVISIONS).max(1),
+            min_mod_revision: (revision - WITNESS_REVISIONS_MAX).max(1),
             max_mod_revision: revision,
             ..at.clone()
         };
@@ -81,7 +81,7 @@ impl Replica {
     /// store cannot be read. This blocks.
     #[doc(hidden)]
     pub fn witness(&self, revision: i64) -> Option<Witness> {
-        self.read_whole(|reader| Witness::of(reader, revision.max(1))).ok().flatten()
+        self.read_whole(|reader| Witness::from_store(reader, revision.max(1))).ok().flatten()
     }
 
     /// Returns whether the stores of members that are ahead continue the history of this store,
@@ -92,7 +92,7 @@ impl Replica {
         let Some(own) = self.witness(revision) else { return false };
         let verdicts = Vec::from_iter(newer.iter().map(|it| own.is_continued_by(it, revision)));
         if verdicts.contains(&Some(false)) {
-            self.shared().scrubs.set_forked(true);
+            self.shared_state().scrubs.set_forked(true);
         }
         verdicts.contains(&Some(true)) && !self.is_forked() && self.reader().revision() == revision
     }

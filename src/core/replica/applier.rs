@@ -9,7 +9,7 @@ use super::compactor::Compactor;
 use super::counters::ApplyDurations;
 use super::failure::Failure;
 use super::fair::Meter;
-use super::flusher::SPARE_DISK_BYTES;
+use super::flusher::AMPLE_FREE_DISK_BYTES;
 use super::inbox::Input;
 use super::options::Options;
 use super::received::RestoredStore;
@@ -18,7 +18,7 @@ use crate::budget;
 use crate::consensus::CommittedEntry;
 use crate::store::{
     AppliedEntry, CommandOutcome, Cost, LeaseChange, ReducedAccess, Reply, Store, TokenChange,
-    group_of, has_mark, key_text,
+    group_of, has_scrub_mark, key_text,
 };
 use kat_proto::etcdserverpb::TxnResponse;
 use kat_proto::etcdserverpb::response_op::Response;
@@ -26,17 +26,17 @@ use kat_proto::ids::Revision;
 
 /// The maximum bytes of committed entries that wait for the applier. Above it, a leader refuses
 /// proposals with "too many requests", and a follower drops appends, which its leader resends.
-pub(super) const BACKLOG_BYTES_MAX: usize = 64 << 20;
+pub(super) const APPLY_BACKLOG_BYTES_MAX: usize = 64 << 20;
 
 /// The lower bound of the flush threshold. The store is flushed after it has applied entries of
-/// 1/64 of its size, but at least this many bytes and at most `UNFLUSHED_BYTES_MAX`. Unflushed
-/// entries cost replay time after a crash, space in the log, and memory. But each flush creates a
-/// file, and a large store should not consist of small files.
-const UNFLUSHED_BYTES_MIN: usize = 2 << 20;
-const UNFLUSHED_BYTES_MAX: usize = 12 << 20;
+/// 1/64 of its size, but at least this many bytes and at most `FLUSH_THRESHOLD_BYTES_MAX`.
+/// Unflushed entries cost replay time after a crash, space in the log, and memory. But each flush
+/// creates a file, and a large store should not consist of small files.
+const FLUSH_THRESHOLD_BYTES_MIN: usize = 2 << 20;
+const FLUSH_THRESHOLD_BYTES_MAX: usize = 12 << 20;
 /// The minimum bytes of entries between two flushes when there is memory and disk space to spare. A
 /// flush needs several syncs, which delay the log's syncs, and the log frees only whole segments.
-const UNFLUSHED_BYTES_USUAL: usize = 8 << 20;
+const PREFERRED_FLUSH_THRESHOLD_BYTES: usize = 8 << 20;
 
 /// Applies committed entries to the store, which it alone owns.
 pub struct Applier {
@@ -62,7 +62,7 @@ pub struct Applier {
 const ENTRY_OVERHEAD_BYTES: usize = 64;
 
 /// Returns the memory, in bytes, that a committed entry counts for in the applier's backlog.
-pub(super) fn backlog_bytes(entry: &CommittedEntry) -> usize {
+pub(super) fn entry_backlog_bytes(entry: &CommittedEntry) -> usize {
     entry.data.len() + ENTRY_OVERHEAD_BYTES
 }
 
@@ -92,13 +92,13 @@ impl Applier {
     /// - Users must log in again, because the snapshot does not say which tokens were revoked.
     pub fn replace(&mut self, restored: RestoredStore) {
         let RestoredStore { store, generation, index, term } = restored;
-        self.shared.tokens.on_applied(vec![TokenChange::Cleared], self.shared.now());
+        self.shared.tokens.apply_token_changes(vec![TokenChange::Cleared], self.shared.now());
         self.store.replace(store);
         let shared = &self.shared;
         let reader = &shared.reader;
         shared.generation.store(generation, Ordering::SeqCst);
         shared.lessor.replace(reader.leases());
-        self.compactor.replace(reader);
+        self.compactor.reset_for_new_store(reader);
         // A flush is due at once: the flusher removes the old store, which may fill the disk.
         (self.unflushed, self.unflushed_entries) = (0, self.flush_after.max(1));
         // The snapshot may have reduced the permissions of any user.
@@ -107,7 +107,7 @@ impl Applier {
         shared.progress.on_applied(index, term);
         shared.progress.notify_all();
         shared.watchers.publish(Vec::new(), Revision(reader.revision()));
-        shared.inbox.wake();
+        shared.inbox.wake_driver();
         tracing::info!(%index, %term, "applied snapshot");
     }
 
@@ -116,12 +116,12 @@ impl Applier {
     pub fn turn(&mut self, entries: Vec<CommittedEntry>) {
         let format = self.shared.reader.format();
         for entry in entries {
-            if entry.index > self.shared.progress.applied() {
-                self.shared.write_meter.clone().run(|| self.apply(&entry));
+            if entry.index > self.shared.progress.applied_index() {
+                self.shared.write_meter.clone().run(|| self.apply_entry(&entry));
             }
-            self.unflushed += backlog_bytes(&entry);
+            self.unflushed += entry_backlog_bytes(&entry);
             self.unflushed_entries += 1;
-            self.shared.progress.subtract_backlog(backlog_bytes(&entry));
+            self.shared.progress.subtract_backlog(entry_backlog_bytes(&entry));
         }
         if self.shared.reader.format() != format {
             // A flush is due at once: the flusher upgrades the log after it.
@@ -134,7 +134,7 @@ impl Applier {
     pub fn maybe_purge(&mut self) -> Option<Duration> {
         if self.purge_meter.run(|| self.compactor.maybe_purge(&mut self.store, &self.shared)) {
             self.shared.progress.notify_all();
-            if self.shared.reader.free_bytes() < SPARE_DISK_BYTES {
+            if self.shared.reader.free_bytes() < AMPLE_FREE_DISK_BYTES {
                 // Request a flush, which frees the disk space of the purged rows.
                 self.unflushed_entries = self.flush_after.max(1);
             }
@@ -147,12 +147,12 @@ impl Applier {
             // The caller may have gone.
             waiter.send(()).ok();
         }
-        self.compactor.time_to_next_slice(self.shared.now())
+        self.compactor.time_to_next_purge(self.shared.now())
     }
 
     /// Whether the applier should now delete compacted rows, or request a flush of the store.
     pub(super) fn is_purge_or_flush_due(&self) -> bool {
-        self.compactor.is_due(self.shared.now()) || self.is_flush_due()
+        self.compactor.is_purge_due(self.shared.now()) || self.is_flush_due()
     }
 
     /// Returns whether enough was applied that the store should be flushed, and if so resets the
@@ -161,7 +161,7 @@ impl Applier {
         let is_due = self.is_flush_due();
         if is_due {
             let ReplicaState { progress, reader, .. } = &*self.shared;
-            progress.flush_lag.on_requested(self.unflushed as u64, reader.free_bytes());
+            progress.flush_lag.on_flush_requested(self.unflushed as u64, reader.free_bytes());
             (self.unflushed, self.unflushed_entries) = (0, 0);
         }
         is_due
@@ -169,20 +169,21 @@ impl Applier {
 
     fn is_flush_due(&self) -> bool {
         self.unflushed_entries >= self.flush_after.max(1)
-            || self.unflushed >= UNFLUSHED_BYTES_MIN && {
+            || self.unflushed >= FLUSH_THRESHOLD_BYTES_MIN && {
                 let rows = usize::try_from(self.shared.reader.sizes().in_use).unwrap_or(0);
                 let has_disk = self.shared.progress.has_spare_disk.load(Ordering::Relaxed);
-                let least = if has_disk { budget::scaled(UNFLUSHED_BYTES_USUAL) } else { 0 };
+                let least =
+                    if has_disk { budget::scaled(PREFERRED_FLUSH_THRESHOLD_BYTES) } else { 0 };
                 let share = (rows / 64).max(least);
-                self.unflushed >= share.min(budget::scaled(UNFLUSHED_BYTES_MAX))
+                self.unflushed >= share.min(budget::scaled(FLUSH_THRESHOLD_BYTES_MAX))
             }
     }
 
-    fn apply(&mut self, entry: &CommittedEntry) {
+    fn apply_entry(&mut self, entry: &CommittedEntry) {
         let shared = &self.shared;
         let began = shared.now();
         self.costs.clear();
-        let applied = shared.journal.apply(&mut self.store, entry, &mut self.costs);
+        let applied = shared.journal.apply_and_record(&mut self.store, entry, &mut self.costs);
         let now = shared.now();
         let took = now.saturating_sub(began);
         shared.counters.applies.observe(took.as_secs_f64());
@@ -193,20 +194,20 @@ impl Applier {
         if took > self.slow_after && !applied.answers.is_empty() {
             self.log_slow_apply(entry, &applied, took);
         }
-        if has_mark(&entry.data, &applied) {
-            shared.scrubs.on_mark(&shared.reader);
+        if has_scrub_mark(&entry.data, &applied) {
+            shared.scrubs.capture_scrub_mark(&shared.reader);
         }
         if applied.compacted {
             self.compactor.on_compacted(now);
         }
-        if entry.term != shared.progress.term() {
-            shared.lessor.on_term(shared.progress.term(), entry.term);
+        if entry.term != shared.progress.applied_term() {
+            shared.lessor.on_term_changed(shared.progress.applied_term(), entry.term);
         }
         if !applied.leases.is_empty() {
             shared.lessor.on_applied(&applied.leases, now);
         }
         if !applied.tokens.is_empty() {
-            shared.tokens.on_applied(applied.tokens, now);
+            shared.tokens.apply_token_changes(applied.tokens, now);
         }
         if !applied.reduced.is_empty() {
             // Before any later event is published, and before the change is answered.
@@ -215,7 +216,7 @@ impl Applier {
         if entry.change.is_some() {
             // Before the applied index advances: raft must know of the change by then.
             let is_done = applied.membership.is_some();
-            shared.inbox.push(Input::Changed(entry.index, is_done));
+            shared.inbox.push_input(Input::Changed(entry.index, is_done));
         }
         if applied.membership.is_some() {
             shared.progress.notify_all();
@@ -225,7 +226,7 @@ impl Applier {
         if shared.progress.on_applied(entry.index, entry.term) || ends_leases {
             // Wake the driver: a new leader may now start timing leases, and a leader that has
             // expired leases may expire the next ones.
-            shared.inbox.wake();
+            shared.inbox.wake_driver();
         }
         if !applied.changes.is_empty() {
             // Before the write is answered: clients may then cancel their watch, and expect to have
@@ -233,29 +234,30 @@ impl Applier {
             shared.watchers.publish(applied.changes, Revision(shared.reader.revision()));
         }
         if !applied.answers.is_empty() {
-            self.charge(&applied.answers);
+            self.charge_cpu_to_proposers(&applied.answers);
             let shared = &self.shared;
             let ours =
                 applied.answers.into_iter().filter_map(|CommandOutcome { id, outcome, .. }| {
                     Some((shared.own_proposal_number(id)?, outcome.map_err(Failure::Rejected)))
                 });
-            shared.pending.complete(ours);
+            shared.pending.complete_proposals(ours);
         }
     }
 
     /// Charges the CPU time since the previous entry to the connections that proposed this entry.
-    fn charge(&mut self, answers: &[CommandOutcome]) {
+    fn charge_cpu_to_proposers(&mut self, answers: &[CommandOutcome]) {
         let shared = &self.shared;
         if answers.iter().any(is_compaction) {
             self.purge_meter = Meter::default();
         }
-        let nanos = shared.write_meter.divide(&self.costs, shared.reader.member_count());
+        let nanos =
+            shared.write_meter.divide_cpu_by_cost(&self.costs, shared.reader.member_count());
         let all = answers.iter().zip(&self.costs);
         let ours = all.filter_map(|work| Some((shared.own_proposal_number(work.0.id)?, work)));
-        shared.pending.charge(ours, |meter, (answer, cost)| {
-            meter.add(nanos(*cost), cost.keys());
+        shared.pending.charge_waiter_meters(ours, |meter, (answer, cost)| {
+            meter.add(nanos(*cost), cost.touched_key_count());
             if is_compaction(answer) {
-                self.purge_meter = meter.connection().unwrap_or_default();
+                self.purge_meter = meter.connection_meter().unwrap_or_default();
             }
         });
     }
@@ -264,7 +266,8 @@ impl Applier {
         let (count, bytes) = (applied.answers.len(), entry.data.len());
         let first = applied.answers.first().map_or("", |answer| answer.operation);
         let heaviest = (0..self.costs.len()).max_by_key(|place| self.costs[*place].price());
-        let named = heaviest.and_then(|place| self.shared.reader.key_and_user(&entry.data, place));
+        let named = heaviest
+            .and_then(|place| self.shared.reader.costliest_key_and_user(&entry.data, place));
         let (key, user) = named.unwrap_or_default();
         tracing::warn!(
             took = format!("{took:?}"),
@@ -290,7 +293,7 @@ impl Applier {
                     deleted += response.deleted.unsigned_abs();
                 }
                 Ok(Reply::Txn(txn)) => {
-                    let done = TxnOpCounts::of(txn);
+                    let done = TxnOpCounts::from_response(txn);
                     counters.ranges.inc_by(done.ranges);
                     counters.deletes.inc_by(done.deletes);
                     counters.txns.inc_by(u64::from(done.ranges + done.deletes + done.puts > 1));
@@ -344,13 +347,13 @@ struct TxnOpCounts {
 }
 
 impl TxnOpCounts {
-    fn of(txn: &TxnResponse) -> TxnOpCounts {
+    fn from_response(txn: &TxnResponse) -> TxnOpCounts {
         let mut done = TxnOpCounts::default();
-        done.add(txn);
+        done.add_response(txn);
         done
     }
 
-    fn add(&mut self, txn: &TxnResponse) {
+    fn add_response(&mut self, txn: &TxnResponse) {
         for op in &txn.responses {
             match &op.response {
                 Some(Response::ResponseRange(_)) => self.ranges += 1,
@@ -360,7 +363,7 @@ impl TxnOpCounts {
                 }
                 Some(Response::ResponsePut(_)) => self.puts += 1,
                 // The nesting of txns is bounded.
-                Some(Response::ResponseTxn(inner)) => self.add(inner),
+                Some(Response::ResponseTxn(inner)) => self.add_response(inner),
                 None => {}
             }
         }

@@ -1,4 +1,4 @@
-//! [`ChangeCheck`]: the precondition that a membership change carries to `changes.rs`.
+//! [`MembershipPrecondition`]: the precondition that a membership change carries to `changes.rs`.
 
 use std::fmt;
 use std::panic::{RefUnwindSafe, UnwindSafe};
@@ -7,15 +7,15 @@ use kat_proto::etcdserverpb::Member;
 
 /// The precondition of a membership change: a predicate on the member list. The driver runs the
 /// predicate, so it must not block.
-pub(super) struct ChangeCheck(pub(super) Box<Predicate>);
+pub(super) struct MembershipPrecondition(pub(super) Box<MemberListPredicate>);
 
-type Predicate = dyn Fn(&[Member]) -> bool + Send + Sync;
+type MemberListPredicate = dyn Fn(&[Member]) -> bool + Send + Sync;
 
 // The public `Proposal` must keep both auto traits, and a check mutates nothing.
-impl UnwindSafe for ChangeCheck {}
-impl RefUnwindSafe for ChangeCheck {}
+impl UnwindSafe for MembershipPrecondition {}
+impl RefUnwindSafe for MembershipPrecondition {}
 
-impl fmt::Debug for ChangeCheck {
+impl fmt::Debug for MembershipPrecondition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("ChangeCheck")
     }

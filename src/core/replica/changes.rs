@@ -1,20 +1,20 @@
-//! [`ChangeQueue`]: the queue of membership changes that wait to be proposed.
+//! [`MembershipChangeQueue`]: the queue of membership changes that wait to be proposed.
 //!
 //! raft allows one pending change, and turns any further change into an empty entry, whose caller
 //! would wait forever. So changes wait here, on the leader, including those that other members have
 //! forwarded. A member forwards its change again when the leader changes or the attempt times out:
 //! the store rejects a change that was already made, and only the first result counts.
 //!
-//! A change may have a [`ChangeCheck`], such as the quorum check. The caller's member runs the
-//! check before each attempt, and sends its applied index with the change. The leader drops the
-//! attempt if the log has another change after that index. The caller's member sees that other
-//! change too, and checks again. So a change applies to exactly the member list on which it was
-//! checked.
+//! A change may have a [`MembershipPrecondition`], such as the quorum check. The caller's member
+//! runs the check before each attempt, and sends its applied index with the change. The leader
+//! drops the attempt if the log has another change after that index. The caller's member sees that
+//! other change too, and checks again. So a change applies to exactly the member list on which it
+//! was checked.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::change_check::ChangeCheck;
+use super::change_check::MembershipPrecondition;
 use super::failure::Unavailable;
 use super::inbox::Proposal;
 use super::shared::ReplicaState;
@@ -26,15 +26,15 @@ use kat_proto::ids::{LogIndex, MemberId, Term};
 /// dropped change repeats it.
 const QUEUED_CHANGES_MAX: usize = 256;
 /// How long a proposed membership change may stay uncommitted before it is proposed again.
-const RETRY_AFTER: Duration = Duration::from_secs(5);
+const CHANGE_RETRY_AFTER: Duration = Duration::from_secs(5);
 /// The delay between the end of a member's leadership and its removal. The member still has to
 /// forward the proposals that followers sent to it, and the removal closes its connections.
-const DRAIN_TIME: Duration = Duration::from_secs(1);
+const FORMER_LEADER_REMOVAL_DELAY: Duration = Duration::from_secs(1);
 
 /// The queue of membership changes. Only the first change may have been proposed.
 #[derive(Default)]
-pub(super) struct ChangeQueue {
-    waiting: VecDeque<QueuedChange>,
+pub(super) struct MembershipChangeQueue {
+    waiting: VecDeque<QueuedMembershipChange>,
     /// The term and index of the proposed entry that finishes a migration, until it is applied.
     finishing: Option<(Term, LogIndex)>,
     /// The last committed entry that the driver has seen.
@@ -46,16 +46,16 @@ pub(super) struct ChangeQueue {
     other_leader: Option<(MemberId, Duration)>,
 }
 
-struct QueuedChange {
+struct QueuedMembershipChange {
     /// The change for raft; `None` for an update of peer URLs, which is proposed only once.
     change: Option<Change>,
     /// The encoded command that the store applies.
     entry: Vec<u8>,
     /// The local proposal id under which the change's caller waits; `None` for a forwarded change.
     count: Option<u64>,
-    check: Option<ChangeCheck>,
+    check: Option<MembershipPrecondition>,
     /// The last attempt by the caller's member to propose this change.
-    attempt: Option<Attempt>,
+    attempt: Option<ProposalAttempt>,
     /// Whether an earlier attempt may take effect although another membership change came first.
     /// That is possible if the attempt went to a leader that may run etcd or kat 0.5.0, or may be
     /// in a snapshot.
@@ -64,7 +64,7 @@ struct QueuedChange {
 
 /// One attempt to propose a membership change.
 #[derive(Clone, Copy)]
-struct Attempt {
+struct ProposalAttempt {
     /// The applied index at which the change's precondition was checked.
     checked_at: LogIndex,
     /// The term in which the change was proposed; `None` for a forwarded change.
@@ -73,12 +73,12 @@ struct Attempt {
     deadline: Duration,
 }
 
-impl ChangeQueue {
+impl MembershipChangeQueue {
     /// Queues the membership change of a caller on this member.
     pub(super) fn push(&mut self, change: Option<Change>, mut proposal: Proposal) {
         let (count, check) = (Some(proposal.count), proposal.check.take());
-        let entry = proposal.into_entry();
-        self.waiting.push_back(QueuedChange {
+        let entry = proposal.into_entry_data();
+        self.waiting.push_back(QueuedMembershipChange {
             change,
             entry,
             count,
@@ -102,11 +102,11 @@ impl ChangeQueue {
         let is_settled = role.is_leader && core.may_change();
         if is_settled
             && shared.reader.membership() == *members
-            && core.propose(proposal.into_entry())
+            && core.propose(proposal.into_entry_data())
         {
             self.finishing = Some((role.term, core.last().0));
         } else {
-            shared.pending.fail(&[count], Unavailable::LeaderChanged);
+            shared.pending.fail_proposals(&[count], Unavailable::LeaderChanged);
         }
     }
 
@@ -118,12 +118,13 @@ impl ChangeQueue {
         checked_at: LogIndex,
         now: Duration,
     ) {
-        let attempt = Some(Attempt { checked_at, term: None, deadline: now + RETRY_AFTER });
+        let attempt =
+            Some(ProposalAttempt { checked_at, term: None, deadline: now + CHANGE_RETRY_AFTER });
         self.waiting.retain(|waiting| waiting.count.is_some() || waiting.entry != entry);
         let is_own = self.waiting.iter().any(|waiting| waiting.entry == entry);
         if !is_own && self.waiting.len() < QUEUED_CHANGES_MAX {
             let change = Some(change);
-            self.waiting.push_back(QueuedChange {
+            self.waiting.push_back(QueuedMembershipChange {
                 change,
                 entry,
                 count: None,
@@ -137,7 +138,7 @@ impl ChangeQueue {
     /// Removes newly committed changes from the queue. The applier answers their callers.
     pub(super) fn on_committed(&mut self, entries: &[CommittedEntry]) {
         for entry in entries {
-            self.skip_to(LogIndex(entry.index.0 - 1));
+            self.skip_unseen_entries(LogIndex(entry.index.0 - 1));
             self.committed = self.committed.max(entry.index);
             let Some(change) = entry.change else { continue };
             self.waiting.retain(|waiting| waiting.entry != entry.data);
@@ -149,7 +150,7 @@ impl ChangeQueue {
 
     /// Skips the committed entries up to `index` that this queue has not seen, from before a
     /// restart or in a snapshot. They are assumed to have changed the membership.
-    fn skip_to(&mut self, index: LogIndex) {
+    fn skip_unseen_entries(&mut self, index: LogIndex) {
         if self.committed < index {
             (self.committed, self.last_change) = (index, index);
             self.waiting.iter_mut().for_each(|it| it.is_in_doubt |= it.attempt.is_some());
@@ -157,7 +158,12 @@ impl ChangeQueue {
     }
 
     /// Proposes the first queued change, unless another change is in progress.
-    pub(super) fn propose(&mut self, core: &mut Core, shared: &ReplicaState, now: Duration) {
+    pub(super) fn maybe_propose_next(
+        &mut self,
+        core: &mut Core,
+        shared: &ReplicaState,
+        now: Duration,
+    ) {
         let role = core.role();
         if let Some(leader) = role.leader.filter(|_| !role.is_leader) {
             self.other_leader = Some((leader, now));
@@ -168,9 +174,10 @@ impl ChangeQueue {
             return;
         }
         let applied = shared.reader.applied();
-        self.skip_to(applied);
-        self.forget_outdated(shared, now);
-        self.finishing.take_if(|(term, at)| *term != role.term || *at <= shared.progress.applied());
+        self.skip_unseen_entries(applied);
+        self.drop_outdated_changes(shared, now);
+        self.finishing
+            .take_if(|(term, at)| *term != role.term || *at <= shared.progress.applied_index());
         let is_busy = self.finishing.is_some() || core.is_transferring() || !core.may_change();
         if is_busy || applied < self.last_change {
             return;
@@ -185,30 +192,31 @@ impl ChangeQueue {
                 let may_apply = open.is_some() || next.is_in_doubt;
                 let why =
                     if may_apply { Unavailable::TimedOut } else { Unavailable::LeaderChanged };
-                shared.pending.fail(next.count.as_slice(), why);
+                shared.pending.fail_proposals(next.count.as_slice(), why);
                 self.waiting.pop_front();
                 continue;
             }
             if next.change == Some(Change::Leave(shared.identity.member))
-                && transfer_before_removal(core, role)
+                && transfer_leadership_before_removal(core, role)
             {
                 return;
             }
-            let drains =
-                |(id, led)| next.change == Some(Change::Leave(id)) && now < led + DRAIN_TIME;
+            let drains = |(id, led)| {
+                next.change == Some(Change::Leave(id)) && now < led + FORMER_LEADER_REMOVAL_DELAY
+            };
             if role.is_leader && self.other_leader.is_some_and(drains) {
                 return;
             }
             let is_taken = match next.change {
-                Some(change) => core.propose_checked(change, next.entry.clone(), applied),
+                Some(change) => core.propose_checked_change(change, next.entry.clone(), applied),
                 None => core.propose(next.entry.clone()),
             };
-            let (term, deadline) = (Some(role.term), now + RETRY_AFTER);
-            next.attempt = Some(Attempt { checked_at: applied, term, deadline });
+            let (term, deadline) = (Some(role.term), now + CHANGE_RETRY_AFTER);
+            next.attempt = Some(ProposalAttempt { checked_at: applied, term, deadline });
             next.is_in_doubt |= !role.is_leader && shared.reader.format() < GRANTS_FORMAT;
             if let (false, Some(count)) = (is_taken, next.count) {
                 shared.counters.proposals_failed.inc();
-                shared.pending.fail(&[count], Unavailable::Overloaded);
+                shared.pending.fail_proposals(&[count], Unavailable::Overloaded);
             }
             // A change that will not be retried leaves the queue.
             if next.count.is_none() || next.change.is_none() || !is_taken {
@@ -220,10 +228,11 @@ impl ChangeQueue {
 
     /// Drops the changes whose callers no longer wait, and forwarded changes that have timed out or
     /// were checked against an outdated member list.
-    fn forget_outdated(&mut self, shared: &ReplicaState, now: Duration) {
-        let is_current = |it: Attempt| self.last_change <= it.checked_at && now < it.deadline;
+    fn drop_outdated_changes(&mut self, shared: &ReplicaState, now: Duration) {
+        let is_current =
+            |it: ProposalAttempt| self.last_change <= it.checked_at && now < it.deadline;
         self.waiting.retain(|waiting| match (waiting.count, waiting.change) {
-            (Some(count), _) => shared.pending.is_waiting_untimed(count),
+            (Some(count), _) => shared.pending.is_waiting_without_deadline(count),
             (None, Some(Change::Update(_))) => true,
             (None, _) => waiting.attempt.is_some_and(is_current),
         });
@@ -235,7 +244,7 @@ impl ChangeQueue {
 ///
 /// If a leader removed itself, the last other member might never learn that the removal was
 /// committed, and wait for the vote of a member that is gone.
-fn transfer_before_removal(core: &mut Core, role: Role) -> bool {
+fn transfer_leadership_before_removal(core: &mut Core, role: Role) -> bool {
     if !role.is_leader || core.is_sole_voter() {
         return false;
     }

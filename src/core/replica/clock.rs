@@ -70,7 +70,7 @@ impl Timings {
 }
 
 /// Returns the CPU time of this thread in nanoseconds. Used only to measure the load of clients.
-pub(super) fn thread_nanos() -> u64 {
+pub(super) fn thread_cpu_nanos() -> u64 {
     let time = clock_gettime(ClockId::ThreadCPUTime);
     (time.tv_sec * 1_000_000_000 + time.tv_nsec).cast_unsigned()
 }

@@ -9,7 +9,7 @@ use crate::store::{FinishedPurge, Reader, Store};
 
 /// The pause after each batch of deleted compacted rows when there is nothing to apply. It limits
 /// that work to a fraction of one core, however many rows there are.
-const IDLE_SLICE_PAUSE: Duration = Duration::from_millis(2);
+const IDLE_PURGE_PAUSE: Duration = Duration::from_millis(2);
 /// The delay before a full store deletes the compacted rows that it has kept for range reads in
 /// progress. A read that has made no progress during the delay loses those rows.
 const REPEAT_PURGE_AFTER: Duration = Duration::from_secs(10);
@@ -42,7 +42,7 @@ impl Compactor {
     }
 
     /// Resets the compactor for the store that a snapshot has installed.
-    pub(super) fn replace(&mut self, reader: &Reader) {
+    pub(super) fn reset_for_new_store(&mut self, reader: &Reader) {
         *self = Compactor::new(reader, self.pause);
     }
 
@@ -53,15 +53,15 @@ impl Compactor {
     }
 
     /// Whether the next batch of compacted rows may be deleted now.
-    pub(super) fn is_due(&self, now: Duration) -> bool {
+    pub(super) fn is_purge_due(&self, now: Duration) -> bool {
         self.is_behind && now >= self.due
     }
 
     /// Returns how long an idle applier waits before it deletes the next batch of compacted rows;
     /// `None` if there are none.
-    pub(super) fn time_to_next_slice(&self, now: Duration) -> Option<Duration> {
+    pub(super) fn time_to_next_purge(&self, now: Duration) -> Option<Duration> {
         let next = if self.is_behind { Some(self.due) } else { self.repeat_at };
-        next.map(|next| next.saturating_sub(now).max(IDLE_SLICE_PAUSE))
+        next.map(|next| next.saturating_sub(now).max(IDLE_PURGE_PAUSE))
     }
 
     /// Deletes a batch of compacted rows, if one is due. Returns true if that batch was the last.
@@ -71,7 +71,7 @@ impl Compactor {
             self.is_behind |= store.maybe_repeat_purge();
             self.repeat_at = store.has_unpurged_rows().then_some(began + REPEAT_PURGE_AFTER);
         }
-        if !self.is_due(began) {
+        if !self.is_purge_due(began) {
             return false;
         }
         self.is_behind = store.purge();
@@ -83,14 +83,14 @@ impl Compactor {
         if let Some(purged) = store.take_purged() {
             let since = self.began.take().unwrap_or(began);
             self.began = self.is_behind.then_some(now);
-            report_purge(purged, now.saturating_sub(since), shared);
+            report_finished_purge(purged, now.saturating_sub(since), shared);
         }
         !self.is_behind
     }
 }
 
 /// Updates the metrics and logs a line after all rows of a compaction have been deleted.
-fn report_purge(purged: FinishedPurge, took: Duration, shared: &ReplicaState) {
+fn report_finished_purge(purged: FinishedPurge, took: Duration, shared: &ReplicaState) {
     let FinishedPurge { revision, rows, hash } = purged;
     let counters = &shared.counters;
     counters.purged_rows.inc_by(rows);

@@ -1,4 +1,4 @@
-//! [`Crash`]: stops a member after a panic in one of its threads.
+//! [`CrashState`]: stops a member after a panic in one of its threads.
 //!
 //! A disk failure is a panic, and a panic may leave the state in memory half changed. `kat-agent`
 //! exits in its panic hook. A program that embeds the member keeps running, so no thread of the
@@ -13,12 +13,12 @@ use crate::engine::Panic;
 
 /// Records the first panic of a member, and prevents further work after it.
 #[derive(Default)]
-pub(super) struct Crash {
+pub(super) struct CrashState {
     reason: OnceLock<Panic>,
     has_happened: CancellationToken,
 }
 
-impl Crash {
+impl CrashState {
     /// Runs `work`, and catches and records any panic; `None` if the member has crashed, now or
     /// earlier. A lock that the caller holds is kept until the panic is recorded, so the lock's
     /// next holder sees the crash.
@@ -26,10 +26,10 @@ impl Crash {
         if self.reason.get().is_some() {
             return None;
         }
-        catch_unwind(AssertUnwindSafe(work)).map_err(|it| self.record(&Panic::of(&*it))).ok()
+        catch_unwind(AssertUnwindSafe(work)).map_err(|it| self.record_panic(&Panic::of(&*it))).ok()
     }
 
-    pub(super) fn record(&self, reason: &Panic) {
+    pub(super) fn record_panic(&self, reason: &Panic) {
         if self.reason.set(reason.clone()).is_ok() {
             tracing::error!(event = "crash", reason = reason.text, "the member has crashed");
         }
@@ -41,7 +41,7 @@ impl Crash {
     }
 
     /// Waits for a crash, and returns its reason.
-    pub(super) async fn wait(&self) -> &Panic {
+    pub(super) async fn await_crash(&self) -> &Panic {
         self.has_happened.cancelled().await;
         self.reason().expect("it is set first")
     }
@@ -53,7 +53,7 @@ mod tests {
 
     #[test]
     fn no_work_runs_after_a_panic() {
-        let crash = Crash::default();
+        let crash = CrashState::default();
         assert_eq!(crash.run_unless_crashed(|| 1), Some(1));
         assert_eq!(crash.run_unless_crashed(|| panic!("disk {}", "full")), None::<()>);
         assert_eq!(crash.run_unless_crashed(|| 2), None);

@@ -7,14 +7,14 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::applier::{BACKLOG_BYTES_MAX, backlog_bytes};
-use super::changes::ChangeQueue;
+use super::applier::{APPLY_BACKLOG_BYTES_MAX, entry_backlog_bytes};
+use super::changes::MembershipChangeQueue;
 use super::failure::Unavailable;
-use super::inbox::{Input, PROPOSAL_BYTES_MAX, Proposal};
+use super::inbox::{Input, Proposal, QUEUED_PROPOSAL_BYTES_MAX};
 use super::lag::SlowDiskDetector;
-use super::leases::checkpoints::Checkpoints;
-use super::leases::revocations::revoked_by;
-use super::proposals::batches::{Batch, pack};
+use super::leases::checkpoints::LeaseCheckpointProposer;
+use super::leases::revocations::leases_revoked_by;
+use super::proposals::batches::{ProposalBatch, pack_into_batches};
 use super::proposals::forwarded::ForwardedProposals;
 use super::reads::rounds::ReadIndexRounds;
 use super::received::{ReceivedSnapshot, RestoredStore};
@@ -48,17 +48,17 @@ pub struct Outbox {
 
 /// The maximum bytes of pending log writes. Above it, a follower drops appends, which its leader
 /// resends. raft's own limit is not enough: each heartbeat response allows one more append.
-const UNWRITTEN_BYTES_MAX: usize = 64 << 20;
+const UNWRITTEN_LOG_BYTES_MAX: usize = 64 << 20;
 /// How often the leader checks for expired leases.
-const EXPIRE_EVERY: Duration = Duration::from_millis(500);
+const LEASE_EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The maximum number of leases that one entry expires. With stock etcd members, each check
 /// proposes only one such batch, which is etcd's own pace.
-const EXPIRE_LEASES_MAX: usize = 500;
+const EXPIRY_BATCH_LEASES_MAX: usize = 500;
 /// The number of keys at which an expiry entry takes no further lease. All writes and linearizable
 /// reads wait while that entry is applied.
-const EXPIRE_KEYS_MAX: usize = 10_000;
+const EXPIRY_BATCH_KEYS_MAX: usize = 10_000;
 /// The ticks after which an unanswered proposal may count as lost and free its admission permit.
-const PROPOSAL_LOST_TICKS: u32 = 3;
+const PROPOSAL_LOST_AFTER_TICKS: u32 = 3;
 /// How long a stopping member waits for its pending proposals and for a leadership transfer.
 const STOP_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -73,7 +73,7 @@ pub struct Driver {
     /// Proposals that other members have forwarded, and that wait for a leader.
     forwarded: ForwardedProposals,
     /// Membership changes, which are proposed one at a time.
-    changes: ChangeQueue,
+    changes: MembershipChangeQueue,
     /// A snapshot that raft has accepted, and that the log on disk does not record yet.
     restoring: Option<ReceivedSnapshot>,
     /// The memory, in bytes, of the log writes that the writer has not completed.
@@ -88,7 +88,7 @@ pub struct Driver {
     next_expiry: Duration,
     /// The index of the last lease expiry entry. The next is proposed once that one is applied.
     expiry: LogIndex,
-    checkpoints: Checkpoints,
+    checkpoints: LeaseCheckpointProposer,
     /// The term in which this member is the leader, and an index at or after its first entry.
     leads_since: Option<(Term, LogIndex)>,
     /// The commit index when this leader became the only member of the cluster. Another member may
@@ -109,7 +109,7 @@ impl Driver {
             held: VecDeque::new(),
             held_bytes: 0,
             forwarded: ForwardedProposals::default(),
-            changes: ChangeQueue::default(),
+            changes: MembershipChangeQueue::default(),
             restoring: None,
             shared,
             unwritten: 0,
@@ -120,7 +120,7 @@ impl Driver {
             next_tick,
             next_expiry: now,
             expiry: LogIndex::default(),
-            checkpoints: Checkpoints::default(),
+            checkpoints: LeaseCheckpointProposer::default(),
             leads_since: None,
             alone_since: None,
             stop_by: None,
@@ -138,7 +138,7 @@ impl Driver {
     }
 
     /// Whether this member leads other voters, and its log has uncommitted entries.
-    pub(super) fn awaits_commit(&self) -> bool {
+    pub(super) fn awaits_quorum_commit(&self) -> bool {
         let role = self.core.role();
         role.is_leader && !self.core.is_sole_voter() && role.commit < role.last
     }
@@ -152,7 +152,7 @@ impl Driver {
                 Input::Persisted(mut persisted) => {
                     outbox.messages.append(&mut persisted.messages);
                     self.unwritten -= persisted.weight;
-                    self.watchdog.on_persisted();
+                    self.watchdog.on_log_write_done();
                     self.core.on_persisted(&persisted);
                     if persisted.is_restored {
                         outbox.restored = self.restoring.take().map(|received| received.restored);
@@ -160,44 +160,45 @@ impl Driver {
                 }
                 Input::Proposals(more) => proposals.extend(more),
                 Input::Reads(reads) => {
-                    reads.into_iter().for_each(|read| self.reads.push(read, now));
+                    reads.into_iter().for_each(|read| self.reads.queue_read(read, now));
                 }
                 other => self.handle_input(other, now),
             }
         }
-        self.core.on_applied(self.shared.progress.applied());
+        self.core.on_applied(self.shared.progress.applied_index());
         self.maybe_tick(now);
-        self.changes.propose(&mut self.core, &self.shared, now);
-        if self.may_take_forwarded() {
+        self.changes.maybe_propose_next(&mut self.core, &self.shared, now);
+        if self.accepts_forwarded_proposals() {
             let since = now.saturating_sub(self.shared.timings.request_timeout);
-            self.forwarded.take(since).for_each(|message| self.core.step(message));
+            self.forwarded.take_arrived_since(since).for_each(|message| self.core.step(message));
         }
         if !self.held.is_empty() && self.may_propose() {
             self.held_bytes = 0;
             // A caller that has given up does not expect its request to be applied.
-            let still_waits = |held: &Proposal| self.shared.pending.still_waits(held.count);
+            let still_waits =
+                |held: &Proposal| self.shared.pending.retain_if_caller_waits(held.count);
             let held = self.held.drain(..).filter(still_waits);
             proposals = held.chain(proposals).collect();
         }
-        self.propose(proposals);
+        self.propose_in_batches(proposals);
         self.maintain_leases(now);
-        let mut turn = self.run_core(now);
+        let mut turn = self.collect_raft_output(now);
         self.changes.on_committed(&turn.committed);
-        let committed = turn.committed.iter().map(backlog_bytes).sum();
+        let committed = turn.committed.iter().map(entry_backlog_bytes).sum();
         self.shared.progress.add_backlog(committed);
-        self.watchdog.on_turn(&turn, committed);
+        self.watchdog.record_dispatched_work(&turn, committed);
         self.unwritten += turn.writes.iter().map(LogWrite::weight).sum::<usize>();
         self.publish_status();
         outbox.messages.append(&mut turn.messages);
         outbox.writes = turn.writes;
         outbox.committed = turn.committed;
         outbox.fetches = turn.fetches;
-        outbox.stop = self.may_stop(now);
+        outbox.stop = self.poll_shutdown(now);
         outbox
     }
 
     /// Collects raft's output. When a ReadIndex round ends, the next round begins at once.
-    fn run_core(&mut self, now: Duration) -> Turn {
+    fn collect_raft_output(&mut self, now: Duration) -> Turn {
         let term = self.core.role().term;
         if self.asked_in != term && self.core.is_term_committed() {
             // The leader has dropped the ReadIndex requests from before its first commit.
@@ -206,16 +207,16 @@ impl Driver {
         }
         let mut all = Turn::default();
         loop {
-            if let Some(round) = self.reads.next_round(now) {
+            if let Some(round) = self.reads.maybe_start_round(now) {
                 self.core.read_index(round);
             }
             let turn = self.core.turn();
             for read in &turn.reads {
-                self.reads.on_ready(read.round, read.index);
+                self.reads.on_read_index_confirmed(read.round, read.index);
             }
             all.append(turn);
-            if !self.reads.is_due() {
-                self.shared.inbox.let_reads_wait(self.reads.is_in_flight());
+            if !self.reads.should_start_round() {
+                self.shared.inbox.set_read_wakeups_deferred(self.reads.is_in_flight());
                 return all;
             }
         }
@@ -227,7 +228,7 @@ impl Driver {
             Input::Message(message) => self.on_message(message, now),
             Input::Durable(index, free) => self.core.on_durable(index, free),
             Input::Fetched(fetched) => {
-                self.watchdog.on_fetched();
+                self.watchdog.on_log_read_done();
                 self.core.on_fetched(fetched);
             }
             Input::Change(change, proposal) => self.changes.push(change, proposal),
@@ -239,25 +240,27 @@ impl Driver {
                     &self.shared,
                 );
             }
-            Input::Changed(index, is_done) => self.on_changed(index, is_done),
+            Input::Changed(index, is_done) => self.on_membership_change_result(index, is_done),
             Input::Transfer(to) => self.core.transfer_leader(to),
             Input::Unreachable(member) => self.core.on_unreachable(member),
-            Input::Gone(member) => self.on_gone(member),
+            Input::Gone(member) => self.on_peer_exited(member),
             Input::SnapshotSent(to, has_arrived) => self.core.on_snapshot_sent(to, has_arrived),
-            Input::Probe(answer) => self.reads.probe(answer, now),
+            Input::Probe(answer) => self.reads.queue_health_probe(answer, now),
             Input::Stop => self.stop_by = Some(now + STOP_DRAIN_TIMEOUT),
             // Callers may have gone.
             Input::Matched(answer) => drop(answer.send(self.core.matched())),
             Input::Last(answer) => drop(answer.send(self.core.last())),
-            Input::HandOver(answer) => drop(answer.send(self.hand_over())),
-            Input::Snapshot(received, answer) => drop(answer.send(self.restore(received))),
+            Input::HandOver(answer) => drop(answer.send(self.try_transfer_leadership())),
+            Input::Snapshot(received, answer) => {
+                drop(answer.send(self.try_restore_snapshot(received)))
+            }
             Input::Persisted(_) | Input::Proposals(_) | Input::Reads(_) => {
                 unreachable!("a turn takes these itself")
             }
         }
     }
 
-    fn on_gone(&mut self, member: MemberId) {
+    fn on_peer_exited(&mut self, member: MemberId) {
         if self.core.on_gone(member) {
             let event = "raft_leader_gone";
             tracing::warn!(event, leader = %member, "the process of the raft leader has ended");
@@ -275,7 +278,7 @@ impl Driver {
 
     /// Starts a leadership transfer. Returns false if this member is not the leader, or no other
     /// voter responds.
-    fn hand_over(&mut self) -> bool {
+    fn try_transfer_leadership(&mut self) -> bool {
         let successor = self.core.successor();
         if let Some(successor) = successor {
             self.core.transfer_leader(successor);
@@ -285,24 +288,27 @@ impl Driver {
 
     /// Offers raft the leader's snapshot. An unneeded snapshot is returned as the error, because
     /// freeing a large store is slow and the driver must not block.
-    fn restore(&mut self, received: Box<ReceivedSnapshot>) -> Result<(), Box<ReceivedSnapshot>> {
+    fn try_restore_snapshot(
+        &mut self,
+        received: Box<ReceivedSnapshot>,
+    ) -> Result<(), Box<ReceivedSnapshot>> {
         if !self.core.restore(received.message.clone(), received.restored.generation) {
             return Err(received);
         }
         self.restoring = Some(*received);
-        self.on_members();
+        self.on_members_changed();
         Ok(())
     }
 
     /// Reports that the store has applied (`is_done`) or rejected the membership change at `index`.
-    fn on_changed(&mut self, index: LogIndex, is_done: bool) {
+    fn on_membership_change_result(&mut self, index: LogIndex, is_done: bool) {
         self.core.on_changed(index, is_done);
         if is_done {
-            self.on_members();
+            self.on_members_changed();
         }
     }
 
-    fn on_members(&mut self) {
+    fn on_members_changed(&mut self) {
         if !self.core.is_only_member() {
             self.alone_since = None;
             self.shared.only_member.set(None);
@@ -316,13 +322,14 @@ impl Driver {
 
     /// Whether proposals that followers have forwarded may be passed to raft now. Followers are
     /// paced only by their own stores, so a leader whose applier lags must hold them back itself.
-    fn may_take_forwarded(&self) -> bool {
-        let is_behind = self.shared.progress.backlog() > budget::scaled_queue(BACKLOG_BYTES_MAX);
+    fn accepts_forwarded_proposals(&self) -> bool {
+        let is_behind =
+            self.shared.progress.backlog_bytes() > budget::scaled_queue(APPLY_BACKLOG_BYTES_MAX);
         self.may_propose() && !(is_behind && self.core.role().is_leader)
     }
 
     fn on_message(&mut self, message: peer::Message, now: Duration) {
-        if !has_known_commands(&message) {
+        if !proposes_only_known_commands(&message) {
             let from = MemberId(message.from);
             tracing::warn!(%from, "a member of another version proposed an unknown command");
             return;
@@ -340,18 +347,21 @@ impl Driver {
             }
             return;
         }
-        if message.r#type() == peer::MessageType::MsgPropose && !self.may_take_forwarded() {
+        if message.r#type() == peer::MessageType::MsgPropose && !self.accepts_forwarded_proposals()
+        {
             return self.forwarded.push(message, now);
         }
         let is_append = message.r#type() == peer::MessageType::MsgAppend;
-        if is_append && self.shared.progress.backlog() > budget::scaled_queue(BACKLOG_BYTES_MAX) {
+        if is_append
+            && self.shared.progress.backlog_bytes() > budget::scaled_queue(APPLY_BACKLOG_BYTES_MAX)
+        {
             tracing::debug!("dropped an append: the applier is behind");
-        } else if is_append && self.unwritten > budget::scaled_queue(UNWRITTEN_BYTES_MAX) {
+        } else if is_append && self.unwritten > budget::scaled_queue(UNWRITTEN_LOG_BYTES_MAX) {
             tracing::debug!("dropped an append: the log's disk is behind");
         } else {
-            let was_forked = self.core.is_forked();
+            let was_forked = self.core.has_diverged_from_leader();
             self.core.step(message);
-            if self.core.is_forked() != was_forked {
+            if self.core.has_diverged_from_leader() != was_forked {
                 self.shared.scrubs.set_forked(!was_forked);
             }
         }
@@ -363,7 +373,7 @@ impl Driver {
         }
         let condition = self.watchdog.on_tick(&self.shared, self.unwritten > 0, now);
         if self.acts_on_stalls {
-            self.core.set_condition(condition);
+            self.core.set_stall_level(condition);
         }
         self.core.tick();
         self.shared.lessor.on_tick(now, self.shared.timings.heartbeat);
@@ -376,21 +386,25 @@ impl Driver {
             self.next_tick = now + self.shared.timings.heartbeat;
         }
         let pending = &self.shared.pending;
-        while self.held.front().is_some_and(|proposal| pending.is_due(proposal.count, now)) {
+        while self
+            .held
+            .front()
+            .is_some_and(|proposal| pending.is_expired_or_gone(proposal.count, now))
+        {
             let Some(Proposal { count, command, .. }) = self.held.pop_front() else { break };
             self.held_bytes -= command.len();
             self.shared.counters.proposals_failed.inc();
-            pending.fail(&[count], Unavailable::NotProposed);
+            pending.fail_proposals(&[count], Unavailable::NotProposed);
         }
         let (role, timings) = (self.core.role(), &self.shared.timings);
-        let is_idle = role.leader.is_some() && role.last <= self.shared.progress.applied();
-        let due =
-            (now + timings.request_timeout).saturating_sub(timings.heartbeat * PROPOSAL_LOST_TICKS);
-        pending.release_lost(due, is_idle);
-        let expired = pending.expire(now);
+        let is_idle = role.leader.is_some() && role.last <= self.shared.progress.applied_index();
+        let due = (now + timings.request_timeout)
+            .saturating_sub(timings.heartbeat * PROPOSAL_LOST_AFTER_TICKS);
+        pending.release_lost_proposal_tickets(due, is_idle);
+        let expired = pending.fail_expired_waiters(now);
         self.shared.counters.proposals_failed.inc_by(expired as u64);
-        self.reads.expire(now);
-        let (slow, failed) = self.reads.take_counts();
+        self.reads.drop_expired_reads(now);
+        let (slow, failed) = self.reads.take_slow_and_failed_counts();
         self.shared.counters.slow_reads.inc_by(slow);
         self.shared.counters.reads_failed.inc_by(failed);
     }
@@ -400,10 +414,10 @@ impl Driver {
         let role = self.core.role();
         let leads = role.is_leader && !self.core.is_sole_voter();
         // A writer that applies a long entry is late through no fault of the disk.
-        let applies = self.shared.progress.vitals.writer_applies();
+        let applies = self.shared.progress.vitals.is_writer_applying();
         let written = if applies { role.commit } else { self.core.written() };
         let is_slow = self.lag.on_tick(written.0, leads.then_some(role.commit.0));
-        if is_slow && !self.core.is_transferring() && self.hand_over() {
+        if is_slow && !self.core.is_transferring() && self.try_transfer_leadership() {
             tracing::warn!(
                 "the disk of this member is slower than those of the others; transferring \
                  leadership"
@@ -427,12 +441,12 @@ impl Driver {
     }
 
     /// Queues proposals until there is a leader that accepts them.
-    fn hold(&mut self, proposals: Vec<Proposal>) {
+    fn hold_until_leader(&mut self, proposals: Vec<Proposal>) {
         for proposal in proposals {
             let bytes = proposal.command.len();
-            if self.held_bytes + bytes > budget::scaled_queue(PROPOSAL_BYTES_MAX) {
+            if self.held_bytes + bytes > budget::scaled_queue(QUEUED_PROPOSAL_BYTES_MAX) {
                 self.shared.counters.proposals_failed.inc();
-                self.shared.pending.fail(&[proposal.count], Unavailable::Overloaded);
+                self.shared.pending.fail_proposals(&[proposal.count], Unavailable::Overloaded);
                 continue;
             }
             self.held_bytes += bytes;
@@ -441,16 +455,16 @@ impl Driver {
     }
 
     /// Packs proposals into as few entries as possible, and proposes those entries.
-    fn propose(&mut self, proposals: Vec<Proposal>) {
+    fn propose_in_batches(&mut self, proposals: Vec<Proposal>) {
         if !proposals.is_empty() && !self.may_propose() {
-            return self.hold(proposals);
+            return self.hold_until_leader(proposals);
         }
-        pack(proposals, |Batch { entries, counts, .. }| {
-            let is_behind =
-                self.shared.progress.backlog() > budget::scaled_queue(BACKLOG_BYTES_MAX);
-            if is_behind || !self.core.propose_all(entries) {
+        pack_into_batches(proposals, |ProposalBatch { entries, counts, .. }| {
+            let is_behind = self.shared.progress.backlog_bytes()
+                > budget::scaled_queue(APPLY_BACKLOG_BYTES_MAX);
+            if is_behind || !self.core.propose_entries(entries) {
                 self.shared.counters.proposals_failed.inc_by(counts.len() as u64);
-                self.shared.pending.fail(&counts, Unavailable::Overloaded);
+                self.shared.pending.fail_proposals(&counts, Unavailable::Overloaded);
             }
         });
     }
@@ -480,44 +494,44 @@ impl Driver {
             self.shared.only_member.set(Some(floor));
         }
         if !lessor.leads() {
-            if self.shared.progress.applied() < since.1 {
+            if self.shared.progress.applied_index() < since.1 {
                 return;
             }
             lessor.promote(now, self.shared.timings.election_timeout());
             self.shared.progress.notify_all();
             // An expiry entry of an earlier term may never be applied.
             self.expiry = LogIndex::default();
-            self.checkpoints = Checkpoints::default();
+            self.checkpoints = LeaseCheckpointProposer::default();
         }
-        if now >= self.next_expiry && self.shared.progress.applied() >= self.expiry {
+        if now >= self.next_expiry && self.shared.progress.applied_index() >= self.expiry {
             self.expire_leases(now);
         }
-        self.checkpoints.propose(&mut self.core, &self.shared, now);
+        self.checkpoints.propose_due_checkpoints(&mut self.core, &self.shared, now);
     }
 
     /// Proposes one entry that revokes expired leases: many with few keys, or one with many keys.
     fn expire_leases(&mut self, now: Duration) {
         let ReplicaState { lessor, reader, .. } = &*self.shared;
-        self.next_expiry = now + EXPIRE_EVERY;
-        let expired = lessor.expired(now, EXPIRE_LEASES_MAX);
+        self.next_expiry = now + LEASE_EXPIRY_CHECK_INTERVAL;
+        let expired = lessor.peek_expired_leases(now, EXPIRY_BATCH_LEASES_MAX);
         if expired.is_empty() {
             return;
         }
-        if expired.len() == EXPIRE_LEASES_MAX && !reader.is_compatible() {
+        if expired.len() == EXPIRY_BATCH_LEASES_MAX && !reader.is_compatible() {
             // The next entry follows as soon as this one is applied.
             self.next_expiry = now;
         }
         let (mut leases, mut keys) = (0, 0);
         for more in reader.count_lease_keys(&expired) {
             (leases, keys) = (leases + 1, keys + more);
-            if keys >= EXPIRE_KEYS_MAX {
+            if keys >= EXPIRY_BATCH_KEYS_MAX {
                 self.next_expiry = now;
                 break;
             }
         }
         // In this order, so that the log or the lessor shows each revocation.
-        let unapplied = self.core.entries_after(self.shared.progress.applied());
-        let Some(revoked) = unapplied.map(revoked_by) else { return };
+        let unapplied = self.core.entry_data_after(self.shared.progress.applied_index());
+        let Some(revoked) = unapplied.map(leases_revoked_by) else { return };
         let expired = lessor.take_expired(now, leases).into_iter();
         let ids: Vec<_> = expired.filter(|id| !revoked.contains(id)).map(|id| id.0).collect();
         if ids.is_empty() {
@@ -526,7 +540,7 @@ impl Driver {
         }
         let count = ids.len();
         let request = Request::LeaseExpire(LeaseExpire { ids });
-        if self.core.propose_all(self.shared.encode_leader_entries(request)) {
+        if self.core.propose_entries(self.shared.encode_leader_entries(request)) {
             (self.expiry, _) = self.core.last();
             self.shared.counters.leases_expired.inc_by(count as u64);
         }
@@ -538,11 +552,11 @@ impl Driver {
         let applied = LogIndex::default();
         let now = Status { term, leader, is_leader, last, commit, applied };
         let before = std::mem::replace(&mut *self.shared.status.lock(), now);
-        if before.commit < commit && !self.core.is_forked() {
+        if before.commit < commit && !self.core.has_diverged_from_leader() {
             self.shared.scrubs.set_forked(false);
         }
         // A sole voter leads soon.
-        self.shared.inbox.set_leads(is_leader || self.core.is_sole_voter());
+        self.shared.inbox.set_is_leader(is_leader || self.core.is_sole_voter());
         if (before.term, before.leader, before.is_leader) != (term, leader, is_leader) {
             self.shared.progress.notify_all();
             self.reads.retry_round();
@@ -561,16 +575,16 @@ impl Driver {
     }
 
     /// Whether the member was asked to stop, and has no transfer or proposal left to wait for.
-    fn may_stop(&mut self, now: Duration) -> bool {
+    fn poll_shutdown(&mut self, now: Duration) -> bool {
         let Some(by) = self.stop_by else { return false };
-        if now < by && (self.core.is_transferring() || self.hand_over()) {
+        if now < by && (self.core.is_transferring() || self.try_transfer_leadership()) {
             return false;
         }
         self.shared.pending.close();
-        self.shared.inbox.close();
+        self.shared.inbox.close_to_requests();
         let may = self.shared.pending.len() == 0 || now >= by;
         if may {
-            self.reads.abandon();
+            self.reads.drop_all_reads();
             self.shared.only_member.set(None);
         }
         may
@@ -578,14 +592,13 @@ impl Driver {
 }
 
 /// Whether this version of kat can apply all commands that a peer's message proposes.
-fn has_known_commands(message: &peer::Message) -> bool {
+fn proposes_only_known_commands(message: &peer::Message) -> bool {
     let is_known = |entry: &peer::Entry| match entry.r#type() {
         peer::EntryType::Normal => {
             entry.data.first() != Some(&CONF_CHANGE_TAG) && store::is_known_entry(&entry.data)
         }
-        peer::EntryType::ConfChange => {
-            transfer::payload(entry.clone()).is_ok_and(|data| store::is_known_entry(&data))
-        }
+        peer::EntryType::ConfChange => transfer::entry_data_for_store(entry.clone())
+            .is_ok_and(|data| store::is_known_entry(&data)),
         peer::EntryType::ConfChangeV2 => {
             !store::stock::is_etcd_entry(&entry.context) && store::is_known_entry(&entry.context)
         }

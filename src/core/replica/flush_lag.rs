@@ -16,7 +16,7 @@ pub(super) const WRITE_DELAY_MAX: Duration = Duration::from_secs(2);
 /// The ratio of the free disk space to the allowed unflushed bytes. A table rewrite leaves a
 /// quarter of the free space to clients, and each write uses its size in both the log and the
 /// store.
-const FREE_PER_LAG_BYTE: u64 = 16;
+const FREE_TO_UNFLUSHED_RATIO: u64 = 16;
 
 /// The bytes of applied entries whose requested flush has not finished yet.
 #[derive(Default)]
@@ -29,7 +29,7 @@ pub(super) struct FlushLag {
 impl FlushLag {
     /// Records that the applier has requested a flush for `bytes` of entries, while the store's
     /// disk had `free_bytes` left.
-    pub(super) fn on_requested(&self, bytes: u64, free_bytes: u64) {
+    pub(super) fn on_flush_requested(&self, bytes: u64, free_bytes: u64) {
         self.free_bytes.store(free_bytes, Ordering::Relaxed);
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
@@ -45,7 +45,7 @@ impl FlushLag {
     /// Whether the unflushed bytes are too many for the free disk space, so that writes must wait
     /// for the next flush.
     pub(super) fn is_excessive(&self) -> bool {
-        let allowed = self.free_bytes.load(Ordering::Relaxed) / FREE_PER_LAG_BYTE;
+        let allowed = self.free_bytes.load(Ordering::Relaxed) / FREE_TO_UNFLUSHED_RATIO;
         allowed < self.bytes.load(Ordering::Relaxed)
     }
 }
@@ -58,11 +58,11 @@ mod tests {
     fn writes_wait_for_the_flush_that_covers_an_excessive_lag() {
         let lag = FlushLag::default();
         assert!(!lag.is_excessive());
-        lag.on_requested(12 << 20, 1 << 30);
+        lag.on_flush_requested(12 << 20, 1 << 30);
         assert!(!lag.is_excessive(), "the disk has room");
-        lag.run_flush(|| lag.on_requested(2 << 20, 20 << 20));
+        lag.run_flush(|| lag.on_flush_requested(2 << 20, 20 << 20));
         assert!(lag.is_excessive(), "the flush began before that request");
-        lag.run_flush(|| lag.on_requested(0, 0));
+        lag.run_flush(|| lag.on_flush_requested(0, 0));
         assert!(!lag.is_excessive(), "a full disk alone delays no write");
     }
 }

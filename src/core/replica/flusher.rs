@@ -2,7 +2,7 @@
 //! which may then truncate the log.
 //!
 //! A flush is due when the applier has counted enough bytes of applied entries, or after
-//! `FLUSH_EVERY` if any entry was applied.
+//! `FLUSH_INTERVAL_MAX` if any entry was applied.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,26 +12,26 @@ use super::inbox::Input;
 use super::queue::Queue;
 use super::shared::ReplicaState;
 use super::stall::WatchedPart;
-use crate::consensus::CATCH_UP_BYTES_MAX;
+use crate::consensus::CATCH_UP_LOG_BYTES_MAX;
 use crate::engine::Engine;
 use crate::store::SEGMENTS_FORMAT;
 use kat_proto::ids::LogIndex;
 
 /// The longest time for which an applied entry stays unflushed. It bounds the replay after a
 /// restart when writes are rare, at a negligible cost.
-const FLUSH_EVERY: Duration = Duration::from_secs(30);
+const FLUSH_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
 /// The free disk space, in bytes, below which the store is flushed as early as possible, and after
 /// each deletion of compacted rows.
-pub(super) const SPARE_DISK_BYTES: u64 = 256 << 20;
+pub(super) const AMPLE_FREE_DISK_BYTES: u64 = 256 << 20;
 
 /// The free disk space, in bytes, below which the raft log may be truncated up to the last store
 /// flush, instead of the flush before it.
-const LOW_DISK_BYTES: u64 = 16 << 20;
+const LOW_FREE_DISK_BYTES: u64 = 16 << 20;
 /// The initial interval between flushes after compacted rows were deleted on a nearly full disk:
 /// RocksDB table rewrites may need the space that the log frees. Also the polling interval while
 /// urgent rewrites are blocked.
-const LOW_DISK_PAUSE: Duration = Duration::from_secs(1);
+const LOW_DISK_FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Flushes the store, and reports the flushed index to the driver.
 pub(super) struct Flusher {
@@ -51,71 +51,73 @@ impl Flusher {
         log: Arc<dyn Engine>,
         durable: LogIndex,
     ) -> Flusher {
-        Flusher { shared, log, durable, in_use: i64::MAX, pause: FLUSH_EVERY }
+        Flusher { shared, log, durable, in_use: i64::MAX, pause: FLUSH_INTERVAL_MAX }
     }
 
     /// Whether the raft log should be upgraded to segment files, which all members now support. The
     /// store must be flushed first, because its format number makes an earlier release refuse to
     /// start.
-    pub(super) fn is_upgrade_due(&self) -> bool {
-        self.log.can_upgrade() && self.shared.reader.written_format() >= Some(SEGMENTS_FORMAT)
+    pub(super) fn is_log_upgrade_due(&self) -> bool {
+        self.log.can_upgrade()
+            && self.shared.reader.written_storage_format() >= Some(SEGMENTS_FORMAT)
     }
 
     /// Reports to the driver the index that was durable at startup, so that the log is truncated
     /// even if the member always stops before its first flush.
-    pub(super) fn report_start(&mut self) {
-        self.report(self.free_bytes());
+    pub(super) fn report_initial_durable_index(&mut self) {
+        self.report_durable_index(self.measure_free_disk_bytes());
     }
 
-    fn report(&mut self, free: u64) {
-        self.shared.inbox.push(Input::Durable(self.durable, free));
-        if free < LOW_DISK_BYTES {
+    fn report_durable_index(&mut self, free: u64) {
+        self.shared.inbox.push_input(Input::Durable(self.durable, free));
+        if free < LOW_FREE_DISK_BYTES {
             // Report twice, because the log is truncated only at the second-newest report.
-            self.shared.inbox.push(Input::Durable(self.durable, free));
+            self.shared.inbox.push_input(Input::Durable(self.durable, free));
         }
         let in_use = self.shared.reader.sizes().in_use;
-        if in_use < std::mem::replace(&mut self.in_use, in_use) && free < LOW_DISK_BYTES {
-            self.pause = LOW_DISK_PAUSE;
+        if in_use < std::mem::replace(&mut self.in_use, in_use) && free < LOW_FREE_DISK_BYTES {
+            self.pause = LOW_DISK_FLUSH_INTERVAL;
         }
     }
 
-    fn free_bytes(&self) -> u64 {
+    fn measure_free_disk_bytes(&self) -> u64 {
         let free = self.log.free_bytes();
-        self.shared.progress.has_spare_disk.store(free >= SPARE_DISK_BYTES, Ordering::Relaxed);
+        self.shared.progress.has_spare_disk.store(free >= AMPLE_FREE_DISK_BYTES, Ordering::Relaxed);
         free
     }
 
     /// Waits until the next flush is due. Returns false when the member stops. If urgent RocksDB
     /// table rewrites are blocked by a long read of a frozen engine view, the wait ends with that
     /// read.
-    pub(super) fn await_turn(&self, flushes: &Queue<()>) -> bool {
+    pub(super) fn await_next_flush(&self, flushes: &Queue<()>) -> bool {
         let (reader, mut left) = (&self.shared.reader, self.pause);
-        while !left.is_zero() && reader.awaits_space() {
-            let is_due = flushes.is_ready_within(LOW_DISK_PAUSE) || !reader.is_frozen();
-            left = if is_due { Duration::ZERO } else { left.saturating_sub(LOW_DISK_PAUSE) };
+        while !left.is_zero() && reader.needs_space_reclaim() {
+            let is_due = flushes.is_ready_within(LOW_DISK_FLUSH_INTERVAL) || !reader.is_frozen();
+            left =
+                if is_due { Duration::ZERO } else { left.saturating_sub(LOW_DISK_FLUSH_INTERVAL) };
         }
-        flushes.wait(Some(left))
+        flushes.await_items(Some(left))
     }
 
     /// Flushes the store if entries were applied since the last flush, upgrades the raft log's
     /// format if that is due, and deletes old stores that snapshots have replaced.
-    pub(super) fn turn(&mut self) {
+    pub(super) fn flush_and_clean_up(&mut self) {
         let shared = Arc::clone(&self.shared);
-        self.pause = FLUSH_EVERY.min(2 * self.pause);
+        self.pause = FLUSH_INTERVAL_MAX.min(2 * self.pause);
         // Read first: the flush then covers the entry that has set the format.
-        let upgrades = self.is_upgrade_due();
-        let applied = shared.progress.applied();
+        let upgrades = self.is_log_upgrade_due();
+        let applied = shared.progress.applied_index();
         if applied > self.durable || upgrades {
-            let flushing = shared.progress.vitals.watch(WatchedPart::Flush);
+            let flushing = shared.progress.vitals.watch_for_stall(WatchedPart::Flush);
             shared.reader.flush();
             drop(flushing);
             self.durable = applied;
-            let free = self.free_bytes();
+            let free = self.measure_free_disk_bytes();
             // The log is not truncated while another member fetches the store for a repair.
             let is_held = Arc::strong_count(&shared.progress.log_holds) > 1
-                && self.log.disk_bytes() < CATCH_UP_BYTES_MAX.min(free / 4);
+                && self.log.disk_bytes() < CATCH_UP_LOG_BYTES_MAX.min(free / 4);
             if !is_held {
-                self.report(free);
+                self.report_durable_index(free);
             }
         }
         if upgrades {

@@ -11,13 +11,13 @@ use kat_proto::kat::log::{MemberAdd, MemberPromote, MemberRemove};
 
 /// Applies to the store the committed log entries after `position`. Returns the last applied index
 /// and term.
-pub(super) fn replay(
+pub(super) fn replay_committed_entries(
     log: &Log,
     (store, journal): (&mut Store, &Journal),
     mut position: (LogIndex, Term),
 ) -> Result<(LogIndex, Term), RaftLogError> {
     log.replay(position.0, &mut |entry| {
-        journal.apply(store, &entry, &mut Vec::new());
+        journal.apply_and_record(store, &entry, &mut Vec::new());
         position = (entry.index, entry.term);
     })?;
     Ok(position)
@@ -38,8 +38,8 @@ pub(super) fn force_new_cluster(
         // A new member without a snapshot has no data to continue with.
         return Ok(position);
     }
-    log.commit_tail();
-    let position = replay(log, (store, journal), position)?;
+    log.commit_possibly_acknowledged();
+    let position = replay_committed_entries(log, (store, journal), position)?;
     let Membership { voters, learners } = reader.membership();
     let mut own = log.identity().member;
     let mut changes = Vec::new();
@@ -70,8 +70,8 @@ pub(super) fn force_new_cluster(
         store::append_command(&mut entry, id, &Caller::default(), request);
         (change, entry)
     };
-    log.force_as(own, changes.into_iter().map(encode).collect());
-    replay(log, (store, journal), position)
+    log.force_changes_as_member(own, changes.into_iter().map(encode).collect());
+    replay_committed_entries(log, (store, journal), position)
 }
 
 #[cfg(test)]

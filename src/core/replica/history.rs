@@ -9,7 +9,7 @@ use crate::engine::Engine;
 use kat_proto::ids::LogIndex;
 
 /// The fingerprint of how this member's cluster began (`History`), as far as this member knows it.
-pub(super) struct OwnHistory {
+pub(super) struct KnownClusterOrigin {
     known: Mutex<Option<History>>,
     /// Held while the cluster's fingerprint is written, so that readers do not wait for the disk.
     writing: Mutex<()>,
@@ -17,11 +17,11 @@ pub(super) struct OwnHistory {
     log: Weak<dyn Engine>,
 }
 
-impl OwnHistory {
+impl KnownClusterOrigin {
     /// Reads the cluster's fingerprint from a raft log, if the log has one.
-    pub(super) fn read(log: &Arc<dyn Engine>) -> OwnHistory {
-        let known = Mutex::new(History::read(&**log));
-        OwnHistory { known, writing: Mutex::default(), log: Arc::downgrade(log) }
+    pub(super) fn read_from_log(log: &Arc<dyn Engine>) -> KnownClusterOrigin {
+        let known = Mutex::new(History::read_from_log(&**log));
+        KnownClusterOrigin { known, writing: Mutex::default(), log: Arc::downgrade(log) }
     }
 
     pub(super) fn get(&self) -> Option<History> {
@@ -30,23 +30,23 @@ impl OwnHistory {
 
     /// Stores `history` as the cluster's fingerprint, unless the known fingerprint is complete or
     /// conflicts with it. This blocks.
-    pub(super) fn adopt(&self, history: History) {
+    pub(super) fn adopt_if_compatible(&self, history: History) {
         let _writing = self.writing.lock();
         let is_open = self.get().is_none_or(|own| own.run == 0 && !own.conflicts_with(history));
         if let Some(log) = self.log.upgrade().filter(|_| is_open) {
-            history.write(&*log, None);
+            history.write_to_log(&*log, None);
             *self.known.lock() = Some(history);
         }
     }
 
     /// Adds the checksum of the cluster's first command to the cluster's fingerprint, if that
     /// command is applied and in the log. This blocks.
-    pub(super) fn complete(&self, applied: LogIndex) {
+    pub(super) fn add_first_command_checksum(&self, applied: LogIndex) {
         if let Some(own) = self.get().filter(|own| own.run == 0)
             && let Some(run) =
                 self.log.upgrade().and_then(|log| History::first_command_checksum(&*log, applied))
         {
-            self.adopt(History { run, ..own });
+            self.adopt_if_compatible(History { run, ..own });
         }
     }
 }

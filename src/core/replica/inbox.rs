@@ -22,7 +22,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, oneshot};
 
-use super::change_check::ChangeCheck;
+use super::change_check::MembershipPrecondition;
 use super::failure::Unavailable;
 use super::received::ReceivedSnapshot;
 use crate::budget;
@@ -33,7 +33,7 @@ use kat_proto::kat::peer::{self, MessageType};
 
 /// The maximum bytes of proposals that wait for the driver; further ones get "too many requests".
 /// Every tick takes all of them. The same limit applies again to proposals that wait for a leader.
-pub(super) const PROPOSAL_BYTES_MAX: usize = 64 << 20;
+pub(super) const QUEUED_PROPOSAL_BYTES_MAX: usize = 64 << 20;
 /// The maximum number of linearizable reads that wait for the driver. A further read is dropped,
 /// and its caller sees a timeout.
 const QUEUED_READS_MAX: usize = 1 << 17;
@@ -41,7 +41,7 @@ const QUEUED_READS_MAX: usize = 1 << 17;
 /// The maximum bytes of peer messages that wait for the driver; above it, the peer connections
 /// wait. Forwarded proposals have a separate budget of this size, because they wait for the disk
 /// and acknowledgements must not.
-const MESSAGE_BYTES_MAX: usize = 64 << 20;
+const QUEUED_MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 /// How long a leader batches proposals after it has written an entry that is not committed yet.
 const BATCHING_DELAY_MAX: Duration = Duration::from_millis(3);
@@ -103,12 +103,12 @@ pub struct Proposal {
     /// Whether `command` is a complete entry in etcd's format.
     pub(super) is_etcd: bool,
     /// The precondition of a membership change.
-    pub(super) check: Option<ChangeCheck>,
+    pub(super) check: Option<MembershipPrecondition>,
 }
 
 impl Proposal {
     /// Returns the data of a log entry that holds only this command.
-    pub(super) fn into_entry(self) -> Vec<u8> {
+    pub(super) fn into_entry_data(self) -> Vec<u8> {
         if self.is_etcd { self.command } else { [store::begin_entry(), self.command].concat() }
     }
 }
@@ -121,11 +121,11 @@ impl Proposal {
 ///   by the driver, which drops appends when too many bytes are unwritten.
 #[derive(Clone)]
 pub struct Inbox {
-    queue: Arc<Queue>,
+    queue: Arc<SharedInbox>,
 }
 
 #[derive(Default)]
-struct Queue {
+struct SharedInbox {
     /// Whether this member is the leader, so that the log writer's thread takes the proposals.
     leads: AtomicBool,
     waiting: Mutex<InboxState>,
@@ -157,7 +157,8 @@ struct InboxState {
     writes: Vec<LogWrite>,
     /// Whether the writer is busy. It takes the waiting proposals when it has finished.
     is_writing: bool,
-    /// The threads that hold a [`DelayedWake`]. A blocked thread must not delay the other threads.
+    /// The threads that hold a [`DelayedWakeGuard`]. A blocked thread must not delay the other
+    /// threads.
     delaying: Vec<ThreadId>,
     is_woken: bool,
     is_closed: bool,
@@ -166,9 +167,9 @@ struct InboxState {
 
 /// A guard that lets this thread queue proposals without waking the driver, so that they share one
 /// batch. Dropping the guard wakes the driver.
-pub(super) struct DelayedWake(Inbox, ThreadId);
+pub(super) struct DelayedWakeGuard(Inbox, ThreadId);
 
-impl Drop for DelayedWake {
+impl Drop for DelayedWakeGuard {
     fn drop(&mut self) {
         let mut waiting = self.0.lock();
         waiting.delaying.retain(|thread| *thread != self.1);
@@ -179,7 +180,7 @@ impl Drop for DelayedWake {
 }
 
 impl InboxState {
-    fn take(&mut self, with_proposals: bool) -> Vec<Input> {
+    fn take_inputs(&mut self, with_proposals: bool) -> Vec<Input> {
         let mut inputs = std::mem::take(&mut self.inputs);
         self.message_bytes = 0;
         if !self.reads.is_empty() {
@@ -198,7 +199,7 @@ impl InboxState {
 
     /// Whether the driver's thread may sleep, because no queued input needs it. `leads` says that
     /// this member is the leader, whose log writer takes the proposals.
-    fn is_quiet(&self, leads: bool) -> bool {
+    fn has_no_driver_work(&self, leads: bool) -> bool {
         self.inputs.is_empty()
             && (self.reads_wait || self.reads.is_empty())
             && (leads || !self.has_proposals())
@@ -212,45 +213,48 @@ impl InboxState {
 
 impl Inbox {
     pub(super) fn new(leads: bool) -> Inbox {
-        let queue = Queue { leads: AtomicBool::new(leads), ..Queue::default() };
+        let queue = SharedInbox { leads: AtomicBool::new(leads), ..SharedInbox::default() };
         Inbox { queue: Arc::new(queue) }
     }
 
     /// Sets whether this member is, or is about to be, the leader. On a leader, the log writer's
     /// thread takes the proposals. After a step-down, the next tick takes those that are left.
-    pub(super) fn set_leads(&self, leads: bool) {
+    pub(super) fn set_is_leader(&self, leads: bool) {
         self.queue.leads.store(leads, Ordering::Relaxed);
     }
 
-    fn leads(&self) -> bool {
+    fn is_leader(&self) -> bool {
         self.queue.leads.load(Ordering::Relaxed)
     }
 
     /// Takes all waiting inputs, including all proposals.
     pub fn take_all(&self) -> Vec<Input> {
-        let inputs = self.lock().take(true);
+        let inputs = self.lock().take_inputs(true);
         self.queue.space.notify_waiters();
         inputs
     }
 
     /// Takes the inputs that the log writer's thread passes to the driver after a sync: all except
     /// proposals that are still being batched.
-    pub(super) fn take_after_write(&self) -> Vec<Input> {
-        self.take_if(|_| true)
+    pub(super) fn take_inputs_after_write(&self) -> Vec<Input> {
+        self.take_inputs_with_proposals_if(|_| true)
     }
 
     /// Takes the driver's inputs on any thread but the log writer's: all except the proposals that
     /// the writer will take.
-    pub(super) fn take_outside_writer(&self) -> Vec<Input> {
-        self.take_if(|waiting| !waiting.is_writing)
+    pub(super) fn take_inputs_outside_writer(&self) -> Vec<Input> {
+        self.take_inputs_with_proposals_if(|waiting| !waiting.is_writing)
     }
 
     /// Takes all waiting inputs. A leader's proposals are included only if `may_take` allows it and
     /// they are not being batched.
-    fn take_if(&self, may_take: impl FnOnce(&InboxState) -> bool) -> Vec<Input> {
+    fn take_inputs_with_proposals_if(
+        &self,
+        may_take: impl FnOnce(&InboxState) -> bool,
+    ) -> Vec<Input> {
         let mut waiting = self.lock();
-        let with_proposals = !self.leads() || (may_take(&waiting) && !waiting.gathers);
-        let inputs = waiting.take(with_proposals);
+        let with_proposals = !self.is_leader() || (may_take(&waiting) && !waiting.gathers);
+        let inputs = waiting.take_inputs(with_proposals);
         drop(waiting);
         self.queue.space.notify_waiters();
         inputs
@@ -259,7 +263,7 @@ impl Inbox {
     /// Blocks for at most `patience`, until an input needs the driver's thread.
     pub(super) fn await_inputs(&self, patience: Duration) {
         let mut waiting = self.lock();
-        if waiting.is_quiet(self.leads()) && !patience.is_zero() {
+        if waiting.has_no_driver_work(self.is_leader()) && !patience.is_zero() {
             // A spurious wake-up does no harm: the driver checks its clock.
             let _ = self.queue.driver.wait_for(&mut waiting, patience);
         }
@@ -283,19 +287,19 @@ impl Inbox {
     }
 
     /// Wakes the driver without an input, because shared state that it reads has changed.
-    pub(super) fn wake(&self) {
+    pub(super) fn wake_driver(&self) {
         self.lock().is_woken = true;
         self.queue.driver.notify_one();
     }
 
     /// Queues a proposal for the driver. Fails if the inbox is closed or full.
-    pub(super) fn propose(&self, proposal: Proposal) -> Result<(), Unavailable> {
+    pub(super) fn try_queue_proposal(&self, proposal: Proposal) -> Result<(), Unavailable> {
         let mut waiting = self.lock();
         if waiting.is_closed {
             return Err(Unavailable::Stopped);
         }
         if waiting.proposal_bytes + proposal.command.len()
-            > budget::scaled_queue(PROPOSAL_BYTES_MAX)
+            > budget::scaled_queue(QUEUED_PROPOSAL_BYTES_MAX)
         {
             return Err(Unavailable::Overloaded);
         }
@@ -309,11 +313,11 @@ impl Inbox {
 
     /// Lets this thread queue proposals without waking the driver, until the returned guard is
     /// dropped; `None` if this thread already has such a guard.
-    pub(super) fn delay_wake(&self) -> Option<DelayedWake> {
+    pub(super) fn delay_proposal_wakeup(&self) -> Option<DelayedWakeGuard> {
         let (thread, mut waiting) = (thread::current().id(), self.lock());
         (!waiting.delaying.contains(&thread)).then(|| {
             waiting.delaying.push(thread);
-            DelayedWake(self.clone(), thread)
+            DelayedWakeGuard(self.clone(), thread)
         })
     }
 
@@ -322,7 +326,7 @@ impl Inbox {
     fn wake_for_proposal(&self, waiting: MutexGuard<'_, InboxState>) {
         let gathers = waiting.gathers;
         drop(waiting);
-        if !self.leads() {
+        if !self.is_leader() {
             self.wake_for_message();
         } else if !gathers {
             self.queue.writer.notify_one();
@@ -331,7 +335,7 @@ impl Inbox {
 
     /// Queues a linearizable read, whose read index is sent to `answer`. Drops the read if the
     /// inbox is closed or full.
-    pub(super) fn read(&self, answer: oneshot::Sender<LogIndex>) {
+    pub(super) fn queue_read(&self, answer: oneshot::Sender<LogIndex>) {
         let mut waiting = self.lock();
         if !waiting.is_closed && waiting.reads.len() < QUEUED_READS_MAX {
             waiting.reads.push(answer);
@@ -345,7 +349,7 @@ impl Inbox {
 
     /// Sets whether new reads wait without waking the driver. They can wait while a ReadIndex round
     /// is in flight: its response wakes the driver, and the next round serves all waiting reads.
-    pub(super) fn let_reads_wait(&self, reads_wait: bool) {
+    pub(super) fn set_read_wakeups_deferred(&self, reads_wait: bool) {
         let mut waiting = self.lock();
         let wakes = waiting.reads_wait && !reads_wait && !waiting.reads.is_empty();
         waiting.reads_wait = reads_wait;
@@ -356,11 +360,15 @@ impl Inbox {
     }
 
     /// Queues a peer's message of encoded size `bytes`. Returns the message if the inbox is full.
-    pub(super) fn receive(&self, message: peer::Message, bytes: usize) -> Option<peer::Message> {
+    pub(super) fn try_queue_message(
+        &self,
+        message: peer::Message,
+        bytes: usize,
+    ) -> Option<peer::Message> {
         let mut waiting = self.lock();
         let is_proposal = message.r#type() == MessageType::MsgPropose;
         let before = if is_proposal { waiting.forwarded_bytes } else { waiting.message_bytes };
-        if before > budget::scaled(MESSAGE_BYTES_MAX) && !waiting.has_ended {
+        if before > budget::scaled(QUEUED_MESSAGE_BYTES_MAX) && !waiting.has_ended {
             return Some(message);
         }
         if is_proposal {
@@ -382,14 +390,14 @@ impl Inbox {
     }
 
     /// Queues an input for the driver without a size limit, and wakes the driver.
-    pub(super) fn push(&self, input: Input) {
+    pub(super) fn push_input(&self, input: Input) {
         self.lock().inputs.push(input);
         self.queue.driver.notify_one();
     }
 
     /// Queues raft log writes for the writer. If their commit needs other members
     /// (`awaits_commit`), further proposals are batched meanwhile.
-    pub(super) fn write(&self, writes: Vec<LogWrite>, awaits_commit: bool) {
+    pub(super) fn queue_log_writes(&self, writes: Vec<LogWrite>, awaits_commit: bool) {
         let mut waiting = self.lock();
         let mut is_due = !writes.is_empty();
         if !awaits_commit {
@@ -407,11 +415,11 @@ impl Inbox {
     /// Blocks until the log writer has work, and returns the queued writes. An empty result means
     /// that proposals wait, and the writer should run the driver. `None` means that the member has
     /// stopped.
-    pub(super) fn await_writes(&self) -> Option<Vec<LogWrite>> {
+    pub(super) fn await_log_writes(&self) -> Option<Vec<LogWrite>> {
         let mut waiting = self.lock();
         waiting.is_writing = false;
         loop {
-            let has_proposals = self.leads() && waiting.has_proposals() && !waiting.gathers;
+            let has_proposals = self.is_leader() && waiting.has_proposals() && !waiting.gathers;
             if !waiting.writes.is_empty() || (has_proposals && !waiting.has_ended) {
                 waiting.is_writing = true;
                 return Some(std::mem::take(&mut waiting.writes));
@@ -429,7 +437,7 @@ impl Inbox {
     }
 
     /// Refuses all further proposals and reads.
-    pub(super) fn close(&self) {
+    pub(super) fn close_to_requests(&self) {
         self.lock().is_closed = true;
     }
 
@@ -439,7 +447,7 @@ impl Inbox {
     }
 
     /// Makes the driver's and the log writer's threads exit, and drops the queued reads.
-    pub(super) fn end(&self) {
+    pub(super) fn shut_down(&self) {
         let mut waiting = self.lock();
         waiting.is_closed = true;
         waiting.has_ended = true;
@@ -451,7 +459,7 @@ impl Inbox {
     }
 
     /// Whether the inbox was shut down, so that the driver handles no more inputs.
-    pub(super) fn has_ended(&self) -> bool {
+    pub(super) fn is_shut_down(&self) -> bool {
         self.lock().has_ended
     }
 

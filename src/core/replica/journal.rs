@@ -21,7 +21,7 @@ use super::fair::Flow;
 use crate::budget;
 use crate::consensus::CommittedEntry;
 use crate::store::{
-    AppliedEntry, Changes, Cost, HistoryHold, KeyRange, LeaseChange, Reader, Reply, Store,
+    AppliedEntry, Changes, Cost, KeyRange, LeaseChange, Reader, Reply, RetainedHistory, Store,
 };
 use kat_proto::ids;
 use kat_proto::kat::archive::Revision;
@@ -33,14 +33,14 @@ use kat_proto::mvccpb::KeyValue;
 const JOURNAL_BYTES_MAX: usize = 32 << 20;
 /// The maximum number of revisions whose timestamps the journal keeps. The same limit applies to
 /// its lease grants.
-const REVISIONS_MAX: usize = 128 << 10;
+const JOURNAL_REVISIONS_MAX: usize = 128 << 10;
 /// How many uploaded revisions keep their timestamps, for queries that do not read the archive.
 const UPLOADED_TIMESTAMPS_MAX: usize = 16 << 10;
 /// The maximum number of frozen engine views that keep compacted revisions for the backup archive.
-/// `HOLD_TIME_MAX` is how long each may keep its disk space. Beyond either limit, the archive gets
-/// a gap.
-const HOLDS_MAX: usize = 64;
-const HOLD_TIME_MAX: Duration = Duration::from_secs(300);
+/// `HISTORY_HOLD_TIME_MAX` is how long each may keep its disk space. Beyond either limit, the
+/// archive gets a gap.
+const HISTORY_HOLDS_MAX: usize = 64;
+const HISTORY_HOLD_TIME_MAX: Duration = Duration::from_secs(300);
 /// The memory, in bytes, of a changed key in addition to its key and value.
 const KEY_OVERHEAD_BYTES: usize = 160;
 
@@ -50,12 +50,12 @@ const KEY_OVERHEAD_BYTES: usize = 160;
 pub struct Journal {
     is_on: AtomicBool,
     is_off: AtomicBool,
-    inner: Mutex<Inner>,
+    inner: Mutex<JournalState>,
     due: Notify,
 }
 
 #[derive(Default)]
-struct Inner {
+struct JournalState {
     /// Consecutive revisions, the oldest first.
     revisions: VecDeque<Revision>,
     /// How many of the oldest revisions have had their keys removed, normally after their upload.
@@ -69,7 +69,7 @@ struct Inner {
     compacted: i64,
     /// Frozen engine views with the compacted revisions that the backup archive needs, ascending.
     /// Each has the time at which `want_from` first saw it, from which it expires.
-    holds: Vec<(Arc<HistoryHold>, Option<Duration>)>,
+    holds: Vec<(Arc<RetainedHistory>, Option<Duration>)>,
 }
 
 impl Journal {
@@ -87,12 +87,12 @@ impl Journal {
 
     /// Forgets all revisions, as after a snapshot has replaced the store.
     pub(super) fn clear(&self) {
-        *self.inner.lock() = Inner::default();
+        *self.inner.lock() = JournalState::default();
     }
 
     /// Returns the current time and the client address of the current RPC, to be stored in a
     /// command; `None` while the journal is off.
-    pub(super) fn stamp(&self, clock: &dyn Clock) -> Option<Stamp> {
+    pub(super) fn time_and_client_stamp(&self, clock: &dyn Clock) -> Option<Stamp> {
         self.is_on.load(Ordering::Relaxed).then(|| {
             let address = match Flow::current().address().map(|it| it.to_canonical()) {
                 Some(IpAddr::V4(address)) => Bytes::copy_from_slice(&address.octets()),
@@ -104,7 +104,7 @@ impl Journal {
     }
 
     /// Applies an entry to the store, and records the revisions that it creates.
-    pub(super) fn apply(
+    pub(super) fn apply_and_record(
         &self,
         store: &mut Store,
         entry: &CommittedEntry,
@@ -112,9 +112,9 @@ impl Journal {
     ) -> AppliedEntry {
         let mut authors = Vec::new();
         let applied =
-            store.apply_stamped(entry.index, entry.term, &entry.data, &mut authors, costs);
+            store.apply_with_attribution(entry.index, entry.term, &entry.data, &mut authors, costs);
         if !self.is_off.load(Ordering::Relaxed) {
-            self.record(entry.index.0, &applied, authors);
+            self.record_revisions(entry.index.0, &applied, authors);
         }
         if applied.compacted {
             self.on_compacted(&store.reader());
@@ -122,7 +122,7 @@ impl Journal {
         applied
     }
 
-    fn record(&self, index: u64, applied: &AppliedEntry, authors: Vec<Revision>) {
+    fn record_revisions(&self, index: u64, applied: &AppliedEntry, authors: Vec<Revision>) {
         let mut inner = self.inner.lock();
         if authors.is_empty() && inner.revisions.is_empty() && !self.is_on.load(Ordering::Relaxed) {
             return;
@@ -132,14 +132,14 @@ impl Journal {
         let mut is_full = false;
         for changes in &applied.changes {
             let author = authors.next_if(|author| author.revision == changes.revision.0);
-            is_full |= !inner.push(changes, author, bytes_max);
+            is_full |= !inner.push_revision(changes, author, bytes_max);
         }
         for change in &applied.leases {
             if let LeaseChange::Granted(id, ttl) = change {
                 inner.grants.push_back((index, id.0, *ttl));
             }
         }
-        inner.shrink(budget::scaled(REVISIONS_MAX));
+        inner.drop_excess_revisions(budget::scaled(JOURNAL_REVISIONS_MAX));
         // Changes of users and roles have no timestamps, so an upload of their own dates them.
         let has_accounts =
             applied.answers.iter().any(|it| matches!(it.outcome, Ok(Reply::Accounts(_))));
@@ -154,8 +154,10 @@ impl Journal {
         let (compacted, mut inner) = (reader.compact_revision(), self.inner.lock());
         let before = std::mem::replace(&mut inner.compacted, compacted);
         let Some(first) = inner.wanted.map(|wanted| wanted.max(before + 1)) else { return };
-        if first < inner.oldest(compacted + 1) && inner.holds.len() < HOLDS_MAX {
-            inner.holds.extend(reader.hold_history(first).map(|hold| (Arc::new(hold), None)));
+        if first < inner.oldest_readable_revision(compacted + 1)
+            && inner.holds.len() < HISTORY_HOLDS_MAX
+        {
+            inner.holds.extend(reader.retain_history(first).map(|hold| (Arc::new(hold), None)));
             self.due.notify_one();
         }
     }
@@ -170,7 +172,7 @@ impl Journal {
         inner.wanted = next;
         inner.holds.retain_mut(|(hold, since)| {
             next.is_some_and(|next| next <= *hold.revisions.end())
-                && now < *since.get_or_insert(now) + HOLD_TIME_MAX
+                && now < *since.get_or_insert(now) + HISTORY_HOLD_TIME_MAX
         });
     }
 
@@ -185,7 +187,7 @@ impl Journal {
         let (mut guard, mut freed) = (self.inner.lock(), Vec::new());
         let inner = &mut *guard;
         while inner.revisions.get(inner.stripped).is_some_and(|it| it.revision <= revision) {
-            freed.push(inner.strip());
+            freed.push(inner.strip_oldest_keys());
         }
         let count = inner.stripped.saturating_sub(budget::scaled(UPLOADED_TIMESTAMPS_MAX));
         inner.revisions.drain(..count);
@@ -202,7 +204,7 @@ impl Journal {
 
     /// Returns the oldest revision from which all changed keys up to `last` are in memory.
     pub fn first_before(&self, last: i64) -> i64 {
-        self.inner.lock().first_before(last)
+        self.inner.lock().oldest_revision_with_keys(last)
     }
 
     /// Returns the known times as `(revision, Unix time in milliseconds)`, ascending by revision.
@@ -221,7 +223,7 @@ impl Journal {
     pub fn oldest(&self, reader: &Reader) -> i64 {
         // A store begins at revision 1, and a compaction removes the deletions at its own revision.
         let stored = reader.compact_revision().max(1) + 1;
-        self.inner.lock().oldest(stored)
+        self.inner.lock().oldest_readable_revision(stored)
     }
 
     /// Reads the changes to `range` in the revisions `from..=to`, about 256 KiB at a time. Returns
@@ -233,72 +235,80 @@ impl Journal {
         range: &KeyRange,
         (from, to): (i64, i64),
     ) -> Option<(Vec<Revision>, i64)> {
-        const SLICE_BYTES: usize = 256 << 10;
-        if let Some(found) = self.inner.lock().read(range, (from, to), SLICE_BYTES) {
+        const READ_SLICE_BYTES: usize = 256 << 10;
+        if let Some(found) = self.inner.lock().read_revisions(range, (from, to), READ_SLICE_BYTES) {
             return Some(found);
         }
-        let history = reader.history(range, ids::Revision(from), SLICE_BYTES).ok();
+        let history = reader.history(range, ids::Revision(from), READ_SLICE_BYTES).ok();
         let history = history.filter(|_| from > reader.compact_revision()).or_else(|| {
-            let hold = Arc::clone(self.inner.lock().hold_of(from)?);
-            Some(hold.history(range, from, SLICE_BYTES))
+            let hold = Arc::clone(self.inner.lock().history_hold_covering(from)?);
+            Some(hold.read_events(range, from, READ_SLICE_BYTES))
         })?;
         let inner = self.inner.lock();
         let changes = history.changes.iter().take_while(|it| it.revision.0 <= to);
-        let found = changes.map(|it| revision(it, inner.get(it.revision.0).map(author_of)));
+        let found = changes.map(|it| {
+            to_archive_revision(it, inner.get_revision(it.revision.0).map(clone_without_keys))
+        });
         Some((found.collect(), history.next.0.min(to + 1)))
     }
 }
 
-impl Inner {
+impl JournalState {
     /// Adds a revision, and returns whether its keys fit into `bytes_max`. If not, only its time
     /// and author are kept.
-    fn push(&mut self, changes: &Changes, author: Option<Revision>, bytes_max: usize) -> bool {
+    fn push_revision(
+        &mut self,
+        changes: &Changes,
+        author: Option<Revision>,
+        bytes_max: usize,
+    ) -> bool {
         let bytes: usize = changes.events.iter().map(|event| key_value_bytes(&event.kv)).sum();
         let fits = self.bytes + bytes <= bytes_max && !changes.events.is_empty();
         let revision = match fits {
-            true => revision(changes, author),
+            true => to_archive_revision(changes, author),
             false => Revision { revision: changes.revision.0, ..author.unwrap_or_default() },
         };
         if self.revisions.back().is_some_and(|last| last.revision + 1 != revision.revision) {
-            *self = Inner::default();
+            *self = JournalState::default();
         }
         self.bytes += revision_bytes(&revision);
         self.revisions.push_back(revision);
         fits
     }
 
-    fn hold_of(&self, revision: i64) -> Option<&Arc<HistoryHold>> {
+    fn history_hold_covering(&self, revision: i64) -> Option<&Arc<RetainedHistory>> {
         self.holds.iter().map(|(hold, _)| hold).find(|hold| hold.revisions.contains(&revision))
     }
 
     /// Returns the oldest revision from which all revisions before `next` are in memory or in a
     /// frozen engine view.
-    fn oldest(&self, mut next: i64) -> i64 {
+    fn oldest_readable_revision(&self, mut next: i64) -> i64 {
         loop {
-            next = self.first_before(next - 1);
-            let Some(hold) = self.hold_of(next - 1) else { return next };
+            next = self.oldest_revision_with_keys(next - 1);
+            let Some(hold) = self.history_hold_covering(next - 1) else { return next };
             next = *hold.revisions.start();
         }
     }
 
-    fn first_before(&self, last: i64) -> i64 {
-        let before = self.revisions.range(..self.place(last).map_or(0, |place| place + 1));
+    fn oldest_revision_with_keys(&self, last: i64) -> i64 {
+        let before =
+            self.revisions.range(..self.revision_offset(last).map_or(0, |place| place + 1));
         let oldest = before.rev().take_while(|it| !it.keys.is_empty()).last();
         oldest.map_or(last + 1, |it| it.revision)
     }
 
     /// Removes and returns the keys of the oldest revision that still has them. Its time and author
     /// stay.
-    fn strip(&mut self) -> Vec<KeyValue> {
+    fn strip_oldest_keys(&mut self) -> Vec<KeyValue> {
         let oldest = &mut self.revisions[self.stripped];
         self.bytes -= revision_bytes(oldest);
         self.stripped += 1;
         std::mem::take(&mut oldest.keys)
     }
 
-    fn shrink(&mut self, count_max: usize) {
+    fn drop_excess_revisions(&mut self, count_max: usize) {
         while self.revisions.len() - self.stripped > count_max {
-            self.strip();
+            self.strip_oldest_keys();
         }
         let surplus = self.revisions.len().saturating_sub(count_max);
         self.revisions.drain(..surplus);
@@ -306,28 +316,31 @@ impl Inner {
         self.grants.drain(..self.grants.len().saturating_sub(count_max));
     }
 
-    fn place(&self, revision: i64) -> Option<usize> {
+    fn revision_offset(&self, revision: i64) -> Option<usize> {
         let place = usize::try_from(revision - self.revisions.front()?.revision).ok()?;
         (place < self.revisions.len()).then_some(place)
     }
 
-    fn get(&self, revision: i64) -> Option<&Revision> {
-        self.revisions.get(self.place(revision)?)
+    fn get_revision(&self, revision: i64) -> Option<&Revision> {
+        self.revisions.get(self.revision_offset(revision)?)
     }
 
-    fn read(
+    fn read_revisions(
         &self,
         range: &KeyRange,
         (from, to): (i64, i64),
         bytes_max: usize,
     ) -> Option<(Vec<Revision>, i64)> {
-        let first = self.place(from).filter(|place| !self.revisions[*place].keys.is_empty())?;
+        let first =
+            self.revision_offset(from).filter(|place| !self.revisions[*place].keys.is_empty())?;
         let (mut found, mut next, mut bytes) = (Vec::new(), from, 0);
         let is_next = |it: &&Revision| it.revision <= to && !it.keys.is_empty();
         for revision in self.revisions.range(first..).take_while(is_next) {
             let keys = revision.keys.iter().filter(|kv| range.holds(&kv.key));
             let keys: Vec<_> = keys.cloned().collect();
-            found.extend((!keys.is_empty()).then(|| Revision { keys, ..author_of(revision) }));
+            found.extend(
+                (!keys.is_empty()).then(|| Revision { keys, ..clone_without_keys(revision) }),
+            );
             (next, bytes) = (revision.revision + 1, bytes + revision_bytes(revision));
             if bytes >= bytes_max {
                 break;
@@ -337,7 +350,7 @@ impl Inner {
     }
 }
 
-fn revision(changes: &Changes, author: Option<Revision>) -> Revision {
+fn to_archive_revision(changes: &Changes, author: Option<Revision>) -> Revision {
     let keys = changes.events.iter().map(|event| match event.deleted {
         true => KeyValue { key: event.kv.key.clone(), ..KeyValue::default() },
         false => event.kv.clone(),
@@ -345,7 +358,7 @@ fn revision(changes: &Changes, author: Option<Revision>) -> Revision {
     Revision { revision: changes.revision.0, keys: keys.collect(), ..author.unwrap_or_default() }
 }
 
-fn author_of(revision: &Revision) -> Revision {
+fn clone_without_keys(revision: &Revision) -> Revision {
     let (user, address) = (revision.user.clone(), revision.address.clone());
     Revision { user, address, keys: Vec::new(), ..*revision }
 }
@@ -364,14 +377,14 @@ mod tests {
     use crate::store::{Event, Previous};
 
     /// Returns a journal of `revisions` that has room for the keys of three.
-    fn with(revisions: impl IntoIterator<Item = i64>) -> Inner {
-        let mut inner = Inner::default();
+    fn with(revisions: impl IntoIterator<Item = i64>) -> JournalState {
+        let mut inner = JournalState::default();
         for revision in revisions {
             let kv = KeyValue { key: "k".into(), ..KeyValue::default() };
             let events = vec![Event { deleted: false, kv, previous: Previous::None }];
             let author = Revision { millis: revision, ..Revision::default() };
             let changes = Changes { revision: ids::Revision(revision), events };
-            inner.push(&changes, Some(author), 3 * (KEY_OVERHEAD_BYTES + 1));
+            inner.push_revision(&changes, Some(author), 3 * (KEY_OVERHEAD_BYTES + 1));
         }
         inner
     }
@@ -379,18 +392,18 @@ mod tests {
     #[test]
     fn a_revision_that_does_not_fit_keeps_its_time_and_displaces_no_other() {
         let (mut inner, all) = (with(1..=5), KeyRange { from: Bytes::new(), to: None });
-        assert_eq!(inner.get(5).map(|it| (it.millis, it.keys.len())), Some((5, 0)));
-        assert_eq!(inner.read(&all, (4, 5), usize::MAX), None);
-        let (found, next) = inner.read(&all, (2, 5), usize::MAX).unwrap();
+        assert_eq!(inner.get_revision(5).map(|it| (it.millis, it.keys.len())), Some((5, 0)));
+        assert_eq!(inner.read_revisions(&all, (4, 5), usize::MAX), None);
+        let (found, next) = inner.read_revisions(&all, (2, 5), usize::MAX).unwrap();
         assert_eq!((found.len(), next), (2, 4));
-        assert_eq!([3, 4].map(|last| inner.first_before(last)), [1, 5]);
-        inner.shrink(3);
-        assert!(inner.get(2).is_none() && inner.bytes == KEY_OVERHEAD_BYTES + 1);
+        assert_eq!([3, 4].map(|last| inner.oldest_revision_with_keys(last)), [1, 5]);
+        inner.drop_excess_revisions(3);
+        assert!(inner.get_revision(2).is_none() && inner.bytes == KEY_OVERHEAD_BYTES + 1);
     }
 
     #[test]
     fn the_revisions_before_a_snapshot_are_dropped() {
         let inner = with([1, 2, 9]);
-        assert!(inner.get(2).is_none() && inner.get(9).is_some());
+        assert!(inner.get_revision(2).is_none() && inner.get_revision(9).is_some());
     }
 }

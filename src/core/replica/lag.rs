@@ -6,12 +6,12 @@
 
 /// A leader's disk is slow if it lagged at more than this many of the last 32 ticks. A single pause
 /// of one second is not enough.
-const LATE_TICKS_MAX: u32 = 10;
+const LAGGING_TICKS_MAX: u32 = 10;
 
 /// The cooldown, in ticks, after a leadership transfer for a slow disk: five minutes. If all disks
 /// are slow at times, leadership must not keep moving, because each new leader renews all leases. A
 /// disk that hangs has no such cooldown (`watchdog.rs`).
-const TRANSFER_COOLDOWN_TICKS: u32 = 3000;
+const LEADER_TRANSFER_COOLDOWN_TICKS: u32 = 3000;
 
 /// Detects a slow log disk: each tick compares the leader's written index with the commit index.
 #[derive(Debug, Default)]
@@ -33,14 +33,14 @@ impl SlowDiskDetector {
         self.rest = self.rest.saturating_sub(1);
         let Some(committed) = committed else {
             if std::mem::take(&mut self.has_asked) {
-                self.rest = TRANSFER_COOLDOWN_TICKS;
+                self.rest = LEADER_TRANSFER_COOLDOWN_TICKS;
             }
             self.late = 0;
             return false;
         };
         self.late = self.late << 1 | u32::from(written < self.committed);
         self.committed = committed;
-        let is_slow = self.late.count_ones() > LATE_TICKS_MAX && self.rest == 0;
+        let is_slow = self.late.count_ones() > LAGGING_TICKS_MAX && self.rest == 0;
         if is_slow {
             // If the transfer fails, it is requested again later.
             (self.late, self.has_asked) = (0, true);
@@ -74,7 +74,7 @@ mod tests {
         assert_eq!(patience(&mut lag), Some(11));
         assert!(!lag.on_tick(0, None), "another one leads");
         assert_eq!(patience(&mut lag), None);
-        assert!((0..TRANSFER_COOLDOWN_TICKS).all(|_| !lag.on_tick(0, None)));
+        assert!((0..LEADER_TRANSFER_COOLDOWN_TICKS).all(|_| !lag.on_tick(0, None)));
         assert_eq!(patience(&mut lag), Some(10));
     }
 }

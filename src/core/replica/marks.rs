@@ -81,9 +81,9 @@ impl ScrubState {
     }
 
     /// Keeps a view of the store at the entry that was just applied, for the scrub task to hash.
-    pub(super) fn on_mark(&self, reader: &Reader) {
+    pub(super) fn capture_scrub_mark(&self, reader: &Reader) {
         if self.has_taker.load(Ordering::SeqCst) {
-            let mark = reader.mark();
+            let mark = reader.capture_scrub_mark();
             self.last_mark.store(mark.index.0, Ordering::SeqCst);
             *self.mark.lock() = Some(mark);
             self.marked.notify_one();

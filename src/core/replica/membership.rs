@@ -2,7 +2,7 @@
 
 use tokio::sync::oneshot;
 
-use super::change_check::ChangeCheck;
+use super::change_check::MembershipPrecondition;
 use super::failure::{Failure, Outcome, Unavailable};
 use super::inbox::{Input, Proposal};
 use super::replica::Replica;
@@ -53,9 +53,13 @@ impl Replica {
         check: impl Fn(&[Member]) -> bool + Send + Sync + 'static,
     ) -> Outcome {
         if self.reader().is_compatible() {
-            self.check_for_etcd(caller, &request).await?;
+            self.check_safe_for_etcd(caller, &request).await?;
         }
-        let outcome = self.submit_checked(caller, request, Some(ChangeCheck(Box::new(check))))?;
+        let outcome = self.submit_membership_change(
+            caller,
+            request,
+            Some(MembershipPrecondition(Box::new(check))),
+        )?;
         outcome.await.unwrap_or_else(|_| Err(Unavailable::Stopped.into()))
     }
 
@@ -70,16 +74,16 @@ impl Replica {
         caller: &Caller,
         request: Request,
     ) -> Result<oneshot::Receiver<Outcome>, Failure> {
-        self.submit_checked(caller, request, None)
+        self.submit_membership_change(caller, request, None)
     }
 
-    fn submit_checked(
+    fn submit_membership_change(
         &self,
         caller: &Caller,
         request: Request,
-        check: Option<ChangeCheck>,
+        check: Option<MembershipPrecondition>,
     ) -> Result<oneshot::Receiver<Outcome>, Failure> {
-        let shared = self.shared();
+        let shared = self.shared_state();
         let change = match &request {
             Request::MemberAdd(add) => {
                 let member = add.member.as_ref().ok_or(Rejection::Malformed)?;
@@ -92,11 +96,11 @@ impl Replica {
             _ => return Err(Rejection::Malformed.into()),
         };
         let (answer, outcome) = oneshot::channel();
-        let count = shared.pending.register_untimed(answer)?;
-        let proposal = Proposal { check, ..shared.encode(count, caller, request)? };
+        let count = shared.pending.register_without_deadline(answer)?;
+        let proposal = Proposal { check, ..shared.encode_proposal(count, caller, request)? };
         // In kat's format, an update of peer URLs is a normal entry.
         let change = Some(change).filter(|it| proposal.is_etcd || !matches!(it, Change::Update(_)));
-        shared.inbox.push(Input::Change(change, proposal));
+        shared.inbox.push_input(Input::Change(change, proposal));
         Ok(outcome)
     }
 }

@@ -7,9 +7,9 @@
 //!  callers              driver                 writer               applier
 //!  Replica::submit ──▶ Inbox ─ Driver::turn ─▶ writes, one sync
 //!   a waiter in            │        ▲                │
-//!   Pending                │        └── persisted ───┘
+//!   pending                │        └── persisted ───┘
 //!                          └─ committed ─────────────────────▶ Applier::turn
-//!  answer ◀─────────────────────────────────────────────────── Pending, Progress,
+//!  answer ◀─────────────────────────────────────────────────── pending, progress,
 //!                                                              Watchers, Lessor
 //! ```
 //!

@@ -12,27 +12,27 @@ use parking_lot::Mutex;
 use super::applier::Applier;
 use super::clock::Clock;
 use super::counters::Counters;
-use super::crash::Crash;
+use super::crash::CrashState;
 use super::driver::Driver;
-use super::force::{force_new_cluster, replay};
-use super::history::OwnHistory;
+use super::force::{force_new_cluster, replay_committed_entries};
+use super::history::KnownClusterOrigin;
 use super::inbox::Inbox;
 use super::journal::Journal;
 use super::leases::lessor::Lessor;
 use super::marks::ScrubState;
-use super::migration::Migration;
+use super::migration::EtcdMigrationState;
 use super::options::Options;
-use super::progress::Progress;
-use super::proposals::admission::Admission;
+use super::progress::ApplyProgress;
+use super::proposals::admission::ProposalAdmission;
 use super::proposals::pending::PendingProposals;
 use super::queue::Queue;
-use super::reads::groups::ReadGroups;
+use super::reads::groups::LinearizableReadGroups;
 use super::replica::Replica;
-use super::shared::{OnlyMember, ReplicaState};
+use super::shared::{ReplicaState, SoleMemberReadIndex};
 use super::status::Status;
-use super::tokens::Tokens;
+use super::tokens::AuthTokens;
 use super::watchers::Watchers;
-use super::workers::on_all_cores;
+use super::workers::run_on_all_cores;
 use crate::consensus::{self, CommittedEntry, Core, History, Identity, Log, Role};
 use crate::engine::{Damage, Engine, Generations, engine_failure};
 use crate::store::stock::Limits;
@@ -45,7 +45,7 @@ pub const GENESIS: (LogIndex, Term) = (LogIndex(1), Term(1));
 
 /// The total bytes of large values up to which their checksums are verified at startup. Above it,
 /// only background scrubs verify them.
-const STARTUP_CHECK_BYTES_MAX: u64 = 128 << 20;
+const STARTUP_VERIFY_BYTES_MAX: u64 = 128 << 20;
 
 /// The storage engines of a member: one for the raft log, and those of the store.
 #[derive(Clone)]
@@ -131,7 +131,7 @@ pub struct MemberParts {
 pub fn found(engines: &Engines, identity: Identity, genesis: &Genesis) -> Result<(), Damage> {
     Store::found(&*engines.states.open(0)?, genesis);
     if !genesis.members.is_empty() {
-        History::EMPTY.write(&*engines.log, Some(genesis.index));
+        History::EMPTY.write_to_log(&*engines.log, Some(genesis.index));
     }
     Log::create(&*engines.log, identity, genesis.index, genesis.term);
     Ok(())
@@ -170,7 +170,7 @@ pub fn begin_restored(
     let store = Store::open(state, &store::Options::default());
     let reader = store.map_err(|why| BootstrapError::Snapshot(why.into()))?.reader();
     let (revision, checksum) = (imported.revision.unsigned_abs(), reader.hash().into());
-    History { revision, checksum, run: 0 }.write(log, Some(imported.index));
+    History { revision, checksum, run: 0 }.write_to_log(log, Some(imported.index));
     Log::create(log, identity, imported.index, imported.term);
     Ok(())
 }
@@ -182,62 +182,64 @@ pub fn begin_restored(
 /// Fails if the log or the store is damaged.
 pub fn rename_cluster(engines: &Engines, cluster: ClusterId) -> Result<(), UnusableMember> {
     let Engines { log, states } = engines;
-    let generation = consensus::generation(&**log).map_err(damaged)?;
-    let state = states.open(generation).map_err(damaged)?;
+    let generation = consensus::generation(&**log).map_err(damaged_member_error)?;
+    let state = states.open(generation).map_err(damaged_member_error)?;
     store::rename_cluster(&*state, cluster);
     // The log is written last: its id is the one that the member uses.
-    consensus::rename_cluster(&**log, cluster).map_err(damaged)
+    consensus::rename_cluster(&**log, cluster).map_err(damaged_member_error)
 }
 
 /// Opens the raft log and the store generation (a numbered directory) that the log names, and
 /// removes all other generations. Large values are verified if they total at most `checked_max`
 /// bytes. No file changes before all checks have passed.
-fn open_checked(
+fn open_verified_engines(
     engines: &Engines,
     options: &store::Options,
     checked_max: u64,
 ) -> Result<(Log, Store, u64), UnusableMember> {
     let ((log, store, generation), states) =
-        (inspect(engines, options, checked_max)?, &engines.states);
+        (inspect_log_and_store(engines, options, checked_max)?, &engines.states);
     // Remove first: an unfinished store or table may have filled the disk, and opening needs space.
     states.retain(generation);
     states.remove_unfinished(generation);
-    log.resume().map_err(damaged)?;
-    Ok((log, store.into_store(states.open(generation).map_err(damaged)?), generation))
+    log.make_writable().map_err(damaged_member_error)?;
+    Ok((log, store.into_store(states.open(generation).map_err(damaged_member_error)?), generation))
 }
 
 /// Runs all startup checks, including those of all large values, and changes no file.
 pub fn check_engines(engines: &Engines) -> Result<(), UnusableMember> {
-    inspect(engines, &store::Options::default(), u64::MAX).map(drop)
+    inspect_log_and_store(engines, &store::Options::default(), u64::MAX).map(drop)
 }
 
-fn inspect(
+fn inspect_log_and_store(
     engines: &Engines,
     options: &store::Options,
     checked_max: u64,
 ) -> Result<(Log, LoadedStore, u64), UnusableMember> {
     let (states, generation) = (&engines.states, consensus::generation(&*engines.log));
-    let generation = generation.map_err(damaged)?;
+    let generation = generation.map_err(damaged_member_error)?;
     if !states.exists(generation) {
         return Err(UnusableMember::Damaged(format!("{} is missing", states.place(generation))));
     }
-    let state = states.inspect(generation).map_err(damaged)?;
+    let state = states.inspect(generation).map_err(damaged_member_error)?;
     if let Some(writer) = Store::newer_writer(&*state) {
         return Err(UnusableMember::Newer(writer));
     }
-    let store = Store::inspect(&*state, options, on_all_cores).map_err(damaged)?;
+    let store =
+        Store::load_and_check(&*state, options, run_on_all_cores).map_err(damaged_member_error)?;
     let checked_max = if state.has_read_damage() { u64::MAX } else { checked_max };
-    store.check_values(&*state, checked_max).map_err(damaged)?;
+    store.verify_large_values(&*state, checked_max).map_err(damaged_member_error)?;
     drop(state);
     let (applied, term) = store.position;
-    let log = Log::inspect(Arc::clone(&engines.log), applied, Some(term)).map_err(damaged)?;
+    let log = Log::open_read_only(Arc::clone(&engines.log), applied, Some(term))
+        .map_err(damaged_member_error)?;
     Ok((log, store, generation))
 }
 
 /// Makes a raft log with a damaged range writable again, after checking that the store has applied
 /// all entries in that range.
 pub fn skip_gap(engines: &Engines) -> Result<(), UnusableMember> {
-    open_checked(engines, &store::Options::default(), u64::MAX).map(drop)
+    open_verified_engines(engines, &store::Options::default(), u64::MAX).map(drop)
 }
 
 /// Applies to `store` the committed entries in `writes`, which were salvaged from a damaged log.
@@ -245,16 +247,16 @@ pub fn apply_remains(store: &mut Store, writes: &dyn Engine, losses: &mut store:
     let reader = store.reader();
     let is_sole_voter = || reader.voters().len() == 1;
     let mut apply = |CommittedEntry { index, term, data, .. }| {
-        losses.check_entry(&reader, index, &data);
+        losses.record_dependent_entry(&reader, index, &data);
         store.apply(index, term, &data);
         is_sole_voter()
     };
-    consensus::replay_remains(writes, reader.applied(), is_sole_voter(), &mut apply);
+    consensus::replay_salvaged_entries(writes, reader.applied(), is_sole_voter(), &mut apply);
 }
 
 /// Creates the raft state machine for a store at the index `applied`. A sole voter campaigns at
 /// once.
-fn start_core(log: Log, applied: LogIndex, options: &Options) -> Core {
+fn start_raft_core(log: Log, applied: LogIndex, options: &Options) -> Core {
     let core_options = consensus::Options {
         election_ticks: options.timings.election_ticks,
         heartbeat_ticks: 1,
@@ -273,23 +275,25 @@ fn start_core(log: Log, applied: LogIndex, options: &Options) -> Core {
 
 /// Opens the log and the store, and applies the entries that are known to be committed. They are
 /// applied one at a time, so that they are never all in memory.
-fn load(
+fn open_and_replay(
     engines: &Engines,
     options: &store::Options,
     limits: Limits,
     checked_max: u64,
 ) -> Result<LoadedMember, UnusableMember> {
-    let (mut log, mut store, generation) = open_checked(engines, options, checked_max)?;
+    let (mut log, mut store, generation) = open_verified_engines(engines, options, checked_max)?;
     store.set_etcd_limits(limits);
     let reader = store.reader();
     let (durable, journal) = (reader.applied(), Journal::default());
     log.set_members(&reader.voters(), &[]);
-    let applied = (durable, log.term_at(durable).map_err(damaged)?);
-    let mut applied = replay(&log, (&mut store, &journal), applied).map_err(damaged)?;
+    let applied = (durable, log.term_at(durable).map_err(damaged_member_error)?);
+    let mut applied = replay_committed_entries(&log, (&mut store, &journal), applied)
+        .map_err(damaged_member_error)?;
     // A sole voter writes its commit index lazily.
     if reader.voters() == [log.identity().member] {
         log.commit_all();
-        applied = replay(&log, (&mut store, &journal), applied).map_err(damaged)?;
+        applied = replay_committed_entries(&log, (&mut store, &journal), applied)
+            .map_err(damaged_member_error)?;
     }
     Ok(LoadedMember { log, store, journal, generation, durable, applied })
 }
@@ -306,7 +310,7 @@ struct LoadedMember {
     applied: (LogIndex, Term),
 }
 
-fn damaged(why: impl Display) -> UnusableMember {
+fn damaged_member_error(why: impl Display) -> UnusableMember {
     UnusableMember::Damaged(why.to_string())
 }
 
@@ -327,14 +331,14 @@ pub fn read_stopped(
     options: &store::Options,
 ) -> Result<StoppedMemberData, UnusableMember> {
     let LoadedMember { mut log, mut store, applied, .. } =
-        load(engines, options, Limits::default(), u64::MAX)?;
-    log.commit_tail();
+        open_and_replay(engines, options, Limits::default(), u64::MAX)?;
+    log.commit_possibly_acknowledged();
     let replayed = log.replay(applied.0, &mut |CommittedEntry { index, term, data, change }| {
         // The committed membership decides whether the cluster has a quorum.
         let data = if change.is_some() { Bytes::new() } else { data };
         store.apply(index, term, &data);
     });
-    replayed.map_err(damaged)?;
+    replayed.map_err(damaged_member_error)?;
     store.catch_up();
     Ok(StoppedMemberData {
         reader: store.reader(),
@@ -344,8 +348,11 @@ pub fn read_stopped(
 }
 
 /// Applies the committed entries of a stopped member, and flushes its store.
-pub(super) fn apply_committed(engines: &Engines) -> Result<(), UnusableMember> {
-    load(engines, &store::Options::default(), Limits::default(), u64::MAX)?.store.reader().flush();
+pub(super) fn apply_committed_and_flush(engines: &Engines) -> Result<(), UnusableMember> {
+    open_and_replay(engines, &store::Options::default(), Limits::default(), u64::MAX)?
+        .store
+        .reader()
+        .flush();
     Ok(())
 }
 
@@ -358,38 +365,39 @@ pub fn open(
     clock: Arc<dyn Clock>,
     options: &Options,
 ) -> Result<MemberParts, UnusableMember> {
-    open_with_limits(engines, clock, options, Limits::default())
+    open_with_etcd_limits(engines, clock, options, Limits::default())
 }
 
 /// Opens a member like [`open`]. Entries in etcd's format are applied under `etcd_limits`, the
 /// limits that stock etcd members enforce.
-pub(super) fn open_with_limits(
+pub(super) fn open_with_etcd_limits(
     engines: Engines,
     clock: Arc<dyn Clock>,
     options: &Options,
     etcd_limits: Limits,
 ) -> Result<MemberParts, UnusableMember> {
     // A forced start removes the members that could repair this one.
-    let checked_max = if options.force_new_cluster { u64::MAX } else { STARTUP_CHECK_BYTES_MAX };
+    let checked_max = if options.force_new_cluster { u64::MAX } else { STARTUP_VERIFY_BYTES_MAX };
     let LoadedMember { mut log, mut store, journal, generation, durable, applied: mut place } =
-        load(&engines, &options.store, etcd_limits, checked_max)?;
+        open_and_replay(&engines, &options.store, etcd_limits, checked_max)?;
     if options.force_new_cluster {
-        place = force_new_cluster(&mut log, (&mut store, &journal), place).map_err(damaged)?;
+        place = force_new_cluster(&mut log, (&mut store, &journal), place)
+            .map_err(damaged_member_error)?;
     }
     let (reader, identity, boot) = (store.reader(), log.identity(), log.boot());
     store.catch_up();
     let members = reader.membership();
     log.set_members(&members.voters, &members.learners);
-    let core = start_core(log, place.0, options);
+    let core = start_raft_core(log, place.0, options);
     let inbox = Inbox::new(core.is_sole_voter());
     // Other members may query the status before the driver's first turn.
     let Role { term, last, .. } = core.role();
     let shared = Arc::new(ReplicaState {
         identity,
         former_clusters: consensus::former_clusters(&*engines.log),
-        history: OwnHistory::read(&engines.log),
+        history: KnownClusterOrigin::read_from_log(&engines.log),
         boot,
-        migration: Migration::new(identity.member, boot, &engines.log),
+        migration: EtcdMigrationState::new(identity.member, boot, &engines.log),
         timings: options.timings,
         request_bytes_max: options.request_bytes_max,
         clock,
@@ -399,20 +407,20 @@ pub(super) fn open_with_limits(
         last_generation: AtomicU64::new(generation),
         inbox: inbox.clone(),
         committed: Queue::new(),
-        admission: Admission::new(),
+        admission: ProposalAdmission::new(),
         write_meter: <_>::default(),
         pending: PendingProposals::new(),
-        progress: Progress::new(place.0, place.1),
-        read_groups: ReadGroups::default(),
+        progress: ApplyProgress::new(place.0, place.1),
+        read_groups: LinearizableReadGroups::default(),
         lessor: Lessor::new(reader.leases()),
         journal,
         scrubs: ScrubState::new(&engines.log),
-        tokens: Tokens::default(),
+        tokens: AuthTokens::default(),
         watchers: Watchers::new(reader.clone()),
         counters: Counters::new(),
         status: Mutex::new(Status { term, last, ..Status::default() }),
-        only_member: OnlyMember::new(),
-        crash: Crash::default(),
+        only_member: SoleMemberReadIndex::new(),
+        crash: CrashState::default(),
         settling: Mutex::default(),
         reader,
     });

@@ -1,4 +1,4 @@
-//! [`Progress`]: the applied index of this member, and the calls that wait for
+//! [`ApplyProgress`]: the applied index of this member, and the calls that wait for
 //! it.
 
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ use kat_proto::ids::{LogIndex, Term};
 /// The applied index, the backlog of committed entries, and the tasks that wait for an index to be
 /// applied. The applier advances the index; all other threads read it.
 #[derive(Default)]
-pub(super) struct Progress {
+pub(super) struct ApplyProgress {
     applied: AtomicU64,
     /// The term of the last entry applied.
     term: AtomicU64,
@@ -24,7 +24,7 @@ pub(super) struct Progress {
     backlog: AtomicUsize,
     /// The number of tasks that wait for an index, so that the applier locks only if there are any.
     waiting: AtomicUsize,
-    waiters: Mutex<Waiters>,
+    waiters: Mutex<AppliedIndexWaiters>,
     /// Notified when the term or the raft status changes, or a compaction or a store flush ends.
     changed: Notify,
     /// The liveness reports of the member's other threads, for the watchdog.
@@ -38,7 +38,7 @@ pub(super) struct Progress {
 
 /// The tasks that wait for the applied index, keyed by the awaited index and a unique number.
 #[derive(Default)]
-struct Waiters {
+struct AppliedIndexWaiters {
     waiting: BTreeMap<(LogIndex, u64), oneshot::Sender<()>>,
     last_number: u64,
     /// Set when the member has stopped: no more entries are applied.
@@ -46,39 +46,39 @@ struct Waiters {
 }
 
 /// The registration of a task that waits until a log entry is applied.
-struct Waiter<'a> {
-    progress: &'a Progress,
+struct AppliedIndexWaiter<'a> {
+    progress: &'a ApplyProgress,
     key: (LogIndex, u64),
     reached: oneshot::Receiver<()>,
 }
 
-impl Drop for Waiter<'_> {
+impl Drop for AppliedIndexWaiter<'_> {
     /// Unregisters a task that is cancelled before its entry is applied, which may never happen.
     fn drop(&mut self) {
-        let Progress { waiters, waiting, .. } = self.progress;
+        let ApplyProgress { waiters, waiting, .. } = self.progress;
         if !self.reached.is_terminated() && waiters.lock().waiting.remove(&self.key).is_some() {
             waiting.fetch_sub(1, Ordering::SeqCst);
         }
     }
 }
 
-impl Progress {
+impl ApplyProgress {
     /// Starts at the given applied index and term.
-    pub(super) fn new(applied: LogIndex, term: Term) -> Progress {
-        Progress {
+    pub(super) fn new(applied: LogIndex, term: Term) -> ApplyProgress {
+        ApplyProgress {
             applied: AtomicU64::new(applied.0),
             term: AtomicU64::new(term.0),
-            ..Progress::default()
+            ..ApplyProgress::default()
         }
     }
 
     /// Returns the index of the last applied entry.
-    pub(super) fn applied(&self) -> LogIndex {
+    pub(super) fn applied_index(&self) -> LogIndex {
         LogIndex(self.applied.load(Ordering::SeqCst))
     }
 
     /// Returns the term of the last applied entry.
-    pub(super) fn term(&self) -> Term {
+    pub(super) fn applied_term(&self) -> Term {
         Term(self.term.load(Ordering::SeqCst))
     }
 
@@ -92,7 +92,7 @@ impl Progress {
         }
         if self.waiting.load(Ordering::SeqCst) > 0 {
             let reached = {
-                let Waiters { waiting, .. } = &mut *self.waiters.lock();
+                let AppliedIndexWaiters { waiting, .. } = &mut *self.waiters.lock();
                 let later = waiting.split_off(&(LogIndex(index.0 + 1), 0));
                 std::mem::replace(waiting, later)
             };
@@ -107,18 +107,18 @@ impl Progress {
 
     /// Waits until the applied index reaches `index`. Fails if the member stops first.
     pub(super) async fn await_applied(&self, index: LogIndex) -> Result<(), Unavailable> {
-        if self.applied() < index
-            && let Some(mut waiter) = self.wait_for(index)
+        if self.applied_index() < index
+            && let Some(mut waiter) = self.register_waiter(index)
             // The entry may have been applied before the applier could see the waiter.
-            && self.applied() < index
+            && self.applied_index() < index
         {
             (&mut waiter.reached).await.ok();
         }
-        if self.applied() < index { Err(Unavailable::Stopped) } else { Ok(()) }
+        if self.applied_index() < index { Err(Unavailable::Stopped) } else { Ok(()) }
     }
 
     /// Registers a wait until the entry at `index` is applied; `None` if the member has stopped.
-    fn wait_for(&self, index: LogIndex) -> Option<Waiter<'_>> {
+    fn register_waiter(&self, index: LogIndex) -> Option<AppliedIndexWaiter<'_>> {
         let (sender, reached) = oneshot::channel();
         let mut waiters = self.waiters.lock();
         if waiters.is_abandoned {
@@ -128,12 +128,13 @@ impl Progress {
         let key = (index, waiters.last_number);
         waiters.waiting.insert(key, sender);
         self.waiting.fetch_add(1, Ordering::SeqCst);
-        Some(Waiter { progress: self, key, reached })
+        Some(AppliedIndexWaiter { progress: self, key, reached })
     }
 
     /// Fails all current and future waits for the applied index, because the member has stopped.
-    pub(super) fn abandon(&self) {
-        *self.waiters.lock() = Waiters { is_abandoned: true, ..Waiters::default() };
+    pub(super) fn fail_all_waiters(&self) {
+        *self.waiters.lock() =
+            AppliedIndexWaiters { is_abandoned: true, ..AppliedIndexWaiters::default() };
         self.notify_all();
     }
 
@@ -148,17 +149,18 @@ impl Progress {
     }
 
     /// Bytes of committed entries that are not applied yet.
-    pub(super) fn backlog(&self) -> usize {
+    pub(super) fn backlog_bytes(&self) -> usize {
         self.backlog.load(Ordering::Relaxed)
     }
 
-    /// Wakes the tasks that wait in [`Progress::until`], so that they check their conditions again.
+    /// Wakes the tasks that wait in [`ApplyProgress::wait_until`], so that they check their
+    /// conditions again.
     pub(super) fn notify_all(&self) {
         self.changed.notify_waiters();
     }
 
     /// Waits until the condition `is_so` returns true. It is checked again after each `notify_all`.
-    pub(super) async fn until(&self, mut is_so: impl FnMut() -> bool) {
+    pub(super) async fn wait_until(&self, mut is_so: impl FnMut() -> bool) {
         loop {
             // Created before the check, so that no notification in between is missed.
             let notified = self.changed.notified();
@@ -180,7 +182,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_wait_ends_when_its_entry_is_applied() {
-        let progress = Arc::new(Progress::new(LogIndex(1), Term(1)));
+        let progress = Arc::new(ApplyProgress::new(LogIndex(1), Term(1)));
         progress.await_applied(LogIndex(1)).await.unwrap();
         let waits = |index| {
             let progress = progress.clone();
@@ -199,10 +201,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_wait_fails_if_the_member_stops_before_its_entry_is_applied() {
-        let progress = Progress::new(LogIndex(1), Term(1));
+        let progress = ApplyProgress::new(LogIndex(1), Term(1));
         let mut waits = Box::pin(progress.await_applied(LogIndex(2)));
         assert!((&mut waits).now_or_never().is_none());
-        progress.abandon();
+        progress.fail_all_waiters();
         assert_eq!(waits.await, Err(Unavailable::Stopped));
         assert_eq!(progress.await_applied(LogIndex(2)).await, Err(Unavailable::Stopped));
         assert_eq!(progress.await_applied(LogIndex(1)).await, Ok(()));
@@ -210,7 +212,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_call_that_ends_early_leaves_nothing() {
-        let progress = Progress::new(LogIndex(1), Term(1));
+        let progress = ApplyProgress::new(LogIndex(1), Term(1));
         let mut waits = Box::pin(progress.await_applied(LogIndex(u64::MAX)));
         assert!((&mut waits).now_or_never().is_none());
         assert_eq!(progress.waiting.load(Ordering::SeqCst), 1);

@@ -18,7 +18,7 @@ struct QueueState<T> {
 }
 
 impl<T> QueueState<T> {
-    fn is_quiet(&self) -> bool {
+    fn should_keep_waiting(&self) -> bool {
         self.things.is_empty() && !self.is_woken && !self.has_ended
     }
 }
@@ -30,15 +30,15 @@ impl<T> Queue<T> {
     }
 
     /// Appends items, and wakes the receiver.
-    pub(super) fn push(&self, things: Vec<T>) {
+    pub(super) fn push_and_wake(&self, things: Vec<T>) {
         if !things.is_empty() {
-            self.add(things);
+            self.push_without_wake(things);
             self.arrived.notify_one();
         }
     }
 
     /// Appends items without waking the receiver, for a caller that will take them itself.
-    pub(super) fn add(&self, mut things: Vec<T>) {
+    pub(super) fn push_without_wake(&self, mut things: Vec<T>) {
         let mut waiting = self.waiting.lock();
         if waiting.things.is_empty() {
             waiting.things = things;
@@ -48,41 +48,42 @@ impl<T> Queue<T> {
     }
 
     /// Wakes the receiver without adding an item.
-    pub(super) fn wake(&self) {
+    pub(super) fn wake_receiver(&self) {
         self.waiting.lock().is_woken = true;
         self.arrived.notify_one();
     }
 
     /// Closes the queue: no more items will be added.
-    pub(super) fn end(&self) {
+    pub(super) fn close(&self) {
         self.waiting.lock().has_ended = true;
         self.arrived.notify_one();
     }
 
-    /// Blocks until there are items, [`Queue::wake`] is called, or the timeout `patience` passes.
-    /// Returns false once the queue is closed and empty.
-    pub(super) fn wait(&self, patience: Option<Duration>) -> bool {
+    /// Blocks until there are items, [`Queue::wake_receiver`] is called, or the timeout `patience`
+    /// passes. Returns false once the queue is closed and empty.
+    pub(super) fn await_items(&self, patience: Option<Duration>) -> bool {
         let mut waiting = self.waiting.lock();
         match patience {
-            Some(patience) if waiting.is_quiet() => {
+            Some(patience) if waiting.should_keep_waiting() => {
                 let _ = self.arrived.wait_for(&mut waiting, patience);
             }
             Some(_) => {}
-            None => self.arrived.wait_while(&mut waiting, |it| it.is_quiet()),
+            None => self.arrived.wait_while(&mut waiting, |it| it.should_keep_waiting()),
         }
         waiting.is_woken = false;
         !(waiting.things.is_empty() && waiting.has_ended)
     }
 
-    /// Blocks for at most `limit`, and returns whether [`Queue::wait`] would now return at once.
+    /// Blocks for at most `limit`, and returns whether [`Queue::await_items`] would now return at
+    /// once.
     pub(super) fn is_ready_within(&self, limit: Duration) -> bool {
         let mut waiting = self.waiting.lock();
-        self.arrived.wait_while_for(&mut waiting, |it| it.is_quiet(), limit);
-        !waiting.is_quiet()
+        self.arrived.wait_while_for(&mut waiting, |it| it.should_keep_waiting(), limit);
+        !waiting.should_keep_waiting()
     }
 
     /// Takes all queued items without blocking.
-    pub(super) fn take(&self) -> Vec<T> {
+    pub(super) fn take_all(&self) -> Vec<T> {
         std::mem::take(&mut self.waiting.lock().things)
     }
 }
@@ -94,21 +95,24 @@ mod tests {
     #[test]
     fn what_was_pushed_is_taken_at_once_and_before_the_end() {
         let queue = Queue::new();
-        queue.push(vec![1, 2]);
-        queue.push(vec![3]);
-        queue.end();
-        assert!(queue.wait(None));
-        assert_eq!(queue.take(), [1, 2, 3]);
-        assert!(!queue.wait(None));
+        queue.push_and_wake(vec![1, 2]);
+        queue.push_and_wake(vec![3]);
+        queue.close();
+        assert!(queue.await_items(None));
+        assert_eq!(queue.take_all(), [1, 2, 3]);
+        assert!(!queue.await_items(None));
     }
 
     #[test]
     fn a_wake_up_ends_one_wait() {
         let queue = Queue::<u8>::new();
-        queue.wake();
-        assert!(queue.wait(None));
+        queue.wake_receiver();
+        assert!(queue.await_items(None));
         assert!(!queue.waiting.lock().is_woken);
-        assert!(queue.wait(Some(Duration::from_millis(1))), "it waited in vain, not to the end");
-        assert_eq!(queue.take(), [0_u8; 0]);
+        assert!(
+            queue.await_items(Some(Duration::from_millis(1))),
+            "it waited in vain, not to the end"
+        );
+        assert_eq!(queue.take_all(), [0_u8; 0]);
     }
 }

@@ -63,14 +63,14 @@ impl Replica {
     /// Whether a torn write was removed from the end of the raft log at startup.
     #[doc(hidden)]
     pub fn was_log_torn(&self) -> bool {
-        self.shared().scrubs.log.upgrade().is_some_and(|log| log.was_torn())
+        self.shared_state().scrubs.log.upgrade().is_some_and(|log| log.was_torn())
     }
 
     /// Prevents the truncation of the raft log until the returned guard is dropped. A member that
     /// fetches this member's store for a repair needs the later entries.
     #[doc(hidden)]
     pub fn hold_log(&self) -> LogHold {
-        LogHold { _count: Arc::clone(&self.shared().progress.log_holds) }
+        LogHold { _count: Arc::clone(&self.shared_state().progress.log_holds) }
     }
 }
 
@@ -81,7 +81,7 @@ pub fn diagnose(engines: &Engines) -> Fault {
     };
     let read_applied = || {
         let state = engines.states.exists(generation).then(|| engines.states.inspect(generation));
-        Store::applied_in(&*state?.ok()?)
+        Store::read_applied_index(&*state?.ok()?)
     };
     let applied = tolerate(read_applied).ok().flatten().unwrap_or_default();
     match consensus::last_entry(&*engines.log) {
@@ -96,10 +96,10 @@ pub fn diagnose(engines: &Engines) -> Fault {
 /// # Errors
 /// Fails if the log is damaged.
 pub fn intact(log: &Arc<dyn Engine>) -> Result<IntactLog, UnusableMember> {
-    let cut = consensus::check_log_without_store(log).map_err(damaged)?;
+    let cut = consensus::check_log_without_store(log).map_err(damaged_member_error)?;
     let identity = consensus::identity(&**log).expect("the check has read it");
-    let generation = consensus::generation(&**log).map_err(damaged)?;
-    Ok(IntactLog { identity, history: History::read(&**log), cut, generation })
+    let generation = consensus::generation(&**log).map_err(damaged_member_error)?;
+    Ok(IntactLog { identity, history: History::read_from_log(&**log), cut, generation })
 }
 
 /// Imports another member's store from `stream` into the next store generation (a numbered
@@ -110,22 +110,24 @@ pub fn intact(log: &Arc<dyn Engine>) -> Result<IntactLog, UnusableMember> {
 /// partial import is then deleted.
 pub fn import(engines: &Engines, stream: impl Read) -> Result<FetchedStore, UnusableMember> {
     let (log, states) = (&*engines.log, &engines.states);
-    let identity = consensus::identity(log).ok_or_else(|| damaged("the log has no identity"))?;
-    let generation = consensus::generation(log).map_err(damaged)? + 1;
+    let identity =
+        consensus::identity(log).ok_or_else(|| damaged_member_error("the log has no identity"))?;
+    let generation = consensus::generation(log).map_err(damaged_member_error)? + 1;
     states.retain(generation - 1);
     let fill = || {
-        let engine = states.open(generation).map_err(damaged)?;
+        let engine = states.open(generation).map_err(damaged_member_error)?;
         let imported = Store::import_stream(&*engine, stream, identity.cluster);
         let imported = imported.map_err(|why| match why {
             ImportError::Newer(writer) => UnusableMember::Newer(writer),
-            ImportError::Damaged(why) => damaged(why),
+            ImportError::Damaged(why) => damaged_member_error(why),
         })?;
         let (members, own) = (&imported.membership, &identity.member);
         if !members.voters.contains(own) && !members.learners.contains(own) {
-            return Err(damaged("the new store does not list this member"));
+            return Err(damaged_member_error("the new store does not list this member"));
         }
         let (index, term) = (imported.index, imported.term);
-        consensus::rebase(log, (index, term), generation).map_err(damaged)?;
+        consensus::build_rebase_batch(log, (index, term), generation)
+            .map_err(damaged_member_error)?;
         Ok(FetchedStore { generation, index, term })
     };
     fill().inspect_err(|_why| states.remove(generation))
@@ -138,14 +140,15 @@ pub fn import(engines: &Engines, stream: impl Read) -> Result<FetchedStore, Unus
 /// Fails if the log cannot be written, or does not match the fetched store.
 pub fn commit(engines: &Engines, fetched: &FetchedStore) -> Result<(), UnusableMember> {
     let FetchedStore { generation, index, term } = *fetched;
-    let batch = consensus::rebase(&*engines.log, (index, term), generation).map_err(damaged)?;
+    let batch = consensus::build_rebase_batch(&*engines.log, (index, term), generation)
+        .map_err(damaged_member_error)?;
     // A separate write: only an ordinary write also names the new store for earlier releases.
-    engines.log.resume(Batch::default()).map_err(damaged)?;
+    engines.log.resume(Batch::default()).map_err(damaged_member_error)?;
     engines.log.write_synced(batch);
     Ok(())
 }
 
-fn damaged(why: impl Display) -> UnusableMember {
+fn damaged_member_error(why: impl Display) -> UnusableMember {
     UnusableMember::Damaged(why.to_string())
 }
 

@@ -27,7 +27,7 @@ use kat_proto::kat::peer;
 
 /// How long a lease request waits for this member's store to catch up before it reports a lease as
 /// missing. The value is etcd's, but etcd waits without a limit for a lease that is being revoked.
-const LEASE_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+const LEASE_APPLY_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A handle to a running member; cheap to clone.
 #[derive(Clone)]
@@ -40,7 +40,7 @@ impl Replica {
         Replica { shared }
     }
 
-    pub(super) fn shared(&self) -> &Arc<ReplicaState> {
+    pub(super) fn shared_state(&self) -> &Arc<ReplicaState> {
         &self.shared
     }
 
@@ -64,14 +64,14 @@ impl Replica {
     /// incomplete. This blocks.
     #[doc(hidden)]
     pub fn adopt_history(&self, history: History) {
-        self.shared.history.adopt(history);
+        self.shared.history.adopt_if_compatible(history);
     }
 
     /// Adds the checksum of the cluster's first applied command to the fingerprint of how the
     /// cluster began. This blocks.
     #[doc(hidden)]
     pub fn complete_history(&self) {
-        self.shared.history.complete(self.shared.progress.applied());
+        self.shared.history.add_first_command_checksum(self.shared.progress.applied_index());
     }
 
     /// Returns read access to the store.
@@ -103,7 +103,7 @@ impl Replica {
     /// Returns the match index of each member; `None` unless this member is the leader.
     pub async fn matched(&self) -> Option<Vec<(MemberId, LogIndex)>> {
         let (answer, matched) = oneshot::channel();
-        self.shared.inbox.push(Input::Matched(answer));
+        self.shared.inbox.push_input(Input::Matched(answer));
         matched.await.ok().flatten()
     }
 
@@ -111,14 +111,14 @@ impl Replica {
     /// member stops.
     pub async fn last_log_entry(&self) -> Option<(LogIndex, Term)> {
         let (answer, last) = oneshot::channel();
-        self.shared.inbox.push(Input::Last(answer));
+        self.shared.inbox.push_input(Input::Last(answer));
         last.await.ok()
     }
 
     /// Waits until a disk failure or a panic has stopped the member, and returns the reason.
     #[doc(hidden)]
     pub async fn crashed(&self) -> Panic {
-        self.shared.crash.wait().await.clone()
+        self.shared.crash.await_crash().await.clone()
     }
 
     /// Returns the disk failure or panic that has stopped the member, if any, without waiting.
@@ -143,13 +143,13 @@ impl Replica {
     /// Waits until this member has been removed from its cluster.
     pub async fn removed(&self) {
         let shared = &self.shared;
-        shared.progress.until(|| shared.reader.was_removed(shared.identity.member)).await;
+        shared.progress.wait_until(|| shared.reader.was_removed(shared.identity.member)).await;
     }
 
     /// Requests a read index: once that index is applied, a read sees every acknowledged write.
     pub fn read_index(&self) -> oneshot::Receiver<LogIndex> {
         let (answer, index) = oneshot::channel();
-        self.shared.inbox.read(answer);
+        self.shared.inbox.queue_read(answer);
         index
     }
 
@@ -159,7 +159,7 @@ impl Replica {
     /// Fails if there is no leader, the leader does not respond in time, or the member is stopping.
     pub async fn linearize(&self) -> Result<(), Unavailable> {
         let shared = &self.shared;
-        if shared.only_member.allows_local_read(shared.progress.applied()) {
+        if shared.only_member.allows_local_read(shared.progress.applied_index()) {
             return Ok(());
         }
         Meter::add_round_trip();
@@ -172,13 +172,13 @@ impl Replica {
     #[doc(hidden)]
     pub async fn probe_read(&self) -> bool {
         let shared = &self.shared;
-        if shared.only_member.allows_local_read(shared.progress.applied()) {
+        if shared.only_member.allows_local_read(shared.progress.applied_index()) {
             return true;
         }
         let (answer, index) = oneshot::channel();
-        shared.inbox.push(Input::Probe(answer));
+        shared.inbox.push_input(Input::Probe(answer));
         let Ok(index) = index.await else { return false };
-        self.applied_within(index, shared.timings.request_timeout).await.is_ok()
+        self.await_applied_within(index, shared.timings.request_timeout).await.is_ok()
     }
 
     /// Waits like [`Replica::linearize`], but shares one wait among all reads that have arrived on
@@ -186,18 +186,18 @@ impl Replica {
     #[doc(hidden)]
     pub async fn linearize_in_group(&self) -> Result<(), Unavailable> {
         let shared = &self.shared;
-        if shared.only_member.allows_local_read(shared.progress.applied()) {
+        if shared.only_member.allows_local_read(shared.progress.applied_index()) {
             return Ok(());
         }
         let runtime = Handle::current();
-        let (outcome, sender) = shared.read_groups.join(runtime.id());
+        let (outcome, sender) = shared.read_groups.join_open_group(runtime.id());
         if let Some(sender) = sender {
             Meter::add_round_trip();
             let (replica, id) = (self.clone(), runtime.id());
             runtime.spawn(boxed(async move {
                 // The reads that have arrived on this thread join meanwhile.
                 yield_now().await;
-                replica.shared.read_groups.close(id);
+                replica.shared.read_groups.close_open_group(id);
                 // The callers may have gone.
                 sender.send(replica.await_read_index().await).ok();
             }));
@@ -211,11 +211,15 @@ impl Replica {
         let Ok(index) = self.read_index().await else {
             return Err(self.read_failure_reason(before));
         };
-        self.applied_within(index, self.shared.timings.request_timeout).await
+        self.await_applied_within(index, self.shared.timings.request_timeout).await
     }
 
     /// Waits for at most `limit` until the entry at `index` is applied.
-    async fn applied_within(&self, index: LogIndex, limit: Duration) -> Result<(), Unavailable> {
+    async fn await_applied_within(
+        &self,
+        index: LogIndex,
+        limit: Duration,
+    ) -> Result<(), Unavailable> {
         let reached =
             self.shared.clock.timeout(limit, self.shared.progress.await_applied(index)).await;
         reached.unwrap_or(Err(Unavailable::TimedOut))
@@ -246,11 +250,11 @@ impl Replica {
         let shared = &self.shared;
         let is_ready = || {
             let Status { leader, term, .. } = shared.status();
-            (leader.is_some() && shared.progress.term() == term) || shared.inbox.is_closed()
+            (leader.is_some() && shared.progress.applied_term() == term) || shared.inbox.is_closed()
         };
         let waited = shared
             .clock
-            .timeout(shared.timings.request_timeout, shared.progress.until(is_ready))
+            .timeout(shared.timings.request_timeout, shared.progress.wait_until(is_ready))
             .await;
         match waited {
             _ if shared.inbox.is_closed() => Err(Unavailable::Stopped),
@@ -294,7 +298,7 @@ impl Replica {
     /// Fails if this member is not the leader, or its store does not catch up in time.
     pub async fn keep_alive(&self, id: LeaseId) -> Result<i64, Failure> {
         let term = self.await_lease_leadership().await?;
-        let ttl = self.renew(id).await?;
+        let ttl = self.renew_lease(id).await?;
         if ttl == 0 {
             self.lease_ended(id).await;
         }
@@ -312,7 +316,7 @@ impl Replica {
     /// Fails like [`Replica::keep_alive`].
     pub async fn keep_alive_for_other(&self, id: LeaseId) -> Result<i64, Failure> {
         let term = self.await_lease_leadership().await?;
-        let ttl = self.renew(id).await?;
+        let ttl = self.renew_lease(id).await?;
         self.confirm_leadership(term).await?;
         Ok(ttl)
     }
@@ -329,21 +333,21 @@ impl Replica {
             return Ok(true);
         }
         // The wait is short, because a slow applier must not cost a client its lease.
-        self.applied_within(self.status().commit, shared.timings.heartbeat).await.ok();
+        self.await_applied_within(self.status().commit, shared.timings.heartbeat).await.ok();
         let (user, auth_revision) = (user.to_owned(), reader.auth_revision());
         let caller = Caller { user, auth_revision, is_agent: false };
         Ok(reader.may_use(&caller, id, Access::Write).is_ok())
     }
 
-    async fn renew(&self, id: LeaseId) -> Result<i64, Failure> {
+    async fn renew_lease(&self, id: LeaseId) -> Result<i64, Failure> {
         let shared = &self.shared;
         let mut renewed = shared.lessor.renew(id, shared.now());
         if renewed.is_none() {
-            self.catch_up().await?;
+            self.await_commit_applied().await?;
             renewed = shared.lessor.renew(id, shared.now());
         }
         if renewed.is_some() {
-            self.clear_checkpoint(id).await?;
+            self.clear_lease_checkpoint(id).await?;
         }
         shared.counters.leases_renewed.inc_by(u64::from(renewed.is_some()));
         Ok(renewed.unwrap_or(0))
@@ -355,7 +359,7 @@ impl Replica {
     /// it.
     pub async fn lease_ended(&self, id: LeaseId) {
         if let Some(end) = self.shared.lessor.end_of(id) {
-            self.shared.clock.timeout(LEASE_CATCH_UP_TIMEOUT, end.cancelled()).await;
+            self.shared.clock.timeout(LEASE_APPLY_WAIT_TIMEOUT, end.cancelled()).await;
         }
     }
 
@@ -365,7 +369,7 @@ impl Replica {
     /// Fails if this member is not the leader, or its store does not catch up in time.
     pub async fn time_to_live(&self, id: LeaseId) -> Result<Option<RemainingTtl>, Failure> {
         let term = self.await_lease_leadership().await?;
-        self.catch_up().await?;
+        self.await_commit_applied().await?;
         let remaining = self.shared.lessor.remaining(id, self.shared.now());
         self.confirm_leadership(term).await?;
         Ok(remaining)
@@ -377,8 +381,10 @@ impl Replica {
         let shared = &self.shared;
         let decided = || shared.lessor.leads() || !shared.status.lock().is_leader;
         if !shared.lessor.leads() {
-            let waited =
-                shared.clock.timeout(LEASE_CATCH_UP_TIMEOUT, shared.progress.until(decided)).await;
+            let waited = shared
+                .clock
+                .timeout(LEASE_APPLY_WAIT_TIMEOUT, shared.progress.wait_until(decided))
+                .await;
             waited.ok_or(Unavailable::TimedOut)?;
         }
         let term = shared.status.lock().term;
@@ -389,7 +395,7 @@ impl Replica {
     /// `term`. A paused leader may not know of its successor, which has its own lease deadlines.
     async fn confirm_leadership(&self, term: Term) -> Result<(), Unavailable> {
         let shared = &self.shared;
-        if shared.only_member.allows_local_read(shared.progress.applied()) {
+        if shared.only_member.allows_local_read(shared.progress.applied_index()) {
             return Ok(());
         }
         Meter::add_round_trip();
@@ -402,12 +408,12 @@ impl Replica {
     pub async fn led_by_other(&self, leader: MemberId) {
         let shared = &self.shared;
         let is_other = || shared.status.lock().leader.is_some_and(|now| now != leader);
-        shared.progress.until(is_other).await;
+        shared.progress.wait_until(is_other).await;
     }
 
-    /// Waits until the current commit index is applied, for at most `LEASE_CATCH_UP_TIMEOUT`.
-    async fn catch_up(&self) -> Result<(), Unavailable> {
-        self.applied_within(self.status().commit, LEASE_CATCH_UP_TIMEOUT).await
+    /// Waits until the current commit index is applied, for at most `LEASE_APPLY_WAIT_TIMEOUT`.
+    async fn await_commit_applied(&self) -> Result<(), Unavailable> {
+        self.await_applied_within(self.status().commit, LEASE_APPLY_WAIT_TIMEOUT).await
     }
 
     /// Returns the number of leases.
@@ -427,8 +433,8 @@ impl Replica {
         let (_, index) = token.rsplit_once('.')?;
         let index = LogIndex(index.parse().ok()?);
         let shared = &self.shared;
-        if shared.progress.applied() < index {
-            self.applied_within(index, shared.timings.request_timeout).await.ok()?;
+        if shared.progress.applied_index() < index {
+            self.await_applied_within(index, shared.timings.request_timeout).await.ok()?;
         }
         let (user, password) = shared.tokens.authenticate(token, shared.now(), ttl)?;
         // The applier changes a password first and drops the tokens of its user a little later.
@@ -440,8 +446,9 @@ impl Replica {
     /// Waits until this member has deleted from disk the rows that were compacted at `revision`.
     pub async fn purged(&self, revision: i64) {
         let shared = &self.shared;
-        let is_purged = || shared.reader.purged_revision() >= revision || shared.inbox.has_ended();
-        shared.progress.until(is_purged).await;
+        let is_purged =
+            || shared.reader.purged_revision() >= revision || shared.inbox.is_shut_down();
+        shared.progress.wait_until(is_purged).await;
     }
 
     /// Compacts the engine's files while requests continue, and waits until that is done. Returns
@@ -465,8 +472,8 @@ impl Replica {
     pub async fn settle(&self) {
         let (settled, when) = oneshot::channel();
         self.shared.settling.lock().push(settled);
-        self.shared.committed.wake();
-        if self.shared.inbox.has_ended() {
+        self.shared.committed.wake_receiver();
+        if self.shared.inbox.is_shut_down() {
             // The applier has stopped.
             self.shared.settling.lock().clear();
         }
@@ -477,7 +484,7 @@ impl Replica {
 
     /// Starts a leadership transfer to the member `to`, without waiting for it.
     pub fn transfer_leader(&self, to: MemberId) {
-        self.shared.inbox.push(Input::Transfer(to));
+        self.shared.inbox.push_input(Input::Transfer(to));
     }
 
     /// Transfers leadership to another voter, if this member is the leader and a voter responds.
@@ -486,14 +493,14 @@ impl Replica {
     pub async fn hand_over(&self) {
         let shared = &self.shared;
         let (answer, has_begun) = oneshot::channel();
-        shared.inbox.push(Input::HandOver(answer));
+        shared.inbox.push_input(Input::HandOver(answer));
         if has_begun.await.unwrap_or(false) {
             let follows = || {
                 let status = shared.status.lock();
                 !status.is_leader && status.leader.is_some()
             };
             let patience = shared.timings.election_timeout();
-            shared.clock.timeout(patience, shared.progress.until(follows)).await;
+            shared.clock.timeout(patience, shared.progress.wait_until(follows)).await;
             // The others may hear of the next leader a little later than this member.
             shared.clock.sleep(shared.timings.heartbeat).await;
         }
@@ -507,7 +514,7 @@ impl Replica {
         while let Some(given) = message.take() {
             // Created before the attempt, so that no notification in between is missed.
             let space = inbox.await_space();
-            message = inbox.receive(given, bytes);
+            message = inbox.try_queue_message(given, bytes);
             if message.is_some() {
                 space.await;
             }
@@ -516,18 +523,18 @@ impl Replica {
 
     /// Reports to raft that messages to `member` were lost after the transport had accepted them.
     pub fn unreachable(&self, member: MemberId) {
-        self.shared.inbox.push(Input::Unreachable(member));
+        self.shared.inbox.push_input(Input::Unreachable(member));
     }
 
     /// Reports that the process of `member` has exited, which speeds up the election if it was the
     /// leader. A false report is harmless.
     pub fn gone(&self, member: MemberId) {
-        self.shared.inbox.push(Input::Gone(member));
+        self.shared.inbox.push_input(Input::Gone(member));
     }
 
     /// Reports to raft whether a snapshot has arrived at the member `to`, or has failed.
     pub fn snapshot_sent(&self, to: MemberId, has_arrived: bool) {
-        self.shared.inbox.push(Input::SnapshotSent(to, has_arrived));
+        self.shared.inbox.push_input(Input::SnapshotSent(to, has_arrived));
     }
 
     /// Waits until the member list differs from `known`, and returns it; `None` if the member has
@@ -536,9 +543,9 @@ impl Replica {
         let (shared, mut found) = (&self.shared, None);
         let is_over = || {
             found = Some(shared.reader.members()).filter(|now| now != known);
-            found.is_some() || shared.inbox.has_ended()
+            found.is_some() || shared.inbox.is_shut_down()
         };
-        shared.progress.until(is_over).await;
+        shared.progress.wait_until(is_over).await;
         found
     }
 }

@@ -27,13 +27,13 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 
-use super::applier::{Applier, backlog_bytes};
+use super::applier::{Applier, entry_backlog_bytes};
 use super::clock::Clock;
 use super::driver::{Driver, Outbox};
 use super::fair::Meter;
 use super::flusher::Flusher;
 use super::inbox::{Inbox, Input};
-use super::open::{Engines, MemberParts, UnusableMember, open_with_limits};
+use super::open::{Engines, MemberParts, UnusableMember, open_with_etcd_limits};
 use super::options::Options;
 use super::peers::Peers;
 use super::queue::Queue;
@@ -41,7 +41,7 @@ use super::received::RestoredStore;
 use super::replica::Replica;
 use super::shared::ReplicaState;
 use super::stall::WatchedPart;
-use super::writer::Writer;
+use super::writer::RaftLogWriter;
 use crate::consensus::Fetch;
 use crate::engine::Cause;
 use crate::engine::Engine;
@@ -50,9 +50,9 @@ use kat_proto::ids::MemberId;
 use kat_proto::kat::peer::MessageType;
 
 /// How long a member's shutdown may make no progress before the member counts as crashed.
-/// `STUCK_STOP_TIMEOUT` applies instead if the member was already stalled.
-const STOP_TIMEOUT: Duration = Duration::from_secs(15);
-const STUCK_STOP_TIMEOUT: Duration = Duration::from_secs(2);
+/// `STUCK_MEMBER_STOP_TIMEOUT` applies instead if the member was already stalled.
+const STOP_NO_PROGRESS_TIMEOUT: Duration = Duration::from_secs(15);
+const STUCK_MEMBER_STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A running member, with the threads that it owns.
 pub struct RunningMember {
@@ -89,8 +89,9 @@ impl RunningMember {
         };
         let stopper = thread::Builder::new().name("kat-stopper".to_owned()).spawn(stop);
         stopper.unwrap_or_else(|why| panic!("cannot start thread kat-stopper: {why}"));
-        let limit = if stall.is_some() { STUCK_STOP_TIMEOUT } else { STOP_TIMEOUT };
-        let progress = || (shared.progress.applied(), shared.reader.apply_progress());
+        let limit =
+            if stall.is_some() { STUCK_MEMBER_STOP_TIMEOUT } else { STOP_NO_PROGRESS_TIMEOUT };
+        let progress = || (shared.progress.applied_index(), shared.reader.apply_progress_counter());
         let mut before = None;
         while before.replace(progress()) != before {
             if stopped.recv_timeout(limit) != Err(RecvTimeoutError::Timeout) {
@@ -99,25 +100,25 @@ impl RunningMember {
         }
         let why = stall.map_or("its threads have not stopped".to_owned(), |it| it.to_string());
         let text = format!("the member is stuck, and its store is not flushed: {why}");
-        shared.crash.record(&Cause::Other.with(text));
-        shared.end();
+        shared.crash.record_panic(&Cause::Other.with(text));
+        shared.shut_down_after_crash();
     }
 
     fn stop_threads(self) {
         let RunningMember { shared, driver, writer, applier, flusher, flushes, fetcher, fetches } =
             self;
-        shared.inbox.push(Input::Stop);
-        join(driver);
-        join(writer);
-        fetches.end();
-        join(fetcher);
+        shared.inbox.push_input(Input::Stop);
+        join_member_thread(driver);
+        join_member_thread(writer);
+        fetches.close();
+        join_member_thread(fetcher);
         // The driver runs no more turns: all committed entries are in the queue.
-        shared.committed.end();
-        join(applier);
-        shared.release_callers();
-        flushes.end();
-        if let Some(mut flusher) = join(flusher) {
-            shared.run_unless_crashed(|| flusher.turn());
+        shared.committed.close();
+        join_member_thread(applier);
+        shared.fail_waiting_callers();
+        flushes.close();
+        if let Some(mut flusher) = join_member_thread(flusher) {
+            shared.run_unless_crashed(|| flusher.flush_and_clean_up());
         }
     }
 }
@@ -145,13 +146,13 @@ pub fn start_with_limits(
     limits: Limits,
 ) -> Result<RunningMember, UnusableMember> {
     let MemberParts { replica, driver, applier, durable, .. } =
-        open_with_limits(engines.clone(), clock.clone(), options, limits)?;
-    let shared = replica.shared().clone();
-    let writer = Writer::new(engines.log.clone(), clock, shared.counters.clone());
+        open_with_etcd_limits(engines.clone(), clock.clone(), options, limits)?;
+    let shared = replica.shared_state().clone();
+    let writer = RaftLogWriter::new(engines.log.clone(), clock, shared.counters.clone());
     let flusher = Flusher::new(shared.clone(), engines.log.clone(), durable);
     let flushes = Arc::new(Queue::new());
     let fetches = Arc::new(Queue::new());
-    let member = Arc::new(Threads {
+    let member = Arc::new(SharedThreadState {
         driver: Mutex::new(driver),
         applier: Mutex::new(applier),
         restored: Mutex::new(None),
@@ -159,22 +160,30 @@ pub fn start_with_limits(
         fetches: fetches.clone(),
         shared: shared.clone(),
     });
-    member.peers.spawn(Box::pin(run_peer_turns(Arc::downgrade(&member), shared.inbox.clone())));
+    member
+        .peers
+        .spawn(Box::pin(drive_on_peer_messages(Arc::downgrade(&member), shared.inbox.clone())));
     member.peers.spawn(Box::pin(replica.pulse(WatchedPart::Peers)));
     let (for_driver, for_writer, for_applier) = (member.clone(), member.clone(), member.clone());
     let for_fetcher = member;
     let (for_flusher, to_flusher) = (flushes.clone(), flushes.clone());
     let of_flusher = shared.clone();
     Ok(RunningMember {
-        driver: spawn("kat-driver", &shared, move || for_driver.drive()),
-        writer: spawn("kat-writer", &shared, move || {
+        driver: spawn_member_thread("kat-driver", &shared, move || for_driver.run_driver_loop()),
+        writer: spawn_member_thread("kat-writer", &shared, move || {
             Meter::dedicate_thread();
-            for_writer.shared.write_meter.run(|| for_writer.write(&writer));
+            for_writer.shared.write_meter.run(|| for_writer.run_writer_loop(&writer));
         }),
-        applier: spawn("kat-applier", &shared, move || for_applier.apply(&to_flusher)),
-        flusher: spawn("kat-flusher", &shared, move || flush(flusher, &of_flusher, &for_flusher)),
+        applier: spawn_member_thread("kat-applier", &shared, move || {
+            for_applier.run_applier_loop(&to_flusher)
+        }),
+        flusher: spawn_member_thread("kat-flusher", &shared, move || {
+            run_flusher_loop(flusher, &of_flusher, &for_flusher)
+        }),
         flushes,
-        fetcher: spawn("kat-fetcher", &shared, move || for_fetcher.fetch(&*engines.log)),
+        fetcher: spawn_member_thread("kat-fetcher", &shared, move || {
+            for_fetcher.run_log_fetch_loop(&*engines.log)
+        }),
         fetches,
         shared,
     })
@@ -182,7 +191,7 @@ pub fn start_with_limits(
 
 /// The state that the member's threads share, including the driver and the applier, which any of
 /// several threads may lock and run.
-struct Threads {
+struct SharedThreadState {
     driver: Mutex<Driver>,
     applier: Mutex<Applier>,
     /// A snapshot's store for the applier to install. It is set before later entries are queued.
@@ -193,7 +202,7 @@ struct Threads {
 }
 
 /// The next step for a thread that has just run the driver on a batch of inputs.
-struct AfterTurn {
+struct DriverTurnOutcome {
     /// How long the driver is idle unless an input arrives.
     idle_for: Duration,
     /// Whether this thread applies the committed entries, because they are small.
@@ -204,25 +213,26 @@ struct AfterTurn {
 /// applier: a few small commands.
 const WRITER_APPLY_BYTES_MAX: usize = 2048;
 
-impl Threads {
+impl SharedThreadState {
     /// Runs the driver once on the batch that `inputs` takes from the inbox. If that commits at
     /// most `small` bytes of entries, the caller must apply them.
-    fn turn(
+    fn run_guarded_driver_turn(
         &self,
         mut driver: MutexGuard<'_, Driver>,
         inputs: impl FnOnce(&Inbox) -> Vec<Input>,
         small: usize,
-    ) -> AfterTurn {
-        let turn = self.shared.run_unless_crashed(|| self.run_driver(&mut driver, inputs, small));
-        turn.unwrap_or(AfterTurn { idle_for: Duration::ZERO, apply_here: false })
+    ) -> DriverTurnOutcome {
+        let turn =
+            self.shared.run_unless_crashed(|| self.run_driver_turn(&mut driver, inputs, small));
+        turn.unwrap_or(DriverTurnOutcome { idle_for: Duration::ZERO, apply_here: false })
     }
 
-    fn run_driver(
+    fn run_driver_turn(
         &self,
         driver: &mut Driver,
         inputs: impl FnOnce(&Inbox) -> Vec<Input>,
         small: usize,
-    ) -> AfterTurn {
+    ) -> DriverTurnOutcome {
         let shared = &self.shared;
         let mut inputs = inputs(&shared.inbox);
         let now = shared.now();
@@ -242,53 +252,58 @@ impl Threads {
         }
         if let Some(restored) = restored {
             *self.restored.lock() = Some(restored);
-            shared.committed.wake();
+            shared.committed.wake_receiver();
         }
-        let bytes: usize = committed.iter().map(backlog_bytes).sum();
+        let bytes: usize = committed.iter().map(entry_backlog_bytes).sum();
         let is_small = bytes > 0 && bytes <= small;
         if is_small {
-            shared.committed.add(committed);
+            shared.committed.push_without_wake(committed);
         } else {
-            shared.committed.push(committed);
+            shared.committed.push_and_wake(committed);
         }
-        self.fetches.push(fetches);
-        shared.inbox.write(writes, driver.awaits_commit());
-        if stop && !shared.inbox.has_ended() {
-            shared.inbox.end();
+        self.fetches.push_and_wake(fetches);
+        shared.inbox.queue_log_writes(writes, driver.awaits_quorum_commit());
+        if stop && !shared.inbox.is_shut_down() {
+            shared.inbox.shut_down();
         }
-        AfterTurn { idle_for: driver.patience(shared.now()), apply_here: is_small }
+        DriverTurnOutcome { idle_for: driver.patience(shared.now()), apply_here: is_small }
     }
 
-    fn drive(&self) {
+    fn run_driver_loop(&self) {
         let inbox = &self.shared.inbox;
         let mut patience = Duration::ZERO;
-        while !inbox.has_ended() {
+        while !inbox.is_shut_down() {
             inbox.await_inputs(patience);
             // A client's read may meet a disk failure on a thread that the member does not own.
             if let Some(reason) = self.shared.reader.disk_failure() {
-                self.shared.crash.record(&reason);
+                self.shared.crash.record_panic(&reason);
             }
-            patience = self.turn(self.driver.lock(), Inbox::take_outside_writer, 0).idle_for;
+            patience = self
+                .run_guarded_driver_turn(self.driver.lock(), Inbox::take_inputs_outside_writer, 0)
+                .idle_for;
         }
     }
 
-    fn write(&self, writer: &Writer) {
+    fn run_writer_loop(&self, writer: &RaftLogWriter) {
         let mut waiting = VecDeque::new();
-        while let Some(writes) = self.shared.inbox.await_writes() {
+        while let Some(writes) = self.shared.inbox.await_log_writes() {
             waiting.extend(writes);
             if waiting.is_empty() {
-                self.turn(self.driver.lock(), Inbox::take_all, 0);
+                self.run_guarded_driver_turn(self.driver.lock(), Inbox::take_all, 0);
             }
             while !waiting.is_empty() && self.shared.crash.reason().is_none() {
-                let persisted = Input::Persisted(writer.turn(&mut waiting));
+                let persisted = Input::Persisted(writer.write_next_batch(&mut waiting));
                 Meter::settle();
                 let inputs = |inbox: &Inbox| {
                     let mut inputs = vec![persisted];
-                    inputs.extend(inbox.take_after_write());
+                    inputs.extend(inbox.take_inputs_after_write());
                     inputs
                 };
-                if self.turn(self.driver.lock(), inputs, WRITER_APPLY_BYTES_MAX).apply_here {
-                    self.apply_small();
+                if self
+                    .run_guarded_driver_turn(self.driver.lock(), inputs, WRITER_APPLY_BYTES_MAX)
+                    .apply_here
+                {
+                    self.try_apply_on_writer();
                 }
             }
         }
@@ -296,31 +311,31 @@ impl Threads {
 
     /// Runs the driver once on the thread of the peer connections. That thread applies no entries:
     /// a small entry may delete a million keys, and heartbeats must not wait for that.
-    fn turn_for_peers(&self) {
+    fn drive_on_peer_thread(&self) {
         let (driver, inbox) = (self.driver.lock(), &self.shared.inbox);
         // `RunningMember::stop` does not wait for this thread. The inbox ends under the same lock.
-        if !inbox.has_ended() {
-            self.turn(driver, Inbox::take_outside_writer, 0);
+        if !inbox.is_shut_down() {
+            self.run_guarded_driver_turn(driver, Inbox::take_inputs_outside_writer, 0);
         }
     }
 
     /// Applies the committed entries on the writer's thread, unless the applier's thread is running
     /// and will take them.
-    fn apply_small(&self) {
+    fn try_apply_on_writer(&self) {
         let Some(mut applier) = self.applier.try_lock() else { return };
         let vitals = &self.shared.progress.vitals;
-        vitals.set_writer_applies(true);
-        self.apply_committed(&mut applier);
-        vitals.set_writer_applies(false);
+        vitals.set_writer_applying(true);
+        self.apply_committed_entries(&mut applier);
+        vitals.set_writer_applying(false);
         if applier.is_purge_or_flush_due() {
-            self.shared.committed.wake();
+            self.shared.committed.wake_receiver();
         }
     }
 
     /// Applies the queued committed entries, after installing any store from a snapshot.
-    fn apply_committed(&self, applier: &mut Applier) {
+    fn apply_committed_entries(&self, applier: &mut Applier) {
         // Take the entries first: those that follow a snapshot are queued after its store is set.
-        let entries = self.shared.committed.take();
+        let entries = self.shared.committed.take_all();
         self.shared.run_unless_crashed(|| {
             if let Some(restored) = self.restored.lock().take() {
                 applier.replace(restored);
@@ -329,37 +344,37 @@ impl Threads {
         });
     }
 
-    fn fetch(&self, log: &dyn Engine) {
-        while self.fetches.wait(None) {
-            for fetch in self.fetches.take() {
-                self.shared.inbox.push(Input::Fetched(fetch.read(log)));
+    fn run_log_fetch_loop(&self, log: &dyn Engine) {
+        while self.fetches.await_items(None) {
+            for fetch in self.fetches.take_all() {
+                self.shared.inbox.push_input(Input::Fetched(fetch.read(log)));
             }
         }
     }
 
-    fn apply(&self, flushes: &Queue<()>) {
+    fn run_applier_loop(&self, flushes: &Queue<()>) {
         // A purge may be unfinished from before the restart, and no entry may come for long.
         let mut patience = Some(Duration::ZERO);
-        while self.shared.committed.wait(patience) {
+        while self.shared.committed.await_items(patience) {
             let mut applier = self.applier.lock();
-            self.apply_committed(&mut applier);
+            self.apply_committed_entries(&mut applier);
             patience = self.shared.run_unless_crashed(|| applier.maybe_purge()).flatten();
             if applier.take_flush_due() {
-                flushes.wake();
+                flushes.wake_receiver();
             }
         }
         // A snapshot may have arrived just before the stop, and the log already names its store.
-        self.apply_committed(&mut self.applier.lock());
+        self.apply_committed_entries(&mut self.applier.lock());
     }
 }
 
 /// Runs the driver on the thread of the peer connections whenever messages arrive. It is a separate
 /// task, so that messages which arrive together are handled in one batch.
-async fn run_peer_turns(member: Weak<Threads>, inbox: Inbox) {
+async fn drive_on_peer_messages(member: Weak<SharedThreadState>, inbox: Inbox) {
     loop {
         inbox.await_messages().await;
         match member.upgrade() {
-            Some(member) => member.turn_for_peers(),
+            Some(member) => member.drive_on_peer_thread(),
             None => return,
         }
         // Let the peer connections send and receive, however many inputs clients produce.
@@ -367,20 +382,22 @@ async fn run_peer_turns(member: Weak<Threads>, inbox: Inbox) {
     }
 }
 
-fn flush(mut flusher: Flusher, shared: &ReplicaState, flushes: &Queue<()>) -> Flusher {
-    if flusher.is_upgrade_due() {
-        flushes.wake();
+fn run_flusher_loop(mut flusher: Flusher, shared: &ReplicaState, flushes: &Queue<()>) -> Flusher {
+    if flusher.is_log_upgrade_due() {
+        flushes.wake_receiver();
     }
-    shared.run_unless_crashed(|| flusher.report_start());
+    shared.run_unless_crashed(|| flusher.report_initial_durable_index());
     // Not a part of the turn, so that it does not delay the last flush of a member that stops.
     let rewrite_tables = || {
-        if shared.run_unless_crashed(|| shared.reader.rewrite_tables()) == Some(true) {
-            flushes.wake();
+        if shared.run_unless_crashed(|| shared.reader.rewrite_some_sst_files()) == Some(true) {
+            flushes.wake_receiver();
         }
     };
     rewrite_tables();
-    while flusher.await_turn(flushes) {
-        shared.run_unless_crashed(|| shared.progress.flush_lag.run_flush(|| flusher.turn()));
+    while flusher.await_next_flush(flushes) {
+        shared.run_unless_crashed(|| {
+            shared.progress.flush_lag.run_flush(|| flusher.flush_and_clean_up())
+        });
         shared.progress.notify_all();
         rewrite_tables();
     }
@@ -388,7 +405,7 @@ fn flush(mut flusher: Flusher, shared: &ReplicaState, flushes: &Queue<()>) -> Fl
 }
 
 /// Starts a named thread of the member. The thread's result is `None` if the member has crashed.
-fn spawn<T: Send + 'static>(
+fn spawn_member_thread<T: Send + 'static>(
     name: &'static str,
     shared: &Arc<ReplicaState>,
     body: impl FnOnce() -> T + Send + 'static,
@@ -400,7 +417,7 @@ fn spawn<T: Send + 'static>(
         .unwrap_or_else(|why| panic!("cannot start thread {name}: {why}"))
 }
 
-fn join<T>(thread: JoinHandle<Option<T>>) -> Option<T> {
+fn join_member_thread<T>(thread: JoinHandle<Option<T>>) -> Option<T> {
     thread.join().ok().flatten()
 }
 
@@ -430,7 +447,7 @@ mod tests {
                 self.asked_to_lead.notify_one();
             }
             if let Some((inbox, answer)) = self.inbox.get().zip(follow(&message)) {
-                inbox.push(Input::Message(answer));
+                inbox.push_input(Input::Message(answer));
             }
             true
         }
@@ -442,8 +459,8 @@ mod tests {
         let running = start(disk.engines(), Arc::new(SystemClock), followers.clone(), &options());
         let running = running.unwrap();
         let replica = running.replica();
-        followers.inbox.get_or_init(|| replica.shared().inbox.clone());
-        until(|| replica.shared().lessor.leads()).await;
+        followers.inbox.get_or_init(|| replica.shared_state().inbox.clone());
+        until(|| replica.shared_state().lessor.leads()).await;
         // The commit index is written without a sync, when this member has the whole log.
         disk.log.shuts_at_write.store(true, Ordering::SeqCst);
         // A writer that is late writes it with a sync instead, so one put may not be enough.

@@ -15,13 +15,13 @@ use super::failure::Failure;
 use super::inbox::Input;
 use super::replica::Replica;
 use crate::engine::{ScrubError, Throttle, tolerate};
-use crate::store::{Caller, Digest, ScrubMark, mark_request};
+use crate::store::{Caller, Digest, ScrubMark, scrub_mark_request};
 use kat_proto::ids::LogIndex;
 
-/// How many times a scrub tries to truncate the log past a damaged segment, `SEGMENT_DROP_PAUSE`
-/// apart.
+/// How many times a scrub tries to truncate the log past a damaged segment,
+/// `SEGMENT_DROP_RETRY_PAUSE` apart.
 const SEGMENT_DROP_ATTEMPTS: usize = 40;
-const SEGMENT_DROP_PAUSE: Duration = Duration::from_millis(250);
+const SEGMENT_DROP_RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 /// The result of a scrub, an integrity check of one member's files.
 #[derive(Debug, Default)]
@@ -42,7 +42,7 @@ impl Replica {
     /// it is applied. The cluster must have finished any migration from etcd.
     #[doc(hidden)]
     pub async fn propose_mark(&self) -> Result<(), Failure> {
-        match self.propose(&Caller::default(), mark_request()).await {
+        match self.propose(&Caller::default(), scrub_mark_request()).await {
             // A rejected command marks its entry too.
             Ok(_) | Err(Failure::Rejected(_)) => Ok(()),
             Err(why) => Err(why),
@@ -54,13 +54,13 @@ impl Replica {
     /// deletion of compacted rows.
     #[doc(hidden)]
     pub fn expect_marks(&self) {
-        self.shared().scrubs.has_taker.store(true, Ordering::SeqCst);
+        self.shared_state().scrubs.has_taker.store(true, Ordering::SeqCst);
     }
 
     /// Waits for the next scrub mark, and takes its view of the store for hashing. Cancel-safe.
     #[doc(hidden)]
     pub async fn next_mark(&self) -> ScrubMark {
-        let scrubs = &self.shared().scrubs;
+        let scrubs = &self.shared_state().scrubs;
         loop {
             if let Some(mark) = scrubs.mark.lock().take() {
                 return mark;
@@ -73,16 +73,16 @@ impl Replica {
     /// stores) for which this member has kept a view.
     #[doc(hidden)]
     pub fn last_mark(&self) -> LogIndex {
-        LogIndex(self.shared().scrubs.last_mark.load(Ordering::SeqCst))
+        LogIndex(self.shared_state().scrubs.last_mark.load(Ordering::SeqCst))
     }
 
     /// Estimates the bytes that [`Replica::scrub`] reads. `has_mark` says that it also hashes the
     /// keys.
     #[doc(hidden)]
     pub fn scrub_bytes(&self, has_mark: bool) -> u64 {
-        let log = self.shared().scrubs.log.upgrade().map_or(0, |log| log.disk_bytes());
+        let log = self.shared_state().scrubs.log.upgrade().map_or(0, |log| log.disk_bytes());
         let (all, split) =
-            (self.reader().sizes().in_use.unsigned_abs(), self.reader().split_bytes());
+            (self.reader().sizes().in_use.unsigned_abs(), self.reader().split_row_bytes());
         let keys = if has_mark { all.saturating_sub(split) } else { 0 };
         self.reader().disk_bytes() + log + keys + if split == 0 { 0 } else { all }
     }
@@ -97,22 +97,24 @@ impl Replica {
     ) -> Option<ScrubResult> {
         self.contain(|| {
             // Damage that the hash meets is reported by the check of the tables.
-            let digest = mark.and_then(|mark| tolerate(|| mark.digest(throttle)).ok()?);
+            let digest = mark.and_then(|mark| tolerate(|| mark.compute_digest(throttle)).ok()?);
             let scrubbed = self.scrub_files(throttle);
             ScrubResult { digest: digest.filter(|_| scrubbed.store.is_none()), ..scrubbed }
         })
     }
 
     fn scrub_files(&self, throttle: &mut Throttle<'_>) -> ScrubResult {
-        let mut scrubbed =
-            ScrubResult { store: self.reader().scrub(throttle).err(), ..<_>::default() };
-        let log = self.shared().scrubs.log.upgrade();
+        let mut scrubbed = ScrubResult {
+            store: self.reader().verify_files_and_values(throttle).err(),
+            ..<_>::default()
+        };
+        let log = self.shared_state().scrubs.log.upgrade();
         let Some(log) = log.filter(|_| scrubbed.store.is_none()) else { return scrubbed };
         scrubbed.log = log.scrub(throttle).err();
         for _ in 0..SEGMENT_DROP_ATTEMPTS {
             let Some(ScrubError::Segment(why, last)) = scrubbed.log else { break };
-            self.cut_log_after(LogIndex(last));
-            std::thread::sleep(SEGMENT_DROP_PAUSE);
+            self.request_log_truncation_past(LogIndex(last));
+            std::thread::sleep(SEGMENT_DROP_RETRY_PAUSE);
             scrubbed.log = log.scrub(throttle).err();
             scrubbed.dropped = scrubbed.log.is_none().then_some(why);
         }
@@ -121,14 +123,14 @@ impl Replica {
 
     /// Flushes the store and requests a truncation of the log at the applied index, if that index
     /// is at least `last`.
-    fn cut_log_after(&self, last: LogIndex) {
-        let shared = self.shared();
-        let applied = shared.progress.applied();
+    fn request_log_truncation_past(&self, last: LogIndex) {
+        let shared = self.shared_state();
+        let applied = shared.progress.applied_index();
         if applied >= last {
             shared.reader.flush();
             // Reporting no free space makes the log keep nothing for other members. The log is
             // truncated at the second-newest durable index, so that index is reported twice.
-            (0..2).for_each(|_| shared.inbox.push(Input::Durable(applied, 0)));
+            (0..2).for_each(|_| shared.inbox.push_input(Input::Durable(applied, 0)));
         }
     }
 }

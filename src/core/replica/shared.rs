@@ -9,21 +9,21 @@ use tokio::sync::oneshot;
 
 use super::clock::{Clock, Timings};
 use super::counters::Counters;
-use super::crash::Crash;
+use super::crash::CrashState;
 use super::fair::Meter;
-use super::history::OwnHistory;
+use super::history::KnownClusterOrigin;
 use super::inbox::Inbox;
 use super::journal::Journal;
 use super::leases::lessor::Lessor;
 use super::marks::ScrubState;
-use super::migration::Migration;
-use super::progress::Progress;
-use super::proposals::admission::Admission;
+use super::migration::EtcdMigrationState;
+use super::progress::ApplyProgress;
+use super::proposals::admission::ProposalAdmission;
 use super::proposals::pending::PendingProposals;
 use super::queue::Queue;
-use super::reads::groups::ReadGroups;
+use super::reads::groups::LinearizableReadGroups;
 use super::status::Status;
-use super::tokens::Tokens;
+use super::tokens::AuthTokens;
 use super::watchers::Watchers;
 use crate::consensus::{CommittedEntry, Identity};
 use crate::engine::Generations;
@@ -35,9 +35,9 @@ pub(super) struct ReplicaState {
     pub(super) identity: Identity,
     /// Ids that the cluster had before it was recovered.
     pub(super) former_clusters: Vec<ClusterId>,
-    pub(super) history: OwnHistory,
+    pub(super) history: KnownClusterOrigin,
     pub(super) boot: u64,
-    pub(super) migration: Migration,
+    pub(super) migration: EtcdMigrationState,
     pub(super) timings: Timings,
     pub(super) request_bytes_max: usize,
     pub(super) clock: Arc<dyn Clock>,
@@ -52,43 +52,43 @@ pub(super) struct ReplicaState {
     pub(super) last_generation: AtomicU64,
     pub(super) inbox: Inbox,
     pub(super) committed: Queue<CommittedEntry>,
-    pub(super) admission: Admission,
+    pub(super) admission: ProposalAdmission,
     pub(super) pending: PendingProposals,
     /// The CPU time of the writer and the applier that no command has been charged for yet.
     pub(super) write_meter: Meter,
-    pub(super) progress: Progress,
-    pub(super) read_groups: ReadGroups,
+    pub(super) progress: ApplyProgress,
+    pub(super) read_groups: LinearizableReadGroups,
     pub(super) lessor: Lessor,
     pub(super) journal: Journal,
     pub(super) scrubs: ScrubState,
-    pub(super) tokens: Tokens,
+    pub(super) tokens: AuthTokens,
     pub(super) watchers: Arc<Watchers>,
     pub(super) counters: Counters,
     /// The raft state that the driver last published. The applied index is in `progress`.
     pub(super) status: Mutex<Status>,
     /// Whether linearizable reads may skip ReadIndex, because the cluster has no other member.
-    pub(super) only_member: OnlyMember,
+    pub(super) only_member: SoleMemberReadIndex,
     /// Callers that wait for the reported database size to be reset after a defragmentation.
     pub(super) settling: Mutex<Vec<oneshot::Sender<()>>>,
-    pub(super) crash: Crash,
+    pub(super) crash: CrashState,
 }
 
 /// The applied index from which reads are linearizable without a ReadIndex round. It is set only
 /// while this leader is the cluster's only member, which has then applied every acknowledged write.
 /// Even a learner rules that out, as it could acknowledge a write that is not applied here yet.
-pub(super) struct OnlyMember(AtomicU64);
+pub(super) struct SoleMemberReadIndex(AtomicU64);
 
-const NOT_ALONE: u64 = u64::MAX;
+const NOT_SOLE_MEMBER: u64 = u64::MAX;
 
-impl OnlyMember {
-    pub(super) fn new() -> OnlyMember {
-        OnlyMember(AtomicU64::new(NOT_ALONE))
+impl SoleMemberReadIndex {
+    pub(super) fn new() -> SoleMemberReadIndex {
+        SoleMemberReadIndex(AtomicU64::new(NOT_SOLE_MEMBER))
     }
 
     /// Sets the applied index from which this leader, as the cluster's only member, may serve reads
     /// without ReadIndex; `None` if it is not the only member or not the leader.
     pub(super) fn set(&self, floor: Option<LogIndex>) {
-        self.0.store(floor.map_or(NOT_ALONE, |floor| floor.0), Ordering::SeqCst);
+        self.0.store(floor.map_or(NOT_SOLE_MEMBER, |floor| floor.0), Ordering::SeqCst);
     }
 
     /// Whether a store at the index `applied` is known to have every acknowledged write.
@@ -108,29 +108,29 @@ impl ReplicaState {
     pub(super) fn run_unless_crashed<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
         let done = self.crash.run_unless_crashed(work);
         if done.is_none() {
-            self.end();
+            self.shut_down_after_crash();
         }
         done
     }
 
     /// Ends the threads of a member that has crashed, and fails all waiting requests.
-    pub(super) fn end(&self) {
+    pub(super) fn shut_down_after_crash(&self) {
         self.only_member.set(None);
-        self.inbox.end();
-        self.committed.end();
-        self.release_callers();
+        self.inbox.shut_down();
+        self.committed.close();
+        self.fail_waiting_callers();
     }
 
     /// Fails all requests that wait for the member, and ends all watch streams.
-    pub(super) fn release_callers(&self) {
-        self.pending.abandon();
-        self.progress.abandon();
+    pub(super) fn fail_waiting_callers(&self) {
+        self.pending.fail_all_waiters();
+        self.progress.fail_all_waiters();
         self.settling.lock().clear();
         self.watchers.close();
     }
 
     /// The raft state of the member.
     pub(super) fn status(&self) -> Status {
-        Status { applied: self.progress.applied(), ..*self.status.lock() }
+        Status { applied: self.progress.applied_index(), ..*self.status.lock() }
     }
 }

@@ -23,7 +23,7 @@ use super::open::UnusableMember;
 use super::received::{ReceivedSnapshot, RestoredStore};
 use super::replica::Replica;
 use crate::engine::Engine;
-use crate::store::stock::{self, RaftConfiguration, Roster, TakeoverPosition, UnreadableEtcdData};
+use crate::store::stock::{self, RaftConfState, Roster, TakeoverPosition, UnreadableEtcdData};
 use crate::store::{self, ImportError, ImportSummary, Membership, Store};
 use kat_proto::ids::{ClusterId, LogIndex, MemberId, Term};
 use kat_proto::kat::peer;
@@ -41,13 +41,15 @@ impl Replica {
         stream: impl Read,
     ) -> Result<ReceivedSnapshot, UnusableMember> {
         let cluster = self.identity().cluster;
-        self.import_with(message, |engine| Store::import_stream(engine, stream, cluster))
+        self.import_into_new_generation(message, |engine| {
+            Store::import_stream(engine, stream, cluster)
+        })
     }
 
     /// Creates a temporary file for the bbolt database of a snapshot in etcd's format.
     #[doc(hidden)]
     pub fn scratch_file(&self) -> io::Result<File> {
-        self.shared().generations.scratch_file()
+        self.shared_state().generations.scratch_file()
     }
 
     /// Imports a snapshot in etcd's bbolt format, otherwise like [`Replica::import`]. A leader
@@ -60,7 +62,9 @@ impl Replica {
     ) -> Result<ReceivedSnapshot, UnusableMember> {
         let snapshot = message.snapshot.take().unwrap_or_default();
         let cluster = self.identity().cluster;
-        self.import_with(message, |engine| import_etcd(engine, cluster, &snapshot, database))
+        self.import_into_new_generation(message, |engine| {
+            import_etcd(engine, cluster, &snapshot, database)
+        })
     }
 
     /// Checks a snapshot in etcd's format for keys of the v2 API. A new member refuses such keys,
@@ -79,26 +83,26 @@ impl Replica {
         Ok(())
     }
 
-    fn import_with(
+    fn import_into_new_generation(
         &self,
         message: peer::Message,
         fill: impl FnOnce(&dyn Engine) -> Result<ImportSummary, ImportError>,
     ) -> Result<ReceivedSnapshot, UnusableMember> {
-        let (shared, imports) = (self.shared(), &self.counters().imports);
+        let (shared, imports) = (self.shared_state(), &self.counters().imports);
         let generation = shared.last_generation.fetch_add(1, Ordering::Relaxed) + 1;
         imports.inc();
-        let received = self.import_store(message, fill, generation);
+        let received = self.import_and_open_store(message, fill, generation);
         imports.dec();
         received.inspect_err(|_why| shared.generations.remove(generation))
     }
 
-    fn import_store(
+    fn import_and_open_store(
         &self,
         mut message: peer::Message,
         fill: impl FnOnce(&dyn Engine) -> Result<ImportSummary, ImportError>,
         generation: u64,
     ) -> Result<ReceivedSnapshot, UnusableMember> {
-        let shared = self.shared();
+        let shared = self.shared_state();
         let engine = shared.generations.open(generation);
         let engine =
             engine.map_err(|why| UnusableMember::Damaged(format!("a new store: {why}")))?;
@@ -111,7 +115,7 @@ impl Replica {
         let (index, term) = (imported.index, imported.term);
         self.check_snapshot_continues_store(&store.reader())?;
         let metadata = peer::SnapshotMetadata {
-            conf_state: Some(conf_state(&store.reader().membership())),
+            conf_state: Some(membership_to_conf_state(&store.reader().membership())),
             index: index.0,
             term: term.0,
         };
@@ -127,7 +131,7 @@ impl Replica {
         received: ReceivedSnapshot,
     ) -> oneshot::Receiver<Result<(), Box<ReceivedSnapshot>>> {
         let (answer, decision) = oneshot::channel();
-        self.shared().inbox.push(Input::Snapshot(Box::new(received), answer));
+        self.shared_state().inbox.push_input(Input::Snapshot(Box::new(received), answer));
         decision
     }
 
@@ -135,7 +139,7 @@ impl Replica {
     pub fn discard(&self, received: ReceivedSnapshot) {
         let generation = received.restored.generation;
         drop(received);
-        self.shared().generations.remove(generation);
+        self.shared_state().generations.remove(generation);
     }
 }
 
@@ -158,12 +162,12 @@ pub fn import_etcd(
     let roster = roster.transpose().map_err(|why| bad(&why))?;
     let roster = roster.filter(|roster| !roster.members().is_empty());
     let list = roster.as_ref().map_or(facts.members, Roster::members);
-    let votes = RaftConfiguration::of_snapshot(snapshot)
-        .unwrap_or_else(|| RaftConfiguration::of_list(&list));
-    if let Some(voter) = votes.unlisted_voter(&list) {
+    let votes = RaftConfState::from_snapshot(snapshot)
+        .unwrap_or_else(|| RaftConfState::from_member_list(&list));
+    if let Some(voter) = votes.voter_missing_from_list(&list) {
         return Err(bad(&format!("raft's voter {voter} is not in the member list")).into());
     }
-    for member in votes.unknown_members(&list) {
+    for member in votes.members_missing_from_raft(&list) {
         let hint = format!("etcdctl member remove {member}");
         tracing::warn!(hint, "the leader lists a member that raft does not know: it is left out");
     }
@@ -174,7 +178,7 @@ pub fn import_etcd(
     Ok(imported)
 }
 
-pub(super) fn conf_state(members: &Membership) -> peer::ConfState {
+pub(super) fn membership_to_conf_state(members: &Membership) -> peer::ConfState {
     let ids = |members: &[MemberId]| members.iter().map(|member| member.0).collect();
     peer::ConfState {
         voters: ids(&members.voters),
@@ -245,8 +249,8 @@ mod tests {
         let replica = running.replica();
         let (token, user) = ("alice.0".to_owned(), "alice".to_owned());
         let login = TokenChange::Assigned { token: token.clone(), user, password: <_>::default() };
-        let shared = replica.shared();
-        shared.tokens.on_applied(vec![login], shared.now());
+        let shared = replica.shared_state();
+        shared.tokens.apply_token_changes(vec![login], shared.now());
         let is_logged_in =
             || shared.tokens.authenticate(&token, shared.now(), Duration::MAX).is_some();
         assert!(is_logged_in());

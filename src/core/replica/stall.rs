@@ -16,12 +16,12 @@ use super::clock::Timings;
 
 /// The minimum duration of a stall before it is reported; three election timeouts apply if they are
 /// longer. A failed liveness probe restarts the member, which a short disk pause does not justify.
-const REPORT_AFTER_MIN: Duration = Duration::from_secs(3);
+const STALL_REPORT_DELAY_MIN: Duration = Duration::from_secs(3);
 
 /// How many progress reports of another thread without a raft tick show that the process runs but
 /// the driver is stalled. A pause of the whole process explains two: one before it, one right
 /// after.
-const BEATS_WITHOUT_TICK: usize = 3;
+const DRIVER_STALL_BEATS_MIN: usize = 3;
 
 /// A part of a member that the watchdog checks for stalls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,7 +48,7 @@ impl WatchedPart {
     /// Returns the factor by which this part may pause longer than other parts. A flush writes
     /// megabytes in one step, and a client's request may keep its thread busy; neither delays other
     /// members.
-    pub(super) fn stall_tolerance(self) -> usize {
+    pub(super) fn stall_tolerance_factor(self) -> usize {
         match self {
             WatchedPart::Flush => 20,
             WatchedPart::Clients => 2,
@@ -81,12 +81,12 @@ impl fmt::Display for Stall {
 }
 
 /// Returns how long a part must make no progress before the member reports a stall.
-pub(super) fn report_after(timings: &Timings) -> Duration {
-    (3 * timings.election_timeout()).max(REPORT_AFTER_MIN)
+pub(super) fn stall_report_delay(timings: &Timings) -> Duration {
+    (3 * timings.election_timeout()).max(STALL_REPORT_DELAY_MIN)
 }
 
 /// The progress signal of one thread or operation. The watchdog checks it until it is dropped.
-pub(super) struct Pulse {
+pub(super) struct ProgressBeacon {
     part: WatchedPart,
     /// Raft ticks since the watched work last reported progress.
     silent: AtomicUsize,
@@ -94,9 +94,9 @@ pub(super) struct Pulse {
     beats: AtomicUsize,
 }
 
-impl Pulse {
+impl ProgressBeacon {
     /// Reports that the watched work has made progress.
-    pub(super) fn beat(&self) {
+    pub(super) fn report_progress(&self) {
         self.silent.store(0, Ordering::Relaxed);
         self.beats.fetch_add(1, Ordering::Relaxed);
     }
@@ -105,7 +105,7 @@ impl Pulse {
 /// The progress signals of the member's threads, and the stall that the driver last found.
 #[derive(Default)]
 pub(super) struct StallSignals {
-    pulses: Mutex<Vec<Weak<Pulse>>>,
+    pulses: Mutex<Vec<Weak<ProgressBeacon>>>,
     /// Whether the writer is applying entries, so that log writes wait for the store, not the disk.
     writer_applies: AtomicBool,
     /// The time of the driver's last tick, and the stall that it found.
@@ -115,16 +115,19 @@ pub(super) struct StallSignals {
 impl StallSignals {
     /// Starts watching `part` for stalls, until the returned handle is dropped. The watched work
     /// reports its progress through that handle.
-    pub(super) fn watch(&self, part: WatchedPart) -> Arc<Pulse> {
-        let pulse =
-            Arc::new(Pulse { part, silent: AtomicUsize::new(0), beats: AtomicUsize::new(0) });
+    pub(super) fn watch_for_stall(&self, part: WatchedPart) -> Arc<ProgressBeacon> {
+        let pulse = Arc::new(ProgressBeacon {
+            part,
+            silent: AtomicUsize::new(0),
+            beats: AtomicUsize::new(0),
+        });
         self.pulses.lock().push(Arc::downgrade(&pulse));
         pulse
     }
 
     /// Counts a raft tick for each watched thread or operation, and calls `visit` with its part and
     /// the ticks since it last reported progress.
-    pub(super) fn count_ticks_without_beat(&self, mut visit: impl FnMut(WatchedPart, usize)) {
+    pub(super) fn count_ticks_without_progress(&self, mut visit: impl FnMut(WatchedPart, usize)) {
         self.pulses.lock().retain(|pulse| {
             let Some(pulse) = pulse.upgrade() else { return false };
             pulse.beats.store(0, Ordering::Relaxed);
@@ -133,30 +136,31 @@ impl StallSignals {
         });
     }
 
-    pub(super) fn set_writer_applies(&self, applies: bool) {
+    pub(super) fn set_writer_applying(&self, applies: bool) {
         self.writer_applies.store(applies, Ordering::Relaxed);
     }
 
-    pub(super) fn writer_applies(&self) -> bool {
+    pub(super) fn is_writer_applying(&self) -> bool {
         self.writer_applies.load(Ordering::Relaxed)
     }
 
     /// Records the stall that this tick has found, and returns that of the previous tick.
-    pub(super) fn publish(&self, now: Duration, stall: Option<Stall>) -> Option<Stall> {
+    pub(super) fn publish_stall(&self, now: Duration, stall: Option<Stall>) -> Option<Stall> {
         self.verdict.lock().replace((now, stall))?.1
     }
 
     /// Returns the stall that the last raft tick has found, if any. Returns a stall of the driver
     /// instead if that tick is long ago and other threads have run since.
-    pub(super) fn stall(&self, now: Duration, timings: &Timings) -> Option<Stall> {
+    pub(super) fn current_stall(&self, now: Duration, timings: &Timings) -> Option<Stall> {
         let (ticked, stall) = (*self.verdict.lock())?;
         let lasts = now.saturating_sub(ticked);
         let others_run = || {
-            let runs =
-                |pulse: Arc<Pulse>| pulse.beats.load(Ordering::Relaxed) >= BEATS_WITHOUT_TICK;
+            let runs = |pulse: Arc<ProgressBeacon>| {
+                pulse.beats.load(Ordering::Relaxed) >= DRIVER_STALL_BEATS_MIN
+            };
             self.pulses.lock().iter().filter_map(Weak::upgrade).any(runs)
         };
-        if lasts > report_after(timings) && others_run() {
+        if lasts > stall_report_delay(timings) && others_run() {
             Some(Stall { part: WatchedPart::Driver, lasts })
         } else {
             stall

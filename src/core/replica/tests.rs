@@ -228,7 +228,7 @@ async fn whatever_waits_for_a_slow_disk_shares_its_next_sync() {
     disk.log.shut();
     let first = submit(&replica, put("first", 10));
     // The writer has gone to the disk with the first.
-    until(|| replica.shared().inbox.is_idle()).await;
+    until(|| replica.shared_state().inbox.is_idle()).await;
     let rest: Vec<_> = (0..2000).map(|at| submit(&replica, put(&format!("{at}"), 256))).collect();
     let before = disk.log.syncs();
     disk.log.open();
@@ -419,7 +419,7 @@ impl Pushed {
         let heartbeat = options().timings.heartbeat;
         for _ in 0..time.as_millis() / heartbeat.as_millis() {
             self.push(heartbeat);
-            replica.shared().lessor.on_tick(self.now(), heartbeat);
+            replica.shared_state().lessor.on_tick(self.now(), heartbeat);
         }
     }
 

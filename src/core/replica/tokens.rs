@@ -1,4 +1,4 @@
-//! [`Tokens`]: the authentication tokens of users, in the memory of this member.
+//! [`AuthTokens`]: the authentication tokens of users, in the memory of this member.
 //!
 //! Every member applies every login, so a token is valid on all members. No token survives a
 //! restart. Each use of a token resets its time to live.
@@ -13,30 +13,30 @@ use crate::store::TokenChange;
 
 /// The maximum number of auth tokens. At the limit, the least recently used half is dropped, and
 /// those users must log in again.
-const TOKENS_MAX: usize = 1 << 16;
+const AUTH_TOKENS_MAX: usize = 1 << 16;
 
 /// The valid auth tokens, each with its user and the time of its last use.
 #[derive(Default)]
-pub(super) struct Tokens(Mutex<BTreeMap<String, Token>>);
+pub(super) struct AuthTokens(Mutex<BTreeMap<String, AuthTokenState>>);
 
-struct Token {
+struct AuthTokenState {
     user: String,
     /// The hash of the password with which the user logged in.
     password: Bytes,
     used: Duration,
 }
 
-impl Tokens {
+impl AuthTokens {
     /// Adds and revokes auth tokens, as the `changes` of an applied log entry require.
-    pub(super) fn on_applied(&self, changes: Vec<TokenChange>, now: Duration) {
+    pub(super) fn apply_token_changes(&self, changes: Vec<TokenChange>, now: Duration) {
         let mut tokens = self.0.lock();
         for change in changes {
             match change {
                 TokenChange::Assigned { token, user, password } => {
-                    if tokens.len() >= TOKENS_MAX {
-                        forget_half(&mut tokens);
+                    if tokens.len() >= AUTH_TOKENS_MAX {
+                        evict_least_recent_half(&mut tokens);
                     }
-                    tokens.insert(token, Token { user, password, used: now });
+                    tokens.insert(token, AuthTokenState { user, password, used: now });
                 }
                 TokenChange::Dropped(user) => tokens.retain(|_, token| token.user != user),
                 TokenChange::Cleared => tokens.clear(),
@@ -63,7 +63,7 @@ impl Tokens {
     }
 }
 
-fn forget_half(tokens: &mut BTreeMap<String, Token>) {
+fn evict_least_recent_half(tokens: &mut BTreeMap<String, AuthTokenState>) {
     let mut used: Vec<_> = tokens.values().map(|token| token.used).collect();
     used.sort_unstable();
     let median = used[used.len() / 2];
@@ -96,14 +96,14 @@ mod tests {
         TokenChange::Assigned { token: token.into(), user: user.into(), password: Bytes::new() }
     }
 
-    fn user(tokens: &Tokens, token: &str, now: Duration, ttl: Duration) -> Option<String> {
+    fn user(tokens: &AuthTokens, token: &str, now: Duration, ttl: Duration) -> Option<String> {
         tokens.authenticate(token, now, ttl).map(|(user, _)| user)
     }
 
     #[test]
     fn being_used_keeps_a_token_alive() {
-        let tokens = Tokens::default();
-        tokens.on_applied(vec![assigned("a.1", "alice")], s(0));
+        let tokens = AuthTokens::default();
+        tokens.apply_token_changes(vec![assigned("a.1", "alice")], s(0));
         assert_eq!(user(&tokens, "a.1", s(299), TTL).as_deref(), Some("alice"));
         assert_eq!(user(&tokens, "a.1", s(598), TTL).as_deref(), Some("alice"));
         assert_eq!(user(&tokens, "a.1", s(898), TTL), None);
@@ -112,32 +112,32 @@ mod tests {
 
     #[test]
     fn a_user_loses_all_tokens_at_once() {
-        let tokens = Tokens::default();
+        let tokens = AuthTokens::default();
         let given =
             vec![assigned("a.1", "alice"), assigned("b.1", "bob"), assigned("c.2", "alice")];
-        tokens.on_applied(given, s(0));
-        tokens.on_applied(vec![TokenChange::Dropped("alice".into())], s(1));
+        tokens.apply_token_changes(given, s(0));
+        tokens.apply_token_changes(vec![TokenChange::Dropped("alice".into())], s(1));
         assert_eq!(user(&tokens, "a.1", s(1), TTL), None);
         assert_eq!(user(&tokens, "c.2", s(1), TTL), None);
         assert_eq!(user(&tokens, "b.1", s(1), TTL).as_deref(), Some("bob"));
-        tokens.on_applied(vec![TokenChange::Cleared], s(2));
+        tokens.apply_token_changes(vec![TokenChange::Cleared], s(2));
         assert_eq!(user(&tokens, "b.1", s(2), TTL), None);
     }
 
     #[test]
     fn the_least_recently_used_tokens_are_dropped_first() {
-        let tokens = Tokens::default();
-        for count in 0..TOKENS_MAX as u64 {
-            tokens.on_applied(vec![assigned(&format!("t.{count}"), "u")], s(count));
+        let tokens = AuthTokens::default();
+        for count in 0..AUTH_TOKENS_MAX as u64 {
+            tokens.apply_token_changes(vec![assigned(&format!("t.{count}"), "u")], s(count));
         }
-        let now = s(TOKENS_MAX as u64);
+        let now = s(AUTH_TOKENS_MAX as u64);
         let forever = Duration::MAX;
         assert!(user(&tokens, "t.0", now, forever).is_some());
-        tokens.on_applied(vec![assigned("last", "u")], now);
+        tokens.apply_token_changes(vec![assigned("last", "u")], now);
         assert!(user(&tokens, "t.0", now, forever).is_some());
         assert!(user(&tokens, "t.1", now, forever).is_none());
         assert!(user(&tokens, "last", now, forever).is_some());
-        assert_eq!(tokens.0.lock().len(), TOKENS_MAX / 2 + 1);
+        assert_eq!(tokens.0.lock().len(), AUTH_TOKENS_MAX / 2 + 1);
     }
 
     #[tokio::test]
@@ -159,8 +159,9 @@ mod tests {
         change(Change::Enable(pb::AuthEnableRequest {})).await;
         let login = Login { name: name.into(), prefix: "random".into() };
         let Reply::Token { token, .. } = change(Change::Login(login)).await else { panic!() };
-        let tokens = &replica.shared().tokens;
-        let (user, password) = tokens.authenticate(&token, replica.shared().now(), TTL).unwrap();
+        let tokens = &replica.shared_state().tokens;
+        let (user, password) =
+            tokens.authenticate(&token, replica.shared_state().now(), TTL).unwrap();
         let revision = replica.reader().auth_revision();
         assert_eq!(replica.user_of(&token, TTL).await, Some((user.clone(), revision)));
         let hashed_password = "b3RoZXI=".to_owned();
@@ -172,7 +173,7 @@ mod tests {
         change(Change::UserChangePassword(other)).await;
         // As it is after the store has changed, and before the token is dropped.
         let assigned = TokenChange::Assigned { token: token.clone(), user, password };
-        tokens.on_applied(vec![assigned], replica.shared().now());
+        tokens.apply_token_changes(vec![assigned], replica.shared_state().now());
         assert_eq!(replica.user_of(&token, TTL).await, None);
         running.stop();
     }

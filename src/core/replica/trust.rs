@@ -24,20 +24,20 @@ impl Replica {
     /// replaces the store.
     #[doc(hidden)]
     pub fn store_generation(&self) -> u64 {
-        self.shared().generation.load(Ordering::SeqCst)
+        self.shared_state().generation.load(Ordering::SeqCst)
     }
 
     /// Records a description of known damage to the store or the raft log, or clears it with
     /// `None`. `generation` is the number of the store directory that was checked.
     #[doc(hidden)]
     pub fn set_known_damage(&self, generation: u64, damage: Option<String>) {
-        *self.shared().scrubs.damage.lock() = damage.map(|text| (generation, text));
+        *self.shared_state().scrubs.damage.lock() = damage.map(|text| (generation, text));
     }
 
     /// Describes the known damage to the store or the log. A snapshot clears it by replacing both.
     #[doc(hidden)]
     pub fn known_damage(&self) -> Option<String> {
-        let (generation, text) = self.shared().scrubs.damage.lock().clone()?;
+        let (generation, text) = self.shared_state().scrubs.damage.lock().clone()?;
         (generation == self.store_generation()).then_some(text)
     }
 
@@ -45,21 +45,21 @@ impl Replica {
     /// members'. `generation` is the number of the store directory that was checked.
     #[doc(hidden)]
     pub fn set_doubt(&self, generation: u64, doubt: Option<Doubt>) {
-        *self.shared().scrubs.doubt.lock() =
-            doubt.map(|doubt| (generation, doubt, self.shared().now()));
+        *self.shared_state().scrubs.doubt.lock() =
+            doubt.map(|doubt| (generation, doubt, self.shared_state().now()));
     }
 
     /// Returns the reason to suspect that the current store differs from other members', if any.
     #[doc(hidden)]
     pub fn doubt(&self) -> Option<Doubt> {
-        let (generation, doubt, _) = (*self.shared().scrubs.doubt.lock())?;
+        let (generation, doubt, _) = (*self.shared_state().scrubs.doubt.lock())?;
         (generation == self.store_generation()).then_some(doubt)
     }
 
     /// Whether the leader lacks entries that this member has committed.
     #[doc(hidden)]
     pub fn is_forked(&self) -> bool {
-        self.shared().scrubs.is_forked.load(Ordering::SeqCst)
+        self.shared_state().scrubs.is_forked.load(Ordering::SeqCst)
     }
 
     /// Whether the store is known to be damaged, or to differ from another member's store.
@@ -80,7 +80,7 @@ impl Replica {
     /// spread: two equal wrong stores would outvote the correct one.
     #[doc(hidden)]
     pub fn may_send_store(&self) -> bool {
-        let (shared, doubt) = (self.shared(), *self.shared().scrubs.doubt.lock());
+        let (shared, doubt) = (self.shared_state(), *self.shared_state().scrubs.doubt.lock());
         let is_late =
             doubt.is_some_and(|(_, _, since)| since + SCRUB_VERDICT_TIMEOUT < shared.now());
         !self.is_suspect() || is_late && !self.has_finding()
@@ -95,7 +95,7 @@ impl Replica {
             let is_damage = matches!(cause, Cause::Damaged(_) | Cause::Unreadable(_) | Cause::Disk);
             if is_damage && self.known_damage().is_none() {
                 self.set_known_damage(generation, Some(text.clone()));
-                self.shared().scrubs.found.notify_one();
+                self.shared_state().scrubs.found.notify_one();
             }
             io::Error::other(text)
         })
@@ -105,13 +105,13 @@ impl Replica {
     /// lacks committed entries.
     #[doc(hidden)]
     pub async fn next_finding(&self) {
-        self.shared().scrubs.found.notified().await;
+        self.shared_state().scrubs.found.notified().await;
     }
 
     /// Saves a copy of the store in `member/<name>`, replacing any earlier copy. This blocks.
     #[doc(hidden)]
     pub fn keep_store(&self, name: &str) {
-        match self.shared().generations.keep_copy(self.store_generation(), name) {
+        match self.shared_state().generations.keep_copy(self.store_generation(), name) {
             Ok(()) => tracing::info!(event = "store_kept", "kept the store in member/{name}"),
             Err(error) => tracing::warn!(%error, "cannot keep the store in member/{name}"),
         }
@@ -129,7 +129,7 @@ impl Replica {
                 || Some(writes_at_revision(old, revision)? != writes_at_revision(new, revision)?);
             let is_comparable = 1 < revision && self.known_damage().is_none();
             if is_comparable && let Ok(Some(differs)) = tolerate(compare) {
-                self.shared().scrubs.set_forked(differs);
+                self.shared_state().scrubs.set_forked(differs);
             }
             if !self.is_forked() && room_to_keep(old.disk_bytes()) <= old.free_bytes() {
                 self.keep_store(SUPERSEDED);

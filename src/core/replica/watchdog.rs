@@ -17,12 +17,12 @@ use tokio::time::sleep;
 
 use super::replica::Replica;
 use super::shared::ReplicaState;
-use super::stall::{Stall, WatchedPart, report_after};
+use super::stall::{Stall, WatchedPart, stall_report_delay};
 use crate::consensus::{StallLevel, Turn};
 
 /// How many times longer than all its earlier steps the last step of applying an entry may take.
 /// The store reports no progress while it writes the entry's batch and publishes its events.
-const LAST_STEP_FACTOR: usize = 3;
+const LAST_STEP_TOLERANCE_FACTOR: usize = 3;
 
 /// Counts the ticks without progress of the writer, the log reads and the applier.
 #[derive(Debug, Default)]
@@ -45,16 +45,16 @@ pub(super) struct Watchdog {
 impl Watchdog {
     /// Records the work that the driver has just started: the log reads in `turn`, and `committed`
     /// bytes of entries for the applier.
-    pub(super) fn on_turn(&mut self, turn: &Turn, committed: usize) {
+    pub(super) fn record_dispatched_work(&mut self, turn: &Turn, committed: usize) {
         self.fetches += turn.fetches.len();
         self.handed = self.handed.wrapping_add(committed);
     }
 
-    pub(super) fn on_persisted(&mut self) {
+    pub(super) fn on_log_write_done(&mut self) {
         self.writing = 0;
     }
 
-    pub(super) fn on_fetched(&mut self) {
+    pub(super) fn on_log_read_done(&mut self) {
         (self.fetches, self.reading) = (self.fetches.saturating_sub(1), 0);
     }
 
@@ -67,26 +67,28 @@ impl Watchdog {
         now: Duration,
     ) -> StallLevel {
         let vitals = &shared.progress.vitals;
-        let is_writing = is_writing && !vitals.writer_applies();
+        let is_writing = is_writing && !vitals.is_writer_applying();
         self.writing = if is_writing { self.writing + 1 } else { 0 };
         self.reading = if self.fetches > 0 { self.reading + 1 } else { 0 };
-        let applying =
-            self.count_applying(shared.progress.backlog(), shared.reader.apply_progress());
+        let applying = self.count_apply_stall_ticks(
+            shared.progress.backlog_bytes(),
+            shared.reader.apply_progress_counter(),
+        );
         let mut worst = (WatchedPart::Store, applying);
         let mut compare = |part: WatchedPart, ticks: usize| {
-            if ticks / part.stall_tolerance() > worst.1 / worst.0.stall_tolerance() {
+            if ticks / part.stall_tolerance_factor() > worst.1 / worst.0.stall_tolerance_factor() {
                 worst = (part, ticks);
             }
         };
         compare(WatchedPart::LogWrites, self.writing);
         compare(WatchedPart::LogReads, self.reading);
-        vitals.count_ticks_without_beat(compare);
+        vitals.count_ticks_without_progress(compare);
         let ((part, ticks), timings) = (worst, &shared.timings);
         let time = |ticks| timings.heartbeat * u32::try_from(ticks).unwrap_or(u32::MAX);
-        let counted = ticks / part.stall_tolerance();
-        let stall =
-            (time(counted) >= report_after(timings)).then(|| Stall { part, lasts: time(ticks) });
-        log_change(vitals.publish(now, stall), stall);
+        let counted = ticks / part.stall_tolerance_factor();
+        let stall = (time(counted) >= stall_report_delay(timings))
+            .then(|| Stall { part, lasts: time(ticks) });
+        log_stall_transition(vitals.publish_stall(now, stall), stall);
         match 2 * counted / timings.election_ticks {
             0 => StallLevel::Well,
             1 | 2 => StallLevel::Slow,
@@ -97,7 +99,7 @@ impl Watchdog {
     /// Returns the ticks for which the store has made no progress, less the allowance for the last
     /// step of a long entry. `backlog` is the unapplied bytes, and `steps` the store's progress
     /// counter.
-    fn count_applying(&mut self, backlog: usize, steps: u64) -> usize {
+    fn count_apply_stall_ticks(&mut self, backlog: usize, steps: u64) -> usize {
         let applied = self.handed.wrapping_sub(backlog);
         if backlog == 0 || applied != self.applied {
             (self.applying, self.advanced) = (0, 0);
@@ -108,11 +110,11 @@ impl Watchdog {
         }
         (self.applied, self.steps) = (applied, steps);
         // The first tick that finds steps may have come right after the entry began.
-        self.applying.saturating_sub(LAST_STEP_FACTOR * self.advanced.saturating_sub(1))
+        self.applying.saturating_sub(LAST_STEP_TOLERANCE_FACTOR * self.advanced.saturating_sub(1))
     }
 }
 
-fn log_change(before: Option<Stall>, now: Option<Stall>) {
+fn log_stall_transition(before: Option<Stall>, now: Option<Stall>) {
     match (before, now) {
         (None, Some(stall)) => {
             let hint = "check the disk and the kernel log; the member resumes by itself";
@@ -130,21 +132,21 @@ impl Replica {
     /// Returns the part of the member that has made no progress for several seconds, if any.
     #[doc(hidden)]
     pub fn stall(&self) -> Option<Stall> {
-        let shared = self.shared();
-        let stall = shared.progress.vitals.stall(shared.now(), &shared.timings);
-        stall.filter(|_| !shared.inbox.has_ended())
+        let shared = self.shared_state();
+        let stall = shared.progress.vitals.current_stall(shared.now(), &shared.timings);
+        stall.filter(|_| !shared.inbox.is_shut_down())
     }
 
     /// Returns a task that periodically proves that the runtime which polls it is running. The
     /// watchdog checks `part` until the task is dropped.
     #[doc(hidden)]
     pub fn pulse(&self, part: WatchedPart) -> impl Future<Output = ()> + Send + use<> {
-        let shared = self.shared();
-        let pulse = shared.progress.vitals.watch(part);
+        let shared = self.shared_state();
+        let pulse = shared.progress.vitals.watch_for_stall(part);
         let interval = shared.timings.election_timeout() / 3;
         async move {
             loop {
-                pulse.beat();
+                pulse.report_progress();
                 sleep(interval).await;
             }
         }
@@ -158,7 +160,7 @@ mod tests {
     /// Returns the longest stall, in ticks, for a sequence of `(backlog, steps)` per tick.
     fn longest(ticks: impl Iterator<Item = (usize, u64)>) -> Option<usize> {
         let mut watchdog = Watchdog { handed: 1000, ..Watchdog::default() };
-        ticks.map(|(backlog, steps)| watchdog.count_applying(backlog, steps)).max()
+        ticks.map(|(backlog, steps)| watchdog.count_apply_stall_ticks(backlog, steps)).max()
     }
 
     #[test]

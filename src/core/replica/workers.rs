@@ -11,7 +11,7 @@ const LOADER_THREADS_MAX: usize = 8;
 
 /// Runs `worker` on one thread per core, and returns when all have finished. A worker's panic
 /// resumes on the calling thread.
-pub(super) fn on_all_cores(worker: &(dyn Fn() + Sync)) {
+pub(super) fn run_on_all_cores(worker: &(dyn Fn() + Sync)) {
     let threads = available_parallelism().map_or(1, usize::from).min(LOADER_THREADS_MAX);
     thread::scope(|scope| {
         // If a thread cannot be started, the other threads do its work.

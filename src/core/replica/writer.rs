@@ -1,4 +1,4 @@
-//! [`Writer`]: appends the driver's batches to the raft log and waits for their fsync.
+//! [`RaftLogWriter`]: appends the driver's batches to the raft log and waits for their fsync.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,34 +12,34 @@ use crate::engine::Engine;
 /// The maximum bytes of raft log entries in one fsync; the rest goes into the next. The number of
 /// entries has no limit, so the slower the disk, the more entries share an fsync. A single
 /// `LogWrite` is never split; raft bounds its size.
-const BATCH_BYTES_MAX: usize = 8 << 20;
+const SYNC_BATCH_BYTES_MAX: usize = 8 << 20;
 
 /// The duration of a log sync above which a warning is logged, as in etcd.
 const SLOW_SYNC_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// Combines the waiting log writes into one batch with one sync.
-pub(super) struct Writer {
+pub(super) struct RaftLogWriter {
     engine: Arc<dyn Engine>,
     clock: Arc<dyn Clock>,
     counters: Counters,
 }
 
-impl Writer {
+impl RaftLogWriter {
     pub(super) fn new(
         engine: Arc<dyn Engine>,
         clock: Arc<dyn Clock>,
         counters: Counters,
-    ) -> Writer {
-        Writer { engine, clock, counters }
+    ) -> RaftLogWriter {
+        RaftLogWriter { engine, clock, counters }
     }
 
-    /// Takes up to `BATCH_BYTES_MAX` from the front of `waiting`, but at least one write, and
+    /// Takes up to `SYNC_BATCH_BYTES_MAX` from the front of `waiting`, but at least one write, and
     /// blocks until the batch is written and, if necessary, synced.
-    pub(super) fn turn(&self, waiting: &mut VecDeque<LogWrite>) -> PersistedWrites {
+    pub(super) fn write_next_batch(&self, waiting: &mut VecDeque<LogWrite>) -> PersistedWrites {
         let (mut batch, mut bytes) = (Vec::with_capacity(waiting.len()), 0);
         while let Some(write) = waiting.front() {
             bytes += write.bytes();
-            if bytes > BATCH_BYTES_MAX && !batch.is_empty() {
+            if bytes > SYNC_BATCH_BYTES_MAX && !batch.is_empty() {
                 bytes -= write.bytes();
                 break;
             }

@@ -10,11 +10,11 @@ use super::reader::Reader;
 
 /// The longest user or role name, in bytes. It is bbolt's maximum key length: etcd exits when it
 /// stores a longer name.
-pub(super) const NAME_BYTES_MAX: usize = 32_768;
+pub(super) const ACCOUNT_NAME_BYTES_MAX: usize = 32_768;
 
 /// The size limit for the permissions of a role, and for the role names of a user. Each user or
 /// role is one row, and a snapshot with a row of 256 MiB cannot be imported.
-const GRANTS_BYTES_MAX: usize = 16 << 20;
+const ACCOUNT_GRANTS_BYTES_MAX: usize = 16 << 20;
 
 impl Reader {
     /// Returns whether a request would exceed the limit on a user's or role's name, or on the total
@@ -22,11 +22,12 @@ impl Reader {
     pub(crate) fn exceeds_account_size(&self, request: &Request) -> bool {
         let Request::Accounts(accounts) = request else { return false };
         match &accounts.change {
-            Some(AccountChange::UserAdd(add)) => NAME_BYTES_MAX < add.name.len(),
-            Some(AccountChange::RoleAdd(add)) => NAME_BYTES_MAX < add.name.len(),
+            Some(AccountChange::UserAdd(add)) => ACCOUNT_NAME_BYTES_MAX < add.name.len(),
+            Some(AccountChange::RoleAdd(add)) => ACCOUNT_NAME_BYTES_MAX < add.name.len(),
             Some(AccountChange::UserGrantRole(grant)) => {
                 let held = self.roles_of(&grant.user).unwrap_or_default();
-                GRANTS_BYTES_MAX < held.iter().chain([&grant.role]).map(String::len).sum::<usize>()
+                ACCOUNT_GRANTS_BYTES_MAX
+                    < held.iter().chain([&grant.role]).map(String::len).sum::<usize>()
             }
             Some(AccountChange::RoleGrantPermission(grant)) => {
                 let mut held = self.permissions_of(&grant.name).unwrap_or_default();
@@ -39,7 +40,7 @@ impl Reader {
                 {
                     held.swap_remove(at);
                 }
-                GRANTS_BYTES_MAX
+                ACCOUNT_GRANTS_BYTES_MAX
                     < held.iter().chain(&grant.perm).map(Message::encoded_len).sum::<usize>()
             }
             _ => false,

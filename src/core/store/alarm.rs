@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::outcome::StoreDamage;
 use super::rejection::Rejection;
-use super::schema::ALARMS;
+use super::schema::ALARMS_FAMILY;
 use crate::engine::Batch;
 use kat_proto::etcdserverpb::alarm_request::AlarmAction;
 use kat_proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
@@ -26,13 +26,13 @@ type Alarm = (AlarmKind, u64);
 const UNKNOWN_TYPE_TAG: u8 = 0;
 
 impl AlarmKind {
-    const CORRUPT: AlarmKind = AlarmKind::of(AlarmType::Corrupt as i32);
-    const NO_SPACE: AlarmKind = AlarmKind::of(AlarmType::Nospace as i32);
-    const NONE: AlarmKind = AlarmKind::of(AlarmType::None as i32);
+    const CORRUPT: AlarmKind = AlarmKind::from_number(AlarmType::Corrupt as i32);
+    const NO_SPACE: AlarmKind = AlarmKind::from_number(AlarmType::Nospace as i32);
+    const NONE: AlarmKind = AlarmKind::from_number(AlarmType::None as i32);
 
     /// Returns the alarm type with this number in etcd's API. CORRUPT sorts first, then NOSPACE,
     /// then unknown types.
-    const fn of(number: i32) -> AlarmKind {
+    const fn from_number(number: i32) -> AlarmKind {
         let rank = match number {
             2 => 0,
             1 => 1,
@@ -44,15 +44,15 @@ impl AlarmKind {
 
 impl Alarms {
     /// Loads an alarm from the key of its stored row.
-    pub(super) fn load(&mut self, key: &[u8]) -> Result<(), StoreDamage> {
+    pub(super) fn load_row(&mut self, key: &[u8]) -> Result<(), StoreDamage> {
         let read = || {
             let (kind, rest) = key.split_first()?;
             let (kind, member) = match *kind {
                 UNKNOWN_TYPE_TAG => {
                     let (number, member) = rest.split_first_chunk()?;
-                    (AlarmKind::of(i32::from_be_bytes(*number)), member)
+                    (AlarmKind::from_number(i32::from_be_bytes(*number)), member)
                 }
-                known => (AlarmKind::of(i32::from(known)), rest),
+                known => (AlarmKind::from_number(i32::from(known)), rest),
             };
             Some((kind, u64::from_be_bytes(member.try_into().ok()?)))
         };
@@ -62,16 +62,16 @@ impl Alarms {
 
     /// Returns all active alarms, sorted by type and member.
     pub(super) fn all(&self) -> Vec<AlarmMember> {
-        self.0.iter().map(|alarm| member(*alarm)).collect()
+        self.0.iter().map(|alarm| to_alarm_member(*alarm)).collect()
     }
 
     /// Returns whether a CORRUPT alarm is active, which blocks all writes.
-    pub(super) fn is_corrupt(&self) -> bool {
+    pub(super) fn has_corrupt_alarm(&self) -> bool {
         self.0.iter().any(|(kind, _)| *kind == AlarmKind::CORRUPT)
     }
 
     /// Returns whether a NOSPACE alarm is active, which blocks writes that need space.
-    pub(super) fn has_nospace(&self) -> bool {
+    pub(super) fn has_nospace_alarm(&self) -> bool {
         self.0.iter().any(|(kind, _)| *kind == AlarmKind::NO_SPACE)
     }
 
@@ -83,7 +83,7 @@ impl Alarms {
         batch: &mut Batch,
     ) -> Result<(Vec<AlarmMember>, bool), Rejection> {
         let action = AlarmAction::try_from(request.action).or(Err(Rejection::Malformed))?;
-        let kind = AlarmKind::of(request.alarm);
+        let kind = AlarmKind::from_number(request.alarm);
         if kind == AlarmKind::NONE {
             let all = if action == AlarmAction::Get { self.all() } else { Vec::new() };
             return Ok((all, false));
@@ -92,15 +92,15 @@ impl Alarms {
         Ok(match action {
             AlarmAction::Get => {
                 let same = self.0.iter().filter(|(held, _)| *held == kind);
-                (same.map(|alarm| member(*alarm)).collect(), false)
+                (same.map(|alarm| to_alarm_member(*alarm)).collect(), false)
             }
             AlarmAction::Activate => {
-                write(&member(alarm), batch);
-                (vec![member(alarm)], self.0.insert(alarm))
+                write_alarm_row(&to_alarm_member(alarm), batch);
+                (vec![to_alarm_member(alarm)], self.0.insert(alarm))
             }
             AlarmAction::Deactivate if self.0.remove(&alarm) => {
-                batch.delete(ALARMS, &key(alarm));
-                (vec![member(alarm)], true)
+                batch.delete(ALARMS_FAMILY, &alarm_row_key(alarm));
+                (vec![to_alarm_member(alarm)], true)
             }
             AlarmAction::Deactivate => (Vec::new(), false),
         })
@@ -108,15 +108,19 @@ impl Alarms {
 }
 
 /// Adds the row of an active alarm to `batch`.
-pub(super) fn write(alarm: &AlarmMember, batch: &mut Batch) {
-    batch.put(ALARMS, &key((AlarmKind::of(alarm.alarm), alarm.member_id)), &[]);
+pub(super) fn write_alarm_row(alarm: &AlarmMember, batch: &mut Batch) {
+    batch.put(
+        ALARMS_FAMILY,
+        &alarm_row_key((AlarmKind::from_number(alarm.alarm), alarm.member_id)),
+        &[],
+    );
 }
 
-fn member((kind, member_id): Alarm) -> AlarmMember {
+fn to_alarm_member((kind, member_id): Alarm) -> AlarmMember {
     AlarmMember { member_id, alarm: kind.number }
 }
 
-fn key((kind, member): Alarm) -> Vec<u8> {
+fn alarm_row_key((kind, member): Alarm) -> Vec<u8> {
     let head = match kind {
         AlarmKind::NO_SPACE => vec![1],
         AlarmKind::CORRUPT => vec![2],

@@ -10,16 +10,18 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
-use super::command::{AccountChange, Caller, Reply, Request, operation_name, read_entry};
+use super::command::{
+    AccountChange, Caller, Reply, Request, decode_entry_commands, operation_name,
+};
 use super::compaction::PurgeQueue;
 use super::cost::prices::Cost;
 use super::outcome::{AppliedEntry, CommandOutcome, FinishedPurge, LeaseChange};
-use super::read::range::header;
+use super::read::range::revision_header;
 use super::reader::Reader;
 use super::rejection::Rejection;
-use super::schema::{META, encode_pair, meta};
+use super::schema::{META_FAMILY, encode_i64_pair, meta};
 use super::stamp;
-use super::stock::{Limits, Rules, is_etcd_entry};
+use super::stock::{ApplyRules, Limits, is_etcd_entry};
 use super::txn::{EvaluatedTxn, check_put};
 use super::view::{CurrentStore, PublishedPosition, SharedStore};
 use super::work::PendingEntry;
@@ -73,10 +75,10 @@ impl Store {
         let (applied, to) = (self.reader().applied(), newer.reader().applied());
         assert!(to > applied, "a store of entry {to} would replace one of {applied}");
         newer.shared.quota.store(self.shared.quota.load(Ordering::Relaxed), Ordering::Relaxed);
-        newer.shared.set_policy(self.shared.policy.read().clone());
+        newer.shared.set_quota_policy(self.shared.policy.read().clone());
         // A snapshot in etcd's format does not say which release the stock etcd members run.
         let (stock, mut batch) = (self.shared.state.read().stock, crate::engine::Batch::default());
-        newer.set_stock_release(stock, &mut batch);
+        newer.set_etcd_release(stock, &mut batch);
         if !batch.is_empty() {
             newer.shared.engine.write(batch);
         }
@@ -87,12 +89,12 @@ impl Store {
     /// Applies one raft log entry as one engine batch. `data` is empty for the no-op entry of a new
     /// raft leader.
     pub fn apply(&mut self, index: LogIndex, term: Term, data: &Bytes) -> AppliedEntry {
-        self.apply_stamped(index, term, data, &mut Vec::new(), &mut Vec::new())
+        self.apply_with_attribution(index, term, data, &mut Vec::new(), &mut Vec::new())
     }
 
     /// Applies an entry like `apply`. Also appends to `authors` the time and author of each new
     /// revision, if its command records them, and to `costs` each command's work.
-    pub(crate) fn apply_stamped(
+    pub(crate) fn apply_with_attribution(
         &mut self,
         index: LogIndex,
         term: Term,
@@ -105,14 +107,14 @@ impl Store {
         let mut work = PendingEntry::default();
         if is_etcd_entry(data) {
             let done = Cost::thread_total();
-            self.apply_etcd(index, data, &mut work);
-            costs.push(Cost::done_since(done));
+            self.apply_etcd_entry(index, data, &mut work);
+            costs.push(Cost::thread_work_since(done));
             if work.applied.membership.is_some() {
-                self.note_update(data);
+                self.record_etcd_member_update(data);
             }
-            return self.publish(index, term, before, work);
+            return self.publish_entry(index, term, before, work);
         }
-        let commands = read_entry(data);
+        let commands = decode_entry_commands(data);
         // The rows of puts are about as long as their commands; large ones also have a stub.
         work.batch.reserve(data.len() / 16 * 17 + 32 * commands.len() + 128);
         work.applied.answers.reserve_exact(commands.len());
@@ -120,7 +122,8 @@ impl Store {
             let operation =
                 request.as_ref().map_or("unknown", |(_, request)| operation_name(request));
             let stamped = stamp.zip(request.as_ref());
-            let author = stamped.map(|(it, (caller, request))| stamp::author(it, caller, request));
+            let author = stamped
+                .map(|(it, (caller, request))| stamp::authorship_record(it, caller, request));
             let (known, done) = (work.applied.changes.len(), Cost::thread_total());
             let outcome = match request {
                 Some((caller, request)) => {
@@ -129,18 +132,18 @@ impl Store {
                 None => Err(Rejection::Malformed),
             };
             work.applied.answers.push(CommandOutcome { id, operation, outcome });
-            costs.push(Cost::done_since(done));
+            costs.push(Cost::thread_work_since(done));
             if let Some(author) = author {
                 let made = work.applied.changes[known..].iter();
                 authors
                     .extend(made.map(|it| Revision { revision: it.revision.0, ..author.clone() }));
             }
         }
-        self.publish(index, term, before, work)
+        self.publish_entry(index, term, before, work)
     }
 
     /// Writes the entry's batch to the engine, and makes the entry visible to readers.
-    fn publish(
+    fn publish_entry(
         &self,
         applied: LogIndex,
         term: Term,
@@ -149,17 +152,17 @@ impl Store {
     ) -> AppliedEntry {
         let PendingEntry { mut batch, applied: done, .. } = work;
         let revision = self.shared.state.read().keyspace.revision;
-        let place = encode_pair(applied.0.cast_signed(), term.0.cast_signed());
-        batch.put(META, meta::APPLIED, &place);
+        let place = encode_i64_pair(applied.0.cast_signed(), term.0.cast_signed());
+        batch.put(META_FAMILY, meta::APPLIED_POSITION, &place);
         if revision != before.revision {
-            batch.put(META, meta::REVISION, &revision.to_be_bytes());
+            batch.put(META_FAMILY, meta::REVISION, &revision.to_be_bytes());
         }
         let (allocated, in_use) = {
             let state = self.shared.state.read();
             (state.allocated, state.bytes_in_use())
         };
         if in_use > allocated {
-            batch.put(META, meta::ALLOCATED, &in_use.to_be_bytes());
+            batch.put(META_FAMILY, meta::ALLOCATED_BYTES, &in_use.to_be_bytes());
         }
         self.shared.engine.write(batch);
         let mut state = self.shared.state.write();
@@ -168,10 +171,10 @@ impl Store {
         if !state.members.is_compatible && self.shared.is_compatible.load(Ordering::Relaxed) {
             self.shared.is_compatible.store(false, Ordering::Release);
         }
-        let flips = state.keyspace.take_flips();
+        let flips = state.keyspace.take_liveness_changes();
         drop(state);
         drop(flips);
-        self.shared.review_prefixes();
+        self.shared.update_auto_quotas();
         done
     }
 
@@ -182,36 +185,40 @@ impl Store {
         request: Request,
         work: &mut PendingEntry,
     ) -> Result<Reply, Rejection> {
-        self.shared.state.read().gate(Rules::OWN_LOG).admit(caller, &request)?;
+        self.shared
+            .state
+            .read()
+            .admission_check(ApplyRules::KAT_LOG_ENTRIES)
+            .admit(caller, &request)?;
         if let Request::Compact(compact) = &request
             && *caller == Caller::recovery()
         {
             let revision = &mut self.shared.state.write().keyspace.revision;
             *revision = compact.revision.max(*revision);
         }
-        self.execute(index, request, work)
+        self.execute_request(index, request, work)
     }
 
     /// Executes a request that has passed the alarm and permission checks.
-    pub(super) fn execute(
+    pub(super) fn execute_request(
         &mut self,
         index: LogIndex,
         request: Request,
         work: &mut PendingEntry,
     ) -> Result<Reply, Rejection> {
         match request {
-            Request::Put(put) => self.put(&put, work),
+            Request::Put(put) => self.apply_put(&put, work),
             Request::DeleteRange(delete) => {
                 let mut write = WriteTxn::begin(&self.shared, work);
                 let response = write.delete_range(&delete);
-                write.end();
+                write.finish();
                 Ok(Reply::DeleteRange(response))
             }
-            Request::Txn(txn) => self.txn(&txn, work),
-            Request::Compact(compact) => self.compact(compact, work),
-            Request::LeaseGrant(grant) => self.grant(grant, work),
-            Request::LeaseRevoke(revoke) => self.revoke(LeaseId(revoke.id), work),
-            Request::LeaseCheckpoint(checkpoint) => Ok(self.checkpoint(&checkpoint, work)),
+            Request::Txn(txn) => self.apply_txn(&txn, work),
+            Request::Compact(compact) => self.apply_compaction(compact, work),
+            Request::LeaseGrant(grant) => self.grant_lease(grant, work),
+            Request::LeaseRevoke(revoke) => self.revoke_lease(LeaseId(revoke.id), work),
+            Request::LeaseCheckpoint(checkpoint) => Ok(self.checkpoint_leases(&checkpoint, work)),
             Request::LeaseExpire(expire) => {
                 for id in expire.ids {
                     // The lease may have been revoked already.
@@ -219,7 +226,7 @@ impl Store {
                 }
                 Ok(Reply::Done)
             }
-            Request::Alarm(alarm) => self.alarm(&alarm, work),
+            Request::Alarm(alarm) => self.apply_alarm_request(&alarm, work),
             Request::MemberAttributes(attributes) => {
                 let members = &mut self.shared.state.write().members;
                 members.set_attributes(attributes, &mut work.batch).map(|()| Reply::Done)
@@ -228,7 +235,7 @@ impl Store {
                 self.shared.state.write().members.set_cluster_version(version, &mut work.batch);
                 // Once a migration is finished, the stock etcd release's rules no longer apply.
                 let stock = self.shared.state.read().stock;
-                self.set_stock_release(stock, &mut work.batch);
+                self.set_etcd_release(stock, &mut work.batch);
                 Ok(Reply::Done)
             }
             Request::MemberAdd(_)
@@ -249,45 +256,45 @@ impl Store {
         self.shared.state.read().keyspace.revision
     }
 
-    fn put(&self, put: &pb::PutRequest, work: &mut PendingEntry) -> Result<Reply, Rejection> {
-        check_put(self.shared.tip(work), put)?;
+    fn apply_put(&self, put: &pb::PutRequest, work: &mut PendingEntry) -> Result<Reply, Rejection> {
+        check_put(self.shared.unpublished_reader(work), put)?;
         let mut write = WriteTxn::begin(&self.shared, work);
         let response = write.put(put);
-        write.end();
+        write.finish();
         Ok(Reply::Put(response))
     }
 
-    pub(super) fn txn(
+    pub(super) fn apply_txn(
         &self,
         txn: &pb::TxnRequest,
         work: &mut PendingEntry,
     ) -> Result<Reply, Rejection> {
-        let source = self.shared.tip(work);
+        let source = self.shared.unpublished_reader(work);
         let decided = EvaluatedTxn::new(source, txn)?;
         let current = PublishedPosition {
             applied: LogIndex(0),
             revision: self.revision(),
             compacted: self.jobs.scheduled,
         };
-        decided.check(source, current)?;
+        decided.check_ops(source, current)?;
         let mut write = WriteTxn::begin(&self.shared, work);
         let response = decided.execute(&mut write);
-        let header = header(write.end());
+        let header = revision_header(write.finish());
         Ok(Reply::Txn(pb::TxnResponse { header, ..response }))
     }
 
-    fn compact(
+    fn apply_compaction(
         &mut self,
         compact: pb::CompactionRequest,
         work: &mut PendingEntry,
     ) -> Result<Reply, Rejection> {
         let revision = self.revision();
-        self.jobs.schedule(compact.revision, revision, &mut work.batch)?;
+        self.jobs.schedule_compaction(compact.revision, revision, &mut work.batch)?;
         work.applied.compacted = true;
-        Ok(Reply::Compact(pb::CompactionResponse { header: header(revision) }))
+        Ok(Reply::Compact(pb::CompactionResponse { header: revision_header(revision) }))
     }
 
-    fn grant(
+    fn grant_lease(
         &self,
         grant: pb::LeaseGrantRequest,
         work: &mut PendingEntry,
@@ -295,18 +302,18 @@ impl Store {
         let id = self.shared.state.write().leases.grant(grant, &mut work.batch)?;
         work.applied.leases.push(LeaseChange::Granted(id, grant.ttl));
         Ok(Reply::LeaseGrant(pb::LeaseGrantResponse {
-            header: header(self.revision()),
+            header: revision_header(self.revision()),
             id: grant.id,
             ttl: grant.ttl,
             error: String::new(),
         }))
     }
 
-    fn revoke(&self, id: LeaseId, work: &mut PendingEntry) -> Result<Reply, Rejection> {
+    fn revoke_lease(&self, id: LeaseId, work: &mut PendingEntry) -> Result<Reply, Rejection> {
         if !self.end_lease(id, work) {
             return Err(Rejection::LeaseNotFound);
         }
-        Ok(Reply::LeaseRevoke(pb::LeaseRevokeResponse { header: header(self.revision()) }))
+        Ok(Reply::LeaseRevoke(pb::LeaseRevokeResponse { header: revision_header(self.revision()) }))
     }
 
     /// Ends a lease, and deletes its keys in one revision. Returns whether the lease existed.
@@ -316,25 +323,29 @@ impl Store {
         }
         let mut write = WriteTxn::begin(&self.shared, work);
         write.delete_lease_keys(id);
-        write.end();
-        self.shared.state.write().leases.end(id, &mut work.batch);
+        write.finish();
+        self.shared.state.write().leases.remove(id, &mut work.batch);
         work.applied.leases.push(LeaseChange::Ended(id));
         true
     }
 
-    fn checkpoint(&self, request: &pb::LeaseCheckpointRequest, work: &mut PendingEntry) -> Reply {
+    fn checkpoint_leases(
+        &self,
+        request: &pb::LeaseCheckpointRequest,
+        work: &mut PendingEntry,
+    ) -> Reply {
         let mut state = self.shared.state.write();
         for checkpoint in &request.checkpoints {
-            if let Some(remaining) = state.leases.checkpoint(checkpoint, &mut work.batch) {
+            if let Some(remaining) = state.leases.record_checkpoint(checkpoint, &mut work.batch) {
                 let change = LeaseChange::Checkpointed(LeaseId(checkpoint.id), remaining);
                 work.applied.leases.push(change);
             }
         }
-        let header = header(state.keyspace.revision);
+        let header = revision_header(state.keyspace.revision);
         Reply::LeaseCheckpoint(pb::LeaseCheckpointResponse { header })
     }
 
-    fn alarm(
+    fn apply_alarm_request(
         &self,
         request: &pb::AlarmRequest,
         work: &mut PendingEntry,
@@ -342,7 +353,7 @@ impl Store {
         let mut state = self.shared.state.write();
         let (alarms, changed) = state.alarms.apply_request(request, &mut work.batch)?;
         work.applied.alarms |= changed;
-        let header = header(state.keyspace.revision);
+        let header = revision_header(state.keyspace.revision);
         Ok(Reply::Alarm(pb::AlarmResponse { header, alarms }))
     }
 
@@ -352,7 +363,7 @@ impl Store {
         work: &mut PendingEntry,
     ) -> Result<Reply, Rejection> {
         let members = &mut self.shared.state.write().members;
-        members.change(request, &mut work.batch)?;
+        members.apply_change(request, &mut work.batch)?;
         self.shared.has_learner.store(members.has_learner(), Ordering::Release);
         work.applied.membership = Some(members.membership());
         Ok(Reply::Members(members.all().cloned().collect()))
@@ -365,9 +376,9 @@ impl Store {
         work: &mut PendingEntry,
     ) -> Result<Reply, Rejection> {
         let mut state = self.shared.state.write();
-        let format = state.members.format();
-        let token = state.accounts.change(change, index, format, work)?;
-        self.shared.is_auth_on.store(state.accounts.is_on(), Ordering::Release);
+        let format = state.members.storage_format();
+        let token = state.accounts.apply_change(change, index, format, work)?;
+        self.shared.is_auth_on.store(state.accounts.is_enabled(), Ordering::Release);
         let revision = state.keyspace.revision;
         Ok(match token {
             Some(token) => Reply::Token { token, revision },
@@ -378,8 +389,8 @@ impl Store {
     /// Deletes the next batch of rows that a compaction has made unreadable. Returns true while
     /// there are more to delete.
     pub fn purge(&mut self) -> bool {
-        let has_more = self.jobs.purge(&self.shared);
-        self.shared.review_prefixes();
+        let has_more = self.jobs.purge_next_slice(&self.shared);
+        self.shared.update_auto_quotas();
         has_more
     }
 
@@ -391,14 +402,14 @@ impl Store {
     /// Schedules another purge of compacted rows if the last purge kept some and the store is
     /// nearly full. Returns true if a purge is pending.
     pub(crate) fn maybe_repeat_purge(&mut self) -> bool {
-        self.jobs.maybe_repeat(&self.shared)
+        self.jobs.maybe_repeat_purge(&self.shared)
     }
 
     /// Discards the HashKV results of compactions that were replayed from the raft log. Call it at
     /// startup, after the replay. etcd makes a compaction durable before it answers, so after a
     /// crash etcd lacks those hashes too.
     pub fn catch_up(&mut self) {
-        self.jobs.forget_hashes();
+        self.jobs.skip_compaction_hashes();
     }
 
     /// Returns the compaction whose purge has finished since the previous call, if any.
@@ -413,7 +424,7 @@ impl Store {
         let allocated = state.allocated;
         drop(state);
         let mut batch = crate::engine::Batch::default();
-        batch.put(META, meta::ALLOCATED, &allocated.to_be_bytes());
+        batch.put(META_FAMILY, meta::ALLOCATED_BYTES, &allocated.to_be_bytes());
         self.shared.engine.write(batch);
     }
 }

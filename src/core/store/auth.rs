@@ -17,10 +17,10 @@ use prost::Message;
 
 use super::command::AccountChange as Change;
 use super::outcome::{ReducedAccess, StoreDamage, TokenChange};
-use super::permissions::{Access, MergedPermissions, grants, is_valid};
+use super::permissions::{Access, MergedPermissions, grants_access, is_valid_permission};
 use super::rejection::AuthRejection;
-use super::schema::{AUTH, GRANTS_FORMAT, decode_i64};
-pub(super) use super::schema::{ROLE, USER};
+use super::schema::{AUTH_FAMILY, GRANTS_FORMAT, decode_i64};
+pub(super) use super::schema::{ROLE_KEY_PREFIX, USER_KEY_PREFIX};
 use super::work::PendingEntry;
 use crate::engine::Batch;
 use kat_proto::authpb::permission::Type;
@@ -30,7 +30,7 @@ use kat_proto::ids::LogIndex;
 use kat_proto::kat::log::Login;
 
 /// The name of the user and of the role that are required while authentication is on.
-pub(super) const ROOT: &str = "root";
+pub(super) const ROOT_NAME: &str = "root";
 
 /// The auth revision before any change of users or roles.
 pub(super) const FIRST_AUTH_REVISION: u64 = 1;
@@ -42,14 +42,14 @@ pub(super) const AUTH_REVISION_KEY: &[u8] = b"revision";
 impl ReducedAccess {
     /// Returns the users who may lose read access through `change`, judging by the request alone;
     /// `None` if no user can.
-    fn by(change: &Change) -> Option<ReducedAccess> {
+    fn from_change(change: &Change) -> Option<ReducedAccess> {
         match change {
             Change::UserChangePassword(request) => Some(ReducedAccess::Of(request.name.clone())),
             Change::UserDelete(request) => Some(ReducedAccess::Of(request.name.clone())),
             Change::UserRevokeRole(request) => Some(ReducedAccess::Of(request.name.clone())),
             // A permission without read access may replace a permission with read access.
             Change::RoleGrantPermission(request) => {
-                let reads = request.perm.as_ref().is_some_and(|it| grants(it, Access::Read));
+                let reads = request.perm.as_ref().is_some_and(|it| grants_access(it, Access::Read));
                 (!reads).then_some(ReducedAccess::OfAll)
             }
             Change::Enable(_) | Change::RoleDelete(_) | Change::RoleRevokePermission(_) => {
@@ -95,21 +95,21 @@ pub(super) fn has_role(user: &User, role: &str) -> bool {
 
 impl AuthStore {
     /// Loads one stored row: a user, a role, the auth revision, or the flag that auth is on.
-    pub(super) fn load(&mut self, key: &[u8], row: &[u8]) -> Result<(), StoreDamage> {
-        self.try_load(key, row)
+    pub(super) fn load_row(&mut self, key: &[u8], row: &[u8]) -> Result<(), StoreDamage> {
+        self.try_load_row(key, row)
             .ok_or_else(|| StoreDamage(format!("bad row of a user or role: {key:?}")))
     }
 
-    fn try_load(&mut self, key: &[u8], row: &[u8]) -> Option<()> {
+    fn try_load_row(&mut self, key: &[u8], row: &[u8]) -> Option<()> {
         let key = std::str::from_utf8(key).ok()?;
         if key.as_bytes() == AUTH_ENABLED_KEY {
             self.is_on = true;
         } else if key.as_bytes() == AUTH_REVISION_KEY {
             self.revision = decode_i64(row)?.cast_unsigned();
-        } else if let Some(name) = key.strip_prefix(USER) {
+        } else if let Some(name) = key.strip_prefix(USER_KEY_PREFIX) {
             self.users.insert(name.to_owned(), User::decode(row).ok()?);
         } else {
-            let name = key.strip_prefix(ROLE)?;
+            let name = key.strip_prefix(ROLE_KEY_PREFIX)?;
             self.roles.insert(name.to_owned(), Role::decode(row).ok()?);
         }
         Some(())
@@ -117,8 +117,9 @@ impl AuthStore {
 
     /// Recomputes the merged permissions of all users.
     pub(super) fn rebuild_permissions(&mut self) {
-        let rights =
-            |name: &String| (name.clone(), MergedPermissions::of(self.permissions_of_user(name)));
+        let rights = |name: &String| {
+            (name.clone(), MergedPermissions::from_permissions(self.permissions_of_user(name)))
+        };
         self.rights = self.users.keys().map(rights).collect();
         let mut all = self.roles.values().flat_map(|role| &role.key_permission);
         self.has_empty_keys = all.any(|permission| permission.key.is_empty());
@@ -126,7 +127,7 @@ impl AuthStore {
 
     /// Whether any role has a permission with an empty key. Only an imported snapshot can contain
     /// such a permission.
-    pub(super) fn has_empty_keys(&self) -> bool {
+    pub(super) fn has_empty_key_permission(&self) -> bool {
         self.has_empty_keys
     }
 
@@ -137,7 +138,7 @@ impl AuthStore {
     }
 
     /// Returns whether authentication is enabled.
-    pub(super) fn is_on(&self) -> bool {
+    pub(super) fn is_enabled(&self) -> bool {
         self.is_on
     }
 
@@ -152,9 +153,9 @@ impl AuthStore {
     }
 
     /// Returns the permissions of a role. The role `root` may read and write all keys.
-    pub(super) fn permissions(&self, role: &str) -> Result<Vec<Permission>, AuthRejection> {
+    pub(super) fn permissions_of_role(&self, role: &str) -> Result<Vec<Permission>, AuthRejection> {
         let found = self.roles.get(role).ok_or(AuthRejection::RoleNotFound)?;
-        if role != ROOT {
+        if role != ROOT_NAME {
             return Ok(found.key_permission.clone());
         }
         let perm_type = Type::Readwrite.into();
@@ -168,17 +169,17 @@ impl AuthStore {
     }
 
     /// The names of all users.
-    pub(super) fn users(&self) -> Vec<String> {
+    pub(super) fn user_names(&self) -> Vec<String> {
         self.users.keys().cloned().collect()
     }
 
     /// The names of all roles.
-    pub(super) fn roles(&self) -> Vec<String> {
+    pub(super) fn role_names(&self) -> Vec<String> {
         self.roles.keys().cloned().collect()
     }
 
     /// Returns a user's password hash, to verify a login.
-    pub(super) fn password(&self, name: &str) -> Result<Vec<u8>, AuthRejection> {
+    pub(super) fn password_hash(&self, name: &str) -> Result<Vec<u8>, AuthRejection> {
         if !self.is_on {
             return Err(AuthRejection::AuthNotEnabled);
         }
@@ -191,7 +192,7 @@ impl AuthStore {
 
     /// Applies a change of users, roles or auth status, by the rules of storage format `format`.
     /// Returns the token if the change is a login.
-    pub(super) fn change(
+    pub(super) fn apply_change(
         &mut self,
         change: Change,
         index: LogIndex,
@@ -199,7 +200,7 @@ impl AuthStore {
         work: &mut PendingEntry,
     ) -> Result<Option<String>, AuthRejection> {
         let revision = self.revision;
-        let reduced = ReducedAccess::by(&change);
+        let reduced = ReducedAccess::from_change(&change);
         match change {
             Change::Login(login) => return self.login(login, index, work).map(Some),
             Change::Enable(_) => self.enable(&mut work.batch)?,
@@ -211,11 +212,15 @@ impl AuthStore {
             Change::UserRevokeRole(request) => self.revoke_role(&request, &mut work.batch)?,
             Change::RoleAdd(request) => self.add_role(request, &mut work.batch)?,
             Change::RoleDelete(request) => self.delete_role(&request, &mut work.batch)?,
-            Change::RoleGrantPermission(request) => self.grant(request, format, &mut work.batch)?,
-            Change::RoleRevokePermission(request) => self.revoke(&request, &mut work.batch)?,
+            Change::RoleGrantPermission(request) => {
+                self.grant_permission(request, format, &mut work.batch)?
+            }
+            Change::RoleRevokePermission(request) => {
+                self.revoke_permission(&request, &mut work.batch)?
+            }
         }
         if self.revision != revision {
-            work.batch.put(AUTH, AUTH_REVISION_KEY, &self.revision.to_be_bytes());
+            work.batch.put(AUTH_FAMILY, AUTH_REVISION_KEY, &self.revision.to_be_bytes());
             self.rebuild_permissions();
         }
         work.applied.reduced.extend(reduced);
@@ -251,12 +256,12 @@ impl AuthStore {
         if self.is_on {
             return Ok(());
         }
-        let root = self.users.get(ROOT).ok_or(AuthRejection::RootUserNotExist)?;
-        if !has_role(root, ROOT) {
+        let root = self.users.get(ROOT_NAME).ok_or(AuthRejection::RootUserNotExist)?;
+        if !has_role(root, ROOT_NAME) {
             return Err(AuthRejection::RootRoleNotExist);
         }
         self.is_on = true;
-        batch.put(AUTH, AUTH_ENABLED_KEY, &[1]);
+        batch.put(AUTH_FAMILY, AUTH_ENABLED_KEY, &[1]);
         Ok(())
     }
 
@@ -266,7 +271,7 @@ impl AuthStore {
         }
         self.is_on = false;
         self.revision += 1;
-        work.batch.delete(AUTH, AUTH_ENABLED_KEY);
+        work.batch.delete(AUTH_FAMILY, AUTH_ENABLED_KEY);
         work.applied.tokens.push(TokenChange::Cleared);
     }
 
@@ -318,11 +323,11 @@ impl AuthStore {
         work: &mut PendingEntry,
     ) -> Result<(), AuthRejection> {
         let name = request.name;
-        if self.is_on && name == ROOT {
+        if self.is_on && name == ROOT_NAME {
             return Err(AuthRejection::InvalidAuthManagement);
         }
         self.users.remove(&name).ok_or(AuthRejection::UserNotFound)?;
-        work.batch.delete(AUTH, &row_key(USER, &name));
+        work.batch.delete(AUTH_FAMILY, &account_row_key(USER_KEY_PREFIX, &name));
         self.revision += 1;
         work.applied.tokens.push(TokenChange::Dropped(name));
         Ok(())
@@ -336,7 +341,7 @@ impl AuthStore {
     ) -> Result<(), AuthRejection> {
         let pb::AuthUserGrantRoleRequest { user: name, role } = request;
         let user = self.users.get_mut(&name).ok_or(AuthRejection::UserNotFound)?;
-        if role != ROOT && !self.roles.contains_key(&role) {
+        if role != ROOT_NAME && !self.roles.contains_key(&role) {
             return Err(AuthRejection::RoleNotFound);
         }
         if let Err(place) = user.roles.binary_search(&role) {
@@ -353,7 +358,7 @@ impl AuthStore {
         batch: &mut Batch,
     ) -> Result<(), AuthRejection> {
         let pb::AuthUserRevokeRoleRequest { name, role } = request;
-        if self.is_on && name == ROOT && role == ROOT {
+        if self.is_on && name == ROOT_NAME && role == ROOT_NAME {
             return Err(AuthRejection::InvalidAuthManagement);
         }
         let user = self.users.get_mut(name).ok_or(AuthRejection::UserNotFound)?;
@@ -389,11 +394,11 @@ impl AuthStore {
         batch: &mut Batch,
     ) -> Result<(), AuthRejection> {
         let name = &request.role;
-        if self.is_on && name == ROOT {
+        if self.is_on && name == ROOT_NAME {
             return Err(AuthRejection::InvalidAuthManagement);
         }
         self.roles.remove(name).ok_or(AuthRejection::RoleNotFound)?;
-        batch.delete(AUTH, &row_key(ROLE, name));
+        batch.delete(AUTH_FAMILY, &account_row_key(ROLE_KEY_PREFIX, name));
         for (user_name, user) in &mut self.users {
             if let Ok(place) = user.roles.binary_search(name) {
                 user.roles.remove(place);
@@ -404,14 +409,14 @@ impl AuthStore {
         Ok(())
     }
 
-    fn grant(
+    fn grant_permission(
         &mut self,
         request: pb::AuthRoleGrantPermissionRequest,
         format: u32,
         batch: &mut Batch,
     ) -> Result<(), AuthRejection> {
         let given = request.perm.ok_or(AuthRejection::PermissionNotGiven)?;
-        if !is_valid(&given) {
+        if !is_valid_permission(&given) {
             return Err(AuthRejection::InvalidAuthManagement);
         }
         let role = self.roles.get_mut(&request.name).ok_or(AuthRejection::RoleNotFound)?;
@@ -438,7 +443,7 @@ impl AuthStore {
         Ok(())
     }
 
-    fn revoke(
+    fn revoke_permission(
         &mut self,
         request: &pb::AuthRoleRevokePermissionRequest,
         batch: &mut Batch,
@@ -466,15 +471,16 @@ fn is_without_password(user: &User) -> bool {
     user.options.is_some_and(|options| options.no_password)
 }
 
-/// Returns the row key of a user or role. `kind` is the prefix `USER` or `ROLE`.
-pub(super) fn row_key(kind: &str, name: &str) -> Vec<u8> {
+/// Returns the row key of a user or role. `kind` is the prefix `USER_KEY_PREFIX` or
+/// `ROLE_KEY_PREFIX`.
+pub(super) fn account_row_key(kind: &str, name: &str) -> Vec<u8> {
     [kind.as_bytes(), name.as_bytes()].concat()
 }
 
 fn write_user(name: &str, user: &User, batch: &mut Batch) {
-    batch.put(AUTH, &row_key(USER, name), &user.encode_to_vec());
+    batch.put(AUTH_FAMILY, &account_row_key(USER_KEY_PREFIX, name), &user.encode_to_vec());
 }
 
 fn write_role(name: &str, role: &Role, batch: &mut Batch) {
-    batch.put(AUTH, &row_key(ROLE, name), &role.encode_to_vec());
+    batch.put(AUTH_FAMILY, &account_row_key(ROLE_KEY_PREFIX, name), &role.encode_to_vec());
 }

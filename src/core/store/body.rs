@@ -29,13 +29,15 @@ impl<'a> KeyValueRef<'a> {
     pub(super) fn parse(mut bytes: &'a [u8]) -> Option<KeyValueRef<'a>> {
         let mut body = KeyValueRef::default();
         while !bytes.is_empty() {
-            match varint(&mut bytes)? {
-                tag if tag == u64::from(KEY_FIELD_TAG) => body.key = slice(&mut bytes)?,
-                0x10 => body.create_revision = varint(&mut bytes)?.cast_signed(),
-                0x18 => body.mod_revision = varint(&mut bytes)?.cast_signed(),
-                0x20 => body.version = varint(&mut bytes)?.cast_signed(),
-                0x2a => body.value = slice(&mut bytes)?,
-                0x30 => body.lease = varint(&mut bytes)?.cast_signed(),
+            match read_varint(&mut bytes)? {
+                tag if tag == u64::from(KEY_FIELD_TAG) => {
+                    body.key = read_length_delimited(&mut bytes)?
+                }
+                0x10 => body.create_revision = read_varint(&mut bytes)?.cast_signed(),
+                0x18 => body.mod_revision = read_varint(&mut bytes)?.cast_signed(),
+                0x20 => body.version = read_varint(&mut bytes)?.cast_signed(),
+                0x2a => body.value = read_length_delimited(&mut bytes)?,
+                0x30 => body.lease = read_varint(&mut bytes)?.cast_signed(),
                 _ => return None,
             }
         }
@@ -45,28 +47,28 @@ impl<'a> KeyValueRef<'a> {
     /// Appends the protobuf encoding of the `KeyValue`, without its value, to `out`.
     pub(super) fn encode_without_value(&self, out: &mut Vec<u8>) {
         let &KeyValueRef { key, create_revision, mod_revision, version, lease, .. } = self;
-        encode_key(key, out);
+        encode_key_field(key, out);
         KeyValue { create_revision, mod_revision, version, lease, ..KeyValue::default() }
             .encode_raw(out);
     }
 }
 
 /// Reads a varint. Refuses a number that does not fit into 64 bits, as prost does.
-fn varint(bytes: &mut &[u8]) -> Option<u64> {
+fn read_varint(bytes: &mut &[u8]) -> Option<u64> {
     decode_varint(bytes).ok()
 }
 
-fn slice<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let len = usize::try_from(varint(bytes)?).ok()?;
+fn read_length_delimited<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let len = usize::try_from(read_varint(bytes)?).ok()?;
     bytes.split_off(..len)
 }
 
 /// Encodes `kv` with `key` as its key. Also repoints the key and value of `kv` into the returned
 /// bytes, so that caching `kv` does not keep the whole raft entry in memory.
-pub(super) fn encode(kv: &mut KeyValue, key: &[u8]) -> Bytes {
-    let room = encoded_len(key.len()) + kv.encoded_len();
+pub(super) fn encode_key_value(kv: &mut KeyValue, key: &[u8]) -> Bytes {
+    let room = key_field_len(key.len()) + kv.encoded_len();
     let mut bytes = Vec::with_capacity(room);
-    encode_key(key, &mut bytes);
+    encode_key_field(key, &mut bytes);
     let key_end = bytes.len();
     kv.key = Bytes::new();
     kv.encode(&mut bytes).expect("a vector grows");
@@ -80,7 +82,7 @@ pub(super) fn encode(kv: &mut KeyValue, key: &[u8]) -> Bytes {
     bytes
 }
 
-fn encode_key(key: &[u8], out: &mut Vec<u8>) {
+fn encode_key_field(key: &[u8], out: &mut Vec<u8>) {
     if !key.is_empty() {
         out.push(KEY_FIELD_TAG);
         encode_varint(key.len() as u64, out);
@@ -90,15 +92,15 @@ fn encode_key(key: &[u8], out: &mut Vec<u8>) {
 
 /// Returns the length of the tombstone row for `key`, in bytes.
 pub(super) fn tombstone_len(key: &[u8]) -> usize {
-    encoded_len(key.len())
+    key_field_len(key.len())
 }
 
-fn encoded_len(key: usize) -> usize {
+fn key_field_len(key: usize) -> usize {
     if key == 0 { 0 } else { 1 + encoded_len_varint(key as u64) + key }
 }
 
 /// Decodes a row that this store has written. The key and value share the row's memory.
-pub(super) fn decode(bytes: Bytes) -> KeyValue {
+pub(super) fn decode_key_value(bytes: Bytes) -> KeyValue {
     KeyValue::decode(bytes).expect("rows were encoded here")
 }
 
@@ -117,10 +119,10 @@ mod tests {
                 value: "value".into(),
                 lease,
             };
-            let bytes = encode(&mut kv, b"key");
+            let bytes = encode_key_value(&mut kv, b"key");
             assert_eq!((&*kv.key, &*kv.value), (&b"key"[..], &b"value"[..]));
             assert!(bytes.as_ptr_range().contains(&kv.value.as_ptr()));
-            assert_eq!(decode(bytes.clone()), kv);
+            assert_eq!(decode_key_value(bytes.clone()), kv);
             let body = KeyValueRef::parse(&bytes).unwrap();
             assert_eq!((body.key, body.value), (&b"key"[..], &b"value"[..]));
             assert_eq!((body.create_revision, body.mod_revision), (2, i64::MAX));
@@ -130,7 +132,7 @@ mod tests {
 
     #[test]
     fn what_is_cut_off_is_no_row() {
-        let bytes = encode(&mut KeyValue::default(), b"key");
+        let bytes = encode_key_value(&mut KeyValue::default(), b"key");
         assert_eq!(bytes.len(), tombstone_len(b"key"));
         assert_eq!(KeyValueRef::parse(&bytes[..bytes.len() - 1]), None);
         assert_eq!(KeyValueRef::parse(&[0x0a, 0xff]), None);

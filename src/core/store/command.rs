@@ -124,7 +124,7 @@ pub(super) fn operation_name(request: &Request) -> &'static str {
 /// The version of the entry encoding, in the first field of each entry.
 const ENTRY_FORMAT: u32 = 1;
 /// The number of the field `commands` in an entry.
-const COMMANDS_TAG: u32 = 2;
+const COMMANDS_FIELD_NUMBER: u32 = 2;
 
 /// Returns the start of an encoded entry (`kat.log.Entry`): its format, without any commands.
 pub fn begin_entry() -> Vec<u8> {
@@ -134,12 +134,12 @@ pub fn begin_entry() -> Vec<u8> {
 /// Appends an encoded command to `out`, which is an encoded entry or an empty vector. An entry is
 /// the result of `begin_entry`, followed by any number of such commands.
 pub fn append_command(out: &mut Vec<u8>, id: ProposalId, caller: &Caller, request: Request) {
-    append_stamped(out, id, caller, request, None);
+    append_stamped_command(out, id, caller, request, None);
 }
 
 /// Appends a command like `append_command`. `stamp` optionally records the command's time and
 /// client address, for backups.
-pub(crate) fn append_stamped(
+pub(crate) fn append_stamped_command(
     out: &mut Vec<u8>,
     id: ProposalId,
     caller: &Caller,
@@ -155,7 +155,7 @@ pub(crate) fn append_stamped(
     };
     let length = stamp.map_or(0, Message::encoded_len) + command.encoded_len();
     out.reserve(length + 8);
-    encode_key(COMMANDS_TAG, WireType::LengthDelimited, out);
+    encode_key(COMMANDS_FIELD_NUMBER, WireType::LengthDelimited, out);
     encode_varint(length as u64, out);
     let stamped = stamp.map_or(Ok(()), |stamp| stamp.encode(out));
     stamped.and_then(|()| command.encode(out)).expect("a vector grows");
@@ -163,7 +163,7 @@ pub(crate) fn append_stamped(
 
 /// An entry whose commands are not decoded yet.
 #[derive(Message)]
-struct Envelope {
+struct RawEntry {
     #[prost(uint32, tag = "1")]
     format: u32,
     #[prost(bytes = "bytes", repeated, tag = "2")]
@@ -179,35 +179,35 @@ struct CommandId {
 
 /// A decoded command: its proposal ID; its caller and request, or `None` if those cannot be
 /// decoded; and its time and client address, if recorded.
-type Command = (ProposalId, Option<(Caller, Request)>, Option<log::Stamp>);
+type DecodedCommand = (ProposalId, Option<(Caller, Request)>, Option<log::Stamp>);
 
 /// Returns whether this kat release can apply a raft log entry. A member crashes on an unknown
 /// entry, so the raft leader refuses such a proposal from a newer member or another program.
 pub fn is_known_entry(data: &Bytes) -> bool {
-    if is_etcd_entry(data) { is_readable(data) } else { parse_entry(data).is_ok() }
+    if is_etcd_entry(data) { is_readable(data) } else { try_decode_entry(data).is_ok() }
 }
 
 /// Decodes the commands of an entry. Panics if the entry is malformed or of a newer format.
-pub(super) fn read_entry(data: &Bytes) -> Vec<Command> {
+pub(super) fn decode_entry_commands(data: &Bytes) -> Vec<DecodedCommand> {
     if data.is_empty() {
         return Vec::new();
     }
-    parse_entry(data).unwrap_or_else(|why| panic!("an entry of the log: {why}"))
+    try_decode_entry(data).unwrap_or_else(|why| panic!("an entry of the log: {why}"))
 }
 
-fn parse_entry(data: &Bytes) -> Result<Vec<Command>, String> {
-    let entry = Envelope::decode(data.clone()).map_err(|why| why.to_string())?;
+fn try_decode_entry(data: &Bytes) -> Result<Vec<DecodedCommand>, String> {
+    let entry = RawEntry::decode(data.clone()).map_err(|why| why.to_string())?;
     if entry.format != ENTRY_FORMAT {
         return Err(format!("it has format {}: a newer member wrote it", entry.format));
     }
-    entry.commands.into_iter().map(read_command).collect()
+    entry.commands.into_iter().map(decode_command).collect()
 }
 
-fn read_command(bytes: Bytes) -> Result<Command, String> {
+fn decode_command(bytes: Bytes) -> Result<DecodedCommand, String> {
     let Ok(command) = log::Command::decode(bytes.clone()) else {
         let named =
             CommandId::decode(bytes).map_err(|why| format!("a command has no name: {why}"))?;
-        return Ok((proposal_id(named.id), None, None));
+        return Ok((proposal_id_from_proto(named.id), None, None));
     };
     // Members that skipped an unknown command would diverge from the others.
     let is_known = match &command.request {
@@ -219,10 +219,10 @@ fn read_command(bytes: Bytes) -> Result<Command, String> {
     let request = request.ok_or("unknown command: a newer member wrote it")?;
     let log::Command { user, auth_revision, is_agent, .. } = command;
     let caller = Caller { user, auth_revision, is_agent };
-    Ok((proposal_id(command.id), Some((caller, request)), stamp::read(&bytes)))
+    Ok((proposal_id_from_proto(command.id), Some((caller, request)), stamp::decode_stamp(&bytes)))
 }
 
-fn proposal_id(id: Option<log::ProposalId>) -> ProposalId {
+fn proposal_id_from_proto(id: Option<log::ProposalId>) -> ProposalId {
     let id = id.unwrap_or_default();
     ProposalId { member: MemberId(id.member), boot: id.boot, count: id.count }
 }

@@ -12,28 +12,28 @@ use std::sync::Arc;
 
 use super::index::key::PurgeDecision;
 use super::outcome::FinishedPurge;
-use super::read::hash::Hasher;
+use super::read::hash::KvHasher;
 use super::rejection::Rejection;
 use super::rows::stored::StoredRow;
-use super::schema::{META, REVISIONS, decode_i64, meta, revision_start};
+use super::schema::{META_FAMILY, REVISIONS_FAMILY, decode_i64, meta, revision_start_key};
 use super::view::SharedStore;
 use crate::engine::Batch;
 
 /// The approximate limit on already deleted rows that one purge step may scan past. The engine has
 /// to skip each deleted row until it has rewritten its files.
-const SLICE_REMOVED_MAX: u64 = 10_000;
+const SLICE_DELETED_ROWS_MAX: u64 = 10_000;
 /// The most revisions kept in `PurgeQueue::stops`, at which purge steps end early. The oldest is
 /// dropped first, because the engine has long since rewritten its files.
 const SLICE_BOUNDARIES_MAX: usize = 1000;
 /// The most bytes that one purge step reads, during which the next raft entry waits. A large value
 /// that is stored separately is not read.
-const SLICE_BYTES_MAX: usize = 1 << 20;
+const PURGE_SLICE_BYTES_MAX: usize = 1 << 20;
 /// The most compactions that wait for their purge: the running one and the newest. The newest purge
 /// covers any compaction in between.
-const JOBS_MAX: usize = 2;
+const QUEUED_PURGES_MAX: usize = 2;
 /// The percentage of the quota above which rows that a purge has kept are purged again, without
 /// waiting for the next compaction.
-const REPEAT_PURGE_PERCENT: i64 = 80;
+const REPEAT_PURGE_QUOTA_PERCENT: i64 = 80;
 
 /// The compact revision, and the queue of compactions whose rows are still to be purged.
 pub(super) struct PurgeQueue {
@@ -60,7 +60,7 @@ struct PurgeJob {
     removed: u64,
     /// The key of the first row that the purge has not examined yet.
     next: Vec<u8>,
-    hasher: Hasher,
+    hasher: KvHasher,
     /// Whether the previous purge had finished when this compaction arrived. etcd keeps the
     /// compaction's hash only in that case.
     is_whole: bool,
@@ -83,7 +83,7 @@ impl PurgeQueue {
     }
 
     /// Compacts to revision `to`, and queues the purge. `revision` is the store's current revision.
-    pub(super) fn schedule(
+    pub(super) fn schedule_compaction(
         &mut self,
         to: i64,
         revision: i64,
@@ -95,8 +95,8 @@ impl PurgeQueue {
         if to > revision {
             return Err(Rejection::FutureRevision);
         }
-        batch.put(META, meta::SCHEDULED, &to.to_be_bytes());
-        self.queue.truncate(JOBS_MAX - 1);
+        batch.put(META_FAMILY, meta::SCHEDULED_COMPACTION, &to.to_be_bytes());
+        self.queue.truncate(QUEUED_PURGES_MAX - 1);
         self.queue.push_back(PurgeJob::new(self.scheduled, to, self.queue.is_empty()));
         self.scheduled = to;
         Ok(())
@@ -104,10 +104,10 @@ impl PurgeQueue {
 
     /// Repeats the last purge if it kept compacted rows and the store is nearly full: without
     /// writes, no later compaction would remove them. Returns whether a purge is pending.
-    pub(super) fn maybe_repeat(&mut self, shared: &SharedStore) -> bool {
+    pub(super) fn maybe_repeat_purge(&mut self, shared: &SharedStore) -> bool {
         if self.has_leftovers
             && self.queue.is_empty()
-            && shared.exceeds_quota_percent(REPEAT_PURGE_PERCENT)
+            && shared.exceeds_quota_percent(REPEAT_PURGE_QUOTA_PERCENT)
         {
             self.queue.push_back(PurgeJob::new(self.scheduled, self.scheduled, false));
         }
@@ -115,7 +115,7 @@ impl PurgeQueue {
     }
 
     /// Runs one bounded step of the oldest pending purge. Returns whether there is more to purge.
-    pub(super) fn purge(&mut self, shared: &Arc<SharedStore>) -> bool {
+    pub(super) fn purge_next_slice(&mut self, shared: &Arc<SharedStore>) -> bool {
         let Some(job) = self.queue.front_mut() else { return false };
         if job.listed.is_none() {
             let is_space_short = shared.exceeds_quota_percent(50);
@@ -128,9 +128,9 @@ impl PurgeQueue {
         let is_done = job.purge_slice(shared, self.slice_rows_max, &mut self.stops, &mut batch);
         let leaves = job.listed.as_ref().is_some_and(|listed| !listed.is_empty());
         if is_done {
-            batch.put(META, meta::FINISHED, &job.to.to_be_bytes());
+            batch.put(META_FAMILY, meta::FINISHED_COMPACTION, &job.to.to_be_bytes());
             if leaves != self.has_leftovers {
-                batch.put(META, meta::LEFTOVERS, &i64::from(leaves).to_be_bytes());
+                batch.put(META_FAMILY, meta::HAS_UNPURGED_ROWS, &i64::from(leaves).to_be_bytes());
             }
         }
         shared.engine.write(batch);
@@ -150,7 +150,7 @@ impl PurgeQueue {
     }
 
     /// Prevents the queued purges from recording their compaction's hash.
-    pub(super) fn forget_hashes(&mut self) {
+    pub(super) fn skip_compaction_hashes(&mut self) {
         for job in &mut self.queue {
             job.is_whole = false;
         }
@@ -164,7 +164,7 @@ impl PurgeQueue {
 
 impl PurgeJob {
     fn new(from: i64, to: i64, is_whole: bool) -> PurgeJob {
-        let hasher = Hasher::new(from, to);
+        let hasher = KvHasher::new(from, to);
         PurgeJob { to, listed: None, removed: 0, next: Vec::new(), hasher, is_whole }
     }
 
@@ -183,27 +183,32 @@ impl PurgeJob {
         let from = std::mem::take(next);
         let main = from.get(..8).and_then(decode_i64).unwrap_or(0);
         let stop = stops.range(main + 1..).next().filter(|stop| **stop <= *to).copied();
-        let end = revision_start(stop.unwrap_or(*to + 1));
+        let end = revision_start_key(stop.unwrap_or(*to + 1));
         let mut is_done = stop.is_none();
-        shared.engine.scan_long(REVISIONS, &from, Some(&end), &mut |key, row| {
-            if rows == rows_max || bytes >= SLICE_BYTES_MAX {
+        shared.engine.scan_long(REVISIONS_FAMILY, &from, Some(&end), &mut |key, row| {
+            if rows == rows_max || bytes >= PURGE_SLICE_BYTES_MAX {
                 is_done = false;
                 next.extend_from_slice(key);
                 return ControlFlow::Break(());
             }
             rows += 1;
             bytes += row.len();
-            let (version, row) = StoredRow::of(key, row);
+            let (version, row) = StoredRow::parse_with_version(key, row);
             let mut state = shared.state.write();
-            let fate = state.keyspace.purge(version, row.body.key, row.whole_len(), (*to, listed));
+            let fate = state.keyspace.purge_version(
+                version,
+                row.body.key,
+                row.uncompressed_len(),
+                (*to, listed),
+            );
             if fate == PurgeDecision::Goes {
-                state.keyspace.split -= row.split_bytes();
+                state.keyspace.split -= row.split_row_bytes();
             }
             drop(state);
-            hasher.row(version, &row, fate == PurgeDecision::Survives);
+            hasher.add_row(version, &row, fate == PurgeDecision::Survives);
             if fate == PurgeDecision::Goes {
                 *removed += 1;
-                if removed.is_multiple_of(SLICE_REMOVED_MAX) {
+                if removed.is_multiple_of(SLICE_DELETED_ROWS_MAX) {
                     stops.insert(version.main);
                 }
                 row.delete(key, batch);

@@ -8,14 +8,14 @@ use std::cell::Cell;
 use bytes::Bytes;
 
 use super::alarm::Alarms;
-use super::auth::{AuthStore, ROOT, has_role};
+use super::auth::{AuthStore, ROOT_NAME, has_role};
 use super::command::{AccountChange, Caller, Request};
 use super::key_range::KeyRange;
 use super::lease::Leases;
-use super::permissions::{Access, MergedPermissions, grants};
+use super::permissions::{Access, MergedPermissions, grants_access};
 use super::rejection::{AuthRejection, Rejection};
-use super::stock::{ReleaseChange, Rules, intervals};
-use super::view::State;
+use super::stock::{ApplyRules, EtcdBehaviourChange, intervals};
+use super::view::StoreState;
 use kat_proto::etcdserverpb::request_op::Request as Op;
 use kat_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
 use kat_proto::ids::LeaseId;
@@ -26,7 +26,7 @@ pub(super) struct PermissionChecker<'a> {
     accounts: &'a AuthStore,
     leases: &'a Leases,
     caller: &'a Caller,
-    rules: Rules,
+    rules: ApplyRules,
     /// The last lease whose keys the caller was allowed to change. It is cached because the puts of
     /// a txn often share a lease.
     lease: Cell<Option<LeaseId>>,
@@ -37,19 +37,21 @@ type PermissionResult = Result<(), AuthRejection>;
 impl PermissionChecker<'_> {
     /// Returns whether permission checks are skipped: auth is off, or the caller is the agent.
     fn is_exempt(&self) -> bool {
-        !self.accounts.is_on() || self.caller.is_agent
+        !self.accounts.is_enabled() || self.caller.is_agent
     }
 
     /// Checks the permissions for a command other than a txn. Internal commands always pass, and so
     /// do commands that the proposing member has checked.
-    fn command(&self, request: &Request) -> PermissionResult {
+    fn check_command(&self, request: &Request) -> PermissionResult {
         if self.is_exempt() {
             return Ok(());
         }
         match request {
-            Request::Put(put) => self.put(put),
-            Request::DeleteRange(delete) => self.delete(delete),
-            Request::LeaseRevoke(revoke) => self.lease(LeaseId(revoke.id), Access::Write),
+            Request::Put(put) => self.check_put(put),
+            Request::DeleteRange(delete) => self.check_delete(delete),
+            Request::LeaseRevoke(revoke) => {
+                self.check_lease_keys(LeaseId(revoke.id), Access::Write)
+            }
             Request::Accounts(accounts) => match accounts.change {
                 Some(AccountChange::Login(_)) => Ok(()),
                 _ => self.require_root(),
@@ -67,28 +69,36 @@ impl PermissionChecker<'_> {
             return Err(AuthRejection::UserEmpty);
         }
         let user = self.accounts.user(&self.caller.user)?;
-        if has_role(user, ROOT) { Ok(()) } else { Err(AuthRejection::PermissionDenied) }
+        if has_role(user, ROOT_NAME) { Ok(()) } else { Err(AuthRejection::PermissionDenied) }
     }
 
     /// Checks that the caller has `access` to all keys of a range.
-    pub(super) fn range(&self, access: Access, key: &Bytes, range_end: &Bytes) -> PermissionResult {
-        self.keys(|rights| {
+    pub(super) fn check_range(
+        &self,
+        access: Access,
+        key: &Bytes,
+        range_end: &Bytes,
+    ) -> PermissionResult {
+        self.check_key_permissions(|rights| {
             let range = KeyRange::new(key, range_end);
             if self.rules.is_etcd && range.is_empty() {
                 let all = self.accounts.permissions_of_user(&self.caller.user);
-                return intervals::allows_empty(
-                    all.filter(|it| grants(it, access)),
+                return intervals::allows_empty_range(
+                    all.filter(|it| grants_access(it, access)),
                     &range,
                     self.rules,
                 );
             }
-            rights.of_access(access).holds(&range)
+            rights.allowed_keys(access).contains_range(&range)
         })
     }
 
     /// Checks that the caller is logged in, and either has the role `root` or has permissions for
     /// which `are_allowed` returns true.
-    fn keys(&self, are_allowed: impl Fn(&MergedPermissions) -> bool) -> PermissionResult {
+    fn check_key_permissions(
+        &self,
+        are_allowed: impl Fn(&MergedPermissions) -> bool,
+    ) -> PermissionResult {
         if self.is_exempt() {
             return Ok(());
         }
@@ -102,10 +112,10 @@ impl PermissionChecker<'_> {
         let name = &self.caller.user;
         let user = self.accounts.user(name).or(Err(AuthRejection::PermissionDenied))?;
         let allow = |rights: &MergedPermissions| {
-            let wider = rights.with_empty_keys().filter(|_| self.rules.takes_empty_keys);
+            let wider = rights.including_empty_key_grants().filter(|_| self.rules.takes_empty_keys);
             are_allowed(wider.unwrap_or(rights))
         };
-        if has_role(user, ROOT) || self.accounts.merged_permissions(name).is_some_and(allow) {
+        if has_role(user, ROOT_NAME) || self.accounts.merged_permissions(name).is_some_and(allow) {
             Ok(())
         } else {
             Err(AuthRejection::PermissionDenied)
@@ -114,56 +124,58 @@ impl PermissionChecker<'_> {
 
     /// Checks that the caller has `access` to all keys of a lease. A lease without keys always
     /// passes.
-    pub(super) fn lease(&self, id: LeaseId, access: Access) -> PermissionResult {
-        if self.rules.has(ReleaseChange::RootRevokes) && self.require_root().is_ok() {
+    pub(super) fn check_lease_keys(&self, id: LeaseId, access: Access) -> PermissionResult {
+        if self.rules.has(EtcdBehaviourChange::RootRevokes) && self.require_root().is_ok() {
             return Ok(());
         }
-        match self.leases.keys(id) {
-            Some(keys) if !keys.is_empty() => {
-                self.keys(|rights| rights.of_access(access).holds_all(keys))
-            }
+        match self.leases.attached_keys(id) {
+            Some(keys) if !keys.is_empty() => self.check_key_permissions(|rights| {
+                rights.allowed_keys(access).contains_all_keys(keys)
+            }),
             Some(_) | None => Ok(()),
         }
     }
 
-    fn put(&self, put: &PutRequest) -> PermissionResult {
-        self.range(Access::Write, &put.key, &Bytes::new())?;
+    fn check_put(&self, put: &PutRequest) -> PermissionResult {
+        self.check_range(Access::Write, &put.key, &Bytes::new())?;
         // A caller that may not revoke the lease may not attach keys to it.
         let lease = Some(LeaseId(put.lease));
         if put.lease != 0 && self.lease.get() != lease {
-            self.lease(LeaseId(put.lease), Access::Write)?;
+            self.check_lease_keys(LeaseId(put.lease), Access::Write)?;
             self.lease.set(lease);
         }
-        if put.prev_kv { self.range(Access::Read, &put.key, &Bytes::new()) } else { Ok(()) }
+        if put.prev_kv { self.check_range(Access::Read, &put.key, &Bytes::new()) } else { Ok(()) }
     }
 
     /// Checks that the caller may delete a range, and may read it if `prev_kv` is set.
-    pub(super) fn delete(&self, delete: &DeleteRangeRequest) -> PermissionResult {
-        self.range(Access::Write, &delete.key, &delete.range_end)?;
+    pub(super) fn check_delete(&self, delete: &DeleteRangeRequest) -> PermissionResult {
+        self.check_range(Access::Write, &delete.key, &delete.range_end)?;
         if delete.prev_kv {
-            self.range(Access::Read, &delete.key, &delete.range_end)?;
+            self.check_range(Access::Read, &delete.key, &delete.range_end)?;
         }
         Ok(())
     }
 
     /// Checks the caller's permissions for the compares and both branches of a txn.
-    pub(super) fn txn(&self, txn: &TxnRequest) -> PermissionResult {
+    pub(super) fn check_txn(&self, txn: &TxnRequest) -> PermissionResult {
         for compare in &txn.compare {
-            self.range(Access::Read, &compare.key, &compare.range_end)?;
+            self.check_range(Access::Read, &compare.key, &compare.range_end)?;
         }
-        txn.success.iter().chain(&txn.failure).try_for_each(|op| self.op(op))
+        txn.success.iter().chain(&txn.failure).try_for_each(|op| self.check_txn_op(op))
     }
 
-    fn op(&self, op: &RequestOp) -> PermissionResult {
+    fn check_txn_op(&self, op: &RequestOp) -> PermissionResult {
         match &op.request {
-            Some(Op::RequestRange(range)) => self.range(Access::Read, &range.key, &range.range_end),
-            Some(Op::RequestPut(put)) if self.rules.has(ReleaseChange::PutPermissions) => {
-                self.put(put)
+            Some(Op::RequestRange(range)) => {
+                self.check_range(Access::Read, &range.key, &range.range_end)
             }
-            Some(Op::RequestPut(put)) => self.range(Access::Write, &put.key, &Bytes::new()),
-            Some(Op::RequestDeleteRange(delete)) => self.delete(delete),
-            Some(Op::RequestTxn(txn)) if self.rules.has(ReleaseChange::NestedPermissions) => {
-                self.txn(txn)
+            Some(Op::RequestPut(put)) if self.rules.has(EtcdBehaviourChange::PutPermissions) => {
+                self.check_put(put)
+            }
+            Some(Op::RequestPut(put)) => self.check_range(Access::Write, &put.key, &Bytes::new()),
+            Some(Op::RequestDeleteRange(delete)) => self.check_delete(delete),
+            Some(Op::RequestTxn(txn)) if self.rules.has(EtcdBehaviourChange::NestedPermissions) => {
+                self.check_txn(txn)
             }
             Some(Op::RequestTxn(_)) | None => Ok(()),
         }
@@ -171,20 +183,20 @@ impl PermissionChecker<'_> {
 }
 
 /// The overhead that etcd's quota check adds to a put's key and value, in bytes.
-const PUT_COST: u64 = 256;
+const PUT_OVERHEAD_BYTES: u64 = 256;
 /// The size that etcd's quota check assumes for a lease, in bytes.
-const LEASE_COST: u64 = 64;
+const LEASE_GRANT_QUOTA_BYTES: u64 = 64;
 
 /// The state and the rules that decide whether a command may be applied.
 pub(super) struct AdmissionCheck<'a> {
     pub(super) accounts: &'a AuthStore,
     pub(super) leases: &'a Leases,
     pub(super) alarms: &'a Alarms,
-    pub(super) rules: Rules,
+    pub(super) rules: ApplyRules,
 }
 
-impl State {
-    pub(super) fn gate(&self, rules: Rules) -> AdmissionCheck<'_> {
+impl StoreState {
+    pub(super) fn admission_check(&self, rules: ApplyRules) -> AdmissionCheck<'_> {
         AdmissionCheck {
             accounts: &self.accounts,
             leases: &self.leases,
@@ -195,7 +207,7 @@ impl State {
 
     /// Returns a checker of the caller's permissions, with the rules for kat's own clients.
     pub(super) fn permission_checker<'a>(&'a self, caller: &'a Caller) -> PermissionChecker<'a> {
-        self.gate(Rules::OWN).check(caller)
+        self.admission_check(ApplyRules::KAT_REQUESTS).permission_checker(caller)
     }
 }
 
@@ -206,17 +218,27 @@ impl<'a> AdmissionCheck<'a> {
             return self.admit_txn(caller, txn);
         }
         self.check_alarms(caller, is_mutation(request), || cost(request) > 0)?;
-        if self.checks_auth() { Ok(self.check(caller).command(request)?) } else { Ok(()) }
+        if self.enforces_permissions() {
+            Ok(self.permission_checker(caller).check_command(request)?)
+        } else {
+            Ok(())
+        }
     }
 
     /// Checks that a txn may be applied: first the alarms, then the caller's permissions.
     pub(super) fn admit_txn(&self, caller: &Caller, txn: &TxnRequest) -> Result<(), Rejection> {
         let is_put = |op: &RequestOp| matches!(op.request, Some(Op::RequestPut(_)));
-        self.check_alarms(caller, true, || match self.rules.has(ReleaseChange::NestedPutsCost) {
-            true => txn_cost(txn) > 0,
-            false => txn.success.iter().chain(&txn.failure).any(is_put),
+        self.check_alarms(caller, true, || {
+            match self.rules.has(EtcdBehaviourChange::NestedPutsCost) {
+                true => txn_quota_bytes(txn) > 0,
+                false => txn.success.iter().chain(&txn.failure).any(is_put),
+            }
         })?;
-        if self.checks_auth() { Ok(self.check(caller).txn(txn)?) } else { Ok(()) }
+        if self.enforces_permissions() {
+            Ok(self.permission_checker(caller).check_txn(txn)?)
+        } else {
+            Ok(())
+        }
     }
 
     fn check_alarms(
@@ -225,23 +247,23 @@ impl<'a> AdmissionCheck<'a> {
         is_mutation: bool,
         takes_space: impl FnOnce() -> bool,
     ) -> Result<(), Rejection> {
-        if self.alarms.is_corrupt() && is_mutation {
+        if self.alarms.has_corrupt_alarm() && is_mutation {
             return Err(Rejection::Corrupt);
         }
         // The agent writes a few small keys, without which its node cannot lead.
-        if self.alarms.has_nospace() && takes_space() && !caller.is_agent {
+        if self.alarms.has_nospace_alarm() && takes_space() && !caller.is_agent {
             return Err(Rejection::NoSpace);
         }
         Ok(())
     }
 
-    fn checks_auth(&self) -> bool {
-        self.accounts.is_on()
-            && (self.rules.has(ReleaseChange::AlarmsKeepAuth)
-                || !self.alarms.is_corrupt() && !self.alarms.has_nospace())
+    fn enforces_permissions(&self) -> bool {
+        self.accounts.is_enabled()
+            && (self.rules.has(EtcdBehaviourChange::AlarmsKeepAuth)
+                || !self.alarms.has_corrupt_alarm() && !self.alarms.has_nospace_alarm())
     }
 
-    fn check<'b>(&self, caller: &'b Caller) -> PermissionChecker<'b>
+    fn permission_checker<'b>(&self, caller: &'b Caller) -> PermissionChecker<'b>
     where
         'a: 'b,
     {
@@ -251,8 +273,12 @@ impl<'a> AdmissionCheck<'a> {
 }
 
 /// Checks alarms and permissions before a client's request is proposed.
-pub(super) fn admit(state: &State, caller: &Caller, request: &Request) -> Result<(), Rejection> {
-    state.gate(Rules::OWN).admit(caller, request)
+pub(super) fn admit_client_request(
+    state: &StoreState,
+    caller: &Caller,
+    request: &Request,
+) -> Result<(), Rejection> {
+    state.admission_check(ApplyRules::KAT_REQUESTS).admit(caller, request)
 }
 
 fn is_mutation(request: &Request) -> bool {
@@ -281,26 +307,26 @@ fn is_mutation(request: &Request) -> bool {
 /// request that adds none is never refused for lack of space.
 pub fn cost(request: &Request) -> u64 {
     match request {
-        Request::Put(put) => put_cost(put),
-        Request::Txn(txn) => txn_cost(txn),
-        Request::LeaseGrant(_) => LEASE_COST,
+        Request::Put(put) => put_quota_bytes(put),
+        Request::Txn(txn) => txn_quota_bytes(txn),
+        Request::LeaseGrant(_) => LEASE_GRANT_QUOTA_BYTES,
         _ => 0,
     }
 }
 
-fn put_cost(put: &PutRequest) -> u64 {
-    PUT_COST + put.key.len() as u64 + put.value.len() as u64
+fn put_quota_bytes(put: &PutRequest) -> u64 {
+    PUT_OVERHEAD_BYTES + put.key.len() as u64 + put.value.len() as u64
 }
 
-fn txn_cost(txn: &TxnRequest) -> u64 {
-    let branch = |ops: &[RequestOp]| ops.iter().map(op_cost).sum::<u64>();
+fn txn_quota_bytes(txn: &TxnRequest) -> u64 {
+    let branch = |ops: &[RequestOp]| ops.iter().map(op_quota_bytes).sum::<u64>();
     branch(&txn.success).max(branch(&txn.failure))
 }
 
-fn op_cost(op: &RequestOp) -> u64 {
+fn op_quota_bytes(op: &RequestOp) -> u64 {
     match &op.request {
-        Some(Op::RequestPut(put)) => put_cost(put),
-        Some(Op::RequestTxn(txn)) => txn_cost(txn),
+        Some(Op::RequestPut(put)) => put_quota_bytes(put),
+        Some(Op::RequestTxn(txn)) => txn_quota_bytes(txn),
         _ => 0,
     }
 }

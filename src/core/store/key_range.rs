@@ -16,7 +16,7 @@ impl KeyRange {
     /// selects all keys from `key` on, which is every key if `key` is empty.
     pub fn new(key: &Bytes, range_end: &Bytes) -> KeyRange {
         let to = match range_end.as_ref() {
-            [] => Some(successor(key)),
+            [] => Some(key_successor(key)),
             [0] => None,
             _ => Some(range_end.clone()),
         };
@@ -41,7 +41,7 @@ impl KeyRange {
 }
 
 /// Returns the smallest key that sorts after `key`.
-pub(super) fn successor(key: &[u8]) -> Bytes {
+pub(super) fn key_successor(key: &[u8]) -> Bytes {
     let mut next = Vec::with_capacity(key.len() + 1);
     next.extend_from_slice(key);
     next.push(0);

@@ -11,22 +11,22 @@ use bytes::Bytes;
 
 use super::outcome::StoreDamage;
 use super::rejection::Rejection;
-use super::schema::{LEASES, decode_i64, decode_pair, encode_pair};
+use super::schema::{LEASES_FAMILY, decode_i64, decode_i64_pair, encode_i64_pair};
 use crate::engine::Batch;
 use kat_proto::etcdserverpb::{LeaseCheckpoint, LeaseGrantRequest};
 use kat_proto::ids::{LeaseId, Term};
 
 /// The longest lease TTL, in seconds. A longer TTL would overflow a deadline.
-pub(super) const TTL_MAX: i64 = 9_000_000_000;
+pub(super) const TTL_SECONDS_MAX: i64 = 9_000_000_000;
 
 /// The estimated memory of a lease with its deadline, in bytes.
-const LEASE_BYTES: usize = 256;
+const LEASE_MEMORY_BYTES: usize = 256;
 const ATTACHED_KEY_OVERHEAD_BYTES: usize = 64;
 
-/// The number of low bits of a [`Checkpoint`] that hold its seconds, enough for [`TTL_MAX`]. The
-/// other bits hold the term.
-const SECONDS_BITS: u32 = 34;
-const TERM_MASK: u64 = (1 << (63 - SECONDS_BITS)) - 1;
+/// The number of low bits of a [`Checkpoint`] that hold its seconds, enough for
+/// [`TTL_SECONDS_MAX`]. The other bits hold the term.
+const CHECKPOINT_SECONDS_BITS: u32 = 34;
+const CHECKPOINT_TERM_MASK: u64 = (1 << (63 - CHECKPOINT_SECONDS_BITS)) - 1;
 
 /// A lease checkpoint: the seconds that a lease had left, and the low bits of the leader's term.
 ///
@@ -41,24 +41,27 @@ pub(crate) struct Checkpoint {
 impl Checkpoint {
     /// Creates a checkpoint of `seconds` remaining, taken by the leader of `term`.
     pub(crate) fn new(seconds: i64, term: Term) -> Checkpoint {
-        Checkpoint { seconds: seconds.clamp(1, TTL_MAX), term: term.0 & TERM_MASK }
+        Checkpoint {
+            seconds: seconds.clamp(1, TTL_SECONDS_MAX),
+            term: term.0 & CHECKPOINT_TERM_MASK,
+        }
     }
 
     /// Returns whether the leader of `term` took this checkpoint.
-    pub(crate) fn is_of(self, term: Term) -> bool {
-        self.term == term.0 & TERM_MASK
+    pub(crate) fn is_from_term(self, term: Term) -> bool {
+        self.term == term.0 & CHECKPOINT_TERM_MASK
     }
 
     /// Encodes the checkpoint as a negative remaining TTL, for a command or a row.
     pub(crate) fn encode(self) -> i64 {
-        -((self.term << SECONDS_BITS).cast_signed() | self.seconds)
+        -((self.term << CHECKPOINT_SECONDS_BITS).cast_signed() | self.seconds)
     }
 
     /// Decodes a checkpoint from a remaining-TTL field; `None` if the field holds plain seconds.
     pub(crate) fn decode(remaining: i64) -> Option<Checkpoint> {
         let bits = remaining.checked_neg().filter(|bits| *bits > 0)?;
-        let seconds = bits & ((1 << SECONDS_BITS) - 1);
-        let term = (bits >> SECONDS_BITS).cast_unsigned();
+        let seconds = bits & ((1 << CHECKPOINT_SECONDS_BITS) - 1);
+        let term = (bits >> CHECKPOINT_SECONDS_BITS).cast_unsigned();
         (seconds > 0 && term > 0).then_some(Checkpoint { seconds, term })
     }
 }
@@ -83,15 +86,15 @@ impl Lease {
         Lease { ttl, remaining, keys: BTreeSet::new(), key_bytes: 0 }
     }
 
-    fn write(&self, id: LeaseId, batch: &mut Batch) {
-        batch.put(LEASES, &id.0.to_be_bytes(), &encode_pair(self.ttl, self.remaining));
+    fn write_row(&self, id: LeaseId, batch: &mut Batch) {
+        batch.put(LEASES_FAMILY, &id.0.to_be_bytes(), &encode_i64_pair(self.ttl, self.remaining));
     }
 }
 
 impl Leases {
     /// Loads a lease from its stored row.
-    pub(super) fn load(&mut self, key: &[u8], row: &[u8]) -> Result<(), StoreDamage> {
-        let (Some(id), Some((ttl, remaining))) = (decode_i64(key), decode_pair(row)) else {
+    pub(super) fn load_row(&mut self, key: &[u8], row: &[u8]) -> Result<(), StoreDamage> {
+        let (Some(id), Some((ttl, remaining))) = (decode_i64(key), decode_i64_pair(row)) else {
             return Err(StoreDamage(format!("bad row of a lease: {key:?}")));
         };
         self.by_id.insert(LeaseId(id), Lease::new(ttl, remaining));
@@ -109,22 +112,22 @@ impl Leases {
     }
 
     /// Estimates the memory of all leases and their attached keys, in bytes.
-    pub(super) fn memory(&self) -> usize {
-        LEASE_BYTES * self.len() + self.attached_bytes
+    pub(super) fn memory_bytes(&self) -> usize {
+        LEASE_MEMORY_BYTES * self.len() + self.attached_bytes
     }
 
     /// Returns each lease's ID, granted TTL, and last recorded remaining TTL.
-    pub(super) fn all(&self) -> Vec<(LeaseId, i64, i64)> {
+    pub(super) fn ids_and_ttls(&self) -> Vec<(LeaseId, i64, i64)> {
         self.by_id.iter().map(|(id, lease)| (*id, lease.ttl, lease.remaining)).collect()
     }
 
     /// Returns the keys attached to a lease; `None` if the lease does not exist.
-    pub(super) fn keys(&self, id: LeaseId) -> Option<&BTreeSet<Bytes>> {
+    pub(super) fn attached_keys(&self, id: LeaseId) -> Option<&BTreeSet<Bytes>> {
         self.by_id.get(&id).map(|lease| &lease.keys)
     }
 
     /// Returns the number of keys attached to a lease, and their total length in bytes.
-    pub(super) fn size(&self, id: LeaseId) -> (usize, usize) {
+    pub(super) fn key_count_and_bytes(&self, id: LeaseId) -> (usize, usize) {
         self.by_id.get(&id).map_or((0, 0), |lease| (lease.keys.len(), lease.key_bytes))
     }
 
@@ -153,21 +156,21 @@ impl Leases {
         if id.0 == 0 || request.ttl < 1 {
             return Err(Rejection::Malformed);
         }
-        if request.ttl > TTL_MAX {
+        if request.ttl > TTL_SECONDS_MAX {
             return Err(Rejection::LeaseTtlTooLarge);
         }
         if self.exists(id) {
             return Err(Rejection::LeaseExists);
         }
         let lease = Lease::new(request.ttl, 0);
-        lease.write(id, batch);
+        lease.write_row(id, batch);
         self.by_id.insert(id, lease);
         Ok(id)
     }
 
     /// Records a lease's remaining TTL, and returns the recorded value; `None` if the lease does
     /// not exist.
-    pub(super) fn checkpoint(
+    pub(super) fn record_checkpoint(
         &mut self,
         checkpoint: &LeaseCheckpoint,
         batch: &mut Batch,
@@ -178,15 +181,15 @@ impl Leases {
             Some(_) => checkpoint.remaining_ttl,
             None => checkpoint.remaining_ttl.clamp(0, lease.ttl),
         };
-        lease.write(id, batch);
+        lease.write_row(id, batch);
         Some(lease.remaining)
     }
 
     /// Removes a lease and its row. Its keys must have been deleted already.
-    pub(super) fn end(&mut self, id: LeaseId, batch: &mut Batch) {
+    pub(super) fn remove(&mut self, id: LeaseId, batch: &mut Batch) {
         let lease = self.by_id.remove(&id);
         assert!(lease.is_none_or(|lease| lease.keys.is_empty()), "its keys went before it");
-        batch.delete(LEASES, &id.0.to_be_bytes());
+        batch.delete(LEASES_FAMILY, &id.0.to_be_bytes());
     }
 
     /// Moves a key from lease `from` to lease `to`. An ID of 0 means no lease.

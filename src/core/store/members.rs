@@ -10,7 +10,7 @@ use prost::Message as _;
 use super::command::Request;
 use super::outcome::{Membership, StoreDamage};
 use super::rejection::Rejection;
-use super::schema::{FIRST_FORMAT, MEMBERS, META, is_older_etcd_version, meta};
+use super::schema::{FIRST_STORAGE_FORMAT, MEMBERS_FAMILY, META_FAMILY, is_etcd_34_to_36, meta};
 use crate::engine::Batch;
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{ClusterId, LogIndex, MemberId, Term};
@@ -55,7 +55,7 @@ impl Default for Members {
             by_id: BTreeMap::new(),
             removed: BTreeSet::new(),
             version: None,
-            format: FIRST_FORMAT,
+            format: FIRST_STORAGE_FORMAT,
             downgrade: None,
             is_compatible: false,
             mislisted: BTreeSet::new(),
@@ -69,7 +69,7 @@ const REMOVED_KEY_SUFFIX: u8 = b'r';
 
 impl Members {
     /// Loads a member, or the ID of a removed member, from its stored row.
-    pub(super) fn load(&mut self, key: &[u8], row: &[u8]) -> Result<(), StoreDamage> {
+    pub(super) fn load_row(&mut self, key: &[u8], row: &[u8]) -> Result<(), StoreDamage> {
         let damaged = || StoreDamage(format!("bad row of a member: {key:?}"));
         let (id, rest) = key.split_first_chunk().ok_or_else(damaged)?;
         let id = MemberId(u64::from_be_bytes(*id));
@@ -97,17 +97,17 @@ impl Members {
     }
 
     /// Loads the cluster version from its stored row.
-    pub(super) fn load_version(&mut self, row: &[u8]) {
+    pub(super) fn load_cluster_version(&mut self, row: &[u8]) {
         self.version = Some(String::from_utf8_lossy(row).into_owned());
     }
 
     /// Sets the storage format that was read from the store.
-    pub(super) fn load_format(&mut self, format: u32) {
+    pub(super) fn load_storage_format(&mut self, format: u32) {
         self.format = format;
     }
 
     /// Loads the target version of a downgrade from its stored row.
-    pub(super) fn load_downgrade(&mut self, row: &[u8]) {
+    pub(super) fn load_downgrade_target(&mut self, row: &[u8]) {
         self.downgrade = Some(String::from_utf8_lossy(row).into_owned());
     }
 
@@ -117,7 +117,7 @@ impl Members {
     }
 
     /// Returns the IDs of the removed members, in ascending order.
-    pub(super) fn removed(&self) -> impl Iterator<Item = MemberId> {
+    pub(super) fn removed_ids(&self) -> impl Iterator<Item = MemberId> {
         self.removed.iter().copied()
     }
 
@@ -127,17 +127,17 @@ impl Members {
     }
 
     /// Returns the cluster version; `None` until it is decided.
-    pub(super) fn version(&self) -> Option<&String> {
+    pub(super) fn cluster_version(&self) -> Option<&String> {
         self.version.as_ref()
     }
 
     /// Returns the cluster's storage format, the newest that all members support.
-    pub(super) fn format(&self) -> u32 {
+    pub(super) fn storage_format(&self) -> u32 {
         self.format
     }
 
     /// Returns the target version of a downgrade, if one is enabled.
-    pub(super) fn downgrade(&self) -> Option<&String> {
+    pub(super) fn downgrade_target(&self) -> Option<&String> {
         self.downgrade.as_ref()
     }
 
@@ -148,16 +148,20 @@ impl Members {
 
     /// Returns the IDs of the voters and of the learners.
     pub(super) fn membership(&self) -> Membership {
-        membership(self.all())
+        split_voters_and_learners(self.all())
     }
 
     /// Adds, removes or promotes a member, or updates its peer URLs.
-    pub(super) fn change(&mut self, request: Request, batch: &mut Batch) -> Result<(), Rejection> {
+    pub(super) fn apply_change(
+        &mut self,
+        request: Request,
+        batch: &mut Batch,
+    ) -> Result<(), Rejection> {
         match request {
             Request::MemberAdd(add) => self.add(add, batch),
             Request::MemberRemove(remove) => self.remove(MemberId(remove.member), batch),
             Request::MemberPromote(promote) => self.promote(MemberId(promote.member), batch),
-            Request::MemberUpdate(update) => self.update(update, batch),
+            Request::MemberUpdate(update) => self.update_peer_urls(update, batch),
             _ => Err(Rejection::Malformed),
         }
     }
@@ -176,7 +180,7 @@ impl Members {
         if member.is_learner && learners as u64 >= u64::from(add.learners_max) {
             return Err(Rejection::TooManyLearners);
         }
-        write(&member, batch);
+        write_member_row(&member, batch);
         self.by_id.insert(id, member);
         Ok(())
     }
@@ -190,8 +194,8 @@ impl Members {
         self.mislisted.remove(&id);
         self.requested_urls.remove(&id);
         self.removed.insert(id);
-        batch.delete(MEMBERS, &id.0.to_be_bytes());
-        write_removed(id, batch);
+        batch.delete(MEMBERS_FAMILY, &id.0.to_be_bytes());
+        write_removed_member_row(id, batch);
         Ok(())
     }
 
@@ -201,11 +205,15 @@ impl Members {
             return Err(Rejection::NotLearner);
         }
         member.is_learner = false;
-        write(member, batch);
+        write_member_row(member, batch);
         Ok(())
     }
 
-    fn update(&mut self, update: MemberUpdate, batch: &mut Batch) -> Result<(), Rejection> {
+    fn update_peer_urls(
+        &mut self,
+        update: MemberUpdate,
+        batch: &mut Batch,
+    ) -> Result<(), Rejection> {
         let id = MemberId(update.member);
         if !self.by_id.contains_key(&id) {
             return Err(Rejection::MemberNotFound);
@@ -213,13 +221,13 @@ impl Members {
         self.check_peer_urls_unused(&update.peer_urls, id)?;
         let member = self.by_id.get_mut(&id).ok_or(Rejection::MemberNotFound)?;
         member.peer_ur_ls = update.peer_urls;
-        write(member, batch);
+        write_member_row(member, batch);
         Ok(())
     }
 
     /// Records a peer URL update in etcd's format. If `is_learner` is false for a learner, older
     /// etcd releases now list that member as a voter.
-    pub(super) fn note_update(&mut self, id: MemberId, is_learner: bool) {
+    pub(super) fn record_etcd_member_update(&mut self, id: MemberId, is_learner: bool) {
         if is_learner {
             self.mislisted.remove(&id);
         } else if let Some(member) = self.by_id.get(&id) {
@@ -232,13 +240,13 @@ impl Members {
 
     /// Returns the peer URLs from a member's last update in etcd's format that lacked the learner
     /// flag.
-    pub(super) fn requested_urls(&self, id: MemberId) -> Option<Vec<String>> {
+    pub(super) fn requested_peer_urls(&self, id: MemberId) -> Option<Vec<String>> {
         self.requested_urls.get(&id).cloned()
     }
 
     /// Returns the learners that older etcd releases list as voters, because their last peer URL
     /// update lacked the learner flag.
-    pub(super) fn mislisted(&self) -> impl Iterator<Item = MemberId> {
+    pub(super) fn learners_listed_as_voters(&self) -> impl Iterator<Item = MemberId> {
         self.mislisted.iter().copied()
     }
 
@@ -261,7 +269,7 @@ impl Members {
         let member = member.ok_or(Rejection::MemberNotFound)?;
         member.name = attributes.name;
         member.client_ur_ls = attributes.client_urls;
-        write(member, batch);
+        write_member_row(member, batch);
         Ok(())
     }
 
@@ -269,20 +277,22 @@ impl Members {
     /// also finishes a migration from etcd; etcd's own requests never have one.
     pub(super) fn set_cluster_version(&mut self, decision: ClusterVersion, batch: &mut Batch) {
         let ClusterVersion { version, format, writer } = decision;
-        batch.put(META, meta::VERSION, version.as_bytes());
+        batch.put(META_FAMILY, meta::CLUSTER_VERSION, version.as_bytes());
         let before = self.version.replace(version);
         if self.is_compatible && format > 0 {
-            match before.filter(|version| is_older_etcd_version(version.as_bytes())) {
-                Some(origin) => batch.put(META, meta::ORIGIN, origin.as_bytes()),
-                None => batch.delete(META, meta::ORIGIN),
+            match before.filter(|version| is_etcd_34_to_36(version.as_bytes())) {
+                Some(origin) => {
+                    batch.put(META_FAMILY, meta::ORIGIN_ETCD_VERSION, origin.as_bytes())
+                }
+                None => batch.delete(META_FAMILY, meta::ORIGIN_ETCD_VERSION),
             }
-            batch.delete(META, meta::COMPATIBLE);
+            batch.delete(META_FAMILY, meta::IS_ETCD_COMPATIBLE);
             self.is_compatible = false;
         }
         // The format never falls: entries and rows of the current format may exist.
         if format > self.format {
-            batch.put(META, meta::FORMAT, &format.to_be_bytes());
-            batch.put(META, meta::WRITER, writer.as_bytes());
+            batch.put(META_FAMILY, meta::FORMAT, &format.to_be_bytes());
+            batch.put(META_FAMILY, meta::FORMAT_WRITER_VERSION, writer.as_bytes());
             self.format = format;
         }
     }
@@ -291,27 +301,29 @@ impl Members {
     pub(super) fn set_downgrade(&mut self, downgrade: Downgrade, batch: &mut Batch) {
         self.downgrade = Some(downgrade.target).filter(|target| !target.is_empty());
         match &self.downgrade {
-            Some(target) => batch.put(META, meta::DOWNGRADE, target.as_bytes()),
-            None => batch.delete(META, meta::DOWNGRADE),
+            Some(target) => batch.put(META_FAMILY, meta::DOWNGRADE_TARGET, target.as_bytes()),
+            None => batch.delete(META_FAMILY, meta::DOWNGRADE_TARGET),
         }
     }
 }
 
 /// Splits the IDs of `members` into voters and learners.
-pub(super) fn membership<'a>(members: impl Iterator<Item = &'a Member>) -> Membership {
+pub(super) fn split_voters_and_learners<'a>(
+    members: impl Iterator<Item = &'a Member>,
+) -> Membership {
     let (learners, voters): (Vec<_>, Vec<_>) = members.partition(|one| one.is_learner);
     let ids = |members: Vec<&Member>| members.iter().map(|one| MemberId(one.id)).collect();
     Membership { voters: ids(voters), learners: ids(learners) }
 }
 
 /// Writes the row of a member.
-pub(super) fn write(member: &Member, batch: &mut Batch) {
-    batch.put(MEMBERS, &member.id.to_be_bytes(), &member.encode_to_vec());
+pub(super) fn write_member_row(member: &Member, batch: &mut Batch) {
+    batch.put(MEMBERS_FAMILY, &member.id.to_be_bytes(), &member.encode_to_vec());
 }
 
 /// Writes the row of a member that was removed.
-pub(super) fn write_removed(id: MemberId, batch: &mut Batch) {
-    batch.put(MEMBERS, &[&id.0.to_be_bytes()[..], &[REMOVED_KEY_SUFFIX]].concat(), &[]);
+pub(super) fn write_removed_member_row(id: MemberId, batch: &mut Batch) {
+    batch.put(MEMBERS_FAMILY, &[&id.0.to_be_bytes()[..], &[REMOVED_KEY_SUFFIX]].concat(), &[]);
 }
 
 #[cfg(test)]
@@ -339,7 +351,7 @@ mod tests {
 
         fn change(&mut self, request: Request) -> Result<(), Rejection> {
             let mut batch = Batch::default();
-            let outcome = self.members.change(request, &mut batch);
+            let outcome = self.members.apply_change(request, &mut batch);
             assert!(outcome.is_ok() || batch.is_empty(), "a refusal changes nothing");
             self.engine.write(batch);
             outcome
@@ -367,8 +379,8 @@ mod tests {
         /// Loads the member list from the engine's rows, as a restart does.
         fn read_back(&self) -> Members {
             let mut found = Members::default();
-            self.engine.scan(MEMBERS, &[], None, &mut |key, row| {
-                found.load(key, row).unwrap();
+            self.engine.scan(MEMBERS_FAMILY, &[], None, &mut |key, row| {
+                found.load_row(key, row).unwrap();
                 ControlFlow::Continue(())
             });
             found
@@ -437,6 +449,6 @@ mod tests {
         let found = world.read_back();
         assert!(found.all().eq(world.members.all()));
         assert_eq!(found.membership(), world.members.membership());
-        assert!(found.removed().eq([MemberId(2)]));
+        assert!(found.removed_ids().eq([MemberId(2)]));
     }
 }

@@ -96,10 +96,10 @@ pub use self::events::{Changes, Event, History, Previous};
 pub use self::key_range::KeyRange;
 pub use self::permissions::Access;
 pub use self::read::digest::{Digest, ScrubMark};
-pub(crate) use self::read::digest::{has_mark, mark_request};
+pub(crate) use self::read::digest::{has_scrub_mark, scrub_mark_request};
 pub(crate) use self::read::event_rows::EventFilter;
 pub use self::read::event_rows::EventRows;
-pub(crate) use self::read::history::HistoryHold;
+pub(crate) use self::read::history::RetainedHistory;
 pub use self::read::range_rows::RangeRows;
 pub use self::read::range_stream::RangeStream;
 pub use self::snapshot::cut::{SnapshotPostponed, UnversionedState, WriteSnapshot};
@@ -114,7 +114,7 @@ pub use self::usage::quotas::{PrefixQuotas, parse_size, unquoted};
 pub use self::usage::sizes::RangeSize;
 pub use self::usage::summary::{PrefixSize, Usage};
 pub use apply::{Options, Store};
-pub(crate) use command::append_stamped;
+pub(crate) use command::append_stamped_command;
 pub use command::{
     AccountChange, Caller, Reply, Request, append_command, begin_entry, is_known_entry,
 };

@@ -10,17 +10,18 @@ use super::alarm::Alarms;
 use super::apply::{Options, Store};
 use super::auth::AuthStore;
 use super::compaction::PurgeQueue;
-use super::index::load::{Workers, load};
+use super::index::load::{RunOnWorkers, load_keyspace};
 use super::lease::Leases;
 use super::members::{self, Genesis, Members};
 use super::outcome::StoreDamage;
-use super::rows::reading::WholeRows;
+use super::rows::reading::WholeRowReader;
 use super::schema::{
-    ALARMS, AUTH, FIRST_FORMAT, FORMAT, LEASES, MEMBERS, META, VALUES, decode_i64, decode_pair,
-    encode_pair, format_number, meta, signed,
+    ALARMS_FAMILY, AUTH_FAMILY, FIRST_STORAGE_FORMAT, FORMAT, LEASES_FAMILY, MEMBERS_FAMILY,
+    META_FAMILY, VALUES_FAMILY, decode_i64, decode_i64_pair, decode_storage_format,
+    encode_i64_pair, len_to_i64, meta,
 };
 use super::stock::Release;
-use super::view::{PublishedPosition, SharedStore, State};
+use super::view::{PublishedPosition, SharedStore, StoreState};
 use crate::budget;
 use crate::engine::{Batch, Engine, Family};
 use kat_proto::ids::{ClusterId, LogIndex, Term};
@@ -30,43 +31,44 @@ pub(super) const FIRST_REVISION: i64 = 1;
 /// The compact revision of a store that was never compacted, as in etcd.
 pub(super) const NEVER_COMPACTED: i64 = -1;
 /// etcd's default quota, in bytes.
-const QUOTA_DEFAULT: i64 = 2 << 30;
+const QUOTA_BYTES_DEFAULT: i64 = 2 << 30;
 
 /// The page size of etcd's database file, to which sizes are rounded up.
-const PAGE_BYTES: i64 = 4096;
+const BBOLT_PAGE_BYTES: i64 = 4096;
 /// The size of an empty etcd database file.
-const EMPTY_DATABASE_BYTES: i64 = 5 * PAGE_BYTES;
+const EMPTY_DATABASE_BYTES: i64 = 5 * BBOLT_PAGE_BYTES;
 /// The bytes that each lease counts against the quota.
-const LEASE_BYTES: i64 = 64;
+const LEASE_QUOTA_BYTES: i64 = 64;
 
-impl State {
+impl StoreState {
     /// Returns the logical bytes in use, rounded up to whole pages. The size is equal on all
     /// members that have purged the same rows.
     pub(super) fn bytes_in_use(&self) -> i64 {
-        let rows = signed(self.keyspace.bytes() as u64);
-        let leases = signed(self.leases.len() as u64) * LEASE_BYTES;
+        let rows = len_to_i64(self.keyspace.quota_bytes() as u64);
+        let leases = len_to_i64(self.leases.len() as u64) * LEASE_QUOTA_BYTES;
         let bytes = EMPTY_DATABASE_BYTES + rows + leases;
-        (bytes + PAGE_BYTES - 1) / PAGE_BYTES * PAGE_BYTES
+        (bytes + BBOLT_PAGE_BYTES - 1) / BBOLT_PAGE_BYTES * BBOLT_PAGE_BYTES
     }
 }
 
 impl Store {
     /// Whether the engine holds a store.
     pub fn exists(engine: &dyn Engine) -> bool {
-        engine.get(META, meta::FORMAT).is_some()
+        engine.get(META_FAMILY, meta::FORMAT).is_some()
     }
 
     /// Returns the kat version that introduced the store's format, if this build cannot read that
     /// format.
     pub fn newer_writer(engine: &dyn Engine) -> Option<String> {
-        let format = engine.get(META, meta::FORMAT).and_then(|row| format_number(&row))?;
-        let writer = engine.get(META, meta::WRITER).unwrap_or_default();
+        let format =
+            engine.get(META_FAMILY, meta::FORMAT).and_then(|row| decode_storage_format(&row))?;
+        let writer = engine.get(META_FAMILY, meta::FORMAT_WRITER_VERSION).unwrap_or_default();
         (format > FORMAT).then(|| String::from_utf8_lossy(&writer).into_owned())
     }
 
     /// Reads the applied index from the engine of a store, without opening or checking the store.
-    pub(crate) fn applied_in(engine: &dyn Engine) -> Option<LogIndex> {
-        let (applied, _) = decode_pair(&engine.get(META, meta::APPLIED)?)?;
+    pub(crate) fn read_applied_index(engine: &dyn Engine) -> Option<LogIndex> {
+        let (applied, _) = decode_i64_pair(&engine.get(META_FAMILY, meta::APPLIED_POSITION)?)?;
         Some(LogIndex(applied.cast_unsigned()))
     }
 
@@ -84,52 +86,58 @@ impl Store {
     /// # Errors
     /// A row is missing or invalid.
     pub fn open(engine: Arc<dyn Engine>, options: &Options) -> Result<Store, StoreDamage> {
-        Store::open_with(engine, options, |worker| worker())
+        Store::open_with_workers(engine, options, |worker| worker())
     }
 
     /// Opens a store like [`Store::open`], and builds the index on the threads of `workers`.
-    pub(crate) fn open_with(
+    pub(crate) fn open_with_workers(
         engine: Arc<dyn Engine>,
         options: &Options,
-        workers: Workers,
+        workers: RunOnWorkers,
     ) -> Result<Store, StoreDamage> {
-        Ok(Store::inspect(&*engine, options, workers)?.into_store(engine))
+        Ok(Store::load_and_check(&*engine, options, workers)?.into_store(engine))
     }
 
     /// Loads and validates a store's rows without opening the store, so the engine may be
     /// read-only. Large values that are stored separately are not read.
-    pub(crate) fn inspect(
+    pub(crate) fn load_and_check(
         engine: &dyn Engine,
         options: &Options,
-        workers: Workers,
+        workers: RunOnWorkers,
     ) -> Result<LoadedStore, StoreDamage> {
         let rows = RowLoader(engine);
-        rows.check_format()?;
-        let (applied, term) = rows.required(meta::APPLIED, decode_pair)?;
-        let revision = rows.required(meta::REVISION, decode_i64)?;
-        let scheduled = rows.optional(meta::SCHEDULED, decode_i64)?.unwrap_or(NEVER_COMPACTED);
-        let finished = rows.optional(meta::FINISHED, decode_i64)?.unwrap_or(NEVER_COMPACTED);
-        let has_leftovers =
-            rows.optional(meta::LEFTOVERS, decode_i64)?.is_some_and(|left| left != 0);
-        let allocated = rows.optional(meta::ALLOCATED, decode_i64)?.unwrap_or(0);
+        rows.check_storage_format()?;
+        let (applied, term) = rows.read_required_meta(meta::APPLIED_POSITION, decode_i64_pair)?;
+        let revision = rows.read_required_meta(meta::REVISION, decode_i64)?;
+        let scheduled = rows
+            .read_optional_meta(meta::SCHEDULED_COMPACTION, decode_i64)?
+            .unwrap_or(NEVER_COMPACTED);
+        let finished = rows
+            .read_optional_meta(meta::FINISHED_COMPACTION, decode_i64)?
+            .unwrap_or(NEVER_COMPACTED);
+        let has_leftovers = rows
+            .read_optional_meta(meta::HAS_UNPURGED_ROWS, decode_i64)?
+            .is_some_and(|left| left != 0);
+        let allocated = rows.read_optional_meta(meta::ALLOCATED_BYTES, decode_i64)?.unwrap_or(0);
         let mut leases = Leases::default();
-        rows.each(LEASES, |key, row| leases.load(key, row))?;
+        rows.for_each_row(LEASES_FAMILY, |key, row| leases.load_row(key, row))?;
         let cache_bytes = budget::scaled(options.cache_bytes);
-        let keyspace = load(engine, (revision, cache_bytes), &mut leases, workers)?;
+        let keyspace = load_keyspace(engine, (revision, cache_bytes), &mut leases, workers)?;
         let applied = LogIndex(applied.cast_unsigned());
-        let mut state = State {
+        let mut state = StoreState {
             keyspace,
             leases,
-            alarms: rows.alarms()?,
-            accounts: rows.accounts()?,
-            members: rows.members()?,
+            alarms: rows.load_alarms()?,
+            accounts: rows.load_auth_store()?,
+            members: rows.load_members()?,
             stock: Release::load(engine),
             finished,
             published: PublishedPosition { applied, revision, compacted: scheduled },
             allocated,
         };
         state.allocated = allocated.max(state.bytes_in_use());
-        let quota = if options.quota_bytes == 0 { QUOTA_DEFAULT } else { options.quota_bytes };
+        let quota =
+            if options.quota_bytes == 0 { QUOTA_BYTES_DEFAULT } else { options.quota_bytes };
         let jobs =
             PurgeQueue::new(scheduled, finished, has_leftovers, options.compaction_rows.max(1));
         Ok(LoadedStore { position: (applied, Term(term.cast_unsigned())), state, quota, jobs })
@@ -140,7 +148,7 @@ impl Store {
 pub(crate) struct LoadedStore {
     /// The index and term of the last applied entry.
     pub(crate) position: (LogIndex, Term),
-    state: State,
+    state: StoreState,
     quota: i64,
     jobs: PurgeQueue,
 }
@@ -148,7 +156,7 @@ pub(crate) struct LoadedStore {
 impl LoadedStore {
     /// Verifies the large values that are stored separately, unless they total more than
     /// `bytes_max`.
-    pub(crate) fn check_values(
+    pub(crate) fn verify_large_values(
         &self,
         engine: &dyn Engine,
         bytes_max: u64,
@@ -156,12 +164,13 @@ impl LoadedStore {
         if bytes_max == u64::MAX {
             // Scan deleted values too: no stub refers to them, but their damage fails an SST
             // rewrite.
-            engine.scan_long(VALUES, &[], None, &mut |_, _| ControlFlow::Continue(()));
+            engine.scan_long(VALUES_FAMILY, &[], None, &mut |_, _| ControlFlow::Continue(()));
         }
         if !(1..=bytes_max).contains(&self.state.keyspace.split.whole) {
             return Ok(());
         }
-        WholeRows::Live(engine).try_scan((&[], None), None, &mut |_, _| ControlFlow::Continue(()))
+        WholeRowReader::Live(engine)
+            .try_scan((&[], None), None, &mut |_, _| ControlFlow::Continue(()))
     }
 
     /// Creates the store. `engine` must hold the rows that were inspected.
@@ -173,20 +182,20 @@ impl LoadedStore {
 /// Changes the cluster ID of a store that is not open, durably.
 pub fn rename_cluster(engine: &dyn Engine, cluster: ClusterId) {
     let mut batch = Batch::default();
-    batch.put(META, meta::CLUSTER, &cluster.0.to_be_bytes());
+    batch.put(META_FAMILY, meta::CLUSTER_ID, &cluster.0.to_be_bytes());
     engine.write(batch);
     engine.flush();
 }
 
 /// Writes the rows that every store needs: format, cluster ID, applied index, revision and members.
 pub(super) fn write_initial_rows(genesis: &Genesis, revision: i64, batch: &mut Batch) {
-    batch.put(META, meta::FORMAT, &FIRST_FORMAT.to_be_bytes());
-    batch.put(META, meta::CLUSTER, &genesis.cluster.0.to_be_bytes());
-    let place = encode_pair(genesis.index.0.cast_signed(), genesis.term.0.cast_signed());
-    batch.put(META, meta::APPLIED, &place);
-    batch.put(META, meta::REVISION, &revision.to_be_bytes());
+    batch.put(META_FAMILY, meta::FORMAT, &FIRST_STORAGE_FORMAT.to_be_bytes());
+    batch.put(META_FAMILY, meta::CLUSTER_ID, &genesis.cluster.0.to_be_bytes());
+    let place = encode_i64_pair(genesis.index.0.cast_signed(), genesis.term.0.cast_signed());
+    batch.put(META_FAMILY, meta::APPLIED_POSITION, &place);
+    batch.put(META_FAMILY, meta::REVISION, &revision.to_be_bytes());
     for member in &genesis.members {
-        members::write(member, batch);
+        members::write_member_row(member, batch);
     }
 }
 
@@ -194,36 +203,36 @@ pub(super) fn write_initial_rows(genesis: &Genesis, revision: i64, batch: &mut B
 struct RowLoader<'a>(&'a dyn Engine);
 
 impl RowLoader<'_> {
-    fn check_format(&self) -> Result<(), StoreDamage> {
-        let format = self.required(meta::FORMAT, format_number)?;
-        if (FIRST_FORMAT..=FORMAT).contains(&format) {
+    fn check_storage_format(&self) -> Result<(), StoreDamage> {
+        let format = self.read_required_meta(meta::FORMAT, decode_storage_format)?;
+        if (FIRST_STORAGE_FORMAT..=FORMAT).contains(&format) {
             return Ok(());
         }
         Err(StoreDamage(format!("format {format} is not supported")))
     }
 
-    fn optional<T>(
+    fn read_optional_meta<T>(
         &self,
         name: &[u8],
         read: impl Fn(&[u8]) -> Option<T>,
     ) -> Result<Option<T>, StoreDamage> {
-        let Some(row) = self.0.get(META, name) else { return Ok(None) };
+        let Some(row) = self.0.get(META_FAMILY, name) else { return Ok(None) };
         let value = read(&row);
         let bad = || StoreDamage(format!("bad row {:?}", String::from_utf8_lossy(name)));
         value.ok_or_else(bad).map(Some)
     }
 
-    fn required<T>(
+    fn read_required_meta<T>(
         &self,
         name: &[u8],
         read: impl Fn(&[u8]) -> Option<T>,
     ) -> Result<T, StoreDamage> {
         let gone = || StoreDamage(format!("no row {:?}", String::from_utf8_lossy(name)));
-        self.optional(name, read)?.ok_or_else(gone)
+        self.read_optional_meta(name, read)?.ok_or_else(gone)
     }
 
     /// Visits the rows of a column family, and stops at the first error.
-    fn each(
+    fn for_each_row(
         &self,
         family: Family,
         mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), StoreDamage>,
@@ -236,32 +245,34 @@ impl RowLoader<'_> {
         outcome
     }
 
-    fn alarms(&self) -> Result<Alarms, StoreDamage> {
+    fn load_alarms(&self) -> Result<Alarms, StoreDamage> {
         let mut alarms = Alarms::default();
-        self.each(ALARMS, |key, _| alarms.load(key))?;
+        self.for_each_row(ALARMS_FAMILY, |key, _| alarms.load_row(key))?;
         Ok(alarms)
     }
 
-    fn accounts(&self) -> Result<AuthStore, StoreDamage> {
+    fn load_auth_store(&self) -> Result<AuthStore, StoreDamage> {
         let mut accounts = AuthStore::default();
-        self.each(AUTH, |key, row| accounts.load(key, row))?;
+        self.for_each_row(AUTH_FAMILY, |key, row| accounts.load_row(key, row))?;
         accounts.rebuild_permissions();
         Ok(accounts)
     }
 
-    fn members(&self) -> Result<Members, StoreDamage> {
+    fn load_members(&self) -> Result<Members, StoreDamage> {
         let mut members = Members::default();
-        self.each(MEMBERS, |key, row| members.load(key, row))?;
-        if let Some(version) = self.0.get(META, meta::VERSION) {
-            members.load_version(&version);
+        self.for_each_row(MEMBERS_FAMILY, |key, row| members.load_row(key, row))?;
+        if let Some(version) = self.0.get(META_FAMILY, meta::CLUSTER_VERSION) {
+            members.load_cluster_version(&version);
         }
-        if let Some(format) = self.0.get(META, meta::FORMAT).and_then(|row| format_number(&row)) {
-            members.load_format(format);
+        if let Some(format) =
+            self.0.get(META_FAMILY, meta::FORMAT).and_then(|row| decode_storage_format(&row))
+        {
+            members.load_storage_format(format);
         }
-        if let Some(target) = self.0.get(META, meta::DOWNGRADE) {
-            members.load_downgrade(&target);
+        if let Some(target) = self.0.get(META_FAMILY, meta::DOWNGRADE_TARGET) {
+            members.load_downgrade_target(&target);
         }
-        members.is_compatible = self.0.get(META, meta::COMPATIBLE).is_some();
+        members.is_compatible = self.0.get(META_FAMILY, meta::IS_ETCD_COMPATIBLE).is_some();
         Ok(members)
     }
 }

@@ -22,12 +22,12 @@ pub enum Access {
 
 /// Returns whether a permission has a non-empty key and a non-empty range. etcd up to 3.5.7 stores
 /// invalid permissions, which allow nothing in any release.
-pub(super) fn is_valid(permission: &Permission) -> bool {
+pub(super) fn is_valid_permission(permission: &Permission) -> bool {
     !permission.key.is_empty() && !KeyRange::new(&permission.key, &permission.range_end).is_empty()
 }
 
 /// Whether the type of a permission includes an access. An unknown type includes none.
-pub(super) fn grants(permission: &Permission, access: Access) -> bool {
+pub(super) fn grants_access(permission: &Permission, access: Access) -> bool {
     matches!(
         (Type::try_from(permission.perm_type), access),
         (Ok(Type::Readwrite), _)
@@ -47,9 +47,12 @@ pub(super) struct MergedPermissions {
 
 impl MergedPermissions {
     /// Merges permissions into one set of readable ranges and one set of writable ranges.
-    pub(super) fn of<'a>(permissions: impl Iterator<Item = &'a Permission>) -> MergedPermissions {
+    pub(super) fn from_permissions<'a>(
+        permissions: impl Iterator<Item = &'a Permission>,
+    ) -> MergedPermissions {
         let all: Vec<_> = permissions.collect();
-        let valid: Vec<_> = all.iter().copied().filter(|permission| is_valid(permission)).collect();
+        let valid: Vec<_> =
+            all.iter().copied().filter(|permission| is_valid_permission(permission)).collect();
         let has_empty_key = all.iter().any(|permission| permission.key.is_empty());
         let with_empty_keys = has_empty_key.then(|| Box::new(MergedPermissions::merge(&all)));
         MergedPermissions { with_empty_keys, ..MergedPermissions::merge(&valid) }
@@ -57,8 +60,10 @@ impl MergedPermissions {
 
     fn merge(permissions: &[&Permission]) -> MergedPermissions {
         let cover = |access| {
-            let granted = permissions.iter().filter(|permission| grants(permission, access));
-            KeyRangeSet::of(granted.map(|it| KeyRange::new(&it.key, &it.range_end)).collect())
+            let granted = permissions.iter().filter(|permission| grants_access(permission, access));
+            KeyRangeSet::from_ranges(
+                granted.map(|it| KeyRange::new(&it.key, &it.range_end)).collect(),
+            )
         };
         MergedPermissions {
             read: cover(Access::Read),
@@ -69,12 +74,12 @@ impl MergedPermissions {
 
     /// Returns the user's key ranges including permissions with an empty key, which kat 0.2.0
     /// treats as the smallest key; `None` if the user has no such permission.
-    pub(super) fn with_empty_keys(&self) -> Option<&MergedPermissions> {
+    pub(super) fn including_empty_key_grants(&self) -> Option<&MergedPermissions> {
         self.with_empty_keys.as_deref()
     }
 
     /// Returns the keys to which the user has `access`.
-    pub(super) fn of_access(&self, access: Access) -> &KeyRangeSet {
+    pub(super) fn allowed_keys(&self, access: Access) -> &KeyRangeSet {
         match access {
             Access::Read => &self.read,
             Access::Write => &self.write,
@@ -87,7 +92,7 @@ impl MergedPermissions {
 pub(super) struct KeyRangeSet(Vec<KeyRange>);
 
 impl KeyRangeSet {
-    fn of(mut ranges: Vec<KeyRange>) -> KeyRangeSet {
+    fn from_ranges(mut ranges: Vec<KeyRange>) -> KeyRangeSet {
         ranges.sort();
         let mut merged: Vec<KeyRange> = Vec::with_capacity(ranges.len());
         for range in ranges {
@@ -109,14 +114,14 @@ impl KeyRangeSet {
     }
 
     /// Returns the range that contains `key`, if any.
-    fn find(&self, key: &Bytes) -> Option<&KeyRange> {
+    fn range_containing(&self, key: &Bytes) -> Option<&KeyRange> {
         let behind = self.0.partition_point(|held| held.from <= *key);
         self.0[..behind].last().filter(|held| held.holds(key))
     }
 
     /// Returns whether the set contains every key of `range`.
-    pub(super) fn holds(&self, range: &KeyRange) -> bool {
-        let Some(held) = self.find(&range.from) else { return false };
+    pub(super) fn contains_range(&self, range: &KeyRange) -> bool {
+        let Some(held) = self.range_containing(&range.from) else { return false };
         match (&held.to, &range.to) {
             (None, _) => true,
             (Some(_), None) => false,
@@ -125,10 +130,10 @@ impl KeyRangeSet {
     }
 
     /// Returns whether the set contains all `keys`. Takes one step per range, not per key.
-    pub(super) fn holds_all(&self, keys: &BTreeSet<Bytes>) -> bool {
+    pub(super) fn contains_all_keys(&self, keys: &BTreeSet<Bytes>) -> bool {
         let mut next = keys.first();
         while let Some(key) = next {
-            let Some(held) = self.find(key) else { return false };
+            let Some(held) = self.range_containing(key) else { return false };
             next = held.to.as_ref().and_then(|to| keys.range(to.clone()..).next());
         }
         true
@@ -144,23 +149,29 @@ mod tests {
     }
 
     fn cover(ranges: &[(&'static str, &'static str)]) -> KeyRangeSet {
-        KeyRangeSet::of(ranges.iter().map(|(key, end)| range(key, end)).collect())
+        KeyRangeSet::from_ranges(ranges.iter().map(|(key, end)| range(key, end)).collect())
     }
 
     #[test]
     fn ranges_that_overlap_or_touch_count_as_one() {
         let cover = cover(&[("m", "p"), ("a", "c"), ("c", "e"), ("b", "d"), ("e", "")]);
-        assert!(cover.holds(&range("a", "e\0")) && cover.holds(&range("e", "")));
-        assert!(!cover.holds(&range("a", "f")) && !cover.holds(&range("e\0", "")));
-        assert!(cover.holds(&range("m", "p")) && !cover.holds(&range("m", "p\0")));
-        assert!(!cover.holds(&range("d", "n")) && !cover.holds(&range("a", "\0")));
+        assert!(cover.contains_range(&range("a", "e\0")) && cover.contains_range(&range("e", "")));
+        assert!(
+            !cover.contains_range(&range("a", "f")) && !cover.contains_range(&range("e\0", ""))
+        );
+        assert!(
+            cover.contains_range(&range("m", "p")) && !cover.contains_range(&range("m", "p\0"))
+        );
+        assert!(
+            !cover.contains_range(&range("d", "n")) && !cover.contains_range(&range("a", "\0"))
+        );
     }
 
     #[test]
     fn keys_are_all_covered_or_one_is_not() {
         let cover = cover(&[("a", "c"), ("f", "h"), ("m", "")]);
         let holds = |keys: &[&'static str]| {
-            cover.holds_all(&keys.iter().map(|key| Bytes::from(*key)).collect())
+            cover.contains_all_keys(&keys.iter().map(|key| Bytes::from(*key)).collect())
         };
         assert!(holds(&[]) && holds(&["a", "b", "bz", "f", "m"]) && holds(&["g"]));
         for other in ["A", "c", "d", "h", "l", "n"] {
@@ -171,20 +182,22 @@ mod tests {
     #[test]
     fn a_range_within_another_does_not_shorten_it() {
         let cover = cover(&[("a", "z"), ("b", "c"), ("a", "m")]);
-        assert!(cover.holds(&range("a", "z")) && !cover.holds(&range("z", "")));
+        assert!(cover.contains_range(&range("a", "z")) && !cover.contains_range(&range("z", "")));
     }
 
     #[test]
     fn what_has_no_end_covers_everything_behind_it() {
         let cover = cover(&[("k", "\0"), ("x", "y")]);
-        assert!(cover.holds(&range("k", "\0")) && cover.holds(&range("z", "")));
-        assert!(!cover.holds(&range("j", "\0")) && !cover.holds(&range("j", "k")));
+        assert!(cover.contains_range(&range("k", "\0")) && cover.contains_range(&range("z", "")));
+        assert!(
+            !cover.contains_range(&range("j", "\0")) && !cover.contains_range(&range("j", "k"))
+        );
     }
 
     #[test]
     fn an_empty_range_is_covered_only_where_it_lies() {
         let cover = cover(&[("a", "c")]);
-        assert!(!cover.holds(&range("z", "b")) && cover.holds(&range("b", "b")));
-        assert!(!KeyRangeSet::default().holds(&range("a", "")));
+        assert!(!cover.contains_range(&range("z", "b")) && cover.contains_range(&range("b", "b")));
+        assert!(!KeyRangeSet::default().contains_range(&range("a", "")));
     }
 }

@@ -1,4 +1,4 @@
-//! [`Pins`]: the revisions that readers use, which a purge must respect.
+//! [`RevisionPins`]: the revisions that readers use, which a purge must respect.
 //!
 //! There are two kinds of reader. A *view* lasts for one step of the server's own work, and a purge
 //! waits for it. A *list* is a range response that is read while it is sent. It lasts as long as
@@ -10,19 +10,19 @@ use std::collections::BTreeMap;
 
 /// The most revisions for which a purge keeps the rows of unfinished range responses. Beyond this
 /// limit, the responses at the oldest revisions fail.
-const LIST_REVISIONS_MAX: usize = 16;
+const RESPONSE_REVISIONS_MAX: usize = 16;
 
 /// The revisions that reads in progress have pinned against a purge.
 #[derive(Default)]
-pub(super) struct Pins {
+pub(super) struct RevisionPins {
     /// The number of short, internal reads (views) in progress at each revision.
     views: BTreeMap<i64, usize>,
-    lists: BTreeMap<i64, Lists>,
+    lists: BTreeMap<i64, ResponsePins>,
 }
 
 /// The unfinished range responses (lists) at one revision.
 #[derive(Default)]
-struct Lists {
+struct ResponsePins {
     count: usize,
     /// The number of the responses that are reading rows at this moment.
     reading: usize,
@@ -30,15 +30,15 @@ struct Lists {
     is_idle: bool,
 }
 
-impl Pins {
+impl RevisionPins {
     /// Pins revision `at` for a short, internal read. A purge beyond that revision waits until the
     /// pin is released.
-    pub(super) fn add_view(&mut self, at: i64) {
+    pub(super) fn pin_for_view(&mut self, at: i64) {
         *self.views.entry(at).or_default() += 1;
     }
 
     /// Releases a short, internal read's pin of revision `at`.
-    pub(super) fn remove_view(&mut self, at: i64) {
+    pub(super) fn unpin_for_view(&mut self, at: i64) {
         let count = self.views.get_mut(&at).expect("it was added");
         *count -= 1;
         if *count == 0 {
@@ -48,7 +48,7 @@ impl Pins {
 
     /// Pins revision `at` for a range response that is being sent. The caller must still hold a
     /// `View` of that revision.
-    pub(super) fn add_list(&mut self, at: i64) {
+    pub(super) fn pin_for_response(&mut self, at: i64) {
         assert!(self.views.contains_key(&at), "the rows of a list exist when it begins");
         let lists = self.lists.entry(at).or_default();
         lists.count += 1;
@@ -57,7 +57,7 @@ impl Pins {
 
     /// Releases a range response's pin of revision `at`, unless a purge has already dropped the
     /// pin.
-    pub(super) fn remove_list(&mut self, at: i64) {
+    pub(super) fn unpin_for_response(&mut self, at: i64) {
         let Some(lists) = self.lists.get_mut(&at) else { return };
         lists.count -= 1;
         if lists.count == 0 {
@@ -67,15 +67,15 @@ impl Pins {
 
     /// Records that a range response begins to read rows at revision `at`. Returns false if a purge
     /// has dropped its pin.
-    pub(super) fn begin_read(&mut self, at: i64) -> bool {
+    pub(super) fn begin_response_read(&mut self, at: i64) -> bool {
         let Some(lists) = self.lists.get_mut(&at) else { return false };
         lists.reading += 1;
         lists.is_idle = false;
         true
     }
 
-    /// Ends a read that `begin_read` began. Between the two calls, no purge drops the pin.
-    pub(super) fn end_read(&mut self, at: i64) {
+    /// Ends a read that `begin_response_read` began. Between the two calls, no purge drops the pin.
+    pub(super) fn end_response_read(&mut self, at: i64) {
         self.lists.get_mut(&at).expect("a list that reads keeps its rows").reading -= 1;
     }
 
@@ -90,7 +90,7 @@ impl Pins {
         if self.views.range(..to).next().is_some() {
             return None;
         }
-        let mut surplus = self.lists.range(..to).count().saturating_sub(LIST_REVISIONS_MAX);
+        let mut surplus = self.lists.range(..to).count().saturating_sub(RESPONSE_REVISIONS_MAX);
         self.lists.retain(|at, lists| {
             if *at >= to {
                 return true;
@@ -109,12 +109,12 @@ impl Pins {
 mod tests {
     use super::*;
 
-    fn with_lists(revisions: impl IntoIterator<Item = i64>) -> Pins {
-        let mut pins = Pins::default();
+    fn with_lists(revisions: impl IntoIterator<Item = i64>) -> RevisionPins {
+        let mut pins = RevisionPins::default();
         for at in revisions {
-            pins.add_view(at);
-            pins.add_list(at);
-            pins.remove_view(at);
+            pins.pin_for_view(at);
+            pins.pin_for_response(at);
+            pins.unpin_for_view(at);
         }
         pins
     }
@@ -122,12 +122,12 @@ mod tests {
     #[test]
     fn a_purge_waits_for_views_and_not_for_lists() {
         let mut pins = with_lists([3, 5, 9]);
-        pins.add_view(4);
+        pins.pin_for_view(4);
         assert_eq!(pins.begin_purge(7, false), None);
         assert_eq!(pins.begin_purge(4, false), Some(vec![3]));
-        pins.remove_view(4);
+        pins.unpin_for_view(4);
         assert_eq!(pins.begin_purge(7, false), Some(vec![3, 5]));
-        pins.remove_list(3);
+        pins.unpin_for_response(3);
         assert_eq!(pins.begin_purge(7, false), Some(vec![5]));
     }
 
@@ -135,20 +135,24 @@ mod tests {
     fn a_list_that_stands_still_loses_its_rows_once_space_is_short() {
         let mut pins = with_lists([3, 4, 5]);
         assert_eq!(pins.begin_purge(7, true), Some(vec![3, 4, 5]), "they began just now");
-        assert!(pins.begin_read(4));
-        pins.end_read(4);
-        assert!(pins.begin_read(5));
+        assert!(pins.begin_response_read(4));
+        pins.end_response_read(4);
+        assert!(pins.begin_response_read(5));
         assert_eq!(pins.begin_purge(8, true), Some(vec![4, 5]));
         assert_eq!(pins.begin_purge(9, true), Some(vec![5]), "it is being read");
-        pins.end_read(5);
-        assert!(!pins.begin_read(3) && !pins.begin_read(4) && pins.begin_read(5));
-        pins.remove_list(3);
+        pins.end_response_read(5);
+        assert!(
+            !pins.begin_response_read(3)
+                && !pins.begin_response_read(4)
+                && pins.begin_response_read(5)
+        );
+        pins.unpin_for_response(3);
     }
 
     #[test]
     fn of_too_many_revisions_the_oldest_are_lost() {
         let mut pins = with_lists(1..=20);
         assert_eq!(pins.begin_purge(30, false), Some((5..=20).collect()));
-        assert!(!pins.begin_read(4) && pins.begin_read(5));
+        assert!(!pins.begin_response_read(4) && pins.begin_response_read(5));
     }
 }

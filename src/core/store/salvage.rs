@@ -15,12 +15,15 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use super::apply::Store;
-use super::body::{KeyValueRef, decode};
-use super::command::{Request, read_entry};
+use super::body::{KeyValueRef, decode_key_value};
+use super::command::{Request, decode_entry_commands};
 use super::key_range::KeyRange;
 use super::reader::Reader;
-use super::rows::stored::{StoredRow, is_stub, unpack};
-use super::schema::{ALARMS, AUTH, LEASES, MEMBERS, META, REVISIONS, VALUES, Version};
+use super::rows::stored::{StoredRow, decompress_row, is_stub};
+use super::schema::{
+    ALARMS_FAMILY, AUTH_FAMILY, LEASES_FAMILY, MEMBERS_FAMILY, META_FAMILY, REVISIONS_FAMILY,
+    VALUES_FAMILY, Version,
+};
 use super::stock::is_etcd_entry;
 use crate::engine::{Batch, Engine, Family, tolerate};
 use kat_proto::etcdserverpb::{self as pb, compare::CompareTarget, request_op};
@@ -29,10 +32,10 @@ use kat_proto::mvccpb::KeyValue;
 
 /// The value written in place of a lost value. Its random bytes distinguish it from clients'
 /// values.
-const PLACEHOLDER: &[u8] = b"lost\xc1\x7e\x09\xf4\x5b\x92\xe8\x36\xad\x10\x6f\xd3";
+const LOST_VALUE_PLACEHOLDER: &[u8] = b"lost\xc1\x7e\x09\xf4\x5b\x92\xe8\x36\xad\x10\x6f\xd3";
 /// A row position after all rows. A position is the main revision and the sub-revision, as one
 /// number.
-const END_POSITION: u128 = 1 << 127;
+const ROW_POSITION_END: u128 = 1 << 127;
 
 /// The data that was lost when the intact rows of a damaged store were copied.
 #[derive(Debug, Default)]
@@ -51,18 +54,18 @@ impl Losses {
     /// Panics at damage outside the keyspace: without its users or leases, a store must not be
     /// restored.
     pub fn copy(from: &dyn Engine, to: &dyn Engine) -> Losses {
-        for family in [LEASES, AUTH, MEMBERS, ALARMS, META] {
+        for family in [LEASES_FAMILY, AUTH_FAMILY, MEMBERS_FAMILY, ALARMS_FAMILY, META_FAMILY] {
             from.scan(family, &[], None, &mut |key, row| {
-                put(to, family, key, row);
+                write_one_row(to, family, key, row);
                 Continue(())
             });
         }
         let (mut losses, mut next) = (Losses::default(), 0);
-        while next < END_POSITION {
+        while next < ROW_POSITION_END {
             let scanned = tolerate(|| {
-                from.scan(REVISIONS, &next.to_be_bytes(), None, &mut |key, row| {
+                from.scan(REVISIONS_FAMILY, &next.to_be_bytes(), None, &mut |key, row| {
                     losses.copy_row((from, to), key, row);
-                    next = position(key) + 1;
+                    next = row_position(key) + 1;
                     Continue(())
                 });
             });
@@ -71,8 +74,8 @@ impl Losses {
             if scanned.is_ok() {
                 break;
             }
-            let end = next_readable(from, next);
-            losses.copy_block((from, to), next, end);
+            let end = next_readable_position(from, next);
+            losses.salvage_damaged_block((from, to), next, end);
             losses.revisions.push(((next >> 64) as u64, ((end - 1) >> 64) as u64));
             next = end;
         }
@@ -81,22 +84,27 @@ impl Losses {
 
     fn copy_row(&mut self, (from, to): (&dyn Engine, &dyn Engine), key: &[u8], row: &[u8]) {
         if is_stub(row) {
-            let (_, stub) = StoredRow::of(key, row);
-            let value = tolerate(|| from.get(VALUES, key)).ok().flatten();
-            let value = value.filter(|it| stub.unpack(it.clone()).is_some());
+            let (_, stub) = StoredRow::parse_with_version(key, row);
+            let value = tolerate(|| from.get(VALUES_FAMILY, key)).ok().flatten();
+            let value = value.filter(|it| stub.decompress_and_verify(it.clone()).is_some());
             let Some(value) = value else { return self.write_placeholder(to, key, row) };
-            put(to, VALUES, key, &value);
+            write_one_row(to, VALUES_FAMILY, key, &value);
         }
-        put(to, REVISIONS, key, row);
+        write_one_row(to, REVISIONS_FAMILY, key, row);
     }
 
     /// Salvages the rows from `start` to `end`, where a scan fails. Rows in other, intact SST files
     /// can still be read one by one.
-    fn copy_block(&mut self, (from, to): (&dyn Engine, &dyn Engine), start: u128, end: u128) {
+    fn salvage_damaged_block(
+        &mut self,
+        (from, to): (&dyn Engine, &dyn Engine),
+        start: u128,
+        end: u128,
+    ) {
         let mut visit = |key: &[u8], unverified: &[u8]| {
-            match tolerate(|| from.get(REVISIONS, key)) {
+            match tolerate(|| from.get(REVISIONS_FAMILY, key)) {
                 Ok(Some(row)) => self.copy_row((from, to), key, &row),
-                Err(_) if (start..end).contains(&position(key)) => {
+                Err(_) if (start..end).contains(&row_position(key)) => {
                     self.write_placeholder(to, key, unverified);
                 }
                 Ok(None) | Err(_) => {}
@@ -105,7 +113,7 @@ impl Losses {
         };
         let [start, end] = [start, end].map(u128::to_be_bytes);
         // The damage may also make the keys unreadable.
-        tolerate(|| from.scan_unverified(REVISIONS, &start, &end, &mut visit)).ok();
+        tolerate(|| from.scan_unverified(REVISIONS_FAMILY, &start, &end, &mut visit)).ok();
         to.flush();
     }
 
@@ -115,28 +123,36 @@ impl Losses {
         };
         // An unverified row that contradicts its revision does not name a key reliably.
         if !row.body.key.is_empty() && (version.deleted || row.body.mod_revision == version.main) {
-            let mut copy = decode(without_value(&row.body).into());
+            let mut copy = decode_key_value(row_without_value(&row.body).into());
             if !version.deleted {
-                copy = KeyValue { value: Bytes::from_static(PLACEHOLDER), ..copy };
+                copy = KeyValue { value: Bytes::from_static(LOST_VALUE_PLACEHOLDER), ..copy };
             }
-            put(to, REVISIONS, key, &copy.encode_to_vec());
+            write_one_row(to, REVISIONS_FAMILY, key, &copy.encode_to_vec());
             self.rows.push((version, row.body.key.to_vec()));
         }
     }
 
     /// Adds `index` to `entries` if the raft entry, which is about to be applied, compares a lost
     /// value.
-    pub(crate) fn check_entry(&mut self, reader: &Reader, index: LogIndex, data: &Bytes) {
+    pub(crate) fn record_dependent_entry(
+        &mut self,
+        reader: &Reader,
+        index: LogIndex,
+        data: &Bytes,
+    ) {
         let is_lost = |key: &[u8]| {
             let get = pb::RangeRequest { key: key.to_vec().into(), ..Default::default() };
-            reader.range(&get).is_ok_and(|it| it.kvs.iter().any(|kv| kv.value == PLACEHOLDER))
+            reader
+                .range(&get)
+                .is_ok_and(|it| it.kvs.iter().any(|kv| kv.value == LOST_VALUE_PLACEHOLDER))
         };
         let mut keys = self.rows.iter().map(|(_, key)| key);
         let depends = if is_etcd_entry(data) {
             // An entry in etcd's format counts if it contains the key's bytes anywhere.
             keys.any(|key| data.windows(key.len()).any(|it| it == key) && is_lost(key))
         } else {
-            let requests = Vec::from_iter(read_entry(data).into_iter().filter_map(|it| it.1));
+            let requests =
+                Vec::from_iter(decode_entry_commands(data).into_iter().filter_map(|it| it.1));
             keys.any(|key| {
                 let reads =
                     |it: &Request| matches!(it, Request::Txn(txn) if compares_value_of(txn, key));
@@ -149,29 +165,34 @@ impl Losses {
     /// Removes the lost rows from the engine of a store, which has to be opened again. Returns the
     /// keys whose newest version was lost: these are deleted.
     pub fn delete_keys(&self, store: Store) -> Vec<Vec<u8>> {
-        let (shared, mut batch, mut keys) = (store.reader().shared(), Batch::default(), Vec::new());
+        let (shared, mut batch, mut keys) =
+            (store.reader().shared_store(), Batch::default(), Vec::new());
         drop(store);
         let (state, engine, mut rows) = (shared.state.read(), &shared.engine, self.rows.clone());
         // A put with `ignore_value` has copied the placeholder.
-        engine.scan(REVISIONS, &[], None, &mut |at, row| {
+        engine.scan(REVISIONS_FAMILY, &[], None, &mut |at, row| {
             let is_affected = |key: &[u8]| self.rows.iter().any(|it| it.1 == key);
-            let (version, stored) = StoredRow::of(at, row);
+            let (version, stored) = StoredRow::parse_with_version(at, row);
             let whole = (is_stub(row) && is_affected(stored.body.key))
-                .then(|| engine.get(VALUES, at).and_then(unpack));
+                .then(|| engine.get(VALUES_FAMILY, at).and_then(decompress_row));
             let whole = whole.flatten();
             if KeyValueRef::parse(whole.as_deref().unwrap_or(row))
-                .is_some_and(|it| it.value == PLACEHOLDER)
+                .is_some_and(|it| it.value == LOST_VALUE_PLACEHOLDER)
             {
                 rows.push((version, stored.body.key.to_vec()));
             }
             Continue(())
         });
         for (version, key) in &rows {
-            batch.delete(REVISIONS, &version.key());
-            batch.delete(VALUES, &version.key());
-            if state.keyspace.get(key).is_some_and(|index| index.latest() == *version) {
-                let tombstone = without_value(&KeyValueRef { key, ..KeyValueRef::default() });
-                batch.put(REVISIONS, &Version { deleted: true, ..*version }.key(), &tombstone);
+            batch.delete(REVISIONS_FAMILY, &version.row_key());
+            batch.delete(VALUES_FAMILY, &version.row_key());
+            if state.keyspace.get(key).is_some_and(|index| index.latest_version() == *version) {
+                let tombstone = row_without_value(&KeyValueRef { key, ..KeyValueRef::default() });
+                batch.put(
+                    REVISIONS_FAMILY,
+                    &Version { deleted: true, ..*version }.row_key(),
+                    &tombstone,
+                );
                 keys.push(key.clone());
             }
         }
@@ -195,17 +216,17 @@ fn compares_value_of(txn: &pb::TxnRequest, key: &[u8]) -> bool {
         )
 }
 
-/// Returns a position after `failed` at which a scan can begin, or [`END_POSITION`].
-fn next_readable(engine: &dyn Engine, mut failed: u128) -> u128 {
+/// Returns a position after `failed` at which a scan can begin, or [`ROW_POSITION_END`].
+fn next_readable_position(engine: &dyn Engine, mut failed: u128) -> u128 {
     let is_readable = |at: u128| {
-        let seek = || engine.scan(REVISIONS, &at.to_be_bytes(), None, &mut |_, _| Break(()));
-        at == END_POSITION || tolerate(seek).is_ok()
+        let seek = || engine.scan(REVISIONS_FAMILY, &at.to_be_bytes(), None, &mut |_, _| Break(()));
+        at == ROW_POSITION_END || tolerate(seek).is_ok()
     };
     // Small steps come first: a large one could pass intact blocks, and end in a damaged one.
     let (mut step, mut readable) = (1, failed + 1);
     while !is_readable(readable) {
         step *= 2;
-        (failed, readable) = (readable, END_POSITION.min(readable + step));
+        (failed, readable) = (readable, ROW_POSITION_END.min(readable + step));
     }
     while failed + 1 < readable {
         let middle = failed.midpoint(readable);
@@ -214,17 +235,17 @@ fn next_readable(engine: &dyn Engine, mut failed: u128) -> u128 {
     readable
 }
 
-fn position(key: &[u8]) -> u128 {
-    key.first_chunk().map_or(END_POSITION, |bytes| u128::from_be_bytes(*bytes))
+fn row_position(key: &[u8]) -> u128 {
+    key.first_chunk().map_or(ROW_POSITION_END, |bytes| u128::from_be_bytes(*bytes))
 }
 
-fn without_value(body: &KeyValueRef<'_>) -> Vec<u8> {
+fn row_without_value(body: &KeyValueRef<'_>) -> Vec<u8> {
     let mut row = Vec::new();
     body.encode_without_value(&mut row);
     row
 }
 
-fn put(engine: &dyn Engine, family: Family, key: &[u8], row: &[u8]) {
+fn write_one_row(engine: &dyn Engine, family: Family, key: &[u8], row: &[u8]) {
     let mut batch = Batch::default();
     batch.put(family, key, row);
     engine.write(batch);

@@ -50,23 +50,23 @@ pub const ENGINE: engine::Options = engine::Options {
 };
 
 /// The column family with one row for each version of a key, sorted by revision.
-pub(super) const REVISIONS: Family = Family(0);
+pub(super) const REVISIONS_FAMILY: Family = Family(0);
 /// The column family of leases. The attached keys are not stored there.
-pub(super) const LEASES: Family = Family(1);
+pub(super) const LEASES_FAMILY: Family = Family(1);
 /// The column family of users, roles and the auth status.
-pub(super) const AUTH: Family = Family(2);
-/// The prefix of a user's row key. `ROLE` is the prefix for a role.
-pub(super) const USER: &str = "user/";
-pub(super) const ROLE: &str = "role/";
+pub(super) const AUTH_FAMILY: Family = Family(2);
+/// The prefix of a user's row key. `ROLE_KEY_PREFIX` is the prefix for a role.
+pub(super) const USER_KEY_PREFIX: &str = "user/";
+pub(super) const ROLE_KEY_PREFIX: &str = "role/";
 /// The column family of current and removed members.
-pub(super) const MEMBERS: Family = Family(3);
+pub(super) const MEMBERS_FAMILY: Family = Family(3);
 /// The column family of active alarms.
-pub(super) const ALARMS: Family = Family(4);
+pub(super) const ALARMS_FAMILY: Family = Family(4);
 /// The column family of metadata, such as the applied index and the revision.
-pub(super) const META: Family = Family(5);
+pub(super) const META_FAMILY: Family = Family(5);
 /// The column family of large rows, compressed. It is RocksDB's `default` family, because an
 /// earlier release cannot open a store that has a new family.
-pub(super) const VALUES: Family = Family(6);
+pub(super) const VALUES_FAMILY: Family = Family(6);
 
 /// The newest storage format that this kat release supports. It rises by one with each release that
 /// adds a command, a row or a rule. A store adopts a format once all members of its cluster support
@@ -80,38 +80,38 @@ pub const MIGRATED_FORMAT: u32 = 2;
 pub const SEGMENTS_FORMAT: u32 = 3;
 /// The storage format from which a large row is split into a stub and a compressed value (`rows/`).
 /// Snapshot files have whole rows.
-pub(super) const SPLIT_FORMAT: u32 = 4;
+pub(super) const SPLIT_ROWS_FORMAT: u32 = 4;
 /// The storage format from which granting a permission replaces all of the role's permissions for
 /// the same key range. This format also shows that no member runs kat 0.5.0 or older.
 pub const GRANTS_FORMAT: u32 = 5;
 /// The storage format from which a snapshot stream sends large values without decompressing them.
-pub(super) const SPLIT_STREAM_FORMAT: u32 = 5;
+pub(super) const COMPRESSED_STREAM_FORMAT: u32 = 5;
 /// The value of the metadata row `converted` once all large rows are in storage format 4. It sorts
 /// after all row keys.
-pub(super) const ALL_CONVERTED: &[u8] = &[0xff];
+pub(super) const CONVERSION_DONE_MARKER: &[u8] = &[0xff];
 /// The format with which every store begins.
-pub(super) const FIRST_FORMAT: u32 = 1;
+pub(super) const FIRST_STORAGE_FORMAT: u32 = 1;
 
-/// Names of rows in [`META`].
+/// Names of rows in [`META_FAMILY`].
 pub(super) mod meta {
     pub(in crate::store) const FORMAT: &[u8] = b"format";
-    pub(in crate::store) const WRITER: &[u8] = b"writer";
-    pub(in crate::store) const CLUSTER: &[u8] = b"cluster";
-    pub(in crate::store) const APPLIED: &[u8] = b"applied";
+    pub(in crate::store) const FORMAT_WRITER_VERSION: &[u8] = b"writer";
+    pub(in crate::store) const CLUSTER_ID: &[u8] = b"cluster";
+    pub(in crate::store) const APPLIED_POSITION: &[u8] = b"applied";
     pub(in crate::store) const REVISION: &[u8] = b"revision";
-    pub(in crate::store) const SCHEDULED: &[u8] = b"scheduled";
-    pub(in crate::store) const FINISHED: &[u8] = b"finished";
+    pub(in crate::store) const SCHEDULED_COMPACTION: &[u8] = b"scheduled";
+    pub(in crate::store) const FINISHED_COMPACTION: &[u8] = b"finished";
     /// The row that says whether the last purge kept compacted rows for the next purge.
-    pub(in crate::store) const LEFTOVERS: &[u8] = b"leftovers";
-    pub(in crate::store) const ALLOCATED: &[u8] = b"allocated";
-    pub(in crate::store) const VERSION: &[u8] = b"version";
-    pub(in crate::store) const DOWNGRADE: &[u8] = b"downgrade";
-    pub(in crate::store) const COMPATIBLE: &[u8] = b"compatible";
+    pub(in crate::store) const HAS_UNPURGED_ROWS: &[u8] = b"leftovers";
+    pub(in crate::store) const ALLOCATED_BYTES: &[u8] = b"allocated";
+    pub(in crate::store) const CLUSTER_VERSION: &[u8] = b"version";
+    pub(in crate::store) const DOWNGRADE_TARGET: &[u8] = b"downgrade";
+    pub(in crate::store) const IS_ETCD_COMPATIBLE: &[u8] = b"compatible";
     /// The row with the older etcd version that the data came from. Only snapshot files depend on
     /// this row, and earlier kat releases ignore it.
-    pub(in crate::store) const ORIGIN: &[u8] = b"origin";
-    pub(in crate::store) const STOCK: &[u8] = b"stock";
-    pub(in crate::store) const CONVERTED: &[u8] = b"converted";
+    pub(in crate::store) const ORIGIN_ETCD_VERSION: &[u8] = b"origin";
+    pub(in crate::store) const STOCK_ETCD_RELEASE: &[u8] = b"stock";
+    pub(in crate::store) const CONVERSION_PROGRESS: &[u8] = b"converted";
 }
 
 /// The identity of one change of one key: etcd's main revision, the sub-revision within the
@@ -123,14 +123,14 @@ pub(super) struct Version {
     pub(super) deleted: bool,
 }
 
-/// The overhead of a row of [`REVISIONS`] beyond its encoded `KeyValue`, in bytes. The number is
-/// that of etcd's file, and about right for kat's.
+/// The overhead of a row of [`REVISIONS_FAMILY`] beyond its encoded `KeyValue`, in bytes. The
+/// number is that of etcd's file, and about right for kat's.
 pub(super) const ROW_OVERHEAD_BYTES: usize = 33;
 
 /// The last byte of the row key of a deletion.
-const TOMBSTONE: u8 = b't';
+const TOMBSTONE_KEY_SUFFIX: u8 = b't';
 
-/// The key of a row of [`REVISIONS`].
+/// The key of a row of [`REVISIONS_FAMILY`].
 #[derive(Clone, Copy)]
 pub(super) struct RevisionKey {
     bytes: [u8; 17],
@@ -147,8 +147,8 @@ impl Deref for RevisionKey {
 
 impl Version {
     /// Returns the key of this version's row.
-    pub(super) fn key(self) -> RevisionKey {
-        let mut bytes = [TOMBSTONE; 17];
+    pub(super) fn row_key(self) -> RevisionKey {
+        let mut bytes = [TOMBSTONE_KEY_SUFFIX; 17];
         bytes[..8].copy_from_slice(&self.main.to_be_bytes());
         bytes[8..16].copy_from_slice(&u64::from(self.sub).to_be_bytes());
         RevisionKey { bytes, len: if self.deleted { 17 } else { 16 } }
@@ -158,7 +158,7 @@ impl Version {
     pub(super) fn parse(key: &[u8]) -> Option<Version> {
         let deleted = match key.get(16..)? {
             [] => false,
-            [TOMBSTONE] => true,
+            [TOMBSTONE_KEY_SUFFIX] => true,
             _ => return None,
         };
         let sub = u32::try_from(decode_i64(&key[8..16])?).ok()?;
@@ -167,7 +167,7 @@ impl Version {
 }
 
 /// Returns the smallest row key of revision `main`.
-pub(super) fn revision_start(main: i64) -> [u8; 16] {
+pub(super) fn revision_start_key(main: i64) -> [u8; 16] {
     let mut key = [0; 16];
     key[..8].copy_from_slice(&main.max(0).to_be_bytes());
     key
@@ -179,22 +179,22 @@ pub(super) fn decode_i64(bytes: &[u8]) -> Option<i64> {
 }
 
 /// Decodes the storage format from its row of four bytes.
-pub(super) fn format_number(row: &[u8]) -> Option<u32> {
+pub(super) fn decode_storage_format(row: &[u8]) -> Option<u32> {
     Some(u32::from_be_bytes(row.try_into().ok()?))
 }
 
 /// Returns whether a cluster version is 3.4, 3.5 or 3.6, which the row `origin` can record.
-pub(super) fn is_older_etcd_version(version: &[u8]) -> bool {
+pub(super) fn is_etcd_34_to_36(version: &[u8]) -> bool {
     matches!(version, [b'3', b'.', b'4'..=b'6', b'.', ..])
 }
 
 /// Decodes two big-endian numbers of eight bytes each.
-pub(super) fn decode_pair(bytes: &[u8]) -> Option<(i64, i64)> {
+pub(super) fn decode_i64_pair(bytes: &[u8]) -> Option<(i64, i64)> {
     Some((decode_i64(bytes.get(..8)?)?, decode_i64(&bytes[8..])?))
 }
 
 /// Encodes two numbers as a row, big-endian.
-pub(super) fn encode_pair(first: i64, second: i64) -> [u8; 16] {
+pub(super) fn encode_i64_pair(first: i64, second: i64) -> [u8; 16] {
     let mut row = [0; 16];
     row[..8].copy_from_slice(&first.to_be_bytes());
     row[8..].copy_from_slice(&second.to_be_bytes());
@@ -202,6 +202,6 @@ pub(super) fn encode_pair(first: i64, second: i64) -> [u8; 16] {
 }
 
 /// Converts a length to `i64`, the type of etcd's counts and sizes.
-pub(super) fn signed(len: u64) -> i64 {
+pub(super) fn len_to_i64(len: u64) -> i64 {
     i64::try_from(len).expect("memory holds fewer")
 }

@@ -15,7 +15,7 @@ use kat_proto::kat::log::Stamp;
 const STAMP_TAG: u8 = 5 << 3;
 
 /// Decodes the time and client address of an encoded command; `None` if it does not record them.
-pub(super) fn read(command: &Bytes) -> Option<Stamp> {
+pub(super) fn decode_stamp(command: &Bytes) -> Option<Stamp> {
     if command.first() != Some(&STAMP_TAG) {
         return None;
     }
@@ -24,7 +24,7 @@ pub(super) fn read(command: &Bytes) -> Option<Stamp> {
 }
 
 /// Returns an archive record with only the command's time, author and cause filled in.
-pub(super) fn author(stamp: Stamp, caller: &Caller, request: &Request) -> Revision {
+pub(super) fn authorship_record(stamp: Stamp, caller: &Caller, request: &Request) -> Revision {
     let cause = match request {
         Request::LeaseExpire(_) => Cause::LeaseExpired,
         Request::LeaseRevoke(_) => Cause::LeaseRevoked,

@@ -9,12 +9,12 @@ use std::cmp::Ordering;
 use bytes::Bytes;
 
 use super::body;
-use super::index::keyspace::{IndexHit, SLICE_KEYS_MAX, ScanFields};
+use super::index::keyspace::{IndexHit, SCAN_SLICE_KEYS_MAX, ScanFields};
 use super::key_range::KeyRange;
-use super::read::cursor::Cursor;
-use super::read::range::{self, header, run_range};
+use super::read::cursor::RangeCursor;
+use super::read::range::{self, revision_header, run_range};
 use super::rejection::Rejection;
-use super::view::{PublishedPosition, RevisionReader, fetch_batches};
+use super::view::{PublishedPosition, RevisionReader, split_into_fetch_batches};
 use super::write::WriteTxn;
 use kat_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kat_proto::etcdserverpb::request_op::Request as Op;
@@ -31,7 +31,7 @@ const TXN_RESULT_BYTES_MAX: usize = i32::MAX as usize;
 
 /// The number of keys in the first batch that a compare over a key range reads. Later batches grow,
 /// so a compare that fails early reads little.
-const FIRST_SLICE_KEYS: usize = 4;
+const COMPARE_FIRST_SLICE_KEYS: usize = 4;
 
 /// A txn whose compares have been evaluated, with the operations of the chosen branch.
 pub(super) struct EvaluatedTxn<'a> {
@@ -52,7 +52,7 @@ impl<'a> EvaluatedTxn<'a> {
         source: RevisionReader<'_>,
         txn: &'a TxnRequest,
     ) -> Result<EvaluatedTxn<'a>, Rejection> {
-        let holds = all_hold(source, &txn.compare);
+        let holds = all_compares_hold(source, &txn.compare);
         let ops = if holds { &txn.success } else { &txn.failure };
         let ops = ops.iter().map(|op| {
             Ok(match op.request.as_ref().ok_or(Rejection::Malformed)? {
@@ -86,7 +86,7 @@ impl<'a> EvaluatedTxn<'a> {
 
     /// Checks that all chosen operations can succeed, and returns the first failure, as etcd does.
     /// `current` has the readable revisions before the txn.
-    pub(super) fn check(
+    pub(super) fn check_ops(
         &self,
         source: RevisionReader<'_>,
         current: PublishedPosition,
@@ -96,20 +96,20 @@ impl<'a> EvaluatedTxn<'a> {
         let mut deleted = Vec::new();
         for step in &steps {
             match step {
-                ChosenOp::Put(put) => check_step(source, put, &deleted)?,
+                ChosenOp::Put(put) => check_txn_put(source, put, &deleted)?,
                 ChosenOp::Delete(delete) => {
                     deleted.push(KeyRange::new(&delete.key, &delete.range_end));
                 }
-                ChosenOp::Range(range) => check_range(range, current)?,
+                ChosenOp::Range(range) => check_txn_range(range, current)?,
                 ChosenOp::Txn(_) => {}
             }
         }
         Ok(())
     }
 
-    /// Runs a read-only txn, after [`EvaluatedTxn::check`]. Rejects a txn that would write, or
+    /// Runs a read-only txn, after [`EvaluatedTxn::check_ops`]. Rejects a txn that would write, or
     /// whose results exceed a gRPC message. `found` accumulates the bytes of the results.
-    pub(super) fn read(
+    pub(super) fn execute_read_only(
         &self,
         source: RevisionReader<'_>,
         revision: i64,
@@ -117,12 +117,12 @@ impl<'a> EvaluatedTxn<'a> {
     ) -> Result<TxnResponse, Rejection> {
         let mut responses = Vec::with_capacity(self.ops.len());
         for op in &self.ops {
-            responses.push(wrap(match op {
+            responses.push(to_response_op(match op {
                 ChosenOp::Txn(nested) => {
-                    Response::ResponseTxn(nested.read(source, revision, found)?)
+                    Response::ResponseTxn(nested.execute_read_only(source, revision, found)?)
                 }
                 ChosenOp::Range(range) => {
-                    let response = range_at(source, range, revision);
+                    let response = run_txn_range(source, range, revision);
                     let size = |kv: &KeyValue| kv.key.len() + kv.value.len();
                     *found += response.kvs.iter().map(size).sum::<usize>();
                     if *found > TXN_RESULT_BYTES_MAX {
@@ -133,14 +133,14 @@ impl<'a> EvaluatedTxn<'a> {
                 ChosenOp::Put(_) | ChosenOp::Delete(_) => return Err(Rejection::Malformed),
             }));
         }
-        Ok(TxnResponse { header: header(0), succeeded: self.holds, responses })
+        Ok(TxnResponse { header: revision_header(0), succeeded: self.holds, responses })
     }
 
-    /// Executes the chosen operations, after [`EvaluatedTxn::check`].
+    /// Executes the chosen operations, after [`EvaluatedTxn::check_ops`].
     pub(super) fn execute(&self, write: &mut WriteTxn<'_>) -> TxnResponse {
         let mut responses = Vec::with_capacity(self.ops.len());
         for op in &self.ops {
-            responses.push(wrap(match op {
+            responses.push(to_response_op(match op {
                 ChosenOp::Txn(nested) => Response::ResponseTxn(nested.execute(write)),
                 ChosenOp::Put(put) => Response::ResponsePut(write.put(put)),
                 ChosenOp::Delete(delete) => {
@@ -148,19 +148,23 @@ impl<'a> EvaluatedTxn<'a> {
                 }
                 ChosenOp::Range(range) => {
                     let revision = write.revision();
-                    Response::ResponseRange(range_at(write.tip(), range, revision))
+                    Response::ResponseRange(run_txn_range(
+                        write.unpublished_reader(),
+                        range,
+                        revision,
+                    ))
                 }
             }));
         }
-        TxnResponse { header: header(0), succeeded: self.holds, responses }
+        TxnResponse { header: revision_header(0), succeeded: self.holds, responses }
     }
 }
 
-fn wrap(response: Response) -> ResponseOp {
+fn to_response_op(response: Response) -> ResponseOp {
     ResponseOp { response: Some(response) }
 }
 
-fn range_at(source: RevisionReader<'_>, range: &RangeRequest, revision: i64) -> RangeResponse {
+fn run_txn_range(source: RevisionReader<'_>, range: &RangeRequest, revision: i64) -> RangeResponse {
     let at = if range.revision > 0 { range.revision } else { source.at };
     let answer = run_range(RevisionReader { at, ..source }, range, revision);
     answer.expect("the request was checked before anything was done")
@@ -168,7 +172,7 @@ fn range_at(source: RevisionReader<'_>, range: &RangeRequest, revision: i64) -> 
 
 /// Checks a txn's put, given the ranges that the txn has `deleted` before it. etcd checks only the
 /// state before the txn, and panics on a key that the txn itself deleted.
-fn check_step(
+fn check_txn_put(
     source: RevisionReader<'_>,
     put: &PutRequest,
     deleted: &[KeyRange],
@@ -184,7 +188,7 @@ fn check_step(
 /// Checks that a put can succeed: its lease exists, and its key exists if `ignore_value` or
 /// `ignore_lease` is set.
 pub(super) fn check_put(source: RevisionReader<'_>, put: &PutRequest) -> Result<(), Rejection> {
-    check_lease(source, put)?;
+    check_put_lease(source, put)?;
     check_put_key(source, put)
 }
 
@@ -194,14 +198,14 @@ fn check_put_key(source: RevisionReader<'_>, put: &PutRequest) -> Result<(), Rej
         return Err(Rejection::Malformed);
     }
     let keeps = put.ignore_value || put.ignore_lease;
-    if keeps && source.pick(&put.key).is_none() {
+    if keeps && source.lookup_in_index(&put.key).is_none() {
         return Err(Rejection::KeyNotFound);
     }
     Ok(())
 }
 
 /// Checks that the lease of a put exists, if the put names one.
-fn check_lease(source: RevisionReader<'_>, put: &PutRequest) -> Result<(), Rejection> {
+fn check_put_lease(source: RevisionReader<'_>, put: &PutRequest) -> Result<(), Rejection> {
     let exists = || source.shared.state.read().leases.exists(LeaseId(put.lease));
     if put.lease == 0 || put.ignore_lease || exists() {
         return Ok(());
@@ -211,43 +215,43 @@ fn check_lease(source: RevisionReader<'_>, put: &PutRequest) -> Result<(), Rejec
 
 /// Checks that a range of a txn can be read. etcd and kat 0.5.0 may log a negative revision, and
 /// treat it as compacted. This release proposes 0 instead.
-fn check_range(request: &RangeRequest, current: PublishedPosition) -> Result<(), Rejection> {
-    range::check(request)?;
+fn check_txn_range(request: &RangeRequest, current: PublishedPosition) -> Result<(), Rejection> {
+    range::check_sort_options(request)?;
     if request.revision < 0 && request.revision < current.compacted {
         return Err(Rejection::Compacted { oldest: current.compacted });
     }
-    current.resolve(request.revision).map(|_| ())
+    current.resolve_revision(request.revision).map(|_| ())
 }
 
 /// Whether all compares of a txn hold.
-pub(super) fn all_hold(source: RevisionReader<'_>, compares: &[Compare]) -> bool {
-    compares.iter().all(|compare| satisfies(source, compare))
+pub(super) fn all_compares_hold(source: RevisionReader<'_>, compares: &[Compare]) -> bool {
+    compares.iter().all(|compare| compare_holds(source, compare))
 }
 
 /// Returns whether every key in a compare's range satisfies the compare. A range without keys
 /// counts as one missing key.
-fn satisfies(source: RevisionReader<'_>, compare: &Compare) -> bool {
+fn compare_holds(source: RevisionReader<'_>, compare: &Compare) -> bool {
     let test = CompareCondition {
         result: CompareResult::try_from(compare.result).ok(),
         target: CompareTarget::try_from(compare.target).ok(),
         operand: compare.target_union.as_ref(),
     };
     if compare.range_end.is_empty() {
-        return test.holds(source, source.pick(&compare.key));
+        return test.holds_for_key(source, source.lookup_in_index(&compare.key));
     }
     let range = KeyRange::new(&compare.key, &compare.range_end);
     let bodies = test.target == Some(CompareTarget::Value);
-    let mut cursor = Cursor::new(&range, ScanFields { keys: false, bodies });
-    let (mut is_missing, mut keys) = (true, FIRST_SLICE_KEYS);
+    let mut cursor = RangeCursor::new(&range, ScanFields { keys: false, bodies });
+    let (mut is_missing, mut keys) = (true, COMPARE_FIRST_SLICE_KEYS);
     loop {
-        let mut picks = cursor.slice(source, keys);
+        let mut picks = cursor.next_keys(source, keys);
         if picks.is_empty() {
-            return !is_missing || test.holds(source, None);
+            return !is_missing || test.holds_for_key(source, None);
         }
-        (is_missing, keys) = (false, SLICE_KEYS_MAX.min(4 * keys));
-        for part in fetch_batches(&mut picks) {
+        (is_missing, keys) = (false, SCAN_SLICE_KEYS_MAX.min(4 * keys));
+        for part in split_into_fetch_batches(&mut picks) {
             if bodies {
-                source.fetch(part);
+                source.fetch_missing_rows(part);
             }
             // Each value is freed once it is compared.
             let take = |pick: &mut IndexHit| IndexHit {
@@ -255,7 +259,7 @@ fn satisfies(source: RevisionReader<'_>, compare: &Compare) -> bool {
                 body: pick.body.take(),
                 ..*pick
             };
-            if !part.iter_mut().map(take).all(|pick| test.holds(source, Some(pick))) {
+            if !part.iter_mut().map(take).all(|pick| test.holds_for_key(source, Some(pick))) {
                 return false;
             }
         }
@@ -271,8 +275,8 @@ struct CompareCondition<'a> {
 }
 
 impl CompareCondition<'_> {
-    fn holds(&self, source: RevisionReader<'_>, pick: Option<IndexHit>) -> bool {
-        let Some(ordering) = self.compare(source, pick) else { return false };
+    fn holds_for_key(&self, source: RevisionReader<'_>, pick: Option<IndexHit>) -> bool {
+        let Some(ordering) = self.compare_with_operand(source, pick) else { return false };
         match self.result {
             Some(CompareResult::Equal) => ordering.is_eq(),
             Some(CompareResult::NotEqual) => ordering.is_ne(),
@@ -284,17 +288,21 @@ impl CompareCondition<'_> {
 
     /// Compares a key's target field with the operand. Returns `None` for the value of a missing
     /// key, which satisfies no compare.
-    fn compare(&self, source: RevisionReader<'_>, pick: Option<IndexHit>) -> Option<Ordering> {
+    fn compare_with_operand(
+        &self,
+        source: RevisionReader<'_>,
+        pick: Option<IndexHit>,
+    ) -> Option<Ordering> {
         let Some(target) = self.target else { return Some(Ordering::Equal) };
         if target == CompareTarget::Value {
             let operand = match self.operand {
                 Some(TargetUnion::Value(value)) => value.clone(),
                 _ => Bytes::new(),
             };
-            let held = body::decode(source.body(pick?));
+            let held = body::decode_key_value(source.read_row(pick?));
             return Some(held.value.cmp(&operand));
         }
-        let number = pick.map_or(0, |pick| number(source, target, pick));
+        let number = pick.map_or(0, |pick| compare_target_number(source, target, pick));
         Some(number.cmp(&self.operand_number()))
     }
 
@@ -310,14 +318,14 @@ impl CompareCondition<'_> {
     }
 }
 
-fn number(source: RevisionReader<'_>, target: CompareTarget, pick: IndexHit) -> i64 {
+fn compare_target_number(source: RevisionReader<'_>, target: CompareTarget, pick: IndexHit) -> i64 {
     if target == CompareTarget::Mod {
         return pick.version.main;
     }
     let (create_revision, version, lease) = match pick.head {
         Some(head) => (head.create_revision, head.version, head.lease),
         None => {
-            let kv = body::decode(source.body(pick));
+            let kv = body::decode_key_value(source.read_row(pick));
             (kv.create_revision, kv.version, kv.lease)
         }
     };

@@ -8,11 +8,11 @@
 //! ```
 //!
 //! The applier changes the index at once, command by command, under short locks. Readers use the
-//! published revision, and skip newer versions. A [`View`] pins its revision: no later compaction
-//! purges the rows that the view can see, so a read may release the lock between slices. A
-//! [`ListView`] pins a revision for as long as a client takes to receive a range response. Rows
-//! that are not yet in the engine are newer than anything published. Only the applier reads them,
-//! through [`RevisionReader::unwritten`].
+//! published revision, and skip newer versions. A [`PinnedView`] pins its revision: no later
+//! compaction purges the rows that the view can see, so a read may release the lock between slices.
+//! A [`ResponsePin`] pins a revision for as long as a client takes to receive a range response.
+//! Rows that are not yet in the engine are newer than anything published. Only the applier reads
+//! them, through [`RevisionReader::unwritten`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
@@ -30,10 +30,10 @@ use super::key_range::KeyRange;
 use super::lease::Leases;
 use super::members::Members;
 use super::outcome::CompactionHashes;
-use super::pins::Pins;
+use super::pins::RevisionPins;
 use super::rejection::Rejection;
-use super::rows::reading::damaged;
-use super::schema::{ALL_CONVERTED, META, Version, format_number, meta};
+use super::rows::reading::damaged_value_error;
+use super::schema::{CONVERSION_DONE_MARKER, META_FAMILY, Version, decode_storage_format, meta};
 use super::stock::Release;
 use super::usage::policy::QuotaPolicy;
 use super::work::PendingEntry;
@@ -47,7 +47,9 @@ const FETCH_ROWS_MAX: usize = 128;
 const FETCH_BYTES_MAX: usize = 256 << 10;
 
 /// Splits the keys found in the index into batches, whose rows are each fetched in one engine call.
-pub(super) fn fetch_batches(mut picks: &mut [IndexHit]) -> impl Iterator<Item = &mut [IndexHit]> {
+pub(super) fn split_into_fetch_batches(
+    mut picks: &mut [IndexHit],
+) -> impl Iterator<Item = &mut [IndexHit]> {
     std::iter::from_fn(move || {
         let mut bytes = 0;
         let fits = |pick: &&IndexHit| {
@@ -91,9 +93,9 @@ pub(super) struct SharedStore {
     pub(super) purging: Mutex<()>,
     /// The quotas of prefixes on this member.
     pub(super) policy: RwLock<QuotaPolicy>,
-    pub(super) state: RwLock<State>,
+    pub(super) state: RwLock<StoreState>,
     pub(super) hashes: Mutex<CompactionHashes>,
-    pub(super) pins: Mutex<Pins>,
+    pub(super) pins: Mutex<RevisionPins>,
     /// The smallest and largest key whose events were dropped to save memory, in the last entry
     /// that dropped any.
     pub(super) eventless: Mutex<Option<(Bytes, Bytes)>>,
@@ -104,7 +106,7 @@ pub(super) struct SharedStore {
 pub(super) type CurrentStore = ArcSwap<SharedStore>;
 
 /// The in-memory state of a store, under one lock.
-pub(super) struct State {
+pub(super) struct StoreState {
     pub(super) keyspace: Keyspace,
     pub(super) leases: Leases,
     pub(super) alarms: Alarms,
@@ -129,7 +131,7 @@ pub(super) struct PublishedPosition {
 
 impl PublishedPosition {
     /// Checks that a request's revision is readable, and returns it. Zero or less means the newest.
-    pub(super) fn resolve(&self, revision: i64) -> Result<i64, Rejection> {
+    pub(super) fn resolve_revision(&self, revision: i64) -> Result<i64, Rejection> {
         match revision {
             ..=0 => Ok(self.revision),
             _ if revision > self.revision => Err(Rejection::FutureRevision),
@@ -141,15 +143,15 @@ impl PublishedPosition {
 
 impl SharedStore {
     /// Creates the shared state of a store that was just opened.
-    pub(super) fn new(engine: Arc<dyn Engine>, quota: i64, state: State) -> SharedStore {
-        let converted = engine.get(META, meta::CONVERTED);
+    pub(super) fn new(engine: Arc<dyn Engine>, quota: i64, state: StoreState) -> SharedStore {
+        let converted = engine.get(META_FAMILY, meta::CONVERSION_PROGRESS);
         SharedStore {
             engine,
-            is_converted: AtomicBool::new(converted.is_some_and(|it| it == ALL_CONVERTED)),
+            is_converted: AtomicBool::new(converted.is_some_and(|it| it == CONVERSION_DONE_MARKER)),
             conversion_waits: AtomicBool::new(false),
             purging: Mutex::default(),
             quota: AtomicI64::new(quota),
-            is_auth_on: AtomicBool::new(state.accounts.is_on()),
+            is_auth_on: AtomicBool::new(state.accounts.is_enabled()),
             has_learner: AtomicBool::new(state.members.has_learner()),
             is_compatible: AtomicBool::new(state.members.is_compatible),
             steps: AtomicU64::new(0),
@@ -157,22 +159,26 @@ impl SharedStore {
             policy: RwLock::default(),
             state: RwLock::new(state),
             hashes: Mutex::new(CompactionHashes::default()),
-            pins: Mutex::new(Pins::default()),
+            pins: Mutex::new(RevisionPins::default()),
             eventless: Mutex::default(),
         }
     }
 
     /// Pins revision `at` against purges. It must be visible to readers and not compacted. The
     /// caller must hold a lock on the state, so that no compaction comes in between.
-    pub(super) fn pin(self: &Arc<SharedStore>, published: PublishedPosition, at: i64) -> View {
-        self.pins.lock().add_view(at);
-        View { shared: Arc::clone(self), published, at, pace: None }
+    pub(super) fn pin_revision(
+        self: &Arc<SharedStore>,
+        published: PublishedPosition,
+        at: i64,
+    ) -> PinnedView {
+        self.pins.lock().pin_for_view(at);
+        PinnedView { shared: Arc::clone(self), published, at, pace: None }
     }
 
     /// Returns the storage format that is written in the engine. It lags the format in memory while
     /// an entry that raises the format is applied.
-    pub(super) fn written_format(&self) -> Option<u32> {
-        self.engine.get(META, meta::FORMAT).and_then(|row| format_number(&row))
+    pub(super) fn written_storage_format(&self) -> Option<u32> {
+        self.engine.get(META_FAMILY, meta::FORMAT).and_then(|row| decode_storage_format(&row))
     }
 
     /// Returns whether the size in use exceeds `percent` of the quota.
@@ -182,14 +188,14 @@ impl SharedStore {
     }
 
     /// Advances the applier's progress counter. Only the applier may call this.
-    pub(super) fn count_progress(&self) {
+    pub(super) fn count_apply_progress(&self) {
         self.steps.store(self.steps.load(Ordering::Relaxed).wrapping_add(1), Ordering::Relaxed);
     }
 
     /// Returns a reader of the newest state, including the changes of the entry that is being
     /// applied. Only the applier may call this.
-    pub(super) fn tip<'a>(&'a self, work: &'a PendingEntry) -> RevisionReader<'a> {
-        self.count_progress();
+    pub(super) fn unpublished_reader<'a>(&'a self, work: &'a PendingEntry) -> RevisionReader<'a> {
+        self.count_apply_progress();
         RevisionReader {
             shared: self,
             unwritten: &work.unwritten,
@@ -199,86 +205,89 @@ impl SharedStore {
     }
 
     /// Pins a request's revision for reading. A revision of 0 or less means the newest.
-    pub(super) fn view(self: &Arc<SharedStore>, revision: i64) -> Result<View, Rejection> {
+    pub(super) fn pin_requested_revision(
+        self: &Arc<SharedStore>,
+        revision: i64,
+    ) -> Result<PinnedView, Rejection> {
         let state = self.state.read();
-        let at = state.published.resolve(revision)?;
-        Ok(self.pin(state.published, at))
+        let at = state.published.resolve_revision(revision)?;
+        Ok(self.pin_revision(state.published, at))
     }
 }
 
 /// The store at one revision, which is pinned against purges until the view is dropped.
-pub(crate) struct View {
+pub(crate) struct PinnedView {
     shared: Arc<SharedStore>,
     pub(super) published: PublishedPosition,
     pub(super) at: i64,
     pub(super) pace: Option<Arc<Pace>>,
 }
 
-impl View {
+impl PinnedView {
     /// Returns the store that the view reads.
-    pub(super) fn shared(&self) -> &Arc<SharedStore> {
+    pub(super) fn shared_store(&self) -> &Arc<SharedStore> {
         &self.shared
     }
 
     /// Returns a reader of the keys at the view's revision.
-    pub(super) fn source(&self) -> RevisionReader<'_> {
+    pub(super) fn revision_reader(&self) -> RevisionReader<'_> {
         let pace = self.pace.as_deref();
         RevisionReader { shared: &self.shared, unwritten: &[], at: self.at, pace }
     }
 }
 
-impl Drop for View {
+impl Drop for PinnedView {
     fn drop(&mut self) {
-        self.shared.pins.lock().remove_view(self.at);
+        self.shared.pins.lock().unpin_for_view(self.at);
     }
 }
 
 /// A pinned revision for a response that is read while it is sent. A purge does not wait for this
 /// pin, and may drop it.
-pub(super) struct ListView {
+pub(super) struct ResponsePin {
     shared: Arc<SharedStore>,
     at: i64,
 }
 
-impl ListView {
+impl ResponsePin {
     /// Pins the revision of `view` for the duration of a response.
-    pub(super) fn new(view: &View) -> ListView {
-        view.shared.pins.lock().add_list(view.at);
-        ListView { shared: Arc::clone(&view.shared), at: view.at }
+    pub(super) fn new(view: &PinnedView) -> ResponsePin {
+        view.shared.pins.lock().pin_for_response(view.at);
+        ResponsePin { shared: Arc::clone(&view.shared), at: view.at }
     }
 
     /// Begins a read at the pinned revision. Fails with `Compacted` if a purge has dropped the pin.
-    pub(super) fn read(&self) -> Result<ListRead, Rejection> {
-        if self.shared.pins.lock().begin_read(self.at) {
-            return Ok(ListRead { shared: Arc::clone(&self.shared), at: self.at });
+    pub(super) fn begin_read(&self) -> Result<ResponseReadGuard, Rejection> {
+        if self.shared.pins.lock().begin_response_read(self.at) {
+            return Ok(ResponseReadGuard { shared: Arc::clone(&self.shared), at: self.at });
         }
         Err(Rejection::Compacted { oldest: self.shared.state.read().published.compacted })
     }
 }
 
-impl Drop for ListView {
+impl Drop for ResponsePin {
     fn drop(&mut self) {
-        self.shared.pins.lock().remove_list(self.at);
+        self.shared.pins.lock().unpin_for_response(self.at);
     }
 }
 
 /// A guard for one read of a streamed response's rows. No purge drops the response's pinned
 /// revision while the guard lives.
-pub(super) struct ListRead {
+pub(super) struct ResponseReadGuard {
     shared: Arc<SharedStore>,
     at: i64,
 }
 
-impl ListRead {
+impl ResponseReadGuard {
     /// Returns a reader of the keys at the pinned revision.
-    pub(super) fn source(&self) -> RevisionReader<'_> {
+    pub(super) fn revision_reader(&self) -> RevisionReader<'_> {
         RevisionReader { shared: &self.shared, unwritten: &[], at: self.at, pace: None }
     }
 }
 
-impl Drop for ListRead {
+impl Drop for ResponseReadGuard {
     fn drop(&mut self) {
-        self.shared.pins.lock().end_read(self.at);
+        self.shared.pins.lock().end_response_read(self.at);
     }
 }
 
@@ -302,70 +311,73 @@ pub(super) struct RevisionReader<'a> {
 impl RevisionReader<'_> {
     /// Returns whether a long read should continue. The caller must hold no lock.
     pub(super) fn should_continue(&self) -> bool {
-        self.step();
+        self.count_apply_progress();
         self.pace.is_none_or(|pace| pace())
     }
 
     /// Advances the applier's progress counter, if this read is the applier's.
-    fn step(&self) {
+    fn count_apply_progress(&self) {
         if self.at == UNPUBLISHED_REVISION {
-            self.shared.count_progress();
+            self.shared.count_apply_progress();
         }
     }
 
     /// Looks up a key's version in the index; `None` if the key does not exist at this revision.
-    pub(super) fn pick(&self, key: &[u8]) -> Option<IndexHit> {
-        Cost::count(|done| done.looks += 1);
-        self.shared.state.read().keyspace.pick(key, self.at)
+    pub(super) fn lookup_in_index(&self, key: &[u8]) -> Option<IndexHit> {
+        Cost::add_to_thread_total(|done| done.looks += 1);
+        self.shared.state.read().keyspace.lookup_at(key, self.at)
     }
 
     /// Returns the number of live keys in a range. Returns `None` if counting needs a scan, because
     /// the revision is an old one or a very large entry is being applied.
-    pub(super) fn count(&self, range: &KeyRange) -> Option<i64> {
+    pub(super) fn try_count_keys(&self, range: &KeyRange) -> Option<i64> {
         let state = self.shared.state.read();
         if self.at < state.published.revision || state.keyspace.lacks_flips {
             return None;
         }
-        Some(if range.is_empty() { 0 } else { state.keyspace.count(range, self.at) })
+        Some(if range.is_empty() { 0 } else { state.keyspace.count_live_keys(range, self.at) })
     }
 
     /// Reads a key with its value; `None` if the key does not exist at this revision.
     pub(super) fn get(&self, key: &[u8]) -> Option<KeyValue> {
-        let pick = self.pick(key)?;
-        Some(body::decode(self.body(pick)))
+        let pick = self.lookup_in_index(key)?;
+        Some(body::decode_key_value(self.read_row(pick)))
     }
 
     /// Returns the encoded `KeyValue` of a version, from memory or from the engine.
-    pub(super) fn body(&self, pick: IndexHit) -> Bytes {
+    pub(super) fn read_row(&self, pick: IndexHit) -> Bytes {
         let mut picks = [pick];
-        self.fetch(&mut picks);
+        self.fetch_missing_rows(&mut picks);
         let [pick] = picks;
         pick.body.expect("it was fetched")
     }
 
     /// Reads the rows of the keys in `picks` that were not in the cache, and stores them in
     /// `picks`.
-    pub(super) fn fetch(&self, picks: &mut [IndexHit]) {
-        fetch_batches(picks).for_each(|part| self.fetch_part(part));
+    pub(super) fn fetch_missing_rows(&self, picks: &mut [IndexHit]) {
+        split_into_fetch_batches(picks).for_each(|part| self.fetch_row_batch(part));
     }
 
-    fn fetch_part(&self, picks: &mut [IndexHit]) {
+    fn fetch_row_batch(&self, picks: &mut [IndexHit]) {
         let mut absent = Vec::new();
         for pick in picks.iter_mut().filter(|pick| pick.body.is_none()) {
             match self.unwritten.binary_search_by_key(&pick.version, |(version, _)| *version) {
                 Ok(found) => pick.body = Some(self.unwritten[found].1.clone()),
-                Err(_) => absent.push((pick.version.key(), pick.row_len())),
+                Err(_) => absent.push((pick.version.row_key(), pick.row_len())),
             }
         }
         if absent.is_empty() {
             return;
         }
-        self.step();
+        self.count_apply_progress();
         let lacking = picks.iter_mut().filter(|pick| pick.body.is_none());
-        for (pick, body) in lacking.zip(self.shared.get_many(&absent)) {
-            let body =
-                body.unwrap_or_else(|| self.shared.rows().fail(&damaged(&pick.version.key())));
-            Cost::count(|it| {
+        for (pick, body) in lacking.zip(self.shared.get_whole_rows(&absent)) {
+            let body = body.unwrap_or_else(|| {
+                self.shared
+                    .whole_row_reader()
+                    .crash_on_damage(&damaged_value_error(&pick.version.row_key()))
+            });
+            Cost::add_to_thread_total(|it| {
                 (it.reads, it.read_bytes) = (it.reads + 1, it.read_bytes + body.len());
             });
             pick.body = Some(body);

@@ -9,12 +9,12 @@ use bytes::Bytes;
 use super::body;
 use super::cost::prices::Cost;
 use super::events::{Changes, Event, Previous};
-use super::index::keyspace::{SLICE_KEYS_MAX, ScanFields};
+use super::index::keyspace::{SCAN_SLICE_KEYS_MAX, ScanFields};
 use super::key_range::KeyRange;
-use super::read::cursor::Cursor;
-use super::read::range::header;
-use super::rows::stored::split;
-use super::schema::{REVISIONS, SPLIT_FORMAT, Version, signed};
+use super::read::cursor::RangeCursor;
+use super::read::range::revision_header;
+use super::rows::stored::write_split_row;
+use super::schema::{REVISIONS_FAMILY, SPLIT_ROWS_FORMAT, Version, len_to_i64};
 use super::view::{RevisionReader, SharedStore};
 use super::work::PendingEntry;
 use crate::budget;
@@ -45,11 +45,11 @@ impl<'a> WriteTxn<'a> {
     }
 
     /// Returns a reader of the newest state, including the transaction's changes so far.
-    pub(super) fn tip(&self) -> RevisionReader<'_> {
-        self.shared.tip(self.work)
+    pub(super) fn unpublished_reader(&self) -> RevisionReader<'_> {
+        self.shared.unpublished_reader(self.work)
     }
 
-    fn next(&mut self, deleted: bool) -> Version {
+    fn next_version(&mut self, deleted: bool) -> Version {
         let sub = self.count;
         self.count = sub.checked_add(1).expect("memory holds fewer keys");
         Version { main: self.begin + 1, sub, deleted }
@@ -58,7 +58,7 @@ impl<'a> WriteTxn<'a> {
     /// Puts a key. The put must have passed `check_put`.
     pub(super) fn put(&mut self, request: &PutRequest) -> PutResponse {
         let asks = request.prev_kv || request.ignore_value || request.ignore_lease;
-        let held = if asks { self.tip().get(&request.key) } else { None };
+        let held = if asks { self.unpublished_reader().get(&request.key) } else { None };
         let mut value = request.value.clone();
         let mut lease = request.lease;
         if request.ignore_value {
@@ -67,46 +67,47 @@ impl<'a> WriteTxn<'a> {
         if request.ignore_lease {
             lease = held.as_ref().map(|kv| kv.lease).unwrap_or_default();
         }
-        let version = self.next(false);
+        let version = self.next_version(false);
         let mut state = self.shared.state.write();
         let written = state.keyspace.put(version, &request.key, value, lease);
         state.leases.move_key(&request.key, written.lease, lease);
-        let splits = SPLIT_FORMAT <= state.members.format();
+        let splits = SPLIT_ROWS_FORMAT <= state.members.storage_format();
         drop(state);
-        let (key, batch) = (version.key(), &mut self.work.batch);
-        match splits.then(|| split(&key, &written.body, batch)).flatten() {
+        let (key, batch) = (version.row_key(), &mut self.work.batch);
+        match splits.then(|| write_split_row(&key, &written.body, batch)).flatten() {
             Some(bytes) => self.shared.state.write().keyspace.split += bytes,
-            None => batch.put(REVISIONS, &key, &written.body),
+            None => batch.put(REVISIONS_FAMILY, &key, &written.body),
         }
         self.work.unwritten.push((version, written.body));
         self.events.push(Event { deleted: false, kv: written.kv, previous: written.previous });
         let prev_kv = held.filter(|_| request.prev_kv);
-        PutResponse { header: header(self.revision()), prev_kv }
+        PutResponse { header: revision_header(self.revision()), prev_kv }
     }
 
     /// Deletes a range.
     pub(super) fn delete_range(&mut self, request: &DeleteRangeRequest) -> DeleteRangeResponse {
         let range = KeyRange::new(&request.key, &request.range_end);
-        let mut cursor = Cursor::new(&range, ScanFields { keys: true, bodies: request.prev_kv });
+        let mut cursor =
+            RangeCursor::new(&range, ScanFields { keys: true, bodies: request.prev_kv });
         let mut response = DeleteRangeResponse::default();
         loop {
-            let mut picks = cursor.slice(self.tip(), SLICE_KEYS_MAX);
+            let mut picks = cursor.next_keys(self.unpublished_reader(), SCAN_SLICE_KEYS_MAX);
             if picks.is_empty() {
                 break;
             }
             if request.prev_kv {
-                self.tip().fetch(&mut picks);
+                self.unpublished_reader().fetch_missing_rows(&mut picks);
                 let bodies = picks.iter().filter_map(|pick| pick.body.clone());
-                response.prev_kvs.extend(bodies.map(body::decode));
+                response.prev_kvs.extend(bodies.map(body::decode_key_value));
             }
-            response.deleted += signed(picks.len() as u64);
+            response.deleted += len_to_i64(picks.len() as u64);
             let begin = self.begin;
-            self.delete(picks.into_iter().map(|pick| {
+            self.delete_keys(picks.into_iter().map(|pick| {
                 // A version that this transaction wrote is not the key's previous version.
                 (pick.key, pick.body.filter(|_| pick.version.main <= begin))
             }));
         }
-        response.header = header(self.revision());
+        response.header = revision_header(self.revision());
         response
     }
 
@@ -114,34 +115,34 @@ impl<'a> WriteTxn<'a> {
     /// memory limit the watch events of a very large lease are dropped: they take most of the
     /// memory.
     pub(super) fn delete_lease_keys(&mut self, id: LeaseId) {
-        let (count, bytes) = self.shared.state.read().leases.size(id);
+        let (count, bytes) = self.shared.state.read().leases.key_count_and_bytes(id);
         self.work.lease_bytes += Cost::of_deleting(count, bytes).applier_bytes;
         let keeps_events = budget::limit().is_none_or(|it| self.work.lease_bytes as u64 <= it / 8);
-        for _ in 0..count.div_ceil(SLICE_KEYS_MAX) {
+        for _ in 0..count.div_ceil(SCAN_SLICE_KEYS_MAX) {
             let mut keys = Vec::new();
-            self.shared.state.read().leases.append_next_keys(id, &mut keys, SLICE_KEYS_MAX);
-            self.delete(keys.iter().map(|key| (key.clone(), None)));
+            self.shared.state.read().leases.append_next_keys(id, &mut keys, SCAN_SLICE_KEYS_MAX);
+            self.delete_keys(keys.iter().map(|key| (key.clone(), None)));
             if !keeps_events {
                 keys.extend(self.work.eventless.take().into_iter().flat_map(<[_; 2]>::from));
                 self.work.eventless = keys.iter().min().cloned().zip(keys.iter().max().cloned());
                 self.shared.eventless.lock().clone_from(&self.work.eventless);
                 self.events.clear();
-                self.shared.state.write().keyspace.drop_flips();
+                self.shared.state.write().keyspace.drop_liveness_changes();
             }
         }
     }
 
     /// Deletes live keys. Each comes with its current row, if that has been fetched.
-    fn delete(&mut self, keys: impl Iterator<Item = (Bytes, Option<Bytes>)>) {
+    fn delete_keys(&mut self, keys: impl Iterator<Item = (Bytes, Option<Bytes>)>) {
         let shared = self.shared;
-        shared.count_progress();
+        shared.count_apply_progress();
         let mut state = shared.state.write();
         for (key, fetched) in keys {
-            let version = self.next(true);
+            let version = self.next_version(true);
             let (previous, lease) = state.keyspace.delete(version, &key);
             state.leases.move_key(&key, lease, 0);
-            let body = body::encode(&mut KeyValue::default(), &key);
-            self.work.batch.put(REVISIONS, &version.key(), &body);
+            let body = body::encode_key_value(&mut KeyValue::default(), &key);
+            self.work.batch.put(REVISIONS_FAMILY, &version.row_key(), &body);
             let previous = match (previous, fetched) {
                 (Previous::Unknown, Some(body)) => Previous::Known(body),
                 (previous, _) => previous,
@@ -152,7 +153,7 @@ impl<'a> WriteTxn<'a> {
     }
 
     /// Ends the transaction, and returns the resulting revision of the keyspace.
-    pub(super) fn end(self) -> i64 {
+    pub(super) fn finish(self) -> i64 {
         let revision = self.revision();
         if self.count > 0 {
             self.shared.state.write().keyspace.revision = revision;

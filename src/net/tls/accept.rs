@@ -20,7 +20,7 @@ use super::file::TlsFile;
 use super::names::{AllowedNames, CertificateNames};
 use super::options::{BadTls, TlsOptions};
 use super::revocations::{OnRevoked, Revocations, Verdict};
-use super::verifier::Verifier;
+use super::verifier::HandshakeVerifier;
 use super::words::handshake_error_text;
 use super::{caller, crl};
 
@@ -28,7 +28,7 @@ use super::{caller, crl};
 const HANDSHAKE_RECORD_TYPE: u8 = 0x16;
 
 /// The ALPN protocol name of HTTP/2. HTTP/1.1 needs no negotiation.
-const H2: &[u8] = b"h2";
+const ALPN_HTTP2: &[u8] = b"h2";
 
 /// The TLS record with the fatal alert `internal_error`.
 const INTERNAL_ERROR_ALERT: [u8; 7] = [0x15, 3, 3, 0, 2, 2, 80];
@@ -58,7 +58,7 @@ pub struct Handshake<I> {
 impl<I> Handshake<I> {
     /// The certificate that the client has presented.
     pub fn certificate(&self) -> Option<CertificateFacts> {
-        CertificateFacts::of_der(self.stream.get_ref().1.peer_certificates()?.first()?).ok()
+        CertificateFacts::from_der(self.stream.get_ref().1.peer_certificates()?.first()?).ok()
     }
 }
 
@@ -69,7 +69,7 @@ pub fn is_handshake(first: u8) -> bool {
 
 /// The details of a rejected connection, for the log.
 #[derive(Default)]
-struct Rejection {
+struct RejectedHandshake {
     server_name: String,
     names: Option<CertificateNames>,
     why: String,
@@ -83,9 +83,9 @@ impl Tls {
     /// # Errors
     /// Fails if a file is missing or malformed.
     pub fn new(options: TlsOptions) -> Result<Tls, BadTls> {
-        let provider = options.provider();
+        let provider = options.crypto_provider();
         let pair = Arc::new(CertKeyPair::open(&options.cert_file, &options.key_file)?);
-        check_client_pair(&options.client_pair)?;
+        check_client_key_pair(&options.client_pair)?;
         let verifies = options.ca_file.is_some() || options.client_cert_auth;
         let trust = verifies.then(|| TrustStore::open(options.ca_file.as_deref())).transpose()?;
         let tls = Tls(Arc::new(TlsInner {
@@ -95,15 +95,15 @@ impl Tls {
             provider,
             trust,
         }));
-        tls.config(None, false, &[])?;
+        tls.build_server_config(None, false, &[])?;
         Ok(tls)
     }
 
     /// Builds the rustls configuration for one handshake. Sessions are never resumed, so every
     /// connection is checked against the current CAs and revocation list.
-    fn config(
+    fn build_server_config(
         &self,
-        verifier: Option<Arc<Verifier>>,
+        verifier: Option<Arc<HandshakeVerifier>>,
         h2: bool,
         groups: &[NamedGroup],
     ) -> Result<ServerConfig, BadTls> {
@@ -111,7 +111,7 @@ impl Tls {
         let mut provider = provider.clone();
         provider.kx_groups.retain(|known| groups.is_empty() || groups.contains(&known.name()));
         let builder = ServerConfig::builder_with_provider(Arc::new(provider))
-            .with_protocol_versions(&options.versions())
+            .with_protocol_versions(&options.protocol_versions())
             .map_err(|why| BadTls(format!("tls: {why}")))?;
         let builder = match verifier {
             Some(verifier) => builder.with_client_cert_verifier(verifier),
@@ -122,7 +122,7 @@ impl Tls {
         config.send_tls13_tickets = 0;
         // rustls refuses a client that offers only protocols that are not in the list, unless
         // the list is empty.
-        config.alpn_protocols = if h2 { vec![H2.to_vec()] } else { Vec::new() };
+        config.alpn_protocols = if h2 { vec![ALPN_HTTP2.to_vec()] } else { Vec::new() };
         Ok(config)
     }
 
@@ -131,7 +131,7 @@ impl Tls {
     ///
     /// rustls would prefer P-384, for which Go clients send no key share: that costs a round trip,
     /// and more CPU.
-    fn groups(&self, offered: &[NamedGroup]) -> Vec<NamedGroup> {
+    fn preferred_kx_groups(&self, offered: &[NamedGroup]) -> Vec<NamedGroup> {
         let first = |version| {
             let usable =
                 self.0.provider.kx_groups.iter().filter(|it| it.usable_for_version(version));
@@ -149,7 +149,7 @@ impl Tls {
     /// Reads the certificate that the listeners present now.
     #[doc(hidden)]
     pub fn certificate(&self) -> Option<CertificateFacts> {
-        CertificateFacts::of_pem(&TlsFile::at(&self.0.options.cert_file).read().ok()?).ok()
+        CertificateFacts::of_pem(&TlsFile::from_path(&self.0.options.cert_file).read().ok()?).ok()
     }
 
     /// Makes all listeners that share this `Tls` reject the client certificates that `revocations`
@@ -164,7 +164,9 @@ impl Tls {
     pub fn admit<I>(&self, stream: &TlsStream<I>, remote: &str) -> Verdict {
         let presented = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         match self.0.revocations.get().zip(presented) {
-            Some(((revocations, on_revoked), der)) => revocations.admit(der, remote, *on_revoked),
+            Some(((revocations, on_revoked), der)) => {
+                revocations.admit_connection(der, remote, *on_revoked)
+            }
             None => Verdict::Unchecked,
         }
     }
@@ -183,7 +185,7 @@ impl Tls {
         match self.handshake(io, address).await {
             Ok(handshake) => Some(handshake),
             Err(rejection) => {
-                self.log(remote, &rejection);
+                self.log_rejection(remote, &rejection);
                 None
             }
         }
@@ -192,47 +194,64 @@ impl Tls {
     /// Logs the rejection of a connection from `remote` whose TLS handshake never completed.
     #[doc(hidden)]
     pub fn log_rejected(&self, remote: &str, why: &str) {
-        self.log(remote, &Rejection { why: why.to_owned(), ..Rejection::default() });
+        self.log_rejection(
+            remote,
+            &RejectedHandshake { why: why.to_owned(), ..RejectedHandshake::default() },
+        );
     }
 
-    async fn handshake<I>(&self, io: I, address: Option<IpAddr>) -> Result<Handshake<I>, Rejection>
+    async fn handshake<I>(
+        &self,
+        io: I,
+        address: Option<IpAddr>,
+    ) -> Result<Handshake<I>, RejectedHandshake>
     where
         I: AsyncRead + AsyncWrite + Unpin,
     {
         let start = LazyConfigAcceptor::new(Acceptor::default(), io).await;
-        let mut start = start.map_err(|why| Rejection::of(&why, ""))?;
+        let mut start = start.map_err(|why| RejectedHandshake::from_io_error(&why, ""))?;
         let (name, h2, groups) = {
             let hello = start.client_hello();
             let name = hello.server_name().unwrap_or_default().to_owned();
             let mut protocols: Vec<&[u8]> = hello.alpn().into_iter().flatten().collect();
             protocols.retain(|name| *name != b"http/1.1");
-            (name, !protocols.is_empty(), self.groups(hello.named_groups().unwrap_or_default()))
+            (
+                name,
+                !protocols.is_empty(),
+                self.preferred_kx_groups(hello.named_groups().unwrap_or_default()),
+            )
         };
         let verifier = self.0.trust.as_ref().map(|trust| {
-            let allowed = AllowedNames::of(&self.0.options);
-            Arc::new(Verifier::new(Some(trust.current()), allowed))
+            let allowed = AllowedNames::from_options(&self.0.options);
+            Arc::new(HandshakeVerifier::new(Some(trust.current_cas()), allowed))
         });
         let config = match self
             .0
             .pair
             .reload()
-            .and_then(|_| self.config(verifier.clone(), h2, &groups))
+            .and_then(|_| self.build_server_config(verifier.clone(), h2, &groups))
         {
             Ok(config) => Arc::new(config),
             Err(why) => {
                 // The client may have disconnected.
                 start.io.write_all(&INTERNAL_ERROR_ALERT).await.ok();
-                return Err(Rejection { server_name: name, why: why.0, ..Rejection::default() });
+                return Err(RejectedHandshake {
+                    server_name: name,
+                    why: why.0,
+                    ..RejectedHandshake::default()
+                });
             }
         };
-        let stream = start
-            .into_stream(config)
-            .await
-            .map_err(|why| Rejection::of(&Verifier::explain(verifier.as_deref(), why), &name))?;
+        let stream = start.into_stream(config).await.map_err(|why| {
+            RejectedHandshake::from_io_error(
+                &HandshakeVerifier::explain_handshake_error(verifier.as_deref(), why),
+                &name,
+            )
+        })?;
         let presented = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        let names = presented.first().map(|certificate| CertificateNames::of(certificate));
-        let checked = self.check(presented, names.as_ref(), address).await;
-        checked.map_err(|why| Rejection {
+        let names = presented.first().map(|certificate| CertificateNames::from_der(certificate));
+        let checked = self.check_crl_and_address(presented, names.as_ref(), address).await;
+        checked.map_err(|why| RejectedHandshake {
             server_name: name,
             names: names.clone(),
             why: why.0,
@@ -244,7 +263,7 @@ impl Tls {
     }
 
     /// Runs etcd's post-handshake checks: the revocation list, and the client's address.
-    async fn check(
+    async fn check_crl_and_address(
         &self,
         presented: &[CertificateDer<'_>],
         names: Option<&CertificateNames>,
@@ -252,18 +271,18 @@ impl Tls {
     ) -> Result<(), BadTls> {
         let options = &self.0.options;
         if let Some(list) = options.crl_file.as_deref().filter(|_| !presented.is_empty()) {
-            crl::check(TlsFile::at(list), presented)?;
+            crl::check_not_revoked(TlsFile::from_path(list), presented)?;
         }
         if options.checks_address
             && let (Some(names), Some(address)) = (names, address)
         {
-            caller::check(names, address).await?;
+            caller::check_peer_address(names, address).await?;
         }
         Ok(())
     }
 
-    fn log(&self, remote: &str, rejection: &Rejection) {
-        let Rejection { server_name, names, why: error, is_end } = rejection;
+    fn log_rejection(&self, remote: &str, rejection: &RejectedHandshake) {
+        let RejectedHandshake { server_name, names, why: error, is_end } = rejection;
         let text = self.0.options.rejection;
         match names {
             _ if *is_end => {
@@ -299,7 +318,7 @@ impl Tls {
 
 /// Checks that the certificate and key for this member's outgoing connections are either both
 /// unset, or a valid pair.
-fn check_client_pair((cert, key): &(PathBuf, PathBuf)) -> Result<(), BadTls> {
+fn check_client_key_pair((cert, key): &(PathBuf, PathBuf)) -> Result<(), BadTls> {
     match (cert.as_os_str().is_empty(), key.as_os_str().is_empty()) {
         (true, true) => Ok(()),
         (false, false) => CertKeyPair::open(cert, key).map(drop),
@@ -313,9 +332,9 @@ fn check_client_pair((cert, key): &(PathBuf, PathBuf)) -> Result<(), BadTls> {
     }
 }
 
-impl Rejection {
-    fn of(why: &io::Error, server_name: &str) -> Rejection {
-        Rejection {
+impl RejectedHandshake {
+    fn from_io_error(why: &io::Error, server_name: &str) -> RejectedHandshake {
+        RejectedHandshake {
             server_name: server_name.to_owned(),
             names: None,
             why: handshake_error_text(why),
@@ -332,10 +351,11 @@ mod tests {
 
     #[test]
     fn a_client_that_disconnects_is_no_warning() {
-        let end = Rejection::of(&io::Error::from(io::ErrorKind::UnexpectedEof), "a");
+        let end =
+            RejectedHandshake::from_io_error(&io::Error::from(io::ErrorKind::UnexpectedEof), "a");
         assert!(end.is_end && end.server_name == "a");
         let other = io::Error::new(io::ErrorKind::InvalidData, Error::NoCertificatesPresented);
-        let other = Rejection::of(&other, "");
+        let other = RejectedHandshake::from_io_error(&other, "");
         assert!(!other.is_end);
         assert_eq!(other.why, "peer sent no certificates");
     }

@@ -17,16 +17,16 @@ use crate::io::AnyIo;
 pub const CERTIFICATE_REFUSED: &str = "the server refuses the client certificate, or needs one";
 
 /// The HTTP/2 client preface (RFC 9113 §3.4). Some servers send nothing until they receive it.
-const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// How long to wait for the server's first frame. After the timeout, the connection is used anyway.
 const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A filter that drops hyper's copy of the HTTP/2 preface, which was already sent. The field is the
 /// number of bytes left to drop.
-struct SentPreface(usize);
+struct SkipPrefaceFilter(usize);
 
-impl Filter for SentPreface {
+impl Filter for SkipPrefaceFilter {
     fn skip_sent(&mut self, length: usize) -> usize {
         let skipped = self.0.min(length);
         self.0 -= skipped;
@@ -40,10 +40,10 @@ impl Filter for SentPreface {
 
 /// Sends the HTTP/2 preface and waits for the server's first frame, which shows that the client
 /// certificate was accepted. hyper can use the returned connection as if it were new.
-pub(crate) async fn await_acceptance(io: Box<dyn AnyIo>) -> io::Result<Box<dyn AnyIo>> {
+pub(crate) async fn await_certificate_acceptance(io: Box<dyn AnyIo>) -> io::Result<Box<dyn AnyIo>> {
     let mut io = BufReader::with_capacity(1, io);
     // A rejection can make the write fail, but only the read returns the TLS alert.
-    let sent = io.write_all(PREFACE).await.and(io.flush().await);
+    let sent = io.write_all(HTTP2_PREFACE).await.and(io.flush().await);
     match timeout(FIRST_FRAME_TIMEOUT, io.fill_buf()).await {
         Ok(Ok([_, ..])) | Err(_) => sent?,
         Ok(Err(why)) if why.kind() == io::ErrorKind::InvalidData => return Err(why),
@@ -53,7 +53,7 @@ pub(crate) async fn await_acceptance(io: Box<dyn AnyIo>) -> io::Result<Box<dyn A
             return Err(io::Error::other(format!("{closed}; probably {CERTIFICATE_REFUSED}")));
         }
     }
-    Ok(Box::new(Filtered { io, filter: SentPreface(PREFACE.len()) }))
+    Ok(Box::new(Filtered { io, filter: SkipPrefaceFilter(HTTP2_PREFACE.len()) }))
 }
 
 /// Adds [`CERTIFICATE_REFUSED`] to an error, if it is a TLS alert about the client certificate.

@@ -16,7 +16,7 @@ use super::pem;
 use super::x509::Certificate;
 
 /// The files in which systems keep the CAs that they trust.
-const SYSTEM_BUNDLES: &[&str] = &[
+const SYSTEM_CA_BUNDLE_PATHS: &[&str] = &[
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
     "/etc/ssl/ca-bundle.pem",
@@ -29,22 +29,22 @@ const SYSTEM_BUNDLES: &[&str] = &[
 pub(super) struct TrustStore {
     /// The CA file to reload; `None` if the CAs never change.
     path: Option<PathBuf>,
-    state: Mutex<State>,
+    state: Mutex<TrustStoreState>,
 }
 
-type Parser = fn(TlsFile<'_>, &[u8]) -> Result<Authorities, BadTls>;
+type CaFileParser = fn(TlsFile<'_>, &[u8]) -> Result<CaCertificates, BadTls>;
 
 #[derive(Debug)]
-struct State {
-    parse: Parser,
+struct TrustStoreState {
+    parse: CaFileParser,
     /// The file content or error of the last read, so that each change is parsed and logged once.
     content: Result<Vec<u8>, BadTls>,
-    authorities: Arc<Authorities>,
+    authorities: Arc<CaCertificates>,
 }
 
 /// A set of trusted CA certificates, with their subjects.
 #[derive(Debug)]
-pub(super) struct Authorities {
+pub(super) struct CaCertificates {
     certificates: Vec<CertificateDer<'static>>,
     /// The subject of each certificate, in the same order.
     subjects: Vec<DistinguishedName>,
@@ -53,28 +53,29 @@ pub(super) struct Authorities {
 impl TrustStore {
     /// Reads the trusted CAs from `ca_file`, or from the operating system's bundle if it is `None`.
     pub(super) fn open(ca_file: Option<&Path>) -> Result<TrustStore, BadTls> {
-        TrustStore::read(ca_file, Authorities::parse)
+        TrustStore::open_with_parser(ca_file, CaCertificates::parse)
     }
 
     /// Reads a CA bundle, or the system's CAs, for servers outside the cluster. One usable
     /// certificate in the file is enough.
-    pub(super) fn of_bundle(ca_file: Option<&Path>) -> Result<TrustStore, BadTls> {
-        TrustStore::read(ca_file, |file, content| {
+    pub(super) fn open_bundle(ca_file: Option<&Path>) -> Result<TrustStore, BadTls> {
+        TrustStore::open_with_parser(ca_file, |file, content| {
             let blocks = pem::blocks(content).into_iter();
-            let usable = Authorities::of(blocks.map(|block| block.der.into()).collect());
+            let usable =
+                CaCertificates::from_certificates(blocks.map(|block| block.der.into()).collect());
             if usable.certificates.is_empty() {
-                Authorities::parse(file, content)
+                CaCertificates::parse(file, content)
             } else {
                 Ok(usable)
             }
         })
     }
 
-    fn read(ca_file: Option<&Path>, parse: Parser) -> Result<TrustStore, BadTls> {
+    fn open_with_parser(ca_file: Option<&Path>, parse: CaFileParser) -> Result<TrustStore, BadTls> {
         let Some(path) = ca_file else {
-            return Ok(TrustStore::new(None, Vec::new(), system_authorities()));
+            return Ok(TrustStore::new(None, Vec::new(), load_system_cas()));
         };
-        let file = TlsFile::at(path);
+        let file = TlsFile::from_path(path);
         let content = file.read()?;
         let authorities = parse(file, &content)?;
         warn_of_skipped_block(file, &content);
@@ -86,33 +87,34 @@ impl TrustStore {
     }
 
     /// Reads the CAs from PEM.
-    pub(super) fn of_pem(pem: &[u8]) -> Result<TrustStore, BadTls> {
-        let authorities = Authorities::parse(TlsFile::at(Path::new("the text")), pem)?;
+    pub(super) fn from_pem(pem: &[u8]) -> Result<TrustStore, BadTls> {
+        let authorities = CaCertificates::parse(TlsFile::from_path(Path::new("the text")), pem)?;
         Ok(TrustStore::new(None, Vec::new(), authorities))
     }
 
-    fn new(path: Option<PathBuf>, content: Vec<u8>, authorities: Authorities) -> TrustStore {
+    fn new(path: Option<PathBuf>, content: Vec<u8>, authorities: CaCertificates) -> TrustStore {
         let authorities = Arc::new(authorities);
-        let state = State { parse: Authorities::parse, content: Ok(content), authorities };
+        let state =
+            TrustStoreState { parse: CaCertificates::parse, content: Ok(content), authorities };
         TrustStore { path, state: Mutex::new(state) }
     }
 
     /// Returns the trusted CAs for a new handshake, after reloading the CA file if it has changed.
-    pub(super) fn current(&self) -> Arc<Authorities> {
+    pub(super) fn current_cas(&self) -> Arc<CaCertificates> {
         // The file is read under the lock, so that older content never replaces newer content.
         let mut state = self.state.lock();
-        if let Some(file) = self.path.as_deref().map(TlsFile::at) {
+        if let Some(file) = self.path.as_deref().map(TlsFile::from_path) {
             let content = file.read();
             if content != state.content {
-                state.update(file, content);
+                state.reload_cas(file, content);
             }
         }
         Arc::clone(&state.authorities)
     }
 }
 
-impl State {
-    fn update(&mut self, file: TlsFile<'_>, content: Result<Vec<u8>, BadTls>) {
+impl TrustStoreState {
+    fn reload_cas(&mut self, file: TlsFile<'_>, content: Result<Vec<u8>, BadTls>) {
         let path = file.path.display().to_string();
         let parsed = content
             .as_deref()
@@ -133,31 +135,36 @@ impl State {
     }
 }
 
-impl Authorities {
+impl CaCertificates {
     /// Builds the set from the certificates that can be parsed, and drops the rest.
-    pub(super) fn of(mut certificates: Vec<CertificateDer<'static>>) -> Authorities {
+    pub(super) fn from_certificates(
+        mut certificates: Vec<CertificateDer<'static>>,
+    ) -> CaCertificates {
         let mut subjects = Vec::new();
         certificates.retain(|der| {
             let subject = Certificate::parse(der).map(|it| it.x509.subject().as_raw().to_vec());
             subject.map(|subject| subjects.push(subject.into())).is_ok()
         });
-        Authorities { certificates, subjects }
+        CaCertificates { certificates, subjects }
     }
 
     /// Parses a CA file. As in etcd, every block must be a certificate, whatever its label is.
-    pub(super) fn parse(file: TlsFile<'_>, content: &[u8]) -> Result<Authorities, BadTls> {
+    pub(super) fn parse(file: TlsFile<'_>, content: &[u8]) -> Result<CaCertificates, BadTls> {
         let blocks = pem::blocks(content);
         if blocks.is_empty() {
-            return Err(file.error("there is no certificate in it", &pem::describe(content)));
+            return Err(file
+                .content_error("there is no certificate in it", &pem::describe_content(content)));
         }
         for (block, number) in blocks.iter().zip(1..) {
             if let Err(why) = Certificate::parse(&block.der) {
-                let label = pem::quote(&block.label);
+                let label = pem::quote_label(&block.label);
                 let content = format!("holds no usable certificate in block {number} ({label})");
-                return Err(file.error(&why, &content));
+                return Err(file.content_error(&why, &content));
             }
         }
-        Ok(Authorities::of(blocks.into_iter().map(|block| block.der.into()).collect()))
+        Ok(CaCertificates::from_certificates(
+            blocks.into_iter().map(|block| block.der.into()).collect(),
+        ))
     }
 
     /// Returns the CAs' subjects, which the server sends so that a client can pick its certificate.
@@ -171,7 +178,7 @@ impl Authorities {
     }
 
     /// Returns the CAs that have one of these subjects.
-    pub(super) fn with_subjects(&self, wanted: &[&[u8]]) -> Vec<Certificate<'_>> {
+    pub(super) fn find_by_subjects(&self, wanted: &[&[u8]]) -> Vec<Certificate<'_>> {
         let all = self.certificates.iter().zip(&self.subjects);
         all.filter(|(_, subject)| wanted.contains(&subject.as_ref()))
             .filter_map(|(der, _)| Certificate::parse(der).ok())
@@ -180,15 +187,17 @@ impl Authorities {
 }
 
 fn warn_of_skipped_block(file: TlsFile<'_>, content: &[u8]) {
-    if let Some(why) = pem::skipped(content) {
+    if let Some(why) = pem::skipped_block_reason(content) {
         tracing::warn!("a block of the trusted CA file is ignored: {file} {why}");
     }
 }
 
-fn system_authorities() -> Authorities {
+fn load_system_cas() -> CaCertificates {
     let named = std::env::var_os("SSL_CERT_FILE");
     let named = named.as_deref().map(Path::new);
-    let mut places = named.into_iter().chain(SYSTEM_BUNDLES.iter().map(Path::new));
-    let content = places.find_map(|path| TlsFile::at(path).read().ok()).unwrap_or_default();
-    Authorities::of(pem::certificates(&content).map(CertificateDer::from).collect())
+    let mut places = named.into_iter().chain(SYSTEM_CA_BUNDLE_PATHS.iter().map(Path::new));
+    let content = places.find_map(|path| TlsFile::from_path(path).read().ok()).unwrap_or_default();
+    CaCertificates::from_certificates(
+        pem::certificates(&content).map(CertificateDer::from).collect(),
+    )
 }

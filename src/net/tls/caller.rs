@@ -14,24 +14,27 @@ use super::reverse;
 
 /// The maximum number of concurrent DNS lookups for one connection. Lookups run concurrently so
 /// that one slow name does not use up the handshake timeout.
-const LOOKUPS_MAX: usize = 4;
+const CONCURRENT_LOOKUPS_MAX: usize = 4;
 
 /// Checks that a peer's certificate is valid for the IP address that the peer connects from:
 /// directly, or through a forward or reverse DNS lookup.
-pub(super) async fn check(names: &CertificateNames, address: IpAddr) -> Result<(), BadTls> {
+pub(super) async fn check_peer_address(
+    names: &CertificateNames,
+    address: IpAddr,
+) -> Result<(), BadTls> {
     let address = address.to_canonical();
     let CertificateNames { hosts, addresses, .. } = names;
     if addresses.contains(&address) || addresses.is_empty() && hosts.is_empty() {
         return Ok(());
     }
     if hosts.is_empty() {
-        return Err(BadTls(names.mismatch(&address.to_string())));
+        return Err(BadTls(names.mismatch_message(&address.to_string())));
     }
-    let mut lookups = vec![reverse_matches(hosts, address).boxed()];
+    let mut lookups = vec![check_reverse_lookup(hosts, address).boxed()];
     for host in hosts.iter().filter(|host| !host.starts_with("*.")) {
-        lookups.push(resolves_to(host, address).boxed());
+        lookups.push(check_host_resolves_to(host, address).boxed());
     }
-    let mut results = stream::iter(lookups).buffer_unordered(LOOKUPS_MAX).boxed();
+    let mut results = stream::iter(lookups).buffer_unordered(CONCURRENT_LOOKUPS_MAX).boxed();
     let mut reasons = Vec::new();
     while let Some(result) = results.next().await {
         match result {
@@ -43,16 +46,16 @@ pub(super) async fn check(names: &CertificateNames, address: IpAddr) -> Result<(
     Err(BadTls(format!("tls: \"{address}\" does not match any of DNSNames {hosts:?} ({reasons})")))
 }
 
-async fn reverse_matches(hosts: &[String], address: IpAddr) -> Result<(), String> {
-    let found = reverse::lookup(address).await;
+async fn check_reverse_lookup(hosts: &[String], address: IpAddr) -> Result<(), String> {
+    let found = reverse::lookup_host_names(address).await;
     let found = found.map_err(|why| format!("reverse lookup of {address}: {why}"))?;
-    if found.iter().any(|name| hosts.iter().any(|host| covers(host, name))) {
+    if found.iter().any(|name| hosts.iter().any(|host| host_pattern_matches(host, name))) {
         return Ok(());
     }
     Err(format!("reverse lookup of {address} gives {found:?}"))
 }
 
-async fn resolves_to(host: &str, address: IpAddr) -> Result<(), String> {
+async fn check_host_resolves_to(host: &str, address: IpAddr) -> Result<(), String> {
     let found = tokio::net::lookup_host((host, 0)).await;
     let mut found = found.map_err(|why| format!("lookup of {host}: {why}"))?;
     if found.any(|found| found.ip().to_canonical() == address) {
@@ -63,7 +66,7 @@ async fn resolves_to(host: &str, address: IpAddr) -> Result<(), String> {
 
 /// Whether `host`, from the certificate, matches `name`, from the reverse lookup. As in etcd, a
 /// wildcard matches any number of labels here, and case matters.
-fn covers(host: &str, name: &str) -> bool {
+fn host_pattern_matches(host: &str, name: &str) -> bool {
     match host.strip_prefix('*').filter(|suffix| suffix.starts_with('.')) {
         Some(suffix) => name.ends_with(suffix),
         None => name == host,
@@ -76,10 +79,15 @@ mod tests {
 
     #[test]
     fn a_wildcard_covers_the_names_below_its_domain() {
-        assert!(covers("*.peers.test", "a.peers.test") && covers("*.test", "a.peers.test"));
+        assert!(
+            host_pattern_matches("*.peers.test", "a.peers.test")
+                && host_pattern_matches("*.test", "a.peers.test")
+        );
         for name in ["peers.test", "a.other-peers.test", "a.peers.test.example"] {
-            assert!(!covers("*.peers.test", name), "{name}");
+            assert!(!host_pattern_matches("*.peers.test", name), "{name}");
         }
-        assert!(covers("a.test", "a.test") && !covers("*a.test", "ba.test"));
+        assert!(
+            host_pattern_matches("a.test", "a.test") && !host_pattern_matches("*a.test", "ba.test")
+        );
     }
 }

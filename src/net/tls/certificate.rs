@@ -26,17 +26,17 @@ use super::{pem, private_key};
 pub(super) struct CertKeyPair {
     cert_file: PathBuf,
     key_file: PathBuf,
-    parsed: Mutex<Option<ParsedPair>>,
+    parsed: Mutex<Option<CachedKeyPair>>,
 }
 
 /// The contents of the certificate file and the key file, and the pair parsed from them.
-struct ParsedPair {
+struct CachedKeyPair {
     cert: Vec<u8>,
     key: Vec<u8>,
     pair: Arc<CertifiedKey>,
 }
 
-impl std::fmt::Debug for ParsedPair {
+impl std::fmt::Debug for CachedKeyPair {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Parsed").finish_non_exhaustive()
     }
@@ -66,7 +66,8 @@ impl CertKeyPair {
     }
 
     fn load(&self) -> Result<Arc<CertifiedKey>, BadTls> {
-        let (cert_file, key_file) = (TlsFile::at(&self.cert_file), TlsFile::at(&self.key_file));
+        let (cert_file, key_file) =
+            (TlsFile::from_path(&self.cert_file), TlsFile::from_path(&self.key_file));
         let (cert, key) = (cert_file.read()?, key_file.read()?);
         let mut parsed = self.parsed.lock();
         if let Some(known) = &*parsed
@@ -75,11 +76,14 @@ impl CertKeyPair {
         {
             return Ok(Arc::clone(&known.pair));
         }
-        let pair = Arc::new(combine(parse_chain(cert_file, &cert)?, parse_key(key_file, &key)?)?);
-        if let Some(why) = pem::skipped(&cert) {
+        let pair = Arc::new(pair_chain_with_key(
+            parse_chain(cert_file, &cert)?,
+            parse_private_key(key_file, &key)?,
+        )?);
+        if let Some(why) = pem::skipped_block_reason(&cert) {
             tracing::warn!("a block of a certificate file is ignored: {cert_file} {why}");
         }
-        *parsed = Some(ParsedPair { cert, key, pair: Arc::clone(&pair) });
+        *parsed = Some(CachedKeyPair { cert, key, pair: Arc::clone(&pair) });
         Ok(pair)
     }
 }
@@ -108,22 +112,25 @@ pub(super) fn parse_chain(
     let chain: Vec<_> = pem::certificates(content).map(CertificateDer::from).collect();
     let Some(first) = chain.first() else {
         let summary = "tls: failed to find any PEM data in certificate input";
-        return Err(file.error(summary, &pem::describe(content)));
+        return Err(file.content_error(summary, &pem::describe_content(content)));
     };
     let why = match Certificate::parse(first) {
         Ok(certificate) if certificate.key.is_some() => return Ok(chain),
         Ok(_) => "tls: unknown public key algorithm".to_owned(),
         Err(why) => why,
     };
-    Err(file.error(&why, "holds a certificate that cannot be used"))
+    Err(file.content_error(&why, "holds a certificate that cannot be used"))
 }
 
 /// Parses the first private key of a file. Blocks of other types are ignored.
-pub(super) fn parse_key(file: TlsFile<'_>, content: &[u8]) -> Result<Arc<dyn SigningKey>, BadTls> {
+pub(super) fn parse_private_key(
+    file: TlsFile<'_>,
+    content: &[u8],
+) -> Result<Arc<dyn SigningKey>, BadTls> {
     let is_key = |label: &str| label == "PRIVATE KEY" || label.ends_with(" PRIVATE KEY");
     let Some(block) = pem::blocks(content).into_iter().find(|block| is_key(&block.label)) else {
         let summary = "tls: failed to find any PEM data in key input";
-        return Err(file.error(summary, &pem::describe(content)));
+        return Err(file.content_error(summary, &pem::describe_content(content)));
     };
     private_key::load(&block.der).ok_or_else(|| {
         let content = match block.is_encrypted {
@@ -131,16 +138,16 @@ pub(super) fn parse_key(file: TlsFile<'_>, content: &[u8]) -> Result<Arc<dyn Sig
             false => format!(
                 "holds a block of type {} that is not a supported key: RSA (1024 to 8192 bits), \
                  ECDSA with the named curve P-256, P-384 or P-521, or Ed25519",
-                pem::quote(&block.label)
+                pem::quote_label(&block.label)
             ),
         };
-        file.error("tls: failed to parse private key", &content)
+        file.content_error("tls: failed to parse private key", &content)
     })
 }
 
 /// Pairs a certificate chain with a private key. Fails unless the key belongs to the chain's first
 /// certificate.
-pub(super) fn combine(
+pub(super) fn pair_chain_with_key(
     chain: Vec<CertificateDer<'static>>,
     key: Arc<dyn SigningKey>,
 ) -> Result<CertifiedKey, BadTls> {

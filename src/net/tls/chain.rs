@@ -9,8 +9,8 @@ use rustls::CertificateError;
 use rustls::pki_types::CertificateDer;
 use x509_parser::time::ASN1Time;
 
-use super::authorities::Authorities;
-use super::signature::{PublicKey, Scheme};
+use super::authorities::CaCertificates;
+use super::signature::{PublicKey, SigningScheme};
 use super::x509::Certificate;
 use super::{constraints, policies};
 
@@ -18,13 +18,13 @@ use super::{constraints, policies};
 const ISSUER_CANDIDATES_MAX: usize = 100;
 
 /// An error for which rustls sends the alert `bad_certificate`.
-const BAD_CERTIFICATE: CertificateError = CertificateError::BadEncoding;
+const BAD_CERTIFICATE_ALERT: CertificateError = CertificateError::BadEncoding;
 
-const UNKNOWN_AUTHORITY: &str = "x509: certificate signed by unknown authority";
+const UNKNOWN_AUTHORITY_MESSAGE: &str = "x509: certificate signed by unknown authority";
 
 /// The role of a certificate's owner in a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub(super) enum CertificatePurpose {
     /// The side that opens the connection.
     Client,
     /// The side that accepts the connection.
@@ -33,22 +33,22 @@ pub(super) enum Purpose {
 
 /// The reason why a certificate is refused.
 #[derive(Debug)]
-pub(super) struct Refusal {
+pub(super) struct CertificateRejection {
     /// The rustls error that determines which TLS alert the other side receives.
     pub(super) alert: CertificateError,
     /// The explanation for the log.
     pub(super) text: String,
 }
 
-impl Refusal {
+impl CertificateRejection {
     /// Creates a rejection with the TLS alert `bad_certificate`.
-    pub(super) fn bad(text: impl Into<String>) -> Refusal {
-        Refusal { alert: BAD_CERTIFICATE, text: text.into() }
+    pub(super) fn bad_certificate(text: impl Into<String>) -> CertificateRejection {
+        CertificateRejection { alert: BAD_CERTIFICATE_ALERT, text: text.into() }
     }
 
-    fn unknown_authority(hint: &str) -> Refusal {
-        let text = format!("{UNKNOWN_AUTHORITY} ({hint})");
-        Refusal { alert: CertificateError::UnknownIssuer, text }
+    fn unknown_authority(hint: &str) -> CertificateRejection {
+        let text = format!("{UNKNOWN_AUTHORITY_MESSAGE} ({hint})");
+        CertificateRejection { alert: CertificateError::UnknownIssuer, text }
     }
 }
 
@@ -56,32 +56,36 @@ impl Refusal {
 /// used for `purpose`. `now` is in seconds since 1970.
 pub(super) fn verify(
     der: &[u8],
-    purpose: Purpose,
+    purpose: CertificatePurpose,
     intermediates: &[CertificateDer<'_>],
-    authorities: &Authorities,
+    authorities: &CaCertificates,
     now: i64,
-) -> Result<(), Refusal> {
-    let leaf = Certificate::parse(der).map_err(Refusal::bad)?;
+) -> Result<(), CertificateRejection> {
+    let leaf = Certificate::parse(der).map_err(CertificateRejection::bad_certificate)?;
     let intermediates = intermediates.iter().map(|der| Certificate::parse(der));
-    let intermediates = intermediates.collect::<Result<Vec<_>, _>>().map_err(Refusal::bad)?;
+    let intermediates = intermediates
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(CertificateRejection::bad_certificate)?;
     if intermediates.iter().chain([&leaf]).flat_map(|it| &it.key).any(PublicKey::is_too_large) {
-        return Err(Refusal::bad("a certificate has an RSA key larger than 8192 bits"));
+        return Err(CertificateRejection::bad_certificate(
+            "a certificate has an RSA key larger than 8192 bits",
+        ));
     }
     check_validity(&leaf, now)?;
     if authorities.contains(der) {
-        return check_chain(&[&leaf], purpose);
+        return check_chain_constraints(&[&leaf], purpose);
     }
     // Only CAs that can be part of the chain are parsed.
     let issuers = intermediates.iter().chain([&leaf]).map(|it| it.x509.issuer().as_raw());
-    let roots = authorities.with_subjects(&issuers.collect::<Vec<_>>());
+    let roots = authorities.find_by_subjects(&issuers.collect::<Vec<_>>());
     let mut search =
         ChainSearch { purpose, roots: &roots, intermediates: &intermediates, now, tried: 0 };
-    search.extend(&mut vec![&leaf])
+    search.extend_to_root(&mut vec![&leaf])
 }
 
 /// A depth-first search for a chain that passes all checks.
 struct ChainSearch<'a> {
-    purpose: Purpose,
+    purpose: CertificatePurpose,
     roots: &'a [Certificate<'a>],
     intermediates: &'a [Certificate<'a>],
     now: i64,
@@ -91,20 +95,25 @@ struct ChainSearch<'a> {
 impl<'a> ChainSearch<'a> {
     /// Extends a partial chain, which begins with the leaf, to a trusted CA by trying each possible
     /// issuer of its last certificate.
-    fn extend(&mut self, chain: &mut Vec<&'a Certificate<'a>>) -> Result<(), Refusal> {
+    fn extend_to_root(
+        &mut self,
+        chain: &mut Vec<&'a Certificate<'a>>,
+    ) -> Result<(), CertificateRejection> {
         let last = chain[chain.len() - 1];
         let roots = self.roots.iter().map(|issuer| (issuer, true));
         let candidates = roots.chain(self.intermediates.iter().map(|issuer| (issuer, false)));
-        let mut refusal: Option<Refusal> = None;
+        let mut refusal: Option<CertificateRejection> = None;
         for (issuer, is_root) in candidates {
             if issuer.x509.subject().as_raw() != last.x509.issuer().as_raw()
-                || chain.iter().any(|used| used.has_same_owner(issuer))
+                || chain.iter().any(|used| used.has_same_names_and_key(issuer))
             {
                 continue;
             }
             self.tried += 1;
             if self.tried > ISSUER_CANDIDATES_MAX {
-                return Err(Refusal::bad("x509: the chain has too many possible issuers"));
+                return Err(CertificateRejection::bad_certificate(
+                    "x509: the chain has too many possible issuers",
+                ));
             }
             let Err(why) = self.try_issuer(chain, issuer, is_root) else { return Ok(()) };
             // Prefer the error of an issuer that did sign the certificate: it explains more.
@@ -114,7 +123,9 @@ impl<'a> ChainSearch<'a> {
         }
         Err(refusal.unwrap_or_else(|| {
             let issuer = last.x509.issuer().to_string();
-            Refusal::unknown_authority(&format!("the issuer {issuer:?} is not a trusted CA"))
+            CertificateRejection::unknown_authority(&format!(
+                "the issuer {issuer:?} is not a trusted CA"
+            ))
         }))
     }
 
@@ -123,21 +134,26 @@ impl<'a> ChainSearch<'a> {
         chain: &mut Vec<&'a Certificate<'a>>,
         issuer: &'a Certificate<'a>,
         is_root: bool,
-    ) -> Result<(), Refusal> {
-        let name = || issuer.name();
-        check_signature(chain[chain.len() - 1], issuer)
-            .map_err(|why| Refusal::unknown_authority(&format!("issuer {}: {why}", name())))?;
+    ) -> Result<(), CertificateRejection> {
+        let name = || issuer.quoted_subject();
+        check_signature(chain[chain.len() - 1], issuer).map_err(|why| {
+            CertificateRejection::unknown_authority(&format!("issuer {}: {why}", name()))
+        })?;
         check_validity(issuer, self.now)?;
         if !is_root && !issuer.is_ca() {
             let text = "x509: certificate is not authorized to sign other certificates";
-            return Err(Refusal::bad(format!("{text}: {}", name())));
+            return Err(CertificateRejection::bad_certificate(format!("{text}: {}", name())));
         }
         if !issuer.allows_intermediates(chain.len() - 1) {
             let text = "x509: too many intermediates for path length constraint";
-            return Err(Refusal::bad(format!("{text} of {}", name())));
+            return Err(CertificateRejection::bad_certificate(format!("{text} of {}", name())));
         }
         chain.push(issuer);
-        let verdict = if is_root { check_chain(chain, self.purpose) } else { self.extend(chain) };
+        let verdict = if is_root {
+            check_chain_constraints(chain, self.purpose)
+        } else {
+            self.extend_to_root(chain)
+        };
         chain.pop();
         verdict
     }
@@ -149,25 +165,30 @@ fn check_signature(
     issuer: &Certificate<'_>,
 ) -> Result<(), &'static str> {
     issuer.check_may_sign()?;
-    let scheme = Scheme::of_certificate(&subject.x509.signature_algorithm)?;
+    let scheme = SigningScheme::from_algorithm_id(&subject.x509.signature_algorithm)?;
     let key = issuer.key.as_ref().ok_or("its type of key is not supported")?;
     let signed = subject.x509.tbs_certificate.as_ref();
-    if key.verifies(scheme, signed, &subject.x509.signature_value.data) {
+    if key.is_valid_signature(scheme, signed, &subject.x509.signature_value.data) {
         return Ok(());
     }
     Err("the signature is by another key, or by an RSA key of less than 1024 bits")
 }
 
 /// Checks the dates and the critical extensions of one certificate.
-fn check_validity(certificate: &Certificate<'_>, now: i64) -> Result<(), Refusal> {
-    if let Some(oid) = certificate.unhandled_extension() {
-        let name = certificate.name();
-        return Err(Refusal::bad(format!("x509: unhandled critical extension {oid} in {name}")));
+fn check_validity(certificate: &Certificate<'_>, now: i64) -> Result<(), CertificateRejection> {
+    if let Some(oid) = certificate.unhandled_critical_extension() {
+        let name = certificate.quoted_subject();
+        return Err(CertificateRejection::bad_certificate(format!(
+            "x509: unhandled critical extension {oid} in {name}"
+        )));
     }
     let refuse = |alert, words: &str, time: ASN1Time| {
         let time = jiff::Timestamp::from_second(time.timestamp()).unwrap_or_default();
         let text = "x509: certificate has expired or is not yet valid";
-        Err(Refusal { alert, text: format!("{text}: {} {words} {time}", certificate.name()) })
+        Err(CertificateRejection {
+            alert,
+            text: format!("{text}: {} {words} {time}", certificate.quoted_subject()),
+        })
     };
     let validity = certificate.x509.validity();
     if now < validity.not_before.timestamp() {
@@ -181,25 +202,34 @@ fn check_validity(certificate: &Certificate<'_>, now: i64) -> Result<(), Refusal
 
 /// Checks the extended key usage, policies and name constraints of a whole chain, which is ordered
 /// from the leaf to the CA.
-fn check_chain(chain: &[&Certificate<'_>], purpose: Purpose) -> Result<(), Refusal> {
+fn check_chain_constraints(
+    chain: &[&Certificate<'_>],
+    purpose: CertificatePurpose,
+) -> Result<(), CertificateRejection> {
     let serves = |certificate: &Certificate<'_>| {
         certificate.x509.extended_key_usage().ok().flatten().is_none_or(|usage| match purpose {
-            Purpose::Client => usage.value.any || usage.value.client_auth,
-            Purpose::Server => usage.value.any || usage.value.server_auth,
+            CertificatePurpose::Client => usage.value.any || usage.value.client_auth,
+            CertificatePurpose::Server => usage.value.any || usage.value.server_auth,
         })
     };
     if let Some(unfit) = chain.iter().find(|certificate| !serves(certificate)) {
-        let needed = if purpose == Purpose::Client { "clientAuth" } else { "serverAuth" };
+        let needed =
+            if purpose == CertificatePurpose::Client { "clientAuth" } else { "serverAuth" };
         let text = "x509: certificate specifies an incompatible key usage";
-        return Err(Refusal::bad(format!("{text}: {} lacks {needed}", unfit.name())));
+        return Err(CertificateRejection::bad_certificate(format!(
+            "{text}: {} lacks {needed}",
+            unfit.quoted_subject()
+        )));
     }
-    if !policies::are_valid(chain) {
-        return Err(Refusal::bad("x509: the chain lacks a certificate policy that it requires"));
+    if !policies::chain_meets_policies(chain) {
+        return Err(CertificateRejection::bad_certificate(
+            "x509: the chain lacks a certificate policy that it requires",
+        ));
     }
-    constraints::check(chain).map_err(|why| {
+    constraints::check_name_constraints(chain).map_err(|why| {
         let text =
             "x509: a root or intermediate certificate is not authorized to sign for this name";
-        Refusal::bad(format!("{text}: {why}"))
+        CertificateRejection::bad_certificate(format!("{text}: {why}"))
     })
 }
 
@@ -241,8 +271,8 @@ mod tests {
         authorities: &[&Issuer],
     ) -> Result<(), CertificateError> {
         let der = |list: &[&Issuer]| list.iter().map(|one| one.der().clone()).collect::<Vec<_>>();
-        let authorities = Authorities::of(der(authorities));
-        verify(client.der(), Purpose::Client, &der(intermediates), &authorities, NOW)
+        let authorities = CaCertificates::from_certificates(der(authorities));
+        verify(client.der(), CertificatePurpose::Client, &der(intermediates), &authorities, NOW)
             .map_err(|refusal| refusal.alert)
     }
 
@@ -277,7 +307,7 @@ mod tests {
         let middle = below(ca("middle"), &short);
         let client = below(ca("client"), &middle);
         assert_eq!(ask(&middle, &[], &[&short]), Ok(()));
-        assert_eq!(ask(&client, &[&middle], &[&short]), Err(BAD_CERTIFICATE));
+        assert_eq!(ask(&client, &[&middle], &[&short]), Err(BAD_CERTIFICATE_ALERT));
         let mut silent = ca("silent");
         silent.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         let silent = root(silent);
@@ -300,10 +330,10 @@ mod tests {
         server.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         let server = root(server);
         let client = below(ca("client"), &server);
-        assert_eq!(ask(&server, &[], &[&server]), Err(BAD_CERTIFICATE));
-        assert_eq!(ask(&client, &[], &[&server]), Err(BAD_CERTIFICATE));
-        let authorities = Authorities::of(vec![server.der().clone()]);
-        assert!(verify(client.der(), Purpose::Server, &[], &authorities, NOW).is_ok());
+        assert_eq!(ask(&server, &[], &[&server]), Err(BAD_CERTIFICATE_ALERT));
+        assert_eq!(ask(&client, &[], &[&server]), Err(BAD_CERTIFICATE_ALERT));
+        let authorities = CaCertificates::from_certificates(vec![server.der().clone()]);
+        assert!(verify(client.der(), CertificatePurpose::Server, &[], &authorities, NOW).is_ok());
     }
 
     #[test]
@@ -319,12 +349,12 @@ mod tests {
     #[test]
     fn a_certificate_with_any_changed_byte_is_refused() {
         let root = root(ca("root"));
-        let authorities = Authorities::of(vec![root.der().clone()]);
+        let authorities = CaCertificates::from_certificates(vec![root.der().clone()]);
         let good = below(ca("client"), &root).der().to_vec();
         for (at, bit) in (0..good.len()).flat_map(|at| [(at, 0x01), (at, 0x80)]) {
             let mut bad = good.clone();
             bad[at] ^= bit;
-            let verdict = verify(&bad, Purpose::Client, &[], &authorities, NOW);
+            let verdict = verify(&bad, CertificatePurpose::Client, &[], &authorities, NOW);
             assert!(verdict.is_err(), "byte {at}, bit {bit:#x}");
         }
     }

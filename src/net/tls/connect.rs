@@ -19,7 +19,7 @@ use super::authorities::TrustStore;
 use super::certificate::CertKeyPair;
 use super::names::AllowedNames;
 use super::options::{BadTls, TlsOptions};
-use super::verifier::Verifier;
+use super::verifier::HandshakeVerifier;
 
 /// The TLS settings of outgoing connections, such as those to other members; cheap to clone.
 #[derive(Clone)]
@@ -52,7 +52,7 @@ impl ClientTls {
     /// # Errors
     /// Fails if the PEM text contains no certificate.
     pub fn anonymous(authority: Option<&[u8]>) -> Result<ClientTls, BadTls> {
-        let trust = authority.map(TrustStore::of_pem).transpose()?;
+        let trust = authority.map(TrustStore::from_pem).transpose()?;
         ClientTls::with_trust(&TlsOptions::default(), trust)
     }
 
@@ -60,14 +60,15 @@ impl ClientTls {
     /// CAs. Certificates in the bundle that cannot be parsed are skipped.
     #[doc(hidden)]
     pub fn for_bundle(ca_file: Option<&Path>) -> Result<ClientTls, BadTls> {
-        ClientTls::with_trust(&TlsOptions::default(), Some(TrustStore::of_bundle(ca_file)?))
+        ClientTls::with_trust(&TlsOptions::default(), Some(TrustStore::open_bundle(ca_file)?))
     }
 
     fn with_trust(options: &TlsOptions, trust: Option<TrustStore>) -> Result<ClientTls, BadTls> {
-        let allowed = AllowedNames::of(options);
-        let verifier = Verifier::new(trust.as_ref().map(TrustStore::current), allowed.clone());
-        let builder = ClientConfig::builder_with_provider(Arc::new(options.provider()))
-            .with_protocol_versions(&options.versions())
+        let allowed = AllowedNames::from_options(options);
+        let verifier =
+            HandshakeVerifier::new(trust.as_ref().map(TrustStore::current_cas), allowed.clone());
+        let builder = ClientConfig::builder_with_provider(Arc::new(options.crypto_provider()))
+            .with_protocol_versions(&options.protocol_versions())
             .map_err(|why| BadTls(format!("tls: {why}")))?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier));
@@ -107,12 +108,12 @@ impl ClientTls {
     {
         let name = ServerName::try_from(self.name.as_deref().unwrap_or(host).to_owned());
         let name = name.map_err(|why| io::Error::new(io::ErrorKind::InvalidInput, why))?;
-        let authorities = self.trust.as_deref().map(TrustStore::current);
-        let verifier = Arc::new(Verifier::new(authorities, self.allowed.clone()));
+        let authorities = self.trust.as_deref().map(TrustStore::current_cas);
+        let verifier = Arc::new(HandshakeVerifier::new(authorities, self.allowed.clone()));
         let mut config = ClientConfig::clone(&self.config);
         config.dangerous().set_certificate_verifier(verifier.clone());
         let connected = TlsConnector::from(Arc::new(config)).connect(name, io).await;
-        connected.map_err(|why| Verifier::explain(Some(&verifier), why))
+        connected.map_err(|why| HandshakeVerifier::explain_handshake_error(Some(&verifier), why))
     }
 }
 

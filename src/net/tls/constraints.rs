@@ -7,34 +7,40 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use x509_parser::extensions::GeneralName;
 
-use super::structure::{Constraints, NameConstraint};
-use super::syntax::{is_domain, mailbox, uri_host};
+use super::structure::{CaNameConstraints, NameConstraint};
+use super::syntax::{is_valid_domain, split_email_address, uri_host};
 use super::x509::Certificate;
 
 /// Checks the X.509 name constraints of a certificate chain, which begins with the leaf. The error
 /// identifies the first name that a CA does not permit.
-pub(super) fn check(chain: &[&Certificate<'_>]) -> Result<(), String> {
+pub(super) fn check_name_constraints(chain: &[&Certificate<'_>]) -> Result<(), String> {
     for (depth, issuer) in chain.iter().enumerate() {
         let Some(constraints) = issuer.name_constraints() else { continue };
         let mut names = chain[..depth].iter().flat_map(|below| below.alternative_names());
-        if let Some(name) = names.find(|name| !permits(&constraints, name)) {
+        if let Some(name) = names.find(|name| !constraints_permit(&constraints, name)) {
             let name = name.to_string();
-            return Err(format!("{name:?} is outside the constraints of {}", issuer.name()));
+            return Err(format!(
+                "{name:?} is outside the constraints of {}",
+                issuer.quoted_subject()
+            ));
         }
     }
     Ok(())
 }
 
-fn permits(constraints: &Constraints<'_>, name: &GeneralName<'_>) -> bool {
+fn constraints_permit(constraints: &CaNameConstraints<'_>, name: &GeneralName<'_>) -> bool {
     let domain = match name {
         GeneralName::DNSName(host) => Some(*host),
-        GeneralName::RFC822Name(address) => mailbox(address).map(|(_, domain)| domain),
-        GeneralName::URI(uri) => host_of(uri),
+        GeneralName::RFC822Name(address) => split_email_address(address).map(|(_, domain)| domain),
+        GeneralName::URI(uri) => uri_host_name(uri),
         _ => Some(""),
     };
-    let Some(domain) = domain.filter(|domain| is_domain(domain)) else { return false };
+    let Some(domain) = domain.filter(|domain| is_valid_domain(domain)) else { return false };
     let results = |bases: &[NameConstraint<'_>], is_exclusion: bool| -> Vec<bool> {
-        bases.iter().filter_map(|base| covers(*base, name, domain, is_exclusion)).collect()
+        bases
+            .iter()
+            .filter_map(|base| constraint_covers(*base, name, domain, is_exclusion))
+            .collect()
     };
     let permitted = results(&constraints.permitted, false);
     let excluded = results(&constraints.excluded, true);
@@ -43,7 +49,7 @@ fn permits(constraints: &Constraints<'_>, name: &GeneralName<'_>) -> bool {
 
 /// Whether the constraint `base` covers `name`, whose domain part is `domain`; `None` if the
 /// constraint is for another kind of name.
-fn covers(
+fn constraint_covers(
     base: NameConstraint<'_>,
     name: &GeneralName<'_>,
     domain: &str,
@@ -52,11 +58,11 @@ fn covers(
     Some(match (base, name) {
         (NameConstraint::Network(network, mask), GeneralName::IPAddress(address)) => {
             network.len() == address.len()
-                && (is_exclusion || is_mapped(network) == is_mapped(address))
+                && (is_exclusion || is_ipv4_mapped(network) == is_ipv4_mapped(address))
                 && (0..address.len()).all(|i| (address[i] ^ network[i]) & mask[i] == 0)
         }
         (NameConstraint::Email(base), GeneralName::RFC822Name(address)) if base.contains('@') => {
-            let both = mailbox(base).zip(mailbox(address));
+            let both = split_email_address(base).zip(split_email_address(address));
             both.is_some_and(|(a, b)| a.0 == b.0 && a.1.eq_ignore_ascii_case(b.1))
         }
         (NameConstraint::Dns(base), GeneralName::DNSName(_))
@@ -66,27 +72,27 @@ fn covers(
             let parent = |name: &str| name.split_once('.').map(|(_, parent)| parent.to_owned());
             // A wildcard is excluded if it can stand for an excluded name.
             let may_match = domain.starts_with('*') && parent(&domain) == parent(&base);
-            is_within(&domain, &base) || is_exclusion && may_match
+            is_within_domain(&domain, &base) || is_exclusion && may_match
         }
         _ => return None,
     })
 }
 
 /// Whether an address is an IPv4-mapped IPv6 address, which no IPv6 network constraint permits.
-fn is_mapped(address: &[u8]) -> bool {
+fn is_ipv4_mapped(address: &[u8]) -> bool {
     <[u8; 16]>::try_from(address).is_ok_and(|it| Ipv6Addr::from(it).to_ipv4_mapped().is_some())
 }
 
 /// Whether `domain` is `base` or a subdomain of it. If `base` starts with a dot, only subdomains
 /// match.
-fn is_within(domain: &str, base: &str) -> bool {
+fn is_within_domain(domain: &str, base: &str) -> bool {
     domain.strip_suffix(base).is_some_and(|rest| {
         rest.is_empty() || rest.ends_with('.') || base.is_empty() || base.starts_with('.')
     })
 }
 
 /// Returns a URI's host name; `None` for an IP address or no host, which cannot be checked.
-fn host_of(uri: &str) -> Option<&str> {
+fn uri_host_name(uri: &str) -> Option<&str> {
     let host = uri_host(uri)?;
     let host = host.rsplit_once(':').map_or(host, |(host, _)| host);
     let is_plain = !host.is_empty() && !host.contains(['[', ']', '%', ':']);

@@ -1,4 +1,4 @@
-//! [`Der`]: reads DER as strictly as Go does; `x509-parser` also accepts BER.
+//! [`DerReader`]: reads DER as strictly as Go does; `x509-parser` also accepts BER.
 
 pub(super) const BOOLEAN: u8 = 0x01;
 pub(super) const INTEGER: u8 = 0x02;
@@ -12,16 +12,16 @@ pub(super) const SET: u8 = 0x31;
 
 /// A DER reader, which holds the unread bytes. Its methods return `None` for malformed input.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Der<'a>(pub(super) &'a [u8]);
+pub(super) struct DerReader<'a>(pub(super) &'a [u8]);
 
-impl<'a> Der<'a> {
+impl<'a> DerReader<'a> {
     /// Whether the next element has this tag.
-    pub(super) fn has(self, tag: u8) -> bool {
+    pub(super) fn next_has_tag(self, tag: u8) -> bool {
         self.0.first() == Some(&tag)
     }
 
     /// Reads an element: its tag and its content.
-    pub(super) fn any(&mut self) -> Option<(u8, Der<'a>)> {
+    pub(super) fn read_any_element(&mut self) -> Option<(u8, DerReader<'a>)> {
         let (&[tag, first], rest) = self.0.split_first_chunk()?;
         let (length, rest) = match first {
             0..=0x7f => (usize::from(first), rest),
@@ -34,27 +34,30 @@ impl<'a> Der<'a> {
         };
         let (content, rest) = rest.split_at_checked(length)?;
         self.0 = rest;
-        (tag & 0x1f != 0x1f).then_some((tag, Der(content)))
+        (tag & 0x1f != 0x1f).then_some((tag, DerReader(content)))
     }
 
     /// Reads the next DER element and returns its content; `None` unless the element has this tag.
-    pub(super) fn read(&mut self, tag: u8) -> Option<Der<'a>> {
-        self.any().filter(|(found, _)| *found == tag).map(|(_, content)| content)
+    pub(super) fn read(&mut self, tag: u8) -> Option<DerReader<'a>> {
+        self.read_any_element().filter(|(found, _)| *found == tag).map(|(_, content)| content)
     }
 
     /// Reads the content of an optional element with this tag; an absent element has empty content.
-    pub(super) fn optional(&mut self, tag: u8) -> Option<Der<'a>> {
-        if self.has(tag) { self.read(tag) } else { Some(Der::default()) }
+    pub(super) fn read_optional(&mut self, tag: u8) -> Option<DerReader<'a>> {
+        if self.next_has_tag(tag) { self.read(tag) } else { Some(DerReader::default()) }
     }
 
     /// Calls `read` until the input is consumed, and collects the results.
-    pub(super) fn all<T>(mut self, mut read: impl FnMut(&mut Self) -> Option<T>) -> Option<Vec<T>> {
+    pub(super) fn read_all<T>(
+        mut self,
+        mut read: impl FnMut(&mut Self) -> Option<T>,
+    ) -> Option<Vec<T>> {
         std::iter::from_fn(|| (!self.0.is_empty()).then(|| read(&mut self))).collect()
     }
 
     /// Reads an optional BOOLEAN element, and returns false if the next element is not a BOOLEAN.
-    pub(super) fn flag(&mut self) -> Option<bool> {
-        if !self.has(BOOLEAN) {
+    pub(super) fn read_optional_bool(&mut self) -> Option<bool> {
+        if !self.next_has_tag(BOOLEAN) {
             return Some(false);
         }
         match self.read(BOOLEAN)?.0 {
@@ -65,7 +68,7 @@ impl<'a> Der<'a> {
     }
 
     /// Reads the bytes of an integer with this tag.
-    pub(super) fn integer(&mut self, tag: u8) -> Option<&'a [u8]> {
+    pub(super) fn read_integer_bytes(&mut self, tag: u8) -> Option<&'a [u8]> {
         match self.read(tag)?.0 {
             [] | [0, 0..0x80, ..] | [0xff, 0x80..=0xff, ..] => None,
             bytes => Some(bytes),
@@ -73,34 +76,34 @@ impl<'a> Der<'a> {
     }
 
     /// Reads an integer of 64 bits with this tag.
-    pub(super) fn number(&mut self, tag: u8) -> Option<i64> {
-        let bytes = self.integer(tag).filter(|bytes| bytes.len() <= 8)?;
+    pub(super) fn read_i64(&mut self, tag: u8) -> Option<i64> {
+        let bytes = self.read_integer_bytes(tag).filter(|bytes| bytes.len() <= 8)?;
         let sign = if bytes[0] < 0x80 { 0 } else { -1 };
         Some(bytes.iter().fold(sign, |sum, byte| (sum << 8) | i64::from(*byte)))
     }
 
     /// Reads the bytes of an OID whose arcs may have any size.
-    pub(super) fn long_oid(&mut self) -> Option<&'a [u8]> {
+    pub(super) fn read_unbounded_oid(&mut self) -> Option<&'a [u8]> {
         let bytes = self.read(OID)?.0;
-        (*bytes.last()? < 0x80 && arcs(bytes).all(|arc| arc[0] != 0x80)).then_some(bytes)
+        (*bytes.last()? < 0x80 && oid_arcs(bytes).all(|arc| arc[0] != 0x80)).then_some(bytes)
     }
 
     /// Reads the bytes of an OID whose arcs each fit in 31 bits.
-    pub(super) fn oid(&mut self) -> Option<&'a [u8]> {
+    pub(super) fn read_oid(&mut self) -> Option<&'a [u8]> {
         let fits = |arc: &[u8]| arc.len() < 5 || arc.len() == 5 && arc[0] < 0x88;
-        self.long_oid().filter(|bytes| arcs(bytes).all(fits))
+        self.read_unbounded_oid().filter(|bytes| oid_arcs(bytes).all(fits))
     }
 
     /// Reads a BIT STRING, and returns the number of unused bits in its last byte, and its bytes.
-    pub(super) fn bits(&mut self) -> Option<(u8, &'a [u8])> {
+    pub(super) fn read_bit_string(&mut self) -> Option<(u8, &'a [u8])> {
         let (&unused, bytes) = self.read(BIT_STRING)?.0.split_first()?;
         let zeros = bytes.last().map_or(0, |last| last.trailing_zeros().min(7));
         (u32::from(unused) <= zeros).then_some((unused, bytes))
     }
 
     /// Reads a `UTCTime` or `GeneralizedTime`, and checks that it is a valid date and time.
-    pub(super) fn time(&mut self) -> Option<()> {
-        let (tag, Der(text)) = self.any()?;
+    pub(super) fn skip_valid_time(&mut self) -> Option<()> {
+        let (tag, DerReader(text)) = self.read_any_element()?;
         let (digits, zone) = text.split_at(text.iter().position(|it| !it.is_ascii_digit())?);
         let digits = str::from_utf8(digits).ok()?;
         let century = if digits < "50" { "20" } else { "19" };
@@ -125,6 +128,6 @@ impl<'a> Der<'a> {
     }
 }
 
-fn arcs(oid: &[u8]) -> impl Iterator<Item = &[u8]> {
+fn oid_arcs(oid: &[u8]) -> impl Iterator<Item = &[u8]> {
     oid.split_inclusive(|byte| *byte < 0x80)
 }

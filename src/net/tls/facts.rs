@@ -6,7 +6,7 @@ use x509_parser::prelude::FromDer as _;
 use super::names::CertificateNames;
 use super::options::BadTls;
 use super::pem::certificates;
-use super::signature::{PublicKey, Scheme};
+use super::signature::{PublicKey, SigningScheme};
 
 /// A certificate with its subject names and validity period.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,17 +31,17 @@ impl CertificateFacts {
     pub fn of_pem(pem: &[u8]) -> Result<CertificateFacts, BadTls> {
         let none = || BadTls("there is no certificate in it".to_owned());
         let der = certificates(pem).next().ok_or_else(none)?;
-        CertificateFacts::of_der(&der)
+        CertificateFacts::from_der(&der)
     }
 
     /// Parses a DER certificate.
-    pub(super) fn of_der(der: &[u8]) -> Result<CertificateFacts, BadTls> {
+    pub(super) fn from_der(der: &[u8]) -> Result<CertificateFacts, BadTls> {
         let (der, none) = (der.to_vec(), || BadTls("there is no certificate in it".to_owned()));
         let (_, certificate) = X509Certificate::from_der(&der).map_err(|_malformed| none())?;
         let validity = certificate.validity();
         let (not_before, not_after) =
             (validity.not_before.timestamp(), validity.not_after.timestamp());
-        let CertificateNames { common, hosts, addresses } = CertificateNames::of(&der);
+        let CertificateNames { common, hosts, addresses } = CertificateNames::from_der(&der);
         let addresses = addresses.iter().map(ToString::to_string);
         let hosts = hosts.into_iter().chain(addresses).collect();
         Ok(CertificateFacts { common_name: common, hosts, not_before, not_after, der })
@@ -69,12 +69,16 @@ impl CertificateFacts {
         // Use the chain verifier's algorithms, so every accepted certificate matches its issuer.
         let (Ok(Some(key)), Ok(scheme)) = (
             PublicKey::parse(issuer.public_key()),
-            Scheme::of_certificate(&own.signature_algorithm),
+            SigningScheme::from_algorithm_id(&own.signature_algorithm),
         ) else {
             return false;
         };
         own.issuer() == issuer.subject()
-            && key.verifies(scheme, own.tbs_certificate.as_ref(), &own.signature_value.data)
+            && key.is_valid_signature(
+                scheme,
+                own.tbs_certificate.as_ref(),
+                &own.signature_value.data,
+            )
     }
 }
 

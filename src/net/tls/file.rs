@@ -19,7 +19,7 @@ pub(super) struct TlsFile<'a> {
 
 impl<'a> TlsFile<'a> {
     /// Creates a `TlsFile` whose flag is unknown.
-    pub(super) fn at(path: &'a Path) -> TlsFile<'a> {
+    pub(super) fn from_path(path: &'a Path) -> TlsFile<'a> {
         TlsFile { flag: "", path }
     }
 
@@ -43,7 +43,7 @@ impl<'a> TlsFile<'a> {
 
     /// Creates an error message from etcd's wording (`summary`), the file's flag and path, and a
     /// description of what the file holds (`content`).
-    pub(super) fn error(self, summary: &str, content: &str) -> BadTls {
+    pub(super) fn content_error(self, summary: &str, content: &str) -> BadTls {
         BadTls(format!("{summary}: {self} {content}"))
     }
 }
@@ -63,7 +63,7 @@ mod tests {
 
     #[test]
     fn a_missing_or_endless_file_is_named() {
-        let why = TlsFile::at(Path::new("nowhere/cert.pem")).read().unwrap_err();
+        let why = TlsFile::from_path(Path::new("nowhere/cert.pem")).read().unwrap_err();
         assert_eq!(why.0, "open nowhere/cert.pem: no such file or directory");
         let why = TlsFile { flag: "--cert", path: Path::new("/dev/zero") }.read().unwrap_err();
         assert!(why.0.starts_with("--cert /dev/zero: the file is larger than"), "{why}");

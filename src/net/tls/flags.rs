@@ -4,7 +4,7 @@ use std::fmt;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
 
-use super::authorities::Authorities;
+use super::authorities::CaCertificates;
 use super::file::TlsFile;
 use super::options::{BadTls, TlsOptions};
 use super::{certificate, crl};
@@ -24,51 +24,59 @@ impl TlsOptions {
     #[doc(hidden)]
     pub fn check_server_files(&self, prefix: &str) -> Result<(), BadFile> {
         let flag = |name: &str| format!("--{prefix}{name}-file");
-        check_pair((&flag("cert"), &self.cert_file), (&flag("key"), &self.key_file))?;
+        check_key_pair_files((&flag("cert"), &self.cert_file), (&flag("key"), &self.key_file))?;
         let (cert, key) = &self.client_pair;
-        check_pair((&flag("client-cert"), cert), (&flag("client-key"), key))?;
+        check_key_pair_files((&flag("client-cert"), cert), (&flag("client-key"), key))?;
         if let Some(path) = &self.crl_file {
             let flag = if prefix.is_empty() { flag("client-crl") } else { flag("crl") };
             // As in etcd, the server starts: the file may be written later.
-            if let Err(error) = crl::check(TlsFile { flag: &flag, path }, &[]) {
+            if let Err(error) = crl::check_not_revoked(TlsFile { flag: &flag, path }, &[]) {
                 let text = "the revocation list cannot be used: all certificates are rejected";
                 tracing::warn!(flag, %error, "{text}");
             }
         }
-        check_authorities(&flag("trusted-ca"), self.ca_file.as_deref())
+        check_ca_file(&flag("trusted-ca"), self.ca_file.as_deref())
     }
 
     /// Checks the files of a client, whose flags are `--{prefix}cert`, `key` and `cacert`.
     #[doc(hidden)]
     pub fn check_client_files(&self, prefix: &str) -> Result<(), BadFile> {
         let flag = |name: &str| format!("--{prefix}{name}");
-        check_pair((&flag("cert"), &self.cert_file), (&flag("key"), &self.key_file))?;
-        check_authorities(&flag("cacert"), self.ca_file.as_deref())
+        check_key_pair_files((&flag("cert"), &self.cert_file), (&flag("key"), &self.key_file))?;
+        check_ca_file(&flag("cacert"), self.ca_file.as_deref())
     }
 }
 
 /// Checks that a certificate file and a key file, each given as its flag and path, form a valid
 /// pair. Does nothing if either path is empty.
-fn check_pair(cert: (&str, &Path), key: (&str, &Path)) -> Result<(), BadFile> {
+fn check_key_pair_files(cert: (&str, &Path), key: (&str, &Path)) -> Result<(), BadFile> {
     let [cert, key] = [cert, key].map(|(flag, path)| TlsFile { flag, path });
     if cert.path.as_os_str().is_empty() || key.path.as_os_str().is_empty() {
         return Ok(());
     }
-    let (cert_pem, key_pem) = (cert.read().map_err(blame(cert))?, key.read().map_err(blame(key))?);
-    let chain = certificate::parse_chain(cert, &cert_pem).map_err(blame(cert))?;
-    let signer = certificate::parse_key(key, &key_pem).map_err(blame(key))?;
-    certificate::combine(chain, signer).map(drop).map_err(blame(format!("{cert} with {key}")))
+    let (cert_pem, key_pem) = (
+        cert.read().map_err(attach_file_names(cert))?,
+        key.read().map_err(attach_file_names(key))?,
+    );
+    let chain = certificate::parse_chain(cert, &cert_pem).map_err(attach_file_names(cert))?;
+    let signer = certificate::parse_private_key(key, &key_pem).map_err(attach_file_names(key))?;
+    certificate::pair_chain_with_key(chain, signer)
+        .map(drop)
+        .map_err(attach_file_names(format!("{cert} with {key}")))
 }
 
-fn check_authorities(flag: &str, path: Option<&Path>) -> Result<(), BadFile> {
+fn check_ca_file(flag: &str, path: Option<&Path>) -> Result<(), BadFile> {
     // A pipe can be read only once.
     let is_pipe = |path: &&Path| path.metadata().is_ok_and(|it| it.file_type().is_fifo());
     let Some(path) = path.filter(|path| !is_pipe(path)) else { return Ok(()) };
     let file = TlsFile { flag, path };
-    file.read().and_then(|pem| Authorities::parse(file, &pem)).map(drop).map_err(blame(file))
+    file.read()
+        .and_then(|pem| CaCertificates::parse(file, &pem))
+        .map(drop)
+        .map_err(attach_file_names(file))
 }
 
-fn blame(files: impl fmt::Display) -> impl FnOnce(BadTls) -> BadFile {
+fn attach_file_names(files: impl fmt::Display) -> impl FnOnce(BadTls) -> BadFile {
     move |why| BadFile { files: files.to_string(), why }
 }
 

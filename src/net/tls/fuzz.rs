@@ -8,116 +8,170 @@ use std::sync::LazyLock;
 use rcgen::{KeyPair, PublicKeyData as _, SigningKey as _};
 use rustls::pki_types::CertificateDer;
 
-use super::authorities::Authorities;
-use super::chain::{self, Purpose};
-use super::der::{BIT_STRING, Der, INTEGER, OCTET_STRING, OID, SEQUENCE, SET, UTC_TIME};
+use super::authorities::CaCertificates;
+use super::chain::{self, CertificatePurpose};
+use super::der::{BIT_STRING, DerReader, INTEGER, OCTET_STRING, OID, SEQUENCE, SET, UTC_TIME};
 use super::facts::CertificateFacts;
 use super::structure;
 
-const NOW: i64 = 1_767_225_600;
+const NOW_UNIX_SECONDS: i64 = 1_767_225_600;
 
 /// The DER algorithm identifier of Ed25519, whose signatures need no randomness.
-const ED25519: &[u8] = &[SEQUENCE, 5, OID, 3, 0x2b, 0x65, 0x70];
+const ED25519_ALGORITHM_ID: &[u8] = &[SEQUENCE, 5, OID, 3, 0x2b, 0x65, 0x70];
 
-static KEY: LazyLock<KeyPair> = LazyLock::new(|| {
-    let secret = der(OCTET_STRING, &[&der(OCTET_STRING, &[&[7; 32]])]);
-    let pkcs8 = der(SEQUENCE, &[&[INTEGER, 1, 0], ED25519, &secret]);
+static SIGNING_KEY: LazyLock<KeyPair> = LazyLock::new(|| {
+    let secret = encode_der(OCTET_STRING, &[&encode_der(OCTET_STRING, &[&[7; 32]])]);
+    let pkcs8 = encode_der(SEQUENCE, &[&[INTEGER, 1, 0], ED25519_ALGORITHM_ID, &secret]);
     KeyPair::try_from(pkcs8).expect("any 32 bytes are a key")
 });
 
-static ROOT: LazyLock<Authorities> =
-    LazyLock::new(|| Authorities::of(vec![sign(&unsigned("root", "root", &[is_ca()]))]));
+static TRUSTED_ROOT_CA: LazyLock<CaCertificates> = LazyLock::new(|| {
+    CaCertificates::from_certificates(vec![sign_certificate(&unsigned_certificate(
+        "root",
+        "root",
+        &[ca_flag_extension()],
+    ))])
+});
 
 /// Runs the `certificate` fuzz target, which signs and verifies arbitrary bytes as a certificate
 /// chain. For an accepted chain, `is_signed_by` must find the leaf's issuer, because revocation
 /// relies on that.
 pub fn run(input: &[u8]) {
     structure::revoked_serials(input);
-    let mut rest = Der(input);
-    let (leaf, middle) = input.split_at(rest.any().map_or(0, |_| input.len() - rest.0.len()));
-    if verify(leaf, middle).is_ok() {
-        let facts = |signed| CertificateFacts::of_der(&sign(signed)).expect("it was accepted");
-        let root = unsigned("root", "root", &[is_ca()]);
+    let mut rest = DerReader(input);
+    let (leaf, middle) =
+        input.split_at(rest.read_any_element().map_or(0, |_| input.len() - rest.0.len()));
+    if sign_and_verify_chain(leaf, middle).is_ok() {
+        let facts = |signed| {
+            CertificateFacts::from_der(&sign_certificate(signed)).expect("it was accepted")
+        };
+        let root = unsigned_certificate("root", "root", &[ca_flag_extension()]);
         let (leaf, issuers) = (facts(leaf), [facts(middle), facts(&root)]);
         assert!(issuers.iter().any(|issuer| leaf.is_signed_by(issuer)));
     }
 }
 
-fn verify(leaf: &[u8], middle: &[u8]) -> Result<(), String> {
-    let verdict = chain::verify(&sign(leaf), Purpose::Client, &[sign(middle)], &ROOT, NOW);
+fn sign_and_verify_chain(leaf: &[u8], middle: &[u8]) -> Result<(), String> {
+    let verdict = chain::verify(
+        &sign_certificate(leaf),
+        CertificatePurpose::Client,
+        &[sign_certificate(middle)],
+        &TRUSTED_ROOT_CA,
+        NOW_UNIX_SECONDS,
+    );
     verdict.map_err(|refusal| refusal.text)
 }
 
 /// Returns the seed inputs: a plain chain, and a chain with every extension that kat reads.
 pub fn seeds() -> Vec<Vec<u8>> {
     let names = [
-        der(0x82, &[b"a.test"]),
-        der(0x81, &[b"a@a.test"]),
-        der(0x86, &[b"spiffe://a.test:1/b"]),
-        der(0x87, &[&[10, 0, 0, 1]]),
+        encode_der(0x82, &[b"a.test"]),
+        encode_der(0x81, &[b"a@a.test"]),
+        encode_der(0x86, &[b"spiffe://a.test:1/b"]),
+        encode_der(0x87, &[&[10, 0, 0, 1]]),
     ];
-    let policy = der(OID, &[&[0x2a, 3]]);
-    let policies = extension(32, &list(&list(&policy)));
+    let policy = encode_der(OID, &[&[0x2a, 3]]);
+    let policies = encode_extension(32, &encode_sequence(&encode_sequence(&policy)));
     let leaf = [
-        extension(14, &der(OCTET_STRING, &[b"id"])),
-        extension(17, &list(&names.concat())),
-        extension(31, &list(&list(&der(0xa0, &[&der(0xa0, &[&names[2]])])))),
-        extension(35, &list(&der(0x80, &[b"id"]))),
-        extension(37, &list(&der(OID, &[&[0x2b, 6, 1, 5, 5, 7, 3, 2]]))),
+        encode_extension(14, &encode_der(OCTET_STRING, &[b"id"])),
+        encode_extension(17, &encode_sequence(&names.concat())),
+        encode_extension(
+            31,
+            &encode_sequence(&encode_sequence(&encode_der(
+                0xa0,
+                &[&encode_der(0xa0, &[&names[2]])],
+            ))),
+        ),
+        encode_extension(35, &encode_sequence(&encode_der(0x80, &[b"id"]))),
+        encode_extension(37, &encode_sequence(&encode_der(OID, &[&[0x2b, 6, 1, 5, 5, 7, 3, 2]]))),
         policies.clone(),
     ];
-    let permitted = [list(&names[0]), list(&names[1]), list(&der(0x86, &[b".test"]))].concat();
-    let excluded = list(&der(0x87, &[&[10, 1, 0, 0, 255, 255, 0, 0]]));
+    let permitted = [
+        encode_sequence(&names[0]),
+        encode_sequence(&names[1]),
+        encode_sequence(&encode_der(0x86, &[b".test"])),
+    ]
+    .concat();
+    let excluded = encode_sequence(&encode_der(0x87, &[&[10, 1, 0, 0, 255, 255, 0, 0]]));
     let middle = [
-        is_ca(),
-        extension(15, &der(BIT_STRING, &[&[1, 6]])),
-        extension(30, &der(SEQUENCE, &[&der(0xa0, &[&permitted]), &der(0xa1, &[&excluded])])),
-        extension(33, &list(&der(SEQUENCE, &[&policy, &policy]))),
-        extension(36, &list(&[0x80, 1, 0])),
-        extension(54, &[INTEGER, 1, 0]),
+        ca_flag_extension(),
+        encode_extension(15, &encode_der(BIT_STRING, &[&[1, 6]])),
+        encode_extension(
+            30,
+            &encode_der(
+                SEQUENCE,
+                &[&encode_der(0xa0, &[&permitted]), &encode_der(0xa1, &[&excluded])],
+            ),
+        ),
+        encode_extension(33, &encode_sequence(&encode_der(SEQUENCE, &[&policy, &policy]))),
+        encode_extension(36, &encode_sequence(&[0x80, 1, 0])),
+        encode_extension(54, &[INTEGER, 1, 0]),
         policies,
     ];
-    vec![chain_of(&[], &[is_ca()]).concat(), chain_of(&leaf, &middle).concat()]
+    vec![
+        unsigned_chain(&[], &[ca_flag_extension()]).concat(),
+        unsigned_chain(&leaf, &middle).concat(),
+    ]
 }
 
 /// Builds the unsigned parts (`TBSCertificate`) of a leaf and of its intermediate CA. The arguments
 /// are their encoded extensions.
-fn chain_of(leaf: &[Vec<u8>], middle: &[Vec<u8>]) -> [Vec<u8>; 2] {
-    [unsigned("leaf", "middle", leaf), unsigned("middle", "root", middle)]
+fn unsigned_chain(leaf: &[Vec<u8>], middle: &[Vec<u8>]) -> [Vec<u8>; 2] {
+    [unsigned_certificate("leaf", "middle", leaf), unsigned_certificate("middle", "root", middle)]
 }
 
-fn unsigned(subject: &str, issuer: &str, extensions: &[Vec<u8>]) -> Vec<u8> {
+fn unsigned_certificate(subject: &str, issuer: &str, extensions: &[Vec<u8>]) -> Vec<u8> {
     let name = |name: &str| {
-        let attribute = der(SEQUENCE, &[&[OID, 3, 0x55, 4, 3], &der(0x0c, &[name.as_bytes()])]);
-        list(&der(SET, &[&attribute]))
+        let attribute =
+            encode_der(SEQUENCE, &[&[OID, 3, 0x55, 4, 3], &encode_der(0x0c, &[name.as_bytes()])]);
+        encode_sequence(&encode_der(SET, &[&attribute]))
     };
-    let times = [b"250101000000Z", b"350101000000Z"].map(|time| der(UTC_TIME, &[time]));
-    let key = der(SEQUENCE, &[ED25519, &der(BIT_STRING, &[&[0], KEY.der_bytes()])]);
-    let extensions = der(0xa3, &[&list(&extensions.concat())]);
+    let times = [b"250101000000Z", b"350101000000Z"].map(|time| encode_der(UTC_TIME, &[time]));
+    let key = encode_der(
+        SEQUENCE,
+        &[ED25519_ALGORITHM_ID, &encode_der(BIT_STRING, &[&[0], SIGNING_KEY.der_bytes()])],
+    );
+    let extensions = encode_der(0xa3, &[&encode_sequence(&extensions.concat())]);
     let version_and_serial = [0xa0, 3, INTEGER, 1, 2, INTEGER, 1, 1];
-    let (issuer, validity, subject) = (name(issuer), list(&times.concat()), name(subject));
-    der(SEQUENCE, &[&version_and_serial, ED25519, &issuer, &validity, &subject, &key, &extensions])
+    let (issuer, validity, subject) =
+        (name(issuer), encode_sequence(&times.concat()), name(subject));
+    encode_der(
+        SEQUENCE,
+        &[
+            &version_and_serial,
+            ED25519_ALGORITHM_ID,
+            &issuer,
+            &validity,
+            &subject,
+            &key,
+            &extensions,
+        ],
+    )
 }
 
-fn sign(signed: &[u8]) -> CertificateDer<'static> {
-    let signature = KEY.sign(signed).expect("Ed25519 signs any bytes");
-    der(SEQUENCE, &[signed, ED25519, &der(BIT_STRING, &[&[0], &signature])]).into()
+fn sign_certificate(signed: &[u8]) -> CertificateDer<'static> {
+    let signature = SIGNING_KEY.sign(signed).expect("Ed25519 signs any bytes");
+    encode_der(
+        SEQUENCE,
+        &[signed, ED25519_ALGORITHM_ID, &encode_der(BIT_STRING, &[&[0], &signature])],
+    )
+    .into()
 }
 
-fn is_ca() -> Vec<u8> {
-    extension(19, &list(&[1, 1, 0xff]))
+fn ca_flag_extension() -> Vec<u8> {
+    encode_extension(19, &encode_sequence(&[1, 1, 0xff]))
 }
 
 /// Encodes a non-critical extension with the OID `2.5.29.arc`.
-fn extension(arc: u8, value: &[u8]) -> Vec<u8> {
-    der(SEQUENCE, &[&[OID, 3, 0x55, 0x1d, arc], &der(OCTET_STRING, &[value])])
+fn encode_extension(arc: u8, value: &[u8]) -> Vec<u8> {
+    encode_der(SEQUENCE, &[&[OID, 3, 0x55, 0x1d, arc], &encode_der(OCTET_STRING, &[value])])
 }
 
-fn list(content: &[u8]) -> Vec<u8> {
-    der(SEQUENCE, &[content])
+fn encode_sequence(content: &[u8]) -> Vec<u8> {
+    encode_der(SEQUENCE, &[content])
 }
 
-fn der(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
+fn encode_der(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     let content = parts.concat();
     let head = match content.len().to_be_bytes() {
         [.., 0, 0, low @ 0..0x80] => vec![tag, low],
@@ -133,28 +187,31 @@ mod tests {
     use super::*;
 
     fn is_accepted(leaf: &[Vec<u8>], middle: &[Vec<u8>]) -> bool {
-        let [leaf, middle] = chain_of(leaf, &[&[is_ca()], middle].concat());
-        verify(&leaf, &middle).is_ok()
+        let [leaf, middle] = unsigned_chain(leaf, &[&[ca_flag_extension()], middle].concat());
+        sign_and_verify_chain(&leaf, &middle).is_ok()
     }
 
     fn names(tag: u8, name: &[u8]) -> Vec<u8> {
-        extension(17, &list(&der(tag, &[name])))
+        encode_extension(17, &encode_sequence(&encode_der(tag, &[name])))
     }
 
     #[test]
     fn the_seeds_are_valid_chains() {
         for seed in seeds() {
-            let mut rest = Der(&seed);
-            rest.any().unwrap();
-            assert_eq!(verify(&seed[..seed.len() - rest.0.len()], rest.0), Ok(()));
+            let mut rest = DerReader(&seed);
+            rest.read_any_element().unwrap();
+            assert_eq!(sign_and_verify_chain(&seed[..seed.len() - rest.0.len()], rest.0), Ok(()));
         }
     }
 
     #[test]
     fn a_malformed_constraint_is_refused_and_never_ignored() {
         let leaf = [names(0x82, b"a.test")];
-        let accepts = |lists: &[&[u8]]| is_accepted(&leaf, &[extension(30, &der(SEQUENCE, lists))]);
-        let excluded = |tag, base: &[u8]| der(0xa1, &[&list(&der(tag, &[base]))]);
+        let accepts = |lists: &[&[u8]]| {
+            is_accepted(&leaf, &[encode_extension(30, &encode_der(SEQUENCE, lists))])
+        };
+        let excluded =
+            |tag, base: &[u8]| encode_der(0xa1, &[&encode_sequence(&encode_der(tag, &[base]))]);
         let bases: [(u8, &[u8], &[u8]); 9] = [
             (0x82, b"b.test", b"b.test."),
             (0x82, b".b.test", b"b..test"),
@@ -178,20 +235,20 @@ mod tests {
 
     #[test]
     fn a_malformed_extension_is_refused() {
-        let policy = list(&der(OID, &[&[0x2a, 3]]));
+        let policy = encode_sequence(&encode_der(OID, &[&[0x2a, 3]]));
         let malformed = [
             names(0x86, b"http://a b/"),
             names(0x87, &[1, 2, 3]),
             names(0xa2, b"a.test"),
-            extension(14, &[5, 0]),
-            extension(15, &[BIT_STRING, 2, 7, 0x81]),
-            extension(19, &list(&[1, 1, 1])),
-            extension(19, &list(&[INTEGER, 2, 0, 1])),
-            extension(19, &[SEQUENCE, 0x81, 0]),
-            extension(31, &list(&[5, 0])),
-            extension(32, &der(SEQUENCE, &[&policy, &policy])),
-            extension(35, &[5, 0]),
-            extension(37, &list(&[OID, 4, 0x55, 0x1d, 37, 0, OID, 2, 0x80, 1])),
+            encode_extension(14, &[5, 0]),
+            encode_extension(15, &[BIT_STRING, 2, 7, 0x81]),
+            encode_extension(19, &encode_sequence(&[1, 1, 1])),
+            encode_extension(19, &encode_sequence(&[INTEGER, 2, 0, 1])),
+            encode_extension(19, &[SEQUENCE, 0x81, 0]),
+            encode_extension(31, &encode_sequence(&[5, 0])),
+            encode_extension(32, &encode_der(SEQUENCE, &[&policy, &policy])),
+            encode_extension(35, &[5, 0]),
+            encode_extension(37, &encode_sequence(&[OID, 4, 0x55, 0x1d, 37, 0, OID, 2, 0x80, 1])),
         ];
         assert!(is_accepted(&[names(0x86, b"http://a/ b")], &[]));
         for extension in malformed {

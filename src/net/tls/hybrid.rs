@@ -34,7 +34,7 @@ impl SupportedKxGroup for X25519MlKem768 {
     }
 
     fn start_and_complete(&self, client_share: &[u8]) -> Result<CompletedKeyExchange, Error> {
-        let (key, point) = split(client_share)?;
+        let (key, point) = split_key_share(client_share)?;
         let key = EncapsulationKey::new(key).or(Err(PeerMisbehaved::InvalidKeyShare))?;
         let x25519 = X25519.start_and_complete(point)?;
         let (ciphertext, secret) = key.encapsulate_with_rng(&mut UnwrapErr(SysRng));
@@ -56,7 +56,7 @@ impl SupportedKxGroup for X25519MlKem768 {
 
 impl ActiveKeyExchange for ClientKeyExchange {
     fn complete(self: Box<Self>, server_share: &[u8]) -> Result<SharedSecret, Error> {
-        let (ciphertext, point) = split(server_share)?;
+        let (ciphertext, point) = split_key_share(server_share)?;
         let (secret, x25519) = (self.ml_kem.decapsulate(ciphertext), self.x25519.complete(point)?);
         Ok([secret.as_slice(), x25519.secret_bytes()].concat().into())
     }
@@ -71,7 +71,9 @@ impl ActiveKeyExchange for ClientKeyExchange {
 }
 
 /// Splits a key share into its fixed-length ML-KEM array `T` and the X25519 point.
-fn split<'a, T: TryFrom<&'a [u8]>>(share: &'a [u8]) -> Result<(T, &'a [u8]), PeerMisbehaved> {
+fn split_key_share<'a, T: TryFrom<&'a [u8]>>(
+    share: &'a [u8],
+) -> Result<(T, &'a [u8]), PeerMisbehaved> {
     let (array, point) = share.split_at(share.len().saturating_sub(X25519_BYTES));
     Ok((array.try_into().or(Err(PeerMisbehaved::InvalidKeyShare))?, point))
 }

@@ -28,16 +28,17 @@ pub(super) struct CertificateNames {
 /// # Errors
 /// Fails if the file cannot be read, or contains no certificate.
 pub fn common_name(cert_file: &Path) -> Result<String, BadTls> {
-    let file = TlsFile::at(cert_file);
+    let file = TlsFile::from_path(cert_file);
     let content = file.read()?;
     let first = pem::certificates(&content).next();
-    let none = || file.error("there is no certificate in it", &pem::describe(&content));
-    Ok(CertificateNames::of(&first.ok_or_else(none)?).common)
+    let none =
+        || file.content_error("there is no certificate in it", &pem::describe_content(&content));
+    Ok(CertificateNames::from_der(&first.ok_or_else(none)?).common)
 }
 
 impl CertificateNames {
     /// Reads the names; a malformed certificate has none.
-    pub(super) fn of(certificate: &[u8]) -> CertificateNames {
+    pub(super) fn from_der(certificate: &[u8]) -> CertificateNames {
         let Ok((_, certificate)) = X509Certificate::from_der(certificate) else {
             return CertificateNames::default();
         };
@@ -49,7 +50,7 @@ impl CertificateNames {
         for name in others.iter().flat_map(|others| &others.value.general_names) {
             match name {
                 GeneralName::DNSName(host) => names.hosts.push((*host).to_owned()),
-                GeneralName::IPAddress(bytes) => names.addresses.extend(address(bytes)),
+                GeneralName::IPAddress(bytes) => names.addresses.extend(parse_ip_address(bytes)),
                 _ => {}
             }
         }
@@ -58,16 +59,16 @@ impl CertificateNames {
 
     /// Whether the certificate's subject alternative names cover `host`, a DNS name or an IP
     /// address.
-    pub(super) fn has(&self, host: &str) -> bool {
+    pub(super) fn matches_host(&self, host: &str) -> bool {
         let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
         if let Ok(address) = bare.parse::<IpAddr>() {
             return self.addresses.contains(&address.to_canonical());
         }
-        self.hosts.iter().any(|name| matches(name, host))
+        self.hosts.iter().any(|name| dns_name_matches(name, host))
     }
 
     /// Returns the error message for a certificate that is not valid for `host`.
-    pub(super) fn mismatch(&self, host: &str) -> String {
+    pub(super) fn mismatch_message(&self, host: &str) -> String {
         let addresses = self.addresses.iter().map(IpAddr::to_string);
         let hosts = self.hosts.iter().map(|host| host.escape_debug().to_string());
         match addresses.chain(hosts).collect::<Vec<_>>().join(", ").as_str() {
@@ -86,18 +87,19 @@ pub(super) struct AllowedNames {
 
 impl AllowedNames {
     /// Builds the allow list from `allowed_names` and `allowed_hosts`.
-    pub(super) fn of(options: &TlsOptions) -> AllowedNames {
+    pub(super) fn from_options(options: &TlsOptions) -> AllowedNames {
         let TlsOptions { allowed_names, allowed_hosts, .. } = options;
         AllowedNames { common: allowed_names.clone(), hosts: allowed_hosts.clone() }
     }
 
     /// Whether a certificate has an allowed name. An empty allow list allows all certificates.
-    pub(super) fn covers(&self, certificate: &[u8]) -> bool {
+    pub(super) fn allows_certificate(&self, certificate: &[u8]) -> bool {
         if self.common.is_empty() && self.hosts.is_empty() {
             return true;
         }
-        let names = CertificateNames::of(certificate);
-        self.common.contains(&names.common) || self.hosts.iter().any(|host| names.has(host))
+        let names = CertificateNames::from_der(certificate);
+        self.common.contains(&names.common)
+            || self.hosts.iter().any(|host| names.matches_host(host))
     }
 }
 
@@ -130,14 +132,14 @@ pub(super) fn decode_attribute(value: &Any<'_>) -> Option<String> {
     }
 }
 
-fn address(bytes: &[u8]) -> Option<IpAddr> {
+fn parse_ip_address(bytes: &[u8]) -> Option<IpAddr> {
     let v4 = <[u8; 4]>::try_from(bytes).ok().map(IpAddr::from);
     v4.or_else(|| <[u8; 16]>::try_from(bytes).ok().map(|v6| IpAddr::from(v6).to_canonical()))
 }
 
 /// Whether a certificate's DNS name (`name`) matches `host`; a leading `*` matches one label. A
 /// malformed name, such as one with a final dot, matches only itself.
-fn matches(name: &str, host: &str) -> bool {
+fn dns_name_matches(name: &str, host: &str) -> bool {
     let bare = host.strip_suffix('.').unwrap_or(host);
     let (pattern, compared) = match name.strip_prefix("*.") {
         Some(rest) => (rest, bare.split_once('.').map_or("", |(_, rest)| rest)),
@@ -161,12 +163,16 @@ mod tests {
 
     #[test]
     fn a_wildcard_matches_one_label() {
-        assert!(matches("*.example.com", "A.example.com"));
-        assert!(matches("db.Example.com", "db.example.com."));
+        assert!(dns_name_matches("*.example.com", "A.example.com"));
+        assert!(dns_name_matches("db.Example.com", "db.example.com."));
         for host in ["example.com", "a.b.example.com", ".example.com", ""] {
-            assert!(!matches("*.example.com", host), "{host}");
+            assert!(!dns_name_matches("*.example.com", host), "{host}");
         }
-        assert!(!matches("", "") && !matches("*", "a") && !matches("a.b.", "a.b"));
+        assert!(
+            !dns_name_matches("", "")
+                && !dns_name_matches("*", "a")
+                && !dns_name_matches("a.b.", "a.b")
+        );
     }
 
     #[test]
@@ -176,9 +182,13 @@ mod tests {
             hosts: vec!["127.0.0.2".to_owned()],
             addresses: vec!["127.0.0.1".parse().unwrap(), "::1".parse().unwrap()],
         };
-        assert!(names.has("127.0.0.1") && names.has("[::1]") && names.has("::1"));
-        assert!(!names.has("127.0.0.2") && !names.has("c"));
-        assert_eq!(CertificateNames::of(b"no certificate"), CertificateNames::default());
-        assert_eq!(address(&[1, 2, 3]), None);
+        assert!(
+            names.matches_host("127.0.0.1")
+                && names.matches_host("[::1]")
+                && names.matches_host("::1")
+        );
+        assert!(!names.matches_host("127.0.0.2") && !names.matches_host("c"));
+        assert_eq!(CertificateNames::from_der(b"no certificate"), CertificateNames::default());
+        assert_eq!(parse_ip_address(&[1, 2, 3]), None);
     }
 }

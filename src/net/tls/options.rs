@@ -138,23 +138,24 @@ impl TlsOptions {
     /// Returns the configured cipher suites that kat does not support.
     pub fn missing_suites(&self) -> Vec<&str> {
         let known = ring_provider().cipher_suites;
-        let is_missing = |name: &&str| !known.iter().any(|suite| has_name(suite, name));
+        let is_missing = |name: &&str| !known.iter().any(|suite| suite_has_name(suite, name));
         self.suites.iter().map(String::as_str).filter(is_missing).collect()
     }
 
-    pub(super) fn provider(&self) -> CryptoProvider {
+    pub(super) fn crypto_provider(&self) -> CryptoProvider {
         let mut provider = ring_provider();
         #[cfg(feature = "post-quantum")]
         provider.kx_groups.insert(0, &super::hybrid::X25519MlKem768);
         if !self.suites.is_empty() {
             provider.cipher_suites.retain(|suite| {
-                suite.tls13().is_some() || self.suites.iter().any(|name| has_name(suite, name))
+                suite.tls13().is_some()
+                    || self.suites.iter().any(|name| suite_has_name(suite, name))
             });
         }
         provider
     }
 
-    pub(super) fn versions(&self) -> Vec<&'static SupportedProtocolVersion> {
+    pub(super) fn protocol_versions(&self) -> Vec<&'static SupportedProtocolVersion> {
         let supported = [(TlsVersion::V12, &version::TLS12), (TlsVersion::V13, &version::TLS13)];
         let wanted = self.oldest..=self.newest;
         supported.into_iter().filter(|(v, _)| wanted.contains(v)).map(|(_, v)| v).collect()
@@ -168,7 +169,7 @@ pub(super) fn ring_provider() -> CryptoProvider {
 }
 
 /// Whether a cipher suite has this Go name. Two suites also have a name without `_SHA256`.
-fn has_name(suite: &SupportedCipherSuite, name: &str) -> bool {
+fn suite_has_name(suite: &SupportedCipherSuite, name: &str) -> bool {
     let own = format!("{:?}", suite.suite()).replace("TLS13_", "TLS_");
     own == name || own.strip_suffix("_SHA256").is_some_and(|short| short == name)
 }
@@ -199,7 +200,7 @@ mod tests {
     #[test]
     fn a_list_of_suites_limits_only_tls_1_2() {
         let (old, new) = (TlsVersion::V12, TlsVersion::V13);
-        let count = |names: &[&str]| options(names, old, new).provider().cipher_suites.len();
+        let count = |names: &[&str]| options(names, old, new).crypto_provider().cipher_suites.len();
         assert_eq!(count(&[]), 9);
         assert_eq!(count(&["TLS_RSA_WITH_RC4_128_SHA"]), 3);
         assert_eq!(count(&["TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305"]), 4);
@@ -210,7 +211,7 @@ mod tests {
 
     #[test]
     fn versions_are_a_range() {
-        let count = |oldest, newest| options(&[], oldest, newest).versions().len();
+        let count = |oldest, newest| options(&[], oldest, newest).protocol_versions().len();
         assert_eq!(count(TlsVersion::V12, TlsVersion::V13), 2);
         assert_eq!(count(TlsVersion::V12, TlsVersion::V12), 1);
         assert_eq!(count(TlsVersion::V13, TlsVersion::V13), 1);

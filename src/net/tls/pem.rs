@@ -2,7 +2,7 @@
 //!
 //! The reader accepts the files that etcd accepts: any text around the blocks, LF or CRLF line
 //! ends, lines of any length, and headers. A block that does not parse is skipped, as in etcd.
-//! [`describe`] and [`skipped`] name the cause, which etcd does not.
+//! [`describe_content`] and [`skipped_block_reason`] name the cause, which etcd does not.
 
 use base64::Engine as _;
 use base64::alphabet::STANDARD;
@@ -11,16 +11,16 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer as _;
 use x509_parser::revocation_list::CertificateRevocationList;
 
-const BEGIN: &[u8] = b"-----BEGIN ";
-const END: &[u8] = b"-----END ";
-const DASHES: &[u8] = b"-----";
+const BEGIN_PREFIX: &[u8] = b"-----BEGIN ";
+const END_PREFIX: &[u8] = b"-----END ";
+const BOUNDARY_SUFFIX: &[u8] = b"-----";
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
 /// The maximum number of PEM labels that the description of a file lists.
-const LABELS_MAX: usize = 4;
+const DESCRIBED_LABELS_MAX: usize = 4;
 
 /// A base64 decoder that, like Go's, ignores the unused bits of the last character.
-const BASE64: GeneralPurpose = GeneralPurpose::new(
+const LENIENT_BASE64: GeneralPurpose = GeneralPurpose::new(
     &STANDARD,
     GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true),
 );
@@ -37,7 +37,7 @@ pub struct Block {
 }
 
 /// A PEM block that is being parsed: its `-----END` line has not been read yet.
-struct OpenBlock<'a> {
+struct UnfinishedPemBlock<'a> {
     label: &'a [u8],
     is_encrypted: bool,
     body: Vec<u8>,
@@ -46,23 +46,24 @@ struct OpenBlock<'a> {
 /// Returns the well-formed blocks of a file.
 pub fn blocks(file: &[u8]) -> Vec<Block> {
     let mut found = Vec::new();
-    let mut open: Option<OpenBlock<'_>> = None;
+    let mut open: Option<UnfinishedPemBlock<'_>> = None;
     for line in file.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii_end) {
-        if let Some(rest) = line.strip_prefix(BEGIN) {
-            open = rest.strip_suffix(DASHES).map(|label| OpenBlock {
+        if let Some(rest) = line.strip_prefix(BEGIN_PREFIX) {
+            open = rest.strip_suffix(BOUNDARY_SUFFIX).map(|label| UnfinishedPemBlock {
                 label,
                 is_encrypted: label.starts_with(b"ENCRYPTED"),
                 body: Vec::new(),
             });
-        } else if let Some(rest) = line.strip_prefix(END) {
-            let whole = open.take().filter(|open| rest.strip_suffix(DASHES) == Some(open.label));
-            found.extend(whole.and_then(|OpenBlock { label, is_encrypted, body }| {
+        } else if let Some(rest) = line.strip_prefix(END_PREFIX) {
+            let whole =
+                open.take().filter(|open| rest.strip_suffix(BOUNDARY_SUFFIX) == Some(open.label));
+            found.extend(whole.and_then(|UnfinishedPemBlock { label, is_encrypted, body }| {
                 let label = String::from_utf8_lossy(label).into_owned();
-                Some(Block { label, is_encrypted, der: BASE64.decode(body).ok()? })
+                Some(Block { label, is_encrypted, der: LENIENT_BASE64.decode(body).ok()? })
             }));
         } else if let Some(open) = &mut open {
             if open.body.is_empty() && line.contains(&b':') {
-                open.is_encrypted |= contains(line, b"ENCRYPTED");
+                open.is_encrypted |= contains_subslice(line, b"ENCRYPTED");
             } else {
                 open.body.extend(line.iter().filter(|byte| !b" \t\r".contains(byte)));
             }
@@ -78,13 +79,13 @@ pub(super) fn certificates(file: &[u8]) -> impl Iterator<Item = Vec<u8>> + use<>
 
 /// Explains why a PEM block was skipped, if any was. The text continues a sentence that starts with
 /// the file's name.
-pub(super) fn skipped(file: &[u8]) -> Option<&'static str> {
-    let begun = file.windows(BEGIN.len()).filter(|window| *window == BEGIN).count();
+pub(super) fn skipped_block_reason(file: &[u8]) -> Option<&'static str> {
+    let begun = file.windows(BEGIN_PREFIX.len()).filter(|window| *window == BEGIN_PREFIX).count();
     if begun <= blocks(file).len() {
         return None;
     }
-    let has = |text: &[u8]| contains(file, text);
-    Some(if has(&[BYTE_ORDER_MARK, BEGIN].concat()) {
+    let has = |text: &[u8]| contains_subslice(file, text);
+    Some(if has(&[BYTE_ORDER_MARK, BEGIN_PREFIX].concat()) {
         "has a byte order mark (BOM) before -----BEGIN: save it as UTF-8 without BOM"
     } else if has(b"-----\r") && !has(b"-----\r\n") {
         "has CR line ends: save it with LF or CRLF line ends"
@@ -103,25 +104,26 @@ pub(super) fn skipped(file: &[u8]) -> Option<&'static str> {
 
 /// Describes a file's content without revealing secrets. The text continues a sentence that starts
 /// with the file's name.
-pub(super) fn describe(file: &[u8]) -> String {
-    if let Some(why) = skipped(file) {
+pub(super) fn describe_content(file: &[u8]) -> String {
+    if let Some(why) = skipped_block_reason(file) {
         return why.to_owned();
     }
-    let mut labels: Vec<String> = blocks(file).iter().map(|block| quote(&block.label)).collect();
+    let mut labels: Vec<String> =
+        blocks(file).iter().map(|block| quote_label(&block.label)).collect();
     labels.dedup();
-    labels.truncate(LABELS_MAX);
+    labels.truncate(DESCRIBED_LABELS_MAX);
     match labels.is_empty() {
-        true => describe_other(file).to_owned(),
+        true => describe_non_pem(file).to_owned(),
         false => format!("holds only PEM blocks of type {}", labels.join(", ")),
     }
 }
 
 /// Quotes a PEM block's label for an error message, truncated to 40 characters.
-pub(super) fn quote(label: &str) -> String {
+pub(super) fn quote_label(label: &str) -> String {
     format!("{:?}", label.chars().take(40).collect::<String>())
 }
 
-fn describe_other(file: &[u8]) -> &'static str {
+fn describe_non_pem(file: &[u8]) -> &'static str {
     match file {
         _ if file.trim_ascii().is_empty() => "is empty",
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [b'-', 0, ..] | [0, b'-', ..] => {
@@ -136,7 +138,7 @@ fn describe_other(file: &[u8]) -> &'static str {
         }
         _ if CertificateRevocationList::from_der(file).is_ok() => "holds a DER revocation list",
         // The first element of the outer SEQUENCE is the version of the format.
-        _ => match inside_sequence(file) {
+        _ => match der_sequence_content(file) {
             Some([2, 1, 3, ..]) => "is a PKCS#12 archive: export it as PEM with `openssl pkcs12`",
             Some([2, 1, 0 | 1, ..]) => {
                 "holds a DER private key: convert it to PEM with `openssl pkey -inform DER`"
@@ -147,7 +149,7 @@ fn describe_other(file: &[u8]) -> &'static str {
     }
 }
 
-fn inside_sequence(der: &[u8]) -> Option<&[u8]> {
+fn der_sequence_content(der: &[u8]) -> Option<&[u8]> {
     match der {
         [0x30, 0..=0x80, rest @ ..] => Some(rest),
         [0x30, length, rest @ ..] => rest.get(usize::from(length & 0x7f)..),
@@ -155,7 +157,7 @@ fn inside_sequence(der: &[u8]) -> Option<&[u8]> {
     }
 }
 
-fn contains(bytes: &[u8], part: &[u8]) -> bool {
+fn contains_subslice(bytes: &[u8], part: &[u8]) -> bool {
     bytes.windows(part.len()).any(|window| window == part)
 }
 
@@ -174,9 +176,9 @@ mod tests {
             let file = format!("{damaged}{ONE}{damaged}");
             let found = blocks(file.as_bytes());
             assert_eq!((found.len(), &*found[0].der), (1, &[1, 2, 3][..]));
-            assert!(skipped(file.as_bytes()).unwrap().contains("truncated"));
+            assert!(skipped_block_reason(file.as_bytes()).unwrap().contains("truncated"));
         }
-        assert_eq!(skipped(ONE.as_bytes()), None);
+        assert_eq!(skipped_block_reason(ONE.as_bytes()), None);
     }
 
     proptest! {
@@ -189,7 +191,7 @@ mod tests {
             let part = &ONE.as_bytes()[..cut];
             let file = [&before[..], b"\n", part, b"\n", ONE.as_bytes(), &after[..]].concat();
             prop_assert_eq!(&blocks(&file).pop().unwrap().der, &[1, 2, 3]);
-            prop_assert!(!describe(&[&[0x30][..], &before[..]].concat()).is_empty());
+            prop_assert!(!describe_content(&[&[0x30][..], &before[..]].concat()).is_empty());
         }
     }
 }

@@ -11,14 +11,14 @@ use x509_parser::extensions::ParsedExtension;
 use super::x509::Certificate;
 
 /// The OID 2.5.29.32.0, which stands for every policy.
-const ANY_POLICY: &[u8] = &[0x55, 0x1d, 0x20, 0];
+const ANY_POLICY_OID: &[u8] = &[0x55, 0x1d, 0x20, 0];
 
-type Policies<'a> = BTreeSet<&'a [u8]>;
+type PolicyOids<'a> = BTreeSet<&'a [u8]>;
 
 /// The policy extensions of one certificate.
 #[derive(Default)]
-struct Extensions<'a> {
-    policies: Policies<'a>,
+struct PolicyExtensions<'a> {
+    policies: PolicyOids<'a>,
     /// The policy mappings, as pairs of the issuer's policy and the subject's policy.
     mappings: Vec<(&'a [u8], &'a [u8])>,
     require_explicit: Option<u32>,
@@ -27,34 +27,37 @@ struct Extensions<'a> {
 }
 
 /// Whether a chain, ordered from the leaf to the CA, meets its certificate policy requirements.
-pub(super) fn are_valid(chain: &[&Certificate<'_>]) -> bool {
-    let mut expected = Policies::from([ANY_POLICY]);
+pub(super) fn chain_meets_policies(chain: &[&Certificate<'_>]) -> bool {
+    let mut expected = PolicyOids::from([ANY_POLICY_OID]);
     // The number of certificates until each restriction applies.
     let (mut explicit, mut mapping, mut any) = (u32::MAX, u32::MAX, u32::MAX);
     // The extensions of the trusted CA do not count.
     for (depth, certificate) in chain.iter().enumerate().rev().skip(1) {
-        let own = extensions(certificate);
+        let own = policy_extensions(certificate);
         let x509 = &certificate.x509;
         let is_self_issued = depth > 0 && x509.subject().as_raw() == x509.issuer().as_raw();
         let mut valid = own.policies.clone();
         valid.retain(|it| {
-            *it != ANY_POLICY && (expected.contains(it) || expected.contains(ANY_POLICY))
+            *it != ANY_POLICY_OID && (expected.contains(it) || expected.contains(ANY_POLICY_OID))
         });
-        if own.policies.contains(ANY_POLICY) && (any > 0 || is_self_issued) {
+        if own.policies.contains(ANY_POLICY_OID) && (any > 0 || is_self_issued) {
             valid.extend(&expected);
         }
         if depth == 0 {
             return !valid.is_empty() || explicit > 1 && own.require_explicit != Some(0);
         }
         if mapping > 0
-            && own.mappings.iter().any(|(from, to)| *from == ANY_POLICY || *to == ANY_POLICY)
+            && own
+                .mappings
+                .iter()
+                .any(|(from, to)| *from == ANY_POLICY_OID || *to == ANY_POLICY_OID)
         {
             return false;
         }
         expected = valid.clone();
         expected.retain(|policy| own.mappings.iter().all(|(from, _)| from != policy));
         let applies =
-            |from: &[u8]| mapping > 0 && (valid.contains(from) || valid.contains(ANY_POLICY));
+            |from: &[u8]| mapping > 0 && (valid.contains(from) || valid.contains(ANY_POLICY_OID));
         expected.extend(own.mappings.iter().filter(|(from, _)| applies(from)).map(|(_, to)| *to));
         let count_down = |left: u32, limit: Option<u32>| {
             left.saturating_sub(u32::from(!is_self_issued)).min(limit.unwrap_or(u32::MAX))
@@ -66,8 +69,8 @@ pub(super) fn are_valid(chain: &[&Certificate<'_>]) -> bool {
     true
 }
 
-fn extensions<'a>(certificate: &'a Certificate<'_>) -> Extensions<'a> {
-    let mut found = Extensions::default();
+fn policy_extensions<'a>(certificate: &'a Certificate<'_>) -> PolicyExtensions<'a> {
+    let mut found = PolicyExtensions::default();
     for extension in certificate.extensions() {
         match extension {
             ParsedExtension::CertificatePolicies(list) => {

@@ -17,14 +17,16 @@ use rustls::sign::{Signer, SigningKey};
 use rustls::{Error, SignatureAlgorithm, SignatureScheme};
 use sha2::{Sha256, Sha384, Sha512};
 
-use super::signature::{HANDSHAKE_SCHEMES, Hash, RSA_BITS, Scheme};
+use super::signature::{HANDSHAKE_SCHEMES, HashAlgorithm, SUPPORTED_RSA_KEY_BITS, SigningScheme};
 
 /// Loads a key in PKCS#8, PKCS#1 or SEC 1 form. As in etcd, the PEM label does not matter.
 pub(super) fn load(der: &[u8]) -> Option<Arc<dyn SigningKey>> {
-    by_ring(der).or_else(|| by_ring(&with_public_point(der)?)).or_else(|| by_rust_crypto(der))
+    load_with_ring(der)
+        .or_else(|| load_with_ring(&add_public_point(der)?))
+        .or_else(|| load_with_rust_crypto(der))
 }
 
-fn by_ring(der: &[u8]) -> Option<Arc<dyn SigningKey>> {
+fn load_with_ring(der: &[u8]) -> Option<Arc<dyn SigningKey>> {
     let forms = [
         PrivateKeyDer::Pkcs8(der.into()),
         PrivateKeyDer::Pkcs1(der.into()),
@@ -43,7 +45,7 @@ macro_rules! secret {
 }
 
 /// Adds the uncompressed public point to a P-256 or P-384 key: ring requires it, Java omits it.
-fn with_public_point(der: &[u8]) -> Option<Vec<u8>> {
+fn add_public_point(der: &[u8]) -> Option<Vec<u8>> {
     let encoded = match secret!(p256, der) {
         Some(key) => key.to_pkcs8_der(),
         None => secret!(p384, der)?.to_pkcs8_der(),
@@ -51,55 +53,57 @@ fn with_public_point(der: &[u8]) -> Option<Vec<u8>> {
     Some(encoded.ok()?.as_bytes().to_vec())
 }
 
-fn by_rust_crypto(der: &[u8]) -> Option<Arc<dyn SigningKey>> {
+fn load_with_rust_crypto(der: &[u8]) -> Option<Arc<dyn SigningKey>> {
     let (public, secret) = if let Some(key) = secret!(p521, der) {
-        (key.public_key().to_public_key_der(), Secret::P521(Arc::new(key.into())))
+        (key.public_key().to_public_key_der(), PrivateKeyMaterial::P521(Arc::new(key.into())))
     } else {
         let key = rsa::PrivateKey::from_pkcs8_der(der).ok();
         let key = key.or_else(|| rsa::PrivateKey::from_pkcs1_der(der).ok());
-        let key = key.filter(|key| RSA_BITS.contains(&(8 * key.size())))?;
-        (key.to_public_key().to_public_key_der(), Secret::Rsa(Arc::new(key)))
+        let key = key.filter(|key| SUPPORTED_RSA_KEY_BITS.contains(&(8 * key.size())))?;
+        (key.to_public_key().to_public_key_der(), PrivateKeyMaterial::Rsa(Arc::new(key)))
     };
-    Some(Arc::new(Key { public: public.ok()?.into_vec(), secret }))
+    Some(Arc::new(RustCryptoKey { public: public.ok()?.into_vec(), secret }))
 }
 
 /// A private key that ring does not support (P-521, or unusual RSA), so RustCrypto signs with it.
 #[derive(Debug)]
-struct Key {
+struct RustCryptoKey {
     /// The `SubjectPublicKeyInfo`, as DER.
     public: Vec<u8>,
-    secret: Secret,
+    secret: PrivateKeyMaterial,
 }
 
 #[derive(Clone)]
-enum Secret {
+enum PrivateKeyMaterial {
     P521(Arc<p521::ecdsa::SigningKey>),
     Rsa(Arc<rsa::PrivateKey>),
 }
 
 /// A private key with the signature scheme that one handshake chose.
 #[derive(Debug)]
-struct KeySigner {
-    secret: Secret,
+struct RustCryptoSigner {
+    secret: PrivateKeyMaterial,
     name: SignatureScheme,
-    scheme: Scheme,
+    scheme: SigningScheme,
 }
 
-impl fmt::Debug for Secret {
+impl fmt::Debug for PrivateKeyMaterial {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("<redacted>")
     }
 }
 
-impl SigningKey for Key {
+impl SigningKey for RustCryptoKey {
     fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
-        let fits = |scheme: Scheme| match self.secret {
-            Secret::P521(_) => scheme == Scheme::Ecdsa(Hash::Sha512),
-            Secret::Rsa(_) => matches!(scheme, Scheme::Pss(_) | Scheme::Pkcs1(_)),
+        let fits = |scheme: SigningScheme| match self.secret {
+            PrivateKeyMaterial::P521(_) => scheme == SigningScheme::Ecdsa(HashAlgorithm::Sha512),
+            PrivateKeyMaterial::Rsa(_) => {
+                matches!(scheme, SigningScheme::Pss(_) | SigningScheme::Pkcs1(_))
+            }
         };
         let mut schemes = HANDSHAKE_SCHEMES.into_iter();
         let (name, scheme) = schemes.find(|(name, it)| offered.contains(name) && fits(*it))?;
-        Some(Box::new(KeySigner { secret: self.secret.clone(), name, scheme }))
+        Some(Box::new(RustCryptoSigner { secret: self.secret.clone(), name, scheme }))
     }
 
     fn public_key(&self) -> Option<SubjectPublicKeyInfoDer<'_>> {
@@ -108,20 +112,20 @@ impl SigningKey for Key {
 
     fn algorithm(&self) -> SignatureAlgorithm {
         match self.secret {
-            Secret::P521(_) => SignatureAlgorithm::ECDSA,
-            Secret::Rsa(_) => SignatureAlgorithm::RSA,
+            PrivateKeyMaterial::P521(_) => SignatureAlgorithm::ECDSA,
+            PrivateKeyMaterial::Rsa(_) => SignatureAlgorithm::RSA,
         }
     }
 }
 
-impl Signer for KeySigner {
+impl Signer for RustCryptoSigner {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, Error> {
         let signature = match &self.secret {
-            Secret::P521(key) => {
+            PrivateKeyMaterial::P521(key) => {
                 let signature: Option<p521::ecdsa::Signature> = key.try_sign(message).ok();
                 signature.map(|signature| signature.to_der().as_bytes().to_vec())
             }
-            Secret::Rsa(key) => sign_rsa(key, self.scheme, message),
+            PrivateKeyMaterial::Rsa(key) => sign_rsa(key, self.scheme, message),
         };
         signature.ok_or_else(|| Error::General("signing failed".to_owned()))
     }
@@ -132,15 +136,27 @@ impl Signer for KeySigner {
 }
 
 /// Signs with blinding, so that the time taken does not reveal the key.
-fn sign_rsa(key: &rsa::PrivateKey, scheme: Scheme, message: &[u8]) -> Option<Vec<u8>> {
+fn sign_rsa(key: &rsa::PrivateKey, scheme: SigningScheme, message: &[u8]) -> Option<Vec<u8>> {
     let rng = &mut SysRng;
     match scheme {
-        Scheme::Pkcs1(Hash::Sha256) => key.pkcs1v15_sign_with_rng::<Sha256, _>(rng, message).ok(),
-        Scheme::Pkcs1(Hash::Sha384) => key.pkcs1v15_sign_with_rng::<Sha384, _>(rng, message).ok(),
-        Scheme::Pkcs1(Hash::Sha512) => key.pkcs1v15_sign_with_rng::<Sha512, _>(rng, message).ok(),
-        Scheme::Pss(Hash::Sha256) => key.pss_sign_with_rng::<Sha256, _>(rng, message).ok(),
-        Scheme::Pss(Hash::Sha384) => key.pss_sign_with_rng::<Sha384, _>(rng, message).ok(),
-        Scheme::Pss(Hash::Sha512) => key.pss_sign_with_rng::<Sha512, _>(rng, message).ok(),
-        Scheme::Ecdsa(_) | Scheme::Ed25519 => None,
+        SigningScheme::Pkcs1(HashAlgorithm::Sha256) => {
+            key.pkcs1v15_sign_with_rng::<Sha256, _>(rng, message).ok()
+        }
+        SigningScheme::Pkcs1(HashAlgorithm::Sha384) => {
+            key.pkcs1v15_sign_with_rng::<Sha384, _>(rng, message).ok()
+        }
+        SigningScheme::Pkcs1(HashAlgorithm::Sha512) => {
+            key.pkcs1v15_sign_with_rng::<Sha512, _>(rng, message).ok()
+        }
+        SigningScheme::Pss(HashAlgorithm::Sha256) => {
+            key.pss_sign_with_rng::<Sha256, _>(rng, message).ok()
+        }
+        SigningScheme::Pss(HashAlgorithm::Sha384) => {
+            key.pss_sign_with_rng::<Sha384, _>(rng, message).ok()
+        }
+        SigningScheme::Pss(HashAlgorithm::Sha512) => {
+            key.pss_sign_with_rng::<Sha512, _>(rng, message).ok()
+        }
+        SigningScheme::Ecdsa(_) | SigningScheme::Ed25519 => None,
     }
 }

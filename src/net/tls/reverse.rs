@@ -11,26 +11,26 @@ use crate::dns::{NameServers, records};
 use kat_proto::small_file;
 
 /// The size limit of `/etc/hosts`, which may be a long block list. A larger file is ignored.
-const HOSTS_BYTES_MAX: u64 = 16 << 20;
+const HOSTS_FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// The timeout per name server. Three such timeouts fit into the handshake timeout.
-const SERVER_TIMEOUT: Duration = Duration::from_secs(3);
+const NAME_SERVER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The type of a PTR record.
 const PTR_RECORD_TYPE: u16 = 12;
 
 /// Returns the names of an address, without final dots.
-pub(super) async fn lookup(address: IpAddr) -> io::Result<Vec<String>> {
-    let hosts = small_file::read("/etc/hosts", HOSTS_BYTES_MAX).unwrap_or_default();
-    let names = names_in_hosts(&String::from_utf8_lossy(&hosts), address);
+pub(super) async fn lookup_host_names(address: IpAddr) -> io::Result<Vec<String>> {
+    let hosts = small_file::read("/etc/hosts", HOSTS_FILE_BYTES_MAX).unwrap_or_default();
+    let names = names_in_hosts_file(&String::from_utf8_lossy(&hosts), address);
     if !names.is_empty() {
         return Ok(names);
     }
-    let servers = NameServers::of_system().with_timeout_max(SERVER_TIMEOUT);
-    servers.ask(&reversed(address), PTR_RECORD_TYPE, names_in_response).await
+    let servers = NameServers::of_system().with_timeout_max(NAME_SERVER_TIMEOUT);
+    servers.ask(&reverse_lookup_name(address), PTR_RECORD_TYPE, names_in_ptr_response).await
 }
 
-fn names_in_hosts(hosts: &str, address: IpAddr) -> Vec<String> {
+fn names_in_hosts_file(hosts: &str, address: IpAddr) -> Vec<String> {
     let mut names = Vec::new();
     for line in hosts.lines() {
         let mut words = line.split('#').next().unwrap_or_default().split_whitespace();
@@ -43,7 +43,7 @@ fn names_in_hosts(hosts: &str, address: IpAddr) -> Vec<String> {
 }
 
 /// Returns the `in-addr.arpa` or `ip6.arpa` name that holds the PTR records of an address.
-fn reversed(address: IpAddr) -> String {
+fn reverse_lookup_name(address: IpAddr) -> String {
     let (labels, zone): (Vec<String>, _) = match address {
         IpAddr::V4(v4) => (v4.octets().map(|byte| byte.to_string()).into(), "in-addr"),
         IpAddr::V6(v6) => {
@@ -55,7 +55,7 @@ fn reversed(address: IpAddr) -> String {
 }
 
 /// Returns the names in the PTR records of a response; `None` if it is malformed.
-fn names_in_response(response: &[u8]) -> Option<Vec<String>> {
+fn names_in_ptr_response(response: &[u8]) -> Option<Vec<String>> {
     Some(records::<0>(response, PTR_RECORD_TYPE)?.into_iter().map(|(_, name)| name).collect())
 }
 
@@ -85,19 +85,19 @@ mod tests {
     #[test]
     fn every_line_and_alias_of_the_hosts_file_counts() {
         let hosts = "192.0.2.1 a a.test. # b\n#192.0.2.1 c\n192.0.2.10 d\n::ffff:192.0.2.1\te\n";
-        assert_eq!(names_in_hosts(hosts, ADDRESS), ["a", "a.test", "e"]);
+        assert_eq!(names_in_hosts_file(hosts, ADDRESS), ["a", "a.test", "e"]);
     }
 
     #[test]
     fn a_query_has_the_reversed_address() {
-        assert_eq!(reversed(ADDRESS), "1.2.0.192.in-addr.arpa");
-        let v6 = reversed("2001:db8::1f".parse().unwrap());
+        assert_eq!(reverse_lookup_name(ADDRESS), "1.2.0.192.in-addr.arpa");
+        let v6 = reverse_lookup_name("2001:db8::1f".parse().unwrap());
         assert_eq!(v6, format!("f.1.{}8.b.d.0.1.0.0.2.ip6.arpa", "0.".repeat(22)));
     }
 
     #[test]
     fn all_names_of_a_response_count() {
-        assert_eq!(names_in_response(&response()).unwrap(), ["a.test", "b.test"]);
+        assert_eq!(names_in_ptr_response(&response()).unwrap(), ["a.test", "b.test"]);
     }
 
     proptest! {
@@ -113,7 +113,7 @@ mod tests {
             let mut response = response();
             changes.iter().for_each(|(at, byte)| response[*at] = *byte);
             response.truncate(length);
-            prop_assert!(names_in_response(&response).unwrap_or_default().len() <= 2);
+            prop_assert!(names_in_ptr_response(&response).unwrap_or_default().len() <= 2);
         }
     }
 }

@@ -25,18 +25,18 @@ pub struct RevokedCertificate;
 const SEEN_CERTIFICATES_MAX: usize = 1000;
 
 /// The minimum interval between logged rejections: a rejected client usually retries at once.
-const LOG_EVERY: Duration = Duration::from_secs(10);
+const REJECTION_LOG_EVERY: Duration = Duration::from_secs(10);
 
 /// A revocation rule: returns the reason if the certificate is revoked, and otherwise `None`.
-type Rule = Arc<dyn Fn(&CertificateFacts) -> Option<&'static str> + Send + Sync>;
+type RevocationRule = Arc<dyn Fn(&CertificateFacts) -> Option<&'static str> + Send + Sync>;
 
 /// The current revocation rule, and the open connections that it applies to; cheap to clone.
 #[derive(Clone, Default)]
-pub struct Revocations(Arc<Mutex<State>>);
+pub struct Revocations(Arc<Mutex<RevocationState>>);
 
 #[derive(Default)]
-struct State {
-    rule: Option<Rule>,
+struct RevocationState {
+    rule: Option<RevocationRule>,
     open: BTreeMap<u64, Arc<OpenConnection>>,
     last_number: u64,
     /// The certificates accepted since the last `take_seen`, by serial number.
@@ -86,7 +86,7 @@ impl Revocations {
         &self,
         rule: impl Fn(&CertificateFacts) -> Option<&'static str> + Send + Sync + 'static,
     ) {
-        let rule: Rule = Arc::new(rule);
+        let rule: RevocationRule = Arc::new(rule);
         let open: Vec<_> = {
             let mut state = self.0.lock();
             state.rule = Some(Arc::clone(&rule));
@@ -110,15 +110,20 @@ impl Revocations {
     }
 
     /// Checks a verified client certificate against the rule, and registers an accepted connection.
-    pub(super) fn admit(&self, der: &[u8], remote: &str, on_revoked: OnRevoked) -> Verdict {
-        let Ok(certificate) = CertificateFacts::of_der(der) else {
+    pub(super) fn admit_connection(
+        &self,
+        der: &[u8],
+        remote: &str,
+        on_revoked: OnRevoked,
+    ) -> Verdict {
+        let Ok(certificate) = CertificateFacts::from_der(der) else {
             return Verdict::Revoked(OnRevoked::Close);
         };
         let serial = certificate.serial();
         // One lock for the check and the registration: a new rule misses no connection.
         let mut state = self.0.lock();
         if let Some(why) = state.rule.as_ref().and_then(|rule| rule(&certificate)) {
-            if state.logged.is_none_or(|last| last.elapsed() >= LOG_EVERY) {
+            if state.logged.is_none_or(|last| last.elapsed() >= REJECTION_LOG_EVERY) {
                 state.logged = Some(Instant::now());
                 let (event, name) = ("certificate_refused", certificate.common_name.as_str());
                 tracing::warn!(event, name, remote, why, "refused a revoked certificate");

@@ -19,38 +19,38 @@ use x509_parser::public_key::RSAPublicKey;
 use x509_parser::signature_algorithm::RsaSsaPssParams;
 use x509_parser::x509::{AlgorithmIdentifier, SubjectPublicKeyInfo};
 
-use super::der::{Der, INTEGER, SEQUENCE};
+use super::der::{DerReader, INTEGER, SEQUENCE};
 use super::options::ring_provider;
 
 /// The supported sizes of RSA keys, in bits.
-pub(super) const RSA_BITS: RangeInclusive<usize> = 1024..=16384;
+pub(super) const SUPPORTED_RSA_KEY_BITS: RangeInclusive<usize> = 1024..=16384;
 
 /// The size limit, in bytes, of an RSA modulus in the other side's certificates, as in Go's TLS.
-const SENT_RSA_BYTES_MAX: usize = 1024;
+const PEER_RSA_KEY_BYTES_MAX: usize = 1024;
 
 /// The sizes of RSA keys that ring verifies, in bytes.
-const RING_RSA_BYTES: RangeInclusive<usize> = 256..=1024;
+const RING_RSA_KEY_BYTES: RangeInclusive<usize> = 256..=1024;
 
 /// The signature schemes for handshakes, in order of preference.
-pub(super) const HANDSHAKE_SCHEMES: [(SignatureScheme, Scheme); 10] = [
-    (SignatureScheme::ECDSA_NISTP256_SHA256, Scheme::Ecdsa(Hash::Sha256)),
-    (SignatureScheme::ECDSA_NISTP384_SHA384, Scheme::Ecdsa(Hash::Sha384)),
-    (SignatureScheme::ECDSA_NISTP521_SHA512, Scheme::Ecdsa(Hash::Sha512)),
-    (SignatureScheme::ED25519, Scheme::Ed25519),
-    (SignatureScheme::RSA_PSS_SHA256, Scheme::Pss(Hash::Sha256)),
-    (SignatureScheme::RSA_PSS_SHA384, Scheme::Pss(Hash::Sha384)),
-    (SignatureScheme::RSA_PSS_SHA512, Scheme::Pss(Hash::Sha512)),
-    (SignatureScheme::RSA_PKCS1_SHA256, Scheme::Pkcs1(Hash::Sha256)),
-    (SignatureScheme::RSA_PKCS1_SHA384, Scheme::Pkcs1(Hash::Sha384)),
-    (SignatureScheme::RSA_PKCS1_SHA512, Scheme::Pkcs1(Hash::Sha512)),
+pub(super) const HANDSHAKE_SCHEMES: [(SignatureScheme, SigningScheme); 10] = [
+    (SignatureScheme::ECDSA_NISTP256_SHA256, SigningScheme::Ecdsa(HashAlgorithm::Sha256)),
+    (SignatureScheme::ECDSA_NISTP384_SHA384, SigningScheme::Ecdsa(HashAlgorithm::Sha384)),
+    (SignatureScheme::ECDSA_NISTP521_SHA512, SigningScheme::Ecdsa(HashAlgorithm::Sha512)),
+    (SignatureScheme::ED25519, SigningScheme::Ed25519),
+    (SignatureScheme::RSA_PSS_SHA256, SigningScheme::Pss(HashAlgorithm::Sha256)),
+    (SignatureScheme::RSA_PSS_SHA384, SigningScheme::Pss(HashAlgorithm::Sha384)),
+    (SignatureScheme::RSA_PSS_SHA512, SigningScheme::Pss(HashAlgorithm::Sha512)),
+    (SignatureScheme::RSA_PKCS1_SHA256, SigningScheme::Pkcs1(HashAlgorithm::Sha256)),
+    (SignatureScheme::RSA_PKCS1_SHA384, SigningScheme::Pkcs1(HashAlgorithm::Sha384)),
+    (SignatureScheme::RSA_PKCS1_SHA512, SigningScheme::Pkcs1(HashAlgorithm::Sha512)),
 ];
 
-static RING: LazyLock<WebPkiSupportedAlgorithms> =
+static RING_SIGNATURE_ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> =
     LazyLock::new(|| ring_provider().signature_verification_algorithms);
 
 /// The hash function of a signature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Hash {
+pub(super) enum HashAlgorithm {
     Sha256,
     Sha384,
     Sha512,
@@ -58,11 +58,11 @@ pub(super) enum Hash {
 
 /// A signature algorithm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Scheme {
-    Ecdsa(Hash),
-    Pkcs1(Hash),
+pub(super) enum SigningScheme {
+    Ecdsa(HashAlgorithm),
+    Pkcs1(HashAlgorithm),
     /// RSA-PSS, with a salt as long as the hash.
-    Pss(Hash),
+    Pss(HashAlgorithm),
     Ed25519,
 }
 
@@ -73,60 +73,62 @@ pub(super) struct PublicKey {
     bytes: Vec<u8>,
 }
 
-impl Hash {
+impl HashAlgorithm {
     fn digest(self, message: &[u8]) -> Vec<u8> {
         match self {
-            Hash::Sha256 => Sha256::digest(message).to_vec(),
-            Hash::Sha384 => Sha384::digest(message).to_vec(),
-            Hash::Sha512 => Sha512::digest(message).to_vec(),
+            HashAlgorithm::Sha256 => Sha256::digest(message).to_vec(),
+            HashAlgorithm::Sha384 => Sha384::digest(message).to_vec(),
+            HashAlgorithm::Sha512 => Sha512::digest(message).to_vec(),
         }
     }
 }
 
-impl Scheme {
+impl SigningScheme {
     /// Reads the signature algorithm of a certificate.
-    pub(super) fn of_certificate(found: &AlgorithmIdentifier<'_>) -> Result<Scheme, &'static str> {
+    pub(super) fn from_algorithm_id(
+        found: &AlgorithmIdentifier<'_>,
+    ) -> Result<SigningScheme, &'static str> {
         let known = [
-            (oid::OID_SIG_ECDSA_WITH_SHA256, Some(Scheme::Ecdsa(Hash::Sha256))),
-            (oid::OID_SIG_ECDSA_WITH_SHA384, Some(Scheme::Ecdsa(Hash::Sha384))),
-            (oid::OID_SIG_ECDSA_WITH_SHA512, Some(Scheme::Ecdsa(Hash::Sha512))),
-            (oid::OID_PKCS1_SHA256WITHRSA, Some(Scheme::Pkcs1(Hash::Sha256))),
-            (oid::OID_PKCS1_SHA384WITHRSA, Some(Scheme::Pkcs1(Hash::Sha384))),
-            (oid::OID_PKCS1_SHA512WITHRSA, Some(Scheme::Pkcs1(Hash::Sha512))),
-            (oid::OID_SIG_ED25519, found.parameters.is_none().then_some(Scheme::Ed25519)),
+            (oid::OID_SIG_ECDSA_WITH_SHA256, Some(SigningScheme::Ecdsa(HashAlgorithm::Sha256))),
+            (oid::OID_SIG_ECDSA_WITH_SHA384, Some(SigningScheme::Ecdsa(HashAlgorithm::Sha384))),
+            (oid::OID_SIG_ECDSA_WITH_SHA512, Some(SigningScheme::Ecdsa(HashAlgorithm::Sha512))),
+            (oid::OID_PKCS1_SHA256WITHRSA, Some(SigningScheme::Pkcs1(HashAlgorithm::Sha256))),
+            (oid::OID_PKCS1_SHA384WITHRSA, Some(SigningScheme::Pkcs1(HashAlgorithm::Sha384))),
+            (oid::OID_PKCS1_SHA512WITHRSA, Some(SigningScheme::Pkcs1(HashAlgorithm::Sha512))),
+            (oid::OID_SIG_ED25519, found.parameters.is_none().then_some(SigningScheme::Ed25519)),
         ];
         if found.algorithm == oid::OID_PKCS1_RSASSAPSS {
             let unfit = "RSA-PSS needs SHA-256, SHA-384 or SHA-512, and a salt of the same length";
-            return pss_hash(found).map(Scheme::Pss).ok_or(unfit);
+            return pss_hash_algorithm(found).map(SigningScheme::Pss).ok_or(unfit);
         }
         let scheme = known.into_iter().find(|(oid, _)| *oid == found.algorithm).and_then(|it| it.1);
         scheme
             .ok_or("the signature algorithm is not supported, or is insecure as SHA-1 and MD5 are")
     }
 
-    fn id(self) -> Id {
+    fn algorithm_id(self) -> Id {
         match self {
-            Scheme::Ecdsa(Hash::Sha256) => alg_id::ECDSA_SHA256,
-            Scheme::Ecdsa(Hash::Sha384) => alg_id::ECDSA_SHA384,
-            Scheme::Ecdsa(Hash::Sha512) => alg_id::ECDSA_SHA512,
-            Scheme::Pkcs1(Hash::Sha256) => alg_id::RSA_PKCS1_SHA256,
-            Scheme::Pkcs1(Hash::Sha384) => alg_id::RSA_PKCS1_SHA384,
-            Scheme::Pkcs1(Hash::Sha512) => alg_id::RSA_PKCS1_SHA512,
-            Scheme::Pss(Hash::Sha256) => alg_id::RSA_PSS_SHA256,
-            Scheme::Pss(Hash::Sha384) => alg_id::RSA_PSS_SHA384,
-            Scheme::Pss(Hash::Sha512) => alg_id::RSA_PSS_SHA512,
-            Scheme::Ed25519 => alg_id::ED25519,
+            SigningScheme::Ecdsa(HashAlgorithm::Sha256) => alg_id::ECDSA_SHA256,
+            SigningScheme::Ecdsa(HashAlgorithm::Sha384) => alg_id::ECDSA_SHA384,
+            SigningScheme::Ecdsa(HashAlgorithm::Sha512) => alg_id::ECDSA_SHA512,
+            SigningScheme::Pkcs1(HashAlgorithm::Sha256) => alg_id::RSA_PKCS1_SHA256,
+            SigningScheme::Pkcs1(HashAlgorithm::Sha384) => alg_id::RSA_PKCS1_SHA384,
+            SigningScheme::Pkcs1(HashAlgorithm::Sha512) => alg_id::RSA_PKCS1_SHA512,
+            SigningScheme::Pss(HashAlgorithm::Sha256) => alg_id::RSA_PSS_SHA256,
+            SigningScheme::Pss(HashAlgorithm::Sha384) => alg_id::RSA_PSS_SHA384,
+            SigningScheme::Pss(HashAlgorithm::Sha512) => alg_id::RSA_PSS_SHA512,
+            SigningScheme::Ed25519 => alg_id::ED25519,
         }
     }
 }
 
 /// Returns the hash function of RSA-PSS parameters. The mask function MGF1 must use the same hash.
-fn pss_hash(algorithm: &AlgorithmIdentifier<'_>) -> Option<Hash> {
+fn pss_hash_algorithm(algorithm: &AlgorithmIdentifier<'_>) -> Option<HashAlgorithm> {
     let parameters = RsaSsaPssParams::try_from(algorithm.parameters.as_ref()?).ok()?;
     let (oid, hash) = match parameters.salt_length() {
-        32 => (oid::OID_NIST_HASH_SHA256, Hash::Sha256),
-        48 => (oid::OID_NIST_HASH_SHA384, Hash::Sha384),
-        64 => (oid::OID_NIST_HASH_SHA512, Hash::Sha512),
+        32 => (oid::OID_NIST_HASH_SHA256, HashAlgorithm::Sha256),
+        48 => (oid::OID_NIST_HASH_SHA384, HashAlgorithm::Sha384),
+        64 => (oid::OID_NIST_HASH_SHA512, HashAlgorithm::Sha512),
         _ => return None,
     };
     let mask = parameters.mask_gen_algorithm().ok()?;
@@ -136,10 +138,11 @@ fn pss_hash(algorithm: &AlgorithmIdentifier<'_>) -> Option<Hash> {
 }
 
 /// Returns the modulus (without its sign byte) and exponent of an RSA key; both must be positive.
-fn rsa_numbers(key: &[u8]) -> Option<(&[u8], i64)> {
-    let mut numbers = Der(key).read(SEQUENCE)?;
-    let modulus = numbers.integer(INTEGER).filter(|bytes| bytes[0] < 0x80 && *bytes != [0])?;
-    let exponent = numbers.number(INTEGER).filter(|exponent| *exponent > 0)?;
+fn rsa_modulus_and_exponent(key: &[u8]) -> Option<(&[u8], i64)> {
+    let mut numbers = DerReader(key).read(SEQUENCE)?;
+    let modulus =
+        numbers.read_integer_bytes(INTEGER).filter(|bytes| bytes[0] < 0x80 && *bytes != [0])?;
+    let exponent = numbers.read_i64(INTEGER).filter(|exponent| *exponent > 0)?;
     Some((modulus.strip_prefix(&[0]).unwrap_or(modulus), exponent))
 }
 
@@ -164,7 +167,7 @@ impl PublicKey {
             if parameters.as_ref().is_none_or(|it| it.as_null().is_err()) {
                 return Err("RSA key missing NULL parameters");
             }
-            let (_, exponent) = rsa_numbers(&bytes).ok_or("invalid RSA public key")?;
+            let (_, exponent) = rsa_modulus_and_exponent(&bytes).ok_or("invalid RSA public key")?;
             if i32::try_from(exponent).is_err() {
                 return Ok(None);
             }
@@ -206,34 +209,41 @@ impl PublicKey {
     /// Whether this is an RSA key over 8192 bits, which a TLS peer must not send.
     pub(super) fn is_too_large(&self) -> bool {
         self.algorithm == alg_id::RSA_ENCRYPTION
-            && rsa_numbers(&self.bytes).is_some_and(|it| it.0.len() > SENT_RSA_BYTES_MAX)
+            && rsa_modulus_and_exponent(&self.bytes)
+                .is_some_and(|it| it.0.len() > PEER_RSA_KEY_BYTES_MAX)
     }
 
     /// Whether TLS 1.3 allows `scheme` for this key. TLS 1.3 ties each ECDSA curve to one hash, and
     /// forbids PKCS#1 v1.5 signatures.
-    pub(super) fn fits_tls13(&self, scheme: Scheme) -> bool {
+    pub(super) fn allows_tls13_scheme(&self, scheme: SigningScheme) -> bool {
         match scheme {
-            Scheme::Ecdsa(Hash::Sha256) => self.algorithm == alg_id::ECDSA_P256,
-            Scheme::Ecdsa(Hash::Sha384) => self.algorithm == alg_id::ECDSA_P384,
-            Scheme::Ecdsa(Hash::Sha512) => self.algorithm == alg_id::ECDSA_P521,
-            Scheme::Pkcs1(_) => false,
-            Scheme::Pss(_) | Scheme::Ed25519 => true,
+            SigningScheme::Ecdsa(HashAlgorithm::Sha256) => self.algorithm == alg_id::ECDSA_P256,
+            SigningScheme::Ecdsa(HashAlgorithm::Sha384) => self.algorithm == alg_id::ECDSA_P384,
+            SigningScheme::Ecdsa(HashAlgorithm::Sha512) => self.algorithm == alg_id::ECDSA_P521,
+            SigningScheme::Pkcs1(_) => false,
+            SigningScheme::Pss(_) | SigningScheme::Ed25519 => true,
         }
     }
 
     /// Whether `signature` is this key's valid signature of `message`.
-    pub(super) fn verifies(&self, scheme: Scheme, message: &[u8], signature: &[u8]) -> bool {
+    pub(super) fn is_valid_signature(
+        &self,
+        scheme: SigningScheme,
+        message: &[u8],
+        signature: &[u8],
+    ) -> bool {
         let PublicKey { algorithm, bytes } = self;
         // An RSA signature is as long as the key.
-        if *algorithm == alg_id::RSA_ENCRYPTION && !RING_RSA_BYTES.contains(&signature.len()) {
+        if *algorithm == alg_id::RSA_ENCRYPTION && !RING_RSA_KEY_BYTES.contains(&signature.len()) {
             return verify_rsa(bytes, scheme, message, signature).is_some();
         }
-        let by_ring = RING.all.iter().find(|known| {
-            known.public_key_alg_id() == *algorithm && known.signature_alg_id() == scheme.id()
+        let by_ring = RING_SIGNATURE_ALGORITHMS.all.iter().find(|known| {
+            known.public_key_alg_id() == *algorithm
+                && known.signature_alg_id() == scheme.algorithm_id()
         });
         match (by_ring, scheme) {
             (Some(ring), _) => ring.verify_signature(bytes, message, signature).is_ok(),
-            (None, Scheme::Ecdsa(hash)) => match *algorithm {
+            (None, SigningScheme::Ecdsa(hash)) => match *algorithm {
                 id if id == alg_id::ECDSA_P256 => {
                     ecdsa!(p256, bytes, &hash.digest(message), signature)
                 }
@@ -250,22 +260,35 @@ impl PublicKey {
     }
 }
 
-fn verify_rsa(key: &[u8], scheme: Scheme, message: &[u8], signature: &[u8]) -> Option<()> {
+fn verify_rsa(key: &[u8], scheme: SigningScheme, message: &[u8], signature: &[u8]) -> Option<()> {
     let (_, key) = RSAPublicKey::from_der(key).ok()?;
     let number = |bytes: &[u8]| {
         let bytes = bytes.strip_prefix(&[0]).unwrap_or(bytes);
-        let fits = (1..=RSA_BITS.end() / 8).contains(&bytes.len());
+        let fits = (1..=SUPPORTED_RSA_KEY_BITS.end() / 8).contains(&bytes.len());
         fits.then(|| BoxedUint::from_be_slice_vartime(bytes))
     };
     let (modulus, exponent) = (number(key.modulus)?, number(key.exponent)?);
-    let key = rsa::PublicKey::new_with_size_limits(modulus, exponent, RSA_BITS).ok()?;
+    let key =
+        rsa::PublicKey::new_with_size_limits(modulus, exponent, SUPPORTED_RSA_KEY_BITS).ok()?;
     match scheme {
-        Scheme::Pkcs1(Hash::Sha256) => key.pkcs1v15_verify::<Sha256>(message, signature).ok(),
-        Scheme::Pkcs1(Hash::Sha384) => key.pkcs1v15_verify::<Sha384>(message, signature).ok(),
-        Scheme::Pkcs1(Hash::Sha512) => key.pkcs1v15_verify::<Sha512>(message, signature).ok(),
-        Scheme::Pss(Hash::Sha256) => key.pss_verify::<Sha256>(message, signature).ok(),
-        Scheme::Pss(Hash::Sha384) => key.pss_verify::<Sha384>(message, signature).ok(),
-        Scheme::Pss(Hash::Sha512) => key.pss_verify::<Sha512>(message, signature).ok(),
-        Scheme::Ecdsa(_) | Scheme::Ed25519 => None,
+        SigningScheme::Pkcs1(HashAlgorithm::Sha256) => {
+            key.pkcs1v15_verify::<Sha256>(message, signature).ok()
+        }
+        SigningScheme::Pkcs1(HashAlgorithm::Sha384) => {
+            key.pkcs1v15_verify::<Sha384>(message, signature).ok()
+        }
+        SigningScheme::Pkcs1(HashAlgorithm::Sha512) => {
+            key.pkcs1v15_verify::<Sha512>(message, signature).ok()
+        }
+        SigningScheme::Pss(HashAlgorithm::Sha256) => {
+            key.pss_verify::<Sha256>(message, signature).ok()
+        }
+        SigningScheme::Pss(HashAlgorithm::Sha384) => {
+            key.pss_verify::<Sha384>(message, signature).ok()
+        }
+        SigningScheme::Pss(HashAlgorithm::Sha512) => {
+            key.pss_verify::<Sha512>(message, signature).ok()
+        }
+        SigningScheme::Ecdsa(_) | SigningScheme::Ed25519 => None,
     }
 }

@@ -6,24 +6,26 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use super::der::{Der, GENERALIZED_TIME, INTEGER, OCTET_STRING, OID, SEQUENCE, SET, UTC_TIME};
-use super::syntax::{is_base, mailbox, uri_host};
+use super::der::{
+    DerReader, GENERALIZED_TIME, INTEGER, OCTET_STRING, OID, SEQUENCE, SET, UTC_TIME,
+};
+use super::syntax::{is_valid_constraint_domain, split_email_address, uri_host};
 
 /// The DER tags of the alternative name types that name constraints are enforced for.
-const EMAIL: u8 = 0x81;
-const DNS: u8 = 0x82;
-const URI: u8 = 0x86;
-const ADDRESS: u8 = 0x87;
-const CONSTRUCTED: u8 = 0x20;
+const EMAIL_NAME_TAG: u8 = 0x81;
+const DNS_NAME_TAG: u8 = 0x82;
+const URI_NAME_TAG: u8 = 0x86;
+const IP_ADDRESS_TAG: u8 = 0x87;
+const CONSTRUCTED_TAG_BIT: u8 = 0x20;
 
 /// The tags of the UTF8, Numeric, Printable, T61, IA5 and BMP strings.
 const STRING_TAGS: [u8; 6] = [0x0c, 0x12, 0x13, 0x14, 0x16, 0x1e];
 
-const AUTHORITY_INFO_ACCESS: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 1, 1];
+const AUTHORITY_INFO_ACCESS_OID: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 1, 1];
 
 /// The name constraints of a CA.
 #[derive(Debug)]
-pub(super) struct Constraints<'a> {
+pub(super) struct CaNameConstraints<'a> {
     pub(super) permitted: Vec<NameConstraint<'a>>,
     pub(super) excluded: Vec<NameConstraint<'a>>,
 }
@@ -42,171 +44,186 @@ pub(super) enum NameConstraint<'a> {
 
 /// Checks that a certificate is strict DER, and returns the number of its extensions; `None` if it
 /// is malformed.
-pub(super) fn count_extensions(certificate: &[u8]) -> Option<usize> {
-    let mut outer = Der(certificate).read(SEQUENCE)?;
+pub(super) fn check_and_count_extensions(certificate: &[u8]) -> Option<usize> {
+    let mut outer = DerReader(certificate).read(SEQUENCE)?;
     let mut signed = outer.read(SEQUENCE)?;
-    algorithm(&mut outer)?;
-    outer.bits()?;
-    if signed.has(0xa0) {
-        signed.read(0xa0)?.number(INTEGER)?;
+    check_algorithm_id(&mut outer)?;
+    outer.read_bit_string()?;
+    if signed.next_has_tag(0xa0) {
+        signed.read(0xa0)?.read_i64(INTEGER)?;
     }
-    signed.integer(INTEGER)?;
-    algorithm(&mut signed)?;
-    name(&mut signed)?;
+    signed.read_integer_bytes(INTEGER)?;
+    check_algorithm_id(&mut signed)?;
+    check_distinguished_name(&mut signed)?;
     let mut validity = signed.read(SEQUENCE)?;
-    validity.time().and(validity.time())?;
-    name(&mut signed)?;
+    validity.skip_valid_time().and(validity.skip_valid_time())?;
+    check_distinguished_name(&mut signed)?;
     let mut key = signed.read(SEQUENCE)?;
-    algorithm(&mut key)?;
-    key.bits()?;
+    check_algorithm_id(&mut key)?;
+    key.read_bit_string()?;
     // The unique ids of the issuer and the subject.
-    signed.optional(0x81).and(signed.optional(0x82))?;
-    if !signed.has(0xa3) {
+    signed.read_optional(0x81).and(signed.read_optional(0x82))?;
+    if !signed.next_has_tag(0xa3) {
         return Some(0);
     }
-    Some(signed.read(0xa3)?.read(SEQUENCE)?.all(extension)?.len())
+    Some(signed.read(0xa3)?.read(SEQUENCE)?.read_all(check_extension_envelope)?.len())
 }
 
 /// Returns the revoked serial numbers of a DER revocation list (CRL) of version 2; `None` if it is
 /// malformed.
 pub(super) fn revoked_serials(list: &[u8]) -> Option<Vec<&[u8]>> {
-    let mut signed = Der(list).read(SEQUENCE)?.read(SEQUENCE)?;
-    signed.number(INTEGER)?;
-    algorithm(&mut signed)?;
-    name(&mut signed)?;
-    signed.time()?;
-    if signed.has(UTC_TIME) || signed.has(GENERALIZED_TIME) {
-        signed.time()?;
+    let mut signed = DerReader(list).read(SEQUENCE)?.read(SEQUENCE)?;
+    signed.read_i64(INTEGER)?;
+    check_algorithm_id(&mut signed)?;
+    check_distinguished_name(&mut signed)?;
+    signed.skip_valid_time()?;
+    if signed.next_has_tag(UTC_TIME) || signed.next_has_tag(GENERALIZED_TIME) {
+        signed.skip_valid_time()?;
     }
-    signed.optional(SEQUENCE)?.all(|entries| {
+    signed.read_optional(SEQUENCE)?.read_all(|entries| {
         let mut entry = entries.read(SEQUENCE)?;
-        let serial = entry.integer(INTEGER)?;
-        entry.time()?;
-        entry.optional(SEQUENCE)?.all(extension).map(|_| serial)
+        let serial = entry.read_integer_bytes(INTEGER)?;
+        entry.skip_valid_time()?;
+        entry.read_optional(SEQUENCE)?.read_all(check_extension_envelope).map(|_| serial)
     })
 }
 
-fn algorithm(input: &mut Der<'_>) -> Option<()> {
+fn check_algorithm_id(input: &mut DerReader<'_>) -> Option<()> {
     let mut fields = input.read(SEQUENCE)?;
-    fields.oid()?;
-    if fields.0.is_empty() { Some(()) } else { fields.any().map(drop) }
+    fields.read_oid()?;
+    if fields.0.is_empty() { Some(()) } else { fields.read_any_element().map(drop) }
 }
 
-fn name(input: &mut Der<'_>) -> Option<()> {
-    let attribute = |set: &mut Der<'_>| {
+fn check_distinguished_name(input: &mut DerReader<'_>) -> Option<()> {
+    let attribute = |set: &mut DerReader<'_>| {
         let mut attribute = set.read(SEQUENCE)?;
-        attribute.oid()?;
-        STRING_TAGS.contains(&attribute.any()?.0).then_some(())
+        attribute.read_oid()?;
+        STRING_TAGS.contains(&attribute.read_any_element()?.0).then_some(())
     };
-    input.read(SEQUENCE)?.all(|sets| sets.read(SET)?.all(attribute)).map(drop)
+    input.read(SEQUENCE)?.read_all(|sets| sets.read(SET)?.read_all(attribute)).map(drop)
 }
 
-fn extension(input: &mut Der<'_>) -> Option<()> {
+fn check_extension_envelope(input: &mut DerReader<'_>) -> Option<()> {
     let mut fields = input.read(SEQUENCE)?;
-    fields.oid()?;
-    fields.flag()?;
+    fields.read_oid()?;
+    fields.read_optional_bool()?;
     fields.read(OCTET_STRING).map(drop)
 }
 
 /// Checks an extension's value, if Go parses extensions with this OID. `None` means malformed.
-pub(super) fn check_extension(oid: &[u8], is_critical: bool, value: &[u8]) -> Option<()> {
-    let mut value = Der(value);
+pub(super) fn check_extension_value(oid: &[u8], is_critical: bool, value: &[u8]) -> Option<()> {
+    let mut value = DerReader(value);
     match oid {
         // The key identifiers of the subject and the issuer.
-        [0x55, 0x1d, 14 | 35] | AUTHORITY_INFO_ACCESS if is_critical => None,
+        [0x55, 0x1d, 14 | 35] | AUTHORITY_INFO_ACCESS_OID if is_critical => None,
         [0x55, 0x1d, 14] => value.read(OCTET_STRING).map(drop),
-        [0x55, 0x1d, 35] => value.read(SEQUENCE)?.optional(0x80).map(drop),
-        [0x55, 0x1d, 15] => value.bits().map(drop),
-        [0x55, 0x1d, 17] => value.read(SEQUENCE)?.all(alternative_name).map(drop),
-        [0x55, 0x1d, 19] => basic_constraints(value.read(SEQUENCE)?),
-        [0x55, 0x1d, 30] => name_constraints(value.0).map(drop),
-        [0x55, 0x1d, 31] => value.read(SEQUENCE)?.all(distribution_point).map(drop),
+        [0x55, 0x1d, 35] => value.read(SEQUENCE)?.read_optional(0x80).map(drop),
+        [0x55, 0x1d, 15] => value.read_bit_string().map(drop),
+        [0x55, 0x1d, 17] => value.read(SEQUENCE)?.read_all(check_alternative_name).map(drop),
+        [0x55, 0x1d, 19] => check_basic_constraints(value.read(SEQUENCE)?),
+        [0x55, 0x1d, 30] => parse_name_constraints(value.0).map(drop),
+        [0x55, 0x1d, 31] => value.read(SEQUENCE)?.read_all(check_distribution_point).map(drop),
         [0x55, 0x1d, 32] => {
-            let policies = value.read(SEQUENCE)?.all(|list| list.read(SEQUENCE)?.long_oid())?;
+            let policies =
+                value.read(SEQUENCE)?.read_all(|list| list.read(SEQUENCE)?.read_unbounded_oid())?;
             (BTreeSet::from_iter(&policies).len() == policies.len()).then_some(())
         }
-        [0x55, 0x1d, 33] => value.read(SEQUENCE)?.all(policy_mapping).map(drop),
-        [0x55, 0x1d, 36] => policy_constraints(value.read(SEQUENCE)?),
-        [0x55, 0x1d, 37] => value.read(SEQUENCE)?.all(Der::oid).map(drop),
-        [0x55, 0x1d, 54] => value.number(INTEGER).map(drop),
-        AUTHORITY_INFO_ACCESS => value.read(SEQUENCE)?.all(access_description).map(drop),
+        [0x55, 0x1d, 33] => value.read(SEQUENCE)?.read_all(check_policy_mapping).map(drop),
+        [0x55, 0x1d, 36] => check_policy_constraints(value.read(SEQUENCE)?),
+        [0x55, 0x1d, 37] => value.read(SEQUENCE)?.read_all(DerReader::read_oid).map(drop),
+        [0x55, 0x1d, 54] => value.read_i64(INTEGER).map(drop),
+        AUTHORITY_INFO_ACCESS_OID => {
+            value.read(SEQUENCE)?.read_all(check_access_description).map(drop)
+        }
         _ => Some(()),
     }
 }
 
-fn ascii(bytes: &[u8]) -> Option<&str> {
+fn as_ascii(bytes: &[u8]) -> Option<&str> {
     str::from_utf8(bytes).ok().filter(|text| text.is_ascii())
 }
 
-fn alternative_name(names: &mut Der<'_>) -> Option<()> {
-    let (tag, Der(name)) = names.any()?;
+fn check_alternative_name(names: &mut DerReader<'_>) -> Option<()> {
+    let (tag, DerReader(name)) = names.read_any_element()?;
     match tag {
-        EMAIL | DNS => ascii(name).map(drop),
-        URI => uri_host(ascii(name)?).map(drop),
-        ADDRESS => [4, 16].contains(&name.len()).then_some(()),
+        EMAIL_NAME_TAG | DNS_NAME_TAG => as_ascii(name).map(drop),
+        URI_NAME_TAG => uri_host(as_ascii(name)?).map(drop),
+        IP_ADDRESS_TAG => [4, 16].contains(&name.len()).then_some(()),
         // Go skips a name with a constructed tag, but `x509-parser` would accept it.
-        _ => (![EMAIL, DNS, URI, ADDRESS].contains(&(tag & !CONSTRUCTED))).then_some(()),
+        _ => (![EMAIL_NAME_TAG, DNS_NAME_TAG, URI_NAME_TAG, IP_ADDRESS_TAG]
+            .contains(&(tag & !CONSTRUCTED_TAG_BIT)))
+        .then_some(()),
     }
 }
 
-fn basic_constraints(mut fields: Der<'_>) -> Option<()> {
-    fields.flag()?;
-    let has_length = fields.has(INTEGER);
-    (fields.0.is_empty() || has_length && fields.number(INTEGER)? >= 0).then_some(())
+fn check_basic_constraints(mut fields: DerReader<'_>) -> Option<()> {
+    fields.read_optional_bool()?;
+    let has_length = fields.next_has_tag(INTEGER);
+    (fields.0.is_empty() || has_length && fields.read_i64(INTEGER)? >= 0).then_some(())
 }
 
-fn distribution_point(points: &mut Der<'_>) -> Option<()> {
+fn check_distribution_point(points: &mut DerReader<'_>) -> Option<()> {
     let mut point = points.read(SEQUENCE)?;
-    if point.has(0xa0) {
+    if point.next_has_tag(0xa0) {
         let mut names = point.read(0xa0)?.read(0xa0)?;
-        while names.has(URI) {
-            names.read(URI)?;
+        while names.next_has_tag(URI_NAME_TAG) {
+            names.read(URI_NAME_TAG)?;
         }
     }
     Some(())
 }
 
-fn policy_mapping(mappings: &mut Der<'_>) -> Option<()> {
+fn check_policy_mapping(mappings: &mut DerReader<'_>) -> Option<()> {
     let mut pair = mappings.read(SEQUENCE)?;
     pair.read(OID).and(pair.read(OID)).map(drop)
 }
 
-fn policy_constraints(mut fields: Der<'_>) -> Option<()> {
+fn check_policy_constraints(mut fields: DerReader<'_>) -> Option<()> {
     for tag in [0x80, 0x81] {
-        if fields.has(tag) {
-            fields.number(tag)?;
+        if fields.next_has_tag(tag) {
+            fields.read_i64(tag)?;
         }
     }
     Some(())
 }
 
-fn access_description(list: &mut Der<'_>) -> Option<()> {
+fn check_access_description(list: &mut DerReader<'_>) -> Option<()> {
     let mut description = list.read(SEQUENCE)?;
-    description.oid()?;
-    description.optional(URI).map(drop)
+    description.read_oid()?;
+    description.read_optional(URI_NAME_TAG).map(drop)
 }
 
 /// Parses the value of the name constraints extension; `None` if it is malformed.
-pub(super) fn name_constraints(value: &[u8]) -> Option<Constraints<'_>> {
-    let mut value = Der(value);
+pub(super) fn parse_name_constraints(value: &[u8]) -> Option<CaNameConstraints<'_>> {
+    let mut value = DerReader(value);
     let mut lists = value.read(SEQUENCE)?;
-    let (permitted, excluded) =
-        (lists.optional(0xa0)?.all(base)?, lists.optional(0xa1)?.all(base)?);
+    let (permitted, excluded) = (
+        lists.read_optional(0xa0)?.read_all(read_name_constraint)?,
+        lists.read_optional(0xa1)?.read_all(read_name_constraint)?,
+    );
     let is_whole = value.0.is_empty() && lists.0.is_empty();
     (is_whole && permitted.len() + excluded.len() > 0)
-        .then_some(Constraints { permitted, excluded })
+        .then_some(CaNameConstraints { permitted, excluded })
 }
 
-fn base<'a>(subtrees: &mut Der<'a>) -> Option<NameConstraint<'a>> {
-    let (tag, Der(base)) = subtrees.read(SEQUENCE)?.any()?;
-    let is_email = |it: &&str| if it.contains('@') { mailbox(it).is_some() } else { is_base(it) };
+fn read_name_constraint<'a>(subtrees: &mut DerReader<'a>) -> Option<NameConstraint<'a>> {
+    let (tag, DerReader(base)) = subtrees.read(SEQUENCE)?.read_any_element()?;
+    let is_email = |it: &&str| {
+        if it.contains('@') {
+            split_email_address(it).is_some()
+        } else {
+            is_valid_constraint_domain(it)
+        }
+    };
     match tag {
-        DNS => ascii(base).filter(|it| is_base(it)).map(NameConstraint::Dns),
-        EMAIL => ascii(base).filter(is_email).map(NameConstraint::Email),
-        URI => ascii(base)
-            .filter(|it| is_base(it) && it.parse::<IpAddr>().is_err())
+        DNS_NAME_TAG => {
+            as_ascii(base).filter(|it| is_valid_constraint_domain(it)).map(NameConstraint::Dns)
+        }
+        EMAIL_NAME_TAG => as_ascii(base).filter(is_email).map(NameConstraint::Email),
+        URI_NAME_TAG => as_ascii(base)
+            .filter(|it| is_valid_constraint_domain(it) && it.parse::<IpAddr>().is_err())
             .map(NameConstraint::Uri),
-        ADDRESS => {
+        IP_ADDRESS_TAG => {
             let (network, mask) = base.split_at(base.len() / 2);
             let bits = mask.iter().flat_map(|byte| (0..8).map(move |at| (byte << at) & 0x80));
             let is_prefix = bits.skip_while(|bit| *bit != 0).all(|bit| bit == 0);

@@ -5,18 +5,20 @@
 use std::net::Ipv6Addr;
 
 /// Whether a name is empty, or has labels of printable characters and no final dot.
-pub(super) fn is_domain(name: &str) -> bool {
+pub(super) fn is_valid_domain(name: &str) -> bool {
     let is_label = |label: &str| !label.is_empty() && label.bytes().all(|it| it.is_ascii_graphic());
     name.is_empty() || name.split('.').all(is_label)
 }
 
 /// Whether a name is valid as the base of a name constraint: a domain, which may begin with a dot.
-pub(super) fn is_base(name: &str) -> bool {
-    name != "." && !name.starts_with("..") && is_domain(name.strip_prefix('.').unwrap_or(name))
+pub(super) fn is_valid_constraint_domain(name: &str) -> bool {
+    name != "."
+        && !name.starts_with("..")
+        && is_valid_domain(name.strip_prefix('.').unwrap_or(name))
 }
 
 /// Splits an email address (RFC 2821 §4.1.2) into its unquoted user and its domain.
-pub(super) fn mailbox(address: &str) -> Option<(String, &str)> {
+pub(super) fn split_email_address(address: &str) -> Option<(String, &str)> {
     let quoted = address.strip_prefix('"');
     let (mut rest, mut user) = (quoted.unwrap_or(address).chars(), String::new());
     let is_allowed = |c: char, is_escaped: bool| match quoted {
@@ -36,13 +38,13 @@ pub(super) fn mailbox(address: &str) -> Option<(String, &str)> {
         None if user.split('.').any(str::is_empty) => return None,
         None => rest.as_str(),
     };
-    is_domain(domain).then_some((user, domain))
+    is_valid_domain(domain).then_some((user, domain))
 }
 
 /// Returns the host and port of a URI: empty if the URI has no host, `None` if it is malformed.
 pub(super) fn uri_host(uri: &str) -> Option<&str> {
     let (uri, fragment) = uri.split_once('#').unwrap_or((uri, ""));
-    if uri.bytes().any(|byte| byte.is_ascii_control()) || !has_valid_escapes(fragment) {
+    if uri.bytes().any(|byte| byte.is_ascii_control()) || !has_valid_percent_escapes(fragment) {
         return None;
     }
     let is_scheme = |text: &str| {
@@ -56,18 +58,19 @@ pub(super) fn uri_host(uri: &str) -> Option<&str> {
     }
     let after = rest.strip_prefix("//").filter(|it| !scheme.is_empty() || !it.starts_with('/'));
     let Some(after) = after else {
-        return (has_valid_escapes(rest) && !rest.split('/').next()?.contains(':')).then_some("");
+        return (has_valid_percent_escapes(rest) && !rest.split('/').next()?.contains(':'))
+            .then_some("");
     };
     let (authority, path) = after.split_once('/').unwrap_or((after, ""));
     let (user, host) = authority.rsplit_once('@').unwrap_or(("", authority));
     let is_user =
         user.chars().all(|c| c.is_ascii_alphanumeric() || "-._:~!$&'()*+,;=%@".contains(c));
     let is_web = ["http", "https"].iter().any(|it| scheme.eq_ignore_ascii_case(it));
-    let is_valid = is_user && has_valid_escapes(user) && has_valid_escapes(path);
-    (is_valid && is_host(host, is_web) && is_domain(host)).then_some(host)
+    let is_valid = is_user && has_valid_percent_escapes(user) && has_valid_percent_escapes(path);
+    (is_valid && is_valid_uri_host(host, is_web) && is_valid_domain(host)).then_some(host)
 }
 
-fn is_host(host: &str, is_web: bool) -> bool {
+fn is_valid_uri_host(host: &str, is_web: bool) -> bool {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.~!$&'()*+,;=:]<>\"".contains(c);
     let is_plain = |text: &str| text.split("%25").all(|part| part.chars().all(is_allowed));
     let is_port = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
@@ -83,7 +86,7 @@ fn is_host(host: &str, is_web: bool) -> bool {
         && (port.is_empty() || port.strip_prefix(':').is_some_and(is_port))
 }
 
-fn has_valid_escapes(text: &str) -> bool {
+fn has_valid_percent_escapes(text: &str) -> bool {
     let is_code = |code: &[u8]| code.iter().all(u8::is_ascii_hexdigit);
     text.split('%').skip(1).all(|rest| rest.as_bytes().get(..2).is_some_and(is_code))
 }
@@ -112,10 +115,14 @@ mod tests {
     #[test]
     fn mailboxes_are_unquoted() {
         for address in ["a.b@c.test", "\"a.b\"@c.test", "\\a.b@c.test"] {
-            assert_eq!(mailbox(address), Some(("a.b".to_owned(), "c.test")), "{address}");
+            assert_eq!(
+                split_email_address(address),
+                Some(("a.b".to_owned(), "c.test")),
+                "{address}"
+            );
         }
         for address in ["", "a", "@c", "a b@c", ".a@c", "a..b@c", "\"a@c", "\"a\"b@c", "a@c."] {
-            assert_eq!(mailbox(address), None, "{address}");
+            assert_eq!(split_email_address(address), None, "{address}");
         }
     }
 }

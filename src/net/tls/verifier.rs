@@ -1,4 +1,5 @@
-//! [`Verifier`]: verifies the certificate and the signature of the other side of one handshake.
+//! [`HandshakeVerifier`]: verifies the certificate and the signature of the other side of one
+//! handshake.
 //!
 //! Clients and servers are verified by the same rules, because members use one certificate as
 //! both.
@@ -11,44 +12,53 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 
-use super::authorities::Authorities;
-use super::chain::{self, Purpose, Refusal};
+use super::authorities::CaCertificates;
+use super::chain::{self, CertificatePurpose, CertificateRejection};
 use super::names::{AllowedNames, CertificateNames};
 use super::signature::HANDSHAKE_SCHEMES;
 use super::x509::Certificate;
 
 /// The certificate and signature verifier of one TLS handshake.
 #[derive(Debug)]
-pub(super) struct Verifier {
+pub(super) struct HandshakeVerifier {
     /// The trusted CAs. `None` accepts any certificate whose private key the other side holds.
-    authorities: Option<Arc<Authorities>>,
+    authorities: Option<Arc<CaCertificates>>,
     allowed: AllowedNames,
     /// The reason why the certificate was rejected. A rustls error carries only the alert, no text.
     refusal: OnceLock<String>,
 }
 
-impl Verifier {
+impl HandshakeVerifier {
     /// Creates the verifier for one handshake. Without `authorities`, it accepts any certificate.
-    pub(super) fn new(authorities: Option<Arc<Authorities>>, allowed: AllowedNames) -> Verifier {
-        Verifier { authorities, allowed, refusal: OnceLock::new() }
+    pub(super) fn new(
+        authorities: Option<Arc<CaCertificates>>,
+        allowed: AllowedNames,
+    ) -> HandshakeVerifier {
+        HandshakeVerifier { authorities, allowed, refusal: OnceLock::new() }
     }
 
     /// Returns the verifier's detailed reason if it has rejected the certificate, and otherwise the
     /// handshake's `error` unchanged.
-    pub(super) fn explain(verifier: Option<&Verifier>, error: io::Error) -> io::Error {
+    pub(super) fn explain_handshake_error(
+        verifier: Option<&HandshakeVerifier>,
+        error: io::Error,
+    ) -> io::Error {
         match verifier.and_then(|verifier| verifier.refusal.get()) {
             Some(text) => io::Error::new(error.kind(), text.as_str()),
             None => error,
         }
     }
 
-    fn refuse(&self, Refusal { alert, text }: Refusal) -> Error {
+    fn record_rejection(
+        &self,
+        CertificateRejection { alert, text }: CertificateRejection,
+    ) -> Error {
         self.refusal.get_or_init(|| text);
         alert.into()
     }
 
     /// Verifies a server's certificate for `host`, or a client's certificate if `host` is `None`.
-    fn verify(
+    fn verify_certificate(
         &self,
         leaf: &[u8],
         intermediates: &[CertificateDer<'_>],
@@ -56,22 +66,29 @@ impl Verifier {
         now: UnixTime,
     ) -> Result<(), Error> {
         let Some(authorities) = &self.authorities else { return Ok(()) };
-        let purpose = if host.is_some() { Purpose::Server } else { Purpose::Client };
+        let purpose =
+            if host.is_some() { CertificatePurpose::Server } else { CertificatePurpose::Client };
         let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
         let verdict =
             chain::verify(leaf, purpose, intermediates, authorities, now).and_then(|()| {
                 let Some(host) = host else { return Ok(()) };
-                let names = CertificateNames::of(leaf);
-                if names.has(host) { Ok(()) } else { Err(Refusal::bad(names.mismatch(host))) }
+                let names = CertificateNames::from_der(leaf);
+                if names.matches_host(host) {
+                    Ok(())
+                } else {
+                    Err(CertificateRejection::bad_certificate(names.mismatch_message(host)))
+                }
             });
-        if let Err(Refusal { alert, text }) = verdict {
+        if let Err(CertificateRejection { alert, text }) = verdict {
             let text = format!("tls: failed to verify certificate: {text}");
-            return Err(self.refuse(Refusal { alert, text }));
+            return Err(self.record_rejection(CertificateRejection { alert, text }));
         }
-        if self.allowed.covers(leaf) {
+        if self.allowed.allows_certificate(leaf) {
             return Ok(());
         }
-        Err(self.refuse(Refusal::bad("client certificate authentication failed")))
+        Err(self.record_rejection(CertificateRejection::bad_certificate(
+            "client certificate authentication failed",
+        )))
     }
 
     fn verify_signature(
@@ -81,22 +98,24 @@ impl Verifier {
         signed: &DigitallySignedStruct,
         is_tls13: bool,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let leaf = Certificate::parse(leaf).map_err(|why| self.refuse(Refusal::bad(why)))?;
+        let leaf = Certificate::parse(leaf)
+            .map_err(|why| self.record_rejection(CertificateRejection::bad_certificate(why)))?;
         let scheme = HANDSHAKE_SCHEMES.into_iter().find(|(name, _)| *name == signed.scheme);
         if let (Some(key), Some((_, scheme))) = (&leaf.key, scheme)
-            && (!is_tls13 || key.fits_tls13(scheme))
-            && key.verifies(scheme, message, signed.signature())
+            && (!is_tls13 || key.allows_tls13_scheme(scheme))
+            && key.is_valid_signature(scheme, message, signed.signature())
         {
             return Ok(HandshakeSignatureValid::assertion());
         }
-        let text = format!("tls: invalid signature by the certificate {}", leaf.name());
-        Err(self.refuse(Refusal { alert: CertificateError::BadSignature, text }))
+        let text = format!("tls: invalid signature by the certificate {}", leaf.quoted_subject());
+        Err(self
+            .record_rejection(CertificateRejection { alert: CertificateError::BadSignature, text }))
     }
 }
 
-impl ClientCertVerifier for Verifier {
+impl ClientCertVerifier for HandshakeVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.authorities.as_deref().map(Authorities::subjects).unwrap_or_default()
+        self.authorities.as_deref().map(CaCertificates::subjects).unwrap_or_default()
     }
 
     fn verify_client_cert(
@@ -105,7 +124,8 @@ impl ClientCertVerifier for Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.verify(client, intermediates, None, now).map(|()| ClientCertVerified::assertion())
+        self.verify_certificate(client, intermediates, None, now)
+            .map(|()| ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -131,7 +151,7 @@ impl ClientCertVerifier for Verifier {
     }
 }
 
-impl ServerCertVerifier for Verifier {
+impl ServerCertVerifier for HandshakeVerifier {
     fn verify_server_cert(
         &self,
         server: &CertificateDer<'_>,
@@ -140,7 +160,7 @@ impl ServerCertVerifier for Verifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.verify(server, intermediates, Some(&name.to_str()), now)?;
+        self.verify_certificate(server, intermediates, Some(&name.to_str()), now)?;
         Ok(ServerCertVerified::assertion())
     }
 

@@ -14,14 +14,14 @@ use x509_parser::x509::X509Version;
 
 use super::names::decode_attribute;
 use super::signature::PublicKey;
-use super::structure::{self, Constraints, NameConstraint};
+use super::structure::{self, CaNameConstraints, NameConstraint};
 
 /// The X.509 extensions that chain verification enforces, each as the last number N of its OID
 /// `2.5.29.N`: key usage, alternative names, basic constraints, name constraints, policies, policy
 /// mappings, policy constraints, extended key usage, inhibit anyPolicy.
 const ENFORCED_EXTENSION_ARCS: &[u8] = &[15, 17, 19, 30, 32, 33, 36, 37, 54];
 
-const NAME_CONSTRAINTS: &[u8] = &[0x55, 0x1d, 30];
+const NAME_CONSTRAINTS_OID: &[u8] = &[0x55, 0x1d, 30];
 
 /// A parsed certificate.
 pub(super) struct Certificate<'a> {
@@ -34,12 +34,12 @@ impl<'a> Certificate<'a> {
     /// Parses and validates a DER certificate by Go's rules. The error has etcd's wording.
     pub(super) fn parse(der: &'a [u8]) -> Result<Certificate<'a>, String> {
         let x509 = match X509Certificate::from_der(der) {
-            Ok(([], x509)) if has_exact_envelope(der, x509.tbs_certificate.as_ref()) => x509,
+            Ok(([], x509)) if has_strict_outer_tags(der, x509.tbs_certificate.as_ref()) => x509,
             Ok(([_, ..], _)) => return Err("x509: trailing data".to_owned()),
             Ok(_) | Err(_) => return Err("x509: malformed certificate".to_owned()),
         };
-        check_fields(&x509).map_err(|why| format!("x509: {why}"))?;
-        if structure::count_extensions(der) != Some(x509.extensions().len()) {
+        check_certificate_fields(&x509).map_err(|why| format!("x509: {why}"))?;
+        if structure::check_and_count_extensions(der) != Some(x509.extensions().len()) {
             return Err("x509: malformed certificate".to_owned());
         }
         let mut seen = BTreeSet::new();
@@ -53,7 +53,7 @@ impl<'a> Certificate<'a> {
     }
 
     /// The subject, quoted for a message.
-    pub(super) fn name(&self) -> String {
+    pub(super) fn quoted_subject(&self) -> String {
         format!("{:?}", self.x509.subject().to_string())
     }
 
@@ -73,13 +73,14 @@ impl<'a> Certificate<'a> {
 
     /// Returns the names that this CA may or may not certify; `None` without a name constraints
     /// extension.
-    pub(super) fn name_constraints(&self) -> Option<Constraints<'a>> {
-        let found = self.x509.extensions().iter().find(|it| it.oid.as_bytes() == NAME_CONSTRAINTS);
-        structure::name_constraints(found?.value)
+    pub(super) fn name_constraints(&self) -> Option<CaNameConstraints<'a>> {
+        let found =
+            self.x509.extensions().iter().find(|it| it.oid.as_bytes() == NAME_CONSTRAINTS_OID);
+        structure::parse_name_constraints(found?.value)
     }
 
     /// Whether `other` has the same subject, alternative names and key, as after cross-signing.
-    pub(super) fn has_same_owner(&self, other: &Certificate<'a>) -> bool {
+    pub(super) fn has_same_names_and_key(&self, other: &Certificate<'a>) -> bool {
         self.x509.subject().as_raw() == other.x509.subject().as_raw()
             && self.x509.public_key().raw == other.x509.public_key().raw
             && self.alternative_names() == other.alternative_names()
@@ -112,16 +113,16 @@ impl<'a> Certificate<'a> {
     }
 
     /// Returns the OID of the first critical extension that kat does not handle, if any.
-    pub(super) fn unhandled_extension(&self) -> Option<String> {
+    pub(super) fn unhandled_critical_extension(&self) -> Option<String> {
         let mut extensions = self.x509.extensions().iter();
-        extensions.find(|it| it.critical && !is_handled(it)).map(|it| it.oid.to_string())
+        extensions.find(|it| it.critical && !is_handled_extension(it)).map(|it| it.oid.to_string())
     }
 }
 
 /// Whether the DER tags outside a certificate's signed part are exactly the expected ones.
 /// `x509-parser` ignores their tag class, so the owner of a certificate could otherwise change its
 /// bytes and keep it valid.
-fn has_exact_envelope(der: &[u8], signed: &[u8]) -> bool {
+fn has_strict_outer_tags(der: &[u8], signed: &[u8]) -> bool {
     let rest = Any::from_der(der).ok().and_then(|(_, outer)| outer.data.strip_prefix(signed));
     let Some(rest) = rest else { return false };
     let Ok((signature, _)) = Any::from_der(rest) else { return false };
@@ -132,7 +133,7 @@ fn has_exact_envelope(der: &[u8], signed: &[u8]) -> bool {
         && signed.windows(algorithm.len()).any(|window| window == algorithm)
 }
 
-fn check_fields(x509: &X509Certificate<'_>) -> Result<(), &'static str> {
+fn check_certificate_fields(x509: &X509Certificate<'_>) -> Result<(), &'static str> {
     let version = x509.version();
     if version.0 > X509Version::V3.0 || version != X509Version::V3 && !x509.extensions().is_empty()
     {
@@ -156,7 +157,7 @@ fn check_fields(x509: &X509Certificate<'_>) -> Result<(), &'static str> {
 
 fn check_extension(extension: &X509Extension<'_>) -> Result<(), &'static str> {
     let is_malformed = match extension.parsed_extension() {
-        ParsedExtension::ParseError { .. } => is_enforced(extension),
+        ParsedExtension::ParseError { .. } => is_enforced_extension(extension),
         ParsedExtension::AuthorityKeyIdentifier(_)
         | ParsedExtension::SubjectKeyIdentifier(_)
         | ParsedExtension::AuthorityInfoAccess(_)
@@ -167,15 +168,15 @@ fn check_extension(extension: &X509Extension<'_>) -> Result<(), &'static str> {
         _ => false,
     };
     let X509Extension { oid, critical, value, .. } = extension;
-    let checked = structure::check_extension(oid.as_bytes(), *critical, value);
+    let checked = structure::check_extension_value(oid.as_bytes(), *critical, value);
     checked.filter(|()| !is_malformed).ok_or("is malformed")
 }
 
-fn is_enforced(extension: &X509Extension<'_>) -> bool {
+fn is_enforced_extension(extension: &X509Extension<'_>) -> bool {
     matches!(extension.oid.as_bytes(), [0x55, 0x1d, arc] if ENFORCED_EXTENSION_ARCS.contains(arc))
 }
 
-fn is_handled(extension: &X509Extension<'_>) -> bool {
+fn is_handled_extension(extension: &X509Extension<'_>) -> bool {
     let is_known = |name: &GeneralName<'_>| {
         matches!(
             name,
@@ -185,8 +186,8 @@ fn is_handled(extension: &X509Extension<'_>) -> bool {
                 | GeneralName::IPAddress(_)
         )
     };
-    if extension.oid.as_bytes() == NAME_CONSTRAINTS {
-        let found = structure::name_constraints(extension.value);
+    if extension.oid.as_bytes() == NAME_CONSTRAINTS_OID {
+        let found = structure::parse_name_constraints(extension.value);
         return found.is_some_and(|it| {
             ![it.permitted, it.excluded].concat().contains(&NameConstraint::Other)
         });
@@ -194,6 +195,6 @@ fn is_handled(extension: &X509Extension<'_>) -> bool {
     match extension.parsed_extension() {
         ParsedExtension::SubjectAlternativeName(names) => names.general_names.iter().any(is_known),
         ParsedExtension::CRLDistributionPoints(_) => true,
-        _ => is_enforced(extension),
+        _ => is_enforced_extension(extension),
     }
 }

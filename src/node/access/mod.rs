@@ -32,6 +32,6 @@ mod routes;
 pub(super) mod wire;
 
 pub(super) use others::{supports_revocation, wait_for_enforcement};
-pub(super) use replicate::{prepare, run, sync};
-pub(super) use restored::SnapshotAccess;
-pub(super) use routes::{SUCCESSORS_ROUTE, admin_router, join_port_router, peer_router};
+pub(super) use replicate::{enforce_stored_ledger, replicate_ledger, sync_ledger};
+pub(super) use restored::SnapshotAccessState;
+pub(super) use routes::{CA_SUCCESSORS_ROUTE, admin_router, join_port_router, peer_router};

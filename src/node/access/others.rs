@@ -11,17 +11,17 @@ use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::MemberId;
 
 /// The peer port route that returns the hash of the revocations that the node enforces.
-pub(super) const DIGEST_ROUTE: &str = "/kat/access";
+pub(super) const REVOCATION_DIGEST_ROUTE: &str = "/kat/access";
 
 /// The peer port route that exists only on nodes which replace their key in a CA rotation. It
 /// returns `false` while the member is stuck.
 pub(super) const REPLACES_KEY_ROUTE: &str = "/kat/access/replaces-key";
 
 /// The timeout for a member's response to a revocation or CA rotation query.
-const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+const MEMBER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long to wait for all members to enforce a new revocation.
-const ENFORCE_WITHIN: Duration = Duration::from_secs(10);
-const ASK_EVERY: Duration = Duration::from_millis(50);
+const ENFORCEMENT_TIMEOUT: Duration = Duration::from_secs(10);
+const DIGEST_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Returns the hash of the revocations that a member enforces, or why the hash is unavailable.
 pub(super) async fn revocation_digest(
@@ -29,28 +29,32 @@ pub(super) async fn revocation_digest(
     member: u64,
 ) -> Result<String, LagCause> {
     if member == local.replica.identity().member.0 {
-        return Ok(local.access.digest());
+        return Ok(local.access.revocation_digest());
     }
-    read(local, member, DIGEST_ROUTE).await
+    read_member_route(local, member, REVOCATION_DIGEST_ROUTE).await
 }
 
 /// Checks that a member can take part in a CA rotation. Fails if the member is silent or stuck, or
 /// runs release 0.2.0, which would keep its node key.
-pub(super) async fn check_rotates(local: &NodeContext, member: u64) -> Result<(), LagCause> {
+pub(super) async fn check_can_rotate(local: &NodeContext, member: u64) -> Result<(), LagCause> {
     let answer = match member == local.replica.identity().member.0 {
-        true => can_rotate(local),
-        false => read(local, member, REPLACES_KEY_ROUTE).await?,
+        true => rotation_readiness(local),
+        false => read_member_route(local, member, REPLACES_KEY_ROUTE).await?,
     };
     if answer == "true" { Ok(()) } else { Err(LagCause::Stuck) }
 }
 
 /// Returns this node's response on [`REPLACES_KEY_ROUTE`]: `true` unless its member is stuck.
-pub(super) fn can_rotate(local: &NodeContext) -> String {
+pub(super) fn rotation_readiness(local: &NodeContext) -> String {
     local.replica.stall().is_none().to_string()
 }
 
-async fn read(local: &NodeContext, member: u64, path: &str) -> Result<String, LagCause> {
-    match timeout(ANSWER_WITHIN, local.peers.page(MemberId(member), path)).await {
+async fn read_member_route(
+    local: &NodeContext,
+    member: u64,
+    path: &str,
+) -> Result<String, LagCause> {
+    match timeout(MEMBER_RESPONSE_TIMEOUT, local.peers.page(MemberId(member), path)).await {
         Ok(Ok(Some(text))) => Ok(String::from_utf8_lossy(&text).into_owned()),
         Ok(Ok(None)) => Err(LagCause::OldVersion),
         Ok(Err(_)) | Err(_) => Err(LagCause::Silent),
@@ -66,33 +70,33 @@ pub(crate) async fn supports_revocation(local: &NodeContext, member: u64) -> boo
 /// Waits until all members enforce this node's revocations. Returns the members that are
 /// unreachable, too old, or still do not enforce them at the timeout.
 pub(crate) async fn wait_for_enforcement(local: &NodeContext) -> Vec<LaggingMember> {
-    let deadline = Instant::now() + ENFORCE_WITHIN;
+    let deadline = Instant::now() + ENFORCEMENT_TIMEOUT;
     let members = local.replica.reader().members();
-    let waits = members.iter().map(|member| wait_for(local, member, deadline));
+    let waits = members.iter().map(|member| wait_until_enforced(local, member, deadline));
     join_all(waits).await.into_iter().flatten().collect()
 }
 
-async fn wait_for(
+async fn wait_until_enforced(
     local: &NodeContext,
     member: &Member,
     deadline: Instant,
 ) -> Option<LaggingMember> {
     loop {
         match revocation_digest(local, member.id).await {
-            Ok(digest) if digest == local.access.digest() => return None,
-            Ok(_) if Instant::now() < deadline => sleep(ASK_EVERY).await,
-            Ok(_) => return Some(laggard(member, LagCause::Slow)),
-            Err(cause) => return Some(laggard(member, cause)),
+            Ok(digest) if digest == local.access.revocation_digest() => return None,
+            Ok(_) if Instant::now() < deadline => sleep(DIGEST_POLL_INTERVAL).await,
+            Ok(_) => return Some(lagging_member(member, LagCause::Slow)),
+            Err(cause) => return Some(lagging_member(member, cause)),
         }
     }
 }
 
-pub(super) fn laggard(member: &Member, cause: LagCause) -> LaggingMember {
-    let name = if member.name.is_empty() { id(member) } else { member.name.clone() };
+pub(super) fn lagging_member(member: &Member, cause: LagCause) -> LaggingMember {
+    let name = if member.name.is_empty() { hex_member_id(member) } else { member.name.clone() };
     LaggingMember { name, cause }
 }
 
 /// Formats a member's id in hexadecimal, as the certificate ledger stores it.
-pub(super) fn id(member: &Member) -> String {
+pub(super) fn hex_member_id(member: &Member) -> String {
     format!("{:x}", member.id)
 }

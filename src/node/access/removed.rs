@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
 
-use super::others::id;
+use super::others::hex_member_id;
 use crate::context::node::NodeContext;
 use crate::pki::{AccessFile, KnownNode, Pki, RemovedNode};
 use kat_proto::ids::MemberId;
@@ -17,16 +17,16 @@ use kat_upkeep::succession::is_continued;
 
 /// Records the members' names in `access.json`. Returns whether a member was added, renamed or
 /// removed.
-pub(super) fn note_members(local: &NodeContext) -> bool {
+pub(super) fn record_member_names(local: &NodeContext) -> bool {
     let cluster = local.replica.identity().cluster.to_string();
     let (members, mut has_changed) = (local.replica.reader().members(), false);
-    let noted = local.access.update(|saved| {
+    let noted = local.access.update_access_file(|saved| {
         let before = saved.members.clone();
         if saved.cluster != cluster {
             (saved.cluster, saved.members) = (cluster, BTreeMap::new());
         }
         for member in &members {
-            let known = saved.members.entry(id(member)).or_default();
+            let known = saved.members.entry(hex_member_id(member)).or_default();
             if !member.name.is_empty() {
                 known.name.clone_from(&member.name);
             }
@@ -53,14 +53,14 @@ fn has_successor(local: &NodeContext, id: &str) -> bool {
 /// Revokes the certificates of removed members. `joined` has the nodes that join tokens have
 /// admitted, by member id. The caller must read `joined` after the time `now`, so that it includes
 /// every node that had a certificate by then.
-pub(super) fn revoke(
+pub(super) fn revoke_removed_members(
     local: &NodeContext,
     joined: BTreeMap<String, KnownNode>,
     now: Timestamp,
 ) -> Result<(), Report> {
     let own_id = format!("{:x}", local.replica.identity().member.0);
-    let own_key = Pki::open(&local.paths.pki_dir).ok().map(|pki| pki.node_key());
-    local.access.update(|saved| {
+    let own_key = Pki::open(&local.paths.pki_dir).ok().map(|pki| pki.node_key_hash());
+    local.access.update_access_file(|saved| {
         for (id, known) in &mut saved.members {
             let rotated = saved.ledger.node_keys.iter().find(|(_, member)| member == id);
             let admitted = joined.get(id);
@@ -100,7 +100,7 @@ fn add_revocation(
     let keys: Option<BTreeSet<_>> = namesakes.map(|node| node.key.clone()).collect();
     let is_ambiguous = keys.is_none();
     let keys = keys.into_iter().flatten();
-    let spared = keys.flat_map(|key| saved.ledger.with_later_keys(key)).collect();
+    let spared = keys.flat_map(|key| saved.ledger.key_and_replacements(key)).collect();
     let (event, member) = ("node_revoked", id.as_str());
     if is_ambiguous {
         let hint = "kat-agent cert rotate-ca   revokes its access";
@@ -109,7 +109,7 @@ fn add_revocation(
     } else {
         tracing::info!(event, name, member, "revoked the certificate of a removed node");
     }
-    let at = saved.ledger.issue_time(&name, now.as_second());
+    let at = saved.ledger.next_issue_time(&name, now.as_second());
     saved.ledger.removed.insert(id, RemovedNode { name, at, spared, is_ambiguous });
 }
 

@@ -8,13 +8,13 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use super::others::id;
+use super::others::hex_member_id;
 use super::removed;
-use crate::certificates::{self, subject};
+use crate::certificates::{self, node_subject};
 use crate::context::node::NodeContext;
 use crate::data_dir::copy;
 use crate::join;
-use crate::pki::{CertificateLedger, Pki, Step};
+use crate::pki::{CertificateLedger, Pki, RotationStep};
 use kat_proto::etcdserverpb::RangeRequest;
 use kat_proto::ids::Revision;
 use kat_server::errors::{Kind, Report, store};
@@ -28,13 +28,13 @@ pub(super) const LEDGER_KEY: &str = "/kat/join/access";
 pub(super) const NEW_CA_KEY_ROUTE: &str = "/join/new-authority";
 
 /// How often the node synchronizes the ledger without a change, to retry steps that have failed.
-const RETRY_EVERY: Duration = Duration::from_secs(3);
+const LEDGER_RESYNC_INTERVAL: Duration = Duration::from_secs(3);
 /// The delay after each synchronization, so that a client which keeps deleting the ledger key
 /// causes little work.
-const SYNC_DELAY: Duration = Duration::from_millis(20);
+const LEDGER_SYNC_DELAY: Duration = Duration::from_millis(20);
 /// The delay before a failed watch of the ledger key is reopened. A watch needs a raft leader.
-const WATCH_AGAIN_AFTER: Duration = Duration::from_millis(250);
-const SEND_WITHIN: Duration = Duration::from_secs(5);
+const WATCH_RETRY_DELAY: Duration = Duration::from_millis(250);
+const CA_KEY_SEND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The value of the ledger key: the certificate ledger, and the cluster that wrote it.
 #[derive(Serialize, Deserialize)]
@@ -49,44 +49,44 @@ pub(super) struct StoredLedger {
 
 /// Enforces the store's certificate ledger before the node serves. A restored node with outdated
 /// `pki/` files gets its new CA here, so that no command sees the retired CA.
-pub(crate) fn prepare(local: &NodeContext) {
-    merge_applied(local);
+pub(crate) fn enforce_stored_ledger(local: &NodeContext) {
+    merge_stored_ledger(local);
     let own = format!("{:x}", local.replica.identity().member.0);
     if member_ids(local) == [own.as_str()] {
-        // `sync` repeats what fails, and reports it.
-        take_steps(local, &own).ok();
+        // `sync_ledger` repeats what fails, and reports it.
+        perform_rotation_steps(local, &own).ok();
     }
 }
 
 /// Synchronizes the certificate ledger whenever its key or the member list changes. Never returns.
-pub(crate) async fn run(local: NodeContext) {
-    tokio::join!(watch(&local), sync_loop(&local));
+pub(crate) async fn replicate_ledger(local: NodeContext) {
+    tokio::join!(watch_ledger_key(&local), sync_ledger_forever(&local));
 }
 
 /// Watches the ledger key and merges every value, even a value that was deleted immediately.
-async fn watch(local: &NodeContext) {
+async fn watch_ledger_key(local: &NodeContext) {
     loop {
         let next = Revision(local.replica.reader().revision() + 1);
-        merge_applied(local);
+        merge_stored_ledger(local);
         if local.replica.status().leader.is_some()
             && let Ok(mut events) = local.state.watch_key(LEDGER_KEY, next).await
         {
             while let Some(Ok(event)) = events.next().await {
-                merge(local, &event.kv.value);
+                merge_ledger_value(local, &event.kv.value);
                 local.access.changed.notify_one();
             }
         }
-        sleep(WATCH_AGAIN_AFTER).await;
+        sleep(WATCH_RETRY_DELAY).await;
     }
 }
 
-async fn sync_loop(local: &NodeContext) {
+async fn sync_ledger_forever(local: &NodeContext) {
     let mut last_failure = None;
     loop {
         let members = local.replica.reader().members();
-        let synced = sync(local).await;
-        let sent = send_key(local).await;
-        certificates::publish_facts(local);
+        let synced = sync_ledger(local).await;
+        let sent = distribute_ca_key(local).await;
+        certificates::update_expiry_status(local);
         let failure = synced.and(sent).err();
         if let Some(Report { what, why, .. }) = &failure
             && last_failure.as_ref() != Some(what)
@@ -94,59 +94,59 @@ async fn sync_loop(local: &NodeContext) {
             tracing::warn!(event = "ledger_failed", why, "{what}; trying again");
         }
         last_failure = failure.map(|report| report.what);
-        sleep(SYNC_DELAY).await;
+        sleep(LEDGER_SYNC_DELAY).await;
         tokio::select! {
             () = local.access.changed.notified() => {}
             Some(_) = local.replica.members_changed(&members) => {}
-            () = sleep(RETRY_EVERY) => {}
+            () = sleep(LEDGER_RESYNC_INTERVAL) => {}
         }
     }
 }
 
 /// Catches up with the cluster by a linearizable read, and then synchronizes the certificate
 /// ledger.
-pub(super) async fn refresh(local: &NodeContext) -> Result<(), Report> {
+pub(super) async fn refresh_ledger(local: &NodeContext) -> Result<(), Report> {
     local.state.get(LEDGER_KEY).await.map_err(|why| store("read the revocations", &why))?;
-    sync(local).await
+    sync_ledger(local).await
 }
 
 /// Performs this node's pending revocation, renewal and rotation steps, and writes missing ledger
 /// entries to the store. A step that fails does not prevent the other steps.
-pub(crate) async fn sync(local: &NodeContext) -> Result<(), Report> {
-    merge_applied(local);
-    let recorded = local.access.record_clients();
+pub(crate) async fn sync_ledger(local: &NodeContext) -> Result<(), Report> {
+    merge_stored_ledger(local);
+    let recorded = local.access.record_client_certificates();
     let revoked = revoke_removed(local).await;
     let own = format!("{:x}", local.replica.identity().member.0);
     if !member_ids(local).contains(&own) {
         return recorded;
     }
-    let recorded = recorded.and(copy_record(local));
-    let renewed = local.access.renew_if_revoked(&subject(&local.location.config()));
+    let recorded = recorded.and(copy_node_record(local));
+    let renewed = local.access.renew_if_revoked(&node_subject(&local.location.current_config()));
     let followed = follow_rotation(local, &own).await;
-    publish(local).await.and(recorded).and(revoked).and(renewed).and(followed)
+    publish_ledger(local).await.and(recorded).and(revoked).and(renewed).and(followed)
 }
 
 /// Updates the copy of the node record in `access.json`, but only while there is a raft leader: the
 /// old data directory of a replaced member never sees one.
-fn copy_record(local: &NodeContext) -> Result<(), Report> {
-    let record = local.record().ok().filter(|_| local.replica.status().leader.is_some());
+fn copy_node_record(local: &NodeContext) -> Result<(), Report> {
+    let record = local.read_record().ok().filter(|_| local.replica.status().leader.is_some());
     let Some(record) = record else { return Ok(()) };
-    local.access.update(|saved| copy::update(saved, record, &local.replica))
+    local.access.update_access_file(|saved| copy::update_record_copy(saved, record, &local.replica))
 }
 
 async fn follow_rotation(local: &NodeContext, own: &str) -> Result<(), Report> {
-    let step = take_steps(local, own)?;
+    let step = perform_rotation_steps(local, own)?;
     // Reconnect before reporting the step, because the other nodes then close the old connections.
-    local.access.if_keys_changed(local.peers.reconnect()).await;
-    let url = local.location.config().api_url().to_string();
-    step.map_or(Ok(()), |step| local.access.report_step(step, own, &url))
+    local.access.reconnect_if_keys_changed(local.peers.reconnect()).await;
+    let url = local.location.current_config().api_url().to_string();
+    step.map_or(Ok(()), |step| local.access.record_rotation_step(step, own, &url))
 }
 
 /// Updates the `pki/` files as the ledger's CA rotation requires. `own` is this member's id in hex.
 /// Returns the last completed step; `None` if no rotation applies to this node.
-fn take_steps(local: &NodeContext, own: &str) -> Result<Option<Step>, Report> {
-    let config = local.location.config();
-    let node = subject(&config);
+fn perform_rotation_steps(local: &NodeContext, own: &str) -> Result<Option<RotationStep>, Report> {
+    let config = local.location.current_config();
+    let node = node_subject(&config);
     let step = local.access.follow_rotation(&node, own)?;
     if step.is_none() && member_ids(local).len() == 1 {
         local.access.replace_retired_ca(&config.name, &node)?;
@@ -155,36 +155,36 @@ fn take_steps(local: &NodeContext, own: &str) -> Result<Option<Step>, Report> {
 }
 
 async fn revoke_removed(local: &NodeContext) -> Result<(), Report> {
-    if !removed::note_members(local) {
+    if !removed::record_member_names(local) {
         return Ok(());
     }
     let now = Timestamp::now();
-    let joined = join::admitted(local).await?;
+    let joined = join::list_admitted_nodes(local).await?;
     // After that linearizable read, the local store has the revocations of faster nodes.
-    merge_applied(local);
-    removed::revoke(local, joined, now)
+    merge_stored_ledger(local);
+    removed::revoke_removed_members(local, joined, now)
 }
 
 /// Writes this node's certificate ledger to the store, unless the store has all its entries. Two
 /// nodes may overwrite each other's value: each then merges the other's value, and writes again.
-pub(super) async fn publish(local: &NodeContext) -> Result<(), Report> {
+pub(super) async fn publish_ledger(local: &NodeContext) -> Result<(), Report> {
     let mut wanted = local.access.ledger();
-    wanted.advance(&member_ids(local));
-    if merge_applied(local) == wanted {
+    wanted.advance_rotation(&member_ids(local));
+    if merge_stored_ledger(local) == wanted {
         return Ok(());
     }
     // Read linearizably, so that no rotation phase ends because of an outdated member list.
     let found =
         local.state.get(LEDGER_KEY).await.map_err(|why| store("read the revocations", &why))?;
-    let stored = merge(local, &found.map(|kv| kv.value).unwrap_or_default());
+    let stored = merge_ledger_value(local, &found.map(|kv| kv.value).unwrap_or_default());
     let members = member_ids(local);
-    let advanced = local.access.update(|saved| saved.ledger.advance(&members));
+    let advanced = local.access.update_access_file(|saved| saved.ledger.advance_rotation(&members));
     let ledger = local.access.ledger();
     if ledger == stored {
         return advanced;
     }
     let authority = Pki::open(&local.paths.pki_dir).map(|pki| pki.ca().key.clone());
-    let (uid, authority) = (local.record()?.uid, authority.unwrap_or_default());
+    let (uid, authority) = (local.read_record()?.uid, authority.unwrap_or_default());
     let value = StoredLedger { uid, authority, ledger };
     let value = serde_json::to_vec(&value).expect("the ledger is plain data");
     let put = local.state.put(LEDGER_KEY, &value).await;
@@ -192,47 +192,50 @@ pub(super) async fn publish(local: &NodeContext) -> Result<(), Report> {
 }
 
 fn member_ids(local: &NodeContext) -> Vec<String> {
-    local.replica.reader().members().iter().map(id).collect()
+    local.replica.reader().members().iter().map(hex_member_id).collect()
 }
 
 /// Merges the certificate ledger in the local store into this node's copy, and returns the store's
 /// ledger. The read needs no quorum.
-pub(super) fn merge_applied(local: &NodeContext) -> CertificateLedger {
+pub(super) fn merge_stored_ledger(local: &NodeContext) -> CertificateLedger {
     let request = RangeRequest { key: LEDGER_KEY.into(), ..RangeRequest::default() };
     let found = local.replica.reader().range(&request).ok();
     let found = found.and_then(|found| found.kvs.into_iter().next());
-    found.map(|kv| merge(local, &kv.value)).unwrap_or_default()
+    found.map(|kv| merge_ledger_value(local, &kv.value)).unwrap_or_default()
 }
 
 /// Merges a value of the ledger key into this node's ledger. Returns the ledger in the value, or an
 /// empty one if the value is invalid or belongs to another cluster.
-fn merge(local: &NodeContext, value: &[u8]) -> CertificateLedger {
+fn merge_ledger_value(local: &NodeContext, value: &[u8]) -> CertificateLedger {
     let is_ours = |stored: &StoredLedger| {
-        local.record().is_ok_and(|record| record.uid == stored.uid)
+        local.read_record().is_ok_and(|record| record.uid == stored.uid)
             || local.access.shares_ca(&stored.ledger, &stored.authority)
     };
     let Some(stored) = serde_json::from_slice(value).ok().filter(is_ours) else {
         return CertificateLedger::default();
     };
-    // `sync` repeats a write that fails, and reports it.
-    local.access.update(|saved| saved.ledger.merge(stored.ledger.clone())).ok();
+    // `sync_ledger` repeats a write that fails, and reports it.
+    local.access.update_access_file(|saved| saved.ledger.merge(stored.ledger.clone())).ok();
     stored.ledger
 }
 
 /// Sends the new CA's private key to the members that are waiting for it in a CA rotation.
-async fn send_key(local: &NodeContext) -> Result<(), Report> {
+async fn distribute_ca_key(local: &NodeContext) -> Result<(), Report> {
     let (ledger, members) = (local.access.ledger(), member_ids(local));
-    let Some(rotation) = ledger.open_rotation() else { return Ok(()) };
+    let Some(rotation) = ledger.active_rotation() else { return Ok(()) };
     let progress = members.iter().filter_map(|id| rotation.members.get(id));
-    let waiting: Vec<_> = progress.filter(|progress| progress.step == Step::Trusts).collect();
-    let Some(key) = local.access.new_key()?.filter(|_| !waiting.is_empty()) else { return Ok(()) };
-    let client = AgentClient::new(Pki::open(&local.paths.pki_dir)?.tls()?.others);
+    let waiting: Vec<_> =
+        progress.filter(|progress| progress.step == RotationStep::Trusts).collect();
+    let Some(key) = local.access.new_ca_key()?.filter(|_| !waiting.is_empty()) else {
+        return Ok(());
+    };
+    let client = AgentClient::new(Pki::open(&local.paths.pki_dir)?.load_tls()?.others);
     let body = serde_json::to_vec(&key).expect("a key is text");
-    let sends = waiting.iter().map(|progress| send(&client, &progress.url, body.clone()));
+    let sends = waiting.iter().map(|progress| send_ca_key(&client, &progress.url, body.clone()));
     join_all(sends).await.into_iter().collect()
 }
 
-async fn send(client: &AgentClient, url: &str, body: Vec<u8>) -> Result<(), Report> {
+async fn send_ca_key(client: &AgentClient, url: &str, body: Vec<u8>) -> Result<(), Report> {
     let failed = |why: &dyn std::fmt::Display| {
         let what = format!("cannot send the key of the new CA to {url}");
         Kind::UNREACHABLE.report(what, "let the nodes reach one another on that port").because(why)
@@ -240,7 +243,7 @@ async fn send(client: &AgentClient, url: &str, body: Vec<u8>) -> Result<(), Repo
     if !url.starts_with("https://") {
         return Err(failed(&"the URL does not use TLS"));
     }
-    match client.ask(url, NEW_CA_KEY_ROUTE, Some(body), SEND_WITHIN).await {
+    match client.ask(url, NEW_CA_KEY_ROUTE, Some(body), CA_KEY_SEND_TIMEOUT).await {
         Ok((status, _)) if status.is_success() => Ok(()),
         Ok((status, _)) => Err(failed(&status)),
         Err(why) => Err(failed(&why)),

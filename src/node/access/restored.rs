@@ -1,4 +1,5 @@
-//! [`SnapshotAccess`]: the join tokens and the revocations in a snapshot that is being restored.
+//! [`SnapshotAccessState`]: the join tokens and the revocations in a snapshot that is being
+//! restored.
 //!
 //! A token may have been used or deleted since the snapshot, so none is restored. A revocation
 //! survives only in the snapshot or in `pki/`. Neither can prove that it is complete, so the
@@ -15,14 +16,14 @@ use kat_proto::mvccpb::KeyValue;
 
 /// The join token keys and the certificate ledger at the last revision of a snapshot.
 #[derive(Default)]
-pub(crate) struct SnapshotAccess {
+pub(crate) struct SnapshotAccessState {
     tokens: BTreeSet<Vec<u8>>,
     ledger: Vec<u8>,
 }
 
-impl SnapshotAccess {
+impl SnapshotAccessState {
     /// Applies one key version of the snapshot. Versions must arrive in revision order.
-    pub(crate) fn add_version(&mut self, row: KeyVersion<'_>) {
+    pub(crate) fn add_key_version(&mut self, row: KeyVersion<'_>) {
         if row.key == LEDGER_KEY.as_bytes() {
             row.value.clone_into(&mut self.ledger);
         } else if row.key.starts_with(TOKENS.as_bytes()) {
@@ -35,7 +36,7 @@ impl SnapshotAccess {
 
     /// Returns `changes`, the first writes to the restored store, with a deletion added for each
     /// join token in the snapshot.
-    pub(crate) fn delete_tokens(&self, mut changes: Vec<KeyValue>) -> Vec<KeyValue> {
+    pub(crate) fn with_token_deletions(&self, mut changes: Vec<KeyValue>) -> Vec<KeyValue> {
         changes.retain(|change| !self.tokens.contains(&change.key[..]));
         let deletion = |key: &Vec<u8>| KeyValue { key: key.clone().into(), ..KeyValue::default() };
         changes.extend(self.tokens.iter().map(deletion));
@@ -43,7 +44,7 @@ impl SnapshotAccess {
     }
 
     /// Returns the lines of the warning about certificates, for a restore on a node with `pki_dir`.
-    pub(crate) fn warning(&self, pki_dir: &Path) -> &'static [&'static str] {
+    pub(crate) fn certificate_warning(&self, pki_dir: &Path) -> &'static [&'static str] {
         let Ok(pki) = Pki::open(pki_dir) else {
             return &[
                 "This node has no pki/, and creates a new CA. If you put back a copy instead,",
@@ -54,8 +55,8 @@ impl SnapshotAccess {
         if let Ok(stored) = serde_json::from_slice::<StoredLedger>(&self.ledger) {
             ledger.merge(stored.ledger);
         }
-        let trusted = pki.trusted().unwrap_or_default();
-        match trusted.iter().all(|ca| ledger.has_retired(&ca.key)) {
+        let trusted = pki.trusted_cas().unwrap_or_default();
+        match trusted.iter().all(|ca| ledger.is_ca_retired(&ca.key)) {
             true => &[
                 "This pki/ is from before a CA rotation, and its certificates stay locked out.",
                 "The node creates a new CA at its start, unless you put back the newest copy.",
@@ -77,10 +78,10 @@ mod tests {
     #[test]
     fn a_restore_deletes_the_tokens_that_are_live_at_the_end_of_the_snapshot() {
         let (live, used) = (format!("{TOKENS}live"), format!("{TOKENS}used"));
-        let mut access = SnapshotAccess::default();
+        let mut access = SnapshotAccessState::default();
         for (key, version) in [(&*live, 1), (&*used, 1), ("/app", 1), (&*used, 0)] {
             let key = key.as_bytes();
-            access.add_version(KeyVersion {
+            access.add_key_version(KeyVersion {
                 key,
                 value: b"v",
                 create_revision: 1,
@@ -91,12 +92,18 @@ mod tests {
         let put =
             |key: &str| KeyValue { key: key.to_owned().into(), version: 1, ..KeyValue::default() };
         let deletion = KeyValue { version: 0, ..put(&live) };
-        assert_eq!(access.delete_tokens(vec![put(&live), put("/app")]), [put("/app"), deletion]);
+        assert_eq!(
+            access.with_token_deletions(vec![put(&live), put("/app")]),
+            [put("/app"), deletion]
+        );
     }
 
     #[test]
     fn a_restore_without_certificates_warns_of_a_new_ca() {
         let folder = tempfile::tempdir().unwrap();
-        assert!(SnapshotAccess::default().warning(folder.path())[0].contains("creates a new CA"));
+        assert!(
+            SnapshotAccessState::default().certificate_warning(folder.path())[0]
+                .contains("creates a new CA")
+        );
     }
 }

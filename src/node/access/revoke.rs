@@ -3,38 +3,42 @@
 use jiff::Timestamp;
 
 use super::others::wait_for_enforcement;
-use super::replicate::{merge_applied, publish};
+use super::replicate::{merge_stored_ledger, publish_ledger};
 use super::wire::RevocationResult;
 use crate::context::node::NodeContext;
 use crate::join;
 use kat_server::errors::{Kind, Report};
 
 /// The maximum length of a certificate name, in bytes.
-const NAME_BYTES_MAX: usize = 256;
+const COMMON_NAME_BYTES_MAX: usize = 256;
 
 /// Revokes all certificates with a name, first on this node and then on the other nodes.
-pub(super) async fn revoke(local: &NodeContext, name: &str) -> Result<RevocationResult, Report> {
+pub(super) async fn revoke_certificates(
+    local: &NodeContext,
+    name: &str,
+) -> Result<RevocationResult, Report> {
     let shown = name.escape_debug();
-    if name.is_empty() || name.len() > NAME_BYTES_MAX {
-        let what = format!("the name of a certificate has 1 to {NAME_BYTES_MAX} bytes");
+    if name.is_empty() || name.len() > COMMON_NAME_BYTES_MAX {
+        let what = format!("the name of a certificate has 1 to {COMMON_NAME_BYTES_MAX} bytes");
         return Err(Report::usage(what, "kat-agent cert list   shows the names"));
     }
     let now = Timestamp::now().as_second();
     // Without a quorum, a node that is joining under the name cannot be ruled out.
-    let joined = join::admitted(local).await.ok();
-    merge_applied(local);
-    local.access.record_clients().ok();
+    let joined = join::list_admitted_nodes(local).await.ok();
+    merge_stored_ledger(local);
+    local.access.record_client_certificates().ok();
     let recorded = local.access.ledger().clients.values().filter(|it| it.name == name).count();
     let members = local.replica.reader().members();
     let is_member = members.iter().any(|member| member.name == name);
     if recorded == 0 {
-        check_unrecorded(name, is_member)?;
+        check_unrecorded_name(name, is_member)?;
     }
     let is_free = joined.is_some_and(|joined| joined.values().all(|node| node.name != name));
-    let written =
-        local.access.update(|saved| saved.ledger.revoke(name, is_free && !is_member, now));
+    let written = local
+        .access
+        .update_access_file(|saved| saved.ledger.revoke(name, is_free && !is_member, now));
     tracing::info!(event = "certificate_revoked", name, recorded, "revoked certificates");
-    publish(local).await.map_err(|report| Report {
+    publish_ledger(local).await.map_err(|report| Report {
         what: format!("{shown} is revoked only on this node: {}", report.what),
         fix: "the other nodes follow when the cluster has a quorum; run the same command to check"
             .to_owned(),
@@ -50,7 +54,7 @@ pub(super) async fn revoke(local: &NodeContext, name: &str) -> Result<Revocation
 
 /// Checks a name to revoke for which the ledger has no client certificate. Fails for a member's
 /// name and for `ca`, which other commands revoke.
-fn check_unrecorded(name: &str, is_member: bool) -> Result<(), Report> {
+fn check_unrecorded_name(name: &str, is_member: bool) -> Result<(), Report> {
     let shown = name.escape_debug();
     if is_member {
         let what = format!("{shown} is a member of the cluster, and needs its certificate");
@@ -70,9 +74,9 @@ mod tests {
 
     #[test]
     fn a_member_and_the_ca_are_revoked_by_other_commands() {
-        let fix = |name, is_member| check_unrecorded(name, is_member).unwrap_err().fix;
+        let fix = |name, is_member| check_unrecorded_name(name, is_member).unwrap_err().fix;
         assert!(fix("a\n", true).starts_with("kat-agent member remove a\\n "));
         assert!(fix("ca", false).contains("rotate-ca") && fix("ca", true).contains("remove ca"));
-        assert!(check_unrecorded("issued-elsewhere", false).is_ok());
+        assert!(check_unrecorded_name("issued-elsewhere", false).is_ok());
     }
 }

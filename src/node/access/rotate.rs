@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use futures::future::join_all;
 use jiff::Timestamp;
 
-use super::others::{check_rotates, id, laggard};
-use super::replicate::{merge_applied, refresh, sync};
+use super::others::{check_can_rotate, hex_member_id, lagging_member};
+use super::replicate::{merge_stored_ledger, refresh_ledger, sync_ledger};
 use super::wire::{LagCause, LaggingMember, RotationGoal, RotationState};
 use crate::context::node::NodeContext;
-use crate::pki::{Ca, CertificateLedger, Phase, Pki, Rotation, Step};
+use crate::pki::{CaCertificate, CaRotation, CertificateLedger, Pki, RotationPhase, RotationStep};
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::MemberId;
 use kat_server::errors::{Kind, Report};
@@ -17,55 +17,56 @@ use kat_upkeep::succession::is_continued;
 
 /// Advances the CA rotation towards `goal`, and returns the rotation's state without waiting for
 /// other nodes.
-pub(super) async fn rotate(
+pub(super) async fn rotate_ca(
     local: &NodeContext,
     goal: RotationGoal,
 ) -> Result<RotationState, Report> {
     if goal != RotationGoal::Look {
-        refresh(local).await?;
+        refresh_ledger(local).await?;
     }
     match goal {
-        RotationGoal::Look => drop(merge_applied(local)),
-        RotationGoal::TrustBoth => begin(local).await?,
-        RotationGoal::DropOld => finish(local).await?,
-        RotationGoal::Reported => local.access.update(|saved| {
-            let done = saved.ledger.rotation.as_mut().filter(|it| it.phase == Phase::Done);
+        RotationGoal::Look => drop(merge_stored_ledger(local)),
+        RotationGoal::TrustBoth => begin_or_resume_rotation(local).await?,
+        RotationGoal::DropOld => request_ca_switch(local).await?,
+        RotationGoal::Reported => local.access.update_access_file(|saved| {
+            let done = saved.ledger.rotation.as_mut().filter(|it| it.phase == RotationPhase::Done);
             done.into_iter().for_each(|rotation| rotation.is_reported = true);
         })?,
     }
     if goal != RotationGoal::Look {
-        sync(local).await?;
+        sync_ledger(local).await?;
     }
-    state(local).await
+    rotation_state(local).await
 }
 
 /// Begins a CA rotation, unless an unfinished rotation can continue.
-async fn begin(local: &NodeContext) -> Result<(), Report> {
+async fn begin_or_resume_rotation(local: &NodeContext) -> Result<(), Report> {
     let (ledger, members) = (local.access.ledger(), local.replica.reader().members());
-    if let Some(open) = unfinished(&ledger, &members) {
+    if let Some(open) = unfinished_rotation(&ledger, &members) {
         // The nodes with the new CA's key may have been removed, or lost before a restore.
-        let has_key = |member: &Member| open.step_of(&id(member)) >= Some(Step::HasKey);
-        if members.iter().any(has_key) || local.access.new_key()?.is_some() {
+        let has_key =
+            |member: &Member| open.step_of(&hex_member_id(member)) >= Some(RotationStep::HasKey);
+        if members.iter().any(has_key) || local.access.new_ca_key()?.is_some() {
             return Ok(());
         }
     }
-    refuse_for(&pending_members(local, None, &members).await)?;
-    local.access.begin_rotation(&local.record()?.cluster_name)?;
+    refuse_if_lagging(&pending_members(local, None, &members).await)?;
+    local.access.begin_rotation(&local.read_record()?.cluster_name)?;
     tracing::info!(event = "rotation_begun", "created a new CA, which will replace the old one");
     Ok(())
 }
 
 /// Lets the nodes switch to the new CA, and records that a command waits for the rotation to end.
-async fn finish(local: &NodeContext) -> Result<(), Report> {
-    if local.access.ledger().open_rotation().is_some_and(|open| !open.finishes) {
+async fn request_ca_switch(local: &NodeContext) -> Result<(), Report> {
+    if local.access.ledger().active_rotation().is_some_and(|open| !open.finishes) {
         let mut unable = pending_members(local, None, &local.replica.reader().members()).await;
         unable.retain(|laggard| laggard.cause == LagCause::OldVersion);
-        refuse_for(&unable)?;
+        refuse_if_lagging(&unable)?;
     }
     let now = Timestamp::now().as_second();
-    local.access.update(|saved| {
+    local.access.update_access_file(|saved| {
         if let Some(rotation) =
-            saved.ledger.rotation.as_mut().filter(|it| it.phase >= Phase::Trusted)
+            saved.ledger.rotation.as_mut().filter(|it| it.phase >= RotationPhase::Trusted)
         {
             rotation.finishes = true;
             rotation.awaited = rotation.awaited.max(Some(now));
@@ -73,7 +74,7 @@ async fn finish(local: &NodeContext) -> Result<(), Report> {
     })
 }
 
-fn refuse_for(unable: &[LaggingMember]) -> Result<(), Report> {
+fn refuse_if_lagging(unable: &[LaggingMember]) -> Result<(), Report> {
     if unable.is_empty() {
         return Ok(());
     }
@@ -84,20 +85,24 @@ fn refuse_for(unable: &[LaggingMember]) -> Result<(), Report> {
 }
 
 /// Returns the ledger's CA rotation, unless every member has completed all its steps.
-fn unfinished<'a>(ledger: &'a CertificateLedger, members: &[Member]) -> Option<&'a Rotation> {
-    let is_open = |rotation: &&Rotation| {
-        rotation.phase < Phase::Done || members.iter().any(|member| is_behind(rotation, member))
+fn unfinished_rotation<'a>(
+    ledger: &'a CertificateLedger,
+    members: &[Member],
+) -> Option<&'a CaRotation> {
+    let is_open = |rotation: &&CaRotation| {
+        rotation.phase < RotationPhase::Done
+            || members.iter().any(|member| lags_in_rotation(rotation, member))
     };
     ledger.rotation.as_ref().filter(is_open)
 }
 
-fn is_behind(rotation: &Rotation, member: &Member) -> bool {
-    let step = rotation.step_of(&id(member));
+fn lags_in_rotation(rotation: &CaRotation, member: &Member) -> bool {
+    let step = rotation.step_of(&hex_member_id(member));
     match rotation.phase {
-        Phase::Announced | Phase::Trusted => step < Some(Step::HasKey),
-        Phase::Switching => step < Some(Step::Switched),
+        RotationPhase::Announced | RotationPhase::Trusted => step < Some(RotationStep::HasKey),
+        RotationPhase::Switching => step < Some(RotationStep::Switched),
         // A member without a step has joined since.
-        Phase::Done => step.is_some_and(|step| step < Step::Dropped),
+        RotationPhase::Done => step.is_some_and(|step| step < RotationStep::Dropped),
     }
 }
 
@@ -105,48 +110,57 @@ fn is_behind(rotation: &Rotation, member: &Member) -> bool {
 /// could not take part in a new one.
 async fn pending_members(
     local: &NodeContext,
-    rotation: Option<&Rotation>,
+    rotation: Option<&CaRotation>,
     members: &[Member],
 ) -> Vec<LaggingMember> {
-    let behind = members.iter().filter(|member| rotation.is_none_or(|it| is_behind(it, member)));
-    let causes = behind.map(|member| cause(local, rotation, member));
+    let behind =
+        members.iter().filter(|member| rotation.is_none_or(|it| lags_in_rotation(it, member)));
+    let causes = behind.map(|member| diagnose_lag(local, rotation, member));
     join_all(causes).await.into_iter().flatten().collect()
 }
 
-async fn cause(
+async fn diagnose_lag(
     local: &NodeContext,
-    rotation: Option<&Rotation>,
+    rotation: Option<&CaRotation>,
     member: &Member,
 ) -> Option<LaggingMember> {
-    let cause = match check_rotates(local, member.id).await {
+    let cause = match check_can_rotate(local, member.id).await {
         Err(cause) => cause,
-        Ok(()) if rotation?.step_of(&id(member)) == Some(Step::Trusts) => LagCause::LacksKey,
+        Ok(()) if rotation?.step_of(&hex_member_id(member)) == Some(RotationStep::Trusts) => {
+            LagCause::LacksKey
+        }
         Ok(()) => LagCause::Slow,
     };
-    Some(laggard(member, cause))
+    Some(lagging_member(member, cause))
 }
 
-async fn state(local: &NodeContext) -> Result<RotationState, Report> {
+async fn rotation_state(local: &NodeContext) -> Result<RotationState, Report> {
     let (ledger, members) = (local.access.ledger(), local.replica.reader().members());
-    let open = unfinished(&ledger, &members);
-    let key = |pem: &str| Ca::parse(pem).map(|ca| ca.key).unwrap_or_default();
+    let open = unfinished_rotation(&ledger, &members);
+    let key = |pem: &str| CaCertificate::parse(pem).map(|ca| ca.key).unwrap_or_default();
     let (old, new) = match open {
         Some(rotation) => (key(&rotation.old), key(&rotation.new)),
         None => (Pki::open(&local.paths.pki_dir)?.ca().key.clone(), String::new()),
     };
-    let clients = &clients_of(&ledger, &old) - &clients_of(&ledger, &new);
+    let clients = &clients_of_ca(&ledger, &old) - &clients_of_ca(&ledger, &new);
     let ended = ledger.rotation.as_ref().filter(|it| open.is_none() && key(&it.new) == old);
-    let keeping =
-        members.iter().filter(|it| ended.is_some() && !ledger.kept_keys(&id(it)).is_empty());
+    let keeping = members
+        .iter()
+        .filter(|it| ended.is_some() && !ledger.unrotated_keys(&hex_member_id(it)).is_empty());
     Ok(RotationState {
-        cluster: local.record()?.cluster_name,
+        cluster: local.read_record()?.cluster_name,
         is_open: open.is_some(),
-        is_trusted: open.is_some_and(|rotation| rotation.phase >= Phase::Trusted),
+        is_trusted: open.is_some_and(|rotation| rotation.phase >= RotationPhase::Trusted),
         finishes: open.is_some_and(|rotation| rotation.finishes),
         waiting: pending_members(local, open, &members).await,
         clients: clients.into_iter().collect(),
-        exposed_to: exposed_to(&ledger, &members, &local.replica.reader().removed_members()),
-        is_unreported: ended.is_some_and(|it| it.is_unreported(Timestamp::now().as_second())),
+        exposed_to: former_key_holders(
+            &ledger,
+            &members,
+            &local.replica.reader().removed_members(),
+        ),
+        is_unreported: ended
+            .is_some_and(|it| it.is_completion_unreported(Timestamp::now().as_second())),
         replaces_key: true,
         kept_keys: keeping.map(|member| member.name.clone()).collect(),
     })
@@ -154,14 +168,18 @@ async fn state(local: &NodeContext) -> Result<RotationState, Report> {
 
 /// Returns the former members that have had the newest CA's private key. Members dropped by a
 /// recovery or a restore are listed by id. A node that has replaced its own member is not listed.
-fn exposed_to(ledger: &CertificateLedger, members: &[Member], removed: &[MemberId]) -> Vec<String> {
+fn former_key_holders(
+    ledger: &CertificateLedger,
+    members: &[Member],
+    removed: &[MemberId],
+) -> Vec<String> {
     let lives_on = |id: &str| {
         u64::from_str_radix(id, 16).is_ok_and(|id| is_continued(MemberId(id), members, removed))
     };
     let took_part = ledger.rotation.iter().flat_map(|rotation| rotation.members.keys());
     let lost = took_part.filter(|it| {
         !ledger.removed.contains_key(*it)
-            && members.iter().all(|member| id(member) != **it)
+            && members.iter().all(|member| hex_member_id(member) != **it)
             && !lives_on(it)
     });
     ledger
@@ -173,11 +191,11 @@ fn exposed_to(ledger: &CertificateLedger, members: &[Member], removed: &[MemberI
 
 /// Returns the names of the clients with a valid certificate from the CA whose key hash is
 /// `authority`.
-fn clients_of(ledger: &CertificateLedger, authority: &str) -> BTreeSet<String> {
+fn clients_of_ca(ledger: &CertificateLedger, authority: &str) -> BTreeSet<String> {
     let now = Timestamp::now().as_second();
     let clients = ledger.clients.values().filter(|it| it.authority == authority);
     let valid =
-        clients.filter(|it| it.expires > now && !ledger.revokes_client(&it.name, it.issued));
+        clients.filter(|it| it.expires > now && !ledger.is_client_revoked(&it.name, it.issued));
     valid.map(|client| client.name.clone()).collect()
 }
 
@@ -188,8 +206,8 @@ mod tests {
     use super::*;
 
     /// A rotation in which members 1, 2, ... have reported these steps.
-    fn ledger(phase: Phase, steps: &[Step]) -> CertificateLedger {
-        let progress = |step: &Step| json!({"step": step, "report": 1, "url": ""});
+    fn ledger(phase: RotationPhase, steps: &[RotationStep]) -> CertificateLedger {
+        let progress = |step: &RotationStep| json!({"step": step, "report": 1, "url": ""});
         let members = (1_u64..).zip(steps).map(|(id, step)| (id.to_string(), progress(step)));
         let members: Value = members.collect();
         let rotation = json!({
@@ -209,40 +227,46 @@ mod tests {
     #[test]
     fn each_phase_waits_for_the_members_that_lack_its_step() {
         let behind = |phase| {
-            let steps = [Step::Trusts, Step::HasKey, Step::Switched, Step::Dropped];
+            let steps = [
+                RotationStep::Trusts,
+                RotationStep::HasKey,
+                RotationStep::Switched,
+                RotationStep::Dropped,
+            ];
             let rotation = ledger(phase, &steps).rotation.unwrap();
-            let behind = members(5).into_iter().filter(|it| is_behind(&rotation, it));
+            let behind = members(5).into_iter().filter(|it| lags_in_rotation(&rotation, it));
             behind.map(|member| member.id).collect::<Vec<_>>()
         };
-        assert_eq!([behind(Phase::Announced), behind(Phase::Trusted)], [[1, 5]; 2]);
-        assert_eq!(behind(Phase::Switching), [1, 2, 5]);
-        assert_eq!(behind(Phase::Done), [1, 2, 3], "the fifth has joined under the new CA");
+        assert_eq!([behind(RotationPhase::Announced), behind(RotationPhase::Trusted)], [[1, 5]; 2]);
+        assert_eq!(behind(RotationPhase::Switching), [1, 2, 5]);
+        assert_eq!(behind(RotationPhase::Done), [1, 2, 3], "the fifth has joined under the new CA");
     }
 
     #[test]
     fn a_rotation_is_open_until_every_member_has_dropped_the_old_ca() {
-        let is_open =
-            |ledger: &CertificateLedger, count| unfinished(ledger, &members(count)).is_some();
-        let done = ledger(Phase::Done, &[Step::Dropped, Step::Switched]);
+        let is_open = |ledger: &CertificateLedger, count| {
+            unfinished_rotation(ledger, &members(count)).is_some()
+        };
+        let done = ledger(RotationPhase::Done, &[RotationStep::Dropped, RotationStep::Switched]);
         assert!(is_open(&done, 2) && !is_open(&done, 1));
-        assert!(is_open(&ledger(Phase::Trusted, &[Step::HasKey]), 1));
+        assert!(is_open(&ledger(RotationPhase::Trusted, &[RotationStep::HasKey]), 1));
         assert!(!is_open(&CertificateLedger::default(), 3));
     }
 
     #[test]
     fn a_member_that_a_recovery_left_behind_has_had_the_new_key() {
-        let done = ledger(Phase::Done, &[Step::Dropped; 2]);
-        assert!(exposed_to(&done, &members(2), &[]).is_empty());
-        assert_eq!(exposed_to(&done, &members(1), &[]), ["member 2"]);
+        let done = ledger(RotationPhase::Done, &[RotationStep::Dropped; 2]);
+        assert!(former_key_holders(&done, &members(2), &[]).is_empty());
+        assert_eq!(former_key_holders(&done, &members(1), &[]), ["member 2"]);
     }
 
     #[test]
     fn a_node_that_has_replaced_itself_has_exposed_no_key() {
-        let (done, old) = (ledger(Phase::Done, &[Step::Dropped; 2]), MemberId(2));
+        let (done, old) = (ledger(RotationPhase::Done, &[RotationStep::Dropped; 2]), MemberId(2));
         let mut members = members(2);
         members[1].id = MemberId::derived(&[old.to_string()], "successor").0;
-        assert!(exposed_to(&done, &members, &[old]).is_empty());
-        assert_eq!(exposed_to(&done, &members[..1], &[old]), ["member 2"]);
+        assert!(former_key_holders(&done, &members, &[old]).is_empty());
+        assert_eq!(former_key_holders(&done, &members[..1], &[old]), ["member 2"]);
     }
 
     #[test]
@@ -257,16 +281,17 @@ mod tests {
             let client = json!({
                 "name": name, "issued": 1, "expires": expires, "authority": authority,
             });
-            ledger.record(name.to_owned(), serde_json::from_value(client).unwrap());
+            ledger.record_client(name.to_owned(), serde_json::from_value(client).unwrap());
         }
         ledger.revoke("revoked", false, 5);
-        assert_eq!(Vec::from_iter(clients_of(&ledger, "old")), ["valid"]);
+        assert_eq!(Vec::from_iter(clients_of_ca(&ledger, "old")), ["valid"]);
     }
 
     #[test]
     fn a_refusal_names_every_member_that_cannot_take_part() {
-        assert!(refuse_for(&[]).is_ok());
-        let unable = members(2).iter().map(|it| laggard(it, LagCause::Silent)).collect::<Vec<_>>();
-        assert_eq!(refuse_for(&unable).unwrap_err().why.unwrap().lines().count(), 2);
+        assert!(refuse_if_lagging(&[]).is_ok());
+        let unable =
+            members(2).iter().map(|it| lagging_member(it, LagCause::Silent)).collect::<Vec<_>>();
+        assert_eq!(refuse_if_lagging(&unable).unwrap_err().why.unwrap().lines().count(), 2);
     }
 }

@@ -25,7 +25,7 @@ use kat_server::process::start_command;
 /// The maximum size, in bytes, of a response body that is buffered in memory.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// The timeout for the response headers. Some requests wait for a quorum.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const RESPONSE_HEADERS_TIMEOUT: Duration = Duration::from_secs(60);
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A client of the admin socket, through which a command calls the node of a local data directory.
@@ -36,13 +36,16 @@ pub struct AdminClient {
 
 impl AdminClient {
     /// Creates a client for the node of `data_dir`, without connecting. The node may be stopped.
-    pub(crate) fn of(data_dir: &Path) -> AdminClient {
+    pub(crate) fn for_data_dir(data_dir: &Path) -> AdminClient {
         AdminClient { data_dir: data_dir.to_owned() }
     }
 
     /// Sends a GET request, and decodes the JSON response.
     pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
-        self.read(self.open(Method::GET, path, Vec::new(), TIMEOUT).await?).await
+        self.decode_response(
+            self.send_request(Method::GET, path, Vec::new(), RESPONSE_HEADERS_TIMEOUT).await?,
+        )
+        .await
     }
 
     /// Sends the named query with JSON `arguments`, and decodes the response. `limit` is the
@@ -53,7 +56,10 @@ impl AdminClient {
         arguments: Vec<u8>,
         limit: Duration,
     ) -> Result<T, Failure> {
-        self.read(self.open(Method::POST, &format!("/query/{name}"), arguments, limit).await?).await
+        self.decode_response(
+            self.send_request(Method::POST, &format!("/query/{name}"), arguments, limit).await?,
+        )
+        .await
     }
 
     /// Pings the node, and returns its identity and whether it serves linearizable reads. A node of
@@ -73,13 +79,16 @@ impl AdminClient {
         body: &B,
     ) -> Result<T, Failure> {
         let body = serde_json::to_vec(body).map_err(|why| self.unexpected_response(&why))?;
-        self.read(self.open(Method::POST, path, body, TIMEOUT).await?).await
+        self.decode_response(
+            self.send_request(Method::POST, path, body, RESPONSE_HEADERS_TIMEOUT).await?,
+        )
+        .await
     }
 
     /// Sends an HTTP request, and returns the response before its body has arrived. `limit` is the
     /// timeout for the response headers. Fails if the connection fails, or the node returns an
     /// error.
-    pub(crate) async fn open(
+    pub(crate) async fn send_request(
         &self,
         method: Method,
         path: &str,
@@ -99,7 +108,7 @@ impl AdminClient {
         });
         let response = match answered.await {
             Ok(Ok(response)) => response,
-            Ok(Err(why)) => return Err(self.interrupted(&why).into()),
+            Ok(Err(why)) => return Err(self.connection_closed_error(&why).into()),
             Err(_) => {
                 let what = format!("the node of {} does not answer", self.data_dir.display());
                 return Err(Kind::TIMED_OUT.report(what, "read its log, and try again").into());
@@ -112,7 +121,7 @@ impl AdminClient {
             let what = format!("the node of {} runs an earlier release", self.data_dir.display());
             return Err(Kind::UNSUPPORTED.report(what, "restart it with this one").into());
         }
-        let refused: Value = self.read(response).await?;
+        let refused: Value = self.decode_response(response).await?;
         Err(Report::from_json(&refused)
             .unwrap_or_else(|| self.unexpected_response(&refused))
             .into())
@@ -132,15 +141,18 @@ impl AdminClient {
         })
     }
 
-    async fn read<T: DeserializeOwned>(&self, response: Response<Incoming>) -> Result<T, Failure> {
+    async fn decode_response<T: DeserializeOwned>(
+        &self,
+        response: Response<Incoming>,
+    ) -> Result<T, Failure> {
         let body = to_bytes(Body::new(response.into_body()), RESPONSE_BYTES_MAX).await;
-        let body = body.map_err(|why| self.interrupted(&why))?;
+        let body = body.map_err(|why| self.connection_closed_error(&why))?;
         // A route without a result responds with an empty body.
         let text = if body.is_empty() { &b"null"[..] } else { &body };
         Ok(serde_json::from_slice(text).map_err(|why| self.unexpected_response(&why))?)
     }
 
-    fn interrupted(&self, why: &dyn std::fmt::Display) -> Report {
+    fn connection_closed_error(&self, why: &dyn std::fmt::Display) -> Report {
         let what = format!("the node of {} has closed the connection", self.data_dir.display());
         Kind::UNREACHABLE.report(what, "read its log, and try again").because(why)
     }
@@ -166,7 +178,7 @@ mod tests {
     use axum::{Json, Router};
     use tokio_util::sync::CancellationToken;
 
-    use super::super::server::{ErrorResponse, listener};
+    use super::super::server::{ErrorResponse, bind_admin_socket};
     use super::*;
     use kat_wire::api::serve_pages;
 
@@ -179,14 +191,14 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let data_dir = folder.path().join("long".repeat(40));
         std::fs::create_dir(&data_dir).unwrap();
-        let admin = AdminClient::of(&data_dir);
+        let admin = AdminClient::for_data_dir(&data_dir);
         assert_eq!(admin.get::<u8>("/five").await.unwrap_err().exit(), 3);
         let pages = Router::new()
             .route("/five", get(async || Json(5)))
             .route("/next", post(async |Json(number): Json<u8>| Json(number + 1)))
             .route("/seven", get(refuse));
         let stop = CancellationToken::new();
-        let serving = serve_pages(listener(&data_dir).unwrap(), pages, stop.clone());
+        let serving = serve_pages(bind_admin_socket(&data_dir).unwrap(), pages, stop.clone());
         let serving = tokio::spawn(serving);
         assert_eq!(admin.get::<u8>("/five").await.unwrap(), 5);
         assert_eq!(admin.post::<u8, u8>("/next", &7).await.unwrap(), 8);

@@ -17,10 +17,12 @@ mod target;
 pub use client::AdminClient;
 pub(super) use kat_wire::net::connection::is_denied;
 pub use kat_wire::net::connection::{Connection, Login, cause, lacks_quorum};
-pub(super) use probe::{Probe, query, read, status};
+pub(super) use probe::{EndpointProbe, fetch_etcd_status, send_query, try_linearizable_read};
 pub use remote::RemoteCluster;
-pub(super) use remote::{EndpointErrors, handler_error, report};
-pub(super) use server::{ErrorResponse, JsonResult, link, listener, post_json};
+pub(super) use remote::{EndpointErrors, endpoints_error, query_handler_error};
+pub(super) use server::{
+    ErrorResponse, JsonResult, bind_admin_socket, json_post_route, symlink_admin_socket,
+};
 pub use target::QueryTarget;
 pub(super) use target::malformed_query;
 

@@ -1,4 +1,4 @@
-//! [`Probe`]: the member at an endpoint, and whether it serves linearizable reads.
+//! [`EndpointProbe`]: the member at an endpoint, and whether it serves linearizable reads.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,43 +13,50 @@ use kat_proto::kat::query::{QueryRequest, QueryResponse};
 use kat_server::member::status::{APPLY_WITHIN, PingResponse};
 
 /// The result of probing a client endpoint: the connection, and the member that responded on it.
-pub(crate) struct Probe {
+pub(crate) struct EndpointProbe {
     pub(crate) connection: Arc<Connection>,
     pub(crate) asked: PingResponse,
     /// Whether the member serves kat's query API; stock etcd and kat 0.2 do not.
     pub(crate) has_queries: bool,
 }
 
-impl Probe {
+impl EndpointProbe {
     /// Probes an endpoint with the `ping` query, or with etcd's API if the member does not describe
     /// itself in response.
-    pub(super) async fn of(connection: Arc<Connection>, limit: Duration) -> Result<Probe, Status> {
-        let answer = match query(&connection, "ping", Bytes::from_static(b"null"), limit).await {
+    pub(super) async fn run(
+        connection: Arc<Connection>,
+        limit: Duration,
+    ) -> Result<EndpointProbe, Status> {
+        let answer = match send_query(&connection, "ping", Bytes::from_static(b"null"), limit).await
+        {
             Err(why) if why.code() != Code::Unimplemented => return Err(why),
             answer => answer.ok(),
         };
         let mut asked = match answer.as_ref().and_then(|it| serde_json::from_slice(it).ok()) {
             Some(asked) => asked,
             None => {
-                let status = status(&connection, limit).await?;
+                let status = fetch_etcd_status(&connection, limit).await?;
                 let header = status.header.unwrap_or_default();
                 PingResponse {
                     name: MemberId(header.member_id).to_string(),
                     member: MemberId(header.member_id).to_string(),
                     cluster: ClusterId(header.cluster_id).to_string(),
-                    is_current: matches!(read(&connection, status.is_learner).await, Some(Ok(()))),
+                    is_current: matches!(
+                        try_linearizable_read(&connection, status.is_learner).await,
+                        Some(Ok(()))
+                    ),
                     ..PingResponse::default()
                 }
             }
         };
         asked.url = Some(connection.url.clone());
-        Ok(Probe { connection, asked, has_queries: answer.is_some() })
+        Ok(EndpointProbe { connection, asked, has_queries: answer.is_some() })
     }
 }
 
 /// Sends the named query over gRPC on one connection, and returns the JSON response. `limit` is the
 /// timeout.
-pub(crate) async fn query(
+pub(crate) async fn send_query(
     connection: &Connection,
     name: &str,
     arguments: Bytes,
@@ -61,7 +68,7 @@ pub(crate) async fn query(
 }
 
 /// Calls etcd's `Maintenance/Status` RPC on one connection. `limit` is the timeout.
-pub(crate) async fn status(
+pub(crate) async fn fetch_etcd_status(
     connection: &Connection,
     limit: Duration,
 ) -> Result<pb::StatusResponse, Status> {
@@ -69,7 +76,10 @@ pub(crate) async fn status(
 }
 
 /// Tries a linearizable read. Returns `None` for a learner, which does not serve such reads.
-pub(crate) async fn read(connection: &Connection, is_learner: bool) -> Option<Result<(), Status>> {
+pub(crate) async fn try_linearizable_read(
+    connection: &Connection,
+    is_learner: bool,
+) -> Option<Result<(), Status>> {
     if is_learner {
         return None;
     }

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 
-use super::probe::Probe;
+use super::probe::EndpointProbe;
 use kat_core::refusals::NOT_FOR_LEARNER;
 use kat_proto::etcdserverpb::{MemberListRequest, MemberListResponse};
 use kat_server::errors::{Kind, Report};
@@ -22,8 +22,8 @@ use kat_wire::net::connection::{
 /// out to belong to another cluster.
 const SLOW_ENDPOINT_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long a login is retried while the cluster has no raft leader.
-const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
-const RETRY_AFTER: Duration = Duration::from_millis(250);
+const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
+const LOGIN_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// A client of the cluster at a command's `--endpoints`: one gRPC connection for each endpoint,
 /// with the command's credentials.
@@ -67,7 +67,7 @@ impl RemoteCluster {
 
     /// Returns a connection to a URL from the member list. If all the operator's endpoints use TLS,
     /// the password is not sent to a URL without TLS.
-    pub(crate) fn connect(&self, url: &str) -> Arc<Connection> {
+    pub(crate) fn connection_to(&self, url: &str) -> Arc<Connection> {
         if let Some(known) = self.connections.iter().find(|it| it.url == url) {
             return Arc::clone(known);
         }
@@ -83,20 +83,22 @@ impl RemoteCluster {
 
     /// Chooses the member for a query. Prefers the last query's member while it serves linearizable
     /// reads, then the first member that serves them, then the first that serves queries at all.
-    pub(super) async fn choose(&self, name: &str) -> Result<Probe, Report> {
+    pub(super) async fn choose_query_member(&self, name: &str) -> Result<EndpointProbe, Report> {
         let last = self.chosen.lock().clone();
         if let Some(last) = last
-            && let Ok(probe) = Probe::of(last, self.timeout / 2).await
+            && let Ok(probe) = EndpointProbe::run(last, self.timeout / 2).await
             && probe.has_queries
             && probe.asked.is_current
         {
             return Ok(probe);
         }
-        let (mut probes, mut refusals) = self.probe(&self.connections, SLOW_ENDPOINT_TIMEOUT).await;
+        let (mut probes, mut refusals) =
+            self.probe_endpoints(&self.connections, SLOW_ENDPOINT_TIMEOUT).await;
         check_one_cluster(&probes)?;
         if let Some(first) = probes.first().filter(|_| !probes.iter().any(|it| it.has_queries)) {
-            let (mut found, refused) =
-                self.probe(&self.other_member_connections(first).await, Duration::ZERO).await;
+            let (mut found, refused) = self
+                .probe_endpoints(&self.other_member_connections(first).await, Duration::ZERO)
+                .await;
             found.retain(|it| !it.asked.contradicts(&first.asked));
             probes.extend(found);
             refusals.extend(refused);
@@ -108,40 +110,42 @@ impl RemoteCluster {
             }
             refusals.push((probe.connection.url.clone(), Status::unimplemented("")));
         }
-        Err(report(name, &refusals))
+        Err(endpoints_error(name, &refusals))
     }
 
     /// Chooses the member for a call of etcd's API, preferably one that serves linearizable reads.
-    pub(crate) async fn choose_for_etcd_api(&self, name: &str) -> Result<Probe, Report> {
-        let (probes, refusals) = self.probe(&self.connections, SLOW_ENDPOINT_TIMEOUT).await;
+    pub(crate) async fn choose_for_etcd_api(&self, name: &str) -> Result<EndpointProbe, Report> {
+        let (probes, refusals) =
+            self.probe_endpoints(&self.connections, SLOW_ENDPOINT_TIMEOUT).await;
         check_one_cluster(&probes)?;
-        probes.into_iter().next().ok_or_else(|| report(name, &refusals))
+        probes.into_iter().next().ok_or_else(|| endpoints_error(name, &refusals))
     }
 
     /// Returns connections to the client URLs in an endpoint's member list that the operator did
     /// not name.
-    async fn other_member_connections(&self, at: &Probe) -> Vec<Arc<Connection>> {
+    async fn other_member_connections(&self, at: &EndpointProbe) -> Vec<Arc<Connection>> {
         let (method, request) = ("/etcdserverpb.Cluster/MemberList", MemberListRequest::default());
         let list: Result<MemberListResponse, _> =
             at.connection.call(method, request, self.timeout).await;
         let urls = list.iter().flat_map(|list| &list.members).flat_map(|it| &it.client_ur_ls);
         let further = urls.filter(|url| self.connections.iter().all(|known| known.url != **url));
-        further.map(|url| self.connect(url)).collect()
+        further.map(|url| self.connection_to(url)).collect()
     }
 
     /// Probes endpoints concurrently. Returns the members that responded, those that serve
     /// linearizable reads first, and the errors of the other endpoints. Once a member serves both
     /// queries and linearizable reads, `rest` is the timeout for each further endpoint.
-    pub(crate) async fn probe(
+    pub(crate) async fn probe_endpoints(
         &self,
         all: &[Arc<Connection>],
         rest: Duration,
-    ) -> (Vec<Probe>, EndpointErrors) {
-        let election_ends = Instant::now() + ELECTION_TIMEOUT;
+    ) -> (Vec<EndpointProbe>, EndpointErrors) {
+        let election_ends = Instant::now() + LEADER_WAIT_TIMEOUT;
         loop {
             let (mut running, mut outcomes) = (FuturesUnordered::new(), Vec::new());
             for (at, connection) in all.iter().cloned().enumerate() {
-                running.push(async move { (at, Probe::of(connection, self.timeout).await) });
+                running
+                    .push(async move { (at, EndpointProbe::run(connection, self.timeout).await) });
                 outcomes.push(Err(Status::deadline_exceeded("timed out")));
             }
             let mut limit = Duration::MAX;
@@ -164,12 +168,12 @@ impl RemoteCluster {
             if !may_elect || election_ends <= Instant::now() {
                 return (probes, refusals);
             }
-            sleep(RETRY_AFTER).await;
+            sleep(LOGIN_RETRY_DELAY).await;
         }
     }
 }
 
-fn check_one_cluster(probes: &[Probe]) -> Result<(), Report> {
+fn check_one_cluster(probes: &[EndpointProbe]) -> Result<(), Report> {
     let Some(other) = probes.iter().find(|it| it.asked.contradicts(&probes[0].asked)) else {
         return Ok(());
     };
@@ -188,7 +192,7 @@ fn is_transient(why: &Status) -> bool {
 
 /// Returns the error for the query `name` after all endpoints have failed, based on the most
 /// specific of their errors.
-pub(crate) fn report(name: &str, refusals: &EndpointErrors) -> Report {
+pub(crate) fn endpoints_error(name: &str, refusals: &EndpointErrors) -> Report {
     let any = |is: fn(&Status) -> bool| refusals.iter().any(|(_, why)| is(why));
     let reasons = refusals.iter().map(|(url, why)| match why.code() {
         Code::Unimplemented => format!("{url}: it runs etcd or an earlier release of kat"),
@@ -215,8 +219,8 @@ pub(crate) fn report(name: &str, refusals: &EndpointErrors) -> Report {
     } else if any(|why| why.code() == Code::Unimplemented) {
         let fix = "name a member that runs this release of kat with --endpoints";
         Kind::UNSUPPORTED.report("no endpoint runs a release of kat that has this command", fix)
-    } else if let Some((_, why)) = refusals.iter().find(|(_, why)| is_answer(why)) {
-        return handler_error(name, why);
+    } else if let Some((_, why)) = refusals.iter().find(|(_, why)| is_member_error(why)) {
+        return query_handler_error(name, why);
     } else {
         let fix = "check --endpoints and the TLS flags, and that the members run";
         Kind::UNREACHABLE.report("no endpoint answers", fix)
@@ -225,7 +229,7 @@ pub(crate) fn report(name: &str, refusals: &EndpointErrors) -> Report {
 }
 
 /// Whether an error comes from the member, and not from the connection to it.
-fn is_answer(why: &Status) -> bool {
+fn is_member_error(why: &Status) -> bool {
     std::error::Error::source(why).is_none() && !is_transient(why) && !is_not_grpc(why)
 }
 
@@ -237,7 +241,7 @@ fn is_not_grpc(why: &Status) -> bool {
 }
 
 /// Converts the gRPC error from the handler of the query `name` into an error for the operator.
-pub(crate) fn handler_error(name: &str, why: &Status) -> Report {
+pub(crate) fn query_handler_error(name: &str, why: &Status) -> Report {
     let what = format!("the query {name} has failed");
     let report = match why.code() {
         Code::InvalidArgument => Kind::USAGE.report(what, "correct the arguments"),
@@ -256,7 +260,7 @@ mod tests {
     fn the_most_specific_error_of_the_endpoints_decides() {
         let exit = |errors: &[Status]| {
             let refusals = errors.iter().map(|why| ("a:1".to_owned(), why.clone())).collect();
-            report("du", &refusals).exit
+            endpoints_error("du", &refusals).exit
         };
         let (down, stock) = (Status::unavailable("refused"), Status::unimplemented("unknown"));
         assert_eq!(exit(&[down.clone(), Status::deadline_exceeded("timed out")]), 3);
@@ -267,6 +271,6 @@ mod tests {
         assert_eq!(exit(&[down, refusals::NO_LEADER.into()]), 5);
         assert_eq!(exit(&[Status::invalid_argument("no such order")]), 2);
         let learner = vec![("a:1".to_owned(), NOT_FOR_LEARNER.into())];
-        assert!(report("du", &learner).to_string().contains("learner accepts no login"));
+        assert!(endpoints_error("du", &learner).to_string().contains("learner accepts no login"));
     }
 }

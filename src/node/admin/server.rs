@@ -43,7 +43,7 @@ pub(crate) type JsonResult<T> = Result<Json<T>, ErrorResponse>;
 
 /// Creates a POST route with a JSON request and response. The handler `answer` gets the router's
 /// state and the decoded request.
-pub(crate) fn post_json<S, Q, A, F>(
+pub(crate) fn json_post_route<S, Q, A, F>(
     answer: impl Fn(S, Q) -> F + Copy + Send + Sync + 'static,
 ) -> MethodRouter<S>
 where
@@ -59,7 +59,7 @@ where
 
 /// Binds the admin socket of a data directory, whose lock this process must hold. Only the user of
 /// this process can connect.
-pub(crate) fn listener(data_dir: &Path) -> Result<Listener, Report> {
+pub(crate) fn bind_admin_socket(data_dir: &Path) -> Result<Listener, Report> {
     let path = data_dir.join(SOCKET);
     let bind = || {
         let (_directory, short) = short_socket_path(data_dir)?;
@@ -72,7 +72,7 @@ pub(crate) fn listener(data_dir: &Path) -> Result<Listener, Report> {
 
 /// Creates a symbolic link at `path` to the admin socket of `data_dir`, so that directory's
 /// permissions still apply. An existing link is replaced only if no node accepts connections on it.
-pub(crate) fn link(data_dir: &Path, path: &Path) -> io::Result<()> {
+pub(crate) fn symlink_admin_socket(data_dir: &Path, path: &Path) -> io::Result<()> {
     let socket = absolute(data_dir.join(SOCKET))?;
     if fs::canonicalize(path).is_ok_and(|found| fs::canonicalize(&socket).ok() == Some(found)) {
         return Ok(());

@@ -7,8 +7,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::client::AdminClient;
-use super::probe::{Probe, query};
-use super::remote::{RemoteCluster, report};
+use super::probe::{EndpointProbe, send_query};
+use super::remote::{RemoteCluster, endpoints_error};
 use kat_server::errors::{Failure, Kind, Report};
 use kat_server::member::QueryAllArguments;
 use kat_server::member::status::PingResponse;
@@ -56,10 +56,11 @@ impl QueryTarget {
                 Ok((admin.query(name, arguments, limit).await?, asked))
             }
             QueryTarget::Remote(remote) => {
-                let Probe { connection, asked, .. } = Box::pin(remote.choose(name)).await?;
-                let answer = query(&connection, name, arguments.into(), limit).await;
-                let answer =
-                    answer.map_err(|why| report(name, &vec![(connection.url.clone(), why)]))?;
+                let EndpointProbe { connection, asked, .. } =
+                    Box::pin(remote.choose_query_member(name)).await?;
+                let answer = send_query(&connection, name, arguments.into(), limit).await;
+                let answer = answer
+                    .map_err(|why| endpoints_error(name, &vec![(connection.url.clone(), why)]))?;
                 Ok((
                     serde_json::from_slice(&answer).map_err(|why| malformed_query(name, &why))?,
                     asked,

@@ -23,7 +23,7 @@ pub(crate) enum HashPolicy {
 
 /// Verifies a snapshot with two concurrent reads: one checks the hash, and the other parses the
 /// rows and passes each key version to `visit`.
-pub(crate) fn check(
+pub(crate) fn check_snapshot_file(
     path: &Path,
     file: &File,
     hash: HashPolicy,
@@ -38,8 +38,8 @@ pub(crate) fn check(
     let bytes = file.metadata().map_err(|why| bad(&why))?.len();
     progress.begin("Verifying", 2 * bytes);
     let (has_hash, examined) = thread::scope(|scope| {
-        let hash = scope.spawn(|| verify_snapshot(progress.reader(file)));
-        let examined = examine_snapshot(progress.reader(file), visit);
+        let hash = scope.spawn(|| verify_snapshot(progress.counting_reader(file)));
+        let examined = examine_snapshot(progress.counting_reader(file), visit);
         (hash.join().expect("a panic ends the process"), examined)
     });
     let examined = examined.map_err(|why| match why {
@@ -58,7 +58,7 @@ pub(crate) fn check(
 
 /// Drops a file from the page cache, so that the next read comes from the disk and other files stay
 /// cached.
-pub(crate) fn drop_from_memory(file: &File) {
+pub(crate) fn evict_from_page_cache(file: &File) {
     if let Err(why) = fadvise(file, 0, None, Advice::DontNeed) {
         tracing::debug!(%why, "cannot drop a backup from the page cache");
     }
@@ -83,7 +83,9 @@ mod tests {
         let path = folder.path().join("home.db");
         fs::write(&path, bolt::write(fill, |_| Vec::new()).unwrap()).unwrap();
         let (file, progress) = (File::open(&path).unwrap(), Progress::default());
-        let report = check(&path, &file, HashPolicy::Required, &progress, &mut |_| {}).unwrap_err();
+        let report =
+            check_snapshot_file(&path, &file, HashPolicy::Required, &progress, &mut |_| {})
+                .unwrap_err();
         assert!(report.is_newer() && report.what.ends_with("home.db was written by kat 9.8.7"));
         assert_eq!(report.fix, "install kat 9.8.7 or newer");
     }

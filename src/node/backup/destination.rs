@@ -1,4 +1,4 @@
-//! [`Destination`]: the directory that a restore replaces.
+//! [`RestoreDestination`]: the directory that a restore replaces.
 //!
 //! The store stays on the disk that the operator has chosen. rename(2) moves a link and not its
 //! target, and cannot move a mount point. So links are resolved first, and if the data directory
@@ -13,21 +13,21 @@ use kat_server::errors::{Kind, Report, quoted};
 use kat_server::member::{MEMBER, is_mount_point};
 
 /// The maximum number of symbolic links that are followed in a row, as in Linux.
-const LINKS_MAX: usize = 40;
+const SYMLINK_HOPS_MAX: usize = 40;
 
 /// The directory that a restore replaces, with links resolved.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Destination {
+pub(crate) enum RestoreDestination {
     /// The restore replaces the whole data directory.
     Whole(PathBuf),
     /// The restore replaces only the `member` directory. All other files of the node stay.
     Member(PathBuf),
 }
 
-impl Destination {
+impl RestoreDestination {
     /// Chooses the directory that a restore into `data_dir` replaces. Changes nothing.
-    pub(crate) fn of(data_dir: &Path) -> Result<Destination, Report> {
-        let [whole, member] = candidates(data_dir);
+    pub(crate) fn choose(data_dir: &Path) -> Result<RestoreDestination, Report> {
+        let [whole, member] = destination_candidates(data_dir);
         for (path, target) in [(data_dir, &whole), (&data_dir.join(MEMBER), &member)] {
             if path.is_symlink() && !target.parent().is_some_and(Path::is_dir) {
                 let what = format!("{} is a link into a missing directory", path.display());
@@ -46,29 +46,29 @@ impl Destination {
         let is_writable = |parent: &Path| access(parent, Access::WRITE_OK).is_ok();
         let can_move = !is_mount_point(&whole) && whole.parent().is_some_and(is_writable);
         Ok(match !whole.exists() || can_move && find_link_or_mount(&whole).is_none() {
-            true => Destination::Whole(whole),
-            false => Destination::Member(member),
+            true => RestoreDestination::Whole(whole),
+            false => RestoreDestination::Member(member),
         })
     }
 
     pub(crate) fn path(&self) -> &Path {
-        let (Destination::Whole(path) | Destination::Member(path)) = self;
+        let (RestoreDestination::Whole(path) | RestoreDestination::Member(path)) = self;
         path
     }
 }
 
 /// Returns the two directories that a restore may replace, with symbolic links resolved: the data
 /// directory, and its `member` subdirectory.
-pub(crate) fn candidates(data_dir: &Path) -> [PathBuf; 2] {
-    let whole = resolve(data_dir);
-    let member = resolve(&whole.join(MEMBER));
+pub(crate) fn destination_candidates(data_dir: &Path) -> [PathBuf; 2] {
+    let whole = follow_symlinks(data_dir);
+    let member = follow_symlinks(&whole.join(MEMBER));
     [whole, member]
 }
 
 /// Follows a chain of symbolic links, even if the final target does not exist.
-fn resolve(path: &Path) -> PathBuf {
+fn follow_symlinks(path: &Path) -> PathBuf {
     let mut path = path.to_owned();
-    for _ in 0..LINKS_MAX {
+    for _ in 0..SYMLINK_HOPS_MAX {
         let Ok(target) = fs::read_link(&path) else { break };
         let target: PathBuf = path.with_file_name("").join(target).components().collect();
         path = fs::canonicalize(&target).unwrap_or(target);

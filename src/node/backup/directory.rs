@@ -13,30 +13,33 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::claims::{self, Claim};
+use super::claims::{self, BackupDirClaim};
 use super::names::BackupOwner;
-use crate::data_dir::lineage::predecessors;
-use crate::data_dir::mounts::{AbsentMount, Evidence, absent_mount, mount_of};
+use crate::data_dir::lineage::read_predecessor_ids;
+use crate::data_dir::mounts::{
+    AbsentMount, MountEvidence, find_absent_mount, separate_mount_point,
+};
 use crate::data_dir::paths::{Paths, choose};
 use crate::data_dir::place::{self, DataDirectory};
-use crate::data_dir::state_file::{DataDirContents, inspect};
+use crate::data_dir::state_file::{DataDirContents, inspect_data_dir};
 use crate::files::{read_json, write_json};
 use kat_proto::paths::with_suffix;
 use kat_server::config::{Inputs, Purpose, load};
 use kat_server::errors::{Failure, Kind, Report};
 use kat_server::member::MEMBER;
 
-/// The file in the `member` directory that holds [`BackupRecord`].
+/// The file in the `member` directory that holds [`BackupDirRecord`].
 const BACKUP_RECORD_FILE: &str = "backups.json";
 
 /// The default data and backup directories, for a user and for the system, relative to their common
 /// parent.
-const LAYOUTS: [(&str, &str); 2] = [("kat/etcd", "kat/backups"), ("kat-agent/etcd", "kat/backups")];
+const DEFAULT_DIR_LAYOUTS: [(&str, &str); 2] =
+    [("kat/etcd", "kat/backups"), ("kat-agent/etcd", "kat/backups")];
 
 /// The content of `backups.json`: the data and backup directories with which a node last ran.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct BackupRecord {
+struct BackupDirRecord {
     /// The data directory, with links resolved. A copy of it elsewhere does not own the backups.
     data_dir: PathBuf,
     backup_path: PathBuf,
@@ -50,24 +53,25 @@ struct BackupRecord {
 
 /// Returns the directories of the existing node. Without a node, returns those that `init` would
 /// use, because an operator who has lost a machine restores on an empty one.
-pub(crate) fn find(inputs: &Inputs) -> Result<DataDirectory, Failure> {
-    match of_node(inputs.clone()) {
+pub(crate) fn locate_or_default_dirs(inputs: &Inputs) -> Result<DataDirectory, Failure> {
+    match locate_node_dirs(inputs.clone()) {
         Err(Failure::Config(why)) if why.is_nothing() => {}
         found => return found,
     }
     let config = load(&Inputs { purpose: Purpose::Look, ..inputs.clone() })?;
     let paths = choose(&config, Purpose::Init, &inputs.environment)?;
-    let contents = inspect(&paths.data_dir)?;
+    let contents = inspect_data_dir(&paths.data_dir)?;
     Ok(DataDirectory { config, paths, contents })
 }
 
 /// Returns the directories of the existing node. A configured `backupPath` is overridden only if
 /// the data directory is a copy.
-pub(crate) fn of_node(inputs: Inputs) -> Result<DataDirectory, Failure> {
+pub(crate) fn locate_node_dirs(inputs: Inputs) -> Result<DataDirectory, Failure> {
     let mut place = place::of(inputs)?;
     let data_dir = &place.paths.data_dir;
     if place.config.spec.backup_path.is_none()
-        && let Some(found) = recorded_backup_dir(data_dir).or_else(|| by_layout(data_dir))
+        && let Some(found) =
+            recorded_backup_dir(data_dir).or_else(|| backup_dir_by_layout(data_dir))
     {
         place.paths.backup_path = found;
     }
@@ -78,34 +82,37 @@ pub(crate) fn of_node(inputs: Inputs) -> Result<DataDirectory, Failure> {
 /// Returns the backup directory that a node may write to. For a copied data directory this reads
 /// `backupPath`, whose disk may hang.
 pub(crate) fn own_backup_dir(paths: &Paths) -> PathBuf {
-    let is_taken = current_record(paths).is_ok_and(|now| now.is_copy) && is_of_another_node(paths);
+    let is_taken =
+        current_backup_record(paths).is_ok_and(|now| now.is_copy) && is_claimed_by_other(paths);
     if is_taken { backup_dir_of_copy(&paths.data_dir) } else { paths.backup_path.clone() }
 }
 
 /// Returns whether another data directory of the cluster has claimed `backupPath`. A copy that has
 /// switched to its own backup directory stays there even after the original is lost, because the
 /// original's backups then matter most.
-fn is_of_another_node(paths: &Paths) -> bool {
+fn is_claimed_by_other(paths: &Paths) -> bool {
     let (Ok(DataDirContents::Node(record)), Ok(own)) =
-        (inspect(&paths.data_dir), Claim::of(&paths.data_dir))
+        (inspect_data_dir(&paths.data_dir), BackupDirClaim::for_data_dir(&paths.data_dir))
     else {
         return false;
     };
-    let owner = BackupOwner::of(&record);
-    let mut claims = claims::of_cluster(&paths.backup_path, &owner);
+    let owner = BackupOwner::from_record(&record);
+    let mut claims = claims::read_cluster_claims(&paths.backup_path, &owner);
     if claims.is_empty() {
         // Nodes of earlier versions leave no claim.
-        let usual = LAYOUTS.iter().filter(|(_, backups)| paths.backup_path.ends_with(backups));
+        let usual =
+            DEFAULT_DIR_LAYOUTS.iter().filter(|(_, backups)| paths.backup_path.ends_with(backups));
         let usual =
             usual.filter_map(|(data, _)| Some(paths.backup_path.ancestors().nth(2)?.join(data)));
-        let usual = usual.filter_map(|data_dir| Claim::of(&data_dir).ok());
+        let usual = usual.filter_map(|data_dir| BackupDirClaim::for_data_dir(&data_dir).ok());
         claims.extend(usual.filter(|claim| !claim.has_lapsed(&owner)));
     }
     let has_given_way = backup_dir_of_copy(&paths.data_dir).exists();
-    let is_free = |claim: &Claim| !has_given_way && claim.has_lapsed(&owner);
+    let is_free = |claim: &BackupDirClaim| !has_given_way && claim.has_lapsed(&owner);
     // A moved node keeps its backup directory, even if other nodes share that directory.
-    let has_moved = claims::of_node(&paths.backup_path, &owner).is_some_and(|it| is_free(&it));
-    let is_own = |claim: &Claim| claim.data_dir == own.data_dir;
+    let has_moved =
+        claims::read_node_claim(&paths.backup_path, &owner).is_some_and(|it| is_free(&it));
+    let is_own = |claim: &BackupDirClaim| claim.data_dir == own.data_dir;
     !(has_moved || claims.iter().any(is_own) || claims.iter().all(is_free))
 }
 
@@ -116,23 +123,24 @@ fn backup_dir_of_copy(data_dir: &Path) -> PathBuf {
 
 /// Refuses a backup directory whose disk is not mounted.
 pub(crate) fn check_mounted(directory: &Path, data_dir: &Path) -> Result<(), Report> {
-    let seen = read(data_dir).and_then(|recorded| recorded.mount_point);
-    let Some(AbsentMount { path, evidence }) = absent_mount(directory, data_dir, seen.as_deref())
+    let seen = read_backup_record(data_dir).and_then(|recorded| recorded.mount_point);
+    let Some(AbsentMount { path, evidence }) =
+        find_absent_mount(directory, data_dir, seen.as_deref())
     else {
         return Ok(());
     };
     let (why, otherwise) = match evidence {
-        Evidence::Listed(file) => {
+        MountEvidence::Listed(file) => {
             (format!("{} lists it", file.display()), "remove that entry".to_owned())
         }
-        Evidence::Seen => {
+        MountEvidence::Seen => {
             let file = data_dir.join(MEMBER).join(BACKUP_RECORD_FILE);
             (
                 "earlier backups went to a disk there".to_owned(),
                 format!("delete {}", file.display()),
             )
         }
-        Evidence::Convention => {
+        MountEvidence::Convention => {
             (format!("{} does not exist", directory.display()), "create the directory".to_owned())
         }
     };
@@ -143,46 +151,46 @@ pub(crate) fn check_mounted(directory: &Path, data_dir: &Path) -> Result<(), Rep
 
 /// Claims `backupPath` for this node, and records its mount point. The directory must exist, and
 /// its disk must be mounted.
-pub(crate) fn claim(paths: &Paths, owner: &BackupOwner) -> io::Result<()> {
-    let mut now = current_record(paths)?;
-    now.mount_point = mount_of(&paths.backup_path, &paths.data_dir);
-    let claimed = Claim::of(&paths.data_dir)?.write(&paths.backup_path, owner);
+pub(crate) fn claim_backup_dir(paths: &Paths, owner: &BackupOwner) -> io::Result<()> {
+    let mut now = current_backup_record(paths)?;
+    now.mount_point = separate_mount_point(&paths.backup_path, &paths.data_dir);
+    let claimed = BackupDirClaim::for_data_dir(&paths.data_dir)?.write(&paths.backup_path, owner);
     now.is_copy &= claimed.is_err();
     write_json(&paths.data_dir.join(MEMBER).join(BACKUP_RECORD_FILE), &now).and(claimed)
 }
 
 /// Writes `backups.json` into the member directory at the path `member`, unless the file is up to
 /// date.
-pub(crate) fn record(paths: &Paths, member: &Path) -> io::Result<()> {
-    write_json(&member.join(BACKUP_RECORD_FILE), &current_record(paths)?)
+pub(crate) fn write_backup_record(paths: &Paths, member: &Path) -> io::Result<()> {
+    write_json(&member.join(BACKUP_RECORD_FILE), &current_backup_record(paths)?)
 }
 
 /// Computes the content of `backups.json` from `paths` and the data directory's earlier record.
-fn current_record(paths: &Paths) -> io::Result<BackupRecord> {
+fn current_backup_record(paths: &Paths) -> io::Result<BackupDirRecord> {
     let (data_dir, backup_path) = (fs::canonicalize(&paths.data_dir)?, paths.backup_path.clone());
-    let Some(earlier) = read(&data_dir) else {
+    let Some(earlier) = read_backup_record(&data_dir) else {
         // A restore writes no record into a directory that had no node.
-        let is_copy = !predecessors(&data_dir).is_empty();
-        return Ok(BackupRecord { data_dir, backup_path, mount_point: None, is_copy });
+        let is_copy = !read_predecessor_ids(&data_dir).is_empty();
+        return Ok(BackupDirRecord { data_dir, backup_path, mount_point: None, is_copy });
     };
     let is_copy = earlier.is_copy || earlier.data_dir != data_dir;
     let has_given_way = backup_path == backup_dir_of_copy(&data_dir);
     let backup_path = if has_given_way { earlier.backup_path } else { backup_path };
-    Ok(BackupRecord { data_dir, backup_path, mount_point: earlier.mount_point, is_copy })
+    Ok(BackupDirRecord { data_dir, backup_path, mount_point: earlier.mount_point, is_copy })
 }
 
-fn read(data_dir: &Path) -> Option<BackupRecord> {
+fn read_backup_record(data_dir: &Path) -> Option<BackupDirRecord> {
     read_json(&data_dir.join(MEMBER).join(BACKUP_RECORD_FILE))
 }
 
 fn recorded_backup_dir(data_dir: &Path) -> Option<PathBuf> {
-    let recorded = read(data_dir)?;
+    let recorded = read_backup_record(data_dir)?;
     (recorded.data_dir == fs::canonicalize(data_dir).ok()?).then_some(recorded.backup_path)
 }
 
 /// Derives the backup directory from the data directory's path by the default layouts, for a node
 /// that has no `backups.json`.
-fn by_layout(data_dir: &Path) -> Option<PathBuf> {
-    let (_, backups) = LAYOUTS.iter().find(|(data, _)| data_dir.ends_with(data))?;
+fn backup_dir_by_layout(data_dir: &Path) -> Option<PathBuf> {
+    let (_, backups) = DEFAULT_DIR_LAYOUTS.iter().find(|(data, _)| data_dir.ends_with(data))?;
     Some(data_dir.ancestors().nth(2)?.join(backups)).filter(|backups| backups.is_dir())
 }

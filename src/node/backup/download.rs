@@ -9,19 +9,21 @@ use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
 use super::partial::cannot_write;
-use super::progress::{Progress, interrupted};
-use crate::admin::{Connection, RemoteCluster, cause, is_denied, report, status};
+use super::progress::{Progress, interrupted_error};
+use crate::admin::{
+    Connection, RemoteCluster, cause, endpoints_error, fetch_etcd_status, is_denied,
+};
 use kat_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use kat_server::errors::{Kind, Report};
 
-const METHOD: &str = "/etcdserverpb.Maintenance/Snapshot";
+const SNAPSHOT_RPC_PATH: &str = "/etcdserverpb.Maintenance/Snapshot";
 /// How long the snapshot stream may be idle before the member's status is checked; also the timeout
 /// of that check.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Writes a snapshot from one of the endpoints to `out`. Returns a warning if that member may be
 /// stale, because it serves no linearizable read.
-pub(crate) async fn download(
+pub(crate) async fn download_snapshot(
     remote: &RemoteCluster,
     out: impl Write,
     path: &Path,
@@ -29,32 +31,33 @@ pub(crate) async fn download(
 ) -> Result<Option<String>, Report> {
     let work = async {
         let probe = Box::pin(remote.choose_for_etcd_api("snapshot")).await?;
-        copy(&probe.connection, out, path, progress).await?;
+        copy_snapshot_stream(&probe.connection, out, path, progress).await?;
         Ok((!probe.asked.is_current).then(|| format!("the snapshot is from {}", probe.asked)))
     };
     tokio::select! {
         done = work => done,
-        () = progress.stopped() => Err(interrupted()),
+        () = progress.stopped() => Err(interrupted_error()),
     }
 }
 
 /// Streams a snapshot to `out`, and verifies the hash on the way, because a pipe cannot be read
 /// back. The last chunk is the hash.
-async fn copy(
+async fn copy_snapshot_stream(
     connection: &Connection,
     mut out: impl Write,
     path: &Path,
     progress: &Progress,
 ) -> Result<(), Report> {
     let refused = |why: Status| match is_denied(&why) {
-        true => report("snapshot", &vec![(connection.url.clone(), why)]),
-        false => cut_off(cause(&why)),
+        true => endpoints_error("snapshot", &vec![(connection.url.clone(), why)]),
+        false => truncated_stream_error(cause(&why)),
     };
     let failed = |why| progress.or_interrupted(cannot_write(path, &why));
-    let mut pieces = connection.stream(METHOD, SnapshotRequest {}).await.map_err(refused)?;
+    let mut pieces =
+        connection.stream(SNAPSHOT_RPC_PATH, SnapshotRequest {}).await.map_err(refused)?;
     let (mut hash, mut last) = (Sha256::new(), None);
     while let Some(SnapshotResponse { blob, remaining_bytes, .. }) =
-        next(connection, &mut pieces).await.map_err(refused)?
+        next_chunk(connection, &mut pieces).await.map_err(refused)?
     {
         let Some(before) = last.replace(blob.clone()) else {
             progress.begin("Saving", remaining_bytes.saturating_add(blob.len() as u64));
@@ -65,27 +68,27 @@ async fn copy(
     }
     let hash = hash.finalize();
     if last.as_deref() != Some(&hash[..]) {
-        return Err(cut_off("it does not end with its hash"));
+        return Err(truncated_stream_error("it does not end with its hash"));
     }
     out.write_all(&hash).and_then(|()| out.flush()).map_err(failed)
 }
 
 /// Waits for the next chunk as long as the member responds to `Status`: measuring a large store
 /// delays the first chunk.
-async fn next(
+async fn next_chunk(
     connection: &Connection,
     pieces: &mut Streaming<SnapshotResponse>,
 ) -> Result<Option<SnapshotResponse>, Status> {
     loop {
-        if let Ok(piece) = timeout(IDLE_TIMEOUT, pieces.message()).await {
+        if let Ok(piece) = timeout(STREAM_IDLE_TIMEOUT, pieces.message()).await {
             return piece;
         }
-        status(connection, IDLE_TIMEOUT).await?;
+        fetch_etcd_status(connection, STREAM_IDLE_TIMEOUT).await?;
     }
 }
 
 /// Returns the error for a snapshot stream that ended early.
-pub(crate) fn cut_off(why: impl std::fmt::Display) -> Report {
+pub(crate) fn truncated_stream_error(why: impl std::fmt::Display) -> Report {
     let fix = "read the log of the member, and try again";
     Kind::UNREACHABLE.report("the member has stopped sending the snapshot", fix).because(why)
 }

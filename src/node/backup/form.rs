@@ -1,18 +1,18 @@
 //! Recognises the format of a file by its first bytes. File names are not trusted: downloads and
 //! pipes have no meaningful names.
 
-use super::tar_entry::is_header;
+use super::tar_entry::is_tar_header;
 
-/// The number of bytes that [`FileFormat::of`] needs: one tar header.
-pub(super) const HEAD_BYTES: usize = 512;
+/// The number of bytes that [`FileFormat::detect`] needs: one tar header.
+pub(super) const FORMAT_DETECTION_BYTES: usize = 512;
 
 /// The magic number in the first page of a bbolt file, and the offsets of fields in that page.
 const BOLT_MAGIC: [u8; 4] = 0xed0c_daed_u32.to_le_bytes();
-const BOLT_MAGIC_AT: usize = 16;
-const BOLT_PAGE_BYTES_AT: usize = 24;
-const BOLT_PAGES_AT: usize = 56;
+const BOLT_MAGIC_OFFSET: usize = 16;
+const BOLT_PAGE_SIZE_OFFSET: usize = 24;
+const BOLT_PAGE_COUNT_OFFSET: usize = 56;
 /// The offset of the magic string `ustar` in a tar header.
-const TAR_MAGIC_AT: usize = 257;
+const TAR_MAGIC_OFFSET: usize = 257;
 
 /// The format of a file that may hold a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub(super) struct UnsupportedFormat {
     pub(super) decoder: Option<&'static str>,
 }
 
-const UTF_16: &str = "UTF-16 text, as the > of Windows PowerShell writes it";
+const UTF_16_DESCRIPTION: &str = "UTF-16 text, as the > of Windows PowerShell writes it";
 
 /// The magic bytes, the description and the decoder command of each format that kat cannot unpack.
 const UNSUPPORTED_FORMATS: &[(&[u8], &str, Option<&str>)] = &[
@@ -65,8 +65,8 @@ const UNSUPPORTED_FORMATS: &[(&[u8], &str, Option<&str>)] = &[
     (b"Salted__", "encrypted with openssl enc", Some("openssl enc -d -CIPHER -in")),
     (b"AAAAAAAAAAAEAAAAAAAAAO3aDO0", "encoded as base64", Some("base64 -d")),
     (b"H4sI", "encoded as base64", Some("base64 -d")),
-    (b"\xff\xfe", UTF_16, None),
-    (b"\xfe\xff", UTF_16, None),
+    (b"\xff\xfe", UTF_16_DESCRIPTION, None),
+    (b"\xfe\xff", UTF_16_DESCRIPTION, None),
     (b"<?xml", "an XML document, such as the error of a failed download", None),
     (b"<!DOCTYPE", "an HTML page, such as the error of a failed download", None),
     (b"<!doctype", "an HTML page, such as the error of a failed download", None),
@@ -75,11 +75,11 @@ const UNSUPPORTED_FORMATS: &[(&[u8], &str, Option<&str>)] = &[
 ];
 
 impl FileFormat {
-    /// Recognises a format from up to [`HEAD_BYTES`] bytes.
-    pub(super) fn of(head: &[u8]) -> FileFormat {
-        if field(head, BOLT_MAGIC_AT) == Some(BOLT_MAGIC) {
-            let page_bytes = field(head, BOLT_PAGE_BYTES_AT).map_or(0, u32::from_le_bytes);
-            let pages = field(head, BOLT_PAGES_AT).map_or(0, u64::from_le_bytes);
+    /// Recognises a format from up to [`FORMAT_DETECTION_BYTES`] bytes.
+    pub(super) fn detect(head: &[u8]) -> FileFormat {
+        if bytes_at(head, BOLT_MAGIC_OFFSET) == Some(BOLT_MAGIC) {
+            let page_bytes = bytes_at(head, BOLT_PAGE_SIZE_OFFSET).map_or(0, u32::from_le_bytes);
+            let pages = bytes_at(head, BOLT_PAGE_COUNT_OFFSET).map_or(0, u64::from_le_bytes);
             return FileFormat::Database(pages.saturating_mul(page_bytes.into()));
         }
         if head.starts_with(b"\x1f\x8b") {
@@ -90,7 +90,7 @@ impl FileFormat {
         }
         // Check this before `UNSUPPORTED_FORMATS`: a tar archive begins with a file name, which may
         // be any text.
-        if field(head, TAR_MAGIC_AT) == Some(*b"ustar") || is_header(head) {
+        if bytes_at(head, TAR_MAGIC_OFFSET) == Some(*b"ustar") || is_tar_header(head) {
             return FileFormat::Tar;
         }
         match UNSUPPORTED_FORMATS.iter().find(|(magic, ..)| head.starts_with(magic)) {
@@ -102,6 +102,6 @@ impl FileFormat {
     }
 }
 
-fn field<const N: usize>(head: &[u8], at: usize) -> Option<[u8; N]> {
+fn bytes_at<const N: usize>(head: &[u8], at: usize) -> Option<[u8; N]> {
     head.get(at..)?.first_chunk().copied()
 }

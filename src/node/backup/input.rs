@@ -8,17 +8,18 @@ use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
 
-use super::form::{FileFormat, HEAD_BYTES, UnsupportedFormat};
-use super::names::{Backup, parse_copy};
+use super::form::{FORMAT_DETECTION_BYTES, FileFormat, UnsupportedFormat};
+use super::names::{BackupFile, parse_backup_path};
 use super::progress::Progress;
 use super::unpack::{UnpackError, UnpackedSnapshot, Unpacker};
 use kat_server::errors::{Kind, Report, quoted};
 use kat_server::log::printable;
 
 /// The name of standard input on the command line.
-const STDIN: &str = "-";
+const STDIN_PATH: &str = "-";
 
-const USE_ANOTHER: &str = "use another file: kat-agent snapshot list   shows those of this node";
+const USE_ANOTHER_FILE_HINT: &str =
+    "use another file: kat-agent snapshot list   shows those of this node";
 
 /// A snapshot as a seekable file. It is not verified yet.
 pub(crate) struct SnapshotInput {
@@ -38,7 +39,7 @@ impl SnapshotInput {
         progress: &Progress,
     ) -> Result<SnapshotInput, Report> {
         let unreadable = |why: io::Error| cannot_read(path, &why);
-        let mut file = match path == Path::new(STDIN) {
+        let mut file = match path == Path::new(STDIN_PATH) {
             true => io::stdin().as_fd().try_clone_to_owned().map(File::from),
             false => File::open(path),
         }
@@ -56,35 +57,35 @@ impl SnapshotInput {
         let names = fs::canonicalize(path).into_iter().chain([path.to_owned()]);
         let mut head = Vec::new();
         if metadata.is_file() {
-            let mut front = progress.reader(&file).take(HEAD_BYTES as u64);
+            let mut front = progress.counting_reader(&file).take(FORMAT_DETECTION_BYTES as u64);
             front.read_to_end(&mut head).map_err(|why| progress.or_interrupted(unreadable(why)))?;
         }
         let directories = temporary_directories(data_dir);
         let mut unpacker = Unpacker::new(&directories, progress);
-        let unpacked = match FileFormat::of(&head) {
-            _ if !metadata.is_file() => unpacker.stream(&mut file, 0),
+        let unpacked = match FileFormat::detect(&head) {
+            _ if !metadata.is_file() => unpacker.unpack_stream(&mut file, 0),
             // A database whose first page is damaged has a second one.
             FileFormat::Database(_) | FileFormat::Unknown => {
                 Ok(UnpackedSnapshot { file, name: None })
             }
-            FileFormat::Zip => unpacker.zip(file, 1),
-            _ => unpacker.stream(&mut progress.reader(&file), 0),
+            FileFormat::Zip => unpacker.unpack_zip(file, 1),
+            _ => unpacker.unpack_stream(&mut progress.counting_reader(&file), 0),
         };
-        let refused = |why| progress.or_interrupted(refusal(path, why, &directories));
+        let refused = |why| progress.or_interrupted(unpack_error_report(path, why, &directories));
         let UnpackedSnapshot { file, name } = unpacked.map_err(refused)?;
         let names = name.map(PathBuf::from).into_iter().chain(names).collect();
         Ok(SnapshotInput { file, modified, names })
     }
 
     /// Wraps an open snapshot file that has no name.
-    pub(crate) fn of(file: File) -> SnapshotInput {
+    pub(crate) fn from_file(file: File) -> SnapshotInput {
         SnapshotInput { file, modified: None, names: Vec::new() }
     }
 
     /// Parses the backup's owner and time from the snapshot's file name. Returns `None` unless the
     /// file, or its entry in an archive, is named like a backup at `revision`.
-    pub(crate) fn backup(&self, revision: i64) -> Option<Backup> {
-        let mut named = self.names.iter().filter_map(|name| parse_copy(name));
+    pub(crate) fn parse_backup_name(&self, revision: i64) -> Option<BackupFile> {
+        let mut named = self.names.iter().filter_map(|name| parse_backup_path(name));
         named.find(|backup| backup.revision == revision)
     }
 }
@@ -100,7 +101,7 @@ fn temporary_directories(data_dir: &Path) -> Vec<PathBuf> {
 
 /// Returns the name of a snapshot input for error messages: its path, or "standard input" for `-`.
 pub(crate) fn display_name(path: &Path) -> String {
-    match path == Path::new(STDIN) {
+    match path == Path::new(STDIN_PATH) {
         true => "standard input".to_owned(),
         false => printable(&path.to_string_lossy()).into_owned(),
     }
@@ -114,31 +115,35 @@ fn cannot_read(path: &Path, why: &io::Error) -> Report {
     Kind::IO.report(format!("cannot read {}", display_name(path)), fix).because(why)
 }
 
-fn refusal(path: &Path, why: UnpackError, directories: &[PathBuf]) -> Report {
+fn unpack_error_report(path: &Path, why: UnpackError, directories: &[PathBuf]) -> Report {
     let name = display_name(path);
     let by_hand = "extract the snapshot yourself, and name that file";
     match why {
         UnpackError::NoSnapshot => {
             let why = "no bbolt database is in it; gzip, tar and zip are unpacked";
-            Kind::BAD_SNAPSHOT.report(format!("{name} holds no snapshot"), USE_ANOTHER).because(why)
+            Kind::BAD_SNAPSHOT
+                .report(format!("{name} holds no snapshot"), USE_ANOTHER_FILE_HINT)
+                .because(why)
         }
         UnpackError::Foreign(UnsupportedFormat { description, decoder }) => {
             let file = if path.is_file() { printable(&quoted(path)).into() } else { String::new() };
             let fix = decoder.map_or("copy the original file again, as binary data".into(), |it| {
                 format!("{it} {file} | kat-agent snapshot restore - --dry-run")
             });
-            other_form(format!("{name} is {description}"), fix)
+            unsupported_format_error(format!("{name} is {description}"), fix)
         }
         UnpackError::Ambiguous(names) => {
             let what = format!("{name} holds more than one snapshot");
-            other_form(what, by_hand).because(printable(&names.join(", ")))
+            unsupported_format_error(what, by_hand).because(printable(&names.join(", ")))
         }
         UnpackError::Unsupported(why) => {
-            other_form(format!("{name} cannot be unpacked"), by_hand).because(why)
+            unsupported_format_error(format!("{name} cannot be unpacked"), by_hand).because(why)
         }
         UnpackError::Read(why) => {
             let what = format!("{name} is not an intact snapshot");
-            Kind::BAD_SNAPSHOT.report(what, USE_ANOTHER).because(printable(&why.to_string()))
+            Kind::BAD_SNAPSHOT
+                .report(what, USE_ANOTHER_FILE_HINT)
+                .because(printable(&why.to_string()))
         }
         UnpackError::Write(why) => {
             let tried: Vec<_> = directories.iter().map(|directory| quoted(directory)).collect();
@@ -150,6 +155,6 @@ fn refusal(path: &Path, why: UnpackError, directories: &[PathBuf]) -> Report {
 }
 
 /// Returns the error for a file that may be intact, but has a format that kat cannot read.
-fn other_form(what: String, fix: impl Into<String>) -> Report {
+fn unsupported_format_error(what: String, fix: impl Into<String>) -> Report {
     Kind::SNAPSHOT_FORM.report(what, fix)
 }

@@ -7,12 +7,14 @@
 use std::collections::{BTreeMap, HashSet};
 use std::hash::{BuildHasher as _, RandomState};
 
-use crate::keys::{CLUSTER_CONFIG, CLUSTER_NAME, CLUSTER_UID, ClusterKeys, with_uid};
+use crate::keys::{
+    CLUSTER_CONFIG_KEY, CLUSTER_NAME_KEY, CLUSTER_UID_KEY, ClusterKeys, config_with_uid,
+};
 use kat_core::store::KeyVersion;
 use kat_proto::mvccpb::KeyValue;
 
 /// The prefix of all keys that kat itself uses.
-const PREFIX: &[u8] = b"/kat/";
+const KAT_KEY_PREFIX: &[u8] = b"/kat/";
 
 /// The keys at the last revision of a snapshot, as a restore needs them: a count of all keys, and
 /// the values of kat's own keys.
@@ -27,17 +29,17 @@ pub(crate) struct SnapshotKeys {
 
 impl SnapshotKeys {
     /// Applies one key version of the snapshot. Versions must arrive in revision order.
-    pub(crate) fn add_version(&mut self, row: KeyVersion<'_>) {
+    pub(crate) fn add_key_version(&mut self, row: KeyVersion<'_>) {
         let key = self.hasher.hash_one(row.key);
         if row.version == 0 {
             self.alive.remove(&key);
         } else {
             self.alive.insert(key);
         }
-        if !row.key.starts_with(PREFIX) {
+        if !row.key.starts_with(KAT_KEY_PREFIX) {
             return;
         }
-        let names = [CLUSTER_UID, CLUSTER_NAME, CLUSTER_CONFIG];
+        let names = [CLUSTER_UID_KEY, CLUSTER_NAME_KEY, CLUSTER_CONFIG_KEY];
         let is_needed = row.lease != 0 || names.iter().any(|name| name.as_bytes() == row.key);
         if row.version == 0 || !is_needed {
             self.kat.remove(row.key);
@@ -59,19 +61,19 @@ impl SnapshotKeys {
     }
 
     /// Returns the snapshot's value of the cluster's UID, name or configuration key.
-    pub(crate) fn text(&self, key: &str) -> Option<String> {
+    pub(crate) fn value_text(&self, key: &str) -> Option<String> {
         let kv = self.kat.get(key.as_bytes())?;
         Some(String::from_utf8_lossy(&kv.value).into_owned())
     }
 
     /// Returns the changes with which the restored store begins: they delete kat's leased keys, and
     /// write the UID, name and configuration of `cluster`.
-    pub(crate) fn changes(&self, cluster: &ClusterKeys) -> Vec<KeyValue> {
-        let config = with_uid(&cluster.stored.cluster_json, &cluster.uid);
+    pub(crate) fn changes_for_restore(&self, cluster: &ClusterKeys) -> Vec<KeyValue> {
+        let config = config_with_uid(&cluster.stored.cluster_json, &cluster.uid);
         let wanted = [
-            (CLUSTER_UID, &cluster.uid),
-            (CLUSTER_NAME, &cluster.stored.name),
-            (CLUSTER_CONFIG, &config),
+            (CLUSTER_UID_KEY, &cluster.uid),
+            (CLUSTER_NAME_KEY, &cluster.stored.name),
+            (CLUSTER_CONFIG_KEY, &config),
         ];
         let is_wanted = |kv: &KeyValue| wanted.iter().any(|(key, _)| key.as_bytes() == kv.key);
         let leased = self.kat.values().filter(|kv| !is_wanted(kv));
@@ -109,24 +111,25 @@ mod tests {
             row("a", "1", 1, 7),
             row("b", "1", 1, 0),
             row("b", "", 0, 0),
-            row(CLUSTER_UID, "old", 1, 0),
-            row(CLUSTER_NAME, "home", 1, 0),
+            row(CLUSTER_UID_KEY, "old", 1, 0),
+            row(CLUSTER_NAME_KEY, "home", 1, 0),
             row("/kat/leader_election/7", "node-a", 1, 7),
             row("/kat/orders/1", "reboot", 1, 8),
             row("/kat/orders/1", "reboot", 2, 0),
         ] {
-            keys.add_version(row);
+            keys.add_key_version(row);
         }
         assert_eq!(keys.count(), 5);
-        assert_eq!(keys.text(CLUSTER_UID).as_deref(), Some("old"));
+        assert_eq!(keys.value_text(CLUSTER_UID_KEY).as_deref(), Some("old"));
         let stored = StoredConfig { name: "home".into(), cluster_json: "{}".into() };
-        let changes = keys.changes(&ClusterKeys { uid: "new".into(), stored });
+        let changes = keys.changes_for_restore(&ClusterKeys { uid: "new".into(), stored });
         let told: Vec<_> = changes
             .iter()
             .map(|kv| (String::from_utf8_lossy(&kv.key).into_owned(), kv.version))
             .collect();
         let told: Vec<_> = told.iter().map(|(key, version)| (key.as_str(), *version)).collect();
-        let expected = [("/kat/leader_election/7", 0), (CLUSTER_UID, 2), (CLUSTER_CONFIG, 1)];
+        let expected =
+            [("/kat/leader_election/7", 0), (CLUSTER_UID_KEY, 2), (CLUSTER_CONFIG_KEY, 1)];
         assert_eq!(told, expected);
     }
 }

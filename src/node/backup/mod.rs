@@ -42,8 +42,8 @@ mod unpack;
 pub(super) mod write;
 
 pub(super) use self::routes::routes;
-pub(super) use ownership::restore_ownership;
+pub(super) use ownership::chown_node_files;
 pub use progress::Progress;
-pub(super) use reclaim::{reclaim, reclaimable};
-pub(super) use schedule::run;
-pub(super) use swap::remove_unfinished;
+pub(super) use reclaim::{reclaim_backup_space, reclaimable_backup_bytes};
+pub(super) use schedule::run_scheduled_backups;
+pub(super) use swap::remove_unfinished_restore;

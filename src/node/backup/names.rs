@@ -21,7 +21,7 @@ const PARTIAL_EXTENSION: &str = ".part";
 /// The `strftime` format of the UTC time in a backup's name.
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 /// The number of characters of the cluster UID in a backup's name.
-const UID_LENGTH: usize = 8;
+const UID_PREFIX_CHARS: usize = 8;
 
 /// The cluster and node whose store a backup holds, as its file name gives them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub(crate) struct BackupOwner {
 
 /// A backup file, with the owner, time and revision parsed from its name.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Backup {
+pub(crate) struct BackupFile {
     pub(crate) path: PathBuf,
     pub(crate) owner: BackupOwner,
     pub(crate) time: Timestamp,
@@ -42,8 +42,8 @@ pub(crate) struct Backup {
 
 impl BackupOwner {
     /// Returns the backup owner for the node of a `kat-state.json`.
-    pub(crate) fn of(record: &NodeRecord) -> BackupOwner {
-        let uid = record.uid.chars().filter(char::is_ascii_alphanumeric).take(UID_LENGTH);
+    pub(crate) fn from_record(record: &NodeRecord) -> BackupOwner {
+        let uid = record.uid.chars().filter(char::is_ascii_alphanumeric).take(UID_PREFIX_CHARS);
         BackupOwner {
             cluster: record.cluster_name.clone(),
             uid: uid.collect(),
@@ -51,36 +51,44 @@ impl BackupOwner {
         }
     }
 
-    fn prefix(&self) -> String {
+    fn file_name_prefix(&self) -> String {
         let BackupOwner { cluster, uid, node } = self;
         format!("{cluster}_{uid}_{node}_")
     }
 
     /// Returns the file name for a backup of `revision` that began at `time`.
-    pub(crate) fn file(&self, time: Timestamp, revision: i64) -> String {
-        format!("{}{}_r{revision}{BACKUP_EXTENSION}", self.prefix(), time.strftime(TIME_FORMAT))
+    pub(crate) fn file_name(&self, time: Timestamp, revision: i64) -> String {
+        format!(
+            "{}{}_r{revision}{BACKUP_EXTENSION}",
+            self.file_name_prefix(),
+            time.strftime(TIME_FORMAT)
+        )
     }
 
     /// Returns the temporary file name under which a backup is written.
-    pub(crate) fn partial_file(&self, time: Timestamp) -> String {
-        format!("{}{}{PARTIAL_EXTENSION}", self.prefix(), time.strftime(TIME_FORMAT))
+    pub(crate) fn partial_file_name(&self, time: Timestamp) -> String {
+        format!("{}{}{PARTIAL_EXTENSION}", self.file_name_prefix(), time.strftime(TIME_FORMAT))
     }
 
     /// Lists this node's partial (unfinished) backup files in a directory.
-    pub(crate) fn partial_files(&self, directory: &Path) -> io::Result<Vec<PathBuf>> {
+    pub(crate) fn list_partial_files(&self, directory: &Path) -> io::Result<Vec<PathBuf>> {
         let is_partial = |name: &str| {
             let time = name
-                .strip_prefix(&self.prefix())
+                .strip_prefix(&self.file_name_prefix())
                 .and_then(|rest| rest.strip_suffix(PARTIAL_EXTENSION));
             time.and_then(parse_time).is_some()
         };
-        let names = names(directory)?.into_iter().filter(|name| is_partial(name));
+        let names = list_file_names(directory)?.into_iter().filter(|name| is_partial(name));
         Ok(names.map(|name| directory.join(name)).collect())
     }
 
     /// The backups of this node in a directory, the newest first.
-    pub(crate) fn backups(&self, directory: &Path, now: Timestamp) -> io::Result<Vec<Backup>> {
-        let mut found = all(directory, now)?;
+    pub(crate) fn list_backups(
+        &self,
+        directory: &Path,
+        now: Timestamp,
+    ) -> io::Result<Vec<BackupFile>> {
+        let mut found = list_all_backups(directory, now)?;
         found.retain(|backup| backup.owner == *self);
         Ok(found)
     }
@@ -88,16 +96,17 @@ impl BackupOwner {
 
 /// Returns all backups in a directory, the newest first. Backups dated in the future come last: the
 /// clock was wrong when they were made, so their age is unknown.
-pub(crate) fn all(directory: &Path, now: Timestamp) -> io::Result<Vec<Backup>> {
-    let names = names(directory)?;
-    let mut found: Vec<_> = names.iter().filter_map(|name| parse(directory, name)).collect();
-    let rank = |backup: &Backup| (backup.time <= now, backup.time, backup.revision);
+pub(crate) fn list_all_backups(directory: &Path, now: Timestamp) -> io::Result<Vec<BackupFile>> {
+    let names = list_file_names(directory)?;
+    let mut found: Vec<_> =
+        names.iter().filter_map(|name| parse_backup_name(directory, name)).collect();
+    let rank = |backup: &BackupFile| (backup.time <= now, backup.time, backup.revision);
     found.sort_by(|a, b| (rank(b), &b.path).cmp(&(rank(a), &a.path)));
     Ok(found)
 }
 
 /// Returns the file names in a directory; an empty list if the directory does not exist.
-fn names(directory: &Path) -> io::Result<Vec<String>> {
+fn list_file_names(directory: &Path) -> io::Result<Vec<String>> {
     let entries = match fs::read_dir(directory) {
         Err(why) if why.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries?,
@@ -111,20 +120,20 @@ fn names(directory: &Path) -> io::Result<Vec<String>> {
 
 /// Parses the file name of a backup; `None` for any other name. Cluster and node names contain no
 /// underscore, which separates the parts.
-fn parse(directory: &Path, name: &str) -> Option<Backup> {
+fn parse_backup_name(directory: &Path, name: &str) -> Option<BackupFile> {
     let parts: Vec<&str> = name.strip_suffix(BACKUP_EXTENSION)?.split('_').collect();
     let [cluster, uid, node, time, revision] = parts[..] else { return None };
     let owner = BackupOwner { cluster: cluster.into(), uid: uid.into(), node: node.into() };
     let revision = revision.strip_prefix('r')?.parse().ok()?;
-    Some(Backup { path: directory.join(name), owner, time: parse_time(time)?, revision })
+    Some(BackupFile { path: directory.join(name), owner, time: parse_time(time)?, revision })
 }
 
 /// Parses the file name of a backup, or of a compressed copy such as `NAME.db.gz`; `None` for any
 /// other name.
-pub(crate) fn parse_copy(path: &Path) -> Option<Backup> {
+pub(crate) fn parse_backup_path(path: &Path) -> Option<BackupFile> {
     let (stem, _) = path.file_name()?.to_str()?.rsplit_once(BACKUP_EXTENSION)?;
-    let backup = parse(Path::new(""), &format!("{stem}{BACKUP_EXTENSION}"))?;
-    Some(Backup { path: path.to_owned(), ..backup })
+    let backup = parse_backup_name(Path::new(""), &format!("{stem}{BACKUP_EXTENSION}"))?;
+    Some(BackupFile { path: path.to_owned(), ..backup })
 }
 
 fn parse_time(text: &str) -> Option<Timestamp> {
@@ -145,13 +154,13 @@ mod tests {
             node: node.into(),
         };
         let time = |second| Timestamp::from_second(second).unwrap();
-        let first = owner("node-a").file(time(1_800_000_000), 7);
+        let first = owner("node-a").file_name(time(1_800_000_000), 7);
         assert_eq!(first, "my-home_7f3c2a1b_node-a_20270115T080000Z_r7.db");
         let names = [
             first,
-            owner("node-a").file(time(1_800_000_060), 9),
-            owner("node-b").file(time(1_800_000_090), 8),
-            owner("node-a").partial_file(time(1_800_000_090)),
+            owner("node-a").file_name(time(1_800_000_060), 9),
+            owner("node-b").file_name(time(1_800_000_090), 8),
+            owner("node-a").partial_file_name(time(1_800_000_090)),
             "manual.db".into(),
             "a_b_c_d_e.db".into(),
         ];
@@ -160,14 +169,14 @@ mod tests {
         }
         let now = time(1_800_000_100);
         let revisions = |now| {
-            let backups = owner("node-a").backups(folder.path(), now).unwrap();
+            let backups = owner("node-a").list_backups(folder.path(), now).unwrap();
             backups.iter().map(|backup| backup.revision).collect::<Vec<_>>()
         };
         assert_eq!(revisions(now), [9, 7]);
         assert_eq!(revisions(time(1_800_000_030)), [7, 9], "the newest one is not of the future");
-        assert_eq!(all(folder.path(), now).unwrap()[0].owner, owner("node-b"));
-        let partial = owner("node-a").partial_files(folder.path()).unwrap();
+        assert_eq!(list_all_backups(folder.path(), now).unwrap()[0].owner, owner("node-b"));
+        let partial = owner("node-a").list_partial_files(folder.path()).unwrap();
         assert_eq!(partial, [folder.path().join(&names[3])]);
-        assert_eq!(all(&folder.path().join("absent"), now).unwrap(), []);
+        assert_eq!(list_all_backups(&folder.path().join("absent"), now).unwrap(), []);
     }
 }

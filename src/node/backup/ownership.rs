@@ -15,21 +15,21 @@ use kat_server::member::{LOCK, MEMBER, NODE_RECORD, RECORD_COPY};
 
 /// The owner and the group of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct User {
+pub(crate) struct FileOwner {
     uid: u32,
     gid: u32,
 }
 
-impl User {
+impl FileOwner {
     /// Returns the owner of a path, or of its nearest existing parent.
-    pub(crate) fn of(path: &Path) -> io::Result<User> {
+    pub(crate) fn of_path(path: &Path) -> io::Result<FileOwner> {
         let found = path.ancestors().find_map(|at| fs::metadata(at).ok());
         let found = found.map_or_else(|| fs::metadata("."), Ok)?;
-        Ok(User { uid: found.uid(), gid: found.gid() })
+        Ok(FileOwner { uid: found.uid(), gid: found.gid() })
     }
 
     /// Returns whether this process runs as root on behalf of this user, who is not root.
-    pub(crate) fn is_served_by_root(self) -> bool {
+    pub(crate) fn needs_chown_from_root(self) -> bool {
         geteuid().is_root() && self.uid != 0
     }
 
@@ -54,7 +54,7 @@ impl User {
     }
 
     /// Creates a private directory and its missing parents, which this user then owns.
-    pub(crate) fn create(self, directory: &Path) -> io::Result<()> {
+    pub(crate) fn create_owned_dir(self, directory: &Path) -> io::Result<()> {
         let missing = directory.ancestors().take_while(|at| fs::symlink_metadata(at).is_err());
         let missing: Vec<_> = missing.collect();
         DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
@@ -64,8 +64,8 @@ impl User {
 
 /// Changes the owner of the store, `kat-state.json` and the lock file to the data directory's
 /// owner.
-pub(crate) fn restore_ownership(data_dir: &Path) -> Result<(), Report> {
-    let user = User::of(data_dir).map_err(|why| disk("read", data_dir, &why))?;
+pub(crate) fn chown_node_files(data_dir: &Path) -> Result<(), Report> {
+    let user = FileOwner::of_path(data_dir).map_err(|why| disk("read", data_dir, &why))?;
     // The trailing `.` follows `member` if it is a symbolic link.
     let names = [&format!("{MEMBER}/."), NODE_RECORD, RECORD_COPY, LOCK];
     let mut paths = names.iter().map(|name| data_dir.join(name)).filter(|path| path.exists());

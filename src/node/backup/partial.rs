@@ -23,9 +23,10 @@ use kat_server::errors::{Kind, Report};
 /// abandoned.
 const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
 
-/// How many times a backup tries to get an unused file name, waiting `NAME_PAUSE` in between.
-const NAME_ATTEMPTS_MAX: usize = 50;
-const NAME_PAUSE: Duration = Duration::from_millis(200);
+/// How many times a backup tries to get an unused file name, waiting `FILE_NAME_RETRY_DELAY` in
+/// between.
+const FILE_NAME_ATTEMPTS_MAX: usize = 50;
+const FILE_NAME_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// A file that is being written under a temporary name. Dropping it before `publish` deletes it.
 pub struct PartialFile {
@@ -48,15 +49,15 @@ impl PartialFile {
     /// Creates the partial file for a new backup, and returns it with the timestamp in its name.
     /// Names have whole seconds, so this blocks until the next second if another backup has used
     /// the current one.
-    pub(crate) fn of_backup(
+    pub(crate) fn create_for_backup(
         directory: &Path,
         owner: &BackupOwner,
     ) -> io::Result<(PartialFile, Timestamp)> {
-        for _ in 0..NAME_ATTEMPTS_MAX {
+        for _ in 0..FILE_NAME_ATTEMPTS_MAX {
             let time = Timestamp::now();
-            match PartialFile::create(directory.join(owner.partial_file(time))) {
+            match PartialFile::create(directory.join(owner.partial_file_name(time))) {
                 Ok(partial) => {
-                    let backups = owner.backups(directory, time)?;
+                    let backups = owner.list_backups(directory, time)?;
                     if backups.iter().all(|it| it.time.as_second() != time.as_second()) {
                         return Ok((partial, time));
                     }
@@ -64,7 +65,7 @@ impl PartialFile {
                 Err(why) if why.kind() == io::ErrorKind::AlreadyExists => {}
                 Err(why) => return Err(why),
             }
-            thread::sleep(NAME_PAUSE);
+            thread::sleep(FILE_NAME_RETRY_DELAY);
         }
         Err(io::ErrorKind::AlreadyExists.into())
     }
@@ -80,7 +81,7 @@ impl PartialFile {
 
     /// Renames the file to `path`, which must not exist. The caller must have synced the file.
     pub fn publish(self, path: &Path) -> io::Result<()> {
-        rename_new(&self.path, path)?;
+        rename_no_replace(&self.path, path)?;
         sync_parent(path)
     }
 }
@@ -117,7 +118,7 @@ fn is_unsupported(why: Errno) -> bool {
 }
 
 /// Renames a file or a directory, unless the new name exists.
-fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
+fn rename_no_replace(from: &Path, to: &Path) -> io::Result<()> {
     match renameat_with(
         CWD,
         &*pinned::resolve(from)?,

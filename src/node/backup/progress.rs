@@ -57,11 +57,11 @@ impl Progress {
     pub fn advance(&self, bytes: usize) -> io::Result<()> {
         self.done.fetch_add(bytes as u64, Ordering::Relaxed);
         // `Interrupted` would make the caller try again.
-        if self.has_stopped() { Err(io::Error::other("it was interrupted")) } else { Ok(()) }
+        if self.is_cancelled() { Err(io::Error::other("it was interrupted")) } else { Ok(()) }
     }
 
     /// Returns whether the command was cancelled.
-    pub(crate) fn has_stopped(&self) -> bool {
+    pub(crate) fn is_cancelled(&self) -> bool {
         self.stop.is_cancelled()
     }
 
@@ -72,23 +72,23 @@ impl Progress {
     }
 
     /// Returns a guard that cancels the command when it is dropped.
-    pub(crate) fn drop_guard(&self) -> DropGuard {
+    pub(crate) fn cancel_on_drop(&self) -> DropGuard {
         self.stop.clone().drop_guard()
     }
 
     /// Returns the error for an interruption if the command was cancelled, and otherwise `report`.
     pub(crate) fn or_interrupted(&self, report: Report) -> Report {
-        if self.has_stopped() { interrupted() } else { report }
+        if self.is_cancelled() { interrupted_error() } else { report }
     }
 
     /// Returns a reader of `file` from its beginning that counts the bytes as progress. Each reader
     /// has its own offset.
-    pub(crate) fn reader<'a>(&self, file: &'a File) -> ProgressReader<'a> {
+    pub(crate) fn counting_reader<'a>(&self, file: &'a File) -> ProgressReader<'a> {
         ProgressReader { file, position: 0, progress: self.clone() }
     }
 }
 
-pub(crate) fn interrupted() -> Report {
+pub(crate) fn interrupted_error() -> Report {
     Kind::INTERRUPTED.report("interrupted: nothing was changed", "run the same command again")
 }
 

@@ -8,13 +8,13 @@ use std::path::Path;
 
 use jiff::Timestamp;
 
-use super::check::{HashPolicy, check};
+use super::check::{HashPolicy, check_snapshot_file};
 use super::directory;
-use super::names::{Backup, BackupOwner};
+use super::names::{BackupFile, BackupOwner};
 use super::progress::Progress;
 use super::retention::Retention;
 use crate::data_dir::paths::Paths;
-use crate::data_dir::state_file::{DataDirContents, inspect};
+use crate::data_dir::state_file::{DataDirContents, inspect_data_dir};
 use crate::space::are_on_one_disk;
 use kat_core::engine::pinned;
 use kat_server::config::Spec;
@@ -22,41 +22,47 @@ use kat_server::config::Spec;
 /// Deletes old backups on the store's disk, if that frees the number of bytes that `missing`
 /// returns. Returns whether enough space is free afterwards. `is_space_held` remembers between
 /// calls that deleting freed too little. This blocks: it reads a backup, on a disk that may hang.
-pub(crate) fn reclaim(
+pub(crate) fn reclaim_backup_space(
     paths: &Paths,
     spec: &Spec,
     missing: impl Fn() -> io::Result<u64>,
     is_space_held: &mut bool,
 ) -> io::Result<bool> {
-    let is_intact = |backup: &Backup| {
+    let is_intact = |backup: &BackupFile| {
         let (path, progress) = (&backup.path, Progress::default());
         File::open(path).is_ok_and(|file| {
-            check(path, &file, HashPolicy::Required, &progress, &mut |_| {}).is_ok()
+            check_snapshot_file(path, &file, HashPolicy::Required, &progress, &mut |_| {}).is_ok()
         })
     };
     let backups = backups_on_store_disk(paths)?;
-    make_space(&backups, Retention::of(spec), missing, is_intact, is_space_held)
+    delete_backups_for_space(
+        &backups,
+        Retention::from_spec(spec),
+        missing,
+        is_intact,
+        is_space_held,
+    )
 }
 
-/// Returns how many bytes [`reclaim`] can free: the size of all backups on the store's disk except
-/// the newest.
-pub(crate) fn reclaimable(paths: &Paths) -> u64 {
+/// Returns how many bytes [`reclaim_backup_space`] can free: the size of all backups on the store's
+/// disk except the newest.
+pub(crate) fn reclaimable_backup_bytes(paths: &Paths) -> u64 {
     let backups = backups_on_store_disk(paths).unwrap_or_default();
-    backups.iter().skip(1).map(bytes).sum()
+    backups.iter().skip(1).map(backup_file_bytes).sum()
 }
 
 /// Returns this node's backups, the newest first, if they are on the same disk as the store.
-fn backups_on_store_disk(paths: &Paths) -> io::Result<Vec<Backup>> {
+fn backups_on_store_disk(paths: &Paths) -> io::Result<Vec<BackupFile>> {
     let directory = directory::own_backup_dir(paths);
-    match inspect(&paths.data_dir) {
+    match inspect_data_dir(&paths.data_dir) {
         Ok(DataDirContents::Node(record)) if are_on_one_disk(&paths.data_dir, &directory) => {
-            BackupOwner::of(&record).backups(&directory, Timestamp::now())
+            BackupOwner::from_record(&record).list_backups(&directory, Timestamp::now())
         }
         _ => Ok(Vec::new()),
     }
 }
 
-fn bytes(backup: &Backup) -> u64 {
+fn backup_file_bytes(backup: &BackupFile) -> u64 {
     fs::metadata(&backup.path).map_or(0, |metadata| metadata.len())
 }
 
@@ -65,11 +71,11 @@ fn bytes(backup: &Backup) -> u64 {
 /// If file system snapshots or hard links keep the files, deleting frees nothing. `is_space_held`
 /// is then set, and stops further deletions until there is enough space. Otherwise each attempt
 /// would delete more backups for nothing.
-pub(crate) fn make_space(
-    backups: &[Backup],
+pub(crate) fn delete_backups_for_space(
+    backups: &[BackupFile],
     retention: Retention,
     missing: impl Fn() -> io::Result<u64>,
-    is_intact: impl FnMut(&Backup) -> bool,
+    is_intact: impl FnMut(&BackupFile) -> bool,
     is_space_held: &mut bool,
 ) -> io::Result<bool> {
     let bytes = missing()?;
@@ -77,12 +83,12 @@ pub(crate) fn make_space(
         *is_space_held = bytes > 0;
         return Ok(bytes == 0);
     }
-    let Some(expendable) = expendable(backups, retention, bytes, is_intact) else {
+    let Some(expendable) = select_backups_to_delete(backups, retention, bytes, is_intact) else {
         return Ok(false);
     };
     let (event, count) = ("backups_deleted", expendable.len());
     tracing::warn!(event, count, "the disk of backups is full: deleting old ones");
-    if !expendable.into_iter().all(delete) {
+    if !expendable.into_iter().all(delete_backup) {
         return Ok(false);
     }
     *is_space_held = missing()? > 0;
@@ -92,13 +98,13 @@ pub(crate) fn make_space(
 /// Selects the backups to delete to free `missing` bytes; `None` if deleting cannot free enough. It
 /// also selects backups that retention would keep, because the node cannot run without space. Only
 /// the newest intact backup always stays.
-fn expendable(
-    backups: &[Backup],
+fn select_backups_to_delete(
+    backups: &[BackupFile],
     retention: Retention,
     missing: u64,
-    mut is_intact: impl FnMut(&Backup) -> bool,
+    mut is_intact: impl FnMut(&BackupFile) -> bool,
 ) -> Option<Vec<&Path>> {
-    let sizes: Vec<u64> = backups.iter().map(bytes).collect();
+    let sizes: Vec<u64> = backups.iter().map(backup_file_bytes).collect();
     // One backup always stays. Check the sizes first, because choosing it reads whole files.
     if sizes.iter().sum::<u64>() - sizes.iter().min()? < missing {
         return None;
@@ -109,7 +115,7 @@ fn expendable(
     let intact = newest.into_iter().find(|backup| is_intact(backup))?;
     let times: Vec<_> = backups.iter().map(|backup| backup.time).collect();
     let (mut freed, mut expendable) = (0, Vec::new());
-    for at in retention.expendable(&times) {
+    for at in retention.deletion_order(&times) {
         if freed < missing && backups[at].path != intact.path {
             freed += sizes[at];
             expendable.push(backups[at].path.as_path());
@@ -118,7 +124,7 @@ fn expendable(
     (freed >= missing).then_some(expendable)
 }
 
-pub(crate) fn delete(path: &Path) -> bool {
+pub(crate) fn delete_backup(path: &Path) -> bool {
     let (deleted, file) = (pinned::remove_file(path), path.display().to_string());
     match &deleted {
         Ok(()) => tracing::debug!(file, "deleted an old backup"),
@@ -134,16 +140,16 @@ mod tests {
     const RETENTION: Retention = Retention { keep: 48, daily: 7, weekly: 4 };
 
     /// Makes six files of 1000 bytes, and returns a function that lists those that are left.
-    fn six_backups(folder: &Path) -> impl Fn() -> Vec<Backup> {
+    fn six_backups(folder: &Path) -> impl Fn() -> Vec<BackupFile> {
         let owner =
             BackupOwner { cluster: "home".into(), uid: "7f3c2a1b".into(), node: "a".into() };
         let now = Timestamp::from_second(1_800_000_000).unwrap();
         for age in 0..6 {
             let time = Timestamp::from_second(now.as_second() - 60 * age).unwrap();
-            fs::write(folder.join(owner.file(time, 100 - age)), [0; 1000]).unwrap();
+            fs::write(folder.join(owner.file_name(time, 100 - age)), [0; 1000]).unwrap();
         }
         let folder = folder.to_owned();
-        move || owner.backups(&folder, now).unwrap()
+        move || owner.list_backups(&folder, now).unwrap()
     }
 
     #[test]
@@ -154,8 +160,10 @@ mod tests {
             let backups = list();
             let freed = || 1000 * (backups.len() - list().len()) as u64;
             let missing = || Ok(missing.saturating_sub(freed()));
-            let is_intact = |backup: &Backup| backup.revision != damaged;
-            let made = make_space(&backups, RETENTION, missing, is_intact, &mut false).unwrap();
+            let is_intact = |backup: &BackupFile| backup.revision != damaged;
+            let made =
+                delete_backups_for_space(&backups, RETENTION, missing, is_intact, &mut false)
+                    .unwrap();
             (made, list().iter().map(|backup| backup.revision).collect::<Vec<_>>())
         };
         assert_eq!(make(1500, 0), (true, vec![100, 99, 98, 97]));
@@ -171,7 +179,8 @@ mod tests {
         let mut is_space_held = false;
         let mut make = |missing: u64| {
             let missing = || Ok(missing);
-            let made = make_space(&list(), RETENTION, missing, |_| true, &mut is_space_held);
+            let made =
+                delete_backups_for_space(&list(), RETENTION, missing, |_| true, &mut is_space_held);
             (made.unwrap(), list().len())
         };
         assert_eq!(make(1500), (false, 4));
@@ -184,9 +193,9 @@ mod tests {
     fn backups_that_are_too_small_in_any_case_are_not_read() {
         let folder = tempfile::tempdir().unwrap();
         let backups = six_backups(folder.path())();
-        let read = |_: &Backup| unreachable!("one of them stays, and the others are too small");
-        assert_eq!(expendable(&backups, RETENTION, 5001, read), None);
-        assert_eq!(expendable(&[], RETENTION, 1, read), None);
-        assert_eq!(expendable(&backups, RETENTION, 5000, |_| true).unwrap().len(), 5);
+        let read = |_: &BackupFile| unreachable!("one of them stays, and the others are too small");
+        assert_eq!(select_backups_to_delete(&backups, RETENTION, 5001, read), None);
+        assert_eq!(select_backups_to_delete(&[], RETENTION, 1, read), None);
+        assert_eq!(select_backups_to_delete(&backups, RETENTION, 5000, |_| true).unwrap().len(), 5);
     }
 }

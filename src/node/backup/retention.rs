@@ -7,7 +7,7 @@ use jiff::Timestamp;
 
 use kat_server::config::Spec;
 
-const SECONDS_A_DAY: i64 = 86_400;
+const SECONDS_PER_DAY: i64 = 86_400;
 
 /// The backup retention policy: how many of the newest, daily and weekly backups are kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub(crate) struct Retention {
 
 impl Retention {
     /// Reads the retention policy from `backupRetention` in the configuration.
-    pub(super) fn of(spec: &Spec) -> Retention {
+    pub(super) fn from_spec(spec: &Spec) -> Retention {
         let count = |number: u32| usize::try_from(number).unwrap_or(usize::MAX);
         Retention {
             keep: count(spec.backups_kept),
@@ -33,20 +33,21 @@ impl Retention {
 
     /// Returns for each backup whether it is kept. `times` has the backups' times, the newest
     /// first.
-    pub(super) fn kept(self, times: &[Timestamp]) -> Vec<bool> {
+    pub(super) fn keep_flags(self, times: &[Timestamp]) -> Vec<bool> {
         let days: Vec<_> =
-            times.iter().map(|time| time.as_second().div_euclid(SECONDS_A_DAY)).collect();
+            times.iter().map(|time| time.as_second().div_euclid(SECONDS_PER_DAY)).collect();
         // The first day of 1970 was a Thursday.
         let weeks: Vec<_> = days.iter().map(|day| (day + 3).div_euclid(7)).collect();
-        let (is_daily, is_weekly) = (last_of(&days, self.daily), last_of(&weeks, self.weekly));
+        let (is_daily, is_weekly) =
+            (last_in_period_flags(&days, self.daily), last_in_period_flags(&weeks, self.weekly));
         let kept = |at| at < self.keep.max(1) || is_daily[at] || is_weekly[at];
         (0..times.len()).map(kept).collect()
     }
 
     /// Returns the indexes into `times`, which is sorted newest first, in the order of deletion on
     /// a full disk: the oldest first, and the daily and weekly backups after all others.
-    pub(super) fn expendable(self, times: &[Timestamp]) -> Vec<usize> {
-        let is_kept_longer = Retention { keep: 1, ..self }.kept(times);
+    pub(super) fn deletion_order(self, times: &[Timestamp]) -> Vec<usize> {
+        let is_kept_longer = Retention { keep: 1, ..self }.keep_flags(times);
         let mut order: Vec<_> = (0..times.len()).rev().collect();
         order.sort_by_key(|at| is_kept_longer[*at]);
         order
@@ -55,7 +56,7 @@ impl Retention {
 
 /// Returns for each backup whether it is the last one of its day or week, among the newest `count`
 /// days or weeks. `periods` has each backup's day or week number, the newest first.
-fn last_of(periods: &[i64], count: usize) -> Vec<bool> {
+fn last_in_period_flags(periods: &[i64], count: usize) -> Vec<bool> {
     let mut found = 0;
     let is_last = |at: usize| at == 0 || periods[at - 1] != periods[at];
     let mut is_kept = |at| {
@@ -76,7 +77,7 @@ mod tests {
         let begin = 1_798_412_400;
         let time = |hour: i64| Timestamp::from_second(begin - 3600 * hour).unwrap();
         let times: Vec<_> = (0..hours).map(time).collect();
-        let kept = Retention { keep, daily, weekly }.kept(&times);
+        let kept = Retention { keep, daily, weekly }.keep_flags(&times);
         kept.iter().enumerate().filter(|(_, is_kept)| **is_kept).map(|(at, _)| at).collect()
     }
 
@@ -94,14 +95,14 @@ mod tests {
         let hours = [0, 1, 2, 24, 25, 48];
         let time = |hour: i64| Timestamp::from_second(1_798_412_400 - 3600 * hour).unwrap();
         let retention = Retention { keep: 5, daily: 2, weekly: 0 };
-        assert_eq!(retention.expendable(&hours.map(time)), [5, 4, 2, 1, 3, 0]);
+        assert_eq!(retention.deletion_order(&hours.map(time)), [5, 4, 2, 1, 3, 0]);
     }
 
     #[test]
     fn days_without_a_backup_do_not_count() {
         let days = [1000, 900, 800, 800];
-        let times = days.map(|day| Timestamp::from_second(day * SECONDS_A_DAY).unwrap());
-        let kept = Retention { keep: 1, daily: 3, weekly: 0 }.kept(&times);
+        let times = days.map(|day| Timestamp::from_second(day * SECONDS_PER_DAY).unwrap());
+        let kept = Retention { keep: 1, daily: 3, weekly: 0 }.keep_flags(&times);
         assert_eq!(kept, [true, true, true, false]);
     }
 }

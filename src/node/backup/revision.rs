@@ -9,8 +9,8 @@ use std::thread;
 
 use jiff::Timestamp;
 
-use super::names::{BackupOwner, all};
-use super::routes::REVISION_PATH;
+use super::names::{BackupOwner, list_all_backups};
+use super::routes::REVISION_ROUTE;
 use crate::admin::AdminClient;
 use crate::data_dir::state_file::NodeRecord;
 use crate::options::replica_options;
@@ -19,17 +19,17 @@ use kat_server::member::{Lock, StoppedMember};
 
 /// How far a restore raises the revision: more than a busy cluster writes between a backup and its
 /// restore. etcd's documentation recommends the same number.
-pub(crate) const REVISIONS_SKIPPED: i64 = 1_000_000_000;
+pub(crate) const RESTORE_REVISION_BUMP: i64 = 1_000_000_000;
 
 /// The maximum revision that a restore starts from, and the maximum amount that it adds. The store
 /// needs room for new revisions above their sum.
-pub(crate) const REVISION_MAX: i64 = i64::MAX / 8;
+pub(crate) const RESTORE_REVISION_MAX: i64 = i64::MAX / 8;
 
 /// Returns the revision of the store in a data directory; `None` if the store cannot be read. A
 /// damaged store is a reason to restore, and must not prevent the restore.
-pub(crate) fn of_store(config: &Config, data_dir: &Path) -> Option<i64> {
+pub(crate) fn read_store_revision(config: &Config, data_dir: &Path) -> Option<i64> {
     if Lock::check_free(data_dir).is_err() {
-        return of_running_node(data_dir);
+        return query_node_revision(data_dir);
     }
     let member = StoppedMember::open(data_dir, &replica_options(config, data_dir)).ok()?;
     Some(member.reader.revision())
@@ -37,18 +37,18 @@ pub(crate) fn of_store(config: &Config, data_dir: &Path) -> Option<i64> {
 
 /// Gets the revision from the running node, for a dry run. It uses another thread, because the
 /// caller may be inside a Tokio runtime.
-fn of_running_node(data_dir: &Path) -> Option<i64> {
+fn query_node_revision(data_dir: &Path) -> Option<i64> {
     let ask = || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
-        runtime.block_on(AdminClient::of(data_dir).get(REVISION_PATH)).ok()
+        runtime.block_on(AdminClient::for_data_dir(data_dir).get(REVISION_ROUTE)).ok()
     };
     thread::scope(|scope| scope.spawn(ask).join().ok()?)
 }
 
 /// Returns the highest revision in the names of the cluster's backups, which outlive the store.
-pub(crate) fn of_backups(directory: &Path, record: &NodeRecord) -> Option<i64> {
-    let uid = BackupOwner::of(record).uid;
-    let backups = all(directory, Timestamp::now()).ok()?.into_iter();
+pub(crate) fn highest_backup_revision(directory: &Path, record: &NodeRecord) -> Option<i64> {
+    let uid = BackupOwner::from_record(record).uid;
+    let backups = list_all_backups(directory, Timestamp::now()).ok()?.into_iter();
     let revisions = backups.filter(|backup| backup.owner.uid == uid).map(|backup| backup.revision);
-    revisions.filter(|revision| *revision <= REVISION_MAX).max()
+    revisions.filter(|revision| *revision <= RESTORE_REVISION_MAX).max()
 }

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::write::{ObservedWriter, in_background};
+use super::write::{ObservedWriter, spawn_low_priority};
 use crate::admin::ErrorResponse;
 use crate::context::node::NodeContext;
 use kat_server::errors::Kind;
@@ -22,34 +22,34 @@ use kat_server::errors::Kind;
 /// The admin socket route that streams a snapshot.
 pub(crate) const SNAPSHOT_ROUTE: &str = "/snapshot";
 /// The admin socket route that returns the store's revision.
-pub(crate) const REVISION_PATH: &str = "/snapshot/revision";
+pub(crate) const REVISION_ROUTE: &str = "/snapshot/revision";
 /// The response header with the snapshot's size in bytes, without the hash.
 pub(crate) const SNAPSHOT_SIZE_HEADER: &str = "kat-snapshot-bytes";
 
 /// The size of one chunk of a streamed snapshot, in bytes.
-const CHUNK_BYTES: usize = 256 << 10;
+const SNAPSHOT_CHUNK_BYTES: usize = 256 << 10;
 /// The maximum number of chunks that are queued for the command before the writing thread blocks.
 const QUEUED_CHUNKS_MAX: usize = 8;
 
 /// Returns the admin socket routes for snapshots.
 pub(crate) fn routes() -> Router<NodeContext> {
     let revision = async |State(local): State<NodeContext>| Json(local.replica.reader().revision());
-    Router::new().route(SNAPSHOT_ROUTE, get(snapshot)).route(REVISION_PATH, get(revision))
+    Router::new().route(SNAPSHOT_ROUTE, get(stream_snapshot)).route(REVISION_ROUTE, get(revision))
 }
 
-async fn snapshot(State(local): State<NodeContext>) -> Result<Response, ErrorResponse> {
+async fn stream_snapshot(State(local): State<NodeContext>) -> Result<Response, ErrorResponse> {
     let (out, pieces) = mpsc::channel(QUEUED_CHUNKS_MAX);
     let (size, begun) = oneshot::channel();
     let reader = local.replica.reader().clone();
     // The thread ends when the channel closes; there is no result to wait for.
-    drop(in_background("kat-snapshot", move || {
+    drop(spawn_low_priority("kat-snapshot", move || {
         let send = |bytes: &[u8]| {
             let sent = out.blocking_send(Ok(Bytes::copy_from_slice(bytes)));
             sent.map_err(|_ended| io::ErrorKind::BrokenPipe.into())
         };
         let begin = |bytes| {
             size.send(bytes).ok();
-            BufWriter::with_capacity(CHUNK_BYTES, ObservedWriter(io::sink(), send))
+            BufWriter::with_capacity(SNAPSHOT_CHUNK_BYTES, ObservedWriter(io::sink(), send))
         };
         let written = reader.snapshot(begin).and_then(|mut out| out.flush());
         if let Err(why) = written {

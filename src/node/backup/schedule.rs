@@ -19,14 +19,14 @@ use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 
-use super::check::{HashPolicy, check, drop_from_memory};
-use super::names::{Backup, BackupOwner};
+use super::check::{HashPolicy, check_snapshot_file, evict_from_page_cache};
+use super::names::{BackupFile, BackupOwner};
 use super::partial::{PartialFile, cannot_write, remove_abandoned};
 use super::progress::Progress;
-use super::reclaim::{delete, make_space};
+use super::reclaim::{delete_backup, delete_backups_for_space};
 use super::retention::Retention;
-use super::revision::REVISIONS_SKIPPED;
-use super::write::{in_background, write_backup};
+use super::revision::RESTORE_REVISION_BUMP;
+use super::write::{spawn_low_priority, write_backup};
 use super::{claims, directory};
 use crate::context::memory::CLAIM_BACKUP_PATH_HINT;
 use crate::context::node::NodeContext;
@@ -41,12 +41,12 @@ use kat_server::member::MEMBER;
 use kat_server::process::Deadline;
 
 /// The delay before a failed backup is retried. No configured backup interval is shorter.
-const RETRY_AFTER: Duration = Duration::from_secs(60);
+const BACKUP_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// The revision of a store that has never had a key. The first backup waits for a higher revision.
-const EMPTY_REVISION: i64 = 1;
-const LOOK_FOR_KEYS_EVERY: Duration = Duration::from_secs(1);
+const EMPTY_STORE_REVISION: i64 = 1;
+const EMPTY_STORE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the node rescans for its newest backup, because a command may have saved one.
-const RESCAN_INTERVAL: Duration = Duration::from_secs(60);
+const BACKUP_RESCAN_INTERVAL: Duration = Duration::from_secs(60);
 /// Backups leave 1/`RESERVED_SPACE_DIVISOR` of a file system free if the store or the root
 /// directory is on it.
 const RESERVED_SPACE_DIVISOR: u64 = 10;
@@ -71,33 +71,42 @@ struct SchedulerState {
 }
 
 /// Backs up this node's store at the configured interval. Never returns.
-pub(crate) async fn run(local: NodeContext) {
-    if let Err(why) = directory::record(&local.paths, &local.paths.data_dir.join(MEMBER)) {
+pub(crate) async fn run_scheduled_backups(local: NodeContext) {
+    if let Err(why) =
+        directory::write_backup_record(&local.paths, &local.paths.data_dir.join(MEMBER))
+    {
         tracing::debug!(%why, "cannot record the directory of backups");
     }
-    add_gauges(&local);
+    add_backup_gauges(&local);
     let mut earlier = SchedulerState::default();
     refresh_newest_backup(&local, earlier.bookmark.clone()).await;
     // This also returns without a quorum, and the store can still be saved.
     local.replica.ready().await.ok();
     // A new cluster begins without keys, and an empty file is no backup.
-    while local.replica.reader().revision() <= EMPTY_REVISION {
-        tokio::time::sleep(LOOK_FOR_KEYS_EVERY).await;
+    while local.replica.reader().revision() <= EMPTY_STORE_REVISION {
+        tokio::time::sleep(EMPTY_STORE_POLL_INTERVAL).await;
     }
     let interval = Duration::from_secs(60 * u64::from(local.config.spec.backup_interval_minutes));
-    let restored_since = local.replica.reader().revision() - REVISIONS_SKIPPED;
+    let restored_since = local.replica.reader().revision() - RESTORE_REVISION_BUMP;
     let newest = local.memory.findings().backup;
     let newest = newest.filter(|it| it.revision > Some(restored_since)).map(|it| it.made);
-    let first = Deadline::after(first_pause(newest, Timestamp::now(), interval));
+    let first = Deadline::after(first_backup_delay(newest, Timestamp::now(), interval));
     let mut due = Some(first).filter(|_| !interval.is_zero());
     if due.is_none() {
         tracing::warn!(event = "backups_off", "backupIntervalMinutes is 0: there are no backups");
     }
     loop {
         let pause = due.map(Deadline::left);
-        tokio::time::sleep(pause.map_or(RESCAN_INTERVAL, |pause| pause.min(RESCAN_INTERVAL))).await;
+        tokio::time::sleep(
+            pause.map_or(BACKUP_RESCAN_INTERVAL, |pause| pause.min(BACKUP_RESCAN_INTERVAL)),
+        )
+        .await;
         if due.is_some_and(|due| due.left().is_zero()) {
-            let pause = if attempt(&local, &mut earlier).await { interval } else { RETRY_AFTER };
+            let pause = if attempt_backup(&local, &mut earlier).await {
+                interval
+            } else {
+                BACKUP_RETRY_DELAY
+            };
             due = Some(Deadline::after(pause));
         }
         refresh_newest_backup(&local, earlier.bookmark.clone()).await;
@@ -105,39 +114,40 @@ pub(crate) async fn run(local: NodeContext) {
 }
 
 /// Makes a backup if the store has changed. Returns whether the current store is now backed up.
-async fn attempt(local: &NodeContext, earlier: &mut SchedulerState) -> bool {
+async fn attempt_backup(local: &NodeContext, earlier: &mut SchedulerState) -> bool {
     if local.peers.is_receiving_snapshot() {
         // The store is about to be replaced, and the new one needs the space.
         return false;
     }
     let progress = Progress::default();
     // The thread ends soon after this task.
-    let _stop = progress.drop_guard();
+    let _stop = progress.cancel_on_drop();
     let begin = Instant::now();
-    let (attempt, mut found) = (Attempt::new(local, progress), earlier.clone());
+    let (attempt, mut found) = (BackupAttempt::new(local, progress), earlier.clone());
     let work = move || {
-        attempt.map(|attempt| (attempt.in_own_directory(&mut found).run(&mut found), found))
+        attempt.map(|attempt| (attempt.with_own_backup_dir(&mut found).run(&mut found), found))
     };
-    let done = in_background("kat-backup", work).await.unwrap_or_else(|_| Err(no_thread()));
+    let done =
+        spawn_low_priority("kat-backup", work).await.unwrap_or_else(|_| Err(thread_spawn_error()));
     let outcome = done.and_then(|(outcome, found)| {
         // Keep the updated state even if the attempt has failed.
         *earlier = found;
         outcome
     });
     let checked = match outcome {
-        Ok(Outcome::Saved(saved)) => {
+        Ok(BackupOutcome::Saved(saved)) => {
             let (file, took) = (saved.path.display().to_string(), begin.elapsed().as_millis());
             let (revision, bytes) = (saved.revision, saved.bytes);
             let took = format!("{took}ms");
             tracing::info!(event = "backup", file, revision, bytes, took, "Saved a backup");
             saved
         }
-        Ok(Outcome::Unchanged(newest)) => {
+        Ok(BackupOutcome::Unchanged(newest)) => {
             tracing::debug!("the store has not changed since the last backup");
             newest
         }
-        Ok(Outcome::NoVoter) => return false,
-        Ok(Outcome::Postponed) => {
+        Ok(BackupOutcome::NoVoter) => return false,
+        Ok(BackupOutcome::Postponed) => {
             let why = SnapshotPostponed.to_string();
             tracing::info!(event = "backup_postponed", why, "A backup is postponed by a minute");
             return false;
@@ -154,24 +164,25 @@ async fn attempt(local: &NodeContext, earlier: &mut SchedulerState) -> bool {
 
 /// Finds this node's newest backup, for its status.
 async fn refresh_newest_backup(local: &NodeContext, bookmark: DirectoryBookmark) {
-    let Ok(record) = local.record() else { return };
+    let Ok(record) = local.read_record() else { return };
     let paths = Paths::clone(&local.paths);
     let memory = local.memory.clone();
     let find = move || {
-        let (owner, directory) = (BackupOwner::of(&record), directory::own_backup_dir(&paths));
+        let (owner, directory) =
+            (BackupOwner::from_record(&record), directory::own_backup_dir(&paths));
         let elsewhere = (directory != paths.backup_path).then(|| directory.clone());
         memory.update(|findings| findings.backups_elsewhere = elsewhere);
         if let Ok(Some(_pin)) = pin_backup_dir(&bookmark, &paths, &directory, &owner) {
-            claim(&paths, &directory, &owner);
+            claim_if_configured(&paths, &directory, &owner);
         }
-        let newest = owner.backups(&directory, Timestamp::now())?.into_iter().next();
-        let told = newest.map(|Backup { path, time: made, revision, .. }| {
+        let newest = owner.list_backups(&directory, Timestamp::now())?.into_iter().next();
+        let told = newest.map(|BackupFile { path, time: made, revision, .. }| {
             let (bytes, revision) = (fs::metadata(path)?.len(), Some(revision));
             io::Result::Ok(crate::context::facts::Backup { made, bytes, revision })
         });
         told.transpose()
     };
-    let Ok(Ok(newest)) = in_background("kat-backups", find).await else { return };
+    let Ok(Ok(newest)) = spawn_low_priority("kat-backups", find).await else { return };
     let now = Timestamp::now();
     local.memory.update(|findings| {
         let made = newest.as_ref().map(|backup| backup.made).filter(|made| *made <= now);
@@ -190,7 +201,8 @@ fn pin_backup_dir(
     owner: &BackupOwner,
 ) -> Result<Option<Pin>, Report> {
     directory::check_mounted(directory, &paths.data_dir)?;
-    let is_own = || directory != paths.backup_path || claims::of_node(directory, owner).is_some();
+    let is_own =
+        || directory != paths.backup_path || claims::read_node_claim(directory, owner).is_some();
     bookmark.check(directory, is_own).map_err(|why| {
         let fix = "check its mount; to use the directory that is there now, restart the node";
         Kind::IO.report(format!("cannot write {}", directory.display()), fix).because(why)
@@ -199,9 +211,9 @@ fn pin_backup_dir(
 
 /// Writes this node's ownership file into the backup directory, if that is the configured
 /// `backupPath`.
-fn claim(paths: &Paths, directory: &Path, owner: &BackupOwner) {
+fn claim_if_configured(paths: &Paths, directory: &Path, owner: &BackupOwner) {
     if directory == paths.backup_path
-        && let Err(why) = directory::claim(paths, owner)
+        && let Err(why) = directory::claim_backup_dir(paths, owner)
     {
         // A backup reports the same error.
         tracing::debug!(%why, "cannot claim the directory of backups");
@@ -210,14 +222,14 @@ fn claim(paths: &Paths, directory: &Path, owner: &BackupOwner) {
 
 /// Adds the Prometheus gauges for the last backup's time and the interval. A node without a backup
 /// reports its start time, so that an overdue first backup shows too.
-fn add_gauges(local: &NodeContext) {
+fn add_backup_gauges(local: &NodeContext) {
     let interval = 60 * i64::from(local.config.spec.backup_interval_minutes);
     let NodeContext { replica, memory, api, .. } = local.clone();
     api.add_gauges(move || {
         if interval == 0 || !replica.reader().voters().contains(&replica.identity().member) {
             return Vec::new();
         }
-        let started = || Timestamp::now().as_second() - memory.up_seconds().cast_signed();
+        let started = || Timestamp::now().as_second() - memory.uptime_seconds().cast_signed();
         vec![
             (
                 "kat_backup_last_success_timestamp_seconds",
@@ -241,14 +253,14 @@ fn log_failure(report: &Report, last: &mut Option<String>) {
     }
 }
 
-fn no_thread() -> Report {
+fn thread_spawn_error() -> Report {
     let fix = "raise the limit of processes (TasksMax= in a service unit)";
     Kind::IO.report("cannot start a thread", fix)
 }
 
 /// Returns the delay before the first backup of a process: `interval` minus the newest backup's
 /// age.
-fn first_pause(newest: Option<Timestamp>, now: Timestamp, interval: Duration) -> Duration {
+fn first_backup_delay(newest: Option<Timestamp>, now: Timestamp, interval: Duration) -> Duration {
     // A backup from the future was made with a wrong clock: it counts as new.
     let age = |newest| Duration::try_from(now.duration_since(newest)).unwrap_or_default();
     interval.saturating_sub(newest.map_or(interval, age))
@@ -265,7 +277,7 @@ struct VerifiedBackup {
 }
 
 /// The result of a backup attempt that did not fail.
-enum Outcome {
+enum BackupOutcome {
     Saved(VerifiedBackup),
     Unchanged(VerifiedBackup),
     /// A learner has no backups: its store may be far behind.
@@ -276,7 +288,7 @@ enum Outcome {
 
 /// One attempt at a scheduled backup: the store to save, the target directory and the retention
 /// policy.
-struct Attempt {
+struct BackupAttempt {
     replica: Replica,
     owner: BackupOwner,
     paths: Paths,
@@ -285,21 +297,21 @@ struct Attempt {
     progress: Progress,
 }
 
-impl Attempt {
-    fn new(local: &NodeContext, progress: Progress) -> Result<Attempt, Report> {
-        Ok(Attempt {
+impl BackupAttempt {
+    fn new(local: &NodeContext, progress: Progress) -> Result<BackupAttempt, Report> {
+        Ok(BackupAttempt {
             replica: local.replica.clone(),
-            owner: BackupOwner::of(&local.record()?),
+            owner: BackupOwner::from_record(&local.read_record()?),
             paths: Paths::clone(&local.paths),
             directory: local.paths.backup_path.clone(),
-            retention: Retention::of(&local.config.spec),
+            retention: Retention::from_spec(&local.config.spec),
             progress,
         })
     }
 
     /// Switches to a separate backup directory if `backupPath` belongs to the node of which this
     /// node is a copy.
-    fn in_own_directory(self, earlier: &mut SchedulerState) -> Attempt {
+    fn with_own_backup_dir(self, earlier: &mut SchedulerState) -> BackupAttempt {
         let directory = directory::own_backup_dir(&self.paths);
         let gives_way = directory != self.directory;
         if gives_way && !earlier.has_given_way {
@@ -311,12 +323,12 @@ impl Attempt {
             );
         }
         earlier.has_given_way = gives_way;
-        Attempt { directory, ..self }
+        BackupAttempt { directory, ..self }
     }
 
-    fn run(&self, earlier: &mut SchedulerState) -> Result<Outcome, Report> {
+    fn run(&self, earlier: &mut SchedulerState) -> Result<BackupOutcome, Report> {
         if !self.replica.reader().voters().contains(&self.replica.identity().member) {
-            return Ok(Outcome::NoVoter);
+            return Ok(BackupOutcome::NoVoter);
         }
         let failed = |why: io::Error| cannot_write(&self.directory, &why);
         let enter = || pin_backup_dir(&earlier.bookmark, &self.paths, &self.directory, &self.owner);
@@ -324,44 +336,45 @@ impl Attempt {
         // An existing directory keeps its mode: it may be shared.
         pinned::create_dir_all(&self.directory).map_err(failed)?;
         let _pin = enter()?;
-        claim(&self.paths, &self.directory, &self.owner);
-        for path in self.owner.partial_files(&self.directory).map_err(failed)? {
+        claim_if_configured(&self.paths, &self.directory, &self.owner);
+        for path in self.owner.list_partial_files(&self.directory).map_err(failed)? {
             if let Err(why) = remove_abandoned(&path) {
                 // It may belong to another user, and is not in the way.
                 tracing::debug!(path = %path.display(), %why, "cannot remove an unfinished backup");
             }
         }
-        let backups = self.owner.backups(&self.directory, Timestamp::now()).map_err(failed)?;
+        let backups = self.owner.list_backups(&self.directory, Timestamp::now()).map_err(failed)?;
         let SchedulerState { checked, is_space_held, .. } = earlier;
-        let newest = backups.first().and_then(|newest| self.find_unchanged(newest, checked));
+        let newest = backups.first().and_then(|newest| self.find_current_backup(newest, checked));
         if let Some(newest) = newest {
-            return Ok(Outcome::Unchanged(newest));
+            return Ok(BackupOutcome::Unchanged(newest));
         }
-        let missing = || Ok(self.missing_space());
-        let is_intact = |backup: &Backup| self.read_back(backup, checked).is_some();
-        let made = make_space(&backups, self.retention, missing, is_intact, is_space_held);
+        let missing = || Ok(self.missing_free_bytes());
+        let is_intact = |backup: &BackupFile| self.verify_backup(backup, checked).is_some();
+        let made =
+            delete_backups_for_space(&backups, self.retention, missing, is_intact, is_space_held);
         if !made.map_err(failed)? {
-            return Err(self.too_little_space(*is_space_held));
+            return Err(self.no_space_error(*is_space_held));
         }
         let saved = self.save(!std::mem::take(&mut earlier.has_postponed))?;
         earlier.has_postponed = saved.is_none();
-        let Some(saved) = saved else { return Ok(Outcome::Postponed) };
-        self.delete_old(&saved.path).map_err(failed)?;
-        Ok(Outcome::Saved(saved))
+        let Some(saved) = saved else { return Ok(BackupOutcome::Postponed) };
+        self.apply_retention(&saved.path).map_err(failed)?;
+        Ok(BackupOutcome::Saved(saved))
     }
 
     /// Returns the `newest` backup if it is intact, and the store has not changed since it was
     /// made. `last` caches the backup that was verified last.
-    fn find_unchanged(
+    fn find_current_backup(
         &self,
-        newest: &Backup,
+        newest: &BackupFile,
         last: &mut Option<VerifiedBackup>,
     ) -> Option<VerifiedBackup> {
         let reader = self.replica.reader();
         if newest.revision != reader.revision() {
             return None;
         }
-        self.read_back(newest, last).filter(|checked| {
+        self.verify_backup(newest, last).filter(|checked| {
             (checked.revision, checked.auth_revision) == (reader.revision(), reader.auth_revision())
         })
     }
@@ -369,17 +382,22 @@ impl Attempt {
     /// Verifies a backup file, and returns its size and revisions; `None` if it is damaged. `last`
     /// caches the backup that was verified last, which is not read again. Any other backup may
     /// predate this process, and may have been damaged since.
-    fn read_back(
+    fn verify_backup(
         &self,
-        backup: &Backup,
+        backup: &BackupFile,
         last: &mut Option<VerifiedBackup>,
     ) -> Option<VerifiedBackup> {
         if last.as_ref().is_none_or(|last| last.path != backup.path) {
             let file = fs::File::open(&backup.path).ok()?;
             let bytes = file.metadata().ok()?.len();
-            let checked =
-                check(&backup.path, &file, HashPolicy::Required, &self.progress, &mut |_| {})
-                    .ok()?;
+            let checked = check_snapshot_file(
+                &backup.path,
+                &file,
+                HashPolicy::Required,
+                &self.progress,
+                &mut |_| {},
+            )
+            .ok()?;
             let (revision, auth_revision) = (checked.revision, checked.auth_revision);
             *last =
                 Some(VerifiedBackup { path: backup.path.clone(), bytes, revision, auth_revision });
@@ -389,32 +407,32 @@ impl Attempt {
 
     /// Returns how many more bytes must be free for a new backup, including the space reserved for
     /// the store.
-    fn missing_space(&self) -> u64 {
+    fn missing_free_bytes(&self) -> u64 {
         // If the file system does not report its free space, try to write the file anyway.
         let Ok((size, free)) = total_and_free_bytes(&self.directory) else { return 0 };
         let is_on_root = are_on_one_disk(&self.directory, Path::new("/"));
-        let reserved = match self.is_beside_the_store() || is_on_root {
+        let reserved = match self.shares_disk_with_store() || is_on_root {
             true => (size / RESERVED_SPACE_DIVISOR).min(RESERVED_BYTES_MAX),
             false => 0,
         };
-        (self.bytes() + reserved).saturating_sub(free)
+        (self.estimated_bytes() + reserved).saturating_sub(free)
     }
 
-    fn is_beside_the_store(&self) -> bool {
+    fn shares_disk_with_store(&self) -> bool {
         are_on_one_disk(&self.directory, &self.paths.data_dir)
     }
 
     /// Estimates the size of a backup, in bytes.
-    fn bytes(&self) -> u64 {
+    fn estimated_bytes(&self) -> u64 {
         u64::try_from(self.replica.reader().sizes().in_use).unwrap_or_default()
     }
 
-    fn too_little_space(&self, is_space_held: bool) -> Report {
+    fn no_space_error(&self, is_space_held: bool) -> Report {
         let what = format!("{} has too little space", self.directory.display());
         let fix = "free space there, or set backupPath to another disk";
         // Rounded, so that a small change is not logged as another failure.
-        let why = format!("a backup takes {}", size(self.bytes()));
-        let shared = self.is_beside_the_store();
+        let why = format!("a backup takes {}", size(self.estimated_bytes()));
+        let shared = self.shares_disk_with_store();
         let more = if shared { ", and the store is on the same disk" } else { "" };
         let held = match is_space_held {
             true => {
@@ -430,7 +448,7 @@ impl Attempt {
     fn save(&self, may_postpone: bool) -> Result<Option<VerifiedBackup>, Report> {
         let failed = |why: io::Error| cannot_write(&self.directory, &why);
         let (partial, time) =
-            PartialFile::of_backup(&self.directory, &self.owner).map_err(failed)?;
+            PartialFile::create_for_backup(&self.directory, &self.owner).map_err(failed)?;
         let file = partial.file();
         let unfit = Kind::SCRUB_DAMAGE.report("its store is damaged", "kat-agent status");
         if self.replica.doubt() == Some(Doubt::Outvoted) {
@@ -443,12 +461,17 @@ impl Attempt {
             return Ok(None);
         }
         written.and_then(|()| file.sync_all()).map_err(failed)?;
-        drop_from_memory(file);
-        let checked =
-            check(partial.path(), file, HashPolicy::Required, &self.progress, &mut |_| {})?;
-        drop_from_memory(file);
+        evict_from_page_cache(file);
+        let checked = check_snapshot_file(
+            partial.path(),
+            file,
+            HashPolicy::Required,
+            &self.progress,
+            &mut |_| {},
+        )?;
+        evict_from_page_cache(file);
         let bytes = file.metadata().map_err(failed)?.len();
-        let path = self.directory.join(self.owner.file(time, checked.revision));
+        let path = self.directory.join(self.owner.file_name(time, checked.revision));
         partial.publish(&path).map_err(failed)?;
         let (revision, auth_revision) = (checked.revision, checked.auth_revision);
         Ok(Some(VerifiedBackup { path, bytes, revision, auth_revision }))
@@ -456,12 +479,12 @@ impl Attempt {
 
     /// Deletes this node's backups that retention does not keep. The `new` backup stays, even if
     /// other backups are dated in the future.
-    fn delete_old(&self, new: &Path) -> io::Result<()> {
-        let backups = self.owner.backups(&self.directory, Timestamp::now())?;
+    fn apply_retention(&self, new: &Path) -> io::Result<()> {
+        let backups = self.owner.list_backups(&self.directory, Timestamp::now())?;
         let times: Vec<_> = backups.iter().map(|backup| backup.time).collect();
-        for (backup, is_kept) in backups.iter().zip(self.retention.kept(&times)) {
+        for (backup, is_kept) in backups.iter().zip(self.retention.keep_flags(&times)) {
             if !is_kept && backup.path != new {
-                delete(&backup.path);
+                delete_backup(&backup.path);
             }
         }
         Ok(())
@@ -478,7 +501,7 @@ mod tests {
         let now = Timestamp::from_second(1_800_000_000).unwrap();
         let pause = |age: Option<i64>| {
             let newest = age.map(|age| Timestamp::from_second(now.as_second() - 60 * age).unwrap());
-            first_pause(newest, now, minutes(30))
+            first_backup_delay(newest, now, minutes(30))
         };
         assert_eq!(pause(None), Duration::ZERO, "the first backup is made at once");
         assert_eq!(pause(Some(10)), minutes(20));

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 
-use super::destination::candidates;
+use super::destination::destination_candidates;
 use super::partial::sync_parent;
 use kat_proto::paths::{unless_missing, with_suffix};
 use kat_server::member::MEMBER;
@@ -23,21 +23,21 @@ const RESTORING_SUFFIX: &str = "-restoring";
 /// renames.
 const REPLACING_SUFFIX: &str = "-replacing";
 /// The name suffix of the directory that a restore has replaced. A timestamp follows.
-const OLD_SUFFIX: &str = "-old-";
+const OLD_DIR_SUFFIX: &str = "-old-";
 
 /// A directory that a restore writes beside the one that it will replace. Dropping it before
 /// `install` deletes it.
-pub(crate) struct Replacement {
+pub(crate) struct ReplacementDir {
     data_dir: PathBuf,
     pub(crate) path: PathBuf,
 }
 
-impl Replacement {
+impl ReplacementDir {
     /// Chooses the path for the new directory, without creating it. Deletes what an interrupted
     /// restore has left there.
-    pub(crate) fn of(data_dir: &Path) -> io::Result<Replacement> {
-        remove_left(data_dir)?;
-        Ok(Replacement {
+    pub(crate) fn prepare(data_dir: &Path) -> io::Result<ReplacementDir> {
+        remove_leftover_dirs(data_dir)?;
+        Ok(ReplacementDir {
             data_dir: data_dir.to_owned(),
             path: with_suffix(data_dir, RESTORING_SUFFIX),
         })
@@ -46,14 +46,14 @@ impl Replacement {
     /// Moves the restored directory into place. Returns the new path of the old directory, which
     /// has `time` in its name; `None` if there was no old directory.
     pub(crate) fn install(self, time: &str) -> io::Result<Option<PathBuf>> {
-        let Replacement { data_dir, path: new } = &self;
+        let ReplacementDir { data_dir, path: new } = &self;
         // A rename replaces an empty directory.
         if !data_dir.try_exists()? || fs::read_dir(data_dir)?.next().is_none() {
             fs::rename(new, data_dir)?;
             sync_parent(data_dir)?;
             return Ok(None);
         }
-        let mut old = with_suffix(data_dir, &format!("{OLD_SUFFIX}{time}"));
+        let mut old = with_suffix(data_dir, &format!("{OLD_DIR_SUFFIX}{time}"));
         // Two restores may end in the same second.
         while old.try_exists()? {
             old = with_suffix(&old, "+");
@@ -62,7 +62,7 @@ impl Replacement {
         fs::rename(new, &old)?;
         let exchanged = match renameat_with(CWD, &old, CWD, data_dir, RenameFlags::EXCHANGE) {
             Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP | Errno::PERM) => {
-                fs::rename(&old, new).and_then(|()| exchange_in_steps(new, data_dir, &old))
+                fs::rename(&old, new).and_then(|()| exchange_by_renames(new, data_dir, &old))
             }
             exchanged => exchanged.map_err(io::Error::from),
         };
@@ -79,7 +79,7 @@ impl Replacement {
     }
 }
 
-impl Drop for Replacement {
+impl Drop for ReplacementDir {
     fn drop(&mut self) {
         if let Err(why) = unless_missing(fs::remove_dir_all(&self.path)) {
             let path = self.path.display().to_string();
@@ -89,7 +89,7 @@ impl Drop for Replacement {
 }
 
 /// Removes what an interrupted restore has left; returns whether there was anything.
-fn remove_left(data_dir: &Path) -> io::Result<bool> {
+fn remove_leftover_dirs(data_dir: &Path) -> io::Result<bool> {
     let mut was_there = false;
     for left in [RESTORING_SUFFIX, REPLACING_SUFFIX].map(|ending| with_suffix(data_dir, ending)) {
         if left.try_exists()? {
@@ -102,23 +102,26 @@ fn remove_left(data_dir: &Path) -> io::Result<bool> {
 
 /// Deletes what an interrupted restore has left, when a node starts and may need the space. The
 /// node must hold its data directory's lock, so that no restore is running.
-pub(crate) fn remove_unfinished(data_dir: &Path) {
-    candidates(data_dir).iter().for_each(|directory| remove_beside(directory));
+pub(crate) fn remove_unfinished_restore(data_dir: &Path) {
+    destination_candidates(data_dir)
+        .iter()
+        .for_each(|directory| remove_and_log_leftovers(directory));
 }
 
 /// Returns glob patterns for the old directories that restores have replaced.
-pub(crate) fn old_directories(data_dir: &Path) -> [PathBuf; 2] {
-    candidates(data_dir).map(|directory| with_suffix(&directory, &format!("{OLD_SUFFIX}*")))
+pub(crate) fn old_directory_globs(data_dir: &Path) -> [PathBuf; 2] {
+    destination_candidates(data_dir)
+        .map(|directory| with_suffix(&directory, &format!("{OLD_DIR_SUFFIX}*")))
 }
 
 /// Returns whether `name`, an entry of a data directory, is the directory of an unfinished restore.
-pub(crate) fn is_unfinished(name: &str) -> bool {
+pub(crate) fn is_unfinished_restore(name: &str) -> bool {
     name.strip_prefix(MEMBER) == Some(RESTORING_SUFFIX)
 }
 
-fn remove_beside(data_dir: &Path) {
+fn remove_and_log_leftovers(data_dir: &Path) {
     let path = with_suffix(data_dir, RESTORING_SUFFIX).display().to_string();
-    match remove_left(data_dir) {
+    match remove_leftover_dirs(data_dir) {
         Ok(false) => {}
         Ok(true) => {
             let text = "removed what an interrupted restore had left";
@@ -132,7 +135,7 @@ fn remove_beside(data_dir: &Path) {
     }
 }
 
-fn exchange_in_steps(new: &Path, data_dir: &Path, old: &Path) -> io::Result<()> {
+fn exchange_by_renames(new: &Path, data_dir: &Path, old: &Path) -> io::Result<()> {
     let complete = with_suffix(data_dir, REPLACING_SUFFIX);
     fs::rename(new, &complete)?;
     let replaced = fs::rename(data_dir, old).and_then(|()| {
@@ -143,8 +146,8 @@ fn exchange_in_steps(new: &Path, data_dir: &Path, old: &Path) -> io::Result<()> 
 
 /// Completes a restore that was interrupted between its two renames; the operator has already
 /// confirmed it. Returns whether there was such a restore.
-pub(crate) fn complete_interrupted(data_dir: &Path) -> io::Result<bool> {
-    for directory in candidates(data_dir) {
+pub(crate) fn complete_interrupted_restore(data_dir: &Path) -> io::Result<bool> {
+    for directory in destination_candidates(data_dir) {
         let complete = with_suffix(&directory, REPLACING_SUFFIX);
         if !directory.try_exists()? && complete.try_exists()? {
             fs::rename(&complete, &directory)?;
@@ -173,7 +176,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let data_dir = folder.path().join("etcd");
         let replace = |with: &str| {
-            let new = Replacement::of(&data_dir).unwrap();
+            let new = ReplacementDir::prepare(&data_dir).unwrap();
             make(&new.path, with);
             new
         };
@@ -193,9 +196,9 @@ mod tests {
         let data_dir = folder.path().join("etcd");
         make(&with_suffix(&data_dir, "-old-1"), "old");
         make(&with_suffix(&data_dir, REPLACING_SUFFIX), "new");
-        assert!(complete_interrupted(&data_dir).unwrap());
+        assert!(complete_interrupted_restore(&data_dir).unwrap());
         assert_eq!(content(&data_dir).as_deref(), Some("new"));
-        assert!(!complete_interrupted(&data_dir).unwrap());
+        assert!(!complete_interrupted_restore(&data_dir).unwrap());
     }
 
     #[test]
@@ -205,13 +208,13 @@ mod tests {
         // The operator has moved the data directory away, and a restore was killed.
         make(&with_suffix(&data_dir, "-old-1"), "months old");
         make(&with_suffix(&data_dir, RESTORING_SUFFIX), "incomplete");
-        assert!(!complete_interrupted(&data_dir).unwrap());
+        assert!(!complete_interrupted_restore(&data_dir).unwrap());
         assert!(!data_dir.exists());
         // A crash before the first step leaves a directory that is of no use any more.
         make(&data_dir, "present");
         make(&with_suffix(&data_dir, REPLACING_SUFFIX), "new");
-        assert!(!complete_interrupted(&data_dir).unwrap());
-        remove_unfinished(&data_dir);
+        assert!(!complete_interrupted_restore(&data_dir).unwrap());
+        remove_unfinished_restore(&data_dir);
         assert_eq!(content(&data_dir).as_deref(), Some("present"));
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 2);
     }
@@ -221,14 +224,14 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let [new, data_dir, old] = ["new", "etcd", "old"].map(|name| folder.path().join(name));
         make(&data_dir, "old");
-        assert!(exchange_in_steps(&new, &data_dir, &old).is_err(), "there is no new one");
+        assert!(exchange_by_renames(&new, &data_dir, &old).is_err(), "there is no new one");
         assert_eq!(content(&data_dir).as_deref(), Some("old"));
         make(&new, "new");
         make(&old, "in the way");
-        assert!(exchange_in_steps(&new, &data_dir, &old).is_err(), "the old name is taken");
+        assert!(exchange_by_renames(&new, &data_dir, &old).is_err(), "the old name is taken");
         assert_eq!((content(&data_dir), content(&new)), (Some("old".into()), Some("new".into())));
         fs::remove_dir_all(&old).unwrap();
-        exchange_in_steps(&new, &data_dir, &old).unwrap();
+        exchange_by_renames(&new, &data_dir, &old).unwrap();
         assert_eq!(content(&data_dir).as_deref(), Some("new"));
         assert_eq!(content(&old).as_deref(), Some("old"));
     }

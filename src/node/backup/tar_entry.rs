@@ -10,7 +10,7 @@ use tar::{GnuExtSparseHeader, GnuSparseHeader, Header};
 
 const BLOCK_BYTES: usize = 512;
 /// The byte range of the checksum in a tar header.
-const CHECKSUM: std::ops::Range<usize> = 148..156;
+const CHECKSUM_BYTE_RANGE: std::ops::Range<usize> = 148..156;
 /// The maximum size, in bytes, of one tar entry's headers and sparse map, which are kept in memory.
 const HEADER_BYTES_MAX: u64 = 8 << 20;
 
@@ -27,7 +27,7 @@ pub(super) struct Entry {
 
 /// The values that pax and GNU extension headers set for the next tar entry.
 #[derive(Default)]
-struct Extensions {
+struct HeaderExtensions {
     name: Option<Vec<u8>>,
     /// The real name of a sparse file, whose tar header has a placeholder name.
     sparse_name: Option<Vec<u8>>,
@@ -41,9 +41,10 @@ struct Extensions {
 
 /// Returns whether a block has the checksum of a tar header. The oldest tar format and volume
 /// labels have no magic number.
-pub(super) fn is_header(block: &[u8]) -> bool {
+pub(super) fn is_tar_header(block: &[u8]) -> bool {
     let sum = |value: fn(u8) -> i64| -> i64 {
-        let blank = |(at, byte): (usize, &u8)| if CHECKSUM.contains(&at) { b' ' } else { *byte };
+        let blank =
+            |(at, byte): (usize, &u8)| if CHECKSUM_BYTE_RANGE.contains(&at) { b' ' } else { *byte };
         block.iter().enumerate().map(blank).map(value).sum()
     };
     // Old programs add signed bytes.
@@ -56,19 +57,19 @@ pub(super) fn is_header(block: &[u8]) -> bool {
 pub(super) fn next_entry(input: &mut dyn Read) -> io::Result<Option<Entry>> {
     let mut input = input.take(HEADER_BYTES_MAX);
     let entry = read_headers(&mut input);
-    if input.limit() == 0 { Err(invalid("a header is too long")) } else { entry }
+    if input.limit() == 0 { Err(invalid_tar_error("a header is too long")) } else { entry }
 }
 
 fn read_headers(input: &mut dyn Read) -> io::Result<Option<Entry>> {
-    let mut extensions = Extensions::default();
+    let mut extensions = HeaderExtensions::default();
     loop {
         let mut block = Vec::new();
         input.take(BLOCK_BYTES as u64).read_to_end(&mut block)?;
         if block.iter().all(|byte| *byte == 0) {
             return Ok(None);
         }
-        if !is_header(&block) {
-            return Err(invalid("a header is damaged"));
+        if !is_tar_header(&block) {
+            return Err(invalid_tar_error("a header is damaged"));
         }
         let header = Header::from_byte_slice(&block);
         match header.entry_type().as_byte() {
@@ -78,54 +79,63 @@ fn read_headers(input: &mut dyn Read) -> io::Result<Option<Entry>> {
                 let why = "it is a later volume of a tar archive";
                 return Err(io::Error::new(io::ErrorKind::Unsupported, why));
             }
-            b'x' | b'X' => extensions.add_records(&read_data(input, header.entry_size()?)?)?,
+            b'x' | b'X' => {
+                extensions.parse_pax_records(&read_padded_data(input, header.entry_size()?)?)?
+            }
             b'L' => {
-                let name = read_data(input, header.entry_size()?)?;
+                let name = read_padded_data(input, header.entry_size()?)?;
                 extensions.name = name.split(|byte| *byte == 0).next().map(<[u8]>::to_vec);
             }
             // The target of a link, and values for the whole archive.
-            b'K' | b'g' => drop(read_data(input, header.entry_size()?)?),
+            b'K' | b'g' => drop(read_padded_data(input, header.entry_size()?)?),
             _ => return Entry::read(header, extensions, input).map(Some),
         }
     }
 }
 
 /// Reads `bytes` bytes, and skips the padding up to the next block.
-fn read_data(input: &mut dyn Read, bytes: u64) -> io::Result<Vec<u8>> {
+fn read_padded_data(input: &mut dyn Read, bytes: u64) -> io::Result<Vec<u8>> {
     let mut data = Vec::new();
     input.take(bytes).read_to_end(&mut data)?;
-    let padding = padded(bytes)? - bytes;
+    let padding = round_up_to_block(bytes)? - bytes;
     let skipped = io::copy(&mut input.take(padding), &mut io::sink())?;
-    if (data.len() as u64, skipped) == (bytes, padding) { Ok(data) } else { Err(cut_off()) }
+    if (data.len() as u64, skipped) == (bytes, padding) {
+        Ok(data)
+    } else {
+        Err(truncated_tar_error())
+    }
 }
 
-impl Extensions {
+impl HeaderExtensions {
     /// Parses the records of a pax header. Each is `LENGTH KEY=VALUE\n`, with any bytes as value.
-    fn add_records(&mut self, mut records: &[u8]) -> io::Result<()> {
-        let malformed = || invalid("a pax header is malformed");
+    fn parse_pax_records(&mut self, mut records: &[u8]) -> io::Result<()> {
+        let malformed = || invalid_tar_error("a pax header is malformed");
         while records.first().is_some_and(|byte| *byte != 0) {
-            let (digits, _) = split(records, b' ').ok_or_else(malformed)?;
-            let length = usize::try_from(number(digits)?).ok();
+            let (digits, _) = split_at_byte(records, b' ').ok_or_else(malformed)?;
+            let length = usize::try_from(parse_decimal(digits)?).ok();
             let parts = length.and_then(|length| records.split_at_checked(length));
             let (record, rest) = parts.ok_or_else(malformed)?;
             let pair = record.get(digits.len() + 1..).and_then(|pair| pair.strip_suffix(b"\n"));
-            let (key, value) = pair.and_then(|pair| split(pair, b'=')).ok_or_else(malformed)?;
-            self.set(key, value)?;
+            let (key, value) =
+                pair.and_then(|pair| split_at_byte(pair, b'=')).ok_or_else(malformed)?;
+            self.set_pax_field(key, value)?;
             records = rest;
         }
         Ok(())
     }
 
-    fn set(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
+    fn set_pax_field(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
         match key {
             _ if value.is_empty() => {}
             b"path" => self.name = Some(value.to_vec()),
-            b"size" => self.size = Some(number(value)?),
+            b"size" => self.size = Some(parse_decimal(value)?),
             b"GNU.sparse.name" => self.sparse_name = Some(value.to_vec()),
-            b"GNU.sparse.size" | b"GNU.sparse.realsize" => self.sparse_size = Some(number(value)?),
+            b"GNU.sparse.size" | b"GNU.sparse.realsize" => {
+                self.sparse_size = Some(parse_decimal(value)?)
+            }
             b"GNU.sparse.offset" | b"GNU.sparse.numbytes" | b"GNU.sparse.map" => {
                 for digits in value.split(|byte| *byte == b',') {
-                    self.map.push(number(digits)?);
+                    self.map.push(parse_decimal(digits)?);
                 }
             }
             b"GNU.sparse.major" => match value {
@@ -145,8 +155,12 @@ impl Extensions {
 impl Entry {
     /// Builds a tar entry from its last header and its `extensions`, and reads its sparse map from
     /// `input` if it has one.
-    fn read(header: &Header, extensions: Extensions, input: &mut dyn Read) -> io::Result<Entry> {
-        let Extensions { name, sparse_name, size, mut sparse_size, mut map, has_map_in_data } =
+    fn read(
+        header: &Header,
+        extensions: HeaderExtensions,
+        input: &mut dyn Read,
+    ) -> io::Result<Entry> {
+        let HeaderExtensions { name, sparse_name, size, mut sparse_size, mut map, has_map_in_data } =
             extensions;
         let mut bytes = match header.entry_type().as_byte() {
             // A directory has no data, whatever its size.
@@ -155,31 +169,35 @@ impl Entry {
         };
         if let Some(gnu) = header.as_gnu().filter(|_| header.entry_type().is_gnu_sparse()) {
             sparse_size = Some(gnu.real_size()?);
-            add_parts(&mut map, &gnu.sparse)?;
+            add_sparse_parts(&mut map, &gnu.sparse)?;
             let mut has_more = gnu.is_extended();
             while has_more {
                 let mut more = GnuExtSparseHeader::new();
                 input.read_exact(more.as_mut_bytes())?;
-                add_parts(&mut map, more.sparse())?;
+                add_sparse_parts(&mut map, more.sparse())?;
                 has_more = more.is_extended();
             }
         } else if has_map_in_data {
-            map = read_map(input, &mut bytes)?;
+            map = read_sparse_map(input, &mut bytes)?;
         }
         if sparse_size.is_none() {
             map = vec![0, bytes];
         }
         let entry = Entry {
             name: sparse_name.or(name).unwrap_or_else(|| header.path_bytes().into_owned()),
-            stored_bytes: padded(bytes)?,
+            stored_bytes: round_up_to_block(bytes)?,
             parts: map.chunks_exact(2).map(|part| (part[0], part[1])).collect(),
             file_bytes: sparse_size.unwrap_or(bytes),
         };
-        if entry.holds(bytes) { Ok(entry) } else { Err(invalid("a sparse map is malformed")) }
+        if entry.is_sparse_map_valid(bytes) {
+            Ok(entry)
+        } else {
+            Err(invalid_tar_error("a sparse map is malformed"))
+        }
     }
 
     /// Returns whether the stored parts are in order, lie within the file, and total `bytes`.
-    fn holds(&self, bytes: u64) -> bool {
+    fn is_sparse_map_valid(&self, bytes: u64) -> bool {
         let add = |(end, sum): (u64, u64), &(offset, length): &(u64, u64)| {
             let next_end = offset.checked_add(length).filter(|_| end <= offset)?;
             Some((next_end, sum + length))
@@ -190,12 +208,12 @@ impl Entry {
 
     /// Returns a reader of the file's content, with zeros for sparse holes. `stored` reads the
     /// entry's data in the archive.
-    pub(super) fn content(self, stored: &mut dyn Read) -> impl Read {
-        Content { entry: self, stored, at: 0 }
+    pub(super) fn into_content_reader(self, stored: &mut dyn Read) -> impl Read {
+        ContentReader { entry: self, stored, at: 0 }
     }
 }
 
-fn add_parts(map: &mut Vec<u64>, parts: &[GnuSparseHeader]) -> io::Result<()> {
+fn add_sparse_parts(map: &mut Vec<u64>, parts: &[GnuSparseHeader]) -> io::Result<()> {
     for part in parts.iter().filter(|part| !part.is_empty()) {
         map.extend([part.offset()?, part.length()?]);
     }
@@ -205,17 +223,17 @@ fn add_parts(map: &mut Vec<u64>, parts: &[GnuSparseHeader]) -> io::Result<()> {
 /// Reads the sparse map at the beginning of an entry's data, and subtracts the map's blocks from
 /// the data size `bytes`. The map has one number in each line: the count of parts, then their
 /// offsets and lengths.
-fn read_map(input: &mut dyn Read, bytes: &mut u64) -> io::Result<Vec<u64>> {
+fn read_sparse_map(input: &mut dyn Read, bytes: &mut u64) -> io::Result<Vec<u64>> {
     let (mut numbers, mut digits) = (Vec::new(), Vec::new());
     loop {
         let left = bytes.checked_sub(BLOCK_BYTES as u64);
-        *bytes = left.ok_or_else(|| invalid("a sparse map is malformed"))?;
-        for byte in read_data(input, BLOCK_BYTES as u64)? {
+        *bytes = left.ok_or_else(|| invalid_tar_error("a sparse map is malformed"))?;
+        for byte in read_padded_data(input, BLOCK_BYTES as u64)? {
             if byte != b'\n' {
                 digits.push(byte);
                 continue;
             }
-            numbers.push(number(&std::mem::take(&mut digits))?);
+            numbers.push(parse_decimal(&std::mem::take(&mut digits))?);
             if (numbers.len() - 1) as u64 == numbers[0].saturating_mul(2) {
                 return Ok(numbers.split_off(1));
             }
@@ -224,13 +242,13 @@ fn read_map(input: &mut dyn Read, bytes: &mut u64) -> io::Result<Vec<u64>> {
 }
 
 /// A reader of one file in a tar archive: it yields the stored parts, and zeros for sparse holes.
-struct Content<'a> {
+struct ContentReader<'a> {
     entry: Entry,
     stored: &'a mut dyn Read,
     at: u64,
 }
 
-impl Read for Content<'_> {
+impl Read for ContentReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let Entry { parts, file_bytes, .. } = &mut self.entry;
         while parts.front().is_some_and(|(offset, length)| offset + length <= self.at) {
@@ -245,7 +263,7 @@ impl Read for Content<'_> {
         } else if count > 0 {
             count = self.stored.read(&mut buffer[..count])?;
             if count == 0 {
-                return Err(cut_off());
+                return Err(truncated_tar_error());
             }
         }
         self.at += count as u64;
@@ -253,25 +271,27 @@ impl Read for Content<'_> {
     }
 }
 
-fn split(bytes: &[u8], separator: u8) -> Option<(&[u8], &[u8])> {
+fn split_at_byte(bytes: &[u8], separator: u8) -> Option<(&[u8], &[u8])> {
     let at = bytes.iter().position(|byte| *byte == separator)?;
     Some((&bytes[..at], &bytes[at + 1..]))
 }
 
-fn number(digits: &[u8]) -> io::Result<u64> {
+fn parse_decimal(digits: &[u8]) -> io::Result<u64> {
     let number = str::from_utf8(digits).ok().and_then(|digits| digits.parse().ok());
-    number.ok_or_else(|| invalid("a number is malformed"))
+    number.ok_or_else(|| invalid_tar_error("a number is malformed"))
 }
 
-fn padded(bytes: u64) -> io::Result<u64> {
-    bytes.checked_next_multiple_of(BLOCK_BYTES as u64).ok_or_else(|| invalid("a size is too large"))
+fn round_up_to_block(bytes: u64) -> io::Result<u64> {
+    bytes
+        .checked_next_multiple_of(BLOCK_BYTES as u64)
+        .ok_or_else(|| invalid_tar_error("a size is too large"))
 }
 
-fn invalid(why: &str) -> io::Error {
+fn invalid_tar_error(why: &str) -> io::Error {
     io::Error::other(format!("tar: {why}"))
 }
 
 /// The error for an archive that ends within an entry.
-pub(super) fn cut_off() -> io::Error {
-    invalid("the archive is cut off, or continues in another volume")
+pub(super) fn truncated_tar_error() -> io::Error {
+    invalid_tar_error("the archive is cut off, or continues in another volume")
 }

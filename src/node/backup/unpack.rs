@@ -14,25 +14,25 @@ use flate2::bufread::GzDecoder;
 use flate2::read::DeflateDecoder;
 use rawzip::{CompressionMethod, MAX_CENTRAL_DIRECTORY_RECORD_SIZE, ZipArchive};
 
-use super::form::{FileFormat, HEAD_BYTES, UnsupportedFormat};
+use super::form::{FORMAT_DETECTION_BYTES, FileFormat, UnsupportedFormat};
 use super::progress::Progress;
-use super::tar_entry::{cut_off, next_entry};
+use super::tar_entry::{next_entry, truncated_tar_error};
 use crate::space::total_and_free_bytes;
 use kat_proto::units;
 
 /// The maximum nesting depth of archives around a snapshot; a `.tar.gz` in a `.zip` has three
 /// layers.
-const DEPTH_MAX: usize = 4;
+const NESTING_DEPTH_MAX: usize = 4;
 /// The maximum number of entries in all nested archives together.
-const ENTRIES_MAX: usize = 100_000;
+const ARCHIVE_ENTRIES_MAX: usize = 100_000;
 /// The maximum number of archive bytes, other than the snapshot, that are read and discarded.
 const SKIPPED_BYTES_MAX: u64 = 16 << 30;
 /// How many bytes a bbolt file may exceed twice the size that its first page declares. A member's
 /// file is preallocated.
-const SLACK_BYTES: u64 = 128 << 20;
+const BOLT_PREALLOCATION_BYTES_MAX: u64 = 128 << 20;
 /// The free space, in bytes, that the temporary file must leave on its disk, which a node may use.
-const FREE_BYTES_MIN: u64 = 48 << 20;
-const CHUNK_BYTES: u64 = 1 << 20;
+const FREE_DISK_BYTES_MIN: u64 = 48 << 20;
+const COPY_CHUNK_BYTES: u64 = 1 << 20;
 
 /// A snapshot that was unpacked from a stream or an archive into a temporary file.
 #[derive(Debug)]
@@ -73,7 +73,7 @@ impl From<rawzip::Error> for UnpackError {
     }
 }
 
-type Outcome = Result<UnpackedSnapshot, UnpackError>;
+type UnpackResult = Result<UnpackedSnapshot, UnpackError>;
 
 /// Unpacks the snapshot from one input, and enforces the limits across its nested archives.
 pub(super) struct Unpacker<'a> {
@@ -91,55 +91,60 @@ impl<'a> Unpacker<'a> {
 
     /// Detects a stream's format, and unpacks the snapshot in it. `depth` is the number of archive
     /// layers around the stream.
-    pub(super) fn stream(&mut self, input: &mut dyn Read, depth: usize) -> Outcome {
+    pub(super) fn unpack_stream(&mut self, input: &mut dyn Read, depth: usize) -> UnpackResult {
         let mut head = Vec::new();
-        input.take(HEAD_BYTES as u64).read_to_end(&mut head)?;
+        input.take(FORMAT_DETECTION_BYTES as u64).read_to_end(&mut head)?;
         let mut input = head.as_slice().chain(input);
-        match FileFormat::of(&head) {
+        match FileFormat::detect(&head) {
             FileFormat::Database(bytes) => {
-                let limit = bytes.saturating_mul(2).saturating_add(SLACK_BYTES);
-                Ok(UnpackedSnapshot { file: self.copy(&mut input, bytes, limit)?, name: None })
+                let limit = bytes.saturating_mul(2).saturating_add(BOLT_PREALLOCATION_BYTES_MAX);
+                Ok(UnpackedSnapshot {
+                    file: self.copy_to_temp_file(&mut input, bytes, limit)?,
+                    name: None,
+                })
             }
             FileFormat::Foreign(foreign) => Err(UnpackError::Foreign(foreign)),
             FileFormat::Unknown => Err(UnpackError::NoSnapshot),
-            _ if depth >= DEPTH_MAX => Err(too_many(&format!("{DEPTH_MAX} layers"))),
-            FileFormat::Gzip => self.gzip(&mut input, depth + 1),
-            FileFormat::Tar => self.tar(&mut input, depth + 1),
+            _ if depth >= NESTING_DEPTH_MAX => {
+                Err(limit_exceeded_error(&format!("{NESTING_DEPTH_MAX} layers")))
+            }
+            FileFormat::Gzip => self.unpack_gzip(&mut input, depth + 1),
+            FileFormat::Tar => self.unpack_tar(&mut input, depth + 1),
             FileFormat::Zip => {
                 // The directory of a zip archive is at its end.
-                let file = self.copy(&mut input, 0, u64::MAX)?;
-                self.zip(file, depth + 1)
+                let file = self.copy_to_temp_file(&mut input, 0, u64::MAX)?;
+                self.unpack_zip(file, depth + 1)
             }
         }
     }
 
-    fn gzip(&mut self, input: &mut dyn Read, depth: usize) -> Outcome {
+    fn unpack_gzip(&mut self, input: &mut dyn Read, depth: usize) -> UnpackResult {
         let first = GzDecoder::new(BufReader::new(input));
-        let name = first.header().and_then(|header| header.filename()).map(text);
-        let mut members = GzipMembers(Some(first));
-        let found = self.stream(&mut members, depth)?;
+        let name = first.header().and_then(|header| header.filename()).map(lossy_string);
+        let mut members = MultiMemberGzipReader(Some(first));
+        let found = self.unpack_stream(&mut members, depth)?;
         // The checksum is at the end.
-        self.skip(&mut members)?;
+        self.discard_rest(&mut members)?;
         Ok(UnpackedSnapshot { name: found.name.or(name), ..found })
     }
 
-    fn tar(&mut self, input: &mut dyn Read, depth: usize) -> Outcome {
+    fn unpack_tar(&mut self, input: &mut dyn Read, depth: usize) -> UnpackResult {
         let mut choice = SnapshotSelector::default();
         while let Some(entry) = next_entry(input)? {
             self.count_entry()?;
-            let (name, mut stored) = (text(&entry.name), input.take(entry.stored_bytes));
-            let found = self.stream(&mut entry.content(&mut stored), depth);
-            choice.add(name, found)?;
-            self.skip(&mut stored)?;
+            let (name, mut stored) = (lossy_string(&entry.name), input.take(entry.stored_bytes));
+            let found = self.unpack_stream(&mut entry.into_content_reader(&mut stored), depth);
+            choice.add_entry(name, found)?;
+            self.discard_rest(&mut stored)?;
             if stored.limit() > 0 {
-                return Err(cut_off().into());
+                return Err(truncated_tar_error().into());
             }
         }
-        choice.finish()
+        choice.into_snapshot()
     }
 
     /// Unpacks the snapshot in a zip archive. `depth` is the nesting depth, including this archive.
-    pub(super) fn zip(&mut self, file: File, depth: usize) -> Outcome {
+    pub(super) fn unpack_zip(&mut self, file: File, depth: usize) -> UnpackResult {
         let mut buffer = vec![0; MAX_CENTRAL_DIRECTORY_RECORD_SIZE];
         let archive = ZipArchive::from_file(file, &mut buffer)?;
         let (mut records, mut choice) = (archive.entries(&mut buffer), SnapshotSelector::default());
@@ -151,47 +156,52 @@ impl<'a> Unpacker<'a> {
                     Err(UnpackError::Unsupported("the zip archive is encrypted".into()))
                 }
                 CompressionMethod::STORE => {
-                    self.stream(&mut entry.verifying_reader(entry.reader()), depth)
+                    self.unpack_stream(&mut entry.verifying_reader(entry.reader()), depth)
                 }
                 CompressionMethod::DEFLATE => {
                     let inflated = DeflateDecoder::new(entry.reader());
-                    self.stream(&mut entry.verifying_reader(inflated), depth)
+                    self.unpack_stream(&mut entry.verifying_reader(inflated), depth)
                 }
                 other => Err(UnpackError::Unsupported(format!(
                     "the zip archive is compressed with method {other}"
                 ))),
             };
-            choice.add(text(record.file_path().as_bytes()), found)?;
+            choice.add_entry(lossy_string(record.file_path().as_bytes()), found)?;
         }
-        choice.finish()
+        choice.into_snapshot()
     }
 
     fn count_entry(&mut self) -> Result<(), UnpackError> {
         self.entries += 1;
         self.progress.advance(0)?;
-        match self.entries > ENTRIES_MAX {
-            true => Err(too_many(&format!("{ENTRIES_MAX} entries"))),
+        match self.entries > ARCHIVE_ENTRIES_MAX {
+            true => Err(limit_exceeded_error(&format!("{ARCHIVE_ENTRIES_MAX} entries"))),
             false => Ok(()),
         }
     }
 
     /// Discards the rest of the input, counting the bytes against `SKIPPED_BYTES_MAX`.
-    fn skip(&mut self, input: &mut dyn Read) -> Result<(), UnpackError> {
+    fn discard_rest(&mut self, input: &mut dyn Read) -> Result<(), UnpackError> {
         while self.skipped_bytes <= SKIPPED_BYTES_MAX {
             self.progress.advance(0)?;
-            match io::copy(&mut input.take(CHUNK_BYTES), &mut io::sink())? {
+            match io::copy(&mut input.take(COPY_CHUNK_BYTES), &mut io::sink())? {
                 0 => return Ok(()),
                 bytes => self.skipped_bytes += bytes,
             }
         }
-        Err(too_many(&format!("{} of other data", units::size(SKIPPED_BYTES_MAX))))
+        Err(limit_exceeded_error(&format!("{} of other data", units::size(SKIPPED_BYTES_MAX))))
     }
 
     /// Copies the input into a temporary file. `expected` is a size hint in bytes, for choosing the
     /// directory. Fails if the input exceeds `limit` bytes, or the disk is nearly full.
-    fn copy(&self, input: &mut dyn Read, expected: u64, limit: u64) -> Result<File, UnpackError> {
+    fn copy_to_temp_file(
+        &self,
+        input: &mut dyn Read,
+        expected: u64,
+        limit: u64,
+    ) -> Result<File, UnpackError> {
         let has_space = |directory: &PathBuf, bytes: u64| {
-            let needed = bytes.saturating_add(FREE_BYTES_MIN);
+            let needed = bytes.saturating_add(FREE_DISK_BYTES_MIN);
             total_and_free_bytes(directory).is_ok_and(|(_, free)| free >= needed)
         };
         let full = || UnpackError::Write(io::ErrorKind::StorageFull.into());
@@ -202,7 +212,7 @@ impl<'a> Unpacker<'a> {
         let (mut chunk, mut copied) = (Vec::new(), 0);
         loop {
             chunk.clear();
-            if input.take(CHUNK_BYTES).read_to_end(&mut chunk)? == 0 {
+            if input.take(COPY_CHUNK_BYTES).read_to_end(&mut chunk)? == 0 {
                 return Ok(file);
             }
             copied += chunk.len() as u64;
@@ -218,11 +228,11 @@ impl<'a> Unpacker<'a> {
     }
 }
 
-fn too_many(limit: &str) -> UnpackError {
+fn limit_exceeded_error(limit: &str) -> UnpackError {
     UnpackError::Unsupported(format!("the archive has more than {limit}"))
 }
 
-fn text(name: &[u8]) -> String {
+fn lossy_string(name: &[u8]) -> String {
     String::from_utf8_lossy(name).into_owned()
 }
 
@@ -236,7 +246,7 @@ struct SnapshotSelector {
 }
 
 impl SnapshotSelector {
-    fn add(&mut self, name: String, entry: Outcome) -> Result<(), UnpackError> {
+    fn add_entry(&mut self, name: String, entry: UnpackResult) -> Result<(), UnpackError> {
         match entry {
             Ok(entry) => match self.found.take() {
                 Some((first, _)) => return Err(UnpackError::Ambiguous([first, name])),
@@ -251,7 +261,7 @@ impl SnapshotSelector {
         Ok(())
     }
 
-    fn finish(self) -> Outcome {
+    fn into_snapshot(self) -> UnpackResult {
         match (self.found, self.foreign) {
             (Some((name, found)), _) => {
                 Ok(UnpackedSnapshot { name: found.name.or(Some(name)), ..found })
@@ -266,9 +276,9 @@ impl SnapshotSelector {
 
 /// Decodes all members of a gzip stream. Unlike `MultiGzDecoder`, it accepts the zeros with which
 /// some versions of tar pad their output.
-struct GzipMembers<R>(Option<GzDecoder<BufReader<R>>>);
+struct MultiMemberGzipReader<R>(Option<GzDecoder<BufReader<R>>>);
 
-impl<R: Read> Read for GzipMembers<R> {
+impl<R: Read> Read for MultiMemberGzipReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while let Some(member) = &mut self.0 {
             let read = member.read(buffer);

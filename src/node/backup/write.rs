@@ -16,7 +16,7 @@ use kat_core::store::Reader;
 use kat_server::process::yield_to_others;
 
 /// The size of a snapshot's write buffer, in bytes.
-const BUFFER_BYTES: usize = 256 << 10;
+const WRITE_BUFFER_BYTES: usize = 256 << 10;
 /// How many bytes of a snapshot are written before they are flushed to disk.
 const UNSYNCED_BYTES_MAX: u64 = 4 << 20;
 
@@ -56,9 +56,14 @@ impl<W: Write> Write for HashingWriter<W> {
 }
 
 /// Writes a snapshot of the store's current state to `out`. Writes to the store continue.
-pub(crate) fn write_store(reader: &Reader, out: impl Write, progress: &Progress) -> io::Result<()> {
-    let begin =
-        |bytes| BufWriter::with_capacity(BUFFER_BYTES, HashingWriter::begin(out, bytes, progress));
+pub(crate) fn write_store_snapshot(
+    reader: &Reader,
+    out: impl Write,
+    progress: &Progress,
+) -> io::Result<()> {
+    let begin = |bytes| {
+        BufWriter::with_capacity(WRITE_BUFFER_BYTES, HashingWriter::begin(out, bytes, progress))
+    };
     let written = reader.snapshot(begin)?;
     written.into_inner().map_err(io::IntoInnerError::into_error)?.finish()
 }
@@ -73,7 +78,7 @@ pub(super) fn write_backup(
 ) -> io::Result<()> {
     let hashing =
         HashingWriter::begin(paced_writer(file), reader.sizes().in_use.unsigned_abs(), progress);
-    let (mut out, mut written) = (BufWriter::with_capacity(BUFFER_BYTES, hashing), Ok(()));
+    let (mut out, mut written) = (BufWriter::with_capacity(WRITE_BUFFER_BYTES, hashing), Ok(()));
     reader.scheduled_snapshot(may_postpone, &mut |_, snapshot| written = snapshot(&mut out));
     written?;
     out.into_inner().map_err(io::IntoInnerError::into_error)?.finish()
@@ -97,7 +102,7 @@ impl<W: Write, F: FnMut(&[u8]) -> io::Result<()>> Write for ObservedWriter<W, F>
 /// Returns a writer that syncs `file` in small steps, with pauses. Otherwise an fsync of the raft
 /// log could have to wait for the whole file.
 fn paced_writer(file: &File) -> impl Write {
-    in_steps(file, |_| {
+    writer_with_step_hook(file, |_| {
         let begin = Instant::now();
         file.sync_data()?;
         // Other writers have the disk for half of the time.
@@ -109,7 +114,7 @@ fn paced_writer(file: &File) -> impl Write {
 /// Returns a writer that starts the kernel's writeback of `file` early, so that the final fsync has
 /// little to wait for.
 pub(crate) fn writeback_writer(file: &File) -> impl Write {
-    in_steps(file, move |Range { start, end }| {
+    writer_with_step_hook(file, move |Range { start, end }| {
         // This advice makes Linux start writing. A file system may reject it.
         fadvise(file, start, NonZero::new(end - start), Advice::DontNeed).ok();
         Ok(())
@@ -117,7 +122,10 @@ pub(crate) fn writeback_writer(file: &File) -> impl Write {
 }
 
 /// Returns a writer that passes each written range of [`UNSYNCED_BYTES_MAX`] or more to `on_step`.
-fn in_steps(file: &File, on_step: impl Fn(Range<u64>) -> io::Result<()>) -> impl Write {
+fn writer_with_step_hook(
+    file: &File,
+    on_step: impl Fn(Range<u64>) -> io::Result<()>,
+) -> impl Write {
     let mut step = 0..0;
     ObservedWriter(file, move |bytes: &[u8]| {
         step.end += bytes.len() as u64;
@@ -131,7 +139,7 @@ fn in_steps(file: &File, on_step: impl Fn(Range<u64>) -> io::Result<()>) -> impl
 
 /// Runs `work` on a new low-priority thread, and returns a receiver for its result. The receiver
 /// fails if the thread cannot be started.
-pub(crate) fn in_background<T: Send + 'static>(
+pub(crate) fn spawn_low_priority<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> oneshot::Receiver<T> {

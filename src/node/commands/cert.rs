@@ -9,16 +9,16 @@ use jiff::Timestamp;
 use serde::Serialize;
 
 use crate::data_dir::place;
-use crate::data_dir::refusals::removed;
-use crate::data_dir::state_file::{DataDirContents, State};
-use crate::pki::{CertificateLedger, NewClientCertificate, Pki, Subject, read_ledger};
+use crate::data_dir::refusals::removed_node_error;
+use crate::data_dir::state_file::{DataDirContents, NodeState};
+use crate::pki::{CertificateLedger, CertificateSubject, NewClientCertificate, Pki, read_ledger};
 use kat_core::engine::synced;
 use kat_proto::endpoint::Endpoint;
 use kat_server::config::Inputs;
 use kat_server::errors::{Failure, Kind, Report, disk};
 
 /// The file name of the CA's certificate, without the extension.
-const AUTHORITY: &str = "ca";
+const CA_FILE_STEM: &str = "ca";
 
 /// The files that `cert issue` has written, with which a client connects over the network.
 #[derive(Clone, Debug)]
@@ -67,43 +67,43 @@ pub fn issue_certificate(
         let what = format!("\"{name}\" cannot be the name of a file");
         return Err(Report::usage(what, "use letters, digits, and -_.@").into());
     }
-    if name == AUTHORITY {
-        let what = format!("{AUTHORITY}.crt is the certificate of the CA, not that of a client");
+    if name == CA_FILE_STEM {
+        let what = format!("{CA_FILE_STEM}.crt is the certificate of the CA, not that of a client");
         return Err(Report::usage(what, "choose another name").into());
     }
     let place = place::of(inputs)?;
     if let DataDirContents::Node(record) = &place.contents
-        && record.state == State::Removed
+        && record.state == NodeState::Removed
     {
-        return Err(removed(record, &place.paths.data_dir).into());
+        return Err(removed_node_error(record, &place.paths.data_dir).into());
     }
     let days = place.config.spec.cert_lifetime_days;
-    let subject = Subject { name: name.to_owned(), hosts: Vec::new(), days };
+    let subject = CertificateSubject { name: name.to_owned(), hosts: Vec::new(), days };
     let new = NewClientCertificate::sign(&place.paths.pki_dir, &subject, ttl)?;
     let whole_days = |ttl: Duration| u32::try_from(ttl.as_secs() / (24 * 3600)).unwrap_or(u32::MAX);
     let days = ttl.map_or(days, whole_days);
     let urls = place.config.advertised_client_urls();
     let files = ClientFiles {
-        authority: directory.join(format!("{AUTHORITY}.crt")),
+        authority: directory.join(format!("{CA_FILE_STEM}.crt")),
         certificate: directory.join(format!("{name}.crt")),
         key: directory.join(format!("{name}.key")),
         endpoint: urls.first().map(Endpoint::to_string).unwrap_or_default(),
         days,
     };
-    refuse_to_replace(&files, |found| new.supersedes(found))?;
+    check_no_overwrite(&files, |found| new.recognises_all_cas(found))?;
     fs::create_dir_all(directory).map_err(|why| disk("create", directory, &why))?;
-    write(&files.key, &new.key, 0o600)?;
-    write(&files.certificate, &new.certificate, 0o644)?;
-    write(&files.authority, &new.authorities, 0o644)?;
+    write_synced(&files.key, &new.key, 0o600)?;
+    write_synced(&files.certificate, &new.certificate, 0o644)?;
+    write_synced(&files.authority, &new.authorities, 0o644)?;
     // If `pki/` is read-only, the node records the certificate at the client's first connection.
-    new.put_on_record(&place.paths.pki_dir).ok();
+    new.spool_for_ledger(&place.paths.pki_dir).ok();
     let expires = Timestamp::from_second(new.record.expires).ok();
     Ok(IssuedCertificate { files, serial: new.serial, expires })
 }
 
 /// Refuses to replace a key or a certificate. An existing `ca.crt` of this cluster is accepted,
 /// because all clients share that file.
-fn refuse_to_replace(files: &ClientFiles, is_ours: impl Fn(&str) -> bool) -> Result<(), Report> {
+fn check_no_overwrite(files: &ClientFiles, is_ours: impl Fn(&str) -> bool) -> Result<(), Report> {
     let taken = |path: &Path| {
         let fix = "name another directory with --out, or move the file away";
         Kind::NAME_TAKEN.report(format!("{} exists", path.display()), fix)
@@ -119,7 +119,7 @@ fn refuse_to_replace(files: &ClientFiles, is_ours: impl Fn(&str) -> bool) -> Res
     }
 }
 
-fn write(path: &Path, text: &str, mode: u32) -> Result<(), Report> {
+fn write_synced(path: &Path, text: &str, mode: u32) -> Result<(), Report> {
     synced::write(path, text.as_bytes(), mode).map_err(|why| disk("write", path, &why))
 }
 
@@ -141,40 +141,44 @@ pub struct CertificateRow {
 pub fn list_certificates(inputs: Inputs) -> Result<(Vec<CertificateRow>, Vec<String>), Failure> {
     let dir = place::of(inputs)?.paths.pki_dir;
     let (pki, ledger) = (Pki::open(&dir)?, read_ledger(&dir)?);
-    let trusted = pki.trusted()?;
+    let trusted = pki.trusted_cas()?;
     let authorities = trusted.iter().map(|ca| ("ca", &ca.facts));
-    let own = authorities.chain([("node", pki.node())]);
-    let mut rows: Vec<_> =
-        own.map(|(kind, it)| row(&it.common_name, kind, Some(it.not_after), None)).collect();
+    let own = authorities.chain([("node", pki.node_certificate())]);
+    let mut rows: Vec<_> = own
+        .map(|(kind, it)| certificate_row(&it.common_name, kind, Some(it.not_after), None))
+        .collect();
     for node in ledger.removed.values() {
         let state = if node.is_ambiguous { "removed" } else { "revoked" };
-        rows.push(row(&node.name, "node", None, Some(state)));
+        rows.push(certificate_row(&node.name, "node", None, Some(state)));
     }
     let is_trusted = |key: &str| trusted.iter().any(|ca| ca.key == key);
-    rows.extend(clients(&ledger, is_trusted));
+    rows.extend(client_certificate_rows(&ledger, is_trusted));
     Ok((rows, ledger.removed_nodes_with_ca_key()))
 }
 
-fn clients(ledger: &CertificateLedger, is_trusted: impl Fn(&str) -> bool) -> Vec<CertificateRow> {
+fn client_certificate_rows(
+    ledger: &CertificateLedger,
+    is_trusted: impl Fn(&str) -> bool,
+) -> Vec<CertificateRow> {
     let mut rows = Vec::new();
     for (serial, client) in &ledger.clients {
-        let state = match ledger.revokes_client(&client.name, client.issued) {
+        let state = match ledger.is_client_revoked(&client.name, client.issued) {
             true => Some("revoked"),
             false => (!is_trusted(&client.authority)).then_some("untrusted"),
         };
-        let row = row(&client.name, "client", Some(client.expires), state);
+        let row = certificate_row(&client.name, "client", Some(client.expires), state);
         rows.push(CertificateRow { serial: Some(serial.clone()), ..row });
     }
     for name in ledger.revoked.keys() {
         if !rows.iter().any(|row| row.name == *name && row.state == "revoked") {
-            rows.push(row(name, "client", None, Some("revoked")));
+            rows.push(certificate_row(name, "client", None, Some("revoked")));
         }
     }
     rows.sort_by(|a, b| (&a.name, a.expires).cmp(&(&b.name, b.expires)));
     rows
 }
 
-fn row(
+fn certificate_row(
     name: &str,
     kind: &'static str,
     expires: Option<i64>,
@@ -204,16 +208,16 @@ mod tests {
             endpoint: String::new(),
             days: 90,
         };
-        assert_eq!(refuse_to_replace(&files, |it| it == "ours"), Ok(()));
+        assert_eq!(check_no_overwrite(&files, |it| it == "ours"), Ok(()));
         fs::write(&files.authority, "ours").unwrap();
         assert_eq!(
-            refuse_to_replace(&files, |it| it == "ours"),
+            check_no_overwrite(&files, |it| it == "ours"),
             Ok(()),
             "another client has it too"
         );
-        let refused = refuse_to_replace(&files, |it| it == "other").unwrap_err();
+        let refused = check_no_overwrite(&files, |it| it == "other").unwrap_err();
         assert!(refused.exit == 8 && refused.what.contains("ca.crt exists"), "{refused}");
         fs::write(&files.key, "").unwrap();
-        assert!(refuse_to_replace(&files, |it| it == "ours").is_err());
+        assert!(check_no_overwrite(&files, |it| it == "ours").is_err());
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use sd_notify::NotifyState;
 use tokio::task::JoinSet;
 
-use crate::election::{Election, Role};
+use crate::election::{Election, ElectionRole};
 use crate::keys::{self, ClusterKeys, log_unusable_config};
 use crate::runtime::lifecycle::{OnReady, ReadyInfo};
 use crate::runtime::reload;
@@ -24,7 +24,7 @@ use kat_server::process::{SecondSignal, StopSignal, notify};
 use kat_state::{Credentials, Error, EtcdStore, Options};
 
 /// The pause before a request to an unavailable store is repeated.
-const RETRY_AFTER: Duration = Duration::from_secs(1);
+const STORE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The maximum number of distinct errors that are logged while the store is unavailable.
 const LOGGED_ERRORS_MAX: usize = 16;
@@ -36,7 +36,7 @@ const HTTP_PORT: u16 = 80;
 const HTTPS_PORT: u16 = 443;
 
 /// The fix that is suggested for an endpoint that is not a valid URL.
-const FIX: &str = "correct --endpoints";
+const BAD_ENDPOINT_HINT: &str = "correct --endpoints";
 
 /// An external store, and how to connect to it.
 #[derive(Clone, Debug)]
@@ -86,29 +86,34 @@ pub async fn with_external_store(
     let creates = purpose == Purpose::Init;
     let first = if creates { Purpose::Init } else { Purpose::Look };
     let config = load(&Inputs { purpose: first, ..inputs.clone() })?;
-    let (state, stop) = connect(&config, remote, &files)?;
-    let finding =
-        async { if creates { create(&state, &config).await } else { read(&state).await } };
+    let (state, stop) = connect_external_store(&config, remote, &files)?;
+    let finding = async {
+        if creates {
+            create_cluster_keys(&state, &config).await
+        } else {
+            read_cluster_keys(&state).await
+        }
+    };
     let Some(cluster) = stop.token.run_until_cancelled(finding).await else { return Ok(()) };
-    take_part(inputs, purpose, state, &stop, cluster?, on_ready).await
+    run_election(inputs, purpose, state, &stop, cluster?, on_ready).await
 }
 
 /// Reads the cluster's UID, name and configuration, retrying while the store is unavailable.
-async fn read(state: &EtcdStore) -> Result<ClusterKeys, Report> {
-    let found = retry(|| keys::read(state)).await;
+async fn read_cluster_keys(state: &EtcdStore) -> Result<ClusterKeys, Report> {
+    let found = retry_while_unavailable(|| keys::read(state)).await;
     found.map_err(|error| store("read the cluster's keys", &error))?.ok_or_else(|| {
-        let what = format!("that store has no {}", keys::CLUSTER_UID);
+        let what = format!("that store has no {}", keys::CLUSTER_UID_KEY);
         let fix = "kat-agent init --endpoints URL --config cluster.kat   makes a cluster there";
         Kind::NO_KEYS.report(what, fix).because("run never makes a cluster")
     })
 }
 
 /// Writes the cluster's UID, name and configuration, unless the store has them already.
-async fn create(state: &EtcdStore, config: &Config) -> Result<ClusterKeys, Report> {
+async fn create_cluster_keys(state: &EtcdStore, config: &Config) -> Result<ClusterKeys, Report> {
     let stored =
         StoredConfig { name: config.name.clone(), cluster_json: config.spec.cluster_json() };
     let new = ClusterKeys { uid: uuid::Uuid::new_v4().to_string(), stored };
-    let created = retry(|| keys::create(state, &new)).await;
+    let created = retry_while_unavailable(|| keys::create_if_absent(state, &new)).await;
     let cluster = created.map_err(|error| store("store the cluster's keys", &error))?;
     if cluster.stored.name != config.name {
         let (theirs, ours) = (&cluster.stored.name, &config.name);
@@ -118,7 +123,7 @@ async fn create(state: &EtcdStore, config: &Config) -> Result<ClusterKeys, Repor
     Ok(cluster)
 }
 
-fn connect(
+fn connect_external_store(
     config: &Config,
     remote: RemoteStore,
     files: &TlsFiles,
@@ -136,7 +141,7 @@ fn connect(
         let what = "--cacert, --cert and --key are for TLS, and no endpoint uses TLS";
         return Err(Report::usage(what, "begin the endpoints with https://").into());
     }
-    let tls = uses_tls.then(|| check_tls(files)).transpose()?;
+    let tls = uses_tls.then(|| check_tls_files(files)).transpose()?;
     if let Some(oddity) = remote.user.as_ref().and_then(|(_, password)| password_warning(password))
     {
         tracing::warn!("the password in --password-file {oddity}; it is used as it is");
@@ -145,11 +150,10 @@ fn connect(
     let options = Options { credentials, ..Options::default() };
     let urls = Vec::from_iter(urls.iter().map(Endpoint::to_string));
     let state = match tls {
-        None => {
-            EtcdStore::connect(&urls, options).map_err(|why| Report::usage(why.to_string(), FIX))?
-        }
+        None => EtcdStore::connect(&urls, options)
+            .map_err(|why| Report::usage(why.to_string(), BAD_ENDPOINT_HINT))?,
         Some(tls) => EtcdStore::connect_tls(&urls, options, &tls)
-            .map_err(|why| unusable("--cacert, --cert or --key").because(why))?,
+            .map_err(|why| unusable_tls_error("--cacert, --cert or --key").because(why))?,
     };
     Ok((Arc::new(state), StopSignal::listen(SecondSignal::Exits)?))
 }
@@ -179,18 +183,20 @@ fn parse_endpoint(endpoint: &str, has_files: bool) -> Result<Endpoint, Report> {
     };
     let port = if url.to_ascii_lowercase().starts_with("https:") { HTTPS_PORT } else { HTTP_PORT };
     Endpoint::parse_or_port(url.trim_end_matches('/'), port)
-        .map_err(|why| Report::usage(format!("{endpoint}: {why}"), FIX))
+        .map_err(|why| Report::usage(format!("{endpoint}: {why}"), BAD_ENDPOINT_HINT))
 }
 
 /// Validates the `--cacert`, `--cert` and `--key` files, so that an error can name the flag.
-fn check_tls(files: &TlsFiles) -> Result<kat_state::TlsFiles, Report> {
+fn check_tls_files(files: &TlsFiles) -> Result<kat_state::TlsFiles, Report> {
     let options = files.options();
-    options.check_client_files("").map_err(|bad| unusable(&bad.files).because(bad.why))?;
+    options
+        .check_client_files("")
+        .map_err(|bad| unusable_tls_error(&bad.files).because(bad.why))?;
     let trusted = options.ca_file.map(kat_state::TlsFiles::trusted_ca).unwrap_or_default();
     Ok(trusted.identity(options.cert_file, options.key_file))
 }
 
-fn unusable(files: &str) -> Report {
+fn unusable_tls_error(files: &str) -> Report {
     Kind::CERTIFICATES.report(format!("cannot use {files}"), "correct the flag or the file")
 }
 
@@ -211,7 +217,9 @@ fn check_plaintext(url: &Endpoint, is_allowed: bool) -> Result<(), Report> {
 }
 
 /// Repeats a request while the store is unavailable.
-async fn retry<T, F: Future<Output = Result<T, Error>>>(request: impl Fn() -> F) -> F::Output {
+async fn retry_while_unavailable<T, F: Future<Output = Result<T, Error>>>(
+    request: impl Fn() -> F,
+) -> F::Output {
     let mut logged = Vec::new();
     loop {
         let error = match request().await {
@@ -221,19 +229,19 @@ async fn retry<T, F: Future<Output = Result<T, Error>>>(request: impl Fn() -> F)
         // The connection logs the first cause. A later one may be what the operator must fix,
         // such as a wrong CA after the store has started.
         if logged.len() < LOGGED_ERRORS_MAX && !logged.contains(&error) {
-            let hint = hint(&error);
+            let hint = tls_error_hint(&error);
             if !logged.is_empty() || hint.is_some() {
                 tracing::warn!(event = "store_waiting", error, hint, "waiting for the store");
             }
             logged.push(error);
         }
-        tokio::time::sleep(RETRY_AFTER).await;
+        tokio::time::sleep(STORE_RETRY_DELAY).await;
     }
 }
 
 /// Suggests a fix for an error of a TLS endpoint. In TLS 1.3 a server rejects a client after the
 /// handshake, so the client may see only a broken connection.
-fn hint(error: &str) -> Option<&'static str> {
+fn tls_error_hint(error: &str) -> Option<&'static str> {
     let has = |words: &[&str]| words.iter().any(|word| error.to_lowercase().contains(word));
     if has(&["failed to verify certificate"]) {
         return Some("check --cacert, and that the store's certificate names the endpoint's host");
@@ -244,7 +252,7 @@ fn hint(error: &str) -> Option<&'static str> {
 }
 
 /// Takes part in the KAT Leader election until the node is asked to stop.
-async fn take_part(
+async fn run_election(
     inputs: Inputs,
     purpose: Purpose,
     state: Arc<EtcdStore>,
@@ -252,7 +260,7 @@ async fn take_part(
     cluster: ClusterKeys,
     on_ready: OnReady,
 ) -> Result<(), Failure> {
-    let (inputs, config) = configure(&Inputs { purpose, ..inputs }, &cluster.stored)?;
+    let (inputs, config) = load_stored_config(&Inputs { purpose, ..inputs }, &cluster.stored)?;
     let (name, uid) = (cluster.stored.name.as_str(), cluster.uid.as_str());
     let node = config.node_name.as_str();
     tracing::info!(event = "client_only", cluster = name, uid, node, "Using an external store");
@@ -260,11 +268,12 @@ async fn take_part(
     let election = Election::enter(state, None, node, ttl);
     let mut background = JoinSet::new();
     background.spawn(reload::reload_on_signal(inputs));
-    background.spawn(status::log_on_signal_without_member(election.role(), node.to_owned()));
+    background
+        .spawn(status::log_on_signal_without_member(election.role_receiver(), node.to_owned()));
     notify(&[NotifyState::Ready, NotifyState::Status("using an external store")]);
-    let mut role = election.role();
+    let mut role = election.role_receiver();
     let has_role = async {
-        let known = role.wait_for(|role| *role != Role::Unknown).await;
+        let known = role.wait_for(|role| *role != ElectionRole::Unknown).await;
         known.map(drop).ok()
     };
     if stop.token.run_until_cancelled(has_role).await.is_some() {
@@ -284,7 +293,7 @@ async fn take_part(
 
 /// Loads the configuration with the `stored` cluster settings, and returns it with the inputs that
 /// were used. Invalid stored settings are ignored, so that they keep no node from starting.
-fn configure(inputs: &Inputs, stored: &StoredConfig) -> Result<(Inputs, Config), Failure> {
+fn load_stored_config(inputs: &Inputs, stored: &StoredConfig) -> Result<(Inputs, Config), Failure> {
     let with = |stored: StoredConfig| Inputs { stored: Some(stored), ..inputs.clone() };
     let inputs = with(stored.clone());
     match load(&inputs) {

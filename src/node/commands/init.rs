@@ -20,13 +20,17 @@ use std::path::Path;
 
 use uuid::Uuid;
 
-use super::restart::restart;
+use super::restart::start_existing_node;
 use crate::data_dir::paths::{Paths, choose};
-use crate::data_dir::refusals::{etcd_store, foreign_files, joining, removed};
-use crate::data_dir::state_file::{DataDirContents, NodeRecord, State, Step, inspect};
+use crate::data_dir::refusals::{
+    etcd_store_error, foreign_files_error, removed_node_error, unfinished_join_error,
+};
+use crate::data_dir::state_file::{
+    DataDirContents, InitStep, NodeRecord, NodeState, inspect_data_dir,
+};
 use crate::keys;
 use crate::ports::Ports;
-use crate::runtime::lifecycle::{Node, OnReady, start_log};
+use crate::runtime::lifecycle::{Node, OnReady, init_logging};
 use kat_proto::endpoint::Endpoint;
 use kat_server::config::{Config, Inputs, Purpose, load};
 use kat_server::errors::{Failure, Kind, Report};
@@ -53,23 +57,23 @@ enum InitAction {
 pub async fn init(inputs: Inputs, on_ready: OnReady) -> Result<(), Failure> {
     let config = load(&Inputs { purpose: Purpose::Init, ..inputs.clone() })?;
     let paths = choose(&config, Purpose::Init, &inputs.environment)?;
-    let record = match task(&config, &paths.data_dir)? {
-        InitAction::Create => new_record(&config),
+    let record = match choose_init_action(&config, &paths.data_dir)? {
+        InitAction::Create => new_node_record(&config),
         InitAction::Complete(begun) => {
-            NodeRecord { uid: begun.uid, step: begun.step, ..new_record(&config) }
+            NodeRecord { uid: begun.uid, step: begun.step, ..new_node_record(&config) }
         }
         InitAction::Start(node) => {
-            return restart(inputs, Purpose::Init, &paths, *node, on_ready).await;
+            return start_existing_node(inputs, Purpose::Init, &paths, *node, on_ready).await;
         }
     };
     create_and_run(inputs, config, paths, record, on_ready).await
 }
 
 /// Runs `init` for a data directory whose `kat-state.json` has the state `init.requested`.
-pub(crate) async fn init_requested(inputs: Inputs, on_ready: OnReady) -> Result<(), Failure> {
+pub(crate) async fn run_requested_init(inputs: Inputs, on_ready: OnReady) -> Result<(), Failure> {
     let config = load(&Inputs { purpose: Purpose::Init, ..inputs.clone() })?;
     let paths = choose(&config, Purpose::Init, &inputs.environment)?;
-    let record = new_record(&config);
+    let record = new_node_record(&config);
     create_and_run(inputs, config, paths, record, on_ready).await
 }
 
@@ -80,26 +84,28 @@ pub(crate) async fn init_requested(inputs: Inputs, on_ready: OnReady) -> Result<
 pub async fn plan(inputs: Inputs) -> Result<String, Failure> {
     let config = load(&Inputs { purpose: Purpose::Init, ..inputs.clone() })?;
     let paths = choose(&config, Purpose::Init, &inputs.environment)?;
-    let task = task(&config, &paths.data_dir)?;
+    let task = choose_init_action(&config, &paths.data_dir)?;
     drop(Ports::bind(&config).await?);
-    Ok(describe(&config, &paths, &task))
+    Ok(describe_init_plan(&config, &paths, &task))
 }
 
 /// Decides from the data directory's contents whether `init` creates a cluster, resumes an
 /// interrupted `init`, or starts the existing node.
-fn task(config: &Config, data_dir: &Path) -> Result<InitAction, Report> {
+fn choose_init_action(config: &Config, data_dir: &Path) -> Result<InitAction, Report> {
     Lock::check_free(data_dir)?;
-    let record = match inspect(data_dir)? {
+    let record = match inspect_data_dir(data_dir)? {
         DataDirContents::Empty => return Ok(InitAction::Create),
         DataDirContents::Node(record) => record,
-        DataDirContents::EtcdStore => return Err(etcd_store(data_dir)),
-        DataDirContents::ForeignFiles(names) => return Err(foreign_files(data_dir, &names)),
+        DataDirContents::EtcdStore => return Err(etcd_store_error(data_dir)),
+        DataDirContents::ForeignFiles(names) => return Err(foreign_files_error(data_dir, &names)),
     };
     match record.state {
-        State::InitRequested => return Ok(InitAction::Create),
-        State::JoinRequested | State::JoinInProgress => return Err(joining(data_dir)),
-        State::Removed => return Err(removed(&record, data_dir)),
-        State::InitInProgress | State::Initialised | State::Joined => {}
+        NodeState::InitRequested => return Ok(InitAction::Create),
+        NodeState::JoinRequested | NodeState::JoinInProgress => {
+            return Err(unfinished_join_error(data_dir));
+        }
+        NodeState::Removed => return Err(removed_node_error(&record, data_dir)),
+        NodeState::InitInProgress | NodeState::Initialised | NodeState::Joined => {}
     }
     if record.cluster_name != config.name {
         let (theirs, ours) = (&record.cluster_name, &config.name);
@@ -110,16 +116,16 @@ fn task(config: &Config, data_dir: &Path) -> Result<InitAction, Report> {
         return Err(Kind::OTHER_CLUSTER.report(what, fix));
     }
     Ok(match record.state {
-        State::InitInProgress => InitAction::Complete(record),
+        NodeState::InitInProgress => InitAction::Complete(record),
         _ => InitAction::Start(record),
     })
 }
 
 /// Returns the `kat-state.json` content for a node that begins to create a cluster.
-pub(crate) fn new_record(config: &Config) -> NodeRecord {
+pub(crate) fn new_node_record(config: &Config) -> NodeRecord {
     NodeRecord {
-        state: State::InitInProgress,
-        step: Step::Lock,
+        state: NodeState::InitInProgress,
+        step: InitStep::Lock,
         cluster_name: config.name.clone(),
         uid: Uuid::new_v4().to_string(),
         member_id: String::new(),
@@ -144,9 +150,9 @@ async fn create_and_run(
     mut record: NodeRecord,
     on_ready: OnReady,
 ) -> Result<(), Failure> {
-    start_log(&config, &paths);
+    init_logging(&config, &paths);
     let stop = StopSignal::listen(SecondSignal::Exits)?;
-    if record.step < Step::Store
+    if record.step < InitStep::Store
         && let Some(old) =
             old_archive(config.spec.member_settings().archive.as_ref(), &paths.data_dir).await?
     {
@@ -159,21 +165,21 @@ async fn create_and_run(
     record.write(&paths.data_dir)?;
     // Only after the record: if the record found no space, the machine still has had no node.
     paths.create_agent_dir()?;
-    if record.step < Step::Store {
+    if record.step < InitStep::Store {
         if !member_exists(&paths.data_dir)? {
             let peer_urls = config.advertised_peer_urls();
             let peer_urls = peer_urls.iter().map(Endpoint::to_string).collect();
             let token = format!("{}/{}", record.cluster_name, record.uid);
             create(&paths.data_dir, &Origin::alone(&config.node_name, peer_urls, &token))?;
         }
-        record.step = Step::Store;
+        record.step = InitStep::Store;
         record.write(&paths.data_dir)?;
     }
     let node = Node { inputs, config, paths, record, ports, lock, joining: None };
     Ok(Box::pin(node.run(&stop, on_ready)).await?)
 }
 
-fn describe(config: &Config, paths: &Paths, task: &InitAction) -> String {
+fn describe_init_plan(config: &Config, paths: &Paths, task: &InitAction) -> String {
     let mut text = String::new();
     let mut line = |name: &str, what: String| {
         writeln!(text, "{name:<14}{what}").expect("memory takes any text");
@@ -198,7 +204,8 @@ fn describe(config: &Config, paths: &Paths, task: &InitAction) -> String {
     line("metrics", metrics.map_or_else(|| "off".to_owned(), |at| format!("http://{at}")));
     let (pki_dir, days) = (paths.pki_dir.display(), config.spec.cert_lifetime_days);
     line("certificates", format!("{pki_dir}: a CA, and {days} days for this node"));
-    let written = [keys::CLUSTER_UID, keys::CLUSTER_NAME, keys::CLUSTER_CONFIG].join(", ");
+    let written =
+        [keys::CLUSTER_UID_KEY, keys::CLUSTER_NAME_KEY, keys::CLUSTER_CONFIG_KEY].join(", ");
     line("keys", format!("{written}, and one in the election"));
     text
 }

@@ -3,12 +3,13 @@
 //! Nothing is changed until all checks have passed, locally and in the cluster. Then the steps are
 //! recorded in `kat-state.json`, so that the same command resumes after an interruption.
 //!
-//! 1. `locate` finds the data directory, and the node that it has had.
+//! 1. `load_local_state` finds the data directory, and the node that it has had.
 //! 2. `JoinAttempt::prepare` verifies the cluster, asks for its offer, and binds the ports. The
 //!    configuration is loaded again here, because the offer has the cluster's part of it.
-//! 3. `admit` becomes a learner, and writes the certificate and an empty member.
+//! 3. `join_as_learner` becomes a learner, and writes the certificate and an empty member.
 //! 4. `Node::run` starts it; `join/catch_up.rs` waits for the snapshot and asks for promotion.
-//! 5. After a failure, `PendingJoin::undo` leaves the cluster, and `clean_up` removes the files.
+//! 5. After a failure, `PendingJoin::undo` leaves the cluster, and `roll_back_join_files` removes
+//! the files.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -17,24 +18,26 @@ use std::time::Instant;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 
-use super::init::new_record;
-use crate::certificates::subject;
+use super::init::new_node_record;
+use crate::certificates::node_subject;
 use crate::data_dir::paths::{Paths, choose};
-use crate::data_dir::refusals::{etcd_store, foreign_files, unfinished};
+use crate::data_dir::refusals::{etcd_store_error, foreign_files_error, unfinished_init_error};
 use crate::data_dir::remember::with_node_record;
 use crate::data_dir::state_file::{
-    DataDirContents, NodeRecord, PreviousNode, State, Step, inspect,
+    DataDirContents, InitStep, NodeRecord, NodeState, PreviousNode, inspect_data_dir,
 };
-use crate::join::catch_up::{JoinOutcome, JoinProgress, OnJoinProgress, PendingJoin, interrupted};
+use crate::join::catch_up::{
+    JoinOutcome, JoinProgress, OnJoinProgress, PendingJoin, join_interrupted_error,
+};
 use crate::join::client::{JoinClient, fetch_ca};
-use crate::join::token::Token;
+use crate::join::token::JoinToken;
 use crate::join::wire::{
-    AddLearnerRequest, AddLearnerResponse, CaResponse, Credentials, JoinCheckRequest,
-    JoinCheckResponse,
+    AddLearnerRequest, AddLearnerResponse, CaResponse, JoinCheckRequest, JoinCheckResponse,
+    JoinCredentials,
 };
-use crate::pki::{JoiningNodeKey, hash_of, remove};
+use crate::pki::{JoiningNodeKey, certificate_hash, remove_pki_files};
 use crate::ports::Ports;
-use crate::runtime::lifecycle::{Node, OnReady, start_log};
+use crate::runtime::lifecycle::{Node, OnReady, init_logging};
 use kat_core::engine::pinned;
 use kat_proto::endpoint::Endpoint;
 use kat_proto::ids::{ClusterId, MemberId};
@@ -48,7 +51,7 @@ use kat_server::member::{
 use kat_server::process::{SecondSignal, StopSignal, start_command};
 
 /// The default join port, for a URL without a port.
-const API_PORT: u16 = 9115;
+const DEFAULT_JOIN_PORT: u16 = 9115;
 
 /// How far the clock of this machine may be from that of the cluster, in seconds. Certificates
 /// need synchronized clocks.
@@ -98,14 +101,14 @@ pub async fn join(
     let stop = StopSignal::listen(SecondSignal::Exits)?;
     let preparing = JoinAttempt::prepare(inputs, &request, &news);
     let Some(attempt) = stop.token.run_until_cancelled(preparing).await else {
-        return Err(interrupted(&stop).into());
+        return Err(join_interrupted_error(&stop).into());
     };
     let attempt = attempt?;
     if request.is_dry_run {
-        attempt.describe().into_iter().for_each(|line| news(JoinProgress::Note(line)));
+        attempt.dry_run_lines().into_iter().for_each(|line| news(JoinProgress::Note(line)));
         return Ok(());
     }
-    attempt.carry_out(&stop, news, on_ready).await
+    attempt.join_and_run(&stop, news, on_ready).await
 }
 
 impl JoinAttempt {
@@ -116,33 +119,34 @@ impl JoinAttempt {
         request: &JoinRequest,
         news: &OnJoinProgress,
     ) -> Result<JoinAttempt, Failure> {
-        let token = Token::parse(&request.token)?;
-        let url = api_url(&request.url)?;
-        let (mut inputs, look, paths, previous) = locate(inputs)?;
+        let token = JoinToken::parse(&request.token)?;
+        let url = parse_join_url(&request.url)?;
+        let (mut inputs, look, paths, previous) = load_local_state(inputs)?;
         inputs.last_address = inputs.last_address.or_else(|| Address::toward(&url));
         let begin = Instant::now();
         let greeting = fetch_ca(&url).await?;
-        check_authority(&greeting, &token, &url)?;
-        check_clock(&greeting, Timestamp::now().as_second())?;
+        verify_ca_hash(&greeting, &token, &url)?;
+        check_clock_skew(&greeting, Timestamp::now().as_second())?;
         news(JoinProgress::Done("Verified the CA of the cluster".to_owned(), begin.elapsed()));
         let begin = Instant::now();
         let client = JoinClient::new(&url, &greeting.authority)?;
-        let mut node = JoiningNodeKey::begin(&paths.pki_dir, &greeting.authority)?;
-        let credentials = Credentials { token: token.id, secret: token.secret, key: node.id() };
+        let mut node = JoiningNodeKey::load_or_generate(&paths.pki_dir, &greeting.authority)?;
+        let credentials =
+            JoinCredentials { token: token.id, secret: token.secret, key: node.public_key_hash() };
         let (node_name, allow_degraded) = (look.node_name, request.allow_degraded);
         let mut question = JoinCheckRequest { credentials, node: node_name, allow_degraded };
         let offer: JoinCheckResponse = client.post("/join/check", &question).await?;
         if let Some(record) = &previous {
-            check_previous(record, &offer, &paths.data_dir)?;
-            if record.state != State::JoinInProgress {
-                change_key(&client, &mut node, &mut question).await;
+            check_previous_record(record, &offer, &paths.data_dir)?;
+            if record.state != NodeState::JoinInProgress {
+                renew_key_for_rejoin(&client, &mut node, &mut question).await;
             }
         }
         let stored =
             StoredConfig { name: offer.cluster.clone(), cluster_json: offer.config.clone() };
         let inputs = Inputs { stored: Some(stored), ..inputs };
         let config = load(&inputs)?;
-        let paths = paths.of_node(&config.spec);
+        let paths = paths.with_configured_dirs(&config.spec);
         let ports = Ports::bind(&config).await?;
         let text = format!("Cluster \"{}\" accepts {}", offer.cluster, question.node);
         news(JoinProgress::Done(text, begin.elapsed()));
@@ -161,7 +165,7 @@ impl JoinAttempt {
         })
     }
 
-    fn describe(&self) -> Vec<String> {
+    fn dry_run_lines(&self) -> Vec<String> {
         let urls = |urls: Vec<Endpoint>| {
             urls.iter().map(Endpoint::to_string).collect::<Vec<_>>().join(", ")
         };
@@ -181,19 +185,20 @@ impl JoinAttempt {
     }
 
     /// Adds the node to the cluster, and runs it.
-    pub(crate) async fn carry_out(
+    pub(crate) async fn join_and_run(
         self,
         stop: &StopSignal,
         news: OnJoinProgress,
         on_ready: OnReady,
     ) -> Result<(), Failure> {
-        start_log(&self.config, &self.paths);
+        init_logging(&self.config, &self.paths);
         self.paths.create()?;
         self.paths.create_agent_dir()?;
         let data_dir = self.paths.data_dir.clone();
         make_private(&data_dir)?;
         let lock = Lock::take(&data_dir)?;
-        let mut record = NodeRecord { earlier: self.set_aside(&news)?, ..self.record() };
+        let mut record =
+            NodeRecord { earlier: self.move_old_store_aside(&news)?, ..self.initial_node_record() };
         let earlier = record.earlier.clone();
         record.write(&data_dir)?;
         self.node.write_key(&self.paths.pki_dir, &self.authority)?;
@@ -206,7 +211,8 @@ impl JoinAttempt {
             end: Mutex::default(),
         };
         let joining = Arc::new(joining);
-        let mut outcome = admit(&joining, question, &node, &config, &paths, &mut record).await;
+        let mut outcome =
+            join_as_learner(&joining, question, &node, &config, &paths, &mut record).await;
         let is_member = outcome.is_ok();
         if is_member {
             let (paths, joining) = (paths.clone(), Some(Arc::clone(&joining)));
@@ -216,36 +222,40 @@ impl JoinAttempt {
         let end = *joining.end.lock();
         if let (Err(report), None) = (&outcome, end) {
             // The node failed before it began to catch up with the cluster.
-            outcome = Err(joining.undo(report.clone(), is_member).await.unwrap_or_else(incomplete));
+            outcome = Err(joining
+                .undo(report.clone(), is_member)
+                .await
+                .unwrap_or_else(joined_not_running_error));
         }
         let end = *joining.end.lock();
         if outcome.is_err() && end == Some(JoinOutcome::Undone) {
-            clean_up(&paths, earlier)?;
+            roll_back_join_files(&paths, earlier)?;
         }
         Ok(outcome?)
     }
 
     /// Returns the `kat-state.json` content with which the join begins or resumes.
-    fn record(&self) -> NodeRecord {
-        let begun = self.previous.as_ref().filter(|record| record.state == State::JoinInProgress);
+    fn initial_node_record(&self) -> NodeRecord {
+        let begun =
+            self.previous.as_ref().filter(|record| record.state == NodeState::JoinInProgress);
         NodeRecord {
-            state: State::JoinInProgress,
-            step: Step::Keys,
+            state: NodeState::JoinInProgress,
+            step: InitStep::Keys,
             cluster_name: self.offer.cluster.clone(),
             uid: self.offer.uid.clone(),
             member_id: begun.map(|record| record.member_id.clone()).unwrap_or_default(),
             cluster_config: self.offer.config.clone(),
             // The cluster exists, so this node never makes a CA.
             members: self.offer.members.len().max(1) + 1,
-            ..new_record(&self.config)
+            ..new_node_record(&self.config)
         }
     }
 
     /// Moves the store of the directory's previous node aside. Returns what is needed to restore
     /// that node; `None` if there was none.
-    fn set_aside(&self, news: &OnJoinProgress) -> Result<Option<PreviousNode>, Report> {
+    fn move_old_store_aside(&self, news: &OnJoinProgress) -> Result<Option<PreviousNode>, Report> {
         let Some(previous) = &self.previous else { return Ok(None) };
-        if previous.state == State::JoinInProgress {
+        if previous.state == NodeState::JoinInProgress {
             return Ok(previous.earlier.clone());
         }
         let record = Box::new(NodeRecord { earlier: None, ..previous.clone() });
@@ -262,35 +272,39 @@ impl JoinAttempt {
 }
 
 /// Loads this machine's part of the configuration, and reads the record of its data directory.
-fn locate(inputs: Inputs) -> Result<(Inputs, Config, Paths, Option<NodeRecord>), Failure> {
+fn load_local_state(
+    inputs: Inputs,
+) -> Result<(Inputs, Config, Paths, Option<NodeRecord>), Failure> {
     let inputs = Inputs { purpose: Purpose::Join, ..inputs };
     let look = load(&inputs)?;
     let paths = choose(&look, Purpose::Join, &inputs.environment)?;
-    let Some(record) = previous(&paths.data_dir)? else { return Ok((inputs, look, paths, None)) };
+    let Some(record) = read_previous_record(&paths.data_dir)? else {
+        return Ok((inputs, look, paths, None));
+    };
     // A node that comes back keeps its name, its address and its ports.
     let inputs = Inputs { stored: None, ..with_node_record(inputs, &record) };
     let look = load(&inputs)?;
-    let paths = paths.of_node(&look.spec);
+    let paths = paths.with_configured_dirs(&look.spec);
     Ok((inputs, look, paths, Some(record)))
 }
 
 /// Gives a rejoining node a new key, so that revoking the member that it replaces also revokes the
 /// old key. The old key stays only if an earlier attempt has bound the token to it.
-async fn change_key(
+async fn renew_key_for_rejoin(
     client: &JoinClient,
     node: &mut JoiningNodeKey,
     question: &mut JoinCheckRequest,
 ) {
-    let Some(fresh) = JoiningNodeKey::fresh() else { return };
-    question.credentials.key = fresh.id();
+    let Some(fresh) = JoiningNodeKey::generate() else { return };
+    question.credentials.key = fresh.public_key_hash();
     match client.post::<JoinCheckResponse>("/join/check", &*question).await {
         Ok(_) => *node = fresh,
-        Err(_) => question.credentials.key = node.id(),
+        Err(_) => question.credentials.key = node.public_key_hash(),
     }
 }
 
 /// Asks the cluster to add this node as a learner, and writes the certificates and an empty member.
-async fn admit(
+async fn join_as_learner(
     joining: &PendingJoin,
     question: JoinCheckRequest,
     node: &JoiningNodeKey,
@@ -302,8 +316,8 @@ async fn admit(
     let application = AddLearnerRequest {
         question,
         peer_urls: config.advertised_peer_urls().iter().map(Endpoint::to_string).collect(),
-        request: node.request()?,
-        hosts: subject(config).hosts,
+        request: node.signing_request()?,
+        hosts: node_subject(config).hosts,
     };
     // A signal does not cancel this request: undoing the join needs to know its result.
     let admission: AddLearnerResponse = joining.client.post("/join/add", &application).await?;
@@ -312,22 +326,22 @@ async fn admit(
     let id = MemberId(admission.member);
     let is_same = record.member_id == id.to_string() && member_exists(&paths.data_dir)?;
     if !is_same {
-        remove_member(&paths.data_dir)?;
+        remove_member_dirs(&paths.data_dir)?;
         record.member_id = id.to_string();
         record.write(&paths.data_dir)?;
         create(&paths.data_dir, &Origin::joined(id, ClusterId(admission.cluster)))?;
     }
-    joining.done("Became a learner", begin);
+    joining.report_step_done("Became a learner", begin);
     Ok(())
 }
 
 /// Removes the files of a failed join, and restores the `earlier` node if there was one.
-fn clean_up(paths: &Paths, earlier: Option<PreviousNode>) -> Result<(), Report> {
+fn roll_back_join_files(paths: &Paths, earlier: Option<PreviousNode>) -> Result<(), Report> {
     let Paths { data_dir, pki_dir, .. } = paths;
-    remove_member(data_dir)?;
+    remove_member_dirs(data_dir)?;
     // An earlier node that is still a member needs its certificates.
-    if earlier.as_ref().is_none_or(|earlier| earlier.record.state == State::Removed) {
-        remove(pki_dir)?;
+    if earlier.as_ref().is_none_or(|earlier| earlier.record.state == NodeState::Removed) {
+        remove_pki_files(pki_dir)?;
     }
     // `agent_dir` stays: without it, the service would create a cluster at the next boot.
     let Some(PreviousNode { record, store }) = earlier else {
@@ -346,7 +360,7 @@ fn clean_up(paths: &Paths, earlier: Option<PreviousNode>) -> Result<(), Report> 
     })
 }
 
-fn remove_member(data_dir: &Path) -> Result<(), Report> {
+fn remove_member_dirs(data_dir: &Path) -> Result<(), Report> {
     for name in [MEMBER, NEW_MEMBER] {
         let path = data_dir.join(name);
         unless_missing(pinned::remove_dir_all(&path)).map_err(|why| disk("remove", &path, &why))?;
@@ -355,36 +369,38 @@ fn remove_member(data_dir: &Path) -> Result<(), Report> {
 }
 
 /// Returns the error for a node that has become a voter, but that this process cannot run.
-fn incomplete() -> Report {
+fn joined_not_running_error() -> Report {
     let fix = "run the same command again: it resumes where it was interrupted";
     Kind::STORE.report("the node is a member of the cluster, but it does not run", fix)
 }
 
 /// Reads a data directory's `kat-state.json`, if any. Refuses a directory that `join` may not use.
-fn previous(data_dir: &Path) -> Result<Option<NodeRecord>, Report> {
+fn read_previous_record(data_dir: &Path) -> Result<Option<NodeRecord>, Report> {
     Lock::check_free(data_dir)?;
-    match inspect(data_dir)? {
+    match inspect_data_dir(data_dir)? {
         DataDirContents::Empty => Ok(None),
         DataDirContents::Node(record) => match record.state {
-            State::InitRequested | State::InitInProgress => Err(unfinished(data_dir)),
-            State::JoinRequested => Ok(None),
+            NodeState::InitRequested | NodeState::InitInProgress => {
+                Err(unfinished_init_error(data_dir))
+            }
+            NodeState::JoinRequested => Ok(None),
             _ => Ok(Some(*record)),
         },
-        DataDirContents::EtcdStore => Err(etcd_store(data_dir)),
-        DataDirContents::ForeignFiles(names) => Err(foreign_files(data_dir, &names)),
+        DataDirContents::EtcdStore => Err(etcd_store_error(data_dir)),
+        DataDirContents::ForeignFiles(names) => Err(foreign_files_error(data_dir, &names)),
     }
 }
 
 /// Fails if the data directory's node is in another cluster, or is still a member under another
 /// name. A member that is down may rejoin under its own name, because its store may be damaged or
 /// outdated.
-fn check_previous(
+fn check_previous_record(
     record: &NodeRecord,
     offer: &JoinCheckResponse,
     data_dir: &Path,
 ) -> Result<(), Report> {
     let NodeRecord { state, uid, cluster_name, node_name, member_id, .. } = record;
-    if [State::Removed, State::JoinInProgress].contains(state) {
+    if [NodeState::Removed, NodeState::JoinInProgress].contains(state) {
         return Ok(());
     }
     if *uid != offer.uid {
@@ -413,10 +429,10 @@ fn check_previous(
 }
 
 /// Parses the join port URL of a node. The scheme and the port may be omitted.
-fn api_url(text: &str) -> Result<Endpoint, Report> {
+fn parse_join_url(text: &str) -> Result<Endpoint, Report> {
     let text = text.trim_end_matches('/');
     let with_scheme = if text.contains("://") { text } else { &format!("https://{text}") };
-    let url = Endpoint::parse_or_port(with_scheme, API_PORT);
+    let url = Endpoint::parse_or_port(with_scheme, DEFAULT_JOIN_PORT);
     let fix = "copy the URL from the command that kat-agent token create   prints";
     match url {
         Ok(url) if url.is_secure && url.port().is_some() => Ok(url),
@@ -425,8 +441,8 @@ fn api_url(text: &str) -> Result<Endpoint, Report> {
     }
 }
 
-fn check_authority(greeting: &CaResponse, token: &Token, url: &Endpoint) -> Result<(), Report> {
-    let hash = hash_of(&greeting.authority)?;
+fn verify_ca_hash(greeting: &CaResponse, token: &JoinToken, url: &Endpoint) -> Result<(), Report> {
+    let hash = certificate_hash(&greeting.authority)?;
     // The hash covers only the first certificate, but all certificates in the text would be
     // trusted.
     let is_alone = greeting.authority.matches("-----BEGIN ").count() == 1;
@@ -439,7 +455,7 @@ fn check_authority(greeting: &CaResponse, token: &Token, url: &Endpoint) -> Resu
     Err(Kind::OTHER_AUTHORITY.report(what, fix).because(why))
 }
 
-fn check_clock(greeting: &CaResponse, now: i64) -> Result<(), Report> {
+fn check_clock_skew(greeting: &CaResponse, now: i64) -> Result<(), Report> {
     let apart = greeting.now.abs_diff(now);
     if apart <= CLOCK_SKEW_SECONDS_MAX {
         return Ok(());
@@ -458,7 +474,7 @@ mod tests {
     fn a_clock_that_is_wrong_is_reported_with_its_direction() {
         let check = |theirs, ours| {
             let greeting = CaResponse { authority: String::new(), now: theirs };
-            check_clock(&greeting, ours).err().map(|report| (report.exit, report.what))
+            check_clock_skew(&greeting, ours).err().map(|report| (report.exit, report.what))
         };
         assert_eq!((check(5000, 5060), check(5060, 5000)), (None, None));
         let (exit, what) = check(5000, 1400).unwrap();
@@ -468,7 +484,7 @@ mod tests {
 
     #[test]
     fn the_url_of_a_node_may_lack_scheme_and_port() {
-        let read = |text: &str| api_url(text).map(|url| url.to_string());
+        let read = |text: &str| parse_join_url(text).map(|url| url.to_string());
         for text in ["https://192.0.2.1:9115", "https://192.0.2.1/", "192.0.2.1"] {
             assert_eq!(read(text).unwrap(), "https://192.0.2.1:9115");
         }

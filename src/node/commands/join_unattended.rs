@@ -15,13 +15,13 @@ use tokio::time::sleep;
 
 use super::join::{JoinAttempt, JoinRequest};
 use super::token_file;
-use crate::data_dir::lineage::replaced_by;
+use crate::data_dir::lineage::read_replacing_node;
 use crate::data_dir::paths::Paths;
 use crate::data_dir::place::{self, DataDirectory};
 use crate::data_dir::remember::start_command;
-use crate::data_dir::state_file::{DataDirContents, NodeRecord, State};
-use crate::join::catch_up::{JoinProgress, OnJoinProgress, interrupted};
-use crate::join::token::Token;
+use crate::data_dir::state_file::{DataDirContents, NodeRecord, NodeState};
+use crate::join::catch_up::{JoinProgress, OnJoinProgress, join_interrupted_error};
+use crate::join::token::JoinToken;
 use crate::pki::Pki;
 use crate::runtime::lifecycle::OnReady;
 use kat_server::config::{Config, Inputs};
@@ -32,10 +32,10 @@ use kat_server::process::{SecondSignal, StopSignal, notify};
 /// How long the service waits for its token file and for the cluster. Then it exits, so that
 /// `systemctl start` returns, and the service manager starts it again.
 const JOIN_WAIT_TIMEOUT: Duration = Duration::from_secs(120);
-const RETRY_EVERY: Duration = Duration::from_secs(1);
+const JOIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The file in `agent_dir` that records the token id and member id of the last `join --exit`.
-const RECEIPT: &str = "joined-with";
+const JOIN_RECEIPT_FILE: &str = "joined-with";
 
 /// Joins a cluster, and stops the node as soon as it is a full member.
 ///
@@ -46,10 +46,10 @@ pub async fn join_and_exit(
     request: JoinRequest,
     news: OnJoinProgress,
 ) -> Result<(), Failure> {
-    let token = Token::parse(&request.token)?;
+    let token = JoinToken::parse(&request.token)?;
     let is_ours =
         |(file, text): (PathBuf, String)| fs::read_to_string(file).is_ok_and(|it| it == text);
-    if receipt(&inputs, &token).is_some_and(is_ours) {
+    if join_receipt(&inputs, &token).is_some_and(is_ours) {
         news(JoinProgress::Note(
             "This node has joined with this token already; nothing was changed".into(),
         ));
@@ -58,10 +58,10 @@ pub async fn join_and_exit(
     let stop = StopSignal::listen(SecondSignal::Exits)?;
     let preparing = JoinAttempt::prepare(inputs.clone(), &request, &news);
     let attempt = stop.token.run_until_cancelled(preparing).await;
-    let attempt = attempt.ok_or_else(|| interrupted(&stop))??;
+    let attempt = attempt.ok_or_else(|| join_interrupted_error(&stop))??;
     let joined = stop.token.clone();
-    attempt.carry_out(&stop, Arc::clone(&news), Box::new(move |_| joined.cancel())).await?;
-    if let Some((file, text)) = receipt(&inputs, &token)
+    attempt.join_and_run(&stop, Arc::clone(&news), Box::new(move |_| joined.cancel())).await?;
+    if let Some((file, text)) = join_receipt(&inputs, &token)
         && let Err(why) = fs::write(&file, text)
     {
         let text = "a repeated join will report that the token is used";
@@ -76,14 +76,14 @@ pub async fn join_and_exit(
 
 /// Returns the path and the text of the file that records that this node has joined with `token`;
 /// `None` if this machine has no joined node.
-fn receipt(inputs: &Inputs, token: &Token) -> Option<(PathBuf, String)> {
+fn join_receipt(inputs: &Inputs, token: &JoinToken) -> Option<(PathBuf, String)> {
     let DataDirectory { paths, contents, .. } = place::of(inputs.clone()).ok()?;
     let DataDirContents::Node(record) = contents else { return None };
     let text = format!("token {} member {}\n", token.id, record.member_id);
-    let is_member = record.state == State::Joined
+    let is_member = record.state == NodeState::Joined
         && record.refused.is_none()
-        && replaced_by(&paths.data_dir).ok()?.is_none();
-    is_member.then(|| (paths.agent_dir.join(RECEIPT), text))
+        && read_replacing_node(&paths.data_dir).ok()?.is_none();
+    is_member.then(|| (paths.agent_dir.join(JOIN_RECEIPT_FILE), text))
 }
 
 /// An automatic join, requested by `join.url` and `join.tokenFile` in the configuration, whose
@@ -96,7 +96,7 @@ pub(crate) struct ConfiguredJoin {
 impl ConfiguredJoin {
     /// Returns whether `join.url` or `join.tokenFile` is set. Either is enough: a machine with an
     /// incomplete join configuration must not create a cluster.
-    pub(crate) fn is_wanted(config: &Config) -> bool {
+    pub(crate) fn is_configured(config: &Config) -> bool {
         config.spec.join_url.is_some() || config.spec.join_token_file.is_some()
     }
 
@@ -109,22 +109,24 @@ impl ConfiguredJoin {
     ) -> Result<(), Failure> {
         log::start(config.spec.log_format, &config.spec.log_level);
         let stop = StopSignal::listen(SecondSignal::Exits)?;
-        let Some(attempt) = stop.token.run_until_cancelled(wait(&inputs, config)).await else {
+        let Some(attempt) =
+            stop.token.run_until_cancelled(wait_until_joinable(&inputs, config)).await
+        else {
             return Ok(());
         };
-        let attempt = attempt.map_err(|failure| with_lost_disk(failure, paths))?;
+        let attempt = attempt.map_err(|failure| with_unmounted_disk_hint(failure, paths))?;
         ConfiguredJoin { stop, attempt }.run(on_ready).await
     }
 
     /// Runs the join checks once, for a node that can also start without joining. Returns `None`,
     /// and logs why, if the join is not possible now.
-    pub(crate) async fn try_once(
+    pub(crate) async fn try_prepare(
         inputs: &Inputs,
         config: &Config,
     ) -> Result<Option<ConfiguredJoin>, Failure> {
         log::start(config.spec.log_format, &config.spec.log_level);
         // Before the handlers of signals are installed: the checks change nothing.
-        match prepare(inputs, config).await {
+        match prepare_join_attempt(inputs, config).await {
             Ok(attempt) => {
                 Ok(Some(ConfiguredJoin { stop: StopSignal::listen(SecondSignal::Exits)?, attempt }))
             }
@@ -138,18 +140,18 @@ impl ConfiguredJoin {
 
     /// Joins, and runs the node until it is asked to stop.
     pub(crate) async fn run(self, on_ready: OnReady) -> Result<(), Failure> {
-        let running = Box::pin(self.attempt.carry_out(&self.stop, log_progress(), on_ready));
-        running.await.map_err(restartable)
+        let running = Box::pin(self.attempt.join_and_run(&self.stop, progress_logger(), on_ready));
+        running.await.map_err(with_retryable_exit)
     }
 
     /// Warns if this node has created its own cluster, but its configured token is for another
     /// cluster.
-    pub(crate) fn warn_if_elsewhere(config: &Config, paths: &Paths, node: &NodeRecord) {
+    pub(crate) fn warn_if_other_cluster(config: &Config, paths: &Paths, node: &NodeRecord) {
         let text = config.spec.join_token_file.as_ref().and_then(|it| token_file::read(it).ok());
-        let token = text.and_then(|text| Token::parse(&text).ok());
-        let own = Pki::open(&paths.pki_dir).ok().map(|pki| pki.authority_hash());
+        let token = text.and_then(|text| JoinToken::parse(&text).ok());
+        let own = Pki::open(&paths.pki_dir).ok().map(|pki| pki.ca_certificate_hash());
         let is_other = token.zip(own).is_some_and(|(token, own)| token.authority != own);
-        if is_other && node.state == State::Initialised && node.members <= 1 {
+        if is_other && node.state == NodeState::Initialised && node.members <= 1 {
             log::start(config.spec.log_format, &config.spec.log_level);
             let data = paths.data_dir.display().to_string();
             let hint = "to join instead, stop the node and move its data directory away";
@@ -160,15 +162,15 @@ impl ConfiguredJoin {
 }
 
 /// Repeats the join checks while they fail for a temporary reason, until the timeout.
-async fn wait(inputs: &Inputs, config: &Config) -> Result<JoinAttempt, Failure> {
+async fn wait_until_joinable(inputs: &Inputs, config: &Config) -> Result<JoinAttempt, Failure> {
     let (begin, mut logged) = (Instant::now(), String::new());
     loop {
-        let failure = match prepare(inputs, config).await {
+        let failure = match prepare_join_attempt(inputs, config).await {
             Ok(attempt) => return Ok(attempt),
             Err(failure) if is_temporary(&failure) && begin.elapsed() < JOIN_WAIT_TIMEOUT => {
                 failure
             }
-            Err(failure) => return Err(restartable(failure)),
+            Err(failure) => return Err(with_retryable_exit(failure)),
         };
         let why = failure.summary().replace('\n', " ");
         if why != logged {
@@ -176,12 +178,12 @@ async fn wait(inputs: &Inputs, config: &Config) -> Result<JoinAttempt, Failure> 
             notify(&[NotifyState::Status(&format!("waiting to join: {why}"))]);
             logged = why;
         }
-        sleep(RETRY_EVERY).await;
+        sleep(JOIN_RETRY_DELAY).await;
     }
 }
 
 /// Reads the configured token file, and runs the join checks.
-async fn prepare(inputs: &Inputs, config: &Config) -> Result<JoinAttempt, Failure> {
+async fn prepare_join_attempt(inputs: &Inputs, config: &Config) -> Result<JoinAttempt, Failure> {
     let (Some(url), Some(file)) = (&config.spec.join_url, &config.spec.join_token_file) else {
         let what = "join.url and join.tokenFile are needed together, and only one is set";
         let fix = "set both to join a cluster, or neither to create one";
@@ -223,7 +225,7 @@ fn is_temporary(failure: &Failure) -> bool {
 
 /// Changes the exit code of a refusal caused by a voter that is down, so that systemd restarts the
 /// service.
-fn restartable(failure: Failure) -> Failure {
+fn with_retryable_exit(failure: Failure) -> Failure {
     match failure {
         Failure::Other(report) if report.is(Kind::UNSAFE) => {
             let Report { what, why, fix, .. } = *report;
@@ -234,9 +236,9 @@ fn restartable(failure: Failure) -> Failure {
 }
 
 /// Adds a hint that the data disk may be unmounted, if this machine has had a node.
-fn with_lost_disk(failure: Failure, paths: &Paths) -> Failure {
+fn with_unmounted_disk_hint(failure: Failure, paths: &Paths) -> Failure {
     match failure {
-        Failure::Other(report) if paths.had_node() => {
+        Failure::Other(report) if paths.machine_had_node() => {
             let data = paths.data_dir.display();
             let mount = format!("if this machine had a node in {data}, mount its disk first");
             Report { fix: format!("{}\n{mount}", report.fix), ..*report }.into()
@@ -246,7 +248,7 @@ fn with_lost_disk(failure: Failure, paths: &Paths) -> Failure {
 }
 
 /// Writes the steps of the join to the log, and its progress to the service manager.
-fn log_progress() -> OnJoinProgress {
+fn progress_logger() -> OnJoinProgress {
     Arc::new(|news| match news {
         JoinProgress::Done(text, _) | JoinProgress::Note(text) => {
             tracing::info!(event = "join", "{text}");

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::data_dir::place::local_node;
-use crate::join::admin_routes::RemovalRequest;
+use crate::join::admin_routes::RemoveMemberRequest;
 use crate::join::removal::Removal;
 use crate::join::wire::{CreateTokenRequest, NewToken, TokenRow};
 use kat_server::config::Inputs;
@@ -49,6 +49,6 @@ pub async fn remove_member(
     member: &str,
     is_plan: bool,
 ) -> Result<Removal, Failure> {
-    let wish = RemovalRequest { member: member.to_owned(), is_plan };
+    let wish = RemoveMemberRequest { member: member.to_owned(), is_plan };
     local_node(inputs)?.post("/members/remove", &wish).await
 }

@@ -13,14 +13,16 @@ use std::path::PathBuf;
 use jiff::Timestamp;
 use uuid::Uuid;
 
-use crate::certificates::subject;
+use crate::certificates::node_subject;
 use crate::context::facts::LogPosition;
 use crate::data_dir::lineage;
 use crate::data_dir::paths::Paths;
-use crate::data_dir::place::{self, DataDirectory, last_written};
-use crate::data_dir::refusals::{check_state, joining, no_cluster, with_repair};
+use crate::data_dir::place::{self, DataDirectory, newest_mtime};
+use crate::data_dir::refusals::{
+    check_startable, no_cluster_error, unfinished_join_error, with_repair_hint,
+};
 use crate::data_dir::remember::start_command;
-use crate::data_dir::state_file::{NodeRecord, State};
+use crate::data_dir::state_file::{NodeRecord, NodeState};
 use crate::options::replica_options;
 use crate::survivors::{self, PeerPosition, RecoveryAdvice};
 use kat_core::replica::{self, Replica};
@@ -59,28 +61,28 @@ pub async fn examine(inputs: Inputs) -> Result<StoppedNode, Failure> {
     let environment = inputs.environment.clone();
     let DataDirectory { config, paths, contents } = place::of(inputs)?;
     let Paths { data_dir, pki_dir, .. } = paths;
-    let record = contents.node(&data_dir)?.clone();
-    check_state(&record, &data_dir)?;
-    if record.state == State::InitRequested {
-        return Err(no_cluster(&data_dir).into());
+    let record = contents.require_node(&data_dir)?.clone();
+    check_startable(&record, &data_dir)?;
+    if record.state == NodeState::InitRequested {
+        return Err(no_cluster_error(&data_dir).into());
     }
     let next = start_command(&data_dir, &environment);
     let options = replica_options(&config, &data_dir);
-    let written = last_written(&data_dir.join(MEMBER));
+    let written = newest_mtime(&data_dir.join(MEMBER));
     let (directory, reading) = (data_dir.clone(), options.clone());
     let member = spawn_blocking(move || StoppedMember::open(&directory, &reading));
-    let member = member.await.map_err(|why| unreadable(&why))?;
-    let member = member.map_err(|report| with_repair(report, &data_dir))?;
+    let member = member.await.map_err(|why| store_open_error(&why))?;
+    let member = member.map_err(|report| with_repair_hint(report, &data_dir))?;
     let (own, mut members) = (member.identity, member.reader.members());
     if members.is_empty() {
         // The node has not received its first snapshot.
-        return Err(joining(&data_dir).into());
+        return Err(unfinished_join_error(&data_dir).into());
     }
     members.retain(|other| other.id != own.member.0);
-    let others = survivors::query_positions(own, &subject(&config), &pki_dir, members).await;
+    let others = survivors::query_positions(own, &node_subject(&config), &pki_dir, members).await;
     let has_vote = member.reader.voters().contains(&own.member);
-    let position = LogPosition::of(&member, written);
-    let replaced_by = lineage::replaced_by(&data_dir)?;
+    let position = LogPosition::of_stopped_member(&member, written);
+    let replaced_by = lineage::read_replacing_node(&data_dir)?;
     let advice = match (RecoveryAdvice::new(has_vote, position, member.term, &others), &replaced_by)
     {
         // This node refuses to start.
@@ -89,7 +91,7 @@ pub async fn examine(inputs: Inputs) -> Result<StoppedNode, Failure> {
     };
     Ok(StoppedNode {
         cluster: record.cluster_name.clone(),
-        summary: describe(&record, position, &others, &advice, replaced_by.as_deref()),
+        summary: recovery_summary(&record, position, &others, &advice, replaced_by.as_deref()),
         has_other_members: !others.is_empty(),
         next,
         advice,
@@ -123,26 +125,26 @@ impl StoppedNode {
         let _lock = Lock::take(&data_dir)?;
         let removed = self.force_new_cluster().await;
         // Root may have written files of a node that runs as another user.
-        removed.and(crate::backup::restore_ownership(&data_dir).map_err(Failure::from))
+        removed.and(crate::backup::chown_node_files(&data_dir).map_err(Failure::from))
     }
 
     async fn force_new_cluster(self) -> Result<(), Failure> {
         let (data_dir, (id, _)) = (self.data_dir.clone(), Uuid::new_v4().as_u64_pair());
         let rename = move || Member::rename_cluster(&data_dir, ClusterId(id));
-        spawn_blocking(rename).await.map_err(|why| unreadable(&why))??;
+        spawn_blocking(rename).await.map_err(|why| store_open_error(&why))??;
         let options = replica::Options { force_new_cluster: true, ..self.options };
         let data_dir = self.data_dir.clone();
         let open = move || {
             Member::open(&data_dir, &options, api::Options::default(), transport(None, None)?)
         };
-        let member = spawn_blocking(open).await.map_err(|why| unreadable(&why))??;
-        let raised = raise_revision(member.replica()).await;
+        let member = spawn_blocking(open).await.map_err(|why| store_open_error(&why))??;
+        let raised = bump_revision_and_compact(member.replica()).await;
         member.stop().await;
         raised?;
-        lineage::forget_replacement(&self.data_dir)?;
-        if self.record.state == State::JoinInProgress {
+        lineage::clear_replaced_marker(&self.data_dir)?;
+        if self.record.state == NodeState::JoinInProgress {
             // The cluster that the node was joining no longer exists.
-            NodeRecord { state: State::Joined, ..self.record }.write(&self.data_dir)?;
+            NodeRecord { state: NodeState::Joined, ..self.record }.write(&self.data_dir)?;
         }
         Ok(())
     }
@@ -150,7 +152,7 @@ impl StoppedNode {
 
 /// Waits until this member is the cluster's only member. Then raises the revision and compacts up
 /// to it, so that every resumed watch fails.
-async fn raise_revision(replica: &Replica) -> Result<(), Report> {
+async fn bump_revision_and_compact(replica: &Replica) -> Result<(), Report> {
     replica.ready().await.map_err(|why| {
         let fix = "run the same command again";
         Kind::STORE.report("the other members cannot be removed", fix).because(why)
@@ -164,11 +166,11 @@ async fn raise_revision(replica: &Replica) -> Result<(), Report> {
     Ok(())
 }
 
-fn unreadable(why: &tokio::task::JoinError) -> Report {
+fn store_open_error(why: &tokio::task::JoinError) -> Report {
     Kind::STORE.report("the store cannot be opened", "read the reason").because(why)
 }
 
-fn describe(
+fn recovery_summary(
     record: &NodeRecord,
     position: LogPosition,
     others: &[PeerPosition],

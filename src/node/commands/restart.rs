@@ -12,7 +12,7 @@ use crate::data_dir::remember::with_node_record;
 use crate::data_dir::state_file::NodeRecord;
 use crate::keys::log_unusable_config;
 use crate::ports::Ports;
-use crate::runtime::lifecycle::{Node, OnReady, start_log};
+use crate::runtime::lifecycle::{Node, OnReady, init_logging};
 use crate::space;
 use kat_server::config::{Config, Inputs, Purpose, Spec, load};
 use kat_server::errors::Failure;
@@ -32,7 +32,7 @@ struct StartConfig {
 
 /// Tries the newest stored configuration, then the previous one. Binds the ports of the first that
 /// works, and notes it in `record`. Fails if neither works.
-async fn prepare(
+async fn choose_start_config(
     inputs: &Inputs,
     purpose: Purpose,
     record: &mut NodeRecord,
@@ -43,7 +43,7 @@ async fn prepare(
     if let Some(newer) = record.newer_config.take() {
         let tried = NodeRecord { cluster_config: newer, ..record.clone() };
         let inputs = recalled(&tried);
-        match attempt(&inputs).await {
+        match load_and_bind_ports(&inputs).await {
             Ok((config, ports)) => {
                 *record = tried;
                 return Ok(StartConfig { inputs, config, ports, unusable });
@@ -57,14 +57,14 @@ async fn prepare(
         unusable = Some(Failure::from(why).summary());
         inputs.stored = None;
     }
-    let (config, ports) = attempt(&inputs).await?;
+    let (config, ports) = load_and_bind_ports(&inputs).await?;
     if inputs.stored.is_none() {
         record.cluster_config = config.spec.cluster_json();
     }
     Ok(StartConfig { inputs, config, ports, unusable })
 }
 
-async fn attempt(inputs: &Inputs) -> Result<(Config, Ports), Failure> {
+async fn load_and_bind_ports(inputs: &Inputs) -> Result<(Config, Ports), Failure> {
     let config = load(inputs)?;
     let ports = Ports::bind(&config).await?;
     Ok((config, ports))
@@ -72,7 +72,7 @@ async fn attempt(inputs: &Inputs) -> Result<(Config, Ports), Failure> {
 
 /// Locks a data directory, waiting for commands that are reading it; `None` if the node is asked to
 /// stop meanwhile.
-async fn take_lock(
+async fn lock_data_dir(
     inputs: &Inputs,
     paths: &Paths,
     stop: &StopSignal,
@@ -90,7 +90,7 @@ async fn take_lock(
 }
 
 /// Starts the node of a data directory, and runs it until it is asked to stop.
-pub(crate) async fn restart(
+pub(crate) async fn start_existing_node(
     inputs: Inputs,
     purpose: Purpose,
     paths: &Paths,
@@ -98,19 +98,19 @@ pub(crate) async fn restart(
     on_ready: OnReady,
 ) -> Result<(), Failure> {
     Lock::check_free(&paths.data_dir)?;
-    space::make_room(&paths.data_dir);
+    space::release_reserve_if_full(&paths.data_dir);
     let stop = StopSignal::listen(SecondSignal::Exits)?;
     // Before the ports are bound: `kat-agent status` would find them in use by a node that waits.
-    let Some(lock) = take_lock(&inputs, paths, &stop).await? else { return Ok(()) };
+    let Some(lock) = lock_data_dir(&inputs, paths, &stop).await? else { return Ok(()) };
     let mut record = record;
-    let prepared = prepare(&inputs, purpose, &mut record).await?;
+    let prepared = choose_start_config(&inputs, purpose, &mut record).await?;
     let StartConfig { inputs, config, ports, unusable } = prepared;
-    let paths = &paths.of_node(&config.spec);
-    start_log(&config, paths);
+    let paths = &paths.with_configured_dirs(&config.spec);
+    init_logging(&config, paths);
     if let Some(why) = unusable {
         log_unusable_config(&why);
     }
-    backup::remove_unfinished(&paths.data_dir);
+    backup::remove_unfinished_restore(&paths.data_dir);
     if purpose == Purpose::Init {
         let member = record.member_id.as_str();
         let text = "Data directory already initialized; continuing as member";

@@ -8,16 +8,16 @@
 //! With `join.url` or `join.tokenFile` in the configuration, no start creates a cluster. A machine
 //! without a node joins one, and an existing node starts as usual.
 
-use super::init::{init, init_requested};
+use super::init::{init, run_requested_init};
 use super::join_unattended::ConfiguredJoin;
-use super::restart::restart;
-use crate::certificates::set_aside_if_removed;
+use super::restart::start_existing_node;
+use crate::certificates::retire_keys_if_removed;
 use crate::data_dir::copy;
-use crate::data_dir::lineage::replaced_by;
+use crate::data_dir::lineage::read_replacing_node;
 use crate::data_dir::paths::{Paths, choose};
 use crate::data_dir::place;
-use crate::data_dir::refusals::{check_state, lost_data};
-use crate::data_dir::state_file::{DataDirContents, State, inspect};
+use crate::data_dir::refusals::{check_startable, lost_data_error};
+use crate::data_dir::state_file::{DataDirContents, NodeState, inspect_data_dir};
 use crate::runtime::lifecycle::OnReady;
 use kat_server::config::{Config, Inputs, Purpose, load};
 use kat_server::errors::Failure;
@@ -30,25 +30,29 @@ use kat_server::member::member_exists;
 /// Fails if the data directory has no node or belongs to something else, or the node cannot start.
 pub async fn run(inputs: Inputs, on_ready: OnReady) -> Result<(), Failure> {
     let look = load(&Inputs { purpose: Purpose::Look, ..inputs.clone() })?;
-    restore_record(&inputs, &look)?;
-    match ConfiguredJoin::is_wanted(&look) {
+    restore_node_record(&inputs, &look)?;
+    match ConfiguredJoin::is_configured(&look) {
         true => Box::pin(run_or_join(inputs, &look, on_ready)).await,
-        false => run_existing(inputs, &look, on_ready).await,
+        false => run_existing_node(inputs, &look, on_ready).await,
     }
 }
 
-async fn run_existing(inputs: Inputs, look: &Config, on_ready: OnReady) -> Result<(), Failure> {
+async fn run_existing_node(
+    inputs: Inputs,
+    look: &Config,
+    on_ready: OnReady,
+) -> Result<(), Failure> {
     let paths = choose(look, Purpose::Run, &inputs.environment)?;
-    let record = inspect(&paths.data_dir)?.node(&paths.data_dir)?.clone();
-    if record.state == State::InitRequested {
-        return init_requested(inputs, on_ready).await;
+    let record = inspect_data_dir(&paths.data_dir)?.require_node(&paths.data_dir)?.clone();
+    if record.state == NodeState::InitRequested {
+        return run_requested_init(inputs, on_ready).await;
     }
-    if record.state == State::Removed {
+    if record.state == NodeState::Removed {
         // The node may have crashed before it moved its keys aside, or have run an older version.
-        set_aside_if_removed(&place::of(inputs.clone())?.paths);
+        retire_keys_if_removed(&place::of(inputs.clone())?.paths);
     }
-    check_state(&record, &paths.data_dir)?;
-    restart(inputs, Purpose::Run, &paths, record, on_ready).await
+    check_startable(&record, &paths.data_dir)?;
+    start_existing_node(inputs, Purpose::Run, &paths, record, on_ready).await
 }
 
 /// Runs a node as [`run`] does, but creates its cluster first if this machine never had a node,
@@ -59,56 +63,61 @@ async fn run_existing(inputs: Inputs, look: &Config, on_ready: OnReady) -> Resul
 /// node.
 pub async fn run_or_init(inputs: Inputs, on_ready: OnReady) -> Result<(), Failure> {
     let look = load(&Inputs { purpose: Purpose::Look, ..inputs.clone() })?;
-    restore_record(&inputs, &look)?;
-    if ConfiguredJoin::is_wanted(&look) {
+    restore_node_record(&inputs, &look)?;
+    if ConfiguredJoin::is_configured(&look) {
         return Box::pin(run_or_join(inputs, &look, on_ready)).await;
     }
-    let paths = paths_of(&inputs, &look, Purpose::Init)?;
-    match inspect(&paths.data_dir)? {
-        DataDirContents::Empty if paths.had_node() => Err(lost_data(&paths).into()),
+    let paths = existing_or_new_paths(&inputs, &look, Purpose::Init)?;
+    match inspect_data_dir(&paths.data_dir)? {
+        DataDirContents::Empty if paths.machine_had_node() => Err(lost_data_error(&paths).into()),
         DataDirContents::Empty => init(inputs, on_ready).await,
-        DataDirContents::Node(record) if record.state == State::InitInProgress => {
+        DataDirContents::Node(record) if record.state == NodeState::InitInProgress => {
             init(inputs, on_ready).await
         }
         DataDirContents::Node(_)
         | DataDirContents::EtcdStore
-        | DataDirContents::ForeignFiles(_) => run_existing(inputs, &look, on_ready).await,
+        | DataDirContents::ForeignFiles(_) => run_existing_node(inputs, &look, on_ready).await,
     }
 }
 
 /// Joins the configured cluster and runs the node. If the data directory already has a member, only
 /// runs that node.
 async fn run_or_join(inputs: Inputs, look: &Config, on_ready: OnReady) -> Result<(), Failure> {
-    let paths = paths_of(&inputs, look, Purpose::Join)?;
-    let DataDirContents::Node(record) = inspect(&paths.data_dir)? else {
+    let paths = existing_or_new_paths(&inputs, look, Purpose::Join)?;
+    let DataDirContents::Node(record) = inspect_data_dir(&paths.data_dir)? else {
         return ConfiguredJoin::wait_and_run(inputs, look, &paths, on_ready).await;
     };
-    let is_member = matches!(record.state, State::Initialised | State::Joined);
-    let is_outside = matches!(record.state, State::JoinInProgress | State::Removed);
-    if is_member && replaced_by(&paths.data_dir)?.is_none() {
-        ConfiguredJoin::warn_if_elsewhere(look, &paths, &record);
+    let is_member = matches!(record.state, NodeState::Initialised | NodeState::Joined);
+    let is_outside = matches!(record.state, NodeState::JoinInProgress | NodeState::Removed);
+    if is_member && read_replacing_node(&paths.data_dir)?.is_none() {
+        ConfiguredJoin::warn_if_other_cluster(look, &paths, &record);
     } else if is_member || is_outside && member_exists(&paths.data_dir)? {
         // The cluster may need the vote of a node whose join was interrupted, so it does not wait.
         // A node that was removed, or whose cluster was replaced, needs a new token.
-        if let Some(join) = ConfiguredJoin::try_once(&inputs, look).await? {
+        if let Some(join) = ConfiguredJoin::try_prepare(&inputs, look).await? {
             return join.run(on_ready).await;
         }
     } else {
         return ConfiguredJoin::wait_and_run(inputs, look, &paths, on_ready).await;
     }
-    run_existing(inputs, look, on_ready).await
+    run_existing_node(inputs, look, on_ready).await
 }
 
 /// Restores `kat-state.json` into an emptied data directory, if the node's `pki/` still exists.
-fn restore_record(inputs: &Inputs, look: &Config) -> Result<(), Failure> {
+fn restore_node_record(inputs: &Inputs, look: &Config) -> Result<(), Failure> {
     // The start reports paths that cannot be used.
-    let Ok(paths) = paths_of(inputs, look, Purpose::Look) else { return Ok(()) };
-    let refusal = copy::restore(inputs, &paths)?.filter(|_| !ConfiguredJoin::is_wanted(look));
+    let Ok(paths) = existing_or_new_paths(inputs, look, Purpose::Look) else { return Ok(()) };
+    let refusal = copy::restore_record_from_copy(inputs, &paths)?
+        .filter(|_| !ConfiguredJoin::is_configured(look));
     refusal.map_or(Ok(()), |refusal| Err(refusal.into()))
 }
 
 /// Returns the paths of the existing node, or else those in which `purpose` would create one.
-fn paths_of(inputs: &Inputs, look: &Config, purpose: Purpose) -> Result<Paths, Failure> {
+fn existing_or_new_paths(
+    inputs: &Inputs,
+    look: &Config,
+    purpose: Purpose,
+) -> Result<Paths, Failure> {
     // `run` finds a node in a directory that is not writable now; `init` would skip that directory.
     Ok(match choose(look, Purpose::Run, &inputs.environment) {
         Err(why) if why.is_nothing() => choose(look, purpose, &inputs.environment)?,

@@ -6,18 +6,19 @@ use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
 
-use crate::backup::check::{HashPolicy, check};
-use crate::backup::directory::find;
+use crate::backup::check::{HashPolicy, check_snapshot_file};
+use crate::backup::directory::locate_or_default_dirs;
 use crate::backup::input::SnapshotInput;
-use crate::backup::names::{Backup, parse_copy};
+use crate::backup::names::{BackupFile, parse_backup_path};
 use crate::backup::progress::Progress;
 use kat_server::config::Inputs;
 use kat_server::errors::{Failure, Report, disk};
 
 /// The file extensions of archives, which are listed only if they hold a snapshot.
-const ARCHIVES: [&str; 4] = ["gz", "tar", "tgz", "zip"];
+const ARCHIVE_EXTENSIONS: [&str; 4] = ["gz", "tar", "tgz", "zip"];
 /// The extensions of compressed or encrypted `.db` files, which are always listed.
-const ENCODINGS: [&str; 10] = ["7z", "age", "bz2", "gpg", "gz", "lz4", "tgz", "xz", "zip", "zst"];
+const ENCODED_DB_EXTENSIONS: [&str; 10] =
+    ["7z", "age", "bz2", "gpg", "gz", "lz4", "tgz", "xz", "zip", "zst"];
 
 /// A snapshot file in the backup directory, as `snapshot list` shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,7 +53,7 @@ pub fn list(
     progress: &Progress,
     show: &mut dyn FnMut(ListedSnapshot),
 ) -> Result<PathBuf, Failure> {
-    let paths = find(inputs)?.paths;
+    let paths = locate_or_default_dirs(inputs)?.paths;
     let directory = paths.backup_path;
     let names = match fs::read_dir(&directory) {
         Ok(entries) => entries,
@@ -60,20 +61,27 @@ pub fn list(
         Err(why) => return Err(disk("read", &directory, &why).into()),
     };
     let files = names.flatten().map(|entry| entry.path());
-    let files = files.filter(|path| is_named_as_snapshot(path) || has_ending(path, &ARCHIVES));
-    let mut found: Vec<_> = files.filter_map(Candidate::of).collect();
+    let files =
+        files.filter(|path| is_named_as_snapshot(path) || has_extension(path, &ARCHIVE_EXTENSIONS));
+    let mut found: Vec<_> = files.filter_map(CandidateFile::from_path).collect();
     found.sort_by_cached_key(|it| {
         Reverse((it.backup.as_ref().map(|backup| backup.time), it.modified, it.file.clone()))
     });
-    for Candidate { file, mut backup, modified, bytes } in found {
+    for CandidateFile { file, mut backup, modified, bytes } in found {
         let revision = SnapshotInput::open(&file, &paths.data_dir, progress).and_then(|input| {
-            let revision =
-                check(&file, &input.file, HashPolicy::Required, progress, &mut |_| {})?.revision;
-            backup = input.backup(revision);
+            let revision = check_snapshot_file(
+                &file,
+                &input.file,
+                HashPolicy::Required,
+                progress,
+                &mut |_| {},
+            )?
+            .revision;
+            backup = input.parse_backup_name(revision);
             Ok(revision)
         });
-        if progress.has_stopped() {
-            return Err(crate::backup::progress::interrupted().into());
+        if progress.is_cancelled() {
+            return Err(crate::backup::progress::interrupted_error().into());
         }
         if revision.is_ok() || is_named_as_snapshot(&file) {
             let time = backup.as_ref().map_or(modified, |backup| backup.time);
@@ -85,27 +93,33 @@ pub fn list(
 }
 
 /// A file in the backup directory that may hold a snapshot, and is not verified yet.
-struct Candidate {
+struct CandidateFile {
     file: PathBuf,
-    backup: Option<Backup>,
+    backup: Option<BackupFile>,
     modified: Timestamp,
     bytes: u64,
 }
 
-impl Candidate {
+impl CandidateFile {
     /// Reads a file's metadata without opening it, which would block for a named pipe.
-    fn of(file: PathBuf) -> Option<Candidate> {
+    fn from_path(file: PathBuf) -> Option<CandidateFile> {
         let metadata = fs::metadata(&file).ok().filter(fs::Metadata::is_file)?;
         let modified = Timestamp::try_from(metadata.modified().ok()?).ok()?;
-        Some(Candidate { backup: parse_copy(&file), modified, bytes: metadata.len(), file })
+        Some(CandidateFile {
+            backup: parse_backup_path(&file),
+            modified,
+            bytes: metadata.len(),
+            file,
+        })
     }
 }
 
 fn is_named_as_snapshot(path: &Path) -> bool {
-    let is_encoded = has_ending(path, &ENCODINGS) && has_ending(&path.with_extension(""), &["db"]);
-    has_ending(path, &["db"]) || is_encoded
+    let is_encoded = has_extension(path, &ENCODED_DB_EXTENSIONS)
+        && has_extension(&path.with_extension(""), &["db"]);
+    has_extension(path, &["db"]) || is_encoded
 }
 
-fn has_ending(path: &Path, endings: &[&str]) -> bool {
+fn has_extension(path: &Path, endings: &[&str]) -> bool {
     path.extension().is_some_and(|ending| endings.iter().any(|known| ending == *known))
 }

@@ -15,27 +15,29 @@ use std::path::{Path, PathBuf};
 use jiff::Timestamp;
 use uuid::Uuid;
 
-use super::init::new_record;
-use crate::access::SnapshotAccess;
-use crate::backup::check::{HashPolicy, check};
-use crate::backup::destination::Destination;
-use crate::backup::directory::{self, find};
+use super::init::new_node_record;
+use crate::access::SnapshotAccessState;
+use crate::backup::check::{HashPolicy, check_snapshot_file};
+use crate::backup::destination::RestoreDestination;
+use crate::backup::directory::{self, locate_or_default_dirs};
 use crate::backup::input::SnapshotInput;
 use crate::backup::keys::SnapshotKeys;
-use crate::backup::ownership::{User, restore_ownership};
+use crate::backup::ownership::{FileOwner, chown_node_files};
 use crate::backup::partial::sync_parent;
 use crate::backup::progress::Progress;
-use crate::backup::revision::REVISIONS_SKIPPED;
-use crate::backup::revision::{self, REVISION_MAX};
-use crate::backup::swap::{Replacement, complete_interrupted, is_unfinished};
+use crate::backup::revision::RESTORE_REVISION_BUMP;
+use crate::backup::revision::{self, RESTORE_REVISION_MAX};
+use crate::backup::swap::{ReplacementDir, complete_interrupted_restore, is_unfinished_restore};
 use crate::data_dir::lineage::record_predecessors;
 use crate::data_dir::paths::Paths;
-use crate::data_dir::refusals::{etcd_store, foreign_files, joining};
+use crate::data_dir::refusals::{etcd_store_error, foreign_files_error, unfinished_join_error};
 use crate::data_dir::remember::start_command;
-use crate::data_dir::state_file::{DataDirContents, NodeRecord, State, Step};
-use crate::keys::{CLUSTER_CONFIG, CLUSTER_NAME, CLUSTER_UID, ClusterKeys, without_uid};
-use crate::pki::{copy_certificates, from_archive};
-use crate::space::{remove_reserve, total_and_free_bytes};
+use crate::data_dir::state_file::{DataDirContents, InitStep, NodeRecord, NodeState};
+use crate::keys::{
+    CLUSTER_CONFIG_KEY, CLUSTER_NAME_KEY, CLUSTER_UID_KEY, ClusterKeys, split_config_and_uid,
+};
+use crate::pki::{copy_certificates, restore_pki_from_archive};
+use crate::space::{remove_reserve_file, total_and_free_bytes};
 use kat_archive::Location;
 use kat_core::store::ImportAs;
 use kat_proto::endpoint::Endpoint;
@@ -101,11 +103,11 @@ pub struct PlannedRestore {
     pub plan: RestorePlan,
     file: File,
     keys: SnapshotKeys,
-    access: SnapshotAccess,
+    access: SnapshotAccessState,
     record: NodeRecord,
     config: Config,
     paths: Paths,
-    destination: Destination,
+    destination: RestoreDestination,
     next: String,
     /// The archived CA files and revocations; empty unless the snapshot comes from an archive.
     certificates: Vec<Row>,
@@ -152,42 +154,43 @@ pub fn plan_from(
     fetch: impl FnOnce() -> Result<Option<ArchiveSnapshot>, Failure>,
     progress: &Progress,
 ) -> Result<PlannedRestore, Failure> {
-    let mut place = find(inputs)?;
+    let mut place = locate_or_default_dirs(inputs)?;
     let data_dir = place.paths.data_dir.clone();
     let cannot_complete = |why: io::Error| disk("complete the last restore of", &data_dir, &why);
     if !options.dry_run {
-        if complete_interrupted(&data_dir).map_err(cannot_complete)? {
-            place = find(inputs)?;
+        if complete_interrupted_restore(&data_dir).map_err(cannot_complete)? {
+            place = locate_or_default_dirs(inputs)?;
         }
         Lock::check_free(&data_dir)?;
     }
-    let destination = Destination::of(&data_dir)?;
-    let old = old_record(place.contents, &data_dir)?;
+    let destination = RestoreDestination::choose(&data_dir)?;
+    let old = existing_node_record(place.contents, &data_dir)?;
     let path = &options.file;
     let (input, millis, certificates) = match fetch()? {
-        Some(fetched) => (SnapshotInput::of(fetched.file), fetched.millis, fetched.certificates),
+        Some(found) => (SnapshotInput::from_file(found.file), found.millis, found.certificates),
         None => (SnapshotInput::open(path, &data_dir, progress)?, None, Vec::new()),
     };
     let hash = if options.skip_hash_check { HashPolicy::Optional } else { HashPolicy::Required };
-    let (mut keys, mut access) = (SnapshotKeys::default(), SnapshotAccess::default());
-    let examined = check(path, &input.file, hash, progress, &mut |row| {
-        keys.add_version(row);
-        access.add_version(row);
+    let (mut keys, mut access) = (SnapshotKeys::default(), SnapshotAccessState::default());
+    let examined = check_snapshot_file(path, &input.file, hash, progress, &mut |row| {
+        keys.add_key_version(row);
+        access.add_key_version(row);
     })?;
     let has_old_store = old.is_some();
     let (record, config) = match old {
         Some(record) => (restored_record(record), place.config),
-        None => new_node(inputs, &keys)?,
+        None => new_node_from_snapshot(inputs, &keys)?,
     };
-    let revision_replaced = has_old_store.then(|| revision::of_store(&config, &data_dir)).flatten();
-    let backed_up = revision::of_backups(&place.paths.backup_path, &record);
+    let revision_replaced =
+        has_old_store.then(|| revision::read_store_revision(&config, &data_dir)).flatten();
+    let backed_up = revision::highest_backup_revision(&place.paths.backup_path, &record);
     let revision_known = revision_replaced.max(backed_up).unwrap_or(0).max(examined.revision);
     let archived = millis.and_then(|millis| Timestamp::from_millisecond(millis).ok());
     let plan = RestorePlan {
         file: path.clone(),
-        saved: archived.or(input.backup(examined.revision).map(|backup| backup.time)),
+        saved: archived.or(input.parse_backup_name(examined.revision).map(|backup| backup.time)),
         modified: input.modified,
-        saved_by: keys.text(CLUSTER_NAME),
+        saved_by: keys.value_text(CLUSTER_NAME_KEY),
         revision: examined.revision,
         keys: keys.count(),
         users: examined.users,
@@ -196,7 +199,7 @@ pub fn plan_from(
         node: config.node_name.clone(),
         revision_replaced,
         revision_known,
-        revision_after: revision_known + REVISIONS_SKIPPED,
+        revision_after: revision_known + RESTORE_REVISION_BUMP,
         data_dir: data_dir.clone(),
         has_old_store,
     };
@@ -217,46 +220,58 @@ pub fn plan_from(
 }
 
 /// Returns the record of the node in a data directory, and refuses one that holds something else.
-fn old_record(contents: DataDirContents, data_dir: &Path) -> Result<Option<NodeRecord>, Report> {
+fn existing_node_record(
+    contents: DataDirContents,
+    data_dir: &Path,
+) -> Result<Option<NodeRecord>, Report> {
     match contents {
         DataDirContents::Empty => Ok(None),
         DataDirContents::Node(record) => match record.state {
-            State::JoinRequested | State::JoinInProgress => Err(joining(data_dir)),
+            NodeState::JoinRequested | NodeState::JoinInProgress => {
+                Err(unfinished_join_error(data_dir))
+            }
             _ => Ok(Some(*record)),
         },
-        DataDirContents::EtcdStore => Err(etcd_store(data_dir)),
-        DataDirContents::ForeignFiles(names) if names.iter().all(|name| is_unfinished(name)) => {
+        DataDirContents::EtcdStore => Err(etcd_store_error(data_dir)),
+        DataDirContents::ForeignFiles(names)
+            if names.iter().all(|name| is_unfinished_restore(name)) =>
+        {
             Ok(None)
         }
         DataDirContents::ForeignFiles(names) => {
-            Err(foreign_files(data_dir, &names).because(printable(&names.join(", "))))
+            Err(foreign_files_error(data_dir, &names).because(printable(&names.join(", "))))
         }
     }
 }
 
 /// Returns the node record (`kat-state.json`) with the state that a node has after a restore.
 fn restored_record(record: NodeRecord) -> NodeRecord {
-    NodeRecord { state: State::Initialised, step: Step::Keys, ..record }
+    NodeRecord { state: NodeState::Initialised, step: InitStep::Keys, ..record }
 }
 
 /// Returns the record and the configuration of a new node. A kat snapshot contains the cluster's
 /// name and configuration; for an etcd snapshot, the operator must supply them.
-fn new_node(inputs: &Inputs, keys: &SnapshotKeys) -> Result<(NodeRecord, Config), Failure> {
+fn new_node_from_snapshot(
+    inputs: &Inputs,
+    keys: &SnapshotKeys,
+) -> Result<(NodeRecord, Config), Failure> {
     // Any client can write these keys, and both become parts of file names and of messages.
     let is_plain = |text: &String| {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '-';
         (1..=63).contains(&text.len()) && text.chars().all(is_allowed)
     };
-    let [uid, name] = [CLUSTER_UID, CLUSTER_NAME].map(|key| keys.text(key).filter(is_plain));
+    let [uid, name] =
+        [CLUSTER_UID_KEY, CLUSTER_NAME_KEY].map(|key| keys.value_text(key).filter(is_plain));
     let (Some(uid), Some(name)) = (uid, name) else {
         let config = load(&Inputs { purpose: Purpose::Init, ..inputs.clone() })?;
-        return Ok((restored_record(new_record(&config)), config));
+        return Ok((restored_record(new_node_record(&config)), config));
     };
-    let json = keys.text(CLUSTER_CONFIG).filter(|json| Spec::from_cluster_json(json).is_ok());
-    let cluster_json = json.map_or_else(|| "{}".to_owned(), |json| without_uid(&json).0);
+    let json =
+        keys.value_text(CLUSTER_CONFIG_KEY).filter(|json| Spec::from_cluster_json(json).is_ok());
+    let cluster_json = json.map_or_else(|| "{}".to_owned(), |json| split_config_and_uid(&json).0);
     let stored = Some(StoredConfig { name, cluster_json: cluster_json.clone() });
     let config = load(&Inputs { purpose: Purpose::Run, stored, ..inputs.clone() })?;
-    let record = NodeRecord { uid, cluster_config: cluster_json, ..new_record(&config) };
+    let record = NodeRecord { uid, cluster_config: cluster_json, ..new_node_record(&config) };
     Ok((restored_record(record), config))
 }
 
@@ -268,7 +283,7 @@ impl PlannedRestore {
             return "Certificates the CA and the newest revocations of that timeline apply"
                 .to_owned();
         }
-        let lines = self.access.warning(&self.paths.pki_dir);
+        let lines = self.access.certificate_warning(&self.paths.pki_dir);
         format!("Warning      {}", lines.join("\n             "))
     }
 
@@ -284,13 +299,13 @@ impl PlannedRestore {
     /// have seen, and `by` overrides the default increase. Fails if either is out of range.
     #[doc(hidden)]
     pub fn raise(&mut self, above: Option<i64>, by: Option<i64>) -> Result<(), Report> {
-        if [above, by].into_iter().flatten().any(|it| !(1..=REVISION_MAX).contains(&it)) {
-            let fix = format!("give a number from 1 to {REVISION_MAX}");
+        if [above, by].into_iter().flatten().any(|it| !(1..=RESTORE_REVISION_MAX).contains(&it)) {
+            let fix = format!("give a number from 1 to {RESTORE_REVISION_MAX}");
             return Err(Report::usage("the revision is out of range", fix));
         }
         let plan = &mut self.plan;
         plan.revision_known = plan.revision_known.max(above.unwrap_or(0));
-        plan.revision_after = plan.revision_known + by.unwrap_or(REVISIONS_SKIPPED);
+        plan.revision_after = plan.revision_known + by.unwrap_or(RESTORE_REVISION_BUMP);
         Ok(())
     }
 
@@ -302,8 +317,8 @@ impl PlannedRestore {
     pub fn carry_out(self, progress: &Progress) -> Result<RestoreResult, Failure> {
         let (data_dir, path) = (&self.plan.data_dir, self.destination.path());
         let failed = |why: io::Error| disk("replace", path, &why);
-        let is_whole = matches!(self.destination, Destination::Whole(_));
-        let user = User::of(if is_whole { path } else { data_dir }).map_err(failed)?;
+        let is_whole = matches!(self.destination, RestoreDestination::Whole(_));
+        let user = FileOwner::of_path(if is_whole { path } else { data_dir }).map_err(failed)?;
         if !self.plan.has_old_store {
             self.create_directories(user)?;
         }
@@ -313,30 +328,34 @@ impl PlannedRestore {
             user.chown_tree(&data_dir.join(LOCK)).map_err(failed)?;
         }
         // What an interrupted restore has left is removed first: it may have filled the disk.
-        let new = Replacement::of(path).map_err(failed)?;
+        let new = ReplacementDir::prepare(path).map_err(failed)?;
         make_private(&new.path)?;
         self.check_space(&new.path)?;
-        let record = self.write(&new.path, progress)?;
+        let record = self.write_restored_member(&new.path, progress)?;
         if is_whole {
-            self.keep_certificates(&new.path)?;
+            self.copy_pki_dir(&new.path)?;
             record.write(&new.path)?;
         } else {
-            move_member_up(&new.path).map_err(failed)?;
+            flatten_member_dir(&new.path).map_err(failed)?;
         }
         if !self.certificates.is_empty() {
             let below = self.paths.pki_dir.strip_prefix(data_dir).ok().filter(|_| is_whole);
             let pki_dir = below.map_or(self.paths.pki_dir.clone(), |below| new.path.join(below));
-            from_archive(&pki_dir, &self.certificates)?;
+            restore_pki_from_archive(&pki_dir, &self.certificates)?;
             user.chown_tree(&pki_dir).map_err(failed)?;
         }
         user.chown_tree(&new.path).map_err(failed)?;
-        if progress.has_stopped() {
-            return Err(crate::backup::progress::interrupted().into());
+        if progress.is_cancelled() {
+            return Err(crate::backup::progress::interrupted_error().into());
         }
-        let old = if is_whole { install(new, path)? } else { self.swap_member(new, &record)? };
+        let old = if is_whole {
+            install_restored_dir(new, path)?
+        } else {
+            self.swap_member_dir(new, &record)?
+        };
         if let Some(old) = &old {
             // The restore is complete, even if the old directory takes more space than it needs.
-            remove_reserve(old).ok();
+            remove_reserve_file(old).ok();
             // The next restore may need the archive, and the operator deletes the old directory.
             fs::rename(old.join(Location::LOCAL), data_dir.join(Location::LOCAL)).ok();
         }
@@ -344,12 +363,12 @@ impl PlannedRestore {
     }
 
     /// Creates the directories of a node that has none yet.
-    fn create_directories(&self, user: User) -> Result<(), Failure> {
-        if let Destination::Whole(path) = &self.destination {
-            user.create(path).map_err(|why| disk("create", path, &why))?;
+    fn create_directories(&self, user: FileOwner) -> Result<(), Failure> {
+        if let RestoreDestination::Whole(path) = &self.destination {
+            user.create_owned_dir(path).map_err(|why| disk("create", path, &why))?;
         }
         // Root's default paths are not those of another user's node, which creates its own.
-        if !user.is_served_by_root() {
+        if !user.needs_chown_from_root() {
             self.paths.create()?;
             self.paths.create_agent_dir()?;
             // An empty data directory is not kept as the old one.
@@ -360,23 +379,27 @@ impl PlannedRestore {
 
     /// Installs only the `member` directory, and writes `kat-state.json` in a separate step. After
     /// a crash between the steps the directory has a record, and the restore can be repeated.
-    fn swap_member(
+    fn swap_member_dir(
         &self,
-        new: Replacement,
+        new: ReplacementDir,
         record: &NodeRecord,
     ) -> Result<Option<PathBuf>, Report> {
         let data_dir = &self.plan.data_dir;
-        let write_record = || record.write(data_dir).and_then(|()| restore_ownership(data_dir));
+        let write_record = || record.write(data_dir).and_then(|()| chown_node_files(data_dir));
         if !self.plan.has_old_store {
             write_record()?;
         }
-        let old = install(new, self.destination.path())?;
+        let old = install_restored_dir(new, self.destination.path())?;
         write_record().map(|()| old)
     }
 
     /// Imports the snapshot as a new member into `directory`, and returns the node record for that
     /// member.
-    fn write(&self, directory: &Path, progress: &Progress) -> Result<NodeRecord, Report> {
+    fn write_restored_member(
+        &self,
+        directory: &Path,
+        progress: &Progress,
+    ) -> Result<NodeRecord, Report> {
         let config = &self.config;
         let peer_urls = config.advertised_peer_urls();
         let peer_urls = peer_urls.iter().map(Endpoint::to_string).collect();
@@ -392,26 +415,26 @@ impl PlannedRestore {
         let import_as = ImportAs::NewCluster {
             genesis,
             revisions_skipped: (self.plan.revision_after - self.plan.revision).unsigned_abs(),
-            changes: self.access.delete_tokens(self.keys.changes(&cluster)),
+            changes: self.access.with_token_deletions(self.keys.changes_for_restore(&cluster)),
             keeps_alarms: false,
         };
         let bytes = self.file.metadata().map_or(0, |metadata| metadata.len());
         progress.begin("Restoring", bytes);
-        let file = progress.reader(&self.file);
+        let file = progress.counting_reader(&self.file);
         create_from(directory, identity, file, &import_as)
             .map_err(|report| progress.or_interrupted(report))?;
         record_predecessors(directory, (&self.plan.data_dir, &self.record.member_id), &self.file)?;
         let member_id = identity.member.to_string();
         if self.plan.has_old_store {
             // The node records its backup directory again when it starts.
-            directory::record(&self.paths, &directory.join(MEMBER)).ok();
+            directory::write_backup_record(&self.paths, &directory.join(MEMBER)).ok();
         }
         Ok(NodeRecord { member_id, members: 1, election_key: None, ..self.record.clone() })
     }
 
     /// Copies `pki/` into the new directory if it is inside the old data directory, so that client
     /// certificates stay valid.
-    fn keep_certificates(&self, directory: &Path) -> Result<(), Report> {
+    fn copy_pki_dir(&self, directory: &Path) -> Result<(), Report> {
         match self.paths.pki_dir.strip_prefix(&self.plan.data_dir) {
             Ok(below) => copy_certificates(&self.paths.pki_dir, &directory.join(below)),
             Err(_) => Ok(()),
@@ -432,13 +455,13 @@ impl PlannedRestore {
     }
 }
 
-fn install(new: Replacement, path: &Path) -> Result<Option<PathBuf>, Report> {
+fn install_restored_dir(new: ReplacementDir, path: &Path) -> Result<Option<PathBuf>, Report> {
     let time = Timestamp::now().strftime("%Y%m%dT%H%M%SZ").to_string();
     new.install(&time).map_err(|why| disk("replace", path, &why))
 }
 
 /// Moves the contents of `directory/member` up into `directory`, and removes the empty `member`.
-fn move_member_up(directory: &Path) -> io::Result<()> {
+fn flatten_member_dir(directory: &Path) -> io::Result<()> {
     let member = directory.join(MEMBER);
     for entry in fs::read_dir(&member)?.collect::<io::Result<Vec<_>>>()? {
         fs::rename(entry.path(), directory.join(entry.file_name()))?;

@@ -15,17 +15,17 @@ use futures::StreamExt as _;
 use http::Method;
 
 use crate::admin::{AdminClient, RemoteCluster};
-use crate::backup::check::{HashPolicy, check};
-use crate::backup::directory::{check_mounted, of_node};
-use crate::backup::download::{cut_off, download};
+use crate::backup::check::{HashPolicy, check_snapshot_file};
+use crate::backup::directory::{check_mounted, locate_node_dirs};
+use crate::backup::download::{download_snapshot, truncated_stream_error};
 use crate::backup::names::BackupOwner;
-use crate::backup::ownership::User;
+use crate::backup::ownership::FileOwner;
 use crate::backup::partial::{PartialFile, cannot_write};
-use crate::backup::progress::{Progress, interrupted};
+use crate::backup::progress::{Progress, interrupted_error};
 use crate::backup::routes::{SNAPSHOT_ROUTE, SNAPSHOT_SIZE_HEADER};
-use crate::backup::write::{HashingWriter, write_store, writeback_writer};
+use crate::backup::write::{HashingWriter, write_store_snapshot, writeback_writer};
 use crate::data_dir::place::DataDirectory;
-use crate::data_dir::refusals::{no_cluster, with_repair};
+use crate::data_dir::refusals::{no_cluster_error, with_repair_hint};
 use crate::data_dir::state_file::DataDirContents;
 use crate::options::replica_options;
 use kat_proto::paths::with_suffix;
@@ -79,7 +79,8 @@ pub async fn save_with_warning(
     target: SnapshotTarget,
     progress: Progress,
 ) -> Result<(Option<SavedSnapshot>, Option<String>), Failure> {
-    save_from(&Origin::Directory(&of_node(inputs)?), target, &progress).await
+    save_from_origin(&SnapshotOrigin::Directory(&locate_node_dirs(inputs)?), target, &progress)
+        .await
 }
 
 /// Saves a snapshot of the member at one of `remote`'s endpoints. Also returns a warning if that
@@ -90,27 +91,28 @@ pub async fn save_remote(
     target: SnapshotTarget,
     progress: Progress,
 ) -> Result<(Option<SavedSnapshot>, Option<String>), Failure> {
-    save_from(&Origin::Endpoints(&remote), target, &progress).await
+    save_from_origin(&SnapshotOrigin::Endpoints(&remote), target, &progress).await
 }
 
 /// Where the store to save is read from: a local data directory, or a member's client endpoints.
-enum Origin<'a> {
+enum SnapshotOrigin<'a> {
     Directory(&'a DataDirectory),
     Endpoints(&'a RemoteCluster),
 }
 
-async fn save_from(
-    origin: &Origin<'_>,
+async fn save_from_origin(
+    origin: &SnapshotOrigin<'_>,
     target: SnapshotTarget,
     progress: &Progress,
 ) -> Result<(Option<SavedSnapshot>, Option<String>), Failure> {
     let named = match target {
         SnapshotTarget::Stream(mut out) => {
             let name = Path::new("standard output");
-            return Ok((None, copy(origin, &mut out, name, false, progress).await?.0));
+            return Ok((None, write_from_origin(origin, &mut out, name, false, progress).await?.0));
         }
-        SnapshotTarget::File(path) if is_stream(&path) => {
-            return Ok((None, copy(origin, open_stream(&path)?, &path, false, progress).await?.0));
+        SnapshotTarget::File(path) if is_pipe_or_device(&path) => {
+            let out = open_pipe_or_device(&path)?;
+            return Ok((None, write_from_origin(origin, out, &path, false, progress).await?.0));
         }
         SnapshotTarget::File(path) => Some(path),
         SnapshotTarget::Backups => None,
@@ -125,14 +127,17 @@ async fn save_from(
         }
         (
             None,
-            Origin::Directory(DataDirectory {
-                paths, contents: DataDirContents::Node(record), ..
+            SnapshotOrigin::Directory(DataDirectory {
+                paths,
+                contents: DataDirContents::Node(record),
+                ..
             }),
         ) => {
-            let (owner, directory) = (BackupOwner::of(record), &paths.backup_path);
+            let (owner, directory) = (BackupOwner::from_record(record), &paths.backup_path);
             check_mounted(directory, &paths.data_dir)?;
-            let created = User::of(&paths.data_dir).and_then(|user| user.create(directory));
-            let begin = || PartialFile::of_backup(directory, &owner);
+            let created = FileOwner::of_path(&paths.data_dir)
+                .and_then(|user| user.create_owned_dir(directory));
+            let begin = || PartialFile::create_for_backup(directory, &owner);
             let begun = created.and_then(|()| tokio::task::block_in_place(begin));
             let (partial, time) = begun.map_err(|why| cannot_write(directory, &why))?;
             (partial, Some((paths, owner, time)))
@@ -143,28 +148,31 @@ async fn save_from(
         }
     };
     let (out, is_named) = (writeback_writer(partial.file()), named.is_some());
-    let (warning, loss) = copy(origin, out, partial.path(), is_named, progress).await?;
+    let (warning, loss) =
+        write_from_origin(origin, out, partial.path(), is_named, progress).await?;
     // The node reads and deletes its backups, whatever user owns their directory.
     let data_dir = backup.as_ref().map(|(paths, ..)| paths.data_dir.as_path());
     let model = named.as_deref().map_or(data_dir, Path::parent);
     if let Some(model) = model.filter(|model| !model.as_os_str().is_empty()) {
         // A network share may refuse this, and the snapshot is good all the same.
-        User::of(model).and_then(|user| user.chown_tree(partial.path())).ok();
+        FileOwner::of_path(model).and_then(|user| user.chown_tree(partial.path())).ok();
     }
     let name = |revision| match (named, backup) {
         (Some(path), _) => path,
-        (None, Some((paths, owner, time))) => paths.backup_path.join(owner.file(time, revision)),
+        (None, Some((paths, owner, time))) => {
+            paths.backup_path.join(owner.file_name(time, revision))
+        }
         (None, None) => unreachable!("a file without a name was refused"),
     };
-    let saved = tokio::task::block_in_place(|| finish(partial, name, progress))?;
+    let saved = tokio::task::block_in_place(|| verify_and_publish(partial, name, progress))?;
     match loss {
-        Some(loss) => Err(incomplete(loss, &saved.file, warning).into()),
+        Some(loss) => Err(incomplete_snapshot_error(loss, &saved.file, warning).into()),
         None => Ok((Some(saved), warning)),
     }
 }
 
 /// Returns the error for a snapshot that lacks damaged keys. It keeps the error code of `damage`.
-fn incomplete(damage: Report, file: &Path, why: Option<String>) -> Report {
+fn incomplete_snapshot_error(damage: Report, file: &Path, why: Option<String>) -> Report {
     let what = format!("{} was written, but has only the intact keys", quoted(file));
     let fix = format!(
         "restore either this file or your latest backup, as docs/backups.md says; on a node:\n\
@@ -176,12 +184,12 @@ fn incomplete(damage: Report, file: &Path, why: Option<String>) -> Report {
 }
 
 /// Returns whether a path is a pipe or a device, such as `/dev/stdout` or a shell's `>(gzip)`.
-fn is_stream(path: &Path) -> bool {
+fn is_pipe_or_device(path: &Path) -> bool {
     let kind = fs::metadata(path).map(|found| found.file_type());
     kind.is_ok_and(|kind| kind.is_fifo() || kind.is_char_device())
 }
 
-fn open_stream(path: &Path) -> Result<File, Report> {
+fn open_pipe_or_device(path: &Path) -> Result<File, Report> {
     let file = File::options().write(true).open(path).map_err(|why| cannot_write(path, &why))?;
     match file.is_terminal() {
         true => {
@@ -194,21 +202,24 @@ fn open_stream(path: &Path) -> Result<File, Report> {
 /// Writes a snapshot to `out`. Returns a warning if the store is salvaged or stale, and the damage
 /// report if keys were lost. A store with lost keys is no ordinary backup, so it needs `is_named`:
 /// a file that the operator has named.
-async fn copy(
-    origin: &Origin<'_>,
+async fn write_from_origin(
+    origin: &SnapshotOrigin<'_>,
     out: impl Write + Send,
     path: &Path,
     is_named: bool,
     progress: &Progress,
 ) -> Result<(Option<String>, Option<Report>), Failure> {
     let source = match origin {
-        Origin::Directory(place) => Source::find(place)?,
-        Origin::Endpoints(remote) => {
-            return Ok((download(remote, out, path, progress).await?, None));
+        SnapshotOrigin::Directory(place) => LocalSnapshotSource::open(place)?,
+        SnapshotOrigin::Endpoints(remote) => {
+            return Ok((download_snapshot(remote, out, path, progress).await?, None));
         }
     };
-    let loss =
-        if let Source::Salvaged(salvaged, _) = &source { salvaged.loss.clone() } else { None };
+    let loss = if let LocalSnapshotSource::Salvaged(salvaged, _) = &source {
+        salvaged.loss.clone()
+    } else {
+        None
+    };
     if !is_named && let Some(loss) = loss {
         tokio::task::block_in_place(|| drop(source));
         let fix = "nothing was saved. To save the intact keys and list the others, run this \
@@ -216,21 +227,21 @@ async fn copy(
         return Err(Report { fix: fix.to_owned(), ..loss }.into());
     }
     let warning = match &source {
-        Source::Salvaged(salvaged, _) => Some(salvaged.warning.clone()),
-        Source::Running(admin) => {
+        LocalSnapshotSource::Salvaged(salvaged, _) => Some(salvaged.warning.clone()),
+        LocalSnapshotSource::Running(admin) => {
             let stale = admin.asked().await.ok().filter(|asked| !asked.is_current);
             stale.map(|asked| format!("the snapshot is from {asked}"))
         }
-        Source::Stopped(..) => None,
+        LocalSnapshotSource::Stopped(..) => None,
     };
-    let copied = source.copy(out, path, progress).await;
+    let copied = source.write_snapshot(out, path, progress).await;
     tokio::task::block_in_place(|| drop(source));
     copied.map(|()| (warning, loss))
 }
 
 /// Syncs and verifies a snapshot file, and renames it to its final path, which `name` computes from
 /// the snapshot's revision.
-fn finish(
+fn verify_and_publish(
     partial: PartialFile,
     name: impl FnOnce(i64) -> PathBuf,
     progress: &Progress,
@@ -239,14 +250,15 @@ fn finish(
     let failed = |why: io::Error| cannot_write(&path, &why);
     file.sync_all().map_err(failed)?;
     let bytes = file.metadata().map_err(failed)?.len();
-    let revision = check(&path, file, HashPolicy::Required, progress, &mut |_| {})?.revision;
+    let revision =
+        check_snapshot_file(&path, file, HashPolicy::Required, progress, &mut |_| {})?.revision;
     let file = name(revision);
     partial.publish(&file).map_err(|why| cannot_write(&file, &why))?;
     Ok(SavedSnapshot { file, bytes, revision })
 }
 
 /// The source of a snapshot of a local data directory.
-enum Source {
+enum LocalSnapshotSource {
     /// A running node, which sends the snapshot over its admin socket.
     Running(AdminClient),
     /// The store of a node that does not run.
@@ -255,15 +267,17 @@ enum Source {
     Salvaged(Box<SalvagedStore>, Lock),
 }
 
-impl Source {
-    fn find(place: &DataDirectory) -> Result<Source, Failure> {
+impl LocalSnapshotSource {
+    fn open(place: &DataDirectory) -> Result<LocalSnapshotSource, Failure> {
         let data_dir = &place.paths.data_dir;
         let is_running = Lock::check_free(data_dir).is_err();
         match (&place.contents, is_running) {
             (DataDirContents::Empty | DataDirContents::ForeignFiles(_), _) => {
-                Err(no_cluster(data_dir).into())
+                Err(no_cluster_error(data_dir).into())
             }
-            (DataDirContents::Node(_), true) => Ok(Source::Running(AdminClient::of(data_dir))),
+            (DataDirContents::Node(_), true) => {
+                Ok(LocalSnapshotSource::Running(AdminClient::for_data_dir(data_dir)))
+            }
             (DataDirContents::EtcdStore, true) => {
                 let what = format!("the store in {} is in use by kat-agent etcd", quoted(data_dir));
                 let fix = "replace --data-dir by --endpoints URL; in a pod, give neither";
@@ -275,11 +289,12 @@ impl Source {
                 let lock = Lock::share(data_dir)?;
                 let options = replica_options(&place.config, data_dir);
                 let is_node = matches!(place.contents, DataDirContents::Node(_));
-                let advise = |report| if is_node { with_repair(report, data_dir) } else { report };
+                let advise =
+                    |report| if is_node { with_repair_hint(report, data_dir) } else { report };
                 tokio::task::block_in_place(|| match StoppedMember::open(data_dir, &options) {
-                    Ok(member) => Ok(Source::Stopped(Box::new(member), lock)),
+                    Ok(member) => Ok(LocalSnapshotSource::Stopped(Box::new(member), lock)),
                     Err(refusal) => match SalvagedStore::open(data_dir, &options.store, refusal) {
-                        Ok(salvaged) => Ok(Source::Salvaged(Box::new(salvaged), lock)),
+                        Ok(salvaged) => Ok(LocalSnapshotSource::Salvaged(Box::new(salvaged), lock)),
                         Err(refusal) => Err(advise(refusal).into()),
                     },
                 })
@@ -289,7 +304,7 @@ impl Source {
 
     /// Writes the store to `out` as a snapshot, followed by its SHA-256. `path` names the output in
     /// errors.
-    async fn copy(
+    async fn write_snapshot(
         &self,
         out: impl Write + Send,
         path: &Path,
@@ -297,42 +312,45 @@ impl Source {
     ) -> Result<(), Failure> {
         let failed = |why: io::Error| progress.or_interrupted(cannot_write(path, &why));
         let admin = match self {
-            Source::Running(admin) => admin,
-            Source::Stopped(member, _lock) => {
-                let written = || write_store(&member.reader, out, progress);
+            LocalSnapshotSource::Running(admin) => admin,
+            LocalSnapshotSource::Stopped(member, _lock) => {
+                let written = || write_store_snapshot(&member.reader, out, progress);
                 return Ok(tokio::task::block_in_place(written).map_err(failed)?);
             }
-            Source::Salvaged(salvaged, _lock) => {
-                let written = || write_store(&salvaged.reader, out, progress);
+            LocalSnapshotSource::Salvaged(salvaged, _lock) => {
+                let written = || write_store_snapshot(&salvaged.reader, out, progress);
                 return Ok(tokio::task::block_in_place(written).map_err(failed)?);
             }
         };
         // The node measures its store first, which takes longer the larger it is.
         let response = tokio::select! {
-            response = admin.open(Method::GET, SNAPSHOT_ROUTE, Vec::new(), Duration::MAX) => {
-                response?
-            }
-            () = progress.stopped() => return Err(interrupted().into()),
+            response = admin.send_request(
+                Method::GET, SNAPSHOT_ROUTE, Vec::new(), Duration::MAX
+            ) => response?,
+            () = progress.stopped() => return Err(interrupted_error().into()),
         };
         let size = response
             .headers()
             .get(SNAPSHOT_SIZE_HEADER)
             .and_then(|size| size.to_str().ok()?.parse().ok());
-        let size: u64 = size.ok_or_else(|| cut_off("the node did not send the snapshot size"))?;
+        let size: u64 =
+            size.ok_or_else(|| truncated_stream_error("the node did not send the snapshot size"))?;
         let mut pieces = Body::new(response.into_body()).into_data_stream();
         let (mut out, mut received) = (HashingWriter::begin(out, size, progress), 0);
         loop {
             let piece = tokio::select! {
                 piece = pieces.next() => piece,
-                () = progress.stopped() => return Err(interrupted().into()),
+                () = progress.stopped() => return Err(interrupted_error().into()),
             };
             let Some(piece) = piece else { break };
-            let piece = piece.map_err(cut_off)?;
+            let piece = piece.map_err(truncated_stream_error)?;
             received += piece.len() as u64;
             out.write_all(&piece).map_err(failed)?;
         }
         if received != size {
-            return Err(cut_off(format!("{received} of {size} bytes have arrived")).into());
+            return Err(
+                truncated_stream_error(format!("{received} of {size} bytes have arrived")).into()
+            );
         }
         Ok(out.finish().map_err(failed)?)
     }

@@ -6,7 +6,7 @@ use std::io;
 use std::path::Path;
 
 use super::snapshot_restore::{RESTORE_OVERHEAD_BYTES, RestoreOptions};
-use crate::backup::check::{HashPolicy, check};
+use crate::backup::check::{HashPolicy, check_snapshot_file};
 use crate::backup::input::SnapshotInput;
 use crate::backup::partial::{PartialFile, cannot_write};
 use crate::backup::progress::Progress;
@@ -29,17 +29,17 @@ pub fn upload_snapshot(
 ) -> Result<i64, Report> {
     let SnapshotInput { file, .. } = SnapshotInput::open(&options.file, path, progress)?;
     let hash = if options.skip_hash_check { HashPolicy::Optional } else { HashPolicy::Required };
-    let revision = check(&options.file, &file, hash, progress, &mut |_| {})?.revision;
+    let revision = check_snapshot_file(&options.file, &file, hash, progress, &mut |_| {})?.revision;
     let write = || {
         progress.begin("Saving", file.metadata()?.len());
         path.parent().map_or(Ok(()), pinned::create_dir_all)?;
         let partial = PartialFile::create(with_suffix(path, ".part"))?;
-        io::copy(&mut progress.reader(&file), &mut partial.file())?;
+        io::copy(&mut progress.counting_reader(&file), &mut partial.file())?;
         partial.file().sync_all()?;
         partial.publish(path)
     };
     if !options.dry_run {
-        check_space(path, file.metadata().map_or(0, |it| it.len()))?;
+        check_volume_space(path, file.metadata().map_or(0, |it| it.len()))?;
         write().map_err(|why| progress.or_interrupted(cannot_write(path, &why)))?;
     }
     Ok(revision)
@@ -47,7 +47,7 @@ pub fn upload_snapshot(
 
 /// Refuses a snapshot that does not fit twice on the volume: the restored store needs as much
 /// again.
-fn check_space(path: &Path, bytes: u64) -> Result<(), Report> {
+fn check_volume_space(path: &Path, bytes: u64) -> Result<(), Report> {
     let (needed, space) = (
         2 * bytes + RESTORE_OVERHEAD_BYTES,
         path.ancestors().find_map(|it| total_and_free_bytes(it).ok()),

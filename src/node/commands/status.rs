@@ -17,14 +17,17 @@ use crate::admin::AdminClient;
 use crate::context::facts::ClusterStatus;
 use crate::context::facts::LogPosition;
 use crate::data_dir::lineage::check_not_replaced;
-use crate::data_dir::place::last_written;
+use crate::data_dir::place::newest_mtime;
 use crate::data_dir::place::{self, DataDirectory};
-use crate::data_dir::refusals::{check_state, joining, refused, with_repair, without_vote};
+use crate::data_dir::refusals::{
+    check_startable, excluded_node_error, unfinished_join_error, unpromoted_learner_error,
+    with_repair_hint,
+};
 use crate::data_dir::remember::start_command;
-use crate::data_dir::state_file::{NodeRecord, State};
+use crate::data_dir::state_file::{NodeRecord, NodeState};
 use crate::options::replica_options;
 use crate::ports::Ports;
-use crate::status::voters::UNLESS_REPLACED;
+use crate::status::voters::REPLACED_CLUSTER_WARNING;
 use kat_core::engine::free_bytes;
 use kat_core::tasks::spawn_blocking;
 use kat_proto::ids::{LogIndex, Term};
@@ -35,10 +38,10 @@ use kat_server::member::{Lock, MEMBER, StoppedMember};
 
 /// The timeout for a running node's status response. The node itself waits up to 3.5 s for other
 /// members.
-const ANSWER_WITHIN: Duration = Duration::from_millis(4500);
+const STATUS_RESPONSE_TIMEOUT: Duration = Duration::from_millis(4500);
 
 /// The minimum free disk space, in bytes, with which the storage engine can start.
-const FREE_BYTES_MIN: u64 = 4 << 20;
+const FREE_DISK_BYTES_MIN: u64 = 4 << 20;
 
 /// The state of a node, and of its cluster if it runs.
 #[derive(Clone, Debug, Serialize)]
@@ -86,13 +89,16 @@ impl LogPosition {
 
     /// Returns the log position of a stopped member. `written` is the time of its last write to
     /// disk.
-    pub(crate) fn of(member: &StoppedMember, written: Option<SystemTime>) -> LogPosition {
+    pub(crate) fn of_stopped_member(
+        member: &StoppedMember,
+        written: Option<SystemTime>,
+    ) -> LogPosition {
         LogPosition::new(member.last, member.reader.revision(), written)
     }
 
     /// Returns the term and index for comparisons: the position with the higher pair has newer
     /// data.
-    pub(crate) fn recency(&self) -> (u64, u64) {
+    pub(crate) fn term_and_index(&self) -> (u64, u64) {
         (self.term, self.index)
     }
 }
@@ -124,26 +130,26 @@ pub async fn verdict<T: DeserializeOwned>(
     let environment = inputs.environment.clone();
     let place = place::of(inputs)?;
     let data_dir = &place.paths.data_dir;
-    let record = place.contents.node(data_dir)?;
-    let admin = AdminClient::of(data_dir);
-    let repair = match timeout(ANSWER_WITHIN, admin.get("/status")).await {
+    let record = place.contents.require_node(data_dir)?;
+    let admin = AdminClient::for_data_dir(data_dir);
+    let repair = match timeout(STATUS_RESPONSE_TIMEOUT, admin.get("/status")).await {
         Ok(Ok(verdict)) => return Ok(Ok(verdict)),
         Ok(Err(Failure::Other(report))) if report.is(Kind::REPAIR_DUE) => Some(*report),
         Ok(Err(failure)) if failure.exit() != Kind::UNREACHABLE.exit() => return Err(failure),
         Ok(Err(_)) | Err(_) => None,
     };
     let next = start_command(data_dir, &environment);
-    let status = examine(&place, record, next).await?;
+    let status = examine_stopped_node(&place, record, next).await?;
     Ok(Err(Box::new(StoppedStatus { cause: repair.or(status.cause), ..status })))
 }
 
-async fn examine(
+async fn examine_stopped_node(
     place: &DataDirectory,
     record: &NodeRecord,
     next: String,
 ) -> Result<StoppedStatus, Failure> {
     let data_dir = &place.paths.data_dir;
-    check_state(record, data_dir)?;
+    check_startable(record, data_dir)?;
     let mut status = StoppedStatus {
         cluster: record.cluster_name.clone(),
         uid: record.uid.clone(),
@@ -152,7 +158,7 @@ async fn examine(
         cause: None,
         store: None,
         next,
-        warning: (record.members > 1).then(|| UNLESS_REPLACED.to_owned()),
+        warning: (record.members > 1).then(|| REPLACED_CLUSTER_WARNING.to_owned()),
     };
     if let Err(held) = Lock::check_free(data_dir) {
         let fix = "if it is starting, try again; if not, read its log, and restart it".to_owned();
@@ -160,29 +166,30 @@ async fn examine(
         status.cause = Some(Report { fix, why, ..held });
         return Ok(status);
     }
-    if record.state == State::InitRequested {
+    if record.state == NodeState::InitRequested {
         return Ok(status);
     }
-    let written = last_written(&data_dir.join(MEMBER));
+    let written = newest_mtime(&data_dir.join(MEMBER));
     let (directory, options) = (data_dir.clone(), replica_options(&place.config, data_dir));
     let opened = spawn_blocking(move || StoppedMember::open(&directory, &options));
     let opened = opened.await.unwrap_or_else(|why| Err(damaged(why)));
     let joins = |member: &StoppedMember| {
         let (reader, own) = (&member.reader, member.identity.member);
-        record.state == State::JoinInProgress && !reader.voters().contains(&own)
+        record.state == NodeState::JoinInProgress && !reader.voters().contains(&own)
     };
     let joins = opened.as_ref().is_ok_and(joins);
     if joins && opened.as_ref().is_ok_and(|member| member.reader.members().is_empty()) {
-        return Err(joining(data_dir).into());
+        return Err(unfinished_join_error(data_dir).into());
     }
-    status.store = opened.as_ref().ok().map(|member| LogPosition::of(member, written));
+    status.store =
+        opened.as_ref().ok().map(|member| LogPosition::of_stopped_member(member, written));
     let of_disk = check_not_replaced(data_dir)
         .err()
-        .or_else(|| unwritable(data_dir))
-        .or_else(|| full(data_dir))
-        .or_else(|| opened.err().map(|report| with_repair(report, data_dir)))
-        .or_else(|| joins.then(|| without_vote(data_dir)))
-        .or_else(|| record.refused.map(|why| refused(why, data_dir)));
+        .or_else(|| unwritable_dir_error(data_dir))
+        .or_else(|| full_disk_error(data_dir))
+        .or_else(|| opened.err().map(|report| with_repair_hint(report, data_dir)))
+        .or_else(|| joins.then(|| unpromoted_learner_error(data_dir)))
+        .or_else(|| record.refused.map(|why| excluded_node_error(why, data_dir)));
     status.cause = match of_disk {
         Some(cause) => Some(cause),
         None => Ports::bind(&place.config).await.err(),
@@ -191,7 +198,7 @@ async fn examine(
 }
 
 /// Returns the error for a data directory that the node cannot write; `None` if it is writable.
-fn unwritable(data_dir: &Path) -> Option<Report> {
+fn unwritable_dir_error(data_dir: &Path) -> Option<Report> {
     let paths = [data_dir.to_owned(), data_dir.join(MEMBER)];
     paths.iter().find_map(|path| {
         let why = access(path, Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK).err()?;
@@ -200,9 +207,9 @@ fn unwritable(data_dir: &Path) -> Option<Report> {
 }
 
 /// Returns the error for a data directory on a full disk; `None` if there is enough space.
-fn full(data_dir: &Path) -> Option<Report> {
+fn full_disk_error(data_dir: &Path) -> Option<Report> {
     let free = free_bytes(data_dir);
-    (free < FREE_BYTES_MIN).then(|| {
+    (free < FREE_DISK_BYTES_MIN).then(|| {
         let what = format!("the disk of {} is full: {} are free", data_dir.display(), size(free));
         Kind::NO_SPACE.report(what, "free space on that file system; nothing was overwritten")
     })

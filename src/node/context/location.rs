@@ -12,7 +12,7 @@ use kat_proto::endpoint::Endpoint;
 use kat_server::config::Config;
 
 /// How long other nodes must fail to connect to this node before it counts as unreachable.
-const UNREACHED_AFTER: Duration = Duration::from_secs(5);
+const UNREACHABLE_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// The current network address of a running node, and whether its peers can reach it there.
 pub(crate) struct NodeAddress {
@@ -32,7 +32,7 @@ impl NodeAddress {
     }
 
     /// Returns the node's startup configuration, updated with its current address.
-    pub(crate) fn config(&self) -> Arc<Config> {
+    pub(crate) fn current_config(&self) -> Arc<Config> {
         Arc::clone(&self.config.borrow())
     }
 
@@ -43,7 +43,7 @@ impl NodeAddress {
 
     /// Returns the URLs at which other members should dial this one.
     pub(crate) fn peer_urls(&self) -> Vec<String> {
-        self.config().advertised_peer_urls().iter().map(Endpoint::to_string).collect()
+        self.current_config().advertised_peer_urls().iter().map(Endpoint::to_string).collect()
     }
 
     /// Returns the peer listener's IP address if this machine no longer has that address.
@@ -53,21 +53,21 @@ impl NodeAddress {
 
     /// Returns whether other nodes respond to this node, but all report that they cannot connect to
     /// it.
-    pub(crate) fn is_unreached(&self) -> bool {
-        self.unreached_since.lock().is_some_and(|since| since.elapsed() >= UNREACHED_AFTER)
+    pub(crate) fn is_unreachable(&self) -> bool {
+        self.unreached_since.lock().is_some_and(|since| since.elapsed() >= UNREACHABLE_GRACE_PERIOD)
     }
 
-    pub(crate) fn move_to(&self, config: Arc<Config>) {
-        self.set_lost(None);
-        self.set_unreached(false);
+    pub(crate) fn update_address(&self, config: Arc<Config>) {
+        self.set_lost_address(None);
+        self.set_unreachable(false);
         self.config.send_replace(config);
     }
 
-    pub(crate) fn set_lost(&self, lost: Option<IpAddr>) {
+    pub(crate) fn set_lost_address(&self, lost: Option<IpAddr>) {
         *self.lost.lock() = lost;
     }
 
-    pub(crate) fn set_unreached(&self, is_unreached: bool) {
+    pub(crate) fn set_unreachable(&self, is_unreached: bool) {
         let mut since = self.unreached_since.lock();
         *since = is_unreached.then(|| since.unwrap_or_else(Instant::now));
     }

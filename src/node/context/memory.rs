@@ -19,7 +19,7 @@ pub(crate) const CLAIM_BACKUP_PATH_HINT: &str =
 
 /// The latest results of a node's periodic tasks, for its status and metrics.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Findings {
+pub(crate) struct TaskFindings {
     /// The summary of the last cluster status; `None` if that status was OK.
     pub(crate) complaint: Option<String>,
     /// The Prometheus gauges from the last cluster status.
@@ -48,7 +48,7 @@ pub(crate) struct Findings {
 /// A running node's start time, and the cached results of its periodic tasks.
 pub(crate) struct FindingsCache {
     started: Instant,
-    findings: Mutex<Findings>,
+    findings: Mutex<TaskFindings>,
 }
 
 impl Default for FindingsCache {
@@ -59,11 +59,11 @@ impl Default for FindingsCache {
 
 impl FindingsCache {
     /// Updates the cached results of the periodic tasks.
-    pub(crate) fn update(&self, change: impl FnOnce(&mut Findings)) {
+    pub(crate) fn update(&self, change: impl FnOnce(&mut TaskFindings)) {
         change(&mut self.findings.lock());
     }
 
-    pub(crate) fn findings(&self) -> Findings {
+    pub(crate) fn findings(&self) -> TaskFindings {
         self.findings.lock().clone()
     }
 
@@ -94,7 +94,7 @@ impl FindingsCache {
     }
 
     /// For how many seconds the node has run.
-    pub(crate) fn up_seconds(&self) -> u64 {
+    pub(crate) fn uptime_seconds(&self) -> u64 {
         self.started.elapsed().as_secs()
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::location::NodeAddress;
 use crate::data_dir::paths::Paths;
-use crate::data_dir::state_file::{DataDirContents, NodeRecord, inspect};
+use crate::data_dir::state_file::{DataDirContents, NodeRecord, inspect_data_dir};
 use crate::pki::CertificateState;
 use kat_core::replica::Replica;
 use kat_server::config::Config;
@@ -40,8 +40,8 @@ pub(crate) struct NodeContext {
 
 impl NodeContext {
     /// Reads the node record, `kat-state.json`, from disk.
-    pub(crate) fn record(&self) -> Result<NodeRecord, Report> {
-        match inspect(&self.paths.data_dir)? {
+    pub(crate) fn read_record(&self) -> Result<NodeRecord, Report> {
+        match inspect_data_dir(&self.paths.data_dir)? {
             DataDirContents::Node(record) => Ok(*record),
             DataDirContents::Empty
             | DataDirContents::EtcdStore

@@ -25,5 +25,5 @@ mod standalone;
 mod tables;
 mod value;
 
-pub(super) use routes::routes;
+pub(super) use routes::status_page_router;
 pub use standalone::serve;

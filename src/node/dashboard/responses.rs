@@ -14,20 +14,20 @@ use serde_json::json;
 use kat_server::errors::Failure;
 
 /// The static files of the status page, each with its URL path, content type and contents.
-const FILES: [(&str, &str, &str); 7] = [
+const STATIC_FILES: [(&str, &str, &str); 7] = [
     ("/", "text/html; charset=utf-8", include_str!("page.html")),
     ("/page/page.css", "text/css; charset=utf-8", include_str!("page.css")),
-    ("/page/page.js", SCRIPT, include_str!("page.js")),
-    ("/page/charts.js", SCRIPT, include_str!("charts.js")),
-    ("/page/keys.js", SCRIPT, include_str!("keys.js")),
-    ("/page/tables.js", SCRIPT, include_str!("tables.js")),
-    ("/page/elements.js", SCRIPT, include_str!("elements.js")),
+    ("/page/page.js", SCRIPT_CONTENT_TYPE, include_str!("page.js")),
+    ("/page/charts.js", SCRIPT_CONTENT_TYPE, include_str!("charts.js")),
+    ("/page/keys.js", SCRIPT_CONTENT_TYPE, include_str!("keys.js")),
+    ("/page/tables.js", SCRIPT_CONTENT_TYPE, include_str!("tables.js")),
+    ("/page/elements.js", SCRIPT_CONTENT_TYPE, include_str!("elements.js")),
 ];
-const SCRIPT: &str = "text/javascript; charset=utf-8";
+const SCRIPT_CONTENT_TYPE: &str = "text/javascript; charset=utf-8";
 
-/// The security headers of all responses. They let the browser load only `FILES`, and forbid
+/// The security headers of all responses. They let the browser load only `STATIC_FILES`, and forbid
 /// turning text into markup.
-const HEADERS: [(&str, &str); 5] = [
+const SECURITY_HEADERS: [(&str, &str); 5] = [
     (
         "content-security-policy",
         "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src \
@@ -42,9 +42,9 @@ const HEADERS: [(&str, &str); 5] = [
 
 /// Returns the routes of the static files. `has_keys` shows the key browser, which only a node's
 /// own page has.
-pub(super) fn files(has_keys: bool) -> Router {
+pub(super) fn static_file_router(has_keys: bool) -> Router {
     let mut routes = Router::new();
-    for (path, kind, text) in FILES {
+    for (path, kind, text) in STATIC_FILES {
         let text = match has_keys {
             true => Bytes::from_static(text.as_bytes()),
             false => text.replace(r#"id="keys""#, r#"id="keys" hidden"#).into(),
@@ -57,15 +57,15 @@ pub(super) fn files(has_keys: bool) -> Router {
 }
 
 /// Middleware that refuses cross-site requests, except for `/`, and adds the security headers.
-pub(super) async fn protect(request: Request, next: Next) -> Response {
+pub(super) async fn apply_security_policy(request: Request, next: Next) -> Response {
     let site = request.headers().get("sec-fetch-site");
     let is_ours = site.is_none_or(|site| site == "same-origin" || site == "none");
     let mut response = if is_ours || request.uri().path() == "/" {
         next.run(request).await
     } else {
-        refuse(StatusCode::FORBIDDEN, "only the status page itself may read this")
+        error_response(StatusCode::FORBIDDEN, "only the status page itself may read this")
     };
-    for (name, value) in HEADERS {
+    for (name, value) in SECURITY_HEADERS {
         let (name, value) = (HeaderName::from_static(name), HeaderValue::from_static(value));
         response.headers_mut().insert(name, value);
     }
@@ -73,11 +73,11 @@ pub(super) async fn protect(request: Request, next: Next) -> Response {
 }
 
 /// Returns a 502 response with the reason why a query to the cluster has failed.
-pub(super) fn failed(failure: &Failure) -> Response {
-    refuse(StatusCode::BAD_GATEWAY, failure.summary().trim_end_matches(": "))
+pub(super) fn bad_gateway_response(failure: &Failure) -> Response {
+    error_response(StatusCode::BAD_GATEWAY, failure.summary().trim_end_matches(": "))
 }
 
-pub(super) fn respond(status: StatusCode, body: &impl Serialize) -> Response {
+pub(super) fn json_response(status: StatusCode, body: &impl Serialize) -> Response {
     let headers = [(CONTENT_TYPE, "application/json"), (CACHE_CONTROL, "no-store")];
     match serde_json::to_string(body) {
         Ok(body) => (status, headers, body).into_response(),
@@ -85,33 +85,33 @@ pub(super) fn respond(status: StatusCode, body: &impl Serialize) -> Response {
     }
 }
 
-pub(super) fn refuse(status: StatusCode, reason: &str) -> Response {
-    respond(status, &json!({ "error": reason }))
+pub(super) fn error_response(status: StatusCode, reason: &str) -> Response {
+    json_response(status, &json!({ "error": reason }))
 }
 
-pub(super) fn malformed() -> Response {
-    refuse(StatusCode::BAD_REQUEST, "a parameter is missing or malformed")
+pub(super) fn bad_request_response() -> Response {
+    error_response(StatusCode::BAD_REQUEST, "a parameter is missing or malformed")
 }
 
 /// The URL query parameters of a request: numbers, text, and hex-encoded bytes.
-pub(super) struct Query<'a>(&'a str);
+pub(super) struct QueryParams<'a>(&'a str);
 
-impl<'a> Query<'a> {
-    pub(super) fn of(uri: &'a Uri) -> Query<'a> {
-        Query(uri.query().unwrap_or(""))
+impl<'a> QueryParams<'a> {
+    pub(super) fn from_uri(uri: &'a Uri) -> QueryParams<'a> {
+        QueryParams(uri.query().unwrap_or(""))
     }
 
-    pub(super) fn text(&self, name: &str) -> Option<&'a str> {
+    pub(super) fn get_str(&self, name: &str) -> Option<&'a str> {
         let mut pairs = self.0.split('&').filter_map(|pair| pair.split_once('='));
         pairs.find(|(key, _)| *key == name).map(|(_, value)| value)
     }
 
-    pub(super) fn number(&self, name: &str) -> Option<i64> {
-        self.text(name)?.parse().ok()
+    pub(super) fn get_i64(&self, name: &str) -> Option<i64> {
+        self.get_str(name)?.parse().ok()
     }
 
-    pub(super) fn bytes(&self, name: &str) -> Option<Bytes> {
-        hex::decode(self.text(name)?).ok().map(Bytes::from)
+    pub(super) fn get_hex_bytes(&self, name: &str) -> Option<Bytes> {
+        hex::decode(self.get_str(name)?).ok().map(Bytes::from)
     }
 }
 
@@ -122,11 +122,11 @@ mod tests {
     #[test]
     fn parameters_are_numbers_and_bytes() {
         let uri = Uri::from_static("/page/keys?prefix=2F61ff&from=&at=-7&odd=abc&other=zz");
-        let query = Query::of(&uri);
-        assert_eq!(query.bytes("prefix").unwrap(), &b"/a\xff"[..]);
-        assert_eq!(query.bytes("from").unwrap(), &b""[..]);
-        assert_eq!(query.number("at"), Some(-7));
-        let absent = ["odd", "other", "missing"].map(|name| query.bytes(name));
-        assert_eq!((absent, query.number("prefix")), ([None, None, None], None));
+        let query = QueryParams::from_uri(&uri);
+        assert_eq!(query.get_hex_bytes("prefix").unwrap(), &b"/a\xff"[..]);
+        assert_eq!(query.get_hex_bytes("from").unwrap(), &b""[..]);
+        assert_eq!(query.get_i64("at"), Some(-7));
+        let absent = ["odd", "other", "missing"].map(|name| query.get_hex_bytes(name));
+        assert_eq!((absent, query.get_i64("prefix")), ([None, None, None], None));
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! The routes of the metrics listener are for browsers and monitoring on this machine: the
 //! listener checks host and origin (`api/http/guard.rs`). The headers of `responses.rs` keep
-//! scripts of other pages out, and [`refusal`] decides whether keys are shown.
+//! scripts of other pages out, and [`hidden_keys_reason`] decides whether keys are shown.
 
 use axum::Router;
 use axum::extract::{Request, State};
@@ -13,7 +13,10 @@ use http::{StatusCode, Uri};
 use serde::Serialize;
 use tokio::sync::Semaphore;
 
-use super::responses::{Query, files, malformed, protect, refuse, respond};
+use super::responses::{
+    QueryParams, apply_security_policy, bad_request_response, error_response, json_response,
+    static_file_router,
+};
 use super::{events, keys, tables, value};
 use crate::admin::{AdminClient, QueryTarget};
 use crate::context::node::NodeContext;
@@ -21,74 +24,83 @@ use crate::status;
 use kat_core::store::{Reader, Rejection};
 use kat_core::tasks::spawn_blocking;
 
-/// The message that replaces a table which names keys or clients, when [`refusal`] hides the keys.
-const WITHOUT_LOGIN: &str = "This page has no login, and the store needs one. To see this table, \
-                             run on this node: kat-agent dashboard";
+/// The message that replaces a table which names keys or clients, when [`hidden_keys_reason`] hides
+/// the keys.
+const LOGIN_REQUIRED_MESSAGE: &str = "\
+    This page has no login, and the store needs one. To see this table, \
+    run on this node: kat-agent dashboard";
 
 /// Limits how many status page requests read the store concurrently. Further requests wait.
-static READS: Semaphore = Semaphore::const_new(2);
+static STORE_READ_PERMITS: Semaphore = Semaphore::const_new(2);
 
 /// Returns the routes of a node's status page, and of the data that its scripts read.
-pub(crate) fn routes(local: &NodeContext) -> Router {
-    let target = QueryTarget::Node(AdminClient::of(&local.paths.data_dir));
-    let guard = middleware::from_fn_with_state(local.clone(), guard);
+pub(crate) fn status_page_router(local: &NodeContext) -> Router {
+    let target = QueryTarget::Node(AdminClient::for_data_dir(&local.paths.data_dir));
+    let guard = middleware::from_fn_with_state(local.clone(), require_public_store);
     Router::new()
-        .route("/page/samples", get(samples))
+        .route("/page/samples", get(serve_own_samples))
         .route("/page/keys", get(list_keys))
         .route("/page/key", get(read_key))
         .route("/page/events", get(read_events))
-        .merge(status::public_routes())
+        .merge(status::public_status_router())
         .with_state(local.clone())
-        .merge(files(true))
+        .merge(static_file_router(true))
         .merge(tables::chart_router(target.clone()))
         .merge(tables::table_router(target).route_layer(guard))
-        .layer(middleware::from_fn(protect))
+        .layer(middleware::from_fn(apply_security_policy))
 }
 
-async fn samples(State(local): State<NodeContext>, uri: Uri) -> Response {
-    match Query::of(&uri).number("after") {
-        Some(after) => respond(StatusCode::OK, &local.observer.samples_after(after)),
-        None => malformed(),
+async fn serve_own_samples(State(local): State<NodeContext>, uri: Uri) -> Response {
+    match QueryParams::from_uri(&uri).get_i64("after") {
+        Some(after) => json_response(StatusCode::OK, &local.observer.samples_after(after)),
+        None => bad_request_response(),
     }
 }
 
 async fn list_keys(State(local): State<NodeContext>, uri: Uri) -> Response {
-    let query = Query::of(&uri);
-    match (query.bytes("prefix"), query.bytes("from")) {
+    let query = QueryParams::from_uri(&uri);
+    match (query.get_hex_bytes("prefix"), query.get_hex_bytes("from")) {
         (Some(prefix), Some(from)) => {
-            read(&local, move |reader| keys::list(reader, &prefix, &from)).await
+            respond_from_store(&local, move |reader| keys::list_folder(reader, &prefix, &from))
+                .await
         }
-        _ => malformed(),
+        _ => bad_request_response(),
     }
 }
 
 async fn read_key(State(local): State<NodeContext>, uri: Uri) -> Response {
-    let query = Query::of(&uri);
-    match (query.bytes("key"), query.number("revision")) {
+    let query = QueryParams::from_uri(&uri);
+    match (query.get_hex_bytes("key"), query.get_i64("revision")) {
         (Some(key), Some(revision)) if !key.is_empty() => {
-            read(&local, move |reader| value::read(reader, &key, revision)).await
+            respond_from_store(&local, move |reader| {
+                value::read_key_details(reader, &key, revision)
+            })
+            .await
         }
-        _ => malformed(),
+        _ => bad_request_response(),
     }
 }
 
 async fn read_events(State(local): State<NodeContext>, uri: Uri) -> Response {
-    let query = Query::of(&uri);
-    match (query.bytes("prefix"), query.number("from")) {
+    let query = QueryParams::from_uri(&uri);
+    match (query.get_hex_bytes("prefix"), query.get_i64("from")) {
         (Some(prefix), Some(from)) => {
-            read(&local, move |reader| events::read(reader, &prefix, from)).await
+            respond_from_store(&local, move |reader| {
+                events::read_recent_events(reader, &prefix, from)
+            })
+            .await
         }
-        _ => malformed(),
+        _ => bad_request_response(),
     }
 }
 
 /// Runs `work` against the store on a blocking thread, and responds with its result as JSON.
 /// Responds with 403 if the page may not show keys.
-async fn read<T: Serialize + Send + 'static>(
+async fn respond_from_store<T: Serialize + Send + 'static>(
     local: &NodeContext,
     work: impl FnOnce(&Reader) -> Result<T, Rejection> + Send + 'static,
 ) -> Response {
-    let turn = READS.acquire().await.expect("the semaphore is never closed");
+    let turn = STORE_READ_PERMITS.acquire().await.expect("the semaphore is never closed");
     let reader = local.replica.reader().clone();
     let found = spawn_blocking(move || {
         let _turn = turn;
@@ -96,20 +108,20 @@ async fn read<T: Serialize + Send + 'static>(
     });
     let found = found.await;
     // Checked after the read: authentication may have been enabled in between.
-    if let Some(reason) = refusal(local) {
-        return refuse(StatusCode::FORBIDDEN, reason);
+    if let Some(reason) = hidden_keys_reason(local) {
+        return error_response(StatusCode::FORBIDDEN, reason);
     }
     match found {
-        Ok(Ok(found)) => respond(StatusCode::OK, &found),
-        Ok(Err(rejection)) => refuse(StatusCode::BAD_REQUEST, &rejection.to_string()),
-        Err(failure) => refuse(StatusCode::INTERNAL_SERVER_ERROR, &failure.to_string()),
+        Ok(Ok(found)) => json_response(StatusCode::OK, &found),
+        Ok(Err(rejection)) => error_response(StatusCode::BAD_REQUEST, &rejection.to_string()),
+        Err(failure) => error_response(StatusCode::INTERNAL_SERVER_ERROR, &failure.to_string()),
     }
 }
 
 /// Returns why the status page shows no keys; `None` if it may show them. The page has no login, so
 /// it shows only what every user of this machine can read with etcdctl.
-fn refusal(local: &NodeContext) -> Option<&'static str> {
-    status::is_private(local).then(|| match local.replica.reader().is_auth_on() {
+fn hidden_keys_reason(local: &NodeContext) -> Option<&'static str> {
+    status::is_store_private(local).then(|| match local.replica.reader().is_auth_on() {
         true => {
             "The store has users and passwords, and this page has no login. \
              Read keys with: etcdctl --user NAME get KEY"
@@ -123,13 +135,17 @@ fn refusal(local: &NodeContext) -> Option<&'static str> {
 
 /// Middleware that refuses requests for the `du`, `top` and `history` tables unless every user of
 /// this machine can read all keys.
-async fn guard(State(local): State<NodeContext>, request: Request, next: Next) -> Response {
-    if !status::is_private(&local) {
+async fn require_public_store(
+    State(local): State<NodeContext>,
+    request: Request,
+    next: Next,
+) -> Response {
+    if !status::is_store_private(&local) {
         let table = next.run(request).await;
         // Checked again: authentication may have been enabled in between.
-        if !status::is_private(&local) {
+        if !status::is_store_private(&local) {
             return table;
         }
     }
-    refuse(StatusCode::FORBIDDEN, WITHOUT_LOGIN)
+    error_response(StatusCode::FORBIDDEN, LOGIN_REQUIRED_MESSAGE)
 }

@@ -18,7 +18,10 @@ use sha2::{Digest as _, Sha256};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-use super::responses::{Query, failed, files, protect, refuse, respond};
+use super::responses::{
+    QueryParams, apply_security_policy, bad_gateway_response, error_response, json_response,
+    static_file_router,
+};
 use super::tables;
 use crate::admin::QueryTarget;
 use crate::status::{Verdict, at_endpoints};
@@ -26,18 +29,19 @@ use kat_core::tasks::spawn_blocking;
 use kat_server::errors::{Failure, Kind, Report};
 use kat_wire::api::serve_pages;
 
-const WITHOUT_SECRET: &str = "This page needs the whole address that the command has printed, \
-                              with the part after the #.";
+const MISSING_SECRET_MESSAGE: &str = "\
+    This page needs the whole address that the command has printed, \
+    with the part after the #.";
 
 /// A callback that adds endpoints and credentials to the etcdctl commands in a status. It may
 /// block.
-type FixRewriter = Arc<dyn Fn(&mut Verdict) + Send + Sync>;
+type FixCommandRewriter = Arc<dyn Fn(&mut Verdict) + Send + Sync>;
 
 /// Serves the status page until `stop` is cancelled. It starts once the cluster has responded, and
 /// passes the page's URL to `on_ready`.
 pub async fn serve(
     target: QueryTarget,
-    direct: FixRewriter,
+    direct: FixCommandRewriter,
     address: SocketAddr,
     stop: CancellationToken,
     on_ready: impl FnOnce(&str),
@@ -54,7 +58,9 @@ pub async fn serve(
     };
     let listener = TcpListener::bind(address).await.map_err(taken)?;
     let bound = listener.local_addr().map_err(taken)?;
-    let Some(first) = stop.run_until_cancelled(verdict(&target)).await else { return Ok(()) };
+    let Some(first) = stop.run_until_cancelled(fetch_cluster_status(&target)).await else {
+        return Ok(());
+    };
     first?;
     let is_privileged = match &target {
         QueryTarget::Node(_) => true,
@@ -65,64 +71,77 @@ pub async fn serve(
     let secret = is_privileged.then(|| uuid::Uuid::new_v4().simple().to_string());
     let fragment = secret.as_ref().map_or(String::new(), |secret| format!("#{secret}"));
     on_ready(&format!("http://{bound}/{fragment}"));
-    serve_pages(listener.into(), routes(target, direct, secret), stop).await;
+    serve_pages(listener.into(), status_page_router(target, direct, secret), stop).await;
     Ok(())
 }
 
-fn routes(target: QueryTarget, direct: FixRewriter, secret: Option<String>) -> Router {
+fn status_page_router(
+    target: QueryTarget,
+    direct: FixCommandRewriter,
+    secret: Option<String>,
+) -> Router {
     Router::new()
-        .route("/status", get(status))
+        .route("/status", get(serve_cluster_status))
         .with_state((target.clone(), direct))
         .merge(tables::chart_router(target.clone()))
         .merge(tables::table_router(target))
-        .route_layer(middleware::from_fn_with_state(secret, guard))
-        .merge(files(false))
-        .layer(middleware::from_fn(protect))
-        .layer(middleware::from_fn(check_host))
+        .route_layer(middleware::from_fn_with_state(secret, require_url_secret))
+        .merge(static_file_router(false))
+        .layer(middleware::from_fn(apply_security_policy))
+        .layer(middleware::from_fn(require_loopback_host))
 }
 
-async fn guard(State(secret): State<Option<String>>, request: Request, next: Next) -> Response {
+async fn require_url_secret(
+    State(secret): State<Option<String>>,
+    request: Request,
+    next: Next,
+) -> Response {
     // Hashes are compared, so that the time of a comparison shows nothing of the secret.
-    let given = Sha256::digest(Query::of(request.uri()).text("secret").unwrap_or_default());
+    let given =
+        Sha256::digest(QueryParams::from_uri(request.uri()).get_str("secret").unwrap_or_default());
     match secret.is_none_or(|secret| Sha256::digest(secret) == given) {
         true => next.run(request).await,
-        false => refuse(StatusCode::FORBIDDEN, WITHOUT_SECRET),
+        false => error_response(StatusCode::FORBIDDEN, MISSING_SECRET_MESSAGE),
     }
 }
 
-async fn verdict(target: &QueryTarget) -> Result<Verdict, Failure> {
+async fn fetch_cluster_status(target: &QueryTarget) -> Result<Verdict, Failure> {
     match target {
         QueryTarget::Node(admin) => admin.get("/status").await,
         QueryTarget::Remote(remote) => Ok(Box::pin(at_endpoints(remote)).await?),
     }
 }
 
-async fn status(State((target, direct)): State<(QueryTarget, FixRewriter)>) -> Response {
-    let mut verdict = match verdict(&target).await {
+async fn serve_cluster_status(
+    State((target, direct)): State<(QueryTarget, FixCommandRewriter)>,
+) -> Response {
+    let mut verdict = match fetch_cluster_status(&target).await {
         Ok(verdict) => verdict,
-        Err(failure) => return failed(&failure),
+        Err(failure) => return bad_gateway_response(&failure),
     };
     let response = spawn_blocking(move || {
         direct(&mut verdict);
-        respond(StatusCode::OK, &verdict)
+        json_response(StatusCode::OK, &verdict)
     });
-    response.await.unwrap_or_else(|why| refuse(StatusCode::INTERNAL_SERVER_ERROR, &why.to_string()))
+    response
+        .await
+        .unwrap_or_else(|why| error_response(StatusCode::INTERNAL_SERVER_ERROR, &why.to_string()))
 }
 
 /// Middleware that refuses any `Host` but localhost or a loopback address, to prevent DNS
 /// rebinding.
-async fn check_host(request: Request, next: Next) -> Response {
+async fn require_loopback_host(request: Request, next: Next) -> Response {
     let is_served = match request.headers().get_all(HOST).iter().collect::<Vec<_>>()[..] {
-        [host] => host.to_str().is_ok_and(is_local),
+        [host] => host.to_str().is_ok_and(is_loopback_host),
         _ => false,
     };
     match is_served {
         true => next.run(request).await,
-        false => refuse(StatusCode::MISDIRECTED_REQUEST, "only localhost is served"),
+        false => error_response(StatusCode::MISDIRECTED_REQUEST, "only localhost is served"),
     }
 }
 
-fn is_local(host: &str) -> bool {
+fn is_loopback_host(host: &str) -> bool {
     let name = host.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok());
     let name = name.map_or(host, |(name, _)| name);
     name.eq_ignore_ascii_case("localhost")
@@ -136,12 +155,12 @@ mod tests {
     #[test]
     fn only_names_of_this_machine_are_served() {
         for host in ["localhost", "LOCALHOST:80", "127.0.0.2:2382", "[::1]:2382", "[::1]"] {
-            assert!(is_local(host), "{host}");
+            assert!(is_loopback_host(host), "{host}");
         }
         for host in
             ["", "a.example", "localhost.a.example:80", "127.0.0.1.a.example", "10.0.0.1:80"]
         {
-            assert!(!is_local(host), "{host}");
+            assert!(!is_loopback_host(host), "{host}");
         }
     }
 }

@@ -7,9 +7,9 @@
 use serde::{Deserialize, Serialize};
 
 use super::paths::Paths;
-use super::refusals::not_replaced;
+use super::refusals::emptied_dir_error;
 use super::remember::with_node_record;
-use super::state_file::{DataDirContents, NodeRecord, State, inspect};
+use super::state_file::{DataDirContents, NodeRecord, NodeState, inspect_data_dir};
 use crate::pki::{AccessFile, Pki};
 use kat_core::replica::Replica;
 use kat_server::config::{Inputs, Purpose, Repair, load};
@@ -20,7 +20,7 @@ use kat_upkeep::repair::KnownPeers;
 use kat_upkeep::succession::predecessors;
 
 #[derive(Serialize, Deserialize)]
-struct NodeCopy {
+struct NodeRecordCopy {
     record: NodeRecord,
     peers: KnownPeers,
     /// The ids of the members that this one has replaced.
@@ -28,24 +28,28 @@ struct NodeCopy {
 }
 
 /// Updates the copy of the node record in `saved`. A sole member or a joining node keeps no copy.
-pub(crate) fn update(saved: &mut AccessFile, record: NodeRecord, replica: &Replica) {
+pub(crate) fn update_record_copy(saved: &mut AccessFile, record: NodeRecord, replica: &Replica) {
     let peers = KnownPeers::of(replica);
-    let is_member = matches!(record.state, State::Initialised | State::Joined);
+    let is_member = matches!(record.state, NodeState::Initialised | NodeState::Joined);
     let is_needed = is_member && replica.reader().members().len() > 1;
     // Omit the election key, or every election would rewrite the file.
     let record = NodeRecord { election_key: None, ..record };
     let (own, removed) = (replica.identity().member, replica.reader().removed_members());
     let predecessors = predecessors(own, &removed).map(|id| id.to_string()).collect();
-    let copy = NodeCopy { record, peers, predecessors };
+    let copy = NodeRecordCopy { record, peers, predecessors };
     saved.node = serde_json::to_value(copy).ok().filter(|_| is_needed);
 }
 
 /// Restores `kat-state.json` and the peer list from `pki/` into an empty data directory, if the
 /// node may replace its own member. If it may not, returns `Ok(Some(error))`, which the caller
 /// reports unless a join is configured.
-pub(crate) fn restore(inputs: &Inputs, paths: &Paths) -> Result<Option<Report>, Report> {
-    let is_empty = || matches!(inspect(&paths.data_dir), Ok(DataDirContents::Empty));
-    let Some(NodeCopy { record, peers, .. }) = read(paths).filter(|_| is_empty()) else {
+pub(crate) fn restore_record_from_copy(
+    inputs: &Inputs,
+    paths: &Paths,
+) -> Result<Option<Report>, Report> {
+    let is_empty = || matches!(inspect_data_dir(&paths.data_dir), Ok(DataDirContents::Empty));
+    let Some(NodeRecordCopy { record, peers, .. }) = read_record_copy(paths).filter(|_| is_empty())
+    else {
         return Ok(None);
     };
     // As at a start, the newest configuration counts if it is valid.
@@ -55,7 +59,7 @@ pub(crate) fn restore(inputs: &Inputs, paths: &Paths) -> Result<Option<Report>, 
             with_node_record(inputs.clone(), &NodeRecord { cluster_config, ..record.clone() });
         load(&Inputs { purpose: Purpose::Look, ..recalled }).ok()
     });
-    let refusal = |why| Ok(Some(not_replaced(&record, &paths.data_dir).because(why)));
+    let refusal = |why| Ok(Some(emptied_dir_error(&record, &paths.data_dir).because(why)));
     if config.is_none_or(|it| it.spec.member_settings().repair != Repair::Replace) {
         return refusal("it does not replace itself: its setting repair is not replace");
     }
@@ -71,9 +75,9 @@ pub(crate) fn restore(inputs: &Inputs, paths: &Paths) -> Result<Option<Report>, 
 
 /// Returns whether `pki/` now belongs to a member that has replaced the member of `record`.
 pub(crate) fn pki_belongs_to_successor(paths: &Paths, record: &NodeRecord) -> bool {
-    read(paths).is_some_and(|copy| copy.predecessors.contains(&record.member_id))
+    read_record_copy(paths).is_some_and(|copy| copy.predecessors.contains(&record.member_id))
 }
 
-fn read(paths: &Paths) -> Option<NodeCopy> {
+fn read_record_copy(paths: &Paths) -> Option<NodeRecordCopy> {
     serde_json::from_value(AccessFile::read(&paths.pki_dir).ok()?.node?).ok()
 }

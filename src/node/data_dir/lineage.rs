@@ -14,22 +14,26 @@ use std::fs::File;
 use std::io::{self, Read as _, Write as _};
 use std::path::Path;
 
-use super::refusals::replaced;
+use super::refusals::cluster_replaced_error;
 use kat_core::engine::bolt::{self, Item};
 use kat_core::engine::pinned;
 use kat_core::engine::synced::sync_directory;
 use kat_server::errors::{Report, disk};
 use kat_server::member::MEMBER;
 
-const PREDECESSORS: &str = "predecessors";
-const REPLACED: &str = "replaced";
+const PREDECESSORS_FILE: &str = "predecessors";
+const REPLACED_MARKER_FILE: &str = "replaced";
 
 /// The maximum number of bytes read from `predecessors` or `replaced`: enough for thousands of ids.
-const FILE_BYTES_MAX: u64 = 64 << 10;
+const LINEAGE_FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// Returns the ids of the members whose cluster was replaced by a restore into `data_dir`.
-pub(crate) fn predecessors(data_dir: &Path) -> Vec<String> {
-    read(data_dir, PREDECESSORS).unwrap_or_default().lines().map(str::to_owned).collect()
+pub(crate) fn read_predecessor_ids(data_dir: &Path) -> Vec<String> {
+    read_lineage_file(data_dir, PREDECESSORS_FILE)
+        .unwrap_or_default()
+        .lines()
+        .map(str::to_owned)
+        .collect()
 }
 
 /// Records the predecessors of the member that was restored into `new_dir`: the member in
@@ -39,7 +43,7 @@ pub(crate) fn record_predecessors(
     (old_dir, old_member): (&Path, &str),
     snapshot: &File,
 ) -> Result<(), Report> {
-    let mut ids = BTreeSet::from_iter(predecessors(old_dir));
+    let mut ids = BTreeSet::from_iter(read_predecessor_ids(old_dir));
     ids.insert(old_member.to_owned());
     let mut is_in_members = false;
     let listed = bolt::read(snapshot, |item| {
@@ -52,37 +56,37 @@ pub(crate) fn record_predecessors(
     });
     listed.map_err(|why| disk("read the snapshot for", old_dir, &why))?;
     ids.retain(|id| u64::from_str_radix(id, 16).is_ok());
-    write(new_dir, PREDECESSORS, &Vec::from_iter(ids).join("\n"))
+    write_lineage_file(new_dir, PREDECESSORS_FILE, &Vec::from_iter(ids).join("\n"))
 }
 
 /// Returns the name of the node whose recovery or restore has replaced this data directory's
 /// cluster; `None` if no replacement is known.
-pub(crate) fn replaced_by(data_dir: &Path) -> Result<Option<String>, Report> {
-    match read(data_dir, REPLACED) {
+pub(crate) fn read_replacing_node(data_dir: &Path) -> Result<Option<String>, Report> {
+    match read_lineage_file(data_dir, REPLACED_MARKER_FILE) {
         // The file counts even if a full disk or a crash has left it empty.
         Ok(text) if text.trim().is_empty() => Ok(Some("another node".to_owned())),
         Ok(text) => Ok(Some(text.trim().to_owned())),
         Err(why) if why.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(why) => Err(disk("read", &data_dir.join(MEMBER).join(REPLACED), &why)),
+        Err(why) => Err(disk("read", &data_dir.join(MEMBER).join(REPLACED_MARKER_FILE), &why)),
     }
 }
 
 /// Fails if the data directory's cluster was replaced by a recovery or a restore on another node.
 pub(crate) fn check_not_replaced(data_dir: &Path) -> Result<(), Report> {
-    replaced_by(data_dir)?.map_or(Ok(()), |by| Err(replaced(&by, data_dir)))
+    read_replacing_node(data_dir)?.map_or(Ok(()), |by| Err(cluster_replaced_error(&by, data_dir)))
 }
 
 /// Records that a recovery or a restore on the node named `by` has replaced this data directory's
 /// cluster. The node then refuses to start.
-pub(crate) fn record_replacement(data_dir: &Path, by: &str) -> Result<(), Report> {
-    write(data_dir, REPLACED, by)
+pub(crate) fn mark_cluster_replaced(data_dir: &Path, by: &str) -> Result<(), Report> {
+    write_lineage_file(data_dir, REPLACED_MARKER_FILE, by)
 }
 
 /// Deletes the `replaced` marker file, so that a member can start again after `recover` has made it
 /// a cluster of its own.
-pub(crate) fn forget_replacement(data_dir: &Path) -> Result<(), Report> {
+pub(crate) fn clear_replaced_marker(data_dir: &Path) -> Result<(), Report> {
     let directory = data_dir.join(MEMBER);
-    let path = directory.join(REPLACED);
+    let path = directory.join(REPLACED_MARKER_FILE);
     let removed = match pinned::remove_file(&path) {
         Err(why) if why.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed.and_then(|()| sync_directory(&directory)),
@@ -90,13 +94,15 @@ pub(crate) fn forget_replacement(data_dir: &Path) -> Result<(), Report> {
     removed.map_err(|why| disk("remove", &path, &why))
 }
 
-fn read(data_dir: &Path, name: &str) -> io::Result<String> {
+fn read_lineage_file(data_dir: &Path, name: &str) -> io::Result<String> {
     let mut bytes = Vec::new();
-    File::open(data_dir.join(MEMBER).join(name))?.take(FILE_BYTES_MAX).read_to_end(&mut bytes)?;
+    File::open(data_dir.join(MEMBER).join(name))?
+        .take(LINEAGE_FILE_BYTES_MAX)
+        .read_to_end(&mut bytes)?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-fn write(data_dir: &Path, name: &str, text: &str) -> Result<(), Report> {
+fn write_lineage_file(data_dir: &Path, name: &str, text: &str) -> Result<(), Report> {
     let directory = data_dir.join(MEMBER);
     let path = directory.join(name);
     let write = || {

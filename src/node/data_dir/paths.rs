@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{Access, access};
 
-use super::mounts::absent_mount;
+use super::mounts::find_absent_mount;
 use kat_server::config::{Config, InvalidConfig, Problem, ProblemKind, Purpose, Spec, are_nested};
 use kat_server::errors::{Failure, disk};
 use kat_server::member::{NODE_RECORD, PKI, SOCKET};
@@ -45,7 +45,7 @@ pub struct Paths {
 
 /// The default paths of the system, or those of the user.
 #[derive(Clone, Debug)]
-struct Defaults {
+struct DefaultPaths {
     data_dir: PathBuf,
     backup_path: PathBuf,
     volume_base_path: PathBuf,
@@ -86,21 +86,23 @@ pub fn choose(
         backup_path: spec.backup_path.as_deref(),
         pki_dir: spec.pki_dir.as_deref(),
         volume_base_path: spec.volume_base_path.as_deref(),
-        socket: variable(environment, "KAT_SOCKET"),
+        socket: path_from_env(environment, "KAT_SOCKET"),
     };
-    let system = Defaults::system(&config.node_name, environment);
-    let own = Defaults::own(&config.node_name, environment);
+    let system = DefaultPaths::for_system(&config.node_name, environment);
+    let own = DefaultPaths::for_user(&config.node_name, environment);
     // An existing node can start and be saved even while its backup disk is missing.
     if matches!(purpose, Purpose::Init | Purpose::Join) {
-        configured.refuse_unwritable()?;
+        configured.check_writable()?;
     }
     let reason = match purpose {
-        Purpose::Run => configured.find_node(&system, own.as_ref())?,
-        Purpose::Init | Purpose::Join | Purpose::Look => configured.unwritable_default(&system),
+        Purpose::Run => configured.user_paths_reason(&system, own.as_ref())?,
+        Purpose::Init | Purpose::Join | Purpose::Look => {
+            configured.unwritable_default_reason(&system)
+        }
     };
     if let (Purpose::Init | Purpose::Join, Some(why)) = (purpose, &reason)
         && configured.data_dir.is_none()
-        && !own.as_ref().is_some_and(Defaults::has_node)
+        && !own.as_ref().is_some_and(DefaultPaths::has_node)
         && is_of_service(&system.data_dir)
     {
         let what =
@@ -110,8 +112,8 @@ pub fn choose(
             .into());
     }
     let paths = match (reason, own) {
-        (None, _) => configured.complete(system, None),
-        (Some(reason), Some(own)) => configured.complete(own, Some(reason)),
+        (None, _) => configured.with_defaults(system, None),
+        (Some(reason), Some(own)) => configured.with_defaults(own, Some(reason)),
         (Some(reason), None) => {
             let what = "no usable data directory";
             let fix = "set HOME or XDG_DATA_HOME, or give --data-dir and the other paths";
@@ -131,14 +133,14 @@ pub fn choose(
 impl Paths {
     /// Returns whether this machine has had a node, even if its data is lost. Any node name counts,
     /// because the name may have been given only to `init` or `join`.
-    pub(crate) fn had_node(&self) -> bool {
+    pub(crate) fn machine_had_node(&self) -> bool {
         let agents = self.agent_dir.parent().unwrap_or(&self.agent_dir);
         fs::read_dir(agents).is_ok_and(|mut found| found.next().is_some())
     }
 
     /// Returns these paths with the backup, PKI and volume directories that `spec` sets. The node's
     /// `spec` is known only after the data directory is found.
-    pub(crate) fn of_node(&self, spec: &Spec) -> Paths {
+    pub(crate) fn with_configured_dirs(&self, spec: &Spec) -> Paths {
         let or = |path: &Option<PathBuf>, found: &PathBuf| path.as_ref().unwrap_or(found).clone();
         Paths {
             backup_path: or(&spec.backup_path, &self.backup_path),
@@ -155,11 +157,11 @@ impl Paths {
     pub fn create(&self) -> Result<(), Failure> {
         let private = [&self.data_dir, &self.backup_path, &self.pki_dir, &self.volume_base_path];
         // The node creates the directory of backups once its disk is mounted.
-        let lacks_disk = absent_mount(&self.backup_path, &self.data_dir, None).is_some();
+        let lacks_disk = find_absent_mount(&self.backup_path, &self.data_dir, None).is_some();
         for path in private.into_iter().filter(|path| !lacks_disk || **path != self.backup_path) {
-            create(path, 0o700)?;
+            create_dir_with_mode(path, 0o700)?;
         }
-        self.socket.parent().map_or(Ok(()), |parent| create(parent, 0o755))
+        self.socket.parent().map_or(Ok(()), |parent| create_dir_with_mode(parent, 0o755))
     }
 
     /// Creates `agent_dir`, whose existence later shows that this machine has had a node.
@@ -167,18 +169,18 @@ impl Paths {
     /// # Errors
     /// Fails if the directory cannot be created.
     pub fn create_agent_dir(&self) -> Result<(), Failure> {
-        create(&self.agent_dir, 0o700)
+        create_dir_with_mode(&self.agent_dir, 0o700)
     }
 }
 
-fn create(path: &Path, mode: u32) -> Result<(), Failure> {
+fn create_dir_with_mode(path: &Path, mode: u32) -> Result<(), Failure> {
     let created = DirBuilder::new().recursive(true).mode(mode).create(path);
-    created.map_err(|why| not_created(path, &why))
+    created.map_err(|why| create_dir_error(path, &why))
 }
 
 /// Returns the error for a directory that cannot be created. systemd restarts the node only if the
 /// disk is full.
-fn not_created(path: &Path, why: &io::Error) -> Failure {
+fn create_dir_error(path: &Path, why: &io::Error) -> Failure {
     if matches!(why.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) {
         return disk("create", path, why).into();
     }
@@ -187,17 +189,17 @@ fn not_created(path: &Path, why: &io::Error) -> Failure {
     InvalidConfig::from(Problem::new(ProblemKind::PATH, what, fix).because(why.to_string())).into()
 }
 
-impl Defaults {
+impl DefaultPaths {
     /// The system's directories, or those that systemd has created for the service.
-    fn system(node: &str, environment: &BTreeMap<String, String>) -> Self {
-        let state = directories(environment, "STATE_DIRECTORY");
+    fn for_system(node: &str, environment: &BTreeMap<String, String>) -> Self {
+        let state = dirs_from_env(environment, "STATE_DIRECTORY");
         let named = |name: &str, usual: &str| {
             let named = state.iter().find(|path| path.ends_with(name));
             named.or(state.first()).cloned().unwrap_or_else(|| PathBuf::from(usual))
         };
         let agent = named("kat-agent", "/var/lib/kat-agent");
         let kat = named("kat", "/var/lib/kat");
-        let run = directories(environment, "RUNTIME_DIRECTORY").into_iter().next();
+        let run = dirs_from_env(environment, "RUNTIME_DIRECTORY").into_iter().next();
         Self {
             data_dir: agent.join("etcd"),
             backup_path: kat.join("backups"),
@@ -209,9 +211,10 @@ impl Defaults {
     }
 
     /// The user's directories; `None` without a home directory.
-    fn own(node: &str, environment: &BTreeMap<String, String>) -> Option<Self> {
+    fn for_user(node: &str, environment: &BTreeMap<String, String>) -> Option<Self> {
         // The XDG specification says to ignore relative paths.
-        let absolute = |name: &str| variable(environment, name).filter(|path| path.is_absolute());
+        let absolute =
+            |name: &str| path_from_env(environment, name).filter(|path| path.is_absolute());
         let home = absolute("HOME");
         let at_home = |below: &str| home.as_ref().map(|home| home.join(below));
         let data = absolute("XDG_DATA_HOME").or_else(|| at_home(".local/share"))?.join("kat");
@@ -235,7 +238,7 @@ impl Defaults {
 }
 
 impl ConfiguredPaths<'_> {
-    fn complete(self, defaults: Defaults, xdg_reason: Option<String>) -> Paths {
+    fn with_defaults(self, defaults: DefaultPaths, xdg_reason: Option<String>) -> Paths {
         let or = |path: Option<&Path>, default: PathBuf| path.map_or(default, Path::to_owned);
         let data_dir = or(self.data_dir, defaults.data_dir);
         Paths {
@@ -251,7 +254,7 @@ impl ConfiguredPaths<'_> {
     }
 
     /// Refuses configured paths that cannot be written.
-    fn refuse_unwritable(&self) -> Result<(), InvalidConfig> {
+    fn check_writable(&self) -> Result<(), InvalidConfig> {
         let socket_dir = self.socket.as_deref().and_then(Path::parent);
         for (name, path) in [
             ("dataDir", self.data_dir),
@@ -260,7 +263,8 @@ impl ConfiguredPaths<'_> {
             ("volumeBasePath", self.volume_base_path),
             ("KAT_SOCKET directory", socket_dir),
         ] {
-            if let Some((path, why)) = path.and_then(|path| Some((path, unwritable(path)?))) {
+            if let Some((path, why)) = path.and_then(|path| Some((path, unwritable_reason(path)?)))
+            {
                 let what = format!("{name} {} cannot be written", path.display());
                 let fix = "make it writable for this user, or give another path";
                 return Err(Problem::new(ProblemKind::PATH, what, fix).because(why).into());
@@ -270,7 +274,7 @@ impl ConfiguredPaths<'_> {
     }
 
     /// Returns why one of the default paths that are needed cannot be written, if so.
-    fn unwritable_default(&self, defaults: &Defaults) -> Option<String> {
+    fn unwritable_default_reason(&self, defaults: &DefaultPaths) -> Option<String> {
         let unset: [(bool, Option<&Path>); 5] = [
             (self.data_dir.is_none(), Some(&defaults.data_dir)),
             (self.backup_path.is_none(), Some(&defaults.backup_path)),
@@ -278,18 +282,21 @@ impl ConfiguredPaths<'_> {
             (true, Some(&defaults.agent_dir)),
             (self.socket.is_none(), defaults.runtime_dir.as_deref()),
         ];
-        unset.into_iter().filter(|(is_unset, _)| *is_unset).find_map(|(_, path)| unwritable(path?))
+        unset
+            .into_iter()
+            .filter(|(is_unset, _)| *is_unset)
+            .find_map(|(_, path)| unwritable_reason(path?))
     }
 
     /// Chooses the data directory for `run`. Returns the reason to use the user's paths; `None` to
     /// use the system's.
-    fn find_node(
+    fn user_paths_reason(
         &self,
-        system: &Defaults,
-        own: Option<&Defaults>,
+        system: &DefaultPaths,
+        own: Option<&DefaultPaths>,
     ) -> Result<Option<String>, InvalidConfig> {
         if self.data_dir.is_some() {
-            return Ok(self.unwritable_default(system));
+            return Ok(self.unwritable_default_reason(system));
         }
         let data_dir = system.data_dir.display();
         let Err(error) = fs::read_dir(&system.data_dir) else { return Ok(None) };
@@ -297,7 +304,7 @@ impl ConfiguredPaths<'_> {
             io::ErrorKind::NotFound => format!("{data_dir} does not exist"),
             _ => format!("{data_dir} cannot be read: {error}"),
         };
-        if own.is_some_and(Defaults::has_node) {
+        if own.is_some_and(DefaultPaths::has_node) {
             return Ok(Some(why));
         }
         if error.kind() == io::ErrorKind::PermissionDenied {
@@ -314,7 +321,7 @@ impl ConfiguredPaths<'_> {
 }
 
 /// Returns why a directory cannot be created or written, if so.
-fn unwritable(path: &Path) -> Option<String> {
+fn unwritable_reason(path: &Path) -> Option<String> {
     for at in path.ancestors() {
         let metadata = match fs::metadata(at) {
             Ok(metadata) => metadata,
@@ -335,13 +342,13 @@ fn unwritable(path: &Path) -> Option<String> {
     None
 }
 
-fn variable(environment: &BTreeMap<String, String>, name: &str) -> Option<PathBuf> {
+fn path_from_env(environment: &BTreeMap<String, String>, name: &str) -> Option<PathBuf> {
     environment.get(name).filter(|value| !value.is_empty()).map(PathBuf::from)
 }
 
 /// Splits a systemd environment variable, such as `STATE_DIRECTORY`, into its colon-separated
 /// directories.
-fn directories(environment: &BTreeMap<String, String>, name: &str) -> Vec<PathBuf> {
+fn dirs_from_env(environment: &BTreeMap<String, String>, name: &str) -> Vec<PathBuf> {
     let value = environment.get(name).map_or("", String::as_str);
     value.split(':').filter(|path| path.starts_with('/')).map(PathBuf::from).collect()
 }

@@ -7,7 +7,7 @@ use std::time::SystemTime;
 
 use super::paths::{Paths, choose};
 use super::remember::with_node_record;
-use super::state_file::{DataDirContents, inspect};
+use super::state_file::{DataDirContents, inspect_data_dir};
 use crate::admin::AdminClient;
 use kat_server::config::{Config, Inputs, Purpose, Spec, load};
 use kat_server::errors::Failure;
@@ -24,8 +24,8 @@ impl DataDirectory {
     /// Returns the admin socket client of the directory's node. Fails if the directory holds no
     /// node.
     pub fn node(&self) -> Result<AdminClient, Failure> {
-        self.contents.node(&self.paths.data_dir)?;
-        Ok(AdminClient::of(&self.paths.data_dir))
+        self.contents.require_node(&self.paths.data_dir)?;
+        Ok(AdminClient::for_data_dir(&self.paths.data_dir))
     }
 }
 
@@ -37,7 +37,7 @@ impl DataDirectory {
 pub fn of(inputs: Inputs) -> Result<DataDirectory, Failure> {
     let look = load(&Inputs { purpose: Purpose::Look, ..inputs.clone() })?;
     let paths = choose(&look, Purpose::Run, &inputs.environment)?;
-    let contents = inspect(&paths.data_dir)?;
+    let contents = inspect_data_dir(&paths.data_dir)?;
     let DataDirContents::Node(record) = &contents else {
         return Ok(DataDirectory { config: look, paths, contents });
     };
@@ -47,19 +47,19 @@ pub fn of(inputs: Inputs) -> Result<DataDirectory, Failure> {
         inputs.stored = None;
     }
     let config = load(&inputs)?;
-    Ok(DataDirectory { paths: paths.of_node(&config.spec), config, contents })
+    Ok(DataDirectory { paths: paths.with_configured_dirs(&config.spec), config, contents })
 }
 
 /// Returns the admin socket client for the data directory that `inputs` select.
 pub fn local_node(inputs: Inputs) -> Result<AdminClient, Failure> {
-    Ok(AdminClient::of(&of(inputs)?.paths.data_dir))
+    Ok(AdminClient::for_data_dir(&of(inputs)?.paths.data_dir))
 }
 
 /// Returns when a file below a directory was last written.
-pub(crate) fn last_written(directory: &Path) -> Option<SystemTime> {
+pub(crate) fn newest_mtime(directory: &Path) -> Option<SystemTime> {
     let entries = fs::read_dir(directory).ok()?.flatten();
     let times = entries.filter_map(|entry| match entry.file_type().ok()?.is_dir() {
-        true => last_written(&entry.path()),
+        true => newest_mtime(&entry.path()),
         false => entry.metadata().ok()?.modified().ok(),
     });
     times.max()

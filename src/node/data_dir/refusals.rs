@@ -4,26 +4,28 @@
 use std::path::Path;
 
 use super::paths::Paths;
-use super::state_file::{NodeRecord, State};
+use super::state_file::{NodeRecord, NodeState};
 use kat_server::errors::{Kind, Report, quoted};
 use kat_server::member::{NODE_RECORD, RECORD_COPY, is_mount_point, member_exists};
 use kat_wire::api::Exclusion;
 
 /// Fails if the node's recorded state forbids a start: its `init` is incomplete, its `join` has
 /// created no member yet, or it was removed.
-pub(crate) fn check_state(record: &NodeRecord, data_dir: &Path) -> Result<(), Report> {
+pub(crate) fn check_startable(record: &NodeRecord, data_dir: &Path) -> Result<(), Report> {
     match record.state {
-        State::InitRequested | State::Initialised | State::Joined => Ok(()),
+        NodeState::InitRequested | NodeState::Initialised | NodeState::Joined => Ok(()),
         // The cluster may need this node's vote already, and `join` would then find no quorum.
-        State::JoinInProgress if member_exists(data_dir)? => Ok(()),
-        State::InitInProgress => Err(unfinished(data_dir)),
-        State::JoinInProgress | State::JoinRequested => Err(joining(data_dir)),
-        State::Removed => Err(removed(record, data_dir)),
+        NodeState::JoinInProgress if member_exists(data_dir)? => Ok(()),
+        NodeState::InitInProgress => Err(unfinished_init_error(data_dir)),
+        NodeState::JoinInProgress | NodeState::JoinRequested => {
+            Err(unfinished_join_error(data_dir))
+        }
+        NodeState::Removed => Err(removed_node_error(record, data_dir)),
     }
 }
 
 /// Returns the error for a data directory that holds no node.
-pub(crate) fn no_cluster(data_dir: &Path) -> Report {
+pub(crate) fn no_cluster_error(data_dir: &Path) -> Report {
     let what = format!("there is no cluster in {}", data_dir.display());
     let dir = quoted(data_dir);
     let fix = format!(
@@ -35,7 +37,7 @@ pub(crate) fn no_cluster(data_dir: &Path) -> Report {
 }
 
 /// Returns the error for an empty data directory on a machine that has had a node.
-pub(crate) fn lost_data(paths: &Paths) -> Report {
+pub(crate) fn lost_data_error(paths: &Paths) -> Report {
     let what = format!("{} is empty, but this machine had a node", paths.data_dir.display());
     let dir = quoted(&paths.data_dir);
     let fix = format!(
@@ -48,20 +50,20 @@ pub(crate) fn lost_data(paths: &Paths) -> Report {
 }
 
 /// Returns the error for an empty data directory whose node's keys still exist.
-pub(crate) fn not_replaced(record: &NodeRecord, data_dir: &Path) -> Report {
+pub(crate) fn emptied_dir_error(record: &NodeRecord, data_dir: &Path) -> Report {
     let NodeRecord { cluster_name, node_name, .. } = record;
     let dir = data_dir.display();
     let what = format!("{dir} is empty, but it had {node_name} of cluster \"{cluster_name}\"");
     let fix = format!(
         "mount the disk with the data, if that is what is missing, and start again\n\
          if the data is lost, start once with KAT_REPAIR=replace, or {}",
-        join_again(data_dir)
+        rejoin_hint(data_dir)
     );
     Kind::NO_CLUSTER.report(what, fix)
 }
 
 /// Returns the error for a data directory in which `init` has not completed.
-pub(crate) fn unfinished(data_dir: &Path) -> Report {
+pub(crate) fn unfinished_init_error(data_dir: &Path) -> Report {
     let what = format!("the cluster in {} is only partly initialized", data_dir.display());
     let dir = quoted(data_dir);
     let fix = format!(
@@ -71,7 +73,7 @@ pub(crate) fn unfinished(data_dir: &Path) -> Report {
 }
 
 /// Returns the error for a data directory that holds the store of a drop-in etcd.
-pub(crate) fn etcd_store(data_dir: &Path) -> Report {
+pub(crate) fn etcd_store_error(data_dir: &Path) -> Report {
     let what = format!("{} holds the store of a drop-in etcd", data_dir.display());
     let dir = quoted(data_dir);
     let fix = format!(
@@ -83,14 +85,14 @@ pub(crate) fn etcd_store(data_dir: &Path) -> Report {
 }
 
 /// Returns the error for a data directory that contains unrelated files.
-pub(crate) fn foreign_files(data_dir: &Path, names: &[String]) -> Report {
+pub(crate) fn foreign_files_error(data_dir: &Path, names: &[String]) -> Report {
     let what = format!("{} contains unrelated files", data_dir.display());
     let fix = "name another --data-dir, or move the files away";
     Kind::FOREIGN_FILES.report(what, fix).because(names.join(", "))
 }
 
 /// Returns the error for a data directory whose node has not completed `join`.
-pub(crate) fn joining(data_dir: &Path) -> Report {
+pub(crate) fn unfinished_join_error(data_dir: &Path) -> Report {
     let what = format!("{} belongs to a node that is joining a cluster", data_dir.display());
     let dir = quoted(data_dir);
     let fix = format!(
@@ -101,22 +103,22 @@ pub(crate) fn joining(data_dir: &Path) -> Report {
 }
 
 /// Returns the error for a joining node that has received its snapshot, but is not a voter yet.
-pub(crate) fn without_vote(data_dir: &Path) -> Report {
-    let report = joining(data_dir);
+pub(crate) fn unpromoted_learner_error(data_dir: &Path) -> Report {
+    let report = unfinished_join_error(data_dir);
     let dir = quoted(data_dir);
     let recover = format!("kat-agent recover --data-dir {dir}   if all other nodes are lost");
     Report { fix: format!("{}\n{recover}", report.fix), ..report }
 }
 
 /// Returns the error for a data directory whose node was removed from its cluster.
-pub(crate) fn removed(record: &NodeRecord, data_dir: &Path) -> Report {
+pub(crate) fn removed_node_error(record: &NodeRecord, data_dir: &Path) -> Report {
     let NodeRecord { cluster_name, node_name, .. } = record;
     let what = format!("{node_name} was removed from cluster \"{cluster_name}\"");
     let fix = format!(
         "to come back, {}\n\
          if this is the last copy of the cluster's data, save it for a restore:\n\
          kat-agent snapshot save FILE --data-dir {}",
-        join_again(data_dir),
+        rejoin_hint(data_dir),
         quoted(data_dir)
     );
     Kind::REMOVED.report(what, fix).because("a removed member never makes a cluster of its own")
@@ -124,7 +126,7 @@ pub(crate) fn removed(record: &NodeRecord, data_dir: &Path) -> Report {
 
 /// Returns the error for a node whose cluster was replaced on the node `by`, through `recover` or
 /// `snapshot restore`.
-pub(crate) fn replaced(by: &str, data_dir: &Path) -> Report {
+pub(crate) fn cluster_replaced_error(by: &str, data_dir: &Path) -> Report {
     let what = format!("the cluster of this node was replaced: {by} was recovered or restored");
     let dir = quoted(data_dir);
     let fix = format!(
@@ -139,7 +141,7 @@ pub(crate) fn replaced(by: &str, data_dir: &Path) -> Report {
 }
 
 /// Returns the error for a node whose data directory the other members refuse.
-pub(crate) fn refused(why: Exclusion, data_dir: &Path) -> Report {
+pub(crate) fn excluded_node_error(why: Exclusion, data_dir: &Path) -> Report {
     let fix = match why {
         Exclusion::Copied => "do not start this copy again; for one more node, run   kat-agent \
                               token create   on another node, and here\n\
@@ -147,7 +149,7 @@ pub(crate) fn refused(why: Exclusion, data_dir: &Path) -> Report {
             .to_owned(),
         Exclusion::Removed | Exclusion::Outdated => format!(
             "start this node with its last data directory\nor, if that is lost, {}",
-            join_again(data_dir)
+            rejoin_hint(data_dir)
         ),
     };
     let report = Kind::EXCLUDED.report("the other nodes have refused this one", fix);
@@ -155,7 +157,7 @@ pub(crate) fn refused(why: Exclusion, data_dir: &Path) -> Report {
 }
 
 /// Returns the error for a damaged or missing `kat-state.json`. The store may be intact.
-pub(crate) fn bad_record(data_dir: &Path, has_copy: bool) -> Report {
+pub(crate) fn damaged_record_error(data_dir: &Path, has_copy: bool) -> Report {
     let [path, copy] = [NODE_RECORD, RECORD_COPY].map(|name| data_dir.join(name));
     let dir = quoted(data_dir);
     let fix = if has_copy {
@@ -163,25 +165,25 @@ pub(crate) fn bad_record(data_dir: &Path, has_copy: bool) -> Report {
         format!("cp {from} {to}   and then\nkat-agent run --data-dir {dir}")
     } else if is_mount_point(data_dir) {
         let below = data_dir.join("etcd");
-        format!("leave all files as they are, and use a directory below: {}", repair(&below))
+        format!("leave all files as they are, and use a directory below: {}", repair_hint(&below))
     } else {
-        format!("mv {dir} {dir}-damaged   and then: {}", repair(data_dir))
+        format!("mv {dir} {dir}-damaged   and then: {}", repair_hint(data_dir))
     };
     let what = format!("{} does not hold what was written", path.display());
     Kind::BAD_RECORD.report(what, fix)
 }
 
 /// Adds the repair instructions to the error for a damaged store. Other errors are unchanged.
-pub(crate) fn with_repair(report: Report, data_dir: &Path) -> Report {
+pub(crate) fn with_repair_hint(report: Report, data_dir: &Path) -> Report {
     match report.is_damage() {
-        true => Report { fix: format!("nothing was changed; {}", repair(data_dir)), ..report },
+        true => Report { fix: format!("nothing was changed; {}", repair_hint(data_dir)), ..report },
         false => report,
     }
 }
 
 /// Returns the instructions for getting a node's data back. `join` and `restore` both move a
 /// damaged store aside.
-pub(crate) fn repair(data_dir: &Path) -> String {
+pub(crate) fn repair_hint(data_dir: &Path) -> String {
     let dir = quoted(data_dir);
     format!(
         "if other nodes have the data, {}\n\
@@ -189,11 +191,11 @@ pub(crate) fn repair(data_dir: &Path) -> String {
          kat-agent snapshot save FILE --data-dir {dir}\n\
          kat-agent snapshot list --data-dir {dir}\n\
          kat-agent snapshot restore FILE --data-dir {dir}",
-        join_again(data_dir)
+        rejoin_hint(data_dir)
     )
 }
 
-fn join_again(data_dir: &Path) -> String {
+fn rejoin_hint(data_dir: &Path) -> String {
     let dir = quoted(data_dir);
     format!(
         "run   kat-agent token create   on another node, and here\n\

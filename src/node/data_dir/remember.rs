@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf, absolute};
 
 use super::paths::choose;
 use super::place;
-use super::state_file::{DataDirContents, NodeRecord, inspect};
+use super::state_file::{DataDirContents, NodeRecord, inspect_data_dir};
 use crate::pki::Pki;
 use kat_server::config::{Inputs, Purpose, StoredConfig, load};
 use kat_server::errors::Failure;
@@ -20,18 +20,21 @@ use kat_server::process::start_command as start;
 /// # Errors
 /// Fails if the configuration is invalid.
 pub fn remember(inputs: Inputs) -> Result<Inputs, Failure> {
-    with_record(inputs, |record| NodeRecord {
+    with_record_from_disk(inputs, |record| NodeRecord {
         cluster_config: record.newest_config().into(),
         ..record
     })
 }
 
-fn with_record(inputs: Inputs, change: fn(NodeRecord) -> NodeRecord) -> Result<Inputs, Failure> {
+fn with_record_from_disk(
+    inputs: Inputs,
+    change: fn(NodeRecord) -> NodeRecord,
+) -> Result<Inputs, Failure> {
     let look = load(&Inputs { purpose: Purpose::Look, ..inputs.clone() })?;
     let Ok(paths) = choose(&look, Purpose::Look, &inputs.environment) else {
         return Ok(inputs);
     };
-    let Ok(DataDirContents::Node(record)) = inspect(&paths.data_dir) else {
+    let Ok(DataDirContents::Node(record)) = inspect_data_dir(&paths.data_dir) else {
         return Ok(inputs);
     };
     Ok(with_node_record(inputs, &change(*record)))
@@ -59,7 +62,10 @@ pub(crate) fn with_node_record(inputs: Inputs, record: &NodeRecord) -> Inputs {
 /// Fails if the configuration is invalid.
 pub fn endpoint(inputs: Inputs) -> Result<String, Failure> {
     // A new port takes effect at the next start.
-    let config = load(&Inputs { purpose: Purpose::Look, ..with_record(inputs, |record| record)? })?;
+    let config = load(&Inputs {
+        purpose: Purpose::Look,
+        ..with_record_from_disk(inputs, |record| record)?
+    })?;
     let urls = config.client_urls();
     Ok(urls.first().map(ToString::to_string).expect("a node has a URL for its clients"))
 }
@@ -79,17 +85,17 @@ pub async fn endpoints_of_members(inputs: Inputs) -> Result<Vec<String>, Failure
 /// # Errors
 /// Fails if the configuration is invalid.
 pub fn client_certificate(inputs: Inputs) -> Result<[PathBuf; 3], Failure> {
-    Ok(Pki::client_files(&place::of(inputs)?.paths.pki_dir))
+    Ok(Pki::client_tls_paths(&place::of(inputs)?.paths.pki_dir))
 }
 
 /// Returns the command that starts the stopped node of a data directory.
 pub(crate) fn start_command(data_dir: &Path, environment: &BTreeMap<String, String>) -> String {
-    let unusual = unusual_data_dir(data_dir, environment);
+    let unusual = non_default_data_dir(data_dir, environment);
     start(unusual.as_deref().unwrap_or(data_dir), unusual.is_none())
 }
 
 /// Returns the data directory if commands on this machine need `--data-dir` to find it.
-pub(crate) fn unusual_data_dir(
+pub(crate) fn non_default_data_dir(
     data_dir: &Path,
     environment: &BTreeMap<String, String>,
 ) -> Option<PathBuf> {

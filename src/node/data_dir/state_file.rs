@@ -17,7 +17,7 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::refusals::{bad_record, etcd_store, no_cluster};
+use super::refusals::{damaged_record_error, etcd_store_error, no_cluster_error};
 use kat_core::engine::synced;
 use kat_proto::small_file::{self, CONFIG_BYTES_MAX};
 use kat_server::errors::{Report, disk};
@@ -29,11 +29,11 @@ use kat_server::process::may_block;
 use kat_wire::api::Exclusion;
 
 /// The temporary file to which a new `kat-state.json` is written before the rename.
-const NEW_RECORD: &str = "kat-state.json.new";
+const RECORD_TEMP_FILE: &str = "kat-state.json.new";
 
 /// The text between the fields of `kat-state.json` and the checksum's value, which comes last.
 /// Files of earlier versions have no checksum.
-const CHECKSUM: &str = ",\n  \"checksum\": \"";
+const CHECKSUM_FIELD_PREFIX: &str = ",\n  \"checksum\": \"";
 
 /// The maximum number of unrelated files in a data directory that an error lists.
 const LISTED_FILES_MAX: usize = 5;
@@ -41,7 +41,7 @@ const LISTED_FILES_MAX: usize = 5;
 /// The lifecycle state in `kat-state.json`: how far the node's `init` or `join` has come, or that
 /// it was removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum State {
+pub(crate) enum NodeState {
     /// `init` was requested, and has not begun.
     #[serde(rename = "init.requested")]
     InitRequested,
@@ -68,7 +68,7 @@ pub(crate) enum State {
 /// The last completed step of `init`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Step {
+pub(crate) enum InitStep {
     /// The data directory is locked.
     Lock,
     /// The member is created.
@@ -107,9 +107,9 @@ pub(crate) struct PreviousNode {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct NodeRecord {
     /// The state of the node.
-    pub(crate) state: State,
+    pub(crate) state: NodeState,
     /// The last completed step of `init`.
-    pub(crate) step: Step,
+    pub(crate) step: InitStep,
     /// The cluster's name, from `metadata.name` in the configuration.
     pub(crate) cluster_name: String,
     /// The cluster's UID, from the key `/kat/config/cluster_uid`.
@@ -170,17 +170,19 @@ pub(crate) enum DataDirContents {
 
 impl DataDirContents {
     /// Returns the record of the node, and refuses a directory without a node.
-    pub(crate) fn node(&self, data_dir: &Path) -> Result<&NodeRecord, Report> {
+    pub(crate) fn require_node(&self, data_dir: &Path) -> Result<&NodeRecord, Report> {
         match self {
             DataDirContents::Node(record) => Ok(record),
-            DataDirContents::EtcdStore => Err(etcd_store(data_dir)),
-            DataDirContents::Empty | DataDirContents::ForeignFiles(_) => Err(no_cluster(data_dir)),
+            DataDirContents::EtcdStore => Err(etcd_store_error(data_dir)),
+            DataDirContents::Empty | DataDirContents::ForeignFiles(_) => {
+                Err(no_cluster_error(data_dir))
+            }
         }
     }
 }
 
 /// Reads what a data directory holds, and changes nothing.
-pub(crate) fn inspect(data_dir: &Path) -> Result<DataDirContents, Report> {
+pub(crate) fn inspect_data_dir(data_dir: &Path) -> Result<DataDirContents, Report> {
     let entries = match fs::read_dir(data_dir) {
         Ok(entries) => entries,
         Err(why) if why.kind() == io::ErrorKind::NotFound => return Ok(DataDirContents::Empty),
@@ -192,7 +194,7 @@ pub(crate) fn inspect(data_dir: &Path) -> Result<DataDirContents, Report> {
         names.push(entry.file_name().to_string_lossy().into_owned());
     }
     if names.iter().any(|name| name == NODE_RECORD || name == RECORD_COPY) {
-        return read(data_dir).map(|record| DataDirContents::Node(Box::new(record)));
+        return read_node_record(data_dir).map(|record| DataDirContents::Node(Box::new(record)));
     }
     if names.iter().any(|name| name == MEMBER || name == NEW_MEMBER) {
         return Ok(DataDirContents::EtcdStore);
@@ -201,7 +203,7 @@ pub(crate) fn inspect(data_dir: &Path) -> Result<DataDirContents, Report> {
     let own = [
         kat_archive::Location::LOCAL,
         LOCK,
-        NEW_RECORD,
+        RECORD_TEMP_FILE,
         LOST_AND_FOUND,
         PKI,
         PEERS,
@@ -215,17 +217,17 @@ pub(crate) fn inspect(data_dir: &Path) -> Result<DataDirContents, Report> {
     Ok(if names.is_empty() { DataDirContents::Empty } else { DataDirContents::ForeignFiles(names) })
 }
 
-fn read(data_dir: &Path) -> Result<NodeRecord, Report> {
-    parse(&data_dir.join(NODE_RECORD))?.map_err(|why| {
-        let has_copy = matches!(parse(&data_dir.join(RECORD_COPY)), Ok(Ok(_)));
-        bad_record(data_dir, has_copy).because(why)
+fn read_node_record(data_dir: &Path) -> Result<NodeRecord, Report> {
+    read_record_file(&data_dir.join(NODE_RECORD))?.map_err(|why| {
+        let has_copy = matches!(read_record_file(&data_dir.join(RECORD_COPY)), Ok(Ok(_)));
+        damaged_record_error(data_dir, has_copy).because(why)
     })
 }
 
 /// Reads `kat-state.json` or its copy. The inner error says how the file is damaged.
-fn parse(path: &Path) -> Result<Result<NodeRecord, String>, Report> {
+fn read_record_file(path: &Path) -> Result<Result<NodeRecord, String>, Report> {
     match small_file::read(path, CONFIG_BYTES_MAX) {
-        Ok(text) => Ok(decode(&text)),
+        Ok(text) => Ok(decode_record(&text)),
         Err(why) if why.kind() == io::ErrorKind::NotFound => Ok(Err(why.to_string())),
         Err(why) if why.kind() == io::ErrorKind::FileTooLarge => Ok(Err(why.to_string())),
         // The disk has lost the block.
@@ -234,9 +236,9 @@ fn parse(path: &Path) -> Result<Result<NodeRecord, String>, Report> {
     }
 }
 
-fn decode(text: &[u8]) -> Result<NodeRecord, String> {
+fn decode_record(text: &[u8]) -> Result<NodeRecord, String> {
     let text = str::from_utf8(text).map_err(|why| why.to_string())?;
-    if let Some((fields, rest)) = text.rsplit_once(CHECKSUM)
+    if let Some((fields, rest)) = text.rsplit_once(CHECKSUM_FIELD_PREFIX)
         && !rest.starts_with(&checksum(fields))
     {
         return Err("its checksum does not match its content".into());
@@ -252,12 +254,12 @@ impl NodeRecord {
     fn encode(&self) -> String {
         let text = serde_json::to_string_pretty(self).expect("a record is plain data");
         let fields = text.strip_suffix("\n}").expect("a record is an object with fields");
-        format!("{fields}{CHECKSUM}{}\"\n}}\n", checksum(fields))
+        format!("{fields}{CHECKSUM_FIELD_PREFIX}{}\"\n}}\n", checksum(fields))
     }
 
     /// Replaces `kat-state.json` and its copy. Both files are synced when this returns.
     pub(crate) fn write(&self, data_dir: &Path) -> Result<(), Report> {
-        let new = data_dir.join(NEW_RECORD);
+        let new = data_dir.join(RECORD_TEMP_FILE);
         let text = self.encode();
         [NODE_RECORD, RECORD_COPY].iter().try_for_each(|name| {
             let path = data_dir.join(name);
@@ -273,8 +275,8 @@ mod tests {
 
     fn record() -> NodeRecord {
         NodeRecord {
-            state: State::InitInProgress,
-            step: Step::Store,
+            state: NodeState::InitInProgress,
+            step: InitStep::Store,
             cluster_name: "home".into(),
             uid: "7f3c".into(),
             member_id: "8e9e".into(),
@@ -295,9 +297,10 @@ mod tests {
     fn a_record_is_read_as_it_was_written() {
         let folder = tempfile::tempdir().unwrap();
         record().write(folder.path()).unwrap();
-        let second = NodeRecord { step: Step::Ready, state: State::Initialised, ..record() };
+        let second =
+            NodeRecord { step: InitStep::Ready, state: NodeState::Initialised, ..record() };
         second.write(folder.path()).unwrap();
-        let DataDirContents::Node(found) = inspect(folder.path()).unwrap() else {
+        let DataDirContents::Node(found) = inspect_data_dir(folder.path()).unwrap() else {
             panic!("a node is there")
         };
         assert_eq!(*found, second);
@@ -308,12 +311,12 @@ mod tests {
     #[test]
     fn a_flipped_bit_never_changes_what_a_record_says() {
         let text = record().encode().into_bytes();
-        assert_eq!(decode(&text), Ok(record()));
+        assert_eq!(decode_record(&text), Ok(record()));
         for at in 0..text.len() * 8 {
             let mut damaged = text.clone();
             damaged[at / 8] ^= 1 << (at % 8);
             // A change of the spaces between fields, or of the checksum's name, does no harm.
-            let found = decode(&damaged).unwrap_or_else(|_refused| record());
+            let found = decode_record(&damaged).unwrap_or_else(|_refused| record());
             assert_eq!(found, record(), "bit {at}");
         }
     }
@@ -321,8 +324,11 @@ mod tests {
     #[test]
     fn a_directory_is_recognised_by_its_files() {
         let folder = tempfile::tempdir().unwrap();
-        let look = || inspect(folder.path()).unwrap();
-        assert!(matches!(inspect(&folder.path().join("absent")).unwrap(), DataDirContents::Empty));
+        let look = || inspect_data_dir(folder.path()).unwrap();
+        assert!(matches!(
+            inspect_data_dir(&folder.path().join("absent")).unwrap(),
+            DataDirContents::Empty
+        ));
         fs::create_dir(folder.path().join("lost+found")).unwrap();
         assert!(matches!(look(), DataDirContents::Empty));
         for name in ["f", "e", "d", "c", "b", "a"] {
@@ -335,6 +341,6 @@ mod tests {
         fs::create_dir(folder.path().join("member")).unwrap();
         assert!(matches!(look(), DataDirContents::EtcdStore));
         fs::write(folder.path().join(NODE_RECORD), "{").unwrap();
-        assert_eq!(inspect(folder.path()).unwrap_err().exit, 11);
+        assert_eq!(inspect_data_dir(folder.path()).unwrap_err().exit, 11);
     }
 }

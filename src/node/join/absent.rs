@@ -9,23 +9,23 @@ use std::time::Duration;
 
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use super::changes::{is_up, remove_if_learner};
+use super::changes::{is_reachable, remove_if_learner};
 use crate::context::node::NodeContext;
 use kat_proto::ids::MemberId;
 use kat_server::errors::Report;
 
 /// How long a new learner may take to connect for the first time, while no snapshot is sent to it.
 const FIRST_CONNECT_TIMEOUT: Duration = Duration::from_secs(600);
-const CHECK_EVERY: Duration = Duration::from_secs(5);
+const LEARNER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// When this raft leader first saw each new learner, by member id; `None` once it has connected.
-type Learners = BTreeMap<u64, Option<Instant>>;
+type LearnerFirstSeenTimes = BTreeMap<u64, Option<Instant>>;
 
 /// Removes absent learners while this member is the raft leader. It never returns.
-pub(crate) async fn run(local: NodeContext) {
-    let mut ticks = interval(CHECK_EVERY);
+pub(crate) async fn remove_absent_learners(local: NodeContext) {
+    let mut ticks = interval(LEARNER_CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut seen = Learners::new();
+    let mut seen = LearnerFirstSeenTimes::new();
     loop {
         ticks.tick().await;
         if !local.replica.status().is_leader {
@@ -37,8 +37,9 @@ pub(crate) async fn run(local: NodeContext) {
         let new = members.filter(|member| member.is_learner && member.name.is_empty());
         // A snapshot transfer may take hours. If it breaks off, the learner's timeout restarts.
         let new = new.filter(|member| !local.peers.sends_store_to(MemberId(member.id)));
-        let new = new.map(|member| (member.id, is_up(&local.replica, &local.peers, member.id)));
-        for id in absent(&mut seen, &new.collect::<Vec<_>>(), Instant::now()) {
+        let new =
+            new.map(|member| (member.id, is_reachable(&local.replica, &local.peers, member.id)));
+        for id in timed_out_learners(&mut seen, &new.collect::<Vec<_>>(), Instant::now()) {
             let member = format!("{id:x}");
             match remove_if_learner(&local.replica, id).await {
                 Ok(()) => {
@@ -55,7 +56,11 @@ pub(crate) async fn run(local: NodeContext) {
 
 /// Returns the ids of the learners that have not connected in time. `new` has each new learner's
 /// id, and whether it is connected.
-fn absent(seen: &mut Learners, new: &[(u64, bool)], now: Instant) -> Vec<u64> {
+fn timed_out_learners(
+    seen: &mut LearnerFirstSeenTimes,
+    new: &[(u64, bool)],
+    now: Instant,
+) -> Vec<u64> {
     seen.retain(|id, _| new.iter().any(|(known, _)| known == id));
     let mut absent = Vec::new();
     for (id, is_connected) in new {
@@ -76,9 +81,9 @@ mod tests {
 
     #[test]
     fn only_learners_that_never_connected_are_removed() {
-        let (begin, mut seen) = (Instant::now(), Learners::new());
+        let (begin, mut seen) = (Instant::now(), LearnerFirstSeenTimes::new());
         let mut look = |minutes: u64, new: &[(u64, bool)]| {
-            absent(&mut seen, new, begin + Duration::from_secs(60 * minutes))
+            timed_out_learners(&mut seen, new, begin + Duration::from_secs(60 * minutes))
         };
         assert_eq!(look(0, &[(1, false), (2, false)]), [0; 0]);
         assert_eq!(look(5, &[(1, true), (2, false), (3, false)]), [0; 0]);

@@ -9,16 +9,16 @@ use jiff::Timestamp;
 use tokio::time::sleep;
 
 use super::changes::{
-    Voters, change, is_up, name, promote, refuse_for_stuck, remove_if_learner, voters_down,
-    voters_stuck,
+    VoterCounts, display_name, find_stuck_voters, is_reachable, promote_learner,
+    propose_member_change, remove_if_learner, stuck_voter_error, unreachable_voters,
 };
 use super::tokens::{self, StoredToken, TokenHolder};
 use super::wire::{
-    AddLearnerRequest, AddLearnerResponse, Credentials, JoinCheckRequest, JoinCheckResponse,
+    AddLearnerRequest, AddLearnerResponse, JoinCheckRequest, JoinCheckResponse, JoinCredentials,
     JoinStatus,
 };
 use crate::context::node::NodeContext;
-use crate::pki::{Pki, Subject};
+use crate::pki::{CertificateSubject, Pki};
 use kat_core::store::Request;
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{MemberId, Revision};
@@ -37,25 +37,28 @@ const VOTER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Verifies the join token that a node presents. Returns the stored token and the revision of its
 /// key.
-async fn find(local: &NodeContext, who: &Credentials) -> Result<(StoredToken, Revision), Report> {
+async fn authenticate_token(
+    local: &NodeContext,
+    who: &JoinCredentials,
+) -> Result<(StoredToken, Revision), Report> {
     let secret = bind_secret_to_ca(local, &who.secret)?;
-    tokens::find(&*local.state, &Credentials { secret, ..who.clone() }).await
+    tokens::find_and_verify(&*local.state, &JoinCredentials { secret, ..who.clone() }).await
 }
 
 /// Appends the CA's private key to a token secret; the store keeps the hash of the result. The
 /// tokens in a restored snapshot of another cluster are therefore invalid.
 pub(super) fn bind_secret_to_ca(local: &NodeContext, secret: &str) -> Result<String, Report> {
-    Ok(format!("{secret}{}", Pki::open(&local.paths.pki_dir)?.authority_key()?))
+    Ok(format!("{secret}{}", Pki::open(&local.paths.pki_dir)?.ca_key_pem()?))
 }
 
 /// Checks whether a node may join, and returns what it needs to prepare. Changes nothing.
-pub(super) async fn check(
+pub(super) async fn handle_join_check(
     local: &NodeContext,
     question: &JoinCheckRequest,
 ) -> Result<JoinCheckResponse, Report> {
-    let (row, _) = find(local, &question.credentials).await?;
-    let replaced = may_join(local, question, &row).await?;
-    let record = local.record()?;
+    let (row, _) = authenticate_token(local, &question.credentials).await?;
+    let replaced = check_may_join(local, question, &row).await?;
+    let record = local.read_record()?;
     Ok(JoinCheckResponse {
         config: record.newest_config().to_owned(),
         cluster: record.cluster_name,
@@ -68,28 +71,28 @@ pub(super) async fn check(
 
 /// Adds a joining node as a learner, and signs its certificate. A repeated request reuses the
 /// member that was added.
-pub(super) async fn add(
+pub(super) async fn add_learner(
     local: &NodeContext,
     application: &AddLearnerRequest,
 ) -> Result<AddLearnerResponse, Report> {
     let AddLearnerRequest { question, peer_urls, request, hosts } = application;
     let credentials = &question.credentials;
-    let (row, version) = find(local, credentials).await?;
+    let (row, version) = authenticate_token(local, credentials).await?;
     if Pki::request_key_hash(request)? != credentials.key {
         let fix = "run the same version of kat on all nodes";
         return Err(Kind::TOKEN.report("the certificate request is for another key", fix));
     }
-    let known = member_of(local, &row);
+    let known = member_of_token(local, &row);
     let id = match &known {
         Some(member) => {
             if member.peer_ur_ls != *peer_urls {
                 let update = MemberUpdate { member: member.id, peer_urls: peer_urls.clone() };
-                change(&local.replica, Request::MemberUpdate(update)).await?;
+                propose_member_change(&local.replica, Request::MemberUpdate(update)).await?;
             }
             member.id
         }
         None => {
-            let replaced = may_join(local, question, &row).await?;
+            let replaced = check_may_join(local, question, &row).await?;
             let replaces =
                 remove_stale_learners(local, question, peer_urls, replaced.as_ref()).await?;
             let time = Timestamp::now().as_nanosecond().to_string();
@@ -97,11 +100,11 @@ pub(super) async fn add(
             let key = credentials.key.clone();
             let holder = Some(TokenHolder { key, member: id, node: question.node.clone() });
             let row = StoredToken { holder, is_spent: false, ..row };
-            tokens::replace(&*local.state, &credentials.token, &row, version).await?;
+            tokens::replace_if_unchanged(&*local.state, &credentials.token, &row, version).await?;
             let peer_ur_ls = peer_urls.clone();
             let member = Member { id, peer_ur_ls, is_learner: true, ..Member::default() };
             let add = MemberAdd { member: Some(member), learners_max: LEARNERS_MAX, replaces };
-            change(&local.replica, Request::MemberAdd(add)).await?;
+            propose_member_change(&local.replica, Request::MemberAdd(add)).await?;
             let (node, member) = (question.node.as_str(), format!("{id:x}"));
             tracing::info!(event = "node_joins", node, member, "added {node} as a learner");
             id
@@ -109,12 +112,12 @@ pub(super) async fn add(
     };
     let pki = Pki::open(&local.paths.pki_dir)?;
     let days = local.config.spec.cert_lifetime_days;
-    let subject = Subject { name: question.node.clone(), hosts: hosts.clone(), days };
+    let subject = CertificateSubject { name: question.node.clone(), hosts: hosts.clone(), days };
     Ok(AddLearnerResponse {
         cluster: local.replica.identity().cluster.0,
         member: id,
         certificate: pki.sign_request(request, &subject)?,
-        authority_key: pki.authority_key()?,
+        authority_key: pki.ca_key_pem()?,
         members: members(local).len(),
     })
 }
@@ -123,10 +126,10 @@ pub(super) async fn add(
 /// complete.
 pub(super) async fn join_status(
     local: &NodeContext,
-    who: &Credentials,
+    who: &JoinCredentials,
 ) -> Result<JoinStatus, Report> {
-    let (row, _) = find(local, who).await?;
-    let is_voter = member_of(local, &row).is_some_and(|member| !member.is_learner);
+    let (row, _) = authenticate_token(local, who).await?;
+    let is_voter = member_of_token(local, &row).is_some_and(|member| !member.is_learner);
     Ok(JoinStatus {
         commit: local.replica.status().commit.0,
         voters: local.replica.reader().voters().len(),
@@ -136,9 +139,12 @@ pub(super) async fn join_status(
 
 /// Promotes a learner that has caught up, after removing a dead member of the same name. A node
 /// with a learner token stays a learner.
-pub(super) async fn complete(local: &NodeContext, who: &Credentials) -> Result<JoinStatus, Report> {
-    let (row, version) = find(local, who).await?;
-    let member = member_of(local, &row).ok_or_else(removed_meanwhile)?;
+pub(super) async fn complete_join(
+    local: &NodeContext,
+    who: &JoinCredentials,
+) -> Result<JoinStatus, Report> {
+    let (row, version) = authenticate_token(local, who).await?;
+    let member = member_of_token(local, &row).ok_or_else(removed_during_join_error)?;
     if member.is_learner && !row.is_learner {
         let node = row.holder.as_ref().map_or("", |holder| holder.node.as_str());
         if let Some(dead) = dead_member_named(local, node, member.id)? {
@@ -149,37 +155,44 @@ pub(super) async fn complete(local: &NodeContext, who: &Credentials) -> Result<J
                 "removed"
             );
             // Removing a dead voter is safe after any other change.
-            change(&local.replica, Request::MemberRemove(MemberRemove { member: dead.id })).await?;
+            propose_member_change(
+                &local.replica,
+                Request::MemberRemove(MemberRemove { member: dead.id }),
+            )
+            .await?;
         }
-        let Voters { total, up } = Voters::now(&local.replica, &local.peers);
-        let then = Voters { total: total + 1, up: up + 1 };
-        if then.tolerance().is_none() {
+        let VoterCounts { total, up } = VoterCounts::count(&local.replica, &local.peers);
+        let then = VoterCounts { total: total + 1, up: up + 1 };
+        if then.tolerated_failures().is_none() {
             let what = "one more voter now would cost the cluster its quorum";
             let fix = "start the nodes that are down, and run the same command again";
             return Err(Kind::UNSAFE.report(what, fix));
         }
-        promote(&local.replica, &local.peers, member.id).await?;
+        promote_learner(&local.replica, &local.peers, member.id).await?;
         tracing::info!(event = "node_joined", node, "{node} is a voter");
     }
     if !row.is_spent {
         let spent = StoredToken { is_spent: true, ..row };
-        tokens::replace(&*local.state, &who.token, &spent, version).await?;
+        tokens::replace_if_unchanged(&*local.state, &who.token, &spent, version).await?;
     }
     join_status(local, who).await
 }
 
 /// Rolls back a join that is not complete: removes the learner, and frees the token for another
 /// use.
-pub(super) async fn cancel(local: &NodeContext, who: &Credentials) -> Result<JoinStatus, Report> {
-    let (row, version) = find(local, who).await?;
+pub(super) async fn cancel_join(
+    local: &NodeContext,
+    who: &JoinCredentials,
+) -> Result<JoinStatus, Report> {
+    let (row, version) = authenticate_token(local, who).await?;
     let now = join_status(local, who).await?;
     if now.is_complete {
         return Ok(now);
     }
-    remove_learner(local, &row).await?;
+    remove_joining_learner(local, &row).await?;
     if row.holder.is_some() {
         let free = StoredToken { holder: None, ..row };
-        tokens::replace(&*local.state, &who.token, &free, version).await?;
+        tokens::replace_if_unchanged(&*local.state, &who.token, &free, version).await?;
     }
     Ok(now)
 }
@@ -187,17 +200,17 @@ pub(super) async fn cancel(local: &NodeContext, who: &Credentials) -> Result<Joi
 /// Deletes a token, and returns whether it existed. A node that is joining with the token is
 /// removed: without the token it could neither complete the join nor undo it.
 pub(super) async fn delete_token(local: &NodeContext, id: &str) -> Result<bool, Report> {
-    if let Some((row, _)) = tokens::read(&*local.state, id).await?
+    if let Some((row, _)) = tokens::read_token(&*local.state, id).await?
         && !row.is_spent
     {
-        remove_learner(local, &row).await?;
+        remove_joining_learner(local, &row).await?;
     }
     tokens::delete(&*local.state, id).await
 }
 
 /// Removes the node that is joining with a token, if there is one.
-async fn remove_learner(local: &NodeContext, row: &StoredToken) -> Result<(), Report> {
-    let Some(member) = member_of(local, row).filter(|member| member.is_learner) else {
+async fn remove_joining_learner(local: &NodeContext, row: &StoredToken) -> Result<(), Report> {
+    let Some(member) = member_of_token(local, row).filter(|member| member.is_learner) else {
         return Ok(());
     };
     remove_if_learner(&local.replica, member.id).await?;
@@ -210,24 +223,24 @@ fn members(local: &NodeContext) -> Vec<Member> {
 }
 
 /// Returns the member that was added with a token, if it is still in the member list.
-fn member_of(local: &NodeContext, row: &StoredToken) -> Option<Member> {
+fn member_of_token(local: &NodeContext, row: &StoredToken) -> Option<Member> {
     let id = row.holder.as_ref()?.member;
     members(local).into_iter().find(|member| member.id == id)
 }
 
-pub(super) fn removed_meanwhile() -> Report {
+pub(super) fn removed_during_join_error() -> Report {
     let what = "the cluster has removed this node while it was joining";
     Kind::TOKEN.report(what, "run the same command again")
 }
 
 /// Fails if the join token is used, the node's name is taken, or a voter is down or stuck. Returns
 /// the dead member that the new node replaces, if any.
-async fn may_join(
+async fn check_may_join(
     local: &NodeContext,
     question: &JoinCheckRequest,
     row: &StoredToken,
 ) -> Result<Option<Member>, Report> {
-    if row.is_spent || member_of(local, row).is_some_and(|member| !member.is_learner) {
+    if row.is_spent || member_of_token(local, row).is_some_and(|member| !member.is_learner) {
         // With an empty store, a voter could elect a raft leader that lacks committed entries.
         let fix = format!(
             "{START}   starts the node that has used it\n\
@@ -243,19 +256,19 @@ async fn may_join(
         looks += 1;
         let replaced = dead_member_named(local, &question.node, own)?;
         let is_replaced = |member: &Member| replaced.as_ref().is_some_and(|it| it.id == member.id);
-        let mut down = voters_down(&local.replica, &local.peers);
+        let mut down = unreachable_voters(&local.replica, &local.peers);
         down.retain(|member| !is_replaced(member));
         if question.allow_degraded {
             return Ok(replaced);
         }
         let Some(first) = down.first() else {
-            let stuck = voters_stuck(local, replaced.as_slice()).await?.pop();
+            let stuck = find_stuck_voters(local, replaced.as_slice()).await?.pop();
             let Some(stuck) = stuck else { return Ok(replaced) };
             let otherwise = "\nor accept the risk: --allow-degraded";
-            return Err(refuse_for_stuck("a new member could cost the quorum", &stuck, otherwise));
+            return Err(stuck_voter_error("a new member could cost the quorum", &stuck, otherwise));
         };
         if looks == VOTER_CHECKS_MAX {
-            let first = name(first);
+            let first = display_name(first);
             let what = format!("{first} is down: a new member now could cost the quorum");
             let fix = format!(
                 "start {first} there: {START}\n\
@@ -273,7 +286,7 @@ async fn may_join(
 fn dead_member_named(local: &NodeContext, node: &str, own: u64) -> Result<Option<Member>, Report> {
     let found = members(local).into_iter().find(|it| it.name == node && it.id != own);
     match found {
-        Some(member) if is_up(&local.replica, &local.peers, member.id) => {
+        Some(member) if is_reachable(&local.replica, &local.peers, member.id) => {
             let what = format!("the cluster has a node {node} already, and it is alive");
             let fix = "choose another name: --node-name NAME";
             Err(Kind::NAME_TAKEN.report(what, fix).because("the members were not changed"))
@@ -296,11 +309,11 @@ async fn remove_stale_learners(
         if !is_in_the_way || replaced.is_some_and(|it| it.id == member.id && !it.is_learner) {
             continue;
         }
-        if member.is_learner && !is_up(&local.replica, &local.peers, member.id) {
+        if member.is_learner && !is_reachable(&local.replica, &local.peers, member.id) {
             remove_if_learner(&local.replica, member.id).await?;
             continue;
         }
-        let (url, name) = (member.peer_ur_ls.join(", "), name(&member));
+        let (url, name) = (member.peer_ur_ls.join(", "), display_name(&member));
         let what = format!("{url} is the address of {name}");
         let fix = format!(
             "on the same machine, choose other ports: --port-offset N\n\

@@ -10,10 +10,12 @@ use kat_server::errors::Report;
 
 /// Returns the members and joining nodes whose join tokens still exist, by member id in hex. The
 /// read is linearizable.
-pub(crate) async fn admitted(local: &NodeContext) -> Result<BTreeMap<String, KnownNode>, Report> {
+pub(crate) async fn list_admitted_nodes(
+    local: &NodeContext,
+) -> Result<BTreeMap<String, KnownNode>, Report> {
     let (mut found, reader) = (BTreeMap::new(), local.replica.reader());
     for listed in tokens::list(&*local.state).await? {
-        let Some((row, _)) = tokens::read(&*local.state, &listed.id).await? else { continue };
+        let Some((row, _)) = tokens::read_token(&*local.state, &listed.id).await? else { continue };
         let Some(holder) = row.holder else { continue };
         let is_joining = !row.is_spent && !reader.was_removed(MemberId(holder.member));
         if is_joining || reader.members().iter().any(|member| member.id == holder.member) {

@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use super::admission::removed_meanwhile;
+use super::admission::removed_during_join_error;
 use super::client::JoinClient;
-use super::wire::{Credentials, JoinStatus};
+use super::wire::{JoinCredentials, JoinStatus};
 use kat_proto::endpoint::Endpoint;
 use kat_proto::units;
 use kat_server::config::Config;
@@ -20,13 +20,14 @@ use kat_server::errors::{Kind, Report};
 use kat_server::member::{Member, cannot_catch_up};
 use kat_server::process::StopSignal;
 
-/// A learner is promoted once its lag, in log entries, has stayed below this for `STEADY_FOR`.
-const LAG_ENTRIES_MAX: u64 = 100;
-const STEADY_FOR: Duration = Duration::from_secs(3);
+/// A learner is promoted once its lag, in log entries, has stayed below this for
+/// `LOW_LAG_DURATION_MIN`.
+const PROMOTION_LAG_ENTRIES_MAX: u64 = 100;
+const LOW_LAG_DURATION_MIN: Duration = Duration::from_secs(3);
 /// How often the joining node checks its progress.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const PROGRESS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a joining node waits for a raft leader to connect, or for a response on a join port.
-const CONTACT_TIMEOUT: Duration = Duration::from_secs(60);
+const CLUSTER_CONTACT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A progress message for the operator while a node joins.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,7 +46,7 @@ pub type OnJoinProgress = Arc<dyn Fn(JoinProgress) + Send + Sync>;
 /// A join in progress: the node has asked the cluster to add it, and has not finished catching up.
 pub(crate) struct PendingJoin {
     pub(crate) client: JoinClient,
-    pub(crate) credentials: Credentials,
+    pub(crate) credentials: JoinCredentials,
     /// Whether the node stays a learner.
     pub(crate) is_learner: bool,
     pub(crate) news: OnJoinProgress,
@@ -74,11 +75,11 @@ impl PendingJoin {
     ) -> Result<(), Report> {
         let mut is_member = true;
         let outcome = tokio::select! {
-            outcome = self.follow(member, config) => outcome,
+            outcome = self.catch_up_and_promote(member, config) => outcome,
             removed = member.removed() => Err(match removed {
                 Ok(()) => {
                     is_member = false;
-                    removed_meanwhile()
+                    removed_during_join_error()
                 }
                 Err(why) => {
                     let what = "the other nodes refuse this one";
@@ -86,7 +87,7 @@ impl PendingJoin {
                 }
             }),
             report = cannot_catch_up(member.peers()) => Err(report),
-            () = stop.token.cancelled() => Err(interrupted(stop)),
+            () = stop.token.cancelled() => Err(join_interrupted_error(stop)),
         };
         // The cluster may rely on this voter, even if the response to its promotion was lost.
         let is_voter = member.replica().reader().voters().contains(&member.id());
@@ -128,32 +129,32 @@ impl PendingJoin {
         Some(report.because(why))
     }
 
-    async fn follow(&self, member: &Member, config: &Config) -> Result<(), Report> {
+    async fn catch_up_and_promote(&self, member: &Member, config: &Config) -> Result<(), Report> {
         let begin = Instant::now();
         let urls = config.advertised_client_urls();
         let urls: Vec<String> = urls.iter().map(Endpoint::to_string).collect();
         tokio::select! {
             published = member.publish(&config.node_name, &urls) => published?,
-            failed = self.watch_arrival(member, config) => {
+            failed = self.report_snapshot_progress(member, config) => {
                 let Err(report) = failed;
                 return Err(report);
             }
         }
-        self.done("Received the store", begin);
+        self.report_step_done("Received the store", begin);
         // The node whose URL the operator gave may stop before the join is complete.
         let members = member.replica().reader().members().into_iter();
         let others = members.filter(|it| it.id != member.id().0).flat_map(|it| it.peer_ur_ls);
         self.client.add_fallback_urls(others.filter_map(|url| config.api_url_beside(&url)));
         let begin = Instant::now();
-        self.catch_up(member).await?;
-        self.done("Caught up with the log", begin);
+        self.wait_until_caught_up(member).await?;
+        self.report_step_done("Caught up with the log", begin);
         let begin = Instant::now();
         let standing: JoinStatus = self.client.post("/join/complete", &self.credentials).await?;
         if self.is_learner {
-            self.done("Stays a learner, as the token specifies", begin);
+            self.report_step_done("Stays a learner, as the token specifies", begin);
             return Ok(());
         }
-        self.done(&format!("Became voter {} of the cluster", standing.voters), begin);
+        self.report_step_done(&format!("Became voter {} of the cluster", standing.voters), begin);
         if standing.voters == 2 {
             let text = "The cluster still tolerates 0 failures, and now either node can stop the \
                         cluster: add a third";
@@ -162,25 +163,33 @@ impl PendingJoin {
         Ok(())
     }
 
-    pub(crate) fn done(&self, what: &str, begin: Instant) {
+    pub(crate) fn report_step_done(&self, what: &str, begin: Instant) {
         (self.news)(JoinProgress::Done(what.to_owned(), begin.elapsed()));
     }
 
     /// Reports the progress of the snapshot transfer. Returns an error only if no member connects.
-    async fn watch_arrival(&self, member: &Member, config: &Config) -> Result<Infallible, Report> {
+    async fn report_snapshot_progress(
+        &self,
+        member: &Member,
+        config: &Config,
+    ) -> Result<Infallible, Report> {
         let begin = Instant::now();
         let mut first = None;
         loop {
             match member.peers().snapshot_progress() {
                 Some((arrived, size)) if arrived < size => {
                     let (since, before) = *first.get_or_insert((Instant::now(), arrived));
-                    let text =
-                        receiving(arrived, size, arrived - before.min(arrived), since.elapsed());
+                    let text = format_transfer_progress(
+                        arrived,
+                        size,
+                        arrived - before.min(arrived),
+                        since.elapsed(),
+                    );
                     (self.news)(JoinProgress::Progress(text));
                 }
                 Some(_) => (self.news)(JoinProgress::Progress("Opening the store".to_owned())),
                 None if member.replica().status().leader.is_some() => {}
-                None if begin.elapsed() > CONTACT_TIMEOUT => {
+                None if begin.elapsed() > CLUSTER_CONTACT_TIMEOUT => {
                     let urls = config.advertised_peer_urls();
                     let urls = urls.iter().map(Endpoint::to_string).collect::<Vec<_>>().join(", ");
                     let what = format!("no member of the cluster reaches this node at {urls}");
@@ -189,13 +198,13 @@ impl PendingJoin {
                 }
                 None => {}
             }
-            sleep(POLL_INTERVAL).await;
+            sleep(PROGRESS_POLL_INTERVAL).await;
         }
     }
 
-    /// Returns once this member has lagged by fewer than `LAG_ENTRIES_MAX` entries for
-    /// `STEADY_FOR`.
-    async fn catch_up(&self, member: &Member) -> Result<(), Report> {
+    /// Returns once this member has lagged by fewer than `PROMOTION_LAG_ENTRIES_MAX` entries for
+    /// `LOW_LAG_DURATION_MIN`.
+    async fn wait_until_caught_up(&self, member: &Member) -> Result<(), Report> {
         let (mut heard, mut near) = (Instant::now(), None);
         loop {
             match self.client.post::<JoinStatus>("/join/standing", &self.credentials).await {
@@ -203,9 +212,9 @@ impl PendingJoin {
                     heard = Instant::now();
                     let applied = member.replica().reader().applied().0;
                     let lag = standing.commit.saturating_sub(applied);
-                    if lag < LAG_ENTRIES_MAX {
+                    if lag < PROMOTION_LAG_ENTRIES_MAX {
                         let since = *near.get_or_insert_with(Instant::now);
-                        if since.elapsed() >= STEADY_FOR {
+                        if since.elapsed() >= LOW_LAG_DURATION_MIN {
                             return Ok(());
                         }
                     } else {
@@ -214,17 +223,17 @@ impl PendingJoin {
                         (self.news)(JoinProgress::Progress(text));
                     }
                 }
-                Err(why) if heard.elapsed() > CONTACT_TIMEOUT => return Err(why),
+                Err(why) if heard.elapsed() > CLUSTER_CONTACT_TIMEOUT => return Err(why),
                 Err(_) => {}
             }
-            sleep(POLL_INTERVAL).await;
+            sleep(PROGRESS_POLL_INTERVAL).await;
         }
     }
 }
 
 /// Formats the progress of a snapshot transfer: `arrived` of `size` bytes. The rate is computed
 /// from the `recent` bytes that arrived within `time`.
-fn receiving(arrived: u64, size: u64, recent: u64, time: Duration) -> String {
+fn format_transfer_progress(arrived: u64, size: u64, recent: u64, time: Duration) -> String {
     let text = format!("Receiving a snapshot {}/{}", units::size(arrived), units::size(size));
     let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let rate = recent.saturating_mul(1000).checked_div(millis).unwrap_or(0);
@@ -235,7 +244,7 @@ fn receiving(arrived: u64, size: u64, recent: u64, time: Duration) -> String {
 }
 
 /// Returns the error for a join that a signal has interrupted.
-pub(crate) fn interrupted(stop: &StopSignal) -> Report {
+pub(crate) fn join_interrupted_error(stop: &StopSignal) -> Report {
     let report = Kind::INTERRUPTED.report("the join was interrupted", "run the same command again");
     let signal = stop.signal().and_then(|signal| u8::try_from(signal).ok());
     Report { exit: signal.map_or(report.exit, |signal| 128 + signal), ..report }
@@ -247,9 +256,9 @@ mod tests {
 
     #[test]
     fn a_transfer_is_shown_with_its_rate_and_the_time_left() {
-        let text = receiving(312 << 20, 980 << 20, 82 << 20, Duration::from_secs(2));
+        let text = format_transfer_progress(312 << 20, 980 << 20, 82 << 20, Duration::from_secs(2));
         assert_eq!(text, "Receiving a snapshot 312MiB/980MiB  41MiB/s  16 s left");
-        let first = receiving(1 << 20, 2 << 20, 0, Duration::ZERO);
+        let first = format_transfer_progress(1 << 20, 2 << 20, 0, Duration::ZERO);
         assert_eq!(first, "Receiving a snapshot 1MiB/2MiB");
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use crate::context::node::NodeContext;
-use crate::status::stuck_voters;
+use crate::status::stuck_member_ids;
 use kat_core::replica::{Failure, Outcome, Replica, Unavailable};
 use kat_core::store::{Caller, Request};
 use kat_proto::etcdserverpb::Member;
@@ -15,15 +15,18 @@ use kat_server::errors::{Kind, Report};
 use kat_wire::api::Transport;
 
 /// The timeout for a membership change, which would wait forever without a quorum.
-const CHANGE_WITHIN: Duration = Duration::from_secs(15);
+const MEMBER_CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Proposes a membership change as the agent, so the store's users and roles do not apply.
-pub(crate) async fn change(replica: &Replica, request: Request) -> Result<(), Report> {
-    await_change(replica.change_members(&Caller::agent(), request)).await
+pub(crate) async fn propose_member_change(
+    replica: &Replica,
+    request: Request,
+) -> Result<(), Report> {
+    await_member_change(replica.change_members(&Caller::agent(), request)).await
 }
 
-async fn await_change(change: impl Future<Output = Outcome>) -> Result<(), Report> {
-    match timeout(CHANGE_WITHIN, change).await {
+async fn await_member_change(change: impl Future<Output = Outcome>) -> Result<(), Report> {
+    match timeout(MEMBER_CHANGE_TIMEOUT, change).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(Failure::Unavailable(Unavailable::LeaderChanged))) => {
             let what = "another change of the voters came first, so this one was not made";
@@ -33,8 +36,8 @@ async fn await_change(change: impl Future<Output = Outcome>) -> Result<(), Repor
             let fix = "wait until other changes are complete, and try again";
             Err(Kind::UNSAFE.report("the cluster refuses to change its members", fix).because(why))
         }
-        Ok(Err(why)) => Err(no_quorum(&why)),
-        Err(_elapsed) => Err(no_quorum(&"no answer in time")),
+        Ok(Err(why)) => Err(no_quorum_error(&why)),
+        Err(_elapsed) => Err(no_quorum_error(&"no answer in time")),
     }
 }
 
@@ -46,51 +49,53 @@ pub(super) async fn remove_member(
     seen: &[Member],
 ) -> Result<(), Report> {
     let request = Request::MemberRemove(MemberRemove { member });
-    await_change(replica.change_members_from(&Caller::agent(), request, seen)).await
+    await_member_change(replica.change_members_from(&Caller::agent(), request, seen)).await
 }
 
 /// Promotes a learner, unless the voters would then lack a quorum. Nodes may join concurrently, so
 /// the check is repeated on the members that the change applies to.
-pub(super) async fn promote(
+pub(super) async fn promote_learner(
     replica: &Replica,
     peers: &Transport,
     member: u64,
 ) -> Result<(), Report> {
-    let down = Vec::from_iter(voters_down(replica, peers).iter().map(|it| it.id));
+    let down = Vec::from_iter(unreachable_voters(replica, peers).iter().map(|it| it.id));
     let keeps_quorum = move |all: &[Member]| {
         let voters = all.iter().filter(|it| !it.is_learner || it.id == member);
         let up = voters.clone().filter(|it| !down.contains(&it.id)).count();
-        Voters { total: voters.count(), up }.tolerance().is_some()
+        VoterCounts { total: voters.count(), up }.tolerated_failures().is_some()
     };
     let request = Request::MemberPromote(MemberPromote { member });
-    await_change(replica.change_members_if(&Caller::agent(), request, keeps_quorum)).await
+    await_member_change(replica.change_members_if(&Caller::agent(), request, keeps_quorum)).await
 }
 
 /// Removes a learner, unless it has become a voter.
 pub(super) async fn remove_if_learner(replica: &Replica, member: u64) -> Result<(), Report> {
     let request = Request::MemberRemove(MemberRemove { member });
     let has_no_vote = move |all: &[Member]| all.iter().all(|it| it.id != member || it.is_learner);
-    await_change(replica.change_members_if(&Caller::agent(), request, has_no_vote)).await
+    await_member_change(replica.change_members_if(&Caller::agent(), request, has_no_vote)).await
 }
 
-fn no_quorum(why: &dyn std::fmt::Display) -> Report {
+fn no_quorum_error(why: &dyn std::fmt::Display) -> Report {
     let what = "the members cannot be changed: the cluster has no quorum";
     Kind::NO_QUORUM.report(what, "start enough nodes for a quorum, and try again").because(why)
 }
 
 /// The voters that this member cannot reach.
-pub(crate) fn voters_down(replica: &Replica, peers: &Transport) -> Vec<Member> {
+pub(crate) fn unreachable_voters(replica: &Replica, peers: &Transport) -> Vec<Member> {
     let members = replica.reader().members().into_iter().filter(|member| !member.is_learner);
-    members.filter(|member| !is_up(replica, peers, member.id)).collect()
+    members.filter(|member| !is_reachable(replica, peers, member.id)).collect()
 }
 
 /// Returns the voters that are down, lagging or partitioned according to the cluster status, except
 /// those in `known`. This includes a voter that disconnects during the checks.
-pub(super) async fn voters_stuck(
+pub(super) async fn find_stuck_voters(
     local: &NodeContext,
     known: &[Member],
 ) -> Result<Vec<Member>, Report> {
-    let stuck = stuck_voters(local).await.ok_or_else(|| no_quorum(&"too few voters replicate"))?;
+    let stuck = stuck_member_ids(local)
+        .await
+        .ok_or_else(|| no_quorum_error(&"too few voters replicate"))?;
     let mut members = local.replica.reader().members();
     members.retain(|member| {
         let is_known = known.iter().any(|it| it.id == member.id);
@@ -101,19 +106,19 @@ pub(super) async fn voters_stuck(
 
 /// Returns the error that refuses a membership change because the voter `stuck` is lagging or
 /// partitioned. `change` describes the risk, and `otherwise` is appended to the fix.
-pub(super) fn refuse_for_stuck(change: &str, stuck: &Member, otherwise: &str) -> Report {
-    let what = format!("{change}: {} runs, but is behind or partitioned", name(stuck));
+pub(super) fn stuck_voter_error(change: &str, stuck: &Member, otherwise: &str) -> Report {
+    let what = format!("{change}: {} runs, but is behind or partitioned", display_name(stuck));
     let fix = format!("correct the cause first: kat-agent status   names it{otherwise}");
     Kind::UNSAFE.report(what, fix).because("the members were not changed")
 }
 
 /// Returns whether the member `id` is this member, or is connected to it.
-pub(super) fn is_up(replica: &Replica, peers: &Transport, id: u64) -> bool {
+pub(super) fn is_reachable(replica: &Replica, peers: &Transport, id: u64) -> bool {
     id == replica.identity().member.0 || peers.active_since(MemberId(id)).is_some()
 }
 
 /// Returns a member's name for messages, or its id if it has no name.
-pub(super) fn name(member: &Member) -> String {
+pub(super) fn display_name(member: &Member) -> String {
     match member.name.as_str() {
         "" => format!("member {:x}", member.id),
         name => name.to_owned(),
@@ -122,20 +127,20 @@ pub(super) fn name(member: &Member) -> String {
 
 /// The number of voters in a cluster, and how many of them are up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Voters {
+pub(super) struct VoterCounts {
     pub(super) total: usize,
     pub(super) up: usize,
 }
 
-impl Voters {
+impl VoterCounts {
     /// Counts the cluster's current voters, and those that this member can reach.
-    pub(super) fn now(replica: &Replica, peers: &Transport) -> Voters {
+    pub(super) fn count(replica: &Replica, peers: &Transport) -> VoterCounts {
         let total = replica.reader().voters().len();
-        Voters { total, up: total - voters_down(replica, peers).len().min(total) }
+        VoterCounts { total, up: total - unreachable_voters(replica, peers).len().min(total) }
     }
 
     /// How many further voters may fail; `None` if there is no quorum.
-    pub(super) fn tolerance(self) -> Option<usize> {
+    pub(super) fn tolerated_failures(self) -> Option<usize> {
         self.up.checked_sub(self.total / 2 + 1)
     }
 }
@@ -146,7 +151,7 @@ mod tests {
 
     #[test]
     fn the_tolerance_is_what_a_majority_can_spare() {
-        let tolerance = |total, up| Voters { total, up }.tolerance();
+        let tolerance = |total, up| VoterCounts { total, up }.tolerated_failures();
         assert_eq!([1, 2, 3, 4, 5].map(|n| tolerance(n, n)), [0, 0, 1, 1, 2].map(Some));
         assert_eq!((tolerance(3, 2), tolerance(3, 1), tolerance(2, 1)), (Some(0), None, None));
     }

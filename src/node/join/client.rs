@@ -18,9 +18,9 @@ use kat_server::process::StopDelayGuard;
 use kat_wire::api::{AgentClient, ClientTls};
 
 /// The timeout for a join request. It is long because a membership change needs a quorum.
-const ANSWER_WITHIN: Duration = Duration::from_secs(30);
+const JOIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for the first request of a join, which fetches the CA certificate.
-const GREET_WITHIN: Duration = Duration::from_secs(5);
+const CA_FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A joining node's client for the cluster's join ports. It trusts only the cluster's CA.
 pub(crate) struct JoinClient {
@@ -31,14 +31,15 @@ pub(crate) struct JoinClient {
 
 /// Fetches the cluster's CA certificate. The server is not verified yet, so no secret is sent.
 pub(crate) async fn fetch_ca(url: &Endpoint) -> Result<CaResponse, Report> {
-    let tls = ClientTls::anonymous(None).map_err(|why| not_an_agent(url, &why))?;
+    let tls = ClientTls::anonymous(None).map_err(|why| not_join_port_error(url, &why))?;
     let url_text = url.to_string();
-    let answer = AgentClient::new(tls).ask(&url_text, "/join/authority", None, GREET_WITHIN).await;
+    let answer =
+        AgentClient::new(tls).ask(&url_text, "/join/authority", None, CA_FETCH_TIMEOUT).await;
     let (_, body) = answer.map_err(|why| match url.port() {
-        Some(2379..=2381) => not_an_agent(url, &why),
-        _ => unreachable(&url_text, &why),
+        Some(2379..=2381) => not_join_port_error(url, &why),
+        _ => unreachable_node_error(&url_text, &why),
     })?;
-    serde_json::from_slice(&body).map_err(|why| not_an_agent(url, &why))
+    serde_json::from_slice(&body).map_err(|why| not_join_port_error(url, &why))
 }
 
 impl JoinClient {
@@ -46,7 +47,7 @@ impl JoinClient {
     /// PEM text `authority`.
     pub(crate) fn new(url: &Endpoint, authority: &str) -> Result<JoinClient, Report> {
         let tls = ClientTls::anonymous(Some(authority.as_bytes()));
-        let tls = tls.map_err(|why| not_an_agent(url, &why))?.for_name(NODE_DNS_NAME);
+        let tls = tls.map_err(|why| not_join_port_error(url, &why))?.for_name(NODE_DNS_NAME);
         Ok(JoinClient { urls: Mutex::new(vec![url.to_string()]), client: AgentClient::new(tls) })
     }
 
@@ -70,7 +71,7 @@ impl JoinClient {
         let body = serde_json::to_vec(body).expect("a request is plain data");
         // A join that is interrupted has to learn what the cluster has done, and to undo it.
         let _awaited = StopDelayGuard::begin();
-        let (url, (status, body)) = self.ask(path, &body).await?;
+        let (url, (status, body)) = self.send_with_failover(path, &body).await?;
         let garbled = |why: &dyn std::fmt::Display| {
             let what = format!("{url} sent an unexpected response");
             Kind::STORE.report(what, "run the same version of kat on all nodes").because(why)
@@ -83,28 +84,32 @@ impl JoinClient {
     }
 
     /// Tries each node in turn until one responds. Returns that node's URL and its response.
-    async fn ask(&self, path: &str, body: &[u8]) -> Result<(String, (StatusCode, Bytes)), Report> {
+    async fn send_with_failover(
+        &self,
+        path: &str,
+        body: &[u8],
+    ) -> Result<(String, (StatusCode, Bytes)), Report> {
         let urls = self.urls.lock().clone();
         let mut failed = None;
         for url in urls {
-            match self.client.ask(&url, path, Some(body.to_vec()), ANSWER_WITHIN).await {
+            match self.client.ask(&url, path, Some(body.to_vec()), JOIN_REQUEST_TIMEOUT).await {
                 Ok(answer) => {
                     self.urls.lock().sort_by_key(|other| *other != url);
                     return Ok((url, answer));
                 }
-                Err(why) => failed = failed.or_else(|| Some(unreachable(&url, &why))),
+                Err(why) => failed = failed.or_else(|| Some(unreachable_node_error(&url, &why))),
             }
         }
         Err(failed.expect("there is a URL from the beginning"))
     }
 }
 
-fn unreachable(url: &str, why: &dyn std::fmt::Display) -> Report {
+fn unreachable_node_error(url: &str, why: &dyn std::fmt::Display) -> Report {
     let fix = "start the node there, open its port in the firewall, or use the URL of another one";
     Kind::UNREACHABLE.report(format!("no node answers at {url}"), fix).because(why)
 }
 
-fn not_an_agent(url: &Endpoint, why: &dyn std::fmt::Display) -> Report {
+fn not_join_port_error(url: &Endpoint, why: &dyn std::fmt::Display) -> Report {
     let fix = "copy the URL from the command that kat-agent token create   prints; the join port \
                is 9115 by default";
     Kind::UNREACHABLE.report(format!("{url} is not the join port of a node"), fix).because(why)

@@ -9,9 +9,9 @@ use axum::routing::get;
 use jiff::Timestamp;
 use tokio_util::sync::CancellationToken;
 
-use super::admission::{add, cancel, check, complete, join_status};
+use super::admission::{add_learner, cancel_join, complete_join, handle_join_check, join_status};
 use super::wire::CaResponse;
-use crate::admin::{JsonResult, post_json};
+use crate::admin::{JsonResult, json_post_route};
 use crate::context::node::NodeContext;
 use crate::pki::Pki;
 use crate::{access, survivors};
@@ -22,14 +22,26 @@ use kat_wire::api::{Listener, serve_pages};
 const REQUEST_BYTES_MAX: usize = 32 << 10;
 
 /// Serves the join port on `listener` until the task is dropped.
-pub(crate) async fn serve(local: NodeContext, listener: Listener) {
+pub(crate) async fn serve_join_port(local: NodeContext, listener: Listener) {
     let routes = Router::new()
-        .route("/join/authority", get(authority))
-        .route("/join/check", post_json(async |local, question| check(&local, &question).await))
-        .route("/join/add", post_json(async |local, application| add(&local, &application).await))
-        .route("/join/standing", post_json(async |local, who| join_status(&local, &who).await))
-        .route("/join/complete", post_json(async |local, who| complete(&local, &who).await))
-        .route("/join/cancel", post_json(async |local, who| cancel(&local, &who).await))
+        .route("/join/authority", get(serve_ca_certificate))
+        .route(
+            "/join/check",
+            json_post_route(async |local, question| handle_join_check(&local, &question).await),
+        )
+        .route(
+            "/join/add",
+            json_post_route(async |local, application| add_learner(&local, &application).await),
+        )
+        .route(
+            "/join/standing",
+            json_post_route(async |local, who| join_status(&local, &who).await),
+        )
+        .route(
+            "/join/complete",
+            json_post_route(async |local, who| complete_join(&local, &who).await),
+        )
+        .route("/join/cancel", json_post_route(async |local, who| cancel_join(&local, &who).await))
         .merge(access::join_port_router())
         .merge(survivors::join_port_router())
         .layer(DefaultBodyLimit::max(REQUEST_BYTES_MAX))
@@ -37,7 +49,7 @@ pub(crate) async fn serve(local: NodeContext, listener: Listener) {
     serve_pages(listener, routes, CancellationToken::new()).await;
 }
 
-async fn authority(State(local): State<NodeContext>) -> JsonResult<CaResponse> {
-    let authority = Pki::open(&local.paths.pki_dir)?.authority()?;
+async fn serve_ca_certificate(State(local): State<NodeContext>) -> JsonResult<CaResponse> {
+    let authority = Pki::open(&local.paths.pki_dir)?.ca_certificate_pem()?;
     Ok(Json(CaResponse { authority, now: Timestamp::now().as_second() }))
 }

@@ -3,7 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::changes::{
-    Voters, is_up, name, refuse_for_stuck, remove_member, voters_down, voters_stuck,
+    VoterCounts, display_name, find_stuck_voters, is_reachable, remove_member, stuck_voter_error,
+    unreachable_voters,
 };
 use crate::context::node::NodeContext;
 use crate::{access, candidates};
@@ -36,32 +37,32 @@ pub struct Removal {
 }
 
 /// Removes the member with the name or id `wanted`. With `is_plan`, only reports the result.
-pub(crate) async fn remove(
+pub(crate) async fn handle_member_remove(
     local: &NodeContext,
     wanted: &str,
     is_plan: bool,
 ) -> Result<Removal, Report> {
-    let cluster = local.record()?.cluster_name;
+    let cluster = local.read_record()?.cluster_name;
     let members = local.replica.reader().members();
-    let is_up = |member: &Member| is_up(&local.replica, &local.peers, member.id);
-    let Some(member) = find(&members, wanted, is_up) else {
-        let names = members.iter().map(name).collect::<Vec<_>>().join(", ");
+    let is_up = |member: &Member| is_reachable(&local.replica, &local.peers, member.id);
+    let Some(member) = find_member(&members, wanted, is_up) else {
+        let names = members.iter().map(display_name).collect::<Vec<_>>().join(", ");
         let what = format!("the cluster has no member {wanted}");
         return Err(Kind::NO_MEMBER.report(what, format!("choose one of {names}")));
     };
-    let now = Voters::now(&local.replica, &local.peers);
+    let now = VoterCounts::count(&local.replica, &local.peers);
     let then = match member.is_learner {
         true => now,
-        false => Voters { total: now.total - 1, up: now.up - usize::from(is_up(member)) },
+        false => VoterCounts { total: now.total - 1, up: now.up - usize::from(is_up(member)) },
     };
-    let down = voters_down(&local.replica, &local.peers);
-    let mut tolerates = check(member, now, then, &down)?;
-    let mut stuck = voters_stuck(local, &down).await?;
+    let down = unreachable_voters(&local.replica, &local.peers);
+    let mut tolerates = check_quorum_kept(member, now, then, &down)?;
+    let mut stuck = find_stuck_voters(local, &down).await?;
     stuck.retain(|voter| voter.id != member.id);
     if let Some(first) = stuck.first() {
-        let change = format!("without {} the cluster would lose its quorum", name(member));
+        let change = format!("without {} the cluster would lose its quorum", display_name(member));
         let left = tolerates.checked_sub(stuck.len());
-        tolerates = left.ok_or_else(|| refuse_for_stuck(&change, first, ""))?;
+        tolerates = left.ok_or_else(|| stuck_voter_error(&change, first, ""))?;
     }
     let deletes_key = is_up(member) && access::supports_revocation(local, member.id).await;
     let (mut is_revoked, mut pending) = (false, Vec::new());
@@ -74,49 +75,55 @@ pub(crate) async fn remove(
         }
         // An unreachable node keeps its lease: it may still run, and act as the KAT Leader.
         if is_up(member) {
-            candidates::withdraw(local, member).await;
+            candidates::withdraw_from_election(local, member).await;
         }
         // The others may refuse this member before it has received the commit of its own removal.
         tokio::select! {
             removed = remove_member(&local.replica, member.id, &members) => removed?,
             Exclusion::Removed = local.peers.excluded(), if is_own => {}
         }
-        let (name, voters) = (name(member), then.total);
+        let (name, voters) = (display_name(member), then.total);
         tracing::info!(event = "member_removed", name, voters, tolerates, "removed {name}");
         if !is_own {
             // If this fails, the nodes retry it. The result lists the nodes that still lag.
-            access::sync(local).await.ok();
+            access::sync_ledger(local).await.ok();
             let ledger = local.access.ledger();
-            is_revoked = ledger.removed.get(&hex(member)).is_some_and(|it| !it.is_ambiguous);
+            is_revoked =
+                ledger.removed.get(&hex_member_id(member)).is_some_and(|it| !it.is_ambiguous);
             pending = access::wait_for_enforcement(local).await;
         }
     }
-    let (id, name, voters) = (hex(member), name(member), then.total);
+    let (id, name, voters) = (hex_member_id(member), display_name(member), then.total);
     let pending = pending.iter().map(ToString::to_string).collect();
     Ok(Removal { cluster, id, name, voters, tolerates, deletes_key, is_revoked, pending })
 }
 
-fn hex(member: &Member) -> String {
+fn hex_member_id(member: &Member) -> String {
     format!("{:x}", member.id)
 }
 
 /// Finds the member with an id, or else one with a name. While a dead node is replaced, two
 /// members have its name, and the dead one is meant.
-fn find<'a>(
+fn find_member<'a>(
     members: &'a [Member],
     wanted: &str,
     is_up: impl Fn(&Member) -> bool,
 ) -> Option<&'a Member> {
     let named = || members.iter().filter(|it| it.name == wanted).min_by_key(|it| is_up(it));
-    members.iter().find(|it| hex(it) == wanted).or_else(named)
+    members.iter().find(|it| hex_member_id(it) == wanted).or_else(named)
 }
 
 /// Fails if removing `member` would cost the cluster its quorum. `now` and `then` count the voters
 /// before and after the removal. Returns how many voter failures the cluster tolerates afterwards.
-fn check(member: &Member, now: Voters, then: Voters, down: &[Member]) -> Result<usize, Report> {
-    let leaving = name(member);
-    let names = down.iter().map(name).collect::<Vec<_>>().join(", ");
-    if now.tolerance().is_none() {
+fn check_quorum_kept(
+    member: &Member,
+    now: VoterCounts,
+    then: VoterCounts,
+    down: &[Member],
+) -> Result<usize, Report> {
+    let leaving = display_name(member);
+    let names = down.iter().map(display_name).collect::<Vec<_>>().join(", ");
+    if now.tolerated_failures().is_none() {
         let what = format!("{leaving} cannot be removed: the cluster has no quorum");
         let fix = format!(
             "start {names}\n\
@@ -129,10 +136,10 @@ fn check(member: &Member, now: Voters, then: Voters, down: &[Member]) -> Result<
         let fix = "let another node join first: kat-agent token create   prints the command";
         return Err(Kind::UNSAFE.report(what, fix));
     }
-    then.tolerance().ok_or_else(|| {
+    then.tolerated_failures().ok_or_else(|| {
         let what = format!("without {leaving} the cluster would lose its quorum: {names} is down");
         // Removing a dead voter is always safe, because as many voters stay up as before.
-        let first = down.first().map(name).unwrap_or_default();
+        let first = down.first().map(display_name).unwrap_or_default();
         let fix = format!(
             "first start {first}; only if it is permanently lost: kat-agent member remove {first}"
         );
@@ -148,7 +155,7 @@ mod tests {
     fn the_confirmed_member_is_removed_and_not_its_successor() {
         let member = |id, name: &str| Member { id, name: name.to_owned(), ..Member::default() };
         let found = |members: &[Member], wanted: &str| {
-            find(members, wanted, |it| it.id != 0xc1).map(|it| it.id)
+            find_member(members, wanted, |it| it.id != 0xc1).map(|it| it.id)
         };
         let dead = [member(0xa, "node-a"), member(0xc2, "node-c"), member(0xc1, "node-c")];
         assert_eq!((found(&dead, "node-c"), found(&dead, "c2")), (Some(0xc1), Some(0xc2)));
@@ -158,8 +165,8 @@ mod tests {
     #[test]
     fn the_safe_change_is_named_first() {
         let member = |name: &str| Member { name: name.to_owned(), ..Member::default() };
-        let voters = |total, up| Voters { total, up };
-        let check = |now, then, down: &[Member]| check(&member("a"), now, then, down);
+        let voters = |total, up| VoterCounts { total, up };
+        let check = |now, then, down: &[Member]| check_quorum_kept(&member("a"), now, then, down);
         assert_eq!(check(voters(3, 3), voters(2, 2), &[]), Ok(0));
         assert_eq!(check(voters(5, 5), voters(4, 4), &[]), Ok(1));
         let last = check(voters(1, 1), voters(0, 0), &[]).unwrap_err();

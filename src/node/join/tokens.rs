@@ -6,15 +6,15 @@
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::token::{Token, hash};
-use super::wire::{Credentials, TokenRow};
+use super::token::{JoinToken, hash_secret};
+use super::wire::{JoinCredentials, TokenRow};
 use kat_proto::ids::Revision;
 use kat_server::errors::{Kind, Report, store};
 use kat_state::{Compare, KV, Op, StateStore};
 
 /// The key prefix that clients of the store can read and delete, but only kat's nodes can write.
 pub(crate) const AGENT_ONLY_PREFIX: &str = "/kat/join/";
-pub(crate) const PREFIX: &str = "/kat/join/tokens/";
+pub(crate) const TOKEN_KEY_PREFIX: &str = "/kat/join/tokens/";
 
 /// How long a token is kept after it has expired, in seconds.
 const EXPIRED_TOKEN_RETENTION_SECONDS: i64 = 24 * 3600;
@@ -48,12 +48,12 @@ pub(super) struct TokenHolder {
 impl StoredToken {
     /// Checks the credentials of a node that presents the token. The node to which the token is
     /// bound may continue after the token has expired.
-    fn check(&self, credentials: &Credentials, now: i64) -> Result<(), Report> {
+    fn verify_credentials(&self, credentials: &JoinCredentials, now: i64) -> Result<(), Report> {
         let refused = |what: &str, why: String| {
             let fix = "kat-agent token create   on a node of the cluster makes a new one";
             Err(Kind::TOKEN.report(what, fix).because(why))
         };
-        if self.hash != hash(&credentials.secret) {
+        if self.hash != hash_secret(&credentials.secret) {
             return refused("the token is wrong", "its secret does not match its id".to_owned());
         }
         match &self.holder {
@@ -64,7 +64,7 @@ impl StoredToken {
             }
             None if now >= self.expires => refused(
                 "the token has expired",
-                format!("it was valid until {}", time(self.expires)),
+                format!("it was valid until {}", format_unix_time(self.expires)),
             ),
             None => Ok(()),
         }
@@ -73,58 +73,58 @@ impl StoredToken {
 
 /// Stores a new token that is valid for `seconds`, and deletes tokens that expired long ago.
 /// Returns the expiry time as text.
-pub(super) async fn create(
+pub(super) async fn store_new_token(
     state: &dyn StateStore,
-    token: &Token,
+    token: &JoinToken,
     is_learner: bool,
     seconds: u64,
 ) -> Result<String, Report> {
     let now = Timestamp::now().as_second();
-    for (id, row) in rows(state).await? {
+    for (id, row) in read_all_tokens(state).await? {
         if row.expires + EXPIRED_TOKEN_RETENTION_SECONDS < now {
             delete(state, &id).await?;
         }
     }
     let expires = now.saturating_add_unsigned(seconds);
-    let hash = hash(&token.secret);
+    let hash = hash_secret(&token.secret);
     let row = StoredToken { hash, expires, is_learner, holder: None, is_spent: false };
-    let put = state.put(&key(&token.id), &encode(&row)).await;
+    let put = state.put(&token_key(&token.id), &encode(&row)).await;
     put.map_err(|why| store("store the token", &why))?;
-    Ok(time(expires))
+    Ok(format_unix_time(expires))
 }
 
 /// Reads a stored join token and the revision of its key; `None` if there is no token with this id.
-pub(super) async fn read(
+pub(super) async fn read_token(
     state: &dyn StateStore,
     id: &str,
 ) -> Result<Option<(StoredToken, Revision)>, Report> {
-    let found = state.get(&key(id)).await.map_err(|why| store("read the token", &why))?;
+    let found = state.get(&token_key(id)).await.map_err(|why| store("read the token", &why))?;
     Ok(found.and_then(|kv| Some((decode(&kv)?, kv.version))))
 }
 
 /// Verifies the join token that a node presents. Returns the stored token and the revision of its
 /// key.
-pub(super) async fn find(
+pub(super) async fn find_and_verify(
     state: &dyn StateStore,
-    credentials: &Credentials,
+    credentials: &JoinCredentials,
 ) -> Result<(StoredToken, Revision), Report> {
-    let (row, version) = read(state, &credentials.token).await?.ok_or_else(|| {
+    let (row, version) = read_token(state, &credentials.token).await?.ok_or_else(|| {
         let fix = "kat-agent token create   on a node of the cluster makes a new one";
         Kind::TOKEN.report("the cluster does not know the token", fix)
     })?;
-    row.check(credentials, Timestamp::now().as_second())?;
+    row.verify_credentials(credentials, Timestamp::now().as_second())?;
     Ok((row, version))
 }
 
 /// Overwrites a stored join token. Fails if its key has changed since `expected_version`.
-pub(super) async fn replace(
+pub(super) async fn replace_if_unchanged(
     state: &dyn StateStore,
     id: &str,
     row: &StoredToken,
     expected_version: Revision,
 ) -> Result<(), Report> {
-    let check = [Compare { key: key(id), expected_version }];
-    let done = state.do_transaction(&check, &[Op::put(key(id), encode(row))], &[]).await;
+    let check = [Compare { key: token_key(id), expected_version }];
+    let done = state.do_transaction(&check, &[Op::put(token_key(id), encode(row))], &[]).await;
     match done {
         Ok(done) if done.committed => Ok(()),
         Ok(_) => {
@@ -140,7 +140,7 @@ pub(super) async fn list(state: &dyn StateStore) -> Result<Vec<TokenRow>, Report
     let now = Timestamp::now().as_second();
     let listed = |(id, row): (String, StoredToken)| TokenRow {
         id,
-        expires: time(row.expires),
+        expires: format_unix_time(row.expires),
         is_learner: row.is_learner,
         state: match &row.holder {
             Some(_) if row.is_spent => "used",
@@ -151,22 +151,22 @@ pub(super) async fn list(state: &dyn StateStore) -> Result<Vec<TokenRow>, Report
         .to_owned(),
         node: row.holder.map(|holder| holder.node),
     };
-    Ok(rows(state).await?.into_iter().map(listed).collect())
+    Ok(read_all_tokens(state).await?.into_iter().map(listed).collect())
 }
 
 /// Deletes a token. Returns whether the token existed.
 pub(super) async fn delete(state: &dyn StateStore, id: &str) -> Result<bool, Report> {
-    state.delete(&key(id)).await.map_err(|why| store("delete the token", &why))
+    state.delete(&token_key(id)).await.map_err(|why| store("delete the token", &why))
 }
 
-async fn rows(state: &dyn StateStore) -> Result<Vec<(String, StoredToken)>, Report> {
-    let found = state.list(PREFIX).await.map_err(|why| store("list the tokens", &why))?;
-    let row = |kv: KV| Some((kv.key.strip_prefix(PREFIX)?.to_owned(), decode(&kv)?));
+async fn read_all_tokens(state: &dyn StateStore) -> Result<Vec<(String, StoredToken)>, Report> {
+    let found = state.list(TOKEN_KEY_PREFIX).await.map_err(|why| store("list the tokens", &why))?;
+    let row = |kv: KV| Some((kv.key.strip_prefix(TOKEN_KEY_PREFIX)?.to_owned(), decode(&kv)?));
     Ok(found.items.into_iter().filter_map(row).collect())
 }
 
-fn key(id: &str) -> String {
-    format!("{PREFIX}{id}")
+fn token_key(id: &str) -> String {
+    format!("{TOKEN_KEY_PREFIX}{id}")
 }
 
 fn encode(row: &StoredToken) -> Vec<u8> {
@@ -177,7 +177,7 @@ fn decode(kv: &KV) -> Option<StoredToken> {
     serde_json::from_slice(&kv.value).ok()
 }
 
-fn time(seconds: i64) -> String {
+fn format_unix_time(seconds: i64) -> String {
     Timestamp::from_second(seconds).map_or_else(|_| "never".to_owned(), |time| time.to_string())
 }
 
@@ -187,14 +187,14 @@ mod tests {
 
     #[test]
     fn a_token_works_once_and_for_a_while() {
-        let credentials = |secret: &str, key: &str| Credentials {
+        let credentials = |secret: &str, key: &str| JoinCredentials {
             token: "1".into(),
             secret: secret.into(),
             key: key.into(),
         };
         let holder = TokenHolder { key: "k".into(), member: 7, node: "node-b".into() };
         let new = StoredToken {
-            hash: hash("s"),
+            hash: hash_secret("s"),
             expires: 100,
             is_learner: false,
             holder: None,
@@ -202,7 +202,7 @@ mod tests {
         };
         let used = StoredToken { holder: Some(holder), ..new.clone() };
         let said = |row: &StoredToken, secret: &str, key: &str, now| {
-            row.check(&credentials(secret, key), now).err().map(|report| report.what)
+            row.verify_credentials(&credentials(secret, key), now).err().map(|report| report.what)
         };
         assert_eq!(said(&new, "s", "k", 99), None);
         assert_eq!(said(&new, "x", "k", 99).unwrap(), "the token is wrong");

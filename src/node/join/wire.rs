@@ -13,7 +13,7 @@ pub(crate) struct CaResponse {
 
 /// The token and key with which a joining node authenticates each request.
 #[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct Credentials {
+pub(crate) struct JoinCredentials {
     /// The id of the token.
     pub(crate) token: String,
     pub(crate) secret: String,
@@ -24,7 +24,7 @@ pub(crate) struct Credentials {
 /// A node's request to check whether it may join. The check changes nothing.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct JoinCheckRequest {
-    pub(crate) credentials: Credentials,
+    pub(crate) credentials: JoinCredentials,
     /// The name that the node will have.
     pub(crate) node: String,
     /// Whether the node may join although a voter is down.

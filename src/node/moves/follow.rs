@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::context::node::NodeContext;
-use crate::pki::{NodeTls, log_failure};
+use crate::pki::{NodeTls, log_renewal_failure};
 use crate::ports::{NodeListeners, Ports};
 use crate::runtime::web_routes::web_routes;
 use crate::{certificates, join};
@@ -23,28 +23,32 @@ use kat_server::config::{Address, AddressTracker, Config};
 use kat_server::errors::Report;
 
 /// How often the node checks its address.
-const CHECK_EVERY: Duration = Duration::from_secs(1);
+const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Rebinds the listeners whenever the machine's address changes, until the task is dropped. `tls`
 /// is shared with the startup listeners: it enforces revocations, and reloads renewed certificates.
-pub(crate) async fn run(local: NodeContext, mut tracker: AddressTracker, tls: Option<NodeTls>) {
+pub(crate) async fn rebind_on_address_change(
+    local: NodeContext,
+    mut tracker: AddressTracker,
+    tls: Option<NodeTls>,
+) {
     let mut served = None;
     loop {
         served = tokio::select! {
-            () = serve(&local, served) => return,
-            next = next_move(&local, &mut tracker) => Some(next.secure(tls.as_ref())),
+            () = serve_rebound_listeners(&local, served) => return,
+            next = wait_for_new_address(&local, &mut tracker) => Some(next.with_tls(tls.as_ref())),
         };
     }
 }
 
 /// Waits until the node's address has changed, and returns the listeners of the new address.
-async fn next_move(local: &NodeContext, tracker: &mut AddressTracker) -> Ports {
+async fn wait_for_new_address(local: &NodeContext, tracker: &mut AddressTracker) -> Ports {
     let mut failed_at = None;
     loop {
-        sleep(CHECK_EVERY).await;
-        let Some(address) = check(local, tracker).await else { continue };
-        let (old, new) = (local.location.config().address.ip, address.ip);
-        match move_to(local, address).await {
+        sleep(ADDRESS_CHECK_INTERVAL).await;
+        let Some(address) = detect_address_change(local, tracker).await else { continue };
+        let (old, new) = (local.location.current_config().address.ip, address.ip);
+        match switch_to_address(local, address).await {
             Ok(ports) => {
                 let text = "the address of this node has changed";
                 tracing::warn!(event = "address_changed", %old, %new, "{text}");
@@ -62,8 +66,11 @@ async fn next_move(local: &NodeContext, tracker: &mut AddressTracker) -> Ports {
 
 /// Returns the node's new address, if it has one, and records whether the machine has lost the
 /// current address.
-async fn check(local: &NodeContext, tracker: &mut AddressTracker) -> Option<Address> {
-    let (config, is_unreached) = (local.location.config(), local.location.is_unreached());
+async fn detect_address_change(
+    local: &NodeContext,
+    tracker: &mut AddressTracker,
+) -> Option<Address> {
+    let (config, is_unreached) = (local.location.current_config(), local.location.is_unreachable());
     let members = local.replica.reader().members();
     let urls = members.iter().flat_map(|member| local.peers.dialled_urls(MemberId(member.id)));
     let others: Vec<_> = urls.filter_map(|url| Endpoint::parse(&url).ok()).collect();
@@ -81,27 +88,31 @@ async fn check(local: &NodeContext, tracker: &mut AddressTracker) -> Option<Addr
         let text = "this machine does not have the address on which the node listens";
         tracing::warn!(event = "address_lost", %ip, "{text}");
     }
-    local.location.set_lost(lost);
+    local.location.set_lost_address(lost);
     address
 }
 
 /// Binds the ports at a new address, and renews the certificate of the node for it.
-async fn move_to(local: &NodeContext, address: Address) -> Result<Ports, Report> {
+async fn switch_to_address(local: &NodeContext, address: Address) -> Result<Ports, Report> {
     let mut config = Config::clone(&local.config);
     config.address = address;
     let config = Arc::new(config);
-    let ports = Ports::bind_moved(&config, &local.config).await?;
+    let ports = Ports::bind_at_new_address(&config, &local.config).await?;
     // Update the location first, or the periodic renewal would restore the certificate's old
     // address.
-    local.location.move_to(Arc::clone(&config));
+    local.location.update_address(Arc::clone(&config));
     // Other nodes accept the old certificate too, and the periodic renewal tries again.
-    local.access.renew(&certificates::subject(&config)).inspect_err(log_failure).ok();
+    local
+        .access
+        .renew_if_due(&certificates::node_subject(&config))
+        .inspect_err(log_renewal_failure)
+        .ok();
     Ok(ports)
 }
 
 /// Serves the listeners of a new address. Never returns; dropping the future closes their
 /// connections.
-async fn serve(local: &NodeContext, served: Option<NodeListeners>) {
+async fn serve_rebound_listeners(local: &NodeContext, served: Option<NodeListeners>) {
     let stop = CancellationToken::new();
     let _stops = stop.clone().drop_guard();
     let mut servers = Vec::new();
@@ -114,7 +125,8 @@ async fn serve(local: &NodeContext, served: Option<NodeListeners>) {
                 web_routes(local).for_members(&local.observer, (&local.replica, &local.peers));
             servers.push(local.api.serve_peers(listener, routes, stop.clone()).boxed());
         }
-        servers.extend(joining.into_iter().map(|it| join::serve(local.clone(), it).boxed()));
+        servers
+            .extend(joining.into_iter().map(|it| join::serve_join_port(local.clone(), it).boxed()));
     }
     join_all(servers).await;
     pending::<()>().await;

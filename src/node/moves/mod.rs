@@ -1,7 +1,7 @@
 //! Keeps a cluster connected when the addresses of its nodes change.
 //!
 //! ```text
-//!   follow.rs ─▶ Location ─┬─▶ search.rs ═══▶ routes.rs (another node)
+//!   follow.rs ─▶ location ─┬─▶ search.rs ═══▶ routes.rs (another node)
 //!                          └─▶ publish.rs ──▶ the member list
 //! ```
 //!
@@ -22,7 +22,9 @@ pub(super) mod reconnect;
 mod routes;
 mod search;
 
-pub(super) use follow::run as follow;
-pub(super) use publish::{peer_urls as publish_peer_urls, run as publish};
+pub(super) use follow::rebind_on_address_change as follow;
+pub(super) use publish::{
+    keep_urls_published as publish, update_own_peer_urls as publish_peer_urls,
+};
 pub(super) use routes::{admin_router, peer_router};
-pub(super) use search::run as search;
+pub(super) use search::announce_periodically as search;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use crate::context::node::NodeContext;
-use crate::join::change;
+use crate::join::propose_member_change;
 use kat_core::replica::Replica;
 use kat_core::store::{Caller, Request};
 use kat_proto::endpoint::Endpoint;
@@ -19,19 +19,19 @@ use kat_proto::kat::log::{MemberAttributes, MemberUpdate};
 use kat_server::errors::Report;
 
 /// How often the node compares its entry in the member list with its current address.
-const CHECK_EVERY: Duration = Duration::from_secs(1);
+const URL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long the node waits for the result of a proposal. A node that needs a snapshot gets no
 /// result, although the other members apply the proposal.
-const RESULT_TIMEOUT: Duration = Duration::from_secs(5);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Keeps this node's member list entry up to date until the task is dropped. Peer URLs are
 /// published once per start or address change, so `etcdctl member update` lasts until the next one.
-pub(crate) async fn run(local: NodeContext) {
+pub(crate) async fn keep_urls_published(local: NodeContext) {
     let mut moves = local.location.subscribe();
     let (mut is_listed, mut has_moved) = (false, false);
     loop {
-        sleep(CHECK_EVERY).await;
+        sleep(URL_CHECK_INTERVAL).await;
         if moves.has_changed().unwrap_or(false) {
             moves.mark_unchanged();
             (is_listed, has_moved) = (false, true);
@@ -43,19 +43,19 @@ pub(crate) async fn run(local: NodeContext) {
             // This does not wait until the node has caught up: a raft leader of an older version
             // sends a snapshot to the listed URL only.
             let urls = local.location.peer_urls();
-            peer_urls(&local.replica, &urls).await;
+            update_own_peer_urls(&local.replica, &urls).await;
             is_listed = local.replica.linearize().await.is_ok()
-                && own_row(&local.replica).is_some_and(|row| row.peer_ur_ls == urls);
+                && own_member_entry(&local.replica).is_some_and(|row| row.peer_ur_ls == urls);
         }
         if has_moved {
-            client_urls(&local).await;
+            update_own_client_urls(&local).await;
         }
     }
 }
 
 /// Makes one attempt to publish this member's peer URLs, if the member list has different ones.
-pub(crate) async fn peer_urls(replica: &Replica, urls: &[String]) {
-    let Some(own) = own_row(replica) else { return };
+pub(crate) async fn update_own_peer_urls(replica: &Replica, urls: &[String]) {
+    let Some(own) = own_member_entry(replica) else { return };
     let members = replica.reader().members();
     let others = members.iter().filter(|member| member.id != own.id);
     let taken: Vec<String> = others.flat_map(|member| member.peer_ur_ls.clone()).collect();
@@ -65,7 +65,7 @@ pub(crate) async fn peer_urls(replica: &Replica, urls: &[String]) {
     }
     let (event, old, new) = ("address", own.peer_ur_ls.join(","), peer_urls.join(","));
     let update = Request::MemberUpdate(MemberUpdate { member: own.id, peer_urls });
-    match timeout(RESULT_TIMEOUT, change(replica, update)).await {
+    match timeout(PROPOSAL_TIMEOUT, propose_member_change(replica, update)).await {
         Ok(Ok(())) => tracing::info!(event, old, new, "other members reach this one at {new}"),
         Ok(Err(Report { what, why, .. })) => {
             let (why, text) = (why.unwrap_or_default(), "cannot publish the new address yet");
@@ -76,11 +76,12 @@ pub(crate) async fn peer_urls(replica: &Replica, urls: &[String]) {
 }
 
 /// Makes one attempt to publish this member's client URLs, if the member list has different ones.
-async fn client_urls(local: &NodeContext) {
-    let config = local.location.config();
+async fn update_own_client_urls(local: &NodeContext) {
+    let config = local.location.current_config();
     let client_urls: Vec<_> =
         config.advertised_client_urls().iter().map(Endpoint::to_string).collect();
-    let Some(own) = own_row(&local.replica).filter(|own| own.client_ur_ls != client_urls) else {
+    let Some(own) = own_member_entry(&local.replica).filter(|own| own.client_ur_ls != client_urls)
+    else {
         return;
     };
     let attributes =
@@ -91,7 +92,7 @@ async fn client_urls(local: &NodeContext) {
     }
 }
 
-fn own_row(replica: &Replica) -> Option<Member> {
+fn own_member_entry(replica: &Replica) -> Option<Member> {
     let me = replica.identity().member.0;
     replica.reader().members().into_iter().find(|member| member.id == me)
 }

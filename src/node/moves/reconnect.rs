@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::search::{Contact, announce_round};
+use super::search::{AnnouncementOutcome, run_announcement_round};
 use crate::context::node::NodeContext;
 use crate::status::reason;
 use kat_proto::endpoint::{Endpoint, Socket};
@@ -47,12 +47,12 @@ pub(crate) async fn handle_reconnect(
     let ports: BTreeSet<u16> = ports.chain([local.config.spec.etcd_peer_port]).collect();
     let mut given = Vec::new();
     for address in addresses {
-        given.extend(candidates(address, &ports)?);
+        given.extend(candidate_peer_urls(address, &ports)?);
     }
-    let contacts = announce_round(local, given.clone()).await;
+    let contacts = run_announcement_round(local, given.clone()).await;
     let tried: Vec<_> = contacts.iter().filter(|it| given.contains(&it.url)).collect();
     if !tried.iter().any(|it| it.member.as_ref().is_ok_and(|member| *member != me)) {
-        return Err(not_found(addresses, &tried));
+        return Err(no_peer_found_error(addresses, &tried));
     }
     let url_of = |id: u64| {
         let found = contacts.iter().find(|it| it.member == Ok(MemberId(id)));
@@ -72,8 +72,8 @@ pub(crate) async fn handle_reconnect(
     Ok(Reconnection { nodes, has_majority })
 }
 
-fn not_found(addresses: &[String], tried: &[&Contact]) -> Report {
-    let line = |contact: &&Contact| match &contact.member {
+fn no_peer_found_error(addresses: &[String], tried: &[&AnnouncementOutcome]) -> Report {
+    let line = |contact: &&AnnouncementOutcome| match &contact.member {
         Ok(_) => format!("{}: it is this node", contact.url),
         Err(why) => format!("{}: {}", contact.url, reason(why)),
     };
@@ -88,7 +88,7 @@ fn not_found(addresses: &[String], tried: &[&Contact]) -> Report {
 
 /// Returns the peer URLs to try for an address, which is a host, a host and port, or a URL. The
 /// cluster's peer ports are always tried, because the operator may have copied another port.
-fn candidates(address: &str, peer_ports: &BTreeSet<u16>) -> Result<Vec<String>, Report> {
+fn candidate_peer_urls(address: &str, peer_ports: &BTreeSet<u16>) -> Result<Vec<String>, Report> {
     let text = address.trim().trim_end_matches('/');
     let text = text.split_once("://").map_or(text, |(_, rest)| rest);
     // `ip address` prints the length of the prefix too.
@@ -122,7 +122,7 @@ mod tests {
 
     #[test]
     fn an_address_is_read_in_the_forms_in_which_tools_print_it() {
-        let read = |text: &str| candidates(text, &BTreeSet::from([2380]));
+        let read = |text: &str| candidate_peer_urls(text, &BTreeSet::from([2380]));
         for text in ["192.0.2.1", "192.0.2.1/24", "192.0.2.1:2380", "https://192.0.2.1:2380/"] {
             assert_eq!(read(text).unwrap(), ["https://192.0.2.1:2380"], "{text}");
         }

@@ -15,34 +15,34 @@ use crate::context::node::NodeContext;
 use kat_proto::endpoint::Endpoint;
 use kat_proto::ids::MemberId;
 
-/// The peer port route that receives an [`Announcement`].
-pub(super) const ROUTE: &str = "/kat/address";
+/// The peer port route that receives an [`AddressAnnouncement`].
+pub(super) const ANNOUNCE_ROUTE: &str = "/kat/address";
 
 /// The interval between announcement rounds while a member is disconnected, or this node's address
 /// has changed.
-const SEARCH_EVERY: Duration = Duration::from_secs(1);
+const DISCONNECTED_ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between announcement rounds while all members are connected. Only a reply shows
 /// that the other nodes cannot connect to this node.
-const CONFIRM_EVERY: Duration = Duration::from_secs(10);
+const CONNECTED_ANNOUNCE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The maximum number of one member's URLs that are probed; further URLs are ignored.
-const MEMBER_URLS_MAX: usize = 8;
+const URLS_PER_MEMBER_MAX: usize = 8;
 /// The maximum number of URLs that are contacted concurrently; further URLs are ignored.
-const WAVE_URLS_MAX: usize = 128;
+const CONCURRENT_ANNOUNCEMENTS_MAX: usize = 128;
 
 /// A node's announcement of its current peer URLs to another node.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Announcement {
+pub(super) struct AddressAnnouncement {
     cluster: u64,
     member: u64,
     peer_urls: Vec<String>,
 }
 
-/// The response to an [`Announcement`].
+/// The response to an [`AddressAnnouncement`].
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub(super) struct Reply {
+pub(super) struct AnnouncementReply {
     /// The current URLs of the node that replies.
     peer_urls: Vec<String>,
     /// The URLs of the other members to which the replying node is connected.
@@ -53,31 +53,34 @@ pub(super) struct Reply {
 }
 
 /// The result of sending an address announcement to one URL.
-pub(super) struct Contact {
+pub(super) struct AnnouncementOutcome {
     pub(super) url: String,
     /// The member that responded at the URL, or the reason why no member did.
     pub(super) member: Result<MemberId, String>,
-    reply: Reply,
+    reply: AnnouncementReply,
 }
 
 /// Runs announcement rounds until the task is dropped.
-pub(crate) async fn run(local: NodeContext) {
+pub(crate) async fn announce_periodically(local: NodeContext) {
     let (mut searched, mut is_in_doubt) = (Instant::now(), true);
     loop {
-        if is_in_doubt || !is_settled(&local) || searched.elapsed() >= CONFIRM_EVERY {
-            let contacts = announce_round(&local, Vec::new()).await;
+        if is_in_doubt
+            || !is_connected_and_listed(&local)
+            || searched.elapsed() >= CONNECTED_ANNOUNCE_INTERVAL
+        {
+            let contacts = run_announcement_round(&local, Vec::new()).await;
             let verdicts: BTreeSet<_> =
                 contacts.iter().filter_map(|contact| contact.reply.reaches_sender).collect();
             is_in_doubt = verdicts.contains(&false) && !verdicts.contains(&true);
-            local.location.set_unreached(is_in_doubt);
+            local.location.set_unreachable(is_in_doubt);
             searched = Instant::now();
         }
-        sleep(SEARCH_EVERY).await;
+        sleep(DISCONNECTED_ANNOUNCE_INTERVAL).await;
     }
 }
 
 /// Returns whether all other members are connected, and the member list has this node's URLs.
-fn is_settled(local: &NodeContext) -> bool {
+fn is_connected_and_listed(local: &NodeContext) -> bool {
     let (me, own) = (local.replica.identity().member, local.location.peer_urls());
     local.replica.reader().members().iter().all(|member| match MemberId(member.id) {
         id if id == me => member.peer_ur_ls == own,
@@ -87,7 +90,10 @@ fn is_settled(local: &NodeContext) -> bool {
 
 /// Announces this node's address at all known peer URLs and at the URLs in `more`, and then at
 /// those that the replies name. Returns the result for each URL.
-pub(super) async fn announce_round(local: &NodeContext, more: Vec<String>) -> Vec<Contact> {
+pub(super) async fn run_announcement_round(
+    local: &NodeContext,
+    more: Vec<String>,
+) -> Vec<AnnouncementOutcome> {
     let mut asked: BTreeSet<String> = local.location.peer_urls().into_iter().collect();
     let members = local.replica.reader().members();
     let mut urls = more;
@@ -106,50 +112,62 @@ async fn announce_to_urls(
     local: &NodeContext,
     urls: &[String],
     asked: &mut BTreeSet<String>,
-) -> Vec<Contact> {
-    let new = usable(urls).filter(|url| asked.insert(url.clone())).take(WAVE_URLS_MAX);
+) -> Vec<AnnouncementOutcome> {
+    let new = dialable_urls(urls)
+        .filter(|url| asked.insert(url.clone()))
+        .take(CONCURRENT_ANNOUNCEMENTS_MAX);
     let new: Vec<String> = new.collect();
-    join_all(new.into_iter().map(|url| announce(local, url))).await
+    join_all(new.into_iter().map(|url| announce_to_url(local, url))).await
 }
 
-async fn announce(local: &NodeContext, url: String) -> Contact {
+async fn announce_to_url(local: &NodeContext, url: String) -> AnnouncementOutcome {
     let identity = local.replica.identity();
-    let announcement = Announcement {
+    let announcement = AddressAnnouncement {
         cluster: identity.cluster.0,
         member: identity.member.0,
         peer_urls: local.location.peer_urls(),
     };
     let json = serde_json::to_vec(&announcement).expect("an announcement is plain data");
-    let (member, body) = match local.peers.contact(&url, ROUTE, json).await {
+    let (member, body) = match local.peers.contact(&url, ANNOUNCE_ROUTE, json).await {
         Ok(answer) => answer,
-        Err(why) => return Contact { url, member: Err(why.to_string()), reply: Reply::default() },
+        Err(why) => {
+            return AnnouncementOutcome {
+                url,
+                member: Err(why.to_string()),
+                reply: AnnouncementReply::default(),
+            };
+        }
     };
     // An older version does not have the route. Its response still shows where it is.
-    let reply: Reply = body.and_then(|it| serde_json::from_slice(&it).ok()).unwrap_or_default();
-    let advertised: Vec<_> = usable(&reply.peer_urls).take(MEMBER_URLS_MAX).collect();
+    let reply: AnnouncementReply =
+        body.and_then(|it| serde_json::from_slice(&it).ok()).unwrap_or_default();
+    let advertised: Vec<_> = dialable_urls(&reply.peer_urls).take(URLS_PER_MEMBER_MAX).collect();
     if advertised.is_empty() || local.peers.relocate(member, &advertised).await == Some(false) {
         local.peers.relocate(member, std::slice::from_ref(&url)).await;
     }
-    Contact { url, member: Ok(member), reply }
+    AnnouncementOutcome { url, member: Ok(member), reply }
 }
 
 /// Handles another node's address announcement. A node of another cluster gets an empty reply.
-pub(super) async fn receive(local: &NodeContext, announcement: &Announcement) -> Reply {
+pub(super) async fn receive_announcement(
+    local: &NodeContext,
+    announcement: &AddressAnnouncement,
+) -> AnnouncementReply {
     if announcement.cluster != local.replica.identity().cluster.0 {
-        return Reply::default();
+        return AnnouncementReply::default();
     }
     let sender = MemberId(announcement.member);
-    let urls: Vec<_> = usable(&announcement.peer_urls).take(MEMBER_URLS_MAX).collect();
+    let urls: Vec<_> = dialable_urls(&announcement.peer_urls).take(URLS_PER_MEMBER_MAX).collect();
     let reaches_sender = local.peers.relocate(sender, &urls).await;
     let ids = local.replica.reader().members().into_iter().map(|member| MemberId(member.id));
     let connected = ids.filter(|id| *id != sender && local.peers.active_since(*id).is_some());
     let others = connected.flat_map(|id| local.peers.dialled_urls(id)).collect();
-    Reply { peer_urls: local.location.peer_urls(), others, reaches_sender }
+    AnnouncementReply { peer_urls: local.location.peer_urls(), others, reaches_sender }
 }
 
 /// Normalizes `urls`, and keeps only those on which a node can listen: TCP with TLS, or plaintext
 /// TCP on loopback.
-fn usable(urls: &[String]) -> impl Iterator<Item = String> {
+fn dialable_urls(urls: &[String]) -> impl Iterator<Item = String> {
     let urls = urls.iter().filter_map(|url| Endpoint::parse(url).ok());
     let urls = urls.filter(|url| url.port().is_some() && (url.is_secure || url.is_local()));
     urls.map(|url| url.to_string())
@@ -169,7 +187,7 @@ mod tests {
             "https://a.example:2380/path",
             "",
         ];
-        let kept: Vec<_> = usable(&urls.map(str::to_owned)).collect();
+        let kept: Vec<_> = dialable_urls(&urls.map(str::to_owned)).collect();
         assert_eq!(kept, ["https://192.0.2.1:2380", "http://127.0.0.1:2380"]);
     }
 }

@@ -14,14 +14,14 @@ use parking_lot::{Mutex, MutexGuard};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::Notify;
 
-use super::authority::Subject;
-use super::bundle::{Bundle, Ca};
-use super::clients::record_of;
+use super::authority::CertificateSubject;
+use super::bundle::{CaBundle, CaCertificate};
+use super::clients::client_ledger_entry;
 use super::identity::CertificateKind;
-use super::ledger::{CertificateLedger, Phase, Progress, Step};
-use super::pki::{NodeTls, Pki, replace_key};
-use super::reports::{delete, retired_authority};
-use super::saved::{AccessFile, spooled};
+use super::ledger::{CertificateLedger, RotationPhase, RotationProgress, RotationStep};
+use super::pki::{NodeTls, Pki, replace_node_key};
+use super::reports::{delete_if_exists, retired_ca_error};
+use super::saved::{AccessFile, read_spool_files};
 use super::{rotation, signer, succession};
 use kat_server::errors::Report;
 use kat_server::process::may_block;
@@ -31,7 +31,7 @@ use kat_wire::api::{OnRevoked, Revocations};
 /// renewals and CA rotation steps.
 pub(crate) struct CertificateState {
     dir: PathBuf,
-    state: Mutex<State>,
+    state: Mutex<AccessFileState>,
     revocations: Revocations,
     /// Whether the node has started with certificates. If not, its TLS ports are closed.
     pub(crate) has_tls: bool,
@@ -44,7 +44,7 @@ pub(crate) struct CertificateState {
     connected_with: tokio::sync::Mutex<BTreeSet<String>>,
 }
 
-struct State {
+struct AccessFileState {
     saved: AccessFile,
     is_written: bool,
 }
@@ -56,7 +56,7 @@ impl CertificateState {
             let text = "the revocations are read from the store again";
             tracing::warn!(event = "ledger_damaged", why, "{what}: {text}");
         });
-        let state = State { is_written: read.is_ok(), saved: read.unwrap_or_default() };
+        let state = AccessFileState { is_written: read.is_ok(), saved: read.unwrap_or_default() };
         let access = CertificateState {
             dir: dir.to_owned(),
             state: Mutex::new(state),
@@ -64,9 +64,9 @@ impl CertificateState {
             has_tls: tls.is_some(),
             digest: ArcSwap::default(),
             changed: Notify::new(),
-            connected_with: keys_in(dir).unwrap_or_default().into(),
+            connected_with: read_key_hashes(dir).unwrap_or_default().into(),
         };
-        access.enforce(&access.ledger());
+        access.enforce_revocations(&access.ledger());
         if let Some(tls) = tls {
             tls.clients.enforce(&access.revocations, OnRevoked::Close);
             tls.members.enforce(&access.revocations, OnRevoked::Explain);
@@ -80,31 +80,34 @@ impl CertificateState {
     }
 
     /// A hash that is the same on nodes which enforce the same revocations.
-    pub(crate) fn digest(&self) -> String {
+    pub(crate) fn revocation_digest(&self) -> String {
         String::clone(&self.digest.load())
     }
 
     /// Applies `change` to the content of `access.json`, and writes the file. After an error the
     /// change is enforced, but not on disk.
-    pub(crate) fn update(&self, change: impl FnOnce(&mut AccessFile)) -> Result<(), Report> {
+    pub(crate) fn update_access_file(
+        &self,
+        change: impl FnOnce(&mut AccessFile),
+    ) -> Result<(), Report> {
         self.update_locked(&mut self.lock(), change)
     }
 
     /// Locks the state. This may block, because the lock's holder may be waiting for the disk.
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, AccessFileState> {
         self.state.try_lock().unwrap_or_else(|| may_block(|| self.state.lock()))
     }
 
     fn update_locked(
         &self,
-        state: &mut State,
+        state: &mut AccessFileState,
         change: impl FnOnce(&mut AccessFile),
     ) -> Result<(), Report> {
         let before = state.saved.clone();
         change(&mut state.saved);
         if state.saved != before {
             state.is_written = false;
-            self.enforce(&state.saved.ledger);
+            self.enforce_revocations(&state.saved.ledger);
             self.changed.notify_one();
         }
         if !state.is_written {
@@ -114,8 +117,9 @@ impl CertificateState {
         Ok(())
     }
 
-    fn enforce(&self, ledger: &CertificateLedger) {
-        let retired: Vec<_> = ledger.retired.iter().filter_map(|pem| Ca::parse(pem).ok()).collect();
+    fn enforce_revocations(&self, ledger: &CertificateLedger) {
+        let retired: Vec<_> =
+            ledger.retired.iter().filter_map(|pem| CaCertificate::parse(pem).ok()).collect();
         let (revoked, removed) = (ledger.revoked.clone(), ledger.removed.clone());
         // Nodes of 0.2.0 compute the same hash.
         let text = serde_json::to_vec(&(&revoked, &removed)).expect("revocations are plain data");
@@ -123,7 +127,7 @@ impl CertificateState {
         let rules =
             CertificateLedger { revoked, removed, replaced_keys, ..CertificateLedger::default() };
         self.revocations.set(move |certificate| {
-            if rules.revokes(certificate) {
+            if rules.is_revoked(certificate) {
                 return Some("its certificate is revoked");
             }
             let is_retired = retired.iter().any(|ca| certificate.is_signed_by(&ca.facts));
@@ -134,60 +138,63 @@ impl CertificateState {
 
     /// Adds client certificates to the ledger: those issued by local commands, and those that
     /// clients have presented, because older versions kept no record.
-    pub(crate) fn record_clients(&self) -> Result<(), Report> {
-        let (files, mut records): (Vec<_>, Vec<_>) = spooled(&self.dir).into_iter().unzip();
+    pub(crate) fn record_client_certificates(&self) -> Result<(), Report> {
+        let (files, mut records): (Vec<_>, Vec<_>) =
+            read_spool_files(&self.dir).into_iter().unzip();
         let mut seen = self.revocations.take_seen();
         let known = self.ledger().clients;
         seen.retain(|it| CertificateKind::of(it) == CertificateKind::Client);
         seen.retain(|it| !known.contains_key(&hex::encode(it.serial())));
         if !seen.is_empty() {
-            let bundle = Bundle::read(&self.dir)?;
+            let bundle = CaBundle::read(&self.dir)?;
             for certificate in &seen {
                 let issuer = bundle.0.iter().find(|ca| certificate.is_signed_by(&ca.facts));
-                records.extend(issuer.map(|ca| record_of(certificate, ca)));
+                records.extend(issuer.map(|ca| client_ledger_entry(certificate, ca)));
             }
         }
-        self.update(|saved| {
-            records.into_iter().for_each(|(serial, client)| saved.ledger.record(serial, client));
+        self.update_access_file(|saved| {
+            records
+                .into_iter()
+                .for_each(|(serial, client)| saved.ledger.record_client(serial, client));
         })?;
-        files.iter().try_for_each(|file| delete(file))
+        files.iter().try_for_each(|file| delete_if_exists(file))
     }
 
     /// Renews the CA certificate and the node certificate if they are due. Fails if a rotation has
     /// retired this node's CA.
-    pub(crate) fn renew(&self, node: &Subject) -> Result<(), Report> {
+    pub(crate) fn renew_if_due(&self, node: &CertificateSubject) -> Result<(), Report> {
         let state = self.lock();
-        let authority = signer::keep_valid(&self.dir, Timestamp::now());
+        let authority = signer::renew_ca_if_due(&self.dir, Timestamp::now());
         let mut pki = Pki::open(&self.dir)?;
         pki.renew_if_due(node).and(authority)?;
-        match state.saved.ledger.has_retired(&pki.ca().key) {
-            true => Err(retired_authority(&self.dir)),
+        match state.saved.ledger.is_ca_retired(&pki.ca().key) {
+            true => Err(retired_ca_error(&self.dir)),
             false => Ok(()),
         }
     }
 
     /// Replaces this node's key and certificate if a revocation covers them. The node must be a
     /// member: a restored node may have the files of a removed node.
-    pub(crate) fn renew_if_revoked(&self, node: &Subject) -> Result<(), Report> {
+    pub(crate) fn renew_if_revoked(&self, node: &CertificateSubject) -> Result<(), Report> {
         let state = self.lock();
         match Pki::open(&self.dir) {
-            Ok(pki) if state.saved.ledger.revokes(pki.node()) => {
-                replace_key(&self.dir, node, Timestamp::now())
+            Ok(pki) if state.saved.ledger.is_revoked(pki.node_certificate()) => {
+                replace_node_key(&self.dir, node, Timestamp::now())
             }
             Ok(_) | Err(_) => Ok(()),
         }
     }
 
     /// Returns whether this node has had to renew its CA certificate outside of a rotation.
-    pub(crate) fn has_renewed(&self, pki: &Pki) -> bool {
-        signer::original(&self.dir, pki.ca()).is_some()
+    pub(crate) fn has_renewed_ca(&self, pki: &Pki) -> bool {
+        signer::pre_renewal_ca(&self.dir, pki.ca()).is_some()
     }
 
     /// Creates a new CA for the cluster named `cluster`, and records the start of its rotation in
     /// the ledger.
     pub(crate) fn begin_rotation(&self, cluster: &str) -> Result<(), Report> {
         let mut state = self.lock();
-        let rotation = rotation::begin(&self.dir, cluster, &state.saved.ledger)?;
+        let rotation = rotation::create_next_ca(&self.dir, cluster, &state.saved.ledger)?;
         self.update_locked(&mut state, |saved| saved.ledger.merge_rotation(rotation))
     }
 
@@ -195,27 +202,31 @@ impl CertificateState {
     /// no rotation applies to this node.
     pub(crate) fn follow_rotation(
         &self,
-        node: &Subject,
+        node: &CertificateSubject,
         member: &str,
-    ) -> Result<Option<Step>, Report> {
+    ) -> Result<Option<RotationStep>, Report> {
         let mut state = self.lock();
         // First write the ledger entries that need the old keys.
-        let key = rotation::old_key(&self.dir, &state.saved.ledger);
-        let endorsement = succession::endorse(&self.dir, &state.saved.ledger);
+        let key = rotation::pre_rotation_key_hash(&self.dir, &state.saved.ledger);
+        let endorsement = succession::endorse_new_ca(&self.dir, &state.saved.ledger);
         self.update_locked(&mut state, |saved| {
             saved.ledger.node_keys.extend(key.map(|key| (key, member.to_owned())));
             saved.ledger.successors.extend(endorsement);
         })?;
-        rotation::follow(&self.dir, &state.saved.ledger, node)
+        rotation::perform_pending_steps(&self.dir, &state.saved.ledger, node)
     }
 
     /// Creates a new CA if this node's CA is retired, which means that its files are an old copy.
     /// Only the sole member of a cluster may call this.
-    pub(crate) fn replace_retired_ca(&self, cluster: &str, node: &Subject) -> Result<(), Report> {
+    pub(crate) fn replace_retired_ca(
+        &self,
+        cluster: &str,
+        node: &CertificateSubject,
+    ) -> Result<(), Report> {
         let state = self.lock();
-        match signer::current(&self.dir) {
-            Ok(ca) if state.saved.ledger.has_retired(&ca.key) => {
-                rotation::start_over(&self.dir, cluster, node)
+        match signer::current_ca(&self.dir) {
+            Ok(ca) if state.saved.ledger.is_ca_retired(&ca.key) => {
+                rotation::replace_with_new_ca(&self.dir, cluster, node)
             }
             Ok(_) | Err(_) => Ok(()),
         }
@@ -223,9 +234,9 @@ impl CertificateState {
 
     /// Awaits `reconnect` if the node has replaced its key or dropped a CA since the last call.
     /// Concurrent callers wait until the reconnection completes.
-    pub(crate) async fn if_keys_changed(&self, reconnect: impl Future<Output = ()>) {
+    pub(crate) async fn reconnect_if_keys_changed(&self, reconnect: impl Future<Output = ()>) {
         let mut before = self.connected_with.lock().await;
-        let Some(now) = keys_in(&self.dir) else { return };
+        let Some(now) = read_key_hashes(&self.dir) else { return };
         if !before.is_subset(&now) {
             reconnect.await;
         }
@@ -234,11 +245,16 @@ impl CertificateState {
 
     /// Records a completed rotation step in the ledger, with the keys that this node has replaced.
     /// The other nodes then close the connections that use those keys.
-    pub(crate) fn report_step(&self, step: Step, member: &str, url: &str) -> Result<(), Report> {
+    pub(crate) fn record_rotation_step(
+        &self,
+        step: RotationStep,
+        member: &str,
+        url: &str,
+    ) -> Result<(), Report> {
         let mut state = self.lock();
-        let key = Pki::open(&self.dir)?.node_key();
+        let key = Pki::open(&self.dir)?.node_key_hash();
         self.update_locked(&mut state, |AccessFile { ledger, .. }| {
-            let replaced = ledger.kept_keys(member).into_iter().filter(|old| *old != key);
+            let replaced = ledger.unrotated_keys(member).into_iter().filter(|old| *old != key);
             ledger.replaced_keys.extend(replaced.map(|old| (old, key.clone())));
             let Some(rotation) = &mut ledger.rotation else { return };
             let report = match rotation.members.get(member) {
@@ -247,10 +263,10 @@ impl CertificateState {
                 }
                 Some(known) => known.report.saturating_add(1),
                 // The node has joined after the rotation.
-                None if rotation.phase == Phase::Done => return,
+                None if rotation.phase == RotationPhase::Done => return,
                 None => 0,
             };
-            let progress = Progress { step, report, url: url.to_owned() };
+            let progress = RotationProgress { step, report, url: url.to_owned() };
             rotation.members.insert(member.to_owned(), progress);
         })
     }
@@ -258,29 +274,32 @@ impl CertificateState {
     /// Returns whether this node trusts a CA that `ledger` mentions, or the CA of the ledger's
     /// writer, whose key hash is `authority`.
     pub(crate) fn shares_ca(&self, ledger: &CertificateLedger, authority: &str) -> bool {
-        let is_shared = |ca: &Ca| ca.key == authority || ledger.mentions(&ca.key);
-        Bundle::read(&self.dir).is_ok_and(|bundle| bundle.0.iter().any(is_shared))
+        let is_shared = |ca: &CaCertificate| ca.key == authority || ledger.mentions_ca(&ca.key);
+        CaBundle::read(&self.dir).is_ok_and(|bundle| bundle.0.iter().any(is_shared))
     }
 
     /// Returns the new CA's private key as PEM, if a CA rotation is in progress and this node has
     /// that key.
-    pub(crate) fn new_key(&self) -> Result<Option<String>, Report> {
+    pub(crate) fn new_ca_key(&self) -> Result<Option<String>, Report> {
         let state = self.lock();
-        let new = state.saved.ledger.open_rotation().and_then(|it| Ca::parse(&it.new).ok());
-        new.map_or(Ok(None), |new| rotation::key_of_new(&self.dir, &new))
+        let new =
+            state.saved.ledger.active_rotation().and_then(|it| CaCertificate::parse(&it.new).ok());
+        new.map_or(Ok(None), |new| rotation::read_new_ca_key(&self.dir, &new))
     }
 
     /// Stores the key of the new CA, which another node has sent.
-    pub(crate) fn receive_key(&self, key: &str) -> Result<(), Report> {
+    pub(crate) fn receive_ca_key(&self, key: &str) -> Result<(), Report> {
         let state = self.lock();
-        rotation::receive(&self.dir, &state.saved.ledger, key)?;
+        rotation::store_received_key(&self.dir, &state.saved.ledger, key)?;
         self.changed.notify_one();
         Ok(())
     }
 }
 
 /// The hashes of the node's key and of the keys of the CAs that it trusts.
-fn keys_in(dir: &Path) -> Option<BTreeSet<String>> {
+fn read_key_hashes(dir: &Path) -> Option<BTreeSet<String>> {
     let pki = Pki::open(dir).ok()?;
-    Some(pki.trusted().ok()?.into_iter().map(|ca| ca.key).chain([pki.node_key()]).collect())
+    Some(
+        pki.trusted_cas().ok()?.into_iter().map(|ca| ca.key).chain([pki.node_key_hash()]).collect(),
+    )
 }

@@ -5,48 +5,52 @@
 
 use std::path::Path;
 
-use super::files::{PUBLIC, SECRET, read};
+use super::files::{PUBLIC_FILE_MODE, SECRET_FILE_MODE, read_if_exists};
 use super::ledger::CertificateLedger;
-use super::reports::{CA_CERT_FILE, CA_KEY_FILE, EXPIRED_CA_FILE, NEXT_CA_KEY_FILE, write};
+use super::reports::{
+    CA_CERT_FILE, CA_KEY_FILE, EXPIRED_CA_FILE, NEXT_CA_KEY_FILE, write_atomically,
+};
 use super::saved::{AccessFile, read_ledger};
 use kat_proto::kat::archive::Row;
 use kat_server::errors::{Kind, Report};
 
 /// The archived CA files with their modes, in the order of a restore. `ca.crt` comes last, because
 /// a node that has it creates no new CA.
-const FILES: [(&str, u32); 4] = [
-    (NEXT_CA_KEY_FILE, SECRET),
-    (CA_KEY_FILE, SECRET),
-    (EXPIRED_CA_FILE, PUBLIC),
-    (CA_CERT_FILE, PUBLIC),
+const ARCHIVED_CA_FILES: [(&str, u32); 4] = [
+    (NEXT_CA_KEY_FILE, SECRET_FILE_MODE),
+    (CA_KEY_FILE, SECRET_FILE_MODE),
+    (EXPIRED_CA_FILE, PUBLIC_FILE_MODE),
+    (CA_CERT_FILE, PUBLIC_FILE_MODE),
 ];
-const LEDGER: &str = "ledger.json";
+const LEDGER_ROW_KEY: &str = "ledger.json";
 
 /// Reads the CA files and the ledger as archive rows; `None` if there is no CA, or if the files
 /// change during the read.
-pub(crate) fn for_archive(dir: &Path) -> Option<Vec<Row>> {
+pub(crate) fn pki_to_archive_rows(dir: &Path) -> Option<Vec<Row>> {
     let row = |name: &'static str, text: String| Row { key: name.into(), value: text.into() };
     let read_all = || {
         let mut rows = Vec::new();
-        for (name, _) in FILES {
-            rows.extend(read(&dir.join(name)).ok()?.map(|text| row(name, text)));
+        for (name, _) in ARCHIVED_CA_FILES {
+            rows.extend(read_if_exists(&dir.join(name)).ok()?.map(|text| row(name, text)));
         }
         rows.last().filter(|last| last.key == CA_CERT_FILE)?;
-        rows.push(row(LEDGER, serde_json::to_string(&read_ledger(dir).ok()?).ok()?));
+        rows.push(row(LEDGER_ROW_KEY, serde_json::to_string(&read_ledger(dir).ok()?).ok()?));
         Some(rows)
     };
     read_all().filter(|rows| read_all().as_ref() == Some(rows))
 }
 
-fn text(rows: &[Row], name: &str) -> Option<String> {
+fn row_text(rows: &[Row], name: &str) -> Option<String> {
     let row = rows.iter().find(|row| row.key == name)?;
     Some(String::from_utf8_lossy(&row.value).into_owned())
 }
 
 /// Merges the archived revocations into the ledger in `dir`, and restores the archived CA unless
 /// `dir` has a CA.
-pub(crate) fn from_archive(dir: &Path, rows: &[Row]) -> Result<(), Report> {
-    let ledger = serde_json::from_str::<CertificateLedger>(&text(rows, LEDGER).unwrap_or_default());
+pub(crate) fn restore_pki_from_archive(dir: &Path, rows: &[Row]) -> Result<(), Report> {
+    let ledger = serde_json::from_str::<CertificateLedger>(
+        &row_text(rows, LEDGER_ROW_KEY).unwrap_or_default(),
+    );
     let ledger = ledger.map_err(|why| {
         let fix = "restore with a new CA, from the file of: kat-agent archive restore --to FILE";
         let what = "the revocations in the archive cannot be read";
@@ -58,8 +62,8 @@ pub(crate) fn from_archive(dir: &Path, rows: &[Row]) -> Result<(), Report> {
     if dir.join(CA_CERT_FILE).exists() {
         return Ok(());
     }
-    FILES.into_iter().try_for_each(|(name, mode)| {
-        text(rows, name).map_or(Ok(()), |text| write(&dir.join(name), &text, mode))
+    ARCHIVED_CA_FILES.into_iter().try_for_each(|(name, mode)| {
+        row_text(rows, name).map_or(Ok(()), |text| write_atomically(&dir.join(name), &text, mode))
     })
 }
 
@@ -73,13 +77,13 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let timelines = ["first", "second"].map(|name| {
             let dir = folder.path().join(name);
-            signer::create(&dir, name, jiff::Timestamp::now()).unwrap();
-            for_archive(&dir).unwrap()
+            signer::create_cluster_ca(&dir, name, jiff::Timestamp::now()).unwrap();
+            pki_to_archive_rows(&dir).unwrap()
         });
         for rows in &timelines {
-            from_archive(&folder.path().join("new"), rows).unwrap();
-            let restored = for_archive(&folder.path().join("new")).unwrap();
-            assert_eq!(text(&restored, CA_KEY_FILE), text(&timelines[0], CA_KEY_FILE));
+            restore_pki_from_archive(&folder.path().join("new"), rows).unwrap();
+            let restored = pki_to_archive_rows(&folder.path().join("new")).unwrap();
+            assert_eq!(row_text(&restored, CA_KEY_FILE), row_text(&timelines[0], CA_KEY_FILE));
         }
     }
 }

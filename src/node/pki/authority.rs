@@ -1,4 +1,4 @@
-//! [`Authority`]: the CA of a cluster, which signs the certificates of nodes and clients.
+//! [`CaSigner`]: the CA of a cluster, which signs the certificates of nodes and clients.
 
 use std::time::Duration;
 
@@ -13,12 +13,12 @@ use sha2::{Digest as _, Sha256};
 use super::identity::{self, BACKDATED_SECONDS};
 
 /// How long a CA is valid: ten years.
-const AUTHORITY_DAYS: u32 = 3653;
-pub(super) const SECONDS_OF_DAY: i64 = 24 * 3600;
+const CA_LIFETIME_DAYS: u32 = 3653;
+pub(super) const SECONDS_PER_DAY: i64 = 24 * 3600;
 
 /// The name, hosts and lifetime that a new certificate is issued for.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Subject {
+pub(crate) struct CertificateSubject {
     /// The common name. For a client, this is its user name in the store.
     pub(crate) name: String,
     /// The host names and addresses of a server. A client has none.
@@ -37,20 +37,24 @@ pub(super) struct CertificateTimes {
 }
 
 impl CertificateTimes {
-    pub(super) fn of(subject: &Subject, now: Timestamp) -> CertificateTimes {
+    pub(super) fn new(subject: &CertificateSubject, now: Timestamp) -> CertificateTimes {
         let now = now.as_second();
-        CertificateTimes { now, issued: now, lifetime: i64::from(subject.days) * SECONDS_OF_DAY }
+        CertificateTimes { now, issued: now, lifetime: i64::from(subject.days) * SECONDS_PER_DAY }
     }
 }
 
 /// A CA with its private key, which signs certificates.
-pub(super) struct Authority(Issuer<'static, KeyPair>);
+pub(super) struct CaSigner(Issuer<'static, KeyPair>);
 
-impl Authority {
+impl CaSigner {
     /// Creates the self-signed certificate of a new CA, and returns it as PEM.
-    pub(super) fn create(name: String, key: &KeyPair, now: Timestamp) -> Result<String, Error> {
-        let subject = Subject { name, hosts: Vec::new(), days: AUTHORITY_DAYS };
-        let mut params = params(&subject, CertificateTimes::of(&subject, now))?;
+    pub(super) fn create_ca_certificate(
+        name: String,
+        key: &KeyPair,
+        now: Timestamp,
+    ) -> Result<String, Error> {
+        let subject = CertificateSubject { name, hosts: Vec::new(), days: CA_LIFETIME_DAYS };
+        let mut params = certificate_params(&subject, CertificateTimes::new(&subject, now))?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.extended_key_usages = Vec::new();
@@ -58,18 +62,18 @@ impl Authority {
     }
 
     /// Reads the certificate and the key of a CA, both as PEM.
-    pub(super) fn read(certificate: &str, key: &str) -> Result<Authority, Error> {
-        Issuer::from_ca_cert_pem(certificate, KeyPair::from_pem(key)?).map(Authority)
+    pub(super) fn from_pem(certificate: &str, key: &str) -> Result<CaSigner, Error> {
+        Issuer::from_ca_cert_pem(certificate, KeyPair::from_pem(key)?).map(CaSigner)
     }
 
     /// Signs a certificate for a public key, and returns it as PEM.
     pub(super) fn sign(
         &self,
-        subject: &Subject,
+        subject: &CertificateSubject,
         key: &impl PublicKeyData,
         terms: CertificateTimes,
     ) -> Result<String, Error> {
-        Ok(params(subject, terms)?.signed_by(key, &self.0)?.pem())
+        Ok(certificate_params(subject, terms)?.signed_by(key, &self.0)?.pem())
     }
 
     /// Signs a certificate for a certificate signing request, and returns it as PEM. Only the
@@ -77,18 +81,18 @@ impl Authority {
     pub(super) fn sign_request(
         &self,
         request: &str,
-        subject: &Subject,
+        subject: &CertificateSubject,
         terms: CertificateTimes,
     ) -> Result<String, Error> {
         let mut request = CertificateSigningRequestParams::from_pem(request)?;
-        request.params = params(subject, terms)?;
+        request.params = certificate_params(subject, terms)?;
         Ok(request.signed_by(&self.0)?.pem())
     }
 }
 
 /// Returns the hash of the public key in a certificate signing request. The request's signature
 /// proves that its sender has the private key.
-pub(super) fn requester(request: &str) -> Result<String, Error> {
+pub(super) fn csr_key_hash(request: &str) -> Result<String, Error> {
     let request = CertificateSigningRequestParams::from_pem(request)?;
     Ok(key_hash(&request.public_key))
 }
@@ -98,7 +102,10 @@ pub(super) fn key_hash(key: &impl PublicKeyData) -> String {
     hex::encode(Sha256::digest(key.der_bytes()))
 }
 
-fn params(subject: &Subject, terms: CertificateTimes) -> Result<CertificateParams, Error> {
+fn certificate_params(
+    subject: &CertificateSubject,
+    terms: CertificateTimes,
+) -> Result<CertificateParams, Error> {
     let mut params = CertificateParams::new(subject.hosts.clone())?;
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, subject.name.as_str());
@@ -107,7 +114,8 @@ fn params(subject: &Subject, terms: CertificateTimes) -> Result<CertificateParam
     };
     params.not_before = at(terms.now - BACKDATED_SECONDS);
     params.not_after = at(terms.now + terms.lifetime);
-    let serial = identity::serial(terms.issued).map_err(|_why| Error::RingUnspecified)?;
+    let serial =
+        identity::new_serial_number(terms.issued).map_err(|_why| Error::RingUnspecified)?;
     params.serial_number = Some(SerialNumber::from_slice(&serial));
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];

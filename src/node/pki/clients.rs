@@ -6,13 +6,13 @@ use std::time::Duration;
 use jiff::Timestamp;
 use rcgen::KeyPair;
 
-use super::authority::{CertificateTimes, Subject};
-use super::bundle::{Bundle, Ca};
-use super::identity::issued;
-use super::ledger::{CertificateLedger, ClientRecord, Phase};
-use super::reports::{CA_KEY_FILE, NEXT_CA_KEY_FILE, retired_authority, unusable};
-use super::saved::{read_ledger, spool};
-use super::signer::{hash_of_key, signer_with, validity};
+use super::authority::{CertificateSubject, CertificateTimes};
+use super::bundle::{CaBundle, CaCertificate};
+use super::identity::issue_timestamp;
+use super::ledger::{CertificateLedger, ClientRecord, RotationPhase};
+use super::reports::{CA_KEY_FILE, NEXT_CA_KEY_FILE, bad_certificate_error, retired_ca_error};
+use super::saved::{read_ledger, write_spool_file};
+use super::signer::{format_validity, load_signer_for_key, read_key_hash};
 use kat_server::errors::{Kind, Report};
 use kat_wire::api::CertificateFacts;
 
@@ -33,69 +33,74 @@ impl NewClientCertificate {
     /// `subject.days`.
     pub(crate) fn sign(
         dir: &Path,
-        subject: &Subject,
+        subject: &CertificateSubject,
         ttl: Option<Duration>,
     ) -> Result<NewClientCertificate, Report> {
-        let (ledger, bundle) = (read_ledger(dir)?, Bundle::read(dir)?);
-        let (authority, ca) = signer_with(dir, key_file(dir, &ledger))?;
-        if ledger.has_retired(&ca.key) {
-            return Err(retired_authority(dir));
+        let (ledger, bundle) = (read_ledger(dir)?, CaBundle::read(dir)?);
+        let (authority, ca) = load_signer_for_key(dir, signing_key_file(dir, &ledger))?;
+        if ledger.is_ca_retired(&ca.key) {
+            return Err(retired_ca_error(dir));
         }
-        let mut terms = CertificateTimes::of(subject, Timestamp::now());
-        terms.issued = ledger.issue_time(&subject.name, terms.now);
+        let mut terms = CertificateTimes::new(subject, Timestamp::now());
+        terms.issued = ledger.next_issue_time(&subject.name, terms.now);
         if !(ca.facts.not_before..ca.facts.not_after).contains(&terms.now) {
-            let what = format!("the CA is expired or not yet valid: it is valid {}", validity(&ca));
+            let what =
+                format!("the CA is expired or not yet valid: it is valid {}", format_validity(&ca));
             let fix = "check the clock, and start or restart this node: it renews the CA";
             return Err(Kind::CERTIFICATES.report(what, fix));
         }
         if let Some(ttl) = ttl {
             terms.lifetime = i64::try_from(ttl.as_secs()).unwrap_or(i64::MAX);
             if terms.lifetime > ca.facts.not_after - terms.now {
-                let what = format!("--ttl exceeds the CA's validity: {}", validity(&ca));
+                let what = format!("--ttl exceeds the CA's validity: {}", format_validity(&ca));
                 let fix = "choose a shorter time, or first run: kat-agent cert rotate-ca";
                 return Err(Report::usage(what, fix));
             }
         }
-        let key = KeyPair::generate().map_err(|why| unusable(dir, &why))?;
+        let key = KeyPair::generate().map_err(|why| bad_certificate_error(dir, &why))?;
         let certificate =
-            authority.sign(subject, &key, terms).map_err(|why| unusable(dir, &why))?;
+            authority.sign(subject, &key, terms).map_err(|why| bad_certificate_error(dir, &why))?;
         let facts = CertificateFacts::of_pem(certificate.as_bytes());
-        let (serial, record) = record_of(&facts.map_err(|why| unusable(dir, &why))?, &ca);
-        let retired = ledger.retired.iter().filter_map(|pem| Ca::parse(pem).ok());
+        let (serial, record) =
+            client_ledger_entry(&facts.map_err(|why| bad_certificate_error(dir, &why))?, &ca);
+        let retired = ledger.retired.iter().filter_map(|pem| CaCertificate::parse(pem).ok());
         let lineage = retired.chain(bundle.0.clone()).map(|ca| ca.key).collect();
-        let (key, authorities) = (key.serialize_pem(), bundle.pem());
+        let (key, authorities) = (key.serialize_pem(), bundle.to_pem());
         Ok(NewClientCertificate { certificate, key, authorities, serial, record, lineage })
     }
 
     /// Returns whether the PEM text `authorities` holds only current or retired CAs of this
     /// cluster.
-    pub(crate) fn supersedes(&self, authorities: &str) -> bool {
-        let found = Bundle::parse(authorities);
+    pub(crate) fn recognises_all_cas(&self, authorities: &str) -> bool {
+        let found = CaBundle::parse(authorities);
         found.is_ok_and(|found| found.0.iter().all(|ca| self.lineage.contains(&ca.key)))
     }
 
     /// Writes the certificate's record to a spool file, which the running node adds to the ledger.
-    pub(crate) fn put_on_record(&self, dir: &Path) -> Result<(), Report> {
-        spool(dir, &self.serial, &self.record)
+    pub(crate) fn spool_for_ledger(&self, dir: &Path) -> Result<(), Report> {
+        write_spool_file(dir, &self.serial, &self.record)
     }
 }
 
 /// Returns the file name of the CA key that signs client certificates. During a rotation, the new
 /// CA signs as soon as every node trusts it.
-fn key_file(dir: &Path, ledger: &CertificateLedger) -> &'static str {
-    let trusted = ledger.rotation.as_ref().filter(|it| it.phase >= Phase::Trusted);
-    let new = trusted.and_then(|it| Ca::parse(&it.new).ok()).map(|ca| ca.key);
-    match new.is_some() && hash_of_key(&dir.join(NEXT_CA_KEY_FILE)) == new {
+fn signing_key_file(dir: &Path, ledger: &CertificateLedger) -> &'static str {
+    let trusted = ledger.rotation.as_ref().filter(|it| it.phase >= RotationPhase::Trusted);
+    let new = trusted.and_then(|it| CaCertificate::parse(&it.new).ok()).map(|ca| ca.key);
+    match new.is_some() && read_key_hash(&dir.join(NEXT_CA_KEY_FILE)) == new {
         true => NEXT_CA_KEY_FILE,
         false => CA_KEY_FILE,
     }
 }
 
 /// Returns the hexadecimal serial number and the ledger entry of a client certificate.
-pub(super) fn record_of(certificate: &CertificateFacts, ca: &Ca) -> (String, ClientRecord) {
+pub(super) fn client_ledger_entry(
+    certificate: &CertificateFacts,
+    ca: &CaCertificate,
+) -> (String, ClientRecord) {
     let client = ClientRecord {
         name: certificate.common_name.clone(),
-        issued: issued(certificate),
+        issued: issue_timestamp(certificate),
         expires: certificate.not_after,
         authority: ca.key.clone(),
     };

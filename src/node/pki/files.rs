@@ -10,35 +10,35 @@ use kat_proto::small_file;
 use kat_server::process::may_block;
 
 /// The maximum size of a file in `pki/`, in bytes.
-const BYTES_MAX: u64 = 16 << 20;
+const PKI_FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// The permission bits of a certificate file.
-pub(super) const PUBLIC: u32 = 0o644;
+pub(super) const PUBLIC_FILE_MODE: u32 = 0o644;
 /// The permission bits of a private key file.
-pub(super) const SECRET: u32 = 0o600;
+pub(super) const SECRET_FILE_MODE: u32 = 0o600;
 
 /// Replaces files of one directory in the given order; each tuple is a path, a text and a mode. All
 /// are written before the first is renamed, so a full disk changes none, and a reader rarely sees a
 /// mix of old and new files.
-pub(super) fn replace_all(files: &[(&Path, &str, u32)]) -> io::Result<()> {
+pub(super) fn replace_files(files: &[(&Path, &str, u32)]) -> io::Result<()> {
     let directory = files.first().and_then(|(path, ..)| path.parent()).unwrap_or(Path::new("."));
     pinned::create_dir_all(directory)?;
     for (path, text, mode) in files {
-        let new = staged(path);
+        let new = staging_path(path);
         // A file that a crash has left may have another mode.
         unless_missing(pinned::remove_file(&new))?;
         may_block(|| synced::create(&new, text.as_bytes(), *mode))?;
     }
-    files.iter().try_for_each(|(path, ..)| pinned::rename(staged(path), path))?;
+    files.iter().try_for_each(|(path, ..)| pinned::rename(staging_path(path), path))?;
     may_block(|| synced::sync_directory(directory))
 }
 
 /// Returns the temporary path at which a file is written before it is renamed.
-pub(super) fn staged(path: &Path) -> PathBuf {
+pub(super) fn staging_path(path: &Path) -> PathBuf {
     with_suffix(path, ".new")
 }
 
 /// Reads a file; `None` if it does not exist.
-pub(super) fn read(path: &Path) -> io::Result<Option<String>> {
-    unless_missing(small_file::read_text(path, BYTES_MAX).map(Some))
+pub(super) fn read_if_exists(path: &Path) -> io::Result<Option<String>> {
+    unless_missing(small_file::read_text(path, PKI_FILE_BYTES_MAX).map(Some))
 }

@@ -35,7 +35,7 @@ impl CertificateKind {
 }
 
 /// Creates a serial number that encodes the time of issue, in seconds since 1970.
-pub(super) fn serial(issued: i64) -> Result<[u8; SERIAL_BYTES], getrandom::Error> {
+pub(super) fn new_serial_number(issued: i64) -> Result<[u8; SERIAL_BYTES], getrandom::Error> {
     let mut serial = [0; SERIAL_BYTES];
     serial[..4].copy_from_slice(SERIAL_PREFIX);
     serial[4..9].copy_from_slice(&issued.max(0).to_be_bytes()[3..]);
@@ -47,7 +47,7 @@ pub(super) fn serial(issued: i64) -> Result<[u8; SERIAL_BYTES], getrandom::Error
 /// number. For another serial number it uses the start of validity. It adds the backdating only for
 /// a node certificate, which an older kat has issued; a client certificate may be from another
 /// tool.
-pub(super) fn issued(certificate: &CertificateFacts) -> i64 {
+pub(super) fn issue_timestamp(certificate: &CertificateFacts) -> i64 {
     let serial = certificate.serial();
     if serial.len() == SERIAL_BYTES && serial.starts_with(SERIAL_PREFIX) {
         return serial[4..9].iter().fold(0, |time, byte| (time << 8) | i64::from(*byte));
@@ -59,6 +59,6 @@ pub(super) fn issued(certificate: &CertificateFacts) -> i64 {
 }
 
 /// The hash of the public key in a certificate.
-pub(super) fn key_of(certificate: &CertificateFacts) -> String {
+pub(super) fn public_key_hash(certificate: &CertificateFacts) -> String {
     hex::encode(Sha256::digest(certificate.public_key()))
 }

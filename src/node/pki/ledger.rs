@@ -11,19 +11,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::bundle::Ca;
+use super::bundle::CaCertificate;
 use super::identity::{self, CertificateKind};
 use kat_wire::api::CertificateFacts;
 
 /// The maximum number of client certificates in the ledger. Beyond it, those that expire first are
 /// dropped. Revoking a certificate does not need its ledger entry.
-const CLIENTS_MAX: usize = 1000;
+const CLIENT_RECORDS_MAX: usize = 1000;
 
 /// The clock skew, in seconds, allowed between a node's removal and a CA rotation right after it.
 const CLOCK_SKEW_SECONDS: i64 = 2;
 
 /// For how many seconds after an interrupted `rotate-ca` a new run resumes the same rotation.
-const REPEATED_WITHIN_SECONDS: i64 = 30 * 24 * 3600;
+const ROTATION_RESUME_SECONDS_MAX: i64 = 30 * 24 * 3600;
 
 /// The cluster's issued and revoked certificates and its CA rotation, replicated to all nodes.
 /// Times are seconds since 1970, and keys are identified by their hashes.
@@ -37,7 +37,7 @@ pub(crate) struct CertificateLedger {
     /// The revocations of removed nodes, by member id.
     pub(crate) removed: BTreeMap<String, RemovedNode>,
     /// The cluster's most recent CA rotation, whether complete or not.
-    pub(crate) rotation: Option<Rotation>,
+    pub(crate) rotation: Option<CaRotation>,
     /// The CAs that are no longer trusted, as PEM.
     pub(crate) retired: BTreeSet<String>,
     /// The keys that nodes had before a rotation, each with the member id.
@@ -86,7 +86,7 @@ pub(crate) struct RemovedNode {
 
 /// The state of one CA rotation, which replaces the cluster's CA with a new CA.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Rotation {
+pub(crate) struct CaRotation {
     /// The number of this rotation in the cluster, starting at 1.
     pub(crate) number: u32,
     /// When the rotation began, in seconds since 1970.
@@ -94,12 +94,12 @@ pub(crate) struct Rotation {
     /// The old CA's certificate as PEM; `new` is the new CA's certificate.
     pub(crate) old: String,
     pub(crate) new: String,
-    pub(crate) phase: Phase,
+    pub(crate) phase: RotationPhase,
     /// Whether the operator has told the nodes to switch to the new CA, which continues the
-    /// rotation beyond [`Phase::Trusted`].
+    /// rotation beyond [`RotationPhase::Trusted`].
     pub(crate) finishes: bool,
     /// The progress of each member, by id.
-    pub(crate) members: BTreeMap<String, Progress>,
+    pub(crate) members: BTreeMap<String, RotationProgress>,
     /// When a `rotate-ca` command last waited for the rotation to end, in seconds since 1970.
     #[serde(default)]
     pub(crate) awaited: Option<i64>,
@@ -111,7 +111,7 @@ pub(crate) struct Rotation {
 /// The cluster-wide phase of a CA rotation. A phase ends when every member has completed its step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) enum Phase {
+pub(crate) enum RotationPhase {
     /// Nodes add the new CA to their trusted CAs, and receive its private key.
     Announced,
     /// All nodes trust both CAs. The new CA signs client certificates.
@@ -125,7 +125,7 @@ pub(crate) enum Phase {
 /// The last step of a CA rotation that one node has completed in its `pki/` files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) enum Step {
+pub(crate) enum RotationStep {
     /// The node trusts both CAs, and waits for the new CA's private key.
     Trusts,
     /// The node has the new CA's private key.
@@ -139,8 +139,8 @@ pub(crate) enum Step {
 /// One member's reported progress in a CA rotation. Of two reports, the one that sorts higher is
 /// newer.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Progress {
-    pub(crate) step: Step,
+pub(crate) struct RotationProgress {
+    pub(crate) step: RotationStep,
     /// The sequence number of this report among the member's reports.
     pub(crate) report: u32,
     /// The URL of the member's join port, where it receives the new CA's private key.
@@ -151,7 +151,7 @@ impl CertificateLedger {
     /// Merges another copy of the ledger into this one.
     pub(crate) fn merge(&mut self, other: CertificateLedger) {
         for (serial, client) in other.clients {
-            self.record(serial, client);
+            self.record_client(serial, client);
         }
         for (name, theirs) in other.revoked {
             let ours = self.revoked.entry(name).or_default();
@@ -177,12 +177,12 @@ impl CertificateLedger {
 
     /// Records an issued client certificate under its serial number. If the ledger is full, the
     /// certificate that expires first is dropped.
-    pub(crate) fn record(&mut self, serial: String, client: ClientRecord) {
+    pub(crate) fn record_client(&mut self, serial: String, client: ClientRecord) {
         let known = self.clients.entry(serial).or_insert_with(|| client.clone());
         if client > *known {
             *known = client;
         }
-        while self.clients.len() > CLIENTS_MAX {
+        while self.clients.len() > CLIENT_RECORDS_MAX {
             let first = self.clients.iter().map(|(serial, it)| (it.expires, serial)).min();
             let Some(serial) = first.map(|(_, serial)| serial.clone()) else { return };
             self.clients.remove(&serial);
@@ -192,7 +192,7 @@ impl CertificateLedger {
     /// Merges another ledger's CA rotation into this ledger. Of two different rotations, the later
     /// one continues. If they began concurrently, the dropped rotation never left its first phase,
     /// because that needs every member.
-    pub(crate) fn merge_rotation(&mut self, theirs: Rotation) {
+    pub(crate) fn merge_rotation(&mut self, theirs: CaRotation) {
         let Some(ours) = &mut self.rotation else {
             self.rotation = Some(theirs);
             return;
@@ -207,19 +207,19 @@ impl CertificateLedger {
         }
         let is_later = (theirs.number, &theirs.new) > (ours.number, &ours.new);
         let other = if is_later { std::mem::replace(ours, theirs) } else { theirs };
-        if other.phase < Phase::Done && other.old == ours.old {
+        if other.phase < RotationPhase::Done && other.old == ours.old {
             self.retired.insert(other.new);
         }
     }
 
     /// Returns whether a certificate is revoked: by its name, by the removal of its node, or
     /// because a CA rotation has replaced its key.
-    pub(crate) fn revokes(&self, certificate: &CertificateFacts) -> bool {
-        let (name, issued) = (&certificate.common_name, identity::issued(certificate));
+    pub(crate) fn is_revoked(&self, certificate: &CertificateFacts) -> bool {
+        let (name, issued) = (&certificate.common_name, identity::issue_timestamp(certificate));
         match CertificateKind::of(certificate) {
-            CertificateKind::Client => self.revokes_client(name, issued),
+            CertificateKind::Client => self.is_client_revoked(name, issued),
             CertificateKind::Node => {
-                let key = identity::key_of(certificate);
+                let key = identity::public_key_hash(certificate);
                 let covers = |it: &RemovedNode| {
                     it.name == *name && issued <= it.at && !it.spared.contains(&key)
                 };
@@ -231,7 +231,7 @@ impl CertificateLedger {
     }
 
     /// Returns whether a client certificate with this name and time of issue is revoked.
-    pub(crate) fn revokes_client(&self, name: &str, issued: i64) -> bool {
+    pub(crate) fn is_client_revoked(&self, name: &str, issued: i64) -> bool {
         self.revoked.get(name).is_some_and(|it| issued <= it.clients)
     }
 
@@ -240,7 +240,7 @@ impl CertificateLedger {
     pub(crate) fn revoke(&mut self, name: &str, includes_nodes: bool, now: i64) {
         // The node that issued a certificate may have a clock that is ahead.
         let recorded = self.clients.values().filter(|it| it.name == name).map(|it| it.issued);
-        let until = recorded.fold(self.issue_time(name, now), i64::max);
+        let until = recorded.fold(self.next_issue_time(name, now), i64::max);
         let revocation = self.revoked.entry(name.to_owned()).or_default();
         revocation.clients = until;
         if includes_nodes {
@@ -249,44 +249,44 @@ impl CertificateLedger {
     }
 
     /// The time of issue for a new certificate: after every revocation of its name.
-    pub(crate) fn issue_time(&self, name: &str, now: i64) -> i64 {
+    pub(crate) fn next_issue_time(&self, name: &str, now: i64) -> i64 {
         let revoked = self.revoked.get(name).map(|it| it.clients.max(it.nodes));
         let removed = self.removed.values().filter(|it| it.name == name).map(|it| it.at);
         removed.chain(revoked).map(|time| time.saturating_add(1)).fold(now, i64::max)
     }
 
     /// Returns the CA rotation, unless there is none or it has reached its last phase.
-    pub(crate) fn open_rotation(&self) -> Option<&Rotation> {
-        self.rotation.as_ref().filter(|rotation| rotation.phase < Phase::Done)
+    pub(crate) fn active_rotation(&self) -> Option<&CaRotation> {
+        self.rotation.as_ref().filter(|rotation| rotation.phase < RotationPhase::Done)
     }
 
     /// Returns whether the CA with the key hash `key` is no longer trusted.
-    pub(crate) fn has_retired(&self, key: &str) -> bool {
-        self.retired.iter().any(|pem| Ca::parse(pem).is_ok_and(|ca| ca.key == key))
+    pub(crate) fn is_ca_retired(&self, key: &str) -> bool {
+        self.retired.iter().any(|pem| CaCertificate::parse(pem).is_ok_and(|ca| ca.key == key))
     }
 
     /// Returns whether the ledger refers to the CA with the key hash `key`.
-    pub(crate) fn mentions(&self, key: &str) -> bool {
+    pub(crate) fn mentions_ca(&self, key: &str) -> bool {
         let mut rotated = self.rotation.iter().flat_map(|it| [&it.old, &it.new]);
         self.clients.values().any(|client| client.authority == key)
-            || rotated.any(|pem| Ca::parse(pem).is_ok_and(|ca| ca.key == key))
-            || self.has_retired(key)
+            || rotated.any(|pem| CaCertificate::parse(pem).is_ok_and(|ca| ca.key == key))
+            || self.is_ca_retired(key)
     }
 
     /// Returns whether `key` is the hash of a key that a node had before a CA rotation.
-    pub(crate) fn is_old_key(&self, key: &str) -> bool {
+    pub(crate) fn is_pre_rotation_key(&self, key: &str) -> bool {
         self.node_keys.iter().any(|(known, _)| known == key)
     }
 
     /// Returns the hashes of the node keys that a member had before a CA rotation, and is not known
     /// to have replaced.
-    pub(crate) fn kept_keys(&self, member: &str) -> Vec<String> {
+    pub(crate) fn unrotated_keys(&self, member: &str) -> Vec<String> {
         let keys = self.node_keys.iter().filter(|(_, id)| id == member).map(|(key, _)| key);
         keys.filter(|key| !self.replaced_keys.contains_key(*key)).cloned().collect()
     }
 
     /// Returns a node's key hash, followed by the hashes of the keys that have replaced it.
-    pub(crate) fn with_later_keys(&self, key: String) -> Vec<String> {
+    pub(crate) fn key_and_replacements(&self, key: String) -> Vec<String> {
         let keys = std::iter::successors(Some(key), |key| self.replaced_keys.get(key).cloned());
         keys.take(self.replaced_keys.len() + 1).collect()
     }
@@ -304,31 +304,34 @@ impl CertificateLedger {
     }
 
     /// Advances the CA rotation past each phase whose step all `members` have completed.
-    pub(crate) fn advance(&mut self, members: &[String]) {
+    pub(crate) fn advance_rotation(&mut self, members: &[String]) {
         let Some(rotation) = &mut self.rotation else { return };
         let Some(Some(step)) = members.iter().map(|id| rotation.step_of(id)).min() else { return };
-        if rotation.phase == Phase::Announced && step >= Step::HasKey {
-            rotation.phase = Phase::Trusted;
+        if rotation.phase == RotationPhase::Announced && step >= RotationStep::HasKey {
+            rotation.phase = RotationPhase::Trusted;
         }
-        if rotation.phase == Phase::Trusted && step >= Step::HasKey && rotation.finishes {
-            rotation.phase = Phase::Switching;
+        if rotation.phase == RotationPhase::Trusted
+            && step >= RotationStep::HasKey
+            && rotation.finishes
+        {
+            rotation.phase = RotationPhase::Switching;
         }
-        if rotation.phase == Phase::Switching && step >= Step::Switched {
-            rotation.phase = Phase::Done;
+        if rotation.phase == RotationPhase::Switching && step >= RotationStep::Switched {
+            rotation.phase = RotationPhase::Done;
             self.retired.insert(rotation.old.clone());
         }
     }
 }
 
-impl Rotation {
+impl CaRotation {
     /// Creates a CA rotation in its first phase. `old` and `new` are the CA certificates as PEM.
-    pub(super) fn new(number: u32, began: i64, old: String, new: String) -> Rotation {
-        Rotation {
+    pub(super) fn new(number: u32, began: i64, old: String, new: String) -> CaRotation {
+        CaRotation {
             number,
             began,
             old,
             new,
-            phase: Phase::Announced,
+            phase: RotationPhase::Announced,
             finishes: false,
             members: BTreeMap::new(),
             awaited: None,
@@ -337,15 +340,17 @@ impl Rotation {
     }
 
     /// Returns the last rotation step that the member with this hex id has reported, if any.
-    pub(crate) fn step_of(&self, member: &str) -> Option<Step> {
+    pub(crate) fn step_of(&self, member: &str) -> Option<RotationStep> {
         self.members.get(member).map(|progress| progress.step)
     }
 
     /// Returns whether the rotation completed after `cert rotate-ca` was interrupted. The next
     /// `cert rotate-ca` then reports this rotation instead of beginning a new one.
-    pub(crate) fn is_unreported(&self, now: i64) -> bool {
-        let is_recent = |at: i64| now.saturating_sub(at) < REPEATED_WITHIN_SECONDS;
-        self.phase == Phase::Done && !self.is_reported && self.awaited.is_some_and(is_recent)
+    pub(crate) fn is_completion_unreported(&self, now: i64) -> bool {
+        let is_recent = |at: i64| now.saturating_sub(at) < ROTATION_RESUME_SECONDS_MAX;
+        self.phase == RotationPhase::Done
+            && !self.is_reported
+            && self.awaited.is_some_and(is_recent)
     }
 }
 
@@ -362,8 +367,8 @@ fn merge_greatest<V: Ord>(ours: &mut BTreeMap<String, V>, theirs: BTreeMap<Strin
 mod tests {
     use super::*;
 
-    fn rotation(number: u32, old: &str, new: &str) -> Rotation {
-        Rotation::new(number, 0, old.to_owned(), new.to_owned())
+    fn rotation(number: u32, old: &str, new: &str) -> CaRotation {
+        CaRotation::new(number, 0, old.to_owned(), new.to_owned())
     }
 
     fn merged(copies: &[&CertificateLedger]) -> CertificateLedger {
@@ -381,8 +386,8 @@ mod tests {
         b.merge_rotation(rotation(1, "first", "of b"));
         let all = merged(&[&a, &b]);
         assert_eq!(all, merged(&[&b, &CertificateLedger::default(), &a, &b]));
-        assert!(all.revokes_client("alice", 100) && !all.revokes_client("bob", 1));
-        assert!(!all.revokes_client("alice", all.issue_time("alice", 100)));
+        assert!(all.is_client_revoked("alice", 100) && !all.is_client_revoked("bob", 1));
+        assert!(!all.is_client_revoked("alice", all.next_issue_time("alice", 100)));
         assert_eq!(all.rotation.unwrap().new, "of b");
         assert_eq!(Vec::from_iter(all.retired), ["of a"], "the other new CA is dropped");
     }
@@ -396,30 +401,32 @@ mod tests {
         let mut report = |member: &str, step, finishes| {
             let rotation = ledger.rotation.as_mut().unwrap();
             rotation.finishes = finishes;
-            rotation.members.insert(member.into(), Progress { step, report: 0, url: "u".into() });
-            ledger.advance(&["a".into(), "b".into()]);
+            rotation
+                .members
+                .insert(member.into(), RotationProgress { step, report: 0, url: "u".into() });
+            ledger.advance_rotation(&["a".into(), "b".into()]);
             (ledger.rotation.as_ref().unwrap().phase, ledger.retired.len())
         };
-        assert_eq!(report("a", Step::HasKey, false), (Phase::Announced, 0));
-        assert_eq!(report("b", Step::Trusts, false), (Phase::Announced, 0));
-        assert_eq!(report("b", Step::HasKey, false), (Phase::Trusted, 0));
-        assert_eq!(report("a", Step::Switched, true), (Phase::Switching, 0));
-        assert_eq!(report("b", Step::Switched, true), (Phase::Done, 1));
+        assert_eq!(report("a", RotationStep::HasKey, false), (RotationPhase::Announced, 0));
+        assert_eq!(report("b", RotationStep::Trusts, false), (RotationPhase::Announced, 0));
+        assert_eq!(report("b", RotationStep::HasKey, false), (RotationPhase::Trusted, 0));
+        assert_eq!(report("a", RotationStep::Switched, true), (RotationPhase::Switching, 0));
+        assert_eq!(report("b", RotationStep::Switched, true), (RotationPhase::Done, 1));
     }
 
     #[test]
     fn only_a_recent_interrupted_rotation_is_repeated() {
-        let done = Rotation { phase: Phase::Done, ..rotation(1, "old", "new") };
-        assert!(!done.is_unreported(100), "release 0.2.0 has completed it");
-        let awaited = Rotation { awaited: Some(100), ..done.clone() };
+        let done = CaRotation { phase: RotationPhase::Done, ..rotation(1, "old", "new") };
+        assert!(!done.is_completion_unreported(100), "release 0.2.0 has completed it");
+        let awaited = CaRotation { awaited: Some(100), ..done.clone() };
         let mut ledger =
             CertificateLedger { rotation: Some(awaited.clone()), ..CertificateLedger::default() };
         ledger.merge_rotation(done.clone());
-        assert!(ledger.rotation.as_ref().unwrap().is_unreported(200));
-        assert!(!awaited.is_unreported(100 + REPEATED_WITHIN_SECONDS));
-        ledger.merge_rotation(Rotation { is_reported: true, ..done });
+        assert!(ledger.rotation.as_ref().unwrap().is_completion_unreported(200));
+        assert!(!awaited.is_completion_unreported(100 + ROTATION_RESUME_SECONDS_MAX));
+        ledger.merge_rotation(CaRotation { is_reported: true, ..done });
         ledger.merge_rotation(awaited);
-        assert!(!ledger.rotation.unwrap().is_unreported(200));
+        assert!(!ledger.rotation.unwrap().is_completion_unreported(200));
     }
 
     #[test]
@@ -428,9 +435,9 @@ mod tests {
         for expires in 0..1010 {
             let client =
                 ClientRecord { name: "a".into(), issued: 0, expires, authority: String::new() };
-            ledger.record(expires.to_string(), client);
+            ledger.record_client(expires.to_string(), client);
         }
-        assert_eq!(ledger.clients.len(), CLIENTS_MAX);
+        assert_eq!(ledger.clients.len(), CLIENT_RECORDS_MAX);
         assert!(ledger.clients.values().all(|client| client.expires >= 10));
     }
 }

@@ -39,13 +39,16 @@ mod succession;
 mod tests;
 
 pub(super) use access::CertificateState;
-pub(super) use archived::{for_archive, from_archive};
-pub(super) use authority::Subject;
-pub(super) use bundle::Ca;
+pub(super) use archived::{pki_to_archive_rows, restore_pki_from_archive};
+pub(super) use authority::CertificateSubject;
+pub(super) use bundle::CaCertificate;
 pub(super) use clients::NewClientCertificate;
 pub(super) use identity::NODE_DNS_NAME;
-pub(super) use ledger::{CertificateLedger, Phase, RemovedNode, Rotation, Step};
-pub(super) use pki::{JoiningNodeKey, NodeTls, Pki, copy_certificates, hash_of, remove, retire};
-pub(super) use reports::log_failure;
+pub(super) use ledger::{CaRotation, CertificateLedger, RemovedNode, RotationPhase, RotationStep};
+pub(super) use pki::{
+    JoiningNodeKey, NodeTls, Pki, certificate_hash, copy_certificates, remove_pki_files,
+    retire_pki_files,
+};
+pub(super) use reports::log_renewal_failure;
 pub(super) use saved::{AccessFile, KnownNode, read_ledger};
-pub(super) use succession::descendants;
+pub(super) use succession::endorsed_cas_pem;

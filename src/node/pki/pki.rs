@@ -16,31 +16,31 @@ use jiff::Timestamp;
 use rcgen::KeyPair;
 use sha2::{Digest as _, Sha256};
 
-use super::authority::{CertificateTimes, Subject, key_hash, requester};
-use super::bundle::{Bundle, Ca};
-use super::files::{PUBLIC, SECRET, staged};
-use super::identity::{NODE_DNS_NAME, key_of};
+use super::authority::{CertificateSubject, CertificateTimes, csr_key_hash, key_hash};
+use super::bundle::{CaBundle, CaCertificate};
+use super::files::{PUBLIC_FILE_MODE, SECRET_FILE_MODE, staging_path};
+use super::identity::{NODE_DNS_NAME, public_key_hash};
 use super::reports::{
     ACCESS_FILE, CA_CERT_FILE, CA_KEY_FILE, EXPIRED_CA_FILE, NEXT_CA_KEY_FILE, NODE_CERT_FILE,
-    NODE_KEY_FILE, bad_request, delete, log_failure, read_optional, require, unusable, write,
-    write_all,
+    NODE_KEY_FILE, bad_certificate_error, bad_csr_error, delete_if_exists, log_renewal_failure,
+    read_optional, read_required, write_atomically, write_files,
 };
-use super::saved::{AccessFile, spooled};
-use super::signer::{self, hash_of_key, read_or_create_key, signer};
+use super::saved::{AccessFile, read_spool_files};
+use super::signer::{self, load_signer, read_key_hash, read_or_create_key};
 use kat_core::engine::pinned;
 use kat_proto::paths::unless_missing;
 use kat_server::errors::{Report, disk};
 use kat_wire::api::{BadTls, CertificateFacts, ClientTls, Tls, TlsOptions};
 
 /// The files of a node with their modes, the most valuable first.
-const FILES: [(&str, u32); 7] = [
-    (NEXT_CA_KEY_FILE, SECRET),
-    (CA_KEY_FILE, SECRET),
-    (NODE_KEY_FILE, SECRET),
-    (CA_CERT_FILE, PUBLIC),
-    (EXPIRED_CA_FILE, PUBLIC),
-    (NODE_CERT_FILE, PUBLIC),
-    (ACCESS_FILE, PUBLIC),
+const PKI_FILES: [(&str, u32); 7] = [
+    (NEXT_CA_KEY_FILE, SECRET_FILE_MODE),
+    (CA_KEY_FILE, SECRET_FILE_MODE),
+    (NODE_KEY_FILE, SECRET_FILE_MODE),
+    (CA_CERT_FILE, PUBLIC_FILE_MODE),
+    (EXPIRED_CA_FILE, PUBLIC_FILE_MODE),
+    (NODE_CERT_FILE, PUBLIC_FILE_MODE),
+    (ACCESS_FILE, PUBLIC_FILE_MODE),
 ];
 
 /// A node's `pki/` directory, with its parsed node and CA certificates. Private keys stay on disk.
@@ -48,7 +48,7 @@ const FILES: [(&str, u32); 7] = [
 pub(crate) struct Pki {
     dir: PathBuf,
     /// The CA that signs for this node.
-    authority: Ca,
+    authority: CaCertificate,
     node: CertificateFacts,
 }
 
@@ -67,44 +67,44 @@ pub(crate) struct NodeTls {
 impl Pki {
     /// Reads the certificates of a node.
     pub(crate) fn open(dir: &Path) -> Result<Pki, Report> {
-        let (authority, path) = (signer::current(dir)?, dir.join(NODE_CERT_FILE));
-        let node = CertificateFacts::of_pem(require(&path)?.as_bytes());
-        let node = node.map_err(|why| unusable(&path, &why))?;
+        let (authority, path) = (signer::current_ca(dir)?, dir.join(NODE_CERT_FILE));
+        let node = CertificateFacts::of_pem(read_required(&path)?.as_bytes());
+        let node = node.map_err(|why| bad_certificate_error(&path, &why))?;
         Ok(Pki { dir: dir.to_owned(), authority, node })
     }
 
-    /// Returns whether [`Pki::prepare`] would write no file.
-    pub(crate) fn is_prepared(dir: &Path, subject: &Subject) -> bool {
+    /// Returns whether [`Pki::create_or_renew`] would write no file.
+    pub(crate) fn is_up_to_date(dir: &Path, subject: &CertificateSubject) -> bool {
         let now = Timestamp::now();
         Pki::open(dir).is_ok_and(|pki| {
-            !pki.is_due(subject, now) && signer::is_kept_valid(dir, &pki.authority, now)
+            !pki.needs_renewal(subject, now) && signer::is_ca_up_to_date(dir, &pki.authority, now)
         })
     }
 
     /// Creates missing certificates, and renews the node certificate if it is due. Only a cluster's
     /// sole member may set `may_create`: other nodes would not accept certificates from a new CA.
-    pub(crate) fn prepare(
+    pub(crate) fn create_or_renew(
         dir: &Path,
         cluster: &str,
-        subject: &Subject,
+        subject: &CertificateSubject,
         may_create: bool,
     ) -> Result<Pki, Report> {
         let now = Timestamp::now();
         if may_create && !dir.join(CA_CERT_FILE).exists() {
-            signer::create(dir, cluster, now)?;
+            signer::create_cluster_ca(dir, cluster, now)?;
         }
-        if let Err(why) = signer::keep_valid(dir, now) {
-            log_failure(&why);
+        if let Err(why) = signer::renew_ca_if_due(dir, now) {
+            log_renewal_failure(&why);
         }
         let pki = Pki::open(dir);
-        if pki.as_ref().is_ok_and(|pki| !pki.is_due(subject, now)) {
+        if pki.as_ref().is_ok_and(|pki| !pki.needs_renewal(subject, now)) {
             return pki;
         }
-        match (renew(dir, subject, now), pki) {
+        match (renew_node_certificate(dir, subject, now), pki) {
             (Ok(()), _) => Pki::open(dir),
             // The old certificate may still be valid.
             (Err(why), Ok(pki)) if pki.node.not_after > now.as_second() => {
-                log_failure(&why);
+                log_renewal_failure(&why);
                 Ok(pki)
             }
             (Err(why), _) => Err(why),
@@ -113,16 +113,16 @@ impl Pki {
 
     /// Renews the certificate of the node if two thirds of its life are over, or if its names
     /// have changed. Connections that are open stay open.
-    pub(crate) fn renew_if_due(&mut self, subject: &Subject) -> Result<(), Report> {
+    pub(crate) fn renew_if_due(&mut self, subject: &CertificateSubject) -> Result<(), Report> {
         let now = Timestamp::now();
-        if self.is_due(subject, now) {
-            renew(&self.dir, subject, now)?;
+        if self.needs_renewal(subject, now) {
+            renew_node_certificate(&self.dir, subject, now)?;
             *self = Pki::open(&self.dir)?;
         }
         Ok(())
     }
 
-    fn is_due(&self, subject: &Subject, now: Timestamp) -> bool {
+    fn needs_renewal(&self, subject: &CertificateSubject, now: Timestamp) -> bool {
         let CertificateFacts { not_before, not_after, .. } = self.node;
         let is_old = now.as_second() >= not_before + (not_after - not_before) / 3 * 2;
         // Issued while the clock was ahead: other nodes do not accept it yet.
@@ -134,30 +134,31 @@ impl Pki {
     /// Returns whether a renewal may reuse the node key: the current CA must have certified it for
     /// this node. Any other key may be in a leaked copy of the files that a rotation should
     /// invalidate.
-    fn may_keep_key(&self, subject: &Subject) -> bool {
+    fn may_keep_key(&self, subject: &CertificateSubject) -> bool {
         self.node.common_name == subject.name
             && self.node.is_signed_by(&self.authority.facts)
-            && hash_of_key(&self.dir.join(NODE_KEY_FILE)).is_none_or(|key| key == self.node_key())
+            && read_key_hash(&self.dir.join(NODE_KEY_FILE))
+                .is_none_or(|key| key == self.node_key_hash())
     }
 
     /// Returns the CA that signs this node's certificates.
-    pub(crate) fn ca(&self) -> &Ca {
+    pub(crate) fn ca(&self) -> &CaCertificate {
         &self.authority
     }
 
     /// All CAs that this node trusts.
-    pub(crate) fn trusted(&self) -> Result<Vec<Ca>, Report> {
-        Ok(Bundle::read(&self.dir)?.0)
+    pub(crate) fn trusted_cas(&self) -> Result<Vec<CaCertificate>, Report> {
+        Ok(CaBundle::read(&self.dir)?.0)
     }
 
     /// The certificate of this node.
-    pub(crate) fn node(&self) -> &CertificateFacts {
+    pub(crate) fn node_certificate(&self) -> &CertificateFacts {
         &self.node
     }
 
     /// Returns the hash of this node's public key.
-    pub(crate) fn node_key(&self) -> String {
-        key_of(&self.node)
+    pub(crate) fn node_key_hash(&self) -> String {
+        public_key_hash(&self.node)
     }
 
     /// When the certificate of the node expires.
@@ -166,64 +167,68 @@ impl Pki {
     }
 
     /// The SHA-256 of the CA's certificate, with which a new node recognises the cluster.
-    pub(crate) fn authority_hash(&self) -> String {
+    pub(crate) fn ca_certificate_hash(&self) -> String {
         hex::encode(Sha256::digest(&self.authority.facts.der))
     }
 
     /// The certificate of the CA that signs for this node, as PEM.
-    pub(crate) fn authority(&self) -> Result<String, Report> {
-        Ok(signer::current(&self.dir)?.pem)
+    pub(crate) fn ca_certificate_pem(&self) -> Result<String, Report> {
+        Ok(signer::current_ca(&self.dir)?.pem)
     }
 
     /// Reads the CA's private key as PEM, to send it to a joining node.
-    pub(crate) fn authority_key(&self) -> Result<String, Report> {
-        require(&self.dir.join(CA_KEY_FILE))
+    pub(crate) fn ca_key_pem(&self) -> Result<String, Report> {
+        read_required(&self.dir.join(CA_KEY_FILE))
     }
 
     /// Signs a certificate for a certificate signing request, and returns it as PEM.
-    pub(crate) fn sign_request(&self, request: &str, subject: &Subject) -> Result<String, Report> {
-        let terms = terms(&self.dir, subject, Timestamp::now());
-        let certificate = signer(&self.dir)?.sign_request(request, subject, terms);
-        certificate.map_err(|why| bad_request(&why))
+    pub(crate) fn sign_request(
+        &self,
+        request: &str,
+        subject: &CertificateSubject,
+    ) -> Result<String, Report> {
+        let terms = node_certificate_times(&self.dir, subject, Timestamp::now());
+        let certificate = load_signer(&self.dir)?.sign_request(request, subject, terms);
+        certificate.map_err(|why| bad_csr_error(&why))
     }
 
     /// Verifies a certificate signing request, and returns the hash of its public key.
     pub(crate) fn request_key_hash(request: &str) -> Result<String, Report> {
-        requester(request).map_err(|why| bad_request(&why))
+        csr_key_hash(request).map_err(|why| bad_csr_error(&why))
     }
 
     /// Returns client TLS for a command that calls other nodes while this node is stopped. The node
     /// certificate may have expired, and the command must not change `dir`, so a temporary
     /// certificate is written to `file`.
-    pub(crate) fn for_command(
+    pub(crate) fn temporary_client_tls(
         dir: &Path,
-        subject: &Subject,
+        subject: &CertificateSubject,
         file: &Path,
     ) -> Result<ClientTls, Report> {
-        let make = |why: rcgen::Error| unusable(dir, &why);
+        let make = |why: rcgen::Error| bad_certificate_error(dir, &why);
         let key_file = dir.join(NODE_KEY_FILE);
-        let key = KeyPair::from_pem(&require(&key_file)?).map_err(make)?;
-        let terms = terms(dir, subject, Timestamp::now());
-        let certificate = signer(dir)?.sign(subject, &key, terms).map_err(make)?;
-        write(file, &certificate, PUBLIC)?;
+        let key = KeyPair::from_pem(&read_required(&key_file)?).map_err(make)?;
+        let terms = node_certificate_times(dir, subject, Timestamp::now());
+        let certificate = load_signer(dir)?.sign(subject, &key, terms).map_err(make)?;
+        write_atomically(file, &certificate, PUBLIC_FILE_MODE)?;
         let options = TlsOptions {
             cert_file: file.to_owned(),
             key_file,
             ca_file: Some(dir.join(CA_CERT_FILE)),
             ..TlsOptions::default()
         };
-        let tls = ClientTls::new(&options).map_err(|why| unusable(dir, &why))?;
+        let tls = ClientTls::new(&options).map_err(|why| bad_certificate_error(dir, &why))?;
         Ok(tls.for_name(NODE_DNS_NAME))
     }
 
     /// The files with which clients on this machine connect over TLS: the CA, a certificate and
     /// its key.
-    pub(crate) fn client_files(dir: &Path) -> [PathBuf; 3] {
+    pub(crate) fn client_tls_paths(dir: &Path) -> [PathBuf; 3] {
         [CA_CERT_FILE, NODE_CERT_FILE, NODE_KEY_FILE].map(|name| dir.join(name))
     }
 
     /// Loads the TLS configurations for the node's listeners and outgoing connections.
-    pub(crate) fn tls(&self) -> Result<NodeTls, Report> {
+    pub(crate) fn load_tls(&self) -> Result<NodeTls, Report> {
         let clients = TlsOptions {
             cert_file: self.dir.join(NODE_CERT_FILE),
             key_file: self.dir.join(NODE_KEY_FILE),
@@ -251,7 +256,7 @@ impl Pki {
                 joining: Tls::new(joining)?,
             })
         };
-        load().map_err(|why| unusable(&self.dir, &why))
+        load().map_err(|why| bad_certificate_error(&self.dir, &why))
     }
 }
 
@@ -263,50 +268,53 @@ pub(crate) struct JoiningNodeKey {
 impl JoiningNodeKey {
     /// Reuses the key of an earlier join attempt under the same CA, or generates a key. Writes
     /// nothing.
-    pub(crate) fn begin(dir: &Path, authority: &str) -> Result<JoiningNodeKey, Report> {
+    pub(crate) fn load_or_generate(dir: &Path, authority: &str) -> Result<JoiningNodeKey, Report> {
         let path = dir.join(NODE_KEY_FILE);
         let known = read_optional(&path)?;
-        let theirs = Ca::parse(authority).map_err(|why| unusable(dir, &why))?;
-        let known = known.filter(|_| signer::current(dir).is_ok_and(|ours| ours.key == theirs.key));
+        let theirs =
+            CaCertificate::parse(authority).map_err(|why| bad_certificate_error(dir, &why))?;
+        let known =
+            known.filter(|_| signer::current_ca(dir).is_ok_and(|ours| ours.key == theirs.key));
         let key = match known.and_then(|text| KeyPair::from_pem(&text).ok()) {
             Some(key) => key,
-            None => KeyPair::generate().map_err(|why| unusable(&path, &why))?,
+            None => KeyPair::generate().map_err(|why| bad_certificate_error(&path, &why))?,
         };
         Ok(JoiningNodeKey { key })
     }
 
     /// Generates a new key, without reusing that of an earlier join attempt.
-    pub(crate) fn fresh() -> Option<JoiningNodeKey> {
+    pub(crate) fn generate() -> Option<JoiningNodeKey> {
         KeyPair::generate().ok().map(|key| JoiningNodeKey { key })
     }
 
     /// Returns the hash of the node's public key, by which the cluster recognises the node.
-    pub(crate) fn id(&self) -> String {
+    pub(crate) fn public_key_hash(&self) -> String {
         key_hash(&self.key)
     }
 
     /// Returns a certificate signing request for the node's key, as PEM.
-    pub(crate) fn request(&self) -> Result<String, Report> {
+    pub(crate) fn signing_request(&self) -> Result<String, Report> {
         let params = rcgen::CertificateParams::default();
         let request = params.serialize_request(&self.key).and_then(|request| request.pem());
-        request.map_err(|why| bad_request(&why))
+        request.map_err(|why| bad_csr_error(&why))
     }
 
     /// Writes the node key and the CA certificate, before the cluster learns of the key. Files of
     /// another cluster are moved into a subdirectory.
     pub(crate) fn write_key(&self, dir: &Path, authority: &str) -> Result<(), Report> {
         // A certificate of the same CA differs if one of the nodes has renewed it.
-        let theirs = Ca::parse(authority).map_err(|why| unusable(dir, &why))?;
+        let theirs =
+            CaCertificate::parse(authority).map_err(|why| bad_certificate_error(dir, &why))?;
         let known = read_optional(&dir.join(CA_CERT_FILE))?;
-        let is_same = signer::current(dir).is_ok_and(|ours| ours.key == theirs.key);
+        let is_same = signer::current_ca(dir).is_ok_and(|ours| ours.key == theirs.key);
         if known.is_some() && !is_same {
-            set_aside(dir).map_err(|why| disk("move files in", dir, &why))?;
+            move_into_old_dir(dir).map_err(|why| disk("move files in", dir, &why))?;
         }
-        write(&dir.join(NODE_KEY_FILE), &self.key.serialize_pem(), SECRET)?;
-        let kept = known.filter(|_| is_same).and_then(|text| Bundle::parse(&text).ok());
+        write_atomically(&dir.join(NODE_KEY_FILE), &self.key.serialize_pem(), SECRET_FILE_MODE)?;
+        let kept = known.filter(|_| is_same).and_then(|text| CaBundle::parse(&text).ok());
         let others = kept.into_iter().flat_map(|it| it.0).filter(|ca| ca.key != theirs.key);
-        let bundle = Bundle(std::iter::once(theirs.clone()).chain(others).collect());
-        write(&dir.join(CA_CERT_FILE), &bundle.pem(), PUBLIC)
+        let bundle = CaBundle(std::iter::once(theirs.clone()).chain(others).collect());
+        write_atomically(&dir.join(CA_CERT_FILE), &bundle.to_pem(), PUBLIC_FILE_MODE)
     }
 
     /// Writes the node certificate and the CA's private key that the cluster has sent.
@@ -316,23 +324,23 @@ impl JoiningNodeKey {
         certificate: &str,
         authority_key: &str,
     ) -> Result<(), Report> {
-        write(&dir.join(CA_KEY_FILE), authority_key, SECRET)?;
-        write(&dir.join(NODE_CERT_FILE), certificate, PUBLIC)
+        write_atomically(&dir.join(CA_KEY_FILE), authority_key, SECRET_FILE_MODE)?;
+        write_atomically(&dir.join(NODE_CERT_FILE), certificate, PUBLIC_FILE_MODE)
     }
 }
 
 /// Returns the SHA-256, in hex, of the first certificate in a PEM text.
-pub(crate) fn hash_of(certificate: &str) -> Result<String, Report> {
+pub(crate) fn certificate_hash(certificate: &str) -> Result<String, Report> {
     let facts = CertificateFacts::of_pem(certificate.as_bytes());
-    let facts = facts.map_err(|why| unusable(Path::new(CA_CERT_FILE), &why))?;
+    let facts = facts.map_err(|why| bad_certificate_error(Path::new(CA_CERT_FILE), &why))?;
     Ok(hex::encode(Sha256::digest(&facts.der)))
 }
 
 /// Copies the keys, certificates and ledger of a node, skipping the files that do not exist.
 pub(crate) fn copy_certificates(from: &Path, to: &Path) -> Result<(), Report> {
-    for (name, mode) in FILES {
+    for (name, mode) in PKI_FILES {
         if let Some(text) = read_optional(&from.join(name))? {
-            write(&to.join(name), &text, mode)?;
+            write_atomically(&to.join(name), &text, mode)?;
         }
     }
     Ok(())
@@ -340,72 +348,96 @@ pub(crate) fn copy_certificates(from: &Path, to: &Path) -> Result<(), Report> {
 
 /// Moves a removed node's `pki/` files into a subdirectory. Returns the subdirectory; `None` if
 /// there were no files.
-pub(crate) fn retire(dir: &Path) -> Result<Option<PathBuf>, Report> {
-    let has_files = FILES.iter().any(|(name, _)| dir.join(name).exists());
-    has_files.then(|| set_aside(dir).map_err(|why| disk("move the keys in", dir, &why))).transpose()
+pub(crate) fn retire_pki_files(dir: &Path) -> Result<Option<PathBuf>, Report> {
+    let has_files = PKI_FILES.iter().any(|(name, _)| dir.join(name).exists());
+    has_files
+        .then(|| move_into_old_dir(dir).map_err(|why| disk("move the keys in", dir, &why)))
+        .transpose()
 }
 
 /// Deletes the `pki/` files of a node whose join has failed.
-pub(crate) fn remove(dir: &Path) -> Result<(), Report> {
-    for (name, _) in FILES {
-        delete(&dir.join(name))?;
+pub(crate) fn remove_pki_files(dir: &Path) -> Result<(), Report> {
+    for (name, _) in PKI_FILES {
+        delete_if_exists(&dir.join(name))?;
         // A crash may have left a copy; up to 0.2.0, under the second name.
-        delete(&staged(&dir.join(name)))?;
-        delete(&dir.join(name).with_extension("new"))?;
+        delete_if_exists(&staging_path(&dir.join(name)))?;
+        delete_if_exists(&dir.join(name).with_extension("new"))?;
     }
-    spooled(dir).iter().try_for_each(|(path, _)| delete(path))?;
+    read_spool_files(dir).iter().try_for_each(|(path, _)| delete_if_exists(path))?;
     // The directory stays if it holds files of an earlier cluster.
     pinned::remove_dir(dir).ok();
     Ok(())
 }
 
-fn set_aside(dir: &Path) -> io::Result<PathBuf> {
+fn move_into_old_dir(dir: &Path) -> io::Result<PathBuf> {
     let old = dir.join(format!("old-{}", Timestamp::now().as_second()));
     pinned::create_dir_all(&old)?;
-    for (name, _) in FILES {
+    for (name, _) in PKI_FILES {
         unless_missing(pinned::rename(dir.join(name), old.join(name)))?;
     }
     Ok(old)
 }
 
 /// Signs a new certificate for the node. The node keeps its key, unless the key must be replaced.
-pub(super) fn renew(dir: &Path, subject: &Subject, now: Timestamp) -> Result<(), Report> {
+pub(super) fn renew_node_certificate(
+    dir: &Path,
+    subject: &CertificateSubject,
+    now: Timestamp,
+) -> Result<(), Report> {
     if !Pki::open(dir).is_ok_and(|pki| pki.may_keep_key(subject)) {
-        return replace_key(dir, subject, now);
+        return replace_node_key(dir, subject, now);
     }
-    let certificate = sign(dir, subject, &read_or_create_key(&dir.join(NODE_KEY_FILE))?, now)?;
-    write(&dir.join(NODE_CERT_FILE), &certificate, PUBLIC)?;
-    log_certificate(dir, subject);
+    let certificate =
+        sign_node_certificate(dir, subject, &read_or_create_key(&dir.join(NODE_KEY_FILE))?, now)?;
+    write_atomically(&dir.join(NODE_CERT_FILE), &certificate, PUBLIC_FILE_MODE)?;
+    log_certificate_issued(dir, subject);
     Ok(())
 }
 
 /// Gives the node a new key and certificate. After a crash between the two files, the certificate
 /// is due for renewal.
-pub(super) fn replace_key(dir: &Path, subject: &Subject, now: Timestamp) -> Result<(), Report> {
-    let key = KeyPair::generate().map_err(|why| unusable(dir, &why))?;
-    let (certificate, key) = (sign(dir, subject, &key, now)?, key.serialize_pem());
+pub(super) fn replace_node_key(
+    dir: &Path,
+    subject: &CertificateSubject,
+    now: Timestamp,
+) -> Result<(), Report> {
+    let key = KeyPair::generate().map_err(|why| bad_certificate_error(dir, &why))?;
+    let (certificate, key) = (sign_node_certificate(dir, subject, &key, now)?, key.serialize_pem());
     let (key_file, cert_file) = (dir.join(NODE_KEY_FILE), dir.join(NODE_CERT_FILE));
-    write_all(dir, &[(&key_file, &key, SECRET), (&cert_file, &certificate, PUBLIC)])?;
-    log_certificate(dir, subject);
+    write_files(
+        dir,
+        &[(&key_file, &key, SECRET_FILE_MODE), (&cert_file, &certificate, PUBLIC_FILE_MODE)],
+    )?;
+    log_certificate_issued(dir, subject);
     Ok(())
 }
 
-fn sign(dir: &Path, subject: &Subject, key: &KeyPair, now: Timestamp) -> Result<String, Report> {
-    let certificate = signer(dir)?.sign(subject, key, terms(dir, subject, now));
-    certificate.map_err(|why| unusable(&dir.join(NODE_CERT_FILE), &why))
+fn sign_node_certificate(
+    dir: &Path,
+    subject: &CertificateSubject,
+    key: &KeyPair,
+    now: Timestamp,
+) -> Result<String, Report> {
+    let certificate =
+        load_signer(dir)?.sign(subject, key, node_certificate_times(dir, subject, now));
+    certificate.map_err(|why| bad_certificate_error(&dir.join(NODE_CERT_FILE), &why))
 }
 
-fn log_certificate(dir: &Path, subject: &Subject) {
+fn log_certificate_issued(dir: &Path, subject: &CertificateSubject) {
     let (path, days) = (dir.join(NODE_CERT_FILE).display().to_string(), subject.days);
     tracing::info!(event = "certificate", path, days, "issued a new certificate for this node");
 }
 
 /// Returns the times for a new node certificate, issued after every revocation of its name.
-fn terms(dir: &Path, subject: &Subject, now: Timestamp) -> CertificateTimes {
+fn node_certificate_times(
+    dir: &Path,
+    subject: &CertificateSubject,
+    now: Timestamp,
+) -> CertificateTimes {
     let ledger = AccessFile::read(dir).unwrap_or_default().ledger;
     CertificateTimes {
-        issued: ledger.issue_time(&subject.name, now.as_second()),
-        ..CertificateTimes::of(subject, now)
+        issued: ledger.next_issue_time(&subject.name, now.as_second()),
+        ..CertificateTimes::new(subject, now)
     }
 }
 
@@ -416,25 +448,29 @@ mod tests {
 
     use super::*;
 
-    fn subject(hosts: &[&str]) -> Subject {
+    fn subject(hosts: &[&str]) -> CertificateSubject {
         let hosts = hosts.iter().map(|&host| host.to_owned()).collect();
-        Subject { name: "node-a".into(), hosts, days: 90 }
+        CertificateSubject { name: "node-a".into(), hosts, days: 90 }
     }
 
     #[test]
     fn certificates_are_made_once_and_follow_the_names() {
         let folder = tempfile::tempdir().unwrap();
         let dir = folder.path().join("pki");
-        assert_eq!(Pki::prepare(&dir, "home", &subject(&["a"]), false).unwrap_err().exit, 9);
-        let prepare = |hosts: &[&str]| Pki::prepare(&dir, "home", &subject(hosts), true).unwrap();
+        assert_eq!(
+            Pki::create_or_renew(&dir, "home", &subject(&["a"]), false).unwrap_err().exit,
+            9
+        );
+        let prepare =
+            |hosts: &[&str]| Pki::create_or_renew(&dir, "home", &subject(hosts), true).unwrap();
         let first = prepare(&["a", "192.0.2.1"]);
         let days = first.not_after().duration_since(Timestamp::now()).as_hours() / 24;
         assert!((89..=90).contains(&days), "{days}");
         assert_eq!(prepare(&["192.0.2.1", "a"]).node, first.node);
         let second = prepare(&["a", "b"]);
-        assert_eq!(second.authority_hash(), first.authority_hash());
+        assert_eq!(second.ca_certificate_hash(), first.ca_certificate_hash());
         assert_eq!(second.node.hosts, ["a", "b"]);
-        second.tls().unwrap();
+        second.load_tls().unwrap();
         for name in [CA_KEY_FILE, NODE_KEY_FILE] {
             let mode = fs::metadata(dir.join(name)).unwrap().permissions().mode();
             assert_eq!(mode & 0o777, 0o600, "{name}");
@@ -445,17 +481,17 @@ mod tests {
     fn a_damaged_ca_is_copied_from_another_node() {
         let folder = tempfile::tempdir().unwrap();
         let (dir, owner) = (folder.path(), subject(&["a"]));
-        Pki::prepare(dir, "home", &owner, true).unwrap();
+        Pki::create_or_renew(dir, "home", &owner, true).unwrap();
         for name in [CA_KEY_FILE, CA_CERT_FILE] {
             let whole = fs::read(dir.join(name)).unwrap();
             fs::write(dir.join(name), &whole[..whole.len() / 2]).unwrap();
-            let report = renew(dir, &owner, Timestamp::now()).unwrap_err();
+            let report = renew_node_certificate(dir, &owner, Timestamp::now()).unwrap_err();
             assert!(report.fix.starts_with("copy ca.crt and ca.key from another node"), "{report}");
             if name == CA_CERT_FILE {
                 assert_eq!(Pki::open(dir).unwrap_err().fix, report.fix);
             }
             fs::write(dir.join(name), whole).unwrap();
-            renew(dir, &owner, Timestamp::now()).unwrap();
+            renew_node_certificate(dir, &owner, Timestamp::now()).unwrap();
         }
     }
 
@@ -463,11 +499,11 @@ mod tests {
     fn a_certificate_is_renewed_after_two_thirds_of_its_life() {
         let folder = tempfile::tempdir().unwrap();
         let owner = subject(&["a"]);
-        Pki::prepare(folder.path(), "home", &owner, true).unwrap();
+        Pki::create_or_renew(folder.path(), "home", &owner, true).unwrap();
         let before = Timestamp::now().as_second();
         for (days, is_due) in [(59, false), (61, true), (120, true)] {
             let then = Timestamp::from_second(before - days * 24 * 3600).unwrap();
-            renew(folder.path(), &owner, then).unwrap();
+            renew_node_certificate(folder.path(), &owner, then).unwrap();
             let mut pki = Pki::open(folder.path()).unwrap();
             let old = pki.not_after();
             pki.renew_if_due(&owner).unwrap();
@@ -479,23 +515,25 @@ mod tests {
     fn a_new_node_gets_a_certificate_for_its_key() {
         let folder = tempfile::tempdir().unwrap();
         let [first, second] = ["a", "b"].map(|name| folder.path().join(name));
-        let pki = Pki::prepare(&first, "home", &subject(&["a"]), true).unwrap();
+        let pki = Pki::create_or_renew(&first, "home", &subject(&["a"]), true).unwrap();
         // The second node was in another cluster before.
-        Pki::prepare(&second, "garden", &subject(&["b"]), true).unwrap();
-        let node = JoiningNodeKey::begin(&second, &pki.authority().unwrap()).unwrap();
-        let request = node.request().unwrap();
-        assert_eq!(Pki::request_key_hash(&request).unwrap(), node.id());
+        Pki::create_or_renew(&second, "garden", &subject(&["b"]), true).unwrap();
+        let node =
+            JoiningNodeKey::load_or_generate(&second, &pki.ca_certificate_pem().unwrap()).unwrap();
+        let request = node.signing_request().unwrap();
+        assert_eq!(Pki::request_key_hash(&request).unwrap(), node.public_key_hash());
         let certificate = pki.sign_request(&request, &subject(&["b", NODE_DNS_NAME])).unwrap();
-        node.write_key(&second, &pki.authority().unwrap()).unwrap();
-        node.write_certificate(&second, &certificate, &pki.authority_key().unwrap()).unwrap();
-        let again = JoiningNodeKey::begin(&second, &pki.authority().unwrap()).unwrap();
-        assert_eq!(again.id(), node.id(), "it can go on");
+        node.write_key(&second, &pki.ca_certificate_pem().unwrap()).unwrap();
+        node.write_certificate(&second, &certificate, &pki.ca_key_pem().unwrap()).unwrap();
+        let again =
+            JoiningNodeKey::load_or_generate(&second, &pki.ca_certificate_pem().unwrap()).unwrap();
+        assert_eq!(again.public_key_hash(), node.public_key_hash(), "it can go on");
         let joined = Pki::open(&second).unwrap();
-        assert_eq!(joined.authority_hash(), pki.authority_hash());
+        assert_eq!(joined.ca_certificate_hash(), pki.ca_certificate_hash());
         assert!(joined.node.is_signed_by(&pki.authority.facts));
-        joined.tls().unwrap();
+        joined.load_tls().unwrap();
         assert!(Pki::request_key_hash("nonsense").is_err());
-        remove(&second).unwrap();
+        remove_pki_files(&second).unwrap();
         assert!(Pki::open(&second).is_err() && second.exists(), "the old files stay");
     }
 }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::files::{read, replace_all};
+use super::files::{read_if_exists, replace_files};
 use kat_core::engine::pinned;
 use kat_proto::paths::unless_missing;
 use kat_server::errors::{Kind, Report, disk, quoted};
@@ -17,35 +17,35 @@ pub(super) const ACCESS_FILE: &str = "access.json";
 
 /// Reads a file; `None` if it does not exist.
 pub(super) fn read_optional(path: &Path) -> Result<Option<String>, Report> {
-    read(path).map_err(|why| disk("read", path, &why))
+    read_if_exists(path).map_err(|why| disk("read", path, &why))
 }
 
 /// Deletes a file if it exists.
-pub(super) fn delete(path: &Path) -> Result<(), Report> {
+pub(super) fn delete_if_exists(path: &Path) -> Result<(), Report> {
     unless_missing(pinned::remove_file(path)).map_err(|why| disk("remove", path, &why))
 }
 
 /// Replaces a file. The new file is on disk when this returns.
-pub(super) fn write(path: &Path, text: &str, mode: u32) -> Result<(), Report> {
-    replace_all(&[(path, text, mode)]).map_err(|why| disk("write", path, &why))
+pub(super) fn write_atomically(path: &Path, text: &str, mode: u32) -> Result<(), Report> {
+    replace_files(&[(path, text, mode)]).map_err(|why| disk("write", path, &why))
 }
 
-pub(super) fn write_all(dir: &Path, files: &[(&Path, &str, u32)]) -> Result<(), Report> {
-    replace_all(files).map_err(|why| disk("write to", dir, &why))
+pub(super) fn write_files(dir: &Path, files: &[(&Path, &str, u32)]) -> Result<(), Report> {
+    replace_files(files).map_err(|why| disk("write to", dir, &why))
 }
 
-pub(super) fn require(path: &Path) -> Result<String, Report> {
-    read_optional(path)?.ok_or_else(|| missing(path))
+pub(super) fn read_required(path: &Path) -> Result<String, Report> {
+    read_optional(path)?.ok_or_else(|| missing_file_error(path))
 }
 
 /// Logs that the certificate of this node is not renewed.
-pub(crate) fn log_failure(report: &Report) {
+pub(crate) fn log_renewal_failure(report: &Report) {
     let Report { what, why, fix, .. } = report;
     let (why, event) = (why.as_deref().unwrap_or_default(), "no_certificate");
     tracing::error!(event, why, hint = fix, "the certificate of this node is not renewed: {what}");
 }
 
-pub(super) fn missing(path: &Path) -> Report {
+pub(super) fn missing_file_error(path: &Path) -> Report {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let what = format!("{} is missing", path.display());
     let from = quoted(path.parent().unwrap_or(path));
@@ -53,7 +53,7 @@ pub(super) fn missing(path: &Path) -> Report {
     Kind::CERTIFICATES.report(what, fix)
 }
 
-pub(super) fn unusable(path: &Path, why: &dyn std::fmt::Display) -> Report {
+pub(super) fn bad_certificate_error(path: &Path, why: &dyn std::fmt::Display) -> Report {
     let what = format!("the certificates in {} cannot be used", path.display());
     let fix = "move node.crt and node.key away, and restart this node: it generates new ones";
     Kind::CERTIFICATES.report(what, fix).because(why)
@@ -61,7 +61,7 @@ pub(super) fn unusable(path: &Path, why: &dyn std::fmt::Display) -> Report {
 
 /// Returns the error for unusable CA files. They must be copied, because the other nodes would not
 /// accept a new CA.
-pub(super) fn bad_authority(dir: &Path, why: &dyn std::fmt::Display) -> Report {
+pub(super) fn bad_ca_error(dir: &Path, why: &dyn std::fmt::Display) -> Report {
     let what = format!("the CA in {} cannot be used", dir.display());
     let fix = format!(
         "copy {CA_CERT_FILE} and {CA_KEY_FILE} from another node, or from a backup, into {}, and \
@@ -72,7 +72,7 @@ pub(super) fn bad_authority(dir: &Path, why: &dyn std::fmt::Display) -> Report {
 }
 
 /// Returns the error for a node whose `pki/` files are a copy from before a CA rotation.
-pub(super) fn retired_authority(dir: &Path) -> Report {
+pub(super) fn retired_ca_error(dir: &Path) -> Report {
     let what =
         format!("the CA in {} was replaced, and its certificates are refused", dir.display());
     let fix = format!(
@@ -82,7 +82,7 @@ pub(super) fn retired_authority(dir: &Path) -> Report {
     Kind::CERTIFICATES.report(what, fix)
 }
 
-pub(super) fn bad_request(why: &dyn std::fmt::Display) -> Report {
+pub(super) fn bad_csr_error(why: &dyn std::fmt::Display) -> Report {
     let fix = "run the same version of kat on all nodes";
     Kind::CERTIFICATES.report("the certificate request cannot be used", fix).because(why)
 }

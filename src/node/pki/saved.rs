@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::files::PUBLIC;
+use super::files::PUBLIC_FILE_MODE;
 use super::ledger::{CertificateLedger, ClientRecord};
-use super::reports::{ACCESS_FILE, read_optional, write};
+use super::reports::{ACCESS_FILE, read_optional, write_atomically};
 use kat_server::errors::{Kind, Report};
 
 /// The name prefix of the spool files, each of which records one issued client certificate.
@@ -55,7 +55,7 @@ impl AccessFile {
 
     pub(super) fn write(&self, dir: &Path) -> Result<(), Report> {
         let text = serde_json::to_string_pretty(self).expect("the state is plain data");
-        write(&dir.join(ACCESS_FILE), &text, PUBLIC)
+        write_atomically(&dir.join(ACCESS_FILE), &text, PUBLIC_FILE_MODE)
     }
 }
 
@@ -63,23 +63,31 @@ impl AccessFile {
 /// yet.
 pub(crate) fn read_ledger(dir: &Path) -> Result<CertificateLedger, Report> {
     // Read the spool files first: the node deletes one only after it has written the ledger.
-    let records = spooled(dir);
+    let records = read_spool_files(dir);
     let mut ledger = AccessFile::read(dir)?.ledger;
     for (_, (serial, client)) in records {
-        ledger.record(serial, client);
+        ledger.record_client(serial, client);
     }
     Ok(ledger)
 }
 
 /// Writes a spool file for an issued client certificate, which the running node adds to the ledger.
-pub(super) fn spool(dir: &Path, serial: &str, client: &ClientRecord) -> Result<(), Report> {
+pub(super) fn write_spool_file(
+    dir: &Path,
+    serial: &str,
+    client: &ClientRecord,
+) -> Result<(), Report> {
     let text = serde_json::to_string(&(serial, client)).expect("a record is plain data");
-    write(&dir.join(format!("{SPOOL_FILE_PREFIX}{serial}.json")), &text, PUBLIC)
+    write_atomically(
+        &dir.join(format!("{SPOOL_FILE_PREFIX}{serial}.json")),
+        &text,
+        PUBLIC_FILE_MODE,
+    )
 }
 
 /// Reads the spool files. Returns each file's path, with the certificate's serial number and ledger
 /// entry.
-pub(super) fn spooled(dir: &Path) -> Vec<(PathBuf, (String, ClientRecord))> {
+pub(super) fn read_spool_files(dir: &Path) -> Vec<(PathBuf, (String, ClientRecord))> {
     let record = |entry: fs::DirEntry| {
         entry.file_name().to_str()?.strip_prefix(SPOOL_FILE_PREFIX)?.strip_suffix(".json")?;
         let text = read_optional(&entry.path()).ok()??;

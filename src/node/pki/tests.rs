@@ -13,20 +13,20 @@ use jiff::Timestamp;
 use tempfile::TempDir;
 use tokio::io::AsyncReadExt as _;
 
-use super::ledger::{Phase, Step};
+use super::ledger::{RotationPhase, RotationStep};
 use super::{
-    CertificateLedger, CertificateState, JoiningNodeKey, NODE_DNS_NAME, NewClientCertificate,
-    NodeTls, Pki, RemovedNode, Subject,
+    CertificateLedger, CertificateState, CertificateSubject, JoiningNodeKey, NODE_DNS_NAME,
+    NewClientCertificate, NodeTls, Pki, RemovedNode,
 };
-use super::{copy_certificates, descendants};
+use super::{copy_certificates, endorsed_cas_pem};
 use kat_wire::api::{ClientTls, TlsOptions};
 use kat_wire::net::tls::Verdict;
 
 const SEEDS: u64 = 24;
 const STEPS: usize = 24;
 
-fn subject(name: &str) -> Subject {
-    Subject { name: name.to_owned(), hosts: vec![NODE_DNS_NAME.to_owned()], days: 90 }
+fn subject(name: &str) -> CertificateSubject {
+    CertificateSubject { name: name.to_owned(), hosts: vec![NODE_DNS_NAME.to_owned()], days: 90 }
 }
 
 struct Node {
@@ -43,7 +43,8 @@ type Connection = Box<dyn FnMut() -> bool>;
 
 impl Node {
     fn start(name: &str, id: String, dir: PathBuf) -> Node {
-        let tls = Pki::prepare(&dir, "home", &subject(name), true).unwrap().tls().unwrap();
+        let tls =
+            Pki::create_or_renew(&dir, "home", &subject(name), true).unwrap().load_tls().unwrap();
         let access = CertificateState::open(&dir, Some(&tls));
         Node { name: name.to_owned(), id, dir, tls, access, is_up: true }
     }
@@ -138,21 +139,26 @@ impl World {
         let ids: Vec<_> = self.nodes.iter().map(|node| node.id.clone()).collect();
         loop {
             let before = self.store.ledger.clone();
-            let key = self.nodes.iter().find_map(|node| node.access.new_key().unwrap());
+            let key = self.nodes.iter().find_map(|node| node.access.new_ca_key().unwrap());
             for (node, seen) in self.nodes.iter().zip(&mut self.seen).filter(|it| it.0.is_up) {
                 let (access, owner, store) = (&node.access, subject(&node.name), &mut self.store);
-                access.update(|saved| saved.ledger.merge(store.ledger.clone())).unwrap();
-                key.iter().for_each(|key| drop(access.receive_key(key)));
+                access
+                    .update_access_file(|saved| saved.ledger.merge(store.ledger.clone()))
+                    .unwrap();
+                key.iter().for_each(|key| drop(access.receive_ca_key(key)));
                 access.renew_if_revoked(&owner).unwrap();
                 match access.follow_rotation(&owner, &node.id).unwrap() {
-                    Some(step) => access.report_step(step, &node.id, "url").unwrap(),
+                    Some(step) => access.record_rotation_step(step, &node.id, "url").unwrap(),
                     None if ids.len() == 1 => access.replace_retired_ca("home", &owner).unwrap(),
                     None => {}
                 }
-                access.update(|saved| saved.ledger.advance(&ids)).unwrap();
+                access.update_access_file(|saved| saved.ledger.advance_rotation(&ids)).unwrap();
                 store.ledger = access.ledger();
-                let done = store.ledger.rotation.iter().filter(|it| it.phase == Phase::Done);
-                store.retired.extend(done.map(|it| super::Ca::parse(&it.old).unwrap().key));
+                let done =
+                    store.ledger.rotation.iter().filter(|it| it.phase == RotationPhase::Done);
+                store
+                    .retired
+                    .extend(done.map(|it| super::CaCertificate::parse(&it.old).unwrap().key));
                 store.retired.extend(seen.retired.clone());
                 store.revocations.extend(&seen.revocations);
                 *seen = store.clone();
@@ -184,12 +190,15 @@ impl World {
 
     async fn issue(&mut self) {
         let (name, cert, key) = (format!("client-{}", self.below(2)), self.path(), self.path());
-        let owner = Subject { hosts: Vec::new(), ..subject(&name) };
+        let owner = CertificateSubject { hosts: Vec::new(), ..subject(&name) };
         let new = NewClientCertificate::sign(&self.nodes[0].dir, &owner, None).unwrap();
         fs::write(&cert, &new.certificate).unwrap();
         fs::write(&key, &new.key).unwrap();
         let record = new.record.clone();
-        self.nodes[0].access.update(|saved| saved.ledger.record(new.serial, record)).unwrap();
+        self.nodes[0]
+            .access
+            .update_access_file(|saved| saved.ledger.record_client(new.serial, record))
+            .unwrap();
         self.steal(name, cert, key, new.record.authority).await;
     }
 
@@ -197,13 +206,15 @@ impl World {
     fn revoke(&mut self, name: &str, change: impl FnOnce(&mut CertificateLedger, i64)) {
         self.count += 1;
         let now = Timestamp::now().as_second();
-        self.nodes[0].access.update(|saved| change(&mut saved.ledger, now)).unwrap();
+        self.nodes[0].access.update_access_file(|saved| change(&mut saved.ledger, now)).unwrap();
         self.seen[0].revocations.insert(self.count);
         let ledger = self.nodes[0].access.ledger();
         for loot in self.loot.iter_mut().filter(|loot| loot.name == name) {
             let facts = kat_wire::api::CertificateFacts::of_pem(&fs::read(&loot.cert).unwrap());
             // Steps are faster than the clock, so one that a restore has undone may be dated later.
-            if super::identity::issued(&facts.unwrap()) <= now.max(ledger.issue_time(name, 0) - 1) {
+            if super::identity::issue_timestamp(&facts.unwrap())
+                <= now.max(ledger.next_issue_time(name, 0) - 1)
+            {
                 loot.revocations.insert(self.count);
             }
         }
@@ -212,7 +223,7 @@ impl World {
     fn rotate(&mut self, finishes: bool) {
         let access = &self.nodes[0].access;
         let goes_on =
-            access.ledger().open_rotation().is_some() && access.new_key().unwrap().is_some();
+            access.ledger().active_rotation().is_some() && access.new_ca_key().unwrap().is_some();
         if !goes_on && self.nodes.iter().all(|node| node.is_up) {
             access.begin_rotation("home").unwrap();
         }
@@ -220,7 +231,7 @@ impl World {
         let finish = |saved: &mut super::AccessFile| {
             saved.ledger.rotation.iter_mut().for_each(|rotation| rotation.finishes |= finishes);
         };
-        self.nodes[0].access.update(finish).unwrap();
+        self.nodes[0].access.update_access_file(finish).unwrap();
     }
 
     /// Lets a node join, with the old files of a former member if there is one.
@@ -228,9 +239,10 @@ impl World {
         let fresh = self.path();
         let (dir, name) = (self.former.pop().unwrap_or(fresh), format!("node-{}", self.count));
         let pki = self.nodes[0].pki();
-        let (authority, key) = (pki.authority().unwrap(), pki.authority_key().unwrap());
-        let new = JoiningNodeKey::begin(&dir, &authority).unwrap();
-        let certificate = pki.sign_request(&new.request().unwrap(), &subject(&name)).unwrap();
+        let (authority, key) = (pki.ca_certificate_pem().unwrap(), pki.ca_key_pem().unwrap());
+        let new = JoiningNodeKey::load_or_generate(&dir, &authority).unwrap();
+        let certificate =
+            pki.sign_request(&new.signing_request().unwrap(), &subject(&name)).unwrap();
         new.write_key(&dir, &authority).unwrap();
         new.write_certificate(&dir, &certificate, &key).unwrap();
         self.nodes.push(Node::start(&name, name.clone(), dir));
@@ -242,7 +254,7 @@ impl World {
         self.seen.remove(at);
         self.former.push(dir);
         self.revoke(&name, |ledger, now| {
-            let (at, spared) = (ledger.issue_time(&name, now), BTreeSet::new());
+            let (at, spared) = (ledger.next_issue_time(&name, now), BTreeSet::new());
             let name = name.clone();
             ledger.removed.insert(id, RemovedNode { name, at, spared, is_ambiguous: false });
         });
@@ -304,13 +316,16 @@ impl World {
                 let mut open = loot.connections.iter_mut().filter(|(id, _)| *id == node.id);
                 assert!(open.all(|(_, works)| !works()), "{context} stays connected");
                 assert!(node.connect(&loot.cert, &loot.key).await.is_none(), "{context} works");
-                let stolen = super::signer::hash_of_key(&loot.key);
-                assert!(!is_rotated || stolen != Some(node.pki().node_key()), "{context} is kept");
+                let stolen = super::signer::read_key_hash(&loot.key);
+                assert!(
+                    !is_rotated || stolen != Some(node.pki().node_key_hash()),
+                    "{context} is kept"
+                );
             }
         }
         for node in &up {
             assert!(!self.store.retired.contains(&node.pki().ca().key), "{context}: an old CA");
-            let [_, cert, key] = Pki::client_files(&node.dir);
+            let [_, cert, key] = Pki::client_tls_paths(&node.dir);
             assert!(node.connect(&cert, &key).await.is_some(), "{context}: a member is refused");
         }
         locked_out
@@ -338,22 +353,26 @@ async fn a_key_that_an_older_version_has_kept_is_replaced_and_refused() {
     world.rotate(true);
     world.settle();
     // The files as release 0.2.0 leaves them: the old key, with a certificate of the new CA.
-    let old =
-        JoiningNodeKey::begin(&kept, &Pki::open(&kept).unwrap().authority().unwrap()).unwrap();
-    let shown = world.nodes[0].pki().sign_request(&old.request().unwrap(), &subject("a")).unwrap();
+    let old = JoiningNodeKey::load_or_generate(
+        &kept,
+        &Pki::open(&kept).unwrap().ca_certificate_pem().unwrap(),
+    )
+    .unwrap();
+    let shown =
+        world.nodes[0].pki().sign_request(&old.signing_request().unwrap(), &subject("a")).unwrap();
     fs::write(kept.join("node.crt"), shown).unwrap();
-    let [_, cert, key] = Pki::client_files(&kept);
+    let [_, cert, key] = Pki::client_tls_paths(&kept);
     fs::copy(&cert, dir.join("node.crt")).unwrap();
     fs::copy(&key, dir.join("node.key")).unwrap();
     world.store.ledger.replaced_keys.clear();
-    world.nodes[0].access.update(|saved| saved.ledger.replaced_keys.clear()).unwrap();
+    world.nodes[0].access.update_access_file(|saved| saved.ledger.replaced_keys.clear()).unwrap();
     let mut works = world.nodes[0].connect(&cert, &key).await.unwrap();
-    assert_eq!(world.store.ledger.kept_keys("a"), [old.id()]);
+    assert_eq!(world.store.ledger.unrotated_keys("a"), [old.public_key_hash()]);
 
     world.settle();
-    assert_ne!(world.nodes[0].pki().node_key(), old.id());
+    assert_ne!(world.nodes[0].pki().node_key_hash(), old.public_key_hash());
     assert!(!works() && world.nodes[0].connect(&cert, &key).await.is_none());
-    assert_eq!(world.store.ledger.rotation.unwrap().step_of("a"), Some(Step::Dropped));
+    assert_eq!(world.store.ledger.rotation.unwrap().step_of("a"), Some(RotationStep::Dropped));
 }
 
 #[test]
@@ -361,26 +380,28 @@ fn a_crash_between_the_new_key_and_its_certificate_is_repaired_at_the_start() {
     let world = World::new(1);
     let dir = &world.nodes[0].dir;
     fs::write(dir.join("node.key"), rcgen::KeyPair::generate().unwrap().serialize_pem()).unwrap();
-    Pki::prepare(dir, "home", &subject("a"), false).unwrap().tls().unwrap();
+    Pki::create_or_renew(dir, "home", &subject("a"), false).unwrap().load_tls().unwrap();
 }
 
 #[test]
 fn only_an_endorsement_by_a_trusted_ca_makes_a_successor() {
     let (mut world, stranger) = (World::new(1), World::new(2));
-    let trusted = |world: &World| world.nodes[0].pki().trusted().unwrap();
+    let trusted = |world: &World| world.nodes[0].pki().trusted_cas().unwrap();
     let first = trusted(&world);
     // A client's certificate is signed by the CA too, for a key that its owner can make a CA of.
-    let owner = Subject { hosts: Vec::new(), ..subject("successor.kat.internal") };
+    let owner = CertificateSubject { hosts: Vec::new(), ..subject("successor.kat.internal") };
     let client = NewClientCertificate::sign(&world.nodes[0].dir, &owner, None).unwrap();
     let key = rcgen::KeyPair::from_pem(&client.key).unwrap();
-    let forged = super::authority::Authority::create("a".into(), &key, Timestamp::now()).unwrap();
+    let forged =
+        super::authority::CaSigner::create_ca_certificate("a".into(), &key, Timestamp::now())
+            .unwrap();
     for _ in 0..2 {
         world.rotate(true);
         world.settle();
     }
     let mut successors = world.store.ledger.successors.clone();
     successors.insert(forged, client.certificate);
-    let found = super::bundle::Bundle::parse(&descendants(first, &successors)).unwrap();
-    assert!(found.0.len() == 2 && found.find(&trusted(&world)[0].key).is_some());
-    assert_eq!(descendants(trusted(&stranger), &successors), "");
+    let found = super::bundle::CaBundle::parse(&endorsed_cas_pem(first, &successors)).unwrap();
+    assert!(found.0.len() == 2 && found.find_by_key_hash(&trusted(&world)[0].key).is_some());
+    assert_eq!(endorsed_cas_pem(trusted(&stranger), &successors), "");
 }

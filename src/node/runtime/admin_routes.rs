@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use crate::access;
-use crate::admin::{ErrorResponse, handler_error, link, listener};
+use crate::admin::{ErrorResponse, bind_admin_socket, query_handler_error, symlink_admin_socket};
 use crate::apply;
 use crate::backup;
 use crate::context::node::NodeContext;
@@ -17,35 +17,35 @@ use crate::moves;
 use crate::status;
 use kat_wire::api::{ETCD_VERSION, serve_calls};
 
-fn routes() -> Router<NodeContext> {
-    let routes = Router::new().route("/version", get(version)).merge(apply::routes());
-    let routes = routes.merge(moves::admin_router()).route("/query/{name}", post(query));
+fn all_admin_routes() -> Router<NodeContext> {
+    let routes = Router::new().route("/version", get(serve_version)).merge(apply::routes());
+    let routes = routes.merge(moves::admin_router()).route("/query/{name}", post(handle_query));
     let routes = routes.merge(access::admin_router());
     routes.merge(backup::routes()).merge(join::routes()).merge(status::routes())
 }
 
-async fn version() -> Json<Value> {
+async fn serve_version() -> Json<Value> {
     Json(json!({"kat": env!("CARGO_PKG_VERSION"), "etcd": ETCD_VERSION}))
 }
 
-async fn query(
+async fn handle_query(
     State(local): State<NodeContext>,
     Path(name): Path<String>,
     arguments: Bytes,
 ) -> Result<Bytes, ErrorResponse> {
     let answer = local.peers.queries().answer(&name, &arguments).await;
-    Ok(answer.map_err(|why| handler_error(&name, &why))?)
+    Ok(answer.map_err(|why| query_handler_error(&name, &why))?)
 }
 
 /// Serves the admin socket until the task is dropped.
-pub(crate) async fn serve(local: NodeContext) {
-    match listener(&local.paths.data_dir) {
+pub(crate) async fn serve_admin_socket(local: NodeContext) {
+    match bind_admin_socket(&local.paths.data_dir) {
         Ok(listener) => {
-            if let Err(why) = link(&local.paths.data_dir, &local.paths.socket) {
+            if let Err(why) = symlink_admin_socket(&local.paths.data_dir, &local.paths.socket) {
                 let (path, why) = (local.paths.socket.display().to_string(), why.to_string());
                 tracing::warn!(event = "no_socket_link", path, why, "KAT_SOCKET has no effect");
             }
-            let routes = routes().with_state(local);
+            let routes = all_admin_routes().with_state(local);
             // Some responses take long, such as a snapshot.
             serve_calls(listener, routes, CancellationToken::new()).await;
         }

@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use super::standby;
 use crate::context::node::NodeContext;
-use crate::data_dir::state_file::{NodeRecord, State};
+use crate::data_dir::state_file::{NodeRecord, NodeState};
 use kat_server::member::Lifecycle;
 use kat_server::process::StopSignal;
 use kat_upkeep::old_cluster::is_called;
 use kat_wire::api::Listener;
 
 /// Starts serving clients once the node has its cluster's store, unless the node is about to stop.
-pub(super) async fn serve(
+pub(super) async fn serve_when_ready(
     lifecycle: &Lifecycle,
     local: &NodeContext,
     clients: Vec<Listener>,
@@ -26,9 +26,11 @@ pub(super) async fn serve(
     }
     let member = &lifecycle.member;
     let is_fit = match node.state {
-        State::InitInProgress => !is_called(member.peers(), member.replica(), Duration::ZERO).await,
+        NodeState::InitInProgress => {
+            !is_called(member.peers(), member.replica(), Duration::ZERO).await
+        }
         // A node that has replaced itself waits for its snapshot.
-        State::Initialised | State::Joined => tokio::select! {
+        NodeState::Initialised | NodeState::Joined => tokio::select! {
             biased;
             _ = member.replica().members_changed(&[]) => true,
             _ = member.removed() => false,

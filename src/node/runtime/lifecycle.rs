@@ -22,14 +22,16 @@ use crate::context::location::NodeAddress;
 use crate::context::node::NodeContext;
 use crate::data_dir::lineage;
 use crate::data_dir::paths::Paths;
-use crate::data_dir::refusals::{refused, removed, repair, with_repair};
-use crate::data_dir::remember::unusual_data_dir;
-use crate::data_dir::state_file::{NodeRecord, State, Step};
-use crate::election::{Election, Role};
+use crate::data_dir::refusals::{
+    excluded_node_error, removed_node_error, repair_hint, with_repair_hint,
+};
+use crate::data_dir::remember::non_default_data_dir;
+use crate::data_dir::state_file::{InitStep, NodeRecord, NodeState};
+use crate::election::{Election, ElectionRole};
 use crate::join::{self, PendingJoin};
 use crate::keys::{self, ClusterKeys};
 use crate::moves::{self};
-use crate::options::{api_options, history, quota, replica_options};
+use crate::options::{api_options, history_retention, replica_options, store_quota_bytes};
 use crate::pki::{CertificateState, NodeTls};
 use crate::ports::{NodeListeners, Ports};
 use crate::{access, candidates, certificates, status};
@@ -52,7 +54,7 @@ use kat_upkeep::BootstrapFacts;
 use kat_upkeep::repair::Setup;
 
 /// How long a stopping node waits for another member to take over the raft leadership.
-const HAND_OVER_WITHIN: Duration = Duration::from_secs(1);
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The details that are shown to the operator once the node is ready.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -89,7 +91,7 @@ pub(crate) struct Node {
 
 /// Initializes logging, and logs the configuration's source, notices and differences from the
 /// store.
-pub(crate) fn start_log(config: &Config, paths: &Paths) {
+pub(crate) fn init_logging(config: &Config, paths: &Paths) {
     log::start(config.spec.log_format, &config.spec.log_level);
     if let Some(source) = &config.source {
         let path = source.display().to_string();
@@ -121,7 +123,7 @@ impl Node {
         lineage::check_not_replaced(&paths.data_dir)?;
         let tracker = AddressTracker::new(&config, inputs.last_address);
         let lock = lock.pin(&paths.data_dir.join(MEMBER))?.pin(&paths.pki_dir)?;
-        let opened = Box::pin(open(&config, &paths, &record, ports, stop)).await?;
+        let opened = Box::pin(open_member(&config, &paths, &record, ports, stop)).await?;
         let Some(opened) = opened else { return Ok(()) };
         let OpenedMember { member, repairs, tls, served, upkeep } = opened;
         let lock = lock.pin(&paths.pki_dir)?; // A first start has created it by now.
@@ -132,16 +134,16 @@ impl Node {
             paths: Arc::new(paths.clone()),
             replica: member.replica().clone(),
             api: member.api().clone(),
-            has_unfinished_join: joining.is_none() && record.state == State::JoinInProgress,
+            has_unfinished_join: joining.is_none() && record.state == NodeState::JoinInProgress,
             peers: member.peers().clone(),
             state: Arc::new(EtcdStore::over(&member.api().agent_channel())),
             access: Arc::new(CertificateState::open(&paths.pki_dir, tls.as_ref())),
             memory: Arc::default(),
             observer: Arc::clone(member.observer()),
         };
-        access::prepare(&local);
+        access::enforce_stored_ledger(&local);
         member.connect();
-        tasks::prepare(&local);
+        tasks::register_hooks(&local);
         let lifecycle =
             Lifecycle::start((member, repairs), lock, peers, metrics, &web_routes(&local), &upkeep);
         if let Some(joining) = joining {
@@ -153,15 +155,15 @@ impl Node {
                 lifecycle.stop().await;
                 return Err(report);
             }
-            record.state = State::Joined;
+            record.state = NodeState::Joined;
             record.write(&paths.data_dir)?;
         }
-        clients::serve(&lifecycle, &local, clients, &record, stop).await;
+        clients::serve_when_ready(&lifecycle, &local, clients, &record, stop).await;
         let environment = inputs.environment.clone();
-        tasks::start(&lifecycle, &local, inputs);
+        tasks::spawn_background_tasks(&lifecycle, &local, inputs);
         lifecycle.spawn(moves::follow(local.clone(), tracker, tls));
         for listener in served.joining {
-            lifecycle.spawn(join::serve(local.clone(), listener));
+            lifecycle.spawn(join::serve_join_port(local.clone(), listener));
         }
         let (state, directories) = (Arc::clone(&local.state), Arc::clone(&local.paths));
         let serving = ServingNode {
@@ -177,18 +179,18 @@ impl Node {
             begin,
             seen: None,
         };
-        let outcome = fence::unless_replaced(local, serving.run(on_ready)).await;
+        let outcome = fence::run_until_replaced(local, serving.run(on_ready)).await;
         tracing::info!(event = "shutdown", step = "3/4", "Shutting down: finishing open requests");
         lifecycle.stop_serving().await;
-        certificates::set_aside_if_removed(&directories);
+        certificates::retire_keys_if_removed(&directories);
         tracing::info!(event = "shutdown", step = "4/4", "Shutting down: syncing and closing");
         lifecycle.stop().await;
-        restart_if_due(outcome, stop)
+        restart_for_repair(outcome, stop)
     }
 }
 
 /// Restarts the process of a node that has stopped for a repair.
-fn restart_if_due(outcome: Result<(), Report>, stop: &StopSignal) -> Result<(), Report> {
+fn restart_for_repair(outcome: Result<(), Report>, stop: &StopSignal) -> Result<(), Report> {
     if outcome.as_ref().is_err_and(|report| report.is(Kind::REPAIR_DUE)) {
         if stop.token.is_cancelled() {
             return Ok(());
@@ -208,7 +210,7 @@ struct OpenedMember {
 }
 
 /// Opens the member of a node, and its certificates; `None` if the node is stopped during a repair.
-async fn open(
+async fn open_member(
     config: &Config,
     paths: &Paths,
     record: &NodeRecord,
@@ -217,21 +219,21 @@ async fn open(
 ) -> Result<Option<OpenedMember>, Report> {
     let (data_dir, settings) = (paths.data_dir.clone(), config.spec.member_settings());
     limit_memory(settings.memory_limit);
-    let advise = |report| with_repair(report, &paths.data_dir);
+    let advise = |report| with_repair_hint(report, &paths.data_dir);
     // The advice becomes one log line, in which three spaces end a command.
-    set_repair(repair(&data_dir).replace('\n', "   "));
+    set_repair(repair_hint(&data_dir).replace('\n', "   "));
     let setup = Setup {
         setting: settings.repair,
         name: config.node_name.clone(),
         peer_urls: config.advertised_peer_urls().iter().map(Endpoint::to_string).collect(),
         bootstrapped: BootstrapFacts {
-            is_first_start: record.state == State::InitInProgress,
+            is_first_start: record.state == NodeState::InitInProgress,
             has_token: false,
         },
         ..Setup::default()
     };
     let mut repairs = Repairs::new(&data_dir, true, setup.clone());
-    if !certificates::are_prepared(config, paths) {
+    if !certificates::are_up_to_date(config, paths) {
         // Check the store before writing certificates, because a refused start must change no file.
         let data_dir = data_dir.clone();
         match repairs.blocking(move || Member::check(&data_dir)).await {
@@ -239,13 +241,13 @@ async fn open(
             checked => checked.map_err(advise)?,
         }
     }
-    let tls = certificates::prepare(config, paths, record);
+    let tls = certificates::prepare_node_tls(config, paths, record);
     if tls.is_none() {
         // A node that has lost its keys needs a token for a new member.
         let setting = settings.repair.min(Repair::Store);
         repairs = Repairs::new(&data_dir, true, Setup { setting, ..setup });
     }
-    let served = ports.secure(tls.as_ref());
+    let served = ports.with_tls(tls.as_ref());
     let (options, api) = (replica_options(config, &data_dir), api_options(config));
     let transport = transport(tls.as_ref().map(|tls| tls.others.clone()), None)?;
     let others = transport.clone();
@@ -259,10 +261,11 @@ async fn open(
         () = async { repairs.closed().await; stop.token.cancelled().await } => return Ok(None),
     };
     if repairs.is_removed() {
-        return Err(standby::on_removed(record, paths)?);
+        return Err(standby::record_node_removal(record, paths)?);
     }
-    let mut upkeep = UpkeepSettings::new(history(&config.spec), &paths.data_dir, settings);
-    upkeep.archived_files = Some((paths.pki_dir.clone(), crate::pki::for_archive));
+    let mut upkeep =
+        UpkeepSettings::new(history_retention(&config.spec), &paths.data_dir, settings);
+    upkeep.archived_files = Some((paths.pki_dir.clone(), crate::pki::pki_to_archive_rows));
     Ok(Some(OpenedMember { member: member.map_err(advise)?, repairs, tls, served, upkeep }))
 }
 
@@ -290,8 +293,8 @@ impl ServingNode<'_> {
         let lifecycle @ Lifecycle { member, .. } = self.lifecycle;
         tokio::select! {
             biased;
-            end = lifecycle.ended() => return self.on_end(end),
-            joined = self.join_cluster(&state) => joined?,
+            end = lifecycle.ended() => return self.on_member_stopped(end),
+            joined = self.publish_and_sync_keys(&state) => joined?,
             () = token.cancelled() => return Ok(()),
         }
         let ttl = i64::from(self.config.spec.leader_lease_ttl_seconds);
@@ -300,8 +303,8 @@ impl ServingNode<'_> {
         notify(&[NotifyState::Ready, NotifyState::Status("serving")]);
         let outcome = tokio::select! {
             biased;
-            end = lifecycle.ended() => self.on_end(end),
-            outcome = self.maintain_record(&election, &*state, on_ready) => outcome,
+            end = lifecycle.ended() => self.on_member_stopped(end),
+            outcome = self.maintain_state_file(&election, &*state, on_ready) => outcome,
             () = token.cancelled() => Ok(()),
         };
         // After `Stopping`, systemd would kill a process that restarts itself for a repair.
@@ -313,29 +316,31 @@ impl ServingNode<'_> {
         if self.record.election_key.take().is_some() && member.replica().stall().is_none() {
             self.record.write(&self.paths.data_dir)?;
         }
-        hand_over(self.lifecycle).await;
+        transfer_raft_leadership(self.lifecycle).await;
         outcome
     }
 
     /// Records in `kat-state.json` why the member has stopped, for the next start and for
     /// `kat-agent status`. Returns the error to exit with.
-    fn on_end(&mut self, end: StopReason) -> Result<(), Report> {
+    fn on_member_stopped(&mut self, end: StopReason) -> Result<(), Report> {
         let (record, data_dir) = (&mut self.record, &self.paths.data_dir);
         let has_crashed = self.lifecycle.member.replica().crash_reason().is_some();
         let report = match end {
             // A node that its old cluster has contacted during `init` continues as `kat-agent run`.
-            StopReason::Failed(report) if record.state == State::InitInProgress && !has_crashed => {
-                record.state = State::Initialised;
+            StopReason::Failed(report)
+                if record.state == NodeState::InitInProgress && !has_crashed =>
+            {
+                record.state = NodeState::Initialised;
                 report
             }
             StopReason::Failed(report) => return Err(report),
             StopReason::Excluded(why) => {
                 record.refused = Some(why);
-                refused(why, data_dir)
+                excluded_node_error(why, data_dir)
             }
             StopReason::Removed => {
-                (record.state, record.election_key) = (State::Removed, None);
-                removed(record, data_dir)
+                (record.state, record.election_key) = (NodeState::Removed, None);
+                removed_node_error(record, data_dir)
             }
         };
         record.write(data_dir).and(Err(report))
@@ -343,7 +348,7 @@ impl ServingNode<'_> {
 
     /// Publishes the member's name and URLs, and synchronizes the cluster's keys with
     /// `kat-state.json`.
-    async fn join_cluster(&mut self, state: &EtcdStore) -> Result<(), Report> {
+    async fn publish_and_sync_keys(&mut self, state: &EtcdStore) -> Result<(), Report> {
         let urls = |urls: Vec<Endpoint>| urls.iter().map(Endpoint::to_string).collect::<Vec<_>>();
         let client_urls = urls(self.config.advertised_client_urls());
         let member = &self.lifecycle.member;
@@ -358,32 +363,32 @@ impl ServingNode<'_> {
         self.log_ready(&urls(self.config.client_urls()), &peer_urls);
         let (own, held) =
             ((member.replica(), &*self.config.node_name), &mut self.record.election_key);
-        if let Err(error) = candidates::remove_stale(state, own, held.take()).await {
+        if let Err(error) = candidates::remove_stale_keys(state, own, held.take()).await {
             tracing::debug!(%error, "an earlier key is left to expire");
         }
-        if self.record.step < Step::Keys || is_new_member {
-            let found = keys::create(state, &self.cluster()).await;
+        if self.record.step < InitStep::Keys || is_new_member {
+            let found = keys::create_if_absent(state, &self.recorded_cluster_keys()).await;
             let found = found.map_err(|why| store("store the cluster's keys", &why))?;
             self.record.uid = found.uid;
             self.record.cluster_name = found.stored.name;
         }
-        self.sync_keys(state).await;
+        self.sync_cluster_keys(state).await;
         let is_voter = member.replica().reader().voters().contains(&member.id());
         self.record.state = match self.record.state {
             // A learner stays in this state, so that running `join` again resumes.
-            State::JoinInProgress if !is_voter => State::JoinInProgress,
-            State::Joined | State::JoinInProgress => State::Joined,
-            _ => State::Initialised,
+            NodeState::JoinInProgress if !is_voter => NodeState::JoinInProgress,
+            NodeState::Joined | NodeState::JoinInProgress => NodeState::Joined,
+            _ => NodeState::Initialised,
         };
-        if self.record.state == State::Joined {
+        if self.record.state == NodeState::Joined {
             self.record.earlier = None;
         }
-        self.record.step = self.record.step.max(Step::Keys);
+        self.record.step = self.record.step.max(InitStep::Keys);
         self.record.write(&self.paths.data_dir)
     }
 
     /// Returns the cluster's UID, name and configuration, as `kat-state.json` has them.
-    fn cluster(&self) -> ClusterKeys {
+    fn recorded_cluster_keys(&self) -> ClusterKeys {
         let NodeRecord { uid, cluster_name, cluster_config, .. } = self.record.clone();
         ClusterKeys {
             uid,
@@ -393,10 +398,15 @@ impl ServingNode<'_> {
 
     /// Restores the cluster's keys (`keys.rs`), and copies a new configuration from the store into
     /// the node record. Returns whether the record has changed.
-    async fn sync_keys(&mut self, state: &dyn StateStore) -> bool {
+    async fn sync_cluster_keys(&mut self, state: &dyn StateStore) -> bool {
         let is_leader = self.record.election_key.is_some();
-        let found =
-            keys::restore(state, &self.cluster(), self.record.newest_config(), is_leader).await;
+        let found = keys::repair_cluster_keys(
+            state,
+            &self.recorded_cluster_keys(),
+            self.record.newest_config(),
+            is_leader,
+        )
+        .await;
         self.seen = found.as_ref().ok().map(|(_, revision)| *revision);
         let newer = match found {
             Ok((json, _)) => self.apply_stored_config(json),
@@ -431,7 +441,7 @@ impl ServingNode<'_> {
             }
         };
         let reader = self.lifecycle.member.replica().reader();
-        let quota = quota(spec.store_quota_mib, &self.paths.data_dir);
+        let quota = store_quota_bytes(spec.store_quota_mib, &self.paths.data_dir);
         let is_known = json == self.record.cluster_config;
         if !is_known && quota <= reader.sizes().in_use {
             keys::log_unusable_config("storeQuotaMiB: the store is larger than that");
@@ -457,13 +467,13 @@ impl ServingNode<'_> {
 
     /// Updates `kat-state.json` when the election, the cluster's keys, the node's address or the
     /// members change. Returns only with an error.
-    async fn maintain_record(
+    async fn maintain_state_file(
         &mut self,
         election: &Election,
         state: &dyn StateStore,
         on_ready: OnReady,
     ) -> Result<(), Report> {
-        let mut role = election.role();
+        let mut role = election.role_receiver();
         let mut on_ready = Some(on_ready);
         let replica = self.lifecycle.member.replica();
         let mut members = replica.reader().members();
@@ -472,33 +482,37 @@ impl ServingNode<'_> {
         loop {
             let now = role.borrow_and_update().clone();
             let key = match &now {
-                Role::Leader(held) => Some(held.clone()),
-                Role::Unknown | Role::Observer(_) => None,
+                ElectionRole::Leader(held) => Some(held.clone()),
+                ElectionRole::Unknown | ElectionRole::Observer(_) => None,
             };
-            let is_taking_part = now != Role::Unknown;
-            if key != self.record.election_key || is_taking_part && self.record.step < Step::Ready {
+            let is_taking_part = now != ElectionRole::Unknown;
+            if key != self.record.election_key
+                || is_taking_part && self.record.step < InitStep::Ready
+            {
                 self.record.election_key = key;
-                self.record.step = if is_taking_part { Step::Ready } else { self.record.step };
+                self.record.step = if is_taking_part { InitStep::Ready } else { self.record.step };
                 if self.record.election_key.is_some() {
                     // Values may have changed while no node was the leader.
-                    self.sync_keys(state).await;
+                    self.sync_cluster_keys(state).await;
                 }
                 self.record.write(&self.paths.data_dir)?;
             }
             if is_taking_part && let Some(on_ready) = on_ready.take() {
-                on_ready(&self.ready());
+                on_ready(&self.ready_info());
             }
             tokio::select! {
                 changed = role.changed() => if changed.is_err() {
                     return std::future::pending().await;
                 },
-                () = keys::changed(state, self.seen) => if self.sync_keys(state).await {
-                    self.record.write(&self.paths.data_dir)?;
-                    // Wake the task that copies the record into `pki/access.json`.
-                    self.access.changed.notify_one();
-                },
+                () = keys::wait_for_change(state, self.seen) => {
+                    if self.sync_cluster_keys(state).await {
+                        self.record.write(&self.paths.data_dir)?;
+                        // Wake the task that copies the record into `pki/access.json`.
+                        self.access.changed.notify_one();
+                    }
+                }
                 Ok(()) = moves.changed() => {
-                    let ip = self.location.config().address.ip;
+                    let ip = self.location.current_config().address.ip;
                     if self.record.address.replace(ip) != Some(ip) {
                         self.record.write(&self.paths.data_dir)?;
                     }
@@ -516,19 +530,19 @@ impl ServingNode<'_> {
         }
     }
 
-    fn ready(&self) -> ReadyInfo {
+    fn ready_info(&self) -> ReadyInfo {
         ReadyInfo {
             cluster: self.record.cluster_name.clone(),
             uid: self.record.uid.clone(),
             node: self.record.node_name.clone(),
             client_urls: self.config.client_urls().iter().map(Endpoint::to_string).collect(),
-            data_dir: unusual_data_dir(&self.paths.data_dir, &self.environment),
+            data_dir: non_default_data_dir(&self.paths.data_dir, &self.environment),
         }
     }
 }
 
 /// Transfers the raft leadership to another voter, so that the cluster needs no election.
-async fn hand_over(lifecycle: &Lifecycle) {
+async fn transfer_raft_leadership(lifecycle: &Lifecycle) {
     let is_alone = lifecycle.member.replica().reader().voters().len() <= 1;
     let text = match is_alone {
         true => "no other voter takes over the raft leader role",
@@ -539,12 +553,12 @@ async fn hand_over(lifecycle: &Lifecycle) {
     if is_alone
         && replica.stall().is_none()
         && replica.crash_reason().is_none()
-        && status::leader_name(replica).is_some()
+        && status::kat_leader_name(replica).is_some()
     {
         // The next KAT Leader confirms its election with a read, which no other member can serve.
-        tokio::time::sleep(HAND_OVER_WITHIN).await;
+        tokio::time::sleep(LEADER_TRANSFER_TIMEOUT).await;
     }
-    if !is_alone && !lifecycle.hand_over(HAND_OVER_WITHIN).await {
+    if !is_alone && !lifecycle.hand_over(LEADER_TRANSFER_TIMEOUT).await {
         tracing::warn!("no other member has taken over the raft leadership in time");
     }
 }

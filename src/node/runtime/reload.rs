@@ -18,7 +18,7 @@ pub(crate) async fn reload_on_signal(inputs: Inputs) {
         // Resolving the advertised address may take seconds.
         let Ok(loaded) = spawn_blocking(move || load(&inputs)).await else { continue };
         match loaded {
-            Ok(config) => apply(&config.spec.log_level),
+            Ok(config) => apply_log_level(&config.spec.log_level),
             Err(invalid) => {
                 let error = invalid.to_string();
                 tracing::warn!(event = "reload", error, "SIGHUP: the configuration is invalid");
@@ -27,7 +27,7 @@ pub(crate) async fn reload_on_signal(inputs: Inputs) {
     }
 }
 
-fn apply(level: &str) {
+fn apply_log_level(level: &str) {
     let event = "reload";
     match log::change_level(level) {
         Ok(()) => tracing::info!(event, level, "SIGHUP: the log level is now {level}"),

@@ -10,19 +10,19 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::fence::FenceClient;
-use crate::admin::{ErrorResponse, listener};
-use crate::certificates::set_aside_if_removed;
-use crate::data_dir::lineage::record_replacement;
+use crate::admin::{ErrorResponse, bind_admin_socket};
+use crate::certificates::retire_keys_if_removed;
+use crate::data_dir::lineage::mark_cluster_replaced;
 use crate::data_dir::paths::Paths;
-use crate::data_dir::refusals::{removed, replaced};
-use crate::data_dir::state_file::{NodeRecord, State};
+use crate::data_dir::refusals::{cluster_replaced_error, removed_node_error};
+use crate::data_dir::state_file::{NodeRecord, NodeState};
 use kat_core::engine::pinned;
 use kat_server::errors::{Kind, Report, disk};
 use kat_server::member::MEMBER;
 use kat_server::member::repair::Repairs;
 use kat_wire::api::serve_pages;
 
-const ASK_EVERY: Duration = Duration::from_millis(500);
+const EXCLUSION_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Serves the repair's progress on the admin socket once the member is closed. Never returns.
 pub(super) async fn serve_repair_status<T>(repairs: &Repairs) -> T {
@@ -37,7 +37,7 @@ pub(super) async fn serve_repair_status<T>(repairs: &Repairs) -> T {
         .fallback(refuse);
     let stop = CancellationToken::new();
     let _ends_connections = stop.clone().drop_guard();
-    match listener(repairs.data_dir()) {
+    match bind_admin_socket(repairs.data_dir()) {
         Ok(listener) => serve_pages(listener, routes, stop).await,
         Err(Report { what, why, .. }) => tracing::warn!(why, "{what}"),
     }
@@ -58,24 +58,24 @@ pub(super) async fn wait_for_exclusion(
     };
     let data_dir = &asker.paths.data_dir;
     loop {
-        if let Some(by) = asker.replacement(own, &others).await {
+        if let Some(by) = asker.find_replacing_node(own, &others).await {
             let member_dir = data_dir.join(MEMBER);
             pinned::create_dir_all(&member_dir).map_err(|why| disk("create", &member_dir, &why))?;
-            record_replacement(data_dir, &by)?;
-            return Ok(replaced(&by, data_dir));
+            mark_cluster_replaced(data_dir, &by)?;
+            return Ok(cluster_replaced_error(&by, data_dir));
         }
-        if join_all(others.iter().map(|it| asker.is_expelled(own, it))).await.contains(&true) {
-            return on_removed(record, asker.paths);
+        if join_all(others.iter().map(|it| asker.is_expelled_by(own, it))).await.contains(&true) {
+            return record_node_removal(record, asker.paths);
         }
-        sleep(ASK_EVERY).await;
+        sleep(EXCLUSION_CHECK_INTERVAL).await;
     }
 }
 
 /// Records that the cluster has removed a node whose member is closed, and moves its keys aside.
 /// Returns the error to exit with.
-pub(super) fn on_removed(record: &NodeRecord, paths: &Paths) -> Result<Report, Report> {
-    let record = NodeRecord { state: State::Removed, election_key: None, ..record.clone() };
+pub(super) fn record_node_removal(record: &NodeRecord, paths: &Paths) -> Result<Report, Report> {
+    let record = NodeRecord { state: NodeState::Removed, election_key: None, ..record.clone() };
     record.write(&paths.data_dir)?;
-    set_aside_if_removed(paths);
-    Ok(removed(&record, &paths.data_dir))
+    retire_keys_if_removed(paths);
+    Ok(removed_node_error(&record, &paths.data_dir))
 }

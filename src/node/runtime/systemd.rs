@@ -17,24 +17,24 @@ use kat_server::process::notify;
 
 /// The maximum number of seconds before a node reports readiness to systemd, even if it still waits
 /// for a quorum or a snapshot.
-const START_SECONDS_MAX: u64 = 60;
+const READY_DELAY_SECONDS_MAX: u64 = 60;
 /// The maximum number of seconds before a node that has a raft leader, and is not receiving a
 /// snapshot, reports readiness to systemd.
 const CATCH_UP_SECONDS_MAX: u64 = 10;
-const CHECK_EVERY: Duration = Duration::from_secs(1);
+const STATUS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Reports the node's readiness and status to systemd, and feeds the watchdog. `lifecycle.rs`
 /// reports readiness earlier if the node serves clients by then.
-pub(crate) async fn report(local: NodeContext) {
-    tokio::join!(report_state(&local), feed_watchdog(&local.replica));
+pub(crate) async fn report_to_systemd(local: NodeContext) {
+    tokio::join!(report_readiness_and_status(&local), feed_watchdog(&local.replica));
 }
 
-async fn report_state(local: &NodeContext) {
+async fn report_readiness_and_status(local: &NodeContext) {
     let (replica, mut seconds_with_leader) = (&local.replica, 0);
-    while local.memory.up_seconds() < START_SECONDS_MAX
+    while local.memory.uptime_seconds() < READY_DELAY_SECONDS_MAX
         && seconds_with_leader < CATCH_UP_SECONDS_MAX
     {
-        sleep(CHECK_EVERY).await;
+        sleep(STATUS_POLL_INTERVAL).await;
         let is_importing = replica.counters().imports.get() > 0;
         seconds_with_leader += u64::from(replica.status().leader.is_some() && !is_importing);
     }
@@ -47,7 +47,7 @@ async fn report_state(local: &NodeContext) {
             notify(&[NotifyState::Status(&printable(complaint.as_deref().unwrap_or("serving")))]);
             reported = Some(complaint);
         }
-        sleep(CHECK_EVERY).await;
+        sleep(STATUS_POLL_INTERVAL).await;
     }
 }
 
@@ -61,7 +61,7 @@ async fn feed_watchdog(replica: &Replica) {
             sleep(limit / 3).await;
         } else {
             // Two short stalls at two checks must not add up to the limit.
-            sleep(CHECK_EVERY.min(limit / 3)).await;
+            sleep(STATUS_POLL_INTERVAL.min(limit / 3)).await;
         }
     }
 }

@@ -10,7 +10,7 @@ use kat_server::member::Routes;
 /// Returns the routes that a node adds to its metrics listener and its peer port.
 pub(crate) fn web_routes(local: &NodeContext) -> Routes {
     Routes {
-        local: dashboard::routes(local),
+        local: dashboard::status_page_router(local),
         peers: moves::peer_router()
             .merge(access::peer_router())
             .merge(survivors::peer_router())

@@ -1,4 +1,4 @@
-//! [`Disk`]: the file system that holds the store, and the reserve file on it.
+//! [`StoreDisk`]: the file system that holds the store, and the reserve file on it.
 //!
 //! On a full disk nothing can be deleted: a deletion is an entry in the raft log. So a node
 //! keeps a file of 64 MiB, and removes it when the disk is nearly full. There is room for
@@ -31,14 +31,14 @@ use kat_server::member::RESERVE;
 
 /// The size of the reserve file, in bytes. On a small file system, the reserve is a third of the
 /// file system's size instead.
-pub(super) const RESERVE_BYTES: u64 = 64 << 20;
+pub(super) const RESERVE_FILE_BYTES: u64 = 64 << 20;
 
 /// How many consecutive checks must find enough space before a nearly full disk counts as
 /// recovered. Such a disk is checked ten times a second.
 const RECOVERY_CHECKS_MIN: u32 = 50;
 
 /// The file system that holds a node's store, and the state of its reserve file.
-pub(super) struct Disk {
+pub(super) struct StoreDisk {
     directory: PathBuf,
     /// The size of the reserve file on this file system, in bytes.
     reserve_bytes: u64,
@@ -62,34 +62,34 @@ pub(in super::super) fn are_on_one_disk(first: &Path, second: &Path) -> bool {
 }
 
 /// Returns the size of the reserve file, in bytes; 0 if there is none.
-pub(super) fn reserved(data_dir: &Path) -> u64 {
+pub(super) fn reserve_file_bytes(data_dir: &Path) -> u64 {
     fs::metadata(data_dir.join(RESERVE)).map_or(0, |found| found.len())
 }
 
 /// Deletes the reserve file if the disk is full, so that a node can start. The caller must ensure
 /// that no node runs in the directory.
-pub(in super::super) fn make_room(data_dir: &Path) {
+pub(in super::super) fn release_reserve_if_full(data_dir: &Path) {
     // An error shows again when the store is opened.
-    let Ok(mut disk) = Disk::of(data_dir) else { return };
+    let Ok(mut disk) = StoreDisk::for_data_dir(data_dir) else { return };
     if let Ok((_, available)) = total_and_free_bytes(data_dir)
         && available < disk.reserve_bytes / 2
     {
-        disk.release();
+        disk.release_reserve();
     }
 }
 
 /// Deletes the reserve file, if there is one.
-pub(in super::super) fn remove_reserve(data_dir: &Path) -> io::Result<()> {
+pub(in super::super) fn remove_reserve_file(data_dir: &Path) -> io::Result<()> {
     unless_missing(pinned::remove_file(data_dir.join(RESERVE)))
 }
 
-impl Disk {
+impl StoreDisk {
     /// Returns the disk of a data directory. It counts as short of space if it has no reserve file.
-    pub(super) fn of(data_dir: &Path) -> io::Result<Disk> {
+    pub(super) fn for_data_dir(data_dir: &Path) -> io::Result<StoreDisk> {
         let (size, _) = total_and_free_bytes(data_dir)?;
-        let mut disk = Disk {
+        let mut disk = StoreDisk {
             directory: data_dir.to_owned(),
-            reserve_bytes: RESERVE_BYTES.min(size / 3),
+            reserve_bytes: RESERVE_FILE_BYTES.min(size / 3),
             can_reserve: true,
             is_short: false,
             calm_checks: 0,
@@ -100,17 +100,20 @@ impl Disk {
 
     /// Measures the free space. Deletes the reserve file if the disk is nearly full, and creates it
     /// if there is enough space and `may_reserve` is set.
-    pub(super) fn check(&mut self, may_reserve: bool) -> io::Result<DiskSpace> {
+    pub(super) fn measure_and_adjust_reserve(
+        &mut self,
+        may_reserve: bool,
+    ) -> io::Result<DiskSpace> {
         let (_, available) = total_and_free_bytes(&self.directory)?;
         let is_enough = available >= self.reserve_bytes / 5 * 8;
         self.calm_checks = if is_enough { self.calm_checks.saturating_add(1) } else { 0 };
         if available < self.reserve_bytes / 2 {
-            self.release();
+            self.release_reserve();
             self.is_short = true;
         } else if available / 2 >= self.reserve_bytes || self.calm_checks >= RECOVERY_CHECKS_MIN {
             self.is_short = false;
             if may_reserve && self.can_reserve && !self.has_reserve() {
-                self.create();
+                self.create_reserve();
             }
         }
         Ok(DiskSpace { free_bytes: available, is_short: self.is_short })
@@ -119,10 +122,10 @@ impl Disk {
     /// Returns whether the reserve file has its full size. An interrupted creation leaves it
     /// shorter.
     fn has_reserve(&self) -> bool {
-        reserved(&self.directory) >= self.reserve_bytes
+        reserve_file_bytes(&self.directory) >= self.reserve_bytes
     }
 
-    fn release(&mut self) {
+    fn release_reserve(&mut self) {
         let path = self.directory.join(RESERVE);
         match pinned::remove_file(&path) {
             Ok(()) => {
@@ -137,13 +140,15 @@ impl Disk {
         }
     }
 
-    fn create(&mut self) {
+    fn create_reserve(&mut self) {
         let path = self.directory.join(RESERVE);
         let allocate = || {
             let file = pinned::open(&path, |it| it.create(true).truncate(false).mode(0o600))?;
             // Unlike setting the file's length, this allocates blocks.
             match fallocate(&file, FallocateFlags::empty(), 0, self.reserve_bytes) {
-                Err(Errno::OPNOTSUPP | Errno::NOSYS) => fill(&file, self.reserve_bytes),
+                Err(Errno::OPNOTSUPP | Errno::NOSYS) => {
+                    write_random_bytes(&file, self.reserve_bytes)
+                }
                 allocated => Ok(allocated?),
             }
         };
@@ -163,7 +168,7 @@ impl Disk {
 
 /// Fills the reserve file with `bytes` random bytes, where fallocate(2) is missing, as on ZFS and
 /// NFS 3. Such a file system may compress zeros.
-fn fill(mut file: &File, bytes: u64) -> io::Result<()> {
+fn write_random_bytes(mut file: &File, bytes: u64) -> io::Result<()> {
     let mut chunk = vec![0; 1 << 20];
     for _ in 0..bytes.div_ceil(chunk.len() as u64) {
         getrandom::fill(&mut chunk).map_err(|why| io::Error::other(why.to_string()))?;
@@ -180,40 +185,48 @@ mod tests {
     fn a_reserve_takes_blocks_and_is_released_when_the_disk_is_full() {
         let folder = tempfile::tempdir().unwrap();
         let reserve = folder.path().join(RESERVE);
-        let mut disk = Disk::of(folder.path()).unwrap();
+        let mut disk = StoreDisk::for_data_dir(folder.path()).unwrap();
         assert!(disk.is_short, "there is no reserve yet");
         fs::write(&reserve, "interrupted").unwrap();
         disk.reserve_bytes = 1 << 20;
-        assert!(!disk.check(true).unwrap().is_short);
+        assert!(!disk.measure_and_adjust_reserve(true).unwrap().is_short);
         let blocks = fs::metadata(&reserve).unwrap().blocks();
         assert!(blocks * 512 >= 1 << 20, "{blocks}");
         assert!(disk.has_reserve());
 
         disk.reserve_bytes = u64::MAX / 2;
-        assert!(disk.check(true).unwrap().is_short);
+        assert!(disk.measure_and_adjust_reserve(true).unwrap().is_short);
         assert!(!reserve.exists());
         // It stays short while there is no room for another reserve.
         disk.reserve_bytes = total_and_free_bytes(folder.path()).unwrap().1;
-        assert!(disk.check(true).unwrap().is_short);
+        assert!(disk.measure_and_adjust_reserve(true).unwrap().is_short);
         disk.reserve_bytes = 1 << 20;
-        assert!(!disk.check(true).unwrap().is_short);
+        assert!(!disk.measure_and_adjust_reserve(true).unwrap().is_short);
         assert!(disk.has_reserve());
-        remove_reserve(folder.path()).unwrap();
-        assert!(!reserve.exists() && remove_reserve(folder.path()).is_ok());
+        remove_reserve_file(folder.path()).unwrap();
+        assert!(!reserve.exists() && remove_reserve_file(folder.path()).is_ok());
     }
 
     #[test]
     fn a_disk_recovers_when_a_little_more_than_its_reserve_is_free() {
         let folder = tempfile::tempdir().unwrap();
-        let mut disk = Disk::of(folder.path()).unwrap();
+        let mut disk = StoreDisk::for_data_dir(folder.path()).unwrap();
         // This test takes no space.
         disk.can_reserve = false;
         let available = total_and_free_bytes(folder.path()).unwrap().1;
         disk.reserve_bytes = available / 14 * 10;
-        assert!(disk.check(true).unwrap().is_short, "1.4 times the reserve is free");
+        assert!(
+            disk.measure_and_adjust_reserve(true).unwrap().is_short,
+            "1.4 times the reserve is free"
+        );
         disk.reserve_bytes = available / 18 * 10;
-        assert!(disk.check(true).unwrap().is_short, "1.8 times the reserve is free for a moment");
-        let last = (1..RECOVERY_CHECKS_MIN).map(|_| disk.check(true).unwrap().is_short).last();
+        assert!(
+            disk.measure_and_adjust_reserve(true).unwrap().is_short,
+            "1.8 times the reserve is free for a moment"
+        );
+        let last = (1..RECOVERY_CHECKS_MIN)
+            .map(|_| disk.measure_and_adjust_reserve(true).unwrap().is_short)
+            .last();
         assert_eq!(last, Some(false), "it stays free");
     }
 }

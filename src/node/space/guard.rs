@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use tokio::time::{sleep, timeout};
 
-use super::disk::Disk;
+use super::disk::StoreDisk;
 use super::quota;
 use super::room;
 use crate::context::facts::{DiskSpace, NodeFacts};
@@ -35,10 +35,10 @@ use kat_server::member::status::WARNING_PERCENT;
 pub(in super::super) const FULL_DISK_HINT: &str =
     "remove other files on that disk, such as old logs, enlarge it, or delete keys and compact";
 /// The `NOSPACE` alarm is not cleared while the store uses at least this percentage of its quota.
-const FULL_PERCENT: i64 = 90;
+const QUOTA_FULL_PERCENT: i64 = 90;
 
 /// How often the `NOSPACE` alarm is checked, and a disk with plenty of free space.
-const CHECK_EVERY: Duration = Duration::from_secs(1);
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a disk with less space than [`LOW_SPACE_BYTES`] is checked.
 const LOW_SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The free space, in bytes, below which a disk is checked more often. It is more than a fast disk
@@ -46,57 +46,57 @@ const LOW_SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const LOW_SPACE_BYTES: u64 = 4 << 30;
 /// The peer port route on which a node reports its status, including its free disk space.
 const NODE_FACTS_ROUTE: &str = "/kat/node";
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+const DISK_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The minimum interval between raft leadership transfers, because the next leader may lack space
 /// too.
-const HAND_OVER_EVERY: Duration = Duration::from_secs(30);
+const LEADER_TRANSFER_INTERVAL_MIN: Duration = Duration::from_secs(30);
 
 /// Monitors the node's disk space, quota and `NOSPACE` alarm. Never returns.
-pub(in super::super) async fn run(local: NodeContext) {
-    let disk = match Disk::of(&local.paths.data_dir) {
+pub(in super::super) async fn monitor_disk_space(local: NodeContext) {
+    let disk = match StoreDisk::for_data_dir(&local.paths.data_dir) {
         Ok(disk) => disk,
         Err(why) => {
             let hint = "watch the space of the data directory yourself";
             tracing::warn!(event = "no_disk_space", %why, hint, "cannot read the free disk space");
-            manage_alarm(&local).await;
+            manage_nospace_alarm(&local).await;
             return;
         }
     };
     tokio::join!(
-        watch_disk(disk, &local),
-        manage_alarm(&local),
+        poll_free_space(disk, &local),
+        manage_nospace_alarm(&local),
         quota::maintain_default_quota(&local),
-        room::watch(&local),
+        room::monitor_snapshot_space(&local),
     );
 }
 
-async fn watch_disk(mut disk: Disk, local: &NodeContext) {
+async fn poll_free_space(mut disk: StoreDisk, local: &NodeContext) {
     let path = local.paths.data_dir.display().to_string();
     let mut was_short = false;
     loop {
         let may_reserve = !local.peers.is_receiving_snapshot();
         let look = move || {
-            let space = disk.check(may_reserve);
+            let space = disk.measure_and_adjust_reserve(may_reserve);
             (disk, space)
         };
         let Ok((back, space)) = spawn_blocking(look).await else { return };
         disk = back;
-        let mut pause = CHECK_EVERY;
+        let mut pause = SPACE_CHECK_INTERVAL;
         if let Ok(space) = space {
             local.memory.update(|findings| findings.disk = Some(space));
-            log_change(was_short, space, &path);
+            log_disk_full_change(was_short, space, &path);
             was_short = space.is_short;
             pause = if space.free_bytes < LOW_SPACE_BYTES {
                 LOW_SPACE_CHECK_INTERVAL
             } else {
-                CHECK_EVERY
+                SPACE_CHECK_INTERVAL
             };
         }
         sleep(pause).await;
     }
 }
 
-fn log_change(was_short: bool, space: DiskSpace, path: &str) {
+fn log_disk_full_change(was_short: bool, space: DiskSpace, path: &str) {
     let available = size(space.free_bytes);
     if space.is_short && !was_short {
         let hint = FULL_DISK_HINT;
@@ -107,7 +107,7 @@ fn log_change(was_short: bool, space: DiskSpace, path: &str) {
     }
 }
 
-async fn manage_alarm(local: &NodeContext) {
+async fn manage_nospace_alarm(local: &NodeContext) {
     let reader = local.replica.reader();
     // The purged revision up to which disk space was reclaimed. It starts unknown, because the last
     // process may have exited before it reclaimed the space.
@@ -117,17 +117,18 @@ async fn manage_alarm(local: &NodeContext) {
     // The store's peak size in bytes since its last defragmentation.
     let mut peak = 0;
     loop {
-        sleep(CHECK_EVERY).await;
+        sleep(SPACE_CHECK_INTERVAL).await;
         let is_short = local.memory.findings().disk.is_some_and(|disk| disk.is_short);
         let sizes = reader.sizes();
-        if has_shrunk(sizes) {
+        if freed_space_trips_threshold(sizes) {
             // The total size still counts freed space, which kat's files give back.
             local.replica.settle().await;
         }
-        let is_full = reaches(FULL_PERCENT, sizes.in_use, sizes.quota);
-        let is_needed = is_short && !others_can_write(local, &mut short_others).await;
+        let is_full = reaches_quota_percent(QUOTA_FULL_PERCENT, sizes.in_use, sizes.quota);
+        let is_needed = is_short && !other_quorum_has_space(local, &mut short_others).await;
         update_alarms(local, is_full, is_needed).await;
-        let may_hand_over = handed_over.is_none_or(|last| last.elapsed() >= HAND_OVER_EVERY);
+        let may_hand_over =
+            handed_over.is_none_or(|last| last.elapsed() >= LEADER_TRANSFER_INTERVAL_MIN);
         if is_short && !is_needed && may_hand_over && local.replica.status().is_leader {
             // An election after this node has exited would interrupt writes for longer.
             handed_over = Some(Instant::now());
@@ -135,7 +136,7 @@ async fn manage_alarm(local: &NodeContext) {
         }
         let purged = Some(reader.purged_revision());
         peak = peak.max(sizes.in_use);
-        let must_defragment = is_short || crowds_out_snapshots(local, peak);
+        let must_defragment = is_short || needs_defrag_for_snapshot(local, peak);
         if purged != settled && (!must_defragment || local.replica.defragment().await) {
             settled = purged;
             peak = if must_defragment { 0 } else { peak };
@@ -146,7 +147,7 @@ async fn manage_alarm(local: &NodeContext) {
 /// Returns whether the store's files may hold many purged rows, on a disk that needs their space
 /// for a snapshot. `peak` is the store's largest size in bytes since its last defragmentation.
 /// Without one, the engine keeps purged rows until it rewrites their files.
-fn crowds_out_snapshots(local: &NodeContext, peak: i64) -> bool {
+fn needs_defrag_for_snapshot(local: &NodeContext, peak: i64) -> bool {
     let Sizes { in_use, quota, .. } = local.replica.reader().sizes();
     let room = local.memory.findings().snapshot_room_bytes;
     peak - in_use >= quota / 4 && room.is_some_and(|room| room / 2 < quota.unsigned_abs())
@@ -154,19 +155,21 @@ fn crowds_out_snapshots(local: &NodeContext, peak: i64) -> bool {
 
 /// Returns whether the store's total size reaches the warning or alarm threshold only because it
 /// counts space that is no longer in use.
-fn has_shrunk(sizes: Sizes) -> bool {
+fn freed_space_trips_threshold(sizes: Sizes) -> bool {
     let Sizes { total, in_use, quota } = sizes;
-    let is_below = |limit| reaches(limit, total, quota) && !reaches(limit, in_use, quota);
-    is_below(WARNING_PERCENT) || is_below(FULL_PERCENT)
+    let is_below = |limit| {
+        reaches_quota_percent(limit, total, quota) && !reaches_quota_percent(limit, in_use, quota)
+    };
+    is_below(WARNING_PERCENT) || is_below(QUOTA_FULL_PERCENT)
 }
 
 /// Returns whether `bytes` is at least `percent` percent of `quota`; false if there is no quota.
-fn reaches(percent: i64, bytes: i64, quota: i64) -> bool {
+fn reaches_quota_percent(percent: i64, bytes: i64, quota: i64) -> bool {
     quota > 0 && bytes >= quota / 100 * percent
 }
 
 /// Returns the members that have the alarm `NOSPACE`.
-fn raised(local: &NodeContext) -> Vec<MemberId> {
+fn members_with_nospace(local: &NodeContext) -> Vec<MemberId> {
     let alarms = local.replica.reader().alarms().into_iter();
     let raised = alarms.filter(|raised| raised.alarm == AlarmType::Nospace as i32);
     raised.map(|raised| MemberId(raised.member_id)).collect()
@@ -175,28 +178,28 @@ fn raised(local: &NodeContext) -> Vec<MemberId> {
 /// Raises this member's `NOSPACE` alarm if no quorum has disk space (`is_short`). Clears alarms
 /// once that has ended and the store is no longer near its quota (`is_full`).
 async fn update_alarms(local: &NodeContext, is_full: bool, is_short: bool) {
-    let (own, raised) = (local.replica.identity().member, raised(local));
+    let (own, raised) = (local.replica.identity().member, members_with_nospace(local));
     if is_short && !raised.contains(&own) {
-        propose(local, AlarmAction::Activate, own).await;
+        propose_nospace_action(local, AlarmAction::Activate, own).await;
     }
     if is_full || is_short {
         return;
     }
     let leads = local.replica.status().is_leader;
     for member in raised {
-        if member == own || leads && is_gone(local, member) {
-            propose(local, AlarmAction::Deactivate, member).await;
+        if member == own || leads && is_removed_or_disconnected(local, member) {
+            propose_nospace_action(local, AlarmAction::Deactivate, member).await;
         }
     }
 }
 
 /// Returns whether the other voters that are connected and have disk space are a quorum. `short`
 /// remembers which voters last reported a nearly full disk, for when they are slow to respond.
-async fn others_can_write(local: &NodeContext, short: &mut BTreeSet<MemberId>) -> bool {
+async fn other_quorum_has_space(local: &NodeContext, short: &mut BTreeSet<MemberId>) -> bool {
     let (voters, own) = (local.replica.reader().voters(), local.replica.identity().member);
     let is_connected = |id: &MemberId| *id != own && local.peers.active_since(*id).is_some();
     let others: Vec<_> = voters.iter().copied().filter(is_connected).collect();
-    let answers = join_all(others.iter().map(|id| has_short_disk(local, *id))).await;
+    let answers = join_all(others.iter().map(|id| query_disk_nearly_full(local, *id))).await;
     let is_short = |(id, answer): (&MemberId, Option<bool>)| {
         answer.unwrap_or_else(|| short.contains(id)).then_some(*id)
     };
@@ -204,21 +207,23 @@ async fn others_can_write(local: &NodeContext, short: &mut BTreeSet<MemberId>) -
     others.len() - short.len() > voters.len() / 2
 }
 
-async fn has_short_disk(local: &NodeContext, member: MemberId) -> Option<bool> {
-    let body =
-        timeout(ANSWER_WITHIN, local.peers.page(member, NODE_FACTS_ROUTE)).await.ok()?.ok()??;
+async fn query_disk_nearly_full(local: &NodeContext, member: MemberId) -> Option<bool> {
+    let body = timeout(DISK_QUERY_TIMEOUT, local.peers.page(member, NODE_FACTS_ROUTE))
+        .await
+        .ok()?
+        .ok()??;
     Some(serde_json::from_slice::<NodeFacts>(&body).ok()?.disk?.is_short)
 }
 
 /// Returns whether a member was removed, or is not connected. Returns false for an id that never
 /// was a member, for which an operator can raise an alarm.
-fn is_gone(local: &NodeContext, member: MemberId) -> bool {
+fn is_removed_or_disconnected(local: &NodeContext, member: MemberId) -> bool {
     let reader = local.replica.reader();
     let is_listed = reader.members().iter().any(|listed| listed.id == member.0);
     reader.was_removed(member) || is_listed && local.peers.active_since(member).is_none()
 }
 
-async fn propose(local: &NodeContext, action: AlarmAction, member: MemberId) {
+async fn propose_nospace_action(local: &NodeContext, action: AlarmAction, member: MemberId) {
     let (action, alarm) = (action as i32, AlarmType::Nospace as i32);
     let request = AlarmRequest { action, member_id: member.0, alarm };
     if let Err(why) = local.replica.propose(&Caller::default(), Request::Alarm(request)).await {
@@ -232,11 +237,15 @@ mod tests {
 
     #[test]
     fn space_that_was_needed_once_causes_neither_an_alarm_nor_a_warning() {
-        let has_shrunk = |total, in_use| has_shrunk(Sizes { total, in_use, quota: 1000 });
+        let has_shrunk =
+            |total, in_use| freed_space_trips_threshold(Sizes { total, in_use, quota: 1000 });
         assert!(has_shrunk(850, 300), "the warning begins at 80%");
         assert!(has_shrunk(950, 850), "the alarm begins at 90%");
         assert!(!has_shrunk(850, 820) && !has_shrunk(950, 920), "the space is still in use");
         assert!(!has_shrunk(790, 300));
-        assert!(!super::has_shrunk(Sizes { total: 9, in_use: 1, quota: 0 }), "there is no quota");
+        assert!(
+            !super::freed_space_trips_threshold(Sizes { total: 9, in_use: 1, quota: 0 }),
+            "there is no quota"
+        );
     }
 }

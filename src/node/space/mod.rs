@@ -12,7 +12,9 @@ mod guard;
 mod quota;
 mod room;
 
-pub(super) use disk::{are_on_one_disk, make_room, remove_reserve, total_and_free_bytes};
-pub(super) use guard::{FULL_DISK_HINT, run};
+pub(super) use disk::{
+    are_on_one_disk, release_reserve_if_full, remove_reserve_file, total_and_free_bytes,
+};
+pub(super) use guard::{FULL_DISK_HINT, monitor_disk_space};
 pub(super) use quota::default_quota;
-pub(super) use room::free_space_for_snapshots;
+pub(super) use room::register_snapshot_space_hook;

@@ -49,7 +49,10 @@ pub(super) async fn maintain_default_quota(local: &NodeContext) {
         }
         // A non-default quota may have just been configured, and not be in the node record yet.
         let in_effect = reader.sizes().quota;
-        if in_effect != signed(current) && defaults.contains(&in_effect) && is_default(local) {
+        if in_effect != signed(current)
+            && defaults.contains(&in_effect)
+            && uses_default_quota(local)
+        {
             reader.set_quota(signed(current));
         }
         sleep(CHECK_EVERY).await;
@@ -58,8 +61,8 @@ pub(super) async fn maintain_default_quota(local: &NodeContext) {
 
 /// Returns whether `storeQuotaMiB` is 0, which selects the default quota, in the newest
 /// configuration.
-fn is_default(local: &NodeContext) -> bool {
-    let Ok(record) = local.record() else { return false };
+fn uses_default_quota(local: &NodeContext) -> bool {
+    let Ok(record) = local.read_record() else { return false };
     Spec::from_cluster_json(record.newest_config()).is_ok_and(|spec| spec.store_quota_mib == 0)
 }
 

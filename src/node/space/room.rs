@@ -10,8 +10,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use super::disk::{RESERVE_BYTES, remove_reserve, reserved, total_and_free_bytes};
-use crate::backup::{reclaim, reclaimable};
+use super::disk::{
+    RESERVE_FILE_BYTES, remove_reserve_file, reserve_file_bytes, total_and_free_bytes,
+};
+use crate::backup::{reclaim, reclaimable_backup_bytes};
 use crate::context::node::NodeContext;
 use crate::data_dir::paths::Paths;
 use kat_core::tasks::spawn_blocking;
@@ -19,24 +21,24 @@ use kat_server::config::Config;
 use kat_server::member::MEMBER;
 use kat_wire::api::Transport;
 
-const CHECK_EVERY: Duration = Duration::from_secs(1);
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// While the disk has plenty of space, the backups' sizes are read only once in this many checks.
 const CHECKS_PER_BACKUP_SCAN: u32 = 10;
 /// Old backups are deleted for a growing store when fewer than this many bytes are free.
-const LOW_BYTES: u64 = RESERVE_BYTES;
+const LOW_FREE_SPACE_BYTES: u64 = RESERVE_FILE_BYTES;
 /// The minimum growth of the store, in bytes, for which old backups are deleted.
-const GROWTH_BYTES_MIN: u64 = 8 << 20;
+const STORE_GROWTH_BYTES_MIN: u64 = 8 << 20;
 
 /// Registers a callback that deletes the reserve file and old backups when an incoming snapshot
 /// needs their space.
-pub(in super::super) fn free_space_for_snapshots(local: &NodeContext) {
+pub(in super::super) fn register_snapshot_space_hook(local: &NodeContext) {
     // The transport owns the callback, so the callback must not hold the transport.
     let (config, paths) = (Arc::clone(&local.config), Arc::clone(&local.paths));
     let is_space_held = Mutex::new(false);
     local.peers.on_short_disk(move |needed| {
         // An earlier call may still wait for the disk of backups.
         let Some(mut is_space_held) = is_space_held.try_lock() else { return };
-        if remove_reserve(&paths.data_dir).is_ok() {
+        if remove_reserve_file(&paths.data_dir).is_ok() {
             delete_backups(&config, &paths, needed, &mut is_space_held);
         }
     });
@@ -46,14 +48,14 @@ pub(in super::super) fn free_space_for_snapshots(local: &NodeContext) {
 fn delete_backups(config: &Config, paths: &Paths, needed: u64, is_space_held: &mut bool) {
     let missing =
         || Ok(needed.saturating_sub(total_and_free_bytes(&paths.data_dir.join(MEMBER))?.1));
-    if let Err(why) = reclaim(paths, &config.spec, missing, is_space_held) {
+    if let Err(why) = reclaim_backup_space(paths, &config.spec, missing, is_space_held) {
         tracing::debug!(%why, "cannot delete old backups");
     }
 }
 
 /// Publishes the size of the largest snapshot that fits, and makes room for a growing store. It
 /// never returns.
-pub(super) async fn watch(local: &NodeContext) {
+pub(super) async fn monitor_snapshot_space(local: &NodeContext) {
     let in_use = || local.replica.reader().stored_bytes();
     let (mut smallest, mut is_space_held, mut backups) = (in_use(), false, 0);
     for check in 0_u32.. {
@@ -62,16 +64,17 @@ pub(super) async fn watch(local: &NodeContext) {
         };
         let store = in_use();
         smallest = smallest.min(store);
-        let grown = Some(store - smallest).filter(|it| free < LOW_BYTES && *it >= GROWTH_BYTES_MIN);
-        let room = |backups| free + reserved(&local.paths.data_dir) + backups;
+        let grown = Some(store - smallest)
+            .filter(|it| free < LOW_FREE_SPACE_BYTES && *it >= STORE_GROWTH_BYTES_MIN);
+        let room = |backups| free + reserve_file_bytes(&local.paths.data_dir) + backups;
         if check.is_multiple_of(CHECKS_PER_BACKUP_SCAN) || room(0) < 4 * store || grown.is_some() {
             let (config, paths) = (Arc::clone(&local.config), Arc::clone(&local.paths));
             let look = move || {
                 if let Some(grown) = grown {
-                    let needed = free + grown.min(LOW_BYTES);
+                    let needed = free + grown.min(LOW_FREE_SPACE_BYTES);
                     delete_backups(&config, &paths, needed, &mut is_space_held);
                 }
-                (reclaimable(&paths), is_space_held)
+                (reclaimable_backup_bytes(&paths), is_space_held)
             };
             let Ok(found) = spawn_blocking(look).await else { return };
             (backups, is_space_held) = found;
@@ -83,6 +86,6 @@ pub(super) async fn watch(local: &NodeContext) {
             let bytes = local.replica.reader().fitting_into(bytes);
             local.memory.update(|findings| findings.snapshot_room_bytes = Some(bytes));
         }
-        sleep(CHECK_EVERY).await;
+        sleep(SPACE_CHECK_INTERVAL).await;
     }
 }

@@ -5,15 +5,15 @@ use jiff::Timestamp;
 use crate::context::facts::{AuthorityFacts, Health, Problem};
 use kat_proto::units::duration;
 
-const DAY: i64 = 24 * 3600;
+const SECONDS_PER_DAY: i64 = 24 * 3600;
 /// The CA's expiry is shown as a notice when fewer than this many seconds are left. The warning is
 /// early because every client needs new files.
-const NOTICE_SECONDS: i64 = 365 * DAY;
+const CA_EXPIRY_NOTICE_SECONDS: i64 = 365 * SECONDS_PER_DAY;
 /// The cluster's health is degraded when the CA expires in fewer than this many seconds.
-const FAULT_SECONDS: i64 = 90 * DAY;
+const CA_EXPIRY_DEGRADED_SECONDS: i64 = 90 * SECONDS_PER_DAY;
 
 /// Finds the problems of the CA. `nodes` has each node's name and its report about the CA.
-pub(super) fn problems(nodes: &[(&str, &AuthorityFacts)], now: Timestamp) -> Vec<Problem> {
+pub(super) fn ca_problems(nodes: &[(&str, &AuthorityFacts)], now: Timestamp) -> Vec<Problem> {
     let mut found = Vec::new();
     let mut add = |health, text: String, fix: &str| found.push(Problem::new(health, text, fix));
     let rotate = "replace it, and give clients new files: kat-agent cert rotate-ca";
@@ -26,8 +26,10 @@ pub(super) fn problems(nodes: &[(&str, &AuthorityFacts)], now: Timestamp) -> Vec
                 let text = format!("the CA expired {time} ago, and no TLS connection works");
                 add(Health::Critical, text, "check the clock, and restart the node: it renews it");
             }
-            0..FAULT_SECONDS => add(Health::Degraded, expires, rotate),
-            FAULT_SECONDS..NOTICE_SECONDS => add(Health::Ok, expires, rotate),
+            0..CA_EXPIRY_DEGRADED_SECONDS => add(Health::Degraded, expires, rotate),
+            CA_EXPIRY_DEGRADED_SECONDS..CA_EXPIRY_NOTICE_SECONDS => {
+                add(Health::Ok, expires, rotate)
+            }
             _ => {}
         }
     }
@@ -56,9 +58,9 @@ mod tests {
     #[test]
     fn the_end_of_the_ca_is_reported_long_before() {
         let urgency = |days: i64| {
-            let ends = Timestamp::from_second(days * DAY).ok();
+            let ends = Timestamp::from_second(days * SECONDS_PER_DAY).ok();
             let facts = AuthorityFacts { ends, ..AuthorityFacts::default() };
-            problems(&[("a", &facts)], Timestamp::UNIX_EPOCH).first().map(|found| found.health)
+            ca_problems(&[("a", &facts)], Timestamp::UNIX_EPOCH).first().map(|found| found.health)
         };
         let expected = [None, Some(Health::Ok), Some(Health::Degraded), Some(Health::Critical)];
         assert_eq!([400, 300, 80, -1].map(urgency), expected);

@@ -14,19 +14,23 @@ use kat_server::member::status::{EXPIRES_SOON_SECONDS, Row};
 /// left.
 const RENEWAL_OVERDUE_SECONDS: i64 = 14 * 24 * 3600;
 /// The maximum number of expiring client certificates that a status lists.
-const LINES_MAX: usize = 10;
+const LISTED_CERTIFICATES_MAX: usize = 10;
 /// The maximum number of client addresses that a status shows for one expiring certificate.
-const ADDRESSES_MAX: usize = 3;
+const LISTED_ADDRESSES_MAX: usize = 3;
 
 /// Returns the remaining validity, in seconds, below which a certificate's renewal is overdue.
 /// Renewal usually happens when a third of `lifetime` is left. A `lifetime` of 0 means unknown.
-pub(super) fn late_seconds(lifetime: i64) -> i64 {
+pub(super) fn overdue_threshold_seconds(lifetime: i64) -> i64 {
     if lifetime > 0 { RENEWAL_OVERDUE_SECONDS.min(lifetime / 4) } else { RENEWAL_OVERDUE_SECONDS }
 }
 
 /// Returns a problem for each client certificate known to the members that expires soon, the most
 /// urgent first.
-pub(super) fn problems(rows: &[Row], now: Timestamp, setup: ClusterSetup) -> Vec<Problem> {
+pub(super) fn client_expiry_problems(
+    rows: &[Row],
+    now: Timestamp,
+    setup: ClusterSetup,
+) -> Vec<Problem> {
     let mut found = BTreeMap::<_, (i64, BTreeSet<IpAddr>)>::new();
     for it in rows.iter().flat_map(|row| &row.extra.notes.certificates) {
         let (_, addresses) = found.entry((it.ends, &it.name)).or_insert((it.begins, [].into()));
@@ -36,22 +40,25 @@ pub(super) fn problems(rows: &[Row], now: Timestamp, setup: ClusterSetup) -> Vec
         |((ends, name), (begins, addresses)): ((i64, &String), (i64, BTreeSet<IpAddr>))| {
             let left = Some(ends - now.as_second()).filter(|left| *left < EXPIRES_SOON_SECONDS)?;
             let shown: Vec<String> =
-                addresses.iter().take(ADDRESSES_MAX).map(ToString::to_string).collect();
+                addresses.iter().take(LISTED_ADDRESSES_MAX).map(ToString::to_string).collect();
             let from = match addresses.len() {
                 0 => String::new(),
-                1..=ADDRESSES_MAX => format!(" at {}", shown.join(", ")),
-                all => format!(" at {} and {} more", shown.join(", "), all - ADDRESSES_MAX),
+                1..=LISTED_ADDRESSES_MAX => format!(" at {}", shown.join(", ")),
+                all => format!(" at {} and {} more", shown.join(", "), all - LISTED_ADDRESSES_MAX),
             };
             let time = duration(left.unsigned_abs());
             let when =
                 if left < 0 { format!("expired {time} ago") } else { format!("expires in {time}") };
-            let fix = setup.advice(
+            let fix = setup.choose_advice(
                 "give that client a new one: kat-agent cert NAME; if it is unused: kat-agent cert \
              revoke NAME",
                 "renew it, and restart the client: it cannot connect again after that time",
             );
-            let health =
-                if left < late_seconds(ends - begins) { Health::Degraded } else { Health::Ok };
+            let health = if left < overdue_threshold_seconds(ends - begins) {
+                Health::Degraded
+            } else {
+                Health::Ok
+            };
             Some(Problem::new(
                 health,
                 format!("the client certificate of {name}{from} {when}"),
@@ -60,6 +67,6 @@ pub(super) fn problems(rows: &[Row], now: Timestamp, setup: ClusterSetup) -> Vec
         };
     let mut problems: Vec<_> = found.into_iter().filter_map(problem).collect();
     problems.sort_by_key(|problem| std::cmp::Reverse(problem.health));
-    problems.truncate(LINES_MAX);
+    problems.truncate(LISTED_CERTIFICATES_MAX);
     problems
 }

@@ -5,21 +5,21 @@
 use serde::Deserialize;
 
 use super::verdict::Verdict;
-use crate::admin::{EndpointErrors, Probe, cause};
+use crate::admin::{EndpointErrors, EndpointProbe, cause};
 use crate::context::facts::{Health, Problem, Role};
 use kat_server::member::status::{PingResponse, Row, reason};
 
 /// Records in `verdict` which of the operator's endpoints serve its cluster, and adds problems for
 /// the other endpoints. `first` is the member through which the status was fetched.
-pub(super) fn check(
+pub(super) fn add_endpoint_problems(
     verdict: &mut Verdict,
     first: &PingResponse,
-    probes: &[Probe],
+    probes: &[EndpointProbe],
     refusals: &EndpointErrors,
 ) {
     let (mut foreign, mut failed) = (Vec::new(), Vec::new());
     let is_reported = |row: &Row| row.role == Role::Voter && row.fault.is_some();
-    for Probe { connection, asked, .. } in probes {
+    for EndpointProbe { connection, asked, .. } in probes {
         let url = connection.url.clone();
         let is_same = |row: &&Row| {
             let started = row.extra.notes.details.get("started");
@@ -49,11 +49,11 @@ pub(super) fn check(
         let text = format!("the endpoints are of different clusters: {name} has no peer at {urls}");
         let fix = "clients that use them all see different data: run this command for each \
                    endpoint alone, and give the clients those of one cluster";
-        verdict.add(vec![Problem::new(Health::Critical, text, fix)]);
+        verdict.add_problems(vec![Problem::new(Health::Critical, text, fix)]);
     }
     if !failed.is_empty() {
         let text = format!("no client is served at {}", failed.join(", "));
         let fix = "check the URL, the firewall, the certificate and the log of the member there";
-        verdict.add(vec![Problem::new(Health::Degraded, text, fix)]);
+        verdict.add_problems(vec![Problem::new(Health::Degraded, text, fix)]);
     }
 }

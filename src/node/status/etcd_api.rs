@@ -17,8 +17,11 @@ use jiff::Timestamp;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
-use super::voters::UNCHECKED;
-use crate::admin::{Connection, RemoteCluster, cause, is_denied, query, read, report, status};
+use super::voters::UNCHECKED_REASON_KEY;
+use crate::admin::{
+    Connection, RemoteCluster, cause, endpoints_error, fetch_etcd_status, is_denied, send_query,
+    try_linearizable_read,
+};
 use crate::context::facts::{Alarm, Checks, Fault, MemberState, NodeFacts, Role};
 use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::{ClusterId, MemberId};
@@ -27,22 +30,22 @@ use kat_server::errors::Report;
 use kat_server::member::status::{APPLY_WITHIN, ELECTION_MAX, PeerUnreachable, Program, Row};
 
 /// The minimum timeout for the `status` query, in which one member surveys all the others.
-pub(super) const SURVEY_WITHIN: Duration = Duration::from_secs(7);
+pub(super) const STATUS_QUERY_TIMEOUT_MIN: Duration = Duration::from_secs(7);
 /// The delay before a failed linearizable read is retried.
-const RETRY_AFTER: Duration = Duration::from_millis(250);
+const READ_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// The version shown for a kat member that has the `Migration` service, but no query API.
-const EARLIER_RELEASE: &str = "0.2";
+const PRE_QUERY_API_VERSION: &str = "0.2";
 
 /// The results of checking the members at their client URLs through etcd's API.
-pub(super) struct EtcdChecks {
+pub(super) struct EtcdApiChecks {
     /// The members that responded, by member id.
-    found: BTreeMap<String, EtcdCheck>,
+    found: BTreeMap<String, EtcdMemberCheck>,
     /// The errors of the client URLs that failed, by URL.
     failed: BTreeMap<String, Status>,
 }
 
 /// The results of checking one member through etcd's API.
-struct EtcdCheck {
+struct EtcdMemberCheck {
     connection: Arc<Connection>,
     status: pb::StatusResponse,
     /// The result of a linearizable read; `None` for a learner, which serves no such read.
@@ -56,7 +59,7 @@ struct EtcdCheck {
 
 /// Returns the cluster id and a status row for each member, from `MemberList`, which needs no
 /// quorum. It tries `first` and then the other endpoints, because a learner refuses that RPC.
-pub(super) async fn members(
+pub(super) async fn list_members(
     remote: &RemoteCluster,
     first: &Arc<Connection>,
 ) -> Result<(ClusterId, Vec<Row>), Report> {
@@ -73,27 +76,27 @@ pub(super) async fn members(
             Err(why) => refusals.push((connection.url.clone(), why)),
         }
     }
-    Err(report("status", &refusals))
+    Err(endpoints_error("status", &refusals))
 }
 
-impl EtcdChecks {
+impl EtcdApiChecks {
     /// Checks the `wanted` members at the endpoints and at their own client URLs. `all` is the
     /// whole member list.
-    pub(super) async fn at(
+    pub(super) async fn run(
         remote: &RemoteCluster,
         cluster: ClusterId,
         wanted: &[Row],
         all: &[Row],
-    ) -> EtcdChecks {
+    ) -> EtcdApiChecks {
         let begin = Instant::now();
         let endpoints = remote.connections.iter().map(|connection| &connection.url);
         let urls: BTreeSet<_> =
             endpoints.chain(wanted.iter().flat_map(|row| &row.extra.client_urls)).collect();
         let mut asked: FuturesUnordered<_> = urls
             .into_iter()
-            .map(|url| check_member(remote.connect(url), cluster, remote.timeout / 2))
+            .map(|url| check_member(remote.connection_to(url), cluster, remote.timeout / 2))
             .collect();
-        let mut looks = EtcdChecks { found: BTreeMap::new(), failed: BTreeMap::new() };
+        let mut looks = EtcdApiChecks { found: BTreeMap::new(), failed: BTreeMap::new() };
         while !wanted.iter().all(|row| looks.found.contains_key(&row.member))
             && let Some((url, outcome)) = asked.next().await
         {
@@ -109,8 +112,15 @@ impl EtcdChecks {
             if tried_seconds >= ELECTION_MAX {
                 break;
             }
-            sleep(RETRY_AFTER).await;
-            join_all(looks.found.values_mut().map(EtcdCheck::repeat).collect::<Vec<_>>()).await;
+            sleep(READ_RETRY_DELAY).await;
+            join_all(
+                looks
+                    .found
+                    .values_mut()
+                    .map(EtcdMemberCheck::retry_read_and_status)
+                    .collect::<Vec<_>>(),
+            )
+            .await;
         }
         looks
     }
@@ -123,7 +133,7 @@ impl EtcdChecks {
             let has_answered = row.is_up() && row.extra.program.is_some();
             has_answered || self.found.contains_key(&row.member)
         };
-        let is_decided = |look: &EtcdCheck| match &look.read {
+        let is_decided = |look: &EtcdMemberCheck| match &look.read {
             Some(read) => read.as_ref().err().is_none_or(is_denied),
             None => false,
         };
@@ -136,7 +146,7 @@ impl EtcdChecks {
     /// partitioned from a quorum.
     pub(super) fn member_with_queries(&self) -> Option<Arc<Connection>> {
         let able = self.found.values().filter(|look| look.has_queries);
-        let is_current = |look: &EtcdCheck| matches!(look.read, Some(Ok(())));
+        let is_current = |look: &EtcdMemberCheck| matches!(look.read, Some(Ok(())));
         let best = able.min_by_key(|look| !is_current(look))?;
         let is_stale = matches!(best.read, Some(Err(_))) && self.found.values().any(is_current);
         (!is_stale).then(|| Arc::clone(&best.connection))
@@ -144,7 +154,7 @@ impl EtcdChecks {
 
     /// Fills every member's status row from the checks. Returns whether the cluster is still
     /// compatible with stock etcd, which holds until a migration is finished.
-    pub(super) fn describe_all(
+    pub(super) fn fill_all_rows(
         &self,
         rows: &mut [Row],
         asked: &Connection,
@@ -160,38 +170,38 @@ impl EtcdChecks {
         let refusals: Vec<_> =
             refusals.chain(failed).map(|(url, why)| (url.clone(), why.clone())).collect();
         if !refusals.is_empty() {
-            return Err(report("status", &refusals));
+            return Err(endpoints_error("status", &refusals));
         }
         let this = self.found.iter().max_by_key(|(_, look)| look.connection.url == asked.url);
         let has_quorum = self.found.values().any(|look| matches!(look.read, Some(Ok(()))));
         for row in &mut *rows {
             row.is_this = this.is_some_and(|(id, _)| *id == row.member);
             if let Some(look) = self.found.get(&row.member) {
-                (row.extra.program, row.version) = look.program().unzip();
-                look.describe(row);
+                (row.extra.program, row.version) = look.program_and_version().unzip();
+                look.fill_row(row);
             } else {
-                mark_unreached(row, self.failure(row), has_quorum);
+                mark_unreached(row, self.unreachable_reason(row), has_quorum);
             }
         }
         let is_finished =
-            |look: &EtcdCheck| look.migration.as_ref().is_ok_and(|it| it.was_finished);
+            |look: &EtcdMemberCheck| look.migration.as_ref().is_ok_and(|it| it.was_finished);
         Ok(!self.found.values().any(is_finished))
     }
 
     /// Fills the status row of a member that is up, but sent no details to the surveying kat
     /// member, with the results from etcd's API.
-    pub(super) fn complete(&self, row: &mut Row) {
+    pub(super) fn fill_missing_facts(&self, row: &mut Row) {
         match self.found.get(&row.member) {
-            Some(look) => look.describe(row),
+            Some(look) => look.fill_row(row),
             None => {
-                let reason = self.failure(row).reason;
-                row.extra.notes.fact(UNCHECKED, &reason);
+                let reason = self.unreachable_reason(row).reason;
+                row.extra.notes.fact(UNCHECKED_REASON_KEY, &reason);
             }
         }
     }
 
     /// The reason for which a member was not found at its client URLs.
-    fn failure(&self, row: &Row) -> PeerUnreachable {
+    fn unreachable_reason(&self, row: &Row) -> PeerUnreachable {
         let urls = &row.extra.client_urls;
         let Some((url, why)) = urls.iter().find_map(|url| self.failed.get_key_value(url)) else {
             let (fault, reason) = match urls.first() {
@@ -217,7 +227,7 @@ fn mark_unreached(
     let node = &mut row.node;
     if fault == Fault::Untrusted && has_quorum {
         node.fault = Some(Fault::Unreachable);
-        row.extra.notes.fact(UNCHECKED, &reason);
+        row.extra.notes.fact(UNCHECKED_REASON_KEY, &reason);
     } else {
         (node.state, node.fault, node.reason) = (MemberState::Down, Some(fault), Some(reason));
     }
@@ -228,9 +238,9 @@ async fn check_member(
     connection: Arc<Connection>,
     cluster: ClusterId,
     limit: Duration,
-) -> (String, Result<(String, EtcdCheck), Status>) {
+) -> (String, Result<(String, EtcdMemberCheck), Status>) {
     let url = connection.url.clone();
-    let status = match status(&connection, limit).await {
+    let status = match fetch_etcd_status(&connection, limit).await {
         Ok(status) => status,
         Err(why) => return (url, Err(why)),
     };
@@ -241,29 +251,30 @@ async fn check_member(
     // No cluster has the id 0, so this call changes nothing.
     let finish = FinishRequest { cluster_id: 0 };
     let (read, ping, migration) = tokio::join!(
-        read(&connection, status.is_learner),
-        query(&connection, "ping", Bytes::from_static(b"null"), limit),
+        try_linearizable_read(&connection, status.is_learner),
+        send_query(&connection, "ping", Bytes::from_static(b"null"), limit),
         connection.call("/kat.migration.Migration/Finish", finish, limit),
     );
     let has_queries = ping.is_ok();
-    let look = EtcdCheck { connection, status, read, tried_seconds: 0, has_queries, migration };
+    let look =
+        EtcdMemberCheck { connection, status, read, tried_seconds: 0, has_queries, migration };
     (url, Ok((MemberId(header.member_id).to_string(), look)))
 }
 
-impl EtcdCheck {
-    async fn repeat(&mut self) {
-        self.read = read(&self.connection, self.status.is_learner).await;
-        if let Ok(status) = status(&self.connection, APPLY_WITHIN).await {
+impl EtcdMemberCheck {
+    async fn retry_read_and_status(&mut self) {
+        self.read = try_linearizable_read(&self.connection, self.status.is_learner).await;
+        if let Ok(status) = fetch_etcd_status(&self.connection, APPLY_WITHIN).await {
             self.status = status;
         }
     }
 
     /// Returns whether the member runs kat or etcd, and its version; `None` if that is unknown, as
     /// for a kat learner, which refuses the `Migration` call.
-    fn program(&self) -> Option<(Program, String)> {
+    fn program_and_version(&self) -> Option<(Program, String)> {
         match &self.migration {
             Ok(_) if self.has_queries => Some((Program::Kat, "unknown".to_owned())),
-            Ok(_) => Some((Program::Kat, EARLIER_RELEASE.to_owned())),
+            Ok(_) => Some((Program::Kat, PRE_QUERY_API_VERSION.to_owned())),
             Err(why) if why.code() == Code::Unimplemented => {
                 Some((Program::Etcd, format!("etcd {}", self.status.version)))
             }
@@ -271,7 +282,7 @@ impl EtcdCheck {
         }
     }
 
-    fn describe(&self, Row { node, .. }: &mut Row) {
+    fn fill_row(&self, Row { node, .. }: &mut Row) {
         let status = &self.status;
         let checks = self.read.as_ref().map(|read| Checks {
             is_current: read.is_ok(),
@@ -294,7 +305,7 @@ impl EtcdCheck {
             store_bytes: status.db_size,
             snapshot_bytes: status.db_size_in_use.unsigned_abs(),
             quota_bytes: status.db_size_quota,
-            alarms: status.errors.iter().filter_map(|text| alarm(text)).collect(),
+            alarms: status.errors.iter().filter_map(|text| parse_alarm(text)).collect(),
             checks,
             ..NodeFacts::default()
         });
@@ -302,7 +313,7 @@ impl EtcdCheck {
 }
 
 /// Parses an alarm from one entry of `StatusResponse.errors`, which is in protobuf's text format.
-fn alarm(text: &str) -> Option<Alarm> {
+fn parse_alarm(text: &str) -> Option<Alarm> {
     let field = |name| text.split_once(name)?.1.split_whitespace().next();
     let member = field("memberID:").and_then(|id| id.parse().ok()).unwrap_or(0);
     Some(Alarm { kind: field("alarm:")?.to_owned(), member: MemberId(member).to_string() })
@@ -314,7 +325,7 @@ mod tests {
 
     #[test]
     fn alarms_are_read_from_the_errors_of_a_status() {
-        let read = |text| alarm(text).map(|it| format!("{} {}", it.kind, it.member));
+        let read = |text| parse_alarm(text).map(|it| format!("{} {}", it.kind, it.member));
         assert_eq!(read("memberID:255 alarm:NOSPACE ").as_deref(), Some("NOSPACE ff"));
         assert_eq!(read("memberID: 16  alarm: CORRUPT").as_deref(), Some("CORRUPT 10"));
         assert_eq!(read("alarm:CORRUPT").as_deref(), Some("CORRUPT 0"));
@@ -326,7 +337,7 @@ mod tests {
         let mark = |error: &str, has_quorum| {
             let mut row = Row::of(&pb::Member::default());
             mark_unreached(&mut row, io::Error::other(error).into(), has_quorum);
-            (row.state, row.extra.notes.details.contains_key(UNCHECKED))
+            (row.state, row.extra.notes.details.contains_key(UNCHECKED_REASON_KEY))
         };
         let untrusted = "tls: failed to verify certificate";
         assert_eq!(mark(untrusted, true), (MemberState::Up, true));

@@ -12,43 +12,46 @@ use crate::context::facts::{Health, NodeFacts, Problem, Role};
 use kat_proto::units::size;
 use kat_server::member::status::{FullStoreCause, Program, WARNING_PERCENT};
 
-const ALARM: &str = "alarm NOSPACE, so only reads and deletions are served";
+const NOSPACE_ALARM_TEXT: &str = "alarm NOSPACE, so only reads and deletions are served";
 /// The lag, in seconds, above which the archive counts as behind the store.
-const LAG_SECONDS_MAX: u64 = 30;
+const ARCHIVE_LAG_SECONDS_MAX: u64 = 30;
 /// The command that clears all alarms of all members.
-pub(super) const DISARM: &str = "etcdctl alarm disarm";
+pub(super) const DISARM_COMMAND: &str = "etcdctl alarm disarm";
 
 /// Returns the problem for stores above the quota's warning threshold. `has_alarm` is whether there
 /// is a `NOSPACE` alarm that no full disk explains.
-pub(super) fn problem(status: &Verdict, has_alarm: bool) -> Option<Problem> {
-    let is_full = |it: &&NodeFacts| percent(it).map_or(has_alarm, |it| it > WARNING_PERCENT);
-    let full: Vec<_> = status.facts().filter(is_full).collect();
-    let Some(worst) = full.iter().max_by_key(|it| (cause(it), it.history.is_some(), percent(it)))
+pub(super) fn full_store_problem(status: &Verdict, has_alarm: bool) -> Option<Problem> {
+    let is_full =
+        |it: &&NodeFacts| quota_used_percent(it).map_or(has_alarm, |it| it > WARNING_PERCENT);
+    let full: Vec<_> = status.member_facts().filter(is_full).collect();
+    let Some(worst) = full
+        .iter()
+        .max_by_key(|it| (full_store_cause(it), it.history.is_some(), quota_used_percent(it)))
     else {
-        let text = format!("{ALARM}, though the members that answer have space");
+        let text = format!("{NOSPACE_ALARM_TEXT}, though the members that answer have space");
         return has_alarm
-            .then(|| Problem::new(Health::Critical, text, format!("clear it: {DISARM}")));
+            .then(|| Problem::new(Health::Critical, text, format!("clear it: {DISARM_COMMAND}")));
     };
     let names = Vec::from_iter(full.iter().map(|it| &*it.name)).join(", ");
     let [used, quota] = [worst.store_bytes, worst.quota_bytes].map(|it| size(it.unsigned_abs()));
-    let share = percent(worst).map(|it| format!(", {it}% of its quota of {quota}"));
-    let (share, fix) = (share.unwrap_or_default(), fix(status, worst, has_alarm));
-    let text = format!("the store of {names} has {used}{share}{}", contents(worst));
+    let share = quota_used_percent(worst).map(|it| format!(", {it}% of its quota of {quota}"));
+    let (share, fix) = (share.unwrap_or_default(), full_store_advice(status, worst, has_alarm));
+    let text = format!("the store of {names} has {used}{share}{}", describe_store_contents(worst));
     Some(match has_alarm {
-        true => Problem::new(Health::Critical, format!("{ALARM}: {text}"), fix),
+        true => Problem::new(Health::Critical, format!("{NOSPACE_ALARM_TEXT}: {text}"), fix),
         false => Problem::new(Health::Degraded, text, fix),
     })
 }
 
 /// Returns a store's size in percent of its quota; `None` for etcd before 3.6, which reports no
 /// quota.
-fn percent(facts: &NodeFacts) -> Option<i64> {
+fn quota_used_percent(facts: &NodeFacts) -> Option<i64> {
     facts.store_bytes.saturating_mul(100).checked_div(facts.quota_bytes)
 }
 
 /// Returns what fills a member's store. An unreported size counts as history, whose remedy loses no
 /// key.
-fn cause(facts: &NodeFacts) -> FullStoreCause {
+fn full_store_cause(facts: &NodeFacts) -> FullStoreCause {
     let or_total = |bytes| if bytes > 0 { bytes } else { facts.store_bytes.unsigned_abs() };
     let (in_use, quota) = (or_total(facts.snapshot_bytes), facts.quota_bytes.unsigned_abs());
     FullStoreCause::of(
@@ -58,8 +61,8 @@ fn cause(facts: &NodeFacts) -> FullStoreCause {
     )
 }
 
-fn contents(facts: &NodeFacts) -> String {
-    match (cause(facts), &facts.history) {
+fn describe_store_contents(facts: &NodeFacts) -> String {
+    match (full_store_cause(facts), &facts.history) {
         (FullStoreCause::Freed, _) => format!("; only {} are in use", size(facts.snapshot_bytes)),
         (_, None) => String::new(),
         (FullStoreCause::History, Some(history)) => {
@@ -74,8 +77,8 @@ fn contents(facts: &NodeFacts) -> String {
     }
 }
 
-fn fix(status: &Verdict, worst: &NodeFacts, has_alarm: bool) -> String {
-    let largest = status.facts().map(|it| it.store_bytes.unsigned_abs()).max().unwrap_or(0);
+fn full_store_advice(status: &Verdict, worst: &NodeFacts, has_alarm: bool) -> String {
+    let largest = status.member_facts().map(|it| it.store_bytes.unsigned_abs()).max().unwrap_or(0);
     let (mib, has_nodes) = ((2 * largest).div_ceil(1 << 20), status.setup == ClusterSetup::Nodes);
     let raise = match has_nodes {
         true => format!("set storeQuotaMiB: {mib} in cluster.kat (then: kat-agent config apply)"),
@@ -86,14 +89,14 @@ fn fix(status: &Verdict, worst: &NodeFacts, has_alarm: bool) -> String {
             mib << 20
         ),
     };
-    let revision = status.facts().map(|it| it.revision).max().unwrap_or(0);
+    let revision = status.member_facts().map(|it| it.revision).max().unwrap_or(0);
     let compact = format!("etcdctl compact --physical {revision}");
     // A node gives freed space back, and clears its alarm, by itself.
     let defrag = (!has_nodes).then_some("etcdctl defrag --cluster");
-    let disarm = (!has_nodes && has_alarm).then_some(DISARM);
-    let setting = status.setup.advice("storeCompactionHours", "--auto-compaction-retention");
-    let loss = loss_by_compaction(status);
-    let (words, commands) = match cause(worst) {
+    let disarm = (!has_nodes && has_alarm).then_some(DISARM_COMMAND);
+    let setting = status.setup.choose_advice("storeCompactionHours", "--auto-compaction-retention");
+    let loss = compaction_loss_warning(status);
+    let (words, commands) = match full_store_cause(worst) {
         FullStoreCause::Freed if has_nodes => {
             ("wait: the nodes free the rest".to_owned(), [None; 2])
         }
@@ -125,12 +128,12 @@ fn fix(status: &Verdict, worst: &NodeFacts, has_alarm: bool) -> String {
 
 /// Returns the warning that ends the advice to compact, about history that `undo` or a restore
 /// would then lack.
-fn loss_by_compaction(status: &Verdict) -> &'static str {
+fn compaction_loss_warning(status: &Verdict) -> &'static str {
     let rows = || status.nodes.iter().filter(|row| row.is_up());
     let archives = Vec::from_iter(rows().filter_map(|row| row.extra.notes.details.get("archive")));
     // The journal keeps compacted revisions for minutes, and not while the archive fails.
     let lags = |it: &&Value| {
-        !it["problem"].is_null() || it["behindSeconds"].as_u64() > Some(LAG_SECONDS_MAX)
+        !it["problem"].is_null() || it["behindSeconds"].as_u64() > Some(ARCHIVE_LAG_SECONDS_MAX)
     };
     if archives.iter().any(lags) {
         ". The archive is behind, and may get a gap: if writes can wait, let it catch up first"

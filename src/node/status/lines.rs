@@ -2,23 +2,24 @@
 
 use std::collections::BTreeMap;
 
-use super::migration::{self, Phase};
+use super::migration::{self, MigrationPhase};
 use super::tally::is_responding_voter;
 use crate::context::facts::NodeFacts;
 use kat_server::member::status::{Line, Program, Row};
 
 /// Returns the lines that `kat-agent status` prints below the table of members.
-pub(super) fn of(rows: &[Row], phase: Option<Phase>) -> Vec<Line> {
-    let mut lines = phase.map(|phase| migration::lines(rows, phase)).unwrap_or_default();
-    lines.extend(merged_lines(rows));
-    lines.extend(no_backups(rows));
-    let unchecked = unchecked_links(rows).into_iter().chain(unchecked_quotas(rows));
+pub(super) fn footer_lines(rows: &[Row], phase: Option<MigrationPhase>) -> Vec<Line> {
+    let mut lines = phase.map(|phase| migration::migration_lines(rows, phase)).unwrap_or_default();
+    lines.extend(merged_member_lines(rows));
+    lines.extend(no_backups_line(rows));
+    let unchecked =
+        describe_unchecked_links(rows).into_iter().chain(describe_unchecked_quotas(rows));
     lines.extend(unchecked.map(|text| Line { heading: "Unchecked".to_owned(), text }));
     lines
 }
 
 /// Merges the status lines that the members report into one line for each heading.
-fn merged_lines(rows: &[Row]) -> Vec<Line> {
+fn merged_member_lines(rows: &[Row]) -> Vec<Line> {
     let mut parts = BTreeMap::<_, Vec<_>>::new();
     for row in rows {
         for Line { heading, text } in &row.extra.notes.lines {
@@ -34,7 +35,7 @@ fn merged_lines(rows: &[Row]) -> Vec<Line> {
 
 /// Returns a "no backups" line if all members run kat and have responded, and none has backups or
 /// an archive.
-fn no_backups(rows: &[Row]) -> Option<Line> {
+fn no_backups_line(rows: &[Row]) -> Option<Line> {
     let has_none = |row: &Row| {
         let saves_none = |it: &NodeFacts| it.backup_interval_minutes.unwrap_or(0) == 0;
         row.extra.program == Some(Program::Kat)
@@ -48,7 +49,7 @@ fn no_backups(rows: &[Row]) -> Option<Line> {
 
 /// Returns a text that names the voters whose connections to the other voters could not be checked;
 /// `None` if there are none.
-fn unchecked_links(rows: &[Row]) -> Option<String> {
+fn describe_unchecked_links(rows: &[Row]) -> Option<String> {
     let is_silent =
         |row: &&Row| row.checks().is_none_or(|it| it.reached.is_empty() && it.unreached.is_empty());
     let voters = rows.iter().filter(|row| is_responding_voter(row));
@@ -59,7 +60,7 @@ fn unchecked_links(rows: &[Row]) -> Option<String> {
 
 /// Returns a text that names the stock etcd members whose quota is unknown; `None` if there are
 /// none.
-fn unchecked_quotas(rows: &[Row]) -> Option<String> {
+fn describe_unchecked_quotas(rows: &[Row]) -> Option<String> {
     let stock = rows.iter().filter(|row| row.extra.program == Some(Program::Etcd));
     let unknown = stock.filter(|row| row.fresh().is_some_and(|facts| facts.quota_bytes == 0));
     let names = Vec::from_iter(unknown.map(Row::name)).join(", ");

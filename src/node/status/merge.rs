@@ -6,7 +6,7 @@
 use crate::context::facts::Problem;
 use kat_server::member::status::Row;
 
-const PUNCTUATION: [char; 3] = [',', ':', ';'];
+const TRAILING_PUNCTUATION: [char; 3] = [',', ':', ';'];
 
 /// Merges problems that differ only in a member's name and in figures, as in "each of a, b uses
 /// 90MiB/95MiB of memory".
@@ -20,7 +20,7 @@ pub(super) fn merge_similar(problems: Vec<Problem>, rows: &[Row]) -> Vec<Problem
                 continue 'next;
             }
             texts.push(problem.text.clone());
-            if let Some(text) = sentence(texts, rows) {
+            if let Some(text) = merge_sentences(texts, rows) {
                 merged.text = text;
                 continue 'next;
             }
@@ -31,11 +31,12 @@ pub(super) fn merge_similar(problems: Vec<Problem>, rows: &[Row]) -> Vec<Problem
     groups.into_iter().map(|(merged, _)| merged).collect()
 }
 
-fn sentence(texts: &[String], rows: &[Row]) -> Option<String> {
+fn merge_sentences(texts: &[String], rows: &[Row]) -> Option<String> {
     let texts: Vec<Vec<_>> = texts.iter().map(|text| text.split(' ').collect()).collect();
     let (mut merged, mut names) = (Vec::new(), 0);
     for at in 0..texts.iter().map(Vec::len).max()? {
-        let words = texts.iter().map(|text| Some(text.get(at)?.trim_end_matches(PUNCTUATION)));
+        let words =
+            texts.iter().map(|text| Some(text.get(at)?.trim_end_matches(TRAILING_PUNCTUATION)));
         let words: Vec<_> = words.collect::<Option<_>>()?;
         let word = if words.iter().all(|word| *word == words[0]) {
             words[0].to_owned()

@@ -7,7 +7,7 @@ use kat_server::member::status::{Line, Program, Row};
 /// The phase of a cluster's migration from stock etcd to kat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "phase", rename_all = "camelCase")]
-pub(crate) enum Phase {
+pub(crate) enum MigrationPhase {
     /// All members that answer run stock etcd.
     NotStarted,
     /// Each member may run either kat or stock etcd.
@@ -18,7 +18,7 @@ pub(crate) enum Phase {
 
 /// Returns the migration phase; `None` for a cluster that kat has created. Also updates each row's
 /// `is_way_back_closed` to agree with the phase.
-pub(super) fn resolve_phase(rows: &mut [Row], is_compatible: bool) -> Option<Phase> {
+pub(super) fn resolve_phase(rows: &mut [Row], is_compatible: bool) -> Option<MigrationPhase> {
     let runs_kat = rows.iter().any(|row| row.extra.program == Some(Program::Kat));
     let is_closed = rows.iter().any(|row| row.extra.is_way_back_closed == Some(true));
     for Row { extra, .. } in rows {
@@ -29,27 +29,29 @@ pub(super) fn resolve_phase(rows: &mut [Row], is_compatible: bool) -> Option<Pha
         };
     }
     match is_compatible {
-        true => Some(if runs_kat { Phase::Compatible } else { Phase::NotStarted }),
-        false => is_closed.then_some(Phase::Finished),
+        true => {
+            Some(if runs_kat { MigrationPhase::Compatible } else { MigrationPhase::NotStarted })
+        }
+        false => is_closed.then_some(MigrationPhase::Finished),
     }
 }
 
 /// Returns the status lines for a migration: its phase, each member's program, and which members
 /// can return to etcd.
-pub(super) fn lines(rows: &[Row], phase: Phase) -> Vec<Line> {
+pub(super) fn migration_lines(rows: &[Row], phase: MigrationPhase) -> Vec<Line> {
     let line = |heading: &str, text| Line { heading: heading.to_owned(), text };
-    let programs = groups(
+    let programs = format_member_groups(
         rows,
         &|row| Some(row.extra.program),
         [("kat on", Some(Program::Kat)), ("etcd on", Some(Program::Etcd)), ("unknown on", None)],
     );
     match phase {
-        Phase::NotStarted => vec![line("Migration", format!("not started: {programs}"))],
-        Phase::Finished => {
+        MigrationPhase::NotStarted => vec![line("Migration", format!("not started: {programs}"))],
+        MigrationPhase::Finished => {
             vec![line("Migration", "finished: no member can go back to etcd".to_owned())]
         }
-        Phase::Compatible => {
-            let ways = groups(
+        MigrationPhase::Compatible => {
+            let ways = format_member_groups(
                 rows,
                 &|Row { extra, .. }| {
                     (extra.program != Some(Program::Etcd)).then_some(extra.is_way_back_closed)
@@ -66,7 +68,7 @@ pub(super) fn lines(rows: &[Row], phase: Phase) -> Vec<Line> {
 }
 
 /// Lists the members by a property, under a title for each of its values.
-fn groups<T: PartialEq>(
+fn format_member_groups<T: PartialEq>(
     rows: &[Row],
     property: &dyn Fn(&Row) -> Option<T>,
     titles: [(&str, T); 3],

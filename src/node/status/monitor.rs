@@ -11,64 +11,67 @@ use super::setup::ClusterSetup;
 use super::verdict::Verdict;
 use crate::context::facts::{Health, Problem};
 use crate::context::node::NodeContext;
-use crate::data_dir::refusals::replaced;
+use crate::data_dir::refusals::cluster_replaced_error;
 use kat_proto::endpoint::{Endpoint, Socket};
 use kat_server::errors::Report;
 
 /// The interval between status checks while the cluster's health is OK.
-const STATUS_EVERY: Duration = Duration::from_secs(15);
+const HEALTHY_CHECK_INTERVAL: Duration = Duration::from_secs(15);
 /// The interval between status checks while the cluster's health is not OK.
-const STATUS_AGAIN_AFTER: Duration = Duration::from_secs(5);
+const UNHEALTHY_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Checks the cluster's status periodically, for the metrics and systemd. Never returns.
-pub(crate) async fn run(local: NodeContext) {
+pub(crate) async fn poll_cluster_status(local: NodeContext) {
     loop {
-        let is_ok = status(&local).await.is_ok_and(|verdict| verdict.health == Health::Ok);
-        sleep(if is_ok { STATUS_EVERY } else { STATUS_AGAIN_AFTER }).await;
+        let is_ok =
+            compute_cluster_status(&local).await.is_ok_and(|verdict| verdict.health == Health::Ok);
+        sleep(if is_ok { HEALTHY_CHECK_INTERVAL } else { UNHEALTHY_CHECK_INTERVAL }).await;
     }
 }
 
 /// Queries all members, computes the cluster's status, and updates the metrics.
-pub(super) async fn status(local: &NodeContext) -> Result<Verdict, Report> {
-    Ok(verdicts(local).await?.0)
+pub(super) async fn compute_cluster_status(local: &NodeContext) -> Result<Verdict, Report> {
+    Ok(admin_and_public_status(local).await?.0)
 }
 
 /// Whether some users of this machine cannot read all keys with etcdctl.
-pub(crate) fn is_private(local: &NodeContext) -> bool {
-    local.replica.reader().is_auth_on() || !local.config.client_urls().iter().any(is_open)
+pub(crate) fn is_store_private(local: &NodeContext) -> bool {
+    local.replica.reader().is_auth_on() || !local.config.client_urls().iter().any(is_plaintext_tcp)
 }
 
 /// Whether every user of this machine can connect to a listener.
-fn is_open(url: &Endpoint) -> bool {
+fn is_plaintext_tcp(url: &Endpoint) -> bool {
     !url.is_secure && matches!(url.socket, Socket::Tcp(..))
 }
 
 /// Returns the full cluster status for administrators, and the public one for every local user,
 /// which hides names if the store is private.
-pub(super) async fn verdicts(local: &NodeContext) -> Result<(Verdict, Verdict), Report> {
-    let record = local.record()?;
-    own::note_client_certificates(local);
+pub(super) async fn admin_and_public_status(
+    local: &NodeContext,
+) -> Result<(Verdict, Verdict), Report> {
+    let record = local.read_record()?;
+    own::cache_client_certificates(local);
     let mut survey = Box::pin(local.observer.survey()).await;
     let judge = |survey| {
         let (name, uid) = (record.cluster_name.clone(), record.uid.clone());
         let mut verdict = problems::judge(survey, ClusterSetup::Nodes, name, uid);
         if let Some(by) = local.memory.findings().replaced_by {
-            mark_replaced(&mut verdict, replaced(&by, &local.paths.data_dir));
+            mark_cluster_replaced(&mut verdict, cluster_replaced_error(&by, &local.paths.data_dir));
         }
         verdict
     };
     let whole = judge(survey.clone());
-    if is_private(local) {
+    if is_store_private(local) {
         survey.hide_names();
     }
     let public = judge(survey);
-    publish(local, &public);
+    update_health_gauges(local, &public);
     Ok((whole, public))
 }
 
 /// Overwrites the status of a node whose cluster was replaced, and which is about to exit. No other
 /// advice applies.
-fn mark_replaced(status: &mut Verdict, report: Report) {
+fn mark_cluster_replaced(status: &mut Verdict, report: Report) {
     (status.health, status.has_quorum, status.tolerates) = (Health::Critical, false, 0);
     status.summary = format!("REPLACED: {}", report.what);
     let fix = report.fix.replace('\n', "   ");
@@ -76,7 +79,7 @@ fn mark_replaced(status: &mut Verdict, report: Report) {
 }
 
 /// Updates the Prometheus gauges of the cluster's health, and the summary that systemd shows.
-fn publish(local: &NodeContext, status: &Verdict) {
+fn update_health_gauges(local: &NodeContext, status: &Verdict) {
     let count = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
     let gauges = vec![
         (
@@ -111,7 +114,7 @@ mod tests {
 
     #[test]
     fn only_plaintext_ports_are_open_to_every_user() {
-        let is_open = |url| is_open(&Endpoint::parse(url).unwrap());
+        let is_open = |url| is_plaintext_tcp(&Endpoint::parse(url).unwrap());
         assert!(is_open("http://127.0.0.1:2379"));
         assert!(!is_open("https://127.0.0.1:2379") && !is_open("unix:///run/etcd"));
     }

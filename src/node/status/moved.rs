@@ -12,7 +12,7 @@ use kat_server::member::status::Row;
 
 /// Explains a missing quorum if this node's address has changed. The other nodes have then probably
 /// moved too, so the usual advice to start them or to recover would be wrong.
-pub(super) fn without_quorum(status: &Verdict) -> Option<Vec<Problem>> {
+pub(super) fn address_change_problems(status: &Verdict) -> Option<Vec<Problem>> {
     let answering = status.nodes.iter().filter(|node| is_responding_voter(node)).count();
     if status.has_quorum || answering > status.voters / 2 {
         return None;
@@ -32,10 +32,15 @@ pub(super) fn without_quorum(status: &Verdict) -> Option<Vec<Problem>> {
     let fix = "if the others have moved too, name the new address of one of them: kat-agent \
                reconnect ADDRESS";
     let down = status.nodes.iter().filter(|node| !node.is_up());
-    Some([Problem::new(Health::Critical, text, fix)].into_iter().chain(down.map(missing)).collect())
+    Some(
+        [Problem::new(Health::Critical, text, fix)]
+            .into_iter()
+            .chain(down.map(unreachable_member_problem))
+            .collect(),
+    )
 }
 
-fn missing(node: &Row) -> Problem {
+fn unreachable_member_problem(node: &Row) -> Problem {
     let (urls, reason) = (node.peer_urls.join(", "), node.reason.as_deref().unwrap_or("unknown"));
     let (name, health) = (node.name(), node.health_without());
     let fix = "see there whether it runs, and at which address: kat-agent status";
@@ -43,7 +48,7 @@ fn missing(node: &Row) -> Problem {
 }
 
 /// Finds a node that listens on, or advertises, an address that its machine does not have.
-pub(super) fn address(facts: &NodeFacts, has_quorum: bool) -> Option<Problem> {
+pub(super) fn wrong_address_problem(facts: &NodeFacts, has_quorum: bool) -> Option<Problem> {
     let name = &facts.name;
     if let Some(ip) = facts.lost_address {
         let text = format!("{name} listens on {ip}, which its machine does not have");

@@ -19,13 +19,13 @@ use kat_state::LEADER_ELECTION;
 use kat_wire::api::ClientCertificate;
 
 /// The timeout for reading the KAT Leader from the local store.
-const KAT_LEADER_WITHIN: Duration = Duration::from_secs(2);
+const KAT_LEADER_READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Registers callbacks that add node-level data (disk, backups, certificates, KAT Leader) to the
 /// member's status, until the member stops serving.
-pub(crate) fn add_facts(local: &NodeContext) {
+pub(crate) fn register_node_facts(local: &NodeContext) {
     let own = local.clone();
-    local.observer.complete_with(move |facts| complete(own.clone(), facts).boxed());
+    local.observer.complete_with(move |facts| with_node_facts(own.clone(), facts).boxed());
     let (memory, paths) = (local.memory.clone(), local.paths.clone());
     local.observer.add(move |notes| {
         let (issued, now) = (memory.findings().client_certificates, Timestamp::now().as_second());
@@ -44,14 +44,16 @@ pub(crate) fn add_facts(local: &NodeContext) {
 
 /// Caches the newest certificate of each client, connected or not. The ledger is locked while it is
 /// written to disk, so the thread that carries raft messages must read the cache instead.
-pub(super) fn note_client_certificates(local: &NodeContext) {
-    let issued = newest_of_each_client(&local.access.ledger());
+pub(super) fn cache_client_certificates(local: &NodeContext) {
+    let issued = newest_client_certificates(&local.access.ledger());
     local.memory.update(|findings| findings.client_certificates = issued);
 }
 
-fn newest_of_each_client(ledger: &CertificateLedger) -> Vec<ClientCertificate> {
+fn newest_client_certificates(ledger: &CertificateLedger) -> Vec<ClientCertificate> {
     let mut newest = BTreeMap::new();
-    for client in ledger.clients.values().filter(|it| !ledger.revokes_client(&it.name, it.issued)) {
+    for client in
+        ledger.clients.values().filter(|it| !ledger.is_client_revoked(&it.name, it.issued))
+    {
         let times = newest.entry(client.name.clone()).or_insert((i64::MIN, 0));
         *times = (*times).max((client.expires, client.issued));
     }
@@ -60,7 +62,7 @@ fn newest_of_each_client(ledger: &CertificateLedger) -> Vec<ClientCertificate> {
     newest.into_iter().map(certificate).collect()
 }
 
-async fn complete(local: NodeContext, facts: NodeFacts) -> NodeFacts {
+async fn with_node_facts(local: NodeContext, facts: NodeFacts) -> NodeFacts {
     let kat_leader = read_kat_leader(&local).await;
     let (spec, findings) = (&local.config.spec, local.memory.findings());
     let is_voter = facts.role == Role::Voter;
@@ -77,9 +79,9 @@ async fn complete(local: NodeContext, facts: NodeFacts) -> NodeFacts {
         backup_interval_minutes: Some(spec.backup_interval_minutes).filter(|_| is_voter),
         kat_leader,
         peer_urls: local.location.peer_urls(),
-        listen_address: Some(local.location.config().address.ip),
+        listen_address: Some(local.location.current_config().address.ip),
         lost_address: local.location.lost_address(),
-        is_unreached: local.location.is_unreached(),
+        is_unreached: local.location.is_unreachable(),
         ..facts
     }
 }
@@ -88,20 +90,20 @@ async fn complete(local: NodeContext, facts: NodeFacts) -> NodeFacts {
 /// raft messages.
 async fn read_kat_leader(local: &NodeContext) -> Option<KatLeader> {
     let (may_read, local) = (local.replica.stall().is_none(), local.clone());
-    let read = may_read.then(|| spawn_blocking(move || kat_leader(&local)))?;
-    timeout(KAT_LEADER_WITHIN, read).await.ok()?.ok()?
+    let read = may_read.then(|| spawn_blocking(move || read_kat_leader_blocking(&local)))?;
+    timeout(KAT_LEADER_READ_TIMEOUT, read).await.ok()?.ok()?
 }
 
 /// Reads the KAT Leader from the local store. Only the leader's own node knows since when it leads.
-fn kat_leader(local: &NodeContext) -> Option<KatLeader> {
-    let name = leader_name(&local.replica)?;
+fn read_kat_leader_blocking(local: &NodeContext) -> Option<KatLeader> {
+    let name = kat_leader_name(&local.replica)?;
     let held = |record: NodeRecord| record.election_key;
-    let held = (name == local.config.node_name).then(|| local.record().ok().and_then(held));
+    let held = (name == local.config.node_name).then(|| local.read_record().ok().and_then(held));
     Some(KatLeader { name, since: held.flatten().and_then(|key| key.since) })
 }
 
 /// Returns the KAT Leader's name, which is the value of the oldest election key in the local store.
-pub(crate) fn leader_name(replica: &Replica) -> Option<String> {
+pub(crate) fn kat_leader_name(replica: &Replica) -> Option<String> {
     let request = RangeRequest {
         key: format!("{LEADER_ELECTION}/").into(),
         range_end: format!("{LEADER_ELECTION}0").into(),

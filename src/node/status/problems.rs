@@ -5,7 +5,7 @@
 
 use jiff::Timestamp;
 
-use super::certificates::late_seconds;
+use super::certificates::overdue_threshold_seconds;
 use super::setup::ClusterSetup;
 use super::verdict::Verdict;
 use super::{authority, certificates, full, merge, moved, quotas, room, voters};
@@ -22,7 +22,8 @@ const MISSED_BACKUPS_MAX: u64 = 3;
 /// The seconds after its start that a node has for the backup that was due while it was stopped.
 const STARTUP_GRACE_SECONDS: u64 = 120;
 /// The fix shown instead of `etcdctl alarm disarm` while that command would also clear `CORRUPT`.
-const AFTER_CORRUPT: &str = "first resolve the alarm CORRUPT, and ask again: a disarm clears both";
+const RESOLVE_CORRUPT_FIRST_HINT: &str =
+    "first resolve the alarm CORRUPT, and ask again: a disarm clears both";
 /// The lag, in log entries, above which a learner is reported as not caught up.
 const LEARNER_LAG_ENTRIES_MAX: u64 = 100;
 
@@ -30,49 +31,58 @@ const LEARNER_LAG_ENTRIES_MAX: u64 = 100;
 /// `cluster` and `uid` are the cluster's name and UID.
 pub fn judge(survey: Survey, setup: ClusterSetup, cluster: String, uid: String) -> Verdict {
     let mut verdict = Verdict::from_survey(survey, setup, cluster, uid);
-    verdict.add(merge::merge_similar(find(&verdict), &verdict.nodes));
+    verdict.add_problems(merge::merge_similar(find_all_problems(&verdict), &verdict.nodes));
     verdict
 }
 
-fn find(status: &Verdict) -> Vec<Problem> {
+fn find_all_problems(status: &Verdict) -> Vec<Problem> {
     let (rows, setup) = (&status.nodes, status.setup);
-    let mut found = moved::without_quorum(status).unwrap_or_else(|| voters::find(status, setup));
-    found.extend(alarms(status, setup));
-    found.extend(rows.iter().filter_map(voters::unchecked));
+    let mut found = moved::address_change_problems(status)
+        .unwrap_or_else(|| voters::find_voter_problems(status, setup));
+    found.extend(alarm_problems(status, setup));
+    found.extend(rows.iter().filter_map(voters::unchecked_member_problem));
     found.extend(rows.iter().flat_map(|row| row.extra.notes.problems.clone()));
-    found.extend(certificates::problems(rows, status.now, setup));
-    found.extend(quotas::difference(rows));
-    let authorities: Vec<_> = status.facts().map(|it| (&*it.name, &it.authority)).collect();
-    found.extend(authority::problems(&authorities, status.now));
-    found.extend(room::problems(status, setup));
+    found.extend(certificates::client_expiry_problems(rows, status.now, setup));
+    found.extend(quotas::quota_mismatch_problem(rows));
+    let authorities: Vec<_> = status.member_facts().map(|it| (&*it.name, &it.authority)).collect();
+    found.extend(authority::ca_problems(&authorities, status.now));
+    found.extend(room::snapshot_space_problems(status, setup));
     let up = rows.iter().filter(|node| node.is_up());
-    for facts in status.facts() {
-        found.extend(moved::address(facts, status.has_quorum));
-        found.extend(disk(facts));
-        found.extend(certificate(facts, status.now, setup));
-        found.extend(slow_disk(facts, setup));
+    for facts in status.member_facts() {
+        found.extend(moved::wrong_address_problem(facts, status.has_quorum));
+        found.extend(full_disk_problem(facts));
+        found.extend(certificate_expiry_problem(facts, status.now, setup));
+        found.extend(slow_disk_problem(facts, setup));
     }
-    found.extend(up.clone().filter_map(|node| clock(node, &status.seen_by)));
-    found.extend(up.clone().filter_map(learner));
-    found.extend(up.filter_map(unfinished_join));
-    found.extend(status.nodes.iter().filter_map(backup));
+    found.extend(up.clone().filter_map(|node| clock_skew_problem(node, &status.seen_by)));
+    found.extend(up.clone().filter_map(lagging_learner_problem));
+    found.extend(up.filter_map(unfinished_join_problem));
+    found.extend(status.nodes.iter().filter_map(overdue_backup_problem));
     found
 }
 
-fn alarms(status: &Verdict, setup: ClusterSetup) -> Vec<Problem> {
-    let newest = status.facts().max_by_key(|facts| facts.applied_index);
+fn alarm_problems(status: &Verdict, setup: ClusterSetup) -> Vec<Problem> {
+    let newest = status.member_facts().max_by_key(|facts| facts.applied_index);
     let (mut found, mut is_at_quota) = (Vec::new(), false);
     let alarms = newest.iter().flat_map(|facts| &facts.alarms);
     let is_corrupt = alarms.clone().any(|alarm| alarm.kind == "CORRUPT");
     let safe = |fix: &str| {
-        if is_corrupt && fix.ends_with(full::DISARM) { AFTER_CORRUPT } else { fix }.to_owned()
+        if is_corrupt && fix.ends_with(full::DISARM_COMMAND) {
+            RESOLVE_CORRUPT_FIRST_HINT
+        } else {
+            fix
+        }
+        .to_owned()
     };
     for alarm in alarms {
         let node = status.nodes.iter().find(|node| node.member == alarm.member);
         let name = node.map_or(&*alarm.member, Row::name);
         let (text, fix) = match alarm.kind.as_str() {
-            "NOSPACE" if node.and_then(|node| short_disk(node.facts.as_ref()?)).is_some() => {
-                let then = safe(setup.advice("writes then resume", "then: etcdctl alarm disarm"));
+            "NOSPACE"
+                if node.and_then(|node| free_bytes_if_low(node.facts.as_ref()?)).is_some() =>
+            {
+                let then =
+                    safe(setup.choose_advice("writes then resume", "then: etcdctl alarm disarm"));
                 let effect = "only reads and deletions are served";
                 let text = format!("the disk of {name} is nearly full, and {effect}");
                 (text, format!("{FULL_DISK_HINT}; {then}"))
@@ -91,20 +101,23 @@ fn alarms(status: &Verdict, setup: ClusterSetup) -> Vec<Problem> {
         };
         found.push(Problem::new(Health::Critical, format!("alarm {}: {text}", alarm.kind), fix));
     }
-    found.extend(full::problem(status, is_at_quota).map(|it| Problem { fix: safe(&it.fix), ..it }));
+    found.extend(
+        full::full_store_problem(status, is_at_quota)
+            .map(|it| Problem { fix: safe(&it.fix), ..it }),
+    );
     found
 }
 
 /// Returns the free bytes of a member's disk if the disk is nearly full.
-fn short_disk(facts: &NodeFacts) -> Option<u64> {
+fn free_bytes_if_low(facts: &NodeFacts) -> Option<u64> {
     facts.disk.filter(|disk| disk.is_short).map(|disk| disk.free_bytes)
 }
 
 /// Reports a member's nearly full disk, unless the member has raised `NOSPACE`, which reports it
 /// already. Without the alarm, the other members have enough space for the cluster.
-fn disk(facts: &NodeFacts) -> Option<Problem> {
+fn full_disk_problem(facts: &NodeFacts) -> Option<Problem> {
     let is_own = |alarm: &Alarm| alarm.kind == "NOSPACE" && alarm.member == facts.member;
-    let free = short_disk(facts).filter(|_| !facts.alarms.iter().any(is_own))?;
+    let free = free_bytes_if_low(facts).filter(|_| !facts.alarms.iter().any(is_own))?;
     let text = format!(
         "the disk of {} is nearly full: {} are free, and the node exits when it is full",
         facts.name,
@@ -113,10 +126,14 @@ fn disk(facts: &NodeFacts) -> Option<Problem> {
     Some(Problem::new(Health::Degraded, text, FULL_DISK_HINT))
 }
 
-fn certificate(facts: &NodeFacts, now: Timestamp, setup: ClusterSetup) -> Option<Problem> {
+fn certificate_expiry_problem(
+    facts: &NodeFacts,
+    now: Timestamp,
+    setup: ClusterSetup,
+) -> Option<Problem> {
     let left = facts.certificate_ends?.as_second() - now.as_second();
     let time = duration(left.unsigned_abs());
-    let late = late_seconds(i64::from(facts.certificate_days) * 24 * 3600);
+    let late = overdue_threshold_seconds(i64::from(facts.certificate_days) * 24 * 3600);
     let (health, text) = match left {
         ..0 => (Health::Critical, format!("the certificate of {} expired {time} ago", facts.name)),
         _ if left < late => {
@@ -124,14 +141,14 @@ fn certificate(facts: &NodeFacts, now: Timestamp, setup: ClusterSetup) -> Option
         }
         _ => return None,
     };
-    let fix = setup.advice(
+    let fix = setup.choose_advice(
         "read there why it is not renewed: journalctl -g 'not renewed' -u kat-agent",
         "replace its certificate files; it reads them again without a restart",
     );
     Some(Problem::new(health, text, fix))
 }
 
-fn slow_disk(facts: &NodeFacts, setup: ClusterSetup) -> Option<Problem> {
+fn slow_disk_problem(facts: &NodeFacts, setup: ClusterSetup) -> Option<Problem> {
     let millis = facts.sync_p99_millis?;
     let heartbeat = facts.heartbeat_millis;
     (heartbeat > 0 && millis > f64::from(heartbeat)).then(|| {
@@ -140,7 +157,7 @@ fn slow_disk(facts: &NodeFacts, setup: ClusterSetup) -> Option<Problem> {
              every {heartbeat} ms",
             facts.name
         );
-        let fix = setup.advice(
+        let fix = setup.choose_advice(
             "use a faster disk, or a slower storeProfile: kat-agent config schema",
             "use a faster disk, or a longer --heartbeat-interval and --election-timeout",
         );
@@ -148,7 +165,7 @@ fn slow_disk(facts: &NodeFacts, setup: ClusterSetup) -> Option<Problem> {
     })
 }
 
-fn clock(node: &Row, seen_by: &str) -> Option<Problem> {
+fn clock_skew_problem(node: &Row, seen_by: &str) -> Option<Problem> {
     let ahead = node.clock_ahead_millis?;
     if ahead.unsigned_abs() <= CLOCK_SKEW_MILLIS_MAX {
         return None;
@@ -161,7 +178,7 @@ fn clock(node: &Row, seen_by: &str) -> Option<Problem> {
     Some(Problem::new(Health::Ok, text, "set the wrong one: timedatectl set-ntp true"))
 }
 
-fn learner(node: &Row) -> Option<Problem> {
+fn lagging_learner_problem(node: &Row) -> Option<Problem> {
     let lag =
         node.lag.filter(|lag| node.role == Role::Learner && *lag > LEARNER_LAG_ENTRIES_MAX)?;
     let text = format!("the learner {} is {lag} entries behind, and has no vote", node.name);
@@ -171,7 +188,7 @@ fn learner(node: &Row) -> Option<Problem> {
 
 /// Reports a learner that will not be promoted: its `join` was interrupted, and `run` does not
 /// resume a join.
-fn unfinished_join(node: &Row) -> Option<Problem> {
+fn unfinished_join_problem(node: &Row) -> Option<Problem> {
     node.facts.as_ref().filter(|facts| facts.has_unfinished_join)?;
     let text = format!("{} has not finished joining, and has no vote", node.name);
     let fix = "stop it there, and run its join again, which resumes where it was interrupted: \
@@ -181,7 +198,7 @@ fn unfinished_join(node: &Row) -> Option<Problem> {
 
 /// Reports a node whose backup is overdue. The age is measured by that node's own clock, at its
 /// last response.
-fn backup(node: &Row) -> Option<Problem> {
+fn overdue_backup_problem(node: &Row) -> Option<Problem> {
     let facts = node.facts.as_ref().filter(|facts| facts.up_seconds > STARTUP_GRACE_SECONDS)?;
     let interval = 60 * u64::from(facts.backup_interval_minutes.filter(|minutes| *minutes > 0)?);
     if facts.backup.as_ref().is_some_and(|backup| backup.revision == Some(facts.revision)) {

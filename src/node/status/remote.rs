@@ -8,11 +8,13 @@ use jiff::Timestamp;
 use serde::Deserialize;
 
 use super::endpoints;
-use super::etcd_api::{self, EtcdChecks};
+use super::etcd_api::{self, EtcdApiChecks};
 use super::problems;
 use super::setup::ClusterSetup;
 use super::verdict::Verdict;
-use crate::admin::{Connection, Probe, RemoteCluster, malformed_query, query, report};
+use crate::admin::{
+    Connection, EndpointProbe, RemoteCluster, endpoints_error, malformed_query, send_query,
+};
 use kat_proto::ids::ClusterId;
 use kat_server::errors::Report;
 use kat_server::member::status::{Row, Survey};
@@ -20,7 +22,7 @@ use kat_server::member::status::{Row, Survey};
 /// A member's response to the `status` query: the members' raw reports, or a finished status.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-enum Answer {
+enum StatusQueryResponse {
     Survey(Survey),
     /// The finished status, which a node computes itself.
     Verdict(Box<Verdict>),
@@ -28,41 +30,44 @@ enum Answer {
 
 /// Gets the status of the cluster at `remote`'s endpoints, and checks each endpoint.
 pub async fn at_endpoints(remote: &RemoteCluster) -> Result<Verdict, Report> {
-    let (probes, refusals) = remote.probe(&remote.connections, remote.timeout / 2).await;
+    let (probes, refusals) = remote.probe_endpoints(&remote.connections, remote.timeout / 2).await;
     let mut failure = None;
     for probe in &probes {
-        match Box::pin(status_through(remote, probe)).await {
+        match Box::pin(status_via_member(remote, probe)).await {
             Ok(mut verdict) => {
-                endpoints::check(&mut verdict, &probe.asked, &probes, &refusals);
+                endpoints::add_endpoint_problems(&mut verdict, &probe.asked, &probes, &refusals);
                 return Ok(verdict);
             }
             Err(why) => failure = failure.or(Some(why)),
         }
     }
-    Err(failure.unwrap_or_else(|| report("status", &refusals)))
+    Err(failure.unwrap_or_else(|| endpoints_error("status", &refusals)))
 }
 
-async fn status_through(remote: &RemoteCluster, first: &Probe) -> Result<Verdict, Report> {
+async fn status_via_member(
+    remote: &RemoteCluster,
+    first: &EndpointProbe,
+) -> Result<Verdict, Report> {
     remote.connections.iter().for_each(|other| other.share_token(&first.connection));
     let (answer, looks) = match first.has_queries {
-        true => (ask(remote, &first.connection).await?, None),
+        true => (send_status_query(remote, &first.connection).await?, None),
         false => {
-            let (cluster, mut rows) = etcd_api::members(remote, &first.connection).await?;
-            let looks = Box::pin(EtcdChecks::at(remote, cluster, &rows, &rows)).await;
+            let (cluster, mut rows) = etcd_api::list_members(remote, &first.connection).await?;
+            let looks = Box::pin(EtcdApiChecks::run(remote, cluster, &rows, &rows)).await;
             let Some(member) = looks.member_with_queries() else {
-                let is_compatible = looks.describe_all(&mut rows, &first.connection)?;
+                let is_compatible = looks.fill_all_rows(&mut rows, &first.connection)?;
                 let (cluster, now) = (cluster.to_string(), Timestamp::now());
-                return Ok(judge(
+                return Ok(verdict_from_survey(
                     Survey { cluster, now, is_compatible, rows },
                     ClusterSetup::EtcdApi,
                 ));
             };
-            (ask(remote, &member).await?, Some(looks))
+            (send_status_query(remote, &member).await?, Some(looks))
         }
     };
     let mut survey = match answer {
-        Answer::Verdict(verdict) => return Ok(*verdict),
-        Answer::Survey(survey) => survey,
+        StatusQueryResponse::Verdict(verdict) => return Ok(*verdict),
+        StatusQueryResponse::Survey(survey) => survey,
     };
     let is_bare = |row: &Row| row.is_up() && row.facts.is_none();
     let bare: Vec<_> = survey.rows.iter().filter(|row| is_bare(row)).cloned().collect();
@@ -70,21 +75,29 @@ async fn status_through(remote: &RemoteCluster, first: &Probe) -> Result<Verdict
         let cluster = ClusterId(u64::from_str_radix(&survey.cluster, 16).unwrap_or_default());
         let looks = match looks {
             Some(looks) => looks,
-            None => Box::pin(EtcdChecks::at(remote, cluster, &bare, &survey.rows)).await,
+            None => Box::pin(EtcdApiChecks::run(remote, cluster, &bare, &survey.rows)).await,
         };
-        survey.rows.iter_mut().filter(|row| is_bare(row)).for_each(|row| looks.complete(row));
+        survey
+            .rows
+            .iter_mut()
+            .filter(|row| is_bare(row))
+            .for_each(|row| looks.fill_missing_facts(row));
     }
-    Ok(judge(survey, ClusterSetup::Members))
+    Ok(verdict_from_survey(survey, ClusterSetup::Members))
 }
 
-fn judge(survey: Survey, setup: ClusterSetup) -> Verdict {
+fn verdict_from_survey(survey: Survey, setup: ClusterSetup) -> Verdict {
     let id = survey.cluster.clone();
     problems::judge(survey, setup, id.clone(), id)
 }
 
-async fn ask(remote: &RemoteCluster, member: &Connection) -> Result<Answer, Report> {
-    let limit = remote.timeout.max(etcd_api::SURVEY_WITHIN);
-    let answer = query(member, "status", Bytes::from_static(b"null"), limit).await;
-    let answer = answer.map_err(|why| report("status", &vec![(member.url.clone(), why)]))?;
+async fn send_status_query(
+    remote: &RemoteCluster,
+    member: &Connection,
+) -> Result<StatusQueryResponse, Report> {
+    let limit = remote.timeout.max(etcd_api::STATUS_QUERY_TIMEOUT_MIN);
+    let answer = send_query(member, "status", Bytes::from_static(b"null"), limit).await;
+    let answer =
+        answer.map_err(|why| endpoints_error("status", &vec![(member.url.clone(), why)]))?;
     serde_json::from_slice(&answer).map_err(|why| malformed_query("status", &why))
 }

@@ -8,16 +8,16 @@ use kat_proto::units::size;
 
 /// Reports the members that lack the space for a snapshot, or will when the store has grown by
 /// half.
-pub(super) fn problems(status: &Verdict, setup: ClusterSetup) -> Vec<Problem> {
+pub(super) fn snapshot_space_problems(status: &Verdict, setup: ClusterSetup) -> Vec<Problem> {
     if status.nodes.len() < 2 {
         return Vec::new();
     }
     // A member that is behind would receive the store of the others.
-    let store = status.facts().map(|facts| facts.snapshot_bytes).max().unwrap_or(0);
-    status.facts().filter_map(|facts| problem(facts, store, setup)).collect()
+    let store = status.member_facts().map(|facts| facts.snapshot_bytes).max().unwrap_or(0);
+    status.member_facts().filter_map(|facts| snapshot_space_problem(facts, store, setup)).collect()
 }
 
-fn problem(facts: &NodeFacts, store: u64, setup: ClusterSetup) -> Option<Problem> {
+fn snapshot_space_problem(facts: &NodeFacts, store: u64, setup: ClusterSetup) -> Option<Problem> {
     let room = facts.snapshot_room_bytes.filter(|room| *room < store.saturating_add(store / 2))?;
     if facts.disk.is_some_and(|disk| disk.is_short) {
         // A nearly full disk is reported separately, with the same remedy.
@@ -31,7 +31,7 @@ fn problem(facts: &NodeFacts, store: u64, setup: ClusterSetup) -> Option<Problem
         size(room),
         size(store)
     );
-    let fix = setup.advice(
+    let fix = setup.choose_advice(
         "free space on that disk or enlarge it, set backupPath to another disk, or make the store \
          smaller",
         "free space on that disk or enlarge it, or make the store smaller",

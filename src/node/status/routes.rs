@@ -14,43 +14,47 @@ use crate::pki::Pki;
 
 /// Returns the admin socket route that serves the cluster status.
 pub(crate) fn routes() -> Router<NodeContext> {
-    Router::new().route("/status", get(status))
+    Router::new().route("/status", get(serve_admin_status))
 }
 
 /// Returns the status route of the metrics listener, which has no login.
-pub(crate) fn public_routes() -> Router<NodeContext> {
-    Router::new().route("/status", get(public_status))
+pub(crate) fn public_status_router() -> Router<NodeContext> {
+    Router::new().route("/status", get(serve_public_status))
 }
 
 /// Registers the handler of the `status` query, which responds with this node's verdict.
-pub(crate) fn register(local: &NodeContext) {
+pub(crate) fn register_status_query(local: &NodeContext) {
     let own = local.clone();
     local.peers.queries().register("status", move |()| {
         let local = own.clone();
         async move {
-            let verdict = monitor::status(&local).await;
+            let verdict = monitor::compute_cluster_status(&local).await;
             let verdict = verdict.map_err(|why| tonic::Status::internal(why.what))?;
             Ok(json!({ "verdict": verdict }))
         }
     });
 }
 
-async fn status(State(local): State<NodeContext>) -> Result<Json<Verdict>, ErrorResponse> {
-    Ok(Json(monitor::status(&local).await?))
+async fn serve_admin_status(
+    State(local): State<NodeContext>,
+) -> Result<Json<Verdict>, ErrorResponse> {
+    Ok(Json(monitor::compute_cluster_status(&local).await?))
 }
 
-async fn public_status(State(local): State<NodeContext>) -> Result<Json<Verdict>, ErrorResponse> {
-    let mut verdict = monitor::verdicts(&local).await?.1;
-    fix::direct(&mut verdict, &[], &|all| variables(&local, all));
+async fn serve_public_status(
+    State(local): State<NodeContext>,
+) -> Result<Json<Verdict>, ErrorResponse> {
+    let mut verdict = monitor::admin_and_public_status(&local).await?.1;
+    fix::direct(&mut verdict, &[], &|all| etcdctl_env_vars(&local, all));
     Ok(Json(verdict))
 }
 
 /// Returns etcdctl's environment variables for this node. `all` says that the command contacts all
 /// members, so the TLS files are included even for a plaintext local URL.
-fn variables(local: &NodeContext, all: bool) -> Option<Vec<(&'static str, String)>> {
+fn etcdctl_env_vars(local: &NodeContext, all: bool) -> Option<Vec<(&'static str, String)>> {
     let url = local.config.client_urls().first()?.to_string();
     let needs_files = all || url.starts_with("https://");
-    let files = Pki::client_files(&local.paths.pki_dir).map(|it| it.display().to_string());
+    let files = Pki::client_tls_paths(&local.paths.pki_dir).map(|it| it.display().to_string());
     let files = ["ETCDCTL_CACERT", "ETCDCTL_CERT", "ETCDCTL_KEY"].into_iter().zip(files);
     Some([("ETCDCTL_ENDPOINTS", url)].into_iter().chain(files.filter(|_| needs_files)).collect())
 }

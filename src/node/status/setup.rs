@@ -18,7 +18,7 @@ pub enum ClusterSetup {
 impl ClusterSetup {
     /// Returns `for_nodes` for a cluster of kat nodes, and `for_members` for members that another
     /// supervisor runs.
-    pub(super) fn advice<'a>(self, for_nodes: &'a str, for_members: &'a str) -> &'a str {
+    pub(super) fn choose_advice<'a>(self, for_nodes: &'a str, for_members: &'a str) -> &'a str {
         if self == ClusterSetup::Nodes { for_nodes } else { for_members }
     }
 }

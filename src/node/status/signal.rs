@@ -4,7 +4,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
 use crate::context::node::NodeContext;
-use crate::election::Role;
+use crate::election::ElectionRole;
 
 /// Logs the status of a node with a member at each SIGUSR1. It never returns.
 pub(crate) async fn log_on_signal(local: NodeContext) {
@@ -15,13 +15,16 @@ pub(crate) async fn log_on_signal(local: NodeContext) {
 }
 
 /// Logs the status of a node without a member at each SIGUSR1. It never returns.
-pub(crate) async fn log_on_signal_without_member(role: watch::Receiver<Role>, node: String) {
+pub(crate) async fn log_on_signal_without_member(
+    role: watch::Receiver<ElectionRole>,
+    node: String,
+) {
     let Ok(mut signals) = signal(SignalKind::user_defined1()) else { return };
     while signals.recv().await.is_some() {
         let kat_leader = match &*role.borrow() {
-            Role::Unknown => "unknown".to_owned(),
-            Role::Leader(_) => node.clone(),
-            Role::Observer(leader) => leader.clone(),
+            ElectionRole::Unknown => "unknown".to_owned(),
+            ElectionRole::Leader(_) => node.clone(),
+            ElectionRole::Observer(leader) => leader.clone(),
         };
         let (event, node) = ("status", node.as_str());
         tracing::info!(event, node, kat_leader, "Status: using an external store");

@@ -16,7 +16,7 @@ use kat_server::member::status::{ELECTION_MAX, Row};
 
 /// The numbers of voters, of healthy voters and of tolerated failures, and whether there is a
 /// quorum.
-pub(super) struct Tally {
+pub(super) struct VoterTally {
     pub(super) voters: usize,
     pub(super) voters_up: usize,
     pub(super) tolerates: usize,
@@ -24,19 +24,21 @@ pub(super) struct Tally {
 }
 
 /// Counts the voters, and marks the members that respond but are behind or partitioned.
-pub(super) fn count(nodes: &mut [Row]) -> Tally {
-    mark_behind(nodes);
+pub(super) fn tally_voters(nodes: &mut [Row]) -> VoterTally {
+    mark_lagging_members(nodes);
     mark_partitioned(nodes);
     let voters = nodes.iter().filter(|node| node.role == Role::Voter).count();
     let majority = voters / 2 + 1;
     let has_quorum = has_quorum(nodes, majority);
     let has_alarm = nodes.iter().filter_map(Row::fresh).any(|facts| !facts.alarms.is_empty());
-    let takes_writes = has_quorum && !has_alarm && !is_unconfirmed(nodes);
-    Tally {
+    let takes_writes = has_quorum && !has_alarm && !all_reads_failed(nodes);
+    VoterTally {
         voters,
         voters_up: nodes.iter().filter(|node| is_healthy_voter(node)).count(),
         tolerates: match takes_writes {
-            true => nodes.iter().filter(|node| is_reliable(node)).count().saturating_sub(majority),
+            true => {
+                nodes.iter().filter(|node| is_reliable_voter(node)).count().saturating_sub(majority)
+            }
             false => 0,
         },
         has_quorum,
@@ -44,7 +46,7 @@ pub(super) fn count(nodes: &mut [Row]) -> Tally {
 }
 
 /// Returns which component of a responding member is stalled, if the member reports one.
-pub(super) fn stall(node: &Row) -> Option<&str> {
+pub(super) fn stall_reason(node: &Row) -> Option<&str> {
     node.reason.as_deref().filter(|_| node.is_up())
 }
 
@@ -58,36 +60,37 @@ fn is_healthy_voter(node: &Row) -> bool {
 }
 
 /// Returns whether a member is a healthy voter whose disk is not nearly full.
-fn is_reliable(node: &Row) -> bool {
+fn is_reliable_voter(node: &Row) -> bool {
     is_healthy_voter(node)
         && !node.fresh().and_then(|facts| facts.disk).is_some_and(|disk| disk.is_short)
 }
 
 /// Whether members have tried a linearizable read, and none has succeeded.
-pub(super) fn is_unconfirmed(nodes: &[Row]) -> bool {
+pub(super) fn all_reads_failed(nodes: &[Row]) -> bool {
     let mut all = nodes.iter().filter_map(Row::checks).peekable();
     all.peek().is_some() && all.all(|checks| !checks.is_current)
 }
 
 /// Whether a member's linearizable reads have failed for longer than an election takes.
-fn is_stalled(checks: &Checks) -> bool {
+fn are_reads_stalled(checks: &Checks) -> bool {
     checks.stalled_seconds.is_some_and(|seconds| seconds >= ELECTION_MAX)
 }
 
 /// Marks as `Behind` the members whose linearizable read has failed through their own fault.
 /// Without a quorum all reads fail, so a member then counts only if it knows a raft leader and has
 /// unapplied entries.
-fn mark_behind(nodes: &mut [Row]) {
+fn mark_lagging_members(nodes: &mut [Row]) {
     let is_confirmed = nodes.iter().any(Row::is_current);
     let commit =
         nodes.iter().filter_map(Row::fresh).map(|facts| facts.log_index).max().unwrap_or(0);
     for node in nodes {
-        if stall(node).is_some() {
+        if stall_reason(node).is_some() {
             node.fault = Some(Fault::Behind);
         }
         let (Some(facts), Some(checks)) = (node.fresh(), node.checks()) else { continue };
-        let is_stuck =
-            is_stalled(checks) && facts.raft_leader.is_some() && facts.applied_index < commit;
+        let is_stuck = are_reads_stalled(checks)
+            && facts.raft_leader.is_some()
+            && facts.applied_index < commit;
         if !checks.is_current && (is_confirmed || is_stuck) {
             node.fault = Some(Fault::Behind);
         }
@@ -97,7 +100,8 @@ fn mark_behind(nodes: &mut [Row]) {
 /// Marks the voters outside the largest group whose members all reach one another.
 fn mark_partitioned(nodes: &mut [Row]) {
     let candidates: Vec<_> = nodes.iter().filter(|node| is_healthy_voter(node)).collect();
-    let group: Vec<_> = largest_group(candidates).iter().map(|it| it.member.clone()).collect();
+    let group: Vec<_> =
+        largest_connected_group(candidates).iter().map(|it| it.member.clone()).collect();
     for node in
         nodes.iter_mut().filter(|node| is_healthy_voter(node) && !group.contains(&node.member))
     {
@@ -108,13 +112,15 @@ fn mark_partitioned(nodes: &mut [Row]) {
 /// Returns the largest subset of `group` whose members all reach one another. At most one end of a
 /// broken link can be in it, so both choices are tried. On a tie, the subset with the raft leader
 /// wins.
-fn largest_group(group: Vec<&Row>) -> Vec<&Row> {
+fn largest_connected_group(group: Vec<&Row>) -> Vec<&Row> {
     let mut pairs = group.iter().flat_map(|from| group.iter().map(move |to| (*from, *to)));
-    let Some((from, to)) = pairs.find(|(from, to)| broken_link(from, to).is_some()) else {
+    let Some((from, to)) = pairs.find(|(from, to)| link_failure_reason(from, to).is_some()) else {
         return group;
     };
     let without = |left: &Row| {
-        largest_group(group.iter().copied().filter(|it| it.member != left.member).collect())
+        largest_connected_group(
+            group.iter().copied().filter(|it| it.member != left.member).collect(),
+        )
     };
     let leads = |node: &&Row| {
         node.fresh().is_some_and(|facts| facts.raft_leader.as_ref() == Some(&node.member))
@@ -123,7 +129,7 @@ fn largest_group(group: Vec<&Row>) -> Vec<&Row> {
 }
 
 /// The reason for which one member cannot connect to another, if it cannot.
-pub(super) fn broken_link<'a>(from: &'a Row, to: &Row) -> Option<&'a str> {
+pub(super) fn link_failure_reason<'a>(from: &'a Row, to: &Row) -> Option<&'a str> {
     from.checks()?.unreached.get(&to.member).map(String::as_str)
 }
 
@@ -135,7 +141,7 @@ fn has_quorum(nodes: &[Row], majority: usize) -> bool {
         return nodes.iter().any(Row::is_current);
     }
     let is_able = |node: &&Row| match node.checks() {
-        Some(checks) => !is_stalled(checks) && stall(node).is_none(),
+        Some(checks) => !are_reads_stalled(checks) && stall_reason(node).is_none(),
         None => node.fault != Some(Fault::Behind),
     };
     let has_leader = |it: &NodeFacts| it.leaderless_seconds.is_none_or(|it| it < ELECTION_MAX);

@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::migration::{self, Phase};
+use super::migration::{self, MigrationPhase};
 use super::setup::ClusterSetup;
 use super::{lines, tally};
 use crate::context::facts::{Health, KatLeader, NodeFacts, Problem, Role};
@@ -39,7 +39,7 @@ pub struct Verdict {
     #[serde(default)]
     pub setup: ClusterSetup,
     /// The phase of a migration from etcd, if there is one.
-    migration: Option<Phase>,
+    migration: Option<MigrationPhase>,
     /// The lines that `kat-agent status` prints below the table of members.
     #[serde(default)]
     pub lines: Vec<Line>,
@@ -61,13 +61,14 @@ impl Verdict {
         nodes.sort_by(|a, b| (&a.name, &a.member).cmp(&(&b.name, &b.member)));
         nodes.iter_mut().for_each(|row| row.extra.notes.reveal());
         let migration = migration::resolve_phase(&mut nodes, is_compatible);
-        let tally::Tally { voters, voters_up, tolerates, has_quorum } = tally::count(&mut nodes);
+        let tally::VoterTally { voters, voters_up, tolerates, has_quorum } =
+            tally::tally_voters(&mut nodes);
         let facts: Vec<NodeFacts> = nodes.iter().filter_map(Row::fresh).cloned().collect();
         let age = |it: &&NodeFacts| (it.raft_leader.is_some(), it.term, it.applied_index);
         let newest = facts.iter().max_by_key(age);
         let leader = newest.and_then(|facts| facts.raft_leader.as_ref()).filter(|_| has_quorum);
         let leader = nodes.iter().find(|it| it.is_up() && Some(&it.member) == leader).cloned();
-        nodes.iter_mut().for_each(|it| compare_log(it, leader.as_ref().and_then(Row::fresh)));
+        nodes.iter_mut().for_each(|it| set_log_lag(it, leader.as_ref().and_then(Row::fresh)));
         Verdict {
             cluster,
             uid,
@@ -82,8 +83,8 @@ impl Verdict {
             term: newest.map_or(0, |facts| facts.term),
             raft_leader: leader.map(|row| row.node.name),
             // Without a quorum no agent can renew its key.
-            kat_leader: newest.filter(|_| has_quorum).and_then(|it| kat_leader(it, &facts)),
-            lines: lines::of(&nodes, migration),
+            kat_leader: newest.filter(|_| has_quorum).and_then(|it| resolve_kat_leader(it, &facts)),
+            lines: lines::footer_lines(&nodes, migration),
             nodes,
             problems: Vec::new(),
             endpoints: Vec::new(),
@@ -93,12 +94,12 @@ impl Verdict {
     }
 
     /// Returns the status reports of the members that have responded.
-    pub(super) fn facts(&self) -> impl Iterator<Item = &NodeFacts> + Clone {
+    pub(super) fn member_facts(&self) -> impl Iterator<Item = &NodeFacts> + Clone {
         self.nodes.iter().filter_map(Row::fresh)
     }
 
     /// Adds problems, and updates the health and the summary.
-    pub(super) fn add(&mut self, problems: Vec<Problem>) {
+    pub(super) fn add_problems(&mut self, problems: Vec<Problem>) {
         self.problems.extend(problems);
         self.problems.sort_by_key(|problem| Reverse(problem.health));
         let worst = self.problems.first().filter(|worst| worst.health > Health::Ok);
@@ -127,7 +128,7 @@ impl Verdict {
 
 /// Sets a member's log index and lag, from the raft leader's match index, or else from the member's
 /// own report.
-fn compare_log(node: &mut Row, leader: Option<&NodeFacts>) {
+fn set_log_lag(node: &mut Row, leader: Option<&NodeFacts>) {
     let is_up = node.is_up();
     let matched = leader.and_then(|leader| leader.matched.get(&node.member).copied());
     let said = node.facts.as_ref().map(|facts| facts.log_index);
@@ -137,7 +138,7 @@ fn compare_log(node: &mut Row, leader: Option<&NodeFacts>) {
     node.lag = leader.filter(|_| is_up).and_then(behind);
 }
 
-fn kat_leader(newest: &NodeFacts, facts: &[NodeFacts]) -> Option<KatLeader> {
+fn resolve_kat_leader(newest: &NodeFacts, facts: &[NodeFacts]) -> Option<KatLeader> {
     let leader = newest.kat_leader.clone()?;
     let own = facts.iter().find(|facts| facts.name == leader.name);
     let own = own.and_then(|facts| facts.kat_leader.clone());

@@ -5,7 +5,7 @@
 //! a node that does not answer, and starting the rest would split it: the advice says so.
 
 use super::setup::ClusterSetup;
-use super::tally::{broken_link, is_responding_voter, is_unconfirmed, stall};
+use super::tally::{all_reads_failed, is_responding_voter, link_failure_reason, stall_reason};
 use super::verdict::Verdict;
 use crate::context::facts::{Fault, Health, Problem, Role};
 use kat_proto::units::{duration, size};
@@ -13,52 +13,52 @@ use kat_server::member::status::{ELECTION_MAX, Program, Row};
 use kat_server::process::START;
 
 /// The key in a member's details with the reason why it was not checked.
-pub(super) const UNCHECKED: &str = "unchecked";
+pub(super) const UNCHECKED_REASON_KEY: &str = "unchecked";
 /// The warning against starting a node of a cluster that has no quorum, because a recovery or a
 /// restore may have replaced that cluster.
-pub(crate) const UNLESS_REPLACED: &str =
+pub(crate) const REPLACED_CLUSTER_WARNING: &str =
     "if another node was recovered or restored, leave the old nodes stopped and let them join it";
 /// The advice for a member whose client port the command cannot reach.
-const ADD_ENDPOINT: &str = "add a client URL of it that this machine reaches to \
+const ADD_ENDPOINT_HINT: &str = "add a client URL of it that this machine reaches to \
                                        --endpoints; for TLS, give --cacert, --cert and --key";
 /// The warning against starting a drop-in or embedded member of a cluster that has no quorum,
 /// because a restore may have replaced that cluster.
-const UNLESS_RESTORED: &str =
+const RESTORED_CLUSTER_WARNING: &str =
     "if the cluster was restored or forced on another member, leave the old members stopped";
 const COMPARE_MEMBERS_HINT: &str = "wait for the election. If none succeeds, compare the members: \
                        etcdctl endpoint status --cluster -w table";
 
-fn read_log(setup: ClusterSetup) -> &'static str {
-    setup.advice("read its log: journalctl -u kat-agent", "read its log")
+fn read_log_hint(setup: ClusterSetup) -> &'static str {
+    setup.choose_advice("read its log: journalctl -u kat-agent", "read its log")
 }
 
 /// Finds the problems of the quorum, and those of each member.
-pub(crate) fn find(status: &Verdict, setup: ClusterSetup) -> Vec<Problem> {
-    let mut found: Vec<_> = quorum(status, setup).into_iter().collect();
-    found.extend(status.nodes.iter().filter_map(|node| down(node, status, setup)));
-    found.extend(status.nodes.iter().filter_map(|node| broken_links(node, status)));
+pub(crate) fn find_voter_problems(status: &Verdict, setup: ClusterSetup) -> Vec<Problem> {
+    let mut found: Vec<_> = quorum_problem(status, setup).into_iter().collect();
+    found.extend(status.nodes.iter().filter_map(|node| down_member_problem(node, status, setup)));
+    found.extend(status.nodes.iter().filter_map(|node| broken_links_problem(node, status)));
     let of_replication = |node| {
-        stuck(node, setup)
-            .or_else(|| leaderless(node, status))
-            .or_else(|| behind(node, status, setup))
+        stuck_member_problem(node, setup)
+            .or_else(|| leaderless_member_problem(node, status))
+            .or_else(|| lagging_voter_problem(node, status, setup))
     };
     found.extend(status.nodes.iter().filter_map(of_replication));
     found
 }
 
-fn answering(status: &Verdict) -> usize {
+fn count_responding_voters(status: &Verdict) -> usize {
     status.nodes.iter().filter(|node| is_responding_voter(node)).count()
 }
 
-fn quorum(status: &Verdict, setup: ClusterSetup) -> Option<Problem> {
+fn quorum_problem(status: &Verdict, setup: ClusterSetup) -> Option<Problem> {
     let Verdict { voters, voters_up, seen_by, has_quorum, .. } = status;
     let needed = voters / 2 + 1;
-    if !has_quorum && answering(status) < needed {
+    if !has_quorum && count_responding_voters(status) < needed {
         let text = format!(
             "no quorum: {needed} of {voters} voters are needed to write. This is only what \
              {seen_by} knows"
         );
-        let fix = setup.advice(
+        let fix = setup.choose_advice(
             "bring the others back, as described for each; if they are permanently lost, stop \
              this node, and look at: kat-agent recover --dry-run",
             "bring the others back, as described for each; if they are permanently lost, start \
@@ -77,36 +77,36 @@ fn quorum(status: &Verdict, setup: ClusterSetup) -> Option<Problem> {
         let text = "the voters do not agree on a raft leader, and no writes are served";
         return Some(Problem::new(Health::Critical, text, COMPARE_MEMBERS_HINT));
     }
-    let knows_leader = status.facts().any(|it| it.raft_leader.is_some());
-    let is_out_of_reach = knows_leader && answering(status) < needed;
+    let knows_leader = status.member_facts().any(|it| it.raft_leader.is_some());
+    let is_out_of_reach = knows_leader && count_responding_voters(status) < needed;
     if status.raft_leader.is_none() && !is_out_of_reach {
         let text = "the voters are electing a raft leader";
         return Some(Problem::new(Health::Degraded, text, COMPARE_MEMBERS_HINT));
     }
-    if is_unconfirmed(&status.nodes) {
+    if all_reads_failed(&status.nodes) {
         let text = "the raft leader has not confirmed its quorum in time";
         return Some(Problem::new(Health::Degraded, text, COMPARE_MEMBERS_HINT));
     }
     (*voters == 2).then(|| {
         let text = "2 voters tolerate no failure: either of them can stop the cluster";
-        let how = setup.advice("kat-agent token create", "see etcdctl member add --help");
+        let how = setup.choose_advice("kat-agent token create", "see etcdctl member add --help");
         Problem::new(Health::Ok, text, format!("add a third one: {how}"))
     })
 }
 
 /// Reports a member that runs, but whose client port the command cannot reach to check it.
-pub(super) fn unchecked(row: &Row) -> Option<Problem> {
+pub(super) fn unchecked_member_problem(row: &Row) -> Option<Problem> {
     if !row.is_up() || row.fault != Some(Fault::Unreachable) {
         return None;
     }
-    let why = row.extra.notes.details.get(UNCHECKED).and_then(|it| it.as_str());
+    let why = row.extra.notes.details.get(UNCHECKED_REASON_KEY).and_then(|it| it.as_str());
     let why = why.map_or(String::new(), |why| format!(": {why}"));
     let runs = if row.extra.program == Some(Program::Etcd) { "runs etcd" } else { "runs" };
     let text = format!("{} {runs}, and cannot be checked without its client port{why}", row.name());
-    Some(Problem::new(row.health_without(), text, ADD_ENDPOINT))
+    Some(Problem::new(row.health_without(), text, ADD_ENDPOINT_HINT))
 }
 
-fn down(node: &Row, status: &Verdict, setup: ClusterSetup) -> Option<Problem> {
+fn down_member_problem(node: &Row, status: &Verdict, setup: ClusterSetup) -> Option<Problem> {
     if node.is_up() {
         return None;
     }
@@ -133,28 +133,30 @@ fn down(node: &Row, status: &Verdict, setup: ClusterSetup) -> Option<Problem> {
     // With etcd's API, the reason already names the client URL that was tried.
     let at = if setup == ClusterSetup::EtcdApi { "at".to_owned() } else { format!("at {urls}:") };
     let text = format!("{name} does not answer {at} {reason}");
-    Some(Problem::new(node.health_without(), text, remedy(node, status, setup)))
+    Some(Problem::new(node.health_without(), text, down_member_advice(node, status, setup)))
 }
 
 /// The advice for a member that does not answer.
-fn remedy(node: &Row, status: &Verdict, setup: ClusterSetup) -> String {
+fn down_member_advice(node: &Row, status: &Verdict, setup: ClusterSetup) -> String {
     let name = &node.name;
     // If the quorum includes voters that do not respond here, this member may be one of them.
-    let may_run = status.has_quorum && answering(status) <= status.voters / 2;
+    let may_run = status.has_quorum && count_responding_voters(status) <= status.voters / 2;
     if setup == ClusterSetup::EtcdApi && (may_run || node.fault == Some(Fault::OtherMember)) {
-        return format!("it may run: {ADD_ENDPOINT}");
+        return format!("it may run: {ADD_ENDPOINT_HINT}");
     }
     let on_node = format!("run   kat-agent status   on {name}");
-    let (look, unless) =
-        (setup.advice(&on_node, "read its log"), setup.advice(UNLESS_REPLACED, UNLESS_RESTORED));
+    let (look, unless) = (
+        setup.choose_advice(&on_node, "read its log"),
+        setup.choose_advice(REPLACED_CLUSTER_WARNING, RESTORED_CLUSTER_WARNING),
+    );
     let start = format!("start it there: {START}");
-    let start = setup.advice(&start, "start it, or read in its log why it has stopped");
+    let start = setup.choose_advice(&start, "start it, or read in its log why it has stopped");
     let fix = match node.fault.unwrap_or(Fault::Refused) {
         Fault::Refused if !status.has_quorum => {
             return format!("{unless}; otherwise {start}");
         }
         Fault::Refused if !may_run => return start.to_owned(),
-        Fault::Starting => format!("wait; if it lasts, {}", read_log(setup)),
+        Fault::Starting => format!("wait; if it lasts, {}", read_log_hint(setup)),
         Fault::Untrusted => format!(
             "a node runs there, but its certificate or that of {} is not accepted: it has expired, \
              or is of another cluster; {look}",
@@ -172,11 +174,11 @@ fn remedy(node: &Row, status: &Verdict, setup: ClusterSetup) -> String {
 }
 
 /// Reports the voters that respond to this node, but to which the voter `from` cannot connect.
-fn broken_links(from: &Row, status: &Verdict) -> Option<Problem> {
+fn broken_links_problem(from: &Row, status: &Verdict) -> Option<Problem> {
     let targets =
         status.nodes.iter().filter(|to| is_responding_voter(from) && is_responding_voter(to));
     let describe = |to: &Row| {
-        let reason = broken_link(from, to)?;
+        let reason = link_failure_reason(from, to)?;
         Some(format!("{} at {} ({reason})", to.name, to.peer_urls.join(", ")))
     };
     let targets: Vec<_> = targets.filter_map(describe).collect();
@@ -189,17 +191,17 @@ fn broken_links(from: &Row, status: &Verdict) -> Option<Problem> {
 }
 
 /// Reports a member that responds, but says that one of its components is stalled.
-fn stuck(node: &Row, setup: ClusterSetup) -> Option<Problem> {
-    let text = format!("{} is stuck: {}", node.name, stall(node)?);
+fn stuck_member_problem(node: &Row, setup: ClusterSetup) -> Option<Problem> {
+    let text = format!("{} is stuck: {}", node.name, stall_reason(node)?);
     let fix = format!(
         "check its disk and its kernel log; it resumes when the disk does. If it does not, {}",
-        setup.advice("run there: systemctl restart kat-agent", "restart it")
+        setup.choose_advice("run there: systemctl restart kat-agent", "restart it")
     );
     Some(Problem::new(Health::Degraded, text, fix))
 }
 
 /// Reports a member that responds, but has not heard from the cluster's raft leader.
-fn leaderless(node: &Row, status: &Verdict) -> Option<Problem> {
+fn leaderless_member_problem(node: &Row, status: &Verdict) -> Option<Problem> {
     let seconds = node.fresh()?.leaderless_seconds?;
     let leader = status.raft_leader.as_ref().filter(|_| seconds >= ELECTION_MAX)?;
     let time = duration(seconds);
@@ -208,14 +210,14 @@ fn leaderless(node: &Row, status: &Verdict) -> Option<Problem> {
 }
 
 /// Reports a voter that runs, but has not applied the committed entries.
-fn behind(node: &Row, status: &Verdict, setup: ClusterSetup) -> Option<Problem> {
+fn lagging_voter_problem(node: &Row, status: &Verdict, setup: ClusterSetup) -> Option<Problem> {
     if node.fault != Some(Fault::Behind) || node.role != Role::Voter {
         return None;
     }
     let stalled = node.checks().and_then(|it| it.stalled_seconds).filter(|it| *it >= ELECTION_MAX);
     let time = stalled.map_or(String::new(), |it| format!(" for {}", duration(it)));
     let text = format!("{} runs, but has not caught up with the raft log{time}", node.name);
-    let store = status.facts().map(|it| it.snapshot_bytes).max().unwrap_or(0);
+    let store = status.member_facts().map(|it| it.snapshot_bytes).max().unwrap_or(0);
     let (cause, fix) = match node.fresh().and_then(|facts| facts.snapshot_room_bytes) {
         _ if node.checks().is_some_and(|it| it.is_importing) => {
             (": it is receiving a snapshot".to_owned(), "wait".to_owned())
@@ -228,7 +230,7 @@ fn behind(node: &Row, status: &Verdict, setup: ClusterSetup) -> Option<Problem> 
         ),
         _ => (
             String::new(),
-            format!("if it lasts, check its disk and its load, and {}", read_log(setup)),
+            format!("if it lasts, check its disk and its load, and {}", read_log_hint(setup)),
         ),
     };
     Some(Problem::new(Health::Degraded, text + &cause, fix))

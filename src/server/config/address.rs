@@ -13,11 +13,11 @@
 
 use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs as _};
 
-use super::interfaces::{self, is_local_address, source_toward};
+use super::interfaces::{self, is_local_address, source_address_toward};
 use kat_proto::endpoint::{Endpoint, Socket};
 
 /// The value of `advertiseAddress` with which the node chooses its address.
-pub(super) const AUTO: &str = "auto";
+pub(super) const ADVERTISE_ADDRESS_AUTO: &str = "auto";
 
 /// The advertised host of this node, and the IP address on which the node listens.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,12 +30,12 @@ pub struct Address {
 
 impl Default for Address {
     fn default() -> Address {
-        Address::of_ip(Ipv4Addr::LOCALHOST.into())
+        Address::from_ip(Ipv4Addr::LOCALHOST.into())
     }
 }
 
 impl Address {
-    fn of_ip(ip: IpAddr) -> Address {
+    fn from_ip(ip: IpAddr) -> Address {
         Address { host: ip.to_string(), ip }
     }
 
@@ -43,7 +43,7 @@ impl Address {
     #[doc(hidden)]
     pub fn toward(server: &Endpoint) -> Option<IpAddr> {
         let Socket::Tcp(host, port) = &server.socket else { return None };
-        (host.as_str(), *port).to_socket_addrs().ok()?.find_map(source_toward)
+        (host.as_str(), *port).to_socket_addrs().ok()?.find_map(source_address_toward)
     }
 
     /// Returns whether an IP address is assigned to this machine.
@@ -57,38 +57,43 @@ impl Address {
     ///
     /// The second tuple element is an error if `field` is a DNS name that does not resolve. The
     /// node can start at the returned address nevertheless.
-    pub(super) fn find(field: &str, last: Option<IpAddr>) -> (Address, Result<(), String>) {
+    pub(super) fn resolve_advertised(
+        field: &str,
+        last: Option<IpAddr>,
+    ) -> (Address, Result<(), String>) {
         let last = last.filter(|ip| !ip.is_loopback());
-        if field == AUTO {
-            let kept = last.filter(|ip| is_local_address(*ip)).map(interfaces::stable);
-            let ip = kept.or_else(source).or(last).unwrap_or(Ipv4Addr::LOCALHOST.into());
-            return (Address::of_ip(ip), Ok(()));
+        if field == ADVERTISE_ADDRESS_AUTO {
+            let kept =
+                last.filter(|ip| is_local_address(*ip)).map(interfaces::prefer_stable_address);
+            let ip =
+                kept.or_else(default_source_address).or(last).unwrap_or(Ipv4Addr::LOCALHOST.into());
+            return (Address::from_ip(ip), Ok(()));
         }
         let named = |ip| Address { host: field.to_owned(), ip };
         if let Ok(ip) = field.parse::<IpAddr>() {
             let here = Some(ip).filter(|ip| is_local_address(*ip));
-            return (named(here.or_else(source).unwrap_or(ip)), Ok(()));
+            return (named(here.or_else(default_source_address).unwrap_or(ip)), Ok(()));
         }
         let found: Vec<_> = match (field, 0).to_socket_addrs() {
             Ok(found) => found.map(|address| address.ip()).collect(),
             Err(why) => {
-                let ip = last.or_else(source).unwrap_or(Ipv4Addr::LOCALHOST.into());
+                let ip = last.or_else(default_source_address).unwrap_or(Ipv4Addr::LOCALHOST.into());
                 return (named(ip), Err(why.to_string()));
             }
         };
         // Some systems resolve their own host name to loopback, which other nodes cannot reach.
         let is_local = ["localhost", "localhost.localdomain"].contains(&field);
         let mut usable = found.iter().copied().filter(|ip| is_local || !ip.is_loopback());
-        let ip = usable.find(|ip| is_local_address(*ip)).or_else(source);
+        let ip = usable.find(|ip| is_local_address(*ip)).or_else(default_source_address);
         let ip = ip.or(found.first().copied()).unwrap_or(Ipv4Addr::LOCALHOST.into());
         (named(ip), Ok(()))
     }
 }
 
 /// The source address of the default route, or the address of the first interface.
-fn source() -> Option<IpAddr> {
-    let first = || interfaces::all().first().map(|(_, ip)| *ip);
-    interfaces::default_route_sources().next().or_else(first)
+fn default_source_address() -> Option<IpAddr> {
+    let first = || interfaces::usable_addresses().first().map(|(_, ip)| *ip);
+    interfaces::default_route_source_ips().next().or_else(first)
 }
 
 #[cfg(test)]
@@ -97,13 +102,13 @@ mod tests {
 
     #[test]
     fn a_given_address_is_advertised_even_if_the_machine_lacks_it() {
-        let (address, found) = Address::find("198.51.100.7", None);
+        let (address, found) = Address::resolve_advertised("198.51.100.7", None);
         assert_eq!((address.host.as_str(), found), ("198.51.100.7", Ok(())));
-        let (address, _) = Address::find("127.0.0.1", None);
+        let (address, _) = Address::resolve_advertised("127.0.0.1", None);
         assert_eq!(address, Address::default());
-        let (address, _) = Address::find("localhost", None);
+        let (address, _) = Address::resolve_advertised("localhost", None);
         assert!(address.host == "localhost" && address.ip.is_loopback(), "{address:?}");
-        let (address, found) = Address::find("no-such-host.invalid", None);
+        let (address, found) = Address::resolve_advertised("no-such-host.invalid", None);
         assert!(address.host == "no-such-host.invalid" && found.is_err());
     }
 
@@ -115,10 +120,10 @@ mod tests {
 
     #[test]
     fn the_last_address_is_kept_while_the_machine_has_it() {
-        let (now, _) = Address::find("auto", None);
-        assert_eq!(Address::find("auto", Some(now.ip)).0, now);
+        let (now, _) = Address::resolve_advertised("auto", None);
+        assert_eq!(Address::resolve_advertised("auto", Some(now.ip)).0, now);
         let gone = "198.51.100.7".parse().ok();
-        let (moved, _) = Address::find("auto", gone);
+        let (moved, _) = Address::resolve_advertised("auto", gone);
         assert!(moved == now || now.ip.is_loopback() && Some(moved.ip) == gone, "{moved:?}");
     }
 }

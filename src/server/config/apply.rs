@@ -10,11 +10,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
 
 use super::diagnose::{InvalidConfig, Problem, ProblemKind};
-use super::fields::{FIELDS, Field, LIVE, RESERVED, Scope, find};
-use super::inputs::{Inputs, Origin, Purpose, StoredConfig};
-use super::load::{Config, parse};
+use super::fields::{FIELDS, Field, FieldScope, LIVE, RESERVED, find_field};
+use super::inputs::{Inputs, Purpose, StoredConfig, ValueOrigin};
+use super::load::{Config, merge_config};
 use super::spec::Spec;
-use super::value::Value;
+use super::value::YamlValue;
 
 /// The fields that a configuration file sets, as `config apply` sends them to a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,7 +73,7 @@ impl Config {
     pub fn wanted(&self) -> DesiredFields {
         let is_written = |field: &&Field| {
             field.path != "metadata.name"
-                && matches!(self.origins.get(field.path), Some(Origin::File(_)))
+                && matches!(self.origins.get(field.path), Some(ValueOrigin::File(_)))
         };
         let written = FIELDS.iter().filter(is_written);
         let fields = written.map(|it| (it.path.to_owned(), self.spec.values[it.path].clone()));
@@ -108,21 +108,26 @@ impl DesiredFields {
         let mut spec = Spec::from_cluster_json(cluster_json)?;
         let mut changes = Changes::default();
         for (path, to) in &self.fields {
-            let (field, to) = read(path, to)?;
-            let held = if field.scope == Scope::Node { &node.spec } else { &spec };
+            let (field, to) = validate_desired_field(path, to)?;
+            let held = if field.scope == FieldScope::Node { &node.spec } else { &spec };
             let from = held.values[field.path].clone();
             if from == to {
                 continue;
             }
             let of_node = "it is a per-node field, which each node reads from its own file at \
                            startup: restart the node with this file";
-            let why = (field.scope == Scope::Node).then(|| of_node.to_owned());
+            let why = (field.scope == FieldScope::Node).then(|| of_node.to_owned());
             if let Some(why) = why.or_else(|| refuse(field.path, &to)) {
                 changes.refused.push(RefusedChange { field: path.clone(), why });
                 continue;
             }
             spec.values.insert(field.path, to.clone());
-            changes.changed.push(Change { field: path.clone(), from, to, effect: effect(field) });
+            changes.changed.push(Change {
+                field: path.clone(),
+                from,
+                to,
+                effect: change_timing(field),
+            });
         }
         let spec = Spec::new(spec.values);
         let stored = StoredConfig { name: self.cluster.clone(), cluster_json: spec.cluster_json() };
@@ -134,7 +139,7 @@ impl DesiredFields {
             port_offset: node.port_offset,
             ..Inputs::default()
         };
-        parse(&inputs, None)?;
+        merge_config(&inputs, None)?;
         Ok((changes, spec))
     }
 }
@@ -151,12 +156,12 @@ pub fn differences(older: &str, newer: &str) -> Vec<Change> {
         field: field.path.to_owned(),
         from: older.values[field.path].clone(),
         to: newer.values[field.path].clone(),
-        effect: effect(field),
+        effect: change_timing(field),
     };
     changed.map(change).collect()
 }
 
-fn effect(field: &Field) -> ChangeTiming {
+fn change_timing(field: &Field) -> ChangeTiming {
     match field.change {
         LIVE => ChangeTiming::Now,
         RESERVED => ChangeTiming::Later,
@@ -166,12 +171,12 @@ fn effect(field: &Field) -> ChangeTiming {
 
 /// Validates one field of a `config apply` request, which another version of kat may have sent.
 /// Returns the field's definition and its normalized value.
-fn read(path: &str, value: &Json) -> Result<(&'static Field, Json), Problem> {
+fn validate_desired_field(path: &str, value: &Json) -> Result<(&'static Field, Json), Problem> {
     let fix = "run the command with the same binary as the node";
     let unknown =
         || Problem::new(ProblemKind::UNKNOWN_FIELD, format!("unknown field \"{path}\""), fix);
-    let field = find(path).ok_or_else(unknown)?;
-    let read = field.read(&Value::of_json(value));
+    let field = find_field(path).ok_or_else(unknown)?;
+    let read = field.validate_value(&YamlValue::from_json(value));
     Ok((field, read.map_err(|why| Problem::new(ProblemKind::BAD_VALUE, why.what, fix))?))
 }
 

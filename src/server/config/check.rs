@@ -7,28 +7,28 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::path::Path;
 
-use super::inputs::Origin;
-use super::layers::Layers;
+use super::inputs::ValueOrigin;
+use super::layers::ConfigLayers;
 use super::listen::CLIENT_TLS_ALWAYS;
 use super::spec::Spec;
 use kat_proto::endpoint::Endpoint;
 
-impl Layers<'_> {
+impl ConfigLayers<'_> {
     /// Checks all rules that involve more than one field.
-    pub(super) fn check(&mut self, spec: &Spec) {
-        self.check_ports(spec);
+    pub(super) fn check_conflicts(&mut self, spec: &Spec) {
+        self.check_port_conflicts(spec);
         for (field, urls) in [
             ("etcdClientURLs", spec.client_urls()),
             ("etcdPeerURLs", spec.peer_urls()),
             ("telemetry.metricsListen", spec.metrics_url().into_iter().collect()),
         ] {
-            urls.iter().for_each(|url| self.check_url(field, url));
+            urls.iter().for_each(|url| self.check_listen_url(field, url));
         }
-        self.check_lease(spec);
-        self.check_networks();
-        if let Err(why) = spec.archive() {
+        self.check_leader_lease_ttl(spec);
+        self.check_cidr_overlap();
+        if let Err(why) = spec.archive_settings() {
             let fields = ["archive.url", "archive.keyFile"];
-            self.conflict(&fields, why, "no key is chosen", "set archive.keyFile");
+            self.report_conflict(&fields, why, "no key is chosen", "set archive.keyFile");
         }
         if let (Some(data), Some(backups)) = (&spec.data_dir, &spec.backup_path)
             && are_nested(data, backups)
@@ -36,11 +36,16 @@ impl Layers<'_> {
             let (data, backups) = (data.display(), backups.display());
             let what = format!("dataDir {data} and backupPath {backups} are nested");
             let fix = "choose two separate directories";
-            self.conflict(&["backupPath", "dataDir"], what, "backups must outlive the store", fix);
+            self.report_conflict(
+                &["backupPath", "dataDir"],
+                what,
+                "backups must outlive the store",
+                fix,
+            );
         }
     }
 
-    fn check_ports(&mut self, spec: &Spec) {
+    fn check_port_conflicts(&mut self, spec: &Spec) {
         let mut ports = vec![("apiPort", spec.api_port)];
         for (field, port_field, port, urls) in [
             ("etcdClientURLs", "etcdClientPort", spec.etcd_client_port, spec.client_urls()),
@@ -54,10 +59,12 @@ impl Layers<'_> {
                 // The store has every field, so a stored port does not mean that the operator set
                 // it.
                 let origin = self.origins.get(port_field);
-                if other != port && origin.is_some_and(|origin| !matches!(origin, Origin::Store)) {
+                if other != port
+                    && origin.is_some_and(|origin| !matches!(origin, ValueOrigin::Store))
+                {
                     let what = format!("{field} has port {other}, but {port_field} is {port}");
                     let fix = "leave one of them out";
-                    self.conflict(&[field, port_field], what, "contradicts the port", fix);
+                    self.report_conflict(&[field, port_field], what, "contradicts the port", fix);
                 }
             }
         }
@@ -70,39 +77,39 @@ impl Layers<'_> {
             if let Some(holder) = holders.insert(port, field).filter(|holder| *holder != field) {
                 let what = format!("{holder} and {field} are both {port}");
                 let fix = "change one of them";
-                self.conflict(&[field, holder], what, "all ports must be distinct", fix);
+                self.report_conflict(&[field, holder], what, "all ports must be distinct", fix);
             }
             let offset = self.inputs.port_offset;
             if port.checked_add(offset).is_none() {
                 let what = format!("{field} {port} and --port-offset {offset} exceed 65535");
                 let hint = "the offset is added to every port of the node";
-                self.conflict(&[field], what, hint, "lower one of them");
+                self.report_conflict(&[field], what, hint, "lower one of them");
             }
         }
     }
 
-    fn check_url(&mut self, field: &str, url: &Endpoint) {
+    fn check_listen_url(&mut self, field: &str, url: &Endpoint) {
         let is_wildcard = url.socket_addr().is_some_and(|address| address.ip().is_unspecified());
         if url.is_secure && field == "telemetry.metricsListen" {
             let what = format!("{field} has {url}, and metrics are served without TLS only");
-            self.conflict(&[field], what, "https", "use http://127.0.0.1:2381");
+            self.report_conflict(&[field], what, "https", "use http://127.0.0.1:2381");
         } else if !url.is_secure && !url.is_local() {
             let what = format!("{field} has {url}, and plaintext is allowed on loopback only");
-            self.conflict(&[field], what, "http off loopback", "use 127.0.0.1, or https://");
+            self.report_conflict(&[field], what, "http off loopback", "use 127.0.0.1, or https://");
         } else if is_wildcard {
             let what = format!("{field} has {url}, which is a wildcard address");
             let hint = "another listener of this node may use the port on a specific address";
-            self.conflict(&[field], what, hint, "name one address, or leave the field out");
+            self.report_conflict(&[field], what, hint, "name one address, or leave the field out");
         } else if field == "etcdClientURLs"
             && !url.is_secure
             && self.values["tls.clientTLS"] == CLIENT_TLS_ALWAYS
         {
             let what = format!("{field} has {url}, but tls.clientTLS is always");
-            self.conflict(&[field, "tls.clientTLS"], what, "plaintext", "use https://");
+            self.report_conflict(&[field, "tls.clientTLS"], what, "plaintext", "use https://");
         }
     }
 
-    fn check_networks(&mut self) {
+    fn check_cidr_overlap(&mut self) {
         let network = |field: &str| {
             let (address, bits) = self.values[field].as_str()?.split_once('/')?;
             Some((address.parse::<Ipv4Addr>().ok()?.to_bits(), bits.parse::<u32>().ok()?))
@@ -110,11 +117,11 @@ impl Layers<'_> {
         if let Some((one, other)) = network("clusterCIDR").zip(network("serviceCIDR"))
             && one.1.min(other.1) <= (one.0 ^ other.0).leading_zeros()
         {
-            self.note(None, "warning: clusterCIDR and serviceCIDR overlap");
+            self.add_note(None, "warning: clusterCIDR and serviceCIDR overlap");
         }
     }
 
-    fn check_lease(&mut self, spec: &Spec) {
+    fn check_leader_lease_ttl(&mut self, spec: &Spec) {
         let (ttl, election) = (spec.leader_lease_ttl_seconds, spec.store_profile.election_millis());
         let least = (election * 3).div_ceil(2000);
         if ttl < least {
@@ -125,7 +132,7 @@ impl Layers<'_> {
             );
             let hint = format!("the lease must be at least {least} with this profile");
             let fix = "raise the lease";
-            self.conflict(&["leaderLeaseTTLSeconds", "storeProfile"], what, &hint, fix);
+            self.report_conflict(&["leaderLeaseTTLSeconds", "storeProfile"], what, &hint, fix);
         }
     }
 }

@@ -10,7 +10,7 @@ use std::fmt;
 use serde_json::json;
 
 /// The maximum number of problems in a report. Further problems are only counted.
-pub(super) const PROBLEMS_MAX: usize = 20;
+pub(super) const REPORTED_PROBLEMS_MAX: usize = 20;
 
 /// The maximum number of characters of a source line that are shown around its carets.
 const EXCERPT_CHARS_MAX: usize = 120;
@@ -90,7 +90,7 @@ impl Problem {
     }
 
     /// Adds a span in the file, and the hint printed after its carets.
-    pub(super) fn at(mut self, place: SourceSpan, hint: &str) -> Self {
+    pub(super) fn with_label(mut self, place: SourceSpan, hint: &str) -> Self {
         self.labels.push((place, hint.to_owned()));
         self
     }
@@ -101,7 +101,7 @@ impl Problem {
 pub struct InvalidConfig {
     /// The problems, in the order of the file.
     pub problems: Vec<Problem>,
-    /// The number of problems that were dropped because of `PROBLEMS_MAX`.
+    /// The number of problems that were dropped because of `REPORTED_PROBLEMS_MAX`.
     hidden: usize,
     /// The file's name, as shown in the report.
     file: String,
@@ -111,15 +111,15 @@ pub struct InvalidConfig {
 
 impl InvalidConfig {
     /// Sorts the problems: usage errors, then the file from top to bottom, then flags and
-    /// variables. Keeps the first `PROBLEMS_MAX`.
+    /// variables. Keeps the first `REPORTED_PROBLEMS_MAX`.
     pub(super) fn new(mut problems: Vec<Problem>, file: &str, text: &str) -> Self {
         assert!(!problems.is_empty(), "a refusal has a reason");
         problems.sort_by_key(|problem| {
             let place = problem.labels.first().map(|(place, _)| (place.line, place.column));
             (problem.kind != ProblemKind::USAGE, place.unwrap_or((usize::MAX, 0)))
         });
-        let hidden = problems.len().saturating_sub(PROBLEMS_MAX);
-        problems.truncate(PROBLEMS_MAX);
+        let hidden = problems.len().saturating_sub(REPORTED_PROBLEMS_MAX);
+        problems.truncate(REPORTED_PROBLEMS_MAX);
         Self { problems, hidden, file: file.to_owned(), text: text.to_owned() }
     }
 
@@ -175,19 +175,23 @@ impl fmt::Display for InvalidConfig {
         let lines: Vec<&str> = self.text.lines().collect();
         for (at, problem) in self.problems.iter().enumerate() {
             let gap = if at > 0 { "\n\n" } else { "" };
-            writeln!(f, "{gap}error: {}", printable(&problem.what))?;
+            writeln!(f, "{gap}error: {}", replace_unprintable(&problem.what))?;
             if let Some((SourceSpan { line, column, .. }, _)) = problem.labels.first() {
-                writeln!(f, "  --> {}:{line}:{column}", printable(&self.file))?;
-                show_labels(f, &problem.labels, &lines)?;
+                writeln!(f, "  --> {}:{line}:{column}", replace_unprintable(&self.file))?;
+                write_labeled_excerpt(f, &problem.labels, &lines)?;
             }
             if !problem.given_by.is_empty() {
-                writeln!(f, "  from: {}", printable(&problem.given_by.join(", ")))?;
+                writeln!(f, "  from: {}", replace_unprintable(&problem.given_by.join(", ")))?;
             }
             if let Some(why) = &problem.why {
-                writeln!(f, "  why:  {}", printable(why))?;
+                writeln!(f, "  why:  {}", replace_unprintable(why))?;
             }
             let ProblemKind((code, exit)) = problem.kind;
-            write!(f, "  fix:  {}\n  code: {code} (exit {exit})", printable(&problem.fix))?;
+            write!(
+                f,
+                "  fix:  {}\n  code: {code} (exit {exit})",
+                replace_unprintable(&problem.fix)
+            )?;
         }
         match self.hidden {
             0 => Ok(()),
@@ -197,7 +201,7 @@ impl fmt::Display for InvalidConfig {
     }
 }
 
-fn show_labels(
+fn write_labeled_excerpt(
     f: &mut fmt::Formatter<'_>,
     labels: &[(SourceSpan, String)],
     lines: &[&str],
@@ -218,13 +222,13 @@ fn show_labels(
         let is_long = text.chars().count() > EXCERPT_CHARS_MAX;
         let skipped = if is_long { column.saturating_sub(EXCERPT_CHARS_MAX / 2) } else { 0 };
         let excerpt: String = text.chars().skip(skipped).take(EXCERPT_CHARS_MAX).collect();
-        writeln!(f, " {line:gutter$} | {}", printable(&excerpt).trim_end())?;
+        writeln!(f, " {line:gutter$} | {}", replace_unprintable(&excerpt).trim_end())?;
         for (place, hint) in here() {
             let mark = if *place == labels[0].0 { "^" } else { "-" };
             let indent = place.column.saturating_sub(1 + skipped);
             let carets =
                 mark.repeat(place.width.min(EXCERPT_CHARS_MAX.saturating_sub(indent).max(1)));
-            let row = format!("{:indent$}{carets} {}", "", printable(hint));
+            let row = format!("{:indent$}{carets} {}", "", replace_unprintable(hint));
             writeln!(f, " {:gutter$} | {}", "", row.trim_end())?;
         }
     }
@@ -232,17 +236,17 @@ fn show_labels(
 }
 
 /// Replaces each control or invisible character by one printable character, keeping the columns.
-fn printable(text: &str) -> String {
+fn replace_unprintable(text: &str) -> String {
     let safe = |c: char| match c {
         '\t' => ' ',
-        c if c.is_control() || is_invisible(c) => '\u{fffd}',
+        c if c.is_control() || is_invisible_char(c) => '\u{fffd}',
         c => c,
     };
     text.chars().map(safe).collect()
 }
 
 /// Returns whether a character is a Unicode mark that reorders or hides the text around it.
-pub(crate) fn is_invisible(c: char) -> bool {
+pub(crate) fn is_invisible_char(c: char) -> bool {
     let marks = ['\u{200b}'..='\u{200f}', '\u{2028}'..='\u{202e}', '\u{2060}'..='\u{2069}'];
     c == '\u{feff}' || marks.iter().any(|marks| marks.contains(&c))
 }

@@ -1,21 +1,21 @@
-//! The table of all configuration fields: names, value types (`Shape`), scopes and defaults.
+//! The table of all configuration fields: names, value types (`FieldShape`), scopes and defaults.
 //!
 //! Parsing, printing, the JSON Schema and the stored JSON are all derived from this table. A new
 //! field needs a row here, and a field of `Spec` if the agent reads it.
 
 use serde_json::{Value as Json, json};
 
-use self::Scope::{Cluster, Node};
+use self::FieldScope::{Cluster, Node};
 use super::diagnose::{Problem, ProblemKind};
-use super::shape::Shape::{
+use super::shape::FieldShape::{
     self, Advertise, Archive, Cidr, Domain, FileOr, Label, Level, MaybeUrl, Memory, Names, Path,
     Quotas, Server, Urls, Whole, Words, ZeroOr,
 };
-use super::value::{TypedValue, Value};
+use super::value::{TypedValue, YamlValue};
 
 /// The scope of a configuration field: the whole cluster or one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Scope {
+pub(super) enum FieldScope {
     /// A cluster-wide field: it is kept in the store, and is the same on all nodes.
     Cluster,
     /// A per-node field: it is never kept in the store.
@@ -34,10 +34,10 @@ pub(super) struct Field {
     pub(super) path: &'static str,
     /// The environment variable that sets the field.
     pub(super) variable: &'static str,
-    pub(super) scope: Scope,
+    pub(super) scope: FieldScope,
     /// The time at which a new value takes effect: `RESERVED`, `FIXED`, `RESTART` or `LIVE`.
     pub(super) change: &'static str,
-    pub(super) shape: Shape,
+    pub(super) shape: FieldShape,
     /// The default, as it would be typed after `--set`.
     default: &'static str,
     /// The field's description, for the schema, the manual and error hints.
@@ -47,16 +47,16 @@ pub(super) struct Field {
 const fn row(
     path: &'static str,
     variable: &'static str,
-    (scope, change): (Scope, &'static str),
-    shape: Shape,
+    (scope, change): (FieldScope, &'static str),
+    shape: FieldShape,
     default: &'static str,
     why: &'static str,
 ) -> Field {
     Field { path, variable, scope, change, shape, default, why }
 }
 
-const PORT: Shape = Whole(1, 65535);
-const COUNT: Shape = Whole(0, 100_000);
+const PORT: FieldShape = Whole(1, 65535);
+const COUNT: FieldShape = Whole(0, 100_000);
 
 #[rustfmt::skip]
 pub(super) static FIELDS: &[Field] = &[
@@ -167,13 +167,13 @@ pub(super) const REMOVED_FIELDS: &[&str] =
     &["backupCopies", "backupS3", "telemetry.otlpEndpoint", "telemetry.sampleRatio"];
 
 /// Returns whether a field, or the group that contains it, existed only in earlier versions.
-pub(super) fn is_removed(path: &str) -> bool {
+pub(super) fn is_removed_field(path: &str) -> bool {
     let group = path.split('.').next().unwrap_or(path);
     REMOVED_FIELDS.iter().any(|removed| *removed == path || *removed == group)
 }
 
 /// Returns the field with the given dotted path, in any accepted spelling.
-pub(super) fn find(path: &str) -> Option<&'static Field> {
+pub(super) fn find_field(path: &str) -> Option<&'static Field> {
     FIELDS.iter().find(|field| is_spelling_of(path, field.path))
 }
 
@@ -186,25 +186,28 @@ pub(super) fn is_spelling_of(name: &str, proper: &str) -> bool {
 impl Field {
     /// Returns the default value, or null if the agent chooses the value or the operator must set
     /// it.
-    pub(super) fn default(&self) -> Json {
+    pub(super) fn default_value(&self) -> Json {
         match (self.shape, self.default) {
             (Label | Path | Server, "") => Json::Null,
-            (shape, text) => self.read(&shape.value_from_text(text)).expect("a default is legal"),
+            (shape, text) => {
+                self.validate_value(&shape.value_from_text(text)).expect("a default is legal")
+            }
         }
     }
 
     /// Validates a value for this field, and returns it as the JSON that is stored and printed.
-    pub(super) fn read(&self, value: &Value) -> Result<Json, Problem> {
-        let refused = |kind, value: &Value, ending: &str, hint: &str| {
-            let what = format!("{} must be {}{ending}", self.path, self.shape.accepted_values());
+    pub(super) fn validate_value(&self, value: &YamlValue) -> Result<Json, Problem> {
+        let refused = |kind, value: &YamlValue, ending: &str, hint: &str| {
+            let what =
+                format!("{} must be {}{ending}", self.path, self.shape.describe_accepted_values());
             let fix = "kat-agent config schema   shows what every field accepts";
-            Problem::new(kind, what, fix).at(value.place, hint)
+            Problem::new(kind, what, fix).with_label(value.place, hint)
         };
-        let wrong_type = |value: &Value, subject: &str, hint: &str| {
+        let wrong_type = |value: &YamlValue, subject: &str, hint: &str| {
             let ending = format!(", and {subject} {}", value.type_name());
             Err(refused(ProblemKind::WRONG_TYPE, value, &ending, hint))
         };
-        let text = |value: &Value, subject: &str| match value.meaning() {
+        let text = |value: &YamlValue, subject: &str| match value.typed_value() {
             TypedValue::Text(text) => self
                 .shape
                 .validate_text(text)
@@ -214,7 +217,7 @@ impl Field {
             }
             _ => wrong_type(value, subject, ""),
         };
-        match (self.shape, value.meaning()) {
+        match (self.shape, value.typed_value()) {
             (Whole(least, most), TypedValue::Whole(number)) => match i64::try_from(number) {
                 Ok(number) if (least..=most).contains(&number) => Ok(json!(number)),
                 _ => Err(refused(ProblemKind::BAD_VALUE, value, "", self.why)),
@@ -230,8 +233,11 @@ impl Field {
             // The list is stored as one string, which nodes of 0.3.0 read too.
             (Quotas, TypedValue::List(list)) => {
                 list.iter().try_for_each(|item| text(item, "an item is").map(drop))?;
-                let items: Vec<_> = list.iter().map(Value::plain_text).collect();
-                text(&Value { place: value.place, ..Value::scalar(&items.join(","), true) }, "is")
+                let items: Vec<_> = list.iter().map(YamlValue::scalar_text).collect();
+                text(
+                    &YamlValue { place: value.place, ..YamlValue::scalar(&items.join(","), true) },
+                    "is",
+                )
             }
             (Urls | Names, TypedValue::List(list)) => {
                 list.iter().map(|item| text(item, "an item is")).collect()

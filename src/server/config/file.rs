@@ -42,52 +42,57 @@ pub(super) struct ConfigText {
 impl ConfigText {
     /// Reads `source`, or else the file in `KAT_CONFIG`, or else the first default path that
     /// exists. Returns `None` if there is no file.
-    pub(super) fn find(
+    pub(super) fn find_and_read(
         source: Option<&ConfigSource>,
         environment: &BTreeMap<String, String>,
     ) -> Result<Option<Self>, InvalidConfig> {
         let variable = environment.get("KAT_CONFIG").filter(|path| !path.is_empty());
         let variable = variable.map(|path| ConfigSource::of_flag(Path::new(path)));
         match source.or(variable.as_ref()) {
-            Some(ConfigSource::Stdin) => Self::stdin().map(Some),
-            Some(ConfigSource::File(path)) => Self::open(path).map(Some),
+            Some(ConfigSource::Stdin) => Self::read_stdin().map(Some),
+            Some(ConfigSource::File(path)) => Self::read_file(path).map(Some),
             None => {
-                let found = default_paths(environment).into_iter().find(|path| path.exists());
-                found.map(|path| Self::open(&path)).transpose()
+                let found =
+                    default_config_paths(environment).into_iter().find(|path| path.exists());
+                found.map(|path| Self::read_file(&path)).transpose()
             }
         }
     }
 
     /// Reads standard input once and caches it, because a configuration may be loaded twice.
-    fn stdin() -> Result<Self, InvalidConfig> {
+    fn read_stdin() -> Result<Self, InvalidConfig> {
         static SAID: OnceLock<Result<ConfigText, InvalidConfig>> = OnceLock::new();
-        let read = || Self::read("<stdin>", Path::new("-"), io::stdin().lock());
+        let read = || Self::from_reader("<stdin>", Path::new("-"), io::stdin().lock());
         SAID.get_or_init(read).clone()
     }
 
-    fn open(path: &Path) -> Result<Self, InvalidConfig> {
+    fn read_file(path: &Path) -> Result<Self, InvalidConfig> {
         let name = path.strip_prefix("./").unwrap_or(path).display().to_string();
         match File::open(path) {
-            Ok(file) => Self::read(&name, path, file),
-            Err(error) => Err(unreadable(&name, &error).into()),
+            Ok(file) => Self::from_reader(&name, path, file),
+            Err(error) => Err(unreadable_file_problem(&name, &error).into()),
         }
     }
 
-    fn read(name: &str, path: &Path, from: impl Read) -> Result<Self, InvalidConfig> {
+    fn from_reader(name: &str, path: &Path, from: impl Read) -> Result<Self, InvalidConfig> {
         let bytes = small_file::read_from(from, CONFIG_BYTES_MAX).map_err(|error| {
             if error.kind() != io::ErrorKind::FileTooLarge {
-                return unreadable(name, &error);
+                return unreadable_file_problem(name, &error);
             }
             let what = format!("{name} is larger than {}", size(CONFIG_BYTES_MAX));
             let fix = "kat-agent config example   prints a complete file";
             Problem::new(ProblemKind::UNREADABLE, what, fix)
         })?;
-        Ok(Self { name: name.to_owned(), path: path.to_owned(), content: text(name, &bytes)? })
+        Ok(Self {
+            name: name.to_owned(),
+            path: path.to_owned(),
+            content: decode_config_text(name, &bytes)?,
+        })
     }
 }
 
 /// Decodes the bytes of a file. An error shows the first byte that is not UTF-8.
-pub(super) fn text(name: &str, bytes: &[u8]) -> Result<String, InvalidConfig> {
+pub(super) fn decode_config_text(name: &str, bytes: &[u8]) -> Result<String, InvalidConfig> {
     small_file::decode(bytes).map_err(|error| {
         let valid = bytes.utf8_chunks().next().map_or("", |chunk| chunk.valid());
         let what = "the file is not UTF-8 text";
@@ -97,13 +102,14 @@ pub(super) fn text(name: &str, bytes: &[u8]) -> Result<String, InvalidConfig> {
         }
         let line = valid.matches('\n').count() + 1;
         let column = valid.rsplit('\n').next().unwrap_or("").chars().count() + 1;
-        let problem = problem.at(SourceSpan { line, column, width: 1 }, "this byte is not UTF-8");
+        let problem =
+            problem.with_label(SourceSpan { line, column, width: 1 }, "this byte is not UTF-8");
         InvalidConfig::new(vec![problem], name, &String::from_utf8_lossy(bytes))
     })
 }
 
 /// Returns the default paths of the configuration file, in search order.
-fn default_paths(environment: &BTreeMap<String, String>) -> Vec<PathBuf> {
+fn default_config_paths(environment: &BTreeMap<String, String>) -> Vec<PathBuf> {
     let set = |name: &str| environment.get(name).filter(|value| !value.is_empty());
     let system = set("CONFIGURATION_DIRECTORY").map_or("/etc/kat", String::as_str);
     let system = system.split(':').next().unwrap_or("/etc/kat");
@@ -116,7 +122,7 @@ fn default_paths(environment: &BTreeMap<String, String>) -> Vec<PathBuf> {
     places
 }
 
-fn unreadable(name: &str, error: &io::Error) -> Problem {
+fn unreadable_file_problem(name: &str, error: &io::Error) -> Problem {
     let (kind, fix) = match error.kind() {
         io::ErrorKind::PermissionDenied => {
             (ProblemKind::FORBIDDEN, format!("make {name} readable for this user"))

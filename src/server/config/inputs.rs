@@ -58,7 +58,7 @@ impl Override {
 
 /// The source of a configuration value that is not a default.
 #[derive(Clone, Debug)]
-pub(super) enum Origin {
+pub(super) enum ValueOrigin {
     /// The value was given to `init` or `join`, and kept in `kat-state.json`.
     Remembered,
     /// The cluster's stored configuration, which all agents share.
@@ -71,33 +71,33 @@ pub(super) enum Origin {
     Flag(Override),
 }
 
-impl Origin {
+impl ValueOrigin {
     /// Adds this origin to a problem, as the source of the invalid value.
-    pub(super) fn blame(&self, problem: &mut Problem) {
+    pub(super) fn add_to_problem(&self, problem: &mut Problem) {
         problem.given_by.push(match self {
-            Origin::File(place) => return problem.labels.push((*place, String::new())),
+            ValueOrigin::File(place) => return problem.labels.push((*place, String::new())),
             // An invalid archive variable may hold a key or a password, so its value is not shown.
-            Origin::Environment(variable, _) if variable.starts_with("KAT_ARCHIVE") => {
+            ValueOrigin::Environment(variable, _) if variable.starts_with("KAT_ARCHIVE") => {
                 (*variable).to_owned()
             }
-            Origin::Environment(variable, value) => format!("{variable}={value}"),
-            Origin::Flag(Override { field, value, flag }) if flag == "--set" => {
+            ValueOrigin::Environment(variable, value) => format!("{variable}={value}"),
+            ValueOrigin::Flag(Override { field, value, flag }) if flag == "--set" => {
                 format!("--set {field}={value}")
             }
-            Origin::Flag(Override { value, flag, .. }) => format!("{flag} {value}"),
-            Origin::Remembered | Origin::Store => return,
+            ValueOrigin::Flag(Override { value, flag, .. }) => format!("{flag} {value}"),
+            ValueOrigin::Remembered | ValueOrigin::Store => return,
         });
     }
 }
 
-impl fmt::Display for Origin {
+impl fmt::Display for ValueOrigin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Origin::Remembered => f.write_str("kept from init or join"),
-            Origin::Store => f.write_str("store"),
-            Origin::File(SourceSpan { line, column, .. }) => write!(f, "file:{line}:{column}"),
-            Origin::Environment(variable, _) => write!(f, "env {variable}"),
-            Origin::Flag(given) => write!(f, "flag {}", given.flag),
+            ValueOrigin::Remembered => f.write_str("kept from init or join"),
+            ValueOrigin::Store => f.write_str("store"),
+            ValueOrigin::File(SourceSpan { line, column, .. }) => write!(f, "file:{line}:{column}"),
+            ValueOrigin::Environment(variable, _) => write!(f, "env {variable}"),
+            ValueOrigin::Flag(given) => write!(f, "flag {}", given.flag),
         }
     }
 }

@@ -9,22 +9,22 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use rustix::net::netdevice::name_to_index;
 
 /// Addresses that are reserved for documentation, so only a default route leads to them.
-const DEFAULT_ROUTE_PROBES: [IpAddr; 2] = [
+const DEFAULT_ROUTE_PROBE_IPS: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1)),
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
 ];
 
-const IPV4_ROUTES: &str = "/proc/net/route";
-const IPV6_ADDRESSES: &str = "/proc/net/if_inet6";
+const IPV4_ROUTES_PATH: &str = "/proc/net/route";
+const IPV6_ADDRESSES_PATH: &str = "/proc/net/if_inet6";
 
 /// An arbitrary port for connecting UDP sockets. No packet is sent to it.
-const PORT: u16 = 9;
+const ROUTE_PROBE_PORT: u16 = 9;
 
 /// Flags of an IPv6 address, from `linux/if_addr.h`.
-const TEMPORARY: u32 = 0x01;
-const DUPLICATE: u32 = 0x08;
-const DEPRECATED: u32 = 0x20;
-const PERMANENT: u32 = 0x80;
+const IFA_F_TEMPORARY: u32 = 0x01;
+const IFA_F_DADFAILED: u32 = 0x08;
+const IFA_F_DEPRECATED: u32 = 0x20;
+const IFA_F_PERMANENT: u32 = 0x80;
 
 /// An IPv6 address that is assigned to a network interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,7 +40,7 @@ impl InterfaceAddress {
     /// Returns whether the address is global, is no duplicate, and is not a privacy address, which
     /// the kernel replaces daily.
     fn is_stable(&self) -> bool {
-        self.is_global && self.flags & (TEMPORARY | DUPLICATE) == 0
+        self.is_global && self.flags & (IFA_F_TEMPORARY | IFA_F_DADFAILED) == 0
     }
 }
 
@@ -53,26 +53,28 @@ pub(super) fn is_local_address(ip: IpAddr) -> bool {
     };
     let socket = UdpSocket::bind((ip, 0));
     match ip {
-        IpAddr::V4(_) => {
-            socket.is_ok_and(|socket| socket.connect((ip, PORT)).is_ok() || !binds_any("ipv4"))
-        }
+        IpAddr::V4(_) => socket.is_ok_and(|socket| {
+            socket.connect((ip, ROUTE_PROBE_PORT)).is_ok() || !binds_any("ipv4")
+        }),
         // An address cannot be bound while the kernel checks it for duplicates.
         IpAddr::V6(ip) => {
-            let is_usable = |it: &InterfaceAddress| it.ip == ip && it.flags & DUPLICATE == 0;
+            let is_usable = |it: &InterfaceAddress| it.ip == ip && it.flags & IFA_F_DADFAILED == 0;
             socket.is_ok() && !binds_any("ipv6")
-                || !ip.is_unicast_link_local() && ipv6().iter().any(is_usable)
+                || !ip.is_unicast_link_local() && read_ipv6_addresses().iter().any(is_usable)
         }
     }
 }
 
 /// Returns the source addresses of the default routes, IPv4 first.
-pub(super) fn default_route_sources() -> impl Iterator<Item = IpAddr> {
-    DEFAULT_ROUTE_PROBES.into_iter().filter_map(|ip| source_toward(SocketAddr::new(ip, PORT)))
+pub(super) fn default_route_source_ips() -> impl Iterator<Item = IpAddr> {
+    DEFAULT_ROUTE_PROBE_IPS
+        .into_iter()
+        .filter_map(|ip| source_address_toward(SocketAddr::new(ip, ROUTE_PROBE_PORT)))
 }
 
 /// Returns the stable source address from which this machine reaches `there`. Returns `None` if
 /// there is no route, or if the address is loopback or IPv6 link-local.
-pub(super) fn source_toward(there: SocketAddr) -> Option<IpAddr> {
+pub(super) fn source_address_toward(there: SocketAddr) -> Option<IpAddr> {
     let any: IpAddr = match there {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
@@ -81,61 +83,65 @@ pub(super) fn source_toward(there: SocketAddr) -> Option<IpAddr> {
     socket.connect(there).ok()?;
     let ip = socket.local_addr().ok()?.ip();
     let is_link_local = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
-    (!ip.is_loopback() && !ip.is_unspecified() && !is_link_local).then(|| stable(ip))
+    (!ip.is_loopback() && !ip.is_unspecified() && !is_link_local).then(|| prefer_stable_address(ip))
 }
 
 /// Replaces a temporary IPv6 address by a stable one of the same interface, if there is one.
-pub(super) fn stable(ip: IpAddr) -> IpAddr {
+pub(super) fn prefer_stable_address(ip: IpAddr) -> IpAddr {
     match ip {
         IpAddr::V4(_) => ip,
-        IpAddr::V6(ip) => stable_among(ip, &ipv6()).into(),
+        IpAddr::V6(ip) => stable_address_among(ip, &read_ipv6_addresses()).into(),
     }
 }
 
-fn stable_among(ip: Ipv6Addr, all: &[InterfaceAddress]) -> Ipv6Addr {
-    let Some(temporary) = all.iter().find(|it| it.ip == ip && it.flags & TEMPORARY != 0) else {
+fn stable_address_among(ip: Ipv6Addr, all: &[InterfaceAddress]) -> Ipv6Addr {
+    let Some(temporary) = all.iter().find(|it| it.ip == ip && it.flags & IFA_F_TEMPORARY != 0)
+    else {
         return ip;
     };
     let siblings = all.iter().filter(|it| it.interface == temporary.interface && it.is_stable());
     let common_prefix =
         |it: &InterfaceAddress| (it.ip.to_bits() ^ ip.to_bits()).leading_zeros().min(64);
-    siblings.min_by_key(|it| (Reverse(common_prefix(it)), rank(it))).map_or(ip, |it| it.ip)
+    siblings
+        .min_by_key(|it| (Reverse(common_prefix(it)), stability_sort_key(it)))
+        .map_or(ip, |it| it.ip)
 }
 
 /// Returns the sort key of a stable address. The addresses that will last longest sort first.
-fn rank(address: &InterfaceAddress) -> (bool, bool, Ipv6Addr) {
-    (address.flags & DEPRECATED != 0, address.flags & PERMANENT == 0, address.ip)
+fn stability_sort_key(address: &InterfaceAddress) -> (bool, bool, Ipv6Addr) {
+    (address.flags & IFA_F_DEPRECATED != 0, address.flags & IFA_F_PERMANENT == 0, address.ip)
 }
 
 /// Returns the usable addresses with the indexes of their interfaces, in the order of the
 /// interfaces and IPv4 first. The interfaces of containers come after those of the machine.
-pub(super) fn all() -> Vec<(u32, IpAddr)> {
-    let mut stable: Vec<_> = ipv6().into_iter().filter(InterfaceAddress::is_stable).collect();
-    stable.sort_by_key(rank);
-    let mut all = ipv4().unwrap_or_default();
+pub(super) fn usable_addresses() -> Vec<(u32, IpAddr)> {
+    let mut stable: Vec<_> =
+        read_ipv6_addresses().into_iter().filter(InterfaceAddress::is_stable).collect();
+    stable.sort_by_key(stability_sort_key);
+    let mut all = ipv4_route_source_ips().unwrap_or_default();
     all.extend(stable.iter().map(|it| (it.interface, IpAddr::V6(it.ip))));
     all.sort_by_key(|(interface, _)| *interface);
     all
 }
 
 /// Returns the interface index and the source address of each IPv4 route.
-fn ipv4() -> Option<Vec<(u32, IpAddr)>> {
-    let routes = fs::read_to_string(IPV4_ROUTES).ok()?;
+fn ipv4_route_source_ips() -> Option<Vec<(u32, IpAddr)>> {
+    let routes = fs::read_to_string(IPV4_ROUTES_PATH).ok()?;
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
-    let mut networks: Vec<_> = networks(&routes)
+    let mut networks: Vec<_> = parse_route_networks(&routes)
         .filter_map(|(interface, network)| Some((name_to_index(&socket, interface).ok()?, network)))
         .collect();
     networks.sort_unstable();
     let source = |(interface, network): (u32, Ipv4Addr)| {
         // The network address itself may be a broadcast address.
         let host = Ipv4Addr::from(u32::from(network) | 1);
-        Some((interface, source_toward((host, PORT).into())?))
+        Some((interface, source_address_toward((host, ROUTE_PROBE_PORT).into())?))
     };
     Some(networks.into_iter().filter_map(source).collect())
 }
 
 /// Parses `/proc/net/route` into interface names and destinations, without link-local routes.
-fn networks(routes: &str) -> impl Iterator<Item = (&str, Ipv4Addr)> {
+fn parse_route_networks(routes: &str) -> impl Iterator<Item = (&str, Ipv4Addr)> {
     // The first line has the names of the columns.
     let rows = routes.lines().skip(1).filter_map(|line| {
         let mut words = line.split_ascii_whitespace();
@@ -146,8 +152,8 @@ fn networks(routes: &str) -> impl Iterator<Item = (&str, Ipv4Addr)> {
     rows.filter(|(_, network)| !network.is_link_local())
 }
 
-fn ipv6() -> Vec<InterfaceAddress> {
-    fs::read_to_string(IPV6_ADDRESSES)
+fn read_ipv6_addresses() -> Vec<InterfaceAddress> {
+    fs::read_to_string(IPV6_ADDRESSES_PATH)
         .unwrap_or_default()
         .lines()
         .filter_map(parse_if_inet6_line)
@@ -176,7 +182,7 @@ mod tests {
         let routes = "Iface\tDestination\tGateway \tFlags\n\
                       eth1\t0000FEA9\t00000000\t0001\n\
                       eth0\t000200C0\t00000000\t0001\n";
-        let found: Vec<_> = networks(routes).collect();
+        let found: Vec<_> = parse_route_networks(routes).collect();
         assert_eq!(found, [("eth0", Ipv4Addr::new(192, 0, 2, 0))]);
     }
 
@@ -192,7 +198,7 @@ mod tests {
                      fe800000000000000000000000000001 04 40 20 80 eth2\n\
                      nonsense\n";
         let all: Vec<_> = table.lines().filter_map(parse_if_inet6_line).collect();
-        let stable = |ip: &str| stable_among(ip.parse().unwrap(), &all).to_string();
+        let stable = |ip: &str| stable_address_among(ip.parse().unwrap(), &all).to_string();
         assert_eq!(stable("2001:db8::1111:2222:3333:4444"), "2001:db8::5");
         for kept in ["fd00::5", "2001:db8:1:0:1111:2222:3333:4444"] {
             assert_eq!(stable(kept), kept);

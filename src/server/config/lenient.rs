@@ -8,21 +8,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use saphyr_parser::{Event, Parser, ScalarStyle, Tag};
 
 use super::diagnose::SourceSpan;
-use super::value::{Body, Entry, TypedValue, Value};
-use super::yaml::{DEPTH_MAX, likely_cause, with_spaces_after_colons};
+use super::value::{TypedValue, YamlContent, YamlMapEntry, YamlValue};
+use super::yaml::{NESTING_DEPTH_MAX, guess_syntax_error_cause, replace_tabs_after_colons};
 
 /// The maximum total size, in bytes, to which the aliases of a file may expand.
-const ALIASED_BYTES_MAX: usize = 4 << 20;
+const ALIAS_EXPANSION_BYTES_MAX: usize = 4 << 20;
 
-/// The bytes that each value counts against `ALIASED_BYTES_MAX`, in addition to its text.
+/// The bytes that each value counts against `ALIAS_EXPANSION_BYTES_MAX`, in addition to its text.
 const VALUE_OVERHEAD_BYTES: usize = 64;
 
 /// The maximum number of indentation errors that are repaired in a file. Each costs a parser pass.
 const INDENT_REPAIRS_MAX: usize = 64;
 
 /// The first YAML document of a file.
-pub(crate) struct Document {
-    pub(crate) root: Value,
+pub(crate) struct YamlDocument {
+    pub(crate) root: YamlValue,
     /// Warnings about the parts of the file that are ignored.
     pub(crate) warnings: Vec<String>,
 }
@@ -32,32 +32,33 @@ struct OpenCollection {
     anchor: usize,
     is_map: bool,
     /// The items; keys and values alternate in a mapping.
-    items: Vec<Value>,
+    items: Vec<YamlValue>,
 }
 
 #[derive(Default)]
-struct Builder {
+struct YamlTreeBuilder {
     open: Vec<OpenCollection>,
-    anchors: BTreeMap<usize, Value>,
+    anchors: BTreeMap<usize, YamlValue>,
     aliased_bytes: usize,
-    root: Option<Value>,
+    root: Option<YamlValue>,
     warnings: Vec<String>,
 }
 
 /// Parses YAML as etcd does. An error message begins with the line number.
-pub(crate) fn parse_lenient(text: &str) -> Result<Document, String> {
+pub(crate) fn parse_lenient_yaml(text: &str) -> Result<YamlDocument, String> {
     // YAML 1.1 has three more line breaks, which also end a comment.
-    let text = with_spaces_after_colons(&text.replace(['\u{85}', '\u{2028}', '\u{2029}'], "\n"));
-    let text = with_continuations_indented(text);
+    let text = replace_tabs_after_colons(&text.replace(['\u{85}', '\u{2028}', '\u{2029}'], "\n"));
+    let text = indent_continuation_lines(text);
     let mut parser = Parser::new_from_str(&text);
-    let mut builder = Builder::default();
+    let mut builder = YamlTreeBuilder::default();
     while let Some(event) = parser.next_event() {
         let line = event.as_ref().map_or_else(|why| why.marker().line(), |it| it.1.start.line());
         let at_line = |why: String| format!("line {line}: {why}");
         let event = event.map(|(event, _)| event);
         let Some(root) = &builder.root else {
             let invalid = |info: &str| {
-                let cause = likely_cause(&text).map(|it| format!("; {it}")).unwrap_or_default();
+                let cause =
+                    guess_syntax_error_cause(&text).map(|it| format!("; {it}")).unwrap_or_default();
                 at_line(format!("the file is not valid YAML: {info}{cause}"))
             };
             builder.on_event(event.map_err(|why| invalid(why.info()))?).map_err(at_line)?;
@@ -67,7 +68,7 @@ pub(crate) fn parse_lenient(text: &str) -> Result<Document, String> {
             Ok(Event::DocumentStart(_) | Event::DocumentEnd | Event::StreamEnd) => {}
             Ok(Event::Scalar(text, ..)) if ["", "~"].contains(&&*text) => {}
             // etcd would start a member with default settings, and without TLS.
-            _ if root.meaning() == TypedValue::Nothing => {
+            _ if root.typed_value() == TypedValue::Nothing => {
                 return Err(at_line("settings follow an empty YAML document".to_owned()));
             }
             _ => {
@@ -79,13 +80,13 @@ pub(crate) fn parse_lenient(text: &str) -> Result<Document, String> {
             }
         }
     }
-    let root = builder.root.unwrap_or_else(|| Value::scalar("", false));
-    Ok(Document { root, warnings: builder.warnings })
+    let root = builder.root.unwrap_or_else(|| YamlValue::scalar("", false));
+    Ok(YamlDocument { root, warnings: builder.warnings })
 }
 
 /// Indents the continuation lines of quoted scalars and flow collections. Their indentation has no
 /// meaning: etcd's parser needs none, but YAML 1.2 does.
-fn with_continuations_indented(mut text: String) -> String {
+fn indent_continuation_lines(mut text: String) -> String {
     for _ in 0..INDENT_REPAIRS_MAX {
         let Some(error) = Parser::new_from_str(&text).find_map(Result::err) else { break };
         let mut lines: Vec<_> = text.split('\n').map(str::to_owned).collect();
@@ -94,12 +95,12 @@ fn with_continuations_indented(mut text: String) -> String {
             "invalid indentation" | "invalid indentation in flow construct" => (at, 1),
             "invalid indentation in quoted scalar" => {
                 let rest = lines.get(at..).unwrap_or_default().join("\n");
-                (at + 1, line_breaks_in_quotes(rest.chars().skip(column)))
+                (at + 1, count_quoted_line_breaks(rest.chars().skip(column)))
             }
             _ => break,
         };
         for line in lines.iter_mut().skip(skipped).take(count.min(INDENT_REPAIRS_MAX)) {
-            line.insert_str(0, &" ".repeat(4 * DEPTH_MAX));
+            line.insert_str(0, &" ".repeat(4 * NESTING_DEPTH_MAX));
         }
         text = lines.join("\n");
     }
@@ -107,7 +108,7 @@ fn with_continuations_indented(mut text: String) -> String {
 }
 
 /// Counts the line breaks from an opening quote to the closing one.
-fn line_breaks_in_quotes(text: impl Iterator<Item = char>) -> usize {
+fn count_quoted_line_breaks(text: impl Iterator<Item = char>) -> usize {
     let mut text = text.peekable();
     let (quote, mut count) = (text.next(), 0);
     while let Some(next) = text.next() {
@@ -121,20 +122,24 @@ fn line_breaks_in_quotes(text: impl Iterator<Item = char>) -> usize {
     count
 }
 
-impl Builder {
+impl YamlTreeBuilder {
     fn on_event(&mut self, event: Event<'_>) -> Result<(), String> {
         let (value, anchor) = match event {
             Event::Scalar(text, style, anchor, tag) => {
-                (scalar(&text, style, tag.as_deref())?, anchor)
+                (build_scalar(&text, style, tag.as_deref())?, anchor)
             }
-            Event::Alias(anchor) => (self.alias(anchor)?, 0),
-            Event::SequenceStart(anchor, _) => return self.begin(anchor, false),
-            Event::MappingStart(anchor, _) => return self.begin(anchor, true),
+            Event::Alias(anchor) => (self.expand_alias(anchor)?, 0),
+            Event::SequenceStart(anchor, _) => return self.begin_collection(anchor, false),
+            Event::MappingStart(anchor, _) => return self.begin_collection(anchor, true),
             Event::SequenceEnd | Event::MappingEnd => {
                 let Some(OpenCollection { anchor, is_map, items }) = self.open.pop() else {
                     return Ok(());
                 };
-                let body = if is_map { Body::Map(self.entries(items)?) } else { Body::List(items) };
+                let body = if is_map {
+                    YamlContent::Map(self.build_map_entries(items)?)
+                } else {
+                    YamlContent::List(items)
+                };
                 (body.into(), anchor)
             }
             _ => return Ok(()),
@@ -149,19 +154,21 @@ impl Builder {
         Ok(())
     }
 
-    fn begin(&mut self, anchor: usize, is_map: bool) -> Result<(), String> {
-        if self.open.len() == DEPTH_MAX {
+    fn begin_collection(&mut self, anchor: usize, is_map: bool) -> Result<(), String> {
+        if self.open.len() == NESTING_DEPTH_MAX {
             return Err("the file nests too deeply".to_owned());
         }
         self.open.push(OpenCollection { anchor, is_map, items: Vec::new() });
         Ok(())
     }
 
-    fn alias(&mut self, anchor: usize) -> Result<Value, String> {
+    fn expand_alias(&mut self, anchor: usize) -> Result<YamlValue, String> {
         let value = self.anchors.get(&anchor).ok_or("an anchor contains itself")?;
-        let (bytes, depth) = measure(value);
+        let (bytes, depth) = size_and_depth(value);
         self.aliased_bytes += bytes;
-        if self.aliased_bytes > ALIASED_BYTES_MAX || self.open.len() + depth > DEPTH_MAX {
+        if self.aliased_bytes > ALIAS_EXPANSION_BYTES_MAX
+            || self.open.len() + depth > NESTING_DEPTH_MAX
+        {
             return Err("the aliases make the file too large, or nest too deeply".to_owned());
         }
         Ok(value.clone())
@@ -170,11 +177,11 @@ impl Builder {
     /// Pairs the alternating keys and values of a YAML mapping, and expands merge keys (`<<`). As
     /// in etcd, merged entries override the keys before the merge key, and the first mapping of a
     /// merged list wins.
-    fn entries(&mut self, items: Vec<Value>) -> Result<Vec<Entry>, String> {
+    fn build_map_entries(&mut self, items: Vec<YamlValue>) -> Result<Vec<YamlMapEntry>, String> {
         let (mut entries, mut written) = (BTreeMap::new(), BTreeSet::new());
         let mut items = items.into_iter();
         while let (Some(key), Some(value)) = (items.next(), items.next()) {
-            let Body::Scalar { text: key, quoted } = key.body else {
+            let YamlContent::Scalar { text: key, quoted } = key.body else {
                 return Err("a key is a list or a mapping: is it a template?".to_owned());
             };
             if key != "<<" || quoted {
@@ -185,41 +192,44 @@ impl Builder {
                 continue;
             }
             let merged = match value.body {
-                Body::List(list) => list,
+                YamlContent::List(list) => list,
                 body => vec![body.into()],
             };
             for map in merged.into_iter().rev() {
-                let Body::Map(map) = map.body else {
+                let YamlContent::Map(map) = map.body else {
                     return Err("a merge key needs a mapping or a list of mappings".to_owned());
                 };
                 entries.extend(map.into_iter().map(|entry| (entry.key, entry.value)));
             }
         }
-        let entry = |(key, value)| Entry { key, place: SourceSpan::default(), value };
+        let entry = |(key, value)| YamlMapEntry { key, place: SourceSpan::default(), value };
         Ok(entries.into_iter().map(entry).collect())
     }
 }
 
 /// Creates a scalar. Its YAML tag, if any, decides whether the scalar is a string.
-fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Result<Value, String> {
+fn build_scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Result<YamlValue, String> {
     let is_text = match tag.filter(|tag| tag.is_yaml_core_schema()).map(|tag| tag.suffix.as_str()) {
         Some("binary") => return Err("the tag !!binary is not supported".to_owned()),
         Some("int" | "float" | "bool" | "null") => false,
         _ => tag.is_some() || style != ScalarStyle::Plain,
     };
-    Ok(Value::scalar(text, is_text))
+    Ok(YamlValue::scalar(text, is_text))
 }
 
-/// Returns the bytes that a value counts against `ALIASED_BYTES_MAX`, and its nesting depth.
-fn measure(value: &Value) -> (usize, usize) {
-    let add = |(bytes, depth): (usize, usize), (key, child): (&str, &Value)| {
-        let (more, below) = measure(child);
+/// Returns the bytes that a value counts against `ALIAS_EXPANSION_BYTES_MAX`, and its nesting
+/// depth.
+fn size_and_depth(value: &YamlValue) -> (usize, usize) {
+    let add = |(bytes, depth): (usize, usize), (key, child): (&str, &YamlValue)| {
+        let (more, below) = size_and_depth(child);
         (bytes + key.len() + more, depth.max(below + 1))
     };
     match &value.body {
-        Body::Scalar { text, .. } => (VALUE_OVERHEAD_BYTES + text.len(), 0),
-        Body::List(list) => list.iter().map(|item| ("", item)).fold((VALUE_OVERHEAD_BYTES, 1), add),
-        Body::Map(map) => map
+        YamlContent::Scalar { text, .. } => (VALUE_OVERHEAD_BYTES + text.len(), 0),
+        YamlContent::List(list) => {
+            list.iter().map(|item| ("", item)).fold((VALUE_OVERHEAD_BYTES, 1), add)
+        }
+        YamlContent::Map(map) => map
             .iter()
             .map(|entry| (entry.key.as_str(), &entry.value))
             .fold((VALUE_OVERHEAD_BYTES, 1), add),

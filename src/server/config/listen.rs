@@ -10,7 +10,7 @@ use super::spec::Spec;
 use kat_proto::endpoint::{Endpoint, Socket};
 
 /// The default port of an `http` URL.
-const HTTP_PORT: u16 = 80;
+const HTTP_DEFAULT_PORT: u16 = 80;
 
 /// The value of `tls.clientTLS` that enables TLS on loopback too.
 pub(super) const CLIENT_TLS_ALWAYS: &str = "always";
@@ -18,18 +18,24 @@ pub(super) const CLIENT_TLS_ALWAYS: &str = "always";
 impl Spec {
     /// Returns the URLs in `etcdClientURLs`, with `etcdClientPort` as the default port.
     pub(super) fn client_urls(&self) -> Vec<Endpoint> {
-        self.etcd_client_urls.iter().map(|url| endpoint(url, self.etcd_client_port)).collect()
+        self.etcd_client_urls
+            .iter()
+            .map(|url| parse_validated_url(url, self.etcd_client_port))
+            .collect()
     }
 
     /// Returns the URLs in `etcdPeerURLs`, with `etcdPeerPort` as the default port.
     pub(super) fn peer_urls(&self) -> Vec<Endpoint> {
-        self.etcd_peer_urls.iter().map(|url| endpoint(url, self.etcd_peer_port)).collect()
+        self.etcd_peer_urls
+            .iter()
+            .map(|url| parse_validated_url(url, self.etcd_peer_port))
+            .collect()
     }
 
     /// Returns the URL of the metrics, if they are served.
     pub(super) fn metrics_url(&self) -> Option<Endpoint> {
         let is_served = !self.metrics_listen.is_empty();
-        is_served.then(|| endpoint(&self.metrics_listen, HTTP_PORT))
+        is_served.then(|| parse_validated_url(&self.metrics_listen, HTTP_DEFAULT_PORT))
     }
 }
 
@@ -39,9 +45,13 @@ impl Config {
         let mut urls = self.spec.client_urls();
         if urls.is_empty() {
             let port = self.spec.etcd_client_port;
-            urls = loopback(port, self.spec.client_tls == CLIENT_TLS_ALWAYS, has_ipv6());
+            urls = loopback_endpoints(
+                port,
+                self.spec.client_tls == CLIENT_TLS_ALWAYS,
+                has_ipv6_loopback(),
+            );
             if !self.address.ip.is_loopback() {
-                urls.push(secure(self.address.ip.to_string(), port));
+                urls.push(https_endpoint(self.address.ip.to_string(), port));
             }
         }
         self.with_port_offset(urls)
@@ -60,7 +70,7 @@ impl Config {
         let mut urls = self.spec.peer_urls();
         if urls.is_empty() {
             let host = self.address.ip.to_string();
-            let url = secure(host, self.spec.etcd_peer_port);
+            let url = https_endpoint(host, self.spec.etcd_peer_port);
             urls = vec![Endpoint { is_secure: !self.address.ip.is_loopback(), ..url }];
         }
         self.with_port_offset(urls)
@@ -73,7 +83,7 @@ impl Config {
 
     /// Returns the advertised URL of the KAT API, through which new nodes join.
     pub fn api_url(&self) -> Endpoint {
-        let url = secure(self.address.host.clone(), self.spec.api_port);
+        let url = https_endpoint(self.address.host.clone(), self.spec.api_port);
         self.with_port_offset(vec![url]).remove(0)
     }
 
@@ -82,7 +92,7 @@ impl Config {
     pub fn api_url_beside(&self, peer_url: &str) -> Option<Endpoint> {
         let Socket::Tcp(host, port) = Endpoint::parse(peer_url).ok()?.socket else { return None };
         let offset = port.checked_sub(self.spec.etcd_peer_port)?;
-        Some(secure(host, self.spec.api_port.checked_add(offset)?))
+        Some(https_endpoint(host, self.spec.api_port.checked_add(offset)?))
     }
 
     /// Returns the listen address of the KAT API, through which new nodes join.
@@ -120,35 +130,35 @@ impl Config {
     }
 }
 
-fn endpoint(url: &str, port_default: u16) -> Endpoint {
+fn parse_validated_url(url: &str, port_default: u16) -> Endpoint {
     Endpoint::parse_or_port(url, port_default).expect("the shape of the field was checked")
 }
 
-fn secure(host: String, port: u16) -> Endpoint {
+fn https_endpoint(host: String, port: u16) -> Endpoint {
     Endpoint { is_secure: true, socket: Socket::Tcp(host, port) }
 }
 
-fn loopback(port: u16, is_secure: bool, has_ipv6: bool) -> Vec<Endpoint> {
+fn loopback_endpoints(port: u16, is_secure: bool, has_ipv6: bool) -> Vec<Endpoint> {
     let hosts = if has_ipv6 { &["127.0.0.1", "::1"][..] } else { &["127.0.0.1"] };
-    let url = |host: &&str| Endpoint { is_secure, ..secure((*host).to_owned(), port) };
+    let url = |host: &&str| Endpoint { is_secure, ..https_endpoint((*host).to_owned(), port) };
     hosts.iter().map(url).collect()
 }
 
 /// Returns whether this machine has an IPv6 loopback address.
-fn has_ipv6() -> bool {
+fn has_ipv6_loopback() -> bool {
     TcpListener::bind((Ipv6Addr::LOCALHOST, 0)).is_ok()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::load::parse;
+    use crate::config::load::merge_config;
     use crate::config::{Address, Inputs, Override};
 
     fn config(port_offset: u16, sets: &[&str]) -> Config {
         let sets = ["metadata.name=home"].iter().chain(sets);
         let flags = sets.map(|set| Override::set(set).unwrap()).collect();
-        parse(&Inputs { flags, port_offset, ..Inputs::default() }, None).unwrap()
+        merge_config(&Inputs { flags, port_offset, ..Inputs::default() }, None).unwrap()
     }
 
     fn shown(urls: &[Endpoint]) -> Vec<String> {
@@ -158,7 +168,7 @@ mod tests {
     #[test]
     fn a_node_that_only_this_machine_reaches_listens_on_loopback() {
         let both = ["http://127.0.0.1:2379", "http://[::1]:2379"];
-        assert_eq!(shown(&loopback(2379, false, true)), both);
+        assert_eq!(shown(&loopback_endpoints(2379, false, true)), both);
         let config = config(0, &[]);
         assert_eq!(shown(&config.peer_urls()), ["http://127.0.0.1:2380"]);
         assert_eq!(config.advertised_client_urls(), config.client_urls());

@@ -11,13 +11,13 @@ use serde_json::{Map, Value as Json, json};
 
 use super::address::Address;
 use super::diagnose::{InvalidConfig, Problem, ProblemKind, SourceSpan, did_you_mean};
-use super::fields::{ARCHIVE_FIELDS, FIELDS, Field, Scope, find, is_removed};
+use super::fields::{ARCHIVE_FIELDS, FIELDS, Field, FieldScope, find_field, is_removed_field};
 use super::file::ConfigText;
-use super::inputs::{Inputs, Origin, Purpose};
-use super::layers::Layers;
+use super::inputs::{Inputs, Purpose, ValueOrigin};
+use super::layers::ConfigLayers;
 use super::member::{MemberSettings, PREFIX_QUOTAS_VARIABLE, REPAIR_VARIABLE};
-use super::spec::{Spec, read};
-use super::value::Value;
+use super::spec::{Spec, read_stored_fields};
+use super::value::YamlValue;
 use super::{name, yaml};
 use kat_core::store::unquoted;
 
@@ -52,17 +52,17 @@ pub struct Config {
     /// The offset that is added to every port of this node.
     pub port_offset: u16,
     /// The origin of each value that is not a default, by field path.
-    pub(super) origins: BTreeMap<&'static str, Origin>,
+    pub(super) origins: BTreeMap<&'static str, ValueOrigin>,
 }
 
 /// Loads and validates the configuration from all inputs.
 ///
 /// The only side effects are reading the file and resolving `advertiseAddress`. Nothing is created.
 pub fn load(inputs: &Inputs) -> Result<Config, InvalidConfig> {
-    let text = ConfigText::find(inputs.config.as_ref(), &inputs.environment)?;
-    let mut config = parse(inputs, text.as_ref())?;
+    let text = ConfigText::find_and_read(inputs.config.as_ref(), &inputs.environment)?;
+    let mut config = merge_config(inputs, text.as_ref())?;
     let field = config.spec.advertise_address.as_str();
-    let (address, found) = Address::find(field, inputs.last_address);
+    let (address, found) = Address::resolve_advertised(field, inputs.last_address);
     config.address = address;
     if let Err(why) = found {
         let what = format!("advertiseAddress {field} does not resolve");
@@ -74,7 +74,7 @@ pub fn load(inputs: &Inputs) -> Result<Config, InvalidConfig> {
         }
         let fix = "give an IP address, or auto for the source address of the default route";
         let mut problem = Problem::new(ProblemKind::BAD_VALUE, what, fix).because(why);
-        config.origins["advertiseAddress"].blame(&mut problem);
+        config.origins["advertiseAddress"].add_to_problem(&mut problem);
         let (name, text) = text.map(|text| (text.name, text.content)).unwrap_or_default();
         return Err(InvalidConfig::new(vec![problem], &name, &text));
     }
@@ -82,27 +82,30 @@ pub fn load(inputs: &Inputs) -> Result<Config, InvalidConfig> {
 }
 
 /// Merges the text of the configuration file with the other inputs, without side effects.
-pub(super) fn parse(inputs: &Inputs, text: Option<&ConfigText>) -> Result<Config, InvalidConfig> {
+pub(super) fn merge_config(
+    inputs: &Inputs,
+    text: Option<&ConfigText>,
+) -> Result<Config, InvalidConfig> {
     let (file, content) = text.map_or(("", ""), |text| (&text.name, &text.content));
-    let mut layers = Layers::new(inputs, file);
+    let mut layers = ConfigLayers::new(inputs, file);
     let root = text.map(|text| yaml::parse(&text.content)).transpose();
     let root = root.map_err(|problem| InvalidConfig::new(vec![problem], file, content))?;
-    layers.apply_remembered();
+    layers.apply_remembered_fields();
     let metadata = root.and_then(|root| layers.read_document(&root));
-    layers.environment();
-    layers.flags();
-    let differences = layers.store().unwrap_or_else(|problem| {
+    layers.apply_environment();
+    layers.apply_flags();
+    let differences = layers.apply_stored_fields().unwrap_or_else(|problem| {
         layers.problems.push(problem);
         Vec::new()
     });
     ARCHIVE_FIELDS.into_iter().chain(["repair"]).for_each(|path| layers.apply_node_override(path));
-    layers.need_name(metadata, text.is_some());
-    let node_name = name::choose(inputs).unwrap_or_else(|problem| {
+    layers.require_cluster_name(metadata, text.is_some());
+    let node_name = name::choose_node_name(inputs).unwrap_or_else(|problem| {
         layers.problems.push(problem);
         String::new()
     });
     let spec = Spec::new(layers.values.clone());
-    layers.check(&spec);
+    layers.check_conflicts(&spec);
     if !layers.problems.is_empty() {
         return Err(InvalidConfig::new(layers.problems, file, content));
     }
@@ -119,15 +122,15 @@ pub(super) fn parse(inputs: &Inputs, text: Option<&ConfigText>) -> Result<Config
     })
 }
 
-impl Layers<'_> {
+impl ConfigLayers<'_> {
     /// Applies the per-node fields kept from `init` or `join`. Drops a value that is invalid now.
-    fn apply_remembered(&mut self) {
+    fn apply_remembered_fields(&mut self) {
         for (path, json) in &self.inputs.remembered {
-            let field = find(path).filter(|field| field.scope == Scope::Node);
-            match field.map(|field| (field, field.read(&Value::of_json(json)))) {
+            let field = find_field(path).filter(|field| field.scope == FieldScope::Node);
+            match field.map(|field| (field, field.validate_value(&YamlValue::from_json(json)))) {
                 Some((field, Ok(json))) => {
                     self.values.insert(field.path, json);
-                    self.origins.insert(field.path, Origin::Remembered);
+                    self.origins.insert(field.path, ValueOrigin::Remembered);
                 }
                 Some((_, Err(problem))) => {
                     self.notes.push(format!("note: kept from init: {}", problem.what));
@@ -137,12 +140,12 @@ impl Layers<'_> {
         }
     }
 
-    fn environment(&mut self) {
+    fn apply_environment(&mut self) {
         for field in FIELDS {
             // The store also wins over `KAT_PREFIX_QUOTAS`, but drop-in members obey that variable,
             // so it is read in order to report a difference.
-            let is_read = !self.is_stored(field) || field.variable == PREFIX_QUOTAS_VARIABLE;
-            if let Some((value, origin)) = self.variable(field).filter(|_| is_read) {
+            let is_read = !self.is_stored_field(field) || field.variable == PREFIX_QUOTAS_VARIABLE;
+            if let Some((value, origin)) = self.environment_value(field).filter(|_| is_read) {
                 self.apply_value(field, &value, origin);
             }
         }
@@ -152,32 +155,34 @@ impl Layers<'_> {
 
     /// Returns the value of a field's environment variable, unless it is unset or empty. The
     /// variables of `MemberSettings` are unquoted, as a drop-in member does.
-    fn variable(&self, field: &Field) -> Option<(Value, Origin)> {
+    fn environment_value(&self, field: &Field) -> Option<(YamlValue, ValueOrigin)> {
         let given = self.inputs.environment.get(field.variable)?;
         let text = match field.variable {
             REPAIR_VARIABLE => unquoted(given).to_ascii_lowercase(),
             name if MemberSettings::VARIABLES.contains(&name) => unquoted(given).to_owned(),
             _ => given.clone(),
         };
-        let origin = Origin::Environment(field.variable, given.clone());
+        let origin = ValueOrigin::Environment(field.variable, given.clone());
         (!text.is_empty()).then(|| (field.shape.value_from_text(&text), origin))
     }
 
-    fn flags(&mut self) {
+    fn apply_flags(&mut self) {
         let is_refused = matches!(self.inputs.purpose, Purpose::Run | Purpose::Join);
         for given in &self.inputs.flags {
-            let origin = Origin::Flag(given.clone());
-            match find(&given.field) {
-                Some(field) if field.scope == Scope::Node || !is_refused => {
+            let origin = ValueOrigin::Flag(given.clone());
+            match find_field(&given.field) {
+                Some(field) if field.scope == FieldScope::Node || !is_refused => {
                     self.apply_value(field, &field.shape.value_from_text(&given.value), origin);
                 }
-                None if is_removed(&given.field) => {
+                None if is_removed_field(&given.field) => {
                     self.notes.push(format!("note: {} has no effect any more", given.field));
                 }
                 found => {
-                    let mut problem = found
-                        .map_or_else(|| unknown_field_problem(&given.field), cluster_field_problem);
-                    origin.blame(&mut problem);
+                    let mut problem = found.map_or_else(
+                        || unknown_field_problem(&given.field),
+                        cluster_field_flag_problem,
+                    );
+                    origin.add_to_problem(&mut problem);
                     self.problems.push(problem);
                 }
             }
@@ -186,13 +191,13 @@ impl Layers<'_> {
 
     /// Applies the cluster's stored fields over all other layers, and returns the fields for which
     /// the configuration file has a different value.
-    fn store(&mut self) -> Result<Vec<Difference>, Problem> {
+    fn apply_stored_fields(&mut self) -> Result<Vec<Difference>, Problem> {
         let Some(stored) = &self.inputs.stored else { return Ok(Vec::new()) };
-        for path in read(&stored.cluster_json, &mut self.values)? {
-            self.origins.insert(path, Origin::Store);
+        for path in read_stored_fields(&stored.cluster_json, &mut self.values)? {
+            self.origins.insert(path, ValueOrigin::Store);
         }
         self.values.insert("metadata.name", json!(stored.name));
-        self.origins.insert("metadata.name", Origin::Store);
+        self.origins.insert("metadata.name", ValueOrigin::Store);
         let written = self.written.iter().filter(|(field, file)| self.values[*field] != **file);
         let difference = |(field, file): (&&'static str, &Json)| Difference {
             field,
@@ -205,11 +210,13 @@ impl Layers<'_> {
     /// Lets an environment variable override a stored field on this node: a damaged node cannot
     /// change the store, and the archive's file paths may differ between machines.
     fn apply_node_override(&mut self, path: &str) {
-        let field = find(path).expect("it is in the table");
-        let Some((value, origin)) = self.variable(field).filter(|_| self.is_stored(field)) else {
+        let field = find_field(path).expect("it is in the table");
+        let Some((value, origin)) =
+            self.environment_value(field).filter(|_| self.is_stored_field(field))
+        else {
             return;
         };
-        match field.read(&value) {
+        match field.validate_value(&value) {
             Ok(json) => {
                 self.values.insert(field.path, json);
                 self.origins.insert(field.path, origin);
@@ -218,7 +225,7 @@ impl Layers<'_> {
         }
     }
 
-    fn need_name(&mut self, metadata: Option<SourceSpan>, has_file: bool) {
+    fn require_cluster_name(&mut self, metadata: Option<SourceSpan>, has_file: bool) {
         let field = "metadata.name";
         let is_needed = match self.inputs.purpose {
             Purpose::Init => true,
@@ -232,7 +239,7 @@ impl Layers<'_> {
         self.problems.push(if has_file {
             let problem = Problem::new(ProblemKind::MISSING, what, "add   metadata: {name: home}");
             match metadata {
-                Some(place) => problem.at(place, "it belongs here"),
+                Some(place) => problem.with_label(place, "it belongs here"),
                 None => problem,
             }
         } else {
@@ -243,7 +250,7 @@ impl Layers<'_> {
     }
 }
 
-fn cluster_field_problem(field: &Field) -> Problem {
+fn cluster_field_flag_problem(field: &Field) -> Problem {
     let what = format!("{} cannot be set here: the whole cluster shares it", field.path);
     let fix = "leave it out: kat-agent config print --show-origin   shows its value";
     Problem::new(ProblemKind::USAGE, what, fix)
@@ -269,13 +276,14 @@ impl Config {
     /// Returns whether the configuration includes the stored fields of an existing node.
     #[doc(hidden)]
     pub fn is_of_node(&self) -> bool {
-        matches!(self.origins.get("metadata.name"), Some(Origin::Store))
+        matches!(self.origins.get("metadata.name"), Some(ValueOrigin::Store))
     }
 
     /// Returns the per-node fields that the operator set, which are kept in `kat-state.json`.
     pub fn remembered(&self) -> Map<String, Json> {
-        let given =
-            FIELDS.iter().filter(|field| field.scope == Scope::Node && self.is_set(field.path));
+        let given = FIELDS
+            .iter()
+            .filter(|field| field.scope == FieldScope::Node && self.is_set(field.path));
         // A node joins only once, so the `join` fields are not kept.
         let given = given.filter(|field| !field.path.starts_with("join."));
         given.map(|field| (field.path.to_owned(), self.spec.values[field.path].clone())).collect()

@@ -20,7 +20,7 @@ pub(crate) const ROOT_PASSWORD_FILE_VARIABLE: &str = "KAT_ROOT_PASSWORD_FILE";
 
 /// The lowest accepted memory limit, in bytes. The program itself and the minimum sizes of its
 /// caches and queues need most of that memory.
-const MEMORY_BYTES_MIN: u64 = 64_000_000;
+const MEMORY_LIMIT_BYTES_MIN: u64 = 64_000_000;
 
 /// The settings of a member that etcd does not have. The defaults are those of drop-in and embedded
 /// members.
@@ -73,9 +73,9 @@ impl MemberSettings {
         Ok(MemberSettings {
             archive: ArchiveSettings::of_member(archive)
                 .map_err(|why| format!("invalid KAT_ARCHIVE* variables: {why}"))?,
-            repair: variable(variables, REPAIR_VARIABLE)?,
-            prefix_quotas: variable(variables, PREFIX_QUOTAS_VARIABLE)?,
-            memory_limit: variable(variables, MEMORY_LIMIT_VARIABLE)?,
+            repair: parse_variable(variables, REPAIR_VARIABLE)?,
+            prefix_quotas: parse_variable(variables, PREFIX_QUOTAS_VARIABLE)?,
+            memory_limit: parse_variable(variables, MEMORY_LIMIT_VARIABLE)?,
         })
     }
 
@@ -100,7 +100,7 @@ impl MemberSettings {
     }
 }
 
-fn variable<T: Default + FromStr<Err = String>>(
+fn parse_variable<T: Default + FromStr<Err = String>>(
     variables: &BTreeMap<String, String>,
     name: &str,
 ) -> Result<T, String> {
@@ -118,7 +118,7 @@ impl MemoryLimit {
     pub fn of_bytes(bytes: u64) -> Result<MemoryLimit, String> {
         match bytes {
             0 => Ok(MemoryLimit::Auto),
-            1..MEMORY_BYTES_MIN => {
+            1..MEMORY_LIMIT_BYTES_MIN => {
                 Err(format!("{} are too few: give a member 64MiB or more", size(bytes)))
             }
             _ => Ok(MemoryLimit::Bytes(bytes)),

@@ -42,11 +42,11 @@ mod tests;
 pub use address::Address;
 pub use apply::{Change, ChangeTiming, Changes, DesiredFields, RefusedChange, differences};
 pub use check::are_nested;
-pub(super) use diagnose::is_invisible;
+pub(super) use diagnose::is_invisible_char;
 pub use diagnose::{InvalidConfig, Problem, ProblemKind, SourceSpan};
 pub use file::ConfigSource;
 pub use inputs::{Inputs, Override, Purpose, StoredConfig};
-pub(super) use lenient::{Document, parse_lenient};
+pub(super) use lenient::{YamlDocument, parse_lenient_yaml};
 pub use load::{Config, Difference, load};
 pub use member::{MemberSettings, MemoryLimit, Repair};
 pub(crate) use member::{RESTORE_VARIABLE, ROOT_PASSWORD_FILE_VARIABLE, STATEFULSET_VARIABLE};
@@ -55,7 +55,7 @@ pub use print::field_rows;
 pub use print::{EXAMPLE, schema};
 pub use spec::{LogFormat, Spec, StoreProfile};
 pub use tracker::AddressTracker;
-pub(super) use value::{Entry, TypedValue, Value};
+pub(super) use value::{TypedValue, YamlMapEntry, YamlValue};
 
 // The names that release 0.5.0 has for these types.
 #[doc(hidden)]

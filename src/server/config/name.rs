@@ -4,28 +4,29 @@
 
 use super::diagnose::{Problem, ProblemKind};
 use super::inputs::Inputs;
-use super::shape::is_label;
+use super::shape::is_dns_label;
 
 /// The node name that is used if the host name is unusable.
 const FALLBACK_NODE_NAME: &str = "kat-node";
 
 /// Returns the node's name: `--node-name`, else `KAT_NODE_NAME`, else the saved name, else a name
 /// derived from the host name.
-pub(super) fn choose(inputs: &Inputs) -> Result<String, Problem> {
+pub(super) fn choose_node_name(inputs: &Inputs) -> Result<String, Problem> {
     let variable = inputs.environment.get("KAT_NODE_NAME").filter(|name| !name.is_empty());
     let (name, shown) = match (&inputs.node_name, variable) {
         (Some(name), _) => (name, format!("--node-name {name}")),
         (None, Some(name)) => (name, format!("KAT_NODE_NAME={name}")),
         (None, None) => {
-            let kept = inputs.remembered_node_name.clone().filter(|name| is_label(name));
-            let host = || of_host(&rustix::system::uname().nodename().to_string_lossy());
+            let kept = inputs.remembered_node_name.clone().filter(|name| is_dns_label(name));
+            let host =
+                || node_name_from_host(&rustix::system::uname().nodename().to_string_lossy());
             return Ok(kept.unwrap_or_else(host));
         }
     };
-    if is_label(name) {
+    if is_dns_label(name) {
         return Ok(name.clone());
     }
-    let near = Some(of_host(name)).filter(|near| near != FALLBACK_NODE_NAME);
+    let near = Some(node_name_from_host(name)).filter(|near| near != FALLBACK_NODE_NAME);
     let fix = format!("for example   --node-name {}", near.as_deref().unwrap_or("node-a"));
     let why = "it must be a DNS label: 1-63 of a-z, 0-9 and -, without - at either end";
     let problem =
@@ -34,7 +35,7 @@ pub(super) fn choose(inputs: &Inputs) -> Result<String, Problem> {
 }
 
 /// Makes a DNS label of the first part of a host name.
-fn of_host(host: &str) -> String {
+fn node_name_from_host(host: &str) -> String {
     let first = host.split('.').next().unwrap_or("").to_lowercase();
     let fits = |c: char| if c.is_ascii_alphanumeric() { c } else { '-' };
     let label: String = first.chars().map(fits).take(63).collect();
@@ -58,15 +59,15 @@ mod tests {
             ("localhost.localdomain", "kat-node"),
             ("--", "kat-node"),
         ] {
-            assert_eq!(of_host(host), label);
+            assert_eq!(node_name_from_host(host), label);
         }
-        assert!(is_label(&of_host(&"x".repeat(100))));
+        assert!(is_dns_label(&node_name_from_host(&"x".repeat(100))));
     }
 
     #[test]
     fn a_given_name_wins_over_a_kept_one_and_is_never_changed() {
         let chosen = |flag: Option<&str>, variable: &str| {
-            choose(&Inputs {
+            choose_node_name(&Inputs {
                 node_name: flag.map(str::to_owned),
                 environment: [("KAT_NODE_NAME".to_owned(), variable.to_owned())].into(),
                 remembered_node_name: Some("c".to_owned()),

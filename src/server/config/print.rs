@@ -7,18 +7,18 @@ use std::collections::BTreeSet;
 
 use serde_json::{Map, Value as Json, json};
 
-use super::document::{API_VERSION, KIND};
-use super::fields::{FIELDS, Scope};
+use super::document::{DOCUMENT_API_VERSION, DOCUMENT_KIND};
+use super::fields::{FIELDS, FieldScope};
 use super::load::Config;
-use super::spec::nested;
-use super::value::{TypedValue, Value};
+use super::spec::to_nested_json;
+use super::value::{TypedValue, YamlValue};
 use kat_proto::endpoint::Endpoint;
 
 /// A complete example of a configuration file, with which any user can start a node.
 pub const EXAMPLE: &str = include_str!("example.kat");
 
 /// The column at which `--show-origin` prints each origin, unless the value is too long.
-const ORIGIN_COLUMN: usize = 44;
+const ORIGIN_COMMENT_COLUMN: usize = 44;
 
 impl Config {
     /// Returns the listen URLs that the agent derived for unset fields, by field path.
@@ -35,7 +35,7 @@ impl Config {
     }
 
     /// Returns the origin of a field's value, as `--show-origin` prints it.
-    pub(super) fn origin(&self, field: &str) -> String {
+    pub(super) fn describe_origin(&self, field: &str) -> String {
         self.origins.get(field).map_or("default".to_owned(), ToString::to_string)
     }
 
@@ -43,17 +43,17 @@ impl Config {
     /// chose for unset fields, and `show_origin` adds the source of each value.
     pub fn json(&self, show_origin: bool, derived: &Map<String, Json>) -> String {
         let mut root = json!({
-            "apiVersion": API_VERSION,
-            "kind": KIND,
+            "apiVersion": DOCUMENT_API_VERSION,
+            "kind": DOCUMENT_KIND,
             "metadata": { "name": self.name },
-            "spec": nested(&self.spec.values, |field| {
+            "spec": to_nested_json(&self.spec.values, |field| {
                 field.path != "metadata.name" && !derived.contains_key(field.path)
             }),
             "node": { "name": self.node_name, "portOffset": self.port_offset },
             "derived": derived,
         });
         if show_origin {
-            let origin = |path: &str| (path.to_owned(), json!(self.origin(path)));
+            let origin = |path: &str| (path.to_owned(), json!(self.describe_origin(path)));
             root["origins"] = Json::Object(FIELDS.iter().map(|field| origin(field.path)).collect());
         }
         format!("{root:#}\n")
@@ -63,7 +63,8 @@ impl Config {
     /// which were chosen for unset fields, are printed as comments.
     pub fn yaml(&self, show_origin: bool, derived: &Map<String, Json>) -> String {
         let node = &self.node_name;
-        let mut text = format!("# node: {node}\napiVersion: {API_VERSION}\nkind: {KIND}\n");
+        let mut text =
+            format!("# node: {node}\napiVersion: {DOCUMENT_API_VERSION}\nkind: {DOCUMENT_KIND}\n");
         let mut begun = BTreeSet::new();
         for field in FIELDS {
             let value = derived.get(field.path).unwrap_or(&self.spec.values[field.path]);
@@ -78,7 +79,10 @@ impl Config {
             let mark = if derived.contains_key(field.path) { "# " } else { "" };
             let line = format!("{indent}  {mark}{name}: {}", to_flow_yaml(value));
             text += &match show_origin {
-                true => format!("{line:ORIGIN_COLUMN$} # {}\n", self.origin(field.path)),
+                true => format!(
+                    "{line:ORIGIN_COMMENT_COLUMN$} # {}\n",
+                    self.describe_origin(field.path)
+                ),
                 false => line + "\n",
             };
         }
@@ -91,16 +95,16 @@ fn to_flow_yaml(value: &Json) -> String {
         Json::Array(list) => {
             format!("[{}]", list.iter().map(to_flow_yaml).collect::<Vec<_>>().join(", "))
         }
-        Json::String(text) if is_plain(text) => text.clone(),
+        Json::String(text) if is_plain_yaml_string(text) => text.clone(),
         _ => value.to_string(),
     }
 }
 
 /// Returns whether a string needs no quotes, because YAML cannot read it as another type.
-fn is_plain(text: &str) -> bool {
+fn is_plain_yaml_string(text: &str) -> bool {
     text.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '/')
         && text.chars().all(|c| c.is_ascii_alphanumeric() || "./_-".contains(c))
-        && matches!(Value::scalar(text, false).meaning(), TypedValue::Text(_))
+        && matches!(YamlValue::scalar(text, false).typed_value(), TypedValue::Text(_))
 }
 
 /// Returns the JSON Schema of the configuration file, for editors.
@@ -117,11 +121,11 @@ pub fn schema() -> Json {
     };
     let (mut metadata, mut spec) = (json!({}), json!({}));
     for field in FIELDS {
-        let mut property = field.shape.schema();
-        let scope = if field.scope == Scope::Cluster { "cluster" } else { "node" };
+        let mut property = field.shape.json_schema();
+        let scope = if field.scope == FieldScope::Cluster { "cluster" } else { "node" };
         property["description"] = json!(format!("{} ({scope}, {})", field.why, field.change));
-        if !field.default().is_null() {
-            property["default"] = field.default();
+        if !field.default_value().is_null() {
+            property["default"] = field.default_value();
         }
         match field.path.split_once('.') {
             None => spec[field.path] = property,
@@ -135,8 +139,8 @@ pub fn schema() -> Json {
         }
     }
     let root = json!({
-        "apiVersion": { "const": API_VERSION },
-        "kind": { "const": KIND },
+        "apiVersion": { "const": DOCUMENT_API_VERSION },
+        "kind": { "const": DOCUMENT_KIND },
         "metadata": object(&metadata, &["name"]),
         "spec": object(&spec, &[]),
     });
@@ -150,15 +154,15 @@ pub fn schema() -> Json {
 #[cfg(any(test, feature = "testing"))]
 pub fn field_rows() -> Vec<[String; 7]> {
     let row = |field: &super::fields::Field| {
-        let default = match field.default() {
+        let default = match field.default_value() {
             Json::Null => String::new(),
             Json::String(text) if !text.is_empty() => format!("`{text}`"),
             other => format!("`{other}`"),
         };
-        let scope = if field.scope == Scope::Cluster { "cluster" } else { "node" };
+        let scope = if field.scope == FieldScope::Cluster { "cluster" } else { "node" };
         let (path, variable) = (format!("`{}`", field.path), format!("`{}`", field.variable));
         let [why, scope, change] = [field.why, scope, field.change].map(str::to_owned);
-        [path, field.shape.accepted_values(), default, why, scope, change, variable]
+        [path, field.shape.describe_accepted_values(), default, why, scope, change, variable]
     };
     FIELDS.iter().map(row).collect()
 }

@@ -12,13 +12,13 @@ use serde::Deserialize;
 use serde_json::{Map, Value as Json};
 
 use super::diagnose::{InvalidConfig, Problem, ProblemKind};
-use super::fields::{ARCHIVE_FIELDS, FIELDS, FIELDS_STORED_IF_SET, Field, Scope};
+use super::fields::{ARCHIVE_FIELDS, FIELDS, FIELDS_STORED_IF_SET, Field, FieldScope};
 use super::member::MemberSettings;
-use super::value::Value;
+use super::value::YamlValue;
 use kat_core::store::PrefixQuotas;
 
 /// The value of every configuration field by path, null where none is set.
-pub(super) type Values = BTreeMap<&'static str, Json>;
+pub(super) type FieldValues = BTreeMap<&'static str, Json>;
 
 /// The typed fields of `spec` in `cluster.kat` that the agent reads.
 ///
@@ -107,7 +107,7 @@ pub struct Spec {
     pub join_token_file: Option<PathBuf>,
     /// The JSON values of all fields, including the fields that the agent only stores.
     #[serde(skip)]
-    pub(super) values: Values,
+    pub(super) values: FieldValues,
 }
 
 /// A preset for raft's heartbeat interval and election timeout, for slower disks and networks.
@@ -154,7 +154,7 @@ impl StoreProfile {
 
 impl Spec {
     /// Converts validated JSON values to typed fields.
-    pub(super) fn new(values: Values) -> Self {
+    pub(super) fn new(values: FieldValues) -> Self {
         let set = values.iter().filter(|(_, value)| !value.is_null());
         let fields = set.map(|(path, value)| ((*path).to_owned(), value.clone())).collect();
         let typed = serde_json::from_value(Json::Object(fields));
@@ -167,9 +167,11 @@ impl Spec {
     /// cluster's name and the per-node fields are left out.
     pub fn cluster_json(&self) -> String {
         let is_left_out = |field: &Field| {
-            FIELDS_STORED_IF_SET.contains(&field.path) && self.values[field.path] == field.default()
+            FIELDS_STORED_IF_SET.contains(&field.path)
+                && self.values[field.path] == field.default_value()
         };
-        nested(&self.values, |field| is_shared(field) && !is_left_out(field)).to_string()
+        to_nested_json(&self.values, |field| is_stored_spec_field(field) && !is_left_out(field))
+            .to_string()
     }
 
     /// Returns the kat-specific settings of the node's member: archive, repair, prefix quotas and
@@ -179,7 +181,7 @@ impl Spec {
         const CHECKED: &str = "the table of fields has checked the value";
         let text = |field: &str| self.values[field].as_str().expect(CHECKED);
         MemberSettings {
-            archive: self.archive().expect("the fields were checked together"),
+            archive: self.archive_settings().expect("the fields were checked together"),
             repair: text("repair").parse().expect(CHECKED),
             prefix_quotas: text("prefixQuotas").parse().expect(CHECKED),
             memory_limit: text("memoryLimit").parse().expect(CHECKED),
@@ -187,7 +189,7 @@ impl Spec {
     }
 
     /// Returns the settings of the archive, or `None` if the archive is off.
-    pub(super) fn archive(&self) -> Result<Option<kat_archive::Settings>, String> {
+    pub(super) fn archive_settings(&self) -> Result<Option<kat_archive::Settings>, String> {
         let text = |field: &str| {
             self.values[field]
                 .as_str()
@@ -198,23 +200,23 @@ impl Spec {
 
     /// Parses the output of `cluster_json`. The per-node fields get their defaults.
     pub fn from_cluster_json(json: &str) -> Result<Self, InvalidConfig> {
-        let mut values = defaults();
-        read(json, &mut values)?;
+        let mut values = default_values();
+        read_stored_fields(json, &mut values)?;
         Ok(Self::new(values))
     }
 }
 
 /// Returns the default of every field.
-pub(super) fn defaults() -> Values {
-    FIELDS.iter().map(|field| (field.path, field.default())).collect()
+pub(super) fn default_values() -> FieldValues {
+    FIELDS.iter().map(|field| (field.path, field.default_value())).collect()
 }
 
-fn is_shared(field: &Field) -> bool {
-    field.scope == Scope::Cluster && field.path != "metadata.name"
+fn is_stored_spec_field(field: &Field) -> bool {
+    field.scope == FieldScope::Cluster && field.path != "metadata.name"
 }
 
 /// Returns the non-null fields that `is_chosen` accepts, as nested JSON objects.
-pub(super) fn nested(values: &Values, is_chosen: impl Fn(&Field) -> bool) -> Json {
+pub(super) fn to_nested_json(values: &FieldValues, is_chosen: impl Fn(&Field) -> bool) -> Json {
     let mut root = Json::Object(Map::new());
     for field in FIELDS.iter().filter(|field| is_chosen(field) && !values[field.path].is_null()) {
         let value = values[field.path].clone();
@@ -227,7 +229,10 @@ pub(super) fn nested(values: &Values, is_chosen: impl Fn(&Field) -> bool) -> Jso
 }
 
 /// Parses the stored JSON into `values`, and returns the paths of the fields that it had.
-pub(super) fn read(json: &str, values: &mut Values) -> Result<Vec<&'static str>, Problem> {
+pub(super) fn read_stored_fields(
+    json: &str,
+    values: &mut FieldValues,
+) -> Result<Vec<&'static str>, Problem> {
     let broken = |why: String| {
         let what = "the cluster's stored configuration cannot be read";
         let fix = "kat-agent config schema   shows what every field accepts";
@@ -238,13 +243,15 @@ pub(super) fn read(json: &str, values: &mut Values) -> Result<Vec<&'static str>,
         return Err(broken("it is not a JSON object".to_owned()));
     }
     let mut given = Vec::new();
-    for field in FIELDS.iter().filter(|field| is_shared(field)) {
+    for field in FIELDS.iter().filter(|field| is_stored_spec_field(field)) {
         let stored = root.pointer(&format!("/{}", field.path.replace('.', "/")));
         if let Some(stored) = stored.filter(|stored| !stored.is_null()) {
             let quotas = stored.as_str().filter(|_| field.path == "prefixQuotas");
             let escaped = quotas.and_then(PrefixQuotas::escape_stored).map(Json::from);
             let stored = escaped.as_ref().unwrap_or(stored);
-            let value = field.read(&Value::of_json(stored)).map_err(|why| broken(why.what))?;
+            let value = field
+                .validate_value(&YamlValue::from_json(stored))
+                .map_err(|why| broken(why.what))?;
             values.insert(field.path, value);
             given.push(field.path);
         }

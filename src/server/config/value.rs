@@ -9,28 +9,28 @@ use super::diagnose::SourceSpan;
 
 /// A YAML value and its position in the file.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Value {
+pub(crate) struct YamlValue {
     pub(super) place: SourceSpan,
-    pub(super) body: Body,
+    pub(super) body: YamlContent,
 }
 
 /// The content of a YAML value.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Body {
+pub(super) enum YamlContent {
     /// A scalar. A quoted scalar is always a string.
     Scalar { text: String, quoted: bool },
     /// A YAML sequence.
-    List(Vec<Value>),
+    List(Vec<YamlValue>),
     /// A YAML mapping, in the order of the file; keys may repeat.
-    Map(Vec<Entry>),
+    Map(Vec<YamlMapEntry>),
 }
 
 /// An entry of a YAML mapping: the key, the key's position, and the value.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Entry {
+pub(crate) struct YamlMapEntry {
     pub(crate) key: String,
     pub(super) place: SourceSpan,
-    pub(crate) value: Value,
+    pub(crate) value: YamlValue,
 }
 
 /// A YAML value with the type that the YAML 1.2 core schema gives it.
@@ -42,66 +42,66 @@ pub(crate) enum TypedValue<'a> {
     Whole(i128),
     Number,
     Text(&'a str),
-    List(&'a [Value]),
-    Map(&'a [Entry]),
+    List(&'a [YamlValue]),
+    Map(&'a [YamlMapEntry]),
 }
 
-impl Value {
+impl YamlValue {
     /// Creates a scalar without a position in a file.
     pub(super) fn scalar(text: &str, quoted: bool) -> Self {
-        Self::from(Body::Scalar { text: text.to_owned(), quoted })
+        Self::from(YamlContent::Scalar { text: text.to_owned(), quoted })
     }
 
     /// Converts JSON to a value. JSON strings count as quoted.
-    pub(crate) fn of_json(json: &Json) -> Self {
+    pub(crate) fn from_json(json: &Json) -> Self {
         Self::from(match json {
             Json::Null => return Self::scalar("", false),
             Json::Bool(_) | Json::Number(_) => return Self::scalar(&json.to_string(), false),
             Json::String(text) => return Self::scalar(text, true),
-            Json::Array(list) => Body::List(list.iter().map(Self::of_json).collect()),
+            Json::Array(list) => YamlContent::List(list.iter().map(Self::from_json).collect()),
             Json::Object(map) => {
-                let entry = |(key, json): (&String, &Json)| Entry {
+                let entry = |(key, json): (&String, &Json)| YamlMapEntry {
                     key: key.clone(),
                     place: SourceSpan::default(),
-                    value: Self::of_json(json),
+                    value: Self::from_json(json),
                 };
-                Body::Map(map.iter().map(entry).collect())
+                YamlContent::Map(map.iter().map(entry).collect())
             }
         })
     }
 
     /// Returns the value with its type resolved by the core schema.
-    pub(crate) fn meaning(&self) -> TypedValue<'_> {
+    pub(crate) fn typed_value(&self) -> TypedValue<'_> {
         match &self.body {
-            Body::Scalar { text, quoted: true } => TypedValue::Text(text),
-            Body::Scalar { text, quoted: false } => plain(text),
-            Body::List(list) => TypedValue::List(list),
-            Body::Map(map) => TypedValue::Map(map),
+            YamlContent::Scalar { text, quoted: true } => TypedValue::Text(text),
+            YamlContent::Scalar { text, quoted: false } => resolve_unquoted_scalar(text),
+            YamlContent::List(list) => TypedValue::List(list),
+            YamlContent::Map(map) => TypedValue::Map(map),
         }
     }
 
     /// Returns whether the value is an unquoted scalar.
-    pub(crate) fn is_plain(&self) -> bool {
-        matches!(self.body, Body::Scalar { quoted: false, .. })
+    pub(crate) fn is_unquoted_scalar(&self) -> bool {
+        matches!(self.body, YamlContent::Scalar { quoted: false, .. })
     }
 
     /// Returns the text of a scalar as written, or the empty string for a list or a mapping.
-    pub(crate) fn plain_text(&self) -> &str {
+    pub(crate) fn scalar_text(&self) -> &str {
         match &self.body {
-            Body::Scalar { text, .. } => text,
-            Body::List(_) | Body::Map(_) => "",
+            YamlContent::Scalar { text, .. } => text,
+            YamlContent::List(_) | YamlContent::Map(_) => "",
         }
     }
 
     /// Names the value's type for error messages. A quoted number is distinguished from other
     /// strings.
     pub(super) fn type_name(&self) -> &'static str {
-        match self.meaning() {
+        match self.typed_value() {
             TypedValue::Nothing => "empty",
             TypedValue::Bool => "a boolean",
             TypedValue::Whole(_) => "an integer",
             TypedValue::Number => "a number",
-            TypedValue::Text(text) => match plain(text) {
+            TypedValue::Text(text) => match resolve_unquoted_scalar(text) {
                 TypedValue::Whole(_) | TypedValue::Number => "a quoted number",
                 _ => "a string",
             },
@@ -111,13 +111,13 @@ impl Value {
     }
 }
 
-impl From<Body> for Value {
-    fn from(body: Body) -> Self {
+impl From<YamlContent> for YamlValue {
+    fn from(body: YamlContent) -> Self {
         Self { place: SourceSpan::default(), body }
     }
 }
 
-fn plain(text: &str) -> TypedValue<'_> {
+fn resolve_unquoted_scalar(text: &str) -> TypedValue<'_> {
     let digits = text.strip_prefix(['-', '+']).unwrap_or(text);
     let is_float = text.bytes().all(|byte| byte.is_ascii_digit() || b".eE+-".contains(&byte));
     match text {
@@ -145,10 +145,10 @@ mod tests {
             ("a number", "0.01|1e3|.5|-1.5"),
         ] {
             for text in texts.split('|') {
-                assert_eq!(Value::scalar(text, false).type_name(), noun, "{text}");
+                assert_eq!(YamlValue::scalar(text, false).type_name(), noun, "{text}");
             }
         }
-        assert_eq!(Value::scalar("7", true).type_name(), "a quoted number");
-        assert_eq!(Value::scalar("true", true).type_name(), "a string");
+        assert_eq!(YamlValue::scalar("7", true).type_name(), "a quoted number");
+        assert_eq!(YamlValue::scalar("true", true).type_name(), "a string");
     }
 }

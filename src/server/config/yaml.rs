@@ -6,17 +6,17 @@
 use saphyr_parser::{Event, Marker, Parser, ScalarStyle};
 
 use super::diagnose::{Problem, ProblemKind, SourceSpan};
-use super::value::{Body, Entry, Value};
+use super::value::{YamlContent, YamlMapEntry, YamlValue};
 
 /// The maximum nesting depth of YAML values. `cluster.kat` needs only four levels.
-pub(super) const DEPTH_MAX: usize = 16;
+pub(super) const NESTING_DEPTH_MAX: usize = 16;
 
 /// A list or mapping that is still being parsed, and the key whose value comes next.
-type OpenCollection = (Value, Option<(String, SourceSpan)>);
+type OpenCollection = (YamlValue, Option<(String, SourceSpan)>);
 
 /// Parses a text that has exactly one YAML document.
-pub(super) fn parse(text: &str) -> Result<Value, Problem> {
-    let text = &with_spaces_after_colons(text);
+pub(super) fn parse(text: &str) -> Result<YamlValue, Problem> {
+    let text = &replace_tabs_after_colons(text);
     let lines: Vec<&str> = text.split('\n').collect();
     let mut parser = Parser::new_from_str(text);
     let mut open: Vec<OpenCollection> = Vec::new();
@@ -24,11 +24,11 @@ pub(super) fn parse(text: &str) -> Result<Value, Problem> {
     let mut document_start = SourceSpan::default();
     while let Some(event) = parser.next_event() {
         let (event, span) = event.map_err(|error| {
-            let place = place_of(*error.marker(), *error.marker(), &lines);
-            let problem = syntax(place, "the file is not valid YAML", error.info());
-            Problem { why: likely_cause(text), ..problem }
+            let place = to_source_span(*error.marker(), *error.marker(), &lines);
+            let problem = syntax_problem(place, "the file is not valid YAML", error.info());
+            Problem { why: guess_syntax_error_cause(text), ..problem }
         })?;
-        let place = place_of(span.start, span.end, &lines);
+        let place = to_source_span(span.start, span.end, &lines);
         let begun = match event {
             Event::DocumentStart(_) => {
                 document_start = place;
@@ -43,44 +43,50 @@ pub(super) fn parse(text: &str) -> Result<Value, Problem> {
                 if document.is_some() =>
             {
                 let what = "the file has more than one YAML document";
-                return Err(syntax(document_start, what, "only one is accepted"));
+                return Err(syntax_problem(document_start, what, "only one is accepted"));
             }
-            Event::Alias(_) => return Err(refused(place, "aliases")),
+            Event::Alias(_) => return Err(unsupported_feature_problem(place, "aliases")),
             Event::Scalar(text, style, anchor, tag) => {
                 refuse_anchor_or_tag(anchor, tag.is_some(), place)?;
                 let quoted = style != ScalarStyle::Plain;
-                let body = Body::Scalar { text: text.into_owned(), quoted };
-                add(&mut open, &mut document, Value { place, body }, span.is_empty())?;
+                let body = YamlContent::Scalar { text: text.into_owned(), quoted };
+                let value = YamlValue { place, body };
+                add_to_parent(&mut open, &mut document, value, span.is_empty())?;
                 continue;
             }
             Event::SequenceStart(anchor, tag) => {
                 refuse_anchor_or_tag(anchor, tag.is_some(), place)?;
-                Body::List(Vec::new())
+                YamlContent::List(Vec::new())
             }
             Event::MappingStart(anchor, tag) => {
                 refuse_anchor_or_tag(anchor, tag.is_some(), place)?;
-                Body::Map(Vec::new())
+                YamlContent::Map(Vec::new())
             }
             Event::SequenceEnd | Event::MappingEnd => {
                 if let Some((value, _)) = open.pop() {
-                    add(&mut open, &mut document, value, false)?;
+                    add_to_parent(&mut open, &mut document, value, false)?;
                 }
                 continue;
             }
             _ => continue,
         };
-        if open.len() == DEPTH_MAX {
-            return Err(syntax(place, "the file nests too deeply", "no field is this deep"));
+        if open.len() == NESTING_DEPTH_MAX {
+            return Err(syntax_problem(
+                place,
+                "the file nests too deeply",
+                "no field is this deep",
+            ));
         }
-        open.push((Value { place, body: begun }, None));
+        open.push((YamlValue { place, body: begun }, None));
     }
-    let empty = || syntax(SourceSpan { line: 1, column: 1, width: 1 }, "the file is empty", "");
+    let empty =
+        || syntax_problem(SourceSpan { line: 1, column: 1, width: 1 }, "the file is empty", "");
     document.ok_or_else(empty)
 }
 
 /// Returns the likely cause of a syntax error that the parser cannot name: a code fence, tab or
 /// no-break space left by copying from a web page or a chat.
-pub(super) fn likely_cause(text: &str) -> Option<String> {
+pub(super) fn guess_syntax_error_cause(text: &str) -> Option<String> {
     text.lines().zip(1..).find_map(|(line, number)| {
         let content = line.trim_start();
         let indentation = &line[..line.len() - content.len()];
@@ -97,7 +103,7 @@ pub(super) fn likely_cause(text: &str) -> Option<String> {
 
 /// Replaces a tab after a colon by a space, except inside quotes and block scalars. YAML allows
 /// the tab, but the parser refuses it.
-pub(super) fn with_spaces_after_colons(text: &str) -> String {
+pub(super) fn replace_tabs_after_colons(text: &str) -> String {
     let spaced = text.replace(":\t", ": ");
     if spaced == text {
         return spaced;
@@ -122,10 +128,10 @@ pub(super) fn with_spaces_after_colons(text: &str) -> String {
 }
 
 /// Adds a complete value to the innermost open list or mapping, or makes it the document.
-fn add(
+fn add_to_parent(
     open: &mut [OpenCollection],
-    document: &mut Option<Value>,
-    mut value: Value,
+    document: &mut Option<YamlValue>,
+    mut value: YamlValue,
     is_absent: bool,
 ) -> Result<(), Problem> {
     let Some((parent, key)) = open.last_mut() else {
@@ -133,50 +139,50 @@ fn add(
         return Ok(());
     };
     match (&mut parent.body, key.take(), value.body) {
-        (Body::Map(map), Some((name, place)), body) => {
+        (YamlContent::Map(map), Some((name, place)), body) => {
             // An absent value has no position, so errors point at its key.
             let shown = if is_absent { place } else { value.place };
-            map.push(Entry { key: name, place, value: Value { place: shown, body } });
+            map.push(YamlMapEntry { key: name, place, value: YamlValue { place: shown, body } });
         }
-        (Body::Map(_), None, Body::Scalar { text, quoted }) => {
+        (YamlContent::Map(_), None, YamlContent::Scalar { text, quoted }) => {
             if text == "<<" && !quoted {
-                return Err(refused(value.place, "merge keys"));
+                return Err(unsupported_feature_problem(value.place, "merge keys"));
             }
             *key = Some((text, value.place));
         }
-        (Body::Map(_), None, _) => {
+        (YamlContent::Map(_), None, _) => {
             let hint = "this is a list or a mapping";
-            return Err(syntax(value.place, "a key must be a word", hint));
+            return Err(syntax_problem(value.place, "a key must be a word", hint));
         }
-        (Body::List(list), _, body) => {
+        (YamlContent::List(list), _, body) => {
             value.body = body;
             list.push(value);
         }
-        (Body::Scalar { .. }, ..) => {}
+        (YamlContent::Scalar { .. }, ..) => {}
     }
     Ok(())
 }
 
 fn refuse_anchor_or_tag(anchor: usize, has_tag: bool, place: SourceSpan) -> Result<(), Problem> {
     match has_tag {
-        _ if anchor > 0 => Err(refused(place, "anchors")),
-        true => Err(refused(place, "tags")),
+        _ if anchor > 0 => Err(unsupported_feature_problem(place, "anchors")),
+        true => Err(unsupported_feature_problem(place, "tags")),
         false => Ok(()),
     }
 }
 
-fn refused(place: SourceSpan, what: &str) -> Problem {
-    syntax(place, &format!("YAML {what} are not accepted"), "write the value out")
+fn unsupported_feature_problem(place: SourceSpan, what: &str) -> Problem {
+    syntax_problem(place, &format!("YAML {what} are not accepted"), "write the value out")
 }
 
-fn syntax(place: SourceSpan, what: &str, hint: &str) -> Problem {
+fn syntax_problem(place: SourceSpan, what: &str, hint: &str) -> Problem {
     let fix = "kat-agent config example   prints a complete file";
-    Problem::new(ProblemKind::SYNTAX, what, fix).at(place, hint)
+    Problem::new(ProblemKind::SYNTAX, what, fix).with_label(place, hint)
 }
 
 /// Converts a YAML parser span to a `SourceSpan`. A span of several lines is cut off at the end of
 /// its first line.
-fn place_of(start: Marker, end: Marker, lines: &[&str]) -> SourceSpan {
+fn to_source_span(start: Marker, end: Marker, lines: &[&str]) -> SourceSpan {
     let line = start.line().clamp(1, lines.len());
     let length = lines[line - 1].chars().count();
     let column = start.col().min(length) + 1;
@@ -225,17 +231,17 @@ mod tests {
     fn a_tab_after_a_colon_and_a_closing_line_change_nothing() {
         let clean = parse("é: b\nc: {d: 'e:\tf', g: h}\n").unwrap();
         assert_eq!(parse("é:\tb\nc:\t{d:\t'e:\tf', g:\th}\n---\n# end\n").unwrap(), clean);
-        assert_eq!(with_spaces_after_colons("a:\t'b:\tc'"), "a: 'b:\tc'");
+        assert_eq!(replace_tabs_after_colons("a:\t'b:\tc'"), "a: 'b:\tc'");
     }
 
     #[test]
     fn a_value_knows_its_line_and_column() {
         let value = parse("a:\n  b: héllo # prose\r\n  c: [1, 22]\n").unwrap();
-        let Body::Map(map) = value.body else { panic!("no mapping") };
-        let Body::Map(map) = &map[0].value.body else { panic!("no mapping") };
+        let YamlContent::Map(map) = value.body else { panic!("no mapping") };
+        let YamlContent::Map(map) = &map[0].value.body else { panic!("no mapping") };
         assert_eq!(map[0].place, SourceSpan { line: 2, column: 3, width: 1 });
         assert_eq!(map[0].value.place, SourceSpan { line: 2, column: 6, width: 5 });
-        let Body::List(list) = &map[1].value.body else { panic!("no list") };
+        let YamlContent::List(list) = &map[1].value.body else { panic!("no list") };
         assert_eq!(list[1].place, SourceSpan { line: 3, column: 10, width: 2 });
     }
 }

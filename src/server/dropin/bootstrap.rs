@@ -1,5 +1,5 @@
-//! [`Bootstrap`]: how a member without data gets its cluster. The member bootstraps a new cluster
-//! with the members that the flags name, or joins an existing cluster.
+//! [`BootstrapSettings`]: how a member without data gets its cluster. The member bootstraps a new
+//! cluster with the members that the flags name, or joins an existing cluster.
 //!
 //! An initial member first asks its peers whether it has been a member before. A member that has
 //! lost its data must not vote a second time, so it is refused or replaced; etcd refuses only
@@ -11,12 +11,12 @@
 
 use futures::future::join_all;
 
-use super::discovery::Discovery;
+use super::discovery::V3Discovery;
 use super::flag_error::FlagError;
 use super::lost;
 use super::parse::Flags;
 use super::srv::SrvDiscovery;
-use super::url::{are_same, check_url, urls};
+use super::url::{are_urls_equivalent, check_url_syntax, split_urls};
 use crate::errors::{Kind, Report};
 use crate::member::repair::{Repairs, Sockets};
 use crate::member::{NamedMembers, Origin};
@@ -33,30 +33,30 @@ type CompatibleCluster = (ClusterId, Option<Release>);
 
 /// The bootstrap flags of a member without data: `--initial-cluster*` and `--discovery-*`.
 #[derive(Clone, Debug)]
-pub(super) struct Bootstrap {
+pub(super) struct BootstrapSettings {
     name: String,
     /// The initial members' peer URLs by name. With discovery, only this member at first.
     members: NamedMembers,
     token: String,
     is_joining: bool,
-    discovery: Option<Discovery>,
+    discovery: Option<V3Discovery>,
     srv: Option<SrvDiscovery>,
 }
 
-impl Bootstrap {
+impl BootstrapSettings {
     /// Validates the bootstrap flags of the member `name`, whose peer URLs are `advertised`.
     pub(super) fn from_flags(
         flags: &Flags,
         name: &str,
         advertised: &[String],
-    ) -> Result<Bootstrap, FlagError> {
+    ) -> Result<BootstrapSettings, FlagError> {
         let own = || NamedMembers::from([(name.to_owned(), advertised.to_vec())]);
-        let is_joining = flags.text("initial-cluster-state") == "existing";
+        let is_joining = flags.string_value("initial-cluster-state") == "existing";
         let srv = SrvDiscovery::from_flags(flags, advertised)?;
-        let discovery = Discovery::from_flags(flags)?;
+        let discovery = V3Discovery::from_flags(flags)?;
         let is_static = discovery.is_none() && srv.is_none();
         let members = match flags.is_given("initial-cluster") && is_static {
-            true => parse_initial_cluster(flags.text("initial-cluster"))?,
+            true => parse_initial_cluster(flags.string_value("initial-cluster"))?,
             false => own(),
         };
         if name.is_empty() {
@@ -66,7 +66,7 @@ impl Bootstrap {
             let text = format!("couldn't find local name {name:?} in the initial cluster");
             return Err(FlagError::new(text));
         };
-        if !is_joining && !are_same(urls, advertised) {
+        if !is_joining && !are_urls_equivalent(urls, advertised) {
             let (urls, advertised) = (urls.join(","), advertised.join(","));
             let text = format!(
                 "--initial-cluster has {name}={urls}, but --initial-advertise-peer-urls is \
@@ -87,38 +87,39 @@ impl Bootstrap {
         }
         let token = match &discovery {
             Some(discovery) => discovery.token.clone(),
-            None => flags.text("initial-cluster-token").to_owned(),
+            None => flags.string_value("initial-cluster-token").to_owned(),
         };
-        Ok(Bootstrap { name: name.to_owned(), members, token, is_joining, discovery, srv })
+        Ok(BootstrapSettings { name: name.to_owned(), members, token, is_joining, discovery, srv })
     }
 
     /// Returns whether the flags name other members, directly or through SRV records.
-    pub(super) fn has_others(&self) -> bool {
+    pub(super) fn names_other_members(&self) -> bool {
         self.srv.is_some() || self.members.len() > 1
     }
 
-    /// Like [`Bootstrap::origin`], but if this member has lost its data, it replaces its old ID in
-    /// the cluster by a new member ID. Waits for the other members, and meanwhile serves health and
-    /// status requests (the standby server) on `sockets`.
-    pub(super) async fn origin_or_successor(
+    /// Like [`BootstrapSettings::resolve_origin`], but if this member has lost its data, it
+    /// replaces its old ID in the cluster by a new member ID. Waits for the other members, and
+    /// meanwhile serves health and status requests (the standby server) on `sockets`.
+    pub(super) async fn resolve_origin_or_replace(
         mut self,
         transport: &Transport,
         repairs: &Repairs,
         sockets: Sockets<'_>,
     ) -> Result<Origin, Report> {
         if let Some(srv) = self.srv.take() {
-            self.members = srv.members().await?;
+            self.members = srv.discover_members().await?;
         }
         let own = MemberId::derived(&self.members[&self.name], &self.token);
-        let identity = Origin::founded(own, &self.members, &self.token).identity;
+        let identity = Origin::for_initial_member(own, &self.members, &self.token).identity;
         transport.beacon().set_empty();
         repairs.close(transport, Some(identity));
-        repairs.maybe_stand_by(sockets, transport);
+        repairs.maybe_start_standby_server(sockets, transport);
         let founds = (!self.is_joining).then_some(identity.cluster);
         let found =
-            lost::find_lost_member(transport, repairs, &self.name, &self.members, founds).await?;
+            lost::detect_own_data_loss(transport, repairs, &self.name, &self.members, founds)
+                .await?;
         let Some((list, old)) = found else {
-            return self.origin(transport).await;
+            return self.resolve_origin(transport).await;
         };
         let others = list.members.into_iter().filter(|member| member.id != old.0);
         let lost = LostMember {
@@ -132,7 +133,7 @@ impl Bootstrap {
         claimed.map(|it| Origin::joined(it.member, it.cluster)).map_err(|declined| match declined {
             RepairError::Failed(report) => report,
             RepairError::Because(why) => {
-                let report = already_bootstrapped(old);
+                let report = already_bootstrapped_error(old);
                 // Start scripts look at the end of the reason.
                 Report { what: format!("{}; it is not replaced: {why}", report.what), ..report }
             }
@@ -141,33 +142,34 @@ impl Bootstrap {
 
     /// Determines the cluster ID, member ID and initial members with which this member starts.
     /// Queries the other members; a member that does not respond counts as not started.
-    pub(super) async fn origin(mut self, transport: &Transport) -> Result<Origin, Report> {
+    pub(super) async fn resolve_origin(mut self, transport: &Transport) -> Result<Origin, Report> {
         if let Some(srv) = &self.srv {
-            self.members = srv.members().await?;
+            self.members = srv.discover_members().await?;
         }
         if self.is_joining {
-            return self.join(transport).await;
+            return self.resolve_join_origin(transport).await;
         }
         let own = MemberId::derived(&self.members[&self.name], &self.token);
-        let (clusters, compatible) = self.query_peers(transport).await?;
+        let (clusters, compatible) = self.query_peer_member_lists(transport).await?;
         // The pods of a StatefulSet share their flags, so a re-added pod also has the state `new`.
-        let cluster = Origin::founded(own, &self.members, &self.token).identity.cluster;
+        let cluster = Origin::for_initial_member(own, &self.members, &self.token).identity.cluster;
         let lists = clusters.iter().filter(|list| list.cluster == cluster && compatible.is_none());
         if let Some(list) = lists.max_by_key(|list| list.applied)
             && let Some(id) = lost::unstarted_member_id(list, &self.members[&self.name])
         {
             return Ok(Origin::joined(id, list.cluster));
         }
-        if clusters.iter().any(|cluster| has_served(cluster, own)) {
-            return Err(already_bootstrapped(own));
+        if clusters.iter().any(|cluster| has_served_clients(cluster, own)) {
+            return Err(already_bootstrapped_error(own));
         }
         if let Some(discovery) = &self.discovery {
-            let list = discovery.join(own, &format_initial_cluster(&self.members)).await?;
+            let list =
+                discovery.discover_members(own, &format_initial_cluster(&self.members)).await?;
             self.members = parse_initial_cluster(&list)?;
         }
-        let origin = Origin::founded(own, &self.members, &self.token);
+        let origin = Origin::for_initial_member(own, &self.members, &self.token);
         if clusters.iter().any(|cluster| was_removed(cluster, &origin)) {
-            return Err(removed(own));
+            return Err(member_removed_error(own));
         }
         match compatible {
             None => Ok(origin),
@@ -181,7 +183,7 @@ impl Bootstrap {
     /// Returns the member lists of the peers that respond. The second element is `Some` if their
     /// cluster is in the compatible phase of a migration from etcd. Fails if a peer runs a version
     /// of stock etcd that cannot be in one cluster with kat.
-    async fn query_peers(
+    async fn query_peer_member_lists(
         &self,
         transport: &Transport,
     ) -> Result<(Vec<MemberList>, Option<CompatibleCluster>), Report> {
@@ -208,23 +210,23 @@ impl Bootstrap {
     }
 
     /// Finds this member's ID in an existing cluster, for `--initial-cluster-state=existing`.
-    async fn join(&self, transport: &Transport) -> Result<Origin, Report> {
-        let (mut lists, compatible) = self.query_peers(transport).await?;
-        if compatible.is_some() && lists.iter().any(|list| self.find_own(list).is_ok()) {
+    async fn resolve_join_origin(&self, transport: &Transport) -> Result<Origin, Report> {
+        let (mut lists, compatible) = self.query_peer_member_lists(transport).await?;
+        if compatible.is_some() && lists.iter().any(|list| self.find_own_member(list).is_ok()) {
             // Stock etcd does not report the applied index of its member list.
-            lists.retain(|list| self.find_own(list).is_ok());
+            lists.retain(|list| self.find_own_member(list).is_ok());
         }
         let stock_release = compatible.and_then(|(_, release)| release);
         Ok(Origin {
             is_compatible: compatible.is_some(),
             stock_release,
-            ..self.origin_from_lists(lists)?
+            ..self.origin_from_member_lists(lists)?
         })
     }
 
     /// Finds this member in the member list with the highest applied index. A lagging peer may
     /// still list this member's predecessor, at the same URLs.
-    fn origin_from_lists(&self, lists: Vec<MemberList>) -> Result<Origin, Report> {
+    fn origin_from_member_lists(&self, lists: Vec<MemberList>) -> Result<Origin, Report> {
         let refused = |why: String| {
             let fix = "add this member with `etcdctl member add`, and start it with the flags that \
                        it prints";
@@ -235,12 +237,12 @@ impl Bootstrap {
                        information from the given URLs";
             return Err(refused(why.to_owned()));
         };
-        match self.find_own(&newest) {
+        match self.find_own_member(&newest) {
             Ok(own) if own.client_ur_ls.is_empty() => {
                 Ok(Origin::joined(MemberId(own.id), newest.cluster))
             }
-            Ok(own) if is_equal(&self.members[&self.name], &own.peer_ur_ls) => {
-                Err(already_bootstrapped(MemberId(own.id)))
+            Ok(own) if are_urls_identical(&self.members[&self.name], &own.peer_ur_ls) => {
+                Err(already_bootstrapped_error(MemberId(own.id)))
             }
             Ok(other) => Err(address_conflict_error(&self.members[&self.name], other)),
             Err(why) => {
@@ -255,14 +257,14 @@ impl Bootstrap {
     ///
     /// Equal URLs are paired first. Only the remaining URLs are compared by resolved address,
     /// because a stale DNS record can give a new member the address of a running member.
-    fn find_own<'a>(&self, cluster: &'a MemberList) -> Result<&'a Member, String> {
+    fn find_own_member<'a>(&self, cluster: &'a MemberList) -> Result<&'a Member, String> {
         if cluster.members.len() != self.members.len() {
             return Err("member count is unequal".to_owned());
         }
         let mut unpaired: Vec<_> = cluster.members.iter().collect();
         let mut names: Vec<_> = self.members.iter().collect();
         let mut own = None;
-        for matches in [is_equal, are_same] {
+        for matches in [are_urls_identical, are_urls_equivalent] {
             names.retain(|(name, urls)| {
                 let found =
                     (0..unpaired.len()).filter(|at| matches(urls, &unpaired[*at].peer_ur_ls));
@@ -283,14 +285,14 @@ impl Bootstrap {
 }
 
 /// Whether two lists have the same URLs, in any order.
-fn is_equal(some: &[String], others: &[String]) -> bool {
+fn are_urls_identical(some: &[String], others: &[String]) -> bool {
     some.len() == others.len() && some.iter().all(|url| others.contains(url))
 }
 
 /// Returns the peer URLs of all members in `--initial-cluster`. A member with data ignores the flag
 /// for bootstrap, but may still query these URLs to learn whether it was removed.
 pub(super) fn initial_cluster_urls(flags: &Flags) -> Vec<String> {
-    parse_initial_cluster(flags.text("initial-cluster"))
+    parse_initial_cluster(flags.string_value("initial-cluster"))
         .unwrap_or_default()
         .into_values()
         .flatten()
@@ -301,10 +303,10 @@ pub(super) fn initial_cluster_urls(flags: &Flags) -> Vec<String> {
 /// for each URL.
 fn parse_initial_cluster(text: &str) -> Result<NamedMembers, FlagError> {
     let mut members = NamedMembers::new();
-    for part in urls(text) {
+    for part in split_urls(text) {
         let (name, url) = part.split_once('=').unwrap_or((part, ""));
         let wrong = |why| FlagError::new(format!("error setting up initial cluster: {why}"));
-        check_url(url).map_err(wrong)?;
+        check_url_syntax(url).map_err(wrong)?;
         members.entry(name.to_owned()).or_default().push(url.to_owned());
     }
     members.values_mut().for_each(|urls| urls.sort_unstable());
@@ -319,7 +321,7 @@ fn format_initial_cluster(members: &NamedMembers) -> String {
 
 /// Whether the member `id` has ever served clients, that is, has published client URLs in the
 /// member list.
-fn has_served(cluster: &MemberList, id: MemberId) -> bool {
+fn has_served_clients(cluster: &MemberList, id: MemberId) -> bool {
     cluster.members.iter().any(|member| member.id == id.0 && !member.client_ur_ls.is_empty())
 }
 
@@ -348,7 +350,7 @@ fn cluster_id_mismatch_error(theirs: ClusterId, own: ClusterId) -> Report {
     Kind::STORE.report(what, fix).because("cluster ID mismatch")
 }
 
-fn removed(id: MemberId) -> Report {
+fn member_removed_error(id: MemberId) -> Report {
     let fix =
         "add it again with `etcdctl member add`, and start it with the flags that this prints";
     let why = format!("member {id} was removed from the cluster");
@@ -357,7 +359,7 @@ fn removed(id: MemberId) -> Report {
 
 /// Returns the error for a member that the cluster knows, but whose data directory is empty. This
 /// does not prove that the member's data is lost.
-fn already_bootstrapped(id: MemberId) -> Report {
+fn already_bootstrapped_error(id: MemberId) -> Report {
     let fix = "check --data-dir, that its volume is mounted, and that --name and the peer URLs are \
                not those of another member. Only if `etcdctl endpoint status --cluster` shows \
                that this member is down, and its data is permanently lost: remove it with `etcdctl \
@@ -414,9 +416,15 @@ mod tests {
                 MemberList { members: rows.iter().map(member).collect(), ..listed(1, 2, false) };
             let (name, members, token) =
                 ("a".to_owned(), parse_initial_cluster(flag).unwrap(), String::new());
-            let joining =
-                Bootstrap { name, members, token, is_joining: true, discovery: None, srv: None };
-            joining.origin_from_lists(vec![list]).map(|origin| origin.identity.member)
+            let joining = BootstrapSettings {
+                name,
+                members,
+                token,
+                is_joining: true,
+                discovery: None,
+                srv: None,
+            };
+            joining.origin_from_member_lists(vec![list]).map(|origin| origin.identity.member)
         };
         let flag = format!("a={new},b={healthy}");
         let mut rows = [(1, new, false), (2, healthy, true)];
@@ -433,7 +441,7 @@ mod tests {
     fn a_replaced_member_is_found_although_another_one_is_behind() {
         let members = parse_initial_cluster("a=http://a:2380,b=http://b:2380").unwrap();
         let token = String::new();
-        let joining = Bootstrap {
+        let joining = BootstrapSettings {
             name: "b".to_owned(),
             members,
             token,
@@ -444,11 +452,11 @@ mod tests {
         for had_served in [false, true] {
             let (behind, newest) = (listed(10, 2, had_served), listed(12, 3, false));
             for lists in [vec![behind.clone(), newest.clone()], vec![newest, behind.clone()]] {
-                let origin = joining.origin_from_lists(lists).unwrap();
+                let origin = joining.origin_from_member_lists(lists).unwrap();
                 assert_eq!(origin.identity.member, MemberId(3));
             }
-            assert_eq!(joining.origin_from_lists(vec![behind]).is_err(), had_served);
+            assert_eq!(joining.origin_from_member_lists(vec![behind]).is_err(), had_served);
         }
-        assert!(joining.origin_from_lists(Vec::new()).is_err());
+        assert!(joining.origin_from_member_lists(Vec::new()).is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! [`Discovery`]: the members of a new cluster find one another through another etcd.
+//! [`V3Discovery`]: the members of a new cluster find one another through another etcd.
 //!
 //! The operator writes the size of the cluster to that etcd, the discovery service, under a token.
 //! Each member registers under the same token and waits until that many members have registered.
@@ -12,23 +12,23 @@ use tonic::transport::Channel;
 
 use super::flag_error::FlagError;
 use super::parse::Flags;
-use super::secrets::without_passwords;
-use super::tls::for_discovery;
-use super::url::client_url;
+use super::secrets::redact_url_credentials;
+use super::tls::discovery_tls_options;
+use super::url::normalize_client_endpoint;
 use crate::errors::{Kind, Report};
 use kat_proto::ids::{MemberId, Revision};
 use kat_state::{Credentials, Error, EtcdStore, KV, Options, StateStore as _};
 use kat_wire::api::{ClientTls, TlsOptions, connect_to};
 
 /// The key prefix in the discovery service under which members register, by token.
-const REGISTRY: &str = "/_etcd/registry";
+const DISCOVERY_KEY_PREFIX: &str = "/_etcd/registry";
 
 /// The pause before another attempt when the discovery service is unavailable.
-const RETRY_AFTER: Duration = Duration::from_secs(1);
+const DISCOVERY_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The settings of etcd's v3 discovery, from the flags `--discovery-*`.
 #[derive(Clone, Debug)]
-pub(super) struct Discovery {
+pub(super) struct V3Discovery {
     /// The discovery token, which identifies the new cluster.
     pub(super) token: String,
     endpoints: Vec<String>,
@@ -46,10 +46,11 @@ enum DiscoveryError {
     Refused(String),
 }
 
-impl Discovery {
+impl V3Discovery {
     /// Reads the discovery flags. Returns `None` if discovery is not configured.
-    pub(super) fn from_flags(flags: &Flags) -> Result<Option<Discovery>, FlagError> {
-        let (token, endpoints) = (flags.text("discovery-token"), flags.list("discovery-endpoints"));
+    pub(super) fn from_flags(flags: &Flags) -> Result<Option<V3Discovery>, FlagError> {
+        let (token, endpoints) =
+            (flags.string_value("discovery-token"), flags.list_value("discovery-endpoints"));
         if token.is_empty() != endpoints.is_empty() {
             let text = "both --discovery-token and --discovery-endpoints must be set";
             return Err(FlagError::new(text));
@@ -57,52 +58,59 @@ impl Discovery {
         if endpoints.is_empty() {
             return Ok(None);
         }
-        if flags.is_given("initial-cluster") && !flags.text("initial-cluster").is_empty() {
+        if flags.is_given("initial-cluster") && !flags.string_value("initial-cluster").is_empty() {
             let text = "--initial-cluster and --discovery-endpoints are both set: give only one";
             return Err(FlagError::new(text));
         }
-        let (user, password) = match flags.text("discovery-user").split_once(':') {
+        let (user, password) = match flags.string_value("discovery-user").split_once(':') {
             Some((user, password)) => (user, password),
-            None => (flags.text("discovery-user"), flags.text("discovery-password")),
+            None => {
+                (flags.string_value("discovery-user"), flags.string_value("discovery-password"))
+            }
         };
         let (user, password) = (user.to_owned(), password.to_owned());
         let credentials = (!user.is_empty()).then_some(Credentials { user, password });
-        let request_timeout = flags.duration("discovery-request-timeout");
+        let request_timeout = flags.duration_value("discovery-request-timeout");
         let options = Options { request_timeout, credentials };
-        let (token, tls) = (token.to_owned(), for_discovery(flags));
+        let (token, tls) = (token.to_owned(), discovery_tls_options(flags));
         let files = ["discovery-cert", "discovery-key", "discovery-cacert"];
-        let has_tls = files.iter().any(|file| !flags.text(file).is_empty())
+        let has_tls = files.iter().any(|file| !flags.string_value(file).is_empty())
             || flags.is_on("discovery-insecure-skip-tls-verify")
             || !flags.is_on("discovery-insecure-transport");
-        let endpoints = endpoints.iter().map(|endpoint| client_url(endpoint, has_tls)).collect();
-        Ok(Some(Discovery { token, endpoints, options, tls }))
+        let endpoints =
+            endpoints.iter().map(|endpoint| normalize_client_endpoint(endpoint, has_tls)).collect();
+        Ok(Some(V3Discovery { token, endpoints, options, tls }))
     }
 
     /// Registers this member with the discovery service under its ID `own`, and waits for the other
     /// members. `member` is its `name=url` list. Returns all initial members, in the form of
     /// `--initial-cluster`.
-    pub(super) async fn join(&self, own: MemberId, member: &str) -> Result<String, Report> {
+    pub(super) async fn discover_members(
+        &self,
+        own: MemberId,
+        member: &str,
+    ) -> Result<String, Report> {
         let fix = "write the cluster size under a new token, and start all members with it";
         let refused = |why: String| {
             Kind::STORE.report("failed to bootstrap; discovery failed", fix).because(why)
         };
-        let channels = self.channels().map_err(refused)?;
+        let channels = self.create_grpc_channels().map_err(refused)?;
         let store = EtcdStore::over_each(&channels, self.options.clone());
         loop {
-            match self.attempt(&store, own, member).await {
+            match self.register_and_await_members(&store, own, member).await {
                 Ok(members) => return Ok(members),
                 Err(DiscoveryError::Store(why)) if why.is_unavailable() => {
                     tracing::warn!(%why, "retry connecting to discovery service");
                 }
                 Err(why) => return Err(refused(why.to_string())),
             }
-            tokio::time::sleep(RETRY_AFTER).await;
+            tokio::time::sleep(DISCOVERY_RETRY_INTERVAL).await;
         }
     }
 
     /// Creates a gRPC channel to each endpoint of the discovery service. Certificates are loaded
     /// only if an endpoint uses TLS.
-    fn channels(&self) -> Result<Vec<(String, Channel)>, String> {
+    fn create_grpc_channels(&self) -> Result<Vec<(String, Channel)>, String> {
         let is_secure = |url: &str| url.starts_with("https:") || url.starts_with("unixs:");
         let needs_tls = self.endpoints.iter().any(|endpoint| is_secure(endpoint));
         if needs_tls {
@@ -112,7 +120,7 @@ impl Discovery {
         let tls = tls.map_err(|why| why.to_string())?;
         let channel = |endpoint: &String| match connect_to(endpoint, tls.as_ref()) {
             Ok(channel) => Ok((endpoint.clone(), channel)),
-            Err(why) => Err(without_passwords(&format!(
+            Err(why) => Err(redact_url_credentials(&format!(
                 "{endpoint:?} is not a valid endpoint: \
                                                         {why}"
             ))),
@@ -120,29 +128,33 @@ impl Discovery {
         self.endpoints.iter().map(channel).collect()
     }
 
-    async fn attempt(
+    async fn register_and_await_members(
         &self,
         store: &EtcdStore,
         own: MemberId,
         member: &str,
     ) -> Result<String, DiscoveryError> {
-        let size = store.get(&self.key("_config/size")).await?;
-        let size = size.ok_or_else(|| refused("discovery: size key not found"))?;
+        let size = store.get(&self.registry_key("_config/size")).await?;
+        let size =
+            size.ok_or_else(|| permanent_discovery_error("discovery: size key not found"))?;
         let size = std::str::from_utf8(&size.value).ok().and_then(|size| size.trim().parse().ok());
         let size = size.filter(|size: &usize| *size > 0);
-        let size = size.ok_or_else(|| refused("discovery: size key is bad"))?;
-        let (key, prefix) = (self.key(&format!("members/{own}")), self.key("members/"));
+        let size = size.ok_or_else(|| permanent_discovery_error("discovery: size key is bad"))?;
+        let (key, prefix) =
+            (self.registry_key(&format!("members/{own}")), self.registry_key("members/"));
         let is_listed = |founders: &[KV]| founders.iter().any(|founder| founder.key == key);
-        let founders = first_registered(store.list(&prefix).await?.items, size);
+        let founders = first_registered_members(store.list(&prefix).await?.items, size);
         if !is_listed(&founders) && founders.len() < size {
             store.put(&key, member.as_bytes()).await?;
         }
         loop {
             let listing = store.list(&prefix).await?;
-            let founders = first_registered(listing.items, size);
+            let founders = first_registered_members(listing.items, size);
             match (founders.len() == size, is_listed(&founders)) {
-                (true, true) => return list(&founders),
-                (true, false) => return Err(refused("discovery: cluster is full")),
+                (true, true) => return to_initial_cluster(&founders),
+                (true, false) => {
+                    return Err(permanent_discovery_error("discovery: cluster is full"));
+                }
                 (false, _) => {}
             }
             let found = founders.len();
@@ -154,27 +166,28 @@ impl Discovery {
         }
     }
 
-    fn key(&self, below: &str) -> String {
-        format!("{REGISTRY}/{}/{below}", self.token)
+    fn registry_key(&self, below: &str) -> String {
+        format!("{DISCOVERY_KEY_PREFIX}/{}/{below}", self.token)
     }
 }
 
-fn refused(why: &str) -> DiscoveryError {
+fn permanent_discovery_error(why: &str) -> DiscoveryError {
     DiscoveryError::Refused(why.to_owned())
 }
 
 /// Returns the first `size` members that registered; they bootstrap the cluster.
-fn first_registered(mut members: Vec<KV>, size: usize) -> Vec<KV> {
+fn first_registered_members(mut members: Vec<KV>, size: usize) -> Vec<KV> {
     members.sort_by_key(|member| member.version);
     members.truncate(size);
     members
 }
 
 /// Joins the registered `name=url` values into a value of `--initial-cluster`.
-fn list(members: &[KV]) -> Result<String, DiscoveryError> {
+fn to_initial_cluster(members: &[KV]) -> Result<String, DiscoveryError> {
     let values = members.iter().map(|member| std::str::from_utf8(&member.value));
-    let values: Vec<_> =
-        values.collect::<Result<_, _>>().map_err(|_utf8| refused("discovery: invalid peer URL"))?;
+    let values: Vec<_> = values
+        .collect::<Result<_, _>>()
+        .map_err(|_utf8| permanent_discovery_error("discovery: invalid peer URL"))?;
     Ok(values.join(","))
 }
 
@@ -182,9 +195,9 @@ fn list(members: &[KV]) -> Result<String, DiscoveryError> {
 mod tests {
     use super::*;
 
-    fn discovery(arguments: &[&str]) -> Result<Option<Discovery>, FlagError> {
+    fn discovery(arguments: &[&str]) -> Result<Option<V3Discovery>, FlagError> {
         let owned: Vec<String> = arguments.iter().map(|&word| word.to_owned()).collect();
-        Discovery::from_flags(&Flags::parse(&owned).unwrap())
+        V3Discovery::from_flags(&Flags::parse(&owned).unwrap())
     }
 
     #[test]
@@ -209,7 +222,10 @@ mod tests {
             value: format!("{name}=http://{name}:1").into(),
             version: Revision(version),
         };
-        let members = first_registered(vec![member("a", 9), member("b", 3), member("c", 5)], 2);
-        assert!(matches!(list(&members), Ok(list) if list == "b=http://b:1,c=http://c:1"));
+        let members =
+            first_registered_members(vec![member("a", 9), member("b", 3), member("c", 5)], 2);
+        assert!(
+            matches!(to_initial_cluster(&members), Ok(list) if list == "b=http://b:1,c=http://c:1")
+        );
     }
 }

@@ -22,7 +22,7 @@ pub(super) struct SrvDomain {
 
 /// An SRV record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Record {
+pub(super) struct SrvRecord {
     /// The record's target host, without its final dot, and its port.
     pub(super) endpoint: Endpoint,
     /// The record's priority. Clients prefer the lowest value.
@@ -42,11 +42,12 @@ impl SrvDomain {
 
     /// Returns the SRV records of a service with TLS, then those without TLS. Each group is sorted,
     /// so all members see the same order. Fails only if neither group has a record.
-    pub(super) async fn records(&self, service: &str) -> Result<Vec<Record>, String> {
+    pub(super) async fn look_up_records(&self, service: &str) -> Result<Vec<SrvRecord>, String> {
         let servers = NameServers::of_system();
         let queries =
             [true, false].map(|is_secure| (self.service_name(service, is_secure), is_secure));
-        let lookups = queries.iter().map(|(query, is_secure)| look_up(&servers, query, *is_secure));
+        let lookups =
+            queries.iter().map(|(query, is_secure)| query_srv_records(&servers, query, *is_secure));
         let outcomes = join_all(lookups).await;
         let (mut records, mut errors) = (Vec::new(), Vec::new());
         for ((query, _), outcome) in queries.iter().zip(outcomes) {
@@ -66,18 +67,18 @@ impl SrvDomain {
 }
 
 /// Returns the SRV records of the first name in the resolver's search list that has any.
-async fn look_up(
+async fn query_srv_records(
     servers: &NameServers,
     query: &str,
     is_secure: bool,
-) -> Result<Vec<Record>, String> {
+) -> Result<Vec<SrvRecord>, String> {
     let mut failure = None;
     for name in servers.full_names(query) {
         match servers
             .ask(&name, SRV_RECORD_TYPE, |response| dns::records::<6>(response, SRV_RECORD_TYPE))
             .await
         {
-            Ok(found) if !found.is_empty() => return records_in(&found, is_secure),
+            Ok(found) if !found.is_empty() => return parse_srv_answers(&found, is_secure),
             Ok(_) => {}
             Err(why) => failure = failure.or(Some(why)),
         }
@@ -85,14 +86,17 @@ async fn look_up(
     Err(failure.map_or_else(|| "no such host".to_owned(), |why| why.to_string()))
 }
 
-fn records_in(answers: &[([u8; 6], String)], is_secure: bool) -> Result<Vec<Record>, String> {
+fn parse_srv_answers(
+    answers: &[([u8; 6], String)],
+    is_secure: bool,
+) -> Result<Vec<SrvRecord>, String> {
     let mut records = Vec::new();
     for (numbers, target) in answers {
-        let Some(host) = host(target) else { continue };
+        let Some(host) = srv_target_host(target) else { continue };
         let [priority, weight, port] =
             [0, 2, 4].map(|at| u16::from_be_bytes([numbers[at], numbers[at + 1]]));
         let endpoint = Endpoint { is_secure, socket: Socket::Tcp(host, port) };
-        records.push(Record { endpoint, priority, weight });
+        records.push(SrvRecord { endpoint, priority, weight });
     }
     records.sort_by_cached_key(|record| (record.priority, record.endpoint.to_string()));
     if records.is_empty() { Err("no record has a valid target".to_owned()) } else { Ok(records) }
@@ -100,7 +104,7 @@ fn records_in(answers: &[([u8; 6], String)], is_secure: bool) -> Result<Vec<Reco
 
 /// Converts an SRV target to the host of a URL. Returns `None` for an invalid name, and for `.`,
 /// which means that there is no such service.
-fn host(target: &str) -> Option<String> {
+fn srv_target_host(target: &str) -> Option<String> {
     let host = target.strip_suffix('.').unwrap_or(target);
     let is_valid = host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
     (is_valid && !host.is_empty()).then(|| host.to_owned())
@@ -120,9 +124,9 @@ mod tests {
 
     #[test]
     fn a_target_must_be_a_host_name() {
-        assert_eq!(host("m_1.a-b.test.").as_deref(), Some("m_1.a-b.test"));
+        assert_eq!(srv_target_host("m_1.a-b.test.").as_deref(), Some("m_1.a-b.test"));
         for target in [".", "", "a\\,b.test.", "a/b.test.", "a@b.test."] {
-            assert_eq!(host(target), None, "{target}");
+            assert_eq!(srv_target_host(target), None, "{target}");
         }
     }
 }

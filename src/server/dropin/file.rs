@@ -7,10 +7,10 @@
 use std::collections::BTreeMap;
 
 use super::flag_error::FlagError;
-use super::flags::{FLAGS_REPLACED_BY_GATES, Flag, Kind, find, is_dropped_flag};
-use super::number::whole_number;
-use super::value::{boolean, check, normalized};
-use crate::config::{Document, Entry, TypedValue, Value, parse_lenient};
+use super::flags::{FLAGS_REPLACED_BY_GATES, Flag, FlagType, find_flag, is_dropped_flag};
+use super::number::parse_yaml_whole_number;
+use super::value::{boolean, check_flag_value, normalize_flag_value};
+use crate::config::{TypedValue, YamlDocument, YamlMapEntry, YamlValue, parse_lenient_yaml};
 use kat_proto::small_file::{self, CONFIG_BYTES_MAX};
 
 /// The nested keys of the configuration file, each with the flag that it sets.
@@ -59,7 +59,7 @@ const NESTED_KEY_ALIASES: &[(&str, &str)] = &[
 
 /// Flags whose keys began with `experimental-` in etcd 3.5 or 3.6.
 #[rustfmt::skip]
-const WERE_EXPERIMENTAL: &[&str] = &[
+const FORMERLY_EXPERIMENTAL_FLAGS: &[&str] = &[
     "bootstrap-defrag-threshold-megabytes", "compact-hash-check-time", "compaction-batch-limit",
     "compaction-sleep-interval", "corrupt-check-time", "max-learners", "snapshot-catchup-entries",
     "warning-apply-duration", "warning-unary-request-duration", "watch-progress-notify-interval",
@@ -68,11 +68,11 @@ const WERE_EXPERIMENTAL: &[&str] = &[
 
 /// Flags that the configuration file cannot set. The sample file that comes with etcd has
 /// `discovery-fallback: 'proxy'`, which etcd ignores.
-const FLAGS_WITHOUT_KEY: &[&str] =
+const FLAGS_WITHOUT_FILE_KEY: &[&str] =
     &["config-file", "version", "discovery-fallback", "client-crl-file", "peer-crl-file"];
 
 /// Flags for which an empty string in the file keeps the default, as it does for URL flags.
-const EMPTY_IS_DEFAULT: &[&str] = &[
+const FLAGS_DEFAULTED_IF_EMPTY: &[&str] = &[
     "client-cert-allowed-hostname",
     "peer-cert-allowed-cn",
     "peer-cert-allowed-hostname",
@@ -81,7 +81,7 @@ const EMPTY_IS_DEFAULT: &[&str] = &[
 
 /// A configuration file key that kat does not support. It restricts access, so a file that gives it
 /// a value is refused instead of being accepted without effect.
-const UNSUPPORTED_KEY: &str = "client-transport-security.allowed-cn";
+const CLIENT_ALLOWED_CN_KEY: &str = "client-transport-security.allowed-cn";
 
 /// The settings of an etcd configuration file, and the warnings to log about the file.
 #[derive(Debug, Default)]
@@ -94,7 +94,7 @@ pub(super) struct FileSettings {
 }
 
 /// Reads the etcd configuration file at `path`.
-pub(super) fn read(path: &str) -> Result<FileSettings, FlagError> {
+pub(super) fn read_config_file(path: &str) -> Result<FileSettings, FlagError> {
     let text = small_file::read_text(path, CONFIG_BYTES_MAX)
         .map_err(|why| FlagError::new(format!("cannot read {path}: {why}")))?;
     // No-break spaces come with text copied from a web page, and are no whitespace in YAML.
@@ -105,29 +105,29 @@ pub(super) fn read(path: &str) -> Result<FileSettings, FlagError> {
         .map(|at| format!("line {} has a no-break space (U+00A0): type a plain space", at + 1));
     let cause = space.as_ref().map(|space| format!("; {space}")).unwrap_or_default();
     let mut contents =
-        read_text(&text).map_err(|why| FlagError::new(format!("{path}: {why}{cause}")))?;
+        parse_config_text(&text).map_err(|why| FlagError::new(format!("{path}: {why}{cause}")))?;
     contents.warnings.extend(space);
     Ok(contents)
 }
 
-fn read_text(text: &str) -> Result<FileSettings, FlagError> {
+fn parse_config_text(text: &str) -> Result<FileSettings, FlagError> {
     // JSON may contain tabs where YAML may not.
-    let Document { root, warnings } = match serde_json::from_str(text) {
-        Ok(json) => Document { root: Value::of_json(&json), warnings: Vec::new() },
-        Err(_) => parse_lenient(text).map_err(FlagError::new)?,
+    let YamlDocument { root, warnings } = match serde_json::from_str(text) {
+        Ok(json) => YamlDocument { root: YamlValue::from_json(&json), warnings: Vec::new() },
+        Err(_) => parse_lenient_yaml(text).map_err(FlagError::new)?,
     };
     let mut contents = FileSettings { warnings, ..FileSettings::default() };
-    if root.meaning() == TypedValue::Nothing {
+    if root.typed_value() == TypedValue::Nothing {
         contents.warnings.push("the file has no settings: all have their defaults".to_owned());
     }
-    contents.read_group(&root, "")?;
+    contents.read_mapping(&root, "")?;
     Ok(contents)
 }
 
 impl FileSettings {
     /// Reads the file's top-level mapping, or the nested mapping whose keys begin with `prefix`.
-    fn read_group(&mut self, value: &Value, prefix: &str) -> Result<(), FlagError> {
-        let entries = match value.meaning() {
+    fn read_mapping(&mut self, value: &YamlValue, prefix: &str) -> Result<(), FlagError> {
+        let entries = match value.typed_value() {
             TypedValue::Map(entries) => entries,
             TypedValue::Nothing => return Ok(()),
             _ => {
@@ -136,11 +136,11 @@ impl FileSettings {
             }
         };
         let mut old = Vec::new();
-        for Entry { key, value, .. } in entries {
+        for YamlMapEntry { key, value, .. } in entries {
             let key = format!("{prefix}{}", key.to_ascii_lowercase());
             let group = format!("{key}.");
-            if in_groups().any(|(inside, _)| inside.starts_with(&group)) {
-                self.read_group(value, &group)?;
+            if all_nested_keys().any(|(inside, _)| inside.starts_with(&group)) {
+                self.read_mapping(value, &group)?;
             } else if key.starts_with("experimental-") {
                 old.push((key, value));
             } else {
@@ -149,14 +149,14 @@ impl FileSettings {
         }
         // The `experimental-` keys are read last, because the current keys win.
         for (key, value) in old {
-            self.read_experimental(key, value);
+            self.read_experimental_key(key, value);
         }
         Ok(())
     }
 
-    fn read_key(&mut self, key: String, value: &Value) -> Result<(), FlagError> {
-        if key == UNSUPPORTED_KEY {
-            return match value.meaning() {
+    fn read_key(&mut self, key: String, value: &YamlValue) -> Result<(), FlagError> {
+        if key == CLIENT_ALLOWED_CN_KEY {
+            return match value.typed_value() {
                 TypedValue::Nothing | TypedValue::List([]) | TypedValue::Text("") => Ok(()),
                 _ => Err(FlagError::new(format!("{key} is not supported"))),
             };
@@ -165,13 +165,17 @@ impl FileSettings {
             self.warnings.push(format!("the key {key} has no effect: write it as {inside}"));
             return Ok(());
         }
-        let name = in_groups().find(|(inside, _)| *inside == key).map(|(_, name)| *name);
-        match find(name.unwrap_or(&key)).filter(|flag| !FLAGS_WITHOUT_KEY.contains(&flag.name)) {
-            Some(flag) if is_dropped_flag(flag) && validated_value(flag, &key, value).is_err() => {
+        let name = all_nested_keys().find(|(inside, _)| *inside == key).map(|(_, name)| *name);
+        match find_flag(name.unwrap_or(&key))
+            .filter(|flag| !FLAGS_WITHOUT_FILE_KEY.contains(&flag.name))
+        {
+            Some(flag)
+                if is_dropped_flag(flag) && validate_key_value(flag, &key, value).is_err() =>
+            {
                 self.unknown.push(key);
             }
             Some(flag) => {
-                self.given.extend(validated_value(flag, &key, value)?.map(|it| (flag.name, it)));
+                self.given.extend(validate_key_value(flag, &key, value)?.map(|it| (flag.name, it)));
             }
             None => self.unknown.push(key),
         }
@@ -180,22 +184,23 @@ impl FileSettings {
 
     /// Reads a key of an older etcd as the setting that has replaced it. etcd 3.7 ignores such
     /// keys, so an invalid value is no reason to refuse the file.
-    fn read_experimental(&mut self, key: String, value: &Value) {
+    fn read_experimental_key(&mut self, key: String, value: &YamlValue) {
         let gate =
             FLAGS_REPLACED_BY_GATES.iter().find(|(old, _)| *old == key).map(|(_, gate)| *gate);
         // The key for `--snapshot-catchup-entries` was spelt unlike its flag.
         let spelt = key.replace("catch-up", "catchup");
-        let name = WERE_EXPERIMENTAL.iter().find(|name| spelt == format!("experimental-{name}"));
+        let name =
+            FORMERLY_EXPERIMENTAL_FLAGS.iter().find(|name| spelt == format!("experimental-{name}"));
         let warning = if let Some(gate) = gate
-            && let Some(is_on) = boolean(&as_boolean(value.plain_text()))
+            && let Some(is_on) = boolean(&normalize_yaml_boolean(value.scalar_text()))
         {
             // The last setting of a gate counts.
             let gates = self.given.entry("feature-gates").or_default();
             *gates = format!("{gate}={is_on},{gates}").trim_end_matches(',').to_owned();
             format!("the key {key} is now feature-gates: {gate}={is_on}")
-        } else if let Some(flag) = name.and_then(|name| find(name))
+        } else if let Some(flag) = name.and_then(|name| find_flag(name))
             && !self.given.contains_key(flag.name)
-            && let Ok(Some(text)) = validated_value(flag, &key, value)
+            && let Ok(Some(text)) = validate_key_value(flag, &key, value)
         {
             self.given.insert(flag.name, text);
             format!("the key {key} is now {}", flag.name)
@@ -206,15 +211,19 @@ impl FileSettings {
     }
 }
 
-fn in_groups() -> impl Iterator<Item = &'static (&'static str, &'static str)> {
+fn all_nested_keys() -> impl Iterator<Item = &'static (&'static str, &'static str)> {
     NESTED_KEYS.iter().chain(NESTED_KEY_ALIASES)
 }
 
 /// Validates a key's value, and returns it in the syntax of its flag; `None` keeps the default.
-fn validated_value(flag: &Flag, key: &str, value: &Value) -> Result<Option<String>, FlagError> {
+fn validate_key_value(
+    flag: &Flag,
+    key: &str,
+    value: &YamlValue,
+) -> Result<Option<String>, FlagError> {
     let is_nested =
-        |item: &Value| matches!(item.meaning(), TypedValue::Map(_) | TypedValue::List(_));
-    match value.meaning() {
+        |item: &YamlValue| matches!(item.typed_value(), TypedValue::Map(_) | TypedValue::List(_));
+    match value.typed_value() {
         TypedValue::Map(_) => {
             return Err(FlagError::new(format!("{key} must have a value, not keys")));
         }
@@ -223,28 +232,28 @@ fn validated_value(flag: &Flag, key: &str, value: &Value) -> Result<Option<Strin
         }
         _ => {}
     }
-    let Some(text) = as_flag(flag, value) else { return Ok(None) };
-    check(flag, &text)
+    let Some(text) = to_flag_syntax(flag, value) else { return Ok(None) };
+    check_flag_value(flag, &text)
         .map_err(|why| FlagError::new(format!("invalid value {text:?} for {key}: {why}")))?;
-    Ok(Some(normalized(flag, &text)))
+    Ok(Some(normalize_flag_value(flag, &text)))
 }
 
 /// Converts a YAML value to the command-line syntax of `flag`. Returns `None` if the flag keeps its
 /// default.
-fn as_flag(flag: &Flag, value: &Value) -> Option<String> {
-    let text = value.plain_text();
-    Some(match (value.meaning(), flag.kind, whole_number(text)) {
-        (TypedValue::Text(""), ..) if EMPTY_IS_DEFAULT.contains(&flag.name) => return None,
+fn to_flag_syntax(flag: &Flag, value: &YamlValue) -> Option<String> {
+    let text = value.scalar_text();
+    Some(match (value.typed_value(), flag.kind, parse_yaml_whole_number(text)) {
+        (TypedValue::Text(""), ..) if FLAGS_DEFAULTED_IF_EMPTY.contains(&flag.name) => return None,
         (TypedValue::Nothing | TypedValue::List([]), ..)
-        | (TypedValue::Text(""), Kind::Choice(_) | Kind::Urls, _) => return None,
+        | (TypedValue::Text(""), FlagType::Choice(_) | FlagType::Urls, _) => return None,
         (TypedValue::List(list), ..) => {
-            list.iter().map(Value::plain_text).collect::<Vec<_>>().join(",")
+            list.iter().map(YamlValue::scalar_text).collect::<Vec<_>>().join(",")
         }
         (.., Some(0)) if flag.name == "self-signed-cert-validity" => return None,
-        (_, Kind::Int | Kind::Uint, Some(number)) => number.to_string(),
+        (_, FlagType::Int | FlagType::Uint, Some(number)) => number.to_string(),
         // A duration is a number of nanoseconds in this file.
-        (_, Kind::Duration, Some(nanos)) if value.is_plain() => format!("{nanos}ns"),
-        (_, Kind::Bool, _) if value.is_plain() => as_boolean(text),
+        (_, FlagType::Duration, Some(nanos)) if value.is_unquoted_scalar() => format!("{nanos}ns"),
+        (_, FlagType::Bool, _) if value.is_unquoted_scalar() => normalize_yaml_boolean(text),
         // Files for etcd 3.5 have its default, `not-yet`, which 3.7 ignores.
         _ if flag.name == "v2-deprecation" => flag.default.to_owned(),
         _ => text.to_owned(),
@@ -252,7 +261,7 @@ fn as_flag(flag: &Flag, value: &Value) -> Option<String> {
 }
 
 /// Translates YAML 1.1's additional booleans, such as `yes` and `off`, to `true` or `false`.
-fn as_boolean(text: &str) -> String {
+fn normalize_yaml_boolean(text: &str) -> String {
     match text.to_ascii_lowercase().as_str() {
         "y" | "yes" | "on" => "true".to_owned(),
         "n" | "no" | "off" => "false".to_owned(),
@@ -265,7 +274,7 @@ mod tests {
     use super::*;
 
     fn given(text: &str) -> Vec<(&'static str, String)> {
-        read_text(text).unwrap().given.into_iter().collect()
+        parse_config_text(text).unwrap().given.into_iter().collect()
     }
 
     #[test]
@@ -314,7 +323,7 @@ mod tests {
             ("max-learners", "3"),
         ];
         assert_eq!(given(text), expected.map(|(name, text)| (name, text.to_owned())));
-        let FileSettings { warnings, unknown, .. } = read_text(text).unwrap();
+        let FileSettings { warnings, unknown, .. } = parse_config_text(text).unwrap();
         assert_eq!((warnings.len(), unknown.len()), (2, 3), "{warnings:?} {unknown:?}");
     }
 
@@ -329,15 +338,15 @@ mod tests {
             ("snapshot-catchup-entries", "7"),
         ];
         assert_eq!(given(text), expected.map(|(name, text)| (name, text.to_owned())));
-        assert_eq!(read_text(text).unwrap().unknown, ["debug"]);
+        assert_eq!(parse_config_text(text).unwrap().unknown, ["debug"]);
     }
 
     #[test]
     fn aliases_cannot_make_a_small_file_large() {
         let level = |at: u32| format!("a{}: &a{0} [{}]\n", at + 1, format!("*a{at},").repeat(9));
         let text = format!("a0: &a0 x\n{}", (0..12).map(level).collect::<String>());
-        assert!(read_text(&text).unwrap_err().text.contains("too large"));
-        assert!(read_text("a: &a [*a]").unwrap_err().text.starts_with("line 1: "));
+        assert!(parse_config_text(&text).unwrap_err().text.contains("too large"));
+        assert!(parse_config_text("a: &a [*a]").unwrap_err().text.starts_with("line 1: "));
     }
 
     #[test]
@@ -353,7 +362,7 @@ mod tests {
         };
         for round in 0..5000 {
             let text: String = (0..round % 16).map(&mut mark).collect();
-            match read_text(&text) {
+            match parse_config_text(&text) {
                 Ok(contents) => assert!(contents.given.keys().all(|flag| text.contains(flag))),
                 Err(refused) => assert_eq!(refused.exit, 1, "{text:?}"),
             }
@@ -375,7 +384,7 @@ mod tests {
             ("feature-gates: Foo=true", "invalid value \"Foo=true\" for feature-gates: unrec"),
             ("listen-peer-urls: foo", "invalid value \"foo\" for listen-peer-urls: URL scheme"),
         ] {
-            let refused = read_text(text).unwrap_err();
+            let refused = parse_config_text(text).unwrap_err();
             assert!(refused.text.starts_with(why), "{text}: {refused}");
         }
     }

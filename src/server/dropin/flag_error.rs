@@ -1,6 +1,6 @@
 //! [`FlagError`]: a flag, a variable or a setting of a file that is not accepted.
 
-use super::secrets::without_passwords;
+use super::secrets::redact_url_credentials;
 use crate::errors::Report;
 
 /// An invalid flag, environment variable or configuration file of the etcd drop-in.
@@ -16,12 +16,12 @@ pub struct FlagError {
 impl FlagError {
     /// Creates the error for an unusable value, with exit code 1. Passwords in URLs are redacted.
     pub(super) fn new(text: impl std::fmt::Display) -> FlagError {
-        FlagError { text: without_passwords(&text.to_string()), exit: 1 }
+        FlagError { text: redact_url_credentials(&text.to_string()), exit: 1 }
     }
 
     /// Creates the error for a flag that cannot be parsed, with exit code 2.
     pub(super) fn syntax(text: impl Into<String>) -> FlagError {
-        FlagError { text: without_passwords(&text.into()), exit: 2 }
+        FlagError { text: redact_url_credentials(&text.into()), exit: 2 }
     }
 }
 

@@ -5,12 +5,12 @@
 
 use std::fmt::Write as _;
 
-use self::Effect::{HasNone, Refused, Works};
-use self::Kind::{Bool, Choice, Duration, Gates, Int, Text, Uint, Urls};
+use self::FlagSupport::{HasNone, Refused, Works};
+use self::FlagType::{Bool, Choice, Duration, Gates, Int, Text, Uint, Urls};
 
 /// The type of a flag's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum FlagType {
     Text,
     Bool,
     Int,
@@ -27,7 +27,7 @@ pub(super) enum Kind {
 
 /// Whether an etcd flag has an effect in kat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Effect {
+pub(super) enum FlagSupport {
     /// The flag has the same effect as in etcd.
     Works,
     /// The flag is accepted and has no effect.
@@ -41,17 +41,17 @@ pub(super) enum Effect {
 #[derive(Debug)]
 pub(super) struct Flag {
     pub(super) name: &'static str,
-    pub(super) kind: Kind,
+    pub(super) kind: FlagType,
     pub(super) default: &'static str,
-    pub(super) effect: Effect,
+    pub(super) effect: FlagSupport,
     help: &'static str,
 }
 
 const fn flag(
     name: &'static str,
-    kind: Kind,
+    kind: FlagType,
     default: &'static str,
-    effect: Effect,
+    effect: FlagSupport,
     help: &'static str,
 ) -> Flag {
     Flag { name, kind, default, effect, help }
@@ -266,19 +266,19 @@ pub(super) enum GateStage {
 
 /// An etcd feature gate: its name in `--feature-gates`, and its maturity stage.
 #[derive(Debug)]
-pub(super) struct Gate {
+pub(super) struct FeatureGate {
     pub(super) name: &'static str,
     pub(super) stage: GateStage,
 }
 
-const fn gate(name: &'static str, stage: GateStage) -> Gate {
-    Gate { name, stage }
+const fn gate(name: &'static str, stage: GateStage) -> FeatureGate {
+    FeatureGate { name, stage }
 }
 
 /// All feature gates, including `AllAlpha` and `AllBeta`, which set all gates of a stage.
-pub(super) const GATES: &[Gate] = &[
-    gate(ALL_ALPHA, GateStage::Alpha),
-    gate(ALL_BETA, GateStage::Beta),
+pub(super) const FEATURE_GATES: &[FeatureGate] = &[
+    gate(ALL_ALPHA_GATE, GateStage::Alpha),
+    gate(ALL_BETA_GATE, GateStage::Beta),
     gate("CompactHashCheck", GateStage::Alpha),
     gate("FastLeaseKeepAlive", GateStage::Beta),
     gate("InitialCorruptCheck", GateStage::Alpha),
@@ -299,9 +299,9 @@ pub(super) const GATES_WITHOUT_EFFECT: &[&str] = &[
 ];
 
 /// The feature gate that sets all alpha gates, which are off by default.
-pub(super) const ALL_ALPHA: &str = "AllAlpha";
+pub(super) const ALL_ALPHA_GATE: &str = "AllAlpha";
 /// The feature gate that sets all beta gates, which are on by default.
-pub(super) const ALL_BETA: &str = "AllBeta";
+pub(super) const ALL_BETA_GATE: &str = "AllBeta";
 
 /// Flags of etcd 3.5 and 3.6, each with the name of the feature gate that has replaced it.
 pub(super) const FLAGS_REPLACED_BY_GATES: &[(&str, &str)] = &[
@@ -315,7 +315,7 @@ pub(super) const FLAGS_REPLACED_BY_GATES: &[(&str, &str)] = &[
 ];
 
 /// Returns the flags of all supported etcd versions, 3.4 to 3.7.
-pub(super) fn all() -> impl Iterator<Item = &'static Flag> {
+pub(super) fn all_flags() -> impl Iterator<Item = &'static Flag> {
     FLAGS.iter().chain(DROPPED_FLAGS)
 }
 
@@ -326,8 +326,8 @@ pub(super) fn is_dropped_flag(flag: &Flag) -> bool {
 }
 
 /// Finds a flag by its name.
-pub(super) fn find(name: &str) -> Option<&'static Flag> {
-    all().find(|flag| flag.name == name)
+pub(super) fn find_flag(name: &str) -> Option<&'static Flag> {
+    all_flags().find(|flag| flag.name == name)
 }
 
 /// Returns the text that `--help` prints.
@@ -339,7 +339,7 @@ pub fn help() -> String {
          the members.\n\n  etcd grpc-proxy start [flags]\n    Forward gRPC calls to the \
          members.\n\nFlags:\n\n",
     );
-    for Flag { name, kind, default, effect, help } in all() {
+    for Flag { name, kind, default, effect, help } in all_flags() {
         let value = match kind {
             Bool if *default == "true" => "=true",
             Bool => "",
@@ -370,18 +370,22 @@ pub fn flag_rows(has_effect: Option<bool>) -> Vec<[String; 3]> {
         let default = if default.is_empty() { String::new() } else { format!("`{default}`") };
         [format!("`--{name}`"), default, (*help).to_owned()]
     };
-    all().filter(|flag| flag.effect == effect).map(row).collect()
+    all_flags().filter(|flag| flag.effect == effect).map(row).collect()
 }
 
 /// Returns the rows of the manual for the feature gates.
 #[cfg(any(test, feature = "testing"))]
 pub fn gate_rows() -> Vec<[String; 3]> {
-    let row = |Gate { name, stage }: &Gate| {
+    let row = |FeatureGate { name, stage }: &FeatureGate| {
         let default = if *stage == GateStage::Beta { "on" } else { "off" };
         let effect = if GATES_WITHOUT_EFFECT.contains(name) { "none" } else { "as in etcd" };
         [format!("`{name}`"), default.to_owned(), effect.to_owned()]
     };
-    GATES.iter().filter(|gate| ![ALL_ALPHA, ALL_BETA].contains(&gate.name)).map(row).collect()
+    FEATURE_GATES
+        .iter()
+        .filter(|gate| ![ALL_ALPHA_GATE, ALL_BETA_GATE].contains(&gate.name))
+        .map(row)
+        .collect()
 }
 
 #[cfg(test)]
@@ -390,7 +394,7 @@ mod tests {
 
     #[test]
     fn every_flag_of_etcd_is_there_once() {
-        let mut names: Vec<_> = all().map(|flag| flag.name).collect();
+        let mut names: Vec<_> = all_flags().map(|flag| flag.name).collect();
         assert_eq!(FLAGS.len(), 113);
         names.sort_unstable();
         names.dedup();

@@ -3,9 +3,9 @@
 use std::io;
 
 use super::flag_error::FlagError;
-use super::settings::{Settings, Urls};
-use super::sockets::listen;
-use super::url::{Address, ListenUrl};
+use super::settings::{MemberUrls, Settings};
+use super::sockets::listen_dual_stack;
+use super::url::{ListenAddress, ListenUrl};
 use crate::errors::{Kind, Report};
 use crate::process::check_open_files;
 use kat_wire::api::{Listener, ListenerConfig, Protocols, Tls};
@@ -17,9 +17,9 @@ pub(super) struct ClientListeners {
 }
 
 /// Binds the listeners for clients and metrics.
-pub(super) fn bind_for_clients(settings: &Settings) -> Result<ClientListeners, Report> {
+pub(super) fn bind_client_listeners(settings: &Settings) -> Result<ClientListeners, Report> {
     check_open_files()?;
-    let Urls { listen_clients, listen_http, listen_metrics, .. } = &settings.urls;
+    let MemberUrls { listen_clients, listen_http, listen_metrics, .. } = &settings.urls;
     let all = [listen_clients.as_slice(), listen_http, listen_metrics].concat();
     let is_secure = |url: &ListenUrl| url.endpoint.is_secure;
     let needs_tls = listen_metrics.iter().any(is_secure) && !listen_clients.iter().any(is_secure);
@@ -28,25 +28,32 @@ pub(super) fn bind_for_clients(settings: &Settings) -> Result<ClientListeners, R
                     secure url";
         return Err(FlagError::new(text).into());
     }
-    let tls = settings.tls.client.load(&settings.data_dir, &all)?;
+    let tls = settings.tls.client.load_server_tls(&settings.data_dir, &all)?;
     let serves = if listen_http.is_empty() { Protocols::All } else { Protocols::Grpc };
-    let mut clients = bind(settings, "clients", listen_clients, tls.as_ref(), serves)?;
-    clients.extend(bind(settings, "clients", listen_http, tls.as_ref(), Protocols::Http)?);
-    let metrics = bind(settings, "metrics", listen_metrics, tls.as_ref(), Protocols::Http)?;
+    let mut clients = bind_listeners(settings, "clients", listen_clients, tls.as_ref(), serves)?;
+    clients.extend(bind_listeners(
+        settings,
+        "clients",
+        listen_http,
+        tls.as_ref(),
+        Protocols::Http,
+    )?);
+    let metrics =
+        bind_listeners(settings, "metrics", listen_metrics, tls.as_ref(), Protocols::Http)?;
     Ok(ClientListeners { clients, metrics })
 }
 
 /// Binds the listeners for other members.
-pub(super) fn bind_for_peers(
+pub(super) fn bind_peer_listeners(
     settings: &Settings,
     tls: Option<&Tls>,
 ) -> Result<Vec<Listener>, Report> {
-    bind(settings, "peers", &settings.urls.listen_peers, tls, Protocols::All)
+    bind_listeners(settings, "peers", &settings.urls.listen_peers, tls, Protocols::All)
 }
 
 /// Binds a listener for each URL; `kind` names their purpose in the log. An `http` URL and an
 /// `https` URL with the same address share a listener.
-fn bind(
+fn bind_listeners(
     settings: &Settings,
     kind: &str,
     urls: &[ListenUrl],
@@ -56,28 +63,30 @@ fn bind(
     let reuses_port = settings.flags.is_on("socket-reuse-port");
     let mut listeners = Vec::new();
     for (at, ListenUrl { endpoint, address }) in urls.iter().enumerate() {
-        if urls[..at].iter().any(|before| before.address.is_same(address)) {
+        if urls[..at].iter().any(|before| before.address.is_same_socket(address)) {
             continue;
         }
-        let same = || urls.iter().filter(|other| other.address.is_same(address));
+        let same = || urls.iter().filter(|other| other.address.is_same_socket(address));
         let manner = ListenerConfig {
             accepts_plain: same().any(|url| !url.endpoint.is_secure),
             tls: tls.filter(|_| same().any(|url| url.endpoint.is_secure)).cloned(),
             protocols: serves,
         };
         let bound = match address {
-            Address::Tcp(address) => listen(*address, reuses_port).map(Listener::from),
-            Address::Unix(path) => Listener::unix(path),
+            ListenAddress::Tcp(address) => {
+                listen_dual_stack(*address, reuses_port).map(Listener::from)
+            }
+            ListenAddress::Unix(path) => Listener::unix(path),
         };
-        let listener = bound.map_err(|why| refused(kind, address, &why))?;
+        let listener = bound.map_err(|why| bind_error(kind, address, &why))?;
         tracing::info!(url = %endpoint, "listening for {kind}");
         listeners.push(listener.with(manner));
     }
     Ok(listeners)
 }
 
-fn refused(kind: &str, address: &Address, why: &io::Error) -> Report {
-    let network = if matches!(address, Address::Tcp(_)) { "tcp" } else { "unix" };
+fn bind_error(kind: &str, address: &ListenAddress, why: &io::Error) -> Report {
+    let network = if matches!(address, ListenAddress::Tcp(_)) { "tcp" } else { "unix" };
     let (why, fix) = match why.kind() {
         // Scripts that start an etcd look for these words, and try another port.
         io::ErrorKind::AddrInUse => (
@@ -96,7 +105,7 @@ fn refused(kind: &str, address: &Address, why: &io::Error) -> Report {
 
 /// Logs etcd's "ready to serve client requests" lines for each listener. Scripts that start an etcd
 /// wait for these lines.
-pub(super) fn log_ready(clients: &[Listener]) {
+pub(super) fn log_ready_to_serve(clients: &[Listener]) {
     for listener in clients {
         let address = listener.place();
         let traffic = match listener.config().protocols {

@@ -9,20 +9,20 @@ use parking_lot::Mutex;
 
 use super::flag_error::FlagError;
 use super::parse::Flags;
-use crate::log::{self, LineFormat, Output, RotatingFile, Rotation};
+use crate::log::{self, LineFormat, Output, RotatingFile, RotationConfig};
 
 /// The value of `--log-outputs` that selects systemd's journal.
-const JOURNAL: &str = "systemd/journal";
+const JOURNALD_OUTPUT: &str = "systemd/journal";
 
 /// The values of `--log-outputs` that are not file paths.
-const STREAMS: [&str; 4] = ["default", "stderr", "stdout", JOURNAL];
+const NON_FILE_OUTPUTS: [&str; 4] = ["default", "stderr", "stdout", JOURNALD_OUTPUT];
 
 /// Starts logging as the log flags specify, so that errors in other flags can be logged.
 ///
 /// # Errors
 /// Fails if a log flag has an invalid value, or a log output cannot be opened.
 pub fn start_log(flags: &Flags) -> Result<(), FlagError> {
-    let level = match flags.text("log-level") {
+    let level = match flags.string_value("log-level") {
         level @ ("debug" | "info" | "warn" | "error") => level,
         "dpanic" | "panic" | "fatal" => "error",
         level => {
@@ -30,7 +30,7 @@ pub fn start_log(flags: &Flags) -> Result<(), FlagError> {
             return Err(FlagError::syntax(text));
         }
     };
-    let form = match flags.text("log-format") {
+    let form = match flags.string_value("log-format") {
         "json" => LineFormat::Etcd,
         "console" => LineFormat::EtcdConsole,
         format => {
@@ -38,33 +38,34 @@ pub fn start_log(flags: &Flags) -> Result<(), FlagError> {
             return Err(FlagError::new(text));
         }
     };
-    let logger = flags.text("logger");
+    let logger = flags.string_value("logger");
     if !["zap", "capnslog"].contains(&logger) {
         return Err(FlagError::new(format!("unknown logger option {logger:?}")));
     }
-    let mut names = flags.list("log-outputs");
+    let mut names = flags.list_value("log-outputs");
     // Each line is written once, however often an output is named.
     for name in names.iter_mut().filter(|name| *name == "default") {
         "stderr".clone_into(name);
     }
     names.sort_unstable();
     names.dedup();
-    if names.iter().any(|name| name == JOURNAL) {
+    if names.iter().any(|name| name == JOURNALD_OUTPUT) {
         if names.len() > 1 {
-            let text = format!("--log-outputs={JOURNAL} cannot be combined with other outputs");
+            let text =
+                format!("--log-outputs={JOURNALD_OUTPUT} cannot be combined with other outputs");
             return Err(FlagError::new(text));
         }
         if log::write_to_journal(log::filter(level)) {
             return Ok(());
         }
     }
-    let rotation = rotation(flags, &names)?;
+    let rotation = parse_rotation_flags(flags, &names)?;
     let mut outputs = Vec::new();
     for name in &names {
         outputs.push(match name.as_str() {
             "stdout" => Output::Stdout,
-            name if STREAMS.contains(&name) => Output::Stderr,
-            path => open(Path::new(path), rotation.as_ref())
+            name if NON_FILE_OUTPUTS.contains(&name) => Output::Stderr,
+            path => open_log_file(Path::new(path), rotation.as_ref())
                 .map_err(|why| FlagError::new(format!("open sink {path:?}: {why}")))?,
         });
     }
@@ -75,7 +76,7 @@ pub fn start_log(flags: &Flags) -> Result<(), FlagError> {
     Ok(())
 }
 
-fn open(path: &Path, rotation: Option<&Rotation>) -> io::Result<Output> {
+fn open_log_file(path: &Path, rotation: Option<&RotationConfig>) -> io::Result<Output> {
     if let Some(rotation) = rotation {
         let file = RotatingFile::open(path, rotation.clone())?;
         return Ok(Output::Rotating(Arc::new(Mutex::new(file))));
@@ -86,16 +87,19 @@ fn open(path: &Path, rotation: Option<&Rotation>) -> io::Result<Output> {
 }
 
 /// Returns the rotation settings of the log file, or `None` if rotation is off.
-fn rotation(flags: &Flags, outputs: &[String]) -> Result<Option<Rotation>, FlagError> {
+fn parse_rotation_flags(
+    flags: &Flags,
+    outputs: &[String],
+) -> Result<Option<RotationConfig>, FlagError> {
     if !flags.is_on("enable-log-rotation") {
         return Ok(None);
     }
-    if outputs.iter().filter(|output| !STREAMS.contains(&output.as_str())).count() != 1 {
+    if outputs.iter().filter(|output| !NON_FILE_OUTPUTS.contains(&output.as_str())).count() != 1 {
         let text = "--log-outputs requires a single file path when --log-rotate-config-json is \
                     defined";
         return Err(FlagError::new(text));
     }
-    let rotation = serde_json::from_str(flags.text("log-rotation-config-json"));
+    let rotation = serde_json::from_str(flags.string_value("log-rotation-config-json"));
     rotation
         .map(Some)
         .map_err(|why| FlagError::new(format!("improperly formatted log rotation config: {why}")))

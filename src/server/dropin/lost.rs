@@ -21,10 +21,10 @@ use kat_upkeep::replacement::is_empty_at;
 use kat_wire::api::{MemberList, Transport};
 use kat_wire::transport::Program;
 
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+const PEER_IDENTIFY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The member list that a peer reports, and how the peer's cluster relates to this empty member.
-struct PeerCluster {
+struct PeerClusterInfo {
     list: MemberList,
     /// Whether the peer's cluster was restored from a snapshot. An empty member lacks that
     /// snapshot's data.
@@ -39,7 +39,7 @@ struct PeerCluster {
 ///
 /// Waits until a peer reports its member list, or all initial members report that they are empty.
 /// `founds` is the ID of the cluster that this member would bootstrap, or `None` if it joins.
-pub(super) async fn find_lost_member(
+pub(super) async fn detect_own_data_loss(
     transport: &Transport,
     repairs: &Repairer,
     name: &str,
@@ -47,8 +47,11 @@ pub(super) async fn find_lost_member(
     founds: Option<ClusterId>,
 ) -> Result<Option<(MemberList, MemberId)>, Report> {
     let others: Vec<_> = members.iter().filter(|(other, _)| *other != name).collect();
-    let lost_id = |PeerCluster { list, is_restored, .. }: &PeerCluster| {
-        let own = list.members.iter().find(|it| is_lost(it, name, &members[name], *is_restored));
+    let lost_id = |PeerClusterInfo { list, is_restored, .. }: &PeerClusterInfo| {
+        let own = list
+            .members
+            .iter()
+            .find(|it| is_own_lost_member(it, name, &members[name], *is_restored));
         own.map(|own| MemberId(own.id))
     };
     loop {
@@ -63,7 +66,7 @@ pub(super) async fn find_lost_member(
         let lists = others.iter().zip(lists).filter_map(|((name, _), it)| Some((*name, it?)));
         let of_callers = callers.iter().zip(of_callers).filter_map(|(url, it)| Some((url, it?)));
         // A connecting peer may be a leftover of a cluster that the operator has abandoned.
-        let is_own = |it: &PeerCluster| {
+        let is_own = |it: &PeerClusterInfo| {
             founds.is_none_or(|own| own == it.list.cluster) && lost_id(it).is_some()
         };
         let newest = lists.max_by_key(|(_, it)| it.list.applied).or_else(|| {
@@ -112,24 +115,30 @@ async fn query_peer_cluster(
     transport: &Transport,
     urls: &[String],
     founds: Option<ClusterId>,
-) -> Option<PeerCluster> {
+) -> Option<PeerClusterInfo> {
     let answer = transport.members_and_program(urls).await.ok();
     let (list, program) = answer.filter(|(list, _)| !list.members.is_empty())?;
     // A member that joins, or enters the compatible phase, gets its log from the raft leader.
     let Some(founds) = founds.filter(|_| program == Program::Finished) else {
-        return Some(PeerCluster { list, is_restored: false, is_foreign: false });
+        return Some(PeerClusterInfo { list, is_restored: false, is_foreign: false });
     };
-    let origins = join_all(urls.iter().map(|url| transport.identify(url, RESPONSE_TIMEOUT))).await;
+    let origins =
+        join_all(urls.iter().map(|url| transport.identify(url, PEER_IDENTIFY_TIMEOUT))).await;
     let history = origins.into_iter().flatten().next()?.history;
     let is_restored = history.is_some_and(|history| history.revision != 0);
-    Some(PeerCluster { is_foreign: is_restored || list.cluster != founds, is_restored, list })
+    Some(PeerClusterInfo { is_foreign: is_restored || list.cluster != founds, is_restored, list })
 }
 
 /// Returns whether the listed `member` has this member's `name` and a URL in `peer_urls`, and
 /// should have data: it has served clients, is a learner that replaces a lost member, or belongs to
 /// a restored cluster. A member that an operator has added has no name before its first start, so
 /// it does not match.
-fn is_lost(member: &Member, name: &str, peer_urls: &[String], is_restored: bool) -> bool {
+fn is_own_lost_member(
+    member: &Member,
+    name: &str,
+    peer_urls: &[String],
+    is_restored: bool,
+) -> bool {
     member.name == name
         && member.peer_ur_ls.iter().any(|url| peer_urls.contains(url))
         && (is_restored || member.is_learner || !member.client_ur_ls.is_empty())

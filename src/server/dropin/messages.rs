@@ -3,9 +3,9 @@
 use serde_json::{Map, Value, json};
 
 use super::flag_error::FlagError;
-use super::flags::{Effect, FLAGS, Flag, GATES, GATES_WITHOUT_EFFECT, Kind};
-use super::parse::{Flags, Note};
-use super::secrets::without_passwords;
+use super::flags::{FEATURE_GATES, FLAGS, Flag, FlagSupport, FlagType, GATES_WITHOUT_EFFECT};
+use super::parse::{FlagLogMessage, Flags};
+use super::secrets::redact_url_credentials;
 use super::settings::Settings;
 use crate::errors::Report;
 use crate::log::{self, FATAL, LineFormat, Output};
@@ -13,7 +13,7 @@ use kat_wire::api::ETCD_VERSION;
 use kat_wire::api::Exclusion;
 
 /// Deprecated flags, each with the warning that etcd logs for it.
-const DEPRECATED: &[(&str, &str)] = &[
+const DEPRECATED_FLAG_WARNINGS: &[(&str, &str)] = &[
     ("max-snapshots", "--max-snapshots is deprecated in 3.6 and will be decommissioned in 3.8."),
     (
         "v2-deprecation",
@@ -31,46 +31,46 @@ pub fn log_refusal(error: &FlagError) {
 
 /// Logs why the server does not start or has failed. The message is always `discovery failed`, as
 /// in etcd, whatever the reason is.
-pub(super) fn log_failure(report: &Report) {
+pub(super) fn log_fatal_error(report: &Report) {
     let Report { what, why, fix, code, .. } = report;
     let error = why.as_ref().unwrap_or(what);
     tracing::error!(target: FATAL, error, what, fix, code = &**code, "discovery failed");
 }
 
 /// Logs which variables were used, and which flags, keys and feature gates have no effect.
-pub(super) fn log_flags(settings: &Settings) {
+pub(super) fn log_flag_notes(settings: &Settings) {
     let flags = &settings.flags;
     for note in &flags.notes {
         match note {
-            Note::Warning(text) => tracing::warn!("{text}"),
-            Note::Used(name, value) => tracing::info!(
+            FlagLogMessage::Warning(text) => tracing::warn!("{text}"),
+            FlagLogMessage::Used(name, value) => tracing::info!(
                 "variable-name" = name.as_str(),
                 "variable-value" = value.as_str(),
                 "recognized and used environment variable"
             ),
-            Note::Unrecognized(pair) => tracing::warn!(
+            FlagLogMessage::Unrecognized(pair) => tracing::warn!(
                 "environment-variable" = pair.as_str(),
                 "unrecognized environment variable"
             ),
-            Note::UnknownKeys(keys) => tracing::warn!(
+            FlagLogMessage::UnknownKeys(keys) => tracing::warn!(
                 keys = keys.join(","),
                 "keys of the configuration file that have no effect here"
             ),
-            Note::Loaded(path) => tracing::info!(
+            FlagLogMessage::Loaded(path) => tracing::info!(
                 path = path.as_str(),
                 "loaded server configuration, other configuration command line flags and \
                  environment variables will be ignored if provided"
             ),
         }
     }
-    for (_, text) in DEPRECATED.iter().filter(|(flag, _)| flags.is_given(flag)) {
+    for (_, text) in DEPRECATED_FLAG_WARNINGS.iter().filter(|(flag, _)| flags.is_given(flag)) {
         tracing::warn!("{text}");
     }
-    if flags.text("logger") == "capnslog" {
+    if flags.string_value("logger") == "capnslog" {
         tracing::warn!("--logger=capnslog has no effect any more: the log has the format of zap");
     }
     let without_effect =
-        [Effect::HasNone, Effect::Refused].map(|it| flags.non_default_flags(it)).concat();
+        [FlagSupport::HasNone, FlagSupport::Refused].map(|it| flags.non_default_flags(it)).concat();
     if !without_effect.is_empty() {
         let flags = without_effect.join(",");
         tracing::warn!(flags, "accepted flags that have no effect here");
@@ -93,17 +93,17 @@ fn gates_without_effect(settings: &Settings) -> Vec<&'static str> {
         }
         name => GATES_WITHOUT_EFFECT.contains(&name),
     };
-    let given = GATES.iter().filter(|gate| flags.is_gate_given(gate));
+    let given = FEATURE_GATES.iter().filter(|gate| flags.is_gate_given(gate));
     given.map(|gate| gate.name).filter(is_idle).collect()
 }
 
 /// Logs the version and all flags. etcd's end-to-end tests read values from this line.
-pub(super) fn log_start(settings: &Settings, is_initialized: bool) {
+pub(super) fn log_startup_settings(settings: &Settings, is_initialized: bool) {
     let mut fields = Map::new();
     for flag in FLAGS {
         // The flags for discovery include secrets.
         if !flag.name.starts_with("discovery-") {
-            fields.insert(flag.name.to_owned(), value(flag, &settings.flags));
+            fields.insert(flag.name.to_owned(), flag_value_as_json(flag, &settings.flags));
         }
     }
     fields.insert("etcd-version".to_owned(), json!(ETCD_VERSION));
@@ -114,30 +114,30 @@ pub(super) fn log_start(settings: &Settings, is_initialized: bool) {
     tracing::info!(%fields, "starting an etcd server");
 }
 
-fn value(flag: &Flag, flags: &Flags) -> Value {
+fn flag_value_as_json(flag: &Flag, flags: &Flags) -> Value {
     if flag.name == "v2-deprecation" {
         // etcd enforces the default, whatever value is given.
         return json!(flag.default);
     }
     match flag.kind {
-        Kind::Bool => json!(flags.is_on(flag.name)),
-        Kind::Int | Kind::Uint => json!(flags.number(flag.name)),
-        Kind::Urls => json!(flags.list(flag.name)),
-        Kind::Text | Kind::Duration | Kind::Gates | Kind::Choice(_) => {
-            json!(without_passwords(flags.text(flag.name)))
+        FlagType::Bool => json!(flags.is_on(flag.name)),
+        FlagType::Int | FlagType::Uint => json!(flags.integer_value(flag.name)),
+        FlagType::Urls => json!(flags.list_value(flag.name)),
+        FlagType::Text | FlagType::Duration | FlagType::Gates | FlagType::Choice(_) => {
+            json!(redact_url_credentials(flags.string_value(flag.name)))
         }
     }
 }
 
 /// Logs that the member stops because it was removed from its cluster.
-pub(super) fn log_removal() {
+pub(super) fn log_member_removal() {
     let error = "the member has been permanently removed from the cluster";
     tracing::warn!(error, "server error");
     tracing::warn!(fix = Exclusion::Removed.fix(), "this data-dir cannot rejoin the cluster");
 }
 
 /// Logs the shutdown message `text` with the member's name, data directory and advertised URLs.
-pub(super) fn log_end(settings: &Settings, text: &str) {
+pub(super) fn log_shutdown(settings: &Settings, text: &str) {
     tracing::info!(
         name = settings.name.as_str(),
         "data-dir" = settings.data_dir.display().to_string(),

@@ -64,7 +64,7 @@ pub use self::parse::Flags;
 pub use self::pod::variables::{client_variables, upload_path};
 pub use self::proxies::run_proxy_until_signal;
 pub use self::proxies::{is_proxy, proxy_help, run_proxy};
-pub(super) use self::serve::{MemberStage, repairs, run_member};
+pub(super) use self::serve::{MemberStage, create_repairer, run_member};
 pub use self::serve::{ProcessExit, serve};
 pub use self::settings::Settings;
 pub use self::value::boolean as parse_boolean;

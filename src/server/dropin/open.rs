@@ -4,8 +4,8 @@ use std::fs;
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::Path;
 
-use super::listeners::bind_for_peers;
-use super::messages::log_start;
+use super::listeners::bind_peer_listeners;
+use super::messages::log_startup_settings;
 use super::pod::start as pod;
 use super::settings::Settings;
 use crate::config::Repair;
@@ -13,8 +13,8 @@ use crate::errors::{Kind, Report, disk};
 use crate::member::archive::old_archive;
 use crate::member::repair::{Repairs, Sockets};
 use crate::member::{
-    Lock, MEMBER, Member, Origin, create, etcd_limits, member_exists, open_blocking, pin_existing,
-    refuse_node, refuse_orphaned_wal, transport,
+    Lock, MEMBER, Member, Origin, create, etcd_limits, member_exists, open_blocking,
+    pin_existing_directories, refuse_node, refuse_orphaned_wal, transport,
 };
 use crate::migration::{self, TakeoverPlan};
 use kat_upkeep::{FIRST_PODS, MemberPath, scale};
@@ -30,13 +30,15 @@ pub(super) struct OpenedMember {
 }
 
 /// Opens the member, and first creates it if it does not exist.
-pub(super) async fn open(
+pub(super) async fn open_or_create_member(
     settings: &Settings,
     repairs: &Repairs,
     sockets: Sockets<'_>,
 ) -> Result<OpenedMember, Report> {
-    let opened = Box::pin(prepare_and_open(settings, repairs, sockets)).await;
-    opened.map_err(|why| if settings.pod.is_some() { pod::on_refused(repairs, why) } else { why })
+    let opened = Box::pin(prepare_and_open_member(settings, repairs, sockets)).await;
+    opened.map_err(
+        |why| if settings.pod.is_some() { pod::on_start_refused(repairs, why) } else { why },
+    )
 }
 
 /// Creates, takes over or repairs the member as needed, and opens it.
@@ -44,20 +46,20 @@ pub(super) async fn open(
 /// The peers are queried before the peer port is bound: initial members that start at the same time
 /// would otherwise wait for one another's responses. With `KAT_REPAIR=replace`, the port is bound
 /// first, and the standby server responds to the peers.
-async fn prepare_and_open(
+async fn prepare_and_open_member(
     settings: &Settings,
     repairs: &Repairs,
     sockets: Sockets<'_>,
 ) -> Result<OpenedMember, Report> {
     let data_dir = &settings.data_dir;
     // A takeover is planned before the lock is taken.
-    let _pins = pin_existing(&[data_dir, &data_dir.join(MEMBER)])?;
+    let _pins = pin_existing_directories(&[data_dir, &data_dir.join(MEMBER)])?;
     refuse_node(data_dir)?;
-    let tls = settings.tls.peer.load_both(data_dir, &settings.urls.listen_peers)?;
+    let tls = settings.tls.peer.load_peer_tls(data_dir, &settings.urls.listen_peers)?;
     let transport = transport(tls.client, settings.local_address)?;
     // An embedded member is opened again with the settings of its first start.
     let bootstrap = settings.bootstrap.clone().filter(|_| member_exists(data_dir) != Ok(true));
-    let mut bound = None;
+    let (mut bound, server_tls) = (None, tls.server.as_ref());
     if let Some(pod) = &settings.pod {
         transport.beacon().statefulset.get_or_init(|| pod.set.clone());
     }
@@ -65,19 +67,19 @@ async fn prepare_and_open(
         || member_exists(data_dir) != Ok(true) || repairs.host().exists(MemberPath::Removed);
     let origin = match (bootstrap, &settings.pod) {
         (_, Some(pod)) if needs_member() => {
-            let (peers, _) = bound.insert(listen(settings, tls.server.as_ref()).await?);
+            let (peers, _) = bound.insert(bind_peers_and_lock(settings, server_tls).await?);
             let sockets = Sockets { peers: peers.as_slice(), ..sockets };
-            Box::pin(pod::origin(settings, pod, (&transport, repairs), sockets)).await?
+            Box::pin(pod::await_pod_origin(settings, pod, (&transport, repairs), sockets)).await?
         }
         (Some(bootstrap), _)
-            if repairs.setup().setting == Repair::Replace && bootstrap.has_others() =>
+            if repairs.setup().setting == Repair::Replace && bootstrap.names_other_members() =>
         {
             wal_dir(settings).map_or(Ok(()), |it| refuse_orphaned_wal(data_dir, it))?;
-            let (peers, _) = bound.insert(listen(settings, tls.server.as_ref()).await?);
+            let (peers, _) = bound.insert(bind_peers_and_lock(settings, server_tls).await?);
             let sockets = Sockets { peers: peers.as_slice(), ..sockets };
-            Some(bootstrap.origin_or_successor(&transport, repairs, sockets).await?)
+            Some(bootstrap.resolve_origin_or_replace(&transport, repairs, sockets).await?)
         }
-        (Some(bootstrap), _) => Some(bootstrap.origin(&transport).await?),
+        (Some(bootstrap), _) => Some(bootstrap.resolve_origin(&transport).await?),
         (None, _) => None,
     };
     if let Some(origin) = &origin {
@@ -86,36 +88,37 @@ async fn prepare_and_open(
     let mut waiting = None;
     let stand_by = || {
         if bound.is_none() && waiting.is_none() {
-            let peers = waiting.insert(bind_for_peers(settings, tls.server.as_ref())?);
+            let peers = waiting.insert(bind_peer_listeners(settings, server_tls)?);
             repairs.close(&transport, None);
-            repairs.maybe_stand_by(Sockets { peers, ..sockets }, &transport);
+            repairs.maybe_start_standby_server(Sockets { peers, ..sockets }, &transport);
         }
         Ok(())
     };
     let takeover = plan_takeover(settings, repairs, &transport, stand_by).await?;
     let (peers, lock) = match (bound, waiting) {
         (Some(bound), _) => bound,
-        (None, Some(peers)) => (peers, lock(settings).await?),
-        (None, None) => listen(settings, tls.server.as_ref()).await?,
+        (None, Some(peers)) => (peers, create_and_lock_dir(settings).await?),
+        (None, None) => bind_peers_and_lock(settings, server_tls).await?,
     };
     let was_initialized = member_exists(data_dir)?;
-    log_start(settings, was_initialized);
+    log_startup_settings(settings, was_initialized);
     let mut settings = settings.clone();
     // As in etcd, a member without data ignores `--force-new-cluster`: initial members with the
     // same flags would otherwise remove one another.
     settings.replica.force_new_cluster &= was_initialized;
     let (settings, for_member) = (settings.clone(), (settings, transport.clone()));
-    open_blocking(move || write_member(&settings, origin, takeover, was_initialized)).await?;
+    open_blocking(move || create_or_take_over(&settings, origin, takeover, was_initialized))
+        .await?;
     if !was_initialized && repairs.unfinished().is_some() {
         repairs.finish()?;
     }
-    let open = move || open_member(&for_member.0, &for_member.1);
+    let open = move || open_existing_member(&for_member.0, &for_member.1);
     let member = repairs.open(Sockets { peers: &peers, ..sockets }, &transport, open).await?;
     Ok(OpenedMember { lock, member, peers, was_initialized })
 }
 
 /// Creates the member on disk, or takes over the data directory of stock etcd.
-fn write_member(
+fn create_or_take_over(
     settings: &Settings,
     origin: Option<Origin>,
     takeover: Option<(TakeoverPlan, bool)>,
@@ -132,28 +135,31 @@ fn write_member(
             Err(Kind::STORE.report(what, "start again"))
         }
         // A refusal leaves the directory of etcd as it was.
-        _ => migration::take_over(data_dir, wal_dir, takeover),
+        _ => migration::take_over_data_dir(data_dir, wal_dir, takeover),
     }
 }
 
 /// Opens the existing member in the data directory.
-fn open_member(settings: &Settings, transport: &Transport) -> Result<Member, Report> {
+fn open_existing_member(settings: &Settings, transport: &Transport) -> Result<Member, Report> {
     let (data_dir, api) = (&settings.data_dir, settings.api.clone());
     let member = Member::open(data_dir, &settings.replica, api, transport.clone())?;
     if member.replica().reader().is_compatible() {
-        migration::remember_wal_dir(data_dir, wal_dir(settings))?;
+        migration::record_wal_dir(data_dir, wal_dir(settings))?;
     }
     Ok(member)
 }
 
 /// Binds the listeners for other members, and then creates and locks the data directory.
-async fn listen(settings: &Settings, tls: Option<&Tls>) -> Result<(Vec<Listener>, Lock), Report> {
-    Ok((bind_for_peers(settings, tls)?, lock(settings).await?))
+async fn bind_peers_and_lock(
+    settings: &Settings,
+    tls: Option<&Tls>,
+) -> Result<(Vec<Listener>, Lock), Report> {
+    Ok((bind_peer_listeners(settings, tls)?, create_and_lock_dir(settings).await?))
 }
 
-async fn lock(settings: &Settings) -> Result<Lock, Report> {
+async fn create_and_lock_dir(settings: &Settings) -> Result<Lock, Report> {
     make_data_dir(&settings.data_dir)?;
-    Lock::wait(&settings.data_dir).await?.pin(&settings.data_dir.join(MEMBER))
+    Lock::wait_and_acquire(&settings.data_dir).await?.pin(&settings.data_dir.join(MEMBER))
 }
 
 /// Plans the takeover of stock etcd's data directory, after checking the directory and the cluster.
@@ -170,7 +176,11 @@ async fn plan_takeover(
 ) -> Result<Option<(TakeoverPlan, bool)>, Report> {
     let (pod, settings) = (&settings.pod, settings.clone());
     let read = move || {
-        TakeoverPlan::read(&settings.data_dir, wal_dir(&settings), etcd_limits(&settings.api))
+        TakeoverPlan::from_data_dir(
+            &settings.data_dir,
+            wal_dir(&settings),
+            etcd_limits(&settings.api),
+        )
     };
     let Some(plan) = open_blocking(read).await? else { return Ok(None) };
     while let Some(pod) = pod {
@@ -183,12 +193,12 @@ async fn plan_takeover(
         stand_by()?;
         scale::pause(&pod.set, transport, wait).await;
     }
-    let is_compatible = migration::is_compatible(&plan, transport).await?;
+    let is_compatible = migration::detect_compatible_phase(&plan, transport).await?;
     Ok(Some((plan, is_compatible)))
 }
 
 pub(super) fn wal_dir(settings: &Settings) -> Option<&Path> {
-    Some(settings.flags.text("wal-dir")).filter(|it| !it.is_empty()).map(Path::new)
+    Some(settings.flags.string_value("wal-dir")).filter(|it| !it.is_empty()).map(Path::new)
 }
 
 /// Creates the data directory. An existing one keeps its mode, as with etcd.

@@ -14,23 +14,23 @@ use std::time::Duration;
 use super::file;
 use super::flag_error::FlagError;
 use super::flags::{
-    ALL_ALPHA, ALL_BETA, Effect, FLAGS_REPLACED_BY_GATES, Flag, GATES, Gate, GateStage,
-    IGNORED_OLD_FLAGS, Kind, all, find, is_dropped_flag,
+    ALL_ALPHA_GATE, ALL_BETA_GATE, FEATURE_GATES, FLAGS_REPLACED_BY_GATES, FeatureGate, Flag,
+    FlagSupport, FlagType, GateStage, IGNORED_OLD_FLAGS, all_flags, find_flag, is_dropped_flag,
 };
-use super::secrets::{REDACTED, loggable};
-use super::value::{boolean, check, normalized};
+use super::secrets::{REDACTED_PLACEHOLDER, redact_flag_value};
+use super::value::{boolean, check_flag_value, normalize_flag_value};
 use crate::config::MemberSettings;
 use kat_proto::units::parse_duration;
 
 /// The prefix of the environment variables that set flags.
-const VARIABLE_PREFIX: &str = "ETCD_";
+const ENV_VARIABLE_PREFIX: &str = "ETCD_";
 
 /// An environment variable that etcd's container images set, and that is not a flag.
-const IMAGE_VERSION: &str = "ETCD_VERSION";
+const IMAGE_VERSION_VARIABLE: &str = "ETCD_VERSION";
 
 /// A message about the flags. It is logged later, because logging starts after flag parsing.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Note {
+pub(super) enum FlagLogMessage {
     /// The text of a warning about a flag, a variable or the configuration file.
     Warning(String),
     /// An environment variable that set a flag: its name and value.
@@ -47,7 +47,7 @@ pub(super) enum Note {
 #[derive(Clone, Debug, Default)]
 pub struct Flags {
     given: BTreeMap<&'static str, String>,
-    pub(super) notes: Vec<Note>,
+    pub(super) notes: Vec<FlagLogMessage>,
     /// Whether `--help` was given.
     pub wants_help: bool,
     /// Whether the values come from a configuration file.
@@ -69,13 +69,14 @@ impl Flags {
             let body = &argument[dashes..];
             if argument == "--" || dashes == 0 || body.is_empty() {
                 let word = if argument == "--" { rest.next() } else { Some(argument) };
-                return word.map_or(Ok(flags), |word| Err(not_a_flag(word)));
+                return word.map_or(Ok(flags), |word| Err(not_a_flag_error(word)));
             }
             if body.starts_with(['-', '=']) {
                 let shown = match argument.split_once('=') {
-                    Some((flag, value)) => {
-                        &format!("{flag}={}", loggable(flag.trim_start_matches('-'), value))
-                    }
+                    Some((flag, value)) => &format!(
+                        "{flag}={}",
+                        redact_flag_value(flag.trim_start_matches('-'), value)
+                    ),
                     None => argument,
                 };
                 return Err(FlagError::syntax(format!("bad flag syntax: {shown}")));
@@ -103,32 +104,37 @@ impl Flags {
         for name in MemberSettings::VARIABLES {
             self.variables.extend(environment.get(name).map(|it| (name.to_owned(), it.clone())));
         }
-        let misspelt =
-            MemberSettings::misspelling_warnings(environment).into_iter().map(Note::Warning);
-        let path = match self.text("config-file") {
+        let misspelt = MemberSettings::misspelling_warnings(environment)
+            .into_iter()
+            .map(FlagLogMessage::Warning);
+        let path = match self.string_value("config-file") {
             "" => environment.get("ETCD_CONFIG_FILE").map_or("", String::as_str),
             path => path,
         };
         if path.is_empty() {
-            self.take_variables(environment)?;
+            self.apply_env_variables(environment)?;
             self.notes.extend(misspelt);
             return Ok(self);
         }
-        let file::FileSettings { given, warnings, unknown } = file::read(path)?;
-        let mut notes = vec![Note::Loaded(path.to_owned())];
-        notes.extend(warnings.into_iter().map(|text| Note::Warning(format!("{path}: {text}"))));
+        let file::FileSettings { given, warnings, unknown } = file::read_config_file(path)?;
+        let mut notes = vec![FlagLogMessage::Loaded(path.to_owned())];
+        notes.extend(
+            warnings.into_iter().map(|text| FlagLogMessage::Warning(format!("{path}: {text}"))),
+        );
         notes.extend(misspelt);
-        notes.extend((!unknown.is_empty()).then_some(Note::UnknownKeys(unknown)));
+        notes.extend((!unknown.is_empty()).then_some(FlagLogMessage::UnknownKeys(unknown)));
         let arguments = self.given.keys().filter(|name| **name != "config-file");
         let is_setting = |name: &&String| {
-            name.starts_with(VARIABLE_PREFIX)
-                && ![IMAGE_VERSION, "ETCD_CONFIG_FILE"].contains(&name.as_str())
+            name.starts_with(ENV_VARIABLE_PREFIX)
+                && ![IMAGE_VERSION_VARIABLE, "ETCD_CONFIG_FILE"].contains(&name.as_str())
         };
         let variables = environment.keys().filter(is_setting).cloned();
         let ignored: Vec<_> = arguments.map(|name| format!("--{name}")).chain(variables).collect();
         if !ignored.is_empty() {
             let ignored = ignored.join(", ");
-            notes.push(Note::Warning(format!("no effect beside a configuration file: {ignored}")));
+            notes.push(FlagLogMessage::Warning(format!(
+                "no effect beside a configuration file: {ignored}"
+            )));
         }
         Ok(Flags { given, notes, wants_help: false, is_file: true, variables: self.variables })
     }
@@ -139,40 +145,44 @@ impl Flags {
         value: Option<&str>,
         rest: &mut Iter<'_, String>,
     ) -> Result<(), FlagError> {
-        if self.take_removed(name, value) {
+        if self.handle_removed_flag(name, value) {
             return Ok(());
         }
-        let Some(flag) = self.find_current(name) else {
+        let Some(flag) = self.find_or_translate_flag(name) else {
             return Err(FlagError::syntax(format!("flag provided but not defined: -{name}")));
         };
         let value = match (value, flag.kind) {
             (Some(value), _) => value,
-            (None, Kind::Bool) => "true",
+            (None, FlagType::Bool) => "true",
             (None, _) => rest
                 .next()
                 .ok_or_else(|| FlagError::syntax(format!("flag needs an argument: -{name}")))?,
         };
-        check(flag, value).map_err(|why| {
+        check_flag_value(flag, value).map_err(|why| {
             FlagError::syntax(format!("invalid value {value:?} for flag -{name}: {why}"))
         })?;
-        self.set(flag, normalized(flag, value));
+        self.set(flag, normalize_flag_value(flag, value));
         Ok(())
     }
 
-    fn take_variables(&mut self, environment: &BTreeMap<String, String>) -> Result<(), FlagError> {
+    fn apply_env_variables(
+        &mut self,
+        environment: &BTreeMap<String, String>,
+    ) -> Result<(), FlagError> {
         let arguments: Vec<_> = self.given.keys().copied().collect();
         for (variable, value) in environment {
-            let Some(name) = variable.strip_prefix(VARIABLE_PREFIX) else { continue };
+            let Some(name) = variable.strip_prefix(ENV_VARIABLE_PREFIX) else { continue };
             let name = name.to_ascii_lowercase().replace('_', "-");
-            if variable == IMAGE_VERSION || self.take_removed(&name, Some(value)) {
+            if variable == IMAGE_VERSION_VARIABLE || self.handle_removed_flag(&name, Some(value)) {
                 continue;
             }
-            let counts = |flag: &&Flag| !is_dropped_flag(flag) || check(flag, value).is_ok();
-            let Some(flag) = self.find_current(&name).filter(counts) else {
+            let counts =
+                |flag: &&Flag| !is_dropped_flag(flag) || check_flag_value(flag, value).is_ok();
+            let Some(flag) = self.find_or_translate_flag(&name).filter(counts) else {
                 // Container images keep passwords for their own scripts in `ETCD_*` variables.
                 let is_harmless = ["", "true", "false"].contains(&value.as_str());
-                let shown = if is_harmless { value.as_str() } else { REDACTED };
-                self.notes.push(Note::Unrecognized(format!("{variable}={shown}")));
+                let shown = if is_harmless { value.as_str() } else { REDACTED_PLACEHOLDER };
+                self.notes.push(FlagLogMessage::Unrecognized(format!("{variable}={shown}")));
                 continue;
             };
             if value.is_empty() {
@@ -182,51 +192,52 @@ impl Flags {
                 let text = format!("{variable} is shadowed by --{}: give only one", flag.name);
                 return Err(FlagError::new(text));
             }
-            check(flag, value).map_err(|why| {
+            check_flag_value(flag, value).map_err(|why| {
                 FlagError::new(format!("invalid value {value:?} for {variable}: {why}"))
             })?;
-            self.notes.push(Note::Used(variable.clone(), loggable(flag.name, value)));
-            self.set(flag, normalized(flag, value));
+            self.notes
+                .push(FlagLogMessage::Used(variable.clone(), redact_flag_value(flag.name, value)));
+            self.set(flag, normalize_flag_value(flag, value));
         }
         Ok(())
     }
 
     /// Handles a flag that etcd 3.7 has removed or made a feature gate: adds a warning, and sets
     /// the gate if there is one. Returns `false` if `name` is not such a flag.
-    fn take_removed(&mut self, name: &str, value: Option<&str>) -> bool {
+    fn handle_removed_flag(&mut self, name: &str, value: Option<&str>) -> bool {
         if IGNORED_OLD_FLAGS.contains(&name) {
-            self.warn(format!("--{name} has no effect any more"));
+            self.add_warning(format!("--{name} has no effect any more"));
             return true;
         }
         let Some((_, gate)) = FLAGS_REPLACED_BY_GATES.iter().find(|(old, _)| *old == name) else {
             return false;
         };
         let value = value.unwrap_or("true");
-        self.warn(format!("--{name} is now --feature-gates={gate}={value}"));
-        let flag = find("feature-gates").expect("it is in the table");
+        self.add_warning(format!("--{name} is now --feature-gates={gate}={value}"));
+        let flag = find_flag("feature-gates").expect("it is in the table");
         self.set(flag, format!("{gate}={value}"));
         true
     }
 
     /// Finds a flag by its current name, or by its former name with the prefix `experimental-`.
-    fn find_current(&mut self, name: &str) -> Option<&'static Flag> {
-        let flag = find(name);
+    fn find_or_translate_flag(&mut self, name: &str) -> Option<&'static Flag> {
+        let flag = find_flag(name);
         if flag.is_some() {
             return flag;
         }
-        let flag = find(name.strip_prefix("experimental-")?)?;
-        self.warn(format!("--{name} is now --{}", flag.name));
+        let flag = find_flag(name.strip_prefix("experimental-")?)?;
+        self.add_warning(format!("--{name} is now --{}", flag.name));
         Some(flag)
     }
 
-    fn warn(&mut self, text: String) {
-        self.notes.push(Note::Warning(text));
+    fn add_warning(&mut self, text: String) {
+        self.notes.push(FlagLogMessage::Warning(text));
     }
 
     /// Sets a flag. Feature gates are added to those that were given before.
     fn set(&mut self, flag: &'static Flag, value: String) {
         let value = match self.given.get(flag.name) {
-            Some(gates) if flag.kind == Kind::Gates => format!("{gates},{value}"),
+            Some(gates) if flag.kind == FlagType::Gates => format!("{gates},{value}"),
             _ => value,
         };
         self.given.insert(flag.name, value);
@@ -239,41 +250,44 @@ impl Flags {
     }
 
     /// Returns whether an environment variable has set a flag.
-    pub(super) fn has_used(&self, variable: &str) -> bool {
-        self.notes.iter().any(|note| matches!(note, Note::Used(name, _) if name == variable))
+    pub(super) fn has_used_variable(&self, variable: &str) -> bool {
+        self.notes
+            .iter()
+            .any(|note| matches!(note, FlagLogMessage::Used(name, _) if name == variable))
     }
 
     /// Returns the value of a flag, or its default.
-    pub(super) fn text(&self, name: &str) -> &str {
-        let flag = find(name).expect("the flag is in the table");
+    pub(super) fn string_value(&self, name: &str) -> &str {
+        let flag = find_flag(name).expect("the flag is in the table");
         self.given.get(name).map_or(flag.default, String::as_str)
     }
 
     /// Returns the value of a boolean flag.
     pub fn is_on(&self, name: &str) -> bool {
-        boolean(self.text(name)) == Some(true)
+        boolean(self.string_value(name)) == Some(true)
     }
 
     /// Returns the value of an integer flag, capped at `i64::MAX`.
-    pub(super) fn number(&self, name: &str) -> i64 {
-        self.text(name).parse().unwrap_or(i64::MAX)
+    pub(super) fn integer_value(&self, name: &str) -> i64 {
+        self.string_value(name).parse().unwrap_or(i64::MAX)
     }
 
     /// Returns the value of a duration flag.
-    pub(super) fn duration(&self, name: &str) -> Duration {
-        parse_duration(self.text(name)).expect("the value was checked before")
+    pub(super) fn duration_value(&self, name: &str) -> Duration {
+        parse_duration(self.string_value(name)).expect("the value was checked before")
     }
 
     /// Returns the non-empty items of a comma-separated flag.
-    pub(super) fn list(&self, name: &str) -> Vec<String> {
-        let parts = self.text(name).split(',').map(str::trim).filter(|part| !part.is_empty());
+    pub(super) fn list_value(&self, name: &str) -> Vec<String> {
+        let parts =
+            self.string_value(name).split(',').map(str::trim).filter(|part| !part.is_empty());
         parts.map(str::to_owned).collect()
     }
 
     /// Returns whether a feature gate is on: by the gate's own setting, else by `AllAlpha` or
     /// `AllBeta`, else by default.
-    pub(super) fn is_gate_enabled(&self, gate: &Gate) -> bool {
-        let gates = self.list("feature-gates");
+    pub(super) fn is_gate_enabled(&self, gate: &FeatureGate) -> bool {
+        let gates = self.list_value("feature-gates");
         let last = |name: &str| {
             let value = |gate: &String| {
                 let (gate, value) = gate.split_once('=')?;
@@ -282,40 +296,40 @@ impl Flags {
             gates.iter().rev().find_map(value)
         };
         let of_stage = match gate.stage {
-            _ if [ALL_ALPHA, ALL_BETA].contains(&gate.name) => Some(false),
-            GateStage::Alpha => last(ALL_ALPHA),
-            GateStage::Beta => last(ALL_BETA),
+            _ if [ALL_ALPHA_GATE, ALL_BETA_GATE].contains(&gate.name) => Some(false),
+            GateStage::Alpha => last(ALL_ALPHA_GATE),
+            GateStage::Beta => last(ALL_BETA_GATE),
         };
         last(gate.name).or(of_stage).unwrap_or(gate.stage == GateStage::Beta)
     }
 
     /// Returns whether the feature gate `name` is on.
     pub(super) fn is_gate_on(&self, name: &str) -> bool {
-        self.gates().any(|(gate, is_on)| gate.name == name && is_on)
+        self.feature_gate_states().any(|(gate, is_on)| gate.name == name && is_on)
     }
 
     /// Returns whether a feature gate is named in the flags, or changed by `AllAlpha` or `AllBeta`.
-    pub(super) fn is_gate_given(&self, gate: &Gate) -> bool {
+    pub(super) fn is_gate_given(&self, gate: &FeatureGate) -> bool {
         let names_it = |given: &String| given.split('=').next().map(str::trim) == Some(gate.name);
-        self.list("feature-gates").iter().any(names_it)
+        self.list_value("feature-gates").iter().any(names_it)
             || self.is_gate_enabled(gate) != (gate.stage == GateStage::Beta)
     }
 
     /// Returns the names of the flags that have the given `effect` and a non-default value.
-    pub(super) fn non_default_flags(&self, effect: Effect) -> Vec<&'static str> {
+    pub(super) fn non_default_flags(&self, effect: FlagSupport) -> Vec<&'static str> {
         let is_changed =
             |flag: &&Flag| self.given.get(flag.name).is_some_and(|value| value != flag.default);
-        let flags = all().filter(|flag| flag.effect == effect).filter(is_changed);
+        let flags = all_flags().filter(|flag| flag.effect == effect).filter(is_changed);
         flags.map(|flag| flag.name).collect()
     }
 
     /// Returns all feature gates, each with whether it is on.
-    pub(super) fn gates(&self) -> impl Iterator<Item = (&'static Gate, bool)> {
-        GATES.iter().map(|gate| (gate, self.is_gate_enabled(gate)))
+    pub(super) fn feature_gate_states(&self) -> impl Iterator<Item = (&'static FeatureGate, bool)> {
+        FEATURE_GATES.iter().map(|gate| (gate, self.is_gate_enabled(gate)))
     }
 }
 
-fn not_a_flag(word: &str) -> FlagError {
+fn not_a_flag_error(word: &str) -> FlagError {
     FlagError::new(format!("{word:?} is not a valid flag"))
 }
 
@@ -335,11 +349,11 @@ mod tests {
     #[test]
     fn a_flag_has_one_dash_or_two_and_the_last_one_counts() {
         let flags = parse(&["-name", "a", "--name=b", "--log-level", "warn", "-name=c"]).unwrap();
-        assert_eq!((flags.text("name"), flags.text("log-level")), ("c", "warn"));
-        assert_eq!(flags.text("data-dir"), "", "a flag that is not given has its default");
+        assert_eq!((flags.string_value("name"), flags.string_value("log-level")), ("c", "warn"));
+        assert_eq!(flags.string_value("data-dir"), "", "a flag that is not given has its default");
         let flags = parse(&["--pre-vote=false", "--unsafe-no-fsync", "-name", "--x"]).unwrap();
         assert!(!flags.is_on("pre-vote") && flags.is_on("unsafe-no-fsync"));
-        assert_eq!(flags.text("name"), "--x", "the next argument is the value in any case");
+        assert_eq!(flags.string_value("name"), "--x", "the next argument is the value in any case");
     }
 
     #[test]
@@ -365,8 +379,8 @@ mod tests {
     #[test]
     fn a_variable_stands_for_a_flag_that_is_not_given() {
         let flags = with(&[], "ETCD_DATA_DIR", "d").unwrap();
-        assert!(flags.is_given("data-dir") && flags.text("data-dir") == "d");
-        assert_eq!(flags.notes, [Note::Used("ETCD_DATA_DIR".into(), "d".into())]);
+        assert!(flags.is_given("data-dir") && flags.string_value("data-dir") == "d");
+        assert_eq!(flags.notes, [FlagLogMessage::Used("ETCD_DATA_DIR".into(), "d".into())]);
         assert!(!with(&[], "ETCD_DATA_DIR", "").unwrap().is_given("data-dir"));
         let both = with(&["--data-dir", "e"], "ETCD_DATA_DIR", "d").unwrap_err();
         assert!(both.exit == 1 && both.text.starts_with("ETCD_DATA_DIR is shadowed"), "{both}");
@@ -374,38 +388,47 @@ mod tests {
         assert_eq!(wrong.text, r#"invalid value "x" for ETCD_MAX_TXN_OPS: parse error"#);
         assert_eq!(wrong.exit, 1);
         let unknown = with(&[], "ETCD_UNHEARD_OF", "x").unwrap().notes;
-        assert_eq!(unknown, [Note::Unrecognized("ETCD_UNHEARD_OF=<redacted>".into())]);
+        assert_eq!(unknown, [FlagLogMessage::Unrecognized("ETCD_UNHEARD_OF=<redacted>".into())]);
         assert_eq!(with(&[], "ETCD_VERSION", "3").unwrap().notes, []);
-        assert!(matches!(with(&[], "KAT_MEM_LIMIT", "1G").unwrap().notes[..], [Note::Warning(_)]));
+        assert!(matches!(
+            with(&[], "KAT_MEM_LIMIT", "1G").unwrap().notes[..],
+            [FlagLogMessage::Warning(_)]
+        ));
     }
 
     #[test]
     fn flags_of_older_releases_are_mapped_with_a_warning() {
         let flags = parse(&["--experimental-watch-progress-notify-interval=5s"]).unwrap();
-        assert_eq!(flags.duration("watch-progress-notify-interval"), Duration::from_secs(5));
+        assert_eq!(flags.duration_value("watch-progress-notify-interval"), Duration::from_secs(5));
         assert_eq!(flags.notes.len(), 1);
         let flags = parse(&["--experimental-initial-corrupt-check", "--enable-v2=true"]).unwrap();
-        assert_eq!(flags.text("feature-gates"), "InitialCorruptCheck=true");
+        assert_eq!(flags.string_value("feature-gates"), "InitialCorruptCheck=true");
         assert_eq!(flags.notes.len(), 2);
         let flags = with(&["--feature-gates=AllBeta=true"], "ETCD_EXPERIMENTAL_MAX_LEARNERS", "2");
-        assert_eq!(flags.unwrap().number("max-learners"), 2);
+        assert_eq!(flags.unwrap().integer_value("max-learners"), 2);
     }
 
     #[test]
     fn dropped_flags_take_their_values() {
         let flags =
             parse(&["--experimental-enable-v2v3", "/a", "--debug", "--proxy", "on"]).unwrap();
-        assert_eq!(flags.non_default_flags(Effect::HasNone), ["debug", "experimental-enable-v2v3"]);
-        assert_eq!(flags.non_default_flags(Effect::Refused), ["proxy"]);
+        assert_eq!(
+            flags.non_default_flags(FlagSupport::HasNone),
+            ["debug", "experimental-enable-v2v3"]
+        );
+        assert_eq!(flags.non_default_flags(FlagSupport::Refused), ["proxy"]);
         let notes = |variable, value| with(&[], variable, value).unwrap().notes;
         let (invalid, secret) = (notes("ETCD_DEBUG", "yes"), notes("ETCD_DISCOVERY", "http://a/b"));
-        assert_eq!(invalid, [Note::Unrecognized("ETCD_DEBUG=<redacted>".into())]);
-        assert_eq!(secret, [Note::Used("ETCD_DISCOVERY".into(), REDACTED.into())]);
+        assert_eq!(invalid, [FlagLogMessage::Unrecognized("ETCD_DEBUG=<redacted>".into())]);
+        assert_eq!(
+            secret,
+            [FlagLogMessage::Used("ETCD_DISCOVERY".into(), REDACTED_PLACEHOLDER.into())]
+        );
     }
 
     #[test]
     fn a_gate_is_set_by_itself_or_with_its_stage() {
-        let gate = |name: &str| GATES.iter().find(|gate| gate.name == name).unwrap();
+        let gate = |name: &str| FEATURE_GATES.iter().find(|gate| gate.name == name).unwrap();
         let (alpha, beta) = (gate("LeaseCheckpoint"), gate("FastLeaseKeepAlive"));
         for (gates, expected) in [
             ("", (false, true)),
@@ -425,7 +448,7 @@ mod tests {
     #[test]
     fn a_flag_with_its_default_value_is_not_changed() {
         let flags = parse(&["--max-wals=5", "--max-snapshots=3", "--auto-tls=false"]).unwrap();
-        assert_eq!(flags.non_default_flags(Effect::HasNone), ["max-snapshots"]);
-        assert_eq!(flags.non_default_flags(Effect::Refused), [""; 0]);
+        assert_eq!(flags.non_default_flags(FlagSupport::HasNone), ["max-snapshots"]);
+        assert_eq!(flags.non_default_flags(FlagSupport::Refused), [""; 0]);
     }
 }

@@ -17,13 +17,15 @@ use kat_wire::api::PASSWORD_BYTES_MAX;
 const PASSWORD_FILE_BYTES_MAX: u64 = 4 << 10;
 
 /// How often a running member reads the password file again.
-const READ_EVERY: Duration = Duration::from_secs(2);
+const PASSWORD_FILE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The pause before a member tries again to set the root password.
-const RETRY_AFTER: Duration = Duration::from_millis(250);
+const SET_PASSWORD_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Returns the first line of the root password file, or `None` if `KAT_ROOT_PASSWORD_FILE` is
 /// unset.
-pub(super) fn read(variables: &BTreeMap<String, String>) -> Result<Option<String>, Report> {
+pub(super) fn read_password_file(
+    variables: &BTreeMap<String, String>,
+) -> Result<Option<String>, Report> {
     let path = variables.get(ROOT_PASSWORD_FILE_VARIABLE).map(|path| unquoted(path));
     let Some(path) = path.filter(|path| !path.is_empty()) else { return Ok(None) };
     let text = small_file::read_text(path, PASSWORD_FILE_BYTES_MAX).map_err(|why| why.to_string());
@@ -48,10 +50,10 @@ pub(super) async fn watch_password_file(
 ) -> Infallible {
     let Some(mut known) = known else { return std::future::pending().await };
     loop {
-        sleep(READ_EVERY).await;
+        sleep(PASSWORD_FILE_POLL_INTERVAL).await;
         let variables = variables.clone();
         // The file may be missing while it is replaced.
-        if let Ok(Ok(Some(password))) = spawn_blocking(move || read(&variables)).await
+        if let Ok(Ok(Some(password))) = spawn_blocking(move || read_password_file(&variables)).await
             && password != known
         {
             tracing::info!(event = "root_password_changed", "the file has a new root password");
@@ -82,7 +84,9 @@ pub(super) async fn apply_root_password(member: &Member, password: &str) -> Resu
     while !reader.is_compatible() {
         match member.api().require_root_password(password.to_owned()).await {
             Ok(()) => break,
-            Err(why) if why.code() == tonic::Code::Unavailable => sleep(RETRY_AFTER).await,
+            Err(why) if why.code() == tonic::Code::Unavailable => {
+                sleep(SET_PASSWORD_RETRY_INTERVAL).await
+            }
             Err(why) => {
                 let fix = "check the alarms of the cluster, or unset KAT_ROOT_PASSWORD_FILE";
                 return Err(Kind::STORE
@@ -103,7 +107,9 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let of_file = |bytes: &[u8]| {
             std::fs::write(file.path(), bytes).unwrap();
-            read(&[(ROOT_PASSWORD_FILE_VARIABLE.into(), file.path().display().to_string())].into())
+            read_password_file(
+                &[(ROOT_PASSWORD_FILE_VARIABLE.into(), file.path().display().to_string())].into(),
+            )
         };
         for bytes in [&b"a b"[..], b"a b\n", b"\xef\xbb\xbfa b\r\nc", b"\xff\xfea\0 \0b\0\r\0\n\0"]
         {

@@ -14,8 +14,8 @@ use rcgen::{
 
 use super::flag_error::FlagError;
 
-const DAYS_OF_YEAR: i64 = 365;
-const SECONDS_OF_DAY: i64 = 24 * 3600;
+const DAYS_PER_YEAR: i64 = 365;
+const SECONDS_PER_DAY: i64 = 24 * 3600;
 
 /// The paths of a certificate and of its key.
 pub(super) type CertAndKeyPaths = (PathBuf, PathBuf);
@@ -32,7 +32,7 @@ pub(super) struct CertificateSpec<'a> {
 
 /// Returns the paths of the self-signed certificate and key in `directory`, and generates both
 /// first if either is missing.
-pub(super) fn find_or_make(
+pub(super) fn find_or_create_certificate(
     directory: &Path,
     purpose: &CertificateSpec<'_>,
 ) -> Result<CertAndKeyPaths, FlagError> {
@@ -40,20 +40,20 @@ pub(super) fn find_or_make(
         return Err(FlagError::new("--self-signed-cert-validity must be greater than 0"));
     }
     let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(directory);
-    created.map_err(|why| cannot("create", directory, &why))?;
+    created.map_err(|why| file_error("create", directory, &why))?;
     let pair = (directory.join("cert.pem"), directory.join("key.pem"));
     if pair.0.exists() && pair.1.exists() {
         return Ok(pair);
     }
-    let (cert, key) = make(purpose)?;
-    write(&pair.0, &cert, 0o644)?;
-    write(&pair.1, &key, 0o600)?;
+    let (cert, key) = generate_certificate(purpose)?;
+    write_file_with_mode(&pair.0, &cert, 0o644)?;
+    write_file_with_mode(&pair.1, &key, 0o600)?;
     tracing::info!(path = directory.display().to_string(), "created a certificate and its key");
     Ok(pair)
 }
 
 /// Makes a certificate and its key, both as PEM.
-fn make(purpose: &CertificateSpec<'_>) -> Result<(String, String), FlagError> {
+fn generate_certificate(purpose: &CertificateSpec<'_>) -> Result<(String, String), FlagError> {
     let cannot =
         |why: rcgen::Error| FlagError::new(format!("cannot generate x509 certificate: {why}"));
     let mut hosts: Vec<String> = purpose.hosts.iter().map(|&host| host.to_owned()).collect();
@@ -63,8 +63,9 @@ fn make(purpose: &CertificateSpec<'_>) -> Result<(String, String), FlagError> {
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::OrganizationName, "etcd");
     let now = jiff::Timestamp::now().as_second();
-    let lifetime = purpose.years.saturating_mul(DAYS_OF_YEAR * SECONDS_OF_DAY);
-    let (begin, end) = (date(now)?, date(now.saturating_add(lifetime))?);
+    let lifetime = purpose.years.saturating_mul(DAYS_PER_YEAR * SECONDS_PER_DAY);
+    let (begin, end) =
+        (utc_date_from_unix(now)?, utc_date_from_unix(now.saturating_add(lifetime))?);
     let day = |date: jiff::civil::Date| {
         let month = u8::try_from(date.month()).unwrap_or(1);
         date_time_ymd(date.year().into(), month, u8::try_from(date.day()).unwrap_or(1))
@@ -90,22 +91,22 @@ fn make(purpose: &CertificateSpec<'_>) -> Result<(String, String), FlagError> {
     Ok((certificate.pem(), key.serialize_pem()))
 }
 
-fn date(second: i64) -> Result<jiff::civil::Date, FlagError> {
+fn utc_date_from_unix(second: i64) -> Result<jiff::civil::Date, FlagError> {
     let time = jiff::Timestamp::from_second(second);
     let time = time
         .map_err(|why| FlagError::new(format!("--self-signed-cert-validity is too long: {why}")))?;
     Ok(jiff::tz::TimeZone::UTC.to_datetime(time).date())
 }
 
-fn cannot(what: &str, path: &Path, why: &io::Error) -> FlagError {
+fn file_error(what: &str, path: &Path, why: &io::Error) -> FlagError {
     FlagError::new(format!("cannot {what} {}: {why}", path.display()))
 }
 
-fn write(path: &Path, text: &str, mode: u32) -> Result<(), FlagError> {
+fn write_file_with_mode(path: &Path, text: &str, mode: u32) -> Result<(), FlagError> {
     let mut options = File::options();
     let file = options.write(true).create(true).truncate(true).mode(mode).open(path);
     let written = file.and_then(|mut file| file.write_all(text.as_bytes()));
-    written.map_err(|why| cannot("write", path, &why))
+    written.map_err(|why| file_error("write", path, &why))
 }
 
 #[cfg(test)]
@@ -119,19 +120,20 @@ mod tests {
         let hosts = vec!["localhost", "127.0.0.1"];
         let mut purpose = CertificateSpec { hosts, years: 0, is_for_clients: false };
         assert!(
-            find_or_make(&place, &purpose).is_err_and(|why| why.text.ends_with("greater than 0"))
+            find_or_create_certificate(&place, &purpose)
+                .is_err_and(|why| why.text.ends_with("greater than 0"))
         );
         assert!(!place.exists());
         purpose.years = 2;
-        let pair = find_or_make(&place, &purpose).unwrap();
+        let pair = find_or_create_certificate(&place, &purpose).unwrap();
         let first = fs::read(&pair.0).unwrap();
-        let again = find_or_make(&place, &purpose).unwrap();
+        let again = find_or_create_certificate(&place, &purpose).unwrap();
         assert_eq!(fs::read(again.0).unwrap(), first);
         fs::remove_file(&pair.1).unwrap();
-        find_or_make(&place, &purpose).unwrap();
+        find_or_create_certificate(&place, &purpose).unwrap();
         assert_ne!(fs::read(pair.0).unwrap(), first);
         purpose.years = i64::MAX;
         fs::remove_file(&pair.1).unwrap();
-        assert!(find_or_make(&place, &purpose).is_err());
+        assert!(find_or_create_certificate(&place, &purpose).is_err());
     }
 }

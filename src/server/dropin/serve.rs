@@ -9,9 +9,9 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::bootstrap::initial_cluster_urls;
-use super::listeners::{ClientListeners, bind_for_clients, log_ready};
-use super::messages::{log_end, log_failure, log_flags, log_removal};
-use super::open::{OpenedMember, open, wal_dir};
+use super::listeners::{ClientListeners, bind_client_listeners, log_ready_to_serve};
+use super::messages::{log_fatal_error, log_flag_notes, log_member_removal, log_shutdown};
+use super::open::{OpenedMember, open_or_create_member, wal_dir};
 use super::root_password;
 use super::settings::Settings;
 use crate::config::Repair;
@@ -34,7 +34,7 @@ const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long the store may take to flush when the process exits. Open requests have already had one
 /// second, and scripts kill a process that does not exit soon.
-const FLUSH_WITHIN: Duration = Duration::from_millis(400);
+const EXIT_FLUSH_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// The way in which the drop-in's process must exit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,37 +49,38 @@ pub enum ProcessExit {
 
 /// Runs the drop-in until a signal, a removal or a failure stops it, and returns how to exit.
 pub async fn serve(settings: Settings) -> ProcessExit {
-    match run(&settings).await {
+    match run_until_exit(&settings).await {
         Ok(ended) => ended,
         Err(report) => {
-            log_failure(&report);
+            log_fatal_error(&report);
             ProcessExit::Failed(if report.is(Kind::NO_ACCESS) { 1 } else { report.exit })
         }
     }
 }
 
-async fn run(settings: &Settings) -> Result<ProcessExit, Report> {
-    log_flags(settings);
+async fn run_until_exit(settings: &Settings) -> Result<ProcessExit, Report> {
+    log_flag_notes(settings);
     let stop = StopSignal::listen(SecondSignal::IsIgnored)?;
     let on_stage = |stage: MemberStage<'_>| match stage {
         MemberStage::Repairing(_) | MemberStage::Opened(_) | MemberStage::Closing => {}
         MemberStage::Serving => notify(&[NotifyState::Ready]),
         MemberStage::Stopping => notify(&[NotifyState::Stopping]),
     };
-    let repairs = repairs(settings, true);
-    let was_removed = run_member(settings, &repairs, &stop.token, FLUSH_WITHIN, on_stage).await;
+    let repairs = create_repairer(settings, true);
+    let was_removed =
+        run_member(settings, &repairs, &stop.token, EXIT_FLUSH_TIMEOUT, on_stage).await;
     if was_removed.as_ref().is_err_and(|report| report.is(Kind::REPAIR_DUE)) {
         if stop.token.is_cancelled() {
-            return Ok(last_signal(&stop));
+            return Ok(exit_by_stop_signal(&stop));
         }
         restart();
     }
-    Ok(if was_removed? { ProcessExit::Removed } else { last_signal(&stop) })
+    Ok(if was_removed? { ProcessExit::Removed } else { exit_by_stop_signal(&stop) })
 }
 
 /// Creates the state of automatic repair for one run of a member. `owns_process` is true if the
 /// member may restart its process for a repair.
-pub(crate) fn repairs(settings: &Settings, owns_process: bool) -> Repairs {
+pub(crate) fn create_repairer(settings: &Settings, owns_process: bool) -> Repairs {
     // The operator has declared the other members lost; a restart would remove them again.
     let is_forced = settings.replica.force_new_cluster;
     // The default of `--initial-cluster` names no other member.
@@ -97,7 +98,7 @@ pub(crate) fn repairs(settings: &Settings, owns_process: bool) -> Repairs {
         is_forced,
         bootstrapped: BootstrapFacts {
             is_first_start: member_exists(&settings.data_dir) == Ok(false),
-            has_token: settings.flags.text("initial-cluster-token") != "etcd-cluster",
+            has_token: settings.flags.string_value("initial-cluster-token") != "etcd-cluster",
         },
         ..Setup::default()
     };
@@ -130,8 +131,8 @@ pub(crate) async fn run_member(
     mut on_stage: impl FnMut(MemberStage<'_>),
 ) -> Result<bool, Report> {
     limit_memory(settings.upkeep.settings.memory_limit);
-    let password = root_password::read(&settings.flags.variables)?;
-    let ClientListeners { clients, metrics } = bind_for_clients(settings)?;
+    let password = root_password::read_password_file(&settings.flags.variables)?;
+    let ClientListeners { clients, metrics } = bind_client_listeners(settings)?;
     // The ports are bound now: clients that connect wait until the member serves them.
     if let Some(warning) = &settings.token_warning {
         tracing::warn!("{warning}");
@@ -142,7 +143,7 @@ pub(crate) async fn run_member(
         stop.cancelled().await;
     };
     let OpenedMember { lock, member, peers, was_initialized } = tokio::select! {
-        opened = Box::pin(open(settings, repairs, sockets)) => opened?,
+        opened = Box::pin(open_or_create_member(settings, repairs, sockets)) => opened?,
         () = repairing => return Ok(false),
         () = stop.cancelled() => return Ok(false),
     };
@@ -157,7 +158,7 @@ pub(crate) async fn run_member(
     let opened = (member, repairs.clone());
     let lifecycle = Lifecycle::start(opened, lock, peers, metrics, &Routes::default(), &upkeep);
     let member = &lifecycle.member;
-    spawn_tasks(settings, &lifecycle);
+    spawn_background_tasks(settings, &lifecycle);
     on_stage(MemberStage::Opened(member));
     let serve = async {
         serve_clients(settings, &lifecycle, clients, password.clone(), was_initialized).await?;
@@ -172,7 +173,7 @@ pub(crate) async fn run_member(
         end = lifecycle.ended() => match end {
             StopReason::Failed(report) => Err(report),
             StopReason::Removed => {
-                log_removal();
+                log_member_removal();
                 Ok(true)
             }
             StopReason::Excluded(why) => {
@@ -181,22 +182,24 @@ pub(crate) async fn run_member(
             }
         },
         Err(failed) = serve => Err(failed),
-        report = member.diverged() => Err(report),
-        report = migration::supervise(replica, peers, data_dir, wal_dir(settings)) => Err(report),
+        report = member.await_history_divergence() => Err(report),
+        report = migration::supervise_migration(replica, peers, data_dir, wal_dir(settings)) => {
+            Err(report)
+        }
         () = stop.cancelled().then(|()| lifecycle.await_stop()) => Ok(false),
     };
     let is_repaired = outcome.as_ref().is_err_and(|report| report.is(Kind::REPAIR_DUE));
     on_stage(if is_repaired { MemberStage::Closing } else { MemberStage::Stopping });
-    close(settings, lifecycle, flush_within).await;
+    shut_down_member(settings, lifecycle, flush_within).await;
     outcome
 }
 
 /// Starts the background tasks that only drop-in and embedded members run, or that a KAT node runs
 /// in another form.
-fn spawn_tasks(settings: &Settings, lifecycle: &Lifecycle) {
+fn spawn_background_tasks(settings: &Settings, lifecycle: &Lifecycle) {
     let (replica, transport) = (lifecycle.member.replica(), lifecycle.member.peers().clone());
     lifecycle.spawn(watch_health(replica.clone()));
-    if settings.pod.is_some() && settings.flags.number("quota-backend-bytes") == 0 {
+    if settings.pod.is_some() && settings.flags.integer_value("quota-backend-bytes") == 0 {
         lifecycle.spawn(quota::fit_quota_to_volume(replica.clone(), settings.data_dir.clone()));
     }
     if let Some(wal_dir) = wal_dir(settings) {
@@ -207,17 +210,17 @@ fn spawn_tasks(settings: &Settings, lifecycle: &Lifecycle) {
     lifecycle.spawn(async move { transport.await_store(&urls).await });
 }
 
-async fn close(settings: &Settings, lifecycle: Lifecycle, flush_within: Duration) {
-    log_end(settings, "closing etcd server");
+async fn shut_down_member(settings: &Settings, lifecycle: Lifecycle, flush_within: Duration) {
+    log_shutdown(settings, "closing etcd server");
     if !lifecycle.hand_over(LEADER_TRANSFER_TIMEOUT).await {
         tracing::warn!("raft leadership transfer timed out");
     }
     lifecycle.stop_serving().await;
-    lifecycle.member.save_lost_files().await;
+    lifecycle.member.save_deleted_files().await;
     if timeout(flush_within, lifecycle.stop()).await.is_err() {
         tracing::info!("the store is not flushed: the next start replays more of the raft log");
     }
-    log_end(settings, "closed etcd server");
+    log_shutdown(settings, "closed etcd server");
 }
 
 /// Publishes the member's name and client URLs through raft, and then serves clients.
@@ -257,10 +260,10 @@ async fn serve_clients(
         root_password::apply_root_password(member, &password).await?;
     }
     maybe_defragment(settings, member).await;
-    log_published(settings, member);
+    log_member_published(settings, member);
     // A script connects as soon as it sees the ready line, and must not reach the standby server.
     lifecycle.repairs.on_serving_clients();
-    log_ready(&listeners);
+    log_ready_to_serve(&listeners);
     lifecycle.serve_clients(listeners);
     Ok(())
 }
@@ -268,7 +271,7 @@ async fn serve_clients(
 /// Defragments the store before it serves, if at least `--bootstrap-defrag-threshold-megabytes` are
 /// unused.
 async fn maybe_defragment(settings: &Settings, member: &Member) {
-    let threshold = settings.flags.number("bootstrap-defrag-threshold-megabytes") << 20;
+    let threshold = settings.flags.integer_value("bootstrap-defrag-threshold-megabytes") << 20;
     if threshold == 0 {
         return;
     }
@@ -284,11 +287,11 @@ async fn maybe_defragment(settings: &Settings, member: &Member) {
     );
 }
 
-fn last_signal(stop: &StopSignal) -> ProcessExit {
+fn exit_by_stop_signal(stop: &StopSignal) -> ProcessExit {
     ProcessExit::Signal(stop.signal().unwrap_or(signal_hook::consts::SIGTERM))
 }
 
-fn log_published(settings: &Settings, member: &Member) {
+fn log_member_published(settings: &Settings, member: &Member) {
     let (id, name) = (member.id().to_string(), settings.name.as_str());
     let cluster = member.replica().identity().cluster.to_string();
     let urls = settings.urls.advertise_clients.join(",");

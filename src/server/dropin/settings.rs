@@ -6,15 +6,15 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::advertise::{advertised_urls, await_names, check_hosts};
-use super::bootstrap::Bootstrap;
+use super::advertise::{advertised_urls, await_peer_dns_names, reject_empty_hosts};
+use super::bootstrap::BootstrapSettings;
 use super::flag_error::FlagError;
-use super::flags::{Effect, GateStage};
+use super::flags::{FlagSupport, GateStage};
 use super::parse::Flags;
-use super::pod::variables::Pod;
+use super::pod::variables::PodSettings;
 use super::tls::TlsSettings;
 use super::tokens;
-use super::url::{ListenUrl, urls};
+use super::url::{ListenUrl, split_urls};
 use crate::config::MemberSettings;
 use crate::member::{
     CheckIntervals, HistoryRetention, UpkeepSettings, lease_ttl_min, member_exists,
@@ -30,7 +30,7 @@ use kat_wire::api::{
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// The highest accepted `--election-timeout`, in milliseconds.
-const ELECTION_MILLIS_MAX: i64 = 50_000;
+const ELECTION_TIMEOUT_MILLIS_MAX: i64 = 50_000;
 
 /// The settings of a drop-in or embedded member, from validated etcd flags.
 #[derive(Clone, Debug)]
@@ -38,10 +38,10 @@ pub struct Settings {
     pub(super) name: String,
     pub(super) data_dir: PathBuf,
     /// The bootstrap flags, or `None` if the member has data or is a pod of a StatefulSet.
-    pub(super) bootstrap: Option<Bootstrap>,
+    pub(super) bootstrap: Option<BootstrapSettings>,
     /// The StatefulSet with which the cluster scales, if any. It replaces the bootstrap flags.
-    pub(super) pod: Option<Pod>,
-    pub(super) urls: Urls,
+    pub(super) pod: Option<PodSettings>,
+    pub(super) urls: MemberUrls,
     pub(super) tls: TlsSettings,
     /// The source address of connections to peers; `None` leaves the choice to the system.
     pub(super) local_address: Option<IpAddr>,
@@ -59,7 +59,7 @@ pub struct Settings {
 
 /// The listen URLs and advertised URLs of a member.
 #[derive(Clone, Debug)]
-pub(super) struct Urls {
+pub(super) struct MemberUrls {
     pub(super) listen_clients: Vec<ListenUrl>,
     /// The HTTP-only client URLs. If there are any, `listen_clients` serve only gRPC.
     pub(super) listen_http: Vec<ListenUrl>,
@@ -75,42 +75,46 @@ impl Settings {
     /// # Errors
     /// Fails if a flag is not supported, or if flags contradict each other.
     pub fn from_flags(flags: &Flags) -> Result<Settings, FlagError> {
-        let name = flags.text("name").to_owned();
-        let data_dir = match flags.text("data-dir") {
+        let name = flags.string_value("name").to_owned();
+        let data_dir = match flags.string_value("data-dir") {
             "" => format!("{name}.etcd").into(),
             given => PathBuf::from(given),
         };
         let has_data = member_exists(&data_dir).unwrap_or(false);
         if !has_data {
-            refuse_older(flags)?;
+            refuse_v2_flags(flags)?;
         }
         let replica = replica_options(flags)?;
         let settings = MemberSettings::from_variables(&flags.variables).map_err(FlagError::new)?;
-        let urls = Urls::from_flags(flags)?;
-        let pod = Pod::from_variables(&flags.variables, &settings, (&name, &urls.advertise_peers));
+        let urls = MemberUrls::from_flags(flags)?;
+        let pod = PodSettings::from_variables(
+            &flags.variables,
+            &settings,
+            (&name, &urls.advertise_peers),
+        );
         // The operator has declared the other pods lost.
         let pod = pod.map_err(FlagError::new)?.filter(|_| !(replica.force_new_cluster && has_data));
         let bootstrap = match has_data || pod.is_some() {
             true => None,
             false => {
-                check_hosts("initial-advertise-peer-urls", &urls.advertise_peers)?;
-                check_hosts("advertise-client-urls", &urls.advertise_clients)?;
-                await_names(flags, &urls.advertise_peers)?;
-                Some(Bootstrap::from_flags(flags, &name, &urls.advertise_peers)?)
+                reject_empty_hosts("initial-advertise-peer-urls", &urls.advertise_peers)?;
+                reject_empty_hosts("advertise-client-urls", &urls.advertise_clients)?;
+                await_peer_dns_names(flags, &urls.advertise_peers)?;
+                Some(BootstrapSettings::from_flags(flags, &name, &urls.advertise_peers)?)
             }
         };
-        let (tokens, token_warning) = tokens::kind(flags)?;
+        let (tokens, token_warning) = tokens::parse_auth_token_flag(flags)?;
         let mut tls = TlsSettings::from_flags(flags)?;
         if !has_data {
-            tls.peer.require_domain(flags.text("discovery-srv"));
+            tls.peer.require_srv_domain(flags.string_value("discovery-srv"));
         }
         Ok(Settings {
             tls,
-            local_address: local_address(flags, &urls.advertise_peers),
+            local_address: peer_source_address(flags, &urls.advertise_peers),
             api: api_options(flags, tokens),
             upkeep: UpkeepSettings {
-                checks: checks(flags),
-                ..UpkeepSettings::new(history(flags, has_data)?, &data_dir, settings)
+                checks: corruption_check_intervals(flags),
+                ..UpkeepSettings::new(history_retention(flags, has_data)?, &data_dir, settings)
             },
             checks_at_start: flags.is_gate_on("InitialCorruptCheck"),
             flags: flags.clone(),
@@ -131,8 +135,8 @@ impl Settings {
     }
 }
 
-impl Urls {
-    fn from_flags(flags: &Flags) -> Result<Urls, FlagError> {
+impl MemberUrls {
+    fn from_flags(flags: &Flags) -> Result<MemberUrls, FlagError> {
         let is_advertised = flags.is_file || flags.is_given("advertise-client-urls");
         if flags.is_given("listen-client-urls") && !is_advertised {
             let text = "--advertise-client-urls is required when --listen-client-urls is set \
@@ -140,9 +144,9 @@ impl Urls {
             return Err(FlagError::new(text));
         }
         let listen = |flag: &str| -> Result<Vec<_>, FlagError> {
-            urls(flags.text(flag)).map(ListenUrl::parse).collect()
+            split_urls(flags.string_value(flag)).map(ListenUrl::parse).collect()
         };
-        Ok(Urls {
+        Ok(MemberUrls {
             listen_clients: listen("listen-client-urls")?,
             listen_http: listen("listen-client-http-urls")?,
             listen_peers: listen("listen-peer-urls")?,
@@ -163,16 +167,16 @@ impl Urls {
 
 /// Refuses the flags that need etcd's v2 API. Only a member without data is checked: a takeover of
 /// etcd's data directory accepts them.
-fn refuse_older(flags: &Flags) -> Result<(), FlagError> {
-    if flags.text("v2-deprecation") == "not-yet" {
+fn refuse_v2_flags(flags: &Flags) -> Result<(), FlagError> {
+    if flags.string_value("v2-deprecation") == "not-yet" {
         // etcd's text and exit codes: its end-to-end tests look for them.
         let invalid = r#"invalid value "not-yet""#;
-        return Err(match flags.has_used("ETCD_V2_DEPRECATION") {
+        return Err(match flags.has_used_variable("ETCD_V2_DEPRECATION") {
             true => FlagError::new(format!("{invalid} for ETCD_V2_DEPRECATION: {invalid}")),
             false => FlagError::syntax(format!("{invalid} for flag -v2-deprecation: {invalid}")),
         });
     }
-    let Some(name) = flags.non_default_flags(Effect::Refused).into_iter().next() else {
+    let Some(name) = flags.non_default_flags(FlagSupport::Refused).into_iter().next() else {
         return Ok(());
     };
     let instead = match name {
@@ -187,7 +191,7 @@ fn refuse_older(flags: &Flags) -> Result<(), FlagError> {
 
 /// Returns the source address for connections to peers under the feature gate `SetMemberLocalAddr`:
 /// the first advertised IP address that other machines can reach.
-fn local_address(flags: &Flags, advertised: &[String]) -> Option<IpAddr> {
+fn peer_source_address(flags: &Flags, advertised: &[String]) -> Option<IpAddr> {
     if !flags.is_gate_on("SetMemberLocalAddr") {
         return None;
     }
@@ -198,9 +202,10 @@ fn local_address(flags: &Flags, advertised: &[String]) -> Option<IpAddr> {
 
 /// Returns the history that automatic compaction keeps. A number without a unit counts hours in
 /// periodic mode, and revisions in revision mode.
-fn history(flags: &Flags, has_data: bool) -> Result<HistoryRetention, FlagError> {
-    let mode = flags.text("auto-compaction-mode");
-    let value = Some(flags.text("auto-compaction-retention")).filter(|value| !value.is_empty());
+fn history_retention(flags: &Flags, has_data: bool) -> Result<HistoryRetention, FlagError> {
+    let mode = flags.string_value("auto-compaction-mode");
+    let value =
+        Some(flags.string_value("auto-compaction-retention")).filter(|value| !value.is_empty());
     let value = value.unwrap_or("0");
     let number = value.parse::<u32>().ok();
     let period = number.map(|hours| HOUR * hours).or_else(|| parse_duration(value));
@@ -220,8 +225,8 @@ fn history(flags: &Flags, has_data: bool) -> Result<HistoryRetention, FlagError>
 }
 
 /// Returns the intervals of the periodic corruption checks, which compare the members' hashes.
-fn checks(flags: &Flags) -> CheckIntervals {
-    let every = |flag: &str| Some(flags.duration(flag)).filter(|every| !every.is_zero());
+fn corruption_check_intervals(flags: &Flags) -> CheckIntervals {
+    let every = |flag: &str| Some(flags.duration_value(flag)).filter(|every| !every.is_zero());
     CheckIntervals {
         stores: every("corrupt-check-time"),
         compactions: every("compact-hash-check-time")
@@ -231,7 +236,7 @@ fn checks(flags: &Flags) -> CheckIntervals {
 
 fn replica_options(flags: &Flags) -> Result<replica::Options, FlagError> {
     let (heartbeat, election) =
-        (flags.number("heartbeat-interval"), flags.number("election-timeout"));
+        (flags.integer_value("heartbeat-interval"), flags.integer_value("election-timeout"));
     let wrong = if heartbeat < 1 {
         Some("--heartbeat-interval must be >0 (set to 0ms)".to_owned())
     } else if election < 1 {
@@ -241,10 +246,10 @@ fn replica_options(flags: &Flags) -> Result<replica::Options, FlagError> {
             "--election-timeout[{election}ms] should be at least as 5 times as \
              --heartbeat-interval[{heartbeat}ms]"
         ))
-    } else if election > ELECTION_MILLIS_MAX {
+    } else if election > ELECTION_TIMEOUT_MILLIS_MAX {
         Some(format!(
             "--election-timeout[{election}ms] is too long, and should be set less than \
-             {ELECTION_MILLIS_MAX}ms"
+             {ELECTION_TIMEOUT_MILLIS_MAX}ms"
         ))
     } else {
         None
@@ -258,47 +263,48 @@ fn replica_options(flags: &Flags) -> Result<replica::Options, FlagError> {
             election_ticks: usize::try_from(election / heartbeat).unwrap_or(10),
             request_timeout: request_timeout(election_timeout(flags)),
         },
-        request_bytes_max: size(flags, "max-request-bytes"),
+        request_bytes_max: flag_as_usize(flags, "max-request-bytes"),
         store: store::Options {
-            quota_bytes: flags.number("quota-backend-bytes"),
-            compaction_rows: match size(flags, "compaction-batch-limit") {
+            quota_bytes: flags.integer_value("quota-backend-bytes"),
+            compaction_rows: match flag_as_usize(flags, "compaction-batch-limit") {
                 0 => store::Options::default().compaction_rows,
                 rows => rows,
             },
             ..store::Options::default()
         },
-        slow_apply: flags.duration("warning-apply-duration"),
+        slow_apply: flags.duration_value("warning-apply-duration"),
         // Without the flag, a compaction needs no pauses of a fixed length.
         compaction_pause: flags
             .is_given("compaction-sleep-interval")
-            .then(|| flags.duration("compaction-sleep-interval")),
+            .then(|| flags.duration_value("compaction-sleep-interval")),
         election_ticks_exact: None,
         advances_election: flags.is_on("initial-election-tick-advance"),
         force_new_cluster: flags.is_on("force-new-cluster"),
         retention: replica::Retention {
-            cut_after: flags.number("snapshot-count").max(1).unsigned_abs(),
-            entries: flags.number("snapshot-catchup-entries").max(0).unsigned_abs(),
+            cut_after: flags.integer_value("snapshot-count").max(1).unsigned_abs(),
+            entries: flags.integer_value("snapshot-catchup-entries").max(0).unsigned_abs(),
         },
     })
 }
 
 fn api_options(flags: &Flags, tokens: TokenKind) -> api::Options {
     let defaults = api::Options::default();
-    let slow_after = flags.duration("warning-unary-request-duration");
-    let progress_every = flags.duration("watch-progress-notify-interval");
+    let slow_after = flags.duration_value("warning-unary-request-duration");
+    let progress_every = flags.duration_value("watch-progress-notify-interval");
     // etcd also uses its default for a cost that bcrypt does not have.
-    let bcrypt_cost = u32::try_from(flags.number("bcrypt-cost")).unwrap_or_default();
+    let bcrypt_cost = u32::try_from(flags.integer_value("bcrypt-cost")).unwrap_or_default();
     let election = election_timeout(flags);
     api::Options {
         answers_bytes_max: defaults.answers_bytes_max,
-        request_bytes_max: size(flags, "max-request-bytes"),
-        txn_ops_max: size(flags, "max-txn-ops"),
+        request_bytes_max: flag_as_usize(flags, "max-request-bytes"),
+        txn_ops_max: flag_as_usize(flags, "max-txn-ops"),
         progress_every: if progress_every.is_zero() {
             defaults.progress_every
         } else {
             progress_every
         },
-        streams_max: u32::try_from(flags.number("max-concurrent-streams")).unwrap_or(u32::MAX),
+        streams_max: u32::try_from(flags.integer_value("max-concurrent-streams"))
+            .unwrap_or(u32::MAX),
         lease_ttl_min: lease_ttl_min(election),
         tokens,
         bcrypt_cost: if (4..=31).contains(&bcrypt_cost) {
@@ -306,21 +312,21 @@ fn api_options(flags: &Flags, tokens: TokenKind) -> api::Options {
         } else {
             defaults.bcrypt_cost
         },
-        learners_max: u32::try_from(flags.number("max-learners")).unwrap_or(0),
+        learners_max: u32::try_from(flags.integer_value("max-learners")).unwrap_or(0),
         adds_members: true,
         agent_keys: None,
         strict_reconfig: flags.is_on("strict-reconfig-check"),
         election_timeout: election,
-        ping_every: flags.duration("grpc-keepalive-interval"),
-        ping_timeout: flags.duration("grpc-keepalive-timeout"),
-        slow_apply: flags.duration("warning-apply-duration"),
+        ping_every: flags.duration_value("grpc-keepalive-interval"),
+        ping_timeout: flags.duration_value("grpc-keepalive-timeout"),
+        slow_apply: flags.duration_value("warning-apply-duration"),
         slow_after: if slow_after.is_zero() { defaults.slow_after } else { slow_after },
-        is_extensive: flags.text("metrics") == "extensive",
-        features: features(flags),
+        is_extensive: flags.string_value("metrics") == "extensive",
+        features: feature_gate_metrics(flags),
         web: HttpOptions {
             access: BrowserAccess::Listed {
-                hosts: AllowList::of_flag(flags.list("host-whitelist")),
-                origins: AllowList::of_flag(flags.list("cors")),
+                hosts: AllowList::of_flag(flags.list_value("host-whitelist")),
+                origins: AllowList::of_flag(flags.list_value("cors")),
             },
             has_gateway: flags.is_on("enable-grpc-gateway"),
         },
@@ -328,23 +334,23 @@ fn api_options(flags: &Flags, tokens: TokenKind) -> api::Options {
 }
 
 /// Returns the state of all feature gates, for the metrics.
-fn features(flags: &Flags) -> Vec<Feature> {
+fn feature_gate_metrics(flags: &Flags) -> Vec<Feature> {
     let stage = |stage: GateStage| match stage {
         GateStage::Alpha => "ALPHA",
         GateStage::Beta => "BETA",
     };
-    let gates = flags.gates();
+    let gates = flags.feature_gate_states();
     gates
         .map(|(gate, is_on)| Feature { name: gate.name, stage: stage(gate.stage), is_on })
         .collect()
 }
 
 fn election_timeout(flags: &Flags) -> Duration {
-    Duration::from_millis(flags.number("election-timeout").unsigned_abs())
+    Duration::from_millis(flags.integer_value("election-timeout").unsigned_abs())
 }
 
-fn size(flags: &Flags, name: &str) -> usize {
-    usize::try_from(flags.number(name)).unwrap_or(usize::MAX)
+fn flag_as_usize(flags: &Flags, name: &str) -> usize {
+    usize::try_from(flags.integer_value(name)).unwrap_or(usize::MAX)
 }
 
 #[cfg(test)]

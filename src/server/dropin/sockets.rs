@@ -13,7 +13,7 @@ const LISTEN_BACKLOG: u32 = 4096;
 
 /// Normalizes a socket address for comparison: `0.0.0.0` becomes `::`, and an IPv4-mapped IPv6
 /// address becomes IPv4.
-pub(super) fn canonical(address: SocketAddr) -> SocketAddr {
+pub(super) fn canonical_socket_addr(address: SocketAddr) -> SocketAddr {
     match address.ip().to_canonical() {
         ip if ip.is_unspecified() => (Ipv6Addr::UNSPECIFIED, address.port()).into(),
         ip if ip.is_ipv4() => (ip, address.port()).into(),
@@ -23,17 +23,17 @@ pub(super) fn canonical(address: SocketAddr) -> SocketAddr {
 
 /// Listens on an address. `0.0.0.0` and `::` both serve IPv4 and IPv6, whatever the sysctl
 /// `bindv6only` says, and only IPv4 on a machine without IPv6.
-pub(super) fn listen(address: SocketAddr, reuses_port: bool) -> io::Result<TcpListener> {
-    let address = canonical(address);
-    match bind(address, reuses_port) {
+pub(super) fn listen_dual_stack(address: SocketAddr, reuses_port: bool) -> io::Result<TcpListener> {
+    let address = canonical_socket_addr(address);
+    match bind_tcp_listener(address, reuses_port) {
         Err(why) if address.ip().is_unspecified() && why.kind() != ErrorKind::AddrInUse => {
-            bind((Ipv4Addr::UNSPECIFIED, address.port()).into(), reuses_port)
+            bind_tcp_listener((Ipv4Addr::UNSPECIFIED, address.port()).into(), reuses_port)
         }
         bound => bound,
     }
 }
 
-fn bind(address: SocketAddr, reuses_port: bool) -> io::Result<TcpListener> {
+fn bind_tcp_listener(address: SocketAddr, reuses_port: bool) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     if address.is_ipv6() {
         set_ipv6_v6only(&socket, false)?;
@@ -51,17 +51,17 @@ fn bind(address: SocketAddr, reuses_port: bool) -> io::Result<TcpListener> {
 /// if it has one.
 pub(super) async fn listen_on_host(text: &str) -> Result<TcpListener, FlagError> {
     let bound = async {
-        let (host, port) = host_and_port(text).map_err(io::Error::other)?;
+        let (host, port) = split_host_port(text).map_err(io::Error::other)?;
         let found: Vec<_> =
             lookup_host((if host.is_empty() { "::" } else { host }, port)).await?.collect();
         let address = found.iter().find(|address| address.is_ipv4()).or(found.first());
-        listen(*address.ok_or(ErrorKind::AddrNotAvailable)?, false)
+        listen_dual_stack(*address.ok_or(ErrorKind::AddrNotAvailable)?, false)
     };
     bound.await.map_err(|why| FlagError::new(format!("listen tcp {text}: {why}")))
 }
 
 /// Splits `host:port` or `[host]:port`.
-pub(super) fn host_and_port(text: &str) -> Result<(&str, u16), &'static str> {
+pub(super) fn split_host_port(text: &str) -> Result<(&str, u16), &'static str> {
     let (host, port) = text.rsplit_once(':').ok_or("missing port in address")?;
     let host = match host.strip_prefix('[') {
         Some(inside) => inside.strip_suffix(']').ok_or("missing port in address")?,
@@ -86,7 +86,7 @@ mod tests {
             ("::1:1", Err("too many colons in address")),
             ("a:65536", Err("invalid port")),
         ] {
-            assert_eq!(host_and_port(text), expected, "{text}");
+            assert_eq!(split_host_port(text), expected, "{text}");
         }
     }
 }

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 
 use super::dns::SrvDomain;
 use super::flag_error::FlagError;
-use super::flags::find;
+use super::flags::find_flag;
 use super::parse::Flags;
 use crate::errors::{Kind, Report};
 use crate::member::NamedMembers;
@@ -33,13 +33,14 @@ impl SrvDiscovery {
         flags: &Flags,
         advertised: &[String],
     ) -> Result<Option<SrvDiscovery>, FlagError> {
-        let (name, suffix) = (flags.text("discovery-srv"), flags.text("discovery-srv-name"));
-        let initial = flags.text("initial-cluster");
+        let (name, suffix) =
+            (flags.string_value("discovery-srv"), flags.string_value("discovery-srv-name"));
+        let initial = flags.string_value("initial-cluster");
         // In a configuration file, the default of `initial-cluster` counts as no value.
         let is_default =
-            flags.is_file && find("initial-cluster").is_some_and(|it| it.default == initial);
+            flags.is_file && find_flag("initial-cluster").is_some_and(|it| it.default == initial);
         let has_other = flags.is_given("initial-cluster") && !initial.is_empty() && !is_default
-            || !flags.text("discovery-endpoints").is_empty();
+            || !flags.string_value("discovery-endpoints").is_empty();
         if name.is_empty() {
             return match suffix.is_empty() || has_other || flags.is_file {
                 true => Ok(None),
@@ -54,15 +55,15 @@ impl SrvDiscovery {
         }
         Ok(Some(SrvDiscovery {
             domain: SrvDomain { name: name.to_owned(), suffix: suffix.to_owned() },
-            name: flags.text("name").to_owned(),
+            name: flags.string_value("name").to_owned(),
             advertised: advertised.to_vec(),
-            is_joining: flags.text("initial-cluster-state") == "existing",
+            is_joining: flags.string_value("initial-cluster-state") == "existing",
         }))
     }
 
     /// Looks up the cluster's members in the SRV records.
-    pub(super) async fn members(&self) -> Result<NamedMembers, Report> {
-        self.look_up().await.map_err(|why| {
+    pub(super) async fn discover_members(&self) -> Result<NamedMembers, Report> {
+        self.look_up_members().await.map_err(|why| {
             let [secure, plain] =
                 [true, false].map(|it| self.domain.service_name("etcd-server", it));
             let fix = format!(
@@ -74,22 +75,22 @@ impl SrvDiscovery {
         })
     }
 
-    async fn look_up(&self) -> Result<NamedMembers, String> {
+    async fn look_up_members(&self) -> Result<NamedMembers, String> {
         let mut own = Vec::new();
         for url in &self.advertised {
             let endpoint = Endpoint::parse(url).map_err(|why| format!("{why}: {url}"))?;
-            own.push(resolve(endpoint).await.map_err(|why| format!("lookup {url}: {why}"))?);
+            own.push(resolve_url(endpoint).await.map_err(|why| format!("lookup {url}: {why}"))?);
         }
         let mut found = Vec::new();
-        for record in self.domain.records("etcd-server").await? {
+        for record in self.domain.look_up_records("etcd-server").await? {
             let url = record.endpoint.to_string();
-            match resolve(record.endpoint).await {
+            match resolve_url(record.endpoint).await {
                 Ok(resolved) => found.push(resolved),
                 // etcd skips the record too, and all members must derive the same cluster ID.
                 Err(error) => tracing::warn!(url, %error, "failed to resolve during SRV discovery"),
             }
         }
-        let members = self.assign_names(&own, &found)?;
+        let members = self.assign_member_names(&own, &found)?;
         for (name, urls) in &members {
             for url in urls {
                 let node = format!("{name}={url}");
@@ -101,7 +102,7 @@ impl SrvDiscovery {
 
     /// Assigns the records' URLs to member names: this member's name, or a number. As in etcd, URLs
     /// with and without TLS are numbered separately, because a member may have one of each.
-    fn assign_names(
+    fn assign_member_names(
         &self,
         own: &[ResolvedUrl],
         found: &[ResolvedUrl],
@@ -142,7 +143,7 @@ impl SrvDiscovery {
 }
 
 /// Resolves a URL's host to its first IPv4 address, or else to its first address.
-async fn resolve(url: Endpoint) -> io::Result<ResolvedUrl> {
+async fn resolve_url(url: Endpoint) -> io::Result<ResolvedUrl> {
     let Socket::Tcp(host, port) = &url.socket else {
         return Err(io::Error::other("a unix socket has no SRV record"));
     };
@@ -169,7 +170,8 @@ mod tests {
         };
         let srv = srv(&["--discovery-srv=a.test", "--name", name]).unwrap().unwrap();
         let found: Vec<_> = found.iter().map(resolved).collect();
-        srv.assign_names(&[resolved(&"http://own:1")], &found).map(|members| format!("{members:?}"))
+        srv.assign_member_names(&[resolved(&"http://own:1")], &found)
+            .map(|members| format!("{members:?}"))
     }
 
     #[test]

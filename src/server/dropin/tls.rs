@@ -13,13 +13,13 @@ use kat_wire::api::{ClientTls, Tls, TlsOptions, TlsVersion};
 /// The TLS settings of the client listeners and of the peer listeners.
 #[derive(Clone, Debug)]
 pub(super) struct TlsSettings {
-    pub(super) client: TlsSide,
-    pub(super) peer: TlsSide,
+    pub(super) client: ListenerTlsSettings,
+    pub(super) peer: ListenerTlsSettings,
 }
 
 /// The TLS settings of either the client listeners or the peer listeners.
 #[derive(Clone, Debug)]
-pub(super) struct TlsSide {
+pub(super) struct ListenerTlsSettings {
     /// The side that these settings are for, as named in flags and messages: `client` or `peer`.
     name: &'static str,
     /// The prefix of this side's flags: empty, or `peer-`.
@@ -37,25 +37,27 @@ pub(super) struct TlsSide {
 impl TlsSettings {
     /// Reads and validates the TLS flags. No file is read yet.
     pub(super) fn from_flags(flags: &Flags) -> Result<TlsSettings, FlagError> {
-        let version = |flag: &str| TlsVersion::read(flags.text(flag)).map_err(FlagError::new);
+        let version =
+            |flag: &str| TlsVersion::read(flags.string_value(flag)).map_err(FlagError::new);
         let oldest = version("tls-min-version")?.unwrap_or(TlsVersion::V12);
         let newest = version("tls-max-version")?.unwrap_or(TlsVersion::V13);
         if oldest > newest {
-            let (min, max) = (flags.text("tls-min-version"), flags.text("tls-max-version"));
+            let (min, max) =
+                (flags.string_value("tls-min-version"), flags.string_value("tls-max-version"));
             let text = format!("min version ({min}) is greater than max version ({max})");
             return Err(FlagError::new(text));
         }
-        let suites = flags.list("cipher-suites");
+        let suites = flags.list_value("cipher-suites");
         TlsOptions::check_suites(&suites).map_err(FlagError::new)?;
         let side = |name: &'static str, prefix: &'static str, rejection: &'static str| {
             let flag = |flag: &str| format!("{prefix}{flag}");
-            let file = |flag: &str| Some(flags.text(flag)).filter(|path| !path.is_empty());
+            let file = |flag: &str| Some(flags.string_value(flag)).filter(|path| !path.is_empty());
             let options = TlsOptions {
-                cert_file: flags.text(&flag("cert-file")).into(),
-                key_file: flags.text(&flag("key-file")).into(),
+                cert_file: flags.string_value(&flag("cert-file")).into(),
+                key_file: flags.string_value(&flag("key-file")).into(),
                 client_pair: (
-                    flags.text(&flag("client-cert-file")).into(),
-                    flags.text(&flag("client-key-file")).into(),
+                    flags.string_value(&flag("client-cert-file")).into(),
+                    flags.string_value(&flag("client-key-file")).into(),
                 ),
                 ca_file: file(&flag("trusted-ca-file")).map(Into::into),
                 client_cert_auth: flags.is_on(&flag("client-cert-auth")),
@@ -69,9 +71,9 @@ impl TlsSettings {
                 suites: suites.clone(),
                 rejection,
             };
-            let years = flags.number("self-signed-cert-validity");
+            let years = flags.integer_value("self-signed-cert-validity");
             let is_auto = flags.is_on(&flag("auto-tls"));
-            TlsSide { name, prefix, options, is_auto, years, server_name: None }
+            ListenerTlsSettings { name, prefix, options, is_auto, years, server_name: None }
         };
         let client = side("client", "", "rejected connection on client endpoint");
         let mut peer = side("peer", "peer-", "rejected connection on peer endpoint");
@@ -87,17 +89,17 @@ impl TlsSettings {
 }
 
 /// Returns the TLS options for connections to the discovery service.
-pub(super) fn for_discovery(flags: &Flags) -> TlsOptions {
-    let file = |flag: &str| PathBuf::from(flags.text(flag));
+pub(super) fn discovery_tls_options(flags: &Flags) -> TlsOptions {
+    let file = |flag: &str| PathBuf::from(flags.string_value(flag));
     TlsOptions {
         ca_file: Some(file("discovery-cacert")).filter(|path| !path.as_os_str().is_empty()),
         trusts_all: flags.is_on("discovery-insecure-skip-tls-verify"),
-        ..for_client(file("discovery-cert"), file("discovery-key"))
+        ..client_tls_options(file("discovery-cert"), file("discovery-key"))
     }
 }
 
 /// Returns default TLS options with a certificate and its key, whose paths may be empty.
-pub(super) fn for_client(cert_file: PathBuf, key_file: PathBuf) -> TlsOptions {
+pub(super) fn client_tls_options(cert_file: PathBuf, key_file: PathBuf) -> TlsOptions {
     TlsOptions { cert_file, key_file, rejection: "", ..TlsOptions::default() }
 }
 
@@ -109,7 +111,7 @@ pub(super) struct PeerTls {
     pub(super) client: Option<ClientTls>,
 }
 
-impl TlsSide {
+impl ListenerTlsSettings {
     /// Whether the listeners have a certificate, given or self-signed.
     pub(super) fn has_certificate(&self) -> bool {
         self.is_auto || !self.options.cert_file.as_os_str().is_empty()
@@ -118,7 +120,7 @@ impl TlsSide {
     /// Requires the certificates of other members to be valid for the SRV discovery `domain`,
     /// unless a CA file is set. The system's CAs would vouch for any host that a forged SRV record
     /// could name.
-    pub(super) fn require_domain(&mut self, domain: &str) {
+    pub(super) fn require_srv_domain(&mut self, domain: &str) {
         if self.options.ca_file.is_none() && !domain.is_empty() {
             self.server_name = Some(domain.trim_end_matches('.').to_owned());
         }
@@ -126,20 +128,28 @@ impl TlsSide {
 
     /// Loads the TLS configuration of the listeners. Returns `None` if none of the listen `urls`
     /// uses TLS.
-    pub(super) fn load(&self, data_dir: &Path, urls: &[ListenUrl]) -> Result<Option<Tls>, Report> {
-        let options = self.prepare(data_dir, urls)?;
+    pub(super) fn load_server_tls(
+        &self,
+        data_dir: &Path,
+        urls: &[ListenUrl],
+    ) -> Result<Option<Tls>, Report> {
+        let options = self.prepare_tls_options(data_dir, urls)?;
         Ok(options.map(Tls::new).transpose().map_err(FlagError::new)?)
     }
 
     /// Loads the TLS configurations for incoming and outgoing peer connections. This member may
     /// connect to peers with TLS although it listens without TLS.
-    pub(super) fn load_both(&self, data_dir: &Path, urls: &[ListenUrl]) -> Result<PeerTls, Report> {
-        let options = self.prepare(data_dir, urls)?;
+    pub(super) fn load_peer_tls(
+        &self,
+        data_dir: &Path,
+        urls: &[ListenUrl],
+    ) -> Result<PeerTls, Report> {
+        let options = self.prepare_tls_options(data_dir, urls)?;
         let own = &self.options;
         let has_settings = own.ca_file.is_some() || !own.cert_file.as_os_str().is_empty();
         let for_client = options.clone().or_else(|| has_settings.then(|| own.clone()));
         if options.is_none() && has_settings {
-            self.check_files(own)?;
+            self.check_tls_files(own)?;
         }
         let with_name = |tls: ClientTls| match &self.server_name {
             Some(name) => tls.for_name(name),
@@ -152,9 +162,13 @@ impl TlsSide {
 
     /// Returns the TLS options with a certificate, or `None` if no listen URL uses TLS. With auto
     /// TLS and no given certificate, generates a self-signed certificate.
-    fn prepare(&self, data_dir: &Path, urls: &[ListenUrl]) -> Result<Option<TlsOptions>, Report> {
+    fn prepare_tls_options(
+        &self,
+        data_dir: &Path,
+        urls: &[ListenUrl],
+    ) -> Result<Option<TlsOptions>, Report> {
         let mut options = self.options.clone();
-        let TlsSide { name, prefix, .. } = self;
+        let ListenerTlsSettings { name, prefix, .. } = self;
         let is_given =
             !options.cert_file.as_os_str().is_empty() || !options.key_file.as_os_str().is_empty();
         let Some(secure) = urls.iter().find(|url| url.endpoint.is_secure) else {
@@ -167,7 +181,8 @@ impl TlsSide {
         if self.is_auto && is_given {
             tracing::warn!("ignoring {name} auto TLS since certs given");
         } else if self.is_auto {
-            (options.cert_file, options.key_file) = self.make_certificate(data_dir, urls)?;
+            (options.cert_file, options.key_file) =
+                self.ensure_self_signed_certificate(data_dir, urls)?;
             options.trusts_all = true;
         } else if !is_given {
             let text = format!(
@@ -190,14 +205,14 @@ impl TlsSide {
             tracing::warn!(suites, "these cipher suites are not supported");
         }
         // Only the given files are checked: no flag names a self-signed certificate.
-        self.check_files(&self.options)?;
+        self.check_tls_files(&self.options)?;
         tracing::info!(cert, key, "starting with {name} TLS");
         Ok(Some(options))
     }
 
     /// Checks that the TLS files load. An error names the flag and the file, with etcd's text as
     /// its cause.
-    fn check_files(&self, options: &TlsOptions) -> Result<(), Report> {
+    fn check_tls_files(&self, options: &TlsOptions) -> Result<(), Report> {
         options.check_server_files(self.prefix).map_err(|bad| {
             let what = format!("cannot use {}", bad.files);
             Report { exit: 1, ..Report::usage(what, "correct the flag or the file") }
@@ -207,7 +222,7 @@ impl TlsSide {
 
     /// Generates a self-signed certificate for the hosts of all `urls`, unless an earlier start has
     /// done so. Returns the paths of the certificate and its key.
-    fn make_certificate(
+    fn ensure_self_signed_certificate(
         &self,
         data_dir: &Path,
         urls: &[ListenUrl],
@@ -218,7 +233,7 @@ impl TlsSide {
             is_for_clients: self.name == "peer",
         };
         let directory = data_dir.join(SELF_SIGNED).join(self.name);
-        self_signed::find_or_make(&directory, &purpose).map_err(|why| {
+        self_signed::find_or_create_certificate(&directory, &purpose).map_err(|why| {
             let what = format!("failed to get {} self-signed certs", self.name);
             let report = Kind::STORE.report(what, "check the data directory");
             Report { exit: 1, ..report.because(why) }
@@ -230,7 +245,7 @@ impl TlsSide {
 /// list with one empty name, which no host has: then no client is allowed.
 fn parse_allowed_names(flags: &Flags, flag: &str) -> Vec<String> {
     match flags.is_given(flag) {
-        true => flags.text(flag).split(',').map(str::to_owned).collect(),
+        true => flags.string_value(flag).split(',').map(str::to_owned).collect(),
         false => Vec::new(),
     }
 }
@@ -274,7 +289,7 @@ mod tests {
     fn peers_from_dns_need_the_domain_unless_there_is_a_ca_file() {
         let name = |arguments: &[&str], domain: &str| {
             let mut peer = tls(arguments).unwrap().peer;
-            peer.require_domain(domain);
+            peer.require_srv_domain(domain);
             peer.server_name
         };
         assert_eq!(name(&[], "a.test.").as_deref(), Some("a.test"));
@@ -286,7 +301,12 @@ mod tests {
     fn a_secure_url_needs_a_certificate_and_its_key() {
         let url = [ListenUrl::parse("https://127.0.0.1:0").unwrap()];
         let load = |arguments: &[&str]| {
-            tls(arguments).unwrap().client.load(Path::new("nowhere"), &url).unwrap_err().what
+            tls(arguments)
+                .unwrap()
+                .client
+                .load_server_tls(Path::new("nowhere"), &url)
+                .unwrap_err()
+                .what
         };
         assert!(load(&[]).starts_with("TLS key/cert (--cert-file, --key-file) must be provided"));
         let half = load(&["--cert-file=c"]);

@@ -14,51 +14,56 @@ use kat_wire::api::{BadKeys, Jwt, TokenKind};
 /// The default TTL of a JWT.
 const JWT_TTL_DEFAULT: &str = "5m";
 /// The default TTL of a simple token, in seconds.
-const SIMPLE_TTL_SECONDS: u64 = 300;
+const SIMPLE_TOKEN_TTL_SECONDS: u64 = 300;
 
 /// The known options of `--auth-token=jwt`.
-const JWT_OPTIONS: &[&str] = &["sign-method", "pub-key", "priv-key", "ttl"];
+const JWT_OPTION_NAMES: &[&str] = &["sign-method", "pub-key", "priv-key", "ttl"];
 
 /// Parses `--auth-token`, and returns the token type and a warning to log, if any.
-pub(super) fn kind(flags: &Flags) -> Result<(TokenKind, Option<String>), FlagError> {
-    let given = flags.text("auth-token");
+pub(super) fn parse_auth_token_flag(
+    flags: &Flags,
+) -> Result<(TokenKind, Option<String>), FlagError> {
+    let given = flags.string_value("auth-token");
     let mut parts = given.split(',');
     let kind = parts.next().unwrap_or_default();
     let mut options = BTreeMap::new();
     for part in parts {
         let option = part.split_once('=');
-        let (name, value) = option.ok_or_else(|| invalid(format!("{part:?} has no value")))?;
+        let (name, value) =
+            option.ok_or_else(|| invalid_auth_token_error(format!("{part:?} has no value")))?;
         options.insert(name, value);
     }
     match kind {
         "simple" => {
-            let seconds = flags.number("auth-token-ttl").unsigned_abs();
-            let ttl = Duration::from_secs(if seconds == 0 { SIMPLE_TTL_SECONDS } else { seconds });
+            let seconds = flags.integer_value("auth-token-ttl").unsigned_abs();
+            let ttl =
+                Duration::from_secs(if seconds == 0 { SIMPLE_TOKEN_TTL_SECONDS } else { seconds });
             // Test harnesses that hide lines below `warn` wait for this warning.
             let warning = "simple token is not cryptographically signed".to_owned();
             Ok((TokenKind::Simple(ttl), Some(warning)))
         }
         "jwt" => {
-            let unknown = options.keys().filter(|name| !JWT_OPTIONS.contains(name));
+            let unknown = options.keys().filter(|name| !JWT_OPTION_NAMES.contains(name));
             let unknown = unknown.copied().collect::<Vec<_>>().join(",");
             let warning = (!unknown.is_empty()).then(|| format!("unknown JWT options: {unknown}"));
-            Ok((TokenKind::Signed(Arc::new(jwt(&options)?)), warning))
+            Ok((TokenKind::Signed(Arc::new(parse_jwt_options(&options)?)), warning))
         }
         "" => Ok((TokenKind::None, None)),
-        _ => Err(invalid(format!("unknown type {kind:?}"))),
+        _ => Err(invalid_auth_token_error(format!("unknown type {kind:?}"))),
     }
 }
 
-fn jwt(options: &BTreeMap<&str, &str>) -> Result<Jwt, FlagError> {
+fn parse_jwt_options(options: &BTreeMap<&str, &str>) -> Result<Jwt, FlagError> {
     let option = |name: &str| options.get(name).copied().filter(|value| !value.is_empty());
     let ttl = option("ttl").unwrap_or(JWT_TTL_DEFAULT);
-    let ttl =
-        parse_duration(ttl).ok_or_else(|| invalid(format!("{ttl:?} is not a valid duration")))?;
+    let ttl = parse_duration(ttl)
+        .ok_or_else(|| invalid_auth_token_error(format!("{ttl:?} is not a valid duration")))?;
     let method = option("sign-method").unwrap_or_default();
     let read = |name: &str| {
         let Some(path) = option(name) else { return Ok(Vec::new()) };
         let bytes = small_file::read(path, CONFIG_BYTES_MAX);
-        let bytes = bytes.map_err(|why| invalid(format!("cannot read {path}: {why}")))?;
+        let bytes =
+            bytes.map_err(|why| invalid_auth_token_error(format!("cannot read {path}: {why}")))?;
         // An HMAC secret is the file's raw bytes. All other keys are PEM text.
         let text = small_file::decode(&bytes).ok().filter(|_| !method.starts_with("HS"));
         Ok::<_, FlagError>(text.map_or(bytes, String::into_bytes))
@@ -68,7 +73,7 @@ fn jwt(options: &BTreeMap<&str, &str>) -> Result<Jwt, FlagError> {
     Jwt::new(method, &public, &private, nanos).map_err(|BadKeys(why)| FlagError::new(why))
 }
 
-fn invalid(why: impl Display) -> FlagError {
+fn invalid_auth_token_error(why: impl Display) -> FlagError {
     FlagError::new(format!("invalid --auth-token: {why}"))
 }
 
@@ -78,7 +83,7 @@ mod tests {
 
     fn read(given: &str) -> Result<(TokenKind, Option<String>), FlagError> {
         let arguments = [format!("--auth-token={given}")];
-        kind(&Flags::parse(&arguments)?)
+        parse_auth_token_flag(&Flags::parse(&arguments)?)
     }
 
     fn refused(given: &str) -> String {

@@ -6,7 +6,7 @@ use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::path::PathBuf;
 
 use super::flag_error::FlagError;
-use super::sockets::canonical;
+use super::sockets::canonical_socket_addr;
 use kat_proto::endpoint::{Endpoint, Socket};
 
 /// A URL to listen on.
@@ -14,57 +14,60 @@ use kat_proto::endpoint::{Endpoint, Socket};
 pub(super) struct ListenUrl {
     pub(super) endpoint: Endpoint,
     /// The socket address or path to bind.
-    pub(super) address: Address,
+    pub(super) address: ListenAddress,
 }
 
 /// An address to listen on.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Address {
+pub(super) enum ListenAddress {
     Tcp(SocketAddr),
     Unix(PathBuf),
 }
 
-impl Address {
+impl ListenAddress {
     /// Returns whether two addresses mean the same socket.
-    pub(super) fn is_same(&self, other: &Address) -> bool {
+    pub(super) fn is_same_socket(&self, other: &ListenAddress) -> bool {
         match (self, other) {
-            (Address::Tcp(one), Address::Tcp(other)) => canonical(*one) == canonical(*other),
+            (ListenAddress::Tcp(one), ListenAddress::Tcp(other)) => {
+                canonical_socket_addr(*one) == canonical_socket_addr(*other)
+            }
             _ => self == other,
         }
     }
 }
 
-impl fmt::Display for Address {
+impl fmt::Display for ListenAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Address::Tcp(address) => address.fmt(f),
-            Address::Unix(path) => path.display().fmt(f),
+            ListenAddress::Tcp(address) => address.fmt(f),
+            ListenAddress::Unix(path) => path.display().fmt(f),
         }
     }
 }
 
 /// Splits a comma-separated list of URLs, and skips empty items.
-pub(super) fn urls(list: &str) -> impl Iterator<Item = &str> {
+pub(super) fn split_urls(list: &str) -> impl Iterator<Item = &str> {
     list.split(',').map(str::trim).filter(|url| !url.is_empty())
 }
 
 /// Checks the form of a URL.
-pub(super) fn check_url(url: &str) -> Result<(), FlagError> {
-    parse(url).map(drop)
+pub(super) fn check_url_syntax(url: &str) -> Result<(), FlagError> {
+    parse_url(url).map(drop)
 }
 
 /// Whether two lists of URLs are those of the same member: they are equal, or their hosts
 /// have the same addresses. This blocks while host names are resolved.
-pub(super) fn are_same(some: &[String], others: &[String]) -> bool {
+pub(super) fn are_urls_equivalent(some: &[String], others: &[String]) -> bool {
     let sorted = |urls: &[String]| {
         let mut urls = urls.to_vec();
         urls.sort_unstable();
         urls
     };
     let resolve_alike = || {
-        let mut unmatched: Vec<_> = others.iter().map(|url| resolve(url).ok()).collect();
+        let mut unmatched: Vec<_> =
+            others.iter().map(|url| resolve_url_addresses(url).ok()).collect();
         some.iter().all(|url| {
-            let places = resolve(url).unwrap_or_default();
+            let places = resolve_url_addresses(url).unwrap_or_default();
             let shares =
                 |other: &Option<Vec<_>>| other.iter().flatten().any(|place| places.contains(place));
             unmatched.iter().position(shares).map(|at| unmatched.swap_remove(at)).is_some()
@@ -76,8 +79,8 @@ pub(super) fn are_same(some: &[String], others: &[String]) -> bool {
 /// Resolves a URL's host, so that URLs can be compared by address. Returns the URL once with the
 /// host's first address, and once with its first IPv4 address. The list is empty for an invalid
 /// URL.
-pub(super) fn resolve(url: &str) -> io::Result<Vec<Endpoint>> {
-    let Ok(endpoint) = parse(url) else { return Ok(Vec::new()) };
+pub(super) fn resolve_url_addresses(url: &str) -> io::Result<Vec<Endpoint>> {
+    let Ok(endpoint) = parse_url(url) else { return Ok(Vec::new()) };
     let Socket::Tcp(host, port) = &endpoint.socket else { return Ok(vec![endpoint]) };
     if host.is_empty() {
         return Ok(vec![endpoint]);
@@ -93,24 +96,24 @@ pub(super) fn resolve(url: &str) -> io::Result<Vec<Endpoint>> {
 
 /// Normalizes an endpoint, in any form that etcd's client accepts, to a URL. An endpoint without a
 /// scheme gets `https` if `has_tls`. A user and a path are ignored.
-pub(super) fn client_url(endpoint: &str, has_tls: bool) -> String {
+pub(super) fn normalize_client_endpoint(endpoint: &str, has_tls: bool) -> String {
     if let Ok(url) = Endpoint::parse(endpoint) {
         return url.to_string();
     }
     let default = if has_tls { "https" } else { "http" };
     let (scheme, rest) = endpoint.split_once("://").unwrap_or((default, endpoint));
-    format!("{}://{}", scheme.to_ascii_lowercase(), authority(rest))
+    format!("{}://{}", scheme.to_ascii_lowercase(), url_host_and_port(rest))
 }
 
 /// Returns the `host:port` part of `rest`, which is a URL without its `scheme://`.
-pub(super) fn authority(rest: &str) -> &str {
+pub(super) fn url_host_and_port(rest: &str) -> &str {
     let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
     authority.rsplit('@').next().unwrap_or_default()
 }
 
 /// Lowercases the schemes in a list of URLs, as etcd does before it derives IDs from the URLs. An
 /// item of the list may have the form `name=url`.
-pub(super) fn with_lower_case_schemes(list: &str) -> String {
+pub(super) fn lowercase_url_schemes(list: &str) -> String {
     let lower = |part: &str| {
         let end = part.find("://").unwrap_or(0);
         let mut part = part.to_owned();
@@ -121,17 +124,17 @@ pub(super) fn with_lower_case_schemes(list: &str) -> String {
     list.split(',').map(lower).collect::<Vec<_>>().join(",")
 }
 
-fn parse(url: &str) -> Result<Endpoint, FlagError> {
+fn parse_url(url: &str) -> Result<Endpoint, FlagError> {
     Endpoint::parse(url).map_err(|why| FlagError::new(format!("{why}: {url}")))
 }
 
 impl ListenUrl {
     /// Parses a URL whose host is an IP address or `localhost`.
     pub(super) fn parse(url: &str) -> Result<ListenUrl, FlagError> {
-        let endpoint = parse(url)?;
+        let endpoint = parse_url(url)?;
         let address = match (&endpoint.socket, endpoint.socket_addr()) {
-            (Socket::Unix(path), _) => Address::Unix(path.clone()),
-            (Socket::Tcp(..), Some(address)) => Address::Tcp(address),
+            (Socket::Unix(path), _) => ListenAddress::Unix(path.clone()),
+            (Socket::Tcp(..), Some(address)) => ListenAddress::Tcp(address),
             (Socket::Tcp(..), None) => {
                 return Err(FlagError::new(format!("expected IP in URL for binding ({url})")));
             }
@@ -151,8 +154,8 @@ mod tests {
         assert_eq!(address("unixs:///run/etcd").as_deref(), Ok("/run/etcd"));
         let refused = address("http://example.org:1").unwrap_err();
         assert_eq!(refused.text, "expected IP in URL for binding (http://example.org:1)");
-        check_url("http://example.org:1").unwrap();
-        assert_eq!(check_url("x").unwrap_err(), address("x").unwrap_err());
+        check_url_syntax("http://example.org:1").unwrap();
+        assert_eq!(check_url_syntax("x").unwrap_err(), address("x").unwrap_err());
     }
 
     #[test]
@@ -163,7 +166,10 @@ mod tests {
             ("HTTP://u:p@a:1/v3?x", "http://a:1", "http://a:1"),
             ("unixs:/run/a", "unixs:///run/a", "unixs:///run/a"),
         ] {
-            assert_eq!([false, true].map(|has_tls| client_url(endpoint, has_tls)), [plain, secure]);
+            assert_eq!(
+                [false, true].map(|has_tls| normalize_client_endpoint(endpoint, has_tls)),
+                [plain, secure]
+            );
         }
     }
 
@@ -171,7 +177,7 @@ mod tests {
     fn urls_are_the_same_if_they_lead_to_the_same_address() {
         let same = |some: &[&str], others: &[&str]| {
             let owned = |urls: &[&str]| urls.iter().map(|&url| url.to_owned()).collect::<Vec<_>>();
-            are_same(&owned(some), &owned(others))
+            are_urls_equivalent(&owned(some), &owned(others))
         };
         let (a, b) = ("http://a.invalid:1", "http://b.invalid:1");
         assert!(same(&[a, b], &[b, a]));

@@ -1,45 +1,51 @@
 //! Parses the value of a flag, and checks it.
 
 use super::flag_error::FlagError;
-use super::flags::{Flag, GATES, Kind};
-use super::number::integer;
-use super::url::{check_url, urls, with_lower_case_schemes};
+use super::flags::{FEATURE_GATES, Flag, FlagType};
+use super::number::parse_go_integer;
+use super::url::{check_url_syntax, lowercase_url_schemes, split_urls};
 use kat_proto::units::parse_duration;
 
 /// Checks the value of a flag; the error does not name the flag.
-pub(super) fn check(flag: &Flag, value: &str) -> Result<(), FlagError> {
+pub(super) fn check_flag_value(flag: &Flag, value: &str) -> Result<(), FlagError> {
     let is_valid = match flag.kind {
-        Kind::Text => true,
-        Kind::Gates => return check_gates(value),
-        Kind::Urls => return urls(value).filter(|url| *url != "*").try_for_each(check_url),
-        Kind::Bool => boolean(value).is_some(),
-        Kind::Int => integer(value).is_some_and(|number| i64::try_from(number).is_ok()),
-        Kind::Uint => integer(value).is_some_and(|number| u64::try_from(number).is_ok()),
-        Kind::Duration => parse_duration(value).is_some(),
-        Kind::Choice(words) if words.contains(&value) => true,
+        FlagType::Text => true,
+        FlagType::Gates => return check_feature_gates(value),
+        FlagType::Urls => {
+            return split_urls(value).filter(|url| *url != "*").try_for_each(check_url_syntax);
+        }
+        FlagType::Bool => boolean(value).is_some(),
+        FlagType::Int => {
+            parse_go_integer(value).is_some_and(|number| i64::try_from(number).is_ok())
+        }
+        FlagType::Uint => {
+            parse_go_integer(value).is_some_and(|number| u64::try_from(number).is_ok())
+        }
+        FlagType::Duration => parse_duration(value).is_some(),
+        FlagType::Choice(words) if words.contains(&value) => true,
         // etcd's end-to-end tests look for the value in this message.
-        Kind::Choice(_) => return Err(FlagError::new(format!("invalid value {value:?}"))),
+        FlagType::Choice(_) => return Err(FlagError::new(format!("invalid value {value:?}"))),
     };
     if is_valid { Ok(()) } else { Err(FlagError::new("parse error")) }
 }
 
 /// Returns a checked value in its usual spelling: numbers in decimal, schemes in lower case.
-pub(super) fn normalized(flag: &Flag, value: &str) -> String {
-    match (flag.kind, integer(value)) {
-        (Kind::Int | Kind::Uint, Some(number)) => number.to_string(),
-        (Kind::Urls, _) => with_lower_case_schemes(value),
-        _ if flag.name == "initial-cluster" => with_lower_case_schemes(value),
+pub(super) fn normalize_flag_value(flag: &Flag, value: &str) -> String {
+    match (flag.kind, parse_go_integer(value)) {
+        (FlagType::Int | FlagType::Uint, Some(number)) => number.to_string(),
+        (FlagType::Urls, _) => lowercase_url_schemes(value),
+        _ if flag.name == "initial-cluster" => lowercase_url_schemes(value),
         _ => value.to_owned(),
     }
 }
 
-fn check_gates(gates: &str) -> Result<(), FlagError> {
+fn check_feature_gates(gates: &str) -> Result<(), FlagError> {
     for gate in gates.split(',').map(str::trim).filter(|gate| !gate.is_empty()) {
         let (name, value) = gate.split_once('=').unwrap_or((gate, ""));
         if boolean(value.trim()).is_none() {
             return Err(FlagError::new(format!("missing bool value for {name}")));
         }
-        if !GATES.iter().any(|gate| gate.name == name.trim()) {
+        if !FEATURE_GATES.iter().any(|gate| gate.name == name.trim()) {
             return Err(FlagError::new(format!("unrecognized feature gate: {name}")));
         }
     }
@@ -58,7 +64,7 @@ pub fn boolean(text: &str) -> Option<bool> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::flags::find;
+    use super::super::flags::find_flag;
     use super::*;
 
     #[test]
@@ -73,7 +79,7 @@ mod tests {
             ("cors", "x", "URL scheme must be http, https, unix, or unixs: x"),
             ("listen-peer-urls", "x", "URL scheme must be http, https, unix, or unixs: x"),
         ] {
-            let refused = check(find(flag).unwrap(), value).unwrap_err();
+            let refused = check_flag_value(find_flag(flag).unwrap(), value).unwrap_err();
             assert_eq!(refused.text, why, "{flag} {value}");
         }
         for (flag, value) in [
@@ -83,7 +89,7 @@ mod tests {
             ("cors", "*"),
             ("quota-backend-bytes", "8589934592"),
         ] {
-            assert_eq!(check(find(flag).unwrap(), value), Ok(()), "{flag} {value}");
+            assert_eq!(check_flag_value(find_flag(flag).unwrap(), value), Ok(()), "{flag} {value}");
         }
     }
 }

@@ -7,15 +7,15 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::closing::DataDirClaim;
+use super::closing::DataDirReservation;
 use super::server::Server;
-use super::settings::{Archive, UncheckedSettings};
+use super::settings::{Archive, UnvalidatedMemberSettings};
 use crate::config::{Repair, STATEFULSET_VARIABLE};
 use crate::dropin::{Flags, Settings};
 use crate::errors::{Failure, Report};
 
 /// Prefixes of the flags that configure a process, which belongs to the host program.
-const PROCESS_FLAGS: [&str; 6] =
+const PROCESS_FLAG_PREFIXES: [&str; 6] =
     ["log", "enable-log-rotation", "config-file", "version", "help", "memory-mlock"];
 
 /// The options of an embedded, replicated member; [`Server::builder`] returns it.
@@ -28,7 +28,7 @@ pub struct Builder {
     flags: BTreeMap<String, String>,
     /// The first path that is not UTF-8, which no flag can hold. `start` reports it as an error.
     invalid_path: Option<PathBuf>,
-    given: UncheckedSettings,
+    given: UnvalidatedMemberSettings,
     stateful_set: Option<String>,
 }
 
@@ -59,34 +59,34 @@ impl Builder {
         let builder = Builder {
             flags: BTreeMap::new(),
             invalid_path: None,
-            given: UncheckedSettings::default(),
+            given: UnvalidatedMemberSettings::default(),
             stateful_set: None,
         };
-        builder.etcd_flag("name", name).path("data-dir", data_dir)
+        builder.etcd_flag("name", name).set_path_flag("data-dir", data_dir)
     }
 
     /// Sets the URLs at which clients reach the member. It listens on them too, unless
     /// [`listen_client_urls`](Builder::listen_client_urls) is set.
     pub fn client_urls(self, urls: impl IntoIterator<Item: AsRef<str>>) -> Builder {
-        self.etcd_flag("advertise-client-urls", list(urls))
+        self.etcd_flag("advertise-client-urls", join_with_commas(urls))
     }
 
     /// Sets the URLs at which other members reach the member. It listens on them too, unless
     /// [`listen_peer_urls`](Builder::listen_peer_urls) is set.
     pub fn peer_urls(self, urls: impl IntoIterator<Item: AsRef<str>>) -> Builder {
-        self.etcd_flag("initial-advertise-peer-urls", list(urls))
+        self.etcd_flag("initial-advertise-peer-urls", join_with_commas(urls))
     }
 
     /// Sets the addresses to listen on for clients, such as `https://0.0.0.0:2379`. They are
     /// required if a client URL has a host name.
     pub fn listen_client_urls(self, urls: impl IntoIterator<Item: AsRef<str>>) -> Builder {
-        self.etcd_flag("listen-client-urls", list(urls))
+        self.etcd_flag("listen-client-urls", join_with_commas(urls))
     }
 
     /// Sets the addresses to listen on for other members. They are required if a peer URL has a
     /// host name.
     pub fn listen_peer_urls(self, urls: impl IntoIterator<Item: AsRef<str>>) -> Builder {
-        self.etcd_flag("listen-peer-urls", list(urls))
+        self.etcd_flag("listen-peer-urls", join_with_commas(urls))
     }
 
     /// Bootstraps a new cluster of `members`: pairs of a name and a peer URL, including this
@@ -97,7 +97,8 @@ impl Builder {
     ) -> Builder {
         let members = members.into_iter();
         let pairs = members.map(|(name, url)| format!("{}={}", name.as_ref(), url.as_ref()));
-        self.etcd_flag("initial-cluster", list(pairs)).etcd_flag("initial-cluster-state", "new")
+        self.etcd_flag("initial-cluster", join_with_commas(pairs))
+            .etcd_flag("initial-cluster-state", "new")
     }
 
     /// Joins a running cluster of `members`, including this member. An etcd client must have added
@@ -116,12 +117,12 @@ impl Builder {
 
     /// Sets the certificates for the `https` client URLs.
     pub fn client_tls(self, tls: Tls) -> Builder {
-        self.tls("", tls)
+        self.set_tls_flags("", tls)
     }
 
     /// Sets the certificates for the `https` peer URLs, and for connections to other members.
     pub fn peer_tls(self, tls: Tls) -> Builder {
-        self.tls("peer-", tls)
+        self.set_tls_flags("peer-", tls)
     }
 
     /// Sets the store size, in bytes, at which writes on the client URLs are refused; 2 GiB by
@@ -191,18 +192,18 @@ impl Builder {
     /// the cluster refuses the member.
     pub async fn start(self) -> Result<Server, Failure> {
         let data_dir = PathBuf::from(self.flags.get("data-dir").cloned().unwrap_or_default());
-        let settings = self.settings()?;
-        Server::start(settings, DataDirClaim::take(&data_dir).await?).await
+        let settings = self.into_settings()?;
+        Server::start(settings, DataDirReservation::reserve(&data_dir).await?).await
     }
 
-    fn tls(self, prefix: &str, Tls { cert_file, key_file, ca_file }: Tls) -> Builder {
-        self.path(&format!("{prefix}cert-file"), &cert_file)
-            .path(&format!("{prefix}key-file"), &key_file)
+    fn set_tls_flags(self, prefix: &str, Tls { cert_file, key_file, ca_file }: Tls) -> Builder {
+        self.set_path_flag(&format!("{prefix}cert-file"), &cert_file)
+            .set_path_flag(&format!("{prefix}key-file"), &key_file)
             .etcd_flag(&format!("{prefix}client-cert-auth"), ca_file.is_some().to_string())
-            .path(&format!("{prefix}trusted-ca-file"), &ca_file.unwrap_or_default())
+            .set_path_flag(&format!("{prefix}trusted-ca-file"), &ca_file.unwrap_or_default())
     }
 
-    fn path(mut self, flag: &str, path: &Path) -> Builder {
+    fn set_path_flag(mut self, flag: &str, path: &Path) -> Builder {
         match path.to_str() {
             Some(text) => return self.etcd_flag(flag, text),
             None => self.invalid_path.get_or_insert_with(|| path.to_owned()),
@@ -210,14 +211,15 @@ impl Builder {
         self
     }
 
-    fn settings(mut self) -> Result<Settings, Report> {
+    fn into_settings(mut self) -> Result<Settings, Report> {
         let invalid = |what: String| {
             Report::usage(what, "correct the options of the builder, which set etcd's flags")
         };
         if let Some(path) = self.invalid_path {
             return Err(invalid(format!("the path {} is not UTF-8", path.display())));
         }
-        let is_of_process = |flag: &&String| PROCESS_FLAGS.iter().any(|at| flag.starts_with(at));
+        let is_of_process =
+            |flag: &&String| PROCESS_FLAG_PREFIXES.iter().any(|at| flag.starts_with(at));
         if let Some(flag) = self.flags.keys().find(is_of_process) {
             return Err(invalid(format!("--{flag} configures a process, not an embedded member")));
         }
@@ -239,11 +241,11 @@ impl Builder {
                 .extend(self.stateful_set.map(|name| (STATEFULSET_VARIABLE.to_owned(), name)));
             Settings::from_flags(&flags)
         });
-        Ok(settings.map_err(|why| invalid(why.text))?.with_member_settings(self.given.check()?))
+        Ok(settings.map_err(|why| invalid(why.text))?.with_member_settings(self.given.validate()?))
     }
 }
 
-fn list(items: impl IntoIterator<Item: AsRef<str>>) -> String {
+fn join_with_commas(items: impl IntoIterator<Item: AsRef<str>>) -> String {
     items.into_iter().map(|item| item.as_ref().to_owned()).collect::<Vec<_>>().join(",")
 }
 
@@ -263,10 +265,10 @@ mod tests {
             (builder().peer_urls(["http://127.0.0.1:0"]), "port 0"),
             (builder().initial_cluster([("b", "http://b:1")]), "couldn't find local name \"a\""),
         ] {
-            let what = builder.settings().unwrap_err().what;
+            let what = builder.into_settings().unwrap_err().what;
             assert!(what.contains(why), "{what}");
         }
         let valid = builder().keep_history(Duration::from_secs(90)).quota_bytes(1 << 30);
-        assert!(valid.client_urls(["http://127.0.0.1:1"]).settings().is_ok());
+        assert!(valid.client_urls(["http://127.0.0.1:1"]).into_settings().is_ok());
     }
 }

@@ -21,18 +21,18 @@ use kat_core::tasks::spawn_blocking;
 use kat_state::Scope;
 
 /// How long the host program's sessions may take to revoke their leases.
-const REVOKE_WITHIN: Duration = Duration::from_secs(1);
+const LEASE_REVOKE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a start waits for the stop of a dropped member.
-const STOP_WITHIN: Duration = Duration::from_secs(20);
+const DROPPED_MEMBER_STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long open calls may keep the store open after the member has stopped.
-const CLOSE_WITHIN: Duration = Duration::from_secs(5);
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const ENGINE_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-static CLAIMS: Mutex<Vec<Weak<DataDirClaim>>> = Mutex::new(Vec::new());
+static DATA_DIR_RESERVATIONS: Mutex<Vec<Weak<DataDirReservation>>> = Mutex::new(Vec::new());
 
 /// A reservation of a data directory by an embedded member of this process. The member's task holds
 /// the reservation.
-pub(super) struct DataDirClaim {
+pub(super) struct DataDirReservation {
     data_dir: PathBuf,
     /// Cancelled when the host program has dropped or stopped the member's handle.
     pub(super) dropped: CancellationToken,
@@ -42,27 +42,29 @@ pub(super) struct DataDirClaim {
     pub(super) scope: Scope,
 }
 
-impl DataDirClaim {
+impl DataDirReservation {
     /// Reserves a data directory. First stops any dropped member that still uses the directory, and
     /// waits until its storage engines are closed.
-    pub(super) async fn take(data_dir: &Path) -> Result<Arc<DataDirClaim>, Report> {
+    pub(super) async fn reserve(data_dir: &Path) -> Result<Arc<DataDirReservation>, Report> {
         let real = data_dir.canonicalize().ok();
         let has_left = || {
-            let claims = Vec::from_iter(CLAIMS.lock().iter().filter_map(Weak::upgrade));
+            let claims =
+                Vec::from_iter(DATA_DIR_RESERVATIONS.lock().iter().filter_map(Weak::upgrade));
             let dropped = claims.iter().filter(|it| real.is_some() && it.dropped.is_cancelled());
             let same = dropped.filter(|it| it.data_dir.canonicalize().ok() == real);
             same.inspect(|it| it.stop.cancel()).count() == 0
         };
-        poll(STOP_WITHIN, has_left).await;
+        poll_until(DROPPED_MEMBER_STOP_TIMEOUT, has_left).await;
         // Fail at once if the directory is locked; `kat-agent etcd` would wait, as etcd does.
         Lock::check_free(data_dir)?;
-        if !poll(CLOSE_WITHIN, || !has_open_engine(data_dir)).await {
+        if !poll_until(ENGINE_CLOSE_TIMEOUT, || !has_open_engine(data_dir)).await {
             return Err(engine_failure(&Damage::Locked(data_dir.display().to_string())));
         }
         let (stop, scope) = (CancellationToken::new(), Scope::default());
         let dropped = stop.child_token();
-        let claim = Arc::new(DataDirClaim { data_dir: data_dir.to_owned(), dropped, stop, scope });
-        let mut claims = CLAIMS.lock();
+        let claim =
+            Arc::new(DataDirReservation { data_dir: data_dir.to_owned(), dropped, stop, scope });
+        let mut claims = DATA_DIR_RESERVATIONS.lock();
         claims.retain(|it| it.strong_count() > 0);
         claims.push(Arc::downgrade(&claim));
         Ok(claim)
@@ -70,9 +72,9 @@ impl DataDirClaim {
 
     /// Waits until the member is to stop, and then until the host program's sessions have revoked
     /// their leases, which resigns their elections.
-    pub(super) async fn await_stop(&self) {
+    pub(super) async fn end_sessions_on_stop(&self) {
         self.stop.cancelled().await;
-        timeout(REVOKE_WITHIN, self.scope.end()).await.ok();
+        timeout(LEASE_REVOKE_TIMEOUT, self.scope.end()).await.ok();
     }
 }
 
@@ -85,8 +87,8 @@ fn has_open_engine(data_dir: &Path) -> bool {
 }
 
 /// Closes the storage engines, so that the directory can be opened again at once.
-pub(super) async fn close(replica: Replica) {
-    if !poll(CLOSE_WITHIN, || replica.is_last_handle()).await {
+pub(super) async fn close_engines(replica: Replica) {
+    if !poll_until(ENGINE_CLOSE_TIMEOUT, || replica.is_last_handle()).await {
         tracing::warn!("an open call keeps the store of the stopped member open");
     }
     // The shutdown of the host's runtime waits for this task, because an exit aborts while RocksDB
@@ -95,19 +97,19 @@ pub(super) async fn close(replica: Replica) {
         let (closing, closed) = mpsc::channel::<()>();
         let closer = std::thread::Builder::new().name("kat-closer".to_owned());
         closer.spawn(move || drop((replica, closing))).ok();
-        closed.recv_timeout(CLOSE_WITHIN).ok();
+        closed.recv_timeout(ENGINE_CLOSE_TIMEOUT).ok();
     });
     closing.await.ok();
 }
 
-pub(super) fn task_ended() -> Report {
+pub(super) fn task_ended_error() -> Report {
     Kind::STORE
         .report("the member has stopped", "keep the tokio runtime that has started it running")
         .because("its task has exited")
 }
 
-async fn poll(limit: Duration, is_done: impl Fn() -> bool) -> bool {
-    let mut polls = interval(POLL_INTERVAL);
+async fn poll_until(limit: Duration, is_done: impl Fn() -> bool) -> bool {
+    let mut polls = interval(CLOSE_POLL_INTERVAL);
     let done = async {
         while !is_done() {
             polls.tick().await;

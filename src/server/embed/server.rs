@@ -10,8 +10,8 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::transport::Channel;
 
 use super::builder::Builder;
-use super::closing::{DataDirClaim, close, task_ended};
-use crate::dropin::{MemberStage, Settings, repairs, run_member};
+use super::closing::{DataDirReservation, close_engines, task_ended_error};
+use crate::dropin::{MemberStage, Settings, create_repairer, run_member};
 use crate::errors::{Failure, Kind, Report};
 use crate::process::crash_report;
 use kat_core::replica::{Identity, Replica};
@@ -27,19 +27,19 @@ pub struct Server {
     scope: Scope,
     /// The cluster and member IDs, set once `start` returns. A repair may change the member ID.
     identity: watch::Receiver<Option<Identity>>,
-    phase: watch::Receiver<Phase>,
+    phase: watch::Receiver<ServerPhase>,
     stop: DropGuard,
 }
 
 /// The channels from the member's task to its [`Server`] handle.
-struct TaskChannels {
+struct MemberTaskChannels {
     link: HostLink,
     ids: watch::Sender<Option<Identity>>,
-    phases: watch::Sender<Phase>,
+    phases: watch::Sender<ServerPhase>,
 }
 
 #[derive(Clone, Debug)]
-enum Phase {
+enum ServerPhase {
     Starting,
     Serving,
     Stopped(Result<(), Report>),
@@ -54,28 +54,31 @@ impl Server {
 
     pub(super) async fn start(
         settings: Settings,
-        claim: Arc<DataDirClaim>,
+        claim: Arc<DataDirReservation>,
     ) -> Result<Server, Failure> {
-        let (phases, phase) = watch::channel(Phase::Starting);
+        let (phases, phase) = watch::channel(ServerPhase::Starting);
         let (ids, mut identity) = watch::channel(None);
-        let outlets = TaskChannels { link: HostLink::default(), ids, phases };
+        let outlets = MemberTaskChannels { link: HostLink::default(), ids, phases };
         let channel = outlets.link.channel();
         // The drop guard also stops a member whose start is cancelled.
         let (stop, scope) = (claim.stop.clone().drop_guard(), claim.scope.clone());
         tokio::spawn(boxed(async move {
             let token = CancellationToken::new();
             let running = async {
-                let outcome = supervise(&settings, &token, &outlets).await;
+                let outcome = run_with_repair_restarts(&settings, &token, &outlets).await;
                 claim.stop.cancel();
                 outcome
             };
-            let (outcome, ()) = tokio::join!(running, claim.await_stop().map(|()| token.cancel()));
-            outlets.phases.send_replace(Phase::Stopped(outcome));
+            let (outcome, ()) =
+                tokio::join!(running, claim.end_sessions_on_stop().map(|()| token.cancel()));
+            outlets.phases.send_replace(ServerPhase::Stopped(outcome));
         }));
         let is_known = identity.wait_for(Option::is_some).await.is_ok();
         match is_known {
             true => Ok(Server { channel, scope, identity, phase, stop }),
-            false => Err(outcome(phase).await.err().unwrap_or_else(task_ended).into()),
+            false => {
+                Err(await_stop_result(phase).await.err().unwrap_or_else(task_ended_error).into())
+            }
         }
     }
 
@@ -86,8 +89,8 @@ impl Server {
     /// Fails if the member has stopped, with the error that [`Server::stopped`] returns.
     pub async fn ready(&self) -> Result<(), Failure> {
         let mut phase = self.phase.clone();
-        let next = phase.wait_for(|phase| !matches!(phase, Phase::Starting)).await;
-        match next.is_ok_and(|phase| matches!(*phase, Phase::Serving)) {
+        let next = phase.wait_for(|phase| !matches!(phase, ServerPhase::Starting)).await;
+        match next.is_ok_and(|phase| matches!(*phase, ServerPhase::Serving)) {
             true => Ok(()),
             false => Err(self.stopped().await),
         }
@@ -118,7 +121,7 @@ impl Server {
     /// reason: its disk has failed, or it was removed from the cluster (`KAT-E0106`). Its ports
     /// and its data directory are free then.
     pub async fn stopped(&self) -> Failure {
-        outcome(self.phase.clone()).await.err().unwrap_or_else(task_ended).into()
+        await_stop_result(self.phase.clone()).await.err().unwrap_or_else(task_ended_error).into()
     }
 
     /// Stops the member: transfers raft leadership, gives open calls a second, flushes the store,
@@ -129,25 +132,25 @@ impl Server {
     /// After a hang, the data directory stays locked until the disk responds.
     pub async fn stop(self) -> Result<(), Failure> {
         drop(self.stop);
-        Ok(outcome(self.phase).await?)
+        Ok(await_stop_result(self.phase).await?)
     }
 }
 
-async fn outcome(mut phase: watch::Receiver<Phase>) -> Result<(), Report> {
-    match phase.wait_for(|phase| matches!(phase, Phase::Stopped(_))).await.as_deref() {
-        Ok(Phase::Stopped(outcome)) => outcome.clone(),
-        _ => Err(task_ended()),
+async fn await_stop_result(mut phase: watch::Receiver<ServerPhase>) -> Result<(), Report> {
+    match phase.wait_for(|phase| matches!(phase, ServerPhase::Stopped(_))).await.as_deref() {
+        Ok(ServerPhase::Stopped(outcome)) => outcome.clone(),
+        _ => Err(task_ended_error()),
     }
 }
 
 /// Runs the member until it stops, and again after each stop for a repair.
-async fn supervise(
+async fn run_with_repair_restarts(
     settings: &Settings,
     stop: &CancellationToken,
-    outlets: &TaskChannels,
+    outlets: &MemberTaskChannels,
 ) -> Result<(), Report> {
     loop {
-        match Box::pin(run(settings, stop, outlets)).await {
+        match Box::pin(run_member_once(settings, stop, outlets)).await {
             Err(report) if report.is(Kind::REPAIR_DUE) && !stop.is_cancelled() => {}
             outcome => return outcome,
         }
@@ -155,12 +158,12 @@ async fn supervise(
 }
 
 /// Runs the member until it stops, and closes its store.
-async fn run(
+async fn run_member_once(
     settings: &Settings,
     stop: &CancellationToken,
-    outlets: &TaskChannels,
+    outlets: &MemberTaskChannels,
 ) -> Result<(), Report> {
-    let (TaskChannels { link, ids, phases }, mut replica) = (outlets, None);
+    let (MemberTaskChannels { link, ids, phases }, mut replica) = (outlets, None);
     let on_stage = |stage: MemberStage<'_>| match stage {
         MemberStage::Repairing(None) => {}
         MemberStage::Repairing(identity) => ids.send_modify(|ids| *ids = identity),
@@ -169,22 +172,22 @@ async fn run(
             ids.send_modify(|ids| *ids = Some(member.replica().identity()));
             replica = Some(member.replica().clone());
         }
-        MemberStage::Serving => drop(phases.send_replace(Phase::Serving)),
+        MemberStage::Serving => drop(phases.send_replace(ServerPhase::Serving)),
         MemberStage::Stopping => link.disconnect(),
         MemberStage::Closing => {
-            phases.send_replace(Phase::Starting);
+            phases.send_replace(ServerPhase::Starting);
             link.disconnect();
         }
     };
-    let repairs = repairs(settings, false);
+    let repairs = create_repairer(settings, false);
     let was_removed = run_member(settings, &repairs, stop, Duration::MAX, on_stage).await;
     // A pod that a scale-down drops waits for its removal when it stops, so that is no failure.
     let has_left = stop.is_cancelled() && repairs.host().exists(MemberPath::Removed);
     let was_removed = if has_left { Ok(false) } else { was_removed };
-    repairs.release_ports().await;
+    repairs.stop_standby_server().await;
     let crash = replica.as_ref().and_then(Replica::crash_reason);
     if let Some(replica) = replica {
-        close(replica).await;
+        close_engines(replica).await;
     }
     if was_removed? {
         let fix = "to rejoin, add the member again and start it on an empty data directory";

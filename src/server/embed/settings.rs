@@ -1,4 +1,5 @@
-//! [`UncheckedSettings`]: the unvalidated settings of both builders that etcd does not have.
+//! [`UnvalidatedMemberSettings`]: the unvalidated settings of both builders that etcd does not
+//! have.
 
 use std::path::PathBuf;
 
@@ -7,7 +8,7 @@ use crate::errors::Report;
 use kat_archive::Settings;
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct UncheckedSettings {
+pub(super) struct UnvalidatedMemberSettings {
     pub(super) repair: Repair,
     pub(super) prefix_quotas: String,
     pub(super) memory_bytes: u64,
@@ -59,7 +60,7 @@ impl Archive {
         Archive { retention_days: Some(days), ..self }
     }
 
-    fn check(&self) -> Result<Option<Settings>, String> {
+    fn to_validated_settings(&self) -> Result<Option<Settings>, String> {
         if cfg!(not(feature = "archive")) {
             return Err("kat was built without the cargo feature archive".to_owned());
         }
@@ -70,15 +71,15 @@ impl Archive {
     }
 }
 
-impl UncheckedSettings {
+impl UnvalidatedMemberSettings {
     /// Validates the settings. An error names the builder method that set the invalid value.
-    pub(super) fn check(&self) -> Result<MemberSettings, Report> {
+    pub(super) fn validate(&self) -> Result<MemberSettings, Report> {
         let invalid = |method: &str, why: String| {
             Report::usage(format!("invalid {method}: {why}"), "correct the options of the builder")
         };
         let (quotas, limit) =
             (self.prefix_quotas.parse(), MemoryLimit::of_bytes(self.memory_bytes));
-        let archive = self.archive.as_ref().map_or(Ok(None), Archive::check);
+        let archive = self.archive.as_ref().map_or(Ok(None), Archive::to_validated_settings);
         Ok(MemberSettings {
             archive: archive.map_err(|why| invalid("archive", why))?,
             repair: self.repair,

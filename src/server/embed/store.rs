@@ -12,8 +12,8 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::transport::Channel;
 
-use super::closing::{DataDirClaim, close, task_ended};
-use super::settings::{Archive, UncheckedSettings};
+use super::closing::{DataDirReservation, close_engines, task_ended_error};
+use super::settings::{Archive, UnvalidatedMemberSettings};
 use crate::errors::{Failure, Kind, Report, disk};
 use crate::member::archive::old_archive;
 use crate::member::repair::Repairs;
@@ -67,10 +67,10 @@ pub struct Store {
 }
 
 /// The parts that the task of a store owns, in the order in which they must be dropped.
-struct OpenStore {
+struct RunningStore {
     lifecycle: Lifecycle,
     _temporary: Option<TempDir>,
-    claim: Arc<DataDirClaim>,
+    claim: Arc<DataDirReservation>,
 }
 
 /// Opens the store of a directory, or creates it, and returns when it serves. Must be called
@@ -92,7 +92,11 @@ pub async fn start(data_dir: impl Into<PathBuf>, options: Options) -> Result<Sto
 pub async fn temporary() -> Result<Store, Failure> {
     let directory = TempDir::with_prefix("kat-");
     let directory = directory.map_err(|why| disk("write to", &std::env::temp_dir(), &why))?;
-    launch(Store::builder(directory.path().join("data"), Options::default()), Some(directory)).await
+    spawn_store_task(
+        Store::builder(directory.path().join("data"), Options::default()),
+        Some(directory),
+    )
+    .await
 }
 
 /// A builder for the settings of a [`Store`] that are not in `Options`; [`Store::builder`] returns
@@ -102,7 +106,7 @@ pub async fn temporary() -> Result<Store, Failure> {
 pub struct StoreBuilder {
     data_dir: PathBuf,
     options: Options,
-    given: UncheckedSettings,
+    given: UnvalidatedMemberSettings,
 }
 
 impl StoreBuilder {
@@ -131,13 +135,16 @@ impl StoreBuilder {
     /// # Errors
     /// Fails if an option is invalid, and in the same cases as [`start`].
     pub async fn start(self) -> Result<Store, Failure> {
-        launch(self, None).await
+        spawn_store_task(self, None).await
     }
 }
 
 /// Runs the store as a task, which also stops the store gracefully if this future is dropped.
-async fn launch(builder: StoreBuilder, temporary: Option<TempDir>) -> Result<Store, Failure> {
-    let claim = DataDirClaim::take(&builder.data_dir).await?;
+async fn spawn_store_task(
+    builder: StoreBuilder,
+    temporary: Option<TempDir>,
+) -> Result<Store, Failure> {
+    let claim = DataDirReservation::reserve(&builder.data_dir).await?;
     let (stop, scope, link) = (claim.stop.clone(), claim.scope.clone(), HostLink::default());
     let (users, owner) = (Arc::new(stop.clone().drop_guard()), claim.dropped.clone().drop_guard());
     let ((on_started, started), own_link) = (oneshot::channel(), link.clone());
@@ -153,7 +160,9 @@ async fn launch(builder: StoreBuilder, temporary: Option<TempDir>) -> Result<Sto
             on_crash.send_replace(Some(crash_report(&replica.crashed().await)));
         });
         on_started.send(Ok(address)).ok();
-        OpenStore { lifecycle, _temporary: temporary, claim }.serve(&own_link).await;
+        RunningStore { lifecycle, _temporary: temporary, claim }
+            .serve_until_stopped(&own_link)
+            .await;
     }));
     let started = started.await;
     let address =
@@ -161,23 +170,23 @@ async fn launch(builder: StoreBuilder, temporary: Option<TempDir>) -> Result<Sto
     Ok(Store { crash, address, link, scope, stop, users, _owner: owner, task })
 }
 
-impl OpenStore {
-    async fn serve(self, link: &HostLink) {
+impl RunningStore {
+    async fn serve_until_stopped(self, link: &HostLink) {
         self.claim.dropped.cancelled().await;
-        self.lifecycle.stop_listening();
-        self.claim.await_stop().await;
+        self.lifecycle.close_client_listeners();
+        self.claim.end_sessions_on_stop().await;
         link.disconnect();
         self.lifecycle.stop_serving().await;
         let replica = self.lifecycle.member.replica().clone();
         // Drop all parts together, so that a shutdown of the runtime keeps their drop order.
         spawn_blocking(move || drop(self)).await.ok();
-        close(replica).await;
+        close_engines(replica).await;
     }
 }
 
 async fn start_member(builder: StoreBuilder) -> Result<(Lifecycle, Option<SocketAddr>), Failure> {
     let StoreBuilder { data_dir, options, given } = builder;
-    let settings = given.check()?;
+    let settings = given.validate()?;
     limit_memory(settings.memory_limit);
     make_private(&data_dir)?;
     refuse_node(&data_dir)?;
@@ -190,12 +199,12 @@ async fn start_member(builder: StoreBuilder) -> Result<(Lifecycle, Option<Socket
     let (listener, address) = match options.listen {
         None => (None, None),
         Some(address) => {
-            let (listener, bound) = listen(address).await?;
+            let (listener, bound) = bind_client_listener(address).await?;
             (Some(listener), Some(bound))
         }
     };
     let (place, name, quota_bytes) = (data_dir.clone(), options.name.clone(), options.quota_bytes);
-    let opened = spawn_blocking(move || open(&place, &name, quota_bytes)).await;
+    let opened = spawn_blocking(move || open_single_member(&place, &name, quota_bytes)).await;
     let member =
         opened.map_err(|why| Report::system("the store cannot be opened", why.to_string()))??;
     let history = options.keep_history.map_or(HistoryRetention::All, HistoryRetention::Period);
@@ -210,7 +219,7 @@ async fn start_member(builder: StoreBuilder) -> Result<(Lifecycle, Option<Socket
     Ok((lifecycle, address))
 }
 
-async fn listen(address: SocketAddr) -> Result<(Listener, SocketAddr), Report> {
+async fn bind_client_listener(address: SocketAddr) -> Result<(Listener, SocketAddr), Report> {
     let taken = |why: std::io::Error| {
         let what = format!("cannot listen on {address}");
         Kind::PORT_TAKEN.report(what, "choose another address").because(why)
@@ -220,7 +229,7 @@ async fn listen(address: SocketAddr) -> Result<(Listener, SocketAddr), Report> {
     Ok((listener.into(), bound))
 }
 
-fn open(data_dir: &Path, name: &str, quota_bytes: i64) -> Result<Member, Report> {
+fn open_single_member(data_dir: &Path, name: &str, quota_bytes: i64) -> Result<Member, Report> {
     if !member_exists(data_dir)? {
         // The same cluster id as that of a stock etcd with default flags.
         let peer_urls = vec!["http://localhost:2380".to_owned()];
@@ -238,18 +247,22 @@ fn open(data_dir: &Path, name: &str, quota_bytes: i64) -> Result<Member, Report>
 impl Store {
     /// Returns a builder for the settings that [`Options`] does not have.
     pub fn builder(data_dir: impl Into<PathBuf>, options: Options) -> StoreBuilder {
-        StoreBuilder { data_dir: data_dir.into(), options, given: UncheckedSettings::default() }
+        StoreBuilder {
+            data_dir: data_dir.into(),
+            options,
+            given: UnvalidatedMemberSettings::default(),
+        }
     }
 
     /// Returns a high-level client for keys, watches, transactions and leader election, with
     /// deadlines and retries.
     pub fn state(&self) -> EtcdStore {
-        EtcdStore::within(&self.scope, &self.channel())
+        EtcdStore::within(&self.scope, &self.in_memory_channel())
     }
 
     /// Returns an etcd client that calls the store in memory, without a socket.
     pub fn client(&self) -> EtcdClient {
-        client(&self.channel())
+        client(&self.in_memory_channel())
     }
 
     /// Returns the bound address for clients of other processes, if `Options::listen` was set.
@@ -262,7 +275,7 @@ impl Store {
     pub async fn stopped(&self) -> Failure {
         let mut crash = self.crash.clone();
         let report = crash.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
-        report.unwrap_or_else(task_ended).into()
+        report.unwrap_or_else(task_ended_error).into()
     }
 
     /// Ends the watches and sessions of [`Store::state`], gives open calls a second to finish,
@@ -272,7 +285,7 @@ impl Store {
         self.task.await.ok();
     }
 
-    fn channel(&self) -> Channel {
+    fn in_memory_channel(&self) -> Channel {
         self.link.channel_with(self.users.clone())
     }
 }

@@ -40,7 +40,7 @@ const MOVED_TARGETS: &[(&str, &str)] = &[
 ];
 
 /// The crates in which a module name is looked up. `kat` has only the target `FATAL`.
-const CRATES: [&str; 5] = ["kat", "kat_core", "kat_wire", "kat_server", "kat_node"];
+const MODULE_LOOKUP_CRATES: [&str; 5] = ["kat", "kat_core", "kat_wire", "kat_server", "kat_node"];
 
 /// Parses a log level, or a list such as `info,store=debug`, into a filter. Events of other crates
 /// are shown from `warn` on.
@@ -54,31 +54,37 @@ pub fn filter(level: &str) -> Targets {
     parts.sort_by_key(|(name, _)| name.len());
     let levels = parts.into_iter().flat_map(|(name, level)| {
         let level = level.parse::<Level>().unwrap_or(Level::INFO);
-        targets(name).into_iter().flat_map(with_moved).map(move |target| (target, level))
+        targets_for_module(name)
+            .into_iter()
+            .flat_map(with_moved_targets)
+            .map(move |target| (target, level))
     });
     Targets::new().with_default(Level::WARN).with_targets(levels)
 }
 
 /// Returns the prefixes of the `tracing` targets that a module name in a filter selects.
-fn targets(name: &str) -> Vec<String> {
+fn targets_for_module(name: &str) -> Vec<String> {
     if name.starts_with("kat") {
         return vec![name.to_owned()];
     }
-    let mut found: Vec<_> = CRATES.iter().map(|root| format!("{root}::{name}")).collect();
-    let around =
-        TARGET_ALIASES.iter().rev().find_map(|(old, new)| Some((new, strip_module(name, old)?)));
+    let mut found: Vec<_> =
+        MODULE_LOOKUP_CRATES.iter().map(|root| format!("{root}::{name}")).collect();
+    let around = TARGET_ALIASES
+        .iter()
+        .rev()
+        .find_map(|(old, new)| Some((new, strip_module_prefix(name, old)?)));
     found.extend(around.map(|(new, rest)| format!("{new}{rest}")));
-    let inside = TARGET_ALIASES.iter().filter(|(old, _)| strip_module(old, name).is_some());
+    let inside = TARGET_ALIASES.iter().filter(|(old, _)| strip_module_prefix(old, name).is_some());
     found.extend(inside.map(|(_, new)| (*new).to_owned()));
     found
 }
 
 /// Returns a target, and the new targets of the moved modules that it contains or lies in.
-fn with_moved(target: String) -> Vec<String> {
+fn with_moved_targets(target: String) -> Vec<String> {
     let moved = |(old, new): &(&str, &str)| {
         // A longer target would outrank other parts of the list.
         (!new.starts_with(&target)).then_some(())?;
-        let rest = strip_module(&target, old).or(old.starts_with(&target).then_some(""))?;
+        let rest = strip_module_prefix(&target, old).or(old.starts_with(&target).then_some(""))?;
         Some(format!("{new}{rest}"))
     };
     let mut found: Vec<_> = MOVED_TARGETS.iter().filter_map(moved).collect();
@@ -87,7 +93,7 @@ fn with_moved(target: String) -> Vec<String> {
 }
 
 /// Returns the rest of `path` after `module`, or `None` if the path is not in that module.
-fn strip_module<'a>(path: &'a str, module: &str) -> Option<&'a str> {
+fn strip_module_prefix<'a>(path: &'a str, module: &str) -> Option<&'a str> {
     path.strip_prefix(module).filter(|rest| rest.is_empty() || rest.starts_with("::"))
 }
 

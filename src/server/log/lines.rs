@@ -38,16 +38,16 @@ const EXTRA_FIELDS_KEY: &str = "fields";
 
 /// The width, in characters, to which the message is padded in human-readable lines, before the
 /// first field.
-const MESSAGE_WIDTH: usize = 40;
+const MESSAGE_PADDING_CHARS: usize = 40;
 
 /// The period, in seconds, in which repetitions of a line are counted instead of written.
-const REPEATS_SECONDS: i64 = 60;
+const REPEAT_SUPPRESSION_SECONDS: i64 = 60;
 
 /// The `tracing` registry with the reloadable level filter.
 type FilteredRegistry = Layered<reload::Layer<Targets, Registry>, Registry>;
 
 /// The handle of the process's log filter, through which SIGHUP changes the level.
-static FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
+static FILTER_RELOAD_HANDLE: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
 
 /// The format of a log line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,7 +89,10 @@ pub fn start(format: LogFormat, level: &str) {
 #[cfg(feature = "program")]
 pub fn write_to_journal(filter: Targets) -> bool {
     let Ok(journal) = tracing_journald::layer() else { return false };
-    install(filter, EscapingLayer::new(Registry::default().with(journal.with_field_prefix(None))));
+    install_global_subscriber(
+        filter,
+        EscapingLayer::new(Registry::default().with(journal.with_field_prefix(None))),
+    );
     true
 }
 
@@ -101,15 +104,15 @@ pub fn write_to_journal(_: Targets) -> bool {
 
 /// Starts logging in one format to all outputs.
 pub fn write_to(outputs: Vec<Output>, form: LineFormat, filter: Targets) {
-    install(filter, LineLayer::new(outputs, form));
+    install_global_subscriber(filter, LineWriterLayer::new(outputs, form));
 }
 
-fn install(filter: Targets, lines: impl Layer<FilteredRegistry> + Send + Sync) {
+fn install_global_subscriber(filter: Targets, lines: impl Layer<FilteredRegistry> + Send + Sync) {
     let (filter, handle) = reload::Layer::new(filter);
     let subscriber = Registry::default().with(filter).with(lines);
     // This fails if a global subscriber is already set; that subscriber then stays.
     if tracing::subscriber::set_global_default(subscriber).is_ok() {
-        FILTER.set(handle).ok();
+        FILTER_RELOAD_HANDLE.set(handle).ok();
     }
 }
 
@@ -118,7 +121,7 @@ fn install(filter: Targets, lines: impl Layer<FilteredRegistry> + Send + Sync) {
 /// # Errors
 /// Fails if the `tracing` subscriber no longer exists.
 pub fn change_level(level: &str) -> Result<(), reload::Error> {
-    FILTER.get().map_or(Ok(()), |handle| handle.reload(filter(level)))
+    FILTER_RELOAD_HANDLE.get().map_or(Ok(()), |handle| handle.reload(filter(level)))
 }
 
 fn wants_colour() -> bool {
@@ -129,7 +132,7 @@ fn wants_colour() -> bool {
 
 /// The `tracing` layer that formats events and writes them as log lines. Repetitions of a line are
 /// counted instead of written.
-struct LineLayer {
+struct LineWriterLayer {
     outputs: Vec<(Output, Arc<Spool>)>,
     form: LineFormat,
     last_line: Mutex<Option<LastLine>>,
@@ -138,29 +141,29 @@ struct LineLayer {
 /// The last line that was written, and the number of its suppressed repetitions.
 struct LastLine {
     metadata: &'static Metadata<'static>,
-    message: Message,
+    message: LogMessage,
     since: Timestamp,
     repeats: u32,
 }
 
-impl<S: Subscriber> Layer<S> for LineLayer {
+impl<S: Subscriber> Layer<S> for LineWriterLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        let mut message = Message::default();
+        let mut message = LogMessage::default();
         event.record(&mut message);
-        self.write_or_count(event.metadata(), &message, Timestamp::now());
+        self.write_unless_repeated(event.metadata(), &message, Timestamp::now());
     }
 }
 
-impl LineLayer {
-    fn new(outputs: Vec<Output>, form: LineFormat) -> LineLayer {
+impl LineWriterLayer {
+    fn new(outputs: Vec<Output>, form: LineFormat) -> LineWriterLayer {
         let outputs = outputs.into_iter().map(|output| (output, Spool::start())).collect();
-        LineLayer { outputs, form, last_line: Mutex::new(None) }
+        LineWriterLayer { outputs, form, last_line: Mutex::new(None) }
     }
 
-    fn write_or_count(
+    fn write_unless_repeated(
         &self,
         metadata: &'static Metadata<'static>,
-        message: &Message,
+        message: &LogMessage,
         now: Timestamp,
     ) {
         let mut last_line = self.last_line.lock();
@@ -173,24 +176,24 @@ impl LineLayer {
                 return;
             }
             if let Some(last) = last_line.take().filter(|last| last.repeats > 0) {
-                self.write(last.metadata, &last.summary(now), now);
+                self.write_line(last.metadata, &last.repeat_summary(now), now);
             }
             *last_line =
                 Some(LastLine { metadata, message: message.clone(), since: now, repeats: 0 });
         }
-        self.write(metadata, message, now);
+        self.write_line(metadata, message, now);
     }
 
-    fn write(&self, metadata: &Metadata<'_>, message: &Message, now: Timestamp) {
-        let mut line = self.form.line(metadata, message, now);
+    fn write_line(&self, metadata: &Metadata<'_>, message: &LogMessage, now: Timestamp) {
+        let mut line = self.form.format_line(metadata, message, now);
         line.push('\n');
         let is_etcd = matches!(self.form, LineFormat::Etcd | LineFormat::EtcdConsole);
         for (output, spool) in &self.outputs {
             let (output, line) = (output.clone(), line.clone());
-            spool.push(line.len(), move || {
+            spool.queue_write(line.len(), move || {
                 // A line that cannot be written is lost. The drop-in for etcd also ends when
                 // the reader of its output has gone: test harnesses rely on that to stop it.
-                let written = output.write(&line);
+                let written = output.write_line(&line);
                 if is_etcd && written.is_err_and(|why| why.kind() == io::ErrorKind::BrokenPipe) {
                     signal_hook::low_level::emulate_default_handler(SIGPIPE).ok();
                 }
@@ -200,26 +203,31 @@ impl LineLayer {
 }
 
 impl LastLine {
-    fn is_repeated_by(&self, metadata: &Metadata<'_>, message: &Message, now: Timestamp) -> bool {
-        let is_young = now.duration_since(self.since).as_secs() < REPEATS_SECONDS;
+    fn is_repeated_by(
+        &self,
+        metadata: &Metadata<'_>,
+        message: &LogMessage,
+        now: Timestamp,
+    ) -> bool {
+        let is_young = now.duration_since(self.since).as_secs() < REPEAT_SUPPRESSION_SECONDS;
         is_young && self.metadata.callsite() == metadata.callsite() && self.message == *message
     }
 
-    fn summary(&self, now: Timestamp) -> Message {
-        let (Message { text, fields }, repeats) = (&self.message, self.repeats);
+    fn repeat_summary(&self, now: Timestamp) -> LogMessage {
+        let (LogMessage { text, fields }, repeats) = (&self.message, self.repeats);
         let seconds = now.duration_since(self.since).as_secs();
         let text = format!("{text} (repeated {repeats}x in {seconds}s)");
-        Message { text, fields: fields.clone() }
+        LogMessage { text, fields: fields.clone() }
     }
 }
 
 impl Output {
-    fn write(&self, line: &str) -> io::Result<()> {
+    fn write_line(&self, line: &str) -> io::Result<()> {
         match self {
             Output::Stderr => write_unlocked(&io::stderr(), line),
             Output::Stdout => write_unlocked(&io::stdout(), line),
             Output::File(file) => file.lock().write_all(line.as_bytes()),
-            Output::Rotating(file) => file.lock().write(line),
+            Output::Rotating(file) => file.lock().write_line(line),
         }
     }
 }
@@ -237,13 +245,16 @@ fn write_unlocked(stream: &impl AsFd, line: &str) -> io::Result<()> {
 }
 
 impl LineFormat {
-    fn line(self, metadata: &Metadata<'_>, message: &Message, now: Timestamp) -> String {
+    fn format_line(self, metadata: &Metadata<'_>, message: &LogMessage, now: Timestamp) -> String {
         match self {
-            LineFormat::Human(colour) => human(*metadata.level(), message, now, colour),
+            LineFormat::Human(colour) => format_human_line(*metadata.level(), message, now, colour),
             LineFormat::Json => {
                 let level = metadata.level().as_str().to_ascii_lowercase();
-                let (ts, text) = (millis(now), message.text.as_str());
-                object(&[("ts", &ts), ("level", &level), ("msg", text)], &message.fields)
+                let (ts, text) = (format_timestamp_millis(now), message.text.as_str());
+                format_json_object(
+                    &[("ts", &ts), ("level", &level), ("msg", text)],
+                    &message.fields,
+                )
             }
             LineFormat::Etcd | LineFormat::EtcdConsole => {
                 let level = match (*metadata.level(), metadata.target()) {
@@ -260,18 +271,18 @@ impl LineFormat {
                 let text = message.text.as_str();
                 if self == LineFormat::EtcdConsole {
                     let line = format!("{ts}\t{level}\t{caller}\t{}", printable(text));
-                    let fields = object(&[], fields);
+                    let fields = format_json_object(&[], fields);
                     return if fields == "{}" { line } else { format!("{line}\t{fields}") };
                 }
                 let head = [("level", level), ("ts", &ts), ("caller", &caller), ("msg", text)];
-                object(&head, fields)
+                format_json_object(&head, fields)
             }
         }
     }
 }
 
 /// Formats `head` and then `fields` as one JSON object, and keeps their order.
-fn object(head: &[(&str, &str)], fields: &[(String, Value)]) -> String {
+fn format_json_object(head: &[(&str, &str)], fields: &[(String, Value)]) -> String {
     let head = head.iter().map(|(name, text)| ((*name).into(), Value::from(*text)));
     let mut line = String::from("{");
     for (name, value) in head.chain(fields.iter().cloned()) {
@@ -283,11 +294,11 @@ fn object(head: &[(&str, &str)], fields: &[(String, Value)]) -> String {
     printable(&line).into_owned()
 }
 
-fn millis(now: Timestamp) -> String {
+fn format_timestamp_millis(now: Timestamp) -> String {
     now.strftime("%Y-%m-%dT%H:%M:%S%.3fZ").to_string()
 }
 
-fn human(level: Level, message: &Message, now: Timestamp, colour: bool) -> String {
+fn format_human_line(level: Level, message: &LogMessage, now: Timestamp, colour: bool) -> String {
     let colour_code = match level {
         Level::ERROR => "\x1b[31m",
         Level::WARN => "\x1b[33m",
@@ -296,9 +307,9 @@ fn human(level: Level, message: &Message, now: Timestamp, colour: bool) -> Strin
     };
     let (on, off) = if colour { (colour_code, "\x1b[0m") } else { ("", "") };
     let text = printable(&message.text);
-    let mut line = format!("{} {on}{level:<5}{off} {text}", millis(now));
+    let mut line = format!("{} {on}{level:<5}{off} {text}", format_timestamp_millis(now));
     if !message.fields.is_empty() {
-        let gap = MESSAGE_WIDTH.saturating_sub(text.chars().count()).max(2);
+        let gap = MESSAGE_PADDING_CHARS.saturating_sub(text.chars().count()).max(2);
         line.extend(std::iter::repeat_n(' ', gap));
     }
     for (at, (name, value)) in message.fields.iter().enumerate() {
@@ -318,12 +329,12 @@ fn human(level: Level, message: &Message, now: Timestamp, colour: bool) -> Strin
 /// The message text of a `tracing` event, and its other fields in the order in which they were
 /// recorded.
 #[derive(Clone, Default, PartialEq)]
-struct Message {
+struct LogMessage {
     text: String,
     fields: Vec<(String, Value)>,
 }
 
-impl Message {
+impl LogMessage {
     fn record_field(&mut self, field: &Field, value: Value) {
         match (field.name(), value) {
             ("message", Value::String(text)) => self.text = text,
@@ -336,7 +347,7 @@ impl Message {
     }
 }
 
-impl Visit for Message {
+impl Visit for LogMessage {
     /// Records a field by its `Debug` text. A list of strings becomes a JSON array, because its
     /// `Debug` text is valid JSON.
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
@@ -374,7 +385,7 @@ mod tests {
     fn lines(form: LineFormat, level: &str, log: impl FnOnce()) -> String {
         let mut file = tempfile::tempfile().unwrap();
         let output = Output::File(Arc::new(Mutex::new(file.try_clone().unwrap())));
-        let lines = LineLayer::new(vec![output], form);
+        let lines = LineWriterLayer::new(vec![output], form);
         let spool = Arc::clone(&lines.outputs[0].1);
         let subscriber = Registry::default().with(filter(level)).with(lines);
         tracing::subscriber::with_default(subscriber, log);

@@ -15,7 +15,7 @@ mod spool;
 pub use filter::filter;
 pub use lines::{FATAL, LineFormat, Output, change_level, start, write_to, write_to_journal};
 pub use printable::printable;
-pub(super) use rotation::{RotatingFile, Rotation};
+pub(super) use rotation::{RotatingFile, RotationConfig};
 pub use spool::flush;
 
 // The names that release 0.5.0 has for these types.

@@ -15,14 +15,14 @@ use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 
 use super::spool::Spool;
-use crate::config::is_invisible;
+use crate::config::is_invisible_char;
 
 /// The maximum number of fields in a `tracing` event.
-const FIELDS_MAX: usize = 32;
+const EVENT_FIELDS_MAX: usize = 32;
 
 /// Escapes control characters and invisible characters as in JSON.
 pub fn printable(text: &str) -> Cow<'_, str> {
-    let needs_escape = |c: char| c.is_control() || is_invisible(c);
+    let needs_escape = |c: char| c.is_control() || is_invisible_char(c);
     if !text.contains(needs_escape) {
         return text.into();
     }
@@ -60,12 +60,12 @@ impl<S: Subscriber, T: Subscriber + Send + Sync> Layer<S> for EscapingLayer<T> {
         event.record(&mut texts);
         let (metadata, output) = (event.metadata(), Arc::clone(&self.output));
         let bytes = texts.0.iter().map(|found| size_of_val(found) + found.1.len()).sum();
-        self.spool.push(bytes, move || {
+        self.spool.queue_write(bytes, move || {
             // The new event has the same fields, all of them as text.
             let fields = metadata.fields();
             let Some(first) = fields.iter().next() else { return };
-            let mut values: [(&Field, Option<&dyn Value>); FIELDS_MAX] =
-                [(&first, None); FIELDS_MAX];
+            let mut values: [(&Field, Option<&dyn Value>); EVENT_FIELDS_MAX] =
+                [(&first, None); EVENT_FIELDS_MAX];
             for (place, (field, text)) in values.iter_mut().zip(&texts.0) {
                 *place = (field, Some(text as &dyn Value));
             }

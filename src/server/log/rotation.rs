@@ -25,18 +25,18 @@ use serde::Deserialize;
 use kat_proto::paths::{unless_missing, with_suffix};
 
 /// The default size at which a log file is rotated, in MiB.
-const FILE_MIB_DEFAULT: u64 = 100;
+const ROTATION_SIZE_MIB_DEFAULT: u64 = 100;
 
 /// The format of the timestamp in the name of a rotated file.
-const TIME_FORMAT: &str = "%Y-%m-%dT%H-%M-%S%.3f";
+const ROTATED_NAME_TIME_FORMAT: &str = "%Y-%m-%dT%H-%M-%S%.3f";
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// The log rotation settings: the value of etcd's `--log-rotation-config-json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
-pub(crate) struct Rotation {
-    /// The size at which a file is rotated, in MiB; 0 means [`FILE_MIB_DEFAULT`].
+pub(crate) struct RotationConfig {
+    /// The size at which a file is rotated, in MiB; 0 means [`ROTATION_SIZE_MIB_DEFAULT`].
     maxsize: u64,
     /// The number of days for which rotated files are kept; 0 means no limit.
     maxage: u32,
@@ -48,14 +48,14 @@ pub(crate) struct Rotation {
     compress: bool,
 }
 
-impl Rotation {
-    fn bytes_max(&self) -> u64 {
-        let megabytes = if self.maxsize == 0 { FILE_MIB_DEFAULT } else { self.maxsize };
+impl RotationConfig {
+    fn file_bytes_max(&self) -> u64 {
+        let megabytes = if self.maxsize == 0 { ROTATION_SIZE_MIB_DEFAULT } else { self.maxsize };
         megabytes.saturating_mul(1 << 20)
     }
 
     /// Returns the current time, in the time zone that file names use.
-    fn now(&self) -> DateTime {
+    fn file_name_time_now(&self) -> DateTime {
         let zone = if self.localtime { TimeZone::system() } else { TimeZone::UTC };
         zone.to_datetime(Timestamp::now())
     }
@@ -65,7 +65,7 @@ impl Rotation {
 #[derive(Debug)]
 pub struct RotatingFile {
     path: PathBuf,
-    rotation: Rotation,
+    rotation: RotationConfig,
     bytes_max: u64,
     file: File,
     bytes: u64,
@@ -73,18 +73,18 @@ pub struct RotatingFile {
 
 impl RotatingFile {
     /// Opens the file, and creates it and its directories if they do not exist.
-    pub(crate) fn open(path: &Path, rotation: Rotation) -> io::Result<RotatingFile> {
+    pub(crate) fn open(path: &Path, rotation: RotationConfig) -> io::Result<RotatingFile> {
         if let Some(folder) = path.parent().filter(|folder| !folder.as_os_str().is_empty()) {
             DirBuilder::new().recursive(true).mode(0o755).create(folder)?;
         }
         let file = OpenOptions::new().create(true).append(true).mode(0o600).open(path)?;
         let bytes = file.metadata()?.len();
-        let bytes_max = rotation.bytes_max();
+        let bytes_max = rotation.file_bytes_max();
         Ok(RotatingFile { path: path.to_owned(), rotation, bytes_max, file, bytes })
     }
 
     /// Writes a line, and rotates the file before if the line would make it too large.
-    pub(crate) fn write(&mut self, line: &str) -> io::Result<()> {
+    pub(crate) fn write_line(&mut self, line: &str) -> io::Result<()> {
         let length = line.len() as u64;
         if self.bytes > 0 && self.bytes + length > self.bytes_max {
             self.rotate()?;
@@ -97,20 +97,23 @@ impl RotatingFile {
     fn rotate(&mut self) -> io::Result<()> {
         let before = self.file.metadata()?;
         // If the operator has moved or removed the file, logging continues in a new one.
-        unless_missing(fs::rename(&self.path, rotated_name(&self.path, self.rotation.now())))?;
+        unless_missing(fs::rename(
+            &self.path,
+            rotated_file_path(&self.path, self.rotation.file_name_time_now()),
+        ))?;
         let file = RotatingFile::open(&self.path, self.rotation.clone())?;
-        inherit(&file.file, &before);
+        copy_owner_and_mode(&file.file, &before);
         *self = RotatingFile { bytes_max: self.bytes_max, ..file };
         let (path, rotation) = (self.path.clone(), self.rotation.clone());
         // Compression takes long, and writers of the log must not wait for it.
-        std::thread::spawn(move || clean_up(&path, &rotation).ok());
+        std::thread::spawn(move || prune_and_compress_rotated(&path, &rotation).ok());
         Ok(())
     }
 }
 
 /// Gives a file the owner, the group and the mode of another file, as far as this process may. If
 /// the group cannot be set, the file's group gets no access.
-fn inherit(file: &File, from: &Metadata) {
+fn copy_owner_and_mode(file: &File, from: &Metadata) {
     let (owner, group) = (Some(from.uid()), Some(from.gid()));
     let owned = fchown(file, owner, group).or_else(|_| fchown(file, None, group));
     let mode = from.mode() & if owned.is_ok() { 0o777 } else { 0o707 };
@@ -118,13 +121,13 @@ fn inherit(file: &File, from: &Metadata) {
 }
 
 /// Returns the name that a log file gets when it is rotated at `time`.
-fn rotated_name(path: &Path, time: DateTime) -> PathBuf {
-    let (stem, extension) = parts(path);
-    path.with_file_name(format!("{stem}-{}{extension}", time.strftime(TIME_FORMAT)))
+fn rotated_file_path(path: &Path, time: DateTime) -> PathBuf {
+    let (stem, extension) = split_file_name(path);
+    path.with_file_name(format!("{stem}-{}{extension}", time.strftime(ROTATED_NAME_TIME_FORMAT)))
 }
 
 /// Splits a path's file name into its stem and its extension, including the dot.
-fn parts(path: &Path) -> (String, String) {
+fn split_file_name(path: &Path) -> (String, String) {
     let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
     match name.rfind('.') {
         Some(at) => (name[..at].to_owned(), name[at..].to_owned()),
@@ -133,31 +136,32 @@ fn parts(path: &Path) -> (String, String) {
 }
 
 /// Removes rotated files that are too many or too old, and compresses the rest.
-fn clean_up(path: &Path, rotation: &Rotation) -> io::Result<()> {
-    let now = rotation.now();
-    for (at, (time, old)) in rotated_files(path)?.into_iter().enumerate() {
+fn prune_and_compress_rotated(path: &Path, rotation: &RotationConfig) -> io::Result<()> {
+    let now = rotation.file_name_time_now();
+    for (at, (time, old)) in list_rotated_files(path)?.into_iter().enumerate() {
         let age = Duration::try_from(now.duration_since(time)).unwrap_or_default();
         let is_old = rotation.maxage > 0 && age > DAY * rotation.maxage;
         if is_old || rotation.maxbackups > 0 && at >= rotation.maxbackups {
             fs::remove_file(&old)?;
         } else if rotation.compress && old.extension().is_none_or(|extension| extension != "gz") {
-            compress(&old)?;
+            gzip_and_remove(&old)?;
         }
     }
     Ok(())
 }
 
 /// The rotated files with their times, the newest first.
-fn rotated_files(path: &Path) -> io::Result<Vec<(DateTime, PathBuf)>> {
+fn list_rotated_files(path: &Path) -> io::Result<Vec<(DateTime, PathBuf)>> {
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
-    let (stem, extension) = parts(path);
+    let (stem, extension) = split_file_name(path);
     let mut found = Vec::new();
     for entry in fs::read_dir(folder.unwrap_or(Path::new(".")))? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
         let plain = name.strip_suffix(".gz").unwrap_or(&name);
         let time = plain.strip_prefix(&format!("{stem}-")).and_then(|n| n.strip_suffix(&extension));
-        if let Some(Ok(time)) = time.map(|time| DateTime::strptime(TIME_FORMAT, time)) {
+        if let Some(Ok(time)) = time.map(|time| DateTime::strptime(ROTATED_NAME_TIME_FORMAT, time))
+        {
             found.push((time, entry.path()));
         }
     }
@@ -165,11 +169,11 @@ fn rotated_files(path: &Path) -> io::Result<Vec<(DateTime, PathBuf)>> {
     Ok(found)
 }
 
-fn compress(old: &Path) -> io::Result<()> {
+fn gzip_and_remove(old: &Path) -> io::Result<()> {
     let name = with_suffix(old, ".gz");
     let compressed =
         OpenOptions::new().create(true).write(true).truncate(true).mode(0o600).open(&name)?;
-    inherit(&compressed, &fs::metadata(old)?);
+    copy_owner_and_mode(&compressed, &fs::metadata(old)?);
     let mut encoder = GzEncoder::new(compressed, Compression::default());
     io::copy(&mut File::open(old)?, &mut encoder)?;
     encoder.finish()?;
@@ -184,16 +188,19 @@ mod tests {
 
     use super::*;
 
-    fn rotation(json: &str) -> Rotation {
+    fn rotation(json: &str) -> RotationConfig {
         serde_json::from_str(json).unwrap()
     }
 
     #[test]
     fn what_is_not_configured_has_its_default() {
-        assert_eq!(rotation("{}"), Rotation::default());
-        assert_eq!(rotation(r#"{"maxsize":0}"#).bytes_max(), 100 << 20);
+        assert_eq!(rotation("{}"), RotationConfig::default());
+        assert_eq!(rotation(r#"{"maxsize":0}"#).file_bytes_max(), 100 << 20);
         let given = rotation(r#"{"maxsize":1,"compress":true,"unknown":[]}"#);
-        assert_eq!(given, Rotation { maxsize: 1, compress: true, ..Rotation::default() });
+        assert_eq!(
+            given,
+            RotationConfig { maxsize: 1, compress: true, ..RotationConfig::default() }
+        );
     }
 
     fn names(folder: &Path) -> Vec<String> {
@@ -211,19 +218,19 @@ mod tests {
         let open =
             || RotatingFile { bytes_max: 10, ..RotatingFile::open(&path, rotation("{}")).unwrap() };
         let mut log = open();
-        log.write("longer than a file may be\n").unwrap();
-        log.write("next\n").unwrap();
-        log.write("too\n").unwrap();
+        log.write_line("longer than a file may be\n").unwrap();
+        log.write_line("next\n").unwrap();
+        log.write_line("too\n").unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), "next\ntoo\n");
-        let old = rotated_files(&path).unwrap();
+        let old = list_rotated_files(&path).unwrap();
         assert_eq!(old.len(), 1, "{old:?}");
         assert_eq!(fs::read_to_string(&old[0].1).unwrap(), "longer than a file may be\n");
         let mut again = open();
         assert_eq!(again.bytes, 9, "the existing lines count");
-        again.write("\n").unwrap();
+        again.write_line("\n").unwrap();
         assert_eq!(again.bytes, 10);
         fs::remove_file(&path).unwrap();
-        again.write("goes on\n").unwrap();
+        again.write_line("goes on\n").unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), "goes on\n");
     }
 
@@ -238,11 +245,11 @@ mod tests {
         log.file.set_permissions(Permissions::from_mode(0o640)).unwrap();
         let access = |path: &Path| fs::metadata(path).map(|it| (it.uid(), it.gid(), it.mode()));
         let before = access(&path).unwrap();
-        log.write("first\n").unwrap();
-        log.write("second\n").unwrap();
+        log.write_line("first\n").unwrap();
+        log.write_line("second\n").unwrap();
         assert_eq!(access(&path).unwrap(), before);
-        compress(&rotated_files(&path).unwrap()[0].1).unwrap();
-        assert_eq!(access(&rotated_files(&path).unwrap()[0].1).unwrap(), before);
+        gzip_and_remove(&list_rotated_files(&path).unwrap()[0].1).unwrap();
+        assert_eq!(access(&list_rotated_files(&path).unwrap()[0].1).unwrap(), before);
     }
 
     #[test]
@@ -254,7 +261,7 @@ mod tests {
             fs::write(folder.path().join(name), "text").unwrap();
         }
         let rotation = rotation(r#"{"maxbackups":2,"compress":true}"#);
-        clean_up(&path, &rotation).unwrap();
+        prune_and_compress_rotated(&path, &rotation).unwrap();
         let compressed = |text: &str| format!("{}.gz", at(text));
         let wanted = [compressed("2"), compressed("3"), "a-b.log".to_owned(), "b.log".to_owned()];
         assert_eq!(names(folder.path()), wanted);
@@ -262,7 +269,7 @@ mod tests {
         let file = File::open(folder.path().join(compressed("3"))).unwrap();
         GzDecoder::new(file).read_to_string(&mut text).unwrap();
         assert_eq!(text, "text");
-        clean_up(&path, &rotation).unwrap();
+        prune_and_compress_rotated(&path, &rotation).unwrap();
         assert_eq!(names(folder.path()).len(), 4, "compressed files are left alone");
     }
 }

@@ -17,32 +17,32 @@ use parking_lot::{Condvar, Mutex};
 const QUEUED_BYTES_MAX: usize = 4 << 20;
 /// The longest time that a logging thread waits for its line to be written. It does not wait at all
 /// while a write has been in progress for longer than that.
-const WAIT_MAX: Duration = Duration::from_millis(200);
+const LINE_WAIT_MAX: Duration = Duration::from_millis(200);
 /// The capacity of the time budget from which logging threads wait for their lines. The budget
 /// refills at an eighth of the elapsed time.
-const BUDGET_MAX: Duration = Duration::from_millis(500);
-const BUDGET_SHARE: u32 = 8;
+const WAIT_BUDGET_MAX: Duration = Duration::from_millis(500);
+const WAIT_BUDGET_DIVISOR: u32 = 8;
 /// At process exit, the time after which a write in progress counts as blocked.
-const LAST_WRITE_MAX: Duration = Duration::from_millis(500);
+const EXIT_WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 /// At process exit, the longest wait for all queued lines.
-const FLUSH_MAX: Duration = Duration::from_secs(2);
+const EXIT_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
-const THREAD: &str = "kat-log";
+const WRITER_THREAD_NAME: &str = "kat-log";
 
 /// All log spools of the process, which `flush` drains.
 static SPOOLS: Mutex<Vec<Arc<Spool>>> = Mutex::new(Vec::new());
 
-type Write = Box<dyn FnOnce() + Send>;
+type QueuedWrite = Box<dyn FnOnce() + Send>;
 
 /// The queue of log lines for one output, which a dedicated thread writes.
 pub(super) struct Spool {
-    state: Mutex<State>,
+    state: Mutex<SpoolState>,
     queued: Condvar,
     written: Condvar,
 }
 
-struct State {
-    waiting: VecDeque<(usize, Write)>,
+struct SpoolState {
+    waiting: VecDeque<(usize, QueuedWrite)>,
     bytes: usize,
     /// The total number of lines queued. `written` counts the lines written, and `dropped` the
     /// lines dropped since the last warning.
@@ -60,19 +60,21 @@ struct State {
 impl Spool {
     /// Creates a spool and starts its thread. If the thread cannot start, callers write directly.
     pub(super) fn start() -> Arc<Spool> {
-        let state = Mutex::new(State {
+        let state = Mutex::new(SpoolState {
             waiting: VecDeque::new(),
             bytes: 0,
             queued: 0,
             written: 0,
             dropped: 0,
             writing_since: None,
-            budget: (BUDGET_MAX, Instant::now()),
+            budget: (WAIT_BUDGET_MAX, Instant::now()),
             has_thread: false,
         });
         let spool = Arc::new(Spool { state, queued: Condvar::new(), written: Condvar::new() });
         let own = Arc::clone(&spool);
-        let thread = thread::Builder::new().name(THREAD.to_owned()).spawn(move || own.run());
+        let thread = thread::Builder::new()
+            .name(WRITER_THREAD_NAME.to_owned())
+            .spawn(move || own.run_writer_thread());
         spool.state.lock().has_thread = thread.is_ok();
         SPOOLS.lock().push(Arc::clone(&spool));
         spool
@@ -80,7 +82,7 @@ impl Spool {
 
     /// Queues the closure `write`, which writes one log line of `bytes` bytes, and waits for the
     /// write as long as the wait budget allows. The line is dropped if the queue is full.
-    pub(super) fn push(&self, bytes: usize, write: impl FnOnce() + Send + 'static) {
+    pub(super) fn queue_write(&self, bytes: usize, write: impl FnOnce() + Send + 'static) {
         let mut state = self.state.lock();
         if !state.has_thread {
             drop(state);
@@ -93,17 +95,24 @@ impl Spool {
         state.waiting.push_back((bytes, Box::new(write)));
         (state.bytes, state.queued) = (state.bytes + bytes, state.queued + 1);
         self.queued.notify_one();
-        if state.is_blocked(WAIT_MAX) || thread::current().name() == Some(THREAD) {
+        if state.is_write_blocked_for(LINE_WAIT_MAX)
+            || thread::current().name() == Some(WRITER_THREAD_NAME)
+        {
             return;
         }
         let (begin, number) = (Instant::now(), state.queued);
         let (left, since) = state.budget;
-        let budget = (left + begin.saturating_duration_since(since) / BUDGET_SHARE).min(BUDGET_MAX);
-        self.written.wait_while_for(&mut state, |it| it.written < number, budget.min(WAIT_MAX));
+        let budget = (left + begin.saturating_duration_since(since) / WAIT_BUDGET_DIVISOR)
+            .min(WAIT_BUDGET_MAX);
+        self.written.wait_while_for(
+            &mut state,
+            |it| it.written < number,
+            budget.min(LINE_WAIT_MAX),
+        );
         state.budget = (budget.saturating_sub(begin.elapsed()), Instant::now());
     }
 
-    fn run(&self) {
+    fn run_writer_thread(&self) {
         loop {
             let mut state = self.state.lock();
             self.queued.wait_while(&mut state, |state| state.waiting.is_empty());
@@ -129,16 +138,16 @@ impl Spool {
     pub(super) fn flush(&self, deadline: Instant) {
         let mut state = self.state.lock();
         while state.written < state.queued
-            && !state.is_blocked(LAST_WRITE_MAX)
+            && !state.is_write_blocked_for(EXIT_WRITE_TIMEOUT)
             && Instant::now() < deadline
         {
-            self.written.wait_for(&mut state, WAIT_MAX);
+            self.written.wait_for(&mut state, LINE_WAIT_MAX);
         }
     }
 }
 
-impl State {
-    fn is_blocked(&self, limit: Duration) -> bool {
+impl SpoolState {
+    fn is_write_blocked_for(&self, limit: Duration) -> bool {
         self.writing_since.is_some_and(|since| since.elapsed() >= limit)
     }
 }
@@ -146,7 +155,7 @@ impl State {
 /// Waits until the queued log lines are written, before the process exits. Gives up on an output
 /// that is blocked.
 pub fn flush() {
-    let (spools, deadline) = (SPOOLS.lock().clone(), Instant::now() + FLUSH_MAX);
+    let (spools, deadline) = (SPOOLS.lock().clone(), Instant::now() + EXIT_FLUSH_TIMEOUT);
     spools.iter().for_each(|spool| spool.flush(deadline));
 }
 
@@ -160,11 +169,11 @@ mod tests {
     fn a_blocked_output_blocks_no_caller_and_loses_only_what_does_not_fit() {
         let spool = Spool::start();
         let (unblock, blocked) = mpsc::channel::<()>();
-        spool.push(0, move || blocked.recv().unwrap_or_default());
+        spool.queue_write(0, move || blocked.recv().unwrap_or_default());
         let (output, written) = mpsc::channel();
         for line in 0..10_000 {
             let output = output.clone();
-            spool.push(1 << 10, move || output.send(line).unwrap());
+            spool.queue_write(1 << 10, move || output.send(line).unwrap());
         }
         spool.flush(Instant::now() + Duration::from_secs(3600));
         assert_eq!(spool.state.lock().dropped, 10_000 - 4097);

@@ -6,29 +6,29 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::du::{Quota, quotas};
+use super::du::{Quota, quotas_overlapping_prefix};
 use super::status::{Health, Notes, Observer};
 use kat_core::store::{Reader, parse_key_text};
 use kat_proto::units::size;
 use kat_wire::api::Load;
 
-const CHECK_EVERY: Duration = Duration::from_secs(1);
+const QUOTA_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Adds the prefix quotas to the status, and returns an endless task that logs when a quota closes
 /// a key prefix to new keys, or reopens it.
-pub(super) fn serve(
+pub(super) fn start_quota_reporting(
     observer: &Observer,
     reader: &Reader,
     load: Arc<Load>,
 ) -> impl Future<Output = ()> + use<> {
     let of_status = reader.clone();
-    observer.add(move |notes: &mut Notes| note(notes, &of_status));
-    log_changes(reader.clone(), load)
+    observer.add(move |notes: &mut Notes| add_quotas_to_status(notes, &of_status));
+    log_closed_prefix_changes(reader.clone(), load)
 }
 
-fn note(notes: &mut Notes, reader: &Reader) {
+fn add_quotas_to_status(notes: &mut Notes, reader: &Reader) {
     let notes = notes.private();
-    let quotas = quotas(reader, &[]);
+    let quotas = quotas_overlapping_prefix(reader, &[]);
     let setting = reader.prefix_quota_setting();
     if !setting.is_off() {
         notes.fact("prefixQuotaSetting", &setting.to_string());
@@ -64,11 +64,13 @@ impl Quota {
     }
 }
 
-async fn log_changes(reader: Reader, load: Arc<Load>) {
+async fn log_closed_prefix_changes(reader: Reader, load: Arc<Load>) {
     let mut known: Vec<Quota> = Vec::new();
     loop {
-        sleep(CHECK_EVERY).await;
-        let closed = Vec::from_iter(quotas(&reader, &[]).into_iter().filter(|it| it.closed));
+        sleep(QUOTA_POLL_INTERVAL).await;
+        let closed = Vec::from_iter(
+            quotas_overlapping_prefix(&reader, &[]).into_iter().filter(|it| it.closed),
+        );
         let lacks = |list: &[Quota], quota: &Quota| list.iter().all(|it| it.prefix != quota.prefix);
         for quota in closed.iter().filter(|quota| lacks(&known, quota)) {
             let (prefix, live, (problem, hint)) =

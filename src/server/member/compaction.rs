@@ -12,20 +12,20 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::samples::SampleFile;
+use super::samples::RevisionSampleFile;
 use kat_core::replica::Replica;
 use kat_core::store::{Caller, Request};
 use kat_proto::etcdserverpb::CompactionRequest;
 
 /// The cap on the retention period when computing the sampling interval: longer periods are sampled
 /// as often as this one.
-const PERIOD_MAX: Duration = Duration::from_secs(3600);
+const SAMPLING_PERIOD_MAX: Duration = Duration::from_secs(3600);
 /// The number of revision samples per retention period.
 const SAMPLES_PER_PERIOD: u32 = 10;
 /// The interval between compactions in the mode `revision`.
-const CHECK_EVERY: Duration = Duration::from_secs(300);
+const REVISION_MODE_INTERVAL: Duration = Duration::from_secs(300);
 /// How often a follower with a compaction due checks whether it has become the leader.
-const RETRY_AFTER: Duration = Duration::from_secs(1);
+const LEADERSHIP_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The history that automatic compaction keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,13 +40,17 @@ pub enum HistoryRetention {
 
 /// Runs automatic compaction: while this member is the raft leader, periodically proposes to
 /// compact the revisions that `history` does not keep. Never returns.
-pub(crate) async fn run(replica: Replica, history: HistoryRetention, data_dir: PathBuf) {
+pub(crate) async fn run_auto_compaction(
+    replica: Replica,
+    history: HistoryRetention,
+    data_dir: PathBuf,
+) {
     let (pace, mode) = match history {
         HistoryRetention::All => return std::future::pending().await,
         HistoryRetention::Period(period) => {
-            (period.min(PERIOD_MAX) / SAMPLES_PER_PERIOD, "periodic")
+            (period.min(SAMPLING_PERIOD_MAX) / SAMPLES_PER_PERIOD, "periodic")
         }
-        HistoryRetention::Revisions(_) => (CHECK_EVERY, "revision"),
+        HistoryRetention::Revisions(_) => (REVISION_MODE_INTERVAL, "revision"),
     };
     let pace = pace.max(Duration::from_millis(1));
     let mut samples = None;
@@ -54,7 +58,7 @@ pub(crate) async fn run(replica: Replica, history: HistoryRetention, data_dir: P
         // The first check must not come before the first election: the process may not live to
         // see the second one.
         if replica.ready().await.is_err() {
-            sleep(pace.min(RETRY_AFTER)).await;
+            sleep(pace.min(LEADERSHIP_POLL_INTERVAL)).await;
             continue;
         }
         let revision = replica.reader().revision();
@@ -64,25 +68,25 @@ pub(crate) async fn run(replica: Replica, history: HistoryRetention, data_dir: P
             HistoryRetention::Period(period) => {
                 let file = match samples.take() {
                     Some(file) => file,
-                    None => SampleFile::open(&data_dir, &replica).await,
+                    None => RevisionSampleFile::open(&data_dir, &replica).await,
                 };
-                samples.insert(file).record(revision, period, pace).await
+                samples.insert(file).record_and_find_expired(revision, period, pace).await
             }
         };
         let target = target.filter(|it| *it > replica.reader().compact_revision().max(0));
         match target {
             Some(target) if replica.status().is_leader => {
-                compact(&replica, target, mode).await;
+                propose_compaction(&replica, target, mode).await;
                 sleep(pace).await;
             }
             // Check again soon: this member may become the leader, and only briefly.
-            Some(_) => sleep(pace.min(RETRY_AFTER)).await,
+            Some(_) => sleep(pace.min(LEADERSHIP_POLL_INTERVAL)).await,
             None => sleep(pace).await,
         }
     }
 }
 
-async fn compact(replica: &Replica, revision: i64, mode: &str) {
+async fn propose_compaction(replica: &Replica, revision: i64, mode: &str) {
     let request = CompactionRequest { revision, physical: false };
     match replica.propose(&Caller::default(), Request::Compact(request)).await {
         Ok(_) => {

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 
-use super::marker::{SNAP, WAL, is_marker};
+use super::marker::{ETCD_SNAP_DIR, ETCD_WAL_DIR, is_kat_marker};
 use crate::errors::{Kind, Report, disk, quoted};
 use kat_core::engine::pinned::{self, Pin};
 
@@ -16,14 +16,14 @@ pub const MEMBER: &str = "member";
 /// The temporary name of the member's directory while the member is created.
 pub const NEW_MEMBER: &str = "member.new";
 /// The directory that keeps the [`MEMBER`] of a pod after its cluster has removed it.
-pub(super) const FORMER_MEMBER: &str = "member.removed";
+pub(super) const REMOVED_MEMBER_DIR: &str = "member.removed";
 /// The directory of the raft log, below [`MEMBER`].
 pub const LOG: &str = "log";
 /// The directory of the store, below [`MEMBER`]. A store that replaces it, such as one from a
 /// snapshot, gets a numbered directory: `state.N`.
 pub const STATE: &str = "state";
 /// The directory below an existing [`MEMBER`] in which a new member is written.
-pub(super) const STAGING: &str = "new";
+pub(super) const STAGING_DIR: &str = "new";
 /// The staging directory, below `MEMBER`, of a member that is imported from stock etcd's files.
 pub const IMPORT: &str = "import";
 /// The database of stock etcd, below [`MEMBER`].
@@ -55,11 +55,12 @@ pub fn member_exists(data_dir: &Path) -> Result<bool, Report> {
     let entries = match fs::read_dir(&member_dir) {
         Err(why) if why.kind() == io::ErrorKind::NotFound => {
             let target = fs::read_link(&member_dir);
-            return target.map_or(Ok(false), |target| Err(dangling(&member_dir, &target)));
+            return target
+                .map_or(Ok(false), |target| Err(dangling_symlink_error(&member_dir, &target)));
         }
         entries => entries.map_err(cannot_read)?,
     };
-    let is_staged = is_staged(&member_dir, &member_dir.join(STAGING));
+    let is_staged = is_log_in_staging(&member_dir, &member_dir.join(STAGING_DIR));
     for entry in entries {
         let entry = entry.map_err(cannot_read)?;
         let (name, path) = (entry.file_name(), entry.path());
@@ -67,12 +68,12 @@ pub fn member_exists(data_dir: &Path) -> Result<bool, Report> {
             LOG | IMPORT => true,
             STATE => !is_staged,
             // The marker shows that there was a member.
-            SNAP => {
+            ETCD_SNAP_DIR => {
                 !path.is_dir()
-                    || is_marker(&path)
+                    || is_kat_marker(&path)
                     || path.join("db").try_exists().map_err(cannot_read)?
             }
-            WAL => has_wal(&path),
+            ETCD_WAL_DIR => has_wal(&path),
             name => name.starts_with("state.") || name.ends_with(".imported"),
         };
         if is_data {
@@ -105,18 +106,18 @@ pub(super) fn has_wal(directory: &Path) -> bool {
 }
 
 /// Returns whether the raft log of a new member is still in its staging directory (`staging.rs`).
-pub(super) fn is_staged(member_dir: &Path, staging: &Path) -> bool {
+pub(super) fn is_log_in_staging(member_dir: &Path, staging: &Path) -> bool {
     staging.join(LOG).exists() && !member_dir.join(LOG).exists()
 }
 
-fn dangling(link: &Path, target: &Path) -> Report {
+fn dangling_symlink_error(link: &Path, target: &Path) -> Report {
     let what = format!("{} links to {}, which does not exist", link.display(), target.display());
     Kind::IO.report(what, "mount its volume; for a new member, create the directory")
 }
 
 /// Opens and pins those of `directories` that exist. Writes below a pinned directory fail if its
 /// path later leads to another directory, for example after an unmount.
-pub(crate) fn pin_existing(directories: &[&Path]) -> Result<Vec<Pin>, Report> {
+pub(crate) fn pin_existing_directories(directories: &[&Path]) -> Result<Vec<Pin>, Report> {
     let existing = directories.iter().filter(|path| path.is_dir());
     existing.map(|path| pinned::pin(path).map_err(|why| disk("open", path, &why))).collect()
 }

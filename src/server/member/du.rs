@@ -20,15 +20,15 @@ use kat_wire::transport::Queries;
 /// The name of the query `du`, which reports the sizes of prefixes.
 pub const QUERY: &str = "du";
 
-const SAMPLE_EVERY: Duration = Duration::from_secs(5 * 60);
+const SIZE_SAMPLE_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// The number of size samples that are kept, so that the oldest is 60 to 65 minutes old.
-const SAMPLES_MAX: usize = 13;
+const SIZE_SAMPLES_MAX: usize = 13;
 /// The timeout of the ReadIndex before a query. A member without a quorum then responds from its
 /// own store.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
-const LEADER_CHECK_EVERY: Duration = Duration::from_millis(20);
-const ROWS_DEFAULT: usize = 20;
-const LONG_HISTORIES_MAX: usize = 5;
+const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const REPORT_ROWS_DEFAULT: usize = 20;
+const LONG_HISTORY_KEYS_MAX: usize = 5;
 /// The maximum length of the queried prefix, in bytes, because every row repeats the prefix.
 const PREFIX_BYTES_MAX: usize = 2048;
 
@@ -121,20 +121,24 @@ pub struct Quota {
     pub frozen: bool,
 }
 
-type Samples = Mutex<VecDeque<(Instant, Arc<SizeSample>)>>;
+type SizeSamples = Mutex<VecDeque<(Instant, Arc<SizeSample>)>>;
 
 /// Registers the query `du`, and returns an endless task that samples the prefix sizes.
-pub(super) fn serve(queries: &Queries, replica: &Replica) -> impl Future<Output = ()> + use<> {
-    let samples = Arc::new(Samples::default());
+pub(super) fn start_du_service(
+    queries: &Queries,
+    replica: &Replica,
+) -> impl Future<Output = ()> + use<> {
+    let samples = Arc::new(SizeSamples::default());
     let state = (replica.clone(), Arc::clone(&samples));
-    queries
-        .register(QUERY, move |arguments| answer(state.0.clone(), Arc::clone(&state.1), arguments));
-    keep_samples(replica.clone(), samples)
+    queries.register(QUERY, move |arguments| {
+        handle_du_query(state.0.clone(), Arc::clone(&state.1), arguments)
+    });
+    run_size_sampler(replica.clone(), samples)
 }
 
-async fn answer(
+async fn handle_du_query(
     replica: Replica,
-    samples: Arc<Samples>,
+    samples: Arc<SizeSamples>,
     arguments: Arguments,
 ) -> Result<Report, Status> {
     let prefix = parse_key_text(&arguments.prefix);
@@ -142,22 +146,22 @@ async fn answer(
         let problem = format!("the prefix is longer than {PREFIX_BYTES_MAX} bytes");
         return Err(Status::invalid_argument(problem));
     }
-    timeout(CATCH_UP_TIMEOUT, replica.linearize()).await.ok();
-    let limit = arguments.limit.unwrap_or(ROWS_DEFAULT);
+    timeout(READ_INDEX_TIMEOUT, replica.linearize()).await.ok();
+    let limit = arguments.limit.unwrap_or(REPORT_ROWS_DEFAULT);
     let work = move || {
         let (reader, oldest) = (replica.reader(), samples.lock().front().cloned());
-        let (taken, sample) = oldest.unwrap_or_else(|| take_sample(reader));
+        let (taken, sample) = oldest.unwrap_or_else(|| take_size_sample(reader));
         let own = reader.members().into_iter().find(|it| it.id == replica.identity().member.0);
         Report {
             member: own.map(|member| member.name).unwrap_or_default(),
             growth_seconds: taken.elapsed().as_secs(),
-            ..report(reader, &sample, &prefix, limit)
+            ..build_du_report(reader, &sample, &prefix, limit)
         }
     };
     spawn_blocking(work).await.map_err(|why| Status::internal(why.to_string()))
 }
 
-fn report(reader: &Reader, sample: &SizeSample, prefix: &[u8], limit: usize) -> Report {
+fn build_du_report(reader: &Reader, sample: &SizeSample, prefix: &[u8], limit: usize) -> Report {
     let (revision, listing) = (reader.revision(), reader.list_prefixes(prefix));
     let row = |row: &PrefixRow| {
         let growth = sample.growth(row);
@@ -174,7 +178,7 @@ fn report(reader: &Reader, sample: &SizeSample, prefix: &[u8], limit: usize) -> 
     let (total, rows) =
         (row(&listing.total), Vec::from_iter(listing.rows.iter().take(limit).map(row)));
     let has_others = !listing.is_complete || rows.len() < listing.rows.len();
-    let histories = reader.long_histories(prefix).into_iter().take(LONG_HISTORIES_MAX);
+    let histories = reader.long_histories(prefix).into_iter().take(LONG_HISTORY_KEYS_MAX);
     let histories = histories.map(|it| History {
         key: key_text(&it.key),
         versions: it.versions,
@@ -186,16 +190,16 @@ fn report(reader: &Reader, sample: &SizeSample, prefix: &[u8], limit: usize) -> 
         revision,
         growth_seconds: 0,
         complete: listing.is_complete,
-        others: has_others.then(|| rows.iter().fold(total.clone(), without)),
+        others: has_others.then(|| rows.iter().fold(total.clone(), subtract_row)),
         total,
         rows,
         long_histories: histories.collect(),
-        quotas: quotas(reader, prefix),
+        quotas: quotas_overlapping_prefix(reader, prefix),
     }
 }
 
 /// Returns the quotas of the prefixes that contain `prefix` or lie below it.
-pub(super) fn quotas(reader: &Reader, prefix: &[u8]) -> Vec<Quota> {
+pub(super) fn quotas_overlapping_prefix(reader: &Reader, prefix: &[u8]) -> Vec<Quota> {
     let all = reader.prefix_quotas().into_iter();
     let near = all.filter(|it| it.prefix.starts_with(prefix) || prefix.starts_with(&it.prefix));
     near.map(|it| Quota {
@@ -211,7 +215,7 @@ pub(super) fn quotas(reader: &Reader, prefix: &[u8]) -> Vec<Quota> {
 
 /// Subtracts `row` from `rest`, saturating: `row` was measured later, so writes may have made it
 /// the larger one.
-fn without(rest: Row, row: &Row) -> Row {
+fn subtract_row(rest: Row, row: &Row) -> Row {
     Row {
         keys: rest.keys.saturating_sub(row.keys),
         live_bytes: rest.live_bytes.saturating_sub(row.live_bytes),
@@ -222,25 +226,25 @@ fn without(rest: Row, row: &Row) -> Row {
     }
 }
 
-fn take_sample(reader: &Reader) -> (Instant, Arc<SizeSample>) {
+fn take_size_sample(reader: &Reader) -> (Instant, Arc<SizeSample>) {
     (Instant::now(), Arc::new(SizeSample::of(reader)))
 }
 
-async fn keep_samples(replica: Replica, samples: Arc<Samples>) {
+async fn run_size_sampler(replica: Replica, samples: Arc<SizeSamples>) {
     // The entries that a member replays or fetches at its start are no growth.
     while replica.status().leader.is_none() {
-        sleep(LEADER_CHECK_EVERY).await;
+        sleep(LEADER_POLL_INTERVAL).await;
     }
     replica.linearize().await.ok();
     loop {
         let reader = replica.reader().clone();
-        if let Ok(sample) = spawn_blocking(move || take_sample(&reader)).await {
+        if let Ok(sample) = spawn_blocking(move || take_size_sample(&reader)).await {
             let mut samples = samples.lock();
             samples.push_back(sample);
-            if samples.len() > SAMPLES_MAX {
+            if samples.len() > SIZE_SAMPLES_MAX {
                 samples.pop_front();
             }
         }
-        sleep(SAMPLE_EVERY).await;
+        sleep(SIZE_SAMPLE_INTERVAL).await;
     }
 }

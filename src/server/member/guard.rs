@@ -25,25 +25,25 @@ use kat_core::replica::Replica;
 
 /// The pause between two file checks. Including the check's fsync, the recorded synced position of
 /// the log is at most a second old.
-const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const FILE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long a stopping member waits for the guard thread, whose disk may hang. After a crash or a
-/// stall, `CRASHED_STOP_TIMEOUT` applies.
-const STOP_TIMEOUT: Duration = Duration::from_secs(15);
-const CRASHED_STOP_TIMEOUT: Duration = Duration::from_secs(1);
+/// stall, `STOP_AFTER_CRASH_TIMEOUT` applies.
+const THREAD_STOP_TIMEOUT: Duration = Duration::from_secs(15);
+const STOP_AFTER_CRASH_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a caller waits for a check, which may have to copy the store.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+const FILE_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The handle of the thread that records how far the raft log is synced, and detects deleted or
 /// emptied files. The thread ends when the handle is dropped.
 pub(super) struct FileGuard {
-    requests: Sender<Request>,
+    requests: Sender<GuardRequest>,
     /// A channel without messages, which disconnects when the guard thread has ended.
     ended: Mutex<Receiver<()>>,
 }
 
 /// A request to the guard thread, which makes it check the files at once.
-enum Request {
+enum GuardRequest {
     /// Check the files, and then respond on the given channel.
     Check(oneshot::Sender<()>),
     /// Add these pinned directories to all later checks.
@@ -52,7 +52,7 @@ enum Request {
     Stop,
 }
 
-struct Files {
+struct GuardedFiles {
     log: Arc<RaftLog>,
     states: Arc<RocksGenerations>,
     replica: Replica,
@@ -75,11 +75,17 @@ impl FileGuard {
         directories: Vec<Pin>,
     ) -> FileGuard {
         let (requests, received) = mpsc::channel();
-        let files =
-            Files { log, states, replica, directories, had_lost_entries: false, is_failing: false };
+        let files = GuardedFiles {
+            log,
+            states,
+            replica,
+            directories,
+            had_lost_entries: false,
+            is_failing: false,
+        };
         let (running, ended) = mpsc::channel();
         let thread = Builder::new().name("kat-guard".to_owned()).spawn(move || {
-            files.run(&received);
+            files.run_check_loop(&received);
             drop(running);
         });
         thread.unwrap_or_else(|why| panic!("cannot start thread kat-guard: {why}"));
@@ -87,15 +93,15 @@ impl FileGuard {
     }
 
     /// Adds pinned directories to the checks. The member crashes if one of them is replaced.
-    pub(super) fn watch(&self, directories: Vec<Pin>) {
-        self.requests.send(Request::Watch(directories)).ok();
+    pub(super) fn watch_directories(&self, directories: Vec<Pin>) {
+        self.requests.send(GuardRequest::Watch(directories)).ok();
     }
 
     /// Checks the files now, and waits until the contents of deleted files are saved.
-    pub(super) async fn check(&self) {
+    pub(super) async fn check_files_now(&self) {
         let (respond, response) = oneshot::channel();
-        if self.requests.send(Request::Check(respond)).is_ok() {
-            timeout(CHECK_TIMEOUT, response).await.ok();
+        if self.requests.send(GuardRequest::Check(respond)).is_ok() {
+            timeout(FILE_CHECK_TIMEOUT, response).await.ok();
         }
     }
 
@@ -104,24 +110,26 @@ impl FileGuard {
     /// member's other threads have ended.
     pub(super) fn stop(self, has_crashed: bool) {
         // The thread has ended already if it has crashed the member.
-        self.requests.send(Request::Stop).ok();
-        let limit = if has_crashed { CRASHED_STOP_TIMEOUT } else { STOP_TIMEOUT };
+        self.requests.send(GuardRequest::Stop).ok();
+        let limit = if has_crashed { STOP_AFTER_CRASH_TIMEOUT } else { THREAD_STOP_TIMEOUT };
         self.ended.into_inner().recv_timeout(limit).ok();
     }
 }
 
-impl Files {
-    fn run(mut self, requests: &Receiver<Request>) {
+impl GuardedFiles {
+    fn run_check_loop(mut self, requests: &Receiver<GuardRequest>) {
         let (replica, mut request) = (self.replica.clone(), None);
-        while replica.contain(|| self.check()).is_some() {
+        while replica.contain(|| self.check_for_lost_files()).is_some() {
             match request {
-                Some(Request::Stop) => return self.report(self.log.record_stop()),
-                Some(Request::Check(respond)) => respond.send(()).unwrap_or_default(),
-                Some(Request::Watch(more)) => self.directories.extend(more),
+                Some(GuardRequest::Stop) => {
+                    return self.warn_on_record_failure(self.log.record_stop());
+                }
+                Some(GuardRequest::Check(respond)) => respond.send(()).unwrap_or_default(),
+                Some(GuardRequest::Watch(more)) => self.directories.extend(more),
                 None => {}
             }
-            self.report(self.log.record());
-            request = match requests.recv_timeout(CHECK_INTERVAL) {
+            self.warn_on_record_failure(self.log.record());
+            request = match requests.recv_timeout(FILE_CHECK_INTERVAL) {
                 Ok(request) => Some(request),
                 Err(RecvTimeoutError::Timeout) => None,
                 Err(RecvTimeoutError::Disconnected) => return,
@@ -129,13 +137,13 @@ impl Files {
         }
     }
 
-    fn check(&mut self) {
+    fn check_for_lost_files(&mut self) {
         self.log.require(&self.directories);
         let log = self.log.guard();
         let has_lost_entries = log != LogFileState::Whole;
         if has_lost_entries {
             // Record first, because the check of the store may end the process.
-            self.report(self.log.record());
+            self.warn_on_record_failure(self.log.record());
         }
         self.states.guard();
         // The second flush covers the entries that were not yet applied at the first.
@@ -147,7 +155,7 @@ impl Files {
         }
     }
 
-    fn report(&mut self, recorded: io::Result<()>) {
+    fn warn_on_record_failure(&mut self, recorded: io::Result<()>) {
         let was_failing = std::mem::replace(&mut self.is_failing, recorded.is_err());
         if let (Err(error), false) = (recorded, was_failing) {
             let text = "cannot record how far the raft log is synced";

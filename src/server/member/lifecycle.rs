@@ -34,7 +34,7 @@ use kat_wire::api::{Exclusion, Listener, Transport};
 
 /// How long a stop waits for the client listeners' tasks, and then for the other tasks. The API
 /// ends its requests sooner, unless a thread is blocked.
-const STOP_TIMEOUT: Duration = Duration::from_secs(4);
+const TASK_STOP_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The listeners of a member. They are bound before anything is written to disk, and
 /// accept no connection until the member serves them.
@@ -162,31 +162,33 @@ impl Lifecycle {
         upkeep: &UpkeepSettings,
     ) -> Lifecycle {
         let (api, replica, transport) = (member.api(), member.replica(), member.peers());
-        member.threads.guard().watch(lock.pins());
-        lock.on_opened();
+        member.threads.file_guard().watch_directories(lock.pinned_directories());
+        lock.relocate_lock_file();
         let (mut tasks, stop_others) = (JoinSet::new(), CancellationToken::new());
         replica.reader().set_prefix_quotas(upkeep.settings.prefix_quotas.clone());
         let observer = member.observer();
-        observer.watch_certificates(&peers);
-        tasks.spawn(boxed(status::run(observer)));
+        observer.track_listener_certificates(&peers);
+        tasks.spawn(boxed(status::start_status_collection(observer)));
         register_queries(&member);
-        tasks.spawn(boxed(compaction::run(
+        tasks.spawn(boxed(compaction::run_auto_compaction(
             replica.clone(),
             upkeep.history,
             upkeep.data_dir.clone(),
         )));
-        tasks.spawn(boxed(du::serve(transport.queries(), replica)));
-        tasks.spawn(boxed(closed_prefixes::serve(observer, replica.reader(), api.load())));
-        memory::add_to_status(observer, api, replica.clone());
-        tasks.spawn(boxed(memory::run(replica.clone())));
+        tasks.spawn(boxed(du::start_du_service(transport.queries(), replica)));
+        let quotas = closed_prefixes::start_quota_reporting(observer, replica.reader(), api.load());
+        tasks.spawn(boxed(quotas));
+        memory::register_memory_status(observer, api, replica.clone());
+        tasks.spawn(boxed(memory::run_memory_monitor(replica.clone())));
         tasks.spawn(boxed(replica.pulse(WatchedPart::Listeners)));
-        tasks.spawn(boxed(versions::run(replica.clone(), transport.clone())));
-        tasks.spawn(boxed(stock_release::run(replica.clone(), transport.clone())));
+        tasks.spawn(boxed(versions::run_version_monitor(replica.clone(), transport.clone())));
+        tasks
+            .spawn(boxed(stock_release::run_release_announcer(replica.clone(), transport.clone())));
         let (host, own, others) = (Arc::clone(repairs.host()), replica.clone(), transport.clone());
         let checks = upkeep.checks;
         tasks.spawn(boxed(async move { corruption::run(&*host, &own, &others, checks).await }));
-        let scrubs = scrub::start(&member, &repairs);
-        tasks.spawn(boxed(repairs.attach(&member)));
+        let scrubs = scrub::start_scrub_service(&member, &repairs);
+        tasks.spawn(boxed(repairs.attach_to_member(&member)));
         tasks.spawn(boxed(scrubs));
         let UpkeepSettings { settings, data_dir, archived_files, is_forced, .. } = upkeep.clone();
         let archiver = Archiver::new(
@@ -229,8 +231,8 @@ impl Lifecycle {
     pub fn serve_clients(&self, listeners: Vec<Listener>) {
         self.repairs.on_serving_clients();
         let observer = self.member.observer();
-        observer.watch_certificates(&listeners);
-        self.spawn(status::try_reads(observer.clone()));
+        observer.track_listener_certificates(&listeners);
+        self.spawn(status::run_read_probes(observer.clone()));
         for listener in listeners {
             let (api, stop) = (self.member.api().clone(), self.stop_clients.clone());
             self.clients.lock().spawn(boxed(async move { api.serve(listener, stop).await }));
@@ -296,7 +298,7 @@ impl Lifecycle {
     }
 
     /// Closes the listeners of clients.
-    pub(crate) fn stop_listening(&self) {
+    pub(crate) fn close_client_listeners(&self) {
         self.stop_clients.cancel();
     }
 
@@ -305,11 +307,13 @@ impl Lifecycle {
     pub async fn stop_serving(&self) {
         self.stop_clients.cancel();
         let mut clients = std::mem::take(&mut *self.clients.lock());
-        timeout(STOP_TIMEOUT, async { while clients.join_next().await.is_some() {} }).await.ok();
-        self.archiver.finish().await;
+        timeout(TASK_STOP_TIMEOUT, async { while clients.join_next().await.is_some() {} })
+            .await
+            .ok();
+        self.archiver.flush_and_stop().await;
         self.stop_others.cancel();
         let mut others = std::mem::take(&mut *self.others.lock());
-        timeout(STOP_TIMEOUT, others.shutdown()).await.ok();
+        timeout(TASK_STOP_TIMEOUT, others.shutdown()).await.ok();
     }
 
     /// Stops serving if the member still serves, flushes the store, and releases the data

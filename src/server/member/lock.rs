@@ -18,12 +18,12 @@ use std::time::Duration;
 use rustix::fs::FlockOperation::{self, NonBlockingLockExclusive, NonBlockingLockShared};
 use rustix::fs::flock;
 
-use super::data_dir::{LOCK, MEMBER, NODE_RECORD, pin_existing};
+use super::data_dir::{LOCK, MEMBER, NODE_RECORD, pin_existing_directories};
 use crate::errors::{Kind, Report, disk};
 use kat_core::engine::pinned::{self, Pin};
 
 /// How often a waiting process tries to take the lock.
-const RETRY_EVERY: Duration = Duration::from_millis(50);
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The lock of a data directory; released when it is dropped.
 #[derive(Debug)]
@@ -39,47 +39,48 @@ impl Lock {
     /// Creates a node's lock file, takes the exclusive lock without waiting, and pins the
     /// directory. Fails if another process holds the lock; the error names that process.
     pub fn take(data_dir: &Path) -> Result<Lock, Report> {
-        create_file(data_dir)?;
+        create_lock_file(data_dir)?;
         Lock::hold(data_dir)?.pin(data_dir)
     }
 
     /// Takes the exclusive lock without waiting, and changes no file.
     pub fn hold(data_dir: &Path) -> Result<Lock, Report> {
-        Lock::try_as(data_dir, NonBlockingLockExclusive)?.ok_or_else(|| held(data_dir))
+        Lock::try_acquire(data_dir, NonBlockingLockExclusive)?
+            .ok_or_else(|| lock_held_error(data_dir))
     }
 
     /// Shares the lock with other commands that read the data directory. Nothing is written: the
     /// disk may be read-only.
     pub fn share(data_dir: &Path) -> Result<Lock, Report> {
-        Lock::try_as(data_dir, NonBlockingLockShared)?.ok_or_else(|| held(data_dir))
+        Lock::try_acquire(data_dir, NonBlockingLockShared)?.ok_or_else(|| lock_held_error(data_dir))
     }
 
     /// Waits until the data directory's lock is free, takes it exclusively, and pins the directory.
-    pub(crate) async fn wait(data_dir: &Path) -> Result<Lock, Report> {
-        Lock::wait_while(data_dir, || Ok(())).await
+    pub(crate) async fn wait_and_acquire(data_dir: &Path) -> Result<Lock, Report> {
+        Lock::acquire_with_retries(data_dir, || Ok(())).await
     }
 
     /// Like [`Lock::take`], but waits for commands that hold the shared lock.
     pub async fn wait_for_readers(data_dir: &Path) -> Result<Lock, Report> {
-        create_file(data_dir)?;
-        Lock::wait_while(data_dir, || Lock::check_free(data_dir)).await
+        create_lock_file(data_dir)?;
+        Lock::acquire_with_retries(data_dir, || Lock::check_free(data_dir)).await
     }
 
     /// Pins `directory`, if it exists, for as long as the lock is held: writes below it fail if its
     /// path later leads to another directory.
     pub fn pin(mut self, directory: &Path) -> Result<Lock, Report> {
-        self.pins.extend(pin_existing(&[directory])?);
+        self.pins.extend(pin_existing_directories(&[directory])?);
         Ok(self)
     }
 
-    pub(super) fn pins(&self) -> Vec<Pin> {
+    pub(super) fn pinned_directories(&self) -> Vec<Pin> {
         self.pins.clone()
     }
 
     /// Moves the lock file into `member/`, unless the member belongs to a node.
-    pub(super) fn on_opened(&mut self) {
+    pub(super) fn relocate_lock_file(&mut self) {
         if !self.data_dir.join(NODE_RECORD).exists() {
-            let file = create_file(&self.data_dir.join(MEMBER)).ok();
+            let file = create_lock_file(&self.data_dir.join(MEMBER)).ok();
             self.locked.extend(file.filter(|file| flock(file, NonBlockingLockExclusive).is_ok()));
             pinned::remove_file(self.data_dir.join(LOCK)).ok();
         }
@@ -88,19 +89,19 @@ impl Lock {
     /// Fails if another process holds the exclusive lock; shared locks are allowed. Changes
     /// nothing.
     pub fn check_free(data_dir: &Path) -> Result<(), Report> {
-        match Lock::try_as(data_dir, NonBlockingLockShared) {
-            Ok(None) => Err(held(data_dir)),
+        match Lock::try_acquire(data_dir, NonBlockingLockShared) {
+            Ok(None) => Err(lock_held_error(data_dir)),
             Ok(Some(_)) | Err(_) => Ok(()),
         }
     }
 
-    async fn wait_while(
+    async fn acquire_with_retries(
         data_dir: &Path,
         may_wait: impl Fn() -> Result<(), Report>,
     ) -> Result<Lock, Report> {
         let mut is_logged = false;
         loop {
-            if let Some(lock) = Lock::try_as(data_dir, NonBlockingLockExclusive)? {
+            if let Some(lock) = Lock::try_acquire(data_dir, NonBlockingLockExclusive)? {
                 return lock.pin(data_dir);
             }
             may_wait()?;
@@ -109,13 +110,13 @@ impl Lock {
                 let path = data_dir.display().to_string();
                 tracing::warn!(path, "another process holds the data directory; waiting for it");
             }
-            tokio::time::sleep(RETRY_EVERY).await;
+            tokio::time::sleep(LOCK_RETRY_INTERVAL).await;
         }
     }
 
     /// Tries to lock the directory and its lock files. Returns `None` if another process holds a
     /// lock.
-    fn try_as(data_dir: &Path, operation: FlockOperation) -> Result<Option<Lock>, Report> {
+    fn try_acquire(data_dir: &Path, operation: FlockOperation) -> Result<Option<Lock>, Report> {
         let mut locked = Vec::new();
         // NFS gives an exclusive lock only for a file that is open for writing.
         let writes = operation == NonBlockingLockExclusive;
@@ -134,26 +135,26 @@ impl Lock {
     }
 }
 
-fn create_file(directory: &Path) -> Result<File, Report> {
+fn create_lock_file(directory: &Path) -> Result<File, Report> {
     let path = directory.join(LOCK);
     let created = pinned::open(&path, |it| it.create(true).truncate(false).mode(0o600));
     created.map_err(|why| disk("open the lock", &path, &why))
 }
 
 /// Returns the ID of the process that holds a file's lock, from `/proc/locks` (`proc_locks(5)`).
-fn holder(path: &Path) -> Option<u32> {
+fn lock_holder_pid(path: &Path) -> Option<u32> {
     let inode = format!(":{}", fs::metadata(path).ok()?.ino());
     fs::read_to_string("/proc/locks").ok()?.lines().find_map(|line| {
         let words: Vec<_> = line.split_whitespace().collect();
         let [_, "FLOCK", _, _, process, file, ..] = words[..] else { return None };
         // On btrfs and overlayfs the list has another device than `stat`.
-        process.parse().ok().filter(|it| file.ends_with(&inode) && may_have_open(*it, path))
+        process.parse().ok().filter(|it| file.ends_with(&inode) && may_have_file_open(*it, path))
     })
 }
 
 /// Returns whether a process may have a file open. `true` for another user's process, whose files
 /// are hidden.
-fn may_have_open(process: u32, path: &Path) -> bool {
+fn may_have_file_open(process: u32, path: &Path) -> bool {
     let id = |path: &Path| fs::metadata(path).ok().map(|found| (found.dev(), found.ino()));
     let own = id(path);
     match fs::read_dir(format!("/proc/{process}/fd")) {
@@ -162,8 +163,8 @@ fn may_have_open(process: u32, path: &Path) -> bool {
     }
 }
 
-fn held(data_dir: &Path) -> Report {
-    let holder = holder(&data_dir.join(LOCK)).or_else(|| holder(data_dir));
+fn lock_held_error(data_dir: &Path) -> Report {
+    let holder = lock_holder_pid(&data_dir.join(LOCK)).or_else(|| lock_holder_pid(data_dir));
     let fix = match holder == Some(std::process::id()) {
         true => "that is this process: stop or drop its other member first",
         false => "stop that process, or name another --data-dir",
@@ -197,7 +198,7 @@ mod tests {
         let readers = [0; 2].map(|_| Lock::share(folder.path()).unwrap());
         assert_eq!(Lock::check_free(folder.path()), Ok(()));
         let mut node = std::pin::pin!(Lock::wait_for_readers(folder.path()));
-        let waited = tokio::time::timeout(2 * RETRY_EVERY, &mut node).await;
+        let waited = tokio::time::timeout(2 * LOCK_RETRY_INTERVAL, &mut node).await;
         assert!(waited.is_err(), "{waited:?}");
         drop(readers);
         let _lock = node.await.unwrap();

@@ -18,15 +18,15 @@ use kat_core::engine::synced::sync_directory;
 use kat_core::engine::{bolt, pinned};
 
 /// The name of etcd's snapshot directory, which kat replaces by a marker that keeps etcd out.
-pub(crate) const SNAP: &str = "snap";
+pub(crate) const ETCD_SNAP_DIR: &str = "snap";
 /// The name of etcd's directory for the write-ahead log, unless `--wal-dir` names another.
-pub(crate) const WAL: &str = "wal";
-const TOUCH_DIR: &str = ".touch";
-const DB: &str = "db";
+pub(crate) const ETCD_WAL_DIR: &str = "wal";
+const ETCD_BLOCKER_DIR: &str = ".touch";
+const ETCD_DB_FILE: &str = "db";
 /// The size of a new bbolt file with pages of 4 KiB. Its first row needs another page.
-const EMPTY_DB_BYTES: u64 = 16 << 10;
+const EMPTY_BBOLT_FILE_BYTES: u64 = 16 << 10;
 /// The temporary name of the marker while it is written.
-const STAGED_MARKER: &str = "snap.new";
+const STAGED_MARKER_DIR: &str = "snap.new";
 
 const MARKER_README: &str = "\
     This data directory belongs to kat-agent. Stock etcd cannot read it, and would \
@@ -37,37 +37,39 @@ const MARKER_README: &str = "\
 
 /// Returns whether `path` is kat's marker, which replaces etcd's `snap` directory to keep etcd out.
 /// It is a regular file (up to 0.3.0), or a directory with `.touch` and without an etcd database.
-pub(crate) fn is_marker(path: &Path) -> bool {
-    path.is_file() || path.join(TOUCH_DIR).is_dir() && !has_database(path)
+pub(crate) fn is_kat_marker(path: &Path) -> bool {
+    path.is_file() || path.join(ETCD_BLOCKER_DIR).is_dir() && !has_etcd_database(path)
 }
 
 /// Returns whether the directory `snap` has an etcd database. The empty database that an offline
 /// etcd tool creates in kat's marker directory does not count.
-pub(crate) fn has_database(snap: &Path) -> bool {
-    snap.join(DB).exists() && !has_empty_database(snap)
+pub(crate) fn has_etcd_database(snap: &Path) -> bool {
+    snap.join(ETCD_DB_FILE).exists() && !has_empty_database(snap)
 }
 
 /// Returns whether `snap` is kat's marker directory, and has a database that is a regular file and
 /// known to be empty.
 fn has_empty_database(snap: &Path) -> bool {
-    let path = snap.join(DB);
+    let path = snap.join(ETCD_DB_FILE);
     let Ok(found) = path.symlink_metadata() else { return false };
     let refuse_row = |_: &[u8], _: &[u8], _: &[u8]| Err(io::ErrorKind::AlreadyExists.into());
     let has_no_row = || match File::open(&path) {
         Ok(file) => bolt::each_row(file, &[b"meta"], refuse_row).is_ok(),
         // etcd's tool ran as root, so only the file's size can be checked.
-        Err(why) => why.kind() == io::ErrorKind::PermissionDenied && found.len() == EMPTY_DB_BYTES,
+        Err(why) => {
+            why.kind() == io::ErrorKind::PermissionDenied && found.len() == EMPTY_BBOLT_FILE_BYTES
+        }
     };
-    snap.join(TOUCH_DIR).is_dir() && found.is_file() && (found.len() == 0 || has_no_row())
+    snap.join(ETCD_BLOCKER_DIR).is_dir() && found.is_file() && (found.len() == 0 || has_no_row())
 }
 
 /// Writes the marker directory `snap`, which keeps stock etcd from starting here, unless it exists.
 /// A failure is only logged: a member that cannot write the marker, for example on a full disk,
 /// tries again at its next start.
-pub(crate) fn ensure(member_dir: &Path) {
-    let path = member_dir.join(SNAP);
-    if path.join(TOUCH_DIR).is_dir() {
-        if has_empty_database(&path) && pinned::remove_file(path.join(DB)).is_ok() {
+pub(crate) fn ensure_marker(member_dir: &Path) {
+    let path = member_dir.join(ETCD_SNAP_DIR);
+    if path.join(ETCD_BLOCKER_DIR).is_dir() {
+        if has_empty_database(&path) && pinned::remove_file(path.join(ETCD_DB_FILE)).is_ok() {
             let text = "removed the empty database that an offline tool of etcd had created; \
                         such tools do not change kat's store";
             tracing::warn!(event = "empty_database_removed", "{text}");
@@ -75,13 +77,13 @@ pub(crate) fn ensure(member_dir: &Path) {
         return;
     }
     // Removes `wal` only if it is empty, as a deployment prepares it for etcd.
-    pinned::remove_dir(member_dir.join(WAL)).ok();
+    pinned::remove_dir(member_dir.join(ETCD_WAL_DIR)).ok();
     let create = || {
         if !path.is_file() {
-            return write(&path);
+            return write_marker(&path);
         }
-        let new = prepare(member_dir)?;
-        exchange_for(member_dir, STAGED_MARKER).and_then(|()| remove(&new))
+        let new = write_staged_marker(member_dir)?;
+        replace_marker_with(member_dir, STAGED_MARKER_DIR).and_then(|()| remove_if_exists(&new))
     };
     if let Err(error) = create().and_then(|()| sync_directory(member_dir)) {
         let path = path.display().to_string();
@@ -91,27 +93,27 @@ pub(crate) fn ensure(member_dir: &Path) {
 }
 
 /// Renames etcd's `snap` directory to `new_name`, and puts kat's marker, which keeps etcd out, in
-/// its place. Both happen atomically if the file system can exchange names; otherwise [`ensure`]
-/// writes the marker later.
-pub(crate) fn replace_directory(member_dir: &Path, new_name: &str) -> io::Result<()> {
-    let (snap, aside) = (member_dir.join(SNAP), member_dir.join(new_name));
-    if is_marker(&aside) {
+/// its place. Both happen atomically if the file system can exchange names; otherwise
+/// [`ensure_marker`] writes the marker later.
+pub(crate) fn replace_snap_with_marker(member_dir: &Path, new_name: &str) -> io::Result<()> {
+    let (snap, aside) = (member_dir.join(ETCD_SNAP_DIR), member_dir.join(new_name));
+    if is_kat_marker(&aside) {
         // The marker of an interrupted attempt.
-        remove(&aside)?;
+        remove_if_exists(&aside)?;
     }
     if !aside.exists() {
-        pinned::rename(prepare(member_dir)?, &aside)?;
-        if exchange(&aside, &snap).is_ok() {
+        pinned::rename(write_staged_marker(member_dir)?, &aside)?;
+        if exchange_paths(&aside, &snap).is_ok() {
             return sync_directory(member_dir);
         }
-        remove(&aside)?;
+        remove_if_exists(&aside)?;
     }
     if pinned::rename(&snap, &aside).is_err() {
         // overlayfs renames the files of a lower layer, but not its directories.
         pinned::create_dir_all(&aside)?;
         // Without its database, the directory is no longer etcd's.
         let mut entries = fs::read_dir(&snap)?.collect::<io::Result<Vec<_>>>()?;
-        entries.sort_by_key(|entry| entry.file_name() != DB);
+        entries.sort_by_key(|entry| entry.file_name() != ETCD_DB_FILE);
         for entry in entries {
             pinned::rename(entry.path(), aside.join(entry.file_name()))?;
         }
@@ -122,36 +124,36 @@ pub(crate) fn replace_directory(member_dir: &Path, new_name: &str) -> io::Result
 
 /// Renames the directory `name` to `snap`, replacing kat's marker. The marker is then called
 /// `name`, or is removed if the file system cannot exchange names.
-pub(crate) fn exchange_for(member_dir: &Path, name: &str) -> io::Result<()> {
-    let (snap, directory) = (member_dir.join(SNAP), member_dir.join(name));
-    if exchange(&directory, &snap).is_err() {
-        remove(&snap).ok();
+pub(crate) fn replace_marker_with(member_dir: &Path, name: &str) -> io::Result<()> {
+    let (snap, directory) = (member_dir.join(ETCD_SNAP_DIR), member_dir.join(name));
+    if exchange_paths(&directory, &snap).is_err() {
+        remove_if_exists(&snap).ok();
         pinned::rename(&directory, &snap)?;
     }
     sync_directory(member_dir)
 }
 
-fn exchange(one: &Path, other: &Path) -> io::Result<()> {
+fn exchange_paths(one: &Path, other: &Path) -> io::Result<()> {
     let (one, other) = (pinned::resolve(one)?, pinned::resolve(other)?);
     Ok(renameat_with(CWD, &*one, CWD, &*other, RenameFlags::EXCHANGE)?)
 }
 
 /// Writes the marker directory that keeps etcd out under the temporary name `snap.new`, and returns
 /// its path.
-fn prepare(member_dir: &Path) -> io::Result<PathBuf> {
-    let new = member_dir.join(STAGED_MARKER);
-    remove(&new).and_then(|()| write(&new)).map(|()| new)
+fn write_staged_marker(member_dir: &Path) -> io::Result<PathBuf> {
+    let new = member_dir.join(STAGED_MARKER_DIR);
+    remove_if_exists(&new).and_then(|()| write_marker(&new)).map(|()| new)
 }
 
-fn write(path: &Path) -> io::Result<()> {
-    let blocker = path.join(TOUCH_DIR);
+fn write_marker(path: &Path) -> io::Result<()> {
+    let blocker = path.join(ETCD_BLOCKER_DIR);
     pinned::create_dir_all(&blocker)?;
     // Some programs do not copy an empty directory.
     pinned::write(&blocker.join("README"), MARKER_README)?;
     sync_directory(path)
 }
 
-fn remove(path: &Path) -> io::Result<()> {
+fn remove_if_exists(path: &Path) -> io::Result<()> {
     match path.is_dir() {
         true => pinned::remove_dir_all(path),
         false if path.exists() => pinned::remove_file(path),
@@ -166,12 +168,12 @@ mod tests {
     #[test]
     fn a_link_in_the_place_of_the_database_is_kept() {
         let folder = tempfile::tempdir().unwrap();
-        let db = folder.path().join(SNAP).join(DB);
-        ensure(folder.path());
+        let db = folder.path().join(ETCD_SNAP_DIR).join(ETCD_DB_FILE);
+        ensure_marker(folder.path());
         fs::write(folder.path().join("empty"), "").unwrap();
-        for target in ["../unmounted/db", DB, "../empty"] {
+        for target in ["../unmounted/db", ETCD_DB_FILE, "../empty"] {
             std::os::unix::fs::symlink(target, &db).unwrap();
-            ensure(folder.path());
+            ensure_marker(folder.path());
             assert!(db.is_symlink(), "{target}");
             fs::remove_file(&db).unwrap();
         }

@@ -9,12 +9,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::data_dir::{LOG, MEMBER, STATE, pin_existing};
+use super::data_dir::{LOG, MEMBER, STATE, pin_existing_directories};
 use super::guard::FileGuard;
 use super::origin::Origin;
-use super::overwritten::explain;
+use super::overwritten::diagnose_overwritten_dir;
 use super::status::Observer;
-use super::threads::Threads;
+use super::threads::MemberThreads;
 use super::{kept, marker, staging, stock, versions};
 use crate::errors::{Kind, Report, damaged, disk};
 use kat_core::engine::engine_failure;
@@ -32,20 +32,20 @@ use kat_proto::kat::log::{MemberAttributes, MemberUpdate};
 use kat_wire::api::{self, Api, ClientTls, Exclusion, Transport, TransportOptions};
 
 /// A file that every RocksDB database has.
-const ENGINE_FILE: &str = "CURRENT";
+const ROCKSDB_CURRENT_FILE: &str = "CURRENT";
 
-pub(super) const LOG_ENGINE: engine::Options =
+pub(super) const LOG_ENGINE_OPTIONS: engine::Options =
     engine::Options { families: LOG_FAMILIES, wal: true };
 
 /// The pause before a member tries again to publish its name and client URLs.
-const RETRY_AFTER: Duration = Duration::from_millis(100);
+const PUBLISH_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long a removed member continues to run, as in etcd.
-const EXIT_AFTER_REMOVAL: Duration = Duration::from_secs(1);
+const EXIT_DELAY_AFTER_REMOVAL: Duration = Duration::from_secs(1);
 
 /// A running cluster member: its replica, peer transport, client API and threads.
 pub struct Member {
-    pub(super) threads: Threads,
+    pub(super) threads: MemberThreads,
     replica: Replica,
     peers: Transport,
     api: Api,
@@ -56,7 +56,7 @@ pub struct Member {
 
 /// Creates the raft log and an empty store of a new member in a data directory.
 pub fn create(data_dir: &Path, origin: &Origin) -> Result<(), Report> {
-    staging::create(data_dir, |directory| {
+    staging::create_member_atomically(data_dir, |directory| {
         let engines = engines(directory)?;
         found(&engines, origin.identity, &origin.genesis).map_err(|why| engine_failure(&why))?;
         if origin.is_compatible {
@@ -86,7 +86,7 @@ pub fn create_from(
     file: impl Read + Seek,
     import_as: &ImportAs,
 ) -> Result<ImportSummary, Report> {
-    staging::create(data_dir, |directory| {
+    staging::create_member_atomically(data_dir, |directory| {
         found_from(&engines(directory)?, identity, file, import_as).map_err(Report::from)
     })
 }
@@ -127,9 +127,9 @@ pub fn replica_options(api: &api::Options, quota_bytes: i64) -> Options {
 
 /// Opens the storage engines below a directory, and creates them if they do not exist.
 pub fn engines(place: &Path) -> Result<Engines, Report> {
-    let log = RaftLog::open(&place.join(LOG), LOG_ENGINE, GENERATION_ROW);
+    let log = RaftLog::open(&place.join(LOG), LOG_ENGINE_OPTIONS, GENERATION_ROW);
     let log = log.map_err(|why| engine_failure(&why))?;
-    let states = stores(place);
+    let states = store_generations(place);
     let has_gap = log.gap().is_some();
     let engines = Engines { log: Arc::new(log), states: Arc::new(states) };
     if has_gap {
@@ -140,22 +140,22 @@ pub fn engines(place: &Path) -> Result<Engines, Report> {
 
 /// Returns the store generations (the numbered store directories) below the member directory
 /// `place`.
-pub(super) fn stores(place: &Path) -> RocksGenerations {
+pub(super) fn store_generations(place: &Path) -> RocksGenerations {
     RocksGenerations::new(place.to_owned(), STATE, store::ENGINE)
 }
 
 /// Opens the raft log of an existing member read-only, and returns it with the member's store
 /// generations (its numbered store directories).
-fn inspect(place: &Path) -> Result<(Arc<RaftLog>, Arc<RocksGenerations>), Report> {
-    check_files(place)?;
-    let log = RaftLog::inspect(&place.join(LOG), LOG_ENGINE, GENERATION_ROW);
+fn open_read_only(place: &Path) -> Result<(Arc<RaftLog>, Arc<RocksGenerations>), Report> {
+    check_member_files(place)?;
+    let log = RaftLog::inspect(&place.join(LOG), LOG_ENGINE_OPTIONS, GENERATION_ROW);
     let log = log.map_err(|why| engine_failure(&why))?;
-    Ok((Arc::new(log), Arc::new(stores(place))))
+    Ok((Arc::new(log), Arc::new(store_generations(place))))
 }
 
 /// Opens the engines of an existing member without changing any file.
-pub(super) fn inspect_engines(place: &Path) -> Result<Engines, Report> {
-    let (log, states) = inspect(place)?;
+pub(super) fn open_engines_read_only(place: &Path) -> Result<Engines, Report> {
+    let (log, states) = open_read_only(place)?;
     Ok(Engines { log, states })
 }
 
@@ -171,7 +171,9 @@ impl Member {
     pub fn check(data_dir: &Path) -> Result<(), Report> {
         let place = data_dir.join(MEMBER);
         let check = |engines| check_engines(&engines).map_err(|why| why.report(&place));
-        inspect_engines(&place).and_then(check).map_err(|why| explain(&place, why))
+        open_engines_read_only(&place)
+            .and_then(check)
+            .map_err(|why| diagnose_overwritten_dir(&place, why))
     }
 
     /// Opens the member of a data directory and starts its threads. It has no connections to
@@ -184,20 +186,21 @@ impl Member {
         peers: Transport,
     ) -> Result<Member, Report> {
         let place = data_dir.join(MEMBER);
-        let directories = pin_existing(&[data_dir, &place, &place.join(LOG)])?;
-        let (log, states) = inspect(&place).map_err(|why| explain(&place, why))?;
+        let directories = pin_existing_directories(&[data_dir, &place, &place.join(LOG)])?;
+        let (log, states) =
+            open_read_only(&place).map_err(|why| diagnose_overwritten_dir(&place, why))?;
         let engines = Engines { log: log.clone(), states: states.clone() };
         let (clock, limits) = (Arc::new(SystemClock), etcd_limits(&api));
         let running = start_with_limits(engines, clock, Arc::new(peers.clone()), options, limits)
-            .map_err(|why| explain(&place, why.report(&place)))?;
-        marker::ensure(&place);
+            .map_err(|why| diagnose_overwritten_dir(&place, why.report(&place)))?;
+        marker::ensure_marker(&place);
         let replica = running.replica();
         let guard = FileGuard::start(log, states, replica.clone(), directories);
         let api = Api::new(replica.clone(), peers.clone(), api);
         let heartbeat = options.timings.heartbeat;
         let observer =
             Observer::new(replica.clone(), peers.clone(), api.clone(), data_dir, heartbeat);
-        let threads = Threads::new(running, guard, peers.clone());
+        let threads = MemberThreads::new(running, guard, peers.clone());
         Ok(Member { threads, replica, peers, api, observer, place })
     }
 
@@ -241,7 +244,7 @@ impl Member {
     /// to the cluster. Returns when linearizable reads work.
     pub async fn publish(&self, name: &str, client_urls: &[String]) -> Result<(), Report> {
         loop {
-            match self.try_publish(name, client_urls).await {
+            match self.try_publish_attributes(name, client_urls).await {
                 Ok(()) => {
                     let replica = self.replica.clone();
                     spawn_blocking(move || replica.complete_history()).await.ok();
@@ -259,7 +262,7 @@ impl Member {
                     return Err(Kind::STORE.report(what, fix).because(why));
                 }
             }
-            tokio::time::sleep(RETRY_AFTER).await;
+            tokio::time::sleep(PUBLISH_RETRY_INTERVAL).await;
         }
     }
 
@@ -279,7 +282,7 @@ impl Member {
 
     /// Waits until this member cannot have a quorum because its peers have the same cluster ID but
     /// another history, and returns the error.
-    pub(crate) async fn diverged(&self) -> Report {
+    pub(crate) async fn await_history_divergence(&self) -> Report {
         let what = "this member and the others were not bootstrapped or restored together";
         let fix = "nothing was changed; decide which data the cluster is to have.\n\
                    that of a snapshot: stop all members, and restore each from the same file\n\
@@ -305,11 +308,15 @@ impl Member {
             return Err(why);
         }
         tracing::warn!("this member was removed from its cluster: shutting down");
-        tokio::time::sleep(EXIT_AFTER_REMOVAL).await;
+        tokio::time::sleep(EXIT_DELAY_AFTER_REMOVAL).await;
         Ok(())
     }
 
-    async fn try_publish(&self, name: &str, client_urls: &[String]) -> Result<(), Failure> {
+    async fn try_publish_attributes(
+        &self,
+        name: &str,
+        client_urls: &[String],
+    ) -> Result<(), Failure> {
         let replica = &self.replica;
         replica.ready().await?;
         let me = self.id().0;
@@ -331,16 +338,16 @@ impl Member {
             if !replica.status().is_leader {
                 return Err(Unavailable::TimedOut.into());
             }
-            versions::update(replica, &self.peers).await?;
+            versions::update_cluster_version(replica, &self.peers).await?;
         }
         Ok(replica.linearize().await?)
     }
 
     /// Saves the contents of store or log files that another program has just deleted. A caller
     /// that does not wait for the end of [`Member::stop`] must call this first.
-    pub(crate) async fn save_lost_files(&self) {
+    pub(crate) async fn save_deleted_files(&self) {
         if self.replica.stall().is_none() {
-            self.threads.guard().check().await;
+            self.threads.file_guard().check_files_now().await;
         }
     }
 
@@ -359,10 +366,10 @@ impl Member {
 }
 
 /// Checks that a directory holds a member of kat, and changes nothing in it.
-pub(super) fn check_files(place: &Path) -> Result<(), Report> {
-    stock::refuse(place)?;
+pub(super) fn check_member_files(place: &Path) -> Result<(), Report> {
+    stock::refuse_stock_etcd_data(place)?;
     let log = place.join(LOG);
-    let path = log.join(ENGINE_FILE);
+    let path = log.join(ROCKSDB_CURRENT_FILE);
     match RaftLog::exists(&log) || path.try_exists().map_err(|why| disk("read", &path, &why))? {
         true => Ok(()),
         false => Err(damaged(format!("{} is missing", path.display()))),
@@ -388,7 +395,7 @@ mod tests {
         assert_eq!(member_exists(data_dir), Ok(false));
         create(data_dir, &Origin::alone("a", vec!["http://a:1".into()], "t")).unwrap();
         assert!(!place.join("state/stale").exists() && !place.join("new").exists());
-        check_files(&place).unwrap();
+        check_member_files(&place).unwrap();
         // What remains of a member that has served is never overwritten.
         for part in [LOG, STATE] {
             fs::remove_dir_all(place.join(part)).unwrap();

@@ -20,23 +20,23 @@ use kat_core::replica::Replica;
 use kat_proto::units::size;
 use kat_wire::api::Api;
 
-const CHECK_EVERY: Duration = Duration::from_secs(2);
+const MEMORY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The number of consecutive memory checks without a shortage after which the same warning may be
 /// logged again. Memory use rises and falls with load.
-const QUIET_CHECKS: u32 = 150;
+const CHECKS_BEFORE_WARNING_RESET: u32 = 150;
 
 /// The assumed maximum growth of memory use under load, in bytes per millisecond.
-const GROWTH_BYTES_MAX: u64 = 2 << 20;
+const GROWTH_BYTES_PER_MILLI_MAX: u64 = 2 << 20;
 
 /// The most recent non-default memory limit that a member in this process was started with.
-static SETTING: Mutex<MemoryLimit> = Mutex::new(MemoryLimit::Auto);
-static CGROUPS: LazyLock<Cgroups> = LazyLock::new(Cgroups::own);
-static ON_PRESSURE: OnceLock<fn(bool)> = OnceLock::new();
+static MEMORY_LIMIT_SETTING: Mutex<MemoryLimit> = Mutex::new(MemoryLimit::Auto);
+static PROCESS_CGROUPS: LazyLock<Cgroups> = LazyLock::new(Cgroups::of_current_process);
+static MEMORY_PRESSURE_CALLBACK: OnceLock<fn(bool)> = OnceLock::new();
 
 /// The memory of a member's process, in bytes.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Memory {
+struct MemoryUsage {
     used_bytes: u64,
     limit_bytes: Option<u64>,
     /// The estimated size of the key index, in bytes.
@@ -45,7 +45,7 @@ struct Memory {
 
 /// A warning about a memory shortage, for the log and the status.
 #[derive(Debug, PartialEq)]
-struct Warning {
+struct MemoryWarning {
     event: &'static str,
     text: String,
     fix: &'static str,
@@ -54,23 +54,25 @@ struct Warning {
 /// Sets the memory limit of the process. Call it before a member is opened.
 pub fn limit_memory(setting: MemoryLimit) {
     if setting != MemoryLimit::Auto {
-        *SETTING.lock() = setting;
+        *MEMORY_LIMIT_SETTING.lock() = setting;
     }
-    read_limit();
+    refresh_memory_limit();
 }
 
-fn read_limit() {
+fn refresh_memory_limit() {
     // Held until the limit is set, so that an older setting cannot overwrite a newer one.
-    let setting = SETTING.lock();
+    let setting = MEMORY_LIMIT_SETTING.lock();
     budget::set_limit(match *setting {
         MemoryLimit::Off => None,
-        MemoryLimit::Auto => CGROUPS.memory_limit(),
-        MemoryLimit::Bytes(bytes) => Some(CGROUPS.memory_limit().unwrap_or(bytes).min(bytes)),
+        MemoryLimit::Auto => PROCESS_CGROUPS.memory_limit(),
+        MemoryLimit::Bytes(bytes) => {
+            Some(PROCESS_CGROUPS.memory_limit().unwrap_or(bytes).min(bytes))
+        }
     });
-    if let (Some(_), Some(&notify)) = (budget::limit(), ON_PRESSURE.get()) {
+    if let (Some(_), Some(&notify)) = (budget::limit(), MEMORY_PRESSURE_CALLBACK.get()) {
         static STARTED: Once = Once::new();
         let thread = std::thread::Builder::new().name("kat-memory".to_owned());
-        STARTED.call_once(|| drop(thread.spawn(move || watch_pressure(notify))));
+        STARTED.call_once(|| drop(thread.spawn(move || watch_memory_pressure(notify))));
     }
 }
 
@@ -78,12 +80,12 @@ fn read_limit() {
 /// limit. The allocator keeps freed memory for a while, which is faster, but can double the peak
 /// under load.
 pub fn on_memory_pressure(notify: fn(bool)) {
-    ON_PRESSURE.get_or_init(|| notify);
+    MEMORY_PRESSURE_CALLBACK.get_or_init(|| notify);
 }
 
 /// Polls the resident size, more often the nearer it is to two thirds of the limit, and calls
 /// `notify` while it is above that threshold and once when it falls below.
-fn watch_pressure(notify: fn(bool)) {
+fn watch_memory_pressure(notify: fn(bool)) {
     let mut was_high = false;
     loop {
         let threshold = budget::limit().unwrap_or(u64::MAX) / 3 * 2;
@@ -91,24 +93,25 @@ fn watch_pressure(notify: fn(bool)) {
         if std::mem::replace(&mut was_high, left == 0) || left == 0 {
             notify(left == 0);
         }
-        let millis = if left == 0 { 1000 } else { (left / GROWTH_BYTES_MAX).clamp(10, 1000) };
+        let millis =
+            if left == 0 { 1000 } else { (left / GROWTH_BYTES_PER_MILLI_MAX).clamp(10, 1000) };
         std::thread::sleep(Duration::from_millis(millis));
     }
 }
 
 /// Adds the memory and its warnings to the status and the metrics.
-pub(super) fn add_to_status(observer: &Observer, api: &Api, replica: Replica) {
+pub(super) fn register_memory_status(observer: &Observer, api: &Api, replica: Replica) {
     let (name, help) = ("kat_memory_used_bytes", "Memory of the process, without mapped files.");
     api.add_gauges(move || vec![(name, help, used_bytes().cast_signed())]);
-    observer.add(move |notes| Memory::of(&replica).note(notes));
+    observer.add(move |notes| MemoryUsage::measure(&replica).add_to_status(notes));
 }
 
 /// Rereads the memory limit, which can change while a container runs, and logs warnings. Never
 /// returns.
-pub(super) async fn run(replica: Replica) {
+pub(super) async fn run_memory_monitor(replica: Replica) {
     let (mut known, mut logged, mut quiet) = (None, None, 0);
     loop {
-        let memory = Memory::of(&replica);
+        let memory = MemoryUsage::measure(&replica);
         if memory.limit_bytes != known {
             known = memory.limit_bytes;
             let (event, limit) = ("memory_limit", known.map_or("none".to_owned(), size));
@@ -118,42 +121,42 @@ pub(super) async fn run(replica: Replica) {
                 "caches and queues follow the memory limit: {limit}"
             );
         }
-        match memory.warning() {
-            Some(Warning { event, text, fix }) => {
+        match memory.shortage_warning() {
+            Some(MemoryWarning { event, text, fix }) => {
                 if logged.replace(event) != Some(event) {
                     tracing::warn!(event, hint = fix, "this member {text}");
                 }
                 quiet = 0;
             }
-            None if quiet < QUIET_CHECKS => quiet += 1,
+            None if quiet < CHECKS_BEFORE_WARNING_RESET => quiet += 1,
             None => logged = None,
         }
-        sleep(CHECK_EVERY).await;
-        read_limit();
+        sleep(MEMORY_CHECK_INTERVAL).await;
+        refresh_memory_limit();
     }
 }
 
-impl Memory {
-    fn of(replica: &Replica) -> Memory {
-        Memory {
+impl MemoryUsage {
+    fn measure(replica: &Replica) -> MemoryUsage {
+        MemoryUsage {
             used_bytes: used_bytes(),
             limit_bytes: budget::limit(),
             index_bytes: replica.reader().index_bytes(),
         }
     }
 
-    fn note(&self, notes: &mut Notes) {
+    fn add_to_status(&self, notes: &mut Notes) {
         notes.fact("memory", self);
         let of = self.limit_bytes.map(|limit| format!(" of {}", size(limit))).unwrap_or_default();
         notes.line("Memory", format!("{}{of}", size(self.used_bytes)));
-        if let Some(Warning { text, fix, .. }) = self.warning() {
+        if let Some(MemoryWarning { text, fix, .. }) = self.shortage_warning() {
             notes.problem(Health::Degraded, format!("{} {text}", notes.name()), fix);
         }
     }
 
     /// Returns a warning if the key index exceeds half of the memory limit, or memory use reaches
     /// 80% of the limit. The caller puts the member's name before the warning's text.
-    fn warning(&self) -> Option<Warning> {
+    fn shortage_warning(&self) -> Option<MemoryWarning> {
         let limit = self.limit_bytes?;
         let (used, index, of) = (size(self.used_bytes), size(self.index_bytes), size(limit));
         if self.index_bytes > limit / 2 {
@@ -162,10 +165,10 @@ impl Memory {
                  limit of {of} under load"
             );
             let fix = "Raise the limit to twice the index, or delete keys and compact";
-            return Some(Warning { event: "index_too_large", text, fix });
+            return Some(MemoryWarning { event: "index_too_large", text, fix });
         }
         let percent = self.used_bytes.saturating_mul(100) / limit;
-        (percent >= 80).then(|| Warning {
+        (percent >= 80).then(|| MemoryWarning {
             event: "memory_high",
             text: format!("uses {used} of memory, {percent}% of its limit of {of}"),
             fix: "Raise the limit, or find the load: kat-agent top",
@@ -180,7 +183,9 @@ mod tests {
     #[test]
     fn a_warning_comes_at_four_fifths_of_the_limit_or_for_an_index_of_half() {
         let event = |used_bytes, index_bytes, limit_bytes| {
-            Memory { used_bytes, limit_bytes, index_bytes }.warning().map(|it| it.event)
+            MemoryUsage { used_bytes, limit_bytes, index_bytes }
+                .shortage_warning()
+                .map(|it| it.event)
         };
         assert_eq!([event(799, 500, Some(1000)), event(u64::MAX, u64::MAX, None)], [None; 2]);
         assert_eq!(event(800, 0, Some(1000)), Some("memory_high"));

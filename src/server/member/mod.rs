@@ -73,7 +73,7 @@ pub mod top;
 mod versions;
 
 pub use compaction::HistoryRetention;
-pub(super) use data_dir::pin_existing;
+pub(super) use data_dir::pin_existing_directories;
 pub use data_dir::{
     DATABASE, IMPORT, LOCK, LOG, LOST_AND_FOUND, MEMBER, NEW_MEMBER, NODE_RECORD, PKI, RECORD_COPY,
     RESERVE, SELF_SIGNED, SOCKET, STATE, is_mount_point, make_private, member_exists, refuse_node,
@@ -87,7 +87,7 @@ pub use lifecycle::{
     Lifecycle, Listeners, Routes, StopReason, UpkeepSettings, lease_ttl_min, open_blocking,
 };
 pub use lock::Lock;
-pub(super) use marker::{SNAP, WAL};
+pub(super) use marker::{ETCD_SNAP_DIR, ETCD_WAL_DIR};
 pub use member::{
     Member, create, create_from, engines, etcd_limits, randomize_boot, replica_options, transport,
 };
@@ -97,9 +97,9 @@ pub use origin::{NamedMembers, Origin};
 pub use queries::QueryAllArguments;
 pub use revisions::revision_after_loss;
 pub use salvage::SalvagedStore;
-pub(super) use samples::NAME as REVISION_TIMES;
+pub(super) use samples::REVISION_TIMES_FILE as REVISION_TIMES;
 pub use snapshots::cannot_catch_up;
-pub(super) use staging::write_in_place;
+pub(super) use staging::create_member_in_place;
 pub(super) use stock::refuse_orphaned_wal;
 pub use stopped::{StoppedMember, catch, with_engines};
 

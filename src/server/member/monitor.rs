@@ -12,15 +12,15 @@ use kat_core::replica::Replica;
 use kat_proto::etcdserverpb::{AlarmMember, AlarmType};
 
 /// How often the member's alarms and raft leader are checked.
-const CHECK_EVERY: Duration = Duration::from_secs(1);
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a member may have no raft leader before its quorum counts as lost.
-const ELECTION_MAX: Duration = Duration::from_secs(5);
+const QUORUM_LOSS_THRESHOLD: Duration = Duration::from_secs(5);
 /// How often a lost quorum is logged again.
-const REMIND_EVERY: Duration = Duration::from_secs(60);
+const NO_QUORUM_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The alarms and the quorum state that were last logged, so that only changes are logged.
 #[derive(Debug, Default)]
-struct Monitor {
+struct HealthMonitor {
     alarms: Vec<AlarmMember>,
     /// The time at which the raft leader was lost, measured from the monitor's start; `None` while
     /// there is a leader.
@@ -31,7 +31,7 @@ struct Monitor {
 
 /// A change of an alarm or of the quorum, to be logged.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Notice {
+enum HealthChange {
     Raised(AlarmMember),
     Cleared(AlarmMember),
     NoQuorum(Duration),
@@ -40,44 +40,52 @@ enum Notice {
 
 /// Logs alarms and a lost quorum. It never returns.
 pub async fn watch_health(replica: Replica) {
-    let (mut monitor, begin) = (Monitor::default(), Instant::now());
-    let mut ticks = interval(CHECK_EVERY);
+    let (mut monitor, begin) = (HealthMonitor::default(), Instant::now());
+    let mut ticks = interval(HEALTH_CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
         let has_leader = replica.status().leader.is_some();
-        let notices = monitor.update(begin.elapsed(), has_leader, replica.reader().alarms());
-        notices.iter().for_each(|notice| log(notice, &replica));
+        let notices =
+            monitor.detect_changes(begin.elapsed(), has_leader, replica.reader().alarms());
+        notices.iter().for_each(|notice| log_health_change(notice, &replica));
     }
 }
 
-impl Monitor {
-    fn update(&mut self, now: Duration, has_leader: bool, alarms: Vec<AlarmMember>) -> Vec<Notice> {
+impl HealthMonitor {
+    fn detect_changes(
+        &mut self,
+        now: Duration,
+        has_leader: bool,
+        alarms: Vec<AlarmMember>,
+    ) -> Vec<HealthChange> {
         let raised = alarms.iter().filter(|alarm| !self.alarms.contains(alarm));
         let cleared = self.alarms.iter().filter(|alarm| !alarms.contains(alarm));
-        let mut notices: Vec<_> = raised.cloned().map(Notice::Raised).collect();
-        notices.extend(cleared.cloned().map(Notice::Cleared));
+        let mut notices: Vec<_> = raised.cloned().map(HealthChange::Raised).collect();
+        notices.extend(cleared.cloned().map(HealthChange::Cleared));
         self.alarms = alarms;
         if has_leader {
             let (since, reminded) = (self.leaderless.take(), self.reminded.take());
             let since = since.filter(|_| reminded.is_some());
-            notices.extend(since.map(|since| Notice::Quorum(now - since)));
+            notices.extend(since.map(|since| HealthChange::Quorum(now - since)));
             return notices;
         }
         let since = *self.leaderless.get_or_insert(now);
-        let next = self.reminded.map_or(since + ELECTION_MAX, |last| last + REMIND_EVERY);
+        let next = self
+            .reminded
+            .map_or(since + QUORUM_LOSS_THRESHOLD, |last| last + NO_QUORUM_LOG_INTERVAL);
         if now >= next {
             self.reminded = Some(now);
-            notices.push(Notice::NoQuorum(now - since));
+            notices.push(HealthChange::NoQuorum(now - since));
         }
         notices
     }
 }
 
-fn log(notice: &Notice, replica: &Replica) {
+fn log_health_change(notice: &HealthChange, replica: &Replica) {
     let of = |alarm: &AlarmMember| (alarm_name(alarm), format!("{:x}", alarm.member_id));
     match notice {
-        Notice::Raised(alarm) if alarm.alarm == AlarmType::Nospace as i32 => {
+        HealthChange::Raised(alarm) if alarm.alarm == AlarmType::Nospace as i32 => {
             let member = format!("{:x}", alarm.member_id);
             let sizes = replica.reader().sizes();
             let (size, quota) = (sizes.total, sizes.quota);
@@ -92,22 +100,22 @@ fn log(notice: &Notice, replica: &Replica) {
             let hint = "for the cause and the remedy, see: kat-agent status";
             tracing::error!(event = "quota_reached", member, size, quota, hint, "{text}");
         }
-        Notice::Raised(alarm) => {
+        HealthChange::Raised(alarm) => {
             let ((alarm, member), event) = (of(alarm), "alarm_raised");
             tracing::error!(event, alarm, member, "alarm {alarm} is active");
         }
-        Notice::Cleared(alarm) => {
+        HealthChange::Cleared(alarm) => {
             let ((alarm, member), event) = (of(alarm), "alarm_cleared");
             tracing::info!(event, alarm, member, "alarm {alarm} is cleared");
         }
-        Notice::NoQuorum(lasting) => {
+        HealthChange::NoQuorum(lasting) => {
             let (event, lasting) = ("no_quorum", format!("{}s", lasting.as_secs()));
             let voters = replica.reader().voters().len();
             let needed = voters / 2 + 1;
             let text = "waiting for quorum: no writes and no linearizable reads are served";
             tracing::warn!(event, lasting, voters, needed, "{text}");
         }
-        Notice::Quorum(lasted) => {
+        HealthChange::Quorum(lasted) => {
             let (event, lasted) = ("quorum", format!("{}s", lasted.as_secs()));
             tracing::info!(event, lasted, "there is a quorum again");
         }
@@ -132,41 +140,45 @@ mod tests {
 
     #[test]
     fn a_lost_quorum_is_logged_once_a_minute_and_at_its_end() {
-        let mut monitor = Monitor::default();
+        let mut monitor = HealthMonitor::default();
         let mut logged = Vec::new();
         for second in 0..200 {
             let has_leader = !(10..140).contains(&second);
-            let notices = monitor.update(at(second), has_leader, Vec::new());
+            let notices = monitor.detect_changes(at(second), has_leader, Vec::new());
             logged.extend(notices.into_iter().map(|notice| (second, notice)));
         }
         let expected = [
-            (15, Notice::NoQuorum(at(5))),
-            (75, Notice::NoQuorum(at(65))),
-            (135, Notice::NoQuorum(at(125))),
-            (140, Notice::Quorum(at(130))),
+            (15, HealthChange::NoQuorum(at(5))),
+            (75, HealthChange::NoQuorum(at(65))),
+            (135, HealthChange::NoQuorum(at(125))),
+            (140, HealthChange::Quorum(at(130))),
         ];
         assert_eq!(logged, expected);
     }
 
     #[test]
     fn an_election_is_not_logged_as_a_lost_quorum() {
-        let mut monitor = Monitor::default();
+        let mut monitor = HealthMonitor::default();
         for second in 0..100 {
             let has_leader = second % 5 == 4;
-            assert_eq!(monitor.update(at(second), has_leader, Vec::new()), []);
+            assert_eq!(monitor.detect_changes(at(second), has_leader, Vec::new()), []);
         }
     }
 
     #[test]
     fn an_alarm_is_logged_when_it_is_raised_and_when_it_is_cleared() {
         let alarm = |member_id| AlarmMember { member_id, alarm: AlarmType::Nospace as i32 };
-        let mut monitor = Monitor::default();
+        let mut monitor = HealthMonitor::default();
         let mut update = |alarms: &[u64]| {
-            monitor.update(at(0), true, alarms.iter().map(|member| alarm(*member)).collect())
+            monitor.detect_changes(
+                at(0),
+                true,
+                alarms.iter().map(|member| alarm(*member)).collect(),
+            )
         };
-        assert_eq!(update(&[1]), [Notice::Raised(alarm(1))]);
+        assert_eq!(update(&[1]), [HealthChange::Raised(alarm(1))]);
         assert_eq!(update(&[1]), []);
-        assert_eq!(update(&[1, 2]), [Notice::Raised(alarm(2))]);
-        assert_eq!(update(&[2]), [Notice::Cleared(alarm(1))]);
+        assert_eq!(update(&[1, 2]), [HealthChange::Raised(alarm(2))]);
+        assert_eq!(update(&[2]), [HealthChange::Cleared(alarm(1))]);
     }
 }

@@ -32,12 +32,12 @@ impl Origin {
     pub fn alone(name: &str, peer_urls: Vec<String>, token: &str) -> Origin {
         let id = MemberId::derived(&peer_urls, token);
         let members = NamedMembers::from([(name.to_owned(), peer_urls)]);
-        Origin::founded(id, &members, token)
+        Origin::for_initial_member(id, &members, token)
     }
 
     /// Returns the IDs and the member list with which the initial member `own` bootstraps a cluster
     /// of `members`. `token`, the initial cluster token, distinguishes clusters with the same URLs.
-    pub(crate) fn founded(own: MemberId, members: &NamedMembers, token: &str) -> Origin {
+    pub(crate) fn for_initial_member(own: MemberId, members: &NamedMembers, token: &str) -> Origin {
         // As in etcd, initial members have their names before they start.
         let row = |(name, urls): (&String, &Vec<String>)| pb::Member {
             id: MemberId::derived(urls, token).0,
@@ -79,7 +79,8 @@ mod tests {
             .map(|(name, port)| (name.to_owned(), url(port)))
             .into_iter()
             .collect();
-        let origin = |port| Origin::founded(MemberId::derived(&url(port), "t"), &members, "t");
+        let origin =
+            |port| Origin::for_initial_member(MemberId::derived(&url(port), "t"), &members, "t");
         let (first, second) = (origin(1), origin(2));
         assert_ne!(first.identity.member, second.identity.member);
         assert_eq!(first.identity.cluster, second.identity.cluster);

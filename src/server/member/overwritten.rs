@@ -11,9 +11,9 @@ use crate::errors::{Report, quoted};
 
 /// If the files in the member directory `place` show that a backup was copied over them, rewrites
 /// the damage `report` to say so. Returns any other report unchanged.
-pub(super) fn explain(place: &Path, report: Report) -> Report {
+pub(super) fn diagnose_overwritten_dir(place: &Path, report: Report) -> Report {
     let directories = fs::read_dir(place).into_iter().flatten().flatten().map(|it| it.path());
-    if !report.is_damage() || !directories.into_iter().any(|it| has_mixed_generations(&it)) {
+    if !report.is_damage() || !directories.into_iter().any(|it| has_mixed_age_files(&it)) {
         return report;
     }
     let what = format!(
@@ -32,7 +32,7 @@ pub(super) fn explain(place: &Path, report: Report) -> Report {
 /// Returns whether a directory mixes files from two points in time. The signs are a RocksDB
 /// manifest that is newer than the one in `CURRENT`, or an unsealed raft log segment that also
 /// exists sealed, or is two or more segments older than another unsealed segment.
-fn has_mixed_generations(directory: &Path) -> bool {
+fn has_mixed_age_files(directory: &Path) -> bool {
     let files = fs::read_dir(directory).into_iter().flatten().flatten();
     let names = Vec::from_iter(files.filter_map(|it| it.file_name().into_string().ok()));
     let numbers = |prefix: &str, suffix: &str| {

@@ -8,7 +8,7 @@ use serde_json::Value;
 use kat_wire::transport::{MemberAnswer, Transport};
 
 /// The upper bound on the per-member timeout of the query `all`.
-const MEMBER_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
+const MEMBER_QUERY_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 
 /// The arguments of the query `all`, which forwards another query to every member.
 #[derive(Debug, Serialize, Deserialize)]
@@ -22,7 +22,7 @@ pub struct QueryAllArguments {
 }
 
 /// Registers the query `all`.
-pub(super) fn register(transport: &Transport) {
+pub(super) fn register_query_all(transport: &Transport) {
     let own = transport.clone();
     transport.queries().register("all", move |QueryAllArguments { name, arguments, limit }| {
         let transport = own.clone();
@@ -31,7 +31,7 @@ pub(super) fn register(transport: &Transport) {
                 return Err(tonic::Status::invalid_argument("a query for all cannot be nested"));
             }
             let answers: Vec<MemberAnswer<Value>> =
-                transport.query_all(&name, &arguments, limit.min(MEMBER_TIMEOUT_MAX)).await;
+                transport.query_all(&name, &arguments, limit.min(MEMBER_QUERY_TIMEOUT_MAX)).await;
             Ok(answers)
         }
     });

@@ -18,25 +18,25 @@ use kat_core::tasks::spawn_blocking;
 
 /// The file, in the member's directory, that records how many copies of the store the quota allows
 /// for.
-const COPIES_FILE: &str = "quota-copies";
+const QUOTA_COPIES_FILE: &str = "quota-copies";
 /// The minimum quota, in bytes, that is derived from the size of a file system.
 pub const QUOTA_MIN: u64 = 16 << 20;
 /// The disk space reserved for the raft log and for files that the engine rewrites. A small disk
 /// reserves 3/8 of its size instead, and a large disk a fifth.
-const HEADROOM_BYTES: u64 = 512 << 20;
+const DISK_HEADROOM_BYTES: u64 = 512 << 20;
 pub const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// Returns the default store quota for a disk of `disk_bytes`, in bytes: the size at which `copies`
 /// copies of the store fit on the disk. If `copies` is `None`, as for a store that is already too
 /// large, the quota is four fifths of the disk.
 pub fn of_disk(disk_bytes: u64, copies: Option<u64>) -> u64 {
-    let headroom = (disk_bytes / 8 * 3).min(HEADROOM_BYTES).max(disk_bytes / 5);
+    let headroom = (disk_bytes / 8 * 3).min(DISK_HEADROOM_BYTES).max(disk_bytes / 5);
     copies.map_or(disk_bytes / 5 * 4, |copies| (disk_bytes - headroom) / copies).max(QUOTA_MIN)
 }
 
 /// Returns the number of store copies that the default quota allows for, if it is recorded.
 pub fn recorded(data_dir: &Path) -> Option<u64> {
-    let text = fs::read_to_string(data_dir.join(MEMBER).join(COPIES_FILE)).ok()?;
+    let text = fs::read_to_string(data_dir.join(MEMBER).join(QUOTA_COPIES_FILE)).ok()?;
     text.trim().parse().ok().filter(|copies| *copies > 0)
 }
 
@@ -54,7 +54,8 @@ pub async fn record(replica: &Replica, data_dir: &Path, copies: u64, quota: i64)
     if replica.reader().sizes().total >= quota / 100 * WARNING_PERCENT {
         replica.settle().await;
     }
-    if let Err(why) = pinned::write(&data_dir.join(MEMBER).join(COPIES_FILE), format!("{copies}\n"))
+    if let Err(why) =
+        pinned::write(&data_dir.join(MEMBER).join(QUOTA_COPIES_FILE), format!("{copies}\n"))
     {
         tracing::debug!(%why, "cannot record the default quota");
     }

@@ -12,8 +12,8 @@ use std::sync::Arc;
 use tempfile::TempDir;
 
 use super::data_dir::{LOG, MEMBER, STATE};
-use super::member::LOG_ENGINE;
-use super::stopped::{catch, copy_anywhere, no_room};
+use super::member::LOG_ENGINE_OPTIONS;
+use super::stopped::{catch, copy_engines_to_temp, temp_dir_full_error};
 use crate::errors::{Kind, Report};
 use kat_core::engine::{Damage, Generations as _, RaftLog, RocksGenerations, engine_failure};
 use kat_core::replica::apply_remains;
@@ -46,14 +46,14 @@ impl SalvagedStore {
         let cause = refusal.why.clone().unwrap_or_else(|| refusal.what.clone());
         let is_damage = refusal.is_damage() || cause.contains("Input/output error");
         let place = fs::canonicalize(dir.join(MEMBER)).ok().filter(|_| is_damage);
-        let copy = place.as_ref().and_then(|place| copy_anywhere(place, &[STATE]).ok());
+        let copy = place.as_ref().and_then(|place| copy_engines_to_temp(place, &[STATE]).ok());
         let Some((place, copy)) = place.zip(copy) else { return Err(refusal) };
         let [states, copies] = [STATE, "salvaged"]
             .map(|name| RocksGenerations::new(copy.path().to_owned(), name, store::ENGINE));
         let read_whole = |generation| {
             let mut store = Store::open(states.open_copy(generation).ok()?, options).ok()?;
             store.reader().check_values(&mut |_| true).ok()?;
-            let missing = replay(&mut store, &place, &mut Losses::default())?;
+            let missing = replay_remaining_log(&mut store, &place, &mut Losses::default())?;
             Some((store.reader(), missing, String::new()))
         };
         let read_intact = |generation| {
@@ -62,8 +62,8 @@ impl SalvagedStore {
             let mut losses = Losses::copy(&*damaged, &*engine);
             let mut store = Store::open(Arc::clone(&engine), options).ok()?;
             let (flushed, missing) =
-                (store.reader().revision(), replay(&mut store, &place, &mut losses)?);
-            let lost = describe(&losses.delete_keys(store), &losses, flushed);
+                (store.reader().revision(), replay_remaining_log(&mut store, &place, &mut losses)?);
+            let lost = describe_losses(&losses.delete_keys(store), &losses, flushed);
             Some((Store::open(engine, options).ok()?.reader(), missing, lost))
         };
         for generation in states.found().into_iter().rev() {
@@ -81,7 +81,7 @@ impl SalvagedStore {
                     return Ok(SalvagedStore { reader, warning, loss, _copy: copy });
                 }
                 Err(why) if engine_failure(&Damage::Io(why.clone())).is(Kind::NO_SPACE) => {
-                    return Err(no_room(copy.path().parent().unwrap_or(copy.path())));
+                    return Err(temp_dir_full_error(copy.path().parent().unwrap_or(copy.path())));
                 }
                 Ok(None) | Err(_) => {}
             }
@@ -93,11 +93,16 @@ impl SalvagedStore {
 /// Applies the raft log entries that are still readable to `store`, and returns a text that says
 /// which entries are missing. Returns `None` if the store has no member list, as that of a new
 /// member before its first snapshot.
-fn replay(store: &mut Store, member_dir: &Path, losses: &mut Losses) -> Option<String> {
+fn replay_remaining_log(
+    store: &mut Store,
+    member_dir: &Path,
+    losses: &mut Losses,
+) -> Option<String> {
     let from = store.reader().applied().0 + 1;
-    let last = RaftLog::visit_remains(&member_dir.join(LOG), LOG_ENGINE, from, &mut |writes| {
-        apply_remains(store, writes, losses);
-    });
+    let last =
+        RaftLog::visit_remains(&member_dir.join(LOG), LOG_ENGINE_OPTIONS, from, &mut |writes| {
+            apply_remains(store, writes, losses);
+        });
     store.catch_up();
     let applied = store.reader().applied().0;
     let missing = match last.filter(|last| *last > applied) {
@@ -109,7 +114,7 @@ fn replay(store: &mut Store, member_dir: &Path, losses: &mut Losses) -> Option<S
 
 /// Describes the lost keys, entries and revisions, one per line. `newest` is the store's revision
 /// before the log was replayed.
-fn describe(keys: &[Vec<u8>], losses: &Losses, newest: i64) -> String {
+fn describe_losses(keys: &[Vec<u8>], losses: &Losses, newest: i64) -> String {
     let mut text = String::new();
     for key in keys {
         write!(text, "\nlost key: {}", key_text(key)).ok();

@@ -1,4 +1,4 @@
-//! [`SampleFile`]: when the store had which revision, for periodic compaction.
+//! [`RevisionSampleFile`]: when the store had which revision, for periodic compaction.
 //!
 //! The samples are in `member/revision-times`, so that a member which restarts more often than its
 //! retention compacts all the same. Earlier releases ignore the file. A file that is missing,
@@ -22,54 +22,60 @@ use kat_core::tasks::spawn_blocking;
 use kat_proto::small_file::{self, CONFIG_BYTES_MAX};
 
 /// The name of the file with the revision samples, in the member's directory.
-pub(crate) const NAME: &str = "revision-times";
+pub(crate) const REVISION_TIMES_FILE: &str = "revision-times";
 
 /// The maximum number of revision samples per retention period. For a long period, the samples are
 /// spaced further apart.
-const SAMPLES_MAX: u32 = 2000;
+const SAMPLES_PER_PERIOD_MAX: u32 = 2000;
 
 /// The beginning of 2020, in milliseconds since 1970. An earlier wall-clock time comes from a clock
 /// that is not set yet, and says nothing about elapsed time.
-const WALL_CLOCK_MILLIS_MIN: i64 = 1_577_836_800_000;
+const VALID_UNIX_MILLIS_MIN: i64 = 1_577_836_800_000;
 
 /// Samples of the store's revision over time, for periodic compaction, and the file that keeps
 /// them.
-pub(super) struct SampleFile {
+pub(super) struct RevisionSampleFile {
     path: PathBuf,
     cluster: u64,
     opened: Instant,
-    samples: Samples,
+    samples: RevisionSamples,
     has_failed: bool,
 }
 
-impl SampleFile {
+impl RevisionSampleFile {
     /// Loads the revision samples that earlier runs of the member have saved. Starts without
     /// samples if the file is missing or invalid.
-    pub(super) async fn open(data_dir: &Path, replica: &Replica) -> SampleFile {
-        let (path, cluster) = (data_dir.join(MEMBER).join(NAME), replica.identity().cluster.0);
+    pub(super) async fn open(data_dir: &Path, replica: &Replica) -> RevisionSampleFile {
+        let (path, cluster) =
+            (data_dir.join(MEMBER).join(REVISION_TIMES_FILE), replica.identity().cluster.0);
         let to_read = path.clone();
         let text = spawn_blocking(move || small_file::read_text(to_read, CONFIG_BYTES_MAX)).await;
         let text = text.ok().and_then(Result::ok).unwrap_or_default();
         let mut samples =
-            Samples::decode(&text, cluster, Timestamp::now().as_millisecond()).unwrap_or_default();
+            RevisionSamples::decode(&text, cluster, Timestamp::now().as_millisecond())
+                .unwrap_or_default();
         // A store that was rolled back will write the later revisions again.
         let newest = replica.reader().revision();
         samples.0.retain(|(_, revision)| *revision <= newest);
-        SampleFile { path, cluster, opened: Instant::now(), samples, has_failed: false }
+        RevisionSampleFile { path, cluster, opened: Instant::now(), samples, has_failed: false }
     }
 
     /// Records the store's current `revision`, at most once per interval `pace`. Returns the newest
     /// sampled revision that is older than `period`, which may be compacted, or `None` if there is
     /// none.
-    pub(super) async fn record(
+    pub(super) async fn record_and_find_expired(
         &mut self,
         revision: i64,
         period: Duration,
         pace: Duration,
     ) -> Option<i64> {
-        let now = millis(self.opened.elapsed());
-        let is_new = self.samples.add(now, revision, millis(pace.max(period / SAMPLES_MAX)));
-        let old = self.samples.older_than(now, millis(period));
+        let now = saturating_millis(self.opened.elapsed());
+        let is_new = self.samples.maybe_add(
+            now,
+            revision,
+            saturating_millis(pace.max(period / SAMPLES_PER_PERIOD_MAX)),
+        );
+        let old = self.samples.prune_to_newest_expired(now, saturating_millis(period));
         if is_new {
             let text = self.samples.encode(now, self.cluster, Timestamp::now().as_millisecond());
             let (path, new) = (self.path.clone(), self.path.with_extension("new"));
@@ -86,19 +92,19 @@ impl SampleFile {
     }
 }
 
-fn millis(duration: Duration) -> i64 {
+fn saturating_millis(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }
 
 /// Pairs of a time and the store's revision at that time, the oldest first. A time is in
 /// milliseconds since the sample file was opened, so the times of earlier runs are negative.
 #[derive(Debug, Default)]
-struct Samples(VecDeque<(i64, i64)>);
+struct RevisionSamples(VecDeque<(i64, i64)>);
 
-impl Samples {
+impl RevisionSamples {
     /// Adds a sample, unless the last sample has the same revision or is younger than `spacing`.
     /// Returns whether the sample was added.
-    fn add(&mut self, now: i64, revision: i64, spacing: i64) -> bool {
+    fn maybe_add(&mut self, now: i64, revision: i64, spacing: i64) -> bool {
         let follows = |(at, last): &(i64, i64)| *last < revision && now - at >= spacing;
         let is_new = self.0.back().is_none_or(follows);
         if is_new {
@@ -109,7 +115,7 @@ impl Samples {
 
     /// Returns the newest sampled revision that is at least `period` milliseconds old, and drops
     /// all older samples.
-    fn older_than(&mut self, now: i64, period: i64) -> Option<i64> {
+    fn prune_to_newest_expired(&mut self, now: i64, period: i64) -> Option<i64> {
         let newest = self.0.partition_point(|(at, _)| now - at >= period).checked_sub(1)?;
         self.0.drain(..newest);
         self.0.front().map(|(_, revision)| *revision)
@@ -123,7 +129,7 @@ impl Samples {
         format!("{:08x}\n{body}", crc32c::crc32c(body.as_bytes()))
     }
 
-    fn decode(text: &str, cluster: u64, time_of_day: i64) -> Option<Samples> {
+    fn decode(text: &str, cluster: u64, time_of_day: i64) -> Option<RevisionSamples> {
         let (checksum, body) = text.split_once('\n')?;
         let mut lines = body.lines().map(|line| line.split_once(' '));
         let (id, written) = lines.next()??;
@@ -134,12 +140,12 @@ impl Samples {
         }
         let written: i64 = written.parse().ok()?;
         let stopped =
-            if written < WALL_CLOCK_MILLIS_MIN { 0 } else { time_of_day.max(written) - written };
+            if written < VALID_UNIX_MILLIS_MIN { 0 } else { time_of_day.max(written) - written };
         let sample = |line: Option<(&str, &str)>| {
             let (age, revision) = line?;
             Some((-stopped.checked_add(age.parse().ok()?)?, revision.parse().ok()?))
         };
-        lines.map(sample).collect::<Option<_>>().map(Samples)
+        lines.map(sample).collect::<Option<_>>().map(RevisionSamples)
     }
 }
 
@@ -149,10 +155,10 @@ mod tests {
 
     #[test]
     fn revisions_younger_than_the_period_are_kept() {
-        let mut samples = Samples::default();
+        let mut samples = RevisionSamples::default();
         let mut take = |now: i64, revision: i64| {
-            samples.add(now, revision, 1);
-            samples.older_than(now, 10)
+            samples.maybe_add(now, revision, 1);
+            samples.prune_to_newest_expired(now, 10)
         };
         assert_eq!([take(0, 5), take(4, 7), take(9, 9)], [None; 3]);
         assert_eq!(take(10, 11), Some(5));
@@ -166,10 +172,11 @@ mod tests {
         const PERIOD: i64 = 1000;
         let (mut file, mut compacted, mut longest) = (String::new(), 0, 0);
         for start in (0..400).map(|run| run * (up + down)) {
-            let mut samples = Samples::decode(&file, 7, clock(start, 0)).unwrap_or_default();
+            let mut samples =
+                RevisionSamples::decode(&file, 7, clock(start, 0)).unwrap_or_default();
             for now in (0..up).step_by(100) {
-                let is_new = samples.add(now, start + now, 100);
-                if let Some(old) = samples.older_than(now, PERIOD) {
+                let is_new = samples.maybe_add(now, start + now, 100);
+                if let Some(old) = samples.prune_to_newest_expired(now, PERIOD) {
                     assert!(old <= start + now - PERIOD, "{old} is too young at {}", start + now);
                     compacted = old;
                 }
@@ -187,27 +194,28 @@ mod tests {
     fn a_member_that_restarts_more_often_than_its_retention_compacts() {
         for (up, down) in [(1, 20), (50, 50), (350, 10), (990, 0), (200, 5000)] {
             let longest =
-                longest_history(up, down, |start, now| WALL_CLOCK_MILLIS_MIN + start + now);
+                longest_history(up, down, |start, now| VALID_UNIX_MILLIS_MIN + start + now);
             assert!(longest <= 1300 + up + down, "{up} {down}: {longest}");
         }
         let longest = longest_history(550, 50, |_, now| now);
         assert!(longest < 3000, "with a clock that begins at zero: {longest}");
         // The clock is set after the file was written, and before it is read.
-        let file = Samples([(0, 17)].into()).encode(0, 7, 5000);
-        assert_eq!(Samples::decode(&file, 7, WALL_CLOCK_MILLIS_MIN).unwrap().0, [(0, 17)]);
+        let file = RevisionSamples([(0, 17)].into()).encode(0, 7, 5000);
+        assert_eq!(RevisionSamples::decode(&file, 7, VALID_UNIX_MILLIS_MIN).unwrap().0, [(0, 17)]);
     }
 
     #[test]
     fn a_file_that_is_damaged_or_of_another_cluster_has_no_samples() {
-        let text = Samples([(-5000, 17), (20, 90)].into()).encode(30, 7, WALL_CLOCK_MILLIS_MIN);
-        let read = Samples::decode(&text, 7, WALL_CLOCK_MILLIS_MIN + 100).unwrap();
+        let text =
+            RevisionSamples([(-5000, 17), (20, 90)].into()).encode(30, 7, VALID_UNIX_MILLIS_MIN);
+        let read = RevisionSamples::decode(&text, 7, VALID_UNIX_MILLIS_MIN + 100).unwrap();
         assert_eq!(read.0, [(-5130, 17), (-110, 90)]);
-        assert!(Samples::decode(&text, 8, 1100).is_none());
+        assert!(RevisionSamples::decode(&text, 8, 1100).is_none());
         for at in 0..text.len() {
             let mut bytes = text.clone().into_bytes();
             bytes[at] ^= 1;
-            assert!(Samples::decode(&String::from_utf8(bytes).unwrap(), 7, 1100).is_none());
-            assert!(Samples::decode(&text[..at], 7, 1100).is_none());
+            assert!(RevisionSamples::decode(&String::from_utf8(bytes).unwrap(), 7, 1100).is_none());
+            assert!(RevisionSamples::decode(&text[..at], 7, 1100).is_none());
         }
     }
 }

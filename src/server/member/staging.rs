@@ -7,7 +7,7 @@
 
 use std::path::Path;
 
-use super::data_dir::{LOG, MEMBER, NEW_MEMBER, STAGING, STATE, is_staged};
+use super::data_dir::{LOG, MEMBER, NEW_MEMBER, STAGING_DIR, STATE, is_log_in_staging};
 use super::marker;
 use crate::errors::{Report, disk};
 use kat_core::engine::pinned;
@@ -16,21 +16,21 @@ use kat_proto::paths::unless_missing;
 
 /// Creates a new member in a data directory, so that a crash leaves either no member or a whole
 /// one. `write` creates the raft log and the store in the empty directory that it is given.
-pub(crate) fn create<T>(
+pub(crate) fn create_member_atomically<T>(
     data_dir: &Path,
     write: impl FnOnce(&Path) -> Result<T, Report>,
 ) -> Result<T, Report> {
     let (member_dir, beside) = (data_dir.join(MEMBER), data_dir.join(NEW_MEMBER));
-    remove(&beside)?;
+    remove_dir_if_exists(&beside)?;
     if member_dir.is_dir() {
-        let staging = member_dir.join(STAGING);
-        let written = write_in_place(&member_dir, &staging, write)?;
-        marker::ensure(&member_dir);
-        remove(&staging)?;
+        let staging = member_dir.join(STAGING_DIR);
+        let written = create_member_in_place(&member_dir, &staging, write)?;
+        marker::ensure_marker(&member_dir);
+        remove_dir_if_exists(&staging)?;
         return Ok(written);
     }
-    let written = write_into(&beside, write)?;
-    marker::ensure(&beside);
+    let written = write_synced_directory(&beside, write)?;
+    marker::ensure_marker(&beside);
     let renamed = synced::rename(&beside, &member_dir);
     renamed.map_err(|why| disk("move into place", &beside, &why))?;
     Ok(written)
@@ -38,18 +38,19 @@ pub(crate) fn create<T>(
 
 /// Lets `write` create a member in the directory `staging` below `member_dir`, and then moves the
 /// store and the raft log up into `member_dir`. The empty staging directory remains.
-pub(crate) fn write_in_place<T>(
+pub(crate) fn create_member_in_place<T>(
     member_dir: &Path,
     staging: &Path,
     write: impl FnOnce(&Path) -> Result<T, Report>,
 ) -> Result<T, Report> {
-    if is_staged(member_dir, staging) {
-        remove(&member_dir.join(STATE))?;
+    if is_log_in_staging(member_dir, staging) {
+        remove_dir_if_exists(&member_dir.join(STATE))?;
         sync_directory(member_dir).map_err(|why| disk("write", member_dir, &why))?;
     }
-    remove(staging)?;
+    remove_dir_if_exists(staging)?;
     // The next attempt also removes what is left after an error.
-    let written = write_into(staging, write).inspect_err(|_report| drop(remove(staging)))?;
+    let written = write_synced_directory(staging, write)
+        .inspect_err(|_report| drop(remove_dir_if_exists(staging)))?;
     for part in [STATE, LOG] {
         let moved = synced::rename(&staging.join(part), &member_dir.join(part));
         moved.map_err(|why| disk("move into place", &staging.join(part), &why))?;
@@ -57,7 +58,7 @@ pub(crate) fn write_in_place<T>(
     Ok(written)
 }
 
-fn write_into<T>(
+fn write_synced_directory<T>(
     directory: &Path,
     write: impl FnOnce(&Path) -> Result<T, Report>,
 ) -> Result<T, Report> {
@@ -70,6 +71,6 @@ fn write_into<T>(
 }
 
 /// Removes a directory with its contents, if it exists.
-fn remove(directory: &Path) -> Result<(), Report> {
+fn remove_dir_if_exists(directory: &Path) -> Result<(), Report> {
     unless_missing(pinned::remove_dir_all(directory)).map_err(|why| disk("remove", directory, &why))
 }

@@ -3,17 +3,19 @@
 use std::path::Path;
 
 use super::data_dir::{DATABASE, IMPORT, LOG, MEMBER, has_wal};
-use super::marker::{SNAP, WAL, has_database};
+use super::marker::{ETCD_SNAP_DIR, ETCD_WAL_DIR, has_etcd_database};
 use crate::errors::{Kind, Report, quoted};
 use kat_proto::paths::with_suffix;
 
 /// Refuses a member directory with data of stock etcd, and changes nothing in it.
-pub(super) fn refuse(member_dir: &Path) -> Result<(), Report> {
-    if !has_database(&member_dir.join(SNAP)) && !has_wal(&member_dir.join(WAL)) {
+pub(super) fn refuse_stock_etcd_data(member_dir: &Path) -> Result<(), Report> {
+    if !has_etcd_database(&member_dir.join(ETCD_SNAP_DIR))
+        && !has_wal(&member_dir.join(ETCD_WAL_DIR))
+    {
         return Ok(());
     }
     let has_served = member_dir.join(LOG).exists() && !member_dir.join(IMPORT).exists();
-    Err(if has_served { both_stores(member_dir) } else { refusal(member_dir) })
+    Err(if has_served { both_stores_error(member_dir) } else { stock_etcd_data_error(member_dir) })
 }
 
 /// Refuses to create a member while `--wal-dir` holds the log of a stock etcd.
@@ -28,7 +30,7 @@ pub(crate) fn refuse_orphaned_wal(data_dir: &Path, wal_dir: &Path) -> Result<(),
     Err(Kind::STORE.report(what, fix).because(why))
 }
 
-fn refusal(member_dir: &Path) -> Report {
+fn stock_etcd_data_error(member_dir: &Path) -> Report {
     let shown = member_dir.display();
     if !member_dir.join(DATABASE).exists() {
         let what = format!("{shown} holds the WAL of stock etcd, but no {DATABASE}");
@@ -41,17 +43,19 @@ fn refusal(member_dir: &Path) -> Report {
 
 /// Returns the error for a member directory that holds both kat's store and one of stock etcd,
 /// because etcd has run there while kat's marker was missing.
-fn both_stores(member_dir: &Path) -> Report {
+fn both_stores_error(member_dir: &Path) -> Report {
     let mut aside = member_dir.with_file_name("stock-etcd");
-    while aside.join(MEMBER).join(SNAP).exists() || aside.join(MEMBER).join(WAL).exists() {
+    while aside.join(MEMBER).join(ETCD_SNAP_DIR).exists()
+        || aside.join(MEMBER).join(ETCD_WAL_DIR).exists()
+    {
         aside = with_suffix(&aside, "+");
     }
     let database = quoted(&aside.join(MEMBER).join(DATABASE));
-    let reading = match has_wal(&member_dir.join(WAL)) {
+    let reading = match has_wal(&member_dir.join(ETCD_WAL_DIR)) {
         true => format!("it serves them with --data-dir {}", quoted(&aside)),
         false => format!("etcdutl snapshot restore --skip-hash-check {database}"),
     };
-    let parts = [SNAP, WAL].map(|name| member_dir.join(name));
+    let parts = [ETCD_SNAP_DIR, ETCD_WAL_DIR].map(|name| member_dir.join(name));
     let parts: Vec<_> = parts.iter().filter(|it| it.is_dir()).map(|it| quoted(it)).collect();
     let (parts, target) = (parts.join(" "), quoted(&aside.join(MEMBER)));
     let what = format!("{} holds both kat's store and one of stock etcd", member_dir.display());

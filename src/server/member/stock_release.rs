@@ -13,14 +13,14 @@ use kat_core::replica::Replica;
 use kat_wire::api::Transport;
 
 /// How often the releases of the connected peers are checked. The check sends no request.
-const CHECK_EVERY: Duration = Duration::from_millis(50);
+const PEER_RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The pause after an etcd release is announced through raft. It limits the proposals if two
 /// members see different releases, as in a partition.
-const PAUSE: Duration = Duration::from_millis(500);
+const PAUSE_AFTER_ANNOUNCEMENT: Duration = Duration::from_millis(500);
 
 /// Proposes the oldest release among the stock etcd members through raft whenever kat would have to
 /// apply entries differently to match that release. Returns when the migration is finished.
-pub(super) async fn run(replica: Replica, peers: Transport) {
+pub(super) async fn run_release_announcer(replica: Replica, peers: Transport) {
     while replica.reader().is_compatible() {
         let release = peers.oldest_stock_release();
         if (release.is_some() || peers.all_run_kat()) && !replica.reader().follows(release) {
@@ -29,8 +29,8 @@ pub(super) async fn run(replica: Replica, peers: Transport) {
                 let event = "migration_release";
                 tracing::info!(event, release, "applying entries as this release of etcd does");
             }
-            sleep(PAUSE).await;
+            sleep(PAUSE_AFTER_ANNOUNCEMENT).await;
         }
-        sleep(CHECK_EVERY).await;
+        sleep(PEER_RELEASE_POLL_INTERVAL).await;
     }
 }

@@ -22,7 +22,7 @@ use tempfile::TempDir;
 
 use super::data_dir::{LOG, MEMBER, STATE};
 use super::lock::Lock;
-use super::member::{check_files, engines};
+use super::member::{check_member_files, engines};
 use crate::errors::{Kind, Report, damaged, disk};
 use kat_core::engine::Damage;
 use kat_core::engine::segments::SEALED;
@@ -34,11 +34,11 @@ use kat_core::store::Reader;
 use kat_proto::ids::{LogIndex, Term};
 
 /// The file extension of RocksDB's SST files. Like sealed raft log segments, they never change.
-const TABLE: &str = "sst";
+const SST_FILE_EXTENSION: &str = "sst";
 /// The name prefix of RocksDB's diagnostic log files, which hold no data.
-const ENGINE_LOG: &str = "LOG";
+const ROCKSDB_INFO_LOG_PREFIX: &str = "LOG";
 /// A directory in memory, for copies that do not fit in the temporary directory.
-const IN_MEMORY: &str = "/dev/shm";
+const SHARED_MEMORY_DIR: &str = "/dev/shm";
 
 /// The store of a member that is not running, opened for reading in a temporary copy.
 pub struct StoppedMember {
@@ -60,19 +60,20 @@ impl StoppedMember {
     pub fn open(data_dir: &Path, options: &Options) -> Result<StoppedMember, Report> {
         Lock::check_free(data_dir)?;
         let place = data_dir.join(MEMBER);
-        check_files(&place)?;
+        check_member_files(&place)?;
         let place = fs::canonicalize(&place).map_err(|why| disk("read", &place, &why))?;
         let temporary = env::temp_dir();
-        let read = read_in(&temporary, &place, options).or_else(|first| {
+        let read = copy_and_read_member(&temporary, &place, options).or_else(|first| {
             if first.is_damage() {
                 return Err(first);
             }
-            let again = read_in(Path::new(IN_MEMORY), &place, options);
+            let again = copy_and_read_member(Path::new(SHARED_MEMORY_DIR), &place, options);
             again.map_err(|second| if second.is_damage() { second } else { first })
         });
         // Nothing is written to the member's disk, so it is the temporary directory that is full.
-        let read =
-            read.map_err(|why| if why.is(Kind::NO_SPACE) { no_room(&temporary) } else { why });
+        let read = read.map_err(|why| {
+            if why.is(Kind::NO_SPACE) { temp_dir_full_error(&temporary) } else { why }
+        });
         // A node that has started meanwhile may have changed files while they were read.
         Lock::check_free(data_dir).and(read)
     }
@@ -85,33 +86,37 @@ pub fn with_engines<T>(
     work: impl FnOnce(&Engines) -> Result<T, Report>,
 ) -> Result<T, Report> {
     let place = data_dir.join(MEMBER);
-    check_files(&place)?;
+    check_member_files(&place)?;
     let place = fs::canonicalize(&place).map_err(|why| disk("read", &place, &why))?;
-    let copy =
-        copy_anywhere(&place, &[LOG, STATE]).map_err(|why| disk("copy files of", &place, &why))?;
+    let copy = copy_engines_to_temp(&place, &[LOG, STATE])
+        .map_err(|why| disk("copy files of", &place, &why))?;
     let done = catch(|| work(&engines(copy.path())?));
     let done = done.unwrap_or_else(|why| Err(engine_failure(&Damage::Io(why))));
     done.map_err(|report| with_member_paths(report, copy.path(), &place))
 }
 
 /// Reads a member from a temporary copy that is made below `parent`.
-fn read_in(parent: &Path, place: &Path, options: &Options) -> Result<StoppedMember, Report> {
-    let copy = copy_to(parent, place, &[LOG, STATE]);
+fn copy_and_read_member(
+    parent: &Path,
+    place: &Path,
+    options: &Options,
+) -> Result<StoppedMember, Report> {
+    let copy = copy_engine_files(parent, place, &[LOG, STATE]);
     let copy = copy.map_err(|why| disk("copy files of", place, &why))?;
     let path = copy.path().to_owned();
-    let read =
-        catch(|| read(copy, options)).unwrap_or_else(|why| Err(engine_failure(&Damage::Io(why))));
+    let read = catch(|| read_member_copy(copy, options))
+        .unwrap_or_else(|why| Err(engine_failure(&Damage::Io(why))));
     read.map_err(|report| with_member_paths(report, &path, place))
 }
 
 /// Reports that the engine cannot write its temporary files.
-pub(super) fn no_room(temporary: &Path) -> Report {
+pub(super) fn temp_dir_full_error(temporary: &Path) -> Report {
     let what = format!("{} has too little space to read the store", temporary.display());
     let fix = "free space there, or set TMPDIR to a directory on another file system";
     Kind::NO_SPACE.report(what, fix).because("the storage engine writes temporary files there")
 }
 
-fn read(copy: TempDir, options: &Options) -> Result<StoppedMember, Report> {
+fn read_member_copy(copy: TempDir, options: &Options) -> Result<StoppedMember, Report> {
     let engines = engines(copy.path())?;
     let last = last_log_entry(&*engines.log).map_err(damaged)?;
     let StoppedMemberData { reader, identity, term } =
@@ -143,16 +148,16 @@ fn with_member_paths(report: Report, copy: &Path, place: &Path) -> Report {
     Report { what: report.what.replace(&copy, &place), why, ..report }
 }
 
-/// Makes a temporary copy of the named `engines` with [`copy_to`], in the system's temporary
-/// directory or else in `/dev/shm`: a container may have no temporary directory.
-pub(super) fn copy_anywhere(place: &Path, engines: &[&str]) -> io::Result<TempDir> {
-    copy_to(&env::temp_dir(), place, engines)
-        .or_else(|_| copy_to(Path::new(IN_MEMORY), place, engines))
+/// Makes a temporary copy of the named `engines` with [`copy_engine_files`], in the system's
+/// temporary directory or else in `/dev/shm`: a container may have no temporary directory.
+pub(super) fn copy_engines_to_temp(place: &Path, engines: &[&str]) -> io::Result<TempDir> {
+    copy_engine_files(&env::temp_dir(), place, engines)
+        .or_else(|_| copy_engine_files(Path::new(SHARED_MEMORY_DIR), place, engines))
 }
 
 /// Makes a temporary directory with links to the immutable files of the named engines, and copies
 /// of their other files. Files that stock etcd has left are skipped, because they may be large.
-fn copy_to(parent: &Path, place: &Path, engines: &[&str]) -> io::Result<TempDir> {
+fn copy_engine_files(parent: &Path, place: &Path, engines: &[&str]) -> io::Result<TempDir> {
     let copy = tempfile::Builder::new()
         .prefix("kat-agent-")
         .permissions(Permissions::from_mode(0o700))
@@ -169,10 +174,12 @@ fn copy_to(parent: &Path, place: &Path, engines: &[&str]) -> io::Result<TempDir>
         for file in fs::read_dir(engine.path())? {
             let file = file?;
             let (path, target) = (file.path(), target.join(file.file_name()));
-            if file.file_name().to_string_lossy().starts_with(ENGINE_LOG) || !path.is_file() {
+            if file.file_name().to_string_lossy().starts_with(ROCKSDB_INFO_LOG_PREFIX)
+                || !path.is_file()
+            {
                 continue;
             }
-            match path.extension().is_some_and(|end| end == TABLE || end == SEALED) {
+            match path.extension().is_some_and(|end| end == SST_FILE_EXTENSION || end == SEALED) {
                 true => symlink(&path, &target)?,
                 false => fs::copy(&path, &target).map(|_| ())?,
             }
@@ -243,7 +250,8 @@ pub(super) mod tests {
         let folder = tempfile::tempdir().unwrap();
         create(folder.path(), &Origin::alone("a", vec!["http://a:1".into()], "t")).unwrap();
         let files = contents(&folder.path().join("member/state"));
-        let table = files.keys().find(|path| path.extension().is_some_and(|end| end == TABLE));
+        let table =
+            files.keys().find(|path| path.extension().is_some_and(|end| end == SST_FILE_EXTENSION));
         let (table, bytes) = files.get_key_value(table.unwrap()).unwrap();
         let damaged: Vec<_> = bytes.iter().map(|byte| byte ^ 1).collect();
         fs::write(table, &damaged).unwrap();

@@ -1,4 +1,5 @@
-//! [`Threads`]: stops the threads of a member, also when its task is dropped with its runtime.
+//! [`MemberThreads`]: stops the threads of a member, also when its task is dropped with its
+//! runtime.
 
 use super::guard::FileGuard;
 use kat_core::replica::RunningMember;
@@ -6,19 +7,19 @@ use kat_wire::api::Transport;
 
 /// The threads of an open member. Dropping the value stops them, and blocks until the store is
 /// flushed.
-pub(super) struct Threads(Option<(RunningMember, FileGuard, Transport)>);
+pub(super) struct MemberThreads(Option<(RunningMember, FileGuard, Transport)>);
 
-impl Threads {
-    pub(super) fn new(running: RunningMember, guard: FileGuard, peers: Transport) -> Threads {
-        Threads(Some((running, guard, peers)))
+impl MemberThreads {
+    pub(super) fn new(running: RunningMember, guard: FileGuard, peers: Transport) -> MemberThreads {
+        MemberThreads(Some((running, guard, peers)))
     }
 
-    pub(super) fn guard(&self) -> &FileGuard {
+    pub(super) fn file_guard(&self) -> &FileGuard {
         &self.0.as_ref().expect("only the drop takes them").1
     }
 }
 
-impl Drop for Threads {
+impl Drop for MemberThreads {
     fn drop(&mut self) {
         let Some((running, guard, peers)) = self.0.take() else { return };
         let replica = running.replica();

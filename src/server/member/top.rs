@@ -21,7 +21,7 @@ use kat_wire::transport::{MemberAnswer, Transport};
 pub const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The default number of rows in the result of `top`.
-const ROWS_DEFAULT: usize = 20;
+const TOP_ROWS_DEFAULT: usize = 20;
 
 /// The arguments of the query `top`.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
@@ -105,33 +105,36 @@ pub struct Row {
 }
 
 /// Registers the queries `load` and `top`.
-pub(super) fn register(transport: &Transport, load: Arc<Load>) {
+pub(super) fn register_load_queries(transport: &Transport, load: Arc<Load>) {
     transport.queries().register("load", move |Arguments { by, .. }| {
         let load = Arc::clone(&load);
-        async move { blocking(move || load.report(by)).await }
+        async move { run_blocking(move || load.report(by)).await }
     });
     let members = transport.clone();
     transport.queries().register("top", move |arguments: Arguments| {
         let members = members.clone();
         async move {
             let answers = members.query_all("load", &arguments, MEMBER_TIMEOUT).await;
-            blocking(move || merge(arguments, &answers)).await
+            run_blocking(move || merge_load_reports(arguments, &answers)).await
         }
     });
 }
 
-async fn blocking<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Status> {
     spawn_blocking(work).await.map_err(|why| Status::internal(why.to_string()))
 }
 
 /// One entry of a member's load report, with that member's name and the whole report.
-type Part<'a> = (&'a LoadEntry, &'a str, &'a LoadReport);
+type MemberLoadEntry<'a> = (&'a LoadEntry, &'a str, &'a LoadReport);
 
-fn merge(Arguments { by, limit }: Arguments, answers: &[MemberAnswer<LoadReport>]) -> Top {
+fn merge_load_reports(
+    Arguments { by, limit }: Arguments,
+    answers: &[MemberAnswer<LoadReport>],
+) -> Top {
     let mut top = Top { by, ..Top::default() };
-    let (mut parts, mut work) = (BTreeMap::<_, Vec<Part<'_>>>::new(), 0.0);
+    let (mut parts, mut work) = (BTreeMap::<_, Vec<MemberLoadEntry<'_>>>::new(), 0.0);
     for MemberAnswer { member, name, answer } in answers {
         let name = if name.is_empty() { member } else { name };
         let report = match answer {
@@ -146,41 +149,44 @@ fn merge(Arguments { by, limit }: Arguments, answers: &[MemberAnswer<LoadReport>
         top.estimate |= report.is_estimate;
         work += report.work as f64;
         for entry in &report.entries {
-            let keys = (by != LoadGrouping::Client).then_some(subject(entry));
+            let keys = (by != LoadGrouping::Client).then_some(key_and_operation(entry));
             let client =
                 matches!(by, LoadGrouping::Client | LoadGrouping::Watch).then_some(&entry.client);
             parts.entry((keys, client)).or_default().push((entry, name.as_str(), report));
         }
     }
-    top.rows = parts.values().filter_map(|parts| row(parts, work, top.estimate)).collect();
+    top.rows = parts.values().filter_map(|parts| sum_into_row(parts, work, top.estimate)).collect();
     top.rows.sort_by(|first, second| second.work_percent.total_cmp(&first.work_percent));
-    top.rows.truncate(limit.unwrap_or(ROWS_DEFAULT));
+    top.rows.truncate(limit.unwrap_or(TOP_ROWS_DEFAULT));
     top
 }
 
 /// Returns a load entry's key, whether that key is a prefix, and its operation.
-fn subject(entry: &LoadEntry) -> (Option<&str>, bool, &str) {
+fn key_and_operation(entry: &LoadEntry) -> (Option<&str>, bool, &str) {
     (entry.key.as_deref(), entry.is_prefix, &entry.op)
 }
 
 /// Sums the members' load entries of one group into a row; `None` if there are none. `work` is the
 /// processor time of all calls in the cluster.
-fn row(parts: &[Part<'_>], work: f64, estimate: bool) -> Option<Row> {
+fn sum_into_row(parts: &[MemberLoadEntry<'_>], work: f64, estimate: bool) -> Option<Row> {
     let mut counts = Counts::default();
     let mut shares = BTreeMap::<_, u64>::new();
     for (entry, ..) in parts {
         counts.add(&entry.counts);
-        let share = shares.entry((&entry.client, subject(entry))).or_default();
+        let share = shares.entry((&entry.client, key_and_operation(entry))).or_default();
         *share = share.saturating_add(entry.counts.work);
     }
-    let rank = |(entry, ..): &&Part<'_>| {
-        Reverse((shares.get(&(&entry.client, subject(entry))).copied(), entry.counts.work))
+    let rank = |(entry, ..): &&MemberLoadEntry<'_>| {
+        Reverse((
+            shares.get(&(&entry.client, key_and_operation(entry))).copied(),
+            entry.counts.work,
+        ))
     };
     let (heaviest, ..) = parts.iter().min_by_key(rank)?;
     // A member that has just started has a shorter period than the others.
     let rate = |count: fn(&Counts) -> u64| {
         let each = parts.iter().map(|(entry, _, it)| count(&entry.counts) as f64 / it.seconds);
-        rounded(each.filter(|rate| rate.is_finite()).sum())
+        round_to_thousandths(each.filter(|rate| rate.is_finite()).sum())
     };
     let clients: BTreeSet<&Client> = parts.iter().map(|(entry, ..)| &entry.client).collect();
     let members: BTreeSet<&str> = parts.iter().map(|(_, member, _)| *member).collect();
@@ -206,7 +212,7 @@ fn row(parts: &[Part<'_>], work: f64, estimate: bool) -> Option<Row> {
     })
 }
 
-fn rounded(number: f64) -> f64 {
+fn round_to_thousandths(number: f64) -> f64 {
     (number * 1000.0).round() / 1000.0
 }
 
@@ -244,7 +250,7 @@ mod tests {
             MemberAnswer { answer: Err(QueryError::Unsupported), ..answer("", 0.0, &[]) },
         ];
         let rows = |by| {
-            let top = merge(Arguments { by, limit: None }, &answers);
+            let top = merge_load_reports(Arguments { by, limit: None }, &answers);
             assert_eq!((top.members.len(), &*top.missing[0].member), (2, "1f"));
             let line = |row: Row| {
                 let (key, user) = (row.key.unwrap(), row.user.unwrap());
@@ -260,7 +266,7 @@ mod tests {
     fn an_estimate_of_one_member_marks_the_rows() {
         let exact = answer("a", 60.0, &[("web", "/x/", 2), ("web", "/y/", 1)]);
         let arguments = Arguments { by: LoadGrouping::Prefix, limit: Some(1) };
-        let top = merge(arguments, &[exact, answer("lossy", 60.0, &[])]);
+        let top = merge_load_reports(arguments, &[exact, answer("lossy", 60.0, &[])]);
         assert!(top.estimate && top.rows[0].estimate && top.rows.len() == 1);
     }
 }

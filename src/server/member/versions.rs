@@ -27,29 +27,29 @@ use kat_proto::kat::log::ClusterVersion;
 use kat_wire::api::{FORMAT_QUERY, Transport, Version};
 
 /// How often the raft leader checks whether the cluster version or the store format must change.
-const CHECK_EVERY: Duration = Duration::from_secs(5);
+const VERSION_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The timeout for a peer's version response.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+const PEER_VERSION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Registers the query with which another member asks the raft leader to update the cluster version
 /// and the store format now.
-pub(crate) fn register(replica: &Replica, transport: &Transport) {
+pub(crate) fn register_format_query(replica: &Replica, transport: &Transport) {
     let parts = (replica.clone(), transport.clone());
     transport.queries().register(FORMAT_QUERY, move |()| {
         let (replica, peers) = parts.clone();
-        async move { Ok(update(&replica, &peers).await?) }
+        async move { Ok(update_cluster_version(&replica, &peers).await?) }
     });
 }
 
 /// Periodically updates the cluster version and the store format, while this member is the raft
 /// leader. Never returns.
-pub(crate) async fn run(replica: Replica, peers: Transport) {
-    let mut ticks = interval_at(Instant::now() + CHECK_EVERY, CHECK_EVERY);
+pub(crate) async fn run_version_monitor(replica: Replica, peers: Transport) {
+    let mut ticks = interval_at(Instant::now() + VERSION_CHECK_INTERVAL, VERSION_CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
         if replica.status().is_leader
-            && let Err(why) = update(&replica, &peers).await
+            && let Err(why) = update_cluster_version(&replica, &peers).await
         {
             tracing::warn!(%why, "cannot update the cluster version");
         }
@@ -57,12 +57,15 @@ pub(crate) async fn run(replica: Replica, peers: Transport) {
 }
 
 /// Proposes a new cluster version and store format, if all members' versions call for a change.
-pub(crate) async fn update(replica: &Replica, peers: &Transport) -> Result<(), Failure> {
+pub(crate) async fn update_cluster_version(
+    replica: &Replica,
+    peers: &Transport,
+) -> Result<(), Failure> {
     let reader = replica.reader();
     if reader.is_compatible() && reader.cluster_version().is_some() {
         return Ok(());
     }
-    let others = peer_versions(replica, peers).await;
+    let others = query_peer_versions(replica, peers).await;
     if reader.is_compatible() && others.iter().any(Option::is_none) {
         return Err(Unavailable::TimedOut.into());
     }
@@ -70,7 +73,7 @@ pub(crate) async fn update(replica: &Replica, peers: &Transport) -> Result<(), F
     let (now, target) = (parsed(reader.cluster_version()), parsed(reader.downgrade()));
     let versions: Vec<_> = others.iter().map(|other| other.map(|(version, _)| version)).collect();
     let formats: Vec<_> = others.iter().map(|other| other.map(|(_, format)| format)).collect();
-    let format = newer_format(reader.format(), FORMAT, &formats);
+    let format = next_store_format(reader.format(), FORMAT, &formats);
     let Some(version) =
         next_cluster_version(now, target, &versions).or(now.filter(|_| format.is_some()))
     else {
@@ -85,11 +88,11 @@ pub(crate) async fn update(replica: &Replica, peers: &Transport) -> Result<(), F
 
 /// Returns each peer's version and the newest store format that it supports; `None` for a peer that
 /// does not respond.
-async fn peer_versions(replica: &Replica, peers: &Transport) -> Vec<Option<(Version, u32)>> {
+async fn query_peer_versions(replica: &Replica, peers: &Transport) -> Vec<Option<(Version, u32)>> {
     let own = replica.identity().member.0;
     let members = replica.reader().members().into_iter().filter(|member| member.id != own);
     let ask = async |urls: Vec<String>| {
-        let answer = timeout(RESPONSE_TIMEOUT, peers.version(&urls)).await.ok()?.ok()?;
+        let answer = timeout(PEER_VERSION_TIMEOUT, peers.version(&urls)).await.ok()?.ok()?;
         let format = answer.format.or(replica.reader().is_compatible().then_some(0))?;
         Some((Version::parse(&answer.server)?, format))
     };
@@ -99,7 +102,7 @@ async fn peer_versions(replica: &Replica, peers: &Transport) -> Vec<Option<(Vers
 /// Returns the newest store format that all members support, if it is newer than the current format
 /// `now`. `own` and `others` are the newest format of each member, `None` if unknown. Until the
 /// format is raised, each member can still be rolled back to its previous release.
-fn newer_format(now: u32, own: u32, others: &[Option<u32>]) -> Option<u32> {
+fn next_store_format(now: u32, own: u32, others: &[Option<u32>]) -> Option<u32> {
     let known = others.iter().try_fold(own, |least, other| Some(least.min((*other)?)))?;
     Some(known).filter(|known| *known > now)
 }
@@ -141,11 +144,11 @@ mod tests {
 
     #[test]
     fn the_format_rises_when_all_members_know_it() {
-        assert_eq!(newer_format(1, 2, &[]), Some(2));
-        assert_eq!(newer_format(1, 3, &[Some(2), Some(3)]), Some(2));
-        assert_eq!(newer_format(1, 2, &[Some(2), Some(1)]), None, "one is not upgraded");
-        assert_eq!(newer_format(1, 2, &[Some(2), None]), None, "one does not answer");
-        assert_eq!(newer_format(2, 2, &[Some(2)]), None);
+        assert_eq!(next_store_format(1, 2, &[]), Some(2));
+        assert_eq!(next_store_format(1, 3, &[Some(2), Some(3)]), Some(2));
+        assert_eq!(next_store_format(1, 2, &[Some(2), Some(1)]), None, "one is not upgraded");
+        assert_eq!(next_store_format(1, 2, &[Some(2), None]), None, "one does not answer");
+        assert_eq!(next_store_format(2, 2, &[Some(2)]), None);
     }
 
     #[test]

@@ -15,28 +15,28 @@ use kat_proto::ids::MemberId;
 use kat_wire::transport::Transport;
 
 /// How often members, leases and users are compared with the peers while they are equal.
-const COMPARE_EVERY: Duration = Duration::from_secs(600);
+const METADATA_COMPARE_INTERVAL: Duration = Duration::from_secs(600);
 /// The pause before members, leases and users are compared again, if a peer differed or none
 /// responded.
-const COMPARE_AGAIN_AFTER: Duration = Duration::from_secs(15);
+const COMPARE_RETRY_INTERVAL: Duration = Duration::from_secs(15);
 /// The pause before a comparison, so that the members settle after a start or a membership change.
-const SETTLE_FOR: Duration = Duration::from_secs(1);
+const PRE_COMPARE_DELAY: Duration = Duration::from_secs(1);
 /// How often the voter and learner roles in the local member list are checked.
-const POLL_EVERY: Duration = Duration::from_millis(500);
+const MEMBER_LIST_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the voter and learner roles in the member lists of stock etcd members are checked,
 /// while there is a learner.
-const CORRECT_ROLES_EVERY: Duration = Duration::from_secs(10);
+const ROLE_CORRECTION_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Compares members, leases and users with the peers, and corrects wrong voter and learner roles in
 /// the member lists of stock etcd members. Never returns.
-pub(super) async fn watch(replica: &Replica, peers: &Transport) {
-    tokio::join!(compare(replica, peers), keep_roles_correct(replica, peers));
+pub(super) async fn monitor_peer_metadata(replica: &Replica, peers: &Transport) {
+    tokio::join!(run_metadata_comparison(replica, peers), run_role_correction(replica, peers));
 }
 
-async fn compare(replica: &Replica, peers: &Transport) {
+async fn run_metadata_comparison(replica: &Replica, peers: &Transport) {
     let (own, mut differing) = (replica.identity().member.0, BTreeSet::new());
     loop {
-        sleep(SETTLE_FOR).await;
+        sleep(PRE_COMPARE_DELAY).await;
         let members = replica.reader().members();
         let others: Vec<_> = members.iter().filter(|member| member.id != own).collect();
         let answers = join_all(others.iter().map(|member| peers.compare_state(member))).await;
@@ -59,28 +59,35 @@ async fn compare(replica: &Replica, peers: &Transport) {
             let text = "no difference in members, leases and users was found";
             tracing::info!(event = "migration_state_equal", members = compared, "{text}");
         }
-        let pause = if is_equal || others.is_empty() { COMPARE_EVERY } else { COMPARE_AGAIN_AFTER };
+        let pause = if is_equal || others.is_empty() {
+            METADATA_COMPARE_INTERVAL
+        } else {
+            COMPARE_RETRY_INTERVAL
+        };
         timeout(pause, replica.members_changed(&members)).await.ok();
     }
 }
 
-async fn keep_roles_correct(replica: &Replica, peers: &Transport) {
+async fn run_role_correction(replica: &Replica, peers: &Transport) {
     let (reader, mut examined, mut next_question) = (replica.reader(), Vec::new(), Instant::now());
     loop {
         let (members, mislisted) = (reader.members(), reader.mislisted_members());
         let is_open = !mislisted.is_empty() || members.iter().any(|member| member.is_learner);
         let is_new = mislisted.iter().any(|id| !examined.contains(id));
         if is_open && (is_new || Instant::now() >= next_question) {
-            next_question = Instant::now() + CORRECT_ROLES_EVERY;
+            next_question = Instant::now() + ROLE_CORRECTION_INTERVAL;
             if let Err(why) = peers.correct_roles().await {
                 tracing::debug!(why = why.message(), "the roles cannot be corrected yet");
             }
         }
         examined = reader.mislisted_members();
         examined.retain(|id| mislisted.contains(id));
-        if matches!(timeout(POLL_EVERY, replica.members_changed(&members)).await, Ok(None)) {
+        if matches!(
+            timeout(MEMBER_LIST_POLL_INTERVAL, replica.members_changed(&members)).await,
+            Ok(None)
+        ) {
             // The member is stopping.
-            sleep(POLL_EVERY).await;
+            sleep(MEMBER_LIST_POLL_INTERVAL).await;
         }
     }
 }

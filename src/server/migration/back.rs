@@ -11,15 +11,16 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as 
 use std::path::{Path, PathBuf};
 
 use super::files::{
-    MARGIN_BYTES, MIGRATE_BACK_FILE, MigrationPaths, NEW_SNAP, QUOTA, WAL_DIR, remove,
-    require_space, sync,
+    FREE_SPACE_MARGIN_BYTES, MIGRATE_BACK_FILE, MigrationPaths, QUOTA_RECORD_FILE, STAGED_SNAP_DIR,
+    WAL_DIR_RECORD_FILE, fsync_directory, remove_if_exists, require_free_space,
 };
 use super::quota::{self, QuotaExcess};
 use super::takeover;
 use crate::errors::{Failure, Kind, Report, damaged, disk};
-use crate::member::repair::{PEERS, RECORD, SCRUB};
+use crate::member::repair::{PEERS, RECORD, SCRUB_RESULT_FILE};
 use crate::member::{
-    LOCK, LOG, Lock, REVISION_TIMES, STATE, WAL, marker, refuse_node, wal_files, with_engines,
+    ETCD_WAL_DIR, LOCK, LOG, Lock, REVISION_TIMES, STATE, marker, refuse_node, wal_files,
+    with_engines,
 };
 use kat_core::engine::{pinned, synced};
 use kat_core::replica::Identity;
@@ -27,10 +28,10 @@ use kat_core::replica::stock::{EtcdExport, NoWayBack};
 use kat_proto::ids::LogIndex;
 
 /// The name of the first file of a WAL: its sequence number, and the index that it begins with.
-const WAL_FILE: &str = "0000000000000000-0000000000000000.wal";
+const FIRST_WAL_FILE: &str = "0000000000000000-0000000000000000.wal";
 
 /// The bytes of the two WAL files that etcd preallocates when it starts.
-const PREALLOCATED_BYTES: u64 = 128 << 20;
+const WAL_PREALLOCATED_BYTES: u64 = 128 << 20;
 
 /// The result of `migrate back`: a member whose data directory was converted to etcd's format.
 #[derive(Debug)]
@@ -48,76 +49,84 @@ pub struct RevertedMember {
 /// Converts a data directory back to etcd's format. Returns `None` if it was etcd's already. This
 /// blocks.
 pub fn back(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<RevertedMember>, Failure> {
-    refuse_node(data_dir).map_err(|_node| no_way_back(&NoWayBack::Finished))?;
+    refuse_node(data_dir).map_err(|_node| cannot_revert_error(&NoWayBack::Finished))?;
     let mut files = MigrationPaths::new(data_dir, wal_dir);
-    if files.belongs_to_etcd() && !files.has(MIGRATE_BACK_FILE) {
+    if files.belongs_to_etcd() && !files.exists(MIGRATE_BACK_FILE) {
         return Ok(None);
     }
-    if !files.has(LOG) && !files.has(MIGRATE_BACK_FILE) {
+    if !files.exists(LOG) && !files.exists(MIGRATE_BACK_FILE) {
         let what = format!("{} holds no member", data_dir.display());
         return Err(Kind::NO_CLUSTER.report(what, "name etcd's --data-dir").into());
     }
     let lock = Lock::hold(data_dir)?.pin(data_dir)?.pin(&files.member_dir)?;
     files.refuse_diverged()?;
-    if let Some(known) = files.read_path(WAL_DIR).filter(|_| wal_dir.is_none()) {
+    if let Some(known) = files.read_recorded_path(WAL_DIR_RECORD_FILE).filter(|_| wal_dir.is_none())
+    {
         if !known.parent().is_some_and(Path::is_dir) {
             let what = format!("the member's --wal-dir is {}, which is not here", known.display());
             return Err(Report::usage(what, "name its path on this machine with --wal-dir").into());
         }
         files.wal_dir = known;
     }
-    resume(&files)?;
-    takeover::complete(&files)?;
+    recover_interrupted_revert(&files)?;
+    takeover::complete_committed_takeover(&files)?;
     let mut returned = None;
     // This refuses a directory with both stores, so `snap/db` can only appear by the exchange.
-    if !files.has_database() || files.has(LOG) {
+    if !files.has_etcd_database() || files.exists(LOG) {
         let converted = with_engines(data_dir, |engines| {
-            convert(&files, &EtcdExport::new(engines).map_err(|why| no_way_back(&why))?)
+            convert_to_etcd_format(
+                &files,
+                &EtcdExport::new(engines).map_err(|why| cannot_revert_error(&why))?,
+            )
         });
         // This discards etcd's files after a failure, and kat's after a success.
-        let resumed = resume(&files);
+        let resumed = recover_interrupted_revert(&files);
         returned = Some(converted?);
         resumed?;
     }
     // etcd warns of files that it does not know.
-    remove(&data_dir.join(LOCK))?;
+    remove_if_exists(&data_dir.join(LOCK))?;
     drop(lock);
     Ok(returned)
 }
 
 /// Writes etcd's database and WAL, and commits the conversion by renaming the new `snap` directory
 /// into place.
-fn convert(files: &MigrationPaths, member: &EtcdExport) -> Result<RevertedMember, Report> {
+fn convert_to_etcd_format(
+    files: &MigrationPaths,
+    member: &EtcdExport,
+) -> Result<RevertedMember, Report> {
     let (member_dir, wal_dir) = (&files.member_dir, &files.wal_dir);
     if !wal_files(wal_dir).map_err(|why| disk("read", wal_dir, &why))?.is_empty() {
         let what = format!("{} holds the WAL of another member", wal_dir.display());
         return Err(Report::usage(what, "nothing was changed: check --wal-dir"));
     }
     let (store_bytes, log_bytes) = member.bytes();
-    let (database, wal) = (store_bytes + store_bytes / 4, log_bytes + PREALLOCATED_BYTES);
+    let (database, wal) = (store_bytes + store_bytes / 4, log_bytes + WAL_PREALLOCATED_BYTES);
     let device = |path: &Path| path.metadata().map(|metadata| metadata.dev()).ok();
     match device(wal_dir).is_some_and(|it| Some(it) != device(member_dir)) {
-        true => require_space(wal_dir, wal)?,
+        true => require_free_space(wal_dir, wal)?,
         // The preallocated files fit where kat's were.
-        false => require_space(member_dir, database + log_bytes + MARGIN_BYTES)?,
+        false => require_free_space(member_dir, database + log_bytes + FREE_SPACE_MARGIN_BYTES)?,
     }
-    require_space(member_dir, database + MARGIN_BYTES)?;
+    require_free_space(member_dir, database + FREE_SPACE_MARGIN_BYTES)?;
     let absolute = std::path::absolute(wal_dir).unwrap_or_else(|_| wal_dir.clone());
-    files.write(MIGRATE_BACK_FILE, absolute.as_os_str().as_bytes())?;
-    let (owner, snap) = (Owner::of(member_dir)?, files.path(NEW_SNAP));
+    files.write_synced_file(MIGRATE_BACK_FILE, absolute.as_os_str().as_bytes())?;
+    let (owner, snap) = (FileOwner::of_path(member_dir)?, files.member_path(STAGED_SNAP_DIR));
     let (index, term) = member.position();
     owner.create_directory(&snap)?;
     owner.create_file(&snap.join("db"), |file| Ok(member.write_database(file)?))?;
     let database = snap.join("db").metadata().map_or(0, |metadata| metadata.len());
-    let excess = quota::check(files, database + log_bytes);
+    let excess = quota::find_quota_excess(files, database + log_bytes);
     if let Some(bytes) = member.snap() {
         let name = format!("{:016x}-{:016x}.snap", term.0, index.0);
         owner.create_file(&snap.join(name), |file| Ok(file.write_all(&bytes)?))?;
     }
     owner.create_directory(wal_dir)?;
-    owner.create_file(&wal_dir.join(WAL_FILE), |file| member.write_wal(file))?;
+    owner.create_file(&wal_dir.join(FIRST_WAL_FILE), |file| member.write_wal(file))?;
     correct_bitnami_files(member_dir, member.identity())?;
-    marker::exchange_for(member_dir, NEW_SNAP).map_err(|why| disk("rename", &snap, &why))?;
+    marker::replace_marker_with(member_dir, STAGED_SNAP_DIR)
+        .map_err(|why| disk("rename", &snap, &why))?;
     let (identity, cluster_version) = (member.identity(), member.cluster_version().cloned());
     Ok(RevertedMember {
         identity,
@@ -139,47 +148,55 @@ fn correct_bitnami_files(member_dir: &Path, identity: Identity) -> Result<(), Re
     let written = synced::write(&recorded, identity.member.to_string().as_bytes(), 0o644);
     written.map_err(|why| disk("write", &recorded, &why))?;
     let data_dir = member_dir.parent().unwrap_or(member_dir);
-    remove(&data_dir.with_file_name("member_removal.log"))
+    remove_if_exists(&data_dir.with_file_name("member_removal.log"))
 }
 
 /// Completes an interrupted `migrate back` that was committed, and discards one that was not.
-pub(super) fn resume(files: &MigrationPaths) -> Result<(), Report> {
-    if !files.has(MIGRATE_BACK_FILE) {
+pub(super) fn recover_interrupted_revert(files: &MigrationPaths) -> Result<(), Report> {
+    if !files.exists(MIGRATE_BACK_FILE) {
         return Ok(());
     }
-    if files.has_database() {
+    if files.has_etcd_database() {
         let entries = fs::read_dir(&files.member_dir).into_iter().flatten().flatten();
         let mut stores =
             entries.filter(|it| it.file_name().as_bytes().starts_with(STATE.as_bytes()));
-        stores.try_for_each(|store| remove(&store.path()))?;
-        remove(&files.path(LOG))?;
-        let side_files = [WAL_DIR, QUOTA, REVISION_TIMES, SCRUB, PEERS, RECORD, LOCK];
-        side_files.iter().try_for_each(|name| remove(&files.path(name)))?;
-        files.remove_old()?;
+        stores.try_for_each(|store| remove_if_exists(&store.path()))?;
+        remove_if_exists(&files.member_path(LOG))?;
+        let side_files = [
+            WAL_DIR_RECORD_FILE,
+            QUOTA_RECORD_FILE,
+            REVISION_TIMES,
+            SCRUB_RESULT_FILE,
+            PEERS,
+            RECORD,
+            LOCK,
+        ];
+        side_files.iter().try_for_each(|name| remove_if_exists(&files.member_path(name)))?;
+        files.remove_old_etcd_files()?;
     } else {
         // The command may have seen the directory under another path than the member does.
-        let written = files.read_path(MIGRATE_BACK_FILE);
+        let written = files.read_recorded_path(MIGRATE_BACK_FILE);
         for wal_dir in written.iter().flat_map(|it| [it, &files.wal_dir]).filter(|it| it.is_dir()) {
-            remove(&wal_dir.join(WAL_FILE))?;
-            sync(wal_dir)?;
+            remove_if_exists(&wal_dir.join(FIRST_WAL_FILE))?;
+            fsync_directory(wal_dir)?;
         }
-        pinned::remove_dir(files.path(WAL)).ok();
-        marker::ensure(&files.member_dir);
+        pinned::remove_dir(files.member_path(ETCD_WAL_DIR)).ok();
+        marker::ensure_marker(&files.member_dir);
     }
-    remove(&files.path(NEW_SNAP))?;
-    sync(&files.member_dir)?;
-    remove(&files.path(MIGRATE_BACK_FILE))?;
-    sync(&files.member_dir)
+    remove_if_exists(&files.member_path(STAGED_SNAP_DIR))?;
+    fsync_directory(&files.member_dir)?;
+    remove_if_exists(&files.member_path(MIGRATE_BACK_FILE))?;
+    fsync_directory(&files.member_dir)
 }
 
 /// The user ID and group ID that own the data directory. New files get this owner, so that etcd can
 /// write them even if root ran the conversion.
-struct Owner(u32, u32);
+struct FileOwner(u32, u32);
 
-impl Owner {
-    fn of(path: &Path) -> Result<Owner, Report> {
+impl FileOwner {
+    fn of_path(path: &Path) -> Result<FileOwner, Report> {
         let metadata = path.metadata().map_err(|why| disk("read", path, &why))?;
-        Ok(Owner(metadata.uid(), metadata.gid()))
+        Ok(FileOwner(metadata.uid(), metadata.gid()))
     }
 
     fn create_directory(&self, path: &Path) -> Result<(), Report> {
@@ -188,7 +205,7 @@ impl Owner {
         }
         let created = DirBuilder::new().mode(0o700).create(path);
         created.map_err(|why| disk("create", path, &why))?;
-        self.complete(path)
+        self.chown_and_sync_parent(path)
     }
 
     fn create_file(
@@ -204,23 +221,23 @@ impl Owner {
         };
         write().map_err(|why| match why {
             NoWayBack::Io(why) => disk("write", path, &why),
-            other => no_way_back(&other),
+            other => cannot_revert_error(&other),
         })?;
-        self.complete(path)
+        self.chown_and_sync_parent(path)
     }
 
     /// Sets the owner of a new file or directory, and fsyncs its parent directory.
-    fn complete(&self, path: &Path) -> Result<(), Report> {
-        let Owner(user, group) = *self;
-        if Owner::of(path)?.0 != user {
+    fn chown_and_sync_parent(&self, path: &Path) -> Result<(), Report> {
+        let FileOwner(user, group) = *self;
+        if FileOwner::of_path(path)?.0 != user {
             let changed = chown(path, Some(user), Some(group));
             changed.map_err(|why| disk("set the owner of", path, &why))?;
         }
-        sync(path.parent().filter(|it| it.is_dir()).unwrap_or(Path::new(".")))
+        fsync_directory(path.parent().filter(|it| it.is_dir()).unwrap_or(Path::new(".")))
     }
 }
 
-fn no_way_back(why: &NoWayBack) -> Report {
+fn cannot_revert_error(why: &NoWayBack) -> Report {
     let fix = match why {
         NoWayBack::Finished => {
             "nothing was changed. To move the keys to stock etcd, of the version that the cluster \

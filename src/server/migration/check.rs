@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::files::{MigrationPaths, require_space};
+use super::files::{MigrationPaths, require_free_space};
 use super::others::{self, TlsFiles};
 use super::plan::{TakeoverPlan, estimate_takeover_seconds};
 use crate::errors::{Failure, Kind, Report};
@@ -38,8 +38,9 @@ pub async fn check(
 ) -> Result<TakeoverCheck, Failure> {
     // The member's `--max-learners` is unknown here, and affects only the list of other members.
     let limits = Limits { learners_max: u32::MAX, ..Limits::default() };
-    let Some(plan) = catch_read_panic(|| TakeoverPlan::read(data_dir, wal_dir, limits))? else {
-        let (what, fix) = match MigrationPaths::new(data_dir, wal_dir).has(LOG) {
+    let Some(plan) = catch_read_panic(|| TakeoverPlan::from_data_dir(data_dir, wal_dir, limits))?
+    else {
+        let (what, fix) = match MigrationPaths::new(data_dir, wal_dir).exists(LOG) {
             true => ("belongs to kat already", "there is nothing to take over"),
             false => {
                 ("holds no database of etcd", "name etcd's --data-dir, which contains member/")
@@ -50,9 +51,9 @@ pub async fn check(
     // Without TLS files, members that use TLS are reported as not responding.
     let tls = tls.authority.as_ref().or(tls.certificate.as_ref()).map(|_| tls.load());
     let others = others::query_peer_programs(&plan, &transport(tls.transpose()?, None)?).await?;
-    let (imported, row_bytes) = catch_read_panic(|| plan.measure())?;
+    let (imported, row_bytes) = catch_read_panic(|| plan.measure_database())?;
     let (disk_bytes, member_dir) = (plan.needed_disk_bytes(row_bytes), &plan.files.member_dir);
-    require_space(member_dir, disk_bytes)?;
+    require_free_space(member_dir, disk_bytes)?;
     let name = |program| match program {
         Program::Stock(version) => format!("etcd {version}"),
         Program::Compatible | Program::Finished => "kat".to_owned(),

@@ -15,7 +15,10 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
-use super::files::{DIVERGED, MigrationPaths, QUOTA, WAL_DIR, diverged, remove};
+use super::files::{
+    DIVERGED_MARKER_FILE, MigrationPaths, QUOTA_RECORD_FILE, WAL_DIR_RECORD_FILE, diverged_error,
+    remove_if_exists,
+};
 use super::{agreement, quota};
 use crate::errors::Report;
 use crate::member::{cannot_catch_up, raise_corrupt};
@@ -28,20 +31,20 @@ use kat_wire::net::blocking::run_blocking;
 use kat_wire::transport::{Transport, check_stock_version};
 
 /// How often the migration phase and new compactions are polled.
-const POLL_EVERY: Duration = Duration::from_millis(500);
+const MIGRATION_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the HashKV of the whole store is compared with the peers' hashes.
-const COMPARE_EVERY: Duration = Duration::from_secs(600);
+const HASH_COMPARE_INTERVAL: Duration = Duration::from_secs(600);
 /// The pause before the next comparison if no peer had a comparable hash.
-const COMPARE_AGAIN_AFTER: Duration = Duration::from_secs(15);
+const COMPARE_RETRY_INTERVAL: Duration = Duration::from_secs(15);
 /// The maximum number of requests to one peer for one hash.
-const ATTEMPTS_MAX: usize = 4;
+const HASH_REQUEST_ATTEMPTS_MAX: usize = 4;
 /// How often the operator is reminded that the migration can be finished.
-const REMIND_EVERY: Duration = Duration::from_secs(3600);
+const FINISH_REMINDER_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Compares a member with its peers until the migration from etcd is finished, and then removes
 /// etcd's old files. Returns only with the error that must stop the member: its store has diverged,
 /// or it is a learner that cannot use the leader's snapshots.
-pub(crate) async fn supervise(
+pub(crate) async fn supervise_migration(
     replica: &Replica,
     peers: &Transport,
     data_dir: &Path,
@@ -49,37 +52,46 @@ pub(crate) async fn supervise(
 ) -> Report {
     tokio::select! {
         report = cannot_catch_up(peers) => report,
-        report = follow_phase(replica, peers, MigrationPaths::new(data_dir, wal_dir)) => report,
+        report = monitor_migration_phase(
+            replica, peers, MigrationPaths::new(data_dir, wal_dir)
+        ) => report,
     }
 }
 
-async fn follow_phase(replica: &Replica, peers: &Transport, files: MigrationPaths) -> Report {
+async fn monitor_migration_phase(
+    replica: &Replica,
+    peers: &Transport,
+    files: MigrationPaths,
+) -> Report {
     let event = "migration_phase";
-    let wal = files.pin_wal();
+    let wal = files.pin_wal_dir();
     if replica.reader().is_compatible() {
         let text = "the cluster is compatible: members may run stock etcd, and go back to it";
         tracing::info!(event, phase = "compatible", "{text}");
         tokio::select! {
-            why = compare(replica, peers) => {
+            why = compare_until_diverged(replica, peers) => {
                 tracing::error!(event = "migration_diverged", why, "this member has diverged");
-                let marked = files.write(DIVERGED, format!("{why}\n").as_bytes());
-                return marked.err().unwrap_or_else(|| diverged(&why));
+                let marked =
+                    files.write_synced_file(DIVERGED_MARKER_FILE, format!("{why}\n").as_bytes());
+                return marked.err().unwrap_or_else(|| diverged_error(&why));
             }
-            () = agreement::watch(replica, peers) => {}
-            () = quota::watch(replica, &files) => {}
-            () = await_finish(replica, peers) => {}
+            () = agreement::monitor_peer_metadata(replica, peers) => {}
+            () = quota::monitor_etcd_quota(replica, &files) => {}
+            () = await_migration_finish(replica, peers) => {}
         }
         peers.set_differing_members(0);
         tracing::info!(event, phase = "finished", "the migration from etcd is finished");
     }
     // A restored member begins in this phase. Its old files stay until its cluster has a leader.
     while replica.ready().await.is_err() {
-        sleep(POLL_EVERY).await;
+        sleep(MIGRATION_POLL_INTERVAL).await;
     }
     let removing = run_blocking(move || {
         let _wal = wal?;
-        files.remove_old()?;
-        [WAL_DIR, QUOTA].into_iter().try_for_each(|name| remove(&files.path(name)))
+        files.remove_old_etcd_files()?;
+        [WAL_DIR_RECORD_FILE, QUOTA_RECORD_FILE]
+            .into_iter()
+            .try_for_each(|name| remove_if_exists(&files.member_path(name)))
     });
     if let Ok(Err(Report { what, why, .. })) = removing.await {
         tracing::warn!(why, "the old files of etcd stay: {what}");
@@ -87,28 +99,28 @@ async fn follow_phase(replica: &Replica, peers: &Transport, files: MigrationPath
     std::future::pending().await
 }
 
-async fn await_finish(replica: &Replica, peers: &Transport) {
+async fn await_migration_finish(replica: &Replica, peers: &Transport) {
     let mut next_reminder = Instant::now();
     while replica.reader().is_compatible() {
         // A new learner knows no other member yet.
         let has_list = !replica.reader().members().is_empty();
         if Instant::now() >= next_reminder && has_list && peers.all_run_kat() {
-            next_reminder = Instant::now() + REMIND_EVERY;
+            next_reminder = Instant::now() + FINISH_REMINDER_INTERVAL;
             let cluster = replica.identity().cluster;
             let hint = format!("kat-agent migrate finish --endpoints URL --confirm {cluster}");
             let text = "all members run kat; writes are slower until the migration is finished";
             tracing::info!(event = "migration_unfinished", hint, "{text}");
         }
-        sleep(POLL_EVERY).await;
+        sleep(MIGRATION_POLL_INTERVAL).await;
     }
 }
 
 /// Periodically compares HashKV with the peers. Returns only if this member's hash differs from
 /// that of a quorum of stock etcd members, with a description of the difference.
-async fn compare(replica: &Replica, peers: &Transport) -> String {
+async fn compare_until_diverged(replica: &Replica, peers: &Transport) -> String {
     let (mut next_scan, mut compacted) = (Instant::now(), 0);
     loop {
-        sleep(POLL_EVERY).await;
+        sleep(MIGRATION_POLL_INTERVAL).await;
         if replica.reader().members().len() < 2 {
             continue;
         }
@@ -120,8 +132,8 @@ async fn compare(replica: &Replica, peers: &Transport) -> String {
             }
             // A member that has just started catches up before it compares.
             None if Instant::now() >= next_scan && replica.linearize().await.is_ok() => {
-                next_scan = Instant::now() + COMPARE_EVERY;
-                check_versions(replica, peers).await;
+                next_scan = Instant::now() + HASH_COMPARE_INTERVAL;
+                log_unsupported_stock_versions(replica, peers).await;
                 let reader = replica.reader().clone();
                 let Ok(Ok(hashed)) = run_blocking(move || reader.hash_kv(0)).await else {
                     continue;
@@ -131,11 +143,13 @@ async fn compare(replica: &Replica, peers: &Transport) -> String {
             None => continue,
         };
         let mut hashes = query_peer_hashes(replica, peers, own).await;
-        if hashes.values().any(|hash| *hash != own.hash) && !has_keys(replica, own.revision).await {
+        if hashes.values().any(|hash| *hash != own.hash)
+            && !has_keys_at_revision(replica, own.revision).await
+        {
             hashes.clear();
         }
         if hashes.is_empty() && own.revision != compacted {
-            next_scan = Instant::now() + COMPARE_AGAIN_AFTER;
+            next_scan = Instant::now() + COMPARE_RETRY_INTERVAL;
         }
         if let Err(why) = act_on_comparison(replica, peers, own, &hashes).await {
             return why;
@@ -145,7 +159,7 @@ async fn compare(replica: &Replica, peers: &Transport) -> String {
 
 /// Returns whether any key is known to exist at a revision. Without a key, a scan and a compaction
 /// give different hashes, in etcd too.
-async fn has_keys(replica: &Replica, revision: i64) -> bool {
+async fn has_keys_at_revision(replica: &Replica, revision: i64) -> bool {
     let (reader, key, range_end) = (replica.reader().clone(), "\0".into(), "\0".into());
     let all = RangeRequest { key, range_end, revision, count_only: true, ..Default::default() };
     matches!(run_blocking(move || reader.range(&all)).await, Ok(Ok(found)) if found.count > 0)
@@ -154,7 +168,7 @@ async fn has_keys(replica: &Replica, revision: i64) -> bool {
 /// If authentication is on, logs an error for each stock etcd member whose version checks
 /// permissions differently from kat. A takeover refuses such members, but a new member cannot know
 /// that authentication is on, and it may be enabled later.
-async fn check_versions(replica: &Replica, peers: &Transport) {
+async fn log_unsupported_stock_versions(replica: &Replica, peers: &Transport) {
     for member in replica.reader().members() {
         let id = MemberId(member.id);
         if replica.reader().is_auth_on()
@@ -183,7 +197,7 @@ async fn query_peer_hashes(
             let answer = answer.ok().filter(|it| it.compact_revision == own.compact_revision);
             let is_sure = |hash: &u32| *hash == own.hash || previous.replace(*hash) == Some(*hash);
             let hash = answer.map(|it| it.hash).filter(is_sure);
-            (hash.is_some() || attempts == ATTEMPTS_MAX).then_some(hash)
+            (hash.is_some() || attempts == HASH_REQUEST_ATTEMPTS_MAX).then_some(hash)
         };
         let hash = hashes::ask(peers, replica, &member, own.revision, accept).await;
         Some((MemberId(member.id), hash?))
@@ -201,20 +215,20 @@ async fn act_on_comparison(
 ) -> Result<(), String> {
     let (revision, voters, id) =
         (own.revision, replica.reader().voters(), replica.identity().member);
-    match judge(own.hash, hashes, &voters, |member| peers.runs_stock(member)) {
-        Comparison::Equal if hashes.is_empty() => {}
-        Comparison::Equal => {
+    match classify_hashes(own.hash, hashes, &voters, |member| peers.runs_stock(member)) {
+        HashComparison::Equal if hashes.is_empty() => {}
+        HashComparison::Equal => {
             peers.set_equal_revision(revision);
             let (event, members) = ("migration_hash_equal", hashes.len());
             tracing::info!(event, revision, members, "HashKV equals that of the other members");
         }
-        Comparison::Diverged(hash) => {
+        HashComparison::Diverged(hash) => {
             let own = own.hash;
             return Err(format!(
                 "HashKV at revision {revision} is {own}, and {hash} on stock etcd"
             ));
         }
-        Comparison::Differ(members) => {
+        HashComparison::Differ(members) => {
             for member in members {
                 let peer = member.to_string();
                 tracing::error!("peer-id" = peer, revision, "found different hash values");
@@ -229,7 +243,7 @@ async fn act_on_comparison(
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Comparison {
+enum HashComparison {
     Equal,
     /// A quorum of stock etcd members agrees on the given hash, which differs from this member's.
     Diverged(u32),
@@ -238,22 +252,22 @@ enum Comparison {
     Differ(Vec<MemberId>),
 }
 
-fn judge(
+fn classify_hashes(
     own: u32,
     hashes: &BTreeMap<MemberId, u32>,
     voters: &[MemberId],
     is_stock: impl Fn(MemberId) -> bool,
-) -> Comparison {
+) -> HashComparison {
     if hashes.values().all(|hash| *hash == own) {
-        return Comparison::Equal;
+        return HashComparison::Equal;
     }
     let stock = hashes.iter().filter(|(id, _)| is_stock(**id) && voters.contains(id));
     let reference = majority(stock.map(|(_, hash)| *hash), voters.len());
     if let Some(hash) = reference.filter(|hash| *hash != own) {
-        return Comparison::Diverged(hash);
+        return HashComparison::Diverged(hash);
     }
     let differing = hashes.iter().filter(|(_, hash)| **hash != own).map(|(id, _)| *id);
-    Comparison::Differ(differing.filter(|id| reference.is_none() || is_stock(*id)).collect())
+    HashComparison::Differ(differing.filter(|id| reference.is_none() || is_stock(*id)).collect())
 }
 
 #[cfg(test)]
@@ -263,15 +277,16 @@ mod tests {
     #[test]
     fn only_a_quorum_of_stock_members_stops_this_one() {
         // Members 1 to 3 run stock etcd; this one is 9, and has the hash 0.
-        let check = |voters: &[u64], hashes: &[(u64, u32)], expected: Comparison| {
+        let check = |voters: &[u64], hashes: &[(u64, u32)], expected: HashComparison| {
             let voters: Vec<_> = voters.iter().copied().map(MemberId).collect();
             let hashes = hashes.iter().map(|(id, hash)| (MemberId(*id), *hash)).collect();
-            assert_eq!(judge(0, &hashes, &voters, |id| id.0 <= 3), expected);
+            assert_eq!(classify_hashes(0, &hashes, &voters, |id| id.0 <= 3), expected);
         };
-        let differ = |ids: &[u64]| Comparison::Differ(ids.iter().copied().map(MemberId).collect());
-        check(&[1, 2, 9], &[(1, 0), (2, 0)], Comparison::Equal);
-        check(&[1, 2, 9], &[(1, 7), (2, 7)], Comparison::Diverged(7));
-        check(&[1, 2, 3], &[(1, 7), (2, 7), (3, 0)], Comparison::Diverged(7));
+        let differ =
+            |ids: &[u64]| HashComparison::Differ(ids.iter().copied().map(MemberId).collect());
+        check(&[1, 2, 9], &[(1, 0), (2, 0)], HashComparison::Equal);
+        check(&[1, 2, 9], &[(1, 7), (2, 7)], HashComparison::Diverged(7));
+        check(&[1, 2, 3], &[(1, 7), (2, 7), (3, 0)], HashComparison::Diverged(7));
         check(&[1, 2, 9], &[(1, 7), (2, 8)], differ(&[1, 2]));
         check(&[1, 8, 9], &[(1, 7), (8, 7)], differ(&[1, 8]));
         check(&[1, 8, 9], &[(1, 7), (2, 7), (8, 0)], differ(&[1, 2]));

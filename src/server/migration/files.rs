@@ -6,7 +6,9 @@ use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
 
 use crate::errors::{Kind, Report, disk, quoted};
-use crate::member::{IMPORT, LOG, MEMBER, WAL, is_mount_point, marker, pin_existing};
+use crate::member::{
+    ETCD_WAL_DIR, IMPORT, LOG, MEMBER, is_mount_point, marker, pin_existing_directories,
+};
 use kat_core::engine::free_bytes;
 use kat_core::engine::pinned::{self, Pin};
 use kat_core::engine::synced::{self, DEFAULT_MODE};
@@ -15,27 +17,27 @@ use kat_proto::small_file::{self, CONFIG_BYTES_MAX};
 use kat_proto::units::size;
 
 /// The name of etcd's `snap` directory after a takeover.
-pub(super) const OLD_SNAP: &str = "snap.imported";
+pub(super) const IMPORTED_SNAP_DIR: &str = "snap.imported";
 /// The name of etcd's WAL directory after a takeover, and the extension of WAL files left in place.
-pub(super) const OLD_WAL: &str = "wal.imported";
+pub(super) const IMPORTED_WAL_NAME: &str = "wal.imported";
 /// The name under which `migrate back` writes etcd's new `snap` directory. Once that directory is
 /// renamed into place, kat's marker directory has this name.
-pub(super) const NEW_SNAP: &str = "snap.back";
+pub(super) const STAGED_SNAP_DIR: &str = "snap.back";
 /// The file that exists while `migrate back` is incomplete. It holds the path of the new WAL's
 /// directory.
 pub(super) const MIGRATE_BACK_FILE: &str = "back";
 /// The file that records a member's `--wal-dir` until the migration is finished, for `migrate
 /// back`.
-pub(super) const WAL_DIR: &str = "wal-dir";
+pub(super) const WAL_DIR_RECORD_FILE: &str = "wal-dir";
 /// The file that records a member's quota, in bytes, until the migration is finished, for `migrate
 /// back`.
-pub(super) const QUOTA: &str = "quota";
+pub(super) const QUOTA_RECORD_FILE: &str = "quota";
 /// The file whose presence records that the store's hash differs from that of the stock etcd
 /// members. It holds a description of the difference.
-pub(super) const DIVERGED: &str = "diverged";
+pub(super) const DIVERGED_MARKER_FILE: &str = "diverged";
 
 /// The disk space, in bytes, that must stay free after a conversion, for the first writes.
-pub(super) const MARGIN_BYTES: u64 = 32 << 20;
+pub(super) const FREE_SPACE_MARGIN_BYTES: u64 = 32 << 20;
 
 /// The member directory and the WAL directory that a migration works in.
 #[derive(Clone, Debug)]
@@ -48,78 +50,81 @@ pub(super) struct MigrationPaths {
 impl MigrationPaths {
     pub(super) fn new(data_dir: &Path, wal_dir: Option<&Path>) -> MigrationPaths {
         let member_dir = data_dir.join(MEMBER);
-        let wal_dir = wal_dir.map_or_else(|| member_dir.join(WAL), Path::to_owned);
+        let wal_dir = wal_dir.map_or_else(|| member_dir.join(ETCD_WAL_DIR), Path::to_owned);
         MigrationPaths { member_dir, wal_dir }
     }
 
     /// Pins etcd's WAL directory, so that writes fail if its path later leads to another directory.
     /// The default `member/wal` is not pinned, because a takeover renames it, unless it is a link
     /// or a mount point.
-    pub(super) fn pin_wal(&self) -> Result<Vec<Pin>, Report> {
+    pub(super) fn pin_wal_dir(&self) -> Result<Vec<Pin>, Report> {
         let path = &self.wal_dir;
-        let stays = *path != self.path(WAL) || path.is_symlink() || is_mount_point(path);
-        pin_existing(stays.then_some(&**path).as_slice())
+        let stays =
+            *path != self.member_path(ETCD_WAL_DIR) || path.is_symlink() || is_mount_point(path);
+        pin_existing_directories(stays.then_some(&**path).as_slice())
     }
 
     /// Returns a path in the member's directory.
-    pub(super) fn path(&self, name: &str) -> PathBuf {
+    pub(super) fn member_path(&self, name: &str) -> PathBuf {
         self.member_dir.join(name)
     }
 
-    pub(super) fn has(&self, name: &str) -> bool {
-        self.path(name).exists()
+    pub(super) fn exists(&self, name: &str) -> bool {
+        self.member_path(name).exists()
     }
 
-    pub(super) fn has_database(&self) -> bool {
-        marker::has_database(&self.path(marker::SNAP))
+    pub(super) fn has_etcd_database(&self) -> bool {
+        marker::has_etcd_database(&self.member_path(marker::ETCD_SNAP_DIR))
     }
 
     /// Returns whether the data directory belongs to stock etcd: it has etcd's database, and either
     /// no raft log of kat, or the sign of an interrupted conversion. Without that sign, kat's files
     /// beside etcd's must not be discarded.
     pub(super) fn belongs_to_etcd(&self) -> bool {
-        self.has_database() && (!self.has(LOG) || self.has(IMPORT) || self.has(MIGRATE_BACK_FILE))
+        self.has_etcd_database()
+            && (!self.exists(LOG) || self.exists(IMPORT) || self.exists(MIGRATE_BACK_FILE))
     }
 
     /// Reads the path that is recorded in the file `name` of the member's directory. Returns `None`
     /// if the file is missing or empty.
-    pub(super) fn read_path(&self, name: &str) -> Option<PathBuf> {
-        let bytes = small_file::read(self.path(name), CONFIG_BYTES_MAX).ok()?;
+    pub(super) fn read_recorded_path(&self, name: &str) -> Option<PathBuf> {
+        let bytes = small_file::read(self.member_path(name), CONFIG_BYTES_MAX).ok()?;
         (!bytes.is_empty()).then(|| OsString::from_vec(bytes).into())
     }
 
     /// Writes the small file `name` in the member's directory, and fsyncs the file and the
     /// directory.
-    pub(super) fn write(&self, name: &str, content: &[u8]) -> Result<(), Report> {
-        let path = self.path(name);
+    pub(super) fn write_synced_file(&self, name: &str, content: &[u8]) -> Result<(), Report> {
+        let path = self.member_path(name);
         let written = synced::write(&path, content, DEFAULT_MODE);
         written.map_err(|why| disk("write", &path, &why))?;
-        sync(&self.member_dir)
+        fsync_directory(&self.member_dir)
     }
 
     /// Fails if the member's store was found to differ from that of the stock etcd members.
     pub(super) fn refuse_diverged(&self) -> Result<(), Report> {
-        if !self.has(DIVERGED) {
+        if !self.exists(DIVERGED_MARKER_FILE) {
             return Ok(());
         }
-        let why = small_file::read_text(self.path(DIVERGED), CONFIG_BYTES_MAX);
-        Err(diverged(why.unwrap_or_default().trim()))
+        let why = small_file::read_text(self.member_path(DIVERGED_MARKER_FILE), CONFIG_BYTES_MAX);
+        Err(diverged_error(why.unwrap_or_default().trim()))
     }
 
     /// Removes the files that etcd had before the takeover.
-    pub(super) fn remove_old(&self) -> Result<(), Report> {
-        remove(&self.path(OLD_SNAP))?;
-        remove(&self.path(OLD_WAL))?;
-        for directory in [&self.wal_dir, &self.path(WAL)] {
+    pub(super) fn remove_old_etcd_files(&self) -> Result<(), Report> {
+        remove_if_exists(&self.member_path(IMPORTED_SNAP_DIR))?;
+        remove_if_exists(&self.member_path(IMPORTED_WAL_NAME))?;
+        for directory in [&self.wal_dir, &self.member_path(ETCD_WAL_DIR)] {
             let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-            let mut old = entries.filter(|it| it.file_name().to_string_lossy().ends_with(OLD_WAL));
-            old.try_for_each(|entry| remove(&entry.path()))?;
+            let mut old =
+                entries.filter(|it| it.file_name().to_string_lossy().ends_with(IMPORTED_WAL_NAME));
+            old.try_for_each(|entry| remove_if_exists(&entry.path()))?;
         }
         Ok(())
     }
 }
 
-pub(super) fn diverged(why: &str) -> Report {
+pub(super) fn diverged_error(why: &str) -> Report {
     let what = "the store of this member has diverged from that of the stock members";
     let fix = "keep this directory, and report the difference. Remove the member with `etcdctl \
                member remove`, add it again, and start it with a new data directory";
@@ -127,19 +132,19 @@ pub(super) fn diverged(why: &str) -> Report {
 }
 
 /// Removes a file or a directory, if it exists.
-pub(super) fn remove(path: &Path) -> Result<(), Report> {
+pub(super) fn remove_if_exists(path: &Path) -> Result<(), Report> {
     let removed =
         if path.is_dir() { pinned::remove_dir_all(path) } else { pinned::remove_file(path) };
     unless_missing(removed).map_err(|why| disk("remove", path, &why))
 }
 
 /// Makes the entries of a directory durable.
-pub(super) fn sync(directory: &Path) -> Result<(), Report> {
+pub(super) fn fsync_directory(directory: &Path) -> Result<(), Report> {
     synced::sync_directory(directory).map_err(|why| disk("write", directory, &why))
 }
 
 /// Fails if the file system of `path` has fewer than `needed` bytes free for a conversion.
-pub(super) fn require_space(path: &Path, needed: u64) -> Result<(), Report> {
+pub(super) fn require_free_space(path: &Path, needed: u64) -> Result<(), Report> {
     let free = free_bytes(path);
     if free >= needed {
         return Ok(());

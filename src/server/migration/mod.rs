@@ -37,12 +37,12 @@ mod takeover;
 
 pub use back::{RevertedMember, back};
 pub use check::{TakeoverCheck, check};
-pub(super) use comparison::supervise;
+pub(super) use comparison::supervise_migration;
 pub use others::TlsFiles;
-pub(super) use others::{is_compatible, silent_members};
+pub(super) use others::{detect_compatible_phase, peers_if_all_unresponsive};
 pub(super) use plan::TakeoverPlan;
 pub use quota::QuotaExcess;
-pub(super) use takeover::{remember_wal_dir, take_over};
+pub(super) use takeover::{record_wal_dir, take_over_data_dir};
 
 // The names that release 0.5.0 has for these types.
 #[doc(hidden)]

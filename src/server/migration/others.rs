@@ -14,7 +14,7 @@ use kat_wire::net::tls::{ClientTls, TlsOptions};
 use kat_wire::transport::{Program, Transport, check_stock_version, overwrites_role};
 
 /// The timeout for a peer's response. A peer that is being taken over itself does not respond.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+const PEER_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The CA, certificate and key files with which a command connects over TLS.
 #[derive(Clone, Debug, Default)]
@@ -53,22 +53,22 @@ pub(super) async fn query_peer_programs(
     let own = plan.takeover.identity().member.0;
     let members = plan.takeover.members().into_iter().filter(|member| member.id != own);
     let others = join_all(members.map(async |member| {
-        let answer = timeout(RESPONSE_TIMEOUT, transport.version(&member.peer_ur_ls)).await;
+        let answer = timeout(PEER_QUERY_TIMEOUT, transport.version(&member.peer_ur_ls)).await;
         (member, answer.ok().and_then(Result::ok).map(Program::from))
     }))
     .await;
     for (member, program) in &others {
         let Some(program) = program else { continue };
-        check_program(member, program, plan.facts.is_auth_on, plan.is_restored)?;
+        check_peer_compatibility(member, program, plan.facts.is_auth_on, plan.is_restored)?;
         if let Program::Stock(version) = program {
-            check_roles(plan, transport, member, version).await?;
+            check_member_list_roles(plan, transport, member, version).await?;
         }
     }
     Ok(others)
 }
 
 /// Refuses the takeover if kat cannot share a cluster with a peer that runs `program`.
-fn check_program(
+fn check_peer_compatibility(
     member: &Member,
     program: &Program,
     is_auth_on: bool,
@@ -95,7 +95,7 @@ fn check_program(
 /// Refuses the takeover if the member list of the stock etcd member `stock` shows a voter as a
 /// learner, or the reverse, compared with raft's configuration, unless kat can correct that. kat
 /// and etcd would decide differently on a promotion or a new learner.
-async fn check_roles(
+async fn check_member_list_roles(
     plan: &TakeoverPlan,
     transport: &Transport,
     stock: &Member,
@@ -103,7 +103,7 @@ async fn check_roles(
 ) -> Result<(), Report> {
     let is_lasting = |member: &&Member| member.is_learner || !overwrites_role(version);
     for Member { id, is_learner, .. } in plan.takeover.mislisted().iter().filter(is_lasting) {
-        let asking = timeout(RESPONSE_TIMEOUT, transport.members_and_program(&stock.peer_ur_ls));
+        let asking = timeout(PEER_QUERY_TIMEOUT, transport.members_and_program(&stock.peer_ur_ls));
         let Ok(Ok((list, _))) = asking.await else { continue };
         let is_as_listed = |it: &Member| (it.id, it.is_learner) == (*id, *is_learner);
         // A later entry may have changed its role.
@@ -133,7 +133,7 @@ async fn check_roles(
 /// Checks the peers before a takeover. Returns all peers if none of them has responded, and
 /// otherwise `None`. Always `None` for a directory restored from a snapshot, whose cluster does not
 /// exist yet.
-pub(crate) async fn silent_members(
+pub(crate) async fn peers_if_all_unresponsive(
     plan: &TakeoverPlan,
     transport: &Transport,
 ) -> Result<Option<Vec<Member>>, Report> {
@@ -146,7 +146,7 @@ pub(crate) async fn silent_members(
 /// phase of the migration, in which stock etcd can be a member. That is always so, except for a
 /// directory restored from a snapshot with no peer that runs stock etcd or is in the compatible
 /// phase.
-pub(crate) async fn is_compatible(
+pub(crate) async fn detect_compatible_phase(
     plan: &TakeoverPlan,
     transport: &Transport,
 ) -> Result<bool, Report> {
@@ -154,10 +154,10 @@ pub(crate) async fn is_compatible(
     if let Some(release) = others.iter().filter_map(|(_, it)| it.as_ref()?.stock_release()).min() {
         plan.stock_release.set(release).ok();
     }
-    Ok(begins_compatible(plan.is_restored, &others))
+    Ok(starts_in_compatible_phase(plan.is_restored, &others))
 }
 
-fn begins_compatible(is_restored: bool, others: &[PeerProgram]) -> bool {
+fn starts_in_compatible_phase(is_restored: bool, others: &[PeerProgram]) -> bool {
     let is_mixed =
         |(_, it): &PeerProgram| matches!(it, Some(Program::Stock(_) | Program::Compatible));
     !is_restored || others.iter().any(is_mixed)
@@ -184,7 +184,7 @@ mod tests {
             (Program::Finished, false, false, Some("takes no members of etcd")),
             (Program::Finished, false, true, None),
         ] {
-            let why = check_program(&member, &program, is_auth_on, is_restored).err();
+            let why = check_peer_compatibility(&member, &program, is_auth_on, is_restored).err();
             match (why.and_then(|report| report.why), refusal) {
                 (Some(why), Some(part)) => {
                     assert!(why.contains(part) && why.contains("(b)"), "{why}");
@@ -198,7 +198,7 @@ mod tests {
     #[test]
     fn a_restore_is_compatible_only_beside_a_member_that_still_is() {
         let begins = |is_restored, program| {
-            begins_compatible(
+            starts_in_compatible_phase(
                 is_restored,
                 &[(Member::default(), None), (Member::default(), program)],
             )

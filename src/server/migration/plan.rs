@@ -8,9 +8,9 @@ use std::sync::OnceLock;
 use rustix::fs::{FlockOperation, fcntl_lock, flock};
 use rustix::io::Errno;
 
-use super::files::{MARGIN_BYTES, MigrationPaths, require_space};
+use super::files::{FREE_SPACE_MARGIN_BYTES, MigrationPaths, require_free_space};
 use crate::errors::{Kind, Report, disk, quoted};
-use crate::member::{DATABASE, SNAP, WAL, wal_files};
+use crate::member::{DATABASE, ETCD_SNAP_DIR, ETCD_WAL_DIR, wal_files};
 use kat_core::engine::free_bytes;
 use kat_core::replica::Identity;
 use kat_core::replica::stock::{
@@ -24,10 +24,10 @@ use kat_proto::units::size;
 use kat_wire::net::version::Version;
 
 /// The oldest etcd release whose data directory can be taken over.
-const OLDEST_ETCD_VERSION: &str = "3.4";
+const TAKEOVER_ETCD_VERSION_MIN: &str = "3.4";
 
 /// The advice for the operator if etcd's files are too damaged for a takeover.
-const DAMAGE_ADVICE: &str = "\
+const DAMAGED_FILES_HINT: &str = "\
     nothing was changed. Start etcd on this directory. If it serves, keep the \
     member: run `etcdctl defrag`, stop it with SIGTERM, and try again. Only if \
     etcd does not start and the other members have a quorum, remove this \
@@ -51,7 +51,7 @@ pub(crate) struct TakeoverPlan {
 impl TakeoverPlan {
     /// Locks and verifies the files of a stopped etcd in `data_dir`, and plans their takeover.
     /// Returns `None` if the directory does not belong to stock etcd. This blocks.
-    pub(crate) fn read(
+    pub(crate) fn from_data_dir(
         data_dir: &Path,
         wal_dir: Option<&Path>,
         limits: Limits,
@@ -60,13 +60,13 @@ impl TakeoverPlan {
         if !files.belongs_to_etcd() {
             return Ok(None);
         }
-        let locked = open(&files.path(DATABASE))?;
+        let locked = open_etcd_file(&files.member_path(DATABASE))?;
         // etcd uses the same locks, so it cannot start meanwhile. The lock is shared, because NFS
         // gives an exclusive lock only for a file that is open for writing.
-        lock(&files, &locked, |file| flock(file, FlockOperation::NonBlockingLockShared))?;
-        let log = read_log(&files)?;
+        lock_etcd_file(&files, &locked, |file| flock(file, FlockOperation::NonBlockingLockShared))?;
+        let log = read_etcd_wal(&files)?;
         let (is_restored, newest) = (log.is_restored(), log.snapshots().next());
-        let (database, mut facts) = open_database(&files, newest.filter(|_| !is_restored))?;
+        let (database, mut facts) = open_etcd_database(&files, newest.filter(|_| !is_restored))?;
         if !is_restored {
             facts.forget_outdated();
         }
@@ -81,7 +81,7 @@ impl TakeoverPlan {
             }
             facts.term = term;
         }
-        let base = find_base(&files, &log, needs_roster)?;
+        let base = read_snap_membership(&files, &log, needs_roster)?;
         let takeover = Takeover::new(log, &mut facts, base, limits).map_err(takeover_refusal)?;
         let database_bytes = database.metadata().map_or(0, |metadata| metadata.len());
         let mut plan = TakeoverPlan {
@@ -95,10 +95,10 @@ impl TakeoverPlan {
             _locked_database: locked,
         };
         if !is_restored {
-            plan.check_state()?;
+            plan.check_version_and_state()?;
             let review = WalReview::new(&plan.database, plan.facts.cluster_version.as_ref());
-            let mut review = review.map_err(bad_database)?;
-            super::releases::check(
+            let mut review = review.map_err(unreadable_database_error)?;
+            super::releases::refuse_release_dependent_data(
                 plan.takeover.review(&mut review).map_err(takeover_refusal)?,
                 &review,
             )?;
@@ -112,9 +112,10 @@ impl TakeoverPlan {
     }
 
     /// Refuses versions and states in which kat and etcd could apply entries differently.
-    fn check_state(&self) -> Result<(), Report> {
+    fn check_version_and_state(&self) -> Result<(), Report> {
         let storage = self.facts.storage.map(|(major, minor)| format!("{major}.{minor}"));
-        let is_known = |it| Version::parse(OLDEST_ETCD_VERSION) <= it && it <= Some(Version::OWN);
+        let is_known =
+            |it| Version::parse(TAKEOVER_ETCD_VERSION_MIN) <= it && it <= Some(Version::OWN);
         let mut versions = self.takeover.cluster_version().into_iter().chain(&storage);
         // etcd sets 3.0.0 until it knows the versions of all members.
         let unknown = versions.find(|it| *it != "3.0.0" && !is_known(Version::parse(it)));
@@ -135,32 +136,32 @@ impl TakeoverPlan {
 
     /// Reads the whole database as the takeover does. Returns its summary and its rows' total
     /// bytes.
-    pub(super) fn measure(&self) -> Result<(ImportSummary, u64), Report> {
-        stock::measure(&self.database, self.takeover.source()).map_err(bad_database)
+    pub(super) fn measure_database(&self) -> Result<(ImportSummary, u64), Report> {
+        stock::measure(&self.database, self.takeover.source()).map_err(unreadable_database_error)
     }
 
     /// Returns the free disk space, in bytes, that the takeover of `row_bytes` of rows needs.
     pub(super) fn needed_disk_bytes(&self, row_bytes: u64) -> u64 {
         // The log is written to a WAL first, and then to tables.
-        row_bytes + row_bytes / 10 + 2 * self.takeover.log_bytes() + MARGIN_BYTES
+        row_bytes + row_bytes / 10 + 2 * self.takeover.log_bytes() + FREE_SPACE_MARGIN_BYTES
     }
 
     /// Refuses a takeover for which the disk has too little free space.
-    pub(super) fn check_space(&self) -> Result<(), Report> {
+    pub(super) fn check_free_space(&self) -> Result<(), Report> {
         let directory = &self.files.member_dir;
         if free_bytes(directory) >= self.needed_disk_bytes(self.database_bytes) {
             return Ok(());
         }
         // Much of the file may be free pages.
-        require_space(directory, self.needed_disk_bytes(self.measure()?.1))
+        require_free_space(directory, self.needed_disk_bytes(self.measure_database()?.1))
     }
 }
 
-fn open(path: &Path) -> Result<File, Report> {
+fn open_etcd_file(path: &Path) -> Result<File, Report> {
     File::open(path).map_err(|why| disk("read", path, &why))
 }
 
-fn lock(
+fn lock_etcd_file(
     files: &MigrationPaths,
     file: &File,
     take: fn(&File) -> Result<(), Errno>,
@@ -168,9 +169,11 @@ fn lock(
     match take(file) {
         Err(Errno::WOULDBLOCK | Errno::ACCESS) => {
             let what = format!("etcd is running on {}", files.member_dir.display());
-            let bytes = files.path(DATABASE).metadata().map_or(0, |metadata| metadata.len());
-            let (needed, seconds) =
-                (size(bytes + bytes / 10 + MARGIN_BYTES), estimate_takeover_seconds(bytes, 0));
+            let bytes = files.member_path(DATABASE).metadata().map_or(0, |metadata| metadata.len());
+            let (needed, seconds) = (
+                size(bytes + bytes / 10 + FREE_SPACE_MARGIN_BYTES),
+                estimate_takeover_seconds(bytes, 0),
+            );
             let why = format!(
                 "its files are locked. By the size of its database, a takeover needs up to \
                  {needed} of disk and roughly {seconds} s"
@@ -188,23 +191,23 @@ pub(super) fn estimate_takeover_seconds(row_bytes: u64, key_versions: u64) -> u6
     1 + row_bytes / BYTES_PER_SECOND + key_versions / VERSIONS_PER_SECOND
 }
 
-fn read_log(files: &MigrationPaths) -> Result<EtcdLog<File>, Report> {
+fn read_etcd_wal(files: &MigrationPaths) -> Result<EtcdLog<File>, Report> {
     let read = |directory: &Path| {
         let paths = wal_files(directory).map_err(|why| disk("read", directory, &why))?;
         if paths.is_empty() {
             return Ok(None);
         }
-        let log = read_files(files, &paths)?;
-        log.map(Some).map_err(|why| blame_old_files(files, &paths, why))
+        let log = read_locked_wal_files(files, &paths)?;
+        log.map(Some).map_err(|why| unreadable_wal_error(files, &paths, why))
     };
     if let Some(log) = read(&files.wal_dir)? {
         return Ok(log);
     }
     // A restore may have run without the flag. Any other log there is an old one.
-    read(&files.path(WAL))?.filter(EtcdLog::is_restored).ok_or_else(|| {
+    read(&files.member_path(ETCD_WAL_DIR))?.filter(EtcdLog::is_restored).ok_or_else(|| {
         let what =
             format!("{} holds data of stock etcd without its log", files.member_dir.display());
-        let fix = without_log(files);
+        let fix = missing_wal_hint(files);
         let why = format!("{} has no .wal file", files.wal_dir.display());
         Kind::STORE.report(what, fix).because(why)
     })
@@ -213,10 +216,10 @@ fn read_log(files: &MigrationPaths) -> Result<EtcdLog<File>, Report> {
 /// Returns the advice for an etcd database without a WAL. A `.snap` file beside the database
 /// suggests a wrong `--wal-dir`: a restore writes such a file, and etcd does after many writes.
 /// Otherwise the database may be a copied snapshot.
-fn without_log(files: &MigrationPaths) -> String {
+fn missing_wal_hint(files: &MigrationPaths) -> String {
     let wal_dir = "give the same --wal-dir as to etcd or to etcdutl snapshot restore, and check \
                    that its volume is mounted";
-    let mut entries = files.path(SNAP).read_dir().into_iter().flatten().flatten();
+    let mut entries = files.member_path(ETCD_SNAP_DIR).read_dir().into_iter().flatten().flatten();
     if entries.any(|entry| entry.path().extension().is_some_and(|end| end == "snap")) {
         return format!("nothing was changed: {wal_dir}");
     }
@@ -227,20 +230,22 @@ fn without_log(files: &MigrationPaths) -> String {
          with this member's --name, --initial-cluster and --initial-advertise-peer-urls; for a \
          copy of the database, add --skip-hash-check.\n\
          Only if etcd has run here with its log elsewhere: {wal_dir}",
-        quoted(&files.path(DATABASE)),
+        quoted(&files.member_path(DATABASE)),
         quoted(files.member_dir.parent().unwrap_or(&files.member_dir)),
     )
 }
 
 /// Locks and reads the files of a WAL.
-fn read_files(
+fn read_locked_wal_files(
     files: &MigrationPaths,
     paths: &[PathBuf],
 ) -> Result<Result<EtcdLog<File>, TakeoverError>, Report> {
     let mut opened = Vec::new();
     for path in paths {
-        let file = open(path)?;
-        lock(files, &file, |file| fcntl_lock(file, FlockOperation::NonBlockingLockShared))?;
+        let file = open_etcd_file(path)?;
+        lock_etcd_file(files, &file, |file| {
+            fcntl_lock(file, FlockOperation::NonBlockingLockShared)
+        })?;
         opened.push((path.display().to_string(), file));
     }
     Ok(EtcdLog::read(opened))
@@ -248,14 +253,14 @@ fn read_files(
 
 /// Returns the error for a WAL that cannot be read. If the intact files after the damage reach back
 /// to a snapshot, the member needs no older files, and the error advises to move those aside.
-fn blame_old_files(files: &MigrationPaths, paths: &[PathBuf], why: TakeoverError) -> Report {
+fn unreadable_wal_error(files: &MigrationPaths, paths: &[PathBuf], why: TakeoverError) -> Report {
     let text = why.to_string();
     let damaged = paths.iter().position(|path| text.contains(&path.display().to_string()));
     let is_enough = |first: &usize| {
-        let Some(begin) = paths.get(*first).and_then(|path| first_index(path)) else {
+        let Some(begin) = paths.get(*first).and_then(|path| wal_file_first_index(path)) else {
             return false;
         };
-        let rest = read_files(files, &paths[*first..]);
+        let rest = read_locked_wal_files(files, &paths[*first..]);
         matches!(rest, Ok(Ok(log)) if log.snapshots().any(|(index, _)| index.0 >= begin))
     };
     // A gap between two files shows in the later one.
@@ -270,34 +275,36 @@ fn blame_old_files(files: &MigrationPaths, paths: &[PathBuf], why: TakeoverError
 }
 
 /// Returns the index of a WAL file's first entry, from its name `SEQUENCE-INDEX.wal`.
-fn first_index(path: &Path) -> Option<u64> {
+fn wal_file_first_index(path: &Path) -> Option<u64> {
     u64::from_str_radix(path.file_stem()?.to_str()?.split_once('-')?.1, 16).ok()
 }
 
 /// Opens etcd's database. If etcd died while it installed a snapshot, opens the snapshot's
 /// database.
-fn open_database(
+fn open_etcd_database(
     files: &MigrationPaths,
     newest: Option<(LogIndex, Term)>,
 ) -> Result<(File, EtcdMetadata), Report> {
     let inspect = |path: &Path| {
-        let file = open(path)?;
+        let file = open_etcd_file(path)?;
         let facts = stock::inspect(&file).map_err(|why| match why.kind() {
-            io::ErrorKind::InvalidData => bad_database(format!("{}: {why}", path.display())),
+            io::ErrorKind::InvalidData => {
+                unreadable_database_error(format!("{}: {why}", path.display()))
+            }
             _ => disk("read", path, &why),
         })?;
         Ok::<_, Report>((file, facts))
     };
-    let (file, facts) = inspect(&files.path(DATABASE))?;
+    let (file, facts) = inspect(&files.member_path(DATABASE))?;
     let Some((index, _)) = newest.filter(|(index, _)| *index > facts.index) else {
         return Ok((file, facts));
     };
-    let path = files.path(SNAP).join(format!("{:016x}.snap.db", index.0));
+    let path = files.member_path(ETCD_SNAP_DIR).join(format!("{:016x}.snap.db", index.0));
     if !path.exists() {
         let why = format!("the WAL has a snapshot of entry {index}, the database {}", facts.index);
         let what = format!("{} is missing", path.display());
         return Err(Kind::TAKEOVER
-            .report(what.clone(), DAMAGE_ADVICE)
+            .report(what.clone(), DAMAGED_FILES_HINT)
             .because(format!("{what}: {why}")));
     }
     inspect(&path)
@@ -305,13 +312,14 @@ fn open_database(
 
 /// Reads the membership from etcd's newest intact `.snap` file. Without such a file, the membership
 /// is empty, and the WAL must have every entry.
-fn find_base(
+fn read_snap_membership(
     files: &MigrationPaths,
     log: &EtcdLog<File>,
     needs_roster: bool,
 ) -> Result<SnapMembership, Report> {
     for (index, term) in log.snapshots() {
-        let path = files.path(SNAP).join(format!("{:016x}-{:016x}.snap", term.0, index.0));
+        let path =
+            files.member_path(ETCD_SNAP_DIR).join(format!("{:016x}-{:016x}.snap", term.0, index.0));
         if path.metadata().is_ok_and(|metadata| metadata.len() > SNAP_BYTES_MAX) {
             if needs_roster {
                 return Err(takeover_refusal(TakeoverError::V2Data));
@@ -336,7 +344,7 @@ fn find_base(
 
 pub(super) fn takeover_refusal(why: TakeoverError) -> Report {
     let fix = match why {
-        TakeoverError::Damaged(_) => DAMAGE_ADVICE,
+        TakeoverError::Damaged(_) => DAMAGED_FILES_HINT,
         TakeoverError::V2Data => {
             "nothing was changed. Move the keys of the v2 API to v3 and delete them, and let etcd \
              write a snapshot (--snapshot-count)"
@@ -361,6 +369,6 @@ pub(super) fn takeover_refusal(why: TakeoverError) -> Report {
     Kind::TAKEOVER.report("cannot take over the data directory of etcd", fix).because(why)
 }
 
-pub(super) fn bad_database(why: impl std::fmt::Display) -> Report {
-    Kind::TAKEOVER.report("etcd's database cannot be read", DAMAGE_ADVICE).because(why)
+pub(super) fn unreadable_database_error(why: impl std::fmt::Display) -> Report {
+    Kind::TAKEOVER.report("etcd's database cannot be read", DAMAGED_FILES_HINT).because(why)
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::files::{MigrationPaths, QUOTA};
+use super::files::{MigrationPaths, QUOTA_RECORD_FILE};
 use crate::errors::Report;
 use kat_core::replica::Replica;
 use kat_core::store::Sizes;
@@ -18,11 +18,11 @@ use kat_proto::units::size;
 use kat_wire::net::blocking::run_blocking;
 
 /// etcd's quota in bytes, if `--quota-backend-bytes` is not set.
-const QUOTA_DEFAULT: i64 = 2 << 30;
+const ETCD_QUOTA_BYTES_DEFAULT: i64 = 2 << 30;
 /// How often the store's size is compared with the quota.
-const CHECK_EVERY: Duration = Duration::from_secs(10);
+const QUOTA_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The pause after a warning that the store is too large for etcd's quota.
-const WARN_EVERY: Duration = Duration::from_secs(3600);
+const QUOTA_WARNING_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The sizes of an etcd database and its quota, when less than a tenth of the quota is free.
 #[derive(Debug)]
@@ -34,7 +34,7 @@ pub struct QuotaExcess {
 impl QuotaExcess {
     /// Returns the excess if `database` bytes exceed nine tenths of `quota`. A negative quota is no
     /// limit.
-    fn of(database: u64, quota: i64) -> Option<QuotaExcess> {
+    fn if_near_quota(database: u64, quota: i64) -> Option<QuotaExcess> {
         let quota = u64::try_from(quota).ok()?;
         (database > quota - quota / 10).then_some(QuotaExcess { database, quota })
     }
@@ -61,35 +61,43 @@ impl fmt::Display for QuotaExcess {
 
 /// Returns both sizes if an etcd database of `database` bytes would exceed nine tenths of the quota
 /// with which the member last ran.
-pub(super) fn check(files: &MigrationPaths, database: u64) -> Option<QuotaExcess> {
-    QuotaExcess::of(database, recorded(files).unwrap_or(QUOTA_DEFAULT))
+pub(super) fn find_quota_excess(files: &MigrationPaths, database: u64) -> Option<QuotaExcess> {
+    QuotaExcess::if_near_quota(
+        database,
+        read_recorded_quota(files).unwrap_or(ETCD_QUOTA_BYTES_DEFAULT),
+    )
 }
 
-fn recorded(files: &MigrationPaths) -> Option<i64> {
-    small_file::read_text(files.path(QUOTA), CONFIG_BYTES_MAX).ok()?.trim().parse().ok()
+fn read_recorded_quota(files: &MigrationPaths) -> Option<i64> {
+    small_file::read_text(files.member_path(QUOTA_RECORD_FILE), CONFIG_BYTES_MAX)
+        .ok()?
+        .trim()
+        .parse()
+        .ok()
 }
 
 /// Records the quota for `migrate back`, and warns while the store is near the quota. Never
 /// returns.
-pub(super) async fn watch(replica: &Replica, files: &MigrationPaths) {
+pub(super) async fn monitor_etcd_quota(replica: &Replica, files: &MigrationPaths) {
     let (files, quota) = (files.clone(), replica.reader().sizes().quota);
-    let record = move || match recorded(&files).unwrap_or(QUOTA_DEFAULT) == quota {
-        true => Ok(()),
-        false => files.write(QUOTA, format!("{quota}\n").as_bytes()),
-    };
+    let record =
+        move || match read_recorded_quota(&files).unwrap_or(ETCD_QUOTA_BYTES_DEFAULT) == quota {
+            true => Ok(()),
+            false => files.write_synced_file(QUOTA_RECORD_FILE, format!("{quota}\n").as_bytes()),
+        };
     if let Ok(Err(Report { what, why, .. })) = run_blocking(record).await {
         tracing::warn!(why, "`migrate back` will not know the quota: {what}");
     }
     loop {
         let Sizes { in_use, quota, .. } = replica.reader().sizes();
         let rows = in_use.unsigned_abs();
-        let Some(excess) = QuotaExcess::of(rows + rows / 4, quota) else {
-            sleep(CHECK_EVERY).await;
+        let Some(excess) = QuotaExcess::if_near_quota(rows + rows / 4, quota) else {
+            sleep(QUOTA_CHECK_INTERVAL).await;
             continue;
         };
         let (event, hint) = ("migration_quota", excess.to_string());
         tracing::warn!(event, hint, "the store may be too large for a member with stock etcd");
-        sleep(WARN_EVERY).await;
+        sleep(QUOTA_WARNING_INTERVAL).await;
     }
 }
 
@@ -99,11 +107,14 @@ mod tests {
 
     #[test]
     fn the_advised_quota_is_enough() {
-        assert!(QuotaExcess::of(90 << 20, 100 << 20).is_none());
-        assert!(QuotaExcess::of(u64::MAX / 2, -1).is_none());
+        assert!(QuotaExcess::if_near_quota(90 << 20, 100 << 20).is_none());
+        assert!(QuotaExcess::if_near_quota(u64::MAX / 2, -1).is_none());
         for database in [91 << 20, 100 << 20, 5 << 30] {
-            let needed = QuotaExcess::of(database, 100 << 20).unwrap().needed_quota();
-            assert!(QuotaExcess::of(database, needed.try_into().unwrap()).is_none(), "{database}");
+            let needed = QuotaExcess::if_near_quota(database, 100 << 20).unwrap().needed_quota();
+            assert!(
+                QuotaExcess::if_near_quota(database, needed.try_into().unwrap()).is_none(),
+                "{database}"
+            );
         }
     }
 }

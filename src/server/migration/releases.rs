@@ -9,7 +9,10 @@ use kat_proto::ids::LogIndex;
 /// Refuses the takeover if it could change the result of a WAL entry, or lock a user out.
 /// `disputed` is the first entry not yet applied to the database whose result depends on the etcd
 /// release.
-pub(super) fn check(disputed: Option<LogIndex>, review: &WalReview<&File>) -> Result<(), Report> {
+pub(super) fn refuse_release_dependent_data(
+    disputed: Option<LogIndex>,
+    review: &WalReview<&File>,
+) -> Result<(), Report> {
     let (what, why, fix) = if let Some(index) = disputed {
         (
             format!("the result of entry {index} depends on the release of etcd"),

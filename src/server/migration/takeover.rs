@@ -15,38 +15,41 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use super::back;
-use super::files::{MigrationPaths, OLD_SNAP, OLD_WAL, WAL_DIR, remove, sync};
-use super::plan::{TakeoverPlan, bad_database, takeover_refusal};
+use super::files::{
+    IMPORTED_SNAP_DIR, IMPORTED_WAL_NAME, MigrationPaths, WAL_DIR_RECORD_FILE, fsync_directory,
+    remove_if_exists,
+};
+use super::plan::{TakeoverPlan, takeover_refusal, unreadable_database_error};
 use crate::errors::{Report, disk};
 use crate::member::{
-    IMPORT, LOG, SNAP, WAL, engine_failure, engines, marker, randomize_boot, wal_files,
-    write_in_place,
+    ETCD_SNAP_DIR, ETCD_WAL_DIR, IMPORT, LOG, create_member_in_place, engine_failure, engines,
+    marker, randomize_boot, wal_files,
 };
 use kat_core::engine::pinned;
 use kat_core::replica::begin_restored;
 use kat_core::store::stock;
 
 /// How often the progress of an import is logged.
-const LOG_EVERY: Duration = Duration::from_secs(2);
+const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Converts stock etcd's data directory to kat's format if there is a `plan`, and completes or
 /// discards any interrupted conversion. The `bool` beside the plan says whether the member starts
 /// in the compatible phase of the migration. This blocks. The caller holds the lock of the
 /// directory.
-pub(crate) fn take_over(
+pub(crate) fn take_over_data_dir(
     data_dir: &Path,
     wal_dir: Option<&Path>,
     plan: Option<(TakeoverPlan, bool)>,
 ) -> Result<(), Report> {
     let files = MigrationPaths::new(data_dir, wal_dir);
-    let _wal = files.pin_wal()?;
+    let _wal = files.pin_wal_dir()?;
     let Some((mut plan, is_compatible)) = plan else {
         files.refuse_diverged()?;
-        back::resume(&files)?;
-        return complete(&files);
+        back::recover_interrupted_revert(&files)?;
+        return complete_committed_takeover(&files);
     };
-    plan.check_space()?;
-    back::resume(&files)?;
+    plan.check_free_space()?;
+    back::recover_interrupted_revert(&files)?;
     let (began, directory) = (Instant::now(), files.member_dir.display().to_string());
     let (identity, bytes) = (plan.takeover.identity(), plan.database_bytes);
     tracing::info!(
@@ -57,14 +60,14 @@ pub(crate) fn take_over(
         "local-member-id" = identity.member.to_string(),
         "taking over the data directory of etcd"
     );
-    let revision = write(&mut plan, is_compatible)?;
-    files.remove_old()?;
+    let revision = import_etcd_member(&mut plan, is_compatible)?;
+    files.remove_old_etcd_files()?;
     if is_compatible {
-        remember_wal_dir(data_dir, wal_dir)?;
+        record_wal_dir(data_dir, wal_dir)?;
     }
-    marker::replace_directory(&files.member_dir, OLD_SNAP)
+    marker::replace_snap_with_marker(&files.member_dir, IMPORTED_SNAP_DIR)
         .map_err(|why| disk("rename the files of etcd in", &files.member_dir, &why))?;
-    complete(&files)?;
+    complete_committed_takeover(&files)?;
     let text = match plan.is_restored {
         true => "took over a store that etcdutl has restored",
         false => "took over the data directory of etcd",
@@ -75,20 +78,21 @@ pub(crate) fn take_over(
 }
 
 /// Writes the new member beside etcd's files, and returns the revision of its store.
-fn write(plan: &mut TakeoverPlan, is_compatible: bool) -> Result<i64, Report> {
-    let (member_dir, import) = (plan.files.member_dir.clone(), plan.files.path(IMPORT));
-    if plan.files.has(LOG) {
+fn import_etcd_member(plan: &mut TakeoverPlan, is_compatible: bool) -> Result<i64, Report> {
+    let (member_dir, import) = (plan.files.member_dir.clone(), plan.files.member_path(IMPORT));
+    if plan.files.exists(LOG) {
         // An earlier import was not committed: move its log back into the staging directory.
         let moved = pinned::rename(member_dir.join(LOG), import.join(LOG));
         moved.map_err(|why| disk("repeat the import in", &member_dir, &why))?;
     }
-    write_in_place(&member_dir, &import, |directory| {
+    create_member_in_place(&member_dir, &import, |directory| {
         let engines = engines(directory)?;
         let state = engines.states.open(0).map_err(|why| engine_failure(&why))?;
         let (file, size) = (&plan.database, plan.database_bytes);
-        let database = Progress { file, size, bytes: 0, reads: 0, logged: Instant::now() };
+        let database =
+            ProgressLoggingReader { file, size, bytes: 0, reads: 0, logged: Instant::now() };
         let imported = stock::import(&*state, database, plan.takeover.source());
-        let imported = imported.map_err(bad_database)?;
+        let imported = imported.map_err(unreadable_database_error)?;
         if is_compatible {
             stock::begin_compatible(&*state);
             if let Some(release) = plan.stock_release.get() {
@@ -104,65 +108,69 @@ fn write(plan: &mut TakeoverPlan, is_compatible: bool) -> Result<i64, Report> {
 }
 
 /// Moves the rest of etcd's files aside, if a takeover is committed and not complete.
-pub(super) fn complete(files: &MigrationPaths) -> Result<(), Report> {
-    if files.has(LOG) && !files.has_database() {
-        restore_link(files)?;
+pub(super) fn complete_committed_takeover(files: &MigrationPaths) -> Result<(), Report> {
+    if files.exists(LOG) && !files.has_etcd_database() {
+        restore_wal_symlink(files)?;
     }
-    if !files.has(LOG) || !files.has(IMPORT) || files.has_database() {
+    if !files.exists(LOG) || !files.exists(IMPORT) || files.has_etcd_database() {
         return Ok(());
     }
-    if files.path(SNAP).is_dir() && !marker::is_marker(&files.path(SNAP)) {
-        marker::replace_directory(&files.member_dir, OLD_SNAP)
+    if files.member_path(ETCD_SNAP_DIR).is_dir()
+        && !marker::is_kat_marker(&files.member_path(ETCD_SNAP_DIR))
+    {
+        marker::replace_snap_with_marker(&files.member_dir, IMPORTED_SNAP_DIR)
             .map_err(|why| disk("rename the files of etcd in", &files.member_dir, &why))?;
     }
     // A directory that the operator has named, linked or mounted stays where it is.
-    if !files.path(WAL).is_symlink() {
-        pinned::rename(files.path(WAL), files.path(OLD_WAL)).ok();
+    if !files.member_path(ETCD_WAL_DIR).is_symlink() {
+        pinned::rename(files.member_path(ETCD_WAL_DIR), files.member_path(IMPORTED_WAL_NAME)).ok();
     }
     rename_wal_files(&files.wal_dir)?;
-    rename_wal_files(&files.path(WAL))?;
-    marker::ensure(&files.member_dir);
-    sync(&files.member_dir)?;
-    remove(&files.path(IMPORT))?;
-    sync(&files.member_dir)
+    rename_wal_files(&files.member_path(ETCD_WAL_DIR))?;
+    marker::ensure_marker(&files.member_dir);
+    fsync_directory(&files.member_dir)?;
+    remove_if_exists(&files.member_path(IMPORT))?;
+    fsync_directory(&files.member_dir)
 }
 
 /// Renames the WAL files in a directory, so that etcd ignores them.
 fn rename_wal_files(directory: &Path) -> Result<(), Report> {
     let cannot_rename = |why: io::Error| disk("rename the files in", directory, &why);
     for file in wal_files(directory).map_err(cannot_rename)? {
-        pinned::rename(&file, file.with_extension(OLD_WAL)).map_err(cannot_rename)?;
-        sync(directory)?;
+        pinned::rename(&file, file.with_extension(IMPORTED_WAL_NAME)).map_err(cannot_rename)?;
+        fsync_directory(directory)?;
     }
     Ok(())
 }
 
 /// Renames the symbolic link `member/wal.imported` back to `member/wal`. The takeover of release
 /// 0.2.0 renamed that link.
-fn restore_link(files: &MigrationPaths) -> Result<(), Report> {
-    let (link, wal) = (files.path(OLD_WAL), files.path(WAL));
+fn restore_wal_symlink(files: &MigrationPaths) -> Result<(), Report> {
+    let (link, wal) = (files.member_path(IMPORTED_WAL_NAME), files.member_path(ETCD_WAL_DIR));
     if !link.is_symlink() || !link.is_dir() || wal.symlink_metadata().is_ok() {
         return Ok(());
     }
     rename_wal_files(&link)?;
     pinned::rename(&link, &wal).map_err(|why| disk("rename", &link, &why))?;
-    sync(&files.member_dir)
+    fsync_directory(&files.member_dir)
 }
 
 /// Records a member's `--wal-dir` in the compatible phase. If `migrate back` wrote the WAL
 /// elsewhere, etcd would bootstrap a new member.
-pub(crate) fn remember_wal_dir(data_dir: &Path, wal_dir: Option<&Path>) -> Result<(), Report> {
+pub(crate) fn record_wal_dir(data_dir: &Path, wal_dir: Option<&Path>) -> Result<(), Report> {
     let files = MigrationPaths::new(data_dir, wal_dir);
     let wal_dir = wal_dir.map(|it| std::path::absolute(it).unwrap_or_else(|_| it.to_owned()));
     match wal_dir {
-        known if known == files.read_path(WAL_DIR) => Ok(()),
-        Some(wal_dir) => files.write(WAL_DIR, wal_dir.as_os_str().as_bytes()),
-        None => remove(&files.path(WAL_DIR)),
+        known if known == files.read_recorded_path(WAL_DIR_RECORD_FILE) => Ok(()),
+        Some(wal_dir) => {
+            files.write_synced_file(WAL_DIR_RECORD_FILE, wal_dir.as_os_str().as_bytes())
+        }
+        None => remove_if_exists(&files.member_path(WAL_DIR_RECORD_FILE)),
     }
 }
 
 /// A reader of etcd's database file that logs the progress of the import.
-struct Progress<'a> {
+struct ProgressLoggingReader<'a> {
     file: &'a File,
     size: u64,
     bytes: u64,
@@ -170,11 +178,11 @@ struct Progress<'a> {
     logged: Instant,
 }
 
-impl Read for Progress<'_> {
+impl Read for ProgressLoggingReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let read = self.file.read(buffer)?;
         (self.bytes, self.reads) = (self.bytes + read as u64, self.reads + 1);
-        if self.reads.is_multiple_of(64) && self.logged.elapsed() >= LOG_EVERY {
+        if self.reads.is_multiple_of(64) && self.logged.elapsed() >= PROGRESS_LOG_INTERVAL {
             self.logged = Instant::now();
             let (event, bytes, size) = ("takeover_progress", self.bytes, self.size);
             tracing::info!(event, bytes, size, "importing the database of etcd");
@@ -183,7 +191,7 @@ impl Read for Progress<'_> {
     }
 }
 
-impl Seek for Progress<'_> {
+impl Seek for ProgressLoggingReader<'_> {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
         self.file.seek(to)
     }

@@ -11,13 +11,13 @@ use kat_proto::small_file::{SECRET_BYTES_MAX, read_text};
 
 /// The default mount points of cgroup file systems. They are read even if `mountinfo` lists no
 /// cgroup mount, as in sandboxes that imitate the files.
-const USUAL_MOUNT_POINTS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/memory"];
+const DEFAULT_CGROUP_MOUNT_POINTS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/memory"];
 /// The cgroup files with memory limits: the limit of version 1, the limit of version 2, and the
 /// size above which version 2 throttles a group.
-const LIMIT_FILES: [&str; 3] = ["memory.limit_in_bytes", "memory.max", "memory.high"];
+const MEMORY_LIMIT_FILES: [&str; 3] = ["memory.limit_in_bytes", "memory.max", "memory.high"];
 /// A memory limit at or above this number of bytes means unlimited. cgroup version 1 writes about
 /// 2^63 for no limit.
-const UNLIMITED_MIN: u64 = 1 << 62;
+const UNLIMITED_MEMORY_THRESHOLD: u64 = 1 << 62;
 
 /// The cgroups of a process that can limit its memory.
 #[derive(Debug)]
@@ -28,12 +28,12 @@ pub(crate) struct Cgroups {
 
 impl Cgroups {
     /// Finds the cgroups of this process.
-    pub(crate) fn own() -> Cgroups {
+    pub(crate) fn of_current_process() -> Cgroups {
         let read = |path| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
         Cgroups::parse(
             &read("/proc/self/cgroup"),
             &read("/proc/self/mountinfo"),
-            &USUAL_MOUNT_POINTS,
+            &DEFAULT_CGROUP_MOUNT_POINTS,
         )
     }
 
@@ -58,7 +58,10 @@ impl Cgroups {
                     "cgroup" => !is_v2 && has_memory(system.nth(1)?),
                     _ => false,
                 };
-                is_wanted.then_some((unescape(mount.next()?), unescape(mount.next()?)))
+                is_wanted.then_some((
+                    unescape_mountinfo_path(mount.next()?),
+                    unescape_mountinfo_path(mount.next()?),
+                ))
             });
             let assumed = usual.iter().map(|point| (PathBuf::from("/"), PathBuf::from(point)));
             for (root, point) in mounted.chain(assumed) {
@@ -74,14 +77,14 @@ impl Cgroups {
     /// unlimited.
     pub(crate) fn memory_limit(&self) -> Option<u64> {
         let limits = self.places.iter().flat_map(|(point, group)| {
-            group.ancestors().flat_map(move |at| limits(&point.join(at), at == group))
+            group.ancestors().flat_map(move |at| read_memory_limits(&point.join(at), at == group))
         });
-        limits.filter(|bytes| (1..UNLIMITED_MIN).contains(bytes)).min()
+        limits.filter(|bytes| (1..UNLIMITED_MEMORY_THRESHOLD).contains(bytes)).min()
     }
 }
 
 /// Reads the memory limits of one cgroup, in bytes. Version 2 writes `max` for no limit.
-fn limits(group: &Path, is_own: bool) -> Vec<u64> {
+fn read_memory_limits(group: &Path, is_own: bool) -> Vec<u64> {
     let read = |file| read_text(group.join(file), SECRET_BYTES_MAX).unwrap_or_default();
     // In version 1, a group may leave its children out of its count.
     if !is_own && read("memory.use_hierarchy").trim() == "0" {
@@ -90,13 +93,13 @@ fn limits(group: &Path, is_own: bool) -> Vec<u64> {
     // In version 1, this includes the groups above the mount.
     let statistics = read("memory.stat");
     let above = statistics.lines().find_map(|it| it.strip_prefix("hierarchical_memory_limit "));
-    let texts = LIMIT_FILES.map(read);
+    let texts = MEMORY_LIMIT_FILES.map(read);
     texts.iter().map(|text| text.trim()).chain(above).filter_map(|it| it.parse().ok()).collect()
 }
 
 /// Decodes a path from `/proc/self/mountinfo`, which writes space, tab, newline and backslash as
 /// octal escapes.
-fn unescape(path: &str) -> PathBuf {
+fn unescape_mountinfo_path(path: &str) -> PathBuf {
     let escapes = [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")];
     escapes.iter().fold(path.to_owned(), |path, (from, to)| path.replace(from, to)).into()
 }

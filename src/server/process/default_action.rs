@@ -9,7 +9,8 @@ use std::sync::{Arc, LazyLock};
 use signal_hook::consts::{SIGINT, SIGTERM};
 
 /// Whether the command has no SIGTERM and SIGINT handlers of its own.
-static IS_UNHANDLED: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| Arc::new(AtomicBool::new(true)));
+static HAS_NO_SIGNAL_HANDLERS: LazyLock<Arc<AtomicBool>> =
+    LazyLock::new(|| Arc::new(AtomicBool::new(true)));
 
 /// If this is process 1, makes SIGTERM and SIGINT exit with 128 plus the signal's number, until
 /// [`take_over_signals`] is called.
@@ -18,7 +19,7 @@ pub fn exit_on_signals() {
         return;
     }
     for signal in [SIGTERM, SIGINT] {
-        let condition = Arc::clone(&IS_UNHANDLED);
+        let condition = Arc::clone(&HAS_NO_SIGNAL_HANDLERS);
         // Without the handler the command works all the same.
         signal_hook::flag::register_conditional_shutdown(signal, 128 + signal, condition).ok();
     }
@@ -27,5 +28,5 @@ pub fn exit_on_signals() {
 /// Turns off the immediate exit that `exit_on_signals` has set up for SIGTERM and SIGINT. A command
 /// calls this after it has installed its own handlers.
 pub fn take_over_signals() {
-    IS_UNHANDLED.store(false, Ordering::SeqCst);
+    HAS_NO_SIGNAL_HANDLERS.store(false, Ordering::SeqCst);
 }

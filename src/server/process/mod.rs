@@ -32,7 +32,7 @@ pub use notify::notify;
 pub use open_files::check_open_files;
 pub use open_files::raise_open_files;
 pub use panic::exit_on_panic;
-pub(crate) use panic::on_disk_failure;
+pub(crate) use panic::set_disk_failure_handler;
 pub use panic::{crash_report, set_repair};
 pub use priority::yield_to_others;
 pub(crate) use restart::can_restart;

@@ -22,7 +22,7 @@ use kat_upkeep::repair::PanicReaction;
 /// The operator's advice for a raft leader that has lost committed entries. The cluster's history
 /// has forked only if another member has accepted one of this leader's new entries, which a restart
 /// before the next election could cause.
-static LEADER_ADVICE: LazyLock<String> = LazyLock::new(|| {
+static LEADER_LOST_ENTRIES_HINT: LazyLock<String> = LazyLock::new(|| {
     format!(
         "keep this member stopped, and run `kat-agent status`. If the others serve writes within \
          a minute, start it again: it gets the lost entries from them. If they do not, \
@@ -33,7 +33,7 @@ static LEADER_ADVICE: LazyLock<String> = LazyLock::new(|| {
 /// Returns the report kind, the log event and the advice for a storage failure; `None` for any
 /// other panic. The kind's exit code makes a supervisor restart the process, unless the disk is
 /// broken or has lost data.
-fn describe(cause: &Cause) -> Option<(Kind, &'static str, &'static str)> {
+fn classify_storage_failure(cause: &Cause) -> Option<(Kind, &'static str, &'static str)> {
     let check_disk = "check the kernel log, and replace the disk if it is broken";
     Some(match cause {
         Cause::DirectoryChanged => (Kind::DIRECTORY_CHANGED, "directory_changed", CHECK_MOUNT),
@@ -61,7 +61,9 @@ fn describe(cause: &Cause) -> Option<(Kind, &'static str, &'static str)> {
             "entries_lost",
             "this data directory is an old copy, or its disk has lost writes",
         ),
-        Cause::LeaderLostEntries => (Kind::DAMAGED, "leader_lost_entries", &LEADER_ADVICE),
+        Cause::LeaderLostEntries => {
+            (Kind::DAMAGED, "leader_lost_entries", &LEADER_LOST_ENTRIES_HINT)
+        }
         Cause::NoDescriptor => (
             Kind::IO,
             "no_descriptor",
@@ -73,31 +75,32 @@ fn describe(cause: &Cause) -> Option<(Kind, &'static str, &'static str)> {
 
 /// The repair advice that [`set_repair`] has set. It is logged instead of the default advice,
 /// [`REPAIR`].
-static KNOWN_REPAIR: OnceLock<String> = OnceLock::new();
+static CUSTOM_REPAIR_HINT: OnceLock<String> = OnceLock::new();
 
 /// Whether a thread has panicked.
-static IS_ENDING: AtomicBool = AtomicBool::new(false);
+static HAS_PANICKED: AtomicBool = AtomicBool::new(false);
 
 /// A callback that decides whether the process exits, restarts or unwinds after a disk failure.
 type DiskFailureHandler = Box<dyn Fn(&Panic) -> PanicReaction + Send>;
 
-static ON_DISK_FAILURE: Mutex<Option<DiskFailureHandler>> = Mutex::new(None);
+static DISK_FAILURE_HANDLER: Mutex<Option<DiskFailureHandler>> = Mutex::new(None);
 
 /// Sets the callback that decides how the process reacts to a disk failure. It runs in the panic
 /// hook.
-pub(crate) fn on_disk_failure(decide: DiskFailureHandler) {
-    *ON_DISK_FAILURE.lock() = Some(decide);
+pub(crate) fn set_disk_failure_handler(decide: DiskFailureHandler) {
+    *DISK_FAILURE_HANDLER.lock() = Some(decide);
 }
 
 /// Sets the repair advice that is logged if this process finds damaged data. Only the first call
 /// has an effect.
 pub fn set_repair(text: String) {
-    KNOWN_REPAIR.get_or_init(|| text);
+    CUSTOM_REPAIR_HINT.get_or_init(|| text);
 }
 
 /// Turns a panic into the error that an embedded member reports to its host.
 pub fn crash_report(Panic { cause, text }: &Panic) -> Report {
-    let (kind, _, fix) = describe(cause).unwrap_or((Kind::IO, "", "start the member again"));
+    let (kind, _, fix) =
+        classify_storage_failure(cause).unwrap_or((Kind::IO, "", "start the member again"));
     kind.report("the member has crashed", fix).because(text)
 }
 
@@ -107,13 +110,13 @@ pub fn exit_on_panic() {
     panic::set_hook(Box::new(|info| {
         let panic = Panic::of(info.payload());
         let place = info.location().map(ToString::to_string).unwrap_or_default();
-        let (failure, text) = (describe(&panic.cause), &panic.text);
-        let decide = || ON_DISK_FAILURE.lock().as_ref().map(|decide| decide(&panic));
+        let (failure, text) = (classify_storage_failure(&panic.cause), &panic.text);
+        let decide = || DISK_FAILURE_HANDLER.lock().as_ref().map(|decide| decide(&panic));
         let reaction = failure.and_then(|_| decide()).unwrap_or(PanicReaction::Exit);
         if reaction == PanicReaction::Unwind {
             return;
         }
-        if IS_ENDING.swap(true, Ordering::SeqCst) {
+        if HAS_PANICKED.swap(true, Ordering::SeqCst) {
             // Another thread reports the same failure, and ends the process.
             loop {
                 thread::park();
@@ -128,7 +131,7 @@ pub fn exit_on_panic() {
             }
             Some((_, event, hint)) => {
                 let has_lost_data = matches!(panic.cause, Cause::Damaged(_) | Cause::EntriesLost);
-                let repair = KNOWN_REPAIR.get().map_or(REPAIR, String::as_str);
+                let repair = CUSTOM_REPAIR_HINT.get().map_or(REPAIR, String::as_str);
                 let hint =
                     if has_lost_data { format!("{hint}; {repair}") } else { hint.to_owned() };
                 tracing::error!(target: FATAL, event, hint, "{text}");

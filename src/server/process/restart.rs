@@ -19,12 +19,12 @@ use std::thread;
 use crate::log;
 
 /// A path of the running program that also works after an upgrade has replaced its file.
-const OWN_PROGRAM: &str = "/proc/self/exe";
+const SELF_EXE_PATH: &str = "/proc/self/exe";
 
-static ARGUMENTS: OnceLock<Vec<OsString>> = OnceLock::new();
-static IS_STOPPING: AtomicBool = AtomicBool::new(false);
+static RESTART_ARGUMENTS: OnceLock<Vec<OsString>> = OnceLock::new();
+static IS_RESTART_FORBIDDEN: AtomicBool = AtomicBool::new(false);
 /// The barrier at which a panicking thread meets the restart thread, before and after the attempt.
-static RESTARTER: OnceLock<&Barrier> = OnceLock::new();
+static RESTART_BARRIER: OnceLock<&Barrier> = OnceLock::new();
 
 /// Enables `restart`, and sets the arguments that start this process's member again.
 pub fn allow_restart(arguments: Vec<OsString>) {
@@ -35,8 +35,8 @@ pub fn allow_restart(arguments: Vec<OsString>) {
         BARRIER.wait();
     };
     let thread = thread::Builder::new().name("kat-restart".to_owned());
-    if ARGUMENTS.set(arguments).is_ok() && thread.spawn(stand_by).is_ok() {
-        RESTARTER.get_or_init(|| &BARRIER);
+    if RESTART_ARGUMENTS.set(arguments).is_ok() && thread.spawn(stand_by).is_ok() {
+        RESTART_BARRIER.get_or_init(|| &BARRIER);
     }
 }
 
@@ -44,7 +44,7 @@ pub fn allow_restart(arguments: Vec<OsString>) {
 /// calling thread must not do it: the new process would inherit its priority, which is low for
 /// backups, and they read the whole store.
 pub(super) fn restart_after_panic() {
-    if let Some(barrier) = RESTARTER.get() {
+    if let Some(barrier) = RESTART_BARRIER.get() {
         barrier.wait();
         barrier.wait();
     }
@@ -52,19 +52,21 @@ pub(super) fn restart_after_panic() {
 
 /// Returns whether [`restart`] has the arguments to start the member again.
 pub(crate) fn can_restart() -> bool {
-    ARGUMENTS.get().is_some()
+    RESTART_ARGUMENTS.get().is_some()
 }
 
 /// Disables restarts after a stop signal, so that damage found during the stop does not restart the
 /// process.
 pub(super) fn forbid_restart() {
-    IS_STOPPING.store(true, Ordering::SeqCst);
+    IS_RESTART_FORBIDDEN.store(true, Ordering::SeqCst);
 }
 
 /// Replaces the process by a new run of the same program (`exec`), for a repair. Returns only if
 /// restarts are not allowed, or `exec` fails.
 pub fn restart() {
-    let Some(arguments) = ARGUMENTS.get().filter(|_| !IS_STOPPING.load(Ordering::SeqCst)) else {
+    let Some(arguments) =
+        RESTART_ARGUMENTS.get().filter(|_| !IS_RESTART_FORBIDDEN.load(Ordering::SeqCst))
+    else {
         return;
     };
     let name = env::args_os().next().unwrap_or_default();
@@ -73,7 +75,7 @@ pub fn restart() {
     let link = PathBuf::from(&name);
     let is_link =
         link.components().count() > 1 && file.is_some() && fs::canonicalize(&link).ok() == file;
-    let program = if is_link { link } else { file.unwrap_or_else(|| OWN_PROGRAM.into()) };
+    let program = if is_link { link } else { file.unwrap_or_else(|| SELF_EXE_PATH.into()) };
     tracing::warn!(event = "restart", "restarting the process to repair the member");
     log::flush();
     let error = Command::new(program).arg0(name).args(arguments).exec();

@@ -24,13 +24,13 @@ use crate::log;
 use kat_core::tasks::boxed;
 
 /// How long an orderly stop may take. Container runtimes kill a process after ten seconds.
-const STOP_WITHIN: Duration = Duration::from_secs(9);
+const GRACEFUL_STOP_TIMEOUT: Duration = Duration::from_secs(9);
 /// The maximum total duration of an orderly stop that a `StopDelayGuard` prolongs while it waits
 /// for other nodes.
-const STOP_MAX: Duration = Duration::from_secs(120);
-const CHECK_EVERY: Duration = Duration::from_millis(100);
+const DELAYED_STOP_TIMEOUT: Duration = Duration::from_secs(120);
+const STOP_WATCHDOG_INTERVAL: Duration = Duration::from_millis(100);
 
-static AWAITED_ANSWERS: AtomicUsize = AtomicUsize::new(0);
+static STOP_DELAY_GUARD_COUNT: AtomicUsize = AtomicUsize::new(0);
 
 /// A guard for a request to another node that a stop must not cut off. The timeout of an orderly
 /// stop begins again when the guard is dropped.
@@ -38,14 +38,14 @@ pub struct StopDelayGuard(());
 
 impl StopDelayGuard {
     pub fn begin() -> StopDelayGuard {
-        AWAITED_ANSWERS.fetch_add(1, Ordering::SeqCst);
+        STOP_DELAY_GUARD_COUNT.fetch_add(1, Ordering::SeqCst);
         StopDelayGuard(())
     }
 }
 
 impl Drop for StopDelayGuard {
     fn drop(&mut self) {
-        AWAITED_ANSWERS.fetch_sub(1, Ordering::SeqCst);
+        STOP_DELAY_GUARD_COUNT.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
@@ -92,18 +92,18 @@ impl StopSignal {
         for kind in ignored.into_iter().chain(hangup) {
             drop(catch(kind)?);
         }
-        limit_stop(second).map_err(failed)?;
+        start_stop_watchdog(second).map_err(failed)?;
         let stop = StopSignal { token: CancellationToken::new(), signal: Arc::default() };
         let shared = stop.clone();
         tokio::spawn(boxed(async move {
-            let first = either(&mut terminate, &mut interrupt).await;
+            let first = next_stop_signal(&mut terminate, &mut interrupt).await;
             let signal = if first == SIGTERM { "terminated" } else { "interrupt" };
             tracing::info!(signal, "received signal; shutting down");
             shared.signal.store(first, Ordering::SeqCst);
             forbid_restart();
             shared.token.cancel();
             loop {
-                let again = either(&mut terminate, &mut interrupt).await;
+                let again = next_stop_signal(&mut terminate, &mut interrupt).await;
                 if second == SecondSignal::Exits {
                     tracing::warn!(event = "shutdown", "second signal: skipping graceful shutdown");
                     log::flush();
@@ -122,7 +122,7 @@ impl StopSignal {
 
 /// Starts the thread that ends the process if it still runs long after a signal. Only the first
 /// call has an effect.
-fn limit_stop(second: SecondSignal) -> io::Result<()> {
+fn start_stop_watchdog(second: SecondSignal) -> io::Result<()> {
     static IS_STARTED: AtomicBool = AtomicBool::new(false);
     if IS_STARTED.swap(true, Ordering::SeqCst) {
         return Ok(());
@@ -131,9 +131,10 @@ fn limit_stop(second: SecondSignal) -> io::Result<()> {
     let limit = move || {
         let Some(signal) = signals.forever().next() else { return };
         let (signalled, mut since) = (Instant::now(), Instant::now());
-        while since.elapsed() < STOP_WITHIN && signalled.elapsed() < STOP_MAX {
-            thread::sleep(CHECK_EVERY);
-            if AWAITED_ANSWERS.load(Ordering::SeqCst) > 0 {
+        while since.elapsed() < GRACEFUL_STOP_TIMEOUT && signalled.elapsed() < DELAYED_STOP_TIMEOUT
+        {
+            thread::sleep(STOP_WATCHDOG_INTERVAL);
+            if STOP_DELAY_GUARD_COUNT.load(Ordering::SeqCst) > 0 {
                 since = Instant::now();
             }
         }
@@ -149,7 +150,7 @@ fn limit_stop(second: SecondSignal) -> io::Result<()> {
     thread::Builder::new().name("kat-signals".to_owned()).spawn(limit).map(drop)
 }
 
-async fn either(terminate: &mut Signal, interrupt: &mut Signal) -> i32 {
+async fn next_stop_signal(terminate: &mut Signal, interrupt: &mut Signal) -> i32 {
     tokio::select! {
         _ = terminate.recv() => SIGTERM,
         _ = interrupt.recv() => SIGINT,

@@ -15,7 +15,7 @@ use kat_proto::report::{Kind, Report, quoted};
 
 /// Starts to watch for peer requests from a cluster to which this member belonged earlier, unless
 /// the operator has confirmed the new cluster with `--force-new-cluster`.
-pub(super) fn watch(repairer: &Repairer, network: &dyn Network, replica: &Replica) {
+pub(super) fn watch_for_old_cluster(repairer: &Repairer, network: &dyn Network, replica: &Replica) {
     let (host, setup) = (repairer.host(), repairer.setup());
     if !is_new_cluster(replica) || host.exists(MemberPath::Forced) {
         return;
@@ -26,7 +26,7 @@ pub(super) fn watch(repairer: &Repairer, network: &dyn Network, replica: &Replic
     }
     let confirmed = host
         .save(MemberPath::OldCluster, None)
-        .and_then(|()| host.write(MemberPath::Forced, &true));
+        .and_then(|()| host.write_json(MemberPath::Forced, &true));
     if let Err(Report { what, why, .. }) = confirmed {
         tracing::warn!(why, "{what}");
     }
@@ -34,24 +34,24 @@ pub(super) fn watch(repairer: &Repairer, network: &dyn Network, replica: &Replic
 
 /// Records the call from an old cluster on disk, and returns the report with which the member
 /// stops.
-pub(super) fn on_called(repairer: &Repairer, old: &OldCluster) -> Report {
+pub(super) fn on_old_cluster_call(repairer: &Repairer, old: &OldCluster) -> Report {
     let (cluster, peers) = (ClusterId(old.cluster).to_string(), old.peer_urls.join(","));
     let text = "this member has begun a new cluster, but its old one calls it: it stops serving";
     tracing::error!(event = "old_cluster_calls", cluster, peers, "{text}");
-    match repairer.host().write(MemberPath::OldCluster, old) {
+    match repairer.host().write_json(MemberPath::OldCluster, old) {
         Ok(()) if repairer.setup().setting == Repair::Replace => {
             let fix = "start it again: it rejoins its old cluster";
             Kind::REPAIR_DUE.report("the member has stopped for a repair", fix).because(text)
         }
-        Ok(()) => refusal(repairer, old),
+        Ok(()) => old_cluster_report(repairer, old),
         Err(Report { what, why, .. }) => {
             tracing::warn!(why, "{what}");
-            refusal(repairer, old)
+            old_cluster_report(repairer, old)
         }
     }
 }
 
-pub(super) fn refusal(repairer: &Repairer, old: &OldCluster) -> Report {
+pub(super) fn old_cluster_report(repairer: &Repairer, old: &OldCluster) -> Report {
     let what = "this member has begun a new cluster, but it belongs to an old one";
     let why = format!(
         "cluster {} lists it as member {}, and calls it from {}",

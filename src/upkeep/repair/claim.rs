@@ -12,7 +12,7 @@ use crate::host::Files;
 use crate::messages::Decision;
 use crate::network::Network;
 use crate::replacement;
-use crate::states::store_bytes;
+use crate::states::query_store_bytes;
 use crate::succession::{Claim, Denial};
 use kat_core::replica::Identity;
 use kat_core::replica::repair::Fault;
@@ -50,24 +50,27 @@ pub async fn claim(
 ) -> Result<Identity, RepairError> {
     let LostMember { text, cluster, member, urls, waits } = lost;
     let (damage, clock) = (Damage::new(Fault::Log, text), network.clock());
-    repairer.check_limit(&damage)?;
+    repairer.check_daily_repair_limit(&damage)?;
     let event = "member_lost";
     tracing::error!(event, damage = damage.text, "the member has lost its raft log");
     let Setup { name, peer_urls, .. } = repairer.setup().clone();
     let claim = Claim { name, peer_urls, old: member };
-    let is_one_of_two = repairer.known().is_some_and(|known| {
+    let is_one_of_two = repairer.known_peers().is_some_and(|known| {
         let (own, voters) = (known.identity().member, known.voters());
         member == Some(own) && voters.contains(&own) && voters.len() < 3
     });
     let mut heard = clock.now();
     let (cluster, member) = loop {
-        let urls = with_other_urls(repairer, network, &urls);
-        check_disk(repairer, network, cluster, &urls).await?;
-        let reason = match replacement::claim(network, &claim, cluster, &urls).await {
+        let urls = all_known_peer_urls(repairer, network, &urls);
+        check_disk_for_replacement(repairer, network, cluster, &urls).await?;
+        let reason = match replacement::request_new_member_id(network, &claim, cluster, &urls).await
+        {
             Decision::Admitted { cluster, member } => break (cluster, member),
             Decision::Denied(why) => return Err(RepairError::Because(why)),
-            Decision::Removed => return Err(repairer.on_removed(Denial::Removed.to_string())),
-            Decision::Limit(why) => return Err(replaced_too_often(&why).into()),
+            Decision::Removed => {
+                return Err(repairer.on_member_removed(Denial::Removed.to_string()));
+            }
+            Decision::Limit(why) => return Err(replacement_limit_report(&why).into()),
             Decision::NoMajority(_) if is_one_of_two => {
                 return Err(RepairError::Because(Denial::TooFewVoters.to_string()));
             }
@@ -86,7 +89,7 @@ pub async fn claim(
                     recover the cluster from one that has data, or from a snapshot";
         repairer.pause(Waiter::Member, reason, hint).await;
     };
-    repairer.end_wait();
+    repairer.clear_wait_reason();
     repairer.begin(&damage)?;
     let id = MemberId(member);
     tracing::info!(event = "member_admitted", member = %id, "joining as a new learner");
@@ -94,7 +97,7 @@ pub async fn claim(
 }
 
 /// Returns `urls` plus the other members' peer URLs that are known from the flags or from callers.
-fn with_other_urls(repairer: &Repairer, network: &dyn Network, urls: &[String]) -> Vec<String> {
+fn all_known_peer_urls(repairer: &Repairer, network: &dyn Network, urls: &[String]) -> Vec<String> {
     let (setup, callers) = (repairer.setup(), network.beacon().callers());
     let more = setup.named_urls.iter().chain(&callers).filter(|url| !setup.peer_urls.contains(url));
     urls.iter().chain(more).cloned().collect::<BTreeSet<_>>().into_iter().collect()
@@ -102,13 +105,14 @@ fn with_other_urls(repairer: &Repairer, network: &dyn Network, urls: &[String]) 
 
 /// Checks that the disk is writable and has space for the store of the members at `urls`, and that
 /// the lost files have not come back.
-async fn check_disk(
+async fn check_disk_for_replacement(
     repairer: &Repairer,
     network: &dyn Network,
     cluster: Option<ClusterId>,
     urls: &[String],
 ) -> Result<(), Report> {
-    let (host, bytes) = (Arc::clone(repairer.host()), store_bytes(network, cluster, urls).await);
+    let (host, bytes) =
+        (Arc::clone(repairer.host()), query_store_bytes(network, cluster, urls).await);
     let check = move || {
         host.check_writable(Files::Member)?;
         host.check_room(bytes.saturating_add(EMPTY_MEMBER_BYTES), Some(Files::Member))
@@ -117,7 +121,7 @@ async fn check_disk(
     repairer.host().check_unchanged().and(checked)
 }
 
-fn replaced_too_often(why: &str) -> Report {
+fn replacement_limit_report(why: &str) -> Report {
     let fix = "check the kernel log and the volume, and replace the disk. Then join a node with a \
                token; for another member, run `etcdctl member remove` and `etcdctl member add`, \
                and start it on an empty directory";

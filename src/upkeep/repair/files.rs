@@ -117,14 +117,14 @@ impl KnownPeers {
     }
 
     /// Returns the peer URLs of the other members.
-    pub(crate) fn peer_urls(&self) -> Vec<String> {
+    pub(crate) fn other_peer_urls(&self) -> Vec<String> {
         let others = self.members.iter().filter(|it| it.id != self.member);
         others.flat_map(|it| it.peer_urls.clone()).collect()
     }
 
     /// Returns whether the cluster could repair this member: it has another voter, and no migration
     /// from etcd is unfinished.
-    pub(super) fn can_repair(&self) -> bool {
+    pub(super) fn can_repair_this_member(&self) -> bool {
         !self.is_compatible && self.voters().iter().any(|voter| voter.0 != self.member)
     }
 }
@@ -132,7 +132,7 @@ impl KnownPeers {
 impl RepairRecord {
     /// Tells whether the repair has ended within a day of now, in either direction: the clock may
     /// have been set back.
-    pub(super) fn is_recent(&self, now: i64) -> bool {
+    pub(super) fn ended_within_a_day(&self, now: i64) -> bool {
         self.ended.is_some_and(|ended| ended.abs_diff(now) < DAY_SECONDS)
     }
 }

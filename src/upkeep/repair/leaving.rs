@@ -7,11 +7,11 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::files::{Damage, KnownPeers};
-use super::repairer::{FailedRepair, POLL_INTERVAL, REPAIRS_MAX, Repairer, Waiter};
+use super::repairer::{FailedRepair, PEER_POLL_INTERVAL, REPAIRS_MAX, Repairer, Waiter};
 use crate::host::{Files, MemberPath};
 use crate::network::{Network, QueryError};
 use crate::replacement::check_replaceable;
-use crate::states::{PeerReport, STATE_QUERY_TIMEOUT, survey};
+use crate::states::{PeerRepairState, STATE_QUERY_TIMEOUT, query_repair_states};
 use crate::turns::{State, View};
 use kat_core::replica::Replica;
 use kat_core::replica::repair::Fault;
@@ -21,15 +21,15 @@ use kat_proto::report::{Kind, Report, quoted};
 /// before it deletes its outdated store, to confirm that the peers have its writes.
 pub const WITNESS_QUERY: &str = "store-witness";
 /// The timeout for `WITNESS_QUERY`. It is long because the member walks its key index.
-const WITNESS_TIMEOUT: Duration = Duration::from_secs(10);
+const WITNESS_QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a member that could not complete a repair now checks the preconditions again.
-const CHECK_EVERY: Duration = Duration::from_secs(2);
+const PRECONDITION_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a member keeps serving after a failed repair, before it tries again.
-const RETRY_AFTER: Duration = Duration::from_secs(3600);
+const REPAIR_RETRY_DELAY: Duration = Duration::from_secs(3600);
 
 /// Waits until the running member may stop serving and voting for a repair, and returns its damage.
 /// Returns `None` if a snapshot or a later scrub has cleared the damage.
-pub(super) async fn await_turn(
+pub(super) async fn await_turn_to_close(
     repairer: &Repairer,
     network: &dyn Network,
     replica: &Replica,
@@ -42,24 +42,25 @@ pub(super) async fn await_turn(
     while replica.known_damage().is_some() || is_behind() && !replica.is_forked() {
         let damage = repairer.0.found.borrow().clone()?;
         let (known, now_applied) = (KnownPeers::of(replica), replica.status().applied);
-        let answers = survey(network, own, replica.history(), &known.peer_urls()).await;
+        let answers =
+            query_repair_states(network, own, replica.history(), &known.other_peer_urls()).await;
         let peers: Vec<_> = answers.iter().map(|it| it.peer).collect();
         let view = View { own: own.member, voters: &known.voters(), peers: &peers };
         match view.may_leave(applied) {
             Ok(()) if beacon.state() == State::Leaving => return Some(damage),
-            Ok(()) => match prepare(repairer, network, replica, damage, &answers).await {
+            Ok(()) => match prepare_to_close(repairer, network, replica, damage, &answers).await {
                 Ok(()) => {
-                    beacon.set(State::Leaving);
+                    beacon.set_repair_state(State::Leaving);
                     continue;
                 }
                 Err(Report { what, fix, .. }) => {
                     repairer.pause(Waiter::Repair, what, &fix).await;
-                    network.clock().sleep(CHECK_EVERY - POLL_INTERVAL).await;
+                    network.clock().sleep(PRECONDITION_CHECK_INTERVAL - PEER_POLL_INTERVAL).await;
                 }
             },
             Err(obstacle) => {
                 if !obstacle.keeps_claim(own.member) {
-                    withdraw(repairer, network, State::Damaged).await;
+                    withdraw_repair_claim(repairer, network, State::Damaged).await;
                 }
                 let hint = "It begins when the other members are healthy";
                 repairer.pause(Waiter::Repair, obstacle.to_string(), hint).await;
@@ -73,20 +74,24 @@ pub(super) async fn await_turn(
 
 /// Withdraws this member's announcement that it will be repaired next: announces `state` instead,
 /// and deletes the record of the pending repair.
-pub(super) async fn withdraw(repairer: &Repairer, network: &dyn Network, state: State) {
-    network.beacon().set(state);
+pub(super) async fn withdraw_repair_claim(
+    repairer: &Repairer,
+    network: &dyn Network,
+    state: State,
+) {
+    network.beacon().set_repair_state(state);
     let host = Arc::clone(repairer.host());
-    repairer.host().blocking(move || host.save(MemberPath::Pending, None)).await.ok();
+    repairer.host().run_blocking(move || host.save(MemberPath::Pending, None)).await.ok();
 }
 
 /// Checks that `others` could repair this member if it closed now, and records the damage for the
 /// next startup.
-async fn prepare(
+async fn prepare_to_close(
     repairer: &Repairer,
     network: &dyn Network,
     replica: &Replica,
     damage: Damage,
-    others: &[PeerReport],
+    others: &[PeerRepairState],
 ) -> Result<(), Report> {
     let host = repairer.host();
     let unable = |what: String, fix: &str| Err(Kind::REPAIR_DUE.report(what, fix));
@@ -99,7 +104,7 @@ async fn prepare(
         return unable(format!("it has had {REPAIRS_MAX} repairs in a day"), &fix);
     }
     if let Some(FailedRepair { why, .. }) =
-        repairer.0.failed.get().filter(|it| host.clock().now() - it.at < RETRY_AFTER)
+        repairer.0.failed.get().filter(|it| host.clock().now() - it.at < REPAIR_RETRY_DELAY)
     {
         return unable(format!("the last one has failed: {why}"), "it tries again in an hour");
     }
@@ -123,41 +128,41 @@ async fn prepare(
         let what = "no member with an intact store reaches it".to_owned();
         return unable(what, "check its peer URL, and the firewall");
     };
-    if damage.is_stale && !is_continued(repairer, network, replica, others).await {
+    if damage.is_stale && !peers_have_own_writes(repairer, network, replica, others).await {
         let what = "kat cannot show that the other members have its writes".to_owned();
         let fix = "free space on its disk, or make the store smaller. Or stop the member, save a \
                    snapshot of it, and replace it (docs/operations.md)";
         return unable(what, fix);
     }
     let own = repairer.clone();
-    let prepare = host.blocking(move || {
+    let prepare = host.run_blocking(move || {
         let files = if damage.fault == Fault::Log { Files::Member } else { Files::Stores };
         own.host().check_writable(files)?;
         let may_delete = damage.fault == Fault::Log || 2 <= sizes.len();
         own.host().check_room(bytes, may_delete.then_some(files))?;
-        own.write_pending(damage, None)
+        own.save_pending_repair(damage, None)
     });
     prepare.await.unwrap_or_else(|panic| unable(panic.text, "restart it"))
 }
 
 /// Returns whether the other members' stores continue the history of this stale store. After a
 /// rollback of their disks, this store may have the only copy of acknowledged writes.
-async fn is_continued(
+async fn peers_have_own_writes(
     repairer: &Repairer,
     network: &dyn Network,
     replica: &Replica,
-    others: &[PeerReport],
+    others: &[PeerRepairState],
 ) -> bool {
     let (revision, commit) = (replica.reader().revision(), replica.status().commit);
     let mut witnesses = Vec::new();
-    for PeerReport { peer, .. } in others {
+    for PeerRepairState { peer, .. } in others {
         if peer.state == State::Serving && commit < peer.applied {
             let answer =
-                network.ask(peer.id, WITNESS_QUERY, revision.into(), WITNESS_TIMEOUT).await;
+                network.ask(peer.id, WITNESS_QUERY, revision.into(), WITNESS_QUERY_TIMEOUT).await;
             witnesses.extend(answer.ok().and_then(|it| serde_json::from_value(it).ok()));
         }
     }
     let (is_applied, replica) = (commit <= replica.status().applied, replica.clone());
     let compare = move || replica.is_continued_by(&witnesses, revision);
-    is_applied && repairer.host().blocking(compare).await.unwrap_or(false)
+    is_applied && repairer.host().run_blocking(compare).await.unwrap_or(false)
 }

@@ -5,14 +5,14 @@
 
 use std::sync::Arc;
 
-use super::called::{self, on_called};
+use super::called::{self, on_old_cluster_call};
 use super::claim::{LostMember, claim};
 use super::files::{Damage, PendingRepair};
-use super::leaving::{await_turn, withdraw};
+use super::leaving::{await_turn_to_close, withdraw_repair_claim};
 use super::repairer::{FailedRepair, RepairError, Repairer};
-use super::running::is_catching_up;
+use super::running::is_successor_without_store;
 use super::setup::Repair;
-use super::sources::StoreSources;
+use super::sources::StoreFetcher;
 use crate::beacon::OldCluster;
 use crate::host::{Files, MemberPath};
 use crate::network::Network;
@@ -32,24 +32,24 @@ pub async fn due(repairer: &Repairer, network: &dyn Network, replica: &Replica) 
             repairer.0.found.subscribe().wait_for(Option::is_some).await.ok();
             // A damaged leader sends no snapshots, so it could not help followers that lag.
             replica.hand_over().await;
-            if let Some(damage) = await_turn(repairer, network, replica).await {
+            if let Some(damage) = await_turn_to_close(repairer, network, replica).await {
                 return damage;
             }
             repairer.0.found.send_replace(None);
-            repairer.end_wait();
-            withdraw(repairer, network, State::Serving).await;
+            repairer.clear_wait_reason();
+            withdraw_repair_claim(repairer, network, State::Serving).await;
         }
     };
     tokio::select! {
         biased;
-        old = old_cluster::await_old_cluster(network) => on_called(repairer, &old),
-        damage = leave => stopped_for_repair(&damage.text),
+        old = old_cluster::await_old_cluster(network) => on_old_cluster_call(repairer, &old),
+        damage = leave => repair_due_report(&damage.text),
     }
 }
 
 /// Records the damage that has crashed a member. Returns a report if a restart will repair it.
 pub fn on_crash(repairer: &Repairer, panic: &Panic) -> Option<Report> {
-    repairer.prepare_restart(panic).then(|| stopped_for_repair(&panic.text))
+    repairer.record_crash_damage(panic).then(|| repair_due_report(&panic.text))
 }
 
 /// Records a damaged log for a repair, when this member lacks entries that it acknowledged and its
@@ -58,11 +58,11 @@ pub fn on_outdated(repairer: &Repairer, replica: &Replica) -> Option<Report> {
     (replica.was_log_torn() && repairer.is_possible(Fault::Log)).then(|| {
         let text = "the end of the raft log is damaged, and had acknowledged entries";
         let damage = Damage::new(Fault::Log, text);
-        repairer.write_pending(damage, None).err().unwrap_or_else(|| stopped_for_repair(text))
+        repairer.save_pending_repair(damage, None).err().unwrap_or_else(|| repair_due_report(text))
     })
 }
 
-fn stopped_for_repair(damage: &str) -> Report {
+fn repair_due_report(damage: &str) -> Report {
     let fix = "start it again: it repairs itself, and nothing that was acknowledged is lost";
     Kind::REPAIR_DUE.report("the member has stopped for a repair", fix).because(damage)
 }
@@ -79,13 +79,13 @@ pub async fn open<M: AsRef<Replica> + Send + 'static>(
     open: impl Fn() -> Result<M, Report> + Send + Sync + 'static,
 ) -> Result<M, Report> {
     let (host, setup) = (repairer.host(), repairer.setup());
-    if let Some(old) = host.read(MemberPath::OldCluster).filter(|_| !setup.is_forced) {
-        Box::pin(rejoin(repairer, network, old)).await?;
+    if let Some(old) = host.read_json(MemberPath::OldCluster).filter(|_| !setup.is_forced) {
+        Box::pin(rejoin_old_cluster(repairer, network, old)).await?;
     }
     let (open, mut failure) = (Arc::new(open), None);
     // The daily limit of repairs ends the loop.
     loop {
-        let pending = host.read::<PendingRepair>(MemberPath::Pending).filter(|pending| {
+        let pending = host.read_json::<PendingRepair>(MemberPath::Pending).filter(|pending| {
             repairer.is_possible(pending.damage.fault) && repairer.0.failed.get().is_none()
         });
         // A store with recorded damage may still open, and its member may vote.
@@ -96,7 +96,7 @@ pub async fn open<M: AsRef<Replica> + Send + 'static>(
                 let open = Arc::clone(&open);
                 let refusal = match repairer.blocking(move || open()).await {
                     Ok(member) => {
-                        on_opened(repairer, network, member.as_ref());
+                        on_member_opened(repairer, network, member.as_ref());
                         return Ok(member);
                     }
                     Err(refusal) => refusal,
@@ -115,8 +115,10 @@ pub async fn open<M: AsRef<Replica> + Send + 'static>(
         };
         let waits = setup.is_service && !may_open;
         let repaired = match damage.fault {
-            Fault::Store => Box::pin(rebuild(repairer, network, &damage, generation, waits)).await,
-            Fault::Log => Box::pin(replace(repairer, network, &damage)).await,
+            Fault::Store => {
+                Box::pin(replace_damaged_store(repairer, network, &damage, generation, waits)).await
+            }
+            Fault::Log => Box::pin(replace_lost_member(repairer, network, &damage)).await,
         };
         let Err(declined) = repaired else { continue };
         let (RepairError::Because(why) | RepairError::Failed(Report { what: why, .. })) = &declined;
@@ -155,7 +157,7 @@ async fn diagnose_open_failure(
 /// Replaces a damaged store with a copy from another member. `damaged` is the damaged store's
 /// generation (directory number), if an earlier run began the repair. With `waits`, the member
 /// waits and retries indefinitely.
-async fn rebuild(
+async fn replace_damaged_store(
     repairer: &Repairer,
     network: &dyn Network,
     damage: &Damage,
@@ -170,36 +172,36 @@ async fn rebuild(
     };
     let (engines, log) = match repairer.blocking(inspect).await {
         // The log is damaged too. The next attempt to open finds that, and handles it.
-        Err(report) if report.is_damage() => return Ok(repairer.abandon()?),
+        Err(report) if report.is_damage() => return Ok(repairer.abandon_unfinished_repair()?),
         inspected => inspected?,
     };
     let damaged = damaged.unwrap_or(log.generation);
     if damaged == log.generation {
-        repairer.check_limit(damage)?;
+        repairer.check_daily_repair_limit(damage)?;
         if !damage.is_stale {
             let text = "the store is damaged; its log is intact";
             tracing::error!(event = "store_damaged", damage = damage.text, "{text}");
         }
         repairer.close(network, Some(log.identity));
-        let mut sources = StoreSources::new(repairer, network, log, waits);
-        sources.await_turn().await?;
+        let mut sources = StoreFetcher::new(repairer, network, log, waits);
+        sources.await_turn_to_fetch().await?;
         let host = Arc::clone(repairer.host());
         repairer.blocking(move || host.check_writable(Files::Stores)).await?;
         // No file has changed up to here.
-        repairer.write_pending(damage.clone(), Some(damaged))?;
+        repairer.save_pending_repair(damage.clone(), Some(damaged))?;
         repairer.begin(damage)?;
-        let fetched = sources.fetch(&engines).await?;
+        let fetched = sources.fetch_store_with_retries(&engines).await?;
         // The commit point: from here on, the log names the new generation.
         let (engines, place) = (engines.clone(), repairer.host().path(MemberPath::Member));
         let commit = move || commit(&engines, &fetched).map_err(|why| why.report(&place));
         repairer.blocking(commit).await?;
         tracing::info!(event = "store_fetched", index = fetched.index.0, "the new store is in use");
-        network.beacon().set(State::Waiting);
+        network.beacon().set_repair_state(State::Waiting);
     }
     let own = repairer.clone();
     let finish = move || {
         drop(engines);
-        own.set_aside(Files::Store(damaged))?;
+        own.move_damaged_files_aside(Files::Store(damaged))?;
         own.finish()
     };
     Ok(repairer.blocking(finish).await?)
@@ -207,18 +209,18 @@ async fn rebuild(
 
 /// Replaces a member whose log is damaged or missing by a learner with a new id. The learner gets a
 /// snapshot when it runs, and promotes itself (`running.rs`).
-async fn replace(
+async fn replace_lost_member(
     repairer: &Repairer,
     network: &dyn Network,
     damage: &Damage,
 ) -> Result<(), RepairError> {
-    let identity = repairer.known().map(|known| known.identity());
+    let identity = repairer.known_peers().map(|known| known.identity());
     repairer.close(network, identity);
     let lost = LostMember {
         text: damage.text.clone(),
         cluster: identity.map(|it| it.cluster),
         member: identity.map(|it| it.member),
-        urls: repairer.peer_urls(),
+        urls: repairer.other_peer_urls(),
         // Waiting blocks no operator command if the directory has no files.
         waits: repairer.setup().is_service || !repairer.host().exists(MemberPath::Log),
     };
@@ -226,10 +228,10 @@ async fn replace(
     let successor = claim(repairer, network, lost).await?;
     let own = repairer.clone();
     let renew = move || {
-        own.set_aside(Files::Member)?;
+        own.move_damaged_files_aside(Files::Member)?;
         // From here on, the missing log is enough for the next startup to detect the loss.
         own.host().save(MemberPath::Pending, None)?;
-        own.create(successor)?;
+        own.create_successor_member(successor)?;
         own.finish()
     };
     Ok(repairer.blocking(renew).await?)
@@ -237,8 +239,12 @@ async fn replace(
 
 /// Replaces a member that bootstrapped by accident with a learner of its old cluster, if the
 /// setting is `replace`. Otherwise refuses to start.
-async fn rejoin(repairer: &Repairer, network: &dyn Network, old: OldCluster) -> Result<(), Report> {
-    let refusal = called::refusal(repairer, &old);
+async fn rejoin_old_cluster(
+    repairer: &Repairer,
+    network: &dyn Network,
+    old: OldCluster,
+) -> Result<(), Report> {
+    let refusal = called::old_cluster_report(repairer, &old);
     if repairer.setup().setting != Repair::Replace {
         return Err(refusal);
     }
@@ -255,7 +261,7 @@ async fn rejoin(repairer: &Repairer, network: &dyn Network, old: OldCluster) -> 
     let own = repairer.clone();
     let renew = move || {
         own.host().keep_new_cluster()?;
-        own.create(successor)?;
+        own.create_successor_member(successor)?;
         // Removed last: until the new member has a store, no other file names its peers.
         own.host().save(MemberPath::OldCluster, None)?;
         own.finish()
@@ -263,13 +269,13 @@ async fn rejoin(repairer: &Repairer, network: &dyn Network, old: OldCluster) -> 
     repairer.blocking(renew).await
 }
 
-fn on_opened(repairer: &Repairer, network: &dyn Network, replica: &Replica) {
-    repairer.end_wait();
-    if is_catching_up(repairer, replica) {
+fn on_member_opened(repairer: &Repairer, network: &dyn Network, replica: &Replica) {
+    repairer.clear_wait_reason();
+    if is_successor_without_store(repairer, replica) {
         // Also after a kill, answer probes as a closed member until the store has arrived.
         repairer.close(network, Some(replica.identity()));
     }
-    if let Err(Report { what, why, .. }) = repairer.abandon() {
+    if let Err(Report { what, why, .. }) = repairer.abandon_unfinished_repair() {
         tracing::warn!(why, "{what}");
     }
 }

@@ -21,20 +21,20 @@ use kat_proto::report::{Kind, Report, damaged, quoted};
 /// The most repairs of a member in 24 hours. Further damage is not repaired automatically.
 pub const REPAIRS_MAX: usize = 2;
 /// How many past repairs are kept in the repair history file.
-const HISTORY_RECORDS_MAX: usize = 16;
+const REPAIR_HISTORY_RECORDS_MAX: usize = 16;
 /// The interval at which a member that waits for its repair polls the other members.
-pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
+pub(super) const PEER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a member that needs a repair at startup waits for a majority and an intact store,
 /// before it refuses to start.
 pub(super) const MAJORITY_WAIT_MAX: Duration = Duration::from_secs(20);
 /// How often a member without a raft log ([`Waiter::Member`]) logs an unchanged reason for waiting.
-const LOG_EVERY: Duration = Duration::from_secs(60);
+const WAIT_REASON_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The repair state of one member, from startup to shutdown. Clones share the state.
 #[derive(Clone)]
-pub struct Repairer(pub(super) Arc<Inner>);
+pub struct Repairer(pub(super) Arc<RepairerState>);
 
-pub(super) struct Inner {
+pub(super) struct RepairerState {
     host: Arc<dyn Host>,
     setup: Setup,
     pub(super) known: Mutex<Option<KnownPeers>>,
@@ -109,9 +109,9 @@ impl RepairError {
 impl Repairer {
     /// Creates a repairer from the saved member list and repair history, which need not exist.
     pub fn new(host: Arc<dyn Host>, setup: Setup) -> Repairer {
-        Repairer(Arc::new(Inner {
-            known: Mutex::new(host.read(MemberPath::Peers)),
-            entries: Mutex::new(host.read(MemberPath::Repairs).unwrap_or_default()),
+        Repairer(Arc::new(RepairerState {
+            known: Mutex::new(host.read_json(MemberPath::Peers)),
+            entries: Mutex::new(host.read_json(MemberPath::Repairs).unwrap_or_default()),
             host,
             setup,
             found: <_>::default(),
@@ -133,15 +133,15 @@ impl Repairer {
         &self.0.setup
     }
 
-    pub(crate) fn known(&self) -> Option<KnownPeers> {
+    pub(crate) fn known_peers(&self) -> Option<KnownPeers> {
         self.0.known.lock().clone()
     }
 
     /// Returns the peer URLs of the other members, as far as they are known without the store.
-    pub(crate) fn peer_urls(&self) -> Vec<String> {
+    pub(crate) fn other_peer_urls(&self) -> Vec<String> {
         let Setup { named_urls, peer_urls: own, .. } = self.setup();
         let named = || named_urls.iter().filter(|url| !own.contains(url)).cloned().collect();
-        self.known().map_or_else(named, |known| known.peer_urls())
+        self.known_peers().map_or_else(named, |known| known.other_peer_urls())
     }
 
     /// Returns whether the setting and the cluster allow a repair of the store or the log.
@@ -152,8 +152,10 @@ impl Repairer {
     /// Returns the reason why the setting or the cluster forbids a repair of the store or the log,
     /// or `None` if the repair is allowed.
     pub fn hindrance(&self, fault: Fault) -> Option<&'static str> {
-        let known = self.known();
-        let has_peers = known.as_ref().map_or(!self.peer_urls().is_empty(), KnownPeers::can_repair);
+        let known = self.known_peers();
+        let has_peers = known
+            .as_ref()
+            .map_or(!self.other_peer_urls().is_empty(), KnownPeers::can_repair_this_member);
         Some(match self.setup().setting {
             _ if self.setup().is_forced => "it was started with --force-new-cluster",
             _ if known.is_some_and(|it| it.is_compatible) => {
@@ -170,7 +172,7 @@ impl Repairer {
 
     /// Returns the member's IDs, and the other members with their peer URLs, from the saved list.
     pub fn recorded(&self) -> Option<(Identity, Vec<pb::Member>)> {
-        let known = self.known()?;
+        let known = self.known_peers()?;
         let own = known.identity();
         let others = known.members.into_iter().filter(|it| it.id != own.member.0);
         let row = |it: KnownMember| pb::Member {
@@ -183,7 +185,7 @@ impl Repairer {
 
     /// Reports damage in the running member. If a repair is possible, the member closes as soon as
     /// its cluster can do without it.
-    pub(crate) fn report(&self, damage: Damage) {
+    pub(crate) fn report_damage(&self, damage: Damage) {
         if !self.is_possible(damage.fault) {
             return;
         }
@@ -203,7 +205,7 @@ impl Repairer {
     /// Reports that the leader's snapshot fits on the disk only if this member's store is deleted.
     pub fn report_stale(&self) {
         let text = "the member needs a snapshot, and its disk has no room for two stores";
-        self.report(Damage { is_stale: true, ..Damage::new(Fault::Store, text) });
+        self.report_damage(Damage { is_stale: true, ..Damage::new(Fault::Store, text) });
     }
 
     /// Returns whether the running member awaits a repair only to make space for a snapshot.
@@ -221,11 +223,11 @@ impl Repairer {
         work: impl FnOnce() -> Result<T, Report> + Send + 'static,
     ) -> Result<T, Report> {
         self.0.is_opening.store(true, Ordering::SeqCst);
-        let done = self.host().blocking(work).await;
+        let done = self.host().run_blocking(work).await;
         self.0.is_opening.store(false, Ordering::SeqCst);
         done.unwrap_or_else(|panic| {
             let failed = Kind::STORE.report("the store cannot be opened", "check the log");
-            let is_damage = self.fault_of(&panic).is_some();
+            let is_damage = self.classify_data_loss(&panic).is_some();
             Err(if is_damage { damaged(panic.text) } else { failed.because(panic.text) })
         })
     }
@@ -233,28 +235,29 @@ impl Repairer {
     /// Decides what the process does after the failure of a disk. This runs in the panic hook.
     pub fn on_panic(&self, panic: &Panic) -> PanicReaction {
         if self.0.is_opening.load(Ordering::SeqCst) {
-            let unwinds = self.fault_of(panic).is_some() && self.is_possible(Fault::Store);
+            let unwinds =
+                self.classify_data_loss(panic).is_some() && self.is_possible(Fault::Store);
             return if unwinds { PanicReaction::Unwind } else { PanicReaction::Exit };
         }
-        if self.prepare_restart(panic) { PanicReaction::Restart } else { PanicReaction::Exit }
+        if self.record_crash_damage(panic) { PanicReaction::Restart } else { PanicReaction::Exit }
     }
 
     /// Records the damage that has caused a crash. Returns whether a restart repairs the member.
-    pub(super) fn prepare_restart(&self, panic: &Panic) -> bool {
-        let Some(fault) = self.fault_of(panic) else {
+    pub(super) fn record_crash_damage(&self, panic: &Panic) -> bool {
+        let Some(fault) = self.classify_data_loss(panic) else {
             // The next startup recovers from these causes without a repair.
             let is_mended = matches!(panic.cause, Cause::FileLost | Cause::RecordLost);
             return is_mended && self.is_possible(Fault::Store);
         };
         let damage = Damage::new(fault, &panic.text);
         // Count an interrupted repair, or a disk that corrupts all writes would repair forever.
-        let is_counted = || self.unfinished().is_none() || self.finish_entry().is_ok();
-        self.is_possible(fault) && is_counted() && self.write_pending(damage, None).is_ok()
+        let is_counted = || self.unfinished().is_none() || self.mark_repair_ended().is_ok();
+        self.is_possible(fault) && is_counted() && self.save_pending_repair(damage, None).is_ok()
     }
 
     /// Returns the part, the store or the raft log, whose data loss caused a panic. Returns `None`
     /// for a panic that lost no data, such as a failed write.
-    fn fault_of(&self, panic: &Panic) -> Option<Fault> {
+    fn classify_data_loss(&self, panic: &Panic) -> Option<Fault> {
         let place = match &panic.cause {
             Cause::EntriesLost => return Some(Fault::Log),
             Cause::Damaged(path) | Cause::Unreadable(path) => path.to_string_lossy(),
@@ -269,19 +272,19 @@ impl Repairer {
 
     /// Saves the damage to disk, for the next startup to repair. `generation` is the damaged
     /// store's directory number, once its repair has begun.
-    pub(super) fn write_pending(
+    pub(super) fn save_pending_repair(
         &self,
         damage: Damage,
         generation: Option<u64>,
     ) -> Result<(), Report> {
-        self.host().write(MemberPath::Pending, &PendingRepair { damage, generation })
+        self.host().write_json(MemberPath::Pending, &PendingRepair { damage, generation })
     }
 
     /// Announces that the member is closed (neither serving nor voting) for a repair. Only the
     /// first call has an effect.
     pub fn close(&self, network: &dyn Network, identity: Option<Identity>) {
         if self.closed_as().is_none() {
-            network.beacon().set(State::Waiting);
+            network.beacon().set_repair_state(State::Waiting);
             self.0.closed.send_replace(Some(identity));
         }
     }
@@ -299,7 +302,7 @@ impl Repairer {
     }
 
     /// Notes that the cluster has removed the closed member.
-    pub(super) fn on_removed(&self, why: String) -> RepairError {
+    pub(super) fn on_member_removed(&self, why: String) -> RepairError {
         self.0.is_removed.store(true, Ordering::SeqCst);
         RepairError::Because(why)
     }
@@ -313,17 +316,19 @@ impl Repairer {
     pub async fn pause(&self, waiter: Waiter, reason: String, hint: &str) {
         let (clock, is_member) = (self.host().clock(), waiter == Waiter::Member);
         let is_logged = |(last, advice, at): &(String, String, Duration)| {
-            *last == reason && advice == hint && !(is_member && LOG_EVERY <= clock.now() - *at)
+            *last == reason
+                && advice == hint
+                && !(is_member && WAIT_REASON_LOG_INTERVAL <= clock.now() - *at)
         };
         if !self.0.wait.lock().as_ref().is_some_and(is_logged) {
             let subject = if is_member { "member" } else { "repair" };
             *self.0.wait.lock() = Some((reason.clone(), hint.to_owned(), clock.now()));
             tracing::warn!(event = "repair_waits", hint, "the {subject} waits: {reason}");
         }
-        clock.sleep(POLL_INTERVAL).await;
+        clock.sleep(PEER_POLL_INTERVAL).await;
     }
 
-    pub(super) fn end_wait(&self) {
+    pub(super) fn clear_wait_reason(&self) {
         self.0.wait.lock().take();
     }
 
@@ -334,7 +339,7 @@ impl Repairer {
 
     /// Fails if the member has already had `REPAIRS_MAX` repairs in the last 24 hours. The
     /// replacement of an intact but outdated store is exempt.
-    pub(crate) fn check_limit(&self, damage: &Damage) -> Result<(), Report> {
+    pub(crate) fn check_daily_repair_limit(&self, damage: &Damage) -> Result<(), Report> {
         let count = self.recent().len();
         if count < REPAIRS_MAX || damage.is_stale {
             return Ok(());
@@ -351,8 +356,14 @@ impl Repairer {
 
     /// Returns the repairs that have ended in the last day.
     pub fn recent(&self) -> Vec<RepairRecord> {
-        let now = self.host().time().as_second();
-        self.0.entries.lock().iter().filter(|entry| entry.is_recent(now)).cloned().collect()
+        let now = self.host().wall_clock_time().as_second();
+        self.0
+            .entries
+            .lock()
+            .iter()
+            .filter(|entry| entry.ended_within_a_day(now))
+            .cloned()
+            .collect()
     }
 
     /// Returns the damage whose repair has begun and not ended.
@@ -373,13 +384,14 @@ impl Repairer {
 
     /// Records that a repair begins. An interrupted repair continues, and counts once.
     pub fn begin(&self, damage: &Damage) -> Result<(), Report> {
-        self.check_limit(damage)?;
-        let (is_resumed, now) = (self.unfinished().is_some(), self.host().time().as_second());
-        self.update(|entries| {
+        self.check_daily_repair_limit(damage)?;
+        let (is_resumed, now) =
+            (self.unfinished().is_some(), self.host().wall_clock_time().as_second());
+        self.update_repair_history(|entries| {
             let interrupted = entries.pop_if(|entry| entry.ended.is_none());
             let began = interrupted.map_or(now, |entry| entry.began);
             entries.push(RepairRecord { damage: damage.clone(), began, ended: None, kept: None });
-            entries.drain(..entries.len().saturating_sub(HISTORY_RECORDS_MAX));
+            entries.drain(..entries.len().saturating_sub(REPAIR_HISTORY_RECORDS_MAX));
         })?;
         let text = match damage.fault {
             Fault::Store => "fetching a new store from another member",
@@ -395,19 +407,22 @@ impl Repairer {
     }
 
     /// Moves aside the damaged files of the current repair, and records their new directory.
-    pub(super) fn set_aside(&self, files: Files) -> Result<(), Report> {
+    pub(super) fn move_damaged_files_aside(&self, files: Files) -> Result<(), Report> {
         let began = self.0.entries.lock().last().map(|it| it.began);
         let kept = self.host().set_aside(files, began.unwrap_or_default())?;
         let kept = kept.map(|path| path.display().to_string());
-        self.update(|all| all.last_mut().into_iter().for_each(|it| it.kept.clone_from(&kept)))
+        self.update_repair_history(|all| {
+            all.last_mut().into_iter().for_each(|it| it.kept.clone_from(&kept))
+        })
     }
 
     /// Creates the successor of a replaced member. The new ID is saved first: if the successor also
     /// loses its log, the leader would refuse a request with the predecessor's ID.
-    pub(super) fn create(&self, successor: Identity) -> Result<(), Report> {
-        let known = self.known().filter(|known| known.identity().cluster == successor.cluster);
+    pub(super) fn create_successor_member(&self, successor: Identity) -> Result<(), Report> {
+        let known =
+            self.known_peers().filter(|known| known.identity().cluster == successor.cluster);
         if let Some(known) = known.map(|known| known.with_successor(successor.member)) {
-            self.host().write(MemberPath::Peers, &known)?;
+            self.host().write_json(MemberPath::Peers, &known)?;
             *self.0.known.lock() = Some(known);
         }
         self.host().create(successor)
@@ -416,7 +431,7 @@ impl Repairer {
     /// Marks the running repair as finished in the repair history, and deletes the record of the
     /// pending repair.
     pub fn finish(&self) -> Result<(), Report> {
-        let finished = self.finish_entry()?;
+        let finished = self.mark_repair_ended()?;
         self.host().save(MemberPath::Pending, None)?;
         if let Some(RepairRecord { began, ended: Some(ended), kept, .. }) = finished {
             let (took, kept) =
@@ -427,11 +442,11 @@ impl Repairer {
     }
 
     /// Marks the current repair as ended in the history, and returns its record.
-    fn finish_entry(&self) -> Result<Option<RepairRecord>, Report> {
+    fn mark_repair_ended(&self) -> Result<Option<RepairRecord>, Report> {
         let mut finished = None;
-        self.update(|entries| {
+        self.update_repair_history(|entries| {
             if let Some(entry) = entries.last_mut().filter(|entry| entry.ended.is_none()) {
-                entry.ended = Some(self.host().time().as_second());
+                entry.ended = Some(self.host().wall_clock_time().as_second());
                 finished = Some(entry.clone());
             }
             entries.retain(|entry| !entry.damage.is_stale);
@@ -441,17 +456,20 @@ impl Repairer {
 
     /// Forgets an unfinished repair that is no longer needed, as when the operator restored the
     /// files.
-    pub(super) fn abandon(&self) -> Result<(), Report> {
+    pub(super) fn abandon_unfinished_repair(&self) -> Result<(), Report> {
         if self.unfinished().is_some() {
-            self.update(|entries| drop(entries.pop()))?;
+            self.update_repair_history(|entries| drop(entries.pop()))?;
         }
         self.host().save(MemberPath::Pending, None)
     }
 
-    fn update(&self, change: impl FnOnce(&mut Vec<RepairRecord>)) -> Result<(), Report> {
+    fn update_repair_history(
+        &self,
+        change: impl FnOnce(&mut Vec<RepairRecord>),
+    ) -> Result<(), Report> {
         let mut entries = self.0.entries.lock().clone();
         change(&mut entries);
-        self.host().write(MemberPath::Repairs, &entries)?;
+        self.host().write_json(MemberPath::Repairs, &entries)?;
         *self.0.entries.lock() = entries;
         Ok(())
     }

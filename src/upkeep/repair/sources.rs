@@ -1,4 +1,4 @@
-//! [`StoreSources`]: waits for the turn of a closed member, and fetches a store for it.
+//! [`StoreFetcher`]: waits for the turn of a closed member, and fetches a store for it.
 
 use std::time::Duration;
 
@@ -10,22 +10,22 @@ use crate::beacon::STORE_SECRET_PURPOSE;
 use crate::host::Files;
 use crate::messages::FetchRequest;
 use crate::network::Network;
-use crate::states::{PeerReport, histories_conflict, survey};
+use crate::states::{PeerRepairState, histories_conflict, query_repair_states};
 use crate::turns::{Obstacle, State, View};
 use kat_core::replica::Engines;
 use kat_core::replica::repair::{FetchedStore, IntactLog};
 
 /// The timeout for a peer to report its cluster ID, when looking for members of another cluster.
-const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);
+const CLUSTER_ID_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The number of failed store transfers after which the member refuses to start, unless it retries
 /// indefinitely.
-const FAILURES_MAX: usize = 6;
-/// The backoff after the first failed transfer. It doubles up to `PAUSE_MAX`.
-const PAUSE_MIN: Duration = Duration::from_millis(250);
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+const FETCH_FAILURES_MAX: usize = 6;
+/// The backoff after the first failed transfer. It doubles up to `FETCH_BACKOFF_MAX`.
+const FETCH_BACKOFF_MIN: Duration = Duration::from_millis(250);
+const FETCH_BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 /// Chooses a healthy member, and fetches its store for a member that is being repaired.
-pub(super) struct StoreSources<'a> {
+pub(super) struct StoreFetcher<'a> {
     repairer: &'a Repairer,
     network: &'a dyn Network,
     log: IntactLog,
@@ -35,22 +35,22 @@ pub(super) struct StoreSources<'a> {
     known: Option<KnownPeers>,
     /// The members that could send a store when this member was last cleared to fetch one, the best
     /// first.
-    found: Vec<PeerReport>,
+    found: Vec<PeerRepairState>,
 }
 
-impl<'a> StoreSources<'a> {
+impl<'a> StoreFetcher<'a> {
     pub(super) fn new(
         repairer: &'a Repairer,
         network: &'a dyn Network,
         log: IntactLog,
         waits: bool,
-    ) -> StoreSources<'a> {
-        let known = repairer.known().filter(|known| known.identity() == log.identity);
-        StoreSources { repairer, network, log, waits, known, found: Vec::new() }
+    ) -> StoreFetcher<'a> {
+        let known = repairer.known_peers().filter(|known| known.identity() == log.identity);
+        StoreFetcher { repairer, network, log, waits, known, found: Vec::new() }
     }
 
     /// Waits until no other member's repair goes first, and another member can send its store.
-    pub(super) async fn await_turn(&mut self) -> Result<(), RepairError> {
+    pub(super) async fn await_turn_to_fetch(&mut self) -> Result<(), RepairError> {
         let (beacon, own) = (self.network.beacon(), self.log.identity.member);
         let clock = self.network.clock();
         let mut deadline = clock.now() + MAJORITY_WAIT_MAX;
@@ -58,23 +58,23 @@ impl<'a> StoreSources<'a> {
             self.repairer.host().check_unchanged()?;
             let obstacle = match self.query_sources().await? {
                 Ok(sources) if beacon.state() == State::Fetching => {
-                    self.repairer.end_wait();
+                    self.repairer.clear_wait_reason();
                     self.found = sources;
                     return Ok(());
                 }
                 Ok(_) => {
-                    beacon.set(State::Fetching);
+                    beacon.set_repair_state(State::Fetching);
                     continue;
                 }
                 Err(obstacle) => obstacle,
             };
             if !obstacle.keeps_claim(own) || beacon.state() != State::Fetching {
-                beacon.set(State::Waiting);
+                beacon.set_repair_state(State::Waiting);
             }
             if self.waits || matches!(obstacle, Obstacle::Turn(_)) {
                 deadline = clock.now() + MAJORITY_WAIT_MAX;
             }
-            let (reason, hint) = self.explain(obstacle).await;
+            let (reason, hint) = self.describe_obstacle(obstacle).await;
             if obstacle.is_final() || deadline <= clock.now() {
                 return Err(RepairError::Because(format!("{reason}; {hint}")));
             }
@@ -83,7 +83,7 @@ impl<'a> StoreSources<'a> {
     }
 
     /// Returns a description of an obstacle, and advice for the operator on removing it.
-    async fn explain(&self, obstacle: Obstacle) -> (String, &'static str) {
+    async fn describe_obstacle(&self, obstacle: Obstacle) -> (String, &'static str) {
         let hint = match obstacle {
             Obstacle::NoMajority { .. } => {
                 let strangers = self.foreign_cluster_urls().await;
@@ -114,7 +114,7 @@ impl<'a> StoreSources<'a> {
     async fn foreign_cluster_urls(&self) -> Vec<String> {
         let IntactLog { identity, history, .. } = self.log;
         let stranger = |url: String| async move {
-            let theirs = self.network.identify(&url, IDENTIFY_TIMEOUT).await.ok()?;
+            let theirs = self.network.identify(&url, CLUSTER_ID_QUERY_TIMEOUT).await.ok()?;
             (histories_conflict(history, theirs.history) || theirs.cluster != identity.cluster)
                 .then_some(url)
         };
@@ -122,22 +122,26 @@ impl<'a> StoreSources<'a> {
     }
 
     fn peer_urls(&self) -> Vec<String> {
-        self.known.as_ref().map_or_else(|| self.repairer.peer_urls(), KnownPeers::peer_urls)
+        self.known
+            .as_ref()
+            .map_or_else(|| self.repairer.other_peer_urls(), KnownPeers::other_peer_urls)
     }
 
     /// Queries the other members once. Returns those that can send a store, or the obstacle.
-    async fn query_sources(&mut self) -> Result<Result<Vec<PeerReport>, Obstacle>, RepairError> {
+    async fn query_sources(
+        &mut self,
+    ) -> Result<Result<Vec<PeerRepairState>, Obstacle>, RepairError> {
         let IntactLog { identity, history, cut, .. } = self.log;
         let urls = self.peer_urls();
         let asked = [urls.clone(), self.network.beacon().callers()].concat();
-        let answers = survey(self.network, identity, history, &asked).await;
+        let answers = query_repair_states(self.network, identity, history, &asked).await;
         let lists = answers.iter().filter(|it| !it.members.is_empty() && cut <= it.peer.applied);
         if let Some(newest) = lists.max_by_key(|it| it.peer.applied) {
             // The member list at index `cut` had this member, so a later list without it is a
             // removal.
             if newest.members.iter().all(|member| member.id != identity.member.0) {
                 let why = format!("member {} does not list this one any more", newest.peer.id);
-                return Err(self.repairer.on_removed(why));
+                return Err(self.repairer.on_member_removed(why));
             }
             self.known = Some(KnownPeers::new(identity, newest.members.clone(), false));
         }
@@ -154,27 +158,32 @@ impl<'a> StoreSources<'a> {
         })
     }
 
-    /// Fetches another member's store into a new store directory, with retries. `await_turn` must
-    /// have succeeded first.
-    pub(super) async fn fetch(&mut self, engines: &Engines) -> Result<FetchedStore, RepairError> {
-        let (mut failures, mut pause) = (0, PAUSE_MIN);
+    /// Fetches another member's store into a new store directory, with retries.
+    /// `await_turn_to_fetch` must have succeeded first.
+    pub(super) async fn fetch_store_with_retries(
+        &mut self,
+        engines: &Engines,
+    ) -> Result<FetchedStore, RepairError> {
+        let (mut failures, mut pause) = (0, FETCH_BACKOFF_MIN);
         loop {
-            match self.fetch_from(&self.found[failures % self.found.len()], engines).await {
-                Err(RepairError::Because(error)) if self.waits || failures + 1 < FAILURES_MAX => {
+            match self.fetch_store_from(&self.found[failures % self.found.len()], engines).await {
+                Err(RepairError::Because(error))
+                    if self.waits || failures + 1 < FETCH_FAILURES_MAX =>
+                {
                     tracing::warn!(event = "repair_retry", error, "cannot fetch the store");
                 }
                 fetched => return fetched,
             }
-            self.network.beacon().set(State::Waiting);
+            self.network.beacon().set_repair_state(State::Waiting);
             self.network.clock().sleep(pause).await;
-            (failures, pause) = (failures + 1, PAUSE_MAX.min(pause * 2));
-            self.await_turn().await?;
+            (failures, pause) = (failures + 1, FETCH_BACKOFF_MAX.min(pause * 2));
+            self.await_turn_to_fetch().await?;
         }
     }
 
-    async fn fetch_from(
+    async fn fetch_store_from(
         &self,
-        source: &PeerReport,
+        source: &PeerRepairState,
         engines: &Engines,
     ) -> Result<FetchedStore, RepairError> {
         let (peer, bytes) = (source.peer.id.to_string(), source.store_bytes);

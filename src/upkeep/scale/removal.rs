@@ -11,7 +11,7 @@ use crate::network::Network;
 use crate::repair::Repairer;
 use crate::replacement;
 use crate::statefulset::StatefulSet;
-use crate::states::{PeerReport, survey};
+use crate::states::{PeerRepairState, query_repair_states};
 use crate::succession::{Claim, succeeds};
 use kat_core::replica::{Identity, Replica};
 use kat_proto::ids::MemberId;
@@ -19,7 +19,7 @@ use kat_proto::report::{Kind, Report};
 
 /// How often the raft leader reads the replica count, and a follower checks that it is still a
 /// member.
-pub(super) const CHECK_EVERY: Duration = Duration::from_secs(1);
+pub(super) const SCALE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The IDs of a pod's removed member, as saved in the file [`MemberPath::Removed`]. Every later
 /// release must be able to read them.
@@ -33,7 +33,11 @@ pub(super) struct RemovalRecord {
 pub fn on_removed(repairer: &Repairer, Identity { cluster, member }: Identity) -> Report {
     tracing::info!(event = "member_left", %member, "the cluster has removed this pod's member");
     let removed = RemovalRecord { cluster: cluster.0, member: member.0 };
-    repairer.host().write(MemberPath::Removed, &removed).err().unwrap_or_else(removed_report)
+    repairer
+        .host()
+        .write_json(MemberPath::Removed, &removed)
+        .err()
+        .unwrap_or_else(member_removed_report)
 }
 
 /// Returns the report for a pod whose member could not start. If its repair was declined because
@@ -43,7 +47,7 @@ pub fn on_refused(repairer: &Repairer, refusal: Report) -> Report {
     removed.map_or(refusal, |(identity, _)| on_removed(repairer, identity))
 }
 
-pub(super) fn removed_report() -> Report {
+pub(super) fn member_removed_report() -> Report {
     let fix = "start it again: it joins as a new member if the size includes its pod";
     Kind::REPAIR_DUE.report("the member was removed from its cluster", fix)
 }
@@ -58,8 +62,10 @@ pub async fn is_removed(
     (size, urls): (usize, Vec<String>),
 ) -> bool {
     let urls = Vec::from_iter(BTreeSet::from_iter(set.other_urls(size).into_iter().chain(urls)));
-    let others = survey(network, own, None, &urls).await;
-    let lacks = |it: &&PeerReport| is_leader(it) && is_listed([*it], own.member) == Some(false);
+    let others = query_repair_states(network, own, None, &urls).await;
+    let lacks = |it: &&PeerRepairState| {
+        is_leader(it) && is_in_any_member_list([*it], own.member) == Some(false)
+    };
     let Some(leader) = others.iter().find(lacks) else { return false };
     if leader.members.iter().any(|member| succeeds(MemberId(member.id), own.member)) {
         return true;
@@ -67,7 +73,8 @@ pub async fn is_removed(
     // A leader whose disk was rolled back has never known the member.
     let claim = Claim { name: set.pod(set.own), peer_urls: Vec::new(), old: Some(own.member) };
     let leader = std::slice::from_ref(&leader.url);
-    replacement::claim(network, &claim, Some(own.cluster), leader).await == Decision::Removed
+    replacement::request_new_member_id(network, &claim, Some(own.cluster), leader).await
+        == Decision::Removed
 }
 
 /// Calls `is_removed` for a running member, with the peer URLs from its member list.
@@ -77,7 +84,7 @@ pub(super) async fn is_replica_removed(
     network: &dyn Network,
     replica: &Replica,
 ) -> bool {
-    let peers = (size.unwrap_or(0), other_urls(replica));
+    let peers = (size.unwrap_or(0), other_members_peer_urls(replica));
     Box::pin(is_removed(set, network, replica.identity(), peers)).await
 }
 
@@ -85,23 +92,23 @@ pub(super) async fn is_replica_removed(
 /// members that `--force-new-cluster` has removed together have a quorum among themselves.
 pub async fn await_removal(set: &StatefulSet, network: &dyn Network, replica: &Replica) {
     while !is_replica_removed(set, set.size().await.ok(), network, replica).await {
-        network.clock().sleep(CHECK_EVERY).await;
+        network.clock().sleep(SCALE_CHECK_INTERVAL).await;
     }
 }
 
-pub(super) fn other_urls(replica: &Replica) -> Vec<String> {
+pub(super) fn other_members_peer_urls(replica: &Replica) -> Vec<String> {
     let own = replica.identity().member.0;
     let others = replica.reader().members().into_iter().filter(|member| member.id != own);
     others.flat_map(|member| member.peer_ur_ls).collect()
 }
 
-pub(super) fn is_leader(other: &PeerReport) -> bool {
+pub(super) fn is_leader(other: &PeerRepairState) -> bool {
     other.peer.leader == Some(other.peer.id)
 }
 
 /// Returns whether any of `others` has `member` in its member list, or `None` if none has a list.
-pub(super) fn is_listed<'a>(
-    others: impl IntoIterator<Item = &'a PeerReport>,
+pub(super) fn is_in_any_member_list<'a>(
+    others: impl IntoIterator<Item = &'a PeerRepairState>,
     member: MemberId,
 ) -> Option<bool> {
     let lists = others.into_iter().map(|other| &other.members).filter(|list| !list.is_empty());

@@ -3,13 +3,15 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::removal::{CHECK_EVERY, is_replica_removed, on_removed, other_urls};
+use super::removal::{
+    SCALE_CHECK_INTERVAL, is_replica_removed, on_removed, other_members_peer_urls,
+};
 use crate::network::Network;
 use crate::repair::Repairer;
-use crate::replacement::{FOLLOWER_LAG_MAX, is_pod_empty};
+use crate::replacement::{FOLLOWER_CATCH_UP_WAIT, is_pod_empty};
 use crate::sizing::{Change, View};
 use crate::statefulset::{FIRST_PODS, KubernetesError, StatefulSet, WaitReason};
-use crate::states::{PeerReport, survey};
+use crate::states::{PeerRepairState, query_repair_states};
 use crate::turns::State;
 use kat_core::replica::Replica;
 use kat_core::store::{Caller, Request};
@@ -34,12 +36,13 @@ pub async fn run(
         let is_member = !replica.reader().was_removed(own.member);
         let outcome = if is_member && replica.status().is_leader {
             let size = set.size().await;
-            let checked = check_not_outdated(set, size.clone().ok(), network, replica);
+            let checked = check_volume_not_outdated(set, size.clone().ok(), network, replica);
             if let Err(report) = Box::pin(checked).await {
                 return report;
             }
-            Box::pin(resize(set, size, network, replica)).await
-        } else if is_member && clock.timeout(CHECK_EVERY, replica.probe_read()).await == Some(true)
+            Box::pin(scale_membership(set, size, network, replica)).await
+        } else if is_member
+            && clock.timeout(SCALE_CHECK_INTERVAL, replica.probe_read()).await == Some(true)
         {
             Ok(())
         } else {
@@ -47,12 +50,12 @@ pub async fn run(
             if is_replica_removed(set, size, network, replica).await {
                 return on_removed(repairer, own);
             }
-            check_size(set, replica, size.filter(|size| set.own < *size)).await
+            check_size_allows_quorum(set, replica, size.filter(|size| set.own < *size)).await
         };
         let listed = set.check_listed(own.member, &replica.reader().members());
         set.report(clock, listed.and(outcome).err());
         maybe_promote_itself(set, network, replica).await;
-        clock.sleep(CHECK_EVERY).await;
+        clock.sleep(SCALE_CHECK_INTERVAL).await;
     }
 }
 
@@ -69,27 +72,27 @@ pub async fn check_start(
     if replica.reader().voters() != [replica.identity().member] {
         return Ok(());
     }
-    Box::pin(check_not_outdated(set, set.size().await.ok(), network, replica)).await
+    Box::pin(check_volume_not_outdated(set, set.size().await.ok(), network, replica)).await
 }
 
 /// Makes all membership changes towards the replica count that are safe now, as the raft leader.
-async fn resize(
+async fn scale_membership(
     set: &StatefulSet,
     size: Result<usize, KubernetesError>,
     network: &dyn Network,
     replica: &Replica,
 ) -> Result<(), WaitReason> {
     let size = size?;
-    while view(set, size, replica, &replica.reader().members(), &[]).has_work() {
+    while sizing_view(set, size, replica, &replica.reader().members(), &[]).has_work() {
         let _turn = network.beacon().claims.acquire().await;
         if replica.linearize().await.is_err() || !replica.status().is_leader {
             return Ok(());
         }
-        let mut healthy = find_healthy(network, replica).await;
+        let mut healthy = find_healthy_members(network, replica).await;
         let (size, members) = (set.size().await?, replica.reader().members());
         // The answers are seconds old if another member or the API was slow.
         healthy.retain(|id| *id == replica.identity().member || network.is_connected(*id));
-        let requests = match view(set, size, replica, &members, &healthy).decide()? {
+        let requests = match sizing_view(set, size, replica, &members, &healthy).decide()? {
             None => return Ok(()),
             Some(Change::HandOver(heir)) => {
                 replica.transfer_leader(heir);
@@ -99,10 +102,10 @@ async fn resize(
                 tracing::info!(event = "removing_member", member = %id, size, "above the size");
                 vec![Request::MemberRemove(MemberRemove { member: id.0 })]
             }
-            Some(Change::Promote(ids)) => ids.into_iter().map(promotion).collect(),
+            Some(Change::Promote(ids)) => ids.into_iter().map(promotion_request).collect(),
         };
         for request in requests {
-            if !replica.status().is_leader || !change(network, replica, request).await {
+            if !replica.status().is_leader || !try_member_change(network, replica, request).await {
                 return Ok(());
             }
         }
@@ -112,10 +115,12 @@ async fn resize(
 
 /// Returns the members that answer now, follow this leader, have reached its applied index, and are
 /// not suspected of damage. Stock etcd does not report that, and never counts.
-async fn find_healthy(network: &dyn Network, replica: &Replica) -> Vec<MemberId> {
+async fn find_healthy_members(network: &dyn Network, replica: &Replica) -> Vec<MemberId> {
     let (own, applied) = (replica.identity(), replica.status().applied);
-    network.clock().sleep(FOLLOWER_LAG_MAX).await;
-    let others = survey(network, own, replica.history(), &other_urls(replica)).await;
+    network.clock().sleep(FOLLOWER_CATCH_UP_WAIT).await;
+    let others =
+        query_repair_states(network, own, replica.history(), &other_members_peer_urls(replica))
+            .await;
     let healthy = others.iter().map(|other| other.peer).filter(|peer| {
         matches!(peer.state, State::Serving | State::Migrating)
             && peer.leader == Some(own.member)
@@ -131,7 +136,7 @@ async fn find_healthy(network: &dyn Network, replica: &Replica) -> Vec<MemberId>
 
 /// Checks, as the raft leader, that the pods outside its member list do not run a cluster with the
 /// same ID. They do if the leader's volume was rolled back to a time before they joined.
-async fn check_not_outdated(
+async fn check_volume_not_outdated(
     set: &StatefulSet,
     size: Option<usize>,
     network: &dyn Network,
@@ -141,13 +146,13 @@ async fn check_not_outdated(
     let is_member = |pod: &usize| members.iter().any(|it| set.pod_at(&it.peer_ur_ls) == Some(*pod));
     let pods = (0..size.unwrap_or(FIRST_PODS)).filter(|pod| !is_member(pod));
     let urls = Vec::from_iter(pods.flat_map(|pod| set.urls(pod)));
-    let others = survey(network, replica.identity(), replica.history(), &urls).await;
+    let others = query_repair_states(network, replica.identity(), replica.history(), &urls).await;
     if others.is_empty() || replica.linearize().await.is_err() {
         return Ok(());
     }
     let ids = reader.members().into_iter().map(|member| MemberId(member.id));
     let known = BTreeSet::from_iter(ids.chain(reader.removed_members()));
-    let has_unknown_quorum = |other: &&PeerReport| {
+    let has_unknown_quorum = |other: &&PeerRepairState| {
         let voters = other.members.iter().filter(|member| !member.is_learner);
         voters.clone().count() / 2 < voters.filter(|it| !known.contains(&MemberId(it.id))).count()
     };
@@ -160,16 +165,16 @@ async fn check_not_outdated(
 }
 
 /// Checks whether too low a replica count is the reason why this member reaches no raft leader.
-async fn check_size(
+async fn check_size_allows_quorum(
     set: &StatefulSet,
     replica: &Replica,
     size: Option<usize>,
 ) -> Result<(), WaitReason> {
     let (Some(size), members) = (size, replica.reader().members()) else { return Ok(()) };
     if members.is_empty() && replica.status().leader.is_none() {
-        return set.check_no_volume_above(size).await;
+        return set.check_no_surplus_volumes(size).await;
     }
-    view(set, size, replica, &members, &[]).check_size()
+    sizing_view(set, size, replica, &members, &[]).check_size()
 }
 
 /// Promotes this learner once it has caught up, during a migration, when stock etcd may lead. etcd
@@ -186,24 +191,24 @@ async fn maybe_promote_itself(set: &StatefulSet, network: &dyn Network, replica:
         is_alone = is_alone && is_pod_empty(network, &set.urls(pod)).await.is_none();
     }
     if !is_alone && replica.linearize().await.is_ok() {
-        change(network, replica, promotion(own)).await;
+        try_member_change(network, replica, promotion_request(own)).await;
     }
 }
 
-fn promotion(member: MemberId) -> Request {
+fn promotion_request(member: MemberId) -> Request {
     tracing::info!(event = "promoting_member", %member, "a learner has caught up");
     Request::MemberPromote(MemberPromote { member: member.0 })
 }
 
 /// Proposes a membership change, which fails if another change of voters comes first. Returns
 /// whether the change is known to have been applied.
-async fn change(network: &dyn Network, replica: &Replica, request: Request) -> bool {
+async fn try_member_change(network: &dyn Network, replica: &Replica, request: Request) -> bool {
     let (agent, seen) = (Caller::agent(), replica.reader().members());
     let changing = replica.change_members_from(&agent, request, &seen);
     matches!(network.clock().timeout(MEMBER_CHANGE_TIMEOUT, changing).await, Some(Ok(_)))
 }
 
-pub(super) fn view<'a>(
+pub(super) fn sizing_view<'a>(
     set: &'a StatefulSet,
     size: usize,
     replica: &Replica,

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
-use super::removal::{RemovalRecord, is_leader, is_listed, removed_report};
+use super::removal::{RemovalRecord, is_in_any_member_list, is_leader, member_removed_report};
 use crate::host::MemberPath;
 use crate::messages::Decision;
 use crate::network::{Network, PeerIdentity};
 use crate::repair::{self, LostMember, RepairError, Repairer};
 use crate::replacement::{self, is_pod_empty};
 use crate::statefulset::{StatefulSet, WaitReason};
-use crate::states::{PeerReport, STATE_QUERY_TIMEOUT, survey};
+use crate::states::{PeerRepairState, STATE_QUERY_TIMEOUT, query_repair_states};
 use crate::succession::Claim;
 use crate::turns::State;
 use kat_core::replica::Identity;
@@ -21,9 +21,9 @@ use kat_proto::ids::{ClusterId, MemberId};
 use kat_proto::report::Report;
 
 /// The interval at which a waiting pod polls the other pods.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const POD_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-const NOT_ADMITTED: &str = "this pod has no data, and is not admitted yet";
+const NOT_ADMITTED_REASON: &str = "this pod has no data, and is not admitted yet";
 
 /// How a pod without data becomes a member.
 #[derive(Debug)]
@@ -49,9 +49,9 @@ pub async fn begin(
         network.beacon().set_empty();
     }
     loop {
-        let outcome = match find_cluster(set, network).await {
-            Ok((size, Some(found))) => join(set, repairer, network, size, found).await?,
-            Ok((size, None)) => check_bootstrap(set, repairer, network, size).await,
+        let outcome = match find_running_cluster(set, network).await {
+            Ok((size, Some(found))) => request_to_join(set, repairer, network, size, found).await?,
+            Ok((size, None)) => check_may_bootstrap(set, repairer, network, size).await,
             Err(wait) => Err(wait),
         };
         repairer.host().check_unchanged()?;
@@ -65,7 +65,7 @@ pub async fn begin(
 /// Logs the reason for waiting, and sleeps before the next attempt.
 pub async fn pause(set: &StatefulSet, network: &dyn Network, wait: WaitReason) {
     set.report(network.clock(), Some(wait));
-    network.clock().sleep(POLL_INTERVAL).await;
+    network.clock().sleep(POD_POLL_INTERVAL).await;
 }
 
 /// Checks that a pod may take over its volume from etcd although no other member serves: a majority
@@ -90,12 +90,12 @@ pub async fn check_takeover(
 }
 
 /// Returns the replica count, and the peer URL and answer of the pod with the newest member list.
-async fn find_cluster(
+async fn find_running_cluster(
     set: &StatefulSet,
     network: &dyn Network,
 ) -> Result<(usize, Option<(String, PeerIdentity)>), WaitReason> {
     let size = set.size_with(set.own).await?;
-    let urls = known_urls(set, network, size);
+    let urls = other_pod_urls(set, network, size);
     let found = join_all(urls.iter().map(|url| network.identify(url, STATE_QUERY_TIMEOUT))).await;
     let found = urls.into_iter().zip(found).filter_map(|(url, it)| Some((url, it.ok()?)));
     Ok((size, found.filter(|(_, it)| set.is_among(&it.members)).max_by_key(|(_, it)| it.applied)))
@@ -103,14 +103,14 @@ async fn find_cluster(
 
 /// Returns the peer URLs of the other pods: those with ordinals below `size`, and those that have
 /// sent requests to this pod.
-fn known_urls(set: &StatefulSet, network: &dyn Network, size: usize) -> Vec<String> {
+fn other_pod_urls(set: &StatefulSet, network: &dyn Network, size: usize) -> Vec<String> {
     let is_above = |url: &String| set.pod_at(std::slice::from_ref(url)) >= Some(size);
     let callers = network.beacon().callers().into_iter().filter(is_above);
     set.other_urls(size).into_iter().chain(callers).collect()
 }
 
 /// Requests a member ID from the cluster's raft leader. The inner error means to wait and retry.
-async fn join(
+async fn request_to_join(
     set: &StatefulSet,
     repairer: &Repairer,
     network: &dyn Network,
@@ -144,7 +144,7 @@ async fn join(
         }
     } else {
         let claim = Claim { name: set.pod(set.own), peer_urls: set.urls(set.own), old: None };
-        match replacement::claim(network, &claim, Some(cluster), &urls).await {
+        match replacement::request_new_member_id(network, &claim, Some(cluster), &urls).await {
             Decision::Admitted { member, .. } => {
                 let member = MemberId(member);
                 tracing::info!(event = "member_admitted", %member, "joining as a new learner");
@@ -153,7 +153,7 @@ async fn join(
             Decision::Denied(why) => {
                 let hint = "the raft leader needs KAT_STATEFULSET, and no --force-new-cluster: \
                             scale back, and finish the roll-out first";
-                return Ok(Err(WaitReason::new(format!("{NOT_ADMITTED}: {why}"), hint)));
+                return Ok(Err(WaitReason::new(format!("{NOT_ADMITTED_REASON}: {why}"), hint)));
             }
             Decision::Wait(why) | Decision::NoMajority(why) | Decision::Limit(why) => why,
             Decision::Removed => "its member was removed".to_owned(),
@@ -165,11 +165,11 @@ async fn join(
         }
         None => "the other pods need a quorum, and must resolve this pod's name".to_owned(),
     };
-    Ok(Err(WaitReason::new(format!("{NOT_ADMITTED}: {why}"), hint)))
+    Ok(Err(WaitReason::new(format!("{NOT_ADMITTED_REASON}: {why}"), hint)))
 }
 
 /// Checks that this is pod 0, and that no volume of the StatefulSet may hold data.
-async fn check_bootstrap(
+async fn check_may_bootstrap(
     set: &StatefulSet,
     repairer: &Repairer,
     network: &dyn Network,
@@ -179,7 +179,7 @@ async fn check_bootstrap(
         let reason = format!("waiting for {} to bootstrap, or for a member to answer", set.pod(0));
         return Err(WaitReason::new(reason, "see the logs of the other pods"));
     }
-    set.check_no_volume_above(size).await?;
+    set.check_no_surplus_volumes(size).await?;
     let hint = "start all pods, with podManagementPolicy: Parallel. To give up the data of one, \
                 delete its claim and the pod";
     let is_empty = async |pod| match pod {
@@ -209,30 +209,31 @@ pub async fn await_return(
     network: &dyn Network,
 ) -> Result<(), Report> {
     let host = repairer.host();
-    while let Some(RemovalRecord { cluster, member }) = host.read(MemberPath::Removed) {
+    while let Some(RemovalRecord { cluster, member }) = host.read_json(MemberPath::Removed) {
         let own = Identity { cluster: ClusterId(cluster), member: MemberId(member) };
-        match ask_whether_listed(set, network, own).await {
+        match query_is_still_member(set, network, own).await {
             Ok(true) => break,
-            Ok(false) => return Err(set_aside(repairer).await),
+            Ok(false) => return Err(move_removed_member_aside(repairer).await),
             Err(wait) => pause(set, network, wait).await,
         }
     }
     host.save(MemberPath::Removed, None)
 }
 
-async fn ask_whether_listed(
+async fn query_is_still_member(
     set: &StatefulSet,
     network: &dyn Network,
     own: Identity,
 ) -> Result<bool, WaitReason> {
     let size = set.size_with(set.own).await?;
-    let others = survey(network, own, None, &known_urls(set, network, size)).await;
+    let others = query_repair_states(network, own, None, &other_pod_urls(set, network, size)).await;
     // Stock etcd does not say whether it leads.
-    let decides = |other: &&PeerReport| is_leader(other) || other.peer.state == State::Migrating;
-    if let Some(is_listed) = is_listed(others.iter().filter(decides), own.member) {
+    let decides =
+        |other: &&PeerRepairState| is_leader(other) || other.peer.state == State::Migrating;
+    if let Some(is_listed) = is_in_any_member_list(others.iter().filter(decides), own.member) {
         return Ok(is_listed);
     }
-    set.check_no_volume_above(size).await?;
+    set.check_no_surplus_volumes(size).await?;
     let reason = format!(
         "this pod has the data of a member that cluster {} has removed, and keeps it until that \
          cluster has a raft leader",
@@ -245,12 +246,12 @@ async fn ask_whether_listed(
 }
 
 /// Moves a removed member's files aside, and returns the report with which the process exits.
-async fn set_aside(repairer: &Repairer) -> Report {
+async fn move_removed_member_aside(repairer: &Repairer) -> Report {
     let host = Arc::clone(repairer.host());
     if let Err(report) = repairer.blocking(move || host.keep_removed_member()).await {
         return report;
     }
     let kept = repairer.host().path(MemberPath::Former).display().to_string();
     tracing::info!(event = "member_set_aside", kept, "moved the files of a removed member aside");
-    removed_report()
+    member_removed_report()
 }

@@ -2,24 +2,24 @@
 
 use std::time::Duration;
 
-use super::removal::{CHECK_EVERY, other_urls};
-use super::running::view;
+use super::removal::{SCALE_CHECK_INTERVAL, other_members_peer_urls};
+use super::running::sizing_view;
 use crate::network::Network;
 use crate::statefulset::{KubernetesError, StatefulSet};
-use crate::states::{PeerReport, survey};
+use crate::states::{PeerRepairState, query_repair_states};
 use crate::turns::State;
 use kat_core::replica::Replica;
 use kat_proto::ids::MemberId;
 
 /// The longest that a pod within the replica count delays its shutdown for the other members.
 /// CoreDNS caches an address for 30 s.
-const STOP_DELAY_MAX: Duration = Duration::from_secs(40);
+const SHUTDOWN_DELAY_MAX: Duration = Duration::from_secs(40);
 /// How long a pod that a scale-down may exclude waits for its member's removal. The process has two
 /// minutes to shut down.
-const REMOVAL_TIMEOUT: Duration = Duration::from_secs(100);
+const MEMBER_REMOVAL_TIMEOUT: Duration = Duration::from_secs(100);
 /// How long a stopping pod waits for a first answer from Kubernetes' API, if it cannot be removed
 /// anyway: it is pod 0, there is no raft leader, or the members may not read the replica count.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
+const KUBERNETES_ANSWER_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// Waits until a pod that was asked to stop may do so. A pod that the replica count excludes calls
 /// `on_surplus`, and votes until it is removed: the others may need it for their quorum. Any other
@@ -35,7 +35,7 @@ pub async fn await_stop(
     let mut led = began;
     loop {
         let answer = set.size().await;
-        let is_denied = answer.as_ref().is_err_and(KubernetesError::is_denial);
+        let is_denied = answer.as_ref().is_err_and(KubernetesError::is_access_denied);
         let size = match answer {
             Ok(0) | Err(KubernetesError::Gone(_)) => return,
             Ok(size) => Some(size),
@@ -45,17 +45,19 @@ pub async fn await_stop(
         if replica.status().leader.is_some() {
             led = clock.now();
         }
-        let may_leave = set.own != 0 && clock.now() - led < SILENCE_MAX && waited < REMOVAL_TIMEOUT;
+        let may_leave = set.own != 0
+            && clock.now() - led < KUBERNETES_ANSWER_WAIT_MAX
+            && waited < MEMBER_REMOVAL_TIMEOUT;
         let (event, text) = match size {
             None if may_leave && !is_denied => {
                 // The grace period may end first, and killing this pod should not cause an
                 // election.
-                if SILENCE_MAX <= waited && !has_handed_over {
-                    has_handed_over = hand_over_to_first(set, network, replica);
+                if KUBERNETES_ANSWER_WAIT_MAX <= waited && !has_handed_over {
+                    has_handed_over = hand_leadership_to_pod_zero(set, network, replica);
                 }
                 ("stop_delayed", "the size is not known")
             }
-            Some(size) if size <= set.own && REMOVAL_TIMEOUT <= waited => {
+            Some(size) if size <= set.own && MEMBER_REMOVAL_TIMEOUT <= waited => {
                 let hint = "the log of the raft leader has the reason; this member may be needed \
                             for the quorum, and returns with the former size";
                 let text = "this pod is above the size, and ends without its removal";
@@ -66,22 +68,28 @@ pub async fn await_stop(
                 on_surplus();
                 ("member_leaving", "this pod is above the size, and ends after its removal")
             }
-            _ if replica.status().leader.is_none() || STOP_DELAY_MAX <= waited => return,
-            Some(size) if Box::pin(is_needed(set, size, network, replica)).await => {
+            _ if replica.status().leader.is_none() || SHUTDOWN_DELAY_MAX <= waited => return,
+            Some(size) if Box::pin(cluster_needs_this_pod(set, size, network, replica)).await => {
                 ("stop_delayed", "the cluster needs this pod, which stops a little later")
             }
-            None if waited < SILENCE_MAX => ("stop_delayed", "the size is not known"),
+            None if waited < KUBERNETES_ANSWER_WAIT_MAX => {
+                ("stop_delayed", "the size is not known")
+            }
             _ => return,
         };
         if is_news {
             tracing::info!(event, size, "{text}");
         }
-        clock.sleep(CHECK_EVERY).await;
+        clock.sleep(SCALE_CHECK_INTERVAL).await;
     }
 }
 
 /// Transfers leadership to pod 0, if this member leads. Returns whether the transfer has begun.
-fn hand_over_to_first(set: &StatefulSet, network: &dyn Network, replica: &Replica) -> bool {
+fn hand_leadership_to_pod_zero(
+    set: &StatefulSet,
+    network: &dyn Network,
+    replica: &Replica,
+) -> bool {
     let members = replica.reader().members();
     let first = members.iter().find(|it| set.pod_at(&it.peer_ur_ls) == Some(0) && !it.is_learner);
     let heir = first.map(|it| MemberId(it.id)).filter(|id| network.is_connected(*id));
@@ -90,26 +98,28 @@ fn hand_over_to_first(set: &StatefulSet, network: &dyn Network, replica: &Replic
 
 /// Returns whether a removal is due, or the other voters could be a connected quorum but are not. A
 /// rollout waits for neither: it may come with a scale-down, and outrun the DNS caches.
-async fn is_needed(
+async fn cluster_needs_this_pod(
     set: &StatefulSet,
     size: usize,
     network: &dyn Network,
     replica: &Replica,
 ) -> bool {
     let (own, voters) = (replica.identity(), replica.reader().voters());
-    if view(set, size, replica, &replica.reader().members(), &[]).has_surplus_voter() {
+    if sizing_view(set, size, replica, &replica.reader().members(), &[]).has_surplus_voter() {
         return true;
     }
     if voters.len() < 3 || !voters.contains(&own.member) {
         return false;
     }
-    let mut others = survey(network, own, replica.history(), &other_urls(replica)).await;
+    let mut others =
+        query_repair_states(network, own, replica.history(), &other_members_peer_urls(replica))
+            .await;
     // Stock etcd reports neither its member ID nor its connections.
     if others.iter().any(|other| other.peer.state == State::Migrating && other.links.is_none()) {
         return false;
     }
     others.retain(|other| voters.contains(&other.peer.id) && !other.members.is_empty());
-    let reached = |one: &PeerReport| {
+    let reached = |one: &PeerRepairState| {
         let is_linked = |id: MemberId| one.links.as_ref().is_none_or(|links| links.contains(&id.0));
         others.iter().filter(|it| it.peer.id == one.peer.id || is_linked(it.peer.id)).count()
     };

@@ -19,9 +19,9 @@ pub const DIGEST_QUERY: &str = "scrub-digest";
 /// How long a peer may be unreachable, or not have applied the raft entry that started the scrub,
 /// before it is left out of the comparison.
 const PEER_ABSENCE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The initial delay between two digest queries. It doubles up to `PAUSE_MAX`.
-const PAUSE_MIN: Duration = Duration::from_millis(50);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// The initial delay between two digest queries. It doubles up to `DIGEST_POLL_DELAY_MAX`.
+const DIGEST_POLL_DELAY_MIN: Duration = Duration::from_millis(50);
+const DIGEST_POLL_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// The response to [`DIGEST_QUERY`].
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -39,7 +39,7 @@ pub enum Response {
 }
 
 /// Returns the name of a member, or its id before it has published one.
-pub(super) fn name(member: &Member) -> String {
+pub(super) fn member_name_or_id(member: &Member) -> String {
     if member.name.is_empty() { MemberId(member.id).to_string() } else { member.name.clone() }
 }
 
@@ -48,20 +48,20 @@ pub(super) fn name(member: &Member) -> String {
 ///
 /// # Errors
 /// Fails with the reason if the peer sends no checksums.
-pub(super) async fn fetch_digest(
+pub(super) async fn fetch_peer_digest(
     network: &dyn Network,
     replica: &Replica,
     peer: &Member,
     (mark, revision): (LogIndex, i64),
 ) -> Result<MemberDigest, String> {
     let of = |digest, scrubs| MemberDigest {
-        name: name(peer),
+        name: member_name_or_id(peer),
         is_voter: !peer.is_learner,
         digest,
         scrubs,
     };
     let clock = network.clock();
-    let (mut seen, mut pause) = (clock.now(), PAUSE_MIN);
+    let (mut seen, mut pause) = (clock.now(), DIGEST_POLL_DELAY_MIN);
     loop {
         let response =
             network.ask(MemberId(peer.id), DIGEST_QUERY, mark.0.into(), PEER_ABSENCE_TIMEOUT).await;
@@ -78,7 +78,7 @@ pub(super) async fn fetch_digest(
             Ok(Response::Behind) | Err(_) => {}
         }
         clock.sleep(pause).await;
-        pause = (pause * 2).min(PAUSE_MAX);
+        pause = (pause * 2).min(DIGEST_POLL_DELAY_MAX);
     }
     // The peer does not scrub, and may not have applied the revision yet.
     let deadline = clock.now() + PEER_ABSENCE_TIMEOUT;

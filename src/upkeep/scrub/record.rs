@@ -10,7 +10,7 @@ use kat_core::replica::Identity;
 /// The time between two scrubs.
 const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// The time to the next scrub after an incomplete one.
-const RETRY_INTERVAL: Duration = Duration::from_secs(3600);
+const SCRUB_RETRY_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The result of a scrub on one member.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,7 +80,7 @@ impl FindingKind {
         }
     }
 
-    pub(super) fn with(self, text: impl Into<String>) -> Finding {
+    pub(super) fn into_finding(self, text: impl Into<String>) -> Finding {
         Finding { kind: self, text: text.into() }
     }
 }
@@ -101,14 +101,17 @@ impl Outcome {
         self.gravest().filter(|finding| finding.kind.is_damage())
     }
 
-    pub(super) fn has(&self, kind: FindingKind) -> bool {
+    pub(super) fn has_finding(&self, kind: FindingKind) -> bool {
         self.findings.iter().any(|finding| finding.kind == kind)
     }
 
     /// Returns the time until the next scrub. After the clock was set back, it is due at once.
-    pub(super) fn next_in(&self, now: Timestamp) -> Duration {
-        let interval =
-            if self.has(FindingKind::Incomplete) { RETRY_INTERVAL } else { SCRUB_INTERVAL };
+    pub(super) fn time_until_next_scrub(&self, now: Timestamp) -> Duration {
+        let interval = if self.has_finding(FindingKind::Incomplete) {
+            SCRUB_RETRY_INTERVAL
+        } else {
+            SCRUB_INTERVAL
+        };
         let since = Duration::try_from(now.duration_since(self.began)).unwrap_or(interval);
         interval.saturating_sub(since)
     }
@@ -116,7 +119,7 @@ impl Outcome {
 
 /// The contents of the file that keeps a member's last scrub outcome.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Record {
+pub(super) struct ScrubRecord {
     /// The cluster and member IDs. A restore may leave the file of an earlier member behind.
     pub(super) owner: (u64, u64),
     /// The generation (directory number) of the store that was scrubbed.
@@ -124,7 +127,7 @@ pub(super) struct Record {
     pub(super) outcome: Outcome,
 }
 
-pub(super) fn owner(identity: Identity) -> (u64, u64) {
+pub(super) fn cluster_and_member_ids(identity: Identity) -> (u64, u64) {
     (identity.cluster.0, identity.member.0)
 }
 
@@ -136,14 +139,17 @@ mod tests {
     fn the_next_scrub_is_due_after_a_day_or_an_hour() {
         let began = Timestamp::from_second(1_000_000).unwrap();
         let mut outcome = Outcome { began, ..Outcome::default() };
-        assert_eq!(outcome.next_in(began + RETRY_INTERVAL), SCRUB_INTERVAL - RETRY_INTERVAL);
-        assert_eq!(outcome.next_in(began + 3 * SCRUB_INTERVAL), Duration::ZERO);
         assert_eq!(
-            outcome.next_in(began - SCRUB_INTERVAL),
+            outcome.time_until_next_scrub(began + SCRUB_RETRY_INTERVAL),
+            SCRUB_INTERVAL - SCRUB_RETRY_INTERVAL
+        );
+        assert_eq!(outcome.time_until_next_scrub(began + 3 * SCRUB_INTERVAL), Duration::ZERO);
+        assert_eq!(
+            outcome.time_until_next_scrub(began - SCRUB_INTERVAL),
             Duration::ZERO,
             "the clock was set back"
         );
-        outcome.findings.push(FindingKind::Incomplete.with("too many open files"));
-        assert_eq!(outcome.next_in(began), RETRY_INTERVAL);
+        outcome.findings.push(FindingKind::Incomplete.into_finding("too many open files"));
+        assert_eq!(outcome.time_until_next_scrub(began), SCRUB_RETRY_INTERVAL);
     }
 }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 
 use super::peers::Response;
-use super::record::{Finding, FindingKind, Outcome, Record, owner};
+use super::record::{Finding, FindingKind, Outcome, ScrubRecord, cluster_and_member_ids};
 use crate::host::{Gauge, Host, MemberPath};
 use kat_core::replica::{Doubt, Replica};
 use kat_core::store::Digest;
@@ -24,7 +24,7 @@ pub const QUERY: &str = "scrub";
 
 /// How many scrub digests (a store's checksums) are kept for slower peers to fetch. A further
 /// digest replaces the oldest.
-const DIGESTS_MAX: usize = 8;
+const RETAINED_DIGESTS_MAX: usize = 8;
 
 /// The arguments of the scrub query, [`QUERY`].
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -73,13 +73,13 @@ pub struct Scrubs {
     pub(super) observed: Notify,
     /// How often peers have fetched a digest since this member computed its last one.
     pub(super) fetched: watch::Sender<usize>,
-    inner: Mutex<Inner>,
+    inner: Mutex<ScrubState>,
 }
 
 #[derive(Default)]
-struct Inner {
+struct ScrubState {
     running: Option<ScrubProgress>,
-    last: Option<Record>,
+    last: Option<ScrubRecord>,
     is_requested: bool,
     /// This member's checksums from its latest scrubs, oldest first, each with the log index of the
     /// entry that started the scrub.
@@ -90,46 +90,47 @@ impl Scrubs {
     /// Loads the last scrub outcome from disk, and makes the replica keep scrub marks (the raft
     /// entries that start a scrub) for [`run`](super::run).
     pub fn new(host: Arc<dyn Host>, replica: Replica) -> Scrubs {
-        let is_own = |record: &Record| record.owner == owner(replica.identity());
-        let last = host.read(MemberPath::Scrub).filter(is_own);
+        let is_own =
+            |record: &ScrubRecord| record.owner == cluster_and_member_ids(replica.identity());
+        let last = host.read_json(MemberPath::Scrub).filter(is_own);
         replica.expect_marks();
         let (done, requested, observed, fetched, inner) = Default::default();
         let scrubs = Scrubs { host, replica, done, requested, observed, fetched, inner };
-        last.into_iter().for_each(|record| scrubs.on_end(record));
+        last.into_iter().for_each(|record| scrubs.on_scrub_ended(record));
         scrubs
     }
 
-    pub(super) fn last(&self) -> Option<Record> {
+    pub(super) fn last_record(&self) -> Option<ScrubRecord> {
         self.inner.lock().last.clone()
     }
 
-    pub(super) fn is_requested(&self) -> bool {
+    pub(super) fn is_scrub_requested(&self) -> bool {
         self.inner.lock().is_requested
     }
 
-    pub(super) fn on_begin(&self, began: Timestamp, total_bytes: u64) {
+    pub(super) fn on_scrub_started(&self, began: Timestamp, total_bytes: u64) {
         self.done.store(0, Ordering::Relaxed);
         let mut inner = self.inner.lock();
         inner.running = Some(ScrubProgress { began, done_bytes: 0, total_bytes });
         inner.is_requested = false;
     }
 
-    pub(super) fn on_digest(&self, mark: LogIndex, digest: Option<Digest>) {
+    pub(super) fn store_digest(&self, mark: LogIndex, digest: Option<Digest>) {
         self.fetched.send_replace(0);
         let digests = &mut self.inner.lock().digests;
-        if digests.len() == DIGESTS_MAX {
+        if digests.len() == RETAINED_DIGESTS_MAX {
             digests.pop_front();
         }
         digests.push_back((mark, digest));
     }
 
     /// Adopts the outcome of a scrub, which may have been loaded from an earlier run of the member.
-    pub(super) fn on_end(&self, record: Record) {
+    pub(super) fn on_scrub_ended(&self, record: ScrubRecord) {
         let damage = record.outcome.damage().map(|finding| finding.text.clone());
         self.replica.set_known_damage(record.generation, damage);
         let doubts =
             [(FindingKind::Differs, Doubt::Outvoted), (FindingKind::Disputed, Doubt::Disputed)];
-        let doubt = doubts.into_iter().find(|(kind, _)| record.outcome.has(*kind));
+        let doubt = doubts.into_iter().find(|(kind, _)| record.outcome.has_finding(*kind));
         self.replica.set_doubt(record.generation, doubt.map(|(_, doubt)| doubt));
         let mut inner = self.inner.lock();
         (inner.running, inner.last) = (None, Some(record));
@@ -170,7 +171,7 @@ impl Scrubs {
     pub fn standing(&self) -> ScrubStatus {
         let (inner, done_bytes) = (self.inner.lock(), self.done.load(Ordering::Relaxed));
         ScrubStatus {
-            now: self.host.time(),
+            now: self.host.wall_clock_time(),
             running: inner.running.map(|running| ScrubProgress { done_bytes, ..running }),
             last: inner.last.as_ref().map(|last| last.outcome.clone()),
             is_damaged: self.replica.known_damage().is_some(),
@@ -181,7 +182,8 @@ impl Scrubs {
     pub fn gauges(&self) -> Vec<Gauge> {
         let standing = self.standing();
         let problems = i64::try_from(standing.problems().count()).unwrap_or(i64::MAX);
-        let has = |kind| i64::from(standing.last.as_ref().is_some_and(|last| last.has(kind)));
+        let has =
+            |kind| i64::from(standing.last.as_ref().is_some_and(|last| last.has_finding(kind)));
         vec![
             ("kat_scrub_running", "Whether a scrub is running.", standing.running.is_some().into()),
             (

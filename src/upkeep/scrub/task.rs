@@ -7,10 +7,10 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::{join_all, maybe_done, pending};
 
-use super::peers::{fetch_digest, name};
-use super::record::{self, Finding, FindingKind, Outcome, Record};
+use super::peers::{fetch_peer_digest, member_name_or_id};
+use super::record::{self, Finding, FindingKind, Outcome, ScrubRecord};
 use super::state::Scrubs;
-use super::verdict::{MemberDigest, Verdict, judge};
+use super::verdict::{ComparisonVerdict, MemberDigest, judge_own_digest};
 use crate::host::MemberPath;
 use crate::network::Network;
 use crate::repair::{Damage, Repairer};
@@ -25,18 +25,18 @@ use kat_proto::report::Report;
 const FIRST_SCRUB_DELAY: Duration = Duration::from_secs(600);
 const OVERDUE_SCRUB_DELAY: Duration = Duration::from_secs(60);
 /// How often the idle task checks whether a scrub is due.
-const TICK: Duration = Duration::from_secs(5);
+const SCRUB_DUE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The delay between the members' proposals of a scrub mark (the raft entry that starts a scrub),
 /// so that one entry serves all members.
-const MARK_STAGGER: Duration = Duration::from_millis(500);
+const SCRUB_PROPOSAL_STAGGER: Duration = Duration::from_millis(500);
 /// How long a member waits for its peers' digests, in addition to the time its own scrub took.
-const PEERS_TIMEOUT: Duration = Duration::from_secs(600);
+const PEER_DIGESTS_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a repair waits for the peers to fetch this member's digest.
 const DIGEST_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a repair waits for `kat-agent scrub` to receive the outcome.
-const REPAIR_DELAY_MAX: Duration = Duration::from_millis(500);
+const OUTCOME_DELIVERY_WAIT_MAX: Duration = Duration::from_millis(500);
 
-struct Task<'a> {
+struct ScrubTask<'a> {
     state: &'a Scrubs,
     repairer: &'a Repairer,
     network: &'a dyn Network,
@@ -45,19 +45,22 @@ struct Task<'a> {
 
 /// Scrubs a member whenever that is due or requested. It never returns.
 pub async fn run(state: &Scrubs, repairer: &Repairer, network: &dyn Network) {
-    Task { state, repairer, network, clock: network.clock() }.run().await;
+    ScrubTask { state, repairer, network, clock: network.clock() }.run().await;
 }
 
-impl Task<'_> {
+impl ScrubTask<'_> {
     async fn run(self) {
         let (replica, started) = (&self.state.replica, self.clock.now());
         // The operator may have fixed the files, or turned repairs on.
         let mut is_recheck = replica.is_suspect();
         loop {
-            let is_due = match self.state.last() {
+            let is_due = match self.state.last_record() {
                 None => self.clock.now() - started >= FIRST_SCRUB_DELAY,
                 Some(last) => {
-                    let is_due = last.outcome.next_in(self.state.host.time()).is_zero();
+                    let is_due = last
+                        .outcome
+                        .time_until_next_scrub(self.state.host.wall_clock_time())
+                        .is_zero();
                     is_due && self.clock.now() - started >= OVERDUE_SCRUB_DELAY
                 }
             };
@@ -65,18 +68,18 @@ impl Task<'_> {
             // that the status shows it.
             is_recheck |= replica.known_damage().is_some()
                 && !self.repairer.is_possible(Fault::Store)
-                && self.state.last().is_none_or(|last| last.outcome.damage().is_none());
-            if std::mem::take(&mut is_recheck) || is_due || self.state.is_requested() {
-                self.scrub(self.obtain_mark().await).await;
+                && self.state.last_record().is_none_or(|last| last.outcome.damage().is_none());
+            if std::mem::take(&mut is_recheck) || is_due || self.state.is_scrub_requested() {
+                self.run_scrub(self.obtain_scrub_mark().await).await;
             } else {
                 let mark = tokio::select! {
                     biased;
                     mark = replica.next_mark() => Some(mark),
                     () = self.state.requested.notified() => None,
-                    () = self.clock.sleep(TICK) => None,
+                    () = self.clock.sleep(SCRUB_DUE_CHECK_INTERVAL) => None,
                 };
                 if let Some(mark) = mark {
-                    self.scrub(Ok(Some(mark))).await;
+                    self.run_scrub(Ok(Some(mark))).await;
                 }
             }
         }
@@ -87,7 +90,7 @@ impl Task<'_> {
     ///
     /// # Errors
     /// Fails with the reason if the stores cannot be compared now.
-    async fn obtain_mark(&self) -> Result<Option<ScrubMark>, String> {
+    async fn obtain_scrub_mark(&self) -> Result<Option<ScrubMark>, String> {
         let replica = &self.state.replica;
         let (members, own) = (replica.reader().members(), replica.identity().member.0);
         if members.len() == 1 {
@@ -98,7 +101,9 @@ impl Task<'_> {
         }
         let before = members.iter().filter(|member| member.id <= own).fold(0, |turns, _| turns + 1);
         let turns = if replica.status().is_leader { 0 } else { before };
-        if let Some(mark) = self.clock.timeout(MARK_STAGGER * turns, replica.next_mark()).await {
+        if let Some(mark) =
+            self.clock.timeout(SCRUB_PROPOSAL_STAGGER * turns, replica.next_mark()).await
+        {
             return Ok(Some(mark));
         }
         let proposed = async {
@@ -113,44 +118,63 @@ impl Task<'_> {
         })
     }
 
-    async fn scrub(&self, mark: Result<Option<ScrubMark>, String>) {
+    async fn run_scrub(&self, mark: Result<Option<ScrubMark>, String>) {
         let (state, replica) = (&self.state, &self.state.replica);
         let generation = replica.store_generation();
-        let mut outcome = Outcome { began: self.state.host.time(), ..Outcome::default() };
-        let mut verdict = Verdict { is_confirmed: matches!(mark, Ok(None)), ..Verdict::default() };
+        let mut outcome =
+            Outcome { began: self.state.host.wall_clock_time(), ..Outcome::default() };
+        let mut verdict = ComparisonVerdict {
+            is_confirmed: matches!(mark, Ok(None)),
+            ..ComparisonVerdict::default()
+        };
         let mark = mark.unwrap_or_else(|why| {
             let text = format!("the stores were not compared: {why}");
-            outcome.findings.push(FindingKind::NotCompared.with(text));
+            outcome.findings.push(FindingKind::NotCompared.into_finding(text));
             None
         });
-        state.on_begin(outcome.began, replica.scrub_bytes(mark.is_some()));
+        state.on_scrub_started(outcome.began, replica.scrub_bytes(mark.is_some()));
         tracing::info!(event = "scrub_started", "reading all files of the member");
         match mark {
-            Some(mark) => verdict = self.compare(mark, generation, &mut outcome).await,
-            None => drop(self.read(None, &mut outcome).await),
+            Some(mark) => {
+                verdict = self.verify_and_compare_digests(mark, generation, &mut outcome).await
+            }
+            None => drop(self.verify_own_files(None, &mut outcome).await),
         }
         outcome.findings.append(&mut verdict.findings);
-        if let Some(last) = state.last().filter(|last| last.generation == generation) {
-            keep_unrefuted(&last.outcome, verdict.is_confirmed, &mut outcome);
+        if let Some(last) = state.last_record().filter(|last| last.generation == generation) {
+            carry_over_unchecked_findings(&last.outcome, verdict.is_confirmed, &mut outcome);
         }
         (outcome.ended, outcome.bytes) =
-            (self.state.host.time(), state.done.load(Ordering::Relaxed));
+            (self.state.host.wall_clock_time(), state.done.load(Ordering::Relaxed));
         outcome.findings.sort_by_key(|finding| finding.kind);
-        self.conclude(Record { owner: record::owner(replica.identity()), generation, outcome })
-            .await;
+        self.save_and_report_outcome(ScrubRecord {
+            owner: record::cluster_and_member_ids(replica.identity()),
+            generation,
+            outcome,
+        })
+        .await;
     }
 
     /// Verifies this member's files, and adds any damage to `outcome`. Returns the store's
     /// checksums at the scrub mark, if there is a mark.
-    async fn read(&self, mark: Option<ScrubMark>, outcome: &mut Outcome) -> Option<Digest> {
+    async fn verify_own_files(
+        &self,
+        mark: Option<ScrubMark>,
+        outcome: &mut Outcome,
+    ) -> Option<Digest> {
         let (Scrubs { host, replica, done, .. }, has_mark) = (self.state, mark.is_some());
         let scrubbed = host.scrub(replica.clone(), mark, Arc::clone(done)).await;
-        outcome.findings.extend(findings(&scrubbed, has_mark));
+        outcome.findings.extend(findings_from_result(&scrubbed, has_mark));
         scrubbed.digest
     }
 
     /// Verifies this member's files, and compares its digest with the peers' digests.
-    async fn compare(&self, mark: ScrubMark, generation: u64, outcome: &mut Outcome) -> Verdict {
+    async fn verify_and_compare_digests(
+        &self,
+        mark: ScrubMark,
+        generation: u64,
+        outcome: &mut Outcome,
+    ) -> ComparisonVerdict {
         let (replica, begin) = (&self.state.replica, self.clock.now());
         let (index, revision, mut peers) = (mark.index, mark.revision(), mark.members.clone());
         let voters = peers.iter().filter(|it| !it.is_learner).count();
@@ -158,22 +182,24 @@ impl Task<'_> {
         let is_voter = peers.iter().any(|it| it.id == own && !it.is_learner);
         peers.retain(|it| it.id != own);
         let ask = |peer| {
-            Box::pin(maybe_done(fetch_digest(self.network, replica, peer, (index, revision))))
+            Box::pin(maybe_done(fetch_peer_digest(self.network, replica, peer, (index, revision))))
         };
         let mut asked: Vec<_> = peers.iter().map(ask).collect();
         let digest = tokio::select! {
             biased;
             // A peer that only has HashKV must be queried before the next compaction.
             never = join_all(&mut asked).then(|_| pending()) => never,
-            digest = self.read(Some(mark), outcome) => digest,
+            digest = self.verify_own_files(Some(mark), outcome) => digest,
         };
         // Mark the store as unconfirmed from before a peer gets the digest until the verdict: that
         // peer may need a store for a repair.
         replica.set_doubt(generation, replica.doubt().or(Some(Doubt::Compared)));
-        self.state.on_digest(index, digest);
+        self.state.store_digest(index, digest);
         // Wait even without a digest: no repair may copy a store before the peers have checked it.
-        self.clock.timeout(self.clock.now() - begin + PEERS_TIMEOUT, join_all(&mut asked)).await;
-        let Some(digest) = digest else { return Verdict::default() };
+        self.clock
+            .timeout(self.clock.now() - begin + PEER_DIGESTS_TIMEOUT, join_all(&mut asked))
+            .await;
+        let Some(digest) = digest else { return ComparisonVerdict::default() };
         let mut witnesses = Vec::new();
         for (peer, mut witness) in peers.iter().zip(asked) {
             let why = match witness.as_mut().take_output() {
@@ -181,30 +207,31 @@ impl Task<'_> {
                     if it.scrubs || it.digest.compact_revision == digest.compact_revision =>
                 {
                     witnesses.push(it);
-                    outcome.compared_with.push(name(peer));
+                    outcome.compared_with.push(member_name_or_id(peer));
                     continue;
                 }
                 Some(Ok(_)) => "a compaction came in between".to_owned(),
                 Some(Err(why)) => why,
                 None => "it has not finished in time".to_owned(),
             };
-            let text = format!("not compared with {}: {why}", name(peer));
-            outcome.findings.push(FindingKind::NotCompared.with(text));
+            let text = format!("not compared with {}: {why}", member_name_or_id(peer));
+            outcome.findings.push(FindingKind::NotCompared.into_finding(text));
         }
         outcome.compared_with.sort();
         let own = MemberDigest { name: "this member".to_owned(), is_voter, digest, scrubs: true };
-        judge(&own, &witnesses, voters)
+        judge_own_digest(&own, &witnesses, voters)
     }
 
     /// Saves and logs an outcome, and reports any damage to the repairer.
-    async fn conclude(&self, record: Record) {
+    async fn save_and_report_outcome(&self, record: ScrubRecord) {
         let (copy, host) = (record.clone(), Arc::clone(&self.state.host));
-        let written = self.state.host.blocking(move || host.write(MemberPath::Scrub, &copy)).await;
+        let written =
+            self.state.host.run_blocking(move || host.write_json(MemberPath::Scrub, &copy)).await;
         if let Ok(Err(Report { what, why, .. })) = written {
             tracing::warn!(event = "scrub_not_recorded", error = why, "{what}");
         }
         let outcome = record.outcome.clone();
-        self.state.on_end(record);
+        self.state.on_scrub_ended(record);
         for Finding { kind, text } in &outcome.findings {
             let label = kind.label();
             match kind {
@@ -216,7 +243,7 @@ impl Task<'_> {
         let (bytes, result) = (outcome.bytes, outcome.label());
         tracing::info!(event = "scrub_ended", bytes, result, "the scrub has ended");
         let Some(Finding { kind, text }) = outcome.damage() else { return };
-        self.clock.timeout(REPAIR_DELAY_MAX, self.state.observed.notified()).await;
+        self.clock.timeout(OUTCOME_DELIVERY_WAIT_MAX, self.state.observed.notified()).await;
         // A member that has closed for its repair no longer has its digest.
         let (mut fetched, peers) = (self.state.fetched.subscribe(), outcome.compared_with.len());
         self.clock
@@ -225,17 +252,17 @@ impl Task<'_> {
         // A snapshot may have replaced the damaged files meanwhile.
         if self.state.replica.known_damage().is_some() {
             let fault = if *kind == FindingKind::DamagedLog { Fault::Log } else { Fault::Store };
-            self.repairer.report(Damage::new(fault, text));
+            self.repairer.report_damage(Damage::new(fault, text));
         }
     }
 }
 
 /// Converts the result of reading a member's files into findings.
-fn findings(scrubbed: &ScrubResult, had_mark: bool) -> Vec<Finding> {
+fn findings_from_result(scrubbed: &ScrubResult, had_mark: bool) -> Vec<Finding> {
     let of = |flaw: &Option<ScrubError>, damage: FindingKind| {
         Some(match flaw.as_ref()? {
-            ScrubError::Damaged(why) | ScrubError::Segment(why, _) => damage.with(why),
-            ScrubError::Unread(why) => FindingKind::Incomplete.with(why),
+            ScrubError::Damaged(why) | ScrubError::Segment(why, _) => damage.into_finding(why),
+            ScrubError::Unread(why) => FindingKind::Incomplete.into_finding(why),
         })
     };
     let has_yielded = had_mark && scrubbed.store.is_none() && scrubbed.digest.is_none();
@@ -243,18 +270,18 @@ fn findings(scrubbed: &ScrubResult, had_mark: bool) -> Vec<Finding> {
     let findings = [
         of(&scrubbed.store, FindingKind::DamagedStore),
         of(&scrubbed.log, FindingKind::DamagedLog),
-        scrubbed.dropped.as_ref().map(|why| FindingKind::DroppedSegment.with(why)),
-        has_yielded.then(|| FindingKind::Incomplete.with(yielded)),
+        scrubbed.dropped.as_ref().map(|why| FindingKind::DroppedSegment.into_finding(why)),
+        has_yielded.then(|| FindingKind::Incomplete.into_finding(yielded)),
     ];
     findings.into_iter().flatten().collect()
 }
 
 /// Carries over the last outcome's findings that the new scrub of the same store has not rechecked.
-fn keep_unrefuted(last: &Outcome, is_confirmed: bool, outcome: &mut Outcome) {
+fn carry_over_unchecked_findings(last: &Outcome, is_confirmed: bool, outcome: &mut Outcome) {
     let is_open = |finding: &&Finding| match finding.kind {
-        kind if outcome.has(kind) => false,
+        kind if outcome.has_finding(kind) => false,
         FindingKind::Differs | FindingKind::Disputed => !is_confirmed,
-        kind => kind.is_damage() && outcome.has(FindingKind::Incomplete),
+        kind => kind.is_damage() && outcome.has_finding(FindingKind::Incomplete),
     };
     let open: Vec<_> = last.findings.iter().filter(is_open).cloned().collect();
     outcome.findings.extend(open);
@@ -268,12 +295,12 @@ mod tests {
     #[test]
     fn only_a_scrub_that_has_checked_again_ends_known_damage() {
         let outcome = |kinds: &[FindingKind]| Outcome {
-            findings: kinds.iter().map(|kind| kind.with("")).collect(),
+            findings: kinds.iter().map(|kind| kind.into_finding("")).collect(),
             ..Outcome::default()
         };
         let after = |last, is_confirmed, new: &[FindingKind]| {
             let mut new = outcome(new);
-            keep_unrefuted(&outcome(&[last]), is_confirmed, &mut new);
+            carry_over_unchecked_findings(&outcome(&[last]), is_confirmed, &mut new);
             new.findings.iter().map(|finding| finding.kind).collect::<Vec<_>>()
         };
         assert_eq!(after(Differs, true, &[]), []);

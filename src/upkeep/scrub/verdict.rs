@@ -16,22 +16,22 @@ pub(super) struct MemberDigest {
 
 /// The result of comparing this member's checksums with its peers' checksums.
 #[derive(Debug, Default)]
-pub(super) struct Verdict {
+pub(super) struct ComparisonVerdict {
     pub(super) findings: Vec<Finding>,
     /// Whether a majority of the voters agrees with this member's store, as far as they can
     /// compare.
     pub(super) is_confirmed: bool,
 }
 
-const KEYS: &str = "keys";
+const KEYS_LABEL: &str = "keys";
 /// The label of the checksum of password hashes. Each etcd 3.4 member salts passwords by itself, so
 /// clusters that began on 3.4 have no majority for this checksum.
-const PASSWORDS: &str = "passwords";
-const PARTS: [&str; 5] = [KEYS, "leases", "users", PASSWORDS, "members"];
+const PASSWORDS_LABEL: &str = "passwords";
+const CHECKSUM_LABELS: [&str; 5] = [KEYS_LABEL, "leases", "users", PASSWORDS_LABEL, "members"];
 
 impl MemberDigest {
-    /// Returns the member's checksum for each of [`PARTS`], or `None` where it sent none.
-    fn sums(&self) -> [Option<(i64, i64, u32)>; PARTS.len()] {
+    /// Returns the member's checksum for each of [`CHECKSUM_LABELS`], or `None` where it sent none.
+    fn checksums(&self) -> [Option<(i64, i64, u32)>; CHECKSUM_LABELS.len()] {
         let Digest { revision, compact_revision, keys, leases, users, passwords, members } =
             self.digest;
         let sum = |sum| self.scrubs.then_some((0, 0, sum));
@@ -42,10 +42,14 @@ impl MemberDigest {
 
 /// Judges this member's store against its peers' digests. `voters` counts all of the cluster's
 /// voters.
-pub(super) fn judge(own: &MemberDigest, peers: &[MemberDigest], voters: usize) -> Verdict {
-    let mut verdict = Verdict::default();
-    for (at, part) in PARTS.into_iter().enumerate() {
-        let sum = |witness: &MemberDigest| witness.sums()[at];
+pub(super) fn judge_own_digest(
+    own: &MemberDigest,
+    peers: &[MemberDigest],
+    voters: usize,
+) -> ComparisonVerdict {
+    let mut verdict = ComparisonVerdict::default();
+    for (at, part) in CHECKSUM_LABELS.into_iter().enumerate() {
+        let sum = |witness: &MemberDigest| witness.checksums()[at];
         let all: Vec<_> = peers.iter().chain([own]).filter(|it| sum(it).is_some()).collect();
         let majority = majority(all.iter().filter(|it| it.is_voter).map(|it| sum(it)), voters);
         let names = |selects: &dyn Fn(&MemberDigest) -> bool| {
@@ -54,20 +58,21 @@ pub(super) fn judge(own: &MemberDigest, peers: &[MemberDigest], voters: usize) -
             names.sort_unstable();
             Some(names.join(", ")).filter(|_| !names.is_empty())
         };
-        verdict.is_confirmed |= part == KEYS && majority == Some(sum(own));
+        verdict.is_confirmed |= part == KEYS_LABEL && majority == Some(sum(own));
         verdict.findings.extend(match majority {
             Some(right) if right != sum(own) => names(&|it| sum(it) == right).map(|names| {
-                FindingKind::Differs.with(format!("its {part} differ from those of {names}"))
+                FindingKind::Differs
+                    .into_finding(format!("its {part} differ from those of {names}"))
             }),
             // A peer that runs scrubs reaches this verdict itself.
             Some(right) => names(&|it| !it.scrubs && sum(it) != right).map(|names| {
                 let text = format!("the {part} of {names} differ from those of the majority");
-                FindingKind::PeerDiffers.with(text)
+                FindingKind::PeerDiffers.into_finding(text)
             }),
-            None if part == PASSWORDS => None,
+            None if part == PASSWORDS_LABEL => None,
             None => names(&|it| sum(it) != sum(own)).map(|names| {
                 let text = format!("its {part} differ from those of {names}; no majority agrees");
-                FindingKind::Disputed.with(text)
+                FindingKind::Disputed.into_finding(text)
             }),
         });
     }
@@ -90,7 +95,7 @@ mod tests {
     }
 
     fn check(own: &MemberDigest, peers: &[MemberDigest], voters: usize) -> String {
-        let Verdict { findings, is_confirmed } = judge(own, peers, voters);
+        let ComparisonVerdict { findings, is_confirmed } = judge_own_digest(own, peers, voters);
         let texts = findings.iter().map(|it| format!("{:?}: {}", it.kind, it.text));
         texts.chain(is_confirmed.then(|| "confirmed".to_owned())).collect::<Vec<_>>().join("; ")
     }
@@ -104,7 +109,7 @@ mod tests {
             |it| it.passwords = 1,
             |it| it.members = 1,
         ];
-        for (part, change) in PARTS.into_iter().zip(changes) {
+        for (part, change) in CHECKSUM_LABELS.into_iter().zip(changes) {
             let expected = format!("Differs: its {part} differ from those of b, c");
             assert_eq!(check(&voter("a", change), &[same("b"), same("c")], 3), expected);
             assert_eq!(check(&same("b"), &[voter("a", change), same("c")], 3), "confirmed");

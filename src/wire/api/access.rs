@@ -9,7 +9,7 @@
 use http::header::{HeaderMap, HeaderValue, ORIGIN};
 
 /// The wildcard that matches any host name or origin in `--host-whitelist` or `--cors`.
-const ANY: &str = "*";
+const WILDCARD_NAME: &str = "*";
 
 /// The local names of this machine; an IPv6 address keeps its brackets if it has no port.
 const LOCAL_HOST_NAMES: [&str; 4] = ["localhost", "127.0.0.1", "::1", "[::1]"];
@@ -44,7 +44,7 @@ impl AllowList {
     /// Converts the values of `--host-whitelist` or `--cors`. As in etcd, an empty list and `*`
     /// both allow any name.
     pub fn of_flag(list: Vec<String>) -> AllowList {
-        let is_any = list.is_empty() || list.iter().any(|name| name == ANY);
+        let is_any = list.is_empty() || list.iter().any(|name| name == WILDCARD_NAME);
         if is_any { AllowList::Any } else { AllowList::Only(list) }
     }
 
@@ -58,15 +58,15 @@ impl AllowList {
 
 impl BrowserAccess {
     /// Whether requests with this host name are accepted.
-    pub(crate) fn covers_host(&self, host: &str) -> bool {
+    pub(crate) fn allows_host(&self, host: &str) -> bool {
         match self {
-            BrowserAccess::Local => is_local(host),
+            BrowserAccess::Local => is_local_host(host),
             BrowserAccess::Listed { hosts, .. } => hosts.covers(host),
         }
     }
 
     /// Whether requests from pages of this origin are accepted.
-    pub(crate) fn covers_origin(&self, origin: &HeaderValue) -> bool {
+    pub(crate) fn allows_origin(&self, origin: &HeaderValue) -> bool {
         match self {
             BrowserAccess::Local => is_local_origin(origin),
             BrowserAccess::Listed { .. } => true,
@@ -80,7 +80,7 @@ impl BrowserAccess {
         match self {
             BrowserAccess::Local => origin.filter(|origin| is_local_origin(origin)).cloned(),
             BrowserAccess::Listed { origins: AllowList::Any, .. } => {
-                Some(HeaderValue::from_static(ANY))
+                Some(HeaderValue::from_static(WILDCARD_NAME))
             }
             BrowserAccess::Listed { origins, .. } => {
                 let origin = origin.cloned().unwrap_or(HeaderValue::from_static(""));
@@ -94,7 +94,7 @@ impl BrowserAccess {
 /// The error message for a request from a web page on another host.
 pub(crate) const FOREIGN_ORIGIN_ERROR: &str = "requests from web pages of other hosts are rejected";
 
-fn is_local(host: &str) -> bool {
+fn is_local_host(host: &str) -> bool {
     LOCAL_HOST_NAMES.iter().any(|name| name.eq_ignore_ascii_case(host))
 }
 
@@ -103,11 +103,11 @@ fn is_local(host: &str) -> bool {
 fn is_local_origin(origin: &HeaderValue) -> bool {
     let origin = origin.to_str().unwrap_or_default();
     let site = origin.strip_prefix("http://").or_else(|| origin.strip_prefix("https://"));
-    site.is_some_and(|site| is_local(without_port(site)))
+    site.is_some_and(|site| is_local_host(host_without_port(site)))
 }
 
 /// Returns the host of `host:port`. An IPv6 address loses its brackets if it has a port.
-pub(crate) fn without_port(whole: &str) -> &str {
+pub(crate) fn host_without_port(whole: &str) -> &str {
     match whole.rsplit_once(':') {
         Some((host, _)) if host.starts_with('[') && host.ends_with(']') => &host[1..host.len() - 1],
         Some((host, _)) if !host.contains([':', '[', ']']) => host,

@@ -16,7 +16,7 @@ const CERTIFICATES_MAX: usize = 1024;
 /// How long a client certificate counts as in use after its last connection has closed. The time is
 /// capped at a quarter of the certificate's lifetime, because a client may get a short-lived
 /// certificate for each run.
-const UNUSED_RETENTION: Duration = Duration::from_secs(24 * 3600);
+const UNUSED_CERTIFICATE_RETENTION: Duration = Duration::from_secs(24 * 3600);
 
 /// The certificate of a client. Times are seconds since 1970.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,7 +80,8 @@ impl ClientCertificates {
             let (ends, last) = latest[name];
             let is_renewed = ends > seen.certificate.ends && last > seen.last;
             let ClientCertificate { begins, ends, .. } = seen.certificate;
-            let kept_for = UNUSED_RETENTION.min(Duration::from_secs(ends.abs_diff(begins) / 4));
+            let kept_for =
+                UNUSED_CERTIFICATE_RETENTION.min(Duration::from_secs(ends.abs_diff(begins) / 4));
             !is_renewed && now.saturating_duration_since(seen.last) <= kept_for
         });
         table.values().map(|seen| seen.certificate.clone()).collect()

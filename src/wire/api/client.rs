@@ -11,7 +11,7 @@ use crate::api::certificates::ClientCertificate;
 
 /// The set of clients that can connect to a listener, ordered from narrowest to widest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Audience {
+pub(crate) enum ListenerAudience {
     /// Only clients with a TLS client certificate.
     #[default]
     Certified,
@@ -76,12 +76,12 @@ pub(crate) struct VerifiedUser(Arc<OnceLock<Arc<str>>>);
 
 impl VerifiedUser {
     /// Returns the user's name, or `None` if the token has not been verified.
-    pub(crate) fn get(&self) -> Option<&Arc<str>> {
+    pub(crate) fn user_name(&self) -> Option<&Arc<str>> {
         self.0.get()
     }
 
     /// Adds an empty slot to a call's extensions and returns it; `None` if the call has no token.
-    pub(crate) fn add_to<B>(call: &mut http::Request<B>) -> Option<VerifiedUser> {
+    pub(crate) fn attach_to_request<B>(call: &mut http::Request<B>) -> Option<VerifiedUser> {
         let has_token = TOKEN_HEADERS.iter().any(|name| call.headers().contains_key(*name));
         let user = has_token.then(VerifiedUser::default)?;
         call.extensions_mut().insert(user.clone());
@@ -107,7 +107,7 @@ const TOKEN_HEADERS: [&str; 2] = ["token", "authorization"];
 
 /// The header that marks a gRPC call as coming from a JSON gateway. The TLS certificate of such a
 /// call belongs to the gateway, so it does not identify the user.
-const GATEWAY_HEADER: &str = "grpcgateway-accept";
+const GATEWAY_MARKER_HEADER: &str = "grpcgateway-accept";
 
 impl From<ClientKind> for ClientInfo {
     fn from(source: ClientKind) -> ClientInfo {
@@ -119,7 +119,7 @@ impl ClientInfo {
     /// Returns the identity under which the JSON gateway makes gRPC calls for this client. The
     /// common name and address are kept only for the load statistics: a certificate gives no
     /// permissions through the gateway.
-    pub(crate) fn through_gateway(&self) -> ClientInfo {
+    pub(crate) fn to_gateway_client(&self) -> ClientInfo {
         let (common_name, remote) = (self.common_name.clone(), self.remote);
         ClientInfo {
             common_name,
@@ -130,7 +130,7 @@ impl ClientInfo {
     }
 
     /// Adds the certificate's `CommonName`, or the `AgentCallMarker`, to a request's extensions.
-    pub(crate) fn add_to(&self, call: &mut Extensions) {
+    pub(crate) fn add_to_extensions(&self, call: &mut Extensions) {
         if let Some(name) = self.common_name.as_ref().filter(|_| self.source == ClientKind::Client)
         {
             call.insert(CommonName(Arc::clone(name)));
@@ -150,7 +150,7 @@ impl Default for Credentials {
 impl Credentials {
     /// Reads the auth token and the certificate's common name from a request's headers and
     /// extensions.
-    pub(crate) fn read(headers: &HeaderMap, extensions: &Extensions) -> Credentials {
+    pub(crate) fn from_headers(headers: &HeaderMap, extensions: &Extensions) -> Credentials {
         if extensions.get::<AgentCallMarker>().is_some() {
             return Credentials::Agent;
         }
@@ -160,14 +160,15 @@ impl Credentials {
             token.strip_prefix("Bearer ").unwrap_or(&token).to_owned()
         });
         let common_name = extensions.get::<CommonName>();
-        let common_name = common_name.filter(|_| !headers.contains_key(GATEWAY_HEADER)).cloned();
+        let common_name =
+            common_name.filter(|_| !headers.contains_key(GATEWAY_MARKER_HEADER)).cloned();
         let user = value.map(|_| extensions.get::<VerifiedUser>().cloned().unwrap_or_default());
         Credentials::Client { token, common_name, user }
     }
 
     /// Reads the credentials of a request to a tonic service.
-    pub(crate) fn of<T>(request: &tonic::Request<T>) -> Credentials {
-        Credentials::read(request.metadata().as_ref(), request.extensions())
+    pub(crate) fn from_request<T>(request: &tonic::Request<T>) -> Credentials {
+        Credentials::from_headers(request.metadata().as_ref(), request.extensions())
     }
 
     /// Returns the call's auth token, if it has one.
@@ -179,7 +180,7 @@ impl Credentials {
     }
 
     /// Returns the slot for the token's verified user; `None` if the call has no token.
-    pub(crate) fn user(&self) -> Option<&VerifiedUser> {
+    pub(crate) fn verified_user_slot(&self) -> Option<&VerifiedUser> {
         match self {
             Credentials::Client { user, .. } => user.as_ref(),
             Credentials::Agent => None,
@@ -187,8 +188,8 @@ impl Credentials {
     }
 
     /// Records the user that the verified token belongs to.
-    pub(crate) fn on_verified(&self, name: &str) {
-        if let Some(user) = self.user() {
+    pub(crate) fn set_verified_user(&self, name: &str) {
+        if let Some(user) = self.verified_user_slot() {
             user.0.get_or_init(|| name.into());
         }
     }
@@ -233,7 +234,7 @@ mod tests {
     #[test]
     fn a_token_is_in_one_of_two_headers() {
         let read = |list: &[(&'static str, &'static [u8])]| {
-            Credentials::read(&headers(list), &Extensions::new())
+            Credentials::from_headers(&headers(list), &Extensions::new())
         };
         assert_eq!(read(&[("token", b"a.1"), ("authorization", b"b.2")]).token(), Some("a.1"));
         assert_eq!(read(&[("authorization", b"b.2")]).token(), Some("b.2"));
@@ -247,8 +248,9 @@ mod tests {
     fn a_certificate_names_its_user_but_not_through_a_gateway() {
         let mut extensions = Extensions::new();
         extensions.insert(CommonName("alice".into()));
-        let read =
-            |list: &[(&'static str, &'static [u8])]| Credentials::read(&headers(list), &extensions);
+        let read = |list: &[(&'static str, &'static [u8])]| {
+            Credentials::from_headers(&headers(list), &extensions)
+        };
         assert_eq!(read(&[]).common_name(), Some("alice"));
         assert_eq!(read(&[("grpcgateway-accept", b"*/*")]).common_name(), None);
     }
@@ -257,17 +259,17 @@ mod tests {
     fn the_gateway_gets_no_permissions_from_the_certificate_of_its_client() {
         let client = ClientInfo { common_name: Some("root".into()), ..ClientInfo::default() };
         let mut extensions = Extensions::new();
-        client.through_gateway().add_to(&mut extensions);
-        assert_eq!(Credentials::read(&headers(&[]), &extensions), Credentials::default());
+        client.to_gateway_client().add_to_extensions(&mut extensions);
+        assert_eq!(Credentials::from_headers(&headers(&[]), &extensions), Credentials::default());
     }
 
     #[test]
     fn no_metadata_makes_a_client_the_agent() {
         let claims = headers(&[("byagent", b"true"), ("is-agent", b"1"), ("token", b"agent")]);
-        let client = Credentials::read(&claims, &Extensions::new());
+        let client = Credentials::from_headers(&claims, &Extensions::new());
         assert!(matches!(client, Credentials::Client { .. }));
         let mut extensions = Extensions::new();
         extensions.insert(AgentCallMarker);
-        assert_eq!(Credentials::read(&claims, &extensions), Credentials::Agent);
+        assert_eq!(Credentials::from_headers(&claims, &extensions), Credentials::Agent);
     }
 }

@@ -20,9 +20,9 @@ use kat_proto::etcdserverpb::watch_request::RequestUnion;
 use kat_proto::kat::log;
 
 /// The maximum size of a fuzzed message, in bytes.
-const BYTES_MAX: usize = 4096;
+const MESSAGE_BYTES_MAX: usize = 4096;
 /// The maximum number of operations in each list of a fuzzed txn.
-const OPS_MAX: usize = 16;
+const TXN_OPS_MAX: usize = 16;
 
 /// The store operation that a decoded and validated call requests.
 #[derive(Debug)]
@@ -54,66 +54,78 @@ type DecodeFn = fn(Bytes) -> DecodeResult;
 
 /// The gRPC methods that reach the store, each with the function that decodes and validates its
 /// message.
-const CALLS: &[(&str, DecodeFn)] = &[
+const METHOD_DECODERS: &[(&str, DecodeFn)] = &[
     ("/etcdserverpb.KV/Put", |m| {
-        checked(m, validate::put, |put| DecodedCall::Write(Request::Put(put)))
+        decode_and_validate(m, validate::check_put, |put| DecodedCall::Write(Request::Put(put)))
     }),
-    ("/etcdserverpb.KV/Range", |m| checked(m, validate::range, DecodedCall::Range)),
-    ("/etcdserverpb.KV/Txn", txn),
+    ("/etcdserverpb.KV/Range", |m| {
+        decode_and_validate(m, validate::check_range, DecodedCall::Range)
+    }),
+    ("/etcdserverpb.KV/Txn", decode_txn),
     ("/etcdserverpb.KV/DeleteRange", |m| {
-        checked(m, validate::delete_range, |deletion| {
+        decode_and_validate(m, validate::check_delete_range, |deletion| {
             DecodedCall::Write(Request::DeleteRange(deletion))
         })
     }),
-    ("/etcdserverpb.KV/RangeStream", |m| checked(m, validate::range_stream, DecodedCall::Stream)),
-    ("/etcdserverpb.KV/Compact", |m| decoded(m, |it| DecodedCall::Write(Request::Compact(it)))),
+    ("/etcdserverpb.KV/RangeStream", |m| {
+        decode_and_validate(m, validate::check_range_stream, DecodedCall::Stream)
+    }),
+    ("/etcdserverpb.KV/Compact", |m| decode_call(m, |it| DecodedCall::Write(Request::Compact(it)))),
     ("/etcdserverpb.Lease/LeaseGrant", |m| {
-        decoded(m, |it| DecodedCall::Write(Request::LeaseGrant(it)))
+        decode_call(m, |it| DecodedCall::Write(Request::LeaseGrant(it)))
     }),
     ("/etcdserverpb.Lease/LeaseRevoke", |m| {
-        decoded(m, |it| DecodedCall::Write(Request::LeaseRevoke(it)))
+        decode_call(m, |it| DecodedCall::Write(Request::LeaseRevoke(it)))
     }),
     ("/etcdserverpb.Lease/LeaseKeepAlive", |m| {
-        decoded(m, |it: pb::LeaseKeepAliveRequest| DecodedCall::Lease(it.id))
+        decode_call(m, |it: pb::LeaseKeepAliveRequest| DecodedCall::Lease(it.id))
     }),
     ("/etcdserverpb.Lease/LeaseTimeToLive", |m| {
-        decoded(m, |it: pb::LeaseTimeToLiveRequest| DecodedCall::Lease(it.id))
+        decode_call(m, |it: pb::LeaseTimeToLiveRequest| DecodedCall::Lease(it.id))
     }),
-    ("/etcdserverpb.Watch/Watch", |m| decoded(m, watch)),
+    ("/etcdserverpb.Watch/Watch", |m| decode_call(m, classify_watch_request)),
     ("/etcdserverpb.Maintenance/Alarm", |m| {
-        decoded(m, |it| DecodedCall::Write(Request::Alarm(it)))
+        decode_call(m, |it| DecodedCall::Write(Request::Alarm(it)))
     }),
     ("/etcdserverpb.Maintenance/HashKV", |m| {
-        decoded(m, |it: pb::HashKvRequest| DecodedCall::Hash(it.revision))
+        decode_call(m, |it: pb::HashKvRequest| DecodedCall::Hash(it.revision))
     }),
     ("/etcdserverpb.Cluster/MemberAdd", |m| {
-        let check = |it: &pb::MemberAddRequest| validate::peer_urls(&it.peer_ur_ls).map(drop);
-        checked(m, check, |_| DecodedCall::Nothing)
+        let check =
+            |it: &pb::MemberAddRequest| validate::normalize_peer_urls(&it.peer_ur_ls).map(drop);
+        decode_and_validate(m, check, |_| DecodedCall::Nothing)
     }),
     ("/etcdserverpb.Cluster/MemberUpdate", |m| {
-        let check = |it: &pb::MemberUpdateRequest| validate::peer_urls(&it.peer_ur_ls).map(drop);
-        checked(m, check, |_| DecodedCall::Nothing)
+        let check =
+            |it: &pb::MemberUpdateRequest| validate::normalize_peer_urls(&it.peer_ur_ls).map(drop);
+        decode_and_validate(m, check, |_| DecodedCall::Nothing)
     }),
     ("/etcdserverpb.Auth/Authenticate", |m| {
-        decoded(m, |it: pb::AuthenticateRequest| DecodedCall::User(it.name))
+        decode_call(m, |it: pb::AuthenticateRequest| DecodedCall::User(it.name))
     }),
-    ("/etcdserverpb.Auth/AuthEnable", |m| account(m, Change::Enable)),
-    ("/etcdserverpb.Auth/AuthDisable", |m| account(m, Change::Disable)),
-    ("/etcdserverpb.Auth/UserAdd", |m| account(m, Change::UserAdd)),
+    ("/etcdserverpb.Auth/AuthEnable", |m| decode_auth_change(m, Change::Enable)),
+    ("/etcdserverpb.Auth/AuthDisable", |m| decode_auth_change(m, Change::Disable)),
+    ("/etcdserverpb.Auth/UserAdd", |m| decode_auth_change(m, Change::UserAdd)),
     ("/etcdserverpb.Auth/UserGet", |m| {
-        decoded(m, |it: pb::AuthUserGetRequest| DecodedCall::User(it.name))
+        decode_call(m, |it: pb::AuthUserGetRequest| DecodedCall::User(it.name))
     }),
-    ("/etcdserverpb.Auth/UserDelete", |m| account(m, Change::UserDelete)),
-    ("/etcdserverpb.Auth/UserChangePassword", |m| account(m, Change::UserChangePassword)),
-    ("/etcdserverpb.Auth/UserGrantRole", |m| account(m, Change::UserGrantRole)),
-    ("/etcdserverpb.Auth/UserRevokeRole", |m| account(m, Change::UserRevokeRole)),
-    ("/etcdserverpb.Auth/RoleAdd", |m| account(m, Change::RoleAdd)),
+    ("/etcdserverpb.Auth/UserDelete", |m| decode_auth_change(m, Change::UserDelete)),
+    ("/etcdserverpb.Auth/UserChangePassword", |m| {
+        decode_auth_change(m, Change::UserChangePassword)
+    }),
+    ("/etcdserverpb.Auth/UserGrantRole", |m| decode_auth_change(m, Change::UserGrantRole)),
+    ("/etcdserverpb.Auth/UserRevokeRole", |m| decode_auth_change(m, Change::UserRevokeRole)),
+    ("/etcdserverpb.Auth/RoleAdd", |m| decode_auth_change(m, Change::RoleAdd)),
     ("/etcdserverpb.Auth/RoleGet", |m| {
-        decoded(m, |it: pb::AuthRoleGetRequest| DecodedCall::Role(it.role))
+        decode_call(m, |it: pb::AuthRoleGetRequest| DecodedCall::Role(it.role))
     }),
-    ("/etcdserverpb.Auth/RoleDelete", |m| account(m, Change::RoleDelete)),
-    ("/etcdserverpb.Auth/RoleGrantPermission", |m| account(m, Change::RoleGrantPermission)),
-    ("/etcdserverpb.Auth/RoleRevokePermission", |m| account(m, Change::RoleRevokePermission)),
+    ("/etcdserverpb.Auth/RoleDelete", |m| decode_auth_change(m, Change::RoleDelete)),
+    ("/etcdserverpb.Auth/RoleGrantPermission", |m| {
+        decode_auth_change(m, Change::RoleGrantPermission)
+    }),
+    ("/etcdserverpb.Auth/RoleRevokePermission", |m| {
+        decode_auth_change(m, Change::RoleRevokePermission)
+    }),
 ];
 
 /// Returns the index in `METHODS` of the gRPC method with this path.
@@ -125,33 +137,33 @@ pub fn number(path: &str) -> Option<u8> {
 /// Assembles a call's message from the chunks of its body, then decodes and validates it. `call` is
 /// an index into `METHODS`, which wraps around.
 pub fn take(call: u8, body: &[&[u8]]) -> Result<DecodedCall, Status> {
-    let mut reader = MessageReader::new(BYTES_MAX);
+    let mut reader = MessageReader::new(MESSAGE_BYTES_MAX);
     for piece in body {
-        reader.take(Bytes::copy_from_slice(piece))?;
+        reader.push_chunk(Bytes::copy_from_slice(piece))?;
     }
-    take_message(call, reader.finish()?)
+    take_message(call, reader.into_message()?)
 }
 
 /// Decodes and validates the request message of a gRPC call. `call` is an index into `METHODS`,
 /// which wraps around.
 pub fn take_message(call: u8, message: Bytes) -> Result<DecodedCall, Status> {
     let method = &METHODS[usize::from(call) % METHODS.len()];
-    match CALLS.iter().find(|(path, _)| method.path.path() == *path) {
+    match METHOD_DECODERS.iter().find(|(path, _)| method.path.path() == *path) {
         Some((_, take)) => take(message),
         None => DynamicMessage::decode(method.input.clone(), message)
             .map(|_| DecodedCall::Nothing)
-            .map_err(|error| status::undecodable(&error.to_string(), method.kind)),
+            .map_err(|error| status::malformed_message_error(&error.to_string(), method.kind)),
     }
 }
 
-fn decoded<M: Message + Default>(
+fn decode_call<M: Message + Default>(
     message: Bytes,
     wish: impl FnOnce(M) -> DecodedCall,
 ) -> DecodeResult {
     request::decode(message).map(wish)
 }
 
-fn checked<M: Message + Default, E: Into<Status>>(
+fn decode_and_validate<M: Message + Default, E: Into<Status>>(
     message: Bytes,
     check: impl FnOnce(&M) -> Result<(), E>,
     wish: impl FnOnce(M) -> DecodedCall,
@@ -161,21 +173,28 @@ fn checked<M: Message + Default, E: Into<Status>>(
     Ok(wish(message))
 }
 
-fn account<M: Message + Default>(message: Bytes, change: fn(M) -> Change) -> DecodeResult {
+fn decode_auth_change<M: Message + Default>(
+    message: Bytes,
+    change: fn(M) -> Change,
+) -> DecodeResult {
     let write =
         |it| DecodedCall::Write(Request::Accounts(log::Accounts { change: Some(change(it)) }));
-    decoded(message, write)
+    decode_call(message, write)
 }
 
-fn txn(message: Bytes) -> DecodeResult {
-    txn_size::check_encoded_txn(&message, OPS_MAX)?;
+fn decode_txn(message: Bytes) -> DecodeResult {
+    txn_size::check_encoded_txn(&message, TXN_OPS_MAX)?;
     let wish = |txn| {
-        if only_reads(&txn) { DecodedCall::Txn(txn) } else { DecodedCall::Write(Request::Txn(txn)) }
+        if is_read_only_txn(&txn) {
+            DecodedCall::Txn(txn)
+        } else {
+            DecodedCall::Write(Request::Txn(txn))
+        }
     };
-    checked(message, |txn| validate::txn(txn, OPS_MAX), wish)
+    decode_and_validate(message, |txn| validate::check_txn(txn, TXN_OPS_MAX), wish)
 }
 
-fn watch(request: pb::WatchRequest) -> DecodedCall {
+fn classify_watch_request(request: pb::WatchRequest) -> DecodedCall {
     match request.request_union {
         Some(RequestUnion::CreateRequest(create)) => DecodedCall::Watch(create),
         Some(RequestUnion::CancelRequest(_) | RequestUnion::ProgressRequest(_)) | None => {
@@ -184,9 +203,9 @@ fn watch(request: pb::WatchRequest) -> DecodedCall {
     }
 }
 
-fn only_reads(txn: &pb::TxnRequest) -> bool {
+fn is_read_only_txn(txn: &pb::TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).all(|op| match &op.request {
-        Some(pb::request_op::Request::RequestTxn(nested)) => only_reads(nested),
+        Some(pb::request_op::Request::RequestTxn(nested)) => is_read_only_txn(nested),
         other => matches!(other, Some(pb::request_op::Request::RequestRange(_))),
     })
 }
@@ -201,7 +220,8 @@ mod tests {
 
     #[test]
     fn every_row_names_a_method() {
-        let unknown: Vec<_> = CALLS.iter().filter(|(path, _)| number(path).is_none()).collect();
+        let unknown: Vec<_> =
+            METHOD_DECODERS.iter().filter(|(path, _)| number(path).is_none()).collect();
         assert!(unknown.is_empty(), "{unknown:?}");
     }
 }

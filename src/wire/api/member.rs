@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use crate::api::blocking::run_blocking;
-use crate::api::client::{Audience, Credentials};
+use crate::api::client::{Credentials, ListenerAudience};
 use crate::api::contenders::Contenders;
 use crate::api::load::slow_lines::SlowCallLogLimiter;
 use crate::api::memory::budget::{BudgetShare, ResponseBudget};
@@ -44,7 +44,7 @@ pub(crate) struct Member {
     /// Accounts for the memory that clients hold; `None` without a memory limit.
     pub(crate) pool: Option<Arc<MemoryPool>>,
     /// The widest set of clients (certified, local or all) that any client listener accepts.
-    pub(crate) audience: Mutex<Audience>,
+    pub(crate) audience: Mutex<ListenerAudience>,
     /// The client URL that `MemberList` reports for this member to clients without TLS.
     pub(crate) plaintext_url: OnceLock<String>,
     /// The open calls of `Lock` and `Campaign`.
@@ -71,7 +71,7 @@ impl Member {
     }
 
     /// Builds a response header with `revision`, the cluster and member IDs, and the raft term.
-    pub(crate) fn header(&self, revision: i64) -> pb::ResponseHeader {
+    pub(crate) fn response_header(&self, revision: i64) -> pb::ResponseHeader {
         let identity = self.replica.identity();
         pb::ResponseHeader {
             cluster_id: identity.cluster.0,
@@ -82,21 +82,24 @@ impl Member {
     }
 
     /// Builds a response header with the store's current revision. The result is always `Some`.
-    pub(crate) fn header_now(&self) -> Option<pb::ResponseHeader> {
-        Some(self.header(self.reader().revision()))
+    pub(crate) fn current_response_header(&self) -> Option<pb::ResponseHeader> {
+        Some(self.response_header(self.reader().revision()))
     }
 
     /// Adds the ids of cluster and member, and the raft term, to a header that has only a
     /// revision.
     pub(crate) fn fill_header(&self, header: &mut Option<pb::ResponseHeader>) {
         let revision = header.as_ref().map_or(0, |header| header.revision);
-        *header = Some(self.header(revision));
+        *header = Some(self.response_header(revision));
     }
 
     /// Verifies a call's credentials and returns its user. While authentication is off, clients get
     /// an anonymous caller. The in-process agent is always identified, because authentication may
     /// be on by the time its command is applied.
-    pub(crate) async fn caller(&self, credentials: &Credentials) -> Result<Caller, Status> {
+    pub(crate) async fn identify_caller(
+        &self,
+        credentials: &Credentials,
+    ) -> Result<Caller, Status> {
         if *credentials == Credentials::Agent {
             return Ok(Caller::agent());
         }
@@ -104,10 +107,10 @@ impl Member {
             return Ok(Caller::default());
         }
         // Boxed, like the other rare steps below, so that the usual call does not carry its state.
-        boxed(self.user(credentials)).await
+        boxed(self.verify_credentials(credentials)).await
     }
 
-    async fn user(&self, credentials: &Credentials) -> Result<Caller, Status> {
+    async fn verify_credentials(&self, credentials: &Credentials) -> Result<Caller, Status> {
         let Some(token) = credentials.token() else {
             let Some(name) = credentials.common_name() else { return Ok(Caller::default()) };
             let auth_revision = self.reader().auth_revision();
@@ -144,7 +147,7 @@ impl Member {
                 return Err(status::INVALID_AUTH_TOKEN.into());
             }
         }
-        credentials.on_verified(&caller.user);
+        credentials.set_verified_user(&caller.user);
         Ok(caller)
     }
 
@@ -165,7 +168,7 @@ impl Member {
         &self,
         credentials: &Credentials,
     ) -> Result<WatchOwner, Status> {
-        let caller = self.caller(credentials).await?;
+        let caller = self.identify_caller(credentials).await?;
         if credentials.token().is_none() {
             // The user that the certificate names applies as soon as authentication is on.
             let user = credentials.common_name().unwrap_or_default().to_owned();
@@ -173,7 +176,7 @@ impl Member {
         }
         let password = self.reader().password_mark(&caller.user);
         // The token is still valid, so `password` is the one that it was issued for.
-        let caller = self.caller(credentials).await?;
+        let caller = self.identify_caller(credentials).await?;
         Ok(WatchOwner { caller, password })
     }
 
@@ -182,17 +185,17 @@ impl Member {
         WatchOptions {
             progress_every: self.options.progress_every,
             fragment_bytes: self.message_bytes_max(),
-            reason: |rejection| status::grpc_go_text(&rejection.into()),
+            reason: |rejection| status::format_like_grpc_go(&rejection.into()),
         }
     }
 
     /// Returns the caller. While authentication is on, refuses a call without a token or
     /// certificate.
-    pub(crate) async fn authenticated_caller(
+    pub(crate) async fn require_authenticated_caller(
         &self,
         credentials: &Credentials,
     ) -> Result<Caller, Status> {
-        let caller = self.caller(credentials).await?;
+        let caller = self.identify_caller(credentials).await?;
         // A signed token or a certificate may have an empty user name, which is valid.
         let is_shown =
             caller.is_agent || credentials.token().is_some() || credentials.common_name().is_some();
@@ -203,33 +206,39 @@ impl Member {
     }
 
     /// Refuses callers without the role `root`.
-    pub(crate) async fn may_administer(&self, credentials: &Credentials) -> Result<(), Status> {
-        let caller = self.caller(credentials).await?;
+    pub(crate) async fn check_admin(&self, credentials: &Credentials) -> Result<(), Status> {
+        let caller = self.identify_caller(credentials).await?;
         Ok(self.reader().may_administer(&caller)?)
     }
 
     /// Identifies the caller after a ReadIndex round has brought this member's users and roles up
     /// to date. Without a raft leader it fails with the error of a proposal, because etcd sends
     /// such calls through its log.
-    pub(crate) async fn current_caller(&self, credentials: &Credentials) -> Result<Caller, Status> {
+    pub(crate) async fn identify_caller_linearized(
+        &self,
+        credentials: &Credentials,
+    ) -> Result<Caller, Status> {
         let replica = &self.replica;
         boxed(replica.linearize()).await.map_err(|why| match why {
             Unavailable::TimedOut if replica.status().leader.is_none() => Unavailable::NotProposed,
             why => why,
         })?;
-        self.caller(credentials).await
+        self.identify_caller(credentials).await
     }
 
     /// Refuses callers that lack the role `root`, after a ReadIndex round has brought this member's
     /// users and roles up to date.
-    pub(crate) async fn may_administer_now(&self, credentials: &Credentials) -> Result<(), Status> {
-        let caller = self.current_caller(credentials).await?;
+    pub(crate) async fn check_admin_linearized(
+        &self,
+        credentials: &Credentials,
+    ) -> Result<(), Status> {
+        let caller = self.identify_caller_linearized(credentials).await?;
         Ok(self.reader().may_administer(&caller)?)
     }
 
     /// Authenticates a call, runs the permission `check` if authentication is on, and returns the
     /// caller.
-    pub(crate) async fn admit(
+    pub(crate) async fn authorize_caller(
         &self,
         credentials: &Credentials,
         check: impl Fn(&Reader, &Caller) -> Result<(), Rejection>,
@@ -240,7 +249,7 @@ impl Member {
                 ..Caller::default()
             });
         }
-        let mut caller = self.caller(credentials).await?;
+        let mut caller = self.identify_caller(credentials).await?;
         check(self.reader(), &caller)?;
         if caller == Caller::default() {
             // A txn without keys needs no login.
@@ -251,7 +260,7 @@ impl Member {
 
     /// Fails if users or roles have changed, or authentication was enabled, since the caller's
     /// permissions were checked for a read.
-    pub(crate) fn check_admission_is_current(&self, caller: &Caller) -> Result<(), Status> {
+    pub(crate) fn check_auth_revision(&self, caller: &Caller) -> Result<(), Status> {
         if caller.auth_revision == 0 && !caller.is_agent && self.reader().is_auth_on() {
             return Err(status::USER_EMPTY.into());
         }
@@ -263,17 +272,17 @@ impl Member {
 
     /// Proposes a request for a caller, and waits until it is applied. The future is boxed, so that
     /// it is not compiled into each of its many callers.
-    pub(crate) fn propose_as<'a>(
+    pub(crate) fn propose_with_credentials<'a>(
         &'a self,
         credentials: &'a Credentials,
         request: Request,
     ) -> BoxFuture<'a, Result<Reply, Status>> {
-        boxed(async move { self.propose_with(credentials, request, &mut None).await })
+        boxed(async move { self.propose_with_reservation(credentials, request, &mut None).await })
     }
 
-    async fn propose_for(&self, caller: &Caller, request: Request) -> Result<Reply, Status> {
-        let begin = ProposalStart::of(self);
-        let turn = self.await_turn(caller, &request, &begin).await?;
+    async fn propose_for_caller(&self, caller: &Caller, request: Request) -> Result<Reply, Status> {
+        let begin = ProposalStart::capture(self);
+        let turn = self.await_proposal_admission(caller, &request, &begin).await?;
         let outcome = self.replica.propose_in_turn(caller, request, turn).await;
         outcome.map_err(|failure| self.failure_status(failure, &begin))
     }
@@ -281,7 +290,7 @@ impl Member {
     /// Waits until the fair scheduler admits a write, and returns the scheduler's ticket, if any.
     /// Checks the prefix quotas only after the wait: otherwise all waiting writes would pass the
     /// check together.
-    async fn await_turn(
+    async fn await_proposal_admission(
         &self,
         caller: &Caller,
         request: &Request,
@@ -298,18 +307,18 @@ impl Member {
     /// Proposes a client's request, and waits until it is applied. `share` is the memory reserved
     /// for the response. It is held until the request is applied, even if the client disconnects,
     /// because the response uses memory until then.
-    pub(crate) async fn propose_with(
+    pub(crate) async fn propose_with_reservation(
         &self,
         credentials: &Credentials,
         request: Request,
         share: &mut Option<BudgetShare>,
     ) -> Result<Reply, Status> {
         let caller = self.authorize_proposal(credentials, &request).await?;
-        let begin = ProposalStart::of(self);
-        let turn = self.await_turn(&caller, &request, &begin).await?;
+        let begin = ProposalStart::capture(self);
+        let turn = self.await_proposal_admission(&caller, &request, &begin).await?;
         if turn.is_some() {
             // The store may have reached its quota during the wait.
-            self.check_space(credentials, &request).await?;
+            self.check_storage_quota(credentials, &request).await?;
         }
         let outcome = self.replica.propose_in_turn(&caller, request, turn);
         if share.is_none() {
@@ -354,7 +363,7 @@ impl Member {
         credentials: &Credentials,
         request: &Request,
     ) -> Result<Caller, Status> {
-        let caller = self.caller(credentials).await?;
+        let caller = self.identify_caller(credentials).await?;
         let is_reserved = |prefix| !caller.is_agent && puts_under_prefix(prefix, request);
         if self.options.agent_keys.is_some_and(is_reserved) {
             return Err(status::AGENT_KEYS.into());
@@ -375,14 +384,14 @@ impl Member {
     }
 
     /// Proposes a request without a user, on behalf of the server, and waits until it is applied.
-    pub(crate) async fn propose(&self, request: Request) -> Result<Reply, Status> {
-        boxed(self.propose_for(&Caller::default(), request)).await
+    pub(crate) async fn propose_as_server(&self, request: Request) -> Result<Reply, Status> {
+        boxed(self.propose_for_caller(&Caller::default(), request)).await
     }
 
     /// Refuses a request that would exceed the storage quota, and raises the alarm `NOSPACE`. All
     /// members then refuse writes until an operator disarms it, so the alarm is raised only for a
     /// valid request that the caller may make. A prefix quota raises no alarm.
-    pub(crate) async fn check_space(
+    pub(crate) async fn check_storage_quota(
         &self,
         credentials: &Credentials,
         request: &Request,
@@ -390,10 +399,10 @@ impl Member {
         if *credentials == Credentials::Agent || !self.reader().exceeds_quota(request) {
             return Ok(());
         }
-        boxed(self.raise_no_space(credentials, request)).await
+        boxed(self.raise_nospace_alarm(credentials, request)).await
     }
 
-    async fn raise_no_space(
+    async fn raise_nospace_alarm(
         &self,
         credentials: &Credentials,
         request: &Request,
@@ -409,7 +418,7 @@ impl Member {
             let action = AlarmAction::Activate as i32;
             let request = pb::AlarmRequest { action, member_id: member, alarm };
             // The client gets the same error even if the alarm cannot be raised.
-            if let Err(why) = self.propose(Request::Alarm(request)).await {
+            if let Err(why) = self.propose_as_server(Request::Alarm(request)).await {
                 let failure = why.message();
                 tracing::warn!(failure, "the quota is exceeded, but raising the alarm failed");
             }
@@ -444,14 +453,14 @@ pub(crate) struct ProposalStart {
 
 impl ProposalStart {
     /// Captures the current time, leader and term.
-    pub(crate) fn of(member: &Member) -> ProposalStart {
+    pub(crate) fn capture(member: &Member) -> ProposalStart {
         let replica::Status { leader, term, .. } = member.replica.status();
         ProposalStart { time: Instant::now(), leader, term }
     }
 }
 
 /// Panics: the store's reply does not match the request, which is a bug.
-pub(crate) fn unexpected_reply(reply: &Reply) -> ! {
+pub(crate) fn panic_on_unexpected_reply(reply: &Reply) -> ! {
     panic!("the store's reply does not match the request: {reply:?}");
 }
 
@@ -460,7 +469,7 @@ macro_rules! expect_reply {
     ($reply:expr, $kind:ident) => {
         match $reply {
             kat_core::store::Reply::$kind(reply) => reply,
-            other => crate::api::member::unexpected_reply(&other),
+            other => crate::api::member::panic_on_unexpected_reply(&other),
         }
     };
 }

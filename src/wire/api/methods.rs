@@ -24,7 +24,7 @@ pub(crate) struct Method {
     /// The method's path, such as `/etcdserverpb.KV/Put`.
     pub(crate) path: PathAndQuery,
     /// Whether the method is unary or streaming.
-    pub(crate) kind: Kind,
+    pub(crate) kind: StreamingKind,
     /// Set if the method is served without tonic.
     pub(crate) direct: Option<DirectMethod>,
     /// The descriptor of the method's request message.
@@ -35,7 +35,7 @@ pub(crate) struct Method {
 
 /// The streaming kind of a gRPC method: unary, server streaming or bidirectional.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum StreamingKind {
     /// One request, one response.
     Unary,
     /// One request, any number of responses.
@@ -64,11 +64,11 @@ impl Method {
         let path = format!("/{}/{}", service.full_name(), method.name());
         Method {
             kind: match (method.is_client_streaming(), method.is_server_streaming()) {
-                (false, false) => Kind::Unary,
-                (false, true) => Kind::ServerStream,
-                (true, _) => Kind::BidiStream,
+                (false, false) => StreamingKind::Unary,
+                (false, true) => StreamingKind::ServerStream,
+                (true, _) => StreamingKind::BidiStream,
             },
-            direct: DirectMethod::at(&path),
+            direct: DirectMethod::from_path(&path),
             path: path.parse().expect("the names of methods are valid in paths"),
             input: method.input(),
             output: method.output(),
@@ -76,18 +76,18 @@ impl Method {
     }
 
     /// Returns the service's full name and the method's name, such as `etcdserverpb.KV` and `Put`.
-    pub(crate) fn names(&self) -> (&str, &str) {
-        split(self.path.path()).expect("the path has both names")
+    pub(crate) fn service_and_method_names(&self) -> (&str, &str) {
+        split_method_path(self.path.path()).expect("the path has both names")
     }
 }
 
 /// Returns the gRPC method with this path, if there is one.
-pub(crate) fn find(path: &str) -> Option<&'static Method> {
+pub(crate) fn find_by_path(path: &str) -> Option<&'static Method> {
     METHODS.iter().find(|method| method.path.path() == path)
 }
 
 /// Splits the path of a method into the full name of the service and that of the method.
-pub(crate) fn split(path: &str) -> Option<(&str, &str)> {
+pub(crate) fn split_method_path(path: &str) -> Option<(&str, &str)> {
     path.strip_prefix('/')?.rsplit_once('/')
 }
 
@@ -102,7 +102,7 @@ impl DirectMethod {
         }
     }
 
-    fn at(path: &str) -> Option<DirectMethod> {
+    fn from_path(path: &str) -> Option<DirectMethod> {
         let all =
             [DirectMethod::Put, DirectMethod::Range, DirectMethod::Txn, DirectMethod::DeleteRange];
         all.into_iter().find(|direct| direct.path() == path)
@@ -115,22 +115,22 @@ mod tests {
 
     #[test]
     fn a_method_has_the_messages_and_streams_of_its_descriptor() {
-        let watch = find("/etcdserverpb.Watch/Watch").unwrap();
-        assert_eq!(watch.kind, Kind::BidiStream);
-        assert_eq!(watch.names(), ("etcdserverpb.Watch", "Watch"));
+        let watch = find_by_path("/etcdserverpb.Watch/Watch").unwrap();
+        assert_eq!(watch.kind, StreamingKind::BidiStream);
+        assert_eq!(watch.service_and_method_names(), ("etcdserverpb.Watch", "Watch"));
         assert_eq!(watch.input.full_name(), "etcdserverpb.WatchRequest");
-        let snapshot = find("/etcdserverpb.Maintenance/Snapshot").unwrap();
-        assert_eq!((snapshot.kind, snapshot.direct), (Kind::ServerStream, None));
-        let put = find("/etcdserverpb.KV/Put").unwrap();
-        assert_eq!((put.kind, put.direct), (Kind::Unary, Some(DirectMethod::Put)));
-        assert!(find("/etcdserverpb.KV/Pu").is_none());
+        let snapshot = find_by_path("/etcdserverpb.Maintenance/Snapshot").unwrap();
+        assert_eq!((snapshot.kind, snapshot.direct), (StreamingKind::ServerStream, None));
+        let put = find_by_path("/etcdserverpb.KV/Put").unwrap();
+        assert_eq!((put.kind, put.direct), (StreamingKind::Unary, Some(DirectMethod::Put)));
+        assert!(find_by_path("/etcdserverpb.KV/Pu").is_none());
     }
 
     #[test]
     fn every_service_has_methods() {
         for service in "KV Watch Lease Cluster Maintenance Auth Health Lock Election".split(' ') {
             assert!(
-                METHODS.iter().any(|method| method.names().0.ends_with(service)),
+                METHODS.iter().any(|method| method.service_and_method_names().0.ends_with(service)),
                 "{service:?}"
             );
         }

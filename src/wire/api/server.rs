@@ -17,7 +17,7 @@ use crate::api::certificates::ClientCertificate;
 use crate::api::client::ClientKind;
 use crate::api::grpc::services::Services;
 use crate::api::http::router;
-use crate::api::listen::clients::ClientLimit;
+use crate::api::listen::clients::ClientConnectionLimit;
 use crate::api::listen::connection::{self, ServerState};
 use crate::api::listen::handshake;
 use crate::api::listen::http_server::serve_pages;
@@ -37,7 +37,7 @@ use kat_core::replica::{Replica, WatchedPart};
 pub struct Api {
     shared: Arc<ServerState>,
     /// The limit on the number of open client connections.
-    connections: Arc<ClientLimit>,
+    connections: Arc<ClientConnectionLimit>,
 }
 
 impl Api {
@@ -45,7 +45,7 @@ impl Api {
     /// member's name and client URLs are read from the store.
     pub fn new(replica: Replica, peers: Transport, options: Options) -> Api {
         let services = Arc::new(Services::new(replica, peers, options));
-        let connections = ClientLimit::new();
+        let connections = ClientConnectionLimit::new();
         let limit = Arc::clone(&connections);
         let api = Api { shared: Arc::new(ServerState::new(services)), connections };
         api.add_gauges(move || limit.gauges());
@@ -57,7 +57,7 @@ impl Api {
     #[doc(hidden)]
     pub fn register_queries(&self) {
         let member = &self.shared.services.member;
-        member.contenders.register(&member.peers);
+        member.contenders.register_query_handler(&member.peers);
     }
 
     /// Serves clients on a listener until `stop`. After that, unary calls that are open
@@ -75,12 +75,12 @@ impl Api {
             let (shared, config) = (&self.shared, listener.config.clone());
             let spawn = |connections: &TaskTracker, accepted, slot, stop| {
                 let (shared, config) = (Arc::clone(shared), config.clone());
-                let slot = self.connections.add(slot, &stop);
-                workers.spawn(connections, accepted, |accepted| {
-                    handshake::serve(shared, accepted, slot, config)
+                let slot = self.connections.register_connection(slot, &stop);
+                workers.spawn_connection(connections, accepted, |accepted| {
+                    handshake::handshake_and_serve(shared, accepted, slot, config)
                 })
             };
-            listener.accept_all(stop, || self.connections.acquire(), spawn).await;
+            listener.run_accept_loop(stop, || self.connections.acquire(), spawn).await;
         })
     }
 
@@ -126,7 +126,7 @@ impl Api {
     /// Fails with `Unavailable` if another attempt may succeed, and with another code otherwise.
     #[doc(hidden)]
     pub fn require_root_password(&self, password: String) -> BoxFuture<'_, Result<(), Status>> {
-        Box::pin(root::require_password(&self.shared.services.member, password))
+        Box::pin(root::ensure_root_password(&self.shared.services.member, password))
     }
 
     /// Returns the load statistics of the calls that this member has served in the last minute.
@@ -148,7 +148,7 @@ impl Api {
     /// Whether the connection limit is reached, so that new clients have to wait.
     #[doc(hidden)]
     pub fn is_at_connection_limit(&self) -> bool {
-        self.connections.free() == 0
+        self.connections.free_slots() == 0
     }
 
     /// Returns the client certificates that are in use.
@@ -177,7 +177,7 @@ impl Api {
     pub fn agent_channel(&self) -> Channel {
         // The token is never cancelled: the connection ends when the agent drops the
         // channel.
-        connection::channel(
+        connection::in_memory_channel(
             Arc::clone(&self.shared),
             ClientKind::Agent.into(),
             CancellationToken::new(),
@@ -205,7 +205,7 @@ impl HostLink {
             let (shared, stop) = &*link.0.lock();
             Some((shared.upgrade()?, stop.clone()))
         };
-        connection::channel_to(find, ClientKind::Agent.into())
+        connection::in_memory_channel_via(find, ClientKind::Agent.into())
     }
 
     /// Routes the channel's new connections to `api`.

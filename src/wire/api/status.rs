@@ -8,7 +8,7 @@ use http::header::HeaderMap;
 use hyper::body::Frame;
 use tonic::{Code, Status};
 
-use crate::api::methods::Kind;
+use crate::api::methods::StreamingKind;
 use crate::api::tokens::keys::SignError;
 pub(crate) use kat_core::refusals::*;
 
@@ -35,31 +35,37 @@ pub(crate) fn unknown_method(path: &str, is_service_known: bool) -> Status {
 }
 
 /// Formats a status as grpc-go formats an error.
-pub(crate) fn grpc_go_text(status: &Status) -> String {
+pub(crate) fn format_like_grpc_go(status: &Status) -> String {
     format!("rpc error: code = {:?} desc = {}", status.code(), status.message())
 }
 
 /// The error for a message of `found` bytes, which exceeds the server's receive limit.
-pub(crate) fn too_large(found: impl Display, bytes_max: usize) -> Status {
+pub(crate) fn message_too_large(found: impl Display, bytes_max: usize) -> Status {
     let text = format!("grpc: received message larger than max ({found} vs. {bytes_max})");
     Status::resource_exhausted(text)
 }
 
 /// Replaces an error of tonic's decoder with etcd's equivalent; other errors are returned
 /// unchanged.
-pub(crate) fn from_decoder(status: Status, kind: Kind, bytes_max: usize) -> Status {
+pub(crate) fn translate_decoder_error(
+    status: Status,
+    kind: StreamingKind,
+    bytes_max: usize,
+) -> Status {
     let text = status.message();
     let found = text
         .split_once("message length too large: found ")
         .and_then(|(_, rest)| rest.split_once(" bytes"));
     match (status.code(), found) {
-        (Code::OutOfRange, Some((found, _))) => too_large(found, bytes_max),
+        (Code::OutOfRange, Some((found, _))) => message_too_large(found, bytes_max),
         (Code::ResourceExhausted, _) if text.starts_with("Error decompressing") => {
             Status::resource_exhausted(format!(
                 "grpc: received message after decompression larger than max {bytes_max}"
             ))
         }
-        (Code::Internal, _) if text.starts_with(DECODE_ERROR_PREFIX) => undecodable(text, kind),
+        (Code::Internal, _) if text.starts_with(DECODE_ERROR_PREFIX) => {
+            malformed_message_error(text, kind)
+        }
         (Code::Internal, _) if text.contains("compressed-flag but no grpc-encoding") => {
             Status::internal(MISSING_ENCODING_ERROR)
         }
@@ -75,7 +81,7 @@ pub(crate) const MISSING_ENCODING_ERROR: &str =
 const DECODE_ERROR_PREFIX: &str = "failed to decode Protobuf message";
 
 /// Returns etcd's status for a malformed protobuf message; `why` is the text of prost's error.
-pub(crate) fn undecodable(why: &str, kind: Kind) -> Status {
+pub(crate) fn malformed_message_error(why: &str, kind: StreamingKind) -> Status {
     let why = if why.ends_with("recursion limit reached") {
         "proto: exceeded maximum recursion depth"
     } else if why.ends_with("data is not UTF-8 encoded") {
@@ -84,8 +90,10 @@ pub(crate) fn undecodable(why: &str, kind: Kind) -> Status {
         "proto: cannot parse invalid wire-format data"
     };
     let what = match kind {
-        Kind::Unary => "error unmarshalling request",
-        Kind::ServerStream | Kind::BidiStream => "failed to unmarshal the received message",
+        StreamingKind::Unary => "error unmarshalling request",
+        StreamingKind::ServerStream | StreamingKind::BidiStream => {
+            "failed to unmarshal the received message"
+        }
     };
     Status::internal(format!("grpc: {what}: {why}"))
 }
@@ -99,7 +107,7 @@ pub(crate) fn check_payload_format(flag: u8) -> Result<(), Status> {
 }
 
 /// The trailers that end a response with this status.
-pub(crate) fn trailers(status: &Status) -> Result<Frame<Bytes>, Status> {
+pub(crate) fn trailers_frame(status: &Status) -> Result<Frame<Bytes>, Status> {
     let mut trailers = HeaderMap::new();
     status.add_header(&mut trailers)?;
     Ok(Frame::trailers(trailers))
@@ -186,7 +194,7 @@ mod tests {
             "Error, decoded message length too large: found 2200000 bytes, \
              the limit is: 2097152 bytes",
         );
-        let status = from_decoder(tonic, Kind::Unary, 2_097_152);
+        let status = translate_decoder_error(tonic, StreamingKind::Unary, 2_097_152);
         assert_eq!(status.code(), Code::ResourceExhausted);
         assert_eq!(
             status.message(),
@@ -196,21 +204,22 @@ mod tests {
             "Error decompressing: size limit, of 2097152 bytes, exceeded",
         );
         assert_eq!(
-            from_decoder(tonic, Kind::Unary, 2_097_152).message(),
+            translate_decoder_error(tonic, StreamingKind::Unary, 2_097_152).message(),
             "grpc: received message after decompression larger than max 2097152"
         );
         let tonic = Status::internal("failed to decode Protobuf message: recursion limit reached");
         assert_eq!(
-            from_decoder(tonic, Kind::Unary, 2_097_152).message(),
+            translate_decoder_error(tonic, StreamingKind::Unary, 2_097_152).message(),
             "grpc: error unmarshalling request: proto: exceeded maximum recursion depth"
         );
         let tonic = Status::internal("failed to decode Protobuf message: invalid varint");
         assert_eq!(
-            from_decoder(tonic, Kind::BidiStream, 2_097_152).message(),
+            translate_decoder_error(tonic, StreamingKind::BidiStream, 2_097_152).message(),
             "grpc: failed to unmarshal the received message: proto: cannot parse invalid \
              wire-format data"
         );
-        let other = from_decoder(Status::from(COMPACTED), Kind::Unary, 2_097_152);
+        let other =
+            translate_decoder_error(Status::from(COMPACTED), StreamingKind::Unary, 2_097_152);
         assert_eq!(other.message(), COMPACTED.text());
     }
 }

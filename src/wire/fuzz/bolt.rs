@@ -26,12 +26,12 @@ use kat_proto::mvccpb::KeyValue;
 /// The smallest bbolt page size, in bytes.
 const PAGE_BYTES: usize = 1024;
 /// The number of the first page after the meta pages.
-const FIRST_PAGE: u64 = 2;
+const FIRST_DATA_PAGE: u64 = 2;
 /// bbolt's flags for branch pages and leaf pages.
-const BRANCH: u8 = 1;
-const LEAF: u8 = 2;
+const BRANCH_PAGE_FLAG: u8 = 1;
+const LEAF_PAGE_FLAG: u8 = 2;
 /// The minimum bytes that a row occupies in a bbolt file, besides its key and value.
-const ELEMENT_BYTES: usize = 16;
+const ROW_OVERHEAD_BYTES: usize = 16;
 
 /// An item read from a bbolt file. All items between a `Bucket` and its `End` are in that bucket.
 #[derive(Debug, PartialEq)]
@@ -45,30 +45,30 @@ enum BoltItem {
 pub(super) fn run(data: &[u8]) {
     match data {
         [] => {}
-        [0, file @ ..] => read(file),
-        [root, pages @ ..] => read(&build(*root, pages)),
+        [0, file @ ..] => check_bolt_file(file),
+        [root, pages @ ..] => check_bolt_file(&build_bolt_file(*root, pages)),
     }
 }
 
-fn read(file: &[u8]) {
-    read_and_write(file);
+fn check_bolt_file(file: &[u8]) {
+    check_round_trip(file);
     drop(examine_snapshot(Cursor::new(file), &mut |_| {}));
-    if let Some(store) = import(file) {
+    if let Some(store) = import_as_store(file) {
         let again = store.reader().snapshot(|_| Vec::new()).expect("memory takes everything");
-        let again = import(&again).expect("what a store wrote can be imported");
+        let again = import_as_store(&again).expect("what a store wrote can be imported");
         assert_eq!(again.reader().hash(), store.reader().hash());
-        serve(store);
+        exercise_store(store);
     }
 }
 
-fn import(file: &[u8]) -> Option<Store> {
+fn import_as_store(file: &[u8]) -> Option<Store> {
     let engine = Arc::new(Memory::new(ENGINE));
     Store::import(&*engine, Cursor::new(file), &ImportAs::Member(ClusterId(1))).ok()?;
     Some(Store::open(engine, &Options::default()).expect("what was imported can be opened"))
 }
 
 /// Reads, overwrites and deletes all keys of a store, and expires all its leases.
-fn serve(mut store: Store) {
+fn exercise_store(mut store: Store) {
     let reader = store.reader();
     let (key, range_end) = ("\0".into(), "\0".into());
     let all = pb::RangeRequest { key, range_end, ..Default::default() };
@@ -88,21 +88,21 @@ fn serve(mut store: Store) {
     assert!(reader.hash_kv(0).is_ok() && reader.range(&all).is_ok());
 }
 
-fn read_and_write(file: &[u8]) {
-    let Ok(found) = collect(file) else { return };
+fn check_round_trip(file: &[u8]) {
+    let Ok(found) = read_items(file) else { return };
     let row = |found: &BoltItem| match found {
-        BoltItem::Bucket(name) => ELEMENT_BYTES + name.len(),
-        BoltItem::Row(key, value) => ELEMENT_BYTES + key.len() + value.len(),
+        BoltItem::Bucket(name) => ROW_OVERHEAD_BYTES + name.len(),
+        BoltItem::Row(key, value) => ROW_OVERHEAD_BYTES + key.len() + value.len(),
         BoltItem::End => 0,
     };
     let bytes: usize = found.iter().map(row).sum();
     assert!(bytes <= file.len(), "{bytes} bytes of a file of {}", file.len());
-    let written = bolt::write(|file| put_all(&mut found.iter(), file), |_| Vec::new());
-    let again = collect(&written.expect("memory takes everything"));
+    let written = bolt::write(|file| write_items(&mut found.iter(), file), |_| Vec::new());
+    let again = read_items(&written.expect("memory takes everything"));
     assert_eq!(again.expect("what was written can be read"), found);
 }
 
-fn collect(file: &[u8]) -> io::Result<Vec<BoltItem>> {
+fn read_items(file: &[u8]) -> io::Result<Vec<BoltItem>> {
     let mut found = Vec::new();
     bolt::read(Cursor::new(file), |item| {
         found.push(match item {
@@ -116,12 +116,15 @@ fn collect(file: &[u8]) -> io::Result<Vec<BoltItem>> {
 }
 
 /// Writes the items of a bucket, up to its `End`.
-fn put_all(found: &mut std::slice::Iter<'_, BoltItem>, file: &mut Writer<'_>) -> io::Result<()> {
+fn write_items(
+    found: &mut std::slice::Iter<'_, BoltItem>,
+    file: &mut Writer<'_>,
+) -> io::Result<()> {
     while let Some(item) = found.next() {
         match item {
             BoltItem::Bucket(name) => {
                 // The rows are walked anew for each pass over a file.
-                file.bucket(name, |file| put_all(found, file))?;
+                file.bucket(name, |file| write_items(found, file))?;
             }
             BoltItem::Row(key, value) => file.put(key, value)?,
             BoltItem::End => break,
@@ -131,9 +134,9 @@ fn put_all(found: &mut std::slice::Iter<'_, BoltItem>, file: &mut Writer<'_>) ->
 }
 
 /// Builds a bbolt file from length-prefixed pages, which follow the two meta pages.
-fn build(root: u8, mut pages: &[u8]) -> Vec<u8> {
+fn build_bolt_file(root: u8, mut pages: &[u8]) -> Vec<u8> {
     let mut body = Vec::new();
-    let mut number = FIRST_PAGE;
+    let mut number = FIRST_DATA_PAGE;
     while let [length, rest @ ..] = pages {
         let (page, behind) = rest.split_at(rest.len().min(usize::from(*length)));
         body.extend_from_slice(&number.to_le_bytes());
@@ -166,16 +169,17 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
     let nested = file(&|file: &mut Writer<'_>| {
         file.bucket(b"a", |file| file.bucket(b"b", |file| file.put(b"c", b"d")))
     });
-    let store = file(&fill_store);
-    let mut seeds = vec![[&[0], &whole[..]].concat(), pages_of(&whole), pages_of(&nested)];
-    seeds.push(pages_of(&store));
-    seeds.push(tree());
-    seeds.push(small_bucket());
+    let store = file(&write_example_store);
+    let mut seeds =
+        vec![[&[0], &whole[..]].concat(), seed_from_file(&whole), seed_from_file(&nested)];
+    seeds.push(seed_from_file(&store));
+    seeds.push(branch_page_seed());
+    seeds.push(inline_bucket_seed());
     seeds
 }
 
 /// Writes the snapshot of a store with a key, a deletion and a lease.
-fn fill_store(file: &mut Writer<'_>) -> io::Result<()> {
+fn write_example_store(file: &mut Writer<'_>) -> io::Result<()> {
     let kv = KeyValue {
         key: "k".into(),
         create_revision: 2,
@@ -200,7 +204,7 @@ fn fill_store(file: &mut Writer<'_>) -> io::Result<()> {
 }
 
 /// Converts a small bbolt file to a fuzz input of length-prefixed pages.
-fn pages_of(file: &[u8]) -> Vec<u8> {
+fn seed_from_file(file: &[u8]) -> Vec<u8> {
     let pages = file.chunks(4096).skip(2);
     let root = u8::try_from(file.len() / 4096 - 1).expect("it is short");
     let mut seed = vec![root];
@@ -213,28 +217,41 @@ fn pages_of(file: &[u8]) -> Vec<u8> {
 }
 
 /// Returns the fuzz input for a branch page with two leaves.
-fn tree() -> Vec<u8> {
-    let leaf = |key: u8| record(&[LEAF, 1], &[&row(0, 1, 1)[..], &[key, 7]].concat());
+fn branch_page_seed() -> Vec<u8> {
+    let leaf = |key: u8| {
+        encode_page_record(
+            &[LEAF_PAGE_FLAG, 1],
+            &[&encode_leaf_element(0, 1, 1)[..], &[key, 7]].concat(),
+        )
+    };
     let child = |page: u8| [[0; 8], u64::from(page).to_le_bytes()].concat();
-    let branch = record(&[BRANCH, 2], &[child(2), child(3)].concat());
+    let branch = encode_page_record(&[BRANCH_PAGE_FLAG, 2], &[child(2), child(3)].concat());
     [vec![4], leaf(b'a'), leaf(b'b'), branch].concat()
 }
 
 /// Returns the fuzz input for an inline bucket, which is stored inside its parent's row.
-fn small_bucket() -> Vec<u8> {
-    let inside = [&[0; 16 + 8][..], &head(&[LEAF, 1]), &row(0, 1, 1), b"kv"].concat();
-    let outside = [&row(1, 1, u8::try_from(inside.len()).expect("it is small")), &b"b"[..]];
-    [vec![2], record(&[LEAF, 1], &[outside.concat(), inside].concat())].concat()
+fn inline_bucket_seed() -> Vec<u8> {
+    let inside = [
+        &[0; 16 + 8][..],
+        &encode_page_header(&[LEAF_PAGE_FLAG, 1]),
+        &encode_leaf_element(0, 1, 1),
+        b"kv",
+    ]
+    .concat();
+    let outside =
+        [&encode_leaf_element(1, 1, u8::try_from(inside.len()).expect("it is small")), &b"b"[..]];
+    [vec![2], encode_page_record(&[LEAF_PAGE_FLAG, 1], &[outside.concat(), inside].concat())]
+        .concat()
 }
 
 /// Encodes the part of a page header that follows the page number: the kind and the element count.
-fn head(kind_and_count: &[u8; 2]) -> [u8; 8] {
+fn encode_page_header(kind_and_count: &[u8; 2]) -> [u8; 8] {
     let [kind, count] = *kind_and_count;
     [kind, 0, count, 0, 0, 0, 0, 0]
 }
 
 /// Encodes the header of a leaf's last element: its flags, and the lengths of key and value.
-fn row(flags: u8, key: u8, value: u8) -> [u8; 16] {
+fn encode_leaf_element(flags: u8, key: u8, value: u8) -> [u8; 16] {
     let mut row = [0; 16];
     for (at, number) in [(0, flags), (4, 16), (8, key), (12, value)] {
         row[at] = number;
@@ -242,7 +259,7 @@ fn row(flags: u8, key: u8, value: u8) -> [u8; 16] {
     row
 }
 
-fn record(kind_and_count: &[u8; 2], body: &[u8]) -> Vec<u8> {
-    let page = [&head(kind_and_count), body].concat();
+fn encode_page_record(kind_and_count: &[u8; 2], body: &[u8]) -> Vec<u8> {
+    let page = [&encode_page_header(kind_and_count), body].concat();
     [&[u8::try_from(page.len()).expect("a page is short")], &page[..]].concat()
 }

@@ -37,14 +37,14 @@ fn empty_engines() -> Engines {
     Engines { log: Arc::new(log), states: Arc::new(MemoryGenerations::new(ENGINE)) }
 }
 
-fn member(id: u64) -> pb::Member {
+fn example_member(id: u64) -> pb::Member {
     pb::Member { id, peer_ur_ls: vec![format!("http://{id}")], ..pb::Member::default() }
 }
 
 /// Creates the in-memory engines of one member of a two-member cluster that still uses etcd's entry
 /// format (the compatible phase of a migration). Its store is at index 2, term 1.
 fn bootstrapped_engines() -> Engines {
-    let (engines, members) = (empty_engines(), vec![member(1), member(2)]);
+    let (engines, members) = (empty_engines(), vec![example_member(1), example_member(2)]);
     let genesis = Genesis { cluster: CLUSTER, members, index: LogIndex(2), term: Term(1) };
     let identity = Identity { cluster: CLUSTER, member: MemberId(1) };
     replica::found(&engines, identity, &genesis).expect("memory has no errors");
@@ -52,11 +52,11 @@ fn bootstrapped_engines() -> Engines {
     engines
 }
 
-fn files() -> EtcdFiles {
+fn example_etcd_files() -> EtcdFiles {
     EtcdFiles::of(&bootstrapped_engines()).expect("a compatible member can go back")
 }
 
-fn open_store() -> Store {
+fn open_example_store() -> Store {
     let engine = bootstrapped_engines().states.open(0).expect("memory has no errors");
     Store::open(engine, &store::Options::default()).expect("it was just written")
 }
@@ -64,7 +64,7 @@ fn open_store() -> Store {
 /// Runs the `wal` fuzz target, which imports the input as an etcd WAL. After the first byte, each
 /// record is its kind, its length and its data. After a successful import, the member must start,
 /// and must convert back to etcd's format.
-pub(super) fn wal(data: &[u8]) {
+pub(super) fn fuzz_wal(data: &[u8]) {
     let Some((mode, mut rest)) = data.split_first() else { return };
     let mut wal = rest.to_vec();
     if *mode != 0 {
@@ -78,7 +78,7 @@ pub(super) fn wal(data: &[u8]) {
         }
     }
     let engines = empty_engines();
-    if (EtcdFiles { wal, ..files() }).take_over(&engines, 0).is_err() {
+    if (EtcdFiles { wal, ..example_etcd_files() }).take_over(&engines, 0).is_err() {
         return;
     }
     let again = EtcdFiles::of(&engines).expect("what was taken over can go back");
@@ -118,12 +118,12 @@ pub(super) fn wal_seeds() -> Vec<Vec<u8>> {
     }
     let hard_state = peer::HardState { term: 2, vote: 2, commit: 8 };
     framed.extend(record(Kind::HardState, hard_state.encode_to_vec()));
-    vec![framed, [&[0], &files().wal[..]].concat()]
+    vec![framed, [&[0], &example_etcd_files().wal[..]].concat()]
 }
 
 /// Runs the `snap` fuzz target, which parses an etcd `.snap` file, or the v2 store JSON in it. A
 /// readable input must survive a round trip.
-pub(super) fn snap(data: &[u8]) {
+pub(super) fn fuzz_snap_file(data: &[u8]) {
     let file = match data {
         [] => return,
         [0, file @ ..] => file.to_vec(),
@@ -139,17 +139,22 @@ pub(super) fn snap(data: &[u8]) {
     }
 }
 
-pub(super) fn snap_seeds() -> Vec<Vec<u8>> {
-    let json = Roster::new(vec![member(1), member(0xab)], Some(&"3.5.0".to_owned())).to_json();
-    vec![[&[0], &files().snap.unwrap_or_default()[..]].concat(), [&[1], &json[..]].concat()]
+pub(super) fn snap_file_seeds() -> Vec<Vec<u8>> {
+    let json =
+        Roster::new(vec![example_member(1), example_member(0xab)], Some(&"3.5.0".to_owned()))
+            .to_json();
+    vec![
+        [&[0], &example_etcd_files().snap.unwrap_or_default()[..]].concat(),
+        [&[1], &json[..]].concat(),
+    ]
 }
 
 /// Runs the `entry` fuzz target, which applies a raft entry in etcd's format. An entry that passes
 /// `is_readable` must not panic.
-pub(super) fn entry(data: &[u8]) {
+pub(super) fn fuzz_entry(data: &[u8]) {
     let data = Bytes::copy_from_slice(data);
     if is_etcd_entry(&data) && is_readable(&data) {
-        let mut store = open_store();
+        let mut store = open_example_store();
         for index in [3, 4] {
             store.apply(LogIndex(index), Term(1), &data);
         }
@@ -172,10 +177,13 @@ pub(super) fn entry_seeds() -> Vec<Vec<u8>> {
         Request::LeaseGrant(pb::LeaseGrantRequest { ttl: 1, id: 5 }),
         Request::Accounts(log::Accounts { change: Some(role) }),
         Request::MemberAttributes(log::MemberAttributes { member: 1, ..Default::default() }),
-        Request::MemberAdd(log::MemberAdd { member: Some(member(3)), ..Default::default() }),
+        Request::MemberAdd(log::MemberAdd {
+            member: Some(example_member(3)),
+            ..Default::default()
+        }),
         Request::MemberRemove(log::MemberRemove { member: 2 }),
     ];
-    let reader = open_store().reader();
+    let reader = open_example_store().reader();
     let entry = |it| encode(&reader, 9, &Caller::default(), it).expect("etcd has such an entry");
     let (path, value) = ("/0/version".into(), "3.5.0".into());
     let v2 = etcd_log::V2Request {
@@ -191,7 +199,7 @@ pub(super) fn entry_seeds() -> Vec<Vec<u8>> {
 /// Runs the `snapshot` fuzz target, which imports the body of a snapshot transfer between members.
 /// If the first byte is zero, kat's row stream follows; otherwise a length-prefixed raft snapshot
 /// and an etcd database. An imported store must open.
-pub(super) fn snapshot(data: &[u8]) {
+pub(super) fn fuzz_peer_snapshot(data: &[u8]) {
     let engine = Arc::new(Memory::new(ENGINE));
     let imported = match data {
         [] => return,
@@ -200,7 +208,8 @@ pub(super) fn snapshot(data: &[u8]) {
             let mut body = body;
             let Ok(snapshot) = peer::Snapshot::decode_length_delimited(&mut body) else { return };
             // If the input has no database, the raft snapshot is paired with a valid database.
-            let database = if body.is_empty() { files().database } else { body.to_vec() };
+            let database =
+                if body.is_empty() { example_etcd_files().database } else { body.to_vec() };
             replica::import_etcd(&*engine, CLUSTER, &snapshot, Cursor::new(database))
         }
     };
@@ -209,23 +218,23 @@ pub(super) fn snapshot(data: &[u8]) {
     }
 }
 
-pub(super) fn snapshot_seeds() -> Vec<Vec<u8>> {
-    let (reader, mut stream, mut message) = (open_store().reader(), vec![0], vec![1]);
+pub(super) fn peer_snapshot_seeds() -> Vec<Vec<u8>> {
+    let (reader, mut stream, mut message) = (open_example_store().reader(), vec![0], vec![1]);
     reader.write_stream(&mut stream).expect("memory takes everything");
     let database = reader.export_for_etcd(|view| {
         message.extend(view.raft_snapshot().encode_length_delimited_to_vec());
         Vec::new()
     });
     let whole = [message.clone(), database.expect("memory takes everything")].concat();
-    vec![stream, split_stream(), message, whole]
+    vec![stream, compressed_value_seed(), message, whole]
 }
 
 /// Returns a seed input for the `snapshot` target: a row stream that contains a compressed value.
-fn split_stream() -> Vec<u8> {
+fn compressed_value_seed() -> Vec<u8> {
     let (version, format) = ("3.7.0".to_owned(), store::FORMAT);
     let raise = log::ClusterVersion { version, format, writer: "fuzz".to_owned() };
     let put = pb::PutRequest { key: "k".into(), value: vec![7; 3000].into(), ..Default::default() };
-    let (mut store, mut entry, mut stream) = (open_store(), store::begin_entry(), vec![0]);
+    let (mut store, mut entry, mut stream) = (open_example_store(), store::begin_entry(), vec![0]);
     for request in [Request::ClusterVersion(raise), Request::Put(put)] {
         store::append_command(&mut entry, ProposalId::default(), &Caller::agent(), request);
     }

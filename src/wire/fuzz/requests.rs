@@ -22,59 +22,62 @@ use kat_proto::ids::{ClusterId, LeaseId, LogIndex, MemberId, ProposalId, Revisio
 const TERM: Term = Term(1);
 
 /// A flag in a record's first byte: the body lacks the gRPC length prefix, so the target adds it.
-const FRAMED: u8 = 0x80;
+const ADD_LENGTH_PREFIX_FLAG: u8 = 0x80;
 /// A flag in a record's first byte: the caller is the user `root`.
-const AS_ROOT: u8 = 0x40;
+const AS_ROOT_FLAG: u8 = 0x40;
 
 /// The chunk size, in bytes, in which ranges and histories are read.
 const CHUNK_BYTES: usize = 16;
 
 /// Runs the `requests` fuzz target: executes each call in the input against a new store.
 pub(super) fn run(data: &[u8]) {
-    let mut server = Server::new();
+    let mut server = FuzzedServer::new();
     let mut rest = data;
     while let [call, cut, length, behind @ ..] = rest {
         let (bytes, left) = behind.split_at(behind.len().min(usize::from(*length)));
-        server.execute(*call, usize::from(*cut), bytes);
+        server.execute_call(*call, usize::from(*cut), bytes);
         rest = left;
     }
-    server.close();
+    server.check_after_reopen();
 }
 
-struct Server {
+struct FuzzedServer {
     engine: Arc<Memory>,
     store: Store,
 }
 
-impl Server {
-    fn new() -> Server {
+impl FuzzedServer {
+    fn new() -> FuzzedServer {
         let engine = Arc::new(Memory::new(ENGINE));
         let genesis =
             Genesis { cluster: ClusterId(1), members: vec![], index: LogIndex(1), term: TERM };
         Store::found(&*engine, &genesis);
-        let store = Server::open(&engine);
-        Server { engine, store }
+        let store = FuzzedServer::open_store(&engine);
+        FuzzedServer { engine, store }
     }
 
-    fn open(engine: &Arc<Memory>) -> Store {
+    fn open_store(engine: &Arc<Memory>) -> Store {
         let engine = Arc::clone(engine);
         Store::open(engine, &Options::default()).expect("what a store wrote it can read")
     }
 
     /// Decodes and executes one gRPC call, unless the API rejects it. `call` holds the method
     /// number and flags; the body `bytes` arrives in two chunks, split at offset `cut`.
-    fn execute(&mut self, call: u8, cut: usize, bytes: &[u8]) {
+    fn execute_call(&mut self, call: u8, cut: usize, bytes: &[u8]) {
         let mut body = Vec::new();
-        if call & FRAMED != 0 {
+        if call & ADD_LENGTH_PREFIX_FLAG != 0 {
             let length = u32::try_from(bytes.len()).expect("a record is short");
             body.push(0);
             body.extend_from_slice(&length.to_be_bytes());
         }
         body.extend_from_slice(bytes);
         let (first, second) = body.split_at(cut.min(body.len()));
-        let Ok(wish) = api::take(call & !(FRAMED | AS_ROOT), &[first, second]) else { return };
+        let Ok(wish) = api::take(call & !(ADD_LENGTH_PREFIX_FLAG | AS_ROOT_FLAG), &[first, second])
+        else {
+            return;
+        };
         let reader = self.store.reader();
-        let caller = match call & AS_ROOT {
+        let caller = match call & AS_ROOT_FLAG {
             0 => Caller::default(),
             _ => Caller {
                 user: "root".to_owned(),
@@ -83,12 +86,12 @@ impl Server {
             },
         };
         match wish {
-            DecodedCall::Write(request) => self.apply(&caller, request),
+            DecodedCall::Write(request) => self.apply_write(&caller, request),
             read => execute_read(&reader, &caller, read),
         }
     }
 
-    fn apply(&mut self, caller: &Caller, request: Request) {
+    fn apply_write(&mut self, caller: &Caller, request: Request) {
         let before = self.store.reader().revision();
         let index = LogIndex(self.store.reader().applied().0 + 1);
         let id = ProposalId { member: MemberId(1), boot: 1, count: index.0 };
@@ -106,9 +109,10 @@ impl Server {
     }
 
     /// Purges compacted rows, and checks that the store equals one reopened from its engine.
-    fn close(mut self) {
+    fn check_after_reopen(mut self) {
         while self.store.purge() {}
-        let (before, after) = (self.store.reader(), Server::open(&self.engine).reader());
+        let (before, after) =
+            (self.store.reader(), FuzzedServer::open_store(&self.engine).reader());
         assert_eq!(before.hash(), after.hash());
         assert_eq!(before.hash_kv(0).is_ok(), after.hash_kv(0).is_ok());
         assert_eq!(before.revision(), after.revision());
@@ -130,9 +134,9 @@ fn execute_read(reader: &Reader, caller: &Caller, wish: DecodedCall) {
     match wish {
         DecodedCall::Range(request) => {
             let _may = reader.may_read(caller, &request.key, &request.range_end);
-            range(reader, &request);
+            check_range(reader, &request);
         }
-        DecodedCall::Stream(request) => stream(reader, &request),
+        DecodedCall::Stream(request) => check_range_stream(reader, &request),
         DecodedCall::Txn(request) => {
             let _may = reader.may_txn(caller, &request);
             if let Ok(answer) = reader.txn(&request) {
@@ -140,7 +144,7 @@ fn execute_read(reader: &Reader, caller: &Caller, wish: DecodedCall) {
                 assert_eq!(answer.responses.len(), wanted.len(), "an answer for each");
             }
         }
-        DecodedCall::Watch(create) => watch(reader, &create),
+        DecodedCall::Watch(create) => check_watch_history(reader, &create),
         DecodedCall::Hash(revision) => drop(reader.hash_kv(revision)),
         DecodedCall::Lease(id) => {
             let _may = reader.may_use(caller, LeaseId(id), Access::Write);
@@ -154,7 +158,7 @@ fn execute_read(reader: &Reader, caller: &Caller, wish: DecodedCall) {
 
 /// Executes a range request both as one `RangeResponse` and as incrementally encoded rows, and
 /// checks that the results are equal.
-fn range(reader: &Reader, request: &pb::RangeRequest) {
+fn check_range(reader: &Reader, request: &pb::RangeRequest) {
     let answer = reader.range(request);
     if let Ok(answer) = &answer {
         let found = i64::try_from(answer.kvs.len()).expect("a list fits into memory");
@@ -162,14 +166,16 @@ fn range(reader: &Reader, request: &pb::RangeRequest) {
         assert!(request.limit <= 0 || found <= request.limit, "more keys than were wanted");
     }
     match reader.range_rows(request) {
-        Ok(Some(rows)) => assert_eq!(read(rows), answer.expect("it was found").encode_to_vec()),
+        Ok(Some(rows)) => {
+            assert_eq!(encode_range_rows(rows), answer.expect("it was found").encode_to_vec())
+        }
         Ok(None) => {}
         Err(refused) => assert_eq!(answer, Err(refused)),
     }
 }
 
 /// Encodes the rows of a range as a `RangeResponse`.
-fn read(mut rows: RangeRows) -> Vec<u8> {
+fn encode_range_rows(mut rows: RangeRows) -> Vec<u8> {
     let pb::RangeResponse { header, more, count, .. } = rows.frame();
     let head = pb::RangeResponse { header, ..Default::default() };
     let tail = pb::RangeResponse { more, count, ..Default::default() };
@@ -180,7 +186,7 @@ fn read(mut rows: RangeRows) -> Vec<u8> {
 }
 
 /// Checks that the chunks of a streamed range add up to the whole range, ignoring their order.
-fn stream(reader: &Reader, request: &pb::RangeRequest) {
+fn check_range_stream(reader: &Reader, request: &pb::RangeRequest) {
     let mut whole = reader.range(request);
     let Ok(mut pieces) = reader.range_stream(request, CHUNK_BYTES) else {
         assert!(whole.is_err(), "it was found");
@@ -199,7 +205,7 @@ fn stream(reader: &Reader, request: &pb::RangeRequest) {
 }
 
 /// Reads a key range's history from the watch's start revision, and checks its revisions and keys.
-fn watch(reader: &Reader, create: &pb::WatchCreateRequest) {
+fn check_watch_history(reader: &Reader, create: &pb::WatchCreateRequest) {
     let range = KeyRange::new(&create.key, &create.range_end);
     let mut from = Revision(create.start_revision);
     let newest = reader.revision();
@@ -216,27 +222,27 @@ fn watch(reader: &Reader, create: &pb::WatchCreateRequest) {
 }
 
 /// Encodes a call of the gRPC method `call` as an input record.
-fn record(call: &str, message: &[u8]) -> Vec<u8> {
+fn encode_call_record(call: &str, message: &[u8]) -> Vec<u8> {
     let number = api::number(call).expect("the method exists");
     // A longer message is cut off.
     let length = u8::try_from(message.len()).unwrap_or(u8::MAX);
     let kept = &message[..usize::from(length)];
-    [&[number | FRAMED | AS_ROOT, 3, length], kept].concat()
+    [&[number | ADD_LENGTH_PREFIX_FLAG | AS_ROOT_FLAG, 3, length], kept].concat()
 }
 
 /// Returns the seed inputs: every call with all fields set, and sequences of related calls.
 pub(super) fn seeds() -> Vec<Vec<u8>> {
     let mut seeds: Vec<Vec<u8>> = (0..5)
         .flat_map(api::examples)
-        .map(|example| record(&example.call, &example.message))
+        .map(|example| encode_call_record(&example.call, &example.message))
         .collect();
-    seeds.push([keys(), lists()].concat());
-    seeds.push([leases(), keys()].concat());
-    seeds.push([accounts(), keys(), lists()].concat());
+    seeds.push([key_write_calls(), range_calls()].concat());
+    seeds.push([lease_calls(), key_write_calls()].concat());
+    seeds.push([auth_calls(), key_write_calls(), range_calls()].concat());
     seeds
 }
 
-fn keys() -> Vec<u8> {
+fn key_write_calls() -> Vec<u8> {
     let put = |key: &'static str, value: &'static str| pb::PutRequest {
         key: key.into(),
         value: value.into(),
@@ -262,17 +268,17 @@ fn keys() -> Vec<u8> {
     let watch = pb::watch_request::RequestUnion::CreateRequest(watch);
     let watch = pb::WatchRequest { request_union: Some(watch) };
     [
-        record("/etcdserverpb.KV/Put", &put("a", "1").encode_to_vec()),
-        record("/etcdserverpb.KV/Put", &put("b", "2").encode_to_vec()),
-        record("/etcdserverpb.KV/DeleteRange", &deletion.encode_to_vec()),
-        record("/etcdserverpb.KV/Txn", &txn.encode_to_vec()),
-        record("/etcdserverpb.KV/Compact", &compaction.encode_to_vec()),
-        record("/etcdserverpb.Watch/Watch", &watch.encode_to_vec()),
+        encode_call_record("/etcdserverpb.KV/Put", &put("a", "1").encode_to_vec()),
+        encode_call_record("/etcdserverpb.KV/Put", &put("b", "2").encode_to_vec()),
+        encode_call_record("/etcdserverpb.KV/DeleteRange", &deletion.encode_to_vec()),
+        encode_call_record("/etcdserverpb.KV/Txn", &txn.encode_to_vec()),
+        encode_call_record("/etcdserverpb.KV/Compact", &compaction.encode_to_vec()),
+        encode_call_record("/etcdserverpb.Watch/Watch", &watch.encode_to_vec()),
     ]
     .concat()
 }
 
-fn lists() -> Vec<u8> {
+fn range_calls() -> Vec<u8> {
     let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
     let sorted = pb::RangeRequest {
         sort_order: pb::range_request::SortOrder::Descend.into(),
@@ -283,28 +289,28 @@ fn lists() -> Vec<u8> {
     };
     let earlier = pb::RangeRequest { revision: 3, ..all.clone() };
     [
-        record("/etcdserverpb.KV/Range", &all.encode_to_vec()),
-        record("/etcdserverpb.KV/Range", &sorted.encode_to_vec()),
-        record("/etcdserverpb.KV/RangeStream", &earlier.encode_to_vec()),
+        encode_call_record("/etcdserverpb.KV/Range", &all.encode_to_vec()),
+        encode_call_record("/etcdserverpb.KV/Range", &sorted.encode_to_vec()),
+        encode_call_record("/etcdserverpb.KV/RangeStream", &earlier.encode_to_vec()),
     ]
     .concat()
 }
 
-fn leases() -> Vec<u8> {
+fn lease_calls() -> Vec<u8> {
     let grant = pb::LeaseGrantRequest { ttl: 60, id: 7 };
     let put = pb::PutRequest { key: "a".into(), lease: 7, ..Default::default() };
     let revoke = pb::LeaseRevokeRequest { id: 7 };
     let ask = pb::LeaseTimeToLiveRequest { id: 7, keys: true };
     [
-        record("/etcdserverpb.Lease/LeaseGrant", &grant.encode_to_vec()),
-        record("/etcdserverpb.KV/Put", &put.encode_to_vec()),
-        record("/etcdserverpb.Lease/LeaseTimeToLive", &ask.encode_to_vec()),
-        record("/etcdserverpb.Lease/LeaseRevoke", &revoke.encode_to_vec()),
+        encode_call_record("/etcdserverpb.Lease/LeaseGrant", &grant.encode_to_vec()),
+        encode_call_record("/etcdserverpb.KV/Put", &put.encode_to_vec()),
+        encode_call_record("/etcdserverpb.Lease/LeaseTimeToLive", &ask.encode_to_vec()),
+        encode_call_record("/etcdserverpb.Lease/LeaseRevoke", &revoke.encode_to_vec()),
     ]
     .concat()
 }
 
-fn accounts() -> Vec<u8> {
+fn auth_calls() -> Vec<u8> {
     let (user, role) = ("root".to_owned(), "root".to_owned());
     let add = pb::AuthUserAddRequest { name: user.clone(), ..Default::default() };
     let grant = pb::AuthUserGrantRoleRequest { user, role: role.clone() };
@@ -313,11 +319,11 @@ fn accounts() -> Vec<u8> {
     let permit = pb::AuthRoleGrantPermissionRequest { name: role.clone(), perm: Some(permission) };
     let role = pb::AuthRoleAddRequest { name: role };
     [
-        record("/etcdserverpb.Auth/UserAdd", &add.encode_to_vec()),
-        record("/etcdserverpb.Auth/RoleAdd", &role.encode_to_vec()),
-        record("/etcdserverpb.Auth/RoleGrantPermission", &permit.encode_to_vec()),
-        record("/etcdserverpb.Auth/UserGrantRole", &grant.encode_to_vec()),
-        record("/etcdserverpb.Auth/AuthEnable", &[]),
+        encode_call_record("/etcdserverpb.Auth/UserAdd", &add.encode_to_vec()),
+        encode_call_record("/etcdserverpb.Auth/RoleAdd", &role.encode_to_vec()),
+        encode_call_record("/etcdserverpb.Auth/RoleGrantPermission", &permit.encode_to_vec()),
+        encode_call_record("/etcdserverpb.Auth/UserGrantRole", &grant.encode_to_vec()),
+        encode_call_record("/etcdserverpb.Auth/AuthEnable", &[]),
     ]
     .concat()
 }

@@ -40,26 +40,26 @@ pub const TARGETS: &[Target] = &[
     },
     Target {
         name: "wal",
-        run: etcd::wal,
+        run: etcd::fuzz_wal,
         seeds: etcd::wal_seeds,
         found: include_str!("../../../tests/fuzz/corpus/wal.hex"),
     },
     Target {
         name: "snap",
-        run: etcd::snap,
-        seeds: etcd::snap_seeds,
+        run: etcd::fuzz_snap_file,
+        seeds: etcd::snap_file_seeds,
         found: include_str!("../../../tests/fuzz/corpus/snap.hex"),
     },
     Target {
         name: "entry",
-        run: etcd::entry,
+        run: etcd::fuzz_entry,
         seeds: etcd::entry_seeds,
         found: include_str!("../../../tests/fuzz/corpus/entry.hex"),
     },
     Target {
         name: "snapshot",
-        run: etcd::snapshot,
-        seeds: etcd::snapshot_seeds,
+        run: etcd::fuzz_peer_snapshot,
+        seeds: etcd::peer_snapshot_seeds,
         found: include_str!("../../../tests/fuzz/corpus/snapshot.hex"),
     },
     Target {
@@ -91,11 +91,11 @@ impl Target {
     /// Returns the initial corpus: the seeds, and the inputs that the fuzzer found earlier.
     pub fn corpus(&self) -> Vec<Vec<u8>> {
         let lines = self.found.lines().filter(|line| !line.starts_with('#'));
-        (self.seeds)().into_iter().chain(lines.map(bytes)).collect()
+        (self.seeds)().into_iter().chain(lines.map(decode_hex_line)).collect()
     }
 }
 
-fn bytes(line: &str) -> Vec<u8> {
+fn decode_hex_line(line: &str) -> Vec<u8> {
     let byte = |at| u8::from_str_radix(&line[at..at + 2], 16).expect("two digits are a byte");
     (0..line.len()).step_by(2).map(byte).collect()
 }

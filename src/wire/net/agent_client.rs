@@ -8,8 +8,8 @@ use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::{Method, StatusCode};
 
-use super::client::{Client, LONG_RESPONSE_BYTES_MAX, request};
-use super::respond::JSON;
+use super::client::{Client, LONG_RESPONSE_BYTES_MAX, request_builder};
+use super::respond::JSON_CONTENT_TYPE;
 use super::tls::ClientTls;
 
 /// An HTTPS client for the JSON endpoints that the kat agent serves on other nodes.
@@ -34,10 +34,12 @@ impl AgentClient {
         patience: Duration,
     ) -> io::Result<(StatusCode, Bytes)> {
         let method = if body.is_some() { Method::POST } else { Method::GET };
-        let head = request(method).header(CONTENT_TYPE, JSON);
+        let head = request_builder(method).header(CONTENT_TYPE, JSON_CONTENT_TYPE);
         let body = Body::from(body.unwrap_or_default());
-        let answer =
-            self.0.exchange(url, path, (head, body), patience, LONG_RESPONSE_BYTES_MAX).await?;
+        let answer = self
+            .0
+            .send_and_read(url, path, (head, body), patience, LONG_RESPONSE_BYTES_MAX)
+            .await?;
         Ok((answer.status, answer.body))
     }
 }

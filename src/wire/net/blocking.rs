@@ -16,7 +16,7 @@ pub async fn run_blocking<T: Send + 'static>(
 /// Runs `steps` to completion in a separate task. A handler is dropped at any `await` once its
 /// client disconnects, so use this if partial work is worse than none. The caller must bound the
 /// number of tasks.
-pub(crate) async fn run_to_end<T: Send + 'static>(
+pub(crate) async fn run_uncancellable<T: Send + 'static>(
     steps: impl Future<Output = Result<T, Status>> + Send + 'static,
 ) -> Result<T, Status> {
     tokio::spawn(boxed(steps)).await.map_err(|error| match error.is_cancelled() {
@@ -39,7 +39,7 @@ mod tests {
             tokio::task::yield_now().await;
             Ok(done.send(()))
         };
-        assert!(run_to_end(steps).now_or_never().is_none());
+        assert!(run_uncancellable(steps).now_or_never().is_none());
         assert_eq!(when.await, Ok(()));
     }
 }

@@ -22,7 +22,7 @@ use tokio::sync::watch;
 
 use super::connector::{Connector, page};
 use super::tls::ClientTls;
-use super::version::is_kat;
+use super::version::has_kat_version_header;
 use kat_proto::report::causes;
 
 /// How long an idle connection is kept. etcd closes idle connections after five seconds.
@@ -41,30 +41,30 @@ pub(crate) const LONG_RESPONSE_BYTES_MAX: usize = 100 << 20;
 /// A pooling HTTP client for the peer URLs of other members.
 pub(crate) struct Client {
     connector: Connector,
-    pool: ArcSwap<Pool>,
+    pool: ArcSwap<ConnectionPool>,
 }
 
 /// The connections that were opened since the last [`Client::reconnect`].
-struct Pool {
+struct ConnectionPool {
     connections: legacy::Client<Connector, Body>,
     is_replaced: watch::Sender<bool>,
 }
 
-impl Pool {
-    fn new(connector: Connector) -> Arc<Pool> {
+impl ConnectionPool {
+    fn new(connector: Connector) -> Arc<ConnectionPool> {
         let connections = legacy::Client::builder(TokioExecutor::new())
             .timer(TokioTimer::new())
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(IDLE_TIMEOUT)
             .pool_max_idle_per_host(IDLE_CONNECTIONS_MAX)
             .build(connector);
-        Arc::new(Pool { connections, is_replaced: watch::Sender::new(false) })
+        Arc::new(ConnectionPool { connections, is_replaced: watch::Sender::new(false) })
     }
 
     /// Starts a request on a pooled connection. It is not inlined, or each crate that awaits
     /// [`Client::send`] would compile hyper's client again.
     #[inline(never)]
-    fn request(&self, request: Request<Body>) -> legacy::ResponseFuture {
+    fn send_request(&self, request: Request<Body>) -> legacy::ResponseFuture {
         self.connections.request(request)
     }
 }
@@ -78,13 +78,13 @@ pub(crate) struct BufferedResponse {
 
 impl BufferedResponse {
     /// The body as a line of text, for errors.
-    pub(crate) fn text(&self) -> String {
+    pub(crate) fn body_text(&self) -> String {
         String::from_utf8_lossy(&self.body).trim_end().to_owned()
     }
 }
 
 /// Returns a request builder with this method and no headers.
-pub(crate) fn request(method: Method) -> Builder {
+pub(crate) fn request_builder(method: Method) -> Builder {
     Request::builder().method(method)
 }
 
@@ -92,13 +92,13 @@ impl Client {
     /// Creates a client that uses `tls` for `https` URLs, and `local` as its source address.
     pub(crate) fn new(tls: Option<ClientTls>, local: Option<IpAddr>) -> Client {
         let connector = Connector { tls, local };
-        Client { pool: ArcSwap::new(Pool::new(connector.clone())), connector }
+        Client { pool: ArcSwap::new(ConnectionPool::new(connector.clone())), connector }
     }
 
     /// Replaces the connection pool, so that further requests use new connections. Returns once all
     /// long-lived streams have left the old pool and dropped their [`Client::reconnect_signal`].
     pub(crate) async fn reconnect(&self) {
-        let old = self.pool.swap(Pool::new(self.connector.clone())).is_replaced.clone();
+        let old = self.pool.swap(ConnectionPool::new(self.connector.clone())).is_replaced.clone();
         old.send_replace(true);
         old.closed().await;
     }
@@ -125,17 +125,18 @@ impl Client {
         let request = if is_socket { request.header("host", "localhost") } else { request };
         let mut request = request.uri(page).body(body).map_err(|why| flatten_error(&why))?;
         let connection = capture_connection(&mut request);
-        let response = self.pool.load().request(request);
+        let response = self.pool.load().send_request(request);
         let response = tokio::time::timeout(patience, response).await;
         let connection = connection.connection_metadata();
         let response = response.map_err(|_elapsed| match *connection {
-            Some(_) => timed_out("no response from", peer_url, patience),
-            None => timed_out("no connection to", peer_url, patience),
+            Some(_) => timeout_error("no response from", peer_url, patience),
+            None => timeout_error("no connection to", peer_url, patience),
         })?;
         let response = response.map_err(|why| flatten_error(&why))?;
         // Members report expired leases with 404, thousands at a time.
         let is_expected = response.status().is_success()
-            || response.status() == StatusCode::NOT_FOUND && is_kat(response.headers());
+            || response.status() == StatusCode::NOT_FOUND
+                && has_kat_version_header(response.headers());
         if let Some(connection) = connection.as_ref().filter(|_| !is_expected) {
             connection.poison();
         }
@@ -144,7 +145,7 @@ impl Client {
 
     /// Sends a request and reads a response of at most `SHORT_RESPONSE_BYTES_MAX`, all within the
     /// timeout `patience`.
-    pub(crate) async fn exchange_short(
+    pub(crate) async fn send_and_read_short(
         &self,
         peer_url: &str,
         path: &str,
@@ -152,12 +153,13 @@ impl Client {
         body: Body,
         patience: Duration,
     ) -> io::Result<BufferedResponse> {
-        self.exchange(peer_url, path, (request, body), patience, SHORT_RESPONSE_BYTES_MAX).await
+        self.send_and_read(peer_url, path, (request, body), patience, SHORT_RESPONSE_BYTES_MAX)
+            .await
     }
 
     /// Sends a request and reads a response of at most `bytes_max`, all within the timeout
     /// `patience`.
-    pub(crate) async fn exchange(
+    pub(crate) async fn send_and_read(
         &self,
         peer_url: &str,
         path: &str,
@@ -170,14 +172,14 @@ impl Client {
         // Not a deadline: a snapshot's timeout is `Duration::MAX`, which overflows an instant.
         let left = patience.saturating_sub(began.elapsed());
         let body = tokio::time::timeout(left, axum::body::to_bytes(body, bytes_max)).await;
-        let body =
-            body.map_err(|_elapsed| timed_out("no complete response from", peer_url, patience))?;
+        let body = body
+            .map_err(|_elapsed| timeout_error("no complete response from", peer_url, patience))?;
         let body = body.map_err(|why| flatten_error(&why))?;
         Ok(BufferedResponse { status: head.status, headers: head.headers, body })
     }
 }
 
-fn timed_out(what: &str, peer_url: &str, patience: Duration) -> io::Error {
+fn timeout_error(what: &str, peer_url: &str, patience: Duration) -> io::Error {
     io::Error::new(io::ErrorKind::TimedOut, format!("timed out: {what} {peer_url} in {patience:?}"))
 }
 

@@ -67,16 +67,18 @@ impl Connection {
         let calling = Box::pin(async {
             let known = self.token.lock().clone();
             if known.is_some() {
-                match self.send(method, request(message.clone(), known)).await {
+                match self.send_unary(method, request_with_token(message.clone(), known)).await {
                     Err(why) if is_stale_token(&why) => *self.token.lock() = None,
                     outcome => return outcome,
                 }
             }
             match self.log_in().await {
-                Ok(token) => self.send(method, request(message, token)).await,
+                Ok(token) => self.send_unary(method, request_with_token(message, token)).await,
                 // A login needs a quorum and a voter. Authentication may be off, so try anyway.
-                Err(why) if lacks_quorum(&why) || is(&why, refusals::NOT_FOR_LEARNER) => {
-                    let outcome = self.send(method, request(message, None)).await;
+                Err(why)
+                    if lacks_quorum(&why) || matches_refusal(&why, refusals::NOT_FOR_LEARNER) =>
+                {
+                    let outcome = self.send_unary(method, request_with_token(message, None)).await;
                     outcome.map_err(|refused| if is_denied(&refused) { why } else { refused })
                 }
                 Err(why) => Err(why),
@@ -104,8 +106,9 @@ impl Connection {
             Login::Token(token) => Some(token.clone()),
             _ => self.token.lock().clone(),
         };
-        let (mut grpc, path) = (self.grpc().await?, PathAndQuery::from_static(method));
-        let response = grpc.server_streaming(request(message, token), path, ProstCodec::default());
+        let (mut grpc, path) = (self.ready_grpc_client().await?, PathAndQuery::from_static(method));
+        let response =
+            grpc.server_streaming(request_with_token(message, token), path, ProstCodec::default());
         Ok(response.await?.into_inner())
     }
 
@@ -130,26 +133,26 @@ impl Connection {
         for name in ["hasleader", "kat-command"] {
             login.metadata_mut().insert(name, tonic::metadata::MetadataValue::from_static("true"));
         }
-        match self.send("/etcdserverpb.Auth/Authenticate", login).await {
+        match self.send_unary("/etcdserverpb.Auth/Authenticate", login).await {
             Ok(AuthenticateResponse { token, .. }) => {
                 *self.token.lock() = Some(token.clone());
                 Ok(Some(token))
             }
-            Err(why) if is(&why, refusals::AUTH_NOT_ENABLED) => Ok(None),
+            Err(why) if matches_refusal(&why, refusals::AUTH_NOT_ENABLED) => Ok(None),
             Err(why) => Err(why),
         }
     }
 
-    async fn send<Q, A>(&self, method: &'static str, request: Request<Q>) -> Result<A, Status>
+    async fn send_unary<Q, A>(&self, method: &'static str, request: Request<Q>) -> Result<A, Status>
     where
         Q: prost::Message + 'static,
         A: prost::Message + Default + 'static,
     {
-        let (mut grpc, path) = (self.grpc().await?, PathAndQuery::from_static(method));
+        let (mut grpc, path) = (self.ready_grpc_client().await?, PathAndQuery::from_static(method));
         Ok(grpc.unary(request, path, ProstCodec::default()).await?.into_inner())
     }
 
-    async fn grpc(&self) -> Result<Grpc<Channel>, Status> {
+    async fn ready_grpc_client(&self) -> Result<Grpc<Channel>, Status> {
         let mut grpc = Grpc::new(self.channel()?).max_decoding_message_size(RESPONSE_BYTES_MAX);
         grpc.ready().await.map_err(|why| Status::from_error(why.into()))?;
         Ok(grpc)
@@ -166,7 +169,7 @@ impl Connection {
     }
 }
 
-fn request<Q>(message: Q, token: Option<String>) -> Request<Q> {
+fn request_with_token<Q>(message: Q, token: Option<String>) -> Request<Q> {
     let mut request = Request::new(message);
     request
         .metadata_mut()
@@ -177,31 +180,31 @@ fn request<Q>(message: Q, token: Option<String>) -> Request<Q> {
     request
 }
 
-fn is(why: &Status, refusal: refusals::Refusal) -> bool {
+fn matches_refusal(why: &Status, refusal: refusals::Refusal) -> bool {
     why.message() == refusal.text()
 }
 
 /// Whether an error means that the auth token has expired, or predates a change of users or roles.
 fn is_stale_token(why: &Status) -> bool {
-    why.code() == Code::Unauthenticated || is(why, refusals::AUTH_OLD_REVISION)
+    why.code() == Code::Unauthenticated || matches_refusal(why, refusals::AUTH_OLD_REVISION)
 }
 
 /// Whether an error means that the member has no raft leader.
 pub fn lacks_quorum(why: &Status) -> bool {
-    is(why, refusals::NO_LEADER)
+    matches_refusal(why, refusals::NO_LEADER)
 }
 
 /// Whether an error means that authentication failed: a wrong user or password, or a stale token.
 pub fn is_unidentified(why: &Status) -> bool {
-    is_stale_token(why) || is(why, refusals::AUTH_FAILED)
+    is_stale_token(why) || matches_refusal(why, refusals::AUTH_FAILED)
 }
 
 /// Whether an error means that the caller failed authentication or lacks permission.
 pub fn is_denied(why: &Status) -> bool {
     why.code() == Code::PermissionDenied
         || is_unidentified(why)
-        || is(why, refusals::USER_EMPTY)
-        || is(why, refusals::USER_NOT_FOUND)
+        || matches_refusal(why, refusals::USER_EMPTY)
+        || matches_refusal(why, refusals::USER_NOT_FOUND)
 }
 
 /// Returns the message of a gRPC status, or that of its innermost source if a transport error

@@ -34,14 +34,14 @@ use kat_proto::report::causes;
 
 /// The limit of unsent bytes in the kernel (`TCP_NOTSENT_LOWAT`). By default the kernel buffers
 /// megabytes, and sending those over a slow uplink would look like a stalled connection.
-const UNSENT_BYTES_MAX: u32 = 64 << 10;
+const TCP_NOTSENT_LOWAT_BYTES: u32 = 64 << 10;
 
 /// How long a connection may go without a read or write while this client's other connections are
 /// active, and may be saturating the link.
-const STARVATION_TIMEOUT: Duration = Duration::from_secs(60);
+const SATURATED_LINK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The value of the `User-Agent` header. Some firewalls reject requests without that header.
-const AGENT: &str = concat!("kat-agent/", env!("CARGO_PKG_VERSION"));
+const USER_AGENT_VALUE: &str = concat!("kat-agent/", env!("CARGO_PKG_VERSION"));
 
 /// An HTTP client for servers outside the cluster, with support for proxies.
 pub struct ExternalClient {
@@ -50,7 +50,7 @@ pub struct ExternalClient {
     /// The time of the last read or write on any connection.
     moved: Arc<Mutex<Instant>>,
     /// The pool of idle connections. A connection is dropped after [`IDLE_TIMEOUT`].
-    idle: Mutex<Vec<(Origin, Progress, Connection)>>,
+    idle: Mutex<Vec<(Origin, IoActivity, Http1Connection)>>,
 }
 
 /// The reason why a request got no response.
@@ -69,14 +69,14 @@ pub enum Failure {
 }
 
 /// An HTTP/1.1 connection to an external server or proxy. Dropping it closes the connection.
-struct Connection {
+struct Http1Connection {
     sender: SendRequest<Body>,
     _task: AbortOnDropHandle<hyper::Result<()>>,
 }
 
 /// The times of the last read or write: on this connection, and on any connection.
 #[derive(Clone)]
-struct Progress([Arc<Mutex<Instant>>; 2]);
+struct IoActivity([Arc<Mutex<Instant>>; 2]);
 
 impl ExternalClient {
     /// A client that trusts the CAs of a file, or else those of the system.
@@ -97,12 +97,12 @@ impl ExternalClient {
         (connect_timeout, timeout): (Duration, Duration),
     ) -> Result<Response<Bytes>, Failure> {
         let invalid = || Failure::Invalid("the URL must be http[s]://HOST[:PORT]".to_owned());
-        let server = Origin::of(request.uri()).ok_or_else(invalid)?;
-        let proxy = self.proxies.choose(&server).map_err(Failure::Proxy)?;
-        let (progress, mut connection) = match self.reuse(&server) {
+        let server = Origin::from_uri(request.uri()).ok_or_else(invalid)?;
+        let proxy = self.proxies.proxy_for(&server).map_err(Failure::Proxy)?;
+        let (progress, mut connection) = match self.take_idle_connection(&server) {
             Some(idle) => idle,
             None => {
-                let progress = Progress([Arc::new(Instant::now().into()), self.moved.clone()]);
+                let progress = IoActivity([Arc::new(Instant::now().into()), self.moved.clone()]);
                 let connecting = Box::pin(self.connect(&server, proxy.as_ref(), &progress));
                 (
                     progress.clone(),
@@ -111,7 +111,7 @@ impl ExternalClient {
             }
         };
         match proxy.filter(|_| !server.is_secure) {
-            Some(proxy) => authorize(&mut request, &proxy),
+            Some(proxy) => add_proxy_authorization(&mut request, &proxy),
             None => {
                 let path = request.uri().path_and_query().cloned();
                 *request.uri_mut() = path.map_or_else(Uri::default, Uri::from);
@@ -120,7 +120,7 @@ impl ExternalClient {
         let exchange = async {
             let (head, body) = connection.send(request.map(Body::from)).await?.into_parts();
             let body = axum::body::to_bytes(Body::new(body), LONG_RESPONSE_BYTES_MAX).await;
-            Ok(Response::from_parts(head, body.map_err(|why| failure(&why))?))
+            Ok(Response::from_parts(head, body.map_err(|why| classify_http_error(&why))?))
         };
         let response = progress.with_stall_timeout(&server, timeout, exchange).await?;
         // An error response may come from an address that the host name no longer resolves to.
@@ -130,9 +130,9 @@ impl ExternalClient {
         Ok(response)
     }
 
-    fn reuse(&self, server: &Origin) -> Option<(Progress, Connection)> {
+    fn take_idle_connection(&self, server: &Origin) -> Option<(IoActivity, Http1Connection)> {
         let mut idle = self.idle.lock();
-        idle.retain(|(_, Progress([own, _]), connection)| {
+        idle.retain(|(_, IoActivity([own, _]), connection)| {
             own.lock().elapsed() < IDLE_TIMEOUT && !connection.sender.is_closed()
         });
         let at = idle.iter().rposition(|(origin, ..)| origin == server)?;
@@ -144,13 +144,13 @@ impl ExternalClient {
         &self,
         server: &Origin,
         proxy: Option<&Proxy>,
-        progress: &Progress,
-    ) -> Result<Connection, Failure> {
+        progress: &IoActivity,
+    ) -> Result<Http1Connection, Failure> {
         let next = proxy.map_or(server, |proxy| &proxy.origin);
         let dialled = dial(&next.host, next.port, None).await.map(|stream| {
             watch(&stream);
             // Some sandboxes lack the option.
-            socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX).ok();
+            socket2::SockRef::from(&stream).set_tcp_notsent_lowat(TCP_NOTSENT_LOWAT_BYTES).ok();
             Filtered { io: stream, filter: progress.clone() }
         });
         let stream = dialled.map_err(|why| {
@@ -158,14 +158,14 @@ impl ExternalClient {
             let is_late = why.kind() == io::ErrorKind::TimedOut;
             if is_late { Failure::TimedOut(text) } else { Failure::Broken(text) }
         })?;
-        let mut io = self.maybe_secure(Box::new(stream), next).await?;
+        let mut io = self.maybe_start_tls(Box::new(stream), next).await?;
         if let Some(proxy) = proxy.filter(|_| server.is_secure) {
-            io = self.maybe_secure(tunnel(io, proxy, server).await?, server).await?;
+            io = self.maybe_start_tls(open_proxy_tunnel(io, proxy, server).await?, server).await?;
         }
-        Connection::over(io).await
+        Http1Connection::handshake(io).await
     }
 
-    async fn maybe_secure(
+    async fn maybe_start_tls(
         &self,
         io: Box<dyn AnyIo>,
         origin: &Origin,
@@ -185,29 +185,44 @@ impl ExternalClient {
     }
 }
 
-impl Connection {
-    async fn over(io: Box<dyn AnyIo>) -> Result<Connection, Failure> {
+impl Http1Connection {
+    async fn handshake(io: Box<dyn AnyIo>) -> Result<Http1Connection, Failure> {
         let (sender, task) =
-            http1::handshake(TokioIo::new(io)).await.map_err(|why| failure(&why))?;
-        Ok(Connection { sender, _task: AbortOnDropHandle::new(tokio::spawn(task.with_upgrades())) })
+            http1::handshake(TokioIo::new(io)).await.map_err(|why| classify_http_error(&why))?;
+        Ok(Http1Connection {
+            sender,
+            _task: AbortOnDropHandle::new(tokio::spawn(task.with_upgrades())),
+        })
     }
 
     async fn send(&mut self, mut request: Request<Body>) -> Result<Response<Body>, Failure> {
-        request.headers_mut().entry(USER_AGENT).or_insert(HeaderValue::from_static(AGENT));
-        self.sender.ready().await.map_err(|why| failure(&why))?;
-        Ok(self.sender.send_request(request).await.map_err(|why| failure(&why))?.map(Body::new))
+        request
+            .headers_mut()
+            .entry(USER_AGENT)
+            .or_insert(HeaderValue::from_static(USER_AGENT_VALUE));
+        self.sender.ready().await.map_err(|why| classify_http_error(&why))?;
+        Ok(self
+            .sender
+            .send_request(request)
+            .await
+            .map_err(|why| classify_http_error(&why))?
+            .map(Body::new))
     }
 }
 
 /// Opens a tunnel through a proxy with `CONNECT`. hyper-util's tunnel hides the HTTP status, which
 /// distinguishes a rejection by the proxy from a server that the proxy cannot reach.
-async fn tunnel(io: Box<dyn AnyIo>, proxy: &Proxy, to: &Origin) -> Result<Box<dyn AnyIo>, Failure> {
+async fn open_proxy_tunnel(
+    io: Box<dyn AnyIo>,
+    proxy: &Proxy,
+    to: &Origin,
+) -> Result<Box<dyn AnyIo>, Failure> {
     let Origin { host, port, .. } = to;
     let to = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
     let request = Request::builder().method(Method::CONNECT).uri(&to).header(HOST, &to);
-    let mut request = request.body(Body::empty()).map_err(|why| failure(&why))?;
-    authorize(&mut request, proxy);
-    let mut connection = Connection::over(io).await?;
+    let mut request = request.body(Body::empty()).map_err(|why| classify_http_error(&why))?;
+    add_proxy_authorization(&mut request, proxy);
+    let mut connection = Http1Connection::handshake(io).await?;
     let response = connection.send(request).await?;
     let status = response.status();
     if !status.is_success() {
@@ -215,14 +230,16 @@ async fn tunnel(io: Box<dyn AnyIo>, proxy: &Proxy, to: &Origin) -> Result<Box<dy
         let is_outage = status.is_server_error() || status == 429;
         return Err(if is_outage { Failure::Broken(text) } else { Failure::Proxy(text) });
     }
-    Ok(Box::new(TokioIo::new(hyper::upgrade::on(response).await.map_err(|why| failure(&why))?)))
+    Ok(Box::new(TokioIo::new(
+        hyper::upgrade::on(response).await.map_err(|why| classify_http_error(&why))?,
+    )))
 }
 
-fn authorize<B>(request: &mut Request<B>, proxy: &Proxy) {
+fn add_proxy_authorization<B>(request: &mut Request<B>, proxy: &Proxy) {
     request.headers_mut().extend(proxy.authorization.clone().map(|it| (PROXY_AUTHORIZATION, it)));
 }
 
-fn failure(error: &(dyn Error + 'static)) -> Failure {
+fn classify_http_error(error: &(dyn Error + 'static)) -> Failure {
     let mut texts: Vec<_> = causes(error).map(ToString::to_string).collect();
     texts.dedup();
     let kind = causes(error).find_map(|why| why.downcast_ref().map(io::Error::kind));
@@ -233,13 +250,13 @@ fn failure(error: &(dyn Error + 'static)) -> Failure {
     }
 }
 
-impl Progress {
-    fn note(&self) {
+impl IoActivity {
+    fn record_activity(&self) {
         self.0.iter().for_each(|moved| *moved.lock() = Instant::now());
     }
 
     /// Runs `work`, and fails it if the connection has no read or write for `timeout`. While other
-    /// connections are active, the limit extends up to `STARVATION_TIMEOUT`.
+    /// connections are active, the limit extends up to `SATURATED_LINK_TIMEOUT`.
     async fn with_stall_timeout<T>(
         &self,
         server: &Origin,
@@ -249,7 +266,7 @@ impl Progress {
         *self.0[0].lock() = Instant::now();
         let deadline = || {
             let [own, any] = self.0.each_ref().map(|moved| *moved.lock());
-            (any + timeout).min(own + STARVATION_TIMEOUT).max(own + timeout)
+            (any + timeout).min(own + SATURATED_LINK_TIMEOUT).max(own + timeout)
         };
         let mut work = std::pin::pin!(work);
         while Instant::now() < deadline() {
@@ -262,19 +279,19 @@ impl Progress {
     }
 }
 
-impl Filter for Progress {
+impl Filter for IoActivity {
     fn poll_read<I: AsyncRead + Unpin>(
         &mut self,
         io: &mut I,
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(io).poll_read(cx, buffer).map_ok(|()| self.note())
+        Pin::new(io).poll_read(cx, buffer).map_ok(|()| self.record_activity())
     }
 
     fn on_write(&mut self, is_ready: bool) {
         if is_ready {
-            self.note();
+            self.record_activity();
         }
     }
 }

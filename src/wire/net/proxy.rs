@@ -13,7 +13,7 @@ use super::connector::host_and_port;
 
 /// The hosts that are never reached through an HTTP proxy, in `NO_PROXY` syntax: loopback, and the
 /// link-local addresses of cloud metadata services and container agents.
-const ALWAYS_DIRECT: &str =
+const NEVER_PROXIED_HOSTS: &str =
     "localhost,127.0.0.0/8,0.0.0.0,::1,169.254.0.0/16,fe80::/10,fd00:ec2::/32";
 
 /// The values of `HTTP_PROXY`, `HTTPS_PROXY` and `NO_PROXY`.
@@ -42,16 +42,17 @@ impl Proxies {
     pub fn new(variable: impl Fn(&str) -> Option<String>, direct: &[String]) -> Proxies {
         let either = |name: &str| variable(name).or_else(|| variable(&name.to_lowercase()));
         let listed = either("NO_PROXY").unwrap_or_default();
-        let direct = format!("{ALWAYS_DIRECT},{listed},{}", direct.join(",")).to_lowercase();
+        let direct = format!("{NEVER_PROXIED_HOSTS},{listed},{}", direct.join(",")).to_lowercase();
         Proxies { http: either("HTTP_PROXY"), https: either("HTTPS_PROXY"), direct }
     }
 
-    pub(super) fn choose(&self, server: &Origin) -> Result<Option<Proxy>, String> {
+    pub(super) fn proxy_for(&self, server: &Origin) -> Result<Option<Proxy>, String> {
         let (name, url) = match server.is_secure {
             true => ("HTTPS_PROXY", &self.https),
             false => ("HTTP_PROXY", &self.http),
         };
-        let is_direct = self.direct.split([',', ' ']).any(|pattern| server.matches(pattern));
+        let is_direct =
+            self.direct.split([',', ' ']).any(|pattern| server.matches_no_proxy(pattern));
         let invalid = || format!("{name} must be a URL such as http://proxy.example.com:3128");
         let url = url.as_deref().filter(|_| !is_direct);
         url.map(|url| Proxy::parse(url).ok_or_else(invalid)).transpose()
@@ -62,7 +63,7 @@ impl Proxy {
     fn parse(url: &str) -> Option<Proxy> {
         let (scheme, rest) = url.split_once("://").unwrap_or(("http", url));
         let (user, address) = rest.rsplit_once('@').unwrap_or(("", rest));
-        let origin = Origin::of(&format!("{scheme}://{address}").parse().ok()?)?;
+        let origin = Origin::from_uri(&format!("{scheme}://{address}").parse().ok()?)?;
         let (name, password) = user.split_once(':').unwrap_or((user, ""));
         let pair = format!("{name}:{password}");
         let pair: Vec<u8> = percent_encoding::percent_decode_str(&pair).collect();
@@ -72,7 +73,7 @@ impl Proxy {
 }
 
 impl Origin {
-    pub(super) fn of(uri: &Uri) -> Option<Origin> {
+    pub(super) fn from_uri(uri: &Uri) -> Option<Origin> {
         let is_secure = uri.scheme_str().filter(|it| ["http", "https"].contains(it))? == "https";
         let (host, port) = host_and_port(uri).or_else(|| {
             let host = uri.host().filter(|host| uri.authority().is_some_and(|all| all == host))?;
@@ -83,7 +84,7 @@ impl Origin {
 
     /// Whether this origin matches a `NO_PROXY` pattern: `*`, a network, or an address or domain
     /// with an optional port.
-    fn matches(&self, pattern: &str) -> bool {
+    fn matches_no_proxy(&self, pattern: &str) -> bool {
         let bare = pattern.strip_suffix(&format!(":{}", self.port));
         let bare = bare.filter(|_| pattern.parse::<IpAddr>().is_err()).unwrap_or(pattern);
         let bare = bare.trim_matches(['[', ']', '*', '.']);
@@ -106,7 +107,7 @@ mod tests {
 
     fn choose(variables: &[(&str, &str)], url: &str) -> Result<Option<Proxy>, String> {
         let variable = |name: &str| variables.iter().find(|it| it.0 == name).map(|it| it.1.into());
-        Proxies::new(variable, &[]).choose(&Origin::of(&url.parse().unwrap()).unwrap())
+        Proxies::new(variable, &[]).proxy_for(&Origin::from_uri(&url.parse().unwrap()).unwrap())
     }
 
     #[test]

@@ -12,7 +12,7 @@ pub const ETCD_VERSION: &str = "3.7.5";
 pub(crate) const KAT_VERSION_HEADER: HeaderName = HeaderName::from_static("x-kat-version");
 
 /// Whether the sender of these headers runs kat.
-pub(crate) fn is_kat(headers: &HeaderMap) -> bool {
+pub(crate) fn has_kat_version_header(headers: &HeaderMap) -> bool {
     headers.contains_key(KAT_VERSION_HEADER)
 }
 

@@ -1,34 +1,34 @@
-//! [`Activity`]: whether another member is connected, and since when.
+//! [`PeerActivity`]: whether another member is connected, and since when.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::codec::Channel;
-use super::identity::OTHER_CLUSTER;
-use super::metrics::Metrics;
+use super::codec::RaftStreamKind;
+use super::identity::CLUSTER_MISMATCH_MESSAGE;
+use super::metrics::TransportMetrics;
 use super::outgoing::PEER_IDLE_TIMEOUT;
 use kat_proto::ids::MemberId;
 
 /// The minimum interval between warnings about an unreachable member.
-const LOG_EVERY: Duration = Duration::from_secs(30);
+const UNREACHABLE_LOG_EVERY: Duration = Duration::from_secs(30);
 
 /// Tracks whether a peer is connected (*active*), and since when.
 ///
 /// As in etcd, a connection that closes normally does not make the peer inactive, but one that
 /// breaks or cannot be opened does.
-pub(super) struct Activity {
-    metrics: Arc<Metrics>,
+pub(super) struct PeerActivity {
+    metrics: Arc<TransportMetrics>,
     /// The IDs of this member and of the peer, as metric labels.
     ids: [String; 2],
-    state: Mutex<State>,
+    state: Mutex<ConnectionState>,
     /// When the peer last opened its message stream to this member.
     called: Mutex<Option<Instant>>,
 }
 
 #[derive(Default)]
-struct State {
+struct ConnectionState {
     since: Option<Instant>,
     /// When the connection to the peer was lost; `None` while connected, or if it never was.
     lost: Option<Instant>,
@@ -37,24 +37,28 @@ struct State {
     mismatch_logged: Option<Instant>,
 }
 
-impl Activity {
+impl PeerActivity {
     /// Creates the state for a peer that is not connected yet.
-    pub(super) fn new(metrics: Arc<Metrics>, local: MemberId, member: MemberId) -> Activity {
+    pub(super) fn new(
+        metrics: Arc<TransportMetrics>,
+        local: MemberId,
+        member: MemberId,
+    ) -> PeerActivity {
         let ids = [local.to_string(), member.to_string()];
         metrics.active.with_label_values(&ids).set(0);
-        Activity { metrics, ids, state: Mutex::default(), called: Mutex::default() }
+        PeerActivity { metrics, ids, state: Mutex::default(), called: Mutex::default() }
     }
 
     /// Returns since when the peer is connected; `None` if it is not.
-    pub(super) fn since(&self) -> Option<Instant> {
+    pub(super) fn connected_since(&self) -> Option<Instant> {
         self.state.lock().since
     }
 
     /// Returns since when the peer is connected; `None` if it is not. As in etcd, the peer's
     /// inbound stream counts as the start if it opened shortly before this member's connection: a
     /// new member can be ready before this member has retried connecting.
-    pub(super) fn since_either(&self) -> Option<Instant> {
-        let since = self.since()?;
+    pub(super) fn connected_either_way_since(&self) -> Option<Instant> {
+        let since = self.connected_since()?;
         let called = self.called.lock().filter(|called| since < *called + PEER_IDLE_TIMEOUT);
         Some(called.map_or(since, |called| called.min(since)))
     }
@@ -65,15 +69,15 @@ impl Activity {
     }
 
     /// Returns when the peer's connection was lost; `None` if it is connected, or never was.
-    pub(super) fn lost(&self) -> Option<Instant> {
+    pub(super) fn disconnected_at(&self) -> Option<Instant> {
         self.state.lock().lost
     }
 
     /// Records that a connection to the peer was opened, which marks the peer as active.
-    pub(super) fn connected(&self) {
+    pub(super) fn on_connected(&self) {
         let mut state = self.state.lock();
         if state.since.is_none() {
-            *state = State { since: Some(Instant::now()), ..State::default() };
+            *state = ConnectionState { since: Some(Instant::now()), ..ConnectionState::default() };
             drop(state);
             self.metrics.active.with_label_values(&self.ids).set(1);
             tracing::info!("peer-id" = self.ids[1], "peer became active");
@@ -82,10 +86,10 @@ impl Activity {
 
     /// Logs that a stream was opened, with etcd's message: the entry point script of Bitnami's
     /// image waits for that message.
-    pub(super) fn log_stream(&self, side: &str, channel: Channel) {
+    pub(super) fn log_stream_opened(&self, side: &str, channel: RaftStreamKind) {
         let [local, remote] = &self.ids;
         tracing::info!(
-            "stream-type" = channel.name(),
+            "stream-type" = channel.path_segment(),
             side,
             "local-member-id" = local,
             "remote-peer-id" = remote,
@@ -97,22 +101,26 @@ impl Activity {
     /// image matches the field `error` exactly.
     pub(super) fn log_cluster_mismatch(&self) {
         let mut state = self.state.lock();
-        if state.mismatch_logged.is_none_or(|logged| logged.elapsed() >= LOG_EVERY) {
+        if state.mismatch_logged.is_none_or(|logged| logged.elapsed() >= UNREACHABLE_LOG_EVERY) {
             state.mismatch_logged = Some(Instant::now());
             drop(state);
             let text = "request sent was ignored by remote peer due to cluster ID mismatch";
-            tracing::warn!("remote-peer-id" = self.ids[1], error = OTHER_CLUSTER, "{text}");
+            tracing::warn!(
+                "remote-peer-id" = self.ids[1],
+                error = CLUSTER_MISMATCH_MESSAGE,
+                "{text}"
+            );
         }
     }
 
     /// Records that a connection broke or could not be opened, which marks the peer as inactive.
-    pub(super) fn failed(&self, error: &str) {
+    pub(super) fn on_connection_failed(&self, error: &str) {
         let mut state = self.state.lock();
         let was_active = state.since.take().is_some();
         if was_active {
             state.lost = Some(Instant::now());
         }
-        let is_due = state.logged.is_none_or(|logged| logged.elapsed() >= LOG_EVERY);
+        let is_due = state.logged.is_none_or(|logged| logged.elapsed() >= UNREACHABLE_LOG_EVERY);
         if is_due {
             state.logged = Some(Instant::now());
         }
@@ -131,7 +139,7 @@ impl Activity {
     }
 }
 
-impl Drop for Activity {
+impl Drop for PeerActivity {
     fn drop(&mut self) {
         // The member has left the cluster.
         self.metrics.active.remove_label_values(&self.ids).ok();
@@ -144,16 +152,20 @@ mod tests {
 
     #[test]
     fn a_connection_counts_from_the_call_of_the_other_member_shortly_before() {
-        let activity = Activity::new(Arc::new(Metrics::new()), MemberId(1), MemberId(2));
+        let activity =
+            PeerActivity::new(Arc::new(TransportMetrics::new()), MemberId(1), MemberId(2));
         activity.on_inbound_stream();
-        assert_eq!(activity.since_either(), None);
-        activity.connected();
-        let since = activity.since().unwrap();
+        assert_eq!(activity.connected_either_way_since(), None);
+        activity.on_connected();
+        let since = activity.connected_since().unwrap();
         for (called, expected) in
             [(since - PEER_IDLE_TIMEOUT / 2, true), (since - PEER_IDLE_TIMEOUT, false)]
         {
             *activity.called.lock() = Some(called);
-            assert_eq!(activity.since_either(), Some(if expected { called } else { since }));
+            assert_eq!(
+                activity.connected_either_way_since(),
+                Some(if expected { called } else { since })
+            );
         }
     }
 }

@@ -22,7 +22,7 @@ use prost::Message;
 use tokio::time::sleep;
 use tonic::Status;
 
-use super::lease_routes::PROTOBUF;
+use super::lease_routes::PROTOBUF_CONTENT_TYPE;
 use super::refused::PeerError;
 use super::transport::Transport;
 use crate::net::blocking::run_blocking;
@@ -32,24 +32,25 @@ use kat_core::store::Reader;
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{LeaseId, LogIndex, MemberId};
 
-/// The peer route on which a member reports its member list, leases and auth state ([`Summary`]).
-pub(super) const SUMMARY_PATH: &str = "/kat/migration/summary";
+/// The peer route on which a member reports its member list, leases and auth state
+/// ([`StateSummary`]).
+pub(super) const STATE_SUMMARY_PATH: &str = "/kat/migration/summary";
 
 /// The number of comparison rounds that must all find a difference between two members before it is
 /// reported, and the pause between rounds.
-const ROUNDS: usize = 3;
-const PAUSE: Duration = Duration::from_secs(1);
+const COMPARISON_ROUNDS: usize = 3;
+const COMPARISON_ROUND_PAUSE: Duration = Duration::from_secs(1);
 /// The timeout for another member to apply the committed entries and return its state summary.
-const SUMMARY_TIMEOUT: Duration = Duration::from_secs(15);
+const SUMMARY_REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long this member waits before it queries another member's state, so that the other member
 /// can apply the same entries.
-const APPLY_DELAY: Duration = Duration::from_millis(250);
+const FOLLOWER_APPLY_WAIT: Duration = Duration::from_millis(250);
 /// The most leases that one comparison queries on a stock etcd member; each costs a request.
 const SAMPLED_LEASES_MAX: usize = 64;
 
 /// A member's state apart from its keys: the member list, the leases, and users and roles.
 #[derive(Clone, PartialEq, Message)]
-struct Summary {
+struct StateSummary {
     #[prost(message, repeated, tag = "1")]
     members: Vec<Member>,
     /// The TTL of each lease, as it was granted.
@@ -64,7 +65,7 @@ struct Summary {
 /// The member list, leases and auth state that another member has reported. A part that the member
 /// cannot report is empty or `None`.
 #[derive(Default)]
-struct PeerSummary {
+struct PeerStateSummary {
     members: Vec<Member>,
     /// The granted TTL of each compared lease; `None` if the other member lacks the lease.
     leases: BTreeMap<i64, Option<i64>>,
@@ -104,8 +105,8 @@ impl fmt::Display for Difference {
     }
 }
 
-impl Summary {
-    fn of(reader: &Reader) -> Summary {
+impl StateSummary {
+    fn from_reader(reader: &Reader) -> StateSummary {
         let auth_revision = reader.auth_revision();
         let add = |sum, bytes: &[u8]| {
             crc32c_append(crc32c_append(sum, &(bytes.len() as u64).to_be_bytes()), bytes)
@@ -123,21 +124,25 @@ impl Summary {
             sum = add_all(sum, &role, permissions.iter().map(Message::encode_to_vec).collect());
         }
         let leases = reader.leases().into_iter().map(|(id, ttl, _)| (id.0, ttl)).collect();
-        Summary { members: reader.members(), leases, auth_revision, auth_checksum: sum }
+        StateSummary { members: reader.members(), leases, auth_revision, auth_checksum: sum }
     }
 
     /// Summarises this member's state after a linearizable read barrier, so that it includes every
     /// write that was acknowledged before the call.
-    async fn read(replica: &Replica) -> Result<Summary, Status> {
+    async fn read_linearizable(replica: &Replica) -> Result<StateSummary, Status> {
         replica.linearize().await.map_err(|why| Status::unavailable(why.to_string()))?;
         let reader = replica.reader().clone();
-        run_blocking(move || Summary::of(&reader)).await
+        run_blocking(move || StateSummary::from_reader(&reader)).await
     }
 }
 
 /// Returns the parts in which the other member's state (`seen`) differs from this member's,
 /// ignoring parts that changed locally between `before` and `after`.
-fn differences(before: &Summary, seen: &PeerSummary, after: &Summary) -> BTreeSet<Difference> {
+fn find_differences(
+    before: &StateSummary,
+    seen: &PeerStateSummary,
+    after: &StateSummary,
+) -> BTreeSet<Difference> {
     let mut found = BTreeSet::new();
     if before.members == after.members {
         for id in before.members.iter().chain(&seen.members).map(|member| member.id) {
@@ -160,7 +165,7 @@ fn differences(before: &Summary, seen: &PeerSummary, after: &Summary) -> BTreeSe
             found.insert(Difference::Lease(*id));
         }
     }
-    let auth = |summary: &Summary| (summary.auth_revision, summary.auth_checksum);
+    let auth = |summary: &StateSummary| (summary.auth_revision, summary.auth_checksum);
     let differs = seen.auth_revision.is_some_and(|it| it != before.auth_revision)
         || seen.auth_checksum.is_some_and(|it| it != before.auth_checksum);
     if differs && auth(before) == auth(after) {
@@ -177,23 +182,24 @@ impl Transport {
     /// Fails if the other member does not answer, or is not known to have applied the same entries.
     #[doc(hidden)]
     pub async fn compare_state(&self, other: &Member) -> Result<Option<Difference>, Status> {
-        let local = self.attached().map_err(|PeerError(_, why)| Status::unavailable(why))?;
+        let local = self.local_member().map_err(|PeerError(_, why)| Status::unavailable(why))?;
         let (replica, id) = (&local.replica, MemberId(other.id));
         let mut lasting = BTreeSet::new();
-        for round in 0..ROUNDS {
+        for round in 0..COMPARISON_ROUNDS {
             if round > 0 {
-                sleep(PAUSE).await;
+                sleep(COMPARISON_ROUND_PAUSE).await;
             }
-            let before = Summary::read(replica).await?;
+            let before = StateSummary::read_linearizable(replica).await?;
             let applied = replica.reader().applied();
             let seen = match self.runs_stock(id) {
                 true => {
-                    let leases = sample(&before, &lasting, applied);
-                    self.ask_stock(replica, other, applied, leases).await?
+                    let leases = sample_lease_ids(&before, &lasting, applied);
+                    self.fetch_etcd_summary(replica, other, applied, leases).await?
                 }
-                false => self.ask_kat(other, applied, &before).await?,
+                false => self.fetch_kat_summary(other, applied, &before).await?,
             };
-            let found = differences(&before, &seen, &Summary::read(replica).await?);
+            let found =
+                find_differences(&before, &seen, &StateSummary::read_linearizable(replica).await?);
             lasting = if round == 0 { found } else { &lasting & &found };
             if lasting.is_empty() {
                 break;
@@ -206,31 +212,33 @@ impl Transport {
     /// leases or users differ from this member's.
     #[doc(hidden)]
     pub fn set_differing_members(&self, count: usize) {
-        if let Ok(local) = self.attached() {
+        if let Ok(local) = self.local_member() {
             local.metrics.migration.differing_members.set(count.try_into().unwrap_or(i64::MAX));
         }
     }
 
-    async fn ask_kat(
+    async fn fetch_kat_summary(
         &self,
         other: &Member,
         applied: LogIndex,
-        own: &Summary,
-    ) -> Result<PeerSummary, Status> {
-        let answer = self.post_as_member(MemberId(other.id), SUMMARY_PATH, SUMMARY_TIMEOUT).await?;
+        own: &StateSummary,
+    ) -> Result<PeerStateSummary, Status> {
+        let answer = self
+            .post_as_member(MemberId(other.id), STATE_SUMMARY_PATH, SUMMARY_REQUEST_TIMEOUT)
+            .await?;
         if answer.status == StatusCode::NOT_FOUND {
-            sleep(APPLY_DELAY).await;
+            sleep(FOLLOWER_APPLY_WAIT).await;
             let list = self.members(&other.peer_ur_ls).await?;
-            let seen = PeerSummary { members: list.members, ..PeerSummary::default() };
-            return (list.applied >= applied).then_some(seen).ok_or_else(not_caught_up);
+            let seen = PeerStateSummary { members: list.members, ..PeerStateSummary::default() };
+            return (list.applied >= applied).then_some(seen).ok_or_else(not_caught_up_error);
         }
         if answer.status != StatusCode::OK {
-            return Err(Status::unavailable(answer.text()));
+            return Err(Status::unavailable(answer.body_text()));
         }
         let theirs =
-            Summary::decode(answer.body).map_err(|why| Status::internal(why.to_string()))?;
+            StateSummary::decode(answer.body).map_err(|why| Status::internal(why.to_string()))?;
         let ids = own.leases.keys().chain(theirs.leases.keys());
-        Ok(PeerSummary {
+        Ok(PeerStateSummary {
             leases: ids.map(|id| (*id, theirs.leases.get(id).copied())).collect(),
             members: theirs.members,
             auth_revision: Some(theirs.auth_revision),
@@ -240,27 +248,31 @@ impl Transport {
 
     /// Queries the member list, the auth revision and the given `leases` of a stock etcd member.
     /// Fails unless that member is the leader, or is known to have the log entries up to `applied`.
-    async fn ask_stock(
+    async fn fetch_etcd_summary(
         &self,
         replica: &Replica,
         other: &Member,
         applied: LogIndex,
         leases: Vec<i64>,
-    ) -> Result<PeerSummary, Status> {
+    ) -> Result<PeerStateSummary, Status> {
         let id = MemberId(other.id);
-        sleep(APPLY_DELAY).await;
-        let metrics = self.get(&other.client_ur_ls, "/metrics").await;
-        let auth_revision = metrics.ok().and_then(|it| auth_revision(&it.text(), id, applied));
+        sleep(FOLLOWER_APPLY_WAIT).await;
+        let metrics = self.get_from_any_url(&other.client_ur_ls, "/metrics").await;
+        let auth_revision =
+            metrics.ok().and_then(|it| auth_revision_from_metrics(&it.body_text(), id, applied));
         let matched = replica.matched().await.unwrap_or_default();
         let has_entries = matched.iter().any(|(member, last)| *member == id && *last >= applied);
         if auth_revision.is_none() && !has_entries && replica.status().leader != Some(id) {
-            return Err(not_caught_up());
+            return Err(not_caught_up_error());
         }
         // etcd answers this route only when it has applied all that it knows to be committed.
         self.lease_time_to_live(id, LeaseId(0), false).await?;
         let (list, _) = self.members_and_program(&other.peer_ur_ls).await?;
-        let mut seen =
-            PeerSummary { members: list.members, auth_revision, ..PeerSummary::default() };
+        let mut seen = PeerStateSummary {
+            members: list.members,
+            auth_revision,
+            ..PeerStateSummary::default()
+        };
         for lease in leases {
             // A follower of a newer etcd release refuses to report a lease that it has.
             if let Ok(found) = self.lease_time_to_live(id, LeaseId(lease), false).await {
@@ -271,13 +283,17 @@ impl Transport {
     }
 }
 
-fn not_caught_up() -> Status {
+fn not_caught_up_error() -> Status {
     Status::unavailable("it is not known to have caught up")
 }
 
 /// Returns the IDs of the leases to query on a stock etcd member: those that differed in the
 /// previous round (`doubts`), or else a sample that rotates with the applied index.
-fn sample(own: &Summary, doubts: &BTreeSet<Difference>, applied: LogIndex) -> Vec<i64> {
+fn sample_lease_ids(
+    own: &StateSummary,
+    doubts: &BTreeSet<Difference>,
+    applied: LogIndex,
+) -> Vec<i64> {
     if !doubts.is_empty() {
         let lease = |it: &Difference| if let Difference::Lease(id) = it { Some(*id) } else { None };
         return doubts.iter().filter_map(lease).collect();
@@ -296,7 +312,7 @@ fn sample(own: &Summary, doubts: &BTreeSet<Difference>, applied: LogIndex) -> Ve
 /// Parses the auth revision from a stock etcd member's `/metrics` text; `None` unless that member
 /// has applied the index `applied`. A client URL such as `localhost` may lead to another server, so
 /// the metrics must also carry the member ID `id`.
-fn auth_revision(metrics: &str, id: MemberId, applied: LogIndex) -> Option<u64> {
+fn auth_revision_from_metrics(metrics: &str, id: MemberId, applied: LogIndex) -> Option<u64> {
     let number = |name: &str| {
         let value = metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?;
         // Large numbers have an exponent.
@@ -307,30 +323,31 @@ fn auth_revision(metrics: &str, id: MemberId, applied: LogIndex) -> Option<u64> 
     number("etcd_debugging_auth_revision")
 }
 
-/// Serves [`SUMMARY_PATH`]: returns this member's member list, leases and auth state as protobuf.
+/// Serves [`STATE_SUMMARY_PATH`]: returns this member's member list, leases and auth state as
+/// protobuf.
 pub(super) async fn serve_summary(
     State(transport): State<Transport>,
 ) -> Result<Response, PeerError> {
-    let local = transport.attached()?;
-    let summary = Summary::read(&local.replica).await;
+    let local = transport.local_member()?;
+    let summary = StateSummary::read_linearizable(&local.replica).await;
     let summary = summary.map_err(|why| {
         PeerError(StatusCode::SERVICE_UNAVAILABLE, why.message().to_owned().into())
     })?;
-    Ok(respond(StatusCode::OK, PROTOBUF, summary.encode_to_vec()))
+    Ok(respond(StatusCode::OK, PROTOBUF_CONTENT_TYPE, summary.encode_to_vec()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn summary() -> Summary {
+    fn summary() -> StateSummary {
         let peer_ur_ls = vec!["a".to_owned(), "b".to_owned()];
         let members = vec![Member { id: 1, peer_ur_ls, ..Member::default() }];
-        Summary { members, leases: [(5, 60)].into(), auth_revision: 3, auth_checksum: 9 }
+        StateSummary { members, leases: [(5, 60)].into(), auth_revision: 3, auth_checksum: 9 }
     }
 
-    fn seen(theirs: &Summary) -> PeerSummary {
-        PeerSummary {
+    fn seen(theirs: &StateSummary) -> PeerStateSummary {
+        PeerStateSummary {
             members: theirs.members.clone(),
             leases: [5, 6].map(|id| (id, theirs.leases.get(&id).copied())).into(),
             auth_revision: Some(theirs.auth_revision),
@@ -340,7 +357,7 @@ mod tests {
 
     #[test]
     fn a_difference_is_found_unless_this_member_has_changed_too() {
-        type Change = fn(&mut Summary);
+        type Change = fn(&mut StateSummary);
         let changes: [(Change, Difference); 9] = [
             (|it| it.members.clear(), Difference::Member(MemberId(1))),
             (|it| it.members.push(Member::default()), Difference::Member(MemberId(0))),
@@ -355,10 +372,10 @@ mod tests {
         for (change, expected) in changes {
             let (own, mut changed) = (summary(), summary());
             change(&mut changed);
-            assert_eq!(differences(&own, &seen(&changed), &own), [expected].into());
+            assert_eq!(find_differences(&own, &seen(&changed), &own), [expected].into());
             // The other member has answered before or after the change.
             for theirs in [&own, &changed] {
-                assert!(differences(&own, &seen(theirs), &changed).is_empty(), "{expected:?}");
+                assert!(find_differences(&own, &seen(theirs), &changed).is_empty(), "{expected:?}");
             }
         }
     }
@@ -368,14 +385,15 @@ mod tests {
         let mut theirs = summary();
         theirs.members[0].name = "other".to_owned();
         theirs.members[0].peer_ur_ls.reverse();
-        assert!(differences(&summary(), &seen(&theirs), &summary()).is_empty());
+        assert!(find_differences(&summary(), &seen(&theirs), &summary()).is_empty());
     }
 
     #[test]
     fn metrics_count_only_from_the_right_member_when_it_has_caught_up() {
         let metrics = "etcd_debugging_auth_revision 7\netcd_server_id{server_id=\"ab\"} 1\n\
                        etcd_server_proposals_applied_total 1.234567e+06\n";
-        let read = |id, applied| auth_revision(metrics, MemberId(id), LogIndex(applied));
+        let read =
+            |id, applied| auth_revision_from_metrics(metrics, MemberId(id), LogIndex(applied));
         assert_eq!(read(0xab, 1_234_567), Some(7));
         assert_eq!((read(0xab, 1_234_568), read(0xac, 1)), (None, None));
     }

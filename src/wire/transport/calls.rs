@@ -17,18 +17,19 @@ use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
-use super::identity::{CLUSTER_ID_HEADER, hex};
+use super::identity::{CLUSTER_ID_HEADER, hex_header_value};
 use super::lease_routes::{
-    InternalRequest, InternalResponse, LEASE_NOT_FOUND, PROTOBUF, RenewalRequest,
+    LEASE_NOT_FOUND, LeaseInternalRequest, LeaseInternalResponse, LeaseRenewalRequest,
+    PROTOBUF_CONTENT_TYPE,
 };
 use super::members;
 use super::stock::Program;
-use super::survey::responder;
+use super::survey::parse_peer_identity;
 use super::transport::Transport;
-use crate::net::client::{BufferedResponse, LONG_RESPONSE_BYTES_MAX, request};
+use crate::net::client::{BufferedResponse, LONG_RESPONSE_BYTES_MAX, request_builder};
 use crate::net::connector::{host_and_port, page};
 use crate::net::resolver;
-use crate::net::respond::JSON;
+use crate::net::respond::JSON_CONTENT_TYPE;
 use kat_core::refusals;
 use kat_core::store::MIGRATED_FORMAT;
 use kat_proto::etcdserverpb as pb;
@@ -36,18 +37,18 @@ use kat_proto::ids::{ClusterId, LeaseId, LogIndex, MemberId};
 use kat_upkeep::PeerIdentity;
 
 /// The timeout of a call to another member.
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+const PEER_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Limits the concurrent lease renewals forwarded to the leader; further calls wait. Each call uses
 /// a connection, and the storage engines panic if no file descriptor is left.
-static RENEWAL_PERMITS: Semaphore = Semaphore::const_new(64);
+static LEASE_RENEWAL_PERMITS: Semaphore = Semaphore::const_new(64);
 
 /// Limits the other concurrent client calls forwarded to the leader. They can be slow, so they have
 /// their own limit, and no lease renewal waits for them.
-static CLIENT_CALL_PERMITS: Semaphore = Semaphore::const_new(32);
+static FORWARDED_CALL_PERMITS: Semaphore = Semaphore::const_new(32);
 
 /// The timeout of a HashKV call, in which a member reads its whole store.
-const HASH_TIMEOUT: Duration = Duration::from_secs(60);
+const HASH_KV_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The versions that a member reports on `/version`.
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
@@ -89,8 +90,8 @@ pub struct MemberList {
 /// The JSON response of `/members/hashkv`, without the fields that kat does not need.
 #[derive(Default, Deserialize, Serialize)]
 #[serde(default)]
-pub(super) struct Hash {
-    pub(super) header: HashHeader,
+pub(super) struct HashKvJson {
+    pub(super) header: HashKvHeaderJson,
     pub(super) hash: u32,
     pub(super) compact_revision: i64,
     pub(super) hash_revision: i64,
@@ -99,14 +100,14 @@ pub(super) struct Hash {
 /// The header of a `/members/hashkv` response.
 #[derive(Default, Deserialize, Serialize)]
 #[serde(default)]
-pub(super) struct HashHeader {
+pub(super) struct HashKvHeaderJson {
     pub(super) revision: i64,
 }
 
 /// The JSON request of `/members/hashkv`: the revision to hash the store at.
 #[derive(Default, Deserialize, Serialize)]
 #[serde(default)]
-pub(super) struct HashRequest {
+pub(super) struct HashKvRequestJson {
     pub(super) revision: i64,
 }
 
@@ -116,24 +117,24 @@ impl Transport {
     /// # Errors
     /// Fails if `leader` does not answer, or is no longer the raft leader.
     pub async fn renew_lease(&self, leader: MemberId, id: LeaseId) -> Result<i64, Status> {
-        self.renew_lease_as(leader, id, None).await
+        self.renew_lease_as_user(leader, id, None).await
     }
 
     /// Renews a lease on the raft leader, and returns its TTL in seconds, or 0 if it does not
     /// exist. If `user` is given, the leader first checks that user's permissions.
-    pub(crate) async fn renew_lease_as(
+    pub(crate) async fn renew_lease_as_user(
         &self,
         leader: MemberId,
         id: LeaseId,
         user: Option<&str>,
     ) -> Result<i64, Status> {
-        let body = RenewalRequest { id: id.0, user: user.map(str::to_owned) }.encode_to_vec();
-        let answer = self.post(leader, "/leases", body, &RENEWAL_PERMITS).await?;
+        let body = LeaseRenewalRequest { id: id.0, user: user.map(str::to_owned) }.encode_to_vec();
+        let answer = self.post_with_permit(leader, "/leases", body, &LEASE_RENEWAL_PERMITS).await?;
         if answer.status == StatusCode::FORBIDDEN && user.is_some() {
             return Err(refusals::PERMISSION_DENIED.into());
         }
         let ttl = |it: pb::LeaseKeepAliveResponse| (it.id == id.0).then_some(it.ttl);
-        Ok(decode_lease(&answer, ttl)?.unwrap_or(0))
+        Ok(decode_lease_response(&answer, ttl)?.unwrap_or(0))
     }
 
     /// Asks the raft leader for a lease's remaining TTL, and for its attached keys if `keys` is
@@ -148,9 +149,13 @@ impl Transport {
         keys: bool,
     ) -> Result<Option<pb::LeaseTimeToLiveResponse>, Status> {
         let time_to_live = Some(pb::LeaseTimeToLiveRequest { id: id.0, keys });
-        let body = InternalRequest { time_to_live }.encode_to_vec();
-        let answer = self.post(leader, "/leases/internal", body, &CLIENT_CALL_PERMITS).await?;
-        decode_lease(&answer, |it: InternalResponse| it.time_to_live.filter(|it| it.id == id.0))
+        let body = LeaseInternalRequest { time_to_live }.encode_to_vec();
+        let answer = self
+            .post_with_permit(leader, "/leases/internal", body, &FORWARDED_CALL_PERMITS)
+            .await?;
+        decode_lease_response(&answer, |it: LeaseInternalResponse| {
+            it.time_to_live.filter(|it| it.id == id.0)
+        })
     }
 
     /// Asks the raft leader to promote a learner, on behalf of the client with this auth token.
@@ -166,15 +171,18 @@ impl Transport {
     ) -> Result<Vec<pb::Member>, Status> {
         let path = format!("/members/promote/{}", learner.0);
         let head = || match token {
-            Some(token) => request(Method::POST).header(AUTHORIZATION, token),
-            None => request(Method::POST),
+            Some(token) => request_builder(Method::POST).header(AUTHORIZATION, token),
+            None => request_builder(Method::POST),
         };
-        let _turn = CLIENT_CALL_PERMITS.acquire().await.expect("the semaphore is never closed");
-        let answer =
-            self.try_urls(&self.urls(leader)?, &path, head, Bytes::new(), CALL_TIMEOUT).await?;
-        let said = answer.text();
+        let _turn = FORWARDED_CALL_PERMITS.acquire().await.expect("the semaphore is never closed");
+        let answer = self
+            .send_to_any_url(&self.peer_urls(leader)?, &path, head, Bytes::new(), PEER_CALL_TIMEOUT)
+            .await?;
+        let said = answer.body_text();
         match answer.status {
-            StatusCode::OK => members::decode(&answer.body).map_err(|why| malformed(&why)),
+            StatusCode::OK => {
+                members::decode(&answer.body).map_err(|why| invalid_response_error(&why))
+            }
             StatusCode::NOT_FOUND => Err(refusals::MEMBER_NOT_FOUND.into()),
             StatusCode::PRECONDITION_FAILED
                 if said.contains(refusals::LEARNER_NOT_READY.text()) =>
@@ -182,7 +190,7 @@ impl Transport {
                 Err(refusals::LEARNER_NOT_READY.into())
             }
             StatusCode::PRECONDITION_FAILED => Err(refusals::NOT_LEARNER.into()),
-            _ => Err(unavailable(&answer)),
+            _ => Err(rejected_call_error(&answer)),
         }
     }
 
@@ -208,11 +216,11 @@ impl Transport {
         urls: &[String],
     ) -> Result<(MemberList, Program), Status> {
         // A member that joins asks only once, so a slow name server must not use up the timeout.
-        join_all(urls.iter().map(|url| resolve_ahead(url))).await;
-        let answer = self.get(urls, "/members").await?;
+        join_all(urls.iter().map(|url| pre_resolve_host(url))).await;
+        let answer = self.get_from_any_url(urls, "/members").await?;
         let program = Program::from(self.version(urls).await?);
         let PeerIdentity { cluster, members, applied, .. } =
-            responder(&answer).map_err(|why| malformed(&why))?;
+            parse_peer_identity(&answer).map_err(|why| invalid_response_error(&why))?;
         Ok((MemberList { cluster, members, applied }, program))
     }
 
@@ -221,8 +229,8 @@ impl Transport {
     /// # Errors
     /// Fails if no URL responds.
     pub async fn version(&self, urls: &[String]) -> Result<Versions, Status> {
-        let answer = self.get(urls, "/version").await?;
-        serde_json::from_slice(&answer.body).map_err(|why| malformed(&why))
+        let answer = self.get_from_any_url(urls, "/version").await?;
+        serde_json::from_slice(&answer.body).map_err(|why| invalid_response_error(&why))
     }
 
     /// Sends a GET request to `path` on a member's peer port, and returns the body; `None` if the
@@ -231,12 +239,14 @@ impl Transport {
     /// # Errors
     /// Fails if the member does not answer, or responds with another error status.
     pub async fn page(&self, of: MemberId, path: &str) -> Result<Option<Bytes>, Status> {
-        let head = || request(Method::GET);
-        let answer = self.try_urls(&self.urls(of)?, path, head, Bytes::new(), CALL_TIMEOUT).await?;
+        let head = || request_builder(Method::GET);
+        let answer = self
+            .send_to_any_url(&self.peer_urls(of)?, path, head, Bytes::new(), PEER_CALL_TIMEOUT)
+            .await?;
         match answer.status {
             StatusCode::OK => Ok(Some(answer.body)),
             StatusCode::NOT_FOUND => Ok(None),
-            _ => Err(unavailable(&answer)),
+            _ => Err(rejected_call_error(&answer)),
         }
     }
 
@@ -252,15 +262,17 @@ impl Transport {
         urls: &[String],
         revision: i64,
     ) -> Result<pb::HashKvResponse, Status> {
-        let body = serde_json::to_vec(&HashRequest { revision }).map_err(|why| malformed(&why))?;
+        let body = serde_json::to_vec(&HashKvRequestJson { revision })
+            .map_err(|why| invalid_response_error(&why))?;
         let head = move || {
-            request(Method::GET)
-                .header(CONTENT_TYPE, JSON)
-                .header(CLUSTER_ID_HEADER, hex(cluster.0))
+            request_builder(Method::GET)
+                .header(CONTENT_TYPE, JSON_CONTENT_TYPE)
+                .header(CLUSTER_ID_HEADER, hex_header_value(cluster.0))
         };
-        let answer =
-            self.try_urls(urls, "/members/hashkv", head, body.into(), HASH_TIMEOUT).await?;
-        let said = answer.text();
+        let answer = self
+            .send_to_any_url(urls, "/members/hashkv", head, body.into(), HASH_KV_TIMEOUT)
+            .await?;
+        let said = answer.body_text();
         let is = |refusal: refusals::Refusal| {
             said.contains(refusal.text().trim_start_matches("etcdserver: "))
         };
@@ -272,9 +284,10 @@ impl Transport {
             StatusCode::BAD_REQUEST if is(refusals::FUTURE_REVISION) => {
                 return Err(refusals::FUTURE_REVISION.into());
             }
-            _ => return Err(unavailable(&answer)),
+            _ => return Err(rejected_call_error(&answer)),
         }
-        let hash: Hash = serde_json::from_slice(&answer.body).map_err(|why| malformed(&why))?;
+        let hash: HashKvJson =
+            serde_json::from_slice(&answer.body).map_err(|why| invalid_response_error(&why))?;
         Ok(pb::HashKvResponse {
             header: Some(pb::ResponseHeader {
                 revision: hash.header.revision,
@@ -289,34 +302,43 @@ impl Transport {
     /// Forwards a client's call to member `to` as a protobuf POST, once the semaphore `turns` has a
     /// free permit. A separate task waits for the permit and holds it, because the calling future
     /// is not polled while its client reads no responses.
-    async fn post(
+    async fn post_with_permit(
         &self,
         to: MemberId,
         path: &str,
         body: Vec<u8>,
         turns: &'static Semaphore,
     ) -> Result<BufferedResponse, Status> {
-        let head = || request(Method::POST).header(CONTENT_TYPE, PROTOBUF);
+        let head = || request_builder(Method::POST).header(CONTENT_TYPE, PROTOBUF_CONTENT_TYPE);
         let (transport, path) = (self.clone(), path.to_owned());
         let calling = AbortOnDropHandle::new(tokio::spawn(async move {
             let _turn = turns.acquire().await.expect("the semaphore is never closed");
-            transport.try_urls(&transport.urls(to)?, &path, head, body.into(), CALL_TIMEOUT).await
+            transport
+                .send_to_any_url(
+                    &transport.peer_urls(to)?,
+                    &path,
+                    head,
+                    body.into(),
+                    PEER_CALL_TIMEOUT,
+                )
+                .await
         }));
         calling.await.map_err(|_cancelled| Status::from(refusals::STOPPED))?
     }
 
-    pub(super) async fn get(
+    pub(super) async fn get_from_any_url(
         &self,
         urls: &[String],
         path: &str,
     ) -> Result<BufferedResponse, Status> {
-        let head = || request(Method::GET);
-        let answer = self.try_urls(urls, path, head, Bytes::new(), CALL_TIMEOUT).await?;
-        if answer.status == StatusCode::OK { Ok(answer) } else { Err(unavailable(&answer)) }
+        let head = || request_builder(Method::GET);
+        let answer =
+            self.send_to_any_url(urls, path, head, Bytes::new(), PEER_CALL_TIMEOUT).await?;
+        if answer.status == StatusCode::OK { Ok(answer) } else { Err(rejected_call_error(&answer)) }
     }
 
     /// Tries a request on each URL in turn, and returns the first response.
-    async fn try_urls(
+    async fn send_to_any_url(
         &self,
         urls: &[String],
         path: &str,
@@ -327,7 +349,7 @@ impl Transport {
         let mut failures = Vec::new();
         for url in urls {
             let request = (head(), body.clone().into());
-            match self.exchange(url, path, request, patience, LONG_RESPONSE_BYTES_MAX).await {
+            match self.request_at_url(url, path, request, patience, LONG_RESPONSE_BYTES_MAX).await {
                 Ok(answer) => return Ok(answer),
                 Err(why) => failures.push(format!("{url}{path}: {why}")),
             }
@@ -338,7 +360,7 @@ impl Transport {
 
 /// Resolves a URL's host in advance, so that the next connection need not wait for the name server.
 /// Errors are ignored, because that connection reports them.
-async fn resolve_ahead(url: &str) {
+async fn pre_resolve_host(url: &str) {
     if let Some((host, port)) = page(url, "/").ok().as_ref().and_then(host_and_port) {
         resolver::SYSTEM.resolve(&host, port).await.ok();
     }
@@ -346,25 +368,25 @@ async fn resolve_ahead(url: &str) {
 
 /// Decodes the leader's response about a lease; `None` if the lease does not exist. A client
 /// abandons such a lease, so a 404 from another server at that URL, such as a proxy, is an error.
-fn decode_lease<M: Message + Default, T>(
+fn decode_lease_response<M: Message + Default, T>(
     answer: &BufferedResponse,
     select: impl FnOnce(M) -> Option<T>,
 ) -> Result<Option<T>, Status> {
     match answer.status {
         StatusCode::OK => {
             let found = M::decode(answer.body.clone()).ok().and_then(select);
-            found.map(Some).ok_or_else(|| unavailable(answer))
+            found.map(Some).ok_or_else(|| rejected_call_error(answer))
         }
-        StatusCode::NOT_FOUND if answer.text() == LEASE_NOT_FOUND => Ok(None),
-        _ => Err(unavailable(answer)),
+        StatusCode::NOT_FOUND if answer.body_text() == LEASE_NOT_FOUND => Ok(None),
+        _ => Err(rejected_call_error(answer)),
     }
 }
 
-fn malformed(why: &dyn std::fmt::Display) -> Status {
+fn invalid_response_error(why: &dyn std::fmt::Display) -> Status {
     Status::internal(format!("invalid response from a member: {why}"))
 }
 
-fn unavailable(answer: &BufferedResponse) -> Status {
+fn rejected_call_error(answer: &BufferedResponse) -> Status {
     let BufferedResponse { status, .. } = answer;
-    Status::unavailable(format!("a member refuses: {}: {}", status.as_u16(), answer.text()))
+    Status::unavailable(format!("a member refuses: {}: {}", status.as_u16(), answer.body_text()))
 }

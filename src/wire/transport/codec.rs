@@ -25,25 +25,25 @@ const MESSAGE_BYTES_MAX: u64 = 512 << 20;
 /// The minimum memory overhead of a decoded entry, in bytes, besides its data.
 pub(super) const ENTRY_OVERHEAD_BYTES: u64 = 128;
 
-const HEARTBEAT: u8 = 0;
-const ENTRIES: u8 = 1;
-const MESSAGE: u8 = 2;
+const KEEP_ALIVE_TAG: u8 = 0;
+const SHORT_APPEND_TAG: u8 = 1;
+const FULL_MESSAGE_TAG: u8 = 2;
 
 /// One of the two streams of raft messages from one member to another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Channel {
+pub(super) enum RaftStreamKind {
     /// The stream for small messages: heartbeats, votes, acknowledgements.
     Messages,
     /// The stream for large messages: appends and proposals. Small messages never wait for them.
     Appends,
 }
 
-impl Channel {
+impl RaftStreamKind {
     /// Returns the stream's name in the URL path `/raft/stream/NAME/ID`, as in etcd.
-    pub(super) fn name(self) -> &'static str {
+    pub(super) fn path_segment(self) -> &'static str {
         match self {
-            Channel::Messages => "message",
-            Channel::Appends => "msgapp",
+            RaftStreamKind::Messages => "message",
+            RaftStreamKind::Appends => "msgapp",
         }
     }
 }
@@ -56,14 +56,14 @@ struct LogPosition {
 }
 
 impl LogPosition {
-    fn after(message: &Message) -> LogPosition {
+    fn at_end_of(message: &Message) -> LogPosition {
         let index = message.entries.last().map_or(message.index, |entry| entry.index);
         LogPosition { term: message.term, index }
     }
 
     /// Whether `message` is an append that continues from this position. A proposal never does: it
     /// has no term and no index.
-    fn precedes(self, message: &Message) -> bool {
+    fn is_continued_by(self, message: &Message) -> bool {
         message.r#type() == MessageType::MsgAppend
             && message.log_term == message.term
             && self == LogPosition { term: message.log_term, index: message.index }
@@ -71,53 +71,53 @@ impl LogPosition {
 }
 
 /// Whether a message is a stream keep-alive. Unlike raft's heartbeats, it has no sender.
-fn is_heartbeat(message: &Message) -> bool {
+fn is_stream_keep_alive(message: &Message) -> bool {
     message.r#type() == MessageType::MsgHeartbeat && message.from == 0 && message.to == 0
 }
 
 /// Encodes the raft messages of one stream connection.
-pub(super) struct Encoder {
-    channel: Channel,
+pub(super) struct RaftStreamEncoder {
+    channel: RaftStreamKind,
     last: LogPosition,
 }
 
-impl Encoder {
+impl RaftStreamEncoder {
     /// Creates an encoder for a new connection.
-    pub(super) fn new(channel: Channel) -> Encoder {
-        Encoder { channel, last: LogPosition::default() }
+    pub(super) fn new(channel: RaftStreamKind) -> RaftStreamEncoder {
+        RaftStreamEncoder { channel, last: LogPosition::default() }
     }
 
     /// Writes a keep-alive, which the receiver does not pass to raft.
-    pub(super) fn write_heartbeat(&self, out: &mut BytesMut) {
+    pub(super) fn write_keep_alive(&self, out: &mut BytesMut) {
         match self.channel {
-            Channel::Messages => {
+            RaftStreamKind::Messages => {
                 let heartbeat = MessageType::MsgHeartbeat as i32;
-                write_prefixed(&Message { r#type: heartbeat, ..Message::default() }, out);
+                write_length_prefixed(&Message { r#type: heartbeat, ..Message::default() }, out);
             }
-            Channel::Appends => out.put_u8(HEARTBEAT),
+            RaftStreamKind::Appends => out.put_u8(KEEP_ALIVE_TAG),
         }
     }
 
     /// Writes a message.
-    pub(super) fn write(&mut self, message: &Message, out: &mut BytesMut) {
-        if self.channel == Channel::Messages {
-            return write_prefixed(message, out);
+    pub(super) fn write_message(&mut self, message: &Message, out: &mut BytesMut) {
+        if self.channel == RaftStreamKind::Messages {
+            return write_length_prefixed(message, out);
         }
-        if self.last.precedes(message) {
-            out.put_u8(ENTRIES);
+        if self.last.is_continued_by(message) {
+            out.put_u8(SHORT_APPEND_TAG);
             out.put_u64(message.entries.len() as u64);
-            message.entries.iter().for_each(|entry| write_prefixed(entry, out));
+            message.entries.iter().for_each(|entry| write_length_prefixed(entry, out));
             out.put_u64(message.commit);
         } else {
-            out.put_u8(MESSAGE);
-            write_prefixed(message, out);
+            out.put_u8(FULL_MESSAGE_TAG);
+            write_length_prefixed(message, out);
         }
-        self.last = LogPosition::after(message);
+        self.last = LogPosition::at_end_of(message);
     }
 }
 
 /// Writes a protobuf message, prefixed with its length in eight bytes.
-pub(super) fn write_prefixed(message: &impl prost::Message, out: &mut BytesMut) {
+pub(super) fn write_length_prefixed(message: &impl prost::Message, out: &mut BytesMut) {
     let length = message.encoded_len();
     out.reserve(size_of::<u64>() + length);
     out.put_u64(length as u64);
@@ -125,43 +125,45 @@ pub(super) fn write_prefixed(message: &impl prost::Message, out: &mut BytesMut) 
 }
 
 /// Decodes the raft messages of one stream connection.
-pub(super) struct Decoder {
-    channel: Channel,
+pub(super) struct RaftStreamDecoder {
+    channel: RaftStreamKind,
     input: BodyReader,
     from: MemberId,
     to: MemberId,
     last: LogPosition,
 }
 
-impl Decoder {
+impl RaftStreamDecoder {
     /// Creates a decoder for a new connection that carries messages from `from` to `to`.
     pub(super) fn new(
-        channel: Channel,
+        channel: RaftStreamKind,
         input: BodyReader,
         from: MemberId,
         to: MemberId,
-    ) -> Decoder {
-        Decoder { channel, input, from, to, last: LogPosition::default() }
+    ) -> RaftStreamDecoder {
+        RaftStreamDecoder { channel, input, from, to, last: LogPosition::default() }
     }
 
     /// Reads the next raft message, skipping keep-alives. Returns it with its size in bytes.
     ///
     /// # Errors
     /// Fails if the stream ends, times out, or is malformed.
-    pub(super) async fn next(&mut self) -> io::Result<(Message, usize)> {
+    pub(super) async fn read_message(&mut self) -> io::Result<(Message, usize)> {
         loop {
             let kind = match self.channel {
-                Channel::Messages => MESSAGE,
-                Channel::Appends => self.input.read_exact(1).await?[0],
+                RaftStreamKind::Messages => FULL_MESSAGE_TAG,
+                RaftStreamKind::Appends => self.input.read_exact(1).await?[0],
             };
             let (message, bytes) = match kind {
-                HEARTBEAT => continue,
-                ENTRIES => self.entries().await?,
-                MESSAGE => read_prefixed(&mut self.input, MESSAGE_BYTES_MAX).await?,
-                _ => return Err(malformed(format!("unknown message type: {kind}"))),
+                KEEP_ALIVE_TAG => continue,
+                SHORT_APPEND_TAG => self.read_short_append().await?,
+                FULL_MESSAGE_TAG => {
+                    read_length_prefixed(&mut self.input, MESSAGE_BYTES_MAX).await?
+                }
+                _ => return Err(invalid_data_error(format!("unknown message type: {kind}"))),
             };
-            self.last = LogPosition::after(&message);
-            if !is_heartbeat(&message) {
+            self.last = LogPosition::at_end_of(&message);
+            if !is_stream_keep_alive(&message) {
                 return Ok((message, bytes));
             }
         }
@@ -169,13 +171,14 @@ impl Decoder {
 
     /// Reads an append in the short encoding, which has only entries and a commit index; the other
     /// fields follow from the previous append. Returns the message and its size in bytes.
-    async fn entries(&mut self) -> io::Result<(Message, usize)> {
+    async fn read_short_append(&mut self) -> io::Result<(Message, usize)> {
         let count = self.input.read_u64().await?;
         let (mut entries, mut bytes) = (Vec::new(), 0);
         for _ in 0..count {
             let left = MESSAGE_BYTES_MAX.checked_sub(bytes);
-            let left = left.ok_or_else(|| malformed(format!("an append of {count} entries")))?;
-            let (entry, length) = read_prefixed::<Entry>(&mut self.input, left).await?;
+            let left =
+                left.ok_or_else(|| invalid_data_error(format!("an append of {count} entries")))?;
+            let (entry, length) = read_length_prefixed::<Entry>(&mut self.input, left).await?;
             bytes += ENTRY_OVERHEAD_BYTES + length as u64;
             entries.push(entry);
         }
@@ -199,19 +202,19 @@ impl Decoder {
 ///
 /// # Errors
 /// Fails if the message is larger than `bytes_max`, truncated or malformed.
-pub(super) async fn read_prefixed<M: prost::Message + Default>(
+pub(super) async fn read_length_prefixed<M: prost::Message + Default>(
     input: &mut BodyReader,
     bytes_max: u64,
 ) -> io::Result<(M, usize)> {
     let length = input.read_u64().await?;
     let size = usize::try_from(length).ok().filter(|_| length <= bytes_max);
-    let size = size.ok_or_else(|| malformed(format!("a message of {length} bytes")))?;
+    let size = size.ok_or_else(|| invalid_data_error(format!("a message of {length} bytes")))?;
     let bytes: Bytes = input.read_exact(size).await?;
-    let message = M::decode(bytes).map_err(|why| malformed(why.to_string()))?;
+    let message = M::decode(bytes).map_err(|why| invalid_data_error(why.to_string()))?;
     Ok((message, size))
 }
 
-fn malformed(why: String) -> io::Error {
+fn invalid_data_error(why: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why)
 }
 
@@ -255,14 +258,14 @@ mod tests {
     }
 
     /// Reads bytes that arrive in pieces of this size.
-    fn decoder(channel: Channel, bytes: &[u8], piece: usize) -> Decoder {
+    fn decoder(channel: RaftStreamKind, bytes: &[u8], piece: usize) -> RaftStreamDecoder {
         let pieces: Vec<_> = bytes.chunks(piece).map(Bytes::copy_from_slice).collect();
         let body = Body::from_stream(stream::iter(pieces.into_iter().map(Ok::<_, Infallible>)));
-        Decoder::new(channel, BodyReader::new(body, Duration::from_secs(9)), FROM, TO)
+        RaftStreamDecoder::new(channel, BodyReader::new(body, Duration::from_secs(9)), FROM, TO)
     }
 
-    async fn error(channel: Channel, bytes: &[u8]) -> io::ErrorKind {
-        decoder(channel, bytes, 1000).next().await.unwrap_err().kind()
+    async fn error(channel: RaftStreamKind, bytes: &[u8]) -> io::ErrorKind {
+        decoder(channel, bytes, 1000).read_message().await.unwrap_err().kind()
     }
 
     #[tokio::test]
@@ -276,18 +279,18 @@ mod tests {
             append(3, 3, 10, &[b"c"]),
             append(4, 3, 11, &[b"d"]),
         ];
-        for channel in [Channel::Messages, Channel::Appends] {
-            let (mut encoder, mut bytes) = (Encoder::new(channel), BytesMut::new());
+        for channel in [RaftStreamKind::Messages, RaftStreamKind::Appends] {
+            let (mut encoder, mut bytes) = (RaftStreamEncoder::new(channel), BytesMut::new());
             for message in &messages {
-                encoder.write_heartbeat(&mut bytes);
-                encoder.write(message, &mut bytes);
+                encoder.write_keep_alive(&mut bytes);
+                encoder.write_message(message, &mut bytes);
             }
             for piece in [1, 7, 100_000] {
                 let mut decoder = decoder(channel, &bytes, piece);
                 for message in &messages {
-                    assert_eq!(decoder.next().await.unwrap().0, *message);
+                    assert_eq!(decoder.read_message().await.unwrap().0, *message);
                 }
-                let end = decoder.next().await.unwrap_err();
+                let end = decoder.read_message().await.unwrap_err();
                 assert_eq!(end.kind(), io::ErrorKind::UnexpectedEof);
             }
         }
@@ -296,10 +299,10 @@ mod tests {
     /// The bytes are those that etcd's own encoder writes for these messages.
     #[test]
     fn the_form_on_the_append_stream_is_that_of_etcd() {
-        let mut encoder = Encoder::new(Channel::Appends);
+        let mut encoder = RaftStreamEncoder::new(RaftStreamKind::Appends);
         let mut write = |message: &Message| {
             let mut bytes = BytesMut::new();
-            encoder.write(message, &mut bytes);
+            encoder.write_message(message, &mut bytes);
             bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>()
         };
         let first = write(&append(3, 2, 7, &[b"a"]));
@@ -312,18 +315,18 @@ mod tests {
     #[tokio::test]
     async fn nonsense_is_refused_before_it_takes_memory() {
         let long = u64::MAX.to_be_bytes();
-        assert_eq!(error(Channel::Messages, &long).await, io::ErrorKind::InvalidData);
+        assert_eq!(error(RaftStreamKind::Messages, &long).await, io::ErrorKind::InvalidData);
         assert_eq!(
-            error(Channel::Messages, &[&[0; 7][..], &[1, 7]].concat()).await,
+            error(RaftStreamKind::Messages, &[&[0; 7][..], &[1, 7]].concat()).await,
             io::ErrorKind::InvalidData
         );
-        assert_eq!(error(Channel::Appends, &[3]).await, io::ErrorKind::InvalidData);
+        assert_eq!(error(RaftStreamKind::Appends, &[3]).await, io::ErrorKind::InvalidData);
         assert_eq!(
-            error(Channel::Appends, &[&[2], &long[..]].concat()).await,
+            error(RaftStreamKind::Appends, &[&[2], &long[..]].concat()).await,
             io::ErrorKind::InvalidData
         );
         // An append that declares `u64::MAX` entries, all of them empty.
         let entries = [&[1], &long[..], &[0; 4000][..]].concat();
-        assert_eq!(error(Channel::Appends, &entries).await, io::ErrorKind::UnexpectedEof);
+        assert_eq!(error(RaftStreamKind::Appends, &entries).await, io::ErrorKind::UnexpectedEof);
     }
 }

@@ -21,32 +21,32 @@ use super::local::LocalMember;
 use super::refused::PeerError;
 use super::stock::Program;
 use super::transport::Transport;
-use crate::net::blocking::{run_blocking, run_to_end};
+use crate::net::blocking::{run_blocking, run_uncancellable};
 use crate::net::client::{BufferedResponse, LONG_RESPONSE_BYTES_MAX};
-use crate::net::respond::JSON;
+use crate::net::respond::JSON_CONTENT_TYPE;
 use crate::net::version::Version;
 use kat_core::replica::Replica;
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::MemberId;
 
 /// The peer route on which another member asks the leader to finish the migration from etcd.
-pub(super) const FINISH_PATH: &str = "/kat/migration/finish";
+pub(super) const FINISH_MIGRATION_PATH: &str = "/kat/migration/finish";
 /// The peer route that makes a member record durably that it can no longer be rolled back to etcd.
-pub(super) const CLOSE_WAY_BACK_PATH: &str = "/kat/migration/close";
+pub(super) const FORBID_ROLLBACK_PATH: &str = "/kat/migration/close";
 /// The peer route on which a member reports whether it can still be rolled back to etcd.
-pub(super) const WAY_BACK_PATH: &str = "/kat/migration/way-back";
+pub(super) const ROLLBACK_STATUS_PATH: &str = "/kat/migration/way-back";
 
 /// The timeout for the leader to finish a migration from etcd. It is long because each member
 /// hashes its whole store.
-const FINISH_WITHIN: Duration = Duration::from_secs(180);
+const FINISH_MIGRATION_TIMEOUT: Duration = Duration::from_secs(180);
 /// The timeout for a member to record that it may not go back to etcd, which writes one row.
-const CLOSE_WITHIN: Duration = Duration::from_secs(10);
+const FORBID_ROLLBACK_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a lagging member may take to reach the revision at which the stores are compared. It
 /// also limits this member's wait to apply the entry that finishes the migration.
-const CATCH_UP_WITHIN: Duration = Duration::from_secs(10);
+const APPLY_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for a member to report whether it can still go back to etcd.
-const REPORT_WITHIN: Duration = Duration::from_secs(2);
-const RETRY_AFTER: Duration = Duration::from_millis(100);
+const ROLLBACK_STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+const CATCH_UP_POLL_EVERY: Duration = Duration::from_millis(100);
 
 impl Transport {
     /// Asks the leader to finish the migration from etcd, and waits until this member has applied
@@ -56,15 +56,15 @@ impl Transport {
     /// Fails with `FailedPrecondition` if a member runs stock etcd, is down or has different data,
     /// and with `Unavailable` if a retry may succeed.
     pub(crate) async fn finish_migration(&self) -> Result<(), Status> {
-        let local = self.attached().map_err(|PeerError(_, why)| Status::unavailable(why))?;
+        let local = self.local_member().map_err(|PeerError(_, why)| Status::unavailable(why))?;
         let Err(why) = self.finish_through_leader(&local).await else { return Ok(()) };
-        let ways_back = self.ways_back(&local).await;
+        let ways_back = self.collect_rollback_status(&local).await;
         Err(Status::new(why.code(), format!("{}. {ways_back}", why.message())))
     }
 
     /// Asks all members whether they can still be rolled back to etcd, and formats the answers for
     /// an error message.
-    async fn ways_back(&self, local: &LocalMember) -> String {
+    async fn collect_rollback_status(&self, local: &LocalMember) -> String {
         let is_open = async |member: &Member| match MemberId(member.id) {
             id if id == local.id() => Some(!local.replica.is_way_back_closed()),
             id if self.runs_stock(id) => Some(true),
@@ -72,28 +72,34 @@ impl Transport {
         };
         let members = local.replica.reader().members();
         let answers = join_all(members.iter().map(is_open)).await;
-        describe_ways_back(&members.iter().zip(answers).collect::<Vec<_>>())
+        describe_rollback_status(&members.iter().zip(answers).collect::<Vec<_>>())
     }
 
     /// Asks another kat member whether it can still go back to etcd; `None` if it does not answer.
     #[doc(hidden)]
     pub async fn is_way_back_open(&self, id: MemberId) -> Option<bool> {
-        let answer = timeout(REPORT_WITHIN, self.post_as_member(id, WAY_BACK_PATH, REPORT_WITHIN));
-        answer.await.ok()?.ok()?.text().parse().ok()
+        let answer = timeout(
+            ROLLBACK_STATUS_TIMEOUT,
+            self.post_as_member(id, ROLLBACK_STATUS_PATH, ROLLBACK_STATUS_TIMEOUT),
+        );
+        answer.await.ok()?.ok()?.body_text().parse().ok()
     }
 
     async fn finish_through_leader(&self, local: &LocalMember) -> Result<(), Status> {
         let leader = local.replica.status().leader;
         let leader = leader.ok_or_else(|| Status::unavailable("the cluster has no leader"))?;
         // Check before anything is sent to the leader, which may be stock etcd.
-        self.check_programs(local).await?;
+        self.check_all_run_kat(local).await?;
         match leader == local.id() {
             true => self.finish_as_leader(local).await?,
-            false => self.call(leader, FINISH_PATH, FINISH_WITHIN).await?,
+            false => {
+                self.call_migration_route(leader, FINISH_MIGRATION_PATH, FINISH_MIGRATION_TIMEOUT)
+                    .await?
+            }
         }
-        let deadline = Instant::now() + CATCH_UP_WITHIN;
+        let deadline = Instant::now() + APPLY_CATCH_UP_TIMEOUT;
         while local.replica.reader().is_compatible() && Instant::now() < deadline {
-            sleep(RETRY_AFTER).await;
+            sleep(CATCH_UP_POLL_EVERY).await;
         }
         Ok(())
     }
@@ -106,17 +112,22 @@ impl Transport {
             return Ok(());
         }
         let members = replica.reader().membership();
-        let others = self.check_programs(local).await?;
-        self.compare_stores(local, &others).await?;
-        self.compare_states(&others).await?;
+        let others = self.check_all_run_kat(local).await?;
+        self.compare_hash_kv(local, &others).await?;
+        self.compare_state_summaries(&others).await?;
         let (this, replica) = (self.clone(), replica.clone());
         // A cancellation would leave the migration unfinished, and some members unable to go back.
-        run_to_end(async move {
+        run_uncancellable(async move {
             // One member at a time, so that after a failure most can still go back to etcd.
             for member in &others {
-                this.call(MemberId(member.id), CLOSE_WAY_BACK_PATH, CLOSE_WITHIN).await?;
+                this.call_migration_route(
+                    MemberId(member.id),
+                    FORBID_ROLLBACK_PATH,
+                    FORBID_ROLLBACK_TIMEOUT,
+                )
+                .await?;
             }
-            close(replica.clone()).await?;
+            forbid_rollback(replica.clone()).await?;
             let finished = replica.finish_migration(members, Version::OWN.to_string()).await;
             finished.map(drop).map_err(|why| later(&why))
         })
@@ -124,27 +135,30 @@ impl Transport {
     }
 
     /// Checks that all other members run kat, and returns them.
-    async fn check_programs(&self, local: &LocalMember) -> Result<Vec<Member>, Status> {
+    async fn check_all_run_kat(&self, local: &LocalMember) -> Result<Vec<Member>, Status> {
         let mut others = local.replica.reader().members();
         others.retain(|member| member.id != local.id().0);
         let answers = join_all(others.iter().map(|member| self.version(&member.peer_ur_ls))).await;
         for (member, answer) in others.iter().zip(answers) {
             match answer.map(Program::from) {
                 Ok(Program::Stock(version)) => {
-                    return Err(prevents(member, &format!("runs stock etcd {version}")));
+                    return Err(blocking_member_error(
+                        member,
+                        &format!("runs stock etcd {version}"),
+                    ));
                 }
                 Ok(Program::Compatible | Program::Finished) => {}
-                Err(why) => return Err(silent(member, &why)),
+                Err(why) => return Err(unreachable_member_error(member, &why)),
             }
         }
         Ok(others)
     }
 
-    async fn compare_stores(&self, local: &LocalMember, others: &[Member]) -> Result<(), Status> {
+    async fn compare_hash_kv(&self, local: &LocalMember, others: &[Member]) -> Result<(), Status> {
         let (cluster, reader) = (local.replica.identity().cluster, local.replica.reader().clone());
         let own = run_blocking(move || reader.hash_kv(0)).await?;
         let own = own.map_err(|why| Status::unavailable(why.to_string()))?;
-        let deadline = Instant::now() + CATCH_UP_WITHIN;
+        let deadline = Instant::now() + APPLY_CATCH_UP_TIMEOUT;
         let compare = async |member: &Member| loop {
             let why = match self.hash_kv(cluster, &member.peer_ur_ls, own.revision).await {
                 Ok(theirs) if theirs.compact_revision != own.compact_revision => {
@@ -153,7 +167,7 @@ impl Transport {
                 Ok(theirs) if theirs.hash == own.hash => return Ok(()),
                 Ok(_) => {
                     let revision = own.revision;
-                    return Err(prevents(
+                    return Err(blocking_member_error(
                         member,
                         &format!("has other keys at revision {revision}"),
                     ));
@@ -164,7 +178,7 @@ impl Transport {
                 let (id, why) = (MemberId(member.id), why.message());
                 return Err(Status::unavailable(format!("cannot compare with member {id}: {why}")));
             }
-            sleep(RETRY_AFTER).await;
+            sleep(CATCH_UP_POLL_EVERY).await;
         };
         join_all(others.iter().map(compare)).await.into_iter().collect::<Result<(), Status>>()?;
         local.metrics.migration.equal_revision.set(own.revision);
@@ -172,7 +186,7 @@ impl Transport {
     }
 
     /// Compares the member lists, leases and users, which HashKV omits.
-    async fn compare_states(&self, others: &[Member]) -> Result<(), Status> {
+    async fn compare_state_summaries(&self, others: &[Member]) -> Result<(), Status> {
         let answers = join_all(others.iter().map(|member| self.compare_state(member))).await;
         for (member, answer) in others.iter().zip(answers) {
             let difference = answer.map_err(|why| {
@@ -180,20 +194,30 @@ impl Transport {
                 Status::unavailable(format!("cannot compare with member {id}: {why}"))
             })?;
             if let Some(difference) = difference {
-                return Err(prevents(member, &format!("differs from the leader in {difference}")));
+                return Err(blocking_member_error(
+                    member,
+                    &format!("differs from the leader in {difference}"),
+                ));
             }
         }
         Ok(())
     }
 
-    /// POSTs to [`FINISH_PATH`] or [`CLOSE_WAY_BACK_PATH`] on member `to` with the timeout `limit`,
-    /// and converts an HTTP error into a gRPC status.
-    async fn call(&self, to: MemberId, path: &'static str, limit: Duration) -> Result<(), Status> {
+    /// POSTs to [`FINISH_MIGRATION_PATH`] or [`FORBID_ROLLBACK_PATH`] on member `to` with the
+    /// timeout `limit`, and converts an HTTP error into a gRPC status.
+    async fn call_migration_route(
+        &self,
+        to: MemberId,
+        path: &'static str,
+        limit: Duration,
+    ) -> Result<(), Status> {
         let answer = self.post_as_member(to, path, limit).await?;
         match answer.status {
             StatusCode::NO_CONTENT => Ok(()),
-            StatusCode::UNPROCESSABLE_ENTITY => Err(Status::failed_precondition(answer.text())),
-            _ => Err(Status::unavailable(format!("member {to}: {}", answer.text()))),
+            StatusCode::UNPROCESSABLE_ENTITY => {
+                Err(Status::failed_precondition(answer.body_text()))
+            }
+            _ => Err(Status::unavailable(format!("member {to}: {}", answer.body_text()))),
         }
     }
 
@@ -208,10 +232,11 @@ impl Transport {
         let failed = |why: &dyn std::fmt::Display| {
             Status::unavailable(format!("member {to} does not answer: {why}"))
         };
-        let local = self.attached().map_err(|PeerError(_, why)| failed(&why))?;
-        let url = self.urls(to)?.into_iter().next().unwrap_or_default();
-        let request = (self.prove(local.post(JSON)), Body::empty());
-        self.exchange(&url, path, request, limit, LONG_RESPONSE_BYTES_MAX)
+        let local = self.local_member().map_err(|PeerError(_, why)| failed(&why))?;
+        let url = self.peer_urls(to)?.into_iter().next().unwrap_or_default();
+        let request =
+            (self.add_membership_proof(local.peer_post_builder(JSON_CONTENT_TYPE)), Body::empty());
+        self.request_at_url(&url, path, request, limit, LONG_RESPONSE_BYTES_MAX)
             .await
             .map_err(|why| failed(&why))
     }
@@ -219,7 +244,7 @@ impl Transport {
 
 /// Formats the members in groups, by whether they can still be rolled back to etcd. `None` marks a
 /// member that did not answer.
-fn describe_ways_back(members: &[(&Member, Option<bool>)]) -> String {
+fn describe_rollback_status(members: &[(&Member, Option<bool>)]) -> String {
     let group = |(title, is_open): (&str, Option<bool>)| {
         let those = members.iter().filter(|(_, answer)| *answer == is_open);
         let names: Vec<_> =
@@ -234,38 +259,40 @@ fn describe_ways_back(members: &[(&Member, Option<bool>)]) -> String {
     groups.into_iter().filter_map(group).collect::<Vec<_>>().join(" ")
 }
 
-/// Serves [`FINISH_PATH`]: finishes the migration from etcd, if this member is the raft leader.
-pub(super) async fn serve_finish(
+/// Serves [`FINISH_MIGRATION_PATH`]: finishes the migration from etcd, if this member is the raft
+/// leader.
+pub(super) async fn serve_finish_migration(
     State(transport): State<Transport>,
 ) -> Result<StatusCode, PeerError> {
-    let local = transport.attached()?;
-    respond(match local.replica.status().is_leader {
+    let local = transport.local_member()?;
+    to_http_status(match local.replica.status().is_leader {
         true => transport.finish_as_leader(&local).await,
         false => Err(Status::unavailable("leader changed")),
     })
 }
 
-/// Serves [`CLOSE_WAY_BACK_PATH`]: records durably that this member cannot be rolled back to etcd.
-pub(super) async fn serve_close(
+/// Serves [`FORBID_ROLLBACK_PATH`]: records durably that this member cannot be rolled back to etcd.
+pub(super) async fn serve_forbid_rollback(
     State(transport): State<Transport>,
 ) -> Result<StatusCode, PeerError> {
-    let replica = transport.attached()?.replica.clone();
-    respond(close(replica).await)
+    let replica = transport.local_member()?.replica.clone();
+    to_http_status(forbid_rollback(replica).await)
 }
 
-/// Serves [`WAY_BACK_PATH`]: responds with `true` if this member can still be rolled back to etcd.
-pub(super) async fn serve_way_back(
+/// Serves [`ROLLBACK_STATUS_PATH`]: responds with `true` if this member can still be rolled back to
+/// etcd.
+pub(super) async fn serve_rollback_status(
     State(transport): State<Transport>,
 ) -> Result<String, PeerError> {
-    Ok((!transport.attached()?.replica.is_way_back_closed()).to_string())
+    Ok((!transport.local_member()?.replica.is_way_back_closed()).to_string())
 }
 
-async fn close(replica: Replica) -> Result<(), Status> {
+async fn forbid_rollback(replica: Replica) -> Result<(), Status> {
     let closed = run_blocking(move || replica.close_way_back()).await?;
     closed.map_err(|why| Status::unavailable(why.to_string()))
 }
 
-fn respond(outcome: Result<(), Status>) -> Result<StatusCode, PeerError> {
+fn to_http_status(outcome: Result<(), Status>) -> Result<StatusCode, PeerError> {
     let Err(why) = outcome else { return Ok(StatusCode::NO_CONTENT) };
     let status = match why.code() {
         Code::FailedPrecondition => StatusCode::UNPROCESSABLE_ENTITY,
@@ -274,10 +301,10 @@ fn respond(outcome: Result<(), Status>) -> Result<StatusCode, PeerError> {
     Err(PeerError(status, why.message().to_owned().into()))
 }
 
-fn prevents(member: &Member, fact: &str) -> Status {
+fn blocking_member_error(member: &Member, fact: &str) -> Status {
     Status::failed_precondition(format!("member {} ({}) {fact}", MemberId(member.id), member.name))
 }
 
-fn silent(member: &Member, why: &Status) -> Status {
-    prevents(member, &format!("does not answer: {}", why.message()))
+fn unreachable_member_error(member: &Member, why: &Status) -> Status {
+    blocking_member_error(member, &format!("does not answer: {}", why.message()))
 }

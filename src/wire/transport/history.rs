@@ -17,11 +17,11 @@ use kat_core::replica::{History, Replica};
 use kat_core::tasks::spawn_blocking;
 use kat_proto::ids::MemberId;
 
-const HEADER: HeaderName = HeaderName::from_static("x-kat-history");
+const HISTORY_HEADER: HeaderName = HeaderName::from_static("x-kat-history");
 
 /// The error text for a peer whose cluster has the same ID but began from different data, so that
 /// the two history fingerprints conflict.
-pub(crate) const OTHER_HISTORY: &str =
+pub(crate) const HISTORY_MISMATCH_MESSAGE: &str =
     "the members have the same cluster ID, but not the same history";
 
 /// The peers whose last response carried a history fingerprint (the origin of the cluster's data)
@@ -31,29 +31,29 @@ pub(crate) struct ConflictingHistories(Mutex<BTreeMap<MemberId, History>>);
 
 /// Adds the header `x-kat-history` to a request or a response. It carries this member's history
 /// fingerprint, which identifies the data that its cluster began with.
-pub(crate) fn announce(replica: &Replica, headers: &mut HeaderMap) {
+pub(crate) fn add_history_header(replica: &Replica, headers: &mut HeaderMap) {
     if let Some(History { revision, checksum, run }) = replica.history() {
         let value = HeaderValue::try_from(format!("{revision} {checksum:x} {run:x}"));
-        headers.insert(HEADER, value.expect("digits are legal"));
+        headers.insert(HISTORY_HEADER, value.expect("digits are legal"));
     }
 }
 
 /// Parses the header `x-kat-history`; `None` if it is missing or malformed.
-pub(super) fn parse(headers: &HeaderMap) -> Option<History> {
-    let mut words = identity::header_text(headers, &HEADER)?.split(' ');
+pub(super) fn parse_history_header(headers: &HeaderMap) -> Option<History> {
+    let mut words = identity::header_text(headers, &HISTORY_HEADER)?.split(' ');
     let mut next = |radix| u64::from_str_radix(words.next()?, radix).ok();
     Some(History { revision: next(10)?, checksum: next(16)?, run: next(16)? })
 }
 
 /// Rejects a request whose history fingerprint (the origin of the sender's data) conflicts with
 /// this member's. A new member adopts the fingerprint of its raft leader.
-pub(crate) async fn check_request(
+pub(crate) async fn check_request_history(
     replica: &Replica,
     headers: &HeaderMap,
 ) -> Result<(), &'static str> {
-    let Some(theirs) = parse(headers) else { return Ok(()) };
+    let Some(theirs) = parse_history_header(headers) else { return Ok(()) };
     let is_news = match replica.history() {
-        Some(own) if own.conflicts_with(theirs) => return Err(OTHER_HISTORY),
+        Some(own) if own.conflicts_with(theirs) => return Err(HISTORY_MISMATCH_MESSAGE),
         Some(own) => own.run == 0 && theirs.run != 0,
         None => replica.reader().members().is_empty(),
     };
@@ -78,7 +78,9 @@ impl ConflictingHistories {
         let is_member = identity::sender_id(headers) == Some(member)
             && identity::header_text(headers, &identity::CLUSTER_ID_HEADER) == Some(&cluster);
         let Some(own) = replica.history().filter(|_| is_member) else { return Ok(()) };
-        let Some(theirs) = parse(headers).filter(|theirs| own.conflicts_with(*theirs)) else {
+        let Some(theirs) =
+            parse_history_header(headers).filter(|theirs| own.conflicts_with(*theirs))
+        else {
             self.0.lock().remove(&member);
             return Ok(());
         };
@@ -86,7 +88,7 @@ impl ConflictingHistories {
             let text = format!("member {member} began with {theirs}, and this one with {own}");
             tracing::error!(event = "history_differs", "{text}: neither replicates the other");
         }
-        Err(OTHER_HISTORY)
+        Err(HISTORY_MISMATCH_MESSAGE)
     }
 
     /// Returns a description of the conflict if so many voters have a conflicting history
@@ -110,7 +112,12 @@ mod tests {
 
     #[test]
     fn a_malformed_header_names_no_history() {
-        let read = |text| parse(&HeaderMap::from_iter([(HEADER, HeaderValue::from_static(text))]));
+        let read = |text| {
+            parse_history_header(&HeaderMap::from_iter([(
+                HISTORY_HEADER,
+                HeaderValue::from_static(text),
+            )]))
+        };
         assert_eq!(read("12 ff a"), Some(History { revision: 12, checksum: 255, run: 10 }));
         for text in ["", "12", "12 ff", "-1 ff 0", "12  3", "x y z", "99999999999999999999 0 0"] {
             assert_eq!(read(text), None, "{text}");

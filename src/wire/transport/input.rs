@@ -29,7 +29,7 @@ impl BodyReader {
     /// Fails if the body ends early, the connection breaks, or the idle timeout expires.
     pub(super) async fn read_exact(&mut self, size: usize) -> io::Result<Bytes> {
         while self.received.len() < size {
-            let piece = self.receive().await?.ok_or(io::ErrorKind::UnexpectedEof)?;
+            let piece = self.receive_chunk().await?.ok_or(io::ErrorKind::UnexpectedEof)?;
             self.received.extend_from_slice(&piece);
         }
         Ok(self.received.split_to(size).freeze())
@@ -42,14 +42,14 @@ impl BodyReader {
     }
 
     /// Returns the buffered bytes, or waits for the next chunk; `None` at the end of the body.
-    pub(super) async fn next(&mut self) -> io::Result<Option<Bytes>> {
+    pub(super) async fn next_chunk(&mut self) -> io::Result<Option<Bytes>> {
         if self.received.is_empty() {
-            return self.receive().await;
+            return self.receive_chunk().await;
         }
         Ok(Some(self.received.split().freeze()))
     }
 
-    async fn receive(&mut self) -> io::Result<Option<Bytes>> {
+    async fn receive_chunk(&mut self) -> io::Result<Option<Bytes>> {
         let piece = tokio::time::timeout(self.patience, self.body.next()).await;
         let piece = piece.map_err(|_elapsed| io::Error::from(io::ErrorKind::TimedOut))?;
         piece.transpose().map_err(io::Error::other)

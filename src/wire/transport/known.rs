@@ -30,10 +30,10 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::identity::{self, Process};
+use super::identity::{self, ProcessIdentity};
 use super::local::LocalMember;
 use super::urls::PeerUrls;
-use crate::net::client::{Client, request};
+use crate::net::client::{Client, request_builder};
 use kat_core::replica::{GENESIS, Status};
 use kat_core::store::stock::Release;
 use kat_proto::ids::{LogIndex, MemberId, Term};
@@ -41,7 +41,7 @@ use kat_proto::kat::peer::{Message, MessageType};
 
 /// The timeout for probing which process serves a peer URL; after it, the URL counts as unserved.
 /// It is below the five seconds after which the peer whose request awaits the probe retries.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+const PEER_URL_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The reason why the other members reject a process that claims a member's ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,7 +59,7 @@ impl Exclusion {
     /// Returns the error text with which members reject a process for this reason.
     pub fn reason(self) -> &'static str {
         match self {
-            Exclusion::Removed => super::local::REMOVED,
+            Exclusion::Removed => super::local::REMOVED_MEMBER_MESSAGE,
             Exclusion::Copied => {
                 "another process runs the member, and answers at its peer URL: the refused one has \
                  a copy of the data directory"
@@ -101,10 +101,10 @@ impl Exclusion {
 /// This member's record of one peer: whether it runs kat or stock etcd, which process runs it, and
 /// the highest term and index that it has acknowledged.
 #[derive(Default)]
-pub(super) struct PeerRecord(Mutex<State>);
+pub(super) struct PeerRecord(Mutex<PeerRecordState>);
 
 #[derive(Default)]
-struct State {
+struct PeerRecordState {
     is_kat: bool,
     /// Whether stock etcd has answered at the peer's URL, and kat has not since.
     is_stock: bool,
@@ -124,31 +124,31 @@ impl PeerRecord {
     }
 
     /// Records that the peer runs kat, as its requests showed before it was in the member list.
-    pub(super) fn set_kat(&self) {
+    pub(super) fn mark_as_kat(&self) {
         let mut state = self.0.lock();
         (state.is_kat, state.is_stock) = (true, false);
     }
 
     /// Whether the member is known to run stock etcd.
-    pub(super) fn is_stock(&self) -> bool {
+    pub(super) fn is_stock_etcd(&self) -> bool {
         self.0.lock().is_stock
     }
 
     /// Records that stock etcd answers at the peer's URL. The peer may have been migrated back.
-    pub(super) fn set_stock(&self, release: Option<Release>) {
+    pub(super) fn mark_as_stock_etcd(&self, release: Option<Release>) {
         let mut state = self.0.lock();
         (state.is_kat, state.is_stock) = (false, true);
         state.release = release;
     }
 
     /// The release of the member, if it is known to run stock etcd.
-    pub(super) fn stock_release(&self) -> Option<Release> {
+    pub(super) fn stock_etcd_release(&self) -> Option<Release> {
         let state = self.0.lock();
         state.release.filter(|_| state.is_stock)
     }
 
     /// Records the vote or append acknowledgement in a message that arrived on the peer's stream.
-    pub(super) fn record_promise(&self, message: &Message) {
+    pub(super) fn record_vote_or_ack(&self, message: &Message) {
         let index = match message.r#type() {
             MessageType::MsgAppendResponse if !message.reject => message.index,
             MessageType::MsgRequestVoteResponse if !message.reject => 0,
@@ -161,71 +161,78 @@ impl PeerRecord {
     /// Records the append acknowledgement in a POSTed raft message. It counts only if `process` is
     /// the peer's known process, and if this member (raft status `own`) leads the message's term
     /// and has the acknowledged entry.
-    pub(super) fn record_posted_promise(&self, message: &Message, process: Process, own: &Status) {
+    pub(super) fn record_posted_ack(
+        &self,
+        message: &Message,
+        process: ProcessIdentity,
+        own: &Status,
+    ) {
         let is_counted = message.r#type() == MessageType::MsgAppendResponse
             && own.is_leader
             && Term(message.term) == own.term
             && LogIndex(message.index) <= own.last;
-        if is_counted && self.is(process) {
-            self.record_promise(message);
+        if is_counted && self.is_current_process(process) {
+            self.record_vote_or_ack(message);
         }
     }
 
     /// Returns the highest term and index that the peer has voted in or acknowledged. A new process
     /// whose log is behind them is rejected.
-    pub(super) fn promised(&self) -> (Term, LogIndex) {
+    pub(super) fn highest_acknowledged(&self) -> (Term, LogIndex) {
         self.0.lock().promised
     }
 
-    fn is(&self, process: Process) -> bool {
+    fn is_current_process(&self, process: ProcessIdentity) -> bool {
         self.0.lock().process == Some(process.number)
     }
 
     /// Records `process` as the process that runs the peer. Fails with `Outdated` if its log lacks
     /// votes or entries that the peer has acknowledged, or is empty although the peer has served
-    /// clients (`has_served`). Older kat versions send no `process`, and are not checked.
-    pub(super) fn accept(
+    /// clients (`has_served_clients`). Older kat versions send no `process`, and are not checked.
+    pub(super) fn accept_process(
         &self,
-        process: Option<Process>,
+        process: Option<ProcessIdentity>,
         has_served: bool,
     ) -> Result<(), Exclusion> {
-        if let Some(process) = process.filter(|process| !self.is(*process)) {
-            let is_behind = (process.term, process.last) < self.promised();
+        if let Some(process) = process.filter(|process| !self.is_current_process(*process)) {
+            let is_behind = (process.term, process.last) < self.highest_acknowledged();
             if is_behind || has_empty_log(process) && has_served {
                 return Err(Exclusion::Outdated);
             }
             self.0.lock().process = Some(process.number);
         }
-        self.set_kat();
+        self.mark_as_kat();
         Ok(())
     }
 }
 
 /// Whether the sender of these headers runs kat, and not stock etcd. Older versions of kat send no
 /// version header, so during an upgrade `/version` at the peer URL decides.
-pub(super) async fn runs_kat(client: &Client, headers: &HeaderMap, url: &str) -> bool {
-    if crate::net::version::is_kat(headers) {
+pub(super) async fn peer_runs_kat(client: &Client, headers: &HeaderMap, url: &str) -> bool {
+    if crate::net::version::has_kat_version_header(headers) {
         return true;
     }
-    let head = request(Method::GET);
-    let answer = client.exchange_short(url, "/version", head, Body::empty(), PROBE_TIMEOUT).await;
+    let head = request_builder(Method::GET);
+    let answer = client
+        .send_and_read_short(url, "/version", head, Body::empty(), PEER_URL_PROBE_TIMEOUT)
+        .await;
     let versions = answer.ok().and_then(|it| serde_json::from_slice::<Value>(&it.body).ok());
     versions.is_some_and(|versions| versions["katformat"].is_u64())
 }
 
 /// Checks that a request in the name of member `id` comes from that member's real process, and not
 /// from a process that runs on a copied or outdated data directory.
-pub(super) async fn admit(
+pub(super) async fn verify_member_process(
     local: &LocalMember,
     id: MemberId,
     (known, urls): (&PeerRecord, &PeerUrls),
-    process: Option<Process>,
+    process: Option<ProcessIdentity>,
 ) -> Result<(), Exclusion> {
-    let new = process.filter(|process| !known.is(*process));
+    let new = process.filter(|process| !known.is_current_process(*process));
     // An initial member may begin to serve while this member waits for the response below.
-    let mut has_served = new.is_some() && local.has_served(id);
+    let mut has_served = new.is_some() && local.has_served_clients(id);
     if let Some(process) = new
-        && let Some(answering) = at_peer_url(local, id, urls).await
+        && let Some(answering) = probe_process_at_url(local, id, urls).await
     {
         if answering.number != process.number {
             return Err(Exclusion::Copied);
@@ -234,31 +241,35 @@ pub(super) async fn admit(
         // proves nothing: a heartbeat also raises the term of a restored member.
         has_served &= has_empty_log(answering) || answering.last <= process.last;
     }
-    known.accept(process, has_served)
+    known.accept_process(process, has_served)
 }
 
 /// Whether a process's raft log is new, or freshly restored from a snapshot. A restored log has one
 /// entry for each member, but no election has raised its term.
-fn has_empty_log(process: Process) -> bool {
+fn has_empty_log(process: ProcessIdentity) -> bool {
     process.last <= GENESIS.0 || process.term <= GENESIS.1
 }
 
 /// Probes the peer URL of member `id`, and returns the process that answers as that member, if any.
-async fn at_peer_url(local: &LocalMember, id: MemberId, urls: &PeerUrls) -> Option<Process> {
-    let (url, head) = (urls.used()?, request(Method::GET));
+async fn probe_process_at_url(
+    local: &LocalMember,
+    id: MemberId,
+    urls: &PeerUrls,
+) -> Option<ProcessIdentity> {
+    let (url, head) = (urls.current_url()?, request_builder(Method::GET));
     let answer = local
         .client
-        .exchange_short(&url, "/raft/probing", head, Body::empty(), PROBE_TIMEOUT)
+        .send_and_read_short(&url, "/raft/probing", head, Body::empty(), PEER_URL_PROBE_TIMEOUT)
         .await;
-    identity::process_of(&answer.ok()?.headers, id)
+    identity::process_if_sent_by(&answer.ok()?.headers, id)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn process(number: u64, term: u64, last: u64) -> Option<Process> {
-        Some(Process { number, term: Term(term), last: LogIndex(last) })
+    fn process(number: u64, term: u64, last: u64) -> Option<ProcessIdentity> {
+        Some(ProcessIdentity { number, term: Term(term), last: LogIndex(last) })
     }
 
     fn message(kind: MessageType, term: u64, index: u64, reject: bool) -> Message {
@@ -269,19 +280,19 @@ mod tests {
     fn a_new_process_has_what_the_member_has_promised() {
         use MessageType::{MsgAppendResponse, MsgRequestPreVoteResponse, MsgRequestVoteResponse};
         let (known, outdated) = (PeerRecord::default(), Err(Exclusion::Outdated));
-        let accept = |process| known.accept(process, true);
+        let accept = |process| known.accept_process(process, true);
         assert_eq!(accept(process(1, 2, 10)), Ok(()));
-        known.record_promise(&message(MsgAppendResponse, 2, 20, false));
-        known.record_promise(&message(MsgAppendResponse, 2, 15, false));
+        known.record_vote_or_ack(&message(MsgAppendResponse, 2, 20, false));
+        known.record_vote_or_ack(&message(MsgAppendResponse, 2, 15, false));
         assert_eq!(accept(process(1, 2, 10)), Ok(()), "a late request of the same process");
         assert_eq!(accept(process(2, 2, 19)), outdated);
         assert_eq!(accept(process(2, 2, 20)), Ok(()));
         assert_eq!(accept(process(1, 2, 20)), Ok(()), "the first one goes on");
         // No promises: a refusal, and the vote of an election that has not begun.
-        known.record_promise(&message(MsgAppendResponse, 2, 30, true));
-        known.record_promise(&message(MsgRequestPreVoteResponse, 3, 0, false));
+        known.record_vote_or_ack(&message(MsgAppendResponse, 2, 30, true));
+        known.record_vote_or_ack(&message(MsgRequestPreVoteResponse, 3, 0, false));
         assert_eq!(accept(process(3, 2, 20)), Ok(()));
-        known.record_promise(&message(MsgRequestVoteResponse, 3, 0, false));
+        known.record_vote_or_ack(&message(MsgRequestVoteResponse, 3, 0, false));
         assert_eq!(accept(process(4, 2, 90)), outdated, "it may vote a second time");
         // A later raft leader has replaced entries.
         assert_eq!(accept(process(4, 3, 12)), Ok(()));
@@ -292,11 +303,11 @@ mod tests {
         use MessageType::{MsgAppendResponse, MsgRequestVoteResponse};
         let is_promise = |kind, (term, index), number, is_leader| {
             let known = PeerRecord::default();
-            known.accept(process(1, 2, 10), true).unwrap();
+            known.accept_process(process(1, 2, 10), true).unwrap();
             let own = Status { term: Term(2), last: LogIndex(20), is_leader, ..Status::default() };
             let sender = process(number, 2, 10).unwrap();
-            known.record_posted_promise(&message(kind, term, index, false), sender, &own);
-            known.promised() != PeerRecord::default().promised()
+            known.record_posted_ack(&message(kind, term, index, false), sender, &own);
+            known.highest_acknowledged() != PeerRecord::default().highest_acknowledged()
         };
         assert!(is_promise(MsgAppendResponse, (2, 20), 1, true));
         assert!(!is_promise(MsgAppendResponse, (2, 20), 7, true), "another process");
@@ -309,12 +320,13 @@ mod tests {
 
     #[test]
     fn a_member_that_has_served_has_no_empty_log() {
-        let accept =
-            |last, has_served| PeerRecord::default().accept(process(1, 9, last), has_served);
+        let accept = |last, has_served| {
+            PeerRecord::default().accept_process(process(1, 9, last), has_served)
+        };
         assert_eq!(accept(0, false), Ok(()));
         assert_eq!(accept(1, true), Err(Exclusion::Outdated));
         assert_eq!(accept(2, true), Ok(()));
-        let restored = PeerRecord::default().accept(process(1, 1, 3), true);
+        let restored = PeerRecord::default().accept_process(process(1, 1, 3), true);
         assert_eq!(restored, Err(Exclusion::Outdated));
     }
 

@@ -18,14 +18,14 @@ use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::LeaseId;
 
 /// The size limit of a lease request, as in etcd.
-const REQUEST_BYTES_MAX: usize = 64 << 10;
+const LEASE_REQUEST_BYTES_MAX: usize = 64 << 10;
 
 /// Limits how many key lists of leases are built concurrently; further requests wait. A lease may
 /// have any number of keys.
-static KEY_LIST_PERMITS: Semaphore = Semaphore::const_new(2);
+static LEASE_KEY_LISTING_PERMITS: Semaphore = Semaphore::const_new(2);
 
 /// The content type of protobuf requests and responses.
-pub(super) const PROTOBUF: &str = "application/protobuf";
+pub(super) const PROTOBUF_CONTENT_TYPE: &str = "application/protobuf";
 
 /// The response for a lease that does not exist; etcd's text.
 pub(super) const LEASE_NOT_FOUND: &str = "lease not found";
@@ -33,7 +33,7 @@ pub(super) const LEASE_NOT_FOUND: &str = "lease not found";
 /// The request body of `/leases/internal`, which asks the leader for a lease's remaining TTL. It
 /// matches etcd's `leasepb.LeaseInternalRequest`.
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct InternalRequest {
+pub(super) struct LeaseInternalRequest {
     #[prost(message, optional, tag = "1")]
     pub(super) time_to_live: Option<pb::LeaseTimeToLiveRequest>,
 }
@@ -41,7 +41,7 @@ pub(super) struct InternalRequest {
 /// The response body of `/leases/internal`, with a lease's remaining TTL. It matches etcd's
 /// `leasepb.LeaseInternalResponse`.
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct InternalResponse {
+pub(super) struct LeaseInternalResponse {
     #[prost(message, optional, tag = "1")]
     pub(super) time_to_live: Option<pb::LeaseTimeToLiveResponse>,
 }
@@ -49,7 +49,7 @@ pub(super) struct InternalResponse {
 /// The request body of `/leases`: etcd's `LeaseKeepAliveRequest`, with an extra field `user` for
 /// the leader's permission check. etcd and kat 0.5.0 ignore that field.
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct RenewalRequest {
+pub(super) struct LeaseRenewalRequest {
     #[prost(int64, tag = "1")]
     pub(super) id: i64,
     /// The client's user, if the leader must check its permissions.
@@ -58,13 +58,13 @@ pub(super) struct RenewalRequest {
 }
 
 /// Serves `/leases`: renews a lease on the raft leader, for a client of another member.
-pub(super) async fn renew(
+pub(super) async fn serve_lease_renewal(
     State(transport): State<Transport>,
     request: Request,
 ) -> Result<Response, PeerError> {
-    let replica = &transport.attached()?.replica;
-    let RenewalRequest { id, user } = decode(request).await?;
-    let failed = |failure| refused(&failure, StatusCode::BAD_REQUEST);
+    let replica = &transport.local_member()?.replica;
+    let LeaseRenewalRequest { id, user } = decode_request_body(request).await?;
+    let failed = |failure| failure_to_peer_error(&failure, StatusCode::BAD_REQUEST);
     if let Some(user) = user
         && !replica.may_renew(&user, LeaseId(id)).await.map_err(failed)?
     {
@@ -72,24 +72,24 @@ pub(super) async fn renew(
     }
     let ttl = replica.keep_alive_for_other(LeaseId(id)).await.map_err(failed)?;
     if ttl <= 0 {
-        return Err(not_found());
+        return Err(lease_not_found_error());
     }
-    Ok(encode(&pb::LeaseKeepAliveResponse { header: None, id, ttl }))
+    Ok(protobuf_response(&pb::LeaseKeepAliveResponse { header: None, id, ttl }))
 }
 
 /// Serves `/leases/internal`: a lease's remaining TTL, and its keys. Only members of earlier
 /// versions request the keys.
-pub(super) async fn time_to_live(
+pub(super) async fn serve_time_to_live(
     State(transport): State<Transport>,
     request: Request,
 ) -> Result<Response, PeerError> {
-    let replica = &transport.attached()?.replica;
-    let InternalRequest { time_to_live } = decode(request).await?;
+    let replica = &transport.local_member()?.replica;
+    let LeaseInternalRequest { time_to_live } = decode_request_body(request).await?;
     let pb::LeaseTimeToLiveRequest { id, keys } = time_to_live.unwrap_or_default();
     let remaining = replica.time_to_live(LeaseId(id)).await;
-    let remaining =
-        remaining.map_err(|failure| refused(&failure, StatusCode::INTERNAL_SERVER_ERROR))?;
-    let remaining = remaining.ok_or_else(not_found)?;
+    let remaining = remaining
+        .map_err(|failure| failure_to_peer_error(&failure, StatusCode::INTERNAL_SERVER_ERROR))?;
+    let remaining = remaining.ok_or_else(lease_not_found_error)?;
     let mut response = pb::LeaseTimeToLiveResponse {
         header: Some(pb::ResponseHeader::default()),
         id,
@@ -98,37 +98,37 @@ pub(super) async fn time_to_live(
         keys: Vec::new(),
     };
     if !keys {
-        return Ok(encode(&InternalResponse { time_to_live: Some(response) }));
+        return Ok(protobuf_response(&LeaseInternalResponse { time_to_live: Some(response) }));
     }
     // List the keys on another thread, because this thread also carries raft messages.
-    let _turn = KEY_LIST_PERMITS.acquire().await;
+    let _turn = LEASE_KEY_LISTING_PERMITS.acquire().await;
     let reader = replica.reader().clone();
     let list = move || {
         response.keys = reader.lease(LeaseId(id))?.keys;
-        Some(encode(&InternalResponse { time_to_live: Some(response) }))
+        Some(protobuf_response(&LeaseInternalResponse { time_to_live: Some(response) }))
     };
     let listed = run_blocking(list).await;
     let failed =
         |why: Status| PeerError(StatusCode::INTERNAL_SERVER_ERROR, why.message().to_owned().into());
-    listed.map_err(failed)?.ok_or_else(not_found)
+    listed.map_err(failed)?.ok_or_else(lease_not_found_error)
 }
 
-async fn decode<M: Message + Default>(request: Request) -> Result<M, PeerError> {
-    let bytes = read_body(request.into_body(), REQUEST_BYTES_MAX).await?;
-    M::decode(bytes).map_err(|_why| PeerError::bad("error unmarshalling request"))
+async fn decode_request_body<M: Message + Default>(request: Request) -> Result<M, PeerError> {
+    let bytes = read_body(request.into_body(), LEASE_REQUEST_BYTES_MAX).await?;
+    M::decode(bytes).map_err(|_why| PeerError::bad_request("error unmarshalling request"))
 }
 
-fn encode(message: &impl Message) -> Response {
-    respond(StatusCode::OK, PROTOBUF, message.encode_to_vec())
+fn protobuf_response(message: &impl Message) -> Response {
+    respond(StatusCode::OK, PROTOBUF_CONTENT_TYPE, message.encode_to_vec())
 }
 
-fn not_found() -> PeerError {
+fn lease_not_found_error() -> PeerError {
     PeerError::new(StatusCode::NOT_FOUND, LEASE_NOT_FOUND)
 }
 
 /// Maps a failed lease operation to etcd's HTTP error, on which the peer retries, perhaps with
 /// another leader. `otherwise` is the HTTP status for all failures except a timeout.
-fn refused(failure: &Failure, otherwise: StatusCode) -> PeerError {
+fn failure_to_peer_error(failure: &Failure, otherwise: StatusCode) -> PeerError {
     match failure {
         Failure::Unavailable(Unavailable::TimedOut) => PeerError::new(
             StatusCode::REQUEST_TIMEOUT,

@@ -11,13 +11,13 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
 use super::history::{self, ConflictingHistories};
-use super::identity::{self, Process};
+use super::identity::{self, ProcessIdentity};
 use super::known::Exclusion;
-use super::metrics::Metrics;
-use super::refused::{FailureLog, RefusalLog};
+use super::metrics::TransportMetrics;
+use super::refused::{RejectedRequestLog, SendFailureLog};
 use super::snapshot::arrivals::IncomingSnapshots;
-use crate::net::client::{Client, request};
-use crate::net::version::is_kat;
+use crate::net::client::{Client, request_builder};
+use crate::net::version::has_kat_version_header;
 use kat_core::replica::{Replica, Status};
 use kat_proto::ids::MemberId;
 use kat_proto::kat::peer::Message;
@@ -29,7 +29,7 @@ pub(super) struct LocalMember {
     /// that runs on a copy of the data directory.
     pub(super) number: u64,
     pub(super) client: Arc<Client>,
-    pub(super) metrics: Arc<Metrics>,
+    pub(super) metrics: Arc<TransportMetrics>,
     /// Set when a peer reports that this process is excluded from the cluster, and must exit.
     pub(super) excluded: watch::Sender<Option<Exclusion>>,
     /// Whether this process has logged that `kat-agent recover` made a peer a new cluster without
@@ -38,11 +38,11 @@ pub(super) struct LocalMember {
     /// For each member that has moved, the peer URLs that replace its URLs in the member list.
     pub(super) relocated: Mutex<BTreeMap<MemberId, Vec<String>>>,
     /// The rate-limited log of failed sends to members that are not in the member list yet.
-    pub(super) unanswered: FailureLog,
-    pub(super) refusals: RefusalLog,
+    pub(super) unanswered: SendFailureLog,
+    pub(super) refusals: RejectedRequestLog,
     /// The rate-limited log of requests from processes with a copied or outdated data directory. It
     /// is separate from `refusals`, because such a process sends only one or two requests.
-    pub(super) exclusions: RefusalLog,
+    pub(super) exclusions: RejectedRequestLog,
     /// The peers whose history fingerprint (the origin of their data) conflicts with this member's.
     pub(super) differing: ConflictingHistories,
     /// The state of incoming snapshots.
@@ -56,11 +56,11 @@ pub(super) struct LocalMember {
 }
 
 /// The reasons for rejecting a raft message, in etcd's words.
-pub(super) const FROM_REMOVED: &str = "cannot process message from removed member";
-const TO_OTHER: &str = "cannot process message to mismatch member";
+pub(super) const SENDER_REMOVED_MESSAGE: &str = "cannot process message from removed member";
+const WRONG_RECIPIENT_MESSAGE: &str = "cannot process message to mismatch member";
 
 /// The error text with which a peer rejects a removed member.
-pub(super) const REMOVED: &str = "removed member";
+pub(super) const REMOVED_MEMBER_MESSAGE: &str = "removed member";
 
 impl LocalMember {
     /// The id of this member.
@@ -70,78 +70,82 @@ impl LocalMember {
 
     /// Whether these headers come from stock etcd, and the cluster still admits stock etcd members
     /// because its migration is unfinished.
-    pub(super) fn is_stock(&self, headers: &HeaderMap) -> bool {
-        !is_kat(headers) && self.replica.reader().is_compatible()
+    pub(super) fn is_from_stock_etcd(&self, headers: &HeaderMap) -> bool {
+        !has_kat_version_header(headers) && self.replica.reader().is_compatible()
     }
 
     /// Returns this process's number, with the current term and last log index.
-    pub(super) fn process(&self) -> Process {
+    pub(super) fn process_identity(&self) -> ProcessIdentity {
         let Status { term, last, .. } = self.replica.status();
-        Process { number: self.number, term, last }
+        ProcessIdentity { number: self.number, term, last }
     }
 
     /// Whether a member has served clients, which its published client URLs show.
-    pub(super) fn has_served(&self, id: MemberId) -> bool {
+    pub(super) fn has_served_clients(&self, id: MemberId) -> bool {
         let members = self.replica.reader().members();
         members.iter().any(|member| member.id == id.0 && !member.client_ur_ls.is_empty())
     }
 
     /// Starts a request to a peer, with the headers that identify this member.
-    pub(super) fn request(&self, method: Method) -> Builder {
-        let mut request = request(method);
+    pub(super) fn peer_request_builder(&self, method: Method) -> Builder {
+        let mut request = request_builder(method);
         if let Some(headers) = request.headers_mut() {
-            headers.extend(self.headers());
+            headers.extend(self.identity_headers());
         }
         request
     }
 
-    fn headers(&self) -> HeaderMap {
+    fn identity_headers(&self) -> HeaderMap {
         let identity = self.replica.identity();
         let mut members = self.replica.reader().members().into_iter();
         let own = members.find(|member| member.id == identity.member.0);
         let urls = own.map(|own| own.peer_ur_ls).unwrap_or_default();
-        let mut headers = identity::headers(identity.cluster, identity.member, &urls);
-        headers.insert(identity::PROCESS_HEADER, self.process().header());
-        history::announce(&self.replica, &mut headers);
+        let mut headers = identity::identity_headers(identity.cluster, identity.member, &urls);
+        headers.insert(identity::PROCESS_HEADER, self.process_identity().to_header_value());
+        history::add_history_header(&self.replica, &mut headers);
         headers
     }
 
     /// Checks that a message is for this member, and from one that was not removed.
-    pub(super) fn check(&self, message: &Message) -> Result<(), &'static str> {
+    pub(super) fn check_sender_and_recipient(&self, message: &Message) -> Result<(), &'static str> {
         if self.replica.reader().was_removed(MemberId(message.from)) {
-            return Err(FROM_REMOVED);
+            return Err(SENDER_REMOVED_MESSAGE);
         }
-        if message.to == self.id().0 { Ok(()) } else { Err(TO_OTHER) }
+        if message.to == self.id().0 { Ok(()) } else { Err(WRONG_RECIPIENT_MESSAGE) }
     }
 
     /// Checks a peer's message and passes it to raft, waiting until raft's queue has room.
-    pub(super) async fn receive(&self, message: Message, bytes: usize) -> Result<(), &'static str> {
-        self.check(&message)?;
+    pub(super) async fn deliver_to_raft(
+        &self,
+        message: Message,
+        bytes: usize,
+    ) -> Result<(), &'static str> {
+        self.check_sender_and_recipient(&message)?;
         self.replica.receive(message, bytes).await;
         Ok(())
     }
 
     /// Reports to raft and the metrics that messages to a member were lost, or may have been.
     pub(super) fn report_lost_messages(&self, member: MemberId) {
-        self.count_failure(member);
+        self.count_send_failure(member);
         self.replica.unreachable(member);
     }
 
-    pub(super) fn count_failure(&self, to: MemberId) {
+    pub(super) fn count_send_failure(&self, to: MemberId) {
         self.metrics.sent_failures.with_label_values(&[to.to_string()]).inc();
     }
 
     /// Inspects a peer's error response. Signals this process to exit if the peer reports that the
     /// member was removed, or that its data directory is a copy or outdated. Logs an error if
     /// `kat-agent recover` has made the peer a new cluster.
-    pub(super) fn check_refusal(
+    pub(super) fn handle_error_response(
         &self,
         url: &str,
         status: StatusCode,
         headers: &HeaderMap,
         text: &str,
     ) {
-        if !self.may_exclude_us(url) {
+        if !self.is_trusted_peer_url(url) {
             return;
         }
         let names_ours = |header: &HeaderName| {
@@ -158,21 +162,21 @@ impl LocalMember {
             let hint = "if this cluster has lost its quorum, move the data directory away and join";
             tracing::error!(event, hint, "a member was made a cluster of its own by recover");
         }
-        let is_said = status == StatusCode::GONE && text == REMOVED
-            || status == StatusCode::FORBIDDEN && text.contains(FROM_REMOVED);
+        let is_said = status == StatusCode::GONE && text == REMOVED_MEMBER_MESSAGE
+            || status == StatusCode::FORBIDDEN && text.contains(SENDER_REMOVED_MESSAGE);
         let why = match Exclusion::parse(text) {
             Some(why) if status == StatusCode::CONFLICT => Some(why),
             _ => is_said.then_some(Exclusion::Removed),
         };
         if let Some(why) = why.filter(|_| is_ours) {
-            self.exclude(why);
+            self.signal_exclusion(why);
         }
     }
 
     /// Whether a rejection from `url` is trusted enough to make this process exit: the URL must
     /// belong to a member in the member list, because an unknown sender may be a non-member. Only a
     /// new learner, which has no member list yet, must trust any URL.
-    fn may_exclude_us(&self, url: &str) -> bool {
+    fn is_trusted_peer_url(&self, url: &str) -> bool {
         let members = self.replica.reader().members();
         let relocated = self.relocated.lock();
         let moved = members.iter().filter_map(|it| relocated.get(&MemberId(it.id))).flatten();
@@ -181,7 +185,7 @@ impl LocalMember {
     }
 
     /// Signals that this process is excluded and must exit. Only the first reason is kept.
-    fn exclude(&self, why: Exclusion) {
+    fn signal_exclusion(&self, why: Exclusion) {
         let is_first = self.excluded.send_if_modified(|known| {
             let is_first = known.is_none();
             known.get_or_insert(why);
@@ -193,7 +197,7 @@ impl LocalMember {
     }
 
     /// Starts a POST request to a peer, such as for a raft message or a snapshot.
-    pub(super) fn post(&self, content_type: &'static str) -> Builder {
-        self.request(Method::POST).header(http::header::CONTENT_TYPE, content_type)
+    pub(super) fn peer_post_builder(&self, content_type: &'static str) -> Builder {
+        self.peer_request_builder(Method::POST).header(http::header::CONTENT_TYPE, content_type)
     }
 }

@@ -6,7 +6,7 @@ use kat_proto::etcdserverpb::Member;
 
 /// A member in etcd's JSON. Empty fields are omitted, and etcd writes some empty lists as `null`.
 #[derive(Deserialize, Serialize)]
-struct Row {
+struct MemberJson {
     id: u64,
     #[serde(rename = "peerURLs")]
     peer_urls: Option<Vec<String>>,
@@ -20,14 +20,14 @@ struct Row {
 
 /// Encodes a member list as etcd's JSON.
 pub(crate) fn encode(members: &[Member]) -> String {
-    let row = |member: &Member| Row {
+    let row = |member: &Member| MemberJson {
         id: member.id,
         peer_urls: Some(member.peer_ur_ls.clone()),
         is_learner: member.is_learner,
         name: member.name.clone(),
         client_urls: Some(member.client_ur_ls.clone()).filter(|urls| !urls.is_empty()),
     };
-    let rows: Vec<Row> = members.iter().map(row).collect();
+    let rows: Vec<MemberJson> = members.iter().map(row).collect();
     serde_json::to_string(&rows).expect("a list of strings is JSON")
 }
 
@@ -36,14 +36,14 @@ pub(crate) fn encode(members: &[Member]) -> String {
 /// # Errors
 /// Fails if the JSON is not a member list.
 pub(super) fn decode(json: &[u8]) -> serde_json::Result<Vec<Member>> {
-    let member = |row: Row| Member {
+    let member = |row: MemberJson| Member {
         id: row.id,
         peer_ur_ls: row.peer_urls.unwrap_or_default(),
         is_learner: row.is_learner,
         name: row.name,
         client_ur_ls: row.client_urls.unwrap_or_default(),
     };
-    Ok(serde_json::from_slice::<Vec<Row>>(json)?.into_iter().map(member).collect())
+    Ok(serde_json::from_slice::<Vec<MemberJson>>(json)?.into_iter().map(member).collect())
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! [`Metrics`]: the Prometheus metrics of this member's peer connections, under etcd's names.
+//! [`TransportMetrics`]: the Prometheus metrics of this member's peer connections, under etcd's
+//! names.
 
 use std::time::Instant;
 
@@ -9,7 +10,7 @@ use prometheus::{HistogramVec, IntCounterVec, IntGauge, IntGaugeVec, Registry};
 use kat_core::replica::families::{counters, doubling, gauges, histograms};
 
 /// The Prometheus metrics of the peer connections. Their labels are member IDs.
-pub(crate) struct Metrics {
+pub(crate) struct TransportMetrics {
     registry: Registry,
     /// Bytes of messages sent.
     pub(super) sent_bytes: IntCounterVec,
@@ -28,14 +29,14 @@ pub(crate) struct Metrics {
     /// Counts how often an active peer has become inactive.
     pub(super) disconnected: IntCounterVec,
     /// The metrics of snapshots sent to peers.
-    pub(super) sent_snapshots: Snapshots,
+    pub(super) sent_snapshots: SnapshotMetrics,
     /// The metrics of snapshots received from peers.
-    pub(super) received_snapshots: Snapshots,
-    pub(super) migration: Migration,
+    pub(super) received_snapshots: SnapshotMetrics,
+    pub(super) migration: MigrationGauges,
 }
 
 /// The gauges that show the state of a migration from etcd.
-pub(super) struct Migration {
+pub(super) struct MigrationGauges {
     pub(super) compatible: IntGauge,
     pub(super) stock_members: IntGauge,
     pub(super) equal_revision: IntGauge,
@@ -43,7 +44,7 @@ pub(super) struct Migration {
 }
 
 /// The metrics of snapshot transfers in one direction.
-pub(super) struct Snapshots {
+pub(super) struct SnapshotMetrics {
     succeeded: IntCounterVec,
     failed: IntCounterVec,
     running: IntGaugeVec,
@@ -51,24 +52,24 @@ pub(super) struct Snapshots {
 }
 
 /// A guard that counts a running snapshot transfer. On drop, the transfer counts as failed unless
-/// `succeed` was called.
-pub(super) struct Transfer<'a> {
-    counts: &'a Snapshots,
+/// `mark_succeeded` was called.
+pub(super) struct SnapshotTransferGuard<'a> {
+    counts: &'a SnapshotMetrics,
     member: String,
     running: IntGauge,
     begin: Instant,
     has_succeeded: bool,
 }
 
-impl Metrics {
+impl TransportMetrics {
     /// Creates all metrics in a new registry.
-    pub(super) fn new() -> Metrics {
+    pub(super) fn new() -> TransportMetrics {
         let registry = Registry::new();
         let on = &registry;
         let name = |name: &str| format!("etcd_network_{name}");
         let count = |of: &str, help, label| counters(on, &name(of), help, &[label]);
         let pair = ["Local", "Remote"];
-        Metrics {
+        TransportMetrics {
             sent_bytes: count("peer_sent_bytes_total", "Bytes sent to members.", "To"),
             received_bytes: count(
                 "peer_received_bytes_total",
@@ -95,9 +96,9 @@ impl Metrics {
                 "Times that a member was disconnected.",
                 &pair,
             ),
-            sent_snapshots: Snapshots::new(on, "send", "To"),
-            received_snapshots: Snapshots::new(on, "receive", "From"),
-            migration: Migration::new(on),
+            sent_snapshots: SnapshotMetrics::new(on, "send", "To"),
+            received_snapshots: SnapshotMetrics::new(on, "receive", "From"),
+            migration: MigrationGauges::new(on),
             registry,
         }
     }
@@ -105,18 +106,20 @@ impl Metrics {
     /// Removes the time series of members that are not in the member list. Each replacement of a
     /// member brings a new ID, so the series would otherwise accumulate for the life of the
     /// process.
-    pub(super) fn retain(&self, is_listed: &dyn Fn(&str) -> bool) {
-        let Metrics { sent_bytes, received_bytes, sent_failures, received_failures, .. } = self;
+    pub(super) fn retain_listed_members(&self, is_listed: &dyn Fn(&str) -> bool) {
+        let TransportMetrics {
+            sent_bytes, received_bytes, sent_failures, received_failures, ..
+        } = self;
         for family in [sent_bytes, received_bytes, sent_failures, received_failures] {
-            retain(family, is_listed);
+            retain_member_series(family, is_listed);
         }
-        retain(&self.disconnected, is_listed);
-        retain(&self.round_trips, is_listed);
+        retain_member_series(&self.disconnected, is_listed);
+        retain_member_series(&self.round_trips, is_listed);
         for snapshots in [&self.sent_snapshots, &self.received_snapshots] {
-            retain(&snapshots.succeeded, is_listed);
-            retain(&snapshots.failed, is_listed);
-            retain(&snapshots.running, is_listed);
-            retain(&snapshots.seconds, is_listed);
+            retain_member_series(&snapshots.succeeded, is_listed);
+            retain_member_series(&snapshots.failed, is_listed);
+            retain_member_series(&snapshots.running, is_listed);
+            retain_member_series(&snapshots.seconds, is_listed);
         }
     }
 
@@ -127,7 +130,10 @@ impl Metrics {
 }
 
 /// Removes the series whose last label names no listed member.
-fn retain<T: MetricVecBuilder>(family: &MetricVec<T>, is_listed: &dyn Fn(&str) -> bool) {
+fn retain_member_series<T: MetricVecBuilder>(
+    family: &MetricVec<T>,
+    is_listed: &dyn Fn(&str) -> bool,
+) {
     for metric in family.collect().iter().flat_map(MetricFamily::get_metric) {
         let values: Vec<_> = metric.get_label().iter().map(LabelPair::value).collect();
         if values.last().is_some_and(|member| !is_listed(member)) {
@@ -136,13 +142,13 @@ fn retain<T: MetricVecBuilder>(family: &MetricVec<T>, is_listed: &dyn Fn(&str) -
     }
 }
 
-impl Migration {
-    fn new(on: &Registry) -> Migration {
+impl MigrationGauges {
+    fn new(on: &Registry) -> MigrationGauges {
         let gauge = |name: &str, help| {
             let family = gauges(on, name, help, &[]);
             family.with_label_values::<&str>(&[])
         };
-        Migration {
+        MigrationGauges {
             compatible: gauge(
                 "kat_migration_compatible",
                 "Whether a migration from etcd is unfinished.",
@@ -163,11 +169,11 @@ impl Migration {
     }
 }
 
-impl Snapshots {
-    fn new(on: &Registry, verb: &str, label: &str) -> Snapshots {
+impl SnapshotMetrics {
+    fn new(on: &Registry, verb: &str, label: &str) -> SnapshotMetrics {
         let name = |rest: &str| format!("etcd_network_snapshot_{verb}_{rest}");
         let label = [label];
-        Snapshots {
+        SnapshotMetrics {
             succeeded: counters(on, &name("success"), "Snapshots that arrived.", &label),
             failed: counters(on, &name("failures"), "Snapshot transfers that failed.", &label),
             running: gauges(on, &name("inflights_total"), "Snapshots under way.", &label),
@@ -183,22 +189,28 @@ impl Snapshots {
 
     /// Counts a snapshot transfer to or from `member` as running, until the returned guard is
     /// dropped.
-    pub(super) fn begin(&self, member: &str) -> Transfer<'_> {
+    pub(super) fn begin_transfer(&self, member: &str) -> SnapshotTransferGuard<'_> {
         let member = member.to_owned();
         let running = self.running.with_label_values(&[&member]);
         running.inc();
-        Transfer { counts: self, member, running, begin: Instant::now(), has_succeeded: false }
+        SnapshotTransferGuard {
+            counts: self,
+            member,
+            running,
+            begin: Instant::now(),
+            has_succeeded: false,
+        }
     }
 }
 
-impl Transfer<'_> {
+impl SnapshotTransferGuard<'_> {
     /// Counts the transfer as successful.
-    pub(super) fn succeed(mut self) {
+    pub(super) fn mark_succeeded(mut self) {
         self.has_succeeded = true;
     }
 }
 
-impl Drop for Transfer<'_> {
+impl Drop for SnapshotTransferGuard<'_> {
     fn drop(&mut self) {
         let (counts, label) = (self.counts, [&self.member]);
         self.running.dec();

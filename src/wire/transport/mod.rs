@@ -2,9 +2,9 @@
 //! peer protocol.
 //!
 //! ```text
-//!   driver ── Transport ── Peer ─┬ appends, proposals ─ Queue ─ Outgoing ──▶ its stream
-//!                                ├ other messages ───── Queue ─ Outgoing ──▶ its stream
-//!                                └ without a stream ─── Queue ─ posts.rs ──▶ POST /raft
+//!   driver ── Transport ── Peer ─┬ appends, proposals ─ queue ─ outgoing ──▶ its stream
+//!                                ├ other messages ───── queue ─ outgoing ──▶ its stream
+//!                                └ without a stream ─── queue ─ posts.rs ──▶ POST /raft
 //!   driver ◀── Replica::receive ──── incoming.rs ◀── two streams, which this member opens
 //! ```
 //!
@@ -73,13 +73,13 @@ pub use self::known::Exclusion;
 pub(crate) use self::members::encode as encode_members;
 pub use self::queries::Queries;
 pub use self::query::MemberAnswer;
-pub(crate) use self::refused::UNDER_REPAIR;
+pub(crate) use self::refused::UNDER_REPAIR_MESSAGE;
 pub use self::repair::closed_routes;
 pub use self::roles::overwrites_role;
 pub use self::routes::OPEN_TO_REVOKED;
 pub use self::stock::{Program, check_stock_version};
 pub use self::transport::{Transport, TransportOptions};
-pub(crate) use self::version_route::version as version_response;
+pub(crate) use self::version_route::build_version_response as version_response;
 pub use kat_upkeep::QueryError;
 
 // The names that release 0.5.0 has for these types.

@@ -14,13 +14,15 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::identity;
 use super::input::BodyReader;
-use super::query::unanswered;
-use super::repair::{CLAIM_PATH, CLAIMANT_PATH, STATE_PATH, STORE_PATH};
+use super::query::status_to_query_error;
+use super::repair::{
+    CLAIMANT_IDENTITY_PATH, FETCH_STORE_PATH, REPAIR_STATE_PATH, REPLACEMENT_CLAIM_PATH,
+};
 use super::snapshot::receive::ChunkReader;
 use super::stock::Program;
-use super::survey::responder;
+use super::survey::parse_peer_identity;
 use super::transport::Transport;
-use crate::net::client::{SHORT_RESPONSE_BYTES_MAX, request};
+use crate::net::client::{SHORT_RESPONSE_BYTES_MAX, request_builder};
 use kat_core::replica::repair::{FetchedStore, import};
 use kat_core::replica::{Engines, UnusableMember};
 use kat_core::tasks::spawn_blocking;
@@ -31,9 +33,9 @@ use kat_upkeep::messages::{Call, FetchRequest};
 use kat_upkeep::{Beacon, Network, PeerIdentity, QueryError, SILENCE_MAX};
 
 /// The most received chunks that may queue for the import; then reading the connection pauses.
-const CHUNKS_MAX: usize = 8;
+const QUEUED_CHUNKS_MAX: usize = 8;
 /// The most bytes of a peer's error response that are included in the error message.
-const REFUSAL_BYTES_MAX: usize = 1 << 10;
+const ERROR_TEXT_BYTES_MAX: usize = 1 << 10;
 
 #[async_trait]
 impl Network for Transport {
@@ -46,7 +48,7 @@ impl Network for Transport {
     }
 
     async fn identify(&self, url: &str, limit: Duration) -> io::Result<PeerIdentity> {
-        responder(&self.get_at_url(url, "/members", limit).await?)
+        parse_peer_identity(&self.get_at_url(url, "/members", limit).await?)
     }
 
     async fn is_migrated(&self, url: &str) -> Option<bool> {
@@ -55,20 +57,25 @@ impl Network for Transport {
 
     async fn send(&self, url: &str, call: Call, limit: Duration) -> io::Result<Option<Vec<u8>>> {
         let (path, request) = match call {
-            Call::State => (STATE_PATH, (request(Method::GET), Body::empty())),
-            Call::Claimant => (CLAIMANT_PATH, (request(Method::GET), Body::empty())),
+            Call::State => (REPAIR_STATE_PATH, (request_builder(Method::GET), Body::empty())),
+            Call::Claimant => {
+                (CLAIMANT_IDENTITY_PATH, (request_builder(Method::GET), Body::empty()))
+            }
             Call::Claim(cluster, asked) => {
-                let headers = identity::headers(cluster, MemberId::default(), &asked.peer_urls);
-                let head =
-                    headers.iter().fold(request(Method::POST), |to, it| to.header(it.0, it.1));
-                (CLAIM_PATH, (head, serde_json::to_vec(&asked)?.into()))
+                let headers =
+                    identity::identity_headers(cluster, MemberId::default(), &asked.peer_urls);
+                let head = headers
+                    .iter()
+                    .fold(request_builder(Method::POST), |to, it| to.header(it.0, it.1));
+                (REPLACEMENT_CLAIM_PATH, (head, serde_json::to_vec(&asked)?.into()))
             }
         };
-        let answer = self.exchange(url, path, request, limit, SHORT_RESPONSE_BYTES_MAX).await?;
+        let answer =
+            self.request_at_url(url, path, request, limit, SHORT_RESPONSE_BYTES_MAX).await?;
         match answer.status {
             StatusCode::OK => Ok(Some(answer.body.into())),
             StatusCode::NOT_FOUND => Ok(None),
-            _ => Err(io::Error::other(answer.text())),
+            _ => Err(io::Error::other(answer.body_text())),
         }
     }
 
@@ -79,7 +86,7 @@ impl Network for Transport {
         arguments: Value,
         limit: Duration,
     ) -> Result<Value, QueryError> {
-        self.query(to, name, &arguments, limit).await.map_err(|why| unanswered(&why))
+        self.query(to, name, &arguments, limit).await.map_err(|why| status_to_query_error(&why))
     }
 
     async fn hash(&self, cluster: ClusterId, member: &Member, revision: i64) -> Answer {
@@ -95,10 +102,10 @@ impl Network for Transport {
         fetch: FetchRequest,
         into: Engines,
     ) -> io::Result<Result<FetchedStore, UnusableMember>> {
-        let mut input = self.request_store(url, serde_json::to_vec(&fetch)?).await?;
-        let ((out, pieces), beacon) = (mpsc::channel(CHUNKS_MAX), Arc::clone(self.beacon()));
+        let mut input = self.request_store_stream(url, serde_json::to_vec(&fetch)?).await?;
+        let ((out, pieces), beacon) = (mpsc::channel(QUEUED_CHUNKS_MAX), Arc::clone(self.beacon()));
         let _receiving = AbortOnDropHandle::new(self.runtime().spawn(async move {
-            while let Ok(Some(chunk)) = input.next().await {
+            while let Ok(Some(chunk)) = input.next_chunk().await {
                 beacon.on_chunk();
                 if out.send(chunk).await.is_err() {
                     return;
@@ -111,18 +118,19 @@ impl Network for Transport {
 }
 
 impl Transport {
-    async fn request_store(&self, url: &str, fetch: Vec<u8>) -> io::Result<BodyReader> {
-        let (client, url) = (self.client(), url.to_owned());
+    async fn request_store_stream(&self, url: &str, fetch: Vec<u8>) -> io::Result<BodyReader> {
+        let (client, url) = (self.http_client(), url.to_owned());
         let asking = self.runtime().spawn(async move {
-            let head = request(Method::POST);
-            let response = client.send(&url, STORE_PATH, head, fetch.into(), SILENCE_MAX).await?;
+            let head = request_builder(Method::POST);
+            let response =
+                client.send(&url, FETCH_STORE_PATH, head, fetch.into(), SILENCE_MAX).await?;
             let status = response.status();
             let mut input = BodyReader::new(response.into_body(), SILENCE_MAX);
             if status == StatusCode::OK {
                 return Ok(input);
             }
-            let why = input.next().await?.unwrap_or_default();
-            let why = String::from_utf8_lossy(&why[..why.len().min(REFUSAL_BYTES_MAX)]);
+            let why = input.next_chunk().await?.unwrap_or_default();
+            let why = String::from_utf8_lossy(&why[..why.len().min(ERROR_TEXT_BYTES_MAX)]);
             Err(io::Error::other(format!("{url} refuses: {}", why.trim_end())))
         });
         AbortOnDropHandle::new(asking).await?

@@ -12,7 +12,7 @@ use hyper::body::{Body, Frame};
 use prometheus::IntCounter;
 use tokio::time::{Interval, MissedTickBehavior, interval};
 
-use super::codec::{Channel, Encoder};
+use super::codec::{RaftStreamEncoder, RaftStreamKind};
 use super::local::LocalMember;
 use super::queue::QueueConsumer;
 use super::stock::has_kat_entries;
@@ -23,7 +23,7 @@ pub(super) const PEER_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The target size, in bytes, of one chunk of the response body; a larger message exceeds it.
 /// Several chunks are written with one system call.
-const CHUNK_BYTES: usize = 256 << 10;
+const BODY_CHUNK_BYTES: usize = 256 << 10;
 
 /// The HTTP response body that streams raft messages to a peer on one connection.
 pub(super) struct OutgoingStream {
@@ -32,7 +32,7 @@ pub(super) struct OutgoingStream {
     /// Whether stock etcd has opened the connection.
     is_stock: bool,
     messages: QueueConsumer,
-    encoder: Encoder,
+    encoder: RaftStreamEncoder,
     heartbeats: Interval,
     sent_bytes: IntCounter,
 }
@@ -42,14 +42,14 @@ impl OutgoingStream {
     pub(super) fn new(
         local: Arc<LocalMember>,
         to: MemberId,
-        channel: Channel,
+        channel: RaftStreamKind,
         is_stock: bool,
         messages: QueueConsumer,
     ) -> OutgoingStream {
         let mut heartbeats = interval(PEER_IDLE_TIMEOUT / 3);
         heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let sent_bytes = local.metrics.sent_bytes.with_label_values(&[to.to_string()]);
-        let encoder = Encoder::new(channel);
+        let encoder = RaftStreamEncoder::new(channel);
         OutgoingStream { local, to, is_stock, messages, encoder, heartbeats, sent_bytes }
     }
 }
@@ -63,19 +63,19 @@ impl Body for OutgoingStream {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let mut piece = BytesMut::new();
-        match self.messages.poll_take(cx, CHUNK_BYTES) {
+        match self.messages.poll_messages(cx, BODY_CHUNK_BYTES) {
             Poll::Ready(Some(messages))
                 if self.is_stock && messages.iter().any(has_kat_entries) =>
             {
                 return Poll::Ready(None);
             }
             Poll::Ready(Some(messages)) => {
-                messages.iter().for_each(|message| self.encoder.write(message, &mut piece));
+                messages.iter().for_each(|message| self.encoder.write_message(message, &mut piece));
             }
             Poll::Ready(None) => return Poll::Ready(None),
             Poll::Pending => {
                 ready!(self.heartbeats.poll_tick(cx));
-                self.encoder.write_heartbeat(&mut piece);
+                self.encoder.write_keep_alive(&mut piece);
             }
         }
         self.sent_bytes.inc_by(piece.len() as u64);

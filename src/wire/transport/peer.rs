@@ -6,15 +6,15 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::activity::Activity;
-use super::codec::Channel;
-use super::incoming::{self, Sender};
+use super::activity::PeerActivity;
+use super::codec::RaftStreamKind;
+use super::incoming::{self, SendingPeer};
 use super::known::PeerRecord;
 use super::local::LocalMember;
 use super::outgoing::OutgoingStream;
 use super::posts;
-use super::probe::probe;
-use super::queue::{Limits, PushError, Queue};
+use super::probe::probe_periodically;
+use super::queue::{PushError, QueueLimits, SendQueue};
 use super::snapshot::send;
 use super::urls::PeerUrls;
 use kat_core::budget;
@@ -24,37 +24,37 @@ use kat_proto::kat::peer::{Message, MessageType};
 
 /// The most bytes of appends and proposals that may queue for a peer. Further ones are dropped, and
 /// raft then sends one append at a time until the peer catches up.
-const APPEND_BYTES_MAX: usize = 64 << 20;
+const APPEND_QUEUE_BYTES_MAX: usize = 64 << 20;
 
 /// The most bytes of other raft messages that may queue for a peer: tens of thousands of messages.
-const MESSAGE_BYTES_MAX: usize = 8 << 20;
+const MESSAGE_QUEUE_BYTES_MAX: usize = 8 << 20;
 
 /// Another member of the cluster: its URLs, its send queues and its connection tasks.
 pub(super) struct Peer {
     id: MemberId,
     pub(super) urls: Arc<PeerUrls>,
     local: Arc<LocalMember>,
-    pub(super) activity: Arc<Activity>,
+    pub(super) activity: Arc<PeerActivity>,
     pub(super) known: Arc<PeerRecord>,
-    messages: Arc<Queue>,
-    appends: Arc<Queue>,
-    posts: Arc<Queue>,
+    messages: Arc<SendQueue>,
+    appends: Arc<SendQueue>,
+    posts: Arc<SendQueue>,
     /// The tasks that send snapshots to this peer.
     pub(super) uploads: TaskTracker,
-    newest_upload: send::NewestUpload,
+    newest_upload: send::NewestUploadToken,
     upload_pace: send::UploadBackoff,
     stop: CancellationToken,
 }
 
 /// Spawns the tasks of peer connections, and cancels them when `stop` is cancelled.
 #[derive(Clone)]
-pub(super) struct Tasks {
+pub(super) struct TaskSpawner {
     pub(super) runtime: Handle,
     pub(super) running: TaskTracker,
     pub(super) stop: CancellationToken,
 }
 
-impl Tasks {
+impl TaskSpawner {
     /// Spawns a task that runs until it finishes or `stop` is cancelled.
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let stop = self.stop.clone();
@@ -63,8 +63,8 @@ impl Tasks {
     }
 
     /// Returns a spawner whose tasks can be stopped separately, and also stop with this one's.
-    pub(super) fn child(&self) -> Tasks {
-        Tasks { stop: self.stop.child_token(), ..self.clone() }
+    pub(super) fn child_spawner(&self) -> TaskSpawner {
+        TaskSpawner { stop: self.stop.child_token(), ..self.clone() }
     }
 }
 
@@ -74,32 +74,34 @@ impl Peer {
         id: MemberId,
         urls: &[String],
         local: &Arc<LocalMember>,
-        tasks: &Tasks,
+        tasks: &TaskSpawner,
     ) -> Peer {
-        let tasks = tasks.child();
+        let tasks = tasks.child_spawner();
         let peer = Peer {
             id,
             urls: Arc::default(),
             local: Arc::clone(local),
-            activity: Arc::new(Activity::new(Arc::clone(&local.metrics), local.id(), id)),
+            activity: Arc::new(PeerActivity::new(Arc::clone(&local.metrics), local.id(), id)),
             known: Arc::default(),
-            messages: Queue::new(Limits::of_bytes(MESSAGE_BYTES_MAX)),
-            appends: Queue::new(Limits::of_bytes(budget::scaled_queue(APPEND_BYTES_MAX))),
-            posts: posts::queue(),
+            messages: SendQueue::new(QueueLimits::bytes_only(MESSAGE_QUEUE_BYTES_MAX)),
+            appends: SendQueue::new(QueueLimits::bytes_only(budget::scaled_queue(
+                APPEND_QUEUE_BYTES_MAX,
+            ))),
+            posts: posts::new_post_queue(),
             uploads: TaskTracker::new(),
-            newest_upload: send::NewestUpload::default(),
+            newest_upload: send::NewestUploadToken::default(),
             upload_pace: send::UploadBackoff::default(),
             stop: tasks.stop.clone(),
         };
-        peer.urls.update(urls);
-        for channel in [Channel::Messages, Channel::Appends] {
+        peer.urls.set_from_member_list(urls);
+        for channel in [RaftStreamKind::Messages, RaftStreamKind::Appends] {
             let (urls, activity) = (Arc::clone(&peer.urls), Arc::clone(&peer.activity));
-            let sender = Sender { id, urls, activity, known: Arc::clone(&peer.known) };
-            tasks.spawn(incoming::receive(Arc::clone(local), sender, channel));
+            let sender = SendingPeer { id, urls, activity, known: Arc::clone(&peer.known) };
+            tasks.spawn(incoming::receive_messages(Arc::clone(local), sender, channel));
         }
-        let (urls, messages) = (Arc::clone(&peer.urls), peer.posts.connect());
-        tasks.spawn(posts::send(Arc::clone(local), id, urls, messages));
-        tasks.spawn(probe(Arc::clone(local), id, Arc::clone(&peer.urls)));
+        let (urls, messages) = (Arc::clone(&peer.urls), peer.posts.attach_consumer());
+        tasks.spawn(posts::post_queued_messages(Arc::clone(local), id, urls, messages));
+        tasks.spawn(probe_periodically(Arc::clone(local), id, Arc::clone(&peer.urls)));
         peer
     }
 
@@ -122,29 +124,42 @@ impl Peer {
 
     /// Whether the peer has opened its message stream to this member.
     pub(super) fn has_opened_stream(&self) -> bool {
-        self.messages.is_connected()
+        self.messages.has_consumer()
     }
 
     /// Sends a snapshot to the peer, and cancels any earlier snapshot that is still being sent.
-    pub(super) fn upload(&self, message: Message) -> impl Future<Output = ()> + Send + 'static {
+    pub(super) fn send_snapshot(
+        &self,
+        message: Message,
+    ) -> impl Future<Output = ()> + Send + 'static {
         let (local, urls) = (Arc::clone(&self.local), Arc::clone(&self.urls));
-        let (replaced, pace) = (self.newest_upload.begin(), self.upload_pace.clone());
-        let sending = send::send(local, self.id, urls, message, replaced, pace);
+        let (replaced, pace) = (self.newest_upload.supersede_previous(), self.upload_pace.clone());
+        let sending = send::send_snapshot(local, self.id, urls, message, replaced, pace);
         self.uploads.track_future(sending)
     }
 
     /// Returns the response body for a stream that the peer has opened. The peer's previous stream
     /// of this channel ends.
-    pub(super) fn connect(&self, channel: Channel, is_stock: bool) -> OutgoingStream {
-        self.activity.log_stream("writer", channel);
+    pub(super) fn attach_outgoing_stream(
+        &self,
+        channel: RaftStreamKind,
+        is_stock: bool,
+    ) -> OutgoingStream {
+        self.activity.log_stream_opened("writer", channel);
         let queue = match channel {
-            Channel::Messages => {
+            RaftStreamKind::Messages => {
                 self.activity.on_inbound_stream();
                 &self.messages
             }
-            Channel::Appends => &self.appends,
+            RaftStreamKind::Appends => &self.appends,
         };
-        OutgoingStream::new(Arc::clone(&self.local), self.id, channel, is_stock, queue.connect())
+        OutgoingStream::new(
+            Arc::clone(&self.local),
+            self.id,
+            channel,
+            is_stock,
+            queue.attach_consumer(),
+        )
     }
 }
 

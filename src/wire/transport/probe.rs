@@ -19,7 +19,7 @@ const PROBE_EVERY: Duration = Duration::from_secs(4);
 
 /// A peer probe that takes longer than this duration is repeated on the now open connection, so
 /// that the TCP and TLS handshakes do not count as round-trip time.
-const REPROBE_ROUND_TRIP_MIN: Duration = Duration::from_millis(5);
+const SLOW_PROBE_THRESHOLD: Duration = Duration::from_millis(5);
 
 /// The clock drift above which a warning is logged, as in etcd. Certificates, and comparing the log
 /// output of members, need clocks that agree; raft does not.
@@ -28,13 +28,13 @@ const CLOCK_DRIFT_MAX: Duration = Duration::from_secs(1);
 /// Returns the exponential moving average of the round-trip time after one more probe. A probe has
 /// the weight 1/8, as in TCP and in etcd, whose alerts would otherwise fire for one retransmitted
 /// packet. The average begins at zero.
-fn smooth(smoothed: Duration, round_trip: Duration) -> Duration {
+fn smooth_round_trip(smoothed: Duration, round_trip: Duration) -> Duration {
     (smoothed * 7 + round_trip) / 8
 }
 
 /// The JSON response of `/raft/probing`.
 #[derive(Deserialize)]
-struct Health {
+struct ProbeResponse {
     #[serde(rename = "OK")]
     is_ok: bool,
     #[serde(rename = "Now")]
@@ -42,14 +42,18 @@ struct Health {
 }
 
 /// Probes a peer periodically, records the round-trip time, and warns about clock drift.
-pub(super) async fn probe(local: Arc<LocalMember>, member: MemberId, urls: Arc<PeerUrls>) {
+pub(super) async fn probe_periodically(
+    local: Arc<LocalMember>,
+    member: MemberId,
+    urls: Arc<PeerUrls>,
+) {
     let id = member.to_string();
     let seconds = local.metrics.round_trips.with_label_values(&[&id]);
     let (mut was_apart, mut smoothed) = (false, Duration::ZERO);
     loop {
         let probed = probe_once(&local, &urls).await;
         let mut shortest = probed.as_ref().ok().map(|(round_trip, _)| *round_trip);
-        if shortest > Some(REPROBE_ROUND_TRIP_MIN)
+        if shortest > Some(SLOW_PROBE_THRESHOLD)
             && let Ok((again, _)) = probe_once(&local, &urls).await
         {
             shortest = shortest.min(Some(again));
@@ -57,7 +61,7 @@ pub(super) async fn probe(local: Arc<LocalMember>, member: MemberId, urls: Arc<P
         local.replica.on_probed(member, shortest);
         match probed {
             Ok((round_trip, drift)) => {
-                smoothed = smooth(smoothed, round_trip);
+                smoothed = smooth_round_trip(smoothed, round_trip);
                 seconds.observe(smoothed.as_secs_f64());
                 // The member may have read its clock at any time during the round trip.
                 let is_apart = drift > CLOCK_DRIFT_MAX + round_trip / 2;
@@ -82,10 +86,10 @@ pub(super) async fn probe(local: Arc<LocalMember>, member: MemberId, urls: Arc<P
 
 /// Probes a peer once, and returns the round-trip time and the clock drift.
 async fn probe_once(local: &LocalMember, urls: &PeerUrls) -> io::Result<(Duration, Duration)> {
-    let url = urls.used().ok_or_else(|| io::Error::other("the member has no peer URLs"))?;
+    let url = urls.current_url().ok_or_else(|| io::Error::other("the member has no peer URLs"))?;
     let begin = Instant::now();
-    let request = local.request(Method::GET);
-    let answer = local.client.exchange_short(
+    let request = local.peer_request_builder(Method::GET);
+    let answer = local.client.send_and_read_short(
         &url,
         "/raft/probing",
         request,
@@ -94,7 +98,7 @@ async fn probe_once(local: &LocalMember, urls: &PeerUrls) -> io::Result<(Duratio
     );
     let answer = answer.await?;
     let round_trip = begin.elapsed();
-    let health: Health = serde_json::from_slice(&answer.body).map_err(io::Error::other)?;
+    let health: ProbeResponse = serde_json::from_slice(&answer.body).map_err(io::Error::other)?;
     if answer.status != StatusCode::OK || !health.is_ok {
         return Err(io::Error::other("it is unhealthy"));
     }
@@ -111,7 +115,7 @@ mod tests {
     /// Returns the highest smoothed value over probes with these round-trip times in milliseconds.
     fn highest(millis: &[u64]) -> Duration {
         let recorded = millis.iter().scan(Duration::ZERO, |smoothed, millis| {
-            *smoothed = smooth(*smoothed, Duration::from_millis(*millis));
+            *smoothed = smooth_round_trip(*smoothed, Duration::from_millis(*millis));
             Some(*smoothed)
         });
         recorded.max().unwrap()

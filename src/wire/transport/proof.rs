@@ -14,36 +14,37 @@ use futures::stream::FuturesUnordered;
 use http::request::Builder;
 use http::{HeaderMap, HeaderName, StatusCode};
 
-use super::identity::{header_text, member_id};
+use super::identity::{header_text, parse_member_id};
 use super::refused::PeerError;
 use super::transport::Transport;
 use kat_upkeep::hash_of_secret;
 
 /// The peer route on which a member publishes the hash of its secret, so that other members can
 /// verify requests that carry the secret.
-pub(super) const PROOF_PATH: &str = "/kat/proof";
+pub(super) const SECRET_HASH_PATH: &str = "/kat/proof";
 /// The header with the sender's member ID and its secret, separated by a space.
-const SECRET_HEADER: HeaderName = HeaderName::from_static("x-kat-secret");
+const MEMBER_SECRET_HEADER: HeaderName = HeaderName::from_static("x-kat-secret");
 /// The timeout for fetching the hash of the sender's secret from the sender's peer URL.
-const CONFIRM_WITHIN: Duration = Duration::from_secs(1);
+const SECRET_HASH_FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Serves [`PROOF_PATH`]: returns the hash of the secret that authenticates this member's requests.
-pub(super) async fn serve(State(transport): State<Transport>) -> String {
-    hash_of_secret(&transport.beacon().secret(PROOF_PATH))
+/// Serves [`SECRET_HASH_PATH`]: returns the hash of the secret that authenticates this member's
+/// requests.
+pub(super) async fn serve_secret_hash(State(transport): State<Transport>) -> String {
+    hash_of_secret(&transport.beacon().secret(SECRET_HASH_PATH))
 }
 
 /// Middleware that rejects a request unless it proves that it comes from a listed member.
-pub(super) async fn require(
+pub(super) async fn require_membership_proof(
     State(transport): State<Transport>,
     request: Request,
     next: Next,
 ) -> Result<Response, PeerError> {
-    transport.attached()?;
+    transport.local_member()?;
     let headers = request.headers().clone();
     if transport.is_from_member(&headers).await {
         return Ok(next.run(request).await);
     }
-    let why = match headers.contains_key(SECRET_HEADER) {
+    let why = match headers.contains_key(MEMBER_SECRET_HEADER) {
         true => "it cannot confirm the caller as a member at the caller's peer URL",
         false => {
             "it cannot confirm the caller as a member; if that runs 0.3.0 or older, upgrade it"
@@ -55,30 +56,36 @@ pub(super) async fn require(
 impl Transport {
     /// Adds this member's secret to a request, as proof of its membership. The caller must send the
     /// request only to a URL in the member list.
-    pub(super) fn prove(&self, request: Builder) -> Builder {
-        let Ok(local) = self.attached() else { return request };
-        request
-            .header(SECRET_HEADER, format!("{} {}", local.id(), self.beacon().secret(PROOF_PATH)))
+    pub(super) fn add_membership_proof(&self, request: Builder) -> Builder {
+        let Ok(local) = self.local_member() else { return request };
+        request.header(
+            MEMBER_SECRET_HEADER,
+            format!("{} {}", local.id(), self.beacon().secret(SECRET_HASH_PATH)),
+        )
     }
 
     /// Whether a request comes from a cluster member: the secret in its headers must match the hash
     /// that the claimed member publishes at its peer URL.
     #[doc(hidden)]
     pub async fn is_from_member(&self, headers: &HeaderMap) -> bool {
-        let claim = header_text(headers, &SECRET_HEADER).and_then(|claim| claim.split_once(' '));
-        let claim = claim.and_then(|(id, secret)| Some((member_id(id)?, hash_of_secret(secret))));
+        let claim =
+            header_text(headers, &MEMBER_SECRET_HEADER).and_then(|claim| claim.split_once(' '));
+        let claim =
+            claim.and_then(|(id, secret)| Some((parse_member_id(id)?, hash_of_secret(secret))));
         let Some((member, hash)) = claim else { return false };
-        let Ok(urls) = self.urls(member) else { return false };
+        let Ok(urls) = self.peer_urls(member) else { return false };
         let confirmed = &self.queries().confirmed;
         if confirmed.lock().get(&member) == Some(&hash) {
             return true;
         }
-        let asked = urls.iter().map(|url| self.get_at_url(url, PROOF_PATH, CONFIRM_WITHIN));
+        let asked = urls
+            .iter()
+            .map(|url| self.get_at_url(url, SECRET_HASH_PATH, SECRET_HASH_FETCH_TIMEOUT));
         let mut asked: FuturesUnordered<_> = asked.collect();
         while let Some(answer) = asked.next().await {
             if answer.is_ok_and(|answer| answer.body == hash) {
                 let mut confirmed = confirmed.lock();
-                confirmed.retain(|member, _| self.urls(*member).is_ok());
+                confirmed.retain(|member, _| self.peer_urls(*member).is_ok());
                 confirmed.insert(member, hash);
                 return true;
             }

@@ -22,16 +22,16 @@ use kat_core::refusals;
 use kat_proto::ids::MemberId;
 
 /// The size limit of a query's JSON arguments.
-pub(super) const ARGUMENTS_BYTES_MAX: usize = 64 << 10;
+pub(super) const QUERY_ARGUMENTS_BYTES_MAX: usize = 64 << 10;
 /// The maximum number of concurrent queries. Further ones are rejected instead of queued, because
 /// queries may wait for one another.
 const RUNNING_QUERIES_MAX: usize = 256;
 
-type Handler = dyn Fn(&[u8]) -> BoxFuture<'static, Result<Vec<u8>, Status>> + Send + Sync;
+type QueryHandler = dyn Fn(&[u8]) -> BoxFuture<'static, Result<Vec<u8>, Status>> + Send + Sync;
 
 /// The registry of a member's query handlers, by query name.
 pub struct Queries {
-    handlers: RwLock<BTreeMap<&'static str, (Handle, Arc<Handler>)>>,
+    handlers: RwLock<BTreeMap<&'static str, (Handle, Arc<QueryHandler>)>>,
     running: Semaphore,
     /// The hash of each peer's secret, cached after it was verified at that peer's URL
     /// (`proof.rs`).
@@ -61,7 +61,7 @@ impl Queries {
             async move {
                 let work = work?;
                 let answer = work.await?;
-                encode(&answer)
+                encode_json(&answer)
             }
             .boxed()
         };
@@ -81,10 +81,10 @@ impl Queries {
     /// Fails with `Unimplemented` for an unknown name, with `InvalidArgument` for malformed or
     /// oversized arguments, or with the handler's error.
     pub async fn answer(&self, name: &str, arguments: &[u8]) -> Result<Bytes, Status> {
-        if arguments.len() > ARGUMENTS_BYTES_MAX {
+        if arguments.len() > QUERY_ARGUMENTS_BYTES_MAX {
             return Err(Status::invalid_argument("the arguments of the query are too large"));
         }
-        let (runtime, handler) = self.find(name)?;
+        let (runtime, handler) = self.find_handler(name)?;
         let Ok(_turn) = self.running.try_acquire() else {
             return Err(Status::resource_exhausted("too many queries are running"));
         };
@@ -93,7 +93,7 @@ impl Queries {
         Ok(work.await.map_err(|_cancelled| Status::from(refusals::STOPPED))??.into())
     }
 
-    fn find(&self, name: &str) -> Result<(Handle, Arc<Handler>), Status> {
+    fn find_handler(&self, name: &str) -> Result<(Handle, Arc<QueryHandler>), Status> {
         let handlers = self.handlers.read();
         match handlers.get(name) {
             Some(found) => Ok(found.clone()),
@@ -103,7 +103,7 @@ impl Queries {
     }
 }
 
-pub(super) fn encode(value: &impl Serialize) -> Result<Vec<u8>, Status> {
+pub(super) fn encode_json(value: &impl Serialize) -> Result<Vec<u8>, Status> {
     serde_json::to_vec(value).map_err(|why| Status::internal(why.to_string()))
 }
 

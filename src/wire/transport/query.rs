@@ -14,17 +14,17 @@ use tokio::time::timeout;
 use tonic::{Code, Status};
 
 use super::identity;
-use super::queries::{ARGUMENTS_BYTES_MAX, encode};
+use super::queries::{QUERY_ARGUMENTS_BYTES_MAX, encode_json};
 use super::raft_routes::read_body;
 use super::refused::PeerError;
 use super::transport::Transport;
 use crate::net::client::LONG_RESPONSE_BYTES_MAX;
-use crate::net::respond::{JSON, respond};
+use crate::net::respond::{JSON_CONTENT_TYPE, respond};
 use kat_proto::ids::MemberId;
 use kat_upkeep::QueryError;
 
 /// The peer route on which a member answers named administrative queries from other members.
-pub(super) const QUERY: &str = "/kat/query/{name}";
+pub(super) const QUERY_PATH: &str = "/kat/query/{name}";
 
 /// One member's answer to a query that was sent to all members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,7 +37,7 @@ pub struct MemberAnswer<A> {
     pub answer: Result<A, QueryError>,
 }
 
-pub(super) fn unanswered(why: &Status) -> QueryError {
+pub(super) fn status_to_query_error(why: &Status) -> QueryError {
     match why.code() {
         Code::Unimplemented => QueryError::Unsupported,
         _ => QueryError::Failed(why.message().to_owned()),
@@ -58,7 +58,7 @@ impl Transport {
         arguments: &Q,
         limit: Duration,
     ) -> Result<A, Status> {
-        let arguments = encode(arguments)?;
+        let arguments = encode_json(arguments)?;
         let answer = timeout(limit, self.send_query(to, name, arguments, limit)).await;
         let answer = answer.map_err(|_elapsed| Status::unavailable("timed out"))??;
         serde_json::from_slice(&answer)
@@ -74,7 +74,7 @@ impl Transport {
         arguments: &Q,
         limit: Duration,
     ) -> Vec<MemberAnswer<A>> {
-        let local = self.attached().ok();
+        let local = self.local_member().ok();
         let mut members = local.map(|it| it.replica.reader().members()).unwrap_or_default();
         members.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
         let asked = members.iter().map(|it| self.query(MemberId(it.id), name, arguments, limit));
@@ -82,7 +82,7 @@ impl Transport {
         let answered = members.into_iter().zip(answers).map(|(member, answer)| MemberAnswer {
             member: MemberId(member.id).to_string(),
             name: member.name,
-            answer: answer.map_err(|why| unanswered(&why)),
+            answer: answer.map_err(|why| status_to_query_error(&why)),
         });
         answered.collect()
     }
@@ -94,7 +94,7 @@ impl Transport {
         arguments: Vec<u8>,
         limit: Duration,
     ) -> Result<Bytes, Status> {
-        let local = self.attached().map_err(|PeerError(_, why)| Status::unavailable(why))?;
+        let local = self.local_member().map_err(|PeerError(_, why)| Status::unavailable(why))?;
         if to == local.id() {
             return self.queries().answer(name, &arguments).await;
         }
@@ -103,12 +103,17 @@ impl Transport {
         {
             return Err(Status::invalid_argument("this is not the name of a query"));
         }
-        let urls = self.urls(to).map_err(|_unknown| Status::unavailable("it is not a member"))?;
+        let urls =
+            self.peer_urls(to).map_err(|_unknown| Status::unavailable("it is not a member"))?;
         let (path, mut answer) =
-            (QUERY.replace("{name}", name), Err("it has no peer URL".to_owned()));
+            (QUERY_PATH.replace("{name}", name), Err("it has no peer URL".to_owned()));
         for url in urls {
-            let request = (self.prove(local.post(JSON)), Body::from(arguments.clone()));
-            let asked = self.exchange(&url, &path, request, limit, LONG_RESPONSE_BYTES_MAX).await;
+            let request = (
+                self.add_membership_proof(local.peer_post_builder(JSON_CONTENT_TYPE)),
+                Body::from(arguments.clone()),
+            );
+            let asked =
+                self.request_at_url(&url, &path, request, limit, LONG_RESPONSE_BYTES_MAX).await;
             answer = asked.map_err(|why| format!("{url} does not answer: {why}"));
             if answer.is_ok() {
                 break;
@@ -123,27 +128,28 @@ impl Transport {
             }
             StatusCode::UNPROCESSABLE_ENTITY => {
                 let error = serde_json::from_slice::<(i32, String)>(&answer.body);
-                let (code, text) = error.unwrap_or_else(|_| (Code::Unknown.into(), answer.text()));
+                let (code, text) =
+                    error.unwrap_or_else(|_| (Code::Unknown.into(), answer.body_text()));
                 Err(Status::new(code.into(), text))
             }
-            _ => Err(Status::unavailable(answer.text())),
+            _ => Err(Status::unavailable(answer.body_text())),
         }
     }
 }
 
-/// Serves [`QUERY`]: runs the named query for another member. A handler's error is returned as JSON
-/// with its gRPC status code.
-pub(super) async fn serve(
+/// Serves [`QUERY_PATH`]: runs the named query for another member. A handler's error is returned as
+/// JSON with its gRPC status code.
+pub(super) async fn serve_query(
     State(transport): State<Transport>,
     Path(name): Path<String>,
     request: Request,
 ) -> Result<Response, PeerError> {
-    let arguments = read_body(request.into_body(), ARGUMENTS_BYTES_MAX).await?;
+    let arguments = read_body(request.into_body(), QUERY_ARGUMENTS_BYTES_MAX).await?;
     Ok(match transport.queries().answer(&name, &arguments).await {
-        Ok(answer) => respond(StatusCode::OK, JSON, answer),
+        Ok(answer) => respond(StatusCode::OK, JSON_CONTENT_TYPE, answer),
         Err(why) => {
             let error = serde_json::json!([i32::from(why.code()), why.message()]);
-            respond(StatusCode::UNPROCESSABLE_ENTITY, JSON, error.to_string())
+            respond(StatusCode::UNPROCESSABLE_ENTITY, JSON_CONTENT_TYPE, error.to_string())
         }
     })
 }

@@ -1,4 +1,4 @@
-//! [`Queue`]: raft messages that wait to be sent to another member.
+//! [`SendQueue`]: raft messages that wait to be sent to another member.
 //!
 //! The raft driver adds messages and never waits. One connection at a time consumes them; without a
 //! connection, messages are rejected. So a connection never finds messages older than itself,
@@ -17,7 +17,7 @@ use kat_proto::kat::peer::Message;
 const MESSAGE_OVERHEAD_BYTES: usize = 256;
 
 /// The size limits of a message queue.
-pub(super) struct Limits {
+pub(super) struct QueueLimits {
     /// The most bytes that may be queued; one message may exceed the limit.
     pub(super) bytes: usize,
     /// The most messages that may be queued.
@@ -26,21 +26,21 @@ pub(super) struct Limits {
     pub(super) message_bytes: usize,
 }
 
-impl Limits {
+impl QueueLimits {
     /// Returns limits that bound only the total queued bytes.
-    pub(super) fn of_bytes(bytes: usize) -> Limits {
-        Limits { bytes, messages: usize::MAX, message_bytes: usize::MAX }
+    pub(super) fn bytes_only(bytes: usize) -> QueueLimits {
+        QueueLimits { bytes, messages: usize::MAX, message_bytes: usize::MAX }
     }
 }
 
 /// A bounded queue of raft messages for one channel to one peer.
-pub(super) struct Queue {
-    limits: Limits,
-    state: Mutex<State>,
+pub(super) struct SendQueue {
+    limits: QueueLimits,
+    state: Mutex<QueueState>,
 }
 
 #[derive(Default)]
-struct State {
+struct QueueState {
     /// The number of connections so far, which numbers the next connection.
     connections: u64,
     /// The number of the connection that consumes the messages; `None` without a connection.
@@ -62,14 +62,14 @@ pub(super) enum PushError {
 /// A connection's handle for consuming a queue's messages. It is valid until it is dropped or a
 /// newer connection replaces it.
 pub(super) struct QueueConsumer {
-    queue: Arc<Queue>,
+    queue: Arc<SendQueue>,
     number: u64,
 }
 
-impl Queue {
+impl SendQueue {
     /// An empty queue with these limits.
-    pub(super) fn new(limits: Limits) -> Arc<Queue> {
-        Arc::new(Queue { limits, state: Mutex::default() })
+    pub(super) fn new(limits: QueueLimits) -> Arc<SendQueue> {
+        Arc::new(SendQueue { limits, state: Mutex::default() })
     }
 
     /// Queues a raft message, and wakes the consuming connection. Fails if no connection consumes
@@ -97,7 +97,7 @@ impl Queue {
     }
 
     /// Makes a new connection the queue's consumer, in place of the previous connection.
-    pub(super) fn connect(self: &Arc<Queue>) -> QueueConsumer {
+    pub(super) fn attach_consumer(self: &Arc<SendQueue>) -> QueueConsumer {
         let mut state = self.state.lock();
         state.connections += 1;
         let number = state.connections;
@@ -111,22 +111,22 @@ impl Queue {
     }
 
     /// Whether a connection consumes the queue.
-    pub(super) fn is_connected(&self) -> bool {
+    pub(super) fn has_consumer(&self) -> bool {
         self.state.lock().taker.is_some()
     }
 
     /// Disconnects the queue's consumer, if any, and drops the queued messages.
     pub(super) fn close(&self) {
-        self.drain();
+        self.disconnect_and_drain();
     }
 
     /// Disconnects the queue's consumer, and returns the queued messages.
-    pub(super) fn drain(&self) -> Vec<Message> {
+    pub(super) fn disconnect_and_drain(&self) -> Vec<Message> {
         let mut state = self.state.lock();
-        let State { connections, .. } = *state;
+        let QueueState { connections, .. } = *state;
         let waiting = state.messages.drain(..).map(|(message, _)| message).collect();
         let waker = state.waker.take();
-        *state = State { connections, ..State::default() };
+        *state = QueueState { connections, ..QueueState::default() };
         drop(state);
         if let Some(waker) = waker {
             waker.wake();
@@ -138,7 +138,7 @@ impl Queue {
 impl QueueConsumer {
     /// Removes and returns queued messages until their size reaches `bytes`. `None` means that this
     /// connection was closed or replaced.
-    pub(super) fn poll_take(
+    pub(super) fn poll_messages(
         &self,
         cx: &mut Context<'_>,
         mut bytes: usize,

@@ -15,10 +15,10 @@ use futures::future::join_all;
 use http::header::CONTENT_TYPE;
 use http::{Method, StatusCode};
 
-use super::identity::{CLUSTER_ID_HEADER, FROM_HEADER, header_text, member_id};
+use super::identity::{CLUSTER_ID_HEADER, SENDER_ID_HEADER, header_text, parse_member_id};
 use super::transport::Transport;
-use crate::net::client::{SHORT_RESPONSE_BYTES_MAX, request};
-use crate::net::respond::JSON;
+use crate::net::client::{SHORT_RESPONSE_BYTES_MAX, request_builder};
+use crate::net::respond::JSON_CONTENT_TYPE;
 use kat_proto::ids::MemberId;
 
 /// How long a member may take to answer a probe. After that it counts as absent from the URL.
@@ -26,13 +26,13 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The timeout of `Transport::contact`. It is long because the receiver probes the sender's URLs
 /// before it responds.
-const CONTACT_TIMEOUT: Duration = Duration::from_secs(8);
+const CONTACT_REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 
 impl Transport {
     /// Returns the URLs at which this member dials a peer; empty if the peer is not a member.
     #[doc(hidden)]
     pub fn dialled_urls(&self, member: MemberId) -> Vec<String> {
-        self.urls(member).unwrap_or_default()
+        self.peer_urls(member).unwrap_or_default()
     }
 
     /// POSTs JSON to a peer URL. Returns the ID of the member that answers there, and the response
@@ -48,10 +48,16 @@ impl Transport {
         json: Vec<u8>,
     ) -> io::Result<(MemberId, Option<Bytes>)> {
         // Probe first: the responses of the embedding program's routes do not name the member.
-        let member = self.probe(url).await?;
-        let head = request(Method::POST).header(CONTENT_TYPE, JSON);
+        let member = self.probe_member_id(url).await?;
+        let head = request_builder(Method::POST).header(CONTENT_TYPE, JSON_CONTENT_TYPE);
         let answer = self
-            .exchange(url, path, (head, json.into()), CONTACT_TIMEOUT, SHORT_RESPONSE_BYTES_MAX)
+            .request_at_url(
+                url,
+                path,
+                (head, json.into()),
+                CONTACT_REQUEST_TIMEOUT,
+                SHORT_RESPONSE_BYTES_MAX,
+            )
             .await
             .ok();
         Ok((member, answer.filter(|it| it.status == StatusCode::OK).map(|it| it.body)))
@@ -62,14 +68,19 @@ impl Transport {
     /// reachable at the old or the new URLs; `None` if it is not in the member list.
     #[doc(hidden)]
     pub async fn relocate(&self, member: MemberId, urls: &[String]) -> Option<bool> {
-        let dialled = self.urls_of(member)?;
+        let dialled = self.shared_peer_urls(member)?;
         let old = dialled.all();
         if urls.iter().all(|url| old.contains(url)) {
-            return Some(self.active_since(member).is_some() || self.answers(member, &old).await);
+            return Some(
+                self.active_since(member).is_some() || self.member_answers_at(member, &old).await,
+            );
         }
-        let (at_old, at_new) = tokio::join!(self.answers(member, &old), self.answers(member, urls));
+        let (at_old, at_new) = tokio::join!(
+            self.member_answers_at(member, &old),
+            self.member_answers_at(member, urls)
+        );
         if at_new && !at_old && dialled.relocate(&old, urls) {
-            self.attached().ok()?.relocated.lock().insert(member, urls.to_vec());
+            self.local_member().ok()?.relocated.lock().insert(member, urls.to_vec());
             let (event, old, new) = ("peer_moved", old.join(","), urls.join(","));
             tracing::info!(event, "peer-id" = member.to_string(), old, new, "a member has moved");
         }
@@ -77,20 +88,22 @@ impl Transport {
     }
 
     /// Whether `member` answers at one of these URLs.
-    async fn answers(&self, member: MemberId, urls: &[String]) -> bool {
-        let found = join_all(urls.iter().map(|url| self.probe(url))).await;
+    async fn member_answers_at(&self, member: MemberId, urls: &[String]) -> bool {
+        let found = join_all(urls.iter().map(|url| self.probe_member_id(url))).await;
         found.into_iter().flatten().any(|found| found == member)
     }
 
     /// Returns the member of this cluster that answers at a URL.
-    async fn probe(&self, url: &str) -> io::Result<MemberId> {
-        let local = self.attached().map_err(|_not_ready| io::Error::other("this member stops"))?;
-        let probe = (request(Method::GET), Body::empty());
+    async fn probe_member_id(&self, url: &str) -> io::Result<MemberId> {
+        let local =
+            self.local_member().map_err(|_not_ready| io::Error::other("this member stops"))?;
+        let probe = (request_builder(Method::GET), Body::empty());
         let answer = self
-            .exchange(url, "/raft/probing", probe, PROBE_TIMEOUT, SHORT_RESPONSE_BYTES_MAX)
+            .request_at_url(url, "/raft/probing", probe, PROBE_TIMEOUT, SHORT_RESPONSE_BYTES_MAX)
             .await?;
-        let cluster = header_text(&answer.headers, &CLUSTER_ID_HEADER).and_then(member_id);
-        match cluster.zip(header_text(&answer.headers, &FROM_HEADER).and_then(member_id)) {
+        let cluster = header_text(&answer.headers, &CLUSTER_ID_HEADER).and_then(parse_member_id);
+        match cluster.zip(header_text(&answer.headers, &SENDER_ID_HEADER).and_then(parse_member_id))
+        {
             Some((cluster, member)) if cluster.0 == local.replica.identity().cluster.0 => {
                 Ok(member)
             }

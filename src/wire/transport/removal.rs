@@ -14,11 +14,11 @@ use kat_proto::kat::peer::Message;
 const REMOVAL_CHECK_EVERY: Duration = Duration::from_secs(5);
 
 /// The number of removal checks between two warnings that no raft leader has connected.
-const WARN_EVERY_CHECKS: u64 = 6;
+const CHECKS_PER_WARNING: u64 = 6;
 
 /// How often a member checks whether too many voters have a conflicting history fingerprint (origin
 /// of their data) for it to reach a quorum.
-const COMPARE_EVERY: Duration = Duration::from_secs(1);
+const HISTORY_CHECK_EVERY: Duration = Duration::from_secs(1);
 
 impl Transport {
     /// Waits until so many voters have a conflicting history fingerprint (origin of their data)
@@ -26,11 +26,11 @@ impl Transport {
     #[doc(hidden)]
     pub async fn diverged(&self) -> String {
         loop {
-            let local = self.attached().ok();
+            let local = self.local_member().ok();
             let difference =
                 local.and_then(|local| local.differing.describe_if_outvoted(&local.replica));
             // Sleep before returning too: the other members need time to see the difference.
-            tokio::time::sleep(COMPARE_EVERY).await;
+            tokio::time::sleep(HISTORY_CHECK_EVERY).await;
             if let Some(difference) = difference {
                 return difference;
             }
@@ -42,11 +42,11 @@ impl Transport {
     pub async fn await_store(&self, urls: &[String]) {
         for round in 0_u64.. {
             tokio::time::sleep(REMOVAL_CHECK_EVERY).await;
-            let Ok(local) = self.attached() else { continue };
+            let Ok(local) = self.local_member() else { continue };
             if !local.replica.reader().members().is_empty() {
                 return;
             }
-            if round % WARN_EVERY_CHECKS == 1 && local.replica.status().leader.is_none() {
+            if round % CHECKS_PER_WARNING == 1 && local.replica.status().leader.is_none() {
                 let hint = "the other members must have a quorum, and resolve and reach the peer \
                             URL of this one: see their logs";
                 let text = "no raft leader has connected to this new member";
@@ -59,13 +59,17 @@ impl Transport {
     /// Sends each URL a raft message without a recipient. Every member rejects it, and the error
     /// shows whether this member was removed.
     pub(super) async fn ask_whether_removed(&self, urls: &[String]) {
-        let Ok(local) = self.attached() else { return };
+        let Ok(local) = self.local_member() else { return };
         let message = Message { from: local.id().0, ..Message::default() }.encode_to_vec();
         for url in urls {
-            let (request, body) = (local.post("application/protobuf"), Body::from(message.clone()));
-            match local.client.exchange_short(url, "/raft", request, body, PEER_IDLE_TIMEOUT).await
+            let (request, body) =
+                (local.peer_post_builder("application/protobuf"), Body::from(message.clone()));
+            match local
+                .client
+                .send_and_read_short(url, "/raft", request, body, PEER_IDLE_TIMEOUT)
+                .await
             {
-                Ok(it) => local.check_refusal(url, it.status, &it.headers, &it.text()),
+                Ok(it) => local.handle_error_response(url, it.status, &it.headers, &it.body_text()),
                 Err(why) => tracing::debug!(url, %why, "a member does not answer"),
             }
         }

@@ -11,12 +11,12 @@ use axum::{Json, Router};
 use http::{HeaderMap, StatusCode};
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::identity::{self, sender};
+use super::identity::{self, sender_id_and_urls};
 use super::raft_routes::read_body;
-use super::refused::{PeerError, UNDER_REPAIR};
-use super::snapshot::source::{StoreFormat, StoreStream, read_store};
+use super::refused::{PeerError, UNDER_REPAIR_MESSAGE};
+use super::snapshot::source::{StoreStream, StoreTransferFormat, start_store_stream};
 use super::transport::Transport;
-use crate::net::respond::refuse;
+use crate::net::respond::error_response;
 use kat_core::replica::{Identity, Replica};
 use kat_core::tasks::boxed;
 use kat_proto::ids::MemberId;
@@ -24,55 +24,57 @@ use kat_upkeep::messages::{FetchRequest, Reply};
 use kat_upkeep::states::{self, TransferRefusal};
 use kat_upkeep::{Beacon, replacement};
 
-pub(super) const STATE_PATH: &str = "/kat/repair";
-pub(super) const STORE_PATH: &str = "/kat/store";
-pub(super) const CLAIM_PATH: &str = "/kat/replacement";
-pub(super) const CLAIMANT_PATH: &str = "/kat/claimant";
+pub(super) const REPAIR_STATE_PATH: &str = "/kat/repair";
+pub(super) const FETCH_STORE_PATH: &str = "/kat/store";
+pub(super) const REPLACEMENT_CLAIM_PATH: &str = "/kat/replacement";
+pub(super) const CLAIMANT_IDENTITY_PATH: &str = "/kat/claimant";
 
 /// How long a member postpones truncating its raft log after it has sent its store for a repair, so
 /// that the receiver can open the store and catch up from the log.
-const HOLD_LOG_FOR: Duration = Duration::from_secs(30);
-const FETCH_BYTES_MAX: usize = 1 << 10;
-const CLAIM_BYTES_MAX: usize = 16 << 10;
+const LOG_RETENTION_AFTER_TRANSFER: Duration = Duration::from_secs(30);
+const FETCH_REQUEST_BYTES_MAX: usize = 1 << 10;
+const CLAIM_REQUEST_BYTES_MAX: usize = 16 << 10;
 
 /// Returns the peer routes of a member that has stopped serving for a repair or replacement.
 pub fn closed_routes(beacon: Arc<Beacon>, identity: Option<Identity>) -> Router {
     type Own = State<Arc<Beacon>>;
-    let mut routes = Router::new().route(CLAIMANT_PATH, get(async |it: Own| Json(it.introduce())));
+    let mut routes =
+        Router::new().route(CLAIMANT_IDENTITY_PATH, get(async |it: Own| Json(it.introduce())));
     if let Some(identity) = identity {
         let announce = async move |beacon: Own| Json(beacon.announce_closed(identity));
-        routes = routes.route(STATE_PATH, get(announce));
+        routes = routes.route(REPAIR_STATE_PATH, get(announce));
     }
     let refuse = async |beacon: Own, headers: HeaderMap| {
-        beacon.on_caller(sender(&headers).unwrap_or_default().1);
-        refuse(StatusCode::SERVICE_UNAVAILABLE, UNDER_REPAIR)
+        beacon.on_caller(sender_id_and_urls(&headers).unwrap_or_default().1);
+        error_response(StatusCode::SERVICE_UNAVAILABLE, UNDER_REPAIR_MESSAGE)
     };
     routes.fallback(refuse).with_state(beacon)
 }
 
-type Source = State<(Transport, Replica)>;
+type RepairRouteState = State<(Transport, Replica)>;
 
 impl Transport {
     /// Returns the peer routes that serve a running member's repair state and its store.
     #[doc(hidden)]
     pub fn repair_routes(&self, replica: &Replica) -> Router {
-        let announce = async |State((own, replica)): Source| Json(states::announce(&own, &replica));
+        let announce =
+            async |State((own, replica)): RepairRouteState| Json(states::announce(&own, &replica));
         Router::new()
-            .route(STATE_PATH, get(announce))
-            .route(STORE_PATH, post(serve_store))
+            .route(REPAIR_STATE_PATH, get(announce))
+            .route(FETCH_STORE_PATH, post(serve_store_transfer))
             .with_state((self.clone(), replica.clone()))
     }
 }
 
-async fn serve_store(
-    State((transport, replica)): Source,
+async fn serve_store_transfer(
+    State((transport, replica)): RepairRouteState,
     request: Request,
 ) -> Result<Response, PeerError> {
-    let body = read_body(request.into_body(), FETCH_BYTES_MAX).await?;
+    let body = read_body(request.into_body(), FETCH_REQUEST_BYTES_MAX).await?;
     let fetch: FetchRequest =
-        serde_json::from_slice(&body).map_err(|_why| PeerError::bad("bad request"))?;
+        serde_json::from_slice(&body).map_err(|_why| PeerError::bad_request("bad request"))?;
     let member = MemberId(fetch.member);
-    let urls = transport.urls(member).unwrap_or_default();
+    let urls = transport.peer_urls(member).unwrap_or_default();
     let turn =
         states::admit(&transport, &replica, &fetch, &urls).await.map_err(|why| match why {
             TransferRefusal::Stranger => PeerError(StatusCode::FORBIDDEN, why.to_string().into()),
@@ -81,30 +83,32 @@ async fn serve_store(
             }
         })?;
     let hold = replica.hold_log();
-    let StoreStream { pieces, thread } = read_store(&replica, StoreFormat::Rows)
+    let StoreStream { pieces, thread } = start_store_stream(&replica, StoreTransferFormat::Rows)
         .map_err(|why| PeerError::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
     let peer = member.to_string();
     tracing::info!(event = "store_sending", peer, "sending the store for a repair");
     tokio::spawn(boxed(async move {
         thread.await.ok();
         drop(turn);
-        tokio::time::sleep(HOLD_LOG_FOR).await;
+        tokio::time::sleep(LOG_RETENTION_AFTER_TRANSFER).await;
         drop(hold);
     }));
     Ok(Response::new(Body::from_stream(ReceiverStream::new(pieces))))
 }
 
-/// Serves [`CLAIM_PATH`]: answers a process that has lost its data and asks to replace a member.
-pub(super) async fn serve_claim(
+/// Serves [`REPLACEMENT_CLAIM_PATH`]: answers a process that has lost its data and asks to replace
+/// a member.
+pub(super) async fn serve_replacement_claim(
     State(transport): State<Transport>,
     request: Request,
 ) -> Result<Json<Reply>, PeerError> {
-    let replica = transport.attached()?.replica.clone();
-    identity::check(request.headers(), replica.identity().cluster)
+    let replica = transport.local_member()?.replica.clone();
+    identity::check_cluster_and_version(request.headers(), replica.identity().cluster)
         .map_err(|why| PeerError::new(StatusCode::PRECONDITION_FAILED, why))?;
-    let body = read_body(request.into_body(), CLAIM_BYTES_MAX).await?;
+    let body = read_body(request.into_body(), CLAIM_REQUEST_BYTES_MAX).await?;
     let asked = serde_json::from_slice(&body)
-        .map_err(|_why| PeerError::bad("error unmarshalling request"))?;
-    let leader = replica.status().leader.and_then(|id| transport.urls_of(id)?.used());
+        .map_err(|_why| PeerError::bad_request("error unmarshalling request"))?;
+    let leader =
+        replica.status().leader.and_then(|id| transport.shared_peer_urls(id)?.current_url());
     Ok(Json(replacement::answer(&transport, &replica, asked, leader).await))
 }

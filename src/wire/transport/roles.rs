@@ -25,8 +25,8 @@ use kat_proto::kat::log::{MemberAdd, MemberPromote, MemberUpdate};
 
 /// The timeouts for a stock etcd member to return its member list, and for a membership change that
 /// corrects a learner flag to be applied.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
-const CORRECT_WITHIN: Duration = Duration::from_secs(20);
+const MEMBER_LIST_TIMEOUT: Duration = Duration::from_secs(2);
+const ROLE_CORRECTION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Whether this etcd release overwrites a member's learner flag with the flag in a member update.
 pub fn overwrites_role(version: &str) -> bool {
@@ -34,13 +34,13 @@ pub fn overwrites_role(version: &str) -> bool {
 }
 
 /// The member list as one stock etcd member (`owner`) reports it.
-struct StockMemberList {
+struct EtcdMemberList {
     owner: MemberId,
     overwrites_role: bool,
     members: Vec<Member>,
 }
 
-impl StockMemberList {
+impl EtcdMemberList {
     fn has_voter(&self, id: MemberId) -> bool {
         self.members.iter().any(|member| member.id == id.0 && !member.is_learner)
     }
@@ -53,16 +53,18 @@ impl Transport {
     /// # Errors
     /// Fails with `FailedPrecondition` if a stock etcd member would reject the change; the message
     /// gives the fix.
-    pub(crate) async fn prepare_change(&self, request: &Request) -> Result<(), Status> {
-        let Some(replica) = self.compatible_replica() else { return Ok(()) };
+    pub(crate) async fn prepare_membership_change(&self, request: &Request) -> Result<(), Status> {
+        let Some(replica) = self.replica_if_migrating() else { return Ok(()) };
         match request {
             Request::MemberPromote(MemberPromote { member }) => {
                 self.prepare_promotion(&replica, MemberId(*member)).await
             }
             Request::MemberAdd(MemberAdd { member: Some(member), .. }) => {
-                self.check_urls(&replica, &member.peer_ur_ls).await
+                self.check_leftover_peer_urls(&replica, &member.peer_ur_ls).await
             }
-            Request::MemberUpdate(update) => self.check_urls(&replica, &update.peer_urls).await,
+            Request::MemberUpdate(update) => {
+                self.check_leftover_peer_urls(&replica, &update.peer_urls).await
+            }
             _ => Ok(()),
         }
     }
@@ -74,8 +76,8 @@ impl Transport {
     /// Fails if the cluster cannot commit a membership change now.
     #[doc(hidden)]
     pub async fn correct_roles(&self) -> Result<(), Status> {
-        let Some(replica) = self.compatible_replica() else { return Ok(()) };
-        let mut lists = self.stock_lists(&replica).await?;
+        let Some(replica) = self.replica_if_migrating() else { return Ok(()) };
+        let mut lists = self.fetch_etcd_member_lists(&replica).await?;
         lists.retain(|list| list.overwrites_role);
         let (reader, mut wrong) = (replica.reader(), replica.reader().mislisted_members());
         wrong.extend(reader.membership().learners);
@@ -84,23 +86,23 @@ impl Transport {
         for id in wrong {
             let is_known = reader.mislisted_members().contains(&id);
             if lists.iter().any(|list| is_known || reader.is_learner(id) && list.has_voter(id)) {
-                relist(&replica, id).await?;
+                correct_learner_flag(&replica, id).await?;
             }
         }
         Ok(())
     }
 
-    fn compatible_replica(&self) -> Option<Replica> {
-        Some(self.attached().ok()?.replica.clone()).filter(|it| it.reader().is_compatible())
+    fn replica_if_migrating(&self) -> Option<Replica> {
+        Some(self.local_member().ok()?.replica.clone()).filter(|it| it.reader().is_compatible())
     }
 
     async fn prepare_promotion(&self, replica: &Replica, id: MemberId) -> Result<(), Status> {
-        let mut lists = self.stock_lists(replica).await?;
+        let mut lists = self.fetch_etcd_member_lists(replica).await?;
         if !replica.reader().is_learner(id) {
             return Ok(());
         }
         lists.retain(|list| list.has_voter(id));
-        if let Some(StockMemberList { owner, .. }) = lists.iter().find(|list| !list.overwrites_role)
+        if let Some(EtcdMemberList { owner, .. }) = lists.iter().find(|list| !list.overwrites_role)
         {
             return Err(Status::failed_precondition(format!(
                 "kat: member {owner} runs stock etcd, lists learner {id} as a voter, and would \
@@ -108,20 +110,24 @@ impl Transport {
             )));
         }
         if !lists.is_empty() || replica.reader().mislisted_members().contains(&id) {
-            relist(replica, id).await?;
+            correct_learner_flag(replica, id).await?;
         }
         Ok(())
     }
 
     /// Rejects a peer URL if a stock etcd member still lists it for a leftover member that kat does
     /// not know, because that etcd member would reject the change.
-    async fn check_urls(&self, replica: &Replica, urls: &[String]) -> Result<(), Status> {
-        let (lists, reader) = (self.stock_lists(replica).await?, replica.reader());
+    async fn check_leftover_peer_urls(
+        &self,
+        replica: &Replica,
+        urls: &[String],
+    ) -> Result<(), Status> {
+        let (lists, reader) = (self.fetch_etcd_member_lists(replica).await?, replica.reader());
         let own = reader.members();
         let is_leftover = |it: &&Member| {
             own.iter().all(|member| member.id != it.id) && !reader.was_removed(MemberId(it.id))
         };
-        for StockMemberList { owner, members, .. } in &lists {
+        for EtcdMemberList { owner, members, .. } in &lists {
             let mut leftovers = members.iter().filter(is_leftover);
             if let Some(holder) =
                 leftovers.find(|it| it.peer_ur_ls.iter().any(|it| urls.contains(it)))
@@ -138,14 +144,18 @@ impl Transport {
 
     /// Fetches the member lists of the connected stock etcd members. On return, this member has
     /// applied all membership changes that those lists include.
-    async fn stock_lists(&self, replica: &Replica) -> Result<Vec<StockMemberList>, Status> {
+    async fn fetch_etcd_member_lists(
+        &self,
+        replica: &Replica,
+    ) -> Result<Vec<EtcdMemberList>, Status> {
         let ask = async |member: Member| {
             let owner = MemberId(member.id);
             self.active_since(owner).filter(|_| self.runs_stock(owner))?;
-            let answer = timeout(ANSWER_WITHIN, self.members_and_program(&member.peer_ur_ls)).await;
+            let answer =
+                timeout(MEMBER_LIST_TIMEOUT, self.members_and_program(&member.peer_ur_ls)).await;
             let (list, Program::Stock(version)) = answer.ok()?.ok()? else { return None };
             let overwrites_role = overwrites_role(&version);
-            Some(StockMemberList { owner, overwrites_role, members: list.members })
+            Some(EtcdMemberList { owner, overwrites_role, members: list.members })
         };
         let lists = join_all(replica.reader().members().into_iter().map(ask)).await;
         let lists: Vec<_> = lists.into_iter().flatten().collect();
@@ -158,7 +168,7 @@ impl Transport {
 
 /// Corrects a learner that older etcd releases list as a voter: proposes a member update that marks
 /// it as a learner, and repeats its promotion if it was already promoted.
-async fn relist(replica: &Replica, id: MemberId) -> Result<(), Status> {
+async fn correct_learner_flag(replica: &Replica, id: MemberId) -> Result<(), Status> {
     let mut requested = replica.reader().requested_urls(id);
     let members = replica.reader().members();
     let Some(member) = members.into_iter().find(|it| it.id == id.0) else { return Ok(()) };
@@ -166,9 +176,17 @@ async fn relist(replica: &Replica, id: MemberId) -> Result<(), Status> {
     tracing::warn!(event, member = id.to_string(), "{text} in older releases of etcd");
     let mut peer_urls = member.peer_ur_ls;
     loop {
-        change(replica, Request::MemberUpdate(MemberUpdate { member: id.0, peer_urls })).await?;
+        propose_membership_change(
+            replica,
+            Request::MemberUpdate(MemberUpdate { member: id.0, peer_urls }),
+        )
+        .await?;
         if replica.reader().voters().contains(&id) {
-            change(replica, Request::MemberPromote(MemberPromote { member: id.0 })).await?;
+            propose_membership_change(
+                replica,
+                Request::MemberPromote(MemberPromote { member: id.0 }),
+            )
+            .await?;
         }
         // A client's next update may have come first, and the correction has then undone it.
         let newest = replica.reader().requested_urls(id);
@@ -182,9 +200,9 @@ async fn relist(replica: &Replica, id: MemberId) -> Result<(), Status> {
 
 /// Proposes a membership change, and waits until it is applied. A rejection by kat's store counts
 /// as success, because the change is meant for the stock etcd members.
-async fn change(replica: &Replica, request: Request) -> Result<(), Status> {
+async fn propose_membership_change(replica: &Replica, request: Request) -> Result<(), Status> {
     let caller = Caller::default();
-    match timeout(CORRECT_WITHIN, replica.change_members(&caller, request)).await {
+    match timeout(ROLE_CORRECTION_TIMEOUT, replica.change_members(&caller, request)).await {
         Ok(Ok(_) | Err(Failure::Rejected(_))) => Ok(()),
         Ok(Err(why)) => Err(Status::unavailable(why.to_string())),
         Err(_elapsed) => {

@@ -5,13 +5,13 @@
 
 use http::HeaderMap;
 
-use super::identity::{self, OTHER_VERSION};
+use super::identity::{self, VERSION_MISMATCH_MESSAGE};
 use kat_core::store::stock::{Release, is_etcd_entry};
 use kat_proto::kat::peer::{EntryType, Message, MessageType};
 
 /// The oldest etcd release that can share a cluster with kat, and the first that is too new.
-const OLDEST_RELEASE: Release = Release([3, 5, 16]);
-const TOO_NEW: Release = Release([3, 8, 0]);
+const OLDEST_SUPPORTED_RELEASE: Release = Release([3, 5, 16]);
+const FIRST_TOO_NEW_RELEASE: Release = Release([3, 8, 0]);
 
 /// The program that a member runs, kat or stock etcd, according to its `/version`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,9 +42,10 @@ impl Program {
 /// Fails if the version is unsupported. The message names the supported versions.
 pub fn check_stock_version(version: &str, is_auth_on: bool) -> Result<(), String> {
     let refusal = format!("etcd {version} is not supported beside kat");
-    let Some(release) = Release::parse(version).filter(|it| (OLDEST_RELEASE..TOO_NEW).contains(it))
+    let Some(release) = Release::parse(version)
+        .filter(|it| (OLDEST_SUPPORTED_RELEASE..FIRST_TOO_NEW_RELEASE).contains(it))
     else {
-        return Err(format!("{refusal}, only {OLDEST_RELEASE} to 3.7"));
+        return Err(format!("{refusal}, only {OLDEST_SUPPORTED_RELEASE} to 3.7"));
     };
     // Older releases skip some auth checks, and kat would have to skip them too to agree.
     let first = release.first_with_all_auth_checks();
@@ -55,15 +56,16 @@ pub fn check_stock_version(version: &str, is_auth_on: bool) -> Result<(), String
 }
 
 /// Parses the etcd release from the version header of a stock etcd member's request or response.
-pub(super) fn release(headers: &HeaderMap) -> Option<Release> {
-    identity::header_text(headers, &identity::VERSION_HEADER).and_then(Release::parse)
+pub(super) fn release_from_headers(headers: &HeaderMap) -> Option<Release> {
+    identity::header_text(headers, &identity::ETCD_VERSION_HEADER).and_then(Release::parse)
 }
 
 /// Checks that the version header of a stock etcd member names a supported release. The stricter
 /// rule for clusters with authentication is not applied: enabling it must not split a cluster.
-pub(super) fn check_headers(headers: &HeaderMap) -> Result<(), &'static str> {
-    let version = identity::header_text(headers, &identity::VERSION_HEADER).unwrap_or_default();
-    check_stock_version(version, false).or(Err(OTHER_VERSION))
+pub(super) fn check_version_header(headers: &HeaderMap) -> Result<(), &'static str> {
+    let version =
+        identity::header_text(headers, &identity::ETCD_VERSION_HEADER).unwrap_or_default();
+    check_stock_version(version, false).or(Err(VERSION_MISMATCH_MESSAGE))
 }
 
 /// Whether a raft message has an entry in kat's format, which stock etcd cannot read.

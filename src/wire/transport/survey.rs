@@ -13,12 +13,12 @@ use http::{Method, StatusCode};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::identity::{
-    self, APPLIED_INDEX_HEADER, CLUSTER_ID_HEADER, FROM_HEADER, header_text, member_id,
+    self, APPLIED_INDEX_HEADER, CLUSTER_ID_HEADER, SENDER_ID_HEADER, header_text, parse_member_id,
 };
-use super::refused::UNDER_REPAIR;
+use super::refused::UNDER_REPAIR_MESSAGE;
 use super::transport::Transport;
 use super::{history, members};
-use crate::net::client::{BufferedResponse, LONG_RESPONSE_BYTES_MAX, request};
+use crate::net::client::{BufferedResponse, LONG_RESPONSE_BYTES_MAX, request_builder};
 use crate::net::version::KAT_VERSION_HEADER;
 use kat_core::replica::Identity;
 use kat_proto::ids::{ClusterId, LogIndex};
@@ -26,15 +26,15 @@ use kat_upkeep::PeerIdentity;
 
 /// Parses a `/members` response into the responding member's identity and member list. Fails with
 /// `ResourceBusy` if the member is starting, stopping or being repaired.
-pub(super) fn responder(
+pub(super) fn parse_peer_identity(
     BufferedResponse { status, headers, body }: &BufferedResponse,
 ) -> io::Result<PeerIdentity> {
     if *status == StatusCode::SERVICE_UNAVAILABLE {
-        let is_repaired = body.starts_with(UNDER_REPAIR.as_bytes());
+        let is_repaired = body.starts_with(UNDER_REPAIR_MESSAGE.as_bytes());
         let text = if is_repaired { "it is being repaired" } else { "it is starting or stopping" };
         return Err(io::Error::new(io::ErrorKind::ResourceBusy, text));
     }
-    let id = |name| header_text(headers, &name).and_then(member_id);
+    let id = |name| header_text(headers, &name).and_then(parse_member_id);
     let Some(cluster) = id(CLUSTER_ID_HEADER) else {
         let text = format!("the server there is not a member ({status})");
         return Err(io::Error::new(io::ErrorKind::Unsupported, text));
@@ -42,10 +42,10 @@ pub(super) fn responder(
     let applied = header_text(headers, &APPLIED_INDEX_HEADER).and_then(|index| index.parse().ok());
     Ok(PeerIdentity {
         cluster: ClusterId(cluster.0),
-        member: id(FROM_HEADER),
+        member: id(SENDER_ID_HEADER),
         applied: LogIndex(applied.unwrap_or_default()),
         release: header_text(headers, &KAT_VERSION_HEADER).map(str::to_owned),
-        history: history::parse(headers),
+        history: history::parse_history_header(headers),
         members: if status.is_success() { members::decode(body)? } else { Vec::new() },
     })
 }
@@ -56,8 +56,9 @@ impl Transport {
     /// certificate, so it gets false.
     #[doc(hidden)]
     pub async fn is_expelled_at(&self, url: &str, own: Identity, limit: Duration) -> bool {
-        let head = request(Method::GET).header(FROM_HEADER, identity::hex(own.member.0));
-        self.exchange(url, "/members", (head, Body::empty()), limit, LONG_RESPONSE_BYTES_MAX)
+        let head = request_builder(Method::GET)
+            .header(SENDER_ID_HEADER, identity::hex_header_value(own.member.0));
+        self.request_at_url(url, "/members", (head, Body::empty()), limit, LONG_RESPONSE_BYTES_MAX)
             .await
             .is_ok_and(|answer| {
                 answer.status == StatusCode::GONE
@@ -78,7 +79,7 @@ impl Transport {
         path: &str,
         limit: Duration,
     ) -> io::Result<Option<Bytes>> {
-        body_of(self.get_at_url(url, path, limit).await?)
+        body_unless_not_found(self.get_at_url(url, path, limit).await?)
     }
 
     /// Sends a GET request to `path` at `url` with this member's secret as proof of membership, and
@@ -93,8 +94,10 @@ impl Transport {
         path: &str,
         limit: Duration,
     ) -> io::Result<Option<Bytes>> {
-        let request = (self.prove(request(Method::GET)), Body::empty());
-        body_of(self.exchange(url, path, request, limit, LONG_RESPONSE_BYTES_MAX).await?)
+        let request = (self.add_membership_proof(request_builder(Method::GET)), Body::empty());
+        body_unless_not_found(
+            self.request_at_url(url, path, request, limit, LONG_RESPONSE_BYTES_MAX).await?,
+        )
     }
 
     /// Sends a `GET` request to a peer URL.
@@ -104,10 +107,10 @@ impl Transport {
         path: &str,
         limit: Duration,
     ) -> io::Result<BufferedResponse> {
-        self.exchange(
+        self.request_at_url(
             url,
             path,
-            (request(Method::GET), Body::empty()),
+            (request_builder(Method::GET), Body::empty()),
             limit,
             LONG_RESPONSE_BYTES_MAX,
         )
@@ -115,7 +118,7 @@ impl Transport {
     }
 
     /// Sends a request to a peer URL, and reads a response of at most `bytes_max` within `limit`.
-    pub(super) async fn exchange(
+    pub(super) async fn request_at_url(
         &self,
         url: &str,
         path: &str,
@@ -123,17 +126,18 @@ impl Transport {
         limit: Duration,
         bytes_max: usize,
     ) -> io::Result<BufferedResponse> {
-        let (client, url, path) = (self.client(), url.to_owned(), path.to_owned());
-        let asking = async move { client.exchange(&url, &path, request, limit, bytes_max).await };
+        let (client, url, path) = (self.http_client(), url.to_owned(), path.to_owned());
+        let asking =
+            async move { client.send_and_read(&url, &path, request, limit, bytes_max).await };
         // Pooled connections must belong to the runtime of the transport, not to the caller's.
         AbortOnDropHandle::new(self.runtime().spawn(asking)).await?
     }
 }
 
-fn body_of(answer: BufferedResponse) -> io::Result<Option<Bytes>> {
+fn body_unless_not_found(answer: BufferedResponse) -> io::Result<Option<Bytes>> {
     match answer.status {
         StatusCode::OK => Ok(Some(answer.body)),
         StatusCode::NOT_FOUND => Ok(None),
-        status => Err(io::Error::other(format!("it refuses: {status}: {}", answer.text()))),
+        status => Err(io::Error::other(format!("it refuses: {status}: {}", answer.body_text()))),
     }
 }

@@ -17,18 +17,18 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::Status;
 
-use super::codec::Channel;
+use super::codec::RaftStreamKind;
 use super::history::ConflictingHistories;
 use super::identity;
 use super::known::{self, Exclusion, PeerRecord};
 use super::local::LocalMember;
-use super::metrics::Metrics;
+use super::metrics::TransportMetrics;
 use super::outgoing::OutgoingStream;
-use super::peer::{Peer, Tasks};
+use super::peer::{Peer, TaskSpawner};
 use super::posts;
 use super::queries::Queries;
-use super::queue::Queue;
-use super::refused::{FailureLog, PeerError, RefusalLog};
+use super::queue::SendQueue;
+use super::refused::{PeerError, RejectedRequestLog, SendFailureLog};
 use super::snapshot::arrivals::IncomingSnapshots;
 use super::stock::has_kat_entries;
 use super::urls::PeerUrls;
@@ -53,14 +53,14 @@ const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const UNLISTED_SENDERS_MAX: usize = 8;
 
 /// The most large POSTed raft messages that are read concurrently; further requests wait.
-const CONCURRENT_POSTS_MAX: usize = 16;
+const CONCURRENT_LARGE_POSTS_MAX: usize = 16;
 
 /// The most concurrent checks of whether an unknown sender runs kat. Further senders are rejected,
 /// and retry.
-pub(super) const VERSION_CHECKS_MAX: usize = 16;
+pub(super) const CONCURRENT_VERSION_CHECKS_MAX: usize = 16;
 
 /// The metric label for senders that are not in the member list.
-pub(super) const UNKNOWN_LABEL: &str = "unknown";
+pub(super) const UNKNOWN_SENDER_LABEL: &str = "unknown";
 
 /// The options of the peer transport's outgoing connections.
 #[derive(Clone, Debug)]
@@ -79,31 +79,31 @@ pub struct TransportOptions {
 ///   client.
 #[derive(Clone)]
 pub struct Transport {
-    shared: Arc<Shared>,
+    shared: Arc<TransportInner>,
 }
 
-struct Shared {
+struct TransportInner {
     client: Arc<Client>,
-    metrics: Arc<Metrics>,
+    metrics: Arc<TransportMetrics>,
     excluded: watch::Sender<Option<Exclusion>>,
     beacon: Arc<Beacon>,
-    tasks: Tasks,
-    members: RwLock<Option<Members>>,
+    tasks: TaskSpawner,
+    members: RwLock<Option<AttachedPeers>>,
     queries: Queries,
     began: Instant,
-    _runtime: OwnRuntime,
+    _runtime: BackgroundDropRuntime,
 }
 
-struct Members {
+struct AttachedPeers {
     local: Arc<LocalMember>,
     peers: BTreeMap<MemberId, Peer>,
     /// The send queues for members that have sent a request, but are not in the member list yet.
-    correspondents: VecDeque<(MemberId, Arc<Queue>)>,
+    correspondents: VecDeque<(MemberId, Arc<SendQueue>)>,
 }
 
-impl Members {
+impl AttachedPeers {
     /// Whether `id` is this member, or already has a send queue.
-    fn knows(&self, id: MemberId) -> bool {
+    fn has_member(&self, id: MemberId) -> bool {
         id == self.local.id()
             || self.peers.contains_key(&id)
             || self.correspondents.iter().any(|(known, _)| *known == id)
@@ -111,9 +111,9 @@ impl Members {
 }
 
 /// A tokio runtime that shuts down in the background on drop, so that its own tasks may drop it.
-struct OwnRuntime(Option<Runtime>);
+struct BackgroundDropRuntime(Option<Runtime>);
 
-impl Drop for OwnRuntime {
+impl Drop for BackgroundDropRuntime {
     fn drop(&mut self) {
         if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();
@@ -132,23 +132,23 @@ impl Transport {
             .thread_name("kat-peers")
             .enable_all()
             .build()?;
-        let tasks = Tasks {
+        let tasks = TaskSpawner {
             runtime: runtime.handle().clone(),
             running: TaskTracker::new(),
             stop: CancellationToken::new(),
         };
         let mut secret = [0; 16];
         getrandom::fill(&mut secret).expect("the system has random numbers");
-        let shared = Shared {
+        let shared = TransportInner {
             client: Arc::new(Client::new(options.tls, options.local)),
-            metrics: Arc::new(Metrics::new()),
+            metrics: Arc::new(TransportMetrics::new()),
             excluded: watch::Sender::new(None),
             beacon: Arc::new(Beacon::new(Arc::new(SystemClock), secret)),
             tasks,
             members: RwLock::default(),
             queries: Queries::new(),
             began: Instant::now(),
-            _runtime: OwnRuntime(Some(runtime)),
+            _runtime: BackgroundDropRuntime(Some(runtime)),
         };
         Ok(Transport { shared: Arc::new(shared) })
     }
@@ -164,39 +164,41 @@ impl Transport {
             excluded: shared.excluded.clone(),
             is_recovery_logged: AtomicBool::new(false),
             relocated: parking_lot::Mutex::default(),
-            unanswered: FailureLog::default(),
-            refusals: RefusalLog::default(),
-            exclusions: RefusalLog::default(),
+            unanswered: SendFailureLog::default(),
+            refusals: RejectedRequestLog::default(),
+            exclusions: RejectedRequestLog::default(),
             differing: ConflictingHistories::default(),
             arrivals: IncomingSnapshots::new(),
-            bodies: Semaphore::new(CONCURRENT_POSTS_MAX),
+            bodies: Semaphore::new(CONCURRENT_LARGE_POSTS_MAX),
             hashes: Semaphore::new(1),
-            lookups: Semaphore::new(VERSION_CHECKS_MAX),
+            lookups: Semaphore::new(CONCURRENT_VERSION_CHECKS_MAX),
         });
-        let members = Members {
+        let members = AttachedPeers {
             local: Arc::clone(&local),
             peers: BTreeMap::new(),
             correspondents: VecDeque::new(),
         };
         *shared.members.write() = Some(members);
         let known = local.replica.reader().members();
-        self.update(&known);
+        self.update_peers(&known);
         let transport = self.clone();
-        shared.tasks.spawn(async move { transport.follow(&local.replica, known).await });
+        shared
+            .tasks
+            .spawn(async move { transport.follow_member_list(&local.replica, known).await });
     }
 
     /// Updates the peers on each change of the member list, until the replica stops.
-    async fn follow(&self, replica: &Replica, mut known: Vec<pb::Member>) {
+    async fn follow_member_list(&self, replica: &Replica, mut known: Vec<pb::Member>) {
         while let Some(now) = replica.members_changed(&known).await {
-            self.update(&now);
+            self.update_peers(&now);
             known = now;
         }
     }
 
     /// Connects to new members, and disconnects those that have left.
-    fn update(&self, list: &[pb::Member]) {
+    fn update_peers(&self, list: &[pb::Member]) {
         let mut members = self.shared.members.write();
-        let Some(Members { local, peers, correspondents }) = &mut *members else { return };
+        let Some(AttachedPeers { local, peers, correspondents }) = &mut *members else { return };
         let is_listed = |id: MemberId| list.iter().any(|member| member.id == id.0);
         peers.retain(|id, _| {
             if !is_listed(*id) {
@@ -205,13 +207,14 @@ impl Transport {
             is_listed(*id)
         });
         local.relocated.lock().retain(|id, _| is_listed(*id));
-        let is_named =
-            |name: &str| name == UNKNOWN_LABEL || identity::member_id(name).is_some_and(is_listed);
-        local.metrics.retain(&is_named);
+        let is_named = |name: &str| {
+            name == UNKNOWN_SENDER_LABEL || identity::parse_member_id(name).is_some_and(is_listed)
+        };
+        local.metrics.retain_listed_members(&is_named);
         for member in list.iter().filter(|member| member.id != local.id().0) {
             let (id, urls) = (MemberId(member.id), &member.peer_ur_ls);
             match peers.get(&id) {
-                Some(peer) => peer.urls.update(urls),
+                Some(peer) => peer.urls.set_from_member_list(urls),
                 None => {
                     let peer = id.to_string();
                     tracing::info!("added-peer-id" = peer, ?urls, "added member");
@@ -225,9 +228,9 @@ impl Transport {
         correspondents.retain(|(id, queue)| {
             let Some(peer) = peers.get(id) else { return true };
             if !local.replica.reader().is_compatible() {
-                peer.known.set_kat();
+                peer.known.mark_as_kat();
             }
-            for message in queue.drain() {
+            for message in queue.disconnect_and_drain() {
                 peer.send(message);
             }
             false
@@ -235,74 +238,87 @@ impl Transport {
     }
 
     /// Returns the ID, recorded state and URLs of a request's sender, if it is in the member list.
-    fn listed(&self, headers: &HeaderMap) -> Option<(MemberId, Arc<PeerRecord>, Arc<PeerUrls>)> {
+    fn listed_sender(
+        &self,
+        headers: &HeaderMap,
+    ) -> Option<(MemberId, Arc<PeerRecord>, Arc<PeerUrls>)> {
         let id = identity::sender_id(headers)?;
         self.with_peer(id, |peer| (id, Arc::clone(&peer.known), Arc::clone(&peer.urls)))
     }
 
     /// Whether the sender of a request runs kat, and not stock etcd.
-    pub(super) async fn runs_kat(&self, local: &LocalMember, headers: &HeaderMap) -> bool {
-        if let Some((_, known, urls)) = self.listed(headers) {
+    pub(super) async fn sender_runs_kat(&self, local: &LocalMember, headers: &HeaderMap) -> bool {
+        if let Some((_, known, urls)) = self.listed_sender(headers) {
             // A learner with an empty store does not know its own URLs.
-            let url = urls.used().unwrap_or_default();
-            return known.is_kat() || known::runs_kat(&local.client, headers, &url).await;
+            let url = urls.current_url().unwrap_or_default();
+            return known.is_kat() || known::peer_runs_kat(&local.client, headers, &url).await;
         }
-        if crate::net::version::is_kat(headers) {
+        if crate::net::version::has_kat_version_header(headers) {
             return true;
         }
         let Ok(_place) = local.lookups.try_acquire() else { return false };
-        let url = identity::sender(headers).and_then(|(_, urls)| urls.into_iter().next());
-        known::runs_kat(&local.client, headers, &url.unwrap_or_default()).await
+        let url =
+            identity::sender_id_and_urls(headers).and_then(|(_, urls)| urls.into_iter().next());
+        known::peer_runs_kat(&local.client, headers, &url.unwrap_or_default()).await
     }
 
     /// Checks that a request in a member's name comes from that member's real process, and not from
     /// one with a copied or outdated data directory. Senders outside the member list pass.
-    pub(super) async fn check_process(
+    pub(super) async fn check_sender_process(
         &self,
         local: &LocalMember,
         headers: &HeaderMap,
     ) -> Result<(), Exclusion> {
-        let Some((id, known, urls)) = self.listed(headers) else { return Ok(()) };
-        known::admit(local, id, (&known, &urls), identity::process(headers)).await
+        let Some((id, known, urls)) = self.listed_sender(headers) else { return Ok(()) };
+        known::verify_member_process(
+            local,
+            id,
+            (&known, &urls),
+            identity::parse_process_header(headers),
+        )
+        .await
     }
 
     /// Records the append acknowledgement in a POSTed raft message, so that a later process of that
     /// member whose log lacks those entries is rejected.
-    pub(super) fn record_posted_promise(
+    pub(super) fn record_posted_ack(
         &self,
         local: &LocalMember,
         headers: &HeaderMap,
         message: &Message,
     ) {
-        if let Some((_, known, _)) = self.listed(headers)
-            && let Some(process) = identity::process_of(headers, MemberId(message.from))
+        if let Some((_, known, _)) = self.listed_sender(headers)
+            && let Some(process) = identity::process_if_sent_by(headers, MemberId(message.from))
         {
-            known.record_posted_promise(message, process, &local.replica.status());
+            known.record_posted_ack(message, process, &local.replica.status());
         }
     }
 
     /// Opens a send queue to a request's sender if the sender is not in the member list: this
     /// member may be lagging, and raft must be able to respond.
     pub(super) fn add_unlisted_sender(&self, headers: &HeaderMap) {
-        let Some((id, urls)) = identity::sender(headers) else { return };
+        let Some((id, urls)) = identity::sender_id_and_urls(headers) else { return };
         {
             let members = self.shared.members.read();
             let Some(members) = &*members else { return };
-            if members.knows(id) || members.local.replica.reader().was_removed(id) {
+            if members.has_member(id) || members.local.replica.reader().was_removed(id) {
                 return;
             }
         }
         let mut members = self.shared.members.write();
-        let Some(members) = members.as_mut().filter(|members| !members.knows(id)) else { return };
-        let Members { local, correspondents, .. } = members;
+        let Some(members) = members.as_mut().filter(|members| !members.has_member(id)) else {
+            return;
+        };
+        let AttachedPeers { local, correspondents, .. } = members;
         if correspondents.len() >= UNLISTED_SENDERS_MAX
             && let Some((_, oldest)) = correspondents.pop_front()
         {
             oldest.close();
         }
-        let queue = posts::queue();
+        let queue = posts::new_post_queue();
         let urls = Arc::new(urls.into());
-        let sending = posts::send(Arc::clone(local), id, urls, queue.connect());
+        let sending =
+            posts::post_queued_messages(Arc::clone(local), id, urls, queue.attach_consumer());
         self.shared.tasks.spawn(sending);
         correspondents.push_back((id, queue));
     }
@@ -346,31 +362,31 @@ impl Transport {
     /// Rejects all further snapshots. After this call no snapshot is being installed, so the
     /// member's files can be removed once it has stopped.
     pub async fn refuse_snapshots(&self) {
-        if let Ok(local) = self.attached() {
-            local.arrivals.close().await;
+        if let Ok(local) = self.local_member() {
+            local.arrivals.stop_accepting().await;
         }
     }
 
     /// Returns the highest term and index that a member has voted in or acknowledged, as far as
     /// this process knows. A new process of that member whose log is behind them is rejected.
     pub fn promised(&self, member: MemberId) -> (Term, LogIndex) {
-        self.with_peer(member, |peer| peer.known.promised()).unwrap_or_default()
+        self.with_peer(member, |peer| peer.known.highest_acknowledged()).unwrap_or_default()
     }
 
     /// Returns since when a member is connected; `None` if it is not.
     pub fn active_since(&self, member: MemberId) -> Option<Instant> {
-        self.with_peer(member, |peer| peer.activity.since())?
+        self.with_peer(member, |peer| peer.activity.connected_since())?
     }
 
     /// Returns since when a member is connected, counted from the first connection in either
     /// direction; `None` if it is not connected.
     pub(crate) fn connected_since(&self, member: MemberId) -> Option<Instant> {
-        self.with_peer(member, |peer| peer.activity.since_either())?
+        self.with_peer(member, |peer| peer.activity.connected_either_way_since())?
     }
 
     /// Returns when a member's connection was lost; `None` if it is connected, or never was.
     pub fn lost_since(&self, member: MemberId) -> Option<Instant> {
-        self.with_peer(member, |peer| peer.activity.lost())?
+        self.with_peer(member, |peer| peer.activity.disconnected_at())?
     }
 
     /// Whether this member is sending a snapshot to `member`. A new member connects only after it
@@ -381,32 +397,33 @@ impl Transport {
 
     /// Returns the response body for a stream that a member has opened; `None` if the member is not
     /// in the member list.
-    pub(super) fn connect(
+    pub(super) fn attach_outgoing_stream(
         &self,
         member: MemberId,
-        channel: Channel,
+        channel: RaftStreamKind,
         is_stock: bool,
     ) -> Option<OutgoingStream> {
-        self.with_peer(member, |peer| peer.connect(channel, is_stock))
+        self.with_peer(member, |peer| peer.attach_outgoing_stream(channel, is_stock))
     }
 
     /// Returns a member's label in metrics. A sender can claim any ID, so only listed members get
     /// their own label.
     pub(super) fn metric_label(&self, member: MemberId) -> String {
-        self.with_peer(member, |_| member.to_string()).unwrap_or_else(|| UNKNOWN_LABEL.to_owned())
+        self.with_peer(member, |_| member.to_string())
+            .unwrap_or_else(|| UNKNOWN_SENDER_LABEL.to_owned())
     }
 
     /// Returns a member's peer URLs, starting with the URL in use.
     ///
     /// # Errors
     /// Fails if the member is not in the member list.
-    pub(super) fn urls(&self, member: MemberId) -> Result<Vec<String>, Status> {
-        Ok(self.urls_of(member).ok_or(refusals::NO_LEADER)?.all())
+    pub(super) fn peer_urls(&self, member: MemberId) -> Result<Vec<String>, Status> {
+        Ok(self.shared_peer_urls(member).ok_or(refusals::NO_LEADER)?.all())
     }
 
     /// Returns the peer URL list that all connections to a member share; `None` if the member is
     /// not in the member list.
-    pub(super) fn urls_of(&self, member: MemberId) -> Option<Arc<PeerUrls>> {
+    pub(super) fn shared_peer_urls(&self, member: MemberId) -> Option<Arc<PeerUrls>> {
         self.with_peer(member, |peer| Arc::clone(&peer.urls))
     }
 
@@ -429,7 +446,7 @@ impl Transport {
     }
 
     /// Returns the HTTP client for peers, which also works before the transport is attached.
-    pub(super) fn client(&self) -> Arc<Client> {
+    pub(super) fn http_client(&self) -> Arc<Client> {
         Arc::clone(&self.shared.client)
     }
 
@@ -440,7 +457,7 @@ impl Transport {
     }
 
     /// Returns this member's state, or a 503 error while no replica is attached.
-    pub(super) fn attached(&self) -> Result<Arc<LocalMember>, PeerError> {
+    pub(super) fn local_member(&self) -> Result<Arc<LocalMember>, PeerError> {
         let members = self.shared.members.read();
         let local = members.as_ref().map(|members| Arc::clone(&members.local));
         local.ok_or_else(|| PeerError::new(StatusCode::SERVICE_UNAVAILABLE, "not ready"))
@@ -452,12 +469,12 @@ impl Transport {
     }
 
     /// The metrics of the connections.
-    pub(crate) fn metrics(&self) -> Vec<MetricFamily> {
+    pub(crate) fn gather_metrics(&self) -> Vec<MetricFamily> {
         let members = self.shared.members.read();
         let migration = &self.shared.metrics.migration;
-        if let Some(Members { local, peers, .. }) = &*members {
+        if let Some(AttachedPeers { local, peers, .. }) = &*members {
             migration.compatible.set(local.replica.reader().is_compatible().into());
-            let stock = peers.values().map(|peer| i64::from(peer.known.is_stock()));
+            let stock = peers.values().map(|peer| i64::from(peer.known.is_stock_etcd()));
             migration.stock_members.set(stock.sum());
         }
         self.shared.metrics.gather()
@@ -466,14 +483,16 @@ impl Transport {
     /// Whether a member ran stock etcd when it last answered.
     #[doc(hidden)]
     pub fn runs_stock(&self, member: MemberId) -> bool {
-        self.with_peer(member, |peer| peer.known.is_stock()).unwrap_or(false)
+        self.with_peer(member, |peer| peer.known.is_stock_etcd()).unwrap_or(false)
     }
 
     /// Whether this member started less than `within` ago, and is connected to a stock etcd member
     /// that has not opened its stream to this member yet.
-    pub(crate) fn awaits_stock_stream(&self, within: Duration) -> bool {
+    pub(crate) fn awaits_stream_from_etcd(&self, within: Duration) -> bool {
         let awaits = |peer: &Peer| {
-            peer.activity.since().is_some() && peer.known.is_stock() && !peer.has_opened_stream()
+            peer.activity.connected_since().is_some()
+                && peer.known.is_stock_etcd()
+                && !peer.has_opened_stream()
         };
         self.shared.began.elapsed() < within
             && self.shared.members.read().iter().flat_map(|it| it.peers.values()).any(awaits)
@@ -481,7 +500,7 @@ impl Transport {
 
     /// Whether `member`, unless it runs stock etcd, has no stream open to this member.
     pub(crate) fn awaits_stream_of(&self, member: MemberId) -> bool {
-        self.with_peer(member, |peer| !peer.known.is_stock() && !peer.has_opened_stream())
+        self.with_peer(member, |peer| !peer.known.is_stock_etcd() && !peer.has_opened_stream())
             .unwrap_or(false)
     }
 
@@ -490,8 +509,8 @@ impl Transport {
     pub fn oldest_stock_release(&self) -> Option<kat_core::store::stock::Release> {
         let members = self.shared.members.read();
         let peers = members.as_ref()?.peers.values();
-        let connected = peers.filter(|peer| peer.activity.since().is_some());
-        connected.filter_map(|peer| peer.known.stock_release()).min()
+        let connected = peers.filter(|peer| peer.activity.connected_since().is_some());
+        connected.filter_map(|peer| peer.known.stock_etcd_release()).min()
     }
 
     /// Whether all other members ran kat when they last answered.
@@ -513,20 +532,21 @@ impl Transport {
 impl Peers for Transport {
     fn send(&self, message: Message) -> bool {
         let members = self.shared.members.read();
-        let Some(Members { local, peers, correspondents }) = &*members else { return false };
+        let Some(AttachedPeers { local, peers, correspondents }) = &*members else { return false };
         let suits_stock = || local.replica.reader().is_compatible() && !has_kat_entries(&message);
         let to = MemberId(message.to);
         let is_snapshot = message.r#type() == MessageType::MsgSnapshot;
         let counted = |is_queued: bool| {
             if !is_queued {
-                local.count_failure(to);
+                local.count_send_failure(to);
             }
             is_queued
         };
         match peers.get(&to) {
             Some(peer) if !peer.known.is_kat() && !suits_stock() => false,
             Some(peer) if is_snapshot => {
-                let (upload, this, local) = (peer.upload(message), self.clone(), Arc::clone(local));
+                let (upload, this, local) =
+                    (peer.send_snapshot(message), self.clone(), Arc::clone(local));
                 self.shared.tasks.spawn(async move {
                     upload.await;
                     if local.replica.has_finding() {

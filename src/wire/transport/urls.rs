@@ -4,10 +4,10 @@ use parking_lot::Mutex;
 
 /// A member's peer URLs, and which of them is in use.
 #[derive(Debug, Default)]
-pub(super) struct PeerUrls(Mutex<List>);
+pub(super) struct PeerUrls(Mutex<PeerUrlsState>);
 
 #[derive(Debug, Default)]
-struct List {
+struct PeerUrlsState {
     /// The member's URLs according to the member list.
     listed: Vec<String>,
     /// The URLs to dial: the listed URLs, or those to which the member has moved since.
@@ -17,17 +17,17 @@ struct List {
 
 impl From<Vec<String>> for PeerUrls {
     fn from(urls: Vec<String>) -> PeerUrls {
-        PeerUrls(Mutex::new(List { listed: urls.clone(), urls, used: 0 }))
+        PeerUrls(Mutex::new(PeerUrlsState { listed: urls.clone(), urls, used: 0 }))
     }
 }
 
 impl PeerUrls {
     /// Sets the URLs from the member list. If they have changed, they also replace any override
     /// that `relocate` has set.
-    pub(super) fn update(&self, urls: &[String]) {
+    pub(super) fn set_from_member_list(&self, urls: &[String]) {
         let mut list = self.0.lock();
         if list.listed != urls {
-            *list = List { listed: urls.to_vec(), urls: urls.to_vec(), used: 0 };
+            *list = PeerUrlsState { listed: urls.to_vec(), urls: urls.to_vec(), used: 0 };
         }
     }
 
@@ -51,13 +51,13 @@ impl PeerUrls {
     }
 
     /// Returns the URL in use; `None` if the member has no URLs.
-    pub(super) fn used(&self) -> Option<String> {
+    pub(super) fn current_url(&self) -> Option<String> {
         let list = self.0.lock();
         list.urls.get(list.used).cloned()
     }
 
     /// Records that `url` has failed, and switches to the next URL if `url` is still in use.
-    pub(super) fn failed(&self, url: &str) {
+    pub(super) fn on_url_failed(&self, url: &str) {
         let mut list = self.0.lock();
         if list.urls.get(list.used).is_some_and(|used| used == url) {
             list.used = (list.used + 1) % list.urls.len();
@@ -72,17 +72,17 @@ mod tests {
     #[test]
     fn after_a_failure_the_next_url_is_used() {
         let urls = PeerUrls::default();
-        assert_eq!(urls.used(), None);
-        urls.failed("a");
+        assert_eq!(urls.current_url(), None);
+        urls.on_url_failed("a");
         let list = |names: &[&str]| names.iter().map(ToString::to_string).collect::<Vec<_>>();
-        urls.update(&list(&["a", "b"]));
-        urls.failed("a");
-        urls.failed("a");
+        urls.set_from_member_list(&list(&["a", "b"]));
+        urls.on_url_failed("a");
+        urls.on_url_failed("a");
         assert_eq!(urls.all(), ["b", "a"], "the second report was about the old one");
-        urls.update(&list(&["a", "b"]));
-        assert_eq!(urls.used().as_deref(), Some("b"));
-        urls.update(&list(&["c"]));
-        urls.failed("c");
-        assert_eq!(urls.used().as_deref(), Some("c"));
+        urls.set_from_member_list(&list(&["a", "b"]));
+        assert_eq!(urls.current_url().as_deref(), Some("b"));
+        urls.set_from_member_list(&list(&["c"]));
+        urls.on_url_failed("c");
+        assert_eq!(urls.current_url().as_deref(), Some("c"));
     }
 }

@@ -3,7 +3,7 @@
 use axum::response::Response;
 use http::StatusCode;
 
-use crate::net::respond::{JSON, respond};
+use crate::net::respond::{JSON_CONTENT_TYPE, respond};
 use crate::net::version::ETCD_VERSION;
 use kat_core::store::Reader;
 
@@ -13,7 +13,7 @@ use kat_core::store::Reader;
 /// For peers, the cluster version is unparsable on purpose, unless a migration from etcd is
 /// unfinished. Stock etcd reads it before it joins, and then refuses to start instead of failing on
 /// kat's log entries.
-pub(crate) fn version(reader: &Reader, format: Option<u32>) -> Response {
+pub(crate) fn build_version_response(reader: &Reader, format: Option<u32>) -> Response {
     let cluster = reader.cluster_version();
     let storage = cluster.as_deref().unwrap_or("unknown");
     let cluster = cluster.as_deref().unwrap_or("not_decided");
@@ -28,5 +28,5 @@ pub(crate) fn version(reader: &Reader, format: Option<u32>) -> Response {
     let body = format!(
         r#"{{"etcdserver":"{server}","etcdcluster":"{cluster}","storage":"{storage}"{format}}}"#
     );
-    respond(StatusCode::OK, JSON, body)
+    respond(StatusCode::OK, JSON_CONTENT_TYPE, body)
 }

@@ -369,11 +369,14 @@ fn a_follower_acknowledges_nothing_to_a_leader_that_lacks_its_committed_entries(
         core.step(message);
     }
     let turn = core.turn();
-    assert!(core.is_forked() && turn.writes.iter().all(|write| write.messages.is_empty()));
+    assert!(
+        core.has_diverged_from_leader()
+            && turn.writes.iter().all(|write| write.messages.is_empty())
+    );
     assert_eq!(kinds(&turn.messages), [peer::MessageType::MsgHeartbeatResponse; 2]);
     assert!(turn.messages.iter().all(|it| it.reject && it.index == 5));
     core.step(peer::Message { term: 4, ..append(3, 6, 6) });
-    assert!(!core.is_forked(), "this leader has the entries");
+    assert!(!core.has_diverged_from_leader(), "this leader has the entries");
 }
 
 #[test]

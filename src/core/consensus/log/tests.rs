@@ -101,7 +101,7 @@ fn a_hole_is_not_repaired_by_forgetting() {
     let engine = new_engine();
     append(&mut open(&engine, 1).unwrap(), &[(2, 1), (3, 1), (4, 1)]);
     let mut batch = Batch::default();
-    batch.delete(ENTRIES, &3u64.to_be_bytes());
+    batch.delete(ENTRIES_FAMILY, &3u64.to_be_bytes());
     engine.write_synced(batch);
     assert_eq!(refusal(&engine, 1), "raft log: entry 3 is missing before 4");
 }
@@ -111,7 +111,7 @@ fn an_entry_that_is_no_entry_is_refused() {
     let engine = new_engine();
     append(&mut open(&engine, 1).unwrap(), &[(2, 1)]);
     let mut batch = Batch::default();
-    batch.put(ENTRIES, &2u64.to_be_bytes(), &[0xff; 9]);
+    batch.put(ENTRIES_FAMILY, &2u64.to_be_bytes(), &[0xff; 9]);
     engine.write_synced(batch);
     let why = refusal(&engine, 1);
     assert!(why.starts_with("raft log: entry 2 cannot be read: "), "{why}");
@@ -136,8 +136,8 @@ fn rows_that_are_left_before_the_cut_do_not_count() {
     let engine = new_engine();
     append(&mut open(&engine, 1).unwrap(), &[(2, 1), (3, 1), (4, 1)]);
     let mut batch = Batch::default();
-    batch.delete(ENTRIES, &3u64.to_be_bytes());
-    batch.put(META, b"cut", &encode_pair(4, 2));
+    batch.delete(ENTRIES_FAMILY, &3u64.to_be_bytes());
+    batch.put(META_FAMILY, b"cut", &encode_u64_pair(4, 2));
     engine.write_synced(batch);
     assert_eq!(last_entry(&*engine).unwrap(), (LogIndex(4), Term(2)));
     append(&mut open(&engine, 4).unwrap(), &[(5, 2)]);

@@ -7,8 +7,8 @@
 use std::io::{self, Read, Seek, SeekFrom};
 
 use super::page::{
-    BRANCH, BUCKET, BUCKET_BYTES, ELEMENT_BYTES, HEADER_BYTES, LEAF, MAGIC, META_BYTES, VERSION,
-    fnv,
+    BBOLT_FORMAT_VERSION, BBOLT_MAGIC, BRANCH_PAGE_TYPE, BUCKET_ELEMENT_FLAG, BUCKET_HEADER_BYTES,
+    ELEMENT_BYTES, LEAF_PAGE_TYPE, META_FIELDS_BYTES, PAGE_HEADER_BYTES, fnv1a_64,
 };
 
 /// The smallest page size. Each power of two up to `PAGE_BYTES_MAX` is a valid page size.
@@ -18,11 +18,11 @@ const PAGE_BYTES_MAX: u64 = PAGE_BYTES_MIN << 15;
 
 /// The maximum depth of pages, including nested buckets. bbolt's branch pages have hundreds of
 /// children, and etcd does not nest buckets.
-const DEPTH_MAX: usize = 64;
+const TREE_DEPTH_MAX: usize = 64;
 
 /// The most bytes of pages in memory at a time. A bbolt page overflows only for a large row, and
 /// each of etcd's rows arrived in a single request.
-const LOADED_BYTES_MAX: usize = 256 << 20;
+const LOADED_PAGE_BYTES_MAX: usize = 256 << 20;
 
 /// An item of a bbolt file. The reader yields the items in file order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,7 +47,7 @@ pub fn read<R: Read + Seek>(
     mut file: R,
     mut take: impl FnMut(Item<'_>) -> io::Result<()>,
 ) -> io::Result<()> {
-    walk(&mut file, &[], &mut take)
+    visit_items(&mut file, &[], &mut take)
 }
 
 /// Calls `take` with the bucket, key and value of each row. The `skipped` buckets are not read.
@@ -57,7 +57,7 @@ pub fn each_row(
     mut take: impl FnMut(&[u8], &[u8], &[u8]) -> io::Result<()>,
 ) -> io::Result<()> {
     let mut bucket = Vec::new();
-    walk(&mut file, skipped, &mut |item| {
+    visit_items(&mut file, skipped, &mut |item| {
         match item {
             Item::Bucket(name) => name.clone_into(&mut bucket),
             Item::Row(key, row) => take(&bucket, key, row)?,
@@ -68,19 +68,19 @@ pub fn each_row(
 }
 
 /// A file that can be read at any position.
-trait Source: Read + Seek {}
+trait ReadSeek: Read + Seek {}
 
-impl<R: Read + Seek> Source for R {}
+impl<R: Read + Seek> ReadSeek for R {}
 
 /// Visits all items of a file. Not generic, so that it is compiled here and not in a less optimised
 /// crate that calls it.
-fn walk(
-    mut file: &mut dyn Source,
+fn visit_items(
+    mut file: &mut dyn ReadSeek,
     skipped: &[&[u8]],
     take: &mut ItemVisitor<'_>,
 ) -> io::Result<()> {
     let bytes = file.seek(SeekFrom::End(0))?;
-    let meta = Meta::find(&mut file, bytes)?;
+    let meta = MetaPage::find_current(&mut file, bytes)?;
     if meta.pages > bytes / meta.page_bytes {
         return Err(malformed_error("the file is truncated"));
     }
@@ -88,9 +88,10 @@ fn walk(
         usize::try_from(meta.pages).ok().ok_or_else(|| malformed_error("too many pages"))?;
     let met = vec![false; pages];
     let page_bytes = usize::try_from(meta.page_bytes).expect("it is at most PAGE_BYTES_MAX");
-    let mut walk = Walk { file, page_bytes, skipped, met, depth: 0, bytes: 0, take: &mut *take };
+    let mut walk =
+        TreeWalker { file, page_bytes, skipped, met, depth: 0, bytes: 0, take: &mut *take };
     walk.met.iter_mut().take(2).for_each(|met| *met = true);
-    walk.tree(meta.root, &mut Vec::new())
+    walk.visit_tree(meta.root, &mut Vec::new())
 }
 
 /// Returns the error for a malformed snapshot.
@@ -121,25 +122,26 @@ fn usize_at(bytes: &[u8], at: usize) -> Option<usize> {
 }
 
 /// The fields of a meta page: page size, root page ID, page count and transaction ID.
-struct Meta {
+struct MetaPage {
     page_bytes: u64,
     root: u64,
     pages: u64,
     transaction: u64,
 }
 
-impl Meta {
+impl MetaPage {
     /// Returns the valid meta page with the later transaction. The second meta page's offset is the
     /// page size, which the first one records. If the first is invalid, every size is tried.
-    fn find(file: &mut (impl Read + Seek), bytes: u64) -> io::Result<Meta> {
-        let first = Meta::at(file, bytes, 0)?;
+    fn find_current(file: &mut (impl Read + Seek), bytes: u64) -> io::Result<MetaPage> {
+        let first = MetaPage::read_at(file, bytes, 0)?;
         let second = match &first {
-            Some(first) => Meta::at(file, bytes, first.page_bytes)?,
+            Some(first) => MetaPage::read_at(file, bytes, first.page_bytes)?,
             None => {
                 let mut second = None;
                 let mut place = PAGE_BYTES_MIN;
                 while second.is_none() && place <= PAGE_BYTES_MAX {
-                    second = Meta::at(file, bytes, place)?.filter(|meta| meta.page_bytes == place);
+                    second = MetaPage::read_at(file, bytes, place)?
+                        .filter(|meta| meta.page_bytes == place);
                     place *= 2;
                 }
                 second
@@ -150,25 +152,29 @@ impl Meta {
     }
 
     /// Reads the meta page at byte offset `place`, if it is valid. `bytes` is the file's size.
-    fn at(file: &mut (impl Read + Seek), bytes: u64, place: u64) -> io::Result<Option<Meta>> {
-        let mut page = [0; HEADER_BYTES + META_BYTES];
+    fn read_at(
+        file: &mut (impl Read + Seek),
+        bytes: u64,
+        place: u64,
+    ) -> io::Result<Option<MetaPage>> {
+        let mut page = [0; PAGE_HEADER_BYTES + META_FIELDS_BYTES];
         if bytes < place + page.len() as u64 {
             return Ok(None);
         }
         file.seek(SeekFrom::Start(place))?;
         file.read_exact(&mut page)?;
-        Ok(Meta::parse(&page[HEADER_BYTES..]))
+        Ok(MetaPage::parse(&page[PAGE_HEADER_BYTES..]))
     }
 
-    fn parse(meta: &[u8]) -> Option<Meta> {
-        let is_good = u32_at(meta, 0)? == MAGIC
-            && u32_at(meta, 4)? == VERSION
-            && u64_at(meta, 56)? == fnv(&meta[..56]);
+    fn parse(meta: &[u8]) -> Option<MetaPage> {
+        let is_good = u32_at(meta, 0)? == BBOLT_MAGIC
+            && u32_at(meta, 4)? == BBOLT_FORMAT_VERSION
+            && u64_at(meta, 56)? == fnv1a_64(&meta[..56]);
         let page_bytes = u64::from(u32_at(meta, 8)?);
         let is_size =
             page_bytes.is_power_of_two() && (PAGE_BYTES_MIN..=PAGE_BYTES_MAX).contains(&page_bytes);
         let (root, pages, transaction) = (u64_at(meta, 16)?, u64_at(meta, 40)?, u64_at(meta, 48)?);
-        (is_good && is_size).then_some(Meta { page_bytes, root, pages, transaction })
+        (is_good && is_size).then_some(MetaPage { page_bytes, root, pages, transaction })
     }
 }
 
@@ -189,21 +195,25 @@ impl<'a> Page<'a> {
         Ok(Page { number, bytes, kind, count: count.into() })
     }
 
-    fn bad(&self, what: &str) -> io::Error {
+    fn malformed(&self, what: &str) -> io::Error {
         malformed_error(format!("page {}: {what}", self.number))
     }
 
     /// Returns the ID of the child page that a branch element points to.
-    fn child(&self, element: usize) -> io::Result<u64> {
-        let place = HEADER_BYTES + element * ELEMENT_BYTES;
-        u64_at(self.bytes, place + 8).ok_or_else(|| self.bad("truncated branch element"))
+    fn child_page_id(&self, element: usize) -> io::Result<u64> {
+        let place = PAGE_HEADER_BYTES + element * ELEMENT_BYTES;
+        u64_at(self.bytes, place + 8).ok_or_else(|| self.malformed("truncated branch element"))
     }
 
     /// Returns the flags, key and value of a leaf element. `end` is the offset where the previous
     /// element's data ends, and is advanced: elements must not overlap.
-    fn row(&self, element: usize, end: &mut usize) -> io::Result<(u32, &'a [u8], &'a [u8])> {
+    fn leaf_element(
+        &self,
+        element: usize,
+        end: &mut usize,
+    ) -> io::Result<(u32, &'a [u8], &'a [u8])> {
         let row = || {
-            let place = HEADER_BYTES + element * ELEMENT_BYTES;
+            let place = PAGE_HEADER_BYTES + element * ELEMENT_BYTES;
             let flags = u32_at(self.bytes, place)?;
             let begin = place.checked_add(usize_at(self.bytes, place + 4)?)?;
             let value = begin.checked_add(usize_at(self.bytes, place + 8)?)?;
@@ -213,14 +223,14 @@ impl<'a> Page<'a> {
             is_free.then_some((behind, (flags, key, value)))
         };
         let (behind, row) =
-            row().ok_or_else(|| self.bad("leaf elements overlap or are out of bounds"))?;
+            row().ok_or_else(|| self.malformed("leaf elements overlap or are out of bounds"))?;
         *end = behind;
         Ok(row)
     }
 }
 
 /// The state of a depth-first traversal of a bbolt file.
-struct Walk<'a, R> {
+struct TreeWalker<'a, R> {
     file: R,
     page_bytes: usize,
     skipped: &'a [&'a [u8]],
@@ -232,24 +242,29 @@ struct Walk<'a, R> {
     take: &'a mut ItemVisitor<'a>,
 }
 
-impl<R: Read + Seek> Walk<'_, R> {
+impl<R: Read + Seek> TreeWalker<'_, R> {
     /// Visits all rows of the tree at page `root`. `last` is the last key visited so far: each key
     /// must be greater, and then replaces it.
-    fn tree(&mut self, root: u64, last: &mut Vec<u8>) -> io::Result<()> {
-        let bytes = self.pages(root)?;
+    fn visit_tree(&mut self, root: u64, last: &mut Vec<u8>) -> io::Result<()> {
+        let bytes = self.read_page(root)?;
         let page = Page::parse(root, &bytes)?;
         self.bytes += bytes.len();
-        self.deeper(|walk| match page.kind {
-            LEAF => walk.leaf(&page, last),
-            BRANCH => (0..page.count).try_for_each(|at| walk.tree(page.child(at)?, last)),
-            _ => Err(page.bad("neither a leaf nor a branch")),
+        self.with_depth_limit(|walk| match page.kind {
+            LEAF_PAGE_TYPE => walk.visit_leaf(&page, last),
+            BRANCH_PAGE_TYPE => {
+                (0..page.count).try_for_each(|at| walk.visit_tree(page.child_page_id(at)?, last))
+            }
+            _ => Err(page.malformed("neither a leaf nor a branch")),
         })?;
         self.bytes -= bytes.len();
         Ok(())
     }
 
-    fn deeper(&mut self, work: impl FnOnce(&mut Self) -> io::Result<()>) -> io::Result<()> {
-        if self.depth == DEPTH_MAX {
+    fn with_depth_limit(
+        &mut self,
+        work: impl FnOnce(&mut Self) -> io::Result<()>,
+    ) -> io::Result<()> {
+        if self.depth == TREE_DEPTH_MAX {
             return Err(malformed_error("the tree is too deep"));
         }
         self.depth += 1;
@@ -259,7 +274,7 @@ impl<R: Read + Seek> Walk<'_, R> {
     }
 
     /// Reads a page with its overflow pages.
-    fn pages(&mut self, number: u64) -> io::Result<Vec<u8>> {
+    fn read_page(&mut self, number: u64) -> io::Result<Vec<u8>> {
         let bad = |what: &str| malformed_error(format!("page {number}: {what}"));
         let at = usize::try_from(number).unwrap_or(usize::MAX);
         if at >= self.met.len() {
@@ -279,7 +294,7 @@ impl<R: Read + Seek> Walk<'_, R> {
         }
         run.fill(true);
         let length = run.len().saturating_mul(self.page_bytes);
-        if length > LOADED_BYTES_MAX - self.bytes {
+        if length > LOADED_PAGE_BYTES_MAX - self.bytes {
             return Err(bad("exceeds the size limit"));
         }
         bytes.resize(length, 0);
@@ -287,23 +302,23 @@ impl<R: Read + Seek> Walk<'_, R> {
         Ok(bytes)
     }
 
-    fn leaf(&mut self, page: &Page<'_>, last: &mut Vec<u8>) -> io::Result<()> {
-        let mut end = HEADER_BYTES + page.count * ELEMENT_BYTES;
+    fn visit_leaf(&mut self, page: &Page<'_>, last: &mut Vec<u8>) -> io::Result<()> {
+        let mut end = PAGE_HEADER_BYTES + page.count * ELEMENT_BYTES;
         for element in 0..page.count {
-            let (flags, key, value) = page.row(element, &mut end)?;
+            let (flags, key, value) = page.leaf_element(element, &mut end)?;
             if *key <= **last {
-                return Err(page.bad("keys are out of order"));
+                return Err(page.malformed("keys are out of order"));
             }
             key.clone_into(last);
             match flags {
                 0 => (self.take)(Item::Row(key, value))?,
-                BUCKET if self.skipped.contains(&key) => {}
-                BUCKET => {
+                BUCKET_ELEMENT_FLAG if self.skipped.contains(&key) => {}
+                BUCKET_ELEMENT_FLAG => {
                     (self.take)(Item::Bucket(key))?;
-                    self.bucket(page, value)?;
+                    self.visit_bucket(page, value)?;
                     (self.take)(Item::End)?;
                 }
-                _ => return Err(page.bad("an element is neither a value nor a bucket")),
+                _ => return Err(page.malformed("an element is neither a value nor a bucket")),
             }
         }
         Ok(())
@@ -311,16 +326,16 @@ impl<R: Read + Seek> Walk<'_, R> {
 
     /// Visits the rows of a bucket. An inline bucket has root 0, and its leaf page follows the
     /// bucket header in `value`.
-    fn bucket(&mut self, page: &Page<'_>, value: &[u8]) -> io::Result<()> {
-        let small = value.get(BUCKET_BYTES..).zip(u64_at(value, 0));
-        let (small, root) = small.ok_or_else(|| page.bad("a bucket is truncated"))?;
+    fn visit_bucket(&mut self, page: &Page<'_>, value: &[u8]) -> io::Result<()> {
+        let small = value.get(BUCKET_HEADER_BYTES..).zip(u64_at(value, 0));
+        let (small, root) = small.ok_or_else(|| page.malformed("a bucket is truncated"))?;
         if root != 0 {
-            return self.tree(root, &mut Vec::new());
+            return self.visit_tree(root, &mut Vec::new());
         }
         let inside = Page::parse(page.number, small)?;
-        if inside.kind != LEAF {
-            return Err(page.bad("an inline bucket is not a leaf"));
+        if inside.kind != LEAF_PAGE_TYPE {
+            return Err(page.malformed("an inline bucket is not a leaf"));
         }
-        self.deeper(|walk| walk.leaf(&inside, &mut Vec::new()))
+        self.with_depth_limit(|walk| walk.visit_leaf(&inside, &mut Vec::new()))
     }
 }

@@ -7,7 +7,7 @@ use std::io::{self, Write};
 
 use proptest::prelude::*;
 
-use super::page::fnv;
+use super::page::fnv1a_64;
 use super::write::PAGE_BYTES;
 use super::{Item, Writer, write};
 
@@ -105,7 +105,7 @@ fn read(file: &[u8]) -> (Bucket, usize) {
         let meta = &page[16..80];
         assert_eq!(meta[..16], *b"\xed\xda\x0c\xed\x02\0\0\0\0\x10\0\0\0\0\0\0");
         assert_eq!(u64_at(meta, 40), pages, "the file ends with its last page");
-        assert_eq!(u64::from_le_bytes(at(meta, 56)), fnv(&meta[..56]));
+        assert_eq!(u64::from_le_bytes(at(meta, 56)), fnv1a_64(&meta[..56]));
         roots.push((u64_at(meta, 16), u64_at(meta, 32), u64_at(meta, 48)));
     }
     assert_eq!((roots[0].0, roots[0].1), (roots[1].0, roots[1].1));
@@ -179,8 +179,8 @@ fn a_file_without_rows_is_a_file() {
 
 #[test]
 fn the_checksum_of_a_meta_page_is_fnv() {
-    assert_eq!(fnv(b""), 0xcbf2_9ce4_8422_2325);
-    assert_eq!(fnv(b"foobar"), 0x8594_4171_f739_67e8);
+    assert_eq!(fnv1a_64(b""), 0xcbf2_9ce4_8422_2325);
+    assert_eq!(fnv1a_64(b"foobar"), 0x8594_4171_f739_67e8);
 }
 
 #[test]

@@ -6,8 +6,8 @@
 use std::io;
 use std::ops::ControlFlow;
 
-use super::log::{Backend, RaftLog};
-use super::stub::{ENTRIES, META};
+use super::log::{LogBackend, RaftLog};
+use super::stub::{ENTRIES_FAMILY, METADATA_FAMILY};
 use crate::engine::Cause;
 use crate::engine::durable::{MetadataRow, SyncedEndFile, SyncedPosition};
 use crate::engine::pinned::Pin;
@@ -32,12 +32,12 @@ impl RaftLog {
             return LogFileState::Whole;
         }
         self.with_backend(|backend| match backend {
-            Backend::Segments(segments) if segments.check_lost_files()? => {
+            LogBackend::Segments(segments) if segments.check_lost_files()? => {
                 Ok(LogFileState::LostEntries)
             }
-            Backend::Segments(_) | Backend::Found(_) => Ok(LogFileState::Whole),
-            Backend::Rocks(rocks) => {
-                if let Some(file) = rocks.lost_file() {
+            LogBackend::Segments(_) | LogBackend::Found(_) => Ok(LogFileState::Whole),
+            LogBackend::Rocks(rocks) => {
+                if let Some(file) = rocks.find_lost_file() {
                     let why = format!("{} is missing or truncated", file.display());
                     return Ok(LogFileState::Broken(why));
                 }
@@ -56,54 +56,59 @@ impl RaftLog {
     /// Panics as for a damaged file, with the reason `why` from [`LogFileState::Broken`]. No write
     /// succeeds afterwards.
     pub fn fail(&self, why: &str) -> ! {
-        self.failure.raise(&self.path, &why, true)
+        self.failure.classify_and_panic(&self.path, &why, true)
     }
 
     /// Panics if the path of one of the member's `directories` now names another directory. No
     /// write to the log succeeds afterwards.
     pub fn require(&self, directories: &[Pin]) {
         if let Err(changed) = directories.iter().try_for_each(|directory| directory.check()) {
-            self.failure.raise_as(Cause::DirectoryChanged.with(changed));
+            self.failure.record_and_panic(Cause::DirectoryChanged.with(changed));
         }
     }
 
     /// Records the log's synced position in the file `durable`, with an fsync if it has changed.
     pub fn record(&self) -> io::Result<()> {
-        self.durable().write(&self.path)
+        self.current_synced_end().write(&self.path)
     }
 
     /// Syncs the log, and records a clean shutdown at its current end. No write may follow.
     pub fn record_stop(&self) -> io::Result<()> {
         self.flush();
         let summary = match &*self.backend.read_recursive() {
-            Backend::Rocks(rocks) => Some(summary(rocks)),
-            Backend::Segments(_) | Backend::Found(_) => None,
+            LogBackend::Rocks(rocks) => Some(shutdown_summary(rocks)),
+            LogBackend::Segments(_) | LogBackend::Found(_) => None,
         };
         let stopped = rocks_files::manifest_generation_checksum(&self.path);
-        SyncedEndFile { stopped, summary, ..self.durable() }.write(&self.path)
+        SyncedEndFile { stopped, summary, ..self.current_synced_end() }.write(&self.path)
     }
 
-    fn durable(&self) -> SyncedEndFile {
+    fn current_synced_end(&self) -> SyncedEndFile {
         match &*self.backend.read_recursive() {
-            Backend::Rocks(rocks) => {
+            LogBackend::Rocks(rocks) => {
                 SyncedEndFile { sequence: rocks.synced_sequence(), ..SyncedEndFile::default() }
             }
-            Backend::Segments(segments) => {
-                SyncedEndFile { position: Some(segments.position()), ..SyncedEndFile::default() }
-            }
-            Backend::Found(_) => unreachable!("the log of a running member is resumed"),
+            LogBackend::Segments(segments) => SyncedEndFile {
+                position: Some(segments.synced_position()),
+                ..SyncedEndFile::default()
+            },
+            LogBackend::Found(_) => unreachable!("the log of a running member is resumed"),
         }
     }
 }
 
 /// Returns the last entry's key and the metadata rows of a log on RocksDB.
-fn summary(rocks: &Rocks) -> SyncedPosition {
+fn shutdown_summary(rocks: &Rocks) -> SyncedPosition {
     let mut small = Vec::new();
-    rocks.scan(META, &[], None, &mut |key, value| {
-        small.push(MetadataRow { family: META.0.into(), key: key.to_vec(), value: value.to_vec() });
+    rocks.scan(METADATA_FAMILY, &[], None, &mut |key, value| {
+        small.push(MetadataRow {
+            family: METADATA_FAMILY.0.into(),
+            key: key.to_vec(),
+            value: value.to_vec(),
+        });
         ControlFlow::Continue(())
     });
-    let last_key = rocks.last_key(ENTRIES).and_then(|key| key.try_into().ok());
+    let last_key = rocks.last_key(ENTRIES_FAMILY).and_then(|key| key.try_into().ok());
     SyncedPosition {
         last_key: last_key.map_or(0, u64::from_be_bytes),
         small,

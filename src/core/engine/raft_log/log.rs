@@ -9,10 +9,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
-use super::stub::{self, ENTRIES, META};
-use crate::engine::failure::{Cause, Failure, Panic};
+use super::stub::{self, ENTRIES_FAMILY, METADATA_FAMILY};
+use crate::engine::failure::{Cause, FirstFailure, Panic};
 use crate::engine::pinned;
-use crate::engine::segments::{self, InspectedSegments, Segments};
+use crate::engine::segments::{self, InspectedSegments, SegmentedLog};
 use crate::engine::space::free_bytes;
 use crate::engine::synced::sync_directory;
 use crate::engine::{
@@ -31,7 +31,7 @@ const LOST_RECORD_ERRORS: [io::ErrorKind; 3] =
 /// Bytes of rows that are copied in one batch.
 const COPY_BATCH_BYTES: usize = 1 << 20;
 /// The free bytes that the move to segments needs, in addition to twice the size of the log.
-const SPARE_BYTES: u64 = 16 << 20;
+const UPGRADE_SPARE_BYTES: u64 = 16 << 20;
 
 /// The raft log of a member. It has two column families: the entries, and a few metadata rows.
 pub struct RaftLog {
@@ -42,27 +42,27 @@ pub struct RaftLog {
     /// Held during each write. While the log is copied to segments, it collects the new batches.
     pub(super) writing: Mutex<Option<Vec<Batch>>>,
     /// The current storage. Write-locked only to replace it, and only after `writing` is locked.
-    pub(super) backend: RwLock<Backend>,
+    pub(super) backend: RwLock<LogBackend>,
     /// Held while the stub database (the RocksDB that remains beside the segments) is open. Locked
     /// after `writing`.
     pub(super) stub: Mutex<()>,
     /// False while the log is open read-only for the checks at startup, and so accepts no write.
     pub(super) is_resumed: AtomicBool,
-    pub(super) failure: Failure,
+    pub(super) failure: FirstFailure,
     /// The log's directory, which is locked for as long as the log is open.
     pub(super) lock: File,
 }
 
-pub(super) enum Backend {
+pub(super) enum LogBackend {
     Rocks(Box<Rocks>),
-    Segments(Box<Segments>),
+    Segments(Box<SegmentedLog>),
     /// Segment files that were read at startup, and are not yet writable.
     Found(Box<InspectedSegments>),
 }
 
 /// The RocksDB backend after the move to segments. It is closed before the `stub` lock is released.
 pub(super) struct ReplacedBackend<'a> {
-    backend: Backend,
+    backend: LogBackend,
     store: Option<Bytes>,
     _stub: MutexGuard<'a, ()>,
 }
@@ -70,13 +70,17 @@ pub(super) struct ReplacedBackend<'a> {
 impl RaftLog {
     fn unwrap_or_fail<T>(&self, outcome: io::Result<T>) -> T {
         outcome.unwrap_or_else(|why| {
-            self.failure.raise(&self.path, &why, why.kind() == io::ErrorKind::InvalidData)
+            self.failure.classify_and_panic(
+                &self.path,
+                &why,
+                why.kind() == io::ErrorKind::InvalidData,
+            )
         })
     }
 
     /// Runs `work` on the current backend, and panics on an I/O error. The read lock is recursive,
     /// because a scan may be in progress on the same thread.
-    pub(super) fn with_backend<T>(&self, work: impl FnOnce(&Backend) -> io::Result<T>) -> T {
+    pub(super) fn with_backend<T>(&self, work: impl FnOnce(&LogBackend) -> io::Result<T>) -> T {
         self.unwrap_or_fail(work(&self.backend.read_recursive()))
     }
 
@@ -84,7 +88,7 @@ impl RaftLog {
     /// a failed write may have left a partial record.
     fn write_with_backend(
         &self,
-        work: impl FnOnce(&Backend, &mut Option<Vec<Batch>>) -> io::Result<()>,
+        work: impl FnOnce(&LogBackend, &mut Option<Vec<Batch>>) -> io::Result<()>,
     ) {
         let mut writing = self.writing.lock();
         assert!(self.is_resumed.load(Ordering::Relaxed), "an inspected log takes no write");
@@ -96,7 +100,7 @@ impl RaftLog {
 
     fn write_batch(&self, batch: Batch, sync: bool) {
         self.write_with_backend(|backend, collected| match backend {
-            Backend::Rocks(rocks) => {
+            LogBackend::Rocks(rocks) => {
                 collected.iter_mut().for_each(|collected| collected.push(batch.clone()));
                 if sync {
                     rocks.write_synced(batch);
@@ -105,39 +109,44 @@ impl RaftLog {
                 }
                 Ok(())
             }
-            Backend::Segments(segments) => self.append(segments, &batch, sync),
-            Backend::Found(_) => Err(io::ErrorKind::Unsupported.into()),
+            LogBackend::Segments(segments) => self.append_to_segments(segments, &batch, sync),
+            LogBackend::Found(_) => Err(io::ErrorKind::Unsupported.into()),
         });
     }
 
-    fn append(&self, segments: &Segments, batch: &Batch, sync: bool) -> io::Result<()> {
+    fn append_to_segments(
+        &self,
+        segments: &SegmentedLog,
+        batch: &Batch,
+        sync: bool,
+    ) -> io::Result<()> {
         let stores = batch.changes().filter_map(|change| match change {
-            (META, Change::Put(key, store)) if key == self.store_row => Some(store),
+            (METADATA_FAMILY, Change::Put(key, store)) if key == self.store_row => Some(store),
             _ => None,
         });
         let Some(store) = stores.last() else { return segments.write(batch, sync) };
         let _stub = self.stub.lock();
-        let rocks = stub::open(&self.path, self.options).map_err(io::Error::other)?;
-        stub::mark(&rocks, self.store_row, Some(b""));
+        let rocks = stub::open_or_recreate(&self.path, self.options).map_err(io::Error::other)?;
+        stub::mark_as_moved(&rocks, self.store_row, Some(b""));
         segments.write(batch, true)?;
-        stub::write(&rocks, self.store_row, Some(store));
+        stub::mark_and_clear_entries(&rocks, self.store_row, Some(store));
         Ok(())
     }
 
     /// Copies all rows from RocksDB into new segment files. Batches that are written meanwhile are
     /// collected for `switch_to_segments`.
-    pub(super) fn copy_to_segments(&self, rocks: &Rocks) -> io::Result<Segments> {
+    pub(super) fn copy_to_segments(&self, rocks: &Rocks) -> io::Result<SegmentedLog> {
         let frozen = {
             let mut writing = self.writing.lock();
             *writing = Some(Vec::new());
             rocks.freeze()
         };
-        remove_copy(&self.path)?;
+        remove_unfinished_segments(&self.path)?;
         pinned::write(&self.path.join(COPYING_MARKER_FILE), [])?;
         self.lock.sync_all()?;
-        let segments = Segments::create(&self.path)?;
+        let segments = SegmentedLog::create(&self.path)?;
         let (mut batch, mut written) = (Batch::default(), Ok(()));
-        for family in [META, ENTRIES] {
+        for family in [METADATA_FAMILY, ENTRIES_FAMILY] {
             frozen.scan(family, &[], None, &mut |key, value| {
                 batch.put(family, key, value);
                 if written.is_ok() && batch.bytes() >= COPY_BATCH_BYTES {
@@ -153,7 +162,7 @@ impl RaftLog {
     /// segments the log's backend. Blocks writes meanwhile.
     pub(super) fn switch_to_segments(
         &self,
-        copy: io::Result<Segments>,
+        copy: io::Result<SegmentedLog>,
     ) -> io::Result<ReplacedBackend<'_>> {
         let mut writing = self.writing.lock();
         let (collected, segments) = (writing.take().unwrap_or_default(), copy?);
@@ -162,26 +171,27 @@ impl RaftLog {
         pinned::remove_file(self.path.join(COPYING_MARKER_FILE))?;
         // No write may reach RocksDB from here on.
         self.unwrap_or_fail(self.lock.sync_all());
-        let store = self.get(META, self.store_row);
-        if let Backend::Rocks(rocks) = &*self.backend.read_recursive() {
-            stub::mark(rocks, self.store_row, store.as_deref());
+        let store = self.get(METADATA_FAMILY, self.store_row);
+        if let LogBackend::Rocks(rocks) = &*self.backend.read_recursive() {
+            stub::mark_as_moved(rocks, self.store_row, store.as_deref());
         }
-        let old = std::mem::replace(&mut *self.backend.write(), Backend::Segments(segments.into()));
+        let old =
+            std::mem::replace(&mut *self.backend.write(), LogBackend::Segments(segments.into()));
         Ok(ReplacedBackend { backend: old, store, _stub: self.stub.lock() })
     }
 
     /// Deletes the entries from the replaced RocksDB database. Writes are not blocked, because this
     /// takes many syncs, and its compaction waits for the store's compactions.
     fn clear_old_backend(&self, replaced: &ReplacedBackend<'_>) {
-        if let Backend::Rocks(rocks) = &replaced.backend {
-            stub::write(rocks, self.store_row, replaced.store.as_deref());
+        if let LogBackend::Rocks(rocks) = &replaced.backend {
+            stub::mark_and_clear_entries(rocks, self.store_row, replaced.store.as_deref());
         }
     }
 }
 
 impl Engine for RaftLog {
     fn get(&self, family: Family, key: &[u8]) -> Option<Bytes> {
-        if let Backend::Rocks(rocks) = &*self.backend.read_recursive() {
+        if let LogBackend::Rocks(rocks) = &*self.backend.read_recursive() {
             return rocks.get(family, key);
         }
         let mut found = None;
@@ -198,20 +208,20 @@ impl Engine for RaftLog {
 
     fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) {
         self.with_backend(|backend| match backend {
-            Backend::Rocks(rocks) => {
+            LogBackend::Rocks(rocks) => {
                 rocks.scan(family, from, to, visit);
                 Ok(())
             }
-            Backend::Segments(segments) => match segments.scan(family, (from, to), visit) {
+            LogBackend::Segments(segments) => match segments.scan(family, (from, to), visit) {
                 // The next start skips the record if the store holds its entries.
                 Err(why) if LOST_RECORD_ERRORS.contains(&why.kind()) => {
                     pinned::check(&self.path)?;
                     let text = format!("record lost in {}: {why}", self.path.display());
-                    self.failure.raise_as(Cause::RecordLost.with(text))
+                    self.failure.record_and_panic(Cause::RecordLost.with(text))
                 }
                 scanned => scanned,
             },
-            Backend::Found(found) => found.scan(family, (from, to), visit),
+            LogBackend::Found(found) => found.scan(family, (from, to), visit),
         });
     }
 
@@ -225,30 +235,30 @@ impl Engine for RaftLog {
 
     fn flush(&self) {
         self.write_with_backend(|backend, _| match backend {
-            Backend::Rocks(rocks) => {
+            LogBackend::Rocks(rocks) => {
                 rocks.flush();
                 Ok(())
             }
-            Backend::Segments(segments) => segments.sync(),
-            Backend::Found(_) => Ok(()),
+            LogBackend::Segments(segments) => segments.sync(),
+            LogBackend::Found(_) => Ok(()),
         });
     }
 
     fn compact(&self) {
-        if let Backend::Rocks(rocks) = &*self.backend.read_recursive() {
+        if let LogBackend::Rocks(rocks) = &*self.backend.read_recursive() {
             rocks.compact();
         }
     }
 
     fn discard(&self, family: Family, last: &[u8]) {
-        assert_eq!(family, ENTRIES, "only entries are discarded");
+        assert_eq!(family, ENTRIES_FAMILY, "only entries are discarded");
         self.write_with_backend(|backend, collected| {
             match backend {
                 // Deleting files now would remove rows that are still being copied.
-                Backend::Rocks(_) if collected.is_some() => {}
-                Backend::Found(_) => return Err(io::ErrorKind::Unsupported.into()),
-                Backend::Rocks(rocks) => rocks.discard(family, last),
-                Backend::Segments(segments) => segments.discard(last)?,
+                LogBackend::Rocks(_) if collected.is_some() => {}
+                LogBackend::Found(_) => return Err(io::ErrorKind::Unsupported.into()),
+                LogBackend::Rocks(rocks) => rocks.discard(family, last),
+                LogBackend::Segments(segments) => segments.discard_entries_up_to(last)?,
             }
             Ok(())
         });
@@ -256,14 +266,14 @@ impl Engine for RaftLog {
 
     fn freeze(&self) -> Box<dyn Frozen + '_> {
         let _writing = self.writing.lock();
-        memory::copy_of(self, &[ENTRIES, META])
+        memory::copy_into_memory(self, &[ENTRIES_FAMILY, METADATA_FAMILY])
     }
 
     fn disk_bytes(&self) -> u64 {
         match &*self.backend.read_recursive() {
-            Backend::Rocks(rocks) => rocks.disk_bytes(),
-            Backend::Segments(segments) => segments.disk_bytes(),
-            Backend::Found(_) => 0,
+            LogBackend::Rocks(rocks) => rocks.disk_bytes(),
+            LogBackend::Segments(segments) => segments.disk_bytes(),
+            LogBackend::Found(_) => 0,
         }
     }
 
@@ -273,37 +283,37 @@ impl Engine for RaftLog {
 
     fn panic(&self) -> Option<Panic> {
         match &*self.backend.read_recursive() {
-            Backend::Rocks(rocks) => rocks.panic().or_else(|| self.failure.get()),
-            Backend::Segments(_) | Backend::Found(_) => self.failure.get(),
+            LogBackend::Rocks(rocks) => rocks.panic().or_else(|| self.failure.get()),
+            LogBackend::Segments(_) | LogBackend::Found(_) => self.failure.get(),
         }
     }
 
     fn was_torn(&self) -> bool {
-        matches!(&*self.backend.read_recursive(), Backend::Segments(it) if it.was_torn())
+        matches!(&*self.backend.read_recursive(), LogBackend::Segments(it) if it.had_torn_write())
     }
 
     fn scrub(&self, throttle: &mut Throttle<'_>) -> Result<(), ScrubError> {
         match &*self.backend.read_recursive() {
-            Backend::Segments(segments) => return segments.scrub(throttle),
-            Backend::Found(_) => return Ok(()),
-            Backend::Rocks(rocks) => rocks.keep_files(true),
+            LogBackend::Segments(segments) => return segments.scrub(throttle),
+            LogBackend::Found(_) => return Ok(()),
+            LogBackend::Rocks(rocks) => rocks.set_file_deletions_disabled(true),
         }
         // Without the lock: the move to segments waits for it, and writes wait for the move.
         let scrubbed = Rocks::scrub_files(&self.path, self.options, throttle);
         match &*self.backend.read_recursive() {
-            Backend::Rocks(rocks) => {
-                rocks.keep_files(false);
+            LogBackend::Rocks(rocks) => {
+                rocks.set_file_deletions_disabled(false);
                 scrubbed
             }
-            Backend::Segments(segments) => segments.scrub(throttle),
-            Backend::Found(_) => Ok(()),
+            LogBackend::Segments(segments) => segments.scrub(throttle),
+            LogBackend::Found(_) => Ok(()),
         }
     }
 
     fn gap(&self) -> Option<Gap> {
         match &*self.backend.read_recursive() {
-            Backend::Found(found) => found.gap(),
-            Backend::Rocks(_) | Backend::Segments(_) => None,
+            LogBackend::Found(found) => found.skipped_damage(),
+            LogBackend::Rocks(_) | LogBackend::Segments(_) => None,
         }
     }
 
@@ -317,14 +327,14 @@ impl Engine for RaftLog {
 
     fn can_upgrade(&self) -> bool {
         let backend = self.backend.read_recursive();
-        let Backend::Rocks(rocks) = &*backend else { return false };
-        self.free_bytes() >= 2 * rocks.disk_bytes() + SPARE_BYTES
+        let LogBackend::Rocks(rocks) = &*backend else { return false };
+        self.free_bytes() >= 2 * rocks.disk_bytes() + UPGRADE_SPARE_BYTES
     }
 
     fn upgrade(&self) {
         let copy = match &*self.backend.read_recursive() {
-            Backend::Rocks(rocks) => self.copy_to_segments(rocks),
-            Backend::Segments(_) | Backend::Found(_) => return,
+            LogBackend::Rocks(rocks) => self.copy_to_segments(rocks),
+            LogBackend::Segments(_) | LogBackend::Found(_) => return,
         };
         match self.switch_to_segments(copy) {
             Ok(replaced) => {
@@ -332,7 +342,7 @@ impl Engine for RaftLog {
                 tracing::info!(event = "log_upgraded", "the raft log is kept in segment files");
             }
             Err(error) => {
-                remove_copy(&self.path).ok();
+                remove_unfinished_segments(&self.path).ok();
                 let text = "cannot move the raft log to segment files; it will be tried again";
                 tracing::warn!(event = "log_upgrade_failed", %error, "{text}");
             }
@@ -341,9 +351,9 @@ impl Engine for RaftLog {
 }
 
 /// Deletes the segments of an unfinished move from RocksDB, and their marker file.
-pub(super) fn remove_copy(path: &Path) -> io::Result<()> {
-    let had_segments = segments::exist(path);
-    segments::remove_all(path)?;
+pub(super) fn remove_unfinished_segments(path: &Path) -> io::Result<()> {
+    let had_segments = segments::has_segments(path);
+    segments::remove_all_segments(path)?;
     if had_segments {
         // Segments without the file that marks a copy would count as the log.
         sync_directory(path)?;

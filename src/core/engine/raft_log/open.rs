@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 
-use super::log::{Backend, COPYING_MARKER_FILE, RaftLog, remove_copy};
-use super::stub::{self, META};
+use super::log::{COPYING_MARKER_FILE, LogBackend, RaftLog, remove_unfinished_segments};
+use super::stub::{self, METADATA_FAMILY};
 use crate::engine::durable::{self, SyncedEndFile};
-use crate::engine::failure::Failure;
+use crate::engine::failure::FirstFailure;
 use crate::engine::segments::{self, InspectedSegments};
 use crate::engine::{Batch, Damage, Engine, Options, Rocks, rocks_files, wal};
 
@@ -18,12 +18,14 @@ impl RaftLog {
     /// Returns whether a directory has a raft log, or a part of one.
     pub fn exists(path: &Path) -> bool {
         let has = |name| path.join(name).exists();
-        has(rocks_files::CURRENT) || has(durable::DURABLE_FILE_NAME) || segments::exist(path)
+        has(rocks_files::CURRENT_FILE)
+            || has(durable::DURABLE_FILE_NAME)
+            || segments::has_segments(path)
     }
 
     /// Opens the raft log in a directory, and creates it if there is none. `store_row` is the key
     /// of the metadata row that names the current store. A log with skipped damage (a `Gap`) stays
-    /// read-only until `resume` is called.
+    /// read-only until `make_writable` is called.
     ///
     /// # Errors
     /// Fails with [`Damage`] if the files are locked, corrupt or unreadable.
@@ -33,9 +35,10 @@ impl RaftLog {
         store_row: &'static [u8],
     ) -> Result<RaftLog, Damage> {
         if !RaftLog::exists(path) {
-            let lock = rocks_files::lock(path)?;
+            let lock = rocks_files::lock_directory(path)?;
             let rocks = Rocks::open_locked(path, options, None)?;
-            let log = RaftLog::new((path, lock), options, store_row, Backend::Rocks(rocks.into()));
+            let log =
+                RaftLog::new((path, lock), options, store_row, LogBackend::Rocks(rocks.into()));
             log.is_resumed.store(true, Ordering::Relaxed);
             return Ok(log);
         }
@@ -56,22 +59,24 @@ impl RaftLog {
         options: Options,
         store_row: &'static [u8],
     ) -> Result<RaftLog, Damage> {
-        let lock = rocks_files::lock(path)?;
+        let lock = rocks_files::lock_directory(path)?;
         let SyncedEndFile { sequence, position, stopped, summary } =
             SyncedEndFile::read(path).unwrap_or_default();
         let is_final =
             stopped.is_some() && stopped == rocks_files::manifest_generation_checksum(path);
         let is_copying = path.join(COPYING_MARKER_FILE).exists();
-        let is_moved = (position.is_some() || segments::exist(path)) && !is_copying;
+        let is_moved = (position.is_some() || segments::has_segments(path)) && !is_copying;
         let rocks = if is_moved { Ok(None) } else { inspect_rocks(path, options, sequence) };
         let backend = match (rocks, summary) {
-            (Ok(Some(rocks)), _) => Backend::Rocks(rocks.into()),
-            (Ok(None), _) => {
-                Backend::Found(InspectedSegments::read(path, position.as_ref(), is_final)?.into())
-            }
+            (Ok(Some(rocks)), _) => LogBackend::Rocks(rocks.into()),
+            (Ok(None), _) => LogBackend::Found(
+                InspectedSegments::read(path, position.as_ref(), is_final)?.into(),
+            ),
             // The log continues in segments: renaming the first segment replaces it atomically.
             (Err(why), Some(summary)) if is_final && !is_copying && stub::is_data_loss(&why) => {
-                Backend::Found(InspectedSegments::of_summary(path, &summary, &why).into())
+                LogBackend::Found(
+                    InspectedSegments::from_shutdown_summary(path, &summary, &why).into(),
+                )
             }
             (Err(why), _) => return Err(why),
         };
@@ -88,13 +93,16 @@ impl RaftLog {
         from: u64,
         visit: &mut dyn FnMut(&dyn Engine),
     ) -> Option<u64> {
-        if !segments::exist(path) || path.join(COPYING_MARKER_FILE).exists() {
-            let flaw = wal::first_flaw(path);
-            let rocks = Rocks::inspect_without(path, options, flaw.as_slice());
-            rocks.iter().filter(|rocks| rocks.verify().is_ok()).for_each(|rocks| visit(rocks));
+        if !segments::has_segments(path) || path.join(COPYING_MARKER_FILE).exists() {
+            let flaw = wal::tail_from_first_damage(path);
+            let rocks = Rocks::open_without_torn_writes(path, options, flaw.as_slice());
+            rocks
+                .iter()
+                .filter(|rocks| rocks.verify_all_rows().is_ok())
+                .for_each(|rocks| visit(rocks));
         }
         let position = SyncedEndFile::read(path).and_then(|durable| durable.position);
-        segments::visit_runs(path, (options, position.as_ref()), &from.to_be_bytes(), visit);
+        segments::visit_intact_runs(path, (options, position.as_ref()), &from.to_be_bytes(), visit);
         position.map(|position| position.last_key)
     }
 
@@ -102,7 +110,7 @@ impl RaftLog {
         (path, lock): (&Path, File),
         options: Options,
         store_row: &'static [u8],
-        backend: Backend,
+        backend: LogBackend,
     ) -> RaftLog {
         RaftLog {
             path: path.to_owned(),
@@ -112,30 +120,34 @@ impl RaftLog {
             stub: Mutex::default(),
             backend: RwLock::new(backend),
             is_resumed: AtomicBool::new(false),
-            failure: Failure::default(),
+            failure: FirstFailure::default(),
             lock,
         }
     }
 
     /// Repairs an inspected log, makes it writable, and writes `batch` with an fsync.
     pub(super) fn make_writable(&self, batch: Batch) -> Result<(), Damage> {
-        let (path, store) = (&*self.path, self.get(META, self.store_row));
+        let (path, store) = (&*self.path, self.get(METADATA_FAMILY, self.store_row));
         let failed = |why: io::Error| Damage::Io(format!("{}: {why}", path.display()));
         let mut backend = self.backend.write();
-        *backend = if let Backend::Found(found) = &*backend {
+        *backend = if let LogBackend::Found(found) = &*backend {
             // Segments first: opening RocksDB invalidates the record of a clean shutdown, which
             // skipping the damage may need.
-            let segments = found.resume(&batch).map_err(failed)?;
-            stub::write(&stub::open(path, self.options)?, self.store_row, store.as_deref());
-            Backend::Segments(segments.into())
+            let segments = found.make_writable(&batch).map_err(failed)?;
+            stub::mark_and_clear_entries(
+                &stub::open_or_recreate(path, self.options)?,
+                self.store_row,
+                store.as_deref(),
+            );
+            LogBackend::Segments(segments.into())
         } else {
             // Remove an abandoned copy first: it may use the space that RocksDB needs to open.
-            remove_copy(path).map_err(failed)?;
+            remove_unfinished_segments(path).map_err(failed)?;
             let rocks = Rocks::open_locked(path, self.options, None)?;
             if !batch.is_empty() {
                 rocks.write_synced(batch);
             }
-            Backend::Rocks(rocks.into())
+            LogBackend::Rocks(rocks.into())
         };
         self.is_resumed.store(true, Ordering::Relaxed);
         Ok(())
@@ -145,9 +157,9 @@ impl RaftLog {
 /// Inspects a log on RocksDB, which must reach the sequence number `synced`. Returns `None` if the
 /// database says that the log has moved to segments.
 fn inspect_rocks(path: &Path, options: Options, synced: u64) -> Result<Option<Rocks>, Damage> {
-    let rocks = Rocks::inspect(path, options)?;
-    rocks.verify()?;
-    if rocks.get(META, stub::MOVED_MARKER_KEY).is_some() {
+    let rocks = Rocks::open_read_only(path, options)?;
+    rocks.verify_all_rows()?;
+    if rocks.get(METADATA_FAMILY, stub::MOVED_MARKER_KEY).is_some() {
         return Ok(None);
     }
     if rocks.synced_sequence() < synced {

@@ -4,9 +4,9 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::{fs, io};
 
-use super::log::{Backend, RaftLog};
-use super::stub::{self, ENTRIES, META};
-use crate::engine::segments::{self, Segments};
+use super::log::{LogBackend, RaftLog};
+use super::stub::{self, ENTRIES_FAMILY, METADATA_FAMILY};
+use crate::engine::segments::{self, SegmentedLog};
 use crate::engine::{Batch, Damage, Engine as _, Options, Rocks, rocks_files};
 
 const LOG: Options = Options { families: &["entries", "meta"], wal: true };
@@ -18,32 +18,32 @@ fn open(path: &Path) -> RaftLog {
 
 fn put_synced(rocks: &Rocks, key: &[u8], value: &[u8]) {
     let mut batch = Batch::default();
-    batch.put(META, key, value);
+    batch.put(METADATA_FAMILY, key, value);
     rocks.write_synced(batch);
 }
 
 fn append(log: &RaftLog, indexes: std::ops::Range<u64>) {
     for index in indexes {
         let mut batch = Batch::default();
-        batch.put(ENTRIES, &index.to_be_bytes(), &[b'x'; 100_000]);
-        batch.put(META, b"last", &index.to_be_bytes());
+        batch.put(ENTRIES_FAMILY, &index.to_be_bytes(), &[b'x'; 100_000]);
+        batch.put(METADATA_FAMILY, b"last", &index.to_be_bytes());
         log.write_synced(batch);
     }
 }
 
 fn assert_holds(log: &RaftLog, end: u64) {
     let mut keys = Vec::new();
-    log.freeze().scan(ENTRIES, &[], None, &mut |key, value| {
+    log.freeze().scan(ENTRIES_FAMILY, &[], None, &mut |key, value| {
         assert_eq!(value, [b'x'; 100_000]);
         keys.push(u64::from_be_bytes(key.try_into().unwrap()));
         ControlFlow::Continue(())
     });
     assert_eq!(keys, (0..end).collect::<Vec<_>>());
-    assert_eq!(log.get(META, b"last").unwrap(), (end - 1).to_be_bytes()[..]);
+    assert_eq!(log.get(METADATA_FAMILY, b"last").unwrap(), (end - 1).to_be_bytes()[..]);
 }
 
-fn copy(log: &RaftLog) -> io::Result<Segments> {
-    let Backend::Rocks(rocks) = &*log.backend.read() else { panic!("it was upgraded") };
+fn copy(log: &RaftLog) -> io::Result<SegmentedLog> {
+    let LogBackend::Rocks(rocks) = &*log.backend.read() else { panic!("it was upgraded") };
     log.copy_to_segments(rocks)
 }
 
@@ -88,7 +88,7 @@ fn a_copy_that_was_not_committed_is_deleted() {
     drop(log);
     let log = open(folder.path());
     assert_holds(&log, 9);
-    assert!(log.can_upgrade() && !segments::exist(folder.path()));
+    assert!(log.can_upgrade() && !segments::has_segments(folder.path()));
     log.upgrade();
     assert_holds(&log, 9);
 }
@@ -114,7 +114,7 @@ fn an_abandoned_copy_is_deleted_if_rocksdb_cannot_write() {
     let obstacle = folder.path().join("LOCK");
     fs::remove_file(&obstacle).and_then(|()| fs::create_dir(&obstacle)).unwrap();
     assert!(matches!(RaftLog::open(folder.path(), LOG, STORE), Err(Damage::Io(_))));
-    assert!(!segments::exist(folder.path()));
+    assert!(!segments::has_segments(folder.path()));
     fs::remove_dir(obstacle).unwrap();
     assert_holds(&open(folder.path()), 5);
 }
@@ -123,7 +123,7 @@ fn an_abandoned_copy_is_deleted_if_rocksdb_cannot_write() {
 fn a_log_whose_segments_are_lost_is_refused() {
     let folder = tempfile::tempdir().unwrap();
     open(folder.path()).upgrade();
-    segments::remove_all(folder.path()).unwrap();
+    segments::remove_all_segments(folder.path()).unwrap();
     assert!(matches!(RaftLog::open(folder.path(), LOG, STORE), Err(Damage::Corrupt(_))));
 }
 
@@ -135,17 +135,17 @@ fn an_earlier_release_finds_the_current_store() {
     // As after a crash before the first store was named.
     put_synced(&earlier(), STORE, b"");
     drop(open(folder.path()));
-    assert_eq!(earlier().get(META, STORE), None);
+    assert_eq!(earlier().get(METADATA_FAMILY, STORE), None);
     let log = open(folder.path());
     let mut batch = Batch::default();
-    batch.put(META, STORE, b"second");
+    batch.put(METADATA_FAMILY, STORE, b"second");
     log.write_synced(batch);
     drop(log);
-    assert_eq!(earlier().get(META, STORE).unwrap(), "second");
+    assert_eq!(earlier().get(METADATA_FAMILY, STORE).unwrap(), "second");
     // As after a crash before the last step of that write.
     put_synced(&earlier(), STORE, b"");
     drop(open(folder.path()));
-    assert_eq!(earlier().get(META, STORE).unwrap(), "second");
+    assert_eq!(earlier().get(METADATA_FAMILY, STORE).unwrap(), "second");
 }
 
 const SEGMENT: &str = "segment-0000000001.log";
@@ -161,9 +161,14 @@ fn a_lost_row_of_rocksdb_costs_no_segment_and_is_written_again() {
     log.upgrade();
     append(&log, 0..5);
     drop(log);
-    rocks_files::remove_all(folder.path()).unwrap();
+    rocks_files::remove_database_files(folder.path()).unwrap();
     assert_holds(&open(folder.path()), 5);
-    assert!(Rocks::open(folder.path(), LOG).unwrap().get(META, stub::MOVED_MARKER_KEY).is_some());
+    assert!(
+        Rocks::open(folder.path(), LOG)
+            .unwrap()
+            .get(METADATA_FAMILY, stub::MOVED_MARKER_KEY)
+            .is_some()
+    );
 }
 
 /// An earlier release appends, truncates and moves the log, and leaves the record as it is.
@@ -181,7 +186,7 @@ fn the_record_stays_true_while_an_earlier_release_runs() {
         let earlier = open(folder.path());
         earlier.upgrade();
         append(&earlier, 5..100);
-        earlier.discard(ENTRIES, &95_u64.to_be_bytes());
+        earlier.discard(ENTRIES_FAMILY, &95_u64.to_be_bytes());
         assert!(!folder.path().join(SEGMENT).exists());
         drop(earlier);
         assert!(inspect(folder.path()).unwrap().gap().is_none());
@@ -217,10 +222,10 @@ fn a_record_that_is_lost_while_the_log_runs_is_a_gap_at_the_next_start() {
     let mut bytes = fs::read(folder.path().join(SEGMENT)).unwrap();
     bytes[50_000] ^= 1;
     fs::write(folder.path().join(SEGMENT), bytes).unwrap();
-    let read = std::panic::AssertUnwindSafe(|| log.get(ENTRIES, &0_u64.to_be_bytes()));
+    let read = std::panic::AssertUnwindSafe(|| log.get(ENTRIES_FAMILY, &0_u64.to_be_bytes()));
     assert!(std::panic::catch_unwind(read).is_err());
     assert!(log.panic().is_some_and(|it| it.cause == crate::engine::Cause::RecordLost));
     drop(log);
     let log = inspect(folder.path()).unwrap();
-    assert!(log.gap().is_some() && log.get(ENTRIES, &1_u64.to_be_bytes()).is_some());
+    assert!(log.gap().is_some() && log.get(ENTRIES_FAMILY, &1_u64.to_be_bytes()).is_some());
 }

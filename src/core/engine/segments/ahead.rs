@@ -22,12 +22,12 @@ use rustix::fs::{FallocateFlags, fallocate, fstatfs, fstatvfs};
 use crate::engine::space::overwrites_in_place;
 
 /// The minimum size of a preallocation, in bytes.
-const ALLOCATED_BYTES_MIN: usize = 256 << 10;
+const PREALLOCATION_BYTES_MIN: usize = 256 << 10;
 /// The bytes of zeros that one sync writes after the last record.
-const ZEROS_BYTES: usize = 512 << 10;
+const ZERO_FILL_BYTES: usize = 512 << 10;
 /// The mean bytes per sync above which no zeros are written, as they would cost more than they
 /// save.
-const SYNC_BYTES_MAX: usize = 64 << 10;
+const ZERO_FILL_SYNC_BYTES_MAX: usize = 64 << 10;
 /// One page of zeros, the unit in which zeros are written. A larger write makes a large folio,
 /// which the kernel would walk and count as written at each sync.
 const ZERO_PAGE: [u8; 4096] = [0; 4096];
@@ -47,7 +47,7 @@ pub(super) struct Preallocation {
 impl Preallocation {
     /// Returns the state for a segment file that an earlier process has preallocated to `length`
     /// bytes.
-    pub(super) fn resumed(length: usize) -> Preallocation {
+    pub(super) fn for_existing_file(length: usize) -> Preallocation {
         Preallocation { requested: length, allocated: length, ..Preallocation::default() }
     }
 
@@ -62,8 +62,8 @@ impl Preallocation {
         if end > self.requested && end < limit {
             // Leave most free space to the store, which needs it to compact away deleted rows.
             let free = fstatvfs(file).map_or(0, |it| it.f_bavail.saturating_mul(it.f_frsize));
-            let spare = usize::try_from(free / 16).unwrap_or(limit).max(ALLOCATED_BYTES_MIN);
-            let wanted = (4 * end).clamp(ALLOCATED_BYTES_MIN, end.saturating_add(spare));
+            let spare = usize::try_from(free / 16).unwrap_or(limit).max(PREALLOCATION_BYTES_MIN);
+            let wanted = (4 * end).clamp(PREALLOCATION_BYTES_MIN, end.saturating_add(spare));
             self.requested = wanted.next_multiple_of(ZERO_PAGE.len()).min(limit);
             let length = (self.requested - start) as u64;
             // If `fallocate` fails or is unsupported, the file grows with each write.
@@ -74,13 +74,14 @@ impl Preallocation {
     }
 
     /// Writes zeros after the records from `start` to `end`, if their sync needs new blocks.
-    pub(super) fn before_sync(&mut self, file: &File, (start, end): (usize, usize)) {
+    pub(super) fn zero_fill_before_sync(&mut self, file: &File, (start, end): (usize, usize)) {
         self.sync_bytes = (7 * self.sync_bytes + end - start) / 8;
-        if end <= self.zeroed || self.sync_bytes > SYNC_BYTES_MAX {
+        if end <= self.zeroed || self.sync_bytes > ZERO_FILL_SYNC_BYTES_MAX {
             return;
         }
         let from = end.next_multiple_of(ZERO_PAGE.len());
-        self.zeroed = (from + ZEROS_BYTES).min(self.allocated / ZERO_PAGE.len() * ZERO_PAGE.len());
+        self.zeroed =
+            (from + ZERO_FILL_BYTES).min(self.allocated / ZERO_PAGE.len() * ZERO_PAGE.len());
         if from < self.zeroed && overwrites_in_place(fstatfs(file)) {
             let mut pages = (from..self.zeroed).step_by(ZERO_PAGE.len());
             // An error is ignored: the zeros are only an optimization.
@@ -108,7 +109,7 @@ mod tests {
             file.read_exact_at(fresh, (start + bytes - fresh.len()) as u64).unwrap();
             count += usize::from(fresh.contains(&1));
             file.write_all_at(&vec![2; bytes], start as u64).unwrap();
-            ahead.before_sync(file, (start, start + bytes));
+            ahead.zero_fill_before_sync(file, (start, start + bytes));
         }
         let mut records = vec![0; starts.len() * bytes];
         file.read_exact_at(&mut records, 0).unwrap();

@@ -1,4 +1,4 @@
-//! [`Segments`]: appends batches to the last segment, reads rows, and deletes old segments.
+//! [`SegmentedLog`]: appends batches to the last segment, reads rows, and deletes old segments.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,10 +10,10 @@ use super::last::{OpenSegment, SegmentFileState};
 use super::names::{self, SEALED};
 use super::record::{self, PREAMBLE_BYTES, Record};
 use super::rows::RowIndex;
-use super::scan::scan;
+use super::scan::scan_rows;
 use super::scrub;
 use crate::engine::durable::SyncedPosition;
-use crate::engine::rocks_files::is_shorter;
+use crate::engine::rocks_files::is_missing_or_shorter;
 use crate::engine::{Batch, Change, Family, ScrubError, Throttle, Visit};
 use kat_proto::paths::unless_missing;
 
@@ -22,7 +22,7 @@ use kat_proto::paths::unless_missing;
 const SEGMENT_BYTES: usize = 8 << 20;
 
 /// The raft log's segment files in one directory. After a write error, no write may follow.
-pub(in crate::engine) struct Segments {
+pub(in crate::engine) struct SegmentedLog {
     directory: PathBuf,
     pub(super) segment_bytes: usize,
     /// The segment being written. Locked before `rows`, and held during a sync. Readers never wait
@@ -34,15 +34,15 @@ pub(in crate::engine) struct Segments {
     intact_from: AtomicU64,
 }
 
-impl Segments {
+impl SegmentedLog {
     /// Writes the first segment into a directory that has none.
-    pub(in crate::engine) fn create(directory: &Path) -> io::Result<Segments> {
+    pub(in crate::engine) fn create(directory: &Path) -> io::Result<SegmentedLog> {
         let last = OpenSegment::create(directory, (1, 0), 1, &Batch::default())?;
-        Ok(Segments::new(directory, last, RowIndex::default()))
+        Ok(SegmentedLog::new(directory, last, RowIndex::default()))
     }
 
-    pub(super) fn new(directory: &Path, last: OpenSegment, rows: RowIndex) -> Segments {
-        Segments {
+    pub(super) fn new(directory: &Path, last: OpenSegment, rows: RowIndex) -> SegmentedLog {
+        SegmentedLog {
             directory: directory.to_owned(),
             segment_bytes: SEGMENT_BYTES,
             last: Mutex::new(last),
@@ -54,15 +54,17 @@ impl Segments {
     /// Appends a batch. With `sync`, this batch and all earlier ones are durable on return.
     pub(in crate::engine) fn write(&self, batch: &Batch, sync: bool) -> io::Result<()> {
         let mut last = self.last.lock();
-        if last.end + record::length(batch) > self.segment_bytes {
-            self.begin_segment(&mut last)?;
+        if last.end + record::record_bytes(batch) > self.segment_bytes {
+            self.start_next_segment(&mut last)?;
         }
         let (marks, start) = (last.marks, last.end);
         let encoded = last.append(batch, self.segment_bytes)?;
         if sync {
             last.sync()?;
         }
-        self.rows.write().apply(last.preamble.number, &Record::of(&encoded, batch, marks, start));
+        self.rows
+            .write()
+            .apply_record(last.preamble.number, &Record::from_batch(&encoded, batch, marks, start));
         let is_range = |(_, change)| matches!(change, Change::DeleteRange(..));
         if sync && batch.changes().any(is_range) {
             self.delete_unused_segments(&mut last)
@@ -78,9 +80,9 @@ impl Segments {
 
     /// Drops the entries up to and including `key`, and deletes the segments that become unused.
     /// Dropped entries in the remaining segments reappear at the next startup.
-    pub(in crate::engine) fn discard(&self, key: &[u8]) -> io::Result<()> {
+    pub(in crate::engine) fn discard_entries_up_to(&self, key: &[u8]) -> io::Result<()> {
         let mut last = self.last.lock();
-        self.rows.write().discard(key);
+        self.rows.write().discard_entries_up_to(key);
         self.delete_unused_segments(&mut last)
     }
 
@@ -88,7 +90,7 @@ impl Segments {
     /// segment: a power cut may undo any deletion, and a lost file must not look like a deleted
     /// one.
     fn delete_unused_segments(&self, last: &mut OpenSegment) -> io::Result<()> {
-        let oldest = self.rows.read().oldest().unwrap_or(last.preamble.number);
+        let oldest = self.rows.read().oldest_live_segment().unwrap_or(last.preamble.number);
         if oldest == last.marks.oldest {
             return Ok(());
         }
@@ -96,20 +98,24 @@ impl Segments {
         last.marks.oldest = oldest;
         last.append(&Batch::default(), self.segment_bytes)?;
         last.sync()?;
-        names::remove_before(&self.directory, oldest)
+        names::remove_segments_before(&self.directory, oldest)
     }
 
-    fn begin_segment(&self, last: &mut OpenSegment) -> io::Result<()> {
+    fn start_next_segment(&self, last: &mut OpenSegment) -> io::Result<()> {
         last.sync()?;
         last.check_and_restore(&self.directory)?;
-        let (number, head) = (last.preamble.number, self.rows.read().head());
-        let mut next =
-            OpenSegment::begin(&self.directory, (number + 1, last.end), last.marks.oldest, &head)?;
+        let (number, head) = (last.preamble.number, self.rows.read().metadata_batch());
+        let mut next = OpenSegment::create_temporary(
+            &self.directory,
+            (number + 1, last.end),
+            last.marks.oldest,
+            &head,
+        )?;
         next.preallocate_like(last, self.segment_bytes);
-        next.publish(&self.directory)?;
+        next.sync_and_rename(&self.directory)?;
         *last = next;
         // The next call of `check_lost_files` reports a missing file.
-        unless_missing(names::seal(&self.directory, number))
+        unless_missing(names::seal_segment(&self.directory, number))
     }
 
     /// Visits rows in ascending order. The scan ends early if entries are replaced meanwhile.
@@ -123,12 +129,12 @@ impl Segments {
         visit: &mut Visit<'_>,
     ) -> io::Result<()> {
         let restore = || self.last.lock().check_and_restore(&self.directory).map(drop);
-        scan((&self.directory, &self.rows), family, range, visit, &restore)
+        scan_rows((&self.directory, &self.rows), family, range, visit, &restore)
     }
 
     /// Returns the synced end of the log. Its last key and metadata rows may come from later,
     /// unsynced batches.
-    pub(in crate::engine) fn position(&self) -> SyncedPosition {
+    pub(in crate::engine) fn synced_position(&self) -> SyncedPosition {
         let last = self.last.lock();
         let rows = self.rows.read();
         SyncedPosition {
@@ -146,13 +152,13 @@ impl Segments {
         let mut last = self.last.lock();
         let kept = last.check_and_restore(&self.directory)?;
         if kept == SegmentFileState::Emptied {
-            self.begin_segment(&mut last)?;
+            self.start_next_segment(&mut last)?;
         }
         let (oldest, end) = (last.marks.oldest, last.preamble.number);
         drop(last);
         let is_lost = |number: &u64| {
-            let path = names::path(&self.directory, *number, SEALED);
-            is_shorter(&path, PREAMBLE_BYTES as u64)
+            let path = names::segment_path(&self.directory, *number, SEALED);
+            is_missing_or_shorter(&path, PREAMBLE_BYTES as u64)
                 || (kept == SegmentFileState::Emptied && number + 1 == end)
         };
         let lost = (oldest.max(self.intact_from.load(Ordering::Relaxed))..end).rfind(is_lost);
@@ -161,7 +167,7 @@ impl Segments {
             return Ok(kept != SegmentFileState::Whole);
         };
         self.intact_from.store(lost + 1, Ordering::Relaxed);
-        let file = names::path(&self.directory, lost, "*").display().to_string();
+        let file = names::segment_path(&self.directory, lost, "*").display().to_string();
         let text =
             "another program has deleted or emptied a file of the raft log; flushing the store";
         tracing::error!(event = "log_file_lost", file, "{text}");
@@ -178,11 +184,14 @@ impl Segments {
         };
         let is_needed = |number: &u64| *number >= self.last.lock().marks.oldest;
         for number in (0..=newest).rev().take_while(is_needed) {
-            match scrub::check(&self.directory, (number, end), number == newest, throttle) {
+            match scrub::verify_segment(&self.directory, (number, end), number == newest, throttle)
+            {
                 Ok(preamble) => end = usize::try_from(preamble.previous_end).unwrap_or(usize::MAX),
                 // The segment was deleted by `delete_unused_segments` meanwhile.
                 Err(_) if !is_needed(&number) => break,
-                Err(ScrubError::Damaged(why)) => return Err(self.isolate(number, why)),
+                Err(ScrubError::Damaged(why)) => {
+                    return Err(self.isolate_damaged_segment(number, why));
+                }
                 Err(flaw) => return Err(flaw),
             }
         }
@@ -191,25 +200,25 @@ impl Segments {
 
     /// Ensures that no more records are appended to a damaged segment, and returns the scrub's
     /// error.
-    fn isolate(&self, number: u64, why: String) -> ScrubError {
+    fn isolate_damaged_segment(&self, number: u64, why: String) -> ScrubError {
         let mut last = self.last.lock();
         let is_last = last.preamble.number == number;
-        let sealed = if is_last { self.begin_segment(&mut last) } else { Ok(()) };
+        let sealed = if is_last { self.start_next_segment(&mut last) } else { Ok(()) };
         // The damaged segment may hold no entries, and can then be deleted at once.
         if let Err(error) = sealed.and_then(|()| self.delete_unused_segments(&mut last)) {
             return ScrubError::Damaged(format!("{why}; {error}"));
         }
-        ScrubError::Segment(why, self.rows.read().last_key_in(number).unwrap_or(0))
+        ScrubError::Segment(why, self.rows.read().last_key_through_segment(number).unwrap_or(0))
     }
 
     /// Returns whether a torn write was removed from the last segment at startup.
-    pub(in crate::engine) fn was_torn(&self) -> bool {
+    pub(in crate::engine) fn had_torn_write(&self) -> bool {
         self.last.lock().was_torn
     }
 
     /// Returns the total size of the segment files, in bytes.
     pub(in crate::engine) fn disk_bytes(&self) -> u64 {
-        let files = names::list(&self.directory).unwrap_or_default();
+        let files = names::list_segments(&self.directory).unwrap_or_default();
         files.iter().filter_map(|(_, path)| Some(path.metadata().ok()?.len())).sum()
     }
 }

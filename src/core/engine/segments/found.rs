@@ -7,14 +7,14 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::RwLock;
 
-use super::files::Segments;
+use super::files::SegmentedLog;
 use super::last::OpenSegment;
 use super::names;
 use super::record::{self, ENTRIES_FAMILY, Record, SyncMarks};
-use super::recovery::{RecoveredLog, SegmentSummary, recover};
+use super::recovery::{RecoveredLog, SegmentSummary, read_all_segments};
 use super::rows::RowIndex;
-use super::salvage::{SalvagedLog, skip_damage};
-use super::scan::scan;
+use super::salvage::{SalvagedLog, salvage_segments};
+use super::scan::scan_rows;
 use crate::engine::durable::SyncedPosition;
 use crate::engine::synced::sync_directory;
 use crate::engine::{Batch, Damage, Family, Gap, Visit};
@@ -26,10 +26,10 @@ const COPY_BATCH_BYTES: usize = 1 << 20;
 pub(in crate::engine) struct InspectedSegments {
     directory: PathBuf,
     rows: RwLock<RowIndex>,
-    state: State,
+    state: InspectionOutcome,
 }
 
-enum State {
+enum InspectionOutcome {
     /// All synced records are valid.
     Whole { last: SegmentSummary, bytes: Vec<u8>, unsealed: Vec<u64> },
     /// Damage was skipped. `newest` is the number of the last segment.
@@ -47,17 +47,23 @@ impl InspectedSegments {
         position: Option<&SyncedPosition>,
         is_final: bool,
     ) -> Result<InspectedSegments, Damage> {
-        let (rows, state) = match recover(directory, position) {
+        let (rows, state) = match read_all_segments(directory, position) {
             Ok(RecoveredLog { rows, last, bytes, unsealed }) => {
-                names::check_unique(directory, last.marks.oldest)?;
-                (rows, State::Whole { last, bytes, unsealed })
+                names::check_no_duplicate_segments(directory, last.marks.oldest)?;
+                (rows, InspectionOutcome::Whole { last, bytes, unsealed })
             }
             Err(damage) => {
-                let Some(salvaged) = skip_damage(directory, position, is_final) else {
+                let Some(salvaged) = salvage_segments(directory, position, is_final) else {
                     return Err(damage);
                 };
                 let SalvagedLog { rows, newest, last_key } = salvaged;
-                (rows, State::Damaged { newest, gap: Gap { last_key, damage: damage.to_string() } })
+                (
+                    rows,
+                    InspectionOutcome::Damaged {
+                        newest,
+                        gap: Gap { last_key, damage: damage.to_string() },
+                    },
+                )
             }
         };
         Ok(InspectedSegments { directory: directory.to_owned(), rows: RwLock::new(rows), state })
@@ -65,7 +71,7 @@ impl InspectedSegments {
 
     /// Builds a substitute for a damaged log that is still on RocksDB, from the metadata rows and
     /// the last key that its clean shutdown recorded.
-    pub(in crate::engine) fn of_summary(
+    pub(in crate::engine) fn from_shutdown_summary(
         directory: &Path,
         summary: &SyncedPosition,
         damage: &Damage,
@@ -73,67 +79,71 @@ impl InspectedSegments {
         let mut rows = RowIndex::default();
         rows.set_metadata_rows(&summary.small);
         let gap = Gap { last_key: summary.last_key, damage: damage.to_string() };
-        let state = State::Damaged { newest: 0, gap };
+        let state = InspectionOutcome::Damaged { newest: 0, gap };
         InspectedSegments { directory: directory.to_owned(), rows: RwLock::new(rows), state }
     }
 
-    pub(in crate::engine) fn gap(&self) -> Option<Gap> {
+    pub(in crate::engine) fn skipped_damage(&self) -> Option<Gap> {
         match &self.state {
-            State::Whole { .. } => None,
-            State::Damaged { gap, .. } => Some(gap.clone()),
+            InspectionOutcome::Whole { .. } => None,
+            InspectionOutcome::Damaged { gap, .. } => Some(gap.clone()),
         }
     }
 
-    /// Visits rows in ascending order, like [`Segments::scan`].
+    /// Visits rows in ascending order, like [`SegmentedLog::scan`].
     pub(in crate::engine) fn scan(
         &self,
         family: Family,
         range: (&[u8], Option<&[u8]>),
         visit: &mut Visit<'_>,
     ) -> io::Result<()> {
-        scan((&self.directory, &self.rows), family, range, visit, &|| Ok(()))
+        scan_rows((&self.directory, &self.rows), family, range, visit, &|| Ok(()))
     }
 
     /// Makes the log writable: removes a torn write or the damaged segments, and writes `batch`,
     /// which may put only metadata rows. The rows move to the result, and leave `self` empty.
-    pub(in crate::engine) fn resume(&self, batch: &Batch) -> io::Result<Segments> {
+    pub(in crate::engine) fn make_writable(&self, batch: &Batch) -> io::Result<SegmentedLog> {
         let directory = &*self.directory;
         match &self.state {
-            State::Whole { last, bytes, unsealed } => {
-                let last = OpenSegment::resume(directory, last, bytes)?;
+            InspectionOutcome::Whole { last, bytes, unsealed } => {
+                let last = OpenSegment::reopen_for_append(directory, last, bytes)?;
                 // A killed process may have left the name of the last segment unsynced.
                 sync_directory(directory)?;
-                unsealed.iter().try_for_each(|number| names::seal(directory, *number))?;
-                names::remove_before(directory, last.marks.oldest)?;
+                unsealed.iter().try_for_each(|number| names::seal_segment(directory, *number))?;
+                names::remove_segments_before(directory, last.marks.oldest)?;
                 let segments =
-                    Segments::new(directory, last, std::mem::take(&mut self.rows.write()));
+                    SegmentedLog::new(directory, last, std::mem::take(&mut self.rows.write()));
                 if !batch.is_empty() {
                     segments.write(batch, true)?;
                 }
                 Ok(segments)
             }
-            State::Damaged { newest, gap } => {
-                self.rewrite(newest + 1, batch)?;
+            InspectionOutcome::Damaged { newest, gap } => {
+                self.rewrite_into_new_segment(newest + 1, batch)?;
                 let text = "dropped damaged records of the raft log; the store holds their entries";
                 tracing::warn!(event = "log_damage_skipped", damage = gap.damage, "{text}");
                 let found =
                     InspectedSegments::read(directory, None, false).map_err(io::Error::other)?;
-                if let Some(gap) = found.gap() {
+                if let Some(gap) = found.skipped_damage() {
                     return Err(io::Error::other(gap.damage));
                 }
-                found.resume(&Batch::default())
+                found.make_writable(&Batch::default())
             }
         }
     }
 
     /// Applies `batch`, and writes the remaining rows into one new segment that needs no earlier
     /// one. Renaming that segment is the commit point.
-    fn rewrite(&self, number: u64, batch: &Batch) -> io::Result<()> {
+    fn rewrite_into_new_segment(&self, number: u64, batch: &Batch) -> io::Result<()> {
         let marks = SyncMarks { synced: 0, oldest: number };
-        let encoded = record::encode(batch, marks, 0, 0);
-        self.rows.write().apply(number, &Record::of(&encoded, batch, marks, 0));
-        let mut last =
-            OpenSegment::begin(&self.directory, (number, 0), number, &self.rows.read().head())?;
+        let encoded = record::encode_header_and_table(batch, marks, 0, 0);
+        self.rows.write().apply_record(number, &Record::from_batch(&encoded, batch, marks, 0));
+        let mut last = OpenSegment::create_temporary(
+            &self.directory,
+            (number, 0),
+            number,
+            &self.rows.read().metadata_batch(),
+        )?;
         let (mut copied, mut written) = (Batch::default(), Ok(()));
         self.scan(ENTRIES_FAMILY, (&[], None), &mut |key, value| {
             copied.put(ENTRIES_FAMILY, key, value);
@@ -144,6 +154,6 @@ impl InspectedSegments {
         })?;
         written?;
         last.append(&copied, 0)?;
-        last.publish(&self.directory)
+        last.sync_and_rename(&self.directory)
     }
 }

@@ -6,8 +6,8 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
 
 use super::ahead::Preallocation;
-use super::names::{self, OPEN_EXTENSION, TEMPORARY_NAME};
-use super::record::{self, PREAMBLE_BYTES, Preamble, RECORD_END, SyncMarks};
+use super::names::{self, OPEN_SEGMENT_EXTENSION, TEMPORARY_SEGMENT_NAME};
+use super::record::{self, PREAMBLE_BYTES, RECORD_END_MARKER, SegmentPreamble, SyncMarks};
 use super::recovery::SegmentSummary;
 use crate::engine::pinned;
 use crate::engine::{Batch, synced};
@@ -15,7 +15,7 @@ use crate::engine::{Batch, synced};
 /// The open segment that records are appended to. The file offset always equals `end`.
 pub(super) struct OpenSegment {
     file: File,
-    pub(super) preamble: Preamble,
+    pub(super) preamble: SegmentPreamble,
     pub(super) marks: SyncMarks,
     pub(super) end: usize,
     ahead: Preallocation,
@@ -45,21 +45,22 @@ impl OpenSegment {
         oldest: u64,
         head: &Batch,
     ) -> io::Result<OpenSegment> {
-        let mut last = OpenSegment::begin(directory, place, oldest, head)?;
-        last.publish(directory).map(|()| last)
+        let mut last = OpenSegment::create_temporary(directory, place, oldest, head)?;
+        last.sync_and_rename(directory).map(|()| last)
     }
 
     /// Writes a new segment whose first record is `head`, under a temporary name until
-    /// [`OpenSegment::publish`]. `oldest` is the number of the oldest segment that is still needed.
-    pub(super) fn begin(
+    /// [`OpenSegment::sync_and_rename`]. `oldest` is the number of the oldest segment that is still
+    /// needed.
+    pub(super) fn create_temporary(
         directory: &Path,
         (number, previous_end): (u64, usize),
         oldest: u64,
         head: &Batch,
     ) -> io::Result<OpenSegment> {
         let salt = getrandom::u32().expect("the system has random numbers");
-        let preamble = Preamble { number, previous_end: previous_end as u64, salt };
-        let mut file = create_new(directory)?;
+        let preamble = SegmentPreamble { number, previous_end: previous_end as u64, salt };
+        let mut file = create_temporary_file(directory)?;
         file.write_all(&preamble.encode())?;
         let marks = SyncMarks { synced: 0, oldest };
         let (end, ahead) = (PREAMBLE_BYTES, Preallocation::default());
@@ -78,22 +79,22 @@ impl OpenSegment {
     }
 
     /// Syncs a new segment, and durably renames it to its final name.
-    pub(super) fn publish(&mut self, directory: &Path) -> io::Result<()> {
+    pub(super) fn sync_and_rename(&mut self, directory: &Path) -> io::Result<()> {
         self.sync()?;
         synced::rename(
-            &directory.join(TEMPORARY_NAME),
-            &names::path(directory, self.preamble.number, OPEN_EXTENSION),
+            &directory.join(TEMPORARY_SEGMENT_NAME),
+            &names::segment_path(directory, self.preamble.number, OPEN_SEGMENT_EXTENSION),
         )
     }
 
     /// Reopens a segment for appending after its last valid record, and truncates a torn write.
-    pub(super) fn resume(
+    pub(super) fn reopen_for_append(
         directory: &Path,
         read: &SegmentSummary,
         bytes: &[u8],
     ) -> io::Result<OpenSegment> {
         let &SegmentSummary { preamble, marks, end, is_torn } = read;
-        let path = names::path(directory, preamble.number, OPEN_EXTENSION);
+        let path = names::segment_path(directory, preamble.number, OPEN_SEGMENT_EXTENSION);
         let mut file = pinned::open(&path, |it| it.read(true))?;
         if is_torn {
             file.set_len(end as u64)?;
@@ -106,7 +107,7 @@ impl OpenSegment {
         file.seek(SeekFrom::Start(unsynced as u64))?;
         file.write_all(&bytes[unsynced..end])?;
         file.sync_all()?;
-        let ahead = Preallocation::resumed(if is_torn { end } else { bytes.len() });
+        let ahead = Preallocation::for_existing_file(if is_torn { end } else { bytes.len() });
         let marks = SyncMarks { synced: end, ..marks };
         Ok(OpenSegment { file, preamble, marks, end, ahead, checked: end, was_torn: is_torn })
     }
@@ -114,10 +115,11 @@ impl OpenSegment {
     /// Appends a batch as a record, and returns the record's header and row table. Space is
     /// preallocated up to the offset `limit`.
     pub(super) fn append(&mut self, batch: &Batch, limit: usize) -> io::Result<Vec<u8>> {
-        let encoded = record::encode(batch, self.marks, self.preamble.salt, self.end);
-        let end = self.end + record::length(batch);
+        let encoded =
+            record::encode_header_and_table(batch, self.marks, self.preamble.salt, self.end);
+        let end = self.end + record::record_bytes(batch);
         self.ahead.allocate(&self.file, (self.end, end), limit);
-        let mut parts = [&encoded[..], &batch.bytes, &RECORD_END].map(IoSlice::new);
+        let mut parts = [&encoded[..], &batch.bytes, &RECORD_END_MARKER].map(IoSlice::new);
         let mut parts = &mut parts[..];
         while !parts.is_empty() {
             match self.file.write_vectored(parts) {
@@ -133,7 +135,7 @@ impl OpenSegment {
 
     pub(super) fn sync(&mut self) -> io::Result<()> {
         if self.marks.synced < self.end {
-            self.ahead.before_sync(&self.file, (self.marks.synced, self.end));
+            self.ahead.zero_fill_before_sync(&self.file, (self.marks.synced, self.end));
             self.file.sync_data()?;
             self.marks.synced = self.end;
         }
@@ -144,11 +146,11 @@ impl OpenSegment {
     /// logs match its `.log` extension, and earlier releases accept no other extension.
     pub(super) fn check_and_restore(&mut self, directory: &Path) -> io::Result<SegmentFileState> {
         let own = self.file.metadata()?;
-        if own.len() < self.end as u64 || !self.has_checked_bytes()? {
+        if own.len() < self.end as u64 || !self.has_intact_checked_bytes()? {
             return Ok(SegmentFileState::Emptied);
         }
         self.checked = self.end;
-        let path = names::path(directory, self.preamble.number, OPEN_EXTENSION);
+        let path = names::segment_path(directory, self.preamble.number, OPEN_SEGMENT_EXTENSION);
         let is_named = match path.metadata() {
             Ok(found) => (found.dev(), found.ino()) == (own.dev(), own.ino()),
             Err(why) => why.kind() != io::ErrorKind::NotFound,
@@ -158,19 +160,19 @@ impl OpenSegment {
         }
         pinned::check(directory)?;
         let file = path.display().to_string();
-        match self.copy(directory) {
+        match self.copy_to_temporary_file(directory) {
             Ok(copy) => {
                 (self.file, self.ahead, self.marks.synced) =
                     (copy, self.ahead.for_next_segment(), self.end);
             }
             Err(error) => {
-                pinned::remove_file(directory.join(TEMPORARY_NAME)).ok();
+                pinned::remove_file(directory.join(TEMPORARY_SEGMENT_NAME)).ok();
                 let text = "another program has deleted a file of the raft log; cannot restore it";
                 tracing::error!(event = "log_file_lost", file, %error, "{text}");
                 return Ok(SegmentFileState::Unnamed);
             }
         }
-        self.publish(directory)?;
+        self.sync_and_rename(directory)?;
         let text = "another program has deleted a file of the raft log; restored it";
         tracing::warn!(event = "log_file_restored", file, "{text}");
         Ok(SegmentFileState::Whole)
@@ -179,28 +181,32 @@ impl OpenSegment {
     /// Returns whether the file still has its preamble, and the record end marker that the previous
     /// check saw last. The file's length is not enough: a write after a truncation restores the
     /// length, and leaves zeros.
-    fn has_checked_bytes(&self) -> io::Result<bool> {
+    fn has_intact_checked_bytes(&self) -> io::Result<bool> {
         let (mut preamble, mut end) = ([0; PREAMBLE_BYTES], [0]);
         let read = self.file.read_exact_at(&mut preamble, 0);
         match read.and_then(|()| self.file.read_exact_at(&mut end, self.checked as u64 - 1)) {
             Err(why) if why.kind() == io::ErrorKind::UnexpectedEof => Ok(false),
-            read => read.map(|()| preamble[..] == self.preamble.encode() && end == RECORD_END),
+            read => {
+                read.map(|()| preamble[..] == self.preamble.encode() && end == RECORD_END_MARKER)
+            }
         }
     }
 
-    fn copy(&self, directory: &Path) -> io::Result<File> {
+    fn copy_to_temporary_file(&self, directory: &Path) -> io::Result<File> {
         let mut bytes = vec![0; self.end];
         self.file.read_exact_at(&mut bytes, 0)?;
-        let mut copy = create_new(directory)?;
+        let mut copy = create_temporary_file(directory)?;
         copy.write_all(&bytes)?;
         copy.sync_data().map(|()| copy)
     }
 }
 
 /// Creates a segment file under the temporary name, and the directory too if it was deleted.
-fn create_new(directory: &Path) -> io::Result<File> {
+fn create_temporary_file(directory: &Path) -> io::Result<File> {
     if !directory.exists() {
         pinned::create_dir_all(directory)?;
     }
-    pinned::open(&directory.join(TEMPORARY_NAME), |it| it.read(true).create(true).truncate(true))
+    pinned::open(&directory.join(TEMPORARY_SEGMENT_NAME), |it| {
+        it.read(true).create(true).truncate(true)
+    })
 }

@@ -34,8 +34,8 @@ mod scrub;
 #[cfg(test)]
 mod tests;
 
-pub(super) use self::files::Segments;
+pub(super) use self::files::SegmentedLog;
 pub(super) use self::found::InspectedSegments;
 pub use self::names::SEALED;
-pub(super) use self::names::{exist, remove_all};
-pub(super) use self::salvage::visit_runs;
+pub(super) use self::names::{has_segments, remove_all_segments};
+pub(super) use self::salvage::visit_intact_runs;

@@ -9,21 +9,22 @@ use crate::engine::{Damage, pinned};
 /// The extension of a segment that is never written again.
 pub const SEALED: &str = "sealed";
 /// The file extension of the last segment, which is still open for appending.
-pub(super) const OPEN_EXTENSION: &str = "log";
+pub(super) const OPEN_SEGMENT_EXTENSION: &str = "log";
 /// The temporary file name of a new segment, until its first record is durable.
-pub(super) const TEMPORARY_NAME: &str = "segment.new";
+pub(super) const TEMPORARY_SEGMENT_NAME: &str = "segment.new";
 
-pub(super) fn path(directory: &Path, number: u64, extension: &str) -> PathBuf {
+pub(super) fn segment_path(directory: &Path, number: u64, extension: &str) -> PathBuf {
     directory.join(format!("segment-{number:010}.{extension}"))
 }
 
 /// Lists the segments of a directory with their numbers, the oldest first.
-pub(super) fn list(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
+pub(super) fn list_segments(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(directory)? {
         let path = entry?.path();
         let name = path.file_name().and_then(|name| name.to_str()?.strip_prefix("segment-"));
-        if let Some((number, SEALED | OPEN_EXTENSION)) = name.and_then(|name| name.split_once('.'))
+        if let Some((number, SEALED | OPEN_SEGMENT_EXTENSION)) =
+            name.and_then(|name| name.split_once('.'))
             && let Ok(number) = number.parse()
         {
             found.push((number, path));
@@ -35,8 +36,8 @@ pub(super) fn list(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
 
 /// Fails if a segment from `oldest` on exists both as open and as sealed. A member never leaves
 /// both names, so an older copy of the directory was mixed into this one.
-pub(super) fn check_unique(directory: &Path, oldest: u64) -> Result<(), Damage> {
-    let files = list(directory).unwrap_or_default();
+pub(super) fn check_no_duplicate_segments(directory: &Path, oldest: u64) -> Result<(), Damage> {
+    let files = list_segments(directory).unwrap_or_default();
     let twins = files.windows(2).find(|pair| pair[0].0 == pair[1].0 && oldest <= pair[0].0);
     twins.map_or(Ok(()), |pair| {
         Err(Damage::Corrupt(format!("{}: the segment exists twice", pair[0].1.display())))
@@ -44,39 +45,42 @@ pub(super) fn check_unique(directory: &Path, oldest: u64) -> Result<(), Damage> 
 }
 
 /// Returns whether a path has the extension of an open (not yet sealed) segment.
-pub(super) fn is_open(path: &Path) -> bool {
-    path.extension().is_some_and(|extension| extension == OPEN_EXTENSION)
+pub(super) fn is_unsealed(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == OPEN_SEGMENT_EXTENSION)
 }
 
 /// Tells whether a directory has any segment.
-pub(in crate::engine) fn exist(directory: &Path) -> bool {
-    list(directory).is_ok_and(|files| !files.is_empty())
+pub(in crate::engine) fn has_segments(directory: &Path) -> bool {
+    list_segments(directory).is_ok_and(|files| !files.is_empty())
 }
 
 /// Renames a segment to its sealed name, once its successor is durable. So if the last file is
 /// sealed, a segment is missing.
-pub(super) fn seal(directory: &Path, number: u64) -> io::Result<()> {
-    pinned::rename(path(directory, number, OPEN_EXTENSION), path(directory, number, SEALED))
+pub(super) fn seal_segment(directory: &Path, number: u64) -> io::Result<()> {
+    pinned::rename(
+        segment_path(directory, number, OPEN_SEGMENT_EXTENSION),
+        segment_path(directory, number, SEALED),
+    )
 }
 
 /// Opens a segment for reading, also while it is renamed.
-pub(super) fn open(directory: &Path, number: u64) -> io::Result<File> {
-    match File::open(path(directory, number, OPEN_EXTENSION)) {
+pub(super) fn open_segment(directory: &Path, number: u64) -> io::Result<File> {
+    match File::open(segment_path(directory, number, OPEN_SEGMENT_EXTENSION)) {
         Err(why) if why.kind() == io::ErrorKind::NotFound => {
-            File::open(path(directory, number, SEALED))
+            File::open(segment_path(directory, number, SEALED))
         }
         opened => opened,
     }
 }
 
 /// Deletes the segments whose numbers are below `end`.
-pub(super) fn remove_before(directory: &Path, end: u64) -> io::Result<()> {
-    let obsolete = list(directory)?.into_iter().take_while(|(number, _)| *number < end);
+pub(super) fn remove_segments_before(directory: &Path, end: u64) -> io::Result<()> {
+    let obsolete = list_segments(directory)?.into_iter().take_while(|(number, _)| *number < end);
     obsolete.into_iter().try_for_each(|(_, path)| pinned::remove_file(path))
 }
 
 /// Deletes all segments of a directory.
-pub(in crate::engine) fn remove_all(directory: &Path) -> io::Result<()> {
-    pinned::remove_file(directory.join(TEMPORARY_NAME)).ok();
-    remove_before(directory, u64::MAX)
+pub(in crate::engine) fn remove_all_segments(directory: &Path) -> io::Result<()> {
+    pinned::remove_file(directory.join(TEMPORARY_SEGMENT_NAME)).ok();
+    remove_segments_before(directory, u64::MAX)
 }

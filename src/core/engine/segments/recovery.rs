@@ -17,8 +17,8 @@ use std::fs;
 use std::ops::Range;
 use std::path::Path;
 
-use super::names::{self, is_open};
-use super::record::{PREAMBLE_BYTES, Preamble, Record, SyncMarks, marks_at};
+use super::names::{self, is_unsealed};
+use super::record::{PREAMBLE_BYTES, Record, SegmentPreamble, SyncMarks, sync_marks_at};
 use super::rows::RowIndex;
 use crate::engine::Damage;
 use crate::engine::durable::SyncedPosition;
@@ -38,7 +38,7 @@ pub(super) struct RecoveredLog {
 /// The result of reading one segment, apart from its rows.
 #[derive(Debug)]
 pub(super) struct SegmentSummary {
-    pub(super) preamble: Preamble,
+    pub(super) preamble: SegmentPreamble,
     /// The synced offset and the oldest needed segment, as the last valid record stores them.
     pub(super) marks: SyncMarks,
     /// The byte offset at which the last valid record ends.
@@ -52,21 +52,22 @@ pub(super) struct SegmentSummary {
 ///
 /// # Errors
 /// Fails if a segment is missing or damaged, or on an I/O error.
-pub(super) fn recover(
+pub(super) fn read_all_segments(
     directory: &Path,
     position: Option<&SyncedPosition>,
 ) -> Result<RecoveredLog, Damage> {
     let io = |path: &Path, why| Damage::Io(format!("{}: {why}", path.display()));
     let corrupt = |path: &Path, why: &str| Damage::Corrupt(format!("{}: {why}", path.display()));
-    let missing = |number| corrupt(&names::path(directory, number, "*"), "the file is missing");
-    let files = names::list(directory).map_err(|why| io(directory, why))?;
+    let missing =
+        |number| corrupt(&names::segment_path(directory, number, "*"), "the file is missing");
+    let files = names::list_segments(directory).map_err(|why| io(directory, why))?;
     let (number, path) =
         files.last().ok_or_else(|| corrupt(directory, "all segments are missing"))?;
-    if !is_open(path) || position.is_some_and(|it| it.segment > *number) {
+    if !is_unsealed(path) || position.is_some_and(|it| it.segment > *number) {
         return Err(missing(number.saturating_add(1)));
     }
     let bytes = fs::read(path).map_err(|why| io(path, why))?;
-    let last = read(&bytes, *number, &mut |_| ()).map_err(|why| corrupt(path, &why))?;
+    let last = read_segment(&bytes, *number, &mut |_| ()).map_err(|why| corrupt(path, &why))?;
     let position = position.filter(|it| (it.segment, it.salt) == (*number, last.preamble.salt));
     if let Some(synced) = position.map(|it| it.end as usize).filter(|synced| *synced > last.end) {
         let why = format!("synced data is damaged at byte {} of {synced}", last.end);
@@ -79,8 +80,8 @@ pub(super) fn recover(
         let path = &files[found.map_err(|_at| missing(wanted))?].1;
         let earlier = (wanted < *number).then(|| fs::read(path)).transpose();
         let earlier = earlier.map_err(|why| io(path, why))?;
-        let segment = read(earlier.as_ref().unwrap_or(&bytes), wanted, &mut |record| {
-            rows.apply(wanted, record);
+        let segment = read_segment(earlier.as_ref().unwrap_or(&bytes), wanted, &mut |record| {
+            rows.apply_record(wanted, record);
         });
         let segment = segment.map_err(|why| corrupt(path, &why))?;
         if let Some((SegmentSummary { end, .. }, path)) = before
@@ -88,7 +89,7 @@ pub(super) fn recover(
         {
             return Err(corrupt(path, &format!("synced data is damaged at byte {end}")));
         }
-        unsealed.extend((wanted < *number && is_open(path)).then_some(wanted));
+        unsealed.extend((wanted < *number && is_unsealed(path)).then_some(wanted));
         before = Some((segment, path));
     }
     Ok(RecoveredLog { rows, last, bytes, unsealed })
@@ -98,20 +99,21 @@ pub(super) fn recover(
 ///
 /// # Errors
 /// Fails with a description if the segment is damaged. A torn write is not an error.
-pub(super) fn read(
+pub(super) fn read_segment(
     bytes: &[u8],
     number: u64,
     visit: &mut dyn FnMut(&Record<'_>),
 ) -> Result<SegmentSummary, String> {
-    let preamble = Preamble::of(bytes, number).ok_or("synced data is damaged at byte 0")?;
-    read_from(bytes, preamble, PREAMBLE_BYTES, None, visit)
+    let preamble =
+        SegmentPreamble::decode(bytes, number).ok_or("synced data is damaged at byte 0")?;
+    read_records_from(bytes, preamble, PREAMBLE_BYTES, None, visit)
 }
 
 /// Visits records like [`read`], from byte offset `end`. `marks` come from the header of the record
 /// that ends there, if any.
-pub(super) fn read_from(
+pub(super) fn read_records_from(
     bytes: &[u8],
-    preamble: Preamble,
+    preamble: SegmentPreamble,
     mut end: usize,
     mut marks: Option<SyncMarks>,
     visit: &mut dyn FnMut(&Record<'_>),
@@ -120,25 +122,26 @@ pub(super) fn read_from(
         match Record::decode(bytes, preamble.salt, end) {
             Ok(record) => {
                 visit(&record);
-                (end, marks) = (record.end(), Some(record.marks));
+                (end, marks) = (record.end_offset(), Some(record.marks));
             }
             Err(invalid) => break invalid,
         }
     };
-    let written = end + written_length(&bytes[end..]);
-    let covers = |at| marks_at(bytes, preamble.salt, at).is_some_and(|later| later.synced > end);
+    let written = end + length_without_trailing_zeros(&bytes[end..]);
+    let covers =
+        |at| sync_marks_at(bytes, preamble.salt, at).is_some_and(|later| later.synced > end);
     // A damaged header hides where the next record begins, so every position is tried.
     let Some(marks) = marks.filter(|_| !(end..written).any(covers)) else {
         return Err(format!("synced data is damaged at byte {end}"));
     };
-    if invalid.end <= written && !has_hole(bytes, end, &invalid) {
+    if invalid.end <= written && !touches_unwritten_sector(bytes, end, &invalid) {
         return Err(format!("a record is damaged at byte {end}"));
     }
     Ok(SegmentSummary { preamble, marks, end, is_torn: written > end })
 }
 
 /// Returns the length of `bytes` without trailing zeros.
-pub(super) fn written_length(bytes: &[u8]) -> usize {
+pub(super) fn length_without_trailing_zeros(bytes: &[u8]) -> usize {
     let zeros = bytes
         .rchunks_exact(SECTOR_BYTES)
         .take_while(|sector| **sector == [0; SECTOR_BYTES])
@@ -149,7 +152,7 @@ pub(super) fn written_length(bytes: &[u8]) -> usize {
 
 /// Returns whether `part` of the record at offset `record` touches an unwritten sector: one that
 /// has only zeros from the record's start on.
-fn has_hole(bytes: &[u8], record: usize, part: &Range<usize>) -> bool {
+fn touches_unwritten_sector(bytes: &[u8], record: usize, part: &Range<usize>) -> bool {
     (part.start / SECTOR_BYTES..part.end.div_ceil(SECTOR_BYTES)).any(|sector| {
         let (start, end) =
             (record.max(sector * SECTOR_BYTES), bytes.len().min((sector + 1) * SECTOR_BYTES));

@@ -5,12 +5,12 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::record::{ENTRIES_FAMILY, Record, Row, to_u32};
+use super::record::{ENTRIES_FAMILY, Record, RecordRow, to_u32};
 use crate::engine::durable::MetadataRow;
 use crate::engine::{Batch, Change, Family};
 
 /// The most bytes of adjacent entries that are read from a segment with one call.
-const SPAN_BYTES_MAX: u32 = 256 << 10;
+const ADJACENT_READ_BYTES_MAX: u32 = 256 << 10;
 
 #[derive(Default)]
 pub(super) struct RowIndex {
@@ -33,7 +33,7 @@ pub(super) struct EntryLocation {
 
 impl RowIndex {
     /// Applies a record of a segment.
-    pub(super) fn apply(&mut self, segment: u64, record: &Record<'_>) {
+    pub(super) fn apply_record(&mut self, segment: u64, record: &Record<'_>) {
         for row in record.rows() {
             if row.family == ENTRIES_FAMILY {
                 self.apply_entry_change(segment, &row);
@@ -51,10 +51,12 @@ impl RowIndex {
         }
     }
 
-    fn apply_entry_change(&mut self, segment: u64, row: &Row<'_>) {
+    fn apply_entry_change(&mut self, segment: u64, row: &RecordRow<'_>) {
         let replaced = match row.change {
-            Change::Put(key, _) | Change::Delete(key) => self.before(key)..self.up_to(key),
-            Change::DeleteRange(from, to) => self.within(from, Some(to)),
+            Change::Put(key, _) | Change::Delete(key) => {
+                self.count_entries_before(key)..self.count_entries_up_to(key)
+            }
+            Change::DeleteRange(from, to) => self.entry_positions_in_range(from, Some(to)),
         };
         self.rewrites += u64::from(!replaced.is_empty());
         self.large.drain(replaced.clone());
@@ -66,22 +68,22 @@ impl RowIndex {
         }
     }
 
-    fn before(&self, key: &[u8]) -> usize {
+    fn count_entries_before(&self, key: &[u8]) -> usize {
         self.large.partition_point(|place| place.key[..] < *key)
     }
 
-    fn up_to(&self, key: &[u8]) -> usize {
+    fn count_entries_up_to(&self, key: &[u8]) -> usize {
         self.large.partition_point(|place| place.key[..] <= *key)
     }
 
-    fn within(&self, from: &[u8], to: Option<&[u8]>) -> Range<usize> {
-        let start = self.before(from);
-        start..to.map_or(self.large.len(), |to| self.before(to)).max(start)
+    fn entry_positions_in_range(&self, from: &[u8], to: Option<&[u8]>) -> Range<usize> {
+        let start = self.count_entries_before(from);
+        start..to.map_or(self.large.len(), |to| self.count_entries_before(to)).max(start)
     }
 
     /// Drops the entries up to and including the key `last` from the index.
-    pub(super) fn discard(&mut self, last: &[u8]) {
-        self.large.drain(..self.up_to(last));
+    pub(super) fn discard_entries_up_to(&mut self, last: &[u8]) {
+        self.large.drain(..self.count_entries_up_to(last));
         if self.large.capacity() > 4 * self.large.len() + 1024 {
             self.large.shrink_to(2 * self.large.len());
         }
@@ -98,7 +100,7 @@ impl RowIndex {
     }
 
     /// Returns the key of the last entry that is stored in `segment` or an earlier one.
-    pub(super) fn last_key_in(&self, segment: u64) -> Option<u64> {
+    pub(super) fn last_key_through_segment(&self, segment: u64) -> Option<u64> {
         let place = self.large.iter().rfind(|place| place.segment <= segment)?;
         Some(u64::from_be_bytes(place.key))
     }
@@ -123,19 +125,23 @@ impl RowIndex {
     }
 
     /// Returns the number of the oldest segment that holds a live entry.
-    pub(super) fn oldest(&self) -> Option<u64> {
+    pub(super) fn oldest_live_segment(&self) -> Option<u64> {
         self.large.iter().map(|place| place.segment).min()
     }
 
     /// Returns the locations of the first entries of a key range that one read of one file can
     /// fetch. The result is empty only if the range is.
-    pub(super) fn span(&self, from: &[u8], to: Option<&[u8]>) -> Vec<EntryLocation> {
+    pub(super) fn adjacent_entry_locations(
+        &self,
+        from: &[u8],
+        to: Option<&[u8]>,
+    ) -> Vec<EntryLocation> {
         let mut span: Vec<EntryLocation> = Vec::new();
-        for place in self.large.range(self.within(from, to)) {
+        for place in self.large.range(self.entry_positions_in_range(from, to)) {
             let follows = span.first().zip(span.last()).is_none_or(|(first, last)| {
                 place.segment == first.segment
                     && place.start >= last.end
-                    && place.end - first.start <= SPAN_BYTES_MAX
+                    && place.end - first.start <= ADJACENT_READ_BYTES_MAX
             });
             if !follows {
                 break;
@@ -159,7 +165,7 @@ impl RowIndex {
     }
 
     /// Returns the first record of a new segment: a batch that repeats all metadata rows.
-    pub(super) fn head(&self) -> Batch {
+    pub(super) fn metadata_batch(&self) -> Batch {
         let mut batch = Batch::default();
         self.small.iter().for_each(|((family, key), value)| batch.put(*family, key, value));
         batch

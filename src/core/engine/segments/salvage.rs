@@ -11,8 +11,10 @@ use std::path::{Path, PathBuf};
 use rustix::io::Errno;
 
 use super::names;
-use super::record::{ENTRIES_FAMILY, PREAMBLE_BYTES, Preamble, RECORD_END, Record, SyncMarks};
-use super::recovery::{read_from, written_length};
+use super::record::{
+    ENTRIES_FAMILY, PREAMBLE_BYTES, RECORD_END_MARKER, Record, SegmentPreamble, SyncMarks,
+};
+use super::recovery::{length_without_trailing_zeros, read_records_from};
 use super::rows::RowIndex;
 use crate::engine::durable::SyncedPosition;
 use crate::engine::{Batch, Change, Engine, Memory, Options};
@@ -27,30 +29,30 @@ pub(super) struct SalvagedLog {
 }
 
 /// A callback that gets a segment number, a record, and whether damage precedes the record.
-type VisitRecord<'a> = dyn FnMut(u64, &Record<'_>, bool) + 'a;
+type RecordVisitor<'a> = dyn FnMut(u64, &Record<'_>, bool) + 'a;
 
 /// Reads damaged segments, and skips the damage. Returns `None` if the damage hides the metadata
 /// rows or the last key. `position` is how far the log is known to be synced, and `is_final` means
 /// that nothing was written after it.
-pub(super) fn skip_damage(
+pub(super) fn salvage_segments(
     directory: &Path,
     position: Option<&SyncedPosition>,
     is_final: bool,
 ) -> Option<SalvagedLog> {
-    let mut files = names::list(directory).ok()?;
+    let mut files = names::list_segments(directory).ok()?;
     let newest = files.last().map(|(number, _)| *number).max(position.map(|it| it.segment))?;
     let bytes = match files.pop_if(|(number, _)| *number == newest) {
-        Some((_, path)) if names::is_open(&path) => contents(&path)?,
+        Some((_, path)) if names::is_unsealed(&path) => read_or_empty_on_eio(&path)?,
         // The newest file is sealed, so its successor is missing.
         Some(_) => return None,
         None => Vec::new(),
     };
     let mut rows = RowIndex::default();
-    let before = walk_files(&files, None, &mut |number, record, follows_damage| {
+    let before = visit_records_in_files(&files, None, &mut |number, record, follows_damage| {
         apply_record(&mut rows, number, record, follows_damage);
     })?;
-    let preamble = Preamble::of(&bytes, newest);
-    if !continues(preamble, before) {
+    let preamble = SegmentPreamble::decode(&bytes, newest);
+    if !follows_previous_segment(preamble, before) {
         rows.clear_entries();
     }
     let is_of_segment = |position: &&SyncedPosition| {
@@ -58,29 +60,31 @@ pub(super) fn skip_damage(
     };
     let Some(position) = position.filter(is_of_segment) else {
         rows.set_metadata_rows(&[]);
-        read_from(&bytes, preamble?, PREAMBLE_BYTES, None, &mut |it| rows.apply(newest, it))
-            .ok()?;
+        read_records_from(&bytes, preamble?, PREAMBLE_BYTES, None, &mut |it| {
+            rows.apply_record(newest, it)
+        })
+        .ok()?;
         return Some(SalvagedLog { last_key: rows.last_key()?, rows, newest });
     };
-    read_last(&bytes, position, is_final, &mut rows)?;
+    salvage_last_segment(&bytes, position, is_final, &mut rows)?;
     Some(SalvagedLog { last_key: rows.last_key().unwrap_or(position.last_key), rows, newest })
 }
 
 /// Reads the last segment into `rows`, and skips damage before `position`. Returns `None` if the
 /// damage cannot be skipped.
-fn read_last(
+fn salvage_last_segment(
     bytes: &[u8],
     position: &SyncedPosition,
     is_final: bool,
     rows: &mut RowIndex,
 ) -> Option<()> {
     let (number, salt, synced) = (position.segment, position.salt, position.end as usize);
-    let end = walk(bytes, salt, synced, &mut |record, follows_damage| {
+    let end = visit_valid_records(bytes, salt, synced, &mut |record, follows_damage| {
         apply_record(rows, number, record, follows_damage);
     });
     if end != synced {
         // Damage that reaches the position may also have destroyed later records.
-        let ends_before = bytes.get(synced.checked_sub(1)?) == RECORD_END.first()
+        let ends_before = bytes.get(synced.checked_sub(1)?) == RECORD_END_MARKER.first()
             || Record::decode(bytes, salt, synced).is_ok();
         if end > synced || !(is_final || ends_before) {
             return None;
@@ -89,9 +93,12 @@ fn read_last(
     }
     rows.set_metadata_rows(&position.small);
     if !is_final {
-        let preamble = Preamble { number, previous_end: 0, salt };
+        let preamble = SegmentPreamble { number, previous_end: 0, salt };
         let marks = Some(SyncMarks { synced, oldest: number });
-        read_from(bytes, preamble, synced, marks, &mut |record| rows.apply(number, record)).ok()?;
+        read_records_from(bytes, preamble, synced, marks, &mut |record| {
+            rows.apply_record(number, record)
+        })
+        .ok()?;
     }
     Some(())
 }
@@ -100,20 +107,20 @@ fn apply_record(rows: &mut RowIndex, number: u64, record: &Record<'_>, follows_d
     if follows_damage {
         rows.clear_entries();
     }
-    rows.apply(number, record);
+    rows.apply_record(number, record);
 }
 
 /// Visits each run of consecutive valid records, as an in-memory engine with the rows that the run
 /// wrote. Entries with keys below `from` are left out.
-pub(in crate::engine) fn visit_runs(
+pub(in crate::engine) fn visit_intact_runs(
     directory: &Path,
     (options, position): (Options, Option<&SyncedPosition>),
     from: &[u8],
     visit: &mut dyn FnMut(&dyn Engine),
 ) {
     let empty = || Memory::new(Options { wal: false, ..options });
-    let (mut run, files) = (empty(), names::list(directory).unwrap_or_default());
-    walk_files(&files, position, &mut |_, record, follows_damage| {
+    let (mut run, files) = (empty(), names::list_segments(directory).unwrap_or_default());
+    visit_records_in_files(&files, position, &mut |_, record, follows_damage| {
         if follows_damage {
             visit(&std::mem::replace(&mut run, empty()));
         }
@@ -136,21 +143,22 @@ type SegmentEnd = Option<(u64, usize)>;
 
 /// Visits all valid records of `files`, and returns where the last one ends. Returns `None` if a
 /// file cannot be read.
-fn walk_files(
+fn visit_records_in_files(
     files: &[(u64, PathBuf)],
     position: Option<&SyncedPosition>,
-    visit: &mut VisitRecord<'_>,
+    visit: &mut RecordVisitor<'_>,
 ) -> Option<SegmentEnd> {
     let mut before = None;
     for (number, path) in files {
-        let bytes = contents(path)?;
-        let preamble = Preamble::of(&bytes, *number);
+        let bytes = read_or_empty_on_eio(path)?;
+        let preamble = SegmentPreamble::decode(&bytes, *number);
         let recorded = position.filter(|it| it.segment == *number).map(|it| it.salt);
-        let mut is_broken = !continues(preamble, before);
+        let mut is_broken = !follows_previous_segment(preamble, before);
         before = preamble.map(|it| it.salt).or(recorded).and_then(|salt| {
-            let end = walk(&bytes, salt, usize::MAX, &mut |record, follows_damage| {
-                visit(*number, record, std::mem::take(&mut is_broken) || follows_damage);
-            });
+            let end =
+                visit_valid_records(&bytes, salt, usize::MAX, &mut |record, follows_damage| {
+                    visit(*number, record, std::mem::take(&mut is_broken) || follows_damage);
+                });
             (end > PREAMBLE_BYTES).then_some((*number, end))
         });
     }
@@ -158,7 +166,7 @@ fn walk_files(
 }
 
 /// Tells whether a segment begins where the valid records of the previous one end.
-fn continues(preamble: Option<Preamble>, before: SegmentEnd) -> bool {
+fn follows_previous_segment(preamble: Option<SegmentPreamble>, before: SegmentEnd) -> bool {
     preamble.zip(before).is_some_and(|(preamble, (number, end))| {
         number.checked_add(1) == Some(preamble.number) && end as u64 == preamble.previous_end
     })
@@ -166,17 +174,22 @@ fn continues(preamble: Option<Preamble>, before: SegmentEnd) -> bool {
 
 /// Visits the valid records that begin before `limit`, each with whether damage precedes it.
 /// Returns the end of the last one.
-fn walk(bytes: &[u8], salt: u32, limit: usize, visit: &mut dyn FnMut(&Record<'_>, bool)) -> usize {
-    let (limit, mut end) = (limit.min(written_length(bytes)), PREAMBLE_BYTES);
+fn visit_valid_records(
+    bytes: &[u8],
+    salt: u32,
+    limit: usize,
+    visit: &mut dyn FnMut(&Record<'_>, bool),
+) -> usize {
+    let (limit, mut end) = (limit.min(length_without_trailing_zeros(bytes)), PREAMBLE_BYTES);
     while let Some(record) = (end..limit).find_map(|at| Record::decode(bytes, salt, at).ok()) {
         visit(&record, record.start != end);
-        end = record.end();
+        end = record.end_offset();
     }
     end
 }
 
 /// Reads a file. A file with a bad sector (`EIO`) counts as empty; other errors give `None`.
-fn contents(path: &Path) -> Option<Vec<u8>> {
+fn read_or_empty_on_eio(path: &Path) -> Option<Vec<u8>> {
     match fs::read(path) {
         Err(why) if Errno::from_io_error(&why) == Some(Errno::IO) => Some(Vec::new()),
         read => read.ok(),

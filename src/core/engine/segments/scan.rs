@@ -14,7 +14,7 @@ use crate::engine::{Family, Visit};
 
 /// Visits rows in ascending order, and ends early if entries are replaced meanwhile. `restore` is
 /// called if a segment file is missing, and may rewrite the file.
-pub(super) fn scan(
+pub(super) fn scan_rows(
     (directory, all): (&Path, &RwLock<RowIndex>),
     family: Family,
     (from, to): (&[u8], Option<&[u8]>),
@@ -30,16 +30,16 @@ pub(super) fn scan(
     loop {
         let rows = all.read();
         let is_same = *rewrites.get_or_insert(rows.rewrites) == rows.rewrites;
-        let span = rows.span(&from, to);
+        let span = rows.adjacent_entry_locations(&from, to);
         let Some((first, last)) = span.first().zip(span.last()).filter(|_| is_same) else {
             return Ok(());
         };
         // Opened under the lock, so that the segment cannot be deleted first.
-        let file = names::open(directory, first.segment);
+        let file = names::open_segment(directory, first.segment);
         drop(rows);
         let file = match file {
             Err(why) if why.kind() == io::ErrorKind::NotFound => {
-                restore().and_then(|()| names::open(directory, first.segment))?
+                restore().and_then(|()| names::open_segment(directory, first.segment))?
             }
             file => file?,
         };

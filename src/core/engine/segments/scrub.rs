@@ -6,26 +6,26 @@ use std::path::Path;
 use rustix::io::Errno;
 
 use super::names;
-use super::record::Preamble;
+use super::record::SegmentPreamble;
 use super::recovery;
-use crate::engine::scrub::{ScrubError, THROTTLE_STEP_BYTES, Throttle, evict};
+use crate::engine::scrub::{ScrubError, THROTTLE_STEP_BYTES, Throttle, evict_from_page_cache};
 
 /// Reads a segment from disk, checks that its valid records end at byte offset `end`, and returns
 /// its preamble. Only the last segment may have bytes after that offset.
-pub(super) fn check(
+pub(super) fn verify_segment(
     directory: &Path,
     (number, end): (u64, usize),
     is_last: bool,
     throttle: &mut Throttle<'_>,
-) -> Result<Preamble, ScrubError> {
-    let extension = if is_last { names::OPEN_EXTENSION } else { names::SEALED };
-    let path = names::path(directory, number, extension);
+) -> Result<SegmentPreamble, ScrubError> {
+    let extension = if is_last { names::OPEN_SEGMENT_EXTENSION } else { names::SEALED };
+    let path = names::segment_path(directory, number, extension);
     let text = |why: &str| format!("{}: {why}", path.display());
     let is_lost = |why: &io::Error| {
         let is_missing = why.kind() == io::ErrorKind::NotFound && directory.exists();
         is_missing || Errno::from_io_error(why) == Some(Errno::IO)
     };
-    let mut bytes = match contents(directory, number, throttle) {
+    let mut bytes = match read_segment_uncached(directory, number, throttle) {
         Ok(bytes) => bytes.ok_or_else(ScrubError::stopped)?,
         Err(why) if is_lost(&why) => return Err(ScrubError::Damaged(text(&why.to_string()))),
         Err(why) => return Err(ScrubError::Unread(text(&why.to_string()))),
@@ -33,7 +33,7 @@ pub(super) fn check(
     if is_last {
         bytes.truncate(end);
     }
-    match recovery::read(&bytes, number, &mut |_| ()) {
+    match recovery::read_segment(&bytes, number, &mut |_| ()) {
         Ok(read) if read.end == end && !read.is_torn => Ok(read.preamble),
         Ok(read) => Err(format!("synced data is damaged at byte {}", read.end)),
         Err(why) => Err(why),
@@ -43,13 +43,13 @@ pub(super) fn check(
 
 /// Reads a segment from the disk, bypassing the page cache. Returns `None` if the throttle stops
 /// it.
-fn contents(
+fn read_segment_uncached(
     directory: &Path,
     number: u64,
     throttle: &mut Throttle<'_>,
 ) -> io::Result<Option<Vec<u8>>> {
-    let (file, mut bytes) = (names::open(directory, number)?, Vec::new());
-    evict(&file);
+    let (file, mut bytes) = (names::open_segment(directory, number)?, Vec::new());
+    evict_from_page_cache(&file);
     loop {
         let length = (&file).take(THROTTLE_STEP_BYTES as u64).read_to_end(&mut bytes)?;
         if !throttle(length as u64) {

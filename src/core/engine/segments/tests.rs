@@ -8,27 +8,27 @@ use proptest::prelude::*;
 use tempfile::TempDir;
 
 use super::record::{ENTRIES_FAMILY, PREAMBLE_BYTES};
-use super::recovery::read;
-use super::{InspectedSegments, Segments, names};
+use super::recovery::read_segment;
+use super::{InspectedSegments, SegmentedLog, names};
 use crate::engine::{Batch, Damage, Engine, Family, Memory, Options};
 
 const SMALL: Family = Family(1);
 
 type Rows = Vec<(Vec<u8>, Vec<u8>)>;
 
-fn create(segment_bytes: usize) -> (TempDir, Segments) {
+fn create(segment_bytes: usize) -> (TempDir, SegmentedLog) {
     let folder = tempfile::tempdir().unwrap();
-    let mut segments = Segments::create(folder.path()).unwrap();
+    let mut segments = SegmentedLog::create(folder.path()).unwrap();
     segments.segment_bytes = segment_bytes;
     (folder, segments)
 }
 
 /// Opens segments that have no damage.
-fn open(folder: &Path) -> Result<Segments, Damage> {
+fn open(folder: &Path) -> Result<SegmentedLog, Damage> {
     let found = InspectedSegments::read(folder, None, false)?;
-    match found.gap() {
+    match found.skipped_damage() {
         Some(gap) => Err(Damage::Corrupt(gap.damage)),
-        None => Ok(found.resume(&Batch::default()).unwrap()),
+        None => Ok(found.make_writable(&Batch::default()).unwrap()),
     }
 }
 
@@ -39,7 +39,7 @@ fn entry(index: u64, bytes: usize) -> Batch {
     batch
 }
 
-fn rows(segments: &Segments, family: Family) -> Rows {
+fn rows(segments: &SegmentedLog, family: Family) -> Rows {
     let mut rows = Vec::new();
     let scanned = segments.scan(family, (&[], None), &mut |key, value| {
         rows.push((key.to_vec(), value.to_vec()));
@@ -49,7 +49,7 @@ fn rows(segments: &Segments, family: Family) -> Rows {
 }
 
 fn files(folder: &Path) -> Vec<PathBuf> {
-    names::list(folder).unwrap().into_iter().map(|(_, path)| path).collect()
+    names::list_segments(folder).unwrap().into_iter().map(|(_, path)| path).collect()
 }
 
 fn count(folder: &Path) -> Result<usize, Damage> {
@@ -64,14 +64,14 @@ fn segment(synced: u64, unsynced: u64, bytes: usize) -> (Vec<u8>, Vec<usize>) {
         segments.write(&entry(index, bytes), index < synced).unwrap();
     }
     let (mut bytes, mut ends) = (fs::read(&files(folder.path())[0]).unwrap(), Vec::new());
-    let end = read(&bytes, 1, &mut |record| ends.push(record.end())).unwrap().end;
+    let end = read_segment(&bytes, 1, &mut |record| ends.push(record.end_offset())).unwrap().end;
     bytes.truncate(end + 2000);
     (bytes, ends.split_off(1))
 }
 
 fn records(bytes: &[u8]) -> Result<usize, String> {
     let mut count = 0;
-    read(bytes, 1, &mut |_| count += 1).map(|_| count - 1)
+    read_segment(bytes, 1, &mut |_| count += 1).map(|_| count - 1)
 }
 
 proptest! {
@@ -141,7 +141,7 @@ proptest! {
             segments.write(&batch, true).unwrap();
         }
         let (large, small) = (rows(&segments, ENTRIES_FAMILY), rows(&segments, SMALL));
-        let (position, all) = (segments.position(), files(folder.path()));
+        let (position, all) = (segments.synced_position(), files(folder.path()));
         let path = &all[file % all.len()];
         let mut bytes = fs::read(path).unwrap();
         let at = at % bytes.len();
@@ -155,8 +155,8 @@ proptest! {
             prop_assert!(!is_final && Some(path) == all.last());
             return Ok(());
         };
-        let gap = found.gap();
-        drop(found.resume(&Batch::default()).unwrap());
+        let gap = found.skipped_damage();
+        drop(found.make_writable(&Batch::default()).unwrap());
         let segments = open(folder.path()).unwrap();
         let left = rows(&segments, ENTRIES_FAMILY);
         prop_assert_eq!(rows(&segments, SMALL), small);
@@ -217,7 +217,7 @@ fn writes_continue_after_a_torn_one_was_removed() {
     let (mut bytes, ends) = segment(2, 3, 2000);
     bytes[ends[1]..ends[1].next_multiple_of(512) + 512].fill(0);
     let folder = tempfile::tempdir().unwrap();
-    fs::write(names::path(folder.path(), 1, names::OPEN_EXTENSION), bytes).unwrap();
+    fs::write(names::segment_path(folder.path(), 1, names::OPEN_SEGMENT_EXTENSION), bytes).unwrap();
     // As long as the lost one, so that the next of the old records would follow it.
     open(folder.path()).unwrap().write(&entry(2, 2000), true).unwrap();
     assert_eq!(count(folder.path()).unwrap(), 3);
@@ -248,13 +248,13 @@ fn discarded_segments_are_deleted_and_do_no_harm_if_a_power_cut_brings_one_back(
     (0..8).for_each(|index| segments.write(&entry(index, 1000), true).unwrap());
     let first = files(folder.path()).remove(0);
     let bytes = fs::read(&first).unwrap();
-    segments.discard(&4_u64.to_be_bytes()).unwrap();
+    segments.discard_entries_up_to(&4_u64.to_be_bytes()).unwrap();
     assert_eq!((files(folder.path()).len(), rows(&segments, ENTRIES_FAMILY).len()), (2, 3));
     fs::write(&first, bytes).unwrap();
     assert_eq!(count(folder.path()).unwrap(), 4);
     assert!(!first.exists());
     let segments = open(folder.path()).unwrap();
-    segments.discard(&7_u64.to_be_bytes()).unwrap();
+    segments.discard_entries_up_to(&7_u64.to_be_bytes()).unwrap();
     let segments = open(folder.path()).unwrap();
     assert_eq!(rows(&segments, SMALL), [(b"last".to_vec(), 7_u64.to_be_bytes().to_vec())]);
 }

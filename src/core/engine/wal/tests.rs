@@ -42,7 +42,7 @@ fn written(unsynced: usize) -> Written {
 }
 
 fn repair_files(paths: &[PathBuf], has_marks: bool) -> Result<(), Damage> {
-    check_files(paths, has_marks)?.map_or(Ok(()), |torn| torn.remove())
+    find_torn_write_in(paths, has_marks)?.map_or(Ok(()), |torn| torn.remove())
 }
 
 fn length(path: &Path) -> usize {
@@ -174,7 +174,7 @@ fn a_value_that_looks_like_a_batch_proves_nothing() {
     let mut batch = vec![0xff; 8];
     batch.extend([1, 0, 0, 0, 3, 12]);
     batch.extend(SyncMark { key: 7, synced: u64::MAX - 1 }.encode());
-    let mut fragment = vec![u8::try_from(batch.len()).unwrap(), 0, WHOLE];
+    let mut fragment = vec![u8::try_from(batch.len()).unwrap(), 0, FULL_FRAGMENT];
     fragment.extend(&batch);
     let sum = crc32c(&fragment[2..]).rotate_right(15).wrapping_add(0xa282_ead8);
     bytes.extend(vec![0; 2 * SECTOR_BYTES]);

@@ -319,27 +319,27 @@ fn a_read_of_the_log_that_never_returns_is_a_stall() {
 #[test]
 fn threads_that_do_not_run_are_stalls_and_an_idle_member_has_none() {
     let mut member = Stepped::of(1);
-    let shared = member.replica().shared().clone();
+    let shared = member.replica().shared_state().clone();
     member.pass(REPORTED, follow);
     assert_eq!(member.stalled_part(), None);
     for part in
         [WatchedPart::Flush, WatchedPart::Peers, WatchedPart::Listeners, WatchedPart::Clients]
     {
-        let pulse = shared.progress.vitals.watch(part);
-        member.pass(part.stall_tolerance() * REPORTED * 3 / 4, follow);
+        let pulse = shared.progress.vitals.watch_for_stall(part);
+        member.pass(part.stall_tolerance_factor() * REPORTED * 3 / 4, follow);
         assert_eq!(member.stalled_part(), None);
-        member.pass(part.stall_tolerance() * REPORTED / 4, follow);
+        member.pass(part.stall_tolerance_factor() * REPORTED / 4, follow);
         assert_eq!(member.stalled_part(), Some(part));
-        pulse.beat();
+        pulse.report_progress();
         member.pass(1, follow);
         assert_eq!(member.stalled_part(), None);
     }
-    let other = shared.progress.vitals.watch(WatchedPart::Listeners);
+    let other = shared.progress.vitals.watch_for_stall(WatchedPart::Listeners);
     member.clock.push(Duration::from_secs(60));
-    other.beat();
+    other.report_progress();
     assert_eq!(member.stalled_part(), None, "the whole process was paused");
-    other.beat();
-    other.beat();
+    other.report_progress();
+    other.report_progress();
     assert_eq!(member.stalled_part(), Some(WatchedPart::Driver));
     member.pass(1, follow);
     assert_eq!(member.stalled_part(), None);
@@ -351,9 +351,9 @@ fn a_long_entry_reports_its_steps() {
     let replica = member.replica();
     (0..5000).for_each(|at| drop(submit(&replica, put(&format!("{at}"), 1))));
     member.work(Vec::new());
-    let before = replica.reader().apply_progress();
+    let before = replica.reader().apply_progress_counter();
     assert_eq!(
-        (count(&replica), replica.reader().apply_progress()),
+        (count(&replica), replica.reader().apply_progress_counter()),
         (5000, before),
         "a reader makes none"
     );
@@ -361,7 +361,7 @@ fn a_long_entry_reports_its_steps() {
     let all = pb::DeleteRangeRequest { key, range_end, prev_kv: false };
     drop(submit(&replica, Request::DeleteRange(all)));
     member.work(Vec::new());
-    assert!(replica.reader().apply_progress() >= before + 5);
+    assert!(replica.reader().apply_progress_counter() >= before + 5);
 }
 
 #[test]

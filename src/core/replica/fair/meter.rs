@@ -16,29 +16,29 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::{Duration, Instant};
 
-use crate::replica::clock::thread_nanos;
+use crate::replica::clock::thread_cpu_nanos;
 use crate::store::Cost;
 
 /// How often a busy thread reads its CPU clock while it works for one meter.
-const SAMPLE_EVERY: Duration = Duration::from_micros(200);
+const CPU_CLOCK_SAMPLE_INTERVAL: Duration = Duration::from_micros(200);
 
 // Estimates in nanoseconds, for the work of threads that serve all clients at once.
 /// The CPU time, in nanoseconds, of waking a thread and of its going back to sleep.
-const THREAD_WAKE_NANOS: u64 = 10_000;
+const THREAD_WAKE_CPU_NANOS: u64 = 10_000;
 /// The CPU time, in nanoseconds, of a message to another member and its response, on both members.
-const ROUND_TRIP_NANOS: u64 = 120_000;
+const ROUND_TRIP_CPU_NANOS: u64 = 120_000;
 /// The estimated CPU time, in nanoseconds, that RocksDB's flushes and compactions spend per stored
-/// row. `STORED_BYTE_NANOS` is added per byte.
-const STORED_ROW_NANOS: usize = 1000;
-const STORED_BYTE_NANOS: usize = 2;
+/// row. `STORED_BYTE_CPU_NANOS` is added per byte.
+const STORED_ROW_CPU_NANOS: usize = 1000;
+const STORED_BYTE_CPU_NANOS: usize = 2;
 
 /// Counts the CPU time and the touched keys of a connection or an RPC, until the load statistics
 /// collect them. Clones share the totals.
 #[derive(Clone, Default)]
-pub struct Meter(Arc<Sums>);
+pub struct Meter(Arc<MeterTotals>);
 
 #[derive(Default)]
-struct Sums {
+struct MeterTotals {
     nanos: AtomicU64,
     keys: AtomicUsize,
     /// For the meter of one RPC, the connection's meter, which gets the totals when the RPC ends.
@@ -75,7 +75,7 @@ impl Meter {
     /// the connection's meter when it is dropped.
     pub fn of_call() -> Meter {
         let connection = THREAD.with_borrow(|thread| thread.payer.clone());
-        Meter(Arc::new(Sums { nanos: 0.into(), keys: 0.into(), connection }))
+        Meter(Arc::new(MeterTotals { nanos: 0.into(), keys: 0.into(), connection }))
     }
 
     /// Runs `work`, and charges its CPU time to this meter.
@@ -83,12 +83,12 @@ impl Meter {
         let outer = THREAD.with_borrow_mut(|thread| {
             let is_other = !thread.payer.as_ref().is_some_and(|it| Arc::ptr_eq(&it.0, &self.0));
             is_other
-                .then(|| thread.switch_payer(Some(self.clone())))
+                .then(|| thread.switch_charged_meter(Some(self.clone())))
                 .filter(|_| !thread.is_dedicated)
         });
         let result = work();
         if let Some(outer) = outer {
-            THREAD.with_borrow_mut(|thread| thread.switch_payer(outer));
+            THREAD.with_borrow_mut(|thread| thread.switch_charged_meter(outer));
         }
         result
     }
@@ -96,7 +96,7 @@ impl Meter {
     /// Wraps a closure for another thread, so that its CPU time is charged to this meter.
     pub fn wrap<T, W: FnOnce() -> T>(&self, work: W) -> impl FnOnce() -> T + use<T, W> {
         let meter = self.clone();
-        meter.add(THREAD_WAKE_NANOS, 0);
+        meter.add(THREAD_WAKE_CPU_NANOS, 0);
         move || meter.run(work)
     }
 
@@ -108,13 +108,13 @@ impl Meter {
 
     /// Charges this thread's CPU time up to now to the current meter, for use during long work.
     pub fn settle() {
-        THREAD.with_borrow_mut(|thread| thread.charge(thread_nanos()));
+        THREAD.with_borrow_mut(|thread| thread.charge_elapsed_cpu(thread_cpu_nanos()));
     }
 
     /// Charges the estimated CPU time of a round trip to another member to this thread's current
     /// meter.
     pub fn add_round_trip() {
-        Meter::current().add(ROUND_TRIP_NANOS, 0);
+        Meter::current().add(ROUND_TRIP_CPU_NANOS, 0);
     }
 
     /// Adds CPU time in nanoseconds, and a number of touched keys.
@@ -137,9 +137,9 @@ impl Meter {
         THREAD.with_borrow_mut(|thread| {
             let is_due = thread.next_sample.is_none_or(|next| next <= now);
             if is_due {
-                thread.next_sample = Some(now + SAMPLE_EVERY);
+                thread.next_sample = Some(now + CPU_CLOCK_SAMPLE_INTERVAL);
             }
-            thread.charge(if is_due { thread_nanos() } else { thread.nanos });
+            thread.charge_elapsed_cpu(if is_due { thread_cpu_nanos() } else { thread.nanos });
         });
         (self.0.nanos.swap(0, Relaxed), self.0.keys.swap(0, Relaxed))
     }
@@ -148,34 +148,39 @@ impl Meter {
     /// commands of an entry in proportion to their `costs`. The returned function maps a command's
     /// cost to its nanoseconds. All `members` do the same work, and the client's member counts it
     /// for all of them.
-    pub(in crate::replica) fn divide(&self, costs: &[Cost], members: u64) -> impl Fn(Cost) -> u64 {
+    pub(in crate::replica) fn divide_cpu_by_cost(
+        &self,
+        costs: &[Cost],
+        members: u64,
+    ) -> impl Fn(Cost) -> u64 {
         Meter::settle();
-        let nanos =
-            self.0.nanos.swap(0, Relaxed) * members + ROUND_TRIP_NANOS * members.saturating_sub(1);
+        let nanos = self.0.nanos.swap(0, Relaxed) * members
+            + ROUND_TRIP_CPU_NANOS * members.saturating_sub(1);
         let total: usize = costs.iter().map(|cost| cost.price()).sum();
         // Nanoseconds for 1,024 units of price.
         let rate = nanos.saturating_mul(1024) / total.max(1) as u64;
         move |cost| {
-            let stored = STORED_ROW_NANOS * cost.writes + STORED_BYTE_NANOS * cost.written_bytes;
+            let stored =
+                STORED_ROW_CPU_NANOS * cost.writes + STORED_BYTE_CPU_NANOS * cost.written_bytes;
             rate * cost.price() as u64 / 1024 + stored as u64 * members
         }
     }
 
     /// For the meter of one RPC, returns the connection's meter, to charge work that outlasts the
     /// RPC.
-    pub(in crate::replica) fn connection(&self) -> Option<Meter> {
+    pub(in crate::replica) fn connection_meter(&self) -> Option<Meter> {
         self.0.connection.clone()
     }
 }
 
 impl ThreadMeter {
-    fn switch_payer(&mut self, payer: Option<Meter>) -> Option<Meter> {
-        self.charge(thread_nanos());
+    fn switch_charged_meter(&mut self, payer: Option<Meter>) -> Option<Meter> {
+        self.charge_elapsed_cpu(thread_cpu_nanos());
         std::mem::replace(&mut self.payer, payer)
     }
 
-    fn charge(&mut self, nanos: u64) {
-        let keys = Cost::thread_total().keys();
+    fn charge_elapsed_cpu(&mut self, nanos: u64) {
+        let keys = Cost::thread_total().touched_key_count();
         if let Some(payer) = &self.payer {
             payer.add(nanos.saturating_sub(self.nanos), keys.saturating_sub(self.keys));
         }
@@ -183,7 +188,7 @@ impl ThreadMeter {
     }
 }
 
-impl Drop for Sums {
+impl Drop for MeterTotals {
     fn drop(&mut self) {
         if let Some(connection) = &self.connection {
             connection.add(*self.nanos.get_mut(), *self.keys.get_mut());

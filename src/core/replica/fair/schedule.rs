@@ -1,4 +1,4 @@
-//! [`Schedule`]: decides which work runs, and which waits.
+//! [`FairScheduler`]: decides which work runs, and which waits.
 //!
 //! Work runs at once while the total running cost is below the window. Further work waits in the
 //! queue of its flow, and the flows get equal shares of cost. This is self-clocked fair queueing,
@@ -72,14 +72,14 @@ enum AdmissionPath {
 /// - A flow without waiters may run one piece of work in the reserve while the window is full. That
 ///   work does not count against the window, so it cannot starve the waiters.
 /// - Whenever work waits, other work runs in the window, and its completion admits the waiter.
-pub(super) struct Schedule<T> {
+pub(super) struct FairScheduler<T> {
     pub(super) window: u64,
     running: u64,
     /// The total cost of the work that has completed in the window, until the caller resets it.
     pub(super) done: u64,
     reserve_left: u64,
     in_reserve: BTreeSet<Flow>,
-    waiting: BTreeMap<(Flow, u64), Waiter<T>>,
+    waiting: BTreeMap<(Flow, u64), QueuedWork<T>>,
     /// The first waiter of each connection, as `(virtual finish time, waiter number, flow)`.
     order: BTreeSet<(u64, u64, Flow)>,
     /// The virtual time of fair queueing: the cost run by a connection that has been waiting since
@@ -88,16 +88,16 @@ pub(super) struct Schedule<T> {
     last_number: u64,
 }
 
-struct Waiter<T> {
+struct QueuedWork<T> {
     cost: u64,
     /// The virtual start time for fair queueing, if this is the first waiter of its connection.
     since: Option<u64>,
     item: T,
 }
 
-impl<T> Schedule<T> {
-    pub(super) fn new(window: u64, reserve: u64) -> Schedule<T> {
-        Schedule {
+impl<T> FairScheduler<T> {
+    pub(super) fn new(window: u64, reserve: u64) -> FairScheduler<T> {
+        FairScheduler {
             window,
             running: 0,
             done: 0,
@@ -111,8 +111,8 @@ impl<T> Schedule<T> {
     }
 
     /// Starts or queues work of `cost` for the connection `flow`. If the work must wait, `waiter`
-    /// is called, and [`Schedule::leave`] returns its value when the wait is over.
-    pub(super) fn enter(
+    /// is called, and [`FairScheduler::remove_work`] returns its value when the wait is over.
+    pub(super) fn add_work(
         &mut self,
         flow: Flow,
         cost: u32,
@@ -129,15 +129,16 @@ impl<T> Schedule<T> {
             return ScheduledWork { flow, cost, entry: AdmissionPath::Reserve };
         }
         self.last_number += 1;
-        self.waiting.insert((flow, self.last_number), Waiter { cost, since: None, item: waiter() });
+        self.waiting
+            .insert((flow, self.last_number), QueuedWork { cost, since: None, item: waiter() });
         if is_first {
-            self.line_up(flow, self.now);
+            self.schedule_first_waiter(flow, self.now);
         }
         ScheduledWork { flow, cost, entry: AdmissionPath::Queue(self.last_number) }
     }
 
     /// Removes completed or cancelled work. Returns the waiters whose wait is now over.
-    pub(super) fn leave(&mut self, place: &ScheduledWork) -> Vec<T> {
+    pub(super) fn remove_work(&mut self, place: &ScheduledWork) -> Vec<T> {
         let ScheduledWork { flow, cost, .. } = *place;
         match place.entry {
             AdmissionPath::Reserve => {
@@ -146,28 +147,28 @@ impl<T> Schedule<T> {
                 Vec::new()
             }
             AdmissionPath::Queue(number) if self.waiting.contains_key(&(flow, number)) => {
-                self.withdraw(flow, number).into_iter().collect()
+                self.cancel_waiter(flow, number).into_iter().collect()
             }
             AdmissionPath::Window | AdmissionPath::Queue(_) => {
                 self.running -= cost;
                 self.done = self.done.saturating_add(cost);
-                self.admit()
+                self.admit_waiters()
             }
         }
     }
 
-    fn withdraw(&mut self, flow: Flow, number: u64) -> Option<T> {
-        let Waiter { cost, since, item } = self.waiting.remove(&(flow, number))?;
+    fn cancel_waiter(&mut self, flow: Flow, number: u64) -> Option<T> {
+        let QueuedWork { cost, since, item } = self.waiting.remove(&(flow, number))?;
         if let Some(since) = since {
             self.order.remove(&(since + cost, number, flow));
-            self.line_up(flow, since);
+            self.schedule_first_waiter(flow, since);
         }
         Some(item)
     }
 
     /// Starts queued work once a quarter of the cost limit is free, so that small waiters wake in
     /// batches. Returns the waiters to wake.
-    fn admit(&mut self) -> Vec<T> {
+    fn admit_waiters(&mut self) -> Vec<T> {
         let mut admitted = Vec::new();
         if self.running >= self.window - self.window / 4 {
             return admitted;
@@ -180,7 +181,7 @@ impl<T> Schedule<T> {
             let waiter = self.waiting.remove(&(flow, number)).expect("the order has only waiters");
             self.now = self.now.max(end);
             self.running += waiter.cost;
-            self.line_up(flow, self.now);
+            self.schedule_first_waiter(flow, self.now);
             admitted.push(waiter.item);
         }
         admitted
@@ -188,7 +189,7 @@ impl<T> Schedule<T> {
 
     /// Inserts the first waiter of the connection `flow` into the fair-queueing order, with the
     /// virtual start time `since`.
-    fn line_up(&mut self, flow: Flow, since: u64) {
+    fn schedule_first_waiter(&mut self, flow: Flow, since: u64) {
         let mut waiters = self.waiting.range_mut((flow, 0)..=(flow, u64::MAX));
         if let Some((&(_, number), waiter)) = waiters.next() {
             waiter.since = Some(since);

@@ -6,12 +6,12 @@ use futures::FutureExt as _;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
-use super::schedule::{Schedule, ScheduledWork};
+use super::schedule::{FairScheduler, ScheduledWork};
 use super::{Flow, Lane};
 
 /// A schedule, and a record of its work by number.
 struct World {
-    schedule: Schedule<usize>,
+    schedule: FairScheduler<usize>,
     flows: Vec<Flow>,
     work: BTreeMap<usize, (ScheduledWork, usize, u32)>,
     running: VecDeque<usize>,
@@ -21,14 +21,14 @@ struct World {
 impl World {
     fn new(window: u64, reserve: u64) -> World {
         let flows = (0..8).map(|_| Flow::unique()).collect();
-        let schedule = Schedule::new(window, reserve);
+        let schedule = FairScheduler::new(window, reserve);
         World { schedule, flows, work: BTreeMap::new(), running: VecDeque::new(), last: 0 }
     }
 
     fn enter(&mut self, flow: usize, cost: u32) -> usize {
         self.last += 1;
         let (number, mut waits) = (self.last, false);
-        let place = self.schedule.enter(self.flows[flow], cost, || {
+        let place = self.schedule.add_work(self.flows[flow], cost, || {
             waits = true;
             number
         });
@@ -40,7 +40,7 @@ impl World {
     /// Ends or cancels work; returns its flow and its cost.
     fn leave(&mut self, number: usize) -> (usize, u32) {
         let (place, flow, cost) = self.work.remove(&number).unwrap();
-        self.running.extend(self.schedule.leave(&place));
+        self.running.extend(self.schedule.remove_work(&place));
         self.running.retain(|other| *other != number);
         (flow, cost)
     }
@@ -163,17 +163,17 @@ async fn waiters_wake_together_and_a_dropped_one_gives_its_place_back() {
     let (lane, flow) = (Lane::new(4, 0), Flow::unique());
     let all = lane.enter(flow, 4).await;
     assert!(lane.enter(flow, 1).now_or_never().is_none());
-    let mut waiting: Vec<_> = (0..5).map(|_| lane.join(flow, 1)).collect();
+    let mut waiting: Vec<_> = (0..5).map(|_| lane.request_ticket(flow, 1)).collect();
     drop(all);
     let mut last = waiting.pop().unwrap();
     // It was admitted, and its task never saw that.
     waiting.pop();
     for ticket in &mut waiting {
-        ticket.admitted().await;
+        ticket.await_admission().await;
     }
-    assert!(last.admitted().now_or_never().is_none());
+    assert!(last.await_admission().now_or_never().is_none());
     waiting.pop();
-    last.admitted().await;
+    last.await_admission().await;
 }
 
 #[tokio::test]

@@ -11,33 +11,33 @@ fn proposal(bytes: usize) -> Proposal {
 #[test]
 fn a_full_inbox_refuses_until_it_is_emptied() {
     let inbox = Inbox::new(true);
-    assert_eq!(inbox.propose(proposal(PROPOSAL_BYTES_MAX - 10)), Ok(()));
-    assert_eq!(inbox.propose(proposal(11)), Err(Unavailable::Overloaded));
-    assert_eq!(inbox.propose(proposal(10)), Ok(()));
+    assert_eq!(inbox.try_queue_proposal(proposal(QUEUED_PROPOSAL_BYTES_MAX - 10)), Ok(()));
+    assert_eq!(inbox.try_queue_proposal(proposal(11)), Err(Unavailable::Overloaded));
+    assert_eq!(inbox.try_queue_proposal(proposal(10)), Ok(()));
     assert_eq!(inbox.take_all().len(), 1, "proposals are taken together");
-    assert_eq!(inbox.propose(proposal(11)), Ok(()));
-    inbox.close();
-    assert_eq!(inbox.propose(proposal(1)), Err(Unavailable::Stopped));
+    assert_eq!(inbox.try_queue_proposal(proposal(11)), Ok(()));
+    inbox.close_to_requests();
+    assert_eq!(inbox.try_queue_proposal(proposal(1)), Err(Unavailable::Stopped));
 }
 
 #[test]
 fn reads_wait_for_other_inputs_while_a_round_is_in_flight() {
     let inbox = Inbox::new(true);
-    inbox.let_reads_wait(true);
-    inbox.read(oneshot::channel().0);
-    assert!(inbox.lock().is_quiet(true));
-    inbox.let_reads_wait(false);
-    assert!(!inbox.lock().is_quiet(true));
+    inbox.set_read_wakeups_deferred(true);
+    inbox.queue_read(oneshot::channel().0);
+    assert!(inbox.lock().has_no_driver_work(true));
+    inbox.set_read_wakeups_deferred(false);
+    assert!(!inbox.lock().has_no_driver_work(true));
 }
 
 #[test]
 fn a_turn_of_the_writer_leaves_a_wake_up_to_the_driver() {
     let inbox = Inbox::new(true);
-    inbox.wake();
+    inbox.wake_driver();
     inbox.take_all();
-    assert!(!inbox.lock().is_quiet(true));
+    assert!(!inbox.lock().has_no_driver_work(true));
     inbox.await_inputs(Duration::ZERO);
-    assert!(inbox.lock().is_quiet(true));
+    assert!(inbox.lock().has_no_driver_work(true));
 }
 
 #[test]
@@ -46,7 +46,7 @@ fn reads_beyond_the_bound_are_dropped() {
     let reads: Vec<_> = (0..=QUEUED_READS_MAX)
         .map(|_| {
             let (tx, rx) = oneshot::channel();
-            inbox.read(tx);
+            inbox.queue_read(tx);
             rx
         })
         .collect();
@@ -60,10 +60,10 @@ fn reads_beyond_the_bound_are_dropped() {
 #[test]
 fn the_writer_of_a_leader_is_told_of_proposals() {
     let inbox = Inbox::new(true);
-    inbox.propose(proposal(1)).unwrap();
-    assert_eq!(inbox.await_writes().map(|writes| writes.len()), Some(0));
-    inbox.end();
-    assert!(inbox.await_writes().is_none(), "the end has come");
+    inbox.try_queue_proposal(proposal(1)).unwrap();
+    assert_eq!(inbox.await_log_writes().map(|writes| writes.len()), Some(0));
+    inbox.shut_down();
+    assert!(inbox.await_log_writes().is_none(), "the end has come");
 }
 
 fn message(kind: MessageType) -> peer::Message {
@@ -75,14 +75,14 @@ fn the_thread_of_the_connections_is_woken_for_what_it_sends_or_answers() {
     let inbox = Inbox::new(false);
     let is_woken = || inbox.await_messages().now_or_never().is_some();
     assert!(!is_woken());
-    assert!(inbox.receive(message(MessageType::MsgHeartbeat), 1).is_none());
+    assert!(inbox.try_queue_message(message(MessageType::MsgHeartbeat), 1).is_none());
     assert!(is_woken() && !is_woken());
-    inbox.read(oneshot::channel().0);
+    inbox.queue_read(oneshot::channel().0);
     assert!(is_woken());
-    inbox.propose(proposal(1)).unwrap();
+    inbox.try_queue_proposal(proposal(1)).unwrap();
     assert!(is_woken(), "a follower passes it on");
-    inbox.set_leads(true);
-    inbox.propose(proposal(1)).unwrap();
+    inbox.set_is_leader(true);
+    inbox.try_queue_proposal(proposal(1)).unwrap();
     assert!(!is_woken(), "the writer of a leader takes it");
 }
 
@@ -91,25 +91,25 @@ fn neither_proposals_nor_other_messages_hold_up_the_other_kind() {
     use MessageType::{MsgAppendResponse, MsgPropose};
     for (many, few) in [(MsgPropose, MsgAppendResponse), (MsgAppendResponse, MsgPropose)] {
         let inbox = Inbox::new(true);
-        assert!(inbox.receive(message(many), MESSAGE_BYTES_MAX + 1).is_none());
-        assert!(inbox.receive(message(many), 1).is_some(), "{many:?}: too much waits");
-        assert!(inbox.receive(message(few), 1).is_none(), "{few:?}");
+        assert!(inbox.try_queue_message(message(many), QUEUED_MESSAGE_BYTES_MAX + 1).is_none());
+        assert!(inbox.try_queue_message(message(many), 1).is_some(), "{many:?}: too much waits");
+        assert!(inbox.try_queue_message(message(few), 1).is_none(), "{few:?}");
         inbox.take_all();
-        assert!(inbox.receive(message(many), 1).is_none());
+        assert!(inbox.try_queue_message(message(many), 1).is_none());
     }
 }
 
 #[test]
 fn proposals_of_other_members_are_left_to_a_writer_at_work() {
     let inbox = Inbox::new(true);
-    assert!(inbox.receive(message(MessageType::MsgPropose), 1).is_none());
-    assert_eq!(inbox.await_writes().map(|writes| writes.len()), Some(0), "the writer works");
-    assert!(inbox.receive(message(MessageType::MsgHeartbeat), 1).is_none());
-    assert_eq!(inbox.take_outside_writer().len(), 1, "the heartbeat alone");
+    assert!(inbox.try_queue_message(message(MessageType::MsgPropose), 1).is_none());
+    assert_eq!(inbox.await_log_writes().map(|writes| writes.len()), Some(0), "the writer works");
+    assert!(inbox.try_queue_message(message(MessageType::MsgHeartbeat), 1).is_none());
+    assert_eq!(inbox.take_inputs_outside_writer().len(), 1, "the heartbeat alone");
     assert_eq!(inbox.take_all().len(), 1, "the proposal");
-    inbox.set_leads(false);
-    assert!(inbox.receive(message(MessageType::MsgPropose), 1).is_none());
-    assert_eq!(inbox.take_outside_writer().len(), 1, "a follower takes it at once");
+    inbox.set_is_leader(false);
+    assert!(inbox.try_queue_message(message(MessageType::MsgPropose), 1).is_none());
+    assert_eq!(inbox.take_inputs_outside_writer().len(), 1, "a follower takes it at once");
 }
 
 #[test]
@@ -117,10 +117,10 @@ fn a_delayed_wake_up_comes_once_for_all_proposals() {
     let inbox = Inbox::new(false);
     let is_woken = || inbox.await_messages().now_or_never().is_some();
     assert!(!is_woken());
-    let delay = inbox.delay_wake();
-    inbox.propose(proposal(1)).unwrap();
-    assert!(inbox.delay_wake().is_none());
-    inbox.propose(proposal(1)).unwrap();
+    let delay = inbox.delay_proposal_wakeup();
+    inbox.try_queue_proposal(proposal(1)).unwrap();
+    assert!(inbox.delay_proposal_wakeup().is_none());
+    inbox.try_queue_proposal(proposal(1)).unwrap();
     assert!(!is_woken());
     drop(delay);
     assert!(is_woken() && !is_woken());
@@ -131,7 +131,9 @@ fn a_delay_on_one_thread_does_not_hold_back_the_proposals_of_another() {
     let inbox = Inbox::new(false);
     let is_woken = || inbox.await_messages().now_or_never().is_some();
     assert!(!is_woken());
-    let _blocked = inbox.delay_wake();
-    thread::scope(|scope| scope.spawn(|| inbox.propose(proposal(1)).unwrap()).join().unwrap());
+    let _blocked = inbox.delay_proposal_wakeup();
+    thread::scope(|scope| {
+        scope.spawn(|| inbox.try_queue_proposal(proposal(1)).unwrap()).join().unwrap()
+    });
     assert!(is_woken());
 }

@@ -13,7 +13,7 @@ use ahash::AHashMap;
 use parking_lot::{Mutex, MutexGuard};
 use tokio_util::sync::CancellationToken;
 
-use super::time::LeaseTime;
+use super::time::LeaseClock;
 use crate::store::{Checkpoint, LeaseChange};
 use kat_proto::ids::{LeaseId, Term};
 
@@ -23,9 +23,10 @@ const REVOKE_RETRY_AFTER: Duration = Duration::from_secs(3);
 
 /// The maximum interval between two checkpoints of a lease, as in etcd. Leases with a TTL up to
 /// this length get no checkpoints.
-const CHECKPOINT_EVERY_MAX: Duration = Duration::from_secs(300);
+const CHECKPOINT_INTERVAL_MAX: Duration = Duration::from_secs(300);
 
-/// How many checkpoints a lease gets during its TTL, unless `CHECKPOINT_EVERY_MAX` requires more.
+/// How many checkpoints a lease gets during its TTL, unless `CHECKPOINT_INTERVAL_MAX` requires
+/// more.
 const CHECKPOINTS_PER_TTL: u32 = 100;
 
 /// The granted TTL and the remaining time of a lease.
@@ -47,7 +48,7 @@ pub struct RemainingTtl {
 ///   earlier leader's revocation may precede that entry.
 #[derive(Debug)]
 pub struct Lessor {
-    inner: Mutex<Inner>,
+    inner: Mutex<LessorState>,
 }
 
 /// The lessor's state under its mutex.
@@ -55,8 +56,8 @@ pub struct Lessor {
 /// - `due` holds one element for each lease while this member is the leader, and none otherwise.
 /// - All times are on the lease clock `time`, which leaves out pauses.
 #[derive(Debug, Default)]
-struct Inner {
-    time: LeaseTime,
+struct LessorState {
+    time: LeaseClock,
     leads: bool,
     leases: AHashMap<LeaseId, Lease>,
     due: BTreeSet<ExpiryKey>,
@@ -105,31 +106,31 @@ impl Lease {
 
     /// Returns the TTL that the lease gets from the next leader after the term `after`: the
     /// remaining time in a checkpoint of that term, or else the full TTL.
-    fn time_from_next_leader(&self, after: Term) -> Duration {
-        let checkpoint = Checkpoint::decode(self.recorded).filter(|it| it.is_of(after));
+    fn ttl_after_leader_change(&self, after: Term) -> Duration {
+        let checkpoint = Checkpoint::decode(self.recorded).filter(|it| it.is_from_term(after));
         let left = checkpoint.map_or(self.recorded, |checkpoint| checkpoint.seconds);
-        seconds(if left > 0 { left } else { self.ttl })
+        ttl_to_duration(if left > 0 { left } else { self.ttl })
     }
 }
 
-impl Inner {
-    fn new(leases: Vec<(LeaseId, i64, i64)>) -> Inner {
+impl LessorState {
+    fn new(leases: Vec<(LeaseId, i64, i64)>) -> LessorState {
         let lease = |(id, ttl, recorded)| (id, Lease::new(ttl, recorded));
-        Inner { leases: leases.into_iter().map(lease).collect(), ..Inner::default() }
+        LessorState { leases: leases.into_iter().map(lease).collect(), ..LessorState::default() }
     }
 }
 
 impl Lessor {
     /// Creates a lessor for the store's leases: `(id, TTL in seconds, last checkpoint or 0)`.
     pub fn new(leases: Vec<(LeaseId, i64, i64)>) -> Lessor {
-        Lessor { inner: Mutex::new(Inner::new(leases)) }
+        Lessor { inner: Mutex::new(LessorState::new(leases)) }
     }
 
     /// Locks the lessor. Also returns `now` converted to the lease clock, which excludes pauses of
     /// the process.
-    fn lock_at(&self, now: Duration) -> (MutexGuard<'_, Inner>, Duration) {
+    fn lock_with_lease_time(&self, now: Duration) -> (MutexGuard<'_, LessorState>, Duration) {
         let mut inner = self.inner.lock();
-        let now = inner.time.at(now);
+        let now = inner.time.lease_time_at(now);
         (inner, now)
     }
 
@@ -141,7 +142,7 @@ impl Lessor {
     /// Replaces all leases with those of a snapshot: `(id, TTL in seconds, last checkpoint or 0)`.
     /// Only followers receive snapshots, and they track no deadlines.
     pub fn replace(&self, leases: Vec<(LeaseId, i64, i64)>) {
-        let mut new = Inner::new(leases);
+        let mut new = LessorState::new(leases);
         let mut inner = self.inner.lock();
         new.makes_checkpoints = inner.makes_checkpoints;
         let old = std::mem::replace(&mut *inner, new);
@@ -155,18 +156,18 @@ impl Lessor {
         if changes.is_empty() {
             return;
         }
-        let (mut inner, now) = self.lock_at(now);
+        let (mut inner, now) = self.lock_with_lease_time(now);
         for change in changes {
             match *change {
-                LeaseChange::Granted(id, ttl) => inner.grant(id, ttl, now),
-                LeaseChange::Ended(id) => inner.end(id),
-                LeaseChange::Checkpointed(id, recorded) => inner.record(id, recorded),
+                LeaseChange::Granted(id, ttl) => inner.add_lease(id, ttl, now),
+                LeaseChange::Ended(id) => inner.remove_lease(id),
+                LeaseChange::Checkpointed(id, recorded) => inner.record_checkpoint(id, recorded),
             }
         }
     }
 
     /// Records that the first entry of `term` was applied, after an entry of the term `previous`.
-    pub(in crate::replica) fn on_term(&self, previous: Term, term: Term) {
+    pub(in crate::replica) fn on_term_changed(&self, previous: Term, term: Term) {
         let mut inner = self.inner.lock();
         (inner.previous_term, inner.term) = (previous, term);
     }
@@ -175,18 +176,18 @@ impl Lessor {
     pub(in crate::replica) fn enable_checkpoints(&self) {
         let mut inner = self.inner.lock();
         inner.makes_checkpoints = true;
-        inner.schedule_all();
+        inner.schedule_all_checkpoints();
     }
 
     /// Returns at most `max` due checkpoints as `(lease, encoded checkpoint)`, and schedules the
     /// next ones. The checkpoints of the previous call must have been applied or dropped.
-    pub(in crate::replica) fn take_checkpoints(
+    pub(in crate::replica) fn take_due_checkpoints(
         &self,
         now: Duration,
         max: usize,
     ) -> Vec<(LeaseId, i64)> {
         let mut taken = Vec::new();
-        let (mut inner, now) = self.lock_at(now);
+        let (mut inner, now) = self.lock_with_lease_time(now);
         inner.checkpoints_proposed.clear();
         while taken.len() < max
             && let Some((due, id)) = inner.checkpoints_due.first().copied()
@@ -200,7 +201,7 @@ impl Lessor {
                 taken.push((id, Checkpoint::new(left, inner.term).encode()));
                 inner.checkpoints_proposed.insert(id);
             }
-            inner.schedule_next(id, now);
+            inner.schedule_next_checkpoint(id, now);
         }
         taken
     }
@@ -215,17 +216,18 @@ impl Lessor {
     /// Starts tracking lease deadlines, because this member is now the leader. Each lease expires
     /// after `extend` plus its checkpointed or full TTL.
     pub fn promote(&self, now: Duration, extend: Duration) {
-        let (mut inner, now) = self.lock_at(now);
+        let (mut inner, now) = self.lock_with_lease_time(now);
         let inner = &mut *inner;
         inner.leads = true;
         let from = now.saturating_add(extend);
         #[expect(clippy::iter_over_hash_type, reason = "the set orders them")]
         for lease in inner.leases.values_mut() {
-            lease.deadline = from.saturating_add(lease.time_from_next_leader(inner.previous_term));
+            lease.deadline =
+                from.saturating_add(lease.ttl_after_leader_change(inner.previous_term));
             lease.due = lease.deadline;
         }
         inner.due = inner.leases.iter().map(|(id, lease)| lease.expiry_key(*id)).collect();
-        inner.schedule_all();
+        inner.schedule_all_checkpoints();
     }
 
     /// Stops tracking lease deadlines, because this member is no longer the leader.
@@ -248,17 +250,21 @@ impl Lessor {
     }
 
     /// Returns the leases that [`Lessor::take_expired`] would return, without changing any state.
-    pub(in crate::replica) fn expired(&self, now: Duration, max: usize) -> Vec<LeaseId> {
-        let (inner, now) = self.lock_at(now);
-        inner.expired(now, max)
+    pub(in crate::replica) fn peek_expired_leases(
+        &self,
+        now: Duration,
+        max: usize,
+    ) -> Vec<LeaseId> {
+        let (inner, now) = self.lock_with_lease_time(now);
+        inner.expired_leases(now, max)
     }
 
     /// Returns at most `max` expired leases for revocation, short TTLs first. A returned lease is
     /// skipped for the next three seconds.
     pub fn take_expired(&self, now: Duration, max: usize) -> Vec<LeaseId> {
-        let (mut inner, now) = self.lock_at(now);
+        let (mut inner, now) = self.lock_with_lease_time(now);
         let inner = &mut *inner;
-        let expired = inner.expired(now, max);
+        let expired = inner.expired_leases(now, max);
         for id in &expired {
             let lease = inner.leases.get_mut(id).expect("what is due exists");
             inner.due.remove(&lease.expiry_key(*id));
@@ -271,7 +277,7 @@ impl Lessor {
     /// Renews a lease, and returns its TTL in seconds; `None` if the lease is unknown or has
     /// expired, or this member is not the leader.
     pub fn renew(&self, id: LeaseId, now: Duration) -> Option<i64> {
-        let (mut inner, now) = self.lock_at(now);
+        let (mut inner, now) = self.lock_with_lease_time(now);
         let inner = &mut *inner;
         let lease = inner.leases.get_mut(&id)?;
         // The driver may have taken the lease for revocation since the caller read the clock.
@@ -280,11 +286,11 @@ impl Lessor {
             return None;
         }
         inner.due.remove(&lease.expiry_key(id));
-        lease.deadline = now.saturating_add(seconds(lease.ttl));
+        lease.deadline = now.saturating_add(ttl_to_duration(lease.ttl));
         lease.due = lease.deadline;
         inner.due.insert(lease.expiry_key(id));
         let ttl = lease.ttl;
-        inner.schedule_next(id, now);
+        inner.schedule_next_checkpoint(id, now);
         Some(ttl)
     }
 
@@ -299,11 +305,11 @@ impl Lessor {
     /// Returns a lease's granted TTL and remaining time. On a follower, the remaining time is what
     /// a new leader would give the lease.
     pub fn remaining(&self, id: LeaseId, now: Duration) -> Option<RemainingTtl> {
-        let (inner, now) = self.lock_at(now);
+        let (inner, now) = self.lock_with_lease_time(now);
         let lease = inner.leases.get(&id)?;
         let left = match inner.leads {
             true => lease.deadline.saturating_sub(now),
-            false => lease.time_from_next_leader(inner.term),
+            false => lease.ttl_after_leader_change(inner.term),
         };
         Some(RemainingTtl { granted: lease.ttl, left })
     }
@@ -327,8 +333,8 @@ impl Lessor {
     }
 }
 
-impl Inner {
-    fn expired(&self, now: Duration, max: usize) -> Vec<LeaseId> {
+impl LessorState {
+    fn expired_leases(&self, now: Duration, max: usize) -> Vec<LeaseId> {
         let due_of = |bits| {
             let first: ExpiryKey = (bits, Duration::ZERO, LeaseId(i64::MIN));
             self.due.range(first..=(bits, now, LeaseId(i64::MAX)))
@@ -336,50 +342,50 @@ impl Inner {
         (0..i64::BITS).flat_map(due_of).take(max).map(|(_, _, id)| *id).collect()
     }
 
-    fn grant(&mut self, id: LeaseId, ttl: i64, now: Duration) {
-        self.end(id);
+    fn add_lease(&mut self, id: LeaseId, ttl: i64, now: Duration) {
+        self.remove_lease(id);
         let mut lease = Lease::new(ttl, 0);
         if self.leads {
-            lease.deadline = now.saturating_add(seconds(ttl));
+            lease.deadline = now.saturating_add(ttl_to_duration(ttl));
             lease.due = lease.deadline;
             self.due.insert(lease.expiry_key(id));
         }
         self.leases.insert(id, lease);
-        self.schedule_next(id, now);
+        self.schedule_next_checkpoint(id, now);
     }
 
-    fn record(&mut self, id: LeaseId, recorded: i64) {
+    fn record_checkpoint(&mut self, id: LeaseId, recorded: i64) {
         let Some(lease) = self.leases.get_mut(&id) else { return };
         lease.recorded = recorded;
         if recorded != 0 && !self.checkpoints_proposed.remove(&id) {
             // The checkpoint was made for an earlier lease with the same id, and must be replaced.
-            self.schedule(id, Duration::ZERO);
+            self.schedule_checkpoint_at(id, Duration::ZERO);
         }
     }
 
     /// Schedules an immediate checkpoint of every lease with a long TTL, because checkpoints of
     /// earlier terms are invalid for the next leader.
-    fn schedule_all(&mut self) {
+    fn schedule_all_checkpoints(&mut self) {
         if self.leads && self.makes_checkpoints {
-            let is_long = |lease: &Lease| seconds(lease.ttl) > CHECKPOINT_EVERY_MAX;
+            let is_long = |lease: &Lease| ttl_to_duration(lease.ttl) > CHECKPOINT_INTERVAL_MAX;
             let long = self.leases.iter().filter(|(_, lease)| is_long(lease)).map(|(id, _)| *id);
             for id in long.collect::<Vec<_>>() {
-                self.schedule(id, Duration::ZERO);
+                self.schedule_checkpoint_at(id, Duration::ZERO);
             }
         }
     }
 
-    fn schedule_next(&mut self, id: LeaseId, now: Duration) {
+    fn schedule_next_checkpoint(&mut self, id: LeaseId, now: Duration) {
         if self.makes_checkpoints
-            && let Some(ttl) = self.leases.get(&id).map(|lease| seconds(lease.ttl))
-            && ttl > CHECKPOINT_EVERY_MAX
+            && let Some(ttl) = self.leases.get(&id).map(|lease| ttl_to_duration(lease.ttl))
+            && ttl > CHECKPOINT_INTERVAL_MAX
         {
-            let every = CHECKPOINT_EVERY_MAX.min(ttl / CHECKPOINTS_PER_TTL);
-            self.schedule(id, now.saturating_add(every));
+            let every = CHECKPOINT_INTERVAL_MAX.min(ttl / CHECKPOINTS_PER_TTL);
+            self.schedule_checkpoint_at(id, now.saturating_add(every));
         }
     }
 
-    fn schedule(&mut self, id: LeaseId, due: Duration) {
+    fn schedule_checkpoint_at(&mut self, id: LeaseId, due: Duration) {
         if self.leads
             && self.makes_checkpoints
             && let Some(lease) = self.leases.get_mut(&id)
@@ -390,7 +396,7 @@ impl Inner {
         }
     }
 
-    fn end(&mut self, id: LeaseId) {
+    fn remove_lease(&mut self, id: LeaseId) {
         if let Some(lease) = self.leases.remove(&id) {
             self.due.remove(&lease.expiry_key(id));
             self.checkpoints_due.remove(&(lease.checkpoint_due, id));
@@ -402,7 +408,7 @@ impl Inner {
     }
 }
 
-fn seconds(ttl: i64) -> Duration {
+fn ttl_to_duration(ttl: i64) -> Duration {
     Duration::from_secs(u64::try_from(ttl).unwrap_or(0))
 }
 

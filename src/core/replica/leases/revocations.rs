@@ -14,13 +14,13 @@ use kat_proto::etcdserverpb::LeaseRevokeRequest;
 use kat_proto::ids::LeaseId;
 
 /// Returns the ids of the leases that the given entries revoke, in kat's or etcd's entry format.
-pub(in crate::replica) fn revoked_by(entries: Vec<Bytes>) -> BTreeSet<LeaseId> {
+pub(in crate::replica) fn leases_revoked_by(entries: Vec<Bytes>) -> BTreeSet<LeaseId> {
     let mut requests = Vec::new();
     for data in entries {
         if is_etcd_entry(&data) {
-            requests.extend(EtcdEntry::decode(data).unwrap_or_default().revoke);
+            requests.extend(EtcdEntryRevocation::decode(data).unwrap_or_default().revoke);
         } else {
-            let commands = Entry::decode(data).unwrap_or_default().commands;
+            let commands = KatEntryRevocations::decode(data).unwrap_or_default().commands;
             requests.extend(commands.into_iter().filter_map(|command| command.revoke));
         }
     }
@@ -29,21 +29,21 @@ pub(in crate::replica) fn revoked_by(entries: Vec<Bytes>) -> BTreeSet<LeaseId> {
 
 /// The fields of `kat.log.Entry` that are needed to find lease revocations.
 #[derive(Message)]
-struct Entry {
+struct KatEntryRevocations {
     #[prost(message, repeated, tag = "2")]
-    commands: Vec<Command>,
+    commands: Vec<CommandRevocation>,
 }
 
 /// The lease revocation field of `kat.log.Command`.
 #[derive(Message)]
-struct Command {
+struct CommandRevocation {
     #[prost(message, optional, tag = "15")]
     revoke: Option<LeaseRevokeRequest>,
 }
 
 /// The lease revocation field of `kat.etcd_log.Entry`.
 #[derive(Message)]
-struct EtcdEntry {
+struct EtcdEntryRevocation {
     #[prost(message, optional, tag = "9")]
     revoke: Option<LeaseRevokeRequest>,
 }

@@ -8,7 +8,7 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 
 /// Log entries that raft accepts or drops together.
 #[derive(Default)]
-pub(in crate::replica) struct Batch {
+pub(in crate::replica) struct ProposalBatch {
     /// One entry in kat's format, or one entry in etcd's format for each command.
     pub(in crate::replica) entries: Vec<Vec<u8>>,
     /// The local proposal ids of the commands, which identify their waiting callers.
@@ -18,9 +18,13 @@ pub(in crate::replica) struct Batch {
 }
 
 /// Packs proposals into batches in their order, and passes each batch to `take`.
-pub(in crate::replica) fn pack(proposals: Vec<Proposal>, mut take: impl FnMut(Batch)) {
+pub(in crate::replica) fn pack_into_batches(
+    proposals: Vec<Proposal>,
+    mut take: impl FnMut(ProposalBatch),
+) {
     let mut left: usize = proposals.iter().map(|proposal| proposal.command.len()).sum();
-    let mut batch = Batch { counts: Vec::with_capacity(proposals.len()), ..Batch::default() };
+    let mut batch =
+        ProposalBatch { counts: Vec::with_capacity(proposals.len()), ..ProposalBatch::default() };
     for Proposal { count, command, is_etcd, .. } in proposals {
         let bytes = command.len();
         let fits = batch.bytes + bytes <= BATCH_BYTES_MAX && batch.is_etcd == is_etcd;
@@ -59,7 +63,7 @@ mod tests {
             check: None,
         };
         let mut packed = Vec::new();
-        pack((1..).zip(proposals).map(proposal).collect(), |batch| {
+        pack_into_batches((1..).zip(proposals).map(proposal).collect(), |batch| {
             packed.push((batch.entries.len(), batch.counts));
         });
         assert_eq!(packed, [(2, vec![1, 2]), (1, vec![3, 4]), (1, vec![5])]);

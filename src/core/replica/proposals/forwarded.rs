@@ -40,7 +40,10 @@ impl ForwardedProposals {
 
     /// Empties the queue, and returns the proposals that arrived at `since` or later. Older ones
     /// are dropped, because their callers have already timed out.
-    pub(in crate::replica) fn take(&mut self, since: Duration) -> impl Iterator<Item = Message> {
+    pub(in crate::replica) fn take_arrived_since(
+        &mut self,
+        since: Duration,
+    ) -> impl Iterator<Item = Message> {
         self.bytes = 0;
         let waiting = std::mem::take(&mut self.waiting).into_iter();
         waiting.filter(move |(at, _)| *at >= since).map(|(_, message)| message)
@@ -59,7 +62,7 @@ mod tests {
             let message = Message { from: second, ..Message::default() };
             forwarded.push(message, at(second));
         }
-        assert!(forwarded.take(at(2)).map(|message| message.from).eq([2, 3]));
-        assert_eq!((forwarded.take(at(0)).count(), forwarded.bytes), (0, 0));
+        assert!(forwarded.take_arrived_since(at(2)).map(|message| message.from).eq([2, 3]));
+        assert_eq!((forwarded.take_arrived_since(at(0)).count(), forwarded.bytes), (0, 0));
     }
 }

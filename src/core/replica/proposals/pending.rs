@@ -16,32 +16,32 @@ use crate::replica::fair::{Meter, Ticket};
 use crate::tasks::boxed;
 
 /// The maximum number of callers that wait for a proposal. A further one gets "too many requests".
-const WAITERS_MAX: usize = 1 << 16;
+const PROPOSAL_WAITERS_MAX: usize = 1 << 16;
 
 /// The callers on this member that wait for the outcome of a proposal, by local proposal id.
 ///
 /// - Every waiter is answered once: by the applier, because raft refused the proposal, or by a
 ///   timeout.
 pub(in crate::replica) struct PendingProposals {
-    ring: Mutex<Ring>,
+    ring: Mutex<WaiterQueue>,
 }
 
 /// The maximum number of callers waiting for a membership change. More get "too many requests".
-const UNTIMED_WAITERS_MAX: usize = 256;
+const MEMBERSHIP_CHANGE_WAITERS_MAX: usize = 256;
 
-struct Ring {
+struct WaiterQueue {
     /// The proposal id of the first slot in `places`.
     first: u64,
-    places: VecDeque<Option<Waiter>>,
+    places: VecDeque<Option<ProposalWaiter>>,
     waiting: usize,
     /// The highest local proposal id that was applied.
     applied: u64,
     /// The waiters for membership changes, which have no deadline.
-    untimed: BTreeMap<u64, Waiter>,
+    untimed: BTreeMap<u64, ProposalWaiter>,
     is_closed: bool,
 }
 
-struct Waiter {
+struct ProposalWaiter {
     answer: oneshot::Sender<Outcome>,
     deadline: Duration,
     /// The admission permit, held until the proposal is answered or lost, even if the caller left.
@@ -54,7 +54,7 @@ struct Waiter {
 impl PendingProposals {
     /// Creates an empty set of waiters. Proposal ids begin at 1.
     pub(in crate::replica) fn new() -> PendingProposals {
-        let ring = Ring {
+        let ring = WaiterQueue {
             first: 1,
             places: VecDeque::new(),
             waiting: 0,
@@ -66,17 +66,17 @@ impl PendingProposals {
     }
 
     /// Registers a caller that waits until `deadline`, and returns its new proposal id.
-    pub(in crate::replica) fn register(
+    pub(in crate::replica) fn register_waiter(
         &self,
         answer: oneshot::Sender<Outcome>,
         deadline: Duration,
     ) -> Result<u64, Unavailable> {
-        self.register_with(answer, deadline, None, None)
+        self.register_with_ticket(answer, deadline, None, None)
     }
 
     /// Registers a caller with its admission permit `ticket` and its CPU `meter`, and returns its
     /// new proposal id.
-    pub(in crate::replica) fn register_with(
+    pub(in crate::replica) fn register_with_ticket(
         &self,
         answer: oneshot::Sender<Outcome>,
         deadline: Duration,
@@ -88,11 +88,11 @@ impl PendingProposals {
         if ring.is_closed {
             return Err(Unavailable::Stopped);
         }
-        if ring.waiting >= WAITERS_MAX {
+        if ring.waiting >= PROPOSAL_WAITERS_MAX {
             return Err(Unavailable::Overloaded);
         }
         let count = ring.first + ring.places.len() as u64;
-        ring.places.push_back(Some(Waiter { answer, deadline, ticket, meter, runtime }));
+        ring.places.push_back(Some(ProposalWaiter { answer, deadline, ticket, meter, runtime }));
         ring.waiting += 1;
         Ok(count)
     }
@@ -101,7 +101,7 @@ impl PendingProposals {
     /// proposals until they time out. A proposal seems lost if its deadline is at or before `due`,
     /// and either a later proposal was applied or all entries are applied (`is_idle`). Its caller
     /// keeps waiting.
-    pub(in crate::replica) fn release_lost(&self, due: Duration, is_idle: bool) {
+    pub(in crate::replica) fn release_lost_proposal_tickets(&self, due: Duration, is_idle: bool) {
         let mut ring = self.ring.lock();
         let (first, end) = (ring.first, if is_idle { u64::MAX } else { ring.applied });
         let waiters = (first..end).zip(&mut ring.places).filter_map(|(_, place)| place.as_mut());
@@ -112,7 +112,7 @@ impl PendingProposals {
     }
 
     /// Registers a caller without a deadline, for a membership change. Returns its new proposal id.
-    pub(in crate::replica) fn register_untimed(
+    pub(in crate::replica) fn register_without_deadline(
         &self,
         answer: oneshot::Sender<Outcome>,
     ) -> Result<u64, Unavailable> {
@@ -122,67 +122,75 @@ impl PendingProposals {
             return Err(Unavailable::Stopped);
         }
         ring.untimed.retain(|_, waiter| !waiter.answer.is_closed());
-        if ring.untimed.len() >= UNTIMED_WAITERS_MAX {
+        if ring.untimed.len() >= MEMBERSHIP_CHANGE_WAITERS_MAX {
             return Err(Unavailable::Overloaded);
         }
         // The waiter needs a unique number, so it uses up an empty slot of the timed queue.
         let count = ring.first + ring.places.len() as u64;
         ring.places.push_back(None);
-        ring.trim();
+        ring.drop_leading_empty_slots();
         ring.untimed.insert(
             count,
-            Waiter { answer, deadline: Duration::MAX, ticket: None, meter: None, runtime },
+            ProposalWaiter { answer, deadline: Duration::MAX, ticket: None, meter: None, runtime },
         );
         Ok(count)
     }
 
     /// Whether the caller of the membership change with the proposal id `count` still waits.
-    pub(in crate::replica) fn is_waiting_untimed(&self, count: u64) -> bool {
+    pub(in crate::replica) fn is_waiting_without_deadline(&self, count: u64) -> bool {
         let ring = self.ring.lock();
         ring.untimed.get(&count).is_some_and(|waiter| !waiter.answer.is_closed())
     }
 
     /// Whether the waiter with the proposal id `count` has timed out, or no longer waits.
-    pub(in crate::replica) fn is_due(&self, count: u64, now: Duration) -> bool {
-        self.ring.lock().timed(count).is_none_or(|waiter| waiter.deadline <= now)
+    pub(in crate::replica) fn is_expired_or_gone(&self, count: u64, now: Duration) -> bool {
+        self.ring.lock().timed_waiter_mut(count).is_none_or(|waiter| waiter.deadline <= now)
     }
 
     /// Whether the caller with the proposal id `count` still waits. If not, its waiter is removed.
-    pub(in crate::replica) fn still_waits(&self, count: u64) -> bool {
-        let waits = self.ring.lock().timed(count).is_some_and(|waiter| !waiter.answer.is_closed());
+    pub(in crate::replica) fn retain_if_caller_waits(&self, count: u64) -> bool {
+        let waits = self
+            .ring
+            .lock()
+            .timed_waiter_mut(count)
+            .is_some_and(|waiter| !waiter.answer.is_closed());
         if !waits {
-            self.forget(count);
+            self.remove_waiter(count);
         }
         waits
     }
 
     /// Removes the waiter with the proposal id `count`, whose request was never proposed.
-    pub(in crate::replica) fn forget(&self, count: u64) {
-        let waiter = self.ring.lock().take(count);
+    pub(in crate::replica) fn remove_waiter(&self, count: u64) {
+        let waiter = self.ring.lock().take_waiter(count);
         drop(waiter);
     }
 
     /// For each `(proposal id, item)` in `work`, calls `charge` with the waiter's CPU meter and the
     /// item.
-    pub(in crate::replica) fn charge<T>(
+    pub(in crate::replica) fn charge_waiter_meters<T>(
         &self,
         work: impl Iterator<Item = (u64, T)>,
         mut charge: impl FnMut(Meter, T),
     ) {
         let mut ring = self.ring.lock();
         for (count, work) in work {
-            if let Some(meter) = ring.timed(count).and_then(|waiter| waiter.meter.take()) {
+            if let Some(meter) = ring.timed_waiter_mut(count).and_then(|waiter| waiter.meter.take())
+            {
                 charge(meter, work);
             }
         }
     }
 
     /// Sends each `(proposal id, outcome)` to its waiter. Callers that no longer wait are skipped.
-    pub(in crate::replica) fn complete(&self, outcomes: impl Iterator<Item = (u64, Outcome)>) {
+    pub(in crate::replica) fn complete_proposals(
+        &self,
+        outcomes: impl Iterator<Item = (u64, Outcome)>,
+    ) {
         let answered: Vec<_> = {
             let mut ring = self.ring.lock();
             let take = |(count, outcome): (u64, Outcome)| {
-                let waiter = ring.take(count)?;
+                let waiter = ring.take_waiter(count)?;
                 if !matches!(outcome, Err(Failure::Unavailable(_))) {
                     ring.applied = ring.applied.max(count);
                 }
@@ -191,20 +199,20 @@ impl PendingProposals {
             outcomes.filter_map(take).collect()
         };
         // Waking a task takes longer than the lock should be held.
-        deliver(answered);
+        deliver_outcomes(answered);
     }
 
     /// Fails the waiters with the proposal ids `counts`, with the reason `why`.
-    pub(in crate::replica) fn fail(&self, counts: &[u64], why: Unavailable) {
-        self.complete(counts.iter().map(|count| (*count, Err(why.into()))));
+    pub(in crate::replica) fn fail_proposals(&self, counts: &[u64], why: Unavailable) {
+        self.complete_proposals(counts.iter().map(|count| (*count, Err(why.into()))));
     }
 
     /// Fails the waiters whose deadline has passed, and returns how many there were.
-    pub(in crate::replica) fn expire(&self, now: Duration) -> usize {
+    pub(in crate::replica) fn fail_expired_waiters(&self, now: Duration) -> usize {
         let expired = self.ring.lock().take_expired(now);
         let count = expired.len();
         for waiter in expired {
-            answer(waiter, Err(Unavailable::TimedOut.into()));
+            send_outcome(waiter, Err(Unavailable::TimedOut.into()));
         }
         count
     }
@@ -220,64 +228,64 @@ impl PendingProposals {
     }
 
     /// Fails all waiters, because the member has stopped.
-    pub(in crate::replica) fn abandon(&self) {
+    pub(in crate::replica) fn fail_all_waiters(&self) {
         self.close();
         let (all, untimed) = {
             let mut ring = self.ring.lock();
             (std::mem::take(&mut ring.places), std::mem::take(&mut ring.untimed))
         };
         for waiter in all.into_iter().flatten().chain(untimed.into_values()) {
-            answer(waiter, Err(Unavailable::Stopped.into()));
+            send_outcome(waiter, Err(Unavailable::Stopped.into()));
         }
         self.ring.lock().waiting = 0;
     }
 }
 
-impl Ring {
-    fn timed(&mut self, count: u64) -> Option<&mut Waiter> {
+impl WaiterQueue {
+    fn timed_waiter_mut(&mut self, count: u64) -> Option<&mut ProposalWaiter> {
         let at = usize::try_from(count.checked_sub(self.first)?).ok()?;
         self.places.get_mut(at)?.as_mut()
     }
 
-    fn take(&mut self, count: u64) -> Option<Waiter> {
-        self.take_timed(count).or_else(|| self.untimed.remove(&count))
+    fn take_waiter(&mut self, count: u64) -> Option<ProposalWaiter> {
+        self.take_timed_waiter(count).or_else(|| self.untimed.remove(&count))
     }
 
-    fn take_timed(&mut self, count: u64) -> Option<Waiter> {
+    fn take_timed_waiter(&mut self, count: u64) -> Option<ProposalWaiter> {
         let at = usize::try_from(count.checked_sub(self.first)?).ok()?;
         let waiter = self.places.get_mut(at)?.take()?;
         self.waiting -= 1;
-        self.trim();
+        self.drop_leading_empty_slots();
         Some(waiter)
     }
 
-    fn trim(&mut self) {
+    fn drop_leading_empty_slots(&mut self) {
         while self.places.front().is_some_and(Option::is_none) {
             self.places.pop_front();
             self.first += 1;
         }
     }
 
-    fn take_expired(&mut self, now: Duration) -> Vec<Waiter> {
+    fn take_expired(&mut self, now: Duration) -> Vec<ProposalWaiter> {
         let mut expired = Vec::new();
         while let Some(Some(waiter)) = self.places.front()
             && waiter.deadline <= now
         {
             expired.extend(self.places.pop_front().flatten());
             self.first += 1;
-            self.trim();
+            self.drop_leading_empty_slots();
         }
         self.waiting -= expired.len();
         expired
     }
 }
 
-type Answer = (oneshot::Sender<Outcome>, Outcome);
+type PendingOutcome = (oneshot::Sender<Outcome>, Outcome);
 
 /// Sends outcomes to their waiters, with one task for each tokio runtime. The runtime is woken only
 /// once from outside and wakes its own tasks cheaply, and their responses are sent together.
-fn deliver(answered: Vec<(Waiter, Outcome)>) {
-    let mut runtimes: Vec<(Id, Handle, Vec<Answer>)> = Vec::new();
+fn deliver_outcomes(answered: Vec<(ProposalWaiter, Outcome)>) {
+    let mut runtimes: Vec<(Id, Handle, Vec<PendingOutcome>)> = Vec::new();
     for (waiter, outcome) in answered {
         let Some(runtime) = waiter.runtime else {
             drop(waiter.answer.send(outcome));
@@ -305,7 +313,7 @@ fn deliver(answered: Vec<(Waiter, Outcome)>) {
     }
 }
 
-fn answer(waiter: Waiter, outcome: Outcome) {
+fn send_outcome(waiter: ProposalWaiter, outcome: Outcome) {
     // The caller may have gone.
     drop(waiter.answer.send(outcome));
 }
@@ -320,7 +328,7 @@ mod tests {
 
     fn wait(pending: &PendingProposals, deadline: Duration) -> (u64, oneshot::Receiver<Outcome>) {
         let (tx, rx) = oneshot::channel();
-        (pending.register(tx, deadline).expect("there is room"), rx)
+        (pending.register_waiter(tx, deadline).expect("there is room"), rx)
     }
 
     fn timed_out(rx: &mut oneshot::Receiver<Outcome>) -> bool {
@@ -332,13 +340,13 @@ mod tests {
         let pending = PendingProposals::new();
         let mut waiters: Vec<_> = (0..5).map(|_| wait(&pending, SECOND)).collect();
         assert_eq!(waiters.iter().map(|(count, _)| *count).collect::<Vec<_>>(), [1, 2, 3, 4, 5]);
-        pending.complete([3, 1, 2].into_iter().map(|count| (count, Ok(Reply::Done))));
+        pending.complete_proposals([3, 1, 2].into_iter().map(|count| (count, Ok(Reply::Done))));
         for (at, (_, rx)) in waiters.iter_mut().enumerate() {
             assert_eq!(rx.try_recv().is_ok(), at < 3, "waiter {at}");
         }
         assert_eq!(pending.len(), 2);
         // No caller is answered twice, and unknown counts are ignored.
-        pending.complete([1, 3, 99, 0].into_iter().map(|count| (count, Ok(Reply::Done))));
+        pending.complete_proposals([1, 3, 99, 0].into_iter().map(|count| (count, Ok(Reply::Done))));
         assert_eq!(pending.len(), 2);
     }
 
@@ -348,12 +356,12 @@ mod tests {
         let (first, mut early) = wait(&pending, SECOND);
         let (second, _) = wait(&pending, SECOND);
         let (_, mut late) = wait(&pending, 2 * SECOND);
-        pending.complete([(second, Ok(Reply::Done))].into_iter());
-        assert_eq!(pending.expire(SECOND / 2), 0);
-        assert_eq!(pending.expire(SECOND), 1);
+        pending.complete_proposals([(second, Ok(Reply::Done))].into_iter());
+        assert_eq!(pending.fail_expired_waiters(SECOND / 2), 0);
+        assert_eq!(pending.fail_expired_waiters(SECOND), 1);
         assert!(timed_out(&mut early) && !timed_out(&mut late));
-        pending.complete([(first, Ok(Reply::Done))].into_iter());
-        assert_eq!(pending.expire(2 * SECOND), 1);
+        pending.complete_proposals([(first, Ok(Reply::Done))].into_iter());
+        assert_eq!(pending.fail_expired_waiters(2 * SECOND), 1);
         assert!(timed_out(&mut late));
         assert_eq!(pending.len(), 0);
     }
@@ -361,39 +369,39 @@ mod tests {
     #[test]
     fn an_old_proposal_gives_up_its_ticket_if_it_was_overtaken_or_the_log_is_idle() {
         let (pending, lane) = (PendingProposals::new(), Lane::new(1, 0));
-        let has_room = || !lane.join(Flow::default(), 1).is_waiting();
+        let has_room = || !lane.request_ticket(Flow::default(), 1).is_waiting();
         let propose = |deadline| {
-            let ticket = Some(lane.join(Flow::default(), 1));
-            pending.register_with(oneshot::channel().0, deadline, ticket, None).unwrap()
+            let ticket = Some(lane.request_ticket(Flow::default(), 1));
+            pending.register_with_ticket(oneshot::channel().0, deadline, ticket, None).unwrap()
         };
         propose(SECOND);
-        pending.release_lost(SECOND, false);
-        pending.release_lost(SECOND / 2, true);
+        pending.release_lost_proposal_tickets(SECOND, false);
+        pending.release_lost_proposal_tickets(SECOND / 2, true);
         assert!(!has_room());
-        pending.release_lost(SECOND, true);
+        pending.release_lost_proposal_tickets(SECOND, true);
         assert!(has_room());
         propose(2 * SECOND);
         let (later, _outcome) = wait(&pending, 2 * SECOND);
-        pending.complete([(later, Ok(Reply::Done))].into_iter());
-        pending.release_lost(2 * SECOND, false);
+        pending.complete_proposals([(later, Ok(Reply::Done))].into_iter());
+        pending.release_lost_proposal_tickets(2 * SECOND, false);
         assert!(has_room());
         assert_eq!(pending.len(), 2, "they may still be applied");
         propose(3 * SECOND);
-        pending.abandon();
+        pending.fail_all_waiters();
         assert!(has_room());
     }
 
     #[test]
     fn a_full_ring_refuses_and_a_closed_one_too() {
         let pending = PendingProposals::new();
-        let waiters: Vec<_> = (0..WAITERS_MAX).map(|_| wait(&pending, SECOND)).collect();
+        let waiters: Vec<_> = (0..PROPOSAL_WAITERS_MAX).map(|_| wait(&pending, SECOND)).collect();
         let (tx, _rx) = oneshot::channel();
-        assert_eq!(pending.register(tx, SECOND), Err(Unavailable::Overloaded));
-        pending.forget(waiters[7].0);
+        assert_eq!(pending.register_waiter(tx, SECOND), Err(Unavailable::Overloaded));
+        pending.remove_waiter(waiters[7].0);
         wait(&pending, SECOND);
-        pending.abandon();
+        pending.fail_all_waiters();
         assert_eq!(pending.len(), 0);
         let (tx, _rx) = oneshot::channel();
-        assert_eq!(pending.register(tx, SECOND), Err(Unavailable::Stopped));
+        assert_eq!(pending.register_waiter(tx, SECOND), Err(Unavailable::Stopped));
     }
 }

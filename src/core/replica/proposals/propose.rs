@@ -19,11 +19,13 @@ impl Replica {
     /// Records the round-trip time of a probe to another member; `None` if the probe has failed.
     #[doc(hidden)]
     pub fn on_probed(&self, member: MemberId, round_trip: Option<Duration>) {
-        let (admission, voters) = (&self.shared().admission, self.reader().voters());
+        let (admission, voters) = (&self.shared_state().admission, self.reader().voters());
         let mut round_trips = admission.round_trips.lock();
-        round_trips.add(member, round_trip);
-        admission
-            .set_round_trip(round_trips.of_commit(&voters, self.status().leader), voters.len());
+        round_trips.record_sample(member, round_trip);
+        admission.set_commit_round_trip(
+            round_trips.estimate_commit_round_trip(&voters, self.status().leader),
+            voters.len(),
+        );
     }
 
     /// Queues a proposal without admission control, and returns the receiver of its outcome. The
@@ -36,34 +38,38 @@ impl Replica {
         caller: &Caller,
         request: Request,
     ) -> Result<oneshot::Receiver<Outcome>, Failure> {
-        self.submit_with(caller, request, None, None)
+        self.submit_with_ticket(caller, request, None, None)
     }
 
-    fn submit_with(
+    fn submit_with_ticket(
         &self,
         caller: &Caller,
         request: Request,
         ticket: Option<Ticket>,
         meter: Option<Meter>,
     ) -> Result<oneshot::Receiver<Outcome>, Failure> {
-        let shared = self.shared();
+        let shared = self.shared_state();
         if shared.reader.exceeds_account_size(&request) {
             return Err(Failure::TooLarge);
         }
         let (answer, outcome) = oneshot::channel();
         let deadline = shared.now() + shared.timings.request_timeout;
-        let count = shared.pending.register_with(answer, deadline, ticket, meter)?;
-        let stamp = shared.journal.stamp(&*shared.clock).filter(|_| !shared.reader.is_compatible());
+        let count = shared.pending.register_with_ticket(answer, deadline, ticket, meter)?;
+        let stamp = shared
+            .journal
+            .time_and_client_stamp(&*shared.clock)
+            .filter(|_| !shared.reader.is_compatible());
         // The archive's stamp does not count against the size limit of a request.
         let bytes_max =
             shared.request_bytes_max.saturating_add(stamp.as_ref().map_or(0, Message::encoded_len));
-        let accepted = match shared.encode_stamped(count, caller, request, stamp.as_ref()) {
+        let accepted = match shared.encode_stamped_proposal(count, caller, request, stamp.as_ref())
+        {
             Ok(it) if it.command.len() > bytes_max => Err(Failure::TooLarge),
-            Ok(proposal) => shared.inbox.propose(proposal).map_err(Failure::from),
+            Ok(proposal) => shared.inbox.try_queue_proposal(proposal).map_err(Failure::from),
             Err(rejection) => Err(rejection.into()),
         };
         if accepted.is_err() {
-            shared.pending.forget(count);
+            shared.pending.remove_waiter(count);
         }
         accepted.map(|()| outcome)
     }
@@ -90,18 +96,21 @@ impl Replica {
         caller: &Caller,
         request: &Request,
     ) -> Result<Option<Ticket>, Failure> {
-        let shared = self.shared();
+        let shared = self.shared_state();
         if shared.reader.is_compatible() {
             // Boxed, so that the calls of other clusters do not carry its state.
-            Box::pin(self.check_for_etcd(caller, request)).await?;
+            Box::pin(self.check_safe_for_etcd(caller, request)).await?;
         }
-        let Some(cost) = shared.reader.effort(request) else { return Ok(None) };
+        let Some(cost) = shared.reader.estimate_command_price(request) else { return Ok(None) };
         let (progress, limit) = (&shared.progress, shared.timings.request_timeout);
-        let ticket = shared.admission.admit(request, cost, progress, &*shared.clock, limit).await?;
+        let ticket = shared
+            .admission
+            .await_admission(request, cost, progress, &*shared.clock, limit)
+            .await?;
         // The ticket is held, so at most one window of writes proceeds after the longest delay.
         if progress.flush_lag.is_excessive() && matches!(request, Request::Put(_) | Request::Txn(_))
         {
-            let flushed = progress.until(|| !progress.flush_lag.is_excessive());
+            let flushed = progress.wait_until(|| !progress.flush_lag.is_excessive());
             Box::pin(shared.clock.timeout(flush_lag::WRITE_DELAY_MAX, flushed)).await;
         }
         Ok(Some(ticket))
@@ -121,9 +130,9 @@ impl Replica {
         request: Request,
         ticket: Option<Ticket>,
     ) -> impl Future<Output = Outcome> + use<> {
-        let shared = self.shared();
+        let shared = self.shared_state();
         if let Ok(runtime) = Handle::try_current()
-            && let Some(delay) = shared.inbox.delay_wake()
+            && let Some(delay) = shared.inbox.delay_proposal_wakeup()
         {
             // The proposals that have arrived on this thread share one wake-up and one entry. That
             // needs a task, because this future may belong to a client that has stopped reading.
@@ -133,7 +142,7 @@ impl Replica {
             }));
         }
         let meter = Meter::of_call();
-        let submitted = self.submit_with(caller, request, ticket, Some(meter.clone()));
+        let submitted = self.submit_with_ticket(caller, request, ticket, Some(meter.clone()));
         async move {
             let _meter = meter;
             // The waiter is dropped if the member crashes.

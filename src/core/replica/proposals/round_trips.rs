@@ -1,4 +1,4 @@
-//! [`RoundTrips`]: how long a commit waits for the network.
+//! [`RoundTripSamples`]: how long a commit waits for the network.
 //!
 //! The samples come from probes on separate connections. The commit latency is no substitute: it
 //! grows with the admission window, which would then keep widening itself.
@@ -13,11 +13,11 @@ const SAMPLES_PER_MEMBER: usize = 8;
 
 /// The recent round-trip times to the other voters.
 #[derive(Default)]
-pub(in crate::replica) struct RoundTrips(BTreeMap<MemberId, VecDeque<Duration>>);
+pub(in crate::replica) struct RoundTripSamples(BTreeMap<MemberId, VecDeque<Duration>>);
 
-impl RoundTrips {
+impl RoundTripSamples {
     /// Adds a round-trip sample for a member. `None`, for no response, discards its samples.
-    pub(super) fn add(&mut self, member: MemberId, sample: Option<Duration>) {
+    pub(super) fn record_sample(&mut self, member: MemberId, sample: Option<Duration>) {
         let Some(sample) = sample else { return drop(self.0.remove(&member)) };
         let samples = self.0.entry(member).or_default();
         samples.push_front(sample);
@@ -26,7 +26,11 @@ impl RoundTrips {
 
     /// Estimates the network time of a commit: the round trip to the leader, plus the round trip to
     /// the nearest quorum. This member's nearest quorum approximates the leader's.
-    pub(super) fn of_commit(&mut self, voters: &[MemberId], leader: Option<MemberId>) -> Duration {
+    pub(super) fn estimate_commit_round_trip(
+        &mut self,
+        voters: &[MemberId],
+        leader: Option<MemberId>,
+    ) -> Duration {
         self.0.retain(|member, _| voters.contains(member));
         let shortest = |member: &MemberId| self.0.get(member)?.iter().min().copied();
         let mut others: Vec<_> = voters.iter().filter_map(shortest).collect();
@@ -42,10 +46,10 @@ mod tests {
 
     #[test]
     fn a_distant_member_counts_only_while_commits_need_it() {
-        let (mut trips, voters) = (RoundTrips::default(), [1, 2, 3].map(MemberId));
+        let (mut trips, voters) = (RoundTripSamples::default(), [1, 2, 3].map(MemberId));
         let mut after = |member, millis: Option<u64>, leader| {
-            trips.add(MemberId(member), millis.map(Duration::from_millis));
-            trips.of_commit(&voters, Some(MemberId(leader))).as_millis()
+            trips.record_sample(MemberId(member), millis.map(Duration::from_millis));
+            trips.estimate_commit_round_trip(&voters, Some(MemberId(leader))).as_millis()
         };
         assert_eq!([after(2, Some(1), 1), after(3, Some(30), 1), after(2, Some(90), 1)], [1; 3]);
         assert_eq!(after(3, Some(30), 3), 31);

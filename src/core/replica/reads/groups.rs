@@ -1,4 +1,4 @@
-//! [`ReadGroups`]: lets the linearizable reads of one thread share their wait.
+//! [`LinearizableReadGroups`]: lets the linearizable reads of one thread share their wait.
 //!
 //! A thread that serves connections reads all requests that have arrived, and then requests one
 //! read index for all of them. It is woken once with the result, so its responses need few writes.
@@ -11,22 +11,24 @@ use tokio::sync::oneshot;
 
 use crate::replica::failure::Unavailable;
 
-type Outcome = Result<(), Unavailable>;
+type ReadGroupOutcome = Result<(), Unavailable>;
 
 /// For each tokio runtime, the open group of linearizable reads that will share one read index.
 #[derive(Default)]
-pub(in crate::replica) struct ReadGroups {
-    forming: Mutex<Vec<(Id, Shared<oneshot::Receiver<Outcome>>)>>,
+pub(in crate::replica) struct LinearizableReadGroups {
+    forming: Mutex<Vec<(Id, Shared<oneshot::Receiver<ReadGroupOutcome>>)>>,
 }
 
-impl ReadGroups {
+impl LinearizableReadGroups {
     /// Adds a linearizable read to the open group of a tokio runtime, and returns the future of the
     /// group's outcome. The group's first read also gets the outcome's sender, and must start a
-    /// task that calls [`ReadGroups::close`] and then requests the read index.
-    pub(in crate::replica) fn join(
+    /// task that calls [`LinearizableReadGroups::close_open_group`] and then requests the read
+    /// index.
+    pub(in crate::replica) fn join_open_group(
         &self,
         runtime: Id,
-    ) -> (impl Future<Output = Outcome> + use<>, Option<oneshot::Sender<Outcome>>) {
+    ) -> (impl Future<Output = ReadGroupOutcome> + use<>, Option<oneshot::Sender<ReadGroupOutcome>>)
+    {
         let mut forming = self.forming.lock();
         let (outcome, sender) = match forming.iter().find(|(id, _)| *id == runtime) {
             Some((_, outcome)) => (outcome.clone(), None),
@@ -42,7 +44,7 @@ impl ReadGroups {
 
     /// Closes the open group of reads of a tokio runtime. A later read starts a new group, because
     /// it must not use a read index that was requested before it arrived.
-    pub(in crate::replica) fn close(&self, runtime: Id) {
+    pub(in crate::replica) fn close_open_group(&self, runtime: Id) {
         self.forming.lock().retain(|(id, _)| *id != runtime);
     }
 }
@@ -53,10 +55,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_read_that_comes_after_its_group_has_asked_begins_another() {
-        let (groups, id) = (ReadGroups::default(), tokio::runtime::Handle::current().id());
-        let ((first, sender), (second, none)) = (groups.join(id), groups.join(id));
-        groups.close(id);
-        let (late, other_sender) = groups.join(id);
+        let (groups, id) =
+            (LinearizableReadGroups::default(), tokio::runtime::Handle::current().id());
+        let ((first, sender), (second, none)) =
+            (groups.join_open_group(id), groups.join_open_group(id));
+        groups.close_open_group(id);
+        let (late, other_sender) = groups.join_open_group(id);
         assert!(none.is_none() && other_sender.is_some());
         sender.unwrap().send(Ok(())).unwrap();
         assert_eq!((first.await, second.await), (Ok(()), Ok(())));

@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 use kat_proto::ids::LogIndex;
 
 /// The time after which an unanswered ReadIndex request is repeated, as in etcd.
-const RETRY_AFTER: Duration = Duration::from_millis(500);
+const READ_INDEX_RETRY_AFTER: Duration = Duration::from_millis(500);
 
 /// The linearizable reads that wait in the driver for a read index.
 ///
@@ -20,22 +20,22 @@ const RETRY_AFTER: Duration = Duration::from_millis(500);
 pub(in crate::replica) struct ReadIndexRounds {
     patience: Duration,
     last_round: u64,
-    in_flight: Option<Round>,
-    forming: Vec<Read>,
+    in_flight: Option<InFlightRound>,
+    forming: Vec<PendingRead>,
     /// The number of ReadIndex requests that were repeated after a timeout, for the metrics.
     slow: u64,
     /// The number of reads that timed out, for the metrics.
     failed: u64,
 }
 
-struct Round {
+struct InFlightRound {
     first: u64,
     asked: Duration,
     asks_again: bool,
-    reads: Vec<Read>,
+    reads: Vec<PendingRead>,
 }
 
-struct Read {
+struct PendingRead {
     answer: oneshot::Sender<LogIndex>,
     deadline: Duration,
     /// Whether the read counts in the metrics of slow and failed reads. A health probe does not.
@@ -56,29 +56,40 @@ impl ReadIndexRounds {
     }
 
     /// Queues a client's read for the next ReadIndex round.
-    pub(in crate::replica) fn push(&mut self, answer: oneshot::Sender<LogIndex>, now: Duration) {
-        self.forming.push(Read { answer, deadline: now + self.patience, counts: true });
+    pub(in crate::replica) fn queue_read(
+        &mut self,
+        answer: oneshot::Sender<LogIndex>,
+        now: Duration,
+    ) {
+        self.forming.push(PendingRead { answer, deadline: now + self.patience, counts: true });
     }
 
     /// Queues a health probe for the next ReadIndex round. The metrics do not count it.
-    pub(in crate::replica) fn probe(&mut self, answer: oneshot::Sender<LogIndex>, now: Duration) {
-        self.forming.push(Read { answer, deadline: now + self.patience, counts: false });
+    pub(in crate::replica) fn queue_health_probe(
+        &mut self,
+        answer: oneshot::Sender<LogIndex>,
+        now: Duration,
+    ) {
+        self.forming.push(PendingRead { answer, deadline: now + self.patience, counts: false });
     }
 
     /// Starts or repeats a ReadIndex round if that is due, and returns the id to send it under.
-    pub(in crate::replica) fn next_round(&mut self, now: Duration) -> Option<u64> {
+    pub(in crate::replica) fn maybe_start_round(&mut self, now: Duration) -> Option<u64> {
         match &mut self.in_flight {
-            Some(round) if now < round.asked + RETRY_AFTER && !round.asks_again => return None,
+            Some(round) if now < round.asked + READ_INDEX_RETRY_AFTER && !round.asks_again => {
+                return None;
+            }
             Some(round) => {
                 let counts = round.reads.iter().chain(&self.forming).any(|read| read.counts);
-                self.slow += u64::from(counts && now >= round.asked + RETRY_AFTER);
+                self.slow += u64::from(counts && now >= round.asked + READ_INDEX_RETRY_AFTER);
                 (round.asked, round.asks_again) = (now, false);
             }
             None if self.forming.is_empty() => return None,
             None => {
                 let reads = std::mem::take(&mut self.forming);
                 let first = self.last_round + 1;
-                self.in_flight = Some(Round { first, asked: now, asks_again: false, reads });
+                self.in_flight =
+                    Some(InFlightRound { first, asked: now, asks_again: false, reads });
             }
         }
         self.last_round += 1;
@@ -91,7 +102,7 @@ impl ReadIndexRounds {
     }
 
     /// Whether a ReadIndex round should start: reads are waiting, and no round is in flight.
-    pub(in crate::replica) fn is_due(&self) -> bool {
+    pub(in crate::replica) fn should_start_round(&self) -> bool {
         self.in_flight.is_none() && !self.forming.is_empty()
     }
 
@@ -104,7 +115,7 @@ impl ReadIndexRounds {
 
     /// Sends the confirmed read index to all reads of the ReadIndex request with the id `round`.
     /// Ignores the response to an outdated request.
-    pub(in crate::replica) fn on_ready(&mut self, round: u64, index: LogIndex) {
+    pub(in crate::replica) fn on_read_index_confirmed(&mut self, round: u64, index: LogIndex) {
         let Some(answered) = self.in_flight.take_if(|in_flight| in_flight.first <= round) else {
             return;
         };
@@ -115,9 +126,9 @@ impl ReadIndexRounds {
     }
 
     /// Drops the reads that have timed out, or whose callers have gone.
-    pub(in crate::replica) fn expire(&mut self, now: Duration) {
+    pub(in crate::replica) fn drop_expired_reads(&mut self, now: Duration) {
         let mut failed = 0;
-        let mut waits = |read: &Read| {
+        let mut waits = |read: &PendingRead| {
             let is_gone = read.answer.is_closed();
             failed += u64::from(read.counts && !is_gone && read.deadline <= now);
             read.deadline > now && !is_gone
@@ -131,12 +142,12 @@ impl ReadIndexRounds {
     }
 
     /// Returns and resets the counts `(slow ReadIndex requests, timed-out reads)`.
-    pub(in crate::replica) fn take_counts(&mut self) -> (u64, u64) {
+    pub(in crate::replica) fn take_slow_and_failed_counts(&mut self) -> (u64, u64) {
         (std::mem::take(&mut self.slow), std::mem::take(&mut self.failed))
     }
 
     /// Drops all reads: the member stops.
-    pub(in crate::replica) fn abandon(&mut self) {
+    pub(in crate::replica) fn drop_all_reads(&mut self) {
         self.forming.clear();
         self.in_flight = None;
     }
@@ -150,7 +161,7 @@ mod tests {
 
     fn ask(reads: &mut ReadIndexRounds, now: Duration) -> oneshot::Receiver<LogIndex> {
         let (tx, rx) = oneshot::channel();
-        reads.push(tx, now);
+        reads.queue_read(tx, now);
         rx
     }
 
@@ -158,16 +169,16 @@ mod tests {
     fn one_round_is_in_flight_and_one_is_forming() {
         let mut reads = ReadIndexRounds::new(PATIENCE);
         let mut first = ask(&mut reads, Duration::ZERO);
-        assert_eq!(reads.next_round(Duration::ZERO), Some(1));
+        assert_eq!(reads.maybe_start_round(Duration::ZERO), Some(1));
         let mut second = ask(&mut reads, Duration::ZERO);
-        assert_eq!(reads.next_round(Duration::ZERO), None);
-        reads.on_ready(1, LogIndex(7));
+        assert_eq!(reads.maybe_start_round(Duration::ZERO), None);
+        reads.on_read_index_confirmed(1, LogIndex(7));
         assert_eq!(first.try_recv(), Ok(LogIndex(7)));
         assert!(second.try_recv().is_err(), "it came after the round had left");
-        assert_eq!(reads.next_round(Duration::ZERO), Some(2));
-        reads.on_ready(1, LogIndex(7));
+        assert_eq!(reads.maybe_start_round(Duration::ZERO), Some(2));
+        reads.on_read_index_confirmed(1, LogIndex(7));
         assert!(second.try_recv().is_err(), "an old answer says nothing of it");
-        reads.on_ready(2, LogIndex(8));
+        reads.on_read_index_confirmed(2, LogIndex(8));
         assert_eq!(second.try_recv(), Ok(LogIndex(8)));
     }
 
@@ -175,39 +186,46 @@ mod tests {
     fn a_round_that_raft_dropped_is_asked_for_again() {
         let mut reads = ReadIndexRounds::new(PATIENCE);
         let mut read = ask(&mut reads, Duration::ZERO);
-        assert_eq!(reads.next_round(Duration::ZERO), Some(1));
-        assert_eq!(reads.next_round(RETRY_AFTER - Duration::from_millis(1)), None);
-        assert_eq!(reads.next_round(RETRY_AFTER), Some(2));
+        assert_eq!(reads.maybe_start_round(Duration::ZERO), Some(1));
+        assert_eq!(
+            reads.maybe_start_round(READ_INDEX_RETRY_AFTER - Duration::from_millis(1)),
+            None
+        );
+        assert_eq!(reads.maybe_start_round(READ_INDEX_RETRY_AFTER), Some(2));
         // The response to the first request may only have been delayed.
-        reads.on_ready(1, LogIndex(3));
+        reads.on_read_index_confirmed(1, LogIndex(3));
         assert_eq!(read.try_recv(), Ok(LogIndex(3)));
-        assert_eq!(reads.next_round(RETRY_AFTER * 3), None);
-        assert_eq!(reads.take_counts(), (1, 0));
+        assert_eq!(reads.maybe_start_round(READ_INDEX_RETRY_AFTER * 3), None);
+        assert_eq!(reads.take_slow_and_failed_counts(), (1, 0));
     }
 
     #[test]
     fn a_probe_is_neither_slow_nor_failed() {
         let (mut reads, (answer, _index)) = (ReadIndexRounds::new(PATIENCE), oneshot::channel());
-        reads.probe(answer, Duration::ZERO);
-        reads.next_round(Duration::ZERO);
-        assert_eq!(reads.next_round(RETRY_AFTER), Some(2));
-        assert_eq!(reads.take_counts(), (0, 0));
-        let _waiting = ask(&mut reads, RETRY_AFTER);
-        reads.next_round(RETRY_AFTER * 2);
-        reads.expire(PATIENCE);
-        assert_eq!(reads.take_counts(), (1, 0), "the read of a client has waited for it");
+        reads.queue_health_probe(answer, Duration::ZERO);
+        reads.maybe_start_round(Duration::ZERO);
+        assert_eq!(reads.maybe_start_round(READ_INDEX_RETRY_AFTER), Some(2));
+        assert_eq!(reads.take_slow_and_failed_counts(), (0, 0));
+        let _waiting = ask(&mut reads, READ_INDEX_RETRY_AFTER);
+        reads.maybe_start_round(READ_INDEX_RETRY_AFTER * 2);
+        reads.drop_expired_reads(PATIENCE);
+        assert_eq!(
+            reads.take_slow_and_failed_counts(),
+            (1, 0),
+            "the read of a client has waited for it"
+        );
     }
 
     #[test]
     fn a_read_whose_time_is_up_is_dropped() {
         let mut reads = ReadIndexRounds::new(PATIENCE);
         let mut in_flight = ask(&mut reads, Duration::ZERO);
-        reads.next_round(Duration::ZERO);
+        reads.maybe_start_round(Duration::ZERO);
         let mut forming = ask(&mut reads, Duration::from_secs(1));
-        reads.expire(PATIENCE);
+        reads.drop_expired_reads(PATIENCE);
         assert_eq!(in_flight.try_recv(), Err(oneshot::error::TryRecvError::Closed));
         assert_eq!(forming.try_recv(), Err(oneshot::error::TryRecvError::Empty));
-        assert_eq!(reads.next_round(PATIENCE), Some(2));
-        assert_eq!(reads.take_counts(), (0, 1));
+        assert_eq!(reads.maybe_start_round(PATIENCE), Some(2));
+        assert_eq!(reads.take_slow_and_failed_counts(), (0, 1));
     }
 }

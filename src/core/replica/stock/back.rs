@@ -8,12 +8,12 @@ use std::sync::Arc;
 
 use prost::Message as _;
 
-use super::log::read_subject;
-use super::snap::write_snap;
+use super::log::classify_etcd_entry;
+use super::snap::encode_snap_file;
 use super::wal::Writer;
 use crate::consensus::{self, Identity, transfer};
 use crate::engine::Engine;
-use crate::replica::open::{Engines, apply_committed};
+use crate::replica::open::{Engines, apply_committed_and_flush};
 use crate::store::stock::{self, EtcdEntryKind, ExportPosition};
 use kat_proto::ids::{LogIndex, Term};
 use kat_proto::kat::etcd_log::record::Kind;
@@ -53,16 +53,17 @@ impl EtcdExport {
     /// Checks that etcd can continue a member's log. If etcd 3.4 would misread an entry, the
     /// committed entries are applied first, and the check is repeated.
     pub fn new(engines: &Engines) -> Result<EtcdExport, NoWayBack> {
-        match EtcdExport::check(engines) {
+        match EtcdExport::check_and_prepare(engines) {
             Err(NoWayBack::Misread(_)) => {
-                apply_committed(engines).map_err(|why| NoWayBack::Damaged(why.to_string()))?;
-                EtcdExport::check(engines)
+                apply_committed_and_flush(engines)
+                    .map_err(|why| NoWayBack::Damaged(why.to_string()))?;
+                EtcdExport::check_and_prepare(engines)
             }
             checked => checked,
         }
     }
 
-    fn check(engines: &Engines) -> Result<EtcdExport, NoWayBack> {
+    fn check_and_prepare(engines: &Engines) -> Result<EtcdExport, NoWayBack> {
         let (log, generation) = (Arc::clone(&engines.log), consensus::generation(&*engines.log)?);
         let missing = |what: String| NoWayBack::Damaged(format!("{what} is missing"));
         if !engines.states.exists(generation) {
@@ -75,17 +76,17 @@ impl EtcdExport {
         if !view.is_compatible {
             return Err(NoWayBack::Finished);
         }
-        if transfer::is_way_back_closed(&*log) {
+        if transfer::is_etcd_rollback_forbidden(&*log) {
             return Err(NoWayBack::Finishing);
         }
         let is_34 = view.roster.version().is_some_and(|version| version.starts_with("3.4."));
         let mut log_bytes = 0;
-        transfer::export(&*log, view.position.0, |entry| {
+        transfer::export_entries_for_etcd(&*log, view.position.0, |entry| {
             let (index, data) = (entry.index, &entry.data);
             log_bytes += data.len() as u64;
             // An entry that kat cannot read is a reason to go back, unless it is in kat's format.
             let is_own = entry.r#type == 0 && !data.is_empty() && !stock::is_etcd_entry(data);
-            match read_subject(entry) {
+            match classify_etcd_entry(entry) {
                 _ if is_own => Err(NoWayBack::Finishing),
                 Ok(EtcdEntryKind::MembersSince35 | EtcdEntryKind::PasswordHash) if is_34 => {
                     Err(NoWayBack::Misread(index))
@@ -120,26 +121,27 @@ impl EtcdExport {
 
     /// Returns the contents of etcd's `.snap` file; `None` if the member has applied nothing.
     pub fn snap(&self) -> Option<Vec<u8>> {
-        (self.view.position.0.0 > 0).then(|| write_snap(&self.view))
+        (self.view.position.0.0 > 0).then(|| encode_snap_file(&self.view))
     }
 
     /// Writes the whole WAL as a single file.
     pub fn write_wal(&self, file: &mut impl Write) -> Result<(), NoWayBack> {
         let mut wal = Writer::default();
         let Identity { cluster, member } = self.identity;
-        wal.write(file, Kind::Checksum, &())?;
+        wal.write_record(file, Kind::Checksum, &())?;
         let identity = etcd_log::Identity { member: member.0, cluster: cluster.0 };
-        wal.write(file, Kind::Identity, &identity)?;
+        wal.write_record(file, Kind::Identity, &identity)?;
         let start = SnapshotRecord { index: Some(0), term: Some(0), conf_state: None };
-        wal.write(file, Kind::Snapshot, &start)?;
+        wal.write_record(file, Kind::Snapshot, &start)?;
         if let Some(it) = self.view.raft_snapshot().metadata.filter(|it| it.index > 0) {
             let conf_state = it.conf_state.map(|members| members.encode_to_vec().into());
             let record = SnapshotRecord { index: Some(it.index), term: Some(it.term), conf_state };
-            wal.write(file, Kind::Snapshot, &record)?;
+            wal.write_record(file, Kind::Snapshot, &record)?;
         }
-        let hard_state = transfer::export(&*self.log, self.view.position.0, |entry| {
-            wal.write(file, Kind::Entry, &entry).map_err(NoWayBack::Io)
-        })?;
-        Ok(wal.write(file, Kind::HardState, &hard_state)?)
+        let hard_state =
+            transfer::export_entries_for_etcd(&*self.log, self.view.position.0, |entry| {
+                wal.write_record(file, Kind::Entry, &entry).map_err(NoWayBack::Io)
+            })?;
+        Ok(wal.write_record(file, Kind::HardState, &hard_state)?)
     }
 }

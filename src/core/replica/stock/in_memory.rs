@@ -94,5 +94,5 @@ pub fn import(replica: &Replica, message: peer::Message, database: &[u8]) -> Rec
 /// of the outcome; `None` if the migration is already finished there.
 pub fn finish(replica: &Replica) -> Option<oneshot::Receiver<Outcome>> {
     let members = replica.reader().is_compatible().then(|| replica.reader().membership())?;
-    replica.submit_finish(members, "3.7.0".to_owned()).ok()
+    replica.submit_migration_finish(members, "3.7.0".to_owned()).ok()
 }

@@ -7,8 +7,8 @@ use std::io::{Read, Seek};
 
 use prost::Message;
 
-use super::unfit::{TakeoverError, damaged};
-use super::wal::{self, Reader};
+use super::unfit::{TakeoverError, damaged_wal_error};
+use super::wal::{self, WalReader};
 use crate::consensus::{Identity, transfer};
 use crate::store::stock::{
     EtcdEntryKind, EtcdMetadata, UnreadableEtcdData, is_etcd_entry, subject,
@@ -34,7 +34,7 @@ pub(super) struct WalEntryLocation {
 }
 
 #[derive(Clone, Copy)]
-enum Event {
+enum WalEvent {
     Entry(WalEntryLocation),
     /// A snapshot record, with its index and term.
     Snapshot(u64, u64),
@@ -45,7 +45,7 @@ pub struct EtcdLog<F> {
     files: Vec<F>,
     identity: Identity,
     hard_state: peer::HardState,
-    events: Vec<Event>,
+    events: Vec<WalEvent>,
     has_commands: bool,
 }
 
@@ -66,57 +66,62 @@ impl<F: Read + Seek> EtcdLog<F> {
         let (hard_state, events) = Default::default();
         let mut log =
             EtcdLog { files: Vec::new(), identity, hard_state, events, has_commands: false };
-        let (mut reader, count) = (Reader::default(), files.len());
+        let (mut reader, count) = (WalReader::default(), files.len());
         for (name, mut file) in files {
             let is_last = log.files.len() + 1 == count;
-            let read = reader.read(&mut file, is_last, |offset, record| log.take(offset, record));
+            let read = reader
+                .visit_records(&mut file, is_last, |offset, record| log.add_record(offset, record));
             read.map_err(|why| match why {
-                TakeoverError::Damaged(why) => damaged(format!("{name}: {why}")),
+                TakeoverError::Damaged(why) => damaged_wal_error(format!("{name}: {why}")),
                 other => other,
             })?;
             log.files.push(file);
         }
         if log.identity.member.0 == 0 || log.identity.cluster.0 == 0 {
-            return Err(damaged("it names no member"));
+            return Err(damaged_wal_error("it names no member"));
         }
         Ok(log)
     }
 
-    fn take(&mut self, offset: u64, record: Record) -> Result<(), TakeoverError> {
+    fn add_record(&mut self, offset: u64, record: Record) -> Result<(), TakeoverError> {
         let numbers = match record.kind() {
             Kind::Identity => {
-                let etcd_log::Identity { member, cluster } = decode(record)?;
+                let etcd_log::Identity { member, cluster } = decode_record_data(record)?;
                 let identity = Identity { cluster: ClusterId(cluster), member: MemberId(member) };
                 if self.identity.member.0 != 0 && self.identity != identity {
-                    return Err(damaged("it belongs to another member than the files before"));
+                    return Err(damaged_wal_error(
+                        "it belongs to another member than the files before",
+                    ));
                 }
                 self.identity = identity;
                 return Ok(());
             }
             Kind::Entry => {
-                let entry: peer::Entry = decode(record)?;
+                let entry: peer::Entry = decode_record_data(record)?;
                 let (index, term, bytes) = (entry.index, entry.term, entry.data.len() as u64);
                 self.has_commands |= entry.r#type() != EntryType::ConfChange;
-                let (file, subject) = (self.files.len(), read_subject(entry).ok());
+                let (file, subject) = (self.files.len(), classify_etcd_entry(entry).ok());
                 let located = WalEntryLocation { index, term, bytes, subject, file, offset };
-                self.events.push(Event::Entry(located));
+                self.events.push(WalEvent::Entry(located));
                 // There is no entry 0.
                 [index.wrapping_sub(1), term.wrapping_sub(1)]
             }
             Kind::HardState => {
-                self.hard_state = decode(record)?;
+                self.hard_state = decode_record_data(record)?;
                 [self.hard_state.commit, self.hard_state.term]
             }
             Kind::Snapshot => {
-                let snapshot: SnapshotRecord = decode(record)?;
-                self.events.push(Event::Snapshot(snapshot.index(), snapshot.term()));
+                let snapshot: SnapshotRecord = decode_record_data(record)?;
+                self.events.push(WalEvent::Snapshot(snapshot.index(), snapshot.term()));
                 [snapshot.index(), snapshot.term()]
             }
             Kind::Checksum | Kind::None => return Ok(()),
         };
         match numbers.iter().all(|number| *number < INDEX_OR_TERM_MAX) {
             true => Ok(()),
-            false => Err(damaged(format!("the record at byte {offset} has a bad index or term"))),
+            false => Err(damaged_wal_error(format!(
+                "the record at byte {offset} has a bad index or term"
+            ))),
         }
     }
 
@@ -128,7 +133,7 @@ impl<F: Read + Seek> EtcdLog<F> {
     /// have left the record of a snapshot that was never committed.
     pub fn snapshots(&self) -> impl Iterator<Item = (LogIndex, Term)> {
         self.events.iter().rev().filter_map(|event| match *event {
-            Event::Snapshot(index, term) if (1..=self.hard_state.commit).contains(&index) => {
+            WalEvent::Snapshot(index, term) if (1..=self.hard_state.commit).contains(&index) => {
                 Some((LogIndex(index), Term(term)))
             }
             _ => None,
@@ -142,45 +147,53 @@ impl<F: Read + Seek> EtcdLog<F> {
     }
 
     /// Reads a whole entry from its location in the WAL files.
-    pub(super) fn entry(
+    pub(super) fn read_entry(
         &mut self,
         located: &WalEntryLocation,
     ) -> Result<peer::Entry, TakeoverError> {
-        decode(wal::read_at(&mut self.files[located.file], located.offset)?)
+        decode_record_data(wal::read_record_at(&mut self.files[located.file], located.offset)?)
     }
 
     /// Fails if kat cannot decode the WAL entry at `located`.
-    pub(super) fn check(&mut self, located: &WalEntryLocation) -> Result<(), TakeoverError> {
+    pub(super) fn check_entry_readable(
+        &mut self,
+        located: &WalEntryLocation,
+    ) -> Result<(), TakeoverError> {
         if located.subject.is_none() {
-            read_subject(self.entry(located)?)
-                .map_err(|why| TakeoverError::of_entry(located.index, why))?;
+            classify_etcd_entry(self.read_entry(located)?)
+                .map_err(|why| TakeoverError::from_unreadable_entry(located.index, why))?;
         }
         Ok(())
     }
 
     /// Finds the WAL entries that continue from the applied index of etcd's bbolt `database`, and
     /// the matching raft hard state.
-    pub(super) fn align(&self, database: &EtcdMetadata) -> Result<AlignedLog, TakeoverError> {
+    pub(super) fn align_with_database(
+        &self,
+        database: &EtcdMetadata,
+    ) -> Result<AlignedLog, TakeoverError> {
         let applied = database.index.0;
         if applied.max(database.term.0) >= INDEX_OR_TERM_MAX {
-            return Err(damaged("the database has a bad index or term"));
+            return Err(damaged_wal_error("the database has a bad index or term"));
         }
-        let mut entries = self.resolve(applied)?;
+        let mut entries = self.surviving_entries(applied)?;
         let of_snapshot = self.snapshots().find(|(index, _)| index.0 == applied);
-        let term = match (of_snapshot, find(&entries, applied), database.term.0) {
+        let term = match (of_snapshot, find_entry_by_index(&entries, applied), database.term.0) {
             _ if applied == 0 => 0,
             (Some((_, term)), _, _) => term.0,
             (None, Some(entry), term) if term == 0 || applied <= self.hard_state.commit => {
                 entry.term
             }
-            (None, None, 0) => return Err(damaged(format!("entry {applied} is missing"))),
+            (None, None, 0) => {
+                return Err(damaged_wal_error(format!("entry {applied} is missing")));
+            }
             // The database may be ahead of the log: etcd applies what a quorum has written.
             (None, _, term) => term,
         };
-        let continues = match (entries.first(), find(&entries, applied)) {
+        let continues = match (entries.first(), find_entry_by_index(&entries, applied)) {
             (_, Some(entry)) => entry.term == term,
             (Some(first), None) if first.index > applied + 1 => {
-                return Err(damaged(format!("entry {} is missing", applied + 1)));
+                return Err(damaged_wal_error(format!("entry {} is missing", applied + 1)));
             }
             (first, None) => first.is_some_and(|first| first.index > applied && first.term >= term),
         };
@@ -190,7 +203,10 @@ impl<F: Read + Seek> EtcdLog<F> {
         let last = entries.last().map_or((applied, term), |entry| (entry.index, entry.term));
         let mut hard_state = self.hard_state;
         if hard_state.commit > last.0 {
-            return Err(damaged(format!("entry {} is committed, and missing", last.0 + 1)));
+            return Err(damaged_wal_error(format!(
+                "entry {} is committed, and missing",
+                last.0 + 1
+            )));
         }
         hard_state.commit = hard_state.commit.max(applied);
         if last.1 > hard_state.term {
@@ -201,30 +217,34 @@ impl<F: Read + Seek> EtcdLog<F> {
 
     /// Returns the WAL entries that no later record has overwritten, starting after the last gap in
     /// their indexes. `applied` is the database's applied index.
-    fn resolve(&self, applied: u64) -> Result<Vec<WalEntryLocation>, TakeoverError> {
+    fn surviving_entries(&self, applied: u64) -> Result<Vec<WalEntryLocation>, TakeoverError> {
         let mut entries: Vec<WalEntryLocation> = Vec::new();
         for event in &self.events {
             match *event {
-                Event::Entry(entry) => {
+                WalEvent::Entry(entry) => {
                     entries.truncate(entries.partition_point(|it| it.index < entry.index));
                     match entries.last() {
                         Some(last) if last.index + 1 == entry.index && last.term <= entry.term => {}
                         Some(last) if entry.index > applied + 1 => {
                             let (index, last) = (entry.index, last.index);
-                            return Err(damaged(format!("entry {index} does not follow {last}")));
+                            return Err(damaged_wal_error(format!(
+                                "entry {index} does not follow {last}"
+                            )));
                         }
                         _ => entries.clear(),
                     }
                     entries.push(entry);
                 }
                 // A snapshot of the leader has replaced the log.
-                Event::Snapshot(index, term) if index <= applied.min(self.hard_state.commit) => {
+                WalEvent::Snapshot(index, term) if index <= applied.min(self.hard_state.commit) => {
                     let is_older = entries.first().is_some_and(|first| index < first.index);
-                    if !is_older && find(&entries, index).is_none_or(|it| it.term != term) {
+                    if !is_older
+                        && find_entry_by_index(&entries, index).is_none_or(|it| it.term != term)
+                    {
                         entries.clear();
                     }
                 }
-                Event::Snapshot(..) => {}
+                WalEvent::Snapshot(..) => {}
             }
         }
         Ok(entries)
@@ -232,19 +252,19 @@ impl<F: Read + Seek> EtcdLog<F> {
 }
 
 /// Returns the entry with `index` in a slice of consecutive entries.
-fn find(entries: &[WalEntryLocation], index: u64) -> Option<&WalEntryLocation> {
+fn find_entry_by_index(entries: &[WalEntryLocation], index: u64) -> Option<&WalEntryLocation> {
     entries.get(usize::try_from(index.checked_sub(entries.first()?.index)?).ok()?)
 }
 
-fn decode<T: Message + Default>(record: Record) -> Result<T, TakeoverError> {
-    T::decode(record.data).map_err(damaged)
+fn decode_record_data<T: Message + Default>(record: Record) -> Result<T, TakeoverError> {
+    T::decode(record.data).map_err(damaged_wal_error)
 }
 
 /// Returns the kind of state that an entry changes. Fails unless it is an etcd entry that kat can
 /// apply.
-pub(super) fn read_subject(entry: peer::Entry) -> Result<EtcdEntryKind, UnreadableEtcdData> {
+pub(super) fn classify_etcd_entry(entry: peer::Entry) -> Result<EtcdEntryKind, UnreadableEtcdData> {
     let is_known = entry.r#type() != EntryType::ConfChangeV2 && entry.context.is_empty();
-    let data = transfer::payload(entry).map_err(UnreadableEtcdData::Malformed)?;
+    let data = transfer::entry_data_for_store(entry).map_err(UnreadableEtcdData::Malformed)?;
     if !is_known || !data.is_empty() && !is_etcd_entry(&data) {
         return Err(UnreadableEtcdData::Malformed("etcd writes no such entry".to_owned()));
     }

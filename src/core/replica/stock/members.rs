@@ -1,10 +1,10 @@
-//! [`Configuration`]: the member list and the raft configuration of a stock member, as its
+//! [`EtcdMembership`]: the member list and the raft configuration of a stock member, as its
 //! snapshot, its WAL and its database give them. `store/stock/votes.rs` says how the two differ.
 
 use bytes::Bytes;
 
 use super::unfit::TakeoverError;
-use crate::store::stock::{EtcdMetadata, LearnerFlagOnUpdate, Limits, RaftConfiguration, Roster};
+use crate::store::stock::{EtcdMetadata, LearnerFlagOnUpdate, Limits, RaftConfState, Roster};
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::LogIndex;
 
@@ -13,7 +13,7 @@ pub struct SnapMembership {
     pub(crate) index: LogIndex,
     /// The member list of the v2 store, if the database's member list may be outdated.
     pub(crate) roster: Option<Roster>,
-    pub(crate) votes: Option<RaftConfiguration>,
+    pub(crate) votes: Option<RaftConfState>,
 }
 
 impl SnapMembership {
@@ -29,33 +29,35 @@ impl SnapMembership {
 }
 
 /// The index and data of an entry that changes the membership or the cluster version.
-pub(super) type Change = (u64, Bytes);
+pub(super) type MembershipEntry = (u64, Bytes);
 
 /// etcd's member list and raft's configuration as of one log entry. The two may disagree.
 #[derive(Clone)]
-pub(super) struct Configuration {
+pub(super) struct EtcdMembership {
     /// The members as etcd lists them.
     pub(super) roster: Roster,
-    pub(super) votes: RaftConfiguration,
+    pub(super) votes: RaftConfState,
 }
 
-impl Configuration {
+impl EtcdMembership {
     /// Returns the membership as of the last entry that etcd's `database` has applied. `base` is
     /// from the `.snap` file. `changes` are the WAL's membership entries in between; `None` if the
     /// WAL lacks some.
-    pub(super) fn of(
+    pub(super) fn from_snap_and_wal(
         base: SnapMembership,
-        changes: Option<&[Change]>,
+        changes: Option<&[MembershipEntry]>,
         database: &EtcdMetadata,
         limits: Limits,
-    ) -> Result<Configuration, TakeoverError> {
+    ) -> Result<EtcdMembership, TakeoverError> {
         let Some(roster) = base.roster else {
-            return Ok(Configuration::of_database(base.votes, changes, database));
+            return Ok(EtcdMembership::from_database(base.votes, changes, database));
         };
-        let votes = base.votes.unwrap_or_else(|| RaftConfiguration::of_list(&roster.members()));
-        let (base, changes) = (Configuration { roster, votes }, changes.unwrap_or_default());
-        let older = base.clone().replay(changes, limits, LearnerFlagOnUpdate::OverwriteRole)?;
-        let newer = base.replay(changes, limits, LearnerFlagOnUpdate::KeepRole)?;
+        let votes =
+            base.votes.unwrap_or_else(|| RaftConfState::from_member_list(&roster.members()));
+        let (base, changes) = (EtcdMembership { roster, votes }, changes.unwrap_or_default());
+        let older =
+            base.clone().replay_changes(changes, limits, LearnerFlagOnUpdate::OverwriteRole)?;
+        let newer = base.replay_changes(changes, limits, LearnerFlagOnUpdate::KeepRole)?;
         // No file names the patch release, but from 3.5 on the database records the result.
         let is_older = database.votes.as_ref().is_none_or(|it| *it == older.votes);
         let is_known = database.votes.is_none() || older.votes != newer.votes;
@@ -64,52 +66,55 @@ impl Configuration {
 
     /// Builds the membership from the member list in etcd's database, which is authoritative from
     /// etcd 3.6 on.
-    fn of_database(
-        base: Option<RaftConfiguration>,
-        changes: Option<&[Change]>,
+    fn from_database(
+        base: Option<RaftConfState>,
+        changes: Option<&[MembershipEntry]>,
         database: &EtcdMetadata,
-    ) -> Configuration {
+    ) -> EtcdMembership {
         let (list, recorded) = (&database.members, database.votes.clone().unwrap_or_default());
         let mut votes = base.unwrap_or_default();
         match changes {
-            _ if database.storage >= Some((3, 7)) => votes = RaftConfiguration::of_list(list),
+            _ if database.storage >= Some((3, 7)) => votes = RaftConfState::from_member_list(list),
             Some(changes) => {
-                changes.iter().for_each(|(_, data)| votes.follow_applied(data, list, &recorded));
+                changes
+                    .iter()
+                    .for_each(|(_, data)| votes.replay_applied_entry(data, list, &recorded));
             }
-            None => votes.catch_up(list, &recorded),
+            None => votes.reconcile_with_database(list, &recorded),
         }
         let roster = Roster::new(list.clone(), database.cluster_version.as_ref());
-        Configuration { roster, votes }
+        EtcdMembership { roster, votes }
     }
 
-    fn replay(
+    fn replay_changes(
         mut self,
-        changes: &[Change],
+        changes: &[MembershipEntry],
         limits: Limits,
         updates: LearnerFlagOnUpdate,
-    ) -> Result<Configuration, TakeoverError> {
+    ) -> Result<EtcdMembership, TakeoverError> {
         for (index, data) in changes {
-            let followed = self.roster.follow(&mut self.votes, data, limits, updates);
-            followed.map_err(|why| TakeoverError::of_entry(*index, why))?;
+            let followed =
+                self.roster.apply_with_conf_state(&mut self.votes, data, limits, updates);
+            followed.map_err(|why| TakeoverError::from_unreadable_entry(*index, why))?;
         }
         Ok(self)
     }
 
     /// Fails if etcd's member list and raft's configuration have different members. kat would then
     /// check membership changes against another list than stock etcd members do.
-    pub(super) fn check(&self) -> Result<(), TakeoverError> {
+    pub(super) fn check_list_matches_raft(&self) -> Result<(), TakeoverError> {
         let list = self.roster.members();
-        if let Some(voter) = self.votes.unlisted_voter(&list) {
+        if let Some(voter) = self.votes.voter_missing_from_list(&list) {
             return Err(TakeoverError::UnlistedVoter(voter));
         }
-        let strangers = self.votes.unknown_members(&list);
+        let strangers = self.votes.members_missing_from_raft(&list);
         if strangers.is_empty() { Ok(()) } else { Err(TakeoverError::Strangers(strangers)) }
     }
 
     /// Returns the members whose listed role, voter or learner, differs from their role in raft.
-    pub(super) fn mislisted(&self) -> Vec<Member> {
+    pub(super) fn members_with_wrong_role(&self) -> Vec<Member> {
         let (mut list, assigned) =
-            (self.roster.members(), self.votes.assign(self.roster.members()));
+            (self.roster.members(), self.votes.members_with_raft_roles(self.roster.members()));
         list.retain(|member| !assigned.contains(member));
         list
     }
@@ -118,21 +123,24 @@ impl Configuration {
     ///
     /// # Errors
     /// Fails if stock etcd members may have derived different voters from `changes`.
-    pub(super) fn after(
+    pub(super) fn member_list_after(
         &self,
-        changes: &[Change],
+        changes: &[MembershipEntry],
         limits: Limits,
     ) -> Result<Roster, TakeoverError> {
         let mut own = self.clone();
-        self.votes.assign(self.roster.members()).into_iter().for_each(|it| own.roster.set(it));
-        let own = own.replay(changes, limits, LearnerFlagOnUpdate::KeepRole)?;
+        self.votes
+            .members_with_raft_roles(self.roster.members())
+            .into_iter()
+            .for_each(|it| own.roster.upsert_member(it));
+        let own = own.replay_changes(changes, limits, LearnerFlagOnUpdate::KeepRole)?;
         let is_fixed = self.roster.version().is_some_and(|version| version.starts_with("3.7."));
         let updates = if is_fixed {
             LearnerFlagOnUpdate::KeepRole
         } else {
             LearnerFlagOnUpdate::OverwriteRole
         };
-        let stock = self.clone().replay(changes, limits, updates)?;
+        let stock = self.clone().replay_changes(changes, limits, updates)?;
         match own.votes.voters().eq(stock.votes.voters()) {
             true => Ok(own.roster),
             false => Err(TakeoverError::OpenPromotion),
@@ -158,13 +166,13 @@ mod tests {
         text.split_whitespace().map(member).collect()
     }
 
-    fn votes(text: &str) -> Option<RaftConfiguration> {
-        (!text.is_empty()).then(|| RaftConfiguration::of_list(&list(text)))
+    fn votes(text: &str) -> Option<RaftConfState> {
+        (!text.is_empty()).then(|| RaftConfState::from_member_list(&list(text)))
     }
 
     /// Reads changes. `v` and `l` add, `p` promotes and `r` removes a member; `u` updates it as
     /// etcd does, and `k` as kat updates a learner.
-    fn changes(text: &str) -> Vec<Change> {
+    fn changes(text: &str) -> Vec<MembershipEntry> {
         let change = |word: &str| {
             let member: u64 = word[1..].parse().unwrap();
             let (kind, flag) = match &word[..1] {
@@ -198,9 +206,14 @@ mod tests {
         let roster = (minor < 6).then(|| Roster::new(list(listed), Some(&version)));
         let base = SnapMembership { index: LogIndex(1), roster, votes: votes(raft) };
         let applied = (applied != "?").then(|| changes(applied));
-        let found = Configuration::of(base, applied.as_deref(), &database, Limits::default())?;
-        found.check()?;
-        let members = found.after(&changes(tail), Limits::default())?.members();
+        let found = EtcdMembership::from_snap_and_wal(
+            base,
+            applied.as_deref(),
+            &database,
+            Limits::default(),
+        )?;
+        found.check_list_matches_raft()?;
+        let members = found.member_list_after(&changes(tail), Limits::default())?.members();
         let word = |it: &Member| format!("{}{}", if it.is_learner { 'l' } else { 'v' }, it.id);
         Ok(members.iter().map(word).collect::<Vec<_>>().join(" "))
     }

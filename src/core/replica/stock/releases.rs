@@ -12,7 +12,7 @@ use kat_proto::ids::LogIndex;
 /// If such an entry is already applied and among the last `kept` entries, it is marked as
 /// unreadable. The new log then begins after it, and a lagging member gets its result in a
 /// snapshot.
-pub(super) fn review<F: Read + Seek>(
+pub(super) fn find_release_dependent_entry<F: Read + Seek>(
     log: &mut EtcdLog<F>,
     aligned: &mut AlignedLog,
     kept: usize,
@@ -23,13 +23,13 @@ pub(super) fn review<F: Read + Seek>(
     let (applied, tail) = entries.split_at_mut(entries.partition_point(|it| it.index <= position));
     let is_request = |subject: Option<EtcdEntryKind>| subject != Some(EtcdEntryKind::Members);
     for entry in applied.iter_mut().rev().filter(|it| is_request(it.subject)) {
-        if !review.may_be_sent(&log.entry(entry)?.data) {
+        if !review.is_safe_to_replicate(&log.read_entry(entry)?.data) {
             entry.subject = None;
             break;
         }
     }
     for entry in tail.iter().filter(|it| is_request(it.subject)) {
-        if !review.follow(&log.entry(entry)?.data)? {
+        if !review.review_next_entry(&log.read_entry(entry)?.data)? {
             return Ok(Some(LogIndex(entry.index)));
         }
     }

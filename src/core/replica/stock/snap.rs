@@ -4,8 +4,8 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use super::members::SnapMembership;
-use crate::replica::snapshots::conf_state;
-use crate::store::stock::{ExportPosition, RaftConfiguration, Roster, UnreadableEtcdData};
+use crate::replica::snapshots::membership_to_conf_state;
+use crate::store::stock::{ExportPosition, RaftConfState, Roster, UnreadableEtcdData};
 use kat_proto::ids::LogIndex;
 use kat_proto::kat::etcd_log::SnapshotFile;
 use kat_proto::kat::peer;
@@ -21,9 +21,9 @@ pub fn read_base(
     file: Bytes,
     needs_roster: bool,
 ) -> Result<SnapMembership, UnreadableEtcdData> {
-    let snapshot = decode(file)?;
+    let snapshot = decode_snap_file(file)?;
     let roster = needs_roster.then(|| Roster::from_json(&snapshot.data)).transpose()?;
-    Ok(SnapMembership { index, roster, votes: RaftConfiguration::of_snapshot(&snapshot) })
+    Ok(SnapMembership { index, roster, votes: RaftConfState::from_snapshot(&snapshot) })
 }
 
 /// Reads the member list and the cluster version from the v2 store in etcd's `.snap` file.
@@ -32,7 +32,7 @@ pub fn read_snap(file: Bytes) -> Result<Roster, UnreadableEtcdData> {
     Ok(read_base(LogIndex(0), file, true)?.roster.unwrap_or_default())
 }
 
-fn decode(file: Bytes) -> Result<peer::Snapshot, UnreadableEtcdData> {
+fn decode_snap_file(file: Bytes) -> Result<peer::Snapshot, UnreadableEtcdData> {
     let malformed = |why: prost::DecodeError| UnreadableEtcdData::Malformed(why.to_string());
     let file = SnapshotFile::decode(file).map_err(malformed)?;
     if crc32c::crc32c(&file.data) != file.checksum() {
@@ -42,7 +42,7 @@ fn decode(file: Bytes) -> Result<peer::Snapshot, UnreadableEtcdData> {
 }
 
 /// Encodes etcd's `.snap` file for the log position and the membership of an exported store.
-pub(super) fn write_snap(view: &ExportPosition) -> Vec<u8> {
+pub(super) fn encode_snap_file(view: &ExportPosition) -> Vec<u8> {
     let data = Bytes::from(view.raft_snapshot().encode_to_vec());
     SnapshotFile { checksum: Some(crc32c::crc32c(&data)), data }.encode_to_vec()
 }
@@ -51,7 +51,7 @@ impl ExportPosition {
     /// Returns the raft snapshot that stock etcd expects with this store.
     pub fn raft_snapshot(&self) -> peer::Snapshot {
         let (index, term) = (self.position.0.0, self.position.1.0);
-        let conf_state = Some(conf_state(&self.membership()));
+        let conf_state = Some(membership_to_conf_state(&self.membership()));
         let metadata = Some(peer::SnapshotMetadata { conf_state, index, term });
         peer::Snapshot { data: self.roster.to_json().into(), metadata }
     }

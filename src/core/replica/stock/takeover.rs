@@ -7,8 +7,8 @@
 use std::io::{Read, Seek};
 
 use super::log::{AlignedLog, EtcdLog, WalEntryLocation};
-use super::members::{Change, Configuration, SnapMembership};
-use super::unfit::{TakeoverError, damaged};
+use super::members::{EtcdMembership, MembershipEntry, SnapMembership};
+use super::unfit::{TakeoverError, damaged_wal_error};
 use crate::consensus::{Identity, transfer};
 use crate::engine::Engine;
 use crate::store::stock::{
@@ -18,9 +18,9 @@ use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{LogIndex, Term};
 
 /// How many applied entries are copied from etcd's WAL for lagging members, as etcd keeps them.
-/// `KEPT_BYTES_MAX` limits their total size.
-const KEPT_ENTRIES_MAX: usize = 5000;
-const KEPT_BYTES_MAX: u64 = 16 << 20;
+/// `KEPT_APPLIED_BYTES_MAX` limits their total size.
+const KEPT_APPLIED_ENTRIES_MAX: usize = 5000;
+const KEPT_APPLIED_BYTES_MAX: u64 = 16 << 20;
 
 /// An etcd WAL that was verified against its database, and is ready to be converted to kat's log.
 pub struct Takeover<F> {
@@ -41,30 +41,32 @@ impl<F: Read + Seek> Takeover<F> {
         base: SnapMembership,
         limits: Limits,
     ) -> Result<Takeover<F>, TakeoverError> {
-        let aligned = log.align(database)?;
+        let aligned = log.align_with_database(database)?;
         let (entries, applied) = (&aligned.entries, aligned.position.0.0);
         let (before, after) = entries.split_at(entries.partition_point(|it| it.index <= applied));
         let (index, has_roster) = (base.index.0, base.roster.is_some());
         let first = before.first().map_or(applied + 1, |first| first.index);
         if has_roster && !before.is_empty() && first > index + 1 {
-            return Err(damaged(format!("no .snap file goes with entry {first}")));
+            return Err(damaged_wal_error(format!("no .snap file goes with entry {first}")));
         }
         let later = &before[before.partition_point(|it| it.index <= index)..];
-        let changes = read_changes(&mut log, later, has_roster)?;
+        let changes = read_membership_entries(&mut log, later, has_roster)?;
         let changes = (first <= index + 1).then_some(&changes[..]);
-        let mut members = Configuration::of(base, changes, database, limits)?;
-        members.check()?;
+        let mut members = EtcdMembership::from_snap_and_wal(base, changes, database, limits)?;
+        members.check_list_matches_raft()?;
         if members.roster.version().is_none() {
-            members.roster.set_version(database.cluster_version.as_ref());
+            members.roster.set_cluster_version(database.cluster_version.as_ref());
         }
         for entry in after {
-            log.check(entry)?;
+            log.check_entry_readable(entry)?;
             if entry.subject == Some(EtcdEntryKind::Condition) {
-                database.follow(&log.entry(entry)?.data);
+                database.apply_wal_entry(&log.read_entry(entry)?.data);
             }
         }
-        let newest = members.after(&read_changes(&mut log, after, true)?, limits)?;
-        let (mislisted, Configuration { roster, votes }) = (members.mislisted(), members);
+        let newest =
+            members.member_list_after(&read_membership_entries(&mut log, after, true)?, limits)?;
+        let (mislisted, EtcdMembership { roster, votes }) =
+            (members.members_with_wrong_role(), members);
         let (cluster, position) = (log.identity().cluster, aligned.position);
         let source =
             TakeoverPosition { cluster, position, roster: has_roster.then_some(roster), votes };
@@ -77,7 +79,12 @@ impl<F: Read + Seek> Takeover<F> {
         review: &mut WalReview<impl Read + Seek>,
     ) -> Result<Option<LogIndex>, TakeoverError> {
         let kept = entries_to_copy(&self.aligned).1.len();
-        super::releases::review(&mut self.log, &mut self.aligned, kept, review)
+        super::releases::find_release_dependent_entry(
+            &mut self.log,
+            &mut self.aligned,
+            kept,
+            review,
+        )
     }
 
     pub fn identity(&self) -> Identity {
@@ -112,8 +119,8 @@ impl<F: Read + Seek> Takeover<F> {
     /// Writes kat's log: all unapplied entries, committed or not, and the newest applied ones.
     pub fn write_log(&mut self, engine: &dyn Engine) -> Result<(), TakeoverError> {
         let ((cut, entries), identity) = (entries_to_copy(&self.aligned), self.identity());
-        let entries = entries.iter().map(|entry| self.log.entry(entry));
-        transfer::import(engine, identity, cut, self.aligned.hard_state, entries)
+        let entries = entries.iter().map(|entry| self.log.read_entry(entry));
+        transfer::import_etcd_entries(engine, identity, cut, self.aligned.hard_state, entries)
     }
 }
 
@@ -125,29 +132,35 @@ fn entries_to_copy(
     let mut bytes = 0;
     let fits = |entry: &&WalEntryLocation| {
         bytes += entry.bytes;
-        bytes <= KEPT_BYTES_MAX && entry.subject.is_some()
+        bytes <= KEPT_APPLIED_BYTES_MAX && entry.subject.is_some()
     };
     // The first entry only supplies the truncation point, so a new member always gets a snapshot.
-    let candidates = entries[..applied].iter().skip(1).rev().take(KEPT_ENTRIES_MAX);
+    let candidates = entries[..applied].iter().skip(1).rev().take(KEPT_APPLIED_ENTRIES_MAX);
     let begin = applied - candidates.take_while(fits).count();
     let cut = entries[..begin].last().map(|entry| (LogIndex(entry.index), Term(entry.term)));
     (cut.unwrap_or(*position), &entries[begin..])
 }
 
 /// Reads those of `entries` that change the membership or the cluster version.
-fn read_changes<F: Read + Seek>(
+fn read_membership_entries<F: Read + Seek>(
     log: &mut EtcdLog<F>,
     entries: &[WalEntryLocation],
     has_v2_store: bool,
-) -> Result<Vec<Change>, TakeoverError> {
+) -> Result<Vec<MembershipEntry>, TakeoverError> {
     let mut changes = Vec::new();
     for entry in entries {
         match entry.subject {
             Some(EtcdEntryKind::Members | EtcdEntryKind::MembersSince35) => {
-                changes.push((entry.index, transfer::payload(log.entry(entry)?).map_err(damaged)?));
+                changes.push((
+                    entry.index,
+                    transfer::entry_data_for_store(log.read_entry(entry)?)
+                        .map_err(damaged_wal_error)?,
+                ));
             }
             // The database has the result of any unreadable request, except one of the v2 API.
-            None if has_v2_store && matches!(log.check(entry), Err(TakeoverError::V2Data)) => {
+            None if has_v2_store
+                && matches!(log.check_entry_readable(entry), Err(TakeoverError::V2Data)) =>
+            {
                 return Err(TakeoverError::V2Data);
             }
             _ => {}

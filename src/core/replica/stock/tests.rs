@@ -17,8 +17,8 @@ fn files(script: &str) -> Vec<Vec<u8>> {
     let mut wal = Writer::default();
     let write = |script: &str| {
         let mut file = Vec::new();
-        wal.write(&mut file, Kind::Checksum, &()).unwrap();
-        wal.write(&mut file, Kind::Identity, &Identity { member: 1, cluster: 2 }).unwrap();
+        wal.write_record(&mut file, Kind::Checksum, &()).unwrap();
+        wal.write_record(&mut file, Kind::Identity, &Identity { member: 1, cluster: 2 }).unwrap();
         for word in script.split_whitespace() {
             let (index, term) = word.trim_start_matches(['s', 'c']).split_once('@').unwrap();
             let (index, term) = (index.parse().unwrap(), term.parse().unwrap());
@@ -28,9 +28,9 @@ fn files(script: &str) -> Vec<Vec<u8>> {
             let data = [&[0x1a, 0xd8, 0x04][..], &[b'x'; 600]].concat().into();
             let hard_state = HardState { term, vote: 9, commit: index };
             match word.as_bytes()[0] {
-                b's' => wal.write(&mut file, Kind::Snapshot, &snapshot),
-                b'c' => wal.write(&mut file, Kind::HardState, &hard_state),
-                _ => wal.write(
+                b's' => wal.write_record(&mut file, Kind::Snapshot, &snapshot),
+                b'c' => wal.write_record(&mut file, Kind::HardState, &hard_state),
+                _ => wal.write_record(
                     &mut file,
                     Kind::Entry,
                     &Entry { index, term, data, ..Entry::default() },
@@ -48,7 +48,7 @@ fn align(files: Vec<Vec<u8>>, (index, term): (u64, u64)) -> Result<String, Takeo
     let files = files.into_iter().map(|file| (String::new(), Cursor::new(file)));
     let database =
         EtcdMetadata { index: LogIndex(index), term: Term(term), ..EtcdMetadata::default() };
-    let aligned = EtcdLog::read(files.collect())?.align(&database)?;
+    let aligned = EtcdLog::read(files.collect())?.align_with_database(&database)?;
     let entries = aligned.entries.iter().map(|it| format!(" {}@{}", it.index, it.term));
     let ((index, applied), HardState { term, vote, commit }) =
         (aligned.position, aligned.hard_state);

@@ -25,7 +25,7 @@ pub enum TakeoverError {
 }
 
 impl TakeoverError {
-    pub(super) fn of_entry(index: u64, why: UnreadableEtcdData) -> TakeoverError {
+    pub(super) fn from_unreadable_entry(index: u64, why: UnreadableEtcdData) -> TakeoverError {
         match why {
             UnreadableEtcdData::V2Data => TakeoverError::V2Data,
             UnreadableEtcdData::Malformed(why) => TakeoverError::Entry(index, why),
@@ -37,6 +37,6 @@ fn join(ids: &[MemberId]) -> String {
     ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
-pub(super) fn damaged(why: impl std::fmt::Display) -> TakeoverError {
+pub(super) fn damaged_wal_error(why: impl std::fmt::Display) -> TakeoverError {
     TakeoverError::Damaged(why.to_string())
 }

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use crc32c::crc32c_append;
 use prost::Message;
 
-use super::unfit::{TakeoverError, damaged};
+use super::unfit::{TakeoverError, damaged_wal_error};
 use kat_proto::kat::etcd_log::Record;
 use kat_proto::kat::etcd_log::record::Kind;
 
@@ -30,22 +30,22 @@ const RECORD_BYTES_MAX: u64 = 256 << 20;
 const SECTOR_BYTES: usize = 512;
 
 /// How many bytes after the apparent end of etcd's WAL are searched for later writes, to tell a
-/// torn write from damage. At most `SEARCH_FRAMES_MAX` frames are tried there.
-const SEARCH_BYTES_MAX: u64 = 4 << 20;
-const SEARCH_FRAMES_MAX: usize = 4096;
+/// torn write from damage. At most `TAIL_SEARCH_FRAMES_MAX` frames are tried there.
+const TAIL_SEARCH_BYTES_MAX: u64 = 4 << 20;
+const TAIL_SEARCH_FRAMES_MAX: usize = 4096;
 
 /// The size of the length field before each record, in bytes. Frames are aligned to this size.
 const LENGTH_FIELD_BYTES: usize = 8;
 
 /// Reads the files of a WAL in order, and verifies their running checksum.
 #[derive(Default)]
-pub(super) struct Reader {
+pub(super) struct WalReader {
     /// The running CRC-32C; `None` before the oldest file, whose first checksum cannot be verified.
     checksum: Option<u32>,
 }
 
 /// The result of reading one frame, a length-prefixed record, from etcd's WAL.
-enum Frame {
+enum FrameReadResult {
     Intact(Record),
     /// Zeros, or the end of the file.
     End,
@@ -53,10 +53,10 @@ enum Frame {
     Corrupt,
 }
 
-impl Reader {
+impl WalReader {
     /// Verifies the records of one WAL file, and visits each with its byte offset. A torn write is
     /// allowed only at the end of the newest file (`is_last`).
-    pub(super) fn read(
+    pub(super) fn visit_records(
         &mut self,
         file: &mut (impl Read + Seek),
         is_last: bool,
@@ -66,45 +66,60 @@ impl Reader {
         file.rewind()?;
         let (mut file, mut offset) = (BufReader::with_capacity(256 << 10, file), 0);
         loop {
-            let (frame, bytes) = self.next(&mut file, offset, size)?;
+            let (frame, bytes) = self.read_frame(&mut file, offset, size)?;
             let problem = match frame {
-                Frame::Intact(record) => {
+                FrameReadResult::Intact(record) => {
                     visit(offset, record)?;
                     offset += bytes;
                     continue;
                 }
-                Frame::Corrupt => "does not match its checksum",
-                Frame::Torn if !is_last => "is incomplete, and later files follow",
-                Frame::End if offset == 0 && !is_last => "is missing",
-                _ if has_synced_writes(&mut file, offset)? => "is lost, and later writes follow",
-                Frame::Torn | Frame::End => return Ok(()),
+                FrameReadResult::Corrupt => "does not match its checksum",
+                FrameReadResult::Torn if !is_last => "is incomplete, and later files follow",
+                FrameReadResult::End if offset == 0 && !is_last => "is missing",
+                _ if has_later_synced_writes(&mut file, offset)? => {
+                    "is lost, and later writes follow"
+                }
+                FrameReadResult::Torn | FrameReadResult::End => return Ok(()),
             };
-            return Err(damaged(format!("the record at byte {offset} {problem}")));
+            return Err(damaged_wal_error(format!("the record at byte {offset} {problem}")));
         }
     }
 
     /// Reads the frame at `offset` in a file of `size` bytes. Returns it with its size in bytes.
-    fn next(&mut self, file: &mut impl Read, offset: u64, size: u64) -> io::Result<(Frame, u64)> {
+    fn read_frame(
+        &mut self,
+        file: &mut impl Read,
+        offset: u64,
+        size: u64,
+    ) -> io::Result<(FrameReadResult, u64)> {
         let Some(left) = (size - offset).checked_sub(LENGTH_FIELD_BYTES as u64) else {
-            return Ok((if offset == size { Frame::End } else { Frame::Torn }, 0));
+            return Ok((
+                if offset == size { FrameReadResult::End } else { FrameReadResult::Torn },
+                0,
+            ));
         };
-        let (length, padding) = read_head(file)?;
+        let (length, padding) = read_frame_header(file)?;
         match length {
-            0 => return Ok((Frame::End, 0)),
-            _ if length > RECORD_BYTES_MAX => return Ok((Frame::Corrupt, 0)),
-            _ if length + padding > left => return Ok((Frame::Torn, 0)),
+            0 => return Ok((FrameReadResult::End, 0)),
+            _ if length > RECORD_BYTES_MAX => return Ok((FrameReadResult::Corrupt, 0)),
+            _ if length + padding > left => return Ok((FrameReadResult::Torn, 0)),
             _ => {}
         }
-        let bytes = read_body(file, length, padding)?;
-        let frame = match Record::decode(bytes.clone()).ok().filter(|it| self.verify(it)) {
-            Some(record) => Frame::Intact(record),
-            None if has_empty_sector(offset + LENGTH_FIELD_BYTES as u64, &bytes) => Frame::Torn,
-            None => Frame::Corrupt,
+        let bytes = read_frame_body(file, length, padding)?;
+        let frame = match Record::decode(bytes.clone())
+            .ok()
+            .filter(|it| self.verify_running_checksum(it))
+        {
+            Some(record) => FrameReadResult::Intact(record),
+            None if has_zeroed_sector(offset + LENGTH_FIELD_BYTES as u64, &bytes) => {
+                FrameReadResult::Torn
+            }
+            None => FrameReadResult::Corrupt,
         };
         Ok((frame, LENGTH_FIELD_BYTES as u64 + length + padding))
     }
 
-    fn verify(&mut self, record: &Record) -> bool {
+    fn verify_running_checksum(&mut self, record: &Record) -> bool {
         let expected = match (record.kind(), self.checksum) {
             (Kind::None, _) => return false,
             (Kind::Checksum, known) => known.unwrap_or(record.checksum()),
@@ -115,15 +130,19 @@ impl Reader {
     }
 }
 
-/// Reads the record at an offset that [`Reader::read`] has verified.
-pub(super) fn read_at(file: &mut (impl Read + Seek), offset: u64) -> Result<Record, TakeoverError> {
+/// Reads the record at an offset that [`WalReader::visit_records`] has verified.
+pub(super) fn read_record_at(
+    file: &mut (impl Read + Seek),
+    offset: u64,
+) -> Result<Record, TakeoverError> {
     file.seek(SeekFrom::Start(offset))?;
-    let (length, padding) = read_head(file)?;
-    Record::decode(read_body(file, length.min(RECORD_BYTES_MAX), padding)?).map_err(damaged)
+    let (length, padding) = read_frame_header(file)?;
+    Record::decode(read_frame_body(file, length.min(RECORD_BYTES_MAX), padding)?)
+        .map_err(damaged_wal_error)
 }
 
 /// Reads a frame's length field, and returns the bytes of the record and of its padding.
-fn read_head(file: &mut impl Read) -> io::Result<(u64, u64)> {
+fn read_frame_header(file: &mut impl Read) -> io::Result<(u64, u64)> {
     let mut head = [0; LENGTH_FIELD_BYTES];
     file.read_exact(&mut head)?;
     let head = u64::from_le_bytes(head);
@@ -131,7 +150,7 @@ fn read_head(file: &mut impl Read) -> io::Result<(u64, u64)> {
     Ok((head & (u64::MAX >> 8), if head >> 63 == 1 { head >> 56 & 7 } else { 0 }))
 }
 
-fn read_body(file: &mut impl Read, length: u64, padding: u64) -> io::Result<Bytes> {
+fn read_frame_body(file: &mut impl Read, length: u64, padding: u64) -> io::Result<Bytes> {
     let small = |bytes| usize::try_from(bytes).map_err(io::Error::other);
     let mut bytes = vec![0; small(length + padding)?];
     file.read_exact(&mut bytes)?;
@@ -140,7 +159,7 @@ fn read_body(file: &mut impl Read, length: u64, padding: u64) -> io::Result<Byte
 }
 
 /// Whether a record at `offset` has only zeros within some disk sector, as after a torn write.
-fn has_empty_sector(offset: u64, record: &[u8]) -> bool {
+fn has_zeroed_sector(offset: u64, record: &[u8]) -> bool {
     let before = usize::try_from(offset % SECTOR_BYTES as u64).unwrap_or(0);
     let (first, rest) = record.split_at((SECTOR_BYTES - before).min(record.len()));
     let mut parts = std::iter::once(first).chain(rest.chunks(SECTOR_BYTES));
@@ -149,15 +168,15 @@ fn has_empty_sector(offset: u64, record: &[u8]) -> bool {
 
 /// Whether a sync is known to have followed the frame at `offset`, which then cannot be a torn
 /// write. etcd syncs after entries and their hard state, before it writes anything else.
-fn has_synced_writes(file: &mut (impl Read + Seek), offset: u64) -> io::Result<bool> {
+fn has_later_synced_writes(file: &mut (impl Read + Seek), offset: u64) -> io::Result<bool> {
     file.seek(SeekFrom::Start(offset))?;
     let mut rest = Vec::new();
-    file.take(SEARCH_BYTES_MAX).read_to_end(&mut rest)?;
+    file.take(TAIL_SEARCH_BYTES_MAX).read_to_end(&mut rest)?;
     let rest = Bytes::from(rest);
     let (mut at, mut tried, mut checksum) = (LENGTH_FIELD_BYTES, 0, None);
     let mut awaited = &[Kind::Entry, Kind::HardState][..];
-    while at < rest.len() && tried < SEARCH_FRAMES_MAX {
-        let Some((body, next)) = frame_at(&rest, at) else {
+    while at < rest.len() && tried < TAIL_SEARCH_FRAMES_MAX {
+        let Some((body, next)) = parse_frame_at(&rest, at) else {
             at += LENGTH_FIELD_BYTES;
             continue;
         };
@@ -179,8 +198,8 @@ fn has_synced_writes(file: &mut (impl Read + Seek), offset: u64) -> io::Result<b
 }
 
 /// If the bytes at offset `at` look like a WAL frame, returns its record and the offset after it.
-fn frame_at(bytes: &Bytes, at: usize) -> Option<(Bytes, usize)> {
-    let (length, padding) = read_head(&mut bytes.get(at..)?).ok()?;
+fn parse_frame_at(bytes: &Bytes, at: usize) -> Option<(Bytes, usize)> {
+    let (length, padding) = read_frame_header(&mut bytes.get(at..)?).ok()?;
     let begin = at + LENGTH_FIELD_BYTES;
     let next = begin.checked_add(usize::try_from(length + padding).ok()?)?;
     let is_frame = length > 0 && next <= bytes.len() && next % LENGTH_FIELD_BYTES == 0;
@@ -196,7 +215,7 @@ pub struct Writer {
 
 impl Writer {
     /// Writes one record. The `Checksum` record that begins a file takes `()` as its message.
-    pub(crate) fn write(
+    pub(crate) fn write_record(
         &mut self,
         file: &mut impl Write,
         kind: Kind,

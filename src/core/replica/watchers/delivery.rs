@@ -3,12 +3,12 @@
 use prost::Message as _;
 
 use super::fragments;
-use super::mailbox::Note;
+use super::mailbox::RevisionNotification;
 use super::outgoing::OutgoingResponse;
-use super::published::event_bytes;
-use super::reading::{HistoryRead, Slice};
+use super::published::store_event_memory_bytes;
+use super::reading::{HistoryRead, HistorySlice};
 use super::stream::WatchStream;
-use super::watcher::{State, Watcher};
+use super::watcher::{Watcher, WatcherState};
 use crate::store::{EventRows, Previous, Rejection};
 use kat_proto::etcdserverpb::WatchResponse;
 use kat_proto::ids::Revision;
@@ -16,65 +16,73 @@ use kat_proto::mvccpb::{Event, KeyValue};
 
 impl WatchStream {
     /// Delivers the events of one revision to one watcher.
-    pub(super) fn deliver(&mut self, note: &Note) {
+    pub(super) fn deliver_revision_events(&mut self, note: &RevisionNotification) {
         let Some(watcher) = self.watchers.get_mut(&note.number) else { return };
-        if watcher.state != State::Synced {
+        if watcher.state != WatcherState::Synced {
             return;
         }
         let changes = note.changes.upgrade();
         if changes.is_some() && note.revision < watcher.next {
             return;
         }
-        let (interest, memory) = (&watcher.interest, self.hub.batch_memory());
+        let (interest, memory) = (&watcher.interest, self.hub.event_memory_budget());
         let (mut own, mut common) = (0, 0);
         let events = changes.and_then(|changes| {
-            let found = changes.within(&interest.range);
-            interest.response_events(found, note.revision, self.hub.reader(), |event, made| {
-                let fetched = made.prev_kv.as_ref().filter(|_| event.previous == Previous::Unknown);
-                own += size_of::<Event>() + fetched.map_or(0, KeyValue::encoded_len);
-                common += event_bytes(event);
-                if common > memory.free_bytes && self.common.is_none() {
-                    self.common = changes.share(memory);
-                }
-                let has_common = common <= memory.free_bytes || self.common.is_some();
-                has_common && self.share.covers(own, memory)
-            })
+            let found = changes.events_in_range(&interest.range);
+            interest.build_response_events(
+                found,
+                note.revision,
+                self.hub.store_reader(),
+                |event, made| {
+                    let fetched =
+                        made.prev_kv.as_ref().filter(|_| event.previous == Previous::Unknown);
+                    own += size_of::<Event>() + fetched.map_or(0, KeyValue::encoded_len);
+                    common += store_event_memory_bytes(event);
+                    if common > memory.free_bytes && self.common.is_none() {
+                        self.common = changes.shared_memory_reservation(memory);
+                    }
+                    let has_common = common <= memory.free_bytes || self.common.is_some();
+                    has_common && self.share.try_reserve(own, memory)
+                },
+            )
         });
         let Some(events) = events else {
             watcher.next = watcher.next.max(note.revision);
-            return self.fall_behind(note.number);
+            return self.mark_watcher_unsynced(note.number);
         };
         watcher.next = Revision(note.revision.0 + 1);
-        self.send(note.number, note.revision, events);
+        self.send_events(note.number, note.revision, events);
     }
 
     /// Unregisters a synced watcher, so that it catches up from the store's history.
-    fn fall_behind(&mut self, number: u64) {
+    fn mark_watcher_unsynced(&mut self, number: u64) {
         let watcher = self.watchers.get_mut(&number).expect("it is synced");
-        self.hub.unregister(&watcher.interest.range, number);
-        watcher.state = State::Behind;
+        self.hub.unregister_watcher(&watcher.interest.range, number);
+        watcher.state = WatcherState::Behind;
         self.behind.insert(number);
     }
 
-    fn send(&mut self, number: u64, revision: Revision, events: Vec<Event>) {
+    fn send_events(&mut self, number: u64, revision: Revision, events: Vec<Event>) {
         let Some(watcher) = self.watchers.get_mut(&number) else { return };
         if events.is_empty() {
             return;
         }
         watcher.quiet = false;
         self.hub.count_events_sent(events.len());
-        let response = WatchResponse { events, ..watcher.response(revision) };
+        let response = WatchResponse { events, ..watcher.empty_response(revision) };
         match watcher.interest.fragment_bytes {
             Some(bytes) => {
-                fragments::split(response, bytes).into_iter().for_each(|it| self.respond(it));
+                fragments::split_into_fragments(response, bytes)
+                    .into_iter()
+                    .for_each(|it| self.queue_response(it));
             }
-            None => self.respond(response),
+            None => self.queue_response(response),
         }
     }
 
     /// Sends the pending batch of the watcher `number`, and then the `fragments` of a revision that
     /// is too large for memory. Their events are read from the store while they are sent.
-    fn send_long(&mut self, number: u64, fragments: Vec<EventRows>) {
+    fn send_oversized_revision(&mut self, number: u64, fragments: Vec<EventRows>) {
         self.send_batch(number);
         let count = fragments.len();
         let watcher = self.watchers.get_mut(&number).expect("it has just read");
@@ -82,18 +90,18 @@ impl WatchStream {
         for (place, rows) in (1..).zip(fragments) {
             self.hub.count_events_sent(rows.events());
             let response =
-                WatchResponse { fragment: place < count, ..watcher.response(watcher.next) };
+                WatchResponse { fragment: place < count, ..watcher.empty_response(watcher.next) };
             self.responses.push_back(OutgoingResponse { response, rows: Some(rows) });
         }
     }
 
-    pub(super) fn begin_reading(&self, watcher: &Watcher) -> HistoryRead {
-        let (readers, reader) = (self.hub.readers(), self.hub.reader());
-        readers.begin(
+    pub(super) fn start_history_read(&self, watcher: &Watcher) -> HistoryRead {
+        let (readers, reader) = (self.hub.history_read_lanes(), self.hub.store_reader());
+        readers.start_read(
             reader,
             &watcher.interest,
             watcher.next,
-            self.hub.batch_memory(),
+            self.hub.event_memory_budget(),
             &self.mailbox,
         )
     }
@@ -102,11 +110,15 @@ impl WatchStream {
     /// events once it has caught up. `slice` is the result of a background read; with `None`, the
     /// events are read here. A watcher completes its batch before the next one reads, so a stream
     /// holds only one batch.
-    pub(super) fn catch_up(&mut self, number: u64, slice: Option<Result<Slice, Rejection>>) {
+    pub(super) fn catch_up_watcher(
+        &mut self,
+        number: u64,
+        slice: Option<Result<HistorySlice, Rejection>>,
+    ) {
         // The client may have canceled the watcher meanwhile.
         let Some(watcher) = self.watchers.get(&number) else { return };
-        let slice = slice.unwrap_or_else(|| self.read(watcher));
-        let Some(current) = self.add(number, slice) else { return };
+        let slice = slice.unwrap_or_else(|| self.read_history_slice(watcher));
+        let Some(current) = self.add_slice_to_batch(number, slice) else { return };
         let watcher = &self.watchers[&number];
         if watcher.next <= current {
             if !watcher.batch.is_empty() {
@@ -115,38 +127,50 @@ impl WatchStream {
             return;
         }
         // A few revisions may have been published meanwhile.
-        let registration = self.registration(number, watcher);
-        let published = self.hub.register(&watcher.interest.range, registration).published;
+        let registration = self.build_watcher_registration(number, watcher);
+        let published = self.hub.register_watcher(&watcher.interest.range, registration).published;
         let watcher = self.watchers.get_mut(&number).expect("it has just read");
-        watcher.state = State::Synced;
+        watcher.state = WatcherState::Synced;
         self.behind.remove(&number);
         while self.watchers[&number].next <= published {
             // Responses must not pile up, so the watcher tries again once they are sent.
             if self.responses.len() > 1 {
-                self.fall_behind(number);
+                self.mark_watcher_unsynced(number);
                 break;
             }
-            let slice = self.read(&self.watchers[&number]);
-            if self.add(number, slice).is_none() {
+            let slice = self.read_history_slice(&self.watchers[&number]);
+            if self.add_slice_to_batch(number, slice).is_none() {
                 return;
             }
         }
         self.send_batch(number);
     }
 
-    fn read(&self, watcher: &Watcher) -> Result<Slice, Rejection> {
-        Slice::read(self.hub.reader(), &watcher.interest, watcher.next, self.hub.batch_memory())
+    fn read_history_slice(&self, watcher: &Watcher) -> Result<HistorySlice, Rejection> {
+        HistorySlice::read(
+            self.hub.store_reader(),
+            &watcher.interest,
+            watcher.next,
+            self.hub.event_memory_budget(),
+        )
     }
 
     /// Adds past events to the batch of the watcher `number`. Returns the store's revision when
     /// they were read; `None` if the history was compacted, which cancels the watcher.
-    fn add(&mut self, number: u64, slice: Result<Slice, Rejection>) -> Option<Revision> {
+    fn add_slice_to_batch(
+        &mut self,
+        number: u64,
+        slice: Result<HistorySlice, Rejection>,
+    ) -> Option<Revision> {
         let Ok(slice) = slice else {
-            self.end_compacted(number, Revision(self.hub.reader().compact_revision()));
+            self.cancel_compacted_watcher(
+                number,
+                Revision(self.hub.store_reader().compact_revision()),
+            );
             return None;
         };
         if !slice.long.is_empty() {
-            self.send_long(number, slice.long);
+            self.send_oversized_revision(number, slice.long);
         }
         self.watchers.get_mut(&number).expect("it has just read").batch.share.merge(slice.share);
         for events in slice.revisions {
@@ -155,14 +179,14 @@ impl WatchStream {
                 self.send_batch(number);
             }
             let watcher = self.watchers.get_mut(&number).expect("it has just read");
-            watcher.batch.add(events);
+            watcher.batch.add_revision_events(events);
             if watcher.batch.is_full() {
                 self.send_batch(number);
             }
         }
         let watcher = self.watchers.get_mut(&number).expect("it has just read");
         watcher.next = slice.next;
-        if !watcher.batch.may_grow(self.hub.batch_memory()) {
+        if !watcher.batch.try_reserve_for_growth(self.hub.event_memory_budget()) {
             self.send_batch(number);
         }
         Some(slice.current)
@@ -172,23 +196,28 @@ impl WatchStream {
     /// events, because Node's `etcd3` resumes after the header's revision.
     fn send_batch(&mut self, number: u64) {
         let watcher = self.watchers.get_mut(&number).expect("it has just read");
-        let (events, share) = std::mem::take(&mut watcher.batch).end(self.hub.batch_memory());
+        let (events, share) = std::mem::take(&mut watcher.batch)
+            .into_events_and_reservation(self.hub.event_memory_budget());
         self.share.merge(share);
         let last = events.last().and_then(|event| event.kv.as_ref());
         let revision = last.map_or(0, |kv| kv.mod_revision).max(watcher.next.0 - 1);
-        self.send(number, Revision(revision), events);
+        self.send_events(number, Revision(revision), events);
     }
 
-    fn end_compacted(&mut self, number: u64, compacted: Revision) {
+    fn cancel_compacted_watcher(&mut self, number: u64, compacted: Revision) {
         self.send_batch(number);
         let watcher = self.watchers.get_mut(&number).expect("it has just read");
-        if watcher.state == State::Synced {
-            self.hub.unregister(&watcher.interest.range, number);
+        if watcher.state == WatcherState::Synced {
+            self.hub.unregister_watcher(&watcher.interest.range, number);
         }
-        watcher.state = State::Compacted;
+        watcher.state = WatcherState::Compacted;
         self.behind.remove(&number);
-        self.hub.count_watchers(0, 1);
-        let response = watcher.response(Revision(0));
-        self.respond(WatchResponse { canceled: true, compact_revision: compacted.0, ..response });
+        self.hub.update_watcher_count(0, 1);
+        let response = watcher.empty_response(Revision(0));
+        self.queue_response(WatchResponse {
+            canceled: true,
+            compact_revision: compacted.0,
+            ..response
+        });
     }
 }

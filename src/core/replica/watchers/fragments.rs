@@ -7,27 +7,30 @@ use kat_proto::mvccpb::Event;
 
 /// The maximum bytes that the cluster id, member id, term and fragment flag add to a response. The
 /// gRPC service fills in the header later.
-const HEADER_BYTES: usize = 36;
+const RESPONSE_HEADER_BYTES_MAX: usize = 36;
 
 /// The maximum encoded size of a watch response without its events, in bytes.
-pub(super) const FRAME_BYTES_MAX: usize = HEADER_BYTES + 24;
+pub(super) const RESPONSE_OVERHEAD_BYTES_MAX: usize = RESPONSE_HEADER_BYTES_MAX + 24;
 
 /// Splits a watch response whose encoded size is `bytes` or more into smaller ones, between events.
 /// All but the last have the `fragment` flag.
 ///
 /// - One event is never split, however large it is.
-pub(super) fn split(mut response: WatchResponse, bytes: usize) -> Vec<WatchResponse> {
-    if response.events.len() < 2 || response.encoded_len() + HEADER_BYTES < bytes {
+pub(super) fn split_into_fragments(
+    mut response: WatchResponse,
+    bytes: usize,
+) -> Vec<WatchResponse> {
+    if response.events.len() < 2 || response.encoded_len() + RESPONSE_HEADER_BYTES_MAX < bytes {
         return vec![response];
     }
     let events = std::mem::take(&mut response.events);
-    let frame = response.encoded_len() + HEADER_BYTES;
+    let frame = response.encoded_len() + RESPONSE_HEADER_BYTES_MAX;
     let mut pieces = Vec::new();
     let mut piece = WatchResponse { fragment: true, ..response };
     let empty = piece.clone();
     let mut size = frame;
     for event in events {
-        let more = event_len(&event);
+        let more = encoded_event_bytes(&event);
         if !piece.events.is_empty() && size + more >= bytes {
             pieces.push(std::mem::replace(&mut piece, empty.clone()));
             size = frame;
@@ -41,7 +44,7 @@ pub(super) fn split(mut response: WatchResponse, bytes: usize) -> Vec<WatchRespo
 }
 
 /// Returns the encoded bytes that an event adds to a response, including its tag and length.
-pub(super) fn event_len(event: &Event) -> usize {
+pub(super) fn encoded_event_bytes(event: &Event) -> usize {
     let len = event.encoded_len();
     1 + length_delimiter_len(len) + len
 }
@@ -72,14 +75,14 @@ mod tests {
 
     #[test]
     fn a_small_response_stays_whole() {
-        let pieces = split(response(&[100, 100]), 1000);
+        let pieces = split_into_fragments(response(&[100, 100]), 1000);
         assert_eq!(pieces, [response(&[100, 100])]);
     }
 
     #[test]
     fn pieces_stay_below_the_limit_and_only_the_last_is_none() {
         let values = [300, 300, 300, 500, 200, 100];
-        let pieces = split(response(&values), 800);
+        let pieces = split_into_fragments(response(&values), 800);
         assert_eq!(sizes(&pieces), [vec![300, 300], vec![300], vec![500, 200], vec![100]]);
         for piece in &pieces {
             assert!(piece.encoded_len() < 800);
@@ -92,7 +95,10 @@ mod tests {
 
     #[test]
     fn an_event_above_the_limit_goes_alone() {
-        assert_eq!(sizes(&split(response(&[2000]), 800)), [vec![2000]]);
-        assert_eq!(sizes(&split(response(&[10, 2000, 10]), 800)), [vec![10], vec![2000], vec![10]]);
+        assert_eq!(sizes(&split_into_fragments(response(&[2000]), 800)), [vec![2000]]);
+        assert_eq!(
+            sizes(&split_into_fragments(response(&[10, 2000, 10]), 800)),
+            [vec![10], vec![2000], vec![10]]
+        );
     }
 }

@@ -18,7 +18,7 @@ pub struct WatchOwner {
 
 impl WatchOwner {
     /// Whether permissions may have been reduced since the client was authenticated.
-    pub(super) fn is_outdated(&self, reader: &Reader) -> bool {
+    pub(super) fn has_stale_auth_revision(&self, reader: &Reader) -> bool {
         reader.is_auth_on()
             && !self.caller.is_agent
             && reader.auth_revision() != self.caller.auth_revision
@@ -26,7 +26,7 @@ impl WatchOwner {
 
     /// Returns the stream's user at the current auth revision; `None` if the client must log in,
     /// because it never did, its password has changed, or its user was deleted.
-    pub(super) fn renewed(&self, reader: &Reader) -> Option<Caller> {
+    pub(super) fn revalidated_caller(&self, reader: &Reader) -> Option<Caller> {
         if self.caller.is_agent {
             return Some(self.caller.clone());
         }
@@ -39,7 +39,7 @@ impl WatchOwner {
 }
 
 /// Checks that a caller has the permission to read a watched range.
-pub(super) fn may_watch(
+pub(super) fn check_watch_permission(
     reader: &Reader,
     caller: &Caller,
     range: &KeyRange,

@@ -7,23 +7,23 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
 
-use super::batch::BatchMemory;
-use super::index::{Index, Registration};
-use super::mailbox::{self, Mailbox};
+use super::batch::EventMemoryBudget;
+use super::index::{WatcherIndex, WatcherRegistration};
+use super::mailbox::{self, StreamMailbox};
 use super::published::PublishedRevision;
-use super::reading::Readers;
+use super::reading::HistoryReadLanes;
 use crate::budget;
 use crate::store::{Changes, KeyRange, Reader, ReducedAccess};
 use kat_proto::ids::Revision;
 
 /// The maximum bytes of recent changes in the ring buffer: half a second of the fastest writer.
 /// Streams that are too slow read evicted changes from the store's history.
-const RING_BYTES_MAX: usize = 32 << 20;
+const RING_BUFFER_BYTES_MAX: usize = 32 << 20;
 /// How many watchers are unregistered before the hub's lock is yielded to waiting threads, above
 /// all the applier.
-const UNREGISTER_PER_LOCK_MAX: usize = 32;
+const UNREGISTER_BATCH_WATCHERS_MAX: usize = 32;
 /// How many streams are visited before the hub's lock is released.
-const STREAMS_PER_LOCK_MAX: usize = 256;
+const VISIT_BATCH_STREAMS_MAX: usize = 256;
 
 /// The hub that passes changes from the applier to all watch streams, through one ring buffer.
 pub struct Watchers {
@@ -34,18 +34,18 @@ pub struct Watchers {
     alive: AtomicU64,
     told: AtomicU64,
     last_number: AtomicU64,
-    batch_memory: BatchMemory,
-    readers: Readers,
-    inner: Mutex<Inner>,
+    batch_memory: EventMemoryBudget,
+    readers: HistoryReadLanes,
+    inner: Mutex<WatchHubState>,
 }
 
 #[derive(Default)]
-struct Inner {
-    index: Index,
-    ring: Ring,
-    streams: BTreeMap<u64, Arc<Mailbox>>,
+struct WatchHubState {
+    index: WatcherIndex,
+    ring: RevisionRingBuffer,
+    streams: BTreeMap<u64, Arc<StreamMailbox>>,
     /// The mailboxes of streams that the next published revision wakes, whatever keys it changes.
-    awaiting: Vec<Arc<Mailbox>>,
+    awaiting: Vec<Arc<StreamMailbox>>,
 }
 
 /// The revisions of the store and the hub when a watcher was registered.
@@ -60,10 +60,13 @@ pub(super) struct RegistrationRevisions {
 impl Watchers {
     /// Creates a hub without streams, which starts at the store's current revision.
     pub fn new(reader: Reader) -> Arc<Watchers> {
-        Watchers::with_memory(reader, BatchMemory::default())
+        Watchers::with_memory_budget(reader, EventMemoryBudget::default())
     }
 
-    pub(super) fn with_memory(reader: Reader, batch_memory: BatchMemory) -> Arc<Watchers> {
+    pub(super) fn with_memory_budget(
+        reader: Reader,
+        batch_memory: EventMemoryBudget,
+    ) -> Arc<Watchers> {
         let published = AtomicI64::new(reader.revision());
         Arc::new(Watchers {
             reader,
@@ -73,7 +76,7 @@ impl Watchers {
             told: AtomicU64::new(0),
             last_number: AtomicU64::new(0),
             batch_memory,
-            readers: Readers::default(),
+            readers: HistoryReadLanes::default(),
             inner: Mutex::default(),
         })
     }
@@ -89,27 +92,31 @@ impl Watchers {
         let before = self.published.load(Ordering::Relaxed);
         assert!(before <= revision.0, "revision {revision} was published after {before}");
         if !inner.index.is_empty() {
-            if follows(&changes, before, revision) {
+            if are_consecutive_revisions(&changes, before, revision) {
                 for changes in changes {
                     if changes.events.is_empty() {
-                        let keys = self.reader.dropped_events_range();
-                        inner.index.send_to_history(changes.revision, keys.as_ref(), &mut woken);
+                        let keys = self.reader.dropped_events_key_range();
+                        inner.index.mark_watchers_unsynced(
+                            changes.revision,
+                            keys.as_ref(),
+                            &mut woken,
+                        );
                     }
-                    inner.post(changes, &mut woken);
+                    inner.notify_and_buffer(changes, &mut woken);
                 }
             } else {
-                inner.index.send_to_history(Revision(before + 1), None, &mut woken);
+                inner.index.mark_watchers_unsynced(Revision(before + 1), None, &mut woken);
             }
         }
         // A stream that sees this revision has all notes up to it in its mailbox.
         self.published.store(revision.0, Ordering::Release);
         for mailbox in &inner.awaiting {
-            mailbox.set_awaits(false);
+            mailbox.swap_wake_on_publish(false);
         }
         woken.append(&mut inner.awaiting);
         drop(inner);
         for mailbox in woken {
-            mailbox.wake();
+            mailbox.wake_stream();
         }
     }
 
@@ -122,9 +129,9 @@ impl Watchers {
     /// Returns the number of watchers that are catching up from history, and the number of revision
     /// notifications that wait for delivery.
     pub fn lag(&self) -> (u64, u64) {
-        let registered = self.inner.lock().index.registered();
+        let registered = self.inner.lock().index.watcher_count();
         let mut waiting = 0;
-        self.each_stream(|mailbox| waiting += mailbox.waiting());
+        self.visit_stream_mailboxes(|mailbox| waiting += mailbox.notification_count());
         (self.alive.load(Ordering::Relaxed).saturating_sub(registered), waiting)
     }
 
@@ -145,17 +152,17 @@ impl Watchers {
         if reduced.is_empty() {
             return;
         }
-        self.each_stream(|mailbox| mailbox.recheck(reduced));
+        self.visit_stream_mailboxes(|mailbox| mailbox.request_permission_recheck(reduced));
     }
 
     /// Visits the mailboxes of all watch streams. The hub's lock is released after every
-    /// `STREAMS_PER_LOCK_MAX` streams, so that the applier does not wait long.
-    fn each_stream(&self, mut visit: impl FnMut(&Mailbox)) {
+    /// `VISIT_BATCH_STREAMS_MAX` streams, so that the applier does not wait long.
+    fn visit_stream_mailboxes(&self, mut visit: impl FnMut(&StreamMailbox)) {
         let mut next = Some(0);
         while let Some(from) = next {
             let inner = self.inner.lock();
             let mut last = None;
-            for (number, mailbox) in inner.streams.range(from..).take(STREAMS_PER_LOCK_MAX) {
+            for (number, mailbox) in inner.streams.range(from..).take(VISIT_BATCH_STREAMS_MAX) {
                 visit(mailbox);
                 last = Some(*number);
             }
@@ -167,7 +174,7 @@ impl Watchers {
     pub fn close(&self) {
         self.closed.store(true, Ordering::Release);
         for mailbox in self.inner.lock().streams.values() {
-            mailbox.wake();
+            mailbox.wake_stream();
         }
     }
 
@@ -177,41 +184,41 @@ impl Watchers {
     }
 
     /// Returns read access to the store.
-    pub(super) fn reader(&self) -> &Reader {
+    pub(super) fn store_reader(&self) -> &Reader {
         &self.reader
     }
 
     /// Returns the memory budget for events, which all streams share.
-    pub(super) fn batch_memory(&self) -> &BatchMemory {
+    pub(super) fn event_memory_budget(&self) -> &EventMemoryBudget {
         &self.batch_memory
     }
 
     /// Returns the fair semaphores that limit concurrent history reads across all watch streams.
-    pub(super) fn readers(&self) -> &Readers {
+    pub(super) fn history_read_lanes(&self) -> &HistoryReadLanes {
         &self.readers
     }
 
     /// Returns the highest revision of which all watchers have been notified.
-    pub(super) fn published(&self) -> Revision {
+    pub(super) fn published_revision(&self) -> Revision {
         Revision(self.published.load(Ordering::Acquire))
     }
 
     /// Returns a unique number for a new watcher or stream.
-    pub(super) fn next_number(&self) -> u64 {
+    pub(super) fn next_unique_number(&self) -> u64 {
         self.last_number.fetch_add(1, Ordering::Relaxed) + 1
     }
 
     /// Updates the number of live watchers: `born` were created, and `ended` have ended.
-    pub(super) fn count_watchers(&self, born: u64, ended: u64) {
+    pub(super) fn update_watcher_count(&self, born: u64, ended: u64) {
         self.alive.fetch_add(born, Ordering::Relaxed);
         self.alive.fetch_sub(ended, Ordering::Relaxed);
     }
 
     /// Registers a watcher, which is then notified of all revisions that are published later.
-    pub(super) fn register(
+    pub(super) fn register_watcher(
         &self,
         range: &KeyRange,
-        registration: Registration,
+        registration: WatcherRegistration,
     ) -> RegistrationRevisions {
         let mut inner = self.inner.lock();
         inner.index.insert(range, registration);
@@ -220,15 +227,15 @@ impl Watchers {
     }
 
     /// Unregisters the watcher of `range` with the hub-wide id `number`.
-    pub(super) fn unregister(&self, range: &KeyRange, number: u64) {
-        let dropped = self.inner.lock().unregister(range, number);
+    pub(super) fn unregister_watcher(&self, range: &KeyRange, number: u64) {
+        let dropped = self.inner.lock().unregister_watcher(range, number);
         // Freed after the lock is released.
         drop(dropped);
     }
 
     /// Registers the mailbox of a new watch stream, and returns the stream's hub-wide id.
-    pub(super) fn add_stream(&self, mailbox: Arc<Mailbox>) -> u64 {
-        let number = self.next_number();
+    pub(super) fn add_stream(&self, mailbox: Arc<StreamMailbox>) -> u64 {
+        let number = self.next_unique_number();
         self.inner.lock().streams.insert(number, mailbox);
         number
     }
@@ -240,12 +247,15 @@ impl Watchers {
 
     /// Unregisters many watchers, given as `(range, hub-wide id)`, and yields the lock to other
     /// threads in between.
-    pub(super) fn unregister_all<'a>(&self, registered: impl Iterator<Item = (&'a KeyRange, u64)>) {
+    pub(super) fn unregister_watchers<'a>(
+        &self,
+        registered: impl Iterator<Item = (&'a KeyRange, u64)>,
+    ) {
         let mut inner = self.inner.lock();
         let mut rings = Vec::new();
         for (count, (range, number)) in (1..).zip(registered) {
-            rings.extend(inner.unregister(range, number));
-            if count % UNREGISTER_PER_LOCK_MAX == 0 {
+            rings.extend(inner.unregister_watcher(range, number));
+            if count % UNREGISTER_BATCH_WATCHERS_MAX == 0 {
                 MutexGuard::bump(&mut inner);
             }
         }
@@ -255,35 +265,43 @@ impl Watchers {
 
     /// Makes the next published revision wake the stream that owns `mailbox`. Returns false, and
     /// does nothing, if `revision` is already published.
-    pub(super) fn wake_at_next_revision(&self, revision: Revision, mailbox: &Arc<Mailbox>) -> bool {
+    pub(super) fn wake_at_next_revision(
+        &self,
+        revision: Revision,
+        mailbox: &Arc<StreamMailbox>,
+    ) -> bool {
         let mut inner = self.inner.lock();
-        if self.published() >= revision {
+        if self.published_revision() >= revision {
             return false;
         }
-        if !mailbox.set_awaits(true) {
+        if !mailbox.swap_wake_on_publish(true) {
             inner.awaiting.push(Arc::clone(mailbox));
         }
         true
     }
 }
 
-impl Inner {
-    fn post(&mut self, changes: Changes, woken: &mut Vec<Arc<Mailbox>>) {
+impl WatchHubState {
+    fn notify_and_buffer(&mut self, changes: Changes, woken: &mut Vec<Arc<StreamMailbox>>) {
         let changes = Arc::new(PublishedRevision::new(changes));
-        if self.index.post(&changes, mailbox::notes_per_stream(self.streams.len()), woken) {
+        if self.index.notify_watchers(
+            &changes,
+            mailbox::notification_limit_per_stream(self.streams.len()),
+            woken,
+        ) {
             self.ring.push(changes);
         }
     }
 
     /// Removes a watcher. After the last one, returns the ring buffer to be freed outside the lock.
-    fn unregister(&mut self, range: &KeyRange, number: u64) -> Option<Ring> {
+    fn unregister_watcher(&mut self, range: &KeyRange, number: u64) -> Option<RevisionRingBuffer> {
         self.index.remove(range, number);
         self.index.is_empty().then(|| std::mem::take(&mut self.ring))
     }
 }
 
 /// Whether `changes` are exactly the consecutive revisions after `before`, up to `revision`.
-fn follows(changes: &[Changes], before: i64, revision: Revision) -> bool {
+fn are_consecutive_revisions(changes: &[Changes], before: i64, revision: Revision) -> bool {
     let mut last = before;
     let mut is_next = |changes: &Changes| {
         last += 1;
@@ -294,16 +312,16 @@ fn follows(changes: &[Changes], before: i64, revision: Revision) -> bool {
 
 /// A ring buffer of the newest changes that a watcher wanted.
 #[derive(Default)]
-struct Ring {
+struct RevisionRingBuffer {
     entries: VecDeque<Arc<PublishedRevision>>,
     bytes: usize,
 }
 
-impl Ring {
+impl RevisionRingBuffer {
     fn push(&mut self, changes: Arc<PublishedRevision>) {
         self.bytes += changes.bytes;
         self.entries.push_back(changes);
-        while self.bytes > budget::scaled(RING_BYTES_MAX) {
+        while self.bytes > budget::scaled(RING_BUFFER_BYTES_MAX) {
             self.bytes -= self.entries.pop_front().expect("bytes belong to an entry").bytes;
         }
     }

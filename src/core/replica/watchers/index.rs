@@ -1,4 +1,4 @@
-//! [`Index`]: finds the watchers of a key.
+//! [`WatcherIndex`]: finds the watchers of a key.
 //!
 //! Single keys are found in hash maps, ranges in a balanced tree (`ranges.rs`). Watchers of the
 //! same key or range share one entry. Every operation runs under the hub's lock, which the applier
@@ -11,15 +11,15 @@ use std::sync::Arc;
 use ahash::{AHashMap, RandomState};
 use bytes::Bytes;
 
-use super::mailbox::Mailbox;
+use super::mailbox::StreamMailbox;
 use super::published::PublishedRevision;
-use super::ranges::Ranges;
+use super::ranges::IntervalTree;
 use crate::store::KeyRange;
 use kat_proto::ids::Revision;
 
 /// The number of hash maps over which watched keys are sharded. A growing map rehashes all its
 /// entries at once; with a single map, that would delay the applier.
-const KEY_MAPS: usize = 256;
+const KEY_SHARD_COUNT: usize = 256;
 
 /// Which kinds of events a watcher wants.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -32,15 +32,15 @@ pub(super) struct EventKinds {
 
 impl EventKinds {
     /// Whether this set includes delete events (if `deleted`) or put events (if not).
-    pub(super) fn holds(self, deleted: bool) -> bool {
+    pub(super) fn includes_kind(self, deleted: bool) -> bool {
         if deleted { self.deletes } else { self.puts }
     }
 
-    fn meets(self, other: EventKinds) -> bool {
+    fn intersects(self, other: EventKinds) -> bool {
         (self.puts && other.puts) || (self.deletes && other.deletes)
     }
 
-    fn add(&mut self, deleted: bool) {
+    fn add_kind(&mut self, deleted: bool) {
         if deleted {
             self.deletes = true;
         } else {
@@ -51,26 +51,26 @@ impl EventKinds {
 
 /// A watcher's entry in the index from keys to watchers: its id, its filter and its mailbox.
 #[derive(Clone, Debug)]
-pub(super) struct Registration {
+pub(super) struct WatcherRegistration {
     /// The watcher's id, which is unique among all streams of this member.
     pub(super) number: u64,
     /// The kinds of events that the watcher wants.
     pub(super) wants: EventKinds,
     /// The notification queue of the watcher's stream.
-    pub(super) mailbox: Arc<Mailbox>,
+    pub(super) mailbox: Arc<StreamMailbox>,
 }
 
 /// All synced watchers, indexed by their watched key or range.
 #[derive(Debug, Default)]
-pub(super) struct Index {
-    keys: Keys,
-    ranges: Ranges<Registrations>,
+pub(super) struct WatcherIndex {
+    keys: SingleKeyWatchers,
+    ranges: IntervalTree<WatcherGroup>,
     registered: usize,
 }
 
-impl Index {
+impl WatcherIndex {
     /// How many watchers are registered.
-    pub(super) fn registered(&self) -> u64 {
+    pub(super) fn watcher_count(&self) -> u64 {
         self.registered as u64
     }
 
@@ -80,10 +80,12 @@ impl Index {
     }
 
     /// Registers a watcher of a key or range.
-    pub(super) fn insert(&mut self, range: &KeyRange, registration: Registration) {
+    pub(super) fn insert(&mut self, range: &KeyRange, registration: WatcherRegistration) {
         self.registered += 1;
         match range.single() {
-            Some(key) => self.keys.map(key).entry(key.clone()).or_default().insert(registration),
+            Some(key) => {
+                self.keys.shard_for_key(key).entry(key.clone()).or_default().insert(registration)
+            }
             None => self.ranges.get_or_insert(range).insert(registration),
         }
     }
@@ -99,7 +101,7 @@ impl Index {
             }
             return;
         };
-        let map = self.keys.map(key);
+        let map = self.keys.shard_for_key(key);
         let registrations = map.get_mut(key).expect("the watcher had a registration");
         registrations.remove(number);
         if registrations.is_empty() {
@@ -114,18 +116,20 @@ impl Index {
     /// Notifies each watcher that `changes` concern, once, and returns whether there was any.
     /// `room` is the limit of queued notifications per stream. The mailboxes of the streams that
     /// must be woken are added to `woken`.
-    pub(super) fn post(
+    pub(super) fn notify_watchers(
         &mut self,
         changes: &Arc<PublishedRevision>,
         room: usize,
-        woken: &mut Vec<Arc<Mailbox>>,
+        woken: &mut Vec<Arc<StreamMailbox>>,
     ) -> bool {
         let mut wanted = false;
         for event in &changes.events {
-            let mut post = |registrations: &mut Registrations| {
-                wanted |= registrations.post(event.deleted, changes, room, woken);
+            let mut post = |registrations: &mut WatcherGroup| {
+                wanted |= registrations.notify_watchers(event.deleted, changes, room, woken);
             };
-            if let Some(registrations) = self.keys.map(&event.kv.key).get_mut(&event.kv.key) {
+            if let Some(registrations) =
+                self.keys.shard_for_key(&event.kv.key).get_mut(&event.kv.key)
+            {
                 post(registrations);
             }
             self.ranges.visit_containing(&event.kv.key, &mut post);
@@ -135,21 +139,21 @@ impl Index {
 
     /// Makes watchers catch up from the store's history, starting at the revision `from`: those
     /// that watch any key in the inclusive span `keys`, or all watchers if `keys` is `None`.
-    pub(super) fn send_to_history(
+    pub(super) fn mark_watchers_unsynced(
         &self,
         from: Revision,
         keys: Option<&(Bytes, Bytes)>,
-        woken: &mut Vec<Arc<Mailbox>>,
+        woken: &mut Vec<Arc<StreamMailbox>>,
     ) {
         for (key, registrations) in self.keys.maps.iter().flatten() {
             if keys.is_none_or(|(first, last)| first <= key && key <= last) {
-                registrations.send_to_history(from, woken);
+                registrations.mark_watchers_unsynced(from, woken);
             }
         }
-        self.ranges.each(&mut |range, registrations| {
+        self.ranges.visit_in_order(&mut |range, registrations| {
             let ends_after = |first| range.to.as_ref().is_none_or(|to| first < to);
             if keys.is_none_or(|(first, last)| range.from <= last && ends_after(first)) {
-                registrations.send_to_history(from, woken);
+                registrations.mark_watchers_unsynced(from, woken);
             }
         });
     }
@@ -157,23 +161,23 @@ impl Index {
 
 /// The watchers of single keys, in sharded hash maps.
 #[derive(Debug)]
-struct Keys {
-    maps: Vec<AHashMap<Bytes, Registrations>>,
+struct SingleKeyWatchers {
+    maps: Vec<AHashMap<Bytes, WatcherGroup>>,
     hasher: RandomState,
 }
 
-impl Default for Keys {
-    fn default() -> Keys {
+impl Default for SingleKeyWatchers {
+    fn default() -> SingleKeyWatchers {
         let hasher = RandomState::new();
         // All maps share one hasher. The shard is chosen by hash bits that the maps do not use.
-        let maps = (0..KEY_MAPS).map(|_| AHashMap::with_hasher(hasher.clone()));
-        Keys { maps: maps.collect(), hasher }
+        let maps = (0..KEY_SHARD_COUNT).map(|_| AHashMap::with_hasher(hasher.clone()));
+        SingleKeyWatchers { maps: maps.collect(), hasher }
     }
 }
 
-impl Keys {
+impl SingleKeyWatchers {
     /// Returns the shard that a key belongs to.
-    fn map(&mut self, key: &[u8]) -> &mut AHashMap<Bytes, Registrations> {
+    fn shard_for_key(&mut self, key: &[u8]) -> &mut AHashMap<Bytes, WatcherGroup> {
         let place = usize::from(self.hasher.hash_one(key).to_le_bytes()[4]);
         &mut self.maps[place]
     }
@@ -183,23 +187,23 @@ impl Keys {
 ///
 /// - Most keys have one watcher, which is stored inline because a map would be wasteful.
 #[derive(Debug, Default)]
-struct Registrations {
-    first: Option<Registration>,
-    others: BTreeMap<u64, Registration>,
+struct WatcherGroup {
+    first: Option<WatcherRegistration>,
+    others: BTreeMap<u64, WatcherRegistration>,
     /// The last revision of which these watchers were notified, and the kinds of its events so far.
     told: (Revision, EventKinds),
 }
 
-impl Registrations {
+impl WatcherGroup {
     fn is_empty(&self) -> bool {
         self.first.is_none() && self.others.is_empty()
     }
 
-    fn all(&self) -> impl Iterator<Item = &Registration> {
+    fn iter(&self) -> impl Iterator<Item = &WatcherRegistration> {
         self.first.iter().chain(self.others.values())
     }
 
-    fn insert(&mut self, registration: Registration) {
+    fn insert(&mut self, registration: WatcherRegistration) {
         if self.is_empty() {
             self.first = Some(registration);
         } else {
@@ -215,38 +219,38 @@ impl Registrations {
         assert!(removed.is_some(), "the watcher had a registration");
     }
 
-    fn post(
+    fn notify_watchers(
         &mut self,
         deleted: bool,
         changes: &Arc<PublishedRevision>,
         room: usize,
-        woken: &mut Vec<Arc<Mailbox>>,
+        woken: &mut Vec<Arc<StreamMailbox>>,
     ) -> bool {
         if self.told.0 != changes.revision {
             self.told = (changes.revision, EventKinds::default());
         }
         let told = self.told.1;
-        if told.holds(deleted) {
+        if told.includes_kind(deleted) {
             return false;
         }
-        self.told.1.add(deleted);
+        self.told.1.add_kind(deleted);
         let mut wanted = false;
-        for registration in self.all() {
+        for registration in self.iter() {
             // A revision is noted once, however many of its events are wanted.
-            if !registration.wants.holds(deleted) || registration.wants.meets(told) {
+            if !registration.wants.includes_kind(deleted) || registration.wants.intersects(told) {
                 continue;
             }
             wanted = true;
-            if registration.mailbox.post(registration.number, changes, room) {
+            if registration.mailbox.post_notification(registration.number, changes, room) {
                 woken.push(Arc::clone(&registration.mailbox));
             }
         }
         wanted
     }
 
-    fn send_to_history(&self, from: Revision, woken: &mut Vec<Arc<Mailbox>>) {
-        for registration in self.all() {
-            if registration.mailbox.send_to_history(registration.number, from) {
+    fn mark_watchers_unsynced(&self, from: Revision, woken: &mut Vec<Arc<StreamMailbox>>) {
+        for registration in self.iter() {
+            if registration.mailbox.mark_watcher_unsynced(registration.number, from) {
                 woken.push(Arc::clone(&registration.mailbox));
             }
         }
@@ -276,9 +280,9 @@ mod tests {
         Arc::new(PublishedRevision::new(Changes { revision: Revision(revision), events }))
     }
 
-    fn noted(mailbox: &Mailbox) -> Vec<u64> {
+    fn noted(mailbox: &StreamMailbox) -> Vec<u64> {
         let mut notes = VecDeque::new();
-        mailbox.empty_into(&mut notes);
+        mailbox.drain_into(&mut notes);
         notes.into_iter().map(|note| note.number).collect()
     }
 
@@ -288,24 +292,24 @@ mod tests {
 
     #[test]
     fn a_revision_is_noted_once_for_each_watcher() {
-        let (mut index, mailbox) = (Index::default(), Arc::<Mailbox>::default());
+        let (mut index, mailbox) = (WatcherIndex::default(), Arc::<StreamMailbox>::default());
         let puts = EventKinds { puts: true, deletes: false };
         let deletes = EventKinds { puts: false, deletes: true };
         for (number, wants) in [(1, BOTH), (2, puts), (3, deletes), (4, EventKinds::default())] {
-            let registration = Registration { number, wants, mailbox: Arc::clone(&mailbox) };
+            let registration = WatcherRegistration { number, wants, mailbox: Arc::clone(&mailbox) };
             index.insert(&range(b"a", b"z"), registration);
         }
         let mut woken = Vec::new();
         let events: [(&[u8], bool); 4] = [(b"b", false), (b"c", true), (b"d", false), (b"e", true)];
-        assert!(index.post(&changes(2, &events), usize::MAX, &mut woken));
+        assert!(index.notify_watchers(&changes(2, &events), usize::MAX, &mut woken));
         assert_eq!(woken.len(), 1, "one stream is woken once");
         assert_eq!(noted(&mailbox), [1, 2, 3]);
-        assert!(index.post(&changes(3, &events[..1]), usize::MAX, &mut woken));
+        assert!(index.notify_watchers(&changes(3, &events[..1]), usize::MAX, &mut woken));
         assert_eq!(noted(&mailbox), [1, 2]);
         index.remove(&range(b"a", b"z"), 3);
-        assert!(index.post(&changes(4, &events), usize::MAX, &mut woken));
+        assert!(index.notify_watchers(&changes(4, &events), usize::MAX, &mut woken));
         assert_eq!(noted(&mailbox), [1, 2]);
-        assert!(!index.post(&changes(5, &[(b"z", false)]), usize::MAX, &mut woken));
+        assert!(!index.notify_watchers(&changes(5, &[(b"z", false)]), usize::MAX, &mut woken));
     }
 
     proptest! {
@@ -314,7 +318,7 @@ mod tests {
         fn every_key_finds_all_who_watch_it(
             steps in prop::collection::vec((any::<bool>(), 0..30_u8, 0..32_u8), 1..120),
         ) {
-            let (mut index, mailbox) = (Index::default(), Arc::<Mailbox>::default());
+            let (mut index, mailbox) = (WatcherIndex::default(), Arc::<StreamMailbox>::default());
             let mut model = BTreeMap::new();
             let (mut woken, mut revision) = (Vec::new(), 1);
             for (number, (grows, from, length)) in (1..).zip(steps) {
@@ -325,13 +329,14 @@ mod tests {
                     let end = if length == 0 { Vec::new() } else { end };
                     let range = range(&[from], &end);
                     let mailbox = Arc::clone(&mailbox);
-                    index.insert(&range, Registration { number, wants: BOTH, mailbox });
+                    index.insert(&range, WatcherRegistration { number, wants: BOTH, mailbox });
                     model.insert(number, range);
                 }
                 prop_assert_eq!(index.is_empty(), model.is_empty());
                 for key in [from, from.saturating_sub(1), from + length, 61] {
                     revision += 1;
-                    index.post(&changes(revision, &[(&[key], false)]), usize::MAX, &mut woken);
+                    let changes = changes(revision, &[(&[key], false)]);
+                    index.notify_watchers(&changes, usize::MAX, &mut woken);
                     let mut found = noted(&mailbox);
                     found.sort_unstable();
                     let holds = |(number, range): (&u64, &KeyRange)| {

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use tokio::runtime::Handle;
 
 use super::hub::Watchers;
-use super::watcher::{State, Watcher};
+use super::watcher::{Watcher, WatcherState};
 
 /// The most watchers that are removed on the stream's own thread: a tenth of a millisecond of work.
-const INLINE_UNREGISTER_MAX: usize = 256;
+const INLINE_UNREGISTER_WATCHERS_MAX: usize = 256;
 
 /// The watchers of an ended stream. Dropping this value unregisters them from the hub.
 pub(super) struct EndedWatchers {
@@ -29,7 +29,7 @@ impl EndedWatchers {
     /// Unregisters the watchers, and frees `rest`, the stream's other state. With many watchers,
     /// that happens on a blocking thread.
     pub(super) fn unregister(self, rest: impl Send + 'static) {
-        if self.watchers.len() > INLINE_UNREGISTER_MAX
+        if self.watchers.len() > INLINE_UNREGISTER_WATCHERS_MAX
             && let Ok(runtime) = Handle::try_current()
         {
             // A runtime that shuts down drops the task, which also unregisters the watchers.
@@ -40,10 +40,12 @@ impl EndedWatchers {
 
 impl Drop for EndedWatchers {
     fn drop(&mut self) {
-        let registered = self.watchers.iter().filter(|(_, it)| it.state == State::Synced);
-        self.hub
-            .unregister_all(registered.map(|(number, watcher)| (&watcher.interest.range, *number)));
-        let alive = self.watchers.values().filter(|watcher| watcher.state != State::Compacted);
-        self.hub.count_watchers(0, alive.count() as u64);
+        let registered = self.watchers.iter().filter(|(_, it)| it.state == WatcherState::Synced);
+        self.hub.unregister_watchers(
+            registered.map(|(number, watcher)| (&watcher.interest.range, *number)),
+        );
+        let alive =
+            self.watchers.values().filter(|watcher| watcher.state != WatcherState::Compacted);
+        self.hub.update_watcher_count(0, alive.count() as u64);
     }
 }

@@ -1,4 +1,4 @@
-//! [`Mailbox`]: the queue by which the hub notifies one watch stream of new revisions.
+//! [`StreamMailbox`]: the queue by which the hub notifies one watch stream of new revisions.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,22 +15,23 @@ use kat_proto::ids::Revision;
 /// The limit of queued notifications (192 KiB) per watch stream. At the limit, the watchers of a
 /// further revision must read it from the store's history. An accepted revision is queued for all
 /// its watchers, so any number of watchers on one key need no history while the client keeps up.
-const NOTES_MAX: usize = 8192;
+const STREAM_NOTIFICATIONS_MAX: usize = 8192;
 /// The maximum number of queued notifications (24 MiB) of all watch streams together. With many
 /// streams, each gets a smaller limit.
-const ALL_NOTES_MAX: usize = 1 << 20;
+const TOTAL_NOTIFICATIONS_MAX: usize = 1 << 20;
 /// The capacity, in notifications, that an emptied mailbox keeps. It is also the lowest limit that
 /// a stream can get.
-const NOTES_CAPACITY_MIN: usize = 256;
+const MAILBOX_CAPACITY_MIN: usize = 256;
 
 /// Returns how many notifications may wait in each mailbox when there are `streams` watch streams.
-pub(super) fn notes_per_stream(streams: usize) -> usize {
-    (budget::scaled(ALL_NOTES_MAX) / streams.max(1)).clamp(NOTES_CAPACITY_MIN, NOTES_MAX)
+pub(super) fn notification_limit_per_stream(streams: usize) -> usize {
+    (budget::scaled(TOTAL_NOTIFICATIONS_MAX) / streams.max(1))
+        .clamp(MAILBOX_CAPACITY_MIN, STREAM_NOTIFICATIONS_MAX)
 }
 
 /// A notification to one watcher that a revision may have events for it.
 #[derive(Clone, Debug)]
-pub(super) struct Note {
+pub(super) struct RevisionNotification {
     /// The watcher's id, which is unique among all streams of this member.
     pub(super) number: u64,
     /// The revision that changed the watched keys.
@@ -47,8 +48,8 @@ pub(super) struct Note {
 /// - A watcher that was notified to read the store's history gets no further notification until the
 ///   stream has emptied the mailbox.
 #[derive(Debug, Default)]
-pub(super) struct Mailbox {
-    notes: Mutex<Notes>,
+pub(super) struct StreamMailbox {
+    notes: Mutex<NotificationQueue>,
     wake_up: Notify,
     /// Whether the next published revision wakes the stream, whatever keys it changes.
     awaits: AtomicBool,
@@ -59,51 +60,60 @@ pub(super) struct Mailbox {
 }
 
 #[derive(Debug, Default)]
-struct Notes {
-    queue: VecDeque<Note>,
+struct NotificationQueue {
+    queue: VecDeque<RevisionNotification>,
     lost: BTreeSet<u64>,
     /// The last accepted revision. Its further notifications are accepted even above the limit.
     taken: Revision,
 }
 
-impl Mailbox {
+impl StreamMailbox {
     /// Notifies the watcher `number` of a revision. If `room` notifications already wait, the
     /// watcher must read the store's history instead. Returns whether the stream must be woken.
-    pub(super) fn post(&self, number: u64, changes: &Arc<PublishedRevision>, room: usize) -> bool {
+    pub(super) fn post_notification(
+        &self,
+        number: u64,
+        changes: &Arc<PublishedRevision>,
+        room: usize,
+    ) -> bool {
         let revision = changes.revision;
         let mut notes = self.notes.lock();
         if notes.queue.len() >= room && notes.taken != revision {
-            return notes.send_to_history(number, revision);
+            return notes.mark_watcher_unsynced(number, revision);
         }
         notes.taken = revision;
         if !notes.lost.is_empty() && notes.lost.contains(&number) {
             return false;
         }
-        notes.queue.push_back(Note { number, revision, changes: Arc::downgrade(changes) });
+        notes.queue.push_back(RevisionNotification {
+            number,
+            revision,
+            changes: Arc::downgrade(changes),
+        });
         notes.queue.len() == 1
     }
 
     /// Makes the watcher `number` catch up from the store's history, starting at the revision
     /// `from`. Returns whether the stream must be woken.
-    pub(super) fn send_to_history(&self, number: u64, from: Revision) -> bool {
-        self.notes.lock().send_to_history(number, from)
+    pub(super) fn mark_watcher_unsynced(&self, number: u64, from: Revision) -> bool {
+        self.notes.lock().mark_watcher_unsynced(number, from)
     }
 
     /// Moves all notifications into `queue`, which must be empty, by swapping the buffers.
-    pub(super) fn empty_into(&self, queue: &mut VecDeque<Note>) {
-        queue.shrink_to(NOTES_CAPACITY_MIN);
+    pub(super) fn drain_into(&self, queue: &mut VecDeque<RevisionNotification>) {
+        queue.shrink_to(MAILBOX_CAPACITY_MIN);
         let mut notes = self.notes.lock();
         std::mem::swap(&mut notes.queue, queue);
         notes.lost.clear();
     }
 
     /// Returns the number of queued notifications.
-    pub(super) fn waiting(&self) -> u64 {
+    pub(super) fn notification_count(&self) -> u64 {
         self.notes.lock().queue.len() as u64
     }
 
     /// Sets whether the next published revision wakes the stream, and returns the previous setting.
-    pub(super) fn set_awaits(&self, awaits: bool) -> bool {
+    pub(super) fn swap_wake_on_publish(&self, awaits: bool) -> bool {
         self.awaits.swap(awaits, Ordering::Relaxed)
     }
 
@@ -115,40 +125,40 @@ impl Mailbox {
     }
 
     /// Makes the stream check its client's permissions again, if `reduced` may concern its user.
-    pub(super) fn recheck(&self, reduced: &[ReducedAccess]) {
+    pub(super) fn request_permission_recheck(&self, reduced: &[ReducedAccess]) {
         let concerns = |reduced: &ReducedAccess| match (reduced, self.user.get()) {
             (ReducedAccess::Of(name), Some(user)) => name == user,
             _ => true,
         };
         if reduced.iter().any(concerns) {
             self.must_recheck.store(true, Ordering::Release);
-            self.wake();
+            self.wake_stream();
         }
     }
 
     /// Returns whether a permission check was requested, and clears the request.
-    pub(super) fn take_recheck(&self) -> bool {
+    pub(super) fn take_permission_recheck(&self) -> bool {
         self.must_recheck.load(Ordering::Relaxed)
             && self.must_recheck.swap(false, Ordering::Acquire)
     }
 
     /// Wakes the task of the watch stream that owns this mailbox.
-    pub(super) fn wake(&self) {
+    pub(super) fn wake_stream(&self) {
         self.wake_up.notify_one();
     }
 
     /// Waits until the stream is woken. Returns at once if it was woken since the last call.
-    pub(super) async fn woken(&self) {
+    pub(super) async fn await_wakeup(&self) {
         self.wake_up.notified().await;
     }
 }
 
-impl Notes {
-    fn send_to_history(&mut self, number: u64, revision: Revision) -> bool {
+impl NotificationQueue {
+    fn mark_watcher_unsynced(&mut self, number: u64, revision: Revision) -> bool {
         if !self.lost.insert(number) {
             return false;
         }
-        self.queue.push_back(Note { number, revision, changes: Weak::new() });
+        self.queue.push_back(RevisionNotification { number, revision, changes: Weak::new() });
         self.queue.len() == 1
     }
 }
@@ -163,56 +173,62 @@ mod tests {
         Arc::new(PublishedRevision::new(Changes { revision, events }))
     }
 
-    fn taken(mailbox: &Mailbox) -> Vec<(u64, i64, bool)> {
+    fn taken(mailbox: &StreamMailbox) -> Vec<(u64, i64, bool)> {
         let mut queue = VecDeque::new();
-        mailbox.empty_into(&mut queue);
-        let seen = |note: Note| (note.number, note.revision.0, note.changes.upgrade().is_some());
+        mailbox.drain_into(&mut queue);
+        let seen = |note: RevisionNotification| {
+            (note.number, note.revision.0, note.changes.upgrade().is_some())
+        };
         queue.into_iter().map(seen).collect()
     }
 
     #[test]
     fn only_the_first_note_wakes_the_stream() {
-        let (mailbox, changes) = (Mailbox::default(), changes(2));
-        assert!(mailbox.post(1, &changes, NOTES_MAX));
-        assert!(!mailbox.post(2, &changes, NOTES_MAX));
+        let (mailbox, changes) = (StreamMailbox::default(), changes(2));
+        assert!(mailbox.post_notification(1, &changes, STREAM_NOTIFICATIONS_MAX));
+        assert!(!mailbox.post_notification(2, &changes, STREAM_NOTIFICATIONS_MAX));
         assert_eq!(taken(&mailbox), [(1, 2, true), (2, 2, true)]);
-        assert!(mailbox.post(1, &changes, NOTES_MAX));
+        assert!(mailbox.post_notification(1, &changes, STREAM_NOTIFICATIONS_MAX));
     }
 
     #[test]
     fn a_full_mailbox_remembers_who_must_read_history() {
-        let mailbox = Mailbox::default();
+        let mailbox = StreamMailbox::default();
         let first = changes(2);
         // The revision that fills it is noted for all its watchers.
-        for number in 0..2 * NOTES_MAX as u64 {
-            mailbox.post(number, &first, NOTES_MAX);
+        for number in 0..2 * STREAM_NOTIFICATIONS_MAX as u64 {
+            mailbox.post_notification(number, &first, STREAM_NOTIFICATIONS_MAX);
         }
         for revision in 3..10 {
-            assert!(!mailbox.post(7, &changes(revision), NOTES_MAX));
+            assert!(!mailbox.post_notification(7, &changes(revision), STREAM_NOTIFICATIONS_MAX));
         }
         let notes = taken(&mailbox);
-        assert_eq!(notes.len(), 2 * NOTES_MAX + 1);
-        assert!(notes[..2 * NOTES_MAX].iter().all(|(_, revision, held)| *revision == 2 && *held));
-        assert_eq!(notes[2 * NOTES_MAX], (7, 3, false));
+        assert_eq!(notes.len(), 2 * STREAM_NOTIFICATIONS_MAX + 1);
+        assert!(
+            notes[..2 * STREAM_NOTIFICATIONS_MAX]
+                .iter()
+                .all(|(_, revision, held)| *revision == 2 && *held)
+        );
+        assert_eq!(notes[2 * STREAM_NOTIFICATIONS_MAX], (7, 3, false));
         let later = changes(11);
-        assert!(mailbox.post(7, &later, NOTES_MAX));
+        assert!(mailbox.post_notification(7, &later, STREAM_NOTIFICATIONS_MAX));
         assert_eq!(taken(&mailbox), [(7, 11, true)]);
     }
 
     #[test]
     fn many_streams_share_the_room() {
         assert_eq!(
-            [0, 100, 2048, 100_000].map(notes_per_stream),
-            [NOTES_MAX, NOTES_MAX, 512, NOTES_CAPACITY_MIN]
+            [0, 100, 2048, 100_000].map(notification_limit_per_stream),
+            [STREAM_NOTIFICATIONS_MAX, STREAM_NOTIFICATIONS_MAX, 512, MAILBOX_CAPACITY_MIN]
         );
     }
 
     #[test]
     fn nothing_follows_a_lost_note() {
-        let (mailbox, later) = (Mailbox::default(), changes(9));
-        assert!(mailbox.send_to_history(1, Revision(5)));
-        assert!(!mailbox.post(1, &later, NOTES_MAX));
-        assert!(!mailbox.post(2, &later, NOTES_MAX));
+        let (mailbox, later) = (StreamMailbox::default(), changes(9));
+        assert!(mailbox.mark_watcher_unsynced(1, Revision(5)));
+        assert!(!mailbox.post_notification(1, &later, STREAM_NOTIFICATIONS_MAX));
+        assert!(!mailbox.post_notification(2, &later, STREAM_NOTIFICATIONS_MAX));
         assert_eq!(taken(&mailbox), [(1, 5, false), (2, 9, true)]);
     }
 }

@@ -6,9 +6,9 @@
 //! takes its notifications on its own task, and builds responses from them.
 //!
 //! ```text
-//!  applier ── publish ──▶ Index: who wants this key? ── note ──▶ Mailbox ─┐
+//!  applier ── publish ──▶ index: who wants this key? ── note ──▶ mailbox ─┐
 //!                │                                                        ▼
-//!                └─ changes ──▶ Ring (bounded in bytes) ◀── looks up ─ WatchStream ──▶ client
+//!                └─ changes ──▶ ring (bounded in bytes) ◀── looks up ─ WatchStream ──▶ client
 //!                                                                         │
 //!                               Reader::history ◀── what is not there ────┘
 //! ```

@@ -21,7 +21,7 @@ impl OutgoingResponse {
     }
 
     /// Returns the complete response, after reading any events in `rows` from the store.
-    pub(super) fn into_whole(mut self) -> Result<WatchResponse, Rejection> {
+    pub(super) fn into_complete_response(mut self) -> Result<WatchResponse, Rejection> {
         if let Some(mut rows) = self.rows {
             let mut events = Vec::with_capacity(rows.bytes());
             rows.read(&mut events, usize::MAX)?;

@@ -1,4 +1,5 @@
-//! [`Prefetch`]: reads `prev_kv` values ahead on another thread while the store's cache is cold.
+//! [`PrevKvPrefetch`]: reads `prev_kv` values ahead on another thread while the store's cache is
+//! cold.
 //!
 //! The thread of a stream also serves other calls, and would wait for the disk at each event. The
 //! rows only enter the engine's cache, so the stream holds no memory, and its watchers stay synced.
@@ -13,12 +14,12 @@ use crate::replica::fair::{Flow, Meter};
 use crate::tasks::{boxed, spawn_blocking};
 
 /// The maximum number of queued revision notifications for which one prefetch reads `prev_kv`
-/// values. `ROWS_MAX` limits the rows per notification.
-const NOTES_MAX: usize = 256;
-const ROWS_MAX: usize = 4096;
+/// values. `PREFETCH_ROWS_MAX` limits the rows per notification.
+const PREFETCH_NOTIFICATIONS_MAX: usize = 256;
+const PREFETCH_ROWS_MAX: usize = 4096;
 
 #[derive(Default)]
-pub(super) struct Prefetch {
+pub(super) struct PrevKvPrefetch {
     /// How many of the stream's next revision notifications the current prefetch covers.
     notes: usize,
     is_running: Arc<AtomicBool>,
@@ -27,42 +28,45 @@ pub(super) struct Prefetch {
 impl WatchStream {
     /// Starts a prefetch of `prev_kv` values if one is needed, and returns whether the next queued
     /// revision can be delivered now. If not, the stream is woken when the prefetch is done.
-    pub(super) fn take_prefetched(&mut self) -> bool {
-        if self.prefetch.notes == 0 && self.hub.reader().is_cold() {
-            self.begin_prefetch();
+    pub(super) fn poll_prev_kv_prefetch(&mut self) -> bool {
+        if self.prefetch.notes == 0 && self.hub.store_reader().is_cold() {
+            self.start_prev_kv_prefetch();
         }
         let is_ready = !self.prefetch.is_running.load(Ordering::Acquire);
         self.prefetch.notes = self.prefetch.notes.saturating_sub(is_ready.into());
         is_ready
     }
 
-    fn begin_prefetch(&mut self) {
+    fn start_prev_kv_prefetch(&mut self) {
         let mut keys = Vec::new();
-        for note in self.notes.iter().take(NOTES_MAX) {
+        for note in self.notes.iter().take(PREFETCH_NOTIFICATIONS_MAX) {
             self.prefetch.notes += 1;
             if let Some(interest) = self.watchers.get(&note.number).map(|it| &it.interest)
                 && interest.prev_kv
                 && let Some(changes) = note.changes.upgrade()
             {
                 keys.extend(
-                    interest.missing_prev_kvs(changes.within(&interest.range)).take(ROWS_MAX),
+                    interest
+                        .missing_prev_kvs(changes.events_in_range(&interest.range))
+                        .take(PREFETCH_ROWS_MAX),
                 );
             }
-            if NOTES_MAX <= keys.len() {
+            if PREFETCH_NOTIFICATIONS_MAX <= keys.len() {
                 break;
             }
         }
         let (Ok(runtime), false) = (Handle::try_current(), keys.is_empty()) else { return };
-        let (reader, lane) = (self.hub.reader().clone(), self.hub.readers().prefetches.clone());
+        let (reader, lane) =
+            (self.hub.store_reader().clone(), self.hub.history_read_lanes().prefetches.clone());
         let (mailbox, is_running) = (self.mailbox.clone(), self.prefetch.is_running.clone());
         let (flow, meter) = (Flow::current(), Meter::of_call());
-        let read = meter.wrap(move || reader.prefetch_before(keys));
+        let read = meter.wrap(move || reader.prefetch_previous_versions(keys));
         is_running.store(true, Ordering::Release);
         runtime.spawn(boxed(async move {
             let _held = (lane.enter(flow, 1).await, meter);
             spawn_blocking(read).await.ok();
             is_running.store(false, Ordering::Release);
-            mailbox.wake();
+            mailbox.wake_stream();
         }));
     }
 }

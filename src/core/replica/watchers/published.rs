@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use parking_lot::Mutex;
 
-use super::batch::{BatchMemory, MemoryShare};
+use super::batch::{EventMemoryBudget, MemoryReservation};
 use crate::store::{Changes, Event, KeyRange, Previous};
 
 /// The number of events up to which a revision is searched linearly, without sorting.
@@ -21,7 +21,7 @@ pub(super) struct PublishedRevision {
     /// The estimated memory of the events, in bytes.
     pub(super) bytes: usize,
     /// The single memory reservation for the events, held while responses refer to their bytes.
-    share: Mutex<Weak<MemoryShare>>,
+    share: Mutex<Weak<MemoryReservation>>,
     /// The positions of the events, sorted by key. The first search builds this index.
     by_key: OnceLock<Vec<usize>>,
 }
@@ -29,24 +29,27 @@ pub(super) struct PublishedRevision {
 impl PublishedRevision {
     /// Wraps the changes of a revision, and estimates their memory.
     pub(super) fn new(changes: Changes) -> PublishedRevision {
-        let bytes = changes.events.iter().map(event_bytes).sum();
+        let bytes = changes.events.iter().map(store_event_memory_bytes).sum();
         PublishedRevision { changes, bytes, share: Mutex::default(), by_key: OnceLock::new() }
     }
 
     /// Returns the memory reservation that all watchers of this revision share; `None` if the
     /// budget is used up.
-    pub(super) fn share(&self, memory: &BatchMemory) -> Option<Arc<MemoryShare>> {
+    pub(super) fn shared_memory_reservation(
+        &self,
+        memory: &EventMemoryBudget,
+    ) -> Option<Arc<MemoryReservation>> {
         let mut known = self.share.lock();
         known.upgrade().or_else(|| {
-            let mut share = MemoryShare::default();
-            let share = share.covers(self.bytes, memory).then(|| Arc::new(share))?;
+            let mut share = MemoryReservation::default();
+            let share = share.try_reserve(self.bytes, memory).then(|| Arc::new(share))?;
             *known = Arc::downgrade(&share);
             Some(share)
         })
     }
 
     /// Returns the events whose keys are in `range`, in their original order.
-    pub(super) fn within(&self, range: &KeyRange) -> Vec<&Event> {
+    pub(super) fn events_in_range(&self, range: &KeyRange) -> Vec<&Event> {
         let events = &self.changes.events;
         if events.len() <= LINEAR_SEARCH_EVENTS_MAX {
             return events.iter().filter(|event| range.holds(&event.kv.key)).collect();
@@ -66,7 +69,7 @@ impl PublishedRevision {
 }
 
 /// Estimates the memory of a store event, in bytes.
-pub(super) fn event_bytes(event: &Event) -> usize {
+pub(super) fn store_event_memory_bytes(event: &Event) -> usize {
     let previous = match &event.previous {
         Previous::Known(bytes) => bytes.len(),
         Previous::None | Previous::Unknown => 0,
@@ -109,7 +112,7 @@ mod tests {
                 let range = KeyRange::new(&key.into(), &end.into());
                 let all = published.events.iter();
                 let expected: Vec<_> = all.filter(|event| range.holds(&event.kv.key)).collect();
-                assert_eq!(published.within(&range), expected, "{key} to {end}");
+                assert_eq!(published.events_in_range(&range), expected, "{key} to {end}");
             }
         }
     }

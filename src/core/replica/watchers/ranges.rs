@@ -1,4 +1,4 @@
-//! [`Ranges`]: an interval tree of the watched ranges, which finds those that contain a key.
+//! [`IntervalTree`]: an interval tree of the watched ranges, which finds those that contain a key.
 //!
 //! The tree is ordered by the start keys. Each node stores the greatest end in its subtree, so a
 //! search skips subtrees that end before the key. Inserting, removing and finding a range take
@@ -16,38 +16,38 @@ use crate::store::KeyRange;
 
 /// An interval tree that maps key ranges to values.
 #[derive(Debug)]
-pub(super) struct Ranges<V> {
-    root: Tree<V>,
+pub(super) struct IntervalTree<V> {
+    root: Subtree<V>,
     ranks: RandomState,
     inserted: u64,
 }
 
-type Tree<V> = Option<Box<Node<V>>>;
+type Subtree<V> = Option<Box<TreapNode<V>>>;
 
 /// A treap node: one range with its value, and the subtrees of smaller and greater ranges.
 #[derive(Debug)]
-struct Node<V> {
+struct TreapNode<V> {
     range: KeyRange,
     value: V,
     rank: u64,
     /// The greatest range end in this subtree; `None` is the end of the keyspace.
     furthest: Option<Bytes>,
-    left: Tree<V>,
-    right: Tree<V>,
+    left: Subtree<V>,
+    right: Subtree<V>,
 }
 
-impl<V> Default for Ranges<V> {
-    fn default() -> Ranges<V> {
-        Ranges { root: None, ranks: RandomState::new(), inserted: 0 }
+impl<V> Default for IntervalTree<V> {
+    fn default() -> IntervalTree<V> {
+        IntervalTree { root: None, ranks: RandomState::new(), inserted: 0 }
     }
 }
 
-impl<V: Default> Ranges<V> {
+impl<V: Default> IntervalTree<V> {
     /// Returns the value of a range, after inserting the default value if the range is new.
     pub(super) fn get_or_insert(&mut self, range: &KeyRange) -> &mut V {
-        if find(&mut self.root, range).is_none() {
+        if find_range_value(&mut self.root, range).is_none() {
             self.inserted += 1;
-            let node = Node {
+            let node = TreapNode {
                 range: range.clone(),
                 value: V::default(),
                 rank: self.ranks.hash_one(self.inserted),
@@ -55,21 +55,21 @@ impl<V: Default> Ranges<V> {
                 left: None,
                 right: None,
             };
-            insert(&mut self.root, Box::new(node));
+            insert_node(&mut self.root, Box::new(node));
         }
-        find(&mut self.root, range).expect("it was inserted")
+        find_range_value(&mut self.root, range).expect("it was inserted")
     }
 }
 
-impl<V> Ranges<V> {
+impl<V> IntervalTree<V> {
     /// Returns the value of a range; `None` if the range is not in the tree.
     pub(super) fn get_mut(&mut self, range: &KeyRange) -> Option<&mut V> {
-        find(&mut self.root, range)
+        find_range_value(&mut self.root, range)
     }
 
     /// Removes a range, and returns its value.
     pub(super) fn remove(&mut self, range: &KeyRange) -> Option<V> {
-        remove(&mut self.root, range)
+        remove_range(&mut self.root, range)
     }
 
     /// Visits the values of the ranges that contain `key`.
@@ -78,17 +78,17 @@ impl<V> Ranges<V> {
     }
 
     /// Visits all ranges with their values, in order.
-    pub(super) fn each(&self, visit: &mut impl FnMut(&KeyRange, &V)) {
-        each(&self.root, visit);
+    pub(super) fn visit_in_order(&self, visit: &mut impl FnMut(&KeyRange, &V)) {
+        visit_in_order(&self.root, visit);
     }
 }
 
-impl<V> Node<V> {
+impl<V> TreapNode<V> {
     /// Recomputes the greatest range end of this subtree after a change to its children.
-    fn update_furthest(&mut self) {
+    fn update_max_end(&mut self) {
         let mut furthest = &self.range.to;
         for child in [&self.left, &self.right].into_iter().flatten() {
-            if ends_later(&child.furthest, furthest) {
+            if is_range_end_greater(&child.furthest, furthest) {
                 furthest = &child.furthest;
             }
         }
@@ -96,7 +96,7 @@ impl<V> Node<V> {
     }
 }
 
-fn ends_later(end: &Option<Bytes>, other: &Option<Bytes>) -> bool {
+fn is_range_end_greater(end: &Option<Bytes>, other: &Option<Bytes>) -> bool {
     match (end, other) {
         (_, None) => false,
         (None, Some(_)) => true,
@@ -104,7 +104,7 @@ fn ends_later(end: &Option<Bytes>, other: &Option<Bytes>) -> bool {
     }
 }
 
-fn find<'a, V>(mut tree: &'a mut Tree<V>, range: &KeyRange) -> Option<&'a mut V> {
+fn find_range_value<'a, V>(mut tree: &'a mut Subtree<V>, range: &KeyRange) -> Option<&'a mut V> {
     while let Some(node) = tree {
         tree = match range.cmp(&node.range) {
             Ordering::Less => &mut node.left,
@@ -116,70 +116,70 @@ fn find<'a, V>(mut tree: &'a mut Tree<V>, range: &KeyRange) -> Option<&'a mut V>
 }
 
 /// Inserts a node whose range is not in the tree yet.
-fn insert<V>(tree: &mut Tree<V>, mut new: Box<Node<V>>) {
+fn insert_node<V>(tree: &mut Subtree<V>, mut new: Box<TreapNode<V>>) {
     match tree {
         Some(node) if new.rank <= node.rank => {
             let side = if new.range < node.range { &mut node.left } else { &mut node.right };
-            insert(side, new);
-            node.update_furthest();
+            insert_node(side, new);
+            node.update_max_end();
         }
         _ => {
-            (new.left, new.right) = split(tree.take(), &new.range);
-            new.update_furthest();
+            (new.left, new.right) = split_tree(tree.take(), &new.range);
+            new.update_max_end();
             *tree = Some(new);
         }
     }
 }
 
 /// Splits a tree into the ranges before `at` and those after it. `at` must not be in the tree.
-fn split<V>(tree: Tree<V>, at: &KeyRange) -> (Tree<V>, Tree<V>) {
+fn split_tree<V>(tree: Subtree<V>, at: &KeyRange) -> (Subtree<V>, Subtree<V>) {
     let Some(mut node) = tree else { return (None, None) };
     if node.range < *at {
-        let (left, right) = split(node.right.take(), at);
+        let (left, right) = split_tree(node.right.take(), at);
         node.right = left;
-        node.update_furthest();
+        node.update_max_end();
         (Some(node), right)
     } else {
-        let (left, right) = split(node.left.take(), at);
+        let (left, right) = split_tree(node.left.take(), at);
         node.left = right;
-        node.update_furthest();
+        node.update_max_end();
         (left, Some(node))
     }
 }
 
-fn remove<V>(tree: &mut Tree<V>, range: &KeyRange) -> Option<V> {
+fn remove_range<V>(tree: &mut Subtree<V>, range: &KeyRange) -> Option<V> {
     let node = tree.as_mut()?;
     let removed = match range.cmp(&node.range) {
-        Ordering::Less => remove(&mut node.left, range),
-        Ordering::Greater => remove(&mut node.right, range),
+        Ordering::Less => remove_range(&mut node.left, range),
+        Ordering::Greater => remove_range(&mut node.right, range),
         Ordering::Equal => {
             let node = *tree.take()?;
-            *tree = join(node.left, node.right);
+            *tree = merge_trees(node.left, node.right);
             return Some(node.value);
         }
     };
-    node.update_furthest();
+    node.update_max_end();
     removed
 }
 
 /// Merges two trees. All ranges of `left` must sort before those of `right`.
-fn join<V>(left: Tree<V>, right: Tree<V>) -> Tree<V> {
+fn merge_trees<V>(left: Subtree<V>, right: Subtree<V>) -> Subtree<V> {
     match (left, right) {
         (Some(mut left), Some(right)) if left.rank >= right.rank => {
-            left.right = join(left.right.take(), Some(right));
-            left.update_furthest();
+            left.right = merge_trees(left.right.take(), Some(right));
+            left.update_max_end();
             Some(left)
         }
         (Some(left), Some(mut right)) => {
-            right.left = join(Some(left), right.left.take());
-            right.update_furthest();
+            right.left = merge_trees(Some(left), right.left.take());
+            right.update_max_end();
             Some(right)
         }
         (left, right) => left.or(right),
     }
 }
 
-fn visit_containing<V>(tree: &mut Tree<V>, key: &[u8], visit: &mut impl FnMut(&mut V)) {
+fn visit_containing<V>(tree: &mut Subtree<V>, key: &[u8], visit: &mut impl FnMut(&mut V)) {
     let Some(node) = tree else { return };
     if node.furthest.as_ref().is_some_and(|end| **end <= *key) {
         return;
@@ -194,11 +194,11 @@ fn visit_containing<V>(tree: &mut Tree<V>, key: &[u8], visit: &mut impl FnMut(&m
     visit_containing(&mut node.right, key, visit);
 }
 
-fn each<V>(tree: &Tree<V>, visit: &mut impl FnMut(&KeyRange, &V)) {
+fn visit_in_order<V>(tree: &Subtree<V>, visit: &mut impl FnMut(&KeyRange, &V)) {
     if let Some(node) = tree {
-        each(&node.left, visit);
+        visit_in_order(&node.left, visit);
         visit(&node.range, &node.value);
-        each(&node.right, visit);
+        visit_in_order(&node.right, visit);
     }
 }
 
@@ -208,17 +208,17 @@ mod tests {
 
     const RANGES: u32 = 100_000;
 
-    fn depth(tree: &Tree<()>) -> usize {
+    fn depth(tree: &Subtree<()>) -> usize {
         tree.as_ref().map_or(0, |node| 1 + depth(&node.left).max(depth(&node.right)))
     }
 
-    fn check_order(tree: &Tree<()>) {
+    fn check_order(tree: &Subtree<()>) {
         let Some(node) = tree else { return };
         for child in [&node.left, &node.right].into_iter().flatten() {
             assert!(child.rank <= node.rank);
-            assert!(!ends_later(&child.furthest, &node.furthest));
+            assert!(!is_range_end_greater(&child.furthest, &node.furthest));
         }
-        assert!(!ends_later(&node.range.to, &node.furthest));
+        assert!(!is_range_end_greater(&node.range.to, &node.furthest));
         check_order(&node.left);
         check_order(&node.right);
     }
@@ -237,7 +237,7 @@ mod tests {
         let downwards: Make = |number| range(RANGES - number, RANGES - number + 1);
         let nested: Make = |number| range(number, 2 * RANGES - number);
         for make in [side_by_side, downwards, nested] {
-            let mut ranges = Ranges::<()>::default();
+            let mut ranges = IntervalTree::<()>::default();
             (0..RANGES).for_each(|number| *ranges.get_or_insert(&make(number)) = ());
             // A search that is not balanced would be as deep as there are ranges.
             assert!(depth(&ranges.root) < 100, "{}", depth(&ranges.root));
@@ -248,7 +248,7 @@ mod tests {
             assert!(depth(&ranges.root) < 60, "{}", depth(&ranges.root));
             check_order(&ranges.root);
             let mut left = 0;
-            ranges.each(&mut |_, ()| left += 1);
+            ranges.visit_in_order(&mut |_, ()| left += 1);
             assert_eq!(left, RANGES / 100);
         }
     }

@@ -14,10 +14,10 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::task::yield_now;
 
-use super::batch::{BatchMemory, MemoryShare, bytes_of};
-use super::fragments::FRAME_BYTES_MAX;
-use super::mailbox::Mailbox;
-use super::watcher::Interest;
+use super::batch::{EventMemoryBudget, MemoryReservation, event_memory_bytes};
+use super::fragments::RESPONSE_OVERHEAD_BYTES_MAX;
+use super::mailbox::StreamMailbox;
+use super::watcher::WatchSpec;
 use crate::replica::fair::{Flow, Lane, Meter};
 use crate::store::{EventRows, Reader, Rejection};
 use crate::tasks::{boxed, spawn_blocking};
@@ -25,20 +25,20 @@ use kat_proto::ids::Revision;
 use kat_proto::mvccpb::Event;
 
 /// The target size, in bytes, of one read of past events for a watcher that is catching up.
-const SLICE_BYTES: usize = 512 << 10;
+const HISTORY_SLICE_BYTES: usize = 512 << 10;
 /// How many reads of past watch events run concurrently. Further streams wait.
 const CONCURRENT_READS_MAX: u32 = 2;
 /// How many times the reading task yields before it drops past events that their watch stream has
 /// not taken. A stream that is being polled takes them at the first yield, unless the thread has
 /// hundreds of tasks.
-const YIELDS_BEFORE_DROP: usize = 8;
+const YIELDS_BEFORE_SLICE_DROP: usize = 8;
 
 /// The events for one watcher in a run of consecutive revisions, read from the store's history.
-pub(super) struct Slice {
+pub(super) struct HistorySlice {
     /// The events of each revision that changed the watched range; empty if all were filtered out.
     pub(super) revisions: Vec<Vec<Event>>,
     /// The memory reservation that covers the events in `revisions`.
-    pub(super) share: MemoryShare,
+    pub(super) share: MemoryReservation,
     /// The fragments of a single revision that does not fit into memory, instead of `revisions`.
     pub(super) long: Vec<EventRows>,
     /// The first revision after this slice.
@@ -47,52 +47,54 @@ pub(super) struct Slice {
     pub(super) current: Revision,
 }
 
-impl Slice {
+impl HistorySlice {
     /// Reads the next slice of a watcher's events, starting at the revision `from`.
     ///
     /// # Errors
     /// Fails if the revision was compacted.
     pub(super) fn read(
         reader: &Reader,
-        interest: &Interest,
+        interest: &WatchSpec,
         from: Revision,
-        memory: &BatchMemory,
-    ) -> Result<Slice, Rejection> {
+        memory: &EventMemoryBudget,
+    ) -> Result<HistorySlice, Rejection> {
         let (current, room) = (Revision(reader.revision()), memory.available_bytes());
-        let bytes_max = (SLICE_BYTES.min(room / 2).max(1), room);
-        let history = reader.history_within(&interest.range, from, bytes_max)?;
+        let bytes_max = (HISTORY_SLICE_BYTES.min(room / 2).max(1), room);
+        let history = reader.history_with_memory_limit(&interest.range, from, bytes_max)?;
         if reader.is_cold() {
             let events = history.changes.iter().flat_map(|changes| &changes.events);
-            reader.prefetch_before(interest.missing_prev_kvs(events));
+            reader.prefetch_previous_versions(interest.missing_prev_kvs(events));
         }
         let (revisions, share, long) = Default::default();
-        let mut slice = Slice { revisions, share, long, next: history.next, current };
+        let mut slice = HistorySlice { revisions, share, long, next: history.next, current };
         let mut bytes = 0;
         for changes in history.changes {
             let fits = |_: &_, event: &_| {
-                bytes += bytes_of(event);
-                slice.share.covers(bytes, memory)
+                bytes += event_memory_bytes(event);
+                slice.share.try_reserve(bytes, memory)
             };
             let Some(events) =
-                interest.response_events(&changes.events, changes.revision, reader, fits)
+                interest.build_response_events(&changes.events, changes.revision, reader, fits)
             else {
                 slice.next = changes.revision;
                 break;
             };
             slice.revisions.push(events);
             // Previous values may be much longer than the rows that were read.
-            if bytes > 4 * SLICE_BYTES {
+            if bytes > 4 * HISTORY_SLICE_BYTES {
                 slice.next = Revision(changes.revision.0 + 1);
                 break;
             }
         }
         if slice.revisions.is_empty() {
-            slice.share = MemoryShare::default();
+            slice.share = MemoryReservation::default();
         }
         if slice.next == from && from <= current {
-            let bytes =
-                interest.fragment_bytes.unwrap_or(usize::MAX).saturating_sub(FRAME_BYTES_MAX);
-            slice.long = reader.event_rows(from.0, interest.filter(), bytes)?;
+            let bytes = interest
+                .fragment_bytes
+                .unwrap_or(usize::MAX)
+                .saturating_sub(RESPONSE_OVERHEAD_BYTES_MAX);
+            slice.long = reader.plan_event_fragments(from.0, interest.event_filter(), bytes)?;
             slice.next = Revision(from.0 + 1);
         }
         Ok(slice)
@@ -100,52 +102,52 @@ impl Slice {
 }
 
 /// The fair semaphores that limit the concurrent history reads and prefetches of all watch streams.
-pub(super) struct Readers {
+pub(super) struct HistoryReadLanes {
     history: Arc<Lane>,
     pub(super) prefetches: Arc<Lane>,
 }
 
-impl Default for Readers {
-    fn default() -> Readers {
+impl Default for HistoryReadLanes {
+    fn default() -> HistoryReadLanes {
         let lane = || Arc::new(Lane::new(CONCURRENT_READS_MAX, 0));
-        Readers { history: lane(), prefetches: lane() }
+        HistoryReadLanes { history: lane(), prefetches: lane() }
     }
 }
 
 /// A stream's handle to a history read that runs on another thread.
 pub(super) struct HistoryRead {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<HistoryReadState>>,
     meter: Meter,
 }
 
 #[derive(Default)]
-enum State {
+enum HistoryReadState {
     #[default]
     Waiting,
-    Read(Result<Slice, Rejection>),
+    Read(Result<HistorySlice, Rejection>),
     Dropped,
 }
 
-impl Readers {
+impl HistoryReadLanes {
     /// Starts reading a watcher's past events from the revision `from`, on another thread. The
     /// stream that owns `mailbox` is woken when the read is done.
-    pub(super) fn begin(
+    pub(super) fn start_read(
         &self,
         reader: &Reader,
-        interest: &Interest,
+        interest: &WatchSpec,
         from: Revision,
-        memory: &BatchMemory,
-        mailbox: &Arc<Mailbox>,
+        memory: &EventMemoryBudget,
+        mailbox: &Arc<StreamMailbox>,
     ) -> HistoryRead {
-        let state = Arc::<Mutex<State>>::default();
+        let state = Arc::<Mutex<HistoryReadState>>::default();
         let reading = HistoryRead { state: Arc::clone(&state), meter: Meter::of_call() };
         let (lane, mailbox) = (Arc::clone(&self.history), Arc::clone(mailbox));
         let (reader, interest, memory) = (reader.clone(), interest.clone(), memory.clone());
-        let read = move || Slice::read(&reader, &interest, from, &memory);
+        let read = move || HistorySlice::read(&reader, &interest, from, &memory);
         let Ok(runtime) = Handle::try_current() else {
             // The simulator has no other threads.
-            *state.lock() = State::Read(read());
-            mailbox.wake();
+            *state.lock() = HistoryReadState::Read(read());
+            mailbox.wake_stream();
             return reading;
         };
         let (flow, read) = (Flow::current(), reading.meter.wrap(read));
@@ -157,15 +159,15 @@ impl Readers {
                 return;
             }
             let read = spawn_blocking(read).await;
-            *state.lock() = read.map_or(State::Dropped, State::Read);
-            mailbox.wake();
-            for _ in 0..YIELDS_BEFORE_DROP {
+            *state.lock() = read.map_or(HistoryReadState::Dropped, HistoryReadState::Read);
+            mailbox.wake_stream();
+            for _ in 0..YIELDS_BEFORE_SLICE_DROP {
                 yield_now().await;
                 if !is_awaited() {
                     return;
                 }
             }
-            *state.lock() = State::Dropped;
+            *state.lock() = HistoryReadState::Dropped;
         }));
         reading
     }
@@ -173,14 +175,14 @@ impl Readers {
 
 impl HistoryRead {
     /// Whether the read has finished.
-    pub(super) fn is_over(&self) -> bool {
-        !matches!(*self.state.lock(), State::Waiting)
+    pub(super) fn is_finished(&self) -> bool {
+        !matches!(*self.state.lock(), HistoryReadState::Waiting)
     }
 
     /// Returns the past events that were read; `None` if the stream did not take them in time, and
     /// they were dropped.
-    pub(super) fn take(self) -> Option<Result<Slice, Rejection>> {
+    pub(super) fn into_slice(self) -> Option<Result<HistorySlice, Rejection>> {
         let state = std::mem::take(&mut *self.state.lock());
-        if let State::Read(slice) = state { Some(slice) } else { None }
+        if let HistoryReadState::Read(slice) = state { Some(slice) } else { None }
     }
 }

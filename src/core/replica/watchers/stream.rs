@@ -12,28 +12,29 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::task::coop::consume_budget;
 
-use super::batch::MemoryShare;
-use super::holder::{WatchOwner, may_watch};
+use super::batch::MemoryReservation;
+use super::holder::{WatchOwner, check_watch_permission};
 use super::hub::Watchers;
-use super::index::Registration;
+use super::index::WatcherRegistration;
 use super::leaving::EndedWatchers;
-use super::mailbox::{Mailbox, Note};
+use super::mailbox::{RevisionNotification, StreamMailbox};
 use super::outgoing::OutgoingResponse;
-use super::prefetch::Prefetch;
+use super::prefetch::PrevKvPrefetch;
 use super::progress::ProgressRequests;
 use super::reading::HistoryRead;
-use super::watcher::{NO_ID, State, Watcher, response};
+use super::watcher::{NO_WATCH_ID, Watcher, WatcherState, empty_response};
 use crate::store::{Caller, KeyRange, Rejection};
 use kat_proto::etcdserverpb::watch_request::RequestUnion;
 use kat_proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use kat_proto::ids::Revision;
 
 /// How many watchers have their permissions checked before the stream yields to other tasks.
-const CHECKS_PER_STEP_MAX: usize = 512;
+const PERMISSION_CHECK_BATCH_MAX: usize = 512;
 
-const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
-const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
-const NEGATIVE_REVISION: &str = "etcdserver: mvcc: required revision has been compacted";
+const EMPTY_RANGE_CANCEL_REASON: &str = "mvcc: watcher range is empty";
+const DUPLICATE_ID_CANCEL_REASON: &str = "mvcc: duplicate watch ID provided on the WatchStream";
+const NEGATIVE_REVISION_CANCEL_REASON: &str =
+    "etcdserver: mvcc: required revision has been compacted";
 
 /// The settings of a watch stream.
 #[derive(Clone, Copy, Debug)]
@@ -53,7 +54,7 @@ pub struct WatchOptions {
 pub struct WatchStream {
     pub(super) hub: Arc<Watchers>,
     number: u64,
-    pub(super) mailbox: Arc<Mailbox>,
+    pub(super) mailbox: Arc<StreamMailbox>,
     options: WatchOptions,
     /// The watchers, by their hub-wide ids, which are never reused. They are boxed, because the
     /// nodes of the map are half empty.
@@ -65,12 +66,12 @@ pub struct WatchStream {
     /// The responses to send next.
     pub(super) responses: VecDeque<OutgoingResponse>,
     /// The memory reservation for the queued responses and the one that is being sent.
-    pub(super) share: MemoryShare,
+    pub(super) share: MemoryReservation,
     /// The memory reservation for events that the responses share with other streams.
-    pub(super) common: Option<Arc<MemoryShare>>,
+    pub(super) common: Option<Arc<MemoryReservation>>,
     /// Revision notifications that were taken from the mailbox, and are not delivered yet.
-    pub(super) notes: VecDeque<Note>,
-    pub(super) prefetch: Prefetch,
+    pub(super) notes: VecDeque<RevisionNotification>,
+    pub(super) prefetch: PrevKvPrefetch,
     /// The hub-wide ids of the watchers that are catching up from history.
     pub(super) behind: BTreeSet<u64>,
     /// The round-robin position in `behind`: the first watcher from this id on reads history next.
@@ -85,7 +86,7 @@ pub struct WatchStream {
 }
 
 /// The result of one step of a watch stream's work.
-enum Step {
+enum StepOutcome {
     /// The stream has made progress, and may have more work at once.
     Done,
     /// There is nothing to do until the mailbox wakes the stream.
@@ -101,7 +102,7 @@ impl Watchers {
 
 impl WatchStream {
     fn new(hub: Arc<Watchers>, options: WatchOptions) -> WatchStream {
-        let mailbox = Arc::<Mailbox>::default();
+        let mailbox = Arc::<StreamMailbox>::default();
         let number = hub.add_stream(Arc::clone(&mailbox));
         WatchStream {
             hub,
@@ -113,10 +114,10 @@ impl WatchStream {
             next_id: 0,
             watcher_bytes: 0,
             responses: VecDeque::new(),
-            share: MemoryShare::default(),
+            share: MemoryReservation::default(),
             common: None,
             notes: VecDeque::new(),
-            prefetch: Prefetch::default(),
+            prefetch: PrevKvPrefetch::default(),
             behind: BTreeSet::new(),
             turn: 0,
             reading: None,
@@ -136,12 +137,12 @@ impl WatchStream {
     /// Handles a client's request to create or cancel a watcher, or for progress.
     pub fn request(&mut self, request: WatchRequest) {
         match request.request_union {
-            Some(RequestUnion::CreateRequest(request)) => self.create(request),
+            Some(RequestUnion::CreateRequest(request)) => self.create_watcher(request),
             Some(RequestUnion::CancelRequest(request)) => {
-                self.cancel(request.watch_id, String::new());
+                self.cancel_watcher(request.watch_id, String::new());
             }
             Some(RequestUnion::ProgressRequest(_)) => {
-                self.progress.request(self.store_revision(), None, &self.watchers);
+                self.progress.queue_request(self.store_revision(), None, &self.watchers);
             }
             None => {}
         }
@@ -150,8 +151,8 @@ impl WatchStream {
     /// Refuses a create request, for example for missing permissions. Queues a response with
     /// `created`, `canceled` and `reason`, after the earlier responses.
     pub fn refuse(&mut self, reason: String) {
-        let answer = response(NO_ID, self.store_revision());
-        self.respond(WatchResponse {
+        let answer = empty_response(NO_WATCH_ID, self.store_revision());
+        self.queue_response(WatchResponse {
             created: true,
             canceled: true,
             cancel_reason: reason,
@@ -179,7 +180,7 @@ impl WatchStream {
     /// Waits for the next response, whose header has only the revision set. Returns `None` when the
     /// member stops, or the client must log in again. Cancel-safe.
     pub async fn next(&mut self) -> Option<WatchResponse> {
-        self.next_outgoing().await?.into_whole().ok()
+        self.next_outgoing().await?.into_complete_response().ok()
     }
 
     /// Waits for the next response like `next`, but leaves the events of a large revision in the
@@ -187,8 +188,8 @@ impl WatchStream {
     #[doc(hidden)]
     pub async fn next_outgoing(&mut self) -> Option<OutgoingResponse> {
         loop {
-            if self.mailbox.take_recheck() {
-                self.recheck();
+            if self.mailbox.take_permission_recheck() {
+                self.start_permission_recheck();
             }
             if self.is_logged_out || self.hub.is_closed() {
                 return None;
@@ -197,7 +198,7 @@ impl WatchStream {
                 return Some(response);
             }
             // The caller has sent the last response when it asks for the next.
-            (self.share, self.common) = (MemoryShare::default(), None);
+            (self.share, self.common) = (MemoryReservation::default(), None);
             // Thousands of responses may be ready, and other tasks need the thread.
             consume_budget().await;
             if let Some(from) = self.check_from {
@@ -205,65 +206,65 @@ impl WatchStream {
                 tokio::task::yield_now().await;
                 continue;
             }
-            match self.step() {
-                Step::Done => {}
-                Step::Idle => self.await_work().await,
+            match self.run_delivery_step() {
+                StepOutcome::Done => {}
+                StepOutcome::Idle => self.await_work().await,
             }
         }
     }
 
-    pub(super) fn respond(&mut self, response: WatchResponse) {
+    pub(super) fn queue_response(&mut self, response: WatchResponse) {
         self.responses.push_back(response.into());
     }
 
     pub(super) fn store_revision(&self) -> Revision {
-        Revision(self.hub.reader().revision())
+        Revision(self.hub.store_reader().revision())
     }
 }
 
 // Requests.
 impl WatchStream {
-    fn create(&mut self, mut request: WatchCreateRequest) {
+    fn create_watcher(&mut self, mut request: WatchCreateRequest) {
         if request.key.is_empty() {
             // The smallest possible key.
             request.key = vec![0].into();
         }
         if request.start_revision < 0 {
-            return self.refuse(NEGATIVE_REVISION.into());
+            return self.refuse(NEGATIVE_REVISION_CANCEL_REASON.into());
         }
         // Copies, so that the watcher does not keep the buffer of the request.
         let [key, end] = [&request.key, &request.range_end].map(|it| Bytes::copy_from_slice(it));
         let range = KeyRange::new(&key, &end);
         if range.is_empty() {
-            return self.refuse(EMPTY_RANGE.into());
+            return self.refuse(EMPTY_RANGE_CANCEL_REASON.into());
         }
-        let id = if request.watch_id == 0 { self.next_free_id() } else { request.watch_id };
+        let id = if request.watch_id == 0 { self.next_free_watch_id() } else { request.watch_id };
         if self.ids.contains_key(&id) {
-            return self.refuse(DUPLICATE_ID.into());
+            return self.refuse(DUPLICATE_ID_CANCEL_REASON.into());
         }
-        let number = self.hub.next_number();
+        let number = self.hub.next_unique_number();
         let mut watcher = Watcher::new(id, range, &request, self.options.fragment_bytes);
-        let current = self.register(number, &mut watcher);
-        if watcher.state == State::Behind {
+        let current = self.try_register_watcher(number, &mut watcher);
+        if watcher.state == WatcherState::Behind {
             self.behind.insert(number);
         }
         if watcher.notify {
-            self.progress.tick_every(self.options.progress_every);
+            self.progress.start_periodic_timer(self.options.progress_every);
         }
-        self.respond(WatchResponse { created: true, ..watcher.response(current) });
+        self.queue_response(WatchResponse { created: true, ..watcher.empty_response(current) });
         self.ids.insert(id, number);
-        self.watcher_bytes += watcher.bytes();
+        self.watcher_bytes += watcher.memory_bytes();
         self.watchers.insert(number, Box::new(watcher));
-        self.hub.count_watchers(1, 0);
+        self.hub.update_watcher_count(1, 0);
         // A permission check since the client was authenticated may have missed this watcher.
-        if self.holder.is_outdated(self.hub.reader()) {
+        if self.holder.has_stale_auth_revision(self.hub.store_reader()) {
             self.check_from = Some(0);
         }
     }
 
     /// Returns the next free watch id. Ids count up from 0, skip those that the client chose, and
     /// are never reused.
-    fn next_free_id(&mut self) -> i64 {
+    fn next_free_watch_id(&mut self) -> i64 {
         while self.ids.contains_key(&self.next_id) {
             self.next_id += 1;
         }
@@ -273,108 +274,120 @@ impl WatchStream {
 
     /// Registers a new watcher in the hub, unless it must read history first. Returns the store's
     /// revision; a watcher without a start revision begins right after it.
-    fn register(&self, number: u64, watcher: &mut Watcher) -> Revision {
+    fn try_register_watcher(&self, number: u64, watcher: &mut Watcher) -> Revision {
         let from_now = watcher.start == Revision(0);
-        if !from_now && watcher.start <= self.hub.published() {
+        if !from_now && watcher.start <= self.hub.published_revision() {
             return self.store_revision();
         }
-        let entry = self.hub.register(&watcher.interest.range, self.registration(number, watcher));
+        let entry = self.hub.register_watcher(
+            &watcher.interest.range,
+            self.build_watcher_registration(number, watcher),
+        );
         if from_now {
             watcher.next = Revision(entry.current.0 + 1);
         }
         if watcher.next > entry.published {
-            watcher.state = State::Synced;
+            watcher.state = WatcherState::Synced;
         } else {
-            self.hub.unregister(&watcher.interest.range, number);
+            self.hub.unregister_watcher(&watcher.interest.range, number);
         }
         entry.current
     }
 
-    pub(super) fn registration(&self, number: u64, watcher: &Watcher) -> Registration {
-        Registration { number, wants: watcher.interest.wants, mailbox: Arc::clone(&self.mailbox) }
+    pub(super) fn build_watcher_registration(
+        &self,
+        number: u64,
+        watcher: &Watcher,
+    ) -> WatcherRegistration {
+        WatcherRegistration {
+            number,
+            wants: watcher.interest.wants,
+            mailbox: Arc::clone(&self.mailbox),
+        }
     }
 
-    fn cancel(&mut self, id: i64, cancel_reason: String) {
+    fn cancel_watcher(&mut self, id: i64, cancel_reason: String) {
         let Some(number) = self.ids.remove(&id) else { return };
         let watcher = self.watchers.remove(&number).expect("an id names a watcher");
-        self.watcher_bytes -= watcher.bytes();
+        self.watcher_bytes -= watcher.memory_bytes();
         match watcher.state {
-            State::Synced => self.hub.unregister(&watcher.interest.range, number),
-            State::Behind => drop(self.behind.remove(&number)),
-            State::Compacted => {}
+            WatcherState::Synced => self.hub.unregister_watcher(&watcher.interest.range, number),
+            WatcherState::Behind => drop(self.behind.remove(&number)),
+            WatcherState::Compacted => {}
         }
-        self.hub.count_watchers(0, u64::from(watcher.state != State::Compacted));
-        let answer = watcher.response(self.store_revision());
-        self.respond(WatchResponse { canceled: true, cancel_reason, ..answer });
+        self.hub.update_watcher_count(0, u64::from(watcher.state != WatcherState::Compacted));
+        let answer = watcher.empty_response(self.store_revision());
+        self.queue_response(WatchResponse { canceled: true, cancel_reason, ..answer });
     }
 }
 
 // Events.
 impl WatchStream {
-    fn step(&mut self) -> Step {
-        if let Some((number, reading)) = self.reading.take_if(|(_, reading)| reading.is_over()) {
-            self.catch_up(number, reading.take());
-            return Step::Done;
+    fn run_delivery_step(&mut self) -> StepOutcome {
+        if let Some((number, reading)) = self.reading.take_if(|(_, reading)| reading.is_finished())
+        {
+            self.catch_up_watcher(number, reading.into_slice());
+            return StepOutcome::Done;
         }
         if self.reading.is_none()
-            && let Some(number) = self.next_behind()
+            && let Some(number) = self.next_unsynced_watcher()
         {
             self.turn = number + 1;
-            self.reading = Some((number, self.begin_reading(&self.watchers[&number])));
+            self.reading = Some((number, self.start_history_read(&self.watchers[&number])));
         }
-        let Some(first) = self.notes.front() else { return self.fetch() };
+        let Some(first) = self.notes.front() else { return self.poll_mailbox() };
         // Notes are in order, so all revisions before the first note were delivered.
-        if self.answer_progress(Revision(first.revision.0 - 1)) {
-            return Step::Done;
+        if self.try_answer_progress_request(Revision(first.revision.0 - 1)) {
+            return StepOutcome::Done;
         }
-        if !self.take_prefetched() {
-            return Step::Idle;
+        if !self.poll_prev_kv_prefetch() {
+            return StepOutcome::Idle;
         }
         if let Some(note) = self.notes.pop_front() {
-            self.deliver(&note);
+            self.deliver_revision_events(&note);
         }
-        Step::Done
+        StepOutcome::Done
     }
 
-    fn next_behind(&self) -> Option<u64> {
+    fn next_unsynced_watcher(&self) -> Option<u64> {
         self.behind.range(self.turn..).next().or_else(|| self.behind.first()).copied()
     }
 
     /// Takes the revision notifications from the mailbox. If there are none, answers progress
     /// requests.
-    fn fetch(&mut self) -> Step {
-        if self.progress.is_due() {
-            self.progress.on_tick(self.store_revision(), &mut self.watchers);
+    fn poll_mailbox(&mut self) -> StepOutcome {
+        if self.progress.take_timer_tick() {
+            self.progress.queue_periodic_requests(self.store_revision(), &mut self.watchers);
         }
         // Read the published revision first: all notes up to it are then in the mailbox.
-        let published = self.hub.published();
-        self.mailbox.empty_into(&mut self.notes);
-        if !self.notes.is_empty() || self.answer_progress(published) {
-            return Step::Done;
+        let published = self.hub.published_revision();
+        self.mailbox.drain_into(&mut self.notes);
+        if !self.notes.is_empty() || self.try_answer_progress_request(published) {
+            return StepOutcome::Done;
         }
         // The next publication may be what a progress request waits for.
-        let waits = self.progress.waits_for();
+        let waits = self.progress.awaited_revision();
         match waits.is_some_and(|at| !self.hub.wake_at_next_revision(at, &self.mailbox)) {
-            true => Step::Done,
-            false => Step::Idle,
+            true => StepOutcome::Done,
+            false => StepOutcome::Idle,
         }
     }
 
     /// Handles the first progress request if its revision is at most `delivered`, and returns
     /// whether it did.
-    fn answer_progress(&mut self, delivered: Revision) -> bool {
-        let answered = self.progress.answer(delivered, &self.watchers);
+    fn try_answer_progress_request(&mut self, delivered: Revision) -> bool {
+        let answered = self.progress.try_answer_next(delivered, &self.watchers);
         self.responses.extend(answered.iter().flatten().cloned().map(OutgoingResponse::from));
         answered.is_some()
     }
 
     async fn await_work(&mut self) {
         let is_due = tokio::select! {
-            () = self.mailbox.woken() => false,
-            () = self.progress.due() => true,
+            () = self.mailbox.await_wakeup() => false,
+            () = self.progress.await_timer_tick() => true,
         };
         if is_due {
-            self.progress.on_tick(self.store_revision(), &mut self.watchers);
+            self.progress.queue_periodic_requests(self.store_revision(), &mut self.watchers);
         }
     }
 }
@@ -385,43 +398,45 @@ impl WatchStream {
 impl WatchStream {
     /// Starts a permission check of all watchers. Those with queued events are checked first, and
     /// canceled if their events must be dropped, so that no watcher continues after a gap.
-    fn recheck(&mut self) {
+    fn start_permission_recheck(&mut self) {
         let Some(caller) = self.current_caller() else { return };
         let mut refused = BTreeMap::new();
         for OutgoingResponse { response, .. } in self.responses.iter().filter(|it| it.events() > 0)
         {
             let Some(number) = self.ids.get(&response.watch_id) else { continue };
             let range = &self.watchers[number].interest.range;
-            if let Err(rejection) = may_watch(self.hub.reader(), &caller, range) {
+            if let Err(rejection) = check_watch_permission(self.hub.store_reader(), &caller, range)
+            {
                 refused.insert(response.watch_id, rejection);
             }
         }
         self.responses
             .retain(|it| it.events() == 0 || !refused.contains_key(&it.response.watch_id));
         for (id, rejection) in refused {
-            self.cancel(id, (self.options.reason)(rejection));
+            self.cancel_watcher(id, (self.options.reason)(rejection));
         }
         self.check_from = Some(0);
     }
 
-    /// Checks the permissions of up to `CHECKS_PER_STEP_MAX` watchers, starting at the hub-wide id
-    /// `from`, and cancels those that have lost access.
+    /// Checks the permissions of up to `PERMISSION_CHECK_BATCH_MAX` watchers, starting at the
+    /// hub-wide id `from`, and cancels those that have lost access.
     fn check_permissions(&mut self, from: u64) {
         self.check_from = None;
         let Some(caller) = self.current_caller() else { return };
         let watchers: Vec<(u64, i64)> = self
             .watchers
             .range(from..)
-            .take(CHECKS_PER_STEP_MAX)
+            .take(PERMISSION_CHECK_BATCH_MAX)
             .map(|(n, it)| (*n, it.id))
             .collect();
         for (number, id) in &watchers {
             let range = &self.watchers[number].interest.range;
-            if let Err(rejection) = may_watch(self.hub.reader(), &caller, range) {
-                self.cancel(*id, (self.options.reason)(rejection));
+            if let Err(rejection) = check_watch_permission(self.hub.store_reader(), &caller, range)
+            {
+                self.cancel_watcher(*id, (self.options.reason)(rejection));
             }
         }
-        if watchers.len() == CHECKS_PER_STEP_MAX {
+        if watchers.len() == PERMISSION_CHECK_BATCH_MAX {
             self.check_from = watchers.last().map(|(last, _)| last + 1);
         }
     }
@@ -429,10 +444,10 @@ impl WatchStream {
     /// Returns the client at the current auth revision; `None` if there is nothing to check,
     /// because authentication is off, there is no watcher, or the client must log in again.
     fn current_caller(&mut self) -> Option<Caller> {
-        if !self.hub.reader().is_auth_on() || self.watchers.is_empty() {
+        if !self.hub.store_reader().is_auth_on() || self.watchers.is_empty() {
             return None;
         }
-        let caller = self.holder.renewed(self.hub.reader());
+        let caller = self.holder.revalidated_caller(self.hub.store_reader());
         self.is_logged_out = caller.is_none();
         caller
     }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use prost::Message;
 
-use super::batch::Batch;
+use super::batch::EventBatch;
 use super::index::EventKinds;
 use crate::store::{Event, EventFilter, KeyRange, Previous, Reader};
 use kat_proto::etcdserverpb::watch_create_request::FilterType;
@@ -12,11 +12,11 @@ use kat_proto::ids::Revision;
 use kat_proto::mvccpb;
 
 /// The watch id in responses that concern no watcher, or all watchers of a stream.
-pub(super) const NO_ID: i64 = -1;
+pub(super) const NO_WATCH_ID: i64 = -1;
 
 /// The sync state of a watcher: whether it gets live events, reads history, or was compacted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum State {
+pub(super) enum WatcherState {
     /// The watcher gets live events from the hub, and all earlier events were delivered.
     Synced,
     /// The watcher gets no live events, and is catching up from the store's history.
@@ -28,7 +28,7 @@ pub(super) enum State {
 
 /// The keys, event kinds and response options that a watcher has requested.
 #[derive(Clone, Debug)]
-pub(super) struct Interest {
+pub(super) struct WatchSpec {
     /// The watched key or range.
     pub(super) range: KeyRange,
     /// The kinds of events that pass the watcher's filters.
@@ -48,19 +48,19 @@ pub(super) struct Watcher {
     /// The watch id by which the client knows this watcher.
     pub(super) id: i64,
     /// The keys, event kinds and response options that the watcher has requested.
-    pub(super) interest: Interest,
+    pub(super) interest: WatchSpec,
     /// The requested start revision; 0 means the revision after the watcher's creation.
     pub(super) start: Revision,
     /// The first revision that the watcher has not received yet.
     pub(super) next: Revision,
     /// Whether the watcher is synced, reads history, or was ended by a compaction.
-    pub(super) state: State,
+    pub(super) state: WatcherState,
     /// Whether the watcher gets periodic progress notifications.
     pub(super) notify: bool,
     /// Whether no event was sent to the watcher since the last tick of the progress timer.
     pub(super) quiet: bool,
     /// Events that were read from history and not sent yet. All are before the revision `next`.
-    pub(super) batch: Batch,
+    pub(super) batch: EventBatch,
 }
 
 impl Watcher {
@@ -71,52 +71,54 @@ impl Watcher {
         request: &WatchCreateRequest,
         fragment_bytes: usize,
     ) -> Watcher {
-        let (wants, prev_kv) = (kinds(&request.filters), request.prev_kv);
+        let (wants, prev_kv) = (event_kinds_from_filters(&request.filters), request.prev_kv);
         let fragment_bytes = request.fragment.then_some(fragment_bytes);
-        let interest = Interest { range, wants, prev_kv, fragment_bytes };
+        let interest = WatchSpec { range, wants, prev_kv, fragment_bytes };
         Watcher {
             id,
             interest,
             start: Revision(request.start_revision),
             next: Revision(request.start_revision),
-            state: State::Behind,
+            state: WatcherState::Behind,
             notify: request.progress_notify,
             quiet: true,
-            batch: Batch::default(),
+            batch: EventBatch::default(),
         }
     }
 
     /// Returns whether the watcher is synced and starts at or before `revision`. Both are needed
     /// before it may be sent a progress notification.
     pub(super) fn is_synced_at(&self, revision: Revision) -> bool {
-        self.state == State::Synced && self.start <= revision
+        self.state == WatcherState::Synced && self.start <= revision
     }
 
     /// Estimates the watcher's memory in bytes, including its entries in the stream and the hub.
-    pub(super) fn bytes(&self) -> usize {
+    pub(super) fn memory_bytes(&self) -> usize {
         let KeyRange { from, to } = &self.interest.range;
         // The allocator rounds a size up by at most a quarter.
         4 * size_of::<Watcher>() + (from.len() + to.as_ref().map_or(0, Bytes::len)) * 5 / 4
     }
 
     /// Returns a response for this watcher without events, with `revision` in its header.
-    pub(super) fn response(&self, revision: Revision) -> WatchResponse {
-        response(self.id, revision)
+    pub(super) fn empty_response(&self, revision: Revision) -> WatchResponse {
+        empty_response(self.id, revision)
     }
 }
 
-impl Interest {
+impl WatchSpec {
     /// Filters the `events` of one revision, and converts them for a response. Returns `None` as
     /// soon as `fits` reports that an event does not fit into memory.
-    pub(super) fn response_events<'a>(
+    pub(super) fn build_response_events<'a>(
         &self,
         events: impl IntoIterator<Item = &'a Event>,
         revision: Revision,
         reader: &Reader,
         mut fits: impl FnMut(&Event, &mvccpb::Event) -> bool,
     ) -> Option<Vec<mvccpb::Event>> {
-        let wanted = events.into_iter().filter(|event| self.wants.holds(event.deleted));
-        let made = |event| Some(self.event(event, revision, reader)).filter(|it| fits(event, it));
+        let wanted = events.into_iter().filter(|event| self.wants.includes_kind(event.deleted));
+        let made = |event| {
+            Some(self.build_response_event(event, revision, reader)).filter(|it| fits(event, it))
+        };
         wanted.map(made).collect()
     }
 
@@ -125,34 +127,40 @@ impl Interest {
         &self,
         events: impl IntoIterator<Item = &'a Event>,
     ) -> impl Iterator<Item = (Bytes, Revision)> {
-        let wanted = events.into_iter().filter(|it| self.prev_kv && self.wants.holds(it.deleted));
+        let wanted =
+            events.into_iter().filter(|it| self.prev_kv && self.wants.includes_kind(it.deleted));
         let lacking = wanted.filter(|it| it.previous == Previous::Unknown);
         lacking.map(|it| (it.kv.key.clone(), Revision(it.kv.mod_revision)))
     }
 
     /// Returns the watcher's filter for events that are read from the store while they are sent.
-    pub(super) fn filter(&self) -> EventFilter {
+    pub(super) fn event_filter(&self) -> EventFilter {
         let EventKinds { puts, deletes } = self.wants;
         EventFilter { range: self.range.clone(), puts, deletes, prev_kv: self.prev_kv }
     }
 
-    fn event(&self, event: &Event, revision: Revision, reader: &Reader) -> mvccpb::Event {
+    fn build_response_event(
+        &self,
+        event: &Event,
+        revision: Revision,
+        reader: &Reader,
+    ) -> mvccpb::Event {
         let kind = match event.deleted {
             true => mvccpb::event::EventType::Delete,
             false => mvccpb::event::EventType::Put,
         };
-        let prev_kv = if self.prev_kv { previous(event, revision, reader) } else { None };
+        let prev_kv = if self.prev_kv { read_prev_kv(event, revision, reader) } else { None };
         mvccpb::Event { r#type: kind as i32, kv: Some(event.kv.clone()), prev_kv }
     }
 }
 
 /// Returns a response without events for the watch id `id`, with `revision` in its header.
-pub(super) fn response(id: i64, revision: Revision) -> WatchResponse {
+pub(super) fn empty_response(id: i64, revision: Revision) -> WatchResponse {
     let header = ResponseHeader { revision: revision.0, ..ResponseHeader::default() };
     WatchResponse { header: Some(header), watch_id: id, ..WatchResponse::default() }
 }
 
-fn previous(event: &Event, revision: Revision, reader: &Reader) -> Option<mvccpb::KeyValue> {
+fn read_prev_kv(event: &Event, revision: Revision, reader: &Reader) -> Option<mvccpb::KeyValue> {
     match &event.previous {
         Previous::None => None,
         Previous::Known(bytes) => {
@@ -164,7 +172,7 @@ fn previous(event: &Event, revision: Revision, reader: &Reader) -> Option<mvccpb
 }
 
 /// Returns the kinds of events that pass etcd's watch filters. Unknown filters are ignored.
-fn kinds(filters: &[i32]) -> EventKinds {
+fn event_kinds_from_filters(filters: &[i32]) -> EventKinds {
     let has = |filter: FilterType| filters.contains(&(filter as i32));
     EventKinds { puts: !has(FilterType::Noput), deletes: !has(FilterType::Nodelete) }
 }

@@ -9,13 +9,13 @@ use std::collections::BinaryHeap;
 
 use bytes::Bytes;
 
-use super::prices::{COMMAND_PRICE, Cost, DELETED_KEY_BYTES, WRITTEN_COPIES};
-use crate::store::command::{Request, read_entry};
+use super::prices::{COMMAND_BASE_PRICE, COPIES_PER_WRITTEN_BYTE, Cost, DELETED_KEY_MEMORY_BYTES};
+use crate::store::command::{Request, decode_entry_commands};
 use crate::store::index::keyspace::ScanFields;
 use crate::store::key_range::KeyRange;
-use crate::store::read::range::{Plan, keys_looked_at};
+use crate::store::read::range::{RangePlan, visited_keys_max};
 use crate::store::reader::Reader;
-use crate::store::schema::{ROW_OVERHEAD_BYTES, signed};
+use crate::store::schema::{ROW_OVERHEAD_BYTES, len_to_i64};
 use crate::store::stock::is_etcd_entry;
 use kat_proto::etcdserverpb::compare::CompareTarget;
 use kat_proto::etcdserverpb::request_op::Request as Op;
@@ -23,9 +23,9 @@ use kat_proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeRequ
 use kat_proto::ids::LeaseId;
 
 /// The most index keys that an estimate visits on the thread of a connection.
-const QUICK_ESTIMATE_STEPS: usize = 128;
+const QUICK_ESTIMATE_KEYS_MAX: usize = 128;
 /// The cap on a command's estimated work. Costlier commands are applied one at a time anyway.
-const EFFORT_MAX: usize = 64 << 20;
+const COMMAND_PRICE_MAX: usize = 64 << 20;
 
 /// A request of etcd's KV service, or one operation of a txn.
 #[derive(Clone, Copy, Debug)]
@@ -70,14 +70,14 @@ impl Reader {
     /// Quickly estimates a request's cost, which takes a few microseconds per operation.
     #[doc(hidden)]
     pub fn estimate(&self, operation: Operation<'_>) -> Estimate {
-        self.estimate_within(operation, QUICK_ESTIMATE_STEPS)
+        self.estimate_within(operation, QUICK_ESTIMATE_KEYS_MAX)
     }
 
     /// Estimates a request's cost, visiting at most about `steps` keys of the index.
     #[doc(hidden)]
     pub fn estimate_within(&self, operation: Operation<'_>, steps: usize) -> Estimate {
-        let mut walk = Estimator::new(self, steps);
-        let cost = walk.operation(operation);
+        let mut walk = CostEstimator::new(self, steps);
+        let cost = walk.estimate_operation(operation);
         walk.finish(cost)
     }
 
@@ -87,41 +87,45 @@ impl Reader {
         &self,
         txn: &'a TxnRequest,
     ) -> (Estimate, [Option<CostliestOp<'a>>; 2]) {
-        let mut walk = Estimator::new(self, QUICK_ESTIMATE_STEPS);
-        let (cost, heaviest) = walk.txn(txn);
+        let mut walk = CostEstimator::new(self, QUICK_ESTIMATE_KEYS_MAX);
+        let (cost, heaviest) = walk.estimate_txn(txn);
         (walk.finish(cost), heaviest)
     }
 
     /// Estimates the cost of revoking a lease and deleting its keys.
     #[doc(hidden)]
     pub fn estimate_revocation(&self, id: LeaseId) -> Cost {
-        let (keys, key_bytes) = self.shared().state.read().leases.size(id);
+        let (keys, key_bytes) = self.shared_store().state.read().leases.key_count_and_bytes(id);
         Cost::of_deleting(keys, key_bytes)
     }
 
     /// Estimates a command's work for the raft log and the applier, in units of writing one byte.
     /// Returns `None` for small administrative and internal commands, which are rare, and for small
     /// lease checkpoints, which keep-alives wait for.
-    pub(crate) fn effort(&self, request: &Request) -> Option<u32> {
+    pub(crate) fn estimate_command_price(&self, request: &Request) -> Option<u32> {
         let bytes = request.encoded_len();
-        let cost = match (request, Operation::of(request)) {
+        let cost = match (request, Operation::from_request(request)) {
             (_, Some(operation)) => self.estimate(operation).cost,
             (Request::LeaseGrant(_), _) => Cost { writes: 1, ..Cost::default() },
             (Request::LeaseRevoke(revoke), _) => self.estimate_revocation(LeaseId(revoke.id)),
-            _ => (bytes > COMMAND_PRICE).then(Cost::default)?,
+            _ => (bytes > COMMAND_BASE_PRICE).then(Cost::default)?,
         };
         // All bytes of the request are in the log, whichever branch runs.
         let written_bytes = cost.written_bytes.max(bytes);
-        u32::try_from(Cost { written_bytes, ..cost }.price().min(EFFORT_MAX)).ok()
+        u32::try_from(Cost { written_bytes, ..cost }.price().min(COMMAND_PRICE_MAX)).ok()
     }
 
     /// Returns the key of the costliest operation, and the user, of the command at position `place`
     /// in an applied entry. Returns `None` for an entry in etcd's format.
-    pub(crate) fn key_and_user(&self, entry: &Bytes, place: usize) -> Option<(Bytes, String)> {
-        let commands = (!is_etcd_entry(entry)).then(|| read_entry(entry))?;
+    pub(crate) fn costliest_key_and_user(
+        &self,
+        entry: &Bytes,
+        place: usize,
+    ) -> Option<(Bytes, String)> {
+        let commands = (!is_etcd_entry(entry)).then(|| decode_entry_commands(entry))?;
         let (caller, request) = commands.into_iter().nth(place)?.1?;
-        let mut walk = Estimator::new(self, QUICK_ESTIMATE_STEPS);
-        walk.operation(Operation::of(&request)?);
+        let mut walk = CostEstimator::new(self, QUICK_ESTIMATE_KEYS_MAX);
+        walk.estimate_operation(Operation::from_request(&request)?);
         Some((walk.heaviest?.key.clone(), caller.user))
     }
 }
@@ -129,7 +133,7 @@ impl Reader {
 impl Cost {
     /// Returns the cost of deleting `keys` keys whose lengths add up to `key_bytes`.
     pub(in crate::store) fn of_deleting(keys: usize, key_bytes: usize) -> Cost {
-        let applier_bytes = DELETED_KEY_BYTES * keys + WRITTEN_COPIES * key_bytes;
+        let applier_bytes = DELETED_KEY_MEMORY_BYTES * keys + COPIES_PER_WRITTEN_BYTE * key_bytes;
         Cost { writes: keys, applier_bytes, ..Cost::default() }
     }
 }
@@ -145,7 +149,7 @@ impl<'a> Operation<'a> {
         }
     }
 
-    fn of(request: &'a Request) -> Option<Operation<'a>> {
+    fn from_request(request: &'a Request) -> Option<Operation<'a>> {
         match request {
             Request::Put(put) => Some(Operation::Put(put)),
             Request::DeleteRange(deletion) => Some(Operation::Delete(deletion)),
@@ -166,7 +170,7 @@ impl<'a> From<&'a Op> for Operation<'a> {
     }
 }
 
-struct Estimator<'r, 'a> {
+struct CostEstimator<'r, 'a> {
     reader: &'r Reader,
     steps: usize,
     estimate: Estimate,
@@ -179,10 +183,19 @@ struct Estimator<'r, 'a> {
     deleted: i64,
 }
 
-impl<'r, 'a> Estimator<'r, 'a> {
-    fn new(reader: &'r Reader, steps: usize) -> Estimator<'r, 'a> {
+impl<'r, 'a> CostEstimator<'r, 'a> {
+    fn new(reader: &'r Reader, steps: usize) -> CostEstimator<'r, 'a> {
         let (estimate, heaviest, puts, put_bytes, deleted) = Default::default();
-        Estimator { reader, steps, estimate, has_range: false, heaviest, puts, put_bytes, deleted }
+        CostEstimator {
+            reader,
+            steps,
+            estimate,
+            has_range: false,
+            heaviest,
+            puts,
+            put_bytes,
+            deleted,
+        }
     }
 
     fn finish(&self, cost: Cost) -> Estimate {
@@ -190,7 +203,7 @@ impl<'r, 'a> Estimator<'r, 'a> {
         Estimate { cost, is_linearizable, ..self.estimate }
     }
 
-    fn operation(&mut self, operation: Operation<'a>) -> Cost {
+    fn estimate_operation(&mut self, operation: Operation<'a>) -> Cost {
         let (op, key, end, cost) = match operation {
             Operation::Range(range) => {
                 self.estimate.is_linearizable |= !range.serializable;
@@ -200,19 +213,22 @@ impl<'r, 'a> Estimator<'r, 'a> {
                 let limit = range.limit.saturating_add(self.deleted * i64::from(range.limit > 0));
                 let further =
                     (limit > range.limit).then(|| RangeRequest { limit, ..range.clone() });
-                let cost = self.range(further.as_ref().unwrap_or(range)) + self.own_puts(range);
+                let cost = self.estimate_range(further.as_ref().unwrap_or(range))
+                    + self.cost_of_earlier_puts(range);
                 ("txn", &range.key, &range.range_end[..], cost)
             }
-            Operation::Put(put) => ("put", &put.key, &[][..], self.put(put)),
-            Operation::Delete(it) => ("delete", &it.key, &it.range_end[..], self.deletion(it)),
+            Operation::Put(put) => ("put", &put.key, &[][..], self.estimate_put(put)),
+            Operation::Delete(it) => {
+                ("delete", &it.key, &it.range_end[..], self.estimate_deletion(it))
+            }
             // The decoder bounds the nesting.
-            Operation::Txn(txn) => return self.txn(txn).0,
+            Operation::Txn(txn) => return self.estimate_txn(txn).0,
         };
-        self.note(CostliestOp { op, key, end, price: cost.price() });
+        self.track_costliest(CostliestOp { op, key, end, price: cost.price() });
         cost
     }
 
-    fn note(&mut self, part: CostliestOp<'a>) {
+    fn track_costliest(&mut self, part: CostliestOp<'a>) {
         // A read of one key never hides a write: Kubernetes compares or gets the key that it
         // writes.
         let rank = |it: &CostliestOp<'_>| (it.op != "txn" || !it.end.is_empty(), it.price);
@@ -221,13 +237,14 @@ impl<'r, 'a> Estimator<'r, 'a> {
         }
     }
 
-    fn txn(&mut self, txn: &'a TxnRequest) -> (Cost, [Option<CostliestOp<'a>>; 2]) {
-        let compares = txn.compare.iter().fold(Cost::default(), |sum, it| sum + self.compare(it));
+    fn estimate_txn(&mut self, txn: &'a TxnRequest) -> (Cost, [Option<CostliestOp<'a>>; 2]) {
+        let compares =
+            txn.compare.iter().fold(Cost::default(), |sum, it| sum + self.estimate_compare(it));
         let (before, known) = (self.heaviest, self.puts.len());
         let [failure, success] = [&txn.failure, &txn.success].map(|ops| {
             let mut cost = Cost::default();
             for op in ops.iter().filter_map(|op| op.request.as_ref()) {
-                cost = cost + self.operation(op.into());
+                cost = cost + self.estimate_operation(op.into());
                 self.estimate.is_nested |= matches!(op, Op::RequestTxn(_));
                 if let Op::RequestPut(put) = op {
                     self.puts.push(put);
@@ -238,54 +255,58 @@ impl<'r, 'a> Estimator<'r, 'a> {
         });
         self.puts.extend(success.2.into_iter().chain(failure.2));
         let heaviest = [success.1, failure.1];
-        heaviest.into_iter().flatten().for_each(|part| self.note(part));
-        (compares + success.0.max_each(failure.0), heaviest)
+        heaviest.into_iter().flatten().for_each(|part| self.track_costliest(part));
+        (compares + success.0.fieldwise_max(failure.0), heaviest)
     }
 
-    fn compare(&mut self, compare: &'a Compare) -> Cost {
+    fn estimate_compare(&mut self, compare: &'a Compare) -> Cost {
         let Compare { key, range_end: end, .. } = compare;
         let keys_only = compare.target != i32::from(CompareTarget::Value);
         let cost = match keys_only && end.is_empty() {
             true => Cost { looks: 1, ..Cost::default() },
-            false => Cost { held: 0, held_bytes: 0, ..self.keys(key, end, keys_only) },
+            false => Cost { held: 0, held_bytes: 0, ..self.estimate_key_read(key, end, keys_only) },
         };
-        self.note(CostliestOp { op: "txn", key, end, price: cost.price() });
+        self.track_costliest(CostliestOp { op: "txn", key, end, price: cost.price() });
         cost
     }
 
-    fn put(&mut self, put: &PutRequest) -> Cost {
+    fn estimate_put(&mut self, put: &PutRequest) -> Cost {
         self.estimate.writes = true;
         let reads = put.prev_kv || put.ignore_value || put.ignore_lease;
-        let mut old =
-            if reads { self.keys(&put.key, &Bytes::new(), false) } else { Cost::default() };
+        let mut old = if reads {
+            self.estimate_key_read(&put.key, &Bytes::new(), false)
+        } else {
+            Cost::default()
+        };
         if !put.prev_kv {
             (old.held, old.held_bytes) = (0, 0);
         }
         // A put with `ignore_value` writes the old value again.
         let kept = if put.ignore_value { old.read_bytes } else { 0 };
         let written_bytes = put.key.len() + put.value.len() + kept;
-        Cost { writes: 1, written_bytes, applier_bytes: WRITTEN_COPIES * kept, ..old }
+        Cost { writes: 1, written_bytes, applier_bytes: COPIES_PER_WRITTEN_BYTE * kept, ..old }
     }
 
-    fn deletion(&mut self, deletion: &DeleteRangeRequest) -> Cost {
+    fn estimate_deletion(&mut self, deletion: &DeleteRangeRequest) -> Cost {
         self.estimate.writes = true;
         let DeleteRangeRequest { key, range_end, prev_kv } = deletion;
-        let old = if *prev_kv { self.keys(key, range_end, false) } else { Cost::default() };
+        let old =
+            if *prev_kv { self.estimate_key_read(key, range_end, false) } else { Cost::default() };
         if range_end.is_empty() {
             self.deleted += 1;
             return old + Cost::of_deleting(1, 0);
         }
-        let Cost { looks, held, held_bytes, .. } = self.keys(key, range_end, true);
+        let Cost { looks, held, held_bytes, .. } = self.estimate_key_read(key, range_end, true);
         // Deletions may overlap, but each key is deleted once.
         if self.deleted.unsigned_abs() > self.reader.keys_total() {
             return old;
         }
-        self.deleted += signed(held as u64);
+        self.deleted += len_to_i64(held as u64);
         Cost { looks, ..old } + Cost::of_deleting(held, held_bytes)
     }
 
     /// Returns the cost that the txn's earlier puts add to one of its ranges.
-    fn own_puts(&mut self, request: &RangeRequest) -> Cost {
+    fn cost_of_earlier_puts(&mut self, request: &RangeRequest) -> Cost {
         if self.puts.is_empty() || request.count_only {
             return Cost::default();
         }
@@ -301,93 +322,98 @@ impl<'r, 'a> Estimator<'r, 'a> {
         Cost { looks: held, reads: held, held, held_bytes, ..Cost::default() }
     }
 
-    fn keys(&mut self, key: &Bytes, range_end: &Bytes, keys_only: bool) -> Cost {
+    fn estimate_key_read(&mut self, key: &Bytes, range_end: &Bytes, keys_only: bool) -> Cost {
         let (key, range_end) = (key.clone(), range_end.clone());
-        self.range(&RangeRequest { key, range_end, keys_only, ..RangeRequest::default() })
+        self.estimate_range(&RangeRequest { key, range_end, keys_only, ..RangeRequest::default() })
     }
 
-    fn range(&mut self, request: &RangeRequest) -> Cost {
+    fn estimate_range(&mut self, request: &RangeRequest) -> Cost {
         let one = Cost { looks: 1, ..Cost::default() };
-        let shared = self.reader.shared();
+        let shared = self.reader.shared_store();
         let state = shared.state.read();
         let (keyspace, newest) = (&state.keyspace, state.published.revision);
         // A future revision may have arrived by the time that the request runs.
-        let at = state.published.resolve(request.revision.min(newest));
-        let (Ok(plan), Ok(at)) = (Plan::new(request), at) else { return one };
+        let at = state.published.resolve_revision(request.revision.min(newest));
+        let (Ok(plan), Ok(at)) = (RangePlan::new(request), at) else { return one };
         let holding = |looks, held, held_bytes| {
-            let reads_rows = plan.needs_rows() || at < newest;
+            let reads_rows = plan.needs_values() || at < newest;
             let (reads, read_bytes) = if reads_rows { (held, held_bytes) } else { (0, 0) };
             Cost { looks, reads, read_bytes, held, held_bytes, ..Cost::default() }
         };
         if request.range_end.is_empty() {
-            let pick = keyspace.pick(&request.key, at).filter(|_| !request.count_only);
-            let key_bytes = (!plan.needs_rows()).then_some(request.key.len());
+            let pick = keyspace.lookup_at(&request.key, at).filter(|_| !request.count_only);
+            let key_bytes = (!plan.needs_values()).then_some(request.key.len());
             return pick.map_or(one, |pick| holding(1, 1, key_bytes.unwrap_or(pick.row_len())));
         }
         if request.count_only && request.revision <= 0 {
             return one;
         }
         let range = KeyRange::new(&request.key, &request.range_end);
-        let (live, sums) = keyspace.tree().sum(&range.from, range.to.as_deref());
+        let (live, sums) = keyspace.tree().range_totals(&range.from, range.to.as_deref());
         let [live_bytes, old_bytes] =
             [sums.live, sums.history].map(|it| it.try_into().unwrap_or(0));
         // Deleted keys stay in the index until a compaction, and a walk has to pass them.
-        let dead =
-            usize::min(old_bytes / ROW_OVERHEAD_BYTES, keyspace.tree().len() - keyspace.len());
+        let dead = usize::min(
+            old_bytes / ROW_OVERHEAD_BYTES,
+            keyspace.tree().len() - keyspace.live_key_count(),
+        );
         drop(state);
         let (keys, bytes) = if at < newest { (live + dead, old_bytes) } else { (live, 0) };
-        let wanted = keys.min(keys_looked_at(request));
+        let wanted = keys.min(visited_keys_max(request));
         // Only the newest revision has its count in the tree.
         let counted = Cost { looks: if request.revision > 0 { live + dead } else { 1 }, ..one };
         if request.count_only || range.is_empty() {
             return counted;
         }
         let bound = holding(wanted + dead, wanted, bytes + live_bytes - live * ROW_OVERHEAD_BYTES);
-        if at == newest && dead == 0 && plan.holds_all_rows() {
-            return bound.max_each(counted);
+        if at == newest && dead == 0 && plan.returns_all_rows() {
+            return bound.fieldwise_max(counted);
         }
         let may_walk = wanted <= self.steps;
-        let walked = Cost::uncounted(|| may_walk.then(|| self.walk(&plan, request, range, at))?);
+        let walked = Cost::run_uncounted(|| {
+            may_walk.then(|| self.estimate_by_index_scan(&plan, request, range, at))?
+        });
         self.estimate.is_loose |= walked.is_none();
-        walked.unwrap_or(bound).max_each(counted)
+        walked.unwrap_or(bound).fieldwise_max(counted)
     }
 
     /// Estimates a range's cost by scanning the index; `None` if the limit on visited keys is
     /// reached. For a range with a limit, the longest rows count, because any row may sort first.
-    fn walk(
+    fn estimate_by_index_scan(
         &mut self,
-        plan: &Plan<'_>,
+        plan: &RangePlan<'_>,
         request: &RangeRequest,
         KeyRange { from, to }: KeyRange,
         at: i64,
     ) -> Option<Cost> {
         let (mut cost, mut longest) = (Cost::default(), BinaryHeap::new());
-        let (mut next, mut left) = (Some(from), keys_looked_at(request));
-        let wants = ScanFields { keys: !plan.needs_rows(), bodies: false };
+        let (mut next, mut left) = (Some(from), visited_keys_max(request));
+        let wants = ScanFields { keys: !plan.needs_values(), bodies: false };
         while let Some(from) = next.filter(|_| left > 0) {
-            if self.steps == 0 || !self.reader.pace()() {
+            if self.steps == 0 || !self.reader.pace_callback()() {
                 return None;
             }
-            let (before, shared) = (Cost::thread_total(), self.reader.shared());
+            let (before, shared) = (Cost::thread_total(), self.reader.shared_store());
             let within = (&*from, to.as_deref());
             let picks;
             (picks, next) =
-                shared.state.read().keyspace.slice(within, at, (left, usize::MAX), wants);
-            let looks = Cost::done_since(before).looks;
+                shared.state.read().keyspace.scan_slice(within, at, (left, usize::MAX), wants);
+            let looks = Cost::thread_work_since(before).looks;
             (self.steps, left) = (self.steps.saturating_sub(looks), left - picks.len());
             cost.looks += looks;
-            for pick in picks.iter().filter(|pick| plan.holds_mod(pick.version.main)) {
-                if plan.sorts_values() || pick.head.is_none() {
+            for pick in picks.iter().filter(|pick| plan.accepts_mod_revision(pick.version.main)) {
+                if plan.sorts_by_value() || pick.head.is_none() {
                     (cost.reads, cost.read_bytes) =
                         (cost.reads + 1, cost.read_bytes + pick.row_len());
                 }
-                if pick.head.is_some_and(|head| !plan.holds_create(head.create_revision)) {
+                if pick.head.is_some_and(|head| !plan.accepts_create_revision(head.create_revision))
+                {
                     continue;
                 }
                 let bytes = if wants.keys { pick.key.len() } else { pick.row_len() };
                 (cost.held, cost.held_bytes) = (cost.held + 1, cost.held_bytes + bytes);
-                longest.extend((plan.keys_held() < usize::MAX).then_some(Reverse(bytes)));
-                if cost.held > plan.keys_held()
+                longest.extend((plan.buffered_keys_max() < usize::MAX).then_some(Reverse(bytes)));
+                if cost.held > plan.buffered_keys_max()
                     && let Some(Reverse(shortest)) = longest.pop()
                 {
                     (cost.held, cost.held_bytes) = (cost.held - 1, cost.held_bytes - shortest);
@@ -395,6 +421,6 @@ impl<'r, 'a> Estimator<'r, 'a> {
             }
         }
         let (reads, read_bytes) = if wants.keys { (0, 0) } else { (cost.held, cost.held_bytes) };
-        Some(cost.max_each(Cost { reads, read_bytes, ..cost }))
+        Some(cost.fieldwise_max(Cost { reads, read_bytes, ..cost }))
     }
 }

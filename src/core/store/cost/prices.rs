@@ -5,21 +5,21 @@ use std::ops::Add;
 
 // Prices of work. The unit is the work of writing one byte: a few nanoseconds.
 /// The fixed cost of any command and its RPC, in units of the work of writing one byte.
-pub(super) const COMMAND_PRICE: usize = 2 << 10;
+pub(super) const COMMAND_BASE_PRICE: usize = 2 << 10;
 /// The cost of putting or deleting one key, in units of the work of writing one byte.
 const KEY_WRITE_PRICE: usize = 512;
 /// The cost of visiting one key in the index, in units of the work of writing one byte.
 const KEY_VISIT_PRICE: usize = 16;
 /// The cost of reading one row, in units of the work of writing one byte. Every
-/// `READ_BYTES_PER_UNIT` bytes of the row add one unit.
+/// `READ_BYTES_PER_PRICE_UNIT` bytes of the row add one unit.
 const ROW_READ_PRICE: usize = 256;
-const READ_BYTES_PER_UNIT: usize = 4;
+const READ_BYTES_PER_PRICE_UNIT: usize = 4;
 
 // Memory until an entry is applied, in bytes.
 /// The memory for one deleted key, in bytes: its event, and its row in the batch and the memtable.
-pub(crate) const DELETED_KEY_BYTES: usize = 600;
+pub(crate) const DELETED_KEY_MEMORY_BYTES: usize = 600;
 /// The number of copies in memory of each byte that the applier writes.
-pub(crate) const WRITTEN_COPIES: usize = 5;
+pub(crate) const COPIES_PER_WRITTEN_BYTE: usize = 5;
 
 /// The work and the memory that a request needs, as counts of keys, rows and bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -44,7 +44,7 @@ pub struct Cost {
 
 thread_local! {
     /// All work that this thread has done in any store.
-    static DONE: RefCell<Cost> = RefCell::default();
+    static THREAD_WORK_TOTAL: RefCell<Cost> = RefCell::default();
 }
 
 impl Cost {
@@ -52,45 +52,45 @@ impl Cost {
     pub(crate) fn price(self) -> usize {
         let reading = KEY_VISIT_PRICE * self.looks
             + ROW_READ_PRICE * self.reads
-            + self.read_bytes / READ_BYTES_PER_UNIT;
-        COMMAND_PRICE + reading + KEY_WRITE_PRICE * self.writes + self.written_bytes
+            + self.read_bytes / READ_BYTES_PER_PRICE_UNIT;
+        COMMAND_BASE_PRICE + reading + KEY_WRITE_PRICE * self.writes + self.written_bytes
     }
 
     /// Returns the number of keys visited or written.
-    pub(crate) fn keys(self) -> usize {
+    pub(crate) fn touched_key_count(self) -> usize {
         self.looks + self.writes
     }
 
     /// Returns the current thread's running total of store work.
     pub(crate) fn thread_total() -> Cost {
-        DONE.with_borrow(|done| *done)
+        THREAD_WORK_TOTAL.with_borrow(|done| *done)
     }
 
     /// Returns the work that this thread has done since an earlier result of
     /// [`Cost::thread_total`].
-    pub(crate) fn done_since(before: Cost) -> Cost {
-        Cost::thread_total().zip(before, usize::saturating_sub)
+    pub(crate) fn thread_work_since(before: Cost) -> Cost {
+        Cost::thread_total().combine_fields(before, usize::saturating_sub)
     }
 
     /// Adds to this thread's work counters.
-    pub(in crate::store) fn count(add: impl FnOnce(&mut Cost)) {
-        DONE.with_borrow_mut(add);
+    pub(in crate::store) fn add_to_thread_total(add: impl FnOnce(&mut Cost)) {
+        THREAD_WORK_TOTAL.with_borrow_mut(add);
     }
 
     /// Runs `work` without adding to this thread's work counters. Used for a preparatory pass over
     /// keys that the real read counts later.
-    pub(in crate::store) fn uncounted<T>(work: impl FnOnce() -> T) -> T {
+    pub(in crate::store) fn run_uncounted<T>(work: impl FnOnce() -> T) -> T {
         let (before, result) = (Cost::thread_total(), work());
-        DONE.set(before);
+        THREAD_WORK_TOTAL.set(before);
         result
     }
 
     /// Returns the field-wise maximum of two costs, for two branches of which only one runs.
-    pub(super) fn max_each(self, other: Cost) -> Cost {
-        self.zip(other, usize::max)
+    pub(super) fn fieldwise_max(self, other: Cost) -> Cost {
+        self.combine_fields(other, usize::max)
     }
 
-    fn zip(self, other: Cost, join: impl Fn(usize, usize) -> usize) -> Cost {
+    fn combine_fields(self, other: Cost, join: impl Fn(usize, usize) -> usize) -> Cost {
         Cost {
             looks: join(self.looks, other.looks),
             reads: join(self.reads, other.reads),
@@ -108,6 +108,6 @@ impl Add for Cost {
     type Output = Cost;
 
     fn add(self, other: Cost) -> Cost {
-        self.zip(other, usize::saturating_add)
+        self.combine_fields(other, usize::saturating_add)
     }
 }

@@ -38,27 +38,27 @@ impl Reader {
     /// Estimates the size of a range's response, up to the limit `max`. Returns zero if the range's
     /// revision is compacted or in the future.
     pub fn weigh_range(&self, request: &RangeRequest, max: Weight) -> Weight {
-        let weigh = |_| self.weigh(Operation::Range(request), max);
-        self.view(request.revision).map(weigh).unwrap_or_default()
+        let weigh = |_| self.estimate_response_size(Operation::Range(request), max);
+        self.pin_revision(request.revision).map(weigh).unwrap_or_default()
     }
 
     /// Estimates the size of the response to a deletion with `prev_kv`, up to the limit `max`.
     pub fn weigh_deletion(&self, request: &DeleteRangeRequest, max: Weight) -> Weight {
-        self.weigh(Operation::Delete(request), max)
+        self.estimate_response_size(Operation::Delete(request), max)
     }
 
     /// Estimates the response size of a txn's heavier branch, up to the limit `max`.
     pub fn weigh_txn(&self, request: &TxnRequest, max: Weight) -> Weight {
-        self.weigh(Operation::Txn(request), max)
+        self.estimate_response_size(Operation::Txn(request), max)
     }
 
     /// Returns the number and size of a lease's keys; zero if the lease does not exist.
     pub fn weigh_lease(&self, id: LeaseId) -> Weight {
-        let (keys, bytes) = self.shared().state.read().leases.size(id);
+        let (keys, bytes) = self.shared_store().state.read().leases.key_count_and_bytes(id);
         Weight { keys, bytes, looks: keys }
     }
 
-    fn weigh(&self, operation: Operation<'_>, max: Weight) -> Weight {
+    fn estimate_response_size(&self, operation: Operation<'_>, max: Weight) -> Weight {
         let steps = max.keys.min(max.bytes).min(max.looks);
         let Cost { held, held_bytes, looks, .. } = self.estimate_within(operation, steps).cost;
         Weight { keys: held.min(max.keys), bytes: held_bytes, looks: looks.min(max.looks) }
@@ -67,18 +67,20 @@ impl Reader {
     /// Estimates the memory of the index of keys and leases from a sample, in bytes.
     #[doc(hidden)]
     pub fn index_bytes(&self) -> u64 {
-        let shared = self.shared();
+        let shared = self.shared_store();
         let state = shared.state.read();
         let (keyspace, tree) = (&state.keyspace, state.keyspace.tree());
-        let sampled = tree.memory(|key| match key.old_versions().min(SAMPLED_VERSIONS_MAX) {
-            0 if key.lease() == 0 => 0,
-            versions => KEY_EXTRAS_BYTES + versions * size_of::<Version>(),
+        let sampled = tree.estimate_memory_bytes(|key| {
+            match key.old_version_count().min(SAMPLED_VERSIONS_MAX) {
+                0 if key.lease() == 0 => 0,
+                versions => KEY_EXTRAS_BYTES + versions * size_of::<Version>(),
+            }
         });
         // Each revision since the compaction has left a version, also where the sample missed it.
         let revisions = usize::try_from(keyspace.revision - state.published.compacted.max(0));
-        let versions = revisions.unwrap_or(0).min(keyspace.bytes() / ROW_OVERHEAD_BYTES);
-        let least =
-            tree.memory(|_| 0) + versions.saturating_sub(keyspace.len()) * size_of::<Version>();
-        (sampled.max(least) + state.leases.memory()) as u64
+        let versions = revisions.unwrap_or(0).min(keyspace.quota_bytes() / ROW_OVERHEAD_BYTES);
+        let least = tree.estimate_memory_bytes(|_| 0)
+            + versions.saturating_sub(keyspace.live_key_count()) * size_of::<Version>();
+        (sampled.max(least) + state.leases.memory_bytes()) as u64
     }
 }

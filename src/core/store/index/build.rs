@@ -1,25 +1,25 @@
 //! Bulk-loads a tree from sorted entries, node by node, without any search.
 //!
-//! A [`Builder`] packs ascending entries into the leaves of a [`Run`]. Runs are merged, and the
-//! last one gets the branches of a [`Tree`].
+//! A [`RunBuilder`] packs ascending entries into the leaves of a [`SortedRun`]. Runs are merged,
+//! and the last one gets the branches of a [`Tree`].
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use super::{
-    BRANCH_CHILDREN_MAX, Branch, Key, LEAF_ENTRIES_MAX, Leaf, Node, SortedKeys, Tree, TreeValue,
-    common_length,
+    BRANCH_CHILDREN_MAX, Branch, KeyRef, LEAF_ENTRIES_MAX, Leaf, Node, SortedKeys, Tree, TreeValue,
+    common_prefix_len,
 };
 
 /// A sorted run of entries, packed into non-empty leaves.
-pub(in crate::store::index) struct Run<V> {
+pub(in crate::store::index) struct SortedRun<V> {
     leaves: Vec<Leaf<V>>,
     len: usize,
 }
 
 /// A builder that packs ascending entries into a run.
-pub(in crate::store::index) struct Builder<V> {
-    run: Run<V>,
+pub(in crate::store::index) struct RunBuilder<V> {
+    run: SortedRun<V>,
     /// The entries of the next leaf: all keys in one buffer, and where each begins and ends.
     bytes: Vec<u8>,
     bounds: Vec<(usize, usize)>,
@@ -27,19 +27,19 @@ pub(in crate::store::index) struct Builder<V> {
     marks: u64,
 }
 
-impl<V> Default for Builder<V> {
+impl<V> Default for RunBuilder<V> {
     fn default() -> Self {
-        let run = Run { leaves: Vec::new(), len: 0 };
-        Builder { run, bytes: Vec::new(), bounds: Vec::new(), values: Vec::new(), marks: 0 }
+        let run = SortedRun { leaves: Vec::new(), len: 0 };
+        RunBuilder { run, bytes: Vec::new(), bounds: Vec::new(), values: Vec::new(), marks: 0 }
     }
 }
 
-impl<V> Builder<V> {
+impl<V> RunBuilder<V> {
     /// Adds an entry, whose key must be greater than all earlier keys. `marked` says whether the
     /// tree counts the entry as live.
     pub(in crate::store::index) fn push(&mut self, key: &[u8], value: V, marked: bool) {
         if self.values.len() == LEAF_ENTRIES_MAX {
-            self.end_leaf();
+            self.finish_leaf();
         }
         if self.values.is_empty() {
             self.values.reserve_exact(LEAF_ENTRIES_MAX);
@@ -51,27 +51,30 @@ impl<V> Builder<V> {
     }
 
     /// Returns the value of the last added entry, if that entry's key is `key`.
-    pub(in crate::store::index) fn last_of(&mut self, key: &[u8]) -> Option<&mut V> {
+    pub(in crate::store::index) fn last_value_for_key(&mut self, key: &[u8]) -> Option<&mut V> {
         let (start, _) = self.bounds.last()?;
         self.values.last_mut().filter(|_| self.bytes[*start..] == *key)
     }
 
-    /// Sets whether the last added entry, which [`Builder::last_of`] has returned, counts as live.
-    pub(in crate::store::index) fn mark_last(&mut self, marked: bool) {
+    /// Sets whether the last added entry, which [`RunBuilder::last_value_for_key`] has returned,
+    /// counts as live.
+    pub(in crate::store::index) fn set_last_entry_mark(&mut self, marked: bool) {
         let at = self.values.len() - 1;
         self.marks = self.marks & !(1 << at) | u64::from(marked) << at;
     }
 
-    pub(in crate::store::index) fn finish(mut self) -> Run<V> {
-        self.end_leaf();
+    pub(in crate::store::index) fn finish(mut self) -> SortedRun<V> {
+        self.finish_leaf();
         self.run
     }
 
-    fn end_leaf(&mut self) {
+    fn finish_leaf(&mut self) {
         if self.values.is_empty() {
             return;
         }
-        let keys = SortedKeys::of(self.bounds.iter().map(|(start, end)| &self.bytes[*start..*end]));
+        let keys = SortedKeys::from_sorted(
+            self.bounds.iter().map(|(start, end)| &self.bytes[*start..*end]),
+        );
         let (mut values, marks) = (std::mem::take(&mut self.values), self.marks);
         values.shrink_to_fit();
         self.bytes.clear();
@@ -81,7 +84,7 @@ impl<V> Builder<V> {
     }
 
     fn push_leaf(&mut self, leaf: Leaf<V>) {
-        self.end_leaf();
+        self.finish_leaf();
         self.run.len += leaf.values.len();
         self.run.leaves.push(leaf);
     }
@@ -96,13 +99,13 @@ struct MergeInput<V> {
 }
 
 impl<V> MergeInput<V> {
-    fn new(run: Run<V>) -> Self {
+    fn new(run: SortedRun<V>) -> Self {
         let (keys, values) = (SortedKeys::default(), Vec::new().into_iter());
         MergeInput { leaves: run.leaves.into_iter(), keys, values, marks: 0 }
     }
 
     /// Copies the next key into `key`. Returns false at the end of the run.
-    fn peek(&self, key: &mut Vec<u8>) -> bool {
+    fn peek_key(&self, key: &mut Vec<u8>) -> bool {
         match (self.values.len(), self.leaves.as_slice()) {
             (0, []) => return false,
             (0, [next, ..]) => next.keys.get(0).copy_to(key),
@@ -112,15 +115,16 @@ impl<V> MergeInput<V> {
     }
 
     /// Takes the run's next leaf whole, if all its keys are below `limit`; `None` means no limit.
-    fn take_leaf(&mut self, limit: Option<&[u8]>) -> Option<Leaf<V>> {
+    fn take_leaf_below(&mut self, limit: Option<&[u8]>) -> Option<Leaf<V>> {
         let next = self.leaves.as_slice().first().filter(|_| self.values.len() == 0)?;
-        let is_below = limit.is_none_or(|limit| next.keys.find(limit) == Err(next.keys.len()));
+        let is_below =
+            limit.is_none_or(|limit| next.keys.binary_search(limit) == Err(next.keys.len()));
         is_below.then(|| self.leaves.next())?
     }
 
-    /// Takes the next entry, whose key [`MergeInput::peek`] has returned. Returns its value, and
-    /// whether it is marked as live.
-    fn take(&mut self) -> (V, bool) {
+    /// Takes the next entry, whose key [`MergeInput::peek_key`] has returned. Returns its value,
+    /// and whether it is marked as live.
+    fn take_entry(&mut self) -> (V, bool) {
         if self.values.len() == 0 {
             let Leaf { keys, values, marks } = self.leaves.next().expect("a key was seen");
             (self.keys, self.values, self.marks) = (keys, values.into_iter(), marks);
@@ -131,7 +135,7 @@ impl<V> MergeInput<V> {
     }
 }
 
-impl<V: TreeValue> Run<V> {
+impl<V: TreeValue> SortedRun<V> {
     pub(in crate::store::index) fn len(&self) -> usize {
         self.len
     }
@@ -139,39 +143,39 @@ impl<V: TreeValue> Run<V> {
     /// Merges sorted runs into one. For a key in two runs, `combine` adds the later run's value to
     /// the earlier run's value, and returns whether the result is marked as live.
     pub(in crate::store::index) fn merge(
-        runs: Vec<Run<V>>,
+        runs: Vec<SortedRun<V>>,
         combine: impl Fn(&mut V, V) -> bool,
-    ) -> Run<V> {
-        let ends: Vec<_> = runs.iter().flat_map(Run::ends).collect();
-        let prefix = ends.iter().map(|key| common_length(key, &ends[0])).min().unwrap_or(0);
+    ) -> SortedRun<V> {
+        let ends: Vec<_> = runs.iter().flat_map(SortedRun::first_and_last_key).collect();
+        let prefix = ends.iter().map(|key| common_prefix_len(key, &ends[0])).min().unwrap_or(0);
         let mut sources: Vec<_> = runs.into_iter().map(MergeInput::new).collect();
         let mut waiting = BinaryHeap::new();
         for (number, source) in sources.iter().enumerate() {
             let mut key = Vec::new();
-            if source.peek(&mut key) {
-                waiting.push(Reverse((head(&key[prefix..]), key, number)));
+            if source.peek_key(&mut key) {
+                waiting.push(Reverse((sort_prefix_u128(&key[prefix..]), key, number)));
             }
         }
-        let mut builder = Builder::default();
+        let mut builder = RunBuilder::default();
         // The run with the smallest key stays out of the heap: it often has the next keys too.
         let mut least = waiting.pop().map(|Reverse(least)| least);
         while let Some(next) = &mut least {
             let (key, source) = (&mut next.1, &mut sources[next.2]);
             let limit = waiting.peek().map(|Reverse((_, key, _))| &key[..]);
-            if let Some(earlier) = builder.last_of(key) {
-                let marked = combine(earlier, source.take().0);
-                builder.mark_last(marked);
-            } else if let Some(leaf) = source.take_leaf(limit) {
+            if let Some(earlier) = builder.last_value_for_key(key) {
+                let marked = combine(earlier, source.take_entry().0);
+                builder.set_last_entry_mark(marked);
+            } else if let Some(leaf) = source.take_leaf_below(limit) {
                 builder.push_leaf(leaf);
             } else {
-                let (value, marked) = source.take();
+                let (value, marked) = source.take_entry();
                 builder.push(key, value, marked);
             }
-            if !source.peek(key) {
+            if !source.peek_key(key) {
                 least = waiting.pop().map(|Reverse(least)| least);
                 continue;
             }
-            next.0 = head(&key[prefix..]);
+            next.0 = sort_prefix_u128(&key[prefix..]);
             if let Some(mut top) = waiting.peek_mut().filter(|top| top.0 < *next) {
                 std::mem::swap(&mut top.0, next);
             }
@@ -180,28 +184,32 @@ impl<V: TreeValue> Run<V> {
     }
 
     /// Returns the first and the last key, if there are any.
-    fn ends(&self) -> impl Iterator<Item = Vec<u8>> {
+    fn first_and_last_key(&self) -> impl Iterator<Item = Vec<u8>> {
         let first = self.leaves.first().map(|leaf| leaf.keys.get(0));
         let last = self.leaves.last().map(|leaf| leaf.keys.get(leaf.keys.len() - 1));
-        first.into_iter().chain(last).map(Key::to_vec)
+        first.into_iter().chain(last).map(KeyRef::to_vec)
     }
 
     /// Returns the first key of one leaf in `every`, as a sample of the run's keys.
-    pub(in crate::store::index) fn sample(&self, every: usize) -> impl Iterator<Item = Vec<u8>> {
+    pub(in crate::store::index) fn sample_keys(
+        &self,
+        every: usize,
+    ) -> impl Iterator<Item = Vec<u8>> {
         self.leaves.iter().step_by(every).map(|leaf| leaf.keys.get(0).to_vec())
     }
 
     /// Splits the run: keeps the entries that sort before `key`, and returns the others.
-    pub(in crate::store::index) fn split_off(&mut self, key: &[u8]) -> Run<V> {
-        let at = self.leaves.partition_point(|leaf| leaf.position(key) > 0);
+    pub(in crate::store::index) fn split_off(&mut self, key: &[u8]) -> SortedRun<V> {
+        let at = self.leaves.partition_point(|leaf| leaf.lower_bound(key) > 0);
         let mut leaves = self.leaves.split_off(at);
-        if let Some(last) = self.leaves.last_mut().filter(|it| it.position(key) < it.keys.len()) {
-            leaves.insert(0, last.split_off(last.position(key)).1);
+        if let Some(last) = self.leaves.last_mut().filter(|it| it.lower_bound(key) < it.keys.len())
+        {
+            leaves.insert(0, last.split_off(last.lower_bound(key)).1);
         }
         self.leaves.shrink_to_fit();
         let len = leaves.iter().map(|leaf| leaf.keys.len()).sum();
         self.len -= len;
-        Run { leaves, len }
+        SortedRun { leaves, len }
     }
 
     /// Turns the run into a tree, by building the branches above its leaves.
@@ -209,7 +217,7 @@ impl<V: TreeValue> Run<V> {
         if self.leaves.is_empty() {
             return Tree::new();
         }
-        let between = self.leaves.windows(2).map(|pair| pair[0].separator(&pair[1]));
+        let between = self.leaves.windows(2).map(|pair| pair[0].separator_before(&pair[1]));
         let separators: Vec<_> = [Vec::new()].into_iter().chain(between).collect();
         let nodes = separators.into_iter().zip(self.leaves.into_iter().map(Node::Leaf));
         Tree { root: build_branches(nodes.collect()), len: self.len }
@@ -217,7 +225,7 @@ impl<V: TreeValue> Run<V> {
 }
 
 /// Returns the first 16 bytes of `suffix` as a number, which sorts as those bytes do.
-fn head(suffix: &[u8]) -> u128 {
+fn sort_prefix_u128(suffix: &[u8]) -> u128 {
     let (mut bytes, length) = ([0; 16], suffix.len().min(16));
     bytes[..length].copy_from_slice(&suffix[..length]);
     u128::from_be_bytes(bytes)
@@ -233,7 +241,7 @@ fn build_branches<V: TreeValue>(mut nodes: Vec<(Vec<u8>, Node<V>)>) -> Node<V> {
             let share = len * (number + 1) / branches - len * number / branches;
             let (mut starts, children): (Vec<_>, Vec<_>) = below.by_ref().take(share).unzip();
             let summaries = children.iter().map(Node::summary).collect();
-            let separators = SortedKeys::of(starts[1..].iter().map(Vec::as_slice));
+            let separators = SortedKeys::from_sorted(starts[1..].iter().map(Vec::as_slice));
             (starts.swap_remove(0), Node::Branch(Branch { separators, children, summaries }))
         };
         nodes = (0..branches).map(branch).collect();

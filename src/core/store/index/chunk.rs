@@ -1,21 +1,21 @@
-//! [`Chunk`]: collects rows in the order of their revisions, and sorts them by key.
+//! [`RowSortBuffer`]: collects rows in the order of their revisions, and sorts them by key.
 
 use super::key::KeyIndex;
-use super::keyspace::{KeyMetadata, row_len};
-use super::sorted_keys::common_length;
-use super::tree::{Builder, Run};
+use super::keyspace::{KeyMetadata, row_len_u32};
+use super::sorted_keys::common_prefix_len;
+use super::tree::{RunBuilder, SortedRun};
 use crate::store::body::KeyValueRef;
 use crate::store::rows::stored::StoredRow;
 use crate::store::schema::Version;
 
 /// The total length of buffered keys, in bytes, at which a chunk of rows is full and gets sorted.
-const KEY_BYTES_MAX: usize = 16 << 20;
+const CHUNK_KEY_BYTES_MAX: usize = 16 << 20;
 /// The number of bytes of each key that one pass of the sort compares.
-const DIGIT_BYTES: usize = 15;
+const RADIX_DIGIT_BYTES: usize = 15;
 
 #[derive(Default)]
-pub(super) struct Chunk {
-    rows: Vec<Row>,
+pub(super) struct RowSortBuffer {
+    rows: Vec<BufferedRow>,
     /// The keys of all rows, one after the other.
     keys: Vec<u8>,
     /// The sort order: for each row, the part of its key that is being compared, and the row's
@@ -24,7 +24,7 @@ pub(super) struct Chunk {
 }
 
 /// The fields of a row that the index needs, and the position of its key in the chunk's buffer.
-struct Row {
+struct BufferedRow {
     version: Version,
     head: KeyMetadata,
     key: std::ops::Range<usize>,
@@ -34,16 +34,16 @@ struct Row {
 pub(super) struct SortedChunk {
     /// The revision of the first row.
     pub(super) first: i64,
-    pub(super) run: Run<KeyIndex>,
+    pub(super) run: SortedRun<KeyIndex>,
     /// The approximate number of the chunk's keys that may also have rows in other chunks.
     pub(super) repeats: usize,
     /// An upper bound for the memory of an average entry, in bytes.
     pub(super) entry_bytes: usize,
 }
 
-impl Chunk {
+impl RowSortBuffer {
     pub(super) fn is_full(&self, rows_max: usize) -> bool {
-        self.rows.len() >= rows_max || self.keys.len() >= KEY_BYTES_MAX
+        self.rows.len() >= rows_max || self.keys.len() >= CHUNK_KEY_BYTES_MAX
     }
 
     pub(super) fn push(&mut self, version: Version, row: &StoredRow<'_>) {
@@ -52,23 +52,27 @@ impl Chunk {
             create_revision,
             version: count,
             lease,
-            row_len: row_len(row.whole_len()),
+            row_len: row_len_u32(row.uncompressed_len()),
         };
-        self.rows.push(Row { version, head, key: self.keys.len()..self.keys.len() + key.len() });
+        self.rows.push(BufferedRow {
+            version,
+            head,
+            key: self.keys.len()..self.keys.len() + key.len(),
+        });
         self.keys.extend_from_slice(key);
     }
 
     /// Sorts the buffered rows into index entries, and empties the chunk; `None` if it has no rows.
-    pub(super) fn take(&mut self) -> Option<SortedChunk> {
+    pub(super) fn take_sorted(&mut self) -> Option<SortedChunk> {
         let first = self.rows.first()?.version.main;
         self.sort();
-        let mut builder = Builder::<KeyIndex>::default();
+        let mut builder = RunBuilder::<KeyIndex>::default();
         for row in self.order.iter().map(|(_, at)| &self.rows[*at]) {
             let (key, is_alive) = (&self.keys[row.key.clone()], !row.version.deleted);
-            if let Some(index) = builder.last_of(key) {
-                index.push(row.version);
+            if let Some(index) = builder.last_value_for_key(key) {
+                index.push_version(row.version);
                 index.set_metadata(row.head);
-                builder.mark_last(is_alive);
+                builder.set_last_entry_mark(is_alive);
             } else {
                 let mut index = KeyIndex::new(row.version);
                 index.set_metadata(row.head);
@@ -91,29 +95,30 @@ impl Chunk {
         while let Some((order, depth)) = unsorted.pop() {
             let rest = |at: usize| &self.keys[self.rows[at].key.clone()][depth..];
             let common = order.iter().fold(rest(order[0].1), |common, (_, at)| {
-                &common[..common_length(common, rest(*at))]
+                &common[..common_prefix_len(common, rest(*at))]
             });
             for (number, at) in &mut *order {
-                *number = digit(&rest(*at)[common.len()..]);
+                *number = radix_digit(&rest(*at)[common.len()..]);
             }
             // Stable, and quick for rows that are nearly in order.
             order.sort_by_key(|(number, _)| *number);
             let ties = order.chunk_by_mut(|one, other| one.0 == other.0);
             let goes_on = |tie: &&mut [((u64, u64), usize)]| {
-                tie.len() > 1 && usize::from(tie[0].0.1.to_be_bytes()[7]) > DIGIT_BYTES
+                tie.len() > 1 && usize::from(tie[0].0.1.to_be_bytes()[7]) > RADIX_DIGIT_BYTES
             };
-            unsorted
-                .extend(ties.filter(goes_on).map(|tie| (tie, depth + common.len() + DIGIT_BYTES)));
+            unsorted.extend(
+                ties.filter(goes_on).map(|tie| (tie, depth + common.len() + RADIX_DIGIT_BYTES)),
+            );
         }
     }
 }
 
-/// Returns the first `DIGIT_BYTES` of a suffix as a sortable number. The number's last byte is the
-/// suffix's length, capped at `DIGIT_BYTES + 1`.
-fn digit(suffix: &[u8]) -> (u64, u64) {
-    let (mut halves, length) = ([[0; 8]; 2], suffix.len().min(DIGIT_BYTES));
+/// Returns the first `RADIX_DIGIT_BYTES` of a suffix as a sortable number. The number's last byte
+/// is the suffix's length, capped at `RADIX_DIGIT_BYTES + 1`.
+fn radix_digit(suffix: &[u8]) -> (u64, u64) {
+    let (mut halves, length) = ([[0; 8]; 2], suffix.len().min(RADIX_DIGIT_BYTES));
     let bytes = halves.as_flattened_mut();
     bytes[..length].copy_from_slice(&suffix[..length]);
-    bytes[DIGIT_BYTES] = suffix.len().min(DIGIT_BYTES + 1).to_le_bytes()[0];
+    bytes[RADIX_DIGIT_BYTES] = suffix.len().min(RADIX_DIGIT_BYTES + 1).to_le_bytes()[0];
     halves.map(u64::from_be_bytes).into()
 }

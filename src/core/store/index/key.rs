@@ -16,7 +16,7 @@ use crate::store::schema::{ROW_OVERHEAD_BYTES, Version};
 /// - Every key has an entry, so the struct is kept small: fields that few keys need are boxed.
 #[derive(Debug)]
 pub(crate) struct KeyIndex {
-    newest: Row,
+    newest: PackedVersion,
     pub(crate) create_revision: i64,
     pub(crate) version: i64,
     /// The quota bytes of the older versions. `u32::MAX` means that the sum has overflowed, and
@@ -31,42 +31,46 @@ pub(crate) struct KeyIndex {
 #[derive(Debug, Default)]
 struct KeyExtras {
     lease: i64,
-    older: Vec<Row>,
+    older: Vec<PackedVersion>,
 }
 
 /// A version and the length of its row, packed into the size of a [`Version`].
 #[derive(Clone, Copy, Debug)]
-struct Row {
+struct PackedVersion {
     main: i64,
     sub: u32,
-    /// The row's length in bytes, combined with the flag [`DELETED`].
+    /// The row's length in bytes, combined with the flag [`DELETED_FLAG`].
     bits: u32,
 }
 
-/// The bit of `Row::bits` that marks a deletion. No length needs it: a message is shorter than 2
-/// GiB.
-const DELETED: u32 = 1 << 31;
+/// The bit of `PackedVersion::bits` that marks a deletion. No length needs it: a message is shorter
+/// than 2 GiB.
+const DELETED_FLAG: u32 = 1 << 31;
 
-impl Row {
-    fn new(Version { main, sub, deleted }: Version, len: u32) -> Row {
-        Row { main, sub, bits: len.min(!DELETED) | if deleted { DELETED } else { 0 } }
+impl PackedVersion {
+    fn new(Version { main, sub, deleted }: Version, len: u32) -> PackedVersion {
+        PackedVersion {
+            main,
+            sub,
+            bits: len.min(!DELETED_FLAG) | if deleted { DELETED_FLAG } else { 0 },
+        }
     }
 
     fn version(self) -> Version {
-        Version { main: self.main, sub: self.sub, deleted: self.bits & DELETED != 0 }
+        Version { main: self.main, sub: self.sub, deleted: self.bits & DELETED_FLAG != 0 }
     }
 
     /// Returns the bytes that the row counts against the quota.
-    fn bytes(self) -> i64 {
-        ROW_OVERHEAD_BYTES as i64 + i64::from(self.bits & !DELETED)
+    fn quota_bytes(self) -> i64 {
+        ROW_OVERHEAD_BYTES as i64 + i64::from(self.bits & !DELETED_FLAG)
     }
 }
 
-fn bytes_of(rows: &[Row]) -> i64 {
-    rows.iter().map(|row| row.bytes()).sum()
+fn total_quota_bytes(rows: &[PackedVersion]) -> i64 {
+    rows.iter().map(|row| row.quota_bytes()).sum()
 }
 
-fn saturated(bytes: i64) -> u32 {
+fn saturating_u32(bytes: i64) -> u32 {
     u32::try_from(bytes).unwrap_or(u32::MAX)
 }
 
@@ -97,11 +101,11 @@ impl TreeValue for KeyIndex {
 
     fn held(&self) -> QuotaBytes {
         let older = match self.older_bytes {
-            u32::MAX => bytes_of(self.older()),
+            u32::MAX => total_quota_bytes(self.older_versions()),
             known => i64::from(known),
         };
         let live = self.live_bytes();
-        QuotaBytes { live, history: older + self.newest.bytes() - live }
+        QuotaBytes { live, history: older + self.newest.quota_bytes() - live }
     }
 }
 
@@ -109,7 +113,7 @@ impl KeyIndex {
     /// Creates the entry of a key that has one version.
     pub(crate) fn new(latest: Version) -> KeyIndex {
         KeyIndex {
-            newest: Row::new(latest, 0),
+            newest: PackedVersion::new(latest, 0),
             create_revision: 0,
             version: 0,
             older_bytes: 0,
@@ -119,34 +123,34 @@ impl KeyIndex {
     }
 
     /// The newest version.
-    pub(crate) fn latest(&self) -> Version {
+    pub(crate) fn latest_version(&self) -> Version {
         self.newest.version()
     }
 
     /// The length of the row of the newest version.
-    pub(crate) fn row_len(&self) -> u32 {
-        self.newest.bits & !DELETED
+    pub(crate) fn latest_row_len(&self) -> u32 {
+        self.newest.bits & !DELETED_FLAG
     }
 
     /// The length of the row of an older version.
     pub(super) fn old_row_len(&self, version: Version) -> u32 {
-        let older = self.older();
-        older[older.partition_point(|row| row.version() < version)].bits & !DELETED
+        let older = self.older_versions();
+        older[older.partition_point(|row| row.version() < version)].bits & !DELETED_FLAG
     }
 
     /// Sets the length of the row of the newest version.
-    pub(super) fn set_row_len(&mut self, len: u32) {
-        self.newest = Row::new(self.latest(), len);
+    pub(super) fn set_latest_row_len(&mut self, len: u32) {
+        self.newest = PackedVersion::new(self.latest_version(), len);
     }
 
     /// Returns the quota bytes of the newest version, or 0 if that version is a deletion.
     pub(crate) fn live_bytes(&self) -> i64 {
-        if self.is_alive() { self.newest.bytes() } else { 0 }
+        if self.is_alive() { self.newest.quota_bytes() } else { 0 }
     }
 
     /// Returns the number of the key's superseded versions and tombstones.
-    pub(crate) fn old_versions(&self) -> usize {
-        self.older().len() + usize::from(!self.is_alive())
+    pub(crate) fn old_version_count(&self) -> usize {
+        self.older_versions().len() + usize::from(!self.is_alive())
     }
 
     /// Returns the ID of the lease that the key is attached to, or 0 if it has none.
@@ -162,13 +166,13 @@ impl KeyIndex {
         }
     }
 
-    fn older(&self) -> &[Row] {
+    fn older_versions(&self) -> &[PackedVersion] {
         self.rare.as_ref().map_or(&[], |rare| &rare.older)
     }
 
     /// Adds a version, which must be newer than all existing versions.
-    pub(crate) fn push(&mut self, version: Version) {
-        let latest = self.latest();
+    pub(crate) fn push_version(&mut self, version: Version) {
+        let latest = self.latest_version();
         assert!(latest < version, "versions ascend");
         let older = &mut self.rare.get_or_insert_default().older;
         if older.len() == older.capacity() {
@@ -176,18 +180,19 @@ impl KeyIndex {
             older.reserve_exact(older.len().max(1));
         }
         older.push(self.newest);
-        self.older_bytes = saturated(i64::from(self.older_bytes) + self.newest.bytes());
-        self.newest = Row::new(version, 0);
+        self.older_bytes = saturating_u32(i64::from(self.older_bytes) + self.newest.quota_bytes());
+        self.newest = PackedVersion::new(version, 0);
     }
 
     /// Merges another entry of the same key into this one. The entries must share no version.
     pub(crate) fn merge(&mut self, mut other: KeyIndex) {
-        if self.latest() < other.latest() {
+        if self.latest_version() < other.latest_version() {
             std::mem::swap(self, &mut other);
         }
         let latest = other.newest;
-        let bytes = i64::from(self.older_bytes) + i64::from(other.older_bytes) + latest.bytes();
-        self.older_bytes = saturated(bytes);
+        let bytes =
+            i64::from(self.older_bytes) + i64::from(other.older_bytes) + latest.quota_bytes();
+        self.older_bytes = saturating_u32(bytes);
         let mut versions = other.rare.map(|rare| rare.older).unwrap_or_default();
         let older = &mut self.rare.get_or_insert_default().older;
         let is_in_order = older.first().is_none_or(|first| latest.version() < first.version());
@@ -212,39 +217,40 @@ impl KeyIndex {
 
     /// Returns whether the key exists: its newest version is not a deletion.
     pub(crate) fn is_alive(&self) -> bool {
-        !self.latest().deleted
+        !self.latest_version().deleted
     }
 
     /// Returns the newest version at or before revision `at`, which may be a deletion.
-    pub(crate) fn newest(&self, at: i64) -> Option<Version> {
+    pub(crate) fn newest_version_at(&self, at: i64) -> Option<Version> {
         if self.newest.main <= at {
-            return Some(self.latest());
+            return Some(self.latest_version());
         }
-        let older = self.older();
+        let older = self.older_versions();
         let count = older.partition_point(|version| version.main <= at);
         older[..count].last().map(|row| row.version())
     }
 
     /// Returns the version that a read at revision `at` sees; `None` if the key does not exist
     /// then.
-    pub(crate) fn visible(&self, at: i64) -> Option<Version> {
-        self.newest(at).filter(|version| !version.deleted)
+    pub(crate) fn visible_version_at(&self, at: i64) -> Option<Version> {
+        self.newest_version_at(at).filter(|version| !version.deleted)
     }
 
     /// Returns the version at or below the compact revision that survives the compaction. A
     /// deletion survives only at exactly that revision, so that a watcher which starts there gets
     /// its event.
-    pub(crate) fn survivor(&self, compacted: i64) -> Option<Version> {
-        self.newest(compacted).filter(|version| !version.deleted || version.main == compacted)
+    pub(crate) fn compaction_survivor(&self, compacted: i64) -> Option<Version> {
+        self.newest_version_at(compacted)
+            .filter(|version| !version.deleted || version.main == compacted)
     }
 
     /// Returns the versions at or below the compact revision that a purge must keep: those visible
     /// at the revisions `listed`, where range responses still read; the one that survives the
     /// compaction; and the tombstones without which a read would see an older version.
-    fn retained(&self, compacted: i64, listed: &[i64]) -> Vec<Version> {
+    fn retained_versions(&self, compacted: i64, listed: &[i64]) -> Vec<Version> {
         let mut retained = Vec::new();
         for at in listed.iter().chain([&compacted]) {
-            let Some(version) = self.newest(*at) else { continue };
+            let Some(version) = self.newest_version_at(*at) else { continue };
             let hides_nothing = version.deleted && retained.is_empty() && version.main != compacted;
             if retained.last() != Some(&version) && !hides_nothing {
                 retained.push(version);
@@ -256,23 +262,27 @@ impl KeyIndex {
     /// Returns whether a purge must keep `version`, while range responses still read at the
     /// revisions `listed`. All versions of the compact revision stay: a txn may change a key twice,
     /// and a watcher gets both events.
-    pub(crate) fn retains(&self, version: Version, compacted: i64, listed: &[i64]) -> bool {
+    pub(crate) fn retains_version(&self, version: Version, compacted: i64, listed: &[i64]) -> bool {
         match listed {
             _ if version.main == compacted => true,
-            [] => self.survivor(compacted) == Some(version),
-            _ => self.retained(compacted, listed).contains(&version),
+            [] => self.compaction_survivor(compacted) == Some(version),
+            _ => self.retained_versions(compacted, listed).contains(&version),
         }
     }
 
     /// Removes the compacted versions, except those that reads at the revisions `listed` still
     /// need.
-    pub(crate) fn trim(&mut self, compacted: i64, listed: &[i64]) -> TrimOutcome {
+    pub(crate) fn remove_compacted_versions(
+        &mut self,
+        compacted: i64,
+        listed: &[i64],
+    ) -> TrimOutcome {
         let (survivor, several);
         let mut retained = if listed.is_empty() {
-            survivor = self.survivor(compacted);
+            survivor = self.compaction_survivor(compacted);
             survivor.as_slice()
         } else {
-            several = self.retained(compacted, listed);
+            several = self.retained_versions(compacted, listed);
             several.as_slice()
         };
         if self.newest.main <= compacted && retained.split_off_last().is_none() {
@@ -285,23 +295,23 @@ impl KeyIndex {
         if older.partition_point(|row| row.main < compacted) > below {
             older.retain(|row| {
                 let stays = row.main >= compacted || retained.contains(&row.version());
-                freed += if stays { 0 } else { row.bytes() };
+                freed += if stays { 0 } else { row.quota_bytes() };
                 stays
             });
             if older.capacity() > 2 * older.len() {
                 older.shrink_to_fit();
             }
-            self.older_bytes = saturated(bytes_of(older));
+            self.older_bytes = saturating_u32(total_quota_bytes(older));
             self.free_empty_extras();
         }
         TrimOutcome::Kept(freed)
     }
 
     /// Returns the versions at or after revision `from`, the oldest first.
-    pub(crate) fn since(&self, from: i64) -> impl DoubleEndedIterator<Item = Version> {
-        let older = self.older();
+    pub(crate) fn versions_since(&self, from: i64) -> impl DoubleEndedIterator<Item = Version> {
+        let older = self.older_versions();
         let first = older.partition_point(|version| version.main < from);
-        let latest = Some(self.latest()).filter(|latest| latest.main >= from);
+        let latest = Some(self.latest_version()).filter(|latest| latest.main >= from);
         older[first..].iter().map(|row| row.version()).chain(latest)
     }
 }
@@ -318,12 +328,12 @@ mod tests {
             deleted: *revision < 0,
         });
         let mut key = KeyIndex::new(versions.next().unwrap());
-        versions.for_each(|version| key.push(version));
+        versions.for_each(|version| key.push_version(version));
         key
     }
 
     fn seen(key: &KeyIndex, at: i64) -> Option<i64> {
-        key.visible(at).map(|version| version.main)
+        key.visible_version_at(at).map(|version| version.main)
     }
 
     #[test]
@@ -337,12 +347,12 @@ mod tests {
     fn a_key_with_a_lease_keeps_it_through_compactions_and_overwrites() {
         let mut key = key(&[2, 4]);
         key.set_lease(7);
-        assert!(matches!(key.trim(4, &[]), TrimOutcome::Kept(_)));
-        assert_eq!((key.lease(), key.older().len()), (7, 0));
-        key.push(Version { main: 5, sub: 0, deleted: false });
+        assert!(matches!(key.remove_compacted_versions(4, &[]), TrimOutcome::Kept(_)));
+        assert_eq!((key.lease(), key.older_versions().len()), (7, 0));
+        key.push_version(Version { main: 5, sub: 0, deleted: false });
         key.set_lease(0);
-        assert_eq!((key.lease(), key.older().len()), (0, 1));
-        assert!(matches!(key.trim(5, &[]), TrimOutcome::Kept(_)));
+        assert_eq!((key.lease(), key.older_versions().len()), (0, 1));
+        assert!(matches!(key.remove_compacted_versions(5, &[]), TrimOutcome::Kept(_)));
         assert!(key.rare.is_none());
     }
 
@@ -355,20 +365,21 @@ mod tests {
     fn a_history_of_more_than_4_gib_is_counted_exactly() {
         let (mut key, row) = (key(&[1]), (1 << 30) + ROW_OVERHEAD_BYTES as i64);
         for main in 2..=9 {
-            key.set_row_len(1 << 30);
-            key.push(Version { main, sub: 0, deleted: false });
+            key.set_latest_row_len(1 << 30);
+            key.push_version(Version { main, sub: 0, deleted: false });
         }
         assert_eq!(key.held().history, 8 * row);
-        assert!(matches!(key.trim(7, &[]), TrimOutcome::Kept(freed) if freed == 6 * row));
-        assert_eq!((key.held().history, key.old_versions()), (2 * row, 2));
+        assert!(matches!(key.remove_compacted_versions(7, &[]),
+                TrimOutcome::Kept(freed) if freed == 6 * row));
+        assert_eq!((key.held().history, key.old_version_count()), (2 * row, 2));
     }
 
     #[test]
     fn a_compaction_leaves_what_can_still_be_read() {
         let left = |versions: &[i64], compacted| {
             let mut key = key(versions);
-            match key.trim(compacted, &[]) {
-                TrimOutcome::Kept(_) => key.since(0).map(|version| version.main).collect(),
+            match key.remove_compacted_versions(compacted, &[]) {
+                TrimOutcome::Kept(_) => key.versions_since(0).map(|version| version.main).collect(),
                 TrimOutcome::Gone => vec![],
             }
         };
@@ -407,11 +418,15 @@ mod tests {
     fn a_history_is_copied_once_in_a_purge_and_not_for_each_row() {
         for listed in [&[][..], &[0], &[10, 20]] {
             let mut key = key(&(1..=1000).collect::<Vec<_>>());
-            key.trim(500, listed);
-            let first = (key.older().as_ptr(), key.older().len());
+            key.remove_compacted_versions(500, listed);
+            let first = (key.older_versions().as_ptr(), key.older_versions().len());
             assert!(first.1 <= 502);
-            key.trim(500, listed);
-            assert_eq!((key.older().as_ptr(), key.older().len()), first, "{listed:?}");
+            key.remove_compacted_versions(500, listed);
+            assert_eq!(
+                (key.older_versions().as_ptr(), key.older_versions().len()),
+                first,
+                "{listed:?}"
+            );
         }
     }
 
@@ -419,19 +434,19 @@ mod tests {
         let before = key(versions);
         let mut after = key(versions);
         let stays: Vec<Version> = before
-            .since(0)
+            .versions_since(0)
             .filter(|version| {
-                version.main > compacted || before.retains(*version, compacted, listed)
+                version.main > compacted || before.retains_version(*version, compacted, listed)
             })
             .collect();
-        let kept: Vec<Version> = match after.trim(compacted, listed) {
-            TrimOutcome::Kept(_) => after.since(0).collect(),
+        let kept: Vec<Version> = match after.remove_compacted_versions(compacted, listed) {
+            TrimOutcome::Kept(_) => after.versions_since(0).collect(),
             TrimOutcome::Gone => Vec::new(),
         };
         assert_eq!(kept, stays, "{versions:?} {listed:?}");
         // The rows are looked at one by one, most of them after the index was trimmed.
-        for version in before.since(0).filter(|version| version.main <= compacted) {
-            let still = !kept.is_empty() && after.retains(version, compacted, listed);
+        for version in before.versions_since(0).filter(|version| version.main <= compacted) {
+            let still = !kept.is_empty() && after.retains_version(version, compacted, listed);
             assert_eq!(still, stays.contains(&version), "{versions:?} {listed:?}");
         }
         for at in listed.iter().copied().chain(compacted..8) {

@@ -7,19 +7,19 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use super::cache::Cache;
+use super::cache::RowCache;
 use super::key::{KeyIndex, PurgeDecision, TrimOutcome};
 use super::tree::{QuotaBytes, Tree};
 use crate::store::body;
 use crate::store::cost::prices::Cost;
 use crate::store::events::Previous;
-use crate::store::key_range::{KeyRange, successor};
-use crate::store::rows::stored::SplitBytes;
-use crate::store::schema::{ROW_OVERHEAD_BYTES, Version, signed};
+use crate::store::key_range::{KeyRange, key_successor};
+use crate::store::rows::stored::SplitRowBytes;
+use crate::store::schema::{ROW_OVERHEAD_BYTES, Version, len_to_i64};
 use kat_proto::mvccpb::KeyValue;
 
 /// The most index keys that a read visits before it releases the store's lock.
-pub(crate) const SLICE_KEYS_MAX: usize = 1024;
+pub(crate) const SCAN_SLICE_KEYS_MAX: usize = 1024;
 /// The most bytes of keys that a read copies before it releases the store's lock.
 const SLICE_KEY_BYTES_MAX: usize = 256 << 10;
 
@@ -38,11 +38,11 @@ pub(crate) struct Keyspace {
     flips: Vec<LivenessChange>,
     /// Whether some `flips` were dropped to save memory, so that counting keys needs a scan.
     pub(crate) lacks_flips: bool,
-    cache: Cache,
+    cache: RowCache,
     bytes: usize,
     /// The total size of the large rows whose values are stored separately, before and after
     /// compression.
-    pub(in crate::store) split: SplitBytes,
+    pub(in crate::store) split: SplitRowBytes,
 }
 
 /// The creation or deletion of a key by a raft entry that readers cannot see yet.
@@ -100,7 +100,7 @@ struct PreviousState {
 impl Keyspace {
     /// Creates an empty keyspace at `revision`, whose row cache may use up to `cache_bytes`.
     pub(crate) fn new(revision: i64, cache_bytes: usize) -> Keyspace {
-        let cache = Cache::new(cache_bytes);
+        let cache = RowCache::new(cache_bytes);
         Keyspace {
             tree: Tree::new(),
             revision,
@@ -108,12 +108,12 @@ impl Keyspace {
             lacks_flips: false,
             cache,
             bytes: 0,
-            split: SplitBytes::default(),
+            split: SplitRowBytes::default(),
         }
     }
 
     /// Returns the bytes that all rows count against the quota, including history.
-    pub(crate) fn bytes(&self) -> usize {
+    pub(crate) fn quota_bytes(&self) -> usize {
         self.bytes
     }
 
@@ -126,19 +126,19 @@ impl Keyspace {
     /// Takes the recorded key creations and deletions, once readers can see their entry. The caller
     /// drops them after releasing the lock, because an entry may delete any number of keys.
     #[must_use]
-    pub(crate) fn take_flips(&mut self) -> Vec<LivenessChange> {
+    pub(crate) fn take_liveness_changes(&mut self) -> Vec<LivenessChange> {
         self.lacks_flips = false;
         std::mem::take(&mut self.flips)
     }
 
     /// Frees the recorded creations and deletions of an entry that has too many to keep in memory.
-    pub(crate) fn drop_flips(&mut self) {
+    pub(crate) fn drop_liveness_changes(&mut self) {
         self.lacks_flips = true;
         self.flips.clear();
     }
 
     /// Installs the tree that was built from the engine's rows, and the total bytes of those rows.
-    pub(super) fn load(&mut self, tree: Tree<KeyIndex>, bytes: usize) {
+    pub(super) fn install_tree(&mut self, tree: Tree<KeyIndex>, bytes: usize) {
         (self.tree, self.bytes) = (tree, bytes);
     }
 
@@ -166,22 +166,22 @@ impl Keyspace {
                 kv.create_revision = index.create_revision;
                 kv.version = index.version + 1;
             }
-            body = body::encode(&mut kv, key);
+            body = body::encode_key_value(&mut kv, key);
             let was = found.as_ref().map_or(0, |index| index.live_bytes());
             let mut created = None;
             let index = match found {
                 Some(index) => {
-                    past = index.overwrite(version, &mut self.cache);
+                    past = index.supersede_latest(version, &mut self.cache);
                     index
                 }
                 None => created.insert(KeyIndex::new(version)),
             };
-            index.set_metadata(head(&kv, &body));
+            index.set_metadata(key_metadata(&kv, &body));
             index.ticket = self.cache.put(version, &body, limit);
             let grown = QuotaBytes { live: index.live_bytes() - was, history: was };
             (created, grown)
         });
-        self.account(version, &kv.key, body.len(), &past);
+        self.count_written_row(version, &kv.key, body.len(), &past);
         PutOutcome { kv, body, previous: past.previous, lease: past.lease }
     }
 
@@ -191,23 +191,32 @@ impl Keyspace {
         let past = self.tree.update(key, |index| {
             assert!(index.is_alive(), "only what lives is deleted");
             let was = index.live_bytes();
-            let past = index.overwrite(version, &mut self.cache);
+            let past = index.supersede_latest(version, &mut self.cache);
             let row_len = u32::try_from(row).expect("a key fits into a message");
             index.set_metadata(KeyMetadata { row_len, ..KeyMetadata::default() });
             (
                 past,
                 false,
-                QuotaBytes { live: -was, history: was + signed((ROW_OVERHEAD_BYTES + row) as u64) },
+                QuotaBytes {
+                    live: -was,
+                    history: was + len_to_i64((ROW_OVERHEAD_BYTES + row) as u64),
+                },
             )
         });
         let past = past.expect("only what lives is deleted");
-        self.account(version, key, row, &past);
+        self.count_written_row(version, key, row, &past);
         (past.previous, past.lease)
     }
 
-    fn account(&mut self, version: Version, key: &Bytes, row: usize, past: &PreviousState) {
+    fn count_written_row(
+        &mut self,
+        version: Version,
+        key: &Bytes,
+        row: usize,
+        past: &PreviousState,
+    ) {
         self.bytes += ROW_OVERHEAD_BYTES + row;
-        Cost::count(|done| {
+        Cost::add_to_thread_total(|done| {
             (done.writes, done.written_bytes) = (done.writes + 1, done.written_bytes + row);
         });
         if past.flips {
@@ -220,7 +229,7 @@ impl Keyspace {
     pub(crate) fn cache_row(&mut self, key: &[u8], version: Version, body: &Bytes) {
         let limit = self.cache_bytes_max();
         let Some(index) = self.tree.get_mut(key) else { return };
-        if index.latest() == version && self.cache.get(index.ticket, version).is_none() {
+        if index.latest_version() == version && self.cache.get(index.ticket, version).is_none() {
             index.ticket = self.cache.put(version, body, limit);
         }
     }
@@ -231,8 +240,8 @@ impl Keyspace {
     }
 
     /// Returns the row of the newest version of a key, if it is in the cache.
-    fn body(&self, index: &KeyIndex) -> Option<Bytes> {
-        self.cache.get(index.ticket, index.latest()).cloned()
+    fn cached_latest_row(&self, index: &KeyIndex) -> Option<Bytes> {
+        self.cache.get(index.ticket, index.latest_version()).cloned()
     }
 
     /// Returns the index entry of a key.
@@ -242,25 +251,27 @@ impl Keyspace {
 
     /// Returns a key's row at revision `at` from the cache. `Some(None)` means that the key does
     /// not exist; `None` means that the row must be read from the engine.
-    pub(crate) fn in_memory(&self, key: &[u8], at: i64) -> Option<Option<Bytes>> {
+    pub(crate) fn cached_row_at(&self, key: &[u8], at: i64) -> Option<Option<Bytes>> {
         let Some(index) = self.tree.get(key) else { return Some(None) };
-        match index.visible(at) {
+        match index.visible_version_at(at) {
             None => Some(None),
-            Some(version) if version == index.latest() => self.body(index).map(Some),
+            Some(version) if version == index.latest_version() => {
+                self.cached_latest_row(index).map(Some)
+            }
             Some(_) => None,
         }
     }
 
     /// Looks up the version of `key` at revision `at`. The result's `key` field stays empty.
-    pub(crate) fn pick(&self, key: &[u8], at: i64) -> Option<IndexHit> {
+    pub(crate) fn lookup_at(&self, key: &[u8], at: i64) -> Option<IndexHit> {
         let index = self.tree.get(key)?;
-        let version = index.visible(at)?;
+        let version = index.visible_version_at(at)?;
         Some(IndexHit::new(Bytes::new(), index, version, Some(&self.cache)))
     }
 
     /// Returns the next live keys of a range at revision `at`, within limits on keys and row bytes.
     /// Also returns the key at which to continue, or `None` at the end of the range.
-    pub(crate) fn slice(
+    pub(crate) fn scan_slice(
         &self,
         (from, to): (&[u8], Option<&[u8]>),
         at: i64,
@@ -270,7 +281,7 @@ impl Keyspace {
         let (mut picks, mut next) = (Vec::new(), None);
         let (mut seen, mut key_bytes, mut row_bytes) = (0, 0, 0);
         for (key, index) in self.tree.range(from, to) {
-            if let Some(version) = index.visible(at) {
+            if let Some(version) = index.visible_version_at(at) {
                 let name = if wants.keys { key.to_vec().into() } else { Bytes::new() };
                 let pick = IndexHit::new(name, index, version, wants.bodies.then_some(&self.cache));
                 (key_bytes, row_bytes) = (key_bytes + pick.key.len(), row_bytes + pick.row_len());
@@ -278,18 +289,18 @@ impl Keyspace {
             }
             seen += 1;
             let is_large = key_bytes > SLICE_KEY_BYTES_MAX || row_bytes > row_bytes_max;
-            if picks.len() == max || seen == SLICE_KEYS_MAX || is_large {
-                next = Some(successor(&key.to_vec()));
+            if picks.len() == max || seen == SCAN_SLICE_KEYS_MAX || is_large {
+                next = Some(key_successor(&key.to_vec()));
                 break;
             }
         }
-        Cost::count(|done| done.looks += seen);
+        Cost::add_to_thread_total(|done| done.looks += seen);
         (picks, next)
     }
 
     /// Appends the versions that a range's keys had in the revisions `since..end`, key by key,
     /// until `versions` has `max`. Returns the key at which to continue, or `None` at the end.
-    pub(crate) fn versions(
+    pub(crate) fn collect_versions(
         &self,
         (from, to): (&[u8], Option<&[u8]>),
         (since, end): (i64, i64),
@@ -297,12 +308,12 @@ impl Keyspace {
         versions: &mut Vec<Version>,
     ) -> Option<Bytes> {
         let mut seen = 0;
-        let walk = self.tree.stamped((from, to), since, &mut |key, index| {
-            let new = index.since(since).take_while(|version| version.main < end);
+        let walk = self.tree.visit_changed_since((from, to), since, &mut |key, index| {
+            let new = index.versions_since(since).take_while(|version| version.main < end);
             versions.extend(new.take(max - versions.len()));
             seen += 1;
-            if versions.len() == max || seen == SLICE_KEYS_MAX {
-                return ControlFlow::Break(successor(&key.to_vec()));
+            if versions.len() == max || seen == SCAN_SLICE_KEYS_MAX {
+                return ControlFlow::Break(key_successor(&key.to_vec()));
             }
             ControlFlow::Continue(())
         });
@@ -311,8 +322,8 @@ impl Keyspace {
 
     /// Counts the live keys of a range at revision `at`, which must not be older than the newest
     /// revision that readers see.
-    pub(crate) fn count(&self, range: &KeyRange, at: i64) -> i64 {
-        let mut count = signed(self.tree.count(&range.from, range.to.as_deref()) as u64);
+    pub(crate) fn count_live_keys(&self, range: &KeyRange, at: i64) -> i64 {
+        let mut count = len_to_i64(self.tree.count_marked(&range.from, range.to.as_deref()) as u64);
         let seen = self.flips.partition_point(|flip| flip.main <= at);
         for flip in self.flips[seen..].iter().filter(|flip| range.holds(&flip.key)) {
             count += if flip.is_alive { -1 } else { 1 };
@@ -321,14 +332,14 @@ impl Keyspace {
     }
 
     /// Returns the number of live keys.
-    pub(crate) fn len(&self) -> usize {
-        self.tree.count(&[], None)
+    pub(crate) fn live_key_count(&self) -> usize {
+        self.tree.count_marked(&[], None)
     }
 
     /// Decides whether a purge up to the compact revision `to` deletes a row of `row` bytes, while
     /// range responses still read at the revisions `listed`. Deleting a key's first row removes all
     /// its purged versions from the index.
-    pub(crate) fn purge(
+    pub(crate) fn purge_version(
         &mut self,
         version: Version,
         key: &[u8],
@@ -339,14 +350,14 @@ impl Keyspace {
             self.bytes -= ROW_OVERHEAD_BYTES + row;
             return PurgeDecision::Goes;
         };
-        if index.survivor(to) == Some(version) {
+        if index.compaction_survivor(to) == Some(version) {
             return PurgeDecision::Survives;
         }
-        if index.retains(version, to, listed) {
+        if index.retains_version(version, to, listed) {
             return PurgeDecision::Retained;
         }
         self.bytes -= ROW_OVERHEAD_BYTES + row;
-        match index.trim(to, listed) {
+        match index.remove_compacted_versions(to, listed) {
             TrimOutcome::Kept(0) => {}
             TrimOutcome::Kept(freed) => {
                 let grown = QuotaBytes { live: 0, history: -freed };
@@ -360,8 +371,8 @@ impl Keyspace {
 
 impl IndexHit {
     /// Creates the lookup result for `version`. It includes the row if `cache` is given and has it.
-    fn new(key: Bytes, index: &KeyIndex, version: Version, cache: Option<&Cache>) -> IndexHit {
-        if index.latest() != version {
+    fn new(key: Bytes, index: &KeyIndex, version: Version, cache: Option<&RowCache>) -> IndexHit {
+        if index.latest_version() != version {
             let row_len = index.old_row_len(version);
             return IndexHit { key, version, head: None, body: None, row_len };
         }
@@ -369,7 +380,7 @@ impl IndexHit {
             create_revision: index.create_revision,
             version: index.version,
             lease: index.lease(),
-            row_len: index.row_len(),
+            row_len: index.latest_row_len(),
         };
         let body = cache.and_then(|cache| cache.get(index.ticket, version)).cloned();
         IndexHit { key, version, head: Some(head), body, row_len: head.row_len }
@@ -384,35 +395,35 @@ impl IndexHit {
 impl KeyIndex {
     /// Sets the metadata of the newest version.
     pub(crate) fn set_metadata(&mut self, head: KeyMetadata) {
-        self.set_row_len(head.row_len);
+        self.set_latest_row_len(head.row_len);
         self.create_revision = head.create_revision;
         self.version = head.version;
         self.set_lease(head.lease);
     }
 
     /// Adds a version, and removes the previous version's row from the cache.
-    fn overwrite(&mut self, version: Version, cache: &mut Cache) -> PreviousState {
+    fn supersede_latest(&mut self, version: Version, cache: &mut RowCache) -> PreviousState {
         let (was_alive, lease) = (self.is_alive(), self.lease());
         // If a txn changes a key twice, the previous version is the one from before the txn.
-        let is_first = self.latest().main < version.main;
+        let is_first = self.latest_version().main < version.main;
         let is_creation = !version.deleted && (!was_alive || self.create_revision == version.main);
-        let previous = match cache.take(self.ticket, self.latest()) {
+        let previous = match cache.take(self.ticket, self.latest_version()) {
             _ if is_creation => Previous::None,
             Some(body) if is_first => Previous::Known(body),
             _ => Previous::Unknown,
         };
-        self.push(version);
+        self.push_version(version);
         PreviousState { previous, lease, flips: was_alive == version.deleted }
     }
 }
 
-fn head(kv: &KeyValue, row: &[u8]) -> KeyMetadata {
+fn key_metadata(kv: &KeyValue, row: &[u8]) -> KeyMetadata {
     let KeyValue { create_revision, version, lease, .. } = *kv;
-    KeyMetadata { create_revision, version, lease, row_len: row_len(row.len()) }
+    KeyMetadata { create_revision, version, lease, row_len: row_len_u32(row.len()) }
 }
 
 /// Converts a row's length to `u32`. A row arrived in one gRPC message, so the length always fits.
-pub(crate) fn row_len(len: usize) -> u32 {
+pub(crate) fn row_len_u32(len: usize) -> u32 {
     u32::try_from(len).expect("a row fits into a message")
 }
 
@@ -437,12 +448,15 @@ mod tests {
         keyspace.delete(version(4, true), &"a".into());
         put(&mut keyspace, 5, "a");
         keyspace.delete(version(6, true), &"b".into());
-        let counts: Vec<_> = (1..8).map(|at| keyspace.count(&all, at)).collect();
+        let counts: Vec<_> = (1..8).map(|at| keyspace.count_live_keys(&all, at)).collect();
         assert_eq!(counts, [0, 1, 2, 1, 2, 1, 1]);
         let other = KeyRange::new(&"b".into(), &Bytes::new());
-        assert_eq!((keyspace.count(&other, 4), keyspace.count(&other, 6)), (1, 0));
-        assert_eq!(keyspace.take_flips().len(), 5);
-        assert_eq!(keyspace.count(&all, 6), 1);
+        assert_eq!(
+            (keyspace.count_live_keys(&other, 4), keyspace.count_live_keys(&other, 6)),
+            (1, 0)
+        );
+        assert_eq!(keyspace.take_liveness_changes().len(), 5);
+        assert_eq!(keyspace.count_live_keys(&all, 6), 1);
     }
 
     #[test]
@@ -452,12 +466,12 @@ mod tests {
             put(&mut keyspace, 2 * main, &format!("key {main}"));
             put(&mut keyspace, 2 * main + 1, "hot");
         }
-        assert!(matches!(keyspace.in_memory(b"hot", 2000), Some(Some(_))));
-        assert!(keyspace.in_memory(b"key 3", 2000).is_none());
+        assert!(matches!(keyspace.cached_row_at(b"hot", 2000), Some(Some(_))));
+        assert!(keyspace.cached_row_at(b"key 3", 2000).is_none());
         keyspace.cache_row(b"key 3", version(6, false), &"row".into());
-        assert_eq!(keyspace.in_memory(b"key 3", 2000), Some(Some("row".into())));
+        assert_eq!(keyspace.cached_row_at(b"key 3", 2000), Some(Some("row".into())));
         keyspace.cache_row(b"hot", version(3, false), &"outdated".into());
-        assert_ne!(keyspace.in_memory(b"hot", 2000), Some(Some("outdated".into())));
+        assert_ne!(keyspace.cached_row_at(b"hot", 2000), Some(Some("outdated".into())));
     }
 
     #[test]
@@ -466,19 +480,25 @@ mod tests {
         let mut main = 2;
         for _ in 0..100 {
             put(&mut keyspace, main, "lock");
-            let size = keyspace.bytes() - ROW_OVERHEAD_BYTES;
+            let size = keyspace.quota_bytes() - ROW_OVERHEAD_BYTES;
             keyspace.delete(version(main + 1, true), &"lock".into());
             let (value, tombstone) = (version(main, false), version(main + 1, true));
-            let row = body::encode(&mut KeyValue::default(), b"lock").len();
-            assert_eq!(keyspace.purge(value, b"lock", size, (main + 2, &[])), PurgeDecision::Goes);
+            let row = body::encode_key_value(&mut KeyValue::default(), b"lock").len();
             assert_eq!(
-                keyspace.purge(tombstone, b"lock", row, (main + 2, &[])),
+                keyspace.purge_version(value, b"lock", size, (main + 2, &[])),
+                PurgeDecision::Goes
+            );
+            assert_eq!(
+                keyspace.purge_version(tombstone, b"lock", row, (main + 2, &[])),
                 PurgeDecision::Goes
             );
             main += 2;
         }
-        drop(keyspace.take_flips());
-        assert_eq!((keyspace.len(), keyspace.tree.len(), keyspace.bytes()), (0, 0, 0));
+        drop(keyspace.take_liveness_changes());
+        assert_eq!(
+            (keyspace.live_key_count(), keyspace.tree.len(), keyspace.quota_bytes()),
+            (0, 0, 0)
+        );
         assert!(keyspace.flips.is_empty());
     }
 }

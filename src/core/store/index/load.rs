@@ -17,25 +17,25 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::chunk::{Chunk, SortedChunk};
+use super::chunk::{RowSortBuffer, SortedChunk};
 use super::key::KeyIndex;
 use super::keyspace::Keyspace;
-use super::newest::NewestRows;
-use super::tree::Run;
+use super::newest::CacheWarmupTracker;
+use super::tree::SortedRun;
 use crate::budget;
 use crate::engine::Engine;
 use crate::store::lease::Leases;
 use crate::store::outcome::StoreDamage;
-use crate::store::rows::reading::WholeRows;
-use crate::store::rows::stored::{SplitBytes, StoredRow};
-use crate::store::schema::{REVISIONS, ROW_OVERHEAD_BYTES, Version, revision_start};
+use crate::store::rows::reading::WholeRowReader;
+use crate::store::rows::stored::{SplitRowBytes, StoredRow};
+use crate::store::schema::{REVISIONS_FAMILY, ROW_OVERHEAD_BYTES, Version, revision_start_key};
 
 /// A function that runs a closure on one or more threads at once, and returns when all are done.
-pub(crate) type Workers = fn(&(dyn Fn() + Sync));
+pub(crate) type RunOnWorkers = fn(&(dyn Fn() + Sync));
 
 /// The sizes of the units into which the loading of the index is divided.
 #[derive(Clone, Copy)]
-struct Sizes {
+struct LoadBatchSizes {
     /// The bytes on disk for each part, a range of revisions that one worker reads.
     part_bytes: u64,
     /// The most rows that are sorted at once.
@@ -48,47 +48,54 @@ struct Sizes {
     range_entries: usize,
 }
 
-const SIZES: Sizes =
-    Sizes { part_bytes: 4 << 20, chunk_rows: 1 << 17, merge_at: 128 << 20, range_entries: 1 << 18 };
+const DEFAULT_LOAD_SIZES: LoadBatchSizes = LoadBatchSizes {
+    part_bytes: 4 << 20,
+    chunk_rows: 1 << 17,
+    merge_at: 128 << 20,
+    range_entries: 1 << 18,
+};
 /// The most revision ranges into which the rows are divided for parallel loading. There are more
 /// ranges than threads, because revisions differ in their number of rows.
-const PARTS_MAX: u64 = 32;
+const REVISION_PARTITIONS_MAX: u64 = 32;
 /// One key is sampled per this many leaves, to divide the final merge into ranges.
-const SAMPLE_EVERY: usize = 64;
+const LEAVES_PER_SAMPLE: usize = 64;
 
 /// Builds the key index from all rows of the column family `revisions`, and attaches the keys to
 /// `leases`.
 ///
 /// # Errors
 /// Fails if a row cannot be parsed, or is newer than `revision`.
-pub(crate) fn load(
+pub(crate) fn load_keyspace(
     engine: &dyn Engine,
     (revision, cache_bytes): (i64, usize),
     leases: &mut Leases,
-    workers: Workers,
+    workers: RunOnWorkers,
 ) -> Result<Keyspace, StoreDamage> {
-    let sizes = Sizes { merge_at: budget::scaled(SIZES.merge_at), ..SIZES };
-    Load { engine, revision, cache_bytes, sizes }.run(leases, workers)
+    let sizes = LoadBatchSizes {
+        merge_at: budget::scaled(DEFAULT_LOAD_SIZES.merge_at),
+        ..DEFAULT_LOAD_SIZES
+    };
+    IndexLoader { engine, revision, cache_bytes, sizes }.run(leases, workers)
 }
 
-struct Load<'a> {
+struct IndexLoader<'a> {
     engine: &'a dyn Engine,
     revision: i64,
     cache_bytes: usize,
-    sizes: Sizes,
+    sizes: LoadBatchSizes,
 }
 
 /// The sorted runs of index entries that wait for a merge, each with its first revision.
-struct Runs {
-    waiting: Vec<(i64, Run<KeyIndex>)>,
+struct PendingRuns {
+    waiting: Vec<(i64, SortedRun<KeyIndex>)>,
     /// The estimated bytes of the waiting entries whose key may be in another run too.
     repeats: usize,
     merge_at: usize,
 }
 
-impl Runs {
+impl PendingRuns {
     /// Takes all runs, the oldest first.
-    fn take(&mut self) -> Vec<Run<KeyIndex>> {
+    fn take_oldest_first(&mut self) -> Vec<SortedRun<KeyIndex>> {
         self.repeats = 0;
         self.waiting.sort_by_key(|(first, _)| *first);
         self.waiting.drain(..).map(|(_, run)| run).collect()
@@ -96,26 +103,29 @@ impl Runs {
 }
 
 /// The sizes and other totals of the rows in one revision range, which one worker has read.
-struct Part {
+struct PartitionTotals {
     bytes: usize,
-    split: SplitBytes,
+    split: SplitRowBytes,
     has_leases: bool,
-    newest: NewestRows,
+    newest: CacheWarmupTracker,
 }
 
-impl Load<'_> {
-    fn run(&self, leases: &mut Leases, workers: Workers) -> Result<Keyspace, StoreDamage> {
-        let (starts, next) = (self.starts(), AtomicUsize::new(0));
-        let runs =
-            Mutex::new(Runs { waiting: Vec::new(), repeats: 0, merge_at: self.sizes.merge_at });
+impl IndexLoader<'_> {
+    fn run(&self, leases: &mut Leases, workers: RunOnWorkers) -> Result<Keyspace, StoreDamage> {
+        let (starts, next) = (self.partition_start_keys(), AtomicUsize::new(0));
+        let runs = Mutex::new(PendingRuns {
+            waiting: Vec::new(),
+            repeats: 0,
+            merge_at: self.sizes.merge_at,
+        });
         let parts = Mutex::new(Vec::new());
         let worker = || {
-            let mut chunk = Chunk::default();
+            let mut chunk = RowSortBuffer::default();
             loop {
                 let at = next.fetch_add(1, Ordering::Relaxed);
                 let Some(from) = starts.get(at) else { return };
                 let to = starts.get(at + 1).map(Vec::as_slice);
-                let part = self.read((from, to), &mut chunk, &runs);
+                let part = self.read_partition((from, to), &mut chunk, &runs);
                 parts.lock().push((at, part));
             }
         };
@@ -126,61 +136,67 @@ impl Load<'_> {
         }
         let mut parts = parts.into_inner();
         parts.sort_by_key(|(at, _)| *at);
-        let mut all = self.empty_part();
+        let mut all = self.empty_totals();
         for (_, part) in parts {
-            let Part { bytes, split, has_leases, newest } = part?;
+            let PartitionTotals { bytes, split, has_leases, newest } = part?;
             all.split += split;
             (all.bytes, all.has_leases) = (all.bytes + bytes, all.has_leases || has_leases);
             all.newest.append(newest);
         }
-        let tree = merge_in_ranges(runs.into_inner().take(), self.sizes.range_entries, workers)
-            .into_tree();
+        let tree = merge_runs_in_parallel(
+            runs.into_inner().take_oldest_first(),
+            self.sizes.range_entries,
+            workers,
+        )
+        .into_tree();
         if all.has_leases {
             for (key, index) in tree.range(&[], None).filter(|(_, index)| index.lease() != 0) {
                 leases.move_key(&key.to_vec(), 0, index.lease());
             }
         }
         let mut keyspace = Keyspace::new(self.revision, self.cache_bytes);
-        keyspace.load(tree, all.bytes);
+        keyspace.install_tree(tree, all.bytes);
         keyspace.split = all.split;
         if let Some(from) = all.newest.first_fitting_revision(keyspace.cache_bytes_max()) {
-            self.warm(from, &mut keyspace)?;
+            self.warm_cache(from, &mut keyspace)?;
         }
         Ok(keyspace)
     }
 
-    fn empty_part(&self) -> Part {
-        let newest = NewestRows::new(self.cache_bytes);
-        Part { bytes: 0, split: SplitBytes::default(), has_leases: false, newest }
+    fn empty_totals(&self) -> PartitionTotals {
+        let newest = CacheWarmupTracker::new(self.cache_bytes);
+        PartitionTotals { bytes: 0, split: SplitRowBytes::default(), has_leases: false, newest }
     }
 
     /// Divides the rows into revision ranges for the workers, and returns each range's first row
     /// key.
-    fn starts(&self) -> Vec<Vec<u8>> {
-        let parts = (self.engine.disk_bytes() / self.sizes.part_bytes).min(PARTS_MAX).cast_signed();
+    fn partition_start_keys(&self) -> Vec<Vec<u8>> {
+        let parts = (self.engine.disk_bytes() / self.sizes.part_bytes)
+            .min(REVISION_PARTITIONS_MAX)
+            .cast_signed();
         let mut starts = vec![Vec::new()];
         if parts > 1 {
             let mut first = 0;
-            self.engine.scan(REVISIONS, &[], None, &mut |key, _| {
+            self.engine.scan(REVISIONS_FAMILY, &[], None, &mut |key, _| {
                 first = Version::parse(key).map_or(0, |version| version.main.max(0));
                 ControlFlow::Break(())
             });
             let step = self.revision.saturating_sub(first) / parts;
             let later = (1..parts).filter(|_| step > 0);
-            starts.extend(later.map(|part| revision_start(first + part * step).to_vec()));
+            starts.extend(later.map(|part| revision_start_key(first + part * step).to_vec()));
         }
         starts
     }
 
     /// Reads the rows of one revision range into sorted `runs`, and returns the range's totals.
-    fn read(
+    fn read_partition(
         &self,
         (from, to): (&[u8], Option<&[u8]>),
-        chunk: &mut Chunk,
-        runs: &Mutex<Runs>,
-    ) -> Result<Part, StoreDamage> {
-        let (mut part, mut failure) = (self.empty_part(), None);
-        self.engine.scan_long(REVISIONS, from, to, &mut |key, row| {
+        chunk: &mut RowSortBuffer,
+        runs: &Mutex<PendingRuns>,
+    ) -> Result<PartitionTotals, StoreDamage> {
+        let (mut part, mut failure) = (self.empty_totals(), None);
+        self.engine.scan_long(REVISIONS_FAMILY, from, to, &mut |key, row| {
             let (Some(version), Some(row)) = (Version::parse(key), StoredRow::parse(row)) else {
                 failure = Some(format!("bad row of a revision: {key:?}"));
                 return ControlFlow::Break(());
@@ -191,27 +207,27 @@ impl Load<'_> {
                 return ControlFlow::Break(());
             }
             if chunk.is_full(self.sizes.chunk_rows) {
-                add_run(chunk, runs);
+                flush_chunk_to_runs(chunk, runs);
             }
             chunk.push(version, &row);
-            part.bytes += ROW_OVERHEAD_BYTES + row.whole_len();
-            part.split += row.split_bytes();
+            part.bytes += ROW_OVERHEAD_BYTES + row.uncompressed_len();
+            part.split += row.split_row_bytes();
             part.has_leases |= row.body.lease != 0;
-            part.newest.push(version.main, row.whole_len());
+            part.newest.count_row(version.main, row.uncompressed_len());
             ControlFlow::Continue(())
         });
-        add_run(chunk, runs);
+        flush_chunk_to_runs(chunk, runs);
         failure.map_or(Ok(part), |why| Err(StoreDamage(why)))
     }
 
     /// Fills the row cache with the rows from revision `from` on. Fails if one of their large
     /// values is damaged.
-    fn warm(&self, from: i64, keyspace: &mut Keyspace) -> Result<(), StoreDamage> {
-        WholeRows::Live(self.engine).try_scan(
-            (&revision_start(from), None),
+    fn warm_cache(&self, from: i64, keyspace: &mut Keyspace) -> Result<(), StoreDamage> {
+        WholeRowReader::Live(self.engine).try_scan(
+            (&revision_start_key(from), None),
             None,
             &mut |key, row| {
-                let (version, stored) = StoredRow::of(key, row);
+                let (version, stored) = StoredRow::parse_with_version(key, row);
                 if !version.deleted {
                     keyspace.cache_row(stored.body.key, version, &Bytes::copy_from_slice(row));
                 }
@@ -223,39 +239,42 @@ impl Load<'_> {
 
 /// Sorts a chunk of rows into a new run, and merges all runs if duplicate keys may take too much
 /// memory.
-fn add_run(chunk: &mut Chunk, runs: &Mutex<Runs>) {
-    let Some(SortedChunk { first, run, repeats, entry_bytes }) = chunk.take() else { return };
+fn flush_chunk_to_runs(chunk: &mut RowSortBuffer, runs: &Mutex<PendingRuns>) {
+    let Some(SortedChunk { first, run, repeats, entry_bytes }) = chunk.take_sorted() else {
+        return;
+    };
     let mut locked = runs.lock();
     locked.waiting.push((first, run));
     locked.repeats += repeats * entry_bytes;
     if locked.repeats >= locked.merge_at {
-        let waiting = locked.take();
+        let waiting = locked.take_oldest_first();
         drop(locked);
-        let merged = merge(waiting);
+        let merged = merge_runs(waiting);
         let mut locked = runs.lock();
         locked.merge_at = locked.merge_at.max(2 * merged.len() * entry_bytes);
         locked.waiting.push((0, merged));
     }
 }
 
-fn merge(runs: Vec<Run<KeyIndex>>) -> Run<KeyIndex> {
-    Run::merge(runs, |index, other| {
+fn merge_runs(runs: Vec<SortedRun<KeyIndex>>) -> SortedRun<KeyIndex> {
+    SortedRun::merge(runs, |index, other| {
         index.merge(other);
         index.is_alive()
     })
 }
 
 /// Merges runs in key ranges of about `entries` entries each, which the workers take in turn.
-fn merge_in_ranges(
-    mut runs: Vec<Run<KeyIndex>>,
+fn merge_runs_in_parallel(
+    mut runs: Vec<SortedRun<KeyIndex>>,
     entries: usize,
-    workers: Workers,
-) -> Run<KeyIndex> {
-    let count = runs.iter().map(Run::len).sum::<usize>() / entries;
+    workers: RunOnWorkers,
+) -> SortedRun<KeyIndex> {
+    let count = runs.iter().map(SortedRun::len).sum::<usize>() / entries;
     if count < 2 {
-        return merge(runs);
+        return merge_runs(runs);
     }
-    let mut sample: Vec<_> = runs.iter().flat_map(|run| run.sample(SAMPLE_EVERY)).collect();
+    let mut sample: Vec<_> =
+        runs.iter().flat_map(|run| run.sample_keys(LEAVES_PER_SAMPLE)).collect();
     sample.sort_unstable();
     let starts = (1..count).rev().map(|range| &sample[range * sample.len() / count]);
     let split = |start: &Vec<u8>| runs.iter_mut().map(|run| run.split_off(start)).collect();
@@ -265,12 +284,12 @@ fn merge_in_ranges(
     workers(&|| {
         loop {
             let Some(range) = ranges.lock().pop() else { return };
-            let run = merge(range);
+            let run = merge_runs(range);
             merged.lock().push(run);
         }
     });
     // The merged ranges do not overlap, so this merge moves whole leaves.
-    merge(merged.into_inner())
+    merge_runs(merged.into_inner())
 }
 
 #[cfg(test)]
@@ -293,11 +312,11 @@ mod tests {
             let version = Version { main, sub: 0, deleted };
             let row = if deleted {
                 keyspace.delete(version, &key);
-                body::encode(&mut KeyValue::default(), &key)
+                body::encode_key_value(&mut KeyValue::default(), &key)
             } else {
                 keyspace.put(version, &key, "value".into(), main % 5).body
             };
-            batch.put(REVISIONS, &version.key(), &row);
+            batch.put(REVISIONS_FAMILY, &version.row_key(), &row);
         }
         let engine = Memory::new(ENGINE);
         engine.write(batch);
@@ -307,25 +326,27 @@ mod tests {
     fn contents(keyspace: &Keyspace) -> String {
         let all = KeyRange::new(&Bytes::new(), &Bytes::from_static(&[0]));
         let describe = |index: &KeyIndex| {
-            let versions: Vec<_> = index.since(0).collect();
+            let versions: Vec<_> = index.versions_since(0).collect();
             (versions, index.lease(), index.create_revision, index.version)
         };
         let keys = (1..KEY.len()).map(|len| keyspace.get(&KEY[..len]).map(describe));
         let keys: Vec<_> = keys.collect();
-        format!("{} {} {keys:?}", keyspace.count(&all, 1000), keyspace.bytes())
+        format!("{} {} {keys:?}", keyspace.count_live_keys(&all, 1000), keyspace.quota_bytes())
     }
 
     #[test]
     fn the_index_is_that_of_the_changes_however_the_rows_are_divided() {
         let (engine, written) = history();
-        let small = |part_bytes, chunk_rows, merge_at| Sizes {
+        let small = |part_bytes, chunk_rows, merge_at| LoadBatchSizes {
             part_bytes,
             chunk_rows,
             merge_at,
             range_entries: 7,
         };
-        for sizes in [SIZES, small(1, 1, 1), small(9000, 10, 9000), small(1, 100, usize::MAX)] {
-            let load = Load { engine: &engine, revision: 1000, cache_bytes: 0, sizes };
+        for sizes in
+            [DEFAULT_LOAD_SIZES, small(1, 1, 1), small(9000, 10, 9000), small(1, 100, usize::MAX)]
+        {
+            let load = IndexLoader { engine: &engine, revision: 1000, cache_bytes: 0, sizes };
             let loaded = load.run(&mut Leases::default(), |worker| worker()).unwrap();
             assert_eq!(contents(&loaded), contents(&written));
         }
@@ -333,14 +354,14 @@ mod tests {
 
     #[test]
     fn the_versions_of_a_long_key_do_not_each_keep_a_copy_of_it() {
-        let runs = Mutex::new(Runs { waiting: Vec::new(), repeats: 0, merge_at: 1 << 20 });
+        let runs = Mutex::new(PendingRuns { waiting: Vec::new(), repeats: 0, merge_at: 1 << 20 });
         let (mut keyspace, key) = (Keyspace::new(1, 0), Bytes::from(vec![b'k'; 256 << 10]));
-        let mut chunk = Chunk::default();
+        let mut chunk = RowSortBuffer::default();
         for main in 2..40 {
             let version = Version { main, sub: 0, deleted: false };
             let row = keyspace.put(version, &key, Bytes::new(), 0).body;
             chunk.push(version, &StoredRow::parse(&row).unwrap());
-            add_run(&mut chunk, &runs);
+            flush_chunk_to_runs(&mut chunk, &runs);
             assert!(runs.lock().waiting.len() <= 5, "revision {main}");
         }
     }
@@ -350,14 +371,14 @@ mod tests {
         let index = |mains: [i64; 2]| {
             let [first, second] = mains.map(|main| Version { main, sub: 0, deleted: false });
             let mut index = KeyIndex::new(first);
-            index.push(second);
+            index.push_version(second);
             index.set_lease(second.main);
             index
         };
         let mut merged = index([3, 8]);
         merged.merge(index([2, 5]));
         merged.merge(index([4, 9]));
-        let mains: Vec<_> = merged.since(0).map(|version| version.main).collect();
+        let mains: Vec<_> = merged.versions_since(0).map(|version| version.main).collect();
         assert_eq!((mains, merged.lease()), (vec![2, 3, 4, 5, 8, 9], 9));
     }
 }

@@ -1,52 +1,52 @@
-//! [`NewestRows`]: finds the newest rows that fit into the cache, to warm the cache of a store that
-//! is opened. Their first revision is known only after all rows were read.
+//! [`CacheWarmupTracker`]: finds the newest rows that fit into the cache, to warm the cache of a
+//! store that is opened. Their first revision is known only after all rows were read.
 
 use std::collections::VecDeque;
 
 /// The most rows that warm the cache at startup. They cost little beside the scan of all rows.
-const ROWS_MAX: usize = 30_000;
-const GROUP_ROWS: usize = 1000;
-const GROUPS_MAX: usize = ROWS_MAX / GROUP_ROWS;
+const WARMUP_ROWS_MAX: usize = 30_000;
+const ROWS_PER_GROUP: usize = 1000;
+const ROW_GROUPS_MAX: usize = WARMUP_ROWS_MAX / ROWS_PER_GROUP;
 
 /// The sizes of the newest rows that a scan has seen, in groups of consecutive rows.
-pub(super) struct NewestRows {
-    groups: VecDeque<Group>,
+pub(super) struct CacheWarmupTracker {
+    groups: VecDeque<RowGroup>,
     bytes_max: usize,
 }
 
 /// The count and total size of consecutive rows, from revision `from` on.
-struct Group {
+struct RowGroup {
     from: i64,
     rows: usize,
     bytes: usize,
 }
 
-impl NewestRows {
+impl CacheWarmupTracker {
     /// Creates a tracker for a cache of at most `bytes_max` bytes.
-    pub(super) fn new(bytes_max: usize) -> NewestRows {
-        NewestRows { groups: VecDeque::with_capacity(GROUPS_MAX + 1), bytes_max }
+    pub(super) fn new(bytes_max: usize) -> CacheWarmupTracker {
+        CacheWarmupTracker { groups: VecDeque::with_capacity(ROW_GROUPS_MAX + 1), bytes_max }
     }
 
     /// Records the revision and the length in bytes of the next row, in revision order.
-    pub(super) fn push(&mut self, revision: i64, bytes: usize) {
-        let group_bytes = self.bytes_max / GROUPS_MAX;
+    pub(super) fn count_row(&mut self, revision: i64, bytes: usize) {
+        let group_bytes = self.bytes_max / ROW_GROUPS_MAX;
         match self.groups.back_mut() {
-            Some(group) if group.rows < GROUP_ROWS && group.bytes + bytes <= group_bytes => {
+            Some(group) if group.rows < ROWS_PER_GROUP && group.bytes + bytes <= group_bytes => {
                 group.rows += 1;
                 group.bytes += bytes;
             }
-            _ => self.push_group(Group { from: revision, rows: 1, bytes }),
+            _ => self.push_group(RowGroup { from: revision, rows: 1, bytes }),
         }
     }
 
     /// Adds the rows that another tracker has recorded, which must be of later revisions.
-    pub(super) fn append(&mut self, later: NewestRows) {
+    pub(super) fn append(&mut self, later: CacheWarmupTracker) {
         later.groups.into_iter().for_each(|group| self.push_group(group));
     }
 
-    fn push_group(&mut self, group: Group) {
+    fn push_group(&mut self, group: RowGroup) {
         self.groups.push_back(group);
-        if self.groups.len() > GROUPS_MAX {
+        if self.groups.len() > ROW_GROUPS_MAX {
             self.groups.pop_front();
         }
     }
@@ -54,7 +54,7 @@ impl NewestRows {
     /// Returns the revision from which on the rows fit into `bytes_max`; `None` if no group fits.
     pub(super) fn first_fitting_revision(&self, bytes_max: usize) -> Option<i64> {
         let mut bytes = 0;
-        let fits = |group: &&Group| {
+        let fits = |group: &&RowGroup| {
             bytes += group.bytes;
             bytes <= bytes_max
         };
@@ -68,9 +68,10 @@ mod tests {
 
     #[test]
     fn the_newest_rows_are_those_that_fit() {
-        let (mut newest, mut later) = (NewestRows::new(30_000), NewestRows::new(30_000));
-        (1..9901).for_each(|revision| newest.push(revision, 100));
-        (9901..10_000).for_each(|revision| later.push(revision, 100));
+        let (mut newest, mut later) =
+            (CacheWarmupTracker::new(30_000), CacheWarmupTracker::new(30_000));
+        (1..9901).for_each(|revision| newest.count_row(revision, 100));
+        (9901..10_000).for_each(|revision| later.count_row(revision, 100));
         newest.append(later);
         // Whole groups of ten.
         assert_eq!(newest.first_fitting_revision(30_000), Some(9701));

@@ -12,31 +12,31 @@ use std::cmp::Ordering;
 
 /// The number of slots by which a full node grows. Doubling would leave a third of the memory
 /// unused.
-pub(super) const GROWTH_SLOTS: usize = 4;
+pub(super) const NODE_GROWTH_SLOTS: usize = 4;
 
 /// The keys of one tree node, distinct and in ascending order. Their common prefix is stored once;
 /// it is not always the longest possible prefix.
 #[derive(Default)]
 pub(super) struct SortedKeys {
     bytes: Vec<u8>,
-    slots: Vec<Slot>,
+    slots: Vec<SuffixSlot>,
     prefix: usize,
 }
 
 #[derive(Clone, Copy)]
-struct Slot {
+struct SuffixSlot {
     head: u32,
     end: u32,
 }
 
 /// A reference to a key that is stored as a shared prefix and its own suffix.
 #[derive(Clone, Copy)]
-pub(crate) struct Key<'a> {
+pub(crate) struct KeyRef<'a> {
     keys: &'a SortedKeys,
     at: usize,
 }
 
-impl Key<'_> {
+impl KeyRef<'_> {
     /// Copies the key.
     pub(crate) fn to_vec(self) -> Vec<u8> {
         [self.keys.prefix(), self.keys.suffix(self.at)].concat()
@@ -52,11 +52,13 @@ impl Key<'_> {
 
 impl SortedKeys {
     /// Stores keys that are distinct and ascending, with their longest common prefix.
-    pub(super) fn of<'a>(keys: impl DoubleEndedIterator<Item = &'a [u8]> + Clone) -> SortedKeys {
+    pub(super) fn from_sorted<'a>(
+        keys: impl DoubleEndedIterator<Item = &'a [u8]> + Clone,
+    ) -> SortedKeys {
         let (Some(first), Some(last)) = (keys.clone().next(), keys.clone().next_back()) else {
             return SortedKeys::default();
         };
-        let prefix = common_length(first, last);
+        let prefix = common_prefix_len(first, last);
         let (count, suffixes) =
             keys.clone().fold((0, 0), |(count, sum), key| (count + 1, sum + key.len() - prefix));
         let mut bytes = Vec::with_capacity(prefix + suffixes);
@@ -64,45 +66,48 @@ impl SortedKeys {
         let mut slots = Vec::with_capacity(count);
         for key in keys {
             bytes.extend_from_slice(&key[prefix..]);
-            slots.push(Slot { head: head(&key[prefix..]), end: offset_u32(bytes.len()) });
+            slots.push(SuffixSlot {
+                head: sort_prefix_u32(&key[prefix..]),
+                end: offset_u32(bytes.len()),
+            });
         }
         SortedKeys { bytes, slots, prefix }
     }
 
     /// Returns the allocated memory, in bytes.
-    pub(super) fn capacity(&self) -> usize {
-        self.bytes.capacity() + self.slots.capacity() * size_of::<Slot>()
+    pub(super) fn allocated_bytes(&self) -> usize {
+        self.bytes.capacity() + self.slots.capacity() * size_of::<SuffixSlot>()
     }
 
     pub(super) fn len(&self) -> usize {
         self.slots.len()
     }
 
-    pub(super) fn get(&self, at: usize) -> Key<'_> {
-        Key { keys: self, at }
+    pub(super) fn get(&self, at: usize) -> KeyRef<'_> {
+        KeyRef { keys: self, at }
     }
 
     fn prefix(&self) -> &[u8] {
         &self.bytes[..self.prefix]
     }
 
-    fn start(&self, at: usize) -> usize {
+    fn suffix_offset(&self, at: usize) -> usize {
         if at == 0 { self.prefix } else { self.slots[at - 1].end as usize }
     }
 
     fn suffix(&self, at: usize) -> &[u8] {
-        &self.bytes[self.start(at)..self.start(at + 1)]
+        &self.bytes[self.suffix_offset(at)..self.suffix_offset(at + 1)]
     }
 
     /// Returns `Ok` with the position of `key`, or `Err` with the position at which to insert it.
-    pub(super) fn find(&self, key: &[u8]) -> Result<usize, usize> {
+    pub(super) fn binary_search(&self, key: &[u8]) -> Result<usize, usize> {
         let (begin, suffix) = key.split_at(self.prefix.min(key.len()));
         match begin.cmp(self.prefix()) {
             Ordering::Less => return Err(0),
             Ordering::Greater => return Err(self.len()),
             Ordering::Equal => {}
         }
-        let head = head(suffix);
+        let head = sort_prefix_u32(suffix);
         // Count instead of bisecting: the loads are independent, and no branch is mispredicted.
         let (mut low, mut high) =
             self.slots.iter().fold((0_usize, 0_usize), |(below, up_to), slot| {
@@ -120,16 +125,16 @@ impl SortedKeys {
         Err(low)
     }
 
-    /// Inserts a key at the position that [`SortedKeys::find`] has returned.
+    /// Inserts a key at the position that [`SortedKeys::binary_search`] has returned.
     pub(super) fn insert(&mut self, at: usize, key: &[u8]) {
         if self.slots.is_empty() {
-            *self = SortedKeys::of([key].into_iter());
+            *self = SortedKeys::from_sorted([key].into_iter());
             return;
         }
         if !key.starts_with(self.prefix()) {
-            *self = self.copy(0..self.len(), common_length(self.prefix(), key));
+            *self = self.copy_with_prefix_len(0..self.len(), common_prefix_len(self.prefix(), key));
         }
-        let (suffix, start, end) = (&key[self.prefix..], self.start(at), self.bytes.len());
+        let (suffix, start, end) = (&key[self.prefix..], self.suffix_offset(at), self.bytes.len());
         if self.bytes.capacity() - end < suffix.len() {
             self.bytes.reserve_exact(suffix.len() + (end / 4).min(256));
         }
@@ -139,16 +144,16 @@ impl SortedKeys {
             self.bytes[start..start + suffix.len()].copy_from_slice(suffix);
         }
         if self.slots.len() == self.slots.capacity() {
-            self.slots.reserve_exact(GROWTH_SLOTS);
+            self.slots.reserve_exact(NODE_GROWTH_SLOTS);
         }
-        self.slots.insert(at, Slot { head: head(suffix), end: offset_u32(start) });
+        self.slots.insert(at, SuffixSlot { head: sort_prefix_u32(suffix), end: offset_u32(start) });
         self.slots[at..]
             .iter_mut()
             .for_each(|slot| slot.end = offset_u32(slot.end as usize + suffix.len()));
     }
 
     pub(super) fn remove(&mut self, at: usize) {
-        let (start, end) = (self.start(at), self.start(at + 1));
+        let (start, end) = (self.suffix_offset(at), self.suffix_offset(at + 1));
         self.bytes.drain(start..end);
         self.slots.remove(at);
         self.slots[at..].iter_mut().for_each(|slot| slot.end -= offset_u32(end - start));
@@ -162,8 +167,8 @@ impl SortedKeys {
     /// Keeps the first `at` keys, and returns the others. Recomputes the common prefix of both
     /// halves.
     pub(super) fn split_off(&mut self, at: usize) -> SortedKeys {
-        let right = self.part(at..self.len());
-        *self = self.part(0..at);
+        let right = self.copy_range(at..self.len());
+        *self = self.copy_range(0..at);
         right
     }
 
@@ -176,19 +181,19 @@ impl SortedKeys {
         }
     }
 
-    fn part(&self, range: std::ops::Range<usize>) -> SortedKeys {
+    fn copy_range(&self, range: std::ops::Range<usize>) -> SortedKeys {
         if range.is_empty() {
             return SortedKeys::default();
         }
-        let more = common_length(self.suffix(range.start), self.suffix(range.end - 1));
-        self.copy(range, self.prefix + more)
+        let more = common_prefix_len(self.suffix(range.start), self.suffix(range.end - 1));
+        self.copy_with_prefix_len(range, self.prefix + more)
     }
 
     /// Copies the keys in the non-empty `range`, with a common prefix of `prefix` bytes.
-    fn copy(&self, range: std::ops::Range<usize>, prefix: usize) -> SortedKeys {
+    fn copy_with_prefix_len(&self, range: std::ops::Range<usize>, prefix: usize) -> SortedKeys {
         let (kept, moved) = self.prefix().split_at(prefix.min(self.prefix));
         let skipped = prefix - kept.len();
-        let suffixes = self.start(range.end) - self.start(range.start);
+        let suffixes = self.suffix_offset(range.end) - self.suffix_offset(range.start);
         let length = prefix + suffixes + range.len() * moved.len() - range.len() * skipped;
         let mut bytes = Vec::with_capacity(length);
         bytes.extend_from_slice(kept);
@@ -197,7 +202,7 @@ impl SortedKeys {
             let start = bytes.len();
             bytes.extend_from_slice(moved);
             bytes.extend_from_slice(&self.suffix(at)[skipped..]);
-            Slot { head: head(&bytes[start..]), end: offset_u32(bytes.len()) }
+            SuffixSlot { head: sort_prefix_u32(&bytes[start..]), end: offset_u32(bytes.len()) }
         };
         let slots = range.map(slot).collect();
         SortedKeys { bytes, slots, prefix }
@@ -205,7 +210,7 @@ impl SortedKeys {
 }
 
 /// Returns the length of the longest common prefix.
-pub(super) fn common_length(one: &[u8], other: &[u8]) -> usize {
+pub(super) fn common_prefix_len(one: &[u8], other: &[u8]) -> usize {
     let words = one.as_chunks::<8>().0.iter().zip(other.as_chunks::<8>().0);
     let equal = 8 * words.take_while(|(one, other)| one == other).count();
     let bytes = one[equal..].iter().zip(&other[equal..]);
@@ -217,7 +222,7 @@ fn offset_u32(position: usize) -> u32 {
 }
 
 /// Returns the first four bytes of `suffix` as a number, which sorts as those bytes do.
-fn head(suffix: &[u8]) -> u32 {
+fn sort_prefix_u32(suffix: &[u8]) -> u32 {
     match suffix.first_chunk() {
         Some(bytes) => u32::from_be_bytes(*bytes),
         None => suffix.iter().zip([24, 16, 8]).map(|(byte, by)| u32::from(*byte) << by).sum(),
@@ -254,10 +259,10 @@ mod tests {
             for (key, step) in steps {
                 let sorted: Vec<Vec<u8>> = model.iter().cloned().collect();
                 prop_assert_eq!(&all(&keys), &sorted);
-                prop_assert_eq!(keys.find(&key), sorted.binary_search(&key));
-                let built = SortedKeys::of(sorted.iter().map(Vec::as_slice));
-                prop_assert_eq!(built.find(&key), keys.find(&key));
-                match (keys.find(&key), step) {
+                prop_assert_eq!(keys.binary_search(&key), sorted.binary_search(&key));
+                let built = SortedKeys::from_sorted(sorted.iter().map(Vec::as_slice));
+                prop_assert_eq!(built.binary_search(&key), keys.binary_search(&key));
+                match (keys.binary_search(&key), step) {
                     (Ok(at) | Err(at), 0) => {
                         let right = keys.split_off(at);
                         prop_assert_eq!(&all(&right), &sorted[at..]);

@@ -31,11 +31,11 @@ mod walk;
 
 use std::ops::ControlFlow;
 
-pub(super) use self::build::{Builder, Run};
+pub(super) use self::build::{RunBuilder, SortedRun};
 pub(crate) use self::sums::QuotaBytes;
-use self::sums::Summary;
-use self::walk::Range;
-use super::sorted_keys::{GROWTH_SLOTS, Key, SortedKeys, common_length};
+use self::sums::SubtreeSummary;
+use self::walk::RangeIter;
+use super::sorted_keys::{KeyRef, NODE_GROWTH_SLOTS, SortedKeys, common_prefix_len};
 
 /// A value in the index tree, with a size in bytes and a stamp: a growing number that says when the
 /// value last changed.
@@ -54,12 +54,13 @@ const LEAF_ENTRIES_MAX: usize = 31;
 /// The most children of a branch.
 const BRANCH_CHILDREN_MAX: usize = 63;
 
-/// The size below which a leaf is merged with a neighbour. `BRANCH_MIN` is the same for a branch.
-const LEAF_MIN: usize = LEAF_ENTRIES_MAX / 4;
-const BRANCH_MIN: usize = BRANCH_CHILDREN_MAX / 4;
+/// The size below which a leaf is merged with a neighbour. `BRANCH_CHILDREN_MIN` is the same for a
+/// branch.
+const LEAF_ENTRIES_MIN: usize = LEAF_ENTRIES_MAX / 4;
+const BRANCH_CHILDREN_MIN: usize = BRANCH_CHILDREN_MAX / 4;
 
 // The marks of two leaves that are being joined must fit one word.
-const _: () = assert!(LEAF_ENTRIES_MAX + LEAF_MIN < 64);
+const _: () = assert!(LEAF_ENTRIES_MAX + LEAF_ENTRIES_MIN < 64);
 
 /// A B+ tree with byte keys. Each entry has a flag, its mark, and the tree counts the marked
 /// entries of any range in O(log n).
@@ -94,16 +95,16 @@ struct Leaf<V> {
 struct Branch<V> {
     separators: SortedKeys,
     children: Vec<Node<V>>,
-    summaries: Vec<Summary>,
+    summaries: Vec<SubtreeSummary>,
 }
 
 /// The result of an insertion: if the node has split, the separator key and the right half.
-type Split<V> = Option<(Vec<u8>, Node<V>)>;
+type NodeSplit<V> = Option<(Vec<u8>, Node<V>)>;
 
 /// The effect of a write on one entry: its mark before and after, its new stamp, and the growth of
 /// its bytes. A missing entry counts as unmarked, with no bytes.
 #[derive(Clone, Copy)]
-struct Change {
+struct EntryChange {
     was: bool,
     is: bool,
     stamp: i64,
@@ -123,7 +124,7 @@ impl<V: TreeValue> Tree<V> {
 
     /// Finds the value of a key.
     pub(crate) fn get(&self, key: &[u8]) -> Option<&V> {
-        let leaf = self.root.leaf(key);
+        let leaf = self.root.leaf_for_key(key);
         let at = leaf.find(key).ok()?;
         Some(&leaf.values[at])
     }
@@ -134,7 +135,7 @@ impl<V: TreeValue> Tree<V> {
         loop {
             match node {
                 Node::Branch(branch) => {
-                    let at = branch.child(key);
+                    let at = branch.child_index(key);
                     node = &mut branch.children[at];
                 }
                 Node::Leaf(leaf) => {
@@ -161,7 +162,7 @@ impl<V: TreeValue> Tree<V> {
         });
         if let Some((separator, right)) = split {
             let left = std::mem::replace(&mut self.root, Node::Leaf(Leaf::new()));
-            self.root = Node::Branch(Branch::of(left, &separator, right));
+            self.root = Node::Branch(Branch::from_two_children(left, &separator, right));
         }
     }
 
@@ -194,33 +195,34 @@ impl<V: TreeValue> Tree<V> {
         &'a self,
         from: &[u8],
         to: Option<&[u8]>,
-    ) -> impl Iterator<Item = (Key<'a>, &'a V)> + use<'a, V> {
+    ) -> impl Iterator<Item = (KeyRef<'a>, &'a V)> + use<'a, V> {
         // A range that ends before it begins would never meet its end.
         let to = to.map(|to| to.max(from));
         let mut above = Vec::new();
-        let leaf = self.root.leaf_below(from, &mut above);
+        let leaf = self.root.descend_collecting_siblings(from, &mut above);
         let end = to.map(|to| {
-            let leaf = self.root.leaf(to);
-            (leaf, leaf.position(to))
+            let leaf = self.root.leaf_for_key(to);
+            (leaf, leaf.lower_bound(to))
         });
-        Range { above, leaf, at: leaf.position(from), end }
+        RangeIter { above, leaf, at: leaf.lower_bound(from), end }
     }
 
     /// Visits the entries in the key range `from..to` whose last change is at revision `since` or
     /// later. It may also visit older entries in the same leaves.
-    pub(crate) fn stamped<'a, B>(
+    pub(crate) fn visit_changed_since<'a, B>(
         &'a self,
         (from, to): (&[u8], Option<&[u8]>),
         since: i64,
-        visit: &mut impl FnMut(Key<'a>, &'a V) -> ControlFlow<B>,
+        visit: &mut impl FnMut(KeyRef<'a>, &'a V) -> ControlFlow<B>,
     ) -> ControlFlow<B> {
-        self.root.stamped((from, to), since, visit)
+        self.root.visit_changed_since((from, to), since, visit)
     }
 
     /// Counts the marked (live) entries in the key range `from..to`. `None` means no upper bound.
-    pub(crate) fn count(&self, from: &[u8], to: Option<&[u8]>) -> usize {
-        let until = to.map_or_else(|| self.root.marked(), |to| self.root.marked_before(to));
-        until.saturating_sub(self.root.marked_before(from))
+    pub(crate) fn count_marked(&self, from: &[u8], to: Option<&[u8]>) -> usize {
+        let until =
+            to.map_or_else(|| self.root.marked_count(), |to| self.root.count_marked_before(to));
+        until.saturating_sub(self.root.count_marked_before(from))
     }
 }
 
@@ -234,8 +236,8 @@ impl<V: TreeValue> Node<V> {
 
     fn is_too_small(&self) -> bool {
         match self {
-            Node::Leaf(_) => self.len() < LEAF_MIN,
-            Node::Branch(_) => self.len() < BRANCH_MIN,
+            Node::Leaf(_) => self.len() < LEAF_ENTRIES_MIN,
+            Node::Branch(_) => self.len() < BRANCH_CHILDREN_MIN,
         }
     }
 
@@ -246,31 +248,31 @@ impl<V: TreeValue> Node<V> {
         }
     }
 
-    fn marked(&self) -> usize {
+    fn marked_count(&self) -> usize {
         match self {
-            Node::Leaf(leaf) => leaf.marked_before(leaf.keys.len()),
+            Node::Leaf(leaf) => leaf.count_marked_before(leaf.keys.len()),
             Node::Branch(branch) => branch.summaries.iter().map(|it| it.marked).sum(),
         }
     }
 
-    fn stamped<'a, B>(
+    fn visit_changed_since<'a, B>(
         &'a self,
         (from, to): (&[u8], Option<&[u8]>),
         since: i64,
-        visit: &mut impl FnMut(Key<'a>, &'a V) -> ControlFlow<B>,
+        visit: &mut impl FnMut(KeyRef<'a>, &'a V) -> ControlFlow<B>,
     ) -> ControlFlow<B> {
         match self {
             Node::Branch(branch) => {
-                let last = to.map_or(branch.separators.len(), |to| branch.child(to));
-                for at in branch.child(from)..=last {
+                let last = to.map_or(branch.separators.len(), |to| branch.child_index(to));
+                for at in branch.child_index(from)..=last {
                     if branch.summaries[at].stamp >= since {
-                        branch.children[at].stamped((from, to), since, visit)?;
+                        branch.children[at].visit_changed_since((from, to), since, visit)?;
                     }
                 }
             }
             Node::Leaf(leaf) => {
-                let end = to.map_or(leaf.keys.len(), |to| leaf.position(to));
-                for at in leaf.position(from)..end {
+                let end = to.map_or(leaf.keys.len(), |to| leaf.lower_bound(to));
+                for at in leaf.lower_bound(from)..end {
                     visit(leaf.keys.get(at), &leaf.values[at])?;
                 }
             }
@@ -278,27 +280,27 @@ impl<V: TreeValue> Node<V> {
         ControlFlow::Continue(())
     }
 
-    fn marked_before(&self, key: &[u8]) -> usize {
+    fn count_marked_before(&self, key: &[u8]) -> usize {
         let mut node = self;
         let mut sum = 0;
         loop {
             match node {
                 Node::Branch(branch) => {
-                    let at = branch.child(key);
+                    let at = branch.child_index(key);
                     sum += branch.summaries[..at].iter().map(|it| it.marked).sum::<usize>();
                     node = &branch.children[at];
                 }
-                Node::Leaf(leaf) => return sum + leaf.marked_before(leaf.position(key)),
+                Node::Leaf(leaf) => return sum + leaf.count_marked_before(leaf.lower_bound(key)),
             }
         }
     }
 
     /// Returns the leaf in which `key` is, or would be inserted.
-    fn leaf(&self, key: &[u8]) -> &Leaf<V> {
+    fn leaf_for_key(&self, key: &[u8]) -> &Leaf<V> {
         let mut node = self;
         loop {
             match node {
-                Node::Branch(branch) => node = &branch.children[branch.child(key)],
+                Node::Branch(branch) => node = &branch.children[branch.child_index(key)],
                 Node::Leaf(leaf) => return leaf,
             }
         }
@@ -306,12 +308,16 @@ impl<V: TreeValue> Node<V> {
 
     /// Returns the leaf for `key`, and pushes the right siblings at each level onto `above`, root
     /// first.
-    fn leaf_below<'a>(&'a self, key: &[u8], above: &mut Vec<&'a [Node<V>]>) -> &'a Leaf<V> {
+    fn descend_collecting_siblings<'a>(
+        &'a self,
+        key: &[u8],
+        above: &mut Vec<&'a [Node<V>]>,
+    ) -> &'a Leaf<V> {
         let mut node = self;
         loop {
             match node {
                 Node::Branch(branch) => {
-                    let at = branch.child(key);
+                    let at = branch.child_index(key);
                     above.push(&branch.children[at + 1..]);
                     node = &branch.children[at];
                 }
@@ -324,20 +330,25 @@ impl<V: TreeValue> Node<V> {
         &mut self,
         key: &[u8],
         write: impl FnOnce(Option<&mut V>) -> (Option<V>, QuotaBytes),
-    ) -> (Change, Split<V>) {
+    ) -> (EntryChange, NodeSplit<V>) {
         match self {
             Node::Leaf(leaf) => match leaf.find(key) {
                 Ok(at) => {
                     let (_, grown) = write(Some(&mut leaf.values[at]));
-                    (leaf.mark(at, true, grown), None)
+                    (leaf.set_entry_mark(at, true, grown), None)
                 }
                 Err(at) => leaf.insert(at, key, write(None).0.expect("a new entry gets a value")),
             },
             Node::Branch(branch) => {
-                let at = branch.child(key);
+                let at = branch.child_index(key);
                 let (change, split) = branch.children[at].upsert(key, write);
-                branch.recount(at, change);
-                (change, split.and_then(|(separator, right)| branch.adopt(at, &separator, right)))
+                branch.update_child_summary(at, change);
+                (
+                    change,
+                    split.and_then(|(separator, right)| {
+                        branch.absorb_child_split(at, &separator, right)
+                    }),
+                )
             }
         }
     }
@@ -346,32 +357,32 @@ impl<V: TreeValue> Node<V> {
         &mut self,
         key: &[u8],
         change: impl FnOnce(&mut V) -> (R, bool, QuotaBytes),
-    ) -> Option<(R, Change)> {
+    ) -> Option<(R, EntryChange)> {
         match self {
             Node::Leaf(leaf) => {
                 let at = leaf.find(key).ok()?;
                 let (result, is, grown) = change(&mut leaf.values[at]);
-                Some((result, leaf.mark(at, is, grown)))
+                Some((result, leaf.set_entry_mark(at, is, grown)))
             }
             Node::Branch(branch) => {
-                let at = branch.child(key);
+                let at = branch.child_index(key);
                 let (result, change) = branch.children[at].update(key, change)?;
-                branch.recount(at, change);
+                branch.update_child_summary(at, change);
                 Some((result, change))
             }
         }
     }
 
-    fn remove(&mut self, key: &[u8]) -> Option<(V, Change)> {
+    fn remove(&mut self, key: &[u8]) -> Option<(V, EntryChange)> {
         match self {
             Node::Leaf(leaf) => {
                 let at = leaf.find(key).ok()?;
                 Some(leaf.remove(at))
             }
             Node::Branch(branch) => {
-                let at = branch.child(key);
+                let at = branch.child_index(key);
                 let (value, change) = branch.children[at].remove(key)?;
-                branch.recount(at, change);
+                branch.update_child_summary(at, change);
                 if branch.children[at].is_too_small() {
                     branch.rebalance_child(at);
                 }
@@ -396,7 +407,7 @@ impl<V: TreeValue> Node<V> {
     }
 
     /// Appends all entries or children of the node's right neighbour.
-    fn join(&mut self, separator: &[u8], right: Node<V>) {
+    fn append_right_sibling(&mut self, separator: &[u8], right: Node<V>) {
         match (self, right) {
             (Node::Leaf(left), Node::Leaf(mut right)) => {
                 left.marks |= right.marks << left.keys.len();
@@ -421,32 +432,32 @@ impl<V: TreeValue> Leaf<V> {
 
     /// Returns the position of `key`, or as an error the position at which it would be inserted.
     fn find(&self, key: &[u8]) -> Result<usize, usize> {
-        self.keys.find(key)
+        self.keys.binary_search(key)
     }
 
-    fn position(&self, key: &[u8]) -> usize {
+    fn lower_bound(&self, key: &[u8]) -> usize {
         self.find(key).unwrap_or_else(|at| at)
     }
 
-    fn marked_before(&self, at: usize) -> usize {
+    fn count_marked_before(&self, at: usize) -> usize {
         (self.marks & mask_below(at)).count_ones() as usize
     }
 
-    fn mark(&mut self, at: usize, is: bool, grown: QuotaBytes) -> Change {
+    fn set_entry_mark(&mut self, at: usize, is: bool, grown: QuotaBytes) -> EntryChange {
         let was = self.marks >> at & 1 == 1;
         self.marks = self.marks & !(1 << at) | u64::from(is) << at;
-        Change { was, is, stamp: self.values[at].stamp(), grown }
+        EntryChange { was, is, stamp: self.values[at].stamp(), grown }
     }
 
-    fn insert(&mut self, at: usize, key: &[u8], value: V) -> (Change, Split<V>) {
+    fn insert(&mut self, at: usize, key: &[u8], value: V) -> (EntryChange, NodeSplit<V>) {
         if self.values.len() == self.values.capacity() {
-            self.values.reserve_exact(GROWTH_SLOTS);
+            self.values.reserve_exact(NODE_GROWTH_SLOTS);
         }
         self.keys.insert(at, key);
         self.values.insert(at, value);
         let (low, high) = (self.marks & mask_below(at), self.marks & !mask_below(at));
         self.marks = low | high << 1;
-        let change = self.mark(at, true, self.values[at].held());
+        let change = self.set_entry_mark(at, true, self.values[at].held());
         let len = self.keys.len();
         if len <= LEAF_ENTRIES_MAX {
             return (change, None);
@@ -455,8 +466,8 @@ impl<V: TreeValue> Leaf<V> {
         (change, Some((separator, Node::Leaf(right))))
     }
 
-    fn remove(&mut self, at: usize) -> (V, Change) {
-        let change = self.mark(at, false, QuotaBytes::default() - self.values[at].held());
+    fn remove(&mut self, at: usize) -> (V, EntryChange) {
+        let change = self.set_entry_mark(at, false, QuotaBytes::default() - self.values[at].held());
         let (low, high) = (self.marks & mask_below(at), self.marks & !mask_below(at));
         self.marks = low | high >> 1;
         self.keys.remove(at);
@@ -473,32 +484,32 @@ impl<V: TreeValue> Leaf<V> {
         if at < LEAF_ENTRIES_MAX {
             self.values.shrink_to_fit();
         }
-        (self.separator(&right), right)
+        (self.separator_before(&right), right)
     }
 
     /// Returns the shortest key that sorts after all keys of this leaf, and not after any of
     /// `next`.
-    fn separator(&self, next: &Self) -> Vec<u8> {
+    fn separator_before(&self, next: &Self) -> Vec<u8> {
         let last = self.keys.get(self.keys.len() - 1).to_vec();
         let mut first = next.keys.get(0).to_vec();
-        first.truncate(common_length(&last, &first) + 1);
+        first.truncate(common_prefix_len(&last, &first) + 1);
         first
     }
 }
 
 impl<V: TreeValue> Branch<V> {
-    fn of(left: Node<V>, separator: &[u8], right: Node<V>) -> Self {
+    fn from_two_children(left: Node<V>, separator: &[u8], right: Node<V>) -> Self {
         let summaries = vec![left.summary(), right.summary()];
-        let separators = SortedKeys::of([separator].into_iter());
+        let separators = SortedKeys::from_sorted([separator].into_iter());
         Self { separators, children: vec![left, right], summaries }
     }
 
     /// Returns the position of the child that covers `key`.
-    fn child(&self, key: &[u8]) -> usize {
-        self.separators.find(key).map_or_else(|at| at, |at| at + 1)
+    fn child_index(&self, key: &[u8]) -> usize {
+        self.separators.binary_search(key).map_or_else(|at| at, |at| at + 1)
     }
 
-    fn recount(&mut self, at: usize, change: Change) {
+    fn update_child_summary(&mut self, at: usize, change: EntryChange) {
         let summary = &mut self.summaries[at];
         summary.marked = summary.marked + usize::from(change.is) - usize::from(change.was);
         summary.stamp = summary.stamp.max(change.stamp);
@@ -507,7 +518,7 @@ impl<V: TreeValue> Branch<V> {
 
     /// Inserts the right half of child `at`, which has split. Splits this branch too if it
     /// overflows.
-    fn adopt(&mut self, at: usize, separator: &[u8], right: Node<V>) -> Split<V> {
+    fn absorb_child_split(&mut self, at: usize, separator: &[u8], right: Node<V>) -> NodeSplit<V> {
         self.insert_right_half(at, separator, right);
         let len = self.children.len();
         if len <= BRANCH_CHILDREN_MAX {
@@ -527,9 +538,9 @@ impl<V: TreeValue> Branch<V> {
         self.separators.remove(at);
         let right = self.children.remove(at + 1);
         let joined = self.summaries.remove(at + 1);
-        self.summaries[at] = self.summaries[at].and(joined);
+        self.summaries[at] = self.summaries[at].combine(joined);
         let left = &mut self.children[at];
-        left.join(&separator, right);
+        left.append_right_sibling(&separator, right);
         if left.is_too_large() {
             let (separator, right) = left.split_off(left.len() / 2);
             self.insert_right_half(at, &separator, right);

@@ -1,9 +1,9 @@
 //! Iterates over the entries of a tree, from leaf to leaf.
 
-use super::{Key, Leaf, Node};
+use super::{KeyRef, Leaf, Node};
 
 /// An iterator over a range of a tree's entries.
-pub(super) struct Range<'a, V> {
+pub(super) struct RangeIter<'a, V> {
     /// The siblings still to visit at each level of the path from the root, topmost first.
     pub(super) above: Vec<&'a [Node<V>]>,
     pub(super) leaf: &'a Leaf<V>,
@@ -12,8 +12,8 @@ pub(super) struct Range<'a, V> {
     pub(super) end: Option<(&'a Leaf<V>, usize)>,
 }
 
-impl<'a, V> Iterator for Range<'a, V> {
-    type Item = (Key<'a>, &'a V);
+impl<'a, V> Iterator for RangeIter<'a, V> {
+    type Item = (KeyRef<'a>, &'a V);
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
@@ -31,7 +31,7 @@ impl<'a, V> Iterator for Range<'a, V> {
     }
 }
 
-impl<'a, V> Range<'a, V> {
+impl<'a, V> RangeIter<'a, V> {
     fn next_leaf(&mut self) -> Option<&'a Leaf<V>> {
         let mut node = loop {
             let siblings = self.above.last_mut()?;

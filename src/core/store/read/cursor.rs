@@ -1,37 +1,37 @@
-//! [`Cursor`]: a walk over a range in slices, none of which holds a lock for
+//! [`RangeCursor`]: a walk over a range in slices, none of which holds a lock for
 //! long.
 
 use bytes::Bytes;
 
-use crate::store::index::keyspace::{IndexHit, SLICE_KEYS_MAX, ScanFields};
+use crate::store::index::keyspace::{IndexHit, SCAN_SLICE_KEYS_MAX, ScanFields};
 use crate::store::key_range::KeyRange;
-use crate::store::schema::signed;
+use crate::store::schema::len_to_i64;
 use crate::store::view::RevisionReader;
 
 /// The position of a scan over a key range, which reads the index in slices.
 #[derive(Clone)]
-pub(crate) struct Cursor {
+pub(crate) struct RangeCursor {
     /// The next key to visit; `None` at the end of the range.
     from: Option<Bytes>,
     to: Option<Bytes>,
     wants: ScanFields,
 }
 
-impl Cursor {
+impl RangeCursor {
     /// Creates a cursor at the start of `range`.
-    pub(crate) fn new(range: &KeyRange, wants: ScanFields) -> Cursor {
+    pub(crate) fn new(range: &KeyRange, wants: ScanFields) -> RangeCursor {
         let from = (!range.is_empty()).then(|| range.from.clone());
-        Cursor { from, to: range.to.clone(), wants }
+        RangeCursor { from, to: range.to.clone(), wants }
     }
 
     /// Returns up to `max` of the next keys. The result is empty only at the end of the scan.
-    pub(crate) fn slice(&mut self, source: RevisionReader<'_>, max: usize) -> Vec<IndexHit> {
-        self.slice_within(source, max, usize::MAX)
+    pub(crate) fn next_keys(&mut self, source: RevisionReader<'_>, max: usize) -> Vec<IndexHit> {
+        self.next_keys_within_bytes(source, max, usize::MAX)
     }
 
     /// Returns up to `max` of the next keys. If the cursor reads values, it also stops after the
     /// row that brings their total size above `bytes`.
-    pub(crate) fn slice_within(
+    pub(crate) fn next_keys_within_bytes(
         &mut self,
         source: RevisionReader<'_>,
         max: usize,
@@ -45,7 +45,7 @@ impl Cursor {
             }
             let state = source.shared.state.read();
             let within = (&**from, self.to.as_deref());
-            let (picks, next) = state.keyspace.slice(within, source.at, max, self.wants);
+            let (picks, next) = state.keyspace.scan_slice(within, source.at, max, self.wants);
             drop(state);
             self.from = next;
             if !picks.is_empty() {
@@ -56,11 +56,11 @@ impl Cursor {
     }
 
     /// Counts the remaining keys of the range, by scanning them.
-    pub(crate) fn count(mut self, source: RevisionReader<'_>) -> i64 {
+    pub(crate) fn count_remaining(mut self, source: RevisionReader<'_>) -> i64 {
         let mut count = 0;
         self.wants = ScanFields::default();
         while self.from.is_some() {
-            count += signed(self.slice(source, SLICE_KEYS_MAX).len() as u64);
+            count += len_to_i64(self.next_keys(source, SCAN_SLICE_KEYS_MAX).len() as u64);
         }
         count
     }

@@ -11,12 +11,12 @@ use crc32c::crc32c_append;
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
 
-use super::hash::HashWalk;
+use super::hash::HashKvScan;
 use crate::engine::scrub::THROTTLE_STEP_BYTES;
 use crate::engine::{ScrubError, Throttle};
 use crate::store::auth::AuthStore;
-use crate::store::command::{Request, operation_name, read_entry};
-use crate::store::lease::TTL_MAX;
+use crate::store::command::{Request, decode_entry_commands, operation_name};
+use crate::store::lease::TTL_SECONDS_MAX;
 use crate::store::outcome::AppliedEntry;
 use crate::store::reader::Reader;
 use crate::store::stock::is_etcd_entry;
@@ -26,7 +26,7 @@ use kat_proto::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest, Member};
 use kat_proto::ids::LogIndex;
 
 /// The most rows that are hashed between two calls of the throttle.
-const SLICE_ROWS_MAX: usize = 500;
+const THROTTLE_STEP_ROWS: usize = 500;
 
 /// The checksums by which a scrub compares the members' stores. Later kat releases must compute the
 /// same values.
@@ -58,39 +58,45 @@ pub struct ScrubMark {
     /// The members of the cluster.
     pub members: Vec<Member>,
     digest: Digest,
-    keys: HashWalk,
+    keys: HashKvScan,
     store: Arc<SharedStore>,
 }
 
 /// Returns the no-op command that marks its entry as the point at which a scrub compares stores.
-pub(crate) fn mark_request() -> Request {
+pub(crate) fn scrub_mark_request() -> Request {
     let checkpoints = vec![LeaseCheckpoint::default()];
     Request::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints })
 }
 
 /// Returns whether an entry has the no-op command that starts a scrub. That command is a lease
 /// checkpoint, so only an entry with a checkpoint is decoded again.
-pub(crate) fn has_mark(data: &Bytes, applied: &AppliedEntry) -> bool {
+pub(crate) fn has_scrub_mark(data: &Bytes, applied: &AppliedEntry) -> bool {
     let name = operation_name(&Request::LeaseCheckpoint(LeaseCheckpointRequest::default()));
     applied.answers.iter().any(|answer| answer.operation == name)
         && !is_etcd_entry(data)
-        && read_entry(data).into_iter().filter_map(|it| it.1).any(|it| it.1 == mark_request())
+        && decode_entry_commands(data)
+            .into_iter()
+            .filter_map(|it| it.1)
+            .any(|it| it.1 == scrub_mark_request())
 }
 
 impl Reader {
     /// Captures the store's state for a scrub. Only the applier may call this, between two entries;
     /// it reads no file.
-    pub(crate) fn mark(&self) -> ScrubMark {
-        let store = Arc::clone(&self.shared());
-        let keys = HashWalk::new(&store, 0).expect("the newest revision is readable");
+    pub(crate) fn capture_scrub_mark(&self) -> ScrubMark {
+        let store = Arc::clone(&self.shared_store());
+        let keys = HashKvScan::new(&store, 0).expect("the newest revision is readable");
         let state = store.state.read();
         let members: Vec<Member> = state.members.all().cloned().collect();
         // Clamp TTLs as a snapshot import does, so that imported stores get the same checksum.
-        let leases =
-            state.leases.all().into_iter().map(|(id, ttl, _)| [id.0, ttl.clamp(1, TTL_MAX)]);
+        let leases = state
+            .leases
+            .ids_and_ttls()
+            .into_iter()
+            .map(|(id, ttl, _)| [id.0, ttl.clamp(1, TTL_SECONDS_MAX)]);
         let add =
             |sum, pair: [i64; 2]| crc32c_append(sum, pair.map(i64::to_be_bytes).as_flattened());
-        let (users, passwords) = sum_accounts(&state.accounts);
+        let (users, passwords) = auth_checksums(&state.accounts);
         let digest = Digest {
             revision: state.published.revision,
             compact_revision: state.published.compacted,
@@ -98,7 +104,7 @@ impl Reader {
             leases: leases.fold(0, add),
             users,
             passwords,
-            members: members.iter().cloned().fold(0, add_member),
+            members: members.iter().cloned().fold(0, add_member_to_checksum),
         };
         let index = state.published.applied;
         drop(state);
@@ -106,9 +112,12 @@ impl Reader {
     }
 
     /// Verifies the store's files on disk, and then the large values, which hashes do not read.
-    pub(crate) fn scrub(&self, throttle: &mut Throttle<'_>) -> Result<(), ScrubError> {
+    pub(crate) fn verify_files_and_values(
+        &self,
+        throttle: &mut Throttle<'_>,
+    ) -> Result<(), ScrubError> {
         // Clone the `Arc`, so that the store can be replaced during the scrub.
-        Arc::clone(&self.shared()).engine.scrub(throttle)?;
+        Arc::clone(&self.shared_store()).engine.scrub(throttle)?;
         self.check_values(throttle)
     }
 
@@ -116,22 +125,24 @@ impl Reader {
     /// (stub). Opening a store reads only the stubs.
     #[doc(hidden)]
     pub fn check_values(&self, throttle: &mut Throttle<'_>) -> Result<(), ScrubError> {
-        match self.split_bytes() {
+        match self.split_row_bytes() {
             0 => Ok(()),
-            _ => Arc::clone(&self.shared()).rows().check(self.revision(), throttle),
+            _ => Arc::clone(&self.shared_store())
+                .whole_row_reader()
+                .verify_values(self.revision(), throttle),
         }
     }
 
     /// Returns the uncompressed size, in bytes, of the large rows whose values are stored
     /// separately.
-    pub(crate) fn split_bytes(&self) -> u64 {
-        self.shared().state.read().keyspace.split.whole
+    pub(crate) fn split_row_bytes(&self) -> u64 {
+        self.shared_store().state.read().keyspace.split.whole
     }
 
     /// Returns the size of the files of the store.
     #[doc(hidden)]
     pub fn disk_bytes(&self) -> u64 {
-        self.shared().engine.disk_bytes()
+        self.shared_store().engine.disk_bytes()
     }
 }
 
@@ -150,8 +161,8 @@ impl ScrubMark {
 
     /// Hashes the keys, and returns the complete digest. Returns `None` if the throttle stops the
     /// scan, or if the scan delays an urgent purge.
-    pub(crate) fn digest(mut self, throttle: &mut Throttle<'_>) -> Option<Digest> {
-        while let Some(bytes) = self.keys.slice_within(SLICE_ROWS_MAX, THROTTLE_STEP_BYTES) {
+    pub(crate) fn compute_digest(mut self, throttle: &mut Throttle<'_>) -> Option<Digest> {
+        while let Some(bytes) = self.keys.hash_next_bytes(THROTTLE_STEP_ROWS, THROTTLE_STEP_BYTES) {
             if !throttle(bytes as u64) || self.delays_purge() {
                 return None;
             }
@@ -161,32 +172,38 @@ impl ScrubMark {
 }
 
 /// Extends the checksum `sum` with a field's length and bytes.
-fn add(sum: u32, field: &[u8]) -> u32 {
+fn add_field_to_checksum(sum: u32, field: &[u8]) -> u32 {
     crc32c_append(crc32c_append(sum, &(field.len() as u64).to_be_bytes()), field)
 }
 
-fn add_member(sum: u32, mut member: Member) -> u32 {
+fn add_member_to_checksum(sum: u32, mut member: Member) -> u32 {
     member.peer_ur_ls.sort();
     member.client_ur_ls.sort();
-    add(sum, &member.encode_to_vec())
+    add_field_to_checksum(sum, &member.encode_to_vec())
 }
 
 /// Returns the checksum of users and roles, and that of passwords.
-fn sum_accounts(accounts: &AuthStore) -> (u32, u32) {
-    let (mut sum, mut passwords) = (add(0, &[u8::from(accounts.is_on())]), 0);
-    for name in accounts.users() {
+fn auth_checksums(accounts: &AuthStore) -> (u32, u32) {
+    let (mut sum, mut passwords) =
+        (add_field_to_checksum(0, &[u8::from(accounts.is_enabled())]), 0);
+    for name in accounts.user_names() {
         let Ok(user) = accounts.user(&name) else { continue };
         let has_none = user.options.is_some_and(|options| options.no_password);
-        sum = add(add(sum, name.as_bytes()), &[u8::from(has_none)]);
-        sum = user.roles.iter().fold(sum, |sum, role| add(sum, role.as_bytes()));
-        passwords = add(passwords, &user.password);
+        sum = add_field_to_checksum(
+            add_field_to_checksum(sum, name.as_bytes()),
+            &[u8::from(has_none)],
+        );
+        sum = user.roles.iter().fold(sum, |sum, role| add_field_to_checksum(sum, role.as_bytes()));
+        passwords = add_field_to_checksum(passwords, &user.password);
     }
-    for name in accounts.roles() {
-        let permissions = accounts.permissions(&name).unwrap_or_default();
+    for name in accounts.role_names() {
+        let permissions = accounts.permissions_of_role(&name).unwrap_or_default();
         // Permissions with the same key may be in any order in the database of stock etcd.
         let mut permissions: Vec<_> = permissions.iter().map(Permission::encode_to_vec).collect();
         permissions.sort();
-        sum = permissions.iter().fold(add(sum, name.as_bytes()), |sum, it| add(sum, it));
+        sum = permissions.iter().fold(add_field_to_checksum(sum, name.as_bytes()), |sum, it| {
+            add_field_to_checksum(sum, it)
+        });
     }
     (sum, passwords)
 }

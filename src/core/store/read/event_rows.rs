@@ -12,25 +12,25 @@ use bytes::Bytes;
 use prost::Message as _;
 use prost::encoding::encode_varint;
 
-use super::history::event;
-use super::range_rows::field_len;
+use super::history::event_from_row;
+use super::range_rows::encoded_field_len;
 use crate::store::events::Previous;
 use crate::store::index::keyspace::IndexHit;
 use crate::store::key_range::KeyRange;
 use crate::store::reader::Reader;
 use crate::store::rejection::Rejection;
 use crate::store::rows::stored::StoredRow;
-use crate::store::schema::{Version, revision_start};
-use crate::store::view::{ListRead, ListView, RevisionReader};
+use crate::store::schema::{Version, revision_start_key};
+use crate::store::view::{ResponsePin, ResponseReadGuard, RevisionReader};
 use kat_proto::mvccpb::Event;
 
 /// The protobuf tag of the field `events` in a `WatchResponse`.
 const EVENTS_FIELD_TAG: u8 = 0x5a;
-const PREV_KV: u8 = 0x1a;
+const PREV_KV_FIELD_TAG: u8 = 0x1a;
 
-/// The most rows that one scan of the engine visits, with `SCAN_BYTES` as the limit in bytes.
-const SCAN_ROWS: usize = 256;
-const SCAN_BYTES: usize = 128 << 10;
+/// The most rows that one scan of the engine visits, with `SCAN_BYTES_MAX` as the limit in bytes.
+const SCAN_ROWS_MAX: usize = 256;
+const SCAN_BYTES_MAX: usize = 128 << 10;
 
 /// The events that a watcher wants.
 #[derive(Clone, Debug)]
@@ -56,31 +56,35 @@ pub struct EventRows {
 
 struct PinnedRevision {
     filter: EventFilter,
-    after: ListView,
+    after: ResponsePin,
     /// The pin of the previous revision, for `prev_kv`; `None` if that revision is compacted. The
     /// pin also keeps a purge from removing the tombstones.
-    before: Option<ListView>,
+    before: Option<ResponsePin>,
 }
 
 /// A callback that gets an event's sub-revision, the event, its previous version, and its length.
-type Visit<'a> =
+type EventVisitor<'a> =
     dyn FnMut(u32, Event, Option<(RevisionReader<'_>, IndexHit)>, usize) -> ControlFlow<()> + 'a;
 
 impl Reader {
     /// Measures the events of a revision, and divides them into fragments of less than
     /// `fragment_bytes`. One event is never split.
-    pub(crate) fn event_rows(
+    pub(crate) fn plan_event_fragments(
         &self,
         revision: i64,
         filter: EventFilter,
         fragment_bytes: usize,
     ) -> Result<Vec<EventRows>, Rejection> {
-        let view = self.view(revision)?;
-        let before = view.shared().view(revision - 1).ok().map(|view| ListView::new(&view));
-        let revision = Arc::new(PinnedRevision { filter, after: ListView::new(&view), before });
+        let view = self.pin_revision(revision)?;
+        let before = view
+            .shared_store()
+            .pin_requested_revision(revision - 1)
+            .ok()
+            .map(|view| ResponsePin::new(&view));
+        let revision = Arc::new(PinnedRevision { filter, after: ResponsePin::new(&view), before });
         let mut fragments = Vec::<EventRows>::new();
-        revision.visit(0, &mut |sub, _, _, len| {
-            let bytes = field_len(len);
+        revision.visit_events(0, &mut |sub, _, _, len| {
+            let bytes = encoded_field_len(len);
             match fragments.last_mut().filter(|last| last.bytes + bytes < fragment_bytes) {
                 Some(last) => {
                     (last.events, last.bytes) = (last.events + 1, last.bytes + bytes);
@@ -120,14 +124,14 @@ impl EventRows {
     /// Fails with `Compacted` if a purge has removed rows of the revision.
     pub fn read(&mut self, out: &mut Vec<u8>, bytes_target: usize) -> Result<bool, Rejection> {
         let (begin, mut has_enough) = (out.len(), false);
-        self.revision.visit(self.sub, &mut |sub, event, previous, len| {
+        self.revision.visit_events(self.sub, &mut |sub, event, previous, len| {
             out.push(EVENTS_FIELD_TAG);
             encode_varint(len as u64, out);
             event.encode_raw(out);
             if let Some((source, pick)) = previous {
-                out.push(PREV_KV);
+                out.push(PREV_KV_FIELD_TAG);
                 encode_varint(pick.row_len.into(), out);
-                out.extend_from_slice(&source.body(pick));
+                out.extend_from_slice(&source.read_row(pick));
             }
             (self.sub, self.events) = (sub + 1, self.events - 1);
             has_enough = self.events == 0 || out.len() - begin >= bytes_target;
@@ -135,49 +139,60 @@ impl EventRows {
         })?;
         let left = self.bytes.checked_sub(out.len() - begin);
         let left = left.filter(|left| has_enough && (*left == 0) == (self.events == 0));
-        self.bytes = left.ok_or(Rejection::Compacted { oldest: self.revision.compacted()? })?;
+        self.bytes =
+            left.ok_or(Rejection::Compacted { oldest: self.revision.compact_revision()? })?;
         Ok(self.events > 0)
     }
 }
 
 impl PinnedRevision {
-    fn compacted(&self) -> Result<i64, Rejection> {
-        Ok(self.after.read()?.source().shared.state.read().published.compacted)
+    fn compact_revision(&self) -> Result<i64, Rejection> {
+        Ok(self.after.begin_read()?.revision_reader().shared.state.read().published.compacted)
     }
 
     /// Visits the events that match the filter, from sub-revision `sub` on.
-    fn visit(&self, mut sub: u32, visit: &mut Visit<'_>) -> Result<(), Rejection> {
-        let (after, before) = (self.after.read()?, self.before.as_ref().map(ListView::read));
+    fn visit_events(&self, mut sub: u32, visit: &mut EventVisitor<'_>) -> Result<(), Rejection> {
+        let (after, before) =
+            (self.after.begin_read()?, self.before.as_ref().map(ResponsePin::begin_read));
         let (before, filter) = (before.transpose()?, &self.filter);
-        let before = before.as_ref().filter(|_| filter.prev_kv).map(ListRead::source);
-        let RevisionReader { shared, at: main, .. } = after.source();
+        let before =
+            before.as_ref().filter(|_| filter.prev_kv).map(ResponseReadGuard::revision_reader);
+        let RevisionReader { shared, at: main, .. } = after.revision_reader();
         loop {
             let (from, to) =
-                (Version { main, sub, deleted: false }.key(), revision_start(main + 1));
+                (Version { main, sub, deleted: false }.row_key(), revision_start_key(main + 1));
             let (mut rows, mut seen, mut bytes, mut has_gap) = (Vec::new(), 0, 0, false);
-            shared.rows().scan((&from, Some(&to)), Some(&filter.range), &mut |key, row| {
-                let (version, StoredRow { body, .. }) = StoredRow::of(key, row);
-                has_gap |= version.sub != sub;
-                (sub, seen, bytes) = (version.sub + 1, seen + 1, bytes + row.len());
-                let is_wanted = if version.deleted { filter.deletes } else { filter.puts };
-                if is_wanted && filter.range.holds(body.key) {
-                    rows.push((version.sub, event(version, Bytes::copy_from_slice(row))));
-                }
-                let has_room = seen < SCAN_ROWS && bytes < SCAN_BYTES;
-                if has_room { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-            });
+            shared.whole_row_reader().scan(
+                (&from, Some(&to)),
+                Some(&filter.range),
+                &mut |key, row| {
+                    let (version, StoredRow { body, .. }) = StoredRow::parse_with_version(key, row);
+                    has_gap |= version.sub != sub;
+                    (sub, seen, bytes) = (version.sub + 1, seen + 1, bytes + row.len());
+                    let is_wanted = if version.deleted { filter.deletes } else { filter.puts };
+                    if is_wanted && filter.range.holds(body.key) {
+                        rows.push((
+                            version.sub,
+                            event_from_row(version, Bytes::copy_from_slice(row)),
+                        ));
+                    }
+                    let has_room = seen < SCAN_ROWS_MAX && bytes < SCAN_BYTES_MAX;
+                    if has_room { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+                },
+            );
             // A purge keeps no row that its own txn has overwritten, and no tombstone of a purged
             // version.
-            let oldest = self.compacted()?;
+            let oldest = self.compact_revision()?;
             if has_gap && main < oldest {
                 return Err(Rejection::Compacted { oldest });
             }
             for (sub, found) in rows {
                 let source = before.filter(|_| found.previous != Previous::None);
-                let previous = source.and_then(|it| Some((it, it.pick(&found.kv.key)?)));
+                let previous = source.and_then(|it| Some((it, it.lookup_in_index(&found.kv.key)?)));
                 let event =
                     Event { r#type: found.deleted.into(), kv: Some(found.kv), prev_kv: None };
-                let more = previous.as_ref().map_or(0, |(_, pick)| field_len(pick.row_len()));
+                let more =
+                    previous.as_ref().map_or(0, |(_, pick)| encoded_field_len(pick.row_len()));
                 let len = event.encoded_len() + more;
                 if visit(sub, event, previous, len).is_break() {
                     return Ok(());

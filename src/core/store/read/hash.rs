@@ -16,21 +16,22 @@ use crate::store::outcome::KvHash;
 use crate::store::rejection::Rejection;
 use crate::store::rows::stored::StoredRow;
 use crate::store::schema::{
-    ALARMS, AUTH, GRANTS_FORMAT, LEASES, MEMBERS, META, REVISIONS, Version, decode_i64,
-    decode_pair, encode_pair, meta, revision_start,
+    ALARMS_FAMILY, AUTH_FAMILY, GRANTS_FORMAT, LEASES_FAMILY, MEMBERS_FAMILY, META_FAMILY,
+    REVISIONS_FAMILY, Version, decode_i64, decode_i64_pair, encode_i64_pair, meta,
+    revision_start_key,
 };
-use crate::store::view::{Pace, SharedStore, View};
+use crate::store::view::{Pace, PinnedView, SharedStore};
 
 /// The name of etcd's bucket of keys, with which every HashKV begins.
-const BUCKET: &[u8] = b"key";
+const KEY_BUCKET_NAME: &[u8] = b"key";
 /// The most rows that a hash reads from the engine in one slice.
-const SLICE_ROWS_MAX: usize = 10_000;
+const HASH_SLICE_ROWS_MAX: usize = 10_000;
 
 /// The running state of a HashKV computation.
 ///
 /// The result depends on whether any key is alive, which is known only at the end. So both
 /// candidate sums are computed.
-pub(crate) struct Hasher {
+pub(crate) struct KvHasher {
     compacted: i64,
     revision: i64,
     is_anything_alive: bool,
@@ -38,16 +39,21 @@ pub(crate) struct Hasher {
     sum_of_all: u32,
 }
 
-impl Hasher {
+impl KvHasher {
     /// Begins the HashKV of the rows up to `revision`, with `compacted` as the compact revision.
-    pub(crate) fn new(compacted: i64, revision: i64) -> Hasher {
-        let sum = crc32c(BUCKET);
-        Hasher { compacted, revision, is_anything_alive: false, sum, sum_of_all: sum }
+    pub(crate) fn new(compacted: i64, revision: i64) -> KvHasher {
+        let sum = crc32c(KEY_BUCKET_NAME);
+        KvHasher { compacted, revision, is_anything_alive: false, sum, sum_of_all: sum }
     }
 
     /// Hashes the next row. `is_alive` says whether it is its key's live version at the hashed
     /// revision.
-    pub(in crate::store) fn row(&mut self, version: Version, row: &StoredRow<'_>, is_alive: bool) {
+    pub(in crate::store) fn add_row(
+        &mut self,
+        version: Version,
+        row: &StoredRow<'_>,
+        is_alive: bool,
+    ) {
         self.is_anything_alive |= is_alive;
         if version.deleted && version.main == self.compacted {
             return;
@@ -57,7 +63,7 @@ impl Hasher {
         key[8] = b'_';
         key[9..17].copy_from_slice(&u64::from(version.sub).to_be_bytes());
         let key = &key[..if version.deleted { 18 } else { 17 }];
-        let add = |sum| row.append_to(crc32c_append(sum, key));
+        let add = |sum| row.extend_crc(crc32c_append(sum, key));
         if !self.is_anything_alive {
             self.sum_of_all = add(self.sum_of_all);
         }
@@ -86,8 +92,8 @@ pub(crate) fn hash_kv(
     if let Some(kept) = shared.hashes.lock().get(revision) {
         return Ok(kept);
     }
-    let mut walk = HashWalk::new(shared, revision)?;
-    while walk.slice(SLICE_ROWS_MAX) && pace() {}
+    let mut walk = HashKvScan::new(shared, revision)?;
+    while walk.hash_next_rows(HASH_SLICE_ROWS_MAX) && pace() {}
     Ok(walk.finish())
 }
 
@@ -96,9 +102,9 @@ pub(crate) fn hash_kv(
 /// - The hash covers all rows that its compact revision has left. A later compaction would remove
 ///   many of them, although they lie below the hashed revision. So the scan pins the compact
 ///   revision, and a later purge waits for the scan.
-pub(crate) struct HashWalk {
-    rows: View,
-    hasher: Hasher,
+pub(crate) struct HashKvScan {
+    rows: PinnedView,
+    hasher: KvHasher,
     /// Whether a key that the hashed revision deleted and put again counts as dead, as in etcd.
     /// kat 0.5.0 counts it as alive, so this is false while that release may be a member. A
     /// migrating cluster follows etcd anyway.
@@ -107,54 +113,55 @@ pub(crate) struct HashWalk {
     next: Vec<u8>,
 }
 
-impl HashWalk {
+impl HashKvScan {
     /// Begins computing the HashKV at `revision`; 0 means the current revision.
-    pub(crate) fn new(shared: &Arc<SharedStore>, revision: i64) -> Result<HashWalk, Rejection> {
+    pub(crate) fn new(shared: &Arc<SharedStore>, revision: i64) -> Result<HashKvScan, Rejection> {
         let state = shared.state.read();
         let published = state.published;
         // A negative revision hashes nothing, but is no error.
-        let at = if revision < 0 { revision } else { published.resolve(revision)? };
-        let rows = shared.pin(published, published.compacted);
-        let hasher = Hasher::new(published.compacted, at);
-        let follows_etcd = state.members.is_compatible || GRANTS_FORMAT <= state.members.format();
-        Ok(HashWalk { rows, hasher, follows_etcd, next: Vec::new() })
+        let at = if revision < 0 { revision } else { published.resolve_revision(revision)? };
+        let rows = shared.pin_revision(published, published.compacted);
+        let hasher = KvHasher::new(published.compacted, at);
+        let follows_etcd =
+            state.members.is_compatible || GRANTS_FORMAT <= state.members.storage_format();
+        Ok(HashKvScan { rows, hasher, follows_etcd, next: Vec::new() })
     }
 
     /// Hashes up to `rows_max` more rows. Returns whether more rows may remain.
-    pub(crate) fn slice(&mut self, rows_max: usize) -> bool {
-        self.slice_within(rows_max, usize::MAX).is_some()
+    pub(crate) fn hash_next_rows(&mut self, rows_max: usize) -> bool {
+        self.hash_next_bytes(rows_max, usize::MAX).is_some()
     }
 
     /// Hashes up to `rows_max` more rows, or about `bytes_max` bytes. Returns the bytes hashed, or
     /// `None` once the scan is complete.
-    pub(crate) fn slice_within(&mut self, rows_max: usize, bytes_max: usize) -> Option<usize> {
-        let HashWalk { rows, hasher, follows_etcd, next } = self;
-        let shared = rows.shared();
+    pub(crate) fn hash_next_bytes(&mut self, rows_max: usize, bytes_max: usize) -> Option<usize> {
+        let HashKvScan { rows, hasher, follows_etcd, next } = self;
+        let shared = rows.shared_store();
         let (compacted, at) = (hasher.compacted, hasher.revision);
-        let end = revision_start(at.saturating_add(1));
+        let end = revision_start_key(at.saturating_add(1));
         let (mut count, mut bytes) = (0, 0);
         let from = std::mem::take(next);
-        shared.engine.scan(REVISIONS, &from, Some(&end), &mut |key, row| {
+        shared.engine.scan(REVISIONS_FAMILY, &from, Some(&end), &mut |key, row| {
             if count == rows_max || bytes >= bytes_max {
                 next.extend_from_slice(key);
                 return ControlFlow::Break(());
             }
             (count, bytes) = (count + 1, bytes + key.len() + row.len());
-            let (version, row) = StoredRow::of(key, row);
+            let (version, row) = StoredRow::parse_with_version(key, row);
             let state = shared.state.read();
             let index = state.keyspace.get(row.body.key);
             let is_doomed = version.main <= compacted
-                && index.and_then(|index| index.survivor(compacted)) != Some(version);
-            let is_alive = index.and_then(|index| index.visible(at)) == Some(version);
+                && index.and_then(|index| index.compaction_survivor(compacted)) != Some(version);
+            let is_alive = index.and_then(|index| index.visible_version_at(at)) == Some(version);
             let is_recreated = *follows_etcd
                 && compacted < at
                 && version.main == at
                 && index.is_some_and(|index| {
-                    index.since(at).take_while(|it| *it < version).any(|it| it.deleted)
+                    index.versions_since(at).take_while(|it| *it < version).any(|it| it.deleted)
                 });
             drop(state);
             if !is_doomed {
-                hasher.row(version, &row, is_alive && !is_recreated);
+                hasher.add_row(version, &row, is_alive && !is_recreated);
             }
             ControlFlow::Continue(())
         });
@@ -170,43 +177,52 @@ impl HashWalk {
 /// Returns a checksum of the keys, leases, auth, members, alarms and shared metadata, which is
 /// equal on all members at the same entry. It is meaningless if the callback `pace` cancels the
 /// scan.
-pub(crate) fn hash(shared: &Arc<SharedStore>, pace: &Pace) -> u32 {
+pub(crate) fn hash_whole_store(shared: &Arc<SharedStore>, pace: &Pace) -> u32 {
     let pinned = {
         let state = shared.state.read();
-        shared.pin(state.published, state.published.compacted)
+        shared.pin_revision(state.published, state.published.compacted)
     };
     let frozen = shared.engine.freeze();
-    let compacted = frozen.get(META, meta::SCHEDULED).and_then(|row| decode_i64(&row));
+    let compacted =
+        frozen.get(META_FAMILY, meta::SCHEDULED_COMPACTION).and_then(|row| decode_i64(&row));
     let compacted = compacted.unwrap_or(pinned.published.compacted);
     let (mut sum, mut rows) = (0, 0_usize);
-    frozen.scan(REVISIONS, &[], None, &mut |key, row| {
+    frozen.scan(REVISIONS_FAMILY, &[], None, &mut |key, row| {
         rows += 1;
-        if rows.is_multiple_of(SLICE_ROWS_MAX) && !pace() {
+        if rows.is_multiple_of(HASH_SLICE_ROWS_MAX) && !pace() {
             return ControlFlow::Break(());
         }
-        let (version, row) = StoredRow::of(key, row);
+        let (version, row) = StoredRow::parse_with_version(key, row);
         let state = shared.state.read();
-        let survivor = state.keyspace.get(row.body.key).and_then(|index| index.survivor(compacted));
+        let survivor =
+            state.keyspace.get(row.body.key).and_then(|index| index.compaction_survivor(compacted));
         drop(state);
         if version.main > compacted || survivor == Some(version) {
-            sum = row.append_to(crc32c_append(sum, key));
+            sum = row.extend_crc(crc32c_append(sum, key));
         }
         ControlFlow::Continue(())
     });
-    frozen.scan(LEASES, &[], None, &mut |key, row| {
+    frozen.scan(LEASES_FAMILY, &[], None, &mut |key, row| {
         // Older kat releases, and members that have received a snapshot, lack lease checkpoints.
-        let plain = decode_pair(row).map(|(ttl, remaining)| encode_pair(ttl, remaining.max(0)));
+        let plain =
+            decode_i64_pair(row).map(|(ttl, remaining)| encode_i64_pair(ttl, remaining.max(0)));
         sum = crc32c_append(crc32c_append(sum, key), plain.as_ref().map_or(row, |row| &row[..]));
         ControlFlow::Continue(())
     });
-    for family in [AUTH, MEMBERS, ALARMS] {
+    for family in [AUTH_FAMILY, MEMBERS_FAMILY, ALARMS_FAMILY] {
         frozen.scan(family, &[], None, &mut |key, row| {
             sum = crc32c_append(crc32c_append(sum, key), row);
             ControlFlow::Continue(())
         });
     }
-    for name in [meta::FORMAT, meta::CLUSTER, meta::REVISION, meta::SCHEDULED, meta::VERSION] {
-        let row = frozen.get(META, name).unwrap_or_default();
+    for name in [
+        meta::FORMAT,
+        meta::CLUSTER_ID,
+        meta::REVISION,
+        meta::SCHEDULED_COMPACTION,
+        meta::CLUSTER_VERSION,
+    ] {
+        let row = frozen.get(META_FAMILY, name).unwrap_or_default();
         sum = crc32c_append(crc32c_append(sum, name), &row);
     }
     sum

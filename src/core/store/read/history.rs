@@ -16,28 +16,28 @@ use crate::store::cost::prices::Cost;
 use crate::store::events::{Changes, Event, History, Previous};
 use crate::store::key_range::KeyRange;
 use crate::store::rejection::Rejection;
-use crate::store::rows::reading::{WholeRows, damaged};
+use crate::store::rows::reading::{WholeRowReader, damaged_value_error};
 use crate::store::rows::stored::StoredRow;
-use crate::store::schema::{REVISIONS, VALUES, Version, revision_start};
-use crate::store::view::{SharedStore, View};
+use crate::store::schema::{REVISIONS_FAMILY, VALUES_FAMILY, Version, revision_start_key};
+use crate::store::view::{PinnedView, SharedStore};
 use kat_proto::ids::Revision;
 use kat_proto::mvccpb::KeyValue;
 
 /// The most rows that one history read scans, though it always completes a revision. That is a
 /// millisecond of work, and no more revisions than a watcher gets in one response.
-const ROWS_MAX: usize = 1000;
+const SCANNED_ROWS_MAX: usize = 1000;
 /// The most rows that one history read looks up through the index, though it always completes a
 /// revision.
-const VERSIONS_MAX: usize = 500;
+const LOOKED_UP_ROWS_MAX: usize = 500;
 /// The most versions of a range that are collected from the index and sorted by revision: 256 KiB.
 const GATHERED_VERSIONS_MAX: usize = 16 << 10;
 /// The number of rows that a sequential scan reads in about the time of one point lookup.
-const ROWS_PER_LOOKUP: i64 = 8;
+const SCANNED_ROWS_PER_LOOKUP: i64 = 8;
 /// The number of rows that are prefetched together while reads wait for the disk.
 const PREFETCH_ROWS: usize = 32;
 
 /// Two limits in bytes: for the rows of one batch of events, and for the memory of one revision.
-type Bounds = (usize, usize);
+type EventByteLimits = (usize, usize);
 
 /// A builder of one batch of past events.
 ///
@@ -45,7 +45,7 @@ type Bounds = (usize, usize);
 struct HistoryBuilder {
     changes: Vec<Changes>,
     bytes: usize,
-    bytes_max: Bounds,
+    bytes_max: EventByteLimits,
     /// The memory of the last revision's events, in bytes.
     last_bytes: usize,
     rows: usize,
@@ -54,7 +54,7 @@ struct HistoryBuilder {
 }
 
 impl HistoryBuilder {
-    fn new(bytes_max: Bounds, rows_max: usize) -> HistoryBuilder {
+    fn new(bytes_max: EventByteLimits, rows_max: usize) -> HistoryBuilder {
         HistoryBuilder {
             changes: Vec::new(),
             bytes: 0,
@@ -69,7 +69,7 @@ impl HistoryBuilder {
     /// Counts the row of `version`, and returns true, if the batch has room for that row.
     fn try_count_row(&mut self, version: Version) -> bool {
         let is_full = self.rows >= self.rows_max || self.bytes >= self.bytes_max.0;
-        if self.is_too_large() || is_full && version.main != self.last {
+        if self.is_revision_too_large() || is_full && version.main != self.last {
             return false;
         }
         if version.main != self.last {
@@ -80,14 +80,14 @@ impl HistoryBuilder {
         true
     }
 
-    fn is_too_large(&self) -> bool {
+    fn is_revision_too_large(&self) -> bool {
         self.last_bytes > self.bytes_max.1
     }
 
-    fn push(&mut self, version: Version, row: Bytes) {
+    fn push_event(&mut self, version: Version, row: Bytes) {
         self.bytes += row.len();
         self.last_bytes += 2 * size_of::<Event>() + row.len();
-        let event = event(version, row);
+        let event = event_from_row(version, row);
         match self.changes.last_mut() {
             Some(last) if last.revision.0 == version.main => last.events.push(event),
             _ => {
@@ -97,16 +97,16 @@ impl HistoryBuilder {
         }
     }
 
-    fn end(mut self, next: i64) -> History {
-        Cost::count(|done| done.looks += self.rows);
-        let left_out = if self.is_too_large() { self.changes.pop() } else { None };
+    fn finish(mut self, next: i64) -> History {
+        Cost::add_to_thread_total(|done| done.looks += self.rows);
+        let left_out = if self.is_revision_too_large() { self.changes.pop() } else { None };
         History { changes: self.changes, next: left_out.map_or(Revision(next), |it| it.revision) }
     }
 }
 
 /// Converts the stored row of a key's version into a watch event.
-pub(super) fn event(version: Version, row: Bytes) -> Event {
-    let mut kv = body::decode(row);
+pub(super) fn event_from_row(version: Version, row: Bytes) -> Event {
+    let mut kv = body::decode_key_value(row);
     let is_creation = !version.deleted && kv.create_revision == kv.mod_revision;
     let previous = if is_creation { Previous::None } else { Previous::Unknown };
     if version.deleted {
@@ -116,72 +116,79 @@ pub(super) fn event(version: Version, row: Bytes) -> Event {
 }
 
 /// Returns the next batch of a range's events, from revision `from` on.
-pub(crate) fn history(
+pub(crate) fn read_history(
     shared: &Arc<SharedStore>,
     range: &KeyRange,
     from: Revision,
-    bytes_max: Bounds,
+    bytes_max: EventByteLimits,
 ) -> Result<History, Rejection> {
-    let Some(view) = view_from(shared, from.0)? else {
-        return Ok(HistoryBuilder::new((0, 0), 0).end(from.0));
+    let Some(view) = pin_history_from(shared, from.0)? else {
+        return Ok(HistoryBuilder::new((0, 0), 0).finish(from.0));
     };
     match range.single() {
-        Some(key) => Ok(of_key(shared, &view, key, from.0, bytes_max)),
-        None => Ok(of_range(shared, &view, range, from.0, bytes_max)),
+        Some(key) => Ok(read_key_history(shared, &view, key, from.0, bytes_max)),
+        None => Ok(read_range_history(shared, &view, range, from.0, bytes_max)),
     }
 }
 
 /// A range of revisions that stays readable even after a purge. Its rows keep their disk space.
-pub(crate) struct HistoryHold {
+pub(crate) struct RetainedHistory {
     rows: Box<dyn Frozen + Send + Sync>,
     pub(crate) revisions: RangeInclusive<i64>,
 }
 
-impl HistoryHold {
+impl RetainedHistory {
     /// Keeps the revisions from `first` up to the newest readable; no purge may have reached them.
     /// Returns `None` if the engine cannot provide a snapshot.
-    pub(in crate::store) fn new(shared: &SharedStore, first: i64) -> Option<HistoryHold> {
+    pub(in crate::store) fn new(shared: &SharedStore, first: i64) -> Option<RetainedHistory> {
         let revisions = first..=shared.state.read().published.revision;
-        Some(HistoryHold { rows: Arc::clone(&shared.engine).freeze_owned()?, revisions })
+        Some(RetainedHistory { rows: Arc::clone(&shared.engine).freeze_owned()?, revisions })
     }
 
     /// Returns the next batch of a key range's events, of about `bytes_max` bytes, from revision
     /// `from` on.
-    pub(crate) fn history(&self, range: &KeyRange, from: i64, bytes_max: usize) -> History {
-        let rows = WholeRows::Frozen(&*self.rows);
-        scan(rows, range, from..=*self.revisions.end(), (bytes_max, usize::MAX))
+    pub(crate) fn read_events(&self, range: &KeyRange, from: i64, bytes_max: usize) -> History {
+        let rows = WholeRowReader::Frozen(&*self.rows);
+        scan_events(rows, range, from..=*self.revisions.end(), (bytes_max, usize::MAX))
     }
 }
 
 /// Pins the history from revision `from` on. Returns `None` if `from` is a future revision.
-fn view_from(shared: &Arc<SharedStore>, from: i64) -> Result<Option<View>, Rejection> {
+fn pin_history_from(shared: &Arc<SharedStore>, from: i64) -> Result<Option<PinnedView>, Rejection> {
     let state = shared.state.read();
     let published = state.published;
     if from < published.compacted {
         return Err(Rejection::Compacted { oldest: published.compacted });
     }
-    Ok((from <= published.revision).then(|| shared.pin(published, from)))
+    Ok((from <= published.revision).then(|| shared.pin_revision(published, from)))
 }
 
-fn of_range(
+fn read_range_history(
     shared: &SharedStore,
-    view: &View,
+    view: &PinnedView,
     range: &KeyRange,
     from: i64,
-    bytes_max: Bounds,
+    bytes_max: EventByteLimits,
 ) -> History {
-    match gather(shared, view, range, from) {
-        Some(versions) => read(shared, view, &versions, bytes_max),
-        None => scan(shared.rows(), range, from..=view.published.revision, bytes_max),
+    match collect_range_versions(shared, view, range, from) {
+        Some(versions) => read_events_by_version(shared, view, &versions, bytes_max),
+        None => {
+            scan_events(shared.whole_row_reader(), range, from..=view.published.revision, bytes_max)
+        }
     }
 }
 
 /// Returns the versions of a range's keys from revision `since` on, sorted by revision; `None` if
 /// there are so many that a scan of all rows is cheaper.
-fn gather(shared: &SharedStore, view: &View, range: &KeyRange, since: i64) -> Option<Vec<Version>> {
+fn collect_range_versions(
+    shared: &SharedStore,
+    view: &PinnedView,
+    range: &KeyRange,
+    since: i64,
+) -> Option<Vec<Version>> {
     let end = view.published.revision + 1;
-    let max = usize::try_from((end - since) / ROWS_PER_LOOKUP).unwrap_or(usize::MAX);
-    let max = max.clamp(VERSIONS_MAX, GATHERED_VERSIONS_MAX);
+    let max = usize::try_from((end - since) / SCANNED_ROWS_PER_LOOKUP).unwrap_or(usize::MAX);
+    let max = max.clamp(LOOKED_UP_ROWS_MAX, GATHERED_VERSIONS_MAX);
     let mut versions = Vec::new();
     let mut next = Some(range.from.clone());
     while let Some(from) = next {
@@ -191,65 +198,80 @@ fn gather(shared: &SharedStore, view: &View, range: &KeyRange, since: i64) -> Op
         // The lock is released between slices: versions written meanwhile are after `end`.
         let state = shared.state.read();
         let keys = (&*from, range.to.as_deref());
-        next = state.keyspace.versions(keys, (since, end), max, &mut versions);
+        next = state.keyspace.collect_versions(keys, (since, end), max, &mut versions);
     }
     versions.sort_unstable();
     Some(versions)
 }
 
 /// Reads the rows of the sorted `versions` into one batch of events.
-fn read(shared: &SharedStore, view: &View, versions: &[Version], bytes_max: Bounds) -> History {
-    let mut piece = HistoryBuilder::new(bytes_max, VERSIONS_MAX);
+fn read_events_by_version(
+    shared: &SharedStore,
+    view: &PinnedView,
+    versions: &[Version],
+    bytes_max: EventByteLimits,
+) -> History {
+    let mut piece = HistoryBuilder::new(bytes_max, LOOKED_UP_ROWS_MAX);
     for (at, version) in versions.iter().enumerate() {
         if !piece.try_count_row(*version) {
-            return piece.end(version.main);
+            return piece.finish(version.main);
         }
         if at.is_multiple_of(PREFETCH_ROWS) && shared.engine.is_cold() {
-            let keys = Vec::from_iter(versions[at..].iter().take(PREFETCH_ROWS).map(|it| it.key()));
+            let keys =
+                Vec::from_iter(versions[at..].iter().take(PREFETCH_ROWS).map(|it| it.row_key()));
             let keys = Vec::from_iter(keys.iter().map(|key| &**key));
-            [REVISIONS, VALUES].into_iter().for_each(|it| shared.engine.prefetch(it, &keys));
+            [REVISIONS_FAMILY, VALUES_FAMILY]
+                .into_iter()
+                .for_each(|it| shared.engine.prefetch(it, &keys));
         }
-        let Some(row) = shared.rows().get(&version.key()) else {
-            shared.rows().fail(&damaged(&version.key()));
+        let Some(row) = shared.whole_row_reader().get(&version.row_key()) else {
+            shared.whole_row_reader().crash_on_damage(&damaged_value_error(&version.row_key()));
         };
-        piece.push(*version, row);
+        piece.push_event(*version, row);
     }
-    piece.end(view.published.revision + 1)
+    piece.finish(view.published.revision + 1)
 }
 
 /// Scans all rows of `revisions`, and returns one batch of the events within `range`.
-fn scan(
-    rows: WholeRows<'_>,
+fn scan_events(
+    rows: WholeRowReader<'_>,
     range: &KeyRange,
     revisions: RangeInclusive<i64>,
-    bytes_max: Bounds,
+    bytes_max: EventByteLimits,
 ) -> History {
-    let mut piece = HistoryBuilder::new(bytes_max, ROWS_MAX);
+    let mut piece = HistoryBuilder::new(bytes_max, SCANNED_ROWS_MAX);
     let (from, newest) = revisions.into_inner();
-    let (start, end) = (revision_start(from), revision_start(newest + 1));
+    let (start, end) = (revision_start_key(from), revision_start_key(newest + 1));
     let mut next = newest + 1;
     rows.scan((&start, Some(&end)), Some(range), &mut |key, row| {
-        let (version, StoredRow { body, .. }) = StoredRow::of(key, row);
+        let (version, StoredRow { body, .. }) = StoredRow::parse_with_version(key, row);
         if !piece.try_count_row(version) {
             next = version.main;
             return ControlFlow::Break(());
         }
         if range.holds(body.key) {
-            piece.push(version, Bytes::copy_from_slice(row));
+            piece.push_event(version, Bytes::copy_from_slice(row));
         }
         ControlFlow::Continue(())
     });
-    piece.end(next)
+    piece.finish(next)
 }
 
 /// Returns the next batch of one key's events. The index has its versions, so no scan is needed.
-fn of_key(shared: &SharedStore, view: &View, key: &[u8], from: i64, bytes_max: Bounds) -> History {
+fn read_key_history(
+    shared: &SharedStore,
+    view: &PinnedView,
+    key: &[u8],
+    from: i64,
+    bytes_max: EventByteLimits,
+) -> History {
     let newest = view.published.revision;
     let mut next = newest + 1;
     let mut versions = Vec::new();
-    let mut bound = HistoryBuilder::new((usize::MAX, usize::MAX), VERSIONS_MAX);
+    let mut bound = HistoryBuilder::new((usize::MAX, usize::MAX), LOOKED_UP_ROWS_MAX);
     let state = shared.state.read();
-    for version in state.keyspace.get(key).into_iter().flat_map(|index| index.since(from)) {
+    for version in state.keyspace.get(key).into_iter().flat_map(|index| index.versions_since(from))
+    {
         if version.main > newest {
             break;
         }
@@ -260,16 +282,17 @@ fn of_key(shared: &SharedStore, view: &View, key: &[u8], from: i64, bytes_max: B
         versions.push(version);
     }
     drop(state);
-    let history = read(shared, view, &versions, bytes_max);
+    let history = read_events_by_version(shared, view, &versions, bytes_max);
     History { next: history.next.min(Revision(next)), ..history }
 }
 
 /// Returns a key's version just before `revision`; `None` if it is missing or compacted.
-pub(crate) fn before(
+pub(crate) fn read_previous_version(
     shared: &Arc<SharedStore>,
     key: &[u8],
     revision: Revision,
 ) -> Option<KeyValue> {
-    let view = shared.view(revision.0.checked_sub(1).filter(|at| *at > 0)?).ok()?;
-    view.source().get(key)
+    let view =
+        shared.pin_requested_revision(revision.0.checked_sub(1).filter(|at| *at > 0)?).ok()?;
+    view.revision_reader().get(key)
 }

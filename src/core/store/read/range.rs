@@ -9,85 +9,94 @@ use std::cmp::Reverse;
 
 use bytes::Bytes;
 
-use super::cursor::Cursor;
+use super::cursor::RangeCursor;
 use crate::store::body;
-use crate::store::index::keyspace::{IndexHit, KeyMetadata, SLICE_KEYS_MAX, ScanFields, row_len};
+use crate::store::index::keyspace::{
+    IndexHit, KeyMetadata, SCAN_SLICE_KEYS_MAX, ScanFields, row_len_u32,
+};
 use crate::store::key_range::KeyRange;
 use crate::store::rejection::Rejection;
-use crate::store::schema::signed;
-use crate::store::view::{RevisionReader, fetch_batches};
+use crate::store::schema::len_to_i64;
+use crate::store::view::{RevisionReader, split_into_fetch_batches};
 use kat_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kat_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use kat_proto::mvccpb::KeyValue;
 
 /// Returns a response header in which only the revision is set.
-pub(crate) fn header(revision: i64) -> Option<ResponseHeader> {
+pub(crate) fn revision_header(revision: i64) -> Option<ResponseHeader> {
     Some(ResponseHeader { revision, ..ResponseHeader::default() })
 }
 
 /// The validated sort order, filters and limit of a range request.
-pub(in crate::store) struct Plan<'a> {
+pub(in crate::store) struct RangePlan<'a> {
     request: &'a RangeRequest,
     order: SortOrder,
     target: SortTarget,
     limit: usize,
 }
 
-impl<'a> Plan<'a> {
-    pub(in crate::store) fn new(request: &'a RangeRequest) -> Result<Plan<'a>, Rejection> {
+impl<'a> RangePlan<'a> {
+    pub(in crate::store) fn new(request: &'a RangeRequest) -> Result<RangePlan<'a>, Rejection> {
         let order = SortOrder::try_from(request.sort_order).or(Err(Rejection::Malformed))?;
         let target = SortTarget::try_from(request.sort_target).or(Err(Rejection::Malformed))?;
         // A store has fewer keys than a usize can count.
         let limit = usize::try_from(request.limit.max(0)).unwrap_or(usize::MAX);
-        Ok(Plan { request, order, target, limit })
+        Ok(RangePlan { request, order, target, limit })
     }
 
     /// Returns whether a sort or filter needs all keys of the range, before the limit can apply.
     fn needs_whole_range(&self) -> bool {
         let is_natural = self.target == SortTarget::Key && self.order != SortOrder::Descend;
-        !is_natural || self.bounds_mod() || self.bounds_create()
+        !is_natural || self.filters_mod_revision() || self.filters_create_revision()
     }
 
-    fn bounds_mod(&self) -> bool {
+    fn filters_mod_revision(&self) -> bool {
         (self.request.min_mod_revision, self.request.max_mod_revision) != (0, 0)
     }
 
-    fn bounds_create(&self) -> bool {
+    fn filters_create_revision(&self) -> bool {
         (self.request.min_create_revision, self.request.max_create_revision) != (0, 0)
     }
 
     /// Returns whether the sort or filter needs each key's `create_revision`, version or value.
-    fn needs_heads(&self) -> bool {
+    fn needs_key_metadata(&self) -> bool {
         let by_index = matches!(self.target, SortTarget::Key | SortTarget::Mod);
-        !by_index || self.bounds_create()
+        !by_index || self.filters_create_revision()
     }
 
     /// Returns whether the rows must be read, for the values in the response or for a sort by
     /// value.
-    pub(in crate::store) fn needs_rows(&self) -> bool {
-        !self.request.keys_only || self.sorts_values()
+    pub(in crate::store) fn needs_values(&self) -> bool {
+        !self.request.keys_only || self.sorts_by_value()
     }
 
-    pub(in crate::store) fn sorts_values(&self) -> bool {
+    pub(in crate::store) fn sorts_by_value(&self) -> bool {
         self.target == SortTarget::Value
     }
 
     /// Returns whether the response holds every row of the range: there is no limit and no filter.
-    pub(in crate::store) fn holds_all_rows(&self) -> bool {
-        self.limit == 0 && self.needs_rows() && !self.bounds_mod() && !self.bounds_create()
+    pub(in crate::store) fn returns_all_rows(&self) -> bool {
+        self.limit == 0
+            && self.needs_values()
+            && !self.filters_mod_revision()
+            && !self.filters_create_revision()
     }
 
-    pub(in crate::store) fn holds_mod(&self, revision: i64) -> bool {
-        within(revision, self.request.min_mod_revision, self.request.max_mod_revision)
+    pub(in crate::store) fn accepts_mod_revision(&self, revision: i64) -> bool {
+        is_within_bounds(revision, self.request.min_mod_revision, self.request.max_mod_revision)
     }
 
-    pub(in crate::store) fn holds_create(&self, revision: i64) -> bool {
-        within(revision, self.request.min_create_revision, self.request.max_create_revision)
+    pub(in crate::store) fn accepts_create_revision(&self, revision: i64) -> bool {
+        is_within_bounds(
+            revision,
+            self.request.min_create_revision,
+            self.request.max_create_revision,
+        )
     }
 
     /// Returns the most keys that the request keeps in memory while it scans, besides the batch
     /// that is being read; `usize::MAX` without a limit.
-    pub(in crate::store) fn keys_held(&self) -> usize {
+    pub(in crate::store) fn buffered_keys_max(&self) -> usize {
         match self.limit {
             0 => usize::MAX,
             limit => {
@@ -98,65 +107,72 @@ impl<'a> Plan<'a> {
 
     /// Scans the range. Returns the keys that may be in the response, and the number of live keys
     /// visited.
-    fn select(&self, source: RevisionReader<'_>, cursor: &mut Cursor) -> (Vec<IndexHit>, usize) {
-        let (max, mut chosen, mut seen) = (keys_looked_at(self.request), Vec::new(), 0);
+    fn select_keys(
+        &self,
+        source: RevisionReader<'_>,
+        cursor: &mut RangeCursor,
+    ) -> (Vec<IndexHit>, usize) {
+        let (max, mut chosen, mut seen) = (visited_keys_max(self.request), Vec::new(), 0);
         while seen < max {
-            let mut slice = cursor.slice(source, max - seen);
+            let mut slice = cursor.next_keys(source, max - seen);
             if slice.is_empty() {
                 break;
             }
             seen += slice.len();
-            slice.retain(|pick| self.holds_mod(pick.version.main));
-            while self.needs_heads() && !slice.is_empty() && source.should_continue() {
-                let reads = self.sorts_values() || slice.iter().any(|pick| pick.head.is_none());
-                let count =
-                    fetch_batches(&mut slice).next().filter(|_| reads).map(|part| part.len());
+            slice.retain(|pick| self.accepts_mod_revision(pick.version.main));
+            while self.needs_key_metadata() && !slice.is_empty() && source.should_continue() {
+                let reads = self.sorts_by_value() || slice.iter().any(|pick| pick.head.is_none());
+                let count = split_into_fetch_batches(&mut slice)
+                    .next()
+                    .filter(|_| reads)
+                    .map(|part| part.len());
                 let mut part: Vec<IndexHit> = slice.drain(..count.unwrap_or(slice.len())).collect();
-                self.complete(source, &mut part);
+                self.fill_key_metadata(source, &mut part);
                 part.retain(|pick| {
-                    pick.head.is_some_and(|it| self.holds_create(it.create_revision))
+                    pick.head.is_some_and(|it| self.accepts_create_revision(it.create_revision))
                 });
-                self.add(&mut chosen, part);
+                self.append_within_limit(&mut chosen, part);
             }
-            if !self.needs_heads() {
-                self.add(&mut chosen, slice);
+            if !self.needs_key_metadata() {
+                self.append_within_limit(&mut chosen, slice);
             }
         }
         (chosen, seen)
     }
 
     /// Fills in each key's metadata, and its row if the request sorts by value.
-    fn complete(&self, source: RevisionReader<'_>, part: &mut [IndexHit]) {
+    fn fill_key_metadata(&self, source: RevisionReader<'_>, part: &mut [IndexHit]) {
         if self.target != SortTarget::Value && part.iter().all(|pick| pick.head.is_some()) {
             return;
         }
-        source.fetch(part);
+        source.fetch_missing_rows(part);
         for pick in part {
             if let (None, Some(row)) = (pick.head, &pick.body) {
-                let KeyValue { create_revision, version, lease, .. } = body::decode(row.clone());
+                let KeyValue { create_revision, version, lease, .. } =
+                    body::decode_key_value(row.clone());
                 pick.head = Some(KeyMetadata {
                     create_revision,
                     version,
                     lease,
-                    row_len: row_len(row.len()),
+                    row_len: row_len_u32(row.len()),
                 });
             }
-            pick.body.take_if(|_| !self.needs_rows());
+            pick.body.take_if(|_| !self.needs_values());
         }
     }
 
     /// Appends `later` to `chosen`, and drops the keys that can no longer be within the limit. One
     /// key more than the limit stays, to show that there are more.
-    fn add(&self, chosen: &mut Vec<IndexHit>, mut later: Vec<IndexHit>) {
+    fn append_within_limit(&self, chosen: &mut Vec<IndexHit>, mut later: Vec<IndexHit>) {
         if chosen.is_empty() {
             *chosen = later;
         } else {
             chosen.append(&mut later);
         }
-        if chosen.len() <= self.keys_held() {
+        if chosen.len() <= self.buffered_keys_max() {
             return;
         }
-        if self.is_reversed() {
+        if self.is_descending_by_key() {
             chosen.drain(..chosen.len() - self.limit - 1);
         } else {
             self.sort(chosen);
@@ -164,7 +180,7 @@ impl<'a> Plan<'a> {
         }
     }
 
-    fn is_reversed(&self) -> bool {
+    fn is_descending_by_key(&self) -> bool {
         self.target == SortTarget::Key && self.order == SortOrder::Descend
     }
 
@@ -172,13 +188,15 @@ impl<'a> Plan<'a> {
     fn sort(&self, picks: &mut [IndexHit]) {
         let head = |pick: &IndexHit| pick.head.unwrap_or_default();
         match self.target {
-            SortTarget::Key if self.is_reversed() => picks.reverse(),
+            SortTarget::Key if self.is_descending_by_key() => picks.reverse(),
             SortTarget::Key => {}
             SortTarget::Version => self.sort_by(picks, |pick| head(pick).version),
             SortTarget::Create => self.sort_by(picks, |pick| head(pick).create_revision),
             SortTarget::Mod => self.sort_by(picks, |pick| pick.version.main),
             SortTarget::Value => {
-                self.sort_by(picks, |pick| pick.body.clone().map(|row| body::decode(row).value));
+                self.sort_by(picks, |pick| {
+                    pick.body.clone().map(|row| body::decode_key_value(row).value)
+                });
             }
         }
     }
@@ -191,7 +209,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Truncates `items` to the request's limit. Returns whether any item was removed.
-    fn cut<T>(&self, items: &mut Vec<T>) -> bool {
+    fn truncate_to_limit<T>(&self, items: &mut Vec<T>) -> bool {
         let more = self.limit > 0 && items.len() > self.limit;
         if more {
             items.truncate(self.limit);
@@ -200,18 +218,18 @@ impl<'a> Plan<'a> {
     }
 }
 
-fn within(revision: i64, min: i64, max: i64) -> bool {
+fn is_within_bounds(revision: i64, min: i64, max: i64) -> bool {
     (min == 0 || revision >= min) && (max == 0 || revision <= max)
 }
 
 /// Checks that a request's sort order and sort target are known.
-pub(crate) fn check(request: &RangeRequest) -> Result<(), Rejection> {
-    Plan::new(request).map(|_| ())
+pub(crate) fn check_sort_options(request: &RangeRequest) -> Result<(), Rejection> {
+    RangePlan::new(request).map(|_| ())
 }
 
 /// Returns the most live keys that a request visits; `usize::MAX` if it needs the whole range.
-pub(crate) fn keys_looked_at(request: &RangeRequest) -> usize {
-    match Plan::new(request) {
+pub(crate) fn visited_keys_max(request: &RangeRequest) -> usize {
+    match RangePlan::new(request) {
         Ok(plan) if !plan.needs_whole_range() && plan.limit > 0 => plan.limit.saturating_add(1),
         Ok(_) => usize::MAX,
         Err(_refused) => 0,
@@ -224,20 +242,22 @@ pub(crate) fn run_range(
     request: &RangeRequest,
     revision: i64,
 ) -> Result<RangeResponse, Rejection> {
-    let plan = Plan::new(request)?;
+    let plan = RangePlan::new(request)?;
     let range = KeyRange::new(&request.key, &request.range_end);
-    let count = source.count(&range);
-    let by_body = plan.needs_rows();
-    let mut cursor = Cursor::new(&range, ScanFields { keys: !by_body, bodies: by_body });
-    let mut response = RangeResponse { header: header(revision), ..RangeResponse::default() };
+    let count = source.try_count_keys(&range);
+    let by_body = plan.needs_values();
+    let mut cursor = RangeCursor::new(&range, ScanFields { keys: !by_body, bodies: by_body });
+    let mut response =
+        RangeResponse { header: revision_header(revision), ..RangeResponse::default() };
     if request.count_only {
-        response.count = count.unwrap_or_else(|| cursor.count(source));
+        response.count = count.unwrap_or_else(|| cursor.count_remaining(source));
         return Ok(response);
     }
-    let (mut picks, seen) = plan.select(source, &mut cursor);
-    response.count = count.unwrap_or_else(|| signed(seen as u64) + cursor.count(source));
+    let (mut picks, seen) = plan.select_keys(source, &mut cursor);
+    response.count =
+        count.unwrap_or_else(|| len_to_i64(seen as u64) + cursor.count_remaining(source));
     plan.sort(&mut picks);
-    response.more = plan.cut(&mut picks);
+    response.more = plan.truncate_to_limit(&mut picks);
     response.kvs =
         if by_body { kvs_with_values(source, picks) } else { kvs_without_values(source, picks) };
     for kv in response.kvs.iter_mut().filter(|_| request.keys_only && by_body) {
@@ -252,14 +272,14 @@ pub(crate) fn kvs_with_values(
     source: RevisionReader<'_>,
     mut picks: Vec<IndexHit>,
 ) -> Vec<KeyValue> {
-    for part in picks.chunks_mut(SLICE_KEYS_MAX) {
+    for part in picks.chunks_mut(SCAN_SLICE_KEYS_MAX) {
         if !source.should_continue() {
             return Vec::new();
         }
-        source.fetch(part);
+        source.fetch_missing_rows(part);
     }
     let bodies = picks.into_iter().filter_map(|pick| pick.body);
-    bodies.map(body::decode).collect()
+    bodies.map(body::decode_key_value).collect()
 }
 
 /// Returns the `KeyValue` of each key found in the index, without its value, for `keys_only`.
@@ -268,24 +288,24 @@ pub(crate) fn kvs_without_values(
     mut picks: Vec<IndexHit>,
 ) -> Vec<KeyValue> {
     let mut kvs = Vec::with_capacity(picks.len());
-    for part in fetch_batches(&mut picks) {
+    for part in split_into_fetch_batches(&mut picks) {
         if part.iter().any(|pick| pick.head.is_none()) {
             if !source.should_continue() {
                 return Vec::new();
             }
-            source.fetch(part);
+            source.fetch_missing_rows(part);
         }
-        kvs.extend(part.iter_mut().map(take_head));
+        kvs.extend(part.iter_mut().map(take_kv_without_value));
     }
     kvs
 }
 
 /// Builds a `KeyValue` without a value. It uses the index's copy of the key, so the row is freed.
-fn take_head(pick: &mut IndexHit) -> KeyValue {
+fn take_kv_without_value(pick: &mut IndexHit) -> KeyValue {
     let (create_revision, version, lease) = match (pick.head, pick.body.take()) {
         (Some(head), _) => (head.create_revision, head.version, head.lease),
         (None, row) => {
-            let kv = body::decode(row.expect("it was fetched"));
+            let kv = body::decode_key_value(row.expect("it was fetched"));
             (kv.create_revision, kv.version, kv.lease)
         }
     };
@@ -294,11 +314,16 @@ fn take_head(pick: &mut IndexHit) -> KeyValue {
 }
 
 /// Builds the response for one key from its row. `body` is `None` if the key does not exist.
-pub(crate) fn single(body: Option<Bytes>, request: &RangeRequest, revision: i64) -> RangeResponse {
-    let mut response = RangeResponse { header: header(revision), ..RangeResponse::default() };
+pub(crate) fn single_key_response(
+    body: Option<Bytes>,
+    request: &RangeRequest,
+    revision: i64,
+) -> RangeResponse {
+    let mut response =
+        RangeResponse { header: revision_header(revision), ..RangeResponse::default() };
     if let Some(body) = body {
         response.count = 1;
-        response.kvs = if request.count_only { vec![] } else { vec![body::decode(body)] };
+        response.kvs = if request.count_only { vec![] } else { vec![body::decode_key_value(body)] };
     }
     response
 }
@@ -308,16 +333,17 @@ pub(crate) fn is_single_get(request: &RangeRequest) -> bool {
     request.range_end.is_empty()
         && request.revision <= 0
         && !request.keys_only
-        && Plan::new(request).is_ok_and(|plan| !plan.bounds_mod() && !plan.bounds_create())
+        && RangePlan::new(request)
+            .is_ok_and(|plan| !plan.filters_mod_revision() && !plan.filters_create_revision())
 }
 
 /// Returns whether a request wants ascending key order, with no filter on revisions.
 pub(crate) fn is_key_ordered(request: &RangeRequest) -> bool {
-    Plan::new(request).is_ok_and(|plan| !plan.needs_whole_range())
+    RangePlan::new(request).is_ok_and(|plan| !plan.needs_whole_range())
 }
 
 /// Returns whether a request wants keys with values in ascending key order, without a filter.
-pub(crate) fn is_list(request: &RangeRequest) -> Result<bool, Rejection> {
-    check(request)?;
+pub(crate) fn is_plain_list_request(request: &RangeRequest) -> Result<bool, Rejection> {
+    check_sort_options(request)?;
     Ok(is_key_ordered(request) && !request.keys_only && !request.count_only)
 }

@@ -11,13 +11,13 @@ use std::sync::Arc;
 use prost::Message as _;
 use prost::encoding::{encode_varint, encoded_len_varint};
 
-use super::cursor::Cursor;
-use super::range::{header, kvs_without_values};
-use crate::store::index::keyspace::{IndexHit, SLICE_KEYS_MAX, ScanFields};
+use super::cursor::RangeCursor;
+use super::range::{kvs_without_values, revision_header};
+use crate::store::index::keyspace::{IndexHit, SCAN_SLICE_KEYS_MAX, ScanFields};
 use crate::store::key_range::KeyRange;
 use crate::store::rejection::Rejection;
-use crate::store::schema::signed;
-use crate::store::view::{ListView, View};
+use crate::store::schema::len_to_i64;
+use crate::store::view::{PinnedView, ResponsePin};
 use kat_proto::etcdserverpb::{RangeRequest, RangeResponse};
 
 /// The protobuf tag of the field `kvs` in a `RangeResponse`: field 2, length-delimited.
@@ -27,10 +27,10 @@ const KVS_FIELD_TAG: u8 = 0x12;
 /// bytes from the same position.
 #[derive(Clone)]
 pub struct RangeRows {
-    view: Arc<ListView>,
+    view: Arc<ResponsePin>,
     /// The store's revision when the request began, for the response header.
     revision: i64,
-    cursor: Cursor,
+    cursor: RangeCursor,
     keys_only: bool,
     /// The length of the response's longest encoded `KeyValue`, in bytes.
     longest: usize,
@@ -45,17 +45,18 @@ pub struct RangeRows {
 
 impl RangeRows {
     /// Measures the response to a range in ascending key order, with or without values.
-    pub(crate) fn new(view: &View, request: &RangeRequest) -> RangeRows {
+    pub(crate) fn new(view: &PinnedView, request: &RangeRequest) -> RangeRows {
         let range = KeyRange::new(&request.key, &request.range_end);
         let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
         let limit = limit.unwrap_or(usize::MAX);
-        let source = view.source();
+        let source = view.revision_reader();
         let keys_only = request.keys_only;
-        let mut scout = Cursor::new(&range, ScanFields { keys: keys_only, bodies: false });
+        let mut scout = RangeCursor::new(&range, ScanFields { keys: keys_only, bodies: false });
         let (mut rows, mut bytes, mut longest, mut more) = (0, 0, 0, false);
         while !more {
             let left = limit - rows;
-            let mut picks = scout.slice(source, left.saturating_add(1).min(SLICE_KEYS_MAX));
+            let mut picks =
+                scout.next_keys(source, left.saturating_add(1).min(SCAN_SLICE_KEYS_MAX));
             if picks.is_empty() {
                 break;
             }
@@ -66,16 +67,17 @@ impl RangeRows {
             bytes += match keys_only {
                 true => kvs_without_values(source, picks)
                     .iter()
-                    .map(|kv| field_len(kv.encoded_len()))
+                    .map(|kv| encoded_field_len(kv.encoded_len()))
                     .sum(),
-                false => picks.iter().map(|pick| field_len(pick.row_len())).sum::<usize>(),
+                false => picks.iter().map(|pick| encoded_field_len(pick.row_len())).sum::<usize>(),
             };
         }
-        let seen = signed(rows as u64) + i64::from(more);
-        let count = source.count(&range).unwrap_or_else(|| seen + scout.count(source));
-        let cursor = Cursor::new(&range, ScanFields { keys: keys_only, bodies: !keys_only });
+        let seen = len_to_i64(rows as u64) + i64::from(more);
+        let count =
+            source.try_count_keys(&range).unwrap_or_else(|| seen + scout.count_remaining(source));
+        let cursor = RangeCursor::new(&range, ScanFields { keys: keys_only, bodies: !keys_only });
         RangeRows {
-            view: Arc::new(ListView::new(view)),
+            view: Arc::new(ResponsePin::new(view)),
             revision: view.published.revision,
             cursor,
             keys_only,
@@ -90,7 +92,7 @@ impl RangeRows {
 
     /// Returns the response without its `kvs`: the header, `more` and `count`.
     pub fn frame(&self) -> RangeResponse {
-        let header = header(self.revision);
+        let header = revision_header(self.revision);
         RangeResponse { header, kvs: Vec::new(), more: self.more, count: self.count }
     }
 
@@ -117,19 +119,20 @@ impl RangeRows {
     /// Fails with `Compacted` if a purge has removed the revision's rows, for example because space
     /// was short and the client had stopped reading.
     pub fn read(&mut self, out: &mut Vec<u8>, bytes_target: usize) -> Result<bool, Rejection> {
-        let read = self.view.read()?;
+        let read = self.view.begin_read()?;
         let begin = out.len();
         while self.left > 0 && out.len() - begin < bytes_target {
             let room = bytes_target - (out.len() - begin);
-            let mut picks = self.cursor.slice_within(read.source(), self.left, room);
+            let mut picks =
+                self.cursor.next_keys_within_bytes(read.revision_reader(), self.left, room);
             assert!(!picks.is_empty(), "a pinned revision keeps its rows");
             self.left -= picks.len();
             if self.keys_only {
-                let kvs = kvs_without_values(read.source(), picks);
+                let kvs = kvs_without_values(read.revision_reader(), picks);
                 RangeResponse { kvs, ..RangeResponse::default() }.encode_raw(out);
                 continue;
             }
-            read.source().fetch(&mut picks);
+            read.revision_reader().fetch_missing_rows(&mut picks);
             for body in picks.into_iter().filter_map(|pick| pick.body) {
                 out.push(KVS_FIELD_TAG);
                 encode_varint(body.len() as u64, out);
@@ -144,6 +147,6 @@ impl RangeRows {
 }
 
 /// Returns the encoded length of a protobuf field that holds a message of `row` bytes.
-pub(super) fn field_len(row: usize) -> usize {
+pub(super) fn encoded_field_len(row: usize) -> usize {
     1 + encoded_len_varint(row as u64) + row
 }

@@ -7,18 +7,20 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::stored::{SPLIT_ROW_BYTES_MIN, SplitBytes, StoredRow, split};
+use super::stored::{SPLIT_ROW_BYTES_MIN, SplitRowBytes, StoredRow, write_split_row};
 use crate::engine::{Batch, SpanRoom};
 use crate::store::reader::Reader;
-use crate::store::schema::{ALL_CONVERTED, META, REVISIONS, SPLIT_FORMAT, Version, meta};
+use crate::store::schema::{
+    CONVERSION_DONE_MARKER, META_FAMILY, REVISIONS_FAMILY, SPLIT_ROWS_FORMAT, Version, meta,
+};
 use crate::store::view::SharedStore;
 
 /// The bytes of rows that one step of the conversion to storage format 4 reads. The store's next
 /// flush waits for the step.
-pub(in crate::store) const STEP_BYTES: usize = 64 << 20;
+pub(in crate::store) const CONVERSION_STEP_BYTES: usize = 64 << 20;
 /// The smallest conversion step, in bytes. A smaller step would mostly rewrite the SST files at its
 /// two ends.
-const STEP_BYTES_MIN: u64 = 4 << 20;
+const CONVERSION_STEP_BYTES_MIN: u64 = 4 << 20;
 
 impl Reader {
     /// Converts the large rows among the next `bytes_max` bytes to storage format 4, which stores
@@ -27,15 +29,15 @@ impl Reader {
     #[doc(hidden)]
     pub fn convert(&self, bytes_max: usize) -> bool {
         // Clone the `Arc`, so that the store can be replaced during the step.
-        let shared = Arc::clone(&self.shared());
+        let shared = Arc::clone(&self.shared_store());
         let engine = &shared.engine;
         if shared.is_converted.load(Ordering::Relaxed)
-            || shared.written_format() < Some(SPLIT_FORMAT)
+            || shared.written_storage_format() < Some(SPLIT_ROWS_FORMAT)
         {
             return false;
         }
-        let bytes_max = match engine.span_room(REVISIONS) {
-            SpanRoom::Bytes(room @ STEP_BYTES_MIN..) => {
+        let bytes_max = match engine.span_room(REVISIONS_FAMILY) {
+            SpanRoom::Bytes(room @ CONVERSION_STEP_BYTES_MIN..) => {
                 usize::try_from(room).map_or(bytes_max, |room| room.min(bytes_max))
             }
             SpanRoom::Bytes(_) => {
@@ -46,42 +48,44 @@ impl Reader {
             SpanRoom::Held => return false,
         };
         shared.conversion_waits.store(false, Ordering::Relaxed);
-        let from = engine.get(META, meta::CONVERTED).unwrap_or_default();
-        let (mut bytes, mut last_large, mut next) = (0, None, ALL_CONVERTED.to_vec());
-        engine.scan_long(REVISIONS, &from, None, &mut |key, row| {
+        let from = engine.get(META_FAMILY, meta::CONVERSION_PROGRESS).unwrap_or_default();
+        let (mut bytes, mut last_large, mut next) = (0, None, CONVERSION_DONE_MARKER.to_vec());
+        engine.scan_long(REVISIONS_FAMILY, &from, None, &mut |key, row| {
             if bytes_max <= bytes {
                 key.clone_into(&mut next);
                 return ControlFlow::Break(());
             }
             bytes += key.len() + row.len();
-            let ((version, stored), mut batch) = (StoredRow::of(key, row), Batch::default());
-            if let Some(sizes) = split(key, row, &mut batch) {
-                shared.replace_row((stored.body.key, version), batch, sizes);
+            let ((version, stored), mut batch) =
+                (StoredRow::parse_with_version(key, row), Batch::default());
+            if let Some(sizes) = write_split_row(key, row, &mut batch) {
+                shared.write_converted_row((stored.body.key, version), batch, sizes);
             }
             // The old copy of a stub may be left from a step before a crash.
-            last_large =
-                (SPLIT_ROW_BYTES_MIN <= stored.whole_len()).then_some(version).or(last_large);
+            last_large = (SPLIT_ROW_BYTES_MIN <= stored.uncompressed_len())
+                .then_some(version)
+                .or(last_large);
             ControlFlow::Continue(())
         });
         if let Some(last) = last_large {
-            engine.compact_span(REVISIONS, &from, &last.key());
+            engine.compact_span(REVISIONS_FAMILY, &from, &last.row_key());
         }
         let mut batch = Batch::default();
-        batch.put(META, meta::CONVERTED, &next);
+        batch.put(META_FAMILY, meta::CONVERSION_PROGRESS, &next);
         engine.write(batch);
-        shared.is_converted.store(next == ALL_CONVERTED, Ordering::Relaxed);
-        if next == ALL_CONVERTED {
+        shared.is_converted.store(next == CONVERSION_DONE_MARKER, Ordering::Relaxed);
+        if next == CONVERSION_DONE_MARKER {
             tracing::info!(event = "store_converted", "all large values are in storage format 4");
         } else if from.is_empty() {
             tracing::info!(event = "store_converting", "converting large values in the background");
         }
-        next != ALL_CONVERTED
+        next != CONVERSION_DONE_MARKER
     }
 
     /// Returns whether the conversion of large rows skipped its last step for lack of disk space.
     #[doc(hidden)]
     pub fn conversion_waits(&self) -> bool {
-        self.shared().conversion_waits.load(Ordering::Relaxed)
+        self.shared_store().conversion_waits.load(Ordering::Relaxed)
     }
 }
 
@@ -91,7 +95,8 @@ impl SharedStore {
         let (in_use, split) = (state.bytes_in_use().unsigned_abs(), state.keyspace.split.whole);
         drop(state);
         // A store smaller than one step has little to gain, and so has one with few unsplit rows.
-        let waits = STEP_BYTES as u64 <= in_use && split + STEP_BYTES_MIN <= in_use;
+        let waits =
+            CONVERSION_STEP_BYTES as u64 <= in_use && split + CONVERSION_STEP_BYTES_MIN <= in_use;
         if !self.conversion_waits.swap(waits, Ordering::Relaxed) && waits {
             tracing::warn!(
                 event = "store_conversion_waits",
@@ -102,10 +107,16 @@ impl SharedStore {
 
     /// Writes `batch`, which replaces a large row by a stub and a compressed value, unless a purge
     /// has removed the row's version meanwhile.
-    fn replace_row(&self, (key, version): (&[u8], Version), batch: Batch, sizes: SplitBytes) {
+    fn write_converted_row(
+        &self,
+        (key, version): (&[u8], Version),
+        batch: Batch,
+        sizes: SplitRowBytes,
+    ) {
         let _purging = self.purging.lock();
         let mut state = self.state.write();
-        let versions = state.keyspace.get(key).into_iter().flat_map(|it| it.since(version.main));
+        let versions =
+            state.keyspace.get(key).into_iter().flat_map(|it| it.versions_since(version.main));
         if versions.take_while(|it| *it <= version).any(|it| it == version) {
             state.keyspace.split += sizes;
             drop(state);

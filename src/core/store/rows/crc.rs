@@ -3,32 +3,32 @@
 //! A CRC is a polynomial over GF(2), with x⁰ in its highest bit. Appending a byte multiplies it by
 //! x⁸. The crate's `crc32c_combine` squares matrices at each call, which is slower than a read.
 
-const POLYNOMIAL: u32 = 0x82f6_3b78;
+const CRC32C_POLYNOMIAL: u32 = 0x82f6_3b78;
 
 /// The polynomials by which appending 1, 2, 4, … bytes multiplies a CRC.
-const FACTORS: [u32; 32] = {
+const BYTE_SHIFT_FACTORS: [u32; 32] = {
     let (mut factors, mut at) = ([1 << (31 - 8); 32], 1);
     while at < factors.len() {
-        factors[at] = product(factors[at - 1], factors[at - 1]);
+        factors[at] = multiply_polynomials(factors[at - 1], factors[at - 1]);
         at += 1;
     }
     factors
 };
 
-const fn product(mut terms: u32, mut shifted: u32) -> u32 {
+const fn multiply_polynomials(mut terms: u32, mut shifted: u32) -> u32 {
     let mut sum = 0;
     while terms != 0 {
         sum ^= shifted * (terms >> 31);
-        (terms, shifted) = (terms << 1, (shifted >> 1) ^ (POLYNOMIAL * (shifted & 1)));
+        (terms, shifted) = (terms << 1, (shifted >> 1) ^ (CRC32C_POLYNOMIAL * (shifted & 1)));
     }
     sum
 }
 
 /// Extends the CRC-32C `sum` like `crc32c_append`, by data of which only the length `len` and the
 /// checksum `crc` are known.
-pub(super) fn append(sum: u32, len: u32, crc: u32) -> u32 {
-    let bits = (0..FACTORS.len()).filter(|bit| (len >> bit) & 1 == 1);
-    bits.fold(sum, |sum, bit| product(FACTORS[bit], sum)) ^ crc
+pub(super) fn combine_crcs(sum: u32, len: u32, crc: u32) -> u32 {
+    let bits = (0..BYTE_SHIFT_FACTORS.len()).filter(|bit| (len >> bit) & 1 == 1);
+    bits.fold(sum, |sum, bit| multiply_polynomials(BYTE_SHIFT_FACTORS[bit], sum)) ^ crc
 }
 
 #[cfg(test)]
@@ -40,7 +40,11 @@ mod tests {
         let bytes = Vec::from_iter((0..251).cycle().take(1 << 21));
         for len in (0..300).chain([15_001, (1 << 21) - 1, 1 << 21]) {
             let (part, sum) = (&bytes[..len as usize], u32::wrapping_mul(len, 0x9e37_79b9));
-            assert_eq!(super::append(sum, len, crc32c(part)), crc32c_append(sum, part), "{len}");
+            assert_eq!(
+                super::combine_crcs(sum, len, crc32c(part)),
+                crc32c_append(sum, part),
+                "{len}"
+            );
         }
     }
 }

@@ -5,39 +5,42 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
-use super::stored::{SPLIT_ROW_BYTES_MIN, StoredRow, is_stub, unpack};
+use super::stored::{SPLIT_ROW_BYTES_MIN, StoredRow, decompress_row, is_stub};
 use crate::engine::scrub::THROTTLE_STEP_BYTES;
 use crate::engine::{Batch, Change, Engine, Family, Frozen, ScrubError, Throttle, Visit};
 use crate::store::key_range::KeyRange;
 use crate::store::outcome::StoreDamage;
-use crate::store::schema::{REVISIONS, RevisionKey, VALUES, decode_i64, revision_start};
+use crate::store::schema::{
+    REVISIONS_FAMILY, RevisionKey, VALUES_FAMILY, decode_i64, revision_start_key,
+};
 use crate::store::view::SharedStore;
 
 /// The bytes of rows that a scan buffers before it reads their separately stored large values in
 /// one pass.
-const JOINED_BYTES: usize = 32 << 10;
+const JOIN_BUFFER_BYTES_MAX: usize = 32 << 10;
 /// The most bytes of large values that one pass reads for the buffered rows. A scan that its engine
 /// ends early still visits all those values.
-const JOINED_VALUE_BYTES: usize = 8 << 20;
+const JOIN_VALUE_BYTES_MAX: usize = 8 << 20;
 /// The number of buffered large rows from which their values are read with a bulk scan.
-const LONG_SCAN_ROWS: usize = 128;
+const LONG_SCAN_ROWS_MIN: usize = 128;
 
 /// A row to fetch: its key, and its length according to the index.
 pub(in crate::store) type RowToFetch = (RevisionKey, usize);
 
 /// The bounds of a scan: the first row key, and the exclusive end, if any.
-type Span<'a> = (&'a [u8], Option<&'a [u8]>);
+type ScanBounds<'a> = (&'a [u8], Option<&'a [u8]>);
 
 /// A callback that gets a row key, the row in the column family `revisions`, and the row's
 /// compressed value if that is stored separately.
-type VisitJoined<'a> = dyn FnMut(&[u8], &[u8], Option<Bytes>) -> ControlFlow<()> + 'a;
+type JoinedRowVisitor<'a> = dyn FnMut(&[u8], &[u8], Option<Bytes>) -> ControlFlow<()> + 'a;
 
 /// A callback that gets a row key, the row in the column family `revisions`, and the row's verified
 /// value if that is stored separately.
-type VisitVerified<'a> = dyn FnMut(&[u8], &[u8], Option<Value<'_>>) -> ControlFlow<()> + 'a;
+type VerifiedRowVisitor<'a> =
+    dyn FnMut(&[u8], &[u8], Option<VerifiedValue<'_>>) -> ControlFlow<()> + 'a;
 
 /// The separately stored value of a large row, in its compressed and its decompressed form.
-struct Value<'a> {
+struct VerifiedValue<'a> {
     packed: &'a [u8],
     whole: &'a [u8],
 }
@@ -45,32 +48,37 @@ struct Value<'a> {
 /// A reader of complete rows, from a live engine or an engine snapshot. It joins each large row's
 /// metadata (stub) with its separately stored value.
 #[derive(Clone, Copy)]
-pub(in crate::store) enum WholeRows<'a> {
+pub(in crate::store) enum WholeRowReader<'a> {
     Live(&'a dyn Engine),
     Frozen(&'a dyn Frozen),
 }
 
-impl WholeRows<'_> {
+impl WholeRowReader<'_> {
     /// Returns the complete row with this row key, decompressed if it is large.
     pub(in crate::store) fn get(self, key: &[u8]) -> Option<Bytes> {
-        let row = self.get_in(REVISIONS, key)?;
+        let row = self.get_in_family(REVISIONS_FAMILY, key)?;
         if !is_stub(&row) {
             return Some(row);
         }
-        Some(self.unpack(key, self.get_in(VALUES, key)?))
+        Some(self.decompress_or_crash(key, self.get_in_family(VALUES_FAMILY, key)?))
     }
 
     /// Passes complete rows to `to`, in revision order. For keys outside the range `of`, a large
     /// row may be passed as its stub, without the value.
-    pub(in crate::store) fn scan(self, span: Span<'_>, of: Option<&KeyRange>, to: &mut Visit<'_>) {
-        self.try_scan(span, of, to).unwrap_or_else(|why| self.fail(&why));
+    pub(in crate::store) fn scan(
+        self,
+        span: ScanBounds<'_>,
+        of: Option<&KeyRange>,
+        to: &mut Visit<'_>,
+    ) {
+        self.try_scan(span, of, to).unwrap_or_else(|why| self.crash_on_damage(&why));
     }
 
     /// Visits rows like `scan`, but returns an error instead of crashing if a large value is
     /// damaged.
     pub(in crate::store) fn try_scan(
         self,
-        span: Span<'_>,
+        span: ScanBounds<'_>,
         of: Option<&KeyRange>,
         visit: &mut Visit<'_>,
     ) -> Result<(), StoreDamage> {
@@ -81,36 +89,40 @@ impl WholeRows<'_> {
 
     /// Visits all rows without decompressing them. A large row is passed as its stub, followed by
     /// its verified, compressed value.
-    pub(in crate::store) fn scan_joined(self, visit: &mut Visit<'_>) {
+    pub(in crate::store) fn scan_compressed_rows(self, visit: &mut Visit<'_>) {
         let scanned = self.scan_verified((&[], None), None, &mut |key, row, value| match value {
-            Some(Value { packed, .. }) => visit(key, &[row, packed].concat()),
+            Some(VerifiedValue { packed, .. }) => visit(key, &[row, packed].concat()),
             None => visit(key, row),
         });
-        scanned.unwrap_or_else(|why| self.fail(&why));
+        scanned.unwrap_or_else(|why| self.crash_on_damage(&why));
     }
 
     /// Visits the rows of the column family `revisions`. For each large row whose key is in the
     /// range `of`, also reads and verifies the value.
     fn scan_verified(
         self,
-        span: Span<'_>,
+        span: ScanBounds<'_>,
         of: Option<&KeyRange>,
-        visit: &mut VisitVerified<'_>,
+        visit: &mut VerifiedRowVisitor<'_>,
     ) -> Result<(), StoreDamage> {
         let wants = |key: &[u8], row: &[u8]| {
-            is_stub(row) && of.is_none_or(|range| range.holds(StoredRow::of(key, row).1.body.key))
+            is_stub(row)
+                && of.is_none_or(|range| {
+                    range.holds(StoredRow::parse_with_version(key, row).1.body.key)
+                })
         };
         let mut checked = Ok(());
-        self.join(span, &wants, &mut |key, row, packed| {
+        self.join_stubs_with_values(span, &wants, &mut |key, row, packed| {
             if !wants(key, row) {
                 return visit(key, row, None);
             }
             if let Some(packed) = packed
-                && let Some(whole) = StoredRow::of(key, row).1.unpack(packed.clone())
+                && let Some(whole) =
+                    StoredRow::parse_with_version(key, row).1.decompress_and_verify(packed.clone())
             {
-                return visit(key, row, Some(Value { packed: &packed, whole: &whole }));
+                return visit(key, row, Some(VerifiedValue { packed: &packed, whole: &whole }));
             }
-            checked = Err(damaged(key));
+            checked = Err(damaged_value_error(key));
             Break(())
         });
         checked
@@ -118,12 +130,12 @@ impl WholeRows<'_> {
 
     /// Verifies the separately stored values of all large rows up to revision `last`, at the rate
     /// that `throttle` allows.
-    pub(in crate::store) fn check(
+    pub(in crate::store) fn verify_values(
         self,
         last: i64,
         throttle: &mut Throttle<'_>,
     ) -> Result<(), ScrubError> {
-        let (mut next, end) = (Some(Vec::new()), revision_start(last + 1));
+        let (mut next, end) = (Some(Vec::new()), revision_start_key(last + 1));
         while let Some(from) = next.take() {
             let mut bytes = 0;
             let checked = self.try_scan((&from, Some(&end)), None, &mut |key, row| {
@@ -139,45 +151,49 @@ impl WholeRows<'_> {
 
     /// Visits the rows of the column family `revisions`, with the separately stored value of each
     /// row for which `wants` returns true.
-    fn join(
+    fn join_stubs_with_values(
         self,
-        span: Span<'_>,
+        span: ScanBounds<'_>,
         wants: &dyn Fn(&[u8], &[u8]) -> bool,
-        visit: &mut VisitJoined<'_>,
+        visit: &mut JoinedRowVisitor<'_>,
     ) {
-        // A buffered row is filed under `VALUES` if its value has to be read.
+        // A buffered row is filed under `VALUES_FAMILY` if its value has to be read.
         let (mut waiting, mut value_bytes) = (Batch::default(), 0);
-        self.scan_in(REVISIONS, span, &mut |key, row| {
+        self.scan_family(REVISIONS_FAMILY, span, &mut |key, row| {
             if waiting.is_empty() {
                 value_bytes = 0;
             }
             match wants(key, row) {
                 true => {
-                    value_bytes += StoredRow::of(key, row).1.whole_len();
-                    waiting.put(VALUES, key, row);
+                    value_bytes += StoredRow::parse_with_version(key, row).1.uncompressed_len();
+                    waiting.put(VALUES_FAMILY, key, row);
                 }
-                false if waiting.is_empty() || JOINED_BYTES <= row.len() => {
-                    self.join_part(&mut waiting, visit)?;
+                false if waiting.is_empty() || JOIN_BUFFER_BYTES_MAX <= row.len() => {
+                    self.join_buffered_stubs(&mut waiting, visit)?;
                     return visit(key, row, None);
                 }
-                false => waiting.put(REVISIONS, key, row),
+                false => waiting.put(REVISIONS_FAMILY, key, row),
             }
-            if JOINED_BYTES <= waiting.bytes() || JOINED_VALUE_BYTES <= value_bytes {
-                self.join_part(&mut waiting, visit)?;
+            if JOIN_BUFFER_BYTES_MAX <= waiting.bytes() || JOIN_VALUE_BYTES_MAX <= value_bytes {
+                self.join_buffered_stubs(&mut waiting, visit)?;
             }
             Continue(())
         });
-        let (Break(()) | Continue(())) = self.join_part(&mut waiting, visit);
+        let (Break(()) | Continue(())) = self.join_buffered_stubs(&mut waiting, visit);
     }
 
     /// Empties the buffer `waiting`, and visits its rows during one scan of their values.
-    fn join_part(self, waiting: &mut Batch, visit: &mut VisitJoined<'_>) -> ControlFlow<()> {
+    fn join_buffered_stubs(
+        self,
+        waiting: &mut Batch,
+        visit: &mut JoinedRowVisitor<'_>,
+    ) -> ControlFlow<()> {
         if waiting.is_empty() {
             return Continue(());
         }
         let waiting = std::mem::take(waiting);
         let rows = Vec::from_iter(waiting.changes().filter_map(|(family, change)| match change {
-            Change::Put(key, row) => Some((key, row, family == VALUES)),
+            Change::Put(key, row) => Some((key, row, family == VALUES_FAMILY)),
             _ => None,
         }));
         let last = rows.iter().rfind(|(.., is_wanted)| *is_wanted).expect("the first one is");
@@ -186,16 +202,20 @@ impl WholeRows<'_> {
             if !is_wanted {
                 return visit(key, row, None);
             }
-            match found.map(Bytes::copy_from_slice).or_else(|| self.get_in(VALUES, key)) {
+            match found
+                .map(Bytes::copy_from_slice)
+                .or_else(|| self.get_in_family(VALUES_FAMILY, key))
+            {
                 // A purge has removed the stub and its value since the stub was read.
-                None if self.get_in(REVISIONS, key).is_none() => Continue(()),
+                None if self.get_in_family(REVISIONS_FAMILY, key).is_none() => Continue(()),
                 packed => visit(key, row, packed),
             }
         };
-        let is_long = LONG_SCAN_ROWS <= rows.iter().filter(|(.., is_wanted)| *is_wanted).count();
-        let scan = if is_long { Self::scan_long_in } else { Self::scan_in };
+        let is_long =
+            LONG_SCAN_ROWS_MIN <= rows.iter().filter(|(.., is_wanted)| *is_wanted).count();
+        let scan = if is_long { Self::bulk_scan_family } else { Self::scan_family };
         let (mut rows, mut flow) = (rows.into_iter().peekable(), Continue(()));
-        scan(self, VALUES, (first, Some(&end)), &mut |key, packed| {
+        scan(self, VALUES_FAMILY, (first, Some(&end)), &mut |key, packed| {
             let mut reached = std::iter::from_fn(|| rows.next_if(|row| row.0 <= key));
             flow = reached.try_for_each(|row| take(row, (row.0 == key).then_some(packed)));
             flow
@@ -204,85 +224,89 @@ impl WholeRows<'_> {
         rows.try_for_each(|row| take(row, None))
     }
 
-    fn unpack(self, key: &[u8], packed: Bytes) -> Bytes {
-        unpack(packed).unwrap_or_else(|| self.fail(&damaged(key)))
+    fn decompress_or_crash(self, key: &[u8], packed: Bytes) -> Bytes {
+        decompress_row(packed).unwrap_or_else(|| self.crash_on_damage(&damaged_value_error(key)))
     }
 
-    pub(in crate::store) fn fail(self, StoreDamage(why): &StoreDamage) -> ! {
+    pub(in crate::store) fn crash_on_damage(self, StoreDamage(why): &StoreDamage) -> ! {
         match self {
-            WholeRows::Live(engine) => engine.fail(why),
-            WholeRows::Frozen(frozen) => frozen.fail(why),
+            WholeRowReader::Live(engine) => engine.fail(why),
+            WholeRowReader::Frozen(frozen) => frozen.fail(why),
         }
     }
 
-    fn get_in(self, family: Family, key: &[u8]) -> Option<Bytes> {
+    fn get_in_family(self, family: Family, key: &[u8]) -> Option<Bytes> {
         match self {
-            WholeRows::Live(engine) => engine.get(family, key),
-            WholeRows::Frozen(frozen) => frozen.get(family, key),
+            WholeRowReader::Live(engine) => engine.get(family, key),
+            WholeRowReader::Frozen(frozen) => frozen.get(family, key),
         }
     }
 
-    fn scan_in(self, family: Family, (from, to): Span<'_>, visit: &mut Visit<'_>) {
+    fn scan_family(self, family: Family, (from, to): ScanBounds<'_>, visit: &mut Visit<'_>) {
         match self {
-            WholeRows::Live(engine) => engine.scan(family, from, to, visit),
-            WholeRows::Frozen(frozen) => frozen.scan(family, from, to, visit),
+            WholeRowReader::Live(engine) => engine.scan(family, from, to, visit),
+            WholeRowReader::Frozen(frozen) => frozen.scan(family, from, to, visit),
         }
     }
 
-    fn scan_long_in(self, family: Family, (from, to): Span<'_>, visit: &mut Visit<'_>) {
+    fn bulk_scan_family(self, family: Family, (from, to): ScanBounds<'_>, visit: &mut Visit<'_>) {
         match self {
-            WholeRows::Live(engine) => engine.scan_long(family, from, to, visit),
-            WholeRows::Frozen(frozen) => frozen.scan_long(family, from, to, visit),
+            WholeRowReader::Live(engine) => engine.scan_long(family, from, to, visit),
+            WholeRowReader::Frozen(frozen) => frozen.scan_long(family, from, to, visit),
         }
     }
 }
 
-pub(in crate::store) fn damaged(key: &[u8]) -> StoreDamage {
+pub(in crate::store) fn damaged_value_error(key: &[u8]) -> StoreDamage {
     let revision = key.get(..8).and_then(decode_i64).unwrap_or_default();
     StoreDamage(format!("a value of revision {revision} is not intact"))
 }
 
-fn keys_of(wanted: &[RowToFetch], selects: impl Fn(usize) -> bool) -> Vec<&[u8]> {
+fn row_keys_by_length(wanted: &[RowToFetch], selects: impl Fn(usize) -> bool) -> Vec<&[u8]> {
     wanted.iter().filter(|(_, len)| selects(*len)).map(|(key, _)| &**key).collect()
 }
 
 impl SharedStore {
-    pub(in crate::store) fn rows(&self) -> WholeRows<'_> {
-        WholeRows::Live(&*self.engine)
+    pub(in crate::store) fn whole_row_reader(&self) -> WholeRowReader<'_> {
+        WholeRowReader::Live(&*self.engine)
     }
 
     /// Returns the complete rows for `wanted`, in order; `None` for a missing row. A large row is
     /// read directly from the column family `values`.
-    pub(in crate::store) fn get_many(&self, wanted: &[RowToFetch]) -> Vec<Option<Bytes>> {
+    pub(in crate::store) fn get_whole_rows(&self, wanted: &[RowToFetch]) -> Vec<Option<Bytes>> {
         if 1 < wanted.len() && self.engine.is_cold() {
-            self.prefetch(wanted);
+            self.prefetch_rows(wanted);
         }
         let get = |family, keys: Vec<&[u8]>| match keys.is_empty() {
             true => Vec::new().into_iter(),
             false => self.engine.get_many(family, &keys).into_iter(),
         };
-        let mut values = get(VALUES, keys_of(wanted, |len| SPLIT_ROW_BYTES_MIN <= len));
+        let mut values =
+            get(VALUES_FAMILY, row_keys_by_length(wanted, |len| SPLIT_ROW_BYTES_MIN <= len));
         let mut rows = Vec::from_iter(wanted.iter().map(|(key, len)| {
             let packed = (SPLIT_ROW_BYTES_MIN <= *len).then(|| values.next())???;
-            Some(self.rows().unpack(key, packed))
+            Some(self.whole_row_reader().decompress_or_crash(key, packed))
         }));
         let others = wanted.iter().zip(&rows).filter(|(_, row)| row.is_none());
-        let found = get(REVISIONS, others.map(|((key, _), _)| &**key).collect());
+        let found = get(REVISIONS_FAMILY, others.map(|((key, _), _)| &**key).collect());
         let others = wanted.iter().zip(&mut rows).filter(|(_, row)| row.is_none());
         for (((key, _), row), found) in others.zip(found) {
             // The conversion to storage format 4 may have split the row meanwhile.
-            *row = found.and_then(|it| if is_stub(&it) { self.rows().get(key) } else { Some(it) });
+            *row = found.and_then(|it| {
+                if is_stub(&it) { self.whole_row_reader().get(key) } else { Some(it) }
+            });
         }
         rows
     }
 
     /// Brings rows from the disk into the engine's cache.
-    pub(in crate::store) fn prefetch(&self, wanted: &[RowToFetch]) {
+    pub(in crate::store) fn prefetch_rows(&self, wanted: &[RowToFetch]) {
         let is_converted = self.is_converted.load(Ordering::Relaxed);
-        self.engine.prefetch(VALUES, &keys_of(wanted, |len| SPLIT_ROW_BYTES_MIN <= len));
+        self.engine
+            .prefetch(VALUES_FAMILY, &row_keys_by_length(wanted, |len| SPLIT_ROW_BYTES_MIN <= len));
         self.engine.prefetch(
-            REVISIONS,
-            &keys_of(wanted, |len| len < SPLIT_ROW_BYTES_MIN || !is_converted),
+            REVISIONS_FAMILY,
+            &row_keys_by_length(wanted, |len| len < SPLIT_ROW_BYTES_MIN || !is_converted),
         );
     }
 }

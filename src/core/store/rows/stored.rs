@@ -9,16 +9,16 @@ use lz4::block::{compress_to_buffer, decompress};
 use super::crc;
 use crate::engine::Batch;
 use crate::store::body::KeyValueRef;
-use crate::store::schema::{REVISIONS, VALUES, Version};
+use crate::store::schema::{REVISIONS_FAMILY, VALUES_FAMILY, Version};
 
 /// The length in bytes from which a row is split into a metadata stub and a compressed value.
 /// Readers accept either form at any length.
 pub(super) const SPLIT_ROW_BYTES_MIN: usize = 2048;
 /// The first byte of a stub, the metadata row of a large value. No protobuf field has this tag, so
 /// no whole row begins with it.
-const STUB: u8 = 0;
+const STUB_TAG: u8 = 0;
 /// The highest ratio by which LZ4 decompression can expand data.
-const EXPANSION_MAX: usize = 255;
+const LZ4_EXPANSION_MAX: usize = 255;
 
 /// A parsed row of the column family `revisions`: a whole `KeyValue`, or a stub that has only the
 /// metadata of a large one.
@@ -26,11 +26,11 @@ pub(in crate::store) struct StoredRow<'a> {
     /// The fields of the `KeyValue`. For a stub, the value is empty.
     pub(in crate::store) body: KeyValueRef<'a>,
     bytes: &'a [u8],
-    stub: Option<Stub>,
+    stub: Option<StubHeader>,
 }
 
 #[derive(Clone, Copy)]
-struct Stub {
+struct StubHeader {
     len: u32,
     crc: u32,
     packed_len: u32,
@@ -39,19 +39,19 @@ struct Stub {
 /// The total size of large rows whose values are stored separately: uncompressed, as quotas count
 /// them, and as stored in the engine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(in crate::store) struct SplitBytes {
+pub(in crate::store) struct SplitRowBytes {
     pub(in crate::store) whole: u64,
     pub(in crate::store) stored: u64,
 }
 
-impl AddAssign for SplitBytes {
-    fn add_assign(&mut self, more: SplitBytes) {
+impl AddAssign for SplitRowBytes {
+    fn add_assign(&mut self, more: SplitRowBytes) {
         (self.whole, self.stored) = (self.whole + more.whole, self.stored + more.stored);
     }
 }
 
-impl SubAssign for SplitBytes {
-    fn sub_assign(&mut self, less: SplitBytes) {
+impl SubAssign for SplitRowBytes {
+    fn sub_assign(&mut self, less: SplitRowBytes) {
         (self.whole, self.stored) = (self.whole - less.whole, self.stored - less.stored);
     }
 }
@@ -62,86 +62,96 @@ impl<'a> StoredRow<'a> {
         if !is_stub(bytes) {
             return Some(StoredRow { body: KeyValueRef::parse(bytes)?, bytes, stub: None });
         }
-        let (stub, rest) = Stub::parse(bytes)?;
+        let (stub, rest) = StubHeader::parse(bytes)?;
         Some(StoredRow { body: KeyValueRef::parse(rest)?, bytes, stub: Some(stub) })
     }
 
     /// Parses the key and the contents of a row that this store has written. Panics if either is
     /// malformed.
-    pub(in crate::store) fn of(key: &[u8], row: &'a [u8]) -> (Version, StoredRow<'a>) {
+    pub(in crate::store) fn parse_with_version(
+        key: &[u8],
+        row: &'a [u8],
+    ) -> (Version, StoredRow<'a>) {
         let version = Version::parse(key).unwrap_or_else(|| panic!("bad key of a row: {key:?}"));
         (version, StoredRow::parse(row).unwrap_or_else(|| panic!("bad row of {version:?}")))
     }
 
     /// Returns the length of the complete encoded `KeyValue`, in bytes, even if this row is a stub.
-    pub(in crate::store) fn whole_len(&self) -> usize {
+    pub(in crate::store) fn uncompressed_len(&self) -> usize {
         self.stub.map_or(self.bytes.len(), |stub| stub.len as usize)
     }
 
     /// Extends the CRC-32C `sum` by the complete encoded `KeyValue`, without reading a separately
     /// stored value.
-    pub(in crate::store) fn append_to(&self, sum: u32) -> u32 {
+    pub(in crate::store) fn extend_crc(&self, sum: u32) -> u32 {
         match self.stub {
-            Some(stub) => crc::append(sum, stub.len, stub.crc),
+            Some(stub) => crc::combine_crcs(sum, stub.len, stub.crc),
             None => crc32c_append(sum, self.bytes),
         }
     }
 
-    pub(in crate::store) fn split_bytes(&self) -> SplitBytes {
-        self.stub.map(|stub| stub.split_bytes(self.bytes.len())).unwrap_or_default()
+    pub(in crate::store) fn split_row_bytes(&self) -> SplitRowBytes {
+        self.stub.map(|stub| stub.split_row_bytes(self.bytes.len())).unwrap_or_default()
     }
 
     pub(in crate::store) fn delete(&self, key: &[u8], batch: &mut Batch) {
-        batch.delete(REVISIONS, key);
+        batch.delete(REVISIONS_FAMILY, key);
         if self.stub.is_some() {
-            batch.delete(VALUES, key);
+            batch.delete(VALUES_FAMILY, key);
         }
     }
 
     /// Decompresses `packed`, the separately stored value of this row. Returns `None` if the result
     /// does not match this row's stub, or if this row is not a stub.
-    pub(in crate::store) fn unpack(&self, packed: Bytes) -> Option<Bytes> {
+    pub(in crate::store) fn decompress_and_verify(&self, packed: Bytes) -> Option<Bytes> {
         let stub = self.stub.filter(|stub| {
             packed.len() == stub.packed_len as usize && packed.starts_with(&stub.len.to_be_bytes())
         })?;
-        let row = unpack(packed).filter(|row| crc32c(row) == stub.crc)?;
+        let row = decompress_row(packed).filter(|row| crc32c(row) == stub.crc)?;
         let is_same = KeyValueRef { value: &[], ..KeyValueRef::parse(&row)? } == self.body;
         is_same.then_some(row)
     }
 }
 
-impl Stub {
+impl StubHeader {
     /// Parses the lengths and the checksum at the start of a stub. Also returns the remaining
     /// bytes.
-    fn parse(bytes: &[u8]) -> Option<(Stub, &[u8])> {
-        let mut rest = bytes.strip_prefix(&[STUB])?;
+    fn parse(bytes: &[u8]) -> Option<(StubHeader, &[u8])> {
+        let mut rest = bytes.strip_prefix(&[STUB_TAG])?;
         let mut next = || rest.try_get_u32().ok();
-        let stub = Stub { len: next()?, crc: next()?, packed_len: next()? };
+        let stub = StubHeader { len: next()?, crc: next()?, packed_len: next()? };
         Some((stub, rest))
     }
 
-    fn split_bytes(self, own_len: usize) -> SplitBytes {
-        SplitBytes { whole: self.len.into(), stored: u64::from(self.packed_len) + own_len as u64 }
+    fn split_row_bytes(self, own_len: usize) -> SplitRowBytes {
+        SplitRowBytes {
+            whole: self.len.into(),
+            stored: u64::from(self.packed_len) + own_len as u64,
+        }
     }
 }
 
 pub(in crate::store) fn is_stub(row: &[u8]) -> bool {
-    row.first() == Some(&STUB)
+    row.first() == Some(&STUB_TAG)
 }
 
 /// Writes a large row as a metadata stub and a compressed value, and returns their sizes. Writes
 /// nothing and returns `None` if the row is too small, or consists mostly of its key.
-pub(in crate::store) fn split(key: &[u8], row: &[u8], batch: &mut Batch) -> Option<SplitBytes> {
+pub(in crate::store) fn write_split_row(
+    key: &[u8],
+    row: &[u8],
+    batch: &mut Batch,
+) -> Option<SplitRowBytes> {
     let len = u32::try_from(row.len()).ok().filter(|_| SPLIT_ROW_BYTES_MIN <= row.len())?;
     let body = KeyValueRef::parse(row).filter(|body| body.key.len() < body.value.len())?;
-    let packed_len = batch.put_with(VALUES, key, |out| {
+    let packed_len = batch.put_with(VALUES_FAMILY, key, |out| {
         out.put_u32(len);
-        pack(row, out);
+        compress_row(row, out);
     });
     let packed_len = u32::try_from(packed_len).expect("a row fits into a message");
-    let stub = Stub { len, crc: crc32c(row), packed_len };
-    Some(stub.split_bytes(batch.put_with(REVISIONS, key, |out| {
-        out.push(STUB);
+    let stub = StubHeader { len, crc: crc32c(row), packed_len };
+    Some(stub.split_row_bytes(batch.put_with(REVISIONS_FAMILY, key, |out| {
+        out.push(STUB_TAG);
         out.extend([len, stub.crc, packed_len].map(u32::to_be_bytes).as_flattened());
         body.encode_without_value(out);
     })))
@@ -149,22 +159,23 @@ pub(in crate::store) fn split(key: &[u8], row: &[u8], batch: &mut Batch) -> Opti
 
 /// Writes a large row from a snapshot stream, where `joined` is the stub followed by the compressed
 /// value. Returns the decompressed row; `None` if it exceeds `row_bytes_max` or is damaged.
-pub(in crate::store) fn put_joined(
+pub(in crate::store) fn import_stub_and_value(
     key: &[u8],
     joined: &[u8],
     row_bytes_max: u64,
     batch: &mut Batch,
 ) -> Option<Bytes> {
-    let (header, _) = Stub::parse(joined).filter(|(it, _)| u64::from(it.len) <= row_bytes_max)?;
+    let (header, _) =
+        StubHeader::parse(joined).filter(|(it, _)| u64::from(it.len) <= row_bytes_max)?;
     let (stub, packed) = joined.split_at(joined.len().checked_sub(header.packed_len as usize)?);
-    let row = StoredRow::parse(stub)?.unpack(Bytes::copy_from_slice(packed))?;
-    batch.put(VALUES, key, packed);
-    batch.put(REVISIONS, key, stub);
+    let row = StoredRow::parse(stub)?.decompress_and_verify(Bytes::copy_from_slice(packed))?;
+    batch.put(VALUES_FAMILY, key, packed);
+    batch.put(REVISIONS_FAMILY, key, stub);
     Some(row)
 }
 
 /// Appends `row` to `out`, compressed with LZ4 if that saves at least an eighth of its size.
-fn pack(row: &[u8], out: &mut Vec<u8>) {
+fn compress_row(row: &[u8], out: &mut Vec<u8>) {
     let start = out.len();
     out.resize(start + row.len() / 8 * 7, 0);
     let compressed = compress_to_buffer(row, None, false, &mut out[start..]).ok();
@@ -175,11 +186,11 @@ fn pack(row: &[u8], out: &mut Vec<u8>) {
 }
 
 /// Decompresses a row that is stored in `values`; `None` if the bytes are malformed.
-pub(in crate::store) fn unpack(mut packed: Bytes) -> Option<Bytes> {
+pub(in crate::store) fn decompress_row(mut packed: Bytes) -> Option<Bytes> {
     let len = packed.try_get_u32().ok()? as usize;
     if len == packed.len() {
         return Some(packed);
     }
-    let room = i32::try_from(len).ok().filter(|_| len / EXPANSION_MAX <= packed.len())?;
+    let room = i32::try_from(len).ok().filter(|_| len / LZ4_EXPANSION_MAX <= packed.len())?;
     decompress(&packed, Some(room)).ok().filter(|row| row.len() == len).map(Bytes::from)
 }

@@ -9,14 +9,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::export::{Buckets, Recipient, RowExporter};
+use super::export::{BucketSink, RowExporter, SnapshotRecipient};
 use crate::engine::{Family, Frozen, Visit, bolt};
 use crate::store::reader::Reader;
-use crate::store::schema::{LEASES, META, ROLE, USER, decode_i64, decode_pair, meta};
+use crate::store::schema::{
+    LEASES_FAMILY, META_FAMILY, ROLE_KEY_PREFIX, USER_KEY_PREFIX, decode_i64, decode_i64_pair, meta,
+};
 use kat_proto::kat::archive::{Accounts, Row};
 
 /// The bytes of rows that a snapshot reads between two checks for cancellation.
-const CHECK_EVERY_BYTES: usize = 1 << 20;
+const CANCEL_CHECK_INTERVAL_BYTES: usize = 1 << 20;
 
 /// A store's revision, leases, users and roles at one entry: the state that has no history.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -49,8 +51,8 @@ impl Reader {
     /// yet.
     #[doc(hidden)]
     pub fn cut(&self) -> UnversionedState {
-        let shared = Arc::clone(&self.shared());
-        RowExporter(&*shared.engine.freeze()).cut()
+        let shared = Arc::clone(&self.shared_store());
+        RowExporter(&*shared.engine.freeze()).read_unversioned_state()
     }
 
     /// Calls `take` with the store's revision, leases and users, and with a function that writes
@@ -69,19 +71,23 @@ impl Reader {
         may_postpone: bool,
         take: &mut dyn FnMut(UnversionedState, &mut WriteSnapshot<'_>),
     ) {
-        let shared = Arc::clone(&self.shared());
+        let shared = Arc::clone(&self.shared_store());
         let frozen = shared.engine.freeze();
         let check = || {
-            if may_postpone && self.awaits_space() {
+            if may_postpone && self.needs_space_reclaim() {
                 return Err(io::Error::other(SnapshotPostponed));
             }
-            if self.pace()() { Ok(()) } else { Err(io::Error::other("it was interrupted")) }
+            if self.pace_callback()() {
+                Ok(())
+            } else {
+                Err(io::Error::other("it was interrupted"))
+            }
         };
         let (unchecked, failure) = Default::default();
         let paced = CancellableScan { frozen: &*frozen, check: &check, unchecked, failure };
-        take(RowExporter(&*frozen).cut(), &mut |sink| {
+        take(RowExporter(&*frozen).read_unversioned_state(), &mut |sink| {
             let fill = |file: &mut bolt::Writer<'_>| {
-                let filled = RowExporter(&paced).fill(file, Recipient::Any);
+                let filled = RowExporter(&paced).write_all_buckets(file, SnapshotRecipient::Any);
                 paced.failure.take().map_or(filled, Err)
             };
             check().and_then(|()| bolt::write(fill, |_| sink)).map(drop)
@@ -114,7 +120,9 @@ impl Frozen for CancellableScan<'_> {
     fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) {
         self.frozen.scan(family, from, to, &mut |key, row| {
             self.unchecked.update(|bytes| bytes + key.len() + row.len());
-            if self.failure.borrow().is_none() && CHECK_EVERY_BYTES <= self.unchecked.get() {
+            if self.failure.borrow().is_none()
+                && CANCEL_CHECK_INTERVAL_BYTES <= self.unchecked.get()
+            {
                 self.unchecked.set(0);
                 self.failure.replace((self.check)().err());
             }
@@ -127,23 +135,26 @@ impl Frozen for CancellableScan<'_> {
 }
 
 impl RowExporter<'_> {
-    fn cut(self) -> UnversionedState {
+    fn read_unversioned_state(self) -> UnversionedState {
         let mut cut = UnversionedState::default();
-        let place = self.0.get(META, meta::APPLIED).and_then(|row| decode_pair(&row));
+        let place =
+            self.0.get(META_FAMILY, meta::APPLIED_POSITION).and_then(|row| decode_i64_pair(&row));
         cut.index = place.map_or(0, |(index, _)| index.cast_unsigned());
-        cut.revision = self.number(META, meta::REVISION).unwrap_or(1);
-        let leases = self.each(LEASES, |key, row| {
-            cut.leases.extend(decode_i64(key).zip(decode_pair(row).map(|(ttl, _)| ttl)));
+        cut.revision = self.read_i64_row(META_FAMILY, meta::REVISION).unwrap_or(1);
+        let leases = self.each(LEASES_FAMILY, |key, row| {
+            cut.leases.extend(decode_i64(key).zip(decode_i64_pair(row).map(|(ttl, _)| ttl)));
             Ok(())
         });
         let Accounts { auth, roles, users } = &mut cut.accounts;
-        let read = leases.and(self.auth(auth)).and(self.accounts(ROLE, roles));
-        read.and(self.accounts(USER, users)).expect("memory takes any row");
+        let read = leases
+            .and(self.write_auth_status(auth))
+            .and(self.write_users_or_roles(ROLE_KEY_PREFIX, roles));
+        read.and(self.write_users_or_roles(USER_KEY_PREFIX, users)).expect("memory takes any row");
         cut
     }
 }
 
-impl Buckets for Vec<Row> {
+impl BucketSink for Vec<Row> {
     fn bucket(
         &mut self,
         _: &[u8],

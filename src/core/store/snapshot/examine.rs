@@ -5,13 +5,13 @@
 
 use std::io::{Read, Seek};
 
-use super::import::{ImportAs, read_rows};
+use super::import::{ImportAs, convert_snapshot_rows};
 use crate::engine::{Batch, Change, bolt};
-use crate::store::auth::{self, USER};
+use crate::store::auth::{self, USER_KEY_PREFIX};
 use crate::store::body::KeyValueRef;
 use crate::store::members::Genesis;
 use crate::store::outcome::ImportError;
-use crate::store::schema::{AUTH, REVISIONS, Version, decode_i64};
+use crate::store::schema::{AUTH_FAMILY, REVISIONS_FAMILY, Version, decode_i64};
 use kat_proto::ids::{ClusterId, LogIndex, Term};
 
 /// A summary of a snapshot's contents.
@@ -66,16 +66,17 @@ pub fn examine_snapshot(
     };
     let auth_revision = auth::FIRST_AUTH_REVISION;
     let mut examined = SnapshotContents { auth_revision, ..SnapshotContents::default() };
-    let mut write = |batch| examined.take(&batch, visit);
-    let imported = read_rows(|take| bolt::read(file, take), &import_as, None, &mut write)?;
+    let mut write = |batch| examined.record_batch(&batch, visit);
+    let imported =
+        convert_snapshot_rows(|take| bolt::read(file, take), &import_as, None, &mut write)?;
     Ok(SnapshotContents { revision: imported.revision, versions: imported.versions, ..examined })
 }
 
 impl SnapshotContents {
-    fn take(&mut self, batch: &Batch, visit: &mut VisitKey<'_>) {
+    fn record_batch(&mut self, batch: &Batch, visit: &mut VisitKey<'_>) {
         for (family, change) in batch.changes() {
             let Change::Put(key, row) = change else { continue };
-            if family == REVISIONS {
+            if family == REVISIONS_FAMILY {
                 let is_deletion = Version::parse(key).is_some_and(|version| version.deleted);
                 let KeyValueRef { key, value, create_revision, version, lease, .. } =
                     KeyValueRef::parse(row).unwrap_or_default();
@@ -84,18 +85,18 @@ impl SnapshotContents {
                     let version = if is_deletion { 0 } else { version.max(1) };
                     visit(KeyVersion { key, value, create_revision, version, lease });
                 }
-            } else if family == AUTH {
-                self.take_account(key, row);
+            } else if family == AUTH_FAMILY {
+                self.record_auth_row(key, row);
             }
         }
     }
 
-    fn take_account(&mut self, key: &[u8], row: &[u8]) {
+    fn record_auth_row(&mut self, key: &[u8], row: &[u8]) {
         if key == auth::AUTH_ENABLED_KEY {
             self.is_auth_on = true;
         } else if key == auth::AUTH_REVISION_KEY {
             self.auth_revision = decode_i64(row).map_or(self.auth_revision, i64::cast_unsigned);
-        } else if let Some(name) = key.strip_prefix(USER.as_bytes()) {
+        } else if let Some(name) = key.strip_prefix(USER_KEY_PREFIX.as_bytes()) {
             self.users.push(String::from_utf8_lossy(name).into_owned());
         }
     }

@@ -43,13 +43,14 @@ use serde::{Deserialize, Serialize};
 use crate::engine::bolt::{self, Writer};
 use crate::engine::{Family, Frozen};
 use crate::store::alarm::Alarms;
-use crate::store::auth::{self, ROLE, USER};
+use crate::store::auth::{self, ROLE_KEY_PREFIX, USER_KEY_PREFIX};
 use crate::store::members::Members;
-use crate::store::rows::reading::WholeRows;
+use crate::store::rows::reading::WholeRowReader;
 use crate::store::rows::stored::StoredRow;
 use crate::store::schema::{
-    ALARMS, AUTH, FIRST_FORMAT, GRANTS_FORMAT, LEASES, MEMBERS, META, REVISIONS, SEGMENTS_FORMAT,
-    SPLIT_STREAM_FORMAT, Version, decode_i64, decode_pair, format_number, meta, revision_start,
+    ALARMS_FAMILY, AUTH_FAMILY, COMPRESSED_STREAM_FORMAT, FIRST_STORAGE_FORMAT, GRANTS_FORMAT,
+    LEASES_FAMILY, MEMBERS_FAMILY, META_FAMILY, REVISIONS_FAMILY, SEGMENTS_FORMAT, Version,
+    decode_i64, decode_i64_pair, decode_storage_format, meta, revision_start_key,
 };
 use crate::store::stock::names;
 use crate::store::view::SharedStore;
@@ -57,19 +58,23 @@ use kat_proto::etcdserverpb as pb;
 
 /// Writes the store as a bbolt snapshot file. `begin` gets the file's size in bytes and its
 /// revision, and returns the sink.
-pub(crate) fn write<W: Write>(
+pub(crate) fn write_snapshot_file<W: Write>(
     shared: &SharedStore,
     begin: impl FnOnce(u64, i64) -> W,
 ) -> io::Result<W> {
     let frozen = shared.engine.freeze();
     let rows = RowExporter(&*frozen);
-    let revision = rows.number(META, meta::REVISION).expect("every store has a revision");
-    bolt::write(|file| rows.fill(file, Recipient::Any), |bytes| begin(bytes, revision))
+    let revision =
+        rows.read_i64_row(META_FAMILY, meta::REVISION).expect("every store has a revision");
+    bolt::write(
+        |file| rows.write_all_buckets(file, SnapshotRecipient::Any),
+        |bytes| begin(bytes, revision),
+    )
 }
 
 /// The kind of program that will read a snapshot, which decides the rows that it gets.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Recipient {
+pub(crate) enum SnapshotRecipient {
     /// A snapshot restore by kat or etcd, or a kat member of a cluster that was migrated from etcd.
     Any,
     /// Another kat member, which also needs the cluster's storage format.
@@ -80,7 +85,7 @@ pub(crate) enum Recipient {
 }
 
 /// A sink for a snapshot's buckets and rows, in order: a bbolt file, or a stream (`stream.rs`).
-pub(crate) trait Buckets {
+pub(crate) trait BucketSink {
     /// Writes the bucket `name`, whose rows `fill` writes.
     fn bucket(
         &mut self,
@@ -97,7 +102,7 @@ pub(crate) trait Buckets {
     }
 }
 
-impl Buckets for Writer<'_> {
+impl BucketSink for Writer<'_> {
     fn bucket(
         &mut self,
         name: &[u8],
@@ -121,34 +126,42 @@ pub(crate) struct RowExporter<'a>(pub(crate) &'a dyn Frozen);
 
 impl RowExporter<'_> {
     /// Writes all buckets, in ascending order of their names.
-    pub(crate) fn fill(self, file: &mut impl Buckets, recipient: Recipient) -> io::Result<()> {
-        let mut members = self.members()?;
-        let origin = self.0.get(META, meta::ORIGIN);
-        let origin = origin.filter(|_| self.0.get(META, meta::COMPATIBLE).is_none());
-        let version = members.version().and_then(|version| release(version.as_bytes()));
-        let is_lowered = |origin: &&[u8]| recipient == Recipient::Any && release(origin) < version;
+    pub(crate) fn write_all_buckets(
+        self,
+        file: &mut impl BucketSink,
+        recipient: SnapshotRecipient,
+    ) -> io::Result<()> {
+        let mut members = self.read_members()?;
+        let origin = self.0.get(META_FAMILY, meta::ORIGIN_ETCD_VERSION);
+        let origin = origin.filter(|_| self.0.get(META_FAMILY, meta::IS_ETCD_COMPATIBLE).is_none());
+        let version =
+            members.cluster_version().and_then(|version| parse_major_minor(version.as_bytes()));
+        let is_lowered = |origin: &&[u8]| {
+            recipient == SnapshotRecipient::Any && parse_major_minor(origin) < version
+        };
         if let Some(origin) = origin.as_deref().filter(is_lowered) {
-            members.load_version(origin);
+            members.load_cluster_version(origin);
         }
-        file.bucket(b"alarm", |file| self.alarms(file))?;
-        file.bucket(b"auth", |file| self.auth(file))?;
-        file.bucket(b"authRoles", |file| self.accounts(ROLE, file))?;
-        file.bucket(b"authUsers", |file| self.accounts(USER, file))?;
+        file.bucket(b"alarm", |file| self.write_alarms(file))?;
+        file.bucket(b"auth", |file| self.write_auth_status(file))?;
+        file.bucket(b"authRoles", |file| self.write_users_or_roles(ROLE_KEY_PREFIX, file))?;
+        file.bucket(b"authUsers", |file| self.write_users_or_roles(USER_KEY_PREFIX, file))?;
         file.bucket(b"cluster", |file| {
-            write_versions(&members, file)?;
-            self.write_format(recipient, file)?;
-            let origin = origin.as_deref().filter(|_| recipient == Recipient::Member);
+            write_version_and_downgrade(&members, file)?;
+            self.write_storage_format(recipient, file)?;
+            let origin = origin.as_deref().filter(|_| recipient == SnapshotRecipient::Member);
             origin.map_or(Ok(()), |origin| file.put(b"origin", origin))
         })?;
-        let is_split = recipient == Recipient::Member && Some(SPLIT_STREAM_FORMAT) <= self.format();
+        let is_split = recipient == SnapshotRecipient::Member
+            && Some(COMPRESSED_STREAM_FORMAT) <= self.storage_format();
         file.bucket(b"key", |file| match is_split {
-            true => self.stored_revisions(file),
-            false => self.revisions(recipient, file),
+            true => self.write_compressed_key_bucket(file),
+            false => self.write_key_bucket(recipient, file),
         })?;
-        file.bucket(b"lease", |file| self.leases(file))?;
+        file.bucket(b"lease", |file| self.write_leases(file))?;
         file.bucket(b"members", |file| write_members(&members, file))?;
-        file.bucket(b"members_removed", |file| write_removed(&members, file))?;
-        file.bucket(b"meta", |file| self.meta(&members, recipient, file))
+        file.bucket(b"members_removed", |file| write_removed_members(&members, file))?;
+        file.bucket(b"meta", |file| self.write_meta_bucket(&members, recipient, file))
     }
 
     /// Visits the rows of a family, until the first error.
@@ -165,60 +178,76 @@ impl RowExporter<'_> {
         outcome
     }
 
-    pub(super) fn number(self, family: Family, name: &[u8]) -> Option<i64> {
+    pub(super) fn read_i64_row(self, family: Family, name: &[u8]) -> Option<i64> {
         self.0.get(family, name).and_then(|row| decode_i64(&row))
     }
 
-    pub(in crate::store) fn members(self) -> io::Result<Members> {
+    pub(in crate::store) fn read_members(self) -> io::Result<Members> {
         let mut members = Members::default();
-        self.each(MEMBERS, |key, row| members.load(key, row).map_err(io::Error::other))?;
-        if let Some(version) = self.0.get(META, meta::VERSION) {
-            members.load_version(&version);
+        self.each(MEMBERS_FAMILY, |key, row| members.load_row(key, row).map_err(io::Error::other))?;
+        if let Some(version) = self.0.get(META_FAMILY, meta::CLUSTER_VERSION) {
+            members.load_cluster_version(&version);
         }
-        if let Some(target) = self.0.get(META, meta::DOWNGRADE) {
-            members.load_downgrade(&target);
+        if let Some(target) = self.0.get(META_FAMILY, meta::DOWNGRADE_TARGET) {
+            members.load_downgrade_target(&target);
         }
         Ok(members)
     }
 
-    fn format(self) -> Option<u32> {
-        self.0.get(META, meta::FORMAT).and_then(|row| format_number(&row))
+    fn storage_format(self) -> Option<u32> {
+        self.0.get(META_FAMILY, meta::FORMAT).and_then(|row| decode_storage_format(&row))
     }
 
     /// Writes the storage format and the kat version that introduced it, so that an older version
     /// can say why it refuses the snapshot.
-    fn write_format(self, recipient: Recipient, file: &mut impl Buckets) -> io::Result<()> {
+    fn write_storage_format(
+        self,
+        recipient: SnapshotRecipient,
+        file: &mut impl BucketSink,
+    ) -> io::Result<()> {
         let is_named = |format: &u32| match recipient {
-            Recipient::StockMember => false,
+            SnapshotRecipient::StockMember => false,
             // A file has no raft log and no split rows, so earlier releases can restore it.
-            Recipient::Any => !matches!(*format, FIRST_FORMAT | SEGMENTS_FORMAT..=GRANTS_FORMAT),
-            Recipient::Member => *format != FIRST_FORMAT,
+            SnapshotRecipient::Any => {
+                !matches!(*format, FIRST_STORAGE_FORMAT | SEGMENTS_FORMAT..=GRANTS_FORMAT)
+            }
+            SnapshotRecipient::Member => *format != FIRST_STORAGE_FORMAT,
         };
-        let Some(format) = self.format().filter(is_named) else { return Ok(()) };
+        let Some(format) = self.storage_format().filter(is_named) else { return Ok(()) };
         file.put(b"katFormat", &format.to_be_bytes())?;
-        file.put(b"katWriter", &self.0.get(META, meta::WRITER).unwrap_or_default())
+        file.put(
+            b"katWriter",
+            &self.0.get(META_FAMILY, meta::FORMAT_WRITER_VERSION).unwrap_or_default(),
+        )
     }
 
-    fn alarms(self, file: &mut impl Buckets) -> io::Result<()> {
+    fn write_alarms(self, file: &mut impl BucketSink) -> io::Result<()> {
         let mut alarms = Alarms::default();
-        self.each(ALARMS, |key, _| alarms.load(key).map_err(io::Error::other))?;
+        self.each(ALARMS_FAMILY, |key, _| alarms.load_row(key).map_err(io::Error::other))?;
         let keys: BTreeSet<_> = alarms.all().iter().map(Message::encode_to_vec).collect();
         keys.iter().try_for_each(|key| file.put(key, &[]))
     }
 
-    pub(super) fn auth(self, file: &mut impl Buckets) -> io::Result<()> {
-        if self.0.get(AUTH, auth::AUTH_ENABLED_KEY).is_some() {
+    pub(super) fn write_auth_status(self, file: &mut impl BucketSink) -> io::Result<()> {
+        if self.0.get(AUTH_FAMILY, auth::AUTH_ENABLED_KEY).is_some() {
             file.put(b"authEnabled", &[1])?;
         }
-        let revision = self.number(AUTH, auth::AUTH_REVISION_KEY);
+        let revision = self.read_i64_row(AUTH_FAMILY, auth::AUTH_REVISION_KEY);
         let revision = revision.map_or(auth::FIRST_AUTH_REVISION, i64::cast_unsigned);
         file.put(b"authRevision", &revision.to_be_bytes())
     }
 
-    pub(super) fn accounts(self, kind: &str, file: &mut impl Buckets) -> io::Result<()> {
+    pub(super) fn write_users_or_roles(
+        self,
+        kind: &str,
+        file: &mut impl BucketSink,
+    ) -> io::Result<()> {
         let mut rows = Vec::new();
-        self.each(AUTH, |key, row| {
-            rows.extend(key.strip_prefix(kind.as_bytes()).map(|it| names::export(kind, it, row)));
+        self.each(AUTH_FAMILY, |key, row| {
+            rows.extend(
+                key.strip_prefix(kind.as_bytes())
+                    .map(|it| names::export_account_row(kind, it, row)),
+            );
             Ok(())
         })?;
         rows.sort();
@@ -227,17 +256,19 @@ impl RowExporter<'_> {
 
     /// Returns whether the last purge kept rows for this member's unfinished range responses. The
     /// snapshot then reports that purge as unfinished.
-    fn has_leftovers(self) -> bool {
-        self.number(META, meta::LEFTOVERS).is_some_and(|left| left != 0)
+    fn has_unpurged_rows(self) -> bool {
+        self.read_i64_row(META_FAMILY, meta::HAS_UNPURGED_ROWS).is_some_and(|left| left != 0)
     }
 
     /// Returns the last version of each key that was put at the compact revision.
     fn last_versions_at_compaction(self) -> BTreeMap<Vec<u8>, Version> {
         let mut last = BTreeMap::new();
-        let Some(compacted) = self.number(META, meta::SCHEDULED) else { return last };
-        let (from, end) = (revision_start(compacted), revision_start(compacted + 1));
-        self.0.scan(REVISIONS, &from, Some(&end), &mut |key, row| {
-            let (version, StoredRow { body, .. }) = StoredRow::of(key, row);
+        let Some(compacted) = self.read_i64_row(META_FAMILY, meta::SCHEDULED_COMPACTION) else {
+            return last;
+        };
+        let (from, end) = (revision_start_key(compacted), revision_start_key(compacted + 1));
+        self.0.scan(REVISIONS_FAMILY, &from, Some(&end), &mut |key, row| {
+            let (version, StoredRow { body, .. }) = StoredRow::parse_with_version(key, row);
             if !version.deleted || last.contains_key(body.key) {
                 last.insert(body.key.to_vec(), version);
             }
@@ -246,78 +277,89 @@ impl RowExporter<'_> {
         last
     }
 
-    fn revisions(self, recipient: Recipient, file: &mut impl Buckets) -> io::Result<()> {
+    fn write_key_bucket(
+        self,
+        recipient: SnapshotRecipient,
+        file: &mut impl BucketSink,
+    ) -> io::Result<()> {
         // etcd purges the live row of a key that the compact revision has deleted and put again
         // (etcd-io/etcd#22376), and hashes it differently. So a stock etcd member gets only the
         // last row of such a key, as does a file whose finished purge etcd would repeat.
-        let keeps_all =
-            recipient == Recipient::Member || recipient == Recipient::Any && !self.has_leftovers();
+        let keeps_all = recipient == SnapshotRecipient::Member
+            || recipient == SnapshotRecipient::Any && !self.has_unpurged_rows();
         let last = if keeps_all { BTreeMap::new() } else { self.last_versions_at_compaction() };
         let (is_measuring, mut zeros, mut outcome) = (file.is_measuring(), Vec::new(), Ok(()));
         let mut put = |key: &[u8], row: &[u8]| {
-            let (version, stored) = StoredRow::of(key, row);
+            let (version, stored) = StoredRow::parse_with_version(key, row);
             if last.get(stored.body.key).is_some_and(|it| version < *it) {
                 return ControlFlow::Continue(());
             }
-            let ((key, len), whole_len) = (revision_key(version), stored.whole_len());
+            let ((key, len), whole_len) =
+                (encode_etcd_revision_key(version), stored.uncompressed_len());
             zeros.resize(whole_len.max(zeros.len()), 0);
             outcome = file.put(&key[..len], if is_measuring { &zeros[..whole_len] } else { row });
             if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         };
         match is_measuring {
-            true => self.0.scan(REVISIONS, &[], None, &mut put),
-            false => WholeRows::Frozen(self.0).scan((&[], None), None, &mut put),
+            true => self.0.scan(REVISIONS_FAMILY, &[], None, &mut put),
+            false => WholeRowReader::Frozen(self.0).scan((&[], None), None, &mut put),
         }
         outcome
     }
 
     /// Writes the bucket `key` of a stream, with large values as they are compressed in the store.
-    fn stored_revisions(self, file: &mut impl Buckets) -> io::Result<()> {
+    fn write_compressed_key_bucket(self, file: &mut impl BucketSink) -> io::Result<()> {
         let mut outcome = Ok(());
-        WholeRows::Frozen(self.0).scan_joined(&mut |key, row| {
-            let (key, len) = revision_key(Version::parse(key).expect("the store wrote the key"));
+        WholeRowReader::Frozen(self.0).scan_compressed_rows(&mut |key, row| {
+            let (key, len) =
+                encode_etcd_revision_key(Version::parse(key).expect("the store wrote the key"));
             outcome = file.put(&key[..len], row);
             if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         });
         outcome
     }
 
-    fn leases(self, file: &mut impl Buckets) -> io::Result<()> {
-        self.each(LEASES, |key, row| {
-            let (Some(id), Some((ttl, remaining_ttl))) = (decode_i64(key), decode_pair(row)) else {
+    fn write_leases(self, file: &mut impl BucketSink) -> io::Result<()> {
+        self.each(LEASES_FAMILY, |key, row| {
+            let (Some(id), Some((ttl, remaining_ttl))) = (decode_i64(key), decode_i64_pair(row))
+            else {
                 panic!("bad row of a lease: {key:?}");
             };
             // A negative number is a lease checkpoint, valid only in this cluster's next raft term.
             let remaining_ttl = remaining_ttl.max(0);
-            file.put(key, &Lease { id, ttl, remaining_ttl }.encode_to_vec())
+            file.put(key, &EtcdLeaseRow { id, ttl, remaining_ttl }.encode_to_vec())
         })
     }
 
-    fn meta(
+    fn write_meta_bucket(
         self,
         members: &Members,
-        recipient: Recipient,
-        file: &mut impl Buckets,
+        recipient: SnapshotRecipient,
+        file: &mut impl BucketSink,
     ) -> io::Result<()> {
-        let version = members.version().and_then(|version| release(version.as_bytes()));
+        let version =
+            members.cluster_version().and_then(|version| parse_major_minor(version.as_bytes()));
         let reads_term =
-            recipient != Recipient::StockMember || version.is_none_or(|it| it >= (3, 5));
-        let place = self.0.get(META, meta::APPLIED).and_then(|row| decode_pair(&row));
+            recipient != SnapshotRecipient::StockMember || version.is_none_or(|it| it >= (3, 5));
+        let place =
+            self.0.get(META_FAMILY, meta::APPLIED_POSITION).and_then(|row| decode_i64_pair(&row));
         let (index, term) = place.expect("every store stands somewhere");
         if reads_term {
-            file.put(b"confState", &json(&ConfState::of(members)))?;
+            file.put(b"confState", &to_json_bytes(&EtcdConfStateJson::from_members(members)))?;
         }
         file.put(b"consistent_index", &index.to_be_bytes())?;
-        let finished = self.number(META, meta::FINISHED).filter(|_| !self.has_leftovers());
-        let scheduled = self.number(META, meta::SCHEDULED);
+        let finished = self
+            .read_i64_row(META_FAMILY, meta::FINISHED_COMPACTION)
+            .filter(|_| !self.has_unpurged_rows());
+        let scheduled = self.read_i64_row(META_FAMILY, meta::SCHEDULED_COMPACTION);
         for (name, main) in [("finishedCompactRev", finished), ("scheduledCompactRev", scheduled)] {
             if let Some(main) = main {
-                let (key, len) = revision_key(Version { main, sub: 0, deleted: false });
+                let (key, len) = encode_etcd_revision_key(Version { main, sub: 0, deleted: false });
                 file.put(name.as_bytes(), &key[..len])?;
             }
         }
         // As in etcd, the storage version is the cluster version, and exists from 3.6 on.
-        if let Some(version) = members.version().filter(|_| version >= Some((3, 6))) {
+        if let Some(version) = members.cluster_version().filter(|_| version >= Some((3, 6))) {
             file.put(b"storageVersion", version.as_bytes())?;
         }
         if reads_term { file.put(b"term", &term.to_be_bytes()) } else { Ok(()) }
@@ -325,7 +367,7 @@ impl RowExporter<'_> {
 }
 
 /// Encodes a version as a key of etcd's bucket `key`. Returns the buffer and the length used.
-fn revision_key(version: Version) -> ([u8; 18], usize) {
+fn encode_etcd_revision_key(version: Version) -> ([u8; 18], usize) {
     let mut key = [b't'; 18];
     key[..8].copy_from_slice(&version.main.to_be_bytes());
     key[8] = b'_';
@@ -334,7 +376,7 @@ fn revision_key(version: Version) -> ([u8; 18], usize) {
 }
 
 /// Parses a version from a key of etcd's bucket `key`.
-pub(crate) fn parse_revision(key: &[u8]) -> Option<Version> {
+pub(crate) fn parse_etcd_revision_key(key: &[u8]) -> Option<Version> {
     let (main, rest) = key.split_first_chunk::<8>()?;
     let (sub, mark) = rest.strip_prefix(b"_")?.split_first_chunk::<8>()?;
     let sub = u32::try_from(u64::from_be_bytes(*sub)).ok()?;
@@ -347,35 +389,37 @@ pub(crate) fn parse_revision(key: &[u8]) -> Option<Version> {
 }
 
 /// Writes the members, sorted by their hexadecimal IDs as text, which differs from numeric order.
-fn write_members(members: &Members, file: &mut impl Buckets) -> io::Result<()> {
-    let rows = members.all().map(|it| (format!("{:x}", it.id), json(&Member::of(it))));
+fn write_members(members: &Members, file: &mut impl BucketSink) -> io::Result<()> {
+    let rows = members
+        .all()
+        .map(|it| (format!("{:x}", it.id), to_json_bytes(&EtcdMemberJson::from_member(it))));
     let rows: BTreeMap<_, _> = rows.collect();
     rows.iter().try_for_each(|(id, row)| file.put(id.as_bytes(), row))
 }
 
-fn write_removed(members: &Members, file: &mut impl Buckets) -> io::Result<()> {
-    let ids: BTreeSet<_> = members.removed().map(|id| format!("{:x}", id.0)).collect();
+fn write_removed_members(members: &Members, file: &mut impl BucketSink) -> io::Result<()> {
+    let ids: BTreeSet<_> = members.removed_ids().map(|id| format!("{:x}", id.0)).collect();
     ids.iter().try_for_each(|id| file.put(id.as_bytes(), b"removed"))
 }
 
-fn write_versions(members: &Members, file: &mut impl Buckets) -> io::Result<()> {
-    if let Some(version) = members.version() {
+fn write_version_and_downgrade(members: &Members, file: &mut impl BucketSink) -> io::Result<()> {
+    if let Some(version) = members.cluster_version() {
         file.put(b"clusterVersion", version.as_bytes())?;
     }
-    if let Some(target) = members.downgrade() {
-        let row = Downgrade { target: target.clone(), enabled: true };
-        file.put(b"downgrade", &json(&row))?;
+    if let Some(target) = members.downgrade_target() {
+        let row = EtcdDowngradeJson { target: target.clone(), enabled: true };
+        file.put(b"downgrade", &to_json_bytes(&row))?;
     }
     Ok(())
 }
 
-fn json(row: &impl Serialize) -> Vec<u8> {
+fn to_json_bytes(row: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(row).expect("numbers, lists and text are JSON")
 }
 
 /// A row of etcd's bucket `lease`: the message `leasepb.Lease`.
 #[derive(Clone, Copy, PartialEq, Message)]
-pub(crate) struct Lease {
+pub(crate) struct EtcdLeaseRow {
     #[prost(int64, tag = "1")]
     pub(crate) id: i64,
     #[prost(int64, tag = "2")]
@@ -386,7 +430,7 @@ pub(crate) struct Lease {
 
 /// A member as JSON, as in etcd's bucket `members`.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Member {
+pub(crate) struct EtcdMemberJson {
     pub(crate) id: u64,
     /// The peer URLs. etcd writes `null` if there are none.
     #[serde(rename = "peerURLs", default)]
@@ -399,28 +443,34 @@ pub(crate) struct Member {
     pub(crate) client_urls: Vec<String>,
 }
 
-impl Member {
-    pub(crate) fn of(member: &pb::Member) -> Member {
+impl EtcdMemberJson {
+    pub(crate) fn from_member(member: &pb::Member) -> EtcdMemberJson {
         let pb::Member { id, name, peer_ur_ls, client_ur_ls, is_learner } = member.clone();
-        Member { id, peer_urls: Some(peer_ur_ls), is_learner, name, client_urls: client_ur_ls }
+        EtcdMemberJson {
+            id,
+            peer_urls: Some(peer_ur_ls),
+            is_learner,
+            name,
+            client_urls: client_ur_ls,
+        }
     }
 
     pub(crate) fn into_member(self) -> pb::Member {
-        let Member { id, peer_urls, is_learner, name, client_urls } = self;
+        let EtcdMemberJson { id, peer_urls, is_learner, name, client_urls } = self;
         let peer_ur_ls = peer_urls.unwrap_or_default();
         pb::Member { id, name, peer_ur_ls, client_ur_ls: client_urls, is_learner }
     }
 }
 
 /// Parses the major and minor number of a version: (3, 7) from "3.7.0".
-pub(crate) fn release(version: &[u8]) -> Option<(u32, u32)> {
+pub(crate) fn parse_major_minor(version: &[u8]) -> Option<(u32, u32)> {
     let mut numbers = std::str::from_utf8(version).ok()?.split('.').map(str::parse);
     Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
 }
 
 /// The JSON of the row `downgrade` in etcd's bucket `cluster`.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Downgrade {
+pub(crate) struct EtcdDowngradeJson {
     #[serde(rename = "target-version")]
     pub(crate) target: String,
     pub(crate) enabled: bool,
@@ -428,7 +478,7 @@ pub(crate) struct Downgrade {
 
 /// Raft's voters and learners, as JSON in the row `confState` of etcd's bucket `meta`.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct ConfState {
+pub(crate) struct EtcdConfStateJson {
     #[serde(default)]
     pub(crate) voters: Vec<u64>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -437,13 +487,13 @@ pub(crate) struct ConfState {
     auto_leave: bool,
 }
 
-impl ConfState {
-    fn of(members: &Members) -> ConfState {
+impl EtcdConfStateJson {
+    fn from_members(members: &Members) -> EtcdConfStateJson {
         let ids = |is_learner| {
             let those = members.all().filter(|member| member.is_learner == is_learner);
             those.map(|member| member.id).collect()
         };
-        ConfState { voters: ids(false), learners: ids(true), auto_leave: false }
+        EtcdConfStateJson { voters: ids(false), learners: ids(true), auto_leave: false }
     }
 }
 
@@ -459,7 +509,7 @@ mod tests {
         for (id, is_learner) in [(0x9, true), (0x10, false)] {
             let peer_ur_ls = vec!["http://h:1".to_owned()];
             let row = pb::Member { id, is_learner, peer_ur_ls, ..pb::Member::default() };
-            members.load(&id.to_be_bytes(), &row.encode_to_vec()).unwrap();
+            members.load_row(&id.to_be_bytes(), &row.encode_to_vec()).unwrap();
         }
         members
     }
@@ -477,7 +527,8 @@ mod tests {
 
     #[test]
     fn learners_are_told_from_voters() {
-        let told = String::from_utf8(json(&ConfState::of(&members()))).unwrap();
+        let told =
+            String::from_utf8(to_json_bytes(&EtcdConfStateJson::from_members(&members()))).unwrap();
         assert_eq!(told, r#"{"voters":[16],"learners":[9],"auto_leave":false}"#);
     }
 
@@ -493,15 +544,15 @@ mod tests {
             (b"user/b", b"SECOND"),
         ];
         for (key, row) in accounts {
-            batch.put(AUTH, key, row);
+            batch.put(AUTH_FAMILY, key, row);
         }
         engine.write(batch);
         let frozen = engine.freeze();
         let fill = |file: &mut Writer<'_>| {
             let rows = RowExporter(&*frozen);
-            file.bucket(b"auth", |file| rows.auth(file))?;
-            file.bucket(b"authRoles", |file| rows.accounts(ROLE, file))?;
-            file.bucket(b"authUsers", |file| rows.accounts(USER, file))
+            file.bucket(b"auth", |file| rows.write_auth_status(file))?;
+            file.bucket(b"authRoles", |file| rows.write_users_or_roles(ROLE_KEY_PREFIX, file))?;
+            file.bucket(b"authUsers", |file| rows.write_users_or_roles(USER_KEY_PREFIX, file))
         };
         let file = bolt::write(fill, |_| Vec::new()).unwrap();
         // Each bucket is one leaf page, after the file's header pages.
@@ -520,11 +571,12 @@ mod tests {
         let mut batch = Batch::default();
         // The store sorts CORRUPT before NOSPACE, but their encoded keys sort the other way.
         for key in [[2, 0, 0, 0, 0, 0, 0, 0, 7], [1, 0, 0, 0, 0, 0, 0, 0, 7]] {
-            batch.put(ALARMS, &key, &[]);
+            batch.put(ALARMS_FAMILY, &key, &[]);
         }
         engine.write(batch);
         let frozen = engine.freeze();
-        let file = bolt::write(|file| RowExporter(&*frozen).alarms(file), |_| Vec::new()).unwrap();
+        let file =
+            bolt::write(|file| RowExporter(&*frozen).write_alarms(file), |_| Vec::new()).unwrap();
         let keys = [8, 7, 16, 1, 8, 7, 16, 2];
         assert!(file.windows(keys.len()).any(|bytes| bytes == keys));
     }

@@ -21,23 +21,26 @@ use std::ops::ControlFlow;
 
 use prost::Message as _;
 
-use super::export::{self, ConfState, Downgrade, Lease, parse_revision, release};
+use super::export::{
+    self, EtcdConfStateJson, EtcdDowngradeJson, EtcdLeaseRow, parse_etcd_revision_key,
+    parse_major_minor,
+};
 use super::stream;
 use crate::engine::bolt::{self, Item, malformed_error};
 use crate::engine::{Batch, Engine, Family};
 use crate::store::alarm;
 use crate::store::apply::Store;
-use crate::store::auth::{self, ROLE, USER};
+use crate::store::auth::{self, ROLE_KEY_PREFIX, USER_KEY_PREFIX};
 use crate::store::body::KeyValueRef;
-use crate::store::lease::TTL_MAX;
+use crate::store::lease::TTL_SECONDS_MAX;
 use crate::store::members::{self, Genesis};
 use crate::store::open::{self, FIRST_REVISION, NEVER_COMPACTED};
 use crate::store::outcome::{ImportError, Membership, StoreDamage};
-use crate::store::rows::stored::{is_stub, put_joined, split};
+use crate::store::rows::stored::{import_stub_and_value, is_stub, write_split_row};
 use crate::store::schema::{
-    ALL_CONVERTED, AUTH, ENGINE, FIRST_FORMAT, FORMAT, LEASES, META, REVISIONS, SPLIT_FORMAT,
-    SPLIT_STREAM_FORMAT, Version, decode_i64, encode_pair, format_number, is_older_etcd_version,
-    meta,
+    AUTH_FAMILY, COMPRESSED_STREAM_FORMAT, CONVERSION_DONE_MARKER, ENGINE, FIRST_STORAGE_FORMAT,
+    FORMAT, LEASES_FAMILY, META_FAMILY, REVISIONS_FAMILY, SPLIT_ROWS_FORMAT, Version, decode_i64,
+    decode_storage_format, encode_i64_pair, is_etcd_34_to_36, meta,
 };
 use crate::store::stock::{Roster, TakeoverPosition, names};
 use kat_proto::etcdserverpb::{AlarmMember, Member};
@@ -45,12 +48,12 @@ use kat_proto::ids::{ClusterId, LogIndex, MemberId, Term};
 use kat_proto::mvccpb::KeyValue;
 
 /// The bytes of imported rows that are written to the engine in one batch.
-const BATCH_BYTES: usize = 2 << 20;
+const IMPORT_BATCH_BYTES: usize = 2 << 20;
 /// The most members that a snapshot may list. They are kept in memory until the end of the file.
-pub(crate) const MEMBERS_MAX: usize = 1000;
+pub(crate) const SNAPSHOT_MEMBERS_MAX: usize = 1000;
 /// The exclusive limit for a snapshot's revisions, index and term, so that later additions cannot
 /// overflow.
-const COUNT_MAX: i64 = i64::MAX / 2;
+const COUNTER_VALUE_MAX: i64 = i64::MAX / 2;
 /// The newest etcd release, as major and minor version, whose database can be imported.
 const NEWEST_ETCD_RELEASE: (u32, u32) = (3, 7);
 
@@ -117,37 +120,41 @@ impl Store {
         source: impl Read,
         cluster: ClusterId,
     ) -> Result<ImportSummary, ImportError> {
-        import(engine, |take| stream::read(source, take), &ImportAs::Member(cluster))
+        import(
+            engine,
+            |take| stream::read_snapshot_stream(source, take),
+            &ImportAs::Member(cluster),
+        )
     }
 }
 
 /// A callback that gets the buckets and rows of a snapshot, in order.
-type VisitItem<'a> = dyn FnMut(Item<'_>) -> io::Result<()> + 'a;
+type SnapshotItemVisitor<'a> = dyn FnMut(Item<'_>) -> io::Result<()> + 'a;
 
 fn import(
     engine: &dyn Engine,
-    read: impl FnOnce(&mut VisitItem<'_>) -> io::Result<()>,
+    read: impl FnOnce(&mut SnapshotItemVisitor<'_>) -> io::Result<()>,
     import_as: &ImportAs,
 ) -> Result<ImportSummary, ImportError> {
-    if !is_empty(engine) {
+    if !is_engine_empty(engine) {
         return Err(StoreDamage("a snapshot is imported into an empty folder only".into()).into());
     }
-    let imported = read_rows(read, import_as, None, &mut |batch| engine.write(batch))?;
+    let imported = convert_snapshot_rows(read, import_as, None, &mut |batch| engine.write(batch))?;
     engine.flush();
     Ok(imported)
 }
 
 /// Reads and validates a snapshot, and passes the store's rows to `write` in batches.
-pub(crate) fn read_rows(
-    read: impl FnOnce(&mut VisitItem<'_>) -> io::Result<()>,
+pub(crate) fn convert_snapshot_rows(
+    read: impl FnOnce(&mut SnapshotItemVisitor<'_>) -> io::Result<()>,
     import_as: &ImportAs,
     source: Option<&TakeoverPosition>,
     write: &mut dyn FnMut(Batch),
 ) -> Result<ImportSummary, ImportError> {
     let mut rows = RowImporter::new(import_as, source);
     let read = read(&mut |item| {
-        rows.take(item)?;
-        if rows.batch.bytes() >= BATCH_BYTES {
+        rows.import_item(item)?;
+        if rows.batch.bytes() >= IMPORT_BATCH_BYTES {
             write(std::mem::take(&mut rows.batch));
         }
         Ok(())
@@ -155,27 +162,33 @@ pub(crate) fn read_rows(
     if rows.format > FORMAT {
         return Err(ImportError::Newer(rows.writer));
     }
-    let (batch, imported) = read.and_then(|()| rows.finish(import_as, source)).map_err(damaged)?;
+    let (batch, imported) =
+        read.and_then(|()| rows.finish(import_as, source)).map_err(bad_snapshot_error)?;
     write(batch);
     Ok(imported)
 }
 
 /// Converts the database of a stock etcd member into batches of rows. The raft position and the
 /// members come from `source`, because the member's WAL is more reliable than its database.
-pub(crate) fn read_member(
+pub(crate) fn convert_etcd_database(
     file: impl Read + Seek,
     source: &TakeoverPosition,
     write: &mut dyn FnMut(Batch),
 ) -> Result<ImportSummary, ImportError> {
-    read_rows(|take| bolt::read(file, take), &ImportAs::Member(source.cluster), Some(source), write)
+    convert_snapshot_rows(
+        |take| bolt::read(file, take),
+        &ImportAs::Member(source.cluster),
+        Some(source),
+        write,
+    )
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "for map_err")]
-pub(super) fn damaged(why: io::Error) -> StoreDamage {
+pub(super) fn bad_snapshot_error(why: io::Error) -> StoreDamage {
     StoreDamage(format!("bad snapshot: {why}"))
 }
 
-fn is_empty(engine: &dyn Engine) -> bool {
+fn is_engine_empty(engine: &dyn Engine) -> bool {
     let mut is_empty = true;
     for (family, _) in (0..).map(Family).zip(ENGINE.families) {
         engine.scan(family, &[], None, &mut |_, _| {
@@ -187,19 +200,19 @@ fn is_empty(engine: &dyn Engine) -> bool {
 }
 
 /// A function that imports one row of a bucket, or returns `None` if the row is invalid.
-type TakeRow = fn(&mut RowImporter, &[u8], &[u8]) -> Option<()>;
+type ImportRowFn = fn(&mut RowImporter, &[u8], &[u8]) -> Option<()>;
 
-const BUCKETS: &[(&str, TakeRow)] = &[
-    ("alarm", RowImporter::alarm),
-    ("auth", RowImporter::auth),
-    ("authRoles", RowImporter::role),
-    ("authUsers", RowImporter::user),
-    ("cluster", RowImporter::cluster),
-    ("key", RowImporter::key),
-    ("lease", RowImporter::lease),
-    ("members", RowImporter::member),
-    ("members_removed", RowImporter::removed),
-    ("meta", RowImporter::meta),
+const BUCKET_IMPORTERS: &[(&str, ImportRowFn)] = &[
+    ("alarm", RowImporter::import_alarm),
+    ("auth", RowImporter::import_auth_status),
+    ("authRoles", RowImporter::import_role),
+    ("authUsers", RowImporter::import_user),
+    ("cluster", RowImporter::import_cluster_row),
+    ("key", RowImporter::import_key_version),
+    ("lease", RowImporter::import_lease),
+    ("members", RowImporter::import_member),
+    ("members_removed", RowImporter::import_removed_member),
+    ("meta", RowImporter::import_meta_row),
 ];
 
 /// The buckets that every etcd database has. A file without them is refused.
@@ -216,7 +229,7 @@ struct RowImporter {
     /// The number of nested buckets that enclose the next row.
     depth: usize,
     /// The current bucket's name and import function; `None` in an unknown bucket.
-    bucket: Option<&'static (&'static str, TakeRow)>,
+    bucket: Option<&'static (&'static str, ImportRowFn)>,
     /// The required buckets that have not been seen yet.
     missing: Vec<&'static str>,
     revision: i64,
@@ -252,12 +265,12 @@ impl RowImporter {
             scheduled: NEVER_COMPACTED,
             finished: NEVER_COMPACTED,
             release: NEWEST_ETCD_RELEASE,
-            format: FIRST_FORMAT,
+            format: FIRST_STORAGE_FORMAT,
             ..RowImporter::default()
         }
     }
 
-    fn take(&mut self, item: Item<'_>) -> io::Result<()> {
+    fn import_item(&mut self, item: Item<'_>) -> io::Result<()> {
         match (item, self.bucket) {
             (Item::Bucket(_), Some((name, _))) => {
                 return Err(malformed_error(format!("there is a bucket in the bucket {name}")));
@@ -265,7 +278,8 @@ impl RowImporter {
             (Item::Bucket(name), None) => {
                 self.depth += 1;
                 if self.depth == 1 {
-                    self.bucket = BUCKETS.iter().find(|(known, _)| known.as_bytes() == name);
+                    self.bucket =
+                        BUCKET_IMPORTERS.iter().find(|(known, _)| known.as_bytes() == name);
                     self.missing.retain(|missing| missing.as_bytes() != name);
                 }
             }
@@ -286,99 +300,106 @@ impl RowImporter {
 
     /// Returns whether large rows are stored as a stub and a compressed value. That depends on the
     /// storage format, whose bucket precedes the bucket `key`.
-    fn splits(&self) -> bool {
-        self.keeps_members && SPLIT_FORMAT <= self.format
+    fn splits_large_rows(&self) -> bool {
+        self.keeps_members && SPLIT_ROWS_FORMAT <= self.format
     }
 
     /// Imports one version of a key. Versions arrive in ascending order.
-    fn key(&mut self, key: &[u8], row: &[u8]) -> Option<()> {
-        let version = parse_revision(key).filter(|version| version.main > 0)?;
-        let (key, batch) = (version.key(), &mut self.batch);
-        let whole = match self.keeps_members && SPLIT_STREAM_FORMAT <= self.format && is_stub(row) {
-            true => Some(put_joined(&key, row, stream::FRAME_BYTES_MAX, batch)?),
-            false => None,
-        };
+    fn import_key_version(&mut self, key: &[u8], row: &[u8]) -> Option<()> {
+        let version = parse_etcd_revision_key(key).filter(|version| version.main > 0)?;
+        let (key, batch) = (version.row_key(), &mut self.batch);
+        let whole =
+            match self.keeps_members && COMPRESSED_STREAM_FORMAT <= self.format && is_stub(row) {
+                true => Some(import_stub_and_value(&key, row, stream::FRAME_BYTES_MAX, batch)?),
+                false => None,
+            };
         let body = KeyValueRef::parse(whole.as_deref().unwrap_or(row))?;
         let counts = [version.main, body.create_revision, body.mod_revision, body.version];
-        if !counts.iter().all(|count| (0..COUNT_MAX).contains(count)) {
+        if !counts.iter().all(|count| (0..COUNTER_VALUE_MAX).contains(count)) {
             return None;
         }
-        if whole.is_none() && (!self.splits() || split(&key, row, &mut self.batch).is_none()) {
-            self.batch.put(REVISIONS, &key, row);
+        if whole.is_none()
+            && (!self.splits_large_rows() || write_split_row(&key, row, &mut self.batch).is_none())
+        {
+            self.batch.put(REVISIONS_FAMILY, &key, row);
         }
         self.revision = version.main;
         self.versions += 1;
         Some(())
     }
 
-    fn lease(&mut self, key: &[u8], row: &[u8]) -> Option<()> {
-        let Lease { id, ttl, remaining_ttl } = Lease::decode(row).ok()?;
+    fn import_lease(&mut self, key: &[u8], row: &[u8]) -> Option<()> {
+        let EtcdLeaseRow { id, ttl, remaining_ttl } = EtcdLeaseRow::decode(row).ok()?;
         if id == 0 || *key != id.to_be_bytes() {
             return None;
         }
-        let ttl = ttl.clamp(1, TTL_MAX);
+        let ttl = ttl.clamp(1, TTL_SECONDS_MAX);
         // A lease's checkpoint holds its remaining TTL. In a new cluster, each lease starts again
         // with its whole TTL.
         let remaining = if self.keeps_members { remaining_ttl.clamp(0, ttl) } else { 0 };
-        self.batch.put(LEASES, key, &encode_pair(ttl, remaining));
+        self.batch.put(LEASES_FAMILY, key, &encode_i64_pair(ttl, remaining));
         Some(())
     }
 
-    fn alarm(&mut self, key: &[u8], _: &[u8]) -> Option<()> {
+    fn import_alarm(&mut self, key: &[u8], _: &[u8]) -> Option<()> {
         let alarm = AlarmMember::decode(key).ok()?;
         if self.keeps_alarms {
-            alarm::write(&alarm, &mut self.batch);
+            alarm::write_alarm_row(&alarm, &mut self.batch);
         }
         Some(())
     }
 
-    fn auth(&mut self, key: &[u8], row: &[u8]) -> Option<()> {
+    fn import_auth_status(&mut self, key: &[u8], row: &[u8]) -> Option<()> {
         match key {
-            b"authEnabled" if *row == [1] => self.batch.put(AUTH, auth::AUTH_ENABLED_KEY, &[1]),
+            b"authEnabled" if *row == [1] => {
+                self.batch.put(AUTH_FAMILY, auth::AUTH_ENABLED_KEY, &[1])
+            }
             // The store has this row from the first change on.
-            b"authRevision" if count(row)?.cast_unsigned() > auth::FIRST_AUTH_REVISION => {
-                self.batch.put(AUTH, auth::AUTH_REVISION_KEY, row);
+            b"authRevision" if decode_counter(row)?.cast_unsigned() > auth::FIRST_AUTH_REVISION => {
+                self.batch.put(AUTH_FAMILY, auth::AUTH_REVISION_KEY, row);
             }
             _ => {}
         }
         Some(())
     }
 
-    fn user(&mut self, key: &[u8], row: &[u8]) -> Option<()> {
-        self.account(USER, key, row)
+    fn import_user(&mut self, key: &[u8], row: &[u8]) -> Option<()> {
+        self.import_user_or_role(USER_KEY_PREFIX, key, row)
     }
 
-    fn role(&mut self, key: &[u8], row: &[u8]) -> Option<()> {
-        self.account(ROLE, key, row)
+    fn import_role(&mut self, key: &[u8], row: &[u8]) -> Option<()> {
+        self.import_user_or_role(ROLE_KEY_PREFIX, key, row)
     }
 
-    fn account(&mut self, kind: &str, name: &[u8], row: &[u8]) -> Option<()> {
-        let (name, row) = names::import(kind, name, row)?;
-        self.batch.put(AUTH, &auth::row_key(kind, &name), &row);
+    fn import_user_or_role(&mut self, kind: &str, name: &[u8], row: &[u8]) -> Option<()> {
+        let (name, row) = names::import_account_row(kind, name, row)?;
+        self.batch.put(AUTH_FAMILY, &auth::account_row_key(kind, &name), &row);
         Some(())
     }
 
-    fn cluster(&mut self, key: &[u8], row: &[u8]) -> Option<()> {
+    fn import_cluster_row(&mut self, key: &[u8], row: &[u8]) -> Option<()> {
         match key {
             b"clusterVersion" => {
-                release(row)?;
-                self.batch.put(META, meta::VERSION, row);
+                parse_major_minor(row)?;
+                self.batch.put(META_FAMILY, meta::CLUSTER_VERSION, row);
                 row.clone_into(&mut self.cluster_version);
             }
-            b"origin" if is_older_etcd_version(row) => self.batch.put(META, meta::ORIGIN, row),
-            b"katFormat" => self.format = format_number(row)?,
+            b"origin" if is_etcd_34_to_36(row) => {
+                self.batch.put(META_FAMILY, meta::ORIGIN_ETCD_VERSION, row)
+            }
+            b"katFormat" => self.format = decode_storage_format(row)?,
             b"katWriter" => {
                 // An error message shows this text to the operator, so it must be printable.
                 let writer = std::str::from_utf8(row).ok();
                 let writer = writer.filter(|text| text.bytes().all(|b| b.is_ascii_graphic()))?;
                 writer.clone_into(&mut self.writer);
-                self.batch.put(META, meta::WRITER, row);
+                self.batch.put(META_FAMILY, meta::FORMAT_WRITER_VERSION, row);
             }
             b"downgrade" => {
-                let Downgrade { target, enabled } = serde_json::from_slice(row).ok()?;
+                let EtcdDowngradeJson { target, enabled } = serde_json::from_slice(row).ok()?;
                 if enabled {
-                    release(target.as_bytes())?;
-                    self.batch.put(META, meta::DOWNGRADE, target.as_bytes());
+                    parse_major_minor(target.as_bytes())?;
+                    self.batch.put(META_FAMILY, meta::DOWNGRADE_TARGET, target.as_bytes());
                 }
             }
             _ => {}
@@ -386,39 +407,40 @@ impl RowImporter {
         Some(())
     }
 
-    fn member(&mut self, key: &[u8], row: &[u8]) -> Option<()> {
-        let member = serde_json::from_slice::<export::Member>(row).ok()?.into_member();
-        if member.id != member_id(key)? || self.members.len() == MEMBERS_MAX {
+    fn import_member(&mut self, key: &[u8], row: &[u8]) -> Option<()> {
+        let member = serde_json::from_slice::<export::EtcdMemberJson>(row).ok()?.into_member();
+        if member.id != parse_member_id(key)? || self.members.len() == SNAPSHOT_MEMBERS_MAX {
             return None;
         }
         self.members.insert(member.id, member);
         Some(())
     }
 
-    fn removed(&mut self, key: &[u8], _: &[u8]) -> Option<()> {
-        let id = member_id(key)?;
+    fn import_removed_member(&mut self, key: &[u8], _: &[u8]) -> Option<()> {
+        let id = parse_member_id(key)?;
         if self.keeps_removed {
-            members::write_removed(MemberId(id), &mut self.batch);
+            members::write_removed_member_row(MemberId(id), &mut self.batch);
         }
         Some(())
     }
 
-    fn meta(&mut self, key: &[u8], row: &[u8]) -> Option<()> {
+    fn import_meta_row(&mut self, key: &[u8], row: &[u8]) -> Option<()> {
         let compaction = || {
-            let revision = parse_revision(row)?.main;
-            (0..COUNT_MAX).contains(&revision).then_some(revision)
+            let revision = parse_etcd_revision_key(row)?.main;
+            (0..COUNTER_VALUE_MAX).contains(&revision).then_some(revision)
         };
         match key {
-            b"consistent_index" => self.index = count(row)?,
-            b"term" => self.term = count(row)?,
+            b"consistent_index" => self.index = decode_counter(row)?,
+            b"term" => self.term = decode_counter(row)?,
             b"scheduledCompactRev" => self.scheduled = compaction()?,
             b"finishedCompactRev" => self.finished = compaction()?,
             b"confState" => {
-                let ConfState { voters, learners, .. } = serde_json::from_slice(row).ok()?;
+                let EtcdConfStateJson { voters, learners, .. } =
+                    serde_json::from_slice(row).ok()?;
                 (self.voters, self.learners) = (voters, learners);
             }
             // etcd before 3.6 does not write it.
-            b"storageVersion" => self.release = release(row).unwrap_or(self.release),
+            b"storageVersion" => self.release = parse_major_minor(row).unwrap_or(self.release),
             _ => {}
         }
         Some(())
@@ -444,7 +466,7 @@ impl RowImporter {
         self.revision = self.revision.max(compacted);
         self.scheduled = compacted;
         let genesis = match import_as {
-            ImportAs::Member(cluster) => self.member_genesis(*cluster, source)?,
+            ImportAs::Member(cluster) => self.members_and_raft_position(*cluster, source)?,
             ImportAs::NewCluster { genesis, revisions_skipped, changes, .. } => {
                 if *revisions_skipped > 0 {
                     self.bump_revision(*revisions_skipped, changes)?;
@@ -452,26 +474,27 @@ impl RowImporter {
                 genesis.clone()
             }
         };
-        for (name, revision) in [(meta::SCHEDULED, self.scheduled), (meta::FINISHED, self.finished)]
-        {
+        for (name, revision) in [
+            (meta::SCHEDULED_COMPACTION, self.scheduled),
+            (meta::FINISHED_COMPACTION, self.finished),
+        ] {
             if revision != NEVER_COMPACTED {
-                self.batch.put(META, name, &revision.to_be_bytes());
+                self.batch.put(META_FAMILY, name, &revision.to_be_bytes());
             }
         }
         // In a snapshot from another kat member, an older cluster version means a downgrade.
-        if (source.is_some() || !self.keeps_members) && is_older_etcd_version(&self.cluster_version)
-        {
-            self.batch.put(META, meta::ORIGIN, &self.cluster_version);
+        if (source.is_some() || !self.keeps_members) && is_etcd_34_to_36(&self.cluster_version) {
+            self.batch.put(META_FAMILY, meta::ORIGIN_ETCD_VERSION, &self.cluster_version);
         }
         open::write_initial_rows(&genesis, self.revision, &mut self.batch);
-        self.batch.put(META, meta::FORMAT, &self.format.to_be_bytes());
-        if self.splits() {
-            self.batch.put(META, meta::CONVERTED, ALL_CONVERTED);
+        self.batch.put(META_FAMILY, meta::FORMAT, &self.format.to_be_bytes());
+        if self.splits_large_rows() {
+            self.batch.put(META_FAMILY, meta::CONVERSION_PROGRESS, CONVERSION_DONE_MARKER);
         }
         let imported = ImportSummary {
             index: genesis.index,
             term: genesis.term,
-            membership: members::membership(genesis.members.iter()),
+            membership: members::split_voters_and_learners(genesis.members.iter()),
             revision: self.revision,
             versions: self.versions,
         };
@@ -479,7 +502,7 @@ impl RowImporter {
     }
 
     /// Returns the members and the raft position with which the imported store continues.
-    fn member_genesis(
+    fn members_and_raft_position(
         &mut self,
         cluster: ClusterId,
         source: Option<&TakeoverPosition>,
@@ -487,19 +510,26 @@ impl RowImporter {
         let own = (LogIndex(self.index.cast_unsigned()), Term(self.term.cast_unsigned()));
         let (index, term) = source.map_or(own, |source| source.position);
         let is_missing = source.is_none() && (index.0 == 0 || term.0 == 0);
-        if is_missing || index.0.max(term.0) >= COUNT_MAX.cast_unsigned() {
+        if is_missing || index.0.max(term.0) >= COUNTER_VALUE_MAX.cast_unsigned() {
             return Err(malformed_error("it has no valid raft index and term"));
         }
         let mut members: Vec<_> = std::mem::take(&mut self.members).into_values().collect();
         if let Some(Roster(roster)) = source.and_then(|source| source.roster.as_ref()) {
-            roster.removed().for_each(|id| members::write_removed(id, &mut self.batch));
-            if let Some(version) = roster.version() {
-                self.batch.put(META, meta::VERSION, version.as_bytes());
+            roster
+                .removed_ids()
+                .for_each(|id| members::write_removed_member_row(id, &mut self.batch));
+            if let Some(version) = roster.cluster_version() {
+                self.batch.put(META_FAMILY, meta::CLUSTER_VERSION, version.as_bytes());
             }
             members = roster.all().cloned().collect();
         }
         if let Some(source) = source {
-            return Ok(Genesis { cluster, members: source.votes.assign(members), index, term });
+            return Ok(Genesis {
+                cluster,
+                members: source.votes.members_with_raft_roles(members),
+                index,
+                term,
+            });
         }
         for member in &mut members {
             member.is_learner |= self.learners.contains(&member.id);
@@ -512,10 +542,10 @@ impl RowImporter {
     /// revision.
     fn bump_revision(&mut self, revisions: u64, changes: &[KeyValue]) -> io::Result<()> {
         let raised = i64::try_from(revisions).ok().and_then(|more| self.revision.checked_add(more));
-        let raised = raised.filter(|revision| *revision < COUNT_MAX);
+        let raised = raised.filter(|revision| *revision < COUNTER_VALUE_MAX);
         let main = raised.ok_or_else(|| malformed_error("the raised revision is too large"))?;
         if changes.is_empty() {
-            self.raise(Version { main, sub: 0, deleted: false }, &[]);
+            self.write_bumped_row(Version { main, sub: 0, deleted: false }, &[]);
         }
         for (sub, change) in (0..).zip(changes) {
             let deleted = change.version == 0;
@@ -527,25 +557,25 @@ impl RowImporter {
                 }
                 false => KeyValue { mod_revision: main, ..change.clone() },
             };
-            self.raise(Version { main, sub, deleted }, &row.encode_to_vec());
+            self.write_bumped_row(Version { main, sub, deleted }, &row.encode_to_vec());
         }
         (self.revision, self.scheduled) = (main, main);
         Ok(())
     }
 
-    fn raise(&mut self, version: Version, row: &[u8]) {
-        self.batch.put(REVISIONS, &version.key(), row);
+    fn write_bumped_row(&mut self, version: Version, row: &[u8]) {
+        self.batch.put(REVISIONS_FAMILY, &version.row_key(), row);
         self.versions += 1;
     }
 }
 
-/// Decodes a row that is a non-negative number below `COUNT_MAX`.
-fn count(row: &[u8]) -> Option<i64> {
-    decode_i64(row).filter(|count| (0..COUNT_MAX).contains(count))
+/// Decodes a row that is a non-negative number below `COUNTER_VALUE_MAX`.
+fn decode_counter(row: &[u8]) -> Option<i64> {
+    decode_i64(row).filter(|count| (0..COUNTER_VALUE_MAX).contains(count))
 }
 
 /// Parses a nonzero member ID in hexadecimal.
-pub(crate) fn member_id(key: &[u8]) -> Option<u64> {
+pub(crate) fn parse_member_id(key: &[u8]) -> Option<u64> {
     let id = u64::from_str_radix(std::str::from_utf8(key).ok()?, 16).ok()?;
     (id != 0).then_some(id)
 }

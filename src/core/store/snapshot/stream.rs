@@ -27,49 +27,51 @@ use std::io::{self, Read, Write};
 
 use crc32c::crc32c_append;
 
-use super::export::{Buckets, Recipient, RowExporter};
+use super::export::{BucketSink, RowExporter, SnapshotRecipient};
 use crate::engine::bolt::{Item, malformed_error};
 use crate::store::view::SharedStore;
 
 /// The first bytes of a snapshot stream. The last byte is the version of the stream format.
-const MAGIC: [u8; 8] = *b"katrows1";
+const STREAM_MAGIC: [u8; 8] = *b"katrows1";
 
-/// The kind byte of a frame that begins a bucket. `ROW` and `END` are the other kinds.
-const BUCKET: u8 = b'b';
-const ROW: u8 = b'r';
-const END: u8 = b'e';
+/// The kind byte of a frame that begins a bucket. `ROW_FRAME` and `END_FRAME` are the other kinds.
+const BUCKET_FRAME: u8 = b'b';
+const ROW_FRAME: u8 = b'r';
+const END_FRAME: u8 = b'e';
 
 /// The size limit for a frame's key and value, and for a decompressed row, in bytes. It is above
 /// the size of any request.
 pub(super) const FRAME_BYTES_MAX: u64 = 256 << 20;
 
 /// Writes a snapshot of the store as a stream. Writes to the store continue meanwhile.
-pub(crate) fn write(shared: &SharedStore, sink: &mut dyn Write) -> io::Result<()> {
+pub(crate) fn write_snapshot_stream(shared: &SharedStore, sink: &mut dyn Write) -> io::Result<()> {
     let frozen = shared.engine.freeze();
-    Writer::stream(sink, |writer| RowExporter(&*frozen).fill(writer, Recipient::Member))
+    FrameWriter::write_stream(sink, |writer| {
+        RowExporter(&*frozen).write_all_buckets(writer, SnapshotRecipient::Member)
+    })
 }
 
 /// An encoder of a snapshot stream's frames, with their running checksum.
-struct Writer<'a> {
+struct FrameWriter<'a> {
     sink: &'a mut dyn Write,
     checksum: u32,
 }
 
-impl Writer<'_> {
+impl FrameWriter<'_> {
     /// Writes a complete snapshot stream: the magic bytes, the frames that `fill` writes, and the
     /// checksum.
-    fn stream(
+    fn write_stream(
         sink: &mut dyn Write,
-        fill: impl FnOnce(&mut Writer<'_>) -> io::Result<()>,
+        fill: impl FnOnce(&mut FrameWriter<'_>) -> io::Result<()>,
     ) -> io::Result<()> {
-        sink.write_all(&MAGIC)?;
-        let mut writer = Writer { sink, checksum: 0 };
+        sink.write_all(&STREAM_MAGIC)?;
+        let mut writer = FrameWriter { sink, checksum: 0 };
         fill(&mut writer)?;
-        writer.frame(END, &[], &writer.checksum.to_be_bytes())?;
+        writer.write_frame(END_FRAME, &[], &writer.checksum.to_be_bytes())?;
         writer.sink.flush()
     }
 
-    fn frame(&mut self, kind: u8, key: &[u8], value: &[u8]) -> io::Result<()> {
+    fn write_frame(&mut self, kind: u8, key: &[u8], value: &[u8]) -> io::Result<()> {
         let length = |bytes: &[u8]| u32::try_from(bytes.len()).expect("no row has 4 GiB");
         let mut head = [kind; 9];
         head[1..5].copy_from_slice(&length(key).to_be_bytes());
@@ -82,28 +84,28 @@ impl Writer<'_> {
     }
 }
 
-impl Buckets for Writer<'_> {
+impl BucketSink for FrameWriter<'_> {
     fn bucket(
         &mut self,
         name: &[u8],
         fill: impl FnOnce(&mut Self) -> io::Result<()>,
     ) -> io::Result<()> {
-        self.frame(BUCKET, name, &[])?;
+        self.write_frame(BUCKET_FRAME, name, &[])?;
         fill(self)
     }
 
     fn put(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
-        self.frame(ROW, key, value)
+        self.write_frame(ROW_FRAME, key, value)
     }
 }
 
 /// Reads a whole stream, and passes its buckets and rows to `take`. The checksum comes last, so
 /// `take` may get items of a stream that is refused later.
-pub(crate) fn read(
+pub(crate) fn read_snapshot_stream(
     mut source: impl Read,
     mut take: impl FnMut(Item<'_>) -> io::Result<()>,
 ) -> io::Result<()> {
-    if read_array(&mut source)? != MAGIC {
+    if read_array(&mut source)? != STREAM_MAGIC {
         return Err(malformed_error("it is not a stream of rows"));
     }
     let (mut bucket, mut last) = (Vec::new(), Vec::new());
@@ -111,22 +113,22 @@ pub(crate) fn read(
     loop {
         let before = checksum;
         let (kind, key, value) = read_frame(&mut source, &mut frame, &mut checksum)?;
-        if kind != ROW && !bucket.is_empty() {
+        if kind != ROW_FRAME && !bucket.is_empty() {
             take(Item::End)?;
         }
         match kind {
-            ROW if !bucket.is_empty() && *key > *last => {
+            ROW_FRAME if !bucket.is_empty() && *key > *last => {
                 key.clone_into(&mut last);
                 take(Item::Row(key, value))?;
             }
-            BUCKET if *key > *bucket => {
+            BUCKET_FRAME if *key > *bucket => {
                 key.clone_into(&mut bucket);
                 last.clear();
                 take(Item::Bucket(key))?;
             }
-            ROW | BUCKET => return Err(malformed_error("its rows are out of order")),
-            END if key.is_empty() && *value == before.to_be_bytes() => break,
-            END => return Err(malformed_error("its content does not match its checksum")),
+            ROW_FRAME | BUCKET_FRAME => return Err(malformed_error("its rows are out of order")),
+            END_FRAME if key.is_empty() && *value == before.to_be_bytes() => break,
+            END_FRAME => return Err(malformed_error("its content does not match its checksum")),
             _ => return Err(malformed_error("it has a frame of an unknown kind")),
         }
     }
@@ -151,7 +153,7 @@ fn read_frame<'a>(
     }
     frame.clear();
     if (source.take(bytes).read_to_end(frame)? as u64) < bytes {
-        return Err(ends_early());
+        return Err(truncated_stream_error());
     }
     *checksum = crc32c_append(crc32c_append(*checksum, &head), frame);
     let (key, value) = frame.split_at(key_bytes as usize);
@@ -161,12 +163,12 @@ fn read_frame<'a>(
 fn read_array<const N: usize>(source: &mut impl Read) -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
     match source.read_exact(&mut bytes) {
-        Err(why) if why.kind() == io::ErrorKind::UnexpectedEof => Err(ends_early()),
+        Err(why) if why.kind() == io::ErrorKind::UnexpectedEof => Err(truncated_stream_error()),
         outcome => outcome.map(|()| bytes),
     }
 }
 
-fn ends_early() -> io::Error {
+fn truncated_stream_error() -> io::Error {
     malformed_error("it ends early")
 }
 
@@ -177,11 +179,13 @@ mod tests {
     /// A stream of these frames.
     fn stream(frames: &[(u8, &str, &str)]) -> Vec<u8> {
         let mut stream = Vec::new();
-        let fill = |writer: &mut Writer<'_>| {
+        let fill = |writer: &mut FrameWriter<'_>| {
             let mut frames = frames.iter();
-            frames.try_for_each(|(kind, key, row)| writer.frame(*kind, key.as_ref(), row.as_ref()))
+            frames.try_for_each(|(kind, key, row)| {
+                writer.write_frame(*kind, key.as_ref(), row.as_ref())
+            })
         };
-        Writer::stream(&mut stream, fill).unwrap();
+        FrameWriter::write_stream(&mut stream, fill).unwrap();
         stream
     }
 
@@ -196,17 +200,17 @@ mod tests {
             });
             Ok(())
         };
-        read(stream, take).map_err(|why| why.to_string())?;
+        read_snapshot_stream(stream, take).map_err(|why| why.to_string())?;
         Ok(items.join(" "))
     }
 
     const FRAMES: [(u8, &str, &str); 6] = [
-        (BUCKET, "a", ""),
-        (ROW, "x", "1"),
-        (ROW, "y", ""),
-        (BUCKET, "b", ""),
-        (BUCKET, "c", ""),
-        (ROW, "x", "22"),
+        (BUCKET_FRAME, "a", ""),
+        (ROW_FRAME, "x", "1"),
+        (ROW_FRAME, "y", ""),
+        (BUCKET_FRAME, "b", ""),
+        (BUCKET_FRAME, "c", ""),
+        (ROW_FRAME, "x", "22"),
     ];
 
     #[test]
@@ -217,7 +221,7 @@ mod tests {
     /// Members of other versions read and write these bytes.
     #[test]
     fn the_format_stays() {
-        let stream = stream(&[(BUCKET, "a", ""), (ROW, "x", "12")]);
+        let stream = stream(&[(BUCKET_FRAME, "a", ""), (ROW_FRAME, "x", "12")]);
         let frames = b"b\0\0\0\x01\0\0\0\0ar\0\0\0\x01\0\0\0\x02x12";
         let checksum = crc32c::crc32c(frames).to_be_bytes();
         assert_eq!(stream, [&b"katrows1"[..], frames, b"e\0\0\0\0\0\0\0\x04", &checksum].concat());
@@ -239,14 +243,14 @@ mod tests {
 
     #[test]
     fn rows_out_of_order_are_refused() {
-        let bucket = (BUCKET, "b", "");
+        let bucket = (BUCKET_FRAME, "b", "");
         for frames in [
-            &[(ROW, "x", "")][..],
-            &[(BUCKET, "", "")],
+            &[(ROW_FRAME, "x", "")][..],
+            &[(BUCKET_FRAME, "", "")],
             &[bucket, bucket],
-            &[bucket, (BUCKET, "a", "")],
-            &[bucket, (ROW, "", "")],
-            &[bucket, (ROW, "x", ""), (ROW, "x", "")],
+            &[bucket, (BUCKET_FRAME, "a", "")],
+            &[bucket, (ROW_FRAME, "", "")],
+            &[bucket, (ROW_FRAME, "x", ""), (ROW_FRAME, "x", "")],
         ] {
             let refusal = items(&*stream(frames)).unwrap_err();
             assert_eq!(refusal, "its rows are out of order", "{frames:?}");
@@ -255,7 +259,7 @@ mod tests {
 
     #[test]
     fn an_endless_row_is_not_read() {
-        let head = [&MAGIC[..], &[ROW], &[0xff; 8]].concat();
+        let head = [&STREAM_MAGIC[..], &[ROW_FRAME], &[0xff; 8]].concat();
         assert_eq!(items(head.chain(io::repeat(0))).unwrap_err(), "a row is too long");
     }
 }

@@ -8,18 +8,18 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 
-use super::decode::{Command, Content, read, skip_ranges};
+use super::decode::{EtcdCommand, EtcdEntryContent, decode_entry, make_ranges_count_only};
 use super::names;
-use super::releases::{self, Release, ReleaseChange, Rules};
+use super::releases::{self, ApplyRules, EtcdBehaviourChange, Release};
 use crate::engine::Batch;
 use crate::store::apply::Store;
 use crate::store::command::{AccountChange, Caller, Reply, Request, operation_name};
 use crate::store::members::Members;
 use crate::store::outcome::CommandOutcome;
 use crate::store::rejection::Rejection;
-use crate::store::schema::{META, meta};
-use crate::store::txn::all_hold;
-use crate::store::view::State;
+use crate::store::schema::{META_FAMILY, meta};
+use crate::store::txn::all_compares_hold;
+use crate::store::view::StoreState;
 use crate::store::work::PendingEntry;
 use kat_proto::etcdserverpb::request_op::Request as Op;
 use kat_proto::etcdserverpb::{RequestOp, TxnRequest};
@@ -47,12 +47,12 @@ impl Default for Limits {
 impl Limits {
     /// Writes the minimum TTL or the learner limit into a request that needs it.
     pub(super) fn apply_to(self, members: &Members, request: &mut Request) {
-        self.settle_by(Rules::of_cluster(members.version(), None), request);
+        self.apply_with_rules(ApplyRules::for_cluster(members.cluster_version(), None), request);
     }
 
-    fn settle_by(self, rules: Rules, request: &mut Request) {
+    fn apply_with_rules(self, rules: ApplyRules, request: &mut Request) {
         match request {
-            Request::MemberAdd(add) if !rules.has(ReleaseChange::MaxLearners) => {
+            Request::MemberAdd(add) if !rules.has(EtcdBehaviourChange::MaxLearners) => {
                 add.learners_max = 1;
             }
             Request::LeaseGrant(grant) => grant.ttl = grant.ttl.max(self.ttl_min),
@@ -62,10 +62,10 @@ impl Limits {
     }
 }
 
-impl State {
+impl StoreState {
     /// Returns the rules by which the next entry in etcd's format is applied.
-    pub(super) fn rules(&self) -> Rules {
-        Rules::of_cluster(self.members.version(), self.stock)
+    pub(super) fn etcd_apply_rules(&self) -> ApplyRules {
+        ApplyRules::for_cluster(self.members.cluster_version(), self.stock)
     }
 }
 
@@ -81,31 +81,33 @@ impl Store {
     /// # Panics
     /// Panics if the entry cannot be decoded: the other members have applied it, so it cannot be
     /// skipped.
-    pub(in crate::store) fn apply_etcd(
+    pub(in crate::store) fn apply_etcd_entry(
         &mut self,
         index: LogIndex,
         data: &Bytes,
         work: &mut PendingEntry,
     ) {
-        let content = read(data).unwrap_or_else(|why| {
+        let content = decode_entry(data).unwrap_or_else(|why| {
             panic!(
                 "cannot read entry {index}, which stock etcd has written: {why}. Give this member \
                  back to etcd with `kat-agent migrate back`"
             )
         });
         let (id, operation, outcome) = match content {
-            Content::Command(command) => {
-                (command.id, operation_name(&command.request), self.command(index, *command, work))
-            }
-            Content::Release(id, release) => {
-                self.set_stock_release(release, &mut work.batch);
+            EtcdEntryContent::Command(command) => (
+                command.id,
+                operation_name(&command.request),
+                self.apply_etcd_command(index, *command, work),
+            ),
+            EtcdEntryContent::Release(id, release) => {
+                self.set_etcd_release(release, &mut work.batch);
                 (id, "unknown", Ok(Reply::Done))
             }
-            Content::V2Write { .. } => {
+            EtcdEntryContent::V2Write { .. } => {
                 let (event, text) = ("migration_v2_write", "only stock members have its result");
                 return tracing::warn!(event, %index, "skipped a write of the v2 API: {text}");
             }
-            Content::Nothing => return,
+            EtcdEntryContent::Nothing => return,
         };
         let id = ProposalId { member: MemberId(0), boot: 0, count: id };
         work.applied.answers.push(CommandOutcome { id, operation, outcome });
@@ -113,59 +115,59 @@ impl Store {
 
     /// Records the etcd release by whose rules later entries in etcd's format are applied. Clears
     /// it instead if the migration is finished.
-    pub(in crate::store) fn set_stock_release(&self, release: Option<Release>, batch: &mut Batch) {
+    pub(in crate::store) fn set_etcd_release(&self, release: Option<Release>, batch: &mut Batch) {
         let mut state = self.shared.state.write();
         let release = release.filter(|_| state.members.is_compatible);
         if std::mem::replace(&mut state.stock, release) != release {
-            releases::write(release, batch);
+            releases::write_release_row(release, batch);
         }
     }
 
-    fn command(
+    fn apply_etcd_command(
         &mut self,
         index: LogIndex,
-        command: Command,
+        command: EtcdCommand,
         work: &mut PendingEntry,
     ) -> Result<Reply, Rejection> {
-        let Command { caller, mut request, nested, wants_ranges, .. } = command;
-        let rules = self.shared.state.read().rules();
-        self.etcd_limits.settle_by(rules, &mut request);
+        let EtcdCommand { caller, mut request, nested, wants_ranges, .. } = command;
+        let rules = self.shared.state.read().etcd_apply_rules();
+        self.etcd_limits.apply_with_rules(rules, &mut request);
         if let Request::Txn(txn) = &mut request {
             if let Some(nested) = nested {
-                let source = self.shared.tip(work);
-                *txn = nested.flatten(|compares| all_hold(source, compares));
+                let source = self.shared.unpublished_reader(work);
+                *txn = nested.flatten(|compares| all_compares_hold(source, compares));
             }
             if !wants_ranges {
-                skip_ranges(txn);
+                make_ranges_count_only(txn);
             }
             if may_diverge_on_ranges(rules, txn) {
-                return self.txn_with_ranges(rules, &caller, txn, work);
+                return self.apply_txn_despite_ranges(rules, &caller, txn, work);
             }
         }
-        self.shared.state.read().gate(rules).admit(&caller, &request)?;
+        self.shared.state.read().admission_check(rules).admit(&caller, &request)?;
         self.hash_password(index, &mut request);
         // A simple token ends with the index that etcd's store has before the login.
-        self.execute(LogIndex(index.0 - 1), request, work)
+        self.execute_request(LogIndex(index.0 - 1), request, work)
     }
 
     /// Applies a txn like a stock etcd member that did not receive the request from the client: the
     /// txn's writes take effect even if its ranges fail.
-    fn txn_with_ranges(
+    fn apply_txn_despite_ranges(
         &self,
-        rules: Rules,
+        rules: ApplyRules,
         caller: &Caller,
         txn: &mut TxnRequest,
         work: &mut PendingEntry,
     ) -> Result<Reply, Rejection> {
         let mut attempt = |txn: &TxnRequest| {
-            self.shared.state.read().gate(rules).admit_txn(caller, txn)?;
-            self.txn(txn, work)
+            self.shared.state.read().admission_check(rules).admit_txn(caller, txn)?;
+            self.apply_txn(txn, work)
         };
         let rejection = match attempt(txn) {
             Err(rejection) => rejection,
             done => return done,
         };
-        drop_ranges(txn);
+        drop_top_level_ranges(txn);
         match attempt(txn) {
             Ok(Reply::Txn(done)) if !done.responses.is_empty() => Err(Rejection::OutcomeUnknown),
             _ => Err(rejection),
@@ -188,7 +190,7 @@ impl Store {
         if !hashed.is_empty() {
             return;
         }
-        let cluster = self.shared.engine.get(META, meta::CLUSTER).unwrap_or_default();
+        let cluster = self.shared.engine.get(META_FAMILY, meta::CLUSTER_ID).unwrap_or_default();
         let mut salt = u128::from(index.0).to_be_bytes();
         salt.iter_mut().zip(cluster).for_each(|(byte, of_cluster)| *byte = of_cluster);
         let hash = bcrypt::hash_with_salt(names::unescape(password.as_bytes()), BCRYPT_COST, salt);
@@ -200,17 +202,17 @@ impl Store {
 
 /// Returns whether stock etcd members may get different results for a txn. Up to etcd 3.6, only the
 /// member that received the request checks the txn's top-level ranges.
-pub(super) fn may_diverge_on_ranges(rules: Rules, txn: &TxnRequest) -> bool {
-    !rules.has(ReleaseChange::RangesEverywhere)
-        && txn.success.iter().chain(&txn.failure).any(is_range)
+pub(super) fn may_diverge_on_ranges(rules: ApplyRules, txn: &TxnRequest) -> bool {
+    !rules.has(EtcdBehaviourChange::RangesEverywhere)
+        && txn.success.iter().chain(&txn.failure).any(is_range_op)
 }
 
 /// Removes the ranges at the top level of a txn.
-pub(super) fn drop_ranges(txn: &mut TxnRequest) {
-    txn.success.retain(|op| !is_range(op));
-    txn.failure.retain(|op| !is_range(op));
+pub(super) fn drop_top_level_ranges(txn: &mut TxnRequest) {
+    txn.success.retain(|op| !is_range_op(op));
+    txn.failure.retain(|op| !is_range_op(op));
 }
 
-fn is_range(op: &RequestOp) -> bool {
+fn is_range_op(op: &RequestOp) -> bool {
     matches!(op.request, Some(Op::RequestRange(_)))
 }

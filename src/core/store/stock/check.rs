@@ -7,8 +7,8 @@ use std::sync::atomic::Ordering;
 
 use super::apply::may_diverge_on_ranges;
 use super::names;
-use super::releases::{Release, ReleaseChange, Rules};
-use crate::store::account_size::NAME_BYTES_MAX;
+use super::releases::{ApplyRules, EtcdBehaviourChange, Release};
+use crate::store::account_size::ACCOUNT_NAME_BYTES_MAX;
 use crate::store::command::{AccountChange, Caller, Request};
 use crate::store::key_range::KeyRange;
 use crate::store::reader::Reader;
@@ -23,42 +23,43 @@ impl Reader {
     /// Returns whether the cluster was taken over from etcd, and the migration is not finished.
     #[doc(hidden)]
     pub fn is_compatible(&self) -> bool {
-        self.shared().is_compatible.load(Ordering::Acquire)
+        self.shared_store().is_compatible.load(Ordering::Acquire)
     }
 
     /// Returns whether entries in etcd's format are applied by the rules of the etcd `release`.
     /// `None` means the newest release of the cluster version.
     #[doc(hidden)]
     pub fn follows(&self, release: Option<Release>) -> bool {
-        let shared = self.shared();
+        let shared = self.shared_store();
         let state = shared.state.read();
-        state.rules() == Rules::of_cluster(state.members.version(), release)
+        state.etcd_apply_rules()
+            == ApplyRules::for_cluster(state.members.cluster_version(), release)
     }
 
     /// Rejects a request that would make stock etcd members crash or diverge if it were applied
     /// now.
-    pub(crate) fn check_for_etcd(
+    pub(crate) fn check_safe_for_etcd(
         &self,
         caller: &Caller,
         request: &Request,
     ) -> Result<(), Rejection> {
-        let shared = self.shared();
+        let shared = self.shared_store();
         let rules = {
             let state = shared.state.read();
-            let rules = Rules::of_cluster(state.members.version(), None);
+            let rules = ApplyRules::for_cluster(state.members.cluster_version(), None);
             // The clients of kat get the newest checks, whichever release applies their entries.
-            if rules != state.rules()
+            if rules != state.etcd_apply_rules()
                 || matches!(request, Request::Txn(_) | Request::DeleteRange(_))
             {
-                state.gate(rules).admit(caller, request)?;
+                state.admission_check(rules).admit(caller, request)?;
             }
             rules
         };
-        check_names(caller, request)?;
+        check_account_names(caller, request)?;
         match request {
             Request::Alarm(alarm)
                 if AlarmAction::try_from(alarm.action).is_err()
-                    || !rules.has(ReleaseChange::UnknownAlarms)
+                    || !rules.has(EtcdBehaviourChange::UnknownAlarms)
                         && AlarmType::try_from(alarm.alarm).is_err() =>
             {
                 Err(Rejection::Malformed)
@@ -67,14 +68,16 @@ impl Reader {
                 Err(Rejection::LastVoter)
             }
             Request::Txn(txn) => {
-                check_kept(&txn.success, &mut Vec::new())?;
-                check_kept(&txn.failure, &mut Vec::new())?;
-                let has_revisions = txn.success.iter().chain(&txn.failure).any(names_revision);
+                check_puts_after_deletes(&txn.success, &mut Vec::new())?;
+                check_puts_after_deletes(&txn.failure, &mut Vec::new())?;
+                let has_revisions =
+                    txn.success.iter().chain(&txn.failure).any(is_range_at_revision);
                 if !has_revisions || !may_diverge_on_ranges(rules, txn) {
                     return Ok(());
                 }
-                let view = self.view(0)?;
-                EvaluatedTxn::new(view.source(), txn)?.check(view.source(), view.published)
+                let view = self.pin_revision(0)?;
+                EvaluatedTxn::new(view.revision_reader(), txn)?
+                    .check_ops(view.revision_reader(), view.published)
             }
             _ => Ok(()),
         }
@@ -82,7 +85,7 @@ impl Reader {
 }
 
 /// Rejects a user or role name that stock etcd cannot store, or whose bytes etcd 3.7 cannot decode.
-fn check_names(caller: &Caller, request: &Request) -> Result<(), Rejection> {
+fn check_account_names(caller: &Caller, request: &Request) -> Result<(), Rejection> {
     let change = match request {
         Request::Accounts(accounts) => accounts.change.as_ref(),
         _ => None,
@@ -100,20 +103,23 @@ fn check_names(caller: &Caller, request: &Request) -> Result<(), Rejection> {
         Some(AccountChange::Login(login)) => [&login.name, ""],
         Some(AccountChange::Enable(_) | AccountChange::Disable(_)) | None => ["", ""],
     };
-    let is_unfit = |name: &str| name.len() > NAME_BYTES_MAX || names::is_escaped(name);
+    let is_unfit = |name: &str| name.len() > ACCOUNT_NAME_BYTES_MAX || names::is_escaped(name);
     match [first, second, &caller.user].into_iter().any(is_unfit) {
         true => Err(Rejection::Malformed),
         false => Ok(()),
     }
 }
 
-fn names_revision(op: &RequestOp) -> bool {
+fn is_range_at_revision(op: &RequestOp) -> bool {
     matches!(&op.request, Some(Op::RequestRange(range)) if range.revision != 0)
 }
 
 /// Rejects a put with `ignore_value` or `ignore_lease` if the txn may have deleted its key before.
 /// Adds the ranges that `ops` delete to `deleted`.
-fn check_kept(ops: &[RequestOp], deleted: &mut Vec<KeyRange>) -> Result<(), Rejection> {
+fn check_puts_after_deletes(
+    ops: &[RequestOp],
+    deleted: &mut Vec<KeyRange>,
+) -> Result<(), Rejection> {
     for op in ops {
         match &op.request {
             Some(Op::RequestDeleteRange(delete)) => {
@@ -127,9 +133,9 @@ fn check_kept(ops: &[RequestOp], deleted: &mut Vec<KeyRange>) -> Result<(), Reje
             }
             Some(Op::RequestTxn(txn)) => {
                 let before = deleted.len();
-                check_kept(&txn.success, deleted)?;
+                check_puts_after_deletes(&txn.success, deleted)?;
                 let on_success = deleted.split_off(before);
-                check_kept(&txn.failure, deleted)?;
+                check_puts_after_deletes(&txn.failure, deleted)?;
                 deleted.extend(on_success);
             }
             _ => {}

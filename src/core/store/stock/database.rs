@@ -5,17 +5,19 @@ use std::io::{self, Read, Seek, Write};
 use bytes::Bytes;
 use prost::Message as _;
 
-use super::decode::{Command, decode};
+use super::decode::{EtcdCommand, decode_command};
 use super::roster::Roster;
-use super::votes::RaftConfiguration;
+use super::votes::RaftConfState;
 use crate::engine::bolt;
 use crate::engine::{Batch, Engine, Frozen};
 use crate::store::command::{AccountChange, Request};
 use crate::store::outcome::{ImportError, Membership};
 use crate::store::reader::Reader;
-use crate::store::schema::{META, MIGRATED_FORMAT, decode_i64, decode_pair, meta};
-use crate::store::snapshot::export::{self as file, Downgrade, Recipient, RowExporter, release};
-use crate::store::snapshot::import::{self as rows, ImportSummary, MEMBERS_MAX};
+use crate::store::schema::{META_FAMILY, MIGRATED_FORMAT, decode_i64, decode_i64_pair, meta};
+use crate::store::snapshot::export::{
+    self as file, EtcdDowngradeJson, RowExporter, SnapshotRecipient, parse_major_minor,
+};
+use crate::store::snapshot::import::{self as rows, ImportSummary, SNAPSHOT_MEMBERS_MAX};
 use kat_proto::etcdserverpb::alarm_request::AlarmAction;
 use kat_proto::etcdserverpb::{AlarmMember, Member};
 use kat_proto::ids::{ClusterId, LogIndex, Term};
@@ -30,9 +32,9 @@ pub struct EtcdMetadata {
     pub storage: Option<(u32, u32)>,
     pub cluster_version: Option<String>,
     pub(crate) members: Vec<Member>,
-    /// The raft `ConfState` after the last membership change; `None` before etcd 3.5. After a
-    /// restore, it may still be that of the old cluster.
-    pub(crate) votes: Option<RaftConfiguration>,
+    /// The raft `EtcdConfStateJson` after the last membership change; `None` before etcd 3.5. After
+    /// a restore, it may still be that of the old cluster.
+    pub(crate) votes: Option<RaftConfState>,
     pub is_auth_on: bool,
     pub alarms: Vec<AlarmMember>,
     pub is_downgrading: bool,
@@ -48,7 +50,8 @@ impl EtcdMetadata {
     /// Clears the fields that etcd does not maintain at the database's cluster version. A restore
     /// by etcd 3.4 leaves a newer release's values in the database.
     pub fn forget_outdated(&mut self) {
-        let Some(version) = self.cluster_version.as_ref().and_then(|it| release(it.as_bytes()))
+        let Some(version) =
+            self.cluster_version.as_ref().and_then(|it| parse_major_minor(it.as_bytes()))
         else {
             return;
         };
@@ -62,8 +65,8 @@ impl EtcdMetadata {
 
     /// Updates the metadata with a WAL entry that the database has not applied, if the entry
     /// changes alarms, a downgrade or whether authentication is on.
-    pub(crate) fn follow(&mut self, data: &Bytes) {
-        let Ok(Some(Command { request, .. })) = decode(data) else { return };
+    pub(crate) fn apply_wal_entry(&mut self, data: &Bytes) {
+        let Ok(Some(EtcdCommand { request, .. })) = decode_command(data) else { return };
         match request {
             Request::Alarm(request) if request.alarm != 0 => {
                 let alarm = AlarmMember { member_id: request.member_id, alarm: request.alarm };
@@ -85,10 +88,10 @@ impl EtcdMetadata {
 
     /// Updates the metadata from one row of the etcd database. An invalid row is ignored here, and
     /// reported by the import.
-    fn take(&mut self, bucket: &[u8], key: &[u8], row: &[u8]) {
+    fn record_row(&mut self, bucket: &[u8], key: &[u8], row: &[u8]) {
         let count = || decode_i64(row).unwrap_or_default().cast_unsigned();
         match (bucket, key) {
-            (b"alarm", _) if self.alarms.len() < MEMBERS_MAX => {
+            (b"alarm", _) if self.alarms.len() < SNAPSHOT_MEMBERS_MAX => {
                 self.alarms.extend(AlarmMember::decode(key));
             }
             (b"auth", b"authEnabled") => self.is_auth_on = *row == [1],
@@ -96,20 +99,20 @@ impl EtcdMetadata {
                 self.cluster_version = Some(String::from_utf8_lossy(row).into_owned());
             }
             (b"cluster", b"downgrade") => {
-                let downgrade = serde_json::from_slice::<Downgrade>(row);
+                let downgrade = serde_json::from_slice::<EtcdDowngradeJson>(row);
                 self.is_downgrading = downgrade.is_ok_and(|downgrade| downgrade.enabled);
             }
-            (b"members", _) if self.members.len() < MEMBERS_MAX => {
-                self.members.extend(serde_json::from_slice(row).map(file::Member::into_member));
+            (b"members", _) if self.members.len() < SNAPSHOT_MEMBERS_MAX => {
+                self.members
+                    .extend(serde_json::from_slice(row).map(file::EtcdMemberJson::into_member));
             }
             (b"meta", b"consistent_index") => self.index = LogIndex(count()),
             (b"meta", b"confState") => {
-                let raft = serde_json::from_slice::<file::ConfState>(row).ok();
-                self.votes =
-                    raft.and_then(|raft| RaftConfiguration::new(&raft.voters, &raft.learners));
+                let raft = serde_json::from_slice::<file::EtcdConfStateJson>(row).ok();
+                self.votes = raft.and_then(|raft| RaftConfState::new(&raft.voters, &raft.learners));
             }
             (b"meta", b"term") => self.term = Term(count()),
-            (b"meta", b"storageVersion") => self.storage = release(row),
+            (b"meta", b"storageVersion") => self.storage = parse_major_minor(row),
             _ => {}
         }
     }
@@ -119,7 +122,7 @@ impl EtcdMetadata {
 pub fn inspect(database: impl Read + Seek) -> io::Result<EtcdMetadata> {
     let mut facts = EtcdMetadata::default();
     bolt::each_row(database, &[b"key", b"lease"], |bucket, key, row| {
-        facts.take(bucket, key, row);
+        facts.record_row(bucket, key, row);
         Ok(())
     })?;
     Ok(facts)
@@ -133,7 +136,7 @@ pub struct TakeoverPosition {
     /// The members at `position`, if the database's member list may be outdated.
     pub(crate) roster: Option<Roster>,
     /// The raft voters and learners at `position`. The imported store lists only these members.
-    pub(crate) votes: RaftConfiguration,
+    pub(crate) votes: RaftConfState,
 }
 
 /// Imports an etcd member's bbolt database into an empty engine, and makes the rows durable.
@@ -142,7 +145,7 @@ pub fn import(
     database: impl Read + Seek,
     source: &TakeoverPosition,
 ) -> Result<ImportSummary, ImportError> {
-    let imported = rows::read_member(database, source, &mut |batch| engine.write(batch))?;
+    let imported = rows::convert_etcd_database(database, source, &mut |batch| engine.write(batch))?;
     engine.flush();
     Ok(imported)
 }
@@ -153,7 +156,8 @@ pub fn measure(
     source: &TakeoverPosition,
 ) -> Result<(ImportSummary, u64), ImportError> {
     let mut bytes = 0;
-    let imported = rows::read_member(database, source, &mut |batch| bytes += batch.bytes() as u64)?;
+    let imported =
+        rows::convert_etcd_database(database, source, &mut |batch| bytes += batch.bytes() as u64)?;
     Ok((imported, bytes))
 }
 
@@ -161,9 +165,9 @@ pub fn measure(
 /// a storage format that kat releases refuse if they cannot read etcd's entries.
 pub fn begin_compatible(engine: &dyn Engine) {
     let mut batch = Batch::default();
-    batch.put(META, meta::COMPATIBLE, &[]);
-    batch.put(META, meta::FORMAT, &MIGRATED_FORMAT.to_be_bytes());
-    batch.put(META, meta::WRITER, env!("CARGO_PKG_VERSION").as_bytes());
+    batch.put(META_FAMILY, meta::IS_ETCD_COMPATIBLE, &[]);
+    batch.put(META_FAMILY, meta::FORMAT, &MIGRATED_FORMAT.to_be_bytes());
+    batch.put(META_FAMILY, meta::FORMAT_WRITER_VERSION, env!("CARGO_PKG_VERSION").as_bytes());
     engine.write(batch);
     engine.flush();
 }
@@ -176,13 +180,14 @@ pub struct ExportPosition {
 }
 
 impl ExportPosition {
-    fn of(rows: &dyn Frozen) -> io::Result<ExportPosition> {
-        let applied = rows.get(META, meta::APPLIED).and_then(|row| decode_pair(&row));
+    fn read_from(rows: &dyn Frozen) -> io::Result<ExportPosition> {
+        let applied =
+            rows.get(META_FAMILY, meta::APPLIED_POSITION).and_then(|row| decode_i64_pair(&row));
         let (index, term) = applied.ok_or_else(|| io::Error::other("no applied index"))?;
         Ok(ExportPosition {
             position: (LogIndex(index.cast_unsigned()), Term(term.cast_unsigned())),
-            roster: Roster(RowExporter(rows).members()?),
-            is_compatible: rows.get(META, meta::COMPATIBLE).is_some(),
+            roster: Roster(RowExporter(rows).read_members()?),
+            is_compatible: rows.get(META_FAMILY, meta::IS_ETCD_COMPATIBLE).is_some(),
         })
     }
 
@@ -193,7 +198,7 @@ impl ExportPosition {
 
 /// Reads the raft position, members and migration phase of a store that is not open.
 pub fn view(engine: &dyn Engine) -> io::Result<ExportPosition> {
-    ExportPosition::of(&*engine.freeze())
+    ExportPosition::read_from(&*engine.freeze())
 }
 
 /// Writes a store whose migration is unfinished as the bbolt database of a stock etcd member.
@@ -203,12 +208,12 @@ pub fn export<W: Write>(
     begin: impl FnOnce(&ExportPosition) -> W,
 ) -> io::Result<W> {
     let frozen = engine.freeze();
-    let view = ExportPosition::of(&*frozen)?;
+    let view = ExportPosition::read_from(&*frozen)?;
     if !view.is_compatible {
         return Err(io::Error::other("the migration is finished"));
     }
     bolt::write(
-        |file| RowExporter(&*frozen).fill(file, Recipient::StockMember),
+        |file| RowExporter(&*frozen).write_all_buckets(file, SnapshotRecipient::StockMember),
         |_bytes| begin(&view),
     )
 }
@@ -221,6 +226,6 @@ impl Reader {
         &self,
         begin: impl FnOnce(&ExportPosition) -> W,
     ) -> io::Result<W> {
-        export(&*self.shared().engine, begin)
+        export(&*self.shared_store().engine, begin)
     }
 }

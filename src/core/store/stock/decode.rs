@@ -21,18 +21,18 @@ use kat_proto::kat::log;
 
 /// The protobuf tag of field 1, with which an entry may begin. In kat's entries, field 1 is the
 /// one-byte format number. In etcd's entries, it is the multi-byte ID of a v2 request.
-const FIRST_FIELD: u8 = 0x08;
+const FIRST_FIELD_TAG: u8 = 0x08;
 
 /// The protobuf field number of a txn in etcd's entry.
-const TXN_FIELD: u64 = 6;
+const TXN_FIELD_NUMBER: u64 = 6;
 
 /// The key of a special Range entry, which announces the release that the stock etcd members run.
 /// Its `range_end` is the release, or empty if there is none.
-pub(super) const RELEASE_KEY: &str = "kat/stock-release";
+pub(super) const RELEASE_ANNOUNCEMENT_KEY: &str = "kat/stock-release";
 
 /// The decoded content of an entry in etcd's format.
-pub(super) enum Content {
-    Command(Box<Command>),
+pub(super) enum EtcdEntryContent {
+    Command(Box<EtcdCommand>),
     /// An announcement of the release that the stock etcd members run. The fields are the request
     /// ID and the release, if any.
     Release(u64, Option<Release>),
@@ -45,7 +45,7 @@ pub(super) enum Content {
 
 /// A command that was decoded from an entry in etcd's format, with etcd's request ID.
 #[derive(Debug, PartialEq)]
-pub(super) struct Command {
+pub(super) struct EtcdCommand {
     pub(super) id: u64,
     pub(super) caller: Caller,
     pub(super) request: Request,
@@ -67,7 +67,7 @@ pub enum UnreadableEtcdData {
 
 impl From<lenient::InvalidMessage> for UnreadableEtcdData {
     fn from(why: lenient::InvalidMessage) -> UnreadableEtcdData {
-        malformed(why.0)
+        malformed_data_error(why.0)
     }
 }
 
@@ -89,7 +89,7 @@ pub enum EtcdEntryKind {
 /// The name and the client URLs of a member, as the v2 store and its requests have them.
 #[derive(Default, Deserialize, Serialize)]
 #[serde(default)]
-pub(super) struct Attributes {
+pub(super) struct V2MemberAttributes {
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(super) name: String,
     #[serde(rename = "clientURLs", skip_serializing_if = "Vec::is_empty")]
@@ -99,30 +99,30 @@ pub(super) struct Attributes {
 /// Returns whether an entry is in etcd's format rather than kat's.
 pub fn is_etcd_entry(data: &[u8]) -> bool {
     match data {
-        [] | [FIRST_FIELD] => false,
-        [FIRST_FIELD, next, ..] => *next >= 0x80,
+        [] | [FIRST_FIELD_TAG] => false,
+        [FIRST_FIELD_TAG, next, ..] => *next >= 0x80,
         _ => true,
     }
 }
 
 /// Returns whether kat can apply an entry of etcd.
 pub fn is_readable(data: &Bytes) -> bool {
-    read(data).is_ok()
+    decode_entry(data).is_ok()
 }
 
 /// Returns the kind of change that an entry of etcd makes. Fails for a v2 write that may add data,
 /// because a takeover would lose that data.
 pub fn subject(data: &Bytes) -> Result<EtcdEntryKind, UnreadableEtcdData> {
-    let request = match read(data)? {
-        Content::Command(command) => command.request,
-        Content::V2Write { may_add: true } => return Err(UnreadableEtcdData::V2Data),
+    let request = match decode_entry(data)? {
+        EtcdEntryContent::Command(command) => command.request,
+        EtcdEntryContent::V2Write { may_add: true } => return Err(UnreadableEtcdData::V2Data),
         _ => return Ok(EtcdEntryKind::Other),
     };
     let hash = |hashed: &str| {
         if hashed.is_empty() { EtcdEntryKind::Other } else { EtcdEntryKind::PasswordHash }
     };
     Ok(match request {
-        _ if matches!(data[0], CONF_CHANGE_TAG | FIRST_FIELD) => EtcdEntryKind::Members,
+        _ if matches!(data[0], CONF_CHANGE_TAG | FIRST_FIELD_TAG) => EtcdEntryKind::Members,
         Request::MemberAttributes(_) | Request::ClusterVersion(_) => EtcdEntryKind::MembersSince35,
         Request::Alarm(_) | Request::Downgrade(_) => EtcdEntryKind::Condition,
         Request::Accounts(log::Accounts { change: Some(change) }) => match change {
@@ -136,63 +136,78 @@ pub fn subject(data: &Bytes) -> Result<EtcdEntryKind, UnreadableEtcdData> {
 }
 
 /// Decodes the command of an entry; `None` if it has none.
-pub(super) fn decode(data: &Bytes) -> Result<Option<Command>, UnreadableEtcdData> {
-    Ok(match read(data)? {
-        Content::Command(command) => Some(*command),
+pub(super) fn decode_command(data: &Bytes) -> Result<Option<EtcdCommand>, UnreadableEtcdData> {
+    Ok(match decode_entry(data)? {
+        EtcdEntryContent::Command(command) => Some(*command),
         _ => None,
     })
 }
 
 /// Decodes a raft log entry in etcd's format.
-pub(super) fn read(data: &Bytes) -> Result<Content, UnreadableEtcdData> {
+pub(super) fn decode_entry(data: &Bytes) -> Result<EtcdEntryContent, UnreadableEtcdData> {
     match data.first() {
-        None => Ok(Content::Nothing),
+        None => Ok(EtcdEntryContent::Nothing),
         Some(&CONF_CHANGE_TAG) => {
-            let change = etcd::ConfChange::decode(data.slice(1..)).map_err(malformed)?;
-            Ok(of_member(change.id, conf_change(&change)?))
+            let change = etcd::ConfChange::decode(data.slice(1..)).map_err(malformed_data_error)?;
+            Ok(command_without_caller(change.id, convert_conf_change(&change)?))
         }
-        Some(&FIRST_FIELD) => v2(&lenient::decode("kat.etcd_log.V2Request", data)?),
-        Some(_) => normal(data),
+        Some(&FIRST_FIELD_TAG) => {
+            convert_v2_request(&lenient::decode_message("kat.etcd_log.V2Request", data)?)
+        }
+        Some(_) => decode_normal_entry(data),
     }
 }
 
 /// Wraps a request that a member has proposed on its own behalf, and that therefore has no user.
-fn of_member(id: u64, request: Request) -> Content {
+fn command_without_caller(id: u64, request: Request) -> EtcdEntryContent {
     let caller = Caller::default();
-    Content::Command(Box::new(Command { id, caller, request, nested: None, wants_ranges: false }))
+    EtcdEntryContent::Command(Box::new(EtcdCommand {
+        id,
+        caller,
+        request,
+        nested: None,
+        wants_ranges: false,
+    }))
 }
 
-fn normal(data: &Bytes) -> Result<Content, UnreadableEtcdData> {
+fn decode_normal_entry(data: &Bytes) -> Result<EtcdEntryContent, UnreadableEtcdData> {
     let (entry, nested) = match etcd::Entry::decode(data.clone()) {
-        Ok(entry) if has_plain_names(&entry) => (entry, None),
+        Ok(entry) if needs_no_name_escaping(&entry) => (entry, None),
         _ => {
-            let mut entry: etcd::Entry = lenient::decode("kat.etcd_log.Entry", data)?;
+            let mut entry: etcd::Entry = lenient::decode_message("kat.etcd_log.Entry", data)?;
             let mut all = None;
             if let Some(Etcd::Txn(txn)) = &mut entry.request {
                 *txn = all
-                    .insert(NestedTxn::decode(nested::field(data, TXN_FIELD)?)?)
+                    .insert(NestedTxn::decode(nested::last_field_bytes(data, TXN_FIELD_NUMBER)?)?)
                     .flatten(|_| true);
             }
             (entry, all)
         }
     };
     let etcd::Header { id, user, auth_revision, wants_ranges } = entry.header.unwrap_or_default();
-    let request = match entry.request.ok_or_else(|| malformed("its request is unknown"))? {
-        Etcd::V2(request) => return v2(&request),
-        Etcd::Range(range) if range.key == RELEASE_KEY => {
-            let release = Release::parse(&String::from_utf8_lossy(&range.range_end));
-            return Ok(Content::Release(id, release));
-        }
-        request => v3(request),
-    };
-    let Some(request) = request else { return Ok(Content::Nothing) };
+    let request =
+        match entry.request.ok_or_else(|| malformed_data_error("its request is unknown"))? {
+            Etcd::V2(request) => return convert_v2_request(&request),
+            Etcd::Range(range) if range.key == RELEASE_ANNOUNCEMENT_KEY => {
+                let release = Release::parse(&String::from_utf8_lossy(&range.range_end));
+                return Ok(EtcdEntryContent::Release(id, release));
+            }
+            request => convert_v3_request(request),
+        };
+    let Some(request) = request else { return Ok(EtcdEntryContent::Nothing) };
     let caller = Caller { user, auth_revision, is_agent: false };
-    Ok(Content::Command(Box::new(Command { id, caller, request, nested, wants_ranges })))
+    Ok(EtcdEntryContent::Command(Box::new(EtcdCommand {
+        id,
+        caller,
+        request,
+        nested,
+        wants_ranges,
+    })))
 }
 
 /// Returns whether an entry is a login, or a write of keys or leases, whose user names need no
 /// escaping.
-fn has_plain_names(entry: &etcd::Entry) -> bool {
+fn needs_no_name_escaping(entry: &etcd::Entry) -> bool {
     let is_escaped = entry.header.as_ref().is_some_and(|header| names::is_escaped(&header.user));
     match &entry.request {
         Some(Etcd::Login(login)) => !is_escaped && !names::is_escaped(&login.name),
@@ -211,7 +226,7 @@ fn has_plain_names(entry: &etcd::Entry) -> bool {
 /// Makes all ranges of a txn `count_only`, and keeps only their keys and revisions, which decide
 /// the txn's result. Their responses could fill the memory, and etcd up to 3.5 logs unknown sort
 /// options.
-pub(super) fn skip_ranges(txn: &mut TxnRequest) {
+pub(super) fn make_ranges_count_only(txn: &mut TxnRequest) {
     for op in txn.success.iter_mut().chain(&mut txn.failure) {
         match &mut op.request {
             Some(Op::RequestRange(range)) => {
@@ -220,7 +235,7 @@ pub(super) fn skip_ranges(txn: &mut TxnRequest) {
                 *range =
                     RangeRequest { key, range_end, revision, count_only, ..Default::default() };
             }
-            Some(Op::RequestTxn(nested)) => skip_ranges(nested),
+            Some(Op::RequestTxn(nested)) => make_ranges_count_only(nested),
             _ => {}
         }
     }
@@ -228,13 +243,13 @@ pub(super) fn skip_ranges(txn: &mut TxnRequest) {
 
 /// Returns the canonical base64 of a password hash that a client has sent. Go's base64 decoder
 /// skips line breaks, and ignores trailing bits.
-pub(super) fn strict_base64(text: String) -> String {
+pub(super) fn canonical_base64(text: String) -> String {
     const GO: GeneralPurpose =
         GeneralPurpose::new(&base64::alphabet::STANDARD, PAD.with_decode_allow_trailing_bits(true));
     GO.decode(text.replace(['\r', '\n'], "")).map_or(text, |bytes| STANDARD.encode(bytes))
 }
 
-fn v3(request: Etcd) -> Option<Request> {
+fn convert_v3_request(request: Etcd) -> Option<Request> {
     let auth = |change| Request::Accounts(log::Accounts { change: Some(change) });
     Some(match request {
         Etcd::Put(put) => Request::Put(put),
@@ -252,7 +267,7 @@ fn v3(request: Etcd) -> Option<Request> {
         }
         Etcd::UserAdd(add) => auth(AccountChange::UserAdd(add)),
         Etcd::UserChangePassword(mut change) => {
-            change.hashed_password = strict_base64(change.hashed_password);
+            change.hashed_password = canonical_base64(change.hashed_password);
             auth(AccountChange::UserChangePassword(change))
         }
         Etcd::UserDelete(delete) => auth(AccountChange::UserDelete(delete)),
@@ -262,7 +277,7 @@ fn v3(request: Etcd) -> Option<Request> {
         Etcd::RoleDelete(delete) => auth(AccountChange::RoleDelete(delete)),
         Etcd::RoleGrantPermission(grant) => auth(AccountChange::RoleGrantPermission(grant)),
         Etcd::RoleRevokePermission(revoke) => auth(AccountChange::RoleRevokePermission(revoke)),
-        Etcd::ClusterVersion(set) => cluster_version(set.version),
+        Etcd::ClusterVersion(set) => cluster_version_request(set.version),
         Etcd::MemberAttributes(etcd::MemberAttributes { member, attributes }) => {
             let etcd::Attributes { name, client_urls } = attributes.unwrap_or_default();
             Request::MemberAttributes(log::MemberAttributes { member, name, client_urls })
@@ -282,36 +297,36 @@ fn v3(request: Etcd) -> Option<Request> {
     })
 }
 
-fn cluster_version(version: String) -> Request {
+fn cluster_version_request(version: String) -> Request {
     Request::ClusterVersion(log::ClusterVersion { version, format: 0, writer: String::new() })
 }
 
-fn v2(request: &etcd::V2Request) -> Result<Content, UnreadableEtcdData> {
+fn convert_v2_request(request: &etcd::V2Request) -> Result<EtcdEntryContent, UnreadableEtcdData> {
     let path = String::from_utf8_lossy(&request.path);
     let is_set = request.method == "PUT"
         && request.previous_value.is_empty()
         && request.previous_index == 0
         && request.previous_exists.is_none();
     if is_set && path == "/0/version" {
-        let version = String::from_utf8(request.value.to_vec()).map_err(malformed)?;
-        return Ok(of_member(request.id, cluster_version(version)));
+        let version = String::from_utf8(request.value.to_vec()).map_err(malformed_data_error)?;
+        return Ok(command_without_caller(request.id, cluster_version_request(version)));
     }
-    if let Some(member) = member_of_attributes(&path).filter(|_| is_set)
-        && let Ok(Attributes { name, client_urls }) = serde_json::from_slice(&request.value)
+    if let Some(member) = parse_attributes_path(&path).filter(|_| is_set)
+        && let Ok(V2MemberAttributes { name, client_urls }) = serde_json::from_slice(&request.value)
     {
         let attributes = log::MemberAttributes { member, name, client_urls };
-        return Ok(of_member(request.id, Request::MemberAttributes(attributes)));
+        return Ok(command_without_caller(request.id, Request::MemberAttributes(attributes)));
     }
     Ok(match request.method.as_str() {
-        "PUT" | "POST" => Content::V2Write { may_add: true },
-        "DELETE" => Content::V2Write { may_add: false },
-        _ => Content::Nothing,
+        "PUT" | "POST" => EtcdEntryContent::V2Write { may_add: true },
+        "DELETE" => EtcdEntryContent::V2Write { may_add: false },
+        _ => EtcdEntryContent::Nothing,
     })
 }
 
 /// Parses the member ID from a v2 path that ends with `0/members/ID/attributes`. As in etcd, any
 /// prefix is allowed.
-fn member_of_attributes(path: &str) -> Option<u64> {
+fn parse_attributes_path(path: &str) -> Option<u64> {
     match path.split('/').collect::<Vec<_>>()[..] {
         [.., "0", "members", id, last] if last.starts_with("attributes") => {
             u64::from_str_radix(id, 16).ok()
@@ -322,21 +337,23 @@ fn member_of_attributes(path: &str) -> Option<u64> {
 
 /// The promotion flag in a configuration change's JSON, which otherwise describes the member.
 #[derive(Deserialize)]
-struct Promotion {
+struct PromotionFlag {
     #[serde(rename = "isPromote", default)]
     is_promotion: bool,
 }
 
-fn conf_change(change: &etcd::ConfChange) -> Result<Request, UnreadableEtcdData> {
+fn convert_conf_change(change: &etcd::ConfChange) -> Result<Request, UnreadableEtcdData> {
     let member = change.member;
-    let kind = Kind::try_from(change.kind.unwrap_or_default()).map_err(malformed)?;
+    let kind = Kind::try_from(change.kind.unwrap_or_default()).map_err(malformed_data_error)?;
     if kind == Kind::Remove {
         return Ok(Request::MemberRemove(log::MemberRemove { member }));
     }
-    let Promotion { is_promotion } = serde_json::from_slice(&change.context).map_err(malformed)?;
-    let row: export::Member = serde_json::from_slice(&change.context).map_err(malformed)?;
+    let PromotionFlag { is_promotion } =
+        serde_json::from_slice(&change.context).map_err(malformed_data_error)?;
+    let row: export::EtcdMemberJson =
+        serde_json::from_slice(&change.context).map_err(malformed_data_error)?;
     if row.id != member {
-        return Err(malformed("it names two members"));
+        return Err(malformed_data_error("it names two members"));
     }
     let mut row = row.into_member();
     Ok(match kind {
@@ -352,6 +369,6 @@ fn conf_change(change: &etcd::ConfChange) -> Result<Request, UnreadableEtcdData>
     })
 }
 
-pub(super) fn malformed(why: impl std::fmt::Display) -> UnreadableEtcdData {
+pub(super) fn malformed_data_error(why: impl std::fmt::Display) -> UnreadableEtcdData {
     UnreadableEtcdData::Malformed(why.to_string())
 }

@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use prost::Message as _;
 
-use super::decode::{RELEASE_KEY, strict_base64};
+use super::decode::{RELEASE_ANNOUNCEMENT_KEY, canonical_base64};
 use super::releases::Release;
-use crate::store::auth::ROOT;
+use crate::store::auth::ROOT_NAME;
 use crate::store::command::{AccountChange, Caller, Request};
 use crate::store::reader::Reader;
 use crate::store::rejection::Rejection;
@@ -20,7 +20,7 @@ use kat_proto::kat::log;
 
 /// The deepest nesting of txns that can be decoded again. prost allows 100 levels of messages: one
 /// for the txn, two for each nested txn, and two for an operation.
-const NESTED_TXNS_MAX: usize = 48;
+const TXN_NESTING_DEPTH_MAX: usize = 48;
 
 /// Encodes a command as an entry in etcd's format, with `id` as etcd's request ID. etcd knows no
 /// agent, so the agent's commands run as the user `root`.
@@ -37,14 +37,18 @@ pub fn encode(
     let request = match request {
         Request::Put(put) => Etcd::Put(put),
         Request::DeleteRange(delete) => Etcd::DeleteRange(delete),
-        Request::Txn(txn) if depth(&txn) > NESTED_TXNS_MAX => return Err(Rejection::Malformed),
+        Request::Txn(txn) if txn_nesting_depth(&txn) > TXN_NESTING_DEPTH_MAX => {
+            return Err(Rejection::Malformed);
+        }
         Request::Txn(txn) => Etcd::Txn(txn),
         Request::Compact(compact) => Etcd::Compact(compact),
         Request::LeaseGrant(grant) => Etcd::LeaseGrant(grant),
         Request::LeaseRevoke(revoke) => Etcd::LeaseRevoke(revoke),
         Request::LeaseCheckpoint(checkpoint) => Etcd::LeaseCheckpoint(checkpoint),
         Request::Alarm(alarm) => Etcd::Alarm(alarm),
-        Request::Accounts(accounts) => auth(accounts.change.ok_or(Rejection::Malformed)?),
+        Request::Accounts(accounts) => {
+            to_etcd_auth_request(accounts.change.ok_or(Rejection::Malformed)?)
+        }
         Request::MemberAttributes(log::MemberAttributes { member, name, client_urls }) => {
             let attributes = Some(etcd::Attributes { name, client_urls });
             Etcd::MemberAttributes(etcd::MemberAttributes { member, attributes })
@@ -56,10 +60,10 @@ pub fn encode(
         Request::MemberAdd(_)
         | Request::MemberRemove(_)
         | Request::MemberPromote(_)
-        | Request::MemberUpdate(_) => return conf_change(reader, id, request),
+        | Request::MemberUpdate(_) => return encode_conf_change(reader, id, request),
     };
     let (user, auth_revision) = match caller.is_agent {
-        true => (ROOT.to_owned(), reader.auth_revision()),
+        true => (ROOT_NAME.to_owned(), reader.auth_revision()),
         false => (caller.user.clone(), caller.auth_revision),
     };
     let wants_ranges = matches!(request, Etcd::Txn(_));
@@ -69,23 +73,24 @@ pub fn encode(
 
 /// Encodes the entry that announces which release the stock etcd members run. `None` announces that
 /// there are no such members.
-pub(crate) fn encode_release(id: u64, release: Option<Release>) -> Vec<u8> {
+pub(crate) fn encode_release_announcement(id: u64, release: Option<Release>) -> Vec<u8> {
     let range_end = release.map(|it| it.to_string()).unwrap_or_default().into();
-    let range = RangeRequest { key: RELEASE_KEY.into(), range_end, ..Default::default() };
+    let range =
+        RangeRequest { key: RELEASE_ANNOUNCEMENT_KEY.into(), range_end, ..Default::default() };
     let header = Some(etcd::Header { id, ..Default::default() });
     etcd::Entry { id: 0, header, request: Some(Etcd::Range(range)) }.encode_to_vec()
 }
 
 /// Returns the nesting depth of a txn; 0 if it contains no txn.
-fn depth(txn: &TxnRequest) -> usize {
+fn txn_nesting_depth(txn: &TxnRequest) -> usize {
     let nested = txn.success.iter().chain(&txn.failure).map(|op| match &op.request {
-        Some(Op::RequestTxn(nested)) => 1 + depth(nested),
+        Some(Op::RequestTxn(nested)) => 1 + txn_nesting_depth(nested),
         _ => 0,
     });
     nested.max().unwrap_or(0)
 }
 
-fn auth(change: AccountChange) -> Etcd {
+fn to_etcd_auth_request(change: AccountChange) -> Etcd {
     match change {
         AccountChange::Enable(enable) => Etcd::AuthEnable(enable),
         AccountChange::Disable(disable) => Etcd::AuthDisable(disable),
@@ -94,7 +99,7 @@ fn auth(change: AccountChange) -> Etcd {
         }
         AccountChange::UserAdd(add) => Etcd::UserAdd(add),
         AccountChange::UserChangePassword(mut change) => {
-            change.hashed_password = strict_base64(change.hashed_password);
+            change.hashed_password = canonical_base64(change.hashed_password);
             Etcd::UserChangePassword(change)
         }
         AccountChange::UserDelete(delete) => Etcd::UserDelete(delete),
@@ -107,9 +112,9 @@ fn auth(change: AccountChange) -> Etcd {
     }
 }
 
-fn conf_change(reader: &Reader, id: u64, request: Request) -> Result<Vec<u8>, Rejection> {
+fn encode_conf_change(reader: &Reader, id: u64, request: Request) -> Result<Vec<u8>, Rejection> {
     let json = |member: &Member, is_promotion: bool| {
-        let mut json = serde_json::json!(export::Member::of(member));
+        let mut json = serde_json::json!(export::EtcdMemberJson::from_member(member));
         json["isPromote"] = is_promotion.into();
         Bytes::from(json.to_string())
     };

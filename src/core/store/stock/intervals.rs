@@ -7,75 +7,92 @@
 
 use bytes::Bytes;
 
-use super::releases::{ReleaseChange, Rules};
+use super::releases::{ApplyRules, EtcdBehaviourChange};
 use crate::store::key_range::KeyRange;
 use kat_proto::authpb::Permission;
 
 /// The start or end of an interval. etcd orders the empty key after all other keys.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum Bound {
+enum IntervalBound {
     Key(Bytes),
     Last,
 }
 
-impl Bound {
-    fn of(key: Option<&Bytes>) -> Bound {
-        key.filter(|key| !key.is_empty()).cloned().map_or(Bound::Last, Bound::Key)
+impl IntervalBound {
+    fn from_key(key: Option<&Bytes>) -> IntervalBound {
+        key.filter(|key| !key.is_empty()).cloned().map_or(IntervalBound::Last, IntervalBound::Key)
     }
 }
 
-struct Node {
-    from: Bound,
-    to: Bound,
+struct IntervalNode {
+    from: IntervalBound,
+    to: IntervalBound,
     is_red: bool,
     /// The left and the right subtree.
-    children: [Tree; 2],
+    children: [IntervalTree; 2],
 }
 
-type Tree = Option<Box<Node>>;
+type IntervalTree = Option<Box<IntervalNode>>;
 
 /// Returns whether etcd's permission check passes for `wanted`, a range whose end is not after its
 /// start. `permissions` must be in the order of the user's roles.
-pub(in crate::store) fn allows_empty<'a>(
+pub(in crate::store) fn allows_empty_range<'a>(
     permissions: impl Iterator<Item = &'a Permission>,
     wanted: &KeyRange,
-    rules: Rules,
+    rules: ApplyRules,
 ) -> bool {
     let mut root = None;
     for permission in permissions {
         let range = KeyRange::new(&permission.key, &permission.range_end);
-        let (from, to) = (Bound::of(Some(&range.from)), Bound::of(range.to.as_ref()));
-        let new = Box::new(Node { from, to, is_red: true, children: [None, None] });
-        let mut top = insert(root, new, rules.has(ReleaseChange::OrderedIntervals));
+        let (from, to) = (
+            IntervalBound::from_key(Some(&range.from)),
+            IntervalBound::from_key(range.to.as_ref()),
+        );
+        let new = Box::new(IntervalNode { from, to, is_red: true, children: [None, None] });
+        let mut top = insert_interval(root, new, rules.has(EtcdBehaviourChange::OrderedIntervals));
         top.is_red = false;
         root = Some(top);
     }
-    finds(&root, &Bound::of(Some(&wanted.from)), &Bound::of(wanted.to.as_ref()))
+    finds_overlapping_interval(
+        &root,
+        &IntervalBound::from_key(Some(&wanted.from)),
+        &IntervalBound::from_key(wanted.to.as_ref()),
+    )
 }
 
-fn finds(tree: &Tree, key: &Bound, end: &Bound) -> bool {
+fn finds_overlapping_interval(
+    tree: &IntervalTree,
+    key: &IntervalBound,
+    end: &IntervalBound,
+) -> bool {
     let Some(node) = tree else { return false };
     if *key < node.from {
-        return finds(&node.children[0], key, end);
+        return finds_overlapping_interval(&node.children[0], key, end);
     }
-    *key < node.to || node.from < *end && node.children.iter().any(|it| finds(it, key, end))
+    *key < node.to
+        || node.from < *end
+            && node.children.iter().any(|it| finds_overlapping_interval(it, key, end))
 }
 
 /// Inserts a node, and returns the subtree's new root. Rebalances if a child and grandchild are
 /// both red.
-fn insert(tree: Tree, new: Box<Node>, orders_ends: bool) -> Box<Node> {
+fn insert_interval(
+    tree: IntervalTree,
+    new: Box<IntervalNode>,
+    orders_ends: bool,
+) -> Box<IntervalNode> {
     let Some(mut top) = tree else { return new };
     let is_before = new.from < top.from || orders_ends && new.from == top.from && new.to < top.to;
     let (side, other) = if is_before { (0, 1) } else { (1, 0) };
-    let mut child = insert(top.children[side].take(), new, orders_ends);
+    let mut child = insert_interval(top.children[side].take(), new, orders_ends);
     let has_red_pair = child.is_red && child.children.iter().any(is_red);
     if has_red_pair && !is_red(&top.children[other]) {
         if is_red(&child.children[other]) {
-            child = raise(child, other);
+            child = rotate_child_up(child, other);
         }
         (child.is_red, top.is_red) = (false, true);
         top.children[side] = Some(child);
-        return raise(top, side);
+        return rotate_child_up(top, side);
     }
     top.children[side] = Some(child);
     if has_red_pair {
@@ -86,13 +103,13 @@ fn insert(tree: Tree, new: Box<Node>, orders_ends: bool) -> Box<Node> {
 }
 
 /// Rotates a subtree, so that the child on one side becomes its root.
-fn raise(mut top: Box<Node>, side: usize) -> Box<Node> {
+fn rotate_child_up(mut top: Box<IntervalNode>, side: usize) -> Box<IntervalNode> {
     let mut child = top.children[side].take().expect("a red node is on that side");
     top.children[side] = child.children[1 - side].take();
     child.children[1 - side] = Some(top);
     child
 }
 
-fn is_red(tree: &Tree) -> bool {
+fn is_red(tree: &IntervalTree) -> bool {
     tree.as_ref().is_some_and(|node| node.is_red)
 }

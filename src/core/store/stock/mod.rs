@@ -38,12 +38,12 @@ pub use self::database::{
 };
 pub use self::decode::{EtcdEntryKind, UnreadableEtcdData, is_etcd_entry, is_readable, subject};
 pub use self::encode::encode;
-pub(crate) use self::encode::encode_release;
+pub(crate) use self::encode::encode_release_announcement;
 pub use self::releases::Release;
-pub(super) use self::releases::{ReleaseChange, Rules};
+pub(super) use self::releases::{ApplyRules, EtcdBehaviourChange};
 pub use self::review::WalReview;
 pub use self::roster::{LearnerFlagOnUpdate, Roster};
-pub(crate) use self::votes::RaftConfiguration;
+pub(crate) use self::votes::RaftConfState;
 
 // The names that release 0.5.0 has for these types.
 #[doc(hidden)]

@@ -1,4 +1,4 @@
-//! The changes of etcd's apply path from 3.4 to 3.7, and the [`Rules`] of each release.
+//! The changes of etcd's apply path from 3.4 to 3.7, and the [`ApplyRules`] of each release.
 //!
 //! An entry does not name the release that wrote it, and each stock member applies it by its own
 //! rules. kat gets the same result in three ways:
@@ -9,10 +9,10 @@
 //!    whose result depends on that, and sends no such entry to a member that lags (`review.rs`).
 //! 3. kat does not mix with a release that it cannot follow (`transport/stock.rs`).
 //!
-//! [`RELEASE_CHANGES`] has the changes of results. The changes of form need no rule, because
-//! `decode.rs` reads every form: v2 requests (up to 3.5), passwords in clear (3.4), names that are
-//! not UTF-8 and unknown sort options (up to 3.6 and 3.5), and fields of the wrong wire type (from
-//! 3.7).
+//! [`BEHAVIOUR_CHANGE_RELEASES`] has the changes of results. The changes of form need no rule,
+//! because `decode.rs` reads every form: v2 requests (up to 3.5), passwords in clear (3.4), names
+//! that are not UTF-8 and unknown sort options (up to 3.6 and 3.5), and fields of the wrong wire
+//! type (from 3.7).
 //!
 //! In these cases stock members can differ from one another, and kat from some of them:
 //!
@@ -27,7 +27,7 @@
 use std::fmt;
 
 use crate::engine::{Batch, Engine};
-use crate::store::schema::{META, meta};
+use crate::store::schema::{META_FAMILY, meta};
 
 /// A release of etcd: major, minor and patch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,7 +35,7 @@ pub struct Release(pub [u32; 3]);
 
 /// A change between etcd releases in how an entry is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::store) enum ReleaseChange {
+pub(in crate::store) enum EtcdBehaviourChange {
     /// Changing to an empty password prevents logins; before, the empty password was valid.
     EmptyPasswordLocks,
     /// A permission with an empty key, or an end before its key, is refused instead of stored.
@@ -68,26 +68,26 @@ pub(in crate::store) enum ReleaseChange {
 /// Each behaviour change, with the first etcd release of each minor version that has it. Later
 /// minor versions have it from the start. etcd 3.4 counts as having none, although its last patches
 /// have some.
-const RELEASE_CHANGES: [(ReleaseChange, &[[u32; 3]]); 12] = [
-    (ReleaseChange::EmptyPasswordLocks, &[[3, 5, 0]]),
-    (ReleaseChange::ValidPermissions, &[[3, 5, 8]]),
-    (ReleaseChange::RootRevokes, &[[3, 5, 10]]),
-    (ReleaseChange::NestedPermissions, &[[3, 5, 28], [3, 6, 9]]),
-    (ReleaseChange::PutPermissions, &[[3, 5, 30], [3, 6, 11]]),
-    (ReleaseChange::UpdateKeepsRole, &[[3, 5, 31], [3, 6, 12]]),
-    (ReleaseChange::NestedPutsCost, &[[3, 5, 33], [3, 6, 14], [3, 7, 1]]),
-    (ReleaseChange::AlarmsKeepAuth, &[[3, 5, 36]]),
-    (ReleaseChange::MaxLearners, &[[3, 6, 0]]),
-    (ReleaseChange::UnknownAlarms, &[[3, 6, 0]]),
-    (ReleaseChange::RangesEverywhere, &[[3, 7, 0]]),
-    (ReleaseChange::OrderedIntervals, &[[3, 7, 0]]),
+const BEHAVIOUR_CHANGE_RELEASES: [(EtcdBehaviourChange, &[[u32; 3]]); 12] = [
+    (EtcdBehaviourChange::EmptyPasswordLocks, &[[3, 5, 0]]),
+    (EtcdBehaviourChange::ValidPermissions, &[[3, 5, 8]]),
+    (EtcdBehaviourChange::RootRevokes, &[[3, 5, 10]]),
+    (EtcdBehaviourChange::NestedPermissions, &[[3, 5, 28], [3, 6, 9]]),
+    (EtcdBehaviourChange::PutPermissions, &[[3, 5, 30], [3, 6, 11]]),
+    (EtcdBehaviourChange::UpdateKeepsRole, &[[3, 5, 31], [3, 6, 12]]),
+    (EtcdBehaviourChange::NestedPutsCost, &[[3, 5, 33], [3, 6, 14], [3, 7, 1]]),
+    (EtcdBehaviourChange::AlarmsKeepAuth, &[[3, 5, 36]]),
+    (EtcdBehaviourChange::MaxLearners, &[[3, 6, 0]]),
+    (EtcdBehaviourChange::UnknownAlarms, &[[3, 6, 0]]),
+    (EtcdBehaviourChange::RangesEverywhere, &[[3, 7, 0]]),
+    (EtcdBehaviourChange::OrderedIntervals, &[[3, 7, 0]]),
 ];
 
 /// The changes that decide whether a caller has a permission.
-const AUTH_CHANGES: [ReleaseChange; 3] = [
-    ReleaseChange::NestedPermissions,
-    ReleaseChange::PutPermissions,
-    ReleaseChange::AlarmsKeepAuth,
+const PERMISSION_CHECK_CHANGES: [EtcdBehaviourChange; 3] = [
+    EtcdBehaviourChange::NestedPermissions,
+    EtcdBehaviourChange::PutPermissions,
+    EtcdBehaviourChange::AlarmsKeepAuth,
 ];
 
 impl Release {
@@ -100,7 +100,9 @@ impl Release {
     /// Returns the first release of this minor version that has all the permission checks of the
     /// newest etcd.
     pub fn first_with_all_auth_checks(self) -> Release {
-        let rows = RELEASE_CHANGES.iter().filter(|(change, _)| AUTH_CHANGES.contains(change));
+        let rows = BEHAVIOUR_CHANGE_RELEASES
+            .iter()
+            .filter(|(change, _)| PERMISSION_CHECK_CHANGES.contains(change));
         let firsts = rows.flat_map(|(_, firsts)| firsts.iter().copied().map(Release));
         let own = firsts.filter(|first| first.with_patch(0) == self.with_patch(0));
         own.max().unwrap_or(self.with_patch(0))
@@ -108,7 +110,7 @@ impl Release {
 
     /// Returns whether this release overwrites a member's learner flag when its URLs are updated.
     pub fn overwrites_role(self) -> bool {
-        !Rules::of(self).has(ReleaseChange::UpdateKeepsRole)
+        !ApplyRules::for_release(self).has(EtcdBehaviourChange::UpdateKeepsRole)
     }
 
     fn with_patch(self, patch: u32) -> Release {
@@ -117,14 +119,16 @@ impl Release {
 
     /// Reads the etcd release by whose rules a store applies etcd's entries, if one is recorded.
     pub(in crate::store) fn load(engine: &dyn Engine) -> Option<Release> {
-        Release::parse(std::str::from_utf8(&engine.get(META, meta::STOCK)?).ok()?)
+        Release::parse(
+            std::str::from_utf8(&engine.get(META_FAMILY, meta::STOCK_ETCD_RELEASE)?).ok()?,
+        )
     }
 
     /// Records durably, in a store that is not open, that etcd's entries follow this release's
     /// rules.
     pub fn save(self, engine: &dyn Engine) {
         let mut batch = Batch::default();
-        write(Some(self), &mut batch);
+        write_release_row(Some(self), &mut batch);
         engine.write(batch);
         engine.flush();
     }
@@ -138,17 +142,19 @@ impl fmt::Display for Release {
 }
 
 /// Writes or deletes the row of the etcd release by whose rules a store applies etcd's entries.
-pub(super) fn write(release: Option<Release>, batch: &mut Batch) {
+pub(super) fn write_release_row(release: Option<Release>, batch: &mut Batch) {
     match release {
-        Some(release) => batch.put(META, meta::STOCK, release.to_string().as_bytes()),
-        None => batch.delete(META, meta::STOCK),
+        Some(release) => {
+            batch.put(META_FAMILY, meta::STOCK_ETCD_RELEASE, release.to_string().as_bytes())
+        }
+        None => batch.delete(META_FAMILY, meta::STOCK_ETCD_RELEASE),
     }
 }
 
 /// The set of behaviours, which differ between etcd releases, with which an entry is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::store) struct Rules {
-    /// One bit for each [`ReleaseChange`].
+pub(in crate::store) struct ApplyRules {
+    /// One bit for each [`EtcdBehaviourChange`].
     changes: u16,
     /// Whether the entry is in etcd's form.
     pub(in crate::store) is_etcd: bool,
@@ -156,46 +162,47 @@ pub(in crate::store) struct Rules {
     pub(in crate::store) takes_empty_keys: bool,
 }
 
-impl Rules {
+impl ApplyRules {
     /// The rules for checking the requests of kat's clients.
-    pub(in crate::store) const OWN: Rules =
-        Rules { changes: u16::MAX, is_etcd: false, takes_empty_keys: false };
+    pub(in crate::store) const KAT_REQUESTS: ApplyRules =
+        ApplyRules { changes: u16::MAX, is_etcd: false, takes_empty_keys: false };
 
     /// The rules for applying entries in kat's format. A permission with an empty key still grants
     /// access, because kat 0.2.0 may have applied the same entries that way. Newer members refuse
     /// such a write before they propose it.
-    pub(in crate::store) const OWN_LOG: Rules = Rules { takes_empty_keys: true, ..Rules::OWN };
+    pub(in crate::store) const KAT_LOG_ENTRIES: ApplyRules =
+        ApplyRules { takes_empty_keys: true, ..ApplyRules::KAT_REQUESTS };
 
-    fn of(release: Release) -> Rules {
+    fn for_release(release: Release) -> ApplyRules {
         let has = |firsts: &[[u32; 3]]| {
             let is_first = |first: &[u32; 3]| first[..2] == release.0[..2] && *first <= release.0;
             firsts.iter().any(is_first) || firsts.last().is_some_and(|last| *last <= release.0)
         };
-        let rows = RELEASE_CHANGES.iter().filter(|(_, firsts)| has(firsts));
+        let rows = BEHAVIOUR_CHANGE_RELEASES.iter().filter(|(_, firsts)| has(firsts));
         let changes = rows.fold(0, |changes, (change, _)| changes | (1 << *change as u16));
-        Rules { changes, is_etcd: true, takes_empty_keys: false }
+        ApplyRules { changes, is_etcd: true, takes_empty_keys: false }
     }
 
     /// Returns the rules for the cluster version `version`, when the stock etcd members run the
     /// release `stock`. If `stock` is `None` or older than the cluster version, returns the rules
     /// of that version's newest patch, and at least those of etcd 3.5.
-    pub(super) fn of_cluster(version: Option<&String>, stock: Option<Release>) -> Rules {
-        let first = first_release(version);
+    pub(super) fn for_cluster(version: Option<&String>, stock: Option<Release>) -> ApplyRules {
+        let first = first_patch_release(version);
         let newest = first.max(Release([3, 5, 0])).with_patch(u32::MAX);
-        Rules::of(stock.filter(|stock| *stock >= first).unwrap_or(newest))
+        ApplyRules::for_release(stock.filter(|stock| *stock >= first).unwrap_or(newest))
     }
 
     /// Returns the rules of the oldest release that a cluster version allows.
-    pub(super) fn oldest(version: Option<&String>) -> Rules {
-        Rules::of(first_release(version))
+    pub(super) fn oldest_for_cluster_version(version: Option<&String>) -> ApplyRules {
+        ApplyRules::for_release(first_patch_release(version))
     }
 
-    pub(in crate::store) fn has(self, change: ReleaseChange) -> bool {
+    pub(in crate::store) fn has(self, change: EtcdBehaviourChange) -> bool {
         self.changes & (1 << change as u16) != 0
     }
 }
 
-fn first_release(version: Option<&String>) -> Release {
+fn first_patch_release(version: Option<&String>) -> Release {
     let release = version.and_then(|version| Release::parse(version));
     release.map_or(Release([3, 0, 0]), |release| release.with_patch(0))
 }

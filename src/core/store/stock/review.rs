@@ -8,18 +8,18 @@ use std::io::{self, Read, Seek};
 use bytes::Bytes;
 use prost::Message as _;
 
-use super::apply::drop_ranges;
-use super::decode::{Command, decode};
+use super::apply::drop_top_level_ranges;
+use super::decode::{EtcdCommand, decode_command};
 use super::names;
-use super::releases::{ReleaseChange, Rules};
+use super::releases::{ApplyRules, EtcdBehaviourChange};
 use crate::engine::Batch;
 use crate::engine::bolt::each_row;
 use crate::store::alarm::Alarms;
-use crate::store::auth::{self, AuthStore, ROLE, USER};
+use crate::store::auth::{self, AuthStore, ROLE_KEY_PREFIX, USER_KEY_PREFIX};
 use crate::store::command::{AccountChange, Caller, Request};
 use crate::store::gate::AdmissionCheck;
 use crate::store::lease::Leases;
-use crate::store::permissions::is_valid;
+use crate::store::permissions::is_valid_permission;
 use crate::store::schema::MIGRATED_FORMAT;
 use crate::store::work::PendingEntry;
 use kat_proto::etcdserverpb::alarm_request::AlarmAction;
@@ -33,8 +33,8 @@ use kat_proto::mvccpb::KeyValue;
 /// roles, alarms and leases that decide whether an entry is refused.
 pub struct WalReview<R> {
     database: R,
-    oldest: Rules,
-    newest: Rules,
+    oldest: ApplyRules,
+    newest: ApplyRules,
     accounts: AuthStore,
     alarms: Alarms,
     /// Every key that a lease may have: the keys of the entries so far, and those of the database
@@ -50,11 +50,12 @@ impl<R: Read + Seek> WalReview<R> {
         let (mut accounts, mut alarms) = (AuthStore::default(), Alarms::default());
         each_row(&mut database, &[b"key", b"lease"], |bucket, key, row| {
             let account = |kind| {
-                names::import(kind, key, row).map(|(name, row)| (auth::row_key(kind, &name), row))
+                names::import_account_row(kind, key, row)
+                    .map(|(name, row)| (auth::account_row_key(kind, &name), row))
             };
             let found = match (bucket, key) {
-                (b"authUsers", _) => account(USER),
-                (b"authRoles", _) => account(ROLE),
+                (b"authUsers", _) => account(USER_KEY_PREFIX),
+                (b"authRoles", _) => account(ROLE_KEY_PREFIX),
                 (b"auth", b"authEnabled") if *row == [1] => {
                     Some((auth::AUTH_ENABLED_KEY.to_vec(), Vec::new()))
                 }
@@ -72,12 +73,15 @@ impl<R: Read + Seek> WalReview<R> {
                 _ => None,
             };
             if let Some((key, row)) = found {
-                accounts.load(&key, &row).ok();
+                accounts.load_row(&key, &row).ok();
             }
             Ok(())
         })?;
         accounts.rebuild_permissions();
-        let (oldest, newest) = (Rules::oldest(version), Rules::of_cluster(version, None));
+        let (oldest, newest) = (
+            ApplyRules::oldest_for_cluster_version(version),
+            ApplyRules::for_cluster(version, None),
+        );
         let leases = Leases::default();
         Ok(WalReview { database, oldest, newest, accounts, alarms, leases, has_all_leases: false })
     }
@@ -85,8 +89,8 @@ impl<R: Read + Seek> WalReview<R> {
     /// Returns whether an entry that the database has already applied can be sent to a lagging
     /// member, because every etcd release gives it the same result. The caller checks entries from
     /// the last one backwards, and stops at the first false.
-    pub(crate) fn may_be_sent(&self, data: &Bytes) -> bool {
-        let Some((caller, request)) = self.read(data) else { return true };
+    pub(crate) fn is_safe_to_replicate(&self, data: &Bytes) -> bool {
+        let Some((caller, request)) = self.decode_request(data) else { return true };
         // The entries before a change of alarms or auth saw a different state than the database
         // has.
         let changes_state = match &request {
@@ -95,34 +99,46 @@ impl<R: Read + Seek> WalReview<R> {
                 let matters = match change {
                     AccountChange::Login(_) => false,
                     AccountChange::Disable(_) => true,
-                    _ => self.accounts.is_on(),
+                    _ => self.accounts.is_enabled(),
                 };
-                matters && !self.oldest.has(ReleaseChange::PutPermissions)
+                matters && !self.oldest.has(EtcdBehaviourChange::PutPermissions)
             }
             _ => false,
         };
-        !changes_state && !self.differs(&caller, &request, &unknown_keys(&request))
+        !changes_state
+            && !self.differs_between_releases(
+                &caller,
+                &request,
+                &leases_with_placeholder_key(&request),
+            )
     }
 
     /// Processes the next WAL entry that the database has not applied. Returns whether all etcd
     /// releases give that entry the same result.
-    pub(crate) fn follow(&mut self, data: &Bytes) -> io::Result<bool> {
-        let Some((caller, request)) = self.read(data) else { return Ok(true) };
-        if self.differs(&caller, &request, &unknown_keys(&request)) {
-            self.read_leases()?;
-            if self.differs(&caller, &request, &self.leases) {
+    pub(crate) fn review_next_entry(&mut self, data: &Bytes) -> io::Result<bool> {
+        let Some((caller, request)) = self.decode_request(data) else { return Ok(true) };
+        if self.differs_between_releases(&caller, &request, &leases_with_placeholder_key(&request))
+        {
+            self.load_lease_keys()?;
+            if self.differs_between_releases(&caller, &request, &self.leases) {
                 return Ok(false);
             }
         }
-        for put in writes(&request).0 {
-            attach(&mut self.leases, &put.key, put.lease);
+        for put in possible_writes(&request).0 {
+            attach_key_to_lease(&mut self.leases, &put.key, put.lease);
         }
-        let is_admitted = self.gate(self.newest, &self.leases).admit(&caller, &request).is_ok();
+        let is_admitted =
+            self.admission_check(self.newest, &self.leases).admit(&caller, &request).is_ok();
         match request {
             Request::Alarm(alarm) => drop(self.alarms.apply_request(&alarm, &mut Batch::default())),
             Request::Accounts(log::Accounts { change: Some(change) }) if is_admitted => {
                 self.accounts
-                    .change(change, LogIndex(0), MIGRATED_FORMAT, &mut PendingEntry::default())
+                    .apply_change(
+                        change,
+                        LogIndex(0),
+                        MIGRATED_FORMAT,
+                        &mut PendingEntry::default(),
+                    )
                     .ok();
             }
             _ => {}
@@ -133,7 +149,7 @@ impl<R: Read + Seek> WalReview<R> {
     /// Returns a user who could not log in after the migration, if any: kat's API accepts only
     /// UTF-8 names.
     pub fn locked_out_user(&self) -> Option<String> {
-        let users = self.accounts.users().into_iter().filter(|_| self.accounts.is_on());
+        let users = self.accounts.user_names().into_iter().filter(|_| self.accounts.is_enabled());
         let names = users.map(|name| names::unescape(name.as_bytes()).into_owned());
         let mut invalid = names.filter(|name| std::str::from_utf8(name).is_err());
         invalid.next().map(|name| name.escape_ascii().to_string())
@@ -141,29 +157,34 @@ impl<R: Read + Seek> WalReview<R> {
 
     /// Decodes an entry's caller and request. Up to etcd 3.6, drops a txn's top-level ranges, as
     /// the members do that did not receive the request from the client.
-    fn read(&self, data: &Bytes) -> Option<(Caller, Request)> {
-        let Command { caller, mut request, .. } = decode(data).ok()??;
+    fn decode_request(&self, data: &Bytes) -> Option<(Caller, Request)> {
+        let EtcdCommand { caller, mut request, .. } = decode_command(data).ok()??;
         if let Request::Txn(txn) = &mut request
-            && !self.newest.has(ReleaseChange::RangesEverywhere)
+            && !self.newest.has(EtcdBehaviourChange::RangesEverywhere)
         {
-            drop_ranges(txn);
+            drop_top_level_ranges(txn);
         }
         Some((caller, request))
     }
 
-    fn differs(&self, caller: &Caller, request: &Request, leases: &Leases) -> bool {
-        let admits = |rules| self.gate(rules, leases).admit(caller, request).is_ok();
+    fn differs_between_releases(
+        &self,
+        caller: &Caller,
+        request: &Request,
+        leases: &Leases,
+    ) -> bool {
+        let admits = |rules| self.admission_check(rules, leases).admit(caller, request).is_ok();
         let needs = match request {
-            Request::Txn(_) if writes(request) == (Vec::new(), false) => return false,
+            Request::Txn(_) if possible_writes(request) == (Vec::new(), false) => return false,
             Request::Accounts(log::Accounts { change: Some(change) }) => match change {
                 AccountChange::RoleGrantPermission(grant) => grant
                     .perm
                     .as_ref()
-                    .filter(|it| !is_valid(it))
-                    .map(|_| ReleaseChange::ValidPermissions),
+                    .filter(|it| !is_valid_permission(it))
+                    .map(|_| EtcdBehaviourChange::ValidPermissions),
                 AccountChange::UserChangePassword(it) => {
                     let is_empty = it.password.is_empty() && it.hashed_password.is_empty();
-                    is_empty.then_some(ReleaseChange::EmptyPasswordLocks)
+                    is_empty.then_some(EtcdBehaviourChange::EmptyPasswordLocks)
                 }
                 _ => None,
             },
@@ -173,11 +194,11 @@ impl<R: Read + Seek> WalReview<R> {
         admits(self.oldest) != admits(self.newest) || is_changed && admits(self.oldest)
     }
 
-    fn gate<'a>(&'a self, rules: Rules, leases: &'a Leases) -> AdmissionCheck<'a> {
+    fn admission_check<'a>(&'a self, rules: ApplyRules, leases: &'a Leases) -> AdmissionCheck<'a> {
         AdmissionCheck { accounts: &self.accounts, alarms: &self.alarms, leases, rules }
     }
 
-    fn read_leases(&mut self) -> io::Result<()> {
+    fn load_lease_keys(&mut self) -> io::Result<()> {
         if std::mem::replace(&mut self.has_all_leases, true) {
             return Ok(());
         }
@@ -186,7 +207,7 @@ impl<R: Read + Seek> WalReview<R> {
             if bucket == b"key"
                 && let Ok(kv) = KeyValue::decode(row)
             {
-                attach(leases, &kv.key, kv.lease);
+                attach_key_to_lease(leases, &kv.key, kv.lease);
             }
             Ok(())
         })
@@ -195,18 +216,18 @@ impl<R: Read + Seek> WalReview<R> {
 
 /// Returns the leases that a request refers to, each with the empty key attached. No permission
 /// covers that key, so it is the worst case for a lease whose keys are unknown.
-fn unknown_keys(request: &Request) -> Leases {
+fn leases_with_placeholder_key(request: &Request) -> Leases {
     let mut leases = Leases::default();
     if let Request::LeaseRevoke(revoke) = request {
-        attach(&mut leases, b"", revoke.id);
+        attach_key_to_lease(&mut leases, b"", revoke.id);
     }
-    for put in writes(request).0 {
-        attach(&mut leases, b"", put.lease);
+    for put in possible_writes(request).0 {
+        attach_key_to_lease(&mut leases, b"", put.lease);
     }
     leases
 }
 
-fn attach(leases: &mut Leases, key: &[u8], id: i64) {
+fn attach_key_to_lease(leases: &mut Leases, key: &[u8], id: i64) {
     if id != 0 {
         leases.grant(LeaseGrantRequest { ttl: 1, id }, &mut Batch::default()).ok();
         leases.move_key(key, 0, id);
@@ -214,7 +235,7 @@ fn attach(leases: &mut Leases, key: &[u8], id: i64) {
 }
 
 /// Returns the puts that a request may make, and whether it is a txn that may delete.
-fn writes(request: &Request) -> (Vec<&PutRequest>, bool) {
+fn possible_writes(request: &Request) -> (Vec<&PutRequest>, bool) {
     let (mut puts, mut deletes, mut txns) = (Vec::new(), false, Vec::new());
     match request {
         Request::Put(put) => puts.push(put),

@@ -18,13 +18,13 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use super::apply::Limits;
-use super::decode::{Attributes, UnreadableEtcdData, decode, malformed};
-use super::votes::{MembershipStep, RaftConfiguration};
+use super::decode::{UnreadableEtcdData, V2MemberAttributes, decode_command, malformed_data_error};
+use super::votes::{ConfChangeEffect, RaftConfState};
 use crate::engine::Batch;
 use crate::store::command::Request;
 use crate::store::members::Members;
-use crate::store::snapshot::export::release;
-use crate::store::snapshot::import::{MEMBERS_MAX, member_id};
+use crate::store::snapshot::export::parse_major_minor;
+use crate::store::snapshot::import::{SNAPSHOT_MEMBERS_MAX, parse_member_id};
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::MemberId;
 use kat_proto::kat::peer;
@@ -43,7 +43,7 @@ pub enum LearnerFlagOnUpdate {
 
 #[derive(Deserialize, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Tree<R> {
+struct V2Store<R> {
     root: R,
     #[serde(default)]
     current_version: u32,
@@ -51,7 +51,7 @@ struct Tree<R> {
 
 /// A directory of the v2 store. The type `T` decides how much of its children is decoded.
 #[derive(Default, Deserialize)]
-struct Directory<T> {
+struct V2Directory<T> {
     #[serde(rename = "Children")]
     children: Option<T>,
 }
@@ -62,25 +62,26 @@ struct Directory<T> {
 #[serde(default)]
 struct V2Root {
     #[serde(rename = "0")]
-    cluster: Node,
+    cluster: V2Node,
     #[serde(rename = "1")]
-    keys: Directory<BTreeMap<String, IgnoredAny>>,
+    keys: V2Directory<BTreeMap<String, IgnoredAny>>,
 }
 
 impl V2Root {
-    fn read(json: &[u8]) -> Result<V2Root, UnreadableEtcdData> {
-        let tree: Tree<Directory<V2Root>> = serde_json::from_slice(json).map_err(malformed)?;
+    fn from_json(json: &[u8]) -> Result<V2Root, UnreadableEtcdData> {
+        let tree: V2Store<V2Directory<V2Root>> =
+            serde_json::from_slice(json).map_err(malformed_data_error)?;
         Ok(tree.root.children.unwrap_or_default())
     }
 }
 
 #[derive(Default, Deserialize, Serialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct Node {
+struct V2Node {
     path: String,
     value: String,
     /// A directory's children by name; `null` in a leaf.
-    children: Option<BTreeMap<String, Node>>,
+    children: Option<BTreeMap<String, V2Node>>,
 }
 
 #[derive(Default, Deserialize, Serialize)]
@@ -91,29 +92,29 @@ struct RaftAttributes {
     is_learner: bool,
 }
 
-impl Node {
-    fn find(&self, path: &[&str]) -> Option<&Node> {
+impl V2Node {
+    fn find(&self, path: &[&str]) -> Option<&V2Node> {
         path.iter().try_fold(self, |node, name| node.children.as_ref()?.get(*name))
     }
 
-    fn list(&self, path: &[&str]) -> impl Iterator<Item = (&String, &Node)> {
+    fn children_at(&self, path: &[&str]) -> impl Iterator<Item = (&String, &V2Node)> {
         self.find(path).and_then(|node| node.children.as_ref()).into_iter().flatten()
     }
 
-    fn parse<T: Default + for<'a> Deserialize<'a>>(
+    fn parse_child_json<T: Default + for<'a> Deserialize<'a>>(
         &self,
         name: &str,
     ) -> Result<T, UnreadableEtcdData> {
         let Some(leaf) = self.find(&[name]) else { return Ok(T::default()) };
-        serde_json::from_str(&leaf.value).map_err(malformed)
+        serde_json::from_str(&leaf.value).map_err(malformed_data_error)
     }
 
     /// Returns the node at a path, and creates it as a leaf if it does not exist.
-    fn create(&mut self, path: &[&str]) -> &mut Node {
+    fn get_or_create(&mut self, path: &[&str]) -> &mut V2Node {
         path.iter().fold(self, |node, name| {
             let path = format!("{}/{name}", node.path.trim_end_matches('/'));
             let child = node.children.get_or_insert_default().entry((*name).to_owned());
-            child.or_insert(Node { path, ..Node::default() })
+            child.or_insert(V2Node { path, ..V2Node::default() })
         })
     }
 }
@@ -123,48 +124,57 @@ impl Roster {
         let mut members = Members::default();
         all.into_iter().for_each(|member| members.insert(member));
         let mut roster = Roster(members);
-        roster.set_version(version);
+        roster.set_cluster_version(version);
         roster
     }
 
     /// Reads the members from the v2 store in a leader's snapshot, and takes their learner flags
-    /// from the snapshot's `ConfState`. Keys of the v2 API are ignored.
+    /// from the snapshot's `EtcdConfStateJson`. Keys of the v2 API are ignored.
     pub(crate) fn from_snapshot(snapshot: &peer::Snapshot) -> Result<Roster, UnreadableEtcdData> {
-        let mut roster = Roster::from_node(&V2Root::read(&snapshot.data)?.cluster)?;
-        if let Some(votes) = RaftConfiguration::of_snapshot(snapshot) {
-            votes.assign(roster.members()).into_iter().for_each(|member| roster.set(member));
+        let mut roster =
+            Roster::from_cluster_directory(&V2Root::from_json(&snapshot.data)?.cluster)?;
+        if let Some(votes) = RaftConfState::from_snapshot(snapshot) {
+            votes
+                .members_with_raft_roles(roster.members())
+                .into_iter()
+                .for_each(|member| roster.upsert_member(member));
         }
         Ok(roster)
     }
 
     /// Reads the members from a v2 store's JSON. Fails if the store has keys of the v2 API.
     pub fn from_json(json: &[u8]) -> Result<Roster, UnreadableEtcdData> {
-        let V2Root { cluster, keys } = V2Root::read(json)?;
+        let V2Root { cluster, keys } = V2Root::from_json(json)?;
         if keys.children.is_some_and(|keys| !keys.is_empty()) {
             return Err(UnreadableEtcdData::V2Data);
         }
-        Roster::from_node(&cluster)
+        Roster::from_cluster_directory(&cluster)
     }
 
     /// Reads the members and the cluster version from the v2 store's directory `/0`.
-    fn from_node(cluster: &Node) -> Result<Roster, UnreadableEtcdData> {
-        if cluster.list(&["members"]).count() > MEMBERS_MAX {
-            return Err(malformed("it has too many members"));
+    fn from_cluster_directory(cluster: &V2Node) -> Result<Roster, UnreadableEtcdData> {
+        if cluster.children_at(&["members"]).count() > SNAPSHOT_MEMBERS_MAX {
+            return Err(malformed_data_error("it has too many members"));
         }
-        let id = |name: &str| member_id(name.as_bytes()).ok_or_else(|| malformed("bad member id"));
+        let id = |name: &str| {
+            parse_member_id(name.as_bytes()).ok_or_else(|| malformed_data_error("bad member id"))
+        };
         let mut members = Members::default();
-        for (name, node) in cluster.list(&["members"]) {
-            let RaftAttributes { peer_urls, is_learner } = node.parse("raftAttributes")?;
+        for (name, node) in cluster.children_at(&["members"]) {
+            let RaftAttributes { peer_urls, is_learner } =
+                node.parse_child_json("raftAttributes")?;
             let (id, peer_ur_ls) = (id(name)?, peer_urls.unwrap_or_default());
-            let Attributes { name, client_urls: client_ur_ls } = node.parse("attributes")?;
+            let V2MemberAttributes { name, client_urls: client_ur_ls } =
+                node.parse_child_json("attributes")?;
             members.insert(Member { id, name, peer_ur_ls, client_ur_ls, is_learner });
         }
-        for (name, _) in cluster.list(&["removed_members"]) {
+        for (name, _) in cluster.children_at(&["removed_members"]) {
             members.insert_removed(MemberId(id(name)?));
         }
-        if let Some(Node { value, .. }) = cluster.find(&["version"]) {
-            release(value.as_bytes()).ok_or_else(|| malformed("bad cluster version"))?;
-            members.load_version(value.as_bytes());
+        if let Some(V2Node { value, .. }) = cluster.find(&["version"]) {
+            parse_major_minor(value.as_bytes())
+                .ok_or_else(|| malformed_data_error("bad cluster version"))?;
+            members.load_cluster_version(value.as_bytes());
         }
         Ok(Roster(members))
     }
@@ -174,57 +184,57 @@ impl Roster {
         fn json(value: &impl Serialize) -> String {
             serde_json::to_string(value).expect("text and lists are JSON")
         }
-        let mut root = Node { path: "/".to_owned(), ..Node::default() };
+        let mut root = V2Node { path: "/".to_owned(), ..V2Node::default() };
         for directory in [&["0"][..], &["0", "members"], &["1"]] {
-            root.create(directory).children.get_or_insert_default();
+            root.get_or_create(directory).children.get_or_insert_default();
         }
         for Member { id, name, peer_ur_ls, client_ur_ls, is_learner } in self.members() {
-            let node = root.create(&["0", "members", &format!("{id:x}")]);
+            let node = root.get_or_create(&["0", "members", &format!("{id:x}")]);
             let raft = RaftAttributes { peer_urls: Some(peer_ur_ls), is_learner };
-            node.create(&["raftAttributes"]).value = json(&raft);
-            let attributes = Attributes { name, client_urls: client_ur_ls };
-            node.create(&["attributes"]).value = json(&attributes);
+            node.get_or_create(&["raftAttributes"]).value = json(&raft);
+            let attributes = V2MemberAttributes { name, client_urls: client_ur_ls };
+            node.get_or_create(&["attributes"]).value = json(&attributes);
         }
-        for id in self.0.removed() {
-            root.create(&["0", "removed_members", &format!("{:x}", id.0)]);
+        for id in self.0.removed_ids() {
+            root.get_or_create(&["0", "removed_members", &format!("{:x}", id.0)]);
         }
-        if let Some(version) = self.0.version() {
-            version.clone_into(&mut root.create(&["0", "version"]).value);
+        if let Some(version) = self.0.cluster_version() {
+            version.clone_into(&mut root.get_or_create(&["0", "version"]).value);
         }
-        json(&Tree { root, current_version: 2 }).into_bytes()
+        json(&V2Store { root, current_version: 2 }).into_bytes()
     }
 
     /// Applies an entry to the member list and to the raft configuration `votes`, if it changes the
     /// members or the cluster version. An entry that the member list rejects changes nothing.
-    pub(crate) fn follow(
+    pub(crate) fn apply_with_conf_state(
         &mut self,
-        votes: &mut RaftConfiguration,
+        votes: &mut RaftConfState,
         data: &Bytes,
         limits: Limits,
         updates: LearnerFlagOnUpdate,
     ) -> Result<(), UnreadableEtcdData> {
-        let is_accepted = self.apply(data, limits)?;
-        let Some((id, step)) = MembershipStep::read(data).filter(|_| is_accepted) else {
+        let is_accepted = self.apply_entry(data, limits)?;
+        let Some((id, step)) = ConfChangeEffect::from_entry(data).filter(|_| is_accepted) else {
             return Ok(());
         };
-        votes.follow(id, step);
-        if let (MembershipStep::Update { is_learner }, LearnerFlagOnUpdate::OverwriteRole) =
+        votes.apply_conf_change(id, step);
+        if let (ConfChangeEffect::Update { is_learner }, LearnerFlagOnUpdate::OverwriteRole) =
             (step, updates)
             && let Some(member) = self.members().into_iter().find(|member| member.id == id.0)
         {
-            self.set(Member { is_learner, ..member });
+            self.upsert_member(Member { is_learner, ..member });
         }
         Ok(())
     }
 
     /// Applies an entry to the member list. Returns whether the entry was an accepted change of the
     /// members or the cluster version.
-    pub(crate) fn apply(
+    pub(crate) fn apply_entry(
         &mut self,
         data: &Bytes,
         limits: Limits,
     ) -> Result<bool, UnreadableEtcdData> {
-        let Some(mut command) = decode(data)? else { return Ok(false) };
+        let Some(mut command) = decode_command(data)? else { return Ok(false) };
         limits.apply_to(&self.0, &mut command.request);
         let unused = &mut Batch::default();
         Ok(match command.request {
@@ -235,17 +245,17 @@ impl Roster {
             Request::MemberAttributes(attributes) => {
                 self.0.set_attributes(attributes, unused).is_ok()
             }
-            request => self.0.change(request, unused).is_ok(),
+            request => self.0.apply_change(request, unused).is_ok(),
         })
     }
 
     /// Sets the cluster version, unless `version` is `None`.
-    pub(crate) fn set_version(&mut self, version: Option<&String>) {
-        version.into_iter().for_each(|version| self.0.load_version(version.as_bytes()));
+    pub(crate) fn set_cluster_version(&mut self, version: Option<&String>) {
+        version.into_iter().for_each(|version| self.0.load_cluster_version(version.as_bytes()));
     }
 
     /// Adds or replaces a member, without any check.
-    pub(crate) fn set(&mut self, member: Member) {
+    pub(crate) fn upsert_member(&mut self, member: Member) {
         self.0.insert(member);
     }
 
@@ -254,7 +264,7 @@ impl Roster {
     }
 
     pub fn version(&self) -> Option<&String> {
-        self.0.version()
+        self.0.cluster_version()
     }
 }
 

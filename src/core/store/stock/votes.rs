@@ -1,4 +1,4 @@
-//! [`RaftConfiguration`]: the voters and learners in the raft configuration of stock etcd.
+//! [`RaftConfState`]: the voters and learners in the raft configuration of stock etcd.
 //!
 //! kat's member list is its raft configuration. etcd keeps the two apart, and they can differ:
 //!
@@ -26,11 +26,11 @@ use kat_proto::kat::peer;
 
 /// The members of a raft configuration, and whether each has a vote.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct RaftConfiguration(BTreeMap<MemberId, bool>);
+pub(crate) struct RaftConfState(BTreeMap<MemberId, bool>);
 
 /// The effect on raft's configuration of a membership change that etcd accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum MembershipStep {
+pub(super) enum ConfChangeEffect {
     Add {
         has_vote: bool,
     },
@@ -45,46 +45,46 @@ pub(super) enum MembershipStep {
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct Flags {
+struct ConfChangeFlags {
     is_promote: bool,
     is_learner: bool,
 }
 
-impl MembershipStep {
+impl ConfChangeEffect {
     /// Decodes the member and the effect of an entry of etcd; `None` if it is not a membership
     /// change.
-    pub(super) fn read(data: &Bytes) -> Option<(MemberId, MembershipStep)> {
+    pub(super) fn from_entry(data: &Bytes) -> Option<(MemberId, ConfChangeEffect)> {
         let change = ConfChange::decode(data.strip_prefix(&[CONF_CHANGE_TAG])?).ok()?;
-        let Flags { is_promote, is_learner } =
+        let ConfChangeFlags { is_promote, is_learner } =
             serde_json::from_slice(&change.context).unwrap_or_default();
         let step = match Kind::try_from(change.kind.unwrap_or_default()).ok()? {
-            Kind::AddVoter if is_promote => MembershipStep::Promote,
-            Kind::AddVoter => MembershipStep::Add { has_vote: true },
-            Kind::AddLearner => MembershipStep::Add { has_vote: false },
-            Kind::Remove => MembershipStep::Remove,
-            Kind::Update => MembershipStep::Update { is_learner },
+            Kind::AddVoter if is_promote => ConfChangeEffect::Promote,
+            Kind::AddVoter => ConfChangeEffect::Add { has_vote: true },
+            Kind::AddLearner => ConfChangeEffect::Add { has_vote: false },
+            Kind::Remove => ConfChangeEffect::Remove,
+            Kind::Update => ConfChangeEffect::Update { is_learner },
         };
         Some((MemberId(change.member), step))
     }
 }
 
-impl RaftConfiguration {
+impl RaftConfState {
     /// Creates a raft configuration; `None` if there is no voter, which means that it is unknown.
-    pub(crate) fn new(voters: &[u64], learners: &[u64]) -> Option<RaftConfiguration> {
+    pub(crate) fn new(voters: &[u64], learners: &[u64]) -> Option<RaftConfState> {
         let learners = learners.iter().map(|id| (MemberId(*id), false));
         let all = learners.chain(voters.iter().map(|id| (MemberId(*id), true)));
-        (!voters.is_empty()).then(|| RaftConfiguration(all.collect()))
+        (!voters.is_empty()).then(|| RaftConfState(all.collect()))
     }
 
     /// Returns the configuration of a raft snapshot.
-    pub(crate) fn of_snapshot(snapshot: &peer::Snapshot) -> Option<RaftConfiguration> {
+    pub(crate) fn from_snapshot(snapshot: &peer::Snapshot) -> Option<RaftConfState> {
         let raft = snapshot.metadata.as_ref()?.conf_state.as_ref()?;
-        RaftConfiguration::new(&raft.voters, &raft.learners)
+        RaftConfState::new(&raft.voters, &raft.learners)
     }
 
     /// Derives a raft configuration from the learner flags in a member list.
-    pub(crate) fn of_list(members: &[Member]) -> RaftConfiguration {
-        RaftConfiguration(
+    pub(crate) fn from_member_list(members: &[Member]) -> RaftConfState {
+        RaftConfState(
             members.iter().map(|member| (MemberId(member.id), !member.is_learner)).collect(),
         )
     }
@@ -93,59 +93,59 @@ impl RaftConfiguration {
         self.0.iter().filter(|(_, has_vote)| **has_vote).map(|(id, _)| *id)
     }
 
-    pub(super) fn follow(&mut self, id: MemberId, step: MembershipStep) {
+    pub(super) fn apply_conf_change(&mut self, id: MemberId, step: ConfChangeEffect) {
         match step {
-            MembershipStep::Add { has_vote } => drop(self.0.entry(id).or_insert(has_vote)),
-            MembershipStep::Promote => drop(self.0.insert(id, true)),
-            MembershipStep::Remove => drop(self.0.remove(&id)),
-            MembershipStep::Update { .. } => {}
+            ConfChangeEffect::Add { has_vote } => drop(self.0.entry(id).or_insert(has_vote)),
+            ConfChangeEffect::Promote => drop(self.0.insert(id, true)),
+            ConfChangeEffect::Remove => drop(self.0.remove(&id)),
+            ConfChangeEffect::Update { .. } => {}
         }
     }
 
     /// Replays an entry that a database has already applied. The database's member `list` shows
     /// whether an addition was accepted, and its `recorded` configuration whether a promotion was.
-    pub(crate) fn follow_applied(
+    pub(crate) fn replay_applied_entry(
         &mut self,
         data: &Bytes,
         list: &[Member],
-        recorded: &RaftConfiguration,
+        recorded: &RaftConfState,
     ) {
-        let Some((id, step)) = MembershipStep::read(data) else { return };
+        let Some((id, step)) = ConfChangeEffect::from_entry(data) else { return };
         let is_accepted = match step {
-            MembershipStep::Add { .. } => list.iter().any(|member| member.id == id.0),
-            MembershipStep::Promote => {
+            ConfChangeEffect::Add { .. } => list.iter().any(|member| member.id == id.0),
+            ConfChangeEffect::Promote => {
                 self.0.contains_key(&id) && recorded.0.get(&id) != Some(&false)
             }
-            MembershipStep::Remove | MembershipStep::Update { .. } => true,
+            ConfChangeEffect::Remove | ConfChangeEffect::Update { .. } => true,
         };
         if is_accepted {
-            self.follow(id, step);
+            self.apply_conf_change(id, step);
         }
     }
 
     /// Accounts for membership changes that are no longer in the WAL. Members in the database's
     /// `list` get their role from its `recorded` configuration, and all others count as removed.
-    pub(crate) fn catch_up(&mut self, list: &[Member], recorded: &RaftConfiguration) {
+    pub(crate) fn reconcile_with_database(&mut self, list: &[Member], recorded: &RaftConfState) {
         self.0.extend(&recorded.0);
         self.0.retain(|id, _| list.iter().any(|member| member.id == id.0));
         if self.0.is_empty() {
-            *self = RaftConfiguration::of_list(list);
+            *self = RaftConfState::from_member_list(list);
         }
     }
 
     /// Returns the members in `list` that are not in the raft configuration.
-    pub(crate) fn unknown_members(&self, list: &[Member]) -> Vec<MemberId> {
+    pub(crate) fn members_missing_from_raft(&self, list: &[Member]) -> Vec<MemberId> {
         let ids = list.iter().map(|member| MemberId(member.id));
         ids.filter(|id| !self.0.contains_key(id)).collect()
     }
 
     /// Returns a voter of the raft configuration that is missing from `list`, if any.
-    pub(crate) fn unlisted_voter(&self, list: &[Member]) -> Option<MemberId> {
+    pub(crate) fn voter_missing_from_list(&self, list: &[Member]) -> Option<MemberId> {
         self.voters().find(|id| list.iter().all(|member| member.id != id.0))
     }
 
     /// Returns the members of `list` that are in the raft configuration, with raft's learner flags.
-    pub(crate) fn assign(&self, list: Vec<Member>) -> Vec<Member> {
+    pub(crate) fn members_with_raft_roles(&self, list: Vec<Member>) -> Vec<Member> {
         let assign = |member: Member| {
             Some(Member { is_learner: !*self.0.get(&MemberId(member.id))?, ..member })
         };
@@ -156,9 +156,11 @@ impl RaftConfiguration {
 impl Store {
     /// Records an applied peer URL update in etcd's format, for [`Reader::mislisted_members`].
     /// Ignores other entries.
-    pub(in crate::store) fn note_update(&self, data: &Bytes) {
-        if let Some((id, MembershipStep::Update { is_learner })) = MembershipStep::read(data) {
-            self.shared.state.write().members.note_update(id, is_learner);
+    pub(in crate::store) fn record_etcd_member_update(&self, data: &Bytes) {
+        if let Some((id, ConfChangeEffect::Update { is_learner })) =
+            ConfChangeEffect::from_entry(data)
+        {
+            self.shared.state.write().members.record_etcd_member_update(id, is_learner);
         }
     }
 }
@@ -168,14 +170,14 @@ impl Reader {
     /// update. Only updates since this member started count.
     #[doc(hidden)]
     pub fn mislisted_members(&self) -> Vec<MemberId> {
-        self.shared().state.read().members.mislisted().collect()
+        self.shared_store().state.read().members.learners_listed_as_voters().collect()
     }
 
     /// Returns the peer URLs from a member's last update through stock etcd; `None` if there was
     /// none since this member started.
     #[doc(hidden)]
     pub fn requested_urls(&self, id: MemberId) -> Option<Vec<String>> {
-        self.shared().state.read().members.requested_urls(id)
+        self.shared_store().state.read().members.requested_peer_urls(id)
     }
 }
 
@@ -225,8 +227,8 @@ mod tests {
             let update = MemberUpdate { member: 2, peer_urls: vec!["older".to_owned()] };
             let update = own(&store, Request::MemberUpdate(update));
             assert_eq!(
-                MembershipStep::read(&update),
-                Some((MemberId(2), MembershipStep::Update { is_learner: true }))
+                ConfChangeEffect::from_entry(&update),
+                Some((MemberId(2), ConfChangeEffect::Update { is_learner: true }))
             );
             apply(&mut store, &update);
             assert!(store.reader().mislisted_members().is_empty());

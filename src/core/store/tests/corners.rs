@@ -6,7 +6,7 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use crate::engine::{Batch, Engine, Family, Memory};
-use crate::store::read::hash::HashWalk;
+use crate::store::read::hash::HashKvScan;
 use crate::store::{
     AppliedEntry, Caller, CommandOutcome, ENGINE, Genesis, Options, Rejection, Reply, Request,
     Store, append_command, begin_entry,
@@ -158,10 +158,10 @@ fn a_purge_leaves_a_hash_under_way_what_belongs_to_its_compact_revision() {
     let reader = fixture.store.reader();
     let expected = reader.hash_kv(0).unwrap();
     assert_eq!((expected.compact_revision, expected.revision), (3, 7));
-    let mut walk = HashWalk::new(&fixture.store.shared, 0).unwrap();
-    walk.slice(1);
+    let mut walk = HashKvScan::new(&fixture.store.shared, 0).unwrap();
+    walk.hash_next_rows(1);
     fixture.one(compact(7)).unwrap();
-    while walk.slice(1) {
+    while walk.hash_next_rows(1) {
         fixture.store.purge();
     }
     assert_eq!(walk.finish(), expected);

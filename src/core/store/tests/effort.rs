@@ -34,7 +34,7 @@ fn on_failure(op: Op) -> pb::TxnRequest {
 #[test]
 fn short_requests_that_touch_many_keys_cost_much() {
     let reader = filled().store.reader();
-    let effort = |request: Request| reader.effort(&request).unwrap();
+    let effort = |request: Request| reader.estimate_command_price(&request).unwrap();
     let list = |limit| {
         let all = pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
         let nested = on_failure(Op::RequestRange(pb::RangeRequest { limit, ..all }));
@@ -53,7 +53,7 @@ fn short_requests_that_touch_many_keys_cost_much() {
     }
     let by_index = effort(compare(CompareTarget::Mod, "l"));
     assert!(small < by_index && 10 * by_index < effort(compare(CompareTarget::Value, "l")));
-    assert_eq!(reader.effort(&compact(1)), None);
+    assert_eq!(reader.estimate_command_price(&compact(1)), None);
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn a_short_request_for_one_large_value_costs_its_size() {
             Request::Txn(on_failure(Op::RequestPut(kept))),
             Request::Txn(on_failure(Op::RequestRange(get))),
         ]
-        .map(|request| fixture.store.reader().effort(&request).unwrap())
+        .map(|request| fixture.store.reader().estimate_command_price(&request).unwrap())
     };
     assert!(efforts("large").iter().all(|effort| *effort > 256 << 10), "{:?}", efforts("large"));
     assert!(efforts("small").iter().all(|effort| *effort < 4 << 10), "{:?}", efforts("small"));
@@ -148,7 +148,7 @@ fn no_response_and_no_deletion_is_larger_than_its_estimate() {
         for cost in estimates.map(|estimate| estimate.cost) {
             assert!(sizes.len() <= cost.held, "{txn:?}: {cost:?}");
             assert!(sizes.iter().sum::<usize>() <= cost.held_bytes, "{txn:?}: {cost:?}");
-            assert!(Cost::done_since(before).writes <= cost.writes, "{txn:?}: {cost:?}");
+            assert!(Cost::thread_work_since(before).writes <= cost.writes, "{txn:?}: {cost:?}");
         }
     }
 }

@@ -281,8 +281,10 @@ fn rows_that_would_do_harm_later_are_refused() {
     };
     let many = u64::from(u32::MAX) + 1;
     let far = i64::MAX / 2;
-    let lease =
-        |id| crate::store::snapshot::export::Lease { id, ttl: 1, remaining_ttl: 0 }.encode_to_vec();
+    let lease = |id| {
+        crate::store::snapshot::export::EtcdLeaseRow { id, ttl: 1, remaining_ttl: 0 }
+            .encode_to_vec()
+    };
     let eight = |number: i64| number.to_be_bytes().to_vec();
     let rows: [(&str, Vec<u8>, Vec<u8>); 17] = [
         ("key", b"short".to_vec(), vec![]),

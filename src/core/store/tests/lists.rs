@@ -9,7 +9,7 @@ use prost::Message as _;
 
 use super::corners::{Fixture, compact, delete, put};
 use crate::engine::Engine as _;
-use crate::store::schema::REVISIONS;
+use crate::store::schema::REVISIONS_FAMILY;
 use crate::store::{Options, RangeRows, Reader, Rejection, Request, Store, Weight};
 use kat_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kat_proto::etcdserverpb::request_op::Request as Op;
@@ -99,7 +99,7 @@ fn a_list_stays_as_it_was_measured_while_its_keys_change() {
 /// Rows of a store.
 fn rows(fixture: &Fixture) -> usize {
     let mut count = 0;
-    fixture.engine.scan(REVISIONS, &[], None, &mut |_, _| {
+    fixture.engine.scan(REVISIONS_FAMILY, &[], None, &mut |_, _| {
         count += 1;
         ControlFlow::Continue(())
     });

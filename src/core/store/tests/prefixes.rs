@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use super::corners::{Fixture, compact, delete, put};
 use crate::engine::{Engine as _, Memory};
 use crate::store::rows::stored::StoredRow;
-use crate::store::schema::{REVISIONS, ROW_OVERHEAD_BYTES};
+use crate::store::schema::{REVISIONS_FAMILY, ROW_OVERHEAD_BYTES};
 use crate::store::{ENGINE, Growth, Options, PrefixRow, RangeSize, SizeSample, Store, key_text};
 use kat_proto::ids::ClusterId;
 
@@ -77,11 +77,11 @@ fn the_history_is_measured_apart_from_the_live_keys() {
 /// The key of each row in the engine, its bytes, and whether it is live.
 fn scan(fixture: &Fixture) -> Vec<(Vec<u8>, u64, bool)> {
     let mut rows = Vec::new();
-    fixture.engine.scan(REVISIONS, &[], None, &mut |key, row| {
-        let (version, row) = StoredRow::of(key, row);
+    fixture.engine.scan(REVISIONS_FAMILY, &[], None, &mut |key, row| {
+        let (version, row) = StoredRow::parse_with_version(key, row);
         rows.push((
             row.body.key.to_vec(),
-            (ROW_OVERHEAD_BYTES + row.whole_len()) as u64,
+            (ROW_OVERHEAD_BYTES + row.uncompressed_len()) as u64,
             !version.deleted,
         ));
         ControlFlow::Continue(())

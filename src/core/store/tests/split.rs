@@ -9,8 +9,11 @@ use sha2::{Digest as _, Sha256};
 
 use super::corners::{Fixture, compact, delete, everything, put};
 use crate::engine::{Batch, Engine, Family, Memory, Rocks, ScrubError};
-use crate::store::rows::stored::put_joined;
-use crate::store::schema::{REVISIONS, SPLIT_FORMAT, SPLIT_STREAM_FORMAT, VALUES, revision_start};
+use crate::store::rows::stored::import_stub_and_value;
+use crate::store::schema::{
+    COMPRESSED_STREAM_FORMAT, REVISIONS_FAMILY, SPLIT_ROWS_FORMAT, VALUES_FAMILY,
+    revision_start_key,
+};
 use crate::store::{ENGINE, KeyRange, Options, Reader, Request, Store};
 use kat_proto::etcdserverpb::PutRequest;
 use kat_proto::ids::{ClusterId, Revision};
@@ -48,9 +51,9 @@ fn seen(reader: &Reader) -> impl PartialEq + use<> {
     let from = Revision(reader.compact_revision().max(1));
     let ranges =
         [("\0", "\0"), ("1", "3")].map(|(key, end)| KeyRange::new(&key.into(), &end.into()));
-    let held = reader.hold_history(from.0).unwrap();
+    let held = reader.retain_history(from.0).unwrap();
     let histories =
-        ranges.map(|it| (reader.history(&it, from, 9000), held.history(&it, from.0, 30_000)));
+        ranges.map(|it| (reader.history(&it, from, 9000), held.read_events(&it, from.0, 30_000)));
     (reader.range(&everything()), reader.hash_kv(0), histories)
 }
 
@@ -67,7 +70,7 @@ proptest! {
     #[test]
     fn a_store_that_converts_equals_one_that_does_not(
         steps in prop::collection::vec((0..14u8, 0..5u8), 1..60),
-        format in SPLIT_FORMAT..=SPLIT_STREAM_FORMAT,
+        format in SPLIT_ROWS_FORMAT..=COMPRESSED_STREAM_FORMAT,
     ) {
         let [mut whole, mut split] = [(); 2].map(|()| Fixture::new(&UNCACHED));
         for (kind, key) in steps.into_iter().chain([(7, 0)]) {
@@ -80,7 +83,7 @@ proptest! {
                 _ => None,
             };
             if let Some(request) = request {
-                let same = if kind == 7 { decide(SPLIT_FORMAT - 1) } else { request.clone() };
+                let same = if kind == 7 { decide(SPLIT_ROWS_FORMAT - 1) } else { request.clone() };
                 prop_assert!(whole.one(same) == split.one(request));
                 split.engine.flush();
             } else if kind < 11 {
@@ -96,13 +99,13 @@ proptest! {
         let [of_whole, of_split] = [&whole, &split].map(|it| it.store.reader());
         while whole.store.purge() | of_whole.convert(1) {}
         while split.store.purge() | of_split.convert(1) {}
-        prop_assert!(rows(&*whole.engine, VALUES).is_empty());
-        prop_assert_eq!(of_split.scrub(&mut |_| true), Ok(()));
+        prop_assert!(rows(&*whole.engine, VALUES_FAMILY).is_empty());
+        prop_assert_eq!(of_split.verify_files_and_values(&mut |_| true), Ok(()));
         let file = |reader: &Reader| reader.snapshot(|_| Vec::new()).unwrap();
         prop_assert!(file(&of_whole) == file(&of_split));
         let engine = Arc::new(Memory::new(ENGINE));
         let copy = received(&of_split, engine.clone()).reader();
-        for family in [REVISIONS, VALUES] {
+        for family in [REVISIONS_FAMILY, VALUES_FAMILY] {
             prop_assert!(rows(&*engine, family) == rows(&*split.engine, family));
         }
         prop_assert_eq!(copy.stored_bytes(), of_split.stored_bytes());
@@ -119,7 +122,7 @@ fn filled(format: u32) -> Fixture {
 
 #[test]
 fn a_stream_keeps_values_compressed_once_all_members_can_read_that() {
-    let sizes = [SPLIT_FORMAT, SPLIT_STREAM_FORMAT].map(|format| {
+    let sizes = [SPLIT_ROWS_FORMAT, COMPRESSED_STREAM_FORMAT].map(|format| {
         let (mut fixture, mut stream) = (filled(format), Vec::new());
         fixture.apply((0..100).map(|key| put_kind(key, 1)).collect());
         let reader = fixture.store.reader();
@@ -135,13 +138,15 @@ fn a_stream_keeps_values_compressed_once_all_members_can_read_that() {
 
 #[test]
 fn a_joined_row_that_is_cut_changed_or_too_long_is_refused() {
-    let fixture = filled(SPLIT_STREAM_FORMAT);
+    let fixture = filled(COMPRESSED_STREAM_FORMAT);
     // A value that compresses, and one that does not.
-    for key in [2, 3].map(revision_start) {
-        let joined = [REVISIONS, VALUES].map(|it| fixture.engine.get(it, &key).unwrap()).concat();
+    for key in [2, 3].map(revision_start_key) {
+        let joined = [REVISIONS_FAMILY, VALUES_FAMILY]
+            .map(|it| fixture.engine.get(it, &key).unwrap())
+            .concat();
         let put = |joined: &[u8], bytes_max| {
             let mut batch = Batch::default();
-            let row = put_joined(&key, joined, bytes_max, &mut batch);
+            let row = import_stub_and_value(&key, joined, bytes_max, &mut batch);
             assert_eq!(batch.is_empty(), row.is_none());
             row
         };
@@ -161,7 +166,7 @@ fn a_joined_row_that_is_cut_changed_or_too_long_is_refused() {
 fn an_index_a_purge_and_a_hash_need_no_value() {
     let hashes = |mut fixture: Fixture| {
         let mut batch = Batch::default();
-        batch.delete_range(VALUES, &[], &[0xff]);
+        batch.delete_range(VALUES_FAMILY, &[], &[0xff]);
         fixture.engine.write(batch);
         fixture.store = Store::open(fixture.engine.clone(), &UNCACHED).unwrap();
         fixture.apply(vec![put("1", "small"), delete("2"), compact(8)]);
@@ -169,34 +174,38 @@ fn an_index_a_purge_and_a_hash_need_no_value() {
         let reader = fixture.store.reader();
         (reader.compaction_hashes(), reader.hash_kv(0), reader.sizes())
     };
-    assert_eq!(rows(&*filled(SPLIT_FORMAT).engine, VALUES).len(), 9);
-    assert_eq!(hashes(filled(SPLIT_FORMAT)), hashes(filled(SPLIT_FORMAT - 1)));
+    assert_eq!(rows(&*filled(SPLIT_ROWS_FORMAT).engine, VALUES_FAMILY).len(), 9);
+    assert_eq!(hashes(filled(SPLIT_ROWS_FORMAT)), hashes(filled(SPLIT_ROWS_FORMAT - 1)));
 }
 
 #[test]
 fn a_scrub_finds_a_stub_and_a_value_that_differ() {
     // Both lengths, the checksum and the key of a stub; the length and the bytes of a value.
     let places = [
-        (REVISIONS, 4),
-        (REVISIONS, 8),
-        (REVISIONS, 12),
-        (REVISIONS, 15),
-        (VALUES, 0),
-        (VALUES, 9),
+        (REVISIONS_FAMILY, 4),
+        (REVISIONS_FAMILY, 8),
+        (REVISIONS_FAMILY, 12),
+        (REVISIONS_FAMILY, 15),
+        (VALUES_FAMILY, 0),
+        (VALUES_FAMILY, 9),
     ];
     for (main, place) in [2, 3].into_iter().flat_map(|main| (0..7).map(move |at| (main, at))) {
         let (fixture, key, mut batch) =
-            (filled(SPLIT_FORMAT), revision_start(main), Batch::default());
+            (filled(SPLIT_ROWS_FORMAT), revision_start_key(main), Batch::default());
         if let Some(&(family, at)) = places.get(place) {
             let mut row = fixture.engine.get(family, &key).unwrap().to_vec();
             row[at] ^= 0x40;
             batch.put(family, &key, &row);
         } else {
-            batch.delete(VALUES, &key);
+            batch.delete(VALUES_FAMILY, &key);
         }
         fixture.engine.write(batch);
         let flaw = ScrubError::Damaged(format!("a value of revision {main} is not intact"));
-        assert_eq!(fixture.store.reader().scrub(&mut |_| true), Err(flaw), "{place}");
+        assert_eq!(
+            fixture.store.reader().verify_files_and_values(&mut |_| true),
+            Err(flaw),
+            "{place}"
+        );
     }
 }
 
@@ -207,7 +216,7 @@ fn each_step_of_a_conversion_frees_the_space_of_its_rows() {
     let engine = Arc::new(Rocks::open(folder.path(), ENGINE).unwrap());
     let expected = old.store.reader().range(&everything());
     old.store = received(&old.store.reader(), engine.clone());
-    old.one(decide(SPLIT_FORMAT)).unwrap();
+    old.one(decide(SPLIT_ROWS_FORMAT)).unwrap();
     let reader = old.store.reader();
     for left in [6_000_000, 4_000_000, 2_000_000, 0] {
         assert_eq!(reader.convert(2_000_000), 0 < left);
@@ -219,7 +228,7 @@ fn each_step_of_a_conversion_frees_the_space_of_its_rows() {
 
 #[test]
 fn a_snapshot_of_split_rows_ends_soon_after_its_pace() {
-    let mut fixture = filled(SPLIT_FORMAT);
+    let mut fixture = filled(SPLIT_ROWS_FORMAT);
     let value =
         String::from_iter((0..1600u32).map(|at| hex::encode(Sha256::digest(at.to_be_bytes()))));
     fixture.apply((0..300).map(|key| put(&key.to_string(), &value)).collect());

@@ -1,4 +1,5 @@
-//! [`Census`]: the sizes of all large prefixes at one time. Comparing two shows which prefix grows.
+//! [`PrefixCensus`]: the sizes of all large prefixes at one time. Comparing two shows which prefix
+//! grows.
 //!
 //! A census samples keys at even distances in bytes, and records their prefixes at every depth. So
 //! a missing prefix is smaller than that distance, and the cost does not grow with the number of
@@ -6,24 +7,24 @@
 
 use std::collections::BTreeMap;
 
-use super::group::{Child, GROUP_BYTES_MAX, child, is_vital};
+use super::group::{ChildPrefix, GROUP_PREFIX_BYTES_MAX, child_prefix, is_auto_quota_exempt};
 use super::sizes::RangeSize;
 use crate::store::index::key::KeyIndex;
 use crate::store::index::tree::{QuotaBytes, Tree};
-use crate::store::key_range::successor;
+use crate::store::key_range::key_successor;
 
 const SAMPLED_KEYS: u64 = 256;
-const DEPTH_MAX: usize = 12;
+const PREFIX_DEPTH_MAX: usize = 12;
 /// The number of sibling prefixes closed by the `auto` quota, from which further growth closes
 /// their parent prefix instead.
-const SIBLINGS_MAX: usize = 3;
+const CLOSED_SIBLINGS_MAX: usize = 3;
 
 /// A function that selects the bytes to compare: live bytes only, or history too.
-pub(super) type Measure = fn(RangeSize) -> u64;
+pub(super) type SizeSelector = fn(RangeSize) -> u64;
 
 /// The sizes of a store's large prefixes at one time.
 #[derive(Default)]
-pub(super) struct Census {
+pub(super) struct PrefixCensus {
     pub(super) total: RangeSize,
     /// The sampled prefixes that are one level below each sampled prefix.
     children: BTreeMap<Vec<u8>, Vec<Vec<u8>>>,
@@ -33,32 +34,35 @@ pub(super) struct Census {
     vital: Vec<Vec<u8>>,
 }
 
-impl Census {
-    pub(super) fn of(tree: &Tree<KeyIndex>) -> Census {
+impl PrefixCensus {
+    pub(super) fn sample_tree(tree: &Tree<KeyIndex>) -> PrefixCensus {
         let total = RangeSize::of_prefix(tree, &[]);
-        let mut census = Census { total, sums: [(Vec::new(), total)].into(), ..Census::default() };
+        let mut census =
+            PrefixCensus { total, sums: [(Vec::new(), total)].into(), ..PrefixCensus::default() };
         let skips = (0..SAMPLED_KEYS).map(|at| (total.bytes() * at / SAMPLED_KEYS).cast_signed());
-        for (key, _) in skips.filter_map(|skip| tree.seek(&[], skip, QuotaBytes::all)) {
-            census.add(tree, &key.to_vec());
+        for (key, _) in
+            skips.filter_map(|skip| tree.entry_at_byte_offset(&[], skip, QuotaBytes::total))
+        {
+            census.record_key_prefixes(tree, &key.to_vec());
         }
         census
     }
 
-    fn add(&mut self, tree: &Tree<KeyIndex>, key: &[u8]) {
-        let (name, mut parent) = (&key[..key.len().min(GROUP_BYTES_MAX)], &key[..0]);
-        for _ in 0..DEPTH_MAX {
-            let (prefix, is_last) = match child(name, parent.len()) {
-                Child::Part(part) => (part, false),
-                Child::Stem(stem) => (stem, true),
-                Child::Key => (name, true),
+    fn record_key_prefixes(&mut self, tree: &Tree<KeyIndex>, key: &[u8]) {
+        let (name, mut parent) = (&key[..key.len().min(GROUP_PREFIX_BYTES_MAX)], &key[..0]);
+        for _ in 0..PREFIX_DEPTH_MAX {
+            let (prefix, is_last) = match child_prefix(name, parent.len()) {
+                ChildPrefix::Part(part) => (part, false),
+                ChildPrefix::Stem(stem) => (stem, true),
+                ChildPrefix::Key => (name, true),
             };
             if !self.sums.contains_key(prefix) {
                 let sums = match is_last && prefix == key {
-                    true => RangeSize::of_range(tree, key, Some(&successor(key))),
+                    true => RangeSize::of_range(tree, key, Some(&key_successor(key))),
                     false => RangeSize::of_prefix(tree, prefix),
                 };
                 self.sums.insert(prefix.to_vec(), sums);
-                self.vital.extend(is_vital(tree, prefix).then(|| prefix.to_vec()));
+                self.vital.extend(is_auto_quota_exempt(tree, prefix).then(|| prefix.to_vec()));
                 // A last part counts as a child only if it is smaller than its parent.
                 if !is_last || parent.is_empty() || sums != self.sums[parent] {
                     self.children.entry(parent.to_vec()).or_default().push(prefix.to_vec());
@@ -73,7 +77,12 @@ impl Census {
 
     /// Returns a lower bound for the bytes by which `prefix` has grown since the `earlier` sizes
     /// were sampled.
-    pub(super) fn growth(&self, earlier: &Census, prefix: &[u8], measure: Measure) -> u64 {
+    pub(super) fn growth_since(
+        &self,
+        earlier: &PrefixCensus,
+        prefix: &[u8],
+        measure: SizeSelector,
+    ) -> u64 {
         let before = earlier.sums.get(prefix).copied().map(measure);
         measure(self.sums[prefix])
             .saturating_sub(before.unwrap_or(earlier.total.bytes() / SAMPLED_KEYS))
@@ -82,15 +91,15 @@ impl Census {
     /// Returns the prefix that causes the store's growth: descends into the fastest-growing child
     /// until the growth is spread over many children. The result is empty if the growing keys share
     /// no prefix, or if it is too early to tell and `can_wait` is set.
-    pub(super) fn growing(
+    pub(super) fn fastest_growing_prefix(
         &self,
-        earlier: &Census,
-        measure: Measure,
+        earlier: &PrefixCensus,
+        measure: SizeSelector,
         closed: &[&[u8]],
         can_wait: bool,
     ) -> &[u8] {
         // The growth of closed and exempt prefixes counts only for the whole store.
-        let gross = |prefix: &[u8]| self.growth(earlier, prefix, measure);
+        let gross = |prefix: &[u8]| self.growth_since(earlier, prefix, measure);
         let known = closed.iter().copied().filter(|it| self.sums.contains_key(*it));
         let others: Vec<_> = known.chain(self.vital.iter().map(Vec::as_slice)).collect();
         let growth = |prefix: &[u8]| {
@@ -103,7 +112,7 @@ impl Census {
         {
             let beside = closed.iter().filter(|it| it.starts_with(parent) && !it.starts_with(top));
             let shares = if parent.is_empty() { 10 } else { 4 };
-            let has_moved_on = !parent.is_empty() && SIBLINGS_MAX <= beside.count();
+            let has_moved_on = !parent.is_empty() && CLOSED_SIBLINGS_MAX <= beside.count();
             if growth(top) <= growth(parent) / shares || has_moved_on {
                 break;
             }

@@ -11,33 +11,35 @@ use crate::store::index::key::KeyIndex;
 use crate::store::index::tree::Tree;
 
 /// The longest result of [`group_of`], in bytes.
-pub(super) const GROUP_BYTES_MAX: usize = 128;
+pub(super) const GROUP_PREFIX_BYTES_MAX: usize = 128;
 /// The prefixes under which kube-apiserver and OpenShift keep their resources.
-const KUBERNETES_ROOTS: [&[u8]; 3] = [b"/registry/", b"/kubernetes.io/", b"/openshift.io/"];
+const KUBERNETES_ROOT_PREFIXES: [&[u8]; 3] = [b"/registry/", b"/kubernetes.io/", b"/openshift.io/"];
 /// The Kubernetes resources in which nodes, controllers and kube-apiservers record their
 /// heartbeats.
-const LEASES: [&[u8]; 3] = [b"leases/", b"masterleases/", b"peerserverleases/"];
+const KUBERNETES_LEASE_RESOURCES: [&[u8]; 3] = [b"leases/", b"masterleases/", b"peerserverleases/"];
 /// Keys that kube-apiserver writes at its start, which show its `--etcd-prefix`.
 const APISERVER_MARKER_KEYS: [&[u8]; 2] = [b"masterleases/", b"namespaces/kube-system"];
 
 /// Returns the prefix under which a key is grouped in statistics, of at most 128 bytes: its
 /// Kubernetes resource, or up to two leading path segments, without the key's last segment.
 pub fn group_of(key: &[u8]) -> &[u8] {
-    let key = &key[..key.len().min(GROUP_BYTES_MAX)];
-    let end = match (root_end(key), part_end(key, 0)) {
-        (Some(root), _) => resource_end(key, root).or_else(|| part_end(key, root)).unwrap_or(root),
+    let key = &key[..key.len().min(GROUP_PREFIX_BYTES_MAX)];
+    let end = match (kubernetes_root_len(key), path_segment_end(key, 0)) {
+        (Some(root), _) => kubernetes_resource_end(key, root)
+            .or_else(|| path_segment_end(key, root))
+            .unwrap_or(root),
         // A part after a colon, or with a digit at its start, is an id more often than a kind.
         (None, Some(first)) if key[first - 1] != b'/' => first,
         (None, Some(first)) if key.get(first).is_some_and(u8::is_ascii_digit) => first,
-        (None, Some(first)) => part_end(key, first).unwrap_or(first),
-        (None, None) => stem_end(key, 0).unwrap_or(key.len()),
+        (None, Some(first)) => path_segment_end(key, first).unwrap_or(first),
+        (None, None) => name_stem_end(key, 0).unwrap_or(key.len()),
     };
     &key[..end]
 }
 
 /// The prefix that groups a key one level below a parent prefix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Child<'a> {
+pub(super) enum ChildPrefix<'a> {
     /// A prefix that ends with `/`, `:` or `|`, such as a path segment or a Kubernetes resource.
     Part(&'a [u8]),
     /// A prefix that ends within the key's last path segment, such as `web-` of `web-0`.
@@ -47,57 +49,65 @@ pub(super) enum Child<'a> {
 }
 
 /// Returns the prefix that groups `key` one level below its first `from` bytes.
-pub(super) fn child(key: &[u8], from: usize) -> Child<'_> {
-    let root = root_end(key);
-    let resource = root.and_then(|root| resource_end(key, root)).filter(|end| from < *end);
+pub(super) fn child_prefix(key: &[u8], from: usize) -> ChildPrefix<'_> {
+    let root = kubernetes_root_len(key);
+    let resource =
+        root.and_then(|root| kubernetes_resource_end(key, root)).filter(|end| from < *end);
     let from = from.max(root.unwrap_or(0));
-    match resource.or_else(|| part_end(key, from)) {
-        Some(end) => Child::Part(&key[..end]),
-        None => stem_end(key, from).map_or(Child::Key, |end| Child::Stem(&key[..end])),
+    match resource.or_else(|| path_segment_end(key, from)) {
+        Some(end) => ChildPrefix::Part(&key[..end]),
+        None => {
+            name_stem_end(key, from).map_or(ChildPrefix::Key, |end| ChildPrefix::Stem(&key[..end]))
+        }
     }
 }
 
 /// Returns whether a key is under one of the default root prefixes of Kubernetes or OpenShift.
-pub(super) fn is_kubernetes(key: &[u8]) -> bool {
-    root_end(key).is_some()
+pub(super) fn is_kubernetes_key(key: &[u8]) -> bool {
+    kubernetes_root_len(key).is_some()
 }
 
 /// Returns whether the `auto` quota must never refuse writes to a key or prefix, because the
 /// cluster would stop. These are the kat agent's keys, and Kubernetes' lease resources under any
 /// `--etcd-prefix` of up to three path segments.
-pub(super) fn is_vital(tree: &Tree<KeyIndex>, key: &[u8]) -> bool {
+pub(super) fn is_auto_quota_exempt(tree: &Tree<KeyIndex>, key: &[u8]) -> bool {
     let is_root = |root: &[u8]| {
         let exists = |name: &&[u8]| RangeSize::of_prefix(tree, &[root, name].concat()).keys > 0;
-        KUBERNETES_ROOTS.contains(&root) || APISERVER_MARKER_KEYS.iter().any(exists)
+        KUBERNETES_ROOT_PREFIXES.contains(&root) || APISERVER_MARKER_KEYS.iter().any(exists)
     };
-    let is_lease =
-        |(root, rest): (_, &[u8])| LEASES.iter().any(|it| rest.starts_with(it)) && is_root(root);
+    let is_lease = |(root, rest): (_, &[u8])| {
+        KUBERNETES_LEASE_RESOURCES.iter().any(|it| rest.starts_with(it)) && is_root(root)
+    };
     // Below a known root, a deeper part is a namespace or a custom resource.
-    let parts = if is_kubernetes(key) { 1 } else { 3 };
-    let ends = successors(part_end(key, 0), |end| part_end(key, *end)).take(parts);
+    let parts = if is_kubernetes_key(key) { 1 } else { 3 };
+    let ends = successors(path_segment_end(key, 0), |end| path_segment_end(key, *end)).take(parts);
     key.starts_with(b"/kat/") || ends.map(|end| key.split_at(end)).any(is_lease)
 }
 
-fn root_end(key: &[u8]) -> Option<usize> {
-    KUBERNETES_ROOTS.iter().find(|root| key.starts_with(root)).map(|root| root.len())
+fn kubernetes_root_len(key: &[u8]) -> Option<usize> {
+    KUBERNETES_ROOT_PREFIXES.iter().find(|root| key.starts_with(root)).map(|root| root.len())
 }
 
 /// Returns the end of the Kubernetes resource name that begins at `root`. The name has two parts if
 /// the first is `services`, or an API group, which has a dot.
-fn resource_end(key: &[u8], root: usize) -> Option<usize> {
-    let first = part_end(key, root)?;
+fn kubernetes_resource_end(key: &[u8], root: usize) -> Option<usize> {
+    let first = path_segment_end(key, root)?;
     let part = &key[root..first];
-    if part.contains(&b'.') || part == b"services/" { part_end(key, first) } else { Some(first) }
+    if part.contains(&b'.') || part == b"services/" {
+        path_segment_end(key, first)
+    } else {
+        Some(first)
+    }
 }
 
 /// Returns the offset after the separator that ends the path segment at `from`, if there is one. A
 /// separator at `from` itself does not count.
-fn part_end(key: &[u8], from: usize) -> Option<usize> {
+fn path_segment_end(key: &[u8], from: usize) -> Option<usize> {
     let at = key.get(from + 1..)?.iter().position(|byte| matches!(byte, b'/' | b':' | b'|'))?;
     Some(from + at + 2)
 }
 
-fn stem_end(key: &[u8], from: usize) -> Option<usize> {
+fn name_stem_end(key: &[u8], from: usize) -> Option<usize> {
     let rest = key.get(from + 1..)?;
     let separator = rest.iter().position(|byte| matches!(byte, b'-' | b'_' | b'.' | b' '));
     let word = key.iter().take_while(|byte| byte.is_ascii_alphabetic()).count();
@@ -106,7 +116,7 @@ fn stem_end(key: &[u8], from: usize) -> Option<usize> {
 }
 
 /// Returns the exclusive end of the range of keys with `prefix`; `None` if the range is unbounded.
-pub(super) fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
+pub(super) fn prefix_range_end(prefix: &[u8]) -> Option<Vec<u8>> {
     let last = prefix.iter().rposition(|byte| *byte != u8::MAX)?;
     Some([&prefix[..last], &[prefix[last] + 1]].concat())
 }
@@ -183,20 +193,20 @@ mod tests {
         ] {
             assert_eq!(key_text(group_of(key.as_bytes())), group, "{key}");
         }
-        assert_eq!(group_of(&[b'k'; 1000]).len(), GROUP_BYTES_MAX);
+        assert_eq!(group_of(&[b'k'; 1000]).len(), GROUP_PREFIX_BYTES_MAX);
     }
 
     #[test]
     fn a_child_is_one_level_below_any_prefix() {
         let key = b"/registry/a.io/jobs/default/web-0";
-        let children = [0, 3, 15, 20, 28, 32, 33].map(|from| child(key, from));
-        let (resource, stem) = (Child::Part(&key[..20]), Child::Stem(&key[..32]));
-        let namespace = Child::Part(&key[..28]);
+        let children = [0, 3, 15, 20, 28, 32, 33].map(|from| child_prefix(key, from));
+        let (resource, stem) = (ChildPrefix::Part(&key[..20]), ChildPrefix::Stem(&key[..32]));
+        let namespace = ChildPrefix::Part(&key[..28]);
         assert_eq!(
             children,
-            [resource, resource, resource, namespace, stem, Child::Key, Child::Key]
+            [resource, resource, resource, namespace, stem, ChildPrefix::Key, ChildPrefix::Key]
         );
-        assert_eq!(child(b"/registry/health", 0), Child::Key);
+        assert_eq!(child_prefix(b"/registry/health", 0), ChildPrefix::Key);
     }
 
     #[test]
@@ -206,6 +216,9 @@ mod tests {
         assert_eq!(text, "a\\x1b[2J\\x0a\\x5cx41\\xff\u{e4}\\xe2\\x80\\xae");
         assert_eq!(parse_key_text(&text), key);
         assert_eq!(parse_key_text("a\\b\\xzz\\x4"), b"a\\b\\xzz\\x4");
-        assert_eq!((prefix_end(b"a\xff"), prefix_end(b"\xff")), (Some(b"b".to_vec()), None));
+        assert_eq!(
+            (prefix_range_end(b"a\xff"), prefix_range_end(b"\xff")),
+            (Some(b"b".to_vec()), None)
+        );
     }
 }

@@ -5,20 +5,20 @@
 //! groups, and keys at even distances. The earlier size of a range is exact if the sample has its
 //! bounds. Otherwise it lies between the sizes of the next smaller and the next larger range.
 
-use super::listing::{PrefixRow, list, overview, walk};
+use super::listing::{PrefixRow, list_child_prefixes, list_top_level_prefixes, visit_sampled_keys};
 use super::sizes::RangeSize;
 use crate::store::index::tree::QuotaBytes;
-use crate::store::key_range::successor;
+use crate::store::key_range::key_successor;
 use crate::store::reader::Reader;
 
-/// The step limit of a size sample's scans over top-level prefixes and over keys. `CHILD_STEPS`
-/// limits the scan below each of the `PARENTS` largest prefixes.
-const STEPS: i64 = 256;
-const CHILD_STEPS: i64 = 32;
-const PARENTS: usize = 8;
+/// The step limit of a size sample's scans over top-level prefixes and over keys.
+/// `CHILD_WALK_STEPS` limits the scan below each of the `EXPANDED_PREFIXES_MAX` largest prefixes.
+const SAMPLE_WALK_STEPS: i64 = 256;
+const CHILD_WALK_STEPS: i64 = 32;
+const EXPANDED_PREFIXES_MAX: usize = 8;
 /// The length to which sampled keys are cut. A sample has at most about 4,000 keys, and takes less
 /// than 700 KiB.
-const KEY_BYTES_MAX: usize = 128;
+const SAMPLED_KEY_BYTES_MAX: usize = 128;
 
 /// The cumulative size of a store at sampled keys, from which a prefix's later growth is computed.
 #[derive(Debug)]
@@ -42,17 +42,18 @@ pub struct Growth {
 impl SizeSample {
     /// Takes a sample of the store's sizes, holding the lock only for short steps.
     pub fn of(reader: &Reader) -> SizeSample {
-        let (shared, mut keys) = (reader.shared(), vec![Box::<[u8]>::default()]);
-        let mut add = |key: &[u8]| keys.push(key[..key.len().min(KEY_BYTES_MAX)].into());
-        let groups = overview(&shared, STEPS).rows;
-        let parents = groups.iter().filter(|row| !row.is_key).take(PARENTS);
-        let children = parents.flat_map(|row| list(&shared, &row.prefix, CHILD_STEPS).rows);
+        let (shared, mut keys) = (reader.shared_store(), vec![Box::<[u8]>::default()]);
+        let mut add = |key: &[u8]| keys.push(key[..key.len().min(SAMPLED_KEY_BYTES_MAX)].into());
+        let groups = list_top_level_prefixes(&shared, SAMPLE_WALK_STEPS).rows;
+        let parents = groups.iter().filter(|row| !row.is_key).take(EXPANDED_PREFIXES_MAX);
+        let children = parents
+            .flat_map(|row| list_child_prefixes(&shared, &row.prefix, CHILD_WALK_STEPS).rows);
         for row in children.chain(groups.iter().cloned()) {
             add(&row.prefix);
-            add(&row.end().unwrap_or_default());
+            add(&row.range_end().unwrap_or_default());
         }
-        walk(&shared, &[], STEPS, QuotaBytes::all, |_, key, _| {
-            let next = successor(key);
+        visit_sampled_keys(&shared, &[], SAMPLE_WALK_STEPS, QuotaBytes::total, |_, key, _| {
+            let next = key_successor(key);
             add(key);
             add(&next);
             Some(next.into())
@@ -71,8 +72,9 @@ impl SizeSample {
 
     /// Returns how much the prefix or key of `row` has grown since the sample was taken.
     pub fn growth(&self, row: &PrefixRow) -> Growth {
-        let from = self.before(&row.prefix);
-        let to = row.end().map_or((self.total, self.total), |end| self.before(&end));
+        let from = self.bytes_before_key(&row.prefix);
+        let to =
+            row.range_end().map_or((self.total, self.total), |end| self.bytes_before_key(&end));
         let (least, most, now) = (to.0.saturating_sub(from.1), to.1 - from.0, row.sums.bytes());
         let bytes = now.cast_signed() - now.clamp(least, most).cast_signed();
         Growth { bytes, is_estimate: least != most }
@@ -80,7 +82,7 @@ impl SizeSample {
 
     /// Returns a lower and an upper bound for the bytes that sorted before `key` at the sample's
     /// time.
-    fn before(&self, key: &[u8]) -> (u64, u64) {
+    fn bytes_before_key(&self, key: &[u8]) -> (u64, u64) {
         match self.points.binary_search_by(|(point, _)| (**point).cmp(key)) {
             Ok(at) => (self.points[at].1, self.points[at].1),
             Err(at) => (self.points[at - 1].1, self.points.get(at).map_or(self.total, |it| it.1)),

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 
 use prost::Message as _;
 
-use super::group::{is_vital, key_text};
+use super::group::{is_auto_quota_exempt, key_text};
 use super::policy::QuotaPolicy;
 use super::quotas::PrefixQuotas;
 use super::sizes::RangeSize;
@@ -16,7 +16,7 @@ use crate::store::command::Request;
 use crate::store::reader::Reader;
 use crate::store::schema::ROW_OVERHEAD_BYTES;
 use crate::store::txn::EvaluatedTxn;
-use crate::store::view::{SharedStore, State};
+use crate::store::view::{SharedStore, StoreState};
 use kat_proto::etcdserverpb::request_op::Request as Op;
 use kat_proto::etcdserverpb::{PutRequest, TxnRequest};
 use kat_proto::mvccpb::KeyValue;
@@ -24,7 +24,7 @@ use kat_proto::units::size;
 
 /// The hint in an `auto` quota's error. The remedy depends on whether history or live keys fill the
 /// store.
-const SEE_STATUS: &str = "for the remedy, see: kat-agent status";
+const SEE_STATUS_HINT: &str = "for the remedy, see: kat-agent status";
 
 /// The quota and the current size of one prefix.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,7 +49,7 @@ impl QuotaState {
     }
 
     /// Returns the hard limit on the prefix's live bytes: the quota plus a quarter.
-    fn ceiling(&self) -> u64 {
+    fn hard_limit_bytes(&self) -> u64 {
         self.quota + self.quota / 4
     }
 }
@@ -68,15 +68,17 @@ impl fmt::Display for OverQuota {
         let (live, quota) = (size(*live), size(*quota));
         write!(formatter, "kat: prefix quota exceeded: {} ", key_text(prefix))?;
         match (is_auto, is_frozen) {
-            (false, _) if self.growth > self.state.ceiling() => write!(
+            (false, _) if self.growth > self.state.hard_limit_bytes() => write!(
                 formatter,
                 "holds {live} of {quota}, and has no room for a write of {} even \
                  when empty; raise its quota",
                 size(self.growth)
             ),
             (false, _) => write!(formatter, "holds {live} of {quota}; delete keys below it"),
-            (true, false) => write!(formatter, "fills the store and is closed; {SEE_STATUS}"),
-            (true, true) => write!(formatter, "fills the store and takes no updates; {SEE_STATUS}"),
+            (true, false) => write!(formatter, "fills the store and is closed; {SEE_STATUS_HINT}"),
+            (true, true) => {
+                write!(formatter, "fills the store and takes no updates; {SEE_STATUS_HINT}")
+            }
         }
     }
 }
@@ -85,38 +87,38 @@ impl fmt::Display for OverQuota {
 impl Reader {
     /// Changes the quotas of prefixes on this member.
     pub fn set_prefix_quotas(&self, quotas: PrefixQuotas) {
-        let shared = self.shared();
-        let policy = shared.policy.read().with(quotas);
-        shared.set_policy(policy);
-        shared.review_prefixes();
+        let shared = self.shared_store();
+        let policy = shared.policy.read().with_quotas(quotas);
+        shared.set_quota_policy(policy);
+        shared.update_auto_quotas();
     }
 
     /// Returns the prefix quotas that are configured on this member.
     pub fn prefix_quota_setting(&self) -> PrefixQuotas {
-        self.shared().policy.read().quotas.clone()
+        self.shared_store().policy.read().quotas.clone()
     }
 
     /// Returns the state of each prefix that has a configured quota, or whose new keys the `auto`
     /// quota refuses.
     pub fn prefix_quotas(&self) -> Vec<QuotaState> {
-        let shared = self.shared();
+        let shared = self.shared_store();
         let (policy, state) = (shared.policy.read(), shared.state.read());
-        limits(&policy).map(|limit| limit.state(&state)).collect()
+        prefix_limits(&policy).map(|limit| limit.quota_state(&state)).collect()
     }
 
     /// Returns the prefix quota that a request may exceed, if any. The check is cheap because it
     /// does not evaluate a txn's compares: the puts of all branches count.
     pub fn may_exceed_prefix_quota(&self, request: &Request) -> Option<OverQuota> {
-        let shared = self.shared();
+        let shared = self.shared_store();
         if !shared.has_policy.load(Ordering::Relaxed) {
             return None;
         }
         match request {
-            Request::Put(put) => check(&shared, &[put]),
+            Request::Put(put) => find_exceeded_quota(&shared, &[put]),
             Request::Txn(txn) => {
                 let mut puts = Vec::new();
-                all_puts(txn, &mut puts);
-                check(&shared, &puts)
+                collect_all_puts(txn, &mut puts);
+                find_exceeded_quota(&shared, &puts)
             }
             _ => None,
         }
@@ -125,14 +127,17 @@ impl Reader {
     /// Returns the prefix quota that a txn would exceed now, if any. This evaluates the txn's
     /// compares, which may read many keys.
     pub fn txn_exceeds_prefix_quota(&self, txn: &TxnRequest) -> Option<OverQuota> {
-        let view = self.view(0).ok()?;
-        check(view.shared(), &EvaluatedTxn::new(view.source(), txn).ok()?.puts())
+        let view = self.pin_revision(0).ok()?;
+        find_exceeded_quota(
+            view.shared_store(),
+            &EvaluatedTxn::new(view.revision_reader(), txn).ok()?.puts(),
+        )
     }
 }
 
 impl SharedStore {
     /// Replaces this member's prefix quota policy.
-    pub(crate) fn set_policy(&self, policy: QuotaPolicy) {
+    pub(crate) fn set_quota_policy(&self, policy: QuotaPolicy) {
         let mut current = self.policy.write();
         self.has_policy.store(!policy.quotas.is_off(), Ordering::Relaxed);
         *current = policy;
@@ -140,69 +145,71 @@ impl SharedStore {
 
     /// Updates the set of prefixes whose writes the `auto` quota refuses, after the store has
     /// changed.
-    pub(crate) fn review_prefixes(&self) {
+    pub(crate) fn update_auto_quotas(&self) {
         if self.has_policy.load(Ordering::Relaxed) && self.policy.read().quotas.is_auto {
             let (mut policy, state) = (self.policy.write(), self.state.read());
             let quota = self.quota.load(Ordering::Relaxed).max(0).unsigned_abs();
-            policy.review(state.keyspace.tree(), state.bytes_in_use().unsigned_abs(), quota);
+            policy.close_and_reopen_prefixes(
+                state.keyspace.tree(),
+                state.bytes_in_use().unsigned_abs(),
+                quota,
+            );
         }
     }
 }
 
 /// The limit on one prefix, either configured or set by `auto`.
 #[derive(Clone, Copy)]
-struct Limit<'a> {
+struct PrefixLimit<'a> {
     prefix: &'a [u8],
     quota: u64,
     is_auto: bool,
     is_frozen: bool,
 }
 
-impl Limit<'_> {
-    fn covers(self, shared: &SharedStore, put: &PutRequest) -> bool {
+impl PrefixLimit<'_> {
+    fn applies_to_put(self, shared: &SharedStore, put: &PutRequest) -> bool {
         put.key.starts_with(self.prefix)
-            && !(self.is_auto && is_vital(shared.state.read().keyspace.tree(), &put.key))
+            && !(self.is_auto
+                && is_auto_quota_exempt(shared.state.read().keyspace.tree(), &put.key))
     }
 
-    fn state(self, state: &State) -> QuotaState {
-        let Limit { prefix, quota, is_auto, is_frozen } = self;
+    fn quota_state(self, state: &StoreState) -> QuotaState {
+        let PrefixLimit { prefix, quota, is_auto, is_frozen } = self;
         let live = RangeSize::of_prefix(state.keyspace.tree(), prefix).live;
         QuotaState { prefix: prefix.to_vec(), live, quota, is_auto, is_frozen }
     }
 }
 
-fn limits(policy: &QuotaPolicy) -> impl Iterator<Item = Limit<'_>> {
+fn prefix_limits(policy: &QuotaPolicy) -> impl Iterator<Item = PrefixLimit<'_>> {
     let given = policy.quotas.prefixes.iter().map(|it| (it, false));
-    given.chain(policy.closed().map(|it| (it, true))).map(|((prefix, quota), is_auto)| Limit {
-        prefix,
-        quota: *quota,
-        is_auto,
-        is_frozen: is_auto && policy.is_frozen,
+    given.chain(policy.closed_prefixes().map(|it| (it, true))).map(|((prefix, quota), is_auto)| {
+        PrefixLimit { prefix, quota: *quota, is_auto, is_frozen: is_auto && policy.is_frozen }
     })
 }
 
-fn all_puts<'a>(txn: &'a TxnRequest, puts: &mut Vec<&'a PutRequest>) {
+fn collect_all_puts<'a>(txn: &'a TxnRequest, puts: &mut Vec<&'a PutRequest>) {
     for op in txn.success.iter().chain(&txn.failure) {
         match &op.request {
             Some(Op::RequestPut(put)) => puts.push(put),
-            Some(Op::RequestTxn(nested)) => all_puts(nested, puts),
+            Some(Op::RequestTxn(nested)) => collect_all_puts(nested, puts),
             _ => {}
         }
     }
 }
 
-fn check(shared: &SharedStore, puts: &[&PutRequest]) -> Option<OverQuota> {
+fn find_exceeded_quota(shared: &SharedStore, puts: &[&PutRequest]) -> Option<OverQuota> {
     let policy = shared.policy.read();
-    let mut concerned =
-        limits(&policy).filter(|limit| puts.iter().any(|put| limit.covers(shared, put)));
+    let mut concerned = prefix_limits(&policy)
+        .filter(|limit| puts.iter().any(|put| limit.applies_to_put(shared, put)));
     concerned.find_map(|limit| {
         let (mut creates, mut growth) = (false, 0);
-        for put in puts.iter().filter(|put| limit.covers(shared, put)) {
-            let (is_new, bytes) = effect(&shared.state.read(), put);
+        for put in puts.iter().filter(|put| limit.applies_to_put(shared, put)) {
+            let (is_new, bytes) = put_size_effect(&shared.state.read(), put);
             (creates, growth) = (creates || is_new, growth + bytes);
         }
-        let state = limit.state(&shared.state.read());
-        let overflows = growth > 0 && state.live + growth > state.ceiling();
+        let state = limit.quota_state(&shared.state.read());
+        let overflows = growth > 0 && state.live + growth > state.hard_limit_bytes();
         let is_refused = creates && state.is_closed() || overflows || state.is_frozen;
         is_refused.then_some(OverQuota { state, growth })
     })
@@ -210,7 +217,7 @@ fn check(shared: &SharedStore, puts: &[&PutRequest]) -> Option<OverQuota> {
 
 /// Returns whether a put creates a key, and by how much the live bytes grow. An update is measured
 /// with the revisions of the old version, so that a value of the same length adds nothing.
-fn effect(state: &State, put: &PutRequest) -> (bool, u64) {
+fn put_size_effect(state: &StoreState, put: &PutRequest) -> (bool, u64) {
     let mut kv = KeyValue { key: put.key.clone(), value: put.value.clone(), ..KeyValue::default() };
     match state.keyspace.get(&put.key).filter(|index| index.is_alive()) {
         // Such a put keeps its value, or it fails because the key is missing.
@@ -218,9 +225,10 @@ fn effect(state: &State, put: &PutRequest) -> (bool, u64) {
         None if put.ignore_lease => (false, 0),
         None => (true, (ROW_OVERHEAD_BYTES + kv.encoded_len()) as u64),
         Some(index) => {
-            (kv.create_revision, kv.mod_revision) = (index.create_revision, index.latest().main);
+            (kv.create_revision, kv.mod_revision) =
+                (index.create_revision, index.latest_version().main);
             (kv.version, kv.lease) = (index.version, index.lease());
-            (false, (kv.encoded_len() as u64).saturating_sub(index.row_len().into()))
+            (false, (kv.encoded_len() as u64).saturating_sub(index.latest_row_len().into()))
         }
     }
 }

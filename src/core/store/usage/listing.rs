@@ -1,28 +1,29 @@
 //! [`Listing`]: the groups below a prefix with their sizes, and the keys with the longest history.
 //!
 //! A walk goes from group to group, and each step takes a few descents of the tree under a short
-//! lock. After [`LISTING_STEPS`] groups, each step also skips `1 / LISTING_STEPS` of all bytes. So
-//! a walk ends after twice as many steps, and misses only groups that are smaller than that share.
+//! lock. After [`LISTING_WALK_STEPS`] groups, each step also skips `1 / LISTING_WALK_STEPS` of all
+//! bytes. So a walk ends after twice as many steps, and misses only groups that are smaller than
+//! that share.
 
 use std::cmp::Reverse;
 
-use super::group::{Child, child, is_kubernetes, prefix_end};
-use super::sizes::{FIRST_KEY, RangeSize};
+use super::group::{ChildPrefix, child_prefix, is_kubernetes_key, prefix_range_end};
+use super::sizes::{RangeSize, SMALLEST_CLIENT_KEY};
 use crate::store::index::key::KeyIndex;
 use crate::store::index::tree::{QuotaBytes, Tree, TreeValue as _};
-use crate::store::key_range::successor;
+use crate::store::key_range::key_successor;
 use crate::store::reader::Reader;
 use crate::store::view::SharedStore;
 
 /// The number of prefixes that a size listing visits one by one, before it begins to skip small
 /// ones.
-const LISTING_STEPS: i64 = 1024;
+const LISTING_WALK_STEPS: i64 = 1024;
 /// The most bytes of a key, after the prefix, by which keys are grouped. This bounds the memory.
-const NAME_BYTES_MAX: usize = 256;
+const GROUPED_SUFFIX_BYTES_MAX: usize = 256;
 /// The number of largest top-level prefixes that a listing may replace by their child prefixes. A
-/// prefix is replaced only if it has at most [`SPLIT_STEPS`] children.
-const SPLIT_ROWS: usize = 8;
-const SPLIT_STEPS: i64 = 128;
+/// prefix is replaced only if it has at most [`EXPANDED_ROW_CHILDREN_MAX`] children.
+const EXPANDED_ROWS_MAX: usize = 8;
+const EXPANDED_ROW_CHILDREN_MAX: i64 = 128;
 /// The number of old versions from which a key's history counts as long. A history with a tenth of
 /// the prefix's bytes counts as long too.
 const LONG_HISTORY_VERSIONS_MIN: u64 = 10;
@@ -40,8 +41,12 @@ pub struct PrefixRow {
 
 impl PrefixRow {
     /// Returns the exclusive end of the row's key range; `None` if the range is unbounded.
-    pub(super) fn end(&self) -> Option<Vec<u8>> {
-        if self.is_key { Some(successor(&self.prefix).into()) } else { prefix_end(&self.prefix) }
+    pub(super) fn range_end(&self) -> Option<Vec<u8>> {
+        if self.is_key {
+            Some(key_successor(&self.prefix).into())
+        } else {
+            prefix_range_end(&self.prefix)
+        }
     }
 }
 
@@ -72,18 +77,20 @@ impl Reader {
     /// Lists the child prefixes one level below `prefix`, with their sizes. For the empty prefix, a
     /// large top-level prefix with few children is replaced by those children.
     pub fn list_prefixes(&self, prefix: &[u8]) -> Listing {
-        let shared = self.shared();
+        let shared = self.shared_store();
         if prefix.is_empty() {
-            return overview(&shared, LISTING_STEPS);
+            return list_top_level_prefixes(&shared, LISTING_WALK_STEPS);
         }
-        let mut listing = list(&shared, prefix, LISTING_STEPS);
+        let mut listing = list_child_prefixes(&shared, prefix, LISTING_WALK_STEPS);
         // A single group that holds all keys says nothing, so list the level below it.
         if let [only] = &listing.rows[..]
             && !only.is_key
-            && !matches!(child(&only.prefix, prefix.len()), Child::Part(_))
+            && !matches!(child_prefix(&only.prefix, prefix.len()), ChildPrefix::Part(_))
         {
-            listing =
-                Listing { total: listing.total, ..list(&shared, &only.prefix, LISTING_STEPS) };
+            listing = Listing {
+                total: listing.total,
+                ..list_child_prefixes(&shared, &only.prefix, LISTING_WALK_STEPS)
+            };
         }
         listing
     }
@@ -92,12 +99,18 @@ impl Reader {
     pub fn long_histories(&self, prefix: &[u8]) -> Vec<LongHistory> {
         let mut found = Vec::new();
         let visit = |_: &Tree<KeyIndex>, key: &[u8], index: &KeyIndex| {
-            let name = key[..key.len().min(prefix.len() + NAME_BYTES_MAX)].to_vec();
-            let (versions, bytes) = (index.old_versions() as u64, index.held().history);
+            let name = key[..key.len().min(prefix.len() + GROUPED_SUFFIX_BYTES_MAX)].to_vec();
+            let (versions, bytes) = (index.old_version_count() as u64, index.held().history);
             found.push(LongHistory { key: name, versions, bytes: bytes.unsigned_abs() });
-            Some(successor(key).into())
+            Some(key_successor(key).into())
         };
-        let (total, _) = walk(&self.shared(), prefix, LISTING_STEPS, |held| held.history, visit);
+        let (total, _) = visit_sampled_keys(
+            &self.shared_store(),
+            prefix,
+            LISTING_WALK_STEPS,
+            |held| held.history,
+            visit,
+        );
         let is_heavy = |it: &LongHistory| it.versions > 2 && it.bytes >= total.bytes() / 10;
         found.retain(|it| it.versions >= LONG_HISTORY_VERSIONS_MIN || is_heavy(it));
         found.sort_by_key(|it| Reverse(it.bytes));
@@ -107,11 +120,12 @@ impl Reader {
 
 /// Lists the store's top-level prefixes, and replaces a large one that has few children by those
 /// children. `steps` limits the scan.
-pub(super) fn overview(shared: &SharedStore, steps: i64) -> Listing {
-    let mut listing = list(shared, &[], steps);
+pub(super) fn list_top_level_prefixes(shared: &SharedStore, steps: i64) -> Listing {
+    let mut listing = list_child_prefixes(shared, &[], steps);
     for (place, row) in std::mem::take(&mut listing.rows).into_iter().enumerate() {
-        let may_split = place < SPLIT_ROWS && !row.is_key && !is_kubernetes(&row.prefix);
-        let parts = may_split.then(|| list(shared, &row.prefix, SPLIT_STEPS));
+        let may_split = place < EXPANDED_ROWS_MAX && !row.is_key && !is_kubernetes_key(&row.prefix);
+        let parts =
+            may_split.then(|| list_child_prefixes(shared, &row.prefix, EXPANDED_ROW_CHILDREN_MAX));
         let is_dominant = |part: &PrefixRow| {
             part.prefix.ends_with(b"/") && part.sums.bytes() >= row.sums.bytes() / 4
         };
@@ -128,23 +142,28 @@ pub(super) fn overview(shared: &SharedStore, steps: i64) -> Listing {
 
 /// Lists the child prefixes one level below `prefix`, with their sizes. After `steps` children,
 /// small ones are skipped.
-pub(super) fn list(shared: &SharedStore, prefix: &[u8], steps: i64) -> Listing {
+pub(super) fn list_child_prefixes(shared: &SharedStore, prefix: &[u8], steps: i64) -> Listing {
     let mut rows: Vec<PrefixRow> = Vec::new();
     let visit = |tree: &Tree<KeyIndex>, key: &[u8], index: &KeyIndex| {
-        let row = row_of(tree, prefix.len(), key, index);
+        let row = listing_row_for_key(tree, prefix.len(), key, index);
         // A stem also covers the groups before it that begin with it.
         while rows.pop_if(|last| !row.is_key && last.prefix.starts_with(&row.prefix)).is_some() {}
-        let end = row.end();
+        let end = row.range_end();
         rows.push(row);
         end
     };
-    let (sums, is_complete) = walk(shared, prefix, steps, QuotaBytes::all, visit);
+    let (sums, is_complete) = visit_sampled_keys(shared, prefix, steps, QuotaBytes::total, visit);
     rows.sort_by_key(|row| Reverse(row.sums.bytes()));
     Listing { total: PrefixRow { prefix: prefix.to_vec(), is_key: false, sums }, rows, is_complete }
 }
 
 /// Returns the listing row that contains `key`, one level below the key's first `from` bytes.
-fn row_of(tree: &Tree<KeyIndex>, from: usize, key: &[u8], index: &KeyIndex) -> PrefixRow {
+fn listing_row_for_key(
+    tree: &Tree<KeyIndex>,
+    from: usize,
+    key: &[u8],
+    index: &KeyIndex,
+) -> PrefixRow {
     let group = |prefix: &[u8]| PrefixRow {
         prefix: prefix.to_vec(),
         is_key: false,
@@ -153,11 +172,11 @@ fn row_of(tree: &Tree<KeyIndex>, from: usize, key: &[u8], index: &KeyIndex) -> P
     let QuotaBytes { live, history } = index.held();
     let (live, history) = (live.unsigned_abs(), history.unsigned_abs());
     let own = RangeSize { keys: index.is_alive().into(), live, history };
-    let name = &key[..key.len().min(from + NAME_BYTES_MAX)];
-    let shared = match child(name, from) {
-        Child::Part(part) => return group(part),
-        Child::Stem(stem) => Some(group(stem)).filter(|row| row.sums != own),
-        Child::Key => None,
+    let name = &key[..key.len().min(from + GROUPED_SUFFIX_BYTES_MAX)];
+    let shared = match child_prefix(name, from) {
+        ChildPrefix::Part(part) => return group(part),
+        ChildPrefix::Stem(stem) => Some(group(stem)).filter(|row| row.sums != own),
+        ChildPrefix::Key => None,
     };
     shared.unwrap_or_else(|| match name.len() < key.len() {
         true => group(name),
@@ -168,7 +187,7 @@ fn row_of(tree: &Tree<KeyIndex>, from: usize, key: &[u8], index: &KeyIndex) -> P
 /// Visits keys below `prefix` for which `measure` is nonzero, and skips ahead after `steps` visits.
 /// `visit` returns the key at which to continue. Returns the prefix's total size, and whether
 /// nothing was skipped.
-pub(super) fn walk(
+pub(super) fn visit_sampled_keys(
     shared: &SharedStore,
     prefix: &[u8],
     steps: i64,
@@ -177,12 +196,14 @@ pub(super) fn walk(
 ) -> (RangeSize, bool) {
     let total = RangeSize::of_prefix(shared.state.read().keyspace.tree(), prefix);
     let held = QuotaBytes { live: total.live.cast_signed(), history: total.history.cast_signed() };
-    let mut from = prefix.max(FIRST_KEY).to_vec();
+    let mut from = prefix.max(SMALLEST_CLIENT_KEY).to_vec();
     for step in 0..=2 * steps {
         let skip = if step <= steps { 0 } else { measure(held) / steps };
         let state = shared.state.read();
         let tree = state.keyspace.tree();
-        let found = tree.seek(&from, skip, measure).map(|(key, index)| (key.to_vec(), index));
+        let found = tree
+            .entry_at_byte_offset(&from, skip, measure)
+            .map(|(key, index)| (key.to_vec(), index));
         let found = found.filter(|(key, _)| key.starts_with(prefix));
         match found.and_then(|(key, index)| visit(tree, &key, index)) {
             Some(next) => from = next,

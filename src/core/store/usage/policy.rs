@@ -28,48 +28,48 @@
 
 use std::sync::Arc;
 
-use super::census::{Census, Measure};
-use super::group::is_vital;
+use super::census::{PrefixCensus, SizeSelector};
+use super::group::is_auto_quota_exempt;
 use super::quotas::PrefixQuotas;
 use super::sizes::RangeSize;
 use crate::store::index::key::KeyIndex;
 use crate::store::index::tree::Tree;
 
 /// The percentage of the store's quota from which the `auto` quota tracks the growth of prefixes.
-/// It accepts all writes up to `OPEN_PERCENT`, refuses a growing prefix's new keys from
-/// `CLOSE_PERCENT`, and also its updates from `FREEZE_PERCENT`.
-const WATCH_PERCENT: u64 = 60;
-const OPEN_PERCENT: u64 = 80;
-const CLOSE_PERCENT: u64 = 85;
-const FREEZE_PERCENT: u64 = 95;
+/// It accepts all writes up to `REOPEN_PREFIXES_PERCENT`, refuses a growing prefix's new keys from
+/// `REFUSE_NEW_KEYS_PERCENT`, and also its updates from `REFUSE_UPDATES_PERCENT`.
+const TRACK_GROWTH_PERCENT: u64 = 60;
+const REOPEN_PREFIXES_PERCENT: u64 = 80;
+const REFUSE_NEW_KEYS_PERCENT: u64 = 85;
+const REFUSE_UPDATES_PERCENT: u64 = 95;
 /// The percentages of the quota from which `auto` closes the parent prefix when the growing child
-/// is still unclear: the first below `FREEZE_PERCENT`, and the second from there on.
-const DECIDE_PERCENT: [u64; 2] = [91, 97];
+/// is still unclear: the first below `REFUSE_UPDATES_PERCENT`, and the second from there on.
+const CLOSE_PARENT_PERCENTS: [u64; 2] = [91, 97];
 /// The `auto` quota checks the prefixes again whenever the store's size has changed by the quota
 /// divided by this number.
-const REVIEWS_PER_QUOTA: u64 = 400;
+const REVIEW_STEP_QUOTA_DIVISOR: u64 = 400;
 
 /// A member's configured prefix quotas, and the state of the `auto` quota.
 #[derive(Clone, Default)]
 pub(crate) struct QuotaPolicy {
     pub(super) quotas: PrefixQuotas,
-    /// Whether the store has reached `FREEZE_PERCENT` of its quota, so that closed prefixes refuse
-    /// updates too.
+    /// Whether the store has reached `REFUSE_UPDATES_PERCENT` of its quota, so that closed prefixes
+    /// refuse updates too.
     pub(super) is_frozen: bool,
     /// The growth of the live bytes. `all` tracks the growth including history.
-    live: Trend,
-    all: Trend,
+    live: GrowthTracker,
+    all: GrowthTracker,
     /// The store's size in bytes, and the sizes of its large prefixes, at the last check.
-    reviewed: (u64, Arc<Census>),
+    reviewed: (u64, Arc<PrefixCensus>),
 }
 
 /// The store's recent growth, in live bytes or in all bytes, and the prefixes whose new keys are
 /// refused because of it.
 #[derive(Clone, Default)]
-struct Trend {
+struct GrowthTracker {
     /// The sample of prefix sizes from which growth is measured, and the sample that will replace
     /// it.
-    marks: Option<[Arc<Census>; 2]>,
+    marks: Option<[Arc<PrefixCensus>; 2]>,
     /// The prefixes whose new keys are refused, each with its live bytes when the refusal began.
     closed: Vec<(Vec<u8>, u64)>,
 }
@@ -77,47 +77,56 @@ struct Trend {
 impl QuotaPolicy {
     /// Returns a copy of the policy with new `quotas`. If they still include `auto`, the prefixes
     /// that it has closed stay closed.
-    pub(super) fn with(&self, quotas: PrefixQuotas) -> QuotaPolicy {
+    pub(super) fn with_quotas(&self, quotas: PrefixQuotas) -> QuotaPolicy {
         let kept = if quotas.is_auto { self.clone() } else { QuotaPolicy::default() };
         QuotaPolicy { quotas, ..kept }
     }
 
     /// Returns the prefixes whose new keys the `auto` quota refuses, each with its live bytes when
     /// the refusal began.
-    pub(super) fn closed(&self) -> impl Iterator<Item = &(Vec<u8>, u64)> {
+    pub(super) fn closed_prefixes(&self) -> impl Iterator<Item = &(Vec<u8>, u64)> {
         self.live.closed.iter().chain(&self.all.closed)
     }
 
     /// Decides which prefixes the `auto` quota closes to new keys or reopens, given the store's
     /// `size` and `quota` in bytes. A quota of 0 means unlimited.
-    pub(super) fn review(&mut self, tree: &Tree<KeyIndex>, size: u64, quota: u64) {
+    pub(super) fn close_and_reopen_prefixes(
+        &mut self,
+        tree: &Tree<KeyIndex>,
+        size: u64,
+        quota: u64,
+    ) {
         let percent = (size * 100).checked_div(quota).unwrap_or(0);
-        self.is_frozen = FREEZE_PERCENT <= percent;
+        self.is_frozen = REFUSE_UPDATES_PERCENT <= percent;
         if !self.is_frozen {
             self.all.closed.clear();
             self.live.closed.retain(|(prefix, live)| {
-                OPEN_PERCENT < percent && live - live / 4 < RangeSize::of_prefix(tree, prefix).live
+                REOPEN_PREFIXES_PERCENT < percent
+                    && live - live / 4 < RangeSize::of_prefix(tree, prefix).live
             });
         }
-        if percent < WATCH_PERCENT {
+        if percent < TRACK_GROWTH_PERCENT {
             (self.live.marks, self.all.marks) = (None, None);
-        } else if quota / REVIEWS_PER_QUOTA < size.abs_diff(self.reviewed.0) {
-            let (now, live): (_, Measure) = (Arc::new(Census::of(tree)), |sums| sums.live);
-            let can_wait = percent < DECIDE_PERCENT[usize::from(self.is_frozen)];
-            let since = self.live.advance(&now, live, quota / 50);
-            if CLOSE_PERCENT <= percent
+        } else if quota / REVIEW_STEP_QUOTA_DIVISOR < size.abs_diff(self.reviewed.0) {
+            let (now, live): (_, SizeSelector) =
+                (Arc::new(PrefixCensus::sample_tree(tree)), |sums| sums.live);
+            let can_wait = percent < CLOSE_PARENT_PERCENTS[usize::from(self.is_frozen)];
+            let since = self.live.advance_baseline(&now, live, quota / 50);
+            if REFUSE_NEW_KEYS_PERCENT <= percent
                 && let Some(prefix) =
                     since.and_then(|it| self.prefix_to_close(tree, &it, &now, live, can_wait))
             {
-                self.live.close(tree, prefix, &now);
+                self.live.close_to_new_keys(tree, prefix, &now);
             }
-            let since =
-                self.all.advance(&now, RangeSize::bytes, quota / 100).filter(|_| self.is_frozen);
+            let since = self
+                .all
+                .advance_baseline(&now, RangeSize::bytes, quota / 100)
+                .filter(|_| self.is_frozen);
             while let Some(since) = &since
                 && let Some(prefix) =
                     self.prefix_to_close(tree, since, &now, RangeSize::bytes, can_wait)
             {
-                self.all.close(tree, prefix, &now);
+                self.all.close_to_new_keys(tree, prefix, &now);
                 if can_wait {
                     break;
                 }
@@ -134,25 +143,33 @@ impl QuotaPolicy {
     fn prefix_to_close<'a>(
         &self,
         tree: &Tree<KeyIndex>,
-        since: &Census,
-        now: &'a Census,
-        measure: Measure,
+        since: &PrefixCensus,
+        now: &'a PrefixCensus,
+        measure: SizeSelector,
         can_wait: bool,
     ) -> Option<&'a [u8]> {
-        let closed: Vec<_> = self.closed().map(|(prefix, _)| &prefix[..]).collect();
-        let (prefix, last) = (now.growing(since, measure, &closed, can_wait), &self.reviewed.1);
-        let is_cause =
-            now.growth(since, &[], RangeSize::bytes) / 2 <= now.growth(since, &[], measure);
-        let still_grows = now.growth(last, &[], measure) / 10 < now.growth(last, prefix, measure);
+        let closed: Vec<_> = self.closed_prefixes().map(|(prefix, _)| &prefix[..]).collect();
+        let (prefix, last) =
+            (now.fastest_growing_prefix(since, measure, &closed, can_wait), &self.reviewed.1);
+        let is_cause = now.growth_since(since, &[], RangeSize::bytes) / 2
+            <= now.growth_since(since, &[], measure);
+        let still_grows =
+            now.growth_since(last, &[], measure) / 10 < now.growth_since(last, prefix, measure);
         let is_open = !prefix.is_empty() && !closed.iter().any(|it| prefix.starts_with(it));
-        (is_cause && still_grows && is_open && !is_vital(tree, prefix)).then_some(prefix)
+        (is_cause && still_grows && is_open && !is_auto_quota_exempt(tree, prefix))
+            .then_some(prefix)
     }
 }
 
-impl Trend {
+impl GrowthTracker {
     /// Records the size sample `now`. Returns an earlier sample since which the store has grown by
     /// one to two times `span` bytes, if there is one.
-    fn advance(&mut self, now: &Arc<Census>, measure: Measure, span: u64) -> Option<Arc<Census>> {
+    fn advance_baseline(
+        &mut self,
+        now: &Arc<PrefixCensus>,
+        measure: SizeSelector,
+        span: u64,
+    ) -> Option<Arc<PrefixCensus>> {
         let bytes = measure(now.total);
         self.marks.take_if(|[older, _]| bytes < measure(older.total));
         let [older, newer] = self.marks.get_or_insert_with(|| [now, now].map(Arc::clone));
@@ -165,7 +182,7 @@ impl Trend {
 
     /// Closes a prefix to new keys, and restarts the measurement, so past growth closes no other
     /// prefix.
-    fn close(&mut self, tree: &Tree<KeyIndex>, prefix: &[u8], now: &Arc<Census>) {
+    fn close_to_new_keys(&mut self, tree: &Tree<KeyIndex>, prefix: &[u8], now: &Arc<PrefixCensus>) {
         self.closed.retain(|(closed, _)| !closed.starts_with(prefix));
         self.closed.push((prefix.to_vec(), RangeSize::of_prefix(tree, prefix).live));
         self.marks = Some([now, now].map(Arc::clone));

@@ -6,15 +6,15 @@ use std::str::FromStr;
 use super::group::{key_text, parse_key_text};
 
 /// The most prefixes that can have a quota. Every write is compared with each prefix.
-const PREFIXES_MAX: usize = 256;
-const AUTO: &str = "auto";
-const OFF: [&str; 2] = ["off", "none"];
+const QUOTA_PREFIXES_MAX: usize = 256;
+const AUTO_KEYWORD: &str = "auto";
+const OFF_KEYWORDS: [&str; 2] = ["off", "none"];
 /// The characters trimmed from a setting: quotes, which environment files pass on, and invisible
 /// marks of copied text.
 const TRIMMED_CHARS: [char; 8] = ['"', '\'', '“', '”', '‘', '’', '\u{feff}', '\u{200b}'];
-const SEPARATORS: [char; 3] = [',', ';', '\n'];
+const QUOTA_SEPARATORS: [char; 3] = [',', ';', '\n'];
 /// The units of a size, in which case is ignored. The final `B` is optional, as in Kubernetes.
-const UNITS: [(&str, u64); 9] = [
+const SIZE_UNITS: [(&str, u64); 9] = [
     ("Ti", 1 << 40),
     ("Gi", 1 << 30),
     ("Mi", 1 << 20),
@@ -46,16 +46,19 @@ impl PrefixQuotas {
     /// refused as likely mistakes. Returns `None` if it is valid, or invalid for another reason.
     pub fn escape_stored(text: &str) -> Option<String> {
         text.parse::<PrefixQuotas>().err()?;
-        Some(PrefixQuotas::read(text, |_| None).ok()?.to_string())
+        Some(PrefixQuotas::parse_with_check(text, |_| None).ok()?.to_string())
     }
 
-    fn read(text: &str, check: fn(&str) -> Option<&str>) -> Result<PrefixQuotas, String> {
+    fn parse_with_check(
+        text: &str,
+        check: fn(&str) -> Option<&str>,
+    ) -> Result<PrefixQuotas, String> {
         let mut quotas = PrefixQuotas::default();
-        if OFF.iter().any(|word| word.eq_ignore_ascii_case(unquoted(text))) {
+        if OFF_KEYWORDS.iter().any(|word| word.eq_ignore_ascii_case(unquoted(text))) {
             return Ok(quotas);
         }
-        for item in text.split(SEPARATORS).flat_map(items) {
-            if item.eq_ignore_ascii_case(AUTO) {
+        for item in text.split(QUOTA_SEPARATORS).flat_map(split_quota_items) {
+            if item.eq_ignore_ascii_case(AUTO_KEYWORD) {
                 quotas.is_auto = true;
                 continue;
             }
@@ -63,8 +66,8 @@ impl PrefixQuotas {
             let parts = parts.map(|(name, size)| (unquoted(name), unquoted(size)));
             let Some((name, size)) = parts.filter(|(name, _)| name.contains(|it| it != '*')) else {
                 return Err(format!(
-                    "{item:?} is neither PREFIX=SIZE nor {AUTO}; in a prefix, write a space as \
-                     \\x20, a comma as \\x2c and a semicolon as \\x3b"
+                    "{item:?} is neither PREFIX=SIZE nor {AUTO_KEYWORD}; in a prefix, write a \
+                     space as \\x20, a comma as \\x2c and a semicolon as \\x3b"
                 ));
             };
             if let Some(why) = check(name) {
@@ -76,8 +79,8 @@ impl PrefixQuotas {
             if quotas.prefixes.iter().any(|(known, _)| *known == prefix) {
                 return Err(format!("the prefix {name:?} has two quotas"));
             }
-            if quotas.prefixes.len() == PREFIXES_MAX {
-                return Err(format!("more than {PREFIXES_MAX} prefixes have a quota"));
+            if quotas.prefixes.len() == QUOTA_PREFIXES_MAX {
+                return Err(format!("more than {QUOTA_PREFIXES_MAX} prefixes have a quota"));
             }
             quotas.prefixes.push((prefix, bytes));
         }
@@ -89,15 +92,16 @@ impl FromStr for PrefixQuotas {
     type Err = String;
 
     fn from_str(text: &str) -> Result<PrefixQuotas, String> {
-        PrefixQuotas::read(text, mistake)
+        PrefixQuotas::parse_with_check(text, likely_prefix_mistake)
     }
 }
 
 /// Splits text at its spaces, except those around `=` and before a unit.
-fn items(text: &str) -> Vec<String> {
+fn split_quota_items(text: &str) -> Vec<String> {
     let mut items: Vec<String> = Vec::new();
     for word in text.split_whitespace().map(unquoted).filter(|word| !word.is_empty()) {
-        let is_unit = word.chars().all(char::is_alphabetic) && !word.eq_ignore_ascii_case(AUTO);
+        let is_unit =
+            word.chars().all(char::is_alphabetic) && !word.eq_ignore_ascii_case(AUTO_KEYWORD);
         let continues = |last: &&mut String| {
             let has_number = last.ends_with(|it: char| it.is_ascii_digit());
             let is_size = last.ends_with('=') && !word.contains('=');
@@ -113,14 +117,14 @@ fn items(text: &str) -> Vec<String> {
 
 /// Returns the reason why the text before `=SIZE` is probably a mistake; `None` if it is a
 /// plausible prefix.
-fn mistake(written: &str) -> Option<&str> {
+fn likely_prefix_mistake(written: &str) -> Option<&str> {
     let name = written.trim_end_matches('*');
     let begins_with_size = |rest: &str| {
         let word = rest.split(|it: char| !it.is_alphanumeric() && it != '.').next().unwrap_or(rest);
         word.ends_with(char::is_alphabetic) && parse_size(word).is_some()
     };
     let first = name.split(['=', ':']).next().filter(|_| !name.ends_with(':')).unwrap_or(name);
-    if OFF.iter().chain([&AUTO]).any(|word| word.eq_ignore_ascii_case(first)) {
+    if OFF_KEYWORDS.iter().chain([&AUTO_KEYWORD]).any(|word| word.eq_ignore_ascii_case(first)) {
         Some("gives a value to a word that takes none")
     } else if name.split('=').skip(1).any(begins_with_size) {
         Some("contains a second quota: put a comma between two")
@@ -148,7 +152,7 @@ impl fmt::Display for PrefixQuotas {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let item = |(prefix, bytes): &(Vec<u8>, u64)| {
             let text = key_text(prefix);
-            let is_odd = mistake(&text).is_some();
+            let is_odd = likely_prefix_mistake(&text).is_some();
             let is_special = |at, it: char| {
                 let is_suspect =
                     is_odd && !"/\\".contains(it) && (at == 0 || !it.is_alphanumeric());
@@ -162,11 +166,13 @@ impl fmt::Display for PrefixQuotas {
                 false => letter.to_string(),
             };
             let prefix: String = text.char_indices().map(escape).collect();
-            let unit = UNITS.iter().find(|(_, unit)| bytes >= unit && bytes.is_multiple_of(*unit));
+            let unit =
+                SIZE_UNITS.iter().find(|(_, unit)| bytes >= unit && bytes.is_multiple_of(*unit));
             let (name, unit) = unit.copied().unwrap_or(("", 1));
             format!("{prefix}={}{name}B", bytes / unit)
         };
-        let items = self.prefixes.iter().map(item).chain(self.is_auto.then(|| AUTO.to_owned()));
+        let items =
+            self.prefixes.iter().map(item).chain(self.is_auto.then(|| AUTO_KEYWORD.to_owned()));
         formatter.write_str(&items.collect::<Vec<_>>().join(","))
     }
 }
@@ -176,7 +182,7 @@ pub fn parse_size(text: &str) -> Option<u64> {
     let digits = text.find(|it: char| !it.is_ascii_digit() && it != '.').unwrap_or(text.len());
     let (number, name) = text.split_at(digits);
     let name = name.trim_start().strip_suffix(['B', 'b']).unwrap_or(name.trim_start());
-    let (_, unit) = UNITS.iter().find(|(known, _)| known.eq_ignore_ascii_case(name))?;
+    let (_, unit) = SIZE_UNITS.iter().find(|(known, _)| known.eq_ignore_ascii_case(name))?;
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     // The dot in `500.000` may separate thousands.
     if *unit == 1 && !fraction.is_empty() {
@@ -234,7 +240,7 @@ mod tests {
         for text in names.split_whitespace().map(|name| format!("{name}=85")) {
             assert!(text.parse::<PrefixQuotas>().is_err(), "{text}");
             let escaped = PrefixQuotas::escape_stored(&text).unwrap();
-            assert_eq!(escaped.parse(), PrefixQuotas::read(&text, |_| None), "{text}");
+            assert_eq!(escaped.parse(), PrefixQuotas::parse_with_check(&text, |_| None), "{text}");
         }
         for name in ["auto/", "auto:", "user:", "a|", "com.example.", "/a.io/b-", "/%2F/", "/c++/"]
         {

@@ -47,7 +47,7 @@ fn zip(name: &str, bytes: &[u8]) -> Vec<u8> {
 fn unpack(mut input: impl Read) -> Result<(Vec<u8>, Option<String>), UnpackError> {
     let (directories, progress) = ([std::env::temp_dir()], Progress::default());
     let UnpackedSnapshot { file, name } =
-        Unpacker::new(&directories, &progress).stream(&mut input, 0)?;
+        Unpacker::new(&directories, &progress).unpack_stream(&mut input, 0)?;
     let mut bytes = vec![0; usize::try_from(file.metadata().unwrap().len()).unwrap()];
     file.read_exact_at(&mut bytes, 0).unwrap();
     Ok((bytes, name))
@@ -77,7 +77,7 @@ fn the_one_snapshot_is_found_in_any_layers() {
 #[test]
 fn endless_inputs_end_with_an_error() {
     assert!(matches!(unpack(io::repeat(0)), Err(UnpackError::NoSnapshot)));
-    let deep = (0..=DEPTH_MAX).fold(database(), |bytes, _| gzip(&bytes));
+    let deep = (0..=NESTING_DEPTH_MAX).fold(database(), |bytes, _| gzip(&bytes));
     assert!(matches!(unpack(&*deep), Err(UnpackError::Unsupported(_))));
     let error = |input: &[u8]| format!("{:?}", unpack(input.chain(io::repeat(b'a'))).unwrap_err());
     assert!(error(&database()).contains("far longer"));

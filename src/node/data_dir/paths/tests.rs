@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use tempfile::TempDir;
 
-use super::{Paths, choose, not_created};
+use super::{Paths, choose, create_dir_error};
 use kat_server::config::{Config, Inputs, InvalidConfig, Override, Purpose, load};
 
 /// A temporary directory as a machine: `sys` has the system's directories, `home` the user's.
@@ -198,6 +198,6 @@ fn directories_are_private_to_their_owner() {
     assert_eq!(mode(paths.socket.parent().unwrap()) & 0o700, 0o700);
     let broken = Paths { data_dir: machine.path("file/x"), ..paths.clone() };
     assert_eq!(broken.create().unwrap_err().exit(), 4);
-    let full = not_created(&paths.data_dir, &io::ErrorKind::StorageFull.into());
+    let full = create_dir_error(&paths.data_dir, &io::ErrorKind::StorageFull.into());
     assert_eq!(full.exit(), 14, "systemd starts the node again");
 }

@@ -3,12 +3,12 @@
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::migration::Phase;
+use super::migration::MigrationPhase;
 use super::*;
 use crate::context::facts::{
     Alarm, Checks, ClusterStatus, DiskSpace, Fault, LargePrefix, MemberState,
 };
-use crate::status::voters::UNCHECKED;
+use crate::status::voters::UNCHECKED_REASON_KEY;
 use kat_proto::etcdserverpb::Member;
 use kat_server::member::status::Program;
 use kat_wire::api::ClientCertificate;
@@ -157,7 +157,10 @@ fn a_migration_shows_the_programs_and_the_way_back() {
     assert_eq!(json!(Verdict::deserialize(&json).unwrap()), json);
     let released = json!(ClusterStatus::deserialize(&json).unwrap());
     assert_eq!(Verdict::deserialize(&released).unwrap().summary, during.summary);
-    assert_eq!(judge(&[closed], ClusterSetup::Members, false).migration, Some(Phase::Finished));
+    assert_eq!(
+        judge(&[closed], ClusterSetup::Members, false).migration,
+        Some(MigrationPhase::Finished)
+    );
     assert_eq!(judge(&[member(0xa)], ClusterSetup::Members, false).migration, None);
 }
 
@@ -165,7 +168,7 @@ fn a_migration_shows_the_programs_and_the_way_back() {
 fn a_stock_member_that_was_not_checked_does_not_count() {
     let mut unchecked = stock(0xc);
     (unchecked.node.facts, unchecked.node.fault) = (None, Some(Fault::Unreachable));
-    unchecked.extra.notes.fact(UNCHECKED, &"http://c:2379: timed out");
+    unchecked.extra.notes.fact(UNCHECKED_REASON_KEY, &"http://c:2379: timed out");
     let status = judge(&[member(0xa), member(0xb), unchecked], ClusterSetup::Members, true);
     assert_eq!((status.health, status.voters_up, status.tolerates), (Health::Degraded, 2, 0));
     assert!(

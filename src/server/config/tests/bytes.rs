@@ -4,19 +4,19 @@ use proptest::collection::vec;
 use proptest::prelude::{Just, Strategy, any, prop_oneof, proptest};
 
 use super::case::read;
-use crate::config::diagnose::PROBLEMS_MAX;
-use crate::config::file::text;
+use crate::config::diagnose::REPORTED_PROBLEMS_MAX;
+use crate::config::file::decode_config_text;
 use crate::config::inputs::Inputs;
 use crate::config::{EXAMPLE, Purpose};
 
 /// Reads, shows whatever was found, and holds it to its promises.
 fn survives(bytes: &[u8]) {
     let inputs = Inputs { purpose: Purpose::Look, ..Inputs::default() };
-    let result = text("cluster.kat", bytes).and_then(|text| read(&inputs, &text));
+    let result = decode_config_text("cluster.kat", bytes).and_then(|text| read(&inputs, &text));
     match result {
         Ok(config) => assert!(!config.name.is_empty()),
         Err(invalid) => {
-            assert!((1..=PROBLEMS_MAX).contains(&invalid.problems.len()));
+            assert!((1..=REPORTED_PROBLEMS_MAX).contains(&invalid.problems.len()));
             assert!([2, 6].contains(&invalid.exit()));
             let report = invalid.to_string();
             assert!(report.starts_with("error: ") && report.contains("  code: KAT-E0"));

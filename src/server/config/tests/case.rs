@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use crate::config::file::ConfigText;
 use crate::config::inputs::Inputs;
-use crate::config::load::{Config, parse};
+use crate::config::load::{Config, merge_config};
 use crate::config::{InvalidConfig, Override, SourceSpan};
 
 /// A file with this `spec`, each line two columns in; `spec` is on line 5.
@@ -25,7 +25,7 @@ pub(super) fn read(inputs: &Inputs, text: &str) -> Result<Config, InvalidConfig>
         path: PathBuf::from("cluster.kat"),
         content: text.to_owned(),
     };
-    parse(inputs, Some(&text))
+    merge_config(inputs, Some(&text))
 }
 
 /// The report on a text that must be wrong.

@@ -7,8 +7,8 @@ use serde_json::json;
 
 use super::case::{file, read, sets};
 use crate::config::inputs::Inputs;
-use crate::config::load::parse;
-use crate::config::spec::defaults;
+use crate::config::load::merge_config;
+use crate::config::spec::default_values;
 use crate::config::{ConfigSource, EXAMPLE, Override, Purpose, StoredConfig, load, schema};
 
 fn variables(variables: &[(&str, &str)]) -> BTreeMap<String, String> {
@@ -23,12 +23,12 @@ fn stored(cluster_json: &str) -> Option<StoredConfig> {
 fn the_example_is_valid_and_says_what_the_defaults_are() {
     let config = read(&Inputs::default(), EXAMPLE).unwrap();
     assert_eq!(config.name, "home");
-    let mut values = defaults();
+    let mut values = default_values();
     values.insert("metadata.name", json!("home"));
     values.insert("archive.url", json!("local"));
     assert_eq!(config.spec.values, values);
     assert_eq!(config.notes, [""; 0]);
-    assert_eq!(config.origin("agentPort"), "file:10:14");
+    assert_eq!(config.describe_origin("agentPort"), "file:10:14");
     assert!(config.remembered().is_empty(), "it would replace what a node was given at its join");
 }
 
@@ -64,7 +64,7 @@ fn at_init_a_flag_wins_over_a_variable_over_the_file() {
         ("etcdClientPort", json!(2379), "default"),
         ("tls.extraSANs", json!(["a", "b"]), "env KAT_TLS_EXTRA_SANS"),
     ] {
-        assert_eq!((&config.spec.values[field], &*config.origin(field)), (&value, origin));
+        assert_eq!((&config.spec.values[field], &*config.describe_origin(field)), (&value, origin));
     }
 }
 
@@ -89,7 +89,7 @@ fn a_running_cluster_takes_its_own_fields_from_the_store_only() {
     assert_eq!((config.name.as_str(), &config.spec.values["agentPort"]), ("home", &json!(7)));
     assert_eq!(config.spec.log_level, "debug");
     assert_eq!(config.spec.advertise_address, "192.0.2.1");
-    assert_eq!(config.origin("agentPort"), "store");
+    assert_eq!(config.describe_origin("agentPort"), "store");
     let differences =
         config.differences.iter().map(|each| (each.field, &*each.file, &*each.stored));
     assert_eq!(
@@ -102,7 +102,7 @@ fn a_running_cluster_takes_its_own_fields_from_the_store_only() {
 fn a_cluster_field_on_the_command_line_of_a_running_cluster_is_usage() {
     for (purpose, stored) in [(Purpose::Run, stored("{}")), (Purpose::Join, None)] {
         let inputs = Inputs { purpose, stored, ..sets(&["agentPort=1", "dataDir=/x"]) };
-        let invalid = parse(&inputs, None).unwrap_err();
+        let invalid = merge_config(&inputs, None).unwrap_err();
         assert_eq!((invalid.exit(), invalid.code()), (2, "KAT-E0901"));
         assert_eq!(
             invalid.to_string(),
@@ -146,7 +146,7 @@ fn what_init_was_given_is_kept_for_the_node_and_yields_to_all_but_defaults() {
     assert_eq!(config.spec.values["tls.extraSANs"], json!(["x", "y"]));
     assert_eq!(config.spec.log_level, "warn");
     assert_eq!(config.spec.metrics_listen, "");
-    assert_eq!(config.origin("dataDir"), "kept from init or join");
+    assert_eq!(config.describe_origin("dataDir"), "kept from init or join");
 }
 
 #[test]
@@ -173,10 +173,10 @@ fn a_kept_value_that_became_illegal_is_a_note() {
 #[test]
 fn a_node_that_joins_needs_no_name_of_the_cluster() {
     let inputs = Inputs { purpose: Purpose::Join, ..Inputs::default() };
-    assert_eq!(parse(&inputs, None).unwrap().name, "");
-    assert!(parse(&Inputs { purpose: Purpose::Run, ..Inputs::default() }, None).is_ok());
+    assert_eq!(merge_config(&inputs, None).unwrap().name, "");
+    assert!(merge_config(&Inputs { purpose: Purpose::Run, ..Inputs::default() }, None).is_ok());
     let named = sets(&["metadata.name=home"]);
-    assert_eq!(parse(&named, None).unwrap().name, "home");
+    assert_eq!(merge_config(&named, None).unwrap().name, "home");
 }
 
 #[test]
@@ -250,5 +250,5 @@ fn the_schema_knows_every_field_of_the_example() {
 fn a_flag_of_its_own_is_called_by_its_name() {
     let flags = vec![Override::of_flag("--log-level", "logging.level", "debug")];
     let config = read(&Inputs { flags, ..Inputs::default() }, &file("")).unwrap();
-    assert_eq!(config.origin("logging.level"), "flag --log-level");
+    assert_eq!(config.describe_origin("logging.level"), "flag --log-level");
 }

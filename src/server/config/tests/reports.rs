@@ -2,7 +2,7 @@
 
 use super::case::{file, read, report, sets};
 use crate::config::inputs::Inputs;
-use crate::config::load::parse;
+use crate::config::load::merge_config;
 use crate::config::{Override, Purpose, file as reading};
 
 fn check(text: &str, expected: &str) {
@@ -175,7 +175,7 @@ error: unknown field "backupRetention"
 
 #[test]
 fn no_file_at_all_says_how_to_get_one() {
-    let invalid = parse(&Inputs::default(), None).unwrap_err();
+    let invalid = merge_config(&Inputs::default(), None).unwrap_err();
     let expected = "\
 error: metadata.name, the name of the cluster, is missing
   why:  no --config was given and no cluster.kat was found
@@ -186,7 +186,8 @@ error: metadata.name, the name of the cluster, is missing
 
 #[test]
 fn a_byte_that_is_no_text_is_shown_at_its_place() {
-    let invalid = reading::text("cluster.kat", b"kind: x\nname: h\xffme\n").unwrap_err();
+    let invalid =
+        reading::decode_config_text("cluster.kat", b"kind: x\nname: h\xffme\n").unwrap_err();
     let expected = "\
 error: the file is not UTF-8 text
   --> cluster.kat:2:8

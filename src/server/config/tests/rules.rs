@@ -4,8 +4,8 @@ use super::case::{file, problems, read, sets};
 use crate::config::Override;
 use crate::config::fields::FIELDS;
 use crate::config::inputs::Inputs;
-use crate::config::shape::Shape;
-use crate::config::value::Value;
+use crate::config::shape::FieldShape;
+use crate::config::value::YamlValue;
 
 /// Each line is a `spec`, with `; ` between its own lines. Indented below it are
 /// its problems: code, place, text and hint.
@@ -28,8 +28,10 @@ fn every_spec_has_the_problems_below_it() {
 #[test]
 fn every_number_has_its_bounds() {
     for field in FIELDS {
-        let Shape::Whole(least, most) = field.shape else { continue };
-        let is_legal = |number: i64| field.read(&Value::scalar(&number.to_string(), false)).is_ok();
+        let FieldShape::Whole(least, most) = field.shape else { continue };
+        let is_legal = |number: i64| {
+            field.validate_value(&YamlValue::scalar(&number.to_string(), false)).is_ok()
+        };
         let found = [least - 1, least, most, most + 1].map(is_legal);
         assert_eq!(found, [false, true, true, false], "{}", field.path);
     }

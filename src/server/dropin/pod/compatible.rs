@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use tonic::Status;
 
-use super::variables::client_files;
+use super::variables::client_tls_files;
 use crate::dropin::bootstrap::incompatible_version_error;
 use crate::dropin::root_password;
 use crate::dropin::settings::Settings;
@@ -21,12 +21,12 @@ use kat_wire::api::Transport;
 use kat_wire::net::connection::{Connection, Login, cause};
 use kat_wire::transport::{Program, check_stock_version};
 
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+const ETCD_RPC_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Makes one attempt to join a cluster whose migration from etcd is unfinished (the compatible
 /// phase). The pod joins as a learner, unless an operator has added it as a voter.
 /// `Ok(Err(reason))` means that the caller must wait and retry.
-pub(super) async fn join(
+pub(super) async fn join_via_etcd_api(
     settings: &Settings,
     set: &StatefulSet,
     transport: &Transport,
@@ -40,20 +40,23 @@ pub(super) async fn join(
     let stock_release = answered.iter().filter_map(|(_, it)| it.stock_release()).min();
     let compatible = |origin| Origin { is_compatible: true, stock_release, ..origin };
     if let Some(member) = set.awaited_voter(members).filter(|_| !answered.is_empty()) {
-        check_versions(&answered, false)?;
+        check_stock_etcd_versions(&answered, false)?;
         return Ok(Ok(compatible(Origin::joined(member, cluster))));
     }
     let voters = answered.iter().filter(|(member, _)| !member.is_learner);
     let urls = voters.flat_map(|(member, _)| &member.client_ur_ls);
-    let (connection, is_auth_on) = match log_in(settings, urls).await? {
+    let (connection, is_auth_on) = match connect_and_log_in(settings, urls).await? {
         Ok(session) => session,
-        Err(why) => return Ok(Err(refused(&why))),
+        Err(why) => return Ok(Err(rpc_failure_wait_reason(&why))),
     };
-    check_versions(&answered, is_auth_on)?;
-    Ok(add(&connection, set).await.map(compatible))
+    check_stock_etcd_versions(&answered, is_auth_on)?;
+    Ok(add_pod_as_learner(&connection, set).await.map(compatible))
 }
 
-fn check_versions(members: &[(&pb::Member, Program)], is_auth_on: bool) -> Result<(), Report> {
+fn check_stock_etcd_versions(
+    members: &[(&pb::Member, Program)],
+    is_auth_on: bool,
+) -> Result<(), Report> {
     for (_, program) in members {
         if let Program::Stock(version) = program {
             check_stock_version(version, is_auth_on)
@@ -65,19 +68,19 @@ fn check_versions(members: &[(&pb::Member, Program)], is_auth_on: bool) -> Resul
 
 /// Connects to the first client URL that responds. Returns the connection and whether
 /// authentication is enabled, or the last gRPC error.
-async fn log_in(
+async fn connect_and_log_in(
     settings: &Settings,
     urls: impl Iterator<Item = &String>,
 ) -> Result<Result<(Connection, bool), Status>, Report> {
-    let files = client_files(|name| settings.flags.text(name));
-    let login = root_password::read(&settings.flags.variables)?
+    let files = client_tls_files(|name| settings.flags.string_value(name));
+    let login = root_password::read_password_file(&settings.flags.variables)?
         .map_or(Login::None, |password| Login::Password { user: "root".to_owned(), password });
     let mut failure = Status::unavailable("no voter answers");
     for url in urls {
         let tls = url.starts_with("https").then(|| files.load()).transpose()?;
         let connection = Connection::new(url.clone(), tls, login.clone());
         let (method, request) = ("/etcdserverpb.Auth/AuthStatus", pb::AuthStatusRequest {});
-        match connection.call(method, request, RESPONSE_TIMEOUT).await {
+        match connection.call(method, request, ETCD_RPC_TIMEOUT).await {
             Ok(pb::AuthStatusResponse { enabled, .. }) => return Ok(Ok((connection, enabled))),
             // etcd 3.4 lacks the call, and is refused for its version.
             Err(why) if why.code() == tonic::Code::Unimplemented => {
@@ -90,21 +93,30 @@ async fn log_in(
 }
 
 /// Adds the pod as a learner, unless an earlier attempt or the operator has added it.
-async fn add(connection: &Connection, set: &StatefulSet) -> Result<Origin, WaitReason> {
+async fn add_pod_as_learner(
+    connection: &Connection,
+    set: &StatefulSet,
+) -> Result<Origin, WaitReason> {
     let request = pb::MemberListRequest { linearizable: true };
-    let list = connection.call("/etcdserverpb.Cluster/MemberList", request, RESPONSE_TIMEOUT).await;
-    let pb::MemberListResponse { header, members } = list.map_err(|why| refused(&why))?;
+    let list = connection.call("/etcdserverpb.Cluster/MemberList", request, ETCD_RPC_TIMEOUT).await;
+    let pb::MemberListResponse { header, members } =
+        list.map_err(|why| rpc_failure_wait_reason(&why))?;
     if !set.is_among(&members) {
-        return Err(refused(&Status::unavailable("a client URL leads to another cluster")));
+        return Err(rpc_failure_wait_reason(&Status::unavailable(
+            "a client URL leads to another cluster",
+        )));
     }
     let own = match members.into_iter().find(|it| set.pod_at(&it.peer_ur_ls) == Some(set.own)) {
         Some(own) => own,
         None => {
             let request = pb::MemberAddRequest { peer_ur_ls: set.urls(set.own), is_learner: true };
             let added =
-                connection.call("/etcdserverpb.Cluster/MemberAdd", request, RESPONSE_TIMEOUT);
-            let added: pb::MemberAddResponse = added.await.map_err(|why| refused(&why))?;
-            added.member.ok_or_else(|| refused(&Status::internal("the response has no member")))?
+                connection.call("/etcdserverpb.Cluster/MemberAdd", request, ETCD_RPC_TIMEOUT);
+            let added: pb::MemberAddResponse =
+                added.await.map_err(|why| rpc_failure_wait_reason(&why))?;
+            added.member.ok_or_else(|| {
+                rpc_failure_wait_reason(&Status::internal("the response has no member"))
+            })?
         }
     };
     let member = MemberId(own.id);
@@ -118,7 +130,7 @@ async fn add(connection: &Connection, set: &StatefulSet) -> Result<Origin, WaitR
     Ok(Origin::joined(member, ClusterId(header.unwrap_or_default().cluster_id)))
 }
 
-fn refused(why: &Status) -> WaitReason {
+fn rpc_failure_wait_reason(why: &Status) -> WaitReason {
     let hint = "the other members need a quorum, and take one learner at a time. With \
                 authentication, KAT_ROOT_PASSWORD_FILE must have their root password";
     WaitReason::new(format!("this pod cannot add itself through etcd's API: {}", cause(why)), hint)

@@ -20,10 +20,10 @@ use kat_wire::net::proxy::Proxies;
 
 /// The directory in which the kubelet keeps the service account's token, CA and namespace.
 const SERVICE_ACCOUNT_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
-const FILE_BYTES_MAX: u64 = 64 << 10;
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
+const ACCOUNT_FILE_BYTES_MAX: u64 = 64 << 10;
+const API_RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The maximum number of characters that are reported from an error message of the Kubernetes API.
-const MESSAGE_CHARS_MAX: usize = 300;
+const API_ERROR_CHARS_MAX: usize = 300;
 /// The longest `Retry-After` that is honoured: a stopping pod has little time for its decision.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(8);
 
@@ -54,7 +54,7 @@ struct StatefulSetSpec {
 impl KubernetesClient {
     /// Creates a client for the StatefulSet `name`, from the variables and files that every pod
     /// has.
-    pub(super) fn of_pod(name: &str) -> Result<KubernetesClient, String> {
+    pub(super) fn from_pod_environment(name: &str) -> Result<KubernetesClient, String> {
         if !name.bytes().all(|it| it.is_ascii_lowercase() || b"0123456789-.".contains(&it)) {
             return Err("it must be the name of a StatefulSet in the pod's namespace".to_owned());
         }
@@ -64,7 +64,7 @@ impl KubernetesClient {
         let ca = Path::new(SERVICE_ACCOUNT_DIR).join("ca.crt");
         Ok(KubernetesClient {
             server: format!("{host}:{}", variable("KUBERNETES_SERVICE_PORT")?),
-            namespace: read("namespace")?,
+            namespace: read_service_account_file("namespace")?,
             client: ExternalClient::new(Some(&ca), Proxies::new(|_| None, &[])),
             name: name.to_owned(),
             last: Mutex::default(),
@@ -74,13 +74,17 @@ impl KubernetesClient {
     }
 
     /// Returns the UID of the StatefulSet, once it has been read.
-    pub(super) fn uid(&self) -> String {
+    pub(super) fn stateful_set_uid(&self) -> String {
         self.last.lock().uid.clone()
     }
 
     /// Reads an object in the pod's namespace. The request has no resource version, so the API
     /// server does not respond from its cache.
-    async fn get(&self, group: &str, object: &str) -> Result<(StatusCode, Value), KubernetesError> {
+    async fn get_object(
+        &self,
+        group: &str,
+        object: &str,
+    ) -> Result<(StatusCode, Value), KubernetesError> {
         let KubernetesClient { server, namespace, .. } = self;
         if self.not_before.lock().is_some_and(|end| Instant::now() < end) {
             return Err(KubernetesError::Silent(
@@ -88,7 +92,7 @@ impl KubernetesClient {
             ));
         }
         // The token is read for each request, because the kubelet renews it.
-        let token = read("token").map_err(KubernetesError::Silent)?;
+        let token = read_service_account_file("token").map_err(KubernetesError::Silent)?;
         let request =
             Request::get(format!("https://{server}/{group}/namespaces/{namespace}/{object}"))
                 .header(HOST, server)
@@ -96,8 +100,9 @@ impl KubernetesClient {
                 .header(AUTHORIZATION, format!("Bearer {token}"))
                 .body(Bytes::new());
         let request = request.map_err(|why| KubernetesError::Silent(why.to_string()))?;
-        let sending = Box::pin(self.client.send(request, (RESPONSE_TIMEOUT, RESPONSE_TIMEOUT)));
-        let response = timeout(RESPONSE_TIMEOUT, sending).await;
+        let sending =
+            Box::pin(self.client.send(request, (API_RESPONSE_TIMEOUT, API_RESPONSE_TIMEOUT)));
+        let response = timeout(API_RESPONSE_TIMEOUT, sending).await;
         let late = || Err(Failure::TimedOut(format!("no response from {server} in time")));
         let response = response.unwrap_or_else(|_elapsed| late()).map_err(|why| {
             let (Failure::TimedOut(text)
@@ -108,7 +113,7 @@ impl KubernetesClient {
             KubernetesError::Silent(text)
         })?;
         *self.not_before.lock() =
-            retry_after(response.headers()).map(|pause| Instant::now() + pause);
+            parse_retry_after(response.headers()).map(|pause| Instant::now() + pause);
         Ok((response.status(), serde_json::from_slice(response.body()).unwrap_or_default()))
     }
 }
@@ -117,7 +122,7 @@ impl KubernetesClient {
 impl Kubernetes for KubernetesClient {
     async fn replicas(&self) -> Result<usize, KubernetesError> {
         let (status, body) =
-            self.get("apis/apps/v1", &format!("statefulsets/{}", self.name)).await?;
+            self.get_object("apis/apps/v1", &format!("statefulsets/{}", self.name)).await?;
         let declared = parse_stateful_set(status, &body)?;
         self.last.lock().clone_from(&declared);
         Ok(declared.replicas)
@@ -127,7 +132,7 @@ impl Kubernetes for KubernetesClient {
         let templates = self.last.lock().claims.clone();
         for claim in templates.iter().map(|template| format!("{template}-{}-{pod}", self.name)) {
             let (status, body) =
-                self.get("api/v1", &format!("persistentvolumeclaims/{claim}")).await?;
+                self.get_object("api/v1", &format!("persistentvolumeclaims/{claim}")).await?;
             match (status, body["status"]["phase"].as_str()) {
                 (StatusCode::OK, Some("Pending" | "Lost")) | (StatusCode::NOT_FOUND, _) => {}
                 (StatusCode::OK, _) => return Ok(Some(claim)),
@@ -135,7 +140,7 @@ impl Kubernetes for KubernetesClient {
                     let text = "this pod may not read a claim, so a new cluster ignores its volume";
                     tracing::warn!(claim, "{text}");
                 }),
-                _ => return Err(KubernetesError::Silent(refusal(status, &body))),
+                _ => return Err(KubernetesError::Silent(describe_api_error(status, &body))),
             }
         }
         Ok(None)
@@ -143,7 +148,7 @@ impl Kubernetes for KubernetesClient {
 }
 
 /// Returns the `Retry-After` of a response, capped at `RETRY_AFTER_MAX`.
-fn retry_after(headers: &axum::http::HeaderMap) -> Option<Duration> {
+fn parse_retry_after(headers: &axum::http::HeaderMap) -> Option<Duration> {
     let seconds = headers.get(RETRY_AFTER)?.to_str().ok()?.parse().ok()?;
     Some(RETRY_AFTER_MAX.min(Duration::from_secs(seconds)))
 }
@@ -154,11 +159,12 @@ fn parse_stateful_set(
 ) -> Result<StatefulSetSpec, KubernetesError> {
     let (spec, metadata) = (&body["spec"], &body["metadata"]);
     if status == StatusCode::NOT_FOUND {
-        return Err(KubernetesError::Gone(refusal(status, body)));
+        return Err(KubernetesError::Gone(describe_api_error(status, body)));
     }
     let replicas = spec["replicas"].as_u64().and_then(|replicas| replicas.try_into().ok());
     let found = replicas.zip(metadata["uid"].as_str()).filter(|_| status == StatusCode::OK);
-    let (replicas, uid) = found.ok_or_else(|| KubernetesError::Silent(refusal(status, body)))?;
+    let (replicas, uid) =
+        found.ok_or_else(|| KubernetesError::Silent(describe_api_error(status, body)))?;
     if !metadata["deletionTimestamp"].is_null() {
         return Err(KubernetesError::Gone("it is being deleted".to_owned()));
     }
@@ -170,15 +176,15 @@ fn parse_stateful_set(
     Ok(StatefulSetSpec { replicas, uid: uid.to_owned(), claims: claims.collect() })
 }
 
-fn refusal(status: StatusCode, body: &Value) -> String {
+fn describe_api_error(status: StatusCode, body: &Value) -> String {
     let message = body["message"].as_str().unwrap_or("the response is not the object");
-    let message = message.chars().filter(|it| !it.is_control()).take(MESSAGE_CHARS_MAX);
+    let message = message.chars().filter(|it| !it.is_control()).take(API_ERROR_CHARS_MAX);
     format!("{status}: {}", String::from_iter(message))
 }
 
-fn read(name: &str) -> Result<String, String> {
+fn read_service_account_file(name: &str) -> Result<String, String> {
     let path = Path::new(SERVICE_ACCOUNT_DIR).join(name);
-    let text = small_file::read_text(&path, FILE_BYTES_MAX).map_err(|why| {
+    let text = small_file::read_text(&path, ACCOUNT_FILE_BYTES_MAX).map_err(|why| {
         format!("cannot read {}: {why}; set automountServiceAccountToken", path.display())
     })?;
     Ok(text.trim().to_owned())
@@ -192,8 +198,9 @@ mod tests {
 
     #[test]
     fn a_pause_that_the_api_asks_for_is_bounded() {
-        let asked =
-            |text: &str| retry_after(&[(RETRY_AFTER, text.parse().unwrap())].into_iter().collect());
+        let asked = |text: &str| {
+            parse_retry_after(&[(RETRY_AFTER, text.parse().unwrap())].into_iter().collect())
+        };
         assert_eq!(
             ["2", "3600", "soon"].map(asked),
             [Some(Duration::from_secs(2)), Some(RETRY_AFTER_MAX), None]

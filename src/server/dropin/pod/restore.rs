@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use jiff::Timestamp;
 use tokio_util::sync::CancellationToken;
 
-use super::variables::{Pod, RestoreSource, UPLOADED_SNAPSHOT_FILE};
+use super::variables::{PodSettings, RestoreSource, UPLOADED_SNAPSHOT_FILE};
 use crate::dropin::settings::Settings;
 use crate::errors::{Kind, Report, disk};
 use crate::member::{Origin, create_from, open_blocking, revision_after_loss};
@@ -24,14 +24,14 @@ use kat_upkeep::WaitReason;
 
 /// Creates the first member of a new cluster from the archive or snapshot that `restore` names.
 /// `Ok(Err(reason))` means that the pod must wait for a snapshot to be uploaded.
-pub(super) async fn create(
+pub(super) async fn restore_first_member(
     settings: &Settings,
-    pod: &Pod,
+    pod: &PodSettings,
     restore: &RestoreSource,
 ) -> Result<Result<(), WaitReason>, Report> {
     let (path, is_upload) = match restore {
         RestoreSource::Archive(wanted, text) => {
-            return from_archive(settings, pod, (wanted, text)).await.map(Ok);
+            return restore_from_archive(settings, pod, (wanted, text)).await.map(Ok);
         }
         RestoreSource::File(path) => (path.clone(), false),
         RestoreSource::Upload => (settings.data_dir.join(UPLOADED_SNAPSHOT_FILE), true),
@@ -44,30 +44,30 @@ pub(super) async fn create(
             hint,
         )));
     }
-    from_file(settings, pod, path, is_upload).await.map(Ok)
+    restore_from_file(settings, pod, path, is_upload).await.map(Ok)
 }
 
-async fn from_file(
+async fn restore_from_file(
     settings: &Settings,
-    pod: &Pod,
+    pod: &PodSettings,
     path: PathBuf,
     is_upload: bool,
 ) -> Result<(), Report> {
-    let (data_dir, uid) = (settings.data_dir.clone(), pod.api.uid());
+    let (data_dir, uid) = (settings.data_dir.clone(), pod.api.stateful_set_uid());
     let token = getrandom::u64().expect("the system has random numbers").to_string();
     let Origin { identity, genesis, .. } = Origin::alone(&settings.name, pod.set.urls(0), &token);
     tracing::info!(event = "restore_started", file = %path.display(), "restoring a snapshot");
     let restored = open_blocking(move || {
         let record = with_suffix(&path, ".restored");
         if fs::read_to_string(&record).is_ok_and(|restorer| restorer == uid) {
-            return Err(restored_before());
+            return Err(already_restored_error());
         }
-        let revision = check(&path, is_upload)?;
+        let revision = verify_snapshot_file(&path, is_upload)?;
         let raised = revision_after_loss(revision, Timestamp::now());
         let (revisions_skipped, changes) = ((raised - revision).unsigned_abs(), Vec::new());
         let import =
             ImportAs::NewCluster { genesis, revisions_skipped, changes, keeps_alarms: false };
-        create_from(&data_dir, identity, open(&path)?, &import)?;
+        create_from(&data_dir, identity, open_snapshot_file(&path)?, &import)?;
         let recorded = if is_upload { fs::remove_file(&path) } else { fs::write(record, uid) };
         if let Err(why) = recorded {
             let hint = "unset KAT_RESTORE, or the loss of all volumes restores this snapshot again";
@@ -82,31 +82,31 @@ async fn from_file(
 
 /// Verifies a snapshot, and returns its revision. An uploaded snapshot may lack the hash, because
 /// the upload command has already decided to accept it.
-fn check(path: &Path, is_upload: bool) -> Result<i64, Report> {
+fn verify_snapshot_file(path: &Path, is_upload: bool) -> Result<i64, Report> {
     let bad = |why: &dyn std::fmt::Display| {
         let fix = "name an uncompressed file of `snapshot save`; or use KAT_RESTORE=- (the chart's \
                    startFromSnapshot without a claim), which takes other forms too";
         let what = format!("{} is not an intact snapshot", path.display());
         Kind::BAD_SNAPSHOT.report(what, fix).because(why)
     };
-    if !verify_snapshot(open(path)?).map_err(|why| bad(&why))? && !is_upload {
+    if !verify_snapshot(open_snapshot_file(path)?).map_err(|why| bad(&why))? && !is_upload {
         return Err(bad(&"it does not end with a hash"));
     }
-    Ok(examine_snapshot(open(path)?, &mut |_| {}).map_err(|why| bad(&why))?.revision)
+    Ok(examine_snapshot(open_snapshot_file(path)?, &mut |_| {}).map_err(|why| bad(&why))?.revision)
 }
 
-fn open(path: &Path) -> Result<File, Report> {
+fn open_snapshot_file(path: &Path) -> Result<File, Report> {
     File::open(path).map_err(|why| disk("read", path, &why))
 }
 
-async fn from_archive(
+async fn restore_from_archive(
     settings: &Settings,
-    pod: &Pod,
+    pod: &PodSettings,
     (wanted, text): (&RestoreTarget, &str),
 ) -> Result<(), Report> {
     let (data_dir, wanted) = (settings.data_dir.clone(), wanted.clone());
     let archive = settings.upkeep.settings.archive.clone().expect("the variables were checked");
-    let token = format!("{} {text}", pod.api.uid());
+    let token = format!("{} {text}", pod.api.stateful_set_uid());
     let Origin { identity, genesis, .. } = Origin::alone(&settings.name, pod.set.urls(0), &token);
     let stop = CancellationToken::new();
     let _guard = stop.clone().drop_guard();
@@ -115,9 +115,9 @@ async fn from_archive(
         let archive = Archive::open(&archive.in_data_dir(&data_dir), stop)?;
         let all = archive.timelines()?;
         if all.iter().any(|timeline| timeline.cluster() == Some(identity.cluster.0)) {
-            return Err(restored_before());
+            return Err(already_restored_error());
         }
-        let point = wanted.find(&archive, &all).map_err(with_choices)?;
+        let point = wanted.find(&archive, &all).map_err(add_restore_syntax_hint)?;
         if let Some(revision) = point.lost_until {
             tracing::warn!(revision, "the old cluster had a later revision, which no object holds");
         }
@@ -136,13 +136,13 @@ async fn from_archive(
     Ok(())
 }
 
-fn with_choices(error: kat_archive::Error) -> Report {
+fn add_restore_syntax_hint(error: kat_archive::Error) -> Report {
     let report = Report::from(error);
     let forms = "KAT_RESTORE takes latest, a time or a revision, and then perhaps `in TIMELINE`";
     Report { fix: format!("{}\n{forms}", report.fix), ..report }
 }
 
-fn restored_before() -> Report {
+fn already_restored_error() -> Report {
     let what = "no pod has data, and this StatefulSet has restored that point before";
     let fix = "check its volumes. To restore again, name another point or file in KAT_RESTORE, or \
                delete the StatefulSet and install it again";

@@ -1,6 +1,6 @@
 //! Determines the cluster ID and member ID with which a pod without a member starts.
 
-use super::variables::Pod;
+use super::variables::PodSettings;
 use super::{compatible, restore};
 use crate::dropin::settings::Settings;
 use crate::errors::{Kind, Report};
@@ -16,15 +16,15 @@ use kat_wire::api::Transport;
 ///
 /// The standby server answers health probes on `sockets` meanwhile. The caller holds the data
 /// directory's lock.
-pub(crate) async fn origin(
+pub(crate) async fn await_pod_origin(
     settings: &Settings,
-    pod: &Pod,
+    pod: &PodSettings,
     (transport, repairs): (&Transport, &Repairs),
     sockets: Sockets<'_>,
 ) -> Result<Option<Origin>, Report> {
     let (set, network): (_, &dyn Network) = (&*pod.set, transport);
     repairs.close(transport, None);
-    repairs.maybe_stand_by(sockets, transport);
+    repairs.maybe_start_standby_server(sockets, transport);
     scale::await_return(set, repairs, network).await?;
     if member_exists(&settings.data_dir)? {
         return Ok(None);
@@ -33,13 +33,15 @@ pub(crate) async fn origin(
         match scale::begin(set, repairs, network).await? {
             StartMode::Join(it) => return Ok(Some(Origin::joined(it.member, it.cluster))),
             StartMode::Compatible(cluster, list) => {
-                match compatible::join(settings, set, transport, (cluster, &list)).await? {
+                match compatible::join_via_etcd_api(settings, set, transport, (cluster, &list))
+                    .await?
+                {
                     Ok(origin) => return Ok(Some(origin)),
                     Err(wait) => scale::pause(set, network, wait).await,
                 }
             }
             StartMode::Bootstrap => match &pod.restore {
-                Some(source) => match restore::create(settings, pod, source).await? {
+                Some(source) => match restore::restore_first_member(settings, pod, source).await? {
                     Ok(()) => return Ok(None),
                     Err(wait) => scale::pause(set, network, wait).await,
                 },
@@ -59,17 +61,19 @@ pub(crate) async fn origin(
 /// pod must wait: unresponsive members may run an etcd version that cannot be in one cluster with
 /// kat, and the StatefulSet's roll-out would go on to stop them.
 pub(crate) async fn check_takeover(
-    pod: &Pod,
+    pod: &PodSettings,
     plan: &TakeoverPlan,
     transport: &Transport,
 ) -> Result<Result<(), WaitReason>, Report> {
-    let Some(silent) = migration::silent_members(plan, transport).await? else { return Ok(Ok(())) };
+    let Some(silent) = migration::peers_if_all_unresponsive(plan, transport).await? else {
+        return Ok(Ok(()));
+    };
     Ok(scale::check_takeover(&pod.set, transport, &silent).await)
 }
 
 /// Handles a refused start: records that the member was removed, or adds advice for Kubernetes to
 /// the error.
-pub(crate) fn on_refused(repairs: &Repairs, report: Report) -> Report {
+pub(crate) fn on_start_refused(repairs: &Repairs, report: Report) -> Report {
     let report = scale::on_refused(repairs, report);
     let steps = if report.is(Kind::TAKEOVER) {
         "in Kubernetes the roll-out stops at this pod, and the others keep serving. Run `helm \

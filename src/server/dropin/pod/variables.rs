@@ -1,4 +1,4 @@
-//! [`Pod`]: the settings of a member in a StatefulSet, read from environment variables.
+//! [`PodSettings`]: the settings of a member in a StatefulSet, read from environment variables.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,11 +15,11 @@ use kat_archive::{Moment, RestoreTarget};
 use kat_core::store::unquoted;
 use kat_upkeep::StatefulSet;
 
-type Variables = BTreeMap<String, String>;
+type EnvVariables = BTreeMap<String, String>;
 
 /// The settings of a member whose cluster scales with a StatefulSet.
 #[derive(Clone)]
-pub(crate) struct Pod {
+pub(crate) struct PodSettings {
     pub(crate) set: Arc<StatefulSet>,
     pub(super) api: Arc<KubernetesClient>,
     pub(super) restore: Option<RestoreSource>,
@@ -39,26 +39,30 @@ pub(super) enum RestoreSource {
 /// The name of an uploaded snapshot in the data directory.
 pub(super) const UPLOADED_SNAPSHOT_FILE: &str = "uploaded.db";
 
-impl fmt::Debug for Pod {
+impl fmt::Debug for PodSettings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Pod").field("set", &self.set.name).finish_non_exhaustive()
     }
 }
 
-impl Pod {
+impl PodSettings {
     /// Reads the StatefulSet settings of a member. Returns `None` without `KAT_STATEFULSET`.
     pub(crate) fn from_variables(
-        variables: &Variables,
+        variables: &EnvVariables,
         settings: &MemberSettings,
         (name, peer_urls): (&str, &[String]),
-    ) -> Result<Option<Pod>, String> {
-        let (set, restore) =
-            (value(variables, STATEFULSET_VARIABLE), value(variables, RESTORE_VARIABLE));
+    ) -> Result<Option<PodSettings>, String> {
+        let (set, restore) = (
+            non_empty_variable(variables, STATEFULSET_VARIABLE),
+            non_empty_variable(variables, RESTORE_VARIABLE),
+        );
         if restore.is_some() && set.is_none() {
             return Err(format!("{RESTORE_VARIABLE} needs {STATEFULSET_VARIABLE}"));
         }
         let Some(set) = set else { return Ok(None) };
-        if value(variables, "KAT_REPAIR").is_some() && settings.repair != Repair::Replace {
+        if non_empty_variable(variables, "KAT_REPAIR").is_some()
+            && settings.repair != Repair::Replace
+        {
             return Err(format!(
                 "{STATEFULSET_VARIABLE} needs KAT_REPAIR=replace, which is its default"
             ));
@@ -77,9 +81,9 @@ impl Pod {
         });
         let restore = restore.transpose()?;
         let invalid = |why| format!("{STATEFULSET_VARIABLE} is {set:?}: {why}");
-        let api = Arc::new(KubernetesClient::of_pod(set).map_err(invalid)?);
+        let api = Arc::new(KubernetesClient::from_pod_environment(set).map_err(invalid)?);
         let set = StatefulSet::new(set, name, peer_urls, api.clone()).map_err(invalid)?;
-        Ok(Some(Pod { set: Arc::new(set), api, restore }))
+        Ok(Some(PodSettings { set: Arc::new(set), api, restore }))
     }
 }
 
@@ -88,20 +92,20 @@ impl Pod {
 ///
 /// # Errors
 /// Fails if the root password file cannot be read.
-pub fn client_variables(environment: &Variables) -> Result<Vec<(&'static str, String)>, Report> {
+pub fn client_variables(environment: &EnvVariables) -> Result<Vec<(&'static str, String)>, Report> {
     let flag = |name: &str| {
         let variable = format!("ETCD_{}", name.to_uppercase().replace('-', "_"));
-        value(environment, &variable).unwrap_or_default()
+        non_empty_variable(environment, &variable).unwrap_or_default()
     };
     let url = flag("advertise-client-urls").split(',').next().unwrap_or_default();
-    if url.is_empty() || value(environment, STATEFULSET_VARIABLE).is_none() {
+    if url.is_empty() || non_empty_variable(environment, STATEFULSET_VARIABLE).is_none() {
         return Ok(Vec::new());
     }
-    let TlsFiles { authority, certificate, key } = client_files(flag);
+    let TlsFiles { authority, certificate, key } = client_tls_files(flag);
     let files = [("cacert", authority), ("cert", certificate), ("key", key)].into_iter();
     let files = files.filter_map(|(name, path)| Some((name, path?.display().to_string())));
-    let user =
-        root_password::read(environment)?.map(|password| ("user", format!("root:{password}")));
+    let user = root_password::read_password_file(environment)?
+        .map(|password| ("user", format!("root:{password}")));
     Ok([("endpoints", url.to_owned())].into_iter().chain(files).chain(user).collect())
 }
 
@@ -111,10 +115,13 @@ pub fn client_variables(environment: &Variables) -> Result<Vec<(&'static str, St
 /// Fails if the pod is not waiting for a snapshot or is not the first pod, unless `is_dry_run` is
 /// set.
 #[doc(hidden)]
-pub fn upload_path(environment: &Variables, is_dry_run: bool) -> Result<Option<PathBuf>, Report> {
+pub fn upload_path(
+    environment: &EnvVariables,
+    is_dry_run: bool,
+) -> Result<Option<PathBuf>, Report> {
     let (Some(set), Some(data_dir)) = (
-        value(environment, STATEFULSET_VARIABLE),
-        value(environment, "ETCD_DATA_DIR").map(Path::new),
+        non_empty_variable(environment, STATEFULSET_VARIABLE),
+        non_empty_variable(environment, "ETCD_DATA_DIR").map(Path::new),
     ) else {
         return Ok(None);
     };
@@ -122,12 +129,12 @@ pub fn upload_path(environment: &Variables, is_dry_run: bool) -> Result<Option<P
     if is_dry_run {
         return Ok(path);
     }
-    if value(environment, RESTORE_VARIABLE) != Some("-") || member_exists(data_dir)? {
+    if non_empty_variable(environment, RESTORE_VARIABLE) != Some("-") || member_exists(data_dir)? {
         let fix = "nothing was changed. Uninstall the release, delete its claims, and install it \
                    with startFromSnapshot.enabled=true; without the chart, with KAT_RESTORE=-";
         return Err(Report::usage("this pod does not wait for a snapshot", fix));
     }
-    if value(environment, "ETCD_NAME").is_some_and(|name| name != first) {
+    if non_empty_variable(environment, "ETCD_NAME").is_some_and(|name| name != first) {
         let fix = format!("run the command in {first}");
         return Err(Report::usage("only the first pod restores a snapshot", fix));
     }
@@ -137,14 +144,14 @@ pub fn upload_path(environment: &Variables, is_dry_run: bool) -> Result<Option<P
 /// Returns the TLS files with which a member is a client of its own cluster. `--trusted-ca-file`
 /// also makes client certificates mandatory, so it may be unset; the CA is then `ca.crt` beside the
 /// certificate, as in Kubernetes Secrets.
-pub(super) fn client_files<'a>(flag: impl Fn(&str) -> &'a str) -> TlsFiles {
+pub(super) fn client_tls_files<'a>(flag: impl Fn(&str) -> &'a str) -> TlsFiles {
     let path = |name| Some(flag(name)).filter(|path| !path.is_empty()).map(PathBuf::from);
     let beside = path("cert-file").map(|it| it.with_file_name("ca.crt")).filter(|it| it.exists());
     let authority = path("trusted-ca-file").or(beside);
     TlsFiles { authority, certificate: path("cert-file"), key: path("key-file") }
 }
 
-fn value<'a>(variables: &'a Variables, name: &str) -> Option<&'a str> {
+fn non_empty_variable<'a>(variables: &'a EnvVariables, name: &str) -> Option<&'a str> {
     variables.get(name).map(|text| unquoted(text)).filter(|text| !text.is_empty())
 }
 
@@ -161,7 +168,7 @@ fn parse_restore_point(text: &str) -> Result<RestoreTarget, String> {
 mod tests {
     use super::*;
 
-    fn variables(text: &str) -> Variables {
+    fn variables(text: &str) -> EnvVariables {
         let pairs = text.split(';').filter_map(|pair| pair.split_once('='));
         pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
     }
@@ -177,7 +184,8 @@ mod tests {
         ] {
             let variables = variables(text);
             let settings = MemberSettings::from_variables(&variables).unwrap();
-            let error = Pod::from_variables(&variables, &settings, ("kat-0", &[])).unwrap_err();
+            let error =
+                PodSettings::from_variables(&variables, &settings, ("kat-0", &[])).unwrap_err();
             assert!(error.contains(why), "{text}: {error}");
         }
     }

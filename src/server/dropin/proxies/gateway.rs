@@ -17,28 +17,28 @@ use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 
 use super::flags::ProxyFlags;
-use super::srv::discover;
-use crate::dropin::dns::Record;
+use super::srv::discover_endpoints;
+use crate::dropin::dns::SrvRecord;
 use crate::dropin::flag_error::FlagError;
-use crate::dropin::sockets::{host_and_port, listen_on_host};
-use crate::dropin::url::authority;
+use crate::dropin::sockets::{listen_on_host, split_host_port};
+use crate::dropin::url::url_host_and_port;
 use crate::process::notify;
 use kat_core::tasks::boxed;
 use kat_wire::api::{dial, probe};
 use kat_wire::net::forwarder::{Backends, State};
 
 /// The pause after an error of `accept`: usually no file descriptors are left.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The members to which the gateway forwards connections, and the round-robin position.
-struct Endpoints {
-    all: Vec<Endpoint>,
+struct GatewayBalancer {
+    all: Vec<GatewayEndpoint>,
     next: AtomicUsize,
     /// How long an endpoint that failed gets no connections.
     retry_delay: Duration,
 }
 
-struct Endpoint {
+struct GatewayEndpoint {
     address: String,
     /// The endpoint's `host:port`, preceded by its scheme if it was given as a URL.
     url: String,
@@ -51,22 +51,22 @@ struct Endpoint {
 
 /// Runs `etcd gateway`: accepts TCP connections and forwards them to the members. Returns only with
 /// an error.
-pub(super) async fn run(flags: &ProxyFlags) -> Result<Infallible, FlagError> {
-    let all: Result<_, _> = match &discover(flags).await?[..] {
-        [] => flags.list("endpoints").iter().map(|url| Endpoint::parse(url)).collect(),
-        records => records.iter().map(Endpoint::of_record).collect(),
+pub(super) async fn run_gateway(flags: &ProxyFlags) -> Result<Infallible, FlagError> {
+    let all: Result<_, _> = match &discover_endpoints(flags).await?[..] {
+        [] => flags.list_value("endpoints").iter().map(|url| GatewayEndpoint::parse(url)).collect(),
+        records => records.iter().map(GatewayEndpoint::from_srv_record).collect(),
     };
-    let endpoints = Arc::new(Endpoints {
+    let endpoints = Arc::new(GatewayBalancer {
         all: all?,
         next: AtomicUsize::new(0),
-        retry_delay: flags.duration("retry-delay")?,
+        retry_delay: flags.duration_value("retry-delay")?,
     });
     if endpoints.all.is_empty() {
         return Err(FlagError::new("no endpoints found"));
     }
-    let listener = listen_on_host(flags.text("listen-addr")).await?;
+    let listener = listen_on_host(flags.string_value("listen-addr")).await?;
     if let Ok(own) = listener.local_addr() {
-        endpoints.refuse_loop(own).await?;
+        endpoints.refuse_forwarding_loop(own).await?;
     }
     let addresses: Vec<_> = endpoints.all.iter().map(|it| it.address.as_str()).collect();
     tracing::info!(endpoints = addresses.join(","), "ready to proxy client requests");
@@ -78,24 +78,26 @@ pub(super) async fn run(flags: &ProxyFlags) -> Result<Infallible, FlagError> {
             Ok((client, _)) => {
                 let (endpoints, backends) = (Arc::clone(&endpoints), Arc::clone(&backends));
                 tokio::spawn(boxed(async move {
-                    if let Err(why) = endpoints.forward(client, &backends).await {
+                    if let Err(why) = endpoints.forward_connection(client, &backends).await {
                         tracing::debug!(%why, "a connection has failed");
                     }
                 }));
             }
             Err(why) => {
                 tracing::warn!(%why, "cannot accept connections");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await;
             }
         }
     }
 }
 
-impl Endpoints {
+impl GatewayBalancer {
     /// Refuses an endpoint that leads to the gateway itself: one client would make it connect to
     /// itself until no file descriptor is left.
-    async fn refuse_loop(&self, own: SocketAddr) -> Result<(), FlagError> {
-        for Endpoint { address, host, .. } in self.all.iter().filter(|it| it.port == own.port()) {
+    async fn refuse_forwarding_loop(&self, own: SocketAddr) -> Result<(), FlagError> {
+        for GatewayEndpoint { address, host, .. } in
+            self.all.iter().filter(|it| it.port == own.port())
+        {
             let is_own = |found: SocketAddr| {
                 found.ip() == own.ip() || own.ip().is_unspecified() && found.ip().is_loopback()
             };
@@ -109,8 +111,12 @@ impl Endpoints {
         Ok(())
     }
 
-    async fn forward(&self, mut client: TcpStream, backends: &Backends) -> io::Result<()> {
-        let (mut member, left) = self.connect(backends).await?;
+    async fn forward_connection(
+        &self,
+        mut client: TcpStream,
+        backends: &Backends,
+    ) -> io::Result<()> {
+        let (mut member, left) = self.connect_to_first_available(backends).await?;
         for stream in [&client, &member] {
             // Some sandboxes lack these options.
             stream.set_nodelay(true).ok();
@@ -123,18 +129,21 @@ impl Endpoints {
     /// Orders the endpoints for the next connection: by priority, and within a priority the
     /// weighted endpoints first. Endpoints that failed recently follow, and those that are down
     /// come last.
-    fn next_order(&self, state: impl Fn(&Endpoint) -> Option<State>) -> Vec<&Endpoint> {
+    fn next_dial_order(
+        &self,
+        state: impl Fn(&GatewayEndpoint) -> Option<State>,
+    ) -> Vec<&GatewayEndpoint> {
         let turn = self.next.fetch_add(1, Ordering::Relaxed);
-        let rank = |it: &Endpoint| {
+        let rank = |it: &GatewayEndpoint| {
             let down = state(it).filter(|state| state.is_down());
-            (down, it.has_failed(self.retry_delay), it.priority, it.weight == 0)
+            (down, it.has_failed_within(self.retry_delay), it.priority, it.weight == 0)
         };
         let mut ranked: Vec<_> = self.all.iter().map(|it| (rank(it), it)).collect();
         ranked.sort_by_key(|(rank, _)| *rank);
         let mut order = Vec::new();
         for class in ranked.chunk_by(|one, other| one.0 == other.0) {
             let mut class: Vec<_> = class.iter().map(|(_, endpoint)| *endpoint).collect();
-            let first = by_weight(&class, turn).unwrap_or(turn % class.len());
+            let first = pick_by_weight(&class, turn).unwrap_or(turn % class.len());
             class.rotate_left(first);
             order.extend(class);
         }
@@ -143,11 +152,14 @@ impl Endpoints {
 
     /// Connects to the first endpoint, in order, that accepts the connection. The returned token is
     /// cancelled when the connection must be closed so that the client moves to another endpoint.
-    async fn connect(&self, backends: &Backends) -> io::Result<(TcpStream, CancellationToken)> {
+    async fn connect_to_first_available(
+        &self,
+        backends: &Backends,
+    ) -> io::Result<(TcpStream, CancellationToken)> {
         let known = backends.ranked().await;
-        let backend = |endpoint: &Endpoint| known.iter().find(|it| it.url == endpoint.url);
+        let backend = |endpoint: &GatewayEndpoint| known.iter().find(|it| it.url == endpoint.url);
         let mut failure = io::Error::from(io::ErrorKind::NotConnected);
-        for endpoint in self.next_order(|endpoint| backend(endpoint).map(|it| it.state())) {
+        for endpoint in self.next_dial_order(|endpoint| backend(endpoint).map(|it| it.state())) {
             match dial(&endpoint.host, endpoint.port, None).await {
                 Ok(stream) => {
                     *endpoint.failed.lock() = None;
@@ -167,7 +179,7 @@ impl Endpoints {
 /// Returns the index of an endpoint, chosen in proportion to its SRV weight, or `None` if all
 /// weights are 0. `turn` is the connection counter; multiplying it by the golden ratio spreads
 /// consecutive connections evenly over the total weight.
-fn by_weight(endpoints: &[&Endpoint], turn: usize) -> Option<usize> {
+fn pick_by_weight(endpoints: &[&GatewayEndpoint], turn: usize) -> Option<usize> {
     let total: u64 = endpoints.iter().map(|endpoint| u64::from(endpoint.weight)).sum();
     let fraction = (turn as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
     let point = (fraction * total) >> 32;
@@ -178,16 +190,16 @@ fn by_weight(endpoints: &[&Endpoint], turn: usize) -> Option<usize> {
     })
 }
 
-impl Endpoint {
-    fn of_record(record: &Record) -> Result<Endpoint, FlagError> {
-        let endpoint = Endpoint::parse(&record.endpoint.to_string())?;
-        Ok(Endpoint { priority: record.priority, weight: record.weight, ..endpoint })
+impl GatewayEndpoint {
+    fn from_srv_record(record: &SrvRecord) -> Result<GatewayEndpoint, FlagError> {
+        let endpoint = GatewayEndpoint::parse(&record.endpoint.to_string())?;
+        Ok(GatewayEndpoint { priority: record.priority, weight: record.weight, ..endpoint })
     }
 
     /// Parses `host:port`, or a URL of which only the scheme, host and port are used.
-    fn parse(url: &str) -> Result<Endpoint, FlagError> {
-        let address = authority(url.split_once("://").map_or(url, |(_, rest)| rest));
-        let (host, port) = host_and_port(address)
+    fn parse(url: &str) -> Result<GatewayEndpoint, FlagError> {
+        let address = url_host_and_port(url.split_once("://").map_or(url, |(_, rest)| rest));
+        let (host, port) = split_host_port(address)
             .map_err(|why| FlagError::new(format!("error parsing endpoint {url:?}: {why}")))?;
         let host = host.replacen("%25", "%", 1);
         let url = match url.split_once("://") {
@@ -195,10 +207,10 @@ impl Endpoint {
             None => address.to_owned(),
         };
         let (address, failed) = (address.to_owned(), Mutex::new(None));
-        Ok(Endpoint { address, url, host, port, priority: 0, weight: 0, failed })
+        Ok(GatewayEndpoint { address, url, host, port, priority: 0, weight: 0, failed })
     }
 
-    fn has_failed(&self, within: Duration) -> bool {
+    fn has_failed_within(&self, within: Duration) -> bool {
         self.failed.lock().is_some_and(|failed| failed.elapsed() < within)
     }
 }
@@ -208,18 +220,18 @@ mod tests {
     use super::*;
 
     /// Creates endpoints with the given priorities and weights. Their ports count from 0.
-    fn endpoints(records: &[(u16, u16)]) -> Endpoints {
-        let endpoint = |(port, &(priority, weight)): (usize, &(u16, u16))| Endpoint {
+    fn endpoints(records: &[(u16, u16)]) -> GatewayBalancer {
+        let endpoint = |(port, &(priority, weight)): (usize, &(u16, u16))| GatewayEndpoint {
             priority,
             weight,
-            ..Endpoint::parse(&format!("a:{port}")).unwrap()
+            ..GatewayEndpoint::parse(&format!("a:{port}")).unwrap()
         };
         let all = records.iter().enumerate().map(endpoint).collect();
-        Endpoints { all, next: AtomicUsize::new(0), retry_delay: Duration::from_secs(600) }
+        GatewayBalancer { all, next: AtomicUsize::new(0), retry_delay: Duration::from_secs(600) }
     }
 
-    fn ports(endpoints: &Endpoints) -> Vec<u16> {
-        endpoints.next_order(|_| None).iter().map(|endpoint| endpoint.port).collect()
+    fn ports(endpoints: &GatewayBalancer) -> Vec<u16> {
+        endpoints.next_dial_order(|_| None).iter().map(|endpoint| endpoint.port).collect()
     }
 
     #[test]
@@ -234,7 +246,7 @@ mod tests {
     fn a_member_that_cannot_serve_comes_last_whatever_its_priority() {
         let endpoints = endpoints(&[(1, 0), (1, 0), (2, 0), (3, 0)]);
         let states = [State::Silent, State::Failing, State::Opaque, State::Serving];
-        let order = endpoints.next_order(|endpoint| Some(states[usize::from(endpoint.port)]));
+        let order = endpoints.next_dial_order(|endpoint| Some(states[usize::from(endpoint.port)]));
         assert_eq!(order.iter().map(|endpoint| endpoint.port).collect::<Vec<_>>(), [2, 3, 1, 0]);
     }
 

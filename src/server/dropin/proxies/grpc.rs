@@ -4,11 +4,11 @@ use sd_notify::NotifyState;
 use tokio_util::sync::CancellationToken;
 
 use super::flags::ProxyFlags;
-use super::srv::discover;
+use super::srv::discover_endpoints;
 use crate::dropin::flag_error::FlagError;
 use crate::dropin::sockets::listen_on_host;
-use crate::dropin::tls::for_client;
-use crate::dropin::url::client_url;
+use crate::dropin::tls::client_tls_options;
+use crate::dropin::url::normalize_client_endpoint;
 use crate::process::notify;
 use kat_wire::api::{
     BadTls, ClientTls, Listener, ListenerConfig, Protocols, ProxyMemberList, Registry, Tls,
@@ -16,13 +16,13 @@ use kat_wire::api::{
 };
 
 /// A gRPC proxy whose port is bound.
-pub(super) struct Proxy {
+pub(super) struct GrpcProxy {
     listener: Listener,
     upstream: Upstream,
     advertised: Option<ProxyMemberList>,
 }
 
-impl Proxy {
+impl GrpcProxy {
     /// Forwards gRPC calls until `stop` is cancelled. Calls in flight then have one second to
     /// finish.
     pub(super) async fn serve(self, stop: &CancellationToken) {
@@ -32,9 +32,9 @@ impl Proxy {
 }
 
 /// Creates the gRPC proxy from its flags: finds the members' endpoints, and binds the listen port.
-pub(super) async fn start(flags: &ProxyFlags) -> Result<Proxy, FlagError> {
-    let advertised = advertised(flags)?;
-    if let Some(cert) = flags.path("cert") {
+pub(super) async fn bind_grpc_proxy(flags: &ProxyFlags) -> Result<GrpcProxy, FlagError> {
+    let advertised = advertised_member_list(flags)?;
+    if let Some(cert) = flags.path_value("cert") {
         // The members would treat the certificate's Common Name as the user of every call.
         let name = common_name(&cert).map_err(FlagError::new)?;
         if !name.is_empty() {
@@ -43,11 +43,15 @@ pub(super) async fn start(flags: &ProxyFlags) -> Result<Proxy, FlagError> {
         }
     }
     upstream_tls_options(flags).check_client_files("").map_err(FlagError::new)?;
-    let every = flags.duration("endpoints-auto-sync-interval")?;
-    let has_tls =
-        flags.trusts_all() || ["cert", "key", "cacert"].iter().any(|it| flags.path(it).is_some());
-    let endpoints = match &discover(flags).await?[..] {
-        [] => flags.list("endpoints").iter().map(|it| client_url(it, has_tls)).collect(),
+    let every = flags.duration_value("endpoints-auto-sync-interval")?;
+    let has_tls = flags.skips_tls_verify()
+        || ["cert", "key", "cacert"].iter().any(|it| flags.path_value(it).is_some());
+    let endpoints = match &discover_endpoints(flags).await?[..] {
+        [] => flags
+            .list_value("endpoints")
+            .iter()
+            .map(|it| normalize_client_endpoint(it, has_tls))
+            .collect(),
         records => records.iter().map(|record| record.endpoint.to_string()).collect(),
     };
     let upstream = Upstream {
@@ -63,19 +67,20 @@ pub(super) async fn start(flags: &ProxyFlags) -> Result<Proxy, FlagError> {
         options.check_server_files("").map_err(FlagError::new)?;
     }
     let tls = options.map(Tls::new).transpose().map_err(FlagError::new)?;
-    let address = flags.text("listen-addr");
+    let address = flags.string_value("listen-addr");
     let listener = listen_on_host(address).await?;
     let config = ListenerConfig { accepts_plain: tls.is_none(), tls, protocols: Protocols::All };
     tracing::info!(address, endpoints = upstream.endpoints.join(","), "started gRPC proxy");
-    Ok(Proxy { listener: Listener::from(listener).with(config), upstream, advertised })
+    Ok(GrpcProxy { listener: Listener::from(listener).with(config), upstream, advertised })
 }
 
 /// Returns the URL and registry that the proxy reports as its member list, or `None` if it reports
 /// the real members.
-fn advertised(flags: &ProxyFlags) -> Result<Option<ProxyMemberList>, FlagError> {
-    let [url, prefix, ttl] =
-        ["advertise-client-url", "resolver-prefix", "resolver-ttl"].map(|flag| flags.text(flag));
-    let invalid = |flag: &str| FlagError::new(format!("invalid {flag} {:?}", flags.text(flag)));
+fn advertised_member_list(flags: &ProxyFlags) -> Result<Option<ProxyMemberList>, FlagError> {
+    let [url, prefix, ttl] = ["advertise-client-url", "resolver-prefix", "resolver-ttl"]
+        .map(|flag| flags.string_value(flag));
+    let invalid =
+        |flag: &str| FlagError::new(format!("invalid {flag} {:?}", flags.string_value(flag)));
     let registry = match (prefix, ttl.parse::<i64>()) {
         ("", Ok(..=0)) => None,
         ("", Ok(_)) => return Err(invalid("resolver-prefix")),
@@ -92,27 +97,27 @@ fn advertised(flags: &ProxyFlags) -> Result<Option<ProxyMemberList>, FlagError> 
 
 /// Returns the TLS options for connections to the members.
 fn upstream_tls_options(flags: &ProxyFlags) -> TlsOptions {
-    let file = |flag: &str| flags.path(flag).unwrap_or_default();
+    let file = |flag: &str| flags.path_value(flag).unwrap_or_default();
     TlsOptions {
-        ca_file: flags.path("cacert"),
-        trusts_all: flags.trusts_all(),
-        ..for_client(file("cert"), file("key"))
+        ca_file: flags.path_value("cacert"),
+        trusts_all: flags.skips_tls_verify(),
+        ..client_tls_options(file("cert"), file("key"))
     }
 }
 
 /// Returns the TLS options of the client listener, or `None` without `--cert-file`.
 fn listener_tls_options(flags: &ProxyFlags) -> Result<Option<TlsOptions>, BadTls> {
-    let Some(cert) = flags.path("cert-file") else { return Ok(None) };
-    let suites = flags.list("listen-cipher-suites");
+    let Some(cert) = flags.path_value("cert-file") else { return Ok(None) };
+    let suites = flags.list_value("listen-cipher-suites");
     TlsOptions::check_suites(&suites)?;
-    let version = |flag: &str| TlsVersion::read(flags.text(flag));
+    let version = |flag: &str| TlsVersion::read(flags.string_value(flag));
     Ok(Some(TlsOptions {
-        ca_file: flags.path("trusted-ca-file"),
-        crl_file: flags.path("client-crl-file"),
+        ca_file: flags.path_value("trusted-ca-file"),
+        crl_file: flags.path_value("client-crl-file"),
         oldest: version("tls-min-version")?.unwrap_or(TlsVersion::V12),
         newest: version("tls-max-version")?.unwrap_or(TlsVersion::V13),
         suites,
         rejection: "rejected connection on client endpoint",
-        ..for_client(cert, flags.path("key-file").unwrap_or_default())
+        ..client_tls_options(cert, flags.path_value("key-file").unwrap_or_default())
     }))
 }

@@ -9,37 +9,38 @@ use futures::future::join_all;
 use tokio::time::timeout;
 
 use super::flags::ProxyFlags;
-use crate::dropin::dns::{Record, SrvDomain};
+use crate::dropin::dns::{SrvDomain, SrvRecord};
 use crate::dropin::flag_error::FlagError;
 use kat_proto::endpoint::Socket;
 use kat_wire::api::dial;
 
 /// How long a discovered endpoint may take to accept a connection.
-const DIAL_WITHIN: Duration = Duration::from_secs(5);
+const ENDPOINT_DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Looks up the SRV records that the proxy uses instead of `--endpoints`. The list is empty without
 /// `--discovery-srv`, or if no record is usable.
-pub(super) async fn discover(flags: &ProxyFlags) -> Result<Vec<Record>, FlagError> {
-    let (name, suffix) = (flags.text("discovery-srv"), flags.text("discovery-srv-name"));
+pub(super) async fn discover_endpoints(flags: &ProxyFlags) -> Result<Vec<SrvRecord>, FlagError> {
+    let (name, suffix) =
+        (flags.string_value("discovery-srv"), flags.string_value("discovery-srv-name"));
     if name.is_empty() {
         return Ok(Vec::new());
     }
     let domain = SrvDomain { name: name.to_owned(), suffix: suffix.to_owned() };
-    let records = domain.records("etcd-client").await.map_err(FlagError::new)?;
+    let records = domain.look_up_records("etcd-client").await.map_err(FlagError::new)?;
     let endpoints: Vec<_> = records.iter().map(|record| record.endpoint.to_string()).collect();
     let endpoints = endpoints.join(",");
     tracing::info!("srv-server" = name, endpoints, "discovered cluster from SRV");
-    if flags.accepts_insecure_records() {
+    if flags.allows_insecure_discovery() {
         return Ok(records);
     }
-    let checked = join_all(records.into_iter().map(validate)).await;
+    let checked = join_all(records.into_iter().map(validate_srv_endpoint)).await;
     Ok(checked.into_iter().flatten().collect())
 }
 
-async fn validate(record: Record) -> Option<Record> {
+async fn validate_srv_endpoint(record: SrvRecord) -> Option<SrvRecord> {
     let error = match &record.endpoint.socket {
         Socket::Tcp(host, port) if record.endpoint.is_secure => {
-            match timeout(DIAL_WITHIN, dial(host, *port, None)).await {
+            match timeout(ENDPOINT_DIAL_TIMEOUT, dial(host, *port, None)).await {
                 Ok(Ok(_)) => return Some(record),
                 Ok(Err(why)) => why.to_string(),
                 Err(late) => late.to_string(),

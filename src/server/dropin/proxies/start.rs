@@ -22,7 +22,7 @@ pub fn is_proxy(arguments: &[String]) -> bool {
 pub fn proxy_help(arguments: &[String]) -> Option<String> {
     let (proxy, rest) = arguments.split_first()?;
     let asks = rest.iter().any(|word| ["--help", "-h", "help"].contains(&word.as_str()));
-    asks.then(|| flags::help(proxy))
+    asks.then(|| flags::help_text(proxy))
 }
 
 /// Runs a proxy, and handles no signals. Returns only with an error.
@@ -30,7 +30,7 @@ pub fn proxy_help(arguments: &[String]) -> Option<String> {
 /// # Errors
 /// Fails if a flag is invalid, or the listen port is in use.
 pub async fn run_proxy(arguments: &[String]) -> Result<Infallible, FlagError> {
-    run(arguments, &CancellationToken::new()).await?;
+    run_proxy_until_cancelled(arguments, &CancellationToken::new()).await?;
     Err(FlagError::new("the proxy has stopped"))
 }
 
@@ -43,27 +43,30 @@ pub async fn run_proxy_until_signal(arguments: &[String]) -> Result<i32, FlagErr
         token.cancelled().await;
         notify(&[NotifyState::Stopping]);
     }));
-    run(arguments, &stop.token).await?;
+    run_proxy_until_cancelled(arguments, &stop.token).await?;
     Ok(stop.signal().unwrap_or(SIGTERM))
 }
 
-async fn run(arguments: &[String], stop: &CancellationToken) -> Result<(), FlagError> {
+async fn run_proxy_until_cancelled(
+    arguments: &[String],
+    stop: &CancellationToken,
+) -> Result<(), FlagError> {
     let (command, rest) = match arguments.split_first() {
         Some((command, rest)) => (command.as_str(), rest),
         None => ("", arguments),
     };
     let flags = ProxyFlags::parse(command, rest)?;
     log::write_to(vec![Output::Stderr], LineFormat::Etcd, log::filter("info"));
-    let without_effect = flags.without_effect(command).join(",");
+    let without_effect = flags.flags_without_effect(command).join(",");
     if !without_effect.is_empty() {
         tracing::warn!(flags = without_effect, "accepted flags that have no effect here");
     }
     if command == "gateway" {
-        let ended = stop.run_until_cancelled(Box::pin(gateway::run(&flags))).await;
+        let ended = stop.run_until_cancelled(Box::pin(gateway::run_gateway(&flags))).await;
         return ended.transpose().map(drop);
     }
     // The start may wait for a name server.
-    if let Some(proxy) = stop.run_until_cancelled(Box::pin(grpc::start(&flags))).await {
+    if let Some(proxy) = stop.run_until_cancelled(Box::pin(grpc::bind_grpc_proxy(&flags))).await {
         Box::pin(proxy?.serve(stop)).await;
     }
     Ok(())

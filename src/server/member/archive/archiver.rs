@@ -27,14 +27,14 @@ const UPLOAD_QUERY: &str = "archive.turn";
 
 const UPLOAD_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause between upload rounds while a base (a full copy of the store) is written.
-const BASE_CHECK_EVERY: Duration = Duration::from_secs(1);
+const BASE_UPLOAD_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest pause between upload rounds.
-const PAUSE_MIN: Duration = Duration::from_millis(100);
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+const UPLOAD_PAUSE_MIN: Duration = Duration::from_millis(100);
+const PEER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for the last upload of a member that stops.
-const LAST_UPLOAD_TIMEOUT: Duration = Duration::from_secs(3);
+const SHUTDOWN_UPLOAD_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a stopping member waits for the archive's threads to end.
-const STOP_WITHIN: Duration = Duration::from_millis(400);
+const THREAD_STOP_TIMEOUT: Duration = Duration::from_millis(400);
 
 type WriterGuard = OwnedMutexGuard<Option<Writer>>;
 
@@ -51,10 +51,10 @@ pub(in crate::member) struct Archiver {
     is_forced: bool,
     threads: TaskTracker,
     writer: Arc<AsyncMutex<Option<Writer>>>,
-    state: Mutex<State>,
+    state: Mutex<ArchiverState>,
 }
 
-struct State {
+struct ArchiverState {
     own: ArchiveState,
     /// The last time at which the archive had all of this member's revisions.
     caught_up: Instant,
@@ -78,7 +78,7 @@ impl Archiver {
         is_forced: bool,
     ) -> Arc<Archiver> {
         replica.journal().set_on(settings.is_some());
-        want_from(replica, settings.map(|_| 1));
+        retain_revisions_from(replica, settings.map(|_| 1));
         let is_local = settings.is_some_and(|it| it.location == Location::Local);
         let settings = settings.map(|it| it.clone().in_data_dir(&data_dir));
         let url = settings.as_ref().map(|it| it.location.to_string()).unwrap_or_default();
@@ -94,7 +94,7 @@ impl Archiver {
             is_forced,
             threads: TaskTracker::new(),
             writer: Arc::default(),
-            state: Mutex::new(State {
+            state: Mutex::new(ArchiverState {
                 own,
                 caught_up: Instant::now(),
                 turned: Instant::now(),
@@ -106,31 +106,34 @@ impl Archiver {
     }
 
     /// Registers the queries with which peers read the archive state and request an upload.
-    pub(super) fn register(self: &Arc<Self>) {
+    pub(super) fn register_peer_queries(self: &Arc<Self>) {
         let this = Arc::clone(self);
-        self.peers.queries().register(STANDING, move |()| std::future::ready(Ok(this.own_state())));
+        self.peers
+            .queries()
+            .register(STANDING, move |()| std::future::ready(Ok(this.local_archive_state())));
         let this = Arc::clone(self);
         self.peers.queries().register(UPLOAD_QUERY, move |relist| {
             let this = Arc::clone(&this);
-            async move { Ok(this.upload_round(relist, true).await) }
+            async move { Ok(this.run_upload_round(relist, true).await) }
         });
     }
 
     /// Chooses the member that writes the archive, and runs an upload round, in an endless loop.
-    pub(super) async fn run(self: &Arc<Self>) {
+    pub(super) async fn run_upload_loop(self: &Arc<Self>) {
         while self.replica.ready().await.is_err() {
             self.choose_writer().await;
-            sleep(PAUSE_MIN).await;
+            sleep(UPLOAD_PAUSE_MIN).await;
         }
         loop {
             let leader = self.replica.status().leader.unwrap_or(MemberId(0));
             self.choose_writer().await;
-            let standing = self.upload_round(false, true).await;
-            sleep(PAUSE_MIN).await;
-            let pause = if standing.is_writing_base { BASE_CHECK_EVERY } else { UPLOAD_INTERVAL };
+            let standing = self.run_upload_round(false, true).await;
+            sleep(UPLOAD_PAUSE_MIN).await;
+            let pause =
+                if standing.is_writing_base { BASE_UPLOAD_POLL_INTERVAL } else { UPLOAD_INTERVAL };
             let may_hurry = standing.writes && standing.problem.is_none();
             tokio::select! {
-                () = sleep(pause - PAUSE_MIN) => {}
+                () = sleep(pause - UPLOAD_PAUSE_MIN) => {}
                 () = self.replica.led_by_other(leader) => {}
                 () = self.replica.journal().due(), if may_hurry => {}
             }
@@ -139,11 +142,12 @@ impl Archiver {
 
     /// Uploads the last writes, or warns if that fails. Then stops all archive threads, because
     /// they keep the store open.
-    pub(in crate::member) async fn finish(self: &Arc<Self>) {
+    pub(in crate::member) async fn flush_and_stop(self: &Arc<Self>) {
         let is_bucket = self.settings.as_ref().is_some_and(|it| it.location.is_bucket());
         if !self.stop.is_cancelled() && (is_bucket || self.state.lock().own.writes) {
             let revision = self.replica.reader().revision();
-            let uploaded = timeout(LAST_UPLOAD_TIMEOUT, self.upload_until(revision)).await;
+            let uploaded =
+                timeout(SHUTDOWN_UPLOAD_TIMEOUT, self.upload_through_revision(revision)).await;
             let (event, archived) = ("archive_incomplete", self.state.lock().archived);
             if let Err(why) = uploaded.unwrap_or_else(|_elapsed| Err("timed out".to_owned())) {
                 let hint = "keep the data directory until a member has run again";
@@ -158,29 +162,32 @@ impl Archiver {
             self.threads.close();
             self.threads.wait().await;
         };
-        timeout(STOP_WITHIN, end).await.ok();
+        timeout(THREAD_STOP_TIMEOUT, end).await.ok();
     }
 
     /// Uploads what this member can without a quorum, and then requests uploads from the writing
     /// member until the archive has `revision`.
-    async fn upload_until(self: &Arc<Self>, revision: i64) -> Result<(), String> {
-        self.upload_round(false, false).await;
+    async fn upload_through_revision(self: &Arc<Self>, revision: i64) -> Result<(), String> {
+        self.run_upload_round(false, false).await;
         let has_all = || self.state.lock().archived >= revision;
         while !has_all() {
-            let standing = self.flush(false, LAST_UPLOAD_TIMEOUT).await.map_err(|why| why.what)?;
+            let standing = self
+                .request_upload(false, SHUTDOWN_UPLOAD_TIMEOUT)
+                .await
+                .map_err(|why| why.what)?;
             match standing.problem.clone() {
                 Some(why) if !has_all() => return Err(why.what),
-                None if standing.restorable() < revision => {}
+                None if standing.restorable_revision() < revision => {}
                 _ => break,
             }
-            sleep(PAUSE_MIN).await;
+            sleep(UPLOAD_PAUSE_MIN).await;
         }
         Ok(())
     }
 
     /// Runs `work` on a thread that may block. If `work` hits a damaged store, the member crashes
     /// as it does on its other threads, and an error is returned.
-    pub(super) async fn blocking<T: Send + 'static>(
+    pub(super) async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Error> {
@@ -189,16 +196,16 @@ impl Archiver {
         done.ok().flatten().ok_or_else(|| Fault::Interrupted.error("the member stops", "try again"))
     }
 
-    pub(super) fn own_state(&self) -> ArchiveState {
+    pub(super) fn local_archive_state(&self) -> ArchiveState {
         let (state, revision) = (self.state.lock(), self.replica.reader().revision());
         let own = &state.own;
-        let has_all = own.restorable() >= revision;
+        let has_all = own.restorable_revision() >= revision;
         // An upload round that hangs reports no problem, so the time counts too.
         let behind = state.caught_up.elapsed();
         let is_level = has_all && own.problem.is_none() && behind < 3 * UPLOAD_INTERVAL;
         let behind_seconds = if own.writes && !is_level { behind.as_secs() } else { 0 };
         let is_writing_base = own.is_writing_base && state.turned.elapsed() < 3 * UPLOAD_INTERVAL;
-        let last = state.other.as_ref().map_or(own, |(_, writer)| writer).last_check();
+        let last = state.other.as_ref().map_or(own, |(_, writer)| writer).last_verification();
         let is_overtaken = |known| last != known && last.is_some_and(|last| last.passed);
         let unverified = state.unverified.clone().filter(|(_, known)| !is_overtaken(*known));
         let unverified = unverified.map(|(why, _)| why);
@@ -207,21 +214,21 @@ impl Archiver {
 
     /// Records the error of this member's last archive verification, or `None` if it passed. It is
     /// kept in memory, because writing the result to the archive may have failed too.
-    pub(super) fn set_unverified(&self, failure: Option<Error>) {
-        let last = self.writer_state().last_check();
+    pub(super) fn set_verification_failure(&self, failure: Option<Error>) {
+        let last = self.writer_archive_state().last_verification();
         self.state.lock().unverified = failure.map(|why| (why, last));
     }
 
     /// Returns the last known archive state of the member that writes the archive.
-    pub(super) fn writer_state(&self) -> ArchiveState {
+    pub(super) fn writer_archive_state(&self) -> ArchiveState {
         let other = self.state.lock().other.clone();
-        other.map_or_else(|| self.own_state(), |(_, standing)| standing)
+        other.map_or_else(|| self.local_archive_state(), |(_, standing)| standing)
     }
 
     /// Makes the member that writes the archive run an upload round now, and returns that member's
     /// archive state. `relist` makes it list the archive's objects again, and `limit` is the
     /// timeout.
-    pub(super) async fn flush(
+    pub(super) async fn request_upload(
         self: &Arc<Self>,
         relist: bool,
         limit: Duration,
@@ -229,7 +236,7 @@ impl Archiver {
         self.choose_writer().await;
         let other = self.state.lock().other.as_ref().map(|(member, _)| *member);
         let standing = match other {
-            None => timeout(limit, self.upload_round(relist, true))
+            None => timeout(limit, self.run_upload_round(relist, true))
                 .await
                 .map_err(|_elapsed| "timed out".to_owned()),
             Some(member) => {
@@ -251,7 +258,7 @@ impl Archiver {
 
     /// Sets or clears the archive access error of this member, if it is not the archive's writer.
     /// The error matters because the member may have to take over as writer.
-    pub(super) fn set_standby_problem(&self, problem: Option<Error>) {
+    pub(super) fn set_non_writer_error(&self, problem: Option<Error>) {
         let own = &mut self.state.lock().own;
         if !own.writes {
             own.problem = problem;
@@ -265,25 +272,28 @@ impl Archiver {
         let (me, reader) = (self.replica.identity().member, self.replica.reader());
         if !settings.location.is_bucket() {
             // A node that joins removes its data directory if the join fails.
-            return self.set_role(!self.is_local || reader.voters().contains(&me), None);
+            return self.set_writer_role(!self.is_local || reader.voters().contains(&me), None);
         }
         let Some(leader) = self.replica.status().leader else { return };
         let lower = reader.members().into_iter().map(|it| MemberId(it.id)).filter(|it| *it < me);
         let url = settings.location.to_string();
         for member in [leader].into_iter().chain(lower).take_while(|member| *member != me) {
-            match self.peers.query::<_, ArchiveState>(member, STANDING, &(), RESPONSE_TIMEOUT).await
+            match self
+                .peers
+                .query::<_, ArchiveState>(member, STANDING, &(), PEER_RESPONSE_TIMEOUT)
+                .await
             {
                 Ok(standing) if standing.url == url => {
-                    return self.set_role(false, Some((member, standing)));
+                    return self.set_writer_role(false, Some((member, standing)));
                 }
                 Err(why) if member == leader && why.code() != Code::Unimplemented => return,
                 Ok(_) | Err(_) => {}
             }
         }
-        self.set_role(true, None);
+        self.set_writer_role(true, None);
     }
 
-    fn set_role(&self, writes: bool, other: Option<(MemberId, ArchiveState)>) {
+    fn set_writer_role(&self, writes: bool, other: Option<(MemberId, ArchiveState)>) {
         if let Some((_, ArchiveState { summary: Some(summary), index, .. })) = &other {
             self.replica.journal().forget_through(summary.revision, *index);
         }
@@ -291,10 +301,11 @@ impl Archiver {
             // This member may have to take over. A new writer has no summary yet.
             let writer = other.as_ref().map(|(_, it)| it).filter(|it| it.problem.is_none());
             let archived = writer.map(|it| it.summary.as_ref().map_or(0, |it| it.revision));
-            want_from(&self.replica, archived.map(|revision| revision + 1));
+            retain_revisions_from(&self.replica, archived.map(|revision| revision + 1));
         }
         let mut state = self.state.lock();
-        state.archived = other.as_ref().map_or(state.archived, |(_, other)| other.restorable());
+        state.archived =
+            other.as_ref().map_or(state.archived, |(_, other)| other.restorable_revision());
         if state.own.writes != writes {
             // The lag of the last writer continues.
             let behind = state.other.as_ref().map_or(0, |(_, other)| other.behind_seconds);
@@ -309,41 +320,43 @@ impl Archiver {
     /// Runs one upload round if this member writes the archive, and returns its archive state.
     /// `relist` makes it list the archive's objects again. If `may_wait` is false, the round does
     /// not wait for a quorum.
-    async fn upload_round(self: &Arc<Self>, relist: bool, may_wait: bool) -> ArchiveState {
+    async fn run_upload_round(self: &Arc<Self>, relist: bool, may_wait: bool) -> ArchiveState {
         let mut slot = Arc::clone(&self.writer).lock_owned().await;
         let (this, has_timeline) =
             (Arc::clone(self), slot.iter().any(|it| it.timeline().is_some()));
         let writes = self.state.lock().own.writes && !self.stop.is_cancelled();
         if !writes || !has_timeline && !may_wait {
             if has_timeline {
-                let resign = move || this.set_archived(slot.as_mut().and_then(Writer::resign));
-                self.blocking(resign).await.ok();
+                let resign =
+                    move || this.set_archived_revision(slot.as_mut().and_then(Writer::resign));
+                self.run_blocking(resign).await.ok();
             }
-            return self.own_state();
+            return self.local_archive_state();
         }
-        let Ok(Some(mut slot)) = self.blocking(move || this.open_and_list(slot, relist)).await
+        let Ok(Some(mut slot)) =
+            self.run_blocking(move || this.open_writer_and_list(slot, relist)).await
         else {
-            return self.own_state();
+            return self.local_archive_state();
         };
         let (this, began) = (Arc::clone(self), Instant::now());
         let is_current =
-            may_wait && timeout(RESPONSE_TIMEOUT, self.replica.probe_read()).await == Ok(true);
+            may_wait && timeout(PEER_RESPONSE_TIMEOUT, self.replica.probe_read()).await == Ok(true);
         let turn = move || {
             let outcome = slot.as_mut().map_or(Ok(()), |writer| writer.turn(is_current));
-            this.set_archived(slot.as_ref().and_then(Writer::restorable));
+            this.set_archived_revision(slot.as_ref().and_then(Writer::restorable));
             if may_wait {
-                this.record(slot.as_ref(), outcome.map(|()| began));
+                this.record_upload_outcome(slot.as_ref(), outcome.map(|()| began));
             }
         };
-        self.blocking(turn).await.ok();
-        self.own_state()
+        self.run_blocking(turn).await.ok();
+        self.local_archive_state()
     }
 
-    fn set_archived(&self, revision: Option<i64>) {
+    fn set_archived_revision(&self, revision: Option<i64>) {
         self.state.lock().archived = revision.unwrap_or(0);
     }
 
-    fn open_and_list(&self, mut slot: WriterGuard, relist: bool) -> Option<WriterGuard> {
+    fn open_writer_and_list(&self, mut slot: WriterGuard, relist: bool) -> Option<WriterGuard> {
         let settings = self.settings.as_ref()?;
         let open = || {
             let archive = Archive::open_as(settings, Role::Writer, self.stop.clone())?;
@@ -359,16 +372,16 @@ impl Archiver {
         match writer.and_then(|writer| slot.insert(writer).survey(relist)) {
             Ok(()) => Some(slot),
             Err(why) => {
-                self.record(slot.as_ref(), Err(why));
+                self.record_upload_outcome(slot.as_ref(), Err(why));
                 None
             }
         }
     }
 
-    fn record(&self, writer: Option<&Writer>, outcome: Result<Instant, Error>) {
+    fn record_upload_outcome(&self, writer: Option<&Writer>, outcome: Result<Instant, Error>) {
         let summary = writer.and_then(Writer::timeline).map(Timeline::summary);
         if outcome.as_ref().is_err_and(|why| summary.is_none() || why.fault == Fault::Key) {
-            want_from(&self.replica, None);
+            retain_revisions_from(&self.replica, None);
         }
         let (is_whole, index) = writer.map_or((false, 0), |it| (it.is_whole(), it.index()));
         let mut state = self.state.lock();
@@ -407,6 +420,6 @@ impl Archiver {
     }
 }
 
-fn want_from(replica: &Replica, next: Option<i64>) {
+fn retain_revisions_from(replica: &Replica, next: Option<i64>) {
     replica.journal().want_from(replica.reader(), next, SystemClock.now());
 }

@@ -26,10 +26,10 @@ use kat_wire::api::Api;
 pub const STATUS: &str = "archive.status";
 
 /// The timeout for the upload that brings the archive up to date before a query.
-pub(super) const FLUSH_WITHIN: Duration = Duration::from_secs(8);
+pub(super) const QUERY_UPLOAD_TIMEOUT: Duration = Duration::from_secs(8);
 /// The timeout for the archive's first response, if the query can do without the archive.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-const CATCH_UP_WITHIN: Duration = Duration::from_secs(1);
+const OPTIONAL_ARCHIVE_TIMEOUT: Duration = Duration::from_secs(2);
+const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Limits the concurrent archive reads in this process. Further queries wait.
 static ARCHIVE_READ_PERMITS: Semaphore = Semaphore::const_new(2);
@@ -42,28 +42,28 @@ impl Archiver {
         observer: &Observer,
         api: &Api,
     ) -> impl Future<Output = ()> + use<> {
-        self.register();
-        self.serve(STATUS, |this, ()| this.status());
-        self.serve(VERIFY, Archiver::verify);
-        self.serve(history::QUERY, Archiver::history);
-        self.serve(undo::QUERY, Archiver::undo);
+        self.register_peer_queries();
+        self.register_query(STATUS, |this, ()| this.handle_status_query());
+        self.register_query(VERIFY, Archiver::verify_with_retries);
+        self.register_query(history::QUERY, Archiver::handle_history_query);
+        self.register_query(undo::QUERY, Archiver::handle_undo_query);
         let this = Arc::clone(self);
         if self.settings.is_some() {
-            observer.add(move |notes: &mut Notes| this.own_state().note(notes));
+            observer.add(move |notes: &mut Notes| this.local_archive_state().add_to_status(notes));
         }
         let this = Arc::clone(self);
-        api.add_gauges(move || this.own_state().gauges());
+        api.add_gauges(move || this.local_archive_state().gauges());
         let this = Arc::clone(self);
         async move {
             let _stop = this.stop.clone().drop_guard();
             match this.settings {
-                Some(_) => drop(tokio::join!(this.run(), this.run_verifications())),
+                Some(_) => drop(tokio::join!(this.run_upload_loop(), this.run_verification_loop())),
                 None => std::future::pending().await,
             }
         }
     }
 
-    fn serve<Q: DeserializeOwned + 'static, A: Serialize, F>(
+    fn register_query<Q: DeserializeOwned + 'static, A: Serialize, F>(
         self: &Arc<Self>,
         name: &'static str,
         answer: fn(Arc<Self>, Q) -> F,
@@ -83,55 +83,60 @@ impl Archiver {
         self.settings.clone().ok_or_else(|| Fault::Usage.error("this member has no archive", fix))
     }
 
-    pub(super) fn scratch(&self) -> Scratch {
+    pub(super) fn scratch_space(&self) -> Scratch {
         Scratch::beside_store(&self.data_dir, self.replica.reader().stored_bytes().cast_signed())
     }
 
     /// Runs work that reads the archive on a blocking thread. Dropping the future cancels the work.
-    pub(super) async fn read<T: Send + 'static>(
+    pub(super) async fn run_archive_read<T: Send + 'static>(
         &self,
         work: impl FnOnce(CancellationToken) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
         let (turn, stop) = (ARCHIVE_READ_PERMITS.acquire().await, self.stop.child_token());
         let _guard = stop.clone().drop_guard();
-        self.blocking(move || (work(stop), turn).0).await?
+        self.run_blocking(move || (work(stop), turn).0).await?
     }
 
-    async fn status(self: Arc<Self>) -> Result<ArchiveState, Error> {
+    async fn handle_status_query(self: Arc<Self>) -> Result<ArchiveState, Error> {
         self.require_settings()?;
-        let writer = self.flush(true, FLUSH_WITHIN).await.unwrap_or_else(|why| {
-            let known = self.writer_state();
+        let writer = self.request_upload(true, QUERY_UPLOAD_TIMEOUT).await.unwrap_or_else(|why| {
+            let known = self.writer_archive_state();
             ArchiveState { problem: known.problem.clone().or(Some(why)), ..known }
         });
-        Ok(ArchiveState { unverified: self.own_state().unverified.or(writer.unverified), ..writer })
+        Ok(ArchiveState {
+            unverified: self.local_archive_state().unverified.or(writer.unverified),
+            ..writer
+        })
     }
 
     /// Runs work with access to the cluster's past revisions, from the store and the archive.
-    pub(super) async fn with_past<T: Send + 'static>(
+    pub(super) async fn with_history_reader<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&HistoryReader) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
         let (this, runtime) = (Arc::clone(self), Handle::current());
-        self.read(move |stop| {
+        self.run_archive_read(move |stop| {
             let open = this
                 .settings
                 .clone()
-                .map(|settings| this.clone().opener(settings, runtime, stop.clone()));
-            work(&HistoryReader::new(Some(this.replica.clone()), open, this.scratch(), stop))
+                .map(|settings| this.clone().archive_lister(settings, runtime, stop.clone()));
+            work(&HistoryReader::new(Some(this.replica.clone()), open, this.scratch_space(), stop))
         })
         .await
     }
 
     /// Returns a function that opens and lists the archive for a query, on that query's thread.
-    fn opener(
+    fn archive_lister(
         self: Arc<Self>,
         settings: Settings,
         runtime: Handle,
         stop: CancellationToken,
     ) -> ListArchive {
         Box::new(move |reach, waits| {
-            let (this, limit) =
-                (Arc::clone(&self), if waits { FLUSH_WITHIN } else { RESPONSE_TIMEOUT });
+            let (this, limit) = (
+                Arc::clone(&self),
+                if waits { QUERY_UPLOAD_TIMEOUT } else { OPTIONAL_ARCHIVE_TIMEOUT },
+            );
             let writer = runtime.spawn(async move { this.upload_missing_revisions(limit).await });
             let writer = futures::executor::block_on(writer).unwrap_or_default();
             let stop = stop.child_token();
@@ -159,18 +164,22 @@ impl Archiver {
     /// Requests an upload if there is a gap between the archive's newest revision and the oldest
     /// revision that this member still has. Returns the archive state of the writing member.
     async fn upload_missing_revisions(self: &Arc<Self>, limit: Duration) -> ArchiveState {
-        let (writer, replica) = (self.writer_state(), &self.replica);
-        if writer.restorable() + 1 >= replica.journal().oldest(replica.reader()) {
+        let (writer, replica) = (self.writer_archive_state(), &self.replica);
+        if writer.restorable_revision() + 1 >= replica.journal().oldest(replica.reader()) {
             return writer;
         }
-        timeout(limit, self.flush(false, limit)).await.ok().and_then(Result::ok).unwrap_or(writer)
+        timeout(limit, self.request_upload(false, limit))
+            .await
+            .ok()
+            .and_then(Result::ok)
+            .unwrap_or(writer)
     }
 
-    async fn history(
+    async fn handle_history_query(
         self: Arc<Self>,
         arguments: history::Arguments,
     ) -> Result<history::Report, Error> {
-        timeout(CATCH_UP_WITHIN, self.replica.linearize()).await.ok();
-        self.with_past(move |past| history::history(past, &arguments)).await
+        timeout(READ_INDEX_TIMEOUT, self.replica.linearize()).await.ok();
+        self.with_history_reader(move |past| history::history(past, &arguments)).await
     }
 }

@@ -9,9 +9,9 @@ use kat_wire::api::Gauge;
 
 /// The archive lag, in seconds, above which the status reports a problem. One failed upload must
 /// not raise an alert.
-const BEHIND_SECONDS_MAX: u64 = 30;
+const ARCHIVE_LAG_SECONDS_MAX: u64 = 30;
 /// The tolerated archive lag, in seconds, while a base (a full copy of the store) is uploaded.
-const BASE_SECONDS_MAX: u64 = 1800;
+const BASE_LAG_SECONDS_MAX: u64 = 1800;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -64,15 +64,15 @@ pub fn describe(summary: &Summary, behind_seconds: Option<u64>) -> String {
 
 impl ArchiveState {
     pub fn has_failed_check(&self) -> bool {
-        self.unverified.is_some() || self.last_check().is_some_and(|check| !check.passed)
+        self.unverified.is_some() || self.last_verification().is_some_and(|check| !check.passed)
     }
 
-    pub(super) fn last_check(&self) -> Option<VerificationResult> {
+    pub(super) fn last_verification(&self) -> Option<VerificationResult> {
         self.summary.as_ref()?.last_check
     }
 
     /// Returns the newest archived revision if it can be restored, or else 0.
-    pub(super) fn restorable(&self) -> i64 {
+    pub(super) fn restorable_revision(&self) -> i64 {
         self.summary.as_ref().filter(|_| self.is_whole).map_or(0, |it| it.revision)
     }
 
@@ -83,7 +83,7 @@ impl ArchiveState {
         Some(describe(&summary, self.writes.then_some(self.behind_seconds)))
     }
 
-    pub(super) fn note(&self, notes: &mut Notes) {
+    pub(super) fn add_to_status(&self, notes: &mut Notes) {
         let name = notes.name();
         notes.fact("archive", self);
         if let Some(line) = self.line() {
@@ -94,7 +94,7 @@ impl ArchiveState {
             notes.line("Kept", format!("timeline {url}/{timeline} ({size}) until {UNTIL_DELETED}"));
         }
         let (is_behind, behind) =
-            (self.behind_seconds > BEHIND_SECONDS_MAX, duration(self.behind_seconds));
+            (self.behind_seconds > ARCHIVE_LAG_SECONDS_MAX, duration(self.behind_seconds));
         let problem = match &self.problem {
             Some(why) if !self.writes => {
                 Some((format!("{name} could not write the archive: {why}"), &*why.fix))
@@ -107,7 +107,7 @@ impl ArchiveState {
                 Some((format!("the archive of {name} is {behind} behind: {why}"), &*why.fix))
             }
             None if is_behind
-                && (!self.is_writing_base || self.behind_seconds > BASE_SECONDS_MAX) =>
+                && (!self.is_writing_base || self.behind_seconds > BASE_LAG_SECONDS_MAX) =>
             {
                 Some((
                     format!("the archive of {name} is {behind} behind"),

@@ -10,7 +10,7 @@ use crate::errors::{Kind, Report, quoted};
 use kat_archive::{Archive, Fault, Key, Role, Settings};
 use kat_core::tasks::spawn_blocking;
 
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+const ARCHIVE_LISTING_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An archive that already has data when a new cluster is created.
 pub struct OldArchive {
@@ -34,7 +34,7 @@ pub async fn old_archive(
     let (_guard, key) = (stop.clone().drop_guard(), settings.key.clone());
     let list =
         spawn_blocking(move || Archive::open_as(&settings, Role::Writer, stop)?.has_objects());
-    let why = match timeout(RESPONSE_TIMEOUT, list).await {
+    let why = match timeout(ARCHIVE_LISTING_TIMEOUT, list).await {
         Ok(Ok(Ok(has_objects))) => return Ok(has_objects.then_some(OldArchive { url, key })),
         Ok(Ok(Err(why))) if !matches!(why.fault, Fault::Unreachable | Fault::Interrupted) => {
             return Err(why.into());

@@ -15,27 +15,27 @@ use kat_archive::{Error, Fault, HistoryReader, undo};
 use kat_core::store::{Caller, Reply, Request};
 
 /// The key prefix that a KAT node reserves for its own data.
-const NODE_KEYS: &str = "/kat/";
+const NODE_KEY_PREFIX: &str = "/kat/";
 /// The time that Kubernetes gets to react to a restored namespace. The wait is repeated while
 /// Kubernetes deletes objects.
-const RECHECK_DELAY: Duration = Duration::from_secs(5);
-const RECHECKS_MAX: usize = 6;
+const LOST_OBJECT_CHECK_DELAY: Duration = Duration::from_secs(5);
+const LOST_OBJECT_CHECKS_MAX: usize = 6;
 
-const RETRY_ADVICE: &str = "run the same command again: it changes no key twice";
+const UNDO_RETRY_HINT: &str = "run the same command again: it changes no key twice";
 
-fn stopped(why: impl Display) -> Error {
-    Fault::Unreachable.error(format!("the undo has stopped: {why}"), RETRY_ADVICE)
+fn undo_stopped_error(why: impl Display) -> Error {
+    Fault::Unreachable.error(format!("the undo has stopped: {why}"), UNDO_RETRY_HINT)
 }
 
 impl Archiver {
-    pub(super) async fn undo(
+    pub(super) async fn handle_undo_query(
         self: Arc<Self>,
         arguments: undo::Arguments,
     ) -> Result<undo::Report, Error> {
-        self.replica.linearize().await.map_err(stopped)?;
-        let (target, internal) = (arguments.target, self.files.as_ref().map(|_| NODE_KEYS));
+        self.replica.linearize().await.map_err(undo_stopped_error)?;
+        let (target, internal) = (arguments.target, self.files.as_ref().map(|_| NODE_KEY_PREFIX));
         let plan = move |past: &HistoryReader| undo::plan(past, &target, internal);
-        let undo::Plan { mut report, txns, expected } = self.with_past(plan).await?;
+        let undo::Plan { mut report, txns, expected } = self.with_history_reader(plan).await?;
         let (caller, reader) =
             (Caller { user: "undo".to_owned(), ..Caller::agent() }, self.replica.reader());
         let mut responses = Vec::new();
@@ -43,13 +43,15 @@ impl Archiver {
             let request = Request::Txn(undo::txn(steps));
             if reader.exceeds_quota(&request) || !reader.alarms().is_empty() {
                 let fix = format!(
-                    "see kat-agent status; make room and clear the alarm; then {RETRY_ADVICE}"
+                    "see kat-agent status; make room and clear the alarm; then {UNDO_RETRY_HINT}"
                 );
                 return Err(Fault::Full
                     .error("the undo has stopped: the store is full, or has an alarm", fix));
             }
-            let reply = self.replica.propose(&caller, request).await.map_err(stopped)?;
-            let Reply::Txn(response) = reply else { return Err(stopped("a txn has no response")) };
+            let reply = self.replica.propose(&caller, request).await.map_err(undo_stopped_error)?;
+            let Reply::Txn(response) = reply else {
+                return Err(undo_stopped_error("a txn has no response"));
+            };
             report.revision_after = response.header.map(|header| header.revision);
             responses.push(response);
         }
@@ -65,7 +67,7 @@ impl Archiver {
             );
         }
         if let Some(expected) = expected.filter(|_| arguments.confirm) {
-            let pause = if txns.is_empty() { Duration::ZERO } else { RECHECK_DELAY };
+            let pause = if txns.is_empty() { Duration::ZERO } else { LOST_OBJECT_CHECK_DELAY };
             report.lost = Some(self.find_lost_objects(expected, pause).await?);
         }
         txns.iter().enumerate().for_each(|(at, steps)| report.count(steps, responses.get(at)));
@@ -83,12 +85,12 @@ impl Archiver {
         pause: Duration,
     ) -> Result<BTreeMap<String, String>, Error> {
         let (expected, mut lost) = (Arc::new(expected), BTreeMap::new());
-        for _ in 0..RECHECKS_MAX {
+        for _ in 0..LOST_OBJECT_CHECKS_MAX {
             sleep(pause).await;
-            self.replica.linearize().await.map_err(stopped)?;
+            self.replica.linearize().await.map_err(undo_stopped_error)?;
             let (expected, reader) = (Arc::clone(&expected), self.replica.reader().clone());
             let known = lost.len();
-            lost = self.blocking(move || expected.lost(&reader)).await?;
+            lost = self.run_blocking(move || expected.lost(&reader)).await?;
             if lost.len() <= known {
                 break;
             }

@@ -9,27 +9,30 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::archiver::Archiver;
-use super::queries::FLUSH_WITHIN;
+use super::queries::QUERY_UPLOAD_TIMEOUT;
 use kat_archive::verify::{self, ExpectedState, VerifyReport};
 use kat_archive::{Archive, Error, Fault, ListingDepth, Role, Settings, now_millis};
 
 pub const VERIFY: &str = "archive.verify";
 
 /// The timeout for the upload that brings the archive up to date before a verification.
-const UPLOAD_WITHIN: Duration = Duration::from_secs(300);
-const POLL_EVERY: Duration = Duration::from_millis(200);
-const FIRST_CHECK_AFTER: Duration = Duration::from_secs(1);
-const CHECK_EVERY: Duration = Duration::from_secs(60);
+const PRE_VERIFY_UPLOAD_TIMEOUT: Duration = Duration::from_secs(300);
+const BASE_COMPLETION_POLL_INTERVAL: Duration = Duration::from_millis(200);
+const FIRST_SCHEDULE_CHECK_DELAY: Duration = Duration::from_secs(1);
+const SCHEDULE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3600);
 const DAY_MILLIS: u64 = 24 * 3_600_000;
 /// The offset between the members' verification times, in milliseconds. Once one member has
 /// verified, the others skip their verification.
-const MEMBER_STAGGER_MILLIS: u64 = 600_000;
+const VERIFICATION_STAGGER_MILLIS: u64 = 600_000;
 
 impl Archiver {
     /// Restores the archive's newest state and compares it with the store. Retries twice if a
     /// compaction interrupts the attempt.
-    pub(super) async fn verify(self: Arc<Self>, all: bool) -> Result<VerifyReport, Error> {
+    pub(super) async fn verify_with_retries(
+        self: Arc<Self>,
+        all: bool,
+    ) -> Result<VerifyReport, Error> {
         let settings = self.require_settings()?;
         let is_overtaken = |why: &Error| why.fault == Fault::Interrupted;
         let mut outcome = self.verify_once(settings.clone(), all).await;
@@ -45,9 +48,9 @@ impl Archiver {
             let event = "archive_verify_failed";
             tracing::error!(event, why, hint, "the verification of the archive has failed");
         }
-        self.set_unverified(outcome.as_ref().err().cloned());
+        self.set_verification_failure(outcome.as_ref().err().cloned());
         // The writer learns the result from a listing.
-        self.flush(true, FLUSH_WITHIN).await.ok();
+        self.request_upload(true, QUERY_UPLOAD_TIMEOUT).await.ok();
         outcome
     }
 
@@ -57,21 +60,21 @@ impl Archiver {
         all: bool,
     ) -> Result<VerifyReport, Error> {
         let reader = self.replica.reader().clone();
-        let (before, reader) = self.blocking(move || (reader.cut(), reader)).await?;
+        let (before, reader) = self.run_blocking(move || (reader.cut(), reader)).await?;
         let writer = loop {
-            let writer = self.flush(false, UPLOAD_WITHIN).await?;
+            let writer = self.request_upload(false, PRE_VERIFY_UPLOAD_TIMEOUT).await?;
             match writer.problem {
                 Some(problem) => return Err(problem),
                 None if writer.is_whole || !writer.is_writing_base => break writer,
-                None => sleep(POLL_EVERY).await,
+                None => sleep(BASE_COMPLETION_POLL_INTERVAL).await,
             }
         };
         let caught_up = self.replica.linearize().await;
         caught_up.map_err(|why| {
             Fault::Unreachable.error(format!("the member cannot read: {why}"), "try again")
         })?;
-        let (scratch, summary) = (self.scratch(), writer.summary.unwrap_or_default());
-        self.read(move |stop| {
+        let (scratch, summary) = (self.scratch_space(), writer.summary.unwrap_or_default());
+        self.run_archive_read(move |stop| {
             let (timeline, revision) = (&*summary.timeline, summary.revision);
             let expected = ExpectedState { reader: &reader, before: &before, timeline, revision };
             verify::against(&Archive::open(&settings, stop)?, &expected, &scratch, all)
@@ -80,32 +83,32 @@ impl Archiver {
     }
 
     /// Verifies the archive when due, and checks hourly that this member could take over as writer.
-    pub(super) async fn run_verifications(self: &Arc<Self>) {
+    pub(super) async fn run_verification_loop(self: &Arc<Self>) {
         let (mut next_access, mut next_verify) = (Instant::now(), Instant::now());
-        let mut pause = CHECK_EVERY;
-        sleep(FIRST_CHECK_AFTER).await;
+        let mut pause = SCHEDULE_CHECK_INTERVAL;
+        sleep(FIRST_SCHEDULE_CHECK_DELAY).await;
         while let Ok(settings) = self.require_settings() {
-            let is_standby = !self.own_state().writes && settings.location.is_bucket();
+            let is_standby = !self.local_archive_state().writes && settings.location.is_bucket();
             if is_standby && next_access <= Instant::now() {
-                let problem = self.check_access(settings).await.err();
+                let problem = self.check_archive_access(settings).await.err();
                 next_access =
                     Instant::now() + if problem.is_some() { Duration::ZERO } else { HOUR };
                 // The writer reports an outage.
                 let is_own = |it: &Error| !matches!(it.fault, Fault::Unreachable | Fault::Damaged);
-                self.set_standby_problem(problem.filter(is_own));
+                self.set_non_writer_error(problem.filter(is_own));
             }
             if next_verify <= Instant::now() && self.is_verification_due() {
-                let has_passed = self.verify_scheduled().await;
-                pause = if has_passed { CHECK_EVERY } else { HOUR.min(2 * pause) };
+                let has_passed = self.run_scheduled_verification().await;
+                pause = if has_passed { SCHEDULE_CHECK_INTERVAL } else { HOUR.min(2 * pause) };
                 next_verify = Instant::now() + if has_passed { HOUR } else { pause };
             }
-            sleep(CHECK_EVERY).await;
+            sleep(SCHEDULE_CHECK_INTERVAL).await;
         }
     }
 
-    async fn check_access(&self, settings: Settings) -> Result<(), Error> {
-        let own = self.writer_state().summary.map(|it| it.timeline);
-        self.read(move |stop| {
+    async fn check_archive_access(&self, settings: Settings) -> Result<(), Error> {
+        let own = self.writer_archive_state().summary.map(|it| it.timeline);
+        self.run_archive_read(move |stop| {
             let archive = Archive::open_as(&settings, Role::Writer, stop)?;
             let all = archive.list(ListingDepth::Revision(i64::MAX))?;
             let own = all.iter().rfind(|it| own.as_ref().is_none_or(|own| *it.name == **own));
@@ -114,10 +117,10 @@ impl Archiver {
         .await
     }
 
-    async fn verify_scheduled(self: &Arc<Self>) -> bool {
+    async fn run_scheduled_verification(self: &Arc<Self>) -> bool {
         let store_bytes = self.replica.reader().sizes().in_use.unsigned_abs();
-        let outcome = match self.scratch().has_room(3 * store_bytes) {
-            true => Arc::clone(self).verify(false).await.map_err(|why| why.what),
+        let outcome = match self.scratch_space().has_room(3 * store_bytes) {
+            true => Arc::clone(self).verify_with_retries(false).await.map_err(|why| why.what),
             false => Err("the disk lacks room for three times the store".to_owned()),
         };
         match outcome.as_ref().map(|it| it.restored.revision) {
@@ -134,7 +137,7 @@ impl Archiver {
     /// Returns whether this member should verify the archive now. Followers are due first, so the
     /// leader verifies only if none of them can.
     fn is_verification_due(&self) -> bool {
-        let writer = self.writer_state();
+        let writer = self.writer_archive_state();
         let is_steady = writer.is_whole && !writer.is_writing_base && writer.problem.is_none();
         let Some(summary) = writer.summary.filter(|_| is_steady) else { return false };
         let (me, leader) = (self.replica.identity().member.0, self.replica.status().leader);
@@ -143,13 +146,14 @@ impl Archiver {
         let rank: u64 = members.iter().map(|it| u64::from(is_before(it.id))).sum();
         let (since, pause) = match summary.last_check {
             Some(check) if check.passed => (check.millis, DAY_MILLIS),
-            Some(check) => (check.millis, MEMBER_STAGGER_MILLIS / 10),
-            None => {
-                (summary.spans.first().map_or(0, |span| span.from_millis), MEMBER_STAGGER_MILLIS)
-            }
+            Some(check) => (check.millis, VERIFICATION_STAGGER_MILLIS / 10),
+            None => (
+                summary.spans.first().map_or(0, |span| span.from_millis),
+                VERIFICATION_STAGGER_MILLIS,
+            ),
         };
         // A timestamp in the future is wrong, and must not delay the verification.
-        let is_late = now_millis().abs_diff(since) > pause + rank * MEMBER_STAGGER_MILLIS;
-        is_late || self.own_state().unverified.is_some()
+        let is_late = now_millis().abs_diff(since) > pause + rank * VERIFICATION_STAGGER_MILLIS;
+        is_late || self.local_archive_state().unverified.is_some()
     }
 }

@@ -1,4 +1,4 @@
-//! [`Disk`]: the data directory and the process of a member, for its repairs and scrubs.
+//! [`DataDirHost`]: the data directory and the process of a member, for its repairs and scrubs.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use super::files;
 use crate::errors::{Kind, Report, disk, quoted};
 use crate::member::data_dir::{LOG, MEMBER, STATE, is_mount_point, member_exists};
-use crate::member::member::{create, inspect_engines, stores};
+use crate::member::member::{create, open_engines_read_only, store_generations};
 use crate::member::origin::Origin;
 use crate::member::{kept, samples, scrub};
 use crate::process::can_restart;
@@ -26,11 +26,12 @@ use kat_proto::units::size;
 use kat_upkeep::{Files, Host, MemberPath};
 use kat_wire::api::Transport;
 
-pub(super) struct Disk {
+pub(super) struct DataDirHost {
     data_dir: PathBuf,
     member_dir: PathBuf,
     owns_process: bool,
-    /// The result of [`contents`] at startup: whether there was a member, and a raft log.
+    /// The result of [`member_and_log_exist`] at startup: whether there was a member, and a raft
+    /// log.
     contents: [bool; 2],
     /// Held while [`MemberPath::Pending`] is written. The panic hook and the task that waits for a
     /// crash both write it, and would rename the same temporary file.
@@ -38,12 +39,12 @@ pub(super) struct Disk {
 }
 
 /// Returns whether a data directory has a member, and whether it has a raft log.
-fn contents(data_dir: &Path) -> [bool; 2] {
+fn member_and_log_exist(data_dir: &Path) -> [bool; 2] {
     [member_exists(data_dir) == Ok(true), data_dir.join(MEMBER).join(LOG).exists()]
 }
 
 #[async_trait]
-impl Host for Disk {
+impl Host for DataDirHost {
     fn clock(&self) -> &dyn Clock {
         &SystemClock
     }
@@ -65,7 +66,7 @@ impl Host for Disk {
         mark: Option<ScrubMark>,
         done: Arc<AtomicU64>,
     ) -> ScrubResult {
-        let read = scrub::read(replica, mark, done).await;
+        let read = scrub::run_throttled_scrub(replica, mark, done).await;
         read.unwrap_or_else(|why| ScrubResult {
             store: Some(ScrubError::Unread(why)),
             ..<_>::default()
@@ -73,7 +74,7 @@ impl Host for Disk {
     }
 
     fn path(&self, place: MemberPath) -> PathBuf {
-        files::path(&self.data_dir, place)
+        files::resolve_member_path(&self.data_dir, place)
     }
 
     fn exists(&self, place: MemberPath) -> bool {
@@ -81,18 +82,18 @@ impl Host for Disk {
     }
 
     fn load(&self, file: MemberPath) -> io::Result<Vec<u8>> {
-        files::read(&self.path(file))
+        files::read_state_file(&self.path(file))
     }
 
     fn save(&self, file: MemberPath, content: Option<&[u8]>) -> Result<(), Report> {
         let path = self.path(file);
-        let Some(content) = content else { return files::remove(&path) };
+        let Some(content) = content else { return files::remove_state_file(&path) };
         // A member with an empty data directory records its repair before it is created.
         if let Some(parent) = path.parent().filter(|_| file == MemberPath::Repairs) {
             pinned::create_dir_all(parent).map_err(|why| disk("write", &path, &why))?;
         }
         let _writing = (file == MemberPath::Pending).then(|| self.pending.lock());
-        files::write(&path, content)
+        files::write_state_file(&path, content)
     }
 
     /// Fails if the data directory has changed since startup. If a member's files have appeared, as
@@ -100,7 +101,7 @@ impl Host for Disk {
     /// served no client yet.
     fn check_unchanged(&self) -> Result<(), Report> {
         let pinned = pinned::check(&self.member_dir);
-        let has_changed = pinned.is_err() || self.contents < contents(&self.data_dir);
+        let has_changed = pinned.is_err() || self.contents < member_and_log_exist(&self.data_dir);
         if has_changed && member_exists(&self.data_dir)? {
             let what =
                 format!("the files of a member have appeared in {}", self.data_dir.display());
@@ -112,8 +113,10 @@ impl Host for Disk {
 
     fn check_writable(&self, files: Files) -> Result<(), Report> {
         let others =
-            [self.existing_dir().to_owned(), self.path(MemberPath::Repairs).with_file_name("")];
-        for directory in self.list(Files::Member).iter().chain(&others).filter(|it| it.is_dir()) {
+            [self.store_parent_dir().to_owned(), self.path(MemberPath::Repairs).with_file_name("")];
+        for directory in
+            self.list_directories(Files::Member).iter().chain(&others).filter(|it| it.is_dir())
+        {
             let write = || {
                 let inside = pinned::inside(directory)?;
                 let mut file =
@@ -123,7 +126,7 @@ impl Host for Disk {
             write().map_err(|why| disk("write into", directory, &why))?;
         }
         if let Some(part) =
-            self.list(files).iter().find(|it| !it.is_symlink() && is_mount_point(it))
+            self.list_directories(files).iter().find(|it| !it.is_symlink() && is_mount_point(it))
         {
             let what = format!("{} is a mount point, which a repair cannot move", part.display());
             return Err(Kind::FOREIGN_FILES.report(what, "mount the volume at the data directory"));
@@ -132,9 +135,10 @@ impl Host for Disk {
     }
 
     fn check_room(&self, bytes: u64, spare: Option<Files>) -> Result<(), Report> {
-        let (free, kept) = (free_bytes(self.existing_dir()), kept::list(&self.member_dir));
-        let spare = spare.map(|files| self.list(files)).unwrap_or_default();
-        let freed = kept.iter().chain(&spare).map(|it| kept::bytes(it)).sum();
+        let (free, kept) =
+            (free_bytes(self.store_parent_dir()), kept::list_old_store_dirs(&self.member_dir));
+        let spare = spare.map(|files| self.list_directories(files)).unwrap_or_default();
+        let freed = kept.iter().chain(&spare).map(|it| kept::directory_size_bytes(it)).sum();
         if bytes <= Transport::largest_snapshot(free.saturating_add(freed)) {
             return Ok(());
         }
@@ -150,11 +154,12 @@ impl Host for Disk {
     fn make_room(&self, bytes: u64, spare: Option<Files>) -> Result<(), Report> {
         let fits = || bytes <= Transport::largest_snapshot(free_bytes(&self.member_dir));
         self.check_room(bytes, spare)?;
-        kept::remove_until(&self.member_dir, fits);
+        kept::delete_old_stores_until(&self.member_dir, fits);
         if fits() {
             return Ok(());
         }
-        let spare = spare.into_iter().flat_map(|files| self.list(files)).find(|it| it.exists());
+        let spare =
+            spare.into_iter().flat_map(|files| self.list_directories(files)).find(|it| it.exists());
         let Some(damaged) = spare else { return self.check_room(bytes, None) };
         let text = "deleting the old store: the disk has no room for both";
         tracing::warn!(event = "damaged_store_deleted", "{text}");
@@ -162,16 +167,17 @@ impl Host for Disk {
     }
 
     fn inspect(&self) -> Result<Engines, Report> {
-        inspect_engines(&self.member_dir)
+        open_engines_read_only(&self.member_dir)
     }
 
     fn set_aside(&self, files: Files, began: i64) -> Result<Option<PathBuf>, Report> {
-        let kept = kept::set_aside(&self.member_dir, &self.list(files), began);
+        let kept =
+            kept::set_aside_damaged_files(&self.member_dir, &self.list_directories(files), began);
         kept.map_err(|why| disk("move the damaged files in", &self.member_dir, &why))
     }
 
     fn keep_new_cluster(&self) -> Result<(), Report> {
-        let moved = self.move_new_cluster();
+        let moved = self.set_aside_new_cluster();
         moved.map_err(|why| disk("move the new cluster's files in", &self.member_dir, &why))
     }
 
@@ -191,10 +197,10 @@ impl Host for Disk {
     }
 }
 
-impl Disk {
-    pub(super) fn new(data_dir: &Path, owns_process: bool) -> Disk {
-        let (member_dir, contents) = (data_dir.join(MEMBER), contents(data_dir));
-        Disk {
+impl DataDirHost {
+    pub(super) fn new(data_dir: &Path, owns_process: bool) -> DataDirHost {
+        let (member_dir, contents) = (data_dir.join(MEMBER), member_and_log_exist(data_dir));
+        DataDirHost {
             data_dir: data_dir.into(),
             member_dir,
             owns_process,
@@ -205,9 +211,9 @@ impl Disk {
 
     /// Lists the directories that `files` selects. The log is first, so that a crash between two
     /// moves does not leave a member that seems to lack only its store.
-    fn list(&self, files: Files) -> Vec<PathBuf> {
+    fn list_directories(&self, files: Files) -> Vec<PathBuf> {
         if let Files::Store(generation) = files {
-            return vec![stores(&self.member_dir).place(generation).into()];
+            return vec![store_generations(&self.member_dir).place(generation).into()];
         }
         let entries = fs::read_dir(&self.member_dir).into_iter().flatten().flatten();
         let stores = entries.filter(|it| it.file_name().to_string_lossy().starts_with(STATE));
@@ -217,7 +223,7 @@ impl Disk {
 
     /// Returns the member directory, or the data directory if there is no member directory yet. A
     /// new store would be on the returned directory's file system.
-    fn existing_dir(&self) -> &Path {
+    fn store_parent_dir(&self) -> &Path {
         if self.member_dir.is_dir() { &self.member_dir } else { &self.data_dir }
     }
 
@@ -225,13 +231,14 @@ impl Disk {
     /// bootstrapped a new cluster and its previous cluster turns out to exist still. The files are
     /// kept even if disk space is short, because they are the only copy. May be repeated after a
     /// crash, and overwrites nothing.
-    fn move_new_cluster(&self) -> io::Result<()> {
+    fn set_aside_new_cluster(&self) -> io::Result<()> {
         // The time at which the old cluster made contact is the same for each attempt.
         let called = fs::metadata(self.path(MemberPath::OldCluster))?.modified()?;
         let time = Timestamp::try_from(called).unwrap_or_default().strftime("%Y%m%dT%H%M%SZ");
         let (member_dir, name) = (&self.member_dir, format!("new-cluster-{time}"));
         let (kept, unfinished) = (member_dir.join(&name), member_dir.join(format!("{name}.new")));
-        let mut parts = self.list(Files::Member).into_iter().filter(|part| part.exists());
+        let mut parts =
+            self.list_directories(Files::Member).into_iter().filter(|part| part.exists());
         if kept.exists() {
             // These files are of an interrupted attempt to create the new member, which never ran.
             return parts.try_for_each(pinned::remove_dir_all);
@@ -243,7 +250,7 @@ impl Disk {
             synced::rename(&part, &inside.join(part.file_name().unwrap_or_default()))?;
         }
         // The sampled revisions are not those of the old cluster.
-        pinned::remove_file(member_dir.join(samples::NAME)).ok();
+        pinned::remove_file(member_dir.join(samples::REVISION_TIMES_FILE)).ok();
         synced::rename(&unfinished, &kept)?;
         let path = kept.display().to_string();
         let hint = format!("kat-agent snapshot save FILE --data-dir {}", quoted(&kept));

@@ -7,7 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::errors::{Report, disk};
-use crate::member::data_dir::{FORMER_MEMBER, LOG, MEMBER, NODE_RECORD, STATE};
+use crate::member::data_dir::{LOG, MEMBER, NODE_RECORD, REMOVED_MEMBER_DIR, STATE};
 use kat_core::engine::{pinned, synced};
 use kat_proto::small_file;
 use kat_upkeep::MemberPath;
@@ -18,20 +18,20 @@ pub const PEERS: &str = "peers.json";
 /// The file that records the latest repairs.
 pub const RECORD: &str = "repairs.json";
 /// The file that records the result of the last scrub.
-pub(crate) const SCRUB: &str = "scrub.json";
+pub(crate) const SCRUB_RESULT_FILE: &str = "scrub.json";
 
-const FILE_BYTES_MAX: u64 = 1 << 20;
+const STATE_FILE_BYTES_MAX: u64 = 1 << 20;
 
-pub(super) fn path(data_dir: &Path, place: MemberPath) -> PathBuf {
+pub(super) fn resolve_member_path(data_dir: &Path, place: MemberPath) -> PathBuf {
     let name = match place {
         MemberPath::Member => return data_dir.join(MEMBER),
-        MemberPath::Former => return data_dir.join(FORMER_MEMBER),
+        MemberPath::Former => return data_dir.join(REMOVED_MEMBER_DIR),
         MemberPath::Log => LOG,
         MemberPath::Store => STATE,
         MemberPath::Peers => PEERS,
         MemberPath::Repairs => RECORD,
         MemberPath::Pending => "damage.json",
-        MemberPath::Scrub => SCRUB,
+        MemberPath::Scrub => SCRUB_RESULT_FILE,
         MemberPath::OldCluster => "old-cluster.json",
         MemberPath::Forced => "forced",
         MemberPath::Removed => "removed.json",
@@ -43,35 +43,36 @@ pub(super) fn path(data_dir: &Path, place: MemberPath) -> PathBuf {
 
 /// Writes the known peers to the file [`PEERS`] in the empty data directory of a node.
 pub fn write_peers(data_dir: &Path, known: &KnownPeers) -> Result<(), Report> {
-    write(&data_dir.join(PEERS), format!("{:#}\n", serde_json::json!(known)).as_bytes())
+    write_state_file(&data_dir.join(PEERS), format!("{:#}\n", serde_json::json!(known)).as_bytes())
 }
 
 /// Moves the files `PEERS` and `RECORD` from the top of the data directory, where release 0.3.0
 /// kept them, into `member/`, which may be on another file system. A node's files stay at the top.
-pub(super) fn move_inside(data_dir: &Path) -> Result<(), Report> {
+pub(super) fn migrate_legacy_state_files(data_dir: &Path) -> Result<(), Report> {
     let is_json = |bytes: &Vec<u8>| serde_json::from_slice::<serde_json::Value>(bytes).is_ok();
     for name in [PEERS, RECORD].into_iter().filter(|_| !data_dir.join(NODE_RECORD).exists()) {
         let outside = data_dir.join(name);
-        if let Some(content) = read(&outside).ok().filter(is_json) {
-            write(&data_dir.join(MEMBER).join(name), &content)?;
+        if let Some(content) = read_state_file(&outside).ok().filter(is_json) {
+            write_state_file(&data_dir.join(MEMBER).join(name), &content)?;
         }
-        remove(&outside).and_then(|()| remove(&outside.with_extension("new")))?;
+        remove_state_file(&outside)
+            .and_then(|()| remove_state_file(&outside.with_extension("new")))?;
     }
     Ok(())
 }
 
-pub(super) fn read(path: &Path) -> io::Result<Vec<u8>> {
-    small_file::read(path, FILE_BYTES_MAX)
+pub(super) fn read_state_file(path: &Path) -> io::Result<Vec<u8>> {
+    small_file::read(path, STATE_FILE_BYTES_MAX)
 }
 
 /// Replaces a file atomically, and fsyncs it.
-pub(super) fn write(path: &Path, content: &[u8]) -> Result<(), Report> {
+pub(super) fn write_state_file(path: &Path, content: &[u8]) -> Result<(), Report> {
     let written = synced::replace(path, &path.with_extension("new"), content, 0o600);
     written.map_err(|why| disk("write", path, &why))
 }
 
 /// Removes a file if it exists, and fsyncs its directory.
-pub(super) fn remove(path: &Path) -> Result<(), Report> {
+pub(super) fn remove_state_file(path: &Path) -> Result<(), Report> {
     match pinned::remove_file(path) {
         Err(why) if why.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed

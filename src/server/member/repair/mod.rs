@@ -9,7 +9,7 @@ mod files;
 mod repairs;
 mod standby;
 
-pub(crate) use files::SCRUB;
+pub(crate) use files::SCRUB_RESULT_FILE;
 pub use files::{PEERS, RECORD, write_peers};
 pub use repairs::Repairs;
 pub use standby::Sockets;

@@ -9,15 +9,15 @@ use std::time::Duration;
 use jiff::Timestamp;
 use sd_notify::NotifyState;
 
-use super::disk::Disk;
+use super::disk::DataDirHost;
 use super::files;
-use super::standby::{Sockets, Standby};
+use super::standby::{Sockets, StandbyServer};
 use crate::errors::Report;
 use crate::member::data_dir::MEMBER;
 use crate::member::kept;
 use crate::member::member::Member;
 use crate::member::status::{Health, Notes};
-use crate::process::{notify, on_disk_failure};
+use crate::process::{notify, set_disk_failure_handler};
 use kat_core::replica::repair::Fault;
 use kat_core::store::Reader;
 use kat_core::tasks::spawn_blocking;
@@ -29,14 +29,14 @@ use kat_upkeep::succession::is_joining;
 use kat_wire::api::Transport;
 
 /// How often the kept files of earlier stores are checked for their age and their space.
-const PRUNE_EVERY: Duration = Duration::from_secs(60);
+const OLD_STORE_PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A member's automatic repair: its [`Repairer`], its data directory, and the standby server that
 /// responds during a repair. Clones share this state.
 #[derive(Clone)]
 pub struct Repairs {
     repairer: Arc<Repairer>,
-    standby: Arc<Standby>,
+    standby: Arc<StandbyServer>,
     data_dir: PathBuf,
     /// Whether the member owns the process, and so may handle its panics and notify systemd.
     /// `false` for an embedded member.
@@ -56,10 +56,11 @@ impl Repairs {
     /// `owns_process` is set, also installs the process's handler for disk failures.
     pub fn new(data_dir: &Path, owns_process: bool, mut setup: Setup) -> Repairs {
         setup.is_service = owns_process && std::env::var_os("NOTIFY_SOCKET").is_some();
-        let repairer = Arc::new(Repairer::new(Arc::new(Disk::new(data_dir, owns_process)), setup));
+        let repairer =
+            Arc::new(Repairer::new(Arc::new(DataDirHost::new(data_dir, owns_process)), setup));
         if owns_process {
             let weak = Arc::downgrade(&repairer);
-            on_disk_failure(Box::new(move |panic| {
+            set_disk_failure_handler(Box::new(move |panic| {
                 weak.upgrade().map_or(PanicReaction::Exit, |repairer| repairer.on_panic(panic))
             }));
         }
@@ -83,11 +84,11 @@ impl Repairs {
         let mut opening = pin!(repair::open(self, transport, open));
         let member = std::future::poll_fn(|context| {
             let polled = opening.as_mut().poll(context);
-            self.maybe_stand_by(sockets, transport);
+            self.maybe_start_standby_server(sockets, transport);
             polled
         });
         let member = member.await?;
-        if let Err(Report { what, why, .. }) = files::move_inside(&self.data_dir) {
+        if let Err(Report { what, why, .. }) = files::migrate_legacy_state_files(&self.data_dir) {
             tracing::warn!(why, "{what}");
         }
         Ok(member)
@@ -95,18 +96,18 @@ impl Repairs {
 
     /// If the member is closed for a repair, starts the standby server, which answers health probes
     /// and peers on `sockets` until the member serves them itself.
-    pub(crate) fn maybe_stand_by(&self, sockets: Sockets<'_>, transport: &Transport) {
-        self.standby.maybe_begin(self, sockets, transport.beacon(), self.owns_process);
+    pub(crate) fn maybe_start_standby_server(&self, sockets: Sockets<'_>, transport: &Transport) {
+        self.standby.maybe_start(self, sockets, transport.beacon(), self.owns_process);
     }
 
     /// Stops the standby server, so that this process can bind the ports again.
-    pub(crate) async fn release_ports(self) {
-        self.standby.end().await;
+    pub(crate) async fn stop_standby_server(self) {
+        self.standby.stop().await;
     }
 
     /// Attaches the repair to the opened member, which takes over the peer sockets from the standby
     /// server. Returns the member's background repair task.
-    pub(crate) fn attach(&self, member: &Member) -> impl Future<Output = ()> + use<> {
+    pub(crate) fn attach_to_member(&self, member: &Member) -> impl Future<Output = ()> + use<> {
         let (replica, transport) = (member.replica().clone(), member.peers().clone());
         self.standby.serves_peers.cancel();
         repair::attach(self, &transport, &replica);
@@ -122,11 +123,11 @@ impl Repairs {
             if let Some(WaitReason { reason, hint }) = set.as_ref().and_then(|set| set.wait()) {
                 notes.problem(Health::Degraded, reason, hint);
             }
-            note_repairs(&for_status, notes);
-            note_successors(&reader, notes);
+            add_repairs_to_status(&for_status, notes);
+            add_replacements_to_status(&reader, notes);
         });
         member.api().add_gauges(move || for_metrics.gauges(false));
-        let pruning = prune(self.data_dir.join(MEMBER), replica.reader().clone());
+        let pruning = run_old_store_pruning(self.data_dir.join(MEMBER), replica.reader().clone());
         async move {
             // A store that is always alone leaves the files of an earlier cluster as they are.
             if !repairer.setup().peer_urls.is_empty() {
@@ -159,16 +160,16 @@ async fn repair_if_snapshot_needs_room(
     }
 }
 
-async fn prune(member_dir: PathBuf, reader: Reader) {
+async fn run_old_store_pruning(member_dir: PathBuf, reader: Reader) {
     loop {
-        tokio::time::sleep(PRUNE_EVERY).await;
+        tokio::time::sleep(OLD_STORE_PRUNE_INTERVAL).await;
         let (member_dir, bytes) = (member_dir.clone(), reader.stored_bytes());
-        spawn_blocking(move || kept::prune(&member_dir, bytes)).await.ok();
+        spawn_blocking(move || kept::prune_old_stores(&member_dir, bytes)).await.ok();
     }
 }
 
 /// Adds the repairs of the last day to the status, and any repair that is waiting.
-fn note_repairs(repairer: &Repairer, notes: &mut Notes) {
+fn add_repairs_to_status(repairer: &Repairer, notes: &mut Notes) {
     let (name, recent, now) = (notes.name(), repairer.recent(), Timestamp::now().as_second());
     for RepairRecord { damage, ended, kept, .. } in &recent {
         let done = match damage.fault {
@@ -195,7 +196,7 @@ fn note_repairs(repairer: &Repairer, notes: &mut Notes) {
 
 /// Adds the unfinished member replacements to the status. Every member reports them, because the
 /// replacement member may be down.
-fn note_successors(reader: &Reader, notes: &mut Notes) {
+fn add_replacements_to_status(reader: &Reader, notes: &mut Notes) {
     let removed = reader.removed_members();
     for pb::Member { name, id, .. } in reader.members().iter().filter(|it| is_joining(it, &removed))
     {

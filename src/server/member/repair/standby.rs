@@ -21,10 +21,10 @@ use kat_upkeep::repair::Repairer;
 use kat_wire::api::{Listener, serve_pages, standby_routes};
 use kat_wire::transport::closed_routes;
 
-const NOTIFY_EVERY: Duration = Duration::from_secs(1);
+const SYSTEMD_NOTIFY_INTERVAL: Duration = Duration::from_secs(1);
 /// The duration of a repair after which systemd is told that the service is ready, so that
 /// systemd's start timeout does not kill the repair.
-const STARTED_AFTER: Duration = Duration::from_secs(60);
+const SYSTEMD_READY_DELAY: Duration = Duration::from_secs(60);
 
 /// The bound listeners of a member that does not serve them yet.
 #[derive(Clone, Copy, Debug)]
@@ -40,7 +40,7 @@ pub struct Sockets<'a> {
 /// The server that responds on a member's sockets while the member is closed for a repair. It stops
 /// when it is dropped.
 #[derive(Default)]
-pub(super) struct Standby {
+pub(super) struct StandbyServer {
     has_begun: AtomicBool,
     /// Cancelled when the member itself serves its peers.
     pub(super) serves_peers: CancellationToken,
@@ -50,17 +50,17 @@ pub(super) struct Standby {
     servers: TaskTracker,
 }
 
-impl Drop for Standby {
+impl Drop for StandbyServer {
     fn drop(&mut self) {
         self.serves_peers.cancel();
         self.serves_clients.cancel();
     }
 }
 
-impl Standby {
+impl StandbyServer {
     /// Starts serving on `sockets`, if the member is closed for a repair and the standby server has
     /// not started yet.
-    pub(super) fn maybe_begin(
+    pub(super) fn maybe_start(
         &self,
         repairer: &Repairer,
         sockets: Sockets<'_>,
@@ -74,25 +74,30 @@ impl Standby {
             writeln!(metrics, "# HELP {name} {help}\n# TYPE {name} gauge\n{name} {value}").ok();
         }
         let probes = standby_routes(beacon.clone(), move || metrics.clone());
-        self.serve(sockets.clients, &probes, &self.serves_clients);
-        self.serve(sockets.metrics, &probes, &self.serves_peers);
+        self.serve_cloned_listeners(sockets.clients, &probes, &self.serves_clients);
+        self.serve_cloned_listeners(sockets.metrics, &probes, &self.serves_peers);
         let for_peers = closed_routes(beacon.clone(), identity);
-        self.serve(sockets.peers, &for_peers, &self.serves_peers);
+        self.serve_cloned_listeners(sockets.peers, &for_peers, &self.serves_peers);
         if owns_process {
-            let keeping = keep_systemd_alive(beacon.clone());
+            let keeping = send_systemd_keepalives(beacon.clone());
             tokio::spawn(boxed(self.serves_clients.clone().run_until_cancelled_owned(keeping)));
         }
     }
 
     /// Stops serving, and waits until the duplicated sockets are closed.
-    pub(super) async fn end(&self) {
+    pub(super) async fn stop(&self) {
         self.serves_peers.cancel();
         self.serves_clients.cancel();
         self.servers.close();
         self.servers.wait().await;
     }
 
-    fn serve(&self, listeners: &[Listener], routes: &Router, stop: &CancellationToken) {
+    fn serve_cloned_listeners(
+        &self,
+        listeners: &[Listener],
+        routes: &Router,
+        stop: &CancellationToken,
+    ) {
         for listener in listeners {
             match listener.try_clone() {
                 Ok(it) => {
@@ -104,16 +109,19 @@ impl Standby {
     }
 }
 
-async fn keep_systemd_alive(beacon: Arc<Beacon>) {
+async fn send_systemd_keepalives(beacon: Arc<Beacon>) {
     notify(&[NotifyState::Status("repairing the member")]);
     let (begin, limit) = (Instant::now(), watchdog_enabled().filter(|limit| !limit.is_zero()));
     loop {
         if limit.is_some() && !beacon.is_stuck() {
             notify(&[NotifyState::Watchdog]);
         }
-        if begin.elapsed() >= STARTED_AFTER {
+        if begin.elapsed() >= SYSTEMD_READY_DELAY {
             notify(&[NotifyState::Ready]);
         }
-        sleep(limit.map_or(NOTIFY_EVERY, |limit| NOTIFY_EVERY.min(limit / 3))).await;
+        sleep(
+            limit.map_or(SYSTEMD_NOTIFY_INTERVAL, |limit| SYSTEMD_NOTIFY_INTERVAL.min(limit / 3)),
+        )
+        .await;
     }
 }

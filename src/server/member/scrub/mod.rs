@@ -8,8 +8,8 @@ mod start;
 pub use kat_upkeep::scrub::{
     Arguments, Finding, FindingKind, Outcome, QUERY, ScrubProgress, ScrubStatus,
 };
-pub(super) use reading::read;
-pub(super) use start::start;
+pub(super) use reading::run_throttled_scrub;
+pub(super) use start::start_scrub_service;
 
 // The names that release 0.5.0 has for these types.
 #[doc(hidden)]

@@ -15,26 +15,26 @@ use kat_core::replica::{Replica, ScrubResult};
 use kat_core::store::ScrubMark;
 
 /// The maximum rate at which a scrub reads the member's files, in bytes per second.
-const BYTES_PER_SECOND: u64 = 64 << 20;
+const SCRUB_BYTES_PER_SECOND_MAX: u64 = 64 << 20;
 /// The ratio of a scrub's pause to the duration of the reads before it, so that a busy disk or
 /// processor slows the scrub down.
-const PAUSE_FACTOR: u32 = 7;
-/// The cap on the pause from `PAUSE_FACTOR`, so that a scrub ends on any machine.
-const PAUSE_MAX: Duration = Duration::from_millis(20);
+const PAUSE_TO_READ_RATIO: u32 = 7;
+/// The cap on the pause from `PAUSE_TO_READ_RATIO`, so that a scrub ends on any machine.
+const SCRUB_PAUSE_MAX: Duration = Duration::from_millis(20);
 /// How long a stopping member waits for the scrub thread, whose disk may hang.
-const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+const THREAD_STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A guard that stops the scrub thread when dropped, and waits for it: the thread keeps the engines
 /// open.
-struct Stop {
+struct ScrubThreadGuard {
     running: Option<Sender<()>>,
     ended: Receiver<()>,
 }
 
-impl Drop for Stop {
+impl Drop for ScrubThreadGuard {
     fn drop(&mut self) {
         self.running = None;
-        self.ended.recv_timeout(STOP_TIMEOUT).ok();
+        self.ended.recv_timeout(THREAD_STOP_TIMEOUT).ok();
     }
 }
 
@@ -44,7 +44,7 @@ impl Drop for Stop {
 ///
 /// # Errors
 /// Fails if the thread cannot start, or the member has crashed.
-pub(in crate::member) async fn read(
+pub(in crate::member) async fn run_throttled_scrub(
     replica: Replica,
     mark: Option<ScrubMark>,
     done: Arc<AtomicU64>,
@@ -55,7 +55,7 @@ pub(in crate::member) async fn read(
         let mut resumed = Instant::now();
         let scrubbed = replica.scrub(mark, &mut |bytes| {
             done.fetch_add(bytes, Ordering::Relaxed);
-            let waited = stopped.recv_timeout(pause(bytes, resumed.elapsed()));
+            let waited = stopped.recv_timeout(pause_after_read(bytes, resumed.elapsed()));
             resumed = Instant::now();
             waited == Err(RecvTimeoutError::Timeout)
         });
@@ -64,14 +64,14 @@ pub(in crate::member) async fn read(
         respond.send(scrubbed).ok();
     });
     thread.map_err(|why| format!("cannot start a thread: {why}"))?;
-    let _stop = Stop { running: Some(running), ended };
+    let _stop = ScrubThreadGuard { running: Some(running), ended };
     response.await.ok().flatten().ok_or_else(|| "the member has crashed".to_owned())
 }
 
 /// Returns how long the scrub pauses after it has read `bytes` in the time `took`.
-fn pause(bytes: u64, took: Duration) -> Duration {
-    let least = Duration::from_micros(bytes.saturating_mul(1_000_000) / BYTES_PER_SECOND);
-    least.saturating_sub(took).max((took * PAUSE_FACTOR).min(PAUSE_MAX))
+fn pause_after_read(bytes: u64, took: Duration) -> Duration {
+    let least = Duration::from_micros(bytes.saturating_mul(1_000_000) / SCRUB_BYTES_PER_SECOND_MAX);
+    least.saturating_sub(took).max((took * PAUSE_TO_READ_RATIO).min(SCRUB_PAUSE_MAX))
 }
 
 #[cfg(test)]
@@ -81,8 +81,8 @@ mod tests {
     #[test]
     fn a_pause_limits_the_rate_and_the_share_of_time() {
         let millis = Duration::from_millis;
-        assert_eq!(pause(BYTES_PER_SECOND, millis(1)), millis(999));
-        assert_eq!(pause(1, millis(2)), millis(14));
-        assert_eq!(pause(1, millis(500)), PAUSE_MAX);
+        assert_eq!(pause_after_read(SCRUB_BYTES_PER_SECOND_MAX, millis(1)), millis(999));
+        assert_eq!(pause_after_read(1, millis(2)), millis(14));
+        assert_eq!(pause_after_read(1, millis(500)), SCRUB_PAUSE_MAX);
     }
 }

@@ -14,7 +14,7 @@ use kat_upkeep::scrub::{self, Arguments, Finding, FindingKind, Scrubs};
 
 /// Registers the queries, status lines and metrics of scrubs (periodic checks of all files), and
 /// returns the task that runs the scrubs.
-pub(in crate::member) fn start(
+pub(in crate::member) fn start_scrub_service(
     member: &Member,
     repairer: &Repairs,
 ) -> impl Future<Output = ()> + Send + use<> {
@@ -28,14 +28,16 @@ pub(in crate::member) fn start(
         std::future::ready(Ok(for_peers.digest(LogIndex(mark))))
     });
     let data_dir = absolute(repairer.data_dir()).unwrap_or_else(|_| repairer.data_dir().into());
-    member.observer().add(move |notes| describe(&for_status, &replica, &data_dir, notes));
+    member
+        .observer()
+        .add(move |notes| add_scrub_to_status(&for_status, &replica, &data_dir, notes));
     member.api().add_gauges(move || for_metrics.gauges());
     let repairer = Repairer::clone(repairer);
     async move { scrub::run(&scrubs, &repairer, &transport).await }
 }
 
 /// Adds the last scrub and its problems to the status.
-fn describe(scrubs: &Scrubs, replica: &Replica, data_dir: &Path, notes: &mut Notes) {
+fn add_scrub_to_status(scrubs: &Scrubs, replica: &Replica, data_dir: &Path, notes: &mut Notes) {
     let (standing, name) = (scrubs.standing(), notes.name());
     notes.fact("scrub", &standing);
     if let Some(line) = standing.line() {

@@ -32,7 +32,7 @@ pub struct PingResponse {
 }
 
 impl PingResponse {
-    pub(super) async fn of(observer: &Observer) -> PingResponse {
+    pub(super) async fn collect(observer: &Observer) -> PingResponse {
         let (own, members) = (observer.replica.identity(), observer.replica.reader().members());
         let listed = members.into_iter().find(|it| it.id == own.member.0 && !it.name.is_empty());
         PingResponse {

@@ -17,16 +17,16 @@ use kat_proto::ids::MemberId;
 use kat_upkeep::{Network as _, PeerIdentity};
 
 /// The timeout for connecting to a peer and reading its identity.
-const CONNECT_WITHIN: Duration = Duration::from_secs(1);
+const PEER_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time that a member has to apply the entries that were committed when a status check began.
 pub const APPLY_WITHIN: Duration = Duration::from_millis(1500);
 /// The seconds that a raft election may take before the status reports that writes are refused.
 pub const ELECTION_MAX: u64 = 5;
 
 /// The prefix that the HTTP client puts before the cause of a failed connection.
-const NO_CONNECTION: &str = "client error (Connect): ";
+const CONNECT_ERROR_PREFIX: &str = "client error (Connect): ";
 /// Words that identify the error text of a failed TLS handshake.
-const TLS_WORDS: [&str; 4] = ["certificate", "handshake", "fatal alert", "tls"];
+const TLS_ERROR_KEYWORDS: [&str; 4] = ["certificate", "handshake", "fatal alert", "tls"];
 
 /// The reason why a member cannot be reached.
 pub struct PeerUnreachable {
@@ -37,15 +37,15 @@ pub struct PeerUnreachable {
 }
 
 /// Runs the linearizable read and the connection checks of all voters, concurrently.
-pub(super) async fn run(observer: &Observer) -> Checks {
+pub(super) async fn run_status_checks(observer: &Observer) -> Checks {
     let me = observer.replica.identity().member.0;
     let mut voters = observer.replica.reader().members();
     voters.retain(|member| member.id != me && !member.is_learner);
-    let links = join_all(voters.iter().map(|voter| reach(observer, voter)));
+    let links = join_all(voters.iter().map(|voter| identify_peer(observer, voter)));
     let (is_current, links) = tokio::join!(probe_linearizable_read(observer), links);
     let mut checks = Checks {
         is_current,
-        stalled_seconds: observer.timeline.stalled_seconds().filter(|_| !is_current),
+        stalled_seconds: observer.timeline.reads_failing_seconds().filter(|_| !is_current),
         is_importing: observer.replica.counters().imports.get() > 0,
         ..Checks::default()
     };
@@ -65,13 +65,13 @@ pub(super) async fn probe_linearizable_read(observer: &Observer) -> bool {
     let is_current = replica.status().leader.is_some()
         && replica.stall().is_none()
         && timeout(APPLY_WITHIN, replica.probe_read()).await.unwrap_or(false);
-    observer.timeline.record_read(is_current);
+    observer.timeline.record_read_probe(is_current);
     is_current
 }
 
 /// Connects to a peer, and verifies that the expected member of this cluster responds. Returns the
 /// URL that works, and the identity of the process that serves it.
-pub(super) async fn reach(
+pub(super) async fn identify_peer(
     observer: &Observer,
     member: &Member,
 ) -> Result<(String, PeerIdentity), PeerUnreachable> {
@@ -82,16 +82,17 @@ pub(super) async fn reach(
         let reason = "it has no peer URL".to_owned();
         return Err(PeerUnreachable { fault: Fault::Unreachable, reason });
     }
-    let attempts = urls.iter().map(|url| Box::pin(reach_at(observer, MemberId(member.id), url)));
+    let attempts =
+        urls.iter().map(|url| Box::pin(identify_peer_at_url(observer, MemberId(member.id), url)));
     select_ok(attempts).await.map(|(found, _)| found)
 }
 
-async fn reach_at(
+async fn identify_peer_at_url(
     observer: &Observer,
     id: MemberId,
     url: &str,
 ) -> Result<(String, PeerIdentity), PeerUnreachable> {
-    let found = observer.peers.identify(url, CONNECT_WITHIN).await?;
+    let found = observer.peers.identify(url, PEER_CONNECT_TIMEOUT).await?;
     if found.cluster != observer.replica.identity().cluster {
         let reason = "a node of another cluster answers there".to_owned();
         return Err(PeerUnreachable { fault: Fault::OtherCluster, reason });
@@ -121,7 +122,7 @@ impl From<io::Error> for PeerUnreachable {
             ErrorKind::Unsupported => Fault::OtherCluster,
             ErrorKind::ConnectionRefused => Fault::Refused,
             _ if reason.contains("connection refused") => Fault::Refused,
-            _ if TLS_WORDS.iter().any(|word| reason.contains(word)) => Fault::Untrusted,
+            _ if TLS_ERROR_KEYWORDS.iter().any(|word| reason.contains(word)) => Fault::Untrusted,
             _ => Fault::Unreachable,
         };
         PeerUnreachable { fault, reason }
@@ -130,7 +131,7 @@ impl From<io::Error> for PeerUnreachable {
 
 /// Extracts the part of a connection error that is useful to the operator, in lower case.
 pub fn reason(message: &str) -> String {
-    let text = message.rsplit(NO_CONNECTION).next().unwrap_or(message);
+    let text = message.rsplit(CONNECT_ERROR_PREFIX).next().unwrap_or(message);
     // The operator sees the address beside the reason.
     let of_address = text.split_once(": connect to ").and_then(|(_, rest)| rest.split_once(": "));
     let text = of_address.map_or(text, |(_, why)| why);

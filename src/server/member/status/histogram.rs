@@ -6,7 +6,7 @@ pub(super) type LatencyHistogram = Vec<(f64, u64)>;
 
 /// Subtracts the earlier reading `before` of a cumulative histogram from the reading `now`, which
 /// leaves the events in between.
-pub(super) fn since(now: &[(f64, u64)], before: &[(f64, u64)]) -> LatencyHistogram {
+pub(super) fn histogram_delta(now: &[(f64, u64)], before: &[(f64, u64)]) -> LatencyHistogram {
     let pairs = now.iter().zip(before);
     pairs.map(|((seconds, now), (_, before))| (*seconds, now.saturating_sub(*before))).collect()
 }

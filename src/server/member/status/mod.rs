@@ -39,7 +39,9 @@ pub use disk::{UNTIL_DELETED, UNTIL_FINISHED};
 pub use facts::Health;
 pub use observer::Observer;
 pub use samples::Sample;
-pub(super) use serve::{peer_router, register, run, try_reads};
+pub(super) use serve::{
+    peer_router, register_status_queries, run_read_probes, start_status_collection,
+};
 pub use space::{FullStoreCause, WARNING_PERCENT};
 pub use survey::{EXPIRES_SOON_SECONDS, Line, Notes, Program, Row, RowExtras, Survey};
 

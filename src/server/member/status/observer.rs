@@ -8,17 +8,17 @@ use futures::future::BoxFuture;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 
-use super::disk::DiskUsage;
+use super::disk::DiskUsageMonitor;
 use super::facts::NodeFacts;
-use super::samples::{Sample, Samples};
+use super::samples::{LoadSamples, Sample};
 use super::space::FullStoreUsage;
 use super::survey::Notes;
 use super::timeline::StatusHistory;
 use kat_core::replica::Replica;
 use kat_wire::api::{Api, Listener, Tls, Transport};
 
-type Source = dyn Fn(&mut Notes) + Send + Sync;
-type Completion = dyn Fn(NodeFacts) -> BoxFuture<'static, NodeFacts> + Send + Sync;
+type StatusNotesHook = dyn Fn(&mut Notes) + Send + Sync;
+type NodeFactsHook = dyn Fn(NodeFacts) -> BoxFuture<'static, NodeFacts> + Send + Sync;
 
 /// Collects one member's state for `kat-agent status`. Other modules register callbacks with it to
 /// add their own details and problems.
@@ -30,17 +30,17 @@ pub struct Observer {
     pub(super) heartbeat: Duration,
     pub(super) started: Timestamp,
     pub(super) timeline: StatusHistory,
-    pub(super) samples: Samples,
+    pub(super) samples: LoadSamples,
     pub(super) space: FullStoreUsage,
-    pub(super) disk: Arc<DiskUsage>,
+    pub(super) disk: Arc<DiskUsageMonitor>,
     additions: Mutex<StatusHooks>,
 }
 
 /// The status callbacks that features and the node have registered.
 #[derive(Clone, Default)]
 pub(super) struct StatusHooks {
-    pub(super) sources: Vec<Arc<Source>>,
-    pub(super) completion: Option<Arc<Completion>>,
+    pub(super) sources: Vec<Arc<StatusNotesHook>>,
+    pub(super) completion: Option<Arc<NodeFactsHook>>,
     /// The TLS settings of the listeners.
     pub(super) tls: Vec<Tls>,
 }
@@ -61,9 +61,9 @@ impl Observer {
             heartbeat,
             started: Timestamp::now(),
             timeline: StatusHistory::default(),
-            samples: Samples::default(),
+            samples: LoadSamples::default(),
             space: FullStoreUsage::default(),
-            disk: Arc::new(DiskUsage::new(data_dir)),
+            disk: Arc::new(DiskUsageMonitor::new(data_dir)),
             additions: Mutex::default(),
         })
     }
@@ -77,7 +77,7 @@ impl Observer {
     /// Makes the status list the files that match `pattern` as kept but unused. `until` is the text
     /// that says when they are deleted. The last `*` in the pattern's file name matches any text.
     pub fn add_set_aside(&self, pattern: &Path, until: &'static str) {
-        self.disk.add(pattern, until);
+        self.disk.add_set_aside_pattern(pattern, until);
     }
 
     /// Sets the callback with which a KAT node adds the facts that only nodes have, such as
@@ -91,21 +91,21 @@ impl Observer {
 
     /// Returns the load samples taken after `time`, which is in seconds since 1970.
     pub fn samples_after(&self, time: i64) -> Vec<Sample> {
-        self.samples.after(time)
+        self.samples.taken_after(time)
     }
 
     /// Includes the certificates of these listeners in the status.
-    pub(in crate::member) fn watch_certificates(&self, listeners: &[Listener]) {
+    pub(in crate::member) fn track_listener_certificates(&self, listeners: &[Listener]) {
         let tls = listeners.iter().filter_map(|listener| listener.config().tls.clone());
         self.additions.lock().tls.extend(tls);
     }
 
-    pub(super) fn additions(&self) -> StatusHooks {
+    pub(super) fn status_hooks(&self) -> StatusHooks {
         self.additions.lock().clone()
     }
 
     /// Drops the registered callbacks, which may hold a reference to this observer.
-    pub(super) fn clear(&self) {
+    pub(super) fn clear_status_hooks(&self) {
         let additions = std::mem::take(&mut *self.additions.lock());
         drop(additions);
     }

@@ -12,10 +12,10 @@ use futures::future::join_all;
 use jiff::Timestamp;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::checks::{APPLY_WITHIN, PeerUnreachable, reach};
+use super::checks::{APPLY_WITHIN, PeerUnreachable, identify_peer};
 use super::facts::{Fault, MemberState};
 use super::observer::Observer;
-use super::own::{self, OwnReport};
+use super::own::{self, MemberStatusReport};
 use super::survey::{Program, Row, Survey};
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{LogIndex, MemberId};
@@ -24,12 +24,12 @@ use kat_proto::ids::{LogIndex, MemberId};
 pub(super) const OWN_STATUS_PATH: &str = "/kat/node";
 /// The URL query string that makes a member run its checks before it reports. Older nodes do not
 /// wait that long, and do not send it.
-pub(super) const WITH_CHECKS: &str = "check";
+pub(super) const RUN_CHECKS_QUERY_STRING: &str = "check";
 
 /// The timeout for a peer's status checks and response.
-const RESPONSE_TIMEOUT: Duration = Duration::from_millis(2500);
+const PEER_STATUS_TIMEOUT: Duration = Duration::from_millis(2500);
 /// The interval at which a lagging member's applied index is polled.
-const POLL_EVERY: Duration = Duration::from_millis(100);
+const APPLIED_INDEX_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Observer {
     /// Runs this member's status checks, and collects the reports of all other members.
@@ -37,53 +37,62 @@ impl Observer {
         let (identity, reader) = (self.replica.identity(), self.replica.reader());
         let (listed, others): (Vec<_>, Vec<_>) =
             reader.members().into_iter().partition(|member| member.id == identity.member.0);
-        let asked = join_all(others.iter().map(|member| survey_peer(self, member)));
-        let (report, mut rows) = tokio::join!(own::checked_report(self), asked);
+        let asked = join_all(others.iter().map(|member| query_peer_row(self, member)));
+        let (report, mut rows) = tokio::join!(own::collect_report_with_checks(self), asked);
         let mut own = Row::of(&listed.into_iter().next().unwrap_or_default());
         let (node, facts) = (&mut own.node, &report.facts);
         (node.name, node.member) = (facts.name.clone(), facts.member.clone());
         (node.role, node.is_this, node.clock_ahead_millis) = (facts.role, true, Some(0));
-        fill_from_report(&mut own, report);
+        fill_row_from_report(&mut own, report);
         rows.push(own);
         let (cluster, is_compatible) = (identity.cluster.to_string(), reader.is_compatible());
         Survey { cluster, now: Timestamp::now(), is_compatible, rows }
     }
 }
 
-fn fill_from_report(Row { node, extra }: &mut Row, report: OwnReport) {
-    let OwnReport { facts, stall, is_way_back_closed, notes } = report;
+fn fill_row_from_report(Row { node, extra }: &mut Row, report: MemberStatusReport) {
+    let MemberStatusReport { facts, stall, is_way_back_closed, notes } = report;
     node.version = Some(facts.version.clone());
     (node.facts, node.reason) = (Some(facts), stall);
     extra.program = Some(Program::Kat);
     (extra.is_way_back_closed, extra.notes) = (is_way_back_closed, notes);
 }
 
-async fn survey_peer(observer: &Observer, member: &Member) -> Row {
+async fn query_peer_row(observer: &Observer, member: &Member) -> Row {
     let mut row = Row::of(member);
-    let Err(PeerUnreachable { fault, reason }) = fill(observer, member, &mut row).await else {
+    let Err(PeerUnreachable { fault, reason }) =
+        fill_row_from_peer(observer, member, &mut row).await
+    else {
         return row;
     };
     let mut row = Row::of(member);
     let (node, since) = (&mut row.node, observer.peers.lost_since(MemberId(member.id)));
     (node.state, node.fault, node.reason) = (MemberState::Down, Some(fault), Some(reason));
     node.down_seconds = since.map(|since| since.elapsed().as_secs());
-    node.facts = observer.timeline.last_facts(&node.member);
+    node.facts = observer.timeline.last_peer_facts(&node.member);
     node.version = node.facts.as_ref().map(|facts| facts.version.clone());
     row
 }
 
 /// Queries a peer, and fills its row with the response.
-async fn fill(observer: &Observer, member: &Member, row: &mut Row) -> Result<(), PeerUnreachable> {
+async fn fill_row_from_peer(
+    observer: &Observer,
+    member: &Member,
+    row: &mut Row,
+) -> Result<(), PeerUnreachable> {
     let commit = observer.replica.status().commit;
-    let (url, found) = reach(observer, member).await?;
-    let answer = timeout(RESPONSE_TIMEOUT, async {
+    let (url, found) = identify_peer(observer, member).await?;
+    let answer = timeout(PEER_STATUS_TIMEOUT, async {
         if found.member.is_none() {
-            return describe_stock(observer, &url, row).await;
+            return fill_stock_etcd_row(observer, &url, row).await;
         }
         (row.node.version, row.extra.program) = (found.release, Some(Program::Kat));
-        describe(observer, &url, row).await?;
+        fetch_peer_report(observer, &url, row).await?;
         let has_checks = row.node.facts.as_ref().is_some_and(|facts| facts.checks.is_some());
-        if !has_checks && found.applied < commit && !catches_up(observer, member, commit).await {
+        if !has_checks
+            && found.applied < commit
+            && !await_peer_applied(observer, member, commit).await
+        {
             row.node.fault = Some(Fault::Behind);
         }
         if row.node.facts.is_none() && observer.replica.reader().is_compatible() {
@@ -95,41 +104,42 @@ async fn fill(observer: &Observer, member: &Member, row: &mut Row) -> Result<(),
     Ok(answer.await.unwrap_or_else(|_elapsed| Err(io::ErrorKind::TimedOut.into()))?)
 }
 
-async fn describe_stock(observer: &Observer, url: &str, row: &mut Row) -> io::Result<()> {
+async fn fill_stock_etcd_row(observer: &Observer, url: &str, row: &mut Row) -> io::Result<()> {
     let versions = observer.peers.version(&[url.to_owned()]).await;
     let versions = versions.map_err(|why| io::Error::other(why.message().to_owned()))?;
-    observer.timeline.forget(&row.node.member);
+    observer.timeline.forget_peer_facts(&row.node.member);
     row.node.version = Some(format!("etcd {}", versions.server));
     (row.node.fault, row.extra.program) = (Some(Fault::Unreachable), Some(Program::Etcd));
     Ok(())
 }
 
-async fn describe(observer: &Observer, url: &str, row: &mut Row) -> io::Result<()> {
+async fn fetch_peer_report(observer: &Observer, url: &str, row: &mut Row) -> io::Result<()> {
     let (sent, begin) = (Timestamp::now(), Instant::now());
-    let path = format!("{OWN_STATUS_PATH}?{WITH_CHECKS}");
-    let Some(body) = observer.peers.read_route_as_member(url, &path, RESPONSE_TIMEOUT).await?
+    let path = format!("{OWN_STATUS_PATH}?{RUN_CHECKS_QUERY_STRING}");
+    let Some(body) = observer.peers.read_route_as_member(url, &path, PEER_STATUS_TIMEOUT).await?
     else {
         return Ok(());
     };
     // The peer read its clock at some time between the request and the response.
     let half = i64::try_from(begin.elapsed().as_millis() / 2).unwrap_or(i64::MAX);
-    let report: OwnReport = serde_json::from_slice(&body)
+    let report: MemberStatusReport = serde_json::from_slice(&body)
         .map_err(|why| io::Error::other(format!("unexpected response: {why}")))?;
     if report.facts.member != row.node.member {
         return Err(io::Error::other(format!("{} answers there", report.facts.name)));
     }
     let ahead = report.facts.now.as_millisecond() - sent.as_millisecond() - half;
-    observer.timeline.keep(&report.facts);
+    observer.timeline.save_peer_facts(&report.facts);
     row.node.clock_ahead_millis = Some(if ahead.abs() <= half + 1 { 0 } else { ahead });
-    fill_from_report(row, report);
+    fill_row_from_report(row, report);
     Ok(())
 }
 
 /// Whether a peer applies the log up to `commit` within `APPLY_WITHIN`.
-async fn catches_up(observer: &Observer, member: &Member, commit: LogIndex) -> bool {
+async fn await_peer_applied(observer: &Observer, member: &Member, commit: LogIndex) -> bool {
     let poll = async {
-        while !reach(observer, member).await.is_ok_and(|(_, found)| found.applied >= commit) {
-            sleep(POLL_EVERY).await;
+        while !identify_peer(observer, member).await.is_ok_and(|(_, found)| found.applied >= commit)
+        {
+            sleep(APPLIED_INDEX_POLL_INTERVAL).await;
         }
     };
     timeout(APPLY_WITHIN, poll).await.is_ok()

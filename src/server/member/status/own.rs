@@ -18,17 +18,17 @@ use kat_proto::etcdserverpb::AlarmMember;
 use kat_wire::api::{Tls, Transport};
 
 /// How long a status report waits for the member's own raft state, and for its disk.
-const OWN_TIMEOUT: Duration = Duration::from_millis(500);
+const LOCAL_READ_TIMEOUT: Duration = Duration::from_millis(500);
 /// The free bytes below which the status counts a disk as nearly full. A KAT node decides that by
 /// whether it has had to delete its reserve file instead.
-const FREE_BYTES_MIN: u64 = 32 << 20;
+const DISK_FREE_BYTES_MIN: u64 = 32 << 20;
 /// The maximum number of client certificates in a report. Those that expire first are kept.
-const CERTIFICATES_MAX: usize = 20;
+const REPORTED_CERTIFICATES_MAX: usize = 20;
 
 /// A member's status report to its peers. An earlier release reads it as [`NodeFacts`].
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct OwnReport {
+pub(super) struct MemberStatusReport {
     #[serde(flatten)]
     pub(super) facts: NodeFacts,
     /// A description of the member's part that makes no progress, if any.
@@ -49,22 +49,23 @@ struct DiskFacts {
 
 /// Runs the member's status checks (a linearizable read, and connections to the voters), and then
 /// collects its status report.
-pub(super) async fn checked_report(observer: &Arc<Observer>) -> OwnReport {
-    let checks = Some(checks::run(observer).await);
-    let mut report = report(observer).await;
+pub(super) async fn collect_report_with_checks(observer: &Arc<Observer>) -> MemberStatusReport {
+    let checks = Some(checks::run_status_checks(observer).await);
+    let mut report = collect_report(observer).await;
     report.facts.checks = checks;
     report
 }
 
 /// Collects the member's status report, with the additions of its features and of its node.
-pub(super) async fn report(observer: &Arc<Observer>) -> OwnReport {
-    let StatusHooks { sources, completion, tls } = observer.additions();
+pub(super) async fn collect_report(observer: &Arc<Observer>) -> MemberStatusReport {
+    let StatusHooks { sources, completion, tls } = observer.status_hooks();
     // After a timeout, the last measurement is reported.
-    let measured = timeout(OWN_TIMEOUT, observer.disk.measure(observer.replica.reader()));
+    let measured = timeout(LOCAL_READ_TIMEOUT, observer.disk.measure(observer.replica.reader()));
     let (mut facts, on_disk, _) =
-        tokio::join!(in_memory(observer), read_disk(observer, tls), measured);
+        tokio::join!(collect_in_memory_facts(observer), read_disk_facts(observer, tls), measured);
     let DiskFacts { free_bytes, certificate, is_way_back_closed } = on_disk;
-    facts.disk = free_bytes.map(|it| DiskSpace { free_bytes: it, is_short: it < FREE_BYTES_MIN });
+    facts.disk =
+        free_bytes.map(|it| DiskSpace { free_bytes: it, is_short: it < DISK_FREE_BYTES_MIN });
     let room = free_bytes.map(Transport::largest_snapshot);
     facts.snapshot_room_bytes = room.map(|it| observer.replica.reader().fitting_into(it));
     if let Some((begins, ends)) = certificate {
@@ -75,9 +76,9 @@ pub(super) async fn report(observer: &Arc<Observer>) -> OwnReport {
         facts = complete(facts).await;
     }
     let mut notes = Notes::of(if facts.name.is_empty() { &facts.member } else { &facts.name });
-    observer.space.describe(observer.replica.reader(), &mut facts, &mut notes);
-    observer.disk.describe(&mut notes);
-    permissions::note_duplicates(observer.replica.reader(), &mut notes);
+    observer.space.add_to_status(observer.replica.reader(), &mut facts, &mut notes);
+    observer.disk.add_to_status(&mut notes);
+    permissions::report_duplicate_permissions(observer.replica.reader(), &mut notes);
     notes.fact("started", &observer.started);
     if observer.api.is_at_connection_limit() {
         let text = format!("{} accepts no more connections of clients", notes.name());
@@ -89,23 +90,23 @@ pub(super) async fn report(observer: &Arc<Observer>) -> OwnReport {
     sources.iter().for_each(|source| source(&mut notes));
     notes.certificates.retain(|it| it.ends - facts.now.as_second() < EXPIRES_SOON_SECONDS);
     notes.certificates.sort_by_key(|it| it.ends);
-    notes.certificates.truncate(CERTIFICATES_MAX);
+    notes.certificates.truncate(REPORTED_CERTIFICATES_MAX);
     let stall = observer.replica.stall().map(|stall| stall.to_string());
-    OwnReport { facts, stall, is_way_back_closed, notes }
+    MemberStatusReport { facts, stall, is_way_back_closed, notes }
 }
 
 impl Observer {
     /// Returns this member's own status report, without running its checks.
     pub async fn facts(self: &Arc<Observer>) -> NodeFacts {
-        report(self).await.facts
+        collect_report(self).await.facts
     }
 }
 
-async fn in_memory(observer: &Observer) -> NodeFacts {
+async fn collect_in_memory_facts(observer: &Observer) -> NodeFacts {
     let Observer { replica, timeline, heartbeat, .. } = observer;
     let (reader, raft, me) = (replica.reader(), replica.status(), replica.identity().member);
     let matched = async { if raft.is_leader { replica.matched().await } else { None } };
-    let matched = timeout(OWN_TIMEOUT, matched).await.ok().flatten().unwrap_or_default();
+    let matched = timeout(LOCAL_READ_TIMEOUT, matched).await.ok().flatten().unwrap_or_default();
     let listed = reader.members().into_iter().find(|member| member.id == me.0).unwrap_or_default();
     let sizes = reader.sizes();
     let alarm =
@@ -116,7 +117,7 @@ async fn in_memory(observer: &Observer) -> NodeFacts {
         role: if reader.is_learner(me) { Role::Learner } else { Role::Voter },
         version: env!("CARGO_PKG_VERSION").to_owned(),
         now: Timestamp::now(),
-        up_seconds: timeline.up_seconds(),
+        up_seconds: timeline.uptime_seconds(),
         term: raft.term.0,
         raft_leader: raft.leader.map(|id| id.to_string()),
         leaderless_seconds: timeline.leaderless_seconds(),
@@ -137,7 +138,7 @@ async fn in_memory(observer: &Observer) -> NodeFacts {
 
 /// Reads the disk-dependent facts on a blocking thread: the disk may hang, and the calling thread
 /// may carry raft's messages.
-async fn read_disk(observer: &Observer, tls: Vec<Tls>) -> DiskFacts {
+async fn read_disk_facts(observer: &Observer, tls: Vec<Tls>) -> DiskFacts {
     if observer.replica.stall().is_some() {
         return DiskFacts::default();
     }
@@ -150,5 +151,5 @@ async fn read_disk(observer: &Observer, tls: Vec<Tls>) -> DiskFacts {
             is_way_back_closed: Some(replica.is_way_back_closed()),
         }
     });
-    timeout(OWN_TIMEOUT, read).await.ok().and_then(Result::ok).unwrap_or_default()
+    timeout(LOCAL_READ_TIMEOUT, read).await.ok().and_then(Result::ok).unwrap_or_default()
 }

@@ -10,19 +10,20 @@ use kat_proto::authpb::Permission;
 
 /// The maximum number of key ranges with duplicate permissions that a status reports. Further
 /// ranges appear once the reported ones are corrected.
-const RANGES_MAX: usize = 20;
+const REPORTED_RANGES_MAX: usize = 20;
 
 /// Adds a notice for each key range on which a role has several permissions. Only administrators
 /// see the notice, so it does not affect the health.
-pub(super) fn note_duplicates(reader: &Reader, notes: &mut Notes) {
-    let (mut left, replaces) = (RANGES_MAX, GRANTS_FORMAT <= reader.format());
+pub(super) fn report_duplicate_permissions(reader: &Reader, notes: &mut Notes) {
+    let (mut left, replaces) = (REPORTED_RANGES_MAX, GRANTS_FORMAT <= reader.format());
     for role in reader.roles() {
         let mut all = reader.permissions_of(&role).unwrap_or_default();
         // The sort is stable, so the permissions of a range stay in the order of their grants.
         all.sort_by_key(|it| (it.key.clone(), it.range_end.clone()));
         let ranges = all.chunk_by(|a, b| (&a.key, &a.range_end) == (&b.key, &b.range_end));
         for duplicates in ranges.filter(|same| same.len() > 1).take(left) {
-            let (text, fix) = describe(&key_text(role.as_bytes()), duplicates, replaces);
+            let (text, fix) =
+                describe_duplicate_permissions(&key_text(role.as_bytes()), duplicates, replaces);
             notes.private().problem(Health::Ok, text, fix);
             left -= 1;
         }
@@ -31,7 +32,11 @@ pub(super) fn note_duplicates(reader: &Reader, notes: &mut Notes) {
 
 /// Returns the problem text and the fix for a role's duplicate permissions on one key range.
 /// `replaces` is true if a new grant replaces the duplicates, so that no revoke is needed.
-fn describe(role: &str, duplicates: &[Permission], replaces: bool) -> (String, String) {
+fn describe_duplicate_permissions(
+    role: &str,
+    duplicates: &[Permission],
+    replaces: bool,
+) -> (String, String) {
     let (key, end) = (key_text(&duplicates[0].key), key_text(&duplicates[0].range_end));
     let (range, arguments, end) = match &duplicates[0].range_end[..] {
         b"" => (key.clone(), key.clone(), ""),
@@ -73,7 +78,7 @@ mod tests {
                 key: "/a".into(),
                 range_end: end.into(),
             });
-            describe(role, &both, replaces).1
+            describe_duplicate_permissions(role, &both, replaces).1
         };
         assert_eq!(
             fix("app", "/b", true),

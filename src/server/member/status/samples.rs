@@ -1,4 +1,4 @@
-//! [`Samples`]: the member's load and latencies in the last hour, in steps of ten seconds.
+//! [`LoadSamples`]: the member's load and latencies in the last hour, in steps of ten seconds.
 //!
 //! The member takes the samples all the time, so the dashboard shows what happened before it was
 //! opened. A sample reads a few counters that exist anyway.
@@ -11,15 +11,15 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
-use super::histogram::{LatencyHistogram, p99_seconds, since};
+use super::histogram::{LatencyHistogram, histogram_delta, p99_seconds};
 use kat_core::budget::used_bytes;
 use kat_core::replica::Replica;
 use kat_wire::api::Api;
 
 /// The time between two samples.
-const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
+const LOAD_SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 /// The number of samples that are kept: one hour of them, in less than 50 KiB.
-const SAMPLES_MAX: usize = 360;
+const LOAD_SAMPLES_MAX: usize = 360;
 
 /// The member's load in one ten-second step. Rates are means since the previous sample.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
@@ -45,17 +45,17 @@ pub struct Sample {
 
 /// The samples of the last hour, the oldest first.
 #[derive(Debug, Default)]
-pub(super) struct Samples(Mutex<VecDeque<Sample>>);
+pub(super) struct LoadSamples(Mutex<VecDeque<Sample>>);
 
-impl Samples {
+impl LoadSamples {
     /// Returns the samples taken after `time`, which is in seconds since 1970.
-    pub(super) fn after(&self, time: i64) -> Vec<Sample> {
+    pub(super) fn taken_after(&self, time: i64) -> Vec<Sample> {
         self.0.lock().iter().filter(|sample| sample.time > time).copied().collect()
     }
 
     fn push(&self, sample: Sample) {
         let mut samples = self.0.lock();
-        if samples.len() == SAMPLES_MAX {
+        if samples.len() == LOAD_SAMPLES_MAX {
             samples.pop_front();
         }
         samples.push_back(sample);
@@ -64,7 +64,7 @@ impl Samples {
 
 /// One reading of a member's cumulative counters.
 #[derive(Clone, Debug)]
-struct Counts {
+struct CounterReading {
     at: Instant,
     puts: u64,
     gets: u64,
@@ -72,11 +72,11 @@ struct Counts {
     times: [LatencyHistogram; 3],
 }
 
-impl Counts {
-    fn read(replica: &Replica, api: &Api) -> Counts {
+impl CounterReading {
+    fn read(replica: &Replica, api: &Api) -> CounterReading {
         let [reads, writes] = api.call_times();
         let counters = replica.counters();
-        Counts {
+        CounterReading {
             at: Instant::now(),
             puts: counters.puts.get(),
             gets: counters.ranges.get(),
@@ -85,16 +85,27 @@ impl Counts {
     }
 
     /// Returns the sample for the interval from the reading `before` to this reading.
-    fn since(&self, before: &Counts, time: i64, watchers: u64, size: i64, memory: u64) -> Sample {
+    fn sample_since(
+        &self,
+        before: &CounterReading,
+        time: i64,
+        watchers: u64,
+        size: i64,
+        memory: u64,
+    ) -> Sample {
         let seconds = (self.at - before.at).as_secs_f64().max(0.001);
         let [sync, read, write] = [0, 1, 2].map(|at| {
-            let seconds = p99_seconds(&since(&self.times[at], &before.times[at]));
-            seconds.map(|seconds| rounded(seconds * 1000.0))
+            let seconds = p99_seconds(&histogram_delta(&self.times[at], &before.times[at]));
+            seconds.map(|seconds| round_to_hundredths(seconds * 1000.0))
         });
         Sample {
             time,
-            puts: rounded(float(self.puts.saturating_sub(before.puts)) / seconds),
-            gets: rounded(float(self.gets.saturating_sub(before.gets)) / seconds),
+            puts: round_to_hundredths(
+                count_as_f64(self.puts.saturating_sub(before.puts)) / seconds,
+            ),
+            gets: round_to_hundredths(
+                count_as_f64(self.gets.saturating_sub(before.gets)) / seconds,
+            ),
             watchers,
             sync,
             read,
@@ -106,26 +117,32 @@ impl Counts {
 }
 
 #[expect(clippy::cast_precision_loss, reason = "it becomes a point in a chart")]
-fn float(count: u64) -> f64 {
+fn count_as_f64(count: u64) -> f64 {
     count as f64
 }
 
 /// Rounds a number to two decimals.
-fn rounded(number: f64) -> f64 {
+fn round_to_hundredths(number: f64) -> f64 {
     (number * 100.0).round() / 100.0
 }
 
 /// Adds a sample of the member's load and latencies to `samples` every ten seconds. Never returns.
-pub(super) async fn run(replica: &Replica, api: &Api, samples: &Samples) {
-    let mut before = Counts::read(replica, api);
-    let mut ticks = interval_at(before.at + SAMPLE_INTERVAL, SAMPLE_INTERVAL);
+pub(super) async fn run_load_sampler(replica: &Replica, api: &Api, samples: &LoadSamples) {
+    let mut before = CounterReading::read(replica, api);
+    let mut ticks = interval_at(before.at + LOAD_SAMPLE_INTERVAL, LOAD_SAMPLE_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let now = Counts::read(replica, api);
+        let now = CounterReading::read(replica, api);
         let (watchers, _) = replica.watchers();
         let (size, memory) = (replica.reader().sizes().total, used_bytes());
-        samples.push(now.since(&before, Timestamp::now().as_second(), watchers, size, memory));
+        samples.push(now.sample_since(
+            &before,
+            Timestamp::now().as_second(),
+            watchers,
+            size,
+            memory,
+        ));
         before = now;
     }
 }
@@ -135,16 +152,17 @@ mod tests {
     use super::*;
 
     /// Syncs and writes that took up to 2 ms.
-    fn counts(at: Instant, puts: u64, syncs: u64) -> Counts {
+    fn counts(at: Instant, puts: u64, syncs: u64) -> CounterReading {
         let times = vec![(0.002, syncs), (f64::INFINITY, syncs)];
-        Counts { at, puts, gets: 7, times: [times.clone(), LatencyHistogram::new(), times] }
+        CounterReading { at, puts, gets: 7, times: [times.clone(), LatencyHistogram::new(), times] }
     }
 
     #[test]
     fn a_sample_has_the_rates_since_the_one_before() {
         let begin = Instant::now();
         let before = counts(begin, 100, 10);
-        let sample = counts(begin + SAMPLE_INTERVAL, 350, 110).since(&before, 5, 3, 4096, 9);
+        let sample =
+            counts(begin + LOAD_SAMPLE_INTERVAL, 350, 110).sample_since(&before, 5, 3, 4096, 9);
         let (sync, read, write) = (Some(1.98), None, Some(1.98));
         let expected = Sample {
             time: 5,
@@ -158,18 +176,19 @@ mod tests {
             memory: 9,
         };
         assert_eq!(sample, expected);
-        let idle = counts(begin + SAMPLE_INTERVAL, 100, 10).since(&before, 5, 3, 4096, 9);
+        let idle =
+            counts(begin + LOAD_SAMPLE_INTERVAL, 100, 10).sample_since(&before, 5, 3, 4096, 9);
         assert_eq!((idle.puts, idle.sync), (0.0, None));
     }
 
     #[test]
     fn the_samples_of_one_hour_are_kept() {
-        let (samples, begin) = (Samples::default(), Instant::now());
+        let (samples, begin) = (LoadSamples::default(), Instant::now());
         let zero = counts(begin, 0, 0);
         for time in 0..1000 {
-            samples.push(zero.since(&zero, time, 0, 0, 0));
+            samples.push(zero.sample_since(&zero, time, 0, 0, 0));
         }
-        let times = |after| samples.after(after).iter().map(|it| it.time).collect::<Vec<_>>();
+        let times = |after| samples.taken_after(after).iter().map(|it| it.time).collect::<Vec<_>>();
         assert_eq!(times(i64::MIN), (640..1000).collect::<Vec<_>>());
         assert_eq!(times(997), [998, 999]);
     }

@@ -14,41 +14,43 @@ use tokio::time::sleep;
 use super::asked::PingResponse;
 use super::checks::{self, ELECTION_MAX};
 use super::observer::Observer;
-use super::others::{OWN_STATUS_PATH, WITH_CHECKS};
-use super::own::{self, OwnReport};
+use super::others::{OWN_STATUS_PATH, RUN_CHECKS_QUERY_STRING};
+use super::own::{self, MemberStatusReport};
 use super::samples;
-use super::survey::hide_names;
+use super::survey::redact_keys_and_clients;
 
 /// The pause between two probing linearizable reads.
-const READ_EVERY: Duration = Duration::from_secs(2);
+const READ_PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Returns the peer port's route on which the member reports its own status.
 pub(in crate::member) fn peer_router(observer: &Arc<Observer>) -> Router {
-    Router::new().route(OWN_STATUS_PATH, get(own_report)).with_state(Arc::clone(observer))
+    Router::new()
+        .route(OWN_STATUS_PATH, get(handle_own_status_request))
+        .with_state(Arc::clone(observer))
 }
 
 /// Serves the member's own status. Only a cluster member gets the names of keys and clients.
-async fn own_report(
+async fn handle_own_status_request(
     State(observer): State<Arc<Observer>>,
     uri: Uri,
     headers: HeaderMap,
-) -> Json<OwnReport> {
+) -> Json<MemberStatusReport> {
     let report = async {
         match uri.query() {
-            Some(WITH_CHECKS) => own::checked_report(&observer).await,
-            _ => own::report(&observer).await,
+            Some(RUN_CHECKS_QUERY_STRING) => own::collect_report_with_checks(&observer).await,
+            _ => own::collect_report(&observer).await,
         }
     };
     let (mut report, is_member) = tokio::join!(report, observer.peers.is_from_member(&headers));
     if !is_member {
-        hide_names(Some(&mut report.facts), &mut report.notes);
+        redact_keys_and_clients(Some(&mut report.facts), &mut report.notes);
     }
     Json(report)
 }
 
 /// Registers the queries `status`, `ping` and `samples`. A node's response to `status` has the
 /// health verdict.
-pub(in crate::member) fn register(observer: &Arc<Observer>) {
+pub(in crate::member) fn register_status_queries(observer: &Arc<Observer>) {
     let (queries, own) = (observer.peers.queries(), Arc::clone(observer));
     queries.register("status", move |()| {
         let observer = Arc::clone(&own);
@@ -57,7 +59,7 @@ pub(in crate::member) fn register(observer: &Arc<Observer>) {
     let own = Arc::clone(observer);
     queries.register("ping", move |()| {
         let observer = Arc::clone(&own);
-        async move { Ok(PingResponse::of(&observer).await) }
+        async move { Ok(PingResponse::collect(&observer).await) }
     });
     let own = Arc::clone(observer);
     // The argument is an age, because the clocks of the members may differ.
@@ -74,13 +76,15 @@ struct StatusRegistration(Arc<Observer>);
 impl Drop for StatusRegistration {
     fn drop(&mut self) {
         self.0.peers.queries().clear();
-        self.0.clear();
+        self.0.clear_status_hooks();
     }
 }
 
 /// Returns the task that collects the member's status data. Dropping it unregisters the member's
 /// queries and status callbacks.
-pub(in crate::member) fn run(observer: &Arc<Observer>) -> impl Future<Output = ()> + use<> {
+pub(in crate::member) fn start_status_collection(
+    observer: &Arc<Observer>,
+) -> impl Future<Output = ()> + use<> {
     let registered = StatusRegistration(Arc::clone(observer));
     let disk = Arc::clone(&observer.disk);
     observer.api.add_gauges(move || disk.gauges());
@@ -88,10 +92,10 @@ pub(in crate::member) fn run(observer: &Arc<Observer>) -> impl Future<Output = (
         let Observer { replica, api, timeline, samples, space, disk, .. } = &*registered.0;
         let load = api.load();
         tokio::join!(
-            timeline.run(replica),
-            samples::run(replica, api, samples),
-            space.run(replica.reader(), &load),
-            disk.run(replica.reader())
+            timeline.track_leader_and_fsyncs(replica),
+            samples::run_load_sampler(replica, api, samples),
+            space.monitor_usage(replica.reader(), &load),
+            disk.measure_periodically(replica.reader())
         );
         drop(registered);
     }
@@ -99,13 +103,14 @@ pub(in crate::member) fn run(observer: &Arc<Observer>) -> impl Future<Output = (
 
 /// Tries a linearizable read periodically, so that a status can distinguish a stuck member from a
 /// slow one. Logs when a member with a raft leader stops and resumes replicating.
-pub(in crate::member) async fn try_reads(observer: Arc<Observer>) {
+pub(in crate::member) async fn run_read_probes(observer: Arc<Observer>) {
     let (mut is_logged, mut had_leader) = (false, false);
     loop {
-        sleep(READ_EVERY).await;
+        sleep(READ_PROBE_INTERVAL).await;
         let is_current = checks::probe_linearizable_read(&observer).await;
         let raft = observer.replica.status();
-        let has_lasted = observer.timeline.stalled_seconds().is_some_and(|it| it >= ELECTION_MAX);
+        let has_lasted =
+            observer.timeline.reads_failing_seconds().is_some_and(|it| it >= ELECTION_MAX);
         if has_lasted && had_leader && raft.leader.is_some() && !is_logged {
             let (event, applied, hint) = ("not_replicating", raft.applied.0, "kat-agent status");
             let text = "this member has a raft leader, but has not caught up with its log";

@@ -17,7 +17,7 @@ use kat_wire::api::{Load, TopWriter};
 pub const WARNING_PERCENT: i64 = 80;
 /// The percentage of the quota in use below which a defragmentation suffices, without a compaction.
 const DEFRAG_SUFFICES_PERCENT: u64 = 70;
-const CHECK_EVERY: Duration = Duration::from_secs(1);
+const USAGE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The kind of data that fills a store and has to shrink. The variants are ordered by the cost of
 /// the remedy, the cheapest first.
@@ -54,7 +54,7 @@ pub(super) struct FullStoreUsage(Mutex<Option<(Usage, Option<TopWriter>)>>);
 
 impl FullStoreUsage {
     /// Monitors the store's usage, and logs the cause once for each `NOSPACE` alarm. Never returns.
-    pub(super) async fn run(&self, reader: &Reader, load: &Load) {
+    pub(super) async fn monitor_usage(&self, reader: &Reader, load: &Load) {
         let mut is_logged = false;
         loop {
             let (sizes, own, mut usage) = (reader.sizes(), reader.clone(), None);
@@ -63,16 +63,19 @@ impl FullStoreUsage {
                 usage = spawn_blocking(move || own.usage()).await.ok();
             }
             let is_full = has_alarm && is_nearly_full(sizes);
-            usage.iter().filter(|_| is_full && !is_logged).for_each(|it| log(sizes, it, load));
+            usage
+                .iter()
+                .filter(|_| is_full && !is_logged)
+                .for_each(|it| log_full_store_cause(sizes, it, load));
             is_logged = is_full;
             *self.0.lock() = usage.map(|usage| (usage, load.writer(b"")));
-            sleep(CHECK_EVERY).await;
+            sleep(USAGE_CHECK_INTERVAL).await;
         }
     }
 
     /// Adds the usage of a nearly full store to a report. The history's size decides the advice, so
     /// it is read now, like the other sizes; the prefixes may be a second old.
-    pub(super) fn describe(&self, reader: &Reader, facts: &mut NodeFacts, notes: &mut Notes) {
+    pub(super) fn add_to_status(&self, reader: &Reader, facts: &mut NodeFacts, notes: &mut Notes) {
         if facts.alarms.is_empty() && !is_nearly_full(reader.sizes()) {
             return;
         }
@@ -95,7 +98,7 @@ fn is_nearly_full(Sizes { total, quota, .. }: Sizes) -> bool {
     quota > 0 && total >= quota / 100 * WARNING_PERCENT
 }
 
-fn log(Sizes { in_use, quota, .. }: Sizes, usage: &Usage, load: &Load) {
+fn log_full_store_cause(Sizes { in_use, quota, .. }: Sizes, usage: &Usage, load: &Load) {
     let (live, history) = (usage.live_bytes, usage.history_bytes);
     let (cause, prefix) =
         match FullStoreCause::of(in_use.unsigned_abs(), history, quota.unsigned_abs()) {

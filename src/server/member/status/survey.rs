@@ -99,13 +99,13 @@ impl Survey {
     /// administrator. The cluster's health verdict does not change.
     pub fn hide_names(&mut self) {
         for Row { node, extra } in &mut self.rows {
-            hide_names(node.facts.as_mut(), &mut extra.notes);
+            redact_keys_and_clients(node.facts.as_mut(), &mut extra.notes);
         }
     }
 }
 
 /// Removes the names of keys and clients from the report of one member.
-pub(super) fn hide_names(facts: Option<&mut NodeFacts>, notes: &mut Notes) {
+pub(super) fn redact_keys_and_clients(facts: Option<&mut NodeFacts>, notes: &mut Notes) {
     if let Some(facts) = facts {
         facts.large_prefixes.clear();
         facts.history.iter_mut().for_each(|history| history.prefix.clear());

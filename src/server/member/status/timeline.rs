@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::facts::NodeFacts;
-use super::histogram::{LatencyHistogram, p99_seconds, since};
+use super::histogram::{LatencyHistogram, histogram_delta, p99_seconds};
 use kat_core::replica::Replica;
 
 /// How often the member checks whether it has a raft leader.
@@ -49,12 +49,12 @@ impl Default for StatusHistory {
 impl StatusHistory {
     /// Periodically records whether the replica has a raft leader, and its fsync times. Never
     /// returns.
-    pub(super) async fn run(&self, replica: &Replica) {
+    pub(super) async fn track_leader_and_fsyncs(&self, replica: &Replica) {
         let mut ticks = interval(LEADER_CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         for look in 0_u64.. {
             ticks.tick().await;
-            self.record_leader(replica.status().leader.is_some());
+            self.record_has_leader(replica.status().leader.is_some());
             if look.is_multiple_of(CHECKS_PER_SYNC_READING) {
                 self.record_sync_times(replica.counters().log_sync_times());
                 let members = replica.reader().members();
@@ -65,19 +65,19 @@ impl StatusHistory {
         }
     }
 
-    fn record_leader(&self, has_leader: bool) {
+    fn record_has_leader(&self, has_leader: bool) {
         let mut since = self.leaderless.lock();
         *since = if has_leader { None } else { since.or_else(|| Some(Instant::now())) };
     }
 
     /// Records the result of a linearizable read.
-    pub(super) fn record_read(&self, has_succeeded: bool) {
+    pub(super) fn record_read_probe(&self, has_succeeded: bool) {
         let mut since = self.stalled.lock();
         *since = if has_succeeded { None } else { since.or_else(|| Some(Instant::now())) };
     }
 
     /// Returns the seconds for which linearizable reads have failed; `None` while they succeed.
-    pub(super) fn stalled_seconds(&self) -> Option<u64> {
+    pub(super) fn reads_failing_seconds(&self) -> Option<u64> {
         self.stalled.lock().map(|since| since.elapsed().as_secs())
     }
 
@@ -90,7 +90,7 @@ impl StatusHistory {
     }
 
     /// Returns the member's uptime, in seconds.
-    pub(super) fn up_seconds(&self) -> u64 {
+    pub(super) fn uptime_seconds(&self) -> u64 {
         self.started.elapsed().as_secs()
     }
 
@@ -100,17 +100,17 @@ impl StatusHistory {
     }
 
     /// Stores a peer's latest status report.
-    pub(super) fn keep(&self, facts: &NodeFacts) {
+    pub(super) fn save_peer_facts(&self, facts: &NodeFacts) {
         self.others.lock().insert(facts.member.clone(), facts.clone());
     }
 
     /// Forgets a peer's last status report, because the peer runs stock etcd now.
-    pub(super) fn forget(&self, member: &str) {
+    pub(super) fn forget_peer_facts(&self, member: &str) {
         self.others.lock().remove(member);
     }
 
     /// Returns a peer's last status report.
-    pub(super) fn last_facts(&self, member: &str) -> Option<NodeFacts> {
+    pub(super) fn last_peer_facts(&self, member: &str) -> Option<NodeFacts> {
         self.others.lock().get(member).cloned()
     }
 
@@ -119,7 +119,7 @@ impl StatusHistory {
     /// histogram.
     pub(super) fn sync_p99_millis(&self, now: &[(f64, u64)]) -> Option<f64> {
         let counts = self.syncs.lock();
-        let seconds = counts.front().and_then(|before| p99_seconds(&since(now, before)));
+        let seconds = counts.front().and_then(|before| p99_seconds(&histogram_delta(now, before)));
         Some(1000.0 * seconds.or_else(|| p99_seconds(now))?)
     }
 }
@@ -159,10 +159,10 @@ mod tests {
     #[test]
     fn a_missing_leader_is_remembered_until_there_is_one() {
         let timeline = StatusHistory::default();
-        timeline.record_leader(false);
-        timeline.record_leader(false);
+        timeline.record_has_leader(false);
+        timeline.record_has_leader(false);
         assert_eq!(timeline.leaderless_seconds(), Some(0));
-        timeline.record_leader(true);
+        timeline.record_has_leader(true);
         assert_eq!(timeline.leaderless_seconds(), None);
     }
 }

@@ -24,14 +24,14 @@ use crate::api::grpc::metadata::{drop_unused_headers, parse_timeout};
 use crate::api::grpc::services::Services;
 use crate::api::memory::intake::{RequestMemory, StreamMemory};
 use crate::api::memory::unsent::UnsentBytes;
-use crate::api::methods::{Kind, Method};
+use crate::api::methods::{Method, StreamingKind};
 use crate::api::services::txn_size;
 use crate::api::status;
-use crate::net::respond::{JSON, respond};
+use crate::net::respond::{JSON_CONTENT_TYPE, respond};
 
 /// The factor by which a JSON request may exceed the largest gRPC message. Base64 needs four bytes
 /// for three; the rest is for field names and numbers.
-const JSON_BYTES_PER_BYTE: usize = 4;
+const JSON_SIZE_FACTOR: usize = 4;
 
 /// JSON longer than this, in bytes, is decoded on a blocking thread.
 const INLINE_DECODE_BYTES_MAX: usize = 64 << 10;
@@ -61,56 +61,59 @@ impl Gateway {
         unsent: Arc<UnsentBytes>,
         stop: CancellationToken,
     ) -> Gateway {
-        let (client, dispatcher) = (client.through_gateway(), OnceLock::new());
+        let (client, dispatcher) = (client.to_gateway_client(), OnceLock::new());
         Gateway(Arc::new(GatewayState { services, client, unsent, stop, dispatcher }))
     }
 
     /// Translates a JSON request to a gRPC call, and returns the response as JSON.
     pub(crate) async fn respond(&self, request: Request) -> Response {
-        let Some(method) = routes::find(request.uri().path()) else {
-            return refuse(&Status::not_found("Not Found"));
+        let Some(method) = routes::find_grpc_method(request.uri().path()) else {
+            return error_response(&Status::not_found("Not Found"));
         };
         if request.method() != http::Method::POST {
-            return refuse(&Status::unimplemented("Method Not Allowed"));
+            return error_response(&Status::unimplemented("Method Not Allowed"));
         }
         let (parts, body) = request.into_parts();
-        let deadline = match Deadline::read(&parts.headers) {
+        let deadline = match Deadline::from_headers(&parts.headers) {
             Ok(deadline) => deadline,
-            Err(status) => return refuse(&status),
+            Err(status) => return error_response(&status),
         };
-        let metadata = metadata(&parts.headers);
-        let response = if method.kind != Kind::Unary {
-            self.stream(method, metadata, body, deadline).await
+        let metadata = grpc_metadata_from_headers(&parts.headers);
+        let response = if method.kind != StreamingKind::Unary {
+            self.serve_stream(method, metadata, body, deadline).await
         } else {
-            deadline.within(self.unary(method, metadata, body)).await.map(succeed)
+            deadline
+                .run_with_timeout(self.serve_unary(method, metadata, body))
+                .await
+                .map(success_response)
         };
-        response.unwrap_or_else(|status| refuse(&status))
+        response.unwrap_or_else(|status| error_response(&status))
     }
 
     /// Makes a unary call. An error after the first part of a long response aborts the connection.
-    async fn unary(
+    async fn serve_unary(
         &self,
         method: &'static Method,
         metadata: HeaderMap,
         body: Body,
     ) -> Result<Body, Status> {
-        let (message, _held) = self.admitted_message(method, body).await?;
-        let _open = self.open_call().await?;
-        let mut responses = self.call(method, metadata, stream::iter([message])).await?;
-        let first = responses.next_part().await?;
-        if !responses.has_rest() {
+        let (message, _held) = self.read_message_with_reservation(method, body).await?;
+        let _open = self.acquire_call_permit().await?;
+        let mut responses = self.start_grpc_call(method, metadata, stream::iter([message])).await?;
+        let first = responses.next_unary_part().await?;
+        if !responses.has_unfinished_message() {
             return Ok(Body::from(first));
         }
         let rest = stream::try_unfold(responses, |mut responses| async move {
-            match responses.has_rest() {
-                true => responses.next_part().await.map(|part| Some((part, responses))),
+            match responses.has_unfinished_message() {
+                true => responses.next_unary_part().await.map(|part| Some((part, responses))),
                 false => Ok(None),
             }
         });
         Ok(Body::from_stream(stream::iter([Ok(first)]).chain(rest)))
     }
 
-    async fn call(
+    async fn start_grpc_call(
         &self,
         method: &'static Method,
         metadata: HeaderMap,
@@ -121,50 +124,56 @@ impl Gateway {
             let (services, unsent) = (Arc::clone(services), Arc::clone(unsent));
             Box::new(Dispatcher::new(services, client.clone(), unsent, stop.clone()))
         });
-        JsonResponses::open((&services.member, dispatcher), method, metadata, messages).await
+        JsonResponses::start_call((&services.member, dispatcher), method, metadata, messages).await
     }
 
     /// Makes a streaming gRPC call, and returns its messages as lines of JSON. Waits for the first
     /// message, because an earlier error decides the HTTP status.
-    async fn stream(
+    async fn serve_stream(
         &self,
         method: &'static Method,
         metadata: HeaderMap,
         body: Body,
         deadline: Deadline,
     ) -> Result<Response, Status> {
-        let open = deadline.within(self.open_call()).await?;
-        let messages = if method.kind == Kind::BidiStream {
+        let open = deadline.run_with_timeout(self.acquire_call_permit()).await?;
+        let messages = if method.kind == StreamingKind::BidiStream {
             let (kind, bytes_max) = (method.input.clone(), self.json_bytes_max());
-            requests::messages(body, kind, bytes_max, self.elements_max()).left_stream()
+            requests::decode_message_stream(body, kind, bytes_max, self.list_elements_max())
+                .left_stream()
         } else {
-            stream::iter([deadline.within(self.message(method, body)).await?]).right_stream()
+            stream::iter([deadline
+                .run_with_timeout(self.read_request_message(method, body))
+                .await?])
+            .right_stream()
         };
         let first = async {
-            let mut lines = Box::pin(self.call(method, metadata, messages)).await?;
+            let mut lines = Box::pin(self.start_grpc_call(method, metadata, messages)).await?;
             Ok((lines.next_line().await?, lines))
         };
-        let (first, lines) = match deadline.within(first).await {
+        let (first, lines) = match deadline.run_with_timeout(first).await {
             Ok((Some(first), lines)) => (first, lines),
             Ok((None, _)) => return Ok(Response::new(Body::empty())),
-            Err(status) => return Ok(refuse_stream(&status)),
+            Err(status) => return Ok(stream_error_response(&status)),
         };
         // There is no queue: a message is read when the connection can send the next line. An error
         // becomes the last line, even after a partial line, and the call counts as open until then.
         let missing = |chunk: &Bytes| if chunk.ends_with(b"\n") { &b""[..] } else { b"\n" };
         let rest = stream::unfold(Some((missing(&first), lines, open)), move |rest| async move {
             let (end, mut lines, open) = rest?;
-            Some(match deadline.within(lines.next_line()).await.transpose()? {
+            Some(match deadline.run_with_timeout(lines.next_line()).await.transpose()? {
                 Ok(chunk) => (chunk.clone(), Some((missing(&chunk), lines, open))),
-                Err(status) => ([end, &json::error_line(&status)].concat().into(), None),
+                Err(status) => ([end, &json::encode_error_line(&status)].concat().into(), None),
             })
         });
-        Ok(succeed(Body::from_stream(stream::iter([first]).chain(rest).map(Ok::<_, Infallible>))))
+        Ok(success_response(Body::from_stream(
+            stream::iter([first]).chain(rest).map(Ok::<_, Infallible>),
+        )))
     }
 
     /// Reads and decodes a JSON request. Under a memory limit, it also reserves the request's
     /// memory, and returns the reservation.
-    async fn admitted_message(
+    async fn read_message_with_reservation(
         &self,
         method: &Method,
         body: Body,
@@ -172,46 +181,47 @@ impl Gateway {
         // The JSON and the message are in memory together, then the message and its copy.
         const COPIES: usize = 2;
         let Some(intake) = &self.0.unsent.intake else {
-            return Ok((self.message(method, body).await?, None));
+            return Ok((self.read_request_message(method, body).await?, None));
         };
         let length = hyper::body::Body::size_hint(&body).exact();
         let length = length.and_then(|length| usize::try_from(length).ok());
         let held = match length.filter(|length| *length <= self.json_bytes_max()) {
-            Some(length) => Some(intake.admit(COPIES * length).await?),
+            Some(length) => Some(intake.reserve_or_wait(COPIES * length).await?),
             None => None,
         };
-        let message = intake.unless_stalled(self.message(method, body)).await?;
-        let held = held.map_or_else(|| intake.hold(COPIES * message.len()), Ok)?;
+        let message =
+            intake.read_with_stall_timeout(self.read_request_message(method, body)).await?;
+        let held = held.map_or_else(|| intake.reserve_or_refuse(COPIES * message.len()), Ok)?;
         Ok((message, Some(held)))
     }
 
-    async fn message(&self, method: &Method, body: Body) -> Result<Bytes, Status> {
-        let json = requests::read_all(body, self.json_bytes_max()).await?;
+    async fn read_request_message(&self, method: &Method, body: Body) -> Result<Bytes, Status> {
+        let json = requests::read_whole_body(body, self.json_bytes_max()).await?;
         let is_short = json.len() <= INLINE_DECODE_BYTES_MAX;
-        let (kind, elements_max) = (method.input.clone(), self.elements_max());
+        let (kind, elements_max) = (method.input.clone(), self.list_elements_max());
         let decode = move || json::decode(&kind, &json, elements_max);
         if is_short { decode() } else { run_blocking(decode).await? }
     }
 
     /// The maximum number of elements in all lists of a request together.
-    fn elements_max(&self) -> usize {
+    fn list_elements_max(&self) -> usize {
         txn_size::total_ops_max(self.0.services.member.options.txn_ops_max)
     }
 
     /// Waits for a permit under the limit on concurrent gateway calls.
-    async fn open_call(&self) -> Result<OwnedSemaphorePermit, Status> {
+    async fn acquire_call_permit(&self) -> Result<OwnedSemaphorePermit, Status> {
         let turn = Arc::clone(&self.0.services.gateway_calls).acquire_owned().await;
         turn.map_err(|closed| Status::unavailable(closed.to_string()))
     }
 
     /// Returns the token that is cancelled when the server stops.
-    pub(crate) fn stop(&self) -> &CancellationToken {
+    pub(crate) fn stop_token(&self) -> &CancellationToken {
         &self.0.stop
     }
 
     /// The maximum size of a JSON request, in bytes.
     pub(crate) fn json_bytes_max(&self) -> usize {
-        self.0.services.member.message_bytes_max() * JSON_BYTES_PER_BYTE
+        self.0.services.member.message_bytes_max() * JSON_SIZE_FACTOR
     }
 
     /// Returns an empty guard for counting memory that lasts as long as a stream.
@@ -225,7 +235,7 @@ impl Gateway {
 struct Deadline(Option<Instant>);
 
 impl Deadline {
-    fn read(headers: &HeaderMap) -> Result<Deadline, Status> {
+    fn from_headers(headers: &HeaderMap) -> Result<Deadline, Status> {
         let Some(value) = headers.get("grpc-timeout") else { return Ok(Deadline(None)) };
         let Some(timeout) = parse_timeout(value) else {
             let value = String::from_utf8_lossy(value.as_bytes());
@@ -236,7 +246,10 @@ impl Deadline {
         Ok(Deadline(some.and_then(|timeout| Instant::now().checked_add(timeout))))
     }
 
-    async fn within<T>(self, work: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    async fn run_with_timeout<T>(
+        self,
+        work: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
         let Some(deadline) = self.0 else { return work.await };
         let done = tokio::time::timeout_at(deadline, work).await;
         done.unwrap_or_else(|_elapsed| Err(status::DEADLINE_EXCEEDED.into()))
@@ -245,7 +258,7 @@ impl Deadline {
 
 /// Builds the gRPC metadata from an HTTP request's `Authorization`, `Accept` and `grpc-metadata-*`
 /// headers.
-fn metadata(headers: &HeaderMap) -> HeaderMap {
+fn grpc_metadata_from_headers(headers: &HeaderMap) -> HeaderMap {
     let mut metadata = HeaderMap::new();
     for (name, value) in headers {
         let name = match name {
@@ -268,15 +281,16 @@ fn metadata(headers: &HeaderMap) -> HeaderMap {
     metadata
 }
 
-fn succeed(body: Body) -> Response {
-    let mut response = respond(http::StatusCode::OK, JSON, body);
+fn success_response(body: Body) -> Response {
+    let mut response = respond(http::StatusCode::OK, JSON_CONTENT_TYPE, body);
     let grpc = HeaderValue::from_static("application/grpc");
     response.headers_mut().insert("grpc-metadata-content-type", grpc);
     response
 }
 
-fn refuse(status: &Status) -> Response {
-    let mut response = respond(json::http_status(status.code()), JSON, json::error(status));
+fn error_response(status: &Status) -> Response {
+    let mut response =
+        respond(json::http_status(status.code()), JSON_CONTENT_TYPE, json::encode_error(status));
     if status.code() == Code::Unauthenticated
         && let Ok(message) = HeaderValue::from_str(status.message())
     {
@@ -285,8 +299,8 @@ fn refuse(status: &Status) -> Response {
     response
 }
 
-fn refuse_stream(status: &Status) -> Response {
-    respond(json::http_status(status.code()), JSON, json::error_line(status))
+fn stream_error_response(status: &Status) -> Response {
+    respond(json::http_status(status.code()), JSON_CONTENT_TYPE, json::encode_error_line(status))
 }
 
 #[cfg(test)]
@@ -303,7 +317,7 @@ mod tests {
 
     #[test]
     fn only_tokens_and_metadata_are_sent_with_the_call() {
-        let metadata = metadata(&headers(&[
+        let metadata = grpc_metadata_from_headers(&headers(&[
             ("authorization", "Bearer abc"),
             ("accept", "*/*"),
             ("grpc-metadata-hasleader", "true"),
@@ -325,10 +339,10 @@ mod tests {
 
     #[test]
     fn a_deadline_is_read_or_refused() {
-        let read = |value| Deadline::read(&headers(&[("grpc-timeout", value)]));
+        let read = |value| Deadline::from_headers(&headers(&[("grpc-timeout", value)]));
         assert!(read("5S").unwrap().0.is_some());
         assert!(read("0S").unwrap().0.is_none());
-        assert!(Deadline::read(&HeaderMap::new()).unwrap().0.is_none());
+        assert!(Deadline::from_headers(&HeaderMap::new()).unwrap().0.is_none());
         let Err(refused) = read("bogus") else { panic!("it is accepted") };
         assert_eq!(refused.message(), "invalid grpc-timeout: bogus");
         assert_eq!(refused.code(), Code::InvalidArgument);
@@ -336,11 +350,11 @@ mod tests {
 
     #[test]
     fn errors_have_the_http_status_of_their_code() {
-        let response = refuse(&Status::unauthenticated("etcdserver: invalid auth token"));
+        let response = error_response(&Status::unauthenticated("etcdserver: invalid auth token"));
         assert_eq!(response.status(), 401);
         assert_eq!(response.headers()[WWW_AUTHENTICATE], "etcdserver: invalid auth token");
         assert_eq!(response.headers()["content-type"], "application/json");
-        assert_eq!(refuse(&Status::cancelled("")).status(), 499);
-        assert_eq!(refuse_stream(&Status::deadline_exceeded("")).status(), 504);
+        assert_eq!(error_response(&Status::cancelled("")).status(), 499);
+        assert_eq!(stream_error_response(&Status::deadline_exceeded("")).status(), 504);
     }
 }

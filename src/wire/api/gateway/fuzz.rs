@@ -8,9 +8,9 @@ use super::{json, requests, routes};
 use crate::api::methods::{self, Method};
 
 /// The maximum number of elements in all lists of a message together.
-const ELEMENTS_MAX: usize = 1024;
+const LIST_ELEMENTS_MAX: usize = 1024;
 /// The depth of nested messages in an example.
-const DEPTH_MAX: usize = 4;
+const EXAMPLE_DEPTH_MAX: usize = 4;
 
 /// An example request for the fuzzer, as protobuf and as JSON.
 #[derive(Clone, Debug)]
@@ -29,21 +29,22 @@ pub struct Example {
 /// field of each `oneof`.
 pub fn examples(choice: usize) -> Vec<Example> {
     let example = |(path, method): (String, &Method)| {
-        let message = Bytes::from(fill(&method.input, choice, DEPTH_MAX).encode_to_vec());
+        let message =
+            Bytes::from(example_message(&method.input, choice, EXAMPLE_DEPTH_MAX).encode_to_vec());
         let json = json::encode(&method.input, message.clone()).expect("it can be written");
         Example { path, call: method.path.to_string(), message, json }
     };
-    routes::all().map(example).collect()
+    routes::all_routes().map(example).collect()
 }
 
-fn fill(kind: &MessageDescriptor, choice: usize, depth: usize) -> DynamicMessage {
+fn example_message(kind: &MessageDescriptor, choice: usize, depth: usize) -> DynamicMessage {
     let mut message = DynamicMessage::new(kind.clone());
     for field in kind.fields() {
         let is_chosen = field.containing_oneof().is_none_or(|oneof| {
             let at = oneof.fields().position(|other| other == field);
             at == Some(choice % oneof.fields().count())
         });
-        if is_chosen && let Some(value) = example(&field, choice, depth) {
+        if is_chosen && let Some(value) = example_field_value(&field, choice, depth) {
             let value = if field.is_list() { Value::List(vec![value]) } else { value };
             message.set_field(&field, value);
         }
@@ -51,10 +52,10 @@ fn fill(kind: &MessageDescriptor, choice: usize, depth: usize) -> DynamicMessage
     message
 }
 
-fn example(field: &FieldDescriptor, choice: usize, depth: usize) -> Option<Value> {
+fn example_field_value(field: &FieldDescriptor, choice: usize, depth: usize) -> Option<Value> {
     Some(match field.kind() {
         Kind::Message(_) if depth == 0 => return None,
-        Kind::Message(kind) => Value::Message(fill(&kind, choice, depth - 1)),
+        Kind::Message(kind) => Value::Message(example_message(&kind, choice, depth - 1)),
         Kind::Bytes => Value::Bytes(if field.name() == "range_end" { "z" } else { "k" }.into()),
         Kind::String => Value::String("root".to_owned()),
         Kind::Bool => Value::Bool(choice % 2 == 1),
@@ -71,24 +72,24 @@ fn example(field: &FieldDescriptor, choice: usize, depth: usize) -> Option<Value
 /// messages; `None` for an unknown path. Panics if a message changes in a JSON round trip, or if
 /// splitting the body at the offset `cut` changes the messages.
 pub fn take_json(path: &str, body: &[u8], cut: usize) -> Option<(&'static str, Vec<Bytes>)> {
-    let method = routes::find(path)?;
-    let takes_stream = method.kind == methods::Kind::BidiStream;
+    let method = routes::find_grpc_method(path)?;
+    let takes_stream = method.kind == methods::StreamingKind::BidiStream;
     for kind in [&method.input, &method.output] {
-        let Ok(message) = json::decode(kind, body, ELEMENTS_MAX) else { continue };
+        let Ok(message) = json::decode(kind, body, LIST_ELEMENTS_MAX) else { continue };
         let written = json::encode(kind, message.clone()).expect("what was read can be written");
         let again =
-            json::decode(kind, &written, ELEMENTS_MAX).expect("what was written can be read");
+            json::decode(kind, &written, LIST_ELEMENTS_MAX).expect("what was written can be read");
         assert_eq!(message, again, "{kind:?}: {}", String::from_utf8_lossy(&written));
     }
     let whole = match takes_stream {
-        true => requests::split(&[body]),
+        true => requests::split_json_objects(&[body]),
         false => vec![Bytes::copy_from_slice(body)],
     };
     if takes_stream {
         let (first, second) = body.split_at(cut.min(body.len()));
-        assert_eq!(requests::split(&[first, second]), whole, "a cut changes nothing");
+        assert_eq!(requests::split_json_objects(&[first, second]), whole, "a cut changes nothing");
     }
     let messages =
-        whole.iter().map_while(|json| json::decode(&method.input, json, ELEMENTS_MAX).ok());
+        whole.iter().map_while(|json| json::decode(&method.input, json, LIST_ELEMENTS_MAX).ok());
     Some((method.path.path(), messages.collect()))
 }

@@ -25,7 +25,7 @@ pub(crate) fn decode(
     if json.iter().copied().all(is_space) {
         return Ok(Bytes::new());
     }
-    if list_elements(json) > elements_max {
+    if count_list_elements(json) > elements_max {
         let is_txn = kind.name() == "TxnRequest";
         return Err(if is_txn { status::TOO_MANY_OPS } else { status::REQUEST_TOO_LARGE }.into());
     }
@@ -40,7 +40,7 @@ pub(crate) fn decode(
 
 /// Returns an upper bound on the number of elements in all arrays of a JSON text. They are counted
 /// before decoding, because an element has two bytes as text and hundreds once decoded.
-fn list_elements(json: &[u8]) -> usize {
+fn count_list_elements(json: &[u8]) -> usize {
     let (mut lists, mut elements) = (Vec::new(), 0);
     let (mut is_string, mut is_escaped) = (false, false);
     for byte in json {
@@ -64,19 +64,26 @@ fn list_elements(json: &[u8]) -> usize {
 /// Converts an encoded protobuf message of the type `kind` to JSON.
 pub(crate) fn encode(kind: &MessageDescriptor, message: Bytes) -> Result<Vec<u8>, Status> {
     let mut json = Vec::new();
-    write(kind, message, &mut json)?;
+    write_message_json(kind, message, &mut json)?;
     Ok(json)
 }
 
 /// Converts an encoded protobuf message to one line of a streamed response, `{"result":...}`.
-pub(crate) fn line(kind: &MessageDescriptor, message: Bytes) -> Result<Vec<u8>, Status> {
+pub(crate) fn encode_result_line(
+    kind: &MessageDescriptor,
+    message: Bytes,
+) -> Result<Vec<u8>, Status> {
     let mut json = br#"{"result":"#.to_vec();
-    write(kind, message, &mut json)?;
+    write_message_json(kind, message, &mut json)?;
     json.extend_from_slice(b"}\n");
     Ok(json)
 }
 
-fn write(kind: &MessageDescriptor, message: Bytes, json: &mut Vec<u8>) -> Result<(), Status> {
+fn write_message_json(
+    kind: &MessageDescriptor,
+    message: Bytes,
+    json: &mut Vec<u8>,
+) -> Result<(), Status> {
     let broken = |error: &dyn std::fmt::Display| Status::internal(error.to_string());
     let message = DynamicMessage::decode(kind.clone(), message).map_err(|error| broken(&error))?;
     let options = SerializeOptions::new().use_proto_field_name(true);
@@ -85,14 +92,14 @@ fn write(kind: &MessageDescriptor, message: Bytes, json: &mut Vec<u8>) -> Result
 }
 
 /// Encodes an error as the JSON body of a response.
-pub(crate) fn error(status: &Status) -> Vec<u8> {
+pub(crate) fn encode_error(status: &Status) -> Vec<u8> {
     let error = serde_json::json!({ "code": status.code() as i32, "message": status.message() });
     error.to_string().into_bytes()
 }
 
 /// Encodes an error as the last line of a streamed response, `{"error":...}`.
-pub(crate) fn error_line(status: &Status) -> Vec<u8> {
-    [&br#"{"error":"#[..], &error(status), b"}\n"].concat()
+pub(crate) fn encode_error_line(status: &Status) -> Vec<u8> {
+    [&br#"{"error":"#[..], &encode_error(status), b"}\n"].concat()
 }
 
 /// The HTTP status of a gRPC code.
@@ -131,14 +138,14 @@ mod tests {
     use kat_proto::mvccpb::{Event, KeyValue};
 
     fn read<M: prost::Message + Default>(path: &str, json: &str) -> Result<M, String> {
-        let input = &routes::find(path).unwrap().input;
+        let input = &routes::find_grpc_method(path).unwrap().input;
         let bytes =
             decode(input, json.as_bytes(), 128).map_err(|status| status.message().to_owned())?;
         Ok(M::decode(bytes).unwrap())
     }
 
     fn written(path: &str, message: &impl prost::Message) -> String {
-        let output = &routes::find(path).unwrap().output;
+        let output = &routes::find_grpc_method(path).unwrap().output;
         let json = encode(output, message.encode_to_vec().into()).unwrap();
         String::from_utf8(json).unwrap()
     }
@@ -237,7 +244,7 @@ mod tests {
             (r#"{"a":"[1,2,\",3]","b":1}"#, 0),
             (r#"["\\",1]"#, 2),
         ] {
-            assert_eq!(list_elements(json.as_bytes()), count, "{json}");
+            assert_eq!(count_list_elements(json.as_bytes()), count, "{json}");
         }
     }
 
@@ -295,12 +302,12 @@ mod tests {
     #[test]
     fn errors_and_results_of_streams_are_lines() {
         let status = Status::not_found("no \"a\"");
-        assert_eq!(error(&status), br#"{"code":5,"message":"no \"a\""}"#);
+        assert_eq!(encode_error(&status), br#"{"code":5,"message":"no \"a\""}"#);
         let wanted = b"{\"error\":{\"code\":5,\"message\":\"no \\\"a\\\"\"}}\n";
-        assert_eq!(error_line(&status), wanted);
-        let output = &routes::find("/v3/lease/keepalive").unwrap().output;
+        assert_eq!(encode_error_line(&status), wanted);
+        let output = &routes::find_grpc_method("/v3/lease/keepalive").unwrap().output;
         let message = pb::LeaseKeepAliveResponse { id: 5, ..Default::default() };
-        let line = line(output, message.encode_to_vec().into()).unwrap();
+        let line = encode_result_line(output, message.encode_to_vec().into()).unwrap();
         assert_eq!(line, b"{\"result\":{\"ID\":\"5\"}}\n");
     }
 }

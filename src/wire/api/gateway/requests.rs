@@ -15,14 +15,14 @@ use crate::api::status;
 use kat_proto::report::causes;
 
 /// Reads a request body to its end. Fails if it has more than `bytes_max` bytes.
-pub(crate) async fn read_all(body: Body, bytes_max: usize) -> Result<Bytes, Status> {
+pub(crate) async fn read_whole_body(body: Body, bytes_max: usize) -> Result<Bytes, Status> {
     let mut pieces = body.into_data_stream();
     let mut whole = BytesMut::new();
     while let Some(piece) = pieces.next().await {
-        let piece = piece.map_err(|error| read_error(&error))?;
+        let piece = piece.map_err(|error| body_error_status(&error))?;
         let length = whole.len() + piece.len();
         if length > bytes_max {
-            return Err(status::too_large(length, bytes_max));
+            return Err(status::message_too_large(length, bytes_max));
         }
         whole.extend_from_slice(&piece);
     }
@@ -30,7 +30,7 @@ pub(crate) async fn read_all(body: Body, bytes_max: usize) -> Result<Bytes, Stat
 }
 
 /// Returns etcd's error for a body that is malformed or ends early.
-fn read_error(error: &(dyn Error + 'static)) -> Status {
+fn body_error_status(error: &(dyn Error + 'static)) -> Status {
     for error in causes(error) {
         let kind = error.downcast_ref::<io::Error>().map(io::Error::kind);
         if matches!(kind, Some(ErrorKind::InvalidInput | ErrorKind::InvalidData)) {
@@ -42,17 +42,20 @@ fn read_error(error: &(dyn Error + 'static)) -> Status {
 
 /// Decodes a body of concatenated JSON objects into protobuf messages. As in etcd, an invalid
 /// object ends the stream, as if the client had closed it; the earlier messages still count.
-pub(crate) fn messages(
+pub(crate) fn decode_message_stream(
     body: Body,
     kind: MessageDescriptor,
     bytes_max: usize,
     elements_max: usize,
 ) -> impl Stream<Item = Bytes> + Send + 'static {
-    let reader = Reader { pieces: body.into_data_stream(), splitter: Splitter::default() };
+    let reader = JsonObjectReader {
+        pieces: body.into_data_stream(),
+        splitter: JsonObjectSplitter::default(),
+    };
     stream::unfold(reader, move |mut reader| {
         let kind = kind.clone();
         async move {
-            let object = reader.next(bytes_max).await?;
+            let object = reader.next_object(bytes_max).await?;
             match json::decode(&kind, &object, elements_max) {
                 Ok(message) => Some((message, reader)),
                 Err(status) => {
@@ -64,15 +67,15 @@ pub(crate) fn messages(
     })
 }
 
-struct Reader {
+struct JsonObjectReader {
     pieces: BodyDataStream,
-    splitter: Splitter,
+    splitter: JsonObjectSplitter,
 }
 
-impl Reader {
-    async fn next(&mut self, bytes_max: usize) -> Option<Bytes> {
+impl JsonObjectReader {
+    async fn next_object(&mut self, bytes_max: usize) -> Option<Bytes> {
         loop {
-            match self.splitter.next() {
+            match self.splitter.next_object() {
                 SplitResult::Object(object) => return Some(object),
                 SplitResult::NotAnObject => return None,
                 SplitResult::Incomplete => {}
@@ -89,7 +92,7 @@ impl Reader {
 
 /// Splits bytes into JSON objects. Each byte is read only once.
 #[derive(Default)]
-struct Splitter {
+struct JsonObjectSplitter {
     buffer: BytesMut,
     /// The number of bytes of the buffer that have been scanned.
     read_bytes: usize,
@@ -108,8 +111,8 @@ enum SplitResult {
     NotAnObject,
 }
 
-impl Splitter {
-    fn next(&mut self) -> SplitResult {
+impl JsonObjectSplitter {
+    fn next_object(&mut self) -> SplitResult {
         while let Some(byte) = self.buffer.get(self.read_bytes).copied() {
             self.read_bytes += 1;
             if self.is_string {
@@ -139,13 +142,13 @@ impl Splitter {
 
 /// Splits the pieces of a body into JSON objects, up to the first other value.
 #[cfg(any(test, fuzzing))]
-pub(crate) fn split(pieces: &[&[u8]]) -> Vec<Bytes> {
-    let mut splitter = Splitter::default();
+pub(crate) fn split_json_objects(pieces: &[&[u8]]) -> Vec<Bytes> {
+    let mut splitter = JsonObjectSplitter::default();
     let mut objects = Vec::new();
     for piece in pieces {
         splitter.buffer.extend_from_slice(piece);
         loop {
-            match splitter.next() {
+            match splitter.next_object() {
                 SplitResult::Object(object) => objects.push(object),
                 SplitResult::Incomplete => break,
                 SplitResult::NotAnObject => return objects,
@@ -160,12 +163,12 @@ mod tests {
     use super::*;
 
     fn split(pieces: &[&[u8]]) -> (Vec<String>, bool) {
-        let mut splitter = Splitter::default();
+        let mut splitter = JsonObjectSplitter::default();
         let mut objects = Vec::new();
         for piece in pieces {
             splitter.buffer.extend_from_slice(piece);
             loop {
-                match splitter.next() {
+                match splitter.next_object() {
                     SplitResult::Object(object) => {
                         let object = String::from_utf8(object.to_vec()).unwrap();
                         objects.push(object.trim().to_owned());
@@ -203,24 +206,24 @@ mod tests {
 
     #[tokio::test]
     async fn messages_end_with_the_body_or_an_invalid_object() {
-        let kind = &super::super::routes::find("/v3/lease/keepalive").unwrap().input;
+        let kind = &super::super::routes::find_grpc_method("/v3/lease/keepalive").unwrap().input;
         for (body, wanted) in [
             (r#"{"ID":"5"}{"ID":6}"#, 2),
             (r#"{"ID":"5"}{"ID":"x"}{"ID":7}"#, 1),
             ("", 0),
             (r#"{"ID":"#, 0),
         ] {
-            let messages = messages(Body::from(body), kind.clone(), 100, 0);
+            let messages = decode_message_stream(Body::from(body), kind.clone(), 100, 0);
             assert_eq!(messages.count().await, wanted, "{body}");
         }
-        let messages = messages(Body::from(r#"{"ID":"5"}"#), kind.clone(), 9, 0);
+        let messages = decode_message_stream(Body::from(r#"{"ID":"5"}"#), kind.clone(), 9, 0);
         assert_eq!(messages.count().await, 0);
     }
 
     #[tokio::test]
     async fn a_body_that_is_too_large_is_refused() {
-        assert_eq!(read_all(Body::from("12345"), 5).await.unwrap(), "12345");
-        let refused = read_all(Body::from("123456"), 5).await.unwrap_err();
+        assert_eq!(read_whole_body(Body::from("12345"), 5).await.unwrap(), "12345");
+        let refused = read_whole_body(Body::from("123456"), 5).await.unwrap_err();
         assert_eq!(refused.message(), "grpc: received message larger than max (6 vs. 5)");
     }
 }

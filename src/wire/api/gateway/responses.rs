@@ -24,7 +24,7 @@ use crate::api::grpc::dispatch::Dispatcher;
 use crate::api::grpc::inbound::InboundBody;
 use crate::api::grpc::response::Body;
 use crate::api::member::Member;
-use crate::api::memory::chunks::{PREFIX_BYTES, begin_grpc_message};
+use crate::api::memory::chunks::{GRPC_PREFIX_BYTES, begin_grpc_message};
 use crate::api::memory::lines;
 use crate::api::memory::pool::{MemoryPool, PoolReservation};
 use crate::api::methods::Method;
@@ -32,9 +32,9 @@ use crate::api::methods::Method;
 /// The number of protobuf bytes that are converted to JSON at a time; a message up to this size is
 /// converted whole. The number is a multiple of three, so that Base64 adds no padding within a
 /// value.
-const STEP_BYTES: usize = 12 << 10;
+const CONVERSION_STEP_BYTES: usize = 12 << 10;
 /// The size of each part of a long JSON response, in bytes, without a memory limit.
-const PART_BYTES: usize = 128 << 10;
+const RESPONSE_PART_BYTES: usize = 128 << 10;
 
 /// Reads the response messages of an open gRPC call, and converts them to JSON.
 pub(super) struct JsonResponses {
@@ -46,24 +46,24 @@ pub(super) struct JsonResponses {
     /// The number of response bytes read so far.
     position: usize,
     /// The stack of long messages that are being converted, the outermost first.
-    open: Vec<OpenMessage>,
+    open: Vec<PartlyConvertedMessage>,
     /// The `position` at which the value that is being written as Base64 ends.
     value_end: usize,
 }
 
-struct OpenMessage {
+struct PartlyConvertedMessage {
     kind: MessageDescriptor,
     end: usize,
     last: Option<FieldDescriptor>,
 }
 
 /// A JSON line of a stream, with its reservation in the memory pool.
-struct Line {
+struct ReservedJsonLine {
     json: Vec<u8>,
     _memory: Option<PoolReservation>,
 }
 
-impl AsRef<[u8]> for Line {
+impl AsRef<[u8]> for ReservedJsonLine {
     fn as_ref(&self) -> &[u8] {
         &self.json
     }
@@ -71,7 +71,7 @@ impl AsRef<[u8]> for Line {
 
 impl JsonResponses {
     /// Starts a gRPC call with these request messages.
-    pub(super) async fn open(
+    pub(super) async fn start_call(
         (member, dispatcher): (&Member, &Dispatcher),
         method: &'static Method,
         mut headers: HeaderMap,
@@ -86,7 +86,7 @@ impl JsonResponses {
         let mut request = Box::new(http::Request::new(body));
         (*request.uri_mut(), *request.headers_mut()) = (method.path.clone().into(), headers);
         let (parts, body) = dispatcher.respond(request).await.into_parts();
-        check(&parts.headers)?;
+        check_grpc_status(&parts.headers)?;
         Ok(JsonResponses {
             pool: member.pool.clone(),
             method,
@@ -100,21 +100,25 @@ impl JsonResponses {
     }
 
     /// Whether a long message is only partly converted.
-    pub(super) fn has_rest(&self) -> bool {
+    pub(super) fn has_unfinished_message(&self) -> bool {
         !self.open.is_empty()
     }
 
     /// Returns the JSON response of a unary call, or the next part of a long response.
-    pub(super) async fn next_part(&mut self) -> Result<Bytes, Status> {
+    pub(super) async fn next_unary_part(&mut self) -> Result<Bytes, Status> {
         let (mut json, kind) = (Vec::new(), &self.method.output);
-        if !self.has_rest() {
-            let len = self.next_len().await?.ok_or_else(truncated_response)?;
-            if len <= STEP_BYTES {
-                return Ok(json::encode(kind, self.read(len).await?)?.into());
+        if !self.has_unfinished_message() {
+            let len = self.read_message_length().await?.ok_or_else(truncated_response)?;
+            if len <= CONVERSION_STEP_BYTES {
+                return Ok(json::encode(kind, self.read_bytes(len).await?)?.into());
             }
             self.begin_message(kind.clone(), len, &mut json);
         }
-        self.convert(&mut json, if self.pool.is_some() { STEP_BYTES } else { PART_BYTES }).await?;
+        self.convert_long_message(
+            &mut json,
+            if self.pool.is_some() { CONVERSION_STEP_BYTES } else { RESPONSE_PART_BYTES },
+        )
+        .await?;
         Ok(json.into())
     }
 
@@ -122,20 +126,26 @@ impl JsonResponses {
     /// has ended.
     pub(super) async fn next_line(&mut self) -> Result<Option<Bytes>, Status> {
         let (mut json, mut memory, kind) = (Vec::new(), None, &self.method.output);
-        if !self.has_rest() {
-            let Some(len) = self.next_len().await? else { return Ok(None) };
-            if len <= STEP_BYTES {
-                return Ok(Some(json::line(kind, self.read(len).await?)?.into()));
+        if !self.has_unfinished_message() {
+            let Some(len) = self.read_message_length().await? else { return Ok(None) };
+            if len <= CONVERSION_STEP_BYTES {
+                return Ok(Some(
+                    json::encode_result_line(kind, self.read_bytes(len).await?)?.into(),
+                ));
             }
             if let Some(pool) = &self.pool {
-                memory = lines::reserve(Arc::clone(pool), len.saturating_mul(2)).await;
+                memory = lines::reserve_json_line(Arc::clone(pool), len.saturating_mul(2)).await;
             }
             json.extend_from_slice(br#"{"result":"#);
             self.begin_message(kind.clone(), len, &mut json);
         }
         let is_whole = self.pool.is_none() || memory.is_some();
-        self.convert(&mut json, if is_whole { usize::MAX } else { STEP_BYTES }).await?;
-        if !self.has_rest() {
+        self.convert_long_message(
+            &mut json,
+            if is_whole { usize::MAX } else { CONVERSION_STEP_BYTES },
+        )
+        .await?;
+        if !self.has_unfinished_message() {
             json.extend_from_slice(b"}\n");
         }
         if let Some(memory) = &mut memory {
@@ -143,46 +153,57 @@ impl JsonResponses {
             json.shrink_to_fit();
             memory.resize(json.len());
         }
-        Ok(Some(Bytes::from_owner(Line { json, _memory: memory })))
+        Ok(Some(Bytes::from_owner(ReservedJsonLine { json, _memory: memory })))
     }
 
-    async fn next_len(&mut self) -> Result<Option<usize>, Status> {
-        Ok(self.try_read(PREFIX_BYTES).await?.map(|prefix| (&prefix[1..]).get_u32() as usize))
+    async fn read_message_length(&mut self) -> Result<Option<usize>, Status> {
+        Ok(self
+            .try_read_bytes(GRPC_PREFIX_BYTES)
+            .await?
+            .map(|prefix| (&prefix[1..]).get_u32() as usize))
     }
 
     /// Converts the current long message, until it ends or `json` has about `bytes` bytes.
-    async fn convert(&mut self, json: &mut Vec<u8>, bytes: usize) -> Result<(), Status> {
-        while self.has_rest() && json.len() < bytes {
+    async fn convert_long_message(
+        &mut self,
+        json: &mut Vec<u8>,
+        bytes: usize,
+    ) -> Result<(), Status> {
+        while self.has_unfinished_message() && json.len() < bytes {
             // Yield, because other connections need the thread.
             consume_budget().await;
-            self.step(json).await?;
+            self.convert_next_field(json).await?;
         }
         Ok(())
     }
 
     fn begin_message(&mut self, kind: MessageDescriptor, len: usize, json: &mut Vec<u8>) {
         json.push(b'{');
-        self.open.push(OpenMessage { kind, end: self.position + len, last: None });
+        self.open.push(PartlyConvertedMessage { kind, end: self.position + len, last: None });
     }
 
     /// Converts the next unit of a long message to JSON: a part of a `bytes` value, a field, or the
     /// message's end. Fixed-width fields, maps and lists of numbers are not handled, because no
     /// response has them.
-    async fn step(&mut self, json: &mut Vec<u8>) -> Result<(), Status> {
+    async fn convert_next_field(&mut self, json: &mut Vec<u8>) -> Result<(), Status> {
         if self.position < self.value_end {
-            let part = self.read(STEP_BYTES.min(self.value_end - self.position)).await?;
+            let part =
+                self.read_bytes(CONVERSION_STEP_BYTES.min(self.value_end - self.position)).await?;
             json.extend_from_slice(BASE64_STANDARD.encode(part).as_bytes());
             json.extend((self.position == self.value_end).then_some(b'"'));
             return Ok(());
         }
-        let Some(OpenMessage { kind, end, last }) = self.open.pop() else { return Ok(()) };
+        let Some(PartlyConvertedMessage { kind, end, last }) = self.open.pop() else {
+            return Ok(());
+        };
         let list_end = last.as_ref().filter(|last| last.is_list()).map(|_| b']');
         if end <= self.position {
             json.extend(list_end.into_iter().chain([b'}']));
             return Ok(());
         }
         let mut encoded = Vec::new();
-        let (tag, number) = (self.varint(&mut encoded).await?, self.varint(&mut encoded).await?);
+        let (tag, number) =
+            (self.read_varint(&mut encoded).await?, self.read_varint(&mut encoded).await?);
         let field = u32::try_from(tag >> 3)
             .ok()
             .and_then(|it| kind.get_field(it))
@@ -195,13 +216,19 @@ impl JsonResponses {
                 format!(r#""{}":"#, field.name()).bytes().chain(field.is_list().then_some(b'[')),
             );
         }
-        self.open.push(OpenMessage { kind: kind.clone(), end, last: Some(field.clone()) });
+        self.open.push(PartlyConvertedMessage {
+            kind: kind.clone(),
+            end,
+            last: Some(field.clone()),
+        });
         let len = if tag & 7 == 2 { usize::try_from(number).unwrap_or(0) } else { 0 };
         match field.kind() {
-            Kind::Message(inner) if len > STEP_BYTES => self.begin_message(inner, len, json),
-            Kind::Message(inner) => json.extend(json::encode(&inner, self.read(len).await?)?),
+            Kind::Message(inner) if len > CONVERSION_STEP_BYTES => {
+                self.begin_message(inner, len, json)
+            }
+            Kind::Message(inner) => json.extend(json::encode(&inner, self.read_bytes(len).await?)?),
             Kind::String => {
-                let text = String::from_utf8_lossy(&self.read(len).await?).into_owned();
+                let text = String::from_utf8_lossy(&self.read_bytes(len).await?).into_owned();
                 json.extend(serde_json::Value::from(text).to_string().bytes());
             }
             Kind::Bytes if len == 0 => json.extend_from_slice(br#""""#),
@@ -222,20 +249,20 @@ impl JsonResponses {
         Ok(())
     }
 
-    async fn varint(&mut self, encoded: &mut Vec<u8>) -> Result<u64, Status> {
+    async fn read_varint(&mut self, encoded: &mut Vec<u8>) -> Result<u64, Status> {
         let first = encoded.len();
         while encoded[first..].last().is_none_or(|byte| *byte >= 0x80) {
-            encoded.extend_from_slice(&self.read(1).await?);
+            encoded.extend_from_slice(&self.read_bytes(1).await?);
         }
         kat_proto::varint::take(&mut &encoded[first..]).ok_or_else(truncated_response)
     }
 
-    async fn read(&mut self, len: usize) -> Result<Bytes, Status> {
-        self.try_read(len).await?.ok_or_else(truncated_response)
+    async fn read_bytes(&mut self, len: usize) -> Result<Bytes, Status> {
+        self.try_read_bytes(len).await?.ok_or_else(truncated_response)
     }
 
     /// Reads `len` bytes of the response; `None` at the end of a call that has succeeded.
-    async fn try_read(&mut self, len: usize) -> Result<Option<Bytes>, Status> {
+    async fn try_read_bytes(&mut self, len: usize) -> Result<Option<Bytes>, Status> {
         self.position += len;
         if len <= self.unread.len() {
             return Ok(Some(self.unread.split_to(len)));
@@ -253,7 +280,7 @@ impl JsonResponses {
                     self.counter.count(&data);
                     self.unread = data;
                 }
-                Some(Err(frame)) => frame.trailers_ref().map_or(Ok(()), check)?,
+                Some(Err(frame)) => frame.trailers_ref().map_or(Ok(()), check_grpc_status)?,
                 None => return Ok(None),
             }
         }
@@ -261,7 +288,7 @@ impl JsonResponses {
 }
 
 /// Fails with the gRPC status in headers or trailers, if that status is an error.
-fn check(headers: &HeaderMap) -> Result<(), Status> {
+fn check_grpc_status(headers: &HeaderMap) -> Result<(), Status> {
     Status::from_header_map(headers).filter(|it| it.code() != Code::Ok).map_or(Ok(()), Err)
 }
 

@@ -61,35 +61,37 @@ const PATH_METHODS: &[(&str, &str)] = &[
 ];
 
 /// The prefixes of all gateway paths; `/v3beta/` is for old clients.
-const PREFIXES: [&str; 2] = ["/v3/", "/v3beta/"];
+const GATEWAY_PATH_PREFIXES: [&str; 2] = ["/v3/", "/v3beta/"];
 
 static ROUTES: LazyLock<BTreeMap<&str, &Method>> = LazyLock::new(|| {
-    let method = |path| methods::find(path).expect("the methods are in proto/");
+    let method = |path| methods::find_by_path(path).expect("the methods are in proto/");
     PATH_METHODS.iter().map(|(path, called)| (*path, method(called))).collect()
 });
 
 /// The gRPC method that a path calls, if it has one.
-pub(crate) fn find(path: &str) -> Option<&'static Method> {
-    let rest = PREFIXES.iter().find_map(|prefix| path.strip_prefix(prefix))?;
+pub(crate) fn find_grpc_method(path: &str) -> Option<&'static Method> {
+    let rest = GATEWAY_PATH_PREFIXES.iter().find_map(|prefix| path.strip_prefix(prefix))?;
     ROUTES.get(rest).copied()
 }
 
 /// Every path with its method.
 #[cfg(any(test, fuzzing))]
-pub(crate) fn all() -> impl Iterator<Item = (String, &'static Method)> {
+pub(crate) fn all_routes() -> impl Iterator<Item = (String, &'static Method)> {
     ROUTES.iter().map(|(path, method)| (format!("/v3/{path}"), *method))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::methods::{Kind, METHODS};
+    use crate::api::methods::{METHODS, StreamingKind};
 
     #[test]
     fn every_method_that_etcd_maps_has_a_path() {
         let unmapped = METHODS.iter().filter(|method| {
             let is_mapped = ROUTES.values().any(|mapped| mapped.path == method.path);
-            !["Health", "Migration", "Query"].iter().any(|it| method.names().0.ends_with(it))
+            !["Health", "Migration", "Query"]
+                .iter()
+                .any(|it| method.service_and_method_names().0.ends_with(it))
                 && !is_mapped
         });
         let unmapped: Vec<_> = unmapped.map(|method| method.path.as_str()).collect();
@@ -100,14 +102,14 @@ mod tests {
     #[test]
     fn a_path_is_found_under_both_prefixes_and_no_other() {
         for path in ["/v3/kv/range", "/v3beta/kv/range"] {
-            let method = find(path).unwrap();
+            let method = find_grpc_method(path).unwrap();
             assert_eq!(
                 (method.path.as_str(), method.kind),
-                ("/etcdserverpb.KV/Range", Kind::Unary)
+                ("/etcdserverpb.KV/Range", StreamingKind::Unary)
             );
         }
         for path in ["/v3alpha/kv/range", "/v3/kv/range/", "/v3/", "/v3", "/v3/v3/kv/range", ""] {
-            assert!(find(path).is_none(), "{path}");
+            assert!(find_grpc_method(path).is_none(), "{path}");
         }
     }
 }

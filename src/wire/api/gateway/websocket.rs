@@ -25,97 +25,98 @@ use super::call::Gateway;
 use kat_core::replica::{Flow, Meter};
 
 /// The WebSocket subprotocol that precedes an auth token in `Sec-WebSocket-Protocol`.
-const BEARER: &str = "Bearer";
+const BEARER_SUBPROTOCOL: &str = "Bearer";
 
 /// The cookie that holds a token.
-const TOKEN_COOKIE: &str = "token=";
+const TOKEN_COOKIE_PREFIX: &str = "token=";
 
 /// The maximum number of buffered client messages; beyond it, the client has to wait.
 const BUFFERED_MESSAGES_MAX: usize = 8;
 
 /// Response lines up to this size, in bytes, fit into any connection's buffers and need no memory
 /// reservation. The line that refuses one watcher is below this size.
-const SHORT_LINE_BYTES: usize = 4 << 10;
+const UNRESERVED_LINE_BYTES_MAX: usize = 4 << 10;
 
 /// Whether a request asks for a WebSocket.
-pub(crate) fn is_requested(headers: &HeaderMap) -> bool {
-    has_word(headers, &CONNECTION, "upgrade") && has_word(headers, &UPGRADE, "websocket")
+pub(crate) fn is_upgrade_request(headers: &HeaderMap) -> bool {
+    header_has_token(headers, &CONNECTION, "upgrade")
+        && header_has_token(headers, &UPGRADE, "websocket")
 }
 
-fn has_word(headers: &HeaderMap, name: &HeaderName, word: &str) -> bool {
+fn header_has_token(headers: &HeaderMap, name: &HeaderName, word: &str) -> bool {
     let lists = headers.get_all(name).iter().filter_map(|value| value.to_str().ok());
     lists.flat_map(|list| list.split(',')).any(|entry| entry.trim().eq_ignore_ascii_case(word))
 }
 
 /// Upgrades an HTTP request to a WebSocket, and serves the gateway call over that WebSocket.
-pub(crate) async fn open(gateway: Gateway, request: Request) -> Response {
+pub(crate) async fn upgrade_and_serve(gateway: Gateway, request: Request) -> Response {
     let (mut parts, _body) = request.into_parts();
     let upgrade = match WebSocketUpgrade::from_request_parts(&mut parts, &()).await {
         Ok(upgrade) => upgrade,
         Err(refused) => return refused.into_response(),
     };
-    let (uri, headers) = (parts.uri.clone(), headers(&parts));
+    let (uri, headers) = (parts.uri.clone(), authorization_headers(&parts));
     let bytes_max = gateway.json_bytes_max();
     let upgrade =
         upgrade.max_message_size(bytes_max).max_frame_size(bytes_max).read_buffer_size(8 << 10);
     let (flow, meter) = (Flow::current(), Meter::current());
-    let run = move |socket| flow.scope(meter.scope(run(gateway, uri, headers, socket)));
-    upgrade.protocols([BEARER]).on_upgrade(run)
+    let run = move |socket| flow.scope(meter.scope(serve_websocket(gateway, uri, headers, socket)));
+    upgrade.protocols([BEARER_SUBPROTOCOL]).on_upgrade(run)
 }
 
 /// Returns the headers for the gRPC call: only `Authorization`, from the cookie or the subprotocol.
-fn headers(parts: &Parts) -> HeaderMap {
+fn authorization_headers(parts: &Parts) -> HeaderMap {
     let mut headers = HeaderMap::new();
     let text = |name: &HeaderName| parts.headers.get(name).and_then(|value| value.to_str().ok());
     let cookies = text(&COOKIE).into_iter().flat_map(|cookies| cookies.split(';'));
-    let cookie = cookies.map(str::trim).find_map(|cookie| cookie.strip_prefix(TOKEN_COOKIE));
+    let cookie = cookies.map(str::trim).find_map(|cookie| cookie.strip_prefix(TOKEN_COOKIE_PREFIX));
     let protocol = text(&SEC_WEBSOCKET_PROTOCOL)
         .and_then(|protocols| protocols.split_once("Bearer,"))
         .map(|(_, token)| token.trim_matches(' '));
     if let Some(token) = cookie.or(protocol)
-        && let Ok(value) = HeaderValue::from_str(&format!("{BEARER} {token}"))
+        && let Ok(value) = HeaderValue::from_str(&format!("{BEARER_SUBPROTOCOL} {token}"))
     {
         headers.insert(AUTHORIZATION, value);
     }
     headers
 }
 
-async fn run(gateway: Gateway, uri: Uri, headers: HeaderMap, socket: WebSocket) {
+async fn serve_websocket(gateway: Gateway, uri: Uri, headers: HeaderMap, socket: WebSocket) {
     let (mut sink, source) = socket.split();
     let (tx, rx) = mpsc::channel(BUFFERED_MESSAGES_MAX);
     let pieces = ReceiverStream::new(rx).map(Ok::<_, std::convert::Infallible>);
     let mut request = Request::new(Body::from_stream(pieces));
     (*request.method_mut(), *request.uri_mut(), *request.headers_mut()) =
         (Method::POST, uri, headers);
-    let stop = gateway.stop().clone();
+    let stop = gateway.stop_token().clone();
     let response = async {
         let mut body = Box::pin(gateway.respond(request)).await.into_body().into_data_stream();
-        let (mut lines, mut kept) = (Lines::default(), gateway.stream_memory());
+        let (mut lines, mut kept) = (LineSplitter::default(), gateway.stream_memory());
         while let Some(piece) = body.next().await {
             let piece = piece.map_err(|why| Status::from_error(why.into_inner()));
             // A line is sent as a whole, and the socket keeps a buffer for the longest.
             let grow = |piece: Bytes| match lines.0.len() + piece.len() {
-                ..=SHORT_LINE_BYTES => Ok(piece),
+                ..=UNRESERVED_LINE_BYTES_MAX => Ok(piece),
                 bytes => kept.grow_to(3 * bytes).map(|()| piece),
             };
             let piece = match piece.and_then(grow) {
                 Ok(piece) => piece,
                 Err(status) => {
-                    lines.0 = super::json::error_line(&status).trim_ascii_end().to_vec();
+                    lines.0 = super::json::encode_error_line(&status).trim_ascii_end().to_vec();
                     break;
                 }
             };
-            for line in lines.take(&piece) {
+            for line in lines.push_chunk(&piece) {
                 sink.send(Message::text(line)).await?;
             }
         }
-        match lines.rest() {
+        match lines.into_partial_line() {
             Some(line) => sink.send(Message::text(line)).await,
             None => Ok(()),
         }
     };
     tokio::select! {
-        () = forward(source, tx) => {}
+        () = forward_client_messages(source, tx) => {}
         () = stop.cancelled() => {}
         ended = response => {
             if let Err(error) = ended {
@@ -127,7 +128,7 @@ async fn run(gateway: Gateway, uri: Uri, headers: HeaderMap, socket: WebSocket) 
 
 /// Passes the client's messages to the call until the client disconnects. Messages that the
 /// call does not read are dropped.
-async fn forward(mut source: SplitStream<WebSocket>, tx: mpsc::Sender<Bytes>) {
+async fn forward_client_messages(mut source: SplitStream<WebSocket>, tx: mpsc::Sender<Bytes>) {
     let mut tx = Some(tx);
     while let Some(Ok(message)) = source.next().await {
         let piece = match message {
@@ -147,10 +148,10 @@ async fn forward(mut source: SplitStream<WebSocket>, tx: mpsc::Sender<Bytes>) {
 
 /// Splits a response into its lines, without empty ones.
 #[derive(Default)]
-struct Lines(Vec<u8>);
+struct LineSplitter(Vec<u8>);
 
-impl Lines {
-    fn take(&mut self, piece: &[u8]) -> Vec<String> {
+impl LineSplitter {
+    fn push_chunk(&mut self, piece: &[u8]) -> Vec<String> {
         self.0.extend_from_slice(piece);
         let Some(end) = piece.iter().rposition(|byte| *byte == b'\n') else { return Vec::new() };
         let rest = self.0.split_off(self.0.len() - piece.len() + end + 1);
@@ -159,7 +160,7 @@ impl Lines {
         whole.lines().filter(|line| !line.is_empty()).map(str::to_owned).collect()
     }
 
-    fn rest(self) -> Option<String> {
+    fn into_partial_line(self) -> Option<String> {
         let rest = String::from_utf8_lossy(&self.0).into_owned();
         (!rest.is_empty()).then_some(rest)
     }
@@ -177,7 +178,7 @@ mod tests {
                 request.headers_mut().append(*name, HeaderValue::from_static(value));
             }
             let parts = request.into_parts().0;
-            let headers = headers(&parts);
+            let headers = authorization_headers(&parts);
             headers.get(AUTHORIZATION).map(|value| value.to_str().unwrap().to_owned())
         };
         let protocol = ("sec-websocket-protocol", "Bearer, abc");
@@ -194,7 +195,7 @@ mod tests {
     #[test]
     fn a_websocket_is_asked_for_by_two_headers() {
         let ask = |connection, upgrade| {
-            is_requested(&HeaderMap::from_iter([
+            is_upgrade_request(&HeaderMap::from_iter([
                 (CONNECTION, HeaderValue::from_static(connection)),
                 (UPGRADE, HeaderValue::from_static(upgrade)),
             ]))
@@ -205,10 +206,10 @@ mod tests {
 
     #[test]
     fn lines_are_found_in_pieces_of_any_size() {
-        let mut lines = Lines::default();
-        assert_eq!(lines.take(b"{\"a\""), [""; 0]);
-        assert_eq!(lines.take(b":1}\n\n{\"b\":2}\n{"), ["{\"a\":1}", "{\"b\":2}"]);
-        assert_eq!(lines.rest().as_deref(), Some("{"));
-        assert_eq!(Lines::default().rest(), None);
+        let mut lines = LineSplitter::default();
+        assert_eq!(lines.push_chunk(b"{\"a\""), [""; 0]);
+        assert_eq!(lines.push_chunk(b":1}\n\n{\"b\":2}\n{"), ["{\"a\":1}", "{\"b\":2}"]);
+        assert_eq!(lines.into_partial_line().as_deref(), Some("{"));
+        assert_eq!(LineSplitter::default().into_partial_line(), None);
     }
 }

@@ -5,7 +5,7 @@
 
 use prometheus::IntCounter;
 
-use crate::api::memory::chunks::PREFIX_BYTES;
+use crate::api::memory::chunks::GRPC_PREFIX_BYTES;
 
 /// Counts the message bytes of one gRPC body, whose chunks may end anywhere in a message.
 pub(crate) struct ByteCounter {
@@ -35,7 +35,7 @@ impl ByteCounter {
     pub(crate) fn count(&mut self, mut chunk: &[u8]) {
         let mut bytes = 0;
         while let Some((first, rest)) = chunk.split_first() {
-            if self.prefix_len < PREFIX_BYTES {
+            if self.prefix_len < GRPC_PREFIX_BYTES {
                 self.has_compressed |= self.prefix_len == 0 && *first == 1;
                 // The four bytes of the length shift out the flag for compression.
                 self.left = self.left << 8 | u32::from(*first);
@@ -48,7 +48,7 @@ impl ByteCounter {
                 bytes += u64::from(taken);
                 chunk = &chunk[taken as usize..];
             }
-            if self.prefix_len == PREFIX_BYTES && self.left == 0 {
+            if self.prefix_len == GRPC_PREFIX_BYTES && self.left == 0 {
                 self.prefix_len = 0;
             }
         }

@@ -11,19 +11,21 @@ use tonic::Status;
 
 use crate::api::grpc::byte_counter::ByteCounter;
 use crate::api::grpc::response::Body;
-use crate::api::grpc::trailers::match_etcd;
-use crate::api::memory::unsent::{ReservesOwnBytes, StreamWait, UnsentBytes, UnsentClaim};
+use crate::api::grpc::trailers::reencode_grpc_message;
+use crate::api::memory::unsent::{
+    SelfReservingStreamMarker, SendCapacityFuture, UnsentBytes, UnsentBytesGuard,
+};
 
 /// The memory overhead of a response, in bytes, until its HTTP/2 stream is closed.
-const RESPONSE_BYTES: usize = 1024;
+const RESPONSE_OVERHEAD_BYTES: usize = 1024;
 
 /// Wraps a response's body, so that its bytes count as unsent until they are written to the socket.
-pub(crate) fn count(
+pub(crate) fn track_unsent_bytes(
     unsent: &Arc<UnsentBytes>,
     mut response: http::Response<Body>,
 ) -> http::Response<CountedBody> {
-    match_etcd(response.headers_mut());
-    let counts_ahead = response.extensions().get::<ReservesOwnBytes>().is_some();
+    reencode_grpc_message(response.headers_mut());
+    let counts_ahead = response.extensions().get::<SelfReservingStreamMarker>().is_some();
     response.map(|body| {
         let made = match &body {
             Body::Message(message) => message.len(),
@@ -33,7 +35,7 @@ pub(crate) fn count(
         };
         // Open streams are not counted: HTTP/2 limits their number.
         let is_stream = matches!(body, Body::Other(_)) && made == 0;
-        let response = unsent.claim(if is_stream { 0 } else { RESPONSE_BYTES });
+        let response = unsent.claim(if is_stream { 0 } else { RESPONSE_OVERHEAD_BYTES });
         let (made, unsent) = (unsent.claim(made), Arc::clone(unsent));
         CountedBody {
             body,
@@ -52,50 +54,50 @@ pub(crate) struct CountedBody {
     body: Body,
     unsent: Arc<UnsentBytes>,
     /// The guard that counts the body's bytes that are already in memory as unsent.
-    made: UnsentClaim,
-    _response: UnsentClaim,
+    made: UnsentBytesGuard,
+    _response: UnsentBytesGuard,
     /// Whether the stream reserves its unsent bytes itself. It then must not wait here, where its
     /// own reservation would block it.
     counts_ahead: bool,
-    queued: Option<StreamWait>,
+    queued: Option<SendCapacityFuture>,
     /// Counts the messages of a gRPC call for the metrics.
     counter: Option<ByteCounter>,
 }
 
 impl CountedBody {
     /// Marks the body as a gRPC response, whose message bytes `counter` adds to the metrics.
-    pub(crate) fn set_counter(&mut self, counter: ByteCounter) {
+    pub(crate) fn set_metrics_counter(&mut self, counter: ByteCounter) {
         self.counter = Some(counter);
     }
 }
 
 /// A chunk of a response, which counts as unsent until it is written to the socket.
-pub(crate) struct CountedBytes {
+pub(crate) struct UnsentChunk {
     bytes: Bytes,
-    _claim: UnsentClaim,
+    _claim: UnsentBytesGuard,
 }
 
 impl HttpBody for CountedBody {
-    type Data = CountedBytes;
+    type Data = UnsentChunk;
     type Error = Status;
 
     fn poll_frame(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<CountedBytes>, Status>>> {
+    ) -> Poll<Option<Result<Frame<UnsentChunk>, Status>>> {
         let this = self.get_mut();
         // A body that is in memory already takes less memory as it is sent, so it need not wait.
         if matches!(this.body, Body::Other(_)) && this.made.is_empty() && !this.counts_ahead {
-            std::task::ready!(this.unsent.poll_stream_room(cx, &mut this.queued));
+            std::task::ready!(this.unsent.poll_stream_send_capacity(cx, &mut this.queued));
         }
         let polled = Pin::new(&mut this.body).poll_frame(cx);
         polled.map_ok(|mut frame| {
-            frame.trailers_mut().map(match_etcd);
+            frame.trailers_mut().map(reencode_grpc_message);
             frame.map_data(|bytes| {
                 if let Some(counter) = &mut this.counter {
                     counter.count(&bytes);
                 }
-                CountedBytes { _claim: this.made.take(bytes.len()), bytes }
+                UnsentChunk { _claim: this.made.split_off(bytes.len()), bytes }
             })
         })
     }
@@ -109,7 +111,7 @@ impl HttpBody for CountedBody {
     }
 }
 
-impl Buf for CountedBytes {
+impl Buf for UnsentChunk {
     fn remaining(&self) -> usize {
         self.bytes.len()
     }
@@ -133,7 +135,7 @@ mod tests {
         http::Response::new(Body::Message(vec![7; bytes].into()))
     }
 
-    fn next(body: &mut CountedBody) -> Option<Frame<CountedBytes>> {
+    fn next(body: &mut CountedBody) -> Option<Frame<UnsentChunk>> {
         let mut cx = Context::from_waker(Waker::noop());
         match Pin::new(body).poll_frame(&mut cx) {
             Poll::Ready(frame) => frame.map(Result::unwrap),
@@ -145,10 +147,10 @@ mod tests {
     fn a_response_counts_until_its_bytes_are_dropped() {
         let unsent = UnsentBytes::new(Arc::default());
         let bytes = || unsent.bytes();
-        let mut body = count(&unsent, message(5000)).into_body();
-        assert_eq!(bytes(), RESPONSE_BYTES + 5000);
+        let mut body = track_unsent_bytes(&unsent, message(5000)).into_body();
+        assert_eq!(bytes(), RESPONSE_OVERHEAD_BYTES + 5000);
         let data = next(&mut body).unwrap().into_data().unwrap_or_else(|_| panic!("it is data"));
-        assert_eq!((data.remaining(), bytes()), (5000, RESPONSE_BYTES + 5000));
+        assert_eq!((data.remaining(), bytes()), (5000, RESPONSE_OVERHEAD_BYTES + 5000));
         assert!(next(&mut body).unwrap().is_trailers());
         drop(body);
         assert_eq!(bytes(), 5000, "the connection still has them");
@@ -161,8 +163,8 @@ mod tests {
         let unsent = UnsentBytes::new(Arc::default());
         let page = axum::body::Body::from(vec![7; 150_000]);
         let page = http::Response::new(Body::Other(tonic::body::Body::new(page)));
-        let body = count(&unsent, page);
-        assert_eq!(unsent.bytes(), RESPONSE_BYTES + 150_000);
+        let body = track_unsent_bytes(&unsent, page);
+        assert_eq!(unsent.bytes(), RESPONSE_OVERHEAD_BYTES + 150_000);
         drop(body);
         assert_eq!(unsent.bytes(), 0);
     }

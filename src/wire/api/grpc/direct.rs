@@ -15,7 +15,7 @@ use crate::api::grpc::request_log::{CallStart, RequestLog};
 use crate::api::grpc::response;
 use crate::api::grpc::services::Services;
 use crate::api::load::tally::{CallTally, ConnectionAccount};
-use crate::api::memory::budget::{BudgetShare, Encoding, ResponseBudget};
+use crate::api::memory::budget::{BudgetShare, ResponseBudget, ResponseEncoding};
 use crate::api::memory::unsent::{self, UnsentBytes};
 use crate::api::methods::DirectMethod;
 use crate::api::services::kv_call::{KvCall, ResponseMemory};
@@ -48,7 +48,7 @@ macro_rules! serve {
     ($this:ident, $method:ident, $encoding:ident) => {{
         let request = request::decode($this.message.clone())?;
         let mut describe = |subject| $this.tally.subject = subject;
-        let mut call = KvCall::new($this.caller, Encoding::$encoding);
+        let mut call = KvCall::new($this.caller, ResponseEncoding::$encoding);
         (call.unsent, call.has_budget) = (Some(&**$this.unsent), $this.budget.is_some());
         call.describe = Some(&mut describe);
         let response = $this.services.keys.$method(&mut call, request).await?;
@@ -60,7 +60,7 @@ macro_rules! serve {
 impl Services {
     /// Serves a KV call without tonic. With `has_budget`, a large response reserves its memory from
     /// the response budget.
-    pub(crate) async fn call_directly(
+    pub(crate) async fn serve_without_tonic(
         &self,
         method: DirectMethod,
         request: Box<http::Request<InboundBody>>,
@@ -70,7 +70,7 @@ impl Services {
     ) -> GrpcResponse {
         // Read the credentials even while authentication is off: this member may lag, and learn
         // before its read that authentication is on.
-        let caller = Credentials::read(request.headers(), request.extensions());
+        let caller = Credentials::from_headers(request.headers(), request.extensions());
         let member = &*self.member;
         let mut call = DirectCall {
             services: self,
@@ -82,14 +82,19 @@ impl Services {
             held: None,
             start,
             message: Bytes::new(),
-            tally: CallTally::new(account, caller.user().cloned(), "invalid", start.began),
+            tally: CallTally::new(
+                account,
+                caller.verified_user_slot().cloned(),
+                "invalid",
+                start.began,
+            ),
         };
         let outcome = async {
             let (body, bytes_max) = (request.into_body(), member.message_bytes_max());
             // The gateway has reserved the memory of its request.
             let intake =
                 unsent.intake.as_ref().filter(|_| !matches!(body, InboundBody::Gateway(_)));
-            let (message, _held) = request::receive(body, bytes_max, intake).await?;
+            let (message, _held) = request::read_first_message(body, bytes_max, intake).await?;
             member.metrics.received_bytes.inc_by(message.len() as u64);
             (call.tally.bytes_in, call.message) = (message.len(), message);
             match method {
@@ -103,9 +108,9 @@ impl Services {
         }
         .await;
         outcome.unwrap_or_else(|status| {
-            let took = call.tally.finish(0);
+            let took = call.tally.record_completion(0);
             if took > member.options.slow_after {
-                start.log(member, method.path(), took, || call.tally.names());
+                start.log_if_slow(member, method.path(), took, || call.tally.slow_call_labels());
             }
             status.into_http()
         })
@@ -115,27 +120,28 @@ impl Services {
 impl DirectCall<'_> {
     async fn put(&mut self) -> Result<GrpcResponse, Status> {
         let response = serve!(self, put, Whole);
-        self.finish(response.encoded_len()).put(&response);
-        Ok(self.respond(response, Reply::ResponsePut).await)
+        self.record_load(response.encoded_len()).log_put(&response);
+        Ok(self.encode_response(response, Reply::ResponsePut).await)
     }
 
     async fn range(&mut self) -> Result<GrpcResponse, Status> {
         let (response, rows) = serve!(self, range, Pieces);
         let Some(rows) = rows else {
-            self.finish(response.encoded_len()).range(&response);
+            self.record_load(response.encoded_len()).log_range_response(&response);
             let (kind, share) = (Reply::ResponseRange, self.share.take());
             return Ok(response::respond_chunked(response, kind, self.budget, share).await);
         };
         let (bytes, longest) = (rows.bytes(), rows.longest());
-        self.finish(response.encoded_len() + bytes).rows(&response, &rows);
+        self.record_load(response.encoded_len() + bytes).log_streamed_range(&response, &rows);
         let (member, unsent) = (Arc::clone(&self.services.member), Some(Arc::clone(self.unsent)));
         let listing =
             RowStream { rows: *rows, read: RangeRows::read, bytes, longest, member, unsent };
-        let (tally, held) = (self.tally.continued(Arc::clone(self.account)), self.held.take());
-        Ok(response::respond_rows(&response, listing, move || {
+        let (tally, held) =
+            (self.tally.for_streamed_rest(Arc::clone(self.account)), self.held.take());
+        Ok(response::stream_range_response(&response, listing, move || {
             // Hold the memory of the response's chunks until the last chunk is sent.
             let _held = &held;
-            tally.count_sent(0);
+            tally.count_sent_bytes(0);
         }))
     }
 
@@ -143,33 +149,33 @@ impl DirectCall<'_> {
         let decoded =
             txn_size::check_encoded_txn(&self.message, self.services.member.options.txn_ops_max)?;
         let intake = self.unsent.intake.as_ref().filter(|_| decoded > 4 << 10);
-        let _held = intake.map(|intake| intake.hold(decoded)).transpose()?;
+        let _held = intake.map(|intake| intake.reserve_or_refuse(decoded)).transpose()?;
         let response = serve!(self, txn, Pieces);
-        self.finish(response.encoded_len()).txn(&response);
-        Ok(self.respond(response, Reply::ResponseTxn).await)
+        self.record_load(response.encoded_len()).log_txn(&response);
+        Ok(self.encode_response(response, Reply::ResponseTxn).await)
     }
 
     async fn delete_range(&mut self) -> Result<GrpcResponse, Status> {
         let response = serve!(self, delete_range, Pieces);
-        self.finish(response.encoded_len()).delete_range(&response);
-        Ok(self.respond(response, Reply::ResponseDeleteRange).await)
+        self.record_load(response.encoded_len()).log_delete_range(&response);
+        Ok(self.encode_response(response, Reply::ResponseDeleteRange).await)
     }
 
     /// Records the call, with a response of `bytes` bytes, in the load statistics. Returns the
     /// logger that writes the call's slow-request lines.
-    fn finish(&mut self, bytes: usize) -> RequestLog<'_> {
-        let took = self.tally.finish(bytes);
+    fn record_load(&mut self, bytes: usize) -> RequestLog<'_> {
+        let took = self.tally.record_completion(bytes);
         let DirectCall { services, start, message, tally, .. } = &*self;
         RequestLog { member: &services.member, start: *start, took, message, tally }
     }
 
     /// Encodes a response once the client has read enough of the earlier ones.
-    async fn respond<M: prost::Message>(
+    async fn encode_response<M: prost::Message>(
         &mut self,
         response: M,
         kind: fn(M) -> Reply,
     ) -> GrpcResponse {
-        unsent::wait_unless_reserved(Some(self.unsent), &self.share).await;
+        unsent::await_capacity_unless_reserved(Some(self.unsent), &self.share).await;
         response::respond_chunked(response, kind, self.budget, self.share.take()).await
     }
 }

@@ -23,18 +23,20 @@ use crate::api::grpc::request::RequestBody;
 use crate::api::grpc::request_log::CallStart;
 use crate::api::grpc::response::{self, Body};
 use crate::api::grpc::services::Services;
-use crate::api::grpc::stream::{OpenCall, STREAM_BYTES, StreamBody, end_of_stream};
+use crate::api::grpc::stream::{
+    CallMetricsGuard, STREAM_OVERHEAD_BYTES, StreamBody, await_stream_termination,
+};
 use crate::api::load::tally::{CallTally, ConnectionAccount, SharedTally};
 use crate::api::memory::budget;
-use crate::api::memory::chunks::PREFIX_BYTES;
+use crate::api::memory::chunks::GRPC_PREFIX_BYTES;
 use crate::api::memory::intake::StreamMemory;
 use crate::api::memory::unsent::UnsentBytes;
-use crate::api::methods::{DirectMethod, Kind, Method};
+use crate::api::methods::{DirectMethod, Method, StreamingKind};
 use crate::api::metrics::calls::MethodLookup;
 use crate::api::status::{self, Refusal};
 use kat_core::tasks::boxed;
 
-const GRPC_STATUS: &str = "grpc-status";
+const GRPC_STATUS_HEADER: &str = "grpc-status";
 
 /// The gRPC methods that a learner serves. It serves Range only for serializable requests.
 const LEARNER_METHODS: [&str; 4] = [
@@ -51,13 +53,13 @@ pub(crate) struct Dispatcher {
     client: ClientInfo,
     number: ConnectionNumber,
     /// Counters for the version of the client library, once the client has sent it.
-    version: OnceLock<VersionCounters>,
+    version: OnceLock<ClientVersionCounters>,
     unsent: Arc<UnsentBytes>,
     pub(crate) account: Arc<ConnectionAccount>,
 }
 
 /// The cached request counters for one client library version. Most connections use only one.
-struct VersionCounters {
+struct ClientVersionCounters {
     version: String,
     unary: IntCounter,
     stream: IntCounter,
@@ -84,9 +86,9 @@ impl Dispatcher {
         &self,
         mut request: Box<http::Request<InboundBody>>,
     ) -> GrpcResponse {
-        self.client.add_to(request.extensions_mut());
-        let headers = Metadata::read(request.headers());
-        if let Some(refused) = headers.refuse(&self.services.member.options.web.access) {
+        self.client.add_to_extensions(request.extensions_mut());
+        let headers = Metadata::from_headers(request.headers());
+        if let Some(refused) = headers.refusal_response(&self.services.member.options.web.access) {
             return refused;
         }
         let path = request.uri().path();
@@ -97,37 +99,39 @@ impl Dispatcher {
         };
         call.started.inc();
         let method = call.method;
-        let open = OpenCall::new(call);
-        if method.kind == Kind::Unary {
+        let open = CallMetricsGuard::new(call);
+        if method.kind == StreamingKind::Unary {
             open.call.received.inc();
         }
-        let is_served = self.check_learner(path);
+        let is_served = self.check_allowed_on_learner(path);
         let is_valid = is_served.and_then(|()| self.check_headers(&headers, method.kind));
         if let Err(refusal) = is_valid {
-            return open.refuse(refusal);
+            return open.end_with_error(refusal);
         }
         let call_options =
             CallOptions { timeout: headers.timeout, wants_leader: headers.wants_leader };
-        if method.kind == Kind::Unary {
+        if method.kind == StreamingKind::Unary {
             let direct = method.direct.filter(|_| !headers.is_compressed);
             let start = CallStart::now(self.client.remote);
             return match direct {
                 Some(direct) => {
-                    let has_budget = self.has_budget();
+                    let has_budget = self.uses_response_budget();
                     let from = (&self.unsent, &self.account);
                     let work =
-                        self.services.call_directly(direct, request, start, has_budget, from);
+                        self.services.serve_without_tonic(direct, request, start, has_budget, from);
                     // In a box of its own: otherwise each call copies kilobytes several times.
                     let work = boxed(work);
-                    self.unary(open, work, start, call_options.timeout).await
+                    self.run_unary_call(open, work, start, call_options.timeout).await
                 }
-                None => boxed(self.tonic_unary(open, *request, start, call_options)).await,
+                None => {
+                    boxed(self.serve_unary_with_tonic(open, *request, start, call_options)).await
+                }
             };
         }
-        let tally = self.add_tally(&mut request, method, Instant::now());
-        let stream = boxed(self.stream(
+        let tally = self.attach_load_tally(&mut request, method, Instant::now());
+        let stream = boxed(self.serve_stream(
             open,
-            self.tonic_request(*request, method.kind),
+            self.prepare_tonic_request(*request, method.kind),
             call_options,
             tally,
         ));
@@ -135,52 +139,57 @@ impl Dispatcher {
     }
 
     /// Serves a unary call with tonic.
-    async fn tonic_unary(
+    async fn serve_unary_with_tonic(
         &self,
-        open: OpenCall,
+        open: CallMetricsGuard,
         mut request: http::Request<InboundBody>,
         start: CallStart,
         call_options: CallOptions,
     ) -> GrpcResponse {
         let (member, method) = (&self.services.member, open.call.method);
-        let tally = self.add_tally(&mut request, method, start.began);
-        let request = self.tonic_request(request, Kind::Unary).map(|body| {
+        let tally = self.attach_load_tally(&mut request, method, start.began);
+        let request = self.prepare_tonic_request(request, StreamingKind::Unary).map(|body| {
             let is_txn = method.direct == Some(DirectMethod::Txn);
-            if is_txn { body.of_txn(member.options.txn_ops_max) } else { body }
+            if is_txn { body.with_txn_ops_limit(member.options.txn_ops_max) } else { body }
         });
         let _held = Arc::clone(&request.body().held);
         let work = async {
-            let response = self.services.call(method, request).await;
-            self.services.collect_message(response, &self.unsent, &tally).await
+            let response = self.services.call_tonic_handler(method, request).await;
+            self.services.collect_unary_response(response, &self.unsent, &tally).await
         };
-        let response = self.unary(open, work, start, call_options.timeout).await;
-        tally.with(|tally| {
-            let took = tally.finish(0);
-            start.log(member, method.path.path(), took, || tally.names());
+        let response = self.run_unary_call(open, work, start, call_options.timeout).await;
+        tally.with_locked(|tally| {
+            let took = tally.record_completion(0);
+            start.log_if_slow(member, method.path.path(), took, || tally.slow_call_labels());
         });
         response
     }
 
     /// Creates the load record (tally) of a call that tonic serves, and adds it to the request's
     /// extensions.
-    fn add_tally(
+    fn attach_load_tally(
         &self,
         request: &mut http::Request<InboundBody>,
         method: &'static Method,
         began: Instant,
     ) -> SharedTally {
-        let (account, user) = (Arc::clone(&self.account), VerifiedUser::add_to(request));
-        let tally = SharedTally::new(CallTally::new(account, user, method.names().1, began));
+        let (account, user) = (Arc::clone(&self.account), VerifiedUser::attach_to_request(request));
+        let tally = SharedTally::new(CallTally::new(
+            account,
+            user,
+            method.service_and_method_names().1,
+            began,
+        ));
         request.extensions_mut().insert(tally.clone());
         tally
     }
 
     /// Adds the connection's state to a request's extensions, and wraps its body for a tonic
     /// service.
-    fn tonic_request(
+    fn prepare_tonic_request(
         &self,
         mut request: http::Request<InboundBody>,
-        kind: Kind,
+        kind: StreamingKind,
     ) -> http::Request<RequestBody> {
         request.extensions_mut().insert(self.number);
         if !self.client.is_secured && self.client.source != ClientKind::Agent {
@@ -190,18 +199,20 @@ impl Dispatcher {
         let bytes_max = self.services.member.message_bytes_max();
         let counter = ByteCounter::new(&self.services.member.metrics.received_bytes);
         let intake = self.unsent.intake.clone();
-        let request = metadata::compress_like_request(request);
-        request.map(|body| RequestBody::new(body, kind, bytes_max, counter).counted(intake))
+        let request = metadata::mirror_request_compression(request);
+        request.map(|body| {
+            RequestBody::new(body, kind, bytes_max, counter).with_memory_limiter(intake)
+        })
     }
 
     /// Whether large responses must reserve memory. The in-process agent or embedding program is
     /// exempt unless there is a memory limit.
-    fn has_budget(&self) -> bool {
+    fn uses_response_budget(&self) -> bool {
         self.client.source != ClientKind::Agent || self.unsent.intake.is_some()
     }
 
     /// Refuses calls that a learner does not serve. Ranges are checked once they are decoded.
-    fn check_learner(&self, path: &str) -> Result<(), Refusal> {
+    fn check_allowed_on_learner(&self, path: &str) -> Result<(), Refusal> {
         let is_served = LEARNER_METHODS.contains(&path) || self.client.source == ClientKind::Agent;
         if !is_served && self.services.member.is_learner() {
             return Err(status::NOT_FOR_LEARNER);
@@ -209,26 +220,26 @@ impl Dispatcher {
         Ok(())
     }
 
-    fn check_headers(&self, headers: &Metadata<'_>, kind: Kind) -> Result<(), Refusal> {
-        let version = headers.version()?;
+    fn check_headers(&self, headers: &Metadata<'_>, kind: StreamingKind) -> Result<(), Refusal> {
+        let version = headers.client_api_version()?;
         let metrics = &self.services.member.metrics;
-        let counters = self.version.get_or_init(|| VersionCounters {
+        let counters = self.version.get_or_init(|| ClientVersionCounters {
             version: version.to_owned(),
-            unary: metrics.client(Kind::Unary, version),
-            stream: metrics.client(Kind::BidiStream, version),
+            unary: metrics.client_version_counter(StreamingKind::Unary, version),
+            stream: metrics.client_version_counter(StreamingKind::BidiStream, version),
         });
         match kind {
-            _ if counters.version != version => metrics.client(kind, version).inc(),
-            Kind::Unary => counters.unary.inc(),
-            Kind::ServerStream | Kind::BidiStream => counters.stream.inc(),
+            _ if counters.version != version => metrics.client_version_counter(kind, version).inc(),
+            StreamingKind::Unary => counters.unary.inc(),
+            StreamingKind::ServerStream | StreamingKind::BidiStream => counters.stream.inc(),
         }
         let has_leader = || self.services.member.replica.status().leader.is_some();
         if headers.wants_leader && !has_leader() { Err(status::NO_LEADER) } else { Ok(()) }
     }
 
-    async fn unary(
+    async fn run_unary_call(
         &self,
-        open: OpenCall,
+        open: CallMetricsGuard,
         work: impl Future<Output = GrpcResponse>,
         start: CallStart,
         timeout: Option<Duration>,
@@ -237,65 +248,74 @@ impl Dispatcher {
             None => work.await,
             Some(timeout) => match tokio::time::timeout(timeout, work).await {
                 Ok(response) => response,
-                Err(_elapsed) => return open.refuse(status::DEADLINE_EXCEEDED),
+                Err(_elapsed) => return open.end_with_error(status::DEADLINE_EXCEEDED),
             },
         };
-        let (response, code) = self.normalize_status(response, Kind::Unary);
-        if open.call.is_timed() {
+        let (response, code) = self.normalize_status(response, StreamingKind::Unary);
+        if open.call.measures_latency() {
             open.call.observe_latency(start.began.elapsed(), code);
         }
-        open.end(code);
+        open.end_with_code(code);
         response
     }
 
-    async fn stream(
+    async fn serve_stream(
         &self,
-        open: OpenCall,
+        open: CallMetricsGuard,
         request: http::Request<RequestBody>,
         call_options: CallOptions,
         tally: SharedTally,
     ) -> GrpcResponse {
-        if open.call.method.kind == Kind::ServerStream {
+        if open.call.method.kind == StreamingKind::ServerStream {
             open.call.received.inc();
         }
         let (mut kept, held) =
             (StreamMemory::new(self.unsent.intake.as_ref()), Arc::clone(&request.body().held));
-        if let Err(refusal) = kept.grow_to(STREAM_BYTES) {
+        if let Err(refusal) = kept.grow_to(STREAM_OVERHEAD_BYTES) {
             // On `Unavailable`, clients retry and keep their watchers and leases.
-            open.end(Code::Unavailable);
+            open.end_with_code(Code::Unavailable);
             return Status::unavailable(refusal.message()).into_http();
         }
         let deadline = call_options.timeout.and_then(|timeout| Instant::now().checked_add(timeout));
-        let call = self.services.call(open.call.method, request);
+        let call = self.services.call_tonic_handler(open.call.method, request);
         let response = match deadline {
             None => call.await,
             // The client may also be slow to send its request.
             Some(deadline) => match tokio::time::timeout_at(deadline.into(), call).await {
                 Ok(response) => response,
-                Err(_elapsed) => return open.refuse(status::DEADLINE_EXCEEDED),
+                Err(_elapsed) => return open.end_with_error(status::DEADLINE_EXCEEDED),
             },
         };
-        if response.headers().contains_key(GRPC_STATUS) {
+        if response.headers().contains_key(GRPC_STATUS_HEADER) {
             let (response, code) = self.normalize_status(response, open.call.method.kind);
-            open.end(code);
+            open.end_with_code(code);
             return response;
         }
         let member = Arc::clone(&self.services.member);
         let bytes_max = member.message_bytes_max();
-        let end = end_of_stream(member, self.stop.clone(), deadline, call_options.wants_leader);
+        let end = await_stream_termination(
+            member,
+            self.stop.clone(),
+            deadline,
+            call_options.wants_leader,
+        );
         let end = async move { (end.await, held).0 };
         response.map(|body| {
-            let body = StreamBody::new(body, end, open, bytes_max).counted(tally, kept);
+            let body = StreamBody::new(body, end, open, bytes_max).with_accounting(tally, kept);
             Body::Other(tonic::body::Body::new(body))
         })
     }
 
     /// Returns a non-streaming response with its gRPC status code. Errors of tonic's decoder get
     /// the code and text that etcd sends, which clients compare.
-    fn normalize_status(&self, response: GrpcResponse, kind: Kind) -> (GrpcResponse, Code) {
+    fn normalize_status(
+        &self,
+        response: GrpcResponse,
+        kind: StreamingKind,
+    ) -> (GrpcResponse, Code) {
         let Some(status) = response
             .headers()
-            .contains_key(GRPC_STATUS)
+            .contains_key(GRPC_STATUS_HEADER)
             .then(|| Status::from_header_map(response.headers()))
             .flatten()
         else {
@@ -303,7 +323,7 @@ impl Dispatcher {
         };
         let text = status.message().to_owned();
         let bytes_max = self.services.member.message_bytes_max();
-        let status = status::from_decoder(status, kind, bytes_max);
+        let status = status::translate_decoder_error(status, kind, bytes_max);
         let code = status.code();
         if status.message() == text { (response, code) } else { (status.into_http(), code) }
     }
@@ -317,23 +337,27 @@ struct CallOptions {
 
 impl Services {
     /// Calls a tonic service.
-    async fn call(&self, method: &Method, request: http::Request<RequestBody>) -> GrpcResponse {
+    async fn call_tonic_handler(
+        &self,
+        method: &Method,
+        request: http::Request<RequestBody>,
+    ) -> GrpcResponse {
         let Some(handler) = self.handlers.get(method) else {
             return status::unknown_method(method.path.path(), false).into_http();
         };
-        response::of_tonic(handler.call(request, self.member.message_bytes_max()).await)
+        response::from_tonic_response(handler.call(request, self.member.message_bytes_max()).await)
     }
 
     /// Collects the one message of a unary response from tonic, so that its memory is
     /// counted.
-    async fn collect_message(
+    async fn collect_unary_response(
         &self,
         mut response: GrpcResponse,
         unsent: &UnsentBytes,
         tally: &SharedTally,
     ) -> GrpcResponse {
-        let share = budget::take_share(response.extensions_mut());
-        if response.headers().contains_key(GRPC_STATUS) {
+        let share = budget::take_budget_share(response.extensions_mut());
+        if response.headers().contains_key(GRPC_STATUS_HEADER) {
             return response;
         }
         let (parts, body) = response.into_parts();
@@ -341,7 +365,7 @@ impl Services {
         // thread.
         let collected = match share {
             None => {
-                unsent.await_room().await;
+                unsent.await_send_capacity().await;
                 response::collect(body).await.map(|message| (message, None))
             }
             Some(share) => {
@@ -354,17 +378,19 @@ impl Services {
             Ok(collected) => collected,
             Err(status) => return status.into_http(),
         };
-        tally.with(|tally| tally.finish(message.len().saturating_sub(PREFIX_BYTES)));
+        tally.with_locked(|tally| {
+            tally.record_completion(message.len().saturating_sub(GRPC_PREFIX_BYTES))
+        });
         // A large response without an earlier reservation is already in memory while it waits for
         // one.
-        let is_unweighed = share.is_none() && message.len() >= budget::large_bytes_min();
+        let is_unweighed = share.is_none() && message.len() >= budget::large_response_bytes_min();
         let intake = unsent.intake.as_ref().filter(|_| is_unweighed);
-        let _held = match intake.map(|intake| intake.hold(message.len())).transpose() {
+        let _held = match intake.map(|intake| intake.reserve_or_refuse(message.len())).transpose() {
             Ok(held) => held,
             Err(status) => return status.into_http(),
         };
         let share = self.member.budget.reserve_unless_held(share, message.len()).await;
         let response = http::Response::from_parts(parts, Body::Message(message));
-        response::send_with_share(response, share)
+        response::attach_budget_share(response, share)
     }
 }

@@ -23,10 +23,10 @@ use crate::api::methods::{METHODS, Method};
 use kat_core::tasks::boxed;
 
 /// The future that a method of a service returns.
-type Reply<'a, T> = BoxFuture<'a, Result<Response<T>, Status>>;
+type ResponseFuture<'a, T> = BoxFuture<'a, Result<Response<T>, Status>>;
 
 /// A method of a service `S`, with its request and response.
-type Function<S, T, U> = for<'a> fn(&'a S, Request<T>) -> Reply<'a, U>;
+type ServiceMethodFn<S, T, U> = for<'a> fn(&'a S, Request<T>) -> ResponseFuture<'a, U>;
 
 /// Serves the calls of one method.
 pub(crate) trait Handler: Send + Sync {
@@ -46,8 +46,10 @@ impl Handlers {
     /// Adds the handler of a gRPC method. `function` is the method's name in snake case.
     pub(super) fn add(&mut self, service: &str, function: &str, handler: Box<dyn Handler>) {
         let name = function.replace('_', "");
-        let is_named =
-            |it: &&Method| it.names().0 == service && it.names().1.eq_ignore_ascii_case(&name);
+        let is_named = |it: &&Method| {
+            it.service_and_method_names().0 == service
+                && it.service_and_method_names().1.eq_ignore_ascii_case(&name)
+        };
         let method =
             METHODS.iter().find(is_named).expect("the function is generated from a method");
         self.0.insert(method.path.path(), handler);
@@ -59,37 +61,48 @@ impl Handlers {
 }
 
 /// Returns the handler of a method with one request and one response.
-pub(super) fn unary<S, T, U>(service: Arc<S>, function: Function<S, T, U>) -> Box<dyn Handler>
+pub(super) fn unary<S, T, U>(
+    service: Arc<S>,
+    function: ServiceMethodFn<S, T, U>,
+) -> Box<dyn Handler>
 where
     S: Send + Sync + 'static,
     T: Message + Default + 'static,
     U: Message + 'static,
 {
-    Box::new(Unary(Box::new((service, function))))
+    Box::new(UnaryHandler(Box::new((service, function))))
 }
 
-struct Unary(Box<dyn UnaryFunction>);
+struct UnaryHandler(Box<dyn UnaryFunction>);
 
 /// The part of a unary method that depends on its message types.
 trait UnaryFunction: Send + Sync {
-    fn call(&self, request: Request<Bytes>) -> Result<Reply<'_, Box<dyn AnyMessage>>, Status>;
+    fn call(
+        &self,
+        request: Request<Bytes>,
+    ) -> Result<ResponseFuture<'_, Box<dyn TypeErasedMessage>>, Status>;
 }
 
-impl<S, T, U> UnaryFunction for (Arc<S>, Function<S, T, U>)
+impl<S, T, U> UnaryFunction for (Arc<S>, ServiceMethodFn<S, T, U>)
 where
     S: Send + Sync,
     T: Message + Default,
     U: Message + 'static,
 {
-    fn call(&self, request: Request<Bytes>) -> Result<Reply<'_, Box<dyn AnyMessage>>, Status> {
+    fn call(
+        &self,
+        request: Request<Bytes>,
+    ) -> Result<ResponseFuture<'_, Box<dyn TypeErasedMessage>>, Status> {
         let (metadata, extensions, bytes) = request.into_parts();
         let message = T::decode(bytes).map_err(|why| Status::internal(why.to_string()))?;
         let reply = self.1(&self.0, Request::from_parts(metadata, extensions, message));
-        Ok(boxed(reply.map_ok(|response| response.map(|it| Box::new(it) as Box<dyn AnyMessage>))))
+        Ok(boxed(
+            reply.map_ok(|response| response.map(|it| Box::new(it) as Box<dyn TypeErasedMessage>)),
+        ))
     }
 }
 
-impl Handler for Unary {
+impl Handler for UnaryHandler {
     fn call(
         &self,
         request: http::Request<RequestBody>,
@@ -97,7 +110,7 @@ impl Handler for Unary {
     ) -> BoxFuture<'_, http::Response<Body>> {
         boxed(async move {
             let service = service_fn(|request| boxed(async move { self.0.call(request)?.await }));
-            grpc(AnyCodec, bytes_max).unary(service, request).await
+            tonic_server(TypeErasedCodec, bytes_max).unary(service, request).await
         })
     }
 }
@@ -105,12 +118,12 @@ impl Handler for Unary {
 /// Defines the handler of one kind of stream. `$serve` is the method of tonic for that kind.
 macro_rules! stream_handler {
     ($name:ident, $serve:ident, $input:ty) => {
-        struct $name<S, T, R>(Arc<S>, Function<S, $input, R>);
+        struct $name<S, T, R>(Arc<S>, ServiceMethodFn<S, $input, R>);
 
         /// Returns the handler of a method that responds with a stream.
         pub(super) fn $serve<S, T, U, R>(
             service: Arc<S>,
-            function: Function<S, $input, R>,
+            function: ServiceMethodFn<S, $input, R>,
         ) -> Box<dyn Handler>
         where
             S: Send + Sync + 'static,
@@ -135,7 +148,8 @@ macro_rules! stream_handler {
             ) -> BoxFuture<'_, http::Response<Body>> {
                 boxed(async move {
                     let service = service_fn(|request| self.1(&self.0, request));
-                    grpc(ProstCodec::<U, T>::default(), bytes_max).$serve(service, request).await
+                    let mut server = tonic_server(ProstCodec::<U, T>::default(), bytes_max);
+                    server.$serve(service, request).await
                 })
             }
         }
@@ -146,7 +160,7 @@ stream_handler!(ServerStream, server_streaming, T);
 stream_handler!(BidiStream, streaming, Streaming<T>);
 
 /// Returns tonic's server for one call, which accepts gzip and requests of up to `bytes_max` bytes.
-fn grpc<C: Codec>(codec: C, bytes_max: usize) -> Grpc<C> {
+fn tonic_server<C: Codec>(codec: C, bytes_max: usize) -> Grpc<C> {
     Grpc::new(codec)
         .max_decoding_message_size(bytes_max)
         .max_encoding_message_size(usize::MAX)
@@ -156,11 +170,11 @@ fn grpc<C: Codec>(codec: C, bytes_max: usize) -> Grpc<C> {
 
 /// A response message of any type that is not encoded yet, so that a large one can be encoded on
 /// another thread.
-trait AnyMessage: Send {
+trait TypeErasedMessage: Send {
     fn encode_to(&self, buffer: &mut EncodeBuf<'_>);
 }
 
-impl<M: Message> AnyMessage for M {
+impl<M: Message> TypeErasedMessage for M {
     fn encode_to(&self, buffer: &mut EncodeBuf<'_>) {
         buffer.reserve(self.encoded_len());
         self.encode_raw(buffer);
@@ -168,25 +182,25 @@ impl<M: Message> AnyMessage for M {
 }
 
 /// Leaves requests as bytes, and encodes responses of any type.
-struct AnyCodec;
+struct TypeErasedCodec;
 
-impl Codec for AnyCodec {
-    type Encode = Box<dyn AnyMessage>;
+impl Codec for TypeErasedCodec {
+    type Encode = Box<dyn TypeErasedMessage>;
     type Decode = Bytes;
-    type Encoder = AnyCodec;
-    type Decoder = AnyCodec;
+    type Encoder = TypeErasedCodec;
+    type Decoder = TypeErasedCodec;
 
-    fn encoder(&mut self) -> AnyCodec {
-        AnyCodec
+    fn encoder(&mut self) -> TypeErasedCodec {
+        TypeErasedCodec
     }
 
-    fn decoder(&mut self) -> AnyCodec {
-        AnyCodec
+    fn decoder(&mut self) -> TypeErasedCodec {
+        TypeErasedCodec
     }
 }
 
-impl Encoder for AnyCodec {
-    type Item = Box<dyn AnyMessage>;
+impl Encoder for TypeErasedCodec {
+    type Item = Box<dyn TypeErasedMessage>;
     type Error = Status;
 
     fn encode(&mut self, message: Self::Item, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
@@ -195,7 +209,7 @@ impl Encoder for AnyCodec {
     }
 }
 
-impl Decoder for AnyCodec {
+impl Decoder for TypeErasedCodec {
     type Item = Bytes;
     type Error = Status;
 

@@ -27,10 +27,10 @@ use kat_core::replica::Meter;
 
 /// The number of buffered request bytes at which the read-ahead task pauses, so that HTTP/2 flow
 /// control makes the client wait.
-const BACKLOG_BYTES_MAX: usize = 16 << 10;
+const READ_AHEAD_BYTES_MAX: usize = 16 << 10;
 /// The maximum number of bytes that the read-ahead task passes to the call at a time. Up to this
 /// many buffered bytes need no memory reservation of their own.
-const CHUNK_BYTES: usize = 2 << 10;
+const FORWARDED_CHUNK_BYTES_MAX: usize = 2 << 10;
 
 /// The body of a request.
 pub(crate) enum InboundBody {
@@ -49,7 +49,7 @@ pub(crate) enum InboundBody {
 impl InboundBody {
     /// Starts a task that reads the body ahead of the call, and counts the buffered bytes in the
     /// connection's memory limiter, `intake`.
-    pub(crate) fn counted(self, intake: &Arc<RequestLimiter>) -> InboundBody {
+    pub(crate) fn with_read_ahead(self, intake: &Arc<RequestLimiter>) -> InboundBody {
         let InboundBody::Direct(body) = self else { return self };
         let (tx, chunks) = mpsc::channel(0);
         let mut reading = Box::pin(read_ahead(body, tx, Arc::clone(intake)));
@@ -74,24 +74,24 @@ async fn read_ahead(
     intake: Arc<RequestLimiter>,
 ) -> Result<(), BoxError> {
     let (mut backlog, mut is_open) = (Vec::new(), true);
-    let (mut held, mut held_bytes) = (None, CHUNK_BYTES);
-    let mut stalled = pin!(Arc::clone(&intake).stalled());
+    let (mut held, mut held_bytes) = (None, FORWARDED_CHUNK_BYTES_MAX);
+    let mut stalled = pin!(Arc::clone(&intake).await_stall_error());
     while is_open || !backlog.is_empty() {
-        let is_paused = is_open && backlog.len() >= BACKLOG_BYTES_MAX;
+        let is_paused = is_open && backlog.len() >= READ_AHEAD_BYTES_MAX;
         let bytes = backlog.capacity() + if is_paused { stream_window_bytes() as usize } else { 0 };
         if bytes > held_bytes {
             drop(held.take());
-            (held, held_bytes) = (Some(intake.hold(bytes)?), bytes);
+            (held, held_bytes) = (Some(intake.reserve_or_refuse(bytes)?), bytes);
         }
         tokio::select! {
             biased;
             ready = poll_fn(|cx| tx.poll_ready(cx)), if !backlog.is_empty() => {
                 ready?;
-                let count = backlog.len().min(CHUNK_BYTES);
+                let count = backlog.len().min(FORWARDED_CHUNK_BYTES_MAX);
                 tx.start_send(Bytes::copy_from_slice(backlog.drain(..count).as_slice()))?;
-                stalled.set(Arc::clone(&intake).stalled());
+                stalled.set(Arc::clone(&intake).await_stall_error());
                 if backlog.is_empty() {
-                    (backlog, held, held_bytes) = (Vec::new(), None, CHUNK_BYTES);
+                    (backlog, held, held_bytes) = (Vec::new(), None, FORWARDED_CHUNK_BYTES_MAX);
                 }
             }
             frame = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)), if is_open && !is_paused => {
@@ -110,7 +110,7 @@ async fn read_ahead(
 }
 
 /// Extracts the gRPC status from a body's error. Returns the error unchanged if it is no status.
-pub(crate) fn refusal(error: BoxError) -> Result<Status, BoxError> {
+pub(crate) fn downcast_to_status(error: BoxError) -> Result<Status, BoxError> {
     error.downcast().map(|status| *status)
 }
 

@@ -48,11 +48,13 @@ impl LingeringBody {
 impl Drop for LingeringBody {
     fn drop(&mut self) {
         let Some(mut body) = self.body.take().filter(|_| self.is_http2) else { return };
-        if poll_end(&mut body, &mut Context::from_waker(Waker::noop())).is_pending()
+        if poll_discard_until_end(&mut body, &mut Context::from_waker(Waker::noop())).is_pending()
             && let (Ok(place), Ok(runtime)) = (LINGER_PERMITS.try_acquire(), Handle::try_current())
         {
             runtime.spawn(async move {
-                timeout(LINGER_TIMEOUT, poll_fn(|cx| poll_end(&mut body, cx))).await.ok();
+                timeout(LINGER_TIMEOUT, poll_fn(|cx| poll_discard_until_end(&mut body, cx)))
+                    .await
+                    .ok();
                 drop(place);
             });
         }
@@ -60,7 +62,7 @@ impl Drop for LingeringBody {
 }
 
 /// Discards frames until the client has ended or cancelled the request.
-fn poll_end(body: &mut Incoming, cx: &mut Context<'_>) -> Poll<()> {
+fn poll_discard_until_end(body: &mut Incoming, cx: &mut Context<'_>) -> Poll<()> {
     while !body.is_end_stream()
         && matches!(ready!(Pin::new(&mut *body).poll_frame(cx)), Some(Ok(_)))
     {}

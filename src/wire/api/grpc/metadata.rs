@@ -46,12 +46,12 @@ const USED_HEADERS: [&str; 9] = [
 ];
 
 /// The header count above which unused headers are dropped. Client libraries send fewer.
-const HEADERS_MAX: usize = 32;
+const UNFILTERED_HEADERS_MAX: usize = 32;
 
 /// Drops the unused headers of a call that has many. A header may cost one byte on the wire, but a
 /// hundred bytes of memory for as long as the call waits for its message.
 pub(crate) fn drop_unused_headers(headers: &mut HeaderMap) {
-    if headers.len() <= HEADERS_MAX {
+    if headers.len() <= UNFILTERED_HEADERS_MAX {
         return;
     }
     let read = USED_HEADERS.iter().filter_map(|name| {
@@ -62,21 +62,21 @@ pub(crate) fn drop_unused_headers(headers: &mut HeaderMap) {
 }
 
 /// The header with the compressions that the client accepts.
-const ACCEPT_ENCODING: HeaderName = HeaderName::from_static("grpc-accept-encoding");
+const GRPC_ACCEPT_ENCODING: HeaderName = HeaderName::from_static("grpc-accept-encoding");
 
 /// The header with the compression of the messages.
-const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
+const GRPC_ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 
 /// The only compression that is supported.
 const GZIP: &str = "gzip";
 
 impl<'a> Metadata<'a> {
     /// Reads the headers of a request.
-    pub(crate) fn read(headers: &'a HeaderMap) -> Metadata<'a> {
+    pub(crate) fn from_headers(headers: &'a HeaderMap) -> Metadata<'a> {
         let mut metadata = Metadata::default();
         for (name, value) in headers {
             match name.as_str() {
-                "content-type" => metadata.is_grpc = is_grpc(value.as_bytes()),
+                "content-type" => metadata.is_grpc = is_grpc_content_type(value.as_bytes()),
                 "grpc-timeout" => {
                     metadata.timeout = parse_timeout(value);
                     metadata.has_bad_timeout = metadata.timeout.is_none();
@@ -96,15 +96,15 @@ impl<'a> Metadata<'a> {
 
     /// Returns the `client-api-version` header as text, or `unknown` if it is missing. Fails if it
     /// is not UTF-8.
-    pub(crate) fn version(&self) -> Result<&'a str, Refusal> {
+    pub(crate) fn client_api_version(&self) -> Result<&'a str, Refusal> {
         let version = self.api_version.unwrap_or(b"unknown");
         std::str::from_utf8(version).map_err(|_utf8| status::INVALID_CLIENT_API_VERSION)
     }
 
     /// Returns the error response if a call is not gRPC, comes from a web page on another host, or
     /// has a malformed or zero timeout. Returns `None` if the call may be served.
-    pub(crate) fn refuse(&self, access: &BrowserAccess) -> Option<GrpcResponse> {
-        if self.origin.is_some_and(|origin| !access.covers_origin(origin)) {
+    pub(crate) fn refusal_response(&self, access: &BrowserAccess) -> Option<GrpcResponse> {
+        if self.origin.is_some_and(|origin| !access.allows_origin(origin)) {
             return Some(http_error(
                 StatusCode::FORBIDDEN,
                 Status::permission_denied(FOREIGN_ORIGIN_ERROR),
@@ -124,7 +124,7 @@ impl<'a> Metadata<'a> {
 }
 
 /// Whether a content type is `application/grpc`, which a codec or parameters may follow.
-pub(crate) fn is_grpc(content_type: &[u8]) -> bool {
+pub(crate) fn is_grpc_content_type(content_type: &[u8]) -> bool {
     let rest = content_type.strip_prefix(b"application/grpc");
     matches!(rest, Some([] | [b'+' | b';', ..]))
 }
@@ -156,11 +156,11 @@ fn http_error(code: StatusCode, status: Status) -> GrpcResponse {
 
 /// Sets the headers so that tonic compresses the response only if the request is compressed. Most
 /// clients accept compression, but few want its CPU cost.
-pub(crate) fn compress_like_request<T>(mut request: Request<T>) -> Request<T> {
+pub(crate) fn mirror_request_compression<T>(mut request: Request<T>) -> Request<T> {
     let headers = request.headers_mut();
-    headers.remove(ACCEPT_ENCODING);
-    if headers.get(ENCODING).is_some_and(|encoding| encoding == GZIP) {
-        headers.insert(ACCEPT_ENCODING, HeaderValue::from_static(GZIP));
+    headers.remove(GRPC_ACCEPT_ENCODING);
+    if headers.get(GRPC_ENCODING).is_some_and(|encoding| encoding == GZIP) {
+        headers.insert(GRPC_ACCEPT_ENCODING, HeaderValue::from_static(GZIP));
     }
     request
 }
@@ -188,11 +188,11 @@ mod tests {
             ("client-api-version", b"3.7.5"),
             ("token", b"anything"),
         ]);
-        let metadata = Metadata::read(&headers);
+        let metadata = Metadata::from_headers(&headers);
         assert!(metadata.is_grpc && metadata.wants_leader && !metadata.is_compressed);
         assert_eq!(metadata.timeout, Some(Duration::from_micros(4_999_999)));
-        assert_eq!(metadata.version(), Ok("3.7.5"));
-        assert!(metadata.refuse(&BrowserAccess::Local).is_none());
+        assert_eq!(metadata.client_api_version(), Ok("3.7.5"));
+        assert!(metadata.refusal_response(&BrowserAccess::Local).is_none());
     }
 
     #[test]
@@ -210,16 +210,16 @@ mod tests {
     #[test]
     fn a_client_version_that_is_not_utf8_is_refused() {
         let headers = headers(&[("client-api-version", b"3.\xff")]);
-        let refused = Metadata::read(&headers).version();
+        let refused = Metadata::from_headers(&headers).client_api_version();
         assert_eq!(refused, Err(status::INVALID_CLIENT_API_VERSION));
-        assert_eq!(Metadata::default().version(), Ok("unknown"));
+        assert_eq!(Metadata::default().client_api_version(), Ok("unknown"));
     }
 
     #[test]
     fn only_true_asks_for_a_leader() {
         for value in [&b"false"[..], b"", b"TRUE", b"1"] {
             let headers = headers(&[("hasleader", value)]);
-            assert!(!Metadata::read(&headers).wants_leader);
+            assert!(!Metadata::from_headers(&headers).wants_leader);
         }
     }
 
@@ -237,7 +237,7 @@ mod tests {
     #[test]
     fn calls_that_cannot_be_served_are_refused() {
         let status = |list: &[(&'static str, &'static [u8])], access: &BrowserAccess| {
-            let response = Metadata::read(&headers(list)).refuse(access);
+            let response = Metadata::from_headers(&headers(list)).refusal_response(access);
             response.map(|response| response.status().as_u16())
         };
         let grpc = ("content-type", &b"application/grpc+proto"[..]);

@@ -20,50 +20,53 @@ use tonic::Status;
 
 use crate::api::grpc::byte_counter::ByteCounter;
 use crate::api::grpc::inbound::{self, InboundBody};
-use crate::api::memory::chunks::PREFIX_BYTES;
+use crate::api::memory::chunks::GRPC_PREFIX_BYTES;
 use crate::api::memory::intake::{
     RequestLimiter, RequestMemory, StreamMemory, stream_window_bytes,
 };
-use crate::api::methods::Kind;
+use crate::api::methods::StreamingKind;
 use crate::api::services::txn_size;
 use crate::api::status;
 
 /// The maximum bytes that are allocated for a message before its data has arrived.
-const RESERVED_BYTES_MAX: usize = 64 << 10;
+const PREALLOCATED_BYTES_MAX: usize = 64 << 10;
 
 /// The largest factor by which a gzip message can grow when it is decompressed.
 const GZIP_RATIO_MAX: usize = 1032;
 /// The memory, in bytes, of the buffer and state of a call that tonic serves.
-const TONIC_CALL_BYTES: usize = 8 << 10;
+const TONIC_CALL_OVERHEAD_BYTES: usize = 8 << 10;
 
 /// Decodes a protobuf message.
 pub(crate) fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> {
-    M::decode(message).map_err(|error| status::undecodable(&error.to_string(), Kind::Unary))
+    M::decode(message)
+        .map_err(|error| status::malformed_message_error(&error.to_string(), StreamingKind::Unary))
 }
 
 /// Reads the first gRPC message of a body. With a memory limiter (`intake`), also returns the
 /// message's memory reservation. A compressed message is refused: tonic serves such calls.
-pub(crate) async fn receive(
+pub(crate) async fn read_first_message(
     mut body: InboundBody,
     bytes_max: usize,
     intake: Option<&Arc<RequestLimiter>>,
 ) -> Result<(Bytes, Option<RequestMemory>), Status> {
     let mut reader = MessageReader::new(bytes_max);
     let until = if intake.is_some() { MessageReader::has_length } else { MessageReader::is_done };
-    reader.read(&mut body, until).await?;
+    reader.read_until(&mut body, until).await?;
     let held = match intake.filter(|_| reader.has_length()) {
         None => None,
-        Some(intake) if reader.is_done() => Some(intake.hold(reader.length())?),
+        Some(intake) if reader.is_done() => {
+            Some(intake.reserve_or_refuse(reader.message_length())?)
+        }
         // Boxed, so that small calls do not carry its state.
-        Some(intake) => Some(Box::pin(reader.read_admitted(&mut body, intake)).await?),
+        Some(intake) => Some(Box::pin(reader.read_with_reservation(&mut body, intake)).await?),
     };
-    Ok((reader.finish()?, held))
+    Ok((reader.into_message()?, held))
 }
 
 /// Assembles one gRPC message from the chunks in which it arrives.
 pub(crate) struct MessageReader {
     bytes_max: usize,
-    prefix: [u8; PREFIX_BYTES],
+    prefix: [u8; GRPC_PREFIX_BYTES],
     /// Bytes of the prefix that have arrived.
     prefix_len: usize,
     message: BytesMut,
@@ -76,13 +79,13 @@ pub(crate) struct MessageReader {
 impl MessageReader {
     /// Creates a reader for a message of at most `bytes_max` bytes.
     pub(crate) fn new(bytes_max: usize) -> MessageReader {
-        let (prefix, message) = ([0; PREFIX_BYTES], BytesMut::new());
+        let (prefix, message) = ([0; GRPC_PREFIX_BYTES], BytesMut::new());
         let (intake, held, stalled) = (None, None, None);
         MessageReader { bytes_max, prefix, prefix_len: 0, message, intake, held, stalled }
     }
 
     /// Reads until a condition holds, or the body ends.
-    async fn read(
+    async fn read_until(
         &mut self,
         body: &mut InboundBody,
         until: fn(&Self) -> bool,
@@ -91,55 +94,62 @@ impl MessageReader {
             && let Some(frame) = poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await
         {
             let frame = frame.map_err(|error| {
-                inbound::refusal(error).unwrap_or_else(|error| Status::cancelled(error.to_string()))
+                inbound::downcast_to_status(error)
+                    .unwrap_or_else(|error| Status::cancelled(error.to_string()))
             })?;
             if let Ok(data) = frame.into_data() {
-                self.take(data)?;
+                self.push_chunk(data)?;
             }
         }
         Ok(())
     }
 
-    async fn read_admitted(
+    async fn read_with_reservation(
         &mut self,
         body: &mut InboundBody,
         intake: &Arc<RequestLimiter>,
     ) -> Result<RequestMemory, Status> {
-        let held = intake.admit(self.length()).await?;
-        intake.unless_stalled(self.read(body, MessageReader::is_done)).await?;
+        let held = intake.reserve_or_wait(self.message_length()).await?;
+        intake.read_with_stall_timeout(self.read_until(body, MessageReader::is_done)).await?;
         Ok(held)
     }
 
     /// Polls the stall timeout of a message whose memory is counted while it arrives. `Ready` holds
     /// the error for the client.
-    fn poll_stalled(&mut self, cx: &mut Context<'_>) -> Poll<Status> {
+    fn poll_stall_timeout(&mut self, cx: &mut Context<'_>) -> Poll<Status> {
         let (Some(intake), Some(_)) = (&self.intake, &self.held) else { return Poll::Pending };
-        self.stalled.get_or_insert_with(|| Arc::clone(intake).stalled().boxed()).poll_unpin(cx)
+        self.stalled
+            .get_or_insert_with(|| Arc::clone(intake).await_stall_error().boxed())
+            .poll_unpin(cx)
     }
 
     fn has_length(&self) -> bool {
-        self.prefix_len == PREFIX_BYTES
+        self.prefix_len == GRPC_PREFIX_BYTES
     }
 
     /// Appends the next chunk of the body. Fails if the message is too large, or memory is short.
-    pub(crate) fn take(&mut self, mut data: Bytes) -> Result<(), Status> {
-        if self.prefix_len < PREFIX_BYTES {
-            let count = data.len().min(PREFIX_BYTES - self.prefix_len);
+    pub(crate) fn push_chunk(&mut self, mut data: Bytes) -> Result<(), Status> {
+        if self.prefix_len < GRPC_PREFIX_BYTES {
+            let count = data.len().min(GRPC_PREFIX_BYTES - self.prefix_len);
             data.copy_to_slice(&mut self.prefix[self.prefix_len..self.prefix_len + count]);
             self.prefix_len += count;
-            if self.prefix_len < PREFIX_BYTES {
+            if self.prefix_len < GRPC_PREFIX_BYTES {
                 return Ok(());
             }
-            if self.length() > self.bytes_max {
-                return Err(status::too_large(self.length(), self.bytes_max));
+            if self.message_length() > self.bytes_max {
+                return Err(status::message_too_large(self.message_length(), self.bytes_max));
             }
-            self.held = self.intake.as_ref().map(|it| it.hold(self.length())).transpose()?;
-            self.message.reserve(self.length().min(RESERVED_BYTES_MAX));
+            self.held = self
+                .intake
+                .as_ref()
+                .map(|it| it.reserve_or_refuse(self.message_length()))
+                .transpose()?;
+            self.message.reserve(self.message_length().min(PREALLOCATED_BYTES_MAX));
         }
-        data.truncate(self.length() - self.message.len());
+        data.truncate(self.message_length() - self.message.len());
         if self.message.len() + data.len() > self.message.capacity() {
             // In few steps, because each copies the message.
-            let total = (16 * self.message.len()).min(self.length());
+            let total = (16 * self.message.len()).min(self.message_length());
             let mut larger = BytesMut::with_capacity(total.max(self.message.len() + data.len()));
             larger.extend_from_slice(&self.message);
             self.message = larger;
@@ -150,29 +160,29 @@ impl MessageReader {
 
     /// Whether the whole message has arrived.
     pub(crate) fn is_done(&self) -> bool {
-        self.prefix_len == PREFIX_BYTES && self.message.len() == self.length()
+        self.prefix_len == GRPC_PREFIX_BYTES && self.message.len() == self.message_length()
     }
 
     /// Returns the message, if it is complete and not compressed.
-    pub(crate) fn finish(self) -> Result<Bytes, Status> {
-        self.check()?;
+    pub(crate) fn into_message(self) -> Result<Bytes, Status> {
+        self.check_framing()?;
         if self.prefix[0] == 1 {
             return Err(Status::internal(status::MISSING_ENCODING_ERROR));
         }
         Ok(self.message.freeze())
     }
 
-    fn check(&self) -> Result<(), Status> {
-        if self.prefix_len < PREFIX_BYTES {
+    fn check_framing(&self) -> Result<(), Status> {
+        if self.prefix_len < GRPC_PREFIX_BYTES {
             return Err(Status::unknown("EOF"));
         }
-        if self.message.len() < self.length() {
+        if self.message.len() < self.message_length() {
             return Err(Status::unknown("unexpected EOF"));
         }
         status::check_payload_format(self.prefix[0])
     }
 
-    fn length(&self) -> usize {
+    fn message_length(&self) -> usize {
         let [_, length @ ..] = self.prefix;
         usize::try_from(u32::from_be_bytes(length)).unwrap_or(usize::MAX)
     }
@@ -204,26 +214,31 @@ impl RequestBody {
     /// Wraps the body of a call whose messages may have up to `bytes_max` bytes.
     pub(crate) fn new(
         body: InboundBody,
-        kind: Kind,
+        kind: StreamingKind,
         bytes_max: usize,
         counter: ByteCounter,
     ) -> RequestBody {
         let form = match kind {
-            Kind::Unary | Kind::ServerStream => BodyKind::One(Some(MessageReader::new(bytes_max))),
-            Kind::BidiStream => BodyKind::Stream(StreamMemory::default(), bytes_max),
+            StreamingKind::Unary | StreamingKind::ServerStream => {
+                BodyKind::One(Some(MessageReader::new(bytes_max)))
+            }
+            StreamingKind::BidiStream => BodyKind::Stream(StreamMemory::default(), bytes_max),
         };
         RequestBody { body, form, counter, held: Arc::default() }
     }
 
     /// Makes the body count the memory of its messages in the connection's limiter, `intake`, which
     /// is `None` without a memory limit.
-    pub(crate) fn counted(mut self, intake: Option<Arc<RequestLimiter>>) -> RequestBody {
+    pub(crate) fn with_memory_limiter(
+        mut self,
+        intake: Option<Arc<RequestLimiter>>,
+    ) -> RequestBody {
         match &mut self.form {
             BodyKind::One(Some(reader)) => reader.intake = intake,
             BodyKind::Stream(kept, _) => {
                 *kept = StreamMemory::new(intake.as_ref());
                 if let Some(intake) = &intake {
-                    self.body = self.body.counted(intake);
+                    self.body = self.body.with_read_ahead(intake);
                 }
             }
             BodyKind::One(None) | BodyKind::Txn(..) => {}
@@ -232,7 +247,7 @@ impl RequestBody {
     }
 
     /// Marks a unary body as a txn, whose lists are checked against `ops_max` before decoding.
-    pub(crate) fn of_txn(self, ops_max: usize) -> RequestBody {
+    pub(crate) fn with_txn_ops_limit(self, ops_max: usize) -> RequestBody {
         let form = match self.form {
             BodyKind::One(reader) => BodyKind::Txn(reader, ops_max),
             other => other,
@@ -270,8 +285,8 @@ fn poll_message(
     while !reading.is_done() {
         let taken = match poll_data(body, cx) {
             Poll::Ready(None) => break,
-            Poll::Ready(Some(data)) => data.and_then(|data| reading.take(data)),
-            Poll::Pending => Err(std::task::ready!(reading.poll_stalled(cx))),
+            Poll::Ready(Some(data)) => data.and_then(|data| reading.push_chunk(data)),
+            Poll::Pending => Err(std::task::ready!(reading.poll_stall_timeout(cx))),
         };
         if let Err(status) = taken {
             *reader = None;
@@ -279,7 +294,7 @@ fn poll_message(
         }
     }
     let Some(reading) = reader.take() else { return Poll::Ready(None) };
-    let message = reading.check().and_then(|()| {
+    let message = reading.check_framing().and_then(|()| {
         let MessageReader { prefix, message, bytes_max, intake, held: arriving, .. } = reading;
         let mut unpacked = Vec::new();
         if prefix[0] == 1 && (ops_max.is_some() || intake.is_some()) {
@@ -291,7 +306,8 @@ fn poll_message(
             ops_max.map_or(Ok(0), |ops_max| txn_size::check_encoded_txn(plain, ops_max))?;
         if let Some(intake) = intake {
             drop(arriving);
-            held.set(intake.hold(TONIC_CALL_BYTES + plain.len() + decoded)?).ok();
+            held.set(intake.reserve_or_refuse(TONIC_CALL_OVERHEAD_BYTES + plain.len() + decoded)?)
+                .ok();
         }
         Ok([&prefix[..], &message[..]].concat().into())
     });
@@ -307,8 +323,12 @@ fn into_retryable(status: Status) -> Status {
 /// Returns the extra memory, in bytes, of a stream whose longest request has `longest` bytes.
 /// tonic's buffer doubles when it grows, and a few long messages fill the HTTP/2 flow-control
 /// window.
-fn stream_bytes(longest: usize) -> usize {
-    if longest <= TONIC_CALL_BYTES { 0 } else { 2 * longest + stream_window_bytes() as usize }
+fn stream_buffer_bytes(longest: usize) -> usize {
+    if longest <= TONIC_CALL_OVERHEAD_BYTES {
+        0
+    } else {
+        2 * longest + stream_window_bytes() as usize
+    }
 }
 
 impl Body for RequestBody {
@@ -333,8 +353,9 @@ impl Body for RequestBody {
             {
                 let ratio = if counter.has_compressed { GZIP_RATIO_MAX } else { 0 };
                 let longest = counter.longest as usize;
-                let unpacked = (longest * ratio).min(2 * *max).saturating_sub(TONIC_CALL_BYTES);
-                kept.grow_to(stream_bytes(longest) + unpacked)?;
+                let unpacked =
+                    (longest * ratio).min(2 * *max).saturating_sub(TONIC_CALL_OVERHEAD_BYTES);
+                kept.grow_to(stream_buffer_bytes(longest) + unpacked)?;
             }
         }
         polled.map_ok(Frame::data)
@@ -349,9 +370,9 @@ mod tests {
         let mut reader = MessageReader::new(8);
         let text = |status: Status| status.message().to_owned();
         for piece in pieces {
-            reader.take(Bytes::copy_from_slice(piece)).map_err(text)?;
+            reader.push_chunk(Bytes::copy_from_slice(piece)).map_err(text)?;
         }
-        reader.finish().map_err(text)
+        reader.into_message().map_err(text)
     }
 
     #[test]

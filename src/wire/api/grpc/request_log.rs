@@ -21,7 +21,7 @@ use kat_proto::etcdserverpb as pb;
 use kat_proto::etcdserverpb::request_op::Request as Op;
 
 /// The most bytes of a request that are logged.
-const CONTENT_BYTES_MAX: usize = 4096;
+const LOGGED_CONTENT_BYTES_MAX: usize = 4096;
 
 /// When a call began, and where it came from.
 #[derive(Clone, Copy)]
@@ -34,7 +34,7 @@ pub(crate) struct CallStart {
 
 /// The counts and byte sizes of a call's request and response, for the `request stats` log line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Sizes {
+struct LoggedCallSizes {
     request_count: i64,
     request_bytes: i64,
     response_count: i64,
@@ -42,8 +42,12 @@ struct Sizes {
 }
 
 /// The placeholder sizes for calls whose sizes etcd does not log.
-const UNKNOWN_SIZES: Sizes =
-    Sizes { request_count: -1, request_bytes: -1, response_count: -1, response_bytes: -1 };
+const UNKNOWN_SIZES: LoggedCallSizes = LoggedCallSizes {
+    request_count: -1,
+    request_bytes: -1,
+    response_count: -1,
+    response_bytes: -1,
+};
 
 impl CallStart {
     /// A call that begins now.
@@ -52,30 +56,31 @@ impl CallStart {
     }
 
     /// Logs a call of the duration `took`, if it is slow or debug logging is on.
-    pub(crate) fn log(
+    pub(crate) fn log_if_slow(
         self,
         member: &Member,
         method: &str,
         took: Duration,
         names: impl FnOnce() -> SlowCallLabels,
     ) {
-        if is_logged(member, took) {
-            self.write(member, method, took, (UNKNOWN_SIZES, ""), names);
+        if should_log_call(member, took) {
+            self.log_request_stats(member, method, took, (UNKNOWN_SIZES, ""), names);
         }
     }
 
-    fn write(
+    fn log_request_stats(
         self,
         member: &Member,
         method: &str,
         took: Duration,
-        (sizes, content): (Sizes, &str),
+        (sizes, content): (LoggedCallSizes, &str),
         names: impl FnOnce() -> SlowCallLabels,
     ) {
         let start = Timestamp::now() - took;
         let start = start.strftime("%Y-%m-%dT%H:%M:%S%.6fZ").to_string();
         let remote = self.remote.map_or("memory".to_owned(), |remote| remote.to_string());
-        let Sizes { request_count, request_bytes, response_count, response_bytes } = sizes;
+        let LoggedCallSizes { request_count, request_bytes, response_count, response_bytes } =
+            sizes;
         macro_rules! line {
             ($level:ident, $($more:tt)*) => {
                 tracing::$level!(
@@ -96,7 +101,7 @@ impl CallStart {
         // As in etcd: if debug lines are on, slow calls are logged at that level too.
         if tracing::enabled!(Level::DEBUG) || took <= member.options.slow_after {
             line!(debug,);
-        } else if let Some(unlogged) = member.slow_lines.admit(Instant::now()) {
+        } else if let Some(unlogged) = member.slow_lines.try_admit_warning(Instant::now()) {
             let SlowCallLabels { prefix, client, busiest } = names();
             line!(
                 warn,
@@ -110,7 +115,7 @@ impl CallStart {
     }
 }
 
-fn is_logged(member: &Member, took: Duration) -> bool {
+fn should_log_call(member: &Member, took: Duration) -> bool {
     took > member.options.slow_after || tracing::enabled!(Level::DEBUG)
 }
 
@@ -126,29 +131,29 @@ pub(crate) struct RequestLog<'a> {
 
 impl RequestLog<'_> {
     /// Logs a put.
-    pub(crate) fn put(&self, response: &pb::PutResponse) {
-        self.log(DirectMethod::Put, || {
+    pub(crate) fn log_put(&self, response: &pb::PutResponse) {
+        self.log_request_stats(DirectMethod::Put, || {
             let request = pb::PutRequest::decode(self.message.clone()).unwrap_or_default();
-            (self.sizes(1, 0, response.encoded_len()), loggable_put(&request))
+            (self.call_sizes(1, 0, response.encoded_len()), loggable_put(&request))
         });
     }
 
     /// Logs a deletion.
-    pub(crate) fn delete_range(&self, response: &pb::DeleteRangeResponse) {
-        self.log(DirectMethod::DeleteRange, || {
+    pub(crate) fn log_delete_range(&self, response: &pb::DeleteRangeResponse) {
+        self.log_request_stats(DirectMethod::DeleteRange, || {
             let request = pb::DeleteRangeRequest::decode(self.message.clone()).unwrap_or_default();
-            let sizes = self.sizes(0, response.deleted, response.encoded_len());
-            (sizes, loggable_span(&request.key, &request.range_end))
+            let sizes = self.call_sizes(0, response.deleted, response.encoded_len());
+            (sizes, loggable_key_range(&request.key, &request.range_end))
         });
     }
 
     /// Logs a range.
-    pub(crate) fn range(&self, response: &pb::RangeResponse) {
+    pub(crate) fn log_range_response(&self, response: &pb::RangeResponse) {
         self.log_range(response.count, || (response.kvs.len(), response.encoded_len()));
     }
 
     /// Logs a range whose rows are read while they are sent; their size is already known.
-    pub(crate) fn rows(&self, frame: &pb::RangeResponse, rows: &RangeRows) {
+    pub(crate) fn log_streamed_range(&self, frame: &pb::RangeResponse, rows: &RangeRows) {
         self.log_range(frame.count, || (rows.keys_left(), frame.encoded_len() + rows.bytes()));
     }
 
@@ -159,15 +164,17 @@ impl RequestLog<'_> {
             let request = pb::RangeRequest::decode(self.message.clone()).unwrap_or_default();
             loggable_range(&request)
         };
-        self.log_slow("read-only range ", content, || {
+        self.log_slow_read("read-only range ", content, || {
             let (found, bytes) = size();
             format!("range_response_count:{found} size:{bytes}")
         });
-        self.log(DirectMethod::Range, || (self.sizes(0, count, size().1), content()));
+        self.log_request_stats(DirectMethod::Range, || {
+            (self.call_sizes(0, count, size().1), content())
+        });
     }
 
     /// Logs a txn.
-    pub(crate) fn txn(&self, response: &pb::TxnResponse) {
+    pub(crate) fn log_txn(&self, response: &pb::TxnResponse) {
         let request = || pb::TxnRequest::decode(self.message.clone()).unwrap_or_default();
         let is_read = || {
             let request = request();
@@ -179,51 +186,71 @@ impl RequestLog<'_> {
         };
         if self.took > self.member.options.slow_apply && is_read() {
             let count = response.responses.len();
-            self.log_slow(
+            self.log_slow_read(
                 "read-only txn ",
                 || loggable_txn(&request()),
                 || format!("responses:{count} size:{}", response.encoded_len()),
             );
         }
-        self.log(DirectMethod::Txn, || {
+        self.log_request_stats(DirectMethod::Txn, || {
             let request = request();
             let ops = if response.succeeded { &request.success } else { &request.failure };
             let bytes: usize = ops.iter().map(prost::Message::encoded_len).sum();
-            let sizes = Sizes {
-                request_bytes: number(bytes),
-                ..self.sizes(number(ops.len()), 0, response.encoded_len())
+            let sizes = LoggedCallSizes {
+                request_bytes: saturating_i64(bytes),
+                ..self.call_sizes(saturating_i64(ops.len()), 0, response.encoded_len())
             };
             (sizes, loggable_txn(&request))
         });
     }
 
-    fn sizes(&self, request_count: i64, response_count: i64, response_bytes: usize) -> Sizes {
-        Sizes {
+    fn call_sizes(
+        &self,
+        request_count: i64,
+        response_count: i64,
+        response_bytes: usize,
+    ) -> LoggedCallSizes {
+        LoggedCallSizes {
             request_count,
-            request_bytes: number(self.message.len()),
+            request_bytes: saturating_i64(self.message.len()),
             response_count,
-            response_bytes: number(response_bytes),
+            response_bytes: saturating_i64(response_bytes),
         }
     }
 
-    fn log(&self, call: DirectMethod, sizes_and_content: impl FnOnce() -> (Sizes, String)) {
+    fn log_request_stats(
+        &self,
+        call: DirectMethod,
+        sizes_and_content: impl FnOnce() -> (LoggedCallSizes, String),
+    ) {
         let took = self.took;
-        if is_logged(self.member, took) {
+        if should_log_call(self.member, took) {
             let (sizes, content) = sizes_and_content();
-            self.start.write(self.member, call.path(), took, (sizes, content.as_str()), || {
-                self.tally.names()
-            });
+            self.start.log_request_stats(
+                self.member,
+                call.path(),
+                took,
+                (sizes, content.as_str()),
+                || self.tally.slow_call_labels(),
+            );
         }
     }
 
-    fn log_slow(&self, prefix: &str, request: impl Fn() -> String, response: impl Fn() -> String) {
+    fn log_slow_read(
+        &self,
+        prefix: &str,
+        request: impl Fn() -> String,
+        response: impl Fn() -> String,
+    ) {
         let (took, expected) = (self.took, self.member.options.slow_apply);
         if took <= expected {
             return;
         }
         self.member.replica.counters().slow_applies.inc();
-        let Some(unlogged) = self.member.slow_lines.admit(Instant::now()) else { return };
-        let SlowCallLabels { prefix: key_prefix, client, busiest } = self.tally.names();
+        let Some(unlogged) = self.member.slow_lines.try_admit_warning(Instant::now()) else {
+            return;
+        };
+        let SlowCallLabels { prefix: key_prefix, client, busiest } = self.tally.slow_call_labels();
         tracing::warn!(
             took = format!("{took:?}"),
             "expected-duration" = format!("{expected:?}"),
@@ -240,28 +267,29 @@ impl RequestLog<'_> {
     }
 }
 
-fn number(size: usize) -> i64 {
+fn saturating_i64(size: usize) -> i64 {
     i64::try_from(size).unwrap_or(i64::MAX)
 }
 
 fn loggable_put(put: &pb::PutRequest) -> String {
-    let mut text = format!("key:{:?} value_size:{} ", printable(&put.key), put.value.len());
+    let mut text =
+        format!("key:{:?} value_size:{} ", printable_key_prefix(&put.key), put.value.len());
     if put.lease != 0 {
         write!(text, "lease:{} ", put.lease).expect("memory takes any text");
     }
     text
 }
 
-fn loggable_span(key: &[u8], end: &[u8]) -> String {
-    let mut text = format!("key:{:?}", printable(key));
+fn loggable_key_range(key: &[u8], end: &[u8]) -> String {
+    let mut text = format!("key:{:?}", printable_key_prefix(key));
     if !end.is_empty() {
-        write!(text, " range_end:{:?}", printable(end)).expect("memory takes any text");
+        write!(text, " range_end:{:?}", printable_key_prefix(end)).expect("memory takes any text");
     }
     text
 }
 
 fn loggable_range(range: &pb::RangeRequest) -> String {
-    let mut text = loggable_span(&range.key, &range.range_end);
+    let mut text = loggable_key_range(&range.key, &range.range_end);
     for (name, number) in [("limit", range.limit), ("revision", range.revision)] {
         if number != 0 {
             write!(text, " {name}:{number}").expect("memory takes any text");
@@ -282,7 +310,7 @@ fn loggable_range(range: &pb::RangeRequest) -> String {
 fn loggable_txn(txn: &pb::TxnRequest) -> String {
     let mut text = String::new();
     for compare in &txn.compare {
-        let span = loggable_span(&compare.key, &compare.range_end);
+        let span = loggable_key_range(&compare.key, &compare.range_end);
         write!(text, "compare:<{span}> ").expect("memory takes any text");
     }
     for (name, ops) in [("success", &txn.success), ("failure", &txn.failure)] {
@@ -293,14 +321,14 @@ fn loggable_txn(txn: &pb::TxnRequest) -> String {
                 }
                 Some(Op::RequestPut(put)) => format!("request_put:<{}>", loggable_put(put)),
                 Some(Op::RequestDeleteRange(delete)) => {
-                    let span = loggable_span(&delete.key, &delete.range_end);
+                    let span = loggable_key_range(&delete.key, &delete.range_end);
                     format!("request_delete_range:<{span}>")
                 }
                 Some(Op::RequestTxn(inner)) => format!("request_txn:<{}>", inner.encoded_len()),
                 None => String::new(),
             };
             write!(text, "{name}:<{op}> ").expect("memory takes any text");
-            if text.len() > CONTENT_BYTES_MAX {
+            if text.len() > LOGGED_CONTENT_BYTES_MAX {
                 return text + "...";
             }
         }
@@ -308,9 +336,9 @@ fn loggable_txn(txn: &pb::TxnRequest) -> String {
     text
 }
 
-/// Returns up to `CONTENT_BYTES_MAX` bytes of a key as text for the log.
-fn printable(key: &[u8]) -> String {
-    let cut = &key[..key.len().min(CONTENT_BYTES_MAX)];
+/// Returns up to `LOGGED_CONTENT_BYTES_MAX` bytes of a key as text for the log.
+fn printable_key_prefix(key: &[u8]) -> String {
+    let cut = &key[..key.len().min(LOGGED_CONTENT_BYTES_MAX)];
     String::from_utf8_lossy(cut).into_owned()
 }
 
@@ -345,6 +373,6 @@ mod tests {
         assert!(
             text.starts_with("compare:<key:\"c\"> success:<request_put:<key:\"a\" value_size:6")
         );
-        assert!(!text.contains("secret") && text.len() < 2 * CONTENT_BYTES_MAX, "{text}");
+        assert!(!text.contains("secret") && text.len() < 2 * LOGGED_CONTENT_BYTES_MAX, "{text}");
     }
 }

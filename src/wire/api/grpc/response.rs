@@ -15,8 +15,10 @@ use prost::Message;
 use tonic::{Code, Status};
 
 use crate::api::memory::budget::{BudgetShare, ResponseBudget};
-use crate::api::memory::chunks::{ChunkedEncoder, ENCODE_BATCH_BYTES, begin_grpc_message, encode};
-use crate::api::services::encoded::{self, Chunks};
+use crate::api::memory::chunks::{
+    ChunkedEncoder, ENCODE_BATCH_BYTES, begin_grpc_message, encode_grpc_message,
+};
+use crate::api::services::encoded::{self, EncodedChunkStream};
 use crate::api::services::listing::RowStream;
 use crate::api::status;
 use kat_core::store::RangeRows;
@@ -25,8 +27,10 @@ use kat_proto::etcdserverpb::response_op::Response as Reply;
 
 /// Converts a tonic service's response. If the service encodes its messages itself, they become the
 /// body.
-pub(crate) fn of_tonic(mut response: http::Response<tonic::body::Body>) -> http::Response<Body> {
-    let own = encoded::take(response.extensions_mut());
+pub(crate) fn from_tonic_response(
+    mut response: http::Response<tonic::body::Body>,
+) -> http::Response<Body> {
+    let own = encoded::take_encoded_chunks(response.extensions_mut());
     response.map(|body| own.map_or(Body::Other(body), Body::Chunks))
 }
 
@@ -36,7 +40,7 @@ pub(crate) enum Body {
     /// One encoded message, followed by the trailers for success.
     Message(Bytes),
     /// Chunks that are read or encoded while they are sent, followed by trailers with the status.
-    Chunks(Chunks),
+    Chunks(EncodedChunkStream),
     /// The trailers for success.
     Success,
     /// The body has ended.
@@ -66,7 +70,7 @@ impl HttpBody for Body {
                 Poll::Ready(Some(Ok(piece))) => Poll::Ready(Some(Ok(Frame::data(piece)))),
                 Poll::Ready(Some(Err(lost))) => {
                     *this = Body::End;
-                    Poll::Ready(Some(status::trailers(&lost)))
+                    Poll::Ready(Some(status::trailers_frame(&lost)))
                 }
                 Poll::Ready(None) => {
                     *this = Body::Success;
@@ -104,20 +108,21 @@ impl HttpBody for Body {
 }
 
 /// Builds a successful gRPC response with one uncompressed message.
-pub(crate) fn respond(message: &impl Message) -> http::Response<Body> {
-    encode(message, false).map_or_else(Status::into_http, |it| with_body(Body::Message(it)))
+pub(crate) fn message_response(message: &impl Message) -> http::Response<Body> {
+    encode_grpc_message(message, false)
+        .map_or_else(Status::into_http, |it| grpc_response_with_body(Body::Message(it)))
 }
 
 /// Builds the response for a message. If there is a budget, a large message first reserves its
 /// memory from it.
-async fn respond_counted(
+async fn respond_within_budget(
     message: &impl Message,
     budget: Option<&ResponseBudget>,
     share: Option<BudgetShare>,
 ) -> http::Response<Body> {
-    let Some(budget) = budget else { return respond(message) };
+    let Some(budget) = budget else { return message_response(message) };
     let share = budget.reserve_unless_held(share, message.encoded_len()).await;
-    send_with_share(respond(message), share)
+    attach_budget_share(message_response(message), share)
 }
 
 /// Builds a response with lists of keys. A large response is encoded chunk by chunk, so that its
@@ -130,7 +135,7 @@ pub(crate) async fn respond_chunked<M: Message>(
 ) -> http::Response<Body> {
     let bytes = message.encoded_len();
     if bytes <= ENCODE_BATCH_BYTES {
-        return respond_counted(&message, budget, share).await;
+        return respond_within_budget(&message, budget, share).await;
     }
     let mut pieces = match ChunkedEncoder::new(kind(message), bytes) {
         Ok(pieces) => Box::new(pieces),
@@ -139,21 +144,23 @@ pub(crate) async fn respond_chunked<M: Message>(
     if let Some(budget) = budget
         && let Some(share) = budget.reserve_unless_held(share, bytes).await
     {
-        return with_body(Body::Chunks(share.send(pieces).into_stream().boxed()));
+        return grpc_response_with_body(Body::Chunks(
+            share.into_response(pieces).into_stream().boxed(),
+        ));
     }
     let next = move || (!pieces.is_done()).then(|| Ok(pieces.next_chunk()));
-    with_body(Body::Chunks(stream::iter(std::iter::from_fn(next)).boxed()))
+    grpc_response_with_body(Body::Chunks(stream::iter(std::iter::from_fn(next)).boxed()))
 }
 
 /// Attaches a memory reservation to a response, which holds it until the client has read the
 /// message. Without a `share`, returns the response unchanged.
-pub(crate) fn send_with_share(
+pub(crate) fn attach_budget_share(
     response: http::Response<Body>,
     share: Option<BudgetShare>,
 ) -> http::Response<Body> {
     let Some(share) = share else { return response };
     response.map(|body| match body {
-        Body::Message(message) => Body::Chunks(share.send(message).into_stream().boxed()),
+        Body::Message(message) => Body::Chunks(share.into_response(message).into_stream().boxed()),
         other => other,
     })
 }
@@ -180,7 +187,7 @@ pub(crate) async fn collect(mut body: Body) -> Result<Bytes, Status> {
 
 /// Builds a range response whose rows are read from the store while they are sent. `frame` is the
 /// response without its keys.
-pub(crate) fn respond_rows(
+pub(crate) fn stream_range_response(
     frame: &RangeResponse,
     rows: RowStream<RangeRows>,
     on_chunk: impl Fn() + Send + 'static,
@@ -197,14 +204,14 @@ pub(crate) fn respond_rows(
     head.encode(&mut buffer).expect("the buffer grows");
     let [head, tail] =
         [buffer.freeze(), tail.encode_to_vec().into()].map(|it| stream::iter([Ok(it)]));
-    let chunks = head.chain(rows.chunks().inspect(move |_| on_chunk())).chain(tail);
+    let chunks = head.chain(rows.into_chunks().inspect(move |_| on_chunk())).chain(tail);
     // An empty frame would only count against a limit of the client's HTTP/2.
     let has_bytes =
         |chunk: &Result<Bytes, _>| std::future::ready(!chunk.as_ref().is_ok_and(Bytes::is_empty));
-    with_body(Body::Chunks(chunks.filter(has_bytes).boxed()))
+    grpc_response_with_body(Body::Chunks(chunks.filter(has_bytes).boxed()))
 }
 
-fn with_body(body: Body) -> http::Response<Body> {
+fn grpc_response_with_body(body: Body) -> http::Response<Body> {
     let mut response = http::Response::new(body);
     let grpc = HeaderValue::from_static("application/grpc");
     response.headers_mut().insert(CONTENT_TYPE, grpc);
@@ -216,7 +223,7 @@ mod tests {
     use bytes::BytesMut;
 
     use super::*;
-    use crate::api::memory::chunks::PREFIX_BYTES;
+    use crate::api::memory::chunks::GRPC_PREFIX_BYTES;
     use kat_proto::etcdserverpb::{PutRequest, ResponseHeader};
     use kat_proto::mvccpb::KeyValue;
 
@@ -231,9 +238,9 @@ mod tests {
     #[test]
     fn a_response_is_a_message_and_then_success() {
         let put = PutRequest { key: "a".into(), value: "b".into(), ..Default::default() };
-        let mut body = respond(&put).into_body();
+        let mut body = message_response(&put).into_body();
         let message = next(&mut body).unwrap().into_data().unwrap();
-        assert_eq!(PutRequest::decode(&message[PREFIX_BYTES..]).unwrap(), put);
+        assert_eq!(PutRequest::decode(&message[GRPC_PREFIX_BYTES..]).unwrap(), put);
         let trailers = next(&mut body).unwrap().into_trailers().unwrap();
         assert_eq!(trailers["grpc-status"], "0");
         assert!(next(&mut body).is_none());
@@ -276,10 +283,12 @@ mod tests {
         let budget = ResponseBudget::new(1 << 20);
         let value = vec![7; 700 << 10].into();
         let put = PutRequest { value, ..Default::default() };
-        let mut body = respond_counted(&put, Some(&budget), None).await.into_body();
+        let mut body = respond_within_budget(&put, Some(&budget), None).await.into_body();
         assert!(next(&mut body).unwrap().is_data());
         // A minute is longer than any client may take.
-        budget.reclaim(std::time::Instant::now() + std::time::Duration::from_secs(60));
+        budget.reclaim_from_slow_clients(
+            std::time::Instant::now() + std::time::Duration::from_secs(60),
+        );
         let trailers = next(&mut body).unwrap().into_trailers().unwrap();
         let status = Status::from_header_map(&trailers).unwrap();
         assert_eq!(status.message(), "etcdserver: too many requests");
@@ -289,11 +298,13 @@ mod tests {
     #[tokio::test]
     async fn the_message_of_a_body_is_collected() {
         let put = PutRequest { key: "a".into(), ..Default::default() };
-        let message = collect(respond(&put).into_body()).await.unwrap();
-        assert_eq!(PutRequest::decode(&message[PREFIX_BYTES..]).unwrap(), put);
+        let message = collect(message_response(&put).into_body()).await.unwrap();
+        assert_eq!(PutRequest::decode(&message[GRPC_PREFIX_BYTES..]).unwrap(), put);
         let budget = ResponseBudget::new(1 << 20);
-        let lost = budget.reserve(1).await.send(message);
-        budget.reclaim(std::time::Instant::now() + std::time::Duration::from_secs(60));
+        let lost = budget.reserve(1).await.into_response(message);
+        budget.reclaim_from_slow_clients(
+            std::time::Instant::now() + std::time::Duration::from_secs(60),
+        );
         let refused = collect(Body::Chunks(lost.into_stream().boxed())).await.unwrap_err();
         assert_eq!(refused.message(), "etcdserver: too many requests");
     }

@@ -15,7 +15,7 @@ use crate::api::grpc::response::Body;
 use crate::api::load::tally::SharedTally;
 use crate::api::member::Member;
 use crate::api::memory::intake::StreamMemory;
-use crate::api::methods::Kind;
+use crate::api::methods::StreamingKind;
 use crate::api::metrics::calls::MethodMetrics;
 use crate::api::status::{self, Refusal};
 
@@ -24,33 +24,33 @@ use crate::api::status::{self, Refusal};
 const LEADERLESS_TIMEOUTS_MAX: u32 = 3;
 
 /// The memory of an open stream, in bytes: its task, its buffer and its HTTP/2 state.
-pub(crate) const STREAM_BYTES: usize = 12 << 10;
+pub(crate) const STREAM_OVERHEAD_BYTES: usize = 12 << 10;
 
 /// Tracks an open call for the metrics. A call that is dropped before `end` counts as cancelled.
-pub(crate) struct OpenCall {
+pub(crate) struct CallMetricsGuard {
     pub(crate) call: Arc<MethodMetrics>,
     is_ended: bool,
     /// The call's start time, if the duration of calls is measured.
     began: Option<Instant>,
 }
 
-impl OpenCall {
+impl CallMetricsGuard {
     /// Begins to count a call.
-    pub(crate) fn new(call: Arc<MethodMetrics>) -> OpenCall {
+    pub(crate) fn new(call: Arc<MethodMetrics>) -> CallMetricsGuard {
         let began = call.measures_open_time().then(Instant::now);
-        OpenCall { call, is_ended: false, began }
+        CallMetricsGuard { call, is_ended: false, began }
     }
 
     /// Counts the end of the call, with its status code.
-    pub(crate) fn end(mut self, code: Code) {
+    pub(crate) fn end_with_code(mut self, code: Code) {
         self.is_ended = true;
-        self.count(code);
+        self.record_end_metrics(code);
     }
 
-    fn count(&self, code: Code) {
+    fn record_end_metrics(&self, code: Code) {
         self.call.count_ended(code);
         // As in etcd, an error counts as a message.
-        if self.call.method.kind == Kind::Unary {
+        if self.call.method.kind == StreamingKind::Unary {
             self.call.sent.inc();
         }
         if let Some(began) = self.began {
@@ -59,24 +59,24 @@ impl OpenCall {
     }
 
     /// Ends the call with an error, and returns the error response.
-    pub(crate) fn refuse(self, refusal: Refusal) -> http::Response<Body> {
+    pub(crate) fn end_with_error(self, refusal: Refusal) -> http::Response<Body> {
         let status = Status::from(refusal);
-        self.end(status.code());
+        self.end_with_code(status.code());
         status.into_http()
     }
 }
 
-impl Drop for OpenCall {
+impl Drop for CallMetricsGuard {
     fn drop(&mut self) {
         if !self.is_ended {
-            self.count(Code::Cancelled);
+            self.record_end_metrics(Code::Cancelled);
         }
     }
 }
 
 /// Waits until a stream must end, and returns the reason: the server stops, the client's deadline
 /// has passed, or there is no raft leader and the client set `hasleader`.
-pub(crate) async fn end_of_stream(
+pub(crate) async fn await_stream_termination(
     member: Arc<Member>,
     stop: CancellationToken,
     deadline: Option<Instant>,
@@ -113,7 +113,7 @@ pub(crate) async fn end_of_stream(
 pub(crate) struct StreamBody {
     body: Body,
     end: Option<Pin<Box<dyn Future<Output = Refusal> + Send>>>,
-    open: Option<OpenCall>,
+    open: Option<CallMetricsGuard>,
     /// The maximum size of a request message, in bytes.
     bytes_max: usize,
     tally: SharedTally,
@@ -128,29 +128,30 @@ impl StreamBody {
     pub(crate) fn new(
         body: Body,
         end: impl Future<Output = Refusal> + Send + 'static,
-        open: OpenCall,
+        open: CallMetricsGuard,
         bytes_max: usize,
     ) -> StreamBody {
-        let counts_messages = open.call.method.kind == Kind::ServerStream;
+        let counts_messages = open.call.method.kind == StreamingKind::ServerStream;
         let (open, (tally, kept)) = (Some(open), Default::default());
         StreamBody { body, end: Some(Box::pin(end)), open, bytes_max, tally, counts_messages, kept }
     }
 
     /// Records the call in the load statistics now, and its messages as they are sent. `kept` is
     /// the stream's memory reservation, which the body holds until it is dropped.
-    pub(crate) fn counted(mut self, tally: SharedTally, kept: StreamMemory) -> StreamBody {
-        tally.with(|tally| tally.finish(0));
+    pub(crate) fn with_accounting(mut self, tally: SharedTally, kept: StreamMemory) -> StreamBody {
+        tally.with_locked(|tally| tally.record_completion(0));
         (self.tally, self.kept) = (tally, kept);
         self
     }
 
-    fn on_data(&mut self, bytes: usize) -> Result<(), Status> {
+    fn account_sent_data(&mut self, bytes: usize) -> Result<(), Status> {
         if self.counts_messages {
-            self.tally.count_sent(bytes);
+            self.tally.count_sent_bytes(bytes);
         }
         // tonic keeps a buffer for the longest message that it has encoded.
         // Snapshots are few, and never refused.
-        let is_snapshot = |open: &OpenCall| open.call.method.names().1 == "Snapshot";
+        let is_snapshot =
+            |open: &CallMetricsGuard| open.call.method.service_and_method_names().1 == "Snapshot";
         let is_kept =
             matches!(self.body, Body::Other(_)) && !self.open.as_ref().is_some_and(is_snapshot);
         self.kept.grow_to(if is_kept { bytes } else { 0 })
@@ -158,16 +159,16 @@ impl StreamBody {
 
     /// Ends the stream with an error. The service's body is dropped now, not when the client has
     /// read the trailers.
-    fn fail(&mut self, status: &Status) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        self.close(status.code());
+    fn end_with_error(&mut self, status: &Status) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        self.record_call_end(status.code());
         self.body = Body::End;
-        Poll::Ready(Some(status::trailers(status)))
+        Poll::Ready(Some(status::trailers_frame(status)))
     }
 
-    fn close(&mut self, code: Code) {
+    fn record_call_end(&mut self, code: Code) {
         self.end = None;
         if let Some(open) = self.open.take() {
-            open.end(code);
+            open.end_with_code(code);
         }
     }
 }
@@ -175,7 +176,7 @@ impl StreamBody {
 impl Drop for StreamBody {
     fn drop(&mut self) {
         self.body = Body::End;
-        self.tally.count_uncharged();
+        self.tally.record_unattributed_cpu();
     }
 }
 
@@ -193,9 +194,10 @@ impl HttpBody for StreamBody {
         if let Poll::Ready(mut frame) = Pin::new(&mut self.body).poll_frame(cx) {
             match &mut frame {
                 Some(Ok(frame)) => {
-                    if let Some(Err(status)) = frame.data_ref().map(|data| self.on_data(data.len()))
+                    if let Some(Err(status)) =
+                        frame.data_ref().map(|data| self.account_sent_data(data.len()))
                     {
-                        return self.fail(&status);
+                        return self.end_with_error(&status);
                     }
                     if let Some(trailers) = frame.trailers_mut() {
                         let ended = Status::from_header_map(trailers);
@@ -203,24 +205,25 @@ impl HttpBody for StreamBody {
                         match ended {
                             Some(status) => {
                                 // The service may have passed on an error of tonic's decoder.
-                                let kind = Kind::BidiStream;
-                                let status = status::from_decoder(status, kind, self.bytes_max);
-                                self.close(status.code());
-                                return Poll::Ready(Some(status::trailers(&status)));
+                                let kind = StreamingKind::BidiStream;
+                                let status =
+                                    status::translate_decoder_error(status, kind, self.bytes_max);
+                                self.record_call_end(status.code());
+                                return Poll::Ready(Some(status::trailers_frame(&status)));
                             }
-                            None => self.close(Code::Ok),
+                            None => self.record_call_end(Code::Ok),
                         }
                     }
                 }
-                Some(Err(status)) => self.close(status.code()),
-                None => self.close(Code::Ok),
+                Some(Err(status)) => self.record_call_end(status.code()),
+                None => self.record_call_end(Code::Ok),
             }
             return Poll::Ready(frame);
         }
-        self.tally.count_uncharged();
+        self.tally.record_unattributed_cpu();
         let Some(end) = &mut self.end else { return Poll::Pending };
         let Poll::Ready(refusal) = end.as_mut().poll(cx) else { return Poll::Pending };
-        self.fail(&refusal.into())
+        self.end_with_error(&refusal.into())
     }
 
     fn is_end_stream(&self) -> bool {
@@ -247,7 +250,7 @@ mod tests {
                 None => std::future::pending().await,
             }
         };
-        let open = OpenCall::new(call);
+        let open = CallMetricsGuard::new(call);
         StreamBody::new(body, end, open, 100)
     }
 

@@ -5,15 +5,15 @@
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 
-static STATUS: HeaderName = HeaderName::from_static("grpc-status");
-static MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
+static GRPC_STATUS_HEADER: HeaderName = HeaderName::from_static("grpc-status");
+static GRPC_MESSAGE_HEADER: HeaderName = HeaderName::from_static("grpc-message");
 
 /// Rewrites `grpc-message` to etcd's form, if the headers or trailers have a `grpc-status`.
-pub(crate) fn match_etcd(headers: &mut HeaderMap) {
-    if !headers.contains_key(&STATUS) {
+pub(crate) fn reencode_grpc_message(headers: &mut HeaderMap) {
+    if !headers.contains_key(&GRPC_STATUS_HEADER) {
         return;
     }
-    let message = headers.entry(&MESSAGE).or_insert(HeaderValue::from_static(""));
+    let message = headers.entry(&GRPC_MESSAGE_HEADER).or_insert(HeaderValue::from_static(""));
     if !message.as_bytes().contains(&b'%') {
         return;
     }
@@ -40,8 +40,8 @@ mod tests {
     fn only_the_percent_sign_and_unprintable_bytes_stay_escaped() {
         let (text, mut headers) = ("a \"b\" <{?}> 5%20 ü\n", HeaderMap::new());
         Status::unknown(text).add_header(&mut headers).unwrap();
-        match_etcd(&mut headers);
-        assert_eq!(headers[&MESSAGE], "a \"b\" <{?}> 5%2520 %C3%BC%0A");
+        reencode_grpc_message(&mut headers);
+        assert_eq!(headers[&GRPC_MESSAGE_HEADER], "a \"b\" <{?}> 5%2520 %C3%BC%0A");
         assert_eq!(Status::from_header_map(&headers).unwrap().message(), text);
     }
 }

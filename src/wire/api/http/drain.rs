@@ -16,10 +16,10 @@ use tokio::runtime::Handle;
 use crate::api::grpc::inbound::InboundBody;
 
 /// The maximum number of bytes that are drained from a refused request's body.
-const BYTES_MAX: usize = 8 << 20;
+const DRAINED_BYTES_MAX: usize = 8 << 20;
 
 /// How long a client may take to send the rest of a refused request's body.
-const TIMEOUT: Duration = Duration::from_secs(2);
+const BODY_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A request body whose unread rest is drained when the body is dropped.
 pub(crate) struct DrainingBody(Option<InboundBody>);
@@ -27,7 +27,9 @@ pub(crate) struct DrainingBody(Option<InboundBody>);
 impl DrainingBody {
     /// Wraps a request's body so that its unread rest is drained on drop. A body with an `Expect`
     /// header is not drained, because the client does not send it unasked.
-    pub(crate) fn take(request: http::Request<InboundBody>) -> http::Request<axum::body::Body> {
+    pub(crate) fn wrap_request(
+        request: http::Request<InboundBody>,
+    ) -> http::Request<axum::body::Body> {
         let is_withheld = request.headers().contains_key(http::header::EXPECT);
         request.map(|body| {
             if is_withheld || body.is_end_stream() {
@@ -68,14 +70,14 @@ impl Drop for DrainingBody {
     fn drop(&mut self) {
         let Some(body) = self.0.take().filter(|body| !body.is_end_stream()) else { return };
         if let Ok(runtime) = Handle::try_current() {
-            runtime.spawn(tokio::time::timeout(TIMEOUT, drain(body)));
+            runtime.spawn(tokio::time::timeout(BODY_DRAIN_TIMEOUT, drain_body(body)));
         }
     }
 }
 
 /// Reads a body and drops it.
-async fn drain(mut body: InboundBody) {
-    let mut left = BYTES_MAX;
+async fn drain_body(mut body: InboundBody) {
+    let mut left = DRAINED_BYTES_MAX;
     while let Some(Ok(frame)) = std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await
     {
         let Some(rest) = left.checked_sub(frame.data_ref().map_or(0, Bytes::len)) else { return };

@@ -15,24 +15,27 @@ use axum::response::Response;
 use http::header::{HOST, HeaderName, HeaderValue, ORIGIN};
 use http::{HeaderMap, Method, StatusCode};
 
-use crate::api::access::{BrowserAccess, FOREIGN_ORIGIN_ERROR, without_port};
+use crate::api::access::{BrowserAccess, FOREIGN_ORIGIN_ERROR, host_without_port};
 use crate::api::member::Member;
-use crate::net::respond::refuse;
+use crate::net::respond::error_response;
 
 /// The axum state extractor for the member whose routes are served.
 pub(crate) type MemberExtractor = State<Arc<Member>>;
 
 /// Returns the error response if a web page on another host may have sent the request; otherwise
 /// `None`.
-fn refusal(access: &BrowserAccess, request: &Request) -> Option<Response> {
+fn host_or_origin_refusal(access: &BrowserAccess, request: &Request) -> Option<Response> {
     let headers = request.headers();
     // With two `Host` headers, a proxy in front of this server may have checked the other one.
     if headers.get_all(HOST).iter().nth(1).is_some() {
-        return Some(refuse(StatusCode::BAD_REQUEST, "the request has more than one Host header"));
+        return Some(error_response(
+            StatusCode::BAD_REQUEST,
+            "the request has more than one Host header",
+        ));
     }
-    let host = host(headers);
+    let host = request_host(headers);
     let is_secured = request.extensions().get::<TlsRequestMarker>().is_some();
-    if !is_secured && !access.covers_host(host) {
+    if !is_secured && !access.allows_host(host) {
         tracing::warn!(host, "rejecting HTTP request to prevent DNS rebinding attacks");
         let served = match access {
             BrowserAccess::Local => "localhost, 127.0.0.1 and [::1] are served",
@@ -41,11 +44,11 @@ fn refusal(access: &BrowserAccess, request: &Request) -> Option<Response> {
             }
         };
         let text = format!("this server does not accept the host name {host:?}\n{served}");
-        return Some(refuse(StatusCode::MISDIRECTED_REQUEST, &text));
+        return Some(error_response(StatusCode::MISDIRECTED_REQUEST, &text));
     }
-    let origin = headers.get(ORIGIN).filter(|origin| !access.covers_origin(origin))?;
+    let origin = headers.get(ORIGIN).filter(|origin| !access.allows_origin(origin))?;
     tracing::warn!(?origin, "rejecting cross-origin HTTP request from another host");
-    Some(refuse(StatusCode::FORBIDDEN, FOREIGN_ORIGIN_ERROR))
+    Some(error_response(StatusCode::FORBIDDEN, FOREIGN_ORIGIN_ERROR))
 }
 
 /// A request extension that marks a request received over TLS. Its `Host` header needs no check: a
@@ -54,13 +57,13 @@ fn refusal(access: &BrowserAccess, request: &Request) -> Option<Response> {
 pub(crate) struct TlsRequestMarker;
 
 /// Middleware of the client port: checks a request's host and origin, and adds the CORS headers.
-pub(crate) async fn admit(
+pub(crate) async fn guard_client_request(
     State(member): MemberExtractor,
     request: Request,
     next: Next,
 ) -> Response {
     let web = &member.options.web;
-    if let Some(refused) = refusal(&web.access, &request) {
+    if let Some(refused) = host_or_origin_refusal(&web.access, &request) {
         return refused;
     }
     let origin = web.access.allow_origin_header(request.headers());
@@ -85,13 +88,13 @@ pub(crate) async fn admit(
 
 /// Middleware of the metrics listener: by default, checks a request's host and origin. If the etcd
 /// flags configure browser access, every request is served, as in etcd.
-pub(crate) async fn admit_probe(
+pub(crate) async fn guard_metrics_request(
     State(member): MemberExtractor,
     request: Request,
     next: Next,
 ) -> Response {
     let refused = match &member.options.web.access {
-        access @ BrowserAccess::Local => refusal(access, &request),
+        access @ BrowserAccess::Local => host_or_origin_refusal(access, &request),
         BrowserAccess::Listed { .. } => None,
     };
     match refused {
@@ -103,32 +106,33 @@ pub(crate) async fn admit_probe(
 /// Middleware of the peer port. Accepts a request without an `Origin` whose host is an IP address
 /// or in the member list. Any other request may come from a web page, and is checked as on the
 /// metrics listener.
-pub(crate) async fn admit_member(
+pub(crate) async fn guard_peer_request(
     State(member): MemberExtractor,
     request: Request,
     next: Next,
 ) -> Response {
     let headers = request.headers();
     let has_origin = headers.contains_key(ORIGIN);
-    let host = host(headers);
+    let host = request_host(headers);
     let is_address = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
     let is_listed = || {
         let members = member.reader().members();
         let mut urls = members.iter().flat_map(|member| &member.peer_ur_ls);
         // A member that joins a cluster has no list yet, and no data that a page could read.
         members.is_empty()
-            || urls.any(|url| url.rsplit('/').next().is_some_and(|at| without_port(at) == host))
+            || urls
+                .any(|url| url.rsplit('/').next().is_some_and(|at| host_without_port(at) == host))
     };
     if !has_origin && (is_address || is_listed()) {
         return next.run(request).await;
     }
-    admit_probe(State(member), request, next).await
+    guard_metrics_request(State(member), request, next).await
 }
 
 /// The host name of a request, without the port.
-fn host(headers: &HeaderMap) -> &str {
+fn request_host(headers: &HeaderMap) -> &str {
     let host = headers.get(HOST).and_then(|host| host.to_str().ok());
-    without_port(host.unwrap_or_default())
+    host_without_port(host.unwrap_or_default())
 }
 
 #[cfg(test)]
@@ -140,7 +144,7 @@ mod tests {
     fn a_host_is_known_without_its_port() {
         let read = |text: &'static str| {
             let headers = HeaderMap::from_iter([(HOST, HeaderValue::from_static(text))]);
-            host(&headers).to_owned()
+            request_host(&headers).to_owned()
         };
         for (text, name) in [
             ("a.b:80", "a.b"),
@@ -151,7 +155,7 @@ mod tests {
         ] {
             assert_eq!(read(text), name);
         }
-        assert_eq!(host(&HeaderMap::new()), "");
+        assert_eq!(request_host(&HeaderMap::new()), "");
     }
 
     fn ask(head: &[(HeaderName, &'static str)]) -> Request {
@@ -165,7 +169,8 @@ mod tests {
     #[test]
     fn only_local_hosts_and_origins_are_accepted_by_default() {
         let status = |head: &[_]| {
-            refusal(&BrowserAccess::default(), &ask(head)).map(|it| it.status().as_u16())
+            host_or_origin_refusal(&BrowserAccess::default(), &ask(head))
+                .map(|it| it.status().as_u16())
         };
         for host in ["localhost:2379", "LOCALHOST", "127.0.0.1:1", "127.0.0.1", "[::1]:1", "[::1]"]
         {
@@ -200,7 +205,10 @@ mod tests {
         let one = listed(AllowList::Only(vec!["http://a:1".to_owned()]));
         assert_eq!(reader(&one, "http://a:1").as_deref(), Some("http://a:1"));
         assert_eq!(reader(&one, "http://b:1"), None);
-        assert!(refusal(&one, &ask(&[(ORIGIN, "http://b:1")])).is_none(), "it is served");
+        assert!(
+            host_or_origin_refusal(&one, &ask(&[(ORIGIN, "http://b:1")])).is_none(),
+            "it is served"
+        );
         let local = "http://localhost:3000";
         assert_eq!(reader(&BrowserAccess::Local, local).as_deref(), Some(local));
         assert_eq!(BrowserAccess::Local.allow_origin_header(&HeaderMap::new()), None);

@@ -10,7 +10,9 @@ use tonic::Status;
 
 use super::guard::MemberExtractor;
 use crate::api::member::Member;
-use crate::net::respond::{PLAIN, not_allowed, not_found, refuse, respond};
+use crate::net::respond::{
+    PLAIN_CONTENT_TYPE, error_response, method_not_allowed, not_found, respond,
+};
 use kat_core::replica::Doubt;
 use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::MemberId;
@@ -20,55 +22,63 @@ use kat_proto::ids::MemberId;
 const DNS_RESOLUTION_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// The route `/health`: one result for all checks.
-pub(crate) async fn health(State(member): MemberExtractor, method: Method, uri: Uri) -> Response {
+pub(crate) async fn serve_health(
+    State(member): MemberExtractor,
+    method: Method,
+    uri: Uri,
+) -> Response {
     if method != Method::GET {
-        return not_allowed();
+        return method_not_allowed();
     }
-    let query = Query::of(&uri);
-    let problem = problem(&member, &query).await;
+    let query = QueryString::from_uri(&uri);
+    let problem = find_health_problem(&member, &query).await;
     let counts = &member.metrics;
     match problem {
         None => {
             counts.health_successes.inc();
-            respond(StatusCode::OK, PLAIN, r#"{"health":"true","reason":""}"#.to_owned())
+            respond(
+                StatusCode::OK,
+                PLAIN_CONTENT_TYPE,
+                r#"{"health":"true","reason":""}"#.to_owned(),
+            )
         }
         Some(reason) => {
             counts.health_failures.inc();
             // Reasons are plain text, for which Rust's quotes are JSON's.
             let body = format!(r#"{{"health":"false","reason":{reason:?}}}"#);
-            refuse(StatusCode::SERVICE_UNAVAILABLE, &body)
+            error_response(StatusCode::SERVICE_UNAVAILABLE, &body)
         }
     }
 }
 
-async fn problem(member: &Member, query: &Query<'_>) -> Option<String> {
+async fn find_health_problem(member: &Member, query: &QueryString<'_>) -> Option<String> {
     let alarms = member.reader().alarms();
     let raised = alarms.iter().find_map(|alarm| {
         let kind = pb::AlarmType::try_from(alarm.alarm).ok();
         let name = kind.map_or(alarm.alarm.to_string(), |kind| kind.as_str_name().to_owned());
         // An unknown alarm can be excluded by its number, and is reported as `UNKNOWN`.
         let reported = if kind.is_some() { name.clone() } else { "UNKNOWN".to_owned() };
-        (!query.has("exclude", &name)).then_some(reported)
+        (!query.has_pair("exclude", &name)).then_some(reported)
     });
     if let Some(alarm) = raised {
         return Some(format!("ALARM {alarm}"));
     }
-    let is_serializable = query.first("serializable") == Some("true");
+    let is_serializable = query.first_value("serializable") == Some("true");
     // The serializable form is a liveness probe, and the quorum may need a damaged member.
-    if !is_serializable && is_outvoted(member) {
+    if !is_serializable && store_differs_from_majority(member) {
         return Some("DAMAGE".to_owned());
     }
     if !is_serializable && member.replica.status().leader.is_none() {
         return Some("RAFT NO LEADER".to_owned());
     }
-    let read = read(member, is_serializable).await;
+    let read = probe_read(member, is_serializable).await;
     read.err().map(|error| format!("RANGE ERROR:{}", error.message()))
 }
 
 /// Whether clients should use another member, because this member's store differs from the
 /// majority's and would give wrong answers. A member with a damaged file gives no wrong answers,
 /// and stays ready.
-fn is_outvoted(member: &Member) -> bool {
+fn store_differs_from_majority(member: &Member) -> bool {
     member.replica.doubt() == Some(Doubt::Outvoted)
 }
 
@@ -80,12 +90,12 @@ fn is_outvoted(member: &Member) -> bool {
 /// - Without a raft stream from the leader, proposals are single HTTP requests, and are lost under
 ///   load. The pod does not wait for a leader whose peer URL has another form, which may be unable
 ///   to open the stream until the roll-out reaches it.
-fn check_reached(member: &Member) -> Result<(), String> {
+fn check_reachable_by_peers(member: &Member) -> Result<(), String> {
     let (peers, own) = (&member.peers, member.replica.identity().member);
     let Some(set) = peers.beacon().statefulset.get() else { return Ok(()) };
     let (members, leader) = (member.reader().members(), member.replica.status().leader);
     set.check_listed(own, &members).map_err(|wait| format!("{}; {}", wait.reason, wait.hint))?;
-    if peers.awaits_stock_stream(DNS_RESOLUTION_TIMEOUT) {
+    if peers.awaits_stream_from_etcd(DNS_RESOLUTION_TIMEOUT) {
         return Err("a member with stock etcd does not reach this pod yet".to_owned());
     }
     let is_pod = |id: &MemberId| {
@@ -99,7 +109,7 @@ fn check_reached(member: &Member) -> Result<(), String> {
 
 /// Probes the store by reading one key, which need not exist. Fails if the member is stuck (makes
 /// no progress), even though it could answer from memory.
-async fn read(member: &Member, is_serializable: bool) -> Result<(), Status> {
+async fn probe_read(member: &Member, is_serializable: bool) -> Result<(), Status> {
     if let Some(stall) = member.replica.stall() {
         return Err(Status::unavailable(format!("the member is stuck: {stall}")));
     }
@@ -119,83 +129,98 @@ async fn read(member: &Member, is_serializable: bool) -> Result<(), Status> {
 
 /// A named check of `/livez` or `/readyz`. The variants are in the order of the response.
 #[derive(Clone, Copy)]
-enum Check {
+enum HealthCheck {
     DataCorruption,
     SerializableRead,
     LinearizableRead,
     NonLearner,
 }
 
-const LIVEZ_CHECKS: &[Check] = &[Check::SerializableRead];
-const READYZ_CHECKS: &[Check] =
-    &[Check::DataCorruption, Check::SerializableRead, Check::LinearizableRead, Check::NonLearner];
+const LIVEZ_CHECKS: &[HealthCheck] = &[HealthCheck::SerializableRead];
+const READYZ_CHECKS: &[HealthCheck] = &[
+    HealthCheck::DataCorruption,
+    HealthCheck::SerializableRead,
+    HealthCheck::LinearizableRead,
+    HealthCheck::NonLearner,
+];
 
-impl Check {
+impl HealthCheck {
     fn name(self) -> &'static str {
         match self {
-            Check::DataCorruption => "data_corruption",
-            Check::SerializableRead => "serializable_read",
-            Check::LinearizableRead => "linearizable_read",
-            Check::NonLearner => "non_learner",
+            HealthCheck::DataCorruption => "data_corruption",
+            HealthCheck::SerializableRead => "serializable_read",
+            HealthCheck::LinearizableRead => "linearizable_read",
+            HealthCheck::NonLearner => "non_learner",
         }
     }
 
     async fn run(self, member: &Member) -> Result<(), String> {
         let reason = |error: Status| error.message().to_owned();
         match self {
-            Check::DataCorruption => {
-                if is_outvoted(member) {
+            HealthCheck::DataCorruption => {
+                if store_differs_from_majority(member) {
                     return Err("the member is damaged".to_owned());
                 }
                 let mut alarms = member.reader().alarms().into_iter();
                 let is_corrupt = alarms.any(|alarm| alarm.alarm() == pb::AlarmType::Corrupt);
                 if is_corrupt { Err("alarm activated: CORRUPT".to_owned()) } else { Ok(()) }
             }
-            Check::SerializableRead => read(member, true).await.map_err(reason),
-            Check::LinearizableRead => {
-                read(member, false).await.map_err(reason).and_then(|()| check_reached(member))
+            HealthCheck::SerializableRead => probe_read(member, true).await.map_err(reason),
+            HealthCheck::LinearizableRead => probe_read(member, false)
+                .await
+                .map_err(reason)
+                .and_then(|()| check_reachable_by_peers(member)),
+            HealthCheck::NonLearner if member.is_learner() => {
+                Err("not supported for learner".to_owned())
             }
-            Check::NonLearner if member.is_learner() => Err("not supported for learner".to_owned()),
-            Check::NonLearner => Ok(()),
+            HealthCheck::NonLearner => Ok(()),
         }
     }
 }
 
-pub(crate) async fn livez(State(member): MemberExtractor, method: Method, uri: Uri) -> Response {
-    run_all(&member, "livez", LIVEZ_CHECKS, &method, &Query::of(&uri)).await
+pub(crate) async fn serve_livez(
+    State(member): MemberExtractor,
+    method: Method,
+    uri: Uri,
+) -> Response {
+    run_all_checks(&member, "livez", LIVEZ_CHECKS, &method, &QueryString::from_uri(&uri)).await
 }
 
-pub(crate) async fn readyz(State(member): MemberExtractor, method: Method, uri: Uri) -> Response {
-    run_all(&member, "readyz", READYZ_CHECKS, &method, &Query::of(&uri)).await
+pub(crate) async fn serve_readyz(
+    State(member): MemberExtractor,
+    method: Method,
+    uri: Uri,
+) -> Response {
+    run_all_checks(&member, "readyz", READYZ_CHECKS, &method, &QueryString::from_uri(&uri)).await
 }
 
-pub(crate) async fn livez_check(
+pub(crate) async fn serve_livez_check(
     here: MemberExtractor,
     name: Path<String>,
     method: Method,
     uri: Uri,
 ) -> Response {
-    run_one(&here, "livez", LIVEZ_CHECKS, &name, &method, &uri).await
+    run_named_check(&here, "livez", LIVEZ_CHECKS, &name, &method, &uri).await
 }
 
-pub(crate) async fn readyz_check(
+pub(crate) async fn serve_readyz_check(
     here: MemberExtractor,
     name: Path<String>,
     method: Method,
     uri: Uri,
 ) -> Response {
-    run_one(&here, "readyz", READYZ_CHECKS, &name, &method, &uri).await
+    run_named_check(&here, "readyz", READYZ_CHECKS, &name, &method, &uri).await
 }
 
-async fn run_all(
+async fn run_all_checks(
     member: &Member,
     kind: &str,
-    checks: &[Check],
+    checks: &[HealthCheck],
     method: &Method,
-    query: &Query<'_>,
+    query: &QueryString<'_>,
 ) -> Response {
     let mut wanted = checks.to_vec();
-    wanted.retain(|check| !query.has("exclude", check.name()));
+    wanted.retain(|check| !query.has_pair("exclude", check.name()));
     let is_known = |name: &str| checks.iter().any(|check| check.name() == name);
     let excluded = query.pairs().filter(|(key, name)| *key == "exclude" && !name.is_empty());
     let unknown: Vec<_> = excluded.map(|(_, name)| name).filter(|name| !is_known(name)).collect();
@@ -203,32 +228,34 @@ async fn run_all(
         let missing = format!("\"{}\"", unknown.join("\",\""));
         tracing::warn!("missing-health-checks" = missing, "some health checks cannot be excluded");
     }
-    run(member, kind, wanted, method, query).await
+    run_checks(member, kind, wanted, method, query).await
 }
 
-async fn run_one(
+async fn run_named_check(
     member: &Member,
     kind: &str,
-    checks: &[Check],
+    checks: &[HealthCheck],
     name: &str,
     method: &Method,
     uri: &Uri,
 ) -> Response {
     match checks.iter().find(|check| check.name() == name) {
-        Some(check) => run(member, kind, vec![*check], method, &Query::of(uri)).await,
+        Some(check) => {
+            run_checks(member, kind, vec![*check], method, &QueryString::from_uri(uri)).await
+        }
         None => not_found(),
     }
 }
 
-async fn run(
+async fn run_checks(
     member: &Member,
     kind: &str,
-    checks: Vec<Check>,
+    checks: Vec<HealthCheck>,
     method: &Method,
-    query: &Query<'_>,
+    query: &QueryString<'_>,
 ) -> Response {
     if method != Method::GET {
-        return not_allowed();
+        return method_not_allowed();
     }
     let mut lines = String::new();
     let mut is_good = true;
@@ -251,32 +278,32 @@ async fn run(
         }
     }
     if !is_good {
-        return refuse(StatusCode::SERVICE_UNAVAILABLE, &lines);
+        return error_response(StatusCode::SERVICE_UNAVAILABLE, &lines);
     }
-    let reported = if query.first("verbose").is_some() { lines } else { String::new() };
-    let mut response = respond(StatusCode::OK, PLAIN, reported + "ok\n");
+    let reported = if query.first_value("verbose").is_some() { lines } else { String::new() };
+    let mut response = respond(StatusCode::OK, PLAIN_CONTENT_TYPE, reported + "ok\n");
     let nosniff = HeaderValue::from_static("nosniff");
     response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, nosniff);
     response
 }
 
 /// The query of a URI. The names and values that are used here need no decoding.
-struct Query<'a>(&'a str);
+struct QueryString<'a>(&'a str);
 
-impl<'a> Query<'a> {
-    fn of(uri: &'a Uri) -> Query<'a> {
-        Query(uri.query().unwrap_or(""))
+impl<'a> QueryString<'a> {
+    fn from_uri(uri: &'a Uri) -> QueryString<'a> {
+        QueryString(uri.query().unwrap_or(""))
     }
 
     fn pairs(&self) -> impl Iterator<Item = (&'a str, &'a str)> {
         self.0.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")))
     }
 
-    fn first(&self, name: &str) -> Option<&'a str> {
+    fn first_value(&self, name: &str) -> Option<&'a str> {
         self.pairs().find(|(key, _)| *key == name).map(|(_, value)| value)
     }
 
-    fn has(&self, name: &str, value: &str) -> bool {
+    fn has_pair(&self, name: &str, value: &str) -> bool {
         self.pairs().any(|pair| pair == (name, value))
     }
 }
@@ -288,10 +315,16 @@ mod tests {
     #[test]
     fn a_query_is_read_by_name_and_value() {
         let uri = Uri::from_static("/health?exclude=NOSPACE&exclude=CORRUPT&verbose");
-        let query = Query::of(&uri);
-        assert!(query.has("exclude", "NOSPACE") && query.has("exclude", "CORRUPT"));
-        assert!(!query.has("exclude", "NO") && !query.has("verbose", "1"));
-        assert_eq!((query.first("verbose"), query.first("serializable")), (Some(""), None));
-        assert_eq!(Query::of(&Uri::from_static("/health")).first("verbose"), None);
+        let query = QueryString::from_uri(&uri);
+        assert!(query.has_pair("exclude", "NOSPACE") && query.has_pair("exclude", "CORRUPT"));
+        assert!(!query.has_pair("exclude", "NO") && !query.has_pair("verbose", "1"));
+        assert_eq!(
+            (query.first_value("verbose"), query.first_value("serializable")),
+            (Some(""), None)
+        );
+        assert_eq!(
+            QueryString::from_uri(&Uri::from_static("/health")).first_value("verbose"),
+            None
+        );
     }
 }

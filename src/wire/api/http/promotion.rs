@@ -9,7 +9,7 @@ use super::guard::MemberExtractor;
 use crate::api::client::Credentials;
 use crate::api::services::cluster::ClusterService;
 use crate::api::status;
-use crate::net::respond::{JSON, refuse, respond};
+use crate::net::respond::{JSON_CONTENT_TYPE, error_response, respond};
 use crate::transport::encode_members;
 
 /// Promotes a learner, on behalf of the client whose token is in the headers.
@@ -19,17 +19,17 @@ pub(crate) async fn promote(
     headers: HeaderMap,
 ) -> Response {
     let Ok(id) = id.parse() else {
-        return refuse(StatusCode::NOT_FOUND, &format!("member {id} not found in cluster"));
+        return error_response(StatusCode::NOT_FOUND, &format!("member {id} not found in cluster"));
     };
-    let credentials = Credentials::read(&headers, &http::Extensions::new());
+    let credentials = Credentials::from_headers(&headers, &http::Extensions::new());
     match ClusterService::new(member).promote(&credentials, id).await {
-        Ok(members) => respond(StatusCode::OK, JSON, encode_members(&members)),
-        Err(why) => refuse(code(&why), why.message()),
+        Ok(members) => respond(StatusCode::OK, JSON_CONTENT_TYPE, encode_members(&members)),
+        Err(why) => error_response(failure_http_status(&why), why.message()),
     }
 }
 
 /// Maps a failed promotion to the HTTP status from which other members decide whether to retry.
-fn code(why: &Status) -> StatusCode {
+fn failure_http_status(why: &Status) -> StatusCode {
     let is = |refusal: status::Refusal| why.message() == refusal.text();
     if is(status::MEMBER_NOT_FOUND) {
         StatusCode::NOT_FOUND

@@ -1,5 +1,5 @@
-//! [`Routes`]: the requests that are not gRPC calls: `/version`, `/metrics`, the health routes
-//! and the JSON gateway.
+//! [`ClientHttpRoutes`]: the requests that are not gRPC calls: `/version`, `/metrics`, the health
+//! routes and the JSON gateway.
 
 use std::io::Write;
 use std::sync::Arc;
@@ -19,30 +19,31 @@ use tower::ServiceExt as _;
 use super::drain::DrainingBody;
 use super::guard::{self, MemberExtractor, TlsRequestMarker};
 use super::{health, promotion};
-use crate::api::client::{Audience, ClientInfo, Credentials};
+use crate::api::client::{ClientInfo, Credentials, ListenerAudience};
 use crate::api::gateway::{Gateway, websocket};
 use crate::api::grpc::inbound::InboundBody;
 use crate::api::grpc::response::Body as ResponseBody;
 use crate::api::member::Member;
 use crate::api::metrics::prefixes;
-use crate::net::respond::{not_allowed, not_found, refuse, respond};
+use crate::net::respond::{error_response, method_not_allowed, not_found, respond};
 use crate::transport::version_response;
 
 /// The error for a client of the gateway whose certificate names a user. The gateway makes
 /// the calls itself, so the certificate would have no effect.
-const NAME_IS_IGNORED: &str = "CommonName of client sending a request against gateway will be \
-                               ignored and not used as expected";
+const COMMON_NAME_IGNORED_ERROR: &str = "\
+    CommonName of client sending a request against gateway will be \
+    ignored and not used as expected";
 
 /// The routes on the client port.
-pub(crate) struct Routes {
+pub(crate) struct ClientHttpRoutes {
     router: Router,
     member: Arc<Member>,
 }
 
-impl Routes {
+impl ClientHttpRoutes {
     /// The routes of a member.
-    pub(crate) fn new(member: Arc<Member>) -> Routes {
-        Routes { router: client_router(Arc::clone(&member)), member }
+    pub(crate) fn new(member: Arc<Member>) -> ClientHttpRoutes {
+        ClientHttpRoutes { router: client_router(Arc::clone(&member)), member }
     }
 
     /// Responds to a request that is not a gRPC call.
@@ -52,20 +53,20 @@ impl Routes {
         gateway: &Gateway,
         client: &ClientInfo,
     ) -> http::Response<ResponseBody> {
-        if let Some(clean) = without_empty_parts(request.uri()) {
+        if let Some(clean) = without_empty_path_segments(request.uri()) {
             *request.uri_mut() = clean;
         }
         let path = request.uri().path();
         let is_for_gateway = path.starts_with("/v3/") || path.starts_with("/v3beta/");
         let has_name = client.common_name.as_ref().is_some_and(|name| !name.is_empty());
         if is_for_gateway && has_name && self.member.reader().is_auth_on() {
-            let refused = refuse(StatusCode::BAD_REQUEST, NAME_IS_IGNORED);
+            let refused = error_response(StatusCode::BAD_REQUEST, COMMON_NAME_IGNORED_ERROR);
             return refused.map(|body| ResponseBody::Other(tonic::body::Body::new(body)));
         }
-        let mut request = DrainingBody::take(request);
+        let mut request = DrainingBody::wrap_request(request);
         request.extensions_mut().insert(gateway.clone());
         if !is_for_gateway {
-            client.add_to(request.extensions_mut());
+            client.add_to_extensions(request.extensions_mut());
         }
         if client.is_secured {
             request.extensions_mut().insert(TlsRequestMarker);
@@ -77,7 +78,7 @@ impl Routes {
 
 /// Removes the empty segments from a URI's path; `None` if it has none. They occur when clients
 /// join `http://localhost:2379/` and `/version`.
-fn without_empty_parts(uri: &Uri) -> Option<Uri> {
+fn without_empty_path_segments(uri: &Uri) -> Option<Uri> {
     if !uri.path().contains("//") {
         return None;
     }
@@ -92,25 +93,27 @@ const METRICS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8; es
 /// All routes of the client port.
 fn client_router(member: Arc<Member>) -> Router {
     let web = member.options.web.clone();
-    let mut routes = routes().route("/version", any(version)).route("/debug/vars", any(variables));
+    let mut routes = health_and_metrics_routes()
+        .route("/version", any(serve_version))
+        .route("/debug/vars", any(serve_debug_vars));
     if web.has_gateway {
         for path in ["/v3/", "/v3/{*path}", "/v3beta/", "/v3beta/{*path}"] {
-            routes = routes.route(path, any(gateway));
+            routes = routes.route(path, any(serve_gateway));
         }
     }
     routes
         .fallback(async || not_found())
-        .layer(middleware::from_fn_with_state(Arc::clone(&member), guard::admit))
+        .layer(middleware::from_fn_with_state(Arc::clone(&member), guard::guard_client_request))
         .with_state(member)
 }
 
 /// Returns the router of the metrics listener, with the program's additional routes `more`.
 pub(crate) fn metrics_router(member: Arc<Member>, more: Router) -> Router {
-    routes()
+    health_and_metrics_routes()
         .with_state(Arc::clone(&member))
         .merge(more)
         .fallback(async || not_found())
-        .layer(middleware::from_fn_with_state(member, guard::admit_probe))
+        .layer(middleware::from_fn_with_state(member, guard::guard_metrics_request))
 }
 
 /// Returns the router of the peer port, with the program's additional routes `more`.
@@ -119,39 +122,39 @@ pub(crate) fn peer_router(member: Arc<Member>, more: Router) -> Router {
         .route("/members/promote/{id}", post(promotion::promote))
         .with_state(Arc::clone(&member));
     let routes = member.peers.peer_router().merge(promotion).merge(more);
-    let routes = member.peers.refuse_revoked(routes);
-    routes.layer(middleware::from_fn_with_state(member, guard::admit_member))
+    let routes = member.peers.reject_revoked_certificates(routes);
+    routes.layer(middleware::from_fn_with_state(member, guard::guard_peer_request))
 }
 
-fn routes() -> Router<Arc<Member>> {
+fn health_and_metrics_routes() -> Router<Arc<Member>> {
     Router::new()
-        .route("/health", any(health::health))
-        .route("/livez", any(health::livez))
-        .route("/livez/{check}", any(health::livez_check))
-        .route("/readyz", any(health::readyz))
-        .route("/readyz/{check}", any(health::readyz_check))
-        .route("/metrics", any(metrics))
+        .route("/health", any(health::serve_health))
+        .route("/livez", any(health::serve_livez))
+        .route("/livez/{check}", any(health::serve_livez_check))
+        .route("/readyz", any(health::serve_readyz))
+        .route("/readyz/{check}", any(health::serve_readyz_check))
+        .route("/metrics", any(serve_metrics))
 }
 
-async fn version(State(member): MemberExtractor, method: Method) -> Response {
+async fn serve_version(State(member): MemberExtractor, method: Method) -> Response {
     if method != Method::GET {
-        return not_allowed();
+        return method_not_allowed();
     }
     version_response(member.reader(), None)
 }
 
 /// Passes a request to the JSON gateway, over a WebSocket if the client asks for one.
-async fn gateway(Extension(gateway): Extension<Gateway>, request: Request) -> Response {
-    if websocket::is_requested(request.headers()) {
-        return websocket::open(gateway, request).await;
+async fn serve_gateway(Extension(gateway): Extension<Gateway>, request: Request) -> Response {
+    if websocket::is_upgrade_request(request.headers()) {
+        return websocket::upgrade_and_serve(gateway, request).await;
     }
     gateway.respond(request).await
 }
 
 /// The route `/debug/vars`: the state of the process, under the names of etcd's variables.
-async fn variables(State(member): MemberExtractor, method: Method) -> Response {
+async fn serve_debug_vars(State(member): MemberExtractor, method: Method) -> Response {
     if method != Method::GET {
-        return not_allowed();
+        return method_not_allowed();
     }
     let standing = member.replica.status();
     let hex = |id: u64| format!("{id:x}");
@@ -172,25 +175,28 @@ async fn variables(State(member): MemberExtractor, method: Method) -> Response {
     respond(StatusCode::OK, "application/json; charset=utf-8", body.to_string())
 }
 
-async fn metrics(State(member): MemberExtractor, request: Request) -> Response {
+async fn serve_metrics(State(member): MemberExtractor, request: Request) -> Response {
     // This route needs no login, but only an administrator may learn the names of keys.
-    let credentials = Credentials::read(request.headers(), request.extensions());
+    let credentials = Credentials::from_headers(request.headers(), request.extensions());
     // A listener for metrics may admit callers that no listener for clients does.
-    let is_client =
-        request.extensions().get::<Audience>().is_none_or(|it| *it <= *member.audience.lock());
-    let may_name = is_client && member.may_administer(&credentials).await.is_ok();
+    let is_client = request
+        .extensions()
+        .get::<ListenerAudience>()
+        .is_none_or(|it| *it <= *member.audience.lock());
+    let may_name = is_client && member.check_admin(&credentials).await.is_ok();
     let scrapes = &member.metrics.scrapes;
     scrapes.running.inc();
-    let mut families = member.peers.metrics();
+    let mut families = member.peers.gather_metrics();
     families.extend(prefixes::collect_prefix_metrics(member.reader(), may_name));
-    let text = member.metrics.text(&member.replica, &member.options, families);
+    let text = member.metrics.render_text(&member.replica, &member.options, families);
     scrapes.running.dec();
     scrapes.answered.inc();
     let accepted = request.headers().get(ACCEPT_ENCODING).and_then(|value| value.to_str().ok());
     if !accepted.is_some_and(accepts_gzip) {
         return respond(StatusCode::OK, METRICS_CONTENT_TYPE, text);
     }
-    let mut response = respond(StatusCode::OK, METRICS_CONTENT_TYPE, gzip(text.as_bytes()));
+    let mut response =
+        respond(StatusCode::OK, METRICS_CONTENT_TYPE, gzip_compress(text.as_bytes()));
     response.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     response
 }
@@ -204,7 +210,7 @@ fn accepts_gzip(accepted: &str) -> bool {
     })
 }
 
-fn gzip(bytes: &[u8]) -> Vec<u8> {
+fn gzip_compress(bytes: &[u8]) -> Vec<u8> {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
     encoder.write_all(bytes).and_then(|()| encoder.finish()).expect("a vector takes all")
 }
@@ -219,7 +225,8 @@ mod tests {
 
     #[test]
     fn empty_parts_of_a_path_are_ignored() {
-        let clean = |uri| without_empty_parts(&Uri::from_static(uri)).map(|uri| uri.to_string());
+        let clean =
+            |uri| without_empty_path_segments(&Uri::from_static(uri)).map(|uri| uri.to_string());
         assert_eq!(clean("//v3//kv/range?a=//b").as_deref(), Some("/v3/kv/range?a=//b"));
         assert_eq!(clean("/version?a=//b"), None);
         assert_eq!(clean("//"), None);
@@ -234,7 +241,7 @@ mod tests {
             assert!(!accepts_gzip(refused), "{refused}");
         }
         let mut text = String::new();
-        GzDecoder::new(&gzip(b"a 1\n")[..]).read_to_string(&mut text).unwrap();
+        GzDecoder::new(&gzip_compress(b"a 1\n")[..]).read_to_string(&mut text).unwrap();
         assert_eq!(text, "a 1\n");
     }
 }

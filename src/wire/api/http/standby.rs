@@ -12,9 +12,9 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderMap, StatusCode, Uri};
 use tonic::Status;
 
-use crate::api::grpc::metadata::is_grpc;
-use crate::net::respond::{PLAIN, refuse, respond};
-use crate::transport::UNDER_REPAIR;
+use crate::api::grpc::metadata::is_grpc_content_type;
+use crate::net::respond::{PLAIN_CONTENT_TYPE, error_response, respond};
+use crate::transport::UNDER_REPAIR_MESSAGE;
 use kat_core::refusals::NOT_SERVING_YET;
 use kat_upkeep::Beacon;
 
@@ -24,25 +24,35 @@ pub fn standby_routes(
     beacon: Arc<Beacon>,
     metrics: impl Fn() -> String + Clone + Send + Sync + 'static,
 ) -> Router {
-    let unavailable = |text: &str| refuse(StatusCode::SERVICE_UNAVAILABLE, text);
+    let unavailable = |text: &str| error_response(StatusCode::SERVICE_UNAVAILABLE, text);
     let live = || {
         get(async move |State(beacon): State<Arc<Beacon>>| match beacon.is_stuck() {
             true => unavailable("the repair is stuck"),
-            false => respond(StatusCode::OK, PLAIN, "ok\n"),
+            false => respond(StatusCode::OK, PLAIN_CONTENT_TYPE, "ok\n"),
         })
     };
-    let ready = || get(async move || unavailable(&format!("[-]repair failed: {UNDER_REPAIR}")));
+    let ready =
+        || get(async move || unavailable(&format!("[-]repair failed: {UNDER_REPAIR_MESSAGE}")));
     let health = async move |State(beacon): State<Arc<Beacon>>, uri: Uri| {
         // kubeadm used this query as its liveness probe before `/livez` existed.
         let mut query = uri.query().unwrap_or_default().split('&');
         if query.any(|it| it == "serializable=true") && !beacon.is_stuck() {
-            return respond(StatusCode::OK, PLAIN, r#"{"health":"true","reason":"REPAIR"}"#);
+            return respond(
+                StatusCode::OK,
+                PLAIN_CONTENT_TYPE,
+                r#"{"health":"true","reason":"REPAIR"}"#,
+            );
         }
         unavailable(r#"{"health":"false","reason":"REPAIR"}"#)
     };
     let fallback = async move |headers: HeaderMap| {
-        let is_call = headers.get(CONTENT_TYPE).is_some_and(|it| is_grpc(it.as_bytes()));
-        if is_call { Status::from(NOT_SERVING_YET).into_http() } else { unavailable(UNDER_REPAIR) }
+        let is_call =
+            headers.get(CONTENT_TYPE).is_some_and(|it| is_grpc_content_type(it.as_bytes()));
+        if is_call {
+            Status::from(NOT_SERVING_YET).into_http()
+        } else {
+            unavailable(UNDER_REPAIR_MESSAGE)
+        }
     };
     Router::new()
         .route("/livez", live())

@@ -20,18 +20,18 @@ use crate::api::listen::hpack;
 use crate::net::filter::Filter;
 
 /// The HTTP/2 preface.
-pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+pub(crate) const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// The size of an HTTP/2 frame header, in bytes: length, type, flags and stream ID.
 pub(crate) const FRAME_HEADER_BYTES: usize = 9;
 /// The frame type HEADERS, which begins a request, and its flags.
-const HEADERS: u8 = 1;
-const PADDED: u8 = 0x8;
-const WITH_PRIORITY: u8 = 0x20;
-const PRIORITY_BYTES: usize = 5;
+const HEADERS_FRAME_TYPE: u8 = 1;
+const PADDED_FLAG: u8 = 0x8;
+const PRIORITY_FLAG: u8 = 0x20;
+const PRIORITY_FIELD_BYTES: usize = 5;
 /// The maximum payload of a frame, in bytes; h2 refuses larger frames.
-const FRAME_BYTES_MAX: usize = 16_384;
+const FRAME_PAYLOAD_BYTES_MAX: usize = 16_384;
 /// The number of bytes that are read at a time while frames are being checked.
-const CHUNK_BYTES: usize = 4096;
+const READ_CHUNK_BYTES: usize = 4096;
 
 /// A connection filter that replaces invalid `:authority` values in HTTP/2 requests.
 pub(crate) struct AuthorityRewriter {
@@ -62,41 +62,41 @@ struct FrameChecker {
 }
 
 impl FrameChecker {
-    fn take(&mut self, bytes: &[u8]) {
+    fn push_received(&mut self, bytes: &[u8]) {
         self.received.extend_from_slice(bytes);
-        while !self.is_done && self.step() {}
+        while !self.is_done && self.check_next_frame() {}
         if self.is_done {
-            self.end();
+            self.stop_checking();
         }
     }
 
     /// Ends the checks.
-    fn end(&mut self) {
+    fn stop_checking(&mut self) {
         self.is_done = true;
         let rest = self.received.split();
         self.ready.extend_from_slice(&rest);
     }
 
-    fn pass(&mut self, bytes: usize) {
+    fn forward_unchanged(&mut self, bytes: usize) {
         let passed = self.received.split_to(bytes);
         self.ready.extend_from_slice(&passed);
     }
 
     /// Processes the preface or the next frame; returns whether the received bytes may hold another
     /// frame.
-    fn step(&mut self) -> bool {
+    fn check_next_frame(&mut self) -> bool {
         if !self.has_preface {
             return self.skip_preface();
         }
         if self.unchecked > 0 {
             let bytes = self.unchecked.min(self.received.len());
             self.unchecked -= bytes;
-            self.pass(bytes);
+            self.forward_unchanged(bytes);
             return self.unchecked == 0;
         }
         let Some(head) = self.received.first_chunk::<FRAME_HEADER_BYTES>() else { return false };
         let length = usize::from(head[0]) << 16 | usize::from(head[1]) << 8 | usize::from(head[2]);
-        if head[3] != HEADERS || length > FRAME_BYTES_MAX {
+        if head[3] != HEADERS_FRAME_TYPE || length > FRAME_PAYLOAD_BYTES_MAX {
             self.unchecked = FRAME_HEADER_BYTES + length;
             return true;
         }
@@ -111,18 +111,18 @@ impl FrameChecker {
             }
             None => {
                 self.is_done = !self.replaces;
-                self.pass(FRAME_HEADER_BYTES + length);
+                self.forward_unchanged(FRAME_HEADER_BYTES + length);
             }
         }
         true
     }
 
     fn skip_preface(&mut self) -> bool {
-        let bytes = PREFACE.len().min(self.received.len());
-        self.is_done = self.received[..bytes] != PREFACE[..bytes];
-        self.has_preface = !self.is_done && bytes == PREFACE.len();
+        let bytes = HTTP2_PREFACE.len().min(self.received.len());
+        self.is_done = self.received[..bytes] != HTTP2_PREFACE[..bytes];
+        self.has_preface = !self.is_done && bytes == HTTP2_PREFACE.len();
         if self.has_preface {
-            self.pass(bytes);
+            self.forward_unchanged(bytes);
         }
         self.has_preface
     }
@@ -132,20 +132,20 @@ impl FrameChecker {
 fn with_valid_authority(frame: &[u8]) -> Option<Vec<u8>> {
     let flags = frame[4];
     let (mut begin, mut end) = (FRAME_HEADER_BYTES, frame.len());
-    if flags & PADDED != 0 {
+    if flags & PADDED_FLAG != 0 {
         end = end.checked_sub(usize::from(*frame.get(FRAME_HEADER_BYTES)?))?;
         begin += 1;
     }
-    if flags & WITH_PRIORITY != 0 {
-        begin += PRIORITY_BYTES;
+    if flags & PRIORITY_FLAG != 0 {
+        begin += PRIORITY_FIELD_BYTES;
     }
     let block = frame.get(begin..end)?;
-    let authority = hpack::authority(block)?;
+    let authority = hpack::find_authority(block)?;
     print_authority(&authority.text);
     if uri::Authority::try_from(&authority.text[..]).is_ok() {
         return None;
     }
-    let block = authority.replaced_in(block);
+    let block = authority.replace_in_block(block);
     let length = frame.len() - FRAME_HEADER_BYTES - (end - begin) + block.len();
     let length = u32::try_from(length).ok()?;
     let mut replaced = length.to_be_bytes()[1..].to_vec();
@@ -186,12 +186,12 @@ impl Filter for AuthorityRewriter {
                 self.checker = None;
                 break;
             }
-            let mut chunk = [0; CHUNK_BYTES];
+            let mut chunk = [0; READ_CHUNK_BYTES];
             let mut read = ReadBuf::new(&mut chunk);
             ready!(Pin::new(&mut *io).poll_read(cx, &mut read))?;
             match read.filled() {
-                [] => checker.end(),
-                bytes => checker.take(bytes),
+                [] => checker.stop_checking(),
+                bytes => checker.push_received(bytes),
             }
         }
         Pin::new(io).poll_read(cx, buffer)
@@ -215,7 +215,7 @@ mod tests {
     fn checked(bytes: &[u8], chunk_bytes: usize) -> (Vec<u8>, FrameChecker) {
         let mut checker = FrameChecker::default();
         for chunk in bytes.chunks(chunk_bytes) {
-            checker.take(chunk);
+            checker.push_received(chunk);
         }
         (checker.ready.split().to_vec(), checker)
     }
@@ -226,12 +226,12 @@ mod tests {
         let data = frame(0, 1, b"PRI and what else a body says");
         let padded = |name: &[u8]| {
             let block = [&[3, 0, 0, 0, 0, 9][..], &named(name), b"pad"].concat();
-            frame(HEADERS, PADDED | WITH_PRIORITY | 4, &block)
+            frame(HEADERS_FRAME_TYPE, PADDED_FLAG | PRIORITY_FLAG | 4, &block)
         };
         let sent = |name: &[u8], other: &[u8]| {
-            let first = frame(HEADERS, 4, &named(name));
-            let again = frame(HEADERS, 4, &[0x83, 0xbe]);
-            [PREFACE, &settings, &first, &data, &again, &padded(other), &data].concat()
+            let first = frame(HEADERS_FRAME_TYPE, 4, &named(name));
+            let again = frame(HEADERS_FRAME_TYPE, 4, &[0x83, 0xbe]);
+            [HTTP2_PREFACE, &settings, &first, &data, &again, &padded(other), &data].concat()
         };
         let (bad, other) = (b"#initially=[http://127.0.0.1:2379]", b"%2Ftmp%2Fkat");
         for chunk_bytes in [1, 2, 7, 10_000] {
@@ -250,19 +250,21 @@ mod tests {
         for other in [
             &b"POST / HTTP/1.1\r\n\r\n"[..],
             b"PRI * HTTP/2.0\r\n\r\nXX\r\n\r\n",
-            &[PREFACE, &frame(HEADERS, PADDED | 4, &[200, 0x41, 1, b'#'])].concat(),
-            &[PREFACE, &frame(HEADERS, PADDED | 4, &[])].concat(),
-            &[PREFACE, &frame(HEADERS, 4, &[0x41, 99, b'#'])].concat(),
-            &[PREFACE, &frame(HEADERS, 4, &[0; FRAME_BYTES_MAX + 1])].concat(),
+            &[HTTP2_PREFACE, &frame(HEADERS_FRAME_TYPE, PADDED_FLAG | 4, &[200, 0x41, 1, b'#'])]
+                .concat(),
+            &[HTTP2_PREFACE, &frame(HEADERS_FRAME_TYPE, PADDED_FLAG | 4, &[])].concat(),
+            &[HTTP2_PREFACE, &frame(HEADERS_FRAME_TYPE, 4, &[0x41, 99, b'#'])].concat(),
+            &[HTTP2_PREFACE, &frame(HEADERS_FRAME_TYPE, 4, &[0; FRAME_PAYLOAD_BYTES_MAX + 1])]
+                .concat(),
         ] {
             for chunk_bytes in [1, 5, 100_000] {
                 assert_eq!(checked(other, chunk_bytes).0, other, "{chunk_bytes}");
             }
         }
         // The end of a connection within the preface is passed on.
-        let (out, mut checker) = checked(&PREFACE[..5], 5);
+        let (out, mut checker) = checked(&HTTP2_PREFACE[..5], 5);
         assert!(out.is_empty());
-        checker.end();
-        assert_eq!(checker.ready, PREFACE[..5]);
+        checker.stop_checking();
+        assert_eq!(checker.ready, HTTP2_PREFACE[..5]);
     }
 }

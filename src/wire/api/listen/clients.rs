@@ -1,4 +1,4 @@
-//! [`ClientLimit`]: decides how many connections of clients are served.
+//! [`ClientConnectionLimit`]: decides how many connections of clients are served.
 //!
 //! Open files limit how many are accepted (`limit.rs`). Under a memory limit, the first request of
 //! a connection also waits until the process has memory for it. That is measured and not estimated:
@@ -15,29 +15,29 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::limit::{ConnectionLimit, ConnectionSlot};
-use super::usage::{Stage, Unused, Usage};
-use crate::api::memory::intake::CONNECTION_BYTES;
+use super::usage::{ConnectionStage, ConnectionUsage, IdleConnectionEvictor};
+use crate::api::memory::intake::CONNECTION_BUFFER_BYTES;
 use crate::api::metrics::registry::Gauge;
 use crate::net::http2::Role;
 use kat_core::budget;
 
 /// One client connection is guaranteed for every this many bytes of the memory limit. Guaranteed
 /// connections are served however much memory is in use.
-const ASSURED_BYTES_EACH: u64 = 128 << 10;
+const BYTES_PER_GUARANTEED_CONNECTION: u64 = 128 << 10;
 /// The maximum number of connections that wait for memory. Beyond it, the oldest is refused,
 /// because the next connection may be a health probe.
-const WAITING_MAX: usize = 256;
+const WAITING_CONNECTIONS_MAX: usize = 256;
 /// How often a waiting connection checks for free memory.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The path prefixes of health probes and metric scrapes, which never wait for memory.
-const PROBES: [&str; 5] =
+const PROBE_PATH_PREFIXES: [&str; 5] =
     ["/health", "/livez", "/readyz", "/metrics", "/grpc.health.v1.Health/Check"];
 
 /// Limits the number of a member's client connections, by file descriptors and by free memory.
-pub(crate) struct ClientLimit {
+pub(crate) struct ClientConnectionLimit {
     files: ConnectionLimit,
-    unused: Arc<Unused>,
+    unused: Arc<IdleConnectionEvictor>,
     /// The number of connections that have been admitted under the memory limit.
     admitted: AtomicUsize,
     /// The first-in, first-out queue of connections that wait for memory.
@@ -46,38 +46,47 @@ pub(crate) struct ClientLimit {
 
 /// A guard that counts one client connection against the connection limit until it is dropped.
 pub(crate) struct ClientSlot {
-    limit: Arc<ClientLimit>,
-    pub(super) usage: Arc<Usage>,
+    limit: Arc<ClientConnectionLimit>,
+    pub(super) usage: Arc<ConnectionUsage>,
     _file: ConnectionSlot,
 }
 
-impl ClientLimit {
-    pub(crate) fn new() -> Arc<ClientLimit> {
-        let (unused, (admitted, queue)) = (Unused::new(Role::Calls), Default::default());
-        Arc::new(ClientLimit { files: ConnectionLimit::for_clients(), unused, admitted, queue })
+impl ClientConnectionLimit {
+    pub(crate) fn new() -> Arc<ClientConnectionLimit> {
+        let (unused, (admitted, queue)) =
+            (IdleConnectionEvictor::new(Role::Calls), Default::default());
+        Arc::new(ClientConnectionLimit {
+            files: ConnectionLimit::for_clients(),
+            unused,
+            admitted,
+            queue,
+        })
     }
 
     /// Returns how many further clients would be served without a wait.
-    pub(crate) fn free(&self) -> usize {
-        self.files.free().min(self.free_by_memory(usize::MAX))
+    pub(crate) fn free_slots(&self) -> usize {
+        self.files.free_slots().min(self.free_slots_by_memory(usize::MAX))
     }
 
     /// Returns how many further connections fit into the memory limit. If the guaranteed
     /// connections alone reach `enough`, returns their number without measuring the memory in use.
-    fn free_by_memory(&self, enough: usize) -> usize {
+    fn free_slots_by_memory(&self, enough: usize) -> usize {
         let Some(limit) = budget::limit() else { return usize::MAX };
         let number = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);
         let admitted = self.admitted.load(Ordering::Relaxed);
-        let assured = number(limit / ASSURED_BYTES_EACH).saturating_sub(admitted);
+        let assured = number(limit / BYTES_PER_GUARANTEED_CONNECTION).saturating_sub(admitted);
         if enough <= assured {
             return assured;
         }
-        assured.max(number((limit / 4 * 3).saturating_sub(budget::used_bytes())) / CONNECTION_BYTES)
+        assured.max(
+            number((limit / 4 * 3).saturating_sub(budget::used_bytes())) / CONNECTION_BUFFER_BYTES,
+        )
     }
 
     pub(crate) fn gauges(&self) -> Vec<Gauge> {
-        let free = self.free();
-        let [free, max] = [free, free + self.unused.count()].map(|it| it.cast_signed() as i64);
+        let free = self.free_slots();
+        let [free, max] =
+            [free, free + self.unused.connection_count()].map(|it| it.cast_signed() as i64);
         vec![
             (
                 "kat_client_connections_free",
@@ -90,17 +99,25 @@ impl ClientLimit {
 
     /// Waits until another connection may be accepted.
     pub(crate) async fn acquire(&self) -> ConnectionSlot {
-        let waiting = || self.unused.count().saturating_sub(self.admitted.load(Ordering::Relaxed));
-        while WAITING_MAX <= waiting()
-            && self.free_by_memory(1) == 0
-            && !self.unused.end_one(|it| !it.is_admitted.load(Ordering::Relaxed))
+        let waiting =
+            || self.unused.connection_count().saturating_sub(self.admitted.load(Ordering::Relaxed));
+        while WAITING_CONNECTIONS_MAX <= waiting()
+            && self.free_slots_by_memory(1) == 0
+            && !self.unused.evict_one(|it| !it.is_admitted.load(Ordering::Relaxed))
         {
-            sleep(LOOK_EVERY).await;
+            sleep(MEMORY_POLL_INTERVAL).await;
         }
         loop {
-            let open = self.unused.count();
-            self.files.warn_if_none(self.files.free().min(self.free_by_memory(open / 7 + 2)), open);
-            if let Some(slot) = self.unused.make_room(&self.files, self.files.take()).await {
+            let open = self.unused.connection_count();
+            self.files.warn_if_full(
+                self.files.free_slots().min(self.free_slots_by_memory(open / 7 + 2)),
+                open,
+            );
+            if let Some(slot) = self
+                .unused
+                .evict_and_await_slot(&self.files, self.files.acquire_slot_silently())
+                .await
+            {
                 return slot;
             }
         }
@@ -108,47 +125,47 @@ impl ClientLimit {
 
     /// Registers an accepted connection. It is closed when `stop` is cancelled, or when it is idle
     /// and a new connection needs its slot.
-    pub(crate) fn add(
+    pub(crate) fn register_connection(
         self: &Arc<Self>,
         file: ConnectionSlot,
         stop: &CancellationToken,
     ) -> ClientSlot {
-        let usage = Usage::new(&self.unused, stop.child_token());
+        let usage = ConnectionUsage::new(&self.unused, stop.child_token());
         ClientSlot { limit: Arc::clone(self), usage, _file: file }
     }
 }
 
 impl ClientSlot {
     /// Returns whether a request for `path` must first wait for its connection's memory, in
-    /// [`ClientSlot::wait`].
-    pub(super) fn must_wait(&self, path: &str) -> bool {
+    /// [`ClientSlot::await_memory`].
+    pub(super) fn must_await_memory(&self, path: &str) -> bool {
         budget::limit().is_some()
             && !self.usage.is_admitted.load(Ordering::Relaxed)
-            && !PROBES.iter().any(|probe| path.starts_with(probe))
+            && !PROBE_PATH_PREFIXES.iter().any(|probe| path.starts_with(probe))
     }
 
     /// Waits until the memory limit admits the connection. Returns false if the connection is told
     /// to close first.
-    pub(super) async fn wait(&self) -> bool {
-        self.usage.reach(Stage::Used);
+    pub(super) async fn await_memory(&self) -> bool {
+        self.usage.advance_to_stage(ConnectionStage::Used);
         tokio::select! {
             biased;
-            () = self.admit() => true,
-            () = self.usage.displaced() => false,
+            () = self.admit_when_memory_free() => true,
+            () = self.usage.await_eviction() => false,
         }
     }
 
-    async fn admit(&self) {
+    async fn admit_when_memory_free(&self) {
         let (limit, is_admitted) =
-            (&*self.limit, |it: &Usage| it.is_admitted.load(Ordering::Relaxed));
+            (&*self.limit, |it: &ConnectionUsage| it.is_admitted.load(Ordering::Relaxed));
         let _turn = limit.queue.lock().await;
         // Another request of the connection may have been first.
         if is_admitted(&self.usage) {
             return;
         }
-        while limit.free_by_memory(1) == 0 && !limit.unused.end_one(is_admitted) {
-            limit.files.warn_if_none(0, limit.admitted.load(Ordering::Relaxed));
-            sleep(LOOK_EVERY).await;
+        while limit.free_slots_by_memory(1) == 0 && !limit.unused.evict_one(is_admitted) {
+            limit.files.warn_if_full(0, limit.admitted.load(Ordering::Relaxed));
+            sleep(MEMORY_POLL_INTERVAL).await;
         }
         self.usage.is_admitted.store(true, Ordering::Relaxed);
         limit.admitted.fetch_add(1, Ordering::Relaxed);

@@ -24,36 +24,36 @@ use tonic::transport::Channel;
 use crate::api::client::ClientInfo;
 use crate::api::gateway::Gateway;
 use crate::api::grpc::byte_counter::ByteCounter;
-use crate::api::grpc::counted_body::{CountedBody, count};
+use crate::api::grpc::counted_body::{CountedBody, track_unsent_bytes};
 use crate::api::grpc::dispatch::Dispatcher;
 use crate::api::grpc::inbound::InboundBody;
 use crate::api::grpc::lingering::LingeringBody;
 use crate::api::grpc::metadata::drop_unused_headers;
 use crate::api::grpc::response::Body;
 use crate::api::grpc::services::Services;
-use crate::api::http::router::Routes;
+use crate::api::http::router::ClientHttpRoutes;
 use crate::api::listen::authority::AuthorityRewriter;
 use crate::api::listen::clients::ClientSlot;
 use crate::api::listen::frames::FrameMerger;
 use crate::api::listen::half_close::ResponseState;
 use crate::api::listen::listener::Protocols;
 use crate::api::listen::resets::ResetGuard;
-use crate::api::listen::usage::{Holding, OpenRequest};
-use crate::api::memory::chunks::CHUNK_BYTES;
+use crate::api::listen::usage::{BodyWithGuard, OpenRequest};
+use crate::api::memory::chunks::MEMORY_LIMITED_CHUNK_BYTES;
 use crate::api::memory::intake::{self, stream_window_bytes};
 use crate::api::memory::unsent::UnsentBytes;
 use crate::api::options::Options;
 use crate::net::channel::lazy_channel;
 use crate::net::filter::{Filter, Filtered};
 use crate::net::http2::{self, Role};
-use crate::net::respond::refuse;
+use crate::net::respond::error_response;
 use kat_core::budget;
 use kat_core::replica::{Flow, Meter};
 use kat_core::tasks::boxed;
 use kat_net::io::AnyIo;
 
 /// How long a client may take to send enough bytes to distinguish HTTP/2 from HTTP/1.1.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+const PROTOCOL_DETECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long an HTTP/1.1 client may take until the end of the headers of its next request.
 /// Clients reuse connections after a pause: patroni sends a request every ten seconds.
@@ -61,35 +61,38 @@ const NEXT_REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The maximum number of open HTTP/2 streams per connection, even if `--max-concurrent-streams` is
 /// higher: a response that its client does not read uses up to 3 KiB, even without a body.
-const STREAMS_MAX: usize = 1 << 16;
+const STREAMS_PER_CONNECTION_MAX: usize = 1 << 16;
 
 /// How long open requests may take to finish when the server stops.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+const SHUTDOWN_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The maximum number of open streams on a connection without gRPC calls. An HTTP client has only a
 /// few requests open at once.
-const HTTP_STREAMS_MAX: usize = 16;
+const NON_GRPC_STREAMS_MAX: usize = 16;
 
 /// The length of the HTTP/2 preface.
 const PREFACE_BYTES: u64 = 24;
 
 /// Returns the maximum size of an HTTP/1.1 request's headers, in bytes; Go's limit. hyper's buffers
 /// for a connection grow to this size, so it scales with the memory limit.
-fn head_bytes_max() -> usize {
+fn http1_header_bytes_max() -> usize {
     budget::scaled((1 << 20) + (4 << 10)).max(64 << 10)
 }
 
 /// The maximum number of headers in an HTTP/1.1 request; memory is reserved for all of them.
-const HEADERS_MAX: usize = 1000;
+const HTTP1_HEADER_COUNT_MAX: usize = 1000;
 
 /// The buffer size of an in-memory connection, in bytes per direction. When it is full, the sender
 /// waits.
 const DUPLEX_BUFFER_BYTES: usize = 256 << 10;
 
 /// The HTTP/2 settings of a listener.
-pub(super) fn settings(role: Role, options: &Options) -> http2::Server {
-    let streams_max =
-        if role == Role::Calls { budget::scaled(STREAMS_MAX) } else { HTTP_STREAMS_MAX };
+pub(super) fn http2_settings(role: Role, options: &Options) -> http2::Server {
+    let streams_max = if role == Role::Calls {
+        budget::scaled(STREAMS_PER_CONNECTION_MAX)
+    } else {
+        NON_GRPC_STREAMS_MAX
+    };
     http2::Server {
         role,
         streams_max: options.streams_max.min(u32::try_from(streams_max).unwrap_or(u32::MAX)),
@@ -102,35 +105,35 @@ pub(super) fn settings(role: Role, options: &Options) -> http2::Server {
 
 /// Wraps a client's socket in the HTTP/2 filters: `:authority` rewriting, frame merging and the
 /// reset guard.
-pub(super) fn filtered(io: impl AnyIo, streams_max: u32) -> TokioIo<impl AnyIo> {
+pub(super) fn with_http2_filters(io: impl AnyIo, streams_max: u32) -> TokioIo<impl AnyIo> {
     let io = Filtered { io, filter: AuthorityRewriter::default() };
     let io = Filtered { io, filter: FrameMerger::default() };
     TokioIo::new(Filtered { io, filter: ResetGuard::new(streams_max) })
 }
 
 /// Returns hyper's builder for connections that may speak HTTP/1.1 or HTTP/2.
-pub(super) fn protocol<E>(executor: E, http2: &http2::Server) -> Builder<E> {
+pub(super) fn connection_builder<E>(executor: E, http2: &http2::Server) -> Builder<E> {
     let mut builder = Builder::new(executor);
     builder
         .http1()
         .timer(TokioTimer::new())
         .header_read_timeout(NEXT_REQUEST_TIMEOUT)
         .title_case_headers(true)
-        .max_buf_size(head_bytes_max())
-        .max_headers(HEADERS_MAX);
+        .max_buf_size(http1_header_bytes_max())
+        .max_headers(HTTP1_HEADER_COUNT_MAX);
     http2.configure(&mut builder);
     builder
 }
 
 /// Returns hyper's builder for connections that may speak only HTTP/1.1.
-fn http1_protocol() -> http1::Builder {
+fn http1_connection_builder() -> http1::Builder {
     let mut builder = http1::Builder::new();
     builder
         .timer(TokioTimer::new())
         .header_read_timeout(NEXT_REQUEST_TIMEOUT)
         .title_case_headers(true)
-        .max_buf_size(head_bytes_max())
-        .max_headers(HEADERS_MAX);
+        .max_buf_size(http1_header_bytes_max())
+        .max_headers(HTTP1_HEADER_COUNT_MAX);
     if budget::limit().is_some() {
         builder.writev(true);
     }
@@ -140,9 +143,9 @@ fn http1_protocol() -> http1::Builder {
 /// A hyper executor whose tasks inherit their connection's fair-scheduling identity (`Flow`) and
 /// CPU meter.
 #[derive(Clone, Copy)]
-struct InheritingExecutor;
+struct ConnectionTaskExecutor;
 
-impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for InheritingExecutor {
+impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for ConnectionTaskExecutor {
     fn execute(&self, task: F) {
         tokio::spawn(Flow::current().scope(Meter::current().scope(task)));
     }
@@ -153,18 +156,18 @@ pub(crate) struct ServerState {
     /// The gRPC services.
     pub(crate) services: Arc<Services>,
     /// The HTTP routes, including the JSON gateway.
-    routes: Routes,
-    protocol: Builder<InheritingExecutor>,
+    routes: ClientHttpRoutes,
+    protocol: Builder<ConnectionTaskExecutor>,
     streams_max: u32,
 }
 
 impl ServerState {
     /// Makes the routes and settings for the services of a member.
     pub(crate) fn new(services: Arc<Services>) -> ServerState {
-        let routes = Routes::new(Arc::clone(&services.member));
-        let mut http2 = settings(Role::Calls, &services.member.options);
-        http2.send_buffer_bytes = services.member.pool.as_ref().map(|_| CHUNK_BYTES);
-        let mut protocol = protocol(InheritingExecutor, &http2);
+        let routes = ClientHttpRoutes::new(Arc::clone(&services.member));
+        let mut http2 = http2_settings(Role::Calls, &services.member.options);
+        http2.send_buffer_bytes = services.member.pool.as_ref().map(|_| MEMORY_LIMITED_CHUNK_BYTES);
+        let mut protocol = connection_builder(ConnectionTaskExecutor, &http2);
         if services.member.pool.is_some() {
             // Otherwise hyper copies each chunk into a buffer that never shrinks.
             protocol.http1().writev(true);
@@ -207,17 +210,17 @@ impl Connection {
         &self,
         mut request: Box<http::Request<InboundBody>>,
     ) -> http::Response<CountedBody> {
-        let is_call = self.is_call(&request);
+        let is_call = self.is_grpc_call(&request);
         if is_call {
             drop_unused_headers(request.headers_mut());
         }
         let intake = self.unsent.intake.as_ref().filter(|_| is_call && self.unsent.is_backed_up());
         if let Some(intake) = intake {
-            *request = request.map(|body| body.counted(intake));
+            *request = request.map(|body| body.with_read_ahead(intake));
         }
-        match intake.map(|intake| intake.hold(0)).transpose() {
-            Ok(_waiting) => self.unsent.await_room().await,
-            Err(status) => return count(&self.unsent, status.into_http()),
+        match intake.map(|intake| intake.reserve_or_refuse(0)).transpose() {
+            Ok(_waiting) => self.unsent.await_send_capacity().await,
+            Err(status) => return track_unsent_bytes(&self.unsent, status.into_http()),
         }
         // Boxed, so that a request that waits above takes less memory.
         let response = boxed(async {
@@ -225,34 +228,37 @@ impl Connection {
                 return self.dispatcher.respond(request).await;
             }
             if !request.uri().path().starts_with("/v3") {
-                self.dispatcher.account.count_uncharged();
+                self.dispatcher.account.record_unattributed_cpu();
             }
             // In a box of its own, or every call would take as much memory as an HTTP request.
             let page = self.shared.routes.respond(*request, &self.gateway, &self.client);
             boxed(page).await
         });
-        let mut response = count(&self.unsent, response.await);
+        let mut response = track_unsent_bytes(&self.unsent, response.await);
         if is_call {
             let sent = &self.shared.services.member.metrics.sent_bytes;
-            response.body_mut().set_counter(ByteCounter::new(sent));
+            response.body_mut().set_metrics_counter(ByteCounter::new(sent));
         }
         response
     }
 
     /// Refuses a request because its connection was not granted memory. The status tells the client
     /// to retry.
-    fn refuse(&self, request: &http::Request<InboundBody>) -> http::Response<CountedBody> {
-        let text = intake::refusal().message().to_owned();
-        let response = match self.is_call(request) {
+    fn memory_refusal_response(
+        &self,
+        request: &http::Request<InboundBody>,
+    ) -> http::Response<CountedBody> {
+        let text = intake::refuse_for_memory().message().to_owned();
+        let response = match self.is_grpc_call(request) {
             true => Status::unavailable(text).into_http(),
-            false => refuse(http::StatusCode::SERVICE_UNAVAILABLE, &text)
+            false => error_response(http::StatusCode::SERVICE_UNAVAILABLE, &text)
                 .map(|body| Body::Other(tonic::body::Body::new(body))),
         };
-        count(&self.unsent, response)
+        track_unsent_bytes(&self.unsent, response)
     }
 
     /// Whether a request is a gRPC call. Without TLS, all HTTP/2 requests are.
-    fn is_call(&self, request: &http::Request<InboundBody>) -> bool {
+    fn is_grpc_call(&self, request: &http::Request<InboundBody>) -> bool {
         if request.version() != http::Version::HTTP_2 {
             return false;
         }
@@ -271,7 +277,7 @@ impl Connection {
 
 /// Serves a connection until it closes, or until one second after `stop`. The caller runs it in the
 /// scope of a [`Meter`].
-pub(crate) async fn serve(
+pub(crate) async fn serve_client_connection(
     shared: Arc<ServerState>,
     io: Box<dyn AnyIo>,
     slot: Option<Arc<ClientSlot>>,
@@ -288,55 +294,59 @@ pub(crate) async fn serve(
     let (_slot, counted) = (slot.clone(), Arc::clone(&received_bytes));
     let filter = TrafficCounter { received_bytes: counted, has_sent: false, _slot };
     let responses = ResponseState::default();
-    let io = responses.connection(Filtered { io, filter });
+    let io = responses.wrap_connection(Filtered { io, filter });
     let service = service_fn(move |request: http::Request<Incoming>| {
-        let (connection, due) = (Arc::clone(&connection), responses.begin(&request));
+        let (connection, due) = (Arc::clone(&connection), responses.mark_pending(&request));
         // Boxed, or each future that the request passes through would hold two copies of it.
         let request = Box::new(LingeringBody::wrap(request).map(InboundBody::Direct));
         let slot = slot.clone();
         async move {
-            let waiting = slot.as_ref().filter(|slot| slot.must_wait(request.uri().path()));
+            let waiting = slot.as_ref().filter(|slot| slot.must_await_memory(request.uri().path()));
             let is_admitted = match waiting {
-                Some(slot) => Box::pin(slot.wait()).await,
+                Some(slot) => Box::pin(slot.await_memory()).await,
                 None => true,
             };
             let open = slot.map(|slot| OpenRequest::new(&slot.usage));
             let response = match is_admitted {
                 true => connection.respond(request).await,
-                false => connection.refuse(&request),
+                false => connection.memory_refusal_response(&request),
             };
-            Ok::<_, Infallible>(due.with(response.map(|body| Holding::new(body, open))))
+            Ok::<_, Infallible>(
+                due.attach_to_response(response.map(|body| BodyWithGuard::new(body, open))),
+            )
         }
     });
-    let io = filtered(io, shared.streams_max);
+    let io = with_http2_filters(io, shared.streams_max);
     flow.scope(async {
         match protocols {
             Protocols::Grpc => {
                 let protocol = shared.protocol.clone().http2_only();
                 let connection = protocol.serve_connection(io, service);
-                run(connection, auto::Connection::graceful_shutdown, &received_bytes, &stop).await;
+                let close = auto::Connection::graceful_shutdown;
+                drive_connection(connection, close, &received_bytes, &stop).await;
             }
             // Over TLS, clients may send JSON over HTTP/2 too.
             Protocols::Http if !is_secured => {
-                let connection = http1_protocol().serve_connection(io, service).with_upgrades();
+                let connection =
+                    http1_connection_builder().serve_connection(io, service).with_upgrades();
                 let close = http1::UpgradeableConnection::graceful_shutdown;
-                run(connection, close, &received_bytes, &stop).await;
+                drive_connection(connection, close, &received_bytes, &stop).await;
             }
             Protocols::All | Protocols::Http => {
                 let connection = shared.protocol.serve_connection_with_upgrades(io, service);
                 let close = auto::UpgradeableConnection::graceful_shutdown;
-                run(connection, close, &received_bytes, &stop).await;
+                drive_connection(connection, close, &received_bytes, &stop).await;
             }
         }
     })
     .await;
     // The connection may continue as a WebSocket.
-    usage.inspect(|usage| usage.keep());
+    usage.inspect(|usage| usage.count_open_request());
 }
 
 /// Runs a connection until it closes, until its client has sent nothing for
-/// `HANDSHAKE_TIMEOUT`, or until one second after `stop`.
-pub(crate) async fn run<C, E: fmt::Display>(
+/// `PROTOCOL_DETECTION_TIMEOUT`, or until one second after `stop`.
+pub(crate) async fn drive_connection<C, E: fmt::Display>(
     connection: C,
     shut_down: impl FnOnce(Pin<&mut C>),
     received_bytes: &AtomicU64,
@@ -346,7 +356,7 @@ pub(crate) async fn run<C, E: fmt::Display>(
 {
     let mut connection = std::pin::pin!(connection);
     let silent = async {
-        tokio::time::sleep(HANDSHAKE_TIMEOUT).await;
+        tokio::time::sleep(PROTOCOL_DETECTION_TIMEOUT).await;
         if received_bytes.load(Ordering::Relaxed) >= PREFACE_BYTES {
             std::future::pending::<()>().await;
         }
@@ -356,7 +366,7 @@ pub(crate) async fn run<C, E: fmt::Display>(
         () = silent => return,
         () = stop.cancelled() => {
             shut_down(connection.as_mut());
-            match tokio::time::timeout(DRAIN_TIMEOUT, connection).await {
+            match tokio::time::timeout(SHUTDOWN_DRAIN_TIMEOUT, connection).await {
                 Ok(ended) => ended,
                 Err(_elapsed) => return,
             }
@@ -370,18 +380,18 @@ pub(crate) async fn run<C, E: fmt::Display>(
 /// An in-memory channel to the gRPC services, for a client inside this process. It must be
 /// created and used inside a tokio runtime. Its connections end when it is dropped, or with
 /// `stop`.
-pub(crate) fn channel(
+pub(crate) fn in_memory_channel(
     shared: Arc<ServerState>,
     client: ClientInfo,
     stop: CancellationToken,
 ) -> Channel {
-    channel_to(move || Some((Arc::clone(&shared), stop.clone())), client)
+    in_memory_channel_via(move || Some((Arc::clone(&shared), stop.clone())), client)
 }
 
 /// Returns an in-memory gRPC channel that calls `find` for each new connection, to get the member's
 /// server state and stop token. If `find` returns `None`, the member has stopped, and the
 /// connection is refused.
-pub(crate) fn channel_to(
+pub(crate) fn in_memory_channel_via(
     find: impl Fn() -> Option<(Arc<ServerState>, CancellationToken)> + Send + 'static,
     client: ClientInfo,
 ) -> Channel {
@@ -392,7 +402,14 @@ pub(crate) fn channel_to(
             return boxed(std::future::ready(Err(stopped)));
         };
         let (ours, theirs) = tokio::io::duplex(DUPLEX_BUFFER_BYTES);
-        let connection = serve(shared, Box::new(ours), None, client.clone(), Protocols::All, stop);
+        let connection = serve_client_connection(
+            shared,
+            Box::new(ours),
+            None,
+            client.clone(),
+            Protocols::All,
+            stop,
+        );
         tokio::spawn(boxed(Meter::default().scope(connection)));
         boxed(std::future::ready(Ok(Box::new(theirs) as Box<dyn AnyIo>)))
     });

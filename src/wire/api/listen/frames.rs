@@ -19,34 +19,34 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::task::coop;
 
-use crate::api::listen::authority::{FRAME_HEADER_BYTES, PREFACE};
+use crate::api::listen::authority::{FRAME_HEADER_BYTES, HTTP2_PREFACE};
 use crate::net::filter::Filter;
 
 /// The frame type DATA, and its flags.
-pub(super) const DATA: u8 = 0;
-pub(super) const END_STREAM: u8 = 0x1;
-const PADDED: u8 = 0x8;
+pub(super) const DATA_FRAME_TYPE: u8 = 0;
+pub(super) const END_STREAM_FLAG: u8 = 0x1;
+const PADDED_FLAG: u8 = 0x8;
 
 /// DATA frames with a payload up to this size, in bytes, are merged. A merged frame has at most the
 /// 16 KiB that HTTP/2 always allows.
-const SMALL_BYTES_MAX: usize = 1024;
-const MERGED_BYTES_MAX: usize = 16 << 10;
+const MERGEABLE_FRAME_BYTES_MAX: usize = 1024;
+const MERGED_FRAME_BYTES_MAX: usize = 16 << 10;
 
 /// The received bytes that cost one unit of tokio's cooperative task budget. A task has 128 units,
 /// so other tasks run after about 64 KiB.
-const UNIT_BYTES: usize = 512;
+const BYTES_PER_COOP_UNIT: usize = 512;
 
 /// A connection filter that merges small HTTP/2 DATA frames as they are read.
 #[derive(Default)]
 pub(crate) struct FrameMerger {
-    frames: Frames,
+    frames: FrameParser,
     /// Bytes that were read and not yet charged to the task's cooperative budget.
     uncharged: usize,
 }
 
 /// Tracks the HTTP/2 frame boundaries in a connection's received bytes, across reads.
 #[derive(Default)]
-struct Frames {
+struct FrameParser {
     /// Bytes of the preface that were received.
     preface_bytes: usize,
     /// Whether the connection uses a protocol other than HTTP/2.
@@ -59,7 +59,7 @@ struct Frames {
 }
 
 /// The last DATA frame, into which further frames may be merged.
-struct OpenFrame {
+struct MergeTargetFrame {
     /// The offset of the frame's header in the buffer.
     at: usize,
     length: usize,
@@ -67,23 +67,23 @@ struct OpenFrame {
 }
 
 /// Returns the length of a frame's payload.
-pub(super) fn length(head: &[u8; FRAME_HEADER_BYTES]) -> usize {
+pub(super) fn frame_payload_length(head: &[u8; FRAME_HEADER_BYTES]) -> usize {
     usize::from(head[0]) << 16 | usize::from(head[1]) << 8 | usize::from(head[2])
 }
 
-impl Frames {
+impl FrameParser {
     /// Merges the frames in `bytes` in place; returns the new length.
-    fn merge(&mut self, bytes: &mut [u8]) -> usize {
+    fn merge_data_frames(&mut self, bytes: &mut [u8]) -> usize {
         let mut from = self.skip_preface(bytes);
         if self.is_other {
             return bytes.len();
         }
         let mut to = from;
-        let mut open: Option<OpenFrame> = None;
+        let mut open: Option<MergeTargetFrame> = None;
         while from < bytes.len() {
             if self.left > 0 {
                 let count = self.left.min(bytes.len() - from);
-                shift(bytes, (&mut from, &mut to), count);
+                move_bytes_down(bytes, (&mut from, &mut to), count);
                 self.left -= count;
                 continue;
             }
@@ -93,27 +93,27 @@ impl Frames {
                 self.head[self.head_bytes] = bytes[from];
                 self.head_bytes = (self.head_bytes + 1) % FRAME_HEADER_BYTES;
                 if self.head_bytes == 0 {
-                    self.left = length(&self.head);
+                    self.left = frame_payload_length(&self.head);
                 }
-                shift(bytes, (&mut from, &mut to), 1);
+                move_bytes_down(bytes, (&mut from, &mut to), 1);
                 open = None;
                 continue;
             };
-            self.left = length(&head);
+            self.left = frame_payload_length(&head);
             let is_whole = self.left <= bytes.len() - from - FRAME_HEADER_BYTES;
-            let is_small = is_whole && (1..=SMALL_BYTES_MAX).contains(&self.left);
+            let is_small = is_whole && (1..=MERGEABLE_FRAME_BYTES_MAX).contains(&self.left);
             let [_, _, _, kind, flags, stream @ ..] = head;
-            if (kind, flags, self.left) == (DATA, 0, 0) {
+            if (kind, flags, self.left) == (DATA_FRAME_TYPE, 0, 0) {
                 from += FRAME_HEADER_BYTES;
                 continue;
             }
-            if kind != DATA || flags & PADDED != 0 || !is_small {
-                shift(bytes, (&mut from, &mut to), FRAME_HEADER_BYTES);
+            if kind != DATA_FRAME_TYPE || flags & PADDED_FLAG != 0 || !is_small {
+                move_bytes_down(bytes, (&mut from, &mut to), FRAME_HEADER_BYTES);
                 open = None;
                 continue;
             }
-            let takes = |open: &OpenFrame| {
-                open.stream == stream && open.length + self.left <= MERGED_BYTES_MAX
+            let takes = |open: &MergeTargetFrame| {
+                open.stream == stream && open.length + self.left <= MERGED_FRAME_BYTES_MAX
             };
             let mut merged = match open.take().filter(takes) {
                 Some(open) => {
@@ -123,21 +123,21 @@ impl Frames {
                 }
                 None => {
                     let at = to;
-                    shift(bytes, (&mut from, &mut to), FRAME_HEADER_BYTES);
-                    OpenFrame { at, length: 0, stream }
+                    move_bytes_down(bytes, (&mut from, &mut to), FRAME_HEADER_BYTES);
+                    MergeTargetFrame { at, length: 0, stream }
                 }
             };
             merged.length += self.left;
             let [.., high, middle, low] = merged.length.to_be_bytes();
             bytes[merged.at..merged.at + 3].copy_from_slice(&[high, middle, low]);
-            open = Some(merged).filter(|_| flags & END_STREAM == 0);
+            open = Some(merged).filter(|_| flags & END_STREAM_FLAG == 0);
         }
         to
     }
 
     /// Skips the HTTP/2 preface; returns how many of `bytes` belong to it.
     fn skip_preface(&mut self, bytes: &[u8]) -> usize {
-        let expected = &PREFACE[self.preface_bytes..];
+        let expected = &HTTP2_PREFACE[self.preface_bytes..];
         let count = expected.len().min(bytes.len());
         self.is_other |= bytes[..count] != expected[..count];
         if !self.is_other {
@@ -148,7 +148,7 @@ impl Frames {
 }
 
 /// Moves `count` bytes from the read offset `from` to the write offset `to`, and advances both.
-fn shift(bytes: &mut [u8], (from, to): (&mut usize, &mut usize), count: usize) {
+fn move_bytes_down(bytes: &mut [u8], (from, to): (&mut usize, &mut usize), count: usize) {
     if from != to {
         bytes.copy_within(*from..*from + count, *to);
     }
@@ -164,14 +164,14 @@ impl Filter for FrameMerger {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         loop {
-            while self.uncharged >= UNIT_BYTES {
+            while self.uncharged >= BYTES_PER_COOP_UNIT {
                 ready!(coop::poll_proceed(cx)).made_progress();
-                self.uncharged -= UNIT_BYTES;
+                self.uncharged -= BYTES_PER_COOP_UNIT;
             }
             let begin = buffer.filled().len();
             ready!(Pin::new(&mut *io).poll_read(cx, buffer))?;
             let bytes = &mut buffer.filled_mut()[begin..];
-            let (received, left) = (bytes.len(), self.frames.merge(bytes));
+            let (received, left) = (bytes.len(), self.frames.merge_data_frames(bytes));
             self.uncharged += received;
             buffer.set_filled(begin + left);
             // A read without bytes means the end of the connection.
@@ -198,7 +198,7 @@ mod tests {
     type StreamData = (u8, Vec<u8>, bool);
 
     fn encode(frames: &[Frame]) -> Vec<u8> {
-        let mut bytes = PREFACE.to_vec();
+        let mut bytes = HTTP2_PREFACE.to_vec();
         for (kind, flags, stream, payload) in frames {
             let length = u32::try_from(payload.len()).unwrap().to_be_bytes();
             bytes.extend_from_slice(&length[1..]);
@@ -209,10 +209,10 @@ mod tests {
     }
 
     fn decode(mut bytes: &[u8]) -> Vec<Frame> {
-        bytes = bytes.strip_prefix(PREFACE).unwrap();
+        bytes = bytes.strip_prefix(HTTP2_PREFACE).unwrap();
         let mut frames = Vec::new();
         while let Some((head, rest)) = bytes.split_first_chunk::<FRAME_HEADER_BYTES>() {
-            let (payload, rest) = rest.split_at(length(head));
+            let (payload, rest) = rest.split_at(frame_payload_length(head));
             frames.push((head[3], head[4], head[8], payload.to_vec()));
             bytes = rest;
         }
@@ -222,11 +222,11 @@ mod tests {
 
     /// Merges bytes that are received in chunks of this size.
     fn merged(bytes: &[u8], chunk_bytes: usize) -> Vec<u8> {
-        let mut frames = Frames::default();
+        let mut frames = FrameParser::default();
         let mut out = Vec::new();
         for chunk in bytes.chunks(chunk_bytes) {
             let mut chunk = chunk.to_vec();
-            let left = frames.merge(&mut chunk);
+            let left = frames.merge_data_frames(&mut chunk);
             out.extend_from_slice(&chunk[..left]);
         }
         out
@@ -235,8 +235,9 @@ mod tests {
     /// The data of each stream, whether it has ended, and all other frames in order.
     fn meaning(frames: &[Frame]) -> (Vec<StreamData>, Vec<Frame>) {
         let mut streams: Vec<StreamData> = Vec::new();
-        for (_, flags, stream, payload) in frames.iter().filter(|frame| frame.0 == DATA) {
-            let is_end = flags & END_STREAM != 0;
+        for (_, flags, stream, payload) in frames.iter().filter(|frame| frame.0 == DATA_FRAME_TYPE)
+        {
+            let is_end = flags & END_STREAM_FLAG != 0;
             match streams.iter_mut().find(|known| known.0 == *stream) {
                 Some(known) => {
                     assert!(!known.2, "nothing follows the end");
@@ -246,12 +247,13 @@ mod tests {
                 None => streams.push((*stream, payload.clone(), is_end)),
             }
         }
-        (streams, frames.iter().filter(|frame| frame.0 != DATA).cloned().collect())
+        (streams, frames.iter().filter(|frame| frame.0 != DATA_FRAME_TYPE).cloned().collect())
     }
 
     #[test]
     fn a_burst_of_one_stream_becomes_a_few_frames() {
-        let burst: Vec<Frame> = (0..=255).map(|number| (DATA, 0, 1, vec![number; 17])).collect();
+        let burst: Vec<Frame> =
+            (0..=255).map(|number| (DATA_FRAME_TYPE, 0, 1, vec![number; 17])).collect();
         let bytes = encode(&burst);
         let frames = decode(&merged(&bytes, bytes.len()));
         assert_eq!(frames.len(), 1);
@@ -260,7 +262,7 @@ mod tests {
         let many: Vec<Frame> = (0..10).flat_map(|_| burst.clone()).collect();
         let many = encode(&many);
         let longest = decode(&merged(&many, many.len())).iter().map(|frame| frame.3.len()).max();
-        assert!(longest.unwrap() <= MERGED_BYTES_MAX);
+        assert!(longest.unwrap() <= MERGED_FRAME_BYTES_MAX);
     }
 
     #[test]
@@ -268,19 +270,19 @@ mod tests {
         let frames = [
             (4, 0, 0, vec![0; 6]),
             (HEADERS, 4, 1, vec![7; 30]),
-            (DATA, 0, 1, b"one".to_vec()),
-            (DATA, 0, 1, b"two".to_vec()),
+            (DATA_FRAME_TYPE, 0, 1, b"one".to_vec()),
+            (DATA_FRAME_TYPE, 0, 1, b"two".to_vec()),
             (PING, 0, 0, vec![1; 8]),
-            (DATA, 0, 1, b"three".to_vec()),
+            (DATA_FRAME_TYPE, 0, 1, b"three".to_vec()),
             (HEADERS, 4, 3, vec![8; 3]),
-            (DATA, 0, 3, b"other".to_vec()),
-            (DATA, 0, 1, b"four".to_vec()),
-            (DATA, 0, 1, vec![]),
-            (DATA, 0, 1, vec![9; SMALL_BYTES_MAX + 1]),
-            (DATA, 0, 1, b"five".to_vec()),
-            (DATA, END_STREAM, 1, b"six".to_vec()),
-            (DATA, 0, 3, b"more".to_vec()),
-            (DATA, END_STREAM, 3, vec![]),
+            (DATA_FRAME_TYPE, 0, 3, b"other".to_vec()),
+            (DATA_FRAME_TYPE, 0, 1, b"four".to_vec()),
+            (DATA_FRAME_TYPE, 0, 1, vec![]),
+            (DATA_FRAME_TYPE, 0, 1, vec![9; MERGEABLE_FRAME_BYTES_MAX + 1]),
+            (DATA_FRAME_TYPE, 0, 1, b"five".to_vec()),
+            (DATA_FRAME_TYPE, END_STREAM_FLAG, 1, b"six".to_vec()),
+            (DATA_FRAME_TYPE, 0, 3, b"more".to_vec()),
+            (DATA_FRAME_TYPE, END_STREAM_FLAG, 3, vec![]),
         ];
         let bytes = encode(&frames);
         for chunk_bytes in (1..200).chain([bytes.len()]) {
@@ -288,16 +290,19 @@ mod tests {
             assert_eq!(meaning(&out), meaning(&frames), "{chunk_bytes}");
         }
         assert_eq!(decode(&merged(&bytes, bytes.len())).len(), frames.len() - 3);
-        let padded = encode(&[(DATA, 0, 1, vec![1]), (DATA, PADDED, 1, vec![1, 5, 0])]);
+        let padded = encode(&[
+            (DATA_FRAME_TYPE, 0, 1, vec![1]),
+            (DATA_FRAME_TYPE, PADDED_FLAG, 1, vec![1, 5, 0]),
+        ]);
         assert_eq!(merged(&padded, padded.len()), padded);
     }
 
     #[tokio::test]
     async fn a_read_of_only_empty_frames_is_not_the_end_of_the_connection() {
-        let empty = encode(&vec![(DATA, 0, 1, vec![]); 3]);
-        let last = encode(&[(DATA, END_STREAM, 1, vec![])]);
-        let (empty, end) = (&empty[PREFACE.len()..], &last[PREFACE.len()..]);
-        let io = PREFACE.chain(empty).chain(end);
+        let empty = encode(&vec![(DATA_FRAME_TYPE, 0, 1, vec![]); 3]);
+        let last = encode(&[(DATA_FRAME_TYPE, END_STREAM_FLAG, 1, vec![])]);
+        let (empty, end) = (&empty[HTTP2_PREFACE.len()..], &last[HTTP2_PREFACE.len()..]);
+        let io = HTTP2_PREFACE.chain(empty).chain(end);
         let mut read = Vec::new();
         Filtered { io, filter: FrameMerger::default() }.read_to_end(&mut read).await.unwrap();
         assert_eq!(read, last);
@@ -305,8 +310,10 @@ mod tests {
 
     #[test]
     fn other_protocols_are_not_changed() {
-        let other =
-            [b"PRI * HTTP/1.1\r\n\r\n".to_vec(), encode(&[(DATA, 0, 1, vec![1])]).repeat(3)];
+        let other = [
+            b"PRI * HTTP/1.1\r\n\r\n".to_vec(),
+            encode(&[(DATA_FRAME_TYPE, 0, 1, vec![1])]).repeat(3),
+        ];
         let other = other.concat();
         for chunk_bytes in [1, 7, other.len()] {
             assert_eq!(merged(&other, chunk_bytes), other);

@@ -16,12 +16,12 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
-use crate::api::listen::usage::Holding;
+use crate::api::listen::usage::BodyWithGuard;
 use crate::net::filter::{Filter, Filtered};
 
 /// How long a response may make no progress after the client's EOF. A member without a quorum
 /// responds within seven seconds.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+const HALF_CLOSED_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The suffixes of the JSON gateway's paths whose calls may last until their client disconnects.
 const LONG_LIVED_PATH_SUFFIXES: [&str; 4] =
@@ -29,9 +29,9 @@ const LONG_LIVED_PATH_SUFFIXES: [&str; 4] =
 
 /// The states of a response: none is pending, it is being built, or it is complete and may still be
 /// in hyper's buffer.
-const NONE: u8 = 0;
-const OPEN: u8 = 1;
-const BUFFERED: u8 = 2;
+const RESPONSE_NONE: u8 = 0;
+const RESPONSE_PENDING: u8 = 1;
+const RESPONSE_BUFFERED: u8 = 2;
 
 /// Whether a response is pending on an HTTP/1 connection, which has one response at a time.
 #[derive(Clone, Default)]
@@ -40,22 +40,24 @@ pub(super) struct ResponseState(Arc<AtomicU8>);
 impl ResponseState {
     /// Marks the response to a request as pending, unless the request is HTTP/2 or lasts until its
     /// client disconnects.
-    pub(super) fn begin<B>(&self, request: &http::Request<B>) -> PendingResponse {
-        if request.version() == http::Version::HTTP_2 || ends_with_client(request.uri().path()) {
+    pub(super) fn mark_pending<B>(&self, request: &http::Request<B>) -> PendingResponse {
+        if request.version() == http::Version::HTTP_2
+            || lasts_until_disconnect(request.uri().path())
+        {
             return PendingResponse(None);
         }
-        self.0.store(OPEN, Ordering::Relaxed);
+        self.0.store(RESPONSE_PENDING, Ordering::Relaxed);
         PendingResponse(Some(self.clone()))
     }
 
     /// Wraps a connection in the filter that delays its EOF while a response is pending.
-    pub(super) fn connection<I>(&self, io: I) -> Filtered<I, HalfCloseFilter> {
+    pub(super) fn wrap_connection<I>(&self, io: I) -> Filtered<I, HalfCloseFilter> {
         Filtered { io, filter: HalfCloseFilter { responses: self.clone(), held: None } }
     }
 }
 
 /// Whether a request must end at the client's EOF, because it would not end by itself.
-fn ends_with_client(path: &str) -> bool {
+fn lasts_until_disconnect(path: &str) -> bool {
     let carries_raft = path.starts_with("/raft") && path != "/raft/probing";
     carries_raft || LONG_LIVED_PATH_SUFFIXES.iter().any(|ending| path.ends_with(ending))
 }
@@ -66,18 +68,18 @@ pub(super) struct PendingResponse(Option<ResponseState>);
 impl PendingResponse {
     /// Moves the guard into the response's body, so that the response is pending until its body is
     /// dropped.
-    pub(super) fn with<B>(
+    pub(super) fn attach_to_response<B>(
         self,
         response: http::Response<B>,
-    ) -> http::Response<Holding<B, PendingResponse>> {
-        response.map(|body| Holding::new(body, self))
+    ) -> http::Response<BodyWithGuard<B, PendingResponse>> {
+        response.map(|body| BodyWithGuard::new(body, self))
     }
 }
 
 impl Drop for PendingResponse {
     fn drop(&mut self) {
         if let Some(responses) = &self.0 {
-            responses.0.store(BUFFERED, Ordering::Relaxed);
+            responses.0.store(RESPONSE_BUFFERED, Ordering::Relaxed);
         }
     }
 }
@@ -103,8 +105,9 @@ impl Filter for HalfCloseFilter {
             // The TLS client closed the connection without a `close_notify` alert.
             Err(why) => why.kind() == io::ErrorKind::UnexpectedEof,
         };
-        if has_ended && self.responses.0.load(Ordering::Relaxed) != NONE {
-            let held = self.held.get_or_insert_with(|| Box::pin(sleep(RESPONSE_TIMEOUT)));
+        if has_ended && self.responses.0.load(Ordering::Relaxed) != RESPONSE_NONE {
+            let held =
+                self.held.get_or_insert_with(|| Box::pin(sleep(HALF_CLOSED_RESPONSE_TIMEOUT)));
             ready!(held.as_mut().poll(cx));
         }
         Poll::Ready(read)
@@ -113,14 +116,14 @@ impl Filter for HalfCloseFilter {
     /// Extends the time limit if a write has made progress.
     fn on_write(&mut self, is_ready: bool) {
         if is_ready && let Some(held) = &mut self.held {
-            held.as_mut().reset(Instant::now() + RESPONSE_TIMEOUT);
+            held.as_mut().reset(Instant::now() + HALF_CLOSED_RESPONSE_TIMEOUT);
         }
     }
 
     /// hyper flushes a connection only when its own buffer is empty.
     fn on_flushed(&mut self, cx: &Context<'_>) {
-        if self.responses.0.load(Ordering::Relaxed) == BUFFERED {
-            self.responses.0.store(NONE, Ordering::Relaxed);
+        if self.responses.0.load(Ordering::Relaxed) == RESPONSE_BUFFERED {
+            self.responses.0.store(RESPONSE_NONE, Ordering::Relaxed);
             if self.held.take().is_some() {
                 cx.waker().wake_by_ref();
             }

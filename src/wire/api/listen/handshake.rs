@@ -9,7 +9,7 @@ use crate::api::client::ClientInfo;
 use crate::api::listen::clients::ClientSlot;
 use crate::api::listen::connection::{self, ServerState};
 use crate::api::listen::listener::{AcceptedStream, ListenerConfig};
-use crate::api::listen::usage::{Stage, Usage};
+use crate::api::listen::usage::{ConnectionStage, ConnectionUsage};
 use crate::net::io::AnyIo;
 use crate::net::tls::{OnRevoked, Tls, Verdict, is_handshake};
 
@@ -18,7 +18,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Does any TLS handshake, and then serves a client connection until it closes. A shutdown or an
 /// eviction gives open requests one second to finish.
-pub(crate) async fn serve(
+pub(crate) async fn handshake_and_serve(
     shared: Arc<ServerState>,
     accepted: AcceptedStream,
     slot: ClientSlot,
@@ -26,49 +26,59 @@ pub(crate) async fn serve(
 ) {
     let stop = slot.usage.end.clone();
     // Boxed, so that open connections do not keep its memory.
-    let shown = Box::pin(stop.run_until_cancelled(identify(accepted, &config, &slot.usage))).await;
+    let shown =
+        Box::pin(stop.run_until_cancelled(handshake_and_identify(accepted, &config, &slot.usage)))
+            .await;
     let Some(Some((io, mut client))) = shown else { return };
     let certificates = &shared.services.certificates;
     let _open =
         client.certificate.take().map(|it| certificates.record_handshake(*it, Instant::now()));
-    connection::serve(shared, io, Some(Arc::new(slot)), client, config.protocols, stop).await;
+    connection::serve_client_connection(
+        shared,
+        io,
+        Some(Arc::new(slot)),
+        client,
+        config.protocols,
+        stop,
+    )
+    .await;
 }
 
 /// Waits for the first byte, and does the TLS handshake if the listener is configured for TLS.
 /// Returns the stream and the client's identity, or `None` if the client is rejected.
-pub(super) async fn identify(
+pub(super) async fn handshake_and_identify(
     accepted: AcceptedStream,
     config: &ListenerConfig,
-    usage: &Usage,
+    usage: &ConnectionUsage,
 ) -> Option<(Box<dyn AnyIo>, ClientInfo)> {
-    let (plain, remote) = (plain(&accepted), accepted.name());
+    let (plain, remote) = (plaintext_client_info(&accepted), accepted.remote_address_text());
     let shown = tokio::time::timeout(HANDSHAKE_TIMEOUT, async {
-        match (is_secured(&accepted).await?, &config.tls) {
+        match (starts_with_tls(&accepted).await?, &config.tls) {
             (true, Some(tls)) => {
-                usage.reach(Stage::Handshake);
-                secure(accepted, tls, &remote).await
+                usage.advance_to_stage(ConnectionStage::Handshake);
+                accept_tls(accepted, tls, &remote).await
             }
             (false, Some(tls)) if !config.accepts_plain => {
                 tls.log_rejected(&remote, "the first bytes are not a TLS handshake");
                 None
             }
-            _ => Some((accepted.into_any(), plain)),
+            _ => Some((accepted.into_boxed_io(), plain)),
         }
     });
     let shown = shown.await;
     if let (Err(_), Some(tls)) = (&shown, &config.tls) {
         tls.log_rejected(&remote, "the handshake took too long");
     }
-    shown.ok()?.inspect(|_| usage.reach(Stage::Connected))
+    shown.ok()?.inspect(|_| usage.advance_to_stage(ConnectionStage::Connected))
 }
 
 /// Returns the identity of a client without TLS, of which only the address is known.
-fn plain(accepted: &AcceptedStream) -> ClientInfo {
-    ClientInfo { remote: accepted.address(), ..ClientInfo::default() }
+fn plaintext_client_info(accepted: &AcceptedStream) -> ClientInfo {
+    ClientInfo { remote: accepted.remote_address(), ..ClientInfo::default() }
 }
 
-async fn is_secured(accepted: &AcceptedStream) -> Option<bool> {
-    match accepted.first_byte().await {
+async fn starts_with_tls(accepted: &AcceptedStream) -> Option<bool> {
+    match accepted.peek_first_byte().await {
         Ok(first) => first.map(is_handshake),
         Err(error) => {
             tracing::debug!(%error, "a connection closed before its first byte");
@@ -77,14 +87,14 @@ async fn is_secured(accepted: &AcceptedStream) -> Option<bool> {
     }
 }
 
-async fn secure(
+async fn accept_tls(
     accepted: AcceptedStream,
     tls: &Tls,
     remote: &str,
 ) -> Option<(Box<dyn AnyIo>, ClientInfo)> {
-    let client = plain(&accepted);
-    let host = accepted.host();
-    let handshake = tls.accept(accepted.into_any(), remote, host).await?;
+    let client = plaintext_client_info(&accepted);
+    let host = accepted.remote_ip();
+    let handshake = tls.accept(accepted.into_boxed_io(), remote, host).await?;
     let certificate = handshake.certificate().map(|it| {
         let (address, begins, ends) =
             (host.map(|ip| ip.to_canonical()), it.not_before, it.not_after);

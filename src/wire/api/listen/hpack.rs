@@ -9,13 +9,13 @@ use std::ops::Range;
 use std::sync::LazyLock;
 
 /// The index of `:authority` in the static table.
-const AUTHORITY: usize = 1;
-const NAME: &[u8] = b":authority";
+const AUTHORITY_STATIC_INDEX: usize = 1;
+const AUTHORITY_HEADER_NAME: &[u8] = b":authority";
 
 /// The letter that fills a replaced `:authority` value, and the letter's Huffman code.
-const LETTER: u8 = b'a';
-const LETTER_CODE: u8 = 0b00011;
-const LETTER_BITS: usize = 5;
+const FILLER_LETTER: u8 = b'a';
+const FILLER_HUFFMAN_CODE: u8 = 0b00011;
+const FILLER_HUFFMAN_BITS: usize = 5;
 
 /// The length in bits of the Huffman code of each byte. The codes are canonical, so they
 /// follow from their lengths.
@@ -38,16 +38,16 @@ const HUFFMAN_CODE_BITS: [u8; 256] = [
     20, 24, 20, 21, 22, 21, 21, 23, 22, 22, 25, 25, 24, 24, 26, 23,
     26, 27, 26, 26, 27, 27, 27, 27, 27, 28, 27, 27, 27, 27, 27, 26,
 ];
-const BITS_MAX: usize = 30;
+const HUFFMAN_CODE_BITS_MAX: usize = 30;
 
 /// The table for decoding HPACK's Huffman code: the bytes in code order, and for each code length
 /// its first code and its range in `bytes`.
-struct Codes {
+struct HuffmanTable {
     bytes: Vec<u8>,
-    lengths: [(u32, Range<usize>); BITS_MAX + 1],
+    lengths: [(u32, Range<usize>); HUFFMAN_CODE_BITS_MAX + 1],
 }
 
-static CODES: LazyLock<Codes> = LazyLock::new(|| {
+static HUFFMAN_TABLE: LazyLock<HuffmanTable> = LazyLock::new(|| {
     let mut bytes = Vec::with_capacity(HUFFMAN_CODE_BITS.len());
     let mut code = 0;
     let lengths = std::array::from_fn(|bits| {
@@ -59,7 +59,7 @@ static CODES: LazyLock<Codes> = LazyLock::new(|| {
         code += u32::try_from(bytes.len() - begin).expect("there are few bytes");
         (first, begin..bytes.len())
     });
-    Codes { bytes, lengths }
+    HuffmanTable { bytes, lengths }
 });
 
 /// Decodes Huffman-coded bytes; `None` if they are not valid.
@@ -69,10 +69,10 @@ fn huffman_decode(coded: &[u8]) -> Option<Vec<u8>> {
     for bit in coded.iter().flat_map(|byte| (0..8).rev().map(move |at| byte >> at & 1)) {
         code = code << 1 | u32::from(bit);
         bits += 1;
-        let (first, bytes) = CODES.lengths.get(bits)?;
+        let (first, bytes) = HUFFMAN_TABLE.lengths.get(bits)?;
         let at = usize::try_from(code.checked_sub(*first).unwrap_or(u32::MAX)).ok()?;
         if at < bytes.len() {
-            text.push(CODES.bytes[bytes.start + at]);
+            text.push(HUFFMAN_TABLE.bytes[bytes.start + at]);
             (code, bits) = (0, 0);
         }
     }
@@ -82,7 +82,7 @@ fn huffman_decode(coded: &[u8]) -> Option<Vec<u8>> {
 
 /// An `:authority` whose value is a literal in the HPACK header block.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Authority {
+pub(crate) struct AuthorityField {
     /// The decoded value.
     pub(crate) text: Vec<u8>,
     /// The position of the encoded length and value in the header block.
@@ -91,52 +91,53 @@ pub(crate) struct Authority {
 }
 
 /// Finds the `:authority` in a header block; `None` unless its value is a literal there.
-pub(crate) fn authority(block: &[u8]) -> Option<Authority> {
-    let mut fields = Fields { block, at: 0 };
+pub(crate) fn find_authority(block: &[u8]) -> Option<AuthorityField> {
+    let mut fields = HeaderBlockReader { block, at: 0 };
     loop {
         let first = *block.get(fields.at)?;
         if first & 0x80 != 0 {
             // Name and value are in a table.
-            fields.number(7)?;
+            fields.read_integer(7)?;
         } else if first & 0xe0 == 0x20 {
             // A dynamic table size update.
-            fields.number(5)?;
+            fields.read_integer(5)?;
         } else {
-            let name = fields.number(if first & 0x40 != 0 { 6 } else { 4 })?;
+            let name = fields.read_integer(if first & 0x40 != 0 { 6 } else { 4 })?;
             let is_authority = match name {
-                0 => fields.string()?.text()? == NAME,
-                name => name == AUTHORITY,
+                0 => fields.read_string()?.decode()? == AUTHORITY_HEADER_NAME,
+                name => name == AUTHORITY_STATIC_INDEX,
             };
             let begin = fields.at;
-            let value = fields.string()?;
+            let value = fields.read_string()?;
             if is_authority {
-                let (text, at) = (value.text()?, begin..fields.at);
-                return Some(Authority { text, at, is_coded: value.is_coded });
+                let (text, at) = (value.decode()?, begin..fields.at);
+                return Some(AuthorityField { text, at, is_coded: value.is_coded });
             }
         }
     }
 }
 
-impl Authority {
+impl AuthorityField {
     /// Returns the header block with this `:authority` replaced by a valid value of the same
     /// length.
-    pub(crate) fn replaced_in(&self, block: &[u8]) -> Vec<u8> {
+    pub(crate) fn replace_in_block(&self, block: &[u8]) -> Vec<u8> {
         let letters = self.text.len().max(1);
-        let name = if self.is_coded { huffman_filler(letters) } else { vec![LETTER; letters] };
+        let name =
+            if self.is_coded { huffman_filler(letters) } else { vec![FILLER_LETTER; letters] };
         let mut replaced = block[..self.at.start].to_vec();
-        push_length(self.is_coded, name.len(), &mut replaced);
+        encode_string_length(self.is_coded, name.len(), &mut replaced);
         replaced.extend(name);
         replaced.extend(&block[self.at.end..]);
         replaced
     }
 }
 
-/// Huffman-encodes `LETTER`, repeated `letters` times. That letter has one of the shortest codes,
-/// so the result is never longer than the original.
+/// Huffman-encodes `FILLER_LETTER`, repeated `letters` times. That letter has one of the shortest
+/// codes, so the result is never longer than the original.
 fn huffman_filler(letters: usize) -> Vec<u8> {
-    let bits = letters * LETTER_BITS;
+    let bits = letters * FILLER_HUFFMAN_BITS;
     let bit = |at: usize| match at < bits {
-        true => LETTER_CODE >> (LETTER_BITS - 1 - at % LETTER_BITS) & 1,
+        true => FILLER_HUFFMAN_CODE >> (FILLER_HUFFMAN_BITS - 1 - at % FILLER_HUFFMAN_BITS) & 1,
         false => 1,
     };
     let byte = |at: usize| (0..8).fold(0, |byte, offset| byte << 1 | bit(at * 8 + offset));
@@ -144,20 +145,20 @@ fn huffman_filler(letters: usize) -> Vec<u8> {
 }
 
 /// Encodes the length of a string.
-fn push_length(is_coded: bool, length: usize, out: &mut Vec<u8>) {
+fn encode_string_length(is_coded: bool, length: usize, out: &mut Vec<u8>) {
     let mark = if is_coded { 0x80 } else { 0 };
     let Some(mut rest) = length.checked_sub(0x7f) else {
-        return out.push(mark | low_bits(length));
+        return out.push(mark | low_seven_bits(length));
     };
     out.push(mark | 0x7f);
     while rest >= 0x80 {
-        out.push(0x80 | low_bits(rest));
+        out.push(0x80 | low_seven_bits(rest));
         rest >>= 7;
     }
-    out.push(low_bits(rest));
+    out.push(low_seven_bits(rest));
 }
 
-fn low_bits(number: usize) -> u8 {
+fn low_seven_bits(number: usize) -> u8 {
     u8::try_from(number & 0x7f).expect("seven bits are a byte")
 }
 
@@ -168,28 +169,28 @@ struct StringLiteral<'a> {
 }
 
 impl StringLiteral<'_> {
-    fn text(&self) -> Option<Vec<u8>> {
+    fn decode(&self) -> Option<Vec<u8>> {
         if self.is_coded { huffman_decode(self.bytes) } else { Some(self.bytes.to_vec()) }
     }
 }
 
 /// Reads the fields of an HPACK header block in order.
-struct Fields<'a> {
+struct HeaderBlockReader<'a> {
     block: &'a [u8],
     at: usize,
 }
 
-impl<'a> Fields<'a> {
+impl<'a> HeaderBlockReader<'a> {
     /// Reads an HPACK integer with a prefix of `bits` bits.
-    fn number(&mut self, bits: u32) -> Option<usize> {
+    fn read_integer(&mut self, bits: u32) -> Option<usize> {
         let most = (1 << bits) - 1;
-        let mut number = usize::from(self.byte()?) & most;
+        let mut number = usize::from(self.read_byte()?) & most;
         if number < most {
             return Some(number);
         }
         // Three continuation bytes suffice for the length of any string in a frame.
         for shift in [0, 7, 14] {
-            let byte = usize::from(self.byte()?);
+            let byte = usize::from(self.read_byte()?);
             number += (byte & 0x7f) << shift;
             if byte < 0x80 {
                 return Some(number);
@@ -198,15 +199,15 @@ impl<'a> Fields<'a> {
         None
     }
 
-    fn string(&mut self) -> Option<StringLiteral<'a>> {
+    fn read_string(&mut self) -> Option<StringLiteral<'a>> {
         let is_coded = self.block.get(self.at)? & 0x80 != 0;
-        let length = self.number(7)?;
+        let length = self.read_integer(7)?;
         let bytes = self.block.get(self.at..self.at + length)?;
         self.at += length;
         Some(StringLiteral { is_coded, bytes })
     }
 
-    fn byte(&mut self) -> Option<u8> {
+    fn read_byte(&mut self) -> Option<u8> {
         self.at += 1;
         self.block.get(self.at - 1).copied()
     }
@@ -235,7 +236,10 @@ mod tests {
             assert_eq!(huffman_decode(bad), None, "{bad:?}");
         }
         for letters in 1..40 {
-            assert_eq!(huffman_decode(&huffman_filler(letters)).unwrap(), vec![LETTER; letters]);
+            assert_eq!(
+                huffman_decode(&huffman_filler(letters)).unwrap(),
+                vec![FILLER_LETTER; letters]
+            );
         }
     }
 
@@ -244,24 +248,24 @@ mod tests {
         let skipped = [0x3f, 0xe1, 0x1f, 0x83, 0x04, 1, b'/', 0x10, 1, b'n', 1, b'v', 0xbe];
         let plain = |start: &[u8]| {
             let block = [start, &[3, b'#', b'=', b'x', 0x86]].concat();
-            let found = authority(&block).unwrap();
+            let found = find_authority(&block).unwrap();
             assert_eq!((&found.text[..], found.is_coded), (&b"#=x"[..], false));
-            (found.replaced_in(&block), [start, &[3, b'a', b'a', b'a', 0x86]].concat())
+            (found.replace_in_block(&block), [start, &[3, b'a', b'a', b'a', 0x86]].concat())
         };
         for start in [&[0x41][..], &[0x01], &[0x11]] {
             let (replaced, expected) = plain(&[&skipped[..], start].concat());
             assert_eq!(replaced, expected);
         }
-        let (replaced, expected) = plain(&[&[0x40, 10][..], NAME].concat());
+        let (replaced, expected) = plain(&[&[0x40, 10][..], AUTHORITY_HEADER_NAME].concat());
         assert_eq!(replaced, expected);
         let coded_one = [&[0x41, 0x8c], &EXAMPLE[..], &[0x86]].concat();
-        let found = authority(&coded_one).unwrap();
+        let found = find_authority(&coded_one).unwrap();
         assert_eq!(found.text, b"www.example.com");
-        let replaced = found.replaced_in(&coded_one);
-        assert_eq!(authority(&replaced).unwrap().text, vec![LETTER; 15]);
+        let replaced = found.replace_in_block(&coded_one);
+        assert_eq!(find_authority(&replaced).unwrap().text, vec![FILLER_LETTER; 15]);
         assert_eq!(replaced.last(), Some(&0x86));
         for none in [&skipped[..], &[0x41], &[0x41, 5, b'a'], &[0x7f, 0xff, 0xff, 0xff], &[]] {
-            assert_eq!(authority(none), None, "{none:?}");
+            assert_eq!(find_authority(none), None, "{none:?}");
         }
     }
 
@@ -269,11 +273,14 @@ mod tests {
     fn lengths_of_long_values_take_more_bytes() {
         for length in [126, 127, 128, 300, 20_000] {
             let mut block = vec![0x41];
-            push_length(false, length, &mut block);
+            encode_string_length(false, length, &mut block);
             block.extend(vec![b'#'; length]);
-            let found = authority(&block).unwrap();
+            let found = find_authority(&block).unwrap();
             assert_eq!(found.text.len(), length);
-            assert_eq!(authority(&found.replaced_in(&block)).unwrap().text, vec![LETTER; length]);
+            assert_eq!(
+                find_authority(&found.replace_in_block(&block)).unwrap().text,
+                vec![FILLER_LETTER; length]
+            );
         }
     }
 }

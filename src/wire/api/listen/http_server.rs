@@ -15,16 +15,20 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tower::ServiceExt as _;
 
-use crate::api::grpc::counted_body::count;
+use crate::api::grpc::counted_body::track_unsent_bytes;
 use crate::api::grpc::lingering::LingeringBody;
 use crate::api::grpc::response::Body;
 use crate::api::http::guard::TlsRequestMarker;
-use crate::api::listen::connection::{self, filtered, protocol, settings};
+use crate::api::listen::connection::{
+    self, connection_builder, http2_settings, with_http2_filters,
+};
 use crate::api::listen::half_close::ResponseState;
-use crate::api::listen::handshake::identify;
+use crate::api::listen::handshake::handshake_and_identify;
 use crate::api::listen::limit::ConnectionLimit;
 use crate::api::listen::listener::{AcceptedStream, Listener, ListenerConfig};
-use crate::api::listen::usage::{Holding, OpenRequest, Unused, Usage};
+use crate::api::listen::usage::{
+    BodyWithGuard, ConnectionUsage, IdleConnectionEvictor, OpenRequest,
+};
 use crate::api::memory::unsent::UnsentBytes;
 use crate::api::options::Options;
 use crate::net::http2::Role;
@@ -32,7 +36,7 @@ use kat_core::tasks::boxed;
 
 /// The maximum HTTP/2 streams per connection for gRPC calls; each of a client's watchers may have a
 /// stream.
-const CALL_STREAMS_MAX: u32 = 4096;
+const GRPC_STREAMS_MAX: u32 = 4096;
 
 /// Serves plain HTTP endpoints, such as metrics and health, on a listener until one second after
 /// `stop`.
@@ -42,22 +46,22 @@ pub fn serve_pages(
     stop: CancellationToken,
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        serve(listener, routes, stop, &ConnectionLimit::for_http(), Role::Pages).await;
+        serve_listener(listener, routes, stop, &ConnectionLimit::for_http(), Role::Pages).await;
     })
 }
 
 /// Serves routes for gRPC calls on a listener until `stop`. Its connections have no idle timeout.
 pub async fn serve_calls(listener: Listener, routes: axum::Router, stop: CancellationToken) {
-    serve(listener, routes, stop, &ConnectionLimit::for_clients(), Role::Calls).await;
+    serve_listener(listener, routes, stop, &ConnectionLimit::for_clients(), Role::Calls).await;
 }
 
 /// The per-connection state: the counter of unsent response bytes, and the usage tracker.
 struct ConnectionState {
     unsent: Arc<UnsentBytes>,
-    usage: Arc<Usage>,
+    usage: Arc<ConnectionUsage>,
 }
 
-async fn serve(
+async fn serve_listener(
     listener: Listener,
     routes: axum::Router,
     stop: CancellationToken,
@@ -65,10 +69,13 @@ async fn serve(
     role: Role,
 ) {
     let config = listener.config.clone();
-    let (total, unused) = (Arc::default(), Unused::new(role));
+    let (total, unused) = (Arc::default(), IdleConnectionEvictor::new(role));
     let spawn = |connections: &TaskTracker, accepted, slot, stop| {
         let unsent = UnsentBytes::new(Arc::clone(&total));
-        let held = ConnectionState { unsent, usage: Usage::new(&unused, CancellationToken::new()) };
+        let held = ConnectionState {
+            unsent,
+            usage: ConnectionUsage::new(&unused, CancellationToken::new()),
+        };
         let serving = serve_connection(routes.clone(), accepted, config.clone(), stop, role, held);
         connections.spawn(boxed(async move {
             serving.await;
@@ -76,7 +83,7 @@ async fn serve(
         }));
         Ok(())
     };
-    listener.accept_all(stop, || unused.acquire(open), spawn).await;
+    listener.run_accept_loop(stop, || unused.acquire(open), spawn).await;
 }
 
 /// Serves routes on one connection.
@@ -89,8 +96,8 @@ async fn serve_connection(
     ConnectionState { unsent, usage }: ConnectionState,
 ) {
     let identified = tokio::select! {
-        identified = identify(accepted, &config, &usage) => identified,
-        () = usage.displaced() => None,
+        identified = handshake_and_identify(accepted, &config, &usage) => identified,
+        () = usage.await_eviction() => None,
         () = stop.cancelled() => None,
     };
     let Some((io, client)) = identified else { return };
@@ -98,10 +105,10 @@ async fn serve_connection(
     let (received, requests) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
     let (has_request, asked) = (Arc::clone(&received), Arc::clone(&requests));
     let (counted, responses) = (Arc::clone(&usage), ResponseState::default());
-    let io = responses.connection(io);
+    let io = responses.wrap_connection(io);
     let service = service_fn(move |request: http::Request<Incoming>| {
         let mut request = LingeringBody::wrap(request);
-        let (open, due) = (OpenRequest::new(&counted), responses.begin(&request));
+        let (open, due) = (OpenRequest::new(&counted), responses.mark_pending(&request));
         has_request.store(u64::MAX, Ordering::Relaxed);
         asked.fetch_add(1, Ordering::Relaxed);
         if client.is_secured {
@@ -109,19 +116,22 @@ async fn serve_connection(
         }
         let (routes, unsent) = (routes.clone(), Arc::clone(&unsent));
         async move {
-            unsent.await_room().await;
+            unsent.await_send_capacity().await;
             let Ok(response) = routes.oneshot(request).await;
-            let body = |page| Body::Other(tonic::body::Body::new(Holding::new(page, open)));
-            Ok::<_, Infallible>(due.with(count(&unsent, response.map(body))))
+            let body = |page| Body::Other(tonic::body::Body::new(BodyWithGuard::new(page, open)));
+            Ok::<_, Infallible>(
+                due.attach_to_response(track_unsent_bytes(&unsent, response.map(body))),
+            )
         }
     });
-    let http2 = settings(role, &Options { streams_max: CALL_STREAMS_MAX, ..Options::default() });
-    let protocol = protocol(TokioExecutor::new(), &http2);
-    let connection = protocol.serve_connection(filtered(io, http2.streams_max), service);
+    let http2 =
+        http2_settings(role, &Options { streams_max: GRPC_STREAMS_MAX, ..Options::default() });
+    let protocol = connection_builder(TokioExecutor::new(), &http2);
+    let connection = protocol.serve_connection(with_http2_filters(io, http2.streams_max), service);
     let close = auto::Connection::graceful_shutdown;
     let stop = stop.child_token();
     let displaced = async {
-        usage.displaced().await;
+        usage.await_eviction().await;
         // Shut down gracefully, so that a call in flight gets its response. A probe must not wait
         // for that.
         if role == Role::Calls {
@@ -130,8 +140,8 @@ async fn serve_connection(
         }
     };
     tokio::select! {
-        () = connection::run(connection, close, &received, &stop) => {}
-        () = idle(&requests), if role == Role::Pages => {}
+        () = connection::drive_connection(connection, close, &received, &stop) => {}
+        () = await_idle_timeout(&requests), if role == Role::Pages => {}
         () = displaced => {}
     }
 }
@@ -140,7 +150,7 @@ async fn serve_connection(
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns once a whole `IDLE_TIMEOUT` interval has passed without a new request.
-async fn idle(requests: &AtomicU64) {
+async fn await_idle_timeout(requests: &AtomicU64) {
     let mut before = 0;
     loop {
         tokio::time::sleep(IDLE_TIMEOUT).await;
@@ -171,7 +181,8 @@ mod tests {
         let stop = CancellationToken::new();
         let until = stop.clone();
         let serving = tokio::spawn(async move {
-            serve(listener.into(), routes, until, &ConnectionLimit::new(8), Role::Pages).await;
+            serve_listener(listener.into(), routes, until, &ConnectionLimit::new(8), Role::Pages)
+                .await;
         });
         let work = async {
             let mut silent = Vec::new();

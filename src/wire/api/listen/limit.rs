@@ -39,7 +39,7 @@ impl ConnectionLimit {
     /// Creates the limit for all client connections together, from the process's limit of open
     /// files.
     pub(crate) fn for_clients() -> ConnectionLimit {
-        let limit = limit();
+        let limit = open_files_limit();
         ConnectionLimit::new((limit - limit / 8).saturating_sub(RESERVED_DESCRIPTORS))
     }
 
@@ -47,23 +47,23 @@ impl ConnectionLimit {
     /// descriptors, so that probes are served even when clients have reached their limit.
     pub(crate) fn for_http() -> ConnectionLimit {
         // Their requests take memory too, and the system may allow millions of files.
-        ConnectionLimit::new((limit() / 64).min(1024))
+        ConnectionLimit::new((open_files_limit() / 64).min(1024))
     }
 
     /// The limit for peer listeners, which also use reserved file descriptors. Each peer has five
     /// connections, and more while it forwards calls of its clients.
     pub(crate) fn for_peers() -> ConnectionLimit {
-        ConnectionLimit::new((limit() / 32).max(PEER_CONNECTIONS_MIN))
+        ConnectionLimit::new((open_files_limit() / 32).max(PEER_CONNECTIONS_MIN))
     }
 
     /// Returns how many further connections may be open.
-    pub(super) fn free(&self) -> usize {
+    pub(super) fn free_slots(&self) -> usize {
         self.free.available_permits()
     }
 
     /// Whether the connection limit is reached.
     pub(crate) fn is_full(&self) -> bool {
-        self.free() == 0
+        self.free_slots() == 0
     }
 
     /// Creates a limit of `max` connections, and at least `CONNECTIONS_MIN`.
@@ -79,19 +79,19 @@ impl ConnectionLimit {
 
     /// Waits for a free connection slot, and logs a warning if the limit is reached.
     pub(crate) async fn acquire(&self) -> ConnectionSlot {
-        self.warn_if_none(self.free(), self.max);
-        self.take().await
+        self.warn_if_full(self.free_slots(), self.max);
+        self.acquire_slot_silently().await
     }
 
     /// Waits for a free connection slot, without logging a warning.
-    pub(super) async fn take(&self) -> ConnectionSlot {
+    pub(super) async fn acquire_slot_silently(&self) -> ConnectionSlot {
         let permit = Arc::clone(&self.free).acquire_owned().await;
         ConnectionSlot { _permit: permit.expect("the semaphore is never closed") }
     }
 
     /// Warns if no slot is free. It warns again only after more than an eighth of the slots were
     /// free.
-    pub(super) fn warn_if_none(&self, free: usize, max: usize) {
+    pub(super) fn warn_if_full(&self, free: usize, max: usize) {
         if free == 0 && !self.is_full.swap(true, Ordering::Relaxed) {
             let event = "connections_full";
             let hint =
@@ -104,6 +104,6 @@ impl ConnectionLimit {
 }
 
 /// How many files the process may have open.
-fn limit() -> u64 {
+fn open_files_limit() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }

@@ -13,7 +13,7 @@ use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::api::client::Audience;
+use crate::api::client::ListenerAudience;
 use crate::api::listen::limit::ConnectionSlot;
 use crate::net::io::AnyIo;
 use crate::net::tls::Tls;
@@ -27,15 +27,15 @@ const LISTEN_BACKLOG: i32 = 4096;
 /// How long to wait after an error of `accept`, doubled with each further error. Usually
 /// the process or the machine has no file descriptors left, so connections must close
 /// first.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-const ACCEPT_PAUSE_MAX: Duration = Duration::from_secs(1);
+const ACCEPT_BACKOFF_MIN: Duration = Duration::from_millis(50);
+const ACCEPT_BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// The TCP keep-alive interval, and the number of unanswered probes after which the kernel closes
 /// the connection. These are Go's defaults; etcd probes half as often. There is no limit for
 /// unacknowledged bytes beyond the kernel's own, because it would also disconnect clients that are
 /// alive and read nothing.
-const PROBE_EVERY: Duration = Duration::from_secs(15);
-const PROBES_MAX: u32 = 9;
+const TCP_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
+const TCP_KEEPALIVE_PROBES_MAX: u32 = 9;
 
 /// A listening TCP or Unix socket, with its TLS and protocol settings.
 #[derive(Debug)]
@@ -168,12 +168,12 @@ impl Listener {
     }
 
     /// Returns the set of clients that can connect to this listener.
-    pub(crate) fn audience(&self) -> Audience {
+    pub(crate) fn audience(&self) -> ListenerAudience {
         let ListenerConfig { accepts_plain, tls, .. } = &self.config;
         match tls {
-            Some(tls) if tls.needs_certificate() && !accepts_plain => Audience::Certified,
-            _ if self.is_local() => Audience::Local,
-            _ => Audience::All,
+            Some(tls) if tls.needs_certificate() && !accepts_plain => ListenerAudience::Certified,
+            _ if self.is_local() => ListenerAudience::Local,
+            _ => ListenerAudience::All,
         }
     }
 
@@ -199,7 +199,7 @@ impl Listener {
 
     /// Accepts connections until `stop`, then waits until the open ones have ended. `acquire` waits
     /// for a free connection slot, and `spawn` serves a connection.
-    pub(crate) async fn accept_all<F: Future<Output = ConnectionSlot>>(
+    pub(crate) async fn run_accept_loop<F: Future<Output = ConnectionSlot>>(
         self,
         stop: CancellationToken,
         acquire: impl Fn() -> F,
@@ -211,7 +211,7 @@ impl Listener {
         ) -> io::Result<()>,
     ) {
         let connections = TaskTracker::new();
-        let mut pause = ACCEPT_PAUSE;
+        let mut pause = ACCEPT_BACKOFF_MIN;
         loop {
             let next = async { (acquire().await, self.accept().await) };
             // After the stop, a connection belongs to any other listener on the same socket.
@@ -221,16 +221,16 @@ impl Listener {
                 next = next => next,
             };
             match accepted.and_then(|accepted| spawn(&connections, accepted, slot, stop.clone())) {
-                Ok(()) => pause = ACCEPT_PAUSE,
-                Err(error) if is_of_one_connection(&error) => {
+                Ok(()) => pause = ACCEPT_BACKOFF_MIN,
+                Err(error) if is_per_connection_error(&error) => {
                     tracing::debug!(%error, "a connection failed before it was served");
                 }
                 Err(error) => {
-                    if pause == ACCEPT_PAUSE {
+                    if pause == ACCEPT_BACKOFF_MIN {
                         tracing::warn!(%error, "cannot accept connections");
                     }
                     stop.run_until_cancelled(tokio::time::sleep(pause)).await;
-                    pause = ACCEPT_PAUSE_MAX.min(2 * pause);
+                    pause = ACCEPT_BACKOFF_MAX.min(2 * pause);
                 }
             }
         }
@@ -246,13 +246,13 @@ impl Listener {
 /// Fails if a socket option cannot be set, for example because the connection has failed.
 pub fn probe(stream: &TcpStream) -> io::Result<()> {
     sockopt::set_socket_keepalive(stream, true)?;
-    sockopt::set_tcp_keepidle(stream, PROBE_EVERY)?;
-    sockopt::set_tcp_keepintvl(stream, PROBE_EVERY)?;
-    Ok(sockopt::set_tcp_keepcnt(stream, PROBES_MAX)?)
+    sockopt::set_tcp_keepidle(stream, TCP_KEEPALIVE_INTERVAL)?;
+    sockopt::set_tcp_keepintvl(stream, TCP_KEEPALIVE_INTERVAL)?;
+    Ok(sockopt::set_tcp_keepcnt(stream, TCP_KEEPALIVE_PROBES_MAX)?)
 }
 
 /// Whether an error of `accept` concerns only one connection.
-fn is_of_one_connection(error: &io::Error) -> bool {
+fn is_per_connection_error(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionReset, InvalidInput, NotConnected};
     [ConnectionAborted, ConnectionReset, InvalidInput, NotConnected].contains(&error.kind())
 }
@@ -260,7 +260,9 @@ fn is_of_one_connection(error: &io::Error) -> bool {
 impl AcceptedStream {
     /// Detaches the connection from its tokio runtime, so that it can move to another one. The
     /// returned function must be called in the new runtime, and registers the socket there.
-    pub(crate) fn detach(self) -> io::Result<impl FnOnce() -> io::Result<AcceptedStream> + Send> {
+    pub(crate) fn detach_from_runtime(
+        self,
+    ) -> io::Result<impl FnOnce() -> io::Result<AcceptedStream> + Send> {
         enum Detached {
             Tcp(std::net::TcpStream),
             Unix(std::os::unix::net::UnixStream),
@@ -286,7 +288,7 @@ impl AcceptedStream {
 
     /// Returns the client's address; `None` for a Unix socket. An IPv4 client gets an IPv4 address,
     /// even on a dual-stack listener.
-    pub(crate) fn address(&self) -> Option<SocketAddr> {
+    pub(crate) fn remote_address(&self) -> Option<SocketAddr> {
         match self {
             AcceptedStream::Tcp(stream) => stream.peer_addr().ok().map(|mut address| {
                 address.set_ip(address.ip().to_canonical());
@@ -297,17 +299,17 @@ impl AcceptedStream {
     }
 
     /// The client's IP address, if it has one.
-    pub(crate) fn host(&self) -> Option<IpAddr> {
-        self.address().map(|address| address.ip())
+    pub(crate) fn remote_ip(&self) -> Option<IpAddr> {
+        self.remote_address().map(|address| address.ip())
     }
 
     /// The client's address as text; `@` for a Unix socket.
-    pub(crate) fn name(&self) -> String {
-        self.address().map_or_else(|| "@".to_owned(), |address| address.to_string())
+    pub(crate) fn remote_address_text(&self) -> String {
+        self.remote_address().map_or_else(|| "@".to_owned(), |address| address.to_string())
     }
 
     /// Peeks at the first byte; `None` means that the connection is closed.
-    pub(crate) async fn first_byte(&self) -> io::Result<Option<u8>> {
+    pub(crate) async fn peek_first_byte(&self) -> io::Result<Option<u8>> {
         let mut byte = [0];
         let count = match self {
             AcceptedStream::Tcp(stream) => stream.peek(&mut byte).await?,
@@ -323,7 +325,7 @@ impl AcceptedStream {
     }
 
     /// Boxes the TCP or Unix stream.
-    pub(crate) fn into_any(self) -> Box<dyn AnyIo> {
+    pub(crate) fn into_boxed_io(self) -> Box<dyn AnyIo> {
         match self {
             AcceptedStream::Tcp(stream) => Box::new(stream),
             AcceptedStream::Unix(stream) => Box::new(stream),
@@ -348,9 +350,9 @@ mod tests {
         let (client, accepted) = tokio::join!(client, listener.accept());
         client.unwrap().write_all(&[0x16, 1]).await.unwrap();
         let accepted = accepted.unwrap();
-        assert_eq!(accepted.first_byte().await.unwrap(), Some(0x16));
-        assert_eq!(accepted.first_byte().await.unwrap(), Some(0x16));
-        assert_eq!((accepted.name().as_str(), accepted.host()), ("@", None));
+        assert_eq!(accepted.peek_first_byte().await.unwrap(), Some(0x16));
+        assert_eq!(accepted.peek_first_byte().await.unwrap(), Some(0x16));
+        assert_eq!((accepted.remote_address_text().as_str(), accepted.remote_ip()), ("@", None));
         drop(listener);
         assert!(!path.exists());
         assert!(Listener::unix(folder.path()).is_err());

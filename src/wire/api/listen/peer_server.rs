@@ -20,13 +20,15 @@ use tower::ServiceExt as _;
 
 use crate::api::client::ClientInfo;
 use crate::api::http::guard::TlsRequestMarker;
-use crate::api::listen::connection::{self, protocol, settings};
+use crate::api::listen::connection::{self, connection_builder, http2_settings};
 use crate::api::listen::half_close::ResponseState;
-use crate::api::listen::handshake::identify;
+use crate::api::listen::handshake::handshake_and_identify;
 use crate::api::listen::limit::ConnectionLimit;
 use crate::api::listen::listener::{AcceptedStream, Listener};
 use crate::api::listen::resets::ResetGuard;
-use crate::api::listen::usage::{Holding, OpenRequest, Unused, Usage};
+use crate::api::listen::usage::{
+    BodyWithGuard, ConnectionUsage, IdleConnectionEvictor, OpenRequest,
+};
 use crate::api::options::Options;
 use crate::net::filter::Filtered;
 use crate::net::http2::Role;
@@ -39,7 +41,7 @@ const PEER_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a peer may leave sent data unacknowledged, or read nothing, before its connection is
 /// closed; etcd's value.
-const UNACKNOWLEDGED_TIMEOUT: Duration = Duration::from_secs(5);
+const PEER_TCP_USER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves a peer listener until one second after `stop`. Connections run on `runtime`.
 pub(crate) async fn serve_peers(
@@ -59,23 +61,26 @@ async fn serve_with_limit(
     limit: &ConnectionLimit,
     stop: CancellationToken,
 ) {
-    let (config, unused) = (listener.config.clone(), Unused::new(Role::Pages));
+    let (config, unused) = (listener.config.clone(), IdleConnectionEvictor::new(Role::Pages));
     let spawn =
         |connections: &TaskTracker, accepted: AcceptedStream, slot, stop: CancellationToken| {
-            accepted.set_user_timeout(UNACKNOWLEDGED_TIMEOUT);
-            let attach = accepted.detach()?;
+            accepted.set_user_timeout(PEER_TCP_USER_TIMEOUT);
+            let attach = accepted.detach_from_runtime()?;
             let accepted = {
                 // `runtime` wakes the connection from now on, during the handshake too.
                 let _entered = runtime.enter();
                 attach()?
             };
-            let (routes, config, usage) =
-                (routes.clone(), config.clone(), Usage::new(&unused, CancellationToken::new()));
+            let (routes, config, usage) = (
+                routes.clone(),
+                config.clone(),
+                ConnectionUsage::new(&unused, CancellationToken::new()),
+            );
             let (runtime, served) = (runtime.clone(), connections.clone());
             connections.spawn(boxed(async move {
                 let identified = tokio::select! {
-                    identified = identify(accepted, &config, &usage) => identified,
-                    () = usage.ended(PEER_IDLE_TIMEOUT) => None,
+                    identified = handshake_and_identify(accepted, &config, &usage) => identified,
+                    () = usage.await_idle_or_eviction(PEER_IDLE_TIMEOUT) => None,
                     () = stop.cancelled() => None,
                 };
                 let Some(identified) = identified else { return };
@@ -87,19 +92,19 @@ async fn serve_with_limit(
             }));
             Ok(())
         };
-    listener.accept_all(stop, || unused.acquire(limit), spawn).await;
+    listener.run_accept_loop(stop, || unused.acquire(limit), spawn).await;
 }
 
 async fn serve_connection(
     routes: axum::Router,
     (io, client): (Box<dyn AnyIo>, ClientInfo),
-    usage: Arc<Usage>,
+    usage: Arc<ConnectionUsage>,
     stop: CancellationToken,
 ) {
     let (counted, responses) = (Arc::clone(&usage), ResponseState::default());
-    let io = responses.connection(io);
+    let io = responses.wrap_connection(io);
     let service = service_fn(move |mut request: http::Request<Incoming>| {
-        let (open, due) = (OpenRequest::new(&counted), responses.begin(&request));
+        let (open, due) = (OpenRequest::new(&counted), responses.mark_pending(&request));
         if client.is_secured {
             request.extensions_mut().insert(TlsRequestMarker);
         }
@@ -109,11 +114,13 @@ async fn serve_connection(
         let response = routes.clone().oneshot(request);
         async move {
             let Ok(response) = response.await;
-            Ok::<_, Infallible>(due.with(response.map(|page| Holding::new(page, open))))
+            Ok::<_, Infallible>(
+                due.attach_to_response(response.map(|page| BodyWithGuard::new(page, open))),
+            )
         }
     });
-    let http2 = settings(Role::Pages, &Options::default());
-    let protocol = protocol(TokioExecutor::new(), &http2);
+    let http2 = http2_settings(Role::Pages, &Options::default());
+    let protocol = connection_builder(TokioExecutor::new(), &http2);
     // Members speak HTTP/1.1, so the filters for gRPC clients are left out.
     let io = Filtered { io, filter: ResetGuard::new(http2.streams_max) };
     let connection = protocol.serve_connection(TokioIo::new(io), service);
@@ -121,8 +128,8 @@ async fn serve_connection(
     // `usage` ends connections that are silent.
     let received = AtomicU64::new(u64::MAX);
     tokio::select! {
-        () = connection::run(connection, close, &received, &stop) => {}
-        () = usage.ended(PEER_IDLE_TIMEOUT) => {}
+        () = connection::drive_connection(connection, close, &received, &stop) => {}
+        () = usage.await_idle_or_eviction(PEER_IDLE_TIMEOUT) => {}
     }
 }
 

@@ -26,44 +26,44 @@ use tokio::io::{AsyncRead, ReadBuf};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use crate::api::listen::authority::{FRAME_HEADER_BYTES, PREFACE};
-use crate::api::listen::frames::{DATA, END_STREAM, length};
+use crate::api::listen::authority::{FRAME_HEADER_BYTES, HTTP2_PREFACE};
+use crate::api::listen::frames::{DATA_FRAME_TYPE, END_STREAM_FLAG, frame_payload_length};
 use crate::net::filter::Filter;
 use kat_core::budget;
 
 /// Frame types.
-const HEADERS: u8 = 1;
-const RST_STREAM: u8 = 3;
-const WINDOW_UPDATE: u8 = 8;
+const HEADERS_FRAME_TYPE: u8 = 1;
+const RST_STREAM_FRAME_TYPE: u8 = 3;
+const WINDOW_UPDATE_FRAME_TYPE: u8 = 8;
 
 /// The mask of an HTTP/2 stream ID, without the reserved highest bit.
-const STREAM_BITS: u32 = u32::MAX >> 1;
+const STREAM_ID_MASK: u32 = u32::MAX >> 1;
 
 /// The number of frames after which reading yields, so that h2 can write. Otherwise h2 would read
 /// for as long as there are bytes.
-const BATCH_FRAMES: usize = 256;
+const READ_BATCH_FRAMES_MAX: usize = 256;
 
 /// How long h2 remembers a reset stream.
-const RESET_RETENTION: Duration = Duration::from_secs(5);
+const RESET_STREAM_RETENTION: Duration = Duration::from_secs(5);
 
-/// The number of stream resets per `RESET_RETENTION` that a connection may cause without using the
-/// process-wide reset budget, if there is no memory limit. A connection that has taken fewer resets
-/// than this from the budget may also use the budget's reserve.
-const FREE_RESETS: usize = 1024;
+/// The number of stream resets per `RESET_STREAM_RETENTION` that a connection may cause without
+/// using the process-wide reset budget, if there is no memory limit. A connection that has taken
+/// fewer resets than this from the budget may also use the budget's reserve.
+const RESET_ALLOWANCE: usize = 1024;
 
 /// The number of stream resets that a connection may cause without using the process-wide reset
 /// budget, under a memory limit. With one more batch of frames, and across two time windows, they
 /// use a quarter of the memory that `clients.rs` counts for a connection.
-const LIMITED_FREE_RESETS: usize = 16;
+const MEMORY_LIMITED_RESET_ALLOWANCE: usize = 16;
 
 /// The part of the process-wide reset budget, in stream resets, that is reserved for connections
 /// that have used little of the budget.
-const RESERVED_RESETS: usize = 1 << 17;
+const SMALL_SHARE_RESET_RESERVE: usize = 1 << 17;
 
 /// The process-wide budget for stream resets beyond each connection's allowance: twice the most
-/// that h2 remembers for one connection, plus `RESERVED_RESETS`.
-static SHARED_RESETS: LazyLock<Semaphore> =
-    LazyLock::new(|| Semaphore::new(budget::scaled((1 << 18) + RESERVED_RESETS)));
+/// that h2 remembers for one connection, plus `SMALL_SHARE_RESET_RESERVE`.
+static SHARED_RESET_BUDGET: LazyLock<Semaphore> =
+    LazyLock::new(|| Semaphore::new(budget::scaled((1 << 18) + SMALL_SHARE_RESET_RESERVE)));
 
 /// A connection filter that tracks HTTP/2 frames in both directions, and pauses reading when reset
 /// streams would use too much memory.
@@ -73,8 +73,8 @@ pub(super) struct ResetGuard {
     /// Whether the connection is HTTP/2, known from the first byte that is sent: HTTP/1 begins with
     /// a letter, a frame with zero.
     is_http2: Option<bool>,
-    received: Scanner,
-    sent: Scanner,
+    received: FrameHeaderScanner,
+    sent: FrameHeaderScanner,
     /// Frames that were received since h2 last had a turn to write.
     batch: usize,
     /// Bytes that were read after the last frame of a batch.
@@ -83,25 +83,25 @@ pub(super) struct ResetGuard {
     has_yielded: bool,
     is_flushed: bool,
     /// `Some` while the socket's writes are backed up.
-    backlog: Option<Backlog>,
+    backlog: Option<BackloggedStreams>,
     /// Whether reading is paused until the socket's writes are flushed.
     is_stopped: bool,
-    resets: Resets,
+    resets: ResetCounter,
     pause: Option<Pin<Box<Sleep>>>,
 }
 
 /// The streams that a client has used since the socket's writes backed up.
 #[derive(Default)]
-struct Backlog {
+struct BackloggedStreams {
     /// Streams whose end is not written yet.
     open: BTreeSet<u32>,
     /// Streams that the client has cancelled. They stay in h2's queue without a frame to write.
     cancelled: usize,
 }
 
-/// Counts the `RST_STREAM` frames that the server has sent on a connection, against the reset
-/// budget.
-struct Resets {
+/// Counts the `RST_STREAM_FRAME_TYPE` frames that the server has sent on a connection, against the
+/// reset budget.
+struct ResetCounter {
     budget: &'static Semaphore,
     free: usize,
     count: usize,
@@ -113,16 +113,16 @@ struct Resets {
 /// Finds the HTTP/2 frame headers in the bytes that a connection receives, or in those that it
 /// sends.
 #[derive(Default)]
-struct Scanner {
+struct FrameHeaderScanner {
     head: [u8; FRAME_HEADER_BYTES],
     head_bytes: usize,
     /// Bytes until the next header.
     left: usize,
 }
 
-impl Scanner {
+impl FrameHeaderScanner {
     /// Consumes bytes up to the end of the next header, and returns its type, flags and stream.
-    fn next(&mut self, bytes: &mut &[u8]) -> Option<(u8, u8, u32)> {
+    fn next_header(&mut self, bytes: &mut &[u8]) -> Option<(u8, u8, u32)> {
         self.skip_payload(bytes);
         let count = (FRAME_HEADER_BYTES - self.head_bytes).min(bytes.len());
         self.head[self.head_bytes..][..count].copy_from_slice(&bytes[..count]);
@@ -130,9 +130,9 @@ impl Scanner {
         if self.head_bytes < FRAME_HEADER_BYTES {
             return None;
         }
-        (self.left, self.head_bytes) = (length(&self.head), 0);
+        (self.left, self.head_bytes) = (frame_payload_length(&self.head), 0);
         let [_, _, _, kind, flags, stream @ ..] = self.head;
-        Some((kind, flags, u32::from_be_bytes(stream) & STREAM_BITS))
+        Some((kind, flags, u32::from_be_bytes(stream) & STREAM_ID_MASK))
     }
 
     fn skip_payload(&mut self, bytes: &mut &[u8]) {
@@ -141,30 +141,30 @@ impl Scanner {
     }
 }
 
-impl Resets {
-    fn new(budget: &'static Semaphore) -> Resets {
-        let free = budget::limit().map_or(FREE_RESETS, |_| LIMITED_FREE_RESETS);
-        Resets { budget, free, count: 0, since: Instant::now(), share: 0 }
+impl ResetCounter {
+    fn new(budget: &'static Semaphore) -> ResetCounter {
+        let free = budget::limit().map_or(RESET_ALLOWANCE, |_| MEMORY_LIMITED_RESET_ALLOWANCE);
+        ResetCounter { budget, free, count: 0, since: Instant::now(), share: 0 }
     }
 
     /// Returns the maximum number of frames to read in one batch. Each may cause a reset, which is
     /// counted only afterwards.
-    fn batch_max(&self) -> usize {
-        BATCH_FRAMES.min(self.free + self.budget.available_permits())
+    fn batch_frames_max(&self) -> usize {
+        READ_BATCH_FRAMES_MAX.min(self.free + self.budget.available_permits())
     }
 
     /// Counts a stream reset, and returns false if the reset budget is exhausted. `remembered_max`
     /// is the most reset streams that h2 remembers for a connection.
-    fn add(&mut self, remembered_max: usize) -> bool {
-        if RESET_RETENTION <= self.since.elapsed() {
+    fn try_count_reset(&mut self, remembered_max: usize) -> bool {
+        if RESET_STREAM_RETENTION <= self.since.elapsed() {
             (self.count, self.since) = (0, Instant::now());
         }
         self.count += 1;
         if self.count.min(remembered_max) <= self.free + self.share {
             return true;
         }
-        if FREE_RESETS <= self.share
-            && self.budget.available_permits() <= budget::scaled(RESERVED_RESETS)
+        if RESET_ALLOWANCE <= self.share
+            && self.budget.available_permits() <= budget::scaled(SMALL_SHARE_RESET_RESERVE)
         {
             return false;
         }
@@ -175,7 +175,7 @@ impl Resets {
     }
 }
 
-impl Drop for Resets {
+impl Drop for ResetCounter {
     fn drop(&mut self) {
         if self.share > 0 {
             self.budget.add_permits(self.share);
@@ -189,21 +189,24 @@ impl ResetGuard {
         ResetGuard {
             streams_max: streams_max as usize,
             is_http2: None,
-            received: Scanner { left: PREFACE.len(), ..Scanner::default() },
-            sent: Scanner::default(),
+            received: FrameHeaderScanner {
+                left: HTTP2_PREFACE.len(),
+                ..FrameHeaderScanner::default()
+            },
+            sent: FrameHeaderScanner::default(),
             batch: 0,
             held: Vec::new(),
             has_yielded: false,
             is_flushed: true,
             backlog: None,
             is_stopped: false,
-            resets: Resets::new(&SHARED_RESETS),
+            resets: ResetCounter::new(&SHARED_RESET_BUDGET),
             pause: None,
         }
     }
 
     /// Waits until h2 may get further frames.
-    fn poll_allowed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll_read_allowed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if replace(&mut self.has_yielded, true) {
             self.batch = 0;
             self.backlog = (!self.is_flushed).then(|| self.backlog.take().unwrap_or_default());
@@ -214,11 +217,11 @@ impl ResetGuard {
         }
         let queued = self.backlog.as_ref().map_or(0, |it| it.open.len() + it.cancelled);
         // The margin is for late frames of streams that have ended.
-        self.is_stopped = self.streams_max + BATCH_FRAMES < queued;
+        self.is_stopped = self.streams_max + READ_BATCH_FRAMES_MAX < queued;
         if self.is_stopped {
             return Poll::Pending;
         }
-        if self.resets.batch_max() <= self.batch {
+        if self.resets.batch_frames_max() <= self.batch {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
@@ -227,13 +230,15 @@ impl ResetGuard {
 
     /// Counts the received frames until the read batch is full, and returns how many leading bytes
     /// of `all` may be passed to h2.
-    fn on_received(&mut self, all: &[u8]) -> usize {
-        let (mut bytes, batch_max) = (all, self.resets.batch_max());
-        while let Some((kind, _, stream)) = self.received.next(&mut bytes) {
+    fn count_received_frames(&mut self, all: &[u8]) -> usize {
+        let (mut bytes, batch_max) = (all, self.resets.batch_frames_max());
+        while let Some((kind, _, stream)) = self.received.next_header(&mut bytes) {
             self.batch += 1;
             match (kind, &mut self.backlog) {
-                (WINDOW_UPDATE, _) | (_, None) => {}
-                (RST_STREAM, Some(it)) => it.cancelled += usize::from(it.open.remove(&stream)),
+                (WINDOW_UPDATE_FRAME_TYPE, _) | (_, None) => {}
+                (RST_STREAM_FRAME_TYPE, Some(it)) => {
+                    it.cancelled += usize::from(it.open.remove(&stream))
+                }
                 (_, Some(it)) => drop(it.open.insert(stream)),
             }
             if batch_max <= self.batch && self.is_http2 == Some(true) {
@@ -255,16 +260,16 @@ impl Filter for ResetGuard {
         if self.is_http2 == Some(false) {
             return Pin::new(io).poll_read(cx, buffer);
         }
-        ready!(self.poll_allowed(cx));
+        ready!(self.poll_read_allowed(cx));
         if self.held.is_empty() {
             let begin = buffer.filled().len();
             ready!(Pin::new(io).poll_read(cx, buffer))?;
-            let end = begin + self.on_received(&buffer.filled()[begin..]);
+            let end = begin + self.count_received_frames(&buffer.filled()[begin..]);
             self.held = buffer.filled()[end..].to_vec();
             buffer.set_filled(end);
         } else {
             let held = take(&mut self.held);
-            let count = self.on_received(&held[..held.len().min(buffer.remaining())]);
+            let count = self.count_received_frames(&held[..held.len().min(buffer.remaining())]);
             buffer.put_slice(&held[..count]);
             self.held = held[count..].to_vec();
         }
@@ -279,15 +284,18 @@ impl Filter for ResetGuard {
     fn on_sent(&mut self, mut bytes: &[u8]) {
         self.is_http2 = self.is_http2.or(bytes.first().map(|first| *first == 0));
         while self.is_http2 == Some(true)
-            && let Some((kind, flags, stream)) = self.sent.next(&mut bytes)
+            && let Some((kind, flags, stream)) = self.sent.next_header(&mut bytes)
         {
-            let is_last = matches!(kind, DATA | HEADERS) && flags & END_STREAM != 0;
-            if let Some(backlog) = self.backlog.as_mut().filter(|_| is_last || kind == RST_STREAM) {
+            let is_last = matches!(kind, DATA_FRAME_TYPE | HEADERS_FRAME_TYPE)
+                && flags & END_STREAM_FLAG != 0;
+            if let Some(backlog) =
+                self.backlog.as_mut().filter(|_| is_last || kind == RST_STREAM_FRAME_TYPE)
+            {
                 backlog.open.remove(&stream);
             }
             // h2 remembers twice as many streams as may be open.
-            if kind == RST_STREAM && !self.resets.add(2 * self.streams_max) {
-                let end = self.resets.since + RESET_RETENTION;
+            if kind == RST_STREAM_FRAME_TYPE && !self.resets.try_count_reset(2 * self.streams_max) {
+                let end = self.resets.since + RESET_STREAM_RETENTION;
                 self.pause.get_or_insert_with(|| Box::pin(sleep_until(end)));
             }
         }
@@ -318,7 +326,7 @@ mod tests {
         let mut guard = ResetGuard::new(STREAMS_MAX);
         guard.on_sent(&frame(4, 0, 0));
         guard.on_write(false);
-        guard.on_received(PREFACE);
+        guard.count_received_frames(HTTP2_PREFACE);
         guard.has_yielded = true;
         guard
     }
@@ -331,20 +339,20 @@ mod tests {
         })
     }
 
-    fn resets(budget: &'static Semaphore) -> Resets {
-        let mut resets = Resets::new(budget);
-        resets.free = LIMITED_FREE_RESETS;
+    fn resets(budget: &'static Semaphore) -> ResetCounter {
+        let mut resets = ResetCounter::new(budget);
+        resets.free = MEMORY_LIMITED_RESET_ALLOWANCE;
         resets
     }
 
     #[test]
     fn a_large_share_leaves_the_reserve_and_comes_back_when_its_connection_closes() {
         static BUDGET: Semaphore = Semaphore::const_new(0);
-        let all = budget::scaled(RESERVED_RESETS) + 2 * FREE_RESETS;
+        let all = budget::scaled(SMALL_SHARE_RESET_RESERVE) + 2 * RESET_ALLOWANCE;
         BUDGET.add_permits(all);
         let (mut large, mut small) = (resets(&BUDGET), resets(&BUDGET));
-        assert!((0..all).any(|_| !large.add(usize::MAX)));
-        assert!((0..FREE_RESETS).all(|_| small.add(usize::MAX)));
+        assert!((0..all).any(|_| !large.try_count_reset(usize::MAX)));
+        assert!((0..RESET_ALLOWANCE).all(|_| small.try_count_reset(usize::MAX)));
         drop((large, small));
         assert_eq!(BUDGET.available_permits(), all);
     }
@@ -355,7 +363,7 @@ mod tests {
         let (mut guard, mut cx) = (blocked(), Context::from_waker(Waker::noop()));
         guard.resets = resets(&BUDGET);
         guard.on_flushed(&cx);
-        let sent = Vec::from_iter((0..1000).flat_map(|stream| frame(DATA, 0, stream)));
+        let sent = Vec::from_iter((0..1000).flat_map(|stream| frame(DATA_FRAME_TYPE, 0, stream)));
         let (mut socket, mut received) = (&sent[..], Vec::new());
         for size in [4096, 100].repeat(200) {
             let mut bytes = vec![0; size];
@@ -363,33 +371,36 @@ mod tests {
             if guard.poll_read(&mut socket, &mut cx, &mut buffer).is_ready() {
                 received.extend_from_slice(buffer.filled());
             }
-            assert!(guard.batch <= LIMITED_FREE_RESETS);
+            assert!(guard.batch <= MEMORY_LIMITED_RESET_ALLOWANCE);
         }
         assert_eq!(received, sent);
-        guard.on_sent(&frame(RST_STREAM, 0, 1).repeat(100));
-        assert_eq!(guard.pause.unwrap().deadline(), guard.resets.since + RESET_RETENTION);
+        guard.on_sent(&frame(RST_STREAM_FRAME_TYPE, 0, 1).repeat(100));
+        assert_eq!(guard.pause.unwrap().deadline(), guard.resets.since + RESET_STREAM_RETENTION);
     }
 
     #[test]
     fn a_client_within_its_streams_is_read_while_the_writes_are_behind() {
         let mut guard = blocked();
         for stream in 0..10_000 {
-            assert!(reads(&mut guard, &frame(DATA, 0, stream % STREAMS_MAX)));
+            assert!(reads(&mut guard, &frame(DATA_FRAME_TYPE, 0, stream % STREAMS_MAX)));
         }
         for stream in 0..10_000 {
-            assert!(reads(&mut guard, &frame(HEADERS, 0, stream)));
-            frame(HEADERS, END_STREAM, stream).chunks(5).for_each(|part| guard.on_sent(part));
+            assert!(reads(&mut guard, &frame(HEADERS_FRAME_TYPE, 0, stream)));
+            frame(HEADERS_FRAME_TYPE, END_STREAM_FLAG, stream)
+                .chunks(5)
+                .for_each(|part| guard.on_sent(part));
         }
     }
 
     #[test]
     fn further_and_cancelled_streams_stop_the_reads_until_the_writes_have_caught_up() {
-        let further = |stream| frame(DATA, 0, stream);
-        let cancelled = |_| [frame(DATA, 0, 1), frame(RST_STREAM, 0, 1)].concat();
+        let further = |stream| frame(DATA_FRAME_TYPE, 0, stream);
+        let cancelled =
+            |_| [frame(DATA_FRAME_TYPE, 0, 1), frame(RST_STREAM_FRAME_TYPE, 0, 1)].concat();
         for frames in [further, cancelled] {
             let mut guard = blocked();
             let read = (0..10_000).take_while(|stream| reads(&mut guard, &frames(*stream))).count();
-            assert_eq!(read, STREAMS_MAX as usize + BATCH_FRAMES + 1);
+            assert_eq!(read, STREAMS_MAX as usize + READ_BATCH_FRAMES_MAX + 1);
             guard.on_flushed(&Context::from_waker(Waker::noop()));
             assert!(reads(&mut guard, &frames(0)));
         }

@@ -1,4 +1,4 @@
-//! [`Usage`]: which connections of a listener have no open request.
+//! [`ConnectionUsage`]: which connections of a listener have no open request.
 //!
 //! The number of connections is limited. When all are taken, an unused one makes room, so that a
 //! client that only connects cannot keep others out. They are closed in this order, the oldest
@@ -29,24 +29,24 @@ use crate::net::http2::Role;
 
 /// The idle time after which a connection that has never sent a request is the first to be closed
 /// at the connection limit.
-const SILENT_MIN: Duration = Duration::from_secs(2);
+const SILENT_EVICTION_AGE: Duration = Duration::from_secs(2);
 /// The minimum idle time before a connection that has sent a request may be closed at the
 /// connection limit.
-const UNUSED_MIN: Duration = Duration::from_secs(1);
+const IDLE_EVICTION_AGE: Duration = Duration::from_secs(1);
 /// The minimum idle time before a connection is closed during a flood of a metrics or peer
 /// listener. Such a listener has few connections, and a probe or a peer must not wait for long.
-const PAGES_UNUSED_MIN: Duration = Duration::from_millis(20);
+const FLOOD_IDLE_EVICTION_AGE: Duration = Duration::from_millis(20);
 /// The time allowed for a TLS handshake during a flood of handshakes on a metrics or peer listener.
-const PAGES_HANDSHAKE_MIN: Duration = Duration::from_millis(250);
+const FLOOD_HANDSHAKE_EVICTION_AGE: Duration = Duration::from_millis(250);
 /// The minimum number of connections without a request that count as a flood. They must also be an
 /// eighth of the idle connections.
-const FLOOD_MIN: usize = 4;
+const FLOOD_CONNECTIONS_MIN: usize = 4;
 /// How long a full client listener waits for a free slot before it closes the next idle connection.
-const END_EVERY: Duration = Duration::from_millis(100);
+const EVICTION_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The progress of a connection towards its first request.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Stage {
+pub(super) enum ConnectionStage {
     /// The client has sent nothing.
     Silent,
     /// The TLS handshake is in progress.
@@ -59,21 +59,25 @@ pub(super) enum Stage {
 
 /// Tracks a listener's connections, and closes an idle one when the connection limit is reached.
 /// The table is searched only at the limit, so that a request takes no lock that connections share.
-pub(super) struct Unused {
+pub(super) struct IdleConnectionEvictor {
     role: Role,
     last: AtomicU64,
-    connections: Mutex<BTreeMap<u64, Weak<Usage>>>,
+    connections: Mutex<BTreeMap<u64, Weak<ConnectionUsage>>>,
 }
 
-impl Unused {
-    pub(super) fn new(role: Role) -> Arc<Unused> {
-        Arc::new(Unused { role, last: AtomicU64::new(0), connections: Mutex::default() })
+impl IdleConnectionEvictor {
+    pub(super) fn new(role: Role) -> Arc<IdleConnectionEvictor> {
+        Arc::new(IdleConnectionEvictor {
+            role,
+            last: AtomicU64::new(0),
+            connections: Mutex::default(),
+        })
     }
 
     /// Waits for a free connection slot, and closes idle connections to get one.
     pub(super) async fn acquire(&self, limit: &ConnectionLimit) -> ConnectionSlot {
         loop {
-            if let Some(slot) = self.make_room(limit, limit.acquire()).await {
+            if let Some(slot) = self.evict_and_await_slot(limit, limit.acquire()).await {
                 return slot;
             }
         }
@@ -81,31 +85,32 @@ impl Unused {
 
     /// Closes an idle connection if no slot is free, and waits briefly for the future `slot`.
     /// Returns `None` if no slot became free in time.
-    pub(super) async fn make_room(
+    pub(super) async fn evict_and_await_slot(
         &self,
         limit: &ConnectionLimit,
         slot: impl Future<Output = ConnectionSlot>,
     ) -> Option<ConnectionSlot> {
         if limit.is_full() {
-            self.end_one(|_| true);
+            self.evict_one(|_| true);
         }
-        let wait = if self.role == Role::Calls { END_EVERY } else { PAGES_UNUSED_MIN };
+        let wait =
+            if self.role == Role::Calls { EVICTION_INTERVAL } else { FLOOD_IDLE_EVICTION_AGE };
         timeout(wait, slot).await.ok()
     }
 
     /// Closes one idle connection among those that `is_chosen` accepts, preferring connections that
     /// have sent no request. Returns whether it closed one.
-    pub(super) fn end_one(&self, is_chosen: impl Fn(&Usage) -> bool) -> bool {
+    pub(super) fn evict_one(&self, is_chosen: impl Fn(&ConnectionUsage) -> bool) -> bool {
         let all = Vec::from_iter(self.connections.lock().values().filter_map(Weak::upgrade));
         let (now, chosen) = (Instant::now(), all.iter().filter(|it| is_chosen(it)));
         let unused = Vec::from_iter(chosen.filter_map(|it| {
             let (state, it) = (it.state.lock(), Some(it).filter(|it| !it.end.is_cancelled()));
             (state.open == 0).then_some((state.stage, now - state.since, it))
         }));
-        next_to_end(&unused, self.role).inspect(|usage| usage.end.cancel()).is_some()
+        choose_connection_to_evict(&unused, self.role).inspect(|usage| usage.end.cancel()).is_some()
     }
 
-    pub(super) fn count(&self) -> usize {
+    pub(super) fn connection_count(&self) -> usize {
         self.connections.lock().len()
     }
 }
@@ -113,18 +118,21 @@ impl Unused {
 /// Chooses the idle connection to close, or `None` if all must stay. Each element of `unused` has a
 /// connection's stage, idle time and handle. The handle is `None` if the connection is already
 /// closing: it still has its slot, so it counts towards a flood.
-fn next_to_end<T: Copy>(unused: &[(Stage, Duration, Option<T>)], role: Role) -> Option<T> {
-    let many = FLOOD_MIN.max(unused.len() / 8);
-    let unserved = unused.iter().filter(|it| it.0 != Stage::Used).count();
+fn choose_connection_to_evict<T: Copy>(
+    unused: &[(ConnectionStage, Duration, Option<T>)],
+    role: Role,
+) -> Option<T> {
+    let many = FLOOD_CONNECTIONS_MIN.max(unused.len() / 8);
+    let unserved = unused.iter().filter(|it| it.0 != ConnectionStage::Used).count();
     let (is_flood, is_pages) = (many <= unserved, role == Role::Pages);
     let older = |min| unused.iter().filter(move |it| it.2.is_some() && min <= it.1);
-    for stage in [Stage::Silent, Stage::Connected, Stage::Handshake] {
+    for stage in [ConnectionStage::Silent, ConnectionStage::Connected, ConnectionStage::Handshake] {
         // At least one of the three stages has a third. The others may be honest clients.
         let is_common = unserved <= 3 * unused.iter().filter(|it| it.0 == stage).count();
         let min = match (is_flood && is_pages && is_common, stage) {
-            (true, Stage::Handshake) => PAGES_HANDSHAKE_MIN,
-            (true, _) => PAGES_UNUSED_MIN,
-            (false, _) => SILENT_MIN,
+            (true, ConnectionStage::Handshake) => FLOOD_HANDSHAKE_EVICTION_AGE,
+            (true, _) => FLOOD_IDLE_EVICTION_AGE,
+            (false, _) => SILENT_EVICTION_AGE,
         };
         if let Some(oldest) = older(min).filter(|it| it.0 == stage).max_by_key(|it| it.1) {
             return oldest.2;
@@ -134,50 +142,57 @@ fn next_to_end<T: Copy>(unused: &[(Stage, Duration, Option<T>)], role: Role) -> 
         return None;
     }
     let is_crowded = is_pages && many <= older(Duration::ZERO).count();
-    let min = if is_crowded { PAGES_UNUSED_MIN } else { UNUSED_MIN };
-    older(min).max_by_key(|it| (it.0 != Stage::Handshake, it.1))?.2
+    let min = if is_crowded { FLOOD_IDLE_EVICTION_AGE } else { IDLE_EVICTION_AGE };
+    older(min).max_by_key(|it| (it.0 != ConnectionStage::Handshake, it.1))?.2
 }
 
 /// Tracks one connection's open requests and idle time, so that an idle connection can be closed.
-pub(crate) struct Usage {
-    unused: Arc<Unused>,
+pub(crate) struct ConnectionUsage {
+    unused: Arc<IdleConnectionEvictor>,
     number: u64,
     /// Cancelled when the connection must end.
     pub(super) end: CancellationToken,
     /// Whether the connection has been admitted under the memory limit (`clients.rs`).
     pub(super) is_admitted: AtomicBool,
-    state: Mutex<Requests>,
+    state: Mutex<RequestActivity>,
 }
 
-struct Requests {
+struct RequestActivity {
     open: usize,
-    stage: Stage,
+    stage: ConnectionStage,
     /// When the last request ended, or the current stage began.
     since: Instant,
 }
 
-impl Usage {
+impl ConnectionUsage {
     /// Registers a new connection, which is idle until its first request.
-    pub(super) fn new(unused: &Arc<Unused>, end: CancellationToken) -> Arc<Usage> {
-        let usage = Arc::new(Usage {
+    pub(super) fn new(
+        unused: &Arc<IdleConnectionEvictor>,
+        end: CancellationToken,
+    ) -> Arc<ConnectionUsage> {
+        let usage = Arc::new(ConnectionUsage {
             unused: Arc::clone(unused),
             number: unused.last.fetch_add(1, Ordering::Relaxed),
             end,
             is_admitted: AtomicBool::new(false),
-            state: Mutex::new(Requests { open: 0, stage: Stage::Silent, since: Instant::now() }),
+            state: Mutex::new(RequestActivity {
+                open: 0,
+                stage: ConnectionStage::Silent,
+                since: Instant::now(),
+            }),
         });
         unused.connections.lock().insert(usage.number, Arc::downgrade(&usage));
         usage
     }
 
     /// Returns since when the connection is idle, or `None` if it has an open request.
-    fn since(&self) -> Option<Instant> {
+    fn idle_since(&self) -> Option<Instant> {
         let state = self.state.lock();
         (state.open == 0).then_some(state.since)
     }
 
     /// Advances the connection to `stage`, unless it has reached that stage already.
-    pub(super) fn reach(&self, stage: Stage) {
+    pub(super) fn advance_to_stage(&self, stage: ConnectionStage) {
         let mut state = self.state.lock();
         if state.stage < stage {
             (state.stage, state.since) = (stage, Instant::now());
@@ -185,43 +200,43 @@ impl Usage {
     }
 
     /// Counts one more open request, so that the connection is not closed as idle.
-    pub(super) fn keep(&self) {
+    pub(super) fn count_open_request(&self) {
         let mut state = self.state.lock();
-        (state.open, state.stage) = (state.open + 1, Stage::Used);
+        (state.open, state.stage) = (state.open + 1, ConnectionStage::Used);
     }
 
     /// Waits until the connection is told to close, normally to free its slot for a new connection.
-    pub(super) async fn displaced(&self) {
+    pub(super) async fn await_eviction(&self) {
         self.end.cancelled().await;
     }
 
     /// Returns when the connection has been idle for `unused_max`, or must close for a new one.
-    pub(super) async fn ended(&self, unused_max: Duration) {
+    pub(super) async fn await_idle_or_eviction(&self, unused_max: Duration) {
         loop {
-            let unused = self.since().map_or(Duration::ZERO, |since| since.elapsed());
+            let unused = self.idle_since().map_or(Duration::ZERO, |since| since.elapsed());
             let Some(left) = unused_max.checked_sub(unused).filter(|left| !left.is_zero()) else {
                 return;
             };
             tokio::select! {
                 () = tokio::time::sleep(left) => {}
-                () = self.displaced() => return,
+                () = self.await_eviction() => return,
             }
         }
     }
 }
 
-impl Drop for Usage {
+impl Drop for ConnectionUsage {
     fn drop(&mut self) {
         self.unused.connections.lock().remove(&self.number);
     }
 }
 
 /// A guard that counts a request as open on its connection, until its response has been sent.
-pub(super) struct OpenRequest(Arc<Usage>);
+pub(super) struct OpenRequest(Arc<ConnectionUsage>);
 
 impl OpenRequest {
-    pub(super) fn new(usage: &Arc<Usage>) -> OpenRequest {
-        usage.keep();
+    pub(super) fn new(usage: &Arc<ConnectionUsage>) -> OpenRequest {
+        usage.count_open_request();
         OpenRequest(Arc::clone(usage))
     }
 }
@@ -237,18 +252,18 @@ impl Drop for OpenRequest {
 }
 
 /// A body that holds a guard, such as its [`OpenRequest`], until it is dropped.
-pub(super) struct Holding<B, G> {
+pub(super) struct BodyWithGuard<B, G> {
     body: B,
     _guard: G,
 }
 
-impl<B, G> Holding<B, G> {
-    pub(super) fn new(body: B, guard: G) -> Holding<B, G> {
-        Holding { body, _guard: guard }
+impl<B, G> BodyWithGuard<B, G> {
+    pub(super) fn new(body: B, guard: G) -> BodyWithGuard<B, G> {
+        BodyWithGuard { body, _guard: guard }
     }
 }
 
-impl<B: Body + Unpin, G: Unpin> Body for Holding<B, G> {
+impl<B: Body + Unpin, G: Unpin> Body for BodyWithGuard<B, G> {
     type Data = B::Data;
     type Error = B::Error;
 
@@ -270,14 +285,14 @@ impl<B: Body + Unpin, G: Unpin> Body for Holding<B, G> {
 
 #[cfg(test)]
 mod tests {
-    use super::Stage::{Connected, Handshake, Silent, Used};
+    use super::ConnectionStage::{Connected, Handshake, Silent, Used};
     use super::*;
 
     /// Returns the index of the next to end, among connections with unused times in milliseconds.
-    fn next(role: Role, unused: &[(Stage, u64)]) -> Option<usize> {
+    fn next(role: Role, unused: &[(ConnectionStage, u64)]) -> Option<usize> {
         let timed =
             unused.iter().zip(0..).map(|(it, at)| (it.0, Duration::from_millis(it.1), Some(at)));
-        next_to_end(&Vec::from_iter(timed), role)
+        choose_connection_to_evict(&Vec::from_iter(timed), role)
     }
 
     #[test]
@@ -308,14 +323,14 @@ mod tests {
 
     #[test]
     fn a_flood_includes_all_stages_and_connections_that_are_ending() {
-        let unused = Unused::new(Role::Pages);
+        let unused = IdleConnectionEvictor::new(Role::Pages);
         let all = [Used, Silent, Silent, Connected, Handshake].map(|stage| {
-            let usage = Usage::new(&unused, CancellationToken::new());
-            usage.reach(stage);
-            usage.state.lock().since = Instant::now().checked_sub(SILENT_MIN).unwrap();
+            let usage = ConnectionUsage::new(&unused, CancellationToken::new());
+            usage.advance_to_stage(stage);
+            usage.state.lock().since = Instant::now().checked_sub(SILENT_EVICTION_AGE).unwrap();
             usage
         });
-        assert_eq!([(); 5].map(|()| unused.end_one(|_| true)), [true, true, true, true, false]);
+        assert_eq!([(); 5].map(|()| unused.evict_one(|_| true)), [true, true, true, true, false]);
         assert!(!all[0].end.is_cancelled());
         let mixed = [&[(Used, 9000)], &[(Silent, 30); 3][..], &[(Connected, 10); 3]].concat();
         assert_eq!((next(Role::Calls, &mixed), next(Role::Pages, &mixed)), (None, Some(3)));

@@ -23,13 +23,13 @@ use kat_core::tasks::boxed;
 /// The most API threads. The applier and the peer connections have one thread each. For a small
 /// write, the busier one takes about a quarter of the API threads' CPU time, so further API threads
 /// would speed up only reads. This was not measured on a machine with more cores.
-const WORKERS_MAX: usize = 8;
+const WORKER_THREADS_MAX: usize = 8;
 
 /// How long blocking reads on the API threads may take to end at shutdown.
-const END_TIMEOUT: Duration = Duration::from_millis(500);
+const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long a shutdown waits for the API threads. A thread that is still blocked is abandoned.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
+const THREAD_JOIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The API threads that serve client connections. Dropping the value stops them, and all their
 /// tasks.
@@ -42,12 +42,12 @@ pub(crate) struct Workers {
 }
 
 impl Workers {
-    /// Starts a thread for each core, up to `WORKERS_MAX`.
+    /// Starts a thread for each core, up to `WORKER_THREADS_MAX`.
     pub(crate) fn start() -> io::Result<Workers> {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let stop = CancellationToken::new();
         let (mut workers, (running, ended)) = (Vec::new(), mpsc::channel());
-        for number in 0..cores.min(WORKERS_MAX) {
+        for number in 0..cores.min(WORKER_THREADS_MAX) {
             let runtime = Builder::new_current_thread().enable_all().build()?;
             let handle = runtime.handle().clone();
             let (stop, running) = (stop.clone(), running.clone());
@@ -55,7 +55,7 @@ impl Workers {
                 Meter::dedicate_thread();
                 runtime.block_on(stop.cancelled());
                 // A read whose client has disconnected ends soon, and may be aborted.
-                runtime.shutdown_timeout(END_TIMEOUT);
+                runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
                 drop(running);
             })?;
             workers.push(handle);
@@ -74,7 +74,7 @@ impl Workers {
     }
 
     /// Serves a connection on the next thread, in round-robin order.
-    pub(crate) fn spawn<F>(
+    pub(crate) fn spawn_connection<F>(
         &self,
         connections: &TaskTracker,
         accepted: AcceptedStream,
@@ -83,7 +83,7 @@ impl Workers {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let attach = accepted.detach()?;
+        let attach = accepted.detach_from_runtime()?;
         let turn = self.next.fetch_add(1, Ordering::Relaxed) % self.workers.len();
         let connection = async move {
             match attach() {
@@ -99,6 +99,6 @@ impl Workers {
 impl Drop for Workers {
     fn drop(&mut self) {
         self.stop.cancel();
-        self.ended.get_mut().recv_timeout(JOIN_TIMEOUT).ok();
+        self.ended.get_mut().recv_timeout(THREAD_JOIN_TIMEOUT).ok();
     }
 }

@@ -11,10 +11,10 @@ use kat_core::store::key_text;
 
 /// The base-2 logarithm of the latency histogram's lowest bound, in microseconds. Shorter durations
 /// share the first bucket.
-const FIRST_OCTAVE: u32 = 5;
+const FIRST_BUCKET_MICROS_LOG2: u32 = 5;
 /// The number of latency buckets: four for each doubling, up to half a minute. Longer calls share
 /// the last bucket.
-const BUCKETS: usize = 80;
+const LATENCY_BUCKET_COUNT: usize = 80;
 
 /// The summed load statistics of a group of calls.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -66,28 +66,28 @@ impl Latencies {
             slower += u64::from(*count);
             slower > total / 100
         })?;
-        let end = if at < BUCKETS - 1 { bucket_end(at) } else { u64::MAX };
+        let end = if at < LATENCY_BUCKET_COUNT - 1 { bucket_end_micros(at) } else { u64::MAX };
         Some(end.min(self.max_micros) as f64 / 1000.0)
     }
 
     /// Records a call that took `micros` microseconds.
     pub(crate) fn observe(&mut self, micros: u64) {
-        let at = bucket(micros);
-        self.make_room(at + 1);
+        let at = latency_bucket_index(micros);
+        self.grow_buckets(at + 1);
         self.buckets[at] = self.buckets[at].saturating_add(1);
         self.max_micros = self.max_micros.max(micros);
     }
 
     /// Merges another histogram into this one.
     pub(crate) fn add(&mut self, other: &Latencies) {
-        self.make_room(other.buckets.len().min(BUCKETS));
+        self.grow_buckets(other.buckets.len().min(LATENCY_BUCKET_COUNT));
         for (ours, theirs) in self.buckets.iter_mut().zip(&other.buckets) {
             *ours = ours.saturating_add(*theirs);
         }
         self.max_micros = self.max_micros.max(other.max_micros);
     }
 
-    fn make_room(&mut self, len: usize) {
+    fn grow_buckets(&mut self, len: usize) {
         if self.buckets.len() < len {
             self.buckets.reserve_exact(len - self.buckets.len());
             self.buckets.resize(len, 0);
@@ -95,16 +95,16 @@ impl Latencies {
     }
 }
 
-fn bucket(micros: u64) -> usize {
-    let micros = micros.max(1 << FIRST_OCTAVE);
+fn latency_bucket_index(micros: u64) -> usize {
+    let micros = micros.max(1 << FIRST_BUCKET_MICROS_LOG2);
     let octave = micros.ilog2();
-    let at = u64::from(octave - FIRST_OCTAVE) * 4 + ((micros >> (octave - 2)) & 3);
-    usize::try_from(at).unwrap_or(BUCKETS).min(BUCKETS - 1)
+    let at = u64::from(octave - FIRST_BUCKET_MICROS_LOG2) * 4 + ((micros >> (octave - 2)) & 3);
+    usize::try_from(at).unwrap_or(LATENCY_BUCKET_COUNT).min(LATENCY_BUCKET_COUNT - 1)
 }
 
 /// Returns the exclusive upper bound of a bucket, in microseconds.
-fn bucket_end(at: usize) -> u64 {
-    ((5 + at as u64 % 4) << (at / 4)) << (FIRST_OCTAVE - 2)
+fn bucket_end_micros(at: usize) -> u64 {
+    ((5 + at as u64 % 4) << (at / 4)) << (FIRST_BUCKET_MICROS_LOG2 - 2)
 }
 
 /// A client in the load statistics: all connections that have the same name and address.

@@ -1,9 +1,9 @@
 //! Counts the load of the last minute by client, prefix, key and watch, for `kat-agent top`.
 //!
 //! ```text
-//!  a call ──▶ Tally ──▶ tables of its thread ──▶ twelve steps of 5 s ──▶ report
+//!  a call ──▶ tally ──▶ tables of its thread ──▶ twelve steps of 5 s ──▶ report
 //!             ▲                                  every 5 s, or when a table is full
-//!          its Subject, and the Meter of its connection
+//!          its subject, and the Meter of its connection
 //! ```
 //!
 //! `subject.rs` names the operation and the keys of a call. `tally.rs` follows one call, and

@@ -6,14 +6,14 @@ use parking_lot::Mutex;
 
 /// The maximum number of slow-call warnings per second. On an overloaded machine, every call is
 /// slow.
-const LINES_MAX: u32 = 20;
+const WARNINGS_PER_SECOND_MAX: u32 = 20;
 
 /// Rate-limits the warnings about slow calls, by counting those of the current second.
 #[derive(Default)]
-pub(crate) struct SlowCallLogLimiter(Mutex<Second>);
+pub(crate) struct SlowCallLogLimiter(Mutex<RateLimitWindow>);
 
 #[derive(Default)]
-struct Second {
+struct RateLimitWindow {
     began: Option<Instant>,
     lines: u32,
     unlogged: u64,
@@ -22,12 +22,12 @@ struct Second {
 impl SlowCallLogLimiter {
     /// Returns `None` if this warning must be suppressed. Otherwise returns how many warnings were
     /// suppressed since the last logged one.
-    pub(crate) fn admit(&self, now: Instant) -> Option<u64> {
+    pub(crate) fn try_admit_warning(&self, now: Instant) -> Option<u64> {
         let mut second = self.0.lock();
         if second.began.is_none_or(|began| began + Duration::from_secs(1) <= now) {
             (second.began, second.lines) = (Some(now), 0);
         }
-        if second.lines == LINES_MAX {
+        if second.lines == WARNINGS_PER_SECOND_MAX {
             second.unlogged += 1;
             return None;
         }
@@ -43,7 +43,7 @@ mod tests {
     #[test]
     fn a_flood_of_slow_calls_is_counted_and_not_logged() {
         let (lines, now) = (SlowCallLogLimiter::default(), Instant::now());
-        assert_eq!((0..1000).filter_map(|_| lines.admit(now)).count(), 20);
-        assert_eq!(lines.admit(now + Duration::from_secs(1)), Some(980));
+        assert_eq!((0..1000).filter_map(|_| lines.try_admit_warning(now)).count(), 20);
+        assert_eq!(lines.try_admit_warning(now + Duration::from_secs(1)), Some(980));
     }
 }

@@ -1,4 +1,4 @@
-//! [`CallSubject`]: the operation and the keys under which a call is counted.
+//! [`CallLoadLabel`]: the operation and the keys under which a call is counted.
 
 use bytes::Bytes;
 
@@ -6,44 +6,44 @@ use kat_core::store::{CostliestOp, group_of};
 use kat_proto::etcdserverpb as pb;
 
 /// Keys in the load statistics are truncated to this many bytes.
-pub(super) const KEY_BYTES_MAX: usize = 256;
+pub(super) const RECORDED_KEY_BYTES_MAX: usize = 256;
 
 /// The operation name under which watchers are counted.
-pub(crate) const WATCH: &str = "watch";
+pub(crate) const WATCH_OP_NAME: &str = "watch";
 /// The names of the operations that may store values.
-pub(super) const STORING_OPS: [&str; 2] = ["put", "txn"];
+pub(super) const VALUE_WRITING_OPS: [&str; 2] = ["put", "txn"];
 
 /// The keys that a call accesses: one key, or all keys with a prefix.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Target {
+pub(crate) struct KeyOrPrefix {
     pub(super) key: Bytes,
     pub(super) is_prefix: bool,
 }
 
-impl Target {
-    /// Returns the target for a single key, truncated to `KEY_BYTES_MAX`.
-    pub(crate) fn key(key: &Bytes) -> Target {
-        Target { key: key.slice(..key.len().min(KEY_BYTES_MAX)), is_prefix: false }
+impl KeyOrPrefix {
+    /// Returns the target for a single key, truncated to `RECORDED_KEY_BYTES_MAX`.
+    pub(crate) fn from_key(key: &Bytes) -> KeyOrPrefix {
+        KeyOrPrefix { key: key.slice(..key.len().min(RECORDED_KEY_BYTES_MAX)), is_prefix: false }
     }
 
     /// Returns the single key or the longest prefix that covers the etcd range from `key` to `end`.
-    pub(crate) fn range(key: &Bytes, end: &[u8]) -> Target {
+    pub(crate) fn from_range(key: &Bytes, end: &[u8]) -> KeyOrPrefix {
         if end == [0] {
-            return Target { key: Bytes::new(), is_prefix: true };
+            return KeyOrPrefix { key: Bytes::new(), is_prefix: true };
         }
         if end.is_empty() || end.strip_prefix(&key[..]) == Some(&[0][..]) {
-            return Target::key(key);
+            return KeyOrPrefix::from_key(key);
         }
         let common = key.iter().zip(end).take_while(|(first, last)| first == last).count();
         // The range of a prefix ends at that prefix with its last byte raised by one.
         let is_raised = end.len() == common + 1
             && key.get(common).and_then(|byte| byte.checked_add(1)) == Some(end[common]);
         let len = common + usize::from(is_raised);
-        Target { key: key.slice(..len.min(KEY_BYTES_MAX)), is_prefix: true }
+        KeyOrPrefix { key: key.slice(..len.min(RECORDED_KEY_BYTES_MAX)), is_prefix: true }
     }
 
     /// Returns the prefix under which the load statistics group this target.
-    pub(super) fn group(&self) -> &[u8] {
+    pub(super) fn grouping_prefix(&self) -> &[u8] {
         let group = group_of(&self.key);
         if !self.is_prefix || self.key.ends_with(b"/") || group.len() == self.key.len() {
             return group;
@@ -56,43 +56,45 @@ impl Target {
 
 /// The operation name and the keys, if any, under which the load statistics count a call.
 #[derive(Clone, Debug)]
-pub(crate) struct CallSubject {
+pub(crate) struct CallLoadLabel {
     pub(super) op: &'static str,
-    pub(super) target: Option<Target>,
+    pub(super) target: Option<KeyOrPrefix>,
 }
 
-impl CallSubject {
+impl CallLoadLabel {
     /// Returns the subject of a call that names no key.
-    pub(crate) fn named(op: &'static str) -> CallSubject {
-        CallSubject { op, target: None }
+    pub(crate) fn without_key(op: &'static str) -> CallLoadLabel {
+        CallLoadLabel { op, target: None }
     }
 
     /// Returns the subject of an operation on the etcd range from `key` to `end`.
-    pub(crate) fn new(op: &'static str, key: &Bytes, end: &[u8]) -> CallSubject {
-        CallSubject { op, target: Some(Target::range(key, end)) }
+    pub(crate) fn new(op: &'static str, key: &Bytes, end: &[u8]) -> CallLoadLabel {
+        CallLoadLabel { op, target: Some(KeyOrPrefix::from_range(key, end)) }
     }
 
     /// Returns the subject of a lock or election call, whose keys are under the prefix `name/`.
-    pub(crate) fn queue(op: &'static str, name: &[u8]) -> CallSubject {
-        let name = &name[..name.len().min(KEY_BYTES_MAX - 1)];
-        let target = Target { key: [name, &b"/"[..]].concat().into(), is_prefix: true };
-        CallSubject { op, target: Some(target) }
+    pub(crate) fn for_lock_queue(op: &'static str, name: &[u8]) -> CallLoadLabel {
+        let name = &name[..name.len().min(RECORDED_KEY_BYTES_MAX - 1)];
+        let target = KeyOrPrefix { key: [name, &b"/"[..]].concat().into(), is_prefix: true };
+        CallLoadLabel { op, target: Some(target) }
     }
 
     /// Returns the subject of a Range request, whose operation is `get`, `count` or `list`.
-    pub(crate) fn range(range: &pb::RangeRequest) -> CallSubject {
+    pub(crate) fn for_range_request(range: &pb::RangeRequest) -> CallLoadLabel {
         let op = match (range.range_end.is_empty(), range.count_only) {
             (true, _) => "get",
             (false, true) => "count",
             (false, false) => "list",
         };
-        CallSubject::new(op, &range.key, &range.range_end)
+        CallLoadLabel::new(op, &range.key, &range.range_end)
     }
 
     /// Returns the operation and keys under which a txn branch is counted: those of its costliest
     /// compare or operation, `part`.
-    pub(crate) fn branch(part: Option<CostliestOp<'_>>) -> CallSubject {
-        part.map_or(CallSubject::named("txn"), |part| CallSubject::new(part.op, part.key, part.end))
+    pub(crate) fn for_txn_branch(part: Option<CostliestOp<'_>>) -> CallLoadLabel {
+        part.map_or(CallLoadLabel::without_key("txn"), |part| {
+            CallLoadLabel::new(part.op, part.key, part.end)
+        })
     }
 }
 
@@ -113,10 +115,13 @@ mod tests {
             ("\0", "\0", ""),
         ];
         for (key, end, group) in cases {
-            let target = Target::range(&key.into(), end.as_bytes());
-            assert_eq!(target.group(), group.as_bytes(), "{key:?} {end:?}");
+            let target = KeyOrPrefix::from_range(&key.into(), end.as_bytes());
+            assert_eq!(target.grouping_prefix(), group.as_bytes(), "{key:?} {end:?}");
         }
-        assert!(!Target::range(&"a".into(), b"a\0").is_prefix);
-        assert_eq!(Target::key(&vec![7; 1 << 20].into()).key.len(), KEY_BYTES_MAX);
+        assert!(!KeyOrPrefix::from_range(&"a".into(), b"a\0").is_prefix);
+        assert_eq!(
+            KeyOrPrefix::from_key(&vec![7; 1 << 20].into()).key.len(),
+            RECORDED_KEY_BYTES_MAX
+        );
     }
 }

@@ -14,26 +14,26 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::counts::{Address, Client, Counts};
-use super::subject::{CallSubject, Target};
-use super::tables::Record;
+use super::subject::{CallLoadLabel, KeyOrPrefix};
+use super::tables::CallRecord;
 use super::window::{self, Load};
 use crate::api::client::{ClientInfo, ClientKind, VerifiedUser};
 use kat_core::replica::Meter;
 
 /// Client names in the load statistics are truncated to this many bytes.
-const NAME_BYTES_MAX: usize = 128;
+const CLIENT_NAME_BYTES_MAX: usize = 128;
 
 /// The CPU time, in nanoseconds, that a response is charged in advance, because it is sent after it
-/// is counted. Every `PREPAID_BYTES_PER_NANO` bytes add a nanosecond. The advance is deducted from
+/// is counted. Every `BYTES_PER_CPU_NANO` bytes add a nanosecond. The advance is deducted from
 /// the connection's next measured time.
-const PREPAID_NANOS: u64 = 1000;
-const PREPAID_BYTES_PER_NANO: u64 = 4;
+const RESPONSE_PREPAID_CPU_NANOS: u64 = 1000;
+const BYTES_PER_CPU_NANO: u64 = 4;
 /// The CPU time, in nanoseconds, of accepting and closing a connection, which no call measures.
-const CONNECTION_COST_NANOS: u64 = 100_000;
+const CONNECTION_SETUP_CPU_NANOS: u64 = 100_000;
 /// The unrecorded CPU time, in nanoseconds, at which an open stream's load is recorded even though
-/// it has sent no response. `CONNECTION_UNCHARGED_NANOS_MIN` is that threshold for a connection.
-const STREAM_UNCHARGED_NANOS_MIN: u64 = 200_000;
-const CONNECTION_UNCHARGED_NANOS_MIN: u64 = 20_000_000;
+/// it has sent no response. `CONNECTION_CPU_FLUSH_NANOS` is that threshold for a connection.
+const STREAM_CPU_FLUSH_NANOS: u64 = 200_000;
+const CONNECTION_CPU_FLUSH_NANOS: u64 = 20_000_000;
 
 /// The load accounting that the calls of one connection share: the client's identity and CPU meter.
 pub(crate) struct ConnectionAccount {
@@ -53,26 +53,27 @@ impl ConnectionAccount {
             (_, Some(remote)) => Address::Ip(remote.ip()),
             (_, None) => Address::Unix,
         };
-        let client = Client { name: info.common_name.as_ref().and_then(name), address };
+        let client =
+            Client { name: info.common_name.as_ref().and_then(truncate_client_name), address };
         let port = info.remote.map_or(0, |remote| remote.port());
         let meter = Meter::current();
-        meter.add(CONNECTION_COST_NANOS, 0);
+        meter.add(CONNECTION_SETUP_CPU_NANOS, 0);
         ConnectionAccount { load, meter, paid_ahead: 0.into(), client, port }
     }
 
     /// Records the CPU time that no call was charged, such as that of `/metrics` or of cancelled
     /// calls.
-    pub(crate) fn count_uncharged(&self) {
-        if self.meter.nanos() >= CONNECTION_UNCHARGED_NANOS_MIN {
-            let (subject, counts) = (CallSubject::named("other"), Counts::default());
-            self.record(None, &subject, counts, None, Instant::now());
+    pub(crate) fn record_unattributed_cpu(&self) {
+        if self.meter.nanos() >= CONNECTION_CPU_FLUSH_NANOS {
+            let (subject, counts) = (CallLoadLabel::without_key("other"), Counts::default());
+            self.record_load(None, &subject, counts, None, Instant::now());
         }
     }
 
-    fn record(
+    fn record_load(
         &self,
         user: Option<&Client>,
-        CallSubject { op, target }: &CallSubject,
+        CallLoadLabel { op, target }: &CallLoadLabel,
         mut counts: Counts,
         took: Option<Duration>,
         now: Instant,
@@ -80,35 +81,35 @@ impl ConnectionAccount {
         let ((nanos, keys), paid) = (self.meter.take(now), self.paid_ahead.load(Relaxed));
         let work = nanos
             .saturating_sub(paid)
-            .max(PREPAID_NANOS + counts.bytes_out / PREPAID_BYTES_PER_NANO);
+            .max(RESPONSE_PREPAID_CPU_NANOS + counts.bytes_out / BYTES_PER_CPU_NANO);
         self.paid_ahead.store(paid + work - nanos, Relaxed);
         (counts.work, counts.keys) = (work, keys as u64);
-        let record = Record {
+        let record = CallRecord {
             client: user.unwrap_or(&self.client),
             port: self.port,
             op,
-            group: target.as_ref().map(Target::group),
+            group: target.as_ref().map(KeyOrPrefix::grouping_prefix),
             key: target.as_ref().map(|target| &target.key[..]),
             is_prefix: target.as_ref().is_some_and(|target| target.is_prefix),
             counts: &counts,
             micros: took.map(|it| it.as_secs() * 1_000_000 + u64::from(it.subsec_micros())),
         };
-        self.load.count(&record, now);
+        self.load.count_record(&record, now);
     }
 }
 
 impl Drop for ConnectionAccount {
     fn drop(&mut self) {
-        self.count_uncharged();
+        self.record_unattributed_cpu();
     }
 }
 
-/// Truncates a client name to `NAME_BYTES_MAX` bytes; `None` if the name is empty.
-fn name(whole: &Arc<str>) -> Option<Arc<str>> {
-    if whole.len() <= NAME_BYTES_MAX {
+/// Truncates a client name to `CLIENT_NAME_BYTES_MAX` bytes; `None` if the name is empty.
+fn truncate_client_name(whole: &Arc<str>) -> Option<Arc<str>> {
+    if whole.len() <= CLIENT_NAME_BYTES_MAX {
         return (!whole.is_empty()).then(|| Arc::clone(whole));
     }
-    let end = (0..=NAME_BYTES_MAX).rfind(|end| whole.is_char_boundary(*end))?;
+    let end = (0..=CLIENT_NAME_BYTES_MAX).rfind(|end| whole.is_char_boundary(*end))?;
     Some(whole[..end].into())
 }
 
@@ -121,7 +122,7 @@ pub(crate) struct CallTally<A: Deref<Target = ConnectionAccount>> {
     /// The call's duration, set once the call has been counted.
     took: Option<Duration>,
     /// The call's operation and keys.
-    pub(crate) subject: CallSubject,
+    pub(crate) subject: CallLoadLabel,
     /// The size of the call's request, in bytes.
     pub(crate) bytes_in: usize,
 }
@@ -139,26 +140,31 @@ impl<A: Deref<Target = ConnectionAccount>> CallTally<A> {
             user,
             began,
             took: None,
-            subject: CallSubject::named(method),
+            subject: CallLoadLabel::without_key(method),
             bytes_in: 0,
         }
     }
 
     /// Counts the call with a response of `bytes_out` bytes, unless it has already been counted.
     /// Returns the call's duration.
-    pub(crate) fn finish(&mut self, bytes_out: usize) -> Duration {
+    pub(crate) fn record_completion(&mut self, bytes_out: usize) -> Duration {
         if let Some(took) = self.took {
             return took;
         }
         let now = Instant::now();
         let took = *self.took.insert(now.saturating_duration_since(self.began));
-        self.record(&self.subject, call(self.bytes_in, bytes_out), Some(took), now);
+        self.record_load(
+            &self.subject,
+            single_call_counts(self.bytes_in, bytes_out),
+            Some(took),
+            now,
+        );
         took
     }
 
     /// Returns a shared copy of this load record, which counts the rest of a response that is read
     /// from the store while it is sent.
-    pub(crate) fn continued(&self, account: Arc<ConnectionAccount>) -> SharedTally {
+    pub(crate) fn for_streamed_rest(&self, account: Arc<ConnectionAccount>) -> SharedTally {
         let (user, subject) = (self.user.clone(), self.subject.clone());
         let (began, took) = (self.began, self.took);
         SharedTally::new(CallTally { account, user, began, took, subject, bytes_in: 0 })
@@ -166,32 +172,43 @@ impl<A: Deref<Target = ConnectionAccount>> CallTally<A> {
 
     /// Returns the call's key prefix and client, and the busiest prefix and client, for a slow-call
     /// warning.
-    pub(crate) fn names(&self) -> SlowCallLabels {
-        let prefix = self.subject.target.as_ref().map(|target| window::text(target.group()));
-        let client = self.user().unwrap_or_else(|| self.account.client.clone()).to_string();
-        let busiest = self.account.load.busiest().unwrap_or_default();
+    pub(crate) fn slow_call_labels(&self) -> SlowCallLabels {
+        let prefix = self
+            .subject
+            .target
+            .as_ref()
+            .map(|target| window::format_truncated_key(target.grouping_prefix()));
+        let client =
+            self.authenticated_client().unwrap_or_else(|| self.account.client.clone()).to_string();
+        let busiest = self.account.load.busiest_prefix_and_client().unwrap_or_default();
         SlowCallLabels { prefix: prefix.unwrap_or_default(), client, busiest }
     }
 
     /// Returns the client, named after the user of the call's token; `None` unless a token was
     /// verified.
-    fn user(&self) -> Option<Client> {
-        let name = name(self.user.as_ref()?.get()?)?;
+    fn authenticated_client(&self) -> Option<Client> {
+        let name = truncate_client_name(self.user.as_ref()?.user_name()?)?;
         Some(Client { name: Some(name), address: self.account.client.address })
     }
 
-    fn record(&self, subject: &CallSubject, counts: Counts, took: Option<Duration>, now: Instant) {
-        self.account.record(self.user().as_ref(), subject, counts, took, now);
+    fn record_load(
+        &self,
+        subject: &CallLoadLabel,
+        counts: Counts,
+        took: Option<Duration>,
+        now: Instant,
+    ) {
+        self.account.record_load(self.authenticated_client().as_ref(), subject, counts, took, now);
     }
 }
 
-fn call(bytes_in: usize, bytes_out: usize) -> Counts {
+fn single_call_counts(bytes_in: usize, bytes_out: usize) -> Counts {
     Counts { calls: 1, bytes_in: bytes_in as u64, bytes_out: bytes_out as u64, ..Counts::default() }
 }
 
 impl<A: Deref<Target = ConnectionAccount>> Drop for CallTally<A> {
     fn drop(&mut self) {
-        self.finish(0);
+        self.record_completion(0);
     }
 }
 
@@ -200,7 +217,7 @@ pub(crate) struct SlowCallLabels {
     pub(crate) prefix: String,
     pub(crate) client: String,
     /// The busiest prefix and client, because a slow call often waits for another client's calls.
-    pub(crate) busiest: window::BusiestLoad,
+    pub(crate) busiest: window::BusiestPrefixAndClient,
 }
 
 /// A shared handle to the load record of a call that tonic serves. The dispatcher passes it to the
@@ -216,41 +233,41 @@ impl SharedTally {
 
     /// Returns the load record of a bidirectional stream. The stream itself is not counted as a
     /// call: its service counts each message instead.
-    pub(crate) fn of_stream<T>(request: &tonic::Request<T>) -> SharedTally {
-        let shared = SharedTally::of(request);
-        shared.with(|tally| tally.took = Some(Duration::ZERO));
+    pub(crate) fn from_stream_request<T>(request: &tonic::Request<T>) -> SharedTally {
+        let shared = SharedTally::from_request(request);
+        shared.with_locked(|tally| tally.took = Some(Duration::ZERO));
         shared
     }
 
     /// Returns the load record in a request's extensions, or a handle that counts nothing.
-    pub(crate) fn of<T>(request: &tonic::Request<T>) -> SharedTally {
+    pub(crate) fn from_request<T>(request: &tonic::Request<T>) -> SharedTally {
         request.extensions().get().cloned().unwrap_or_default()
     }
 
     /// Excludes a call and its CPU time from the load statistics, so that `kat-agent top` does not
     /// list its own calls.
-    pub(crate) fn leave_out(&self) {
-        self.with(|tally| {
+    pub(crate) fn exclude_from_load(&self) {
+        self.with_locked(|tally| {
             tally.account.meter.take(Instant::now());
             tally.took = Some(Duration::ZERO);
         });
     }
 
     /// Stores a request's operation, keys and size in its load record, and returns that record.
-    pub(crate) fn describe<T: prost::Message>(
+    pub(crate) fn label_request<T: prost::Message>(
         request: &tonic::Request<T>,
-        subject: impl FnOnce(&T) -> CallSubject,
+        subject: impl FnOnce(&T) -> CallLoadLabel,
     ) -> SharedTally {
-        let shared = SharedTally::of(request);
+        let shared = SharedTally::from_request(request);
         let message = request.get_ref();
-        shared.with(|tally| {
+        shared.with_locked(|tally| {
             (tally.subject, tally.bytes_in) = (subject(message), message.encoded_len());
         });
         shared
     }
 
     /// Runs `work` on the locked load record; returns `None` if this handle counts nothing.
-    pub(crate) fn with<T>(
+    pub(crate) fn with_locked<T>(
         &self,
         work: impl FnOnce(&mut CallTally<Arc<ConnectionAccount>>) -> T,
     ) -> Option<T> {
@@ -258,31 +275,31 @@ impl SharedTally {
     }
 
     /// Adds `bytes` response bytes to the load statistics, without counting another call.
-    pub(crate) fn count_sent(&self, bytes: usize) {
+    pub(crate) fn count_sent_bytes(&self, bytes: usize) {
         let counts = Counts { bytes_out: bytes as u64, ..Counts::default() };
-        self.with(|tally| tally.record(&tally.subject, counts, None, Instant::now()));
+        self.with_locked(|tally| tally.record_load(&tally.subject, counts, None, Instant::now()));
     }
 
     /// Records the CPU time of a stream that has nothing to send, such as a scan of history without
     /// a matching event.
-    pub(crate) fn count_uncharged(&self) {
-        if self.with(|tally| tally.account.meter.nanos()) >= Some(STREAM_UNCHARGED_NANOS_MIN) {
-            self.count_sent(0);
+    pub(crate) fn record_unattributed_cpu(&self) {
+        if self.with_locked(|tally| tally.account.meter.nanos()) >= Some(STREAM_CPU_FLUSH_NANOS) {
+            self.count_sent_bytes(0);
         }
     }
 
     /// Counts a request of a stream, with its response, as a call.
-    pub(crate) fn count_exchange(&self, began: Instant, bytes_in: usize, bytes_out: usize) {
-        let (now, counts) = (Instant::now(), call(bytes_in, bytes_out));
+    pub(crate) fn count_stream_request(&self, began: Instant, bytes_in: usize, bytes_out: usize) {
+        let (now, counts) = (Instant::now(), single_call_counts(bytes_in, bytes_out));
         let took = Some(now.saturating_duration_since(began));
-        self.with(|tally| tally.record(&tally.subject, counts, took, now));
+        self.with_locked(|tally| tally.record_load(&tally.subject, counts, took, now));
     }
 
     /// Counts a new watcher, or its events. The stream's further load is attributed to that watcher
     /// until another one is counted.
-    pub(crate) fn count_watch(&self, subject: CallSubject, counts: Counts) {
-        self.with(|tally| {
-            tally.record(&subject, counts, None, Instant::now());
+    pub(crate) fn count_watcher_load(&self, subject: CallLoadLabel, counts: Counts) {
+        self.with_locked(|tally| {
+            tally.record_load(&subject, counts, None, Instant::now());
             tally.subject = subject;
         });
     }

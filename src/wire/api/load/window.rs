@@ -13,28 +13,28 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
 use super::counts::{Client, Counts};
-use super::subject::{KEY_BYTES_MAX, STORING_OPS};
-use super::tables::{Entry, Hashes, Record, SamplingRng, Table, Tables};
+use super::subject::{RECORDED_KEY_BYTES_MAX, VALUE_WRITING_OPS};
+use super::tables::{CallRecord, LoadTable, LoadTableEntry, LoadTables, RecordHashes, SamplingRng};
 use kat_core::store::key_text;
 
-const STEP_SECONDS: u64 = 5;
+const WINDOW_STEP_SECONDS: u64 = 5;
 /// The weight of the CPU time of each five-second interval (step), in percent, the newest first.
 /// The weight halves every ten seconds, so that a new load soon ranks above one that has ended.
-const WEIGHTS: [u64; 12] = [100, 71, 50, 35, 25, 18, 13, 9, 6, 4, 3, 2];
-const STEPS: u64 = WEIGHTS.len() as u64;
+const STEP_WEIGHT_PERCENTS: [u64; 12] = [100, 71, 50, 35, 25, 18, 13, 9, 6, 4, 3, 2];
+const WINDOW_STEP_COUNT: u64 = STEP_WEIGHT_PERCENTS.len() as u64;
 /// The number of five-second steps that count as recent load: between 10 and 15 seconds.
-const RECENT_STEPS: u64 = 3;
+const RECENT_STEP_COUNT: u64 = 3;
 
 /// The number of per-thread table sets. If there are more threads, some share a set.
-const SHARDS: usize = 16;
+const SHARD_COUNT: usize = 16;
 
 /// How long the busiest prefix and client are cached for slow-call warnings.
 const BUSIEST_CACHE_TTL: Duration = Duration::from_secs(1);
 
-static THREADS: AtomicUsize = AtomicUsize::new(0);
+static NEXT_THREAD_NUMBER: AtomicUsize = AtomicUsize::new(0);
 
 thread_local! {
-    static SHARD: usize = THREADS.fetch_add(1, Ordering::Relaxed) % SHARDS;
+    static SHARD: usize = NEXT_THREAD_NUMBER.fetch_add(1, Ordering::Relaxed) % SHARD_COUNT;
 }
 
 /// The load statistics of the calls that one member has served in the last minute.
@@ -44,8 +44,8 @@ pub struct Load {
     shards: Vec<Shard>,
     /// The tables of the last five-second steps, by step number. A thread that holds this lock must
     /// not lock a shard.
-    steps: Mutex<BTreeMap<u64, Tables>>,
-    busiest: Mutex<Option<(Instant, Option<BusiestLoad>)>>,
+    steps: Mutex<BTreeMap<u64, LoadTables>>,
+    busiest: Mutex<Option<(Instant, Option<BusiestPrefixAndClient>)>>,
 }
 
 /// One thread's tables, aligned so that threads share no cache line.
@@ -56,7 +56,7 @@ struct Shard(Mutex<ShardState>);
 struct ShardState {
     step: u64,
     ends: Instant,
-    tables: Tables,
+    tables: LoadTables,
     dice: SamplingRng,
 }
 
@@ -119,7 +119,7 @@ pub struct TopWriter {
 
 /// The prefix and client with the most CPU time in the last seconds, as text.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct BusiestLoad {
+pub(crate) struct BusiestPrefixAndClient {
     pub(crate) prefix: String,
     pub(crate) client: String,
 }
@@ -129,14 +129,14 @@ impl Load {
     pub(crate) fn new(now: Instant) -> Load {
         let current = || ShardState {
             step: 0,
-            ends: now + Duration::from_secs(STEP_SECONDS),
-            tables: Tables::default(),
+            ends: now + Duration::from_secs(WINDOW_STEP_SECONDS),
+            tables: LoadTables::default(),
             dice: SamplingRng::default(),
         };
         Load {
             began: now,
             hasher: RandomState::new(),
-            shards: (0..SHARDS).map(|_| Shard(Mutex::new(current()))).collect(),
+            shards: (0..SHARD_COUNT).map(|_| Shard(Mutex::new(current()))).collect(),
             steps: Mutex::default(),
             busiest: Mutex::default(),
         }
@@ -152,66 +152,73 @@ impl Load {
     /// in the last minute. The empty prefix stands for all keys.
     pub fn writer(&self, prefix: &[u8]) -> Option<TopWriter> {
         let now = Instant::now();
-        let bytes = |entry: &Entry| {
+        let bytes = |entry: &LoadTableEntry| {
             let group = entry.key.as_deref()?;
             let overlaps = group.starts_with(prefix) || prefix.starts_with(group);
-            (overlaps && STORING_OPS.contains(&entry.op)).then_some(entry.counts.bytes_in)
+            (overlaps && VALUE_WRITING_OPS.contains(&entry.op)).then_some(entry.counts.bytes_in)
         };
-        let (BusiestLoad { prefix, client }, bytes) = self.largest(now, STEPS, bytes)?;
-        Some(TopWriter { prefix, client, bytes_per_second: bytes / self.period(now).as_secs() })
+        let (BusiestPrefixAndClient { prefix, client }, bytes) =
+            self.top_prefix_and_client(now, WINDOW_STEP_COUNT, bytes)?;
+        Some(TopWriter {
+            prefix,
+            client,
+            bytes_per_second: bytes / self.window_duration(now).as_secs(),
+        })
     }
 
     /// Returns the prefix and client with the most CPU time in the last seconds. The result is
     /// cached, because each slow-call warning needs it.
-    pub(crate) fn busiest(&self) -> Option<BusiestLoad> {
+    pub(crate) fn busiest_prefix_and_client(&self) -> Option<BusiestPrefixAndClient> {
         let (now, mut known) = (Instant::now(), self.busiest.lock());
         if known.as_ref().is_none_or(|(at, _)| *at + BUSIEST_CACHE_TTL <= now) {
-            let found = self.largest(now, RECENT_STEPS, |entry| Some(entry.counts.work));
+            let found =
+                self.top_prefix_and_client(now, RECENT_STEP_COUNT, |entry| Some(entry.counts.work));
             *known = Some((now, found.map(|(busiest, _)| busiest)));
         }
         known.as_ref()?.1.clone()
     }
 
     /// Counts a call that has ended now.
-    pub(super) fn count(&self, record: &Record<'_>, now: Instant) {
-        let hashes = Hashes {
+    pub(super) fn count_record(&self, record: &CallRecord<'_>, now: Instant) {
+        let hashes = RecordHashes {
             client: self.hasher.hash_one(record.client),
             group: self.hasher.hash_one((record.op, record.group)),
             key: self.hasher.hash_one((record.op, record.key, record.is_prefix)),
         };
         let current = &mut *self.shards[SHARD.with(|shard| *shard)].0.lock();
         if current.ends <= now || current.tables.is_full() {
-            self.merge(current, now);
+            self.flush_shard(current, now);
         }
-        current.tables.count(record, hashes, &mut current.dice);
+        current.tables.count_record(record, hashes, &mut current.dice);
     }
 
     fn report_at(&self, by: LoadGrouping, now: Instant) -> LoadReport {
-        let (newest, mut all) = (self.step(now), Tables::default());
+        let (newest, mut all) = (self.step_number_at(now), LoadTables::default());
         drop(self.merge_shards(now));
-        for (step, percent) in (0..=newest).rev().zip(WEIGHTS) {
+        for (step, percent) in (0..=newest).rev().zip(STEP_WEIGHT_PERCENTS) {
             // The lock is held for one step at a time: the threads of the API wait for it.
-            let scaled = self.steps.lock().get(&step).map(|tables| tables.scaled(percent));
+            let scaled =
+                self.steps.lock().get(&step).map(|tables| tables.with_scaled_cpu_time(percent));
             all.merge(scaled.unwrap_or_default());
         }
         all.prune();
-        let none = Table::default();
+        let none = LoadTable::default();
         let (pairs, table) = match by {
             LoadGrouping::Prefix => (&all.pairs, &all.prefixes),
             LoadGrouping::Client => (&all.pairs, &all.clients),
             LoadGrouping::Key => (&none, &all.keys),
             LoadGrouping::Watch => (&none, &all.watches),
         };
-        let entry = |entry: &Entry| LoadEntry {
+        let entry = |entry: &LoadTableEntry| LoadEntry {
             op: entry.op.to_owned(),
-            key: entry.key.as_deref().map(text),
+            key: entry.key.as_deref().map(format_truncated_key),
             is_prefix: entry.is_prefix && matches!(by, LoadGrouping::Key | LoadGrouping::Watch),
             client: entry.client.clone(),
             port: entry.port,
             counts: entry.counts.clone(),
         };
         LoadReport {
-            seconds: self.period(now).as_secs_f64(),
+            seconds: self.window_duration(now).as_secs_f64(),
             work: all.work,
             is_estimate: table.is_lossy,
             entries: pairs.entries.iter().chain(&table.entries).map(entry).collect(),
@@ -221,15 +228,15 @@ impl Load {
     /// Returns the pair of prefix and client with the largest sum of `figure` over its entries in
     /// the last `count` five-second intervals, and that sum. Entries for which `figure` returns
     /// `None` are skipped.
-    fn largest(
+    fn top_prefix_and_client(
         &self,
         now: Instant,
         count: u64,
-        figure: impl Fn(&Entry) -> Option<u64>,
-    ) -> Option<(BusiestLoad, u64)> {
+        figure: impl Fn(&LoadTableEntry) -> Option<u64>,
+    ) -> Option<(BusiestPrefixAndClient, u64)> {
         let steps = self.merge_shards(now);
         let mut sums = BTreeMap::<_, u64>::new();
-        for (_, tables) in steps.range(self.first_step(now, count)..) {
+        for (_, tables) in steps.range(self.oldest_step_number(now, count)..) {
             for entry in tables.pairs.entries.iter().chain(&tables.prefixes.entries) {
                 let Some(figure) = figure(entry) else { continue };
                 let sum = sums.entry((entry.key.as_deref(), &entry.client)).or_default();
@@ -237,15 +244,15 @@ impl Load {
             }
         }
         let ((group, client), sum) = sums.into_iter().max_by_key(|(_, sum)| *sum)?;
-        let prefix = group.map(text).unwrap_or_default();
-        Some((BusiestLoad { prefix, client: client.to_string() }, sum))
+        let prefix = group.map(format_truncated_key).unwrap_or_default();
+        Some((BusiestPrefixAndClient { prefix, client: client.to_string() }, sum))
     }
 
     /// Merges the load tables of all threads, and returns the locked tables of each five-second
     /// interval.
-    fn merge_shards(&self, now: Instant) -> MutexGuard<'_, BTreeMap<u64, Tables>> {
+    fn merge_shards(&self, now: Instant) -> MutexGuard<'_, BTreeMap<u64, LoadTables>> {
         for shard in &self.shards {
-            self.merge(&mut shard.0.lock(), now);
+            self.flush_shard(&mut shard.0.lock(), now);
         }
         self.steps.lock()
     }
@@ -253,7 +260,7 @@ impl Load {
     /// Moves a thread's load tables into their five-second interval, and drops intervals older than
     /// a minute.
     #[cold]
-    fn merge(&self, current: &mut ShardState, now: Instant) {
+    fn flush_shard(&self, current: &mut ShardState, now: Instant) {
         let tables = std::mem::take(&mut current.tables);
         let mut steps = self.steps.lock();
         if tables.work > 0 {
@@ -261,31 +268,34 @@ impl Load {
             step.merge(tables);
             step.prune();
         }
-        let first = self.first_step(now, STEPS);
+        let first = self.oldest_step_number(now, WINDOW_STEP_COUNT);
         steps.retain(|step, _| first <= *step);
-        current.step = current.step.max(self.step(now));
-        current.ends = self.began + Duration::from_secs((current.step + 1) * STEP_SECONDS);
+        current.step = current.step.max(self.step_number_at(now));
+        current.ends = self.began + Duration::from_secs((current.step + 1) * WINDOW_STEP_SECONDS);
     }
 
-    fn step(&self, now: Instant) -> u64 {
-        now.saturating_duration_since(self.began).as_secs() / STEP_SECONDS
+    fn step_number_at(&self, now: Instant) -> u64 {
+        now.saturating_duration_since(self.began).as_secs() / WINDOW_STEP_SECONDS
     }
 
     /// Returns the number of the oldest of the last `count` five-second intervals.
-    fn first_step(&self, now: Instant, count: u64) -> u64 {
-        (self.step(now) + 1).saturating_sub(count)
+    fn oldest_step_number(&self, now: Instant, count: u64) -> u64 {
+        (self.step_number_at(now) + 1).saturating_sub(count)
     }
 
     /// Returns the time that the load statistics cover: between a second and a minute.
-    fn period(&self, now: Instant) -> Duration {
-        let first = self.began + Duration::from_secs(self.first_step(now, STEPS) * STEP_SECONDS);
+    fn window_duration(&self, now: Instant) -> Duration {
+        let first = self.began
+            + Duration::from_secs(
+                self.oldest_step_number(now, WINDOW_STEP_COUNT) * WINDOW_STEP_SECONDS,
+            );
         now.saturating_duration_since(first).max(Duration::from_secs(1))
     }
 }
 
 /// Formats a key as text, and appends `...` if the key may have been truncated.
-pub(super) fn text(key: &[u8]) -> String {
-    key_text(key) + if key.len() < KEY_BYTES_MAX { "" } else { "..." }
+pub(super) fn format_truncated_key(key: &[u8]) -> String {
+    key_text(key) + if key.len() < RECORDED_KEY_BYTES_MAX { "" } else { "..." }
 }
 
 #[cfg(test)]

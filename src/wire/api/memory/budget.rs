@@ -23,7 +23,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 
 use super::chunks::{ChunkedEncoder, take_chunk};
-use super::pool::{PoolReservation, UNIT_BYTES};
+use super::pool::{BYTES_PER_PERMIT, PoolReservation};
 use super::turns::FairSemaphore;
 use crate::api::status;
 use kat_core::budget;
@@ -31,12 +31,12 @@ use kat_core::store::Cost;
 
 /// Returns the size, in bytes, at or above which a response must reserve memory from the response
 /// budget. Smaller responses count as unsent bytes of their connection (`unsent.rs`).
-pub(crate) fn large_bytes_min() -> usize {
+pub(crate) fn large_response_bytes_min() -> usize {
     budget::scaled(256 << 10).max(48 << 10)
 }
 
 /// Responses above this size, in bytes, wait in the large-response queue.
-const SMALL_BYTES_MAX: usize = 4 << 20;
+const SMALL_RESPONSE_BYTES_MAX: usize = 4 << 20;
 /// The queue for small responses gets the response budget divided by this number.
 const SMALL_QUEUE_DIVISOR: usize = 4;
 
@@ -50,14 +50,14 @@ const READ_GRACE_PERIOD: Duration = Duration::from_secs(5);
 const READ_BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 /// The time that a client has to read a chunk of a streamed range or watch response. After that,
 /// the chunk's memory may be reclaimed, and the chunk is read from the store again.
-const CHUNK_GRACE: Duration = Duration::from_millis(100);
+const CHUNK_READ_GRACE_PERIOD: Duration = Duration::from_millis(100);
 
 /// The memory overhead of a key besides its row, in bytes, while it is found, sorted and decoded.
 const KEY_OVERHEAD_BYTES: usize = 320;
 
 /// The way a response is encoded, which decides how many copies of it are in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Encoding {
+pub(crate) enum ResponseEncoding {
     /// Encoded chunk by chunk while the response is sent.
     Pieces,
     /// Encoded as a whole.
@@ -66,13 +66,13 @@ pub(crate) enum Encoding {
     Compressed,
 }
 
-impl Encoding {
+impl ResponseEncoding {
     /// Estimates the memory, in bytes, of the response to a request with this cost.
-    pub(crate) fn bytes(self, cost: Cost) -> usize {
+    pub(crate) fn estimate_memory_bytes(self, cost: Cost) -> usize {
         let copies = match self {
-            Encoding::Pieces => 1,
-            Encoding::Whole => 2,
-            Encoding::Compressed => 3,
+            ResponseEncoding::Pieces => 1,
+            ResponseEncoding::Whole => 2,
+            ResponseEncoding::Compressed => 3,
         };
         cost.held_bytes
             .saturating_mul(copies)
@@ -82,50 +82,55 @@ impl Encoding {
 
 /// A reservation from the response memory budget, carried in the extensions of a tonic response.
 #[derive(Clone)]
-struct AttachedShare(Arc<Mutex<Option<BudgetShare>>>);
+struct BudgetShareExtension(Arc<Mutex<Option<BudgetShare>>>);
 
 /// Builds a tonic response that carries its memory reservation, `share`, in its extensions.
-pub(crate) fn with_share<T>(message: T, share: Option<BudgetShare>) -> tonic::Response<T> {
+pub(crate) fn response_with_budget_share<T>(
+    message: T,
+    share: Option<BudgetShare>,
+) -> tonic::Response<T> {
     let mut response = tonic::Response::new(message);
     if share.is_some() {
-        response.extensions_mut().insert(AttachedShare(Arc::new(Mutex::new(share))));
+        response.extensions_mut().insert(BudgetShareExtension(Arc::new(Mutex::new(share))));
     }
     response
 }
 
 /// Removes the memory reservation from the extensions of a tonic response, if it has one.
-pub(crate) fn take_share(extensions: &mut http::Extensions) -> Option<BudgetShare> {
-    extensions.remove::<AttachedShare>().and_then(|AttachedShare(share)| share.lock().take())
+pub(crate) fn take_budget_share(extensions: &mut http::Extensions) -> Option<BudgetShare> {
+    extensions
+        .remove::<BudgetShareExtension>()
+        .and_then(|BudgetShareExtension(share)| share.lock().take())
 }
 
 /// The memory budget that all large responses share.
 pub(crate) struct ResponseBudget {
     /// The queues for small and for large responses, in that order.
-    queues: [Arc<Queue>; 2],
-    chunks: Arc<Queue>,
+    queues: [Arc<BudgetQueue>; 2],
+    chunks: Arc<BudgetQueue>,
 }
 
 /// One part of the response memory budget, with the calls that wait for it and the responses that
 /// hold it.
-struct Queue {
+struct BudgetQueue {
     turns: FairSemaphore,
     /// Responses that are being sent.
-    sending: Mutex<Vec<Weak<SendState>>>,
+    sending: Mutex<Vec<Weak<ResponseSendState>>>,
 }
 
 /// A reservation of memory from the response budget, released on drop.
 pub(crate) struct BudgetShare {
     permits: OwnedSemaphorePermit,
-    queue: Arc<Queue>,
+    queue: Arc<BudgetQueue>,
     /// The reserved bytes as the memory pool counts them, under a memory limit. They may exceed the
     /// size of the reservation's queue.
     pub(crate) counted: Option<PoolReservation>,
 }
 
 /// A response that is being sent, and holds a share of the memory budget.
-pub(crate) struct LargeResponse(Arc<SendState>);
+pub(crate) struct LargeResponse(Arc<ResponseSendState>);
 
-struct SendState {
+struct ResponseSendState {
     /// `None` once the response is sent, or its memory was reclaimed.
     content: Mutex<Option<(UnsentContent, BudgetShare)>>,
     /// The time after which the response's memory may be reclaimed.
@@ -153,7 +158,7 @@ impl From<Box<ChunkedEncoder>> for UnsentContent {
 
 impl UnsentContent {
     fn bytes(&self) -> usize {
-        self.encoded.len() + self.rest.as_ref().map_or(0, |pieces| pieces.bytes_left())
+        self.encoded.len() + self.rest.as_ref().map_or(0, |pieces| pieces.remaining_memory_bytes())
     }
 }
 
@@ -172,20 +177,20 @@ impl ResponseBudget {
     /// Creates a budget of `bytes` bytes for large responses.
     pub(crate) fn new(bytes: usize) -> ResponseBudget {
         let small = bytes / SMALL_QUEUE_DIVISOR;
-        let queues = [small, bytes - small].map(|bytes| Arc::new(Queue::new(bytes)));
-        ResponseBudget { queues, chunks: Arc::new(Queue::new(bytes / CHUNK_QUEUE_DIVISOR)) }
+        let queues = [small, bytes - small].map(|bytes| Arc::new(BudgetQueue::new(bytes)));
+        ResponseBudget { queues, chunks: Arc::new(BudgetQueue::new(bytes / CHUNK_QUEUE_DIVISOR)) }
     }
 
     /// Waits until `bytes` bytes of the budget are reserved.
     pub(crate) async fn reserve(&self, bytes: usize) -> BudgetShare {
-        self.queues[usize::from(bytes > SMALL_BYTES_MAX)]
+        self.queues[usize::from(bytes > SMALL_RESPONSE_BYTES_MAX)]
             .reserve(bytes, READ_GRACE_PERIOD / 5)
             .await
     }
 
     /// Waits until `bytes` bytes are reserved for a chunk that can be read from the store again.
     pub(crate) async fn reserve_chunk(&self, bytes: usize) -> BudgetShare {
-        self.chunks.reserve(bytes, CHUNK_GRACE).await
+        self.chunks.reserve(bytes, CHUNK_READ_GRACE_PERIOD).await
     }
 
     /// Returns the memory reservation for a message of `bytes` bytes that is already in memory: the
@@ -196,7 +201,7 @@ impl ResponseBudget {
         bytes: usize,
     ) -> Option<BudgetShare> {
         match share {
-            _ if bytes < large_bytes_min() => None,
+            _ if bytes < large_response_bytes_min() => None,
             // Boxed, so that small calls do not carry its state.
             None => Some(Box::pin(self.reserve(bytes)).await),
             share => share,
@@ -205,26 +210,30 @@ impl ResponseBudget {
 
     /// Reclaims the memory of responses whose clients read too slowly.
     #[cfg(test)]
-    pub(crate) fn reclaim(&self, now: Instant) {
-        self.queues.iter().for_each(|queue| queue.reclaim(now));
+    pub(crate) fn reclaim_from_slow_clients(&self, now: Instant) {
+        self.queues.iter().for_each(|queue| queue.reclaim_from_slow_clients(now));
     }
 }
 
-impl Queue {
-    fn new(bytes: usize) -> Queue {
-        Queue { turns: FairSemaphore::new(bytes / UNIT_BYTES), sending: Mutex::default() }
+impl BudgetQueue {
+    fn new(bytes: usize) -> BudgetQueue {
+        BudgetQueue {
+            turns: FairSemaphore::new(bytes / BYTES_PER_PERMIT),
+            sending: Mutex::default(),
+        }
     }
 
     /// Waits until `bytes` bytes are reserved. While it waits, it reclaims memory from slow clients
     /// at the interval `every`.
-    async fn reserve(self: &Arc<Queue>, bytes: usize, every: Duration) -> BudgetShare {
-        let (units, reclaim) = (bytes.div_ceil(UNIT_BYTES), || self.reclaim(Instant::now()));
+    async fn reserve(self: &Arc<BudgetQueue>, bytes: usize, every: Duration) -> BudgetShare {
+        let (units, reclaim) =
+            (bytes.div_ceil(BYTES_PER_PERMIT), || self.reclaim_from_slow_clients(Instant::now()));
         let permits = self.turns.acquire_or_reclaim(units, every, reclaim).await;
         BudgetShare { permits, queue: Arc::clone(self), counted: None }
     }
 
     /// Reclaims the memory of responses whose clients read too slowly.
-    fn reclaim(&self, now: Instant) {
+    fn reclaim_from_slow_clients(&self, now: Instant) {
         let mut sending = self.sending.lock();
         sending.retain(|state| {
             let Some(state) = state.upgrade() else { return false };
@@ -240,22 +249,27 @@ impl Queue {
 impl BudgetShare {
     /// Attaches a response's content to this memory reservation, and starts the client's read
     /// deadline. The reservation shrinks to the content's size.
-    pub(crate) fn send(self, content: impl Into<UnsentContent>) -> LargeResponse {
+    pub(crate) fn into_response(self, content: impl Into<UnsentContent>) -> LargeResponse {
         let content = content.into();
         let seconds = content.bytes() as u64 / READ_BYTES_PER_SECOND_MIN;
-        self.send_within(content, READ_GRACE_PERIOD + Duration::from_secs(seconds))
+        self.into_response_with_timeout(content, READ_GRACE_PERIOD + Duration::from_secs(seconds))
     }
 
     /// Attaches a chunk to this memory reservation, with the short read deadline of data that can
     /// be read from the store again.
-    pub(crate) fn send_chunk(self, chunk: Bytes) -> LargeResponse {
-        self.send_within(chunk.into(), CHUNK_GRACE)
+    pub(crate) fn into_chunk_response(self, chunk: Bytes) -> LargeResponse {
+        self.into_response_with_timeout(chunk.into(), CHUNK_READ_GRACE_PERIOD)
     }
 
-    fn send_within(mut self, content: UnsentContent, time: Duration) -> LargeResponse {
+    fn into_response_with_timeout(
+        mut self,
+        content: UnsentContent,
+        time: Duration,
+    ) -> LargeResponse {
         self.shrink(content.bytes());
         let (queue, deadline) = (Arc::clone(&self.queue), Instant::now() + time);
-        let state = Arc::new(SendState { content: Mutex::new(Some((content, self))), deadline });
+        let state =
+            Arc::new(ResponseSendState { content: Mutex::new(Some((content, self))), deadline });
         let mut sending = queue.sending.lock();
         // Prune only when the vector is full, so that the amortized cost per response is constant.
         if sending.len() == sending.capacity() {
@@ -268,14 +282,14 @@ impl BudgetShare {
     /// Shrinks the memory reservation to `bytes` bytes, and releases the rest.
     fn shrink(&mut self, bytes: usize) {
         self.counted.iter_mut().for_each(|counted| counted.resize(bytes));
-        let surplus = self.permits.num_permits().saturating_sub(bytes.div_ceil(UNIT_BYTES));
+        let surplus = self.permits.num_permits().saturating_sub(bytes.div_ceil(BYTES_PER_PERMIT));
         drop(self.permits.split(surplus));
     }
 }
 
 impl LargeResponse {
     /// Takes the next chunk of the response, unless its memory was reclaimed.
-    pub(crate) fn next(&self) -> NextChunk {
+    pub(crate) fn next_chunk(&self) -> NextChunk {
         let mut content = self.0.content.lock();
         let Some((left, share)) = content.as_mut() else { return NextChunk::Reclaimed };
         if left.encoded.is_empty()
@@ -295,11 +309,13 @@ impl LargeResponse {
 
     /// Converts the response to a stream of chunks, which fails if the memory is reclaimed.
     pub(crate) fn into_stream(self) -> impl Stream<Item = Result<Bytes, Status>> {
-        stream::try_unfold(Some(self), async |rest| match rest.as_ref().map(LargeResponse::next) {
-            Some(NextChunk::Piece(piece)) => Ok(Some((piece, rest))),
-            Some(NextChunk::Last(piece)) => Ok(Some((piece, None))),
-            Some(NextChunk::Reclaimed) => Err(status::TOO_MANY_REQUESTS.into()),
-            None => Ok(None),
+        stream::try_unfold(Some(self), async |rest| {
+            match rest.as_ref().map(LargeResponse::next_chunk) {
+                Some(NextChunk::Piece(piece)) => Ok(Some((piece, rest))),
+                Some(NextChunk::Last(piece)) => Ok(Some((piece, None))),
+                Some(NextChunk::Reclaimed) => Err(status::TOO_MANY_REQUESTS.into()),
+                None => Ok(None),
+            }
         })
     }
 }
@@ -320,7 +336,7 @@ mod tests {
     }
 
     fn send(share: BudgetShare, bytes: usize) -> LargeResponse {
-        share.send(Bytes::from(vec![7; bytes]))
+        share.into_response(Bytes::from(vec![7; bytes]))
     }
 
     #[tokio::test]
@@ -331,10 +347,10 @@ mod tests {
         let response = send(share, 5 * MIB);
         assert_eq!(free(&budget), [10, 25], "the surplus is given back");
         for _ in 1..20 {
-            assert_eq!(response.next(), NextChunk::Piece(vec![7; ENCODE_BATCH_BYTES].into()));
+            assert_eq!(response.next_chunk(), NextChunk::Piece(vec![7; ENCODE_BATCH_BYTES].into()));
         }
         assert_eq!(free(&budget), [10, 25], "a message is freed with its last piece");
-        assert_eq!(response.next(), NextChunk::Last(vec![7; ENCODE_BATCH_BYTES].into()));
+        assert_eq!(response.next_chunk(), NextChunk::Last(vec![7; ENCODE_BATCH_BYTES].into()));
         assert_eq!(free(&budget), [10, 30]);
         let dropped = send(budget.reserve(MIB).await, MIB);
         assert_eq!(free(&budget), [9, 30]);
@@ -389,9 +405,14 @@ mod tests {
             unread.push(send(share, 3 * MIB / 2));
         }
         assert_eq!(unread.len(), 6);
-        let small = budget.reserve_unless_held(None, large_bytes_min() - 1).now_or_never();
+        let small = budget.reserve_unless_held(None, large_response_bytes_min() - 1).now_or_never();
         assert!(matches!(small, Some(None)), "it waits");
-        assert!(budget.reserve_unless_held(None, large_bytes_min() * 2).now_or_never().is_some());
+        assert!(
+            budget
+                .reserve_unless_held(None, large_response_bytes_min() * 2)
+                .now_or_never()
+                .is_some()
+        );
     }
 
     #[tokio::test]
@@ -399,21 +420,29 @@ mod tests {
         let budget = ResponseBudget::new(40 * MIB);
         let slow = send(budget.reserve(8 * MIB).await, 8 * MIB);
         let quick = send(budget.reserve(1000).await, 1000);
-        assert!(matches!(slow.next(), NextChunk::Piece(_)));
-        budget.reclaim(Instant::now() + READ_GRACE_PERIOD);
-        assert_eq!(quick.next(), NextChunk::Reclaimed);
-        assert!(matches!(slow.next(), NextChunk::Piece(_)), "a larger response has more time");
-        budget.reclaim(Instant::now() + READ_GRACE_PERIOD + Duration::from_secs(8));
-        assert_eq!(slow.next(), NextChunk::Reclaimed);
+        assert!(matches!(slow.next_chunk(), NextChunk::Piece(_)));
+        budget.reclaim_from_slow_clients(Instant::now() + READ_GRACE_PERIOD);
+        assert_eq!(quick.next_chunk(), NextChunk::Reclaimed);
+        assert!(
+            matches!(slow.next_chunk(), NextChunk::Piece(_)),
+            "a larger response has more time"
+        );
+        budget
+            .reclaim_from_slow_clients(Instant::now() + READ_GRACE_PERIOD + Duration::from_secs(8));
+        assert_eq!(slow.next_chunk(), NextChunk::Reclaimed);
         assert_eq!(free(&budget), [10, 30]);
     }
 
     #[test]
     fn a_response_costs_its_size_as_often_as_it_is_in_memory() {
         let weight = Cost { held: 10, held_bytes: 1000, ..Cost::default() };
-        let encodings = [Encoding::Pieces, Encoding::Whole, Encoding::Compressed];
-        assert_eq!(encodings.map(|encoding| encoding.bytes(weight)), [4200, 5200, 6200]);
+        let encodings =
+            [ResponseEncoding::Pieces, ResponseEncoding::Whole, ResponseEncoding::Compressed];
+        assert_eq!(
+            encodings.map(|encoding| encoding.estimate_memory_bytes(weight)),
+            [4200, 5200, 6200]
+        );
         let heavy = Cost { held: usize::MAX, ..weight };
-        assert_eq!(Encoding::Whole.bytes(heavy), usize::MAX);
+        assert_eq!(ResponseEncoding::Whole.estimate_memory_bytes(heavy), usize::MAX);
     }
 }

@@ -18,57 +18,60 @@ use kat_proto::etcdserverpb::response_op::Response as Reply;
 use kat_proto::mvccpb::KeyValue;
 
 /// The size of a gRPC message's prefix, in bytes: the compression flag and the length.
-pub(crate) const PREFIX_BYTES: usize = 5;
+pub(crate) const GRPC_PREFIX_BYTES: usize = 5;
 
 /// The maximum size of a message that etcd sends, in bytes.
-const SENT_BYTES_MAX: u32 = i32::MAX.cast_unsigned();
+const SENT_MESSAGE_BYTES_MAX: u32 = i32::MAX.cast_unsigned();
 
 /// The number of bytes of a large response that are encoded at a time.
 pub(crate) const ENCODE_BATCH_BYTES: usize = 256 << 10;
 
 /// The chunk size under a memory limit, in bytes: one HTTP/2 frame. A connection buffers one chunk
 /// for each stream, and a stream whose client does not read holds three.
-pub(crate) const CHUNK_BYTES: usize = 16 << 10;
+pub(crate) const MEMORY_LIMITED_CHUNK_BYTES: usize = 16 << 10;
 
 /// Splits the next chunk for the connection off `bytes`. The chunk is a copy, so that a client that
 /// stops reading does not keep the whole buffer in memory.
 pub(crate) fn take_chunk(bytes: &mut Bytes) -> Bytes {
-    let max = budget::limit().map_or(ENCODE_BATCH_BYTES, |_| CHUNK_BYTES);
+    let max = budget::limit().map_or(ENCODE_BATCH_BYTES, |_| MEMORY_LIMITED_CHUNK_BYTES);
     Bytes::copy_from_slice(&bytes.split_to(bytes.len().min(max)))
 }
 
 /// Encodes a message with its gRPC prefix, and compresses it with gzip if `is_compressed` is set.
-pub(crate) fn encode(message: &impl Message, is_compressed: bool) -> Result<Bytes, Status> {
+pub(crate) fn encode_grpc_message(
+    message: &impl Message,
+    is_compressed: bool,
+) -> Result<Bytes, Status> {
     let bytes = message.encoded_len();
     let mut plain = begin_grpc_message(bytes, bytes)?;
     message.encode_raw(&mut plain);
     if !is_compressed {
         return Ok(plain.freeze());
     }
-    let mut gzip = GzEncoder::new(vec![1; PREFIX_BYTES], Compression::default());
-    let mut packed = gzip.write_all(&plain[PREFIX_BYTES..]).and_then(|()| gzip.finish())?;
-    let prefix = begin_grpc_message(packed.len() - PREFIX_BYTES, 0)?;
-    packed[1..PREFIX_BYTES].copy_from_slice(&prefix[1..]);
+    let mut gzip = GzEncoder::new(vec![1; GRPC_PREFIX_BYTES], Compression::default());
+    let mut packed = gzip.write_all(&plain[GRPC_PREFIX_BYTES..]).and_then(|()| gzip.finish())?;
+    let prefix = begin_grpc_message(packed.len() - GRPC_PREFIX_BYTES, 0)?;
+    packed[1..GRPC_PREFIX_BYTES].copy_from_slice(&prefix[1..]);
     Ok(packed.into())
 }
 
 /// Returns a buffer with the gRPC prefix for a message of `bytes` bytes, and room for `capacity`
 /// more. Fails if the message is too large to send.
 pub(crate) fn begin_grpc_message(bytes: usize, capacity: usize) -> Result<BytesMut, Status> {
-    let length = u32::try_from(bytes).ok().filter(|length| *length <= SENT_BYTES_MAX);
+    let length = u32::try_from(bytes).ok().filter(|length| *length <= SENT_MESSAGE_BYTES_MAX);
     let Some(length) = length else {
         return Err(Status::resource_exhausted(format!(
-            "grpc: trying to send message larger than max ({bytes} vs. {SENT_BYTES_MAX})"
+            "grpc: trying to send message larger than max ({bytes} vs. {SENT_MESSAGE_BYTES_MAX})"
         )));
     };
-    let mut buffer = BytesMut::with_capacity(PREFIX_BYTES + capacity);
+    let mut buffer = BytesMut::with_capacity(GRPC_PREFIX_BYTES + capacity);
     buffer.put_u8(0);
     buffer.put_u32(length);
     Ok(buffer)
 }
 
 /// Writes the tag and length of a length-delimited protobuf field.
-pub(crate) fn begin_field(number: u32, len: usize, buffer: &mut BytesMut) {
+pub(crate) fn write_field_header(number: u32, len: usize, buffer: &mut BytesMut) {
     encode_key(number, WireType::LengthDelimited, buffer);
     encode_varint(len as u64, buffer);
 }
@@ -76,7 +79,7 @@ pub(crate) fn begin_field(number: u32, len: usize, buffer: &mut BytesMut) {
 /// Encodes a `KV` response chunk by chunk while it is sent. Fields are encoded in the order of
 /// their numbers, so that the concatenated chunks equal the encoded message.
 pub(crate) struct ChunkedEncoder {
-    lists: VecDeque<List>,
+    lists: VecDeque<PendingKeyValues>,
     /// The encoded bytes after the last list.
     end: BytesMut,
     /// The number of encoded bytes that have not been returned yet.
@@ -86,7 +89,7 @@ pub(crate) struct ChunkedEncoder {
 }
 
 /// A non-empty repeated field of key-values, with its field number and the encoded bytes before it.
-struct List {
+struct PendingKeyValues {
     before: BytesMut,
     number: u32,
     kvs: std::vec::IntoIter<KeyValue>,
@@ -96,35 +99,36 @@ impl ChunkedEncoder {
     /// Creates the encoder for a response whose encoded size is `bytes`.
     pub(crate) fn new(message: Reply, bytes: usize) -> Result<ChunkedEncoder, Status> {
         let (lists, end) = (VecDeque::new(), begin_grpc_message(bytes, 0)?);
-        let mut pieces = ChunkedEncoder { lists, end, left: PREFIX_BYTES + bytes, list_bytes: 0 };
-        pieces.add(message);
+        let mut pieces =
+            ChunkedEncoder { lists, end, left: GRPC_PREFIX_BYTES + bytes, list_bytes: 0 };
+        pieces.add_response(message);
         Ok(pieces)
     }
 
     /// Splits a response into encoded bytes and lists of keys. The literal numbers are the protobuf
     /// field numbers of the four responses and of `ResponseOp`.
-    fn add(&mut self, message: Reply) {
+    fn add_response(&mut self, message: Reply) {
         match message {
             Reply::ResponseRange(RangeResponse { header, kvs, more, count }) => {
                 RangeResponse { header, ..RangeResponse::default() }.encode_raw(&mut self.end);
-                self.add_list(2, kvs);
+                self.add_key_values(2, kvs);
                 RangeResponse { more, count, ..RangeResponse::default() }.encode_raw(&mut self.end);
             }
             Reply::ResponsePut(mut put) => {
                 let kvs = Vec::from_iter(put.prev_kv.take());
                 put.encode_raw(&mut self.end);
-                self.add_list(2, kvs);
+                self.add_key_values(2, kvs);
             }
             Reply::ResponseDeleteRange(mut deletion) => {
                 let kvs = take(&mut deletion.prev_kvs);
                 deletion.encode_raw(&mut self.end);
-                self.add_list(3, kvs);
+                self.add_key_values(3, kvs);
             }
             Reply::ResponseTxn(mut txn) => {
                 let operations = take(&mut txn.responses);
                 txn.encode_raw(&mut self.end);
                 for operation in operations {
-                    begin_field(3, operation.encoded_len(), &mut self.end);
+                    write_field_header(3, operation.encoded_len(), &mut self.end);
                     let Some(inner) = operation.response else { continue };
                     let (number, len) = match &inner {
                         Reply::ResponseRange(it) => (1, it.encoded_len()),
@@ -132,17 +136,17 @@ impl ChunkedEncoder {
                         Reply::ResponseDeleteRange(it) => (3, it.encoded_len()),
                         Reply::ResponseTxn(it) => (4, it.encoded_len()),
                     };
-                    begin_field(number, len, &mut self.end);
-                    self.add(inner);
+                    write_field_header(number, len, &mut self.end);
+                    self.add_response(inner);
                 }
             }
         }
     }
 
-    fn add_list(&mut self, number: u32, kvs: Vec<KeyValue>) {
+    fn add_key_values(&mut self, number: u32, kvs: Vec<KeyValue>) {
         if !kvs.is_empty() {
             self.list_bytes += kvs.capacity() * size_of::<KeyValue>();
-            self.lists.push_back(List {
+            self.lists.push_back(PendingKeyValues {
                 before: take(&mut self.end),
                 number,
                 kvs: kvs.into_iter(),
@@ -156,19 +160,20 @@ impl ChunkedEncoder {
     }
 
     /// The memory, in bytes, of the keys that are not encoded yet.
-    pub(crate) fn bytes_left(&self) -> usize {
+    pub(crate) fn remaining_memory_bytes(&self) -> usize {
         self.left + self.list_bytes
     }
 
     /// Encodes and returns the next chunk, of about `ENCODE_BATCH_BYTES` bytes.
     pub(crate) fn next_chunk(&mut self) -> Bytes {
-        let mut buffer = BytesMut::with_capacity(self.left.min(ENCODE_BATCH_BYTES + CHUNK_BYTES));
+        let mut buffer =
+            BytesMut::with_capacity(self.left.min(ENCODE_BATCH_BYTES + MEMORY_LIMITED_CHUNK_BYTES));
         while buffer.len() < ENCODE_BATCH_BYTES
-            && let Some(List { before, number, kvs }) = self.lists.front_mut()
+            && let Some(PendingKeyValues { before, number, kvs }) = self.lists.front_mut()
         {
             let kv = kvs.next().expect("no list is empty");
             buffer.extend_from_slice(&take(before));
-            begin_field(*number, kv.encoded_len(), &mut buffer);
+            write_field_header(*number, kv.encoded_len(), &mut buffer);
             kv.encode_raw(&mut buffer);
             if kvs.len() == 0 {
                 self.lists.pop_front();
@@ -221,6 +226,6 @@ mod tests {
             assert!((1..2 * ENCODE_BATCH_BYTES).contains(&piece.len()));
             joined.extend(piece);
         }
-        assert!(joined == encode(&whole, false).unwrap());
+        assert!(joined == encode_grpc_message(&whole, false).unwrap());
     }
 }

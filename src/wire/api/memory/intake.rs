@@ -16,33 +16,33 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
-use super::pool::{MemoryPool, MemoryUse, PoolReservation, UNIT_BYTES};
+use super::pool::{BYTES_PER_PERMIT, MemoryCategory, MemoryPool, PoolReservation};
 use crate::api::status;
 use kat_core::budget;
 
 /// The bytes of a connection's 4 MiB flow-control window (`net/http2.rs`) that paused streams may
 /// hold.
-const PAUSED_BYTES_MAX: usize = 3 << 20;
+const PAUSED_STREAMS_BYTES_MAX: usize = 3 << 20;
 /// The HTTP/2 flow-control window of one stream, in bytes, before scaling to the memory limit.
 const STREAM_WINDOW_BYTES: usize = 1 << 20;
 const STREAM_WINDOW_BYTES_MIN: usize = 64 << 10;
 
 /// The size of one HTTP/2 frame, in bytes. A frame is read to learn a message's length, so a
 /// shorter message cannot pause.
-const FRAME_BYTES: usize = 16 << 10;
+const HTTP2_FRAME_BYTES: usize = 16 << 10;
 /// The memory of a call besides its message, in bytes.
-const CALL_BYTES: usize = 4 << 10;
+const CALL_OVERHEAD_BYTES: usize = 4 << 10;
 /// A connection whose requests hold at most this many bytes still gets memory when busier
 /// connections are refused.
 const CONNECTION_ALLOWANCE_BYTES: usize = 128 << 10;
 /// The maximum number of streamed range responses (lists) that a connection sends concurrently.
 const STREAMED_RANGES_MAX: usize = 64;
 /// The memory of a connection's buffers, in bytes.
-pub(crate) const CONNECTION_BYTES: usize = 32 << 10;
+pub(crate) const CONNECTION_BUFFER_BYTES: usize = 32 << 10;
 
 /// How long a request stream may be paused to wait for memory, and how long a message may take to
 /// arrive while memory is short.
-const PAUSE_MAX: Duration = Duration::from_secs(10);
+const REQUEST_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the flow-control window of a stream, in bytes. Under a memory limit it shrinks faster
 /// than other sizes, so that more streams can pause.
@@ -83,7 +83,10 @@ impl RequestLimiter {
     /// Creates the limiter of a new connection, and counts the connection's buffers in the pool.
     pub(crate) fn new(pool: &Arc<MemoryPool>) -> Arc<RequestLimiter> {
         let (bytes, paused_bytes, kept_bytes) = Default::default();
-        let (pool, _buffers) = (Arc::clone(pool), pool.count(MemoryUse::Lasting, CONNECTION_BYTES));
+        let (pool, _buffers) = (
+            Arc::clone(pool),
+            pool.reserve_unchecked(MemoryCategory::Lasting, CONNECTION_BUFFER_BYTES),
+        );
         let lists = Arc::new(Semaphore::new(
             budget::scaled(STREAMED_RANGES_MAX).max(STREAMED_RANGES_MAX / 8),
         ));
@@ -92,111 +95,115 @@ impl RequestLimiter {
 
     /// Waits until memory is reserved for reading a message of `bytes` bytes, or refuses the
     /// message.
-    pub(crate) async fn admit(
+    pub(crate) async fn reserve_or_wait(
         self: &Arc<RequestLimiter>,
         bytes: usize,
     ) -> Result<RequestMemory, Status> {
-        if bytes <= FRAME_BYTES || bytes > self.pool.guaranteed_bytes() {
-            return self.hold(bytes);
+        if bytes <= HTTP2_FRAME_BYTES || bytes > self.pool.guaranteed_bytes() {
+            return self.reserve_or_refuse(bytes);
         }
-        let mut share = std::pin::pin!(self.pool.shares.acquire(bytes / UNIT_BYTES));
+        let mut share = std::pin::pin!(self.pool.shares.acquire(bytes / BYTES_PER_PERMIT));
         if let Some(share) = poll_immediate(&mut share).await {
-            return Ok(self.count(bytes, Some(share)));
+            return Ok(self.account_request_memory(bytes, Some(share)));
         }
         // A connection without other requests does not wait behind those with many.
         if self.bytes.load(Relaxed) <= CONNECTION_ALLOWANCE_BYTES
             && (bytes < CONNECTION_ALLOWANCE_BYTES
-                || self.pool.used(MemoryUse::Calls) < self.pool.guaranteed_bytes())
-            && let Some(held) = self.try_hold(bytes)
+                || self.pool.used_bytes(MemoryCategory::Calls) < self.pool.guaranteed_bytes())
+            && let Some(held) = self.try_reserve(bytes)
         {
             return Ok(held);
         }
         let unread = bytes.min(stream_window_bytes() as usize);
-        if let Some(_paused) = self.pause(unread) {
-            let _buffered = self.hold(unread + FRAME_BYTES)?;
-            if let Ok(share) = timeout(PAUSE_MAX, share).await {
-                return Ok(self.count(bytes, Some(share)));
+        if let Some(_paused) = self.try_pause_stream(unread) {
+            let _buffered = self.reserve_or_refuse(unread + HTTP2_FRAME_BYTES)?;
+            if let Ok(share) = timeout(REQUEST_STALL_TIMEOUT, share).await {
+                return Ok(self.account_request_memory(bytes, Some(share)));
             }
         }
-        self.hold(bytes)
+        self.reserve_or_refuse(bytes)
     }
 
     /// Whether this connection holds much memory while the pool is under pressure. Calls that can
     /// wait for their memory should then wait.
-    pub(crate) fn is_busy(&self) -> bool {
+    pub(crate) fn is_under_memory_pressure(&self) -> bool {
         self.bytes.load(Relaxed) > CONNECTION_ALLOWANCE_BYTES
-            && self.pool.used(MemoryUse::Calls) > self.pool.guaranteed_bytes() / 2
+            && self.pool.used_bytes(MemoryCategory::Calls) > self.pool.guaranteed_bytes() / 2
     }
 
     /// Reserves spare memory for a message without waiting, or refuses the message.
-    pub(crate) fn hold(self: &Arc<RequestLimiter>, bytes: usize) -> Result<RequestMemory, Status> {
-        self.try_hold(bytes).ok_or_else(refusal)
+    pub(crate) fn reserve_or_refuse(
+        self: &Arc<RequestLimiter>,
+        bytes: usize,
+    ) -> Result<RequestMemory, Status> {
+        self.try_reserve(bytes).ok_or_else(refuse_for_memory)
     }
 
     /// Awaits `reading`, but fails if the client stalls while other calls need the memory.
-    pub(crate) async fn unless_stalled<T>(
+    pub(crate) async fn read_with_stall_timeout<T>(
         self: &Arc<RequestLimiter>,
         reading: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
         tokio::select! {
             biased;
             read = reading => read,
-            refusal = Arc::clone(self).stalled() => Err(refusal),
+            refusal = Arc::clone(self).await_stall_error() => Err(refusal),
         }
     }
 
-    /// Waits until memory is short, checking every `PAUSE_MAX`, and then returns the error for a
-    /// request message that is still arriving.
-    pub(crate) async fn stalled(self: Arc<RequestLimiter>) -> Status {
+    /// Waits until memory is short, checking every `REQUEST_STALL_TIMEOUT`, and then returns the
+    /// error for a request message that is still arriving.
+    pub(crate) async fn await_stall_error(self: Arc<RequestLimiter>) -> Status {
         let pool = &self.pool;
         loop {
-            sleep(PAUSE_MAX).await;
-            let is_short = pool.used(MemoryUse::Calls) > pool.call_bytes_max() / 2;
+            sleep(REQUEST_STALL_TIMEOUT).await;
+            let is_short = pool.used_bytes(MemoryCategory::Calls) > pool.call_bytes_max() / 2;
             if is_short || pool.shares.permits.available_permits() == 0 {
-                return refusal();
+                return refuse_for_memory();
             }
         }
     }
 
-    fn try_hold(self: &Arc<RequestLimiter>, bytes: usize) -> Option<RequestMemory> {
-        let held = self.count(bytes, None);
+    fn try_reserve(self: &Arc<RequestLimiter>, bytes: usize) -> Option<RequestMemory> {
+        let held = self.account_request_memory(bytes, None);
         let (pool, own) = (&self.pool, self.bytes.load(Relaxed));
         let max = match () {
-            () if own <= FRAME_BYTES => usize::MAX,
+            () if own <= HTTP2_FRAME_BYTES => usize::MAX,
             () if own <= CONNECTION_ALLOWANCE_BYTES => {
                 pool.call_bytes_max() + pool.guaranteed_bytes() / 2
             }
             // Large messages leave a quarter of the spare memory to small ones.
-            () if bytes > FRAME_BYTES => pool.call_bytes_max() / 4 * 3,
+            () if bytes > HTTP2_FRAME_BYTES => pool.call_bytes_max() / 4 * 3,
             () => pool.call_bytes_max(),
         };
-        (pool.used(MemoryUse::Calls) <= max).then_some(held)
+        (pool.used_bytes(MemoryCategory::Calls) <= max).then_some(held)
     }
 
-    fn count(
+    fn account_request_memory(
         self: &Arc<RequestLimiter>,
         bytes: usize,
         share: Option<OwnedSemaphorePermit>,
     ) -> RequestMemory {
-        let bytes = bytes + CALL_BYTES;
+        let bytes = bytes + CALL_OVERHEAD_BYTES;
         self.bytes.fetch_add(bytes, Relaxed);
-        let _memory = share.ok_or_else(|| self.pool.count(MemoryUse::Calls, bytes));
+        let _memory =
+            share.ok_or_else(|| self.pool.reserve_unchecked(MemoryCategory::Calls, bytes));
         RequestMemory { intake: Arc::clone(self), bytes, _memory }
     }
 
-    fn pause(&self, bytes: usize) -> Option<PausedWindow<'_>> {
+    fn try_pause_stream(&self, bytes: usize) -> Option<PausedWindow<'_>> {
         let before = self.paused_bytes.fetch_add(bytes, Relaxed);
         let paused = PausedWindow(&self.paused_bytes, bytes);
-        (before + bytes <= PAUSED_BYTES_MAX).then_some(paused)
+        (before + bytes <= PAUSED_STREAMS_BYTES_MAX).then_some(paused)
     }
 }
 
 impl StreamMemory {
     /// Creates a guard that counts zero bytes so far.
     pub(crate) fn new(intake: Option<&Arc<RequestLimiter>>) -> StreamMemory {
-        StreamMemory(
-            intake.map(|intake| (Arc::clone(intake), intake.pool.count(MemoryUse::Lasting, 0))),
-        )
+        StreamMemory(intake.map(|intake| {
+            (Arc::clone(intake), intake.pool.reserve_unchecked(MemoryCategory::Lasting, 0))
+        }))
     }
 
     /// Grows the reservation to `bytes` bytes, or refuses if memory is short. The last eighth of
@@ -209,9 +216,10 @@ impl StreamMemory {
         let own = intake.kept_bytes.load(Relaxed) + more;
         let max = if own > CONNECTION_ALLOWANCE_BYTES { max - max / 8 } else { max };
         // Every connection may renew its leases and watch a few keys.
-        let is_short = own > CONNECTION_BYTES && intake.pool.used(MemoryUse::Lasting) + more > max;
-        if is_short && !intake.pool.is_half_empty(more) {
-            return Err(refusal());
+        let is_short = own > CONNECTION_BUFFER_BYTES
+            && intake.pool.used_bytes(MemoryCategory::Lasting) + more > max;
+        if is_short && !intake.pool.fits_in_half_limit(more) {
+            return Err(refuse_for_memory());
         }
         self.resize(bytes);
         Ok(())
@@ -232,21 +240,21 @@ impl Drop for StreamMemory {
     }
 }
 
-static REFUSALS: AtomicU64 = AtomicU64::new(0);
+static MEMORY_REFUSAL_COUNT: AtomicU64 = AtomicU64::new(0);
 
 /// Counts a request that is refused for lack of memory.
-pub(crate) fn count_refusal() {
-    REFUSALS.fetch_add(1, Relaxed);
+pub(crate) fn count_memory_refusal() {
+    MEMORY_REFUSAL_COUNT.fetch_add(1, Relaxed);
 }
 
 /// How many requests this process has refused for lack of memory.
-pub(crate) fn refusals() -> u64 {
-    REFUSALS.load(Relaxed)
+pub(crate) fn memory_refusal_count() -> u64 {
+    MEMORY_REFUSAL_COUNT.load(Relaxed)
 }
 
 /// Counts a refusal for lack of memory, and returns its error, `too many requests`.
-pub(crate) fn refusal() -> Status {
-    count_refusal();
+pub(crate) fn refuse_for_memory() -> Status {
+    count_memory_refusal();
     status::TOO_MANY_REQUESTS.into()
 }
 
@@ -276,7 +284,7 @@ mod tests {
         let (greedy, polite) = (RequestLimiter::new(&pool), RequestLimiter::new(&pool));
         let (mut held, mut paused) = (Vec::new(), Vec::new());
         loop {
-            let mut next = Box::pin(greedy.admit(MIB));
+            let mut next = Box::pin(greedy.reserve_or_wait(MIB));
             match (&mut next).now_or_never() {
                 Some(Ok(memory)) => held.push(memory),
                 Some(Err(_)) => break,
@@ -285,15 +293,15 @@ mod tests {
         }
         let shares = held.iter().filter(|it| it._memory.is_ok()).count();
         assert_eq!((shares, paused.len(), held.len() - shares), (4, 3, 8));
-        assert!(polite.admit(100 << 10).now_or_never().unwrap().is_ok());
-        let small: Vec<_> = std::iter::from_fn(|| greedy.hold(256).ok()).collect();
-        assert!(small.len() > 1000 && polite.hold(256).is_ok(), "{}", small.len());
+        assert!(polite.reserve_or_wait(100 << 10).now_or_never().unwrap().is_ok());
+        let small: Vec<_> = std::iter::from_fn(|| greedy.reserve_or_refuse(256).ok()).collect();
+        assert!(small.len() > 1000 && polite.reserve_or_refuse(256).is_ok(), "{}", small.len());
         drop((held, small));
         for next in paused {
             assert!(next.await.unwrap()._memory.is_ok());
         }
         let counts = [&greedy.bytes, &greedy.paused_bytes];
         assert_eq!(counts.map(|count| count.load(Relaxed)), [0; 2]);
-        assert_eq!(pool.used(MemoryUse::Calls), 0);
+        assert_eq!(pool.used_bytes(MemoryCategory::Calls), 0);
     }
 }

@@ -10,33 +10,42 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::pool::{MemoryPool, MemoryUse, PoolReservation};
+use super::pool::{MemoryCategory, MemoryPool, PoolReservation};
 
-const WAIT_MAX: Duration = Duration::from_secs(5);
-const POLL_INTERVAL: Duration = Duration::from_millis(2);
+const LINE_RESERVATION_TIMEOUT: Duration = Duration::from_secs(5);
+const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Reserves `bytes` bytes for a whole JSON line. Returns `None` if the line must be sent in parts.
-pub(crate) async fn reserve(pool: Arc<MemoryPool>, bytes: usize) -> Option<PoolReservation> {
+pub(crate) async fn reserve_json_line(
+    pool: Arc<MemoryPool>,
+    bytes: usize,
+) -> Option<PoolReservation> {
     // Wait in a separate task: a response is not polled while its client does not read, and would
     // keep the lock.
-    AbortOnDropHandle::new(tokio::spawn(wait(pool, bytes, WAIT_MAX))).await.ok()?
+    AbortOnDropHandle::new(tokio::spawn(await_line_memory(pool, bytes, LINE_RESERVATION_TIMEOUT)))
+        .await
+        .ok()?
 }
 
-async fn wait(pool: Arc<MemoryPool>, bytes: usize, timeout: Duration) -> Option<PoolReservation> {
+async fn await_line_memory(
+    pool: Arc<MemoryPool>,
+    bytes: usize,
+    timeout: Duration,
+) -> Option<PoolReservation> {
     let mut stuck = pool.stuck_bytes.lock().await;
     let deadline = Instant::now() + timeout;
     loop {
-        let (used, max) = (pool.used(MemoryUse::Large), pool.large_request_bytes_max(0));
+        let (used, max) = (pool.used_bytes(MemoryCategory::Large), pool.large_request_bytes_max(0));
         // Half of the limit stays free for a large response.
         let fits_beside = |used| bytes <= max && (used == 0 || used + bytes <= max / 2);
         *stuck = if deadline <= Instant::now() { used } else { used.min(*stuck) };
         if fits_beside(used) {
-            return Some(pool.count(MemoryUse::Large, bytes));
+            return Some(pool.reserve_unchecked(MemoryCategory::Large, bytes));
         }
         if !fits_beside(*stuck) {
             return None;
         }
-        sleep(POLL_INTERVAL).await;
+        sleep(MEMORY_POLL_INTERVAL).await;
     }
 }
 
@@ -51,11 +60,17 @@ mod tests {
     #[tokio::test]
     async fn a_line_waits_for_others_but_only_once_for_clients_that_do_not_read() {
         let pool = MemoryPool::new(128 << 20);
-        let line = |mib: usize| Box::pin(wait(Arc::clone(&pool), mib * MIB, 1000 * WAIT_MAX));
+        let line = |mib: usize| {
+            Box::pin(await_line_memory(
+                Arc::clone(&pool),
+                mib * MIB,
+                1000 * LINE_RESERVATION_TIMEOUT,
+            ))
+        };
         let at_once = |mib| line(mib).now_or_never().unwrap();
         let unread = at_once(15).unwrap();
         assert!(at_once(100).is_none() && line(10).now_or_never().is_none());
-        assert!(wait(Arc::clone(&pool), 10 * MIB, Duration::ZERO).await.is_none());
+        assert!(await_line_memory(Arc::clone(&pool), 10 * MIB, Duration::ZERO).await.is_none());
         assert!(at_once(10).is_none() && at_once(1).is_some());
         let sent = at_once(4).unwrap();
         assert!(line(4).now_or_never().is_none());

@@ -7,8 +7,8 @@
 //! not wait for it.
 //!
 //! The messages of a stream count once they are encoded. Streams with large messages count each
-//! message before building it ([`ReservesOwnBytes`]): otherwise thousands of streams that begin at
-//! once would all build a message.
+//! message before building it ([`SelfReservingStreamMarker`]): otherwise thousands of streams that
+//! begin at once would all build a message.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -21,30 +21,30 @@ use tokio::sync::{Mutex, Notify};
 use tokio::time::timeout;
 
 use super::budget::BudgetShare;
-use super::chunks::CHUNK_BYTES;
+use super::chunks::MEMORY_LIMITED_CHUNK_BYTES;
 use super::intake::RequestLimiter;
 use super::pool::MemoryPool;
 use kat_core::budget;
 
 /// The unsent bytes that every connection may always have. h2 buffers as many for one stream, so
 /// with fewer, a long range response would delay the other requests of its connection.
-const ALLOWANCE_BYTES: usize = 512 << 10;
+const UNSENT_ALLOWANCE_BYTES: usize = 512 << 10;
 /// The unsent bytes that every connection may always have under a memory limit, where a thousand
 /// connections may stop reading.
-const LIMITED_ALLOWANCE_BYTES: usize = CHUNK_BYTES / 2;
+const MEMORY_LIMITED_ALLOWANCE_BYTES: usize = MEMORY_LIMITED_CHUNK_BYTES / 2;
 /// A connection's requests wait once its unsent bytes exceed both its allowance and the remaining
 /// shared limit divided by this number. So any number of clients that do not read leave memory for
 /// those that do.
-const REQUEST_LIMIT_DIVISOR: usize = 4;
+const REQUEST_BACKPRESSURE_DIVISOR: usize = 4;
 /// A connection's open streams wait once its unsent bytes exceed the remaining shared limit divided
 /// by this number. Streams wait later than requests, so that requests do not delay them.
-const STREAM_LIMIT_DIVISOR: usize = 2;
+const STREAM_BACKPRESSURE_DIVISOR: usize = 2;
 /// The limit on the unsent bytes of all connections together, excluding each connection's
 /// allowance.
-const TOTAL_BYTES_MAX: usize = 128 << 20;
+const TOTAL_UNSENT_BYTES_MAX: usize = 128 << 20;
 
 /// Above this many unsent bytes on a connection, long ranges are read in small chunks.
-const LARGE_CHUNKS_UNSENT_BYTES_MAX: usize = 4 << 20;
+const SMALL_CHUNKS_THRESHOLD_BYTES: usize = 4 << 20;
 
 /// How often a waiting request checks whether other connections have freed memory.
 const REQUEST_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -52,9 +52,9 @@ const REQUEST_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const STREAM_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Marks the response of a stream that reserves its unsent bytes itself, before it builds each
-/// message (`UnsentBytes::reserve`).
+/// message (`UnsentBytes::reserve_stream_message`).
 #[derive(Clone, Copy)]
-pub(crate) struct ReservesOwnBytes;
+pub(crate) struct SelfReservingStreamMarker;
 
 /// The unsent bytes of all connections together, excluding each connection's allowance.
 pub(crate) struct UnsentTotal {
@@ -85,9 +85,9 @@ impl UnsentBytes {
     pub(crate) fn new(total: Arc<UnsentTotal>) -> Arc<UnsentBytes> {
         Arc::new(UnsentBytes {
             free_bytes: if total.pool.is_some() {
-                LIMITED_ALLOWANCE_BYTES
+                MEMORY_LIMITED_ALLOWANCE_BYTES
             } else {
-                ALLOWANCE_BYTES
+                UNSENT_ALLOWANCE_BYTES
             },
             intake: total.pool.as_ref().map(RequestLimiter::new),
             total,
@@ -103,28 +103,28 @@ impl UnsentBytes {
     /// Waits until the client has read enough of the earlier responses (backpressure). A caller
     /// that awaits anything else afterwards must call this method again before it builds its
     /// response; otherwise thousands of calls could build their responses at once.
-    pub(crate) async fn await_room(&self) {
+    pub(crate) async fn await_send_capacity(&self) {
         if self.waiting.load(Ordering::Relaxed) > 0 || self.is_backed_up() {
             // Boxed, so that other calls do not carry its state.
-            Box::pin(self.wait_for_room()).await;
+            Box::pin(self.queue_for_send_capacity()).await;
         }
     }
 
     /// Whether new requests must wait until the client has read more responses.
     pub(crate) fn is_backed_up(&self) -> bool {
-        self.is_full(REQUEST_LIMIT_DIVISOR)
+        self.exceeds_limit(REQUEST_BACKPRESSURE_DIVISOR)
     }
 
-    async fn wait_for_room(&self) {
-        let _place = WaiterGuard::take(&self.waiting);
+    async fn queue_for_send_capacity(&self) {
+        let _place = WaiterGuard::new(&self.waiting);
         let _first = self.queue.lock().await;
-        while self.is_full(REQUEST_LIMIT_DIVISOR) {
+        while self.exceeds_limit(REQUEST_BACKPRESSURE_DIVISOR) {
             timeout(REQUEST_POLL_INTERVAL, self.room.notified()).await.unwrap_or(());
         }
     }
 
     /// Returns the unsent-bytes counter of the connection on which a tonic request arrived.
-    pub(crate) fn of<T>(request: &tonic::Request<T>) -> Option<Arc<UnsentBytes>> {
+    pub(crate) fn from_request<T>(request: &tonic::Request<T>) -> Option<Arc<UnsentBytes>> {
         request.extensions().get().cloned()
     }
 
@@ -136,7 +136,7 @@ impl UnsentBytes {
 
     /// Whether the unsent bytes exceed both the connection's allowance and the remaining shared
     /// limit divided by `part`.
-    fn is_full(&self, part: usize) -> bool {
+    fn exceeds_limit(&self, part: usize) -> bool {
         let bytes = self.bytes.load(Ordering::SeqCst);
         bytes > self.free_bytes && bytes > self.total.bytes_left() / part
     }
@@ -144,17 +144,17 @@ impl UnsentBytes {
     /// Whether a long range should be read in small chunks, because this or other connections have
     /// many unsent bytes.
     pub(crate) fn wants_small_chunks(&self) -> bool {
-        self.bytes.load(Ordering::Relaxed) > LARGE_CHUNKS_UNSENT_BYTES_MAX
-            || self.is_full(REQUEST_LIMIT_DIVISOR)
+        self.bytes.load(Ordering::Relaxed) > SMALL_CHUNKS_THRESHOLD_BYTES
+            || self.exceeds_limit(REQUEST_BACKPRESSURE_DIVISOR)
     }
 
     /// Polls until an open stream may send more. `place` keeps the stream's wait between polls.
-    pub(crate) fn poll_stream_room(
+    pub(crate) fn poll_stream_send_capacity(
         &self,
         cx: &mut Context<'_>,
-        place: &mut Option<StreamWait>,
+        place: &mut Option<SendCapacityFuture>,
     ) -> Poll<()> {
-        while self.is_full(STREAM_LIMIT_DIVISOR) {
+        while self.exceeds_limit(STREAM_BACKPRESSURE_DIVISOR) {
             let Some(queued) = place else {
                 let room = Arc::clone(&self.stream_room).notified_owned();
                 self.has_waiting_streams.store(true, Ordering::SeqCst);
@@ -174,16 +174,19 @@ impl UnsentBytes {
 
     /// Waits until an open stream may build a message of at most `bytes_max` bytes, and counts
     /// those bytes as unsent from then on.
-    pub(crate) async fn reserve(self: &Arc<UnsentBytes>, bytes_max: usize) -> UnsentClaim {
+    pub(crate) async fn reserve_stream_message(
+        self: &Arc<UnsentBytes>,
+        bytes_max: usize,
+    ) -> UnsentBytesGuard {
         let mut place = None;
-        poll_fn(|cx| self.poll_stream_room(cx, &mut place)).await;
+        poll_fn(|cx| self.poll_stream_send_capacity(cx, &mut place)).await;
         self.claim(bytes_max)
     }
 
     /// Counts `bytes` bytes as unsent until the returned claim is dropped.
-    pub(crate) fn claim(self: &Arc<UnsentBytes>, bytes: usize) -> UnsentClaim {
+    pub(crate) fn claim(self: &Arc<UnsentBytes>, bytes: usize) -> UnsentBytesGuard {
         self.add(bytes);
-        UnsentClaim { unsent: Arc::clone(self), bytes }
+        UnsentBytesGuard { unsent: Arc::clone(self), bytes }
     }
 
     fn add(&self, bytes: usize) {
@@ -200,12 +203,14 @@ impl UnsentBytes {
         if beyond > 0 {
             self.total.bytes.fetch_sub(beyond, Ordering::Relaxed);
         }
-        if self.waiting.load(Ordering::Relaxed) > 0 && !self.is_full(REQUEST_LIMIT_DIVISOR) {
+        if self.waiting.load(Ordering::Relaxed) > 0
+            && !self.exceeds_limit(REQUEST_BACKPRESSURE_DIVISOR)
+        {
             self.room.notify_one();
         }
         // Wake all waiting streams once, not for each chunk that is sent.
         if self.has_waiting_streams.load(Ordering::SeqCst)
-            && !self.is_full(REQUEST_LIMIT_DIVISOR)
+            && !self.exceeds_limit(REQUEST_BACKPRESSURE_DIVISOR)
             && self.has_waiting_streams.swap(false, Ordering::SeqCst)
         {
             self.stream_room.notify_waiters();
@@ -215,12 +220,12 @@ impl UnsentBytes {
 
 /// Waits until the client has read enough of the earlier responses, unless the call holds a memory
 /// reservation (`share`): other calls would then have to wait for that memory.
-pub(crate) async fn wait_unless_reserved(
+pub(crate) async fn await_capacity_unless_reserved(
     unsent: Option<&UnsentBytes>,
     share: &Option<BudgetShare>,
 ) {
     if let (Some(unsent), None) = (unsent, share) {
-        unsent.await_room().await;
+        unsent.await_send_capacity().await;
     }
 }
 
@@ -233,18 +238,18 @@ impl Default for UnsentTotal {
 
 impl UnsentTotal {
     fn bytes_left(&self) -> usize {
-        budget::scaled(TOTAL_BYTES_MAX).saturating_sub(self.bytes.load(Ordering::Relaxed))
+        budget::scaled(TOTAL_UNSENT_BYTES_MAX).saturating_sub(self.bytes.load(Ordering::Relaxed))
     }
 }
 
 /// The pending wait of an open stream whose connection has too many unsent bytes.
-pub(crate) type StreamWait = Pin<Box<dyn Future<Output = ()> + Send>>;
+pub(crate) type SendCapacityFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// Counts a request as waiting, until it is dropped.
 struct WaiterGuard<'a>(&'a AtomicUsize);
 
 impl WaiterGuard<'_> {
-    fn take(waiting: &AtomicUsize) -> WaiterGuard<'_> {
+    fn new(waiting: &AtomicUsize) -> WaiterGuard<'_> {
         waiting.fetch_add(1, Ordering::Relaxed);
         WaiterGuard(waiting)
     }
@@ -257,12 +262,12 @@ impl Drop for WaiterGuard<'_> {
 }
 
 /// A guard that counts bytes as unsent on their connection until it is dropped.
-pub(crate) struct UnsentClaim {
+pub(crate) struct UnsentBytesGuard {
     unsent: Arc<UnsentBytes>,
     bytes: usize,
 }
 
-impl UnsentClaim {
+impl UnsentBytesGuard {
     /// Whether the claim has no bytes left.
     pub(crate) fn is_empty(&self) -> bool {
         self.bytes == 0
@@ -270,15 +275,15 @@ impl UnsentClaim {
 
     /// Moves `bytes` unsent bytes from this guard into a new one. If this guard has fewer, the
     /// difference is added to the connection's count.
-    pub(crate) fn take(&mut self, bytes: usize) -> UnsentClaim {
+    pub(crate) fn split_off(&mut self, bytes: usize) -> UnsentBytesGuard {
         let missing = bytes.saturating_sub(self.bytes);
         self.unsent.add(missing);
         self.bytes = self.bytes + missing - bytes;
-        UnsentClaim { unsent: Arc::clone(&self.unsent), bytes }
+        UnsentBytesGuard { unsent: Arc::clone(&self.unsent), bytes }
     }
 }
 
-impl Drop for UnsentClaim {
+impl Drop for UnsentBytesGuard {
     fn drop(&mut self) {
         if self.bytes > 0 {
             self.unsent.subtract(self.bytes);
@@ -296,9 +301,9 @@ mod tests {
     use super::*;
 
     /// Claims bytes until there is no room for more.
-    fn fill(unsent: &Arc<UnsentBytes>) -> Vec<UnsentClaim> {
+    fn fill(unsent: &Arc<UnsentBytes>) -> Vec<UnsentBytesGuard> {
         let mut unread = Vec::new();
-        while unsent.await_room().now_or_never().is_some() {
+        while unsent.await_send_capacity().now_or_never().is_some() {
             unread.push(unsent.claim(64 << 10));
         }
         unread
@@ -310,8 +315,8 @@ mod tests {
         let [unread_connection, other] = [(); 2].map(|()| UnsentBytes::new(Arc::clone(&total)));
         let mut unread = fill(&unread_connection);
         assert!((25 << 20..27 << 20).contains(&unread_connection.bytes.load(Ordering::Relaxed)));
-        assert!(other.await_room().now_or_never().is_some());
-        let all = join_all((0..1000).map(|_| unread_connection.await_room()));
+        assert!(other.await_send_capacity().now_or_never().is_some());
+        let all = join_all((0..1000).map(|_| unread_connection.await_send_capacity()));
         tokio::join!(all, async { unread.truncate(100) });
         assert_eq!(unread_connection.waiting.load(Ordering::Relaxed), 0);
     }
@@ -322,12 +327,12 @@ mod tests {
         let mut place = None;
         let mut cx = Context::from_waker(Waker::noop());
         let mut unread = fill(&unsent);
-        assert!(unsent.poll_stream_room(&mut cx, &mut place).is_ready());
-        while unsent.poll_stream_room(&mut cx, &mut place).is_ready() {
+        assert!(unsent.poll_stream_send_capacity(&mut cx, &mut place).is_ready());
+        while unsent.poll_stream_send_capacity(&mut cx, &mut place).is_ready() {
             unread.push(unsent.claim(64 << 10));
         }
         unread.truncate(100);
-        assert!(unsent.poll_stream_room(&mut cx, &mut place).is_ready());
+        assert!(unsent.poll_stream_send_capacity(&mut cx, &mut place).is_ready());
         assert!(!unsent.has_waiting_streams.load(Ordering::Relaxed));
     }
 
@@ -337,7 +342,7 @@ mod tests {
         let unsent = UnsentBytes::new(Arc::default());
         let making = &AtomicUsize::new(0);
         let all = join_all((0..1000).map(|_| async {
-            let message = unsent.reserve(MESSAGE_BYTES).await;
+            let message = unsent.reserve_stream_message(MESSAGE_BYTES).await;
             assert!(making.fetch_add(1, Ordering::Relaxed) < 12);
             tokio::task::yield_now().await;
             making.fetch_sub(1, Ordering::Relaxed);
@@ -353,11 +358,11 @@ mod tests {
         let connections: Vec<_> = (0..40).map(|_| UnsentBytes::new(Arc::clone(&total))).collect();
         let mut unread: Vec<_> = connections.iter().map(fill).collect();
         let last = connections.last().unwrap();
-        assert!(last.bytes.load(Ordering::Relaxed) > ALLOWANCE_BYTES);
+        assert!(last.bytes.load(Ordering::Relaxed) > UNSENT_ALLOWANCE_BYTES);
         assert!(total.bytes_left() > 0);
         // Other clients free memory for it, though its own client has read nothing.
-        tokio::join!(last.await_room(), async { unread.truncate(39) });
+        tokio::join!(last.await_send_capacity(), async { unread.truncate(39) });
         unread.clear();
-        assert_eq!(total.bytes_left(), TOTAL_BYTES_MAX);
+        assert_eq!(total.bytes_left(), TOTAL_UNSENT_BYTES_MAX);
     }
 }

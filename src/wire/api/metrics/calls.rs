@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use prometheus::{DEFAULT_BUCKETS, Histogram, HistogramVec, IntCounter, IntCounterVec, Registry};
 
-use crate::api::methods::{self, DirectMethod, Kind, METHODS, Method};
+use crate::api::methods::{self, DirectMethod, METHODS, Method, StreamingKind};
 use kat_core::replica::families::{bucket_counts, counters, doubling, histograms};
 
 /// The names of gRPC's codes in metrics, by number.
-const CODES: [&str; 17] = [
+const GRPC_CODE_NAMES: [&str; 17] = [
     "OK",
     "Canceled",
     "Unknown",
@@ -58,7 +58,7 @@ impl MethodMetrics {
     }
 
     /// Whether the method has one of etcd's request duration histograms.
-    pub(crate) fn is_timed(&self) -> bool {
+    pub(crate) fn measures_latency(&self) -> bool {
         !self.seconds.is_empty()
     }
 
@@ -110,8 +110,10 @@ pub(crate) enum MethodLookup<'a> {
 impl MethodMetricsTable {
     /// Registers the metrics of all methods.
     pub(crate) fn new(registry: &Registry, is_extensive: bool) -> MethodMetricsTable {
-        let counts = CallFamilies::new(registry, is_extensive);
-        MethodMetricsTable(METHODS.iter().map(|method| Arc::new(counts.call(method))).collect())
+        let counts = CallMetricFamilies::new(registry, is_extensive);
+        MethodMetricsTable(
+            METHODS.iter().map(|method| Arc::new(counts.method_metrics(method))).collect(),
+        )
     }
 
     /// Looks up the method of a path.
@@ -119,8 +121,9 @@ impl MethodMetricsTable {
         if let Some(call) = self.0.iter().find(|call| call.method.path.path() == path) {
             return MethodLookup::Call(call);
         }
-        let service = methods::split(path).map(|(service, _)| service);
-        let is_known = self.0.iter().any(|call| Some(call.method.names().0) == service);
+        let service = methods::split_method_path(path).map(|(service, _)| service);
+        let is_known =
+            self.0.iter().any(|call| Some(call.method.service_and_method_names().0) == service);
         if is_known { MethodLookup::Service } else { MethodLookup::Nothing }
     }
 
@@ -149,16 +152,16 @@ impl MethodMetricsTable {
 }
 
 /// Whether etcd measures how long the calls of a method take.
-fn is_timed(method: &Method) -> bool {
-    match method.names().0 {
-        "etcdserverpb.KV" => method.kind == Kind::Unary,
+fn has_latency_histogram(method: &Method) -> bool {
+    match method.service_and_method_names().0 {
+        "etcdserverpb.KV" => method.kind == StreamingKind::Unary,
         "etcdserverpb.Auth" => true,
-        _ => ["LeaseGrant", "LeaseRevoke", "Alarm"].contains(&method.names().1),
+        _ => ["LeaseGrant", "LeaseRevoke", "Alarm"].contains(&method.service_and_method_names().1),
     }
 }
 
 /// The Prometheus families from which each method's metrics are taken.
-struct CallFamilies {
+struct CallMetricFamilies {
     started: IntCounterVec,
     received: IntCounterVec,
     sent: IntCounterVec,
@@ -168,12 +171,12 @@ struct CallFamilies {
     open_seconds: Option<HistogramVec>,
 }
 
-impl CallFamilies {
-    fn new(registry: &Registry, is_extensive: bool) -> CallFamilies {
+impl CallMetricFamilies {
+    fn new(registry: &Registry, is_extensive: bool) -> CallMetricFamilies {
         const LABELS: &[&str] = &["grpc_type", "grpc_service", "grpc_method"];
         const WITH_CODE: &[&str] = &["grpc_type", "grpc_service", "grpc_method", "grpc_code"];
         let count = |name, help| counters(registry, name, help, LABELS);
-        CallFamilies {
+        CallMetricFamilies {
             started: count("grpc_server_started_total", "gRPC calls that were started."),
             received: count("grpc_server_msg_received_total", "Messages received in gRPC calls."),
             sent: count("grpc_server_msg_sent_total", "Messages sent in gRPC calls."),
@@ -204,19 +207,19 @@ impl CallFamilies {
         }
     }
 
-    fn call(&self, method: &'static Method) -> MethodMetrics {
+    fn method_metrics(&self, method: &'static Method) -> MethodMetrics {
         let grpc_type = match method.kind {
-            Kind::Unary => "unary",
-            Kind::ServerStream => "server_stream",
-            Kind::BidiStream => "bidi_stream",
+            StreamingKind::Unary => "unary",
+            StreamingKind::ServerStream => "server_stream",
+            StreamingKind::BidiStream => "bidi_stream",
         };
-        let (service, name) = method.names();
+        let (service, name) = method.service_and_method_names();
         let labels = [grpc_type, service, name];
-        let handled = CODES
+        let handled = GRPC_CODE_NAMES
             .iter()
             .map(|code| self.handled.with_label_values(&[grpc_type, service, name, code]));
         let mut seconds = Vec::new();
-        if is_timed(method) {
+        if has_latency_histogram(method) {
             // etcd names a request by its message.
             let request = method.input.name().trim_end_matches("Request");
             let by = |success: &str| self.seconds.with_label_values(&[request, success]);
@@ -252,7 +255,7 @@ mod tests {
         let text = TextEncoder::new().encode_to_string(&registry.gather()).unwrap();
         let series = |name: &str| text.lines().filter(|line| line.starts_with(name)).count();
         assert_eq!(series("grpc_server_started_total{"), METHODS.len());
-        assert_eq!(series("grpc_server_handled_total{"), METHODS.len() * CODES.len());
+        assert_eq!(series("grpc_server_handled_total{"), METHODS.len() * GRPC_CODE_NAMES.len());
         let watch = |code: &str| {
             let method = "grpc_method=\"Watch\",grpc_service=\"etcdserverpb.Watch\"";
             let labels = format!("grpc_code=\"{code}\",{method},grpc_type=\"bidi_stream\"");
@@ -290,7 +293,7 @@ mod tests {
         let MethodLookup::Call(call) = calls.find("/etcdserverpb.KV/RangeStream") else {
             panic!("not found");
         };
-        assert_eq!(call.method.kind, Kind::ServerStream);
+        assert_eq!(call.method.kind, StreamingKind::ServerStream);
         assert!(matches!(calls.find("/etcdserverpb.KV/Rang"), MethodLookup::Service));
         assert!(matches!(calls.find("/etcdserverpb.KV/"), MethodLookup::Service));
         let wrong = ["/etcdserverpb.K/Range", "/etcdserverpb.KV/Range/x", "", "/", "//", "/KV"];

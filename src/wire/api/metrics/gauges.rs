@@ -4,7 +4,7 @@
 use prometheus::core::{Collector as _, Desc};
 use prometheus::proto::{LabelPair, Metric, MetricFamily, MetricType};
 
-use crate::api::memory::intake::refusals;
+use crate::api::memory::intake::memory_refusal_count;
 use crate::api::options::Feature;
 use crate::net::version::ETCD_VERSION;
 use kat_core::replica::Replica;
@@ -12,24 +12,24 @@ use kat_proto::etcdserverpb::AlarmType;
 
 /// Collects the current metrics of the replica, the store, the features, memory and the machine.
 pub(crate) fn collect_gauges(replica: &Replica, features: &[Feature]) -> Vec<MetricFamily> {
-    let mut families = counted_by_the_replica(replica);
+    let mut families = replica_counter_metrics(replica);
     families.extend(raft_metrics(replica));
     families.extend(store_metrics(replica));
-    families.extend(identity(replica));
-    families.extend(feature_states(features));
-    families.extend(memory(replica));
-    families.extend(machine());
+    families.extend(identity_metrics(replica));
+    families.extend(feature_gate_metric(features));
+    families.extend(memory_metrics(replica));
+    families.extend(os_metrics());
     families
 }
 
 /// Collects the replica's counters. Two of them are exported as gauges, as in etcd.
-fn counted_by_the_replica(replica: &Replica) -> Vec<MetricFamily> {
+fn replica_counter_metrics(replica: &Replica) -> Vec<MetricFamily> {
     let counters = replica.counters();
     let mut families = counters.gather();
     for counter in [&counters.put_bytes, &counters.log_bytes] {
         let Desc { fq_name, help, .. } = counter.desc()[0];
         families.retain(|family| family.name() != fq_name);
-        families.push(gauge(fq_name, help, counter.get()));
+        families.push(gauge_family(fq_name, help, counter.get()));
     }
     families
 }
@@ -40,28 +40,32 @@ fn raft_metrics(replica: &Replica) -> Vec<MetricFamily> {
     let is_learner = replica.reader().is_learner(replica.identity().member);
     let pending = u64::try_from(replica.pending()).unwrap_or(u64::MAX);
     vec![
-        gauge(
+        gauge_family(
             "etcd_server_has_leader",
             "Whether a raft leader is known.",
             standing.leader.is_some(),
         ),
-        gauge(
+        gauge_family(
             "etcd_server_is_leader",
             "Whether this member is the raft leader.",
             standing.is_leader,
         ),
-        gauge("etcd_server_is_learner", "Whether this member is a learner.", is_learner),
-        gauge(
+        gauge_family("etcd_server_is_learner", "Whether this member is a learner.", is_learner),
+        gauge_family(
             "etcd_server_proposals_committed_total",
             "Index of the last committed log entry.",
             standing.commit.0,
         ),
-        gauge(
+        gauge_family(
             "etcd_server_proposals_applied_total",
             "Index of the last applied log entry.",
             standing.applied.0,
         ),
-        gauge("etcd_server_proposals_pending", "Proposals that are not applied yet.", pending),
+        gauge_family(
+            "etcd_server_proposals_pending",
+            "Proposals that are not applied yet.",
+            pending,
+        ),
     ]
 }
 
@@ -77,47 +81,55 @@ fn store_metrics(replica: &Replica) -> Vec<MetricFamily> {
             ("server_id", format!("{:x}", alarm.member_id)),
             ("alarm_type", kind.map_or(alarm.alarm.to_string(), |kind| kind.as_str_name().into())),
         ];
-        metric(&labels, 1_u64)
+        gauge_sample(&labels, 1_u64)
     });
     let alarms: Vec<_> = alarms.collect();
     let told = replica.events_sent();
     let mut families = vec![
-        counter("etcd_debugging_mvcc_events_total", "Events that were sent to watchers.", told),
-        gauge("etcd_server_quota_backend_bytes", "Quota of the store, in bytes.", sizes.quota),
-        gauge(
+        counter_family(
+            "etcd_debugging_mvcc_events_total",
+            "Events that were sent to watchers.",
+            told,
+        ),
+        gauge_family(
+            "etcd_server_quota_backend_bytes",
+            "Quota of the store, in bytes.",
+            sizes.quota,
+        ),
+        gauge_family(
             "etcd_mvcc_db_total_size_in_bytes",
             "Size of the store on disk, in bytes.",
             sizes.total,
         ),
-        gauge(
+        gauge_family(
             "etcd_mvcc_db_total_size_in_use_in_bytes",
             "Size of the store without free space, in bytes.",
             sizes.in_use,
         ),
-        gauge("etcd_debugging_mvcc_keys_total", "Number of keys.", reader.keys_total()),
-        gauge(
+        gauge_family("etcd_debugging_mvcc_keys_total", "Number of keys.", reader.keys_total()),
+        gauge_family(
             "etcd_debugging_mvcc_current_revision",
             "Current revision of the store.",
             reader.revision(),
         ),
-        gauge(
+        gauge_family(
             "etcd_debugging_mvcc_compact_revision",
             "The revision of the last compaction.",
             reader.compact_revision(),
         ),
-        gauge("etcd_debugging_mvcc_watcher_total", "Number of watchers.", watchers),
-        gauge(
+        gauge_family("etcd_debugging_mvcc_watcher_total", "Number of watchers.", watchers),
+        gauge_family(
             "etcd_debugging_mvcc_slow_watcher_total",
             "Watchers that are behind and read old events.",
             behind,
         ),
-        gauge(
+        gauge_family(
             "etcd_debugging_mvcc_pending_events_total",
             "Revisions that are not sent to their watchers yet.",
             waiting,
         ),
-        gauge("etcd_debugging_mvcc_watch_stream_total", "Number of watch streams.", streams),
-        gauge(
+        gauge_family("etcd_debugging_mvcc_watch_stream_total", "Number of watch streams.", streams),
+        gauge_family(
             "etcd_debugging_auth_revision",
             "Current revision of users and roles.",
             reader.auth_revision(),
@@ -125,16 +137,16 @@ fn store_metrics(replica: &Replica) -> Vec<MetricFamily> {
     ];
     if !alarms.is_empty() {
         let (name, help) = ("etcd_debugging_server_alarms", "Active alarms.");
-        families.push(family(name, help, MetricType::GAUGE, alarms));
+        families.push(metric_family(name, help, MetricType::GAUGE, alarms));
     }
     families
 }
 
 /// The ids and versions of this member and its cluster.
-fn identity(replica: &Replica) -> Vec<MetricFamily> {
+fn identity_metrics(replica: &Replica) -> Vec<MetricFamily> {
     let id = format!("{:x}", replica.identity().member.0);
     let named = |name, help, label, value: String| {
-        family(name, help, MetricType::GAUGE, vec![metric(&[(label, value)], 1_u64)])
+        metric_family(name, help, MetricType::GAUGE, vec![gauge_sample(&[(label, value)], 1_u64)])
     };
     let mut families = vec![
         named("etcd_server_id", "Id of this member.", "server_id", id.clone()),
@@ -153,10 +165,10 @@ fn identity(replica: &Replica) -> Vec<MetricFamily> {
     ];
     let known = replica.reader().members().into_iter().map(|peer| {
         let peer = format!("{:x}", peer.id);
-        metric(&[("Local", id.clone()), ("Remote", peer)], 1_u64)
+        gauge_sample(&[("Local", id.clone()), ("Remote", peer)], 1_u64)
     });
     let (name, help) = ("etcd_network_known_peers", "Members of the cluster, by id.");
-    families.push(family(name, help, MetricType::GAUGE, known.collect()));
+    families.push(metric_family(name, help, MetricType::GAUGE, known.collect()));
     if let Some(version) = replica.reader().cluster_version() {
         let short = version.rsplit_once('.').map_or(&version[..], |(short, _)| short);
         families.push(named(
@@ -170,37 +182,37 @@ fn identity(replica: &Replica) -> Vec<MetricFamily> {
 }
 
 /// Returns the metric of the feature gates' states; `None` if there are no feature gates.
-fn feature_states(features: &[Feature]) -> Option<MetricFamily> {
+fn feature_gate_metric(features: &[Feature]) -> Option<MetricFamily> {
     let states = features.iter().map(|feature| {
         let labels = [("name", feature.name.to_owned()), ("stage", feature.stage.to_owned())];
-        metric(&labels, feature.is_on)
+        gauge_sample(&labels, feature.is_on)
     });
     let states: Vec<_> = states.collect();
     let (name, help) = ("etcd_server_feature_enabled", "Whether a feature is enabled.");
-    (!states.is_empty()).then(|| family(name, help, MetricType::GAUGE, states))
+    (!states.is_empty()).then(|| metric_family(name, help, MetricType::GAUGE, states))
 }
 
 /// The limits and the traffic that the kernel reports.
-fn machine() -> Vec<MetricFamily> {
+fn os_metrics() -> Vec<MetricFamily> {
     let mut families = Vec::new();
     let limit = |resource| rustix::process::getrlimit(resource).current;
     if let Some(limit) = limit(rustix::process::Resource::Nofile) {
-        families.push(gauge("os_fd_limit", "Limit of open files.", limit));
+        families.push(gauge_family("os_fd_limit", "Limit of open files.", limit));
     }
     let memory = limit(rustix::process::Resource::As).unwrap_or(u64::MAX);
     let (name, help) = ("process_virtual_memory_max_bytes", "Limit of virtual memory, in bytes.");
-    families.push(gauge(name, help, memory));
+    families.push(gauge_family(name, help, memory));
     if let Ok(open) = std::fs::read_dir("/proc/self/fd") {
         let open = u64::try_from(open.count()).unwrap_or(u64::MAX);
-        families.push(gauge("os_fd_used", "Number of open files.", open));
+        families.push(gauge_family("os_fd_used", "Number of open files.", open));
     }
     let traffic = std::fs::read_to_string("/proc/self/net/netstat").unwrap_or_default();
     for (name, help, octets) in [
         ("process_network_receive_bytes_total", "Bytes received by the machine.", "InOctets"),
         ("process_network_transmit_bytes_total", "Bytes sent by the machine.", "OutOctets"),
     ] {
-        if let Some(bytes) = octets_of(&traffic, octets) {
-            families.push(counter(name, help, bytes));
+        if let Some(bytes) = parse_netstat_counter(&traffic, octets) {
+            families.push(counter_family(name, help, bytes));
         }
     }
     families
@@ -208,18 +220,22 @@ fn machine() -> Vec<MetricFamily> {
 
 /// Collects the metrics of the memory limit, the key index's memory, and the requests refused for
 /// lack of memory.
-fn memory(replica: &Replica) -> [MetricFamily; 3] {
+fn memory_metrics(replica: &Replica) -> [MetricFamily; 3] {
     let (limit, index) = (kat_core::budget::limit().unwrap_or(0), replica.reader().index_bytes());
     [
-        gauge("kat_memory_limit_bytes", "Memory limit of the process, or 0.", limit),
-        gauge("kat_memory_index_bytes", "Estimated memory of the key index.", index),
-        counter("kat_memory_refusals_total", "Requests refused for lack of memory.", refusals()),
+        gauge_family("kat_memory_limit_bytes", "Memory limit of the process, or 0.", limit),
+        gauge_family("kat_memory_index_bytes", "Estimated memory of the key index.", index),
+        counter_family(
+            "kat_memory_refusals_total",
+            "Requests refused for lack of memory.",
+            memory_refusal_count(),
+        ),
     ]
 }
 
 /// Returns the `IpExt` counter `name` from the text of `/proc/self/net/netstat`, which has a line
 /// of names and a line of numbers.
-fn octets_of(table: &str, name: &str) -> Option<u64> {
+fn parse_netstat_counter(table: &str, name: &str) -> Option<u64> {
     let mut lines = table.lines().filter(|line| line.starts_with("IpExt:"));
     let (names, numbers) = (lines.next()?, lines.next()?);
     let at = names.split_whitespace().position(|other| other == name)?;
@@ -227,43 +243,43 @@ fn octets_of(table: &str, name: &str) -> Option<u64> {
 }
 
 /// A number that can be the value of a metric.
-pub(super) trait Number {
+pub(super) trait MetricValue {
     fn float(self) -> f64;
 }
 
-impl Number for bool {
+impl MetricValue for bool {
     fn float(self) -> f64 {
         f64::from(u8::from(self))
     }
 }
 
-impl Number for u64 {
+impl MetricValue for u64 {
     #[expect(clippy::cast_precision_loss, reason = "Prometheus has no other numbers")]
     fn float(self) -> f64 {
         self as f64
     }
 }
 
-impl Number for i64 {
+impl MetricValue for i64 {
     #[expect(clippy::cast_precision_loss, reason = "Prometheus has no other numbers")]
     fn float(self) -> f64 {
         self as f64
     }
 }
 
-pub(super) fn gauge(name: &str, help: &str, value: impl Number) -> MetricFamily {
-    family(name, help, MetricType::GAUGE, vec![metric(&[], value)])
+pub(super) fn gauge_family(name: &str, help: &str, value: impl MetricValue) -> MetricFamily {
+    metric_family(name, help, MetricType::GAUGE, vec![gauge_sample(&[], value)])
 }
 
-fn counter(name: &str, help: &str, value: impl Number) -> MetricFamily {
+fn counter_family(name: &str, help: &str, value: impl MetricValue) -> MetricFamily {
     let mut counter = prometheus::proto::Counter::default();
     counter.set_value(value.float());
     let mut metric = Metric::default();
     metric.set_counter(counter);
-    family(name, help, MetricType::COUNTER, vec![metric])
+    metric_family(name, help, MetricType::COUNTER, vec![metric])
 }
 
-pub(super) fn metric(labels: &[(&str, String)], value: impl Number) -> Metric {
+pub(super) fn gauge_sample(labels: &[(&str, String)], value: impl MetricValue) -> Metric {
     let mut pairs: Vec<_> = labels
         .iter()
         .map(|(name, value)| {
@@ -281,7 +297,7 @@ pub(super) fn metric(labels: &[(&str, String)], value: impl Number) -> Metric {
     metric
 }
 
-pub(super) fn family(
+pub(super) fn metric_family(
     name: &str,
     help: &str,
     kind: MetricType,
@@ -305,12 +321,12 @@ mod tests {
     fn a_gauge_is_written_with_name_type_and_value() {
         let labels = [("server_id", "8e9e05c52164694d".to_owned())];
         let families = [
-            gauge("etcd_server_has_leader", "Known.", true),
-            family(
+            gauge_family("etcd_server_has_leader", "Known.", true),
+            metric_family(
                 "etcd_server_id",
                 "This member.",
                 MetricType::GAUGE,
-                vec![metric(&labels, 1_u64)],
+                vec![gauge_sample(&labels, 1_u64)],
             ),
         ];
         let text = TextEncoder::new().encode_to_string(&families).unwrap();
@@ -326,8 +342,11 @@ mod tests {
     #[test]
     fn traffic_is_found_by_name() {
         let table = "TcpExt: A B\nTcpExt: 1 2\nIpExt: X InOctets OutOctets\nIpExt: 7 8 9\n";
-        assert_eq!(octets_of(table, "InOctets"), Some(8));
-        assert_eq!(octets_of(table, "OutOctets"), Some(9));
-        assert_eq!((octets_of(table, "B"), octets_of("", "InOctets")), (None, None));
+        assert_eq!(parse_netstat_counter(table, "InOctets"), Some(8));
+        assert_eq!(parse_netstat_counter(table, "OutOctets"), Some(9));
+        assert_eq!(
+            (parse_netstat_counter(table, "B"), parse_netstat_counter("", "InOctets")),
+            (None, None)
+        );
     }
 }

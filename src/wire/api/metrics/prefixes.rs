@@ -2,13 +2,13 @@
 
 use prometheus::proto::{MetricFamily, MetricType};
 
-use super::gauges::{family, metric};
+use super::gauges::{gauge_sample, metric_family};
 use kat_core::store::{QuotaState, RangeSize, Reader, key_text};
 
 /// How many of the largest prefixes are exported as metrics.
 const EXPORTED_PREFIXES_MAX: usize = 20;
 const PREFIX_CLOSED_METRIC: &str = "kat_prefix_closed";
-const CLOSED_HELP: &str = "Whether a prefix takes no new keys.";
+const PREFIX_CLOSED_METRIC_HELP: &str = "Whether a prefix takes no new keys.";
 
 /// Collects the metrics of key prefix sizes and quotas. Unless `may_name` is set, the prefixes'
 /// names are hidden, and the only metric is whether any prefix refuses new keys.
@@ -16,24 +16,32 @@ pub(crate) fn collect_prefix_metrics(reader: &Reader, may_name: bool) -> Vec<Met
     let quotas = reader.prefix_quotas();
     let mut families = Vec::new();
     if may_name {
-        families.extend(sizes(reader).into_iter().chain(limits(&quotas)));
+        families
+            .extend(prefix_size_metrics(reader).into_iter().chain(prefix_quota_metrics(&quotas)));
         families.retain(|family| !family.get_metric().is_empty());
     }
     if !may_name || quotas.is_empty() {
-        let any = metric(&[("prefix", String::new())], quotas.iter().any(QuotaState::is_closed));
-        families.push(family(PREFIX_CLOSED_METRIC, CLOSED_HELP, MetricType::GAUGE, vec![any]));
+        let any =
+            gauge_sample(&[("prefix", String::new())], quotas.iter().any(QuotaState::is_closed));
+        families.push(metric_family(
+            PREFIX_CLOSED_METRIC,
+            PREFIX_CLOSED_METRIC_HELP,
+            MetricType::GAUGE,
+            vec![any],
+        ));
     }
     families
 }
 
-fn sizes(reader: &Reader) -> [MetricFamily; 3] {
+fn prefix_size_metrics(reader: &Reader) -> [MetricFamily; 3] {
     let mut rows = reader.list_prefixes(&[]).rows;
     rows.retain(|row| !row.is_key);
     rows.truncate(EXPORTED_PREFIXES_MAX);
     let of = |name, help, value: fn(RangeSize) -> u64| {
-        let series =
-            rows.iter().map(|row| metric(&[("prefix", key_text(&row.prefix))], value(row.sums)));
-        family(name, help, MetricType::GAUGE, series.collect())
+        let series = rows
+            .iter()
+            .map(|row| gauge_sample(&[("prefix", key_text(&row.prefix))], value(row.sums)));
+        metric_family(name, help, MetricType::GAUGE, series.collect())
     };
     [
         of("kat_prefix_keys", "Number of keys in one of the 20 largest prefixes.", |sums| {
@@ -52,13 +60,13 @@ fn sizes(reader: &Reader) -> [MetricFamily; 3] {
     ]
 }
 
-fn limits(quotas: &[QuotaState]) -> [MetricFamily; 3] {
+fn prefix_quota_metrics(quotas: &[QuotaState]) -> [MetricFamily; 3] {
     let of = |name, help, value: fn(&QuotaState) -> u64| {
         let series = quotas.iter().map(|it| {
             let by = if it.is_auto { "auto" } else { "quota" };
-            metric(&[("by", by.to_owned()), ("prefix", key_text(&it.prefix))], value(it))
+            gauge_sample(&[("by", by.to_owned()), ("prefix", key_text(&it.prefix))], value(it))
         });
-        family(name, help, MetricType::GAUGE, series.collect())
+        metric_family(name, help, MetricType::GAUGE, series.collect())
     };
     [
         of("kat_prefix_quota_bytes", "Quota of a prefix.", |it| it.quota),
@@ -67,6 +75,6 @@ fn limits(quotas: &[QuotaState]) -> [MetricFamily; 3] {
             "Size of the current keys in a prefix that has a quota.",
             |it| it.live,
         ),
-        of(PREFIX_CLOSED_METRIC, CLOSED_HELP, |it| it.is_closed().into()),
+        of(PREFIX_CLOSED_METRIC, PREFIX_CLOSED_METRIC_HELP, |it| it.is_closed().into()),
     ]
 }

@@ -11,7 +11,7 @@ use prometheus::{
     Histogram, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Registry, TextEncoder,
 };
 
-use crate::api::methods::Kind;
+use crate::api::methods::StreamingKind;
 use crate::api::metrics::calls::MethodMetricsTable;
 use crate::api::metrics::{gauges, unmeasured};
 use crate::api::options::Options;
@@ -21,10 +21,10 @@ pub use kat_upkeep::Gauge;
 
 /// The maximum number of client library versions that are counted separately. Further ones count as
 /// "other", so that clients cannot fill the memory with names.
-const VERSIONS_MAX: usize = 64;
+const CLIENT_VERSIONS_MAX: usize = 64;
 
 /// A client version string longer than this, in bytes, counts as "other".
-const VERSION_BYTES_MAX: usize = 64;
+const CLIENT_VERSION_BYTES_MAX: usize = 64;
 
 /// The metrics of the API.
 pub(crate) struct Metrics {
@@ -50,7 +50,7 @@ pub(crate) struct Metrics {
     /// Durations of `HashKV`.
     pub(crate) revision_hashes: Histogram,
     /// The duration of defragmentations, and whether one is running.
-    pub(crate) defragments: Defragments,
+    pub(crate) defragments: DefragmentationMetrics,
     /// Durations of snapshots.
     pub(crate) snapshots: Histogram,
     /// Learners that were promoted.
@@ -58,23 +58,23 @@ pub(crate) struct Metrics {
     /// Learners that could not be promoted, by reason.
     pub(crate) failed_promotions: IntCounterVec,
     /// Requests for the metrics.
-    pub(crate) scrapes: Scrapes,
+    pub(crate) scrapes: ScrapeMetrics,
     /// The functions that each scrape calls for further gauges.
-    pub(crate) sources: RwLock<Vec<Box<ReadGauges>>>,
+    pub(crate) sources: RwLock<Vec<Box<GaugeSourceFn>>>,
 }
 
-type ReadGauges = dyn Fn() -> Vec<Gauge> + Send + Sync;
+type GaugeSourceFn = dyn Fn() -> Vec<Gauge> + Send + Sync;
 
 /// Counts requests for the metrics, under the names of Prometheus' Go library.
-pub(crate) struct Scrapes {
+pub(crate) struct ScrapeMetrics {
     /// Requests that are being served.
     pub(crate) running: IntGauge,
     /// Requests that were served.
     pub(crate) answered: IntCounter,
 }
 
-impl Scrapes {
-    fn new(on: &Registry) -> Scrapes {
+impl ScrapeMetrics {
+    fn new(on: &Registry) -> ScrapeMetrics {
         let (name, help) =
             ("promhttp_metric_handler_requests_total", "Requests for the metrics, by HTTP status.");
         let by_code = counters(on, name, help, &["code"]);
@@ -87,7 +87,7 @@ impl Scrapes {
             "Requests for the metrics that are being served.",
         );
         let running = gauge_family(on, name, help, &[]).with_label_values::<&str>(&[]);
-        Scrapes { running, answered: by_code.with_label_values(&["200"]) }
+        ScrapeMetrics { running, answered: by_code.with_label_values(&["200"]) }
     }
 }
 
@@ -141,7 +141,7 @@ impl Metrics {
                 0.01,
                 15,
             ),
-            defragments: Defragments::new(on),
+            defragments: DefragmentationMetrics::new(on),
             snapshots: times(
                 "etcd_disk_backend_snapshot_duration_seconds",
                 "Duration of a snapshot.",
@@ -155,7 +155,7 @@ impl Metrics {
                 "Learners that could not be promoted, by reason.",
                 &["Reason"],
             ),
-            scrapes: Scrapes::new(on),
+            scrapes: ScrapeMetrics::new(on),
             sources: RwLock::default(),
             registry,
         }
@@ -163,11 +163,11 @@ impl Metrics {
 
     /// Returns the request counter for a streaming kind and a client library version. Too many or
     /// too long versions count as `other`.
-    pub(crate) fn client(&self, kind: Kind, version: &str) -> IntCounter {
-        let kind = if kind == Kind::Unary { "unary" } else { "stream" };
+    pub(crate) fn client_version_counter(&self, kind: StreamingKind, version: &str) -> IntCounter {
+        let kind = if kind == StreamingKind::Unary { "unary" } else { "stream" };
         let mut versions = self.versions.lock();
         let is_counted = versions.contains(version)
-            || (version.len() <= VERSION_BYTES_MAX && versions.len() < VERSIONS_MAX);
+            || (version.len() <= CLIENT_VERSION_BYTES_MAX && versions.len() < CLIENT_VERSIONS_MAX);
         if !is_counted {
             return self.clients.with_label_values(&[kind, "other"]);
         }
@@ -178,7 +178,7 @@ impl Metrics {
     }
 
     /// Renders all metrics in Prometheus' text format 0.0.4, including the caller's `families`.
-    pub(crate) fn text(
+    pub(crate) fn render_text(
         &self,
         replica: &Replica,
         options: &Options,
@@ -186,7 +186,7 @@ impl Metrics {
     ) -> String {
         families.extend(self.registry.gather());
         for (name, help, value) in self.sources.read().iter().flat_map(|read| read()) {
-            families.push(gauges::gauge(name, help, value));
+            families.push(gauges::gauge_family(name, help, value));
         }
         families.extend(gauges::collect_gauges(replica, &options.features));
         families.extend(unmeasured::zero_metrics());
@@ -196,37 +196,37 @@ impl Metrics {
 }
 
 /// The metrics of defragmentations: their duration, and whether one is running.
-pub(crate) struct Defragments {
+pub(crate) struct DefragmentationMetrics {
     seconds: Histogram,
     running: IntGauge,
 }
 
 /// Counts a running defragmentation, until it is dropped.
-pub(crate) struct Defragment<'a> {
-    counts: &'a Defragments,
+pub(crate) struct DefragmentationGuard<'a> {
+    counts: &'a DefragmentationMetrics,
     /// Observes the duration when it is dropped.
     _timer: prometheus::HistogramTimer,
 }
 
-impl Defragments {
-    fn new(on: &Registry) -> Defragments {
+impl DefragmentationMetrics {
+    fn new(on: &Registry) -> DefragmentationMetrics {
         let buckets = doubling(0.1, 13);
         let (name, help) = ("etcd_disk_defrag_inflight", "Whether a defragmentation is running.");
         let running = gauge_family(on, name, help, &[]).with_label_values::<&str>(&[]);
         let (name, help) =
             ("etcd_disk_backend_defrag_duration_seconds", "Duration of a defragmentation.");
         let seconds = histograms(on, name, help, buckets, &[]).with_label_values::<&str>(&[]);
-        Defragments { seconds, running }
+        DefragmentationMetrics { seconds, running }
     }
 
     /// Counts a defragmentation as running, and times it, until the returned guard is dropped.
-    pub(crate) fn begin(&self) -> Defragment<'_> {
+    pub(crate) fn start_tracking(&self) -> DefragmentationGuard<'_> {
         self.running.inc();
-        Defragment { counts: self, _timer: self.seconds.start_timer() }
+        DefragmentationGuard { counts: self, _timer: self.seconds.start_timer() }
     }
 }
 
-impl Drop for Defragment<'_> {
+impl Drop for DefragmentationGuard<'_> {
     fn drop(&mut self) {
         self.counts.running.dec();
     }
@@ -239,23 +239,25 @@ mod tests {
     #[test]
     fn a_limited_number_of_client_versions_is_counted() {
         let metrics = Metrics::new(&Options::default());
-        metrics.client(Kind::Unary, "3.7.5").inc();
-        metrics.client(Kind::BidiStream, "3.7.5").inc();
-        for version in 0..2 * VERSIONS_MAX {
-            metrics.client(Kind::Unary, &version.to_string()).inc();
+        metrics.client_version_counter(StreamingKind::Unary, "3.7.5").inc();
+        metrics.client_version_counter(StreamingKind::BidiStream, "3.7.5").inc();
+        for version in 0..2 * CLIENT_VERSIONS_MAX {
+            metrics.client_version_counter(StreamingKind::Unary, &version.to_string()).inc();
         }
-        metrics.client(Kind::Unary, &"9".repeat(VERSION_BYTES_MAX + 1)).inc();
-        metrics.client(Kind::Unary, "3.7.5").inc();
+        metrics
+            .client_version_counter(StreamingKind::Unary, &"9".repeat(CLIENT_VERSION_BYTES_MAX + 1))
+            .inc();
+        metrics.client_version_counter(StreamingKind::Unary, "3.7.5").inc();
         let count = |kind, version| metrics.clients.with_label_values(&[kind, version]).get();
         assert_eq!(count("unary", "3.7.5"), 2);
         assert_eq!(count("stream", "3.7.5"), 1);
-        assert_eq!(count("unary", "other"), VERSIONS_MAX as u64 + 2);
+        assert_eq!(count("unary", "other"), CLIENT_VERSIONS_MAX as u64 + 2);
     }
 
     #[test]
     fn a_defragmentation_is_counted_when_it_ends() {
         let metrics = Metrics::new(&Options::default());
-        let running = metrics.defragments.begin();
+        let running = metrics.defragments.start_tracking();
         assert_eq!(metrics.defragments.running.get(), 1);
         drop(running);
         assert_eq!(metrics.defragments.running.get(), 0);

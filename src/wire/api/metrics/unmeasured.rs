@@ -6,10 +6,10 @@
 
 use prometheus::proto::{Counter, Gauge, Histogram, Metric, MetricFamily, MetricType, Summary};
 
-const HELP: &str = "Always 0: kat does not measure this.";
+const ZERO_METRIC_HELP: &str = "Always 0: kat does not measure this.";
 
 /// The names of the etcd metrics that are always zero, by metric type.
-const NAMES: &[(MetricType, &[&str])] = &[
+const ZERO_METRIC_NAMES: &[(MetricType, &[&str])] = &[
     (
         MetricType::GAUGE,
         &[
@@ -82,12 +82,12 @@ const NAMES: &[(MetricType, &[&str])] = &[
 /// Returns all metrics that are exported as a constant zero.
 pub(super) fn zero_metrics() -> impl Iterator<Item = MetricFamily> {
     let of_type = |(kind, names): &'static (MetricType, &'static [&'static str])| {
-        names.iter().map(move |name| family(name, *kind))
+        names.iter().map(move |name| zero_metric_family(name, *kind))
     };
-    NAMES.iter().flat_map(of_type)
+    ZERO_METRIC_NAMES.iter().flat_map(of_type)
 }
 
-fn family(name: &str, kind: MetricType) -> MetricFamily {
+fn zero_metric_family(name: &str, kind: MetricType) -> MetricFamily {
     let mut metric = Metric::default();
     match kind {
         MetricType::COUNTER => metric.set_counter(Counter::default()),
@@ -95,7 +95,7 @@ fn family(name: &str, kind: MetricType) -> MetricFamily {
         MetricType::SUMMARY => metric.set_summary(Summary::default()),
         MetricType::GAUGE | MetricType::UNTYPED => metric.set_gauge(Gauge::default()),
     }
-    super::gauges::family(name, HELP, kind, vec![metric])
+    super::gauges::metric_family(name, ZERO_METRIC_HELP, kind, vec![metric])
 }
 
 #[cfg(test)]

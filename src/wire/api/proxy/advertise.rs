@@ -25,9 +25,9 @@ use kat_proto::etcdserverpb::lease_client::LeaseClient;
 
 /// How often a proxy renews its lease and rereads the list of registered proxies. No lease is
 /// shorter than two seconds.
-const REFRESH_EVERY: Duration = Duration::from_millis(700);
+const REGISTRATION_REFRESH_INTERVAL: Duration = Duration::from_millis(700);
 /// How long a proxy that stops tries to remove its key, which otherwise expires.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
+const DEREGISTRATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The member list that a gRPC proxy advertises: its own URL, and those of other registered
 /// proxies.
@@ -52,10 +52,10 @@ impl ProxyMemberList {
     }
 
     /// Responds to a call of `MemberList`.
-    pub(super) async fn list(&self, request: Request) -> Response {
+    pub(super) async fn serve_member_list(&self, request: Request) -> Response {
         let mut members = self.registered.lock().clone();
         if members.is_empty() {
-            members.push(member(&self.name, &self.url));
+            members.push(proxy_as_member(&self.name, &self.url));
         }
         let list = pb::MemberListResponse { header: Some(pb::ResponseHeader::default()), members };
         let service = tower::service_fn(move |_: tonic::Request<pb::MemberListRequest>| {
@@ -66,45 +66,46 @@ impl ProxyMemberList {
     }
 
     /// Keeps this proxy registered until `stop`, if there is a registry.
-    pub(super) async fn register(&self, forwarder: &Forwarder, stop: &CancellationToken) {
+    pub(super) async fn run_registration(&self, forwarder: &Forwarder, stop: &CancellationToken) {
         let Some(registry) = &self.registry else { return };
         let mut lease = None;
         let staying = async {
             let mut logged = None;
             loop {
-                let why = self.keep_registered(registry, forwarder, &mut lease).await.err();
+                let why = self.renew_until_error(registry, forwarder, &mut lease).await.err();
                 let why = why.map(|why| why.message().to_owned());
                 if why != logged {
                     tracing::warn!(why, "cannot register the proxy");
                     logged = why;
                 }
-                sleep(REFRESH_EVERY).await;
+                sleep(REGISTRATION_REFRESH_INTERVAL).await;
             }
         };
         stop.run_until_cancelled(Box::pin(staying)).await;
         let Some(id) = lease else { return };
         let leaving = async {
-            let mut leases = LeaseClient::new(forwarder.channel().await?);
+            let mut leases = LeaseClient::new(forwarder.channel_to_best_member().await?);
             leases.lease_revoke(pb::LeaseRevokeRequest { id }).await
         };
-        timeout(LEAVE_TIMEOUT, Box::pin(leaving)).await.ok();
+        timeout(DEREGISTRATION_TIMEOUT, Box::pin(leaving)).await.ok();
     }
 
     /// Renews the registration through one member, until a call fails.
-    async fn keep_registered(
+    async fn renew_until_error(
         &self,
         registry: &Registry,
         forwarder: &Forwarder,
         lease: &mut Option<i64>,
     ) -> Result<(), Status> {
-        let channel = forwarder.channel().await?;
+        let channel = forwarder.channel_to_best_member().await?;
         let (mut keys, mut leases) = (KvClient::new(channel.clone()), LeaseClient::new(channel));
         let Registry { prefix, ttl_seconds } = registry;
         let (own, mut is_listed) = (format!("{prefix}/{}", self.url), false);
         loop {
             let id = with_call_timeout(renew_or_grant(&mut leases, *lease, *ttl_seconds)).await?;
             if lease.replace(id) != Some(id) || !is_listed {
-                let (key, value) = (own.clone().into(), encode(&self.name, &self.url).into());
+                let (key, value) =
+                    (own.clone().into(), encode_registration(&self.name, &self.url).into());
                 let put = pb::PutRequest { key, value, lease: id, ..Default::default() };
                 with_call_timeout(keys.put(put)).await?;
                 tracing::info!(addr = self.url, "registered session with lease");
@@ -114,8 +115,9 @@ impl ProxyMemberList {
             let range = pb::RangeRequest { key, range_end, ..Default::default() };
             let found = with_call_timeout(keys.range(range)).await?.into_inner().kvs;
             is_listed = found.iter().any(|found| found.key == own.as_bytes());
-            *self.registered.lock() = found.iter().filter_map(|it| decode(&it.value)).collect();
-            sleep(REFRESH_EVERY).await;
+            *self.registered.lock() =
+                found.iter().filter_map(|it| decode_registration(&it.value)).collect();
+            sleep(REGISTRATION_REFRESH_INTERVAL).await;
         }
     }
 }
@@ -137,17 +139,17 @@ async fn renew_or_grant(
     Ok(leases.lease_grant(pb::LeaseGrantRequest { ttl, id: 0 }).await?.into_inner().id)
 }
 
-fn member(name: &str, url: &str) -> pb::Member {
+fn proxy_as_member(name: &str, url: &str) -> pb::Member {
     pb::Member { name: name.to_owned(), client_ur_ls: vec![url.to_owned()], ..Default::default() }
 }
 
 /// The value of a proxy's key. Its metadata is a string that holds JSON.
-fn encode(name: &str, url: &str) -> String {
+fn encode_registration(name: &str, url: &str) -> String {
     json!({ "Op": 0, "Addr": url, "Metadata": json!({ "name": name }).to_string() }).to_string()
 }
 
-fn decode(value: &[u8]) -> Option<pb::Member> {
+fn decode_registration(value: &[u8]) -> Option<pb::Member> {
     let value: Value = serde_json::from_slice(value).ok()?;
     let metadata: Value = serde_json::from_str(value["Metadata"].as_str()?).ok()?;
-    Some(member(metadata["name"].as_str()?, value["Addr"].as_str()?))
+    Some(proxy_as_member(metadata["name"].as_str()?, value["Addr"].as_str()?))
 }

@@ -21,10 +21,10 @@ use super::advertise::ProxyMemberList;
 use crate::api::listen::http_server::serve_calls;
 use crate::api::listen::listener::Listener;
 use crate::net::forwarder::Forwarder;
-use crate::net::respond::{PLAIN, not_found, refuse, respond};
+use crate::net::respond::{PLAIN_CONTENT_TYPE, error_response, not_found, respond};
 use crate::net::tls::ClientTls;
 
-const MEMBER_LIST: &str = "/etcdserverpb.Cluster/MemberList";
+const MEMBER_LIST_PATH: &str = "/etcdserverpb.Cluster/MemberList";
 
 /// The cluster to which a gRPC proxy forwards calls.
 #[derive(Clone, Debug)]
@@ -54,30 +54,31 @@ pub fn serve_proxy_as(
         let forwarder = Arc::new(Forwarder::new(&upstream.endpoints, upstream.tls));
         let advertised = advertised.map(Arc::new);
         let mut routes = Router::new()
-            .route("/health", routing::get(health))
-            .route("/proxy/health", routing::get(health))
-            .fallback(forward);
+            .route("/health", routing::get(serve_health))
+            .route("/proxy/health", routing::get(serve_health))
+            .fallback(forward_grpc_call);
         if let Some(advertised) = advertised.clone() {
-            let list = move |request: Request| async move { advertised.list(request).await };
-            routes = routes.route(MEMBER_LIST, routing::post(list));
+            let list =
+                move |request: Request| async move { advertised.serve_member_list(request).await };
+            routes = routes.route(MEMBER_LIST_PATH, routing::post(list));
         }
         let serving =
             serve_calls(listener, routes.with_state(Arc::clone(&forwarder)), stop.clone());
         let updating = async {
             if let Some(every) = upstream.update_every {
-                stop.run_until_cancelled(update(&forwarder, every)).await;
+                stop.run_until_cancelled(refresh_endpoints_periodically(&forwarder, every)).await;
             }
         };
         let registering = async {
             if let Some(advertised) = &advertised {
-                advertised.register(&forwarder, &stop).await;
+                advertised.run_registration(&forwarder, &stop).await;
             }
         };
         tokio::join!(serving, updating, registering);
     })
 }
 
-async fn update(forwarder: &Forwarder, every: Duration) {
+async fn refresh_endpoints_periodically(forwarder: &Forwarder, every: Duration) {
     loop {
         tokio::time::sleep(every).await;
         match forwarder.refresh_endpoints().await {
@@ -88,21 +89,21 @@ async fn update(forwarder: &Forwarder, every: Duration) {
     }
 }
 
-async fn forward(State(forwarder): State<Arc<Forwarder>>, request: Request) -> Response {
+async fn forward_grpc_call(State(forwarder): State<Arc<Forwarder>>, request: Request) -> Response {
     let content_type = request.headers().get(CONTENT_TYPE);
     if !content_type.is_some_and(|found| found.as_bytes().starts_with(b"application/grpc")) {
         return not_found();
     }
-    forwarder.call(request).await.unwrap_or_else(Status::into_http)
+    forwarder.forward_call(request).await.unwrap_or_else(Status::into_http)
 }
 
-async fn health(State(forwarder): State<Arc<Forwarder>>) -> Response {
-    match forwarder.check().await {
-        Ok(()) => respond(StatusCode::OK, PLAIN, r#"{"health":"true","reason":""}"#),
+async fn serve_health(State(forwarder): State<Arc<Forwarder>>) -> Response {
+    match forwarder.check_health().await {
+        Ok(()) => respond(StatusCode::OK, PLAIN_CONTENT_TYPE, r#"{"health":"true","reason":""}"#),
         Err(why) => {
             let reason = format!("GET ERROR:{}", why.message());
             let body = format!(r#"{{"health":"false","reason":{reason:?}}}"#);
-            refuse(StatusCode::SERVICE_UNAVAILABLE, &body)
+            error_response(StatusCode::SERVICE_UNAVAILABLE, &body)
         }
     }
 }

@@ -15,7 +15,7 @@ use crate::api::blocking::run_blocking;
 use crate::api::client::ConnectionNumber;
 use crate::api::client::Credentials;
 use crate::api::load::tally::SharedTally;
-use crate::api::member::{Member, unexpected_reply};
+use crate::api::member::{Member, panic_on_unexpected_reply};
 use crate::api::options::TokenKind;
 use crate::api::services::known_passwords::PasswordCache;
 use crate::api::services::password_queue::PasswordQueue;
@@ -33,10 +33,10 @@ pub const PASSWORD_BYTES_MAX: usize = 72;
 /// version, if all members support a newer one.
 pub const FORMAT_QUERY: &str = "format";
 /// How long to wait for the raft leader to answer the request to raise the storage format.
-const FORMAT_TIMEOUT: Duration = Duration::from_secs(2);
+const FORMAT_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The number of random letters at the start of a simple auth token.
-const PREFIX_LETTERS: usize = 16;
+const TOKEN_PREFIX_LENGTH: usize = 16;
 
 /// The service `Auth`.
 pub(crate) struct AuthService {
@@ -46,7 +46,7 @@ pub(crate) struct AuthService {
 }
 
 /// Returns the number of the connection on which a request arrived.
-fn connection<T>(request: &Request<T>) -> ConnectionNumber {
+fn connection_number<T>(request: &Request<T>) -> ConnectionNumber {
     request.extensions().get().copied().unwrap_or_default()
 }
 
@@ -59,27 +59,27 @@ impl AuthService {
     }
 
     /// Proposes a change of users, roles or the auth state; returns the header of the response.
-    async fn change(
+    async fn propose_auth_change(
         &self,
         credentials: &Credentials,
         change: Change,
     ) -> Result<Option<pb::ResponseHeader>, Status> {
         // The applier checks the role, but not whether the token has been revoked.
-        self.member.may_administer_now(credentials).await?;
+        self.member.check_admin_linearized(credentials).await?;
         if let Change::RoleGrantPermission(grant) = &change {
-            self.prepare_grant(grant).await;
+            self.raise_format_for_grant(grant).await;
         }
         let request = store::Request::Accounts(log::Accounts { change: Some(change) });
-        match self.member.propose_as(credentials, request).await? {
-            Reply::Accounts(revision) => Ok(Some(self.member.header(revision))),
-            other => unexpected_reply(&other),
+        match self.member.propose_with_credentials(credentials, request).await? {
+            Reply::Accounts(revision) => Ok(Some(self.member.response_header(revision))),
+            other => panic_on_unexpected_reply(&other),
         }
     }
 
     /// Asks the raft leader to raise the storage format version now, if the result of a permission
     /// grant depends on that version. Otherwise the leader raises it only seconds after a
     /// bootstrap, an upgrade or a migration.
-    async fn prepare_grant(&self, grant: &pb::AuthRoleGrantPermissionRequest) {
+    async fn raise_format_for_grant(&self, grant: &pb::AuthRoleGrantPermissionRequest) {
         let Member { replica, peers, .. } = &*self.member;
         let reader = replica.reader();
         if GRANTS_FORMAT <= reader.format() || reader.is_compatible() {
@@ -88,14 +88,14 @@ impl AuthService {
         let (Some(given), Some(leader)) = (&grant.perm, replica.status().leader) else { return };
         let held = reader.permissions_of(&grant.name).unwrap_or_default();
         if held.iter().filter(|it| it.key == given.key).count() > 1 {
-            peers.query::<_, ()>(leader, FORMAT_QUERY, &(), FORMAT_TIMEOUT).await.ok();
+            peers.query::<_, ()>(leader, FORMAT_QUERY, &(), FORMAT_QUERY_TIMEOUT).await.ok();
         }
     }
 
     /// Hashes the new password of a user, if the caller may set it. The permission is checked again
     /// when the change is applied. An unchanged password keeps its hash, so that the user's watches
     /// continue.
-    async fn hash(
+    async fn hash_new_password(
         &self,
         credentials: &Credentials,
         connection: ConnectionNumber,
@@ -104,7 +104,7 @@ impl AuthService {
         if password.len() > PASSWORD_BYTES_MAX {
             return Err(status::PASSWORD_TOO_LONG.into());
         }
-        let caller = self.member.current_caller(credentials).await?;
+        let caller = self.member.identify_caller_linearized(credentials).await?;
         self.member.reader().may_administer(&caller)?;
         let cost = self.member.options.bcrypt_cost;
         let stored = self.member.reader().password_mark(user).unwrap_or_default();
@@ -114,7 +114,7 @@ impl AuthService {
             true => Ok(stored),
             false => bcrypt::hash(password, cost),
         };
-        let hashed = self.turns.work(&caller.user, connection, work).await?;
+        let hashed = self.turns.run_with_permit(&caller.user, connection, work).await?;
         hashed
             .map(|hash| STANDARD.encode(hash))
             .map_err(|error| Status::internal(error.to_string()))
@@ -128,45 +128,45 @@ impl AuthService {
         hash: Vec<u8>,
     ) -> Result<bool, Status> {
         let fingerprint = self.known.fingerprint(&password, &hash);
-        if self.known.holds(name, fingerprint) {
+        if self.known.is_verified(name, fingerprint) {
             return Ok(true);
         }
         let (known, user) = (Arc::clone(&self.known), name.to_owned());
         let compare = move || {
             // Another login may have verified this password in the meantime.
-            if known.holds(&user, fingerprint) {
+            if known.is_verified(&user, fingerprint) {
                 return true;
             }
             // A user without a hash has no password, so none is right.
             let hash = String::from_utf8(hash).unwrap_or_default();
             let is_right = bcrypt::verify(password, &hash).unwrap_or(false);
             if is_right {
-                known.remember(user, fingerprint);
+                known.insert_verified(user, fingerprint);
             }
             is_right
         };
-        self.turns.work(name, connection, compare).await
+        self.turns.run_with_permit(name, connection, compare).await
     }
 
     /// Issues a token for a user whose password was correct at `auth_revision`. `password` is the
     /// fingerprint of the password's hash (`jwt::password_fingerprint`). Returns `None` if users or
     /// roles have changed since.
-    async fn log_in(
+    async fn issue_token(
         &self,
         name: &str,
         password: String,
         auth_revision: u64,
     ) -> Result<Option<pb::AuthenticateResponse>, Status> {
         let prefix = match self.member.options.tokens {
-            TokenKind::Simple(_) => random_prefix(),
+            TokenKind::Simple(_) => random_token_prefix(),
             TokenKind::Signed(_) | TokenKind::None => String::new(),
         };
         let login = log::Login { name: name.to_owned(), prefix };
         let change = Some(Change::Login(login));
         let request = store::Request::Accounts(log::Accounts { change });
-        let (token, revision) = match self.member.propose(request).await? {
+        let (token, revision) = match self.member.propose_as_server(request).await? {
             Reply::Token { token, revision } => (token, revision),
-            other => unexpected_reply(&other),
+            other => panic_on_unexpected_reply(&other),
         };
         let token = match &self.member.options.tokens {
             TokenKind::Simple(_) => token,
@@ -179,7 +179,7 @@ impl AuthService {
             TokenKind::None => return Err(status::AUTH_FAILED.into()),
         };
         let is_still_right = self.member.reader().auth_revision() == auth_revision;
-        let header = Some(self.member.header(revision));
+        let header = Some(self.member.response_header(revision));
         Ok(is_still_right.then_some(pb::AuthenticateResponse { header, token }))
     }
 }
@@ -194,12 +194,12 @@ fn truncate_password(password: String) -> Vec<u8> {
 }
 
 /// A random prefix for a token.
-fn random_prefix() -> String {
+fn random_token_prefix() -> String {
     const LETTERS: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
     let draw = || uuid::Uuid::new_v4().as_u128();
     // Some bits of a UUID are fixed; the other UUID makes them random too.
     let mut left = draw() ^ draw().rotate_left(64);
-    let letters = (0..PREFIX_LETTERS).map(|_| {
+    let letters = (0..TOKEN_PREFIX_LENGTH).map(|_| {
         let letter = LETTERS[usize::try_from(left % 52).unwrap_or(0)];
         left /= 52;
         char::from(letter)
@@ -218,9 +218,9 @@ macro_rules! serve {
                 &self,
                 request: Request<pb::$request>,
             ) -> ServiceResult<pb::$response> {
-                let credentials = Credentials::of(&request);
+                let credentials = Credentials::from_request(&request);
                 let change = Change::$change(request.into_inner());
-                let header = self.change(&credentials, change).await?;
+                let header = self.propose_auth_change(&credentials, change).await?;
                 Ok(Response::new(pb::$response { header }))
             })*
         }
@@ -233,10 +233,10 @@ serve! {
             &self,
             request: Request<pb::AuthStatusRequest>,
         ) -> ServiceResult<pb::AuthStatusResponse> {
-            self.member.current_caller(&Credentials::of(&request)).await?;
+            self.member.identify_caller_linearized(&Credentials::from_request(&request)).await?;
             let reader = self.member.reader();
             Ok(Response::new(pb::AuthStatusResponse {
-                header: self.member.header_now(),
+                header: self.member.current_response_header(),
                 enabled: reader.is_auth_on(),
                 auth_revision: reader.auth_revision(),
             }))
@@ -246,9 +246,9 @@ serve! {
             &self,
             request: Request<pb::AuthenticateRequest>,
         ) -> ServiceResult<pb::AuthenticateResponse> {
-            let connection = connection(&request);
+            let connection = connection_number(&request);
             let is_command = request.metadata().contains_key("kat-command");
-            let tally = SharedTally::of(&request);
+            let tally = SharedTally::from_request(&request);
             let pb::AuthenticateRequest { name, password } = request.into_inner();
             let password = truncate_password(password);
             self.member.replica.linearize().await?;
@@ -258,9 +258,9 @@ serve! {
                 if !self.verify_password(&name, connection, password.clone(), hash).await? {
                     return Err(status::AUTH_FAILED.into());
                 }
-                if let Some(response) = self.log_in(&name, mark, auth_revision).await? {
+                if let Some(response) = self.issue_token(&name, mark, auth_revision).await? {
                     if is_command {
-                        tally.leave_out();
+                        tally.exclude_from_load();
                     }
                     return Ok(Response::new(response));
                 }
@@ -271,15 +271,18 @@ serve! {
             &self,
             request: Request<pb::AuthUserAddRequest>,
         ) -> ServiceResult<pb::AuthUserAddResponse> {
-            let (credentials, connection) = (Credentials::of(&request), connection(&request));
+            let credentials = Credentials::from_request(&request);
+            let connection = connection_number(&request);
             let mut request = request.into_inner();
             let password = std::mem::take(&mut request.password);
             let has_none = request.options.is_some_and(|options| options.no_password);
             request.hashed_password = match has_none {
                 true => String::new(),
-                false => self.hash(&credentials, connection, (&request.name, password)).await?,
+                false => {
+                    self.hash_new_password(&credentials, connection, (&request.name, password)).await?
+                }
             };
-            let header = self.change(&credentials, Change::UserAdd(request)).await?;
+            let header = self.propose_auth_change(&credentials, Change::UserAdd(request)).await?;
             Ok(Response::new(pb::AuthUserAddResponse { header }))
         }
 
@@ -287,15 +290,18 @@ serve! {
             &self,
             request: Request<pb::AuthUserChangePasswordRequest>,
         ) -> ServiceResult<pb::AuthUserChangePasswordResponse> {
-            let (credentials, connection) = (Credentials::of(&request), connection(&request));
+            let credentials = Credentials::from_request(&request);
+            let connection = connection_number(&request);
             let mut request = request.into_inner();
             let password = std::mem::take(&mut request.password);
             // Without a password, the hash in the request is used, as in etcd.
             if !password.is_empty() {
                 let login = (request.name.as_str(), password);
-                request.hashed_password = self.hash(&credentials, connection, login).await?;
+                request.hashed_password =
+                    self.hash_new_password(&credentials, connection, login).await?;
             }
-            let header = self.change(&credentials, Change::UserChangePassword(request)).await?;
+            let header =
+                self.propose_auth_change(&credentials, Change::UserChangePassword(request)).await?;
             Ok(Response::new(pb::AuthUserChangePasswordResponse { header }))
         }
 
@@ -303,8 +309,8 @@ serve! {
             &self,
             request: Request<pb::AuthUserListRequest>,
         ) -> ServiceResult<pb::AuthUserListResponse> {
-            self.member.may_administer_now(&Credentials::of(&request)).await?;
-            let header = self.member.header_now();
+            self.member.check_admin_linearized(&Credentials::from_request(&request)).await?;
+            let header = self.member.current_response_header();
             let users = self.member.reader().users();
             Ok(Response::new(pb::AuthUserListResponse { header, users }))
         }
@@ -313,8 +319,8 @@ serve! {
             &self,
             request: Request<pb::AuthRoleListRequest>,
         ) -> ServiceResult<pb::AuthRoleListResponse> {
-            self.member.may_administer_now(&Credentials::of(&request)).await?;
-            let header = self.member.header_now();
+            self.member.check_admin_linearized(&Credentials::from_request(&request)).await?;
+            let header = self.member.current_response_header();
             let roles = self.member.reader().roles();
             Ok(Response::new(pb::AuthRoleListResponse { header, roles }))
         }
@@ -323,14 +329,15 @@ serve! {
             &self,
             request: Request<pb::AuthUserGetRequest>,
         ) -> ServiceResult<pb::AuthUserGetResponse> {
-            let caller = self.member.current_caller(&Credentials::of(&request)).await?;
+            let credentials = Credentials::from_request(&request);
+            let caller = self.member.identify_caller_linearized(&credentials).await?;
             let name = request.into_inner().name;
             let reader = self.member.reader();
             // A user may read its own account.
             if name != caller.user {
                 reader.may_administer(&caller)?;
             }
-            let header = self.member.header_now();
+            let header = self.member.current_response_header();
             let roles = reader.roles_of(&name)?;
             Ok(Response::new(pb::AuthUserGetResponse { header, roles }))
         }
@@ -339,7 +346,8 @@ serve! {
             &self,
             request: Request<pb::AuthRoleGetRequest>,
         ) -> ServiceResult<pb::AuthRoleGetResponse> {
-            let caller = self.member.current_caller(&Credentials::of(&request)).await?;
+            let credentials = Credentials::from_request(&request);
+            let caller = self.member.identify_caller_linearized(&credentials).await?;
             let role = request.into_inner().role;
             let reader = self.member.reader();
             let own = reader.roles_of(&caller.user).unwrap_or_default();
@@ -347,7 +355,7 @@ serve! {
             if !own.contains(&role) {
                 reader.may_administer(&caller)?;
             }
-            let header = self.member.header_now();
+            let header = self.member.current_response_header();
             let perm = reader.permissions_of(&role)?;
             Ok(Response::new(pb::AuthRoleGetResponse { header, perm }))
         }
@@ -380,8 +388,8 @@ mod tests {
 
     #[test]
     fn prefixes_are_random_letters() {
-        let (one, other) = (random_prefix(), random_prefix());
+        let (one, other) = (random_token_prefix(), random_token_prefix());
         assert_ne!(one, other);
-        assert!(one.len() == PREFIX_LETTERS && one.chars().all(|c| c.is_ascii_alphabetic()));
+        assert!(one.len() == TOKEN_PREFIX_LENGTH && one.chars().all(|c| c.is_ascii_alphabetic()));
     }
 }

@@ -11,7 +11,7 @@ use tonic::{Request, Response, Status};
 
 use crate::api::client::{Credentials, PlaintextCallMarker};
 use crate::api::member::{Member, expect_reply};
-use crate::api::services::quorum::{Connection, QuorumCheck};
+use crate::api::services::quorum::{PeerConnectionState, QuorumCheck};
 use crate::api::services::{leader, validate};
 use crate::api::status::{self, Refusal};
 use kat_core::replica::{Failure, Unavailable};
@@ -22,14 +22,14 @@ use kat_proto::ids::{LogIndex, MemberId};
 use kat_proto::kat::log::{MemberAdd, MemberPromote, MemberRemove, MemberUpdate};
 
 /// How long a peer connection must have lasted to count in the quorum check; etcd's value.
-const STABLE_AFTER: Duration = Duration::from_secs(5);
+const STABLE_CONNECTION_AGE: Duration = Duration::from_secs(5);
 
 /// The fraction of the leader's log, in tenths, that a learner needs for its promotion.
 const PROMOTION_PROGRESS_TENTHS_MIN: u64 = 9;
 
 /// How long a promotion waits for a learner that is not ready. A learner may serve clients before
 /// the leader has connected to it or has its acknowledgements, and scripts promote it at once.
-const READY_TIMEOUT: Duration = Duration::from_secs(1);
+const LEARNER_READY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The service `Cluster`.
 pub(crate) struct ClusterService {
@@ -42,11 +42,11 @@ impl ClusterService {
         ClusterService { member }
     }
 
-    fn me(&self) -> u64 {
+    fn own_member_id(&self) -> u64 {
         self.member.replica.identity().member.0
     }
 
-    async fn change(
+    async fn propose_membership_change(
         &self,
         credentials: &Credentials,
         request: store::Request,
@@ -59,12 +59,12 @@ impl ClusterService {
                 if why == Unavailable::Stopped {
                     return Err(why.into());
                 }
-                tokio::time::sleep(leader::RETRY_AFTER).await;
+                tokio::time::sleep(leader::FORWARD_RETRY_DELAY).await;
                 continue;
             }
-            let caller = self.member.caller(credentials).await?;
+            let caller = self.member.identify_caller(credentials).await?;
             replica.reader().may_administer(&caller)?;
-            peers.prepare_change(&request).await?;
+            peers.prepare_membership_change(&request).await?;
             let (member, user, change) =
                 (Arc::downgrade(&self.member), caller.clone(), request.clone());
             let check = move |members: &[pb::Member]| {
@@ -81,8 +81,8 @@ impl ClusterService {
         }
     }
 
-    fn header(&self) -> Option<pb::ResponseHeader> {
-        Some(self.member.header(0))
+    fn response_header(&self) -> Option<pb::ResponseHeader> {
+        Some(self.member.response_header(0))
     }
 
     /// Promotes a learner, and returns the new member list. The call runs on the raft leader, which
@@ -93,12 +93,15 @@ impl ClusterService {
         id: u64,
     ) -> Result<Vec<pb::Member>, Status> {
         let here = move || async move {
-            let outcome = self.promote_here(credentials, id).await;
+            let outcome = self.promote_if_leader(credentials, id).await;
             let metrics = &self.member.metrics;
             match &outcome {
                 Ok(Some(_)) => metrics.promotions.inc(),
                 Ok(None) => {}
-                Err(why) => metrics.failed_promotions.with_label_values(&[reason(why)]).inc(),
+                Err(why) => metrics
+                    .failed_promotions
+                    .with_label_values(&[promotion_failure_label(why)])
+                    .inc(),
             }
             outcome
         };
@@ -108,34 +111,38 @@ impl ClusterService {
     }
 
     /// Promotes a learner if this member leads; returns `None` if it does not.
-    async fn promote_here(
+    async fn promote_if_leader(
         &self,
         credentials: &Credentials,
         id: u64,
     ) -> Result<Option<Vec<pb::Member>>, Status> {
-        self.member.may_administer(credentials).await?;
-        let deadline = Instant::now() + READY_TIMEOUT;
+        self.member.check_admin(credentials).await?;
+        let deadline = Instant::now() + LEARNER_READY_TIMEOUT;
         loop {
             let Some(matched) = self.member.replica.matched().await else { return Ok(None) };
             let promote = store::Request::MemberPromote(MemberPromote { member: id });
-            let outcome = match self.check_progress(id, &matched) {
-                Ok(()) => self.change(credentials, promote).await,
+            let outcome = match self.check_learner_progress(id, &matched) {
+                Ok(()) => self.propose_membership_change(credentials, promote).await,
                 Err(why) => Err(why),
             };
             let is_early = |why: &Status| why.message() == status::LEARNER_NOT_READY.text();
             if !outcome.as_ref().is_err_and(is_early) || deadline < Instant::now() {
                 return outcome.map(Some);
             }
-            tokio::time::sleep(leader::RETRY_AFTER).await;
+            tokio::time::sleep(leader::FORWARD_RETRY_DELAY).await;
         }
     }
 
     /// Refuses to promote the learner `id` if it has less than 90% of the leader's log. `matched`
     /// has each member's raft match index, as this member, the leader, knows it.
-    fn check_progress(&self, id: u64, matched: &[(MemberId, LogIndex)]) -> Result<(), Status> {
+    fn check_learner_progress(
+        &self,
+        id: u64,
+        matched: &[(MemberId, LogIndex)],
+    ) -> Result<(), Status> {
         let of = |id| matched.iter().find(|(member, _)| *member == MemberId(id));
         let (_, learner) = of(id).ok_or(status::MEMBER_NOT_FOUND)?;
-        let (_, leader) = of(self.me()).ok_or(status::MEMBER_NOT_FOUND)?;
+        let (_, leader) = of(self.own_member_id()).ok_or(status::MEMBER_NOT_FOUND)?;
         if learner.0 * 10 < leader.0 * PROMOTION_PROGRESS_TENTHS_MIN {
             return Err(status::LEARNER_NOT_READY.into());
         }
@@ -149,10 +156,10 @@ impl Cluster for ClusterService {
         &self,
         request: Request<pb::MemberAddRequest>,
     ) -> Result<Response<pb::MemberAddResponse>, Status> {
-        let credentials = Credentials::of(&request);
+        let credentials = Credentials::from_request(&request);
         let pb::MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
-        let peer_ur_ls = validate::peer_urls(&peer_ur_ls)?;
-        self.member.may_administer(&credentials).await?;
+        let peer_ur_ls = validate::normalize_peer_urls(&peer_ur_ls)?;
+        self.member.check_admin(&credentials).await?;
         // Learners are refused too: they could not be promoted.
         if !self.member.options.adds_members {
             return Err(status::NO_LINKS.into());
@@ -163,8 +170,9 @@ impl Cluster for ClusterService {
         let member = pb::Member { id: id.0, peer_ur_ls, is_learner, ..pb::Member::default() };
         let learners_max = self.member.options.learners_max;
         let add = MemberAdd { member: Some(member.clone()), learners_max, replaces: 0 };
-        let members = self.change(&credentials, store::Request::MemberAdd(add)).await?;
-        let header = self.header();
+        let members =
+            self.propose_membership_change(&credentials, store::Request::MemberAdd(add)).await?;
+        let header = self.response_header();
         Ok(Response::new(pb::MemberAddResponse { header, member: Some(member), members }))
     }
 
@@ -172,22 +180,22 @@ impl Cluster for ClusterService {
         &self,
         request: Request<pb::MemberRemoveRequest>,
     ) -> Result<Response<pb::MemberRemoveResponse>, Status> {
-        let credentials = Credentials::of(&request);
+        let credentials = Credentials::from_request(&request);
         let member = request.into_inner().id;
-        self.member.may_administer(&credentials).await?;
+        self.member.check_admin(&credentials).await?;
         let remove = store::Request::MemberRemove(MemberRemove { member });
-        let members = self.change(&credentials, remove).await?;
-        Ok(Response::new(pb::MemberRemoveResponse { header: self.header(), members }))
+        let members = self.propose_membership_change(&credentials, remove).await?;
+        Ok(Response::new(pb::MemberRemoveResponse { header: self.response_header(), members }))
     }
 
     async fn member_update(
         &self,
         request: Request<pb::MemberUpdateRequest>,
     ) -> Result<Response<pb::MemberUpdateResponse>, Status> {
-        let credentials = Credentials::of(&request);
+        let credentials = Credentials::from_request(&request);
         let pb::MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
-        self.member.may_administer(&credentials).await?;
-        if let Err(invalid) = validate::peer_urls(&peer_ur_ls) {
+        self.member.check_admin(&credentials).await?;
+        if let Err(invalid) = validate::normalize_peer_urls(&peer_ur_ls) {
             // etcd checks only that the member exists, so a missing member takes precedence.
             let is_listed = self.member.reader().members().iter().any(|member| member.id == id);
             return Err(if is_listed { invalid.into() } else { status::MEMBER_NOT_FOUND.into() });
@@ -195,15 +203,17 @@ impl Cluster for ClusterService {
         // Unlike those of a new member, the URLs are listed as they were given, as in etcd.
         let peer_urls = peer_ur_ls.iter().map(|url| url.trim().to_owned()).collect();
         let update = MemberUpdate { member: id, peer_urls };
-        let members = self.change(&credentials, store::Request::MemberUpdate(update)).await?;
-        Ok(Response::new(pb::MemberUpdateResponse { header: self.header(), members }))
+        let members = self
+            .propose_membership_change(&credentials, store::Request::MemberUpdate(update))
+            .await?;
+        Ok(Response::new(pb::MemberUpdateResponse { header: self.response_header(), members }))
     }
 
     async fn member_list(
         &self,
         request: Request<pb::MemberListRequest>,
     ) -> Result<Response<pb::MemberListResponse>, Status> {
-        self.member.authenticated_caller(&Credentials::of(&request)).await?;
+        self.member.require_authenticated_caller(&Credentials::from_request(&request)).await?;
         if request.get_ref().linearizable {
             self.member.replica.linearize().await?;
         }
@@ -214,20 +224,21 @@ impl Cluster for ClusterService {
         if let Some(own) = self.member.plaintext_url.get().filter(|_| is_plain) {
             for member in &mut members {
                 member.client_ur_ls.retain(|url| !url.starts_with("https://"));
-                if member.id == self.me() && member.client_ur_ls.is_empty() {
+                if member.id == self.own_member_id() && member.client_ur_ls.is_empty() {
                     member.client_ur_ls.push(own.clone());
                 }
             }
         }
-        Ok(Response::new(pb::MemberListResponse { header: self.header(), members }))
+        Ok(Response::new(pb::MemberListResponse { header: self.response_header(), members }))
     }
 
     async fn member_promote(
         &self,
         request: Request<pb::MemberPromoteRequest>,
     ) -> Result<Response<pb::MemberPromoteResponse>, Status> {
-        let members = self.promote(&Credentials::of(&request), request.get_ref().id).await?;
-        Ok(Response::new(pb::MemberPromoteResponse { header: self.header(), members }))
+        let members =
+            self.promote(&Credentials::from_request(&request), request.get_ref().id).await?;
+        Ok(Response::new(pb::MemberPromoteResponse { header: self.response_header(), members }))
     }
 }
 
@@ -243,10 +254,10 @@ fn check_quorum(
     }
     let me = member.replica.identity().member.0;
     let connection = |id| match member.peers.connected_since(MemberId(id)) {
-        _ if id == me => Connection::Stable,
-        None => Connection::Down,
-        Some(since) if since.elapsed() < STABLE_AFTER => Connection::New,
-        Some(_) => Connection::Stable,
+        _ if id == me => PeerConnectionState::Stable,
+        None => PeerConnectionState::Down,
+        Some(since) if since.elapsed() < STABLE_CONNECTION_AGE => PeerConnectionState::New,
+        Some(_) => PeerConnectionState::Stable,
     };
     let quorum = QuorumCheck::new(members, &connection);
     match change {
@@ -261,7 +272,7 @@ fn check_quorum(
 
 /// Returns the metric label `Reason` of a failed promotion. As in etcd, it is the logged error
 /// text, which differs from the client's error.
-fn reason(why: &Status) -> &str {
+fn promotion_failure_label(why: &Status) -> &str {
     let is = |refusal: Refusal| why.message() == refusal.text();
     if is(status::MEMBER_NOT_FOUND) {
         "membership: ID not found"

@@ -21,7 +21,9 @@ use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 use tonic::{Code, Status};
 
-use crate::api::services::queue::{LockQueue, Position, is_created_at, is_modified_at};
+use crate::api::services::queue::{
+    LockQueue, QueuePosition, create_revision_compare, mod_revision_compare,
+};
 use crate::api::status;
 use kat_core::tasks::boxed;
 use kat_proto::etcdserverpb as pb;
@@ -31,13 +33,13 @@ use kat_proto::mvccpb::KeyValue;
 /// ends.
 const CLEAN_UP_ATTEMPTS_MAX: usize = 20;
 /// The delay after a failed attempt to delete the key.
-const RETRY_AFTER: Duration = Duration::from_millis(500);
+const CLEAN_UP_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// An open `Lock` or `Campaign` call. If it is dropped before it has acquired the lock or
 /// leadership, a task cleans up its key in the queue.
 pub(super) struct Contender {
     /// `None` after the call has won.
-    state: Option<State>,
+    state: Option<ContenderState>,
 }
 
 /// The result of a `Lock` or `Campaign` call whose key has become first in the queue.
@@ -50,13 +52,13 @@ pub(super) struct AcquiredKey {
     pub(super) confirmed: Option<pb::ResponseHeader>,
 }
 
-struct State {
+struct ContenderState {
     queue: LockQueue,
     key: Bytes,
     /// The write in flight. The clean-up needs its result.
-    writing: Option<BoxFuture<'static, Result<(bool, Position), Status>>>,
+    writing: Option<BoxFuture<'static, Result<(bool, QueuePosition), Status>>>,
     /// The position of the key after the call's last write.
-    written: Position,
+    written: QueuePosition,
     /// The revision of another call's write to the key, if that call has failed; 0 if none is
     /// known.
     inherited: i64,
@@ -70,16 +72,16 @@ impl Contender {
     /// Writes the lease's key into a lock or election queue, and waits until that key is the
     /// oldest. Returns `None` if the lease has ended during the wait. If `value` is `None`, an
     /// existing key keeps its value.
-    pub(super) async fn contend(
+    pub(super) async fn acquire(
         queue: LockQueue,
         lease: i64,
         value: Option<Bytes>,
     ) -> Result<Option<AcquiredKey>, Status> {
-        let key = queue.key_of(lease);
-        queue.member.contenders.add(&key);
+        let key = queue.key_for_lease(lease);
+        queue.member.contenders.record_call_start(&key);
         let (writing, written, inherited, is_permitted, is_in_doubt) = Default::default();
         let mut call = Contender { state: None };
-        let state = call.state.insert(State {
+        let state = call.state.insert(ContenderState {
             queue,
             key,
             writing,
@@ -88,40 +90,43 @@ impl Contender {
             is_permitted,
             is_in_doubt,
         });
-        let victory = match state.await_turn(lease, value).await {
+        let victory = match state.await_first_in_queue(lease, value).await {
             Err(_) if state.is_permitted && !state.queue.has_lease(lease) => None,
             outcome => Some(outcome?),
         };
-        call.end();
+        call.deregister();
         Ok(victory)
     }
 
-    fn end(&mut self) -> Option<State> {
+    fn deregister(&mut self) -> Option<ContenderState> {
         let state = self.state.take()?;
-        Some(State { inherited: state.queue.member.contenders.remove(&state.key), ..state })
+        Some(ContenderState {
+            inherited: state.queue.member.contenders.record_call_end(&state.key),
+            ..state
+        })
     }
 }
 
 impl Drop for Contender {
     fn drop(&mut self) {
-        if let (Some(state), Ok(runtime)) = (self.end(), Handle::try_current()) {
-            runtime.spawn(boxed(state.clean_up()));
+        if let (Some(state), Ok(runtime)) = (self.deregister(), Handle::try_current()) {
+            runtime.spawn(boxed(state.clean_up_key()));
         }
     }
 }
 
-impl State {
-    async fn await_turn(
+impl ContenderState {
+    async fn await_first_in_queue(
         &mut self,
         lease: i64,
         value: Option<Bytes>,
     ) -> Result<AcquiredKey, Status> {
-        let mut now = Position::default();
+        let mut now = QueuePosition::default();
         loop {
-            let created = now.created();
-            let has_joined = created != 0 && created == self.written.created();
+            let created = now.create_revision();
+            let has_joined = created != 0 && created == self.written.create_revision();
             if has_joined && now.ahead.is_some() {
-                now = self.queue.wait_for_turn(&self.key, created).await?;
+                now = self.queue.await_predecessors(&self.key, created).await?;
                 continue;
             }
             if let Some(kv) = now.own.filter(|kv| Some(kv) == self.written.own.as_ref()) {
@@ -137,14 +142,14 @@ impl State {
             let ignore_value = created != 0 && value.is_none();
             let (key, value) = (self.key.clone(), value.unwrap_or_default());
             let put = pb::PutRequest { key, value, lease, ignore_value, ..Default::default() };
-            self.writing = Some(Box::pin(self.queue.clone().write(put, created)));
-            now = self.finish_write().await?;
+            self.writing = Some(Box::pin(self.queue.clone().put_and_locate(put, created)));
+            now = self.await_pending_write().await?;
         }
     }
 
     /// Waits for the write in flight, if there is one, and records its result.
-    async fn finish_write(&mut self) -> Result<Position, Status> {
-        let Some(writing) = &mut self.writing else { return Ok(Position::default()) };
+    async fn await_pending_write(&mut self) -> Result<QueuePosition, Status> {
+        let Some(writing) = &mut self.writing else { return Ok(QueuePosition::default()) };
         let outcome = writing.await;
         self.writing = None;
         self.is_in_doubt = outcome.as_ref().is_err_and(|why| why.code() == Code::Unavailable);
@@ -156,8 +161,8 @@ impl State {
         Ok(position)
     }
 
-    async fn clean_up(mut self) {
-        self.finish_write().await.ok();
+    async fn clean_up_key(mut self) {
+        self.await_pending_write().await.ok();
         let attempts =
             if self.is_permitted { CLEAN_UP_ATTEMPTS_MAX } else { self.is_in_doubt.into() };
         if self.is_permitted {
@@ -165,13 +170,13 @@ impl State {
             self.queue = self.queue.into_privileged();
         }
         for _ in 0..attempts {
-            match self.try_delete().await {
+            match self.try_delete_key().await {
                 Ok(true) => return,
                 Ok(false) => {}
                 Err(why) if why.message() == status::STOPPED.text() => return,
                 Err(error) => {
                     tracing::debug!(%error, "cannot delete the key of a cancelled call");
-                    tokio::time::sleep(RETRY_AFTER).await;
+                    tokio::time::sleep(CLEAN_UP_RETRY_DELAY).await;
                 }
             }
         }
@@ -179,27 +184,27 @@ impl State {
 
     /// Deletes a failed call's key from the queue, unless another call may need it. Returns false
     /// if the queue has changed meanwhile, so that the caller must retry.
-    async fn try_delete(&mut self) -> Result<bool, Status> {
+    async fn try_delete_key(&mut self) -> Result<bool, Status> {
         let (queue, key, written) = (&self.queue, &self.key, &self.written);
         if let Some(created) = written.own.as_ref().filter(|kv| kv.version == 1)
             && queue
-                .delete_if(key, vec![is_modified_at(key, created.mod_revision)])
+                .delete_if(key, vec![mod_revision_compare(key, created.mod_revision)])
                 .await?
                 .succeeded
         {
             return Ok(true);
         }
-        let now = queue.position(key).await?;
+        let now = queue.read_position(key).await?;
         let Some(own) = &now.own else { return Ok(true) };
-        let mut proof = vec![is_modified_at(key, own.mod_revision)];
+        let mut proof = vec![mod_revision_compare(key, own.mod_revision)];
         let waited = written.own.as_ref().filter(|_| written.ahead.is_some());
         let abandoned = waited.map_or(0, |kv| kv.mod_revision).max(self.inherited);
         if own.mod_revision != abandoned {
             let Some(ahead) = &now.ahead else { return Ok(true) };
-            proof.push(is_created_at(&ahead.key, ahead.create_revision));
+            proof.push(create_revision_compare(&ahead.key, ahead.create_revision));
         }
         let member = &queue.member;
-        Ok(member.contenders.hand_over(key, abandoned, &member.peers).await
+        Ok(member.contenders.hand_over_cleanup(key, abandoned, &member.peers).await
             || queue.delete_if(key, proof).await?.succeeded)
     }
 }

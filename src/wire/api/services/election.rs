@@ -9,14 +9,14 @@ use futures::{Stream, TryStreamExt as _, stream};
 use tonic::{Request, Response, Status};
 
 use crate::api::client::Credentials;
-use crate::api::load::subject::CallSubject;
+use crate::api::load::subject::CallLoadLabel;
 use crate::api::load::tally::SharedTally;
 use crate::api::member::Member;
 use crate::api::metrics::calls::MethodMetrics;
 use crate::api::services::contender::Contender;
 use crate::api::services::kv::KvService;
 use crate::api::services::queue::{
-    LockQueue, QueueWatch, client_error, is_created_at, is_deletion,
+    LockQueue, QueueWatch, create_revision_compare, is_deletion, to_etcd_lock_error,
 };
 use kat_proto::mvccpb::{Event, KeyValue};
 use kat_proto::v3electionpb as pb;
@@ -36,7 +36,7 @@ impl ElectionService {
         ElectionService { member, keys, call }
     }
 
-    fn queue(&self, credentials: Credentials, name: &[u8]) -> LockQueue {
+    fn candidate_queue(&self, credentials: Credentials, name: &[u8]) -> LockQueue {
         LockQueue::new(Arc::clone(&self.member), Arc::clone(&self.keys), credentials, name)
     }
 
@@ -46,9 +46,9 @@ impl ElectionService {
         request: pb::CampaignRequest,
     ) -> Result<pb::CampaignResponse, Status> {
         let pb::CampaignRequest { name, lease, value } = request;
-        let queue = self.queue(credentials, &name);
-        let lease = queue.lease(lease).await?;
-        let won = Contender::contend(queue, lease, Some(value)).await?;
+        let queue = self.candidate_queue(credentials, &name);
+        let lease = queue.ensure_lease(lease).await?;
+        let won = Contender::acquire(queue, lease, Some(value)).await?;
         let won = won.ok_or_else(|| Status::unknown("election: session is expired"))?;
         let KeyValue { key, create_revision: rev, .. } = won.kv;
         let leader = Some(pb::LeaderKey { name, key, rev, lease });
@@ -56,7 +56,7 @@ impl ElectionService {
     }
 }
 
-type Leaders = Pin<Box<dyn Stream<Item = Result<pb::LeaderResponse, Status>> + Send>>;
+type LeaderResponseStream = Pin<Box<dyn Stream<Item = Result<pb::LeaderResponse, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl Election for ElectionService {
@@ -64,23 +64,33 @@ impl Election for ElectionService {
         &self,
         request: Request<pb::CampaignRequest>,
     ) -> Result<Response<pb::CampaignResponse>, Status> {
-        SharedTally::describe(&request, |campaign| CallSubject::queue("Campaign", &campaign.name));
-        let won =
-            ElectionService::campaign(self, Credentials::of(&request), request.into_inner()).await;
-        won.map(Response::new).map_err(client_error)
+        SharedTally::label_request(&request, |campaign| {
+            CallLoadLabel::for_lock_queue("Campaign", &campaign.name)
+        });
+        let won = ElectionService::campaign(
+            self,
+            Credentials::from_request(&request),
+            request.into_inner(),
+        )
+        .await;
+        won.map(Response::new).map_err(to_etcd_lock_error)
     }
 
     async fn proclaim(
         &self,
         request: Request<pb::ProclaimRequest>,
     ) -> Result<Response<pb::ProclaimResponse>, Status> {
-        let (credentials, request) = (Credentials::of(&request), request.into_inner());
-        let pb::LeaderKey { key, rev, .. } = request.leader.ok_or_else(leader_is_missing)?;
+        let (credentials, request) = (Credentials::from_request(&request), request.into_inner());
+        let pb::LeaderKey { key, rev, .. } =
+            request.leader.ok_or_else(missing_leader_field_error)?;
         let not_leader = || Status::unknown("election: not leader");
         // The key names its election, also if the client has left the name out.
         let slash = key.iter().rposition(|byte| *byte == b'/').filter(|_| 0 < rev);
-        let queue = self.queue(credentials, &key[..slash.ok_or_else(not_leader)?]);
-        let done = queue.update_first(key, rev, request.value).await.map_err(client_error)?;
+        let queue = self.candidate_queue(credentials, &key[..slash.ok_or_else(not_leader)?]);
+        let done = queue
+            .update_value_if_first(key, rev, request.value)
+            .await
+            .map_err(to_etcd_lock_error)?;
         let response = Response::new(pb::ProclaimResponse { header: done.header });
         done.succeeded.then_some(response).ok_or_else(not_leader)
     }
@@ -89,25 +99,31 @@ impl Election for ElectionService {
         &self,
         request: Request<pb::LeaderRequest>,
     ) -> Result<Response<pb::LeaderResponse>, Status> {
-        let queue = self.queue(Credentials::of(&request), &request.get_ref().name);
-        let first = queue.first().await.map_err(client_error)?;
+        let queue =
+            self.candidate_queue(Credentials::from_request(&request), &request.get_ref().name);
+        let first = queue.read_oldest_key().await.map_err(to_etcd_lock_error)?;
         match first.kvs.into_iter().next() {
             None => Err(Status::unknown("election: no leader")),
             kv => Ok(Response::new(pb::LeaderResponse { header: first.header, kv })),
         }
     }
 
-    type ObserveStream = Leaders;
+    type ObserveStream = LeaderResponseStream;
 
     async fn observe(
         &self,
         request: Request<pb::LeaderRequest>,
-    ) -> Result<Response<Leaders>, Status> {
-        let queue = self.queue(Credentials::of(&request), &request.into_inner().name);
-        let observer =
-            Observer { queue, member: Arc::clone(&self.member), leader: LeaderState::Unknown };
+    ) -> Result<Response<LeaderResponseStream>, Status> {
+        let queue =
+            self.candidate_queue(Credentials::from_request(&request), &request.into_inner().name);
+        let observer = ElectionObserver {
+            queue,
+            member: Arc::clone(&self.member),
+            leader: LeaderState::Unknown,
+        };
         let call = Arc::clone(&self.call);
-        let leaders = stream::try_unfold(observer, Observer::next).map_err(client_error);
+        let leaders = stream::try_unfold(observer, ElectionObserver::next_leader_response)
+            .map_err(to_etcd_lock_error);
         Ok(Response::new(Box::pin(leaders.inspect_ok(move |_| call.sent.inc()))))
     }
 
@@ -115,19 +131,21 @@ impl Election for ElectionService {
         &self,
         request: Request<pb::ResignRequest>,
     ) -> Result<Response<pb::ResignResponse>, Status> {
-        let leader = request.get_ref().leader.as_ref().ok_or_else(leader_is_missing)?;
-        let queue = self.queue(Credentials::of(&request), &leader.name);
-        let done = queue.delete_if(&leader.key, vec![is_created_at(&leader.key, leader.rev)]).await;
-        Ok(Response::new(pb::ResignResponse { header: done.map_err(client_error)?.header }))
+        let leader = request.get_ref().leader.as_ref().ok_or_else(missing_leader_field_error)?;
+        let queue = self.candidate_queue(Credentials::from_request(&request), &leader.name);
+        let done = queue
+            .delete_if(&leader.key, vec![create_revision_compare(&leader.key, leader.rev)])
+            .await;
+        Ok(Response::new(pb::ResignResponse { header: done.map_err(to_etcd_lock_error)?.header }))
     }
 }
 
-fn leader_is_missing() -> Status {
+fn missing_leader_field_error() -> Status {
     Status::unknown("\"leader\" field must be provided")
 }
 
 /// Observes an election: each leader, and each change of its value.
-struct Observer {
+struct ElectionObserver {
     queue: LockQueue,
     member: Arc<Member>,
     leader: LeaderState,
@@ -140,24 +158,26 @@ enum LeaderState {
     Known(Box<QueueWatch>, std::vec::IntoIter<Event>),
 }
 
-impl Observer {
-    async fn next(mut self) -> Result<Option<(pb::LeaderResponse, Observer)>, Status> {
+impl ElectionObserver {
+    async fn next_leader_response(
+        mut self,
+    ) -> Result<Option<(pb::LeaderResponse, ElectionObserver)>, Status> {
         loop {
             match &mut self.leader {
                 LeaderState::Unknown => {
-                    let (revision, kv) = self.find().await?;
+                    let (revision, kv) = self.find_or_await_leader().await?;
                     let changes =
-                        self.queue.watch(kv.key.clone(), Bytes::new(), revision + 1).await?;
+                        self.queue.watch_range(kv.key.clone(), Bytes::new(), revision + 1).await?;
                     self.leader = LeaderState::Known(Box::new(changes), Vec::new().into_iter());
-                    return Ok(Some((self.response(revision, kv), self)));
+                    return Ok(Some((self.leader_response(revision, kv), self)));
                 }
                 LeaderState::Known(changes, events) => match events.next() {
                     Some(event) if is_deletion(&event) => self.leader = LeaderState::Unknown,
                     Some(Event { kv: Some(kv), .. }) => {
-                        return Ok(Some((self.response(kv.mod_revision, kv), self)));
+                        return Ok(Some((self.leader_response(kv.mod_revision, kv), self)));
                     }
                     Some(_) => {}
-                    None => match changes.next().await? {
+                    None => match changes.next_events().await? {
                         Some(next) => *events = next.into_iter(),
                         None => self.leader = LeaderState::Unknown,
                     },
@@ -166,20 +186,20 @@ impl Observer {
         }
     }
 
-    fn response(&self, revision: i64, kv: KeyValue) -> pb::LeaderResponse {
-        pb::LeaderResponse { header: Some(self.member.header(revision)), kv: Some(kv) }
+    fn leader_response(&self, revision: i64, kv: KeyValue) -> pb::LeaderResponse {
+        pb::LeaderResponse { header: Some(self.member.response_header(revision)), kv: Some(kv) }
     }
 
     /// Finds the leader, or waits for one; returns it with its revision.
-    async fn find(&self) -> Result<(i64, KeyValue), Status> {
+    async fn find_or_await_leader(&self) -> Result<(i64, KeyValue), Status> {
         loop {
-            let first = self.queue.first().await?;
+            let first = self.queue.read_oldest_key().await?;
             let revision = first.header.map_or(0, |header| header.revision);
             if let Some(kv) = first.kvs.into_iter().next() {
                 return Ok((revision, kv));
             }
-            let mut changes = self.queue.watch_all(revision).await?;
-            while let Some(events) = changes.next().await? {
+            let mut changes = self.queue.watch_whole_queue(revision).await?;
+            while let Some(events) = changes.next_events().await? {
                 let put = events.into_iter().find(|event| !is_deletion(event));
                 if let Some(kv) = put.and_then(|event| event.kv) {
                     return Ok((kv.mod_revision, kv));

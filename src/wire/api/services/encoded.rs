@@ -9,17 +9,19 @@ use parking_lot::Mutex;
 use tonic::Status;
 
 /// A stream of encoded gRPC messages, in chunks that may split a message anywhere.
-pub(crate) type Chunks = BoxStream<'static, Result<Bytes, Status>>;
+pub(crate) type EncodedChunkStream = BoxStream<'static, Result<Bytes, Status>>;
 
 /// The empty placeholder stream that tonic gets from a service that encodes its messages itself.
 pub(crate) type PlaceholderStream<T> = stream::Empty<Result<T, Status>>;
 
 /// A service's self-encoded messages, carried in the extensions of its response.
 #[derive(Clone)]
-struct SelfEncodedChunks(Arc<Mutex<Option<Chunks>>>);
+struct SelfEncodedChunks(Arc<Mutex<Option<EncodedChunkStream>>>);
 
 /// Makes the response of a tonic service that encodes its messages itself.
-pub(crate) fn respond<T>(chunks: Chunks) -> tonic::Response<PlaceholderStream<T>> {
+pub(crate) fn self_encoded_response<T>(
+    chunks: EncodedChunkStream,
+) -> tonic::Response<PlaceholderStream<T>> {
     let mut response = tonic::Response::new(stream::empty());
     response.extensions_mut().insert(SelfEncodedChunks(Arc::new(Mutex::new(Some(chunks)))));
     response
@@ -27,11 +29,11 @@ pub(crate) fn respond<T>(chunks: Chunks) -> tonic::Response<PlaceholderStream<T>
 
 /// Whether the response to this request is compressed, which the `grpc-accept-encoding` header
 /// decides.
-pub(crate) fn is_compressed<T>(request: &tonic::Request<T>) -> bool {
+pub(crate) fn wants_compressed_response<T>(request: &tonic::Request<T>) -> bool {
     request.metadata().contains_key("grpc-accept-encoding")
 }
 
 /// Removes a service's self-encoded messages from the extensions of its response, if it has any.
-pub(crate) fn take(extensions: &mut http::Extensions) -> Option<Chunks> {
+pub(crate) fn take_encoded_chunks(extensions: &mut http::Extensions) -> Option<EncodedChunkStream> {
     extensions.remove().and_then(|SelfEncodedChunks(chunks)| chunks.lock().take())
 }

@@ -14,8 +14,10 @@ use prost::Message as _;
 use tonic::Status;
 
 use crate::api::member::Member;
-use crate::api::memory::chunks::{self, CHUNK_BYTES, PREFIX_BYTES, begin_grpc_message, take_chunk};
-use crate::api::services::encoded::Chunks;
+use crate::api::memory::chunks::{
+    self, GRPC_PREFIX_BYTES, MEMORY_LIMITED_CHUNK_BYTES, begin_grpc_message, take_chunk,
+};
+use crate::api::services::encoded::EncodedChunkStream;
 use crate::api::services::listing::RowStream;
 use kat_core::replica::OutgoingResponse;
 use kat_core::store::EventRows;
@@ -23,13 +25,17 @@ use kat_proto::mvccpb::{Event, KeyValue};
 
 /// Encodes watch responses as a stream of chunks. A response is polled only after the previous one
 /// has been passed on.
-pub(crate) fn encode(
+pub(crate) fn encode_watch_responses(
     responses: impl Stream<Item = Result<OutgoingResponse, Status>> + Send + 'static,
     member: Arc<Member>,
     is_compressed: bool,
-) -> Chunks {
-    let (mut responses, mut large) = (Box::pin(responses.fuse()), None::<Chunks>);
-    let small_max = if member.pool.is_some() { CHUNK_BYTES } else { 2 * CHUNK_BYTES };
+) -> EncodedChunkStream {
+    let (mut responses, mut large) = (Box::pin(responses.fuse()), None::<EncodedChunkStream>);
+    let small_max = if member.pool.is_some() {
+        MEMORY_LIMITED_CHUNK_BYTES
+    } else {
+        2 * MEMORY_LIMITED_CHUNK_BYTES
+    };
     let chunks = stream::poll_fn(move |cx| {
         let mut small = Vec::new();
         while small.len() < small_max {
@@ -52,13 +58,13 @@ pub(crate) fn encode(
                 && bytes <= small_max
                 && !is_compressed
             {
-                small.reserve(PREFIX_BYTES + bytes);
+                small.reserve(GRPC_PREFIX_BYTES + bytes);
                 // The first byte says that the message is not compressed.
-                small.put_uint(bytes as u64, PREFIX_BYTES);
+                small.put_uint(bytes as u64, GRPC_PREFIX_BYTES);
                 response.encode_raw(&mut small);
                 continue;
             }
-            let chunks = outgoing.and_then(|it| encode_large(it, &member, is_compressed));
+            let chunks = outgoing.and_then(|it| encode_large_response(it, &member, is_compressed));
             large = Some(chunks.unwrap_or_else(|status| stream::iter([Err(status)]).boxed()));
         }
         Poll::Ready(Some(Ok(small.into())))
@@ -69,14 +75,17 @@ pub(crate) fn encode(
 /// Encodes a large or compressed watch response. Under a memory limit a large one stays
 /// uncompressed, as gRPC allows: its compressed length comes first, so it would have to be in
 /// memory as a whole.
-fn encode_large(
+fn encode_large_response(
     OutgoingResponse { mut response, rows }: OutgoingResponse,
     member: &Arc<Member>,
     is_compressed: bool,
-) -> Result<Chunks, Status> {
+) -> Result<EncodedChunkStream, Status> {
     let bytes = response.encoded_len() + rows.as_ref().map_or(0, EventRows::bytes);
-    if is_compressed && rows.is_none() && (member.pool.is_none() || bytes <= CHUNK_BYTES) {
-        return Ok(stream::iter([chunks::encode(&response, true)]).boxed());
+    if is_compressed
+        && rows.is_none()
+        && (member.pool.is_none() || bytes <= MEMORY_LIMITED_CHUNK_BYTES)
+    {
+        return Ok(stream::iter([chunks::encode_grpc_message(&response, true)]).boxed());
     }
     // The events are the last field.
     let (events, mut buffer) =
@@ -84,18 +93,20 @@ fn encode_large(
     response.encode_raw(&mut buffer);
     let Some(rows) = rows else {
         let (parts, copies) = (VecDeque::new(), member.pool.is_some());
-        return Ok(stream::iter(Events { events, buffer, parts, copies }.map(Ok)).boxed());
+        return Ok(
+            stream::iter(EventChunkEncoder { events, buffer, parts, copies }.map(Ok)).boxed()
+        );
     };
     let (bytes, longest, member) = (rows.bytes(), rows.longest(), Arc::clone(member));
     let listing = RowStream { rows, read: EventRows::read, bytes, longest, member, unsent: None };
     // After `Unavailable` or a truncated message, clients watch again, and then learn of the
     // compaction.
-    let rest = listing.chunks().map_err(|lost| Status::unavailable(lost.message()));
+    let rest = listing.into_chunks().map_err(|lost| Status::unavailable(lost.message()));
     Ok(stream::iter([Ok(buffer.freeze())]).chain(rest).boxed())
 }
 
 /// An iterator that encodes in-memory watch events into chunks.
-struct Events {
+struct EventChunkEncoder {
     events: std::vec::IntoIter<Event>,
     /// Encoded bytes and long values that are ready to send; `buffer` has the bytes that follow
     /// them.
@@ -105,15 +116,15 @@ struct Events {
     copies: bool,
 }
 
-impl Iterator for Events {
+impl Iterator for EventChunkEncoder {
     type Item = Bytes;
 
     fn next(&mut self) -> Option<Bytes> {
         while self.parts.is_empty()
-            && self.buffer.len() < CHUNK_BYTES
+            && self.buffer.len() < MEMORY_LIMITED_CHUNK_BYTES
             && let Some(event) = self.events.next()
         {
-            self.add(event);
+            self.encode_event(event);
         }
         let Some(mut part) = self.parts.pop_front() else {
             return Some(std::mem::take(&mut self.buffer).freeze()).filter(|it| !it.is_empty());
@@ -127,34 +138,34 @@ impl Iterator for Events {
 }
 
 // The literal numbers are protobuf field numbers of `WatchResponse`, `Event` and `KeyValue`.
-impl Events {
-    fn add(&mut self, event: Event) {
-        self.begin_field(11, event.encoded_len());
+impl EventChunkEncoder {
+    fn encode_event(&mut self, event: Event) {
+        self.write_field_header(11, event.encoded_len());
         Event { r#type: event.r#type, ..Event::default() }.encode_raw(&mut self.buffer);
         for (number, kv) in [(2, event.kv), (3, event.prev_kv)] {
             let Some(kv) = kv else { continue };
-            self.begin_field(number, kv.encoded_len());
-            self.add_bytes(1, kv.key);
+            self.write_field_header(number, kv.encoded_len());
+            self.encode_bytes_field(1, kv.key);
             let (key, value) = Default::default();
             KeyValue { key, value, lease: 0, ..kv }.encode_raw(&mut self.buffer);
-            self.add_bytes(5, kv.value);
+            self.encode_bytes_field(5, kv.value);
             KeyValue { lease: kv.lease, ..KeyValue::default() }.encode_raw(&mut self.buffer);
         }
     }
 
-    fn add_bytes(&mut self, number: u32, bytes: Bytes) {
+    fn encode_bytes_field(&mut self, number: u32, bytes: Bytes) {
         if !bytes.is_empty() {
-            self.begin_field(number, bytes.len());
+            self.write_field_header(number, bytes.len());
         }
-        if bytes.len() < CHUNK_BYTES {
+        if bytes.len() < MEMORY_LIMITED_CHUNK_BYTES {
             self.buffer.extend_from_slice(&bytes);
         } else {
             self.parts.extend([std::mem::take(&mut self.buffer).freeze(), bytes]);
         }
     }
 
-    fn begin_field(&mut self, number: u32, len: usize) {
-        chunks::begin_field(number, len, &mut self.buffer);
+    fn write_field_header(&mut self, number: u32, len: usize) {
+        chunks::write_field_header(number, len, &mut self.buffer);
     }
 }
 
@@ -185,7 +196,7 @@ mod tests {
         let whole = WatchResponse { events: events.clone(), ..<_>::default() }.encode_to_vec();
         for copies in [false, true] {
             let (events, (parts, buffer)) = (events.clone().into_iter(), Default::default());
-            let chunks: Vec<_> = Events { events, parts, buffer, copies }.collect();
+            let chunks: Vec<_> = EventChunkEncoder { events, parts, buffer, copies }.collect();
             assert!(chunks.concat() == whole);
             assert_eq!(chunks.iter().any(|chunk| chunk.as_ptr() == long.as_ptr()), !copies);
         }

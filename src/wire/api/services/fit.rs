@@ -6,22 +6,22 @@ use std::time::{Duration, Instant};
 use tonic::Status;
 
 use crate::api::member::Member;
-use crate::api::memory::budget::{BudgetShare, large_bytes_min};
-use crate::api::memory::intake::{self, count_refusal};
-use crate::api::memory::pool::MemoryUse;
+use crate::api::memory::budget::{BudgetShare, large_response_bytes_min};
+use crate::api::memory::intake::{self, count_memory_refusal};
+use crate::api::memory::pool::MemoryCategory;
 use crate::api::memory::unsent::UnsentBytes;
 use kat_core::budget;
 use kat_core::store::Cost;
 use kat_proto::units::size;
 
 /// How long a large request waits for other calls to free their memory.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
-const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const MEMORY_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
+const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Member {
     /// Returns the current memory limit for one request, in bytes, if `bytes` exceeds it. Returns
     /// `None` if the request fits.
-    pub(crate) fn lacks_room_for(&self, bytes: usize) -> Option<usize> {
+    pub(crate) fn exceeded_request_memory_limit(&self, bytes: usize) -> Option<usize> {
         let pool = self.pool.as_ref().filter(|pool| bytes > pool.guaranteed_bytes())?;
         let index_bytes = usize::try_from(self.reader().index_bytes()).unwrap_or(usize::MAX);
         Some(pool.large_request_bytes_max(index_bytes)).filter(|room| *room < bytes)
@@ -29,43 +29,44 @@ impl Member {
 
     /// Waits until `bytes` bytes of the response budget are reserved. Returns `None` for a small
     /// size, which needs no reservation, and fails if the request cannot fit.
-    pub(crate) async fn reserve(
+    pub(crate) async fn reserve_response_memory(
         &self,
         bytes: usize,
         unsent: Option<&UnsentBytes>,
     ) -> Result<Option<BudgetShare>, Status> {
-        if bytes < large_bytes_min() {
+        if bytes < large_response_bytes_min() {
             return Ok(None);
         }
-        if let Some(room) = self.lacks_room_for(bytes) {
-            return Err(refusal(room));
+        if let Some(room) = self.exceeded_request_memory_limit(bytes) {
+            return Err(refuse_oversized_request(room));
         }
         let mut share = self.budget.reserve(bytes).await;
         let Some(pool) = &self.pool else { return Ok(Some(share)) };
         // Each response that is not read leaves its first chunks on the connection.
         while let Some(unsent) = unsent.filter(|unsent| unsent.is_backed_up()) {
             drop(share);
-            unsent.await_room().await;
+            unsent.await_send_capacity().await;
             share = self.budget.reserve(bytes).await;
         }
         // From now on, further calls get less memory.
-        share.counted = Some(pool.count(MemoryUse::Large, bytes));
+        share.counted = Some(pool.reserve_unchecked(MemoryCategory::Large, bytes));
         let began = Instant::now();
         while bytes > pool.guaranteed_bytes()
-            && pool.used(MemoryUse::Calls) > pool.call_bytes_max() + pool.guaranteed_bytes()
+            && pool.used_bytes(MemoryCategory::Calls)
+                > pool.call_bytes_max() + pool.guaranteed_bytes()
         {
-            if began.elapsed() > DRAIN_TIMEOUT {
-                return Err(intake::refusal());
+            if began.elapsed() > MEMORY_WAIT_TIMEOUT {
+                return Err(intake::refuse_for_memory());
             }
-            tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
+            tokio::time::sleep(MEMORY_POLL_INTERVAL).await;
         }
         Ok(Some(share))
     }
 }
 
 /// Returns the error for a request that needs more than `room` bytes of memory.
-fn refusal(room: usize) -> Status {
-    count_refusal();
+fn refuse_oversized_request(room: usize) -> Status {
+    count_memory_refusal();
     let (room, limit) = (size(room as u64), size(budget::limit().unwrap_or(0)));
     Status::resource_exhausted(format!(
         "etcdserver: the request needs more than {room}, which is too much for the member's \
@@ -76,8 +77,8 @@ fn refusal(room: usize) -> Status {
 /// Counts a refusal, and returns the error for a write whose rows need more than `room` bytes of
 /// memory. The error suggests a number of keys per request, with a margin, because the available
 /// memory changes with the load.
-pub(crate) fn write_refusal(cost: Cost, room: usize) -> Status {
-    count_refusal();
+pub(crate) fn refuse_oversized_write(cost: Cost, room: usize) -> Status {
+    count_memory_refusal();
     let keys = (room - room / 8) / cost.applier_bytes.div_ceil(cost.writes.max(1)).max(1);
     let is_deletion = cost.written_bytes < cost.applier_bytes / 8;
     let (what, verb) = if is_deletion { ("deletion", "delete") } else { ("txn", "write") };

@@ -17,7 +17,7 @@ use kat_proto::health::health_check_response::ServingStatus;
 use kat_proto::health::health_server::Health;
 
 /// How often a health `Watch` stream checks the member's state.
-const CHECK_EVERY: Duration = Duration::from_secs(1);
+const HEALTH_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The service `Health`.
 pub(crate) struct HealthService {
@@ -33,7 +33,8 @@ impl HealthService {
     }
 }
 
-type States = Pin<Box<dyn Stream<Item = Result<pb::HealthCheckResponse, Status>> + Send>>;
+type HealthResponseStream =
+    Pin<Box<dyn Stream<Item = Result<pb::HealthCheckResponse, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl Health for HealthService {
@@ -44,45 +45,48 @@ impl Health for HealthService {
         if !request.into_inner().service.is_empty() {
             return Err(Status::not_found("unknown service"));
         }
-        Ok(Response::new(state(status_of(&self.replica))))
+        Ok(Response::new(health_response(serving_status(&self.replica))))
     }
 
     async fn list(
         &self,
         _request: Request<pb::HealthListRequest>,
     ) -> Result<Response<pb::HealthListResponse>, Status> {
-        let statuses = [(String::new(), state(status_of(&self.replica)))];
+        let statuses = [(String::new(), health_response(serving_status(&self.replica)))];
         Ok(Response::new(pb::HealthListResponse { statuses: statuses.into() }))
     }
 
-    type WatchStream = States;
+    type WatchStream = HealthResponseStream;
 
     /// Sends the state, and then each change. The stream ends when the server stops.
     async fn watch(
         &self,
         request: Request<pb::HealthCheckRequest>,
-    ) -> Result<Response<States>, Status> {
+    ) -> Result<Response<HealthResponseStream>, Status> {
         let is_known = request.into_inner().service.is_empty();
         let watched = (Arc::clone(&self.call), self.replica.clone(), None::<ServingStatus>);
         let states = stream::unfold(watched, move |(call, replica, sent)| async move {
             loop {
                 let status =
-                    if is_known { status_of(&replica) } else { ServingStatus::ServiceUnknown };
+                    if is_known { serving_status(&replica) } else { ServingStatus::ServiceUnknown };
                 if Some(status) != sent {
                     call.sent.inc();
-                    return Some((Ok::<_, Status>(state(status)), (call, replica, Some(status))));
+                    return Some((
+                        Ok::<_, Status>(health_response(status)),
+                        (call, replica, Some(status)),
+                    ));
                 }
-                sleep(CHECK_EVERY).await;
+                sleep(HEALTH_POLL_INTERVAL).await;
             }
         });
         Ok(Response::new(Box::pin(states)))
     }
 }
 
-fn status_of(replica: &Replica) -> ServingStatus {
+fn serving_status(replica: &Replica) -> ServingStatus {
     if replica.stall().is_some() { ServingStatus::NotServing } else { ServingStatus::Serving }
 }
 
-fn state(status: ServingStatus) -> pb::HealthCheckResponse {
+fn health_response(status: ServingStatus) -> pb::HealthCheckResponse {
     pb::HealthCheckResponse { status: status as i32 }
 }

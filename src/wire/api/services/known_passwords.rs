@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use sha2::Sha256;
 
 /// The maximum number of users in the password cache. At this number the cache is cleared.
-const USERS_MAX: usize = 10_000;
+const CACHED_USERS_MAX: usize = 10_000;
 
 /// The keyed hash of a password and its stored hash.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -44,14 +44,14 @@ impl PasswordCache {
     }
 
     /// Whether this password fingerprint has already been verified for the user.
-    pub(crate) fn holds(&self, user: &str, fingerprint: Fingerprint) -> bool {
+    pub(crate) fn is_verified(&self, user: &str, fingerprint: Fingerprint) -> bool {
         self.users.lock().get(user) == Some(&fingerprint)
     }
 
     /// Caches the fingerprint of a verified password.
-    pub(crate) fn remember(&self, user: String, fingerprint: Fingerprint) {
+    pub(crate) fn insert_verified(&self, user: String, fingerprint: Fingerprint) {
         let mut users = self.users.lock();
-        if users.len() >= USERS_MAX {
+        if users.len() >= CACHED_USERS_MAX {
             users.clear();
         }
         users.insert(user, fingerprint);
@@ -66,12 +66,15 @@ mod tests {
     fn a_password_is_known_until_its_stored_hash_changes() {
         let known = PasswordCache::new();
         let right = known.fingerprint(b"secret", b"hash");
-        assert!(!known.holds("alice", right));
-        known.remember("alice".into(), right);
-        assert!(known.holds("alice", known.fingerprint(b"secret", b"hash")));
-        assert!(!known.holds("bob", right));
+        assert!(!known.is_verified("alice", right));
+        known.insert_verified("alice".into(), right);
+        assert!(known.is_verified("alice", known.fingerprint(b"secret", b"hash")));
+        assert!(!known.is_verified("bob", right));
         for (password, hash) in [("secre", "hash"), ("secret", "hasi"), ("ecret", "hashs")] {
-            assert!(!known.holds("alice", known.fingerprint(password.as_bytes(), hash.as_bytes())));
+            assert!(
+                !known
+                    .is_verified("alice", known.fingerprint(password.as_bytes(), hash.as_bytes()))
+            );
         }
         let other = PasswordCache::new();
         assert!(other.fingerprint(b"secret", b"hash") != right);

@@ -14,11 +14,11 @@ use prost::Message as _;
 use tonic::Status;
 
 use crate::api::client::Credentials;
-use crate::api::load::subject::CallSubject;
+use crate::api::load::subject::CallLoadLabel;
 use crate::api::member::{Member, expect_reply};
-use crate::api::memory::budget::{Encoding, large_bytes_min};
+use crate::api::memory::budget::{ResponseEncoding, large_response_bytes_min};
 use crate::api::services::kv_call::KvCall;
-use crate::api::services::long_read::long_read;
+use crate::api::services::long_read::run_long_read;
 use crate::api::services::validate;
 use crate::api::status;
 use kat_core::store::{Caller, Cost, Estimate, Operation, RangeRows, Reader, Request};
@@ -36,7 +36,7 @@ pub(crate) struct KvService {
 pub(crate) type RangeResult = (pb::RangeResponse, Option<Box<RangeRows>>);
 
 /// Whether a read is so cheap that running it inline is faster than using another thread.
-fn is_short(Cost { looks, reads, read_bytes, held, held_bytes, .. }: Cost) -> bool {
+fn is_cheap_read(Cost { looks, reads, read_bytes, held, held_bytes, .. }: Cost) -> bool {
     looks < 1024 && reads.max(held) <= 64 && read_bytes.max(held_bytes) < 256 << 10
 }
 
@@ -46,41 +46,42 @@ impl KvService {
         KvService { member }
     }
 
-    /// Serves a Range request. Only a call with [`Encoding::Pieces`] can get its keys as streamed
-    /// rows.
+    /// Serves a Range request. Only a call with [`ResponseEncoding::Pieces`] can get its keys as
+    /// streamed rows.
     pub(crate) async fn range(
         &self,
         call: &mut KvCall<'_>,
         request: pb::RangeRequest,
     ) -> Result<RangeResult, Status> {
         let member = &*self.member;
-        call.describe(CallSubject::range(&request));
+        call.set_load_label(CallLoadLabel::for_range_request(&request));
         let is_served = request.serializable || *call.credentials == Credentials::Agent;
         if !is_served && member.is_learner() {
             return Err(status::NOT_FOR_LEARNER.into());
         }
-        validate::range(&request)?;
-        let mut caller =
-            self.begin_read(call, Operation::Range(&request), !request.serializable).await?;
+        validate::check_range(&request)?;
+        let mut caller = self
+            .linearize_and_authorize(call, Operation::Range(&request), !request.serializable)
+            .await?;
         member.replica.counters().ranges.inc();
         // Estimating the size first would slow all gets. So a large value is dropped, and read
         // again with a memory reservation.
         let is_small = |response: &pb::RangeResponse| {
-            response.kvs.iter().all(|kv| kv.key.len() + kv.value.len() < large_bytes_min())
+            response.kvs.iter().all(|kv| kv.key.len() + kv.value.len() < large_response_bytes_min())
         };
         let is_quick = request.range_end.is_empty() && !member.reader().is_cold_get(&request);
         let got = is_quick.then(|| member.reader().range(&request));
         let got = got.transpose()?.filter(is_small);
         let (mut response, rows) = match got {
             Some(response) => (response, None),
-            None => Box::pin(self.list(call, request, &mut caller)).await?,
+            None => Box::pin(self.serve_costly_range(call, request, &mut caller)).await?,
         };
-        member.check_admission_is_current(&caller)?;
+        member.check_auth_revision(&caller)?;
         member.fill_header(&mut response.header);
         Ok((response, rows))
     }
 
-    async fn list(
+    async fn serve_costly_range(
         &self,
         call: &mut KvCall<'_>,
         request: pb::RangeRequest,
@@ -88,17 +89,25 @@ impl KvService {
     ) -> Result<RangeResult, Status> {
         let (reader, operation) = (self.member.reader(), Operation::Range(&request));
         let estimate = reader.estimate(operation);
-        let is_long = !is_short(estimate.cost) || estimate.cost.held_bytes >= large_bytes_min();
+        let is_long =
+            !is_cheap_read(estimate.cost) || estimate.cost.held_bytes >= large_response_bytes_min();
         // Without a memory limit, a single value is sent faster as a whole.
         let is_list = !request.range_end.is_empty() || self.member.pool.is_some();
-        if is_long && is_list && call.encoding == Encoding::Pieces && reader.has_listing(&request) {
-            call.hold_chunks().await?;
+        if is_long
+            && is_list
+            && call.encoding == ResponseEncoding::Pieces
+            && reader.has_listing(&request)
+        {
+            call.reserve_range_chunks().await?;
             *caller = self.member.authorize_operation(call.credentials, operation).await?;
-            let rows = long_read(reader, None, move |it| it.listing(&request)).await?.0?;
+            let rows = run_long_read(reader, None, move |it| it.listing(&request)).await?.0?;
             return Ok((rows.frame(), Some(Box::new(rows))));
         }
-        self.reserve_to_read(call, operation, estimate, caller).await?;
-        Ok((self.read(call, estimate, move |reader| reader.range(&request)).await??, None))
+        self.reserve_read_memory(call, operation, estimate, caller).await?;
+        Ok((
+            self.run_store_read(call, estimate, move |reader| reader.range(&request)).await??,
+            None,
+        ))
     }
 
     /// Serves a Put request.
@@ -108,15 +117,16 @@ impl KvService {
         request: pb::PutRequest,
     ) -> Result<pb::PutResponse, Status> {
         let member = &*self.member;
-        call.describe(CallSubject::new("put", &request.key, &[]));
-        validate::put(&request)?;
+        call.set_load_label(CallLoadLabel::new("put", &request.key, &[]));
+        validate::check_put(&request)?;
         if request.prev_kv || request.ignore_value {
             let operation = Operation::Put(&request);
-            call.reserve(member, operation, member.reader().estimate(operation)).await?;
+            call.reserve_memory(member, operation, member.reader().estimate(operation)).await?;
         }
         let request = Request::Put(request);
-        member.check_space(call.credentials, &request).await?;
-        let reply = member.propose_with(call.credentials, request, &mut call.share).await?;
+        member.check_storage_quota(call.credentials, &request).await?;
+        let reply =
+            member.propose_with_reservation(call.credentials, request, &mut call.share).await?;
         let mut reply = expect_reply!(reply, Put);
         member.fill_header(&mut reply.header);
         Ok(reply)
@@ -129,11 +139,12 @@ impl KvService {
         request: pb::DeleteRangeRequest,
     ) -> Result<pb::DeleteRangeResponse, Status> {
         let (member, operation) = (&*self.member, Operation::Delete(&request));
-        call.describe(CallSubject::new("delete", &request.key, &request.range_end));
-        validate::delete_range(&request)?;
-        call.reserve(member, operation, member.reader().estimate(operation)).await?;
+        call.set_load_label(CallLoadLabel::new("delete", &request.key, &request.range_end));
+        validate::check_delete_range(&request)?;
+        call.reserve_memory(member, operation, member.reader().estimate(operation)).await?;
         let request = Request::DeleteRange(request);
-        let reply = member.propose_with(call.credentials, request, &mut call.share).await?;
+        let reply =
+            member.propose_with_reservation(call.credentials, request, &mut call.share).await?;
         let mut reply = expect_reply!(reply, DeleteRange);
         member.fill_header(&mut reply.header);
         Ok(reply)
@@ -148,24 +159,24 @@ impl KvService {
         clear_negative_revisions(&mut request);
         let member = &*self.member;
         let (estimate, parts) = member.reader().estimate_txn(&request);
-        let [success, failure] = parts.map(CallSubject::branch);
-        call.describe(success);
-        validate::txn(&request, member.options.txn_ops_max)?;
-        let mut reply = if self.needs_no_log(estimate) {
-            Box::pin(self.read_txn(call, request, estimate)).await?
+        let [success, failure] = parts.map(CallLoadLabel::for_txn_branch);
+        call.set_load_label(success);
+        validate::check_txn(&request, member.options.txn_ops_max)?;
+        let mut reply = if self.can_bypass_raft_log(estimate) {
+            Box::pin(self.serve_read_only_txn(call, request, estimate)).await?
         } else {
-            call.reserve(member, Operation::Txn(&request), estimate).await?;
+            call.reserve_memory(member, Operation::Txn(&request), estimate).await?;
             let request = Request::Txn(request);
-            member.check_space(call.credentials, &request).await?;
+            member.check_storage_quota(call.credentials, &request).await?;
             expect_reply!(
-                member.propose_with(call.credentials, request, &mut call.share).await?,
+                member.propose_with_reservation(call.credentials, request, &mut call.share).await?,
                 Txn
             )
         };
         // Writes that were under way can make the response much larger than its estimate.
         if member.pool.is_some()
             && estimate.writes
-            && member.lacks_room_for(reply.encoded_len()).is_some()
+            && member.exceeded_request_memory_limit(reply.encoded_len()).is_some()
         {
             return Err(Status::resource_exhausted(
                 "etcdserver: the txn was applied, but its response is too large for the member's \
@@ -173,7 +184,7 @@ impl KvService {
             ));
         }
         if !reply.succeeded {
-            call.describe(failure);
+            call.set_load_label(failure);
         }
         member.fill_header(&mut reply.header);
         Ok(reply)
@@ -181,7 +192,7 @@ impl KvService {
 
     /// Whether a txn can be served without the raft log. A read-only txn with nested txns goes
     /// through the log while the alarm `CORRUPT` is on, so that it is refused there.
-    fn needs_no_log(&self, estimate: Estimate) -> bool {
+    fn can_bypass_raft_log(&self, estimate: Estimate) -> bool {
         let is_corrupt = || {
             let alarms = self.member.reader().alarms();
             alarms.iter().any(|alarm| alarm.alarm() == pb::AlarmType::Corrupt)
@@ -189,7 +200,7 @@ impl KvService {
         !(estimate.writes || estimate.is_nested && is_corrupt())
     }
 
-    async fn read_txn(
+    async fn serve_read_only_txn(
         &self,
         call: &mut KvCall<'_>,
         request: pb::TxnRequest,
@@ -197,21 +208,23 @@ impl KvService {
     ) -> Result<pb::TxnResponse, Status> {
         // As in etcd, a txn with nested txns is never serializable.
         let is_linearizable = estimate.is_linearizable || estimate.is_nested;
-        let mut caller = self.begin_read(call, Operation::Txn(&request), is_linearizable).await?;
+        let mut caller =
+            self.linearize_and_authorize(call, Operation::Txn(&request), is_linearizable).await?;
         // The store may have grown during the wait.
         let estimate = self.member.reader().estimate(Operation::Txn(&request));
-        self.reserve_to_read(call, Operation::Txn(&request), estimate, &mut caller).await?;
-        let response = self.read(call, estimate, move |reader| reader.txn(&request)).await??;
-        let (counters, count) = (self.member.replica.counters(), ranges(&response));
+        self.reserve_read_memory(call, Operation::Txn(&request), estimate, &mut caller).await?;
+        let response =
+            self.run_store_read(call, estimate, move |reader| reader.txn(&request)).await??;
+        let (counters, count) = (self.member.replica.counters(), count_range_responses(&response));
         counters.ranges.inc_by(count);
         counters.txns.inc_by(u64::from(count > 1));
-        self.member.check_admission_is_current(&caller)?;
+        self.member.check_auth_revision(&caller)?;
         Ok(response)
     }
 
     /// Waits for the ReadIndex if the read is linearizable, and for the client to read earlier
     /// responses. Then checks the caller's permissions.
-    pub(super) async fn begin_read(
+    pub(super) async fn linearize_and_authorize(
         &self,
         call: &mut KvCall<'_>,
         operation: Operation<'_>,
@@ -220,37 +233,37 @@ impl KvService {
         if is_linearizable {
             self.member.replica.linearize_in_group().await?;
         }
-        call.await_room().await;
+        call.await_send_capacity().await;
         self.member.authorize_operation(call.credentials, operation).await
     }
 
     /// Reserves the memory of a read, and checks the permissions again, which may change during the
     /// wait.
-    async fn reserve_to_read(
+    async fn reserve_read_memory(
         &self,
         call: &mut KvCall<'_>,
         operation: Operation<'_>,
         estimate: Estimate,
         caller: &mut Caller,
     ) -> Result<(), Status> {
-        call.reserve(&self.member, operation, estimate).await?;
+        call.reserve_memory(&self.member, operation, estimate).await?;
         if call.share.is_some() {
             *caller = self.member.authorize_operation(call.credentials, operation).await?;
         }
         Ok(())
     }
 
-    async fn read<T: Send + 'static>(
+    async fn run_store_read<T: Send + 'static>(
         &self,
         call: &mut KvCall<'_>,
         estimate: Estimate,
         read: impl FnOnce(&Reader) -> T + Send + 'static,
     ) -> Result<T, Status> {
         let waits = 0 < estimate.cost.reads && self.member.reader().is_cold();
-        if !waits && (is_short(estimate.cost) || estimate.cost.looks == 1) {
+        if !waits && (is_cheap_read(estimate.cost) || estimate.cost.looks == 1) {
             return Ok(read(self.member.reader()));
         }
-        let (result, share) = long_read(self.member.reader(), call.share.take(), read).await?;
+        let (result, share) = run_long_read(self.member.reader(), call.share.take(), read).await?;
         call.share = share;
         Ok(result)
     }
@@ -269,10 +282,10 @@ fn clear_negative_revisions(txn: &mut pb::TxnRequest) {
 }
 
 /// Counts the ranges that were read for a response.
-fn ranges(txn: &pb::TxnResponse) -> u64 {
+fn count_range_responses(txn: &pb::TxnResponse) -> u64 {
     let each = txn.responses.iter().map(|op| match &op.response {
         Some(Reply::ResponseRange(_)) => 1,
-        Some(Reply::ResponseTxn(nested)) => ranges(nested),
+        Some(Reply::ResponseTxn(nested)) => count_range_responses(nested),
         _ => 0,
     });
     each.sum()

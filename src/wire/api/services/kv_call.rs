@@ -6,14 +6,14 @@ use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 
 use crate::api::client::Credentials;
-use crate::api::load::subject::CallSubject;
+use crate::api::load::subject::CallLoadLabel;
 use crate::api::member::Member;
-use crate::api::memory::budget::{BudgetShare, Encoding, large_bytes_min};
-use crate::api::memory::chunks::CHUNK_BYTES;
+use crate::api::memory::budget::{BudgetShare, ResponseEncoding, large_response_bytes_min};
+use crate::api::memory::chunks::MEMORY_LIMITED_CHUNK_BYTES;
 use crate::api::memory::intake::RequestMemory;
 use crate::api::memory::unsent::UnsentBytes;
 use crate::api::services::fit;
-use crate::api::services::long_read::long_read;
+use crate::api::services::long_read::run_long_read;
 use crate::api::status;
 use kat_core::store::{Caller, Cost, Estimate, Operation, Reader};
 
@@ -21,20 +21,20 @@ use kat_core::store::{Caller, Cost, Estimate, Operation, Reader};
 /// writes wait while the txn is applied.
 const TXN_VISITED_ROWS_MAX: usize = 4 << 20;
 /// The maximum bytes that a writing txn may return: no gRPC message is larger.
-const TXN_FOUND_BYTES_MAX: usize = i32::MAX as usize;
+const TXN_RESPONSE_BYTES_MAX: usize = i32::MAX as usize;
 
 /// The context of one KV call, whether it arrived directly, through tonic, or from a lock or
 /// election.
 pub(crate) struct KvCall<'a> {
     pub(crate) credentials: &'a Credentials,
     /// The way the response is encoded, which decides how much memory the call reserves.
-    pub(crate) encoding: Encoding,
+    pub(crate) encoding: ResponseEncoding,
     /// Whether the call reserves memory for its response.
     pub(crate) has_budget: bool,
     /// The counter of unsent bytes of the call's connection.
     pub(crate) unsent: Option<&'a UnsentBytes>,
     /// A callback that receives the call's operation and keys, for the load statistics.
-    pub(crate) describe: Option<&'a mut (dyn FnMut(CallSubject) + Send)>,
+    pub(crate) describe: Option<&'a mut (dyn FnMut(CallLoadLabel) + Send)>,
     /// The memory reserved for a large response or write. Under a memory limit, `held` counts a
     /// small one.
     pub(crate) share: Option<BudgetShare>,
@@ -47,32 +47,36 @@ pub(crate) type ResponseMemory = (RequestMemory, Option<OwnedSemaphorePermit>);
 
 impl<'a> KvCall<'a> {
     /// Creates the context of a call with these credentials, with no memory reserved yet.
-    pub(crate) fn new(credentials: &'a Credentials, encoding: Encoding) -> KvCall<'a> {
+    pub(crate) fn new(credentials: &'a Credentials, encoding: ResponseEncoding) -> KvCall<'a> {
         let (unsent, describe, share, held) = Default::default();
         KvCall { credentials, encoding, has_budget: true, unsent, describe, share, held }
     }
 
-    pub(super) fn describe(&mut self, subject: CallSubject) {
+    pub(super) fn set_load_label(&mut self, subject: CallLoadLabel) {
         if let Some(describe) = &mut self.describe {
             describe(subject);
         }
     }
 
     /// Waits until the client has read enough of the earlier responses.
-    pub(super) async fn await_room(&mut self) {
+    pub(super) async fn await_send_capacity(&mut self) {
         if let Some(unsent) = self.unsent {
-            unsent.await_room().await;
+            unsent.await_send_capacity().await;
         }
     }
 
     /// Counts the memory of a small response under a memory limit, because many may be built at
     /// once.
-    async fn hold(&mut self, member: &Member, bytes: usize) -> Result<(), Status> {
+    async fn reserve_small_response(
+        &mut self,
+        member: &Member,
+        bytes: usize,
+    ) -> Result<(), Status> {
         match self.unsent.and_then(|it| it.intake.as_ref()).filter(|_| bytes > 2 << 10) {
-            Some(intake) if intake.is_busy() => {
+            Some(intake) if intake.is_under_memory_pressure() => {
                 self.share = Some(Box::pin(member.budget.reserve(bytes)).await);
             }
-            Some(intake) => self.held = Some((intake.hold(bytes)?, None)),
+            Some(intake) => self.held = Some((intake.reserve_or_refuse(bytes)?, None)),
             None => {}
         }
         Ok(())
@@ -80,30 +84,32 @@ impl<'a> KvCall<'a> {
 
     /// Under a memory limit, waits until the connection may stream another range, and counts the
     /// chunks that the connection will buffer for it.
-    pub(super) async fn hold_chunks(&mut self) -> Result<(), Status> {
+    pub(super) async fn reserve_range_chunks(&mut self) -> Result<(), Status> {
         if let Some(intake) = self.unsent.and_then(|it| it.intake.as_ref()) {
             let turn = Arc::clone(&intake.lists).acquire_owned().await.ok();
-            self.held = Some((intake.hold(3 * CHUNK_BYTES)?, turn));
+            self.held = Some((intake.reserve_or_refuse(3 * MEMORY_LIMITED_CHUNK_BYTES)?, turn));
         }
         Ok(())
     }
 
     /// Reserves the memory of a request, or refuses one that is too costly.
-    pub(crate) async fn reserve(
+    pub(crate) async fn reserve_memory(
         &mut self,
         member: &Member,
         operation: Operation<'_>,
         estimate: Estimate,
     ) -> Result<(), Status> {
-        let bytes = self.bytes(member, estimate.cost);
-        if bytes < large_bytes_min() && !delays_writers(estimate, TXN_VISITED_ROWS_MAX) {
-            return self.hold(member, bytes).await;
+        let bytes = self.bytes_to_reserve(member, estimate.cost);
+        if bytes < large_response_bytes_min()
+            && !would_stall_writers(estimate, TXN_VISITED_ROWS_MAX)
+        {
+            return self.reserve_small_response(member, bytes).await;
         }
         // Boxed, so that small calls do not carry its state.
-        Box::pin(self.reserve_large(member, operation, estimate)).await
+        Box::pin(self.reserve_large_request(member, operation, estimate)).await
     }
 
-    async fn reserve_large(
+    async fn reserve_large_request(
         &mut self,
         member: &Member,
         operation: Operation<'_>,
@@ -120,32 +126,38 @@ impl<'a> KvCall<'a> {
         if estimate.is_loose {
             let op = operation.to_op();
             let exact = move |reader: &Reader| reader.estimate_within((&op).into(), steps);
-            estimate = long_read(member.reader(), None, exact).await?.0;
+            estimate = run_long_read(member.reader(), None, exact).await?.0;
         }
-        if matches!(operation, Operation::Txn(_)) && delays_writers(estimate, steps) {
+        if matches!(operation, Operation::Txn(_)) && would_stall_writers(estimate, steps) {
             return Err(status::TOO_MANY_OPS.into());
         }
         let cost = estimate.cost;
-        if let Some(room) = member.lacks_room_for(cost.applier_bytes).filter(|_| self.has_budget) {
-            return Err(fit::write_refusal(cost, room));
+        if let Some(room) =
+            member.exceeded_request_memory_limit(cost.applier_bytes).filter(|_| self.has_budget)
+        {
+            return Err(fit::refuse_oversized_write(cost, room));
         }
-        let bytes = self.bytes(member, cost);
-        self.share = member.reserve(bytes, self.unsent).await?;
-        self.hold(member, if self.share.is_none() { bytes } else { 0 }).await
+        let bytes = self.bytes_to_reserve(member, cost);
+        self.share = member.reserve_response_memory(bytes, self.unsent).await?;
+        self.reserve_small_response(member, if self.share.is_none() { bytes } else { 0 }).await
     }
 
-    fn bytes(&self, member: &Member, cost: Cost) -> usize {
+    fn bytes_to_reserve(&self, member: &Member, cost: Cost) -> usize {
         // The window of in-flight proposals already bounds the memory of smaller writes.
-        let counts = member.pool.is_some() && cost.applier_bytes >= 4 * large_bytes_min();
+        let counts = member.pool.is_some() && cost.applier_bytes >= 4 * large_response_bytes_min();
         let applier_bytes = if counts { cost.applier_bytes } else { 0 };
-        if self.has_budget { self.encoding.bytes(cost).saturating_add(applier_bytes) } else { 0 }
+        if self.has_budget {
+            self.encoding.estimate_memory_bytes(cost).saturating_add(applier_bytes)
+        } else {
+            0
+        }
     }
 }
 
 /// Whether a write visits at least `looks_max` rows, or returns so many bytes, that applying it
 /// would stall all other writes.
-fn delays_writers(Estimate { cost, writes, .. }: Estimate, looks_max: usize) -> bool {
-    writes && (cost.looks >= looks_max || cost.held_bytes >= TXN_FOUND_BYTES_MAX)
+fn would_stall_writers(Estimate { cost, writes, .. }: Estimate, looks_max: usize) -> bool {
+    writes && (cost.looks >= looks_max || cost.held_bytes >= TXN_RESPONSE_BYTES_MAX)
 }
 
 impl Member {
@@ -164,6 +176,6 @@ impl Member {
             Operation::Delete(deletion) => reader.may_delete(caller, deletion),
             Operation::Txn(txn) => reader.may_txn(caller, txn),
         };
-        self.admit(credentials, check).await
+        self.authorize_caller(credentials, check).await
     }
 }

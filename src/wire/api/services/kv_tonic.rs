@@ -7,16 +7,16 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tonic::{Request, Response, Status};
 
 use crate::api::client::Credentials;
-use crate::api::load::subject::CallSubject;
+use crate::api::load::subject::CallLoadLabel;
 use crate::api::load::tally::SharedTally;
 use crate::api::member::{Member, expect_reply};
-use crate::api::memory::budget::{BudgetShare, Encoding, with_share};
-use crate::api::memory::chunks::encode;
-use crate::api::memory::unsent::{ReservesOwnBytes, UnsentBytes};
-use crate::api::services::encoded::{self, Chunks, PlaceholderStream};
+use crate::api::memory::budget::{BudgetShare, ResponseEncoding, response_with_budget_share};
+use crate::api::memory::chunks::encode_grpc_message;
+use crate::api::memory::unsent::{SelfReservingStreamMarker, UnsentBytes};
+use crate::api::services::encoded::{self, EncodedChunkStream, PlaceholderStream};
 use crate::api::services::kv::KvService;
 use crate::api::services::kv_call::KvCall;
-use crate::api::services::long_read::{long_read, read_chunk};
+use crate::api::services::long_read::{run_long_read, spawn_chunk_read};
 use crate::api::services::validate;
 use kat_core::budget;
 use kat_core::store::{self, Caller, Operation, RangeStream, Reader};
@@ -27,14 +27,15 @@ use kat_proto::etcdserverpb::range_request::SortTarget;
 /// Serves a call with the function of its method.
 macro_rules! serve {
     ($service:expr, $method:ident, $request:expr) => {{
-        let tally = SharedTally::describe(&$request, |_| CallSubject::named("invalid"));
+        let tally = SharedTally::label_request(&$request, |_| CallLoadLabel::named("invalid"));
         let mut describe = |subject| _ = tally.with(|tally| tally.subject = subject);
-        let (credentials, unsent) = (Credentials::of(&$request), UnsentBytes::of(&$request));
-        let mut call = KvCall::new(&credentials, Encoding::Compressed);
+        let (credentials, unsent) =
+            (Credentials::from_request(&$request), UnsentBytes::from_request(&$request));
+        let mut call = KvCall::new(&credentials, ResponseEncoding::Compressed);
         call.unsent = unsent.as_deref();
         call.describe = Some(&mut describe);
         let response = KvService::$method($service, &mut call, $request.into_inner()).await?;
-        with_share(response, call.share)
+        response_with_budget_share(response, call.share)
     }};
 }
 
@@ -74,32 +75,40 @@ impl Kv for KvService {
         &self,
         request: Request<pb::RangeRequest>,
     ) -> Result<Response<Self::RangeStreamStream>, Status> {
-        SharedTally::describe(&request, CallSubject::range);
-        let (credentials, unsent) = (Credentials::of(&request), UnsentBytes::of(&request));
-        let (is_compressed, request) = (encoded::is_compressed(&request), request.into_inner());
-        validate::range_stream(&request)?;
-        let (call, member) =
-            (&mut KvCall::new(&credentials, Encoding::Compressed), Arc::clone(&self.member));
+        SharedTally::label_request(&request, CallLoadLabel::for_range_request);
+        let (credentials, unsent) =
+            (Credentials::from_request(&request), UnsentBytes::from_request(&request));
+        let (is_compressed, request) =
+            (encoded::wants_compressed_response(&request), request.into_inner());
+        validate::check_range_stream(&request)?;
+        let (call, member) = (
+            &mut KvCall::new(&credentials, ResponseEncoding::Compressed),
+            Arc::clone(&self.member),
+        );
         if request.sort_target() != SortTarget::Key {
             // A sort holds the whole result in memory, so it is sent as one message and reserves
             // memory like a Range.
             call.unsent = unsent.as_deref();
             let (whole, _) = KvService::range(self, call, request).await?;
-            let encode = move |_: &Reader| encode_piece(&member, whole, is_compressed);
+            let encode =
+                move |_: &Reader| encode_range_stream_message(&member, whole, is_compressed);
             let (message, share) =
-                long_read(self.member.reader(), call.share.take(), encode).await?;
-            return Ok(encoded::respond(chunks_of(message?, share)));
+                run_long_read(self.member.reader(), call.share.take(), encode).await?;
+            return Ok(encoded::self_encoded_response(into_chunk_stream(message?, share)));
         }
-        let caller =
-            self.begin_read(call, Operation::Range(&request), !request.serializable).await?;
+        let caller = self
+            .linearize_and_authorize(call, Operation::Range(&request), !request.serializable)
+            .await?;
         member.replica.counters().ranges.inc();
         let bytes_target = budget::scaled(member.options.request_bytes_max);
         let begin = move |reader: &Reader| reader.range_stream(&request, bytes_target);
-        let pieces = long_read(member.reader(), None, begin).await?.0?;
-        let call = Arc::new(StreamCall { member, caller, unsent, bytes_target, is_compressed });
-        let messages = stream::try_unfold(pieces, move |pieces| Arc::clone(&call).next(pieces));
-        let mut response = encoded::respond(messages.try_flatten().boxed());
-        response.extensions_mut().insert(ReservesOwnBytes);
+        let pieces = run_long_read(member.reader(), None, begin).await?.0?;
+        let call =
+            Arc::new(RangeStreamCall { member, caller, unsent, bytes_target, is_compressed });
+        let messages =
+            stream::try_unfold(pieces, move |pieces| Arc::clone(&call).next_message(pieces));
+        let mut response = encoded::self_encoded_response(messages.try_flatten().boxed());
+        response.extensions_mut().insert(SelfReservingStreamMarker);
         Ok(response)
     }
 
@@ -107,10 +116,10 @@ impl Kv for KvService {
         &self,
         request: Request<pb::CompactionRequest>,
     ) -> Result<Response<pb::CompactionResponse>, Status> {
-        self.member.may_administer_now(&Credentials::of(&request)).await?;
+        self.member.check_admin_linearized(&Credentials::from_request(&request)).await?;
         let pb::CompactionRequest { revision, physical } = request.into_inner();
         let request = store::Request::Compact(pb::CompactionRequest { revision, physical });
-        let mut reply = expect_reply!(self.member.propose(request).await?, Compact);
+        let mut reply = expect_reply!(self.member.propose_as_server(request).await?, Compact);
         if physical {
             self.member.replica.purged(revision).await;
         }
@@ -120,7 +129,7 @@ impl Kv for KvService {
 }
 
 /// The state of an open `RangeStream` call.
-struct StreamCall {
+struct RangeStreamCall {
     member: Arc<Member>,
     caller: Caller,
     unsent: Option<Arc<UnsentBytes>>,
@@ -128,18 +137,18 @@ struct StreamCall {
     is_compressed: bool,
 }
 
-impl StreamCall {
+impl RangeStreamCall {
     /// Builds the next `RangeStream` message once the client has read enough; `None` at the end.
     /// Under a memory limit, the message also reserves memory from the response budget, because any
     /// number of connections may be ready at once.
-    async fn next(
+    async fn next_message(
         self: Arc<Self>,
         mut pieces: RangeStream,
-    ) -> Result<Option<(Chunks, RangeStream)>, Status> {
+    ) -> Result<Option<(EncodedChunkStream, RangeStream)>, Status> {
         // A piece ends with the value that makes it larger than twice the target.
         let bytes_max = self.bytes_target.saturating_mul(3);
         let _room = match &self.unsent {
-            Some(unsent) => Some(unsent.reserve(bytes_max).await),
+            Some(unsent) => Some(unsent.reserve_stream_message(bytes_max).await),
             None => None,
         };
         let member = Arc::clone(&self.member);
@@ -147,18 +156,18 @@ impl StreamCall {
             member.pool.as_ref()?;
             Some(member.budget.reserve(2 * (bytes_max + member.message_bytes_max())).await)
         };
-        read_chunk(share, move |share| {
+        spawn_chunk_read(share, move |share| {
             let Some(piece) = pieces.next_piece()? else { return Ok(None) };
-            self.member.check_admission_is_current(&self.caller)?;
-            let message = encode_piece(&self.member, piece, self.is_compressed)?;
-            Ok(Some((chunks_of(message, share), pieces)))
+            self.member.check_auth_revision(&self.caller)?;
+            let message = encode_range_stream_message(&self.member, piece, self.is_compressed)?;
+            Ok(Some((into_chunk_stream(message, share), pieces)))
         })
         .await
     }
 }
 
 /// Encodes one message of a RangeStream.
-fn encode_piece(
+fn encode_range_stream_message(
     member: &Member,
     mut piece: pb::RangeResponse,
     is_compressed: bool,
@@ -167,14 +176,14 @@ fn encode_piece(
         member.fill_header(&mut piece.header);
     }
     member.metrics.calls.get("/etcdserverpb.KV/RangeStream").sent.inc();
-    encode(&pb::RangeStreamResponse { range_response: Some(piece) }, is_compressed)
+    encode_grpc_message(&pb::RangeStreamResponse { range_response: Some(piece) }, is_compressed)
 }
 
 /// Returns an encoded message as a stream of chunks, which holds the memory reservation `share`
 /// until they are sent.
-fn chunks_of(message: Bytes, share: Option<BudgetShare>) -> Chunks {
+fn into_chunk_stream(message: Bytes, share: Option<BudgetShare>) -> EncodedChunkStream {
     match share {
-        Some(share) => share.send(message).into_stream().boxed(),
+        Some(share) => share.into_response(message).into_stream().boxed(),
         None => stream::iter([Ok(message)]).boxed(),
     }
 }

@@ -17,11 +17,11 @@ use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::{LeaseId, MemberId};
 
 /// The delay before a forwarded call is retried; etcd's value.
-pub(super) const RETRY_AFTER: Duration = Duration::from_millis(50);
+pub(super) const FORWARD_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Renews a lease on the raft leader, and returns its TTL in seconds; 0 if there is no such lease.
 /// If `user` is given, the leader first checks that user's permissions.
-pub(crate) async fn keep_alive(
+pub(crate) async fn renew_lease(
     member: &Member,
     id: LeaseId,
     user: Option<&str>,
@@ -34,10 +34,10 @@ pub(crate) async fn keep_alive(
         }
         member.replica.keep_alive(id).await
     };
-    let here = move || async move { unless_follower(renew().await) };
+    let here = move || async move { none_if_not_leader(renew().await) };
     let there = move |leader| {
-        while_leading(member, leader, async move {
-            let ttl = member.peers.renew_lease_as(leader, id, user).await?;
+        abort_on_leader_change(member, leader, async move {
+            let ttl = member.peers.renew_lease_as_user(leader, id, user).await?;
             if ttl == 0 {
                 member.replica.lease_ended(id).await;
             }
@@ -62,17 +62,17 @@ pub(crate) async fn time_to_live(
     };
     let here = move || async move {
         let remaining = member.replica.time_to_live(id).await;
-        unless_follower(remaining.map(|remaining| remaining.map(response)))
+        none_if_not_leader(remaining.map(|remaining| remaining.map(response)))
     };
     let there = move |leader| {
-        while_leading(member, leader, member.peers.lease_time_to_live(leader, id, false))
+        abort_on_leader_change(member, leader, member.peers.lease_time_to_live(leader, id, false))
     };
     call_leader(member, here, there).await
 }
 
 /// Maps the outcome of a call to the local replica to `None` if the replica was not the raft leader
 /// during the whole call. The caller then retries on the current leader.
-fn unless_follower<T>(outcome: Result<T, Failure>) -> Result<Option<T>, Status> {
+fn none_if_not_leader<T>(outcome: Result<T, Failure>) -> Result<Option<T>, Status> {
     match outcome {
         Err(Failure::Unavailable(Unavailable::NoLeader | Unavailable::LeaderChanged)) => Ok(None),
         outcome => Ok(Some(outcome?)),
@@ -81,7 +81,7 @@ fn unless_follower<T>(outcome: Result<T, Failure>) -> Result<Option<T>, Status> 
 
 /// Awaits a call to `leader`, and fails with `Unavailable` once another member leads: a frozen host
 /// does not even refuse the call. The caller may then retry on the new leader.
-async fn while_leading<T>(
+async fn abort_on_leader_change<T>(
     member: &Member,
     leader: MemberId,
     call: impl Future<Output = Result<T, Status>>,
@@ -121,7 +121,7 @@ where
                     outcome => return outcome,
                 }
             }
-            sleep(RETRY_AFTER).await;
+            sleep(FORWARD_RETRY_DELAY).await;
         }
     };
     let outcome = timeout(request_timeout(member.options.election_timeout), calls).await;

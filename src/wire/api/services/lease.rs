@@ -13,12 +13,12 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use crate::api::client::Credentials;
 use crate::api::load::tally::SharedTally;
 use crate::api::member::{Member, expect_reply};
-use crate::api::memory::budget::{BudgetShare, with_share};
+use crate::api::memory::budget::{BudgetShare, response_with_budget_share};
 use crate::api::memory::unsent::{self, UnsentBytes};
-use crate::api::methods::Kind;
+use crate::api::methods::StreamingKind;
 use crate::api::metrics::calls::MethodMetrics;
 use crate::api::services::leader;
-use crate::api::services::long_read::long_read;
+use crate::api::services::long_read::run_long_read;
 use crate::api::status;
 use kat_core::store::{self, Access, Caller, Reader, Rejection, Weight};
 use kat_proto::etcdserverpb as pb;
@@ -26,10 +26,10 @@ use kat_proto::etcdserverpb::lease_server::Lease;
 use kat_proto::ids::LeaseId;
 
 /// The maximum number of concurrent renewals on one keep-alive stream; further requests wait.
-const RENEWALS_MAX: usize = 128;
+const CONCURRENT_RENEWALS_MAX: usize = 128;
 
 /// The memory, in bytes, of each lease or key while a list of them is sorted and encoded.
-const LEASE_BYTES: usize = 64;
+const LISTED_ITEM_OVERHEAD_BYTES: usize = 64;
 
 /// The service `Lease`.
 pub(crate) struct LeaseService {
@@ -46,19 +46,22 @@ impl LeaseService {
 
     /// Returns the keys of a lease (`None` if the lease has ended) and their memory reservation.
     /// This member reads the keys itself, to spare the raft leader that all members depend on.
-    async fn keys(
+    async fn list_lease_keys(
         &self,
         credentials: &Credentials,
         id: LeaseId,
         unsent: Option<&UnsentBytes>,
     ) -> Result<(Option<Vec<Bytes>>, Option<BudgetShare>), Status> {
         self.member.replica.linearize().await?;
-        let caller = may_use(&self.member, credentials, id, Access::Read).await?;
+        let caller = authorize_lease_access(&self.member, credentials, id, Access::Read).await?;
         let reader = self.member.reader();
         // The list shares the keys of the store; its encoding and compression copy them.
         let Weight { keys, bytes, .. } = reader.weigh_lease(id);
-        let share = self.member.reserve(LEASE_BYTES * keys + 3 * bytes, unsent).await?;
-        unsent::wait_unless_reserved(unsent, &share).await;
+        let share = self
+            .member
+            .reserve_response_memory(LISTED_ITEM_OVERHEAD_BYTES * keys + 3 * bytes, unsent)
+            .await?;
+        unsent::await_capacity_unless_reserved(unsent, &share).await;
         let list = move |reader: &Reader| {
             let keys = reader.lease(id).map(|lease| lease.keys);
             // Keys may have been attached, or permissions revoked, during the wait.
@@ -68,12 +71,13 @@ impl LeaseService {
             }
             Ok::<_, Rejection>(keys)
         };
-        let (keys, share) = long_read(reader, share, list).await?;
+        let (keys, share) = run_long_read(reader, share, list).await?;
         Ok((keys?, share))
     }
 }
 
-type Renewals = Pin<Box<dyn Stream<Item = Result<pb::LeaseKeepAliveResponse, Status>> + Send>>;
+type KeepAliveResponseStream =
+    Pin<Box<dyn Stream<Item = Result<pb::LeaseKeepAliveResponse, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl Lease for LeaseService {
@@ -81,17 +85,19 @@ impl Lease for LeaseService {
         &self,
         request: Request<pb::LeaseGrantRequest>,
     ) -> Result<Response<pb::LeaseGrantResponse>, Status> {
-        let credentials = Credentials::of(&request);
+        let credentials = Credentials::from_request(&request);
         let mut grant = request.into_inner();
-        self.member.authenticated_caller(&credentials).await?;
-        self.member.check_space(&credentials, &store::Request::LeaseGrant(grant)).await?;
+        self.member.require_authenticated_caller(&credentials).await?;
+        self.member.check_storage_quota(&credentials, &store::Request::LeaseGrant(grant)).await?;
         grant.ttl = grant.ttl.max(self.member.options.lease_ttl_min);
         if grant.id == 0 {
-            grant.id = random_id();
+            grant.id = random_lease_id();
         }
         let request = store::Request::LeaseGrant(grant);
-        let mut reply =
-            expect_reply!(self.member.propose_as(&credentials, request).await?, LeaseGrant);
+        let mut reply = expect_reply!(
+            self.member.propose_with_credentials(&credentials, request).await?,
+            LeaseGrant
+        );
         self.member.fill_header(&mut reply.header);
         Ok(Response::new(reply))
     }
@@ -100,35 +106,39 @@ impl Lease for LeaseService {
         &self,
         request: Request<pb::LeaseRevokeRequest>,
     ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
-        let credentials = Credentials::of(&request);
-        self.member.authenticated_caller(&credentials).await?;
+        let credentials = Credentials::from_request(&request);
+        self.member.require_authenticated_caller(&credentials).await?;
         let (member, revoke, mut share) = (&self.member, request.into_inner(), None);
         if member.pool.is_some() {
             // Never refuse a large lease: it would expire anyway. The store then keeps no events
             // for it.
             let bytes = member.reader().estimate_revocation(LeaseId(revoke.id)).applier_bytes;
-            let bytes = member.lacks_room_for(bytes).map_or(bytes, |room| room - room / 8);
-            share = member.reserve(bytes, None).await?;
+            let bytes =
+                member.exceeded_request_memory_limit(bytes).map_or(bytes, |room| room - room / 8);
+            share = member.reserve_response_memory(bytes, None).await?;
         }
         let request = store::Request::LeaseRevoke(revoke);
-        let reply = member.propose_with(&credentials, request, &mut share).await?;
+        let reply = member.propose_with_reservation(&credentials, request, &mut share).await?;
         let mut reply = expect_reply!(reply, LeaseRevoke);
         self.member.fill_header(&mut reply.header);
         Ok(Response::new(reply))
     }
 
-    type LeaseKeepAliveStream = Renewals;
+    type LeaseKeepAliveStream = KeepAliveResponseStream;
 
     async fn lease_keep_alive(
         &self,
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
-    ) -> Result<Response<Renewals>, Status> {
-        let client = Arc::new((Credentials::of(&request), SharedTally::of_stream(&request)));
+    ) -> Result<Response<KeepAliveResponseStream>, Status> {
+        let client = Arc::new((
+            Credentials::from_request(&request),
+            SharedTally::from_stream_request(&request),
+        ));
         let (member, call) = (Arc::clone(&self.member), Arc::clone(&self.call));
         let renew = move |request| {
             let (member, call) = (Arc::clone(&member), Arc::clone(&call));
             let client = Arc::clone(&client);
-            async move { renew(&member, &call, &client, request).await }
+            async move { serve_keep_alive(&member, &call, &client, request).await }
         };
         let requests = stream::try_unfold(request.into_inner(), |mut requests| async move {
             Ok::<_, Status>(requests.message().await?.map(|request| (request, requests)))
@@ -142,20 +152,22 @@ impl Lease for LeaseService {
         &self,
         request: Request<pb::LeaseTimeToLiveRequest>,
     ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
-        let (credentials, unsent) = (Credentials::of(&request), UnsentBytes::of(&request));
+        let (credentials, unsent) =
+            (Credentials::from_request(&request), UnsentBytes::from_request(&request));
         let pb::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
-        self.member.authenticated_caller(&credentials).await?;
+        self.member.require_authenticated_caller(&credentials).await?;
         let mut found = leader::time_to_live(&self.member, LeaseId(id)).await?;
         let mut share = None;
         if keys && let Some(response) = found.take() {
-            let (list, reserved) = self.keys(&credentials, LeaseId(id), unsent.as_deref()).await?;
+            let (list, reserved) =
+                self.list_lease_keys(&credentials, LeaseId(id), unsent.as_deref()).await?;
             found = list.map(|keys| pb::LeaseTimeToLiveResponse { keys, ..response });
             share = reserved;
         }
         let missing = pb::LeaseTimeToLiveResponse { id, ttl: -1, ..Default::default() };
         let mut response = found.unwrap_or(missing);
-        response.header = self.member.header_now();
-        Ok(with_share(response, share))
+        response.header = self.member.current_response_header();
+        Ok(response_with_budget_share(response, share))
     }
 
     async fn lease_leases(
@@ -163,11 +175,16 @@ impl Lease for LeaseService {
         request: Request<pb::LeaseLeasesRequest>,
     ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
         self.member.replica.linearize().await?;
-        let caller = self.member.authenticated_caller(&Credentials::of(&request)).await?;
+        let caller =
+            self.member.require_authenticated_caller(&Credentials::from_request(&request)).await?;
         let replica = self.member.replica.clone();
-        let bytes = replica.lease_count().saturating_mul(LEASE_BYTES);
-        let share = self.member.reserve(bytes, None).await?;
-        unsent::wait_unless_reserved(UnsentBytes::of(&request).as_deref(), &share).await;
+        let bytes = replica.lease_count().saturating_mul(LISTED_ITEM_OVERHEAD_BYTES);
+        let share = self.member.reserve_response_memory(bytes, None).await?;
+        unsent::await_capacity_unless_reserved(
+            UnsentBytes::from_request(&request).as_deref(),
+            &share,
+        )
+        .await;
         let list = move |reader: &Reader| {
             let leases = replica.leases();
             if reader.is_auth_on() {
@@ -176,9 +193,9 @@ impl Lease for LeaseService {
             let statuses = leases.into_iter().map(|LeaseId(id)| pb::LeaseStatus { id });
             Ok::<_, Rejection>(statuses.collect())
         };
-        let (leases, share) = long_read(self.member.reader(), share, list).await?;
-        let header = self.member.header_now();
-        Ok(with_share(pb::LeaseLeasesResponse { header, leases: leases? }, share))
+        let (leases, share) = run_long_read(self.member.reader(), share, list).await?;
+        let header = self.member.current_response_header();
+        Ok(response_with_budget_share(pb::LeaseLeasesResponse { header, leases: leases? }, share))
     }
 }
 
@@ -189,26 +206,27 @@ fn renew_concurrently<T, F: Future<Output = Result<T, Status>>>(
     requests: impl Stream<Item = Result<pb::LeaseKeepAliveRequest, Status>>,
     renew: impl Fn(Result<pb::LeaseKeepAliveRequest, Status>) -> F,
 ) -> impl Stream<Item = Result<T, Status>> {
-    requests.map(renew).buffered(RENEWALS_MAX)
+    requests.map(renew).buffered(CONCURRENT_RENEWALS_MAX)
 }
 
-async fn renew(
+async fn serve_keep_alive(
     member: &Member,
     call: &MethodMetrics,
     (credentials, tally): &(Credentials, SharedTally),
     request: Result<pb::LeaseKeepAliveRequest, Status>,
 ) -> Result<pb::LeaseKeepAliveResponse, Status> {
     let bytes_max = member.message_bytes_max();
-    let refused = |error| status::from_decoder(error, Kind::BidiStream, bytes_max);
+    let refused =
+        |error| status::translate_decoder_error(error, StreamingKind::BidiStream, bytes_max);
     let pb::LeaseKeepAliveRequest { id } = request.map_err(refused)?;
     call.received.inc();
     let began = Instant::now();
     // Read before the renewal, because the lease certainly existed at this revision.
-    let header = member.header_now();
+    let header = member.current_response_header();
     let ttl = renew_if_permitted(member, credentials, LeaseId(id)).await?;
     let response = pb::LeaseKeepAliveResponse { header, id, ttl };
     let request = pb::LeaseKeepAliveRequest { id };
-    tally.count_exchange(began, request.encoded_len(), response.encoded_len());
+    tally.count_stream_request(began, request.encoded_len(), response.encoded_len());
     Ok(response)
 }
 
@@ -220,26 +238,26 @@ async fn renew_if_permitted(
     credentials: &Credentials,
     id: LeaseId,
 ) -> Result<i64, Status> {
-    let renewed = match may_use(member, credentials, id, Access::Write).await {
-        Ok(it) => leader::keep_alive(member, id, (!it.is_agent).then_some(&it.user)).await,
+    let renewed = match authorize_lease_access(member, credentials, id, Access::Write).await {
+        Ok(it) => leader::renew_lease(member, id, (!it.is_agent).then_some(&it.user)).await,
         Err(denial) => Err(denial),
     };
     if !renewed.as_ref().is_err_and(|why| why.code() == Code::PermissionDenied) {
         return renewed;
     }
     member.replica.linearize().await?;
-    may_use(member, credentials, id, Access::Write).await?;
-    leader::keep_alive(member, id, None).await
+    authorize_lease_access(member, credentials, id, Access::Write).await?;
+    leader::renew_lease(member, id, None).await
 }
 
 /// Returns the caller if it has `access` to all keys that this member knows for the lease.
-async fn may_use(
+async fn authorize_lease_access(
     member: &Member,
     credentials: &Credentials,
     id: LeaseId,
     access: Access,
 ) -> Result<Caller, Status> {
-    let caller = member.authenticated_caller(credentials).await?;
+    let caller = member.require_authenticated_caller(credentials).await?;
     if member.reader().is_auth_on() {
         member.reader().may_use(&caller, id, access)?;
     }
@@ -247,7 +265,7 @@ async fn may_use(
 }
 
 /// A random id for a lease: a positive number.
-pub(crate) fn random_id() -> i64 {
+pub(crate) fn random_lease_id() -> i64 {
     let (high, low) = uuid::Uuid::new_v4().as_u64_pair();
     // Some bits of a UUID are fixed, at different places in its halves.
     ((high ^ low.rotate_left(32)) >> 1).cast_signed().max(1)

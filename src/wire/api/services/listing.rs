@@ -13,20 +13,20 @@ use tonic::Status;
 
 use crate::api::member::Member;
 use crate::api::memory::budget::{LargeResponse, NextChunk};
-use crate::api::memory::chunks::{CHUNK_BYTES, ENCODE_BATCH_BYTES, take_chunk};
+use crate::api::memory::chunks::{ENCODE_BATCH_BYTES, MEMORY_LIMITED_CHUNK_BYTES, take_chunk};
 use crate::api::memory::unsent::UnsentBytes;
-use crate::api::services::long_read::read_chunk;
+use crate::api::services::long_read::spawn_chunk_read;
 use kat_core::store::Rejection;
 
 /// A function that appends about the given number of bytes of encoded rows to a buffer, and returns
 /// whether rows are left.
-type ReadRows<R> = fn(&mut R, &mut Vec<u8>, usize) -> Result<bool, Rejection>;
+type ReadRowsFn<R> = fn(&mut R, &mut Vec<u8>, usize) -> Result<bool, Rejection>;
 
 /// Rows that are read from the store while they are sent. A clone of `rows` reads the same bytes
 /// from the same position.
 pub(crate) struct RowStream<R> {
     pub(crate) rows: R,
-    pub(crate) read: ReadRows<R>,
+    pub(crate) read: ReadRowsFn<R>,
     /// The encoded size of all rows, and of the longest row, in bytes.
     pub(crate) bytes: usize,
     pub(crate) longest: usize,
@@ -45,26 +45,29 @@ struct RowBatch<R> {
 
 impl<R: Clone + Send + Sync + 'static> RowStream<R> {
     /// Converts the rows to a stream of encoded chunks, which are read from the store on demand.
-    pub(crate) fn chunks(self) -> impl Stream<Item = Result<Bytes, Status>> + Send {
+    pub(crate) fn into_chunks(self) -> impl Stream<Item = Result<Bytes, Status>> + Send {
         let first = RowBatch { sent: 0, rest: None, after: Some(self.rows.clone()) };
         stream::try_unfold((self, first), |(mut listing, piece)| async move {
-            Ok(listing.next(piece).await?.map(|(chunk, piece)| (chunk, (listing, piece))))
+            Ok(listing.next_chunk(piece).await?.map(|(chunk, piece)| (chunk, (listing, piece))))
         })
         .try_filter(|chunk| std::future::ready(!chunk.is_empty()))
     }
 
-    async fn next(&mut self, piece: RowBatch<R>) -> Result<Option<(Bytes, RowBatch<R>)>, Status> {
-        Ok(Some(match piece.rest.as_ref().map(LargeResponse::next) {
+    async fn next_chunk(
+        &mut self,
+        piece: RowBatch<R>,
+    ) -> Result<Option<(Bytes, RowBatch<R>)>, Status> {
+        Ok(Some(match piece.rest.as_ref().map(LargeResponse::next_chunk) {
             Some(NextChunk::Piece(chunk)) => {
                 let sent = piece.sent + chunk.len();
                 (chunk, RowBatch { sent, ..piece })
             }
             Some(NextChunk::Last(chunk)) => (chunk, RowBatch { rest: None, ..piece }),
-            Some(NextChunk::Reclaimed) => self.read(Some(piece.sent)).await?,
+            Some(NextChunk::Reclaimed) => self.read_batch(Some(piece.sent)).await?,
             None => {
                 let Some(rows) = piece.after else { return Ok(None) };
                 self.rows = rows;
-                self.read(None).await?
+                self.read_batch(None).await?
             }
         }))
     }
@@ -73,20 +76,21 @@ impl<R: Clone + Send + Sync + 'static> RowStream<R> {
     /// `again` is set to reread a batch whose memory was reclaimed, and is the number of its bytes
     /// already sent. A reread returns its next chunk at once, so that even the slowest client
     /// progresses; otherwise the chunk may be empty.
-    async fn read(&self, again: Option<usize>) -> Result<(Bytes, RowBatch<R>), Status> {
+    async fn read_batch(&self, again: Option<usize>) -> Result<(Bytes, RowBatch<R>), Status> {
         let sent = again.unwrap_or(0);
         let (mut rows, read, member) = (self.rows.clone(), self.read, Arc::clone(&self.member));
         let is_short = self.unsent.as_ref().is_some_and(|unsent| unsent.wants_small_chunks());
-        let target = if is_short { CHUNK_BYTES } else { ENCODE_BATCH_BYTES }.max(sent + 1);
-        let capacity = self.bytes.min(target + self.longest + CHUNK_BYTES);
+        let target =
+            if is_short { MEMORY_LIMITED_CHUNK_BYTES } else { ENCODE_BATCH_BYTES }.max(sent + 1);
+        let capacity = self.bytes.min(target + self.longest + MEMORY_LIMITED_CHUNK_BYTES);
         // The engine has a copy of the rows while they are read.
         let memory = 2 * capacity.max(self.longest);
         let share = async move {
             member.pool.as_ref()?;
             Some(member.budget.reserve_chunk(memory).await)
         };
-        read_chunk(share, move |share| {
-            let mut piece = Vec::with_capacity(capacity.min(target + CHUNK_BYTES));
+        spawn_chunk_read(share, move |share| {
+            let mut piece = Vec::with_capacity(capacity.min(target + MEMORY_LIMITED_CHUNK_BYTES));
             let after = read(&mut rows, &mut piece, target)?.then_some(rows);
             let Some(share) = share else {
                 return Ok((piece.into(), RowBatch { sent, rest: None, after }));
@@ -95,7 +99,7 @@ impl<R: Clone + Send + Sync + 'static> RowStream<R> {
             let mut piece = Bytes::from(piece.into_boxed_slice());
             let chunk = if again.is_some() { take_chunk(&mut piece) } else { Bytes::new() };
             let (sent, rest) =
-                (sent + chunk.len(), (!piece.is_empty()).then(|| share.send_chunk(piece)));
+                (sent + chunk.len(), (!piece.is_empty()).then(|| share.into_chunk_response(piece)));
             Ok((chunk, RowBatch { sent, rest, after }))
         })
         .await

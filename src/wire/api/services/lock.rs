@@ -6,14 +6,14 @@ use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
 use crate::api::client::Credentials;
-use crate::api::load::subject::CallSubject;
+use crate::api::load::subject::CallLoadLabel;
 use crate::api::load::tally::SharedTally;
 use crate::api::member::Member;
-use crate::api::memory::budget::Encoding;
+use crate::api::memory::budget::ResponseEncoding;
 use crate::api::services::contender::Contender;
 use crate::api::services::kv::KvService;
 use crate::api::services::kv_call::KvCall;
-use crate::api::services::queue::{LockQueue, client_error};
+use crate::api::services::queue::{LockQueue, to_etcd_lock_error};
 use kat_proto::etcdserverpb::DeleteRangeRequest;
 use kat_proto::v3lockpb as pb;
 use kat_proto::v3lockpb::lock_server::Lock;
@@ -38,8 +38,8 @@ impl LockService {
     ) -> Result<pb::LockResponse, Status> {
         let member = Arc::clone(&self.member);
         let queue = LockQueue::new(member, Arc::clone(&self.keys), credentials, name);
-        let lease = queue.lease(lease).await?;
-        let won = Contender::contend(queue, lease, None).await?;
+        let lease = queue.ensure_lease(lease).await?;
+        let won = Contender::acquire(queue, lease, None).await?;
         let won = won.ok_or_else(|| Status::unknown("mutex: session is expired"))?;
         Ok(pb::LockResponse { header: won.confirmed, key: won.kv.key })
     }
@@ -51,22 +51,24 @@ impl Lock for LockService {
         &self,
         request: Request<pb::LockRequest>,
     ) -> Result<Response<pb::LockResponse>, Status> {
-        SharedTally::describe(&request, |lock| CallSubject::queue("Lock", &lock.name));
-        let credentials = Credentials::of(&request);
+        SharedTally::label_request(&request, |lock| {
+            CallLoadLabel::for_lock_queue("Lock", &lock.name)
+        });
+        let credentials = Credentials::from_request(&request);
         let pb::LockRequest { name, lease } = request.into_inner();
         let taken = self.acquire(credentials, &name, lease).await;
-        taken.map(Response::new).map_err(client_error)
+        taken.map(Response::new).map_err(to_etcd_lock_error)
     }
 
     async fn unlock(
         &self,
         request: Request<pb::UnlockRequest>,
     ) -> Result<Response<pb::UnlockResponse>, Status> {
-        let credentials = Credentials::of(&request);
+        let credentials = Credentials::from_request(&request);
         let key = request.into_inner().key;
         let deletion = DeleteRangeRequest { key, ..Default::default() };
-        let call = &mut KvCall::new(&credentials, Encoding::Whole);
-        let deleted = self.keys.delete_range(call, deletion).await.map_err(client_error)?;
+        let call = &mut KvCall::new(&credentials, ResponseEncoding::Whole);
+        let deleted = self.keys.delete_range(call, deletion).await.map_err(to_etcd_lock_error)?;
         Ok(Response::new(pb::UnlockResponse { header: deleted.header }))
     }
 }

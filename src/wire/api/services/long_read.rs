@@ -29,7 +29,8 @@ use kat_core::tasks::spawn_blocking;
 const TIME_SLICE: Duration = Duration::from_millis(10);
 
 /// Limits the long reads that hold a time slice to half of the cores, in the whole process.
-static TIME_SLICE_LANE: LazyLock<Arc<Lane>> = LazyLock::new(|| Arc::new(Lane::new(cores() / 2, 0)));
+static TIME_SLICE_LANE: LazyLock<Arc<Lane>> =
+    LazyLock::new(|| Arc::new(Lane::new(cpu_core_count() / 2, 0)));
 
 /// Limits the threads for long reads. Further reads wait without a thread, so that other
 /// work finds threads.
@@ -40,15 +41,15 @@ static READ_THREAD_LANE: LazyLock<Lane> = LazyLock::new(|| {
 
 /// Limits the reads that run without a time slice, in their first 10 ms or for one chunk: two for
 /// each core, because one may wait for the disk.
-static UNPACED_READ_LANE: LazyLock<Lane> = LazyLock::new(|| Lane::new(2 * cores(), 2));
+static UNPACED_READ_LANE: LazyLock<Lane> = LazyLock::new(|| Lane::new(2 * cpu_core_count(), 2));
 
-fn cores() -> u32 {
+fn cpu_core_count() -> u32 {
     std::thread::available_parallelism().map_or(1, |cores| cores.get().try_into().unwrap_or(1))
 }
 
 /// Runs a read on another thread, and returns its result together with `share`. That memory
 /// reservation is held until the read ends, even if the caller is cancelled.
-pub(crate) async fn long_read<T: Send + 'static>(
+pub(crate) async fn run_long_read<T: Send + 'static>(
     reader: &Reader,
     share: Option<BudgetShare>,
     work: impl FnOnce(&Reader) -> T + Send + 'static,
@@ -58,7 +59,7 @@ pub(crate) async fn long_read<T: Send + 'static>(
     let pace = ReadPacer::new(&caller, Arc::clone(&TIME_SLICE_LANE));
     let start = UNPACED_READ_LANE.enter(flow, 1).await;
     pace.now.lock().start = Some(start);
-    let reader = reader.paced(Arc::new(move || pace.may_continue()));
+    let reader = reader.paced(Arc::new(move || pace.await_time_slice()));
     run_blocking(move || {
         let _thread = thread;
         (work(&reader), share)
@@ -69,7 +70,7 @@ pub(crate) async fn long_read<T: Send + 'static>(
 /// Reads one chunk of a response on another thread, once the reservation `memory` resolves. The
 /// wait runs in a separate task: a response body is not polled while its client does not read, and
 /// would keep its place in the queue.
-pub(crate) async fn read_chunk<M: Send + 'static, T: Send + 'static>(
+pub(crate) async fn spawn_chunk_read<M: Send + 'static, T: Send + 'static>(
     memory: impl Future<Output = M> + Send + 'static,
     work: impl FnOnce(M) -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {
@@ -101,11 +102,11 @@ struct ReadPacer {
     is_cancelled: Arc<AtomicBool>,
     turns: Arc<Lane>,
     flow: Flow,
-    now: Mutex<CurrentTurn>,
+    now: Mutex<CurrentTimeSlice>,
 }
 
 #[derive(Default)]
-struct CurrentTurn {
+struct CurrentTimeSlice {
     /// When the current turn began, or the read itself.
     since: Option<Instant>,
     /// The read's slot in `UNPACED_READ_LANE`, held until the read needs its first turn.
@@ -125,7 +126,7 @@ impl ReadPacer {
 
     /// Waits for a new time slice if the current one has ended. Returns false if the read was
     /// cancelled.
-    fn may_continue(&self) -> bool {
+    fn await_time_slice(&self) -> bool {
         let mut now = self.now.lock();
         let since = *now.since.get_or_insert_with(Instant::now);
         if since.elapsed() >= TIME_SLICE && !self.is_cancelled.load(Ordering::Relaxed) {
@@ -158,21 +159,21 @@ mod tests {
         let running = Lane::new(1, 0);
         let start = || running.enter(Flow::default(), 1).now_or_never();
         long.now.lock().start = start();
-        assert!(long.may_continue());
+        assert!(long.await_time_slice());
         assert!(is_free(), "it has only begun");
         assert!(start().is_none());
         run(&long);
-        assert!(long.may_continue());
+        assert!(long.await_time_slice());
         assert!(start().is_some(), "the next read may begin");
         assert!(!is_free());
-        assert!(short.may_continue(), "it does not wait for the long one");
+        assert!(short.await_time_slice(), "it does not wait for the long one");
         std::thread::scope(|threads| {
             run(&other);
-            let waiting = threads.spawn(move || assert!(other.may_continue()));
+            let waiting = threads.spawn(move || assert!(other.await_time_slice()));
             // The second read has its turn when that of the first is over.
             while !waiting.is_finished() {
                 run(&long);
-                assert!(long.may_continue());
+                assert!(long.await_time_slice());
             }
         });
         drop(long);
@@ -185,9 +186,9 @@ mod tests {
         let turns = Arc::new(Lane::new(1, 0));
         let _taken = block_on(turns.enter(Flow::default(), 1));
         let pace = ReadPacer::new(&caller, turns);
-        assert!(pace.may_continue());
+        assert!(pace.await_time_slice());
         drop(caller);
         run(&pace);
-        assert!(!pace.may_continue(), "it does not wait for a turn");
+        assert!(!pace.await_time_slice(), "it does not wait for a turn");
     }
 }

@@ -12,10 +12,10 @@ use tonic::{Request, Response, Status};
 use crate::api::client::Credentials;
 use crate::api::member::{Member, expect_reply};
 use crate::api::metrics::calls::MethodMetrics;
-use crate::api::services::long_read::long_read;
-use crate::api::services::snapshot::Snapshots;
+use crate::api::services::long_read::run_long_read;
+use crate::api::services::snapshot::SnapshotSender;
 use crate::api::status;
-use crate::net::blocking::run_to_end;
+use crate::net::blocking::run_uncancellable;
 use crate::net::version::ETCD_VERSION;
 use crate::net::version::Version;
 use kat_core::refusals;
@@ -29,13 +29,13 @@ use kat_proto::ids::MemberId;
 use kat_proto::kat::log::Downgrade;
 
 /// How often to check whether the leadership has been transferred.
-const CHECK_EVERY: Duration = Duration::from_millis(100);
+const LEADER_TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The service `Maintenance`.
 pub(crate) struct MaintenanceService {
     member: Arc<Member>,
     snapshot: Arc<MethodMetrics>,
-    snapshots: Snapshots,
+    snapshots: SnapshotSender,
     /// One permit for the running defragmentation, and one for the next. Both continue if their
     /// clients disconnect. Further calls wait, and end with their clients: the next run does their
     /// work too.
@@ -48,7 +48,7 @@ impl MaintenanceService {
     pub(crate) fn new(member: Arc<Member>) -> MaintenanceService {
         let snapshot = member.metrics.calls.get("/etcdserverpb.Maintenance/Snapshot");
         let [defragmentation, next_defragmentation] = [1, 1].map(Semaphore::new).map(Arc::new);
-        let snapshots = Snapshots::new();
+        let snapshots = SnapshotSender::new();
         MaintenanceService { member, snapshot, snapshots, defragmentation, next_defragmentation }
     }
 
@@ -59,7 +59,7 @@ impl MaintenanceService {
 
     /// Checks that the cluster may be downgraded to `version`, and returns that version in
     /// normalized form.
-    async fn may_downgrade(&self, version: &str) -> Result<String, Status> {
+    async fn validate_downgrade_target(&self, version: &str) -> Result<String, Status> {
         let wanted = Version::parse(version).ok_or(status::WRONG_DOWNGRADE_FORMAT)?;
         self.member.replica.linearize().await?;
         let reader = self.member.reader();
@@ -81,17 +81,20 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<pb::AlarmRequest>,
     ) -> Result<Response<pb::AlarmResponse>, Status> {
-        let credentials = Credentials::of(&request);
+        let credentials = Credentials::from_request(&request);
         let request = request.into_inner();
         if request.action == AlarmAction::Get as i32 {
-            self.member.authenticated_caller(&credentials).await?;
+            self.member.require_authenticated_caller(&credentials).await?;
         } else {
-            self.member.may_administer_now(&credentials).await?;
+            self.member.check_admin_linearized(&credentials).await?;
         }
         let member = Arc::clone(&self.member);
         let steps = async move { propose_alarm(&member, &credentials, request).await };
-        let mut reply =
-            if is_for_all_members(&request) { run_to_end(steps).await? } else { steps.await? };
+        let mut reply = if disarms_all_members(&request) {
+            run_uncancellable(steps).await?
+        } else {
+            steps.await?
+        };
         self.member.fill_header(&mut reply.header);
         Ok(Response::new(reply))
     }
@@ -100,19 +103,19 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<pb::StatusRequest>,
     ) -> Result<Response<pb::StatusResponse>, Status> {
-        self.member.authenticated_caller(&Credentials::of(&request)).await?;
+        self.member.require_authenticated_caller(&Credentials::from_request(&request)).await?;
         let reader = self.member.reader();
         let standing = self.member.replica.status();
         let sizes = reader.sizes();
         Ok(Response::new(pb::StatusResponse {
-            header: self.member.header_now(),
+            header: self.member.current_response_header(),
             version: ETCD_VERSION.to_owned(),
             db_size: sizes.total,
             leader: standing.leader.map_or(0, |leader| leader.0),
             raft_index: standing.commit.0,
             raft_term: standing.term.0,
             raft_applied_index: standing.applied.0,
-            errors: errors(standing.leader, &reader.alarms()),
+            errors: status_errors(standing.leader, &reader.alarms()),
             db_size_in_use: sizes.in_use,
             is_learner: self.member.is_learner(),
             storage_version: self.storage_version(),
@@ -125,7 +128,7 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<pb::DefragmentRequest>,
     ) -> Result<Response<pb::DefragmentResponse>, Status> {
-        self.member.may_administer(&Credentials::of(&request)).await?;
+        self.member.check_admin(&Credentials::from_request(&request)).await?;
         let closed = |_closed| Status::from(refusals::STOPPED);
         let next = Arc::clone(&self.next_defragmentation).acquire_owned().await.map_err(closed)?;
         let (member, running) = (Arc::clone(&self.member), Arc::clone(&self.defragmentation));
@@ -134,7 +137,7 @@ impl Maintenance for MaintenanceService {
             drop(next);
             defragment(&member).await
         };
-        run_to_end(Meter::current().scope(steps)).await?;
+        run_uncancellable(Meter::current().scope(steps)).await?;
         Ok(Response::new(pb::DefragmentResponse { header: None }))
     }
 
@@ -142,26 +145,26 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<pb::HashRequest>,
     ) -> Result<Response<pb::HashResponse>, Status> {
-        self.member.may_administer(&Credentials::of(&request)).await?;
+        self.member.check_admin(&Credentials::from_request(&request)).await?;
         let timer = self.member.metrics.hashes.start_timer();
-        let (hash, _) = long_read(self.member.reader(), None, Reader::hash).await?;
+        let (hash, _) = run_long_read(self.member.reader(), None, Reader::hash).await?;
         timer.observe_duration();
-        Ok(Response::new(pb::HashResponse { header: self.member.header_now(), hash }))
+        Ok(Response::new(pb::HashResponse { header: self.member.current_response_header(), hash }))
     }
 
     async fn hash_kv(
         &self,
         request: Request<pb::HashKvRequest>,
     ) -> Result<Response<pb::HashKvResponse>, Status> {
-        self.member.may_administer(&Credentials::of(&request)).await?;
+        self.member.check_admin(&Credentials::from_request(&request)).await?;
         let timer = self.member.metrics.revision_hashes.start_timer();
         let revision = request.into_inner().revision;
         let hash = move |reader: &Reader| reader.hash_kv(revision);
-        let (hashed, _) = long_read(self.member.reader(), None, hash).await?;
+        let (hashed, _) = run_long_read(self.member.reader(), None, hash).await?;
         let hashed = hashed?;
         timer.observe_duration();
         Ok(Response::new(pb::HashKvResponse {
-            header: self.member.header_now(),
+            header: self.member.current_response_header(),
             hash: hashed.hash,
             compact_revision: hashed.compact_revision,
             hash_revision: hashed.revision,
@@ -174,13 +177,13 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<pb::SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
-        let credentials = Credentials::of(&request);
-        self.member.may_administer(&credentials).await?;
+        let credentials = Credentials::from_request(&request);
+        self.member.check_admin(&credentials).await?;
         let member = Arc::clone(&self.member);
         let timer = || self.member.metrics.snapshots.start_timer();
-        let pieces = self.snapshots.begin(member, self.storage_version(), timer).await?;
+        let pieces = self.snapshots.start_snapshot(member, self.storage_version(), timer).await?;
         // The caller may have lost its role while it waited for a snapshot slot.
-        self.member.may_administer(&credentials).await?;
+        self.member.check_admin(&credentials).await?;
         let call = Arc::clone(&self.snapshot);
         Ok(Response::new(pieces.inspect_ok(move |_| call.sent.inc()).boxed()))
     }
@@ -191,7 +194,7 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<pb::MoveLeaderRequest>,
     ) -> Result<Response<pb::MoveLeaderResponse>, Status> {
-        self.member.may_administer(&Credentials::of(&request)).await?;
+        self.member.check_admin(&Credentials::from_request(&request)).await?;
         let target = MemberId(request.into_inner().target_id);
         let replica = &self.member.replica;
         if !replica.status().is_leader {
@@ -204,7 +207,7 @@ impl Maintenance for MaintenanceService {
             replica.transfer_leader(target);
         }
         while replica.status().leader != Some(target) {
-            tokio::time::sleep(CHECK_EVERY).await;
+            tokio::time::sleep(LEADER_TRANSFER_POLL_INTERVAL).await;
         }
         Ok(Response::new(pb::MoveLeaderResponse { header: None }))
     }
@@ -213,8 +216,8 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<pb::DowngradeRequest>,
     ) -> Result<Response<pb::DowngradeResponse>, Status> {
-        let credentials = Credentials::of(&request);
-        self.member.may_administer(&credentials).await?;
+        let credentials = Credentials::from_request(&request);
+        self.member.check_admin(&credentials).await?;
         if self.member.reader().is_compatible() {
             let text =
                 "kat: a downgrade is not supported until the migration from etcd is finished";
@@ -223,10 +226,10 @@ impl Maintenance for MaintenanceService {
         let pb::DowngradeRequest { action, version } = request.into_inner();
         let target = match DowngradeAction::try_from(action) {
             Ok(DowngradeAction::Validate) => {
-                self.may_downgrade(&version).await?;
+                self.validate_downgrade_target(&version).await?;
                 None
             }
-            Ok(DowngradeAction::Enable) => Some(self.may_downgrade(&version).await?),
+            Ok(DowngradeAction::Enable) => Some(self.validate_downgrade_target(&version).await?),
             Ok(DowngradeAction::Cancel) => {
                 self.member.replica.linearize().await?;
                 Some(String::new())
@@ -235,13 +238,16 @@ impl Maintenance for MaintenanceService {
         };
         if let Some(target) = target {
             // This member has caught up since the first check.
-            self.member.may_administer(&credentials).await?;
-            self.member.propose(store::Request::Downgrade(Downgrade { target })).await?;
+            self.member.check_admin(&credentials).await?;
+            self.member.propose_as_server(store::Request::Downgrade(Downgrade { target })).await?;
         }
         let version = self.member.reader().cluster_version();
         let version = version.and_then(|version| Version::parse(&version));
         let version = version.map_or_else(String::new, Version::short);
-        Ok(Response::new(pb::DowngradeResponse { header: self.member.header_now(), version }))
+        Ok(Response::new(pb::DowngradeResponse {
+            header: self.member.current_response_header(),
+            version,
+        }))
     }
 }
 
@@ -252,11 +258,12 @@ async fn propose_alarm(
     request: pb::AlarmRequest,
 ) -> Result<pb::AlarmResponse, Status> {
     let propose = |request| async move {
-        let reply = member.propose_as(credentials, store::Request::Alarm(request)).await?;
+        let reply =
+            member.propose_with_credentials(credentials, store::Request::Alarm(request)).await?;
         Ok::<_, Status>(expect_reply!(reply, Alarm))
     };
     let mut reply = propose(request).await?;
-    if is_for_all_members(&request) {
+    if disarms_all_members(&request) {
         for pb::AlarmMember { member_id, alarm } in member.reader().alarms() {
             if alarm == request.alarm {
                 let cleared = propose(pb::AlarmRequest { member_id, ..request }).await?;
@@ -269,13 +276,13 @@ async fn propose_alarm(
 
 /// Whether a request disarms an alarm on all members, by naming member 0. In the raft log, as in
 /// etcd, that ID matches only itself.
-fn is_for_all_members(request: &pb::AlarmRequest) -> bool {
+fn disarms_all_members(request: &pb::AlarmRequest) -> bool {
     request.action == AlarmAction::Deactivate as i32 && request.member_id == 0
 }
 
 /// Frees the space of compacted rows, and lowers the size that counts towards the quota.
 async fn defragment(member: &Member) -> Result<(), Status> {
-    let _running = member.metrics.defragments.begin();
+    let _running = member.metrics.defragments.start_tracking();
     // `compact --physical` has waited only for the member that received it. A snapshot or a
     // scrub can hold a compaction up for long, so the wait is bounded.
     let purged = member.replica.purged(member.reader().compact_revision());
@@ -309,7 +316,7 @@ fn downgrade_info(target: Option<String>) -> pb::DowngradeInfo {
 }
 
 /// The errors in the response of `Status`: a missing leader, and alarms.
-fn errors(leader: Option<MemberId>, alarms: &[pb::AlarmMember]) -> Vec<String> {
+fn status_errors(leader: Option<MemberId>, alarms: &[pb::AlarmMember]) -> Vec<String> {
     let lost = leader.is_none().then(|| status::NO_LEADER.text().to_owned());
     lost.into_iter().chain(alarms.iter().map(alarm_text)).collect()
 }
@@ -331,9 +338,9 @@ mod tests {
     #[test]
     fn a_missing_leader_comes_before_the_alarms() {
         let alarms = [pb::AlarmMember { member_id: 7, alarm: pb::AlarmType::Nospace as i32 }];
-        let texts = errors(None, &alarms);
+        let texts = status_errors(None, &alarms);
         assert_eq!(texts, ["etcdserver: no leader", "memberID:7 alarm:NOSPACE"]);
-        assert!(errors(Some(MemberId(7)), &[]).is_empty());
+        assert!(status_errors(Some(MemberId(7)), &[]).is_empty());
     }
 
     #[test]

@@ -19,7 +19,7 @@ impl Migration for MigrationService {
         request: Request<FinishRequest>,
     ) -> Result<Response<FinishResponse>, Status> {
         let MigrationService(member) = self;
-        member.may_administer(&Credentials::of(&request)).await?;
+        member.check_admin(&Credentials::from_request(&request)).await?;
         let cluster_id = member.replica.identity().cluster.0;
         let was_finished = !member.reader().is_compatible();
         if !was_finished && request.get_ref().cluster_id == cluster_id {

@@ -25,13 +25,13 @@ const CONCURRENT_HASHES_MAX: usize = 4;
 
 /// The maximum number of waiting callers for one user on one connection; further ones are refused
 /// with "too many requests".
-const WAITING_MAX: usize = 4096;
+const WAITERS_PER_CONNECTION_MAX: usize = 4096;
 
 /// A fair queue that limits concurrent password hashing; cheap to clone.
 #[derive(Clone)]
-pub(crate) struct PasswordQueue(Arc<Mutex<Queue>>);
+pub(crate) struct PasswordQueue(Arc<Mutex<HashQueueState>>);
 
-struct Queue {
+struct HashQueueState {
     /// The number of free hashing permits (turns).
     free: usize,
     users: BTreeMap<String, UserQueue>,
@@ -55,24 +55,24 @@ impl PasswordQueue {
     /// `CONCURRENT_HASHES_MAX`.
     pub(crate) fn new() -> PasswordQueue {
         let processors = available_parallelism().map_or(1, usize::from);
-        PasswordQueue::of((processors / 2).clamp(1, CONCURRENT_HASHES_MAX))
+        PasswordQueue::with_permits((processors / 2).clamp(1, CONCURRENT_HASHES_MAX))
     }
 
-    fn of(free: usize) -> PasswordQueue {
-        let queue = Queue { free, users: BTreeMap::new(), last: String::new() };
+    fn with_permits(free: usize) -> PasswordQueue {
+        let queue = HashQueueState { free, users: BTreeMap::new(), last: String::new() };
         PasswordQueue(Arc::new(Mutex::new(queue)))
     }
 
     /// Waits for a permit, and runs `work` on a new thread, because long reads may occupy the whole
     /// blocking pool. Work that has begun keeps its permit until it is done, even if its caller is
     /// cancelled.
-    pub(crate) async fn work<T: Send + 'static>(
+    pub(crate) async fn run_with_permit<T: Send + 'static>(
         &self,
         user: &str,
         connection: ConnectionNumber,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {
-        let turn = self.take(user, connection).await?;
+        let turn = self.acquire_permit(user, connection).await?;
         let (sender, done) = oneshot::channel();
         let meter = kat_core::replica::Meter::of_call();
         let work = meter.wrap(work);
@@ -89,14 +89,18 @@ impl PasswordQueue {
         done.await.map_err(|why| failed(&why))
     }
 
-    async fn take(&self, user: &str, connection: ConnectionNumber) -> Result<HashPermit, Status> {
+    async fn acquire_permit(
+        &self,
+        user: &str,
+        connection: ConnectionNumber,
+    ) -> Result<HashPermit, Status> {
         let turn = {
             let mut queue = self.0.lock();
             if queue.free > 0 {
                 queue.free -= 1;
                 return Ok(HashPermit(Some(self.clone())));
             }
-            queue.wait(user, connection)?
+            queue.enqueue_waiter(user, connection)?
         };
         turn.await.map_err(|_closed| status::STOPPED.into())
     }
@@ -106,7 +110,7 @@ impl Drop for HashPermit {
     fn drop(&mut self) {
         let Some(turns) = self.0.take() else { return };
         let mut queue = turns.0.lock();
-        while let Some(next) = queue.next() {
+        while let Some(next) = queue.pop_next_waiter() {
             match next.send(HashPermit(Some(turns.clone()))) {
                 Ok(()) => return,
                 // That caller does not wait any more.
@@ -117,18 +121,18 @@ impl Drop for HashPermit {
     }
 }
 
-impl Queue {
-    fn wait(
+impl HashQueueState {
+    fn enqueue_waiter(
         &mut self,
         user: &str,
         connection: ConnectionNumber,
     ) -> Result<oneshot::Receiver<HashPermit>, Status> {
         let user_queue = self.users.entry(user.to_owned()).or_default();
         let waiting = user_queue.connections.entry(connection).or_default();
-        if waiting.len() >= WAITING_MAX {
+        if waiting.len() >= WAITERS_PER_CONNECTION_MAX {
             waiting.retain(|caller| !caller.is_closed());
         }
-        if waiting.len() >= WAITING_MAX {
+        if waiting.len() >= WAITERS_PER_CONNECTION_MAX {
             return Err(status::TOO_MANY_REQUESTS.into());
         }
         let (caller, turn) = oneshot::channel();
@@ -136,10 +140,10 @@ impl Queue {
         Ok(turn)
     }
 
-    fn next(&mut self) -> Option<oneshot::Sender<HashPermit>> {
-        let user = next_key(&self.users, &self.last)?;
+    fn pop_next_waiter(&mut self) -> Option<oneshot::Sender<HashPermit>> {
+        let user = next_key_wrapping(&self.users, &self.last)?;
         let user_queue = self.users.get_mut(&user)?;
-        let connection = next_key(&user_queue.connections, &user_queue.last)?;
+        let connection = next_key_wrapping(&user_queue.connections, &user_queue.last)?;
         let waiting = user_queue.connections.get_mut(&connection)?;
         let next = waiting.pop_front();
         if waiting.is_empty() {
@@ -155,7 +159,7 @@ impl Queue {
 }
 
 /// Returns the key after `last` in a map, wrapping around to the first key.
-fn next_key<K: Ord + Clone, V>(map: &BTreeMap<K, V>, last: &K) -> Option<K> {
+fn next_key_wrapping<K: Ord + Clone, V>(map: &BTreeMap<K, V>, last: &K) -> Option<K> {
     let behind = map.range((Excluded(last), Unbounded)).next();
     behind.or_else(|| map.first_key_value()).map(|(key, _)| key.clone())
 }
@@ -173,7 +177,7 @@ mod tests {
     /// Callers that wait in this order, by user and connection.
     fn callers<'a>(turns: &'a PasswordQueue, callers: &[(&'a str, u64)]) -> Vec<Taking<'a>> {
         let take = |&(user, connection): &(&'a str, u64)| -> Taking<'a> {
-            let mut taking = Box::pin(turns.take(user, ConnectionNumber(connection)));
+            let mut taking = Box::pin(turns.acquire_permit(user, ConnectionNumber(connection)));
             assert!(poll(&mut taking).is_none(), "the turn is still taken");
             taking
         };
@@ -210,8 +214,8 @@ mod tests {
 
     #[tokio::test]
     async fn turns_rotate_over_users_and_their_connections() {
-        let turns = PasswordQueue::of(1);
-        let first = turns.take("mallory", ConnectionNumber(1)).await.unwrap();
+        let turns = PasswordQueue::with_permits(1);
+        let first = turns.acquire_permit("mallory", ConnectionNumber(1)).await.unwrap();
         let waiting = callers(
             &turns,
             &[("bob", 1), ("bob", 1), ("bob", 1), ("bob", 2), ("alice", 3), ("bob", 2)],
@@ -223,8 +227,8 @@ mod tests {
 
     #[tokio::test]
     async fn callers_that_no_longer_wait_are_skipped() {
-        let turns = PasswordQueue::of(1);
-        let first = turns.take("a", ConnectionNumber(1)).await.unwrap();
+        let turns = PasswordQueue::with_permits(1);
+        let first = turns.acquire_permit("a", ConnectionNumber(1)).await.unwrap();
         let mut waiting: Vec<_> = callers(&turns, &[("a", 1); 5]).into_iter().map(Some).collect();
         waiting[0] = None;
         waiting[3] = None;
@@ -234,7 +238,7 @@ mod tests {
 
     #[tokio::test]
     async fn work_keeps_its_turn_when_its_caller_has_gone() {
-        let turns = PasswordQueue::of(1);
+        let turns = PasswordQueue::with_permits(1);
         let (begun, has_begun) = oneshot::channel();
         let (end, ended) = oneshot::channel::<()>();
         let work = move || {
@@ -243,7 +247,7 @@ mod tests {
         };
         let caller = turns.clone();
         let caller = tokio::spawn(async move {
-            caller.work("a", ConnectionNumber(1), work).await.unwrap();
+            caller.run_with_permit("a", ConnectionNumber(1), work).await.unwrap();
         });
         has_begun.await.unwrap();
         caller.abort();

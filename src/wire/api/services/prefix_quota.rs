@@ -3,7 +3,7 @@
 use tonic::Status;
 
 use crate::api::member::Member;
-use crate::api::services::long_read::long_read;
+use crate::api::services::long_read::run_long_read;
 use kat_core::store::{Caller, Reader, Request};
 
 impl Member {
@@ -25,7 +25,7 @@ impl Member {
             Request::Txn(txn) => {
                 let txn = txn.clone();
                 let check = move |reader: &Reader| reader.txn_exceeds_prefix_quota(&txn);
-                long_read(self.reader(), None, check).await?.0
+                run_long_read(self.reader(), None, check).await?.0
             }
             _ => self.reader().may_exceed_prefix_quota(request),
         };

@@ -17,9 +17,9 @@ pub(crate) struct QueryService(pub(crate) Arc<Member>);
 impl Query for QueryService {
     async fn ask(&self, request: Request<QueryRequest>) -> Result<Response<QueryResponse>, Status> {
         let QueryService(member) = self;
-        member.may_administer(&Credentials::of(&request)).await?;
+        member.check_admin(&Credentials::from_request(&request)).await?;
         if matches!(request.get_ref().name.as_str(), "ping" | "top") {
-            SharedTally::of(&request).leave_out();
+            SharedTally::from_request(&request).exclude_from_load();
         }
         let QueryRequest { name, arguments } = request.into_inner();
         let answer = member.peers.queries().answer(&name, &arguments).await?;

@@ -12,7 +12,7 @@ use tonic::{Code, Status};
 
 use crate::api::client::Credentials;
 use crate::api::member::{Member, expect_reply};
-use crate::api::memory::budget::Encoding;
+use crate::api::memory::budget::ResponseEncoding;
 use crate::api::services::kv::KvService;
 use crate::api::services::kv_call::KvCall;
 use crate::api::status;
@@ -28,7 +28,7 @@ use kat_proto::ids::LeaseId;
 use kat_proto::mvccpb::{Event, KeyValue};
 
 /// The TTL, in seconds, of the lease that is granted to a client that passes no lease.
-const LEASE_TTL: i64 = 60;
+const DEFAULT_LEASE_TTL_SECONDS: i64 = 60;
 
 /// The queue of keys under the prefix of one lock or election, accessed with one caller's
 /// credentials.
@@ -43,7 +43,7 @@ pub(crate) struct LockQueue {
 /// The position of a caller's key in a lock or election queue, at one revision. The keys are read
 /// without their values.
 #[derive(Clone, Default)]
-pub(super) struct Position {
+pub(super) struct QueuePosition {
     /// The caller's own key, if it exists.
     pub(super) own: Option<KeyValue>,
     /// A key that was created before the caller's key, if there is one.
@@ -51,20 +51,21 @@ pub(super) struct Position {
     pub(super) header: Option<pb::ResponseHeader>,
 }
 
-impl Position {
-    /// Builds the position from the response of a txn that ran the reads of [`LockQueue::locate`].
-    fn of(txn: pb::TxnResponse) -> Position {
+impl QueuePosition {
+    /// Builds the position from the response of a txn that ran the reads of
+    /// [`LockQueue::position_read_ops`].
+    fn from_txn_response(txn: pb::TxnResponse) -> QueuePosition {
         let mut found = txn.responses.into_iter().filter_map(|op| match op.response {
             Some(Reply::ResponseRange(range)) => Some(range.kvs.into_iter().next()),
             _ => None,
         });
-        let own = Position { own: found.next().flatten(), ahead: None, header: txn.header };
-        let ahead = found.next().flatten().filter(|kv| kv.create_revision < own.created());
-        Position { ahead, ..own }
+        let own = QueuePosition { own: found.next().flatten(), ahead: None, header: txn.header };
+        let ahead = found.next().flatten().filter(|kv| kv.create_revision < own.create_revision());
+        QueuePosition { ahead, ..own }
     }
 
     /// The creation revision of the key; 0 if it does not exist.
-    pub(super) fn created(&self) -> i64 {
+    pub(super) fn create_revision(&self) -> i64 {
         self.own.as_ref().map_or(0, |kv| kv.create_revision)
     }
 }
@@ -82,14 +83,17 @@ impl LockQueue {
     }
 
     /// Returns the lease ID `id`, or grants a new lease if `id` is 0.
-    pub(crate) async fn lease(&self, id: i64) -> Result<i64, Status> {
+    pub(crate) async fn ensure_lease(&self, id: i64) -> Result<i64, Status> {
         if id != 0 {
             return Ok(id);
         }
-        let id = super::lease::random_id();
-        let request = store::Request::LeaseGrant(pb::LeaseGrantRequest { ttl: LEASE_TTL, id });
-        self.member.authenticated_caller(&self.credentials).await?;
-        let reply = self.member.propose_as(&self.credentials, request).await?;
+        let id = super::lease::random_lease_id();
+        let request = store::Request::LeaseGrant(pb::LeaseGrantRequest {
+            ttl: DEFAULT_LEASE_TTL_SECONDS,
+            id,
+        });
+        self.member.require_authenticated_caller(&self.credentials).await?;
+        let reply = self.member.propose_with_credentials(&self.credentials, request).await?;
         Ok(expect_reply!(reply, LeaseGrant).id)
     }
 
@@ -99,7 +103,7 @@ impl LockQueue {
     }
 
     /// Returns the queue key for a lease: the prefix, followed by the lease ID in hex.
-    pub(super) fn key_of(&self, lease: i64) -> Bytes {
+    pub(super) fn key_for_lease(&self, lease: i64) -> Bytes {
         let sign = if lease < 0 { "-" } else { "" };
         let own = format!("{sign}{:x}", lease.unsigned_abs());
         [&self.prefix[..], own.as_bytes()].concat().into()
@@ -107,47 +111,55 @@ impl LockQueue {
 
     /// Runs `put` if the key's creation revision is `created`, where 0 means that the key does not
     /// exist. Returns whether the key was written, and its position in the queue.
-    pub(super) async fn write(
+    pub(super) async fn put_and_locate(
         self,
         put: pb::PutRequest,
         created: i64,
-    ) -> Result<(bool, Position), Status> {
-        let compare = vec![is_created_at(&put.key, created)];
-        let failure = self.locate(&put.key, SortOrder::Ascend, 0);
-        let success = [&[op(Op::RequestPut(put))], &failure[..]].concat();
+    ) -> Result<(bool, QueuePosition), Status> {
+        let compare = vec![create_revision_compare(&put.key, created)];
+        let failure = self.position_read_ops(&put.key, SortOrder::Ascend, 0);
+        let success = [&[txn_op(Op::RequestPut(put))], &failure[..]].concat();
         let request = pb::TxnRequest { compare, success, failure };
-        let response = self.keys.txn(&mut self.call(), request).await?;
-        Ok((response.succeeded, Position::of(response)))
+        let response = self.keys.txn(&mut self.new_kv_call(), request).await?;
+        Ok((response.succeeded, QueuePosition::from_txn_response(response)))
     }
 
     /// Reads the position of a key.
-    pub(super) async fn position(&self, key: &Bytes) -> Result<Position, Status> {
-        self.txn(Vec::new(), self.locate(key, SortOrder::Ascend, 0)).await.map(Position::of)
+    pub(super) async fn read_position(&self, key: &Bytes) -> Result<QueuePosition, Status> {
+        self.run_txn(Vec::new(), self.position_read_ops(key, SortOrder::Ascend, 0))
+            .await
+            .map(QueuePosition::from_txn_response)
     }
 
     /// Reads the queue's oldest key, whose client holds the lock or is the election's leader.
-    pub(crate) async fn first(&self) -> Result<pb::RangeResponse, Status> {
-        Ok(self.keys.range(&mut self.call(), self.one_key(SortOrder::Ascend, 0)).await?.0)
+    pub(crate) async fn read_oldest_key(&self) -> Result<pb::RangeResponse, Status> {
+        Ok(self
+            .keys
+            .range(&mut self.new_kv_call(), self.oldest_or_newest_request(SortOrder::Ascend, 0))
+            .await?
+            .0)
     }
 
     /// Waits until the queue has no key older than `key`, whose creation revision is `created`, and
     /// returns the key's position. Also returns if `key` is gone when its predecessor is deleted;
     /// the position's `ahead` is then meaningless.
-    pub(super) async fn wait_for_turn(
+    pub(super) async fn await_predecessors(
         &self,
         key: &Bytes,
         created: i64,
-    ) -> Result<Position, Status> {
+    ) -> Result<QueuePosition, Status> {
         loop {
-            let reads = self.locate(key, SortOrder::Descend, created - 1);
-            let now = Position::of(self.txn(Vec::new(), reads).await?);
-            let Some(ahead) = now.ahead.as_ref().filter(|_| now.created() == created) else {
+            let reads = self.position_read_ops(key, SortOrder::Descend, created - 1);
+            let now = QueuePosition::from_txn_response(self.run_txn(Vec::new(), reads).await?);
+            let Some(ahead) = now.ahead.as_ref().filter(|_| now.create_revision() == created)
+            else {
                 return Ok(now);
             };
             let revision = now.header.map_or(0, |header| header.revision);
-            let mut changes = self.watch(ahead.key.clone(), Bytes::new(), revision + 1).await?;
+            let mut changes =
+                self.watch_range(ahead.key.clone(), Bytes::new(), revision + 1).await?;
             // If the watcher is cancelled, the queue is read again too.
-            while let Some(events) = changes.next().await? {
+            while let Some(events) = changes.next_events().await? {
                 if events.iter().any(is_deletion) {
                     break;
                 }
@@ -158,13 +170,20 @@ impl LockQueue {
     /// Whether the deleted key `kv` still had an older key ahead of it when it was deleted; false
     /// if that history is compacted.
     pub(super) async fn was_deleted_while_waiting(&self, kv: &KeyValue) -> Result<bool, Status> {
-        let mut changes = self.watch(kv.key.clone(), Bytes::new(), kv.mod_revision).await?;
-        while let Some(events) = changes.next().await? {
+        let mut changes = self.watch_range(kv.key.clone(), Bytes::new(), kv.mod_revision).await?;
+        while let Some(events) = changes.next_events().await? {
             if let Some(deleted) = events.into_iter().find(is_deletion).and_then(|it| it.kv) {
-                let older = self.one_key(SortOrder::Ascend, kv.create_revision - 1);
+                let older =
+                    self.oldest_or_newest_request(SortOrder::Ascend, kv.create_revision - 1);
                 let revision = deleted.mod_revision - 1;
                 let request = pb::RangeRequest { revision, keys_only: true, ..older };
-                return Ok(!self.keys.range(&mut self.call(), request).await?.0.kvs.is_empty());
+                return Ok(!self
+                    .keys
+                    .range(&mut self.new_kv_call(), request)
+                    .await?
+                    .0
+                    .kvs
+                    .is_empty());
             }
         }
         Ok(false)
@@ -182,12 +201,12 @@ impl LockQueue {
         compares: Vec<pb::Compare>,
     ) -> Result<pb::TxnResponse, Status> {
         let deletion = pb::DeleteRangeRequest { key: key.clone(), ..Default::default() };
-        self.txn(compares, vec![op(Op::RequestDeleteRange(deletion))]).await
+        self.run_txn(compares, vec![txn_op(Op::RequestDeleteRange(deletion))]).await
     }
 
     /// Sets the value of a key if it has this creation revision, and is first in the queue. The key
     /// keeps its lease.
-    pub(super) async fn update_first(
+    pub(super) async fn update_value_if_first(
         &self,
         key: Bytes,
         created: i64,
@@ -195,16 +214,16 @@ impl LockQueue {
     ) -> Result<pb::TxnResponse, Status> {
         let is_oldest = pb::Compare {
             result: CompareResult::Greater.into(),
-            range_end: self.end(),
-            ..is_created_at(&self.prefix, created - 1)
+            range_end: self.prefix_range_end(),
+            ..create_revision_compare(&self.prefix, created - 1)
         };
-        let compares = vec![is_created_at(&key, created), is_oldest];
+        let compares = vec![create_revision_compare(&key, created), is_oldest];
         let put = pb::PutRequest { key, value, ignore_lease: true, ..Default::default() };
-        self.txn(compares, vec![op(Op::RequestPut(put))]).await
+        self.run_txn(compares, vec![txn_op(Op::RequestPut(put))]).await
     }
 
     /// Watches keys from a revision on, with the caller's permissions.
-    pub(crate) async fn watch(
+    pub(crate) async fn watch_range(
         &self,
         key: Bytes,
         range_end: Bytes,
@@ -220,28 +239,33 @@ impl LockQueue {
     }
 
     /// Watches all keys of the queue from a revision on.
-    pub(crate) async fn watch_all(&self, from: i64) -> Result<QueueWatch, Status> {
-        self.watch(self.prefix.clone(), self.end(), from).await
+    pub(crate) async fn watch_whole_queue(&self, from: i64) -> Result<QueueWatch, Status> {
+        self.watch_range(self.prefix.clone(), self.prefix_range_end(), from).await
     }
 
-    /// Returns the two reads that yield a [`Position`]: the key itself, and [`LockQueue::one_key`].
-    fn locate(
+    /// Returns the two reads that yield a [`QueuePosition`]: the key itself, and
+    /// [`LockQueue::oldest_or_newest_request`].
+    fn position_read_ops(
         &self,
         key: &Bytes,
         order: SortOrder,
         max_create_revision: i64,
     ) -> Vec<pb::RequestOp> {
         let own = pb::RangeRequest { key: key.clone(), ..Default::default() };
-        let read = |range| op(Op::RequestRange(pb::RangeRequest { keys_only: true, ..range }));
-        vec![read(own), read(self.one_key(order, max_create_revision))]
+        let read = |range| txn_op(Op::RequestRange(pb::RangeRequest { keys_only: true, ..range }));
+        vec![read(own), read(self.oldest_or_newest_request(order, max_create_revision))]
     }
 
     /// Builds the Range request for the queue's oldest (`Ascend`) or newest (`Descend`) key that
     /// was created at or before `max_create_revision`; 0 means no bound.
-    fn one_key(&self, order: SortOrder, max_create_revision: i64) -> pb::RangeRequest {
+    fn oldest_or_newest_request(
+        &self,
+        order: SortOrder,
+        max_create_revision: i64,
+    ) -> pb::RangeRequest {
         pb::RangeRequest {
             key: self.prefix.clone(),
-            range_end: self.end(),
+            range_end: self.prefix_range_end(),
             limit: 1,
             sort_order: order as i32,
             sort_target: SortTarget::Create as i32,
@@ -250,21 +274,21 @@ impl LockQueue {
         }
     }
 
-    async fn txn(
+    async fn run_txn(
         &self,
         compare: Vec<pb::Compare>,
         success: Vec<pb::RequestOp>,
     ) -> Result<pb::TxnResponse, Status> {
         let request = pb::TxnRequest { compare, success, failure: Vec::new() };
-        self.keys.txn(&mut self.call(), request).await
+        self.keys.txn(&mut self.new_kv_call(), request).await
     }
 
-    fn call(&self) -> KvCall<'_> {
-        KvCall { has_budget: false, ..KvCall::new(&self.credentials, Encoding::Whole) }
+    fn new_kv_call(&self) -> KvCall<'_> {
+        KvCall { has_budget: false, ..KvCall::new(&self.credentials, ResponseEncoding::Whole) }
     }
 
     /// Returns the range end of the queue's keys: the prefix, with its final `/` replaced by `0`.
-    fn end(&self) -> Bytes {
+    fn prefix_range_end(&self) -> Bytes {
         let mut end = self.prefix.to_vec();
         end.pop();
         end.push(b'/' + 1);
@@ -279,7 +303,7 @@ pub(crate) struct QueueWatch {
 
 impl QueueWatch {
     /// Waits for the next events; `None` if the watcher was cancelled, for example by a compaction.
-    pub(crate) async fn next(&mut self) -> Result<Option<Vec<Event>>, Status> {
+    pub(crate) async fn next_events(&mut self) -> Result<Option<Vec<Event>>, Status> {
         loop {
             let Some(response) = self.stream.next().await else {
                 // A client that must log in again gets its error from the next read.
@@ -305,13 +329,13 @@ pub(crate) fn is_deletion(event: &Event) -> bool {
 }
 
 /// Wraps a request as an operation of a txn.
-fn op(request: Op) -> pb::RequestOp {
+fn txn_op(request: Op) -> pb::RequestOp {
     pb::RequestOp { request: Some(request) }
 }
 
 /// A compare that holds if the key was created at this revision; at 0, if it does not
 /// exist.
-pub(super) fn is_created_at(key: &Bytes, revision: i64) -> pb::Compare {
+pub(super) fn create_revision_compare(key: &Bytes, revision: i64) -> pb::Compare {
     pb::Compare {
         result: CompareResult::Equal as i32,
         target: CompareTarget::Create as i32,
@@ -322,15 +346,19 @@ pub(super) fn is_created_at(key: &Bytes, revision: i64) -> pb::Compare {
 }
 
 /// A compare that holds if the last write of the key has this revision.
-pub(super) fn is_modified_at(key: &Bytes, revision: i64) -> pb::Compare {
+pub(super) fn mod_revision_compare(key: &Bytes, revision: i64) -> pb::Compare {
     let target_union = Some(TargetUnion::ModRevision(revision));
-    pb::Compare { target: CompareTarget::Mod.into(), target_union, ..is_created_at(key, 0) }
+    pb::Compare {
+        target: CompareTarget::Mod.into(),
+        target_union,
+        ..create_revision_compare(key, 0)
+    }
 }
 
 /// Converts an error of the `Lock` or `Election` service to the code `Unknown`, except for
 /// cancellations and deadlines. etcd's services also pass KV errors on as text, without their
 /// codes.
-pub(crate) fn client_error(status: Status) -> Status {
+pub(crate) fn to_etcd_lock_error(status: Status) -> Status {
     match status.code() {
         Code::Cancelled | Code::DeadlineExceeded => status,
         _ => Status::unknown(status.message()),

@@ -10,7 +10,7 @@ use kat_proto::etcdserverpb::Member;
 
 /// The state of the connection to another member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Connection {
+pub(crate) enum PeerConnectionState {
     /// There is no connection.
     Down,
     /// The connection is recent, and may be lost again.
@@ -22,7 +22,7 @@ pub(crate) enum Connection {
 /// Checks membership changes against the member list and the state of each member's connection.
 pub(crate) struct QuorumCheck<'a> {
     members: &'a [Member],
-    connection: &'a dyn Fn(u64) -> Connection,
+    connection: &'a dyn Fn(u64) -> PeerConnectionState,
 }
 
 impl<'a> QuorumCheck<'a> {
@@ -30,20 +30,20 @@ impl<'a> QuorumCheck<'a> {
     /// member ID, and must return `Stable` for the local member.
     pub(crate) fn new(
         members: &'a [Member],
-        connection: &'a dyn Fn(u64) -> Connection,
+        connection: &'a dyn Fn(u64) -> PeerConnectionState,
     ) -> QuorumCheck<'a> {
         QuorumCheck { members, connection }
     }
 
     /// Refuses to add a member if quorum could be lost.
     pub(crate) fn may_add(&self, is_learner: bool) -> Result<(), Refusal> {
-        let (voters, started) = self.voters_without(0);
+        let (voters, started) = self.count_voters_without(0);
         // A second member can only start after it was added, so a single voter may always add it.
         let is_second = voters == 1 && started == 1;
         if !is_learner && !is_second && started < majority(voters + 1) {
             return Err(status::NOT_ENOUGH_STARTED);
         }
-        if voters > 1 && self.connected() < majority(voters + 1) {
+        if voters > 1 && self.connected_voter_count() < majority(voters + 1) {
             return Err(status::UNHEALTHY);
         }
         Ok(())
@@ -54,16 +54,16 @@ impl<'a> QuorumCheck<'a> {
         if self.members.iter().any(|member| member.id == id && member.is_learner) {
             return Ok(());
         }
-        let (left, started) = self.voters_without(id);
+        let (left, started) = self.count_voters_without(id);
         if left == 0 || started < majority(left) {
             return Err(status::NOT_ENOUGH_STARTED);
         }
         // Removing a member that is down does not reduce the number of connected members.
-        if id != me && (self.connection)(id) == Connection::Down {
+        if id != me && (self.connection)(id) == PeerConnectionState::Down {
             return Ok(());
         }
-        let (voters, _) = self.voters_without(0);
-        if self.connected().saturating_sub(1) < majority(voters - 1) {
+        let (voters, _) = self.count_voters_without(0);
+        if self.connected_voter_count().saturating_sub(1) < majority(voters - 1) {
             return Err(status::UNHEALTHY);
         }
         Ok(())
@@ -72,28 +72,28 @@ impl<'a> QuorumCheck<'a> {
     /// Refuses to promote a learner if quorum could be lost. The learner counts as started,
     /// because it is up to date.
     pub(crate) fn may_promote(&self, id: u64) -> Result<(), Refusal> {
-        let (others, started) = self.voters_without(id);
+        let (others, started) = self.count_voters_without(id);
         if started + 1 < majority(others + 1) {
             return Err(status::NOT_ENOUGH_STARTED);
         }
         // A learner that has died still looks up to date until the log has grown.
         let is_learner = self.members.iter().any(|member| member.id == id && member.is_learner);
-        let is_down = is_learner && (self.connection)(id) == Connection::Down;
-        if is_down && self.connected() < majority(others + 1) {
+        let is_down = is_learner && (self.connection)(id) == PeerConnectionState::Down;
+        if is_down && self.connected_voter_count() < majority(others + 1) {
             return Err(status::LEARNER_NOT_READY);
         }
         Ok(())
     }
 
     /// Returns the number of voters other than `id`, and how many of those have started.
-    fn voters_without(&self, id: u64) -> (usize, usize) {
+    fn count_voters_without(&self, id: u64) -> (usize, usize) {
         let voters = || self.members.iter().filter(|member| !member.is_learner && member.id != id);
         (voters().count(), voters().filter(|member| !member.name.is_empty()).count())
     }
 
-    fn connected(&self) -> usize {
+    fn connected_voter_count(&self) -> usize {
         let voters = self.members.iter().filter(|member| !member.is_learner);
-        voters.filter(|member| (self.connection)(member.id) == Connection::Stable).count()
+        voters.filter(|member| (self.connection)(member.id) == PeerConnectionState::Stable).count()
     }
 }
 
@@ -117,8 +117,8 @@ mod tests {
     }
 
     /// Members up to `up` are connected, the others are not.
-    fn up_to(up: u64) -> impl Fn(u64) -> Connection {
-        move |id| if id <= up { Connection::Stable } else { Connection::Down }
+    fn up_to(up: u64) -> impl Fn(u64) -> PeerConnectionState {
+        move |id| if id <= up { PeerConnectionState::Stable } else { PeerConnectionState::Down }
     }
 
     #[test]
@@ -151,7 +151,7 @@ mod tests {
         assert_eq!(remove("VVV", 2, 2), Err(status::UNHEALTHY));
         assert_eq!(remove("VVV", 3, 2), Ok(()));
         assert_eq!(remove("V", 1, 9), Ok(()), "a missing member is refused elsewhere");
-        let new = |id| if id == 1 { Connection::Stable } else { Connection::New };
+        let new = |id| if id == 1 { PeerConnectionState::Stable } else { PeerConnectionState::New };
         let refused = QuorumCheck::new(&members("VVV"), &new).may_remove(3, 1);
         assert_eq!(refused, Err(status::UNHEALTHY), "it is up, and not for long");
     }

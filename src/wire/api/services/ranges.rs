@@ -1,4 +1,4 @@
-//! [`Ranges`]: a set of keys, as ranges. It finds txns that write a key twice.
+//! [`KeyRangeSet`]: a set of keys, as ranges. It finds txns that write a key twice.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -8,11 +8,11 @@ use bytes::Bytes;
 /// A set of keys, stored as a map from each range's first key to its end. Adjacent and overlapping
 /// ranges are merged.
 #[derive(Debug, Default)]
-pub(crate) struct Ranges {
+pub(crate) struct KeyRangeSet {
     ends: BTreeMap<Bytes, Bytes>,
 }
 
-impl Ranges {
+impl KeyRangeSet {
     /// Adds the etcd range from `key` to `range_end`; an empty `range_end` means one key. As in
     /// etcd, a range whose end is one zero byte (all keys from `key` on) is not added, and neither
     /// is one that ends before it begins.
@@ -20,28 +20,28 @@ impl Ranges {
         let end =
             if range_end.is_empty() { [&key[..], &[0]].concat().into() } else { range_end.clone() };
         if *key < end {
-            self.join(key.clone(), end);
+            self.insert_and_coalesce(key.clone(), end);
         }
     }
 
     /// Adds all ranges of another set.
-    pub(crate) fn merge(&mut self, other: Ranges) {
+    pub(crate) fn merge(&mut self, other: KeyRangeSet) {
         for (begin, end) in other.ends {
-            self.join(begin, end);
+            self.insert_and_coalesce(begin, end);
         }
     }
 
     /// Whether a key is in the set.
     pub(crate) fn contains(&self, key: &[u8]) -> bool {
-        self.before(key).is_some_and(|(_, end)| key < &end[..])
+        self.last_range_starting_by(key).is_some_and(|(_, end)| key < &end[..])
     }
 
-    fn before(&self, key: &[u8]) -> Option<(&Bytes, &Bytes)> {
+    fn last_range_starting_by(&self, key: &[u8]) -> Option<(&Bytes, &Bytes)> {
         self.ends.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back()
     }
 
-    fn join(&mut self, mut begin: Bytes, mut end: Bytes) {
-        if let Some((earlier, its_end)) = self.before(&begin)
+    fn insert_and_coalesce(&mut self, mut begin: Bytes, mut end: Bytes) {
+        if let Some((earlier, its_end)) = self.last_range_starting_by(&begin)
             && begin <= *its_end
         {
             begin = earlier.clone();
@@ -60,8 +60,8 @@ impl Ranges {
 mod tests {
     use super::*;
 
-    fn ranges(list: &[(&'static str, &'static str)]) -> Ranges {
-        let mut ranges = Ranges::default();
+    fn ranges(list: &[(&'static str, &'static str)]) -> KeyRangeSet {
+        let mut ranges = KeyRangeSet::default();
         for (key, end) in list {
             ranges.add(&Bytes::from_static(key.as_bytes()), &Bytes::from_static(end.as_bytes()));
         }

@@ -11,23 +11,23 @@ use kat_core::store::{AccountChange as Change, Caller, Request};
 use kat_proto::etcdserverpb as pb;
 use kat_proto::kat::log;
 
-const ROOT: &str = "root";
+const ROOT_NAME: &str = "root";
 
 /// The maximum attempts to set the root password. Members that start at the same time can undo each
 /// other's first steps.
-const ATTEMPTS_MAX: usize = 8;
+const PASSWORD_SETUP_ATTEMPTS_MAX: usize = 8;
 
 /// Gives the user root this password and the role root, and enables authentication. Proposes
 /// nothing if both are already in effect. Members may run this concurrently, and repeat it after a
 /// crash.
-pub(crate) async fn require_password(member: &Member, password: String) -> Result<(), Status> {
+pub(crate) async fn ensure_root_password(member: &Member, password: String) -> Result<(), Status> {
     let (replica, cost) = (&member.replica, member.options.bcrypt_cost);
     let mut refusal = String::new();
-    for _attempt in 0..ATTEMPTS_MAX {
+    for _attempt in 0..PASSWORD_SETUP_ATTEMPTS_MAX {
         replica.linearize().await?;
         let is_on = replica.reader().is_auth_on();
         // The store gives out a hash only while authentication is on.
-        let stored = replica.reader().password_of(ROOT).map(|(hash, _)| hash).ok();
+        let stored = replica.reader().password_of(ROOT_NAME).map(|(hash, _)| hash).ok();
         if is_on && stored.is_none() {
             tracing::warn!(
                 "the user root has no password, and cannot get one: it needs a certificate"
@@ -41,7 +41,7 @@ pub(crate) async fn require_password(member: &Member, password: String) -> Resul
         };
         let Some(hash) = run_blocking(hash).await? else { return Ok(()) };
         let hash = STANDARD.encode(hash.map_err(|why| Status::internal(why.to_string()))?);
-        for change in changes(is_on, hash) {
+        for change in root_password_changes(is_on, hash) {
             let request = Request::Accounts(log::Accounts { change: Some(change) });
             match replica.propose(&Caller::agent(), request).await {
                 Err(Failure::Rejected(why)) => refusal = why.to_string(),
@@ -54,8 +54,8 @@ pub(crate) async fn require_password(member: &Member, password: String) -> Resul
 
 /// Returns the auth changes that give root a password; if authentication is off (`is_on` is false),
 /// they also create root and enable it. The store may reject a change that is unnecessary.
-fn changes(is_on: bool, hashed_password: String) -> Vec<Change> {
-    let name = || ROOT.to_owned();
+fn root_password_changes(is_on: bool, hashed_password: String) -> Vec<Change> {
+    let name = || ROOT_NAME.to_owned();
     if is_on {
         let request =
             pb::AuthUserChangePasswordRequest { name: name(), hashed_password, ..<_>::default() };

@@ -36,19 +36,19 @@ const QUEUED_CHUNKS_MAX: usize = 8;
 
 /// The maximum number of concurrent snapshots. Each has a thread, and keeps the store from freeing
 /// deleted rows. Further clients wait until a snapshot ends.
-const SNAPSHOTS_MAX: usize = 8;
+const CONCURRENT_SNAPSHOTS_MAX: usize = 8;
 
 /// How long a client may read nothing while other clients wait for a snapshot slot.
 const READ_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// The average time that a client may take to read one snapshot chunk, which makes 64 KiB per
 /// second.
-const TIME_PER_CHUNK: Duration = Duration::from_millis(500);
+const READ_TIME_PER_CHUNK: Duration = Duration::from_millis(500);
 /// How often a waiting client checks for a snapshot whose client reads too slowly.
-const RECLAIM_EVERY: Duration = Duration::from_secs(1);
+const SLOW_CLIENT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Sends snapshots to clients: limits how many run at once, and ends those whose clients read too
 /// slowly.
-pub(crate) struct Snapshots {
+pub(crate) struct SnapshotSender {
     room: FairSemaphore,
     running: Mutex<Vec<Weak<Mutex<ChunkQueue>>>>,
 }
@@ -64,13 +64,15 @@ struct ChunkQueue {
 }
 
 /// The response stream of one snapshot.
-pub(crate) struct SnapshotChunks(Arc<Mutex<ChunkQueue>>);
+pub(crate) struct SnapshotResponseStream(Arc<Mutex<ChunkQueue>>);
 
-impl Snapshots {
+impl SnapshotSender {
     /// Creates the sender, with all snapshot slots free.
-    pub(crate) fn new() -> Snapshots {
-        Snapshots {
-            room: FairSemaphore::new(budget::scaled(4 * SNAPSHOTS_MAX).clamp(2, SNAPSHOTS_MAX)),
+    pub(crate) fn new() -> SnapshotSender {
+        SnapshotSender {
+            room: FairSemaphore::new(
+                budget::scaled(4 * CONCURRENT_SNAPSHOTS_MAX).clamp(2, CONCURRENT_SNAPSHOTS_MAX),
+            ),
             running: Mutex::default(),
         }
     }
@@ -78,14 +80,14 @@ impl Snapshots {
     /// Waits for a free slot, starts a snapshot, and returns its response stream. `version` is the
     /// storage version for the responses. `hold` creates a guard, such as a timer, that is dropped
     /// when the snapshot ends.
-    pub(crate) async fn begin<H: Send + 'static>(
+    pub(crate) async fn start_snapshot<H: Send + 'static>(
         &self,
         member: Arc<Member>,
         version: String,
         hold: impl FnOnce() -> H,
-    ) -> Result<SnapshotChunks, Status> {
-        let reclaim = || self.reclaim(Instant::now());
-        let room = self.room.acquire_or_reclaim(1, RECLAIM_EVERY, reclaim).await;
+    ) -> Result<SnapshotResponseStream, Status> {
+        let reclaim = || self.evict_slowest_client(Instant::now());
+        let room = self.room.acquire_or_reclaim(1, SLOW_CLIENT_CHECK_INTERVAL, reclaim).await;
         let (out, pieces) = mpsc::channel(QUEUED_CHUNKS_MAX);
         let queue = ChunkQueue { pieces: Some(pieces), until: Instant::now() + READ_GRACE_PERIOD };
         let queue = Arc::new(Mutex::new(queue));
@@ -93,17 +95,17 @@ impl Snapshots {
         self.running.lock().push(Arc::downgrade(&queue));
         let (held, meter) = (hold(), Meter::current());
         spawn_blocking(move || {
-            meter.run(|| send(&member, version, &out));
+            meter.run(|| send_snapshot(&member, version, &out));
             drop((held, room));
         });
-        Ok(SnapshotChunks(queue))
+        Ok(SnapshotResponseStream(queue))
     }
 
     /// Ends the snapshot of the slowest client, if it is too slow.
-    fn reclaim(&self, now: Instant) {
+    fn evict_slowest_client(&self, now: Instant) {
         let running = self.running.lock();
         let queues = running.iter().filter_map(Weak::upgrade);
-        let slowest = queues.filter(|queue| queue.lock().is_late(now));
+        let slowest = queues.filter(|queue| queue.lock().is_client_too_slow(now));
         if let Some(slowest) = slowest.min_by_key(|queue| queue.lock().until) {
             slowest.lock().pieces = None;
         }
@@ -112,7 +114,7 @@ impl Snapshots {
 
 impl ChunkQueue {
     /// Whether the client's deadline has passed while chunks wait for it.
-    fn is_late(&self, now: Instant) -> bool {
+    fn is_client_too_slow(&self, now: Instant) -> bool {
         self.until <= now && self.pieces.as_ref().is_some_and(|pieces| !pieces.is_empty())
     }
 
@@ -124,13 +126,13 @@ impl ChunkQueue {
         };
         let polled = pieces.poll_recv(cx);
         if polled.is_ready() {
-            self.until = (self.until + TIME_PER_CHUNK).min(Instant::now() + READ_GRACE_PERIOD);
+            self.until = (self.until + READ_TIME_PER_CHUNK).min(Instant::now() + READ_GRACE_PERIOD);
         }
         polled
     }
 }
 
-impl Stream for SnapshotChunks {
+impl Stream for SnapshotResponseStream {
     type Item = SnapshotChunk;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<SnapshotChunk>> {
@@ -138,13 +140,19 @@ impl Stream for SnapshotChunks {
     }
 }
 
-fn send(member: &Member, version: String, out: &mpsc::Sender<Result<SnapshotResponse, Status>>) {
-    let mut splitter = Splitter { out: out.clone(), version, hash: Sha256::new() };
+fn send_snapshot(
+    member: &Member,
+    version: String,
+    out: &mpsc::Sender<Result<SnapshotResponse, Status>>,
+) {
+    let mut splitter = SnapshotChunker { out: out.clone(), version, hash: Sha256::new() };
     let written = member.replica.read_whole(|it| {
-        it.snapshot_with_revision(|bytes, at| splitter.begin(bytes, Some(member.header(at))))?
-            .flush()
+        it.snapshot_with_revision(|bytes, at| {
+            splitter.file_writer(bytes, Some(member.response_header(at)))
+        })?
+        .flush()
     });
-    if let Err(why) = written.flatten().and_then(|()| splitter.finish()) {
+    if let Err(why) = written.flatten().and_then(|()| splitter.send_file_hash()) {
         tracing::debug!(%why, "a snapshot ended early");
         // The client gets the reason, unless it has disconnected.
         out.blocking_send(Err(Status::internal(why.to_string()))).ok();
@@ -152,28 +160,32 @@ fn send(member: &Member, version: String, out: &mpsc::Sender<Result<SnapshotResp
 }
 
 /// Splits the snapshot file into response messages, and hashes it.
-struct Splitter {
+struct SnapshotChunker {
     out: mpsc::Sender<Result<SnapshotResponse, Status>>,
     version: String,
     hash: Sha256,
 }
 
-impl Splitter {
+impl SnapshotChunker {
     /// Returns the writer for a file of `remaining` bytes. The first chunk gets the header.
-    fn begin(&mut self, mut remaining: u64, mut header: Option<ResponseHeader>) -> impl Write {
+    fn file_writer(
+        &mut self,
+        mut remaining: u64,
+        mut header: Option<ResponseHeader>,
+    ) -> impl Write {
         ChunkedWriter::new(SNAPSHOT_CHUNK_BYTES, move |piece| {
             self.hash.update(&piece);
             remaining -= piece.len() as u64;
-            self.send(header.take(), piece, remaining)
+            self.send_chunk(header.take(), piece, remaining)
         })
     }
 
     /// Sends the file's SHA-256 as the last message. The writer from `begin` must be flushed first.
-    fn finish(self) -> io::Result<()> {
-        self.send(None, Bytes::copy_from_slice(&self.hash.clone().finalize()), 0)
+    fn send_file_hash(self) -> io::Result<()> {
+        self.send_chunk(None, Bytes::copy_from_slice(&self.hash.clone().finalize()), 0)
     }
 
-    fn send(
+    fn send_chunk(
         &self,
         header: Option<ResponseHeader>,
         blob: Bytes,
@@ -194,12 +206,12 @@ mod tests {
 
     #[tokio::test]
     async fn only_the_slowest_client_loses_its_snapshot() {
-        let snapshots = Snapshots::new();
+        let snapshots = SnapshotSender::new();
         let begin = |until| {
             let (out, pieces) = mpsc::channel(QUEUED_CHUNKS_MAX);
             let queue = Arc::new(Mutex::new(ChunkQueue { pieces: Some(pieces), until }));
             snapshots.running.lock().push(Arc::downgrade(&queue));
-            (out, SnapshotChunks(queue))
+            (out, SnapshotResponseStream(queue))
         };
         let now = Instant::now();
         let (slow, mut unread) = begin(now);
@@ -208,13 +220,13 @@ mod tests {
         for out in [&slow, &quick] {
             out.send(Ok(SnapshotResponse::default())).await.unwrap();
         }
-        snapshots.reclaim(now);
+        snapshots.evict_slowest_client(now);
         assert!(slow.is_closed() && !quick.is_closed() && !idle.is_closed());
         let lost = unread.next().await.unwrap().unwrap_err();
         assert_eq!(lost.message(), "etcdserver: too many requests");
         assert!(unread.next().await.is_none());
         assert!(read.next().await.unwrap().is_ok());
-        snapshots.reclaim(now + READ_GRACE_PERIOD);
+        snapshots.evict_slowest_client(now + READ_GRACE_PERIOD);
         assert!(!quick.is_closed(), "it has read all pieces");
     }
 
@@ -222,14 +234,14 @@ mod tests {
     fn cut(bytes: usize) -> Vec<SnapshotResponse> {
         let (out, mut pieces) = mpsc::channel(64);
         let file: Vec<u8> = (0..=u8::MAX).cycle().take(bytes).collect();
-        let mut splitter = Splitter { out, version: "3.7.0".into(), hash: Sha256::new() };
-        let mut writer = splitter.begin(bytes as u64, None);
+        let mut splitter = SnapshotChunker { out, version: "3.7.0".into(), hash: Sha256::new() };
+        let mut writer = splitter.file_writer(bytes as u64, None);
         for part in file.chunks(1000) {
             writer.write_all(part).unwrap();
         }
         writer.flush().unwrap();
         drop(writer);
-        splitter.finish().unwrap();
+        splitter.send_file_hash().unwrap();
         let mut all = Vec::new();
         while let Some(piece) = pieces.blocking_recv() {
             all.push(piece.unwrap());
@@ -262,8 +274,9 @@ mod tests {
         drop(pieces);
         let version = String::new();
         let remaining = 2 * SNAPSHOT_CHUNK_BYTES as u64;
-        let mut splitter = Splitter { out, version, hash: Sha256::new() };
-        let outcome = splitter.begin(remaining, None).write_all(&[0; SNAPSHOT_CHUNK_BYTES + 1]);
+        let mut splitter = SnapshotChunker { out, version, hash: Sha256::new() };
+        let outcome =
+            splitter.file_writer(remaining, None).write_all(&[0; SNAPSHOT_CHUNK_BYTES + 1]);
         assert_eq!(outcome.unwrap_err().kind(), io::ErrorKind::BrokenPipe);
     }
 }

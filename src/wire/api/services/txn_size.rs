@@ -8,45 +8,46 @@ use crate::api::status::{self, Refusal};
 use kat_proto::varint;
 
 /// The protobuf field numbers of a txn's lists: the compares, and both branches.
-const COMPARE: u64 = 1;
-const SUCCESS: u64 = 2;
-const FAILURE: u64 = 3;
+const COMPARE_FIELD_NUMBER: u64 = 1;
+const SUCCESS_FIELD_NUMBER: u64 = 2;
+const FAILURE_FIELD_NUMBER: u64 = 3;
 /// The protobuf field number of a nested txn in an operation.
-const NESTED: u64 = 4;
+const NESTED_TXN_FIELD_NUMBER: u64 = 4;
 
 /// The depth of nested txns that are counted; the decoder refuses deeper ones.
-const DEPTH_MAX: usize = 100;
+const TXN_NESTING_DEPTH_MAX: usize = 100;
 
 /// A txn, including its nested txns, may have this many times the per-list limit of operations in
 /// total. etcd limits only each list, so it allows millions of operations in one request.
-const LISTS_MAX: usize = 128;
+const TOTAL_OPS_LIMIT_FACTOR: usize = 128;
 
 /// The memory, in bytes, of a decoded operation and its response.
-const OP_BYTES: usize = 320;
+const DECODED_OP_BYTES: usize = 320;
 
 /// Returns the maximum number of compares and operations in a txn, including its nested txns.
 pub(crate) fn total_ops_max(ops_max: usize) -> usize {
-    ops_max.saturating_mul(LISTS_MAX)
+    ops_max.saturating_mul(TOTAL_OPS_LIMIT_FACTOR)
 }
 
 /// Refuses an encoded txn with a list that is too long, or with too many operations in total.
 /// Returns the memory, in bytes, that its operations use once they are decoded.
 pub(crate) fn check_encoded_txn(message: &[u8], ops_max: usize) -> Result<usize, Refusal> {
     let mut left = total_ops_max(ops_max);
-    if has_too_many(message, ops_max, &mut left, DEPTH_MAX) {
+    if has_too_many_ops(message, ops_max, &mut left, TXN_NESTING_DEPTH_MAX) {
         Err(status::TOO_MANY_OPS)
     } else {
-        Ok(OP_BYTES * (total_ops_max(ops_max) - left))
+        Ok(DECODED_OP_BYTES * (total_ops_max(ops_max) - left))
     }
 }
 
-fn has_too_many(txn: &[u8], ops_max: usize, left: &mut usize, depth: usize) -> bool {
+fn has_too_many_ops(txn: &[u8], ops_max: usize, left: &mut usize, depth: usize) -> bool {
     let mut counts = [0_usize; 3];
-    let lists = Fields(txn).filter(|(number, _)| (COMPARE..=FAILURE).contains(number));
+    let lists = LengthDelimitedFields(txn)
+        .filter(|(number, _)| (COMPARE_FIELD_NUMBER..=FAILURE_FIELD_NUMBER).contains(number));
     for (number, bytes) in lists {
         let count = match number {
-            COMPARE => &mut counts[0],
-            SUCCESS => &mut counts[1],
+            COMPARE_FIELD_NUMBER => &mut counts[0],
+            SUCCESS_FIELD_NUMBER => &mut counts[1],
             _ => &mut counts[2],
         };
         *count += 1;
@@ -54,9 +55,10 @@ fn has_too_many(txn: &[u8], ops_max: usize, left: &mut usize, depth: usize) -> b
             return true;
         }
         *left -= 1;
-        let is_op = number != COMPARE && depth > 0;
-        let mut nested = Fields(bytes).filter(|(number, _)| is_op && *number == NESTED);
-        if nested.any(|(_, txn)| has_too_many(txn, ops_max, left, depth - 1)) {
+        let is_op = number != COMPARE_FIELD_NUMBER && depth > 0;
+        let mut nested = LengthDelimitedFields(bytes)
+            .filter(|(number, _)| is_op && *number == NESTED_TXN_FIELD_NUMBER);
+        if nested.any(|(_, txn)| has_too_many_ops(txn, ops_max, left, depth - 1)) {
             return true;
         }
     }
@@ -65,9 +67,9 @@ fn has_too_many(txn: &[u8], ops_max: usize, left: &mut usize, depth: usize) -> b
 
 /// Iterates over the length-delimited fields of a protobuf message, up to the first malformed
 /// field.
-struct Fields<'a>(&'a [u8]);
+struct LengthDelimitedFields<'a>(&'a [u8]);
 
-impl<'a> Iterator for Fields<'a> {
+impl<'a> Iterator for LengthDelimitedFields<'a> {
     type Item = (u64, &'a [u8]);
 
     fn next(&mut self) -> Option<Self::Item> {

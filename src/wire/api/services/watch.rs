@@ -17,12 +17,12 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::api::client::Credentials;
 use crate::api::load::counts::Counts;
-use crate::api::load::subject::{CallSubject, WATCH};
+use crate::api::load::subject::{CallLoadLabel, WATCH_OP_NAME};
 use crate::api::load::tally::SharedTally;
 use crate::api::member::Member;
 use crate::api::memory::intake::StreamMemory;
 use crate::api::memory::unsent::UnsentBytes;
-use crate::api::methods::Kind;
+use crate::api::methods::StreamingKind;
 use crate::api::metrics::calls::MethodMetrics;
 use crate::api::services::encoded::{self, PlaceholderStream};
 use crate::api::services::events;
@@ -47,37 +47,43 @@ impl WatchService {
     }
 }
 
-type Responses = PlaceholderStream<pb::WatchResponse>;
+type WatchResponseStream = PlaceholderStream<pb::WatchResponse>;
 
 #[tonic::async_trait]
 impl Watch for WatchService {
-    type WatchStream = Responses;
+    type WatchStream = WatchResponseStream;
 
     async fn watch(
         &self,
         request: Request<Streaming<pb::WatchRequest>>,
-    ) -> Result<Response<Responses>, Status> {
+    ) -> Result<Response<WatchResponseStream>, Status> {
         let options = self.member.watch_options();
-        let is_compressed = encoded::is_compressed(&request);
-        let session = Session {
+        let is_compressed = encoded::wants_compressed_response(&request);
+        let session = WatchSession {
             kept: StreamMemory::new(
-                UnsentBytes::of(&request).and_then(|unsent| unsent.intake.clone()).as_ref(),
+                UnsentBytes::from_request(&request)
+                    .and_then(|unsent| unsent.intake.clone())
+                    .as_ref(),
             ),
-            credentials: Credentials::of(&request),
-            tally: SharedTally::of_stream(&request),
+            credentials: Credentials::from_request(&request),
+            tally: SharedTally::from_stream_request(&request),
             requests: Some(request.into_inner()),
             prefers_responses: false,
             responses: self.member.replica.watch(options),
             member: Arc::clone(&self.member),
             call: Arc::clone(&self.call),
         };
-        let responses = stream::try_unfold(Box::new(session), Session::step);
-        Ok(encoded::respond(events::encode(responses, Arc::clone(&self.member), is_compressed)))
+        let responses = stream::try_unfold(Box::new(session), WatchSession::next_response);
+        Ok(encoded::self_encoded_response(events::encode_watch_responses(
+            responses,
+            Arc::clone(&self.member),
+            is_compressed,
+        )))
     }
 }
 
 /// Connects the request and response streams of one `Watch` call to its watchers.
-struct Session {
+struct WatchSession {
     credentials: Credentials,
     tally: SharedTally,
     /// The memory reservation of the stream's watchers.
@@ -91,10 +97,10 @@ struct Session {
     call: Arc<MethodMetrics>,
 }
 
-impl Session {
-    async fn step(
-        mut self: Box<Session>,
-    ) -> Result<Option<(OutgoingResponse, Box<Session>)>, Status> {
+impl WatchSession {
+    async fn next_response(
+        mut self: Box<WatchSession>,
+    ) -> Result<Option<(OutgoingResponse, Box<WatchSession>)>, Status> {
         let response = loop {
             let Some(requests) = &mut self.requests else {
                 break self.responses.next_outgoing().await;
@@ -114,7 +120,7 @@ impl Session {
                     response = self.responses.next_outgoing() => break response,
                 }
             };
-            Box::pin(self.take(request)).await?;
+            Box::pin(self.handle_request(request)).await?;
         };
         let Some(mut outgoing) = response else {
             let is_logged_out = self.responses.is_logged_out();
@@ -126,38 +132,42 @@ impl Session {
         // Stream-wide progress notifications and cancellations have no key range, and are not
         // counted.
         if let Some(range) = self.responses.range_of(outgoing.response.watch_id) {
-            let subject = CallSubject::new(WATCH, &range.from, range.to.as_deref().unwrap_or(&[0]));
+            let subject =
+                CallLoadLabel::new(WATCH_OP_NAME, &range.from, range.to.as_deref().unwrap_or(&[0]));
             let bytes = outgoing.response.encoded_len()
                 + outgoing.rows.as_ref().map_or(0, EventRows::bytes);
             let (events, bytes_out) = (outgoing.events() as u64, bytes as u64);
-            self.tally.count_watch(subject, Counts { events, bytes_out, ..Counts::default() });
+            self.tally
+                .count_watcher_load(subject, Counts { events, bytes_out, ..Counts::default() });
         }
         Ok(Some((outgoing, self)))
     }
 
-    async fn take(
+    async fn handle_request(
         &mut self,
         request: Result<Option<pb::WatchRequest>, Status>,
     ) -> Result<(), Status> {
         let bytes_max = self.member.message_bytes_max();
         self.prefers_responses = true;
-        match request.map_err(|error| status::from_decoder(error, Kind::BidiStream, bytes_max))? {
+        match request.map_err(|error| {
+            status::translate_decoder_error(error, StreamingKind::BidiStream, bytes_max)
+        })? {
             Some(request) => {
                 self.call.received.inc();
                 let mut permission = self.check_permission(&request).await;
                 if let Some(RequestUnion::CreateRequest(create)) = &request.request_union {
                     let (subject, bytes) = (
-                        CallSubject::new(WATCH, &create.key, &create.range_end),
+                        CallLoadLabel::new(WATCH_OP_NAME, &create.key, &create.range_end),
                         create.encoded_len(),
                     );
                     let counts = Counts { calls: 1, bytes_in: bytes as u64, ..Counts::default() };
-                    self.tally.count_watch(subject, counts);
+                    self.tally.count_watcher_load(subject, counts);
                     let more = self.responses.watcher_bytes() + 2 * bytes + 1;
                     permission = permission.and_then(|()| self.kept.grow_to(more));
                 }
                 match permission {
                     Ok(()) => self.responses.request(request),
-                    Err(status) => self.responses.refuse(status::grpc_go_text(&status)),
+                    Err(status) => self.responses.refuse(status::format_like_grpc_go(&status)),
                 }
                 self.kept.resize(self.responses.watcher_bytes());
             }

@@ -20,17 +20,17 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
-use crate::api::tokens::keys::{BadKeys, Keys, SignError};
+use crate::api::tokens::keys::{BadKeys, JwtKeys, SignError};
 
 /// The maximum number of cached tokens. At this number the cache is cleared.
 const CACHED_TOKENS_MAX: usize = 1024;
 
 /// The name of the claim with the password's fingerprint, and the fingerprint's length in bytes.
 const PASSWORD_CLAIM: &str = "password";
-const MARK_BYTES: usize = 12;
+const PASSWORD_FINGERPRINT_BYTES: usize = 12;
 
 /// Base64 as etcd reads it: without padding, and with any trailing bits.
-const BASE64: GeneralPurpose = GeneralPurpose::new(
+const JWT_BASE64: GeneralPurpose = GeneralPurpose::new(
     &URL_SAFE,
     GeneralPurposeConfig::new()
         .with_encode_padding(false)
@@ -41,7 +41,7 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 /// Issues tokens, and verifies those that were signed with the same keys.
 pub struct Jwt {
     method: String,
-    keys: Keys,
+    keys: JwtKeys,
     ttl_nanos: i64,
     remembered: Mutex<BTreeMap<String, Claims>>,
 }
@@ -61,7 +61,7 @@ pub(crate) struct TokenContent {
 /// Returns a fingerprint that changes with the password and does not reveal it: the truncated
 /// SHA-256 of the password's salted hash.
 pub(crate) fn password_fingerprint(password_hash: &[u8]) -> String {
-    BASE64.encode(&Sha256::digest(password_hash)[..MARK_BYTES])
+    JWT_BASE64.encode(&Sha256::digest(password_hash)[..PASSWORD_FINGERPRINT_BYTES])
 }
 
 /// The claims of a token.
@@ -93,7 +93,7 @@ impl Jwt {
         private: &[u8],
         ttl_nanos: i64,
     ) -> Result<Jwt, BadKeys> {
-        let keys = Keys::new(method, public, private)?;
+        let keys = JwtKeys::new(method, public, private)?;
         Ok(Jwt { method: method.to_owned(), keys, ttl_nanos, remembered: Mutex::default() })
     }
 
@@ -107,22 +107,22 @@ impl Jwt {
         if let Some(password) = password {
             claims[PASSWORD_CLAIM] = json!(password);
         }
-        let part = |value: &Value| BASE64.encode(value.to_string());
+        let part = |value: &Value| JWT_BASE64.encode(value.to_string());
         let text = format!("{}.{}", part(&header), part(&claims));
         let signature = self.keys.sign(text.as_bytes())?;
-        Ok(format!("{text}.{}", BASE64.encode(signature)))
+        Ok(format!("{text}.{}", JWT_BASE64.encode(signature)))
     }
 
     /// The content of a token that was verified before, if it is still valid.
     pub(crate) fn cached_content(&self, token: &str) -> Option<TokenContent> {
         let remembered = self.remembered.lock();
-        remembered.get(token)?.valid_at(now_seconds())
+        remembered.get(token)?.content_if_valid_at(now_seconds())
     }
 
     /// Verifies a token and returns its content; `None` if the token is invalid or has expired.
     pub(crate) fn verify(&self, token: &str) -> Option<TokenContent> {
-        let claims = self.claims(token)?;
-        let found = claims.valid_at(now_seconds())?;
+        let claims = self.verified_claims(token)?;
+        let found = claims.content_if_valid_at(now_seconds())?;
         let mut remembered = self.remembered.lock();
         if remembered.len() >= CACHED_TOKENS_MAX {
             remembered.clear();
@@ -132,16 +132,16 @@ impl Jwt {
     }
 
     /// The claims of a token, if it is signed with these keys.
-    fn claims(&self, token: &str) -> Option<Claims> {
+    fn verified_claims(&self, token: &str) -> Option<Claims> {
         let (text, signature) = token.rsplit_once('.')?;
         let (header, claims) = text.split_once('.')?;
         let read = |part: &str| -> Option<Value> {
-            serde_json::from_slice(&BASE64.decode(part).ok()?).ok()
+            serde_json::from_slice(&JWT_BASE64.decode(part).ok()?).ok()
         };
         if read(header)?.get("alg")?.as_str()? != self.method {
             return None;
         }
-        let signature = BASE64.decode(signature).ok()?;
+        let signature = JWT_BASE64.decode(signature).ok()?;
         if !self.keys.verify(text.as_bytes(), &signature) {
             return None;
         }
@@ -163,7 +163,7 @@ impl Jwt {
 impl Claims {
     /// Returns the token's content if it is valid at `now`, in seconds since 1970. There is no
     /// leeway for clock skew.
-    fn valid_at(&self, now: f64) -> Option<TokenContent> {
+    fn content_if_valid_at(&self, now: f64) -> Option<TokenContent> {
         let has_begun = self.not_before.is_none_or(|from| now >= from);
         let goes_on = self.expires.is_none_or(|until| now < until);
         (has_begun && goes_on).then(|| self.known.clone())
@@ -209,10 +209,10 @@ mod tests {
 
     /// A signed token with any header and claims.
     fn signed_token(jwt: &Jwt, header: &Value, claims: &Value) -> String {
-        let part = |value: &Value| BASE64.encode(value.to_string());
+        let part = |value: &Value| JWT_BASE64.encode(value.to_string());
         let text = format!("{}.{}", part(header), part(claims));
         let signature = jwt.keys.sign(text.as_bytes()).unwrap();
-        format!("{text}.{}", BASE64.encode(signature))
+        format!("{text}.{}", JWT_BASE64.encode(signature))
     }
 
     #[test]
@@ -233,10 +233,10 @@ mod tests {
         assert_eq!(jwt("a", 0).verify(&jwt("a", 0).sign(&known("alice", 1)).unwrap()), None);
         assert_eq!(jwt("a", 0).verify(&jwt("a", -HOUR).sign(&known("alice", 1)).unwrap()), None);
         let claims = |not_before, expires| Claims { known: known("alice", 1), not_before, expires };
-        assert!(claims(None, None).valid_at(5.0).is_some());
-        assert!(claims(Some(5.0), Some(6.0)).valid_at(5.9).is_some());
-        assert!(claims(Some(5.0), Some(6.0)).valid_at(6.0).is_none());
-        assert!(claims(Some(5.0), None).valid_at(4.9).is_none());
+        assert!(claims(None, None).content_if_valid_at(5.0).is_some());
+        assert!(claims(Some(5.0), Some(6.0)).content_if_valid_at(5.9).is_some());
+        assert!(claims(Some(5.0), Some(6.0)).content_if_valid_at(6.0).is_none());
+        assert!(claims(Some(5.0), None).content_if_valid_at(4.9).is_none());
     }
 
     #[test]

@@ -36,36 +36,48 @@ pub(crate) enum SignError {
     UnfitKey,
 }
 
-type Sign = Box<dyn Fn(&[u8]) -> Result<Vec<u8>, SignError> + Send + Sync>;
-type Verify = Box<dyn Fn(&[u8], &[u8]) -> bool + Send + Sync>;
+type SignFn = Box<dyn Fn(&[u8]) -> Result<Vec<u8>, SignError> + Send + Sync>;
+type VerifyFn = Box<dyn Fn(&[u8], &[u8]) -> bool + Send + Sync>;
 
 /// Signs and verifies JWTs, with one signing method and its keys.
-pub(crate) struct Keys {
-    sign: Sign,
-    verify: Verify,
+pub(crate) struct JwtKeys {
+    sign: SignFn,
+    verify: VerifyFn,
 }
 
-impl Keys {
+impl JwtKeys {
     /// Reads the keys of a method from the content of their files.
     ///
     /// # Errors
     /// Fails if the method is unknown, or if the keys are missing, of another kind, or do not
     /// match.
-    pub(crate) fn new(method: &str, public: &[u8], private: &[u8]) -> Result<Keys, BadKeys> {
+    pub(crate) fn new(method: &str, public: &[u8], private: &[u8]) -> Result<JwtKeys, BadKeys> {
         match method {
-            "RS256" => rsa(public, private, rs::<Sha256>, &padding::RSA_PKCS1_SHA256),
-            "RS384" => rsa(public, private, rs::<Sha384>, &padding::RSA_PKCS1_SHA384),
-            "RS512" => rsa(public, private, rs::<Sha512>, &padding::RSA_PKCS1_SHA512),
-            "PS256" => rsa(public, private, ps::<Sha256>, &padding::RSA_PSS_SHA256),
-            "PS384" => rsa(public, private, ps::<Sha384>, &padding::RSA_PSS_SHA384),
-            "PS512" => rsa(public, private, ps::<Sha512>, &padding::RSA_PSS_SHA512),
-            "ES256" | "ES384" | "ES512" => ecdsa(method, public, private),
-            "EdDSA" => edwards(public, private),
-            "HS256" => hs::<Hmac<Sha256>>(private),
-            "HS384" => hs::<Hmac<Sha384>>(private),
-            "HS512" => hs::<Hmac<Sha512>>(private),
-            "none" => Err(bad("unsupported signing method: *jwt.signingMethodNone")),
-            _ => Err(bad("auth: invalid auth options")),
+            "RS256" => {
+                read_rsa_keys(public, private, rsa_pkcs1_keys::<Sha256>, &padding::RSA_PKCS1_SHA256)
+            }
+            "RS384" => {
+                read_rsa_keys(public, private, rsa_pkcs1_keys::<Sha384>, &padding::RSA_PKCS1_SHA384)
+            }
+            "RS512" => {
+                read_rsa_keys(public, private, rsa_pkcs1_keys::<Sha512>, &padding::RSA_PKCS1_SHA512)
+            }
+            "PS256" => {
+                read_rsa_keys(public, private, rsa_pss_keys::<Sha256>, &padding::RSA_PSS_SHA256)
+            }
+            "PS384" => {
+                read_rsa_keys(public, private, rsa_pss_keys::<Sha384>, &padding::RSA_PSS_SHA384)
+            }
+            "PS512" => {
+                read_rsa_keys(public, private, rsa_pss_keys::<Sha512>, &padding::RSA_PSS_SHA512)
+            }
+            "ES256" | "ES384" | "ES512" => read_ecdsa_keys(method, public, private),
+            "EdDSA" => read_ed25519_keys(public, private),
+            "HS256" => hmac_keys::<Hmac<Sha256>>(private),
+            "HS384" => hmac_keys::<Hmac<Sha384>>(private),
+            "HS512" => hmac_keys::<Hmac<Sha512>>(private),
+            "none" => Err(bad_keys_error("unsupported signing method: *jwt.signingMethodNone")),
+            _ => Err(bad_keys_error("auth: invalid auth options")),
         }
     }
 
@@ -80,39 +92,39 @@ impl Keys {
     }
 }
 
-fn bad(text: impl Into<String>) -> BadKeys {
+fn bad_keys_error(text: impl Into<String>) -> BadKeys {
     BadKeys(text.into())
 }
 
-fn missing() -> BadKeys {
-    bad("auth: missing key data")
+fn missing_key_error() -> BadKeys {
+    bad_keys_error("auth: missing key data")
 }
 
 /// The content of the first PEM block of a file.
-fn unwrap_pem(file: &[u8]) -> Result<Vec<u8>, BadKeys> {
+fn first_pem_block(file: &[u8]) -> Result<Vec<u8>, BadKeys> {
     let words = "invalid key: Key must be a PEM encoded PKCS1 or PKCS8 key";
-    pem_blocks(file).into_iter().next().map(|block| block.der).ok_or_else(|| bad(words))
+    pem_blocks(file).into_iter().next().map(|block| block.der).ok_or_else(|| bad_keys_error(words))
 }
 
 /// Reads a public and a private PEM key file, of which one may be empty, and checks that the keys
 /// match. `half` derives the public key from the private key. Without a private key, tokens can
 /// only be verified.
-fn pair<Private, Public: PartialEq>(
+fn read_key_pair<Private, Public: PartialEq>(
     (public, private): (&[u8], &[u8]),
     read_public: impl FnOnce(&[u8]) -> Result<Public, BadKeys>,
     read_private: impl FnOnce(&[u8]) -> Result<Private, BadKeys>,
     half: impl FnOnce(&Private) -> Public,
 ) -> Result<(Public, Option<Private>), BadKeys> {
-    let read = |file: &[u8]| (!file.is_empty()).then(|| unwrap_pem(file)).transpose();
+    let read = |file: &[u8]| (!file.is_empty()).then(|| first_pem_block(file)).transpose();
     let private = read(private)?.map(|der| read_private(&der)).transpose()?;
     let public = read(public)?.map(|der| read_public(&der)).transpose()?;
     match (public, private) {
-        (None, None) => Err(missing()),
+        (None, None) => Err(missing_key_error()),
         (Some(public), None) => Ok((public, None)),
         (public, Some(private)) => {
             let own = half(&private);
             if public.is_some_and(|public| public != own) {
-                return Err(bad("auth: public and private keys don't match"));
+                return Err(bad_keys_error("auth: public and private keys don't match"));
             }
             Ok((own, Some(private)))
         }
@@ -120,10 +132,10 @@ fn pair<Private, Public: PartialEq>(
 }
 
 /// Returns a signing function, which fails with `VerifyOnly` if there is no private key.
-fn signing<S: Send + Sync + 'static>(
+fn make_sign_fn<S: Send + Sync + 'static>(
     signer: Option<S>,
     sign: impl Fn(&S, &[u8]) -> Option<Vec<u8>> + Send + Sync + 'static,
-) -> Sign {
+) -> SignFn {
     Box::new(move |text| {
         let signer = signer.as_ref().ok_or(SignError::VerifyOnly)?;
         sign(signer, text).ok_or(SignError::UnfitKey)
@@ -131,48 +143,48 @@ fn signing<S: Send + Sync + 'static>(
 }
 
 /// Makes keys from a public key, and its private key if there is one.
-fn asymmetric<K: Send + Sync + 'static, S: SignatureEncoding + 'static>(
+fn asymmetric_keys<K: Send + Sync + 'static, S: SignatureEncoding + 'static>(
     public: impl Verifier<S> + Send + Sync + 'static,
     private: Option<K>,
     sign: fn(&K, &[u8]) -> rsa::signature::Result<S>,
-) -> Keys {
-    let sign = signing(private, move |key, text| Some(sign(key, text).ok()?.to_vec()));
+) -> JwtKeys {
+    let sign = make_sign_fn(private, move |key, text| Some(sign(key, text).ok()?.to_vec()));
     let verify = move |text: &[u8], signature: &[u8]| {
         S::try_from(signature).is_ok_and(|signature| public.verify(text, &signature).is_ok())
     };
-    Keys { sign, verify: Box::new(verify) }
+    JwtKeys { sign, verify: Box::new(verify) }
 }
 
-fn rsa(
+fn read_rsa_keys(
     public: &[u8],
     private: &[u8],
-    keys: fn(RsaPublicKey, Option<RsaPrivateKey>) -> Keys,
+    keys: fn(RsaPublicKey, Option<RsaPrivateKey>) -> JwtKeys,
     padding: &'static dyn RsaEncoding,
-) -> Result<Keys, BadKeys> {
+) -> Result<JwtKeys, BadKeys> {
     let read_public = |der: &[u8]| {
         let spki = certified_key(der).unwrap_or_else(|| der.to_owned());
         let key = RsaPublicKey::from_public_key_der(&spki);
         key.or_else(|_| RsaPublicKey::from_pkcs1_der(der))
-            .map_err(|_other| bad("key is not a valid RSA public key"))
+            .map_err(|_other| bad_keys_error("key is not a valid RSA public key"))
     };
     let read_private = |der: &[u8]| {
         let key = RsaPrivateKey::from_pkcs1_der(der);
         key.or_else(|_| RsaPrivateKey::from_pkcs8_der(der))
-            .map_err(|_other| bad("key is not a valid RSA private key"))
+            .map_err(|_other| bad_keys_error("key is not a valid RSA private key"))
     };
     let half = |key: &RsaPrivateKey| key.to_public_key();
-    let (public, private) = pair((public, private), read_public, read_private, half)?;
-    Ok(match private.as_ref().and_then(|key| by_ring(key, padding)) {
-        Some(sign) => Keys { sign, ..keys(public, None) },
+    let (public, private) = read_key_pair((public, private), read_public, read_private, half)?;
+    Ok(match private.as_ref().and_then(|key| ring_rsa_sign_fn(key, padding)) {
+        Some(sign) => JwtKeys { sign, ..keys(public, None) },
         None => keys(public, private),
     })
 }
 
 /// Returns a function that signs with the crate `ring`; `None` if `ring` does not support the RSA
 /// key's size or exponent.
-fn by_ring(key: &RsaPrivateKey, padding: &'static dyn RsaEncoding) -> Option<Sign> {
+fn ring_rsa_sign_fn(key: &RsaPrivateKey, padding: &'static dyn RsaEncoding) -> Option<SignFn> {
     let pair = RsaKeyPair::from_der(key.to_pkcs1_der().ok()?.as_bytes()).ok()?;
-    Some(signing(Some(pair), move |pair, text| {
+    Some(make_sign_fn(Some(pair), move |pair, text| {
         let mut signature = vec![0; pair.public().modulus_len()];
         pair.sign(padding, &SystemRandom::new(), text, &mut signature).ok()?;
         Some(signature)
@@ -186,18 +198,18 @@ impl RsaHash for Sha256 {}
 impl RsaHash for Sha384 {}
 impl RsaHash for Sha512 {}
 
-fn rs<D: RsaHash>(public: RsaPublicKey, private: Option<RsaPrivateKey>) -> Keys {
+fn rsa_pkcs1_keys<D: RsaHash>(public: RsaPublicKey, private: Option<RsaPrivateKey>) -> JwtKeys {
     let verifier = pkcs1v15::VerifyingKey::<D>::new(public);
     let signer = private.map(pkcs1v15::SigningKey::<D>::new);
     // Random blinding hides the key from timing attacks.
-    asymmetric(verifier, signer, |signer, text| signer.try_sign_with_rng(&mut SysRng, text))
+    asymmetric_keys(verifier, signer, |signer, text| signer.try_sign_with_rng(&mut SysRng, text))
 }
 
-fn ps<D: RsaHash>(public: RsaPublicKey, private: Option<RsaPrivateKey>) -> Keys {
+fn rsa_pss_keys<D: RsaHash>(public: RsaPublicKey, private: Option<RsaPrivateKey>) -> JwtKeys {
     // Other issuers may use another length of salt, which is found in the signature.
     let verifier = pss::VerifyingKey::<D>::new_with_auto_salt_len(public);
     let signer = private.map(pss::SigningKey::<D>::new);
-    asymmetric(verifier, signer, |signer, text| signer.try_sign_with_rng(&mut SysRng, text))
+    asymmetric_keys(verifier, signer, |signer, text| signer.try_sign_with_rng(&mut SysRng, text))
 }
 
 /// Reads the keys of an elliptic curve. This is a macro because the curves are types of
@@ -214,28 +226,31 @@ macro_rules! curve {
             pub(crate) fn keys(
                 method: &str,
                 files: (&[u8], &[u8]),
-            ) -> Option<Result<Keys, BadKeys>> {
+            ) -> Option<Result<JwtKeys, BadKeys>> {
                 let read_public = |der: &[u8]| {
                     let spki = certified_key(der).unwrap_or_else(|| der.to_owned());
-                    PublicKey::from_public_key_der(&spki).map_err(|_other| bad(ANOTHER_CURVE))
+                    PublicKey::from_public_key_der(&spki)
+                        .map_err(|_other| bad_keys_error(WRONG_CURVE_ERROR))
                 };
                 let read_private = |der: &[u8]| {
                     let key = SecretKey::from_sec1_der(der).ok();
                     key.or_else(|| SecretKey::from_pkcs8_der(der).ok())
-                        .ok_or_else(|| bad(ANOTHER_CURVE))
+                        .ok_or_else(|| bad_keys_error(WRONG_CURVE_ERROR))
                 };
-                match pair(files, read_public, read_private, SecretKey::public_key) {
-                    Err(BadKeys(why)) if why == ANOTHER_CURVE => None,
+                match read_key_pair(files, read_public, read_private, SecretKey::public_key) {
+                    Err(BadKeys(why)) if why == WRONG_CURVE_ERROR => None,
                     Err(why) => Some(Err(why)),
                     // As in etcd, this is an error only when a token is signed.
-                    Ok((_, private)) if method != $method => Some(Ok(unfit(private.is_some()))),
+                    Ok((_, private)) if method != $method => {
+                        Some(Ok(wrong_curve_keys(private.is_some())))
+                    }
                     Ok((public, private)) => Some(Ok(fit(&public, private.as_ref()))),
                 }
             }
 
-            fn fit(public: &PublicKey, private: Option<&SecretKey>) -> Keys {
+            fn fit(public: &PublicKey, private: Option<&SecretKey>) -> JwtKeys {
                 let signer = private.map(SigningKey::from);
-                asymmetric(VerifyingKey::from(public), signer, Signer::<Signature>::try_sign)
+                asymmetric_keys(VerifyingKey::from(public), signer, Signer::<Signature>::try_sign)
             }
         }
     };
@@ -245,44 +260,46 @@ curve!(p256, smallest, "ES256");
 curve!(p384, middle, "ES384");
 curve!(p521, largest, "ES512");
 
-const ANOTHER_CURVE: &str = "another curve";
+const WRONG_CURVE_ERROR: &str = "another curve";
 
 /// Returns the keys for a curve that does not match the signing method: they neither sign nor
 /// verify.
-fn unfit(is_private: bool) -> Keys {
-    let sign = signing(is_private.then_some(()), |(), _| None);
-    Keys { sign, verify: Box::new(|_, _| false) }
+fn wrong_curve_keys(is_private: bool) -> JwtKeys {
+    let sign = make_sign_fn(is_private.then_some(()), |(), _| None);
+    JwtKeys { sign, verify: Box::new(|_, _| false) }
 }
 
-fn ecdsa(method: &str, public: &[u8], private: &[u8]) -> Result<Keys, BadKeys> {
+fn read_ecdsa_keys(method: &str, public: &[u8], private: &[u8]) -> Result<JwtKeys, BadKeys> {
     let files = (public, private);
     let keys = smallest::keys(method, files)
         .or_else(|| middle::keys(method, files))
         .or_else(|| largest::keys(method, files));
     let kind = if private.is_empty() { "public" } else { "private" };
-    keys.unwrap_or_else(|| Err(bad(format!("key is not a valid ECDSA {kind} key"))))
+    keys.unwrap_or_else(|| Err(bad_keys_error(format!("key is not a valid ECDSA {kind} key"))))
 }
 
-fn edwards(public: &[u8], private: &[u8]) -> Result<Keys, BadKeys> {
+fn read_ed25519_keys(public: &[u8], private: &[u8]) -> Result<JwtKeys, BadKeys> {
     let read_public = |der: &[u8]| {
         let key = ed25519::VerifyingKey::from_public_key_der(der);
-        key.map_err(|_other| bad("key is not a valid Ed25519 public key"))
+        key.map_err(|_other| bad_keys_error("key is not a valid Ed25519 public key"))
     };
     let read_private = |der: &[u8]| {
         let key = ed25519::SigningKey::from_pkcs8_der(der);
-        key.map_err(|_other| bad("key is not a valid Ed25519 private key"))
+        key.map_err(|_other| bad_keys_error("key is not a valid Ed25519 private key"))
     };
     let half = |key: &ed25519::SigningKey| key.verifying_key();
-    let (public, private) = pair((public, private), read_public, read_private, half)?;
-    Ok(asymmetric(public, private, Signer::<ed25519::Signature>::try_sign))
+    let (public, private) = read_key_pair((public, private), read_public, read_private, half)?;
+    Ok(asymmetric_keys(public, private, Signer::<ed25519::Signature>::try_sign))
 }
 
 /// Returns the keys of an HMAC method, which has one secret key and no public key.
-fn hs<M: Mac + KeyInit + Clone + Send + Sync + 'static>(secret: &[u8]) -> Result<Keys, BadKeys> {
+fn hmac_keys<M: Mac + KeyInit + Clone + Send + Sync + 'static>(
+    secret: &[u8],
+) -> Result<JwtKeys, BadKeys> {
     if secret.is_empty() {
-        return Err(missing());
+        return Err(missing_key_error());
     }
-    let begun = <M as KeyInit>::new_from_slice(secret).map_err(|_length| missing())?;
+    let begun = <M as KeyInit>::new_from_slice(secret).map_err(|_length| missing_key_error())?;
     let mac = move |text: &[u8]| {
         let mut mac = begun.clone();
         mac.update(text);
@@ -290,8 +307,8 @@ fn hs<M: Mac + KeyInit + Clone + Send + Sync + 'static>(secret: &[u8]) -> Result
     };
     let verify = mac.clone();
     let sign = move |(): &(), text: &[u8]| Some(mac(text).finalize().into_bytes().to_vec());
-    Ok(Keys {
-        sign: signing(Some(()), sign),
+    Ok(JwtKeys {
+        sign: make_sign_fn(Some(()), sign),
         verify: Box::new(move |text, signature| verify(text).verify_slice(signature).is_ok()),
     })
 }
@@ -306,10 +323,10 @@ mod tests {
     fn ring_signs_with_a_usual_rsa_key_and_a_small_one_still_works() {
         for (bits, is_usual) in [(2048, true), (1024, false)] {
             let key = RsaPrivateKey::new(&mut SysRng, bits).unwrap();
-            assert_eq!(by_ring(&key, &padding::RSA_PSS_SHA256).is_some(), is_usual);
+            assert_eq!(ring_rsa_sign_fn(&key, &padding::RSA_PSS_SHA256).is_some(), is_usual);
             let file = key.to_pkcs1_pem(LineEnding::LF).unwrap();
             for method in ["RS256", "RS384", "RS512", "PS256", "PS384"] {
-                let keys = Keys::new(method, b"", file.as_bytes()).unwrap();
+                let keys = JwtKeys::new(method, b"", file.as_bytes()).unwrap();
                 let signature = keys.sign(b"claims").unwrap();
                 assert!(keys.verify(b"claims", &signature), "{method}, {bits} bits");
                 assert!(!keys.verify(b"other claims", &signature), "{method}, {bits} bits");

@@ -31,7 +31,7 @@ use kat_proto::report::causes;
 /// The pause between two probes of a member.
 const PROBE_EVERY: Duration = Duration::from_secs(1);
 /// The longest pause between probes of a member that rejects them, since it logs each rejection.
-const OPAQUE_PAUSE_MAX: Duration = Duration::from_secs(600);
+const REJECTED_PROBE_BACKOFF_MAX: Duration = Duration::from_secs(600);
 /// How long a health probe may take before its member counts as `Late`, and how much longer the
 /// prober then waits before the member counts as `Silent`.
 const PROBE_LATE_AFTER: Duration = Duration::from_secs(1);
@@ -78,10 +78,10 @@ pub struct Backends {
 pub struct Backend {
     /// The member's client URL, which may lack the scheme.
     pub url: String,
-    health: Mutex<Health>,
+    health: Mutex<BackendHealth>,
 }
 
-struct Health {
+struct BackendHealth {
     state: State,
     /// When the member went down, or came up.
     since: Instant,
@@ -99,16 +99,16 @@ impl Backend {
     }
 }
 
-impl Health {
+impl BackendHealth {
     /// Sets the state, and returns the previous state.
-    fn set(&mut self, state: State, now: Instant) -> State {
+    fn replace_state(&mut self, state: State, now: Instant) -> State {
         if state.is_down() != self.state.is_down() {
             self.since = now;
         }
         std::mem::replace(&mut self.state, state)
     }
 
-    fn has_lasted(&self, now: Instant) -> bool {
+    fn has_lasted_failover_delay(&self, now: Instant) -> bool {
         now.saturating_duration_since(self.since) >= FAILOVER_AFTER
     }
 }
@@ -117,24 +117,24 @@ impl Backends {
     /// Starts health probes of the members at `urls`, for the gRPC proxy. `tls` has the settings
     /// for the proxy's own calls.
     pub(crate) fn new(urls: &[String], tls: Option<ClientTls>) -> Arc<Backends> {
-        Backends::start(urls, tls, false)
+        Backends::start_probing(urls, tls, false)
     }
 
     /// Starts health probes of the members at `urls`, for a proxy that only forwards TCP bytes and
     /// leaves TLS to its clients. A probe carries no secret, so it accepts any server certificate.
     pub fn blind(urls: &[String]) -> Arc<Backends> {
-        Backends::start(urls, ClientTls::anonymous(None).ok(), true)
+        Backends::start_probing(urls, ClientTls::anonymous(None).ok(), true)
     }
 
-    fn start(urls: &[String], tls: Option<ClientTls>, is_blind: bool) -> Arc<Backends> {
+    fn start_probing(urls: &[String], tls: Option<ClientTls>, is_blind: bool) -> Arc<Backends> {
         let (all, changes) = (Mutex::default(), watch::Sender::new(()));
         let backends = Arc::new(Backends { all, tls, is_blind, changes });
-        backends.replace(urls);
+        backends.replace_urls(urls);
         backends
     }
 
     /// Replaces the members' URLs, and returns whether the set of URLs has changed.
-    pub(crate) fn replace(self: &Arc<Self>, urls: &[String]) -> bool {
+    pub(crate) fn replace_urls(self: &Arc<Self>, urls: &[String]) -> bool {
         let mut all = self.all.lock();
         let before = all.len();
         all.retain(|(backend, _)| urls.contains(&backend.url));
@@ -142,9 +142,10 @@ impl Backends {
         for url in urls {
             if all.iter().all(|(backend, _)| backend.url != *url) {
                 let left = CancellationToken::new();
-                let health = Health { state: State::Unknown, since: Instant::now(), left };
+                let health = BackendHealth { state: State::Unknown, since: Instant::now(), left };
                 let backend = Arc::new(Backend { url: url.clone(), health: Mutex::new(health) });
-                let probing = keep_probing(Arc::downgrade(self), Prober::new(self, &backend));
+                let probing =
+                    keep_probing(Arc::downgrade(self), BackendProber::new(self, &backend));
                 all.push((backend, AbortOnDropHandle::new(tokio::spawn(boxed(probing)))));
             }
         }
@@ -155,7 +156,7 @@ impl Backends {
     /// a member that has failed. If no member serves and a first probe is still running, waits for
     /// that probe.
     pub async fn ranked(&self) -> Vec<Arc<Backend>> {
-        let mut changes = self.changes();
+        let mut changes = self.subscribe_to_changes();
         loop {
             let ranked: Vec<_> = {
                 let mut all = self.all.lock();
@@ -171,31 +172,31 @@ impl Backends {
 
     /// Marks a member that has reported no raft leader as `Failing`. Returns whether another member
     /// is serving, so that the call can fail over.
-    pub(crate) fn can_replace(&self, leaderless: &Backend, why: &str) -> bool {
-        self.report(leaderless, State::Failing, why);
+    pub(crate) fn try_fail_over_from(&self, leaderless: &Backend, why: &str) -> bool {
+        self.record_state(leaderless, State::Failing, why);
         self.all.lock().iter().any(|(backend, _)| backend.state() == State::Serving)
     }
 
     /// Returns a receiver that is notified when a member changes its state.
-    pub(crate) fn changes(&self) -> watch::Receiver<()> {
+    pub(crate) fn subscribe_to_changes(&self) -> watch::Receiver<()> {
         self.changes.subscribe()
     }
 
     /// Opens a gRPC channel to a member, for the proxy's own calls.
-    pub(crate) fn channel(&self, url: &str) -> Result<Channel, Status> {
+    pub(crate) fn open_channel(&self, url: &str) -> Result<Channel, Status> {
         connect_to(url, self.tls.as_ref()).map_err(|why| Status::internal(why.to_string()))
     }
 
     /// Records a member's probed state. If the member has been serving for `FAILOVER_AFTER`, ends
     /// the open calls to all members that have been down for that long.
-    pub(crate) fn report(&self, backend: &Backend, state: State, why: &str) {
-        self.report_at(backend, state, why, Instant::now());
+    pub(crate) fn record_state(&self, backend: &Backend, state: State, why: &str) {
+        self.record_state_at(backend, state, why, Instant::now());
     }
 
-    fn report_at(&self, backend: &Backend, state: State, why: &str, now: Instant) {
+    fn record_state_at(&self, backend: &Backend, state: State, why: &str, now: Instant) {
         let (former, has_lasted) = {
             let mut health = backend.health.lock();
-            (health.set(state, now), health.has_lasted(now))
+            (health.replace_state(state, now), health.has_lasted_failover_delay(now))
         };
         let endpoint = &backend.url;
         if state.is_down() && !former.is_down() {
@@ -209,7 +210,7 @@ impl Backends {
         if state == State::Serving && has_lasted {
             for (other, _) in self.all.lock().iter() {
                 let mut health = other.health.lock();
-                if health.state.is_down() && health.has_lasted(now) {
+                if health.state.is_down() && health.has_lasted_failover_delay(now) {
                     std::mem::take(&mut health.left).cancel();
                 }
             }
@@ -218,7 +219,7 @@ impl Backends {
 }
 
 /// Probes the health of one member, on a dedicated connection that client calls cannot congest.
-struct Prober {
+struct BackendProber {
     backend: Arc<Backend>,
     tls: Option<ClientTls>,
     /// The member's candidate URLs, which differ in their scheme; the first is tried next.
@@ -230,15 +231,15 @@ struct Prober {
     may_be_opaque: bool,
 }
 
-impl Prober {
-    fn new(backends: &Backends, backend: &Arc<Backend>) -> Prober {
+impl BackendProber {
+    fn new(backends: &Backends, backend: &Arc<Backend>) -> BackendProber {
         let mut urls = vec![with_scheme(&backend.url)];
         if backends.is_blind && !backend.url.contains("://") {
             urls.push(format!("https://{}", backend.url));
         }
         let (backend, tls) = (Arc::clone(backend), backends.tls.clone());
         let is_blind = backends.is_blind;
-        Prober { backend, tls, urls, channel: None, is_blind, may_be_opaque: is_blind }
+        BackendProber { backend, tls, urls, channel: None, is_blind, may_be_opaque: is_blind }
     }
 
     /// Probes once, and returns the state with its reason. Calls `on_late` if the probe is slow.
@@ -248,7 +249,7 @@ impl Prober {
             Ok(channel) => channel,
             Err(why) => return (State::Unreachable, why.to_string()),
         };
-        let mut reading = Box::pin(probe_read(channel.clone()));
+        let mut reading = Box::pin(probe_linearizable_read(channel.clone()));
         let mut outcome = timeout(PROBE_LATE_AFTER, &mut reading).await;
         if outcome.is_err() {
             on_late();
@@ -258,7 +259,7 @@ impl Prober {
             Err(_elapsed) => return (State::Silent, "it does not respond".to_owned()),
             Ok(Ok(())) => (State::Serving, String::new()),
             // Only an error of the connection has a source.
-            Ok(Err(why)) if why.source().is_some() => return self.without_connection(&why),
+            Ok(Err(why)) if why.source().is_some() => return self.classify_connection_error(&why),
             Ok(Err(why)) if why.message() == NOT_FOR_LEARNER.text() => {
                 (State::Learner, why.message().to_owned())
             }
@@ -272,7 +273,7 @@ impl Prober {
         (state, why)
     }
 
-    fn without_connection(&mut self, why: &Status) -> (State, String) {
+    fn classify_connection_error(&mut self, why: &Status) -> (State, String) {
         let dial_failure = causes(why).map(ToString::to_string).find(|it| it.starts_with("dial "));
         match dial_failure {
             Some(text) => {
@@ -281,18 +282,18 @@ impl Prober {
             }
             None if self.may_be_opaque => {
                 self.urls.rotate_left(1);
-                (State::Opaque, reason(why))
+                (State::Opaque, root_cause_text(why))
             }
-            None => (State::Unreachable, reason(why)),
+            None => (State::Unreachable, root_cause_text(why)),
         }
     }
 }
 
-async fn keep_probing(backends: Weak<Backends>, mut prober: Prober) {
+async fn keep_probing(backends: Weak<Backends>, mut prober: BackendProber) {
     let backend = Arc::clone(&prober.backend);
     let report = |state, why: &str| {
         if let Some(backends) = backends.upgrade() {
-            backends.report(&backend, state, why);
+            backends.record_state(&backend, state, why);
         }
     };
     let mut pause = PROBE_EVERY;
@@ -305,14 +306,14 @@ async fn keep_probing(backends: Weak<Backends>, mut prober: Prober) {
         }
         sleep(pause).await;
         if state == State::Opaque {
-            pause = OPAQUE_PAUSE_MAX.min(4 * pause);
+            pause = REJECTED_PROBE_BACKOFF_MAX.min(4 * pause);
         }
     }
 }
 
 /// Succeeds if a member can serve a linearizable read. A member checks permissions after it has
 /// reached a quorum, so an authentication or permission error counts as success.
-pub(crate) async fn probe_read(channel: Channel) -> Result<(), Status> {
+pub(crate) async fn probe_linearizable_read(channel: Channel) -> Result<(), Status> {
     let range = pb::RangeRequest { key: "a".into(), count_only: true, ..Default::default() };
     let mut request = tonic::Request::new(range);
     request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
@@ -324,7 +325,7 @@ pub(crate) async fn probe_read(channel: Channel) -> Result<(), Status> {
 }
 
 /// Returns the message of an error's innermost source; outer errors only say that a call failed.
-pub(crate) fn reason(error: &(dyn Error + 'static)) -> String {
+pub(crate) fn root_cause_text(error: &(dyn Error + 'static)) -> String {
     causes(error).last().map(ToString::to_string).unwrap_or_default()
 }
 
@@ -351,7 +352,7 @@ mod tests {
             (&a, State::Failing, &a),
             (&a, State::Silent, &b),
         ] {
-            backends.report(member, state, "");
+            backends.record_state(member, state, "");
             assert_eq!(backends.ranked().await[0].url, best.url, "{} is {state:?}", member.url);
         }
     }
@@ -361,7 +362,7 @@ mod tests {
         let (backends, [a, b]) = two();
         let (begin, left) = (Instant::now(), a.left());
         let report = |second, member: &Backend, state| {
-            backends.report_at(member, state, "", begin + Duration::from_secs(second));
+            backends.record_state_at(member, state, "", begin + Duration::from_secs(second));
             left.is_cancelled()
         };
         assert!(!report(10, &a, State::Failing) && !report(10, &b, State::Failing));
@@ -376,19 +377,19 @@ mod tests {
     #[tokio::test]
     async fn a_member_without_a_leader_is_replaced_only_by_one_that_serves() {
         let (backends, [a, b]) = two();
-        backends.report(&a, State::Serving, "");
-        backends.report(&b, State::Serving, "");
-        assert!(backends.can_replace(&a, ""));
+        backends.record_state(&a, State::Serving, "");
+        backends.record_state(&b, State::Serving, "");
+        assert!(backends.try_fail_over_from(&a, ""));
         assert_eq!(backends.ranked().await[0].url, b.url);
-        assert!(!backends.can_replace(&b, ""));
+        assert!(!backends.try_fail_over_from(&b, ""));
     }
 
     #[tokio::test]
     async fn a_new_list_keeps_the_state_of_known_members() {
         let (backends, [a, b]) = two();
-        backends.report(&b, State::Serving, "");
-        assert!(!backends.replace(&[b.url.clone(), a.url.clone()]));
-        assert!(backends.replace(&["unix://c".to_owned(), b.url.clone()]));
+        backends.record_state(&b, State::Serving, "");
+        assert!(!backends.replace_urls(&[b.url.clone(), a.url.clone()]));
+        assert!(backends.replace_urls(&["unix://c".to_owned(), b.url.clone()]));
         let urls: Vec<_> = backends.ranked().await.iter().map(|it| it.url.clone()).collect();
         assert_eq!(urls, ["unix://b", "unix://c"]);
     }

@@ -21,7 +21,7 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::backends::{Backend, Backends, State, probe_read, reason};
+use super::backends::{Backend, Backends, State, probe_linearizable_read, root_cause_text};
 use super::replay::ReplayableBody;
 use crate::net::channel::with_scheme;
 use crate::net::connector::{Connector, page};
@@ -33,16 +33,16 @@ use kat_proto::etcdserverpb::cluster_client::ClusterClient;
 use kat_proto::report::causes;
 
 /// The timeout of the calls that the proxy itself makes to a member, such as health checks.
-const OWN_CALL_TIMEOUT: Duration = Duration::from_secs(5);
+const PROXY_OWN_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a forwarded call waits for a member to accept it, unless the client gives up earlier.
-const MEMBER_WAIT_MAX: Duration = Duration::from_secs(30);
+const AVAILABLE_MEMBER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause before a forwarded call tries all members again. A member's state change ends it
 /// early.
-const RETRY_AFTER: Duration = Duration::from_secs(1);
+const FORWARD_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The path prefix of etcd's Maintenance calls, which concern one specific member. The proxy does
 /// not end them when the member fails its health probes, as etcd does during a defragmentation.
-const MAINTENANCE: &str = "/etcdserverpb.Maintenance/";
-const WATCH: &str = "/etcdserverpb.Watch/Watch";
+const MAINTENANCE_PATH_PREFIX: &str = "/etcdserverpb.Maintenance/";
+const WATCH_PATH: &str = "/etcdserverpb.Watch/Watch";
 /// The error message for calls that the proxy ends because their member is down.
 const FAILOVER_MESSAGE: &str = "the member cannot serve";
 
@@ -71,29 +71,29 @@ impl Forwarder {
     }
 
     /// Forwards a call with its metadata, and returns the response with its body still streaming.
-    pub(crate) async fn call(&self, request: Request<Body>) -> Result<Response, Status> {
+    pub(crate) async fn forward_call(&self, request: Request<Body>) -> Result<Response, Status> {
         let (head, body) = request.into_parts();
         let (body, begin) = (ReplayableBody::new(body), Instant::now());
-        let mut changes = self.backends.changes();
-        let mut status = no_endpoints();
+        let mut changes = self.backends.subscribe_to_changes();
+        let mut status = no_endpoints_error();
         loop {
             let ranked = self.backends.ranked().await;
             for backend in &ranked {
-                match self.send(backend, &head, body.attempt()).await {
+                match self.send_to_backend(backend, &head, body.begin_attempt()).await {
                     Ok(response) => return Ok(response),
                     Err(failed) if body.end_attempt(failed.is_refused) => status = failed.status,
                     Err(failed) => return Err(failed.status),
                 }
             }
             let has_voter = ranked.iter().any(|backend| backend.state() != State::Learner);
-            if !has_voter || begin.elapsed() >= MEMBER_WAIT_MAX {
+            if !has_voter || begin.elapsed() >= AVAILABLE_MEMBER_TIMEOUT {
                 return Err(status);
             }
-            timeout(RETRY_AFTER, changes.changed()).await.ok();
+            timeout(FORWARD_RETRY_DELAY, changes.changed()).await.ok();
         }
     }
 
-    async fn send(
+    async fn send_to_backend(
         &self,
         backend: &Arc<Backend>,
         head: &Parts,
@@ -107,27 +107,27 @@ impl Forwarder {
         let path = head.uri.path_and_query().map_or("/", |path| path.as_str());
         let mut request = Request::from_parts(head.clone(), body);
         *request.uri_mut() = page(endpoint, path).map_err(|why| failed(&why.to_string(), true))?;
-        let stays = path.starts_with(MAINTENANCE);
+        let stays = path.starts_with(MAINTENANCE_PATH_PREFIX);
         let left = if stays { CancellationToken::new() } else { backend.left() };
         let response = match left.run_until_cancelled(self.connections.request(request)).await {
             None => return Err(failed(FAILOVER_MESSAGE, false)),
             Some(Ok(response)) => response,
             Some(Err(why)) => {
                 if why.is_connect() {
-                    self.backends.report(backend, State::Unreachable, &reason(&why));
+                    self.backends.record_state(backend, State::Unreachable, &root_cause_text(&why));
                 }
-                return Err(failed(&reason(&why), is_refused(&why)));
+                return Err(failed(&root_cause_text(&why), is_stream_refused(&why)));
             }
         };
         let refusals = [(NOT_FOR_LEARNER, State::Learner), (NOT_SERVING_YET, State::Failing)];
         if let Some(status) = Status::from_header_map(response.headers())
             && let Some((_, state)) = refusals.iter().find(|it| it.0.text() == status.message())
         {
-            self.backends.report(backend, *state, status.message());
+            self.backends.record_state(backend, *state, status.message());
             return Err(AttemptFailure { status, is_refused: true });
         }
         // Opening a watch changes nothing, so it can be repeated.
-        if path == WATCH && is_replaceable(&self.backends, backend, response.headers()) {
+        if path == WATCH_PATH && should_fail_over(&self.backends, backend, response.headers()) {
             return Err(failed(FAILOVER_MESSAGE, true));
         }
         let left = Box::pin(left.cancelled_owned());
@@ -137,13 +137,16 @@ impl Forwarder {
     }
 
     /// Succeeds if some member serves a linearizable read; otherwise the error gives the reason.
-    pub(crate) async fn check(&self) -> Result<(), Status> {
+    pub(crate) async fn check_health(&self) -> Result<(), Status> {
         let _check = self.check.lock().await;
-        let mut outcome = Err(no_endpoints());
+        let mut outcome = Err(no_endpoints_error());
         // The best member may have failed since its last probe.
         for (at, backend) in self.backends.ranked().await.iter().enumerate() {
             if outcome.is_err() && (at == 0 || !backend.state().is_down()) {
-                outcome = with_call_timeout(probe_read(self.backends.channel(&backend.url)?)).await;
+                outcome = with_call_timeout(probe_linearizable_read(
+                    self.backends.open_channel(&backend.url)?,
+                ))
+                .await;
             }
         }
         outcome
@@ -152,37 +155,37 @@ impl Forwarder {
     /// Fetches the voters' client URLs from the cluster, and forwards to them from now on. Returns
     /// the URLs if they have changed.
     pub(crate) async fn refresh_endpoints(&self) -> Result<Option<Vec<String>>, Status> {
-        let mut client = ClusterClient::new(self.channel().await?);
+        let mut client = ClusterClient::new(self.channel_to_best_member().await?);
         let list =
             with_call_timeout(client.member_list(pb::MemberListRequest { linearizable: true }))
                 .await?;
         let voters = list.into_inner().members.into_iter().filter(|member| !member.is_learner);
         let found: Vec<String> = voters.flat_map(|member| member.client_ur_ls).collect();
-        Ok(Some(found).filter(|found| !found.is_empty() && self.backends.replace(found)))
+        Ok(Some(found).filter(|found| !found.is_empty() && self.backends.replace_urls(found)))
     }
 
     /// Makes a channel to the best member, for calls of the proxy itself.
-    pub(crate) async fn channel(&self) -> Result<Channel, Status> {
+    pub(crate) async fn channel_to_best_member(&self) -> Result<Channel, Status> {
         let ranked = self.backends.ranked().await;
-        self.backends.channel(&ranked.first().ok_or_else(no_endpoints)?.url)
+        self.backends.open_channel(&ranked.first().ok_or_else(no_endpoints_error)?.url)
     }
 }
 
-/// Runs one of the proxy's own calls with the timeout `OWN_CALL_TIMEOUT`.
+/// Runs one of the proxy's own calls with the timeout `PROXY_OWN_CALL_TIMEOUT`.
 pub(crate) async fn with_call_timeout<T>(
     call: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
-    let outcome = timeout(OWN_CALL_TIMEOUT, Box::pin(call)).await;
+    let outcome = timeout(PROXY_OWN_CALL_TIMEOUT, Box::pin(call)).await;
     outcome.unwrap_or_else(|_elapsed| Err(Status::unavailable("the member does not respond")))
 }
 
-fn no_endpoints() -> Status {
+fn no_endpoints_error() -> Status {
     Status::unavailable("the proxy has no endpoints")
 }
 
 /// Whether the member refused the stream before reading it, as it does while it stops (RFC 9113
 /// §8.7). h2 reports a GOAWAY frame only to the streams that the frame excludes.
-fn is_refused(error: &legacy::Error) -> bool {
+fn is_stream_refused(error: &legacy::Error) -> bool {
     let mut of_protocol = causes(error).filter_map(|cause| cause.downcast_ref::<h2::Error>());
     of_protocol.any(|why| {
         let is_orderly = why.is_go_away() && why.reason() == Some(h2::Reason::NO_ERROR);
@@ -192,9 +195,10 @@ fn is_refused(error: &legacy::Error) -> bool {
 
 /// Whether a gRPC status reports that the member has no leader, while another member serves. Go's
 /// client would end its watches permanently on that status.
-fn is_replaceable(backends: &Backends, backend: &Backend, status: &HeaderMap) -> bool {
+fn should_fail_over(backends: &Backends, backend: &Backend, status: &HeaderMap) -> bool {
     Status::from_header_map(status).is_some_and(|status| {
-        status.message() == NO_LEADER.text() && backends.can_replace(backend, status.message())
+        status.message() == NO_LEADER.text()
+            && backends.try_fail_over_from(backend, status.message())
     })
 }
 
@@ -220,12 +224,12 @@ impl hyper::body::Body for RelayedBody {
             Poll::Ready(None) => return Poll::Ready(None),
             Poll::Ready(Some(Ok(frame))) => {
                 let status = frame.trailers_ref();
-                if !status.is_some_and(|it| is_replaceable(&self.backends, &self.backend, it)) {
+                if !status.is_some_and(|it| should_fail_over(&self.backends, &self.backend, it)) {
                     return Poll::Ready(Some(Ok(frame)));
                 }
                 FAILOVER_MESSAGE.to_owned()
             }
-            Poll::Ready(Some(Err(why))) => reason(&why),
+            Poll::Ready(Some(Err(why))) => root_cause_text(&why),
             Poll::Pending if self.left.as_mut().poll(cx).is_ready() => FAILOVER_MESSAGE.to_owned(),
             Poll::Pending => return Poll::Pending,
         };
@@ -322,7 +326,7 @@ mod tests {
         });
         for call in 0..1500 {
             let get = Request::post("/Range").body(Body::empty()).unwrap();
-            let response = forwarder.call(get).await.unwrap();
+            let response = forwarder.forward_call(get).await.unwrap();
             assert_eq!(response.headers()["stream"], format!("{:05}", 2 * call + 1));
         }
     }
@@ -334,7 +338,7 @@ mod tests {
         {
             let (url, puts) = resetting(reason).await;
             let put = Request::post("/Put").body(Body::from("message")).unwrap();
-            let outcome = Forwarder::new(&[url], None).call(put).await;
+            let outcome = Forwarder::new(&[url], None).forward_call(put).await;
             assert_eq!(outcome.is_ok(), is_repeated, "{reason}");
             assert_eq!(puts.load(Ordering::SeqCst), 1 + usize::from(is_repeated), "{reason}");
         }

@@ -16,9 +16,9 @@ const REPLAY_BYTES_MAX: usize = 256 << 10;
 const CHUNK_OVERHEAD_BYTES: usize = 64;
 
 /// A request body that can be sent again: it buffers the chunks read so far, until it is dropped.
-pub(super) struct ReplayableBody(Arc<Mutex<Recording>>);
+pub(super) struct ReplayableBody(Arc<Mutex<RecordedBody>>);
 
-struct Recording {
+struct RecordedBody {
     rest: Body,
     chunks: Vec<Bytes>,
     bytes: usize,
@@ -30,24 +30,24 @@ struct Recording {
 }
 
 /// The request body for one attempt to send the call.
-struct Attempt {
-    recording: Arc<Mutex<Recording>>,
+struct AttemptBody {
+    recording: Arc<Mutex<RecordedBody>>,
     number: u64,
 }
 
 impl ReplayableBody {
     pub(super) fn new(rest: Body) -> ReplayableBody {
         let chunks = Vec::new();
-        let recording = Recording { rest, chunks, bytes: 0, is_kept: true, attempt: 0, read: 0 };
+        let recording = RecordedBody { rest, chunks, bytes: 0, is_kept: true, attempt: 0, read: 0 };
         ReplayableBody(Arc::new(Mutex::new(recording)))
     }
 
     /// Starts a new attempt, and returns a body that replays the request from its beginning.
-    pub(super) fn attempt(&self) -> Body {
+    pub(super) fn begin_attempt(&self) -> Body {
         let mut recording = self.0.lock();
         recording.attempt += 1;
         recording.read = 0;
-        Body::new(Attempt { recording: Arc::clone(&self.0), number: recording.attempt })
+        Body::new(AttemptBody { recording: Arc::clone(&self.0), number: recording.attempt })
     }
 
     /// Ends the current attempt, and returns whether a retry is safe and possible. A retry is safe
@@ -69,7 +69,7 @@ impl Drop for ReplayableBody {
     }
 }
 
-impl hyper::body::Body for Attempt {
+impl hyper::body::Body for AttemptBody {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -88,7 +88,7 @@ impl hyper::body::Body for Attempt {
         let frame = ready!(Pin::new(&mut recording.rest).poll_frame(cx));
         if let Some(frame) = &frame {
             let chunk = frame.as_ref().ok().and_then(Frame::data_ref);
-            recording.record(chunk);
+            recording.record_frame(chunk);
         }
         Poll::Ready(frame)
     }
@@ -101,10 +101,10 @@ impl hyper::body::Body for Attempt {
     }
 }
 
-impl Recording {
+impl RecordedBody {
     /// Records a frame that was read. A data chunk is buffered; trailers or an error (`None`)
     /// discard the buffer.
-    fn record(&mut self, chunk: Option<&Bytes>) {
+    fn record_frame(&mut self, chunk: Option<&Bytes>) {
         self.read = self.read.saturating_add(1);
         self.bytes = self.bytes.saturating_add(CHUNK_OVERHEAD_BYTES + chunk.map_or(0, Bytes::len));
         match chunk {
@@ -129,17 +129,20 @@ mod tests {
     async fn a_request_is_repeated_whole_and_only_if_that_is_safe() {
         let chunks = futures::stream::iter(["a", "b", "c"].map(Ok::<_, Infallible>));
         let replay = ReplayableBody::new(Body::from_stream(chunks));
-        let unread = replay.attempt();
+        let unread = replay.begin_attempt();
         assert!(replay.end_attempt(false), "nothing was sent");
         assert!(to_bytes(unread, 9).await.is_err(), "an attempt that has ended sends nothing");
-        replay.attempt().into_data_stream().next().await.unwrap().unwrap();
+        replay.begin_attempt().into_data_stream().next().await.unwrap().unwrap();
         assert!(!replay.end_attempt(false) && replay.end_attempt(true));
-        let last = replay.attempt();
+        let last = replay.begin_attempt();
         drop(replay);
         assert_eq!(to_bytes(last, 9).await.unwrap(), "abc");
 
         let long = ReplayableBody::new(Body::from(vec![0; REPLAY_BYTES_MAX]));
-        assert_eq!(to_bytes(long.attempt(), usize::MAX).await.unwrap().len(), REPLAY_BYTES_MAX);
+        assert_eq!(
+            to_bytes(long.begin_attempt(), usize::MAX).await.unwrap().len(),
+            REPLAY_BYTES_MAX
+        );
         assert!(!long.end_attempt(true));
     }
 }

@@ -8,7 +8,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
 use super::failures::SnapshotFailures;
-use super::room::SnapshotSpace;
+use super::room::SnapshotDiskSpace;
 
 /// The state of incoming snapshots, of which one is received at a time.
 pub(crate) struct IncomingSnapshots {
@@ -19,7 +19,7 @@ pub(crate) struct IncomingSnapshots {
     /// Both are 0 before the first snapshot.
     arrived: AtomicU64,
     size: AtomicU64,
-    pub(crate) room: SnapshotSpace,
+    pub(crate) room: SnapshotDiskSpace,
     pub(super) failures: Arc<SnapshotFailures>,
 }
 
@@ -32,7 +32,7 @@ impl IncomingSnapshots {
             last: Mutex::default(),
             arrived,
             size,
-            room: SnapshotSpace::default(),
+            room: SnapshotDiskSpace::default(),
             failures: Arc::default(),
         }
     }
@@ -51,7 +51,7 @@ impl IncomingSnapshots {
     /// Admits a new snapshot from the leader of `term`: cancels the running transfer, and waits
     /// until it has ended. Returns the exclusive permit and the cancellation token for the new
     /// transfer; `None` if the running transfer has a newer term.
-    pub(crate) async fn begin(
+    pub(crate) async fn begin_transfer(
         &self,
         term: u64,
     ) -> Option<(OwnedSemaphorePermit, CancellationToken)> {
@@ -70,8 +70,8 @@ impl IncomingSnapshots {
 
     /// Cancels the running transfer, waits until a fully received snapshot is installed, and
     /// rejects all later snapshots.
-    pub(crate) async fn close(&self) {
-        if let Some((turn, _)) = self.begin(u64::MAX).await {
+    pub(crate) async fn stop_accepting(&self) {
+        if let Some((turn, _)) = self.begin_transfer(u64::MAX).await {
             turn.forget();
         }
     }
@@ -86,18 +86,18 @@ mod tests {
     #[tokio::test]
     async fn a_newer_leader_does_not_wait_for_an_older_one() {
         let arrivals = IncomingSnapshots::new();
-        let (turn, end) = arrivals.begin(3).await.unwrap();
-        assert!(arrivals.begin(2).await.is_none());
+        let (turn, end) = arrivals.begin_transfer(3).await.unwrap();
+        assert!(arrivals.begin_transfer(2).await.is_none());
         assert!(!end.is_cancelled());
-        let mut next = std::pin::pin!(arrivals.begin(3));
+        let mut next = std::pin::pin!(arrivals.begin_transfer(3));
         assert!((&mut next).now_or_never().is_none());
         assert!(end.is_cancelled());
         drop(turn);
         let (turn, end) = next.await.unwrap();
         assert!(!end.is_cancelled());
         drop(turn);
-        assert!(arrivals.begin(1).await.is_some(), "nothing is arriving");
-        arrivals.close().await;
-        assert!(arrivals.begin(9).await.is_none(), "none is taken any more");
+        assert!(arrivals.begin_transfer(1).await.is_some(), "nothing is arriving");
+        arrivals.stop_accepting().await;
+        assert!(arrivals.begin_transfer(9).await.is_none(), "none is taken any more");
     }
 }

@@ -15,9 +15,9 @@ use tokio_util::sync::CancellationToken;
 use crate::transport::refused::PeerError;
 
 /// The number of consecutive snapshot failures after which the cause counts as permanent.
-const FAILURES_MAX: u32 = 3;
-/// How long a voter rejects a leader's snapshots after `FAILURES_MAX` failures.
-const PAUSE: Duration = Duration::from_secs(60);
+const CONSECUTIVE_FAILURES_MAX: u32 = 3;
+/// How long a voter rejects a leader's snapshots after `CONSECUTIVE_FAILURES_MAX` failures.
+const SNAPSHOT_REJECTION_PERIOD: Duration = Duration::from_secs(60);
 
 /// The failed snapshot imports since the last successful import.
 #[derive(Default)]
@@ -37,10 +37,12 @@ struct LastFailure {
 
 impl SnapshotFailures {
     /// Rejects a snapshot during the pause that follows repeated failures in the same term.
-    pub(super) fn admit(&self, term: u64, now: Instant) -> Result<(), PeerError> {
+    pub(super) fn check_backoff(&self, term: u64, now: Instant) -> Result<(), PeerError> {
         match &*self.last.lock() {
             Some(last)
-                if last.count >= FAILURES_MAX && last.term == term && now < last.at + PAUSE =>
+                if last.count >= CONSECUTIVE_FAILURES_MAX
+                    && last.term == term
+                    && now < last.at + SNAPSHOT_REJECTION_PERIOD =>
             {
                 let text = format!("the last snapshots could not be used: {}", last.why);
                 Err(PeerError(StatusCode::SERVICE_UNAVAILABLE, text.into()))
@@ -49,11 +51,11 @@ impl SnapshotFailures {
         }
     }
 
-    pub(super) fn add(&self, term: u64, why: &str, is_voter: bool, now: Instant) {
+    pub(super) fn record_failure(&self, term: u64, why: &str, is_voter: bool, now: Instant) {
         let mut last = self.last.lock();
         let count = last.as_ref().map_or(1, |last| last.count.saturating_add(1));
         *last = Some(LastFailure { count, term, at: now, why: why.to_owned() });
-        if count >= FAILURES_MAX && !is_voter {
+        if count >= CONSECUTIVE_FAILURES_MAX && !is_voter {
             self.reason.get_or_init(|| why.to_owned());
             self.has_given_up.cancel();
         }
@@ -63,9 +65,9 @@ impl SnapshotFailures {
         *self.last.lock() = None;
     }
 
-    /// Waits until this learner stops retrying because `FAILURES_MAX` snapshots in a row have
-    /// failed to import, and returns the last error.
-    pub(super) async fn given_up(&self) -> String {
+    /// Waits until this learner stops retrying because `CONSECUTIVE_FAILURES_MAX` snapshots in a
+    /// row have failed to import, and returns the last error.
+    pub(super) async fn wait_until_given_up(&self) -> String {
         self.has_given_up.cancelled().await;
         self.reason.get().cloned().unwrap_or_default()
     }
@@ -80,10 +82,13 @@ mod tests {
         let (failures, now) = (SnapshotFailures::default(), Instant::now());
         for _ in 0..2 {
             failures.clear();
-            (1..FAILURES_MAX).for_each(|_| failures.add(2, "early", false, now));
-            assert!(failures.admit(2, now).is_ok() && !failures.has_given_up.is_cancelled());
+            (1..CONSECUTIVE_FAILURES_MAX)
+                .for_each(|_| failures.record_failure(2, "early", false, now));
+            assert!(
+                failures.check_backoff(2, now).is_ok() && !failures.has_given_up.is_cancelled()
+            );
         }
-        failures.add(3, "last", false, now);
+        failures.record_failure(3, "last", false, now);
         assert!(failures.has_given_up.is_cancelled());
         assert_eq!(failures.reason.get().unwrap(), "last");
     }
@@ -91,10 +96,11 @@ mod tests {
     #[test]
     fn a_voter_pauses_the_snapshots_of_one_leader() {
         let (failures, now) = (SnapshotFailures::default(), Instant::now());
-        (0..FAILURES_MAX).for_each(|_| failures.add(2, "bad row", true, now));
+        (0..CONSECUTIVE_FAILURES_MAX)
+            .for_each(|_| failures.record_failure(2, "bad row", true, now));
         assert!(!failures.has_given_up.is_cancelled());
-        assert!(failures.admit(2, now).unwrap_err().1.ends_with("bad row"));
-        assert!(failures.admit(3, now).is_ok(), "another leader");
-        assert!(failures.admit(2, now + PAUSE).is_ok());
+        assert!(failures.check_backoff(2, now).unwrap_err().1.ends_with("bad row"));
+        assert!(failures.check_backoff(3, now).is_ok(), "another leader");
+        assert!(failures.check_backoff(2, now + SNAPSHOT_REJECTION_PERIOD).is_ok());
     }
 }

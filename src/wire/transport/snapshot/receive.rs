@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
 use super::room;
-use crate::transport::codec::read_prefixed;
+use crate::transport::codec::read_length_prefixed;
 use crate::transport::identity::{DISK_BYTES_HEADER, STORE_BYTES_HEADER, header_text};
 use crate::transport::input::BodyReader;
 use crate::transport::local::LocalMember;
@@ -37,7 +37,7 @@ use kat_proto::units;
 
 /// The size limit of the raft message that precedes a snapshot in kat's format. The message before
 /// an etcd database has a higher limit, because it also holds etcd's v2 store.
-const MESSAGE_BYTES_MAX: u64 = 1 << 20;
+const RAFT_MESSAGE_BYTES_MAX: u64 = 1 << 20;
 
 /// The idle timeout of a snapshot transfer. It is long because the leader's disk may be slow.
 const SNAPSHOT_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -49,7 +49,7 @@ const QUEUED_CHUNKS_MAX: usize = 8;
 const SPACE_CHECK_EVERY_BYTES: u64 = 8 << 20;
 
 /// The polling interval while waiting for the transport to be attached to a replica.
-const ATTACH_POLL_EVERY: Duration = Duration::from_millis(200);
+const REPLICA_ATTACH_POLL_EVERY: Duration = Duration::from_millis(200);
 
 impl Transport {
     /// Waits until this learner stops retrying because several snapshots in a row have failed to
@@ -57,19 +57,19 @@ impl Transport {
     #[doc(hidden)]
     pub async fn gave_up_on_snapshots(&self) -> String {
         let failures = loop {
-            if let Ok(local) = self.attached() {
+            if let Ok(local) = self.local_member() {
                 break Arc::clone(&local.arrivals.failures);
             }
-            sleep(ATTACH_POLL_EVERY).await;
+            sleep(REPLICA_ATTACH_POLL_EVERY).await;
         };
-        failures.given_up().await
+        failures.wait_until_given_up().await
     }
 
     /// Registers a callback that frees disk space when a snapshot does not fit. The callback gets
     /// the number of bytes that must be free, and may block. The transport must be attached.
     #[doc(hidden)]
     pub fn on_short_disk(&self, free_space: impl Fn(u64) + Send + Sync + 'static) {
-        if let Ok(local) = self.attached() {
+        if let Ok(local) = self.local_member() {
             local.arrivals.room.free_space.lock().push(Arc::new(free_space));
         }
     }
@@ -78,38 +78,39 @@ impl Transport {
     #[doc(hidden)]
     pub async fn refused_snapshot(&self) -> u64 {
         loop {
-            let lacking = self.attached().ok().map(|local| local.arrivals.room.lacking.subscribe());
+            let lacking =
+                self.local_member().ok().map(|local| local.arrivals.room.lacking.subscribe());
             if let Some(mut lacking) = lacking
                 && lacking.changed().await.is_ok()
             {
                 return *lacking.borrow();
             }
-            sleep(ATTACH_POLL_EVERY).await;
+            sleep(REPLICA_ATTACH_POLL_EVERY).await;
         }
     }
 
     /// Whether a snapshot is being received, and so needs the disk's free space.
     #[doc(hidden)]
     pub fn is_receiving_snapshot(&self) -> bool {
-        self.attached().is_ok_and(|local| local.arrivals.room.is_claimed())
+        self.local_member().is_ok_and(|local| local.arrivals.room.is_claimed())
     }
 
     /// Returns the size, in bytes, of the largest snapshot that fits into `free` bytes of disk
     /// space.
     #[doc(hidden)]
     pub fn largest_snapshot(free: u64) -> u64 {
-        room::largest(free)
+        room::largest_fitting_snapshot(free)
     }
 }
 
 /// Serves `POST /raft/snapshot`: receives a snapshot, and responds once it is installed.
-pub(crate) async fn snapshot(
+pub(crate) async fn serve_snapshot(
     State(transport): State<Transport>,
     request: Request,
 ) -> Result<Response, PeerError> {
-    let local = transport.attached()?;
+    let local = transport.local_member()?;
     let (head, body) = request.into_parts();
-    let log = |refused: &PeerError| local.refusals.add(refused, &head.headers);
+    let log = |refused: &PeerError| local.refusals.log_rejection(refused, &head.headers);
     let is_etcd =
         local.replica.reader().is_compatible() && !head.headers.contains_key(STORE_BYTES_HEADER);
     let size = if is_etcd { 0 } else { declared_size(&head.headers).inspect_err(log)? };
@@ -117,78 +118,88 @@ pub(crate) async fn snapshot(
         .and_then(|it| it.parse().ok())
         .unwrap_or(size);
     let mut input = BodyReader::new(body, SNAPSHOT_IDLE_TIMEOUT);
-    let message = read_message(&local, &mut input, is_etcd).await.inspect_err(log)?;
-    local.arrivals.failures.admit(message.term, Instant::now()).inspect_err(log)?;
+    let message = read_snapshot_message(&local, &mut input, is_etcd).await.inspect_err(log)?;
+    local.arrivals.failures.check_backoff(message.term, Instant::now()).inspect_err(log)?;
     let (term, sender) = (message.term, transport.metric_label(MemberId(message.from)));
-    let transfer = local.metrics.received_snapshots.begin(&sender);
+    let transfer = local.metrics.received_snapshots.begin_transfer(&sender);
     let busy = || {
         let text = "the member is stopping, or a newer snapshot is arriving";
         PeerError::new(StatusCode::SERVICE_UNAVAILABLE, text)
     };
-    let Some((turn, end)) = local.arrivals.begin(message.term).await else { return Err(busy()) };
+    let Some((turn, end)) = local.arrivals.begin_transfer(message.term).await else {
+        return Err(busy());
+    };
     // Check the space only now, after the previous snapshot has released its space.
     let room = &local.arrivals.room;
     let _claim = room.claim();
-    let fits = room.ensure(disk, 0, || local.replica.reader().free_bytes());
+    let fits = room.ensure_fits(disk, 0, || local.replica.reader().free_bytes());
     end.run_until_cancelled(fits).await.ok_or_else(busy)?.inspect_err(log)?;
     let place = message.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref());
     let index = place.map_or(0, |place| place.index);
     let (out, pieces) = mpsc::channel(QUEUED_CHUNKS_MAX);
-    let download =
-        Download { local: Arc::clone(&local), sender: sender.clone(), index, size, disk, is_etcd };
+    let download = SnapshotDownload {
+        local: Arc::clone(&local),
+        sender: sender.clone(),
+        index,
+        size,
+        disk,
+        is_etcd,
+    };
     // Install in a separate task, so that a complete snapshot is used even if the connection ends.
     let installer = download.clone();
     let installing = transport.runtime().spawn(async move {
-        let installed =
-            installer.install(message, ChunkReader { pieces, piece: Bytes::new() }).await;
+        let installed = installer
+            .import_and_install(message, ChunkReader { pieces, piece: Bytes::new() })
+            .await;
         drop(turn);
         installed
     });
-    let received = end.run_until_cancelled(download.receive(input, out)).await;
+    let received = end.run_until_cancelled(download.receive_chunks(input, out)).await;
     let count = |why: &io::Error| {
         let reader = local.replica.reader();
         let is_voter = reader.voters().contains(&local.id());
-        local.arrivals.failures.add(term, &why.to_string(), is_voter, Instant::now());
+        local.arrivals.failures.record_failure(term, &why.to_string(), is_voter, Instant::now());
     };
     received.ok_or_else(busy)?.map_err(|why| {
         // Count only etcd's databases: a declared size is rejected before the next transfer.
         if is_etcd && why.kind() == io::ErrorKind::StorageFull {
             count(&why);
         }
-        failed("save KV snapshot", &why)
+        log_internal_error("save KV snapshot", &why)
     })?;
-    let installed = installing.await.map_err(|why| failed("process raft message", &why))?;
-    installed.inspect_err(count).map_err(|why| failed("process raft message", &why))?;
+    let installed =
+        installing.await.map_err(|why| log_internal_error("process raft message", &why))?;
+    installed.inspect_err(count).map_err(|why| log_internal_error("process raft message", &why))?;
     local.arrivals.failures.clear();
-    transfer.succeed();
+    transfer.mark_succeeded();
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
 /// Returns the snapshot's estimated size in bytes, which the leader must declare in a header.
 fn declared_size(headers: &HeaderMap) -> Result<u64, PeerError> {
     let size = headers.get(STORE_BYTES_HEADER).and_then(|size| size.to_str().ok()?.parse().ok());
-    size.ok_or(PeerError::bad(
+    size.ok_or(PeerError::bad_request(
         "the sender does not declare the size of its store: upgrade the sender, or move leadership",
     ))
 }
 
 /// Reads the raft message that precedes the snapshot data, and checks that the leader sent it.
-async fn read_message(
+async fn read_snapshot_message(
     local: &LocalMember,
     input: &mut BodyReader,
     is_etcd: bool,
 ) -> Result<Message, PeerError> {
-    let bytes_max = if is_etcd { SNAP_BYTES_MAX } else { MESSAGE_BYTES_MAX };
-    let read = read_prefixed::<Message>(input, bytes_max).await;
+    let bytes_max = if is_etcd { SNAP_BYTES_MAX } else { RAFT_MESSAGE_BYTES_MAX };
+    let read = read_length_prefixed::<Message>(input, bytes_max).await;
     let (message, _) = read.map_err(|why| {
         let text = format!("failed to decode raft message ({why})");
         PeerError(StatusCode::BAD_REQUEST, text.into())
     })?;
     if message.r#type() != MessageType::MsgSnapshot {
-        return Err(PeerError::bad("wrong raft message type"));
+        return Err(PeerError::bad_request("wrong raft message type"));
     }
     let forbidden = |why| PeerError::new(StatusCode::FORBIDDEN, why);
-    local.check(&message).map_err(forbidden)?;
+    local.check_sender_and_recipient(&message).map_err(forbidden)?;
     // A member that has just started may not know the leader yet; the leader then retries.
     let Status { leader, term, .. } = local.replica.status();
     if (leader, term) != (Some(MemberId(message.from)), Term(message.term)) {
@@ -197,14 +208,14 @@ async fn read_message(
     Ok(message)
 }
 
-fn failed(what: &str, why: &dyn std::fmt::Display) -> PeerError {
+fn log_internal_error(what: &str, why: &dyn std::fmt::Display) -> PeerError {
     tracing::warn!(error = %why, "failed to {what}");
     PeerError(StatusCode::INTERNAL_SERVER_ERROR, format!("failed to {what} ({why})").into())
 }
 
 /// An incoming snapshot transfer: its sender, its log index, its declared sizes and its format.
 #[derive(Clone)]
-struct Download {
+struct SnapshotDownload {
     local: Arc<LocalMember>,
     sender: String,
     index: u64,
@@ -216,24 +227,28 @@ struct Download {
     is_etcd: bool,
 }
 
-impl Download {
+impl SnapshotDownload {
     /// Passes the snapshot's chunks to the import, until the body ends or the import fails.
-    async fn receive(&self, mut input: BodyReader, out: mpsc::Sender<Bytes>) -> io::Result<()> {
-        let Download { local, sender, index, size, .. } = self;
+    async fn receive_chunks(
+        &self,
+        mut input: BodyReader,
+        out: mpsc::Sender<Bytes>,
+    ) -> io::Result<()> {
+        let SnapshotDownload { local, sender, index, size, .. } = self;
         tracing::info!(
             "remote-snapshot-sender-id" = sender,
             "incoming-snapshot-index" = index,
             "receiving database snapshot"
         );
         let (mut bytes, mut checked) = (0, 0);
-        while let Some(piece) = input.next().await? {
+        while let Some(piece) = input.next_chunk().await? {
             bytes += piece.len() as u64;
             if bytes - checked >= SPACE_CHECK_EVERY_BYTES {
                 checked = bytes;
                 let free = || local.replica.reader().free_bytes();
                 // Assume the worst: the rows received so far may be the incompressible ones.
                 let written = bytes.min(self.disk) + bytes.saturating_sub(*size);
-                let fits = local.arrivals.room.ensure(self.disk, written, free).await;
+                let fits = local.arrivals.room.ensure_fits(self.disk, written, free).await;
                 fits.map_err(|PeerError(_, why)| io::Error::new(io::ErrorKind::StorageFull, why))?;
             }
             local.arrivals.set_progress(bytes, *size);
@@ -249,11 +264,11 @@ impl Download {
 
     /// Imports the snapshot and hands it to the replica. Returns once it is installed, or discarded
     /// as unnecessary.
-    async fn install(&self, message: Message, stream: ChunkReader) -> io::Result<()> {
-        let Download { local, sender, index, .. } = self;
+    async fn import_and_install(&self, message: Message, stream: ChunkReader) -> io::Result<()> {
+        let SnapshotDownload { local, sender, index, .. } = self;
         let (replica, is_etcd) = (local.replica.clone(), self.is_etcd);
         let import = move || match is_etcd {
-            true => import_database(&replica, message, stream),
+            true => import_etcd_database(&replica, message, stream),
             false => replica.import(message, stream).map_err(io::Error::other),
         };
         let received = spawn_blocking(import).await??;
@@ -275,7 +290,7 @@ impl Download {
 }
 
 /// Writes an etcd database to a file, and imports it if the disk has room for the import too.
-fn import_database(
+fn import_etcd_database(
     replica: &Replica,
     message: Message,
     mut stream: ChunkReader,
@@ -284,7 +299,7 @@ fn import_database(
     let mut file = io::BufWriter::with_capacity(1 << 20, replica.scratch_file()?);
     let bytes = io::copy(&mut stream, &mut file)?;
     let file = file.into_inner().map_err(io::IntoInnerError::into_error)?;
-    if bytes > room::largest(replica.reader().free_bytes()) {
+    if bytes > room::largest_fitting_snapshot(replica.reader().free_bytes()) {
         let text = format!("a database of {} needs twice as much free space", units::size(bytes));
         return Err(io::Error::new(io::ErrorKind::StorageFull, text));
     }

@@ -15,67 +15,71 @@ use tokio::sync::OwnedMutexGuard;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
-use super::source::{StoreFormat, StoreStream, read_store};
+use super::source::{StoreStream, StoreTransferFormat, start_store_stream};
 use crate::transport::identity::{DISK_BYTES_HEADER, STORE_BYTES_HEADER};
 use crate::transport::local::LocalMember;
 use crate::transport::urls::PeerUrls;
 use kat_proto::ids::MemberId;
 use kat_proto::kat::peer::Message;
 
-/// The backoff after a failed snapshot upload. It doubles with each failure, up to `PAUSE_MAX`.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(8);
+/// The backoff after a failed snapshot upload. It doubles with each failure, up to
+/// `UPLOAD_BACKOFF_MAX`.
+const UPLOAD_BACKOFF_MIN: Duration = Duration::from_secs(1);
+const UPLOAD_BACKOFF_MAX: Duration = Duration::from_secs(8);
 
 /// The backoff between failed snapshot uploads to one member. Without it, uploads would repeat at
 /// once when the member lacks disk space, or when a full log makes each upload supersede the last.
 #[derive(Clone, Default)]
-pub(crate) struct UploadBackoff(Arc<tokio::sync::Mutex<Option<Pause>>>);
+pub(crate) struct UploadBackoff(Arc<tokio::sync::Mutex<Option<BackoffPeriod>>>);
 
 #[derive(Clone, Copy)]
-struct Pause {
+struct BackoffPeriod {
     length: Duration,
     end: Instant,
 }
 
-/// A running snapshot upload. Dropping it before `succeed` starts the backoff.
-struct Attempt {
-    pause: OwnedMutexGuard<Option<Pause>>,
+/// A running snapshot upload. Dropping it before `mark_succeeded` starts the backoff.
+struct UploadAttempt {
+    pause: OwnedMutexGuard<Option<BackoffPeriod>>,
     has_succeeded: bool,
 }
 
 impl UploadBackoff {
     /// Waits for the previous upload to end, and begins a new attempt. During a backoff, waits
     /// until the backoff ends and returns `None`.
-    async fn begin(&self) -> Option<Attempt> {
+    async fn begin_attempt(&self) -> Option<UploadAttempt> {
         let pause = Arc::clone(&self.0).lock_owned().await;
-        if let Some(Pause { end, .. }) = pause.filter(|pause| Instant::now() < pause.end) {
+        if let Some(BackoffPeriod { end, .. }) = pause.filter(|pause| Instant::now() < pause.end) {
             tokio::time::sleep_until(end.into()).await;
             return None;
         }
-        Some(Attempt { pause, has_succeeded: false })
+        Some(UploadAttempt { pause, has_succeeded: false })
     }
 }
 
-impl Attempt {
-    fn succeed(mut self) {
+impl UploadAttempt {
+    fn mark_succeeded(mut self) {
         self.has_succeeded = true;
     }
 }
 
-impl Drop for Attempt {
+impl Drop for UploadAttempt {
     fn drop(&mut self) {
-        let length = self.pause.map_or(PAUSE_MIN, |before| (before.length * 2).min(PAUSE_MAX));
-        *self.pause = (!self.has_succeeded).then(|| Pause { length, end: Instant::now() + length });
+        let length = self
+            .pause
+            .map_or(UPLOAD_BACKOFF_MIN, |before| (before.length * 2).min(UPLOAD_BACKOFF_MAX));
+        *self.pause =
+            (!self.has_succeeded).then(|| BackoffPeriod { length, end: Instant::now() + length });
     }
 }
 
 /// The cancellation token of the newest snapshot upload to a member, the only one that raft tracks.
 #[derive(Default)]
-pub(crate) struct NewestUpload(Mutex<CancellationToken>);
+pub(crate) struct NewestUploadToken(Mutex<CancellationToken>);
 
-impl NewestUpload {
+impl NewestUploadToken {
     /// Cancels the previous upload, and returns the cancellation token for the new upload.
-    pub(crate) fn begin(&self) -> CancellationToken {
+    pub(crate) fn supersede_previous(&self) -> CancellationToken {
         let next = CancellationToken::new();
         std::mem::replace(&mut *self.0.lock(), next.clone()).cancel();
         next
@@ -84,19 +88,19 @@ impl NewestUpload {
 
 /// Reports a snapshot's result to raft on drop, however the task ends. A superseded upload reports
 /// nothing: raft would treat that as the newer upload's failure, and send a third snapshot.
-struct Outcome<R: Fn(bool)> {
+struct UploadReportGuard<R: Fn(bool)> {
     report: R,
     replaced: CancellationToken,
     has_arrived: bool,
 }
 
-impl<R: Fn(bool)> Outcome<R> {
-    fn succeed(mut self) {
+impl<R: Fn(bool)> UploadReportGuard<R> {
+    fn mark_succeeded(mut self) {
         self.has_arrived = true;
     }
 }
 
-impl<R: Fn(bool)> Drop for Outcome<R> {
+impl<R: Fn(bool)> Drop for UploadReportGuard<R> {
     fn drop(&mut self) {
         if !self.replaced.is_cancelled() {
             (self.report)(self.has_arrived);
@@ -106,7 +110,7 @@ impl<R: Fn(bool)> Drop for Outcome<R> {
 
 /// Sends a snapshot with its raft message to member `to`, and reports the result to raft. A newer
 /// upload to that member stops this one by cancelling `replaced`; `pace` delays retries.
-pub(crate) fn send(
+pub(crate) fn send_snapshot(
     local: Arc<LocalMember>,
     to: MemberId,
     urls: Arc<PeerUrls>,
@@ -117,19 +121,19 @@ pub(crate) fn send(
     let raft = Arc::clone(&local);
     let report = move |has_arrived| raft.replica.snapshot_sent(to, has_arrived);
     // Created outside the task, which may be cancelled before it first runs.
-    let outcome = Outcome { report, replaced: replaced.clone(), has_arrived: false };
+    let outcome = UploadReportGuard { report, replaced: replaced.clone(), has_arrived: false };
     let sending = async move {
         // After a backoff, give up: raft requests a new snapshot, at a newer log index.
-        let Some(attempt) = pace.begin().await else { return };
+        let Some(attempt) = pace.begin_attempt().await else { return };
         let member = to.to_string();
-        let transfer = local.metrics.sent_snapshots.begin(&member);
+        let transfer = local.metrics.sent_snapshots.begin_transfer(&member);
         let place = message.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref());
         let index = place.map_or(0, |place| place.index);
-        match upload(&local, &urls, &message, &member).await {
+        match post_snapshot(&local, &urls, &message, &member).await {
             Ok(bytes) => {
-                attempt.succeed();
-                outcome.succeed();
-                transfer.succeed();
+                attempt.mark_succeeded();
+                outcome.mark_succeeded();
+                transfer.mark_succeeded();
                 local.metrics.sent_bytes.with_label_values(&[&member]).inc_by(bytes);
                 tracing::info!(
                     "snapshot-index" = index,
@@ -153,38 +157,41 @@ pub(crate) fn send(
 }
 
 /// POSTs the raft message followed by the store, and returns the number of bytes sent.
-async fn upload(
+async fn post_snapshot(
     local: &LocalMember,
     urls: &PeerUrls,
     message: &Message,
     member: &str,
 ) -> io::Result<u64> {
-    let url = urls.used().ok_or_else(|| io::Error::other("the member has no peer URLs"))?;
+    let url = urls.current_url().ok_or_else(|| io::Error::other("the member has no peer URLs"))?;
     let reader = local.replica.reader();
     let (bytes, is_compatible) = (reader.stream_bytes(), reader.is_compatible());
-    let form = if is_compatible { StoreFormat::Etcd } else { StoreFormat::Snapshot };
-    let reading = read_store(&local.replica, form(message.clone()));
+    let form =
+        if is_compatible { StoreTransferFormat::Etcd } else { StoreTransferFormat::Snapshot };
+    let reading = start_store_stream(&local.replica, form(message.clone()));
     let StoreStream { mut pieces, thread } = reading.map_err(io::Error::other)?;
     tracing::info!("remote-peer-id" = member, bytes, "sending database snapshot");
     // Counting the pages of a database takes long, and etcd hangs up after 5 s of silence.
     let first = futures::stream::iter(pieces.recv().await);
     let body = Body::from_stream(first.chain(ReceiverStream::new(pieces)));
-    let mut request = local.post("application/octet-stream");
+    let mut request = local.peer_post_builder("application/octet-stream");
     if !is_compatible {
         request = request
             .header(STORE_BYTES_HEADER, bytes)
             .header(DISK_BYTES_HEADER, reader.stored_bytes());
     }
     // No timeout: the peer responds once the snapshot is installed, and TCP detects a dead peer.
-    let answer =
-        local.client.exchange_short(&url, "/raft/snapshot", request, body, Duration::MAX).await;
-    let answer = answer.inspect_err(|_why| urls.failed(&url))?;
+    let answer = local
+        .client
+        .send_and_read_short(&url, "/raft/snapshot", request, body, Duration::MAX)
+        .await;
+    let answer = answer.inspect_err(|_why| urls.on_url_failed(&url))?;
     if answer.status == StatusCode::NO_CONTENT {
         return thread.await?;
     }
-    urls.failed(&url);
-    let text = answer.text();
-    local.check_refusal(&url, answer.status, &answer.headers, &text);
+    urls.on_url_failed(&url);
+    let text = answer.body_text();
+    local.handle_error_response(&url, answer.status, &answer.headers, &text);
     Err(io::Error::other(format!("{url} refuses it: {}: {text}", answer.status.as_u16())))
 }
 
@@ -199,8 +206,8 @@ mod tests {
         let pace = UploadBackoff::default();
         let mut pauses = Vec::new();
         for _ in 0..5 {
-            let attempt = pace.begin().await.unwrap();
-            assert!(pace.begin().now_or_never().is_none(), "a newer upload waits for it");
+            let attempt = pace.begin_attempt().await.unwrap();
+            assert!(pace.begin_attempt().now_or_never().is_none(), "a newer upload waits for it");
             drop(attempt);
             let mut pause = pace.0.lock().await;
             let pause = pause.as_mut().unwrap();
@@ -208,27 +215,30 @@ mod tests {
             pause.end = Instant::now();
         }
         assert_eq!(pauses, [1, 2, 4, 8, 8]);
-        drop(pace.begin().await.unwrap());
-        assert!(pace.begin().now_or_never().is_none(), "a newer upload waits for the pause");
+        drop(pace.begin_attempt().await.unwrap());
+        assert!(
+            pace.begin_attempt().now_or_never().is_none(),
+            "a newer upload waits for the pause"
+        );
         pace.0.lock().await.as_mut().unwrap().end = Instant::now();
-        pace.begin().await.unwrap().succeed();
+        pace.begin_attempt().await.unwrap().mark_succeeded();
         assert!(pace.0.lock().await.is_none());
     }
 
     #[test]
     fn raft_hears_of_the_newest_upload_alone() {
-        let (newest, reports) = (NewestUpload::default(), Mutex::new(Vec::new()));
+        let (newest, reports) = (NewestUploadToken::default(), Mutex::new(Vec::new()));
         let begin = |number| {
             let reports = &reports;
             let report = move |has_arrived| reports.lock().push((number, has_arrived));
-            Outcome { report, replaced: newest.begin(), has_arrived: false }
+            UploadReportGuard { report, replaced: newest.supersede_previous(), has_arrived: false }
         };
         let (first, second) = (begin(1), begin(2));
         assert!(first.replaced.is_cancelled() && !second.replaced.is_cancelled());
         drop(first);
         assert_eq!(*reports.lock(), []);
         drop(second);
-        begin(3).succeed();
+        begin(3).mark_succeeded();
         assert_eq!(*reports.lock(), [(2, false), (3, true)]);
     }
 }

@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use crate::net::chunked::ChunkedWriter;
-use crate::transport::codec::write_prefixed;
+use crate::transport::codec::write_length_prefixed;
 use kat_core::replica::Replica;
 use kat_core::store::Reader;
 use kat_proto::kat::peer::Message;
@@ -25,10 +25,11 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// The most chunks that may queue for the connection; then the reading thread blocks.
 const QUEUED_CHUNKS_MAX: usize = 4;
 
-const SUSPECT: &str = "the store of this member is damaged, disputed or being compared";
+const UNTRUSTED_STORE_MESSAGE: &str =
+    "the store of this member is damaged, disputed or being compared";
 
 /// The form in which a store is sent.
-pub(crate) enum StoreFormat {
+pub(crate) enum StoreTransferFormat {
     /// Only the store's rows, for a repair.
     Rows,
     /// A raft snapshot message, followed by the store's rows.
@@ -47,24 +48,24 @@ pub(crate) struct StoreStream {
 
 /// Starts a thread that streams the store in the format `form`. Fails if the store is damaged, or
 /// if its comparison with the other members' stores is running or has found an unresolved mismatch.
-pub(crate) fn read_store(
+pub(crate) fn start_store_stream(
     replica: &Replica,
-    form: StoreFormat,
+    form: StoreTransferFormat,
 ) -> Result<StoreStream, &'static str> {
     if !replica.may_send_store() {
-        return Err(SUSPECT);
+        return Err(UNTRUSTED_STORE_MESSAGE);
     }
     let (replica, (out, pieces)) = (replica.clone(), mpsc::channel(QUEUED_CHUNKS_MAX));
     let thread = tokio::task::spawn_blocking(move || {
         let mut bytes = 0;
         let send = |piece: Bytes| {
             if replica.has_finding() {
-                return Err(io::Error::other(SUSPECT));
+                return Err(io::Error::other(UNTRUSTED_STORE_MESSAGE));
             }
             bytes += piece.len() as u64;
             out.blocking_send(Ok(piece)).map_err(|_closed| io::ErrorKind::BrokenPipe.into())
         };
-        let written = replica.read_whole(|reader| write(reader, form, send)).flatten();
+        let written = replica.read_whole(|reader| write_store_chunks(reader, form, send)).flatten();
         if let Some(error) = written.as_ref().err().filter(|_| !out.is_closed()) {
             tracing::error!(%error, "cannot read the store for a snapshot");
             // Send an error: etcd would accept a body that just ends as a complete database.
@@ -75,23 +76,23 @@ pub(crate) fn read_store(
     Ok(StoreStream { pieces, thread })
 }
 
-fn write(
+fn write_store_chunks(
     reader: &Reader,
-    form: StoreFormat,
+    form: StoreTransferFormat,
     send: impl FnMut(Bytes) -> io::Result<()>,
 ) -> io::Result<()> {
     let splitter = &mut ChunkedWriter::new(CHUNK_BYTES, send);
     match form {
-        StoreFormat::Rows => reader.write_stream(splitter),
-        StoreFormat::Snapshot(message) => {
-            write_prefixed(&message, &mut splitter.chunk);
+        StoreTransferFormat::Rows => reader.write_stream(splitter),
+        StoreTransferFormat::Snapshot(message) => {
+            write_length_prefixed(&message, &mut splitter.chunk);
             reader.write_stream(splitter)
         }
         // etcd takes the position and the members from the message, and the rest from the database.
-        StoreFormat::Etcd(mut message) => {
+        StoreTransferFormat::Etcd(mut message) => {
             let written = reader.export_for_etcd(|view| {
                 message.snapshot = Some(view.raft_snapshot());
-                write_prefixed(&message, &mut splitter.chunk);
+                write_length_prefixed(&message, &mut splitter.chunk);
                 splitter
             });
             let place = message.snapshot.and_then(|snapshot| snapshot.metadata);
@@ -123,8 +124,8 @@ mod tests {
         replica.ready().await.unwrap();
         let term = replica.status().term.0;
         let is_sent = |term| {
-            let form = StoreFormat::Etcd(Message { term, ..Message::default() });
-            write(replica.reader(), form, |_| Ok(())).is_ok()
+            let form = StoreTransferFormat::Etcd(Message { term, ..Message::default() });
+            write_store_chunks(replica.reader(), form, |_| Ok(())).is_ok()
         };
         assert_eq!([term - 1, term].map(is_sent), [false, true]);
         running.stop();

@@ -6,9 +6,9 @@ use prost::Message as _;
 use tokio::net::TcpListener;
 
 use super::nodes::{Node, PATIENCE, found, has, join, leader, propose, put, start, stop, until};
-use crate::net::client::{Client, request};
-use crate::transport::identity::Process;
-use crate::transport::known::{PeerRecord, admit};
+use crate::net::client::{Client, request_builder};
+use crate::transport::identity::ProcessIdentity;
+use crate::transport::known::{PeerRecord, verify_member_process};
 use crate::transport::urls::PeerUrls;
 use crate::transport::{Exclusion, identity};
 use kat_core::replica::{GENESIS, Peers as _};
@@ -64,22 +64,24 @@ async fn a_member_that_lacks_what_it_has_acknowledged_is_refused() {
     member.stop().await;
     let promised = node.transport.promised(MemberId(from));
     assert!(promised >= (term, committed) && promised <= (term, last), "{promised:?}");
-    let ask = async |process: Option<Process>, body: Vec<u8>| {
+    let ask = async |process: Option<ProcessIdentity>, body: Vec<u8>| {
         let cluster = node.replica.identity().cluster;
-        let mut head = request(Method::POST);
+        let mut head = request_builder(Method::POST);
         let headers = head.headers_mut().unwrap();
-        headers.extend(identity::headers(cluster, MemberId(from), &[]));
-        headers.extend(process.map(|process| (identity::PROCESS_HEADER, process.header())));
+        headers.extend(identity::identity_headers(cluster, MemberId(from), &[]));
+        headers
+            .extend(process.map(|process| (identity::PROCESS_HEADER, process.to_header_value())));
         let (url, client) = (format!("http://{}", node.address), Client::new(None, None));
         let answer =
-            client.exchange_short(&url, "/raft", head, body.into(), PATIENCE).await.unwrap();
-        (answer.status, answer.text())
+            client.send_and_read_short(&url, "/raft", head, body.into(), PATIENCE).await.unwrap();
+        (answer.status, answer.body_text())
     };
     // A stranger can post this. It neither stops the leader nor counts as a promise.
     let (kind, index) = (MessageType::MsgAppendResponse, u64::MAX);
     let forged = Message { term: term.0, index, ..message(kind) }.encode_to_vec();
     assert_eq!(ask(None, forged).await.0, StatusCode::BAD_REQUEST);
-    let start = async |last| ask(Some(Process { number: 7, term, last }), b"nonsense".into()).await;
+    let start =
+        async |last| ask(Some(ProcessIdentity { number: 7, term, last }), b"nonsense".into()).await;
     let refused = (StatusCode::CONFLICT, Exclusion::Outdated.reason().to_owned());
     assert_eq!(start(LogIndex(committed.0 - 1)).await, refused);
     assert_eq!(start(last).await.0, StatusCode::BAD_REQUEST, "it is read");
@@ -105,18 +107,20 @@ async fn a_founder_may_begin_to_serve_while_it_is_checked() {
     let (machines, _) = found(1).await;
     let nodes = start(machines).await;
     leader(&nodes).await;
-    let (local, id) = (nodes[0].transport.attached().unwrap(), nodes[0].id());
+    let (local, id) = (nodes[0].transport.local_member().unwrap(), nodes[0].id());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let urls = PeerUrls::from(vec![format!("http://{}", listener.local_addr().unwrap())]);
-    let founder = Process { number: 7, term: Term(0), last: GENESIS.0 };
-    let check = async || admit(&local, id, (&PeerRecord::default(), &urls), Some(founder)).await;
+    let founder = ProcessIdentity { number: 7, term: Term(0), last: GENESIS.0 };
+    let check = async || {
+        verify_member_process(&local, id, (&PeerRecord::default(), &urls), Some(founder)).await
+    };
     let serve = async {
         // It is asked whether the member runs there, and does not answer.
         let asked = listener.accept().await.unwrap();
         let client_urls = vec!["http://a:2379".to_owned()];
         let attributes = MemberAttributes { member: id.0, name: "a".to_owned(), client_urls };
         propose(&nodes[0].replica, &Request::MemberAttributes(attributes)).await;
-        assert!(local.has_served(id));
+        assert!(local.has_served_clients(id));
         drop((asked, listener));
     };
     assert_eq!(tokio::join!(check(), serve).0, Ok(()));
@@ -129,17 +133,21 @@ async fn the_first_request_of_a_founder_may_arrive_after_it_has_served() {
     let (machines, _) = found(1).await;
     let nodes = start(machines).await;
     leader(&nodes).await;
-    let (local, id) = (nodes[0].transport.attached().unwrap(), nodes[0].id());
+    let (local, id) = (nodes[0].transport.local_member().unwrap(), nodes[0].id());
     let client_urls = vec!["http://a:2379".to_owned()];
     let attributes = MemberAttributes { member: id.0, name: "a".to_owned(), client_urls };
     propose(&nodes[0].replica, &Request::MemberAttributes(attributes)).await;
-    until("the status has the log", || local.process().last > GENESIS.0).await;
+    until("the status has the log", || local.process_identity().last > GENESIS.0).await;
     let urls = PeerUrls::from(vec![format!("http://{}", nodes[0].address)]);
-    let at_start = Process { term: Term(0), last: GENESIS.0, ..local.process() };
-    assert_eq!(admit(&local, id, (&PeerRecord::default(), &urls), Some(at_start)).await, Ok(()));
+    let at_start = ProcessIdentity { term: Term(0), last: GENESIS.0, ..local.process_identity() };
+    assert_eq!(
+        verify_member_process(&local, id, (&PeerRecord::default(), &urls), Some(at_start)).await,
+        Ok(())
+    );
     // No entry has arrived since this request, although the term has risen.
-    let restored = Process { term: GENESIS.1, ..local.process() };
-    let admitted = admit(&local, id, (&PeerRecord::default(), &urls), Some(restored)).await;
+    let restored = ProcessIdentity { term: GENESIS.1, ..local.process_identity() };
+    let admitted =
+        verify_member_process(&local, id, (&PeerRecord::default(), &urls), Some(restored)).await;
     assert_eq!(admitted, Err(Exclusion::Outdated));
     stop(nodes).await;
 }

@@ -183,7 +183,7 @@ pub(super) async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
 
 /// What a member counts under this name.
 pub(super) fn metric(node: &Node, name: &str) -> f64 {
-    let families = node.transport.metrics();
+    let families = node.transport.gather_metrics();
     let family = families.iter().filter(|family| family.name() == name);
     let metrics = family.flat_map(MetricFamily::get_metric);
     metrics.map(|metric| metric.get_counter().get_value() + metric.get_gauge().get_value()).sum()

@@ -106,9 +106,9 @@ async fn a_transfer_of_the_store_is_known_while_it_lasts() {
     let (transport, learner) = (&nodes[0].transport, MemberId(2));
     let message = Message { to: 2, r#type: MessageType::MsgSnapshot.into(), ..Message::default() };
     // It has said that it runs kat.
-    let headers = identity::headers(nodes[0].replica.identity().cluster, learner, &[]);
-    let local = transport.attached().unwrap();
-    let greet = || transport.check_process(&local, &headers).now_or_never();
+    let headers = identity::identity_headers(nodes[0].replica.identity().cluster, learner, &[]);
+    let local = transport.local_member().unwrap();
+    let greet = || transport.check_sender_process(&local, &headers).now_or_never();
     until("the learner is known", || greet().is_some() && transport.send(message.clone())).await;
     assert!(transport.sends_store_to(learner));
     assert!(transport.active_since(learner).is_none());

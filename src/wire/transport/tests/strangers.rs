@@ -21,10 +21,10 @@ use tokio_util::task::AbortOnDropHandle;
 use super::nodes::{
     Machine, Node, PATIENCE, found, found_with, has, leader, metric, put, start, stop, until,
 };
-use crate::net::client::{Client, request};
+use crate::net::client::{Client, request_builder};
 use crate::net::tls::{Authority, ClientTls, TlsOptions};
-use crate::transport::posts::{QUEUED_MESSAGES_MAX, REQUESTS_MAX};
-use crate::transport::transport::VERSION_CHECKS_MAX;
+use crate::transport::posts::{POSTS_IN_FLIGHT_MAX, QUEUED_MESSAGES_MAX};
+use crate::transport::transport::CONCURRENT_VERSION_CHECKS_MAX;
 use crate::transport::{Exclusion, codec, identity};
 use kat_core::replica::Peers as _;
 use kat_core::store::{Caller, Request};
@@ -41,30 +41,31 @@ async fn ask(
     (cluster, from): (ClusterId, u64),
     body: impl Into<Body>,
 ) -> (StatusCode, String) {
-    let mut head = request(method).header(identity::TO_HEADER, identity::hex(node.id().0));
-    head.headers_mut().unwrap().extend(identity::headers(cluster, MemberId(from), &[]));
+    let mut head = request_builder(method)
+        .header(identity::RECIPIENT_ID_HEADER, identity::hex_header_value(node.id().0));
+    head.headers_mut().unwrap().extend(identity::identity_headers(cluster, MemberId(from), &[]));
     let url = format!("http://{}", node.address);
     let answer = Client::new(None, None)
-        .exchange_short(&url, path, head, body.into(), PATIENCE)
+        .send_and_read_short(&url, path, head, body.into(), PATIENCE)
         .await
         .unwrap();
-    (answer.status, answer.text())
+    (answer.status, answer.body_text())
 }
 
 /// Posts a message to a member with these headers, and returns the status and the text.
 async fn send(node: &Node, headers: HeaderMap, message: Vec<u8>) -> (StatusCode, String) {
-    let mut head = request(Method::POST);
+    let mut head = request_builder(Method::POST);
     head.headers_mut().unwrap().extend(headers);
     let (url, client) = (format!("http://{}", node.address), Client::new(None, None));
     let answer =
-        client.exchange_short(&url, "/raft", head, message.into(), PATIENCE).await.unwrap();
-    (answer.status, answer.text())
+        client.send_and_read_short(&url, "/raft", head, message.into(), PATIENCE).await.unwrap();
+    (answer.status, answer.body_text())
 }
 
 /// The headers of a member with this URL, which do not say that it runs kat.
 fn unnamed(to: &Node, from: u64, url: &str) -> HeaderMap {
     let cluster = to.replica.identity().cluster;
-    let mut headers = identity::headers(cluster, MemberId(from), &[url.to_owned()]);
+    let mut headers = identity::identity_headers(cluster, MemberId(from), &[url.to_owned()]);
     headers.remove(crate::net::version::KAT_VERSION_HEADER);
     headers
 }
@@ -132,12 +133,16 @@ async fn stock_etcd_is_forbidden_only_after_its_removal() {
     assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE, "{text}");
     // A snapshot of a member that does not lead.
     let (r#type, to) = (MessageType::MsgSnapshot.into(), node.id().0);
-    let (mut body, mut head) = (BytesMut::new(), request(Method::POST));
-    codec::write_prefixed(&Message { r#type, from, to, term: 1, ..Message::default() }, &mut body);
+    let (mut body, mut head) = (BytesMut::new(), request_builder(Method::POST));
+    codec::write_length_prefixed(
+        &Message { r#type, from, to, term: 1, ..Message::default() },
+        &mut body,
+    );
     head.headers_mut().unwrap().extend(stock.clone());
     let (url, client) = (format!("http://{}", node.address), Client::new(None, None));
-    let answer =
-        client.exchange_short(&url, "/raft/snapshot", head, body.freeze().into(), PATIENCE).await;
+    let answer = client
+        .send_and_read_short(&url, "/raft/snapshot", head, body.freeze().into(), PATIENCE)
+        .await;
     assert_eq!(answer.unwrap().status, StatusCode::SERVICE_UNAVAILABLE);
     let remove = Request::MemberRemove(MemberRemove { member: from });
     node.replica.change_members(&Caller::default(), remove).await.unwrap();
@@ -156,7 +161,7 @@ async fn snapshots_that_do_not_fit_or_come_from_no_leader_are_refused() {
     let snapshot = |from: u64, term: u64| {
         let kind = MessageType::MsgSnapshot as i32;
         let mut body = BytesMut::new();
-        codec::write_prefixed(
+        codec::write_length_prefixed(
             &Message { r#type: kind, from, to: 1, term, ..Message::default() },
             &mut body,
         );
@@ -164,13 +169,13 @@ async fn snapshots_that_do_not_fit_or_come_from_no_leader_are_refused() {
         body.freeze()
     };
     let send = async |size: u64, body: Body| {
-        let mut head = request(Method::POST).header(identity::STORE_BYTES_HEADER, size);
-        head.headers_mut().unwrap().extend(identity::headers(ours, MemberId(1), &[]));
+        let mut head = request_builder(Method::POST).header(identity::STORE_BYTES_HEADER, size);
+        head.headers_mut().unwrap().extend(identity::identity_headers(ours, MemberId(1), &[]));
         let url = format!("http://{}", node.address);
         let client = Client::new(None, None);
         let answer =
-            client.exchange_short(&url, "/raft/snapshot", head, body, PATIENCE).await.unwrap();
-        (answer.status, answer.text())
+            client.send_and_read_short(&url, "/raft/snapshot", head, body, PATIENCE).await.unwrap();
+        (answer.status, answer.body_text())
     };
     let (status, text) = send(8, snapshot(1, term).into()).await;
     assert_eq!(status, StatusCode::INTERNAL_SERVER_ERROR, "{text}");
@@ -195,7 +200,7 @@ async fn an_import_ends_with_its_connection_and_with_the_member() {
     let (node, imports) = (&nodes[0], &nodes[0].replica.counters().imports);
     let (kind, term) = (MessageType::MsgSnapshot as i32, node.replica.status().term.0);
     let mut body = BytesMut::new();
-    codec::write_prefixed(
+    codec::write_length_prefixed(
         &Message { r#type: kind, from: 1, to: 1, term, ..Message::default() },
         &mut body,
     );
@@ -246,13 +251,14 @@ async fn unknown_senders_are_asked_for_their_version_a_few_at_a_time() {
     });
     let (url, _server) = serve("/version", version).await;
     let sending = |_| send(&nodes[0], unnamed(&nodes[0], 9, &url), heartbeat(9, 1));
-    let mut answers: FuturesUnordered<_> = (0..VERSION_CHECKS_MAX + 4).map(sending).collect();
+    let mut answers: FuturesUnordered<_> =
+        (0..CONCURRENT_VERSION_CHECKS_MAX + 4).map(sending).collect();
     for _ in 0..4 {
         assert_eq!(answers.next().await.unwrap().0, StatusCode::PRECONDITION_FAILED);
     }
     end.cancel();
     answers.collect::<Vec<_>>().await;
-    assert!(asked.load(Ordering::Relaxed) <= VERSION_CHECKS_MAX, "{asked:?}");
+    assert!(asked.load(Ordering::Relaxed) <= CONCURRENT_VERSION_CHECKS_MAX, "{asked:?}");
     stop(nodes).await;
 }
 
@@ -269,17 +275,17 @@ async fn a_slow_member_without_a_stream_gets_several_messages_at_once_and_no_lon
     });
     let (url, _server) = serve("/raft", receive).await;
     let (transport, cluster) = (&nodes[0].transport, nodes[0].replica.identity().cluster);
-    transport.add_unlisted_sender(&identity::headers(cluster, MemberId(9), &[url]));
+    transport.add_unlisted_sender(&identity::identity_headers(cluster, MemberId(9), &[url]));
     let offer = |count| {
         (0..count).filter(|_| transport.send(Message { to: 9, ..Message::default() })).count()
     };
     let have_arrived = |count| arrived.load(Ordering::Relaxed) == count;
-    assert_eq!(offer(REQUESTS_MAX), REQUESTS_MAX);
-    until("none waits for a response", || have_arrived(REQUESTS_MAX)).await;
+    assert_eq!(offer(POSTS_IN_FLIGHT_MAX), POSTS_IN_FLIGHT_MAX);
+    until("none waits for a response", || have_arrived(POSTS_IN_FLIGHT_MAX)).await;
     assert_eq!(offer(QUEUED_MESSAGES_MAX + 1000), QUEUED_MESSAGES_MAX);
     assert_eq!(metric(&nodes[0], "etcd_network_peer_sent_failures_total"), 1000.0);
     answer.cancel();
-    until("the others follow", || have_arrived(REQUESTS_MAX + QUEUED_MESSAGES_MAX)).await;
+    until("the others follow", || have_arrived(POSTS_IN_FLIGHT_MAX + QUEUED_MESSAGES_MAX)).await;
     stop(nodes).await;
 }
 
@@ -293,7 +299,7 @@ async fn a_stranger_cannot_end_a_member() {
     let beat = async |from: u64, url: &str, term: u64, commit: u64| {
         let (kind, to) = (MessageType::MsgHeartbeat.into(), node.id().0);
         let message = Message { r#type: kind, from, to, term, commit, ..Message::default() };
-        let headers = identity::headers(ours, MemberId(from), &[url.to_owned()]);
+        let headers = identity::identity_headers(ours, MemberId(from), &[url.to_owned()]);
         send(node, headers, message.encode_to_vec()).await
     };
     let (status, text) = beat(leader.id().0, "", term, 1 << 63).await;
@@ -302,7 +308,7 @@ async fn a_stranger_cannot_end_a_member() {
     let (reply, mut replies) = mpsc::unbounded_channel();
     let refusal = post(move || async move {
         reply.send(()).unwrap();
-        let headers = [(identity::CLUSTER_ID_HEADER, identity::hex(ours.0))];
+        let headers = [(identity::CLUSTER_ID_HEADER, identity::hex_header_value(ours.0))];
         (StatusCode::CONFLICT, headers, Exclusion::Copied.reason())
     });
     let (url, _server) = serve("/raft", refusal).await;
@@ -325,7 +331,7 @@ async fn a_stranger_cannot_end_a_member() {
 async fn a_message_that_takes_far_more_memory_than_bytes_is_refused() {
     let (machines, _) = found(1).await;
     let nodes = start(machines).await;
-    let headers = identity::headers(nodes[0].replica.identity().cluster, MemberId(2), &[]);
+    let headers = identity::identity_headers(nodes[0].replica.identity().cluster, MemberId(2), &[]);
     let (kind, to) = (MessageType::MsgAppend.into(), nodes[0].id().0);
     let head = Message { r#type: kind, from: 2, to, term: 1, ..Message::default() };
     let entries = Message { entries: vec![Entry::default(); 200_000], ..head.clone() };
@@ -363,8 +369,8 @@ async fn open_request(node: &Node, from: u64, line: &str) -> TcpStream {
     let mut stream = TcpStream::connect(&node.address).await.unwrap();
     let cluster = node.replica.identity().cluster;
     let mut request = format!("{line}\r\nHost: a\r\n");
-    let mut headers = identity::headers(cluster, MemberId(from), &[]);
-    headers.insert(identity::TO_HEADER, identity::hex(node.id().0));
+    let mut headers = identity::identity_headers(cluster, MemberId(from), &[]);
+    headers.insert(identity::RECIPIENT_ID_HEADER, identity::hex_header_value(node.id().0));
     for (name, value) in &headers {
         request += &format!("{name}: {}\r\n", value.to_str().unwrap());
     }
@@ -430,9 +436,9 @@ async fn a_client_without_a_certificate_is_no_member() {
     for (url, tls, is_admitted) in
         [(&secure, Some(member), true), (&secure, Some(stranger), false), (&plain, None, false)]
     {
-        let get = request(Method::GET);
+        let get = request_builder(Method::GET);
         let found = Client::new(tls, None)
-            .exchange_short(url, "/members", get, Body::empty(), PATIENCE)
+            .send_and_read_short(url, "/members", get, Body::empty(), PATIENCE)
             .await;
         assert_eq!(found.is_ok(), is_admitted, "{url}");
     }
@@ -447,7 +453,7 @@ async fn another_server_at_the_url_of_the_leader_ends_no_lease() {
         members[1].peer_ur_ls = vec![url];
         let node = machines.remove(0).wiped(MemberId(1), members).start().await;
         let (leader, lease) = (MemberId(2), LeaseId(7));
-        until("the member knows the URL", || node.transport.urls(leader).is_ok()).await;
+        until("the member knows the URL", || node.transport.peer_urls(leader).is_ok()).await;
         let renewal = node.transport.renew_lease(leader, lease).await.unwrap_err();
         let left = node.transport.lease_time_to_live(leader, lease, false).await.unwrap_err();
         for error in [renewal, left] {

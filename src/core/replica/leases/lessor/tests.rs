@@ -165,7 +165,7 @@ fn a_short_lease_does_not_wait_for_a_crowd_that_expired_before_it() {
     lessor.promote(s(0), Duration::ZERO);
     lessor.on_applied(&[LeaseChange::Granted(LeaseId(77_777), 5)], s(26));
     assert_eq!(lessor.take_expired(s(30), 2), [LeaseId(1), LeaseId(2)]);
-    assert_eq!(lessor.expired(s(31), 2), [LeaseId(77_777), LeaseId(3)]);
+    assert_eq!(lessor.peek_expired_leases(s(31), 2), [LeaseId(77_777), LeaseId(3)]);
     assert_eq!(lessor.take_expired(s(31), 1), [LeaseId(77_777)]);
 }
 

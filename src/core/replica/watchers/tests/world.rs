@@ -10,7 +10,7 @@ use tokio::runtime::Runtime;
 use tokio::task::coop::unconstrained;
 
 use crate::engine::Memory;
-use crate::replica::watchers::batch::BatchMemory;
+use crate::replica::watchers::batch::EventMemoryBudget;
 use crate::replica::watchers::{WatchOptions, WatchStream, Watchers};
 use crate::store::{
     AppliedEntry, Caller, ENGINE, Genesis, Options, Reader, Request, Store, append_command,
@@ -53,7 +53,10 @@ impl World {
     /// A world whose streams have so little memory that they read events while they send them.
     pub(super) fn with_memory(bytes: usize, free_bytes: usize) -> World {
         let world = World::new();
-        let hub = Watchers::with_memory(world.store.reader(), BatchMemory::new(bytes, free_bytes));
+        let hub = Watchers::with_memory_budget(
+            world.store.reader(),
+            EventMemoryBudget::new(bytes, free_bytes),
+        );
         World { hub, ..world }
     }
 

@@ -6,7 +6,7 @@ use std::ops::{Bound, ControlFlow};
 use proptest::prelude::*;
 
 use super::{
-    BRANCH_CHILDREN_MAX, Builder, LEAF_ENTRIES_MAX, Node, QuotaBytes, Run, Tree, TreeValue,
+    BRANCH_CHILDREN_MAX, LEAF_ENTRIES_MAX, Node, QuotaBytes, RunBuilder, SortedRun, Tree, TreeValue,
 };
 
 /// How many stamps there are.
@@ -143,19 +143,24 @@ fn play(tree: &mut Tree<u32>, model: &mut Model, step: Step) {
 fn look(tree: &Tree<u32>, model: &Model, from: &[u8], to: Option<&[u8]>) {
     let expected = inside(model, from, to);
     assert_eq!(
-        tree.count(from, to),
+        tree.count_marked(from, to),
         expected.iter().filter(|(_, (_, marked))| *marked).count(),
         "count from {from:?} to {to:?}"
     );
     let held =
         expected.iter().fold(QuotaBytes::default(), |sum, (_, (value, _))| sum + value.held());
-    assert_eq!(tree.sum(from, to), (tree.count(from, to), held), "sum from {from:?} to {to:?}");
+    assert_eq!(
+        tree.range_totals(from, to),
+        (tree.count_marked(from, to), held),
+        "sum from {from:?} to {to:?}"
+    );
     let (skip, mut passed) = (held.history / 2, 0);
     let reached = inside(model, from, None).into_iter().find(|(_, (value, _))| {
         passed += value.held().history;
         passed > skip
     });
-    let sought = tree.seek(from, skip, |held| held.history).map(|(key, _)| key.to_vec());
+    let sought =
+        tree.entry_at_byte_offset(from, skip, |held| held.history).map(|(key, _)| key.to_vec());
     assert_eq!(sought.as_ref(), reached.map(|(key, _)| key), "seek from {from:?}");
     let found: Vec<_> = tree.range(from, to).map(|(key, value)| (key.to_vec(), *value)).collect();
     let expected: Vec<_> = expected.into_iter().map(|(key, (v, _))| (key.clone(), *v)).collect();
@@ -170,7 +175,7 @@ fn look(tree: &Tree<u32>, model: &Model, from: &[u8], to: Option<&[u8]>) {
 
 fn stamped(tree: &Tree<u32>, from: &[u8], to: Option<&[u8]>, since: i64) -> Vec<(Vec<u8>, u32)> {
     let mut found = Vec::new();
-    let end = tree.stamped((from, to), since, &mut |key, value| {
+    let end = tree.visit_changed_since((from, to), since, &mut |key, value| {
         found.push((key.to_vec(), *value));
         ControlFlow::<()>::Continue(())
     });
@@ -209,7 +214,7 @@ fn check(node: &Node<u32>, low: &[u8], high: Option<&[u8]>, is_root: bool) -> (u
                 depths.push(depth);
             }
             assert!(depths.iter().all(|depth| *depth == depths[0]), "leaves are equally deep");
-            (depths[0] + 1, node.marked())
+            (depths[0] + 1, node.marked_count())
         }
     }
 }
@@ -271,7 +276,7 @@ fn a_tree_that_is_made_at_once_is_like_any_other() {
         let entry =
             |number: u32| (number.to_be_bytes().to_vec(), (number, number.is_multiple_of(3)));
         let mut model: Model = (0..len).map(entry).collect();
-        let mut builder = Builder::default();
+        let mut builder = RunBuilder::default();
         model.iter().for_each(|(key, (value, mark))| builder.push(key, *value, *mark));
         let mut tree = builder.finish().into_tree();
         agree(&tree, &model);
@@ -308,9 +313,9 @@ fn a_range_that_ends_before_it_begins_is_empty() {
     }
     let (from, to) = (900_u32.to_be_bytes(), 100_u32.to_be_bytes());
     assert_eq!(tree.range(&from, Some(&to)).count(), 0);
-    assert_eq!(tree.count(&from, Some(&to)), 0);
+    assert_eq!(tree.count_marked(&from, Some(&to)), 0);
     assert_eq!(tree.range(&from, Some(&from)).count(), 0);
-    assert_eq!(tree.count(&from, Some(&from)), 0);
+    assert_eq!(tree.count_marked(&from, Some(&from)), 0);
 }
 
 #[test]
@@ -337,7 +342,7 @@ fn runs_that_overlap_or_not_merge_into_one_map() {
         [(0, 1, 500), (400, 3, 500), (450, 7, 20), (5000, 1, 100), (5099, 1, 100), (0, 1, 0)];
     let mut model = Model::new();
     let runs = runs.map(|(first, step, count): (u16, u16, u16)| {
-        let mut builder = Builder::default();
+        let mut builder = RunBuilder::default();
         for key in (0..count).map(|at| numbered(first + at * step)) {
             builder.push(&key, 1, true);
             let (sum, mark) = model.entry(key).or_default();
@@ -345,7 +350,7 @@ fn runs_that_overlap_or_not_merge_into_one_map() {
         }
         builder.finish()
     });
-    let merged = Run::merge(runs.into(), |sum, more| {
+    let merged = SortedRun::merge(runs.into(), |sum, more| {
         *sum += more;
         *sum != 2
     });

@@ -71,7 +71,7 @@ fn before_3_7_the_writes_of_a_txn_stand_if_only_its_range_fails() {
         ("3.7.0", Ok(()), Rejection::FutureRevision, 1),
     ] {
         let mut store = open(version);
-        assert_eq!(store.reader().check_for_etcd(&Caller::default(), &txn), checked);
+        assert_eq!(store.reader().check_safe_for_etcd(&Caller::default(), &txn), checked);
         assert_eq!(apply(&mut store, txn.clone()), Err(rejection));
         assert_eq!(store.reader().revision(), revision);
     }
@@ -80,7 +80,7 @@ fn before_3_7_the_writes_of_a_txn_stand_if_only_its_range_fails() {
 #[test]
 fn requests_that_crash_etcd_are_refused_before_they_are_proposed() {
     let reader = open("3.7.0").reader();
-    let check = |request| reader.check_for_etcd(&Caller::default(), &request);
+    let check = |request| reader.check_safe_for_etcd(&Caller::default(), &request);
     let (key, range_end) = ("a".into(), "\0".into());
     let delete = Op::RequestDeleteRange(pb::DeleteRangeRequest { key, range_end, prev_kv: false });
     let txn = |success, failure| pb::TxnRequest { compare: vec![], success, failure };
@@ -94,7 +94,7 @@ fn requests_that_crash_etcd_are_refused_before_they_are_proposed() {
     let add = auth(AccountChange::RoleAdd(pb::AuthRoleAddRequest { name }));
     assert_eq!(check(add), Err(Rejection::Malformed));
     let unknown = Request::Alarm(pb::AlarmRequest { action: 1, member_id: 1, alarm: 9 });
-    let at_3_5 = open("3.5.0").reader().check_for_etcd(&Caller::default(), &unknown);
+    let at_3_5 = open("3.5.0").reader().check_safe_for_etcd(&Caller::default(), &unknown);
     assert_eq!((at_3_5, check(unknown)), (Err(Rejection::Malformed), Ok(())));
     let remove = Request::MemberRemove(log::MemberRemove { member: 1 });
     assert_eq!(check(remove), Err(Rejection::LastVoter));

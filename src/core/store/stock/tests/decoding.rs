@@ -8,7 +8,7 @@ use prost::encoding::{WireType, encode_key, encode_varint};
 
 use super::applying::{apply_entry, open, v2};
 use crate::engine::Memory;
-use crate::store::stock::{RaftConfiguration, TakeoverPosition, WalReview, import, names};
+use crate::store::stock::{RaftConfState, TakeoverPosition, WalReview, import, names};
 use crate::store::{ENGINE, Options, Store, is_known_entry};
 use kat_proto::etcdserverpb::RangeRequest;
 use kat_proto::ids::{ClusterId, LogIndex, Term};
@@ -91,7 +91,7 @@ fn names_keep_their_bytes_through_the_store() {
     assert_eq!(review.locked_out_user().unwrap(), r"j\xfcrgen");
 
     let engine = Arc::new(Memory::new(ENGINE));
-    let (position, votes) = ((LogIndex(9), Term(1)), RaftConfiguration::new(&[1], &[]).unwrap());
+    let (position, votes) = ((LogIndex(9), Term(1)), RaftConfState::new(&[1], &[]).unwrap());
     let source = TakeoverPosition { cluster: ClusterId(7), position, roster: None, votes };
     import(&*engine, Cursor::new(&database), &source).unwrap();
     let again = Store::open(engine, &Options::default()).unwrap();

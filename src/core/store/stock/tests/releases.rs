@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::applying::{apply, apply_entry, auth, open, ops};
 use crate::store::permissions::{Access, MergedPermissions};
-use crate::store::stock::{Release, WalReview, encode, encode_release};
+use crate::store::stock::{Release, WalReview, encode, encode_release_announcement};
 use crate::store::{AccountChange, Caller, KeyRange, Options, Rejection, Request, Store};
 use kat_proto::authpb::{Permission, UserAddOptions};
 use kat_proto::etcdserverpb::request_op::Request as Op;
@@ -95,12 +95,13 @@ fn an_entry_gets_the_rules_of_the_announced_release_also_after_a_restart() {
         for (release, writes) in [(last, true), (next, false)] {
             let mut store = secured(version);
             apply(&mut store, alarm(is_full.into())).unwrap();
-            apply_entry(&mut store, encode_release(9, Release::parse(release))).unwrap();
+            apply_entry(&mut store, encode_release_announcement(9, Release::parse(release)))
+                .unwrap();
             let engine = Arc::clone(&store.shared.engine);
             let mut store = Store::open(engine, &Options::default()).unwrap();
             assert!(store.reader().follows(Release::parse(release)));
             // A client of kat is refused beside any release.
-            store.reader().check_for_etcd(&caller(&store, "app"), &request).unwrap_err();
+            store.reader().check_safe_for_etcd(&caller(&store, "app"), &request).unwrap_err();
             let (before, entry) =
                 (store.reader().revision(), entry(&store, "app", request.clone()));
             apply_entry(&mut store, entry).ok();
@@ -114,7 +115,7 @@ fn an_old_release_counts_only_while_it_may_run() {
     let follows_old = |announced: &[Option<Release>], version| {
         let mut store = secured(version);
         for release in announced {
-            apply_entry(&mut store, encode_release(9, *release)).unwrap();
+            apply_entry(&mut store, encode_release_announcement(9, *release)).unwrap();
         }
         let entry = entry(&store, "app", nested("other"));
         apply_entry(&mut store, entry).is_ok()
@@ -149,11 +150,11 @@ fn a_review_finds_the_entries_that_depend_on_the_release() {
         let database = store.reader().export_for_etcd(|_| Vec::new()).unwrap();
         let mut review = WalReview::new(Cursor::new(database), Some(&version.to_owned())).unwrap();
         let data = Bytes::from(entry(&store, user, request.clone()));
-        let may_be_sent = review.may_be_sent(&data);
+        let may_be_sent = review.is_safe_to_replicate(&data);
         for request in before {
-            assert!(review.follow(&entry(&store, "root", request).into()).unwrap());
+            assert!(review.review_next_entry(&entry(&store, "root", request).into()).unwrap());
         }
-        let found = (may_be_sent, review.follow(&data).unwrap());
+        let found = (may_be_sent, review.review_next_entry(&data).unwrap());
         assert_eq!(found, expected, "{version}, {user}: {request:?}");
     }
 }
@@ -161,13 +162,17 @@ fn a_review_finds_the_entries_that_depend_on_the_release() {
 #[test]
 fn a_permission_without_a_key_allows_nothing() {
     let stored = [permission("", "\0"), permission("", "z"), permission("z", "a")];
-    let rights = MergedPermissions::of(stored.iter());
+    let rights = MergedPermissions::from_permissions(stored.iter());
     for key in ["\0", "k", "z"] {
-        assert!(!rights.of_access(Access::Write).holds(&KeyRange::new(&key.into(), &"".into())));
+        assert!(
+            !rights
+                .allowed_keys(Access::Write)
+                .contains_range(&KeyRange::new(&key.into(), &"".into()))
+        );
     }
     // An entry of release 0.2.0 keeps its result.
-    let in_log = rights.with_empty_keys().unwrap().of_access(Access::Write);
-    assert!(in_log.holds(&KeyRange::new(&"k".into(), &"".into())));
+    let in_log = rights.including_empty_key_grants().unwrap().allowed_keys(Access::Write);
+    assert!(in_log.contains_range(&KeyRange::new(&"k".into(), &"".into())));
 }
 
 #[test]

@@ -2,8 +2,8 @@
 //! many.
 
 use super::super::counts::Address;
-use super::super::subject::WATCH;
-use super::super::tables::KEPT_ENTRIES_MAX;
+use super::super::subject::WATCH_OP_NAME;
+use super::super::tables::UNSAMPLED_ENTRIES_MAX;
 use super::*;
 
 const CALL_WORK: u64 = 15_000;
@@ -14,7 +14,7 @@ fn client(number: u32) -> Client {
 }
 
 fn call(load: &Load, second: u64, number: u32, op: &'static str, key: &str, work: u64) {
-    let record = Record {
+    let record = CallRecord {
         client: &client(number),
         port: 1,
         op,
@@ -24,7 +24,7 @@ fn call(load: &Load, second: u64, number: u32, op: &'static str, key: &str, work
         counts: &Counts { calls: 1, bytes_in: 100, work, ..Counts::default() },
         micros: Some(1000),
     };
-    load.count(&record, load.began + Duration::from_secs(second));
+    load.count_record(&record, load.began + Duration::from_secs(second));
 }
 
 fn report(load: &Load, by: LoadGrouping, second: u64) -> LoadReport {
@@ -73,7 +73,7 @@ fn memory_is_bounded_and_the_heaviest_is_found_among_any_number() {
     let load = Load::new(Instant::now());
     for at in 0..100_000 {
         let second = u64::from(at) / 1400;
-        let op = if at % 3 == 0 { WATCH } else { "get" };
+        let op = if at % 3 == 0 { WATCH_OP_NAME } else { "get" };
         call(&load, second, 100 + at, op, &format!("/{at}/{at}/x"), CALL_WORK);
         if at % 10 == 0 {
             // One client with a prefix for each call, and one prefix with a client for each call.
@@ -82,13 +82,20 @@ fn memory_is_bounded_and_the_heaviest_is_found_among_any_number() {
         }
         let current = load.shards[SHARD.with(|shard| *shard)].0.lock();
         assert!(
-            current.tables.all().iter().all(|table| table.entries.len() <= 2 * KEPT_ENTRIES_MAX)
+            current
+                .tables
+                .all()
+                .iter()
+                .all(|table| table.entries.len() <= 2 * UNSAMPLED_ENTRIES_MAX)
         );
     }
     let [clients, prefixes, keys] = [LoadGrouping::Client, LoadGrouping::Prefix, LoadGrouping::Key]
         .map(|by| {
             let report = report(&load, by, 71);
-            assert!(report.is_estimate && report.entries.len() <= 2 * KEPT_ENTRIES_MAX, "{by:?}");
+            assert!(
+                report.is_estimate && report.entries.len() <= 2 * UNSAMPLED_ENTRIES_MAX,
+                "{by:?}"
+            );
             // 7,900 calls of each were in the last minute; an estimate is never too high.
             assert!(
                 (4000..=7900).contains(&report.entries[0].counts.calls),
@@ -100,12 +107,12 @@ fn memory_is_bounded_and_the_heaviest_is_found_among_any_number() {
     assert_eq!(clients.client, client(1));
     assert_eq!((prefixes.key.unwrap(), keys.key.unwrap()), ("/hot/".into(), "/hot/x".into()));
     let steps = load.steps.lock();
-    assert!(steps.len() <= WEIGHTS.len());
+    assert!(steps.len() <= STEP_WEIGHT_PERCENTS.len());
     assert!(
         steps
             .values()
-            .flat_map(Tables::all)
-            .all(|table| table.entries.capacity() <= 2 * KEPT_ENTRIES_MAX)
+            .flat_map(LoadTables::all)
+            .all(|table| table.entries.capacity() <= 2 * UNSAMPLED_ENTRIES_MAX)
     );
 }
 
@@ -130,5 +137,5 @@ fn the_writer_of_a_prefix_is_the_client_with_the_most_bytes() {
     assert_eq!(writer("").unwrap(), "/b/ 0.0.0.3");
     assert_eq!(writer("/a/deeper/").unwrap(), "/a/ 0.0.0.2");
     assert_eq!(writer("/c/"), None);
-    assert_eq!(load.busiest().unwrap().client, "0.0.0.1");
+    assert_eq!(load.busiest_prefix_and_client().unwrap().client, "0.0.0.1");
 }
