@@ -35,7 +35,7 @@
 //!
 //! A module imports only from lower layers, and only `replica` uses both `consensus` and `store`.
 //! The compiler enforces the order of the crates, and `tests/tidy.rs` the order within each crate.
-//! Only a few modules may use each large dependency: raft in `consensus`, RocksDB in four files of
+//! Only a few modules may use each large dependency: raft in `consensus`, RocksDB in five files of
 //! `engine`, rustls in `net/tls/`, clap in `cli`, etcd-client in `state`. `tests/tidy/wrappers.rs`
 //! has the whole list.
 //!

@@ -140,7 +140,7 @@ impl Storage for DirectoryStorage {
             let Some(name) = Name::parse(name) else { return Ok(()) };
             match fs::metadata(file.path()) {
                 Ok(metadata) => {
-                    Entry { name, bytes: metadata.len() }.append_to_listing(&mut entries)
+                    Entry { name, bytes: metadata.len() }.append_to_listing(&mut entries);
                 }
                 // The file has just been deleted. Any other error fails the listing: with an object
                 // omitted, an older state would look newest.

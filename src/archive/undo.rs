@@ -222,7 +222,7 @@ pub fn plan(past: &HistoryReader, target: &Target, internal: Option<&str>) -> Re
     let refer = |moment: Moment| move |why| past.suggest_other_timeline(moment, why);
     match target {
         Target::Revision(at) => {
-            planner.plan_revision_undo(*at).map_err(refer(Moment::Revision(*at)))?
+            planner.plan_revision_undo(*at).map_err(refer(Moment::Revision(*at)))?;
         }
         Target::Keys { key, prefix: false, .. } if key.is_empty() => {
             return Err(

@@ -66,7 +66,7 @@ pub(crate) fn run(args: &EnvArgs, global: &GlobalArgs) -> Result<(), Failure> {
     match global.format() {
         OutputFormat::Text => {
             values.iter().for_each(|(name, value)| {
-                print_for_shell(&args.shell.set_variable_command(name, value))
+                print_for_shell(&args.shell.set_variable_command(name, value));
             });
         }
         OutputFormat::Json => print(json!(BTreeMap::from_iter(values))),

@@ -66,7 +66,7 @@ pub(crate) fn run(arguments: &[String]) -> ExitCode {
         Err(error) => return report_flag_error(&error),
     };
     if flags.wants_help {
-        print(format_args!("{EXAMPLES}\n{}\n{VARIABLES}", etcd_help()));
+        print(format_args!("{EXAMPLES}\n{}\n{VARIABLES_HELP}", etcd_help()));
         return ExitCode::SUCCESS;
     }
     if flags.is_on("version") {

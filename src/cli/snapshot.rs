@@ -395,7 +395,7 @@ async fn upload_to_pod_member(
     match global.format() {
         OutputFormat::Json => print(json!({ "revision": revision })),
         OutputFormat::Text => {
-            print(format!("The snapshot of revision {revision} is intact{next}."))
+            print(format!("The snapshot of revision {revision} is intact{next}."));
         }
     }
     Ok(())

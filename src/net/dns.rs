@@ -69,7 +69,7 @@ impl NameServers {
             let mut words = line.split_whitespace().take_while(|it| !it.starts_with(['#', ';']));
             match words.next() {
                 Some("nameserver") => {
-                    found.servers.extend(words.next().and_then(parse_server_address))
+                    found.servers.extend(words.next().and_then(parse_server_address));
                 }
                 Some("search" | "domain") => found.search = words.map(str::to_owned).collect(),
                 Some("options") => words.for_each(|option| found.set_option(option)),

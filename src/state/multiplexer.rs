@@ -308,7 +308,7 @@ impl WatchStreamTask {
     fn on_command(&mut self, command: WatchStreamCommand) {
         match command {
             WatchStreamCommand::Create(request, recipient) => {
-                self.unsent.push_back((request, recipient))
+                self.unsent.push_back((request, recipient));
             }
             WatchStreamCommand::Cancel(id) => {
                 let Some(watch_id) = self.server_ids.remove(&id) else { return };

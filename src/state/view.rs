@@ -223,7 +223,7 @@ impl SharedView {
                     let response = response?;
                     (*backoff, requested_at) = (Backoff::new(), None);
                     self.update_and_notify(|state| {
-                        state.apply_events(convert_events(&response), progress_revision(&response))
+                        state.apply_events(convert_events(&response), progress_revision(&response));
                     });
                 }
                 () = self.wants_progress.notified() => {

@@ -289,7 +289,7 @@ mod tests {
         assert_eq!(suspect(answer(2, 6, 2, 9)), Some(MemberId(2)));
         assert_eq!(suspect(answer(2, 7, 2, 11)), Some(MemberId(2)), "a revision too many");
         assert_eq!(suspect(answer(2, 7, 3, 9)), Some(MemberId(2)), "a compaction too many");
-        let own = super::find_corrupt_member(LEADER, &before, &hashed(8, 2, 9), &[]);
+        let own = find_corrupt_member(LEADER, &before, &hashed(8, 2, 9), &[]);
         assert_eq!(own, Some(LEADER), "the same revision has another checksum");
     }
 

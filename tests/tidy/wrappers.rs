@@ -13,6 +13,7 @@ pub(super) const WRAPPERS: &[(&str, &[&str])] = &[
             "src/core/engine/rocks.rs",
             "src/core/engine/rocks_frozen.rs",
             "src/core/engine/rocks_options.rs",
+            "src/core/engine/rocks_scrub.rs",
             "src/core/engine/rewrites.rs",
         ],
     ),

@@ -110,7 +110,7 @@ pub(crate) fn run(args: &StatusArgs, global: &GlobalArgs) -> Result<ExitCode, Fa
         (OutputFormat::Json, _) => print(json),
         (OutputFormat::Text, true) => print(text.lines().next().unwrap_or_default()),
         (OutputFormat::Text, false) => {
-            text.lines().for_each(|it| print(wrap::wrap_line(it, width)))
+            text.lines().for_each(|it| print(wrap::wrap_line(it, width)));
         }
     }
     Ok(ExitCode::from(exit))

@@ -82,11 +82,11 @@ impl Screen {
             KeyCode::Backspace if is_typing => drop(self.filter.pop()),
             Char('q' | 'Q') | Function(10) => self.mode = InputMode::Quit,
             _ if self.mode == InputMode::Help || code == KeyCode::Enter => {
-                self.mode = InputMode::Table
+                self.mode = InputMode::Table;
             }
             KeyCode::Escape => (self.mode, self.filter) = (InputMode::Table, String::new()),
             Char('/' | '\\') | Function(3 | 4) => {
-                (self.mode, self.selected) = (InputMode::Filter, 0)
+                (self.mode, self.selected) = (InputMode::Filter, 0);
             }
             Char('?' | 'h') | Function(1) => self.mode = InputMode::Help,
             Char('p' | ' ' | 'Z') => self.is_paused = !self.is_paused,

@@ -93,7 +93,7 @@ impl Terminal {
             None => {
                 let keyboard = self.keyboard.insert(PlatformTerminal::new()?);
                 keyboard.set_panic_hook(|output| {
-                    drop(output.write_all(LEAVE_ALTERNATE_SCREEN.as_bytes()))
+                    drop(output.write_all(LEAVE_ALTERNATE_SCREEN.as_bytes()));
                 });
                 keyboard
             }

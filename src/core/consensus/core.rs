@@ -1,9 +1,9 @@
 //! [`Core`]: the raft state machine of one member, driven by its caller.
 //!
 //! `Core` does not wait, send, write or read a clock. The caller feeds it ticks, messages,
-//! proposals and completed writes, and takes one [`Turn`] after each batch of inputs: the messages
+//! proposals and completed writes, and takes one `Turn` after each batch of inputs: the messages
 //! to send now, the writes for the log, and the committed entries. Persist-before-send is visible
-//! in the types: messages that depend on a write travel inside that [`LogWrite`] and come back with
+//! in the types: messages that depend on a write travel inside that `LogWrite` and come back with
 //! [`PersistedWrites`].
 //!
 //! raft runs with asynchronous writes (raft thesis §10.2.1): entries are readable through [`Log`]
@@ -13,9 +13,8 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use raft::eraftpb::HardState;
-use raft::{GetEntriesContext, RawNode, Ready, SnapshotStatus, StateRole, Storage as _};
+use raft::{GetEntriesContext, RawNode, SnapshotStatus, StateRole, Storage as _};
 
-use super::appends::merge_appends;
 use super::change::Change;
 use super::committed::CommittedEntry;
 use super::departure::RemovedLeader;
@@ -27,14 +26,14 @@ use super::followers::{
 use super::forks::ForkDetector;
 use super::log::Log;
 use super::logger::raft_logger;
-use super::options::{APPEND_MESSAGE_BYTES_MAX, Options};
+use super::options::Options;
 use super::retention::StoreFlushPoints;
 use super::rows::Identity;
 use super::stalls::{StallLevel, StallPolicy};
-use super::stock_reads::{self, EtcdReadIndexPrefixer};
+use super::stock_reads::EtcdReadIndexPrefixer;
 use super::succession::{best_transfer_target, expedite_election, shorten_first_election_timeout};
-use super::turn::{ReadReady, Role, Turn, parse_read_index_context};
-use super::write::{LogWrite, PersistedWrites, SnapshotRestore, waits_for_disk};
+use super::turn::Role;
+use super::write::PersistedWrites;
 use super::{codec, fetched_store, follower_reads};
 use kat_proto::ids::{LogIndex, MemberId, Term};
 use kat_proto::kat::peer;
@@ -44,40 +43,40 @@ use kat_proto::kat::peer;
 /// - Every ReadIndex request has a unique context, across members and restarts. A leader counts
 ///   acknowledgements by context, and a late one must not confirm another request.
 pub struct Core {
-    node: RawNode<Log>,
+    pub(super) node: RawNode<Log>,
     /// The member id and boot number (a count of restarts), which prefix each ReadIndex context.
-    asker: (u64, u64),
+    pub(super) asker: (u64, u64),
     stock_reads: EtcdReadIndexPrefixer,
     member: MemberId,
     /// The indexes that the store has reported as flushed, at which the log may be truncated.
     durable: StoreFlushPoints,
     /// The followers that still respond to this leader, and so still need its log.
     followers: FollowerHealth,
-    stalls: StallPolicy,
+    pub(super) stalls: StallPolicy,
     fork: ForkDetector,
-    cut: Option<(u64, u64)>,
+    pub(super) cut: Option<(u64, u64)>,
     /// The store generation (a numbered store directory) with the snapshot that raft has accepted.
     /// It is cleared when the log write that records the snapshot is handed to the writer.
-    restoring: Option<u64>,
+    pub(super) restoring: Option<u64>,
     /// Whether raft has accepted a snapshot that the log on disk does not record yet.
     is_restoring: bool,
     /// The last index in the most recent snapshot that raft has accepted.
     restored: LogIndex,
     /// A hard state whose commit index is not on disk yet. It is written with the next entries.
-    unwritten: Option<HardState>,
-    durable_commit: CommitSyncPolicy,
+    pub(super) unwritten: Option<HardState>,
+    pub(super) durable_commit: CommitSyncPolicy,
     /// The numbers of the last `Ready` that was handed to the writer, and of the last one written.
-    handed: u64,
-    reported: u64,
+    pub(super) handed: u64,
+    pub(super) reported: u64,
     /// The newest term that was handed to the writer, and the number of the `Ready` that had it.
-    term_written: (u64, u64),
+    pub(super) term_written: (u64, u64),
     /// The number of the `Ready` whose write records the last membership change as committed.
-    change_written: u64,
+    pub(super) change_written: u64,
     /// Committed entries, held back until the commit of any membership change is on disk. A member
     /// that forgot a removal in a crash would wait for the vote of a member that has exited.
-    committed: Vec<CommittedEntry>,
+    pub(super) committed: Vec<CommittedEntry>,
     /// Committed membership changes that the store has not applied yet.
-    changing: VecDeque<(LogIndex, Change)>,
+    pub(super) changing: VecDeque<(LogIndex, Change)>,
     /// Whether this member is the only voter.
     is_sole_voter: bool,
     /// Whether the cluster has no other member, not even a learner.
@@ -85,7 +84,7 @@ pub struct Core {
     /// Set once this member has stepped down as leader because it was removed.
     departure: Option<RemovedLeader>,
     /// Outgoing messages that kat has created itself, outside raft, for the next `Turn`.
-    messages: Vec<peer::Message>,
+    pub(super) messages: Vec<peer::Message>,
 }
 
 impl Core {
@@ -485,121 +484,6 @@ impl Core {
     /// Returns this member's term, leader, commit index and last index.
     pub fn role(&self) -> Role {
         Role::from_raft(&self.node.raft)
-    }
-
-    /// Takes raft's output since the last call: messages, log writes, committed entries and reads.
-    pub fn turn(&mut self) -> Turn {
-        let mut turn = Turn { messages: std::mem::take(&mut self.messages), ..Turn::default() };
-        while self.node.has_ready() {
-            self.process_ready(&mut turn);
-        }
-        // After a restart without a quorum, the member applies entries up to this index.
-        if !self.is_sole_voter()
-            && let Some(hard_state) = self.unwritten.take()
-        {
-            turn.writes.push(LogWrite { hard_state: Some(hard_state), ..LogWrite::default() });
-        }
-        let sync = self.durable_commit.maybe_build_sync_write(&turn.writes, &self.node.raft);
-        turn.writes.extend(sync);
-        if let Some(cut) = self.cut.take() {
-            turn.writes.push(LogWrite { cut: Some(cut), ..LogWrite::default() });
-        }
-        if self.reported >= self.change_written {
-            turn.committed = std::mem::take(&mut self.committed);
-        }
-        turn.messages = merge_appends(turn.messages, APPEND_MESSAGE_BYTES_MAX);
-        self.stalls.report_stall_in_heartbeats(&mut turn.messages);
-        turn.fetches = self.node.mut_store().take_fetch_requests();
-        turn
-    }
-
-    fn process_ready(&mut self, turn: &mut Turn) {
-        let mut ready = self.node.ready();
-        let messages = ready.take_messages().into_iter().map(codec::message_from_raft);
-        let messages = messages.map(stock_reads::strip_context_prefix);
-        // An answer to an earlier boot may come late; its caller is gone.
-        turn.reads.extend(ready.take_read_states().into_iter().filter_map(|state| {
-            let (asker, round) = parse_read_index_context(&state.request_ctx)?;
-            (asker == self.asker).then_some(ReadReady { round, index: LogIndex(state.index) })
-        }));
-        let mut changes_members = false;
-        for entry in ready.take_committed_entries() {
-            let committed = CommittedEntry::from_raft(entry);
-            changes_members |= committed.change.is_some();
-            self.changing.extend(committed.change.map(|change| (committed.index, change)));
-            self.committed.push(committed);
-        }
-        let mut write = self.build_log_write(&mut ready, turn);
-        if changes_members {
-            (write.sync, self.change_written) = (true, write.number);
-        }
-        self.send_or_hold_messages(messages, &mut write, turn);
-        self.node.advance_append_async(ready);
-        if write.sync || !write.messages.is_empty() {
-            self.handed = write.number;
-            turn.writes.push(write);
-            return;
-        }
-        // A commit index alone is not worth a write, because a restarted member can learn it again.
-        // It is stored with the next write.
-        self.unwritten = write.hard_state;
-        if self.handed == self.reported {
-            // raft keeps each `Ready` until it is reported, and the writer never sees this one.
-            self.node.on_persist_ready(write.number);
-        }
-    }
-
-    /// Releases a leader's messages, or holds them until `write` is done if the term or a committed
-    /// membership change is not on disk yet. Otherwise a sole voter, which needs no votes, could
-    /// lead the same term again after a crash, with other entries than its learners have; and a
-    /// removed member could exit before the removal is durable here.
-    fn send_or_hold_messages(
-        &mut self,
-        messages: impl Iterator<Item = peer::Message>,
-        write: &mut LogWrite,
-        turn: &mut Turn,
-    ) {
-        if let Some(HardState { term, .. }) = &write.hard_state
-            && *term > self.term_written.0
-        {
-            self.term_written = (*term, write.number);
-        }
-        let awaited = self.term_written.1.max(self.change_written);
-        let waits = self.node.raft.state == StateRole::Leader && self.reported < awaited;
-        if waits { write.messages.extend(messages) } else { turn.messages.extend(messages) }
-    }
-
-    /// Builds the log write for a raft `Ready`. A follower's messages that need not wait for that
-    /// write are added to the output `turn`, to be sent at once.
-    fn build_log_write(&mut self, ready: &mut Ready, turn: &mut Turn) -> LogWrite {
-        let restore = self.restoring.take_if(|_| !ready.snapshot().is_empty()).map(|generation| {
-            let metadata = ready.snapshot().get_metadata();
-            SnapshotRestore { place: (metadata.index, metadata.term), generation }
-        });
-        let log = self.node.mut_store();
-        if let Some(SnapshotRestore { place, .. }) = &restore {
-            log.reset_to_snapshot(*place);
-        }
-        let hard_state = ready.hs().cloned();
-        if let Some(hard_state) = &hard_state {
-            log.set_hard_state(hard_state);
-        }
-        let entries = ready.take_entries();
-        let messages = ready.take_persisted_messages().into_iter().map(codec::message_from_raft);
-        let messages = messages.map(stock_reads::strip_context_prefix);
-        let (messages, now): (Vec<_>, Vec<_>) = messages.partition(waits_for_disk);
-        turn.messages.extend(now);
-        LogWrite {
-            number: ready.number(),
-            replaces: log.append(&entries),
-            entries,
-            hard_state: hard_state.or(self.unwritten.take()),
-            cut: None,
-            abandoned: None,
-            restore,
-            sync: ready.must_sync(),
-            messages,
-        }
     }
 }
 

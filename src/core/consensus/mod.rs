@@ -73,6 +73,7 @@ mod history;
 mod log;
 mod logger;
 mod options;
+mod ready;
 mod rebase;
 mod remains;
 mod retention;

@@ -38,6 +38,7 @@ mod rocks;
 mod rocks_files;
 mod rocks_frozen;
 mod rocks_options;
+mod rocks_scrub;
 mod saved;
 pub(crate) mod scrub;
 pub mod segments;

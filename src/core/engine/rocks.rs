@@ -22,18 +22,13 @@ use super::prefetch::CacheMissDetector;
 use super::rewrites::{CompactionMode, ManualCompactions};
 use super::rocks_files::{SUSPECT_MARKER_FILE, lock_directory, open_directory};
 use super::rocks_frozen::OwnedSnapshot;
-use super::rocks_options::{db_options, family_descriptors};
-use super::scrub::{ScrubError, THROTTLE_STEP_BYTES, Throttle, evict_matching_files, is_data_loss};
+use super::rocks_options::{db_options, family_descriptors, long_scan_options, scan_options};
+use super::scrub::{ScrubError, Throttle};
 use super::space::free_bytes;
 use super::wal::{self, SyncMark, TornWrite};
 use super::{
     Batch, Change, Damage, Engine, Family, Frozen, Options, SpanRoom, Visit, rocks_files, saved,
 };
-
-/// The bytes that a long scan reads per system call. Other reads fetch one block of 4 KiB.
-const READAHEAD_BYTES: usize = 256 << 10;
-/// The number of files that a scrub keeps open. RocksDB accepts no lower limit.
-const SCRUB_OPEN_FILES_MAX: i32 = 20;
 
 /// The total SST size, in bytes, above which `discard` only deletes whole files. A range tombstone
 /// for the oldest rows is flushed with the newest ones, so their file overlaps all others. RocksDB
@@ -173,34 +168,6 @@ impl Rocks {
         } else {
             db.enable_file_deletions()
         });
-    }
-
-    /// Verifies the files of an open engine whose file deletions are disabled
-    /// ([`Rocks::set_file_deletions_disabled`]). A second, read-only instance reads them, to bypass
-    /// the first one's caches.
-    pub(super) fn scrub_files(
-        path: &Path,
-        options: Options,
-        throttle: &mut Throttle<'_>,
-    ) -> Result<(), ScrubError> {
-        let directory = open_directory(path).map_err(|why| ScrubError::Unread(why.to_string()))?;
-        // Direct I/O bypasses the page cache, but RocksDB uses it only for SST files.
-        evict_matching_files(path, |name| {
-            name == rocks_files::CURRENT_FILE || name.starts_with("MANIFEST-")
-        });
-        let read = read_all_rows(path, options, true, throttle).or_else(|_unconfirmed| {
-            // Some file systems have no direct reads.
-            evict_matching_files(path, |name| name.ends_with(".sst"));
-            read_all_rows(path, options, false, throttle)
-        });
-        match read.map_err(|why| to_open_error(&directory, &why)) {
-            Ok(true) => Ok(()),
-            Ok(false) => Err(ScrubError::stopped()),
-            Err(why) if is_data_loss(&why) && directory.check().is_ok() => {
-                Err(ScrubError::Damaged(why.to_string()))
-            }
-            Err(why) => Err(ScrubError::Unread(why.to_string())),
-        }
     }
 
     /// Marks the engine as damaged, and stops optional compactions, such as those that follow the
@@ -568,57 +535,7 @@ impl Engine for Rocks {
     }
 }
 
-/// Reads all rows of the database in a directory. Returns false if the throttle stopped the read.
-fn read_all_rows(
-    path: &Path,
-    options: Options,
-    is_direct: bool,
-    throttle: &mut Throttle<'_>,
-) -> Result<bool, Error> {
-    let mut tuning = db_options(path, options.wal)?;
-    tuning.create_if_missing(false);
-    tuning.set_use_direct_reads(is_direct);
-    tuning.set_max_open_files(SCRUB_OPEN_FILES_MAX);
-    tuning.set_max_file_opening_threads(1);
-    let db = DB::open_cf_descriptors_read_only(
-        &tuning,
-        path,
-        family_descriptors(options, false),
-        false,
-    )?;
-    let mut bytes = 0;
-    for family in options.families.iter().filter_map(|name| db.cf_handle(name)) {
-        let mut rows = db.raw_iterator_cf_opt(family, long_scan_options(None));
-        rows.seek_to_first();
-        while let Some((key, value)) = rows.item() {
-            bytes += key.len() + value.len();
-            if bytes >= THROTTLE_STEP_BYTES && !throttle(std::mem::take(&mut bytes) as u64) {
-                return Ok(false);
-            }
-            rows.next();
-        }
-        rows.status()?;
-    }
-    Ok(throttle(bytes as u64))
-}
-
-/// Returns the read options for a scan, which does not fill the block cache that point reads need.
-pub(super) fn scan_options(to: Option<&[u8]>) -> ReadOptions {
-    let mut options = ReadOptions::default();
-    options.fill_cache(false);
-    if let Some(to) = to {
-        options.set_iterate_upper_bound(to);
-    }
-    options
-}
-
-pub(super) fn long_scan_options(to: Option<&[u8]>) -> ReadOptions {
-    let mut options = scan_options(to);
-    options.set_readahead_size(READAHEAD_BYTES);
-    options
-}
-
-fn to_open_error(directory: &Directory, why: &Error) -> Damage {
+pub(super) fn to_open_error(directory: &Directory, why: &Error) -> Damage {
     let path = directory.path.display();
     let text = format!("{path}: {}", directory.with_configured_path(why.as_ref()));
     match why.kind() {

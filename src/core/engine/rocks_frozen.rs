@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use rocksdb::Snapshot;
 
-use super::rocks::{long_scan_options, scan_options};
+use super::rocks_options::{long_scan_options, scan_options};
 use super::{Engine as _, Family, Frozen, Rocks, Visit};
 
 /// A RocksDB snapshot: a view of all column families at one sequence number.

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use rocksdb::{
     BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, DBRecoveryMode, Error,
-    LogLevel,
+    LogLevel, ReadOptions,
 };
 use rustix::fs::{FsWord, statfs};
 use rustix::process::{Resource, getrlimit};
@@ -15,6 +15,9 @@ use rustix::process::{Resource, getrlimit};
 use super::Options;
 use super::space::overwrites_in_place;
 use crate::budget;
+
+/// The bytes that a long scan reads per system call. Other reads fetch one block of 4 KiB.
+const READAHEAD_BYTES: usize = 256 << 10;
 
 /// The size of one memtable in an engine with a write-ahead log. Rows that are deleted before the
 /// flush are never written to an SST file, which covers most of a single member's raft log.
@@ -144,6 +147,23 @@ fn open_files_max(wal: bool) -> i32 {
     let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let wanted = budget::scaled(OPEN_FILES_MAX).max(SCALED_OPEN_FILES_MIN) as u64;
     i32::try_from(wanted.min(limit / if wal { 64 } else { 16 })).expect("it is a small number")
+}
+
+/// Returns the read options for a scan, which does not fill the block cache that point reads need.
+pub(super) fn scan_options(to: Option<&[u8]>) -> ReadOptions {
+    let mut options = ReadOptions::default();
+    options.fill_cache(false);
+    if let Some(to) = to {
+        options.set_iterate_upper_bound(to);
+    }
+    options
+}
+
+/// Returns the read options for a scan of many blocks, with read-ahead.
+pub(super) fn long_scan_options(to: Option<&[u8]>) -> ReadOptions {
+    let mut options = scan_options(to);
+    options.set_readahead_size(READAHEAD_BYTES);
+    options
 }
 
 #[cfg(test)]

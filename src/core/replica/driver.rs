@@ -13,7 +13,6 @@ use super::failure::Unavailable;
 use super::inbox::{Input, Proposal, QUEUED_PROPOSAL_BYTES_MAX};
 use super::lag::SlowDiskDetector;
 use super::leases::checkpoints::LeaseCheckpointProposer;
-use super::leases::revocations::leases_revoked_by;
 use super::proposals::batches::{ProposalBatch, pack_into_batches};
 use super::proposals::forwarded::ForwardedProposals;
 use super::reads::rounds::ReadIndexRounds;
@@ -25,8 +24,6 @@ use crate::budget;
 use crate::consensus::{Change, CommittedEntry, Core, Fetch, LogWrite, Role, Turn, transfer};
 use crate::store;
 use kat_proto::ids::{LogIndex, MemberId, Term};
-use kat_proto::kat::log::LeaseExpire;
-use kat_proto::kat::log::command::Request;
 use kat_proto::kat::{CONF_CHANGE_TAG, peer};
 
 /// The driver's output for one batch of inputs: what to send, write, apply and read.
@@ -49,14 +46,6 @@ pub struct Outbox {
 /// The maximum bytes of pending log writes. Above it, a follower drops appends, which its leader
 /// resends. raft's own limit is not enough: each heartbeat response allows one more append.
 const UNWRITTEN_LOG_BYTES_MAX: usize = 64 << 20;
-/// How often the leader checks for expired leases.
-const LEASE_EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// The maximum number of leases that one entry expires. With stock etcd members, each check
-/// proposes only one such batch, which is etcd's own pace.
-const EXPIRY_BATCH_LEASES_MAX: usize = 500;
-/// The number of keys at which an expiry entry takes no further lease. All writes and linearizable
-/// reads wait while that entry is applied.
-const EXPIRY_BATCH_KEYS_MAX: usize = 10_000;
 /// The ticks after which an unanswered proposal may count as lost and free its admission permit.
 const PROPOSAL_LOST_AFTER_TICKS: u32 = 3;
 /// How long a stopping member waits for its pending proposals and for a leadership transfer.
@@ -64,9 +53,9 @@ const STOP_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs raft for one member: its ticks, messages, proposals, reads and lease expiries.
 pub struct Driver {
-    core: Core,
-    shared: Arc<ReplicaState>,
-    reads: ReadIndexRounds,
+    pub(super) core: Core,
+    pub(super) shared: Arc<ReplicaState>,
+    pub(super) reads: ReadIndexRounds,
     /// This member's proposals that wait until a leader accepts proposals.
     held: VecDeque<Proposal>,
     held_bytes: usize,
@@ -85,15 +74,15 @@ pub struct Driver {
     /// The last term in which the leader was known to answer ReadIndex requests.
     asked_in: Term,
     next_tick: Duration,
-    next_expiry: Duration,
+    pub(super) next_expiry: Duration,
     /// The index of the last lease expiry entry. The next is proposed once that one is applied.
-    expiry: LogIndex,
-    checkpoints: LeaseCheckpointProposer,
+    pub(super) expiry: LogIndex,
+    pub(super) checkpoints: LeaseCheckpointProposer,
     /// The term in which this member is the leader, and an index at or after its first entry.
-    leads_since: Option<(Term, LogIndex)>,
+    pub(super) leads_since: Option<(Term, LogIndex)>,
     /// The commit index when this leader became the only member of the cluster. Another member may
     /// have acknowledged writes up to that index.
-    alone_since: Option<LogIndex>,
+    pub(super) alone_since: Option<LogIndex>,
     stop_by: Option<Duration>,
 }
 
@@ -252,7 +241,7 @@ impl Driver {
             Input::Last(answer) => drop(answer.send(self.core.last())),
             Input::HandOver(answer) => drop(answer.send(self.try_transfer_leadership())),
             Input::Snapshot(received, answer) => {
-                drop(answer.send(self.try_restore_snapshot(received)))
+                drop(answer.send(self.try_restore_snapshot(received)));
             }
             Input::Persisted(_) | Input::Proposals(_) | Input::Reads(_) => {
                 unreachable!("a turn takes these itself")
@@ -467,83 +456,6 @@ impl Driver {
                 self.shared.pending.fail_proposals(&counts, Unavailable::Overloaded);
             }
         });
-    }
-
-    /// Tracks lease deadlines while this member is the leader, and expires the leases that are due.
-    ///
-    /// - Tracking starts once the first entry of the term is applied. An earlier leader's
-    ///   revocations are applied by then, so no client can renew a lease that is already revoked.
-    /// - An expiry is never forwarded: only the leader's clock may expire a lease.
-    fn maintain_leases(&mut self, now: Duration) {
-        let role = self.core.role();
-        let lessor = &self.shared.lessor;
-        if self.leads_since.is_some_and(|(term, _)| !role.is_leader || term != role.term) {
-            (self.leads_since, self.alone_since) = (None, None);
-            lessor.demote();
-            self.shared.only_member.set(None);
-        }
-        if !role.commits_own_term {
-            return;
-        }
-        if self.leads_since.is_none() {
-            self.reads.retry_round();
-        }
-        let since = *self.leads_since.get_or_insert((role.term, role.commit));
-        if self.core.is_only_member() {
-            let floor = *self.alone_since.get_or_insert(role.commit);
-            self.shared.only_member.set(Some(floor));
-        }
-        if !lessor.leads() {
-            if self.shared.progress.applied_index() < since.1 {
-                return;
-            }
-            lessor.promote(now, self.shared.timings.election_timeout());
-            self.shared.progress.notify_all();
-            // An expiry entry of an earlier term may never be applied.
-            self.expiry = LogIndex::default();
-            self.checkpoints = LeaseCheckpointProposer::default();
-        }
-        if now >= self.next_expiry && self.shared.progress.applied_index() >= self.expiry {
-            self.expire_leases(now);
-        }
-        self.checkpoints.propose_due_checkpoints(&mut self.core, &self.shared, now);
-    }
-
-    /// Proposes one entry that revokes expired leases: many with few keys, or one with many keys.
-    fn expire_leases(&mut self, now: Duration) {
-        let ReplicaState { lessor, reader, .. } = &*self.shared;
-        self.next_expiry = now + LEASE_EXPIRY_CHECK_INTERVAL;
-        let expired = lessor.peek_expired_leases(now, EXPIRY_BATCH_LEASES_MAX);
-        if expired.is_empty() {
-            return;
-        }
-        if expired.len() == EXPIRY_BATCH_LEASES_MAX && !reader.is_compatible() {
-            // The next entry follows as soon as this one is applied.
-            self.next_expiry = now;
-        }
-        let (mut leases, mut keys) = (0, 0);
-        for more in reader.count_lease_keys(&expired) {
-            (leases, keys) = (leases + 1, keys + more);
-            if keys >= EXPIRY_BATCH_KEYS_MAX {
-                self.next_expiry = now;
-                break;
-            }
-        }
-        // In this order, so that the log or the lessor shows each revocation.
-        let unapplied = self.core.entry_data_after(self.shared.progress.applied_index());
-        let Some(revoked) = unapplied.map(leases_revoked_by) else { return };
-        let expired = lessor.take_expired(now, leases).into_iter();
-        let ids: Vec<_> = expired.filter(|id| !revoked.contains(id)).map(|id| id.0).collect();
-        if ids.is_empty() {
-            // Their clients have revoked them meanwhile.
-            return;
-        }
-        let count = ids.len();
-        let request = Request::LeaseExpire(LeaseExpire { ids });
-        if self.core.propose_entries(self.shared.encode_leader_entries(request)) {
-            (self.expiry, _) = self.core.last();
-            self.shared.counters.leases_expired.inc_by(count as u64);
-        }
     }
 
     /// Publishes the status of the member, and logs a change of the leader.

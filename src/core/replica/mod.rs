@@ -47,6 +47,7 @@ mod compatible;
 mod counters;
 mod crash;
 mod driver;
+mod expiry;
 mod failure;
 mod fair;
 pub mod families;

@@ -175,14 +175,14 @@ pub fn start_with_limits(
             for_writer.shared.write_meter.run(|| for_writer.run_writer_loop(&writer));
         }),
         applier: spawn_member_thread("kat-applier", &shared, move || {
-            for_applier.run_applier_loop(&to_flusher)
+            for_applier.run_applier_loop(&to_flusher);
         }),
         flusher: spawn_member_thread("kat-flusher", &shared, move || {
             run_flusher_loop(flusher, &of_flusher, &for_flusher)
         }),
         flushes,
         fetcher: spawn_member_thread("kat-fetcher", &shared, move || {
-            for_fetcher.run_log_fetch_loop(&*engines.log)
+            for_fetcher.run_log_fetch_loop(&*engines.log);
         }),
         fetches,
         shared,
@@ -396,7 +396,7 @@ fn run_flusher_loop(mut flusher: Flusher, shared: &ReplicaState, flushes: &Queue
     rewrite_tables();
     while flusher.await_next_flush(flushes) {
         shared.run_unless_crashed(|| {
-            shared.progress.flush_lag.run_flush(|| flusher.flush_and_clean_up())
+            shared.progress.flush_lag.run_flush(|| flusher.flush_and_clean_up());
         });
         shared.progress.notify_all();
         rewrite_tables();

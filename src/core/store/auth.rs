@@ -213,10 +213,10 @@ impl AuthStore {
             Change::RoleAdd(request) => self.add_role(request, &mut work.batch)?,
             Change::RoleDelete(request) => self.delete_role(&request, &mut work.batch)?,
             Change::RoleGrantPermission(request) => {
-                self.grant_permission(request, format, &mut work.batch)?
+                self.grant_permission(request, format, &mut work.batch)?;
             }
             Change::RoleRevokePermission(request) => {
-                self.revoke_permission(&request, &mut work.batch)?
+                self.revoke_permission(&request, &mut work.batch)?;
             }
         }
         if self.revision != revision {

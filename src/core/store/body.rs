@@ -31,7 +31,7 @@ impl<'a> KeyValueRef<'a> {
         while !bytes.is_empty() {
             match read_varint(&mut bytes)? {
                 tag if tag == u64::from(KEY_FIELD_TAG) => {
-                    body.key = read_length_delimited(&mut bytes)?
+                    body.key = read_length_delimited(&mut bytes)?;
                 }
                 0x10 => body.create_revision = read_varint(&mut bytes)?.cast_signed(),
                 0x18 => body.mod_revision = read_varint(&mut bytes)?.cast_signed(),

@@ -282,7 +282,7 @@ impl Members {
         if self.is_compatible && format > 0 {
             match before.filter(|version| is_etcd_34_to_36(version.as_bytes())) {
                 Some(origin) => {
-                    batch.put(META_FAMILY, meta::ORIGIN_ETCD_VERSION, origin.as_bytes())
+                    batch.put(META_FAMILY, meta::ORIGIN_ETCD_VERSION, origin.as_bytes());
                 }
                 None => batch.delete(META_FAMILY, meta::ORIGIN_ETCD_VERSION),
             }

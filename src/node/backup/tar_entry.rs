@@ -80,7 +80,7 @@ fn read_headers(input: &mut dyn Read) -> io::Result<Option<Entry>> {
                 return Err(io::Error::new(io::ErrorKind::Unsupported, why));
             }
             b'x' | b'X' => {
-                extensions.parse_pax_records(&read_padded_data(input, header.entry_size()?)?)?
+                extensions.parse_pax_records(&read_padded_data(input, header.entry_size()?)?)?;
             }
             b'L' => {
                 let name = read_padded_data(input, header.entry_size()?)?;
@@ -131,7 +131,7 @@ impl HeaderExtensions {
             b"size" => self.size = Some(parse_decimal(value)?),
             b"GNU.sparse.name" => self.sparse_name = Some(value.to_vec()),
             b"GNU.sparse.size" | b"GNU.sparse.realsize" => {
-                self.sparse_size = Some(parse_decimal(value)?)
+                self.sparse_size = Some(parse_decimal(value)?);
             }
             b"GNU.sparse.offset" | b"GNU.sparse.numbytes" | b"GNU.sparse.map" => {
                 for digits in value.split(|byte| *byte == b',') {
@@ -160,8 +160,8 @@ impl Entry {
         extensions: HeaderExtensions,
         input: &mut dyn Read,
     ) -> io::Result<Entry> {
-        let HeaderExtensions { name, sparse_name, size, mut sparse_size, mut map, has_map_in_data } =
-            extensions;
+        let HeaderExtensions { name, sparse_name, size, has_map_in_data, .. } = extensions;
+        let (mut sparse_size, mut map) = (extensions.sparse_size, extensions.map);
         let mut bytes = match header.entry_type().as_byte() {
             // A directory has no data, whatever its size.
             b'5' => 0,

@@ -9,7 +9,7 @@
 //! 3. `join_as_learner` becomes a learner, and writes the certificate and an empty member.
 //! 4. `Node::run` starts it; `join/catch_up.rs` waits for the snapshot and asks for promotion.
 //! 5. After a failure, `PendingJoin::undo` leaves the cluster, and `roll_back_join_files` removes
-//! the files.
+//!    the files.
 
 use std::path::Path;
 use std::sync::Arc;

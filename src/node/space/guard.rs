@@ -244,7 +244,7 @@ mod tests {
         assert!(!has_shrunk(850, 820) && !has_shrunk(950, 920), "the space is still in use");
         assert!(!has_shrunk(790, 300));
         assert!(
-            !super::freed_space_trips_threshold(Sizes { total: 9, in_use: 1, quota: 0 }),
+            !freed_space_trips_threshold(Sizes { total: 9, in_use: 1, quota: 0 }),
             "there is no quota"
         );
     }

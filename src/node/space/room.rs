@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use super::disk::{
     RESERVE_FILE_BYTES, remove_reserve_file, reserve_file_bytes, total_and_free_bytes,
 };
-use crate::backup::{reclaim, reclaimable_backup_bytes};
+use crate::backup::{reclaim_backup_space, reclaimable_backup_bytes};
 use crate::context::node::NodeContext;
 use crate::data_dir::paths::Paths;
 use kat_core::tasks::spawn_blocking;

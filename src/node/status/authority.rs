@@ -28,7 +28,7 @@ pub(super) fn ca_problems(nodes: &[(&str, &AuthorityFacts)], now: Timestamp) -> 
             }
             0..CA_EXPIRY_DEGRADED_SECONDS => add(Health::Degraded, expires, rotate),
             CA_EXPIRY_DEGRADED_SECONDS..CA_EXPIRY_NOTICE_SECONDS => {
-                add(Health::Ok, expires, rotate)
+                add(Health::Ok, expires, rotate);
             }
             _ => {}
         }

@@ -85,7 +85,7 @@ pub(super) async fn apply_root_password(member: &Member, password: &str) -> Resu
         match member.api().require_root_password(password.to_owned()).await {
             Ok(()) => break,
             Err(why) if why.code() == tonic::Code::Unavailable => {
-                sleep(SET_PASSWORD_RETRY_INTERVAL).await
+                sleep(SET_PASSWORD_RETRY_INTERVAL).await;
             }
             Err(why) => {
                 let fix = "check the alarms of the cluster, or unset KAT_ROOT_PASSWORD_FILE";

@@ -143,11 +143,11 @@ pub struct Lifecycle {
 /// Registers the query handlers that need no task of their own.
 fn register_queries(member: &Member) {
     let (api, transport) = (member.api(), member.peers());
-    status::register(member.observer());
-    queries::register(transport);
+    status::register_status_queries(member.observer());
+    queries::register_query_all(transport);
     api.register_queries();
-    versions::register(member.replica(), transport);
-    top::register(transport, api.load());
+    versions::register_format_query(member.replica(), transport);
+    top::register_load_queries(transport, api.load());
 }
 
 impl Lifecycle {

@@ -412,7 +412,7 @@ impl Repairer {
         let kept = self.host().set_aside(files, began.unwrap_or_default())?;
         let kept = kept.map(|path| path.display().to_string());
         self.update_repair_history(|all| {
-            all.last_mut().into_iter().for_each(|it| it.kept.clone_from(&kept))
+            all.last_mut().into_iter().for_each(|it| it.kept.clone_from(&kept));
         })
     }
 

@@ -129,7 +129,7 @@ async fn promote_self_after_replacement(
             Some(row) if !row.is_learner => break,
             // Wait: the leader may give out this ID again until its client URLs are published.
             Some(row) if row.client_ur_ls.is_empty() => {
-                clock.sleep(CLIENT_URLS_POLL_INTERVAL).await
+                clock.sleep(CLIENT_URLS_POLL_INTERVAL).await;
             }
             Some(_) if is_to_vote(own, &replica.reader().removed_members()) => {
                 clock.timeout(SELF_PROMOTION_TIMEOUT, try_promote_self(clock, replica, own)).await;

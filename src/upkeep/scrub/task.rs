@@ -136,7 +136,7 @@ impl ScrubTask<'_> {
         tracing::info!(event = "scrub_started", "reading all files of the member");
         match mark {
             Some(mark) => {
-                verdict = self.verify_and_compare_digests(mark, generation, &mut outcome).await
+                verdict = self.verify_and_compare_digests(mark, generation, &mut outcome).await;
             }
             None => drop(self.verify_own_files(None, &mut outcome).await),
         }

@@ -167,7 +167,7 @@ fn check_range(reader: &Reader, request: &pb::RangeRequest) {
     }
     match reader.range_rows(request) {
         Ok(Some(rows)) => {
-            assert_eq!(encode_range_rows(rows), answer.expect("it was found").encode_to_vec())
+            assert_eq!(encode_range_rows(rows), answer.expect("it was found").encode_to_vec());
         }
         Ok(None) => {}
         Err(refused) => assert_eq!(answer, Err(refused)),

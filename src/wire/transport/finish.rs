@@ -94,7 +94,7 @@ impl Transport {
             true => self.finish_as_leader(local).await?,
             false => {
                 self.call_migration_route(leader, FINISH_MIGRATION_PATH, FINISH_MIGRATION_TIMEOUT)
-                    .await?
+                    .await?;
             }
         }
         let deadline = Instant::now() + APPLY_CATCH_UP_TIMEOUT;

@@ -204,11 +204,7 @@ mod tests {
         assert_eq!(process_if_sent_by(&headers, MemberId(10)), Some(process));
         assert_eq!(process_if_sent_by(&headers, MemberId(11)), None);
         for nonsense in ["", "1", "1 2", "1 2 -3", "x 2 3"] {
-            assert_eq!(
-                super::parse_process_header(&with(PROCESS_HEADER, nonsense)),
-                None,
-                "{nonsense}"
-            );
+            assert_eq!(parse_process_header(&with(PROCESS_HEADER, nonsense)), None, "{nonsense}");
         }
     }
 

@@ -188,7 +188,7 @@ impl PeerRecord {
 
     /// Records `process` as the process that runs the peer. Fails with `Outdated` if its log lacks
     /// votes or entries that the peer has acknowledged, or is empty although the peer has served
-    /// clients (`has_served_clients`). Older kat versions send no `process`, and are not checked.
+    /// clients (`has_served`). Older kat versions send no `process`, and are not checked.
     pub(super) fn accept_process(
         &self,
         process: Option<ProcessIdentity>,

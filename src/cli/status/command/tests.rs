@@ -76,7 +76,7 @@ fn of(nodes: Vec<NodeStatus>) -> Verdict {
 }
 
 fn cluster(status: &Verdict) -> String {
-    super::format_cluster_status(status, usize::MAX)
+    format_cluster_status(status, usize::MAX)
 }
 
 /// The same voter with other facts.
@@ -354,7 +354,7 @@ fn a_terminal_gets_whole_words_and_the_commands_on_one_line() {
     let commands = "   (export ETCDCTL_ENDPOINTS=http://a:1 ETCDCTL_CACERT='my $(ca)' \
                     ETCDCTL_COMMAND_TIMEOUT=5m; etcdctl compact --physical 88102)";
     for width in [40, 80] {
-        let whole = super::format_cluster_status(&status, width);
+        let whole = format_cluster_status(&status, width);
         let text = Vec::from_iter(whole.lines().map(|it| wrap::wrap_line(it, width))).join("\n");
         assert!(text.split_whitespace().eq(whole.split_whitespace()), "{text}");
         assert_eq!(Vec::from_iter(text.lines().filter(|it| it.len() > width)), [commands]);

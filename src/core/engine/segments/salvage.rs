@@ -61,7 +61,7 @@ pub(super) fn salvage_segments(
     let Some(position) = position.filter(is_of_segment) else {
         rows.set_metadata_rows(&[]);
         read_records_from(&bytes, preamble?, PREAMBLE_BYTES, None, &mut |it| {
-            rows.apply_record(newest, it)
+            rows.apply_record(newest, it);
         })
         .ok()?;
         return Some(SalvagedLog { last_key: rows.last_key()?, rows, newest });
@@ -96,7 +96,7 @@ fn salvage_last_segment(
         let preamble = SegmentPreamble { number, previous_end: 0, salt };
         let marks = Some(SyncMarks { synced, oldest: number });
         read_records_from(bytes, preamble, synced, marks, &mut |record| {
-            rows.apply_record(number, record)
+            rows.apply_record(number, record);
         })
         .ok()?;
     }

@@ -11,6 +11,7 @@ use crate::engine::{Engine as _, Family, Generations as _};
 use crate::replica::tests::{Disk, Pushed, count, follow, options, put, submit};
 use crate::replica::{Clock as _, GENESIS, MemberParts, Options, Replica, WatchedPart, open};
 use kat_proto::etcdserverpb as pb;
+use kat_proto::kat::log::command::Request;
 use kat_proto::kat::log::{MemberAdd, MemberRemove};
 use kat_proto::kat::peer::{Message, MessageType};
 

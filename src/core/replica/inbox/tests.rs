@@ -133,7 +133,7 @@ fn a_delay_on_one_thread_does_not_hold_back_the_proposals_of_another() {
     assert!(!is_woken());
     let _blocked = inbox.delay_proposal_wakeup();
     thread::scope(|scope| {
-        scope.spawn(|| inbox.try_queue_proposal(proposal(1)).unwrap()).join().unwrap()
+        scope.spawn(|| inbox.try_queue_proposal(proposal(1)).unwrap()).join().unwrap();
     });
     assert!(is_woken());
 }

@@ -84,7 +84,7 @@ impl WatcherIndex {
         self.registered += 1;
         match range.single() {
             Some(key) => {
-                self.keys.shard_for_key(key).entry(key.clone()).or_default().insert(registration)
+                self.keys.shard_for_key(key).entry(key.clone()).or_default().insert(registration);
             }
             None => self.ranges.get_or_insert(range).insert(registration),
         }

@@ -352,7 +352,7 @@ impl RowImporter {
     fn import_auth_status(&mut self, key: &[u8], row: &[u8]) -> Option<()> {
         match key {
             b"authEnabled" if *row == [1] => {
-                self.batch.put(AUTH_FAMILY, auth::AUTH_ENABLED_KEY, &[1])
+                self.batch.put(AUTH_FAMILY, auth::AUTH_ENABLED_KEY, &[1]);
             }
             // The store has this row from the first change on.
             b"authRevision" if decode_counter(row)?.cast_unsigned() > auth::FIRST_AUTH_REVISION => {
@@ -385,7 +385,7 @@ impl RowImporter {
                 row.clone_into(&mut self.cluster_version);
             }
             b"origin" if is_etcd_34_to_36(row) => {
-                self.batch.put(META_FAMILY, meta::ORIGIN_ETCD_VERSION, row)
+                self.batch.put(META_FAMILY, meta::ORIGIN_ETCD_VERSION, row);
             }
             b"katFormat" => self.format = decode_storage_format(row)?,
             b"katWriter" => {

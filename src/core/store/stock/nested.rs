@@ -46,10 +46,10 @@ impl NestedTxn {
                         txn.compare.push(lenient::decode_message("etcdserverpb.Compare", &bytes)?);
                     }
                     (SUCCESS_FIELD, FieldValue::Bytes(bytes)) => {
-                        txn.success.extend(decode_branch_op(&bytes, &mut found)?)
+                        txn.success.extend(decode_branch_op(&bytes, &mut found)?);
                     }
                     (FAILURE_FIELD, FieldValue::Bytes(bytes)) => {
-                        txn.failure.extend(decode_branch_op(&bytes, &mut found)?)
+                        txn.failure.extend(decode_branch_op(&bytes, &mut found)?);
                     }
                     _ => {}
                 }

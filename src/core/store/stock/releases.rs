@@ -145,7 +145,7 @@ impl fmt::Display for Release {
 pub(super) fn write_release_row(release: Option<Release>, batch: &mut Batch) {
     match release {
         Some(release) => {
-            batch.put(META_FAMILY, meta::STOCK_ETCD_RELEASE, release.to_string().as_bytes())
+            batch.put(META_FAMILY, meta::STOCK_ETCD_RELEASE, release.to_string().as_bytes());
         }
         None => batch.delete(META_FAMILY, meta::STOCK_ETCD_RELEASE),
     }

@@ -88,7 +88,7 @@ impl DiskUsageMonitor {
             measuring: Arc::default(),
         };
         SET_ASIDE_FILE_PATTERNS.iter().for_each(|(pattern, until)| {
-            disk.add_set_aside_pattern(&data_dir.join(pattern), until)
+            disk.add_set_aside_pattern(&data_dir.join(pattern), until);
         });
         disk
     }

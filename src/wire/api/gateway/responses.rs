@@ -224,7 +224,7 @@ impl JsonResponses {
         let len = if tag & 7 == 2 { usize::try_from(number).unwrap_or(0) } else { 0 };
         match field.kind() {
             Kind::Message(inner) if len > CONVERSION_STEP_BYTES => {
-                self.begin_message(inner, len, json)
+                self.begin_message(inner, len, json);
             }
             Kind::Message(inner) => json.extend(json::encode(&inner, self.read_bytes(len).await?)?),
             Kind::String => {

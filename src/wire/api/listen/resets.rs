@@ -237,7 +237,7 @@ impl ResetGuard {
             match (kind, &mut self.backlog) {
                 (WINDOW_UPDATE_FRAME_TYPE, _) | (_, None) => {}
                 (RST_STREAM_FRAME_TYPE, Some(it)) => {
-                    it.cancelled += usize::from(it.open.remove(&stream))
+                    it.cancelled += usize::from(it.open.remove(&stream));
                 }
                 (_, Some(it)) => drop(it.open.insert(stream)),
             }

@@ -83,8 +83,7 @@ fn store_metrics(replica: &Replica) -> Vec<MetricFamily> {
         ];
         gauge_sample(&labels, 1_u64)
     });
-    let alarms: Vec<_> = alarms.collect();
-    let told = replica.events_sent();
+    let (alarms, told) = (Vec::from_iter(alarms), replica.events_sent());
     let mut families = vec![
         counter_family(
             "etcd_debugging_mvcc_events_total",

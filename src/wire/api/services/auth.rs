@@ -279,7 +279,8 @@ serve! {
             request.hashed_password = match has_none {
                 true => String::new(),
                 false => {
-                    self.hash_new_password(&credentials, connection, (&request.name, password)).await?
+                    let login = (request.name.as_str(), password);
+                    self.hash_new_password(&credentials, connection, login).await?
                 }
             };
             let header = self.propose_auth_change(&credentials, Change::UserAdd(request)).await?;

@@ -27,8 +27,9 @@ use kat_proto::etcdserverpb::range_request::SortTarget;
 /// Serves a call with the function of its method.
 macro_rules! serve {
     ($service:expr, $method:ident, $request:expr) => {{
-        let tally = SharedTally::label_request(&$request, |_| CallLoadLabel::named("invalid"));
-        let mut describe = |subject| _ = tally.with(|tally| tally.subject = subject);
+        let invalid = |_: &_| CallLoadLabel::without_key("invalid");
+        let tally = SharedTally::label_request(&$request, invalid);
+        let mut describe = |subject| _ = tally.with_locked(|tally| tally.subject = subject);
         let (credentials, unsent) =
             (Credentials::from_request(&$request), UnsentBytes::from_request(&$request));
         let mut call = KvCall::new(&credentials, ResponseEncoding::Compressed);
