@@ -100,6 +100,7 @@ fn error_code_table() -> String {
     let mut rows = std::collections::BTreeMap::new();
     for file in ERROR_CODE_FILES {
         let source = fs::read_to_string(repository_path(file)).unwrap();
+        assert!(source.contains("Kind = "), "{file} defines no error code");
         for (above, line) in source.lines().zip(source.lines().skip(1)) {
             let Some((_, rest)) = line.split_once("Kind = ") else { continue };
             let [_, code, exit] = rest.split('"').collect::<Vec<_>>()[..] else { continue };
