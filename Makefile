@@ -320,7 +320,7 @@ $(PEERS)/benchmark: PACKAGE := $(ETCD)/v3/tools/benchmark
 # The older versions that kat takes over from. The tests use 3.5; with KAT_FULL=1, all of them.
 OLDER := 3.5 $(if $(FULL),3.6 3.4)
 
-peers: $(PEERS)/etcd $(PEERS)/etcdctl $(PEERS)/etcdutl $(PEERS)/benchmark $(OLDER:%=$(PEERS)/etcd-%)
+peers: go $(PEERS)/etcd $(PEERS)/etcdctl $(PEERS)/etcdutl $(PEERS)/benchmark $(OLDER:%=$(PEERS)/etcd-%)
 
 $(PEERS)/etcd-3.%: tests/peers/3.%/go.mod tests/peers/3.%/go.sum | $(PEERS)/etcd
 	@echo '==> building stock etcd 3.$*'
@@ -336,7 +336,8 @@ $(PEERS)/etcd-3.4: | $(PEERS)/etcd
 		echo "error: this system's etcd-server is not 3.4; Debian 12 has it" >&2; exit 1; }
 	cp '$@.d/usr/bin/etcdctl' '$(PEERS)/etcdctl-3.4' && cp '$@.d/usr/bin/etcd' '$@' && rm -rf '$@.d'
 
-$(PEERS)/%: tests/peers/go.mod tests/peers/go.sum | go
+$(PEERS)/%: tests/peers/go.mod tests/peers/go.sum
+	@$(MAKE) --silent go
 	@echo '==> building stock $*'
 	mkdir -p '$(PEERS)'
 	cd tests/peers && CGO_ENABLED=0 GOFLAGS=-mod=mod \
