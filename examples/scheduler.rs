@@ -1,7 +1,8 @@
 //! A scheduler: workers register, and the elected leader assigns each job to a live worker.
 //!
-//! `cargo run --release --example scheduler` runs both kinds as tasks, and kills one of each. As
-//! processes they would use `EtcdStore::connect`, and a kill would take effect after the TTL.
+//! `cargo run --release -p kat --example scheduler` runs both kinds as tasks, and kills one of
+//! each. As processes they would use `EtcdStore::connect`, and a kill would take effect after the
+//! TTL.
 
 #![allow(clippy::print_stdout, reason = "a person reads it")]
 
