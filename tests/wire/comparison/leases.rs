@@ -29,7 +29,8 @@ async fn granting(wire: &mut Wire) {
         (9_000_000_000, 9),
         (9_000_000_001, 10),
         (i64::MAX, 11),
-        (i64::MIN, i64::MIN),
+        (i64::MIN, 12),
+        (600, i64::MIN),
         (600, i64::MAX),
         (600, 0),
     ] {
@@ -39,7 +40,8 @@ async fn granting(wire: &mut Wire) {
         wire.lease_time_to_live(id, false).await;
         wire.lease_time_to_live(id, true).await;
     }
-    for id in [0, 1, 1, -8, 10, 3, 4, 5, 6, 7, i64::MIN] {
+    // The leases with the shortest TTL are left out: on a slow machine they have expired by now.
+    for id in [0, 1, 1, -8, 10, 9, i64::MAX, i64::MIN] {
         revoke(wire, id).await;
     }
     wire.lease_grant(600, 1).await;
