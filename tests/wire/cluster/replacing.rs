@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use etcd_client::{Client, ConnectOptions, GetOptions, Member};
+use rustix::process::Signal;
 
 use super::{Cluster, READY, found_on, refusal};
 use crate::harm::{Harm, MARK, flip_marked};
@@ -291,11 +292,15 @@ fn a_loss_that_looks_like_a_torn_write_is_replaced_and_an_old_copy_is_refused() 
     copy(&volume, &old);
     cluster[2].start_again();
     // The leader has the acknowledgement once it has committed with only this follower.
-    cluster[1].kill();
+    cluster[1].signal(Signal::STOP);
     set_role(&[all[0].clone(), all[2].clone()], 0, true);
     put(&all[0], "written/last");
+    // The leader must keep a quorum: after a new election it would not know that acknowledgement.
+    cluster[1].signal(Signal::CONT);
+    block_on(until_async("the other follower has the write", async || {
+        connect(&all[1]).await.get("written/last", None).await.ok()
+    }));
     unmount(&mut cluster[2]);
-    cluster[1].start_again();
     fs::rename(old, &volume).unwrap();
     assert!(refused(&mut cluster[2], 8).contains("is not the last one"));
     mount(&mut cluster[2]);
