@@ -204,7 +204,7 @@ fn add_tables(path: &Path, found: &mut Lines) {
     for line in fs::read_to_string(path).unwrap_or_default().lines().map(str::trim_start) {
         let words: Vec<_> = line.split(['"', ',', ')', ' ']).filter(|at| !at.is_empty()).collect();
         let code = words.iter().position(|word| word.starts_with("KAT-E"));
-        if let Some(at) = code.filter(|_| line.contains(": Kind = ")) {
+        if let Some(at) = code.filter(|_| line.contains("Kind = ")) {
             found.insert(format!("code {} exit {}", words[at], words[at + 1]));
         }
         if let ["row(", field, variable, ..] = words[..]
