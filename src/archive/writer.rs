@@ -164,7 +164,7 @@ impl Writer {
     }
 
     /// Lists the archive if that is due or demanded. The caller then waits until the member has
-    /// applied all committed entries, and calls [`Writer::write_next_batch`].
+    /// applied all committed entries, and calls [`Writer::turn`].
     ///
     /// # Errors
     /// Fails if the key file cannot be read, or if the archive cannot be listed.

@@ -46,7 +46,7 @@ pub(super) fn node_subject(config: &Config) -> CertificateSubject {
     }
 }
 
-/// Returns whether [`prepare`] would only read files, and write none.
+/// Returns whether [`prepare_node_tls`] would only read files, and write none.
 pub(super) fn are_up_to_date(config: &Config, paths: &Paths) -> bool {
     Pki::is_up_to_date(&paths.pki_dir, &node_subject(config))
 }

@@ -1,4 +1,4 @@
-//! The transport of [`EtcdStore::client`](crate::EtcdStore::build_raw_client): any request of
+//! The transport of [`EtcdStore::client`](crate::EtcdStore::client): any request of
 //! etcd's API, with the client's endpoints and login.
 
 use etcd_client::{Client, GetOptions};

@@ -150,8 +150,8 @@ pub(super) fn sync_marks_at(segment: &[u8], salt: u32, start: usize) -> Option<S
 }
 
 impl<'a> Record<'a> {
-    /// Builds a record from a batch and from `encoded`, the header and row table that [`encode`]
-    /// returned for that batch.
+    /// Builds a record from a batch and from `encoded`, the header and row table that
+    /// [`encode_header_and_table`] returned for that batch.
     pub(super) fn from_batch(
         encoded: &'a [u8],
         batch: &'a Batch,

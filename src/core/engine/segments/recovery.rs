@@ -109,8 +109,8 @@ pub(super) fn read_segment(
     read_records_from(bytes, preamble, PREAMBLE_BYTES, None, visit)
 }
 
-/// Visits records like [`read`], from byte offset `end`. `marks` come from the header of the record
-/// that ends there, if any.
+/// Visits records like [`read_segment`], from byte offset `end`. `marks` come from the header of
+/// the record that ends there, if any.
 pub(super) fn read_records_from(
     bytes: &[u8],
     preamble: SegmentPreamble,

@@ -1,4 +1,4 @@
-//! [`load`]: builds the index from the rows of a store that is opened.
+//! [`load_keyspace`]: builds the index from the rows of a store that is opened.
 //!
 //! Rows are in the order of their revisions, and each search in a large index has several CPU cache
 //! misses. So no key is searched: the rows are sorted in chunks, and the chunks are merged.
