@@ -32,7 +32,7 @@ pub fn new_key() -> Option<String> {
 }
 
 impl Codec {
-    /// Reads the key file anew, since it may have changed. Without a key file, nothing is
+    /// Reads the key file again, since it may have changed. Without a key file, nothing is
     /// encrypted.
     pub(crate) fn of(key: &Key) -> Result<Codec> {
         let Key::File(path) = key else { return Ok(Codec(Vec::new())) };

@@ -181,7 +181,7 @@ impl RetryingHttpClient {
         }
     }
 
-    /// Signs a request. Each attempt is signed anew, because a signature expires.
+    /// Signs a request. Each attempt is signed again, because a signature expires.
     async fn sign(&self, mut request: Request<Bytes>) -> Result<Request<Bytes>> {
         let Some(RequestSigner { credentials, region, pays }) = &self.signer else {
             return Ok(request);

@@ -81,7 +81,7 @@ pub struct RotationState {
     pub is_open: bool,
     /// Whether all nodes trust the new CA.
     pub is_trusted: bool,
-    /// Whether the operator has told the nodes to switch to the new CA and drop the old one.
+    /// Whether the operator has instructed the nodes to switch to the new CA and drop the old one.
     pub finishes: bool,
     /// The members that the rotation waits for, or would wait for.
     pub waiting: Vec<LaggingMember>,

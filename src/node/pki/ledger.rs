@@ -95,7 +95,7 @@ pub(crate) struct CaRotation {
     pub(crate) old: String,
     pub(crate) new: String,
     pub(crate) phase: RotationPhase,
-    /// Whether the operator has told the nodes to switch to the new CA, which continues the
+    /// Whether the operator has instructed the nodes to switch to the new CA, which continues the
     /// rotation beyond [`RotationPhase::Trusted`].
     pub(crate) finishes: bool,
     /// The progress of each member, by id.

@@ -73,7 +73,7 @@ pub fn create(data_dir: &Path, origin: &Origin) -> Result<(), Report> {
 
 /// Gives a new member a random first boot number, the start counter in the IDs of its proposals.
 /// Its log entries then differ from those of an earlier member with the same IDs, so that their
-/// clusters can be told apart. The number is small, because every proposal holds it.
+/// clusters can be distinguished. The number is small, because every proposal holds it.
 pub fn randomize_boot(engines: &Engines) {
     let random = getrandom::u64().expect("the system has random numbers");
     set_first_boot(&*engines.log, random % (1 << 20));

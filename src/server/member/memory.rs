@@ -76,9 +76,9 @@ fn refresh_memory_limit() {
     }
 }
 
-/// Registers a callback that is told whether the process uses more than two thirds of its memory
-/// limit. The allocator keeps freed memory for a while, which is faster, but can double the peak
-/// under load.
+/// Registers a callback that is notified whether the process uses more than two thirds of its
+/// memory limit. The allocator keeps freed memory for a while, which is faster, but can double the
+/// peak under load.
 pub fn on_memory_pressure(notify: fn(bool)) {
     MEMORY_PRESSURE_CALLBACK.get_or_init(|| notify);
 }

@@ -22,7 +22,7 @@ use kat_wire::api::{Listener, serve_pages, standby_routes};
 use kat_wire::transport::closed_routes;
 
 const SYSTEMD_NOTIFY_INTERVAL: Duration = Duration::from_secs(1);
-/// The duration of a repair after which systemd is told that the service is ready, so that
+/// The duration of a repair after which systemd is notified that the service is ready, so that
 /// systemd's start timeout does not kill the repair.
 const SYSTEMD_READY_DELAY: Duration = Duration::from_secs(60);
 
