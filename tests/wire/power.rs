@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures::future::{join, join_all};
 
-use crate::disk::CrashingDisk;
+use crate::disk::{CrashingDisk, noise};
 use crate::network::PROGRAMS;
 use crate::process::Folder;
 use crate::server::{Builder, Program, Server, connect, value};
@@ -83,7 +83,11 @@ impl Drop for Image {
 
 fn content(key: &str) -> String {
     let step = if key < "6" { 4000 } else { 800 };
-    key.repeat(1 + usize::from(*key.as_bytes().last().unwrap()) % 4 * step)
+    let seed = key.bytes().fold(0, |sum: usize, byte| sum.wrapping_mul(31) ^ usize::from(byte));
+    noise(
+        seed % (1 << 32),
+        key.len() * (1 + usize::from(*key.as_bytes().last().unwrap()) % 4 * step),
+    )
 }
 
 /// Puts until the server fails, and returns the acknowledged keys.
@@ -110,7 +114,7 @@ fn put(server: &Server, bytes: usize, count: usize) -> usize {
     block_on(async {
         let mut client = connect(&server.endpoint()).await;
         for number in 0..count {
-            if client.put(format!("{bytes}/{number}"), "v".repeat(bytes), None).await.is_err() {
+            if client.put(format!("{bytes}/{number}"), noise(number, bytes), None).await.is_err() {
                 return number;
             }
         }
@@ -123,7 +127,7 @@ fn has(server: &Server, bytes: usize, count: usize) -> bool {
     block_on(async {
         let mut client = connect(&server.endpoint()).await;
         for number in 0..count {
-            if value(&mut client, &format!("{bytes}/{number}")).await != "v".repeat(bytes) {
+            if value(&mut client, &format!("{bytes}/{number}")).await != noise(number, bytes) {
                 return false;
             }
         }

@@ -7,6 +7,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::JoinSet;
 
 use super::*;
+use crate::disk::noise;
 use crate::server::{CLIENT, EXTRA, PEER};
 
 #[tokio::test]
@@ -27,7 +28,7 @@ async fn idle_connections_leave_descriptors_for_the_store() {
     }
     // The storage engines can still open new files.
     for number in 0..30 {
-        let value = vec![b'v'; 1 << 20].into();
+        let value = noise(number, 1 << 20).into();
         let put = pb::PutRequest { key: format!("{number}").into(), value, ..Default::default() };
         timeout(TIMEOUT, client.put(put)).await.expect("it is answered").expect("it succeeds");
     }

@@ -14,6 +14,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::{MIB, OtherClient, call_on, channel, everything, fill, head, raw};
+use crate::disk::noise;
 use crate::network::PROGRAMS;
 use crate::server::{Program, Server};
 use crate::skip::skip;
@@ -77,7 +78,7 @@ fn is_overload(error: &Status) -> bool {
 }
 
 fn put(bytes: usize) -> Op {
-    let value = Bytes::from(vec![b'p'; bytes]);
+    let value = Bytes::from(noise(0, bytes));
     Op::RequestPut(pb::PutRequest { key: "greedy".into(), value, ..Default::default() })
 }
 

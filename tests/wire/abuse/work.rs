@@ -9,6 +9,7 @@ use futures::future::join_all;
 use pb::range_request::{SortOrder, SortTarget};
 
 use super::*;
+use crate::disk::noise;
 use crate::wait::block_on;
 
 const KEYS: usize = 65_536;
@@ -148,7 +149,7 @@ fn many_large_puts_at_once_are_all_served() {
     block_on(async {
         // Requests time out after two election timeouts, and a busy machine needs long for these.
         let kat = Server::kat_with(&["--election-timeout=40000"]);
-        let value = Bytes::from(vec![b'v'; LARGE_BYTES]);
+        let value = Bytes::from(noise(0, LARGE_BYTES));
         let puts = (0..CLIENTS).map(async |number| {
             let mut client = KvClient::new(channel(&kat).await);
             let (key, value) = (format!("k{number}").into(), value.clone());

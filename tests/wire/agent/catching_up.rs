@@ -113,8 +113,9 @@ fn a_store_at_its_quota_reaches_a_follower_whose_backups_fill_its_disk() {
     // Refused puts lengthen the log and not the store, until the leader cuts the log.
     block_on(async {
         let (mut client, lease) = (host.client().await, PutOptions::new().with_lease(1));
+        let value = noise(0, VALUE_BYTES);
         for _ in 0..first.free() / 2 / VALUE_BYTES as u64 + 64 {
-            client.put("a", vec![b'v'; VALUE_BYTES], Some(lease.clone())).await.unwrap_err();
+            client.put("a", value.as_str(), Some(lease.clone())).await.unwrap_err();
         }
     });
     put("last");

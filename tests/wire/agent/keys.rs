@@ -9,6 +9,7 @@ use etcd_client::{DeleteOptions, PutOptions};
 use super::access::{etcdctl, must};
 use super::joining::{B, node};
 use super::{Host, Process, UID, block_on, candidates, change_record};
+use crate::disk::noise;
 use crate::process::peer;
 use crate::wait::until;
 
@@ -199,7 +200,7 @@ fn no_cluster_takes_the_configuration_of_another_one() {
 fn a_node_takes_larger_requests_after_a_change_of_its_limits() {
     let host = Host::for_nodes("home");
     let write = |endpoint: String| {
-        let put = |at| etcd_client::TxnOp::put(format!("k{at}"), vec![7; 10_000], None);
+        let put = |at| etcd_client::TxnOp::put(format!("k{at}"), noise(at, 10_000), None);
         let txn = etcd_client::Txn::new().and_then(Vec::from_iter((0..300).map(put)));
         block_on(async { crate::server::connect(&endpoint).await.txn(txn).await.map(drop) })
     };

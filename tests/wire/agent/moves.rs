@@ -13,7 +13,7 @@ use serde_json::Value;
 use super::access::{etcdctl, must};
 use super::joining::{B, C, node};
 use super::{DIRECTORIES, Host, Process, block_on, until};
-use crate::disk::SmallDisk;
+use crate::disk::{SmallDisk, noise};
 use crate::network::{Network, PROGRAMS};
 use crate::process::peer;
 use crate::skip::skip;
@@ -244,10 +244,12 @@ fn a_node_that_has_moved_while_the_log_was_cut_gets_a_snapshot() {
     until("the node counts as down", || {
         (!host.output(&["status", "--check"]).status.success()).then_some(())
     });
+    // Refused puts lengthen the log and not the store.
     block_on(async {
-        let mut client = host.client().await;
-        for number in 0..44 {
-            client.put(format!("large/{number}"), vec![b'x'; 1_000_000], None).await.unwrap();
+        let (mut client, value) = (host.client().await, noise(0, 1_000_000));
+        for _ in 0..44 {
+            let unknown_lease = etcd_client::PutOptions::new().with_lease(1);
+            client.put("large", value.as_str(), Some(unknown_lease)).await.unwrap_err();
         }
     });
     must(&etcdctl(&host.endpoint(), &["put", "last", "write"]));

@@ -8,6 +8,7 @@ use futures::future::join_all;
 use rustix::process::Signal;
 
 use super::{Cluster, clients, founders, id, refusal, status};
+use crate::disk::noise;
 use crate::server::{Program, connect};
 use crate::wait::{block_on, in_time, until, until_async};
 
@@ -61,7 +62,7 @@ fn calls_for_the_leader_leave_descriptors_for_the_store() {
         }));
         let writes = async {
             for number in 0..30 {
-                writer.put(number.to_string(), vec![b'v'; 1 << 20], None).await.unwrap();
+                writer.put(number.to_string(), noise(number, 1 << 20), None).await.unwrap();
             }
         };
         let (answered, ()) = tokio::join!(calls, writes);

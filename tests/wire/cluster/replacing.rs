@@ -11,6 +11,7 @@ use etcd_client::{Client, ConnectOptions, GetOptions, Member};
 use rustix::process::Signal;
 
 use super::{Cluster, READY, found_on, refusal};
+use crate::disk::noise;
 use crate::harm::{Harm, MARK, flip_marked};
 use crate::process::Folder;
 use crate::server::{Builder, PEER, Program, Server, connect, value};
@@ -265,7 +266,7 @@ fn damage_to_the_other_files_of_the_log_needs_no_replacement() {
             let found = found.map(|it| it.path()).max();
             if found.is_none() && kind == ".sealed" {
                 let large =
-                    async { connect(&all[1]).await.put("large", vec![0; 1 << 20], None).await };
+                    async { connect(&all[1]).await.put("large", noise(0, 1 << 20), None).await };
                 block_on(large).ok();
             }
             found

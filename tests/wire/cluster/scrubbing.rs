@@ -49,7 +49,7 @@ pub(super) fn scrub(through: &Server, exit: i32) -> Vec<Value> {
     result["members"].as_array_mut().unwrap().iter_mut().map(|it| it["outcome"].take()).collect()
 }
 
-fn metric(member: &Server, name: &str) -> Option<i64> {
+pub(super) fn metric(member: &Server, name: &str) -> Option<i64> {
     let page = member.http_get("/metrics")?;
     page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
 }
@@ -355,7 +355,7 @@ fn damaged_segments_that_the_store_covers_are_dropped() {
     until("the log is in segments", || {
         cluster.iter().all(|it| it.whole_log().contains("log_upgraded")).then_some(())
     });
-    put(&cluster[0], 10, 1_000_000);
+    put_value(&cluster[0], 10, &noise(0, 1_000_000));
     let leader = cluster.leader();
     let follower = (leader + 1) % 3;
     let sealed = until("a segment is sealed", || files(&cluster[leader], "log", "sealed").pop());

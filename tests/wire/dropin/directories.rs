@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use super::{Program, Server, block_on, connect, kat, peer, value};
 use crate::cluster::Cluster;
+use crate::disk::noise;
 use crate::network::PROGRAMS;
 use crate::server::Builder;
 use crate::wait::until;
@@ -196,7 +197,7 @@ fn a_backup_that_was_copied_over_the_directory_gets_its_cause_and_a_remedy() {
     server.terminate();
     shell("cp -r data backup");
     server.start_again();
-    (0..12).for_each(|_| put(&server, &"v".repeat(1 << 20)));
+    (0..12).for_each(|number| put(&server, &noise(number, 1 << 20)));
     server.terminate();
     shell("cp -r backup/. data");
     let (_, said) = builder.refused();
