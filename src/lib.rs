@@ -104,6 +104,7 @@
 //! | snapshot files, to and from etcd | `core/store/snapshot/` (`export.rs`, `import.rs`) |
 //! | snapshots between members | `core/store/snapshot/stream.rs`, `wire/transport/snapshot/` |
 //! | the content of a log entry | `proto/kat/log.proto`, `core/store/command.rs` |
+//! | compressed values in the log | `core/store/` (`compressed_write.rs`, `rows/codec.rs`) |
 //! | the peer protocol | `wire/transport/`, `proto/kat/peer.proto` |
 //! | threads, batching, timeouts | `core/replica/` |
 //! | when a member counts as stuck | `core/replica/watchdog.rs`, `core/consensus/stalls.rs` |
@@ -111,7 +112,7 @@
 //! | the repair of a store | `upkeep/repair/procedure.rs`; its files: `server/member/repair/` |
 //! | the replacement of a member | `upkeep/replacement.rs`, `upkeep/succession.rs` |
 //! | the size of a StatefulSet | `upkeep/sizing.rs`, `upkeep/scale/`, `server/dropin/pod/` |
-//! | an exit code | `proto/report.rs`; of a crash: `server/process/panic.rs` |
+//! | an exit code | `src/proto/report.rs`; of a crash: `server/process/panic.rs` |
 //! | `du`, and quotas for prefixes | `core/store/usage/` |
 //! | what `top` counts | `wire/api/load/`, `core/replica/fair/meter.rs` |
 //! | the estimate and the price of a request | `core/store/cost/` |

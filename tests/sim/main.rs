@@ -201,7 +201,7 @@ fn no_seed_violates_a_property() {
     assert!(all.answers > 200 * seeds && all.leaders as u64 > 2 * seeds, "{all:?}");
     assert!(all.crashes as u64 > 4 * seeds && all.compressed as u64 >= seeds / 5, "{all:?}");
     assert!(all.moves as u64 > seeds && all.snapshots as u64 > seeds, "{all:?}");
-    assert!(all.audited >= 20 * (seeds / 4), "{all:?}");
+    assert!(all.audited >= 20 * (seeds / 4) && all.compressed_commands >= seeds / 4, "{all:?}");
     assert!(all.swaps as u64 >= seeds / 10 && all.finished as u64 >= seeds / 20, "{all:?}");
 }
 

@@ -27,6 +27,8 @@ pub struct Sum {
     pub finished: usize,
     /// Members that have ended with compressed values.
     pub compressed: usize,
+    /// Commands that entered the log with compressed values.
+    pub compressed_commands: u64,
     /// The accidents, and the steps of repairs, by their names.
     pub repairs: BTreeMap<String, u64>,
 }
@@ -45,6 +47,7 @@ impl Sum {
         self.swaps += other.swaps;
         self.finished += other.finished;
         self.compressed += other.compressed;
+        self.compressed_commands += other.compressed_commands;
         for (name, count) in &other.repairs {
             *self.repairs.entry(name.clone()).or_default() += count;
         }

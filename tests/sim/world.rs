@@ -69,6 +69,7 @@ pub fn run(seed: u64, scenario: Scenario, trace: Trace) -> (Trace, Result<Sum, S
     let is_finished = world.newest().is_some_and(|reader| reader.cluster_version().is_some());
     let record = world.record;
     let stores = world.members.iter().filter_map(Member::reader);
+    let counted = outcome.and_then(|()| record.agreement.count_compressed_commands());
     let sum = Sum {
         compressed: stores
             .filter(|it| it.stored_bytes() < it.sizes().in_use.unsigned_abs())
@@ -84,8 +85,9 @@ pub fn run(seed: u64, scenario: Scenario, trace: Trace) -> (Trace, Result<Sum, S
         swaps: world.swaps,
         finished: is_finished.into(),
         repairs: world.repairs.counts,
+        compressed_commands: 0,
     };
-    (record.trace, outcome.map(|()| sum))
+    (record.trace, counted.map(|compressed_commands| Sum { compressed_commands, ..sum }))
 }
 
 struct World {

@@ -47,7 +47,7 @@ pub(super) const WRAPPERS: &[(&str, &[&str])] = &[
     ),
     ("saphyr_parser", &["src/server/config/"]),
     ("age", &["src/archive/codec.rs"]),
-    ("lz4", &["src/core/store/rows/stored.rs"]),
+    ("lz4", &["src/core/store/rows/codec.rs"]),
     ("zstd", &["src/archive/codec.rs"]),
     ("object_store", &["src/archive/bucket/", "src/archive/credentials.rs"]),
     ("clap", &["src/cli/"]),

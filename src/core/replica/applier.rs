@@ -18,7 +18,7 @@ use crate::budget;
 use crate::consensus::CommittedEntry;
 use crate::store::{
     AppliedEntry, CommandOutcome, Cost, LeaseChange, ReducedAccess, Reply, Store, TokenChange,
-    group_of, has_scrub_mark, key_text,
+    group_of, has_scrub_mark, key_text, uncompressed_entry_len,
 };
 use kat_proto::etcdserverpb::TxnResponse;
 use kat_proto::etcdserverpb::response_op::Response;
@@ -61,9 +61,15 @@ pub struct Applier {
 /// The memory, in bytes, that a queued entry uses in addition to its data.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
 
-/// Returns the memory, in bytes, that a committed entry counts for in the applier's backlog.
+/// The highest compression ratio that lowers an entry's weight. Zeros compress 250 times, so a
+/// backlog or a replay would otherwise take that much longer than its bytes suggest.
+const COUNTED_COMPRESSION_RATIO_MAX: usize = 4;
+
+/// Returns the bytes that a committed entry counts for in the applier's backlog, and towards the
+/// next flush: its memory, or more if its values compress very well.
 pub(super) fn entry_backlog_bytes(entry: &CommittedEntry) -> usize {
-    entry.data.len() + ENTRY_OVERHEAD_BYTES
+    let least = uncompressed_entry_len(&entry.data) / COUNTED_COMPRESSION_RATIO_MAX;
+    entry.data.len().max(least) + ENTRY_OVERHEAD_BYTES
 }
 
 impl Applier {

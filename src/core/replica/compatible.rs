@@ -49,7 +49,7 @@ impl ReplicaState {
         }
         let id = self.migration.etcd_request_id(count);
         let command = store::stock::encode(&self.reader, id, caller, request)?;
-        Ok(Proposal { count, command, is_etcd: true, check: None })
+        Ok(Proposal::of_etcd_entry(count, command))
     }
 
     fn encode_in_kat_format(
@@ -61,8 +61,10 @@ impl ReplicaState {
     ) -> Proposal {
         let id = ProposalId { member: self.identity.member, boot: self.boot, count };
         let mut command = Vec::with_capacity(COMMAND_BUFFER_BYTES);
-        store::append_stamped_command(&mut command, id, caller, request, stamp);
-        Proposal { count, command, is_etcd: false, check: None }
+        let format = || self.reader.format();
+        let uncompressed_len =
+            store::append_stamped_command(&mut command, id, caller, request, stamp, format);
+        Proposal { count, command, uncompressed_len, is_etcd: false, check: None }
     }
 
     /// Encodes a request that the leader makes itself, such as a lease expiry, as log entries.
@@ -120,7 +122,7 @@ impl Replica {
             shared.migration.etcd_request_id(count),
             release,
         );
-        let proposal = Proposal { count, command, is_etcd: true, check: None };
+        let proposal = Proposal::of_etcd_entry(count, command);
         shared
             .inbox
             .try_queue_proposal(proposal)

@@ -448,7 +448,7 @@ impl Driver {
         if !proposals.is_empty() && !self.may_propose() {
             return self.hold_until_leader(proposals);
         }
-        pack_into_batches(proposals, |ProposalBatch { entries, counts, .. }| {
+        pack_into_batches(proposals, |ProposalBatch { entries, counts }| {
             let is_behind = self.shared.progress.backlog_bytes()
                 > budget::scaled_queue(APPLY_BACKLOG_BYTES_MAX);
             if is_behind || !self.core.propose_entries(entries) {

@@ -100,6 +100,8 @@ pub struct Proposal {
     pub(super) count: u64,
     /// The command, encoded as it appears in a log entry.
     pub(super) command: Vec<u8>,
+    /// The size that `command` would have without compression, in bytes.
+    pub(super) uncompressed_len: usize,
     /// Whether `command` is a complete entry in etcd's format.
     pub(super) is_etcd: bool,
     /// The precondition of a membership change.
@@ -107,6 +109,11 @@ pub struct Proposal {
 }
 
 impl Proposal {
+    /// Creates the proposal of a complete entry in etcd's format.
+    pub(super) fn of_etcd_entry(count: u64, command: Vec<u8>) -> Proposal {
+        Proposal { count, uncompressed_len: command.len(), command, is_etcd: true, check: None }
+    }
+
     /// Returns the data of a log entry that holds only this command.
     pub(super) fn into_entry_data(self) -> Vec<u8> {
         if self.is_etcd { self.command } else { [store::begin_entry(), self.command].concat() }

@@ -11,9 +11,10 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 
 use super::command::{
-    AccountChange, Caller, Reply, Request, decode_entry_commands, operation_name,
+    AccountChange, Caller, DecodedCommand, Reply, Request, decode_entry_commands, operation_name,
 };
 use super::compaction::PurgeQueue;
+use super::compressed_write::restore_values;
 use super::cost::prices::Cost;
 use super::outcome::{AppliedEntry, CommandOutcome, FinishedPurge, LeaseChange};
 use super::read::range::revision_header;
@@ -118,19 +119,18 @@ impl Store {
         // The rows of puts are about as long as their commands; large ones also have a stub.
         work.batch.reserve(data.len() / 16 * 17 + 32 * commands.len() + 128);
         work.applied.answers.reserve_exact(commands.len());
-        for (id, request, stamp) in commands {
+        for DecodedCommand { id, request, compressed_values, stamp } in commands {
             let operation =
                 request.as_ref().map_or("unknown", |(_, request)| operation_name(request));
             let stamped = stamp.zip(request.as_ref());
             let author = stamped
                 .map(|(it, (caller, request))| stamp::authorship_record(it, caller, request));
             let (known, done) = (work.applied.changes.len(), Cost::thread_total());
-            let outcome = match request {
-                Some((caller, request)) => {
-                    self.admit_and_execute(index, &caller, request, &mut work)
-                }
-                None => Err(Rejection::Malformed),
-            };
+            let outcome = request.ok_or(Rejection::Malformed).and_then(|(caller, mut request)| {
+                work.value_blocks =
+                    restore_values(&mut request, compressed_values).ok_or(Rejection::Malformed)?;
+                self.admit_and_execute(index, &caller, request, &mut work)
+            });
             work.applied.answers.push(CommandOutcome { id, operation, outcome });
             costs.push(Cost::thread_work_since(done));
             if let Some(author) = author {

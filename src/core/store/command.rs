@@ -5,14 +5,18 @@
 //! answer.
 
 use bytes::Bytes;
-use prost::Message;
-use prost::encoding::{WireType, encode_key, encode_varint};
+use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len};
+use prost::{DecodeError, Message};
 
+use super::compressed_write::take_compressed;
+use super::rows::stored::SPLIT_ROW_BYTES_MIN;
+use super::schema::{COMPRESSED_LOG_FORMAT, FIRST_STORAGE_FORMAT};
 use super::stamp;
 use super::stock::{is_etcd_entry, is_readable};
 use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::{MemberId, ProposalId};
 use kat_proto::kat::log;
+use kat_proto::kat::log::compressed_write::Write;
 
 /// The request of a command in the raft log. Most variants are etcd's own request messages.
 pub type Request = log::command::Request;
@@ -125,40 +129,65 @@ pub(super) fn operation_name(request: &Request) -> &'static str {
 const ENTRY_FORMAT: u32 = 1;
 /// The number of the field `commands` in an entry.
 const COMMANDS_FIELD_NUMBER: u32 = 2;
+/// The first bytes of an entry with compressed values: its format, and the tag of `Savings.bytes`.
+const SAVINGS_PREFIX: [u8; 3] = [0x08, 1, 0x1d];
 
 /// Returns the start of an encoded entry (`kat.log.Entry`): its format, without any commands.
 pub fn begin_entry() -> Vec<u8> {
     log::Entry { format: ENTRY_FORMAT, commands: Vec::new() }.encode_to_vec()
 }
 
+/// Returns the start of an entry like `begin_entry`, for commands that compression has shortened by
+/// `saved_bytes` in all.
+pub(crate) fn begin_compressed_entry(saved_bytes: usize) -> Vec<u8> {
+    let (mut entry, bytes) = (begin_entry(), saved_bytes.try_into().unwrap_or(u32::MAX));
+    log::Savings { bytes }.encode(&mut entry).expect("a vector grows");
+    entry
+}
+
+/// Returns the size that an entry would have without compression, in bytes, without decoding it.
+pub(crate) fn uncompressed_entry_len(entry: &[u8]) -> usize {
+    let saved = entry.strip_prefix(&SAVINGS_PREFIX).and_then(|rest| rest.first_chunk());
+    entry.len() + saved.map_or(0, |bytes| u32::from_le_bytes(*bytes) as usize)
+}
+
 /// Appends an encoded command to `out`, which is an encoded entry or an empty vector. An entry is
 /// the result of `begin_entry`, followed by any number of such commands.
 pub fn append_command(out: &mut Vec<u8>, id: ProposalId, caller: &Caller, request: Request) {
-    append_stamped_command(out, id, caller, request, None);
+    append_stamped_command(out, id, caller, request, None, || FIRST_STORAGE_FORMAT);
 }
 
 /// Appends a command like `append_command`. `stamp` optionally records the command's time and
-/// client address, for backups.
+/// client address, for backups. Large values are compressed if `storage_format`, which returns the
+/// cluster's format, allows that. Returns the command's size without compression, in bytes.
 pub(crate) fn append_stamped_command(
     out: &mut Vec<u8>,
     id: ProposalId,
     caller: &Caller,
     request: Request,
     stamp: Option<&log::Stamp>,
-) {
-    let command = log::Command {
+    storage_format: impl FnOnce() -> u32,
+) -> usize {
+    let mut command = log::Command {
         id: Some(log::ProposalId { member: id.member.0, boot: id.boot, count: id.count }),
         user: caller.user.clone(),
         auth_revision: caller.auth_revision,
         is_agent: caller.is_agent,
         request: Some(request),
     };
-    let length = stamp.map_or(0, Message::encoded_len) + command.encoded_len();
+    let stamp_len = stamp.map_or(0, Message::encoded_len);
+    let whole_len = stamp_len + command.encoded_len();
+    let compresses = SPLIT_ROW_BYTES_MIN <= whole_len && COMPRESSED_LOG_FORMAT <= storage_format();
+    let write = compresses.then(|| take_compressed(&mut command.request)).flatten();
+    let length =
+        write.as_ref().map_or(whole_len, |it| stamp_len + command.encoded_len() + it.encoded_len());
     out.reserve(length + 8);
     encode_key(COMMANDS_FIELD_NUMBER, WireType::LengthDelimited, out);
     encode_varint(length as u64, out);
     let stamped = stamp.map_or(Ok(()), |stamp| stamp.encode(out));
-    stamped.and_then(|()| command.encode(out)).expect("a vector grows");
+    let encoded = stamped.and_then(|()| command.encode(out));
+    encoded.and_then(|()| write.map_or(Ok(()), |it| it.encode(out))).expect("a vector grows");
+    key_len(COMMANDS_FIELD_NUMBER) + encoded_len_varint(whole_len as u64) + whole_len
 }
 
 /// An entry whose commands are not decoded yet.
@@ -177,9 +206,17 @@ struct CommandId {
     id: Option<log::ProposalId>,
 }
 
-/// A decoded command: its proposal ID; its caller and request, or `None` if those cannot be
-/// decoded; and its time and client address, if recorded.
-type DecodedCommand = (ProposalId, Option<(Caller, Request)>, Option<log::Stamp>);
+/// A command of an entry, decoded except for its compressed values.
+#[derive(Default)]
+pub(super) struct DecodedCommand {
+    pub(super) id: ProposalId,
+    /// The caller and the request; `None` if they cannot be decoded.
+    pub(super) request: Option<(Caller, Request)>,
+    /// The values that the request's puts lack until `restore_values`; empty for most commands.
+    pub(super) compressed_values: Vec<Bytes>,
+    /// The time and the client address, if the command records them.
+    pub(super) stamp: Option<log::Stamp>,
+}
 
 /// Returns whether this kat release can apply a raft log entry. A member crashes on an unknown
 /// entry, so the raft leader refuses such a proposal from a newer member or another program.
@@ -204,10 +241,10 @@ fn try_decode_entry(data: &Bytes) -> Result<Vec<DecodedCommand>, String> {
 }
 
 fn decode_command(bytes: Bytes) -> Result<DecodedCommand, String> {
-    let Ok(command) = log::Command::decode(bytes.clone()) else {
+    let Ok((command, compressed_values)) = decode_with_compressed_write(&bytes) else {
         let named =
             CommandId::decode(bytes).map_err(|why| format!("a command has no name: {why}"))?;
-        return Ok((proposal_id_from_proto(named.id), None, None));
+        return Ok(DecodedCommand { id: proposal_id_from_proto(named.id), ..Default::default() });
     };
     // Members that skipped an unknown command would diverge from the others.
     let is_known = match &command.request {
@@ -218,8 +255,27 @@ fn decode_command(bytes: Bytes) -> Result<DecodedCommand, String> {
     let request = command.request.filter(|_| is_known);
     let request = request.ok_or("unknown command: a newer member wrote it")?;
     let log::Command { user, auth_revision, is_agent, .. } = command;
-    let caller = Caller { user, auth_revision, is_agent };
-    Ok((proposal_id_from_proto(command.id), Some((caller, request)), stamp::decode_stamp(&bytes)))
+    Ok(DecodedCommand {
+        id: proposal_id_from_proto(command.id),
+        request: Some((Caller { user, auth_revision, is_agent }, request)),
+        compressed_values,
+        stamp: stamp::decode_stamp(&bytes),
+    })
+}
+
+/// Decodes a command, whose request may be in the fields of `CompressedWrite`. Also returns its
+/// compressed values.
+fn decode_with_compressed_write(bytes: &Bytes) -> Result<(log::Command, Vec<Bytes>), DecodeError> {
+    let mut command = log::Command::decode(bytes.clone())?;
+    if command.request.is_some() {
+        return Ok((command, Vec::new()));
+    }
+    let log::CompressedWrite { write, values } = Message::decode(bytes.clone())?;
+    command.request = write.map(|write| match write {
+        Write::Put(put) => Request::Put(put),
+        Write::Txn(txn) => Request::Txn(txn),
+    });
+    Ok((command, values))
 }
 
 fn proposal_id_from_proto(id: Option<log::ProposalId>) -> ProposalId {

@@ -38,6 +38,7 @@
 
 // Commands, their results, and the rows on disk.
 mod command;
+mod compressed_write;
 mod outcome;
 mod rejection;
 mod schema;
@@ -114,10 +115,10 @@ pub use self::usage::quotas::{PrefixQuotas, parse_size, unquoted};
 pub use self::usage::sizes::RangeSize;
 pub use self::usage::summary::{PrefixSize, Usage};
 pub use apply::{Options, Store};
-pub(crate) use command::append_stamped_command;
 pub use command::{
     AccountChange, Caller, Reply, Request, append_command, begin_entry, is_known_entry,
 };
+pub(crate) use command::{append_stamped_command, begin_compressed_entry, uncompressed_entry_len};
 pub use gate::cost;
 pub(crate) use lease::Checkpoint;
 pub use members::Genesis;

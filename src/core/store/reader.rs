@@ -85,7 +85,7 @@ impl Reader {
         self.shared_store().state.read().finished
     }
 
-    /// Serves a Range request that `api::check` has validated. A long range releases the store's
+    /// Serves a Range request that the API has validated. A long range releases the store's
     /// lock between batches of keys.
     ///
     /// # Errors

@@ -19,7 +19,8 @@ use super::body::{KeyValueRef, decode_key_value};
 use super::command::{Request, decode_entry_commands};
 use super::key_range::KeyRange;
 use super::reader::Reader;
-use super::rows::stored::{StoredRow, decompress_row, is_stub};
+use super::rows::codec::decompress;
+use super::rows::stored::{StoredRow, is_stub};
 use super::schema::{
     ALARMS_FAMILY, AUTH_FAMILY, LEASES_FAMILY, MEMBERS_FAMILY, META_FAMILY, REVISIONS_FAMILY,
     VALUES_FAMILY, Version,
@@ -152,7 +153,7 @@ impl Losses {
             keys.any(|key| data.windows(key.len()).any(|it| it == key) && is_lost(key))
         } else {
             let requests =
-                Vec::from_iter(decode_entry_commands(data).into_iter().filter_map(|it| it.1));
+                Vec::from_iter(decode_entry_commands(data).into_iter().filter_map(|it| it.request));
             keys.any(|key| {
                 let reads =
                     |it: &Request| matches!(it, Request::Txn(txn) if compares_value_of(txn, key));
@@ -174,7 +175,7 @@ impl Losses {
             let is_affected = |key: &[u8]| self.rows.iter().any(|it| it.1 == key);
             let (version, stored) = StoredRow::parse_with_version(at, row);
             let whole = (is_stub(row) && is_affected(stored.body.key))
-                .then(|| engine.get(VALUES_FAMILY, at).and_then(decompress_row));
+                .then(|| engine.get(VALUES_FAMILY, at).and_then(decompress));
             let whole = whole.flatten();
             if KeyValueRef::parse(whole.as_deref().unwrap_or(row))
                 .is_some_and(|it| it.value == LOST_VALUE_PLACEHOLDER)

@@ -86,6 +86,8 @@ pub(super) const SPLIT_ROWS_FORMAT: u32 = 4;
 pub const GRANTS_FORMAT: u32 = 5;
 /// The storage format from which a snapshot stream sends large values without decompressing them.
 pub(super) const COMPRESSED_STREAM_FORMAT: u32 = 5;
+/// The storage format from which the raft log has compressed values (`compressed_write.rs`).
+pub(super) const COMPRESSED_LOG_FORMAT: u32 = 5;
 /// The value of the metadata row `converted` once all large rows are in storage format 4. It sorts
 /// after all row keys.
 pub(super) const CONVERSION_DONE_MARKER: &[u8] = &[0xff];

@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 
+use super::compressed_write::ValueBlocks;
 use super::outcome::AppliedEntry;
 use super::schema::Version;
 use crate::engine::Batch;
@@ -16,6 +17,8 @@ pub(super) struct PendingEntry {
     /// The encoded `KeyValue` of each put in `batch`, sorted by version, for reads within the same
     /// entry.
     pub(super) unwritten: Vec<(Version, Bytes)>,
+    /// The compressed form of the current command's values.
+    pub(super) value_blocks: ValueBlocks,
     pub(super) applied: AppliedEntry,
     /// The estimated memory, in bytes, that deleting the keys of this entry's ended leases takes,
     /// including their watch events.

@@ -74,7 +74,8 @@ impl<'a> WriteTxn<'a> {
         let splits = SPLIT_ROWS_FORMAT <= state.members.storage_format();
         drop(state);
         let (key, batch) = (version.row_key(), &mut self.work.batch);
-        match splits.then(|| write_split_row(&key, &written.body, batch)).flatten() {
+        let block = self.work.value_blocks.get(&request.value).filter(|_| !request.ignore_value);
+        match splits.then(|| write_split_row(&key, &written.body, block, batch)).flatten() {
             Some(bytes) => self.shared.state.write().keyspace.split += bytes,
             None => batch.put(REVISIONS_FAMILY, &key, &written.body),
         }

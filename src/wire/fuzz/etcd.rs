@@ -150,8 +150,11 @@ pub(super) fn snap_file_seeds() -> Vec<Vec<u8>> {
 }
 
 /// Runs the `entry` fuzz target, which applies a raft entry in etcd's format. An entry that passes
-/// `is_readable` must not panic.
+/// `is_readable` must not panic. An input that starts like kat's entries is a compressed command.
 pub(super) fn fuzz_entry(data: &[u8]) {
+    if let Some(command) = data.strip_prefix(&store::begin_entry()[..]) {
+        return super::compressed::apply(command);
+    }
     let data = Bytes::copy_from_slice(data);
     if is_etcd_entry(&data) && is_readable(&data) {
         let mut store = open_example_store();
@@ -229,16 +232,22 @@ pub(super) fn peer_snapshot_seeds() -> Vec<Vec<u8>> {
     vec![stream, compressed_value_seed(), message, whole]
 }
 
-/// Returns a seed input for the `snapshot` target: a row stream that contains a compressed value.
-fn compressed_value_seed() -> Vec<u8> {
+/// Opens a store, and applies at index 3 the move to the newest storage format, and `request`.
+pub(super) fn open_store_of_newest_format(request: Request) -> Store {
     let (version, format) = ("3.7.0".to_owned(), store::FORMAT);
     let raise = log::ClusterVersion { version, format, writer: "fuzz".to_owned() };
-    let put = pb::PutRequest { key: "k".into(), value: vec![7; 3000].into(), ..Default::default() };
-    let (mut store, mut entry, mut stream) = (open_example_store(), store::begin_entry(), vec![0]);
-    for request in [Request::ClusterVersion(raise), Request::Put(put)] {
+    let (mut store, mut entry) = (open_example_store(), store::begin_entry());
+    for request in [Request::ClusterVersion(raise), request] {
         store::append_command(&mut entry, ProposalId::default(), &Caller::agent(), request);
     }
     store.apply(LogIndex(3), Term(1), &entry.into());
+    store
+}
+
+/// Returns a seed input for the `snapshot` target: a row stream that contains a compressed value.
+fn compressed_value_seed() -> Vec<u8> {
+    let put = pb::PutRequest { key: "k".into(), value: vec![7; 3000].into(), ..Default::default() };
+    let (store, mut stream) = (open_store_of_newest_format(Request::Put(put)), vec![0]);
     store.reader().write_stream(&mut stream).expect("memory takes everything");
     assert!(stream.len() < 3000, "the value is compressed");
     stream

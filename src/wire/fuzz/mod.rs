@@ -10,6 +10,7 @@
 //! - A target is deterministic: it uses no clock, randomness or threads.
 
 mod bolt;
+mod compressed;
 mod etcd;
 mod json;
 mod requests;

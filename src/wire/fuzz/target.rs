@@ -1,6 +1,6 @@
 //! [`TARGETS`]: the functions that are fuzzed, with their seed inputs.
 
-use super::{bolt, etcd, json, requests};
+use super::{bolt, compressed, etcd, json, requests};
 use crate::net::tls;
 use crate::transport;
 use kat_core::engine::segments;
@@ -53,7 +53,7 @@ pub const TARGETS: &[Target] = &[
     Target {
         name: "entry",
         run: etcd::fuzz_entry,
-        seeds: etcd::entry_seeds,
+        seeds: || [etcd::entry_seeds(), compressed::seeds()].concat(),
         found: include_str!("../../../tests/fuzz/corpus/entry.hex"),
     },
     Target {

@@ -6,10 +6,15 @@ use std::collections::BTreeMap;
 use kat_core::consensus::Committed;
 use kat_core::replica::Status;
 use kat_core::store::Reader;
+use kat_core::store::stock::is_etcd_entry;
 use kat_proto::ids::{LogIndex, MemberId, Term};
+use kat_proto::kat::log;
+use prost::Message as _;
 
 /// The state is compared behind every so many entries.
 const COMPARE_EVERY: u64 = 16;
+/// The first storage format that release 0.5.0 does not have.
+const FORMAT_AFTER_0_5_0: u32 = 5;
 
 /// What any member ever said.
 #[derive(Default)]
@@ -17,6 +22,8 @@ pub struct Agreement {
     leaders: BTreeMap<u64, MemberId>,
     entries: BTreeMap<LogIndex, Committed>,
     states: BTreeMap<LogIndex, String>,
+    /// The last index after which a store had a storage format of release 0.5.0.
+    last_of_old_format: LogIndex,
 }
 
 impl Agreement {
@@ -52,6 +59,9 @@ impl Agreement {
         if reader.applied() != index {
             return Err(format!("{member} applied {index} and says {}", reader.applied()));
         }
+        if reader.format() < FORMAT_AFTER_0_5_0 {
+            self.last_of_old_format = self.last_of_old_format.max(index);
+        }
         if !index.0.is_multiple_of(COMPARE_EVERY) {
             return Ok(());
         }
@@ -86,6 +96,21 @@ impl Agreement {
     /// How many entries there are.
     pub fn entries(&self) -> usize {
         self.entries.len()
+    }
+
+    /// Counts the commands with compressed values. Fails for one in a storage format of release
+    /// 0.5.0: a member of that release would crash at it.
+    pub fn count_compressed_commands(&self) -> Result<u64, String> {
+        let mut count = 0;
+        for (index, entry) in self.entries.iter().filter(|(_, it)| !is_etcd_entry(&it.data)) {
+            let entry = log::Entry::decode(entry.data.clone()).map_err(|why| why.to_string())?;
+            let compressed = entry.commands.iter().filter(|it| it.request.is_none()).count();
+            if 0 < compressed && *index <= self.last_of_old_format {
+                return Err(format!("entry {index} is compressed before the format allows it"));
+            }
+            count += compressed as u64;
+        }
+        Ok(count)
     }
 }
 

@@ -7,6 +7,7 @@ use std::ops::Range;
 use kat::store::FORMAT;
 
 use super::founding::{check_all, followers, write_while};
+use super::scrubbing::metric;
 use super::{Cluster, READY};
 use crate::disk::noise;
 use crate::server::{Program, Server, connect, value};
@@ -79,8 +80,14 @@ fn upgrade_under_writes(old: Program, events: &[&str]) {
     for client in &written {
         assert!(client.failures.is_empty(), "{:?}", client.failures);
     }
+    let log_bytes = || metric(&cluster[2], "etcd_disk_wal_write_bytes_total").unwrap();
+    await_equal_hashes(&cluster);
+    let logged_before = log_bytes();
     put_large(&cluster[1], 100..110);
     await_equal_hashes(&cluster);
+    let logged = usize::try_from(log_bytes() - logged_before).unwrap();
+    let values: usize = (100..110).map(|number| large(number).len()).sum();
+    assert!(logged < values / 3 * 2, "the log has {logged} of {values} bytes");
     assert_eq!([0, 1, 2].map(|at| block_on(hash_before(at))), [before; 3]);
     cluster[0].terminate();
     let (exit, log) = cluster[0].setup().clone().program(old).refused();

@@ -5,7 +5,7 @@ use futures::FutureExt as _;
 use super::*;
 
 fn proposal(bytes: usize) -> Proposal {
-    Proposal { count: 1, command: vec![0; bytes], is_etcd: false, check: None }
+    Proposal { is_etcd: false, ..Proposal::of_etcd_entry(1, vec![0; bytes]) }
 }
 
 #[test]

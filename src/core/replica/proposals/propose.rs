@@ -64,7 +64,7 @@ impl Replica {
             shared.request_bytes_max.saturating_add(stamp.as_ref().map_or(0, Message::encoded_len));
         let accepted = match shared.encode_stamped_proposal(count, caller, request, stamp.as_ref())
         {
-            Ok(it) if it.command.len() > bytes_max => Err(Failure::TooLarge),
+            Ok(it) if it.uncompressed_len > bytes_max => Err(Failure::TooLarge),
             Ok(proposal) => shared.inbox.try_queue_proposal(proposal).map_err(Failure::from),
             Err(rejection) => Err(rejection.into()),
         };

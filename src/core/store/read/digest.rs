@@ -76,7 +76,7 @@ pub(crate) fn has_scrub_mark(data: &Bytes, applied: &AppliedEntry) -> bool {
         && !is_etcd_entry(data)
         && decode_entry_commands(data)
             .into_iter()
-            .filter_map(|it| it.1)
+            .filter_map(|it| it.request)
             .any(|it| it.1 == scrub_mark_request())
 }
 

@@ -58,7 +58,7 @@ impl Reader {
             bytes += key.len() + row.len();
             let ((version, stored), mut batch) =
                 (StoredRow::parse_with_version(key, row), Batch::default());
-            if let Some(sizes) = write_split_row(key, row, &mut batch) {
+            if let Some(sizes) = write_split_row(key, row, None, &mut batch) {
                 shared.write_converted_row((stored.body.key, version), batch, sizes);
             }
             // The old copy of a stub may be left from a step before a crash.

@@ -7,8 +7,9 @@
 //! - A stub and its value are written in one batch, and deleted in one.
 //! - Any row may be whole or split. Members may differ in that, and no response shows it.
 //!
-//! Log entries, snapshot files and archives always have whole rows. From format 5 on, a snapshot
-//! for another member has the rows as they are stored (`snapshot/stream.rs`).
+//! Snapshot files and archives always have whole rows. From format 5 on, a snapshot for another
+//! member has the rows as they are stored (`snapshot/stream.rs`), and the raft log has compressed
+//! values, which the stored rows reuse (`compressed_write.rs`).
 //!
 //! # Decisions
 //!
@@ -36,6 +37,7 @@
 //! pods of 15 KB, and then ran ten rounds of 20,000 random updates. Each round included the
 //! deletions of the round before.
 
+pub(super) mod codec;
 pub(super) mod conversion;
 mod crc;
 pub(super) mod reading;

@@ -5,7 +5,8 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
-use super::stored::{SPLIT_ROW_BYTES_MIN, StoredRow, decompress_row, is_stub};
+use super::codec::decompress;
+use super::stored::{SPLIT_ROW_BYTES_MIN, StoredRow, is_stub};
 use crate::engine::scrub::THROTTLE_STEP_BYTES;
 use crate::engine::{Batch, Change, Engine, Family, Frozen, ScrubError, Throttle, Visit};
 use crate::store::key_range::KeyRange;
@@ -225,7 +226,7 @@ impl WholeRowReader<'_> {
     }
 
     fn decompress_or_crash(self, key: &[u8], packed: Bytes) -> Bytes {
-        decompress_row(packed).unwrap_or_else(|| self.crash_on_damage(&damaged_value_error(key)))
+        decompress(packed).unwrap_or_else(|| self.crash_on_damage(&damaged_value_error(key)))
     }
 
     pub(in crate::store) fn crash_on_damage(self, StoreDamage(why): &StoreDamage) -> ! {

@@ -4,8 +4,8 @@ use std::ops::{AddAssign, SubAssign};
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use crc32c::{crc32c, crc32c_append};
-use lz4::block::{compress_to_buffer, decompress};
 
+use super::codec::{append_block, decompress, extend_block};
 use super::crc;
 use crate::engine::Batch;
 use crate::store::body::KeyValueRef;
@@ -13,12 +13,10 @@ use crate::store::schema::{REVISIONS_FAMILY, VALUES_FAMILY, Version};
 
 /// The length in bytes from which a row is split into a metadata stub and a compressed value.
 /// Readers accept either form at any length.
-pub(super) const SPLIT_ROW_BYTES_MIN: usize = 2048;
+pub(in crate::store) const SPLIT_ROW_BYTES_MIN: usize = 2048;
 /// The first byte of a stub, the metadata row of a large value. No protobuf field has this tag, so
 /// no whole row begins with it.
 const STUB_TAG: u8 = 0;
-/// The highest ratio by which LZ4 decompression can expand data.
-const LZ4_EXPANSION_MAX: usize = 255;
 
 /// A parsed row of the column family `revisions`: a whole `KeyValue`, or a stub that has only the
 /// metadata of a large one.
@@ -107,7 +105,7 @@ impl<'a> StoredRow<'a> {
         let stub = self.stub.filter(|stub| {
             packed.len() == stub.packed_len as usize && packed.starts_with(&stub.len.to_be_bytes())
         })?;
-        let row = decompress_row(packed).filter(|row| crc32c(row) == stub.crc)?;
+        let row = decompress(packed).filter(|row| crc32c(row) == stub.crc)?;
         let is_same = KeyValueRef { value: &[], ..KeyValueRef::parse(&row)? } == self.body;
         is_same.then_some(row)
     }
@@ -136,17 +134,22 @@ pub(in crate::store) fn is_stub(row: &[u8]) -> bool {
 }
 
 /// Writes a large row as a metadata stub and a compressed value, and returns their sizes. Writes
-/// nothing and returns `None` if the row is too small, or consists mostly of its key.
+/// nothing and returns `None` if the row is too small, or consists mostly of its key. `value_block`
+/// is the LZ4 block of the row's value, if the raft log had one.
 pub(in crate::store) fn write_split_row(
     key: &[u8],
     row: &[u8],
+    value_block: Option<&[u8]>,
     batch: &mut Batch,
 ) -> Option<SplitRowBytes> {
     let len = u32::try_from(row.len()).ok().filter(|_| SPLIT_ROW_BYTES_MIN <= row.len())?;
     let body = KeyValueRef::parse(row).filter(|body| body.key.len() < body.value.len())?;
     let packed_len = batch.put_with(VALUES_FAMILY, key, |out| {
         out.put_u32(len);
-        compress_row(row, out);
+        let reused = value_block.is_some_and(|block| reuse_block(row, body.value, block, out));
+        if !reused && !append_block(row, out) {
+            out.extend_from_slice(row);
+        }
     });
     let packed_len = u32::try_from(packed_len).expect("a row fits into a message");
     let stub = StubHeader { len, crc: crc32c(row), packed_len };
@@ -174,23 +177,15 @@ pub(in crate::store) fn import_stub_and_value(
     Some(row)
 }
 
-/// Appends `row` to `out`, compressed with LZ4 if that saves at least an eighth of its size.
-fn compress_row(row: &[u8], out: &mut Vec<u8>) {
+/// Appends the LZ4 block of `row`, which it builds from `block`, the block of the slice `value` of
+/// that row. Appends nothing, and returns false, unless the result is shorter than the row.
+fn reuse_block(row: &[u8], value: &[u8], block: &[u8], out: &mut Vec<u8>) -> bool {
+    let (head, rest) = row.split_at(value.as_ptr().addr() - row.as_ptr().addr());
     let start = out.len();
-    out.resize(start + row.len() / 8 * 7, 0);
-    let compressed = compress_to_buffer(row, None, false, &mut out[start..]).ok();
-    out.truncate(start + compressed.unwrap_or(0));
-    if compressed.is_none() {
-        out.extend_from_slice(row);
+    let is_shorter = extend_block(head, block, &rest[value.len()..], out).is_some()
+        && out.len() - start < row.len();
+    if !is_shorter {
+        out.truncate(start);
     }
-}
-
-/// Decompresses a row that is stored in `values`; `None` if the bytes are malformed.
-pub(in crate::store) fn decompress_row(mut packed: Bytes) -> Option<Bytes> {
-    let len = packed.try_get_u32().ok()? as usize;
-    if len == packed.len() {
-        return Some(packed);
-    }
-    let room = i32::try_from(len).ok().filter(|_| len / LZ4_EXPANSION_MAX <= packed.len())?;
-    decompress(&packed, Some(room)).ok().filter(|row| row.len() == len).map(Bytes::from)
+    is_shorter
 }

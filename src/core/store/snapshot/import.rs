@@ -319,7 +319,8 @@ impl RowImporter {
             return None;
         }
         if whole.is_none()
-            && (!self.splits_large_rows() || write_split_row(&key, row, &mut self.batch).is_none())
+            && (!self.splits_large_rows()
+                || write_split_row(&key, row, None, &mut self.batch).is_none())
         {
             self.batch.put(REVISIONS_FAMILY, &key, row);
         }

@@ -10,8 +10,10 @@
 //! long lists in pieces, `history.rs` what happened to ranges. `import.rs` makes
 //! stores of snapshots, also of each script's store. `model.rs` compares random
 //! commands with a simple model, and `prefixes.rs` the sizes of prefixes with a scan.
+//! `split.rs` and `compressed.rs` test large values, in the store and in entries.
 
 mod accounts;
+mod compressed;
 mod corners;
 mod effort;
 mod history;

@@ -19,9 +19,9 @@ use kat_proto::etcdserverpb::PutRequest;
 use kat_proto::ids::{ClusterId, Revision};
 use kat_proto::kat::log::ClusterVersion;
 
-const UNCACHED: Options = Options { quota_bytes: 0, cache_bytes: 0, compaction_rows: 3 };
+pub(super) const UNCACHED: Options = Options { quota_bytes: 0, cache_bytes: 0, compaction_rows: 3 };
 
-fn decide(format: u32) -> Request {
+pub(super) fn decide(format: u32) -> Request {
     Request::ClusterVersion(ClusterVersion { version: "3.7.0".into(), format, writer: "x".into() })
 }
 
@@ -47,7 +47,7 @@ fn rows(engine: &dyn Engine, family: Family) -> Vec<(Vec<u8>, Vec<u8>)> {
     rows
 }
 
-fn seen(reader: &Reader) -> impl PartialEq + use<> {
+pub(super) fn seen(reader: &Reader) -> impl PartialEq + use<> {
     let from = Revision(reader.compact_revision().max(1));
     let ranges =
         [("\0", "\0"), ("1", "3")].map(|(key, end)| KeyRange::new(&key.into(), &end.into()));

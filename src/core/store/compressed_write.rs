@@ -1,0 +1,97 @@
+//! Compresses the large values of a put or a txn for the raft log, and restores them.
+//!
+//! ```text
+//!   API thread of the proposer          applier of each member
+//!   value ──▶ LZ4 block ──▶ log, peers ──┬─▶ decompress ──▶ row cache, watchers, CRC
+//!                                        └─▶ add the key and the revisions ──▶ stored row
+//! ```
+//!
+//! A value is therefore compressed once, on an API thread; those multiply with the cores. A value
+//! that shrinks by less than an eighth stays in its put, and each applier tries its row again.
+//!
+//! - The applier decompresses each value at once, instead of only for a reader. That costs much
+//!   less than compressing, and in Kubernetes every member has watchers for the value anyway. Txns,
+//!   the row cache and the watchers thus see only whole values.
+//! - The request limit, quotas, admission and batches count the uncompressed size. The queues
+//!   before the applier, and the retention of the log, count the compressed size.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::rows::codec::{LENGTH_PREFIX_BYTES, compress, decompress};
+use super::rows::stored::SPLIT_ROW_BYTES_MIN;
+use kat_proto::etcdserverpb::TxnRequest;
+use kat_proto::etcdserverpb::request_op::Request as Op;
+use kat_proto::kat::log::CompressedWrite;
+use kat_proto::kat::log::command::Request;
+use kat_proto::kat::log::compressed_write::Write;
+
+/// The LZ4 blocks of one command's decompressed values, which the store reuses for their rows.
+///
+/// A value is identified by its address. The map holds the value, so that address is not reused.
+#[derive(Default)]
+pub(super) struct ValueBlocks(BTreeMap<usize, (Bytes, Bytes)>);
+
+impl ValueBlocks {
+    /// Returns the block from which `value` was decompressed, if any.
+    pub(super) fn get(&self, value: &Bytes) -> Option<&[u8]> {
+        let (known, block) = self.0.get(&value.as_ptr().addr())?;
+        (known.len() == value.len()).then_some(&block[..])
+    }
+}
+
+/// Moves a put or a txn out of `request`, with its large values compressed. Returns `None`, and
+/// changes nothing, if the request has no value that is large and compresses well.
+pub(super) fn take_compressed(request: &mut Option<Request>) -> Option<CompressedWrite> {
+    let compress_value = |value: &mut Bytes| {
+        let packed = (SPLIT_ROW_BYTES_MIN <= value.len()).then(|| compress(value)).flatten();
+        packed.inspect(|_| *value = Bytes::new()).unwrap_or_default()
+    };
+    let values = Vec::from_iter(put_values(request.as_mut()?).into_iter().map(compress_value));
+    let write = match request.take_if(|_| values.iter().any(|packed| !packed.is_empty()))? {
+        Request::Put(put) => Write::Put(put),
+        Request::Txn(txn) => Write::Txn(txn),
+        _ => unreachable!("only puts and txns have values"),
+    };
+    Some(CompressedWrite { write: Some(write), values })
+}
+
+/// Decompresses `packed`, the field `values` of a `CompressedWrite`, into the puts of `request`.
+/// Returns `None` if a value is malformed or saves nothing, or if there is not one for each put.
+pub(super) fn restore_values(request: &mut Request, packed: Vec<Bytes>) -> Option<ValueBlocks> {
+    let mut blocks = ValueBlocks::default();
+    if packed.is_empty() {
+        return Some(blocks);
+    }
+    let values = Some(put_values(request)).filter(|values| values.len() == packed.len())?;
+    for (value, packed) in values.into_iter().zip(packed).filter(|(_, it)| !it.is_empty()) {
+        // `decompress` also accepts uncompressed bytes, which are no block.
+        *value = decompress(packed.clone()).filter(|value| packed.len() < value.len())?;
+        let block = packed.slice(LENGTH_PREFIX_BYTES..);
+        blocks.0.insert(value.as_ptr().addr(), (value.clone(), block));
+    }
+    Some(blocks)
+}
+
+/// Returns the values of all puts of a request, in the order that `CompressedWrite` defines.
+fn put_values(request: &mut Request) -> Vec<&mut Bytes> {
+    let mut values = Vec::new();
+    match request {
+        Request::Put(put) => values.push(&mut put.value),
+        Request::Txn(txn) => collect_put_values(txn, &mut values),
+        _ => {}
+    }
+    values
+}
+
+fn collect_put_values<'a>(txn: &'a mut TxnRequest, values: &mut Vec<&'a mut Bytes>) {
+    for op in txn.success.iter_mut().chain(&mut txn.failure) {
+        match &mut op.request {
+            Some(Op::RequestPut(put)) => values.push(&mut put.value),
+            // The nesting of txns is bounded.
+            Some(Op::RequestTxn(nested)) => collect_put_values(nested, values),
+            _ => {}
+        }
+    }
+}
