@@ -85,7 +85,7 @@ train() {
 	rm -rf "$work/raw"
 	# Code that has not run is optimised for size, so all rows run but those that mostly wait.
 	KAT_AGENT=$built LLVM_PROFILE_FILE=$work/raw/%p%c.profraw make --no-print-directory bench \
-		BENCH='--quick --only kat --skip volumes --skip disk --skip "the leader is" --skip embedded' \
+		BENCH='--quick --only kat --skip volume --skip disk --skip "the leader is" --skip embedded' \
 		>"$work/bench.txt"
 	grep -A 1 '^workload: Kubernetes' "$work/bench.txt" | grep -q 'per second  *[0-9]' || {
 		echo "error: the instrumented program has not served the bench: see $work/bench.txt" >&2

@@ -14,6 +14,7 @@ use kat::proto::etcdserverpb as pb;
 use pb::kv_client::KvClient;
 use pb::request_op::Request as Op;
 use prost::Message;
+use sha2::{Digest as _, Sha256};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tonic::Status;
 use tonic::client::Grpc;
@@ -71,6 +72,11 @@ pub(crate) async fn put(endpoints: &[String], name: &'static str, bytes: usize) 
         pb::PutRequest { key: name.into(), value: vec![b'v'; bytes].into(), ..Default::default() };
     KvClient::new(connect(endpoints).await?).put(request).await?;
     Ok(())
+}
+
+/// Returns bytes that do not compress.
+pub(crate) fn noise(bytes: usize) -> Bytes {
+    (0u32..).flat_map(|at| Sha256::digest(at.to_be_bytes())).take(bytes).collect()
 }
 
 /// Puts many keys, in large txns.

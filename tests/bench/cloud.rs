@@ -18,6 +18,8 @@ pub(crate) struct Cloud {
     iops: u64,
     bytes_per_second: u64,
     round_trip_micros: u64,
+    /// The bandwidth of each connection between members, if it is limited.
+    link_bytes_per_second: Option<u32>,
 }
 
 pub(crate) const ZONES: Cloud = Cloud {
@@ -25,10 +27,17 @@ pub(crate) const ZONES: Cloud = Cloud {
     iops: 3000,
     bytes_per_second: 125_000_000,
     round_trip_micros: 1500,
+    link_bytes_per_second: None,
 };
-pub(crate) const CHEAP: Cloud =
-    Cloud { write_micros: 4000, iops: 500, bytes_per_second: 60_000_000, round_trip_micros: 1000 };
+pub(crate) const CHEAP: Cloud = Cloud {
+    write_micros: 4000,
+    iops: 500,
+    bytes_per_second: 60_000_000,
+    round_trip_micros: 1000,
+    ..ZONES
+};
 pub(crate) const REGIONS: Cloud = Cloud { round_trip_micros: 30_000, ..ZONES };
+pub(crate) const GIGABIT: Cloud = Cloud { link_bytes_per_second: Some(125_000_000), ..ZONES };
 
 /// A mounted volume, whose bytes are in memory.
 pub(crate) struct Volume(TempDir);
@@ -71,7 +80,8 @@ impl Cloud {
     /// With threads, because the timers of tokio round up to a millisecond.
     fn delay(self, mut from: TcpStream, mut to: TcpStream) -> Result<()> {
         to.set_nodelay(true)?;
-        let (sender, packets) = mpsc::sync_channel(4096);
+        let queued_max = if self.link_bytes_per_second.is_some() { 16 } else { 4096 };
+        let (sender, packets) = mpsc::sync_channel(queued_max);
         let one_way = Duration::from_micros(self.round_trip_micros / 2);
         thread::spawn(move || {
             let mut buffer = vec![0; 256 << 10];
@@ -81,8 +91,13 @@ impl Cloud {
             }
         });
         thread::spawn(move || {
-            let sent = packets.into_iter().try_for_each(|(due, bytes)| {
-                pause_until(due);
+            let mut arrival = Instant::now();
+            let sent = packets.into_iter().try_for_each(|(due, bytes): (Instant, Vec<u8>)| {
+                let seconds = |rate| bytes.len() as f64 / f64::from(rate);
+                let on_link =
+                    Duration::from_secs_f64(self.link_bytes_per_second.map_or(0.0, seconds));
+                arrival = arrival.max(due) + on_link;
+                pause_until(arrival);
                 to.write_all(&bytes)
             });
             sent.and(to.shutdown(Shutdown::Both))

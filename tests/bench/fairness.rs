@@ -100,7 +100,8 @@ fn small_puts(bench: &Bench, group: &mut Group) -> Result<Sample> {
 }
 
 fn large_puts(bench: &Bench, group: &mut Group) -> Result<Sample> {
-    flood(bench, group, 256, PUT, &put("greedy".to_owned(), 512 << 10))
+    let value = clients::noise(512 << 10);
+    flood(bench, group, 256, PUT, &pb::PutRequest { value, ..put("greedy".to_owned(), 0) })
 }
 
 fn lists(bench: &Bench, group: &mut Group) -> Result<Sample> {

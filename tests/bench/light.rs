@@ -26,6 +26,8 @@ const END_STREAM: u8 = 1;
 const ACK: u8 = 1;
 const END_HEADERS: u8 = 4;
 const FRAME_HEADER_BYTES: usize = 9;
+/// The largest frame that every server accepts.
+const FRAME_BYTES_MAX: usize = 16_384;
 /// The window with which a connection begins.
 const WINDOW_BYTES: usize = 65_535;
 
@@ -172,7 +174,13 @@ impl Connection {
         let headers = std::mem::replace(&mut self.headers, INDEXED_HEADERS.to_vec());
         let length = u32::try_from(message.len())?.to_be_bytes();
         self.frame((HEADERS, END_HEADERS), self.next_id, &[&headers]);
-        self.frame((DATA, END_STREAM), self.next_id, &[&[0], &length, message]);
+        let (first, rest) = message.split_at(message.len().min(FRAME_BYTES_MAX - 5));
+        let mut parts = rest.chunks(FRAME_BYTES_MAX);
+        let flags = |parts_left| if parts_left == 0 { END_STREAM } else { 0 };
+        self.frame((DATA, flags(parts.len())), self.next_id, &[&[0], &length, first]);
+        while let Some(part) = parts.next() {
+            self.frame((DATA, flags(parts.len())), self.next_id, &[part]);
+        }
         self.next_id += 2;
         self.window -= message.len() + 5;
         Ok(())

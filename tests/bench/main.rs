@@ -16,10 +16,11 @@
 //!   again;
 //! - `--only SIDE`: kat, etcd or floor; may be given again;
 //! - `--report docs`: writes the results into `docs/performance.md`, with a chart. The
-//!   workloads, volumes, a large store, fairness, the archive and the migration have their own
-//!   tables; one without a measured row stays as it is.
+//!   workloads, volumes, pods, a large store, fairness, the archive and the migration have their
+//!   own tables; one without a measured row stays as it is.
 //!
-//! `KAT_AGENT` names another `kat-agent` to measure, such as an earlier release.
+//! `KAT_AGENT` names another `kat-agent` to measure. `KAT_PREVIOUS` names an earlier release, which
+//! then takes a turn in each row that compares kat with a new cluster of etcd.
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "a person reads it")]
 
@@ -38,6 +39,7 @@ mod large;
 mod light;
 mod load;
 mod migration;
+mod pods;
 mod repair;
 mod report;
 mod rows;
@@ -166,8 +168,13 @@ fn take_turns(bench: &Bench, options: &Options, row: &Row, deadlines: &Deadlines
     eprintln!("==> {}", row.title);
     let mut outcome = Outcome::default();
     let mut groups: BTreeMap<Side, Group> = BTreeMap::new();
-    let sides: Vec<Side> =
+    let mut sides: Vec<Side> =
         row.sides.iter().copied().filter(|side| options.sides.contains(side)).collect();
+    let is_comparison = row.sides.contains(&Side::Etcd) && !row.starts_as_etcd;
+    if is_comparison && servers::program(Side::Previous).is_ok() {
+        sides.push(Side::Previous);
+        sides.sort_unstable();
+    }
     for round in 1..=options.rounds {
         let now = Instant::now();
         if round > 1 && deadlines.row < now {
@@ -179,14 +186,14 @@ fn take_turns(bench: &Bench, options: &Options, row: &Row, deadlines: &Deadlines
             }
             match take_turn(bench, row, *side, groups.remove(side), deadlines.run) {
                 Ok((group, sample)) => {
-                    eprintln!("    {round} {:<6} {}", side.name(), table::progress(&sample));
+                    eprintln!("    {round} {:<8} {}", side.name(), table::progress(&sample));
                     outcome.samples.entry(*side).or_default().push(sample);
                     if row.life == Life::Row {
                         groups.insert(*side, group);
                     }
                 }
                 Err(error) => {
-                    eprintln!("    {round} {:<6} {error:#}", side.name());
+                    eprintln!("    {round} {:<8} {error:#}", side.name());
                     outcome.reasons.insert(*side, format!("{error:#}"));
                 }
             }

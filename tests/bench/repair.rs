@@ -12,7 +12,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use kat::proto::etcdserverpb as pb;
 use pb::cluster_client::ClusterClient;
 
-use crate::clients::{connect, fill};
+use crate::clients::{connect, fill_with, key, noise};
 use crate::cluster::while_putting;
 use crate::load::Clients;
 use crate::rows::{
@@ -52,7 +52,8 @@ fn store_bytes(bench: &Bench) -> usize {
 
 fn prepare(bench: &Bench, group: &Group) -> Result<()> {
     let (leader, keys) = (group.endpoints_of(Members::Leader)?, store_bytes(bench) / VALUE_BYTES);
-    bench.runtime.block_on(fill(&leader, keys, VALUE_BYTES))?;
+    let value = noise(VALUE_BYTES);
+    bench.runtime.block_on(fill_with(&leader, 0..keys, &|number| (key(number), value.clone())))?;
     rest(SETTLE)
 }
 
@@ -95,18 +96,8 @@ fn rebuild(bench: &Bench, group: &mut Group) -> Result<Sample> {
     drop(scrub);
     let is_idle = |member: &Member| member.metric("kat_scrub_running") == Some(0.0);
     wait("the scrub", TIMEOUT, || Ok(group.members.iter().all(is_idle).then_some(())))?;
+    replace_member(bench, group, place)?;
     let member = &mut group.members[place];
-    // As in etcd, members change only after all have been connected for five seconds.
-    wait("the removal", TIMEOUT, || {
-        Ok(bench.runtime.block_on(remove(&others, &endpoint[0])).ok())
-    })?;
-    member.forget_data()?;
-    let peer_ur_ls = vec![member.flag("--initial-advertise-peer-urls")?.to_owned()];
-    let request = pb::MemberAddRequest { peer_ur_ls, is_learner: false };
-    let mut client = ClusterClient::new(bench.runtime.block_on(connect(&others))?);
-    wait("the addition", TIMEOUT, || {
-        Ok(bench.runtime.block_on(client.member_add(request.clone())).ok())
-    })?;
     let (joined, _) = while_putting(bench, others, || {
         member.spawn()?;
         first_read(bench, &endpoint)
@@ -116,6 +107,23 @@ fn rebuild(bench: &Bench, group: &mut Group) -> Result<Sample> {
         (Metric::OfJoin, took.as_secs_f64() / joined.as_secs_f64()),
         (Metric::Failed, of(&puts, Metric::Failed)?),
     ])
+}
+
+/// Removes a member from its cluster, deletes its data, and adds it again. Does not start it.
+pub(crate) fn replace_member(bench: &Bench, group: &mut Group, place: usize) -> Result<()> {
+    let mut others = group.endpoints();
+    let endpoint = others.remove(place);
+    let member = &mut group.members[place];
+    // As in etcd, members change only after all have been connected for five seconds.
+    wait("the removal", TIMEOUT, || Ok(bench.runtime.block_on(remove(&others, &endpoint)).ok()))?;
+    member.forget_data()?;
+    let peer_ur_ls = vec![member.flag("--initial-advertise-peer-urls")?.to_owned()];
+    let request = pb::MemberAddRequest { peer_ur_ls, is_learner: false };
+    let mut client = ClusterClient::new(bench.runtime.block_on(connect(&others))?);
+    wait("the addition", TIMEOUT, || {
+        Ok(bench.runtime.block_on(client.member_add(request.clone())).ok())
+    })?;
+    Ok(())
 }
 
 /// Damages the middle of the largest table of a member.

@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use crate::rows::{Metric, Row};
 use crate::servers::Side;
 use crate::table::{Outcome, middle, short, spread};
-use crate::{archive, fairness, large, volumes, workloads};
+use crate::{archive, fairness, large, pods, volumes, workloads};
 
 const END: &str = "<!-- end -->";
 
@@ -54,6 +54,7 @@ pub(crate) fn write(directory: &Path, machine: &str, results: Vec<Measured<'_>>)
     for (name, title) in [
         ("workloads", workloads::TITLE),
         ("volumes", volumes::TITLE),
+        ("pods", pods::TITLE),
         ("large", large::TITLE),
         ("fairness", fairness::TITLE),
         ("archive", archive::TITLE),
@@ -96,11 +97,14 @@ fn table_of_kat(results: &[Measured<'_>]) -> Result<String> {
 }
 
 fn table(results: &[Measured<'_>]) -> Result<String> {
-    let mut text =
-        "| load | figure | kat | etcd | kat : etcd |\n|---|---|--:|--:|--:|\n".to_owned();
+    let has_previous = results.iter().any(|(_, it)| it.samples.contains_key(&Side::Previous));
+    let (heading, rule) = if has_previous { (" kat : previous |", "--:|") } else { ("", "") };
+    let mut text = format!("| load | figure | kat | etcd | kat : etcd |{heading}\n");
+    writeln!(text, "|---|---|--:|--:|--:|{rule}")?;
     for (row, outcome) in results {
         let shown = SHOWN.iter().filter(|(title, _)| row.title.starts_with(title));
-        let shows_all = [volumes::TITLE, large::TITLE].iter().any(|it| row.title.starts_with(it));
+        let shows_all =
+            [volumes::TITLE, pods::TITLE, large::TITLE].iter().any(|it| row.title.starts_with(it));
         let own = row.lines.iter().filter(|_| shows_all);
         let metrics = shown.flat_map(|(_, metrics)| *metrics).chain(own.map(|(metric, _)| metric));
         for (at, metric) in metrics.enumerate() {
@@ -108,7 +112,11 @@ fn table(results: &[Measured<'_>]) -> Result<String> {
             let title = if at == 0 { &row.title } else { "" };
             let (label, kat, etcd) = (metric.label(), median(Side::Kat), median(Side::Etcd));
             let ratio = spread(&outcome.ratios(Side::Etcd, *metric));
-            writeln!(text, "| {title} | {label} | {kat} | {etcd} | {ratio} |")?;
+            write!(text, "| {title} | {label} | {kat} | {etcd} | {ratio} |")?;
+            if has_previous {
+                write!(text, " {} |", spread(&outcome.ratios(Side::Previous, *metric)))?;
+            }
+            text.push('\n');
         }
     }
     Ok(text)

@@ -10,14 +10,9 @@ use tokio::runtime::Runtime;
 
 use crate::accounts::Accounts;
 use crate::clients::{self, Readers, fill, hammer, range_of};
-use crate::cluster;
-use crate::embedded;
-use crate::fairness;
 use crate::load::{self, Clients, Load, MANY, ONE, Tool};
-use crate::migration;
 use crate::servers::{Group, Members, Setup, Side, Usage, rest, wait};
-use crate::stalls;
-use crate::workloads;
+use crate::{cluster, embedded, fairness, migration, pods, stalls, workloads};
 
 pub(crate) const MIB: f64 = 1_048_576.0;
 /// The keys that puts draw from, and the size of what they put.
@@ -228,6 +223,7 @@ pub(crate) fn rows(bench: &Bench) -> Vec<Row> {
     rows.extend(embedded::rows(bench));
     rows.extend(workloads::rows(bench));
     rows.extend(crate::volumes::rows());
+    rows.extend(pods::rows(bench));
     rows.extend([crate::large::row(bench), crate::du::row(bench), crate::top::row()]);
     rows.extend(fairness::rows());
     rows.extend(migration::rows(bench));

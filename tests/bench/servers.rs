@@ -4,6 +4,7 @@
 //! Data and output lie in a folder under the target directory, which is on a
 //! real disk, and go with the process.
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -18,7 +19,7 @@ use anyhow::{Context, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-use crate::cloud::{Cloud, Volume, pause_until};
+use crate::cloud::{Cloud, GIGABIT, Volume, pause_until};
 use crate::{cores, tls};
 
 /// How long a start or a stop may take.
@@ -37,6 +38,8 @@ pub(crate) static INTERRUPTED: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::de
 pub(crate) enum Side {
     /// Ours, in etcd's place.
     Kat,
+    /// The release of kat that `KAT_PREVIOUS` names.
+    Previous,
     /// Stock etcd.
     Etcd,
     /// A tonic server whose handlers do nothing.
@@ -44,13 +47,14 @@ pub(crate) enum Side {
 }
 
 impl Side {
-    /// All of them, in the order in which they take turns.
+    /// The sides of every run, in the order in which they take turns.
     pub(crate) const ALL: [Side; 3] = [Side::Kat, Side::Etcd, Side::Floor];
 
     /// The word for it in arguments and tables.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Side::Kat => "kat",
+            Side::Previous => "previous",
             Side::Etcd => "etcd",
             Side::Floor => "floor",
         }
@@ -72,6 +76,19 @@ pub(crate) enum Setup {
     Tls,
     /// On volumes of their own, and with a delay between them.
     Cloud(Cloud),
+    /// With TLS for peers only.
+    PeerTls(Bottleneck),
+}
+
+/// The resource that limits a group.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Bottleneck {
+    /// The cores of this machine.
+    Cpu,
+    /// The volumes of a cloud.
+    Volume(Cloud),
+    /// Connections of 1 Gbit/s between the members.
+    Link,
 }
 
 /// Members of a group that clients use.
@@ -141,24 +158,32 @@ impl Group {
         let tls = (setup == Setup::Tls).then(|| tls::create(folder.path())).transpose()?;
         let scheme = if tls.is_some() { "https" } else { "http" };
         let url = |port| format!("{scheme}://127.0.0.1:{port}");
+        let has_peer_tls = matches!(setup, Setup::PeerTls(_));
+        let peer_scheme = if has_peer_tls { "https" } else { scheme };
+        let peer_url = |port| format!("{peer_scheme}://127.0.0.1:{port}");
         let ports = free_ports(members * 3)?;
         let ports = (1..).zip(ports.as_chunks::<3>().0);
-        let peer = |(number, ports): (u32, &[u16; 3])| format!("bench{number}={}", url(ports[1]));
+        let peer =
+            |(number, ports): (u32, &[u16; 3])| format!("bench{number}={}", peer_url(ports[1]));
         let cluster = ports.clone().map(peer).collect::<Vec<_>>().join(",");
         let mut group = Group { members: Vec::new(), side, volumes: Vec::new(), folder };
         for (number, &[client_port, peer_port, spare_port]) in ports {
             let name = format!("bench{number}");
             let (mut data, mut peer_ports) = (group.folder.path().join(&name), [peer_port; 2]);
-            if let Setup::Cloud(cloud) = setup {
+            if let Setup::Cloud(cloud) | Setup::PeerTls(Bottleneck::Volume(cloud)) = setup {
                 let volume = cloud.volume(group.folder.path())?;
                 cloud.forward(peer_port, spare_port)?;
                 (data, peer_ports[0]) = (volume.path().join(&name), spare_port);
                 group.volumes.push(volume);
+            } else if setup == Setup::PeerTls(Bottleneck::Link) {
+                GIGABIT.forward(peer_port, spare_port)?;
+                peer_ports[0] = spare_port;
             }
             let mut arguments = match side {
                 Side::Floor => vec![client_port.to_string()],
-                _ => flags(&name, &data, &url(client_port), &peer_ports.map(url), &cluster),
+                _ => flags(&name, &data, &url(client_port), &peer_ports.map(peer_url), &cluster),
             };
+            arguments.extend(has_peer_tls.then(|| "--peer-auto-tls".to_owned()));
             let mut status_port = client_port;
             if let Some(flags) = &tls {
                 status_port = spare_port;
@@ -278,6 +303,26 @@ impl Member {
         let text =
             self.child.as_ref().and_then(|_| http_get(self.status_port, "/metrics", true))?;
         text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
+    }
+
+    /// The sum of all series of a metric with labels; `None` if the member does not answer.
+    pub(crate) fn metric_sum(&self, name: &str) -> Option<f64> {
+        let text = http_get(self.status_port, "/metrics", true)?;
+        let value = |line: &str| -> Option<f64> {
+            line.strip_prefix(name)?.strip_prefix('{')?.rsplit_once(' ')?.1.parse().ok()
+        };
+        Some(text.lines().filter_map(value).sum())
+    }
+
+    /// The CPU time of each thread so far, in microseconds, by the thread's name and path.
+    pub(crate) fn thread_cpu_micros(&self) -> Result<BTreeMap<(String, PathBuf), f64>> {
+        let pid = self.child.as_ref().context("the server was stopped")?.id();
+        let used = |task: fs::DirEntry| {
+            let read = |name| fs::read_to_string(task.path().join(name)).ok();
+            let nanos: f64 = read("schedstat")?.split(' ').next()?.parse().ok()?;
+            Some(((read("comm")?, task.path()), nanos / 1e3))
+        };
+        Ok(fs::read_dir(format!("/proc/{pid}/task"))?.flatten().filter_map(used).collect())
     }
 
     /// Sends a signal to the process, if there is one.
@@ -431,6 +476,10 @@ pub(crate) fn program(side: Side) -> Result<(PathBuf, Vec<String>)> {
         Side::Kat => {
             let built = || env!("CARGO_BIN_EXE_kat-agent").into();
             (std::env::var_os("KAT_AGENT").map_or_else(built, PathBuf::from), vec!["etcd".into()])
+        }
+        Side::Previous => {
+            let program = std::env::var_os("KAT_PREVIOUS").context("KAT_PREVIOUS is not set")?;
+            (program.into(), vec!["etcd".into()])
         }
         Side::Etcd => (peer("etcd")?, Vec::new()),
         Side::Floor => (std::env::current_exe()?, vec!["floor".into()]),

@@ -57,6 +57,12 @@ pub(crate) fn render(row: &Row, outcome: &Outcome) -> String {
         line += &verdict(*target, middle(&outcome.values(Side::Kat, *metric)), middle(&to_etcd));
         text += line.trim_end();
         text.push('\n');
+        let previous = outcome.values(Side::Previous, *metric);
+        if !previous.is_empty() {
+            let (label, ratio) =
+                (pad("    previous; kat : previous", 30), outcome.ratios(Side::Previous, *metric));
+            text += &format!("{label}{}{}\n", pad(&spread(&previous), 3 * WIDTH), spread(&ratio));
+        }
     }
     for (side, reason) in &outcome.reasons {
         text += &format!("  {}: not measured: {reason}\n", side.name());

@@ -7,7 +7,6 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use kat::proto::etcdserverpb as pb;
 use prost::Message as _;
-use sha2::{Digest as _, Sha256};
 
 use crate::clients::{self, fill_with, key, range_of};
 use crate::rows::{
@@ -31,8 +30,7 @@ pub(crate) fn rows(bench: &Bench) -> Vec<Row> {
         per_core(1, "puts of 256 bytes", 5.0, |bench, group| puts(bench, group, 256)),
         per_core(1, "puts of 4 KiB", 3.0, |bench, group| puts(bench, group, 4096)),
         per_core(1, "puts of 4 random KiB", 3.0, |bench, group| {
-            let value = (0..128).flat_map(|at: u8| Sha256::digest([at])).collect();
-            puts_of(bench, group, &value)
+            puts_of(bench, group, &clients::noise(4096))
         }),
         per_core(1, "linearizable gets", 5.0, gets),
         per_core(3, "puts of 256 bytes", 5.0, |bench, group| puts(bench, group, 256)),
