@@ -14,7 +14,6 @@ use super::command::{
     AccountChange, Caller, DecodedCommand, Reply, Request, decode_entry_commands, operation_name,
 };
 use super::compaction::PurgeQueue;
-use super::compressed_write::restore_values;
 use super::cost::prices::Cost;
 use super::outcome::{AppliedEntry, CommandOutcome, FinishedPurge, LeaseChange};
 use super::read::range::revision_header;
@@ -127,8 +126,8 @@ impl Store {
                 .map(|(it, (caller, request))| stamp::authorship_record(it, caller, request));
             let (known, done) = (work.applied.changes.len(), Cost::thread_total());
             let outcome = request.ok_or(Rejection::Malformed).and_then(|(caller, mut request)| {
-                work.value_blocks =
-                    restore_values(&mut request, compressed_values).ok_or(Rejection::Malformed)?;
+                let restored = work.value_blocks.restore(&mut request, compressed_values);
+                restored.ok_or(Rejection::Malformed)?;
                 self.admit_and_execute(index, &caller, request, &mut work)
             });
             work.applied.answers.push(CommandOutcome { id, operation, outcome });

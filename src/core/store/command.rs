@@ -212,7 +212,7 @@ pub(super) struct DecodedCommand {
     pub(super) id: ProposalId,
     /// The caller and the request; `None` if they cannot be decoded.
     pub(super) request: Option<(Caller, Request)>,
-    /// The values that the request's puts lack until `restore_values`; empty for most commands.
+    /// The values that the request's puts lack until `ValueBlocks::restore`; mostly empty.
     pub(super) compressed_values: Vec<Bytes>,
     /// The time and the client address, if the command records them.
     pub(super) stamp: Option<log::Stamp>,

@@ -17,9 +17,9 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 
-use super::rows::codec::{LENGTH_PREFIX_BYTES, compress, decompress};
+use super::rows::codec::{LENGTH_PREFIX_BYTES, compress, decompress_into};
 use super::rows::stored::SPLIT_ROW_BYTES_MIN;
 use kat_proto::etcdserverpb::TxnRequest;
 use kat_proto::etcdserverpb::request_op::Request as Op;
@@ -31,12 +31,35 @@ use kat_proto::kat::log::compressed_write::Write;
 ///
 /// A value is identified by its address. The map holds the value, so that address is not reused.
 #[derive(Default)]
-pub(super) struct ValueBlocks(BTreeMap<usize, (Bytes, Bytes)>);
+pub(super) struct ValueBlocks {
+    by_address: BTreeMap<usize, (Bytes, Bytes)>,
+    /// The memory of the values, which the next command reuses.
+    buffer: BytesMut,
+}
 
 impl ValueBlocks {
+    /// Decompresses `packed`, the field `values` of a `CompressedWrite`, into the puts of
+    /// `request`, and forgets the blocks of the previous command. Returns `None` if a value is
+    /// malformed or saves nothing, or if there is not one for each put.
+    pub(super) fn restore(&mut self, request: &mut Request, packed: Vec<Bytes>) -> Option<()> {
+        self.by_address.clear();
+        if packed.is_empty() {
+            return Some(());
+        }
+        let values = Some(put_values(request)).filter(|values| values.len() == packed.len())?;
+        for (value, packed) in values.into_iter().zip(packed).filter(|(_, it)| !it.is_empty()) {
+            // `decompress_into` also accepts uncompressed bytes, which are no block.
+            *value = decompress_into(packed.clone(), &mut self.buffer)
+                .filter(|value| packed.len() < value.len())?;
+            let block = packed.slice(LENGTH_PREFIX_BYTES..);
+            self.by_address.insert(value.as_ptr().addr(), (value.clone(), block));
+        }
+        Some(())
+    }
+
     /// Returns the block from which `value` was decompressed, if any.
     pub(super) fn get(&self, value: &Bytes) -> Option<&[u8]> {
-        let (known, block) = self.0.get(&value.as_ptr().addr())?;
+        let (known, block) = self.by_address.get(&value.as_ptr().addr())?;
         (known.len() == value.len()).then_some(&block[..])
     }
 }
@@ -55,23 +78,6 @@ pub(super) fn take_compressed(request: &mut Option<Request>) -> Option<Compresse
         _ => unreachable!("only puts and txns have values"),
     };
     Some(CompressedWrite { write: Some(write), values })
-}
-
-/// Decompresses `packed`, the field `values` of a `CompressedWrite`, into the puts of `request`.
-/// Returns `None` if a value is malformed or saves nothing, or if there is not one for each put.
-pub(super) fn restore_values(request: &mut Request, packed: Vec<Bytes>) -> Option<ValueBlocks> {
-    let mut blocks = ValueBlocks::default();
-    if packed.is_empty() {
-        return Some(blocks);
-    }
-    let values = Some(put_values(request)).filter(|values| values.len() == packed.len())?;
-    for (value, packed) in values.into_iter().zip(packed).filter(|(_, it)| !it.is_empty()) {
-        // `decompress` also accepts uncompressed bytes, which are no block.
-        *value = decompress(packed.clone()).filter(|value| packed.len() < value.len())?;
-        let block = packed.slice(LENGTH_PREFIX_BYTES..);
-        blocks.0.insert(value.as_ptr().addr(), (value.clone(), block));
-    }
-    Some(blocks)
 }
 
 /// Returns the values of all puts of a request, in the order that `CompressedWrite` defines.

@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::prices::{COMMAND_BASE_PRICE, COPIES_PER_WRITTEN_BYTE, Cost, DELETED_KEY_MEMORY_BYTES};
 use crate::store::command::{Request, decode_entry_commands};
-use crate::store::compressed_write::restore_values;
+use crate::store::compressed_write::ValueBlocks;
 use crate::store::index::keyspace::ScanFields;
 use crate::store::key_range::KeyRange;
 use crate::store::read::range::{RangePlan, visited_keys_max};
@@ -126,7 +126,7 @@ impl Reader {
         let commands = (!is_etcd_entry(entry)).then(|| decode_entry_commands(entry))?;
         let command = commands.into_iter().nth(place)?;
         let (caller, mut request) = command.request?;
-        restore_values(&mut request, command.compressed_values)?;
+        ValueBlocks::default().restore(&mut request, command.compressed_values)?;
         let mut walk = CostEstimator::new(self, QUICK_ESTIMATE_KEYS_MAX);
         walk.estimate_operation(Operation::from_request(&request)?);
         Some((walk.heaviest?.key.clone(), caller.user))

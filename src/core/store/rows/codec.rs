@@ -5,8 +5,8 @@
 //! backwards, so it stays valid if bytes are added before or after the data. [`extend_block`] uses
 //! that to turn the block of a value into the block of its row, without compressing again.
 
-use bytes::{Buf as _, BufMut as _, Bytes};
-use lz4::block::compress_to_buffer;
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use lz4::block::{compress_to_buffer, decompress_to_buffer};
 
 /// The size of the length that precedes a block, in bytes.
 pub(in crate::store) const LENGTH_PREFIX_BYTES: usize = size_of::<u32>();
@@ -39,15 +39,23 @@ pub(in crate::store) fn compress(data: &[u8]) -> Option<Bytes> {
 
 /// Returns the original of a compressed row or value; `None` if the bytes are malformed. If the
 /// length equals that of the remaining bytes, those are the original instead of a block.
-pub(in crate::store) fn decompress(mut packed: Bytes) -> Option<Bytes> {
+pub(in crate::store) fn decompress(packed: Bytes) -> Option<Bytes> {
+    decompress_into(packed, &mut BytesMut::new())
+}
+
+/// Works like [`decompress`], and takes the memory from `buffer`, which reuses that of earlier
+/// results once they are dropped.
+pub(in crate::store) fn decompress_into(mut packed: Bytes, buffer: &mut BytesMut) -> Option<Bytes> {
     let len = packed.try_get_u32().ok()? as usize;
     if len == packed.len() {
         return Some(packed);
     }
     let is_credible = len / TRUSTED_RATIO_MAX <= packed.len() || measure(&packed) == Some(len);
     let room = i32::try_from(len).ok().filter(|_| is_credible)?;
-    let data = lz4::block::decompress(&packed, Some(room)).ok()?;
-    (data.len() == len).then(|| data.into())
+    // Not `vec![0; len]`: jemalloc clears 16 KiB or more by returning the pages to the kernel.
+    buffer.resize(len, 0);
+    let data_len = decompress_to_buffer(&packed, Some(room), buffer).ok()?;
+    (data_len == len).then(|| buffer.split().freeze())
 }
 
 /// Returns the length of a block's contents, without decompressing it.
