@@ -45,6 +45,8 @@ write_before_restart() {
 } >/dev/null
 
 write_before_kill() {
+	# The cluster has its newest storage format by now, so the log has this value in that format.
+	sleep 6 && seq 20000 | ctl put /large
 	ctl put /data/counter 4 && ctl del /data/empty
 	printf 'value("/data/counter") = "4"\n\nput /data/txn/a 1\nput /data/txn/b 2\n\n\n' | ctl txn
 	late=$(ctl lease grant 90000 | cut -d' ' -f2) && ctl put /data/late held --lease "$late"

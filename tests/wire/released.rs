@@ -40,6 +40,8 @@ const FORMAT_2: Release = Release { commit: "05773b7", slot: 0 };
 const FORMAT_3: Release = Release { commit: "29311de", slot: 0 };
 /// The first commit with format 4, whose large values are split.
 const FORMAT_4: Release = Release { commit: "cbf79ee", slot: 0 };
+/// The first commit with all of format 5, whose raft log has compressed values.
+const FORMAT_5: Release = Release { commit: "14bb9bd", slot: 0 };
 
 impl Release {
     fn file(self, name: &str) -> PathBuf {

@@ -11,8 +11,8 @@ use std::process::Command;
 use serde_json::Value;
 
 use super::{
-    FIRST, FORMAT_2, FORMAT_3, FORMAT_4, RELEASES, Release, V0_2_0, V0_3_0, V0_4_0, V0_5_0,
-    command, kat, printed,
+    FIRST, FORMAT_2, FORMAT_3, FORMAT_4, FORMAT_5, RELEASES, Release, V0_2_0, V0_3_0, V0_4_0,
+    V0_5_0, command, kat, printed,
 };
 use crate::cluster::READY;
 use crate::disk::CrashingDisk;
@@ -126,8 +126,8 @@ fn a_killed_member_of_format_2_serves_all_its_data_and_can_go_back() {
 }
 
 #[test]
-fn a_killed_member_of_format_3_or_4_serves_all_its_data() {
-    for format in [FORMAT_3, FORMAT_4] {
+fn a_killed_member_of_formats_3_to_5_serves_all_its_data() {
+    for format in [FORMAT_3, FORMAT_4, FORMAT_5] {
         let folder = unpacked(format, "member.tar.gz");
         assert!(folder.path("alone/member/log/segment-0000000001.log").exists());
         for _ in 0..2 {
