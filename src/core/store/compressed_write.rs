@@ -13,7 +13,8 @@
 //!   less than compressing, and in Kubernetes every member has watchers for the value anyway. Txns,
 //!   the row cache and the watchers thus see only whole values.
 //! - The request limit, quotas, admission and batches count the uncompressed size. The queues
-//!   before the applier, and the retention of the log, count the compressed size.
+//!   before the applier, and the retention of the log, count the compressed size. The applier's
+//!   backlog and its flushes count at least a quarter of the uncompressed size.
 
 use std::collections::BTreeMap;
 
