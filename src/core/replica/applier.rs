@@ -269,7 +269,7 @@ impl Applier {
     }
 
     fn log_slow_apply(&self, entry: &CommittedEntry, applied: &AppliedEntry, took: Duration) {
-        let (count, bytes) = (applied.answers.len(), entry.data.len());
+        let (count, bytes) = (applied.answers.len(), uncompressed_entry_len(&entry.data));
         let first = applied.answers.first().map_or("", |answer| answer.operation);
         let heaviest = (0..self.costs.len()).max_by_key(|place| self.costs[*place].price());
         let named = heaviest
@@ -372,6 +372,28 @@ impl TxnOpCounts {
                 Some(Response::ResponseTxn(inner)) => self.add_response(inner),
                 None => {}
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::begin_compressed_entry;
+    use kat_proto::ids::{LogIndex, Term};
+
+    #[test]
+    fn an_entry_counts_for_its_memory_or_a_quarter_of_its_uncompressed_size() {
+        for (uncompressed, counted) in [(1000, 1000), (4000, 1000), (250_000, 62_500)] {
+            let mut data = begin_compressed_entry(uncompressed - 1000);
+            data.resize(1000, 0);
+            let entry = CommittedEntry {
+                index: LogIndex(1),
+                term: Term(1),
+                data: data.into(),
+                change: None,
+            };
+            assert_eq!(entry_backlog_bytes(&entry), counted + ENTRY_OVERHEAD_BYTES);
         }
     }
 }

@@ -2,11 +2,12 @@
 //! texts and fields of stock etcd.
 
 use etcd_client::{Compare, CompareOp, Txn, TxnOp};
+use kat::store::FORMAT;
 use serde_json::Value;
 
 use super::READY;
 use crate::server::{Program, Server, connect};
-use crate::wait::block_on;
+use crate::wait::{block_on, until};
 
 /// Starts stock etcd and kat with the same flags.
 fn both(flags: &[&str]) -> [Server; 2] {
@@ -115,6 +116,32 @@ fn slow_requests_are_logged_as_warnings() {
         assert!(lines(&server, "request stats").is_empty());
         assert!(lines(&server, "apply request took too long").is_empty());
     }
+}
+
+#[test]
+fn a_slow_write_is_logged_with_its_uncompressed_size() {
+    const VALUE_BYTES: usize = 500_000;
+    let mut server = Server::builder(Program::Kat).flags(&["--warning-apply-duration=1ns"]).start();
+    server.wait_for(&format!("\"format\":{FORMAT}"));
+    let log_bytes = || {
+        let (page, name) = (server.http_get("/metrics")?, "etcd_disk_wal_write_bytes_total ");
+        page.lines().find_map(|line| line.strip_prefix(name)?.parse::<usize>().ok())
+    };
+    let mut puts = 0;
+    until("a value is compressed in the raft log", || {
+        let (before, value) = (log_bytes()?, vec![0; VALUE_BYTES]);
+        block_on(async {
+            connect(&server.endpoint()).await.put("key", value, None).await.unwrap()
+        });
+        puts += 1;
+        (log_bytes()? - before < VALUE_BYTES / 10).then_some(())
+    });
+    until("each put is logged with its whole size", || {
+        let size = |line: &Value| line["request"].as_str()?.rsplit_once("size:")?.1.parse().ok();
+        let lines = lines(&server, "apply request took too long");
+        let sizes = lines.iter().filter_map(size);
+        (sizes.filter(|size: &usize| VALUE_BYTES < *size).count() == puts).then_some(())
+    });
 }
 
 #[test]
