@@ -187,4 +187,16 @@ mod tests {
         }
         assert_eq!(decompress(packed).unwrap(), [7; 5000][..]);
     }
+
+    #[test]
+    fn a_false_length_allocates_nothing_above_the_trusted_ratio() {
+        let block = compress(&vec![7; 100_000]).unwrap().slice(LENGTH_PREFIX_BYTES..);
+        let least = u32::try_from(TRUSTED_RATIO_MAX * (block.len() + 1)).unwrap();
+        for length in [least, 99_999, 100_001, 1 << 30] {
+            let (packed, mut buffer) =
+                ([&length.to_be_bytes(), &block[..]].concat(), BytesMut::new());
+            assert_eq!(decompress_into(packed.into(), &mut buffer), None, "{length}");
+            assert_eq!(buffer.capacity(), 0, "{length}");
+        }
+    }
 }
