@@ -49,6 +49,8 @@ fn every_member_serves_all_keys() {
 pub(super) struct Written {
     pub(super) acknowledged: Vec<String>,
     pub(super) failures: Vec<String>,
+    /// The value of all its puts.
+    value: String,
 }
 
 /// Ends the clients, also when the test fails.
@@ -60,13 +62,13 @@ impl Drop for Over<'_> {
     }
 }
 
-async fn write(endpoint: &str, count: &AtomicUsize, is_over: &AtomicBool) -> Written {
+async fn write(endpoint: &str, value: &str, count: &AtomicUsize, is_over: &AtomicBool) -> Written {
     let mut client = connect(endpoint).await;
-    let mut written = Written::default();
+    let mut written = Written { value: value.to_owned(), ..Written::default() };
     while !is_over.load(Ordering::SeqCst) {
         let number = written.acknowledged.len() + written.failures.len();
         let key = format!("{endpoint}/{number}");
-        match client.put(key.clone(), "x", None).await {
+        match client.put(key.clone(), value, None).await {
             Ok(_) => {
                 written.acknowledged.push(key);
                 count.fetch_add(1, Ordering::SeqCst);
@@ -80,6 +82,15 @@ async fn write(endpoint: &str, count: &AtomicUsize, is_over: &AtomicBool) -> Wri
 /// Lets a client write at each endpoint while something happens, and until all of them have
 /// written more after that.
 pub(super) fn write_while(endpoints: &[String], happen: impl FnOnce()) -> Vec<Written> {
+    write_value_while(endpoints, "x", happen)
+}
+
+/// Works like [`write_while`], with this value in each put.
+pub(super) fn write_value_while(
+    endpoints: &[String],
+    value: &str,
+    happen: impl FnOnce(),
+) -> Vec<Written> {
     let is_over = AtomicBool::new(false);
     let counts: Vec<_> = endpoints.iter().map(|_| AtomicUsize::new(0)).collect();
     let await_writes = || {
@@ -92,7 +103,7 @@ pub(super) fn write_while(endpoints: &[String], happen: impl FnOnce()) -> Vec<Wr
         let over = Over(&is_over);
         let is_over = &is_over;
         let clients = endpoints.iter().zip(&counts).map(|(endpoint, count)| {
-            scope.spawn(move || block_on(write(endpoint, count, is_over)))
+            scope.spawn(move || block_on(write(endpoint, value, count, is_over)))
         });
         let clients: Vec<_> = clients.collect();
         await_writes();
@@ -112,8 +123,10 @@ pub(super) fn followers(cluster: &Cluster, leader: usize) -> Vec<String> {
 /// Checks that a member has every write that was acknowledged.
 pub(super) async fn check_all(endpoint: &str, written: &[Written]) {
     let mut client = connect(endpoint).await;
-    for key in written.iter().flat_map(|client| &client.acknowledged) {
-        assert_eq!(value(&mut client, key).await, "x");
+    for writer in written {
+        for key in &writer.acknowledged {
+            assert_eq!(value(&mut client, key).await, writer.value, "{key}");
+        }
     }
 }
 

@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use kat::store::FORMAT;
 
-use super::founding::{check_all, followers, write_while};
+use super::founding::{check_all, followers, write_value_while, write_while};
 use super::scrubbing::metric;
 use super::{Cluster, READY};
 use crate::disk::noise;
@@ -49,7 +49,8 @@ fn no_write_fails_while_members_convert_their_large_values() {
     upgrade_under_writes(Program::Kat04, &["log_upgraded", "store_converted"]);
 }
 
-/// Upgrades from a release, with one roll-back. Each member must then log the events.
+/// Upgrades from a release, with one roll-back, while clients write large values. Each member must
+/// then log the events.
 fn upgrade_under_writes(old: Program, events: &[&str]) {
     let mut cluster = Cluster::start(old, 3, &[]);
     let mut written = Vec::new();
@@ -60,7 +61,7 @@ fn upgrade_under_writes(old: Program, events: &[&str]) {
         await_equal_hashes(&cluster);
         // A client of the member that stops has to go to another one.
         let others = followers(&cluster, at);
-        written.extend(write_while(&others, || {
+        written.extend(write_value_while(&others, &large(3), || {
             cluster[at].terminate();
             cluster[at].start_again_as(program);
         }));
@@ -70,7 +71,7 @@ fn upgrade_under_writes(old: Program, events: &[&str]) {
         connect(&cluster[at].endpoint()).await.hash_kv(revision).await.unwrap().hash()
     };
     let before = block_on(hash_before(0));
-    written.extend(write_while(&[cluster[0].endpoint()], || {
+    written.extend(write_value_while(&[cluster[0].endpoint()], &large(7), || {
         let is_raised = |it: &Server| it.whole_log().contains(&format!("\"format\":{FORMAT}"));
         until("the storage format is raised", || cluster.iter().any(is_raised).then_some(()));
         for event in events {
