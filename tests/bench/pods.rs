@@ -14,7 +14,7 @@ use prost::Message as _;
 
 use crate::light::{self, Shape};
 use crate::rows::{Bench, Life, Measure, Metric, Row, Sample, Target, first_read, stores};
-use crate::servers::{Bottleneck, Group, Members, Setup, Side, rest};
+use crate::servers::{Bottleneck, Group, Member, Members, Setup, Side, rest};
 use crate::volumes::Random;
 use crate::{cloud, repair};
 
@@ -134,9 +134,9 @@ fn conditional_put(key: String, value: Bytes) -> Vec<u8> {
     pb::TxnRequest { compare, success, failure: Vec::new() }.encode_to_vec()
 }
 
-/// Returns the sum of a metric over all members.
-fn total(group: &Group, name: &str) -> f64 {
-    group.members.iter().filter_map(|member| member.metric_sum(name)).sum()
+/// Returns the bytes that a member has sent to the others so far.
+fn sent_bytes(member: &Member) -> Result<f64> {
+    member.metric_sum(PEER_BYTES_METRIC).context("a member does not answer")
 }
 
 /// Updates pods at the leader, and reports the costs of one update.
@@ -147,7 +147,8 @@ fn update(bench: &Bench, group: &mut Group) -> Result<Sample> {
     let counters = || {
         let log_bytes = leader.metric(LOG_BYTES_METRIC).context("the leader does not answer")?;
         let cpu_micros = group.usage()?.cpu_seconds * 1e6;
-        anyhow::Ok([cpu_micros, total(group, PEER_BYTES_METRIC), log_bytes])
+        let peer_bytes = group.members.iter().map(sent_bytes).sum::<Result<f64>>()?;
+        anyhow::Ok([cpu_micros, peer_bytes, log_bytes])
     };
     let (before, threads_before) = (counters()?, leader.thread_cpu_micros()?);
     let request = |number: usize| requests[number % WORKLOADS].clone();
@@ -190,11 +191,11 @@ fn join(bench: &Bench, group: &mut Group) -> Result<Sample> {
     let (leader, count) = (group.leader()?, group.members.len());
     let place = (leader + 1) % count;
     repair::replace_member(bench, group, place)?;
-    let sent = |group: &Group| group.members[leader].metric_sum(PEER_BYTES_METRIC).unwrap_or(0.0);
-    let (before, begin) = (sent(group), Instant::now());
+    let (before, begin) = (sent_bytes(&group.members[leader])?, Instant::now());
     group.members[place].spawn()?;
     first_read(bench, &[group.members[place].endpoint()])?;
     let took = begin.elapsed();
     rest(SETTLE)?;
-    Ok(vec![(SENT, (sent(group) - before) / 1e6), (Metric::CaughtUp, took.as_secs_f64() * 1e3)])
+    let sent = sent_bytes(&group.members[leader])? - before;
+    Ok(vec![(SENT, sent / 1e6), (Metric::CaughtUp, took.as_secs_f64() * 1e3)])
 }
