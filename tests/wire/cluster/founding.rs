@@ -63,11 +63,14 @@ impl Drop for Over<'_> {
 }
 
 async fn write(endpoint: &str, value: &str, count: &AtomicUsize, is_over: &AtomicBool) -> Written {
+    // Each client has its own keys, so that a later one cannot hide a lost write.
+    static CLIENTS: AtomicUsize = AtomicUsize::new(0);
+    let prefix = format!("{endpoint}/{}", CLIENTS.fetch_add(1, Ordering::SeqCst));
     let mut client = connect(endpoint).await;
     let mut written = Written { value: value.to_owned(), ..Written::default() };
     while !is_over.load(Ordering::SeqCst) {
         let number = written.acknowledged.len() + written.failures.len();
-        let key = format!("{endpoint}/{number}");
+        let key = format!("{prefix}/{number}");
         match client.put(key.clone(), value, None).await {
             Ok(_) => {
                 written.acknowledged.push(key);
