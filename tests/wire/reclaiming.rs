@@ -39,11 +39,6 @@ fn measured(server: &Server) -> Value {
     status["nodes"][0]["details"]["disk"].clone()
 }
 
-fn metric(server: &Server, name: &str) -> Option<u64> {
-    let page = server.http_get("/metrics")?;
-    page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
-}
-
 async fn delete_all(client: &mut Client) {
     let deleted = client.delete("gone/", Some(DeleteOptions::new().with_prefix())).await;
     let revision = deleted.unwrap().header().unwrap().revision();
@@ -143,9 +138,9 @@ fn a_defragmentation_outlasts_its_client_and_a_crash_after_it() {
     // The defragmentation waits for the purge, which takes four seconds.
     let slow = ["--compaction-batch-limit=1", "--compaction-sleep-interval=100ms"];
     let mut server = Server::kat_with(&slow);
-    let runs = |server: &Server| metric(server, "etcd_disk_defrag_inflight") == Some(1);
+    let runs = |server: &Server| server.metric("etcd_disk_defrag_inflight") == Some(1);
     let is_small = |server: &Server| {
-        metric(server, "etcd_mvcc_db_total_size_in_bytes").is_some_and(|bytes| bytes < 1 << 20)
+        server.metric("etcd_mvcc_db_total_size_in_bytes").is_some_and(|bytes| bytes < 1 << 20)
     };
     block_on(async {
         // On a stalled machine, the call can end before it is cancelled.
@@ -212,7 +207,7 @@ fn the_status_names_each_file_that_is_set_aside_with_its_size() {
     assert!(expected.keys().all(|path| text.contains(path)), "{text}");
     let sum = Some(expected.values().sum());
     until("the metric follows", || {
-        (metric(&server, "kat_disk_set_aside_bytes") == sum).then_some(())
+        (server.metric("kat_disk_set_aside_bytes") == sum).then_some(())
     });
 }
 
@@ -316,7 +311,7 @@ fn a_conversion_waits_for_space_and_fits_on_a_tight_disk() {
     disk.fill_up_to(100 << 20);
     server.start_again_as(Program::Kat);
     server.wait_for("store_conversion_waits");
-    let waits = || metric(&server, "kat_disk_conversion_waits") == Some(1);
+    let waits = || server.metric("kat_disk_conversion_waits") == Some(1);
     until("the metric says so", || waits().then_some(()));
     assert_eq!(measured(&server)["conversionWaits"], true);
     assert!(status(&server, "text").contains("waits for free disk space"));

@@ -434,6 +434,12 @@ impl Server {
         Some(answer)
     }
 
+    /// Returns the value of an integer metric; `None` if the server does not export it.
+    pub(crate) fn metric(&self, name: &str) -> Option<u64> {
+        let page = self.http_get("/metrics")?;
+        page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
+    }
+
     /// Sends a request: a method and a path, further header lines, a body. The
     /// answer comes from the connection; `None` if there is none.
     pub(crate) fn http_begin(&self, what: &str, headers: &str, body: &str) -> Option<TcpStream> {

@@ -46,12 +46,6 @@ pub(super) fn limited(limit: &str) -> Server {
     builder.variables(&[("KAT_MEMORY_LIMIT", limit)]).start()
 }
 
-fn metric(server: &Server, name: &str) -> u64 {
-    let page = server.http_get("/metrics").unwrap();
-    let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-    value.unwrap_or_else(|| panic!("{name} is missing")).parse().unwrap()
-}
-
 async fn client(server: &Server) -> KvClient<Channel> {
     KvClient::new(channel(server).await).max_decoding_message_size(usize::MAX)
 }
@@ -96,7 +90,7 @@ fn txn(compare: Vec<pb::Compare>, request: Op) -> Op {
 fn the_limit_of_a_cgroup_is_found_and_followed() {
     for file in ["memory.max", "memory/memory.limit_in_bytes"] {
         let Some(mut server) = in_cgroup(file, 300 * MIB) else { return };
-        assert_eq!(metric(&server, "kat_memory_limit_bytes"), 300 * MIB, "{file}");
+        assert_eq!(server.metric("kat_memory_limit_bytes").unwrap(), 300 * MIB, "{file}");
         // A container that is resized, here to less than the program takes.
         fs::write(server.path("cgroup").join(file), format!("{}\n", 2 * MIB)).unwrap();
         server.wait_for("memory_high");
@@ -196,7 +190,7 @@ fn a_request_that_cannot_fit_is_refused_and_smaller_ones_are_served() {
             send(client.clone(), request).await.unwrap();
         }
     });
-    assert_eq!(metric(&server, "kat_memory_refusals_total"), 3);
+    assert_eq!(server.metric("kat_memory_refusals_total").unwrap(), 3);
 }
 
 #[test]
@@ -268,7 +262,7 @@ fn an_index_of_half_the_limit_is_reported() {
             client.put(pb::PutRequest { key, ..Default::default() }).await.unwrap();
         }
     });
-    let index = metric(&server, "kat_memory_index_bytes");
+    let index = server.metric("kat_memory_index_bytes").unwrap();
     assert!((32 * MIB..128 * MIB).contains(&index), "{index}");
     until("the warning", || server.log().contains("index_too_large").then_some(()));
 }

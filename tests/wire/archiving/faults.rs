@@ -8,13 +8,8 @@ use super::{Operator, at, etcdctl};
 use crate::disk::SmallDisk;
 use crate::mounts::{exchange, files};
 use crate::process::Folder;
-use crate::server::{Program, Server, connect};
+use crate::server::{Program, connect};
 use crate::wait::{block_on, until};
-
-fn metric(member: &Server, name: &str) -> Option<i64> {
-    let text = member.http_get("/metrics")?;
-    text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
-}
 
 #[test]
 fn wrong_credentials_and_keys_are_named_and_no_secret_is() {
@@ -45,7 +40,7 @@ fn wrong_credentials_and_keys_are_named_and_no_secret_is() {
     let denied = operator.refused(&format!("archive status {}", at(&member)), 4);
     assert!(denied.contains("SignatureDoesNotMatch"), "{denied}");
     until("the metrics show it", || {
-        (metric(&member, "kat_archive_failing") == Some(1)).then_some(())
+        (member.metric("kat_archive_failing") == Some(1)).then_some(())
     });
     save(SECRET);
     assert_eq!(operator.settle(&member)["summary"]["spans"].as_array().map(Vec::len), Some(1));

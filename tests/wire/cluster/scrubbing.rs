@@ -49,11 +49,6 @@ pub(super) fn scrub(through: &Server, exit: i32) -> Vec<Value> {
     result["members"].as_array_mut().unwrap().iter_mut().map(|it| it["outcome"].take()).collect()
 }
 
-pub(super) fn metric(member: &Server, name: &str) -> Option<i64> {
-    let page = member.http_get("/metrics")?;
-    page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
-}
-
 pub(super) fn passes(member: &Server, path: &str) -> bool {
     member.http_get(path).is_some_and(|response| response.starts_with("HTTP/1.1 200"))
 }
@@ -122,7 +117,7 @@ fn members_agree_while_keys_leases_and_users_change() {
     assert_eq!(outcomes[0]["comparedWith"], json!(["m1", "m2"]), "{outcomes:?}");
     assert!(outcomes.iter().all(|it| it["findings"] == json!([])), "{outcomes:?}");
 
-    let ended = |member: &Server| metric(member, "kat_scrub_last_end_timestamp_seconds").unwrap();
+    let ended = |member: &Server| member.metric("kat_scrub_last_end_timestamp_seconds").unwrap();
     let before = ended(&cluster[2]);
     cluster[2].start_again();
     assert!(before > 0 && ended(&cluster[2]) >= before);
@@ -154,7 +149,7 @@ fn without_repairs_a_flipped_bit_is_reported_until_it_is_gone() {
     let probes = |member: &Server| ["/livez", "/readyz", "/health"].map(|it| passes(member, it));
     assert_eq!(probes(&cluster[1]), [true; 3]);
     assert_eq!(probes(&cluster[0]), [true; 3]);
-    assert_eq!(metric(&cluster[1], "kat_scrub_problems"), Some(1));
+    assert_eq!(cluster[1].metric("kat_scrub_problems"), Some(1));
     assert_eq!(command(&cluster[0], &["status", "--check"]).0, 20);
     flip(&table, 50_000);
     scrub(&cluster[1], 0);
@@ -275,7 +270,7 @@ fn a_damaged_member_that_is_alone_stays_ready_and_reports_it() {
     flip(&table(&mut cluster[0]), 50_000);
     assert_eq!(scrub(&cluster[0], 11)[0]["findings"][0]["kind"], "damagedStore");
     assert!(passes(&cluster[0], "/readyz") && passes(&cluster[0], "/health?serializable=false"));
-    assert_eq!(metric(&cluster[0], "kat_scrub_damaged"), Some(1));
+    assert_eq!(cluster[0].metric("kat_scrub_damaged"), Some(1));
     assert_eq!(command(&cluster[0], &["status", "--check"]).0, 20);
 }
 
@@ -292,7 +287,7 @@ fn a_restart_keeps_only_the_record_of_the_same_member() {
         }
         fs::write(&path, record.to_string()).unwrap();
         cluster[0].start_again();
-        let ended = metric(&cluster[0], "kat_scrub_last_end_timestamp_seconds").unwrap();
+        let ended = cluster[0].metric("kat_scrub_last_end_timestamp_seconds").unwrap();
         assert_eq!(ended == 0, is_foreign);
     }
 }

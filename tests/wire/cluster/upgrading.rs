@@ -7,7 +7,6 @@ use std::ops::Range;
 use kat::store::FORMAT;
 
 use super::founding::{check_all, followers, write_value_while, write_while};
-use super::scrubbing::metric;
 use super::{Cluster, READY};
 use crate::disk::noise;
 use crate::server::{Program, Server, connect, value};
@@ -81,7 +80,7 @@ fn upgrade_under_writes(old: Program, events: &[&str]) {
     for client in &written {
         assert!(client.failures.is_empty(), "{:?}", client.failures);
     }
-    let log_bytes = || metric(&cluster[2], "etcd_disk_wal_write_bytes_total").unwrap();
+    let log_bytes = || cluster[2].metric("etcd_disk_wal_write_bytes_total").unwrap();
     await_equal_hashes(&cluster);
     let logged_before = log_bytes();
     put_large(&cluster[1], 100..110);

@@ -123,10 +123,7 @@ fn a_slow_write_is_logged_with_its_uncompressed_size() {
     const VALUE_BYTES: usize = 500_000;
     let mut server = Server::builder(Program::Kat).flags(&["--warning-apply-duration=1ns"]).start();
     server.wait_for(&format!("\"format\":{FORMAT}"));
-    let log_bytes = || {
-        let (page, name) = (server.http_get("/metrics")?, "etcd_disk_wal_write_bytes_total ");
-        page.lines().find_map(|line| line.strip_prefix(name)?.parse::<usize>().ok())
-    };
+    let log_bytes = || usize::try_from(server.metric("etcd_disk_wal_write_bytes_total")?).ok();
     let mut puts = 0;
     until("a value is compressed in the raft log", || {
         let (before, value) = (log_bytes()?, vec![0; VALUE_BYTES]);
