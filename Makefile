@@ -108,8 +108,7 @@ image: $(PEERS)/etcdctl $(PEERS)/etcdutl $(if $(PROGRAM),,dist)
 	@sh deploy/image.sh dist/kat-etcd.tar '$(or $(PROGRAM),$(SHIPPED))' '$(PEERS)'
 
 # Both tiers link the libraries that are shipped, and the suites run the program that is shipped.
-# Some tests of the first tier would skip without MinIO and the earlier releases.
-# SHA256SUMS comes last, and shows that all has passed. Nothing is published.
+# Nothing is published.
 release: export PREBUILT := 0
 release: export KAT_FULL := 1
 release:
@@ -124,17 +123,7 @@ release:
 	@! grep -qs JEMALLOC_OVERRIDE .cargo/config.toml || { \
 		echo 'error: .cargo/config.toml names another jemalloc than the packages have' >&2; \
 		echo '  fix: delete that file' >&2; exit 1; }
-	rm -rf dist
-	$(MAKE) buckets previous
-	TESTS= EXCUSED=tests/excused.txt .ci/run
-	$(MAKE) fuzz
-	$(MAKE) image
-	sh tests/release.sh dist '$(PEERS)'
-	$(MAKE) suites robustness kubernetes helm PROGRAM='$(SHIPPED)'
-	$(MAKE) dist ARCH=arm64
-	bash tests/arm64.sh dist '$(SHIPPED)' '$(PEERS)'
-	PATH='$(TARGET)/helm/bin':"$$PATH" helm package deploy/helm/kat --destination dist
-	cd dist && sha256sum -- * >SHA256SUMS
+	@sh scripts/release.sh '$(TARGET)' '$(PEERS)' '$(SHIPPED)'
 
 # Builds in the same directory, but leaves the programs in another one, so that the program of
 # `make run` stays. Cargo 1.90 ignores the variable, and compiles the dependencies again.

@@ -8,7 +8,7 @@
 set -eu
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
-dpkg-deb --extract "$1"/kat-agent_*.deb "$folder"
+dpkg-deb --extract "$1"/kat-agent_*_amd64.deb "$folder"
 export program="$folder/usr/bin/kat-agent" etcdctl="$(realpath "$2")/etcdctl"
 
 sh deploy/portable.sh "$program"

@@ -29,6 +29,7 @@ mod page;
 mod quorum;
 mod rebuilding;
 mod refusals;
+mod release_steps;
 mod replaced;
 mod replacing;
 mod restores;

@@ -1,0 +1,104 @@
+//! Which steps `scripts/release.sh` repeats after a failure. The steps themselves are mocks.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::process::Command;
+
+use super::packages::run;
+use crate::process::Folder;
+
+/// A mock step. It logs its name, fails if that is `FAILING`, and edits the checkout if it is
+/// `EDITING`. As `make image`, it also writes the shipped program and a package.
+const STEP: &str = r#"#!/bin/sh
+step=${0##*/}
+[ "$step" != make ] || step=$1
+printf '%s ' "$step" >>../steps
+[ "$step" != image ] || { echo $$ >../shipped && touch dist/package; }
+[ "$step" != "${EDITING:-}" ] || touch edited
+[ "$step" != "${FAILING:-}" ]
+"#;
+
+const UNTIL_ROBUSTNESS: &str = "buckets run fuzz image release.sh suites robustness ";
+
+/// A git checkout in which all programs that the script calls are mocks.
+struct Checkout(Folder);
+
+impl Checkout {
+    /// Returns a checkout whose release has failed in the step `robustness`.
+    fn after_failure() -> Self {
+        let checkout = Self(Folder::new());
+        for mock in ["bin/make", "bin/helm", ".ci/run", "tests/release.sh", "tests/arm64.sh"] {
+            let path = checkout.0.path("checkout").join(mock);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(&path, STEP).unwrap();
+            fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
+        }
+        run(&mut checkout.shell("echo /dist >.gitignore && git init && git add ."));
+        checkout.commit();
+        assert_eq!(checkout.release("FAILING=robustness"), Err(UNTIL_ROBUSTNESS.into()));
+        checkout
+    }
+
+    fn shell(&self, line: &str) -> Command {
+        let mut command = Command::new("sh");
+        command.args(["-c", line]).current_dir(self.0.path("checkout"));
+        for name in ["MAKEFLAGS", "TESTS", "SUITES", "HELM", "SEED", "RUNS"] {
+            command.env_remove(name);
+        }
+        command.env("GIT_CONFIG_GLOBAL", "/dev/null").env("SOURCE", env!("CARGO_MANIFEST_DIR"));
+        command
+    }
+
+    fn commit(&self) {
+        run(&mut self.shell("git -c user.name=kat -c user.email= commit --allow-empty -m next"));
+    }
+
+    /// Runs the script with these variables, and returns the steps that it has run.
+    fn release(&self, variables: &str) -> Result<String, String> {
+        let script = r#"sh "$SOURCE/scripts/release.sh" target peers ../shipped"#;
+        let line = format!(": >../steps && PATH=bin:$PATH {variables} {script}");
+        let has_passed = self.shell(&line).status().unwrap().success();
+        assert_eq!(self.0.path("checkout/dist/SHA256SUMS").exists(), has_passed);
+        let steps = fs::read_to_string(self.0.path("steps")).unwrap();
+        if has_passed { Ok(steps) } else { Err(steps) }
+    }
+}
+
+#[test]
+fn a_release_resumes_at_the_step_that_failed() {
+    let checkout = Checkout::after_failure();
+    let rest = "kubernetes helm dist arm64.sh helm ";
+    assert_eq!(checkout.release(""), Ok(format!("buckets release.sh robustness {rest}")));
+    assert_eq!(checkout.release(""), Ok(format!("{UNTIL_ROBUSTNESS}{rest}")), "a new release");
+}
+
+#[test]
+fn another_commit_or_argument_repeats_all_steps() {
+    let checkout = Checkout::after_failure();
+    checkout.commit();
+    for variables in ["FAILING=robustness", "FAILING=robustness MAKEFLAGS='-- PGO=0'"] {
+        assert_eq!(checkout.release(variables), Err(UNTIL_ROBUSTNESS.into()), "{variables}");
+    }
+}
+
+#[test]
+fn a_replaced_program_is_packed_and_tested_again() {
+    let checkout = Checkout::after_failure();
+    fs::write(checkout.0.path("shipped"), "another build").unwrap();
+    let steps = "buckets image release.sh suites robustness ";
+    assert_eq!(checkout.release("FAILING=robustness"), Err(steps.into()));
+}
+
+#[test]
+fn a_step_does_not_count_if_the_checkout_changed_while_it_ran() {
+    let checkout = Checkout::after_failure();
+    let steps = "buckets release.sh robustness ";
+    assert_eq!(checkout.release("EDITING=robustness"), Err(steps.into()));
+    fs::remove_file(checkout.0.path("checkout/edited")).unwrap();
+    assert_eq!(checkout.release("FAILING=robustness"), Err(steps.into()));
+}
+
+#[test]
+fn a_selection_of_tests_is_refused() {
+    assert_eq!(Checkout::after_failure().release("HELM=scale"), Err(String::new()));
+}
