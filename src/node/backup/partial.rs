@@ -67,7 +67,7 @@ impl PartialFile {
             }
             thread::sleep(FILE_NAME_RETRY_DELAY);
         }
-        Err(io::ErrorKind::AlreadyExists.into())
+        Err(Errno::EXIST.into())
     }
 
     /// Returns the open file.
@@ -128,7 +128,7 @@ fn rename_no_replace(from: &Path, to: &Path) -> io::Result<()> {
     ) {
         // Some file systems cannot check and rename atomically.
         Err(why) if is_unsupported(why) => match to.try_exists()? {
-            true => Err(io::ErrorKind::AlreadyExists.into()),
+            true => Err(Errno::EXIST.into()),
             false => pinned::rename(from, to),
         },
         renamed => Ok(renamed?),

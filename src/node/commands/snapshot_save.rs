@@ -13,6 +13,7 @@ use std::time::Duration;
 use axum::body::Body;
 use futures::StreamExt as _;
 use http::Method;
+use rustix::io::Errno;
 
 use crate::admin::{AdminClient, RemoteCluster};
 use crate::backup::check::{HashPolicy, check_snapshot_file};
@@ -119,7 +120,7 @@ async fn save_from_origin(
     };
     let (partial, backup) = match (&named, origin) {
         (Some(path), _) if path.exists() => {
-            return Err(cannot_write(path, &io::ErrorKind::AlreadyExists.into()).into());
+            return Err(cannot_write(path, &Errno::EXIST.into()).into());
         }
         (Some(path), _) => {
             let part = with_suffix(path, ".part");

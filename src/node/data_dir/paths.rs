@@ -185,7 +185,8 @@ fn create_dir_error(path: &Path, why: &io::Error) -> Failure {
         return disk("create", path, why).into();
     }
     let what = format!("cannot create the directory {}", path.display());
-    let fix = "create it for this user, or give another path";
+    let fix =
+        "create it for this user, or give another path; STATE_DIRECTORY moves the default paths";
     InvalidConfig::from(Problem::new(ProblemKind::PATH, what, fix).because(why.to_string())).into()
 }
 

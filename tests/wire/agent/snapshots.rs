@@ -247,6 +247,7 @@ fn a_store_is_saved_and_restored() {
     assert!(status(&file)["revision"].as_i64().unwrap() >= revision);
     let (exit, text) = host.refused(&["snapshot", "save", name]);
     assert!(exit == 8 && text.contains("home.db"), "an existing file stays: {text}");
+    assert!(text.contains("File exists"), "{text}");
     check_pipes(&host, &file);
 
     let restore = ["snapshot", "restore", name, "--confirm", "home"];

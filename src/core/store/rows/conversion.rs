@@ -75,7 +75,7 @@ impl Reader {
         engine.write(batch);
         shared.is_converted.store(next == CONVERSION_DONE_MARKER, Ordering::Relaxed);
         if next == CONVERSION_DONE_MARKER {
-            tracing::info!(event = "store_converted", "all large values are in storage format 4");
+            tracing::info!(event = "store_converted", "no large values are left to convert");
         } else if from.is_empty() {
             tracing::info!(event = "store_converting", "converting large values in the background");
         }
