@@ -7,7 +7,7 @@
 # or an interruption skips those steps, if the commit, the compiler and make's arguments are the same.
 set -eu
 target=$1 peers=$2 shipped=$3 passed=dist/.passed
-if env | grep -E '^(TESTS|SUITES|HELM|SEED|RUNS)=.' >&2; then
+if env | grep -E '^(TESTS|SUITES|HELM|SEED|RUNS|FUZZ_SECONDS|FUZZ_TARGETS)=.' >&2; then
 	echo 'error: a release runs all tests, and the variable above selects some' >&2
 	exit 1
 fi
@@ -17,6 +17,13 @@ inputs() {
 }
 inputs=$(inputs)
 grep -qsxF "$inputs" $passed || { rm -rf dist && mkdir dist && echo "$inputs" >$passed; }
+
+check_inputs() {
+	[ "$(inputs)" = "$inputs" ] || {
+		echo 'error: the checkout or the compiler has changed during the release' >&2
+		exit 1
+	}
+}
 
 # record COMMAND...: prints the line of a step, with the checksum of the program that it is about.
 program=/dev/null
@@ -29,10 +36,7 @@ once() {
 		return
 	fi
 	"$@"
-	[ "$(inputs)" = "$inputs" ] || {
-		echo 'error: the checkout or the compiler has changed during the release' >&2
-		exit 1
-	}
+	check_inputs
 	record "$@" >>$passed
 }
 
@@ -51,6 +55,7 @@ bash tests/arm64.sh dist "$shipped" "$peers"
 PATH=$target/helm/bin:$PATH helm package deploy/helm/kat --destination dist
 
 # SHA256SUMS comes last, and shows that all steps have passed.
+check_inputs
 rm $passed
 cd dist
 sha256sum -- * >SHA256SUMS

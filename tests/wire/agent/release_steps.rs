@@ -20,6 +20,10 @@ printf '%s ' "$step" >>../steps
 
 const UNTIL_ROBUSTNESS: &str = "buckets run fuzz image release.sh suites robustness ";
 
+/// The variables that select a part of the tests.
+const SELECTORS: [&str; 7] =
+    ["TESTS", "SUITES", "HELM", "SEED", "RUNS", "FUZZ_SECONDS", "FUZZ_TARGETS"];
+
 /// A git checkout in which all programs that the script calls are mocks.
 struct Checkout(Folder);
 
@@ -42,7 +46,7 @@ impl Checkout {
     fn shell(&self, line: &str) -> Command {
         let mut command = Command::new("sh");
         command.args(["-c", line]).current_dir(self.0.path("checkout"));
-        for name in ["MAKEFLAGS", "TESTS", "SUITES", "HELM", "SEED", "RUNS"] {
+        for name in SELECTORS.into_iter().chain(["MAKEFLAGS"]) {
             command.env_remove(name);
         }
         command.env("GIT_CONFIG_GLOBAL", "/dev/null").env("SOURCE", env!("CARGO_MANIFEST_DIR"));
@@ -99,6 +103,15 @@ fn a_step_does_not_count_if_the_checkout_changed_while_it_ran() {
 }
 
 #[test]
+fn a_release_fails_if_the_checkout_changed_during_the_last_build() {
+    let steps = "buckets release.sh robustness kubernetes helm dist arm64.sh helm ";
+    assert_eq!(Checkout::after_failure().release("EDITING=dist"), Err(steps.into()));
+}
+
+#[test]
 fn a_selection_of_tests_is_refused() {
-    assert_eq!(Checkout::after_failure().release("HELM=scale"), Err(String::new()));
+    let checkout = Checkout::after_failure();
+    for name in SELECTORS {
+        assert_eq!(checkout.release(&format!("{name}=1")), Err(String::new()), "{name}");
+    }
 }
