@@ -197,7 +197,9 @@ fn directories_are_private_to_their_owner() {
     assert_eq!(mode(&paths.pki_dir), 0o700);
     assert_eq!(mode(paths.socket.parent().unwrap()) & 0o700, 0o700);
     let broken = Paths { data_dir: machine.path("file/x"), ..paths.clone() };
-    assert_eq!(broken.create().unwrap_err().exit(), 4);
+    let failure = broken.create().unwrap_err();
+    assert_eq!(failure.exit(), 4);
+    assert!(failure.to_string().contains("STATE_DIRECTORY moves the default paths"), "{failure}");
     let full = create_dir_error(&paths.data_dir, &io::ErrorKind::StorageFull.into());
     assert_eq!(full.exit(), 14, "systemd starts the node again");
 }
