@@ -24,10 +24,10 @@ stop() {
 	rm $pid
 }
 
-# The image decides which program `etcd` is.
+# The image decides which program `etcd` is. kat's image must name a version, because `latest` moves.
 start_pod() {
 	local program=/usr/bin/etcd
-	! grep -q 'image: localhost/kat-etcd$' "$1" || program=/usr/lib/kat-agent/etcd
+	! grep -q 'image: localhost/kat-etcd:[0-9][0-9.]*$' "$1" || program=/usr/lib/kat-agent/etcd
 	mapfile -t flags < <(sed -n 's/^ *- --/--/p' "$1")
 	$program "${flags[@]}" </dev/null >>$log 2>&1 &
 	echo $! >$pid
