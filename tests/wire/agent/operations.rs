@@ -72,9 +72,9 @@ pub(super) fn make_packages(folder: &Folder) -> [PathBuf; 2] {
     let text = fs::read_to_string(&control).unwrap();
     fs::write(&control, text.replace("\nVersion: ", "\nVersion: 1000.")).unwrap();
     fs::create_dir(&second).unwrap();
-    let second = second.join("kat-agent_0.6.0_amd64.deb");
+    let second = second.join("kat-agent_0.7.0_amd64.deb");
     run(Command::new("dpkg-deb").args(["-Znone", "--build"]).args([&contents, &second]));
-    let renamed = folder.path("kat-agent_0.5.0_amd64.deb");
+    let renamed = folder.path("kat-agent_0.6.0_amd64.deb");
     fs::rename(first, &renamed).unwrap();
     [renamed, second]
 }
