@@ -6,12 +6,13 @@
 use std::io::{IsTerminal as _, Write as _, stderr};
 use std::time::{Duration, Instant};
 
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use signal_hook::consts::SIGINT;
+use tokio::signal::unix::{SignalKind, signal};
 
 use kat_node::Progress;
 use kat_proto::units::size;
 use kat_server::errors::{Failure, Report};
-use kat_server::process::take_over_signals;
+use kat_server::process::StopSignalReceiver;
 
 /// How often the progress line is redrawn on a terminal.
 const TERMINAL_REDRAW_EVERY: Duration = Duration::from_millis(100);
@@ -29,19 +30,16 @@ pub(crate) async fn run_with_progress<T: Send + 'static>(
     progress: &Progress,
     work: impl Future<Output = Result<T, Failure>> + Send + 'static,
 ) -> Result<T, Failure> {
-    let catch = |kind| {
-        signal(kind).map_err(|why| Report::system(format!("no signals: {why}"), "try again"))
-    };
-    let (mut interrupt, mut terminate) =
-        (catch(SignalKind::interrupt())?, catch(SignalKind::terminate())?);
-    take_over_signals();
+    let mut signals = StopSignalReceiver::install()
+        .map_err(|why| Report::system(format!("no signals: {why}"), "try again"))?;
     let mut work = tokio::spawn(work);
     let mut line = ProgressLine::new();
     let mut ended_by = None;
     let outcome = loop {
         tokio::select! {
             outcome = &mut work => break outcome,
-            exit = wait_for_stop_signal(&mut interrupt, &mut terminate) => {
+            number = signals.recv() => {
+                let exit = if number == SIGINT { EXIT_SIGINT } else { EXIT_SIGTERM };
                 if ended_by.replace(exit).is_some() {
                     line.clear();
                     signal_hook::low_level::exit(exit.into());
@@ -68,14 +66,6 @@ pub(crate) async fn run_blocking_with_progress<T: Send + 'static>(
 ) -> Result<T, Failure> {
     let shared = progress.clone();
     run_with_progress(progress, async move { tokio::task::block_in_place(|| work(&shared)) }).await
-}
-
-/// Waits for SIGINT or SIGTERM, and returns the exit code for that signal.
-async fn wait_for_stop_signal(interrupt: &mut Signal, terminate: &mut Signal) -> u8 {
-    tokio::select! {
-        _ = interrupt.recv() => EXIT_SIGINT,
-        _ = terminate.recv() => EXIT_SIGTERM,
-    }
 }
 
 /// Reads one line from standard input, and exits the process at SIGINT or SIGTERM. At the end of

@@ -136,6 +136,13 @@ impl Process {
         }
     }
 
+    /// Delivers SIGTERM and SIGINT at the same moment. The kernel could merge two of one kind.
+    pub(crate) fn signal_twice(&self) {
+        for signal in [Signal::STOP, Signal::TERM, Signal::INT, Signal::CONT] {
+            self.signal(signal);
+        }
+    }
+
     pub(crate) fn has_ended(&mut self) -> bool {
         self.child.try_wait().unwrap().is_some()
     }

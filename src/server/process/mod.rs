@@ -38,7 +38,7 @@ pub use priority::yield_to_others;
 pub(crate) use restart::can_restart;
 pub use restart::{allow_restart, restart};
 pub use service::{START, is_of_service, start_command};
-pub use signals::{SecondSignal, StopDelayGuard, StopSignal};
+pub use signals::{SecondSignal, StopDelayGuard, StopSignal, StopSignalReceiver};
 
 // The names that release 0.5.0 has for these types.
 #[doc(hidden)]

@@ -29,6 +29,8 @@ const GRACEFUL_STOP_TIMEOUT: Duration = Duration::from_secs(9);
 /// for other nodes.
 const DELAYED_STOP_TIMEOUT: Duration = Duration::from_secs(120);
 const STOP_WATCHDOG_INTERVAL: Duration = Duration::from_millis(100);
+/// The time after a stop signal in which further ones are taken for copies of it.
+const DUPLICATE_SIGNAL_WINDOW: Duration = Duration::from_millis(300);
 
 static STOP_DELAY_GUARD_COUNT: AtomicUsize = AtomicUsize::new(0);
 
@@ -77,9 +79,7 @@ impl StopSignal {
             Kind::IO.report("cannot install signal handlers", "start again").because(why)
         };
         let catch = |kind| signal(kind).map_err(failed);
-        let mut terminate = catch(SignalKind::terminate())?;
-        let mut interrupt = catch(SignalKind::interrupt())?;
-        super::take_over_signals();
+        let mut signals = StopSignalReceiver::install().map_err(failed)?;
         let hangup = Some(SignalKind::hangup()).filter(|_| second == SecondSignal::Exits);
         // After a handler is installed, the default action stays off even if the handler is
         // dropped.
@@ -96,14 +96,14 @@ impl StopSignal {
         let stop = StopSignal { token: CancellationToken::new(), signal: Arc::default() };
         let shared = stop.clone();
         tokio::spawn(boxed(async move {
-            let first = next_stop_signal(&mut terminate, &mut interrupt).await;
+            let first = signals.recv().await;
             let signal = if first == SIGTERM { "terminated" } else { "interrupt" };
             tracing::info!(signal, "received signal; shutting down");
             shared.signal.store(first, Ordering::SeqCst);
             forbid_restart();
             shared.token.cancel();
             loop {
-                let again = next_stop_signal(&mut terminate, &mut interrupt).await;
+                let again = signals.recv().await;
                 if second == SecondSignal::Exits {
                     tracing::warn!(event = "shutdown", "second signal: skipping graceful shutdown");
                     log::flush();
@@ -117,6 +117,41 @@ impl StopSignal {
     /// Returns the first signal, if one was received.
     pub fn signal(&self) -> Option<i32> {
         Some(self.signal.load(Ordering::SeqCst)).filter(|signal| *signal != 0)
+    }
+}
+
+/// A receiver of SIGTERM and SIGINT, for which signals that arrive together count once.
+///
+/// A signal to a process group arrives twice if a parent in that group, such as `make` or
+/// `timeout`, also forwards it. The copy must not pass for an operator's demand to exit at once.
+#[doc(hidden)]
+pub struct StopSignalReceiver {
+    terminate: Signal,
+    interrupt: Signal,
+    last_counted_at: Option<Instant>,
+}
+
+impl StopSignalReceiver {
+    /// Installs the handlers of both signals, which then no longer end the process.
+    pub fn install() -> io::Result<StopSignalReceiver> {
+        let terminate = signal(SignalKind::terminate())?;
+        let interrupt = signal(SignalKind::interrupt())?;
+        super::take_over_signals();
+        Ok(StopSignalReceiver { terminate, interrupt, last_counted_at: None })
+    }
+
+    /// Waits for the next signal, and returns its number. A cancelled call loses no signal.
+    pub async fn recv(&mut self) -> i32 {
+        loop {
+            let number = tokio::select! {
+                _ = self.terminate.recv() => SIGTERM,
+                _ = self.interrupt.recv() => SIGINT,
+            };
+            if self.last_counted_at.is_none_or(|at| DUPLICATE_SIGNAL_WINDOW <= at.elapsed()) {
+                self.last_counted_at = Some(Instant::now());
+                return number;
+            }
+        }
     }
 }
 
@@ -148,11 +183,4 @@ fn start_stop_watchdog(second: SecondSignal) -> io::Result<()> {
         exit(1);
     };
     thread::Builder::new().name("kat-signals".to_owned()).spawn(limit).map(drop)
-}
-
-async fn next_stop_signal(terminate: &mut Signal, interrupt: &mut Signal) -> i32 {
-    tokio::select! {
-        _ = terminate.recv() => SIGTERM,
-        _ = interrupt.recv() => SIGINT,
-    }
 }

@@ -34,6 +34,32 @@ fn a_closed_terminal_does_not_end_an_agent() {
 }
 
 #[test]
+fn signals_that_arrive_together_count_once() {
+    let host = Host::new("home");
+    let mut agent = host.init();
+    agent.signal_twice();
+    assert_eq!(agent.end().code(), Some(0));
+    assert!(agent.log().contains("4/4"));
+}
+
+#[test]
+fn a_later_signal_skips_a_graceful_shutdown_that_hangs() {
+    let disk = SlowDisk::new();
+    let host = Host::new("home");
+    let mut init = host.command(&["init", "--node-name", "node-a"]);
+    let mut agent = host.start_command("init.log", init.envs(disk.variables("hangs")));
+    agent.wait_for("Became leader: node-a");
+    fs::write(host.path("hangs"), "yes").unwrap();
+
+    until("the node exits", || {
+        agent.signal(Signal::INT);
+        agent.has_ended().then_some(())
+    });
+    assert_eq!(agent.end().code(), Some(130));
+    assert!(agent.log().contains("skipping graceful shutdown"));
+}
+
+#[test]
 fn a_node_whose_disk_hangs_ends_on_sigterm() {
     let disk = SlowDisk::new();
     // An idle node learns of the hang only when it writes its state file, during the stop.

@@ -411,6 +411,12 @@ fn an_interrupted_command_leaves_nothing_behind() {
     assert_eq!(command.end().code(), Some(130), "{}", command.log());
     assert!(!part.exists() && !Path::new(&file).exists());
 
+    let mut command = host.start("save.log", &["snapshot", "save", &file]);
+    until("the file is begun", || part.exists().then_some(()));
+    command.signal_twice();
+    assert!(matches!(command.end().code(), Some(130 | 143)), "{}", command.log());
+    assert!(!part.exists() && !Path::new(&file).exists());
+
     said(&host, &["snapshot", "save", &file]);
     agent.stop();
     let before = content(&host.data_dir());
