@@ -215,3 +215,13 @@ pub(crate) fn compile(source: &str) -> Folder {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     folder
 }
+
+/// Waits until the raft log of a member has moved from RocksDB to segment files.
+pub(crate) fn await_segments(data_dir: &Path) {
+    let log = data_dir.join("member/log");
+    until("the log is in segments", || {
+        let mut files = fs::read_dir(&log).ok()?.flatten();
+        let has_segment = files.any(|it| it.file_name().to_string_lossy().starts_with("segment-"));
+        (has_segment && !log.join("segment.copying").exists()).then_some(())
+    });
+}

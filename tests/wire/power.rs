@@ -103,9 +103,10 @@ async fn write(endpoint: &str, prefix: String, count: &AtomicUsize) -> Vec<Strin
     }
 }
 
+/// Starts a new member, and waits for the last sync of its log's move to segments.
 fn start_with_segments(builder: &Builder) -> Server {
-    let server = builder.start();
-    until("the log is in segments", || server.whole_log().contains("log_upgraded").then_some(()));
+    let mut server = builder.clone().flags(&["--log-level=debug"]).start();
+    server.wait_for("the raft log is kept in segment files");
     server
 }
 

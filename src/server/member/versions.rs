@@ -80,7 +80,8 @@ pub(crate) async fn update_cluster_version(
         return Ok(());
     };
     let (version, format) = (version.to_string(), format.unwrap_or_default());
-    tracing::info!(version, format, "updating cluster version");
+    let action = if now.is_none() { "setting up initial" } else { "updating" };
+    tracing::info!(version, format, "{action} cluster version");
     let writer = env!("CARGO_PKG_VERSION").to_owned();
     let request = Request::ClusterVersion(ClusterVersion { version, format, writer });
     replica.propose(&Caller::default(), request).await.map(|_| ())

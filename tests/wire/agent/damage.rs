@@ -13,7 +13,7 @@ use proptest::test_runner::{RngAlgorithm, TestRng, TestRunner};
 use serde_json::Value;
 
 use super::Host;
-use crate::disk::noise;
+use crate::disk::{await_segments, noise};
 use crate::server::{Builder, Program, Server, connect};
 use crate::wait::{block_on, until};
 
@@ -70,7 +70,7 @@ fn count(server: &Server) -> usize {
 fn member(upgrades: bool) -> Server {
     let mut server = if upgrades { kat().start() } else { on_rocksdb() };
     if upgrades {
-        server.wait_for("log_upgraded");
+        await_segments(&server.path("data"));
     }
     put(&server, 0..40);
     stop(&mut server);

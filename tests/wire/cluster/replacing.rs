@@ -11,7 +11,7 @@ use etcd_client::{Client, ConnectOptions, GetOptions, Member};
 use rustix::process::Signal;
 
 use super::{Cluster, READY, found_on, refusal};
-use crate::disk::noise;
+use crate::disk::{await_segments, noise};
 use crate::harm::{Harm, MARK, flip_marked};
 use crate::process::Folder;
 use crate::server::{Builder, PEER, Program, Server, connect, value};
@@ -252,7 +252,7 @@ fn a_member_that_loses_its_log_in_any_way_is_replaced_under_writes() {
 fn damage_to_the_other_files_of_the_log_needs_no_replacement() {
     let mut cluster = start(3);
     let (all, ids) = (endpoints(&cluster), cluster.ids());
-    cluster[0].wait_for("log_upgraded");
+    await_segments(&data(&cluster[0]));
     let kinds = ["durable", "CURRENT", "MANIFEST", ".sst", ".sealed"];
     for (kind, harm, leads) in (0..kinds.len() * 8).map(|at| (at / 8, at / 2 % 4, at % 2)) {
         if !is_slow() && (kind % 4, kind % 2) != (harm, leads) {
@@ -287,7 +287,7 @@ fn a_loss_that_looks_like_a_torn_write_is_replaced_and_an_old_copy_is_refused() 
     let mut cluster = start(3);
     let (all, former) = (endpoints(&cluster), cluster.ids()[2]);
     set_role(&all, 0, true);
-    cluster[2].wait_for("log_upgraded");
+    await_segments(&data(&cluster[2]));
     cluster[2].terminate();
     let (volume, old) = (data(&cluster[2]), cluster[2].path("old"));
     copy(&volume, &old);

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::rebuilding::stop;
 use super::{Cluster, founders};
-use crate::disk::noise;
+use crate::disk::{await_segments, noise};
 use crate::harm::{MARK, flip_marked, kept};
 use crate::process::{Folder, free_ports};
 use crate::server::{PEER, Program, Server, connect, value};
@@ -347,9 +347,7 @@ fn other_leases_and_users_are_found_and_not_forgotten_by_a_restart() {
 #[test]
 fn damaged_segments_that_the_store_covers_are_dropped() {
     let mut cluster = start("off");
-    until("the log is in segments", || {
-        cluster.iter().all(|it| it.whole_log().contains("log_upgraded")).then_some(())
-    });
+    cluster.iter().for_each(|member| await_segments(&member.path("data")));
     put_value(&cluster[0], 10, &noise(0, 1_000_000));
     let leader = cluster.leader();
     let follower = (leader + 1) % 3;

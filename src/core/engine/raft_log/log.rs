@@ -48,6 +48,8 @@ pub struct RaftLog {
     pub(super) stub: Mutex<()>,
     /// False while the log is open read-only for the checks at startup, and so accepts no write.
     pub(super) is_resumed: AtomicBool,
+    /// Whether this process has created the log. Its move to segments is then no upgrade to report.
+    pub(super) is_new: bool,
     pub(super) failure: FirstFailure,
     /// The log's directory, which is locked for as long as the log is open.
     pub(super) lock: File,
@@ -339,7 +341,12 @@ impl Engine for RaftLog {
         match self.switch_to_segments(copy) {
             Ok(replaced) => {
                 self.clear_old_backend(&replaced);
-                tracing::info!(event = "log_upgraded", "the raft log is kept in segment files");
+                let text = "the raft log is kept in segment files";
+                if self.is_new {
+                    tracing::debug!("{text}");
+                } else {
+                    tracing::info!(event = "log_upgraded", "{text}");
+                }
             }
             Err(error) => {
                 remove_unfinished_segments(&self.path).ok();

@@ -37,8 +37,9 @@ impl RaftLog {
         if !RaftLog::exists(path) {
             let lock = rocks_files::lock_directory(path)?;
             let rocks = Rocks::open_locked(path, options, None)?;
-            let log =
+            let mut log =
                 RaftLog::new((path, lock), options, store_row, LogBackend::Rocks(rocks.into()));
+            log.is_new = true;
             log.is_resumed.store(true, Ordering::Relaxed);
             return Ok(log);
         }
@@ -120,6 +121,7 @@ impl RaftLog {
             stub: Mutex::default(),
             backend: RwLock::new(backend),
             is_resumed: AtomicBool::new(false),
+            is_new: false,
             failure: FirstFailure::default(),
             lock,
         }

@@ -73,13 +73,19 @@ impl Reader {
         let mut batch = Batch::default();
         batch.put(META_FAMILY, meta::CONVERSION_PROGRESS, &next);
         engine.write(batch);
-        shared.is_converted.store(next == CONVERSION_DONE_MARKER, Ordering::Relaxed);
-        if next == CONVERSION_DONE_MARKER {
-            tracing::info!(event = "store_converted", "no large values are left to convert");
-        } else if from.is_empty() {
-            tracing::info!(event = "store_converting", "converting large values in the background");
+        let is_done = next == CONVERSION_DONE_MARKER;
+        shared.is_converted.store(is_done, Ordering::Relaxed);
+
+        // A new store takes these steps too, because its cluster begins with the oldest format.
+        if !shared.is_new {
+            if is_done {
+                tracing::info!(event = "store_converted", "no large values are left to convert");
+            } else if from.is_empty() {
+                let text = "converting large values in the background";
+                tracing::info!(event = "store_converting", "{text}");
+            }
         }
-        next != CONVERSION_DONE_MARKER
+        !is_done
     }
 
     /// Returns whether the conversion of large rows skipped its last step for lack of disk space.
