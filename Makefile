@@ -249,7 +249,7 @@ fuzz: libraries
 		echo "==> fuzzing $$target for $(FUZZ_SECONDS) seconds"; \
 		mkdir -p '$(FUZZ)'/$$target; \
 		dictionary=; [ $$target != json ] || dictionary='-dict=$(FUZZ)/json.dict'; \
-		KAT_FUZZ=$$target KAT_SEEDS='$(FUZZ)'/$$target '$(FUZZER)' $$dictionary -max_len=4096 \
+		KAT_FUZZ=$$target KAT_CORPUS='$(FUZZ)'/$$target '$(FUZZER)' $$dictionary -max_len=4096 \
 			-timeout=10 -rss_limit_mb=2048 -max_total_time=$(FUZZ_SECONDS) \
 			-print_final_stats=1 -print_funcs=0 -verbosity=0 -artifact_prefix='$(FUZZ)/found-'$$target- \
 			'$(FUZZ)'/$$target || { \

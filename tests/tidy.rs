@@ -25,7 +25,7 @@ use scanner::{File, Finding, read_house, words};
 use wrappers::{WRAPPERS, doors};
 
 /// Which layers of `core` and `wire` a layer may import besides itself, from the top down. The
-/// compiler keeps the order of the crates. Every layer may import `budget`.
+/// compiler keeps the order of the crates.
 const LAYERS: &[(&str, &[&str])] = &[
     ("cli", &["api", "transport", "net", "refusals", "store"]),
     ("node", &["api", "transport", "net", "refusals", "replica", "store", "engine"]),
@@ -46,6 +46,9 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("tasks", &[]),
     ("proto", &[]),
 ];
+
+/// The modules that every layer may import. The last two exist only in tests.
+const OPEN_TO_ALL: [&str; 4] = ["budget", "tasks", "properties", "seed"];
 
 /// The facade, the roots of two crates, and a test that serves the transport on listeners of the
 /// API.
@@ -278,7 +281,8 @@ fn floors(files: &[File]) -> Vec<Finding> {
         let roots = own.into_iter().chain(["kat_core", "kat_wire"]);
         for (at, path) in roots.flat_map(|root| file.imports(root)) {
             let covers = |open: &str| path == open || path.starts_with(&format!("{open}::"));
-            if ![floor, "budget", "tasks"].into_iter().any(covers)
+            if !covers(floor)
+                && !OPEN_TO_ALL.into_iter().any(covers)
                 && !open.iter().any(|open| covers(open))
             {
                 let open = if open.is_empty() { "nothing".into() } else { open.join(", ") };

@@ -71,6 +71,10 @@ pub mod undo;
 pub mod verify;
 mod writer;
 
+#[cfg(test)]
+#[path = "../../tests/seed.rs"]
+mod seed;
+
 pub use choice::{RestorePoint, RestoreTarget};
 pub use codec::new_key;
 pub use error::{Error, Fault};

@@ -19,3 +19,11 @@ pub mod refusals;
 pub mod replica;
 pub mod store;
 pub mod tasks;
+
+#[cfg(test)]
+#[path = "../../tests/properties.rs"]
+mod properties;
+
+#[cfg(test)]
+#[path = "../../tests/seed.rs"]
+mod seed;

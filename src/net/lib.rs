@@ -19,3 +19,11 @@ pub mod http2;
 pub mod io;
 pub mod resolver;
 pub mod tls;
+
+#[cfg(test)]
+#[path = "../../tests/properties.rs"]
+mod properties;
+
+#[cfg(test)]
+#[path = "../../tests/seed.rs"]
+mod seed;

@@ -45,6 +45,10 @@ mod space;
 mod status;
 mod survivors;
 
+#[cfg(test)]
+#[path = "../../tests/seed.rs"]
+mod seed;
+
 pub use access::wire::{LagCause, LaggingMember, RevocationResult, RotationGoal, RotationState};
 pub use apply::apply_config;
 pub use backup::Progress;

@@ -29,3 +29,11 @@ pub mod member;
 pub mod migration;
 #[allow(missing_docs, reason = "no user reads it; fields and getters explain themselves")]
 pub mod process;
+
+#[cfg(test)]
+#[path = "../../tests/properties.rs"]
+mod properties;
+
+#[cfg(test)]
+#[path = "../../tests/seed.rs"]
+mod seed;

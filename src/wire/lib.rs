@@ -14,3 +14,7 @@ pub mod api;
 pub mod fuzz;
 pub mod net;
 pub mod transport;
+
+#[cfg(test)]
+#[path = "../../tests/seed.rs"]
+mod seed;

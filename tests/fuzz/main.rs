@@ -1,6 +1,6 @@
 //! The fuzzer: runs a target of `src/wire/fuzz/` or `src/archive/fuzz.rs` with libFuzzer.
 //!
-//! `KAT_FUZZ` names the target, `KAT_SEEDS` a folder with the first inputs; the arguments
+//! `KAT_FUZZ` names the target, `KAT_CORPUS` a folder with the first inputs; the arguments
 //! are libFuzzer's. Only kat is instrumented (`rustc.sh`); its dependencies, such as RocksDB,
 //! are those of every build.
 
@@ -31,7 +31,7 @@ static TARGET: LazyLock<Target> = LazyLock::new(|| {
 
 /// Before the fuzzer looks into the folder.
 fn sow() {
-    let Some(folder) = std::env::var_os("KAT_SEEDS").map(PathBuf::from) else { return };
+    let Some(folder) = std::env::var_os("KAT_CORPUS").map(PathBuf::from) else { return };
     for (at, seed) in TARGET.1.iter().enumerate() {
         fs::write(folder.join(format!("seed-{at}")), seed).expect("the folder takes seeds");
     }

@@ -29,7 +29,7 @@
 //! etcd's entries until it finishes its migration, and members go back to etcd's files and return.
 //!
 //! `SEED=7 make test TESTS=sim::no_seed` runs one seed and, if it fails, prints what happened
-//! before. `KAT_SEEDS=5000..9000` runs those seeds.
+//! before. `SEED=5000..9000` runs those seeds.
 
 #![expect(unreachable_pub, reason = "a test binary exports nothing")]
 
@@ -47,6 +47,8 @@ mod plan;
 mod record;
 mod requests;
 mod rng;
+#[path = "../seed.rs"]
+mod seed;
 mod sum;
 mod trace;
 mod upkeep;
@@ -163,16 +165,13 @@ fn on_all_cores(seeds: Range<u64>, run: impl Fn(u64) -> Result<Sum, String> + Sy
 
 /// The seeds of this run.
 fn chosen_seeds() -> Range<u64> {
-    if let Ok(text) = std::env::var("KAT_SEEDS") {
-        let (first, end) = text.split_once("..").expect("KAT_SEEDS is like 1000..2000");
-        let number = |text: &str| text.parse().expect("KAT_SEEDS has two numbers");
-        return number(first)..number(end);
-    }
-    if std::env::var("KAT_TIER").as_deref() != Ok("test-more") {
-        return 1..1 + SEEDS;
-    }
-    let is_slow = std::env::var_os("KAT_SLOW").is_some();
-    1 + SEEDS..1 + SEEDS + if is_slow { SEEDS_SLOW } else { SEEDS_MORE }
+    let count = if std::env::var_os("KAT_SLOW").is_some() { SEEDS_SLOW } else { SEEDS };
+    seed::seeds(1..1 + count)
+}
+
+/// Returns the seed if `SEED` names only one. A test then explains that run, and counts no events.
+fn only_seed() -> Option<u64> {
+    std::env::var("SEED").ok()?.parse().ok()
 }
 
 /// Runs a seed again, to see how it came about.
@@ -190,8 +189,8 @@ fn explain(seed: u64, scenario: Scenario) {
 
 #[test]
 fn no_seed_violates_a_property() {
-    if let Ok(seed) = std::env::var("SEED") {
-        return explain(seed.parse().expect("SEED is a number"), Scenario::Faults);
+    if let Some(seed) = only_seed() {
+        return explain(seed, Scenario::Faults);
     }
     let seeds = chosen_seeds();
     let all = try_seeds(seeds.clone(), Scenario::Faults);
@@ -207,8 +206,8 @@ fn no_seed_violates_a_property() {
 
 #[test]
 fn a_healthy_majority_serves_whatever_the_others_do() {
-    if let Ok(seed) = std::env::var("SEED") {
-        return explain(seed.parse().expect("SEED is a number"), Scenario::Stalls);
+    if let Some(seed) = only_seed() {
+        return explain(seed, Scenario::Stalls);
     }
     let Range { start, end } = chosen_seeds();
     let seeds = (end - start).div_ceil(STALL_SHARE);
@@ -218,8 +217,8 @@ fn a_healthy_majority_serves_whatever_the_others_do() {
 
 #[test]
 fn damaged_members_repair_themselves_and_lose_nothing() {
-    if let Ok(seed) = std::env::var("SEED") {
-        return explain(seed.parse().expect("SEED is a number"), Scenario::Repairs);
+    if let Some(seed) = only_seed() {
+        return explain(seed, Scenario::Repairs);
     }
     let Range { start, end } = chosen_seeds();
     let seeds = (end - start).div_ceil(REPAIR_SHARE).min(REPAIR_SEEDS_MAX);
@@ -235,8 +234,8 @@ fn damaged_members_repair_themselves_and_lose_nothing() {
 
 #[test]
 fn the_members_follow_the_size_of_their_statefulset_and_lose_nothing() {
-    if let Ok(seed) = std::env::var("SEED") {
-        return explain(seed.parse().expect("SEED is a number"), Scenario::Sizes);
+    if let Some(seed) = only_seed() {
+        return explain(seed, Scenario::Sizes);
     }
     for (seed, what) in SIZE_REGRESSIONS {
         try_seed(*seed, Scenario::Sizes).unwrap_or_else(|why| panic!("{what}: {why}"));
@@ -264,8 +263,8 @@ fn the_members_follow_the_size_of_their_statefulset_and_lose_nothing() {
 
 #[test]
 fn the_archive_restores_all_that_its_status_offers() {
-    if let Ok(seed) = std::env::var("SEED") {
-        let (trace, outcome) = archive::run(seed.parse().expect("SEED is a number"));
+    if let Some(seed) = only_seed() {
+        let (trace, outcome) = archive::run(seed);
         return outcome.map(drop).unwrap_or_else(|why| panic!("{}\n{why}", trace.join("\n")));
     }
     let Range { start, end } = chosen_seeds();
@@ -280,6 +279,9 @@ fn the_archive_restores_all_that_its_status_offers() {
 
 #[test]
 fn an_archive_on_a_small_disk_returns_to_the_present_or_names_its_need() {
+    if let Some(seed) = only_seed() {
+        return archive::run_on_small_disk(seed).map(drop).unwrap();
+    }
     let Range { start, end } = chosen_seeds();
     let seeds = (end - start).div_ceil(2 * ARCHIVE_SHARE).min(ARCHIVE_SEEDS_MAX);
     let all =
@@ -318,8 +320,8 @@ fn no_regression_comes_back() {
 #[test]
 fn a_seed_determines_the_whole_run() {
     let faults = [3, 14, 15].map(|seed| (seed, Scenario::Faults));
-    for (seed, scenario) in faults.into_iter().chain([(1, Scenario::Repairs), (1, Scenario::Sizes)])
-    {
+    let others = [Scenario::Repairs, Scenario::Sizes].map(|scenario| (seed::seed(1), scenario));
+    for (seed, scenario) in faults.into_iter().chain(others) {
         let [first, second] = [(); 2].map(|()| run(seed, scenario, Trace::kept()).0);
         let differ = first.lines().iter().zip(second.lines()).find(|(a, b)| a != b);
         assert_eq!(differ, None, "SEED={seed}");

@@ -3,7 +3,7 @@
 //!
 //! | Variable | Effect |
 //! |---|---|
-//! | `KAT_SEED=7` | draws other requests and faults; the timing of the processes is not seeded |
+//! | `SEED=7` | draws other requests and faults; the timing of the processes is not seeded |
 //! | `KAT_CHECKED=etcd` | checks stock etcd; `previous` checks the release in `KAT_PREVIOUS` |
 //! | `KAT_HOLDS=100000` | sets the number of holds of locks and elections |
 
@@ -21,6 +21,7 @@ mod permissions;
 mod ranges;
 mod reads;
 
+use crate::seed::seed;
 use crate::server::{Program, Server};
 use crate::simulator::Rng;
 
@@ -43,9 +44,7 @@ fn single_member() -> Server {
 
 /// Prints the seed, and returns its generator.
 fn seeded() -> Rng {
-    let seed = number("KAT_SEED").unwrap_or(1);
-    println!("KAT_SEED={seed}");
-    Rng::new(seed)
+    Rng::new(seed(1))
 }
 
 fn number(variable: &str) -> Option<u64> {

@@ -59,6 +59,8 @@ mod reclaiming;
 mod released;
 mod routes;
 mod rows;
+#[path = "../seed.rs"]
+mod seed;
 mod server;
 mod simulator;
 mod skip;

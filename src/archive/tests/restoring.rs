@@ -22,7 +22,8 @@ fn dice(mut seed: u64) -> impl FnMut(u64) -> u64 {
 #[test]
 fn every_revision_and_time_equals_the_model_or_lies_in_a_gap() {
     let (mut restored, mut in_gaps) = (0, 0);
-    for seed in 1..=3 {
+    let first = crate::seed::seed(1);
+    for seed in first..first + 3 {
         let (mut site, mut roll) = (Site::new(), dice(seed * 0x9e37_79b9));
         // Two writers overlap, as two leaders may.
         let mut other: Writer = site.another_writer(false);

@@ -43,7 +43,7 @@ fn change() -> impl Strategy<Value = (u8, u8, u8)> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(24))]
+    #![proptest_config(crate::properties::seeded_cases(24))]
 
     #[test]
     fn the_twins_agree(

@@ -164,7 +164,6 @@ fn contains_subslice(bytes: &[u8], part: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use proptest::test_runner::{Config, RngSeed};
 
     use super::*;
 
@@ -182,9 +181,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(Config {
-            rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Config::default()
-        })]
+        #![proptest_config(crate::properties::seeded_cases(256))]
 
         #[test]
         fn a_block_is_found_among_any_bytes(before: Vec<u8>, after: Vec<u8>, cut in 0..ONE.len()) {

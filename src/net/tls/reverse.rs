@@ -64,7 +64,6 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use proptest::prelude::*;
-    use proptest::test_runner::{Config, RngSeed};
 
     use super::*;
 
@@ -101,9 +100,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(Config {
-            rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Config::with_cases(2000)
-        })]
+        #![proptest_config(crate::properties::seeded_cases(2000))]
 
         #[test]
         fn a_damaged_response_gives_no_more_names(

@@ -335,7 +335,8 @@ impl World {
 #[tokio::test]
 async fn what_was_locked_out_stays_out() {
     let mut locked_out = 0;
-    for seed in 0..SEEDS {
+    let first = crate::seed::seed(0);
+    for seed in first..first + SEEDS {
         let mut world = World::new(seed);
         for step in 0..STEPS {
             world.step().await;

@@ -355,7 +355,7 @@ mod tests {
                              *a |<<: |!!str |!x |>|'|\"|---\n|...\n|~|é|\u{85}|\0|0x|1e9|_|\\"
             .split('|')
             .collect();
-        let mut state = 21_u64;
+        let mut state = crate::seed::seed(21);
         let mut mark = |_| {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             marks[usize::from(state.to_be_bytes()[0]) % marks.len()]

@@ -47,7 +47,7 @@ fn any_byte_may_be_another() {
 
 #[test]
 fn certificates_and_peer_streams_may_change_in_several_places() {
-    let mut random = 0x9e37_79b9_7f4a_7c15_u64;
+    let mut random = 0x9e37_79b9_7f4a_7c15 ^ crate::seed::seed(0);
     let mut below = |bound: usize| {
         random ^= random << 13;
         random ^= random >> 7;

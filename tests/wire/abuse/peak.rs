@@ -17,6 +17,7 @@ use tokio::time::timeout;
 
 use super::limit::limited;
 use super::{MIB, OtherClient, TIMEOUT, channel, framed, head, raw};
+use crate::seed::seeds;
 use crate::server::{Server, connect};
 use crate::slow::is_slow;
 use crate::wait::block_on;
@@ -203,13 +204,13 @@ async fn wait_unless(reads: bool) {
 
 #[test]
 fn random_requests_of_all_kinds_keep_a_member_below_its_limit() {
-    let first = std::env::var("KAT_SEED").map_or(0, |seed| seed.parse().unwrap());
-    for seeds in Vec::from_iter(first..first + if is_slow() { 120 } else { 12 }).chunks(12) {
+    let count = if is_slow() { 120 } else { 12 };
+    for seeds in Vec::from_iter(seeds(0..count)).chunks(12) {
         let server = limited("128MiB");
         (0..4).for_each(|prefix| block_on(fill(&server, prefix)));
         for seed in seeds {
             let (mut dice, mut load) =
-                (Dice(0x9e37_79b9_7f4a_7c15_u64.wrapping_mul(*seed)), format!("KAT_SEED={seed}: "));
+                (Dice(0x9e37_79b9_7f4a_7c15_u64.wrapping_mul(*seed)), format!("SEED={seed}: "));
             let prefix = dice.pick(&[0, 0, 1, 2, 3]);
             block_on(async {
                 let (other, mut clients) = (OtherClient::at(&server).await, JoinSet::new());

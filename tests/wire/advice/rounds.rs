@@ -1,6 +1,6 @@
 //! Three members on small disks end every incident healthy, by the printed advice alone.
 //!
-//! `KAT_SEED=7` draws another order and other sizes; the timing of the processes is not seeded.
+//! `SEED=7` draws another order and other sizes; the timing of the processes is not seeded.
 
 use std::fs;
 use std::process::Command;
@@ -14,6 +14,7 @@ use super::{etcdutl_restore, run};
 use crate::cluster::replacing::copy;
 use crate::cluster::spreading::cut_logs;
 use crate::process::Folder;
+use crate::seed::seed;
 use crate::server::connect;
 use crate::simulator::Rng;
 use crate::slow::is_slow;
@@ -33,8 +34,7 @@ enum Incident {
 
 #[test]
 fn every_round_ends_healthy_with_all_keys_and_no_unnamed_file() {
-    let seed = std::env::var("KAT_SEED").map_or(1, |seed| seed.parse().unwrap());
-    println!("KAT_SEED={seed}");
+    let seed = seed(1);
     let (mut rng, Some(mut site)) = (Rng::new(seed), Site::start(DISK_MIB, &[QUOTA])) else {
         return;
     };

@@ -14,6 +14,7 @@ use serde_json::Value;
 
 use super::Host;
 use crate::disk::{await_segments, noise};
+use crate::seed::seed;
 use crate::server::{Builder, Program, Server, connect};
 use crate::wait::{block_on, until};
 
@@ -171,10 +172,9 @@ fn damage(path: &Path, way: u8, place: usize) {
     }
 }
 
-/// Damages each file that holds data in several ways. `KAT_SEED` selects other places.
+/// Damages each file that holds data in several ways. `SEED` selects other places.
 fn check_any_damage(server: &mut Server) {
-    let seed: u8 =
-        std::env::var("KAT_SEED").map_or(0, |seed| seed.parse::<u64>().unwrap().to_le_bytes()[0]);
+    let seed = seed(0).to_le_bytes()[0];
     let rng = TestRng::from_seed(RngAlgorithm::ChaCha, &[seed; 32]);
     let mut runner = TestRunner::new_with_rng(ProptestConfig::default(), rng);
     let (whole, mut outcomes) = (files(&server.path("data")), [0, 0]);

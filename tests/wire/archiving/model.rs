@@ -12,6 +12,7 @@ use serde_json::Value;
 
 use super::bucket::Bucket;
 use super::{Keys, Operator, at, keys_of};
+use crate::seed::seed;
 use crate::server::{Program, connect};
 use crate::wait::{block_on, until, until_async};
 
@@ -64,7 +65,7 @@ fn random_restore_points_equal_a_model_or_lie_in_a_reported_gap() {
     let Some(mut bucket) = Bucket::start("minio") else { return };
     let (operator, mut model) = (Operator::with_bucket(&bucket), Model::default());
     let mut cluster = operator.cluster(&[Program::Kat; 3]);
-    let mut dice = TestRng::from_seed(RngAlgorithm::XorShift, &[33; 16]);
+    let mut dice = TestRng::from_seed(RngAlgorithm::XorShift, &[seed(33).to_le_bytes()[0]; 16]);
     operator.settle(&cluster[0]);
     for round in 0..ROUNDS {
         let (leader, is_down) = (cluster.leader(), [1, 2, 5].contains(&round));

@@ -4,7 +4,7 @@
 //! Each member is on a host of its own in a [`Network`], which needs root. The clients write,
 //! read and watch all the time; the checkers of the simulator judge what they are told.
 //!
-//! `KAT_SLOW=1` goes on with random faults for `KAT_FAULT_SECONDS`; `KAT_FAULT_SEED` chooses
+//! `KAT_SLOW=1` goes on with random faults for `KAT_FAULT_SECONDS`; `SEED` chooses
 //! other ones, and `KAT_FAULT=Replaced` only those of one kind. `KAT_FAULT_STOCK=1` lets members
 //! of stock etcd fail, to compare the pauses.
 //!
@@ -27,6 +27,7 @@ use super::{Cluster, READY, found_on, id, status};
 use crate::disk::{SlowDisk, SmallDisk};
 use crate::migration::{self, go_back};
 use crate::network::{Link, Network, Relay};
+use crate::seed::seed;
 use crate::server::{Builder, PEER, Program, Server, connect};
 use crate::simulator::Rng;
 use crate::skip::skip;
@@ -137,8 +138,7 @@ impl Trial {
     /// Starts the members and the clients; `None`, and a message, if this machine has no
     /// network namespaces.
     fn start(program: Program, members: u32, disk_mib: u32) -> Option<Trial> {
-        let seed = variable("KAT_FAULT_SEED").unwrap_or(1);
-        println!("KAT_FAULT_SEED={seed}");
+        let seed = seed(1);
         let mut rng = Rng::new(seed);
         let network = or_skip(&format!("faults of {members} members"), Network::new(members))?;
         let slow_disk = SlowDisk::new();

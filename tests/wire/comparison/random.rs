@@ -9,7 +9,7 @@
 //! difference too, unless it is stock etcd that answers otherwise then. etcd has races: it
 //! may send the first events of a watcher before it has noted that they need `prev_kv`.
 //!
-//! `KAT_SEED` is the first seed, `KAT_SEQUENCES` the number of sequences. A sequence that
+//! Each sequence has a seed, and `SEED=500..600` runs a hundred others. A sequence that
 //! makes a difference is run again with fewer and fewer steps, until each step matters.
 
 mod accounts;
@@ -28,6 +28,7 @@ use std::time::Instant;
 use tokio::runtime::{Builder, Runtime};
 
 use super::wire::{Exchange, TIMED_OUT};
+use crate::seed::seeds;
 use crate::server::{Program, Server};
 use crate::slow::{is_slow, runs_slow_test};
 use session::{Sequence, Session};
@@ -122,18 +123,14 @@ impl Difference {
     }
 }
 
-fn number(name: &str, otherwise: u64) -> u64 {
-    let given = std::env::var(name).ok();
-    given.map_or(otherwise, |text| text.parse().expect("a number in the environment"))
-}
-
 fn sequences_of_clusters() -> u64 {
     if is_slow() { SEQUENCES } else { SEQUENCES_OF_CLUSTERS }
 }
 
 /// Runs random sequences with pairs of servers, and fails at a difference.
 fn run(start: Start, count: u64) {
-    let found = search(start, number("KAT_SEED", 0), number("KAT_SEQUENCES", count), FOUND_MAX);
+    let seeds = seeds(0..count);
+    let found = search(start, seeds.start, seeds.end - seeds.start, FOUND_MAX);
     assert!(found.is_empty(), "{}", found.join("\n"));
 }
 
@@ -155,7 +152,7 @@ fn search(start: Start, first: u64, count: u64, found_max: usize) -> Vec<String>
         first,
         count,
         found_max,
-        is_reported: std::env::var_os("KAT_SEQUENCES").is_some(),
+        is_reported: std::env::var_os("SEED").is_some(),
         begin: Instant::now(),
         next: AtomicU64::new(0),
         done: AtomicU64::new(0),

@@ -1,7 +1,7 @@
 //! Mutated requests through a stock member of a mixed cluster.
 //!
 //! etcd logs what it does not understand, and applies it without those parts. Afterwards the kat
-//! member must run, and have the state of a stock member. `KAT_SEED` gives other requests.
+//! member must run, and have the state of a stock member. `SEED` gives other requests.
 
 use std::io::Read as _;
 
@@ -14,6 +14,7 @@ use super::OLDER;
 use super::api::{Api, PASSWORD, ask, or_done, retry};
 use super::members::{lead, start, swap};
 use super::state::{assert_agree, enable_auth};
+use crate::seed::seed;
 use crate::server::{Program, Server};
 use crate::slow::is_slow;
 
@@ -197,7 +198,7 @@ fn delete_odd_names(member: &Server) {
 
 versions!(members_agree_after_mutated_requests: etcd_3_7, etcd_3_6, etcd_3_5);
 fn members_agree_after_mutated_requests(stock: Program) {
-    let seed = std::env::var("KAT_SEED").map_or(1, |seed| seed.parse().unwrap());
+    let seed = seed(1);
     let (mut mutator, count) = (Mutator(seed), if is_slow() { 1500 } else { 200 });
     // Without snapshots, the kat member applies each entry, and again after its crash.
     let flags = ["--max-txn-ops=4000", "--snapshot-count=10000", "--snapshot-catchup-entries=5000"];

@@ -3,7 +3,7 @@
 //! In each round one endpoint answers within a third of the TTL, and the others fail at random.
 //! In the first round, one round trip to that endpoint takes the whole third. Later, the client may
 //! need a new connection, and the third includes its handshake.
-//! The test measures the memory of its own process. `KAT_SEED` chooses the faults.
+//! The test measures the memory of its own process. `SEED` chooses the faults.
 
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use proptest::test_runner::{RngAlgorithm, TestRng};
 
 use super::proxy::{Link, Proxy};
 use super::{Rig, block_on, next};
+use crate::seed::seed;
 use crate::wait::latency;
 
 const TTL_SECONDS: i64 = 9;
@@ -57,7 +58,7 @@ fn peak_mib() -> usize {
 
 #[test]
 fn a_controller_keeps_its_leases_and_misses_no_event() {
-    let seed: u64 = std::env::var("KAT_SEED").map_or(1, |seed| seed.parse().unwrap());
+    let seed = seed(1);
     let mut random = TestRng::from_seed(RngAlgorithm::ChaCha, &seed.to_le_bytes().repeat(4));
     block_on(Box::pin(async {
         let rig = Rig::three_over_tls(<_>::default()).await;

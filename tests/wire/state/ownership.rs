@@ -12,6 +12,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::{FOREVER, Rig, Server, block_on, in_time, next, store, until_async};
+use crate::seed::seed;
 
 everywhere!(results_outlive_their_client);
 async fn results_outlive_their_client(rig: &mut Rig) {
@@ -75,10 +76,12 @@ async fn a_leader_stops_before_its_first_request_to_give_up(rig: &mut Rig) {
 everywhere!(random_drops_leave_no_second_holder_and_no_key);
 async fn random_drops_leave_no_second_holder_and_no_key(rig: &mut Rig) {
     let (holders, states) = (Arc::<Mutex<Vec<_>>>::default(), [rig.state(), rig.state()]);
-    let tasks = (0..6).map(|seed: u8| {
-        let (state, holders) = (states[usize::from(seed % 2)].clone(), Arc::clone(&holders));
+    let first = seed(1).to_le_bytes()[0];
+    let tasks = (0..6).map(|task: u8| {
+        let (state, holders) = (states[usize::from(task % 2)].clone(), Arc::clone(&holders));
         tokio::spawn(async move {
-            let mut random = TestRng::from_seed(RngAlgorithm::XorShift, &[seed + 1; 16]);
+            let mut random =
+                TestRng::from_seed(RngAlgorithm::XorShift, &[first.wrapping_add(task); 16]);
             for _ in 0..40 {
                 let [way, limit, ..] = random.next_u32().to_le_bytes();
                 let turn = Box::pin(hold(&state, way, &holders));

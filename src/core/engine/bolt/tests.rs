@@ -342,7 +342,7 @@ fn any_bucket() -> impl Strategy<Value = Bucket> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(64))]
+    #![proptest_config(crate::properties::seeded_cases(64))]
 
     #[test]
     fn any_buckets_in_buckets_are_read_again(root in any_bucket()) {

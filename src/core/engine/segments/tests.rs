@@ -75,7 +75,7 @@ fn records(bytes: &[u8]) -> Result<usize, String> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 24, failure_persistence: None, ..<_>::default() })]
+    #![proptest_config(crate::properties::seeded_cases(24))]
 
     #[test]
     fn segments_hold_what_memory_holds_also_after_a_restart(
@@ -115,12 +115,7 @@ proptest! {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig {
-        cases: 200,
-        failure_persistence: None,
-        rng_seed: proptest::test_runner::RngSeed::Fixed(1),
-        ..<_>::default()
-    })]
+    #![proptest_config(crate::properties::seeded_cases(200))]
 
     #[test]
     fn damage_is_refused_or_leaves_the_small_rows_and_a_true_end_of_the_others(

@@ -99,7 +99,7 @@ fn whatever_a_power_cut_leaves_of_unsynced_batches_goes_up_to_the_last_whole_one
         );
         Ok(())
     };
-    let config = ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(500) };
+    let config = crate::properties::seeded_cases(500);
     proptest::test_runner::TestRunner::new(config).run(&cut, check).unwrap();
 }
 

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, VecDeque};
 
 use futures::FutureExt as _;
 use proptest::prelude::*;
-use proptest::test_runner::RngSeed;
 
 use super::schedule::{FairScheduler, ScheduledWork};
 use super::{Flow, Lane};
@@ -55,12 +54,7 @@ impl World {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig {
-        cases: 64,
-        rng_seed: RngSeed::Fixed(32),
-        failure_persistence: None,
-        ..ProptestConfig::default()
-    })]
+    #![proptest_config(crate::properties::seeded_cases(64))]
 
     #[test]
     fn running_work_is_bounded_and_all_work_runs_in_the_order_of_its_flow(

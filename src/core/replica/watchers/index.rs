@@ -313,6 +313,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::properties::seeded_cases(256))]
+
         /// As ranges are added and removed, each key finds exactly the ranges that contain it.
         #[test]
         fn every_key_finds_all_who_watch_it(

@@ -249,7 +249,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { failure_persistence: None, ..<_>::default() })]
+        #![proptest_config(crate::properties::seeded_cases(256))]
 
         #[test]
         fn keys_are_found_in_order_after_any_changes(

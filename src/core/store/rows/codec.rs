@@ -149,7 +149,6 @@ fn append_literals(parts: [&[u8]; 2], short_match_len: u8, out: &mut Vec<u8>) {
 mod tests {
     use proptest::collection::vec;
     use proptest::prelude::*;
-    use proptest::test_runner::RngSeed;
 
     use super::*;
 
@@ -161,7 +160,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
+        #![proptest_config(crate::properties::seeded_cases(256))]
 
         #[test]
         fn an_extended_block_has_the_head_the_value_and_the_tail(

@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use proptest::test_runner::RngSeed;
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
@@ -83,10 +82,7 @@ fn any_request() -> impl Strategy<Value = Request> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig {
-        rng_seed: RngSeed::Fixed(1),
-        ..ProptestConfig::with_cases(48)
-    })]
+    #![proptest_config(crate::properties::seeded_cases(48))]
 
     #[test]
     fn compressed_entries_have_the_effect_of_whole_ones(

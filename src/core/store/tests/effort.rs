@@ -121,7 +121,8 @@ fn random_op(below: &mut impl FnMut(i64) -> i64, revision: i64) -> Op {
 #[test]
 fn no_response_and_no_deletion_is_larger_than_its_estimate() {
     use pb::response_op::Response;
-    let (mut fixture, mut seed) = (Fixture::new(&Options::default()), 1_u64);
+    let mut fixture = Fixture::new(&Options::default());
+    let mut seed = crate::seed::seed(1);
     let mut below = |bound: i64| {
         seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         (seed >> 33).cast_signed() % bound

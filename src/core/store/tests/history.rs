@@ -44,7 +44,7 @@ fn a_quiet_range_takes_one_look_however_much_was_written() {
 #[test]
 fn busy_and_quiet_ranges_have_the_same_history() {
     let mut fixture = Fixture::new(&Options::default());
-    let mut chance = 7_u64;
+    let mut chance = crate::seed::seed(7);
     let mut change = || -> Request {
         chance = chance.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         // A few keys change all the time, most hardly ever.

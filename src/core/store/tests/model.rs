@@ -113,7 +113,7 @@ fn check(fixture: &Fixture, happened: &Happened, revision: i64, compacted: i64) 
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(256))]
+    #![proptest_config(crate::properties::seeded_cases(256))]
 
     #[test]
     fn the_store_is_what_happened(

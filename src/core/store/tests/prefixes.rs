@@ -135,7 +135,7 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 24, failure_persistence: None, ..<_>::default() })]
+    #![proptest_config(crate::properties::seeded_cases(24))]
 
     #[test]
     fn every_listing_equals_a_full_scan(steps in prop::collection::vec(step(), 1..30)) {

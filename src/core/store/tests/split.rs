@@ -65,7 +65,7 @@ fn received(reader: &Reader, engine: Arc<dyn Engine>) -> Store {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(64))]
+    #![proptest_config(crate::properties::seeded_cases(64))]
 
     #[test]
     fn a_store_that_converts_equals_one_that_does_not(

@@ -92,7 +92,7 @@ fn endless_inputs_end_with_an_error() {
 fn a_damaged_layer_never_yields_other_bytes() {
     let database = database();
     let inputs = [gzip(&database), gzip(&tar(&[("a", &database)])), zip("a", &gzip(&database))];
-    let mut state = 21_usize;
+    let mut state = usize::try_from(crate::seed::seed(21) % 0x7fff_ffff).unwrap().max(1);
     let mut random = |below: usize| {
         state = (state * 48_271) % 0x7fff_ffff;
         state % below

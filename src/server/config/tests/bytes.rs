@@ -45,6 +45,8 @@ fn change() -> impl Strategy<Value = (usize, usize, Vec<u8>)> {
 }
 
 proptest! {
+    #![proptest_config(crate::properties::seeded_cases(256))]
+
     #[test]
     fn arbitrary_bytes_are_read_or_refused(bytes in vec(any::<u8>(), 0..400)) {
         survives(&bytes);

@@ -7,8 +7,9 @@ use tokio::runtime::Builder;
 
 use super::super::wire::{Exchange, TIMED_OUT};
 use super::session::{Sequence, Session};
-use super::{QUICK, SEQUENCES, STEPS, number};
+use super::{QUICK, SEQUENCES, STEPS};
 use crate::migration::{Api, State, lead, retry, start, swap, versions};
+use crate::seed::seeds;
 use crate::server::{Program, Server};
 use crate::slow::is_slow;
 
@@ -47,9 +48,9 @@ fn members_agree_after_random_requests(stock: Program) {
     };
     // Only the states are compared, so the members also get the requests that etcd answers wrongly.
     sessions.iter_mut().for_each(|session| session.wire.is_compared = false);
-    let first = number("KAT_SEED", 0);
-    let count = number("KAT_SEQUENCES", if is_slow() { SEQUENCES } else { SEQUENCES_QUICK });
-    for seed in first..first + count {
+    let seeds = seeds(0..if is_slow() { SEQUENCES } else { SEQUENCES_QUICK });
+    let first = seeds.start;
+    for seed in seeds {
         let [kat, etcd] = &mut sessions;
         if seed == first || seed.is_multiple_of(6) {
             let members = [&kat.wire.server, &etcd.wire.server, &cluster[0]];
@@ -59,8 +60,8 @@ fn members_agree_after_random_requests(stock: Program) {
         let sequence = Sequence::new(seed, STEPS);
         runtime.block_on(asked.play(&sequence));
         let report = format!(
-            "KAT_SEED={first} KAT_SEQUENCES={}, asked: {:?}\n{}",
-            seed - first + 1,
+            "SEED={first}..{}, asked: {:?}\n{}",
+            seed + 1,
             asked.wire.server.program(),
             record(&asked.wire.exchanges)
         );

@@ -73,7 +73,8 @@ pub(super) fn report(start: Start, mut sequences: Vec<Sequence>) -> Option<Strin
         best = replay.differs(&sequences);
     }
     let mut best = best?;
-    let again = format!("KAT_SEED={} KAT_SEQUENCES={}", sequences[0].seed, sequences.len());
+    let first = sequences[0].seed;
+    let again = format!("SEED={first}..{}", first + sequences.len() as u64);
     replay.shorten(&mut sequences, &mut best);
     replay.shrink(&mut sequences, &mut best);
     let seeds: Vec<_> = sequences.iter().map(|sequence| sequence.seed).collect();

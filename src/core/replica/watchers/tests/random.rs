@@ -282,7 +282,7 @@ async fn run(seed: u64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn whatever_the_schedule_every_watcher_hears_all_once_and_in_order() {
-    for seed in 1..=4 {
+    for seed in crate::seed::seeds(1..5) {
         run(seed).await;
     }
 }

@@ -226,7 +226,7 @@ fn agree(tree: &Tree<u32>, model: &Model) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 200, failure_persistence: None, ..<_>::default() })]
+    #![proptest_config(crate::properties::seeded_cases(200))]
 
     #[test]
     fn a_tree_is_an_ordered_map(steps in prop::collection::vec(step(), 1..120)) {
