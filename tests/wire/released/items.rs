@@ -119,6 +119,10 @@ mod since_0_5_0 {
     use ::kat::state::{Elected, Election, Lock, Session, View};
 }
 
+mod since_0_6_0 {
+    use ::kat::state::{EventType, Pages, etcd_client};
+}
+
 #[test]
 fn the_options_of_an_embedded_store_keep_their_fields() {
     let (name, listen, keep_history) = ("embedded".to_owned(), None, None);
