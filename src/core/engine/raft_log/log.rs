@@ -48,7 +48,7 @@ pub struct RaftLog {
     pub(super) stub: Mutex<()>,
     /// False while the log is open read-only for the checks at startup, and so accepts no write.
     pub(super) is_resumed: AtomicBool,
-    /// Whether this process has created the log. Its move to segments is then no upgrade to report.
+    /// Whether the log was opened without entries. Its move to segments is then not reported.
     pub(super) is_new: bool,
     pub(super) failure: FirstFailure,
     /// The log's directory, which is locked for as long as the log is open.

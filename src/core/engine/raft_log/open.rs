@@ -2,13 +2,14 @@
 
 use std::fs::File;
 use std::io;
+use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 
 use super::log::{COPYING_MARKER_FILE, LogBackend, RaftLog, remove_unfinished_segments};
-use super::stub::{self, METADATA_FAMILY};
+use super::stub::{self, ENTRIES_FAMILY, METADATA_FAMILY};
 use crate::engine::durable::{self, SyncedEndFile};
 use crate::engine::failure::FirstFailure;
 use crate::engine::segments::{self, InspectedSegments};
@@ -37,9 +38,8 @@ impl RaftLog {
         if !RaftLog::exists(path) {
             let lock = rocks_files::lock_directory(path)?;
             let rocks = Rocks::open_locked(path, options, None)?;
-            let mut log =
+            let log =
                 RaftLog::new((path, lock), options, store_row, LogBackend::Rocks(rocks.into()));
-            log.is_new = true;
             log.is_resumed.store(true, Ordering::Relaxed);
             return Ok(log);
         }
@@ -119,9 +119,9 @@ impl RaftLog {
             store_row,
             writing: Mutex::default(),
             stub: Mutex::default(),
+            is_new: matches!(&backend, LogBackend::Rocks(rocks) if !has_entries(rocks)),
             backend: RwLock::new(backend),
             is_resumed: AtomicBool::new(false),
-            is_new: false,
             failure: FirstFailure::default(),
             lock,
         }
@@ -169,4 +169,13 @@ fn inspect_rocks(path: &Path, options: Options, synced: u64) -> Result<Option<Ro
         return Err(Damage::Corrupt(format!("{}: synced data is damaged: {why}", path.display())));
     }
     Ok(Some(rocks))
+}
+
+fn has_entries(rocks: &Rocks) -> bool {
+    let mut has_any = false;
+    rocks.scan(ENTRIES_FAMILY, &[], None, &mut |_, _| {
+        has_any = true;
+        ControlFlow::Break(())
+    });
+    has_any
 }
