@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use http::Extensions;
-use http::header::HeaderMap;
+use http::header::{AUTHORIZATION, HeaderMap, HeaderName};
 
 use crate::api::certificates::ClientCertificate;
 
@@ -82,7 +82,7 @@ impl VerifiedUser {
 
     /// Adds an empty slot to a call's extensions and returns it; `None` if the call has no token.
     pub(crate) fn attach_to_request<B>(call: &mut http::Request<B>) -> Option<VerifiedUser> {
-        let has_token = TOKEN_HEADERS.iter().any(|name| call.headers().contains_key(*name));
+        let has_token = TOKEN_HEADERS.iter().any(|name| call.headers().contains_key(name));
         let user = has_token.then(VerifiedUser::default)?;
         call.extensions_mut().insert(user.clone());
         Some(user)
@@ -103,7 +103,7 @@ pub(crate) struct PlaintextCallMarker;
 pub(crate) struct CommonName(pub(crate) Arc<str>);
 
 /// The headers that may hold a token: gRPC clients send the first, HTTP clients the second.
-const TOKEN_HEADERS: [&str; 2] = ["token", "authorization"];
+static TOKEN_HEADERS: [HeaderName; 2] = [HeaderName::from_static("token"), AUTHORIZATION];
 
 /// The header that marks a gRPC call as coming from a JSON gateway. The TLS certificate of such a
 /// call belongs to the gateway, so it does not identify the user.
@@ -154,7 +154,7 @@ impl Credentials {
         if extensions.get::<AgentCallMarker>().is_some() {
             return Credentials::Agent;
         }
-        let value = TOKEN_HEADERS.iter().find_map(|name| headers.get(*name));
+        let value = TOKEN_HEADERS.iter().find_map(|name| headers.get(name));
         let token = value.map(|value| {
             let token = String::from_utf8_lossy(value.as_bytes());
             token.strip_prefix("Bearer ").unwrap_or(&token).to_owned()

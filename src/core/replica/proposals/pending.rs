@@ -286,6 +286,7 @@ type PendingOutcome = (oneshot::Sender<Outcome>, Outcome);
 /// once from outside and wakes its own tasks cheaply, and their responses are sent together.
 fn deliver_outcomes(answered: Vec<(ProposalWaiter, Outcome)>) {
     let mut runtimes: Vec<(Id, Handle, Vec<PendingOutcome>)> = Vec::new();
+    let count = answered.len();
     for (waiter, outcome) in answered {
         let Some(runtime) = waiter.runtime else {
             drop(waiter.answer.send(outcome));
@@ -294,7 +295,11 @@ fn deliver_outcomes(answered: Vec<(ProposalWaiter, Outcome)>) {
         let id = runtime.id();
         match runtimes.iter_mut().find(|(one, _, _)| *one == id) {
             Some((_, _, answers)) => answers.push((waiter.answer, outcome)),
-            None => runtimes.push((id, runtime, vec![(waiter.answer, outcome)])),
+            None => {
+                let mut answers = Vec::with_capacity(count / (runtimes.len() + 1));
+                answers.push((waiter.answer, outcome));
+                runtimes.push((id, runtime, answers));
+            }
         }
     }
     for (_, runtime, mut answers) in runtimes {

@@ -24,7 +24,10 @@ pub(crate) fn track_unsent_bytes(
     unsent: &Arc<UnsentBytes>,
     mut response: http::Response<Body>,
 ) -> http::Response<CountedBody> {
-    reencode_grpc_message(response.headers_mut());
+    // Only a response without a message has its status in the headers.
+    if !matches!(response.body(), Body::Message(_)) {
+        reencode_grpc_message(response.headers_mut());
+    }
     let counts_ahead = response.extensions().get::<SelfReservingStreamMarker>().is_some();
     response.map(|body| {
         let made = match &body {
@@ -90,9 +93,12 @@ impl HttpBody for CountedBody {
         if matches!(this.body, Body::Other(_)) && this.made.is_empty() && !this.counts_ahead {
             std::task::ready!(this.unsent.poll_stream_send_capacity(cx, &mut this.queued));
         }
+        let is_success = matches!(this.body, Body::Success);
         let polled = Pin::new(&mut this.body).poll_frame(cx);
         polled.map_ok(|mut frame| {
-            frame.trailers_mut().map(reencode_grpc_message);
+            if !is_success && let Some(trailers) = frame.trailers_mut() {
+                reencode_grpc_message(trailers);
+            }
             frame.map_data(|bytes| {
                 if let Some(counter) = &mut this.counter {
                     counter.count(&bytes);

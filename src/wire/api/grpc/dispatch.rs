@@ -26,6 +26,7 @@ use crate::api::grpc::services::Services;
 use crate::api::grpc::stream::{
     CallMetricsGuard, STREAM_OVERHEAD_BYTES, StreamBody, await_stream_termination,
 };
+use crate::api::grpc::trailers::GRPC_STATUS_HEADER;
 use crate::api::load::tally::{CallTally, ConnectionAccount, SharedTally};
 use crate::api::memory::budget;
 use crate::api::memory::chunks::GRPC_PREFIX_BYTES;
@@ -35,8 +36,6 @@ use crate::api::methods::{DirectMethod, Method, StreamingKind};
 use crate::api::metrics::calls::MethodLookup;
 use crate::api::status::{self, Refusal};
 use kat_core::tasks::boxed;
-
-const GRPC_STATUS_HEADER: &str = "grpc-status";
 
 /// The gRPC methods that a learner serves. It serves Range only for serializable requests.
 const LEARNER_METHODS: [&str; 4] = [
@@ -286,7 +285,7 @@ impl Dispatcher {
                 Err(_elapsed) => return open.end_with_error(status::DEADLINE_EXCEEDED),
             },
         };
-        if response.headers().contains_key(GRPC_STATUS_HEADER) {
+        if response.headers().contains_key(&GRPC_STATUS_HEADER) {
             let (response, code) = self.normalize_status(response, open.call.method.kind);
             open.end_with_code(code);
             return response;
@@ -313,9 +312,12 @@ impl Dispatcher {
         response: GrpcResponse,
         kind: StreamingKind,
     ) -> (GrpcResponse, Code) {
+        if matches!(response.body(), Body::Message(_)) {
+            return (response, Code::Ok);
+        }
         let Some(status) = response
             .headers()
-            .contains_key(GRPC_STATUS_HEADER)
+            .contains_key(&GRPC_STATUS_HEADER)
             .then(|| Status::from_header_map(response.headers()))
             .flatten()
         else {
@@ -357,7 +359,7 @@ impl Services {
         tally: &SharedTally,
     ) -> GrpcResponse {
         let share = budget::take_budget_share(response.extensions_mut());
-        if response.headers().contains_key(GRPC_STATUS_HEADER) {
+        if response.headers().contains_key(&GRPC_STATUS_HEADER) {
             return response;
         }
         let (parts, body) = response.into_parts();

@@ -9,11 +9,12 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
-use http::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
+use http::header::{CONTENT_TYPE, HeaderValue};
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use prost::Message;
 use tonic::{Code, Status};
 
+use crate::api::grpc::trailers::success_trailers;
 use crate::api::memory::budget::{BudgetShare, ResponseBudget};
 use crate::api::memory::chunks::{
     ChunkedEncoder, ENCODE_BATCH_BYTES, begin_grpc_message, encode_grpc_message,
@@ -79,9 +80,7 @@ impl HttpBody for Body {
             },
             Body::Success => {
                 *this = Body::End;
-                let mut trailers = HeaderMap::with_capacity(2);
-                trailers.insert("grpc-status", HeaderValue::from_static("0"));
-                Poll::Ready(Some(Ok(Frame::trailers(trailers))))
+                Poll::Ready(Some(Ok(Frame::trailers(success_trailers()))))
             }
             Body::End => Poll::Ready(None),
             Body::Other(body) => Pin::new(body).poll_frame(cx),

@@ -5,8 +5,17 @@
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 
-static GRPC_STATUS_HEADER: HeaderName = HeaderName::from_static("grpc-status");
+/// The header or trailer with the status code of a call.
+pub(super) static GRPC_STATUS_HEADER: HeaderName = HeaderName::from_static("grpc-status");
 static GRPC_MESSAGE_HEADER: HeaderName = HeaderName::from_static("grpc-message");
+
+/// Returns the trailers of a successful call, in etcd's form.
+pub(super) fn success_trailers() -> HeaderMap {
+    let mut trailers = HeaderMap::with_capacity(2);
+    trailers.insert(&GRPC_STATUS_HEADER, HeaderValue::from_static("0"));
+    trailers.insert(&GRPC_MESSAGE_HEADER, HeaderValue::from_static(""));
+    trailers
+}
 
 /// Rewrites `grpc-message` to etcd's form, if the headers or trailers have a `grpc-status`.
 pub(crate) fn reencode_grpc_message(headers: &mut HeaderMap) {
