@@ -116,7 +116,7 @@ impl Store {
         }
         let commands = decode_entry_commands(data);
         // The rows of puts are about as long as their commands; large ones also have a stub.
-        work.batch.reserve(data.len() / 16 * 17 + 32 * commands.len() + 128);
+        work.batch.reserve(data.len() / 16 * 17 + 96 * commands.len() + 128);
         work.applied.answers.reserve_exact(commands.len());
         for DecodedCommand { id, request, compressed_values, stamp } in commands {
             let operation =

@@ -7,7 +7,8 @@
 //! ```
 //!
 //! A value is therefore compressed once, on an API thread; those multiply with the cores. A value
-//! that shrinks by less than an eighth stays in its put, and each applier tries its row again.
+//! that shrinks by less than an eighth stays in its put, and is stored uncompressed. So is a value
+//! that was on its way into the log when the cluster moved to storage format 5.
 //!
 //! - The applier decompresses each value at once, instead of only for a reader. That costs much
 //!   less than compressing, and in Kubernetes every member has watchers for the value anyway. Txns,
@@ -21,9 +22,10 @@ use std::collections::BTreeMap;
 use bytes::{Bytes, BytesMut};
 
 use super::rows::codec::{LENGTH_PREFIX_BYTES, compress, decompress_into};
-use super::rows::stored::SPLIT_ROW_BYTES_MIN;
-use kat_proto::etcdserverpb::TxnRequest;
+use super::rows::stored::{SPLIT_ROW_BYTES_MIN, ValueCompression};
+use super::schema::COMPRESSED_LOG_FORMAT;
 use kat_proto::etcdserverpb::request_op::Request as Op;
+use kat_proto::etcdserverpb::{PutRequest, TxnRequest};
 use kat_proto::kat::log::CompressedWrite;
 use kat_proto::kat::log::command::Request;
 use kat_proto::kat::log::compressed_write::Write;
@@ -58,10 +60,22 @@ impl ValueBlocks {
         Some(())
     }
 
-    /// Returns the block from which `value` was decompressed, if any.
-    pub(super) fn get(&self, value: &Bytes) -> Option<&[u8]> {
-        let (known, block) = self.by_address.get(&value.as_ptr().addr())?;
-        (known.len() == value.len()).then_some(&block[..])
+    /// Returns the outcome of the proposer's attempt to compress the value that `put` writes.
+    pub(super) fn compression_of(
+        &self,
+        put: &PutRequest,
+        storage_format: u32,
+    ) -> ValueCompression<'_> {
+        if put.ignore_value || put.value.len() < SPLIT_ROW_BYTES_MIN {
+            return ValueCompression::Untried;
+        }
+        match self.by_address.get(&put.value.as_ptr().addr()) {
+            Some((known, block)) if known.len() == put.value.len() => {
+                ValueCompression::Block(block)
+            }
+            _ if COMPRESSED_LOG_FORMAT <= storage_format => ValueCompression::Useless,
+            _ => ValueCompression::Untried,
+        }
     }
 }
 

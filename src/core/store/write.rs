@@ -71,11 +71,12 @@ impl<'a> WriteTxn<'a> {
         let mut state = self.shared.state.write();
         let written = state.keyspace.put(version, &request.key, value, lease);
         state.leases.move_key(&request.key, written.lease, lease);
-        let splits = SPLIT_ROWS_FORMAT <= state.members.storage_format();
+        let format = state.members.storage_format();
         drop(state);
         let (key, batch) = (version.row_key(), &mut self.work.batch);
-        let block = self.work.value_blocks.get(&request.value).filter(|_| !request.ignore_value);
-        match splits.then(|| write_split_row(&key, &written.body, block, batch)).flatten() {
+        let splits = SPLIT_ROWS_FORMAT <= format;
+        let compression = self.work.value_blocks.compression_of(request, format);
+        match splits.then(|| write_split_row(&key, &written.body, compression, batch)).flatten() {
             Some(bytes) => self.shared.state.write().keyspace.split += bytes,
             None => batch.put(REVISIONS_FAMILY, &key, &written.body),
         }

@@ -232,12 +232,18 @@ pub(super) fn peer_snapshot_seeds() -> Vec<Vec<u8>> {
     vec![stream, compressed_value_seed(), message, whole]
 }
 
-/// Opens a store, and applies at index 3 the move to the newest storage format, and `request`.
+/// Opens a store, and applies at index 3 `request` and the move to the newest storage format.
 pub(super) fn open_store_of_newest_format(request: Request) -> Store {
-    let (version, format) = ("3.7.0".to_owned(), store::FORMAT);
-    let raise = log::ClusterVersion { version, format, writer: "fuzz".to_owned() };
+    let raise = |format| {
+        Request::ClusterVersion(log::ClusterVersion {
+            version: "3.7.0".to_owned(),
+            format,
+            writer: "fuzz".to_owned(),
+        })
+    };
     let (mut store, mut entry) = (open_example_store(), store::begin_entry());
-    for request in [Request::ClusterVersion(raise), request] {
+    // In format 4, the store itself compresses values, which `append_command` does not.
+    for request in [raise(4), request, raise(store::FORMAT)] {
         store::append_command(&mut entry, ProposalId::default(), &Caller::agent(), request);
     }
     store.apply(LogIndex(3), Term(1), &entry.into());

@@ -7,7 +7,9 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::stored::{SPLIT_ROW_BYTES_MIN, SplitRowBytes, StoredRow, write_split_row};
+use super::stored::{
+    SPLIT_ROW_BYTES_MIN, SplitRowBytes, StoredRow, ValueCompression, write_split_row,
+};
 use crate::engine::{Batch, SpanRoom};
 use crate::store::reader::Reader;
 use crate::store::schema::{
@@ -58,7 +60,7 @@ impl Reader {
             bytes += key.len() + row.len();
             let ((version, stored), mut batch) =
                 (StoredRow::parse_with_version(key, row), Batch::default());
-            if let Some(sizes) = write_split_row(key, row, None, &mut batch) {
+            if let Some(sizes) = write_split_row(key, row, ValueCompression::Untried, &mut batch) {
                 shared.write_converted_row((stored.body.key, version), batch, sizes);
             }
             // The old copy of a stub may be left from a step before a crash.

@@ -133,21 +133,36 @@ pub(in crate::store) fn is_stub(row: &[u8]) -> bool {
     row.first() == Some(&STUB_TAG)
 }
 
+/// The result of an earlier attempt to compress a row's value.
+#[derive(Clone, Copy)]
+pub(in crate::store) enum ValueCompression<'a> {
+    Untried,
+    /// The value's LZ4 block, from the raft log.
+    Block(&'a [u8]),
+    /// The value would shrink too little.
+    Useless,
+}
+
 /// Writes a large row as a metadata stub and a compressed value, and returns their sizes. Writes
-/// nothing and returns `None` if the row is too small, or consists mostly of its key. `value_block`
-/// is the LZ4 block of the row's value, if the raft log had one.
+/// nothing and returns `None` if the row is too small, or consists mostly of its key.
 pub(in crate::store) fn write_split_row(
     key: &[u8],
     row: &[u8],
-    value_block: Option<&[u8]>,
+    compression: ValueCompression<'_>,
     batch: &mut Batch,
 ) -> Option<SplitRowBytes> {
     let len = u32::try_from(row.len()).ok().filter(|_| SPLIT_ROW_BYTES_MIN <= row.len())?;
     let body = KeyValueRef::parse(row).filter(|body| body.key.len() < body.value.len())?;
     let packed_len = batch.put_with(VALUES_FAMILY, key, |out| {
         out.put_u32(len);
-        let reused = value_block.is_some_and(|block| reuse_block(row, body.value, block, out));
-        if !reused && !append_block(row, out) {
+        let is_compressed = match compression {
+            ValueCompression::Untried => append_block(row, out),
+            ValueCompression::Block(block) => {
+                reuse_block(row, body.value, block, out) || append_block(row, out)
+            }
+            ValueCompression::Useless => false,
+        };
+        if !is_compressed {
             out.extend_from_slice(row);
         }
     });

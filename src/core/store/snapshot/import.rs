@@ -36,7 +36,9 @@ use crate::store::lease::TTL_SECONDS_MAX;
 use crate::store::members::{self, Genesis};
 use crate::store::open::{self, FIRST_REVISION, NEVER_COMPACTED};
 use crate::store::outcome::{ImportError, Membership, StoreDamage};
-use crate::store::rows::stored::{import_stub_and_value, is_stub, write_split_row};
+use crate::store::rows::stored::{
+    ValueCompression, import_stub_and_value, is_stub, write_split_row,
+};
 use crate::store::schema::{
     AUTH_FAMILY, COMPRESSED_STREAM_FORMAT, CONVERSION_DONE_MARKER, ENGINE, FIRST_STORAGE_FORMAT,
     FORMAT, LEASES_FAMILY, META_FAMILY, REVISIONS_FAMILY, SPLIT_ROWS_FORMAT, Version, decode_i64,
@@ -320,7 +322,7 @@ impl RowImporter {
         }
         if whole.is_none()
             && (!self.splits_large_rows()
-                || write_split_row(&key, row, None, &mut self.batch).is_none())
+                || write_split_row(&key, row, ValueCompression::Untried, &mut self.batch).is_none())
         {
             self.batch.put(REVISIONS_FAMILY, &key, row);
         }

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use crate::engine::{Batch, Engine, Family, Memory};
+use crate::store::command::append_stamped_command;
 use crate::store::read::hash::HashKvScan;
 use crate::store::{
     AppliedEntry, Caller, CommandOutcome, ENGINE, Genesis, Options, Rejection, Reply, Request,
@@ -42,9 +43,10 @@ impl Fixture {
 
     pub(super) fn apply(&mut self, requests: Vec<Request>) -> Vec<CommandOutcome> {
         let mut entry = begin_entry();
+        let format = self.store.reader().format();
         for (count, request) in (1..).zip(requests) {
             let id = ProposalId { member: MemberId(1), boot: 2, count };
-            append_command(&mut entry, id, &Caller::default(), request);
+            append_stamped_command(&mut entry, id, &Caller::default(), request, None, || format);
         }
         self.apply_entry(&entry.into()).answers
     }
