@@ -19,8 +19,10 @@ ifneq ($(words $(TARGET))$(findstring ',$(TARGET)),1)
 $(error the build directory "$(CARGO_TARGET_DIR)" has a space or a quote in its path: set CARGO_TARGET_DIR to another one)
 endif
 
+# raft's build refuses a current protoc in PROTOC, but not in PATH, where `deps` links it.
+unexport PROTOC
 # tests/peers/go.sh installs Go there, if the machine's is missing or too old.
-export PATH := $(TARGET)/go/bin:$(PATH)
+export PATH := $(if $(PROTOC),$(TARGET)/protoc:)$(TARGET)/go/bin:$(PATH)
 
 # scripts/prebuilt.sh chooses RocksDB and jemalloc; $(LINKED) stands before each use of cargo.
 # Without a prebuilt RocksDB, scripts/rocksdb.sh compiles it, in half the time of its crate.
@@ -35,11 +37,11 @@ export KAT_CHECKOUT := $(CURDIR)/.
 PEERS := $(TARGET)/peers
 CLIENTS := $(TARGET)/clients
 
-# The last release, 0.5.0. `make test-more` upgrades clusters from its program, and from 0.4.0, whose
-# large values are converted. With KAT_FULL=1, members also run beside 0.2.0, which has no scrub,
-# repair or archive.
-RELEASE := d1b538d
-PREVIOUS := $(TARGET)/released/$(RELEASE)/kat-agent
+# The last release, 0.6.0. `make test-more` upgrades clusters from it, and from the two before, whose
+# formats differ. With KAT_FULL=1, members also run beside 0.2.0, which has no scrub, repair or archive.
+LAST_RELEASE := 6af4e7c
+PREVIOUS := $(TARGET)/released/$(LAST_RELEASE)/kat-agent
+KAT_0_5 := $(TARGET)/released/d1b538d/kat-agent
 KAT_0_4 := $(TARGET)/released/3e35c1e/kat-agent
 KAT_0_2 := $(TARGET)/released/6331b73/kat-agent
 # KAT_FULL=1 adds the slow tests, and those with older versions. KAT_SLOW=1 also adds many seeds.
@@ -57,10 +59,10 @@ endif
 SHIPPED := $(TARGET)/dist$(CROSS:%=-%)/kat-agent
 
 help:
-	@echo 'make run     build the agent, and start a node in the foreground'
+	@echo 'make run     build the agent, and start a node in the foreground (RELEASE=1: fully optimised)'
 	@echo 'make quick   unit tests and house rules, incrementally (TESTS=words: a subset)'
-	@echo 'make test    unit tests, the simulator, and process tests of every feature (TESTS=words)'
-	@echo 'make test-more  all other tests, and the lints (KAT_FULL=1: slow tests; KAT_SLOW=1: seeds too)'
+	@echo 'make test    unit tests, and process tests of every feature (TESTS=words)'
+	@echo 'make test-more  the simulator, all other tests, the lints (KAT_FULL=1: slow tests; KAT_SLOW=1: seeds too)'
 	@echo 'make dist    build a .deb and a .tar.gz in dist/ (PGO=0: without a profile; ARCH=arm64)'
 	@echo 'make dist-etcd  also add stock etcdctl and etcdutl, for deploy/Containerfile.etcd'
 	@echo 'make image   build an image in dist/, without a container engine (PROGRAM=path: of that kat)'
@@ -83,16 +85,27 @@ help:
 	@echo
 	@echo 'Build directory: $(TARGET) (CARGO_TARGET_DIR)'
 
+# Makes targets beside the command that follows, or warns. They use the time that cargo leaves idle.
+# Ctrl-C would not stop a background job, so the two form a pipeline.
+meanwhile = { nice make --silent --keep-going $(1) || echo 'warning: $(2)'; } >&2 |
+
+NEEDS_ETCDCTL = $(or $(wildcard $(PEERS)/etcdctl),$(shell command -v etcdctl >/dev/null || echo yes))
+IS_RELEASE := $(filter 1,$(RELEASE))
+DEV_BUILD := the dev build (`make run RELEASE=1` builds the fast one)
+
+# bin/ links to the program of the last run, so that one line for PATH serves both builds.
 run: libraries
 	@echo '==> building kat-agent'
-	@$(LINKED) cargo build --release
-	@command -v etcdctl >/dev/null || $(MAKE) --silent etcdctl || echo 'warning: continuing without etcdctl'
-	@echo '==> starting a node; Ctrl-C stops it. To use it from another terminal:'
-	@echo '    export PATH="$(TARGET)/release:$$PATH"'
-	@exec '$(TARGET)/release/kat-agent' init --config examples/cluster.kat
+	@$(LINKED) $(if $(NEEDS_ETCDCTL),$(call meanwhile,etcdctl,continuing without etcdctl)) \
+		cargo build $(if $(IS_RELEASE),--release)
+	@mkdir -p '$(TARGET)/bin' && ln -sf ../$(if $(IS_RELEASE),release,debug)/kat-agent '$(TARGET)/bin'
+	@echo '==> starting a node with $(if $(IS_RELEASE),the release build,$(DEV_BUILD))'
+	@echo '    Ctrl-C stops it. To use it from another terminal:'
+	@echo '    export PATH="$(TARGET)/bin:$$PATH"'
+	@exec '$(TARGET)/bin/kat-agent' init --config examples/cluster.kat
 
 etcdctl: $(PEERS)/etcdctl
-	ln -sf '$<' '$(TARGET)/release/etcdctl'
+	mkdir -p '$(TARGET)/bin' && ln -sf '$<' '$(TARGET)/bin'
 
 dist: deps
 	@PGO='$(PGO)' CROSS='$(CROSS)' sh scripts/dist.sh '$(TARGET)' '$(COMPILED)$(CROSS:%=-%)' '$(SHIPPED)'
@@ -125,40 +138,21 @@ release:
 		echo '  fix: delete that file' >&2; exit 1; }
 	@sh scripts/release.sh '$(TARGET)' '$(PEERS)' '$(SHIPPED)'
 
-# Builds in the same directory, but leaves the programs in another one, so that the program of
-# `make run` stays. Cargo 1.90 ignores the variable, and compiles the dependencies again.
-apart = CARGO_BUILD_BUILD_DIR='$(TARGET)' CARGO_TARGET_DIR='$(TARGET)/$(1)'
-
-# Tests build kat's own crates, and clap, with overflow checks and debug assertions. The other
-# dependencies are those of `make run`.
-level = $(foreach crate,$(2),--config profile.release.package.$(crate).opt-level=$(1))
-CHECKED := --release --config profile.release.debug-assertions=true \
-	--config profile.release.overflow-checks=true --config profile.release.codegen-units=16 \
-	--config profile.release.package.clap_builder.debug-assertions=true \
-	$(call level,0,kat kat-cli kat-node kat-server kat-state)
-HOT := kat-proto kat-net kat-core kat-wire kat-archive
-# The real commit would make each new one compile the tests again.
-ANY_COMMIT := KAT_COMMIT=test
-
-# sccache refuses to run if CARGO_INCREMENTAL is set.
 quick: libraries
-	$(LINKED) $(call apart,quick) $(ANY_COMMIT) RUST_TEST_THREADS=6 cargo test $(CHECKED) \
-		--config profile.release.incremental=true $(call level,0,$(HOT)) --lib --test tidy -- $(TESTS)
+	$(LINKED) KAT_COMMIT=test RUST_TEST_THREADS=6 cargo test --profile quick --lib --test tidy -- $(TESTS)
 
-CARGO_TEST = $(LINKED) $(call apart,checked) $(ANY_COMMIT) \
-	KAT_RUSTC_WRAPPER="$${KAT_RUSTC_WRAPPER-$$RUSTC_WRAPPER}" RUSTC_WRAPPER="$$PWD/tests/rustc.sh" \
-	cargo test $(CHECKED) $(call level,1,$(HOT))
-
-# Both tiers share one build; tests/tiers.txt divides the tests. Only cargo's default targets
-# include the examples as programs.
+# tests/tiers.txt divides the tests. Only cargo's default targets include the examples as programs.
+test: STOCK_TARGETS := $(PEERS)/etcd $(PEERS)/etcdctl $(PEERS)/etcdutl
+test-more: STOCK_TARGETS := peers
 test test-more: libraries
-	@$(MAKE) --silent --keep-going peers || echo 'warning: the tests that need stock etcd will be skipped'
 	@echo '==> building the tests'
-	@$(CARGO_TEST) --lib --test '*' --no-run --message-format json-render-diagnostics \
-		>'$(TARGET)/$@.json'
-	@$(CARGO_TEST) --no-run --quiet
-	@KAT_TIER=$@ KAT_TOOLS='$(TARGET)' KAT_PREVIOUS='$(PREVIOUS)' KAT_0_2='$(KAT_0_2)' \
-		KAT_0_4='$(KAT_0_4)' bash tests/run.sh $@ '$(TARGET)/$@.json' '$(TARGET)/logs/$@'
+	@$(LINKED) $(call meanwhile,$(STOCK_TARGETS),the tests that need stock etcd will be skipped) \
+		KAT_RUSTC_WRAPPER="$$RUSTC_WRAPPER" RUSTC_WRAPPER="$$PWD/tests/rustc.sh" \
+		cargo test --lib --test tidy --test wire $(if $(filter test-more,$@),--test sim) \
+		--no-run --message-format json-render-diagnostics >'$(TARGET)/$@.json'
+	@$(LINKED) cargo test --no-run --quiet
+	@KAT_TOOLS='$(TARGET)' KAT_PREVIOUS='$(PREVIOUS)' KAT_0_2='$(KAT_0_2)' KAT_0_4='$(KAT_0_4)' \
+		KAT_0_5='$(KAT_0_5)' bash tests/run.sh $@ '$(TARGET)/$@.json' '$(TARGET)/logs/$@'
 
 # A tarball or a shallow clone lacks the releases, and their tests are skipped.
 test-more: clients buckets crates $(shell git cat-file -e 3e35c1e 2>/dev/null && echo previous)
@@ -170,26 +164,26 @@ crates:
 # The examples of the inner crates name the facade, which includes them. --doc would also compile
 # them in their own crates.
 doctests: libraries
-	$(CARGO_TEST) --doc -- src/lib.rs
+	$(LINKED) cargo test --doc -- src/lib.rs
 
-previous: $(PREVIOUS) $(KAT_0_4) $(if $(FULL),$(KAT_0_2))
+previous: $(PREVIOUS) $(KAT_0_5) $(KAT_0_4) $(if $(FULL),$(KAT_0_2))
 
-# Built from the history of this repository, with their own lock files. At level 2 they share most
-# dependencies with the current code, and `strip` keeps kat's crates apart. 0.4.0 takes the lock
-# file of 0.5.0, so that both share the others.
+# Built from the history of this repository, with their own lock files; 0.4.0 takes that of 0.5.0.
+# They share the dev profile and, from cargo 1.91 on, its dependencies. Their own crates are not
+# optimised, and have no checks.
 $(KAT_0_4): LOCK_OF := d1b538d
 $(TARGET)/released/%/kat-agent: | libraries
 	@echo '==> building release $*'
 	rm -rf '$(@D)' && mkdir -p '$(@D)/source'
 	git archive $* | tar -x -C '$(@D)/source'
 	git show $(or $(LOCK_OF),$*):Cargo.lock >'$(@D)/source/Cargo.lock'
-	$(LINKED) cd '$(@D)/source' && $(call apart,released/$*/source/target) \
-		cargo build $(if $(LOCK_OF),,--locked) --release \
-		--config profile.release.opt-level=2 --config profile.release.package.kat-proto.strip=true \
-		$(call level,0,kat kat-server kat-upkeep $(HOT))
-	cp '$(@D)/source/target/release/kat-agent' '$@.new' && rm -rf '$(@D)/source' && mv '$@.new' '$@'
+	sed -n '/^kat-/d; /^\[profile\.dev/,/^$$/p' Cargo.toml >'$(@D)/source/dev.toml'
+	$(LINKED) cd '$(@D)/source' && CARGO_BUILD_BUILD_DIR='$(TARGET)' CARGO_TARGET_DIR=target \
+		cargo build $(if $(LOCK_OF),,--locked) --config dev.toml \
+		--config profile.dev.debug-assertions=false --config profile.dev.overflow-checks=false
+	cp '$(@D)/source/target/debug/kat-agent' '$@.new' && rm -rf '$(@D)/source' && mv '$@.new' '$@'
 
-# The program that the next targets test: PROGRAM, or else that of `make run`.
+# The program that the next targets test: PROGRAM, or else the release build.
 TESTED := $(or $(PROGRAM),$(TARGET)/release/kat-agent)
 BUILD_TESTED := $(if $(PROGRAM),@:,$(LINKED) cargo build --release)
 
@@ -227,7 +221,7 @@ helm: libraries peers buckets $(PREVIOUS)
 
 bench: libraries peers buckets
 	@echo '==> kat, stock etcd and an empty handler, in turn'
-	$(LINKED) cargo bench --package kat --bench sidebyside -- $(BENCH)
+	$(LINKED) cargo bench --bench sidebyside -- $(BENCH)
 
 # Crashes and the corpus stay in $(FUZZ). The JSON target gets the names of paths and fields as a
 # dictionary, because the code that compares them is not instrumented.
@@ -240,7 +234,7 @@ CORPUS := tests/fuzz/corpus
 fuzz: libraries
 	@echo '==> building the fuzzer'
 	$(LINKED) RUSTC_WORKSPACE_WRAPPER='$(CURDIR)/tests/fuzz/rustc.sh' \
-		cargo build --release --package kat-fuzz --examples
+		cargo build --release --config profile.release.lto=false --package kat-fuzz --examples
 	@mkdir -p '$(FUZZ)'
 	@{ sed -n 's/^ *[^/]* \([A-Za-z_]*\) = [0-9]*[^0-9]*$$/"\\"\1\\":"/p' proto/etcd/*.proto; \
 		sed -n 's/^    ("\([a-z/-]*\)", "\/[a-z0-9]*pb\..*/"\/v3\/\1"/p' src/wire/api/gateway/routes.rs; \
@@ -265,14 +259,14 @@ fuzz: libraries
 clippy: libraries
 	@echo '==> format and lints'
 	cargo fmt --check
-	$(LINKED) cargo clippy --release --lib --bins --examples --benches --test '*' -- -D warnings
+	$(LINKED) cargo clippy --lib --bins --examples --benches --test '*' -- -D warnings
 
 # With the examples, rustdoc needs the dependencies as clippy has checked them.
 lint: clippy
 	@echo '==> the library without features, and the documentation'
-	$(LINKED) cargo check --release --lib --no-default-features --package kat
+	$(LINKED) cargo check --lib --no-default-features --package kat
 	$(LINKED) RUSTDOCFLAGS='-D warnings' \
-		cargo doc --release --no-deps --document-private-items --lib --bins --examples
+		cargo doc --no-deps --document-private-items --lib --bins --examples
 
 # Apart from `test`, because it fetches the advisories. Its rules are in .cargo/deny.toml.
 # DENY=--disable-fetch uses the advisories that were fetched before.
@@ -282,7 +276,8 @@ deny:
 	cargo deny check $(DENY) advisories bans licenses
 
 deps:
-	@sh scripts/deps.sh $(CROSS)
+	@PROTOC='$(PROTOC)' sh scripts/deps.sh $(CROSS)
+	@$(if $(PROTOC),mkdir -p '$(TARGET)/protoc' && ln -sf "$$(realpath "$$(command -v '$(PROTOC)')")" '$(TARGET)/protoc/protoc')
 
 libraries: deps
 	@sh scripts/prebuilt.sh '$(LIBRARIES)' '$(COMPILED)'
@@ -300,6 +295,7 @@ env:
 go:
 	@sh tests/peers/go.sh '$(TARGET)/go'
 
+GO_BUILD := GOGC=400 CGO_ENABLED=0 GOFLAGS=-mod=mod go build -buildvcs=false -trimpath -gcflags=all=-dwarf=false -ldflags='-s -w'
 ETCD := go.etcd.io/etcd
 $(PEERS)/etcd: PACKAGE := $(ETCD)/server/v3
 $(PEERS)/etcdctl: PACKAGE := $(ETCD)/etcdctl/v3
@@ -313,8 +309,7 @@ peers: go $(PEERS)/etcd $(PEERS)/etcdctl $(PEERS)/etcdutl $(PEERS)/benchmark $(O
 
 $(PEERS)/etcd-3.%: tests/peers/3.%/go.mod tests/peers/3.%/go.sum | $(PEERS)/etcd
 	@echo '==> building stock etcd 3.$*'
-	cd $(<D) && CGO_ENABLED=0 GOFLAGS=-mod=mod \
-		go build -buildvcs=false -trimpath -ldflags='-s -w' -o '$@' $(ETCD)/server/v3 && touch '$@'
+	cd $(<D) && $(GO_BUILD) -o '$@' $(ETCD)/server/v3 && touch '$@'
 
 # 3.4 is not a Go module. Debian 12's packages are unpacked, not installed.
 $(PEERS)/etcd-3.4: | $(PEERS)/etcd
@@ -328,9 +323,7 @@ $(PEERS)/etcd-3.4: | $(PEERS)/etcd
 $(PEERS)/%: tests/peers/go.mod tests/peers/go.sum
 	@$(MAKE) --silent go
 	@echo '==> building stock $*'
-	mkdir -p '$(PEERS)'
-	cd tests/peers && CGO_ENABLED=0 GOFLAGS=-mod=mod \
-		go build -buildvcs=false -trimpath -ldflags='-s -w' -o '$@' $(PACKAGE) && touch '$@'
+	cd tests/peers && $(GO_BUILD) -o '$@' $(PACKAGE) && touch '$@'
 
 # The tests skip a client that cannot be installed, and name it at their end.
 clients:

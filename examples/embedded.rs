@@ -1,6 +1,6 @@
 //! An application with a replicated store inside: no second process, no port.
 //!
-//! `cargo run --release -p kat --example embedded -- DIRECTORY` counts its own starts.
+//! `cargo run --example embedded -- DIRECTORY` counts its own starts.
 
 #![allow(clippy::print_stdout, reason = "a person reads it")]
 

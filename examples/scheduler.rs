@@ -1,6 +1,6 @@
 //! A scheduler: workers register, and the elected leader assigns each job to a live worker.
 //!
-//! `cargo run --release -p kat --example scheduler` runs both kinds as tasks, and kills one of
+//! `cargo run --example scheduler` runs both kinds as tasks, and kills one of
 //! each. As processes they would use `EtcdStore::connect`, and a kill would take effect after the
 //! TTL.
 

@@ -7,8 +7,8 @@
 # or an interruption skips those steps, if the commit, the compiler and make's arguments are the same.
 set -eu
 target=$1 peers=$2 shipped=$3 passed=dist/.passed
-if env | grep -E '^(TESTS|SUITES|HELM|SEED|RUNS|FUZZ_SECONDS|FUZZ_TARGETS)=.' >&2; then
-	echo 'error: a release runs all tests, and the variable above selects some' >&2
+if env | grep -E '^(TESTS|SUITES|HELM|SEED|RUNS|FUZZ_[A-Z]*|KAT_[A-Z_]*)=.' | grep -vE '^KAT_(CHECKOUT|FULL|SLOW)=' >&2; then
+	echo 'error: a release runs all tests, and the variable above may change or select them' >&2
 	exit 1
 fi
 
@@ -40,9 +40,7 @@ once() {
 	record "$@" >>$passed
 }
 
-# Some tests of the first tier would skip without MinIO and the earlier releases.
-make buckets previous
-once env EXCUSED=tests/excused.txt .ci/run
+once env NO_SKIPS=1 .ci/run
 once make fuzz
 
 # The next steps are repeated if a `make dist` has replaced the program since they passed.

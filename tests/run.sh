@@ -6,10 +6,10 @@
 # BUILD_MESSAGES is cargo's JSON output, which names the test programs. A test is named
 # PROGRAM::PATH, and tiers.txt gives each module its tier. The variables:
 #
-#     TESTS   words: only the tests with that name, or else with that text in their names
-#     REPEAT  how often each test runs; every run must pass
-#     BUSY    the number of busy loops beside the tests
-#     EXCUSED a file like excused.txt: a skipped test fails, unless the file lists it
+#     TESTS     words: only the tests with that name, or else with that text in their names
+#     REPEAT    how often each test runs; every run must pass
+#     BUSY      the number of busy loops beside the tests
+#     NO_SKIPS  1: a skipped test fails
 #
 # As root, each test of tests/wire has a network namespace, so it meets no port or server of another
 # test or of the machine. The namespace has an address and a default route, as most machines do,
@@ -18,9 +18,11 @@ set -uo pipefail
 tier=$1 messages=$2 logs=$3
 root=$(cd "$(dirname "$0")/.." && pwd)
 export PATH=$PATH:/usr/sbin:/sbin
-# A test that hangs fails after this time.
-limit=30m
-[ -z "${KAT_SLOW:-}${KAT_SEEDS:-}" ] || limit=48h
+# A test that hangs fails after the limit. Process tests often wait, so more of them run at a time than
+# there are cores.
+limit=3m at_once=8
+[ "$tier" = test ] || limit=10m at_once=6
+[[ -z ${KAT_SLOW:-}${KAT_HOLDS:-} && ${SEED:-} != *..* ]] || limit=48h
 network='link set lo up
 link add eth0 type veth peer name nowhere
 link set eth0 up
@@ -40,27 +42,31 @@ list_all() {
 	for target in lint doctests chart; do printf '%s\t%s\tmake\n' "make::$target" "$root"; done
 }
 
-# Keeps the tests of this tier, and of TESTS. The longest module in tiers.txt decides.
+# Keeps the tests of this tier, of its switches, and of TESTS. Only the second tier builds all tests.
 select_tests() {
 	awk -v tier="$tier" -v words="${TESTS:-}" -v repeat="${REPEAT:-1}" '
 		function fail(what) { print "error: " what >"/dev/stderr"; failed = 1 }
-		NR == FNR { if (NF && !/^#/) tiers[$1] = $0 " "; next }
+		NR == FNR { if (NF && !/^#/) { tiers[$1] = $2; options[$1] = $3 }; next }
 		{
 			for (module = $1; !(module in tiers) && sub(/::[^:]*$/, "", module); ) continue
 			if (!(module in tiers)) module = "*"
+			if (match($1, /::[^:]*$/) && substr($1, RSTART) in tiers) module = substr($1, RSTART)
 			used[module]
-			if (index(tiers[module], " " tier " ")) own[$1] = $0; else others = others " " $1
-			if (index(tiers[module], " alone ")) alone[$1] = "\talone"
+			option = options[module]
+			is_off = option ~ /^KAT_/ && (ENVIRON[option] ENVIRON["KAT_SLOW"]) == ""
+			if (tiers[module] == tier && !is_off) own[$1] = $0
+			else elsewhere[$1] = (is_off ? option "=1 " : "") "make " tiers[module]
+			if (option == "alone") alone[$1] = "\talone"
 		}
 		END {
-			for (module in tiers) if (!(module in used)) fail("tests/tiers.txt: no test is in " module)
+			for (module in tiers) if (tier != "test" && !(module in used)) fail("tests/tiers.txt: no test is in " module)
 			count = split(words, wanted)
 			if (!count) for (name in own) chosen[name]
 			for (; count; count--) {
-				word = wanted[count]; found = 0
+				word = wanted[count]; found = 0; fix = (tier == "test" && word ~ /^sim/) ? "make test-more" : ""
 				for (name in own) if (word in own ? name == word : index(name, word)) { chosen[name]; found = 1 }
-				other = "\n  fix: make " (tier == "test" ? "test-more" : "test") " TESTS=" word
-				if (!found) fail("make " tier " has no test " word (index(others, word) ? other : ""))
+				for (name in elsewhere) if (index(name, word) && fix !~ /^make/) fix = elsewhere[name]
+				if (!found) fail("make " tier " has no test " word (fix ? "\n  fix: " fix " TESTS=" word : ""))
 			}
 			for (name in chosen) for (run = 1; run <= repeat + 0; run++) print own[name] "\t" run alone[name]
 			exit failed
@@ -74,18 +80,14 @@ first_error() {
 		found && NF { print substr($0, 1, 200); if (++lines == 4) exit }' "$1"
 }
 
-# Succeeds if a test may be skipped.
-is_excused() {
-	[ -z "$EXCUSED" ] || grep -qf <(sed -n '/^[^#]/s/$/$/p' "$EXCUSED") <<<"$1"
-}
-
 # Runs a line of the list, and records its result.
 run_one() {
 	IFS=$'\t' read -r name directory program run _ <<<"$1"
 	local log=$logs/${name//::/.}${REPEAT:+.$run}.log result=FAILED why stat
 	local command=("$program" --nocapture --exact "${name#*::}")
 	case $name in
-	make::*) command=(make --no-print-directory "${name#*::}") ;;
+	# These compile, from empty caches at worst.
+	make::*) limit=20m command=(make --no-print-directory "${name#*::}") ;;
 	wire::*) [ -z "$network" ] ||
 		command=(unshare --net sh -c 'echo "$0" | ip -batch - && exec "$@"' "$network" "${command[@]}") ;;
 	esac
@@ -104,9 +106,9 @@ run_one() {
 		why=$(first_error "$log" | sed -n '2s/^cannot run: //p')
 	fi
 	[ -z "$why" ] || result=skipped
-	if [ $result = skipped ] && ! is_excused "$name"; then
+	if [ $result = skipped ] && [ -n "${NO_SKIPS:-}" ]; then
 		result=FAILED
-		echo "error: skipped without an excuse in $EXCUSED: $why" >>"$log"
+		echo "error: skipped, which NO_SKIPS forbids: $why" >>"$log"
 	fi
 	[ $result != FAILED ] || why=$log
 	echo "test $name ... $result"
@@ -124,7 +126,7 @@ run_all() {
 
 summarize() {
 	local passed skipped failed settings
-	settings=$(env | grep -E '^(SEED|PREBUILT|KAT_(FULL|SLOW|SEEDS?|SEQUENCES|FAULT_[A-Z]*))=' | tr '\n' ' ')
+	settings=$(env | grep -E '^(SEED|PREBUILT|KAT_(FULL|SLOW|HOLDS|FAULT_[A-Z]*))=' | tr '\n' ' ')
 	passed=$(grep -c ^ok "$logs/results") skipped=$(grep -c ^skipped "$logs/results")
 	failed=$(grep -c ^FAILED "$logs/results")
 	local unfinished=$(($(wc -l <<<"$tests") - passed - skipped - failed))
@@ -143,6 +145,8 @@ summarize() {
 
 [[ ${REPEAT:-1} =~ ^[1-9][0-9]*$ && ${BUSY:-0} =~ ^[0-9]+$ ]] ||
 	{ echo 'error: REPEAT and BUSY take numbers, such as REPEAT=30 BUSY=2' >&2 && exit 2; }
+! env | grep -E '^KAT_(SEEDS?|FAULT_SEED|SEQUENCES)=' >&2 ||
+	{ echo 'error: the variable for seeds is SEED, such as SEED=7 or SEED=500..600' >&2 && exit 2; }
 tests=$(list_all | select_tests) || exit 2
 # The run of one failed test leaves the logs of the others.
 [ -n "${TESTS:-}" ] || rm -rf "$logs"
@@ -150,17 +154,14 @@ mkdir -p "$logs" && : >"$logs/results" || exit
 echo "$network" | unshare --net ip -batch - 2>/dev/null || network=
 # A login shell has a soft limit of 1,024, which etcd and kat would raise to different values.
 ulimit -n 65536 2>/dev/null || ulimit -n "$(ulimit -Hn)"
-EXCUSED=${EXCUSED:+$(realpath -e "$EXCUSED")} || exit 2
-export logs limit network EXCUSED
-export -f run_one first_error is_excused
+export logs limit network
+export -f run_one first_error
 for _ in $(seq "${BUSY:-0}"); do while kill -0 $$; do :; done 2>/dev/null & done
 
 trap 'summarize; exit 130' INT
 echo "==> running $(wc -l <<<"$tests") tests"
-# Process tests often wait, so more of them run at a time than there are cores. The simulator and
-# the lints use all cores by themselves.
-run_all "${RUST_TEST_THREADS:-6}" '!/^(wire|sim|make)::/ && !/\talone$/' &&
-	run_all "${RUST_TEST_THREADS:-6}" '/^wire::/ && !/\talone$/' &&
+# The simulator and the lints use all cores by themselves.
+run_all "${RUST_TEST_THREADS:-$at_once}" '!/^(sim|make)::/ && !/\talone$/' &&
 	run_all 1 '/\talone$/' &&
-	run_all 2 '/^(sim|make)::/'
+	run_all 1 '/^(sim|make)::/'
 summarize

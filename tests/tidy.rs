@@ -6,6 +6,8 @@
 //! `tidy/proof.rs` shows that every rule can fail. Deliberately not here: what
 //! the compiler, clippy or rustfmt refuse by themselves.
 
+#[path = "tidy/features.rs"]
+mod features;
 #[path = "tidy/links.rs"]
 mod links;
 #[path = "tidy/modules.rs"]
@@ -138,7 +140,7 @@ const BANS: &[Ban] = &[
         words: &["#[ignore", "#[should_panic"],
         inside: ALL,
         except: &[],
-        instead: "a test runs, slow ones behind KAT_FULL=1, and returns",
+        instead: "a test runs and returns; tests/tiers.txt gives a slow one its switch",
     },
     Ban {
         words: &["allow(dead_code", "expect(dead_code"],

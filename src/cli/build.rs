@@ -23,9 +23,12 @@ fn checked_out_commit() -> Option<String> {
         return None;
     }
     let mut watched = SOURCE_PATHS.map(str::to_owned).to_vec();
-    // Each commit and each checkout appends to the reflog.
-    for file in ["HEAD", "logs/HEAD"] {
-        watched.extend(run_git(&["rev-parse", "--git-path", file]));
+    // Each commit and each checkout appends to the reflog. A dev build keeps the commit at which
+    // its sources last changed, or every commit would compile the tests again.
+    if env::var("PROFILE").is_ok_and(|profile| profile == "release") {
+        for file in ["HEAD", "logs/HEAD"] {
+            watched.extend(run_git(&["rev-parse", "--git-path", file]));
+        }
     }
     // A missing file would make cargo run this script in every build.
     for path in watched

@@ -25,7 +25,7 @@ MEMBERS = {"app.kubernetes.io/name": "etcd", "app.kubernetes.io/instance": "app"
 COMPONENT = {"app.kubernetes.io/component": "etcd"}
 POD = "$(MY_POD_NAME).app-etcd-headless.ns.svc.cluster.local"
 KAT = {"registry": "localhost", "repository": "kat-etcd", "tag": "latest"}
-RELEASE = re.search(r"(?m)^RELEASE := (.*)", (DEPLOY.parent / "Makefile").read_text())[1]
+RELEASE = re.search(r"(?m)^LAST_RELEASE := (.*)", (DEPLOY.parent / "Makefile").read_text())[1]
 CHECKS = []
 
 

@@ -28,8 +28,8 @@
 //! leases; one that is far behind receives a snapshot. In a fifth of the seeds the cluster has
 //! etcd's entries until it finishes its migration, and members go back to etcd's files and return.
 //!
-//! `SEED=7 make test TESTS=sim::no_seed` runs one seed and, if it fails, prints what happened
-//! before. `SEED=5000..9000` runs those seeds.
+//! `SEED=7 make test-more TESTS=sim::no_seed` runs one seed and, if it fails, prints what
+//! happened before. `SEED=5000..9000` runs those seeds.
 
 #![expect(unreachable_pub, reason = "a test binary exports nothing")]
 
@@ -56,10 +56,11 @@ mod volume;
 mod workload;
 mod world;
 
+use std::collections::BTreeSet;
 use std::num::NonZero;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
 use plan::Scenario;
@@ -72,10 +73,9 @@ use world::run;
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// The seeds of `make test`, the further ones of `make test-more`, and those of its long run.
-const SEEDS: u64 = 400;
-const SEEDS_MORE: u64 = 1000;
-const SEEDS_SLOW: u64 = 200_000;
+/// The blocks of seeds of `make test-more`, and of its long run.
+const SEEDS: [Range<u64>; 2] = [1..401, 401..1401];
+const SEEDS_SLOW: [Range<u64>; 2] = [1..401, 401..200_401];
 /// The stalls run with one seed for so many of those.
 const STALL_SHARE: u64 = 16;
 /// The same for repairs, and their limit.
@@ -129,23 +129,22 @@ fn catch(seed: u64, run_it: impl FnOnce() -> Result<Sum, String>) -> Result<Sum,
 }
 
 /// Runs seeds on all cores until one fails, and adds up what happened.
-fn try_seeds(seeds: Range<u64>, scenario: Scenario) -> Sum {
+fn try_seeds(seeds: &[u64], scenario: Scenario) -> Sum {
     on_all_cores(seeds, |seed| try_seed(seed, scenario))
 }
 
-fn on_all_cores(seeds: Range<u64>, run: impl Fn(u64) -> Result<Sum, String> + Sync) -> Sum {
-    let next = AtomicU64::new(seeds.start);
+fn on_all_cores(seeds: &[u64], run: impl Fn(u64) -> Result<Sum, String> + Sync) -> Sum {
+    let next = AtomicUsize::new(0);
     let work = || {
         let mut all = Sum::default();
         loop {
-            let seed = next.fetch_add(1, Ordering::Relaxed);
-            if seed >= seeds.end {
+            let Some(&seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed)) else {
                 return Ok(all);
-            }
+            };
             match run(seed) {
                 Ok(sum) => all.add(&sum),
                 Err(why) => {
-                    next.store(seeds.end, Ordering::Relaxed);
+                    next.store(seeds.len(), Ordering::Relaxed);
                     return Err(why);
                 }
             }
@@ -163,10 +162,16 @@ fn on_all_cores(seeds: Range<u64>, run: impl Fn(u64) -> Result<Sum, String> + Sy
     all
 }
 
-/// The seeds of this run.
-fn chosen_seeds() -> Range<u64> {
-    let count = if std::env::var_os("KAT_SLOW").is_some() { SEEDS_SLOW } else { SEEDS };
-    seed::seeds(1..1 + count)
+/// Returns the seeds that `SEED` names, or else the first of each block: one in `share`, and at
+/// most `count_max`.
+fn chosen_seeds(share: u64, count_max: u64) -> Vec<u64> {
+    let is_slow = std::env::var_os("KAT_SLOW").is_some_and(|it| !it.is_empty());
+    let mut chosen = BTreeSet::new();
+    for Range { start, end } in if is_slow { SEEDS_SLOW } else { SEEDS } {
+        let count = (end - start).div_ceil(share).min(count_max);
+        chosen.extend(seed::seeds(start..start + count));
+    }
+    Vec::from_iter(chosen)
 }
 
 /// Returns the seed if `SEED` names only one. A test then explains that run, and counts no events.
@@ -192,9 +197,9 @@ fn no_seed_violates_a_property() {
     if let Some(seed) = only_seed() {
         return explain(seed, Scenario::Faults);
     }
-    let seeds = chosen_seeds();
-    let all = try_seeds(seeds.clone(), Scenario::Faults);
-    let seeds = seeds.end - seeds.start;
+    let chosen = chosen_seeds(1, u64::MAX);
+    let seeds = chosen.len() as u64;
+    let all = try_seeds(&chosen, Scenario::Faults);
     println!("{seeds} seeds: {all:?}");
     // A world in which nothing happens keeps every promise.
     assert!(all.answers > 200 * seeds && all.leaders as u64 > 2 * seeds, "{all:?}");
@@ -209,9 +214,9 @@ fn a_healthy_majority_serves_whatever_the_others_do() {
     if let Some(seed) = only_seed() {
         return explain(seed, Scenario::Stalls);
     }
-    let Range { start, end } = chosen_seeds();
-    let seeds = (end - start).div_ceil(STALL_SHARE);
-    let all = try_seeds(start..start + seeds, Scenario::Stalls);
+    let chosen = chosen_seeds(STALL_SHARE, u64::MAX);
+    let seeds = chosen.len() as u64;
+    let all = try_seeds(&chosen, Scenario::Stalls);
     assert!(all.leaders as u64 > 3 * seeds, "{all:?}");
 }
 
@@ -220,9 +225,9 @@ fn damaged_members_repair_themselves_and_lose_nothing() {
     if let Some(seed) = only_seed() {
         return explain(seed, Scenario::Repairs);
     }
-    let Range { start, end } = chosen_seeds();
-    let seeds = (end - start).div_ceil(REPAIR_SHARE).min(REPAIR_SEEDS_MAX);
-    let all = try_seeds(start..start + seeds, Scenario::Repairs);
+    let chosen = chosen_seeds(REPAIR_SHARE, REPAIR_SEEDS_MAX);
+    let seeds = chosen.len() as u64;
+    let all = try_seeds(&chosen, Scenario::Repairs);
     println!("{seeds} seeds: {all:?}");
     let count = |name: &str| all.repairs.get(name).copied().unwrap_or_default();
     assert!(count("fetched") > seeds && count("interrupted") > 2 * seeds, "{all:?}");
@@ -240,9 +245,9 @@ fn the_members_follow_the_size_of_their_statefulset_and_lose_nothing() {
     for (seed, what) in SIZE_REGRESSIONS {
         try_seed(*seed, Scenario::Sizes).unwrap_or_else(|why| panic!("{what}: {why}"));
     }
-    let Range { start, end } = chosen_seeds();
-    let seeds = (end - start).div_ceil(SIZE_SHARE).min(SIZE_SEEDS_MAX);
-    let all = try_seeds(start..start + seeds, Scenario::Sizes);
+    let chosen = chosen_seeds(SIZE_SHARE, SIZE_SEEDS_MAX);
+    let seeds = chosen.len() as u64;
+    let all = try_seeds(&chosen, Scenario::Sizes);
     println!("{seeds} seeds: {all:?}");
     let count = |name: &str| all.repairs.get(name).copied().unwrap_or_default();
     assert!(
@@ -267,9 +272,9 @@ fn the_archive_restores_all_that_its_status_offers() {
         let (trace, outcome) = archive::run(seed);
         return outcome.map(drop).unwrap_or_else(|why| panic!("{}\n{why}", trace.join("\n")));
     }
-    let Range { start, end } = chosen_seeds();
-    let seeds = (end - start).div_ceil(ARCHIVE_SHARE).min(ARCHIVE_SEEDS_MAX);
-    let all = on_all_cores(start..start + seeds, |seed| catch(seed, || archive::run(seed).1));
+    let chosen = chosen_seeds(ARCHIVE_SHARE, ARCHIVE_SEEDS_MAX);
+    let seeds = chosen.len() as u64;
+    let all = on_all_cores(&chosen, |seed| catch(seed, || archive::run(seed).1));
     println!("{seeds} seeds: {:?}", all.repairs);
     let count = |name: &str| all.repairs.get(name).copied().unwrap_or_default();
     assert!(count("revisions restored") > 30 * seeds && count("times restored") > seeds, "{all:?}");
@@ -282,10 +287,9 @@ fn an_archive_on_a_small_disk_returns_to_the_present_or_names_its_need() {
     if let Some(seed) = only_seed() {
         return archive::run_on_small_disk(seed).map(drop).unwrap();
     }
-    let Range { start, end } = chosen_seeds();
-    let seeds = (end - start).div_ceil(2 * ARCHIVE_SHARE).min(ARCHIVE_SEEDS_MAX);
-    let all =
-        on_all_cores(start..start + seeds, |seed| catch(seed, || archive::run_on_small_disk(seed)));
+    let chosen = chosen_seeds(2 * ARCHIVE_SHARE, ARCHIVE_SEEDS_MAX);
+    let seeds = chosen.len() as u64;
+    let all = on_all_cores(&chosen, |seed| catch(seed, || archive::run_on_small_disk(seed)));
     println!("{seeds} seeds: {:?}", all.repairs);
     let events =
         ["bases replaced", "changes trimmed", "bases damaged", "advice followed", "emptied"];

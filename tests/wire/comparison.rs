@@ -23,8 +23,6 @@ macro_rules! comparison {
         mod $subject {
             use crate::comparison::compare;
             use crate::server::Program;
-            use crate::skip::skip;
-            use crate::slow::is_slow;
 
             #[test]
             fn kat_answers_as_etcd() {
@@ -33,9 +31,6 @@ macro_rules! comparison {
 
             #[test]
             fn etcd_answers_as_etcd() {
-                if !is_slow() {
-                    return skip("needs KAT_SLOW=1");
-                }
                 compare(Program::Etcd, &[$($flag),*], &super::$subject);
             }
         }

@@ -13,9 +13,7 @@ macro_rules! versions {
             $(
                 #[test]
                 fn $test() {
-                    if let Some(stock) = crate::migration::stock(stringify!($test)) {
-                        super::$subject(stock);
-                    }
+                    super::$subject(crate::migration::stock(stringify!($test)));
                 }
             )+
         }
@@ -41,7 +39,6 @@ mod wal;
 mod way_back;
 
 use crate::server::Program;
-use crate::slow::runs_slow_test;
 pub(crate) use api::{Api, retry};
 pub(crate) use commands::go_back;
 pub(crate) use members::{await_cluster_version, lead, start, swap};
@@ -51,13 +48,13 @@ pub(crate) use versions;
 /// The older version that is tested without `KAT_FULL`.
 const OLDER: Program = Program::Older("3.5");
 
-/// The program that a test is named after; `None` if this run leaves it out.
-pub(crate) fn stock(test: &str) -> Option<Program> {
+/// The program that a test is named after.
+pub(crate) fn stock(test: &str) -> Program {
     match test {
-        "etcd_3_7" => Some(Program::Etcd),
-        "etcd_3_6" => runs_slow_test().then_some(Program::Older("3.6")),
-        "etcd_3_5" => Some(OLDER),
-        "etcd_3_4" => runs_slow_test().then_some(Program::Older("3.4")),
+        "etcd_3_7" => Program::Etcd,
+        "etcd_3_6" => Program::Older("3.6"),
+        "etcd_3_5" => OLDER,
+        "etcd_3_4" => Program::Older("3.4"),
         _ => panic!("{test} names no version of etcd"),
     }
 }

@@ -54,6 +54,8 @@ pub(crate) enum Program {
     Kat,
     /// The last release, which `KAT_PREVIOUS` names.
     Previous,
+    /// Release 0.5.0, the last one with storage format 4, which `KAT_0_5` names.
+    Kat05,
     /// Release 0.4.0, the last one with storage format 3, which `KAT_0_4` names.
     Kat04,
     /// Release 0.2.0, which `KAT_0_2` names.
@@ -209,6 +211,7 @@ impl Builder {
             Program::Kat => (kat, Some("etcd")),
             Program::Kat02 => (release("KAT_0_2"), Some("etcd")),
             Program::Kat04 => (release("KAT_0_4"), Some("etcd")),
+            Program::Kat05 => (release("KAT_0_5"), Some("etcd")),
             Program::Previous => (release("KAT_PREVIOUS"), Some("etcd")),
         };
         let mut command = match (&self.host, self.files_max) {

@@ -1,22 +1,14 @@
 //! The switches for long runs. `KAT_FULL=1` adds the slow tests and the older versions, as
 //! `make release` does. `KAT_SLOW=1` also adds seeds and faults, which take hours.
-
-use crate::skip::skip;
+//!
+//! These functions lengthen a test. `tests/tiers.txt` lists the tests that run only with a switch.
 
 /// Returns whether tests run with more seeds and faults.
 pub(crate) fn is_slow() -> bool {
-    std::env::var_os("KAT_SLOW").is_some()
+    std::env::var_os("KAT_SLOW").is_some_and(|it| !it.is_empty())
 }
 
 /// Returns whether the slow tests run, and those with older versions.
 pub(crate) fn is_full() -> bool {
     is_slow() || std::env::var_os("KAT_FULL").is_some_and(|it| !it.is_empty())
-}
-
-/// Returns whether a slow test runs, and records the skip if not.
-pub(crate) fn runs_slow_test() -> bool {
-    if !is_full() {
-        skip("needs KAT_FULL=1");
-    }
-    is_full()
 }

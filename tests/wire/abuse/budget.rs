@@ -12,7 +12,6 @@ use pb::range_request::{SortOrder, SortTarget};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
-use crate::slow::runs_slow_test;
 use crate::wait::block_on;
 
 const KEYS: usize = 65_536;
@@ -163,9 +162,6 @@ fn lists_of_the_keys_of_a_lease_wait_for_memory() {
 #[test]
 fn txns_gzip_and_json_wait_for_the_same_memory() {
     const EACH: usize = 5;
-    if !runs_slow_test() {
-        return;
-    }
     block_on(async {
         let server = Server::kat();
         fill(&server, KEYS, VALUE_BYTES).await;

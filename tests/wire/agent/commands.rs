@@ -80,10 +80,9 @@ fn the_version_names_ours_and_that_of_the_api() {
     let json: serde_json::Value =
         serde_json::from_str(&said(&host, &["version", "--json"])).unwrap();
     assert_eq!(json["etcd"], "3.7.5");
-    // `make test` names a commit. `make release` checks the one that a build finds by itself.
-    if let Some(commit) = option_env!("KAT_COMMIT") {
-        assert!(json["commit"] == commit && text.contains(&format!(", commit {commit}")), "{text}");
-    }
+    // A build from a tarball has no commit. `make release` checks that it is the right one.
+    let named = text.split_once(", commit ").map(|(_, commit)| commit.trim_end());
+    assert_eq!(named, json["commit"].as_str(), "{text}");
 }
 
 #[test]

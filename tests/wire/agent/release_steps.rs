@@ -18,11 +18,20 @@ printf '%s ' "$step" >>../steps
 [ "$step" != "${FAILING:-}" ]
 "#;
 
-const UNTIL_ROBUSTNESS: &str = "buckets run fuzz image release.sh suites robustness ";
+const UNTIL_ROBUSTNESS: &str = "run fuzz image release.sh suites robustness ";
 
 /// The variables that select a part of the tests.
-const SELECTORS: [&str; 7] =
-    ["TESTS", "SUITES", "HELM", "SEED", "RUNS", "FUZZ_SECONDS", "FUZZ_TARGETS"];
+const SELECTORS: [&str; 9] = [
+    "TESTS",
+    "SUITES",
+    "HELM",
+    "SEED",
+    "RUNS",
+    "FUZZ_SECONDS",
+    "FUZZ_TARGETS",
+    "KAT_HOLDS",
+    "KAT_CHECKED",
+];
 
 /// A git checkout in which all programs that the script calls are mocks.
 struct Checkout(Folder);
@@ -46,9 +55,7 @@ impl Checkout {
     fn shell(&self, line: &str) -> Command {
         let mut command = Command::new("sh");
         command.args(["-c", line]).current_dir(self.0.path("checkout"));
-        for name in SELECTORS.into_iter().chain(["MAKEFLAGS"]) {
-            command.env_remove(name);
-        }
+        command.env_clear().env("PATH", std::env::var_os("PATH").unwrap());
         command.env("GIT_CONFIG_GLOBAL", "/dev/null").env("SOURCE", env!("CARGO_MANIFEST_DIR"));
         command
     }
@@ -72,7 +79,7 @@ impl Checkout {
 fn a_release_resumes_at_the_step_that_failed() {
     let checkout = Checkout::after_failure();
     let rest = "kubernetes helm dist arm64.sh helm ";
-    assert_eq!(checkout.release(""), Ok(format!("buckets release.sh robustness {rest}")));
+    assert_eq!(checkout.release(""), Ok(format!("release.sh robustness {rest}")));
     assert_eq!(checkout.release(""), Ok(format!("{UNTIL_ROBUSTNESS}{rest}")), "a new release");
 }
 
@@ -89,14 +96,14 @@ fn another_commit_or_argument_repeats_all_steps() {
 fn a_replaced_program_is_packed_and_tested_again() {
     let checkout = Checkout::after_failure();
     fs::write(checkout.0.path("shipped"), "another build").unwrap();
-    let steps = "buckets image release.sh suites robustness ";
+    let steps = "image release.sh suites robustness ";
     assert_eq!(checkout.release("FAILING=robustness"), Err(steps.into()));
 }
 
 #[test]
 fn a_step_does_not_count_if_the_checkout_changed_while_it_ran() {
     let checkout = Checkout::after_failure();
-    let steps = "buckets release.sh robustness ";
+    let steps = "release.sh robustness ";
     assert_eq!(checkout.release("EDITING=robustness"), Err(steps.into()));
     fs::remove_file(checkout.0.path("checkout/edited")).unwrap();
     assert_eq!(checkout.release("FAILING=robustness"), Err(steps.into()));
@@ -104,7 +111,7 @@ fn a_step_does_not_count_if_the_checkout_changed_while_it_ran() {
 
 #[test]
 fn a_release_fails_if_the_checkout_changed_during_the_last_build() {
-    let steps = "buckets release.sh robustness kubernetes helm dist arm64.sh helm ";
+    let steps = "release.sh robustness kubernetes helm dist arm64.sh helm ";
     assert_eq!(Checkout::after_failure().release("EDITING=dist"), Err(steps.into()));
 }
 

@@ -8,7 +8,6 @@ use super::{Operator, at, etcdctl, keys_of};
 use crate::cluster::Cluster;
 use crate::process::peer;
 use crate::server::{Program, Server, connect};
-use crate::slow::runs_slow_test;
 use crate::wait::{block_on, in_time, until};
 
 #[test]
@@ -177,9 +176,6 @@ fn write_beside(other: Program) -> Option<(Operator, Cluster, Bucket, String)> {
 
 #[test]
 fn release_0_2_skips_time_and_author() {
-    if !runs_slow_test() {
-        return;
-    }
     let Some((.., history)) = write_beside(Program::Kat02) else { return };
     assert!(
         history.contains("put /old     unknown") && history.contains("put /new     127.0.0.1"),

@@ -14,7 +14,7 @@ use crate::harm::{MARK, cases, flip_marked, flip_table, kept, store_files};
 use crate::migration;
 use crate::process::{Folder, free_ports};
 use crate::server::{PEER, Program, Server, connect, value};
-use crate::slow::{is_slow, runs_slow_test};
+use crate::slow::is_slow;
 use crate::wait::{block_on, until};
 
 const REPAIRED: &str = "repair_finished";
@@ -129,10 +129,18 @@ fn each_kind_of_file_is_repaired_on_a_follower_and_on_the_leader() {
 
 #[test]
 fn stores_are_repaired_from_and_by_the_last_release() {
-    let mut cluster = start_as(Program::Previous);
+    repair_from_and_by(Program::Previous);
+}
+
+#[test]
+fn stores_are_repaired_from_and_by_release_0_5() {
+    repair_from_and_by(Program::Kat05);
+}
+
+fn repair_from_and_by(old: Program) {
+    let mut cluster = start_as(old);
     let ids = cluster.ids();
-    for (damaged, others) in [(Program::Kat, Program::Previous), (Program::Previous, Program::Kat)]
-    {
+    for (damaged, others) in [(Program::Kat, old), (old, Program::Kat)] {
         for (at, program) in [damaged, others, others].into_iter().enumerate() {
             cluster[at].start_again_as(program);
         }
@@ -346,9 +354,6 @@ fn a_stranger_on_the_peer_port_gets_no_store() {
 
 #[test]
 fn members_of_release_0_2_count_for_the_majority_and_send_no_store() {
-    if !runs_slow_test() {
-        return;
-    }
     let mut cluster = start_as(Program::Kat04);
     let ids = cluster.ids();
     cluster[2].start_again_as(Program::Kat02);

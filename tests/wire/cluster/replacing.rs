@@ -15,7 +15,7 @@ use crate::disk::{await_segments, noise};
 use crate::harm::{Harm, MARK, flip_marked};
 use crate::process::Folder;
 use crate::server::{Builder, PEER, Program, Server, connect, value};
-use crate::slow::{is_slow, runs_slow_test};
+use crate::slow::is_slow;
 use crate::wait::{block_on, until, until_async};
 
 const REPLACE: [(&str, &str); 1] = [("KAT_REPAIR", "replace")];
@@ -502,9 +502,6 @@ fn no_member_is_replaced_during_a_migration() {
 
 #[test]
 fn a_leader_of_release_0_2_is_asked_for_no_replacement() {
-    if !runs_slow_test() {
-        return;
-    }
     is_refused_by(Program::Kat02, "replaces no member");
 }
 

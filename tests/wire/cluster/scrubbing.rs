@@ -18,7 +18,6 @@ use crate::disk::{await_segments, noise};
 use crate::harm::{MARK, flip_marked, kept};
 use crate::process::{Folder, free_ports};
 use crate::server::{PEER, Program, Server, connect, value};
-use crate::slow::runs_slow_test;
 use crate::wait::{block_on, in_time, until, until_async, within};
 
 fn start(repair: &str) -> Cluster {
@@ -294,9 +293,6 @@ fn a_restart_keeps_only_the_record_of_the_same_member() {
 
 #[test]
 fn an_overdue_scrub_begins_by_itself_on_all_members() {
-    if !runs_slow_test() {
-        return;
-    }
     let mut cluster = start("store");
     scrub(&cluster[0], 0);
     cluster[1].terminate();
@@ -312,9 +308,6 @@ fn an_overdue_scrub_begins_by_itself_on_all_members() {
 
 #[test]
 fn members_of_release_0_2_are_compared_by_their_keys() {
-    if !runs_slow_test() {
-        return;
-    }
     let mut cluster = Cluster::start(Program::Kat04, 3, &[]);
     for (at, program) in [(1, Program::Kat02), (0, Program::Kat), (2, Program::Kat)] {
         cluster[at].start_again_as(program);

@@ -1,6 +1,6 @@
 //! Members that are upgraded one after the other, and rolled back, while clients write.
 //!
-//! The members begin with the last release, which `make test-more` builds.
+//! The members begin with an earlier release, which `make test-more` builds.
 
 use std::ops::Range;
 
@@ -41,6 +41,11 @@ fn await_equal_hashes(cluster: &Cluster) -> i64 {
 #[test]
 fn no_write_fails_while_members_get_another_version() {
     upgrade_under_writes(Program::Previous, &[]);
+}
+
+#[test]
+fn no_write_fails_while_members_begin_to_compress_their_log() {
+    upgrade_under_writes(Program::Kat05, &[]);
 }
 
 #[test]
@@ -90,9 +95,14 @@ fn upgrade_under_writes(old: Program, events: &[&str]) {
     assert!(logged < values / 3 * 2, "the log has {logged} of {values} bytes");
     assert_eq!([0, 1, 2].map(|at| block_on(hash_before(at))), [before; 3]);
     cluster[0].terminate();
-    let (exit, log) = cluster[0].setup().clone().program(old).refused();
-    assert!(exit == 11 && log.contains(env!("CARGO_PKG_VERSION")), "{log}");
-    cluster[0].start_again();
+    if old == Program::Previous {
+        // The last release has the same storage format, so it still opens the data.
+        cluster[0].start_again_as(old);
+    } else {
+        let (exit, log) = cluster[0].setup().clone().program(old).refused();
+        assert!(exit == 11 && log.contains(env!("CARGO_PKG_VERSION")), "{log}");
+        cluster[0].start_again();
+    }
     block_on(async {
         check_all(&cluster[0].endpoint(), &written).await;
         let mut client = connect(&cluster[0].endpoint()).await;
@@ -105,9 +115,11 @@ fn upgrade_under_writes(old: Program, events: &[&str]) {
 /// A new member has no log, so the raft leader sends it a snapshot.
 #[test]
 fn snapshots_pass_between_versions_in_both_directions() {
-    for [sender, receiver] in [[Program::Previous, Program::Kat], [Program::Kat, Program::Previous]]
+    let directions = |old| [[old, old, Program::Kat], [old, Program::Kat, old]];
+    for [old, sender, receiver] in
+        [Program::Previous, Program::Kat05].into_iter().flat_map(directions)
     {
-        let mut cluster = Cluster::start(Program::Previous, 1, &[]);
+        let mut cluster = Cluster::start(old, 1, &[]);
         // A member that does not answer keeps the cluster at its format.
         let (id, builder) = cluster.add(true);
         cluster[0].start_again_as(sender);
@@ -131,7 +143,7 @@ fn snapshots_pass_between_versions_in_both_directions() {
 
 #[test]
 fn an_upgraded_cluster_sends_large_values_compressed() {
-    let mut cluster = Cluster::start(Program::Previous, 1, &[]);
+    let mut cluster = Cluster::start(Program::Kat05, 1, &[]);
     put_large(&cluster[0], 0..100);
     cluster[0].start_again_as(Program::Kat);
     cluster[0].wait_for(&format!("\"format\":{FORMAT}"));

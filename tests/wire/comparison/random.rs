@@ -30,7 +30,7 @@ use tokio::runtime::{Builder, Runtime};
 use super::wire::{Exchange, TIMED_OUT};
 use crate::seed::seeds;
 use crate::server::{Program, Server};
-use crate::slow::{is_slow, runs_slow_test};
+use crate::slow::is_slow;
 use session::{Sequence, Session};
 use tested::Tested;
 
@@ -266,19 +266,15 @@ fn random_requests_to_a_learner_make_no_difference() {
 
 #[test]
 fn random_requests_to_a_follower_of_stock_etcd_make_no_difference() {
-    if runs_slow_test() {
-        let start: Start = || (Tested::follower(Program::Etcd), Tested::follower_of_stock());
-        run(start, sequences_of_clusters());
-    }
+    let start: Start = || (Tested::follower(Program::Etcd), Tested::follower_of_stock());
+    run(start, sequences_of_clusters());
 }
 
 /// Answers of stock etcd that differ from run to run would prove nothing.
 #[test]
 fn random_requests_make_no_difference_between_stock_etcds() {
-    if runs_slow_test() {
-        let start: Start = || (Server::etcd_with(&QUICK).into(), Server::etcd_with(&QUICK).into());
-        run(start, sequences_of_clusters());
-    }
+    let start: Start = || (Server::etcd_with(&QUICK).into(), Server::etcd_with(&QUICK).into());
+    run(start, sequences_of_clusters());
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The requests that etcd answers wrongly, in clusters of kat with etcd or with the last release.
+//! The requests that etcd answers wrongly, in clusters of kat with etcd or with release 0.5.0.
 //!
 //! The members may answer differently, but must keep equal keys, HashKV, leases and roles.
 
@@ -242,8 +242,8 @@ fn members_agree_with_etcd() {
 }
 
 #[test]
-fn members_agree_with_the_last_release() {
-    members_agree(Program::Previous);
+fn members_agree_with_release_0_5() {
+    members_agree(Program::Kat05);
 }
 
 /// Repeats a command of `kat-agent` as `root` until it succeeds with an accepted output.
@@ -297,7 +297,7 @@ fn duplicates_last_until_the_next_grant(old: Program) {
 
 #[test]
 fn duplicate_permissions_outlast_an_upgrade_until_the_next_grant() {
-    duplicates_last_until_the_next_grant(Program::Previous);
+    duplicates_last_until_the_next_grant(Program::Kat05);
 }
 
 #[test]

@@ -65,7 +65,7 @@ fn a_new_leader_continues_a_lease_unless_it_was_renewed() {
 
 #[test]
 fn a_checkpoint_survives_a_crash_and_is_harmless_after_a_roll_back() {
-    let mut server = Server::quiet(Program::Previous).start();
+    let mut server = Server::quiet(Program::Kat05).start();
     // A member that does not answer keeps the store at its format.
     block_on(async {
         let learner = Some(MemberAddOptions::new().with_is_learner());
@@ -77,9 +77,9 @@ fn a_checkpoint_survives_a_crash_and_is_harmless_after_a_roll_back() {
     let lease = aged_lease(&server);
     server.start_again_with(&[GATES]);
     assert!((1..TTL - 2).contains(&left(&server, lease)));
-    server.start_again_as(Program::Previous);
+    server.start_again_as(Program::Kat05);
     let renewed = renew(&server, lease);
-    for program in [Program::Previous, Program::Kat] {
+    for program in [Program::Kat05, Program::Kat] {
         server.start_again_as(program);
         assert_not_shortened(&server, lease, renewed);
     }

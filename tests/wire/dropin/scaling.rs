@@ -13,7 +13,6 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::READY;
 use super::pods::Pods;
-use crate::slow::runs_slow_test;
 use crate::wait::{until, within};
 
 fn keys(pods: &Pods, pod: usize) -> Vec<String> {
@@ -168,7 +167,7 @@ fn pods_above_the_size_wait_for_longer_than_an_ordinary_stop_may_take() {
 
 #[test]
 fn a_pod_that_is_not_removed_stops_in_order_and_returns_as_the_same_member() {
-    let Some((mut pods, ids)) = runs_slow_test().then(three_with_a_key).flatten() else { return };
+    let Some((mut pods, ids)) = three_with_a_key() else { return };
     pods.kill(0);
     pods.declare(1);
     pods.process(2).signal(Signal::TERM);

@@ -17,7 +17,6 @@ use super::traffic::{Traffic, assert_kept};
 use crate::cluster::READY;
 use crate::process::peer;
 use crate::server::{Builder, PEER, Program, Server};
-use crate::slow::runs_slow_test;
 
 /// Starts all members with a program. The third starts when the others serve: of two members, the
 /// one with the longer log leads, so the same uncommitted entries survive in each run.
@@ -141,9 +140,6 @@ fn a_wal_dir_is_taken_over_and_given_back() {
 
 #[test]
 fn a_snapshot_that_etcdctl_3_4_has_restored_is_taken_over() {
-    if !runs_slow_test() {
-        return;
-    }
     let stock = Program::Older("3.4");
     let mut etcd = start_alone(stock, &[]);
     fill(&etcd);

@@ -15,7 +15,6 @@ use super::traffic::Traffic;
 use crate::cluster::Cluster;
 use crate::process::Folder;
 use crate::server::{Builder, Program};
-use crate::slow::runs_slow_test;
 use crate::tls::certificates::Certificates;
 use crate::wait::until;
 
@@ -173,10 +172,7 @@ fn migrate(stock: Program, adjust: &dyn Fn(Builder) -> Builder) {
 
 versions!(members_become_kat_one_at_a_time: etcd_3_7, etcd_3_6, etcd_3_5);
 fn members_become_kat_one_at_a_time(stock: Program) {
-    // The test with TLS takes the same steps with the newest etcd.
-    if stock != Program::Etcd || runs_slow_test() {
-        migrate(stock, &|builder| builder);
-    }
+    migrate(stock, &|builder| builder);
 }
 
 /// The test's own clients use a second listener, without TLS.

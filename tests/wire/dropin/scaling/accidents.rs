@@ -10,7 +10,6 @@ use super::{keys, three_with_a_key};
 use crate::dropin::READY;
 use crate::dropin::pods::{Pods, peer_url};
 use crate::server::Program;
-use crate::slow::runs_slow_test;
 use crate::wait::{until, within};
 
 #[test]
@@ -152,7 +151,7 @@ fn takeover_with_a_stale_name() -> Option<Pods> {
 
 #[test]
 fn a_pod_that_etcd_never_resolves_becomes_ready_in_the_end() {
-    let Some(pods) = runs_slow_test().then(takeover_with_a_stale_name).flatten() else { return };
+    let Some(pods) = takeover_with_a_stale_name() else { return };
     let is_ready = || pods.readiness(2).starts_with("ok").then_some(());
     within(Duration::from_secs(50), "it is ready", is_ready);
 }
