@@ -20,8 +20,7 @@ $(error the build directory "$(CARGO_TARGET_DIR)" has a space or a quote in its 
 endif
 
 # raft's build refuses a current protoc in PROTOC, but not in PATH, where `deps` links it.
-unexport PROTOC
-# tests/peers/go.sh installs Go there, if the machine's is missing or too old.
+# tests/peers/go.sh installs Go, if the machine's is missing or too old.
 export PATH := $(if $(PROTOC),$(TARGET)/protoc:)$(TARGET)/go/bin:$(PATH)
 
 # scripts/prebuilt.sh chooses RocksDB and jemalloc; $(LINKED) stands before each use of cargo.
@@ -30,7 +29,7 @@ export PATH := $(if $(PROTOC),$(TARGET)/protoc:)$(TARGET)/go/bin:$(PATH)
 NATIVE := $(if $(filter $(abspath $(CACHE)/target),$(TARGET)),$(abspath $(CACHE)),$(TARGET))
 LIBRARIES := $(NATIVE)/libraries
 COMPILED := $(NATIVE)/rocksdb
-LINKED := . '$(LIBRARIES)/env' &&
+LINKED := . '$(LIBRARIES)/env' && unset PROTOC &&
 # Cargo compares only times, so it would reuse the crates of another clone, with that clone's sources
 # and paths in them. src/proto/build.rs compiles all of them again when this variable changes.
 export KAT_CHECKOUT := $(CURDIR)/.
@@ -87,18 +86,19 @@ help:
 
 # Makes targets beside the command that follows, or warns. They use the time that cargo leaves idle.
 # Ctrl-C would not stop a background job, so the two form a pipeline.
-meanwhile = { nice make --silent --keep-going $(1) || echo 'warning: $(2)'; } >&2 |
+meanwhile = { MAKEFLAGS= nice make --silent --keep-going $(1) || echo 'warning: $(2)'; } >&2 |
 
 NEEDS_ETCDCTL = $(or $(wildcard $(PEERS)/etcdctl),$(shell command -v etcdctl >/dev/null || echo yes))
 IS_RELEASE := $(filter 1,$(RELEASE))
 DEV_BUILD := the dev build (`make run RELEASE=1` builds the fast one)
 
-# bin/ links to the program of the last run, so that one line for PATH serves both builds.
+# bin/ has the program of the last run, so that one line for PATH serves both builds. A node prints
+# that line too, and would resolve a link.
 run: libraries
 	@echo '==> building kat-agent'
 	@$(LINKED) $(if $(NEEDS_ETCDCTL),$(call meanwhile,etcdctl,continuing without etcdctl)) \
 		cargo build $(if $(IS_RELEASE),--release)
-	@mkdir -p '$(TARGET)/bin' && ln -sf ../$(if $(IS_RELEASE),release,debug)/kat-agent '$(TARGET)/bin'
+	@mkdir -p '$(TARGET)/bin' && cp -f '$(TARGET)/$(if $(IS_RELEASE),release,debug)/kat-agent' '$(TARGET)/bin'
 	@echo '==> starting a node with $(if $(IS_RELEASE),the release build,$(DEV_BUILD))'
 	@echo '    Ctrl-C stops it. To use it from another terminal:'
 	@echo '    export PATH="$(TARGET)/bin:$$PATH"'
@@ -276,8 +276,8 @@ deny:
 	cargo deny check $(DENY) advisories bans licenses
 
 deps:
-	@PROTOC='$(PROTOC)' sh scripts/deps.sh $(CROSS)
-	@$(if $(PROTOC),mkdir -p '$(TARGET)/protoc' && ln -sf "$$(realpath "$$(command -v '$(PROTOC)')")" '$(TARGET)/protoc/protoc')
+	@$(if $(PROTOC),rm -rf '$(TARGET)/protoc' && mkdir -p '$(TARGET)/protoc' &&) sh scripts/deps.sh $(CROSS)
+	@$(if $(PROTOC),ln -sr "$$(command -v "$$PROTOC")" '$(TARGET)/protoc/protoc')
 
 libraries: deps
 	@sh scripts/prebuilt.sh '$(LIBRARIES)' '$(COMPILED)'

@@ -70,8 +70,8 @@ build() (
 		[ -z "${CARGO_HOME:-}" ] || CARGO_HOME=$(realpath "$CARGO_HOME")
 		cd ..
 	fi
-	env -u JEMALLOC_OVERRIDE ROCKSDB_LIB_DIR="$rocksdb" ROCKSDB_STATIC="$(cut -d' ' -f1 "$rocksdb/compiled")" \
-		CARGO_ENCODED_RUSTFLAGS="$flags" \
+	env -u JEMALLOC_OVERRIDE -u PROTOC ROCKSDB_LIB_DIR="$rocksdb" \
+		ROCKSDB_STATIC="$(cut -d' ' -f1 "$rocksdb/compiled")" CARGO_ENCODED_RUSTFLAGS="$flags" \
 		cargo rustc --manifest-path "$checkout/Cargo.toml" --target-dir "$target" \
 		--locked --profile dist --target "$triple" --package kat --bin kat-agent -- \
 		-L "native=$static" -C "link-arg=$static/old_glibc.o"

@@ -31,7 +31,7 @@ rm -rf "$to/bin" "$to/logs" "$to/tests"
 mkdir -p "$to/bin" "$to/logs/common" "$to/logs/e2e" "$to/tests/run"
 cd "$from"
 for suite in common e2e; do
-	CGO_ENABLED=0 go test -c -trimpath -vet=off -tags e2e -o "$to/$suite.test" "$module/$suite"
+	CGO_ENABLED=0 go test -c -trimpath -gcflags=all=-dwarf=false -vet=off -tags e2e -o "$to/$suite.test" "$module/$suite"
 done
 ln -s "$program" "$to/bin/etcd"
 ln -s "$tools/etcdctl" "$tools/etcdutl" "$to/bin"

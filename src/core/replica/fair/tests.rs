@@ -54,7 +54,12 @@ impl World {
 }
 
 proptest! {
-    #![proptest_config(crate::properties::seeded_cases(64))]
+    #![proptest_config(ProptestConfig {
+        cases: 64,
+        rng_seed: proptest::test_runner::RngSeed::Fixed(crate::seed::seed(32)),
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
 
     #[test]
     fn running_work_is_bounded_and_all_work_runs_in_the_order_of_its_flow(
