@@ -86,8 +86,6 @@ pub(super) struct SharedStore {
     pub(super) has_policy: AtomicBool,
     /// Whether all large rows have been converted to a stub and a compressed value.
     pub(super) is_converted: AtomicBool,
-    /// Whether no key had been written when the store was opened.
-    pub(super) is_new: bool,
     /// Whether the conversion of large rows is waiting for disk space.
     pub(super) conversion_waits: AtomicBool,
     /// The lock that a purge step holds, so that the conversion of large rows cannot write a purged
@@ -150,7 +148,6 @@ impl SharedStore {
         SharedStore {
             engine,
             is_converted: AtomicBool::new(converted.is_some_and(|it| it == CONVERSION_DONE_MARKER)),
-            is_new: state.published.revision <= 1,
             conversion_waits: AtomicBool::new(false),
             purging: Mutex::default(),
             quota: AtomicI64::new(quota),

@@ -52,6 +52,7 @@ impl Reader {
         shared.conversion_waits.store(false, Ordering::Relaxed);
         let from = engine.get(META_FAMILY, meta::CONVERSION_PROGRESS).unwrap_or_default();
         let (mut bytes, mut last_large, mut next) = (0, None, CONVERSION_DONE_MARKER.to_vec());
+        let mut has_converted = false;
         engine.scan_long(REVISIONS_FAMILY, &from, None, &mut |key, row| {
             if bytes_max <= bytes {
                 key.clone_into(&mut next);
@@ -62,6 +63,7 @@ impl Reader {
                 (StoredRow::parse_with_version(key, row), Batch::default());
             if let Some(sizes) = write_split_row(key, row, ValueCompression::Untried, &mut batch) {
                 shared.write_converted_row((stored.body.key, version), batch, sizes);
+                has_converted = true;
             }
             // The old copy of a stub may be left from a step before a crash.
             last_large = (SPLIT_ROW_BYTES_MIN <= stored.uncompressed_len())
@@ -78,14 +80,12 @@ impl Reader {
         let is_done = next == CONVERSION_DONE_MARKER;
         shared.is_converted.store(is_done, Ordering::Relaxed);
 
-        // A new store takes these steps too, because its cluster begins with the oldest format.
-        if !shared.is_new {
-            if is_done {
-                tracing::info!(event = "store_converted", "no large values are left to convert");
-            } else if from.is_empty() {
-                let text = "converting large values in the background";
-                tracing::info!(event = "store_converting", "{text}");
-            }
+        // A new or restored store takes one step too, because it begins with the oldest format.
+        let is_first_step = from.is_empty();
+        if is_done && (has_converted || !is_first_step) {
+            tracing::info!(event = "store_converted", "no large values are left to convert");
+        } else if !is_done && is_first_step {
+            tracing::info!(event = "store_converting", "converting large values in the background");
         }
         !is_done
     }
