@@ -35,7 +35,7 @@ unformatted=$("$(go env GOROOT)/bin/gofmt" -l .)
 	echo "error: gofmt would change these files in $from:" $unformatted >&2
 	exit 1
 }
-go vet -buildvcs=false -trimpath .
+go vet -buildvcs=false -trimpath -gcflags=all=-dwarf=false .
 go build -buildvcs=false -trimpath -ldflags='-s -w' -o "$to/robustness" .
 
 echo "==> running $program under faults"

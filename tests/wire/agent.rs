@@ -21,6 +21,7 @@ mod invariant;
 mod joining;
 mod keys;
 mod machine;
+mod make_run;
 mod migration_manual;
 mod moves;
 mod operations;
