@@ -63,6 +63,8 @@ fn a_healthy_node_shows_its_cluster() {
     let listen = format!("telemetry.metricsListen=http://127.0.0.1:{metrics}");
     let mut agent = host.start("init.log", &["init", "--node-name", "node-a", "--set", &listen]);
     agent.wait_for("Became leader: node-a");
+    // The status takes the time of the election from the state file, which another task writes.
+    until("the election is recorded", || (!host.record()["electionKey"].is_null()).then_some(()));
     let (exit, text) = status(&host, &[]);
     let first = "OK: 1 of 1 voters up, tolerates 0 more failures (asked node-a)\n\
                  KAT Leader   node-a  (for ";
