@@ -23,7 +23,7 @@ need() { shift $((column - 1)) && missing="${missing% "$1"} $1"; }
 case ${PROTOC:+version $("$PROTOC" --version 2>/dev/null)} in
 '' | 'version libprotoc 3.'*) ;;
 'version libprotoc '*) echo 'note: make works with this PROTOC; for plain cargo, unset it and put protoc into PATH' >&2 ;;
-*) echo "error: PROTOC names no protoc: $PROTOC" >&2 && exit 1 ;;
+*) printf 'error: PROTOC names no protoc: %s\n  fix: correct or unset it\n' "$PROTOC" >&2 && exit 1 ;;
 esac
 
 # RocksDB needs the first two, and the generated messages the next two.
