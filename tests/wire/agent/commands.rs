@@ -83,6 +83,12 @@ fn the_version_names_ours_and_that_of_the_api() {
     // A build from a tarball has no commit. `make release` checks that it is the right one.
     let named = text.split_once(", commit ").map(|(_, commit)| commit.trim_end());
     assert_eq!(named, json["commit"].as_str(), "{text}");
+    if let Some(commit) = option_env!("KAT_COMMIT") {
+        assert_eq!(named.unwrap_or_default(), commit);
+    } else {
+        let is_checkout = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(".git").exists();
+        assert_eq!(named.is_some(), is_checkout, "{text}");
+    }
 }
 
 #[test]
