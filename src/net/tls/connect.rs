@@ -125,7 +125,11 @@ impl std::fmt::Debug for ClientTls {
 
 #[cfg(test)]
 mod tests {
+    use rustls::{HandshakeKind, NamedGroup, ServerConfig};
+    use tokio_rustls::TlsAcceptor;
+
     use super::*;
+    use crate::tls::options::ring_provider;
     use crate::tls::{Authority, Tls, TlsVersion};
 
     /// Whether a handshake between `client` and a `server` at `host` succeeds on both sides.
@@ -158,6 +162,39 @@ mod tests {
         let new = TlsOptions { oldest: TlsVersion::V13, ..b.clone() };
         assert!(connects(&old, &b, "b.example").await);
         assert!(!connects(&old, &new, "b.example").await, "they have no version in common");
+    }
+
+    #[tokio::test]
+    async fn a_server_that_has_only_x25519_needs_no_second_hello() {
+        let ours = Authority::new();
+        let (a, b) = (ours.member("a", "a.example"), ours.member("b", "b.example"));
+        let mut provider = ring_provider();
+        provider.kx_groups.retain(|group| group.name() == NamedGroup::X25519);
+        let pair = Arc::new(CertKeyPair::open(&b.cert_file, &b.key_file).unwrap());
+        let server = ServerConfig::builder_with_provider(Arc::new(provider));
+        let server = server.with_safe_default_protocol_versions().unwrap();
+        let server = server.with_no_client_auth().with_cert_resolver(pair);
+        let server = TlsAcceptor::from(Arc::new(server));
+
+        let client = ClientTls::new(&a).unwrap();
+        let (near, far) = tokio::io::duplex(64 << 10);
+        let (connected, _accepted) =
+            tokio::join!(client.connect(near, "b.example"), server.accept(far));
+        assert_eq!(connected.unwrap().get_ref().1.handshake_kind(), Some(HandshakeKind::Full));
+    }
+
+    #[tokio::test]
+    async fn members_that_cannot_use_ml_kem_agree_on_x25519() {
+        let ours = Authority::new();
+        let old = TlsOptions { newest: TlsVersion::V12, ..ours.member("a", "a.example") };
+        let client = ClientTls::new(&old).unwrap();
+        let server = Tls::new(ours.member("b", "b.example")).unwrap();
+
+        let (near, far) = tokio::io::duplex(64 << 10);
+        let (connected, _accepted) =
+            tokio::join!(client.connect(near, "b.example"), server.accept(far, "test", None));
+        let group = connected.unwrap().get_ref().1.negotiated_key_exchange_group().unwrap();
+        assert_eq!(group.name(), NamedGroup::X25519);
     }
 
     #[tokio::test]

@@ -165,7 +165,10 @@ impl TlsOptions {
 /// Returns the rustls crypto provider, based on ring, that all connections use.
 #[allow(deprecated, reason = "rustls deprecates ring for its lack of what `hybrid.rs` adds")]
 pub(super) fn ring_provider() -> CryptoProvider {
-    ring::default_provider()
+    use ring::kx_group::{SECP256R1, SECP384R1, X25519};
+
+    // A client offers the groups in this order. rustls would begin with P-384, which is slow.
+    CryptoProvider { kx_groups: vec![X25519, SECP256R1, SECP384R1], ..ring::default_provider() }
 }
 
 /// Whether a cipher suite has this Go name. Two suites also have a name without `_SHA256`.
