@@ -1,8 +1,9 @@
 //! Asks the operator to confirm a dangerous command with the name or ID of the cluster.
 
-use std::io::{IsTerminal as _, stdin, stdout};
+use std::fmt::Display;
+use std::io::{IsTerminal as _, stderr, stdin, stdout};
 
-use crate::global::{GlobalArgs, block_on, print};
+use crate::global::{GlobalArgs, block_on, print, print_error};
 use kat_node::place_of;
 use kat_server::errors::{Failure, Kind, Report};
 
@@ -29,7 +30,7 @@ pub(crate) async fn confirm_name(
     let typed = match given {
         Some(name) => name.to_owned(),
         None if is_interactive() => {
-            print(format_args!("{about}\nType the name of the {subject} to continue:"));
+            print_prompt(format_args!("{about}\nType the name of the {subject} to continue:"));
             read_line().await
         }
         None => return Err(Report::unconfirmed("nothing was changed", expected).into()),
@@ -67,7 +68,7 @@ pub(crate) fn confirm_cluster_id(
     let typed = match given {
         Some(id) => id.to_owned(),
         None if is_interactive() => {
-            print(format_args!("Cluster {cluster}: {effect}.\nType its id to continue:"));
+            print_prompt(format_args!("Cluster {cluster}: {effect}.\nType its id to continue:"));
             read_line()
         }
         None => return Err(Kind::UNCONFIRMED.report(effect, fix)),
@@ -81,7 +82,12 @@ pub(crate) fn confirm_cluster_id(
 }
 
 fn is_interactive() -> bool {
-    stdin().is_terminal() && stdout().is_terminal()
+    stdin().is_terminal() && (stdout().is_terminal() || stderr().is_terminal())
+}
+
+/// Prints a question on the terminal, also if standard output goes to a pipe or a file.
+fn print_prompt(text: impl Display) {
+    if stdout().is_terminal() { print(text) } else { print_error(text) }
 }
 
 /// Reads one trimmed line from standard input. At the end of input it is empty, and confirms
