@@ -21,6 +21,9 @@ is_purged_and_serves() {
 migrate
 process=$(on node-a 'systemctl show --property MainPID etcd')
 on node-a "$remove --dry-run; test -e /usr/bin/etcd; test ! -e /etc/systemd/system/etcd.service"
+# Ctrl-C while dpkg unpacks leaves the package in this state.
+on node-a 'sed -i "/^Package: etcd-server$/{n;s/ok installed/reinstreq half-installed/}" /var/lib/dpkg/status
+	dpkg --list etcd-server | grep ^iHR'
 follow migration.md "Remove Debian's package"
 prints "^$process$" node-a 'systemctl show --property MainPID etcd'
 
