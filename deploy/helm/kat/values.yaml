@@ -136,7 +136,8 @@ disasterRecovery:
   cronjob:
     schedule: "*/30 * * * *"
     timeZone: ""
-    # The snapshots to keep. Those of an earlier cluster, as before a restore, are never deleted.
+    # The snapshots to keep. The claim needs room for one more. Those of an earlier cluster, as
+    # before a restore, are never deleted.
     snapshotHistoryLimit: 3
     # The successful Jobs to keep.
     historyLimit: 1
