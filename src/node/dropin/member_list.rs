@@ -32,10 +32,7 @@ pub(super) fn choose_members(
     stored: Vec<Member>,
     snapshot: &File,
 ) -> Result<NamedMembers, Report> {
-    let configured = match member.initial_cluster()? {
-        Some(typed) if member.launch.source.is_none() => return Ok(typed),
-        configured => configured,
-    };
+    let configured = member.initial_cluster()?;
 
     // A store with one member may come from an accidental bootstrap on a new disk.
     let mut recorded = [started_voters(stored), started_voters(snapshot_members(snapshot))];
@@ -47,7 +44,9 @@ pub(super) fn choose_members(
 
     let configured = configured.unwrap_or_default();
     if configured.iter().all(|(name, urls)| recorded.get(name) == Some(urls)) {
-        return Ok(recorded);
+        // Flags that the operator has typed may leave members out.
+        let is_typed = member.launch.source.is_none() && !configured.is_empty();
+        return Ok(if is_typed { configured } else { recorded });
     }
     let fix = format!(
         "add the list of the members that you restore:\n\
