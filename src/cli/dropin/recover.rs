@@ -53,7 +53,9 @@ pub(crate) async fn join_member(
     let remote = EndpointArgs::for_url(url).explicit_remote_cluster()?;
     let rejoin = Rejoin::plan(member, &remote).await?;
     for other in &rejoin.others {
-        print_row("Joins", format!("{} ({})", other.name, other.peer_ur_ls.join(", ")));
+        let name =
+            if other.name.is_empty() { "a member that has not started" } else { &other.name };
+        print_row("Joins", format!("{name} ({})", other.peer_ur_ls.join(", ")));
     }
     print("\nThis member gets the data of that cluster. Its own data is set aside.");
     if rejoin.others.len() == 1 {

@@ -222,7 +222,8 @@ pub(crate) fn endpoints_error(name: &str, refusals: &EndpointErrors) -> Report {
     } else if let Some((_, why)) = refusals.iter().find(|(_, why)| is_member_error(why)) {
         return query_handler_error(name, why);
     } else {
-        let fix = "check --endpoints and the TLS flags, and that the members run";
+        let fix = "check --endpoints and the TLS flags, and that the members run; a member that \
+                   waits for others says so in its log";
         Kind::UNREACHABLE.report("no endpoint answers", fix)
     };
     report.because(reasons)

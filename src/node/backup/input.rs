@@ -110,6 +110,7 @@ pub(crate) fn display_name(path: &Path) -> String {
 fn cannot_read(path: &Path, why: &io::Error) -> Report {
     let fix = match why.kind() {
         io::ErrorKind::PermissionDenied => "run the command as the owner of the file, or as root",
+        io::ErrorKind::IsADirectory => "name one of the files in that directory",
         _ => "correct the name: kat-agent snapshot list   shows the backups of this node",
     };
     Kind::IO.report(format!("cannot read {}", display_name(path)), fix).because(why)

@@ -151,7 +151,7 @@ pub(crate) fn sync_parent(path: &Path) -> io::Result<()> {
 pub fn cannot_write(path: &Path, why: &io::Error) -> Report {
     let (kind, fix) = match why.kind() {
         io::ErrorKind::AlreadyExists if path.is_dir() => {
-            (Kind::FILE_EXISTS, "name a file in that directory")
+            (Kind::FILE_EXISTS, "name a file in that directory; snapshot save also takes --keep N")
         }
         io::ErrorKind::AlreadyExists => (Kind::FILE_EXISTS, "name another file, or remove it"),
         io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem => {

@@ -168,7 +168,8 @@ fn down_member_advice(node: &Row, status: &Verdict, setup: ClusterSetup) -> Stri
             status.seen_by
         ),
         Fault::OtherCluster => format!(
-            "{name} has lost its address, or was reinstalled; {look}, or free the address for it"
+            "{name} has lost its address, was reinstalled, or has missed a restore; {look}, or \
+             free the address for it"
         ),
         Fault::OtherMember => format!("{name} has lost its address to that node; {look}"),
         Fault::Refused | Fault::Unreachable | Fault::Behind | Fault::Partitioned => {

@@ -289,7 +289,8 @@ impl Member {
         let what = "this member and the others were not bootstrapped or restored together";
         let fix = "nothing was changed; decide which data the cluster is to have.\n\
                    that of a snapshot: stop all members, and restore each from the same file\n\
-                   that of this member: stop the others, and start it with --force-new-cluster\n\
+                   that of this member: stop all members, and run   kat-agent recover   here (a \
+                   pod of the chart: start it with --force-new-cluster)\n\
                    that of the others: start this member with the directory that it had with \
                    them; without one, remove it and add it again, with a new directory";
         Kind::EXCLUDED.report(what, fix).because(self.peers.diverged().await)

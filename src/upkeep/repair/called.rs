@@ -63,8 +63,8 @@ pub(super) fn old_cluster_report(repairer: &Repairer, old: &OldCluster) -> Repor
         "if its volume is not mounted, mount it.\n\
          if its data is lost: start it with KAT_REPAIR=replace, or remove it from the old \
          cluster and add it again with an empty directory\n\
-         if a majority has lost its data: start a member that has it with \
-         --force-new-cluster, and add the others again\n\
+         if a majority has lost its data: stop a member that has it, and run   kat-agent \
+         recover   there (a pod of the chart: start it with --force-new-cluster)\n\
          to keep the new cluster: stop the members of the old one, and run   {}",
         repairer.forget_command("old-cluster")
     );

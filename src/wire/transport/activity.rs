@@ -105,9 +105,13 @@ impl PeerActivity {
             state.mismatch_logged = Some(Instant::now());
             drop(state);
             let text = "request sent was ignored by remote peer due to cluster ID mismatch";
+            let hint = "the peer was bootstrapped, restored or recovered apart from this member. \
+                        To restore, begin on one host, and run the line that it prints on the \
+                        others";
             tracing::warn!(
                 "remote-peer-id" = self.ids[1],
                 error = CLUSTER_MISMATCH_MESSAGE,
+                hint,
                 "{text}"
             );
         }
