@@ -35,12 +35,7 @@ pub(crate) async fn restore_member(
     let mut id = args.restore_id.clone().map_or_else(new_id, Ok)?;
     let members = format_initial_cluster(&restore.members);
     if is_text {
-        print_row("Snapshot", format!("{}, with {} keys", args.file.display(), restore.keys));
-        match &point {
-            Some(point) => print_row("Archive", point.summary_line()),
-            None => print_row("Revision", restore.revision),
-        }
-        print_row("New cluster", &members);
+        print_plan(&restore, &args.file, point.as_ref());
     }
     print_warnings(&restore, member, args).await;
 
@@ -58,6 +53,7 @@ pub(crate) async fn restore_member(
         "revisionAfter": id.revision,
     });
     if args.dry_run {
+        restore.check_space()?;
         global.print_result(&result, "\nA restore replaces this member, and keeps its old data.");
         return Ok(());
     }
@@ -92,6 +88,15 @@ pub(crate) async fn restore_member(
         print_row("", command);
     }
     Ok(())
+}
+
+fn print_plan(restore: &MemberRestore, file: &Path, point: Option<&SelectedRestorePoint>) {
+    print_row("Snapshot", format!("{}, with {} keys", file.display(), restore.keys));
+    match point {
+        Some(point) => print_row("Archive", point.summary_line()),
+        None => print_row("Revision", restore.revision),
+    }
+    print_row("New cluster", format_initial_cluster(&restore.members));
 }
 
 async fn print_warnings(restore: &MemberRestore, member: &InstalledMember, args: &RestoreArgs) {

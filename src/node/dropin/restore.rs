@@ -25,7 +25,9 @@ use kat_core::engine::synced;
 use kat_core::store::ImportAs;
 use kat_proto::etcdserverpb::Member;
 use kat_proto::paths::with_suffix;
-use kat_server::dropin::{InstalledMember, format_initial_cluster};
+use kat_server::dropin::{
+    InstalledMember, format_initial_cluster, record_first_host, refuse_served_member,
+};
 use kat_server::errors::{Kind, Report, disk};
 use kat_server::member::{
     MEMBER, NamedMembers, Origin, StoppedMember, create_from, revision_after_loss,
@@ -109,9 +111,7 @@ impl MemberRestore {
 
     /// Checks that this host can take part in the first host's restore.
     pub async fn check_id(&self, id: &RestoreId) -> Result<(), Report> {
-        let is_first =
-            |name: &&String| id.derive_cluster(&self.hash, &self.members, name) == id.cluster;
-        let Some(first) = self.members.keys().find(is_first) else {
+        let Some(first) = self.first_host(id) else {
             let what = "the first host has restored another snapshot, or printed another line";
             return Err(Report::usage(what, "nothing was changed: copy its file, and its line"));
         };
@@ -129,12 +129,7 @@ impl MemberRestore {
         let peers = self.member.identify(&genesis.members).await?.into_iter().flatten();
         let peers: Vec<_> = peers.filter(|peer| peer.cluster == identity.cluster).collect();
         for peer in &peers {
-            let own = peer.members.iter().find(|it| it.id == identity.member.0);
-            if own.is_none_or(|own| !own.client_ur_ls.is_empty()) {
-                let what = "this member has already served in the restored cluster, or has left it";
-                let fix = "kat-agent recover --join URL   adds it again, through a running member";
-                return Err(Kind::UNSAFE.report(what, fix));
-            }
+            refuse_served_member(peer, identity.member)?;
         }
 
         // After the loss of all disks, a saved line would use its revisions a second time.
@@ -147,6 +142,12 @@ impl MemberRestore {
             return Err(Kind::UNSAFE.report(what, fix).because(why));
         }
         Ok(())
+    }
+
+    /// Returns the name of the member that has chosen `id`, if it did so for this snapshot.
+    fn first_host(&self, id: &RestoreId) -> Option<&String> {
+        let mut names = self.members.keys();
+        names.find(|name| id.derive_cluster(&self.hash, &self.members, name) == id.cluster)
     }
 
     /// Returns what the operator should know before the first host begins the restore.
@@ -176,6 +177,13 @@ impl MemberRestore {
             }
         }
         warnings
+    }
+
+    /// Checks that the restored store fits on the disk, for a dry run.
+    pub fn check_space(&self) -> Result<(), Report> {
+        let data_dir = &self.member.data_dir;
+        let existing = data_dir.ancestors().find(|it| it.exists()).unwrap_or(data_dir);
+        check_space(&self.file, existing, data_dir)
     }
 
     /// Returns whether this very restore has created the existing member.
@@ -219,6 +227,9 @@ impl MemberRestore {
         let path = new.path().join(MEMBER).join(RESTORE_ID_FILE);
         synced::replace(&path, &path.with_extension("new"), id.to_string().as_bytes(), 0o600)
             .map_err(|why| disk("write", &path, &why))?;
+        if let Some(first) = self.first_host(id).filter(|first| **first != self.member.name) {
+            record_first_host(new.path(), first)?;
+        }
 
         if progress.is_cancelled() {
             return Err(interrupted_error());

@@ -21,6 +21,7 @@
 //!   passwords out of them.
 //! - `pod/` takes the place of `bootstrap.rs` in a StatefulSet whose size the members follow.
 //! - `forced.rs` detects a forgotten `--force-new-cluster`.
+//! - `restored.rs` makes a restored member wait for the host that began the restore.
 //! - `installed/` reads a member's flags from its unit or manifest, for other commands.
 //! - `proxies/` has `etcd gateway` and `etcd grpc-proxy`.
 //! - `flag_error.rs` is the error type for invalid flags and settings.
@@ -46,6 +47,7 @@ mod open;
 mod parse;
 mod pod;
 mod proxies;
+mod restored;
 mod root_password;
 mod secrets;
 mod self_signed;
@@ -71,6 +73,7 @@ pub use self::parse::Flags;
 pub use self::pod::variables::{client_variables, upload_path};
 pub use self::proxies::run_proxy_until_signal;
 pub use self::proxies::{is_proxy, proxy_help, run_proxy};
+pub use self::restored::{record_first_host, refuse_served_member};
 pub(super) use self::serve::{MemberStage, create_repairer, run_member};
 pub use self::serve::{ProcessExit, serve};
 pub use self::settings::Settings;

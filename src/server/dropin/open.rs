@@ -8,6 +8,7 @@ use super::forced::{must_force, record_spent_force_flag};
 use super::listeners::bind_peer_listeners;
 use super::messages::log_startup_settings;
 use super::pod::start as pod;
+use super::restored::await_first_host;
 use super::settings::Settings;
 use crate::config::Repair;
 use crate::errors::{Kind, Report, disk};
@@ -61,6 +62,7 @@ async fn prepare_and_open_member(
     check_foreign_files(settings).await?;
     let tls = settings.tls.peer.load_peer_tls(data_dir, &settings.urls.listen_peers)?;
     let transport = transport(tls.client, settings.local_address)?;
+    Box::pin(await_first_host(settings, &transport)).await?;
     // An embedded member is opened again with the settings of its first start.
     let bootstrap = settings.bootstrap.clone().filter(|_| member_exists(data_dir) != Ok(true));
     if bootstrap.is_some() {

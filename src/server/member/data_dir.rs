@@ -18,6 +18,7 @@
 //! | `diverged` | a marker on a member whose data differs from the etcd members' |
 //! | `restore-id`, `recovering` | the restore that created the member; an unfinished recovery |
 //! | `restored` | a marker on a restored member that has never run |
+//! | `awaits-first-host` | the host that began the restore, until a restored peer has responded |
 //! | `force-flag-spent` | a marker that `--force-new-cluster` has done its work |
 
 use std::fs::{self, DirBuilder};

@@ -9,6 +9,7 @@ use kat::embed;
 use serde_json::{Value, json};
 
 use super::{Cluster, READY, status};
+use crate::disk::SmallDisk;
 use crate::process::Folder;
 use crate::server::{PEER, Program, Server, connect, value};
 use crate::wait::{block_on, until};
@@ -105,7 +106,7 @@ fn only_members_of_the_same_restore_form_a_cluster() {
     cluster[2].spawn_again_with(&[]);
     start_all(&mut cluster[..2], &[]);
     assert_eq!(get(&cluster[1], "k"), "saved");
-    cluster[2].wait_for("cluster ID mismatch");
+    cluster[2].wait_for("a member runs in another cluster");
     assert!(!cluster[2].log().contains(READY));
 
     put(&cluster[0], "k", "new");
@@ -140,6 +141,72 @@ fn a_new_machine_neither_skips_the_line_nor_uses_it_for_a_second_restore() {
     cluster[0].kill();
     fs::remove_dir_all(cluster[0].path("data")).unwrap();
     check(&folder, &cluster[0], &line, 12, "earlier restore");
+}
+
+#[test]
+fn a_majority_that_runs_an_old_line_on_empty_disks_does_not_serve() {
+    let folder = Folder::new();
+    let mut cluster = Cluster::start(Program::Kat, 3, &[]);
+    save(&folder, &cluster[0], "saved");
+    kill_all(&mut cluster);
+    let line = begin_restore(&folder, &cluster);
+    let follow_line = |cluster: &Cluster| {
+        for member in &cluster[1..] {
+            fs::remove_dir_all(member.path("data")).unwrap();
+            check(&folder, member, &line, 0, "is restored");
+        }
+    };
+    follow_line(&cluster);
+    start_all(&mut cluster, &[]);
+    put(&cluster[0], "k", "new");
+    kill_all(&mut cluster);
+
+    follow_line(&cluster);
+    for member in &mut cluster[1..] {
+        member.spawn_again_with(&[]);
+    }
+    for member in &mut cluster[1..] {
+        member.wait_for("waiting for m0");
+    }
+    cluster[0].spawn_again_with(&[]);
+    for member in &mut cluster[1..] {
+        member.wait_for("already served");
+        assert!(!member.log().contains(READY));
+    }
+}
+
+#[test]
+fn a_restore_that_is_begun_on_every_host_is_named_in_the_log() {
+    let folder = Folder::new();
+    let mut cluster = Cluster::start(Program::Kat, 2, &[]);
+    save(&folder, &cluster[0], "saved");
+    kill_all(&mut cluster);
+    for (at, member) in cluster.iter_mut().enumerate() {
+        check(&folder, member, &format!("snapshot restore saved --confirm m{at}"), 0, "restored");
+        member.spawn_again_with(&[]);
+    }
+    cluster[0].wait_for("run the line that it prints on the others");
+}
+
+#[test]
+fn a_restore_asks_if_typed_flags_name_a_member_that_the_cluster_did_not_have() {
+    let folder = Folder::new();
+    let cluster = Cluster::start(Program::Kat, 2, &[]);
+    save(&folder, &cluster[0], "saved");
+    let url = cluster[0].url(PEER);
+    let plan = |others: &str| {
+        let line = format!(
+            "snapshot restore saved --dry-run -- --name m0 --initial-advertise-peer-urls {url} \
+             --initial-cluster m0={url}{others}"
+        );
+        let done = output(&folder, &line, None);
+        String::from_utf8([done.stdout, done.stderr].concat()).unwrap()
+    };
+
+    let said = plan(",m1=http://127.0.0.1:1");
+    assert!(said.contains("name other members"), "{said}");
+    let said = plan("");
+    assert!(said.contains(&format!("New cluster  m0={url}\n")), "{said}");
 }
 
 #[test]
@@ -247,6 +314,33 @@ fn a_restore_that_is_copied_over_a_member_does_not_serve_the_old_writes() {
     copy(&restored, &data);
     cluster[0].start_again();
     assert_eq!(get(&cluster[0], "k"), "saved");
+}
+
+#[test]
+fn a_series_on_a_full_disk_keeps_its_snapshots_and_continues_with_a_lower_limit() {
+    let folder = Folder::new();
+    let Some(disk) = SmallDisk::mount_mib(folder.path("series"), 8) else { return };
+    let member = Server::kat();
+    let save = |keep| {
+        let line = format!("snapshot save series --keep {keep} --endpoints {}", member.endpoint());
+        output(&folder, &line, None)
+    };
+    let count_snapshots = || {
+        let files = fs::read_dir(folder.path("series")).unwrap().map(|it| it.unwrap().path());
+        files.filter(|path| path.extension().is_some_and(|it| it == "db")).count()
+    };
+    for _ in 0..4 {
+        assert!(save(4).status.success());
+    }
+
+    disk.fill();
+    let refused = save(4);
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("lower --keep"), "{refused:?}");
+    assert_eq!((refused.status.success(), count_snapshots()), (false, 4));
+
+    let saved = save(2);
+    assert!(saved.status.success(), "{saved:?}");
+    assert_eq!(count_snapshots(), 2);
 }
 
 #[test]
