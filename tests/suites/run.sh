@@ -61,13 +61,14 @@ one_test='
 		else echo "FAILED   $name"; fi
 	elif grep -q "^--- SKIP" "$log"; then echo "skipped  $name"
 	else echo "passed   $name"; fi'
-# These tests measure delays, so they run alone. They look for watches that lists starve, and one
-# slow fsync of the machine would exceed their 150 ms too, so their data is in memory if it fits.
-timed=TestWatchDelay
+# These tests have time limits, so they run alone. The first look for watches that lists starve, and
+# one slow fsync of the machine would exceed their 150 ms too, so their data is in memory if it fits.
+# The last hashes 100 passwords and runs etcdctl 400 times in 40 s.
+timed='TestWatchDelay|CertCNWithWithConcurrentOperation'
 memory=$(df -Pk /dev/shm 2>/dev/null | awk 'NR == 2 && $4 > 1048576 { print "/dev/shm" }')
 {
-	grep -v $timed "$to/names" | xargs -r -P 4 -n 1 sh -uc "$one_test"
-	grep $timed "$to/names" | TMPDIR=${memory:-${TMPDIR:-/tmp}} xargs -r -n 1 sh -uc "$one_test"
+	grep -vE $timed "$to/names" | xargs -r -P 4 -n 1 sh -uc "$one_test"
+	grep -E $timed "$to/names" | TMPDIR=${memory:-${TMPDIR:-/tmp}} xargs -r -n 1 sh -uc "$one_test"
 } | tee "$to/outcomes"
 
 count() { grep -c "^$1 *$2" "$to/outcomes" || true; }
