@@ -167,7 +167,8 @@ mod tests {
     #[tokio::test]
     async fn a_server_that_has_only_x25519_needs_no_second_hello() {
         let ours = Authority::new();
-        let (a, b) = (ours.member("a", "a.example"), ours.member("b", "b.example"));
+        let a = ours.member("a", "a.example");
+        let b = ours.member("b", "b.example");
         let mut provider = ring_provider();
         provider.kx_groups.retain(|group| group.name() == NamedGroup::X25519);
         let pair = Arc::new(CertKeyPair::open(&b.cert_file, &b.key_file).unwrap());
