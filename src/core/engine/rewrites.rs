@@ -6,7 +6,8 @@
 //! which are called steps.
 //!
 //! - A step moves one key range down to the last level, where tombstones remove their rows.
-//! - A step begins only if its output needs at most three quarters of the free space.
+//! - A step begins only if its output needs at most three quarters of the space that is free after
+//!   the next flush.
 //! - RocksDB's table and level sizes shrink with the free space. The base level is then above the
 //!   last level, and the tombstones of a purge are split at the boundaries of the tables that hold
 //!   their rows. Each part is one step.
@@ -130,12 +131,15 @@ impl Rocks {
         let has_more = self.run_manual_compactions(steps, live_bytes);
         self.unreclaimed.fetch_min(self.deleted_row_bytes(live_bytes), Ordering::Relaxed);
         if steps.compactions != CompactionMode::Automatic {
-            let unflushed = self.sum_property("rocksdb.cur-size-all-mem-tables");
-            steps
-                .headroom
-                .grow(&self.directory.stable, self.free_bytes().saturating_sub(unflushed));
+            steps.headroom.grow(&self.directory.stable, self.free_bytes_after_flush());
         }
         has_more
+    }
+
+    /// Returns the free space that the memtables do not need. RocksDB flushes a full memtable by
+    /// itself, also during a step, and the replay at a start can fill one.
+    fn free_bytes_after_flush(&self) -> u64 {
+        self.free_bytes().saturating_sub(self.sum_property("rocksdb.cur-size-all-mem-tables"))
     }
 
     /// Returns whether reclaiming space is urgent. Deleted rows that earlier manual compactions
@@ -164,7 +168,8 @@ impl Rocks {
             if reclaims && self.sum_property("rocksdb.num-deletes-active-mem-table") > 0 {
                 self.flush();
             }
-            let (tables, room) = (self.live_sst_files(), self.free_bytes() / 4 * 3);
+            let tables = self.live_sst_files();
+            let room = self.free_bytes_after_flush() / 4 * 3;
             let due = tables.iter().filter(|it| !unfit.contains(it));
             let due = due.filter(|it| self.needs_compaction(it, &tables, reclaims));
             let Some(table) = due.min_by_key(|it| (it.level, &it.first_key)) else {
