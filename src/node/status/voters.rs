@@ -212,7 +212,7 @@ fn leaderless_member_problem(node: &Row, status: &Verdict) -> Option<Problem> {
     let leader =
         status.raft_leader.as_ref().filter(|it| seconds >= ELECTION_MAX && **it != node.name)?;
     let time = duration(seconds);
-    let text = format!("{} has not heard from the raft leader {leader} for {time}", node.name);
+    let text = format!("{} has not heard from the raft leader {leader} for {time}", node.name());
     Some(Problem::new(Health::Degraded, text, "let both connect to the peer port of the other"))
 }
 
@@ -223,7 +223,7 @@ fn lagging_voter_problem(node: &Row, status: &Verdict, setup: ClusterSetup) -> O
     }
     let stalled = node.checks().and_then(|it| it.stalled_seconds).filter(|it| *it >= ELECTION_MAX);
     let time = stalled.map_or(String::new(), |it| format!(" for {}", duration(it)));
-    let text = format!("{} runs, but has not caught up with the raft log{time}", node.name);
+    let text = format!("{} runs, but has not caught up with the raft log{time}", node.name());
     let store = status.member_facts().map(|it| it.snapshot_bytes).max().unwrap_or(0);
     let (cause, fix) = match node.fresh().and_then(|facts| facts.snapshot_room_bytes) {
         _ if node.checks().is_some_and(|it| it.is_importing) => {
