@@ -16,5 +16,8 @@ pub mod net;
 pub mod transport;
 
 #[cfg(test)]
+#[path = "../../tests/properties.rs"]
+mod properties;
+#[cfg(test)]
 #[path = "../../tests/seed.rs"]
 mod seed;

@@ -33,6 +33,7 @@ use crate::api::grpc::response::Body;
 use crate::api::grpc::services::Services;
 use crate::api::http::router::ClientHttpRoutes;
 use crate::api::listen::authority::AuthorityRewriter;
+use crate::api::listen::batching::BatchedWriter;
 use crate::api::listen::clients::ClientSlot;
 use crate::api::listen::frames::FrameMerger;
 use crate::api::listen::half_close::ResponseState;
@@ -286,6 +287,8 @@ pub(crate) async fn serve_client_connection(
     stop: CancellationToken,
 ) {
     let is_secured = client.is_secured;
+    // Under a memory limit, a client that does not read must not hold a batch.
+    let io = BatchedWriter::new(io, budget::limit().is_none());
     let flow = Flow::unique().of_client(client.remote.map(|remote| remote.ip()));
     let connection = Connection::new(Arc::clone(&shared), client, protocols, stop.clone());
     let connection = Arc::new(connection);

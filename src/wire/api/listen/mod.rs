@@ -8,9 +8,11 @@
 //! what they have in common. Listeners that serve only HTTP are in `http_server.rs` and
 //! `peer_server.rs`. Unused connections make room for new ones (`usage.rs`). All listeners
 //! answer a client that has closed its sending side (`half_close.rs`), and limit the memory of
-//! reset streams (`resets.rs`). The HTTP/2 settings are in `net/http2.rs`.
+//! reset streams (`resets.rs`). Large frames are sent in batches (`batching.rs`). The HTTP/2
+//! settings are in `net/http2.rs`.
 
 pub(super) mod authority;
+mod batching;
 pub(super) mod clients;
 pub(super) mod connection;
 pub(super) mod frames;
