@@ -103,10 +103,12 @@ fn parse(summary: &str) -> Option<Load> {
         line.split_whitespace().next()?.parse::<f64>().ok()
     };
     let per_second = after("Requests/sec:")?;
+    // The tool omits a percentile for which it has too few calls.
+    let percentile = |label| after(label).or_else(|| after("Slowest:"));
     Some(Load {
         operations: per_second * after("Total:")?,
         per_second,
-        p50_ms: after("50% in")? * 1000.0,
-        p99_ms: after("99% in")? * 1000.0,
+        p50_ms: percentile("50% in")? * 1000.0,
+        p99_ms: percentile("99% in")? * 1000.0,
     })
 }

@@ -37,7 +37,7 @@ const TXN: &str = "/etcdserverpb.KV/Txn";
 const PEER_BYTES_METRIC: &str = "etcd_network_peer_sent_bytes_total";
 const LOG_BYTES_METRIC: &str = "etcd_disk_wal_write_bytes_total";
 /// The number of different values, and of the keys that updates go to.
-const WORKLOADS: usize = 2000;
+pub(crate) const WORKLOADS: usize = 2000;
 const SHAPE: Shape = Shape { connections: 8, calls: 64 };
 /// A new cluster gets the newest storage format in this time.
 const FORMAT_DELAY: Duration = Duration::from_secs(6);
@@ -82,13 +82,14 @@ fn count(bench: &Bench) -> usize {
     bench.pick(14_000, 135_000, 135_000)
 }
 
-fn key(number: usize) -> String {
+/// Returns the key of a pod.
+pub(crate) fn key(number: usize) -> String {
     let (workload, hash) = (number % WORKLOADS, number * 2_654_435_761 % (1 << 32));
     format!("/registry/pods/team-{:03}/app-{workload:04}-{hash:08x}", workload % 150)
 }
 
 /// Returns a value in the shape of a stored Pod: its managed fields, its spec and its status.
-fn pod(workload: usize) -> Result<Bytes> {
+pub(crate) fn pod(workload: usize) -> Result<Bytes> {
     let (words, mut random) = (Vec::from_iter(WORDS.split(' ')), Random(workload as u64));
     let name = |random: &mut Random, between| {
         [(); 3].map(|()| words[random.next() as usize % words.len()]).join(between)

@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use crate::rows::{Metric, Row};
 use crate::servers::Side;
 use crate::table::{Outcome, middle, short, spread};
-use crate::{archive, fairness, large, pods, volumes, workloads};
+use crate::{archive, fairness, large, pods, reads, volumes, workloads};
 
 const END: &str = "<!-- end -->";
 
@@ -55,6 +55,7 @@ pub(crate) fn write(directory: &Path, machine: &str, results: Vec<Measured<'_>>)
         ("workloads", workloads::TITLE),
         ("volumes", volumes::TITLE),
         ("pods", pods::TITLE),
+        ("reads", reads::TITLE),
         ("large", large::TITLE),
         ("fairness", fairness::TITLE),
         ("archive", archive::TITLE),
@@ -103,8 +104,9 @@ fn table(results: &[Measured<'_>]) -> Result<String> {
     writeln!(text, "|---|---|--:|--:|--:|{rule}")?;
     for (row, outcome) in results {
         let shown = SHOWN.iter().filter(|(title, _)| row.title.starts_with(title));
-        let shows_all =
-            [volumes::TITLE, pods::TITLE, large::TITLE].iter().any(|it| row.title.starts_with(it));
+        let shows_all = [volumes::TITLE, pods::TITLE, reads::TITLE, large::TITLE]
+            .iter()
+            .any(|it| row.title.starts_with(it));
         let own = row.lines.iter().filter(|_| shows_all);
         let metrics = shown.flat_map(|(_, metrics)| *metrics).chain(own.map(|(metric, _)| metric));
         for (at, metric) in metrics.enumerate() {

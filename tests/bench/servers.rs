@@ -74,6 +74,8 @@ pub(crate) enum Setup {
     OneCore,
     /// With mutual TLS for clients and peers.
     Tls,
+    /// With mutual TLS, and all on the same core.
+    TlsOnOneCore,
     /// On volumes of their own, and with a delay between them.
     Cloud(Cloud),
     /// With TLS for peers only.
@@ -155,7 +157,8 @@ impl Group {
             .context("the target directory cannot be written")?;
         let is_slow = matches!(setup, Setup::SlowDisk | Setup::DiskMaySlowDown);
         let preload = is_slow.then(|| slow_sync_library(folder.path())).transpose()?;
-        let tls = (setup == Setup::Tls).then(|| tls::create(folder.path())).transpose()?;
+        let has_tls = matches!(setup, Setup::Tls | Setup::TlsOnOneCore);
+        let tls = has_tls.then(|| tls::create(folder.path())).transpose()?;
         let scheme = if tls.is_some() { "https" } else { "http" };
         let url = |port| format!("{scheme}://127.0.0.1:{port}");
         let has_peer_tls = matches!(setup, Setup::PeerTls(_));
@@ -198,7 +201,7 @@ impl Group {
                 preload: preload.clone(),
                 slow_while: (setup == Setup::DiskMaySlowDown)
                     .then(|| output.with_extension("slow")),
-                is_pinned: setup == Setup::OneCore,
+                is_pinned: matches!(setup, Setup::OneCore | Setup::TlsOnOneCore),
                 client_port,
                 status_port,
                 output,
