@@ -4,7 +4,7 @@ use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
 
-use sha2::{Digest as _, Sha256};
+use ring::digest::{Context, SHA256};
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
@@ -55,7 +55,8 @@ async fn copy_snapshot_stream(
     let failed = |why| progress.or_interrupted(cannot_write(path, &why));
     let mut pieces =
         connection.stream(SNAPSHOT_RPC_PATH, SnapshotRequest {}).await.map_err(refused)?;
-    let (mut hash, mut last) = (Sha256::new(), None);
+    let mut hash = Context::new(&SHA256);
+    let mut last = None;
     while let Some(SnapshotResponse { blob, remaining_bytes, .. }) =
         next_chunk(connection, &mut pieces).await.map_err(refused)?
     {
@@ -66,11 +67,11 @@ async fn copy_snapshot_stream(
         hash.update(&before);
         out.write_all(&before).and_then(|()| progress.advance(before.len())).map_err(failed)?;
     }
-    let hash = hash.finalize();
-    if last.as_deref() != Some(&hash[..]) {
+    let hash = hash.finish();
+    if last.as_deref() != Some(hash.as_ref()) {
         return Err(truncated_stream_error("it does not end with its hash"));
     }
-    out.write_all(&hash).and_then(|()| out.flush()).map_err(failed)
+    out.write_all(hash.as_ref()).and_then(|()| out.flush()).map_err(failed)
 }
 
 /// Waits for the next chunk as long as the member responds to `Status`: measuring a large store

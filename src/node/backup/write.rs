@@ -7,8 +7,8 @@ use std::ops::Range;
 use std::thread;
 use std::time::Instant;
 
+use ring::digest::{Context, SHA256};
 use rustix::fs::{Advice, fadvise};
-use sha2::{Digest as _, Sha256};
 use tokio::sync::oneshot;
 
 use super::progress::Progress;
@@ -24,7 +24,7 @@ const UNSYNCED_BYTES_MAX: u64 = 4 << 20;
 /// end.
 pub(crate) struct HashingWriter<W> {
     inner: W,
-    hash: Sha256,
+    hash: Context,
     progress: Progress,
 }
 
@@ -32,12 +32,12 @@ impl<W: Write> HashingWriter<W> {
     /// Creates the writer, and begins the progress step for a database of size `bytes`.
     pub(crate) fn begin(inner: W, bytes: u64, progress: &Progress) -> HashingWriter<W> {
         progress.begin("Saving", bytes);
-        HashingWriter { inner, hash: Sha256::new(), progress: progress.clone() }
+        HashingWriter { inner, hash: Context::new(&SHA256), progress: progress.clone() }
     }
 
     /// Appends the hash, and flushes the writer.
     pub(crate) fn finish(mut self) -> io::Result<()> {
-        self.inner.write_all(&self.hash.finalize())?;
+        self.inner.write_all(self.hash.finish().as_ref())?;
         self.inner.flush()
     }
 }

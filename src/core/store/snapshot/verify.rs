@@ -2,7 +2,7 @@
 
 use std::io::{Read, Seek, SeekFrom};
 
-use sha2::{Digest as _, Sha256};
+use ring::digest::{Context, SHA256};
 
 use super::import::bad_snapshot_error;
 use crate::engine::bolt::malformed_error;
@@ -27,7 +27,8 @@ pub fn verify_snapshot(mut file: impl Read + Seek) -> Result<bool, StoreDamage> 
         }
         file.seek(SeekFrom::Start(0))?;
         let mut content = (&mut file).take(bytes - SHA256_BYTES);
-        let (mut hash, mut piece) = (Sha256::new(), vec![0; 64 << 10]);
+        let mut hash = Context::new(&SHA256);
+        let mut piece = vec![0; 64 << 10];
         loop {
             match content.read(&mut piece)? {
                 0 => break,
@@ -36,7 +37,7 @@ pub fn verify_snapshot(mut file: impl Read + Seek) -> Result<bool, StoreDamage> 
         }
         let mut expected = Vec::new();
         file.read_to_end(&mut expected)?;
-        Ok(Some((hash.finalize().to_vec(), expected)))
+        Ok(Some((hash.finish().as_ref().to_vec(), expected)))
     };
     match hashes().map_err(bad_snapshot_error)? {
         None => Ok(false),

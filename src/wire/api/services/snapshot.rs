@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::Stream;
 use parking_lot::Mutex;
-use sha2::{Digest as _, Sha256};
+use ring::digest::{self, SHA256};
 use tokio::sync::mpsc;
 use tonic::Status;
 
@@ -145,7 +145,8 @@ fn send_snapshot(
     version: String,
     out: &mpsc::Sender<Result<SnapshotResponse, Status>>,
 ) {
-    let mut splitter = SnapshotChunker { out: out.clone(), version, hash: Sha256::new() };
+    let mut splitter =
+        SnapshotChunker { out: out.clone(), version, hash: digest::Context::new(&SHA256) };
     let written = member.replica.read_whole(|it| {
         it.snapshot_with_revision(|bytes, at| {
             splitter.file_writer(bytes, Some(member.response_header(at)))
@@ -163,7 +164,7 @@ fn send_snapshot(
 struct SnapshotChunker {
     out: mpsc::Sender<Result<SnapshotResponse, Status>>,
     version: String,
-    hash: Sha256,
+    hash: digest::Context,
 }
 
 impl SnapshotChunker {
@@ -182,7 +183,7 @@ impl SnapshotChunker {
 
     /// Sends the file's SHA-256 as the last message. The writer from `begin` must be flushed first.
     fn send_file_hash(self) -> io::Result<()> {
-        self.send_chunk(None, Bytes::copy_from_slice(&self.hash.clone().finalize()), 0)
+        self.send_chunk(None, Bytes::copy_from_slice(self.hash.clone().finish().as_ref()), 0)
     }
 
     fn send_chunk(
@@ -201,6 +202,7 @@ impl SnapshotChunker {
 #[cfg(test)]
 mod tests {
     use futures::StreamExt as _;
+    use sha2::{Digest as _, Sha256};
 
     use super::*;
 
@@ -234,7 +236,8 @@ mod tests {
     fn cut(bytes: usize) -> Vec<SnapshotResponse> {
         let (out, mut pieces) = mpsc::channel(64);
         let file: Vec<u8> = (0..=u8::MAX).cycle().take(bytes).collect();
-        let mut splitter = SnapshotChunker { out, version: "3.7.0".into(), hash: Sha256::new() };
+        let mut splitter =
+            SnapshotChunker { out, version: "3.7.0".into(), hash: digest::Context::new(&SHA256) };
         let mut writer = splitter.file_writer(bytes as u64, None);
         for part in file.chunks(1000) {
             writer.write_all(part).unwrap();
@@ -274,7 +277,7 @@ mod tests {
         drop(pieces);
         let version = String::new();
         let remaining = 2 * SNAPSHOT_CHUNK_BYTES as u64;
-        let mut splitter = SnapshotChunker { out, version, hash: Sha256::new() };
+        let mut splitter = SnapshotChunker { out, version, hash: digest::Context::new(&SHA256) };
         let outcome =
             splitter.file_writer(remaining, None).write_all(&[0; SNAPSHOT_CHUNK_BYTES + 1]);
         assert_eq!(outcome.unwrap_err().kind(), io::ErrorKind::BrokenPipe);
