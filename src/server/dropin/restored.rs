@@ -51,7 +51,12 @@ pub(super) async fn await_first_host(
 ) -> Result<(), Report> {
     let member_dir = settings.data_dir.join(MEMBER);
     let marker = member_dir.join(FIRST_HOST_FILE);
-    let Ok(first) = fs::read_to_string(&marker) else { return Ok(()) };
+    let first = match fs::read(&marker) {
+        Ok(name) => String::from_utf8_lossy(&name).into_owned(),
+        // Either the file is missing, or the member will fail to open its directory.
+        Err(_) if marker.symlink_metadata().is_err() => return Ok(()),
+        Err(why) => return Err(disk("read", &marker, &why)),
+    };
 
     // The lock also makes a further restore ask the operator to stop this process.
     let _lock = Lock::wait_and_acquire(&settings.data_dir).await?;
