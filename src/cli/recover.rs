@@ -6,8 +6,9 @@ use crate::confirm::{confirm_cluster_name, read_line};
 use crate::dropin::recover::{join_member, recover_member};
 use crate::dropin::selection::MemberArgs;
 use crate::global::{GlobalArgs, block_on, print};
-use kat_node::examine;
+use kat_node::{check_revision_flags, examine};
 use kat_server::errors::Failure;
+use kat_server::member::RevisionChoice;
 
 const EXAMPLES: &str = "Examples:
   kat-agent recover --dry-run         compare this node with the others, and change nothing
@@ -27,6 +28,12 @@ pub(crate) struct RecoverArgs {
     /// Recover from this node even if another one has newer data; that data is lost
     #[arg(long)]
     allow_older: bool,
+    /// The highest revision that clients have seen, if a clock is or was wrong
+    #[arg(long, value_name = "REVISION", conflicts_with = "join")]
+    above_revision: Option<i64>,
+    /// Add exactly N to the highest known revision, instead of using the clock
+    #[arg(long, value_name = "N", conflicts_with = "join")]
+    bump_revision: Option<i64>,
     /// Add this drop-in member to the cluster at a client URL instead, and set its data aside
     #[arg(long, value_name = "URL", conflicts_with = "allow_older")]
     join: Option<String>,
@@ -40,16 +47,22 @@ pub(crate) fn run(args: &RecoverArgs, global: &GlobalArgs) -> Result<(), Failure
     if let Some(url) = &args.join {
         return block_on(join_member(&args.member.require(global)?, url, confirmed, args.dry_run))?;
     }
+    let revision = check_revision_flags(args.above_revision, args.bump_revision)?;
     match args.member.select(global, confirmed)? {
         Some(member) => {
-            block_on(recover_member(&member, confirmed, args.dry_run, args.allow_older))?
+            block_on(recover_member(&member, confirmed, args.dry_run, args.allow_older, revision))?
         }
-        None => block_on(recover_node(args, global))?,
+        None => block_on(recover_node(args, global, revision))?,
     }
 }
 
-async fn recover_node(args: &RecoverArgs, global: &GlobalArgs) -> Result<(), Failure> {
-    let node = examine(global.config_inputs()).await?;
+async fn recover_node(
+    args: &RecoverArgs,
+    global: &GlobalArgs,
+    revision: RevisionChoice,
+) -> Result<(), Failure> {
+    let mut node = examine(global.config_inputs()).await?;
+    node.choose_revision(revision);
     let next = format!("Next         {}", node.next);
     print(&node.summary);
     if !node.has_other_members {

@@ -58,6 +58,7 @@ pub use apply::{AppliedConfig, ApplyScope, apply_config, apply_config_fields};
 pub use backup::Progress;
 pub use backup::directory::BACKUP_RECORD_FILE;
 pub use backup::partial::{PartialFile, cannot_write};
+pub use backup::revision::check_revision_flags;
 pub use commands::cert::{ClientFiles, issue_certificate, list_certificates, write_certificate};
 pub use commands::client_only::{
     RemoteStore, init_client_only, run_client_only, with_external_store,

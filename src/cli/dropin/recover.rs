@@ -3,10 +3,12 @@
 use super::selection::{confirm_member, print_member, print_next_step, print_row};
 use crate::confirm::read_line;
 use crate::endpoints::EndpointArgs;
-use crate::global::print;
+use crate::global::{print, print_error};
 use kat_node::dropin::{Rejoin, Survivor, await_stopped};
 use kat_server::dropin::InstalledMember;
 use kat_server::errors::Failure;
+use kat_server::log::printable;
+use kat_server::member::RevisionChoice;
 
 /// Makes a member the only one of its cluster.
 pub(crate) async fn recover_member(
@@ -14,6 +16,7 @@ pub(crate) async fn recover_member(
     confirmed: Option<&str>,
     dry_run: bool,
     allow_older: bool,
+    revision: RevisionChoice,
 ) -> Result<(), Failure> {
     print_member(member);
     await_stopped(member).await?;
@@ -30,7 +33,7 @@ pub(crate) async fn recover_member(
     }
 
     confirm_member(confirmed, member, async || read_line()).await?;
-    Survivor::recover(member).await?;
+    Survivor::recover(member, revision).await?;
     print("\nThis member is a cluster of one now.");
     print_next_step(member, None);
     let url = survivor.client_url.as_deref().unwrap_or("URL");
@@ -51,7 +54,8 @@ pub(crate) async fn join_member(
         await_stopped(member).await?;
     }
     let remote = EndpointArgs::for_url(url).explicit_remote_cluster()?;
-    let rejoin = Rejoin::plan(member, &remote).await?;
+    let report_wait = |reason: String| print_error(format!("Waiting {}", printable(&reason)));
+    let rejoin = Rejoin::plan(member, &remote, report_wait).await?;
     for other in &rejoin.others {
         let name =
             if other.name.is_empty() { "a member that has not started" } else { &other.name };

@@ -16,19 +16,19 @@ use crate::data_dir::state_file::NodeRecord;
 use crate::options::replica_options;
 use kat_server::config::Config;
 use kat_server::errors::Report;
-use kat_server::member::{Lock, StoppedMember};
+use kat_server::member::{Lock, RevisionChoice, StoppedMember};
 
 /// The maximum revision that a restore starts from, and the maximum amount that it adds. The store
 /// needs room for new revisions above their sum.
 pub(crate) const RESTORE_REVISION_MAX: i64 = i64::MAX / 8;
 
 /// Checks the range of `--above-revision` and `--bump-revision`.
-pub(crate) fn check_revision_flags(above: Option<i64>, by: Option<i64>) -> Result<(), Report> {
+pub fn check_revision_flags(above: Option<i64>, by: Option<i64>) -> Result<RevisionChoice, Report> {
     if [above, by].into_iter().flatten().any(|it| !(1..=RESTORE_REVISION_MAX).contains(&it)) {
         let fix = format!("give a number from 1 to {RESTORE_REVISION_MAX}");
         return Err(Report::usage("the revision is out of range", fix));
     }
-    Ok(())
+    Ok(RevisionChoice { above, by })
 }
 
 /// Returns the revision of the store in a data directory; `None` if the store cannot be read. A

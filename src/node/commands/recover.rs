@@ -33,7 +33,8 @@ use kat_server::config::Inputs;
 use kat_server::errors::{Failure, Kind, Report, disk};
 use kat_server::log::printable;
 use kat_server::member::{
-    Lock, MEMBER, Member, StoppedMember, UNFINISHED_RECOVERY_FILE, raise_revision, transport,
+    Lock, MEMBER, Member, RevisionChoice, StoppedMember, UNFINISHED_RECOVERY_FILE, raise_revision,
+    transport,
 };
 use kat_wire::api;
 
@@ -51,6 +52,7 @@ pub struct StoppedNode {
     record: NodeRecord,
     data_dir: PathBuf,
     options: replica::Options,
+    revision: RevisionChoice,
 }
 
 /// Reads the stopped node of a data directory without changing it, and queries the log positions of
@@ -101,6 +103,7 @@ pub async fn examine(inputs: Inputs) -> Result<StoppedNode, Failure> {
         record,
         data_dir,
         options,
+        revision: RevisionChoice::default(),
     })
 }
 
@@ -118,6 +121,12 @@ impl StoppedNode {
         }
     }
 
+    /// Overrides the clock's choice of the revision after the recovery.
+    #[doc(hidden)]
+    pub fn choose_revision(&mut self, revision: RevisionChoice) {
+        self.revision = revision;
+    }
+
     /// Performs the recovery: removes all other members without a quorum, and gives the cluster a
     /// new id.
     ///
@@ -132,7 +141,7 @@ impl StoppedNode {
     }
 
     async fn force_new_cluster(self) -> Result<(), Failure> {
-        force_single_member(&self.data_dir, self.options).await?;
+        force_single_member(&self.data_dir, self.options, self.revision).await?;
         lineage::clear_replaced_marker(&self.data_dir)?;
         if self.record.state == NodeState::JoinInProgress {
             // The cluster that the node was joining no longer exists.
@@ -147,6 +156,7 @@ impl StoppedNode {
 pub(crate) async fn force_single_member(
     data_dir: &Path,
     options: replica::Options,
+    revision: RevisionChoice,
 ) -> Result<(), Report> {
     let marker = data_dir.join(MEMBER).join(UNFINISHED_RECOVERY_FILE);
     let path = marker.clone();
@@ -160,7 +170,7 @@ pub(crate) async fn force_single_member(
         Member::open(&data_dir, &options, api::Options::default(), transport(None, None)?)
     };
     let member = spawn_blocking(open).await.map_err(|why| store_open_error(&why))??;
-    let raised = raise_revision(member.replica()).await;
+    let raised = raise_revision(member.replica(), revision).await;
     member.stop().await;
     raised?;
     pinned::remove_file(&marker).map_err(|why| disk("remove", &marker, &why))

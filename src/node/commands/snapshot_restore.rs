@@ -300,13 +300,10 @@ impl PlannedRestore {
     /// have seen, and `by` is an exact increase, without the clock. Fails if one is out of range.
     #[doc(hidden)]
     pub fn raise(&mut self, above: Option<i64>, by: Option<i64>) -> Result<(), Report> {
-        revision::check_revision_flags(above, by)?;
+        let choice = revision::check_revision_flags(above, by)?;
         let plan = &mut self.plan;
         plan.revision_known = plan.revision_known.max(above.unwrap_or(0));
-        plan.revision_after = match by {
-            Some(by) => plan.revision_known + by,
-            None => revision_after_loss(plan.revision_known, Timestamp::now()),
-        };
+        plan.revision_after = choice.next_after(plan.revision_known);
         Ok(())
     }
 

@@ -12,7 +12,7 @@ use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::MemberId;
 use kat_server::dropin::InstalledMember;
 use kat_server::errors::{Kind, Report, disk};
-use kat_server::member::{Lock, MEMBER, StoppedMember, member_exists, refuse_node};
+use kat_server::member::{Lock, MEMBER, RevisionChoice, StoppedMember, member_exists, refuse_node};
 
 /// A stopped member, and the state of its peers.
 pub struct Survivor {
@@ -95,12 +95,13 @@ impl Survivor {
     }
 
     /// Removes all other members, gives the cluster a new ID, and raises the revision.
-    pub async fn recover(member: &InstalledMember) -> Result<(), Report> {
+    pub async fn recover(member: &InstalledMember, revision: RevisionChoice) -> Result<(), Report> {
         let _lock = Lock::hold(&member.data_dir)?;
         // The trailing `.` follows `member` if it is a symbolic link.
         let path = member.data_dir.join(MEMBER).join(".");
         let owner = FileOwner::of_path(&path).map_err(|why| disk("read", &path, &why))?;
-        let recovered = force_single_member(&member.data_dir, member.options.clone()).await;
+        let recovered =
+            force_single_member(&member.data_dir, member.options.clone(), revision).await;
         recovered.and(owner.chown_tree(&path).map_err(|why| disk("hand over", &path, &why)))
     }
 }

@@ -32,18 +32,24 @@ pub struct Rejoin<'a> {
     pub others: Vec<Member>,
     member: &'a InstalledMember,
     connection: Arc<Connection>,
+    report_wait: fn(String),
 }
 
 impl<'a> Rejoin<'a> {
-    /// Checks that the member can join the cluster of `remote`. Changes nothing.
-    pub async fn plan(member: &'a InstalledMember, remote: &RemoteCluster) -> Result<Self, Report> {
+    /// Checks that the member can join the cluster of `remote`. Changes nothing. `report_wait`
+    /// gets the reason when a call to that cluster is first retried.
+    pub async fn plan(
+        member: &'a InstalledMember,
+        remote: &RemoteCluster,
+        report_wait: fn(String),
+    ) -> Result<Self, Report> {
         NewMemberDir::check(&member.data_dir)?;
         if member.lacks_peer_urls() {
             let fix = "set --initial-advertise-peer-urls in its settings";
             return Err(Report::usage("the member advertises no peer URL", fix));
         }
         let connection = Arc::clone(&remote.connections[0]);
-        let mut rejoin = Rejoin { others: Vec::new(), member, connection };
+        let mut rejoin = Rejoin { others: Vec::new(), member, connection, report_wait };
         let members = rejoin.retry("member list", async || rejoin.list_members().await).await?;
 
         // A member without a name has never started: the operator or an interrupted run added it.
@@ -108,6 +114,7 @@ impl<'a> Rejoin<'a> {
         call: impl AsyncFn() -> Result<T, Status>,
     ) -> Result<T, Report> {
         let deadline = Instant::now() + CLUSTER_READY_TIMEOUT;
+        let mut is_reported = false;
         loop {
             let why = match call().await {
                 Ok(response) => return Ok(response),
@@ -129,6 +136,11 @@ impl<'a> Rejoin<'a> {
                 let fix = "start all members of that cluster, check the URL and the ETCDCTL_* \
                            variables, and run the same command again";
                 return Err(Kind::UNREACHABLE.report(what, fix).because(cause(&why)));
+            }
+            if !is_reported {
+                let seconds = CLUSTER_READY_TIMEOUT.as_secs();
+                (self.report_wait)(format!("up to {seconds} s for {name}: {}", cause(&why)));
+                is_reported = true;
             }
             sleep(RETRY_INTERVAL).await;
         }

@@ -9,7 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
-use sha2::{Digest as _, Sha256};
+use ring::digest::{Context, SHA256};
 
 use super::directory::NewMemberDir;
 use super::member_list::{check_members, choose_members, snapshot_members, started_voters};
@@ -29,9 +29,7 @@ use kat_server::dropin::{
     InstalledMember, format_initial_cluster, record_first_host, refuse_served_member,
 };
 use kat_server::errors::{Kind, Report, disk};
-use kat_server::member::{
-    MEMBER, NamedMembers, Origin, StoppedMember, create_from, revision_after_loss,
-};
+use kat_server::member::{MEMBER, NamedMembers, Origin, StoppedMember, create_from};
 
 /// The file in `member/` with the ID of the restore that has created the member.
 const RESTORE_ID_FILE: &str = "restore-id";
@@ -50,7 +48,7 @@ pub struct MemberRestore {
     revision_replaced: i64,
     member: InstalledMember,
     file: File,
-    hash: Sha256,
+    hash: Context,
 }
 
 impl MemberRestore {
@@ -96,11 +94,9 @@ impl MemberRestore {
     /// Chooses the ID on the first host. `above` is a revision that clients have seen, and `by`
     /// overrides the default increase.
     pub fn new_id(&self, above: Option<i64>, by: Option<i64>) -> Result<RestoreId, Report> {
-        check_revision_flags(above, by)?;
-        let known = self.revision.max(self.revision_replaced).max(above.unwrap_or(0));
+        let choice = check_revision_flags(above, by)?;
         let mut id = RestoreId {
-            revision: by
-                .map_or_else(|| revision_after_loss(known, Timestamp::now()), |by| known + by),
+            revision: choice.next_after(self.revision.max(self.revision_replaced)),
             begun: Timestamp::now().as_microsecond(),
             cluster: 0,
             token: self.member.cluster_token().to_owned(),
@@ -238,10 +234,10 @@ impl MemberRestore {
     }
 }
 
-fn hash_file(file: &File, progress: &Progress) -> io::Result<Sha256> {
+fn hash_file(file: &File, progress: &Progress) -> io::Result<Context> {
     progress.begin("Hashing", file.metadata()?.len());
     let mut reader = progress.counting_reader(file);
-    let mut hash = Sha256::new();
+    let mut hash = Context::new(&SHA256);
     let mut buffer = vec![0; 256 << 10];
     loop {
         match io::Read::read(&mut reader, &mut buffer)? {

@@ -7,7 +7,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use sha2::{Digest as _, Sha256};
+use ring::digest::Context;
 
 use kat_proto::ids::{ClusterId, MemberId};
 use kat_server::dropin::format_initial_cluster;
@@ -30,15 +30,16 @@ impl RestoreId {
     /// the name of the `first` member.
     pub(super) fn derive_cluster(
         &self,
-        snapshot: &Sha256,
+        snapshot: &Context,
         members: &NamedMembers,
         first: &str,
     ) -> u64 {
         let RestoreId { revision, begun, token, .. } = self;
         let rest =
             format!("{revision} {begun} {token} {first} {}", format_initial_cluster(members));
-        let hash = snapshot.clone().chain_update(rest).finalize();
-        u64::from_be_bytes(*hash.first_chunk().expect("the hash has 32 bytes"))
+        let mut hash = snapshot.clone();
+        hash.update(rest.as_bytes());
+        u64::from_be_bytes(*hash.finish().as_ref().first_chunk().expect("the hash has 32 bytes"))
     }
 
     /// Returns the IDs of the member `name`. Member IDs are those of a bootstrap, so that a member

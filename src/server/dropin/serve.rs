@@ -18,8 +18,8 @@ use crate::config::Repair;
 use crate::errors::{Kind, Report};
 use crate::member::repair::{Repairs, Sockets};
 use crate::member::{
-    Lifecycle, Member, Routes, StopReason, UpkeepSettings, check_at_start, check_store_dir,
-    limit_memory, member_exists, quota, raise_revision, status, watch_health,
+    Lifecycle, Member, RevisionChoice, Routes, StopReason, UpkeepSettings, check_at_start,
+    check_store_dir, limit_memory, member_exists, quota, raise_revision, status, watch_health,
 };
 use crate::migration;
 use crate::process::{SecondSignal, StopSignal, notify, restart};
@@ -156,7 +156,11 @@ pub(crate) async fn run_member(
     }
     // A pod cannot run `kat-agent recover`. Other forced members keep their revision, as in etcd.
     let must_raise = is_forced && settings.is_pod;
-    let raised = if must_raise { Box::pin(raise_revision(member.replica())).await } else { Ok(()) };
+    let raised = if must_raise {
+        Box::pin(raise_revision(member.replica(), RevisionChoice::default())).await
+    } else {
+        Ok(())
+    };
     let upkeep = UpkeepSettings { is_forced, ..settings.upkeep.clone() };
     let opened = (member, repairs.clone());
     let lifecycle = Lifecycle::start(opened, lock, peers, metrics, &Routes::default(), &upkeep);

@@ -105,7 +105,9 @@ pub use mounts::{
 };
 pub use origin::{NamedMembers, Origin};
 pub use queries::{FINISH_CHECK_QUERY, QueryAllArguments};
-pub use revisions::{UNFINISHED_RECOVERY_FILE, raise_revision, refuse_unfinished_recovery};
+pub use revisions::{
+    RevisionChoice, UNFINISHED_RECOVERY_FILE, raise_revision, refuse_unfinished_recovery,
+};
 pub use salvage::SalvagedStore;
 pub(super) use samples::REVISION_TIMES_FILE as REVISION_TIMES;
 #[doc(hidden)]

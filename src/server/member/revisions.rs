@@ -15,12 +15,32 @@ use kat_proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType, CompactionRe
 /// The file in `member/` that exists until a recovery has raised the revision.
 pub const UNFINISHED_RECOVERY_FILE: &str = "recovering";
 
+/// The operator's choice of the revision at which a cluster continues after a loss of writes.
+#[derive(Clone, Copy, Default)]
+pub struct RevisionChoice {
+    /// The highest revision that clients have seen.
+    pub above: Option<i64>,
+    /// An exact increase, which replaces the clock.
+    pub by: Option<i64>,
+}
+
+impl RevisionChoice {
+    /// Returns the new revision of a store that is known to have reached the revision `known`.
+    pub fn next_after(self, known: i64) -> i64 {
+        let highest = known.max(self.above.unwrap_or(0));
+        match self.by {
+            Some(increase) => highest.saturating_add(increase),
+            None => revision_after_loss(highest, Timestamp::now()),
+        }
+    }
+}
+
 /// Waits until a forced member is its cluster's only member. Then raises the revision and compacts
 /// up to it, so that every resumed watch fails. The member must not serve clients yet.
 ///
 /// # Errors
 /// Fails if the member does not become the leader, or cannot write.
-pub async fn raise_revision(replica: &Replica) -> Result<(), Report> {
+pub async fn raise_revision(replica: &Replica, choice: RevisionChoice) -> Result<(), Report> {
     if replica.reader().is_compatible() {
         // The log has etcd's commands until the migration is finished, and none of them can do it.
         tracing::warn!("the revision is not raised: restart all clients that watch");
@@ -33,7 +53,7 @@ pub async fn raise_revision(replica: &Replica) -> Result<(), Report> {
     alarms.retain(|it| it.alarm() == AlarmType::Corrupt);
     change_alarms(replica, &alarms, AlarmAction::Deactivate).await?;
 
-    let revision = revision_after_loss(replica.reader().revision(), Timestamp::now());
+    let revision = choice.next_after(replica.reader().revision());
     let compact = Request::Compact(CompactionRequest { revision, physical: false });
     let raised = replica.propose(&Caller::recovery(), compact).await;
 

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::{Cluster, READY, status};
 use crate::disk::SmallDisk;
-use crate::process::Folder;
+use crate::process::{Folder, Process};
 use crate::server::{PEER, Program, Server, connect, value};
 use crate::wait::{block_on, until};
 
@@ -25,15 +25,19 @@ fn get(member: &Server, key: &str) -> String {
     block_on(async { value(&mut connect(&member.endpoint()).await, key).await })
 }
 
-/// Runs a line of `kat-agent`, followed by the flags of a member, if one is given.
-fn output(folder: &Folder, line: &str, member: Option<&Server>) -> Output {
+/// Returns a line of `kat-agent`, followed by the flags of a member, if one is given.
+fn command(folder: &Folder, line: &str, member: Option<&Server>) -> Command {
     let mut command = folder.command(env!("CARGO_BIN_EXE_kat-agent"));
     command.current_dir(folder.path("")).args(line.split(' '));
     if let Some(member) = member {
         command.arg("--").args(member.setup().command().get_args().skip(1));
         command.arg("--data-dir").arg(member.path("data"));
     }
-    command.output().unwrap()
+    command
+}
+
+fn output(folder: &Folder, line: &str, member: Option<&Server>) -> Output {
+    command(folder, line, member).output().unwrap()
 }
 
 /// Checks the exit code of a command for a member, and a part of what it prints.
@@ -173,6 +177,45 @@ fn a_majority_that_runs_an_old_line_on_empty_disks_does_not_serve() {
         member.wait_for("already served");
         assert!(!member.log().contains(READY));
     }
+}
+
+#[test]
+fn a_following_member_waits_for_the_first_host_until_it_is_recovered() {
+    let folder = Folder::new();
+    let mut cluster = Cluster::start(Program::Kat, 2, &[]);
+    save(&folder, &cluster[0], "saved");
+    kill_all(&mut cluster);
+    let line = begin_restore(&folder, &cluster);
+    check(&folder, &cluster[1], &line, 0, "is restored");
+
+    let marker = cluster[1].path("data/member/awaits-first-host");
+    fs::rename(&marker, folder.path("marker")).unwrap();
+    fs::create_dir(&marker).unwrap();
+    let (_, said) = cluster[1].setup().refused();
+    assert!(said.contains("awaits-first-host"), "an unreadable file is no missing one: {said}");
+    fs::remove_dir(&marker).unwrap();
+    fs::rename(folder.path("marker"), &marker).unwrap();
+
+    cluster[1].spawn_again_with(&[]);
+    cluster[1].wait_for("waiting for m0");
+    cluster[1].kill();
+    check(&folder, &cluster[1], "recover --confirm m1", 0, "cluster of one");
+    cluster[1].start_again();
+    assert_eq!(get(&cluster[1], "k"), "saved");
+}
+
+#[test]
+fn a_dry_run_refuses_a_restore_that_does_not_fit_on_the_disk() {
+    let folder = Folder::new();
+    let Some(disk) = SmallDisk::mount(folder.path("disk")) else { return };
+    save(&folder, &Server::kat(), "saved");
+    let plan = || output(&folder, "snapshot restore saved --dry-run -- --data-dir disk/a", None);
+    assert!(plan().status.success());
+
+    disk.fill();
+    let refused = plan();
+    assert!(!refused.status.success(), "{refused:?}");
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("free"), "{refused:?}");
 }
 
 #[test]
@@ -368,10 +411,15 @@ fn a_survivor_is_recovered_and_the_others_join_with_unchanged_flags() {
     check(&folder, &cluster[0], "recover --confirm m0", 12, "has not lost its quorum");
     kill_all(&mut cluster[1..]);
     check(&folder, &cluster[0], "recover --confirm m0", 0, "cluster of one");
+
+    let join = format!("recover --join {}", cluster[0].endpoint());
+    let mut early = command(&folder, &format!("{join} --dry-run"), Some(&cluster[1]));
+    let mut early = Process::start(&mut early, folder.path("early"));
+    early.wait_for("up to 30 s for member list");
+    early.kill();
     cluster[0].start_again();
     assert!(seen < revision(&cluster[0]));
 
-    let join = format!("recover --join {}", cluster[0].endpoint());
     check(&folder, &cluster[1], "recover --confirm m1", 12, "recover --join");
     check(&folder, &cluster[1], &format!("{join} --dry-run"), 0, "m0");
     assert_eq!(member_count(&cluster[0]), 1);

@@ -201,10 +201,11 @@ impl Site {
         fs::rename(lent, own).unwrap();
     }
 
-    fn recover(&mut self) {
+    fn recover(&mut self, options: &str) {
         self.lose_quorum();
-        let recover =
-            |flags: &str| drop(run(&mut self.kat(&format!("recover --confirm=home {flags}"))));
+        let recover = |flags: &str| {
+            run(&mut self.kat(&format!("recover --confirm=home {options} {flags}")));
+        };
         match self.mode {
             Mode::Node => recover(""),
             Mode::DropIn => recover(&format!("-- {}", self.etcd_flags())),
@@ -261,7 +262,7 @@ fn a_watcher_notices_every_restore_and_recovery_in_any_order() {
             site.assert_watcher_notices();
             site.back_up();
             if step.recovers {
-                site.recover();
+                site.recover("");
                 site.assert_watcher_notices();
             }
         }
@@ -274,7 +275,7 @@ fn a_recovery_under_a_corrupt_alarm_raises_the_revision_and_keeps_the_alarm() {
     let alarm = json!({ "action": "ACTIVATE", "memberID": 7, "alarm": "CORRUPT" });
     let post = format!("--fail --data {alarm} {}/v3/maintenance/alarm", site.endpoint());
     run(&mut site.command("curl".into(), &post));
-    site.recover();
+    site.recover("");
     assert!(site.etcdctl("alarm disarm").contains("CORRUPT"));
     site.assert_watcher_notices();
 }
@@ -289,4 +290,21 @@ fn an_exact_increase_keeps_the_clock_out_of_a_restore_from_the_archive() {
     site.start();
     site.assert_watcher_notices();
     assert!(site.seen < 2000, "the revision is {}", site.seen);
+}
+
+#[test]
+fn a_recovery_takes_the_revision_flags_of_a_restore() {
+    let Some(mut site) = Site::new() else { return };
+    site.back_up();
+    site.recover("--bump-revision=1000");
+    site.assert_watcher_notices();
+    assert!(site.seen < 2000, "the revision is {}", site.seen);
+
+    let step =
+        Step { mode: Mode::Node, source: Source::Snapshot, is_new_machine: true, recovers: true };
+    site.restore(step, 0);
+    // An earlier restore had a clock that was ten years ahead.
+    site.seen = 40_000_000_000_000;
+    site.recover(&format!("--above-revision={}", site.seen));
+    site.assert_watcher_notices();
 }

@@ -115,6 +115,13 @@ fn an_embedded_member_and_two_processes_fail_over_with_tls() {
         };
         assert_eq!(get(&["--cert=server.pem", "--key=server.key"]), b"after\n3\n");
         assert_eq!(get(&["--dial-timeout=1s", "--command-timeout=1s"]), b"");
+
+        let mut curl = Command::new("curl");
+        curl.args(["--cacert", "ca.pem", "--cert", "server.pem", "--key", "server.key"]);
+        curl.args(["--noproxy", "*", &format!("{}/metrics", own.client_urls()[0])]);
+        let metrics = curl.current_dir(folder.path("")).output().unwrap().stdout;
+        let metrics = String::from_utf8(metrics).unwrap();
+        assert!(metrics.contains("\nkat_certificate_expiration_timestamp_seconds "), "{metrics}");
         server.stop().await.unwrap();
     });
 }
