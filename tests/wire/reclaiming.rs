@@ -268,6 +268,20 @@ fn a_member_that_has_filled_its_disk_starts_again_and_deletes_keys() {
 }
 
 #[test]
+fn a_member_starts_with_as_much_free_space_as_rocksdb_would_preallocate() {
+    let folder = Folder::new();
+    let Some(disk) = SmallDisk::mount(folder.path("disk")) else { return };
+    let mut server = start(&disk);
+    let endpoint = server.endpoint();
+    block_on(async { connect(&endpoint).await.put("kept", "1", None).await.unwrap() });
+    server.terminate();
+
+    disk.fill_up_to((4 << 20) + (16 << 10));
+    server.start_again();
+    assert_eq!(block_on(async { value(&mut connect(&endpoint).await, "kept").await }), "1");
+}
+
+#[test]
 fn the_raft_log_leaves_the_last_space_to_the_store() {
     let folder = Folder::new();
     let Some(disk) = SmallDisk::mount_mib(folder.path("disk"), 700) else { return };

@@ -104,6 +104,8 @@ pub(super) fn db_options(directory: &Path, wal: bool) -> Result<rocksdb::Options
     options.set_recycle_log_file_num(0);
     options.set_max_total_wal_size(WAL_BYTES_MAX);
     options.set_max_manifest_file_size(MANIFEST_BYTES_MAX);
+    // The default of 4 MiB could take the last free space, which the rest of the opening needs.
+    options.set_manifest_preallocation_size(0);
     options.set_max_open_files(open_files_max(wal));
     options.set_writable_file_max_buffer_size(SST_WRITE_BUFFER_BYTES);
     options.set_compaction_readahead_size(COMPACTION_READAHEAD_BYTES);
