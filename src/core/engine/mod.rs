@@ -116,6 +116,9 @@ pub struct Gap {
 /// The callback of a scan. It gets the key and value of each row in order, and may stop the scan.
 pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
+/// The callback of a read of several keys. It gets the value of each, or `None` for a missing key.
+pub(crate) type VisitValue<'a> = dyn FnMut(Option<&[u8]>) + 'a;
+
 /// A sorted key-value store with column families. Its methods panic when the disk fails.
 pub trait Engine: Send + Sync {
     /// Returns the value of a key, if the key exists.
@@ -123,6 +126,15 @@ pub trait Engine: Send + Sync {
 
     /// Returns the values of several keys, in the order of the keys.
     fn get_many(&self, family: Family, keys: &[&[u8]]) -> Vec<Option<Bytes>>;
+
+    /// Passes the values of several keys to `visit`, in the order of the keys. Unlike `get_many`,
+    /// it need not copy them. `visit` may read from the engine.
+    #[doc(hidden)]
+    fn visit_many(&self, family: Family, keys: &[&[u8]], visit: &mut VisitValue<'_>) {
+        for value in self.get_many(family, keys) {
+            visit(value.as_deref());
+        }
+    }
 
     /// Returns whether recent point reads have missed the page cache (`prefetch.rs`).
     #[doc(hidden)]

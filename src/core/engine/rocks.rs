@@ -27,7 +27,8 @@ use super::scrub::{ScrubError, Throttle};
 use super::space::free_bytes;
 use super::wal::{self, SyncMark, TornWrite};
 use super::{
-    Batch, Change, Damage, Engine, Family, Frozen, Options, SpanRoom, Visit, rocks_files, saved,
+    Batch, Change, Damage, Engine, Family, Frozen, Options, SpanRoom, Visit, VisitValue,
+    rocks_files, saved,
 };
 
 /// The total SST size, in bytes, above which `discard` only deletes whole files. A range tombstone
@@ -371,16 +372,22 @@ impl Engine for Rocks {
     }
 
     fn get_many(&self, family: Family, keys: &[&[u8]]) -> Vec<Option<Bytes>> {
+        let mut values = Vec::with_capacity(keys.len());
+        self.visit_many(family, keys, &mut |value| values.push(value.map(Bytes::copy_from_slice)));
+        values
+    }
+
+    fn visit_many(&self, family: Family, keys: &[&[u8]], visit: &mut VisitValue<'_>) {
         let mut options = ReadOptions::default();
         // A multi-key read would only evict the blocks of point reads from the cache.
         options.fill_cache(keys.len() == 1);
         let read =
             || self.db.batched_multi_get_cf_opt(self.family_handle(family), keys, false, &options);
         let (values, _) = self.misses.time_read(read);
-        let owned = |value: Option<_>| {
-            value.map(|value: rocksdb::DBPinnableSlice<'_>| Bytes::copy_from_slice(&value))
-        };
-        values.into_iter().map(|value| owned(self.unwrap_or_fail(value))).collect()
+
+        for value in values {
+            visit(self.unwrap_or_fail(value).as_deref());
+        }
     }
 
     fn is_cold(&self) -> bool {

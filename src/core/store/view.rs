@@ -355,12 +355,15 @@ impl RevisionReader<'_> {
     /// Reads the rows of the keys in `picks` that were not in the cache, and stores them in
     /// `picks`.
     pub(super) fn fetch_missing_rows(&self, picks: &mut [IndexHit]) {
-        split_into_fetch_batches(picks).for_each(|part| self.fetch_row_batch(part));
+        split_into_fetch_batches(picks).for_each(|part| self.fetch_row_batch(part, usize::MAX));
     }
 
-    fn fetch_row_batch(&self, picks: &mut [IndexHit]) {
+    /// Works like `fetch_missing_rows`, with one engine call, and only for rows of fewer than
+    /// `bytes_limit` bytes.
+    pub(super) fn fetch_row_batch(&self, picks: &mut [IndexHit], bytes_limit: usize) {
+        let is_wanted = |pick: &&mut IndexHit| pick.body.is_none() && pick.row_len() < bytes_limit;
         let mut absent = Vec::new();
-        for pick in picks.iter_mut().filter(|pick| pick.body.is_none()) {
+        for pick in picks.iter_mut().filter(is_wanted) {
             match self.unwritten.binary_search_by_key(&pick.version, |(version, _)| *version) {
                 Ok(found) => pick.body = Some(self.unwritten[found].1.clone()),
                 Err(_) => absent.push((pick.version.row_key(), pick.row_len())),
@@ -370,17 +373,23 @@ impl RevisionReader<'_> {
             return;
         }
         self.count_apply_progress();
-        let lacking = picks.iter_mut().filter(|pick| pick.body.is_none());
+        let lacking = picks.iter_mut().filter(is_wanted);
         for (pick, body) in lacking.zip(self.shared.get_whole_rows(&absent)) {
             let body = body.unwrap_or_else(|| {
                 self.shared
                     .whole_row_reader()
                     .crash_on_damage(&damaged_value_error(&pick.version.row_key()))
             });
-            Cost::add_to_thread_total(|it| {
-                (it.reads, it.read_bytes) = (it.reads + 1, it.read_bytes + body.len());
-            });
+            count_row_read(body.len());
             pick.body = Some(body);
         }
     }
+}
+
+/// Adds a row of `bytes` that the engine has returned to the cost of the current request.
+pub(super) fn count_row_read(bytes: usize) {
+    Cost::add_to_thread_total(|cost| {
+        cost.reads += 1;
+        cost.read_bytes += bytes;
+    });
 }

@@ -7,6 +7,7 @@
 //! encoding, so nothing is decoded.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use prost::Message as _;
 use prost::encoding::{encode_varint, encoded_len_varint};
@@ -16,8 +17,11 @@ use super::range::{kvs_without_values, revision_header};
 use crate::store::index::keyspace::{IndexHit, SCAN_SLICE_KEYS_MAX, ScanFields};
 use crate::store::key_range::KeyRange;
 use crate::store::rejection::Rejection;
+use crate::store::rows::stored::SPLIT_ROW_BYTES_MIN;
 use crate::store::schema::len_to_i64;
-use crate::store::view::{PinnedView, ResponsePin};
+use crate::store::view::{
+    PinnedView, ResponsePin, RevisionReader, count_row_read, split_into_fetch_batches,
+};
 use kat_proto::etcdserverpb::{RangeRequest, RangeResponse};
 
 /// The protobuf tag of the field `kvs` in a `RangeResponse`: field 2, length-delimited.
@@ -132,11 +136,8 @@ impl RangeRows {
                 RangeResponse { kvs, ..RangeResponse::default() }.encode_raw(out);
                 continue;
             }
-            read.revision_reader().fetch_missing_rows(&mut picks);
-            for body in picks.into_iter().filter_map(|pick| pick.body) {
-                out.push(KVS_FIELD_TAG);
-                encode_varint(body.len() as u64, out);
-                out.extend_from_slice(&body);
+            for batch in split_into_fetch_batches(&mut picks) {
+                append_kvs(read.revision_reader(), batch, out);
             }
         }
         self.read += out.len() - begin;
@@ -144,6 +145,52 @@ impl RangeRows {
         assert!(!is_done || self.read == self.bytes, "a row is as long as the index says");
         Ok(!is_done)
     }
+}
+
+/// Appends the rows of `picks` to `out`, as the field `kvs`. Large rows go from the engine's blocks
+/// straight into `out`, because a buffer for each would cost about as much as its decompression.
+fn append_kvs(source: RevisionReader<'_>, picks: &mut [IndexHit], out: &mut Vec<u8>) {
+    let shared = source.shared;
+    let has_split_rows = shared.is_converted.load(Ordering::Relaxed);
+    source.fetch_row_batch(picks, if has_split_rows { SPLIT_ROW_BYTES_MIN } else { usize::MAX });
+
+    let large = picks.iter().filter(|pick| pick.body.is_none());
+    let large = Vec::from_iter(large.map(|pick| (pick.version.row_key(), pick.row_len())));
+    shared.prefetch_if_cold(&large);
+
+    // The rows that are in memory keep their places between the large ones.
+    let mut picks = picks.iter_mut();
+    shared.visit_compressed_rows(&large, &mut |packed| {
+        let pick = append_rows_in_memory(&mut picks, out).expect("each large row is visited once");
+        if let Some(packed) = packed {
+            append_field_prefix(pick.row_len(), out);
+            shared.whole_row_reader().append_or_crash(&pick.version.row_key(), packed, out);
+            count_row_read(pick.row_len());
+        } else {
+            // A large row need not be split. If it is lost, the usual read reports the damage.
+            source.fetch_missing_rows(std::slice::from_mut(pick));
+            append_rows_in_memory(&mut std::iter::once(pick), out);
+        }
+    });
+    append_rows_in_memory(&mut picks, out);
+}
+
+/// Appends the rows of `picks` up to the first that is not in memory, and returns that one.
+fn append_rows_in_memory<'a>(
+    picks: &mut impl Iterator<Item = &'a mut IndexHit>,
+    out: &mut Vec<u8>,
+) -> Option<&'a mut IndexHit> {
+    for pick in picks {
+        let Some(body) = &pick.body else { return Some(pick) };
+        append_field_prefix(body.len(), out);
+        out.extend_from_slice(body);
+    }
+    None
+}
+
+fn append_field_prefix(row_bytes: usize, out: &mut Vec<u8>) {
+    out.push(KVS_FIELD_TAG);
+    encode_varint(row_bytes as u64, out);
 }
 
 /// Returns the encoded length of a protobuf field that holds a message of `row` bytes.

@@ -50,12 +50,33 @@ pub(in crate::store) fn decompress_into(mut packed: Bytes, buffer: &mut BytesMut
     if len == packed.len() {
         return Some(packed);
     }
-    let is_credible = len / TRUSTED_RATIO_MAX <= packed.len() || measure(&packed) == Some(len);
-    let room = i32::try_from(len).ok().filter(|_| is_credible)?;
+    let room = credible_len(len, &packed)?;
     // Not `vec![0; len]`: jemalloc clears 16 KiB or more by returning the pages to the kernel.
     buffer.resize(len, 0);
     let data_len = decompress_to_buffer(&packed, Some(room), buffer).ok()?;
     (data_len == len).then(|| buffer.split().freeze())
+}
+
+/// Works like [`decompress`], and appends the original to `out`. After a failure, `out` may end
+/// with other bytes.
+pub(in crate::store) fn append_decompressed(mut packed: &[u8], out: &mut Vec<u8>) -> Option<()> {
+    let len = packed.try_get_u32().ok()? as usize;
+    if len == packed.len() {
+        out.extend_from_slice(packed);
+        return Some(());
+    }
+
+    let room = credible_len(len, packed)?;
+    let start = out.len();
+    out.resize(start + len, 0);
+    let data_len = decompress_to_buffer(packed, Some(room), &mut out[start..]).ok()?;
+    (data_len == len).then_some(())
+}
+
+/// Returns the stated length `len` of a block's contents, if that much memory may be allocated.
+fn credible_len(len: usize, block: &[u8]) -> Option<i32> {
+    let is_credible = len / TRUSTED_RATIO_MAX <= block.len() || measure(block) == Some(len);
+    if is_credible { i32::try_from(len).ok() } else { None }
 }
 
 /// Returns the length of a block's contents, without decompressing it.
@@ -173,6 +194,9 @@ mod tests {
             extend_block(&head, &block[LENGTH_PREFIX_BYTES..], &tail, &mut packed).unwrap();
             prop_assert!(packed.len() < block.len() + head.len() + tail.len() + 7);
             prop_assert_eq!(measure(&packed[LENGTH_PREFIX_BYTES..]), Some(row.len()));
+            let mut appended = head.clone();
+            append_decompressed(&packed, &mut appended).unwrap();
+            prop_assert!(appended == [&head[..], &row].concat());
             prop_assert!(decompress(packed.into()).unwrap() == row);
         }
     }
@@ -182,6 +206,7 @@ mod tests {
         let packed = compress(&[7; 5000]).unwrap();
         for length in [0, 4999, 5001, 1 << 20, i32::MAX.cast_unsigned(), u32::MAX] {
             let changed = [&length.to_be_bytes(), &packed[LENGTH_PREFIX_BYTES..]].concat();
+            assert_eq!(append_decompressed(&changed, &mut Vec::new()), None, "{length}");
             assert_eq!(decompress(changed.into()), None, "{length}");
         }
         assert_eq!(decompress(packed).unwrap(), [7; 5000][..]);

@@ -5,10 +5,12 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
-use super::codec::decompress;
+use super::codec::{append_decompressed, decompress};
 use super::stored::{SPLIT_ROW_BYTES_MIN, StoredRow, is_stub};
 use crate::engine::scrub::THROTTLE_STEP_BYTES;
-use crate::engine::{Batch, Change, Engine, Family, Frozen, ScrubError, Throttle, Visit};
+use crate::engine::{
+    Batch, Change, Engine, Family, Frozen, ScrubError, Throttle, Visit, VisitValue,
+};
 use crate::store::key_range::KeyRange;
 use crate::store::outcome::StoreDamage;
 use crate::store::schema::{
@@ -229,6 +231,12 @@ impl WholeRowReader<'_> {
         decompress(packed).unwrap_or_else(|| self.crash_on_damage(&damaged_value_error(key)))
     }
 
+    /// Appends the row `key` to `out`, given its compressed form.
+    pub(in crate::store) fn append_or_crash(self, key: &[u8], packed: &[u8], out: &mut Vec<u8>) {
+        append_decompressed(packed, out)
+            .unwrap_or_else(|| self.crash_on_damage(&damaged_value_error(key)));
+    }
+
     pub(in crate::store) fn crash_on_damage(self, StoreDamage(why): &StoreDamage) -> ! {
         match self {
             WholeRowReader::Live(engine) => engine.fail(why),
@@ -275,21 +283,26 @@ impl SharedStore {
     /// Returns the complete rows for `wanted`, in order; `None` for a missing row. A large row is
     /// read directly from the column family `values`.
     pub(in crate::store) fn get_whole_rows(&self, wanted: &[RowToFetch]) -> Vec<Option<Bytes>> {
-        if 1 < wanted.len() && self.engine.is_cold() {
-            self.prefetch_rows(wanted);
-        }
-        let get = |family, keys: Vec<&[u8]>| match keys.is_empty() {
-            true => Vec::new().into_iter(),
-            false => self.engine.get_many(family, &keys).into_iter(),
-        };
-        let mut values =
-            get(VALUES_FAMILY, row_keys_by_length(wanted, |len| SPLIT_ROW_BYTES_MIN <= len));
-        let mut rows = Vec::from_iter(wanted.iter().map(|(key, len)| {
-            let packed = (SPLIT_ROW_BYTES_MIN <= *len).then(|| values.next())???;
-            Some(self.whole_row_reader().decompress_or_crash(key, packed))
-        }));
+        self.prefetch_if_cold(wanted);
+
+        let mut rows = vec![None; wanted.len()];
+        let mut large_rows =
+            wanted.iter().zip(&mut rows).filter(|((_, len), _)| SPLIT_ROW_BYTES_MIN <= *len);
+        self.visit_compressed_rows(wanted, &mut |packed| {
+            let ((key, len), row) = large_rows.next().expect("each large row is visited once");
+            let Some(packed) = packed else { return };
+            let mut whole = Vec::with_capacity(*len);
+            self.whole_row_reader().append_or_crash(key, packed, &mut whole);
+            *row = Some(Bytes::from(whole));
+        });
+
+        // The others are small, or were written before storage format 4.
         let others = wanted.iter().zip(&rows).filter(|(_, row)| row.is_none());
-        let found = get(REVISIONS_FAMILY, others.map(|((key, _), _)| &**key).collect());
+        let keys = Vec::from_iter(others.map(|((key, _), _)| &**key));
+        if keys.is_empty() {
+            return rows;
+        }
+        let found = self.engine.get_many(REVISIONS_FAMILY, &keys);
         let others = wanted.iter().zip(&mut rows).filter(|(_, row)| row.is_none());
         for (((key, _), row), found) in others.zip(found) {
             // The conversion to storage format 4 may have split the row meanwhile.
@@ -298,6 +311,26 @@ impl SharedStore {
             });
         }
         rows
+    }
+
+    /// Passes the compressed form of each large row of `wanted` to `visit`, in order; `None` for a
+    /// row that is not split.
+    pub(in crate::store) fn visit_compressed_rows(
+        &self,
+        wanted: &[RowToFetch],
+        visit: &mut VisitValue<'_>,
+    ) {
+        let keys = row_keys_by_length(wanted, |len| SPLIT_ROW_BYTES_MIN <= len);
+        if !keys.is_empty() {
+            self.engine.visit_many(VALUES_FAMILY, &keys, visit);
+        }
+    }
+
+    /// Reads several rows from the disk in parallel, if they are unlikely to be in the page cache.
+    pub(in crate::store) fn prefetch_if_cold(&self, wanted: &[RowToFetch]) {
+        if 1 < wanted.len() && self.engine.is_cold() {
+            self.prefetch_rows(wanted);
+        }
     }
 
     /// Brings rows from the disk into the engine's cache.

@@ -4,12 +4,17 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message as _;
+use sha2::{Digest as _, Sha256};
 
 use super::corners::{Fixture, compact, delete, put};
-use crate::engine::Engine as _;
-use crate::store::schema::REVISIONS_FAMILY;
+use super::split::{UNCACHED, decide};
+use crate::engine::{Batch, Engine as _};
+use crate::store::schema::{
+    REVISIONS_FAMILY, SPLIT_ROWS_FORMAT, VALUES_FAMILY, revision_start_key,
+};
 use crate::store::{Options, RangeRows, Reader, Rejection, Request, Store, Weight};
 use kat_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kat_proto::etcdserverpb::request_op::Request as Op;
@@ -76,6 +81,62 @@ fn a_list_is_what_a_range_answers_wherever_its_rows_are() {
         let again = Store::open(fixture.engine.clone(), &options).unwrap();
         compare(&again.reader());
     }
+}
+
+/// Puts forty keys whose values are small, compress well or do not compress, and returns the values.
+fn fill_with_all_sizes(fixture: &mut Fixture) -> Vec<Bytes> {
+    let value = |number: u8| match number % 5 {
+        0 | 1 => Bytes::from(vec![number; 20_000]),
+        2 => (0..100).flat_map(|part| Sha256::digest([number, part])).collect(),
+        _ => Bytes::from(vec![number; 100]),
+    };
+
+    // The cache then has rows from all parts of the range.
+    for number in (0..40).map(|turn| turn * 3 % 40) {
+        let key = format!("k{number:02}").into();
+        let put = PutRequest { key, value: value(number), ..PutRequest::default() };
+        fixture.one(Request::Put(put)).unwrap();
+    }
+    (0..40).map(value).collect()
+}
+
+fn assert_lists(reader: &Reader, values: &[Bytes]) {
+    for bytes_target in [1, 50_000, usize::MAX] {
+        let listed = read(begin(reader, &all()), bytes_target).kvs;
+        assert!(listed.iter().map(|kv| &kv.value).eq(values), "{bytes_target}");
+    }
+}
+
+#[test]
+fn a_list_has_large_and_small_rows_in_order_before_and_after_their_conversion() {
+    for cache_bytes in [0, 100_000, 1 << 20] {
+        let mut fixture = Fixture::new(&Options { cache_bytes, ..Options::default() });
+        let values = fill_with_all_sizes(&mut fixture);
+        fixture.one(decide(SPLIT_ROWS_FORMAT)).unwrap();
+        let reader = fixture.store.reader();
+
+        while reader.convert(50_000) {
+            assert_lists(&reader, &values);
+        }
+        assert_lists(&reader, &values);
+    }
+}
+
+#[test]
+fn a_list_reads_a_large_row_that_is_not_split_in_a_converted_store() {
+    let mut fixture = Fixture::new(&UNCACHED);
+    let values = fill_with_all_sizes(&mut fixture);
+    let key = revision_start_key(2);
+    let whole = fixture.engine.get(REVISIONS_FAMILY, &key).unwrap();
+    fixture.one(decide(SPLIT_ROWS_FORMAT)).unwrap();
+    while fixture.store.reader().convert(50_000) {}
+    assert!(fixture.engine.get(VALUES_FAMILY, &key).is_some());
+
+    let mut batch = Batch::default();
+    batch.put(REVISIONS_FAMILY, &key, &whole);
+    batch.delete(VALUES_FAMILY, &key);
+    fixture.engine.write(batch);
+    assert_lists(&fixture.store.reader(), &values);
 }
 
 #[test]
