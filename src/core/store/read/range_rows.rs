@@ -136,9 +136,7 @@ impl RangeRows {
                 RangeResponse { kvs, ..RangeResponse::default() }.encode_raw(out);
                 continue;
             }
-            for batch in split_into_fetch_batches(&mut picks) {
-                append_kvs(read.revision_reader(), batch, out);
-            }
+            append_kvs(read.revision_reader(), &mut picks, out);
         }
         self.read += out.len() - begin;
         let is_done = self.left == 0;
@@ -149,7 +147,13 @@ impl RangeRows {
 
 /// Appends the rows of `picks` to `out`, as the field `kvs`. Large rows go from the engine's blocks
 /// straight into `out`, because a buffer for each would cost about as much as its decompression.
-fn append_kvs(source: RevisionReader<'_>, picks: &mut [IndexHit], out: &mut Vec<u8>) {
+pub(super) fn append_kvs(source: RevisionReader<'_>, picks: &mut [IndexHit], out: &mut Vec<u8>) {
+    for batch in split_into_fetch_batches(picks) {
+        append_fetch_batch(source, batch, out);
+    }
+}
+
+fn append_fetch_batch(source: RevisionReader<'_>, picks: &mut [IndexHit], out: &mut Vec<u8>) {
     let shared = source.shared;
     let has_split_rows = shared.is_converted.load(Ordering::Relaxed);
     source.fetch_row_batch(picks, if has_split_rows { SPLIT_ROW_BYTES_MIN } else { usize::MAX });

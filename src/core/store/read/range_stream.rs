@@ -12,15 +12,13 @@ use std::sync::Arc;
 use prost::Message as _;
 
 use super::cursor::RangeCursor;
-use super::range::{
-    is_key_ordered, kvs_with_values, kvs_without_values, revision_header, run_range,
-};
-use crate::store::index::keyspace::ScanFields;
+use super::range::{is_key_ordered, kvs_without_values, revision_header, run_range};
+use super::range_rows::{append_kvs, encoded_field_len};
+use crate::store::index::keyspace::{IndexHit, ScanFields};
 use crate::store::key_range::KeyRange;
 use crate::store::rejection::Rejection;
 use crate::store::view::{PinnedView, RevisionReader, SharedStore};
 use kat_proto::etcdserverpb::{RangeRequest, RangeResponse};
-use kat_proto::mvccpb::KeyValue;
 
 /// The number of keys in the first chunk of a RangeStream, as in etcd.
 const FIRST_CHUNK_KEYS: i64 = 10;
@@ -66,23 +64,39 @@ impl RangeStream {
     /// # Errors
     /// Fails if the stream's revision has been compacted since the previous chunk.
     pub fn next_piece(&mut self) -> Result<Option<RangeResponse>, Rejection> {
+        let mut kvs = Vec::new();
+        let Some(mut piece) = self.next_encoded_piece(&mut kvs)? else { return Ok(None) };
+        piece.merge(&kvs[..]).expect("a row is an encoded KeyValue");
+        Ok(Some(piece))
+    }
+
+    /// Works like `next_piece`, but returns the chunk without its `kvs`, and appends those to `out`,
+    /// encoded as in a `RangeResponse`.
+    #[doc(hidden)]
+    pub fn next_encoded_piece(
+        &mut self,
+        out: &mut Vec<u8>,
+    ) -> Result<Option<RangeResponse>, Rejection> {
         if self.is_done {
             return Ok(None);
         }
         let view = self.shared.pin_requested_revision(self.at)?;
-        let (kvs, end) = match &mut self.pieces {
-            ChunkSource::InOrder(pieces) => pieces.next_chunk(view.revision_reader()),
+        let end = match &mut self.pieces {
+            ChunkSource::InOrder(pieces) => pieces.next_chunk(view.revision_reader(), out),
             ChunkSource::Sorted(request) => {
                 let RangeResponse { kvs, more, count, .. } =
                     run_range(view.revision_reader(), request, 0)?;
-                (kvs, Some(LastChunkFields { more, count }))
+                RangeResponse { kvs, ..RangeResponse::default() }.encode_raw(out);
+                Some(LastChunkFields { more, count })
             }
         };
+
         let Some(LastChunkFields { more, count }) = end else {
-            return Ok(Some(RangeResponse { kvs, ..RangeResponse::default() }));
+            return Ok(Some(RangeResponse::default()));
         };
         self.is_done = true;
-        Ok(Some(RangeResponse { header: revision_header(self.revision), kvs, more, count }))
+        let header = revision_header(self.revision);
+        Ok(Some(RangeResponse { header, kvs: Vec::new(), more, count }))
     }
 }
 
@@ -129,44 +143,51 @@ impl KeyOrderedChunks {
         }
     }
 
+    /// Appends the keys of the next chunk to `out`. Returns `None` if another chunk follows.
     fn next_chunk(
         &mut self,
         source: RevisionReader<'_>,
-    ) -> (Vec<KeyValue>, Option<LastChunkFields>) {
-        let kvs = self.next_kvs(source);
+        out: &mut Vec<u8>,
+    ) -> Option<LastChunkFields> {
+        let start = out.len();
+        let key_count = self.append_next_kvs(source, out);
+        self.left = self.left.map(|left| left - key_count);
+        self.keys = next_chunk_key_count(self.keys, out.len() - start, self.bytes_target);
+
         let has_rest = !self.cursor.clone().next_keys(source, 1).is_empty();
         let is_cut = self.left == Some(0);
         let more = is_cut && has_rest && !self.count_only;
         let is_last = is_cut || !has_rest;
-        (kvs, is_last.then_some(LastChunkFields { more, count: self.count }))
+        is_last.then_some(LastChunkFields { more, count: self.count })
     }
 
-    fn next_kvs(&mut self, source: RevisionReader<'_>) -> Vec<KeyValue> {
-        let mut piece = RangeResponse::default();
-        let mut bytes = 0;
-        let keys = usize::try_from(self.keys).unwrap_or(usize::MAX);
-        let keys = keys.min(self.left.unwrap_or(usize::MAX));
+    /// Appends the keys of the next chunk to `out`, and returns their number.
+    fn append_next_kvs(&mut self, source: RevisionReader<'_>, out: &mut Vec<u8>) -> usize {
+        let keys_max = usize::try_from(self.keys).unwrap_or(usize::MAX);
+        let keys_max = keys_max.min(self.left.unwrap_or(usize::MAX));
         let bytes_max = self.bytes_target.saturating_mul(2);
-        while piece.kvs.len() < keys && bytes <= bytes_max {
-            let picks = self.cursor.next_keys_within_bytes(
-                source,
-                keys - piece.kvs.len(),
-                bytes_max - bytes,
-            );
+
+        let mut key_count = 0;
+        let mut bytes = 0;
+        while key_count < keys_max && bytes <= bytes_max {
+            let mut picks =
+                self.cursor.next_keys_within_bytes(source, keys_max - key_count, bytes_max - bytes);
             if picks.is_empty() {
                 break;
             }
-            let next = if self.keys_only {
-                kvs_without_values(source, picks)
+            key_count += picks.len();
+
+            if self.keys_only {
+                let kvs = kvs_without_values(source, picks);
+                bytes += kvs.iter().map(|kv| kv.key.len()).sum::<usize>();
+                RangeResponse { kvs, ..RangeResponse::default() }.encode_raw(out);
             } else {
-                kvs_with_values(source, picks)
-            };
-            bytes += next.iter().map(|kv| kv.key.len() + kv.value.len()).sum::<usize>();
-            piece.kvs.extend(next);
+                out.reserve(picks.iter().map(|pick| encoded_field_len(pick.row_len())).sum());
+                bytes += picks.iter().map(IndexHit::row_len).sum::<usize>();
+                append_kvs(source, &mut picks, out);
+            }
         }
-        self.left = self.left.map(|left| left - piece.kvs.len());
-        self.keys = next_chunk_key_count(self.keys, piece.encoded_len(), self.bytes_target);
-        piece.kvs
+        key_count
     }
 }
 

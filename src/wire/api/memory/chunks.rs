@@ -45,9 +45,26 @@ pub(crate) fn encode_grpc_message(
     let bytes = message.encoded_len();
     let mut plain = begin_grpc_message(bytes, bytes)?;
     message.encode_raw(&mut plain);
-    if !is_compressed {
-        return Ok(plain.freeze());
+    if is_compressed { compress_grpc_message(&plain) } else { Ok(plain.freeze()) }
+}
+
+/// Works like [`encode_grpc_message`], and appends the message to `out`.
+pub(crate) fn append_grpc_message(
+    message: &impl Message,
+    is_compressed: bool,
+    out: &mut Vec<u8>,
+) -> Result<(), Status> {
+    if is_compressed {
+        out.extend_from_slice(&encode_grpc_message(message, true)?);
+    } else {
+        out.extend_from_slice(&begin_grpc_message(message.encoded_len(), 0)?);
+        message.encode_raw(out);
     }
+    Ok(())
+}
+
+/// Compresses an encoded message with gzip. Both forms begin with their gRPC prefix.
+pub(crate) fn compress_grpc_message(plain: &[u8]) -> Result<Bytes, Status> {
     let mut gzip = GzEncoder::new(vec![1; GRPC_PREFIX_BYTES], Compression::default());
     let mut packed = gzip.write_all(&plain[GRPC_PREFIX_BYTES..]).and_then(|()| gzip.finish())?;
     let prefix = begin_grpc_message(packed.len() - GRPC_PREFIX_BYTES, 0)?;

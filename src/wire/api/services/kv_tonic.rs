@@ -1,9 +1,12 @@
 //! The calls of the service `KV` that tonic serves: compressed ones, RangeStream and Compact.
 
+use std::mem::take;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use prost::Message as _;
+use prost::encoding::encoded_len_varint;
 use tonic::{Request, Response, Status};
 
 use crate::api::client::Credentials;
@@ -11,7 +14,7 @@ use crate::api::load::subject::CallLoadLabel;
 use crate::api::load::tally::SharedTally;
 use crate::api::member::{Member, expect_reply};
 use crate::api::memory::budget::{BudgetShare, ResponseEncoding, response_with_budget_share};
-use crate::api::memory::chunks::encode_grpc_message;
+use crate::api::memory::chunks::{begin_grpc_message, compress_grpc_message, write_field_header};
 use crate::api::memory::unsent::{SelfReservingStreamMarker, UnsentBytes};
 use crate::api::services::encoded::{self, EncodedChunkStream, PlaceholderStream};
 use crate::api::services::kv::KvService;
@@ -23,6 +26,12 @@ use kat_core::store::{self, Caller, Operation, RangeStream, Reader};
 use kat_proto::etcdserverpb as pb;
 use kat_proto::etcdserverpb::kv_server::Kv;
 use kat_proto::etcdserverpb::range_request::SortTarget;
+
+/// The most bytes that precede the keys in a message of a RangeStream: the gRPC prefix (5), the tag
+/// and length of its only field (6), and a response header of four numbers (46).
+const HEAD_BYTES_MAX: usize = 57;
+/// The number of the field `range_response` in a `RangeStreamResponse`.
+const RANGE_RESPONSE_FIELD: u32 = 1;
 
 /// Serves a call with the function of its method.
 macro_rules! serve {
@@ -90,9 +99,14 @@ impl Kv for KvService {
             // A sort holds the whole result in memory, so it is sent as one message and reserves
             // memory like a Range.
             call.unsent = unsent.as_deref();
-            let (whole, _) = KvService::range(self, call, request).await?;
-            let encode =
-                move |_: &Reader| encode_range_stream_message(&member, whole, is_compressed);
+            let (mut whole, _) = KvService::range(self, call, request).await?;
+            let encode = move |_: &Reader| {
+                let kvs = pb::RangeResponse { kvs: take(&mut whole.kvs), ..Default::default() };
+                let mut buffer = vec![0; HEAD_BYTES_MAX];
+                buffer.reserve_exact(kvs.encoded_len() + whole.encoded_len());
+                kvs.encode_raw(&mut buffer);
+                finish_range_stream_message(&member, whole, buffer, is_compressed)
+            };
             let (message, share) =
                 run_long_read(self.member.reader(), call.share.take(), encode).await?;
             return Ok(encoded::self_encoded_response(into_chunk_stream(message?, share)));
@@ -158,26 +172,46 @@ impl RangeStreamCall {
             Some(member.budget.reserve(2 * (bytes_max + member.message_bytes_max())).await)
         };
         spawn_chunk_read(share, move |share| {
-            let Some(piece) = pieces.next_piece()? else { return Ok(None) };
+            let mut buffer = vec![0; HEAD_BYTES_MAX];
+            let Some(piece) = pieces.next_encoded_piece(&mut buffer)? else { return Ok(None) };
             self.member.check_auth_revision(&self.caller)?;
-            let message = encode_range_stream_message(&self.member, piece, self.is_compressed)?;
+            let message =
+                finish_range_stream_message(&self.member, piece, buffer, self.is_compressed)?;
             Ok(Some((into_chunk_stream(message, share), pieces)))
         })
         .await
     }
 }
 
-/// Encodes one message of a RangeStream.
-fn encode_range_stream_message(
+/// Completes a message of a RangeStream around its keys, without copying them. `buffer` has
+/// `HEAD_BYTES_MAX` free bytes and then the encoded keys; `piece` has the other fields.
+fn finish_range_stream_message(
     member: &Member,
-    mut piece: pb::RangeResponse,
+    piece: pb::RangeResponse,
+    mut buffer: Vec<u8>,
     is_compressed: bool,
 ) -> Result<Bytes, Status> {
-    if piece.header.is_some() {
-        member.fill_header(&mut piece.header);
+    let pb::RangeResponse { mut header, more, count, .. } = piece;
+    if header.is_some() {
+        member.fill_header(&mut header);
     }
+    let before_kvs = pb::RangeResponse { header, ..Default::default() };
+    let after_kvs = pb::RangeResponse { more, count, ..Default::default() };
+    buffer.reserve_exact(after_kvs.encoded_len());
+    after_kvs.encode_raw(&mut buffer);
+
+    // The head has the lengths, so it is written last, right before the keys.
+    let piece_bytes = before_kvs.encoded_len() + buffer.len() - HEAD_BYTES_MAX;
+    let message_bytes = 1 + encoded_len_varint(piece_bytes as u64) + piece_bytes;
+    let mut head = begin_grpc_message(message_bytes, HEAD_BYTES_MAX)?;
+    write_field_header(RANGE_RESPONSE_FIELD, piece_bytes, &mut head);
+    before_kvs.encode_raw(&mut head);
+    let start = HEAD_BYTES_MAX - head.len();
+    buffer[start..HEAD_BYTES_MAX].copy_from_slice(&head);
+
     member.metrics.calls.get("/etcdserverpb.KV/RangeStream").sent.inc();
-    encode_grpc_message(&pb::RangeStreamResponse { range_response: Some(piece) }, is_compressed)
+    let message = Bytes::from(buffer).slice(start..);
+    if is_compressed { compress_grpc_message(&message) } else { Ok(message) }
 }
 
 /// Returns an encoded message as a stream of chunks, which holds the memory reservation `share`
