@@ -4,16 +4,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::stream::BoxStream;
-use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
 use crate::api::client::Credentials;
 use crate::api::member::{Member, expect_reply};
-use crate::api::metrics::calls::MethodMetrics;
+use crate::api::memory::unsent::UnsentBytes;
+use crate::api::services::encoded::{self, PlaceholderStream};
 use crate::api::services::long_read::run_long_read;
-use crate::api::services::snapshot::SnapshotSender;
+use crate::api::services::snapshot::{SnapshotEncoding, SnapshotSender};
 use crate::api::status;
 use crate::net::blocking::run_uncancellable;
 use crate::net::version::ETCD_VERSION;
@@ -34,7 +33,6 @@ const LEADER_TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The service `Maintenance`.
 pub(crate) struct MaintenanceService {
     member: Arc<Member>,
-    snapshot: Arc<MethodMetrics>,
     snapshots: SnapshotSender,
     /// One permit for the running defragmentation, and one for the next. Both continue if their
     /// clients disconnect. Further calls wait, and end with their clients: the next run does their
@@ -46,10 +44,9 @@ pub(crate) struct MaintenanceService {
 impl MaintenanceService {
     /// Creates the `Maintenance` service of a member.
     pub(crate) fn new(member: Arc<Member>) -> MaintenanceService {
-        let snapshot = member.metrics.calls.get("/etcdserverpb.Maintenance/Snapshot");
         let [defragmentation, next_defragmentation] = [1, 1].map(Semaphore::new).map(Arc::new);
         let snapshots = SnapshotSender::new();
-        MaintenanceService { member, snapshot, snapshots, defragmentation, next_defragmentation }
+        MaintenanceService { member, snapshots, defragmentation, next_defragmentation }
     }
 
     /// Returns the storage version, which is the cluster version; empty until that is decided.
@@ -171,7 +168,7 @@ impl Maintenance for MaintenanceService {
         }))
     }
 
-    type SnapshotStream = BoxStream<'static, Result<pb::SnapshotResponse, Status>>;
+    type SnapshotStream = PlaceholderStream<pb::SnapshotResponse>;
 
     async fn snapshot(
         &self,
@@ -181,11 +178,15 @@ impl Maintenance for MaintenanceService {
         self.member.check_admin(&credentials).await?;
         let member = Arc::clone(&self.member);
         let timer = || self.member.metrics.snapshots.start_timer();
-        let pieces = self.snapshots.start_snapshot(member, self.storage_version(), timer).await?;
+        let encoding = SnapshotEncoding {
+            version: self.storage_version(),
+            is_compressed: encoded::wants_compressed_response(&request),
+        };
+        let batches = self.snapshots.start_snapshot(member, encoding, timer).await?;
+
         // The caller may have lost its role while it waited for a snapshot slot.
         self.member.check_admin(&credentials).await?;
-        let call = Arc::clone(&self.snapshot);
-        Ok(Response::new(pieces.inspect_ok(move |_| call.sent.inc()).boxed()))
+        Ok(encoded::self_encoded_response(batches.into_chunks(UnsentBytes::from_request(&request))))
     }
 
     /// As in etcd, a leadership transfer has no timeout of its own: it waits as long as the client

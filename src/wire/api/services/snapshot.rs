@@ -1,7 +1,8 @@
 //! The call `Snapshot`: sends the store as a file, in chunks, and then the file's hash.
 //!
-//! A thread writes the file into a short queue, and waits there for the client. It ends
-//! when the client disconnects. Nothing is written to disk, and writes to the store go on.
+//! A thread encodes the chunks into a short queue, and waits there for the client. It queues them in
+//! batches, because each handover costs two thread switches and a write to the socket. The thread
+//! ends when the client disconnects. Nothing is written to disk, and writes to the store go on.
 //!
 //! The number of concurrent snapshots is limited. A client that reads too slowly loses its slot to
 //! the next waiting client.
@@ -13,14 +14,18 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures::Stream;
+use futures::{Stream, StreamExt as _, stream};
 use parking_lot::Mutex;
+use prometheus::IntCounter;
 use ring::digest::{self, SHA256};
 use tokio::sync::mpsc;
 use tonic::Status;
 
 use crate::api::member::Member;
+use crate::api::memory::chunks::append_grpc_message;
 use crate::api::memory::turns::FairSemaphore;
+use crate::api::memory::unsent::UnsentBytes;
+use crate::api::services::encoded::EncodedChunkStream;
 use crate::api::status;
 use crate::net::chunked::ChunkedWriter;
 use kat_core::budget;
@@ -33,6 +38,11 @@ const SNAPSHOT_CHUNK_BYTES: usize = 32 << 10;
 
 /// The maximum number of chunks queued for a client; beyond it, the snapshot's thread waits.
 const QUEUED_CHUNKS_MAX: usize = 8;
+
+/// The number of chunks in a batch, unless there is a memory limit.
+const BATCH_CHUNKS_MAX: u8 = 4;
+/// The room in a batch for the prefixes and the small fields of its messages, in bytes.
+const BATCH_OVERHEAD_BYTES: usize = 256;
 
 /// The maximum number of concurrent snapshots. Each has a thread, and keeps the store from freeing
 /// deleted rows. Further clients wait until a snapshot ends.
@@ -53,12 +63,29 @@ pub(crate) struct SnapshotSender {
     running: Mutex<Vec<Weak<Mutex<ChunkQueue>>>>,
 }
 
-type SnapshotChunk = Result<SnapshotResponse, Status>;
+/// Several encoded messages, or the error that ends the snapshot.
+type EncodedBatch = Result<Bytes, Status>;
+
+/// The way in which the messages of one snapshot are encoded.
+pub(crate) struct SnapshotEncoding {
+    /// The storage version, which each message has.
+    pub(crate) version: String,
+    pub(crate) is_compressed: bool,
+}
+
+fn chunks_per_batch() -> u8 {
+    if budget::limit().is_some() { 1 } else { BATCH_CHUNKS_MAX }
+}
+
+/// Returns the size of the file's part in one batch, in bytes.
+fn batch_bytes() -> usize {
+    usize::from(chunks_per_batch()) * SNAPSHOT_CHUNK_BYTES
+}
 
 /// The queue of unsent chunks of one snapshot.
 struct ChunkQueue {
     /// `None` once the client has lost its snapshot slot.
-    pieces: Option<mpsc::Receiver<SnapshotChunk>>,
+    pieces: Option<mpsc::Receiver<EncodedBatch>>,
     /// The deadline after which the client counts as too slow.
     until: Instant,
 }
@@ -77,25 +104,24 @@ impl SnapshotSender {
         }
     }
 
-    /// Waits for a free slot, starts a snapshot, and returns its response stream. `version` is the
-    /// storage version for the responses. `hold` creates a guard, such as a timer, that is dropped
-    /// when the snapshot ends.
+    /// Waits for a free slot, starts a snapshot, and returns its response stream. `hold` creates a
+    /// guard, such as a timer, that is dropped when the snapshot ends.
     pub(crate) async fn start_snapshot<H: Send + 'static>(
         &self,
         member: Arc<Member>,
-        version: String,
+        encoding: SnapshotEncoding,
         hold: impl FnOnce() -> H,
     ) -> Result<SnapshotResponseStream, Status> {
         let reclaim = || self.evict_slowest_client(Instant::now());
         let room = self.room.acquire_or_reclaim(1, SLOW_CLIENT_CHECK_INTERVAL, reclaim).await;
-        let (out, pieces) = mpsc::channel(QUEUED_CHUNKS_MAX);
+        let (out, pieces) = mpsc::channel(QUEUED_CHUNKS_MAX / usize::from(chunks_per_batch()));
         let queue = ChunkQueue { pieces: Some(pieces), until: Instant::now() + READ_GRACE_PERIOD };
         let queue = Arc::new(Mutex::new(queue));
         self.running.lock().retain(|queue| queue.strong_count() > 0);
         self.running.lock().push(Arc::downgrade(&queue));
         let (held, meter) = (hold(), Meter::current());
         spawn_blocking(move || {
-            meter.run(|| send_snapshot(&member, version, &out));
+            meter.run(|| send_snapshot(&member, encoding, &out));
             drop((held, room));
         });
         Ok(SnapshotResponseStream(queue))
@@ -118,7 +144,7 @@ impl ChunkQueue {
         self.until <= now && self.pieces.as_ref().is_some_and(|pieces| !pieces.is_empty())
     }
 
-    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<SnapshotChunk>> {
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<EncodedBatch>> {
         let Some(pieces) = &mut self.pieces else {
             // A closed channel ends the stream after this error.
             self.pieces = Some(mpsc::channel(1).1);
@@ -126,27 +152,37 @@ impl ChunkQueue {
         };
         let polled = pieces.poll_recv(cx);
         if polled.is_ready() {
-            self.until = (self.until + READ_TIME_PER_CHUNK).min(Instant::now() + READ_GRACE_PERIOD);
+            let read_time = READ_TIME_PER_CHUNK * u32::from(chunks_per_batch());
+            self.until = (self.until + read_time).min(Instant::now() + READ_GRACE_PERIOD);
         }
         polled
     }
 }
 
-impl Stream for SnapshotResponseStream {
-    type Item = SnapshotChunk;
+impl SnapshotResponseStream {
+    /// Returns the encoded messages. Each batch waits until the connection has room for it.
+    pub(crate) fn into_chunks(self, unsent: Option<Arc<UnsentBytes>>) -> EncodedChunkStream {
+        let next = |(mut batches, unsent): (Self, Option<Arc<UnsentBytes>>)| async move {
+            if let Some(unsent) = &unsent {
+                drop(unsent.reserve_stream_message(batch_bytes()).await);
+            }
+            Some((batches.next().await?, (batches, unsent)))
+        };
+        stream::unfold((self, unsent), next).boxed()
+    }
+}
 
-    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<SnapshotChunk>> {
+impl Stream for SnapshotResponseStream {
+    type Item = EncodedBatch;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<EncodedBatch>> {
         self.0.lock().poll_next(cx)
     }
 }
 
-fn send_snapshot(
-    member: &Member,
-    version: String,
-    out: &mpsc::Sender<Result<SnapshotResponse, Status>>,
-) {
-    let mut splitter =
-        SnapshotChunker { out: out.clone(), version, hash: digest::Context::new(&SHA256) };
+fn send_snapshot(member: &Member, encoding: SnapshotEncoding, out: &mpsc::Sender<EncodedBatch>) {
+    let metrics = member.metrics.calls.get("/etcdserverpb.Maintenance/Snapshot");
+    let mut splitter = SnapshotChunker::new(out.clone(), encoding, metrics.sent.clone());
     let written = member.replica.read_whole(|it| {
         it.snapshot_with_revision(|bytes, at| {
             splitter.file_writer(bytes, Some(member.response_header(at)))
@@ -162,46 +198,69 @@ fn send_snapshot(
 
 /// Splits the snapshot file into response messages, and hashes it.
 struct SnapshotChunker {
-    out: mpsc::Sender<Result<SnapshotResponse, Status>>,
-    version: String,
+    out: mpsc::Sender<EncodedBatch>,
+    encoding: SnapshotEncoding,
     hash: digest::Context,
+    sent_messages: IntCounter,
 }
 
 impl SnapshotChunker {
+    fn new(
+        out: mpsc::Sender<EncodedBatch>,
+        encoding: SnapshotEncoding,
+        sent_messages: IntCounter,
+    ) -> SnapshotChunker {
+        SnapshotChunker { out, encoding, hash: digest::Context::new(&SHA256), sent_messages }
+    }
+
     /// Returns the writer for a file of `remaining` bytes. The first chunk gets the header.
     fn file_writer(
         &mut self,
         mut remaining: u64,
         mut header: Option<ResponseHeader>,
     ) -> impl Write {
-        ChunkedWriter::new(SNAPSHOT_CHUNK_BYTES, move |piece| {
-            self.hash.update(&piece);
-            remaining -= piece.len() as u64;
-            self.send_chunk(header.take(), piece, remaining)
+        ChunkedWriter::new(batch_bytes(), move |part| {
+            self.hash.update(&part);
+            remaining -= part.len() as u64;
+            self.send_batch(header.take(), part, remaining)
         })
     }
 
-    /// Sends the file's SHA-256 as the last message. The writer from `begin` must be flushed first.
+    /// Sends the file's SHA-256 as the last message. The file's writer must be flushed first.
     fn send_file_hash(self) -> io::Result<()> {
-        self.send_chunk(None, Bytes::copy_from_slice(self.hash.clone().finish().as_ref()), 0)
+        self.send_batch(None, Bytes::copy_from_slice(self.hash.clone().finish().as_ref()), 0)
     }
 
-    fn send_chunk(
+    /// Queues the messages for `part`, after which the file has `bytes_after` more bytes.
+    fn send_batch(
         &self,
-        header: Option<ResponseHeader>,
-        blob: Bytes,
-        remaining_bytes: u64,
+        mut header: Option<ResponseHeader>,
+        mut part: Bytes,
+        bytes_after: u64,
     ) -> io::Result<()> {
+        let mut batch = Vec::with_capacity(part.len() + BATCH_OVERHEAD_BYTES);
+        while !part.is_empty() {
+            let blob = part.split_to(part.len().min(SNAPSHOT_CHUNK_BYTES));
+            let message = SnapshotResponse {
+                header: header.take(),
+                remaining_bytes: bytes_after + part.len() as u64,
+                blob,
+                version: self.encoding.version.clone(),
+            };
+            append_grpc_message(&message, self.encoding.is_compressed, &mut batch)
+                .map_err(io::Error::other)?;
+            self.sent_messages.inc();
+        }
+
         Meter::settle();
-        let version = self.version.clone();
-        let piece = SnapshotResponse { header, remaining_bytes, blob, version };
-        self.out.blocking_send(Ok(piece)).map_err(|_closed| io::ErrorKind::BrokenPipe.into())
+        self.out.blocking_send(Ok(batch.into())).map_err(|_closed| io::ErrorKind::BrokenPipe.into())
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use futures::StreamExt as _;
+    use bytes::Buf as _;
+    use prost::Message as _;
     use sha2::{Digest as _, Sha256};
 
     use super::*;
@@ -220,7 +279,7 @@ mod tests {
         let (quick, mut read) = begin(now + READ_GRACE_PERIOD);
         let (idle, _reader) = begin(now);
         for out in [&slow, &quick] {
-            out.send(Ok(SnapshotResponse::default())).await.unwrap();
+            out.send(Ok(Bytes::new())).await.unwrap();
         }
         snapshots.evict_slowest_client(now);
         assert!(slow.is_closed() && !quick.is_closed() && !idle.is_closed());
@@ -232,12 +291,17 @@ mod tests {
         assert!(!quick.is_closed(), "it has read all pieces");
     }
 
+    fn chunker(out: mpsc::Sender<EncodedBatch>) -> SnapshotChunker {
+        let encoding = SnapshotEncoding { version: "3.7.0".into(), is_compressed: false };
+        SnapshotChunker::new(out, encoding, IntCounter::new("sent", "messages").unwrap())
+    }
+
     /// Splits a file of this size.
     fn cut(bytes: usize) -> Vec<SnapshotResponse> {
         let (out, mut pieces) = mpsc::channel(64);
         let file: Vec<u8> = (0..=u8::MAX).cycle().take(bytes).collect();
-        let mut splitter =
-            SnapshotChunker { out, version: "3.7.0".into(), hash: digest::Context::new(&SHA256) };
+        let mut splitter = chunker(out);
+        let counted = splitter.sent_messages.clone();
         let mut writer = splitter.file_writer(bytes as u64, None);
         for part in file.chunks(1000) {
             writer.write_all(part).unwrap();
@@ -246,9 +310,15 @@ mod tests {
         drop(writer);
         splitter.send_file_hash().unwrap();
         let mut all = Vec::new();
-        while let Some(piece) = pieces.blocking_recv() {
-            all.push(piece.unwrap());
+        while let Some(batch) = pieces.blocking_recv() {
+            let mut batch = batch.unwrap();
+            while !batch.is_empty() {
+                assert_eq!(batch.get_u8(), 0, "the message is not compressed");
+                let length = batch.get_u32() as usize;
+                all.push(SnapshotResponse::decode(batch.split_to(length)).unwrap());
+            }
         }
+        assert_eq!(counted.get(), all.len() as u64);
         let hash = all.last().unwrap();
         assert!(hash.blob == Sha256::digest(&file)[..], "the last piece is the hash");
         let sent: Vec<u8> =
@@ -263,6 +333,7 @@ mod tests {
             (4096, vec![0, 0]),
             (SNAPSHOT_CHUNK_BYTES, vec![0, 0]),
             (2 * SNAPSHOT_CHUNK_BYTES + 4096, vec![36_864, 4096, 0, 0]),
+            (5 * SNAPSHOT_CHUNK_BYTES, vec![131_072, 98_304, 65_536, 32_768, 0, 0]),
         ] {
             let pieces = cut(bytes);
             let sent: Vec<_> = pieces.iter().map(|piece| piece.remaining_bytes).collect();
@@ -275,11 +346,8 @@ mod tests {
     fn a_client_that_disconnects_ends_its_snapshot() {
         let (out, pieces) = mpsc::channel(1);
         drop(pieces);
-        let version = String::new();
-        let remaining = 2 * SNAPSHOT_CHUNK_BYTES as u64;
-        let mut splitter = SnapshotChunker { out, version, hash: digest::Context::new(&SHA256) };
-        let outcome =
-            splitter.file_writer(remaining, None).write_all(&[0; SNAPSHOT_CHUNK_BYTES + 1]);
+        let file = vec![0; batch_bytes() + 1];
+        let outcome = chunker(out).file_writer(file.len() as u64, None).write_all(&file);
         assert_eq!(outcome.unwrap_err().kind(), io::ErrorKind::BrokenPipe);
     }
 }
