@@ -28,7 +28,7 @@ pub fn check_revision_flags(above: Option<i64>, by: Option<i64>) -> Result<Revis
         let fix = format!("give a number from 1 to {RESTORE_REVISION_MAX}");
         return Err(Report::usage("the revision is out of range", fix));
     }
-    Ok(RevisionChoice { above, by })
+    Ok(RevisionChoice { above, increase: by })
 }
 
 /// Returns the revision of the store in a data directory; `None` if the store cannot be read. A

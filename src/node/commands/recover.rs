@@ -25,7 +25,7 @@ use crate::data_dir::remember::start_command;
 use crate::data_dir::state_file::{NodeRecord, NodeState};
 use crate::options::replica_options;
 use crate::survivors::{self, PeerPosition, RecoveryAdvice};
-use kat_core::engine::pinned;
+use kat_core::engine::{pinned, synced};
 use kat_core::replica;
 use kat_core::tasks::spawn_blocking;
 use kat_proto::ids::ClusterId;
@@ -159,14 +159,17 @@ pub(crate) async fn force_single_member(
     revision: RevisionChoice,
 ) -> Result<(), Report> {
     let marker = data_dir.join(MEMBER).join(UNFINISHED_RECOVERY_FILE);
+    let revision = with_interrupted_choice(revision, &marker)?;
+    let choice = serde_json::to_vec(&revision).expect("numbers are JSON");
+
     let path = marker.clone();
     let data_dir = data_dir.to_owned();
     let options = replica::Options { force_new_cluster: true, ..options };
     let open = move || {
         Member::rename_cluster(&data_dir, ClusterId(Uuid::new_v4().as_u64_pair().0))?;
         // The marker prevents a start, so it follows the step that leaves the old cluster.
-        let marked = pinned::write(&path, "").and_then(|()| sync_parent(&path));
-        marked.map_err(|why| disk("write", &path, &why))?;
+        let marked = synced::write(&path, &choice, synced::DEFAULT_MODE);
+        marked.and_then(|()| sync_parent(&path)).map_err(|why| disk("write", &path, &why))?;
         Member::open(&data_dir, &options, api::Options::default(), transport(None, None)?)
     };
     let member = spawn_blocking(open).await.map_err(|why| store_open_error(&why))??;
@@ -174,6 +177,24 @@ pub(crate) async fn force_single_member(
     member.stop().await;
     raised?;
     pinned::remove_file(&marker).map_err(|why| disk("remove", &marker, &why))
+}
+
+/// Adds the revision flags of an interrupted recovery to those of its repetition. Without them, the
+/// clock would raise the revision, and nothing lowers it again.
+fn with_interrupted_choice(
+    choice: RevisionChoice,
+    marker: &Path,
+) -> Result<RevisionChoice, Report> {
+    let earlier: RevisionChoice = match std::fs::read(marker) {
+        // A marker without JSON has no flags.
+        Ok(json) => serde_json::from_slice(&json).unwrap_or_default(),
+        Err(why) if why.kind() == std::io::ErrorKind::NotFound => return Ok(choice),
+        Err(why) => return Err(disk("read", marker, &why)),
+    };
+    Ok(RevisionChoice {
+        above: choice.above.or(earlier.above),
+        increase: choice.increase.or(earlier.increase),
+    })
 }
 
 fn store_open_error(why: &tokio::task::JoinError) -> Report {

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
 
 use super::data_dir::MEMBER;
 use crate::errors::{Kind, Report};
@@ -12,23 +13,24 @@ use kat_core::store::{Caller, Request};
 use kat_proto::etcdserverpb::alarm_request::AlarmAction;
 use kat_proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType, CompactionRequest};
 
-/// The file in `member/` that exists until a recovery has raised the revision.
+/// The file in `member/` that exists until a recovery has raised the revision. It has the
+/// [`RevisionChoice`] of that recovery, as JSON.
 pub const UNFINISHED_RECOVERY_FILE: &str = "recovering";
 
 /// The operator's choice of the revision at which a cluster continues after a loss of writes.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
 pub struct RevisionChoice {
     /// The highest revision that clients have seen.
     pub above: Option<i64>,
     /// An exact increase, which replaces the clock.
-    pub by: Option<i64>,
+    pub increase: Option<i64>,
 }
 
 impl RevisionChoice {
     /// Returns the new revision of a store that is known to have reached the revision `known`.
     pub fn next_after(self, known: i64) -> i64 {
         let highest = known.max(self.above.unwrap_or(0));
-        match self.by {
+        match self.increase {
             Some(increase) => highest.saturating_add(increase),
             None => revision_after_loss(highest, Timestamp::now()),
         }

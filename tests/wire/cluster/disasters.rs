@@ -453,6 +453,20 @@ fn a_member_does_not_start_until_its_interrupted_recovery_is_repeated() {
 }
 
 #[test]
+fn a_repeated_recovery_keeps_the_revision_flag_of_the_interrupted_one() {
+    let folder = Folder::new();
+    let mut cluster = Cluster::start(Program::Kat, 1, &[]);
+    let seen = revision(&cluster[0]);
+    cluster[0].kill();
+    let marker = r#"{"above":null,"increase":1000}"#;
+    fs::write(cluster[0].path("data/member/recovering"), marker).unwrap();
+
+    check(&folder, &cluster[0], "recover --confirm m0", 0, "cluster of one");
+    cluster[0].start_again();
+    assert_eq!(revision(&cluster[0]), seen + 1000);
+}
+
+#[test]
 fn a_forgotten_force_flag_removes_no_member_that_has_joined_since() {
     let mut cluster = Cluster::start(Program::Kat, 1, &[]);
     cluster[0].start_again_with(&[FORCE]);
