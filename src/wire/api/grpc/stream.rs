@@ -157,11 +157,7 @@ impl StreamBody {
             self.tally.count_sent_bytes(bytes);
         }
         // tonic keeps a buffer for the longest message that it has encoded.
-        // Snapshots are few, and never refused.
-        let is_snapshot =
-            |open: &CallMetricsGuard| open.call.method.service_and_method_names().1 == "Snapshot";
-        let is_kept =
-            matches!(self.body, Body::Other(_)) && !self.open.as_ref().is_some_and(is_snapshot);
+        let is_kept = matches!(self.body, Body::Other(_));
         self.kept.grow_to(if is_kept { bytes } else { 0 })
     }
 

@@ -9,7 +9,6 @@ use tonic::{Request, Response, Status};
 
 use crate::api::client::Credentials;
 use crate::api::member::{Member, expect_reply};
-use crate::api::memory::unsent::UnsentBytes;
 use crate::api::services::encoded::{self, PlaceholderStream};
 use crate::api::services::long_read::run_long_read;
 use crate::api::services::snapshot::{SnapshotEncoding, SnapshotSender};
@@ -186,7 +185,7 @@ impl Maintenance for MaintenanceService {
 
         // The caller may have lost its role while it waited for a snapshot slot.
         self.member.check_admin(&credentials).await?;
-        Ok(encoded::self_encoded_response(batches.into_chunks(UnsentBytes::from_request(&request))))
+        Ok(encoded::self_encoded_response(Box::pin(batches)))
     }
 
     /// As in etcd, a leadership transfer has no timeout of its own: it waits as long as the client

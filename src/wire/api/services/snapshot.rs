@@ -14,7 +14,7 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures::{Stream, StreamExt as _, stream};
+use futures::Stream;
 use parking_lot::Mutex;
 use prometheus::IntCounter;
 use ring::digest::{self, SHA256};
@@ -24,8 +24,6 @@ use tonic::Status;
 use crate::api::member::Member;
 use crate::api::memory::chunks::append_grpc_message;
 use crate::api::memory::turns::FairSemaphore;
-use crate::api::memory::unsent::UnsentBytes;
-use crate::api::services::encoded::EncodedChunkStream;
 use crate::api::status;
 use crate::net::chunked::ChunkedWriter;
 use kat_core::budget;
@@ -85,7 +83,7 @@ fn batch_bytes() -> usize {
 /// The queue of unsent chunks of one snapshot.
 struct ChunkQueue {
     /// `None` once the client has lost its snapshot slot.
-    pieces: Option<mpsc::Receiver<EncodedBatch>>,
+    batches: Option<mpsc::Receiver<EncodedBatch>>,
     /// The deadline after which the client counts as too slow.
     until: Instant,
 }
@@ -114,8 +112,9 @@ impl SnapshotSender {
     ) -> Result<SnapshotResponseStream, Status> {
         let reclaim = || self.evict_slowest_client(Instant::now());
         let room = self.room.acquire_or_reclaim(1, SLOW_CLIENT_CHECK_INTERVAL, reclaim).await;
-        let (out, pieces) = mpsc::channel(QUEUED_CHUNKS_MAX / usize::from(chunks_per_batch()));
-        let queue = ChunkQueue { pieces: Some(pieces), until: Instant::now() + READ_GRACE_PERIOD };
+        let (out, batches) = mpsc::channel(QUEUED_CHUNKS_MAX / usize::from(chunks_per_batch()));
+        let queue =
+            ChunkQueue { batches: Some(batches), until: Instant::now() + READ_GRACE_PERIOD };
         let queue = Arc::new(Mutex::new(queue));
         self.running.lock().retain(|queue| queue.strong_count() > 0);
         self.running.lock().push(Arc::downgrade(&queue));
@@ -133,7 +132,7 @@ impl SnapshotSender {
         let queues = running.iter().filter_map(Weak::upgrade);
         let slowest = queues.filter(|queue| queue.lock().is_client_too_slow(now));
         if let Some(slowest) = slowest.min_by_key(|queue| queue.lock().until) {
-            slowest.lock().pieces = None;
+            slowest.lock().batches = None;
         }
     }
 }
@@ -141,34 +140,21 @@ impl SnapshotSender {
 impl ChunkQueue {
     /// Whether the client's deadline has passed while chunks wait for it.
     fn is_client_too_slow(&self, now: Instant) -> bool {
-        self.until <= now && self.pieces.as_ref().is_some_and(|pieces| !pieces.is_empty())
+        self.until <= now && self.batches.as_ref().is_some_and(|batches| !batches.is_empty())
     }
 
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<EncodedBatch>> {
-        let Some(pieces) = &mut self.pieces else {
+        let Some(batches) = &mut self.batches else {
             // A closed channel ends the stream after this error.
-            self.pieces = Some(mpsc::channel(1).1);
+            self.batches = Some(mpsc::channel(1).1);
             return Poll::Ready(Some(Err(status::TOO_MANY_REQUESTS.into())));
         };
-        let polled = pieces.poll_recv(cx);
+        let polled = batches.poll_recv(cx);
         if polled.is_ready() {
             let read_time = READ_TIME_PER_CHUNK * u32::from(chunks_per_batch());
             self.until = (self.until + read_time).min(Instant::now() + READ_GRACE_PERIOD);
         }
         polled
-    }
-}
-
-impl SnapshotResponseStream {
-    /// Returns the encoded messages. Each batch waits until the connection has room for it.
-    pub(crate) fn into_chunks(self, unsent: Option<Arc<UnsentBytes>>) -> EncodedChunkStream {
-        let next = |(mut batches, unsent): (Self, Option<Arc<UnsentBytes>>)| async move {
-            if let Some(unsent) = &unsent {
-                drop(unsent.reserve_stream_message(batch_bytes()).await);
-            }
-            Some((batches.next().await?, (batches, unsent)))
-        };
-        stream::unfold((self, unsent), next).boxed()
     }
 }
 
@@ -260,6 +246,7 @@ impl SnapshotChunker {
 #[cfg(test)]
 mod tests {
     use bytes::Buf as _;
+    use futures::StreamExt as _;
     use prost::Message as _;
     use sha2::{Digest as _, Sha256};
 
@@ -270,7 +257,7 @@ mod tests {
         let snapshots = SnapshotSender::new();
         let begin = |until| {
             let (out, pieces) = mpsc::channel(QUEUED_CHUNKS_MAX);
-            let queue = Arc::new(Mutex::new(ChunkQueue { pieces: Some(pieces), until }));
+            let queue = Arc::new(Mutex::new(ChunkQueue { batches: Some(pieces), until }));
             snapshots.running.lock().push(Arc::downgrade(&queue));
             (out, SnapshotResponseStream(queue))
         };
