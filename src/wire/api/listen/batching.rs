@@ -28,7 +28,7 @@ pub(super) struct BatchedWriter<I> {
     /// is known to flush again: a WebSocket would not.
     is_enabled: Option<bool>,
     batch: BytesMut,
-    /// Whether the last operation was a large write, so that another frame may follow at once.
+    /// Whether the last operation wrote part of a large frame, so that another may follow at once.
     expects_more: bool,
 }
 
@@ -54,7 +54,7 @@ impl<I: AsyncWrite + Unpin> BatchedWriter<I> {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        // A batch that is partly sent is finished first, so that its buffer never grows.
+        // A full buffer is sent to its end first, so that it never grows.
         if self.batch.len() == self.batch.capacity() {
             ready!(self.poll_send_batch(cx))?;
             self.batch.reserve(BATCH_BYTES);
@@ -66,7 +66,7 @@ impl<I: AsyncWrite + Unpin> BatchedWriter<I> {
             self.batch.extend_from_slice(&slice[..room.min(slice.len())]);
         }
 
-        // The rest of a frame that a full batch has cut may be small.
+        // A small write into an empty batch is the rest of a frame that the last batch has cut.
         self.expects_more = before == 0 || is_large(slices);
         Poll::Ready(Ok(self.batch.len() - before))
     }

@@ -287,8 +287,9 @@ pub(crate) async fn serve_client_connection(
     stop: CancellationToken,
 ) {
     let is_secured = client.is_secured;
-    // Under a memory limit, a client that does not read must not hold a batch.
-    let io = BatchedWriter::new(io, budget::limit().is_none());
+    // Under a memory limit, a client that does not read must not hold a batch. A connection without
+    // a slot is in memory, and has no system calls to save.
+    let io = BatchedWriter::new(io, budget::limit().is_none() && slot.is_some());
     let flow = Flow::unique().of_client(client.remote.map(|remote| remote.ip()));
     let connection = Connection::new(Arc::clone(&shared), client, protocols, stop.clone());
     let connection = Arc::new(connection);

@@ -4,7 +4,8 @@
 //! have any number of them in memory. So their bytes are counted from when a response is
 //! made until its last byte is written to the socket. A connection with too many unsent
 //! bytes does not serve further requests until its client has read. Other connections do
-//! not wait for it.
+//! not wait for it. The connection's write buffers (`listen/batching.rs`, TLS) are bounded, and
+//! count as part of the socket.
 //!
 //! The messages of a stream count once they are encoded. Streams with large messages count each
 //! message before building it ([`SelfReservingStreamMarker`]): otherwise thousands of streams that

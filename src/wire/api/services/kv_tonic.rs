@@ -105,7 +105,7 @@ impl Kv for KvService {
                 let mut buffer = vec![0; HEAD_BYTES_MAX];
                 buffer.reserve_exact(kvs.encoded_len() + whole.encoded_len());
                 kvs.encode_raw(&mut buffer);
-                finish_range_stream_message(&member, whole, buffer, is_compressed)
+                finish_range_stream_message(&member, &whole, buffer, is_compressed)
             };
             let (message, share) =
                 run_long_read(self.member.reader(), call.share.take(), encode).await?;
@@ -176,7 +176,7 @@ impl RangeStreamCall {
             let Some(piece) = pieces.next_encoded_piece(&mut buffer)? else { return Ok(None) };
             self.member.check_auth_revision(&self.caller)?;
             let message =
-                finish_range_stream_message(&self.member, piece, buffer, self.is_compressed)?;
+                finish_range_stream_message(&self.member, &piece, buffer, self.is_compressed)?;
             Ok(Some((into_chunk_stream(message, share), pieces)))
         })
         .await
@@ -187,11 +187,11 @@ impl RangeStreamCall {
 /// `HEAD_BYTES_MAX` free bytes and then the encoded keys; `piece` has the other fields.
 fn finish_range_stream_message(
     member: &Member,
-    piece: pb::RangeResponse,
+    piece: &pb::RangeResponse,
     mut buffer: Vec<u8>,
     is_compressed: bool,
 ) -> Result<Bytes, Status> {
-    let pb::RangeResponse { mut header, more, count, .. } = piece;
+    let pb::RangeResponse { mut header, more, count, .. } = *piece;
     if header.is_some() {
         member.fill_header(&mut header);
     }
@@ -210,6 +210,9 @@ fn finish_range_stream_message(
     buffer[start..HEAD_BYTES_MAX].copy_from_slice(&head);
 
     member.metrics.calls.get("/etcdserverpb.KV/RangeStream").sent.inc();
+
+    // The memory budget counts only the length, and the buffer may have doubled while it was filled.
+    buffer.shrink_to_fit();
     let message = Bytes::from(buffer).slice(start..);
     if is_compressed { compress_grpc_message(&message) } else { Ok(message) }
 }
