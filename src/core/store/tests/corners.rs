@@ -332,7 +332,8 @@ fn a_stream_of_a_compacted_revision_ends_and_delays_no_purge() {
         fixture.one(put(key, "1")).unwrap();
     }
     let reader = fixture.store.reader();
-    let mut stream = reader.range_stream(&everything(), 1).unwrap();
+    // A row has 12 bytes, and a chunk ends with the row that exceeds twice the target.
+    let mut stream = reader.range_stream(&everything(), 6).unwrap();
     let first = stream.next_piece().unwrap().unwrap();
     assert_eq!((first.header, first.kvs.len()), (None, 2));
     fixture.one(compact(6)).unwrap();
