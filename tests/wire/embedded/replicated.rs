@@ -48,6 +48,21 @@ fn the_cluster_example_fails_over_and_leaves_signals_alone() {
     assert!(example.wait().unwrap().success());
 }
 
+/// Returns the metrics of the member at `url`, which trusts the certificates in `folder`.
+fn metrics_over_tls(folder: &Folder, url: &str) -> String {
+    let mut curl = Command::new("curl");
+    curl.args(["--cacert", "ca.pem", "--cert", "server.pem", "--key", "server.key"]);
+    curl.args(["--noproxy", "*", &format!("{url}/metrics")]);
+    String::from_utf8(curl.current_dir(folder.path("")).output().unwrap().stdout).unwrap()
+}
+
+/// Reads the key `after` with stock etcdctl and further `flags`, and returns what it prints.
+fn get_over_tls(folder: &Folder, url: &str, flags: &[&str]) -> Vec<u8> {
+    let mut etcdctl = Command::new(peer("etcdctl"));
+    etcdctl.args(["--endpoints", url, "--cacert=ca.pem", "get", "after"]);
+    etcdctl.args(flags).current_dir(folder.path("")).output().unwrap().stdout
+}
+
 #[test]
 fn an_embedded_member_and_two_processes_fail_over_with_tls() {
     let folder = Folder::new();
@@ -108,19 +123,11 @@ fn an_embedded_member_and_two_processes_fail_over_with_tls() {
 
         let listed = server.client().member_list().await.unwrap();
         let own = listed.members().iter().find(|member| member.name() == "own").unwrap();
-        let get = |flags: &[&str]| {
-            let mut etcdctl = Command::new(peer("etcdctl"));
-            etcdctl.args(["--endpoints", &own.client_urls()[0], "--cacert=ca.pem", "get", "after"]);
-            etcdctl.args(flags).current_dir(folder.path("")).output().unwrap().stdout
-        };
+        let get = |flags: &[&str]| get_over_tls(&folder, &own.client_urls()[0], flags);
         assert_eq!(get(&["--cert=server.pem", "--key=server.key"]), b"after\n3\n");
         assert_eq!(get(&["--dial-timeout=1s", "--command-timeout=1s"]), b"");
 
-        let mut curl = Command::new("curl");
-        curl.args(["--cacert", "ca.pem", "--cert", "server.pem", "--key", "server.key"]);
-        curl.args(["--noproxy", "*", &format!("{}/metrics", own.client_urls()[0])]);
-        let metrics = curl.current_dir(folder.path("")).output().unwrap().stdout;
-        let metrics = String::from_utf8(metrics).unwrap();
+        let metrics = metrics_over_tls(&folder, &own.client_urls()[0]);
         assert!(metrics.contains("\nkat_certificate_expiration_timestamp_seconds "), "{metrics}");
         server.stop().await.unwrap();
     });
