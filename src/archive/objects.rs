@@ -10,7 +10,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use prost::Message as _;
 use prost::encoding::{DecodeContext, WireType, decode_key, skip_field};
-use ring::digest::{self, SHA256};
 use tokio_util::sync::CancellationToken;
 
 use crate::codec::Codec;
@@ -22,6 +21,7 @@ use crate::settings::{Key, Location, Settings};
 use crate::storage::{Role, Storage};
 use crate::timeline::Timeline;
 use kat_core::replica::SystemClock;
+use kat_core::store::Sha256;
 use kat_proto::kat::archive::Object;
 use kat_wire::net::chunked::ChunkedWriter;
 
@@ -194,14 +194,14 @@ impl Archive {
         sink: &mut dyn Write,
         fill: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>,
     ) -> io::Result<Bytes> {
-        let mut hash = digest::Context::new(&SHA256);
+        let mut hash = Sha256::default();
         let mut chunks = ChunkedWriter::new(256 << 10, |chunk| {
             self.check_not_cancelled()?;
             hash.update(&chunk);
             sink.write_all(&chunk)
         });
         fill(&mut chunks).and_then(|()| chunks.flush())?;
-        let hash = Bytes::copy_from_slice(hash.finish().as_ref());
+        let hash = Bytes::copy_from_slice(&hash.finish());
         sink.write_all(&hash).map(|()| hash)
     }
 

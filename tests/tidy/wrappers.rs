@@ -31,7 +31,7 @@ pub(super) const WRAPPERS: &[(&str, &[&str])] = &[
         &["src/wire/api/", "src/wire/transport/", "src/wire/net/", "src/node/admin/client.rs"],
     ),
     ("bcrypt", &["src/wire/api/services/", "src/core/store/stock/"]),
-    ("ring", &["src/wire/api/tokens/keys.rs", "src/net/tls/"]),
+    ("ring", &["src/core/store/snapshot/sha256.rs", "src/wire/api/tokens/keys.rs", "src/net/tls/"]),
     ("rsa", &["src/wire/api/tokens/keys.rs", "src/net/tls/"]),
     ("p256", &["src/wire/api/tokens/keys.rs", "src/net/tls/"]),
     ("p384", &["src/wire/api/tokens/keys.rs", "src/net/tls/"]),

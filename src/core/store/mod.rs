@@ -106,6 +106,8 @@ pub use self::read::range_stream::RangeStream;
 pub use self::snapshot::cut::{SnapshotPostponed, UnversionedState, WriteSnapshot};
 pub use self::snapshot::examine::{KeyVersion, SnapshotContents, VisitKey, examine_snapshot};
 pub use self::snapshot::import::{ImportAs, ImportSummary};
+#[doc(hidden)]
+pub use self::snapshot::sha256::Sha256;
 pub use self::snapshot::verify::verify_snapshot;
 pub use self::usage::group::{group_of, key_text, parse_key_text};
 pub use self::usage::growth::{Growth, SizeSample};

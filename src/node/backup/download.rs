@@ -4,7 +4,6 @@ use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
 
-use ring::digest::{Context, SHA256};
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
@@ -13,6 +12,7 @@ use super::progress::{Progress, interrupted_error};
 use crate::admin::{
     Connection, RemoteCluster, cause, endpoints_error, fetch_etcd_status, is_denied,
 };
+use kat_core::store::Sha256;
 use kat_proto::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use kat_server::errors::{Kind, Report};
 use kat_server::member::status::PingResponse;
@@ -55,7 +55,7 @@ async fn copy_snapshot_stream(
     let failed = |why| progress.or_interrupted(cannot_write(path, &why));
     let mut pieces =
         connection.stream(SNAPSHOT_RPC_PATH, SnapshotRequest {}).await.map_err(refused)?;
-    let mut hash = Context::new(&SHA256);
+    let mut hash = Sha256::default();
     let mut last = None;
     while let Some(SnapshotResponse { blob, remaining_bytes, .. }) =
         next_chunk(connection, &mut pieces).await.map_err(refused)?
@@ -68,10 +68,10 @@ async fn copy_snapshot_stream(
         out.write_all(&before).and_then(|()| progress.advance(before.len())).map_err(failed)?;
     }
     let hash = hash.finish();
-    if last.as_deref() != Some(hash.as_ref()) {
+    if last.as_deref() != Some(&hash[..]) {
         return Err(truncated_stream_error("it does not end with its hash"));
     }
-    out.write_all(hash.as_ref()).and_then(|()| out.flush()).map_err(failed)
+    out.write_all(&hash).and_then(|()| out.flush()).map_err(failed)
 }
 
 /// Waits for the next chunk as long as the member responds to `Status`: measuring a large store

@@ -7,12 +7,11 @@ use std::ops::Range;
 use std::thread;
 use std::time::Instant;
 
-use ring::digest::{Context, SHA256};
 use rustix::fs::{Advice, fadvise};
 use tokio::sync::oneshot;
 
 use super::progress::Progress;
-use kat_core::store::Reader;
+use kat_core::store::{Reader, Sha256};
 use kat_server::process::yield_to_others;
 
 /// The size of a snapshot's write buffer, in bytes.
@@ -24,7 +23,7 @@ const UNSYNCED_BYTES_MAX: u64 = 4 << 20;
 /// end.
 pub(crate) struct HashingWriter<W> {
     inner: W,
-    hash: Context,
+    hash: Sha256,
     progress: Progress,
 }
 
@@ -32,12 +31,12 @@ impl<W: Write> HashingWriter<W> {
     /// Creates the writer, and begins the progress step for a database of size `bytes`.
     pub(crate) fn begin(inner: W, bytes: u64, progress: &Progress) -> HashingWriter<W> {
         progress.begin("Saving", bytes);
-        HashingWriter { inner, hash: Context::new(&SHA256), progress: progress.clone() }
+        HashingWriter { inner, hash: Sha256::default(), progress: progress.clone() }
     }
 
     /// Appends the hash, and flushes the writer.
     pub(crate) fn finish(mut self) -> io::Result<()> {
-        self.inner.write_all(self.hash.finish().as_ref())?;
+        self.inner.write_all(&self.hash.finish())?;
         self.inner.flush()
     }
 }

@@ -9,7 +9,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
-use ring::digest::{Context, SHA256};
 
 use super::directory::NewMemberDir;
 use super::member_list::{check_members, choose_members, snapshot_members, started_voters};
@@ -22,7 +21,7 @@ use crate::backup::progress::{Progress, interrupted_error};
 use crate::backup::revision::check_revision_flags;
 use crate::commands::snapshot_restore::{RestoreOptions, check_space};
 use kat_core::engine::synced;
-use kat_core::store::ImportAs;
+use kat_core::store::{ImportAs, Sha256};
 use kat_proto::etcdserverpb::Member;
 use kat_proto::paths::with_suffix;
 use kat_server::dropin::{
@@ -48,7 +47,7 @@ pub struct MemberRestore {
     revision_replaced: i64,
     member: InstalledMember,
     file: File,
-    hash: Context,
+    hash: Sha256,
 }
 
 impl MemberRestore {
@@ -234,10 +233,10 @@ impl MemberRestore {
     }
 }
 
-fn hash_file(file: &File, progress: &Progress) -> io::Result<Context> {
+fn hash_file(file: &File, progress: &Progress) -> io::Result<Sha256> {
     progress.begin("Hashing", file.metadata()?.len());
     let mut reader = progress.counting_reader(file);
-    let mut hash = Context::new(&SHA256);
+    let mut hash = Sha256::default();
     let mut buffer = vec![0; 256 << 10];
     loop {
         match io::Read::read(&mut reader, &mut buffer)? {

@@ -7,8 +7,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use ring::digest::Context;
-
+use kat_core::store::Sha256;
 use kat_proto::ids::{ClusterId, MemberId};
 use kat_server::dropin::format_initial_cluster;
 use kat_server::member::{NamedMembers, Origin};
@@ -30,7 +29,7 @@ impl RestoreId {
     /// the name of the `first` member.
     pub(super) fn derive_cluster(
         &self,
-        snapshot: &Context,
+        snapshot: &Sha256,
         members: &NamedMembers,
         first: &str,
     ) -> u64 {
@@ -39,7 +38,7 @@ impl RestoreId {
             format!("{revision} {begun} {token} {first} {}", format_initial_cluster(members));
         let mut hash = snapshot.clone();
         hash.update(rest.as_bytes());
-        u64::from_be_bytes(*hash.finish().as_ref().first_chunk().expect("the hash has 32 bytes"))
+        u64::from_be_bytes(*hash.finish().first_chunk().expect("the hash has 32 bytes"))
     }
 
     /// Returns the IDs of the member `name`. Member IDs are those of a bootstrap, so that a member

@@ -70,8 +70,8 @@ impl RangeStream {
         Ok(Some(piece))
     }
 
-    /// Works like `next_piece`, but returns the chunk without its `kvs`, and appends those to `out`,
-    /// encoded as in a `RangeResponse`.
+    /// Works like `next_piece`, but returns the chunk without its `kvs`, and appends those to
+    /// `out`, encoded as in a `RangeResponse`.
     #[doc(hidden)]
     pub fn next_encoded_piece(
         &mut self,

@@ -8,5 +8,6 @@ pub(super) mod cut;
 pub(super) mod examine;
 pub(super) mod export;
 pub(super) mod import;
+pub(super) mod sha256;
 pub(super) mod stream;
 pub(super) mod verify;

@@ -2,9 +2,8 @@
 
 use std::io::{Read, Seek, SeekFrom};
 
-use ring::digest::{Context, SHA256};
-
 use super::import::bad_snapshot_error;
+use super::sha256::Sha256;
 use crate::engine::bolt::malformed_error;
 use crate::store::outcome::StoreDamage;
 
@@ -27,7 +26,7 @@ pub fn verify_snapshot(mut file: impl Read + Seek) -> Result<bool, StoreDamage> 
         }
         file.seek(SeekFrom::Start(0))?;
         let mut content = (&mut file).take(bytes - SHA256_BYTES);
-        let mut hash = Context::new(&SHA256);
+        let mut hash = Sha256::default();
         let mut piece = vec![0; 64 << 10];
         loop {
             match content.read(&mut piece)? {
@@ -37,7 +36,7 @@ pub fn verify_snapshot(mut file: impl Read + Seek) -> Result<bool, StoreDamage> 
         }
         let mut expected = Vec::new();
         file.read_to_end(&mut expected)?;
-        Ok(Some((hash.finish().as_ref().to_vec(), expected)))
+        Ok(Some((hash.finish().to_vec(), expected)))
     };
     match hashes().map_err(bad_snapshot_error)? {
         None => Ok(false),

@@ -83,7 +83,7 @@ fn a_list_is_what_a_range_answers_wherever_its_rows_are() {
     }
 }
 
-/// Puts forty keys whose values are small, compress well or do not compress, and returns the values.
+/// Puts forty values that are small, compress well or do not compress, and returns them.
 fn fill_with_all_sizes(fixture: &mut Fixture) -> Vec<Bytes> {
     let value = |number: u8| match number % 5 {
         0 | 1 => Bytes::from(vec![number; 20_000]),

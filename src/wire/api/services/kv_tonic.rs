@@ -211,7 +211,7 @@ fn finish_range_stream_message(
 
     member.metrics.calls.get("/etcdserverpb.KV/RangeStream").sent.inc();
 
-    // The memory budget counts only the length, and the buffer may have doubled while it was filled.
+    // The memory budget counts only the length, and the buffer may have doubled as it was filled.
     buffer.shrink_to_fit();
     let message = Bytes::from(buffer).slice(start..);
     if is_compressed { compress_grpc_message(&message) } else { Ok(message) }

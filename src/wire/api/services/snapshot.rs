@@ -1,7 +1,7 @@
 //! The call `Snapshot`: sends the store as a file, in chunks, and then the file's hash.
 //!
-//! A thread encodes the chunks into a short queue, and waits there for the client. It queues them in
-//! batches, because each handover costs two thread switches and a write to the socket. The thread
+//! A thread encodes the chunks into a short queue, and waits there for the client. It queues them
+//! in batches, because each handover costs two thread switches and a write to the socket. It
 //! ends when the client disconnects. Nothing is written to disk, and writes to the store go on.
 //!
 //! The number of concurrent snapshots is limited. A client that reads too slowly loses its slot to
@@ -17,7 +17,6 @@ use bytes::Bytes;
 use futures::Stream;
 use parking_lot::Mutex;
 use prometheus::IntCounter;
-use ring::digest::{self, SHA256};
 use tokio::sync::mpsc;
 use tonic::Status;
 
@@ -28,6 +27,7 @@ use crate::api::status;
 use crate::net::chunked::ChunkedWriter;
 use kat_core::budget;
 use kat_core::replica::Meter;
+use kat_core::store::Sha256;
 use kat_core::tasks::spawn_blocking;
 use kat_proto::etcdserverpb::{ResponseHeader, SnapshotResponse};
 
@@ -186,7 +186,7 @@ fn send_snapshot(member: &Member, encoding: SnapshotEncoding, out: &mpsc::Sender
 struct SnapshotChunker {
     out: mpsc::Sender<EncodedBatch>,
     encoding: SnapshotEncoding,
-    hash: digest::Context,
+    hash: Sha256,
     sent_messages: IntCounter,
 }
 
@@ -196,7 +196,7 @@ impl SnapshotChunker {
         encoding: SnapshotEncoding,
         sent_messages: IntCounter,
     ) -> SnapshotChunker {
-        SnapshotChunker { out, encoding, hash: digest::Context::new(&SHA256), sent_messages }
+        SnapshotChunker { out, encoding, hash: Sha256::default(), sent_messages }
     }
 
     /// Returns the writer for a file of `remaining` bytes. The first chunk gets the header.
@@ -214,7 +214,7 @@ impl SnapshotChunker {
 
     /// Sends the file's SHA-256 as the last message. The file's writer must be flushed first.
     fn send_file_hash(self) -> io::Result<()> {
-        self.send_batch(None, Bytes::copy_from_slice(self.hash.clone().finish().as_ref()), 0)
+        self.send_batch(None, Bytes::copy_from_slice(&self.hash.clone().finish()), 0)
     }
 
     /// Queues the messages for `part`, after which the file has `bytes_after` more bytes.
@@ -248,7 +248,7 @@ mod tests {
     use bytes::Buf as _;
     use futures::StreamExt as _;
     use prost::Message as _;
-    use sha2::{Digest as _, Sha256};
+    use sha2::Digest as _;
 
     use super::*;
 
@@ -307,7 +307,7 @@ mod tests {
         }
         assert_eq!(counted.get(), all.len() as u64);
         let hash = all.last().unwrap();
-        assert!(hash.blob == Sha256::digest(&file)[..], "the last piece is the hash");
+        assert!(hash.blob == sha2::Sha256::digest(&file)[..], "the last piece is the hash");
         let sent: Vec<u8> =
             all[..all.len() - 1].iter().flat_map(|piece| piece.blob.clone()).collect();
         assert!(sent == file, "the pieces make up the file");
