@@ -146,7 +146,7 @@ impl RangeRows {
 }
 
 /// Appends the rows of `picks` to `out`, as the field `kvs`. Large rows go from the engine's blocks
-/// straight into `out`, because a buffer for each would cost about as much as its decompression.
+/// straight into `out`, which saves an allocation and a copy for each.
 /// The applier must not call this: its unwritten rows are not in the engine.
 pub(super) fn append_kvs(source: RevisionReader<'_>, picks: &mut [IndexHit], out: &mut Vec<u8>) {
     for batch in split_into_fetch_batches(picks) {
