@@ -239,6 +239,7 @@ const RULES: &[(&str, Rule)] = &[
     ("doors", doors),
     ("bans", bans),
     ("pins", pins),
+    ("syncs", syncs),
     ("sleeps", sleeps),
     ("opening", opening),
     ("folders", folders),
@@ -322,6 +323,21 @@ fn pins(files: &[File]) -> Vec<Finding> {
         for word in UNPINNED.iter().filter(|_| lies(PINNED) && !lies(MAY_BE_UNPINNED)) {
             let places = words(&file.code, word).into_iter().filter(|at| !file.is_test(*at));
             found.extend(places.map(|at| file.at(at, format!("`{word}`: use `engine::pinned`"))));
+        }
+    }
+    found
+}
+
+/// Every sync is made in one module, which knows what else a power cut needs.
+fn syncs(files: &[File]) -> Vec<Finding> {
+    let mut found = Vec::new();
+    let is_checked = |path: &str| path.starts_with("src/") && path != "src/core/engine/synced.rs";
+    for file in files.iter().filter(|file| is_checked(&file.path)) {
+        for call in [".sync_all()", ".sync_data()"] {
+            let places = file.code.match_indices(call).filter(|(at, _)| !file.is_test(*at));
+            found.extend(
+                places.map(|(at, _)| file.at(at, format!("`{call}`: use `engine::synced`"))),
+            );
         }
     }
     found

@@ -16,7 +16,7 @@ use crate::names::{Entry, Name, ObjectKind, parse_timeline_name};
 use crate::room::SpaceLimitedFile;
 use crate::storage::{SkipAhead, Storage, Upload};
 use kat_core::engine::pinned::{self, DirectoryBookmark, Pin, PinnedPath};
-use kat_core::engine::synced::sync_directory;
+use kat_core::engine::synced::{self, sync_directory};
 use kat_proto::paths::unless_missing;
 
 /// The name prefix of a file that is still being written.
@@ -105,10 +105,7 @@ impl DirectoryStorage {
         let directory = self.path.join(&*name.timeline);
         if !directory.exists() {
             let _pin = self.pin_directory()?;
-            pinned::create_dir_all(&directory)?;
-            sync_directory(&self.path)?;
-            // The parent may belong to another user.
-            self.path.parent().map(sync_directory);
+            synced::create_dir_all(&directory)?;
         }
         let _pin = self.pin_directory()?;
         let timeline = pinned::inside(&directory)?;
@@ -214,7 +211,8 @@ impl Write for PartialFile<'_> {
         let (before, written) = (self.bytes, self.file.write(bytes)?);
         self.bytes += written as u64;
         if self.bytes / BYTES_BETWEEN_FSYNCS > before / BYTES_BETWEEN_FSYNCS {
-            self.file.file.sync_data()?;
+            // This sync only spreads the writes. `finish` makes the file durable.
+            synced::sync_data(&self.file.file)?;
         }
         Ok(written)
     }
@@ -228,7 +226,7 @@ impl Upload for PartialFile<'_> {
     fn finish(self: Box<Self>) -> Result<u64> {
         let PartialFile { file, temporary, _timeline, archive, path, is_shared, mut bytes } = *self;
         let publish = || {
-            file.file.sync_all()?;
+            synced::sync_all(&file.file)?;
             match temporary.persist_noclobber(&*pinned::resolve(&path)?) {
                 Err(why) if is_shared && why.error.kind() == ErrorKind::AlreadyExists => {
                     bytes = fs::metadata(&path)?.len();

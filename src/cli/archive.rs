@@ -381,7 +381,7 @@ fn restore_to_file(
     let directory = path.parent().filter(|it| *it != Path::new("")).unwrap_or(Path::new("."));
     let scratch = Scratch { directory: directory.to_owned(), reserve: 0 };
     let restored = kat_archive::restore(&archive, &all, point, &scratch, &mut partial.file())?;
-    sync_and_rename(partial, path)?;
+    partial.publish(path).map_err(|why| cannot_write(path, &why))?;
     Ok((SelectedRestorePoint::from_restore_point(point), restored))
 }
 
@@ -418,7 +418,7 @@ fn run_keygen(file: &Path, global: &GlobalArgs) -> Result<(), Failure> {
     let key = kat_archive::new_key().expect("the program has the archive");
     let partial = create_partial_file(file)?;
     partial.file().write_all(key.as_bytes()).map_err(|why| cannot_write(file, &why))?;
-    sync_and_rename(partial, file)?;
+    partial.publish(file).map_err(|why| cannot_write(file, &why))?;
     match global.format() {
         OutputFormat::Json => print(json!({ "file": file.to_string_lossy() })),
         OutputFormat::Text => {
@@ -438,9 +438,4 @@ fn create_partial_file(path: &Path) -> Result<PartialFile, Report> {
         return Err(Kind::FILE_EXISTS.report(what, "name another file, or move that one away"));
     }
     PartialFile::create(with_suffix(path, ".partial")).map_err(|why| cannot_write(path, &why))
-}
-
-fn sync_and_rename(partial: PartialFile, path: &Path) -> Result<(), Report> {
-    let published = partial.file().sync_all().and_then(|()| partial.publish(path));
-    published.map_err(|why| cannot_write(path, &why))
 }

@@ -16,7 +16,7 @@ use crc32c::crc32c;
 use prost::Message;
 
 use super::pinned;
-use super::synced::sync_directory;
+use super::synced::{sync_data, sync_directory};
 
 /// The name of the file that records the log's synced position. It sorts before the segments, so a
 /// copy of a directory that is in use usually reads it first.
@@ -100,7 +100,7 @@ impl SyncedEndFile {
         let path = directory.join(DURABLE_FILE_NAME);
         let file = pinned::open(&path, |it| it.create(true).truncate(false))?;
         file.write_all_at(&bytes, 0)?;
-        file.sync_data()?;
+        sync_data(&file)?;
         if before.is_none() { sync_directory(directory) } else { Ok(()) }
     }
 

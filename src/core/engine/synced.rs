@@ -1,12 +1,14 @@
-//! Writes small files so that they survive a power cut.
+//! Makes files and their names survive a power cut. Every sync outside RocksDB is made here.
 //!
-//! The name of a new file is durable only after a sync of its directory. A mode applies to a file
-//! that is created, less the umask.
+//! The name of a new file or directory is durable only after a sync of the directory that holds it,
+//! and so is a removal. A mode applies to a file that is created, less the umask.
 
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
+
+use rustix::io::Errno;
 
 use super::pinned;
 
@@ -23,6 +25,13 @@ pub fn write(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     write_and_sync(pinned::open(path, |it| it.create(true).truncate(true).mode(mode))?, bytes)
 }
 
+/// Creates or overwrites a file with the default mode, and makes its contents and its name durable.
+/// A crash before the return can leave it empty.
+pub fn write_in_place(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    write(path, bytes, DEFAULT_MODE)?;
+    sync_parent(path)
+}
+
 /// Atomically replaces a file via `temporary`, beside it. A crash leaves the old file or the new.
 pub fn replace(path: &Path, temporary: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     write(temporary, bytes, mode)?;
@@ -32,15 +41,65 @@ pub fn replace(path: &Path, temporary: &Path, bytes: &[u8], mode: u32) -> io::Re
 /// Renames a file or a directory, and makes its new name durable.
 pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
     pinned::rename(from, to)?;
-    sync_directory(to.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new(".")))
+    sync_directory(parent(to))
+}
+
+/// Removes a file if it exists, and makes the removal durable.
+pub fn remove_file(path: &Path) -> io::Result<()> {
+    match pinned::remove_file(path) {
+        Err(why) if why.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed.and_then(|()| sync_parent(path)),
+    }
+}
+
+/// Creates a directory and its missing ancestors with mode 0700, and makes their names durable.
+pub fn create_dir_all(path: &Path) -> io::Result<()> {
+    create_dir_all_with(path, pinned::create_dir_all)
+}
+
+/// Works like [`create_dir_all`], with another function that creates the directories.
+pub fn create_dir_all_with(
+    path: &Path,
+    create: impl FnOnce(&Path) -> io::Result<()>,
+) -> io::Result<()> {
+    let is_missing = |at: &&Path| !at.as_os_str().is_empty() && at.symlink_metadata().is_err();
+    let missing: Vec<_> = path.ancestors().take_while(is_missing).collect();
+    create(path)?;
+    missing.into_iter().try_for_each(sync_parent)
 }
 
 /// Fsyncs a directory, which makes the names of its files durable.
 pub fn sync_directory(directory: &Path) -> io::Result<()> {
-    File::open(&*pinned::inside(directory)?)?.sync_all()
+    sync_all(&File::open(&*pinned::inside(directory)?)?)
+}
+
+/// Syncs the directory that holds `path`, where that is possible. The operator's directories may be
+/// unreadable for this user, or lie on a network share or a FUSE mount that lacks the operation.
+pub fn sync_parent(path: &Path) -> io::Result<()> {
+    let Err(why) = sync_directory(parent(path)) else { return Ok(()) };
+    match Errno::from_io_error(&why) {
+        Some(Errno::ACCESS | Errno::PERM | Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {
+            Ok(())
+        }
+        _ => Err(why),
+    }
+}
+
+/// Fsyncs an open file or directory.
+pub fn sync_all(file: &File) -> io::Result<()> {
+    file.sync_all()
+}
+
+/// Fdatasyncs a file: its contents and its length become durable, but not its times.
+pub fn sync_data(file: &File) -> io::Result<()> {
+    file.sync_data()
 }
 
 fn write_and_sync(mut file: File, bytes: &[u8]) -> io::Result<()> {
     file.write_all(bytes)?;
-    file.sync_all()
+    sync_all(&file)
+}
+
+fn parent(path: &Path) -> &Path {
+    path.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }

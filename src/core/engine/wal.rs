@@ -41,8 +41,8 @@ use crc32c::crc32c;
 use tempfile::TempDir;
 
 use super::Damage;
-use super::pinned;
 use super::rocks_files::{CURRENT_FILE, wal_files};
+use super::{pinned, synced};
 use kat_proto::varint;
 
 const BLOCK_BYTES: usize = 32 << 10;
@@ -234,7 +234,7 @@ fn read_file(path: &Path) -> Result<Vec<u8>, Damage> {
 }
 
 fn truncate_file(path: &Path, length: usize) -> Result<(), Damage> {
-    let cut = |file: File| file.set_len(length as u64).and_then(|()| file.sync_all());
+    let cut = |file: File| file.set_len(length as u64).and_then(|()| synced::sync_all(&file));
     let outcome = pinned::open(path, |it| it).and_then(cut);
     outcome.map_err(|why| Damage::Io(format!("{}: {why}", path.display())))
 }

@@ -4,14 +4,15 @@
 //! neither read a backup nor open a store that belongs to root.
 
 use std::collections::BTreeMap;
-use std::fs::{self, DirBuilder};
+use std::fs;
 use std::io;
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, lchown};
+use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::Path;
 use std::process::Command;
 
 use rustix::process::geteuid;
 
+use kat_core::engine::synced;
 use kat_server::errors::{Report, disk};
 use kat_server::member::{LOCK, MEMBER, NODE_RECORD, RECORD_COPY};
 
@@ -89,7 +90,7 @@ impl FileOwner {
     pub(crate) fn create_owned_dir(self, directory: &Path) -> io::Result<()> {
         let missing = directory.ancestors().take_while(|at| fs::symlink_metadata(at).is_err());
         let missing: Vec<_> = missing.collect();
-        DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+        synced::create_dir_all(directory)?;
         missing.last().map_or(Ok(()), |outermost| self.chown_tree(outermost))
     }
 }

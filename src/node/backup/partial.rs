@@ -16,7 +16,7 @@ use rustix::io::Errno;
 
 use super::names::BackupOwner;
 use kat_core::engine::pinned;
-use kat_core::engine::synced::sync_directory;
+use kat_core::engine::synced::{sync_all, sync_parent};
 use kat_server::errors::{Kind, Report};
 
 /// On a file system without locks, a partial file that is unmodified for this long counts as
@@ -79,8 +79,9 @@ impl PartialFile {
         &self.path
     }
 
-    /// Renames the file to `path`, which must not exist. The caller must have synced the file.
+    /// Syncs the file, and renames it to `path`, which must not exist.
     pub fn publish(self, path: &Path) -> io::Result<()> {
+        sync_all(&self.file)?;
         rename_no_replace(&self.path, path)?;
         sync_parent(path)
     }
@@ -132,17 +133,6 @@ fn rename_no_replace(from: &Path, to: &Path) -> io::Result<()> {
             false => pinned::rename(from, to),
         },
         renamed => Ok(renamed?),
-    }
-}
-
-/// Syncs the parent directory of `path`, if the file system supports that and this user can open
-/// it.
-pub(crate) fn sync_parent(path: &Path) -> io::Result<()> {
-    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-    match sync_directory(parent.unwrap_or(Path::new("."))) {
-        Err(why) if why.kind() == io::ErrorKind::PermissionDenied => Ok(()),
-        Err(why) if Errno::from_io_error(&why).is_some_and(is_unsupported) => Ok(()),
-        synced => synced,
     }
 }
 

@@ -31,7 +31,8 @@ use crate::context::memory::CLAIM_BACKUP_PATH_HINT;
 use crate::context::node::NodeContext;
 use crate::data_dir::paths::Paths;
 use crate::space::{are_on_one_disk, total_and_free_bytes};
-use kat_core::engine::pinned::{self, DirectoryBookmark, Pin};
+use kat_core::engine::pinned::{DirectoryBookmark, Pin};
+use kat_core::engine::synced;
 use kat_core::replica::{Doubt, Replica};
 use kat_core::store::SnapshotPostponed;
 use kat_proto::units::size;
@@ -338,7 +339,7 @@ impl BackupAttempt {
         let enter = || pin_backup_dir(&earlier.bookmark, &self.paths, &self.directory, &self.owner);
         enter()?;
         // An existing directory keeps its mode: it may be shared.
-        pinned::create_dir_all(&self.directory).map_err(failed)?;
+        synced::create_dir_all(&self.directory).map_err(failed)?;
         let _pin = enter()?;
         claim_if_configured(&self.paths, &self.directory, &self.owner);
         for path in self.owner.list_partial_files(&self.directory).map_err(failed)? {
@@ -464,7 +465,8 @@ impl BackupAttempt {
         if written.as_ref().is_err_and(SnapshotPostponed::causes) {
             return Ok(None);
         }
-        written.and_then(|()| file.sync_all()).map_err(failed)?;
+        // The check must read what the disk has, and only synced pages can be evicted.
+        written.and_then(|()| synced::sync_all(file)).map_err(failed)?;
         evict_from_page_cache(file);
         let checked = check_snapshot_file(
             partial.path(),

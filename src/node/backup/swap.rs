@@ -13,7 +13,7 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 
 use super::destination::destination_candidates;
-use super::partial::sync_parent;
+use kat_core::engine::synced::sync_parent;
 use kat_proto::paths::{unless_missing, with_suffix};
 use kat_server::member::MEMBER;
 

@@ -11,6 +11,7 @@ use rustix::fs::{Advice, fadvise};
 use tokio::sync::oneshot;
 
 use super::progress::Progress;
+use kat_core::engine::synced;
 use kat_core::store::{Reader, Sha256};
 use kat_server::process::yield_to_others;
 
@@ -103,7 +104,8 @@ impl<W: Write, F: FnMut(&[u8]) -> io::Result<()>> Write for ObservedWriter<W, F>
 fn paced_writer(file: &File) -> impl Write {
     writer_with_step_hook(file, |_| {
         let begin = Instant::now();
-        file.sync_data()?;
+        // This sync only spreads the writes. `PartialFile::publish` makes the file durable.
+        synced::sync_data(file)?;
         // Other writers have the disk for half of the time.
         thread::sleep(begin.elapsed());
         Ok(())

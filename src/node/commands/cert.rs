@@ -128,7 +128,7 @@ fn write_client_files(
 ) -> Result<(), Report> {
     let created = match caller {
         Some(caller) => absolute(directory).and_then(|it| caller.create_owned_dir(&it)),
-        None => fs::create_dir_all(directory),
+        None => synced::create_dir_all_with(directory, |it| fs::create_dir_all(it)),
     };
     created.map_err(|why| disk("create", directory, &why))?;
 
@@ -141,6 +141,7 @@ fn write_client_files(
         let temporary = with_suffix(path, &format!(".{}", std::process::id()));
         synced::create(&temporary, text.as_bytes(), mode)
             .and_then(|()| fs::rename(&temporary, path))
+            .and_then(|()| synced::sync_parent(path))
             .map_err(|why| disk("write", path, &why))?;
         if let Some(caller) = caller {
             // A file system without owners refuses this, and the files are usable all the same.

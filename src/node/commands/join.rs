@@ -42,7 +42,7 @@ use crate::pki::{JoiningNodeKey, certificate_hash, remove_pki_files};
 use crate::ports::Ports;
 use crate::runtime::lifecycle::{Node, OnReady, init_logging};
 use crate::systemctl;
-use kat_core::engine::pinned;
+use kat_core::engine::{pinned, synced};
 use kat_proto::endpoint::Endpoint;
 use kat_proto::ids::{ClusterId, MemberId};
 use kat_proto::paths::unless_missing;
@@ -376,7 +376,7 @@ fn roll_back_join_files(paths: &Paths, earlier: Option<PreviousNode>) -> Result<
     record.write(data_dir)?;
     store.map_or(Ok(()), |store| {
         let old = data_dir.join(store);
-        pinned::rename(&old, data_dir.join(MEMBER)).map_err(|why| disk("rename", &old, &why))
+        synced::rename(&old, &data_dir.join(MEMBER)).map_err(|why| disk("rename", &old, &why))
     })
 }
 

@@ -27,6 +27,7 @@ use crate::join::token::JoinToken;
 use crate::pki::Pki;
 use crate::runtime::lifecycle::OnReady;
 use crate::runtime::systemd::without_blocking_boot;
+use kat_core::engine::synced;
 use kat_server::config::{Config, Inputs};
 use kat_server::errors::{Failure, Kind, Report};
 use kat_server::log;
@@ -88,7 +89,7 @@ pub(super) async fn join_and_stop(
     let joined = stop.token.clone();
     attempt.join_and_run(&stop, Arc::clone(news), Box::new(move |_| joined.cancel())).await?;
     if let Some((file, text)) = join_receipt(inputs, &token)
-        && let Err(why) = fs::write(&file, text)
+        && let Err(why) = synced::write_in_place(&file, text.as_bytes())
     {
         let text = "a repeated join will report that the token is used";
         tracing::warn!(path = %file.display(), %why, "cannot write the file: {text}");

@@ -26,7 +26,7 @@ use crate::join::Removal;
 use crate::join::admin_routes::RemoveMemberRequest;
 use crate::pki::retire_pki_files;
 use crate::systemctl;
-use kat_core::engine::synced::sync_directory;
+use kat_core::engine::synced::{self, sync_directory};
 use kat_proto::paths::{unless_missing, with_suffix};
 use kat_server::config::{Inputs, Purpose, load};
 use kat_server::errors::{Failure, Kind, Report, disk};
@@ -263,7 +263,7 @@ fn list_node_files(data_dir: &Path) -> io::Result<Vec<PathBuf>> {
 fn move_node_files(data_dir: &Path, kept_in: &Path) -> io::Result<()> {
     // The reserve holds no data, and the disk may be full.
     unless_missing(fs::remove_file(data_dir.join(RESERVE)))?;
-    fs::create_dir_all(kept_in)?;
+    synced::create_dir_all_with(kept_in, |it| fs::create_dir_all(it))?;
     for file in list_node_files(data_dir)? {
         let name = file.file_name().expect("an entry of a directory has a name");
         unless_missing(fs::rename(&file, kept_in.join(name)))?;

@@ -12,7 +12,6 @@ use std::path::{Path, PathBuf};
 
 use uuid::Uuid;
 
-use crate::backup::partial::sync_parent;
 use crate::certificates::node_subject;
 use crate::context::facts::LogPosition;
 use crate::data_dir::lineage;
@@ -25,7 +24,7 @@ use crate::data_dir::remember::start_command;
 use crate::data_dir::state_file::{NodeRecord, NodeState};
 use crate::options::replica_options;
 use crate::survivors::{self, PeerPosition, RecoveryAdvice};
-use kat_core::engine::{pinned, synced};
+use kat_core::engine::synced;
 use kat_core::replica;
 use kat_core::tasks::spawn_blocking;
 use kat_proto::ids::ClusterId;
@@ -168,15 +167,15 @@ pub(crate) async fn force_single_member(
     let open = move || {
         Member::rename_cluster(&data_dir, ClusterId(Uuid::new_v4().as_u64_pair().0))?;
         // The marker prevents a start, so it follows the step that leaves the old cluster.
-        let marked = synced::write(&path, &choice, synced::DEFAULT_MODE);
-        marked.and_then(|()| sync_parent(&path)).map_err(|why| disk("write", &path, &why))?;
+        synced::replace(&path, &path.with_extension("new"), &choice, synced::DEFAULT_MODE)
+            .map_err(|why| disk("write", &path, &why))?;
         Member::open(&data_dir, &options, api::Options::default(), transport(None, None)?)
     };
     let member = spawn_blocking(open).await.map_err(|why| store_open_error(&why))??;
     let raised = raise_revision(member.replica(), revision).await;
     member.stop().await;
     raised?;
-    pinned::remove_file(&marker).map_err(|why| disk("remove", &marker, &why))
+    synced::remove_file(&marker).map_err(|why| disk("remove", &marker, &why))
 }
 
 /// Adds the revision flags of an interrupted recovery to those of its repetition. Without them, the

@@ -23,7 +23,6 @@ use crate::backup::directory::{self, locate_or_default_dirs};
 use crate::backup::input::SnapshotInput;
 use crate::backup::keys::SnapshotKeys;
 use crate::backup::ownership::{FileOwner, chown_node_files};
-use crate::backup::partial::sync_parent;
 use crate::backup::progress::Progress;
 use crate::backup::revision;
 use crate::backup::swap::{ReplacementDir, complete_interrupted_restore, is_unfinished_restore};
@@ -38,6 +37,7 @@ use crate::keys::{
 use crate::pki::{copy_certificates, restore_pki_from_archive};
 use crate::space::{remove_reserve_file, total_and_free_bytes};
 use kat_archive::Location;
+use kat_core::engine::synced::{self, sync_parent};
 use kat_core::store::ImportAs;
 use kat_proto::endpoint::Endpoint;
 use kat_proto::kat::archive::Row;
@@ -355,7 +355,7 @@ impl PlannedRestore {
             // The restore is complete, even if the old directory takes more space than it needs.
             remove_reserve_file(old).ok();
             // The next restore may need the archive, and the operator deletes the old directory.
-            fs::rename(old.join(Location::LOCAL), data_dir.join(Location::LOCAL)).ok();
+            synced::rename(&old.join(Location::LOCAL), &data_dir.join(Location::LOCAL)).ok();
         }
         Ok(RestoreResult { old, next: self.next })
     }

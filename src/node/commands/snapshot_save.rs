@@ -253,7 +253,7 @@ async fn write_from_origin(
     copied.map(|()| (notes, loss))
 }
 
-/// Syncs and verifies a snapshot file, and renames it to its final path, which `name` computes from
+/// Verifies and syncs a snapshot file, and renames it to its final path, which `name` computes from
 /// the snapshot's revision.
 pub(super) fn verify_and_publish(
     partial: PartialFile,
@@ -262,7 +262,6 @@ pub(super) fn verify_and_publish(
 ) -> Result<SavedSnapshot, Report> {
     let (file, path) = (partial.file(), partial.path().to_owned());
     let failed = |why: io::Error| cannot_write(&path, &why);
-    file.sync_all().map_err(failed)?;
     let bytes = file.metadata().map_err(failed)?.len();
     let revision =
         check_snapshot_file(&path, file, HashPolicy::Required, progress, &mut |_| {})?.revision;

@@ -11,7 +11,7 @@ use crate::backup::input::SnapshotInput;
 use crate::backup::partial::{PartialFile, cannot_write};
 use crate::backup::progress::Progress;
 use crate::space::total_and_free_bytes;
-use kat_core::engine::pinned;
+use kat_core::engine::synced;
 use kat_proto::paths::with_suffix;
 use kat_proto::units::size;
 use kat_server::errors::{Kind, Report};
@@ -32,10 +32,9 @@ pub fn upload_snapshot(
     let revision = check_snapshot_file(&options.file, &file, hash, progress, &mut |_| {})?.revision;
     let write = || {
         progress.begin("Saving", file.metadata()?.len());
-        path.parent().map_or(Ok(()), pinned::create_dir_all)?;
+        path.parent().map_or(Ok(()), synced::create_dir_all)?;
         let partial = PartialFile::create(with_suffix(path, ".part"))?;
         io::copy(&mut progress.counting_reader(&file), &mut partial.file())?;
-        partial.file().sync_all()?;
         partial.publish(path)
     };
     if !options.dry_run {

@@ -17,7 +17,7 @@ use std::path::Path;
 use super::refusals::cluster_replaced_error;
 use kat_core::engine::bolt::{self, Item};
 use kat_core::engine::pinned;
-use kat_core::engine::synced::sync_directory;
+use kat_core::engine::synced::{self, sync_all, sync_directory};
 use kat_server::errors::{Report, disk};
 use kat_server::member::MEMBER;
 
@@ -85,13 +85,8 @@ pub(crate) fn mark_cluster_replaced(data_dir: &Path, by: &str) -> Result<(), Rep
 /// Deletes the `replaced` marker file, so that a member can start again after `recover` has made it
 /// a cluster of its own.
 pub(crate) fn clear_replaced_marker(data_dir: &Path) -> Result<(), Report> {
-    let directory = data_dir.join(MEMBER);
-    let path = directory.join(REPLACED_MARKER_FILE);
-    let removed = match pinned::remove_file(&path) {
-        Err(why) if why.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed.and_then(|()| sync_directory(&directory)),
-    };
-    removed.map_err(|why| disk("remove", &path, &why))
+    let path = data_dir.join(MEMBER).join(REPLACED_MARKER_FILE);
+    synced::remove_file(&path).map_err(|why| disk("remove", &path, &why))
 }
 
 fn read_lineage_file(data_dir: &Path, name: &str) -> io::Result<String> {
@@ -109,7 +104,7 @@ fn write_lineage_file(data_dir: &Path, name: &str, text: &str) -> Result<(), Rep
         let mut file = pinned::open(&path, |it| it.create(true).truncate(true))?;
         sync_directory(&directory)?;
         writeln!(file, "{text}")?;
-        file.sync_all()
+        sync_all(&file)
     };
     write().map_err(|why| disk("write", &path, &why))
 }

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{Access, access};
 
+use kat_core::engine::synced;
 use kat_server::config::{Config, InvalidConfig, Problem, ProblemKind, Purpose, Spec, are_nested};
 use kat_server::errors::{Failure, Report, disk};
 use kat_server::member::{NODE_RECORD, PKI, SOCKET, check_backup_dir, check_store_dir};
@@ -184,8 +185,8 @@ impl Paths {
 }
 
 fn create_dir_with_mode(path: &Path, mode: u32) -> Result<(), Failure> {
-    let created = DirBuilder::new().recursive(true).mode(mode).create(path);
-    created.map_err(|why| create_dir_error(path, &why))
+    let create = |path: &Path| DirBuilder::new().recursive(true).mode(mode).create(path);
+    synced::create_dir_all_with(path, create).map_err(|why| create_dir_error(path, &why))
 }
 
 /// Returns the error for a directory that cannot be created. systemd restarts the node only if the

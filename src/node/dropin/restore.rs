@@ -193,7 +193,6 @@ impl MemberRestore {
             progress.begin("Saving", self.file.metadata()?.len());
             let partial = PartialFile::create(with_suffix(path, ".part"))?;
             io::copy(&mut progress.counting_reader(&self.file), &mut partial.file())?;
-            partial.file().sync_all()?;
             partial.publish(path)
         };
         save().map_err(|why| progress.or_interrupted(cannot_write(path, &why)))

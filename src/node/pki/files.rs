@@ -22,7 +22,7 @@ pub(super) const SECRET_FILE_MODE: u32 = 0o600;
 /// mix of old and new files.
 pub(super) fn replace_files(files: &[(&Path, &str, u32)]) -> io::Result<()> {
     let directory = files.first().and_then(|(path, ..)| path.parent()).unwrap_or(Path::new("."));
-    pinned::create_dir_all(directory)?;
+    may_block(|| synced::create_dir_all(directory))?;
     for (path, text, mode) in files {
         let new = staging_path(path);
         // A file that a crash has left may have another mode.

@@ -27,7 +27,7 @@ use super::reports::{
 };
 use super::saved::{AccessFile, read_spool_files};
 use super::signer::{self, load_signer, read_key_hash, read_or_create_key};
-use kat_core::engine::pinned;
+use kat_core::engine::{pinned, synced};
 use kat_proto::paths::unless_missing;
 use kat_server::errors::{Report, disk};
 use kat_wire::api::{BadTls, CertificateFacts, ClientTls, Tls, TlsOptions};
@@ -371,9 +371,9 @@ pub(crate) fn remove_pki_files(dir: &Path) -> Result<(), Report> {
 
 fn move_into_old_dir(dir: &Path) -> io::Result<PathBuf> {
     let old = dir.join(format!("old-{}", Timestamp::now().as_second()));
-    pinned::create_dir_all(&old)?;
+    synced::create_dir_all(&old)?;
     for (name, _) in PKI_FILES {
-        unless_missing(pinned::rename(dir.join(name), old.join(name)))?;
+        unless_missing(synced::rename(&dir.join(name), &old.join(name)))?;
     }
     Ok(old)
 }

@@ -16,7 +16,7 @@ use crate::data_dir::lineage::mark_cluster_replaced;
 use crate::data_dir::paths::Paths;
 use crate::data_dir::refusals::{cluster_replaced_error, removed_node_error};
 use crate::data_dir::state_file::{NodeRecord, NodeState};
-use kat_core::engine::pinned;
+use kat_core::engine::synced;
 use kat_server::errors::{Kind, Report, disk};
 use kat_server::member::MEMBER;
 use kat_server::member::repair::Repairs;
@@ -60,7 +60,7 @@ pub(super) async fn wait_for_exclusion(
     loop {
         if let Some(by) = asker.find_replacing_node(own, &others).await {
             let member_dir = data_dir.join(MEMBER);
-            pinned::create_dir_all(&member_dir).map_err(|why| disk("create", &member_dir, &why))?;
+            synced::create_dir_all(&member_dir).map_err(|why| disk("create", &member_dir, &why))?;
             mark_cluster_replaced(data_dir, &by)?;
             return Ok(cluster_replaced_error(&by, data_dir));
         }

@@ -25,7 +25,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 
 use crate::context::facts::DiskSpace;
-use kat_core::engine::{Space, pinned};
+use kat_core::engine::{Space, pinned, synced};
 use kat_proto::paths::unless_missing;
 use kat_server::member::RESERVE;
 
@@ -174,7 +174,8 @@ fn write_random_bytes(mut file: &File, bytes: u64) -> io::Result<()> {
         getrandom::fill(&mut chunk).map_err(|why| io::Error::other(why.to_string()))?;
         file.write_all(&chunk)?;
     }
-    file.sync_data()
+    // The sync allocates the blocks. A power cut may take the reserve: the next start writes it.
+    synced::sync_data(file)
 }
 
 #[cfg(test)]

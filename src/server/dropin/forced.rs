@@ -12,10 +12,9 @@ use futures::future::join_all;
 use super::settings::Settings;
 use crate::errors::{Report, disk};
 use crate::member::{MEMBER, open_blocking, read_members};
-use kat_core::engine::{pinned, synced};
+use kat_core::engine::synced;
 use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::{ClusterId, MemberId};
-use kat_proto::paths::unless_missing;
 use kat_upkeep::{Network as _, PeerIdentity};
 use kat_wire::api::Transport;
 
@@ -81,13 +80,9 @@ pub fn record_spent_force_flag(data_dir: &Path, is_spent: bool) -> Result<(), Re
     if path.exists() == is_spent {
         return Ok(());
     }
-    let changed = if is_spent {
-        pinned::write(&path, "")
-    } else {
-        unless_missing(pinned::remove_file(&path))
-    };
-    let durable = changed.and_then(|()| synced::sync_directory(&data_dir.join(MEMBER)));
-    durable.map_err(|why| disk("write", &path, &why))
+    let changed =
+        if is_spent { synced::write_in_place(&path, b"") } else { synced::remove_file(&path) };
+    changed.map_err(|why| disk("write", &path, &why))
 }
 
 /// Queries the peer port of each of `members`. A member that does not respond gives `None`.

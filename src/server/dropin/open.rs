@@ -1,7 +1,7 @@
 //! Opens the drop-in's member, after creating it, taking it over from etcd, or repairing it.
 
 use std::fs;
-use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use super::forced::{must_force, record_spent_force_flag};
@@ -20,6 +20,7 @@ use crate::member::{
     refuse_unfinished_recovery, transport,
 };
 use crate::migration::{self, TakeoverPlan};
+use kat_core::engine::synced;
 use kat_upkeep::{FIRST_PODS, MemberPath, scale};
 use kat_wire::api::{Listener, Tls, Transport};
 
@@ -254,8 +255,7 @@ pub(super) fn wal_dir(settings: &Settings) -> Option<&Path> {
 
 /// Creates the data directory. An existing one keeps its mode, as with etcd.
 fn make_data_dir(data_dir: &Path) -> Result<(), Report> {
-    let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(data_dir);
-    created.map_err(|why| disk("create", data_dir, &why))?;
+    synced::create_dir_all(data_dir).map_err(|why| disk("create", data_dir, &why))?;
     let metadata = fs::metadata(data_dir).map_err(|why| disk("read", data_dir, &why))?;
     let mode = metadata.permissions().mode() & 0o7777;
     if mode & 0o077 != 0 {

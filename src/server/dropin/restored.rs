@@ -15,9 +15,8 @@ use super::forced::identify_members;
 use super::settings::Settings;
 use crate::errors::{Kind, Report, disk};
 use crate::member::{Lock, MEMBER, open_blocking, read_members};
-use kat_core::engine::{pinned, synced};
+use kat_core::engine::synced;
 use kat_proto::ids::MemberId;
-use kat_proto::paths::unless_missing;
 use kat_upkeep::PeerIdentity;
 use kat_wire::api::Transport;
 
@@ -91,7 +90,5 @@ pub(super) async fn await_first_host(
     }
 
     // If the file came back after a power cut, this member would be refused as one that has served.
-    let removed = unless_missing(pinned::remove_file(&marker));
-    let durable = removed.and_then(|()| synced::sync_directory(&member_dir));
-    durable.map_err(|why| disk("remove", &marker, &why))
+    synced::remove_file(&marker).map_err(|why| disk("remove", &marker, &why))
 }

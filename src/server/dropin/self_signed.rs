@@ -2,9 +2,7 @@
 //!
 //! They are kept in the data directory and used again at the next start.
 
-use std::fs::{self, File};
-use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use rcgen::{
@@ -13,6 +11,7 @@ use rcgen::{
 };
 
 use super::flag_error::FlagError;
+use kat_core::engine::synced;
 
 const DAYS_PER_YEAR: i64 = 365;
 const SECONDS_PER_DAY: i64 = 24 * 3600;
@@ -39,15 +38,18 @@ pub(super) fn find_or_create_certificate(
     if purpose.years <= 0 {
         return Err(FlagError::new("--self-signed-cert-validity must be greater than 0"));
     }
-    let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(directory);
-    created.map_err(|why| file_error("create", directory, &why))?;
+    synced::create_dir_all(directory).map_err(|why| file_error("create", directory, &why))?;
     let pair = (directory.join("cert.pem"), directory.join("key.pem"));
     if pair.0.exists() && pair.1.exists() {
         return Ok(pair);
     }
     let (cert, key) = generate_certificate(purpose)?;
-    write_file_with_mode(&pair.0, &cert, 0o644)?;
+
+    // A start trusts any pair that exists. So an old certificate is removed first, and the new
+    // one is written last.
+    synced::remove_file(&pair.0).map_err(|why| file_error("write", &pair.0, &why))?;
     write_file_with_mode(&pair.1, &key, 0o600)?;
+    write_file_with_mode(&pair.0, &cert, 0o644)?;
     tracing::info!(path = directory.display().to_string(), "created a certificate and its key");
     Ok(pair)
 }
@@ -103,14 +105,14 @@ fn file_error(what: &str, path: &Path, why: &io::Error) -> FlagError {
 }
 
 fn write_file_with_mode(path: &Path, text: &str, mode: u32) -> Result<(), FlagError> {
-    let mut options = File::options();
-    let file = options.write(true).create(true).truncate(true).mode(mode).open(path);
-    let written = file.and_then(|mut file| file.write_all(text.as_bytes()));
+    let written = synced::replace(path, &path.with_extension("new"), text.as_bytes(), mode);
     written.map_err(|why| file_error("write", path, &why))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

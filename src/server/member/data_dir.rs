@@ -21,9 +21,9 @@
 //! | `awaits-first-host` | the host that began the restore, until a restored peer has responded |
 //! | `force-flag-spent` | a marker that `--force-new-cluster` has done its work |
 
-use std::fs::{self, DirBuilder};
+use std::fs;
 use std::io;
-use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
@@ -31,6 +31,7 @@ use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 use super::marker::{ETCD_SNAP_DIR, ETCD_WAL_DIR, is_kat_marker};
 use crate::errors::{Kind, Report, disk, quoted};
 use kat_core::engine::pinned::{self, Pin};
+use kat_core::engine::synced;
 
 /// The name of the subdirectory of the data directory that holds the member's raft log and store.
 pub const MEMBER: &str = "member";
@@ -162,8 +163,7 @@ pub fn refuse_node(data_dir: &Path) -> Result<(), Report> {
 /// Creates a directory with mode 0700, or changes the mode of an existing one if other
 /// users can enter it.
 pub fn make_private(path: &Path) -> Result<(), Report> {
-    let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
-    created.map_err(|why| disk("create", path, &why))?;
+    synced::create_dir_all(path).map_err(|why| disk("create", path, &why))?;
     let mode = fs::metadata(path).map_err(|why| disk("read", path, &why))?.permissions().mode();
     if mode & 0o077 != 0 {
         let (shown, mode) = (path.display().to_string(), format!("{:o}", mode & 0o7777));

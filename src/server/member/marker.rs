@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
-use kat_core::engine::synced::sync_directory;
+use kat_core::engine::synced::{self, sync_directory};
 use kat_core::engine::{bolt, pinned};
 
 /// The name of etcd's snapshot directory, which kat replaces by a marker that keeps etcd out.
@@ -149,7 +149,7 @@ fn write_marker(path: &Path) -> io::Result<()> {
     let blocker = path.join(ETCD_BLOCKER_DIR);
     pinned::create_dir_all(&blocker)?;
     // Some programs do not copy an empty directory.
-    pinned::write(&blocker.join("README"), MARKER_README)?;
+    synced::write_in_place(&blocker.join("README"), MARKER_README.as_bytes())?;
     sync_directory(path)
 }
 

@@ -10,7 +10,7 @@ use std::path::Path;
 
 use super::data_dir::LOG;
 use crate::errors::{Kind, Report, disk, quoted};
-use kat_core::engine::pinned;
+use kat_core::engine::{pinned, synced};
 
 /// The file in `member/` that exists from a restore until the member has opened.
 const UNUSED_RESTORE_FILE: &str = "restored";
@@ -23,7 +23,7 @@ pub(super) fn mark_unused_restore(place: &Path) -> Result<(), Report> {
 
 /// Records that a member has opened. After a failure, its next start does so.
 pub(super) fn unmark_unused_restore(place: &Path) {
-    pinned::remove_file(place.join(UNUSED_RESTORE_FILE)).ok();
+    synced::remove_file(&place.join(UNUSED_RESTORE_FILE)).ok();
 }
 
 /// Refuses a restored member directory that was copied over another member's files.

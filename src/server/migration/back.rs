@@ -217,7 +217,8 @@ impl FileOwner {
             let file = pinned::open(path, |it| it.create_new(true).mode(0o600))?;
             let mut file = BufWriter::with_capacity(1 << 20, file);
             fill(&mut file)?;
-            Ok(file.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all()?)
+            let file = file.into_inner().map_err(io::IntoInnerError::into_error)?;
+            Ok(synced::sync_all(&file)?)
         };
         write().map_err(|why| match why {
             NoWayBack::Io(why) => disk("write", path, &why),

@@ -14,7 +14,7 @@ use crate::engine::failure::{Cause, FirstFailure, Panic};
 use crate::engine::pinned;
 use crate::engine::segments::{self, InspectedSegments, SegmentedLog};
 use crate::engine::space::free_bytes;
-use crate::engine::synced::sync_directory;
+use crate::engine::synced::{sync_all, sync_directory};
 use crate::engine::{
     Batch, Change, Damage, Engine, Family, Frozen, Gap, Options, Rocks, ScrubError, Throttle,
     Visit, memory,
@@ -145,7 +145,7 @@ impl RaftLog {
         };
         remove_unfinished_segments(&self.path)?;
         pinned::write(&self.path.join(COPYING_MARKER_FILE), [])?;
-        self.lock.sync_all()?;
+        sync_all(&self.lock)?;
         let segments = SegmentedLog::create(&self.path)?;
         let (mut batch, mut written) = (Batch::default(), Ok(()));
         for family in [METADATA_FAMILY, ENTRIES_FAMILY] {
@@ -172,7 +172,7 @@ impl RaftLog {
         segments.sync()?;
         pinned::remove_file(self.path.join(COPYING_MARKER_FILE))?;
         // No write may reach RocksDB from here on.
-        self.unwrap_or_fail(self.lock.sync_all());
+        self.unwrap_or_fail(sync_all(&self.lock));
         let store = self.get(METADATA_FAMILY, self.store_row);
         if let LogBackend::Rocks(rocks) = &*self.backend.read_recursive() {
             stub::mark_as_moved(rocks, self.store_row, store.as_deref());

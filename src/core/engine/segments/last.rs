@@ -106,7 +106,7 @@ impl OpenSegment {
         let unsynced = marks.synced.min(end);
         file.seek(SeekFrom::Start(unsynced as u64))?;
         file.write_all(&bytes[unsynced..end])?;
-        file.sync_all()?;
+        synced::sync_all(&file)?;
         let ahead = Preallocation::for_existing_file(if is_torn { end } else { bytes.len() });
         let marks = SyncMarks { synced: end, ..marks };
         Ok(OpenSegment { file, preamble, marks, end, ahead, checked: end, was_torn: is_torn })
@@ -136,7 +136,7 @@ impl OpenSegment {
     pub(super) fn sync(&mut self) -> io::Result<()> {
         if self.marks.synced < self.end {
             self.ahead.zero_fill_before_sync(&self.file, (self.marks.synced, self.end));
-            self.file.sync_data()?;
+            synced::sync_data(&self.file)?;
             self.marks.synced = self.end;
         }
         Ok(())
@@ -197,7 +197,7 @@ impl OpenSegment {
         self.file.read_exact_at(&mut bytes, 0)?;
         let mut copy = create_temporary_file(directory)?;
         copy.write_all(&bytes)?;
-        copy.sync_data().map(|()| copy)
+        synced::sync_data(&copy).map(|()| copy)
     }
 }
 

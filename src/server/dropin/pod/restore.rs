@@ -21,6 +21,7 @@ use crate::member::{
     Origin, SeriesFile, create_from, newest_in_series, open_blocking, revision_after_loss,
 };
 use kat_archive::{Archive, RestoreTarget, Scratch};
+use kat_core::engine::synced;
 use kat_core::store::{ImportAs, examine_snapshot, verify_snapshot};
 use kat_proto::paths::with_suffix;
 use kat_upkeep::WaitReason;
@@ -85,7 +86,11 @@ async fn restore_from_file(
         let import =
             ImportAs::NewCluster { genesis, revisions_skipped, changes, keeps_alarms: false };
         create_from(&data_dir, identity, open_snapshot_file(&path)?, &import)?;
-        let recorded = if is_upload { fs::remove_file(&path) } else { fs::write(record, uid) };
+        let recorded = if is_upload {
+            synced::remove_file(&path)
+        } else {
+            synced::write_in_place(&record, uid.as_bytes())
+        };
         if let Err(why) = recorded {
             let hint = "unset KAT_RESTORE, or the loss of all volumes restores this snapshot again";
             tracing::warn!(%why, hint, "cannot record the restore beside the snapshot");

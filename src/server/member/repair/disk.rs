@@ -90,7 +90,7 @@ impl Host for DataDirHost {
         let Some(content) = content else { return files::remove_state_file(&path) };
         // A member with an empty data directory records its repair before it is created.
         if let Some(parent) = path.parent().filter(|_| file == MemberPath::Repairs) {
-            pinned::create_dir_all(parent).map_err(|why| disk("write", &path, &why))?;
+            synced::create_dir_all(parent).map_err(|why| disk("write", &path, &why))?;
         }
         let _writing = (file == MemberPath::Pending).then(|| self.pending.lock());
         files::write_state_file(&path, content)
@@ -121,7 +121,8 @@ impl Host for DataDirHost {
                 let inside = pinned::inside(directory)?;
                 let mut file =
                     tempfile::tempfile_in(&*inside).map_err(|why| inside.explain(why))?;
-                file.write_all(&[0; 512]).and_then(|()| file.sync_data())
+                // The sync reports a disk that fails. Nothing depends on the file.
+                file.write_all(&[0; 512]).and_then(|()| synced::sync_data(&file))
             };
             write().map_err(|why| disk("write into", directory, &why))?;
         }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use crate::errors::{Report, disk};
 use crate::member::data_dir::{LOG, MEMBER, NODE_RECORD, REMOVED_MEMBER_DIR, STATE};
-use kat_core::engine::{pinned, synced};
+use kat_core::engine::synced;
 use kat_proto::small_file;
 use kat_upkeep::MemberPath;
 use kat_upkeep::repair::KnownPeers;
@@ -74,10 +74,5 @@ pub(super) fn write_state_file(path: &Path, content: &[u8]) -> Result<(), Report
 
 /// Removes a file if it exists, and fsyncs its directory.
 pub fn remove_state_file(path: &Path) -> Result<(), Report> {
-    match pinned::remove_file(path) {
-        Err(why) if why.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed
-            .and_then(|()| synced::sync_directory(path.parent().unwrap_or(path)))
-            .map_err(|why| disk("remove", path, &why)),
-    }
+    synced::remove_file(path).map_err(|why| disk("remove", path, &why))
 }
