@@ -32,6 +32,7 @@ mod named_store;
 mod operations;
 mod packages;
 mod page;
+mod power_cuts;
 mod questions;
 mod quorum;
 mod rebuilding;

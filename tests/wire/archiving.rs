@@ -8,6 +8,7 @@ mod faults;
 mod members;
 mod model;
 mod namespaces;
+mod power_cuts;
 mod restores;
 mod servers;
 

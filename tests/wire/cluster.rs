@@ -20,6 +20,7 @@ mod joining;
 mod leading;
 mod locking;
 mod operating;
+mod power_cuts;
 mod rebuilding;
 mod recovery;
 pub(crate) mod replacing;

@@ -8,6 +8,9 @@
 // With CRASH_IN_SEGMENTS, the steps are those on the segments of the raft log, from the next new
 // segment on: a for an allocation, z for a page of zeros, s for a sync, r for a rename. Of equal
 // steps in a row, the first two count.
+//
+// With CRASH_SOCKET, each sync and rename that counts is first reported to that abstract socket:
+// s or r, and a path in /proc that names the file. The call goes on once the test has hung up.
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
@@ -21,7 +24,9 @@
 #include <string.h>
 #include <sys/ioctl.h>
 #include <sys/prctl.h>
+#include <sys/socket.h>
 #include <sys/syscall.h>
+#include <sys/un.h>
 #include <unistd.h>
 
 #define STEP(call) \
@@ -29,7 +34,7 @@
     BPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_USER_NOTIF)
 
 static int listener;
-static const char *steps;
+static const char *steps, *socket_name;
 static long fatal;
 static int in_segments;
 
@@ -66,6 +71,38 @@ static char segment_step(const struct seccomp_data *call) {
     return earlier[0] = step;
 }
 
+static void send_and_wait(char kind, int file) {
+    struct sockaddr_un address = {.sun_family = AF_UNIX};
+    strncpy(address.sun_path + 1, socket_name, sizeof address.sun_path - 2);
+    socklen_t length = offsetof(struct sockaddr_un, sun_path) + 1 + strlen(socket_name);
+    int test = socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0);
+    if (connect(test, (struct sockaddr *)&address, length)) abort();
+
+    dprintf(test, "%c/proc/%d/fd/%d\n", kind, getpid(), file);
+    while (read(test, &kind, 1) < 0 && errno == EINTR) {}
+    close(test);
+}
+
+static void report_rename(int directory, const char *path) {
+    int file = openat(directory, path, O_PATH | O_NOFOLLOW | O_CLOEXEC);
+    if (file < 0) return;
+    send_and_wait('r', file);
+    close(file);
+}
+
+static void report(const struct seccomp_data *call) {
+    switch (call->nr) {
+    case SYS_fsync: case SYS_fdatasync: send_and_wait('s', call->args[0]); break;
+#ifdef SYS_rename
+    case SYS_rename: report_rename(AT_FDCWD, (const char *)call->args[0]); break;
+#endif
+#ifdef SYS_renameat
+    case SYS_renameat:
+#endif
+    case SYS_renameat2: report_rename(call->args[0], (const char *)call->args[1]); break;
+    }
+}
+
 static void record(const struct seccomp_data *call) {
     int file = open(steps, O_WRONLY | O_APPEND | O_CLOEXEC);
     if (file < 0) return;
@@ -73,6 +110,7 @@ static void record(const struct seccomp_data *call) {
     if (step && write(file, &step, 1) != 1) abort();
     if (step && lseek(file, 0, SEEK_CUR) == fatal) kill(getpid(), SIGKILL);
     close(file);
+    if (socket_name) report(call);
 }
 
 // The thread that makes a step waits until this one lets it continue.
@@ -109,6 +147,7 @@ __attribute__((constructor)) static void start(void) {
     steps = getenv("CRASH_STEPS");
     if (!at || !steps || prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)) abort();
     fatal = atol(at);
+    socket_name = getenv("CRASH_SOCKET");
     in_segments = getenv("CRASH_IN_SEGMENTS") != NULL;
     listener =
         syscall(SYS_seccomp, SECCOMP_SET_MODE_FILTER, SECCOMP_FILTER_FLAG_NEW_LISTENER, &program);

@@ -9,7 +9,8 @@
 //! | flags, configuration files, logs and signals of `kat-agent etcd` | `dropin/` |
 //! | members in a StatefulSet | `dropin/scaling.rs` |
 //! | pages over HTTP/1.1, WebSockets | `pages.rs`; the JSON gateway: `comparison/gateway.rs` |
-//! | power cuts, a full ext4 | `power.rs` |
+//! | power cuts under writes, a full ext4 | `power.rs` |
+//! | power cuts in a procedure | `power_cuts.rs` in `agent/`, `cluster/` or `archiving/` |
 //! | a disk that is full of deleted data | `reclaiming.rs` |
 //! | the advice of `kat-agent status`, and the endpoints of commands | `advice.rs` |
 //! | `kat-agent du`, quotas of prefixes | `du.rs` |

@@ -1,7 +1,12 @@
 //! Power cuts and a full disk under writes, on ext4 in an image file. Mounting it takes root.
 //!
 //! A cut keeps what the kernel has sent to the device, and loses the page cache: the image is
-//! copied while it is mounted, and the copy is mounted in its place.
+//! copied while it is mounted, and the copy is mounted in its place. Procedures lose their power on
+//! a [`VolatileDisk`], in `power_cuts.rs` of each area and in `migration/crashes.rs`.
+
+mod synced;
+mod tree;
+mod volatile;
 
 use std::fs;
 use std::path::PathBuf;
@@ -16,6 +21,7 @@ use crate::process::Folder;
 use crate::server::{Builder, Program, Server, connect, value};
 use crate::skip::skip;
 use crate::wait::{block_on, until, until_async};
+pub(crate) use volatile::{Cut, Loss, VolatileDisk, with_power_cuts};
 
 const WRITERS: usize = 4;
 /// Writes before each cut: from hardly any to several segments of the log. The last rounds have

@@ -50,7 +50,7 @@ fn run(host: &Host) -> Process {
 }
 
 /// Makes a node that has `colour=red`, saves it as `home.db`, and stops it.
-fn save_and_stop(host: &Host) {
+pub(super) fn save_and_stop(host: &Host) {
     let mut agent = host.init();
     agent.wait_for("Saved a backup");
     must(&etcdctl(&host.endpoint(), &["put", "colour", "red"]));

@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Command, Output};
+use std::time::Duration;
 
 use kat::embed;
 use serde_json::{Value, json};
@@ -16,17 +17,17 @@ use crate::wait::{block_on, until};
 
 const FORCE: &str = "--force-new-cluster";
 
-fn put(member: &Server, key: &str, text: &str) {
+pub(super) fn put(member: &Server, key: &str, text: &str) {
     let write = async || connect(&member.endpoint()).await.put(key, text, None).await.ok();
     until("a write succeeds", || block_on(write()));
 }
 
-fn get(member: &Server, key: &str) -> String {
+pub(super) fn get(member: &Server, key: &str) -> String {
     block_on(async { value(&mut connect(&member.endpoint()).await, key).await })
 }
 
 /// Returns a line of `kat-agent`, followed by the flags of a member, if one is given.
-fn command(folder: &Folder, line: &str, member: Option<&Server>) -> Command {
+pub(super) fn command(folder: &Folder, line: &str, member: Option<&Server>) -> Command {
     let mut command = folder.command(env!("CARGO_BIN_EXE_kat-agent"));
     command.current_dir(folder.path("")).args(line.split(' '));
     if let Some(member) = member {
@@ -48,7 +49,7 @@ fn check(folder: &Folder, member: &Server, line: &str, exit: i32, text: &str) {
     assert!(status.code() == Some(exit) && said.contains(text), "{line}: {status}\n{said}");
 }
 
-fn save(folder: &Folder, member: &Server, name: &str) {
+pub(super) fn save(folder: &Folder, member: &Server, name: &str) {
     put(member, "k", name);
     let line = format!("snapshot save {name} --endpoints {}", member.endpoint());
     assert!(output(folder, &line, None).status.success());
@@ -61,7 +62,7 @@ fn begin_restore(folder: &Folder, cluster: &Cluster) -> String {
     result["command"].as_str().unwrap().replace("kat-agent ", "").replace(" -- ITS_FLAGS", "")
 }
 
-fn kill_all(members: &mut [Server]) {
+pub(super) fn kill_all(members: &mut [Server]) {
     for member in members {
         member.kill();
     }
@@ -76,12 +77,12 @@ fn start_all(members: &mut [Server], flags: &[&str]) {
     }
 }
 
-fn member_count(member: &Server) -> usize {
+pub(super) fn member_count(member: &Server) -> usize {
     let list = block_on(async { connect(&member.endpoint()).await.member_list().await.unwrap() });
     list.members().len()
 }
 
-fn revision(member: &Server) -> i64 {
+pub(super) fn revision(member: &Server) -> i64 {
     status(member).unwrap().header().unwrap().revision()
 }
 
@@ -396,6 +397,32 @@ fn an_embedded_store_opens_a_restored_directory() {
         let store = embed::start(folder.path("app"), embed::Options::default()).await.unwrap();
         assert_eq!(value(&mut store.client(), "k").await, "saved");
         store.stop().await;
+    });
+}
+
+#[test]
+fn an_embedded_member_waits_for_the_first_host_of_its_restore() {
+    let folder = Folder::new();
+    let mut cluster = Cluster::start(Program::Kat, 2, &[]);
+    save(&folder, &cluster[0], "saved");
+    kill_all(&mut cluster);
+    let line = begin_restore(&folder, &cluster);
+    check(&folder, &cluster[1], &line, 0, "is restored");
+    let marker = cluster[1].path("data/member/awaits-first-host");
+    let follower = embed::Server::builder("m1", cluster[1].path("data"))
+        .client_urls([cluster[1].endpoint()])
+        .peer_urls([cluster[1].url(PEER)]);
+
+    block_on(async {
+        let mut starting = Box::pin(follower.start());
+        let alone = tokio::time::timeout(Duration::from_secs(1), &mut starting).await;
+        assert!(alone.is_err() && marker.exists(), "it has started without the first host");
+
+        cluster[0].spawn_again_with(&[]);
+        let server = starting.await.unwrap();
+        server.ready().await.unwrap();
+        assert_eq!(value(&mut connect(&cluster[1].endpoint()).await, "k").await, "saved");
+        assert!(!marker.exists());
     });
 }
 

@@ -18,10 +18,10 @@ use crate::server::{PEER, Program, Server, connect, value};
 use crate::slow::is_slow;
 use crate::wait::{block_on, until};
 
-const REPAIRED: &str = "repair_finished";
+pub(super) const REPAIRED: &str = "repair_finished";
 
 /// Three members with a marked key in their stores. They flush after a few entries.
-fn start() -> Cluster {
+pub(super) fn start() -> Cluster {
     start_as(Program::Kat)
 }
 
@@ -71,7 +71,7 @@ pub(super) fn stop(member: &mut Server) {
     });
 }
 
-fn stop_and_damage(member: &mut Server) {
+pub(super) fn stop_and_damage(member: &mut Server) {
     stop(member);
     flip_table(&data_dir(member));
 }

@@ -1,13 +1,9 @@
-//! A kill before each step of a takeover, of `migrate back` and of `migrate finish`.
+//! A kill or a power cut before each step of a takeover, of `migrate back` and of `migrate finish`.
 //!
-//! A first run counts the steps. `KAT_SLOW=1` then tries each of them; otherwise a few are tried,
-//! and those around the exchange of `member/snap`. A kill loses no written data: what a power cut
-//! does to files that were not synced is not tested here.
+//! A first run counts the steps. A few of them are then tried, and those around the exchange of
+//! `member/snap`. `KAT_FULL=1` cuts the power at each step, and `KAT_SLOW=1` also kills at each.
 
 use std::collections::BTreeSet;
-use std::os::unix::process::ExitStatusExt as _;
-
-use rustix::process::Signal;
 
 use super::OLDER;
 use super::api::{Api, ask};
@@ -16,25 +12,28 @@ use super::files::{copy, imported, restore};
 use super::members::{await_metric, lead, quick, serve, start};
 use super::state::{State, fill};
 use crate::cluster::READY;
-use crate::disk::CrashingDisk;
+use crate::power::{Cut, Loss, VolatileDisk};
 use crate::server::{Builder, Program, Server};
 use crate::slow::is_slow;
 use crate::wait::until;
 
-/// The steps that are tried, counted from 1: the first, the last, and others at equal distances.
-fn chosen(steps: &str, count: usize) -> BTreeSet<usize> {
-    println!("steps: {steps}");
-    assert!(!steps.is_empty(), "no step was recorded");
-    let stride = if is_slow() { 1 } else { steps.len().div_ceil(count - 1) };
-    let exchanges = steps.match_indices('x').flat_map(|(at, _)| [at + 1, at + 2]);
-    (1..=steps.len()).step_by(stride).chain([steps.len()]).chain(exchanges).collect()
-}
+/// The directories of a member.
+const DIRECTORIES: [&str; 2] = ["data", "log"];
 
-/// A member of kat that is killed before a step, once the disk counts them.
-fn crashing(member: &Builder, disk: &CrashingDisk, step: usize) -> Builder {
-    let variables = disk.variables(step);
-    let variables = variables.each_ref().map(|(name, value)| (*name, value.as_str()));
-    member.clone().program(Program::Kat).variables(&variables)
+/// The crashes that are tried. The kills are at the first step, the last, and others at equal
+/// distances.
+fn chosen(steps: &str, count: usize) -> BTreeSet<Cut> {
+    println!("steps: {steps}");
+    let mut cuts = BTreeSet::from_iter(Cut::among(steps.len(), count - 1));
+
+    let stride = if is_slow() { 1 } else { steps.len().div_ceil(count - 1) };
+    for step in (1..=steps.len()).step_by(stride).chain([steps.len()]) {
+        cuts.insert(Cut { step, loss: Loss::Nothing });
+    }
+    for step in steps.match_indices('x').flat_map(|(at, _)| [at + 1, at + 2]) {
+        cuts.extend([Loss::Nothing, Loss::Everything].map(|loss| Cut { step, loss }));
+    }
+    cuts
 }
 
 /// Waits until a server serves or has exited, and returns whether it serves.
@@ -74,26 +73,26 @@ fn layouts() -> &'static [bool] {
 }
 
 #[test]
-fn a_takeover_can_be_killed_at_each_step() {
-    let disk = CrashingDisk::new();
+fn a_takeover_survives_a_crash_at_each_step() {
     for has_wal_dir in layouts() {
         let (member, expected) = killed_etcd(*has_wal_dir);
         let before = copy(&member, "before");
-        let take_over = |step| {
+        let take_over = |cut| {
             restore(&member, &before);
-            let builder = crashing(&member, &disk, step);
-            disk.count();
-            let mut kat = builder.spawn();
-            if !serves(&mut kat) {
-                assert_eq!(kat.end().signal(), Some(Signal::KILL.as_raw()), "step {step}");
-            }
+            let disk = VolatileDisk::new(cut);
+            disk.count(&member.path(""), &DIRECTORIES);
+            disk.outlasts(&mut disk.member(&member).program(Program::Kat).spawn(), READY);
+            let steps = disk.steps();
+            disk.cut_power();
+            steps
         };
-        take_over(0);
+
+        let steps = take_over(Cut::AFTERWARDS);
+        assert!(!open_with_both(&member, &expected, "after the takeover"), "it is undone");
         let mut outcomes = BTreeSet::new();
-        for step in chosen(&disk.steps(), 5) {
-            let when = format!("after a kill at step {step} of the takeover");
-            println!("{when}");
-            take_over(step);
+        for cut in chosen(&steps, 5) {
+            let when = format!("after {cut:?} in the takeover");
+            take_over(cut);
             if is_slow() {
                 // First without a start of etcd in between.
                 let crashed = copy(&member, "crashed");
@@ -107,8 +106,7 @@ fn a_takeover_can_be_killed_at_each_step() {
 }
 
 #[test]
-fn the_way_back_can_be_killed_at_each_step() {
-    let disk = CrashingDisk::new();
+fn the_way_back_survives_a_crash_at_each_step() {
     for has_wal_dir in layouts() {
         let (member, _) = killed_etcd(*has_wal_dir);
         let kat = serve(&member, Program::Kat);
@@ -116,22 +114,23 @@ fn the_way_back_can_be_killed_at_each_step() {
         let expected = State::of(&kat);
         drop(kat);
         let before = copy(&member, "before");
-        let go_back = |step| {
+        let go_back = |cut| {
             restore(&member, &before);
-            let mut back = Migrate::back(&member);
+            let disk = VolatileDisk::new(cut);
+            disk.count(&member.path(""), &DIRECTORIES);
             // A killed command leaves its temporary directory, which goes with the member's folder.
-            back.command.envs(disk.variables(step)).env("TMPDIR", member.path(""));
-            disk.count();
-            let outcome = back.run();
-            let is_killed = outcome.status.signal() == Some(Signal::KILL.as_raw());
-            assert!(outcome.status.success() || is_killed, "step {step}: {outcome}");
+            disk.run(Migrate::back(&member).command.env("TMPDIR", member.path("")));
+            let steps = disk.steps();
+            disk.cut_power();
+            steps
         };
-        go_back(0);
+
+        let steps = go_back(Cut::AFTERWARDS);
+        assert!(open_with_both(&member, &expected, "after the way back"), "it is undone");
         let mut outcomes = BTreeSet::new();
-        for step in chosen(&disk.steps(), 5) {
-            let when = format!("after a kill at step {step} of the way back");
-            println!("{when}");
-            go_back(step);
+        for cut in chosen(&steps, 5) {
+            let when = format!("after {cut:?} in the way back");
+            go_back(cut);
             let crashed = copy(&member, "crashed");
             let is_back = open_with_both(&member, &expected, &when);
             outcomes.insert(is_back);
@@ -156,7 +155,6 @@ struct Unfinished {
     builders: Vec<Builder>,
     copies: Vec<Builder>,
     expected: Vec<State>,
-    disk: CrashingDisk,
 }
 
 impl Unfinished {
@@ -169,21 +167,21 @@ impl Unfinished {
         drop(cluster);
         drop(serve_all(&builders));
         let copies = builders.iter().map(|builder| copy(builder, "before")).collect();
-        Unfinished { builders, copies, expected, disk: CrashingDisk::new() }
+        Unfinished { builders, copies, expected }
     }
 
     /// Starts the members on their first data, with the first as the leader. The victim's steps
     /// count from then on.
-    fn start(&self, victim: usize, step: usize) -> Vec<Server> {
+    fn start(&self, victim: usize, disk: &VolatileDisk) -> Vec<Server> {
         self.builders.iter().zip(&self.copies).for_each(|(member, copy)| restore(member, copy));
         let mut builders = self.builders.clone();
-        builders[victim] = crashing(&builders[victim], &self.disk, step);
+        builders[victim] = disk.member(&builders[victim]);
         let members = serve_all(&builders);
         lead(&members[0], members.iter());
         for member in &members {
             ask(member, "the member serves", Api::header);
         }
-        self.disk.count();
+        disk.count(&builders[victim].path(""), &DIRECTORIES);
         members
     }
 
@@ -207,26 +205,31 @@ impl Unfinished {
 }
 
 #[test]
-fn a_finish_can_be_killed_at_each_step() {
+fn a_finish_survives_a_crash_at_each_step() {
     let cluster = Unfinished::new();
     let cluster_id = cluster.expected[0].cluster_id;
     for (victim, role) in [(0, "the leader"), (1, "a follower")] {
-        let members = cluster.start(victim, 0);
+        let disk = VolatileDisk::new(Cut::AFTERWARDS);
+        let members = cluster.start(victim, &disk);
         finish(&members[0], &members, None, cluster_id);
         drop(members);
+        let steps = disk.steps();
+        disk.cut_power();
+        cluster.recover(&format!("after the finish, and a power cut of {role}"));
+
         let mut kills = 0;
-        for step in chosen(&cluster.disk.steps(), 3) {
-            let when = format!("after a kill of {role} at step {step} of the finish");
-            println!("{when}");
-            let mut members = cluster.start(victim, step);
+        for cut in chosen(&steps, 3) {
+            let when = format!("after {cut:?} of {role} in the finish");
+            let disk = VolatileDisk::new(cut);
+            let mut members = cluster.start(victim, &disk);
             let outcome = Migrate::finish(members[0].setup(), None, cluster_id).run();
             println!("{outcome}");
             until("the victim is killed, or has finished", || {
                 let is_done = imported(members[victim].setup()).is_empty();
                 (members[victim].has_ended() || is_done || !outcome.status.success()).then_some(())
             });
-            kills += usize::from(cluster.disk.steps().len() == step);
             drop(members);
+            kills += usize::from(disk.cut_power() == cut.step);
             cluster.recover(&when);
         }
         assert!(kills > 0, "{role} was never killed");

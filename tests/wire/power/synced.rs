@@ -1,0 +1,144 @@
+//! [`SyncedState`]: what a disk has promised to keep, by the syncs that it has seen.
+//!
+//! The sync of a file covers its contents, and not its name. The sync of a directory covers the
+//! names in it, and not its own. A rename is atomic, so a sync of either directory covers both.
+//! POSIX promises no more. ext4 does, and so hides a missing sync of a directory.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use super::tree::{Contents, Inode, Names, Tree};
+
+/// The beginnings of the names of files that a start writes again, and that need no sync.
+const DISPOSABLE_FILES: [&str; 3] = ["LOG", "LOCK", "backups.json"];
+
+/// The directory of an unfinished checkpoint. RocksDB syncs it after its rename, and before kat
+/// gives it the name that counts.
+const UNFINISHED_CHECKPOINT: &str = "new.tmp";
+
+/// The part of a [`Tree`] that survives every power cut.
+pub(super) struct SyncedState {
+    tree: Tree,
+    names: Names,
+    contents: BTreeMap<Inode, Contents>,
+    /// The files that were not synced when they, or a directory above them, were renamed.
+    pub(super) renamed_unsynced: BTreeSet<PathBuf>,
+}
+
+impl SyncedState {
+    /// Takes everything that the tree has now as synced.
+    pub(super) fn new(mut tree: Tree) -> SyncedState {
+        let names = tree.names();
+        let files = names.values().filter(|inode| tree.metadata(**inode).is_file());
+        let contents = files.map(|inode| (*inode, Contents::read(&tree.handle(*inode)))).collect();
+        SyncedState { tree, names, contents, renamed_unsynced: BTreeSet::new() }
+    }
+
+    /// Records the sync of a file or a directory.
+    pub(super) fn on_sync(&mut self, path: &Path) {
+        // The program may have been killed meanwhile.
+        let Ok(file) = File::open(path) else { return };
+        let inode = self.tree.hold(file);
+        if self.tree.metadata(inode).is_dir() {
+            let now = self.tree.names();
+            self.keep_names(inode, &now);
+        } else {
+            self.contents.insert(inode, Contents::read(&self.tree.handle(inode)));
+        }
+    }
+
+    /// Makes the names of a directory durable, with both ends of each rename that involves it.
+    fn keep_names(&mut self, directory: Inode, now: &Names) {
+        let is_here = |name: &(Inode, _)| name.0 == directory;
+        let removed = difference(&self.names, now);
+        let added = difference(now, &self.names);
+
+        let changed_here = removed.iter().chain(&added).filter(|(name, _)| is_here(name));
+        let mut moved: BTreeSet<_> = changed_here.map(|(_, inode)| *inode).collect();
+        moved.retain(|inode| removed.values().any(|it| it == inode));
+
+        for (name, inode) in removed {
+            if is_here(&name) || moved.contains(&inode) {
+                self.names.remove(&name);
+            }
+        }
+        for (name, inode) in added {
+            if is_here(&name) || moved.contains(&inode) {
+                self.names.insert(name, inode);
+            }
+        }
+    }
+
+    /// Checks a file or a directory that is about to be renamed.
+    pub(super) fn on_rename(&mut self, path: &Path) {
+        let Ok(metadata) = path.metadata() else { return };
+        let now = self.tree.names();
+        let paths = self.tree.paths(&now);
+        let Some((renamed, _)) = paths.iter().find(|(_, inode)| **inode == metadata.ino()) else {
+            return;
+        };
+
+        for (path, inode) in paths.iter().filter(|(path, _)| path.starts_with(renamed)) {
+            let has_name = path == renamed || self.has_name(path, &paths);
+            if !is_disposable(path) && !(has_name && self.has_contents(*inode)) {
+                self.renamed_unsynced.insert(path.clone());
+            }
+        }
+    }
+
+    /// Returns the files and directories that a power cut could lose or change.
+    pub(super) fn unsynced(&mut self) -> BTreeSet<PathBuf> {
+        let now = self.tree.names();
+        let now = self.tree.paths(&now);
+        let durable = self.tree.paths(&self.names);
+
+        let is_synced =
+            |path: &PathBuf| durable.get(path) == now.get(path) && self.has_contents(durable[path]);
+        now.keys().filter(|path| !is_disposable(path) && !is_synced(path)).cloned().collect()
+    }
+
+    /// Returns whether the last name of a path is durable in its directory.
+    fn has_name(&self, path: &Path, paths: &BTreeMap<PathBuf, Inode>) -> bool {
+        let name = (paths[path.parent().unwrap()], path.file_name().unwrap().to_owned());
+        self.names.get(&name) == Some(&paths[path])
+    }
+
+    fn has_contents(&self, inode: Inode) -> bool {
+        if !self.tree.metadata(inode).is_file() {
+            return true;
+        }
+        self.contents.get(&inode).unwrap_or(&Contents::default()).equals(&self.tree.handle(inode))
+    }
+
+    /// Replaces the files by those that a power cut leaves. `was_written` is asked for each
+    /// directory with unsynced names, whether the kernel has happened to write them.
+    pub(super) fn cut_power(mut self, mut was_written: impl FnMut() -> bool) {
+        let now = self.tree.names();
+        let changed = [difference(&self.names, &now), difference(&now, &self.names)];
+        let changed: BTreeSet<_> = changed.iter().flatten().map(|(name, _)| name.0).collect();
+
+        // The order of the paths is the same in each run, unlike that of the inodes.
+        let directories = self.tree.paths(&now).into_values();
+        for directory in [self.tree.root()].into_iter().chain(directories) {
+            if changed.contains(&directory) && was_written() {
+                self.keep_names(directory, &now);
+            }
+        }
+        self.tree.rewrite(&self.names, &self.contents);
+    }
+}
+
+/// Returns the entries of `one` that `other` lacks, or has with another inode.
+fn difference(one: &Names, other: &Names) -> Names {
+    let mut names = one.clone();
+    names.retain(|name, inode| other.get(name) != Some(inode));
+    names
+}
+
+fn is_disposable(path: &Path) -> bool {
+    let name = path.file_name().unwrap().to_string_lossy();
+    DISPOSABLE_FILES.iter().any(|it| name.starts_with(it))
+        || path.iter().any(|part| part == UNFINISHED_CHECKPOINT)
+}

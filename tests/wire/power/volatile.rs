@@ -1,0 +1,207 @@
+//! [`VolatileDisk`]: a disk that loses power at a step of a procedure, and with it what was not
+//! synced. It needs no root.
+//!
+//! A [`CrashingDisk`] kills the program, and reports its syncs and renames. `synced.rs` keeps what
+//! they cover, and puts that in the place of the files.
+
+use std::ffi::OsString;
+use std::hash::{DefaultHasher, Hash, Hasher as _};
+use std::io::{BufRead as _, BufReader};
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::{SocketAddr, UnixListener};
+use std::os::unix::process::ExitStatusExt as _;
+use std::path::Path;
+use std::process::Command;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use rustix::process::Signal;
+
+use super::synced::SyncedState;
+use super::tree::Tree;
+use crate::disk::CrashingDisk;
+use crate::process::Process;
+use crate::seed::seed;
+use crate::server::Builder;
+use crate::slow::is_full;
+use crate::wait::until;
+
+/// What a crash loses of the changes that were not synced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) enum Loss {
+    /// Only the program is killed.
+    Nothing,
+    /// The contents of files are lost, and all names are kept.
+    Contents,
+    /// The contents are lost, and the names in some directories, which the seed chooses.
+    SomeNames,
+    /// All contents and names are lost.
+    Everything,
+}
+
+/// A crash in a procedure.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct Cut {
+    /// The step that the crash precedes, counted from 1. With 0, it follows the procedure.
+    pub(crate) step: usize,
+    pub(crate) loss: Loss,
+}
+
+impl Cut {
+    /// A power cut once the procedure has reported that it is done.
+    pub(crate) const AFTERWARDS: Cut = Cut { step: 0, loss: Loss::Everything };
+
+    /// Returns `count` power cuts among so many steps, or with `KAT_FULL=1` each cut at each step.
+    pub(crate) fn among(steps: usize, count: usize) -> Vec<Cut> {
+        assert!(steps > 0, "no step was recorded");
+        let losses = [Loss::Everything, Loss::Contents, Loss::SomeNames];
+        if is_full() {
+            return (1..=steps).flat_map(|step| losses.map(|loss| Cut { step, loss })).collect();
+        }
+
+        // The steps have equal distances. The seed shifts them, and their losses.
+        let shift = usize::try_from(seed(1)).unwrap();
+        let stride = steps.div_ceil(count);
+        let chosen = (1..=steps).rev().skip(shift % stride).step_by(stride);
+        let losses = losses.into_iter().cycle().skip(shift % 3);
+        chosen.zip(losses).map(|(step, loss)| Cut { step, loss }).collect()
+    }
+}
+
+/// Runs a procedure with a power cut after it, and then with cuts at about `count` of its steps.
+/// `procedure` returns the result of [`VolatileDisk::cut_power`].
+pub(crate) fn with_power_cuts(count: usize, mut procedure: impl FnMut(Cut) -> usize) {
+    let steps = procedure(Cut::AFTERWARDS);
+    for cut in Cut::among(steps, count) {
+        procedure(cut);
+    }
+}
+
+/// A disk for one run of a procedure.
+pub(crate) struct VolatileDisk {
+    cut: Cut,
+    disk: CrashingDisk,
+    variables: Vec<(&'static str, String)>,
+    /// `None` before [`VolatileDisk::count`], and after the cut.
+    state: Arc<Mutex<Option<SyncedState>>>,
+    listener: UnixListener,
+}
+
+impl VolatileDisk {
+    #[expect(clippy::print_stdout, reason = "a failed test shows how far it came")]
+    pub(crate) fn new(cut: Cut) -> VolatileDisk {
+        println!("{cut:?}");
+        let disk = CrashingDisk::new();
+        let mut variables = disk.variables(cut.step).to_vec();
+
+        // The library's path is unique, and may be too long for the name of a socket.
+        let name = format!("kat-test-disk-{:x}", hash(&variables));
+        let address = SocketAddr::from_abstract_name(&name).unwrap();
+        let listener = UnixListener::bind_addr(&address).unwrap();
+        variables.push(("CRASH_SOCKET", name));
+
+        let state = Arc::new(Mutex::new(None));
+        let served = (listener.try_clone().unwrap(), state.clone());
+        std::thread::spawn(move || serve(&served.0, &served.1));
+        VolatileDisk { cut, disk, variables, state, listener }
+    }
+
+    /// Puts the program of a command on this disk.
+    pub(crate) fn attach<'a>(&self, command: &'a mut Command) -> &'a mut Command {
+        command.envs(self.variables.clone())
+    }
+
+    /// Returns a member whose program is on this disk.
+    pub(crate) fn member(&self, member: &Builder) -> Builder {
+        let variables = self.variables.iter().map(|(name, value)| (*name, value.as_str()));
+        member.clone().variables(&Vec::from_iter(variables))
+    }
+
+    /// Counts steps from now on. The disk consists of some `entries` of a directory, which need
+    /// not exist yet. What they hold now counts as synced.
+    pub(crate) fn count(&self, directory: &Path, entries: &[&str]) {
+        let tree = Tree::new(directory.to_owned(), entries.iter().map(OsString::from).collect());
+        // A running program waits at its next sync, so none is missed.
+        let mut state = self.state.lock();
+        self.disk.count();
+        *state = Some(SyncedState::new(tree));
+    }
+
+    /// Returns the steps so far; see [`CrashingDisk::steps`].
+    pub(crate) fn steps(&self) -> String {
+        self.disk.steps()
+    }
+
+    /// Runs a command on this disk, and returns whether it has succeeded. It must either be killed,
+    /// or succeed and have synced all that it has written.
+    pub(crate) fn run(&self, command: &mut Command) -> bool {
+        let output = self.attach(command).output().unwrap();
+        if output.status.signal() == Some(Signal::KILL.as_raw()) {
+            return false;
+        }
+        assert!(output.status.success(), "{:?}: {output:?}", self.cut);
+
+        let unsynced = self.state.lock().as_mut().expect("the disk counts").unsynced();
+        assert!(unsynced.is_empty(), "reported as done before a sync: {unsynced:#?}");
+        true
+    }
+
+    /// Waits until a program on this disk has logged a text or is killed, and returns whether it
+    /// has logged the text.
+    pub(crate) fn outlasts(&self, program: &mut Process, text: &str) -> bool {
+        until(text, || (program.has_ended() || program.log().contains(text)).then_some(()));
+        if program.has_ended() {
+            assert_eq!(program.end().signal(), Some(Signal::KILL.as_raw()), "{:?}", self.cut);
+        }
+        program.log().contains(text)
+    }
+
+    /// Loses what was not synced, and returns the number of steps so far. All programs on the disk
+    /// must have ended. Fails if one has renamed a file before its sync.
+    pub(crate) fn cut_power(self) -> usize {
+        let state = self.state.lock().take().expect("the disk counts");
+        let renamed = &state.renamed_unsynced;
+        assert!(renamed.is_empty(), "renamed before a sync: {renamed:#?}");
+
+        let mut choice = hash(&(seed(1), self.cut));
+        match self.cut.loss {
+            Loss::Nothing => {}
+            Loss::Contents => state.cut_power(|| true),
+            Loss::Everything => state.cut_power(|| false),
+            Loss::SomeNames => state.cut_power(|| {
+                choice = hash(&choice);
+                choice.is_multiple_of(2)
+            }),
+        }
+        self.steps().len()
+    }
+}
+
+impl Drop for VolatileDisk {
+    fn drop(&mut self) {
+        // This ends the thread that accepts.
+        rustix::net::shutdown(&self.listener, rustix::net::Shutdown::Both).ok();
+    }
+}
+
+/// Handles the reports of `crashing_disk.c`. Each program waits until its connection is closed.
+fn serve(listener: &UnixListener, state: &Mutex<Option<SyncedState>>) {
+    for program in listener.incoming().map_while(Result::ok) {
+        let mut report = String::new();
+        BufReader::new(&program).read_line(&mut report).ok();
+        let mut state = state.lock();
+        let Some(state) = state.as_mut() else { continue };
+        match report.trim_end().split_at_checked(1) {
+            Some(("s", path)) => state.on_sync(Path::new(path)),
+            Some(("r", path)) => state.on_rename(Path::new(path)),
+            // The program was killed before it had written.
+            _ => {}
+        }
+    }
+}
+
+fn hash(value: &impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    hasher.finish()
+}
