@@ -248,3 +248,29 @@ async fn run_size_sampler(replica: Replica, samples: Arc<SizeSamples>) {
         sleep(SIZE_SAMPLE_INTERVAL).await;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use tonic::Code;
+
+    use super::super::tests::{open_member, origin};
+    use super::*;
+
+    #[tokio::test]
+    async fn a_prefix_is_limited_by_its_length_in_bytes() {
+        let (_folder, member) = open_member(&origin(false)).await;
+        let du = |prefix: String| {
+            let arguments = Arguments { prefix, limit: None };
+            handle_du_query(member.replica().clone(), Arc::default(), arguments)
+        };
+
+        let refusal = du("a".repeat(PREFIX_BYTES_MAX + 1)).await.map(drop).unwrap_err();
+        assert_eq!(refusal.code(), Code::InvalidArgument);
+        assert_eq!(refusal.message(), "the prefix is longer than 2048 bytes");
+
+        for byte in ["a", r"\x00"] {
+            let longest = byte.repeat(PREFIX_BYTES_MAX);
+            assert_eq!(du(longest.clone()).await.unwrap().prefix, longest);
+        }
+    }
+}

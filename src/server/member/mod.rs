@@ -73,6 +73,8 @@ pub mod status;
 mod stock;
 mod stock_release;
 mod stopped;
+#[cfg(test)]
+pub(super) mod tests;
 mod threads;
 pub mod top;
 mod versions;

@@ -48,3 +48,36 @@ pub(super) fn register_finish_check(transport: &Transport) {
         async move { transport.check_ready_to_finish().await.map(drop) }
     });
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use tonic::Code;
+
+    use super::super::tests::{REQUEST_TIMEOUT, open_member, origin};
+    use super::*;
+
+    fn for_all(name: &str, arguments: Value) -> Value {
+        json!(QueryAllArguments { name: name.to_owned(), arguments, limit: REQUEST_TIMEOUT })
+    }
+
+    #[tokio::test]
+    async fn a_query_for_all_members_cannot_be_nested() {
+        let (_folder, member) = open_member(&origin(false)).await;
+        member.connect();
+        let peers = member.peers();
+        register_query_all(peers);
+        peers.queries().register("next", |number: u32| std::future::ready(Ok(number + 1)));
+        let query = async |arguments: &Value| {
+            let id = member.id();
+            peers.query::<_, Vec<MemberAnswer<Value>>>(id, "all", arguments, REQUEST_TIMEOUT).await
+        };
+
+        let plain = for_all("next", json!(7));
+        assert_eq!(query(&plain).await.unwrap()[0].answer, Ok(json!(8)));
+
+        let refusal = query(&for_all("all", plain)).await.unwrap_err();
+        assert_eq!(refusal.code(), Code::InvalidArgument);
+        assert_eq!(refusal.message(), "a query for all cannot be nested");
+    }
+}

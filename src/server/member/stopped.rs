@@ -205,11 +205,9 @@ fn copy_engine_files(parent: &Path, place: &Path, engines: &[&str]) -> io::Resul
 
 #[cfg(test)]
 pub(super) mod tests {
-    use std::collections::BTreeMap;
-    use std::path::PathBuf;
-
     use super::super::member::create;
     use super::super::origin::Origin;
+    use super::super::tests::contents;
     use super::*;
     use kat_core::replica::{Retention, Timings};
     use kat_core::store;
@@ -227,16 +225,6 @@ pub(super) mod tests {
             force_new_cluster: false,
             retention: Retention::default(),
         }
-    }
-
-    /// All files below a directory, with what they hold.
-    fn contents(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-        let entries = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
-        let below = entries.flat_map(|path| match path.is_dir() {
-            true => contents(&path),
-            false => BTreeMap::from([(path.clone(), fs::read(&path).unwrap())]),
-        });
-        below.collect()
     }
 
     #[test]

@@ -126,7 +126,52 @@ fn next_cluster_version(
 
 #[cfg(test)]
 mod tests {
+    use axum::routing::get;
+    use axum::{Json, Router};
+    use serde_json::json;
+
+    use super::super::tests::{open_member, origin, retry_timeouts, serve_peer};
     use super::*;
+    use kat_proto::etcdserverpb::Member;
+
+    /// Sets the first version of a cluster whose second member serves `routes`. Returns the
+    /// outcome, and the cluster version after it.
+    async fn set_first_version(
+        is_compatible: bool,
+        routes: Router,
+    ) -> (Result<(), Failure>, Option<String>) {
+        let mut origin = origin(is_compatible);
+        let peer_ur_ls = vec![serve_peer(routes).await];
+        let learner = Member { id: 2, peer_ur_ls, is_learner: true, ..Member::default() };
+        origin.genesis.members.push(learner);
+        let (_folder, member) = open_member(&origin).await;
+
+        let call = async || update_cluster_version(member.replica(), member.peers()).await;
+        let outcome = retry_timeouts(call, is_timeout).await;
+        (outcome, member.replica().reader().cluster_version())
+    }
+
+    fn is_timeout(why: &Failure) -> bool {
+        matches!(why, Failure::Unavailable(Unavailable::TimedOut))
+    }
+
+    #[tokio::test]
+    async fn a_compatible_cluster_gets_no_version_until_every_member_reports_its_own() {
+        let (outcome, version) = set_first_version(true, Router::new()).await;
+        assert!(outcome.as_ref().is_err_and(is_timeout), "{outcome:?}");
+        assert_eq!(version, None);
+
+        let stock = get(Json(json!({ "etcdserver": "3.5.21", "etcdcluster": "not_decided" })));
+        let (outcome, version) =
+            set_first_version(true, Router::new().route("/version", stock)).await;
+        outcome.unwrap();
+        assert_eq!(version.as_deref(), Some("3.5.0"));
+
+        // Without stock etcd, no member is older than this one.
+        let (outcome, version) = set_first_version(false, Router::new()).await;
+        outcome.unwrap();
+        assert_eq!(version, Some(Version::OWN.to_string()));
+    }
 
     #[test]
     fn the_version_is_that_of_the_oldest_member() {

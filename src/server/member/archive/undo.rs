@@ -98,3 +98,70 @@ impl Archiver {
         Ok(lost)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+    use crate::member::member::Member;
+    use crate::member::tests::{open_member, origin};
+    use kat_proto::etcdserverpb::alarm_request::AlarmAction;
+    use kat_proto::etcdserverpb::{AlarmRequest, AlarmType, PutRequest};
+
+    /// The revision of the put that the tests undo.
+    const OVERWRITTEN_AT: i64 = 3;
+
+    async fn overwrite_key(member: &Member) {
+        for value in ["old", "new"] {
+            let put = PutRequest { key: "k".into(), value: value.into(), ..PutRequest::default() };
+            member.replica().propose(&Caller::agent(), Request::Put(put)).await.unwrap();
+        }
+    }
+
+    async fn undo_overwrite(member: &Member, data_dir: &Path) -> Result<undo::Report, Error> {
+        let parts = (member.replica(), member.peers());
+        let archiver = Archiver::new(None, parts, data_dir.to_owned(), None, false);
+        let target = undo::Target::Revision(OVERWRITTEN_AT);
+        let arguments = undo::Arguments { target, confirm: true, reads_lost: true };
+        archiver.handle_undo_query(arguments).await
+    }
+
+    async fn change_alarm(member: &Member, action: AlarmAction) {
+        let alarm = AlarmRequest {
+            action: action.into(),
+            member_id: member.id().0,
+            alarm: AlarmType::Nospace.into(),
+        };
+        member.replica().propose(&Caller::agent(), Request::Alarm(alarm)).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn an_undo_writes_nothing_above_the_quota() {
+        let (folder, member) = open_member(&origin(false)).await;
+        let reader = member.replica().reader();
+        overwrite_key(&member).await;
+
+        reader.set_quota(1);
+        assert_eq!(undo_overwrite(&member, folder.path()).await.unwrap_err().fault, Fault::Full);
+        assert_eq!(reader.revision(), OVERWRITTEN_AT);
+
+        reader.set_quota(1 << 30);
+        let report = undo_overwrite(&member, folder.path()).await.unwrap();
+        assert_eq!(report.revision_after, Some(OVERWRITTEN_AT + 1));
+    }
+
+    #[tokio::test]
+    async fn an_undo_writes_nothing_during_an_alarm() {
+        let (folder, member) = open_member(&origin(false)).await;
+        overwrite_key(&member).await;
+
+        change_alarm(&member, AlarmAction::Activate).await;
+        assert_eq!(undo_overwrite(&member, folder.path()).await.unwrap_err().fault, Fault::Full);
+        assert_eq!(member.replica().reader().revision(), OVERWRITTEN_AT);
+
+        change_alarm(&member, AlarmAction::Deactivate).await;
+        let report = undo_overwrite(&member, folder.path()).await.unwrap();
+        assert_eq!(report.revision_after, Some(OVERWRITTEN_AT + 1));
+    }
+}

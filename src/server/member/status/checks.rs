@@ -140,7 +140,54 @@ pub fn reason(message: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use axum::routing::get;
+    use axum::{Json, Router};
+    use serde_json::json;
+
     use super::*;
+    use crate::member::tests::{open_member, origin, retry_timeouts, serve_peer};
+
+    /// Identifies member 2 at `urls`. Returns the member ID that it reports, or the refusal.
+    async fn identify(
+        observer: &Observer,
+        urls: &[String],
+    ) -> Result<Option<MemberId>, (Fault, String)> {
+        let peer = Member { id: 2, peer_ur_ls: urls.to_vec(), ..Member::default() };
+        let call = async || identify_peer(observer, &peer).await;
+        match retry_timeouts(call, |why| why.reason == "timed out").await {
+            Ok((_, found)) => Ok(found.member),
+            Err(why) => Err((why.fault, why.reason)),
+        }
+    }
+
+    /// Serves the identity of a peer in the observer's cluster. Stock etcd sends no member ID.
+    async fn serve_identity(observer: &Observer, id: Option<MemberId>) -> String {
+        let cluster = [("x-etcd-cluster-id", observer.replica.identity().cluster.to_string())];
+        let sender = id.map(|id| [("x-server-from", id.to_string())]);
+        let route = get((cluster, sender, Json(json!([]))));
+        serve_peer(Router::new().route("/members", route)).await
+    }
+
+    #[tokio::test]
+    async fn a_member_without_a_peer_url_is_unreachable() {
+        let (_folder, member) = open_member(&origin(false)).await;
+        let observer = member.observer();
+        let refusal = (Fault::Unreachable, "it has no peer URL".to_owned());
+        assert_eq!(identify(observer, &[]).await, Err(refusal));
+
+        let url = serve_identity(observer, Some(MemberId(2))).await;
+        assert_eq!(identify(observer, &[url]).await, Ok(Some(MemberId(2))));
+    }
+
+    #[tokio::test]
+    async fn stock_etcd_counts_as_a_peer_only_during_a_migration() {
+        let refusal = (Fault::OtherCluster, "stock etcd answers there".to_owned());
+        for (is_compatible, expected) in [(true, Ok(None)), (false, Err(refusal))] {
+            let (_folder, member) = open_member(&origin(is_compatible)).await;
+            let url = serve_identity(member.observer(), None).await;
+            assert_eq!(identify(member.observer(), &[url]).await, expected);
+        }
+    }
 
     #[test]
     fn the_reason_is_that_of_the_system() {

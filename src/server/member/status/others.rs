@@ -144,3 +144,37 @@ async fn await_peer_applied(observer: &Observer, member: &Member, commit: LogInd
     };
     timeout(APPLY_WITHIN, poll).await.is_ok()
 }
+
+#[cfg(test)]
+mod tests {
+    use axum::routing::get;
+    use axum::{Json, Router};
+    use serde_json::json;
+
+    use super::*;
+    use crate::member::tests::{open_member, origin, retry_timeouts, serve_peer};
+
+    #[tokio::test]
+    async fn the_report_of_another_member_does_not_fill_a_row() {
+        let (_folder, member) = open_member(&origin(false)).await;
+        let observer = member.observer();
+        let mut report = own::collect_report(observer).await;
+        report.facts.member = MemberId(2).to_string();
+        report.facts.name = "b".to_owned();
+        let route = get(Json(json!(report)));
+        let url = serve_peer(Router::new().route(OWN_STATUS_PATH, route)).await;
+        let fetch = async |row: &mut Row| {
+            let call = async || fetch_peer_report(observer, &url, row).await;
+            retry_timeouts(call, |why| why.kind() == io::ErrorKind::TimedOut).await
+        };
+
+        let mut other = Row::of(&Member { id: 3, ..Member::default() });
+        assert_eq!(fetch(&mut other).await.unwrap_err().to_string(), "b answers there");
+        assert!(other.node.facts.is_none());
+        assert!(observer.timeline.last_peer_facts(&report.facts.member).is_none());
+
+        let mut expected = Row::of(&Member { id: 2, ..Member::default() });
+        fetch(&mut expected).await.unwrap();
+        assert_eq!(expected.node.facts.unwrap().name, "b");
+    }
+}
