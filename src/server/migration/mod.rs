@@ -36,6 +36,8 @@ mod plan;
 mod quota;
 mod releases;
 mod takeover;
+#[cfg(test)]
+mod tests;
 
 pub use back::{RevertedMember, back};
 pub use check::{TakeoverCheck, check};
