@@ -25,7 +25,7 @@ use crate::data_dir::paths::{Paths, choose};
 use crate::data_dir::refusals::{
     etcd_store_error, foreign_files_error, leave_command, unfinished_init_error,
 };
-use crate::data_dir::remember::with_node_record;
+use crate::data_dir::remember::{self, with_node_record};
 use crate::data_dir::state_file::{
     BASELINE_FILE, DataDirContents, InitStep, NodeRecord, NodeState, PreviousNode, inspect_data_dir,
 };
@@ -147,7 +147,10 @@ impl JoinAttempt {
             JoinCredentials { token: token.id, secret: token.secret, key: node.public_key_hash() };
         let (node_name, allow_degraded) = (look.node_name, request.allow_degraded);
         let mut question = JoinCheckRequest { credentials, node: node_name, allow_degraded };
-        let offer: JoinCheckResponse = client.post("/join/check", &question).await?;
+        let offer: JoinCheckResponse = client
+            .post("/join/check", &question)
+            .await
+            .map_err(|why| with_own_vote_hint(why, previous.as_ref(), &paths.data_dir, &inputs))?;
         if let Some(record) = &previous {
             check_previous_record(record, &offer, &paths.data_dir)?;
             if record.state != NodeState::JoinInProgress {
@@ -420,6 +423,29 @@ fn with_running_node_hint(held: Report, data_dir: &Path) -> Report {
     let fix = format!("{leave}   leaves that cluster; then try again\nor {}", held.fix);
     let why = format!("it runs {node_name} of cluster \"{cluster_name}\" with UID {uid}");
     Report { fix, ..held }.because(why)
+}
+
+/// Adds the command that starts the data directory's node to an error for a missing quorum. A join
+/// that crashed after its promotion has left a voter. While the quorum needs that voter, no
+/// repetition can succeed.
+fn with_own_vote_hint(
+    report: Report,
+    previous: Option<&NodeRecord>,
+    data_dir: &Path,
+    inputs: &Inputs,
+) -> Report {
+    let state = previous.map(|record| record.state);
+    let may_vote = matches!(state, Some(NodeState::JoinInProgress | NodeState::Joined))
+        && member_exists(data_dir).unwrap_or(false);
+    let lacks_quorum = report.is(Kind::TIMED_OUT) || report.is(Kind::NO_QUORUM);
+    if !may_vote || !lacks_quorum {
+        return report;
+    }
+
+    let start = remember::start_command(data_dir, &inputs.environment);
+    let fix =
+        format!("{start}   starts this node, whose vote the cluster may need\nor {}", report.fix);
+    Report { fix, ..report }
 }
 
 /// Fails if the data directory's node is in another cluster, or is still a member under another

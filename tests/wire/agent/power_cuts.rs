@@ -83,6 +83,33 @@ fn an_init_and_its_first_backup_survive_a_power_cut() {
     });
 }
 
+/// The advice of a repeated join, if the cluster has no quorum without the node.
+const START_ADVICE: &str = "whose vote the cluster may need";
+
+/// Waits until a node takes part in the election or has ended, and returns whether it takes part.
+fn takes_part(agent: &mut Process) -> bool {
+    until("the node takes part in the election, or ends", || {
+        let has_ended = agent.has_ended();
+        let log = agent.log();
+        let has_role = log.contains("observing leader") || log.contains("Became leader");
+        (has_ended || has_role).then_some(has_role)
+    })
+}
+
+#[test]
+fn a_repeated_join_names_the_start_that_restores_the_quorum() {
+    let host = Host::for_nodes("home");
+    let _first = host.init();
+    let second = node(&host, B);
+    let join = second.arguments(&token(&host, &[]));
+    let join = Vec::from_iter(join.iter().map(String::as_str));
+    assert!(takes_part(&mut host.start("join.log", &join)));
+
+    let (_, said) = host.refused(&join);
+    assert!(said.contains(START_ADVICE) && said.contains("kat-agent run --data-dir"), "{said}");
+    assert!(takes_part(&mut second.run()));
+}
+
 #[test]
 fn a_join_survives_a_power_cut() {
     with_power_cuts(4, |cut| {
@@ -101,11 +128,11 @@ fn a_join_survives_a_power_cut() {
         let steps = disk.cut_power();
 
         let mut agent = if is_done { second.run() } else { host.start("again.log", &join) };
-        until("the node takes part in the election", || {
-            assert!(!agent.has_ended(), "{}", agent.log());
-            let log = agent.log();
-            (log.contains("observing leader") || log.contains("Became leader")).then_some(())
-        });
+        if !takes_part(&mut agent) {
+            assert!(!is_done && agent.log().contains(START_ADVICE), "{}", agent.log());
+            agent = second.run();
+            assert!(takes_part(&mut agent));
+        }
         assert_eq!(members(&second.endpoint()), ["node-a", "node-b"]);
         assert_eq!(get(&second.endpoint(), "colour"), "red");
         steps
