@@ -10,3 +10,5 @@ pub(super) mod facts;
 pub(super) mod location;
 pub(super) mod memory;
 pub(super) mod node;
+#[cfg(test)]
+pub(super) mod tests;

@@ -332,3 +332,6 @@ async fn remove_stale_learners(
     }
     Ok(replaced.map_or(0, |member| member.id))
 }
+
+#[cfg(test)]
+mod tests;
