@@ -406,3 +406,21 @@ fn only_an_endorsement_by_a_trusted_ca_makes_a_successor() {
     assert!(found.0.len() == 2 && found.find_by_key_hash(&trusted(&world)[0].key).is_some());
     assert_eq!(endorsed_cas_pem(trusted(&stranger), &successors), "");
 }
+
+#[test]
+fn a_retired_ca_signs_no_client_certificate() {
+    let mut world = World::new(1);
+    let owner = CertificateSubject { hosts: Vec::new(), ..subject("alice") };
+    let old_copy = world.path();
+    copy_certificates(&world.nodes[0].dir, &old_copy).unwrap();
+    assert!(NewClientCertificate::sign(&old_copy, &owner, None).is_ok());
+
+    world.rotate(true);
+    world.settle();
+    let access = CertificateState::open(&old_copy, None);
+    access.update_access_file(|saved| saved.ledger.merge(world.store.ledger.clone())).unwrap();
+
+    let refused = NewClientCertificate::sign(&old_copy, &owner, None).err();
+    assert_eq!(refused, Some(super::reports::retired_ca_error(&old_copy)));
+    assert!(NewClientCertificate::sign(&world.nodes[0].dir, &owner, None).is_ok());
+}
