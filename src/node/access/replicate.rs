@@ -249,3 +249,6 @@ async fn send_ca_key(client: &AgentClient, url: &str, body: Vec<u8>) -> Result<(
         Err(why) => Err(failed(&why)),
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -80,6 +80,8 @@ fn check_unrecorded_name(name: &str, is_member: bool) -> Result<(), Report> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::context::tests::TestDirectory;
+    use crate::data_dir::state_file::NodeState;
 
     #[test]
     fn a_member_and_the_ca_are_revoked_by_other_commands() {
@@ -87,5 +89,20 @@ mod tests {
         assert!(fix("a\n", true).starts_with("kat-agent member remove a\\n "));
         assert!(fix("ca", false).contains("rotate-ca") && fix("ca", true).contains("remove ca"));
         assert!(check_unrecorded_name("issued-elsewhere", false).is_ok());
+    }
+
+    #[tokio::test]
+    async fn an_empty_or_overlong_name_is_not_revoked() {
+        let directory = TestDirectory::new(NodeState::Initialised);
+        let (_member, local) = directory.open(&directory.alone());
+        let check = |bytes| check_revocable(&local, &"a".repeat(bytes));
+
+        for bytes in [0, COMMON_NAME_BYTES_MAX + 1] {
+            let refused = check(bytes).unwrap_err();
+            assert!(refused.is(Kind::USAGE) && refused.what.contains("1 to 256"), "{refused}");
+        }
+        for bytes in [1, COMMON_NAME_BYTES_MAX] {
+            assert_eq!(check(bytes), Ok(0));
+        }
     }
 }
