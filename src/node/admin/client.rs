@@ -209,4 +209,22 @@ mod tests {
         serving.await.unwrap();
         assert_eq!(admin.get::<u8>("/five").await.unwrap_err().exit(), 3);
     }
+
+    #[tokio::test]
+    async fn a_node_that_lacks_a_query_runs_an_earlier_release() {
+        let folder = tempfile::tempdir().unwrap();
+        let routes = Router::new().route("/query/old", post(async || Json(5)));
+        let listener = bind_admin_socket(folder.path()).unwrap();
+        tokio::spawn(serve_pages(listener, routes, CancellationToken::new()));
+        let admin = AdminClient::for_data_dir(folder.path());
+        let query = |name| admin.query::<u8>(name, Vec::new(), RESPONSE_HEADERS_TIMEOUT);
+
+        assert_eq!(query("old").await.unwrap(), 5);
+        let refused = query("new").await.unwrap_err();
+        assert_eq!(refused.exit(), Kind::UNSUPPORTED.exit(), "{refused}");
+        assert!(refused.to_string().contains("runs an earlier release"), "{refused}");
+
+        let no_query = admin.get::<u8>("/new").await.unwrap_err();
+        assert!(no_query.to_string().contains("unexpected response"), "{no_query}");
+    }
 }
