@@ -93,3 +93,6 @@ pub(crate) fn truncated_stream_error(why: impl std::fmt::Display) -> Report {
     let fix = "read the log of the member, and try again";
     Kind::UNREACHABLE.report("the member has stopped sending the snapshot", fix).because(why)
 }
+
+#[cfg(test)]
+mod tests;

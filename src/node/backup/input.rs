@@ -159,3 +159,6 @@ fn unpack_error_report(path: &Path, why: UnpackError, directories: &[PathBuf]) -
 fn unsupported_format_error(what: String, fix: impl Into<String>) -> Report {
     Kind::SNAPSHOT_FORM.report(what, fix)
 }
+
+#[cfg(test)]
+mod tests;

@@ -500,6 +500,8 @@ impl BackupAttempt {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::context::tests::TestDirectory;
+    use crate::data_dir::state_file::NodeState;
 
     #[test]
     fn a_restart_does_not_postpone_a_backup() {
@@ -523,5 +525,24 @@ mod tests {
         assert_eq!(last.as_deref(), Some("it is full: a"));
         log_failure(&report("b"), &mut last);
         assert_eq!(last.as_deref(), Some("it is full: b"));
+    }
+
+    #[tokio::test]
+    async fn a_store_that_differs_from_a_majority_is_not_backed_up() {
+        let directory = TestDirectory::new(NodeState::Initialised);
+        let (_member, local) = directory.start().await;
+        let attempt = BackupAttempt::new(&local, Progress::default()).unwrap();
+        let save = |doubt| {
+            local.replica.set_doubt(local.replica.store_generation(), Some(doubt));
+            attempt.save(false)
+        };
+
+        let refused = save(Doubt::Outvoted).unwrap_err();
+        assert!(refused.is(Kind::SCRUB_DAMAGE), "{refused}");
+        assert_eq!(refused.why.unwrap(), "it differs from that of a majority");
+        assert_eq!(fs::read_dir(&attempt.directory).unwrap().count(), 0);
+
+        // Without a majority against it, this store may be the correct one.
+        assert!(save(Doubt::Disputed).unwrap().unwrap().path.exists());
     }
 }

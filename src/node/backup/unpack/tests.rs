@@ -110,6 +110,21 @@ fn a_damaged_layer_never_yields_other_bytes() {
     }
 }
 
+#[test]
+fn a_tar_archive_that_ends_within_an_entry_after_the_snapshot_is_refused() {
+    let database = database();
+    let archive = tar(&[("a.db", &database), ("log", &[b'a'; 100_000])]);
+    // Two blocks of zeros mark the end of an archive, and may be missing.
+    let entries = &archive[..archive.len() - 1024];
+    assert!(unpack(entries).unwrap().0 == database);
+
+    // The missing part could have held a second snapshot.
+    for missing in [1, 1000] {
+        let failed = unpack(&entries[..entries.len() - missing]).err();
+        assert!(format!("{failed:?}").contains("the archive is cut off"), "{missing}: {failed:?}");
+    }
+}
+
 /// A database in which there are more holes than one header can list.
 fn database_with_holes() -> Vec<u8> {
     let value = [[7; 4096], [0; 4096], [0; 4096]].concat().repeat(60);
