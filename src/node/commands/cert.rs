@@ -222,6 +222,7 @@ fn certificate_row(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::context::tests::TestDirectory;
 
     #[test]
     fn no_certificate_is_replaced_by_another_one() {
@@ -247,5 +248,20 @@ mod tests {
         assert!(refused.exit == 8 && refused.what.contains("ca.crt exists"), "{refused}");
         fs::write(&files.key, "").unwrap();
         assert!(check_no_overwrite(&files, |it| it == "ours").is_err());
+    }
+
+    #[test]
+    fn the_name_of_a_client_is_a_plain_file_name() {
+        let directory = TestDirectory::new(NodeState::Initialised);
+        let out = directory.path("out");
+        let write = |name| write_certificate(directory.inputs.clone(), name, &out);
+
+        for name in ["", ".hidden", "-flag", "a/../../b", "a b", "a\n", "é"] {
+            let refused = write(name).unwrap_err();
+            let is_about_name = refused.to_string().contains("cannot be the name of a file");
+            assert!(refused.exit() == 2 && is_about_name, "{name:?}: {refused}");
+        }
+        assert!(!out.exists());
+        assert!(write("a-1_b@example.org").unwrap().key.exists());
     }
 }

@@ -526,6 +526,7 @@ fn check_clock_skew(greeting: &CaResponse, now: i64) -> Result<(), Report> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::context::tests::TestDirectory;
 
     #[test]
     fn a_clock_that_is_wrong_is_reported_with_its_direction() {
@@ -548,5 +549,44 @@ mod tests {
         for text in ["http://192.0.2.1:9115", "", "unixs:///x", "https://a/b"] {
             assert_eq!(read(text).unwrap_err().exit, 2, "{text}");
         }
+    }
+
+    /// Checks the record of member 7 of the cluster with the UID `ours` against an offer.
+    fn check_rejoin(state: NodeState, offer: &JoinCheckResponse) -> Result<(), Report> {
+        let directory = TestDirectory::new(state);
+        let member_id = MemberId(7).to_string();
+        let record = NodeRecord { uid: "ours".to_owned(), member_id, ..directory.record.clone() };
+        check_previous_record(&record, offer, &directory.paths.data_dir)
+    }
+
+    fn offer(uid: &str, members: &[u64]) -> JoinCheckResponse {
+        JoinCheckResponse {
+            cluster: "home".to_owned(),
+            uid: uid.to_owned(),
+            config: "{}".to_owned(),
+            members: members.to_vec(),
+            is_learner: false,
+            replaces: false,
+        }
+    }
+
+    #[test]
+    fn a_node_joins_another_cluster_only_after_its_removal() {
+        let other = offer("theirs", &[1]);
+        let refused = check_rejoin(NodeState::Joined, &other).unwrap_err();
+        assert!(refused.is(Kind::OTHER_CLUSTER) && refused.what.ends_with("UID ours"), "{refused}");
+        assert_eq!(check_rejoin(NodeState::Removed, &other), Ok(()));
+        assert_eq!(check_rejoin(NodeState::Joined, &offer("ours", &[1])), Ok(()));
+    }
+
+    #[test]
+    fn a_member_joins_again_only_in_its_own_place() {
+        let addition = offer("ours", &[1, 7]);
+        let refused = check_rejoin(NodeState::Joined, &addition).unwrap_err();
+        assert!(refused.is(Kind::NAME_TAKEN), "{refused}");
+        assert_eq!(refused.what, "node-a is a member of the cluster already");
+
+        let replacement = JoinCheckResponse { replaces: true, ..addition };
+        assert_eq!(check_rejoin(NodeState::Joined, &replacement), Ok(()));
     }
 }

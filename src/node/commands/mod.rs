@@ -24,4 +24,6 @@ pub(super) mod snapshot_series;
 pub(super) mod snapshot_upload;
 pub(super) mod start_check;
 pub(super) mod status;
+#[cfg(test)]
+mod tests;
 pub(super) mod token_file;

@@ -381,3 +381,6 @@ impl LocalSnapshotSource {
         Ok(out.finish().map_err(failed)?)
     }
 }
+
+#[cfg(test)]
+mod tests;
