@@ -2,9 +2,11 @@
 
 use std::fs;
 use std::net::TcpListener;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Command;
 
+use super::restores::shell;
 use super::{Host, block_on, write_record};
 use crate::process::await_free;
 
@@ -205,4 +207,24 @@ fn a_missing_part_of_the_store_is_not_created_again() {
     let mut agent = host.start("run.log", &["run"]);
     agent.wait_for("Became leader: node-a");
     agent.stop();
+}
+
+#[test]
+fn a_data_directory_that_cannot_be_read_is_not_reported_as_missing() {
+    let host = Host::new("home");
+    // Without these capabilities, the mode of a directory applies to root too.
+    let is_root = rustix::process::geteuid().is_root();
+    let limit = if is_root { "setpriv --bounding-set=-dac_override,-dac_read_search" } else { "" };
+    let run = || {
+        let output = shell(&host, &format!("{limit} \"$0\" run"));
+        (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
+    };
+    let (code, said) = run();
+    assert!(code == Some(6) && said.contains("no cluster in"), "{code:?}: {said}");
+
+    fs::create_dir_all(host.data_dir()).unwrap();
+    fs::set_permissions(host.data_dir(), fs::Permissions::from_mode(0o000)).unwrap();
+    let (code, said) = run();
+    fs::remove_dir(host.data_dir()).unwrap();
+    assert!(code == Some(4) && said.contains("belongs to another user"), "{code:?}: {said}");
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use etcd_client::{Client, CompactionOptions, DeleteOptions, GetOptions};
 
 use super::access::{etcdctl, must};
+use super::restores::shell;
 use super::{Host, Process, block_on};
 use crate::disk::{HangingDisk, SmallDisk, noise};
 use crate::network::PROGRAMS;
@@ -491,4 +492,39 @@ fn a_stopped_node_is_read_though_the_temporary_directory_is_full() {
     let said = String::from_utf8_lossy(&output.stderr);
     let what = format!("error: {} has too little space", disk.path("").display());
     assert!(output.status.code() == Some(DISK_FULL) && said.contains(&what), "{said}");
+}
+
+#[test]
+fn no_backup_is_begun_on_a_disk_that_it_would_fill() {
+    let host = Host::new("home");
+    let Some(disk) = SmallDisk::mount_mib(host.path("disk"), 8) else { return };
+    disk.fill();
+    let backups = format!("--set=backupPath={}", disk.path("backups").display());
+    let mut agent = host.start("init.log", &["init", "--node-name", "node-a", &backups]);
+    agent.wait_for("No backup of this node");
+    let log = agent.log();
+    assert!(log.contains("has too little space") && log.contains("a backup takes"), "{log}");
+    agent.stop();
+
+    disk.make_room();
+    let mut agent = host.start("run.log", &["run"]);
+    agent.wait_for("Saved a backup");
+    agent.stop();
+}
+
+#[test]
+fn a_piped_snapshot_does_not_fill_the_temporary_directory() {
+    let host = Host::new("home");
+    // Unpacking leaves 48 MiB free.
+    let Some(disk) = SmallDisk::mount_mib(host.path("disk"), 52) else { return };
+    host.init().stop();
+    must(&host.output(&["snapshot", "save", "home.db"]));
+    let restore = format!("TMPDIR='{}' kat snapshot restore - --dry-run", disk.path("").display());
+    must(&shell(&host, &format!("cat home.db | {restore}")));
+
+    // The first page declares a size that fits.
+    let output = shell(&host, &format!("cat home.db /dev/zero | head -c 8M | {restore}"));
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(DISK_FULL), "{said}");
+    assert!(said.contains("there is no space to unpack standard input"), "{said}");
 }
