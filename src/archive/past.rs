@@ -544,3 +544,26 @@ impl CollectedKeys {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_past_state_is_refused_when_its_live_keys_exceed_the_limit() {
+        let change = |key: &'static str, version| KeyValue {
+            key: key.into(),
+            version,
+            ..KeyValue::default()
+        };
+        // There is room for one such key.
+        let mut state = CollectedKeys { bytes: PAST_STATE_BYTES_MAX - 201, ..Default::default() };
+        for (key, version) in [("a", 1), ("a", 2), ("a", 0), ("b", 1)] {
+            state.apply_change(&change(key, version)).unwrap();
+        }
+
+        let why = state.apply_change(&change("c", 1)).unwrap_err();
+        assert_eq!(why.fault, Fault::Usage);
+        assert_eq!(why.what, "the keys and their values exceed 512MiB");
+    }
+}

@@ -27,7 +27,7 @@ use kat_proto::kat::archive::{Lease, Row};
 const FALLBACK_LEASE_TTL_SECONDS: i64 = 60;
 /// The size limit, in bytes, of the bbolt buckets that a restore copies unchanged from the base
 /// snapshot.
-const COPIED_BUCKETS_BYTES_MAX: usize = 16 << 20;
+pub(crate) const COPIED_BUCKETS_BYTES_MAX: usize = 16 << 20;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

@@ -1,11 +1,18 @@
 //! Damaged, missing and swapped objects, wrong keys, and a disk that is short of space.
 
-use std::fs;
+use std::{fs, io};
+
+use prost::Message as _;
 
 use super::site::Site;
-use crate::names::ObjectKind;
+use crate::codec::Codec;
+use crate::names::{Entry, ObjectKind};
+use crate::objects::{OBJECT_BYTES_MAX, decode_object, parse_and_validate_object};
+use crate::restore::COPIED_BUCKETS_BYTES_MAX;
 use crate::verify::{ExpectedState, against};
-use crate::{Archive, Fault, Key, Moment, Settings, fuzz, new_key};
+use crate::{Archive, Fault, Key, Moment, RestoreTarget, Settings, fuzz, new_key, restore};
+use kat_core::engine::bolt;
+use kat_proto::kat::archive::Object;
 
 /// An archive with two bases, and three objects of changes after the second.
 fn site(is_encrypted: bool) -> Site {
@@ -197,9 +204,93 @@ fn an_object_of_very_many_empty_keys_is_refused_before_it_is_decoded() {
     prost::encoding::bytes::encode(3, &keys, &mut object);
     let name = Site::new().timeline().entries.first().unwrap().name.clone();
     assert!(
-        crate::objects::parse_and_validate_object(&name, object.into())
-            .unwrap_err()
-            .what
-            .contains("too large")
+        parse_and_validate_object(&name, object.into()).unwrap_err().what.contains("too large")
     );
+}
+
+fn newest_entry(site: &Site, kind: ObjectKind) -> Entry {
+    site.timeline().objects_of_kind(kind).next_back().unwrap().clone()
+}
+
+#[test]
+fn an_object_that_is_listed_as_too_large_is_refused_before_its_download() {
+    let site = Site::new();
+    let entry = newest_entry(&site, ObjectKind::State);
+    let read = |bytes| site.archive.read_object(&Entry { bytes, ..entry.clone() });
+    read(2 * OBJECT_BYTES_MAX).unwrap();
+
+    let why = read(2 * OBJECT_BYTES_MAX + 1).unwrap_err();
+    assert!(why.fault == Fault::Damaged && why.what.ends_with("it is too large"), "{why}");
+    assert_eq!(why.object.as_deref(), Some(&entry.name));
+}
+
+#[test]
+fn an_object_that_decompresses_beyond_the_limit_is_refused() {
+    let mut name = newest_entry(&Site::new(), ObjectKind::State).name;
+    name.is_encrypted = false;
+    let codec = Codec::of(&Key::None).unwrap();
+    let frame = |plain: &[u8]| {
+        let mut frame = Vec::new();
+        codec.encode(&mut frame, &mut |sink| sink.write_all(plain)).unwrap();
+        frame
+    };
+    let object = Object { name: name.to_string(), ..Object::default() };
+    let valid = frame(&object.encode_to_vec());
+    assert_eq!(decode_object(&codec, &name, &valid), Ok(object));
+
+    // zstd decompresses consecutive frames as one stream.
+    let padding = frame(&vec![0; 1 << 20]).repeat(usize::try_from(OBJECT_BYTES_MAX >> 20).unwrap());
+    let why = decode_object(&codec, &name, &[valid, padding].concat()).unwrap_err();
+    assert!(why.fault == Fault::Damaged && why.what.ends_with("it is too large"), "{why}");
+}
+
+#[test]
+fn an_object_of_a_newer_format_is_refused_and_does_not_count_as_damage() {
+    let site = Site::new();
+    let entry = newest_entry(&site, ObjectKind::State);
+    let object = site.archive.read_object(&entry).unwrap();
+    let parse = |format| {
+        let plain = Object { format, ..object.clone() }.encode_to_vec();
+        parse_and_validate_object(&entry.name, plain.into())
+    };
+    parse(object.format).unwrap();
+
+    let why = parse(object.format + 1).unwrap_err();
+    assert!(why.fault == Fault::Usage && why.what.contains("a newer release"), "{why}");
+}
+
+/// Replaces the only base of an archive by one whose list of members has `bytes` bytes.
+fn replace_base(site: &Site, bytes: usize) {
+    let base = newest_entry(site, ObjectKind::Base);
+    let state = newest_entry(site, ObjectKind::State);
+    let object = site.archive.read_object(&state).unwrap();
+    site.archive.storage.delete(&[base.name.clone(), state.name.clone()]).unwrap();
+
+    let rows = vec![0; bytes];
+    let fill = |file: &mut bolt::Writer<'_>| {
+        file.bucket(b"members", |file| {
+            // The key takes one byte of each row.
+            (0..).zip(rows.chunks(1 << 20)).try_for_each(|(key, row)| file.put(&[key], &row[1..]))
+        })
+    };
+    let written =
+        site.archive.write_base(base.name, &mut |sink| bolt::write(fill, |_| sink).map(drop));
+    let (_, base_sha256) = written.unwrap();
+    site.archive.write_object(state.name, Object { base_sha256, ..object }).unwrap();
+}
+
+#[test]
+fn a_base_with_too_large_a_list_of_members_is_not_restored() {
+    let site = Site::new();
+    let restore_with = |bytes| {
+        replace_base(&site, bytes);
+        let all = site.archive.timelines().unwrap();
+        let point = RestoreTarget::default().find(&site.archive, &all).unwrap();
+        restore(&site.archive, &all, point, &site.scratch(), &mut io::sink())
+    };
+    restore_with(COPIED_BUCKETS_BYTES_MAX).unwrap();
+
+    let why = restore_with(COPIED_BUCKETS_BYTES_MAX + 1).unwrap_err();
+    assert_eq!(why.fault, Fault::Damaged);
+    assert!(why.what.ends_with("its list of members is too large"), "{why}");
 }

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use super::site::{Site, instant};
-use crate::verify::{ExpectedState, against};
+use crate::error::Result;
+use crate::verify::{ExpectedState, VerifyReport, against};
 use crate::{Fault, Moment, Writer};
-use kat_core::store::{AccountChange, Request};
+use kat_core::store::{AccountChange, Request, UnversionedState};
 use kat_proto::etcdserverpb as pb;
 use kat_proto::kat::log::Accounts;
 
@@ -151,6 +152,14 @@ fn a_lease_that_has_ended_comes_back_with_its_ttl_and_users_as_they_were() {
     assert!(now.leases.is_empty() && now.users.is_empty() && now.keys.is_empty());
 }
 
+/// Compares the archive with a member, which had the leases and users `before` at the last upload.
+fn verify_since(site: &Site, before: &UnversionedState) -> Result<VerifyReport> {
+    let reader = site.replica.reader();
+    let timeline = site.timeline().name;
+    let expected = ExpectedState { reader, before, timeline: &timeline, revision: site.revision() };
+    against(&site.archive, &expected, &site.scratch(), true)
+}
+
 #[test]
 fn a_verification_notices_other_keys_and_is_followed_by_a_base() {
     let mut site = Site::new();
@@ -159,12 +168,7 @@ fn a_verification_notices_other_keys_and_is_followed_by_a_base() {
     site.turn();
     let twin = Site::with(&site.folder);
     twin.put("/a", "2");
-    let verify = |site: &Site| {
-        let (reader, timeline) = (site.replica.reader(), site.timeline().name);
-        let expected =
-            ExpectedState { reader, before: &reader.cut(), timeline: &timeline, revision: 2 };
-        against(&site.archive, &expected, &site.scratch(), true)
-    };
+    let verify = |site: &Site| verify_since(site, &site.replica.reader().cut());
     assert_eq!(verify(&site).map(|it| (it.restored.keys, it.restored.leases)), Ok((1, 1)));
     instant();
     assert!(verify(&twin).unwrap_err().what.contains("differs from the store"));
@@ -172,4 +176,44 @@ fn a_verification_notices_other_keys_and_is_followed_by_a_base() {
     instant();
     site.turn();
     assert_eq!(site.timeline().complete_bases().count(), 2);
+}
+
+#[test]
+fn a_verification_notices_other_leases_and_ignores_a_later_grant() {
+    let mut site = Site::new();
+    site.put("/a", "1");
+    site.grant(7, 777);
+    site.turn();
+    let before = site.replica.reader().cut();
+    site.grant(8, 888);
+    verify_since(&site, &before).unwrap();
+
+    // The archive has a lease that an idle store lacks.
+    let twin = Site::with(&site.folder);
+    twin.put("/a", "1");
+    let surplus = verify_since(&twin, &twin.replica.reader().cut());
+
+    // A busy store has that lease with another TTL.
+    twin.grant(7, 999);
+    let before = twin.replica.reader().cut();
+    twin.grant(8, 888);
+    let changed = verify_since(&twin, &before);
+
+    for why in [surplus.unwrap_err(), changed.unwrap_err()] {
+        assert!(why.fault == Fault::Damaged && why.what.ends_with("it has other leases"), "{why}");
+    }
+}
+
+#[test]
+fn a_change_of_the_users_interrupts_a_verification_and_records_no_failure() {
+    let mut site = Site::new();
+    let before = site.replica.reader().cut();
+    let add = pb::AuthUserAddRequest { name: "bob".into(), ..Default::default() };
+    site.propose(Request::Accounts(Accounts { change: Some(AccountChange::UserAdd(add)) }));
+    assert_eq!(verify_since(&site, &before).unwrap_err().fault, Fault::Interrupted);
+    assert!(site.timeline().summary().last_check.is_none());
+
+    let before = site.replica.reader().cut();
+    site.turn();
+    assert_eq!(verify_since(&site, &before).unwrap().restored.users, 1);
 }

@@ -8,7 +8,7 @@ use super::site::{Site, instant};
 use crate::error::Result;
 use crate::history::{Arguments, history};
 use crate::undo::{Outcome, Plan, Target, plan, txn};
-use crate::{Fault, HistoryReader, ListingDepth, Moment};
+use crate::{Error, Fault, HistoryReader, ListingDepth, Moment};
 use kat_core::store::{Reply, Request};
 
 /// Carries out an undo; `meanwhile` runs between the plan and the txns.
@@ -434,4 +434,82 @@ fn a_time_in_the_future_is_an_error() {
     let to = Moment::Time(instant() + 3_600_000);
     let target = Target::Keys { key: "/a".into(), prefix: false, to, until: None };
     assert!(plan(&site.past(), &target, None).err().unwrap().what.contains("in the future"));
+}
+
+fn refusal(site: &Site, target: &Target) -> Error {
+    plan(&site.past(), target, None).err().expect("the undo is refused")
+}
+
+#[test]
+fn history_takes_an_empty_key_only_as_a_prefix() {
+    let site = Site::new();
+    site.put("/a", "1");
+    let ask = |prefix| history(&site.past(), &Arguments { prefix, ..Arguments::default() });
+    assert_eq!(ask(true).unwrap().rows.len(), 1);
+
+    let why = ask(false).unwrap_err();
+    assert_eq!((why.fault, &*why.what), (Fault::Usage, "the key is empty"));
+}
+
+#[test]
+fn history_shows_no_diffs_across_a_gap() {
+    let mut site = Site::new();
+    site.put("/a", "before");
+    site.turn();
+    site.put("/a", "lost");
+    site.put("/a", "base");
+    site.put("/other", "");
+    site.compact();
+    site.forget();
+    site.turn();
+    let last = site.put("/a", "after");
+    let ask = |since| {
+        let arguments =
+            Arguments { key: "/a".into(), since, diff: true, limit: 9, ..Arguments::default() };
+        history(&site.past(), &arguments).unwrap()
+    };
+
+    let report = ask(None);
+    assert_eq!(Vec::from_iter(report.rows.iter().map(|row| row.diffs.len())), [0, 0]);
+    assert!(report.notes[0].contains("no diffs: the changes span a gap"), "{report:?}");
+    assert_eq!(ask(Some(Moment::Revision(last))).rows[0].diffs[0].lines, ["-base", "+after"]);
+}
+
+#[test]
+fn an_undo_cannot_end_before_it_begins() {
+    let site = Site::new();
+    let first = Moment::Revision(site.put("/a", "1"));
+    let second = Moment::Revision(site.put("/a", "2"));
+    let target =
+        |to, until| Target::Keys { key: "/a".into(), prefix: false, to, until: Some(until) };
+    assert!(plan(&site.past(), &target(second, second), None).unwrap().txns.is_empty());
+
+    let why = refusal(&site, &target(second, first));
+    assert_eq!((why.fault, &*why.what), (Fault::Usage, "--until is before --to"));
+}
+
+#[test]
+fn an_invalid_name_of_a_namespace_is_refused() {
+    let site = Site::new();
+    let fault =
+        |name: &str| refusal(&site, &Target::Namespace { name: name.into(), to: None }).fault;
+    for name in ["", "Web", "web/a", "w\\x65b"] {
+        assert_eq!(fault(name), Fault::Usage, "{name}");
+    }
+    assert_eq!(fault("web-2"), Fault::NotCovered, "it is valid, and was never deleted");
+}
+
+#[test]
+fn objects_do_not_return_into_a_new_namespace_of_the_same_name() {
+    let web = Web::new();
+    let to = web.add("secrets/web/a");
+    web.delete();
+    web.write("namespaces/web", &object("another", json!({})));
+    let why = refusal(&web.0, &Target::Namespace { name: "web".into(), to: None });
+    assert_eq!((why.fault, &*why.what), (Fault::Unsafe, "namespace web was created again"));
+
+    assert!(why.fix.ends_with(&format!("--to {to}")), "{why:?}");
+    web.delete();
+    web.undo(Some(to));
+    assert!(web.is_live("secrets/web/a") && web.is_live("namespaces/web"));
 }
