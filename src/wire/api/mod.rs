@@ -48,6 +48,8 @@ mod proxy;
 mod server;
 mod services;
 mod status;
+#[cfg(test)]
+mod tests;
 mod tokens;
 
 pub use self::access::{AllowList, BrowserAccess};

@@ -26,8 +26,9 @@ use crate::net::client::{BufferedResponse, LONG_RESPONSE_BYTES_MAX};
 use crate::net::respond::JSON_CONTENT_TYPE;
 use crate::net::version::Version;
 use kat_core::replica::Replica;
+use kat_core::store::KvHash;
 use kat_proto::etcdserverpb::Member;
-use kat_proto::ids::MemberId;
+use kat_proto::ids::{ClusterId, MemberId};
 
 /// The peer route on which another member asks the leader to finish the migration from etcd.
 pub(super) const FINISH_MIGRATION_PATH: &str = "/kat/migration/finish";
@@ -167,7 +168,21 @@ impl Transport {
         let own = run_blocking(move || reader.hash_kv(0)).await?;
         let own = own.map_err(|why| Status::unavailable(why.to_string()))?;
         let deadline = Instant::now() + APPLY_CATCH_UP_TIMEOUT;
-        let compare = async |member: &Member| loop {
+        let compare = |member| self.compare_member_hash_kv(cluster, member, own, deadline);
+        join_all(others.iter().map(compare)).await.into_iter().collect::<Result<(), Status>>()?;
+        local.metrics.migration.equal_revision.set(own.revision);
+        Ok(())
+    }
+
+    /// Checks that a member has the hash `own`. A lagging member may catch up until `deadline`.
+    pub(super) async fn compare_member_hash_kv(
+        &self,
+        cluster: ClusterId,
+        member: &Member,
+        own: KvHash,
+        deadline: Instant,
+    ) -> Result<(), Status> {
+        loop {
             let why = match self.hash_kv(cluster, &member.peer_ur_ls, own.revision).await {
                 Ok(theirs) if theirs.compact_revision != own.compact_revision => {
                     Status::unavailable("a compaction ran meanwhile")
@@ -187,10 +202,7 @@ impl Transport {
                 return Err(Status::unavailable(format!("cannot compare with member {id}: {why}")));
             }
             sleep(CATCH_UP_POLL_EVERY).await;
-        };
-        join_all(others.iter().map(compare)).await.into_iter().collect::<Result<(), Status>>()?;
-        local.metrics.migration.equal_revision.set(own.revision);
-        Ok(())
+        }
     }
 
     /// Compares the member lists, leases and users, which HashKV omits.

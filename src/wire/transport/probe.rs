@@ -85,7 +85,10 @@ pub(super) async fn probe_periodically(
 }
 
 /// Probes a peer once, and returns the round-trip time and the clock drift.
-async fn probe_once(local: &LocalMember, urls: &PeerUrls) -> io::Result<(Duration, Duration)> {
+pub(super) async fn probe_once(
+    local: &LocalMember,
+    urls: &PeerUrls,
+) -> io::Result<(Duration, Duration)> {
     let url = urls.current_url().ok_or_else(|| io::Error::other("the member has no peer URLs"))?;
     let begin = Instant::now();
     let request = local.peer_request_builder(Method::GET);

@@ -128,4 +128,20 @@ mod tests {
         assert_eq!(code("next", b"7").await, Code::Unavailable);
         assert_eq!(Arc::strong_count(&held), 1);
     }
+
+    #[tokio::test]
+    async fn arguments_beyond_the_limit_are_refused() {
+        let queries = Queries::new();
+        queries.register("echo", |number: u32| std::future::ready(Ok(number)));
+        let mut arguments = b"7".to_vec();
+        arguments.resize(QUERY_ARGUMENTS_BYTES_MAX, b' ');
+        assert_eq!(queries.answer("echo", &arguments).await.unwrap(), "7");
+
+        arguments.push(b' ');
+        let why = queries.answer("echo", &arguments).await.unwrap_err();
+        assert!(
+            why.code() == Code::InvalidArgument && why.message().contains("too large"),
+            "{why}"
+        );
+    }
 }

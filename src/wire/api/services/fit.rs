@@ -8,7 +8,7 @@ use tonic::Status;
 use crate::api::member::Member;
 use crate::api::memory::budget::{BudgetShare, large_response_bytes_min};
 use crate::api::memory::intake::{self, count_memory_refusal};
-use crate::api::memory::pool::MemoryCategory;
+use crate::api::memory::pool::{MemoryCategory, MemoryPool};
 use crate::api::memory::unsent::UnsentBytes;
 use kat_core::budget;
 use kat_core::store::Cost;
@@ -50,18 +50,24 @@ impl Member {
         }
         // From now on, further calls get less memory.
         share.counted = Some(pool.reserve_unchecked(MemoryCategory::Large, bytes));
-        let began = Instant::now();
-        while bytes > pool.guaranteed_bytes()
-            && pool.used_bytes(MemoryCategory::Calls)
-                > pool.call_bytes_max() + pool.guaranteed_bytes()
-        {
-            if began.elapsed() > MEMORY_WAIT_TIMEOUT {
-                return Err(intake::refuse_for_memory());
-            }
-            tokio::time::sleep(MEMORY_POLL_INTERVAL).await;
+        if bytes > pool.guaranteed_bytes() {
+            await_calls_within_limit(pool, MEMORY_WAIT_TIMEOUT).await?;
         }
         Ok(Some(share))
     }
+}
+
+/// Waits until the open calls have freed the memory that a large request needs. Fails after
+/// `timeout`.
+async fn await_calls_within_limit(pool: &MemoryPool, timeout: Duration) -> Result<(), Status> {
+    let began = Instant::now();
+    while pool.used_bytes(MemoryCategory::Calls) > pool.call_bytes_max() + pool.guaranteed_bytes() {
+        if began.elapsed() > timeout {
+            return Err(intake::refuse_for_memory());
+        }
+        tokio::time::sleep(MEMORY_POLL_INTERVAL).await;
+    }
+    Ok(())
 }
 
 /// Returns the error for a request that needs more than `room` bytes of memory.
@@ -87,4 +93,28 @@ pub(crate) fn refuse_oversized_write(cost: Cost, room: usize) -> Status {
         "etcdserver: the {what} is too large for the member's memory limit of {limit}: \
          {verb} at most {keys} keys in one request"
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+    use crate::api::status;
+
+    #[tokio::test]
+    async fn a_large_request_waits_for_the_memory_of_other_calls_until_its_timeout() {
+        let pool = MemoryPool::new(256 << 20);
+        let allowed = pool.call_bytes_max() + pool.guaranteed_bytes();
+        let mut calls = pool.reserve_unchecked(MemoryCategory::Calls, allowed + 1);
+        let impatient = await_calls_within_limit(&pool, Duration::ZERO);
+        let outcome = tokio::time::timeout(Duration::from_secs(60), impatient).await;
+        let why = outcome.expect("the wait ends").unwrap_err();
+        assert_eq!(why.message(), status::TOO_MANY_REQUESTS.text());
+
+        let mut patient = Box::pin(await_calls_within_limit(&pool, Duration::MAX));
+        assert!(patient.as_mut().now_or_never().is_none());
+        calls.resize(allowed);
+        patient.await.unwrap();
+    }
 }

@@ -257,4 +257,19 @@ mod tests {
         end.send(()).unwrap();
         assert!(next.await.is_ok());
     }
+
+    #[test]
+    fn a_full_queue_refuses_only_its_own_user_and_connection() {
+        let turns = PasswordQueue::with_permits(0);
+        let enqueue =
+            |user, connection| turns.0.lock().enqueue_waiter(user, ConnectionNumber(connection));
+        let mut waiting: Vec<_> =
+            (0..WAITERS_PER_CONNECTION_MAX).map(|_| enqueue("a", 1).unwrap()).collect();
+        let why = enqueue("a", 1).map(drop).unwrap_err();
+        assert_eq!(why.message(), status::TOO_MANY_REQUESTS.text());
+        assert!(enqueue("a", 2).is_ok() && enqueue("b", 1).is_ok());
+
+        waiting.pop();
+        assert!(enqueue("a", 1).is_ok(), "a caller that has gone frees its place");
+    }
 }

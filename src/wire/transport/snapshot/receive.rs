@@ -10,6 +10,7 @@
 //! sender is not the raft leader that this member knows. `failures.rs` limits the transfers of a
 //! snapshot that cannot be used.
 
+use std::fs::File;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -293,17 +294,29 @@ impl SnapshotDownload {
 fn import_etcd_database(
     replica: &Replica,
     message: Message,
-    mut stream: ChunkReader,
+    stream: ChunkReader,
 ) -> io::Result<ReceivedSnapshot> {
     replica.check_v2_keys(&message).map_err(io::Error::other)?;
-    let mut file = io::BufWriter::with_capacity(1 << 20, replica.scratch_file()?);
+    let free = || replica.reader().free_bytes();
+    let file = save_etcd_database(stream, replica.scratch_file()?, free)?;
+    replica.import_etcd(message, file).map_err(io::Error::other)
+}
+
+/// Copies an etcd database to `file`. Fails if `free`, which returns the disk's free bytes, then
+/// leaves no room for the import.
+fn save_etcd_database(
+    mut stream: impl io::Read,
+    file: File,
+    free: impl Fn() -> u64,
+) -> io::Result<File> {
+    let mut file = io::BufWriter::with_capacity(1 << 20, file);
     let bytes = io::copy(&mut stream, &mut file)?;
     let file = file.into_inner().map_err(io::IntoInnerError::into_error)?;
-    if bytes > room::largest_fitting_snapshot(replica.reader().free_bytes()) {
+    if bytes > room::largest_fitting_snapshot(free()) {
         let text = format!("a database of {} needs twice as much free space", units::size(bytes));
         return Err(io::Error::new(io::ErrorKind::StorageFull, text));
     }
-    replica.import_etcd(message, file).map_err(io::Error::other)
+    Ok(file)
 }
 
 /// A blocking `Read` over the chunks of a snapshot, which arrive through a channel.
@@ -321,5 +334,27 @@ impl io::Read for ChunkReader {
         let bytes = buffer.len().min(self.piece.len());
         self.piece.copy_to_slice(&mut buffer[..bytes]);
         Ok(bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read as _;
+
+    use super::*;
+
+    #[test]
+    fn an_etcd_database_is_refused_if_the_disk_has_no_room_for_its_import() {
+        const FREE_BYTES: u64 = 5 << 20;
+        let save = |bytes| {
+            let database = io::repeat(0).take(bytes);
+            save_etcd_database(database, tempfile::tempfile().unwrap(), || FREE_BYTES)
+        };
+        let largest = room::largest_fitting_snapshot(FREE_BYTES);
+        assert_eq!(save(largest).unwrap().metadata().unwrap().len(), largest);
+
+        let why = save(largest + 1).unwrap_err();
+        assert_eq!(why.kind(), io::ErrorKind::StorageFull);
+        assert!(why.to_string().ends_with("needs twice as much free space"), "{why}");
     }
 }

@@ -112,7 +112,8 @@ mod tests {
     use super::*;
     use kat_core::replica::stock::in_memory::begin_compatible;
     use kat_core::replica::{NoPeers, found_in_memory, start_in_memory};
-    use kat_proto::etcdserverpb::Member;
+    use kat_core::store::{Caller, Request};
+    use kat_proto::etcdserverpb::{Member, PutRequest};
     use kat_proto::ids::MemberId;
 
     #[tokio::test]
@@ -128,6 +129,35 @@ mod tests {
             write_store_chunks(replica.reader(), form, |_| Ok(())).is_ok()
         };
         assert_eq!([term - 1, term].map(is_sent), [false, true]);
+        running.stop();
+    }
+
+    #[tokio::test]
+    async fn a_transfer_ends_with_an_error_if_damage_is_found_meanwhile() {
+        let engines = found_in_memory(MemberId(1), vec![Member { id: 1, ..Member::default() }]);
+        let running = start_in_memory(engines, Arc::new(NoPeers));
+        let replica = running.replica();
+        replica.ready().await.unwrap();
+        // The store exceeds the queue, so the thread cannot finish before the test reads on.
+        let value = vec![0; 2 * QUEUED_CHUNKS_MAX * CHUNK_BYTES].into();
+        let put = PutRequest { key: "key".into(), value, ..PutRequest::default() };
+        replica.propose(&Caller::default(), Request::Put(put)).await.unwrap();
+
+        let transfer = async |damage: Option<String>| {
+            let mut stream = start_store_stream(&replica, StoreTransferFormat::Rows).unwrap();
+            let mut last = stream.pieces.recv().await.unwrap();
+            replica.set_known_damage(replica.store_generation(), damage);
+            while let Some(chunk) = stream.pieces.recv().await {
+                last = chunk;
+            }
+            let outcome = stream.thread.await.unwrap();
+            assert_eq!(last.is_ok(), outcome.is_ok(), "the receiver gets the failure too");
+            outcome
+        };
+        transfer(None).await.unwrap();
+
+        let why = transfer(Some("a table is damaged".to_owned())).await.unwrap_err();
+        assert_eq!(why.to_string(), UNTRUSTED_STORE_MESSAGE);
         running.stop();
     }
 }

@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use futures::FutureExt as _;
+use tokio::time::Instant;
 use tonic::Code;
 
-use super::nodes::{found, leader, propose, put, start, stop, until};
+use super::nodes::{PATIENCE, found, leader, propose, put, start, stop, until};
 use kat_core::refusals;
-use kat_core::store::Request;
+use kat_core::store::{KvHash, Request};
 use kat_proto::etcdserverpb as pb;
 use kat_proto::ids::{ClusterId, LeaseId, LogIndex, MemberId};
 
@@ -78,5 +79,27 @@ async fn members_tell_their_cluster_and_their_checksums() {
     assert_eq!(future.message(), refusals::FUTURE_REVISION.text());
     let refused = ask.hash_kv(ClusterId(7), &urls, revision).await.unwrap_err();
     assert!(refused.message().contains("cluster ID mismatch"), "{refused}");
+    stop(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_comparison_before_the_end_of_a_migration_gives_up_on_a_lagging_member() {
+    let (machines, members) = found(1).await;
+    let nodes = start(machines).await;
+    let node = &nodes[0];
+    put(&node.replica, "key", 1).await;
+    let cluster = node.replica.identity().cluster;
+    let compare = async |own| {
+        let compared =
+            node.transport.compare_member_hash_kv(cluster, &members[0], own, Instant::now());
+        tokio::time::timeout(PATIENCE, compared).await.expect("the comparison ends")
+    };
+    let equal = node.replica.reader().hash_kv(0).unwrap();
+    compare(equal).await.unwrap();
+
+    let why = compare(KvHash { revision: equal.revision + 1, ..equal }).await.unwrap_err();
+    let lag = refusals::FUTURE_REVISION.text();
+    assert_eq!(why.code(), Code::Unavailable);
+    assert_eq!(why.message(), format!("cannot compare with member {}: {lag}", node.id()));
     stop(nodes).await;
 }

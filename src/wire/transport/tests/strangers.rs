@@ -24,7 +24,9 @@ use super::nodes::{
 use crate::net::client::{Client, request_builder};
 use crate::net::tls::{Authority, ClientTls, TlsOptions};
 use crate::transport::posts::{POSTS_IN_FLIGHT_MAX, QUEUED_MESSAGES_MAX};
+use crate::transport::probe::probe_once;
 use crate::transport::transport::CONCURRENT_VERSION_CHECKS_MAX;
+use crate::transport::urls::PeerUrls;
 use crate::transport::{Exclusion, codec, identity};
 use kat_core::replica::Peers as _;
 use kat_core::store::{Caller, Request};
@@ -99,6 +101,8 @@ async fn requests_that_make_no_sense_are_refused() {
         let found = ask(node, get.clone(), path, (ClusterId(1), 2), "").await;
         assert_eq!(found, mismatch, "{path}");
     }
+    let (status, text) = ask(node, post.clone(), "/raft/stream/message/99", (ours, 2), "").await;
+    assert_eq!(status, StatusCode::METHOD_NOT_ALLOWED, "{text}");
     for path in ["/raft", "/raft/snapshot"] {
         let found = ask(node, post.clone(), path, (ClusterId(1), 2), heartbeat(2, 1)).await;
         assert_eq!(found, mismatch, "{path}");
@@ -184,6 +188,12 @@ async fn snapshots_that_do_not_fit_or_come_from_no_leader_are_refused() {
         let (status, text) = send(8, snapshot(from, term).into()).await;
         assert_eq!(status, StatusCode::FORBIDDEN, "{from} in term {term}: {text}");
     }
+    let mut other = BytesMut::new();
+    let kind = MessageType::MsgHeartbeat as i32;
+    let message = Message { r#type: kind, from: 1, to: 1, term, ..Message::default() };
+    codec::write_length_prefixed(&message, &mut other);
+    let (status, text) = send(8, other.freeze().into()).await;
+    assert_eq!((status, &text[..]), (StatusCode::BAD_REQUEST, "wrong raft message type"));
     let (status, text) = send(u64::MAX, snapshot(1, term).into()).await;
     assert_eq!(status, StatusCode::INSUFFICIENT_STORAGE, "{text}");
     let (status, text) =
@@ -478,4 +488,22 @@ async fn a_peer_url_that_reaches_another_member_does_not_end_the_sender() {
     assert_eq!(sender.transport.excluded().now_or_never(), None);
     put(&sender.replica, "key", 1).await;
     stop(vec![sender, receiver]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_probe_fails_unless_both_the_status_and_the_body_report_health() {
+    let (machines, _) = found(1).await;
+    let nodes = start(machines).await;
+    let local = nodes[0].transport.local_member().unwrap();
+    let probe = async |status: StatusCode, is_ok: bool| {
+        let body = format!(r#"{{"OK":{is_ok},"Now":"2000-01-01T00:00:00Z"}}"#);
+        let (url, _server) = serve("/raft/probing", get(async move || (status, body))).await;
+        probe_once(&local, &PeerUrls::from(vec![url])).await
+    };
+    probe(StatusCode::OK, true).await.unwrap();
+
+    for (status, is_ok) in [(StatusCode::OK, false), (StatusCode::SERVICE_UNAVAILABLE, true)] {
+        assert_eq!(probe(status, is_ok).await.unwrap_err().to_string(), "it is unhealthy");
+    }
+    stop(nodes).await;
 }
