@@ -229,3 +229,35 @@ fn check_append(message: &peer::Message) -> Result<(), String> {
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use peer::MessageType::{
+        MsgBeat, MsgCheckQuorum, MsgHeartbeat, MsgHup, MsgPropose, MsgReadIndex, MsgSnapStatus,
+        MsgUnreachable,
+    };
+
+    use super::*;
+
+    fn convert(kind: peer::MessageType, entries: usize) -> Result<(), String> {
+        let entries = vec![peer::Entry::default(); entries];
+        let message = peer::Message { r#type: kind.into(), term: 1, entries, ..<_>::default() };
+        message_to_raft(message).map(drop)
+    }
+
+    #[test]
+    fn a_local_message_from_a_peer_is_refused() {
+        for kind in [MsgHup, MsgBeat, MsgUnreachable, MsgSnapStatus, MsgCheckQuorum] {
+            assert_eq!(convert(kind, 0), Err(format!("{kind:?} does not come from a peer")));
+        }
+        assert_eq!(convert(MsgHeartbeat, 0), Ok(()));
+    }
+
+    #[test]
+    fn a_proposal_or_a_read_without_an_entry_is_refused() {
+        for kind in [MsgPropose, MsgReadIndex] {
+            assert_eq!(convert(kind, 0), Err(format!("{kind:?} without an entry")));
+            assert_eq!(convert(kind, 1), Ok(()));
+        }
+    }
+}

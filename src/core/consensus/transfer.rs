@@ -98,3 +98,30 @@ pub(crate) fn forbid_etcd_rollback(engine: &dyn Engine) {
 pub(crate) fn is_etcd_rollback_forbidden(engine: &dyn Engine) -> bool {
     engine.get(META_FAMILY, ETCD_ROLLBACK_FORBIDDEN_KEY).is_some()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::consensus::FAMILIES;
+    use crate::engine::{Memory, Options};
+    use kat_proto::ids::{ClusterId, MemberId};
+
+    /// Exports a log that has the entries 2 and 3, and returns the exported commit index.
+    fn export(commit: u64) -> Result<u64, String> {
+        let engine = Memory::new(Options { families: FAMILIES, wal: true });
+        let identity = Identity { cluster: ClusterId(1), member: MemberId(1) };
+        let hard_state = peer::HardState { term: 1, vote: 0, commit };
+        let entries = (2..=3).map(|index| Ok(peer::Entry { index, term: 1, ..<_>::default() }));
+        import_etcd_entries::<()>(&engine, identity, (LogIndex(1), Term(1)), hard_state, entries)
+            .unwrap();
+
+        let exported = export_entries_for_etcd::<RaftLogError>(&engine, LogIndex(1), |_| Ok(()));
+        exported.map(|hard_state| hard_state.commit).map_err(|why| why.0)
+    }
+
+    #[test]
+    fn a_log_that_lacks_a_committed_entry_is_not_exported() {
+        assert_eq!(export(3), Ok(3));
+        assert_eq!(export(4), Err("entry 4 is missing".to_owned()));
+    }
+}

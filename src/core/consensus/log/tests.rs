@@ -91,6 +91,8 @@ fn a_log_that_was_cut_begins_behind_the_cut() {
         assert_eq!(held(&log), [(4, 2)]);
         assert_eq!(log.term(3), Ok(2));
         assert!(log.term(2).is_err());
+        let from_cut = log.entries(3, 5, None, GetEntriesContext::empty(false));
+        assert_eq!(from_cut, Err(raft::Error::Store(StorageError::Compacted)));
     }
     let why = "raft log: it starts after 3, but only 2 was applied";
     assert_eq!(refusal(&engine, 2), why);
@@ -115,6 +117,17 @@ fn an_entry_that_is_no_entry_is_refused() {
     engine.write_synced(batch);
     let why = refusal(&engine, 1);
     assert!(why.starts_with("raft log: entry 2 cannot be read: "), "{why}");
+}
+
+#[test]
+fn an_entry_in_the_row_of_another_index_is_refused() {
+    let engine = new_engine();
+    append(&mut open(&engine, 1).unwrap(), &[(2, 1), (3, 1)]);
+    let third = engine.get(ENTRIES_FAMILY, &3u64.to_be_bytes()).unwrap();
+    let mut batch = Batch::default();
+    batch.put(ENTRIES_FAMILY, &2u64.to_be_bytes(), &third);
+    engine.write_synced(batch);
+    assert_eq!(refusal(&engine, 1), "raft log: entry 2 cannot be read: it has index 3");
 }
 
 #[test]
