@@ -287,6 +287,30 @@ fn pages_that_lie_are_refused() {
 }
 
 #[test]
+fn the_pages_from_the_root_to_a_leaf_have_a_size_limit() {
+    let root = bucket([5]);
+    let small = write(|file| put_all(&root, file), |_| Vec::new()).unwrap();
+    // Moves the leaf from page 3 to page 5, after the root, and extends it with overflow pages.
+    let with_leaf_of = |bytes: usize| {
+        let leaf = 5 * PAGE_BYTES;
+        let mut file = vec![0; leaf + bytes];
+        file[..leaf].copy_from_slice(&small);
+        file.copy_within(3 * PAGE_BYTES..4 * PAGE_BYTES, leaf);
+        file[leaf] = 5;
+        let overflow = u32::try_from(bytes / PAGE_BYTES - 1).unwrap();
+        file[leaf + 12..][..4].copy_from_slice(&overflow.to_le_bytes());
+        file[4 * PAGE_BYTES + 16 + 16 + b"rows".len()] = 5;
+        let meta = super::meta(4096, 4, (file.len() / PAGE_BYTES) as u64, 9);
+        file[16..][..meta.len()].copy_from_slice(&meta);
+        collect(&file).map_err(|why| why.to_string())
+    };
+
+    assert_eq!(with_leaf_of(1 << 20), Ok(root.clone()));
+    // The leaf alone would fit.
+    assert_eq!(with_leaf_of(256 << 20), Err("page 5: exceeds the size limit".to_owned()));
+}
+
+#[test]
 fn of_two_meta_pages_the_good_and_later_one_counts() {
     let root = bucket([5]);
     let file = write(|file| put_all(&root, file), |_| Vec::new()).unwrap();

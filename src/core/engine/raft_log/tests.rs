@@ -171,6 +171,26 @@ fn a_lost_row_of_rocksdb_costs_no_segment_and_is_written_again() {
     );
 }
 
+#[test]
+fn the_stub_is_recreated_after_data_loss_and_not_after_another_error() {
+    let folder = tempfile::tempdir().unwrap();
+    put_synced(&Rocks::open(folder.path(), LOG).unwrap(), STORE, b"first");
+    let read_row = || {
+        stub::open_or_recreate(folder.path(), LOG).map(|rocks| rocks.get(METADATA_FAMILY, STORE))
+    };
+
+    // In place of a missing permission, which does not stop root: a link to itself.
+    let obstacle = folder.path().join("999999.log");
+    std::os::unix::fs::symlink(&obstacle, &obstacle).unwrap();
+    let refused = read_row();
+    assert!(matches!(&refused, Err(Damage::Io(why)) if why.contains("999999.log")), "{refused:?}");
+    fs::remove_file(obstacle).unwrap();
+    assert_eq!(read_row().unwrap().unwrap(), "first");
+
+    fs::remove_file(folder.path().join(rocks_files::CURRENT_FILE)).unwrap();
+    assert_eq!(read_row().unwrap(), None);
+}
+
 /// An earlier release appends, truncates and moves the log, and leaves the record as it is.
 #[test]
 fn the_record_stays_true_while_an_earlier_release_runs() {

@@ -45,6 +45,13 @@ fn repair_files(paths: &[PathBuf], has_marks: bool) -> Result<(), Damage> {
     find_torn_write_in(paths, has_marks)?.map_or(Ok(()), |torn| torn.remove())
 }
 
+fn encode_fragment(kind: u8, data: &[u8]) -> Vec<u8> {
+    let summed = [&[kind], data].concat();
+    let sum = crc32c(&summed).rotate_right(15).wrapping_add(0xa282_ead8);
+    let length = u16::try_from(data.len()).unwrap();
+    [&sum.to_le_bytes()[..], &length.to_le_bytes(), &summed].concat()
+}
+
 fn length(path: &Path) -> usize {
     usize::try_from(path.metadata().unwrap().len()).unwrap()
 }
@@ -174,13 +181,27 @@ fn a_value_that_looks_like_a_batch_proves_nothing() {
     let mut batch = vec![0xff; 8];
     batch.extend([1, 0, 0, 0, 3, 12]);
     batch.extend(SyncMark { key: 7, synced: u64::MAX - 1 }.encode());
-    let mut fragment = vec![u8::try_from(batch.len()).unwrap(), 0, FULL_FRAGMENT];
-    fragment.extend(&batch);
-    let sum = crc32c(&fragment[2..]).rotate_right(15).wrapping_add(0xa282_ead8);
     bytes.extend(vec![0; 2 * SECTOR_BYTES]);
-    bytes.extend(sum.to_le_bytes());
-    bytes.extend(fragment);
+    bytes.extend(encode_fragment(FULL_FRAGMENT, &batch));
     assert_eq!(written.repair(&bytes).unwrap(), start);
+}
+
+#[test]
+fn a_record_that_begins_inside_another_is_refused() {
+    let written = written(0);
+    let with_second = |kind| {
+        let fragments = [FIRST_FRAGMENT, kind, LAST_FRAGMENT].map(|it| encode_fragment(it, b"x"));
+        [written.bytes.clone(), fragments.concat()].concat()
+    };
+
+    let intact = with_second(MIDDLE_FRAGMENT);
+    assert_eq!(written.repair(&intact).unwrap(), intact.len());
+    let expected = format!("a record is damaged at byte {} of", written.bytes.len());
+    for kind in [FULL_FRAGMENT, FIRST_FRAGMENT] {
+        let outcome = written.repair(&with_second(kind));
+        let is_refused = matches!(&outcome, Err(Damage::Corrupt(why)) if why.contains(&expected));
+        assert!(is_refused, "{kind}: {outcome:?}");
+    }
 }
 
 #[test]
