@@ -155,3 +155,37 @@ fn damaged_member_error(why: impl Display) -> UnusableMember {
 // The names that release 0.5.0 has for these types.
 #[doc(hidden)]
 pub use self::{FetchedStore as Fetched, IntactLog as Intact};
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::found_in_memory;
+    use crate::store::Options;
+    use kat_proto::etcdserverpb::Member;
+    use kat_proto::ids::MemberId;
+
+    fn voter(id: u64) -> Member {
+        Member { id, ..Member::default() }
+    }
+
+    /// Returns the snapshot stream of member 2, whose store lists itself and `other`.
+    fn stream_listing(other: Member) -> Vec<u8> {
+        let source = found_in_memory(MemberId(2), vec![voter(2), other]);
+        let store = Store::open(source.states.open(0).unwrap(), &Options::default()).unwrap();
+        let mut stream = Vec::new();
+        store.reader().write_stream(&mut stream).unwrap();
+        stream
+    }
+
+    #[test]
+    fn a_store_that_does_not_list_this_member_is_refused_and_deleted() {
+        let engines = found_in_memory(MemberId(1), vec![voter(1), voter(2)]);
+        let refusal = import(&engines, &*stream_listing(voter(3))).unwrap_err();
+        assert_eq!(refusal.to_string(), "the new store does not list this member");
+        assert!(engines.states.exists(0) && !engines.states.exists(1));
+
+        for own in [voter(1), Member { is_learner: true, ..voter(1) }] {
+            assert_eq!(import(&engines, &*stream_listing(own)).unwrap().generation, 1);
+        }
+    }
+}

@@ -409,4 +409,20 @@ mod tests {
         let (tx, _rx) = oneshot::channel();
         assert_eq!(pending.register_waiter(tx, SECOND), Err(Unavailable::Stopped));
     }
+
+    #[test]
+    fn too_many_waiters_for_membership_changes_are_refused_until_one_leaves() {
+        let pending = PendingProposals::new();
+        let register = || {
+            let (tx, rx) = oneshot::channel();
+            pending.register_without_deadline(tx).map(|count| (count, rx))
+        };
+        let mut waiters: Vec<_> =
+            (0..MEMBERSHIP_CHANGE_WAITERS_MAX).map(|_| register().unwrap()).collect();
+
+        assert_eq!(register().err(), Some(Unavailable::Overloaded));
+        assert!(waiters.iter().all(|(count, _)| pending.is_waiting_without_deadline(*count)));
+        waiters.pop();
+        assert!(register().is_ok());
+    }
 }

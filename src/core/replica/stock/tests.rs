@@ -1,18 +1,25 @@
-//! Tests of the WAL reader, and of how a log is aligned with its database.
+//! Tests of the WAL reader, of how a log is aligned with its database, and of both conversions.
 
 use std::io::Cursor;
 
+use super::back::EtcdExport;
+use super::in_memory::begin_compatible;
 use super::log::EtcdLog;
+use super::members::SnapMembership;
+use super::takeover::Takeover;
 use super::unfit::TakeoverError;
 use super::wal::Writer;
-use crate::store::stock::EtcdMetadata;
-use kat_proto::ids::{LogIndex, Term};
+use crate::replica::found_in_memory;
+use crate::store::stock::{EtcdMetadata, Limits};
+use kat_proto::etcdserverpb::Member;
+use kat_proto::ids::{LogIndex, MemberId, Term};
 use kat_proto::kat::etcd_log::record::Kind;
 use kat_proto::kat::etcd_log::{Identity, SnapshotRecord};
 use kat_proto::kat::peer::{Entry, HardState};
 
 /// Writes files from a script. `3@2` is entry 3 of term 2, `s3@2` a snapshot, `c3@2` a hard state
-/// that commits 3 in term 2 with a vote for member 9, and `|` begins a file.
+/// that commits 3 in term 2 with a vote for member 9, `m3@2` names member 3 of cluster 2, and `|`
+/// begins a file of member 1 of cluster 2.
 fn files(script: &str) -> Vec<Vec<u8>> {
     let mut wal = Writer::default();
     let write = |script: &str| {
@@ -20,14 +27,16 @@ fn files(script: &str) -> Vec<Vec<u8>> {
         wal.write_record(&mut file, Kind::Checksum, &()).unwrap();
         wal.write_record(&mut file, Kind::Identity, &Identity { member: 1, cluster: 2 }).unwrap();
         for word in script.split_whitespace() {
-            let (index, term) = word.trim_start_matches(['s', 'c']).split_once('@').unwrap();
+            let (index, term) = word.trim_start_matches(['s', 'c', 'm']).split_once('@').unwrap();
             let (index, term) = (index.parse().unwrap(), term.parse().unwrap());
             let snapshot =
                 SnapshotRecord { index: Some(index), term: Some(term), conf_state: None };
             // A range, which changes nothing, of 600 bytes.
             let data = [&[0x1a, 0xd8, 0x04][..], &[b'x'; 600]].concat().into();
             let hard_state = HardState { term, vote: 9, commit: index };
+            let identity = Identity { member: index, cluster: term };
             match word.as_bytes()[0] {
+                b'm' => wal.write_record(&mut file, Kind::Identity, &identity),
                 b's' => wal.write_record(&mut file, Kind::Snapshot, &snapshot),
                 b'c' => wal.write_record(&mut file, Kind::HardState, &hard_state),
                 _ => wal.write_record(
@@ -94,6 +103,55 @@ fn a_hole_after_the_database_is_damage() {
         let error = align(files(script), database).unwrap_err().to_string();
         assert!(error.ends_with(expected), "{script}: {error}");
     }
+}
+
+#[test]
+fn a_file_of_another_member_or_cluster_is_damage() {
+    assert!(align(files("1@1 c1@1 | m1@2 2@1"), (1, 1)).is_ok());
+    for script in ["1@1 c1@1 | m3@2 2@1", "1@1 c1@1 | m1@3 2@1"] {
+        let error = align(files(script), (1, 1)).unwrap_err().to_string();
+        assert!(error.ends_with("it belongs to another member than the files before"), "{error}");
+    }
+}
+
+#[test]
+fn a_database_whose_index_or_term_could_overflow_is_damage() {
+    let limit = 1 << 62;
+    assert!(align(files("1@1 c1@1"), (limit - 1, limit - 1)).is_ok());
+    for database in [(limit, 1), (5, limit), (u64::MAX, 1)] {
+        let error = align(files("1@1 c1@1"), database).unwrap_err().to_string();
+        assert!(error.ends_with("the database has a bad index or term"), "{error}");
+    }
+}
+
+#[test]
+fn the_members_of_a_snap_file_need_all_entries_after_it() {
+    let take_over = |snap_index, needs_roster| {
+        let wal = Cursor::new(files("5@1 6@1 c6@1").remove(0));
+        let log = EtcdLog::read(vec![(String::new(), wal)]).unwrap();
+        let mut database = EtcdMetadata { index: LogIndex(6), term: Term(1), ..<_>::default() };
+        let base =
+            SnapMembership { index: LogIndex(snap_index), ..SnapMembership::empty(needs_roster) };
+        Takeover::new(log, &mut database, base, Limits::default()).err().map(|why| why.to_string())
+    };
+
+    assert_eq!(take_over(4, true), None);
+    let expected = "etcd's WAL is damaged: no .snap file goes with entry 5";
+    assert_eq!(take_over(3, true).as_deref(), Some(expected));
+    // From etcd 3.6 on, the database has the members.
+    assert_eq!(take_over(3, false), None);
+}
+
+#[test]
+fn a_member_without_its_store_is_not_exported_and_gets_no_empty_one() {
+    let engines = found_in_memory(MemberId(1), vec![Member { id: 1, ..Member::default() }]);
+    begin_compatible(&engines);
+    let refusal = || EtcdExport::new(&engines).err().map(|why| why.to_string());
+    assert_eq!(refusal(), None);
+
+    engines.states.remove(0);
+    assert_eq!(refusal().as_deref(), Some("generation 0 in memory is missing"));
+    assert!(!engines.states.exists(0));
 }
 
 #[test]
