@@ -281,4 +281,15 @@ mod tests {
         let snapshot = peer::Snapshot { data: json.into(), metadata: None };
         assert_eq!(Roster::from_snapshot(&snapshot).unwrap().members()[0].id, 0xab);
     }
+
+    #[test]
+    fn a_v2_store_with_too_many_members_is_refused() {
+        let read = |count: usize| {
+            let members = (1..=count as u64).map(|id| Member { id, ..Member::default() });
+            let json = Roster::new(members.collect(), None).to_json();
+            Roster::from_json(&json).map(|it| it.members().len()).map_err(|why| why.to_string())
+        };
+        assert_eq!(read(SNAPSHOT_MEMBERS_MAX), Ok(SNAPSHOT_MEMBERS_MAX));
+        assert_eq!(read(SNAPSHOT_MEMBERS_MAX + 1), Err("it has too many members".to_owned()));
+    }
 }

@@ -8,9 +8,10 @@ use prost::Message as _;
 use crate::engine::{Batch, Engine, Family, Memory};
 use crate::store::command::append_stamped_command;
 use crate::store::read::hash::HashKvScan;
+use crate::store::txn::EvaluatedTxn;
 use crate::store::{
-    AppliedEntry, Caller, CommandOutcome, ENGINE, Genesis, Options, Rejection, Reply, Request,
-    Store, append_command, begin_entry,
+    AppliedEntry, Caller, CommandOutcome, ENGINE, EventFilter, Genesis, KeyRange, Options,
+    Rejection, Reply, Request, Store, append_command, begin_entry, is_known_entry,
 };
 use kat_proto::etcdserverpb as pb;
 use kat_proto::etcdserverpb::request_op::Request as Op;
@@ -272,7 +273,7 @@ fn odd_numbers_do_no_harm() {
     }
     assert!(reader.hash_kv(i64::MAX).is_err());
     assert!(reader.before(b"a", Revision(i64::MAX)).is_none());
-    let range = crate::store::KeyRange::new(&"a".into(), &Bytes::new());
+    let range = KeyRange::new(&"a".into(), &Bytes::new());
     assert!(reader.history(&range, Revision(i64::MIN), 1).is_err());
     let ahead = reader.history(&range, Revision(i64::MAX), 1).unwrap();
     assert_eq!((ahead.changes.len(), ahead.next), (0, Revision(i64::MAX)));
@@ -346,6 +347,47 @@ fn a_stream_of_a_compacted_revision_ends_and_delays_no_purge() {
     assert!(!fixture.store.purge());
     assert_eq!(reader.purged_revision(), 7);
     assert_eq!(stream.next_piece(), Err(Rejection::Compacted { oldest: 7 }));
+}
+
+#[test]
+fn a_revision_that_loses_an_event_to_a_purge_while_it_is_sent_fails() {
+    let mut fixture = Fixture::new(&Options::default());
+    fixture.one(put("a", "1")).unwrap();
+    let delete = pb::DeleteRangeRequest { key: "a".into(), ..pb::DeleteRangeRequest::default() };
+    let ops = vec![Op::RequestDeleteRange(delete), Op::RequestPut(put_request("b", "1"))];
+    fixture.apply(vec![Request::Txn(txn(ops)), compact(3)]);
+    while fixture.store.purge() {}
+
+    let range = KeyRange::new(&"a".into(), &"c".into());
+    let filter = EventFilter { range, puts: true, deletes: true, prev_kv: false };
+    let mut rows = fixture.store.reader().plan_event_fragments(3, filter, 1000).unwrap().remove(0);
+    assert_eq!(rows.events(), 2);
+    assert_eq!(rows.clone().read(&mut Vec::new(), 1), Ok(true));
+
+    // This purge removes the tombstone, which is the first event.
+    fixture.apply(vec![put("c", "1"), compact(4)]);
+    while fixture.store.purge() {}
+    let mut sent = Vec::new();
+    assert_eq!(rows.read(&mut sent, 1), Err(Rejection::Compacted { oldest: 4 }));
+    assert!(sent.is_empty());
+}
+
+#[test]
+fn the_ranges_of_a_txn_together_must_fit_into_a_grpc_message() {
+    let mut fixture = Fixture::new(&Options::default());
+    fixture.one(put("key", "value")).unwrap();
+    let range = Op::RequestRange(everything());
+    let request = txn(vec![range.clone(), Op::RequestTxn(txn(vec![range]))]);
+    let view = fixture.store.reader().pin_revision(0).unwrap();
+    let evaluated = EvaluatedTxn::new(view.revision_reader(), &request).unwrap();
+    let execute_with_room = |bytes: usize| {
+        let mut found = i32::MAX as usize - bytes;
+        evaluated.execute_read_only(view.revision_reader(), 2, &mut found).map(drop)
+    };
+
+    let needed = 2 * "keyvalue".len();
+    assert_eq!(execute_with_room(needed), Ok(()));
+    assert_eq!(execute_with_room(needed - 1), Err(Rejection::TooLong));
 }
 
 #[test]
@@ -423,4 +465,13 @@ fn an_entry_is_the_concatenation_of_its_commands() {
     let command = &entry.commands[0];
     assert_eq!((command.user.as_str(), command.auth_revision), ("u", 3));
     assert_eq!(command.request, Some(put("a", "1")));
+}
+
+#[test]
+fn an_entry_of_another_format_is_unknown() {
+    for (format, is_known) in [(0, false), (1, true), (2, false)] {
+        let mut entry = vec![0x08, format];
+        append_command(&mut entry, ProposalId::default(), &Caller::default(), put("a", "1"));
+        assert_eq!(is_known_entry(&entry.into()), is_known, "format {format}");
+    }
 }

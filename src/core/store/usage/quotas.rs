@@ -271,4 +271,14 @@ mod tests {
             assert!(error.contains(named), "{text}: {error}");
         }
     }
+
+    #[test]
+    fn too_many_prefixes_are_refused() {
+        let parse = |count: usize| {
+            let items: Vec<_> = (0..count).map(|number| format!("/{number}/=1MiB")).collect();
+            items.join(",").parse::<PrefixQuotas>().map(|quotas| quotas.prefixes.len())
+        };
+        assert_eq!(parse(256), Ok(256));
+        assert_eq!(parse(257), Err("more than 256 prefixes have a quota".to_owned()));
+    }
 }
