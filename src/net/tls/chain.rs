@@ -367,4 +367,21 @@ mod tests {
         let refused = ask(&client, &[&one, &two, &client], &[&root(ca("b"))]);
         assert_eq!(refused, Err(CertificateError::UnknownIssuer));
     }
+
+    #[test]
+    fn the_search_gives_up_after_too_many_possible_issuers() {
+        let top = root(ca("root"));
+        let middle = below(ca("middle"), &top);
+        let client = below(ca("client"), &middle);
+        let namesake = root(ca("middle"));
+        // The real issuer and the root are the last two candidates.
+        let ask_with = |candidates: usize| {
+            let mut intermediates = vec![&namesake; candidates - 2];
+            intermediates.push(&middle);
+            ask(&client, &intermediates, &[&top])
+        };
+
+        assert_eq!(ask_with(ISSUER_CANDIDATES_MAX), Ok(()));
+        assert_eq!(ask_with(ISSUER_CANDIDATES_MAX + 1), Err(BAD_CERTIFICATE_ALERT));
+    }
 }

@@ -186,6 +186,8 @@ fn encode_der(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
 mod tests {
     use super::*;
 
+    const DER_NULL: &[u8] = &[5, 0];
+
     fn is_accepted(leaf: &[Vec<u8>], middle: &[Vec<u8>]) -> bool {
         let [leaf, middle] = unsigned_chain(leaf, &[&[ca_flag_extension()], middle].concat());
         sign_and_verify_chain(&leaf, &middle).is_ok()
@@ -193,6 +195,25 @@ mod tests {
 
     fn names(tag: u8, name: &[u8]) -> Vec<u8> {
         encode_extension(17, &encode_sequence(&encode_der(tag, &[name])))
+    }
+
+    /// Changes the encoded fields of an unsigned certificate.
+    fn edit_fields(unsigned: &[u8], edit: impl FnOnce(&mut Vec<Vec<u8>>)) -> Vec<u8> {
+        let content = DerReader(unsigned).read(SEQUENCE).unwrap();
+        let elements = content.read_all(DerReader::read_any_element).unwrap();
+        let mut fields = elements.iter().map(|(tag, it)| encode_der(*tag, &[it.0])).collect();
+        edit(&mut fields);
+        encode_sequence(&fields.concat())
+    }
+
+    /// Replaces the key of an unsigned certificate by an RSA key.
+    fn with_rsa_key(unsigned: &[u8], parameters: &[u8], bits: usize) -> Vec<u8> {
+        let oid = encode_der(OID, &[&[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1, 1]]);
+        let algorithm = encode_der(SEQUENCE, &[&oid, parameters]);
+        let modulus = encode_der(INTEGER, &[&[0], &vec![0xff; bits / 8]]);
+        let numbers = encode_der(SEQUENCE, &[&modulus, &[INTEGER, 3, 1, 0, 1]]);
+        let key = encode_der(SEQUENCE, &[&algorithm, &encode_der(BIT_STRING, &[&[0], &numbers])]);
+        edit_fields(unsigned, |fields| fields[6] = key)
     }
 
     #[test]
@@ -253,6 +274,41 @@ mod tests {
         assert!(is_accepted(&[names(0x86, b"http://a/ b")], &[]));
         for extension in malformed {
             assert!(!is_accepted(std::slice::from_ref(&extension), &[]), "{extension:02x?}");
+        }
+    }
+
+    #[test]
+    fn a_certificate_of_version_1_issues_others_only_if_it_is_trusted_itself() {
+        let [leaf, middle] = unsigned_chain(&[], &[ca_flag_extension()]);
+        // Version 1 has neither the first field, the version, nor the last, the extensions.
+        let middle = edit_fields(&middle, |fields| *fields = fields[1..7].to_vec());
+        let why = sign_and_verify_chain(&leaf, &middle).unwrap_err();
+        assert!(why.contains("not authorized to sign other certificates"), "{why}");
+
+        let trusted = CaCertificates::from_certificates(vec![sign_certificate(&middle)]);
+        let leaf = sign_certificate(&leaf);
+        chain::verify(&leaf, CertificatePurpose::Client, &[], &trusted, NOW_UNIX_SECONDS).unwrap();
+    }
+
+    #[test]
+    fn an_rsa_key_above_8192_bits_is_refused_even_in_an_unused_certificate() {
+        let plain = unsigned_certificate("leaf", "root", &[ca_flag_extension()]);
+        let too_large = Err("a certificate has an RSA key larger than 8192 bits".to_owned());
+        for (bits, expected) in [(8192, Ok(())), (8200, too_large)] {
+            let rsa = with_rsa_key(&plain, DER_NULL, bits);
+            assert_eq!(sign_and_verify_chain(&rsa, &plain), expected);
+            assert_eq!(sign_and_verify_chain(&plain, &rsa), expected);
+        }
+    }
+
+    #[test]
+    fn an_rsa_key_needs_null_parameters() {
+        let [leaf, middle] = unsigned_chain(&[], &[ca_flag_extension()]);
+        let verify =
+            |parameters| sign_and_verify_chain(&with_rsa_key(&leaf, parameters, 2048), &middle);
+        assert_eq!(verify(DER_NULL), Ok(()));
+        for parameters in [&[][..], &[INTEGER, 1, 0]] {
+            assert_eq!(verify(parameters), Err("x509: RSA key missing NULL parameters".to_owned()));
         }
     }
 }
