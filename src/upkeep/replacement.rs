@@ -70,15 +70,23 @@ pub(crate) fn check_replaceable(
     replica: &Replica,
     others: &[PeerRepairState],
 ) -> Result<(), String> {
-    let leader = replica.status().leader;
-    if others.iter().any(|it| Some(it.peer.id) == leader && it.peer.state == Older) {
-        return Err(LEADER_TOO_OLD_REASON.to_owned());
-    }
+    check_leader_release(replica.status().leader, others)?;
     let claim =
         Claim { name: String::new(), peer_urls: Vec::new(), old: Some(replica.identity().member) };
     with_cluster_view(network, replica, &[], &[], |it| {
         find(&claim, it).map(drop).map_err(|why| why.to_string())
     })
+}
+
+/// Fails if the raft leader is one of `others`, and its release replaces no member.
+fn check_leader_release(
+    leader: Option<MemberId>,
+    others: &[PeerRepairState],
+) -> Result<(), String> {
+    if others.iter().any(|it| Some(it.peer.id) == leader && it.peer.state == Older) {
+        return Err(LEADER_TOO_OLD_REASON.to_owned());
+    }
+    Ok(())
 }
 
 async fn query_closed_members(network: &dyn Network, urls: &[String]) -> Vec<ClaimantInfo> {
@@ -328,4 +336,19 @@ fn with_cluster_view<T>(
         matched,
         now: network.clock().time(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::turns::State::Serving;
+
+    #[test]
+    fn an_older_release_prevents_a_replacement_only_as_the_leader() {
+        let others = [PeerRepairState::of(2, Older), PeerRepairState::of(3, Serving)];
+        let check = |leader: Option<u64>| check_leader_release(leader.map(MemberId), &others);
+        assert_eq!(check(Some(2)), Err(LEADER_TOO_OLD_REASON.to_owned()));
+        assert_eq!(check(Some(3)), Ok(()));
+        assert_eq!(check(None), Ok(()));
+    }
 }

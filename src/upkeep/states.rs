@@ -37,6 +37,21 @@ pub(crate) struct PeerRepairState {
     pub(crate) links: Option<Vec<u64>>,
 }
 
+#[cfg(test)]
+impl PeerRepairState {
+    /// Returns the answer of a member that reports only its repair state.
+    pub(crate) fn of(id: u64, state: State) -> PeerRepairState {
+        let peer = Peer { id: MemberId(id), state, applied: LogIndex(0), leader: None };
+        PeerRepairState {
+            peer,
+            url: String::new(),
+            members: Vec::new(),
+            store_bytes: 0,
+            links: None,
+        }
+    }
+}
+
 /// The reason why a member does not send its store.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 pub enum TransferRefusal {

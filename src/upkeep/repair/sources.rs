@@ -14,6 +14,8 @@ use crate::states::{PeerRepairState, histories_conflict, query_repair_states};
 use crate::turns::{Obstacle, State, View};
 use kat_core::replica::Engines;
 use kat_core::replica::repair::{FetchedStore, IntactLog};
+use kat_proto::etcdserverpb::Member;
+use kat_proto::ids::{LogIndex, MemberId};
 
 /// The timeout for a peer to report its cluster ID, when looking for members of another cluster.
 const CLUSTER_ID_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -135,15 +137,9 @@ impl<'a> StoreFetcher<'a> {
         let urls = self.peer_urls();
         let asked = [urls.clone(), self.network.beacon().callers()].concat();
         let answers = query_repair_states(self.network, identity, history, &asked).await;
-        let lists = answers.iter().filter(|it| !it.members.is_empty() && cut <= it.peer.applied);
-        if let Some(newest) = lists.max_by_key(|it| it.peer.applied) {
-            // The member list at index `cut` had this member, so a later list without it is a
-            // removal.
-            if newest.members.iter().all(|member| member.id != identity.member.0) {
-                let why = format!("member {} does not list this one any more", newest.peer.id);
-                return Err(self.repairer.on_member_removed(why));
-            }
-            self.known = Some(KnownPeers::new(identity, newest.members.clone(), false));
+        let newest = newest_member_list(&answers, identity.member, cut);
+        if let Some(members) = newest.map_err(|why| self.repairer.on_member_removed(why))? {
+            self.known = Some(KnownPeers::new(identity, members.to_vec(), false));
         }
         let peers: Vec<_> = answers.iter().map(|it| it.peer).collect();
         let voters = self.known.as_ref().map(KnownPeers::voters).unwrap_or_default();
@@ -199,5 +195,47 @@ impl<'a> StoreFetcher<'a> {
             Ok(Err(why)) => Err(RepairError::Because(format!("the store of member {peer}: {why}"))),
             Err(why) => Err(RepairError::Because(why.to_string())),
         }
+    }
+}
+
+/// Returns the newest member list in `answers`, unless all are older than the index `cut`. Fails if
+/// the cluster has removed the member `own`.
+fn newest_member_list(
+    answers: &[PeerRepairState],
+    own: MemberId,
+    cut: LogIndex,
+) -> Result<Option<&[Member]>, String> {
+    let lists = answers.iter().filter(|it| !it.members.is_empty() && cut <= it.peer.applied);
+    let Some(newest) = lists.max_by_key(|it| it.peer.applied) else { return Ok(None) };
+    // The member list at index `cut` had this member, so a later list without it is a removal.
+    if newest.members.iter().all(|member| member.id != own.0) {
+        return Err(format!("member {} does not list this one any more", newest.peer.id));
+    }
+    Ok(Some(&newest.members))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_is_removed_if_the_newest_list_since_its_cut_lacks_it() {
+        let answer = |id, applied, listed: &[u64]| {
+            let mut answer = PeerRepairState::of(id, State::Serving);
+            answer.peer.applied = LogIndex(applied);
+            answer.members = listed.iter().map(|&id| Member { id, ..Member::default() }).collect();
+            answer
+        };
+        let listed = |answers: &[PeerRepairState]| {
+            let newest = newest_member_list(answers, MemberId(1), LogIndex(10));
+            newest.map(|members| members.map(<[Member]>::len))
+        };
+        let removed = Err(format!("member {} does not list this one any more", MemberId(3)));
+
+        assert_eq!(listed(&[answer(3, 10, &[2, 3])]), removed);
+        assert_eq!(listed(&[answer(2, 11, &[1, 2, 3]), answer(3, 12, &[2, 3])]), removed);
+        assert_eq!(listed(&[answer(2, 12, &[1, 2, 3]), answer(3, 11, &[2, 3])]), Ok(Some(3)));
+        // A list from before the cut may predate this member, and a closed member has no list.
+        assert_eq!(listed(&[answer(2, 12, &[]), answer(3, 9, &[2, 3])]), Ok(None));
     }
 }
