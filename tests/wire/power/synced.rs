@@ -82,7 +82,8 @@ impl SyncedState {
 
         for (path, inode) in paths.iter().filter(|(path, _)| path.starts_with(renamed)) {
             let has_name = path == renamed || self.has_name(path, &paths);
-            if !is_disposable(path) && !(has_name && self.has_contents(*inode)) {
+            let is_synced = has_name && self.has_contents(*inode);
+            if !is_synced && !is_disposable(path) {
                 self.renamed_unsynced.insert(path.clone());
             }
         }
