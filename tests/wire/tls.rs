@@ -14,6 +14,7 @@ mod listeners;
 mod matrix;
 mod openssl;
 mod peers;
+mod random_chains;
 mod reload;
 mod startup;
 mod trust;

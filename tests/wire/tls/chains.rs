@@ -16,7 +16,7 @@ use super::certificates::{Certificates, Issuer, named};
 use super::client::{Client, with};
 use super::compare;
 
-const MUTUAL: [&str; 4] = [
+pub(super) const MUTUAL: [&str; 4] = [
     "--cert-file=server.pem",
     "--key-file=server.key",
     "--client-cert-auth",
