@@ -210,6 +210,7 @@ const HOMES: &[&str] = &["/root/", "/home/", "/Users/", "/work/"];
 const EMPTY_NAMES: &[&str] =
     &["util", "utils", "helper", "helpers", "common", "manager", "handler", "misc", "v2"];
 
+// The two limits count only code: blank lines and comments help a reader, and are free.
 const FILE_LINES_MAX: usize = 600;
 const FUNCTION_LINES_MAX: usize = 70;
 const COLUMNS_MAX: usize = 100;
@@ -452,10 +453,10 @@ fn sizes(files: &[File]) -> Vec<Finding> {
     let mut found = Vec::new();
     for file in files.iter().filter(|file| ["rs", "proto", "js", "css"].contains(&file.extension()))
     {
-        let count = file.text.lines().count();
+        let count = file.code_lines(0..file.text.len());
         if file.extension() != "proto" && count > FILE_LINES_MAX {
             let advice =
-                format!("{count} lines, {FILE_LINES_MAX} allowed: which subject moved in?");
+                format!("{count} lines of code, {FILE_LINES_MAX} allowed: which subject moved in?");
             found.push(file.at(0, advice));
         }
         let mut start = 0;
@@ -473,10 +474,11 @@ fn functions(files: &[File]) -> Vec<Finding> {
     let mut found = Vec::new();
     for file in files {
         for (at, name, end) in file.functions() {
-            let lines = file.code[at..=end].lines().count();
+            let lines = file.code_lines(at..end + 1);
             let entry = format!("{} {name}", file.path);
             if lines > FUNCTION_LINES_MAX && !LONG_FUNCTIONS.contains(&entry.as_str()) {
-                let advice = format!("`{name}` has {lines} lines, {FUNCTION_LINES_MAX} allowed");
+                let advice =
+                    format!("`{name}` has {lines} lines of code, {FUNCTION_LINES_MAX} allowed");
                 found.push(file.at(at, advice + ": keep the branches, move the leaves out"));
             }
         }

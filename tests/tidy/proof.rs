@@ -93,7 +93,7 @@ fn no_rule_finds_what_is_right() {
 
 #[test]
 fn sizes_have_a_limit_that_can_be_passed() {
-    let exact = |limit: usize| format!("//! A.\n{}", "\n".repeat(limit - 1));
+    let exact = |limit: usize| format!("//! A.\n{}", "\n// Free.\nuse a;\n".repeat(limit));
     assert_eq!(rules("src/wire/api/a.rs", &exact(FILE_LINES_MAX)), [""; 0]);
     assert_eq!(rules("src/wire/api/a.rs", &exact(FILE_LINES_MAX + 1)), ["sizes"]);
 
@@ -101,7 +101,10 @@ fn sizes_have_a_limit_that_can_be_passed() {
     assert_eq!(rules("src/wire/api/a.rs", &wide(COLUMNS_MAX)), [""; 0]);
     assert_eq!(rules("src/wire/api/a.rs", &wide(COLUMNS_MAX + 1)), ["sizes"]);
 
-    let long = |lines: usize| format!("//! A.\nfn f() {{{}}}", "\n".repeat(lines - 1));
+    let long = |lines: usize| {
+        let body = "\n    // Free.\n    step();\n".repeat(lines - 2);
+        format!("//! A.\nfn f() {{\n{body}}}\n")
+    };
     assert_eq!(rules("src/wire/api/a.rs", &long(FUNCTION_LINES_MAX)), [""; 0]);
     assert_eq!(rules("src/wire/api/a.rs", &long(FUNCTION_LINES_MAX + 1)), ["functions"]);
 }

@@ -56,6 +56,12 @@ impl File {
         self.path.rsplit_once('.').map_or("", |(_, extension)| extension)
     }
 
+    /// Counts the lines in `span` that are neither blank nor only a comment.
+    pub(super) fn code_lines(&self, span: Range<usize>) -> usize {
+        let lines = self.text[span].lines().map(str::trim_start);
+        lines.filter(|line| !line.is_empty() && !is_comment(line)).count()
+    }
+
     pub(super) fn is_source(&self) -> bool {
         self.path.starts_with("src/") && self.path.ends_with(".rs")
     }
@@ -209,6 +215,10 @@ fn closing(code: &str, open: usize) -> usize {
         depth == 0
     });
     close.map_or(code.len() - 1, |(offset, _)| open + offset)
+}
+
+fn is_comment(line: &str) -> bool {
+    line.starts_with("//") || line.starts_with("/* ")
 }
 
 /// Code and prose, each blank where the other or a literal stands.
