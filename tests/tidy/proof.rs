@@ -24,6 +24,7 @@ const WRONG: &[(&str, &str, &str, usize)] = &[
     ("bans", "src/wire/api/a.rs", "//! A.\nfn f() { todo!() }", 2),
     ("bans", "tests/sim/a.rs", "//! A.\n#[ignore = \"slow\"]\nfn f() {}", 2),
     ("pins", "src/server/member/a.rs", "//! A.\nfn f() { fs::rename(a, b) }", 2),
+    ("syncs", "src/server/member/a.rs", "//! A.\nfn f() { file.sync_all() }", 2),
     ("sleeps", "src/wire/api/tests.rs", "//! A.\nfn f() { thread::sleep(D) }", 2),
     ("sleeps", "src/wire/api/a.rs", "//! A.\nmod tests {\n    fn f() { sleep(D) }\n}", 3),
     ("sleeps", "tests/wire/a.rs", "//! A.\nfn f() { sleep(D) }\nfn g() { sleep(D) }", 3),
