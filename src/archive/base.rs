@@ -36,7 +36,8 @@ pub(crate) fn full_lease_and_auth_state(cut: &UnversionedState) -> State {
 /// Reads all data that a base snapshot would read, and returns whether that succeeded. Any damage
 /// is recorded as a finding of the replica.
 pub(crate) fn is_store_readable(archive: &Archive, replica: &Replica) -> bool {
-    let (paced, mut is_read) = (archive.clone(), false);
+    let paced = archive.clone();
+    let mut is_read = false;
     let reader = replica.reader().paced(Arc::new(move || paced.check_not_cancelled().is_ok()));
     let read = |_: &_| {
         reader.scheduled_snapshot(false, &mut |_, snapshot| {
@@ -55,8 +56,12 @@ impl BaseUpload {
         timeline: &Timeline,
         may_postpone: bool,
     ) -> Result<(BaseUpload, UnversionedState)> {
-        let (host, began, (sender, cut)) = (&*archive.host, archive.host.now(), sync_channel(1));
-        let (archive, replica, timeline) = (archive.clone(), replica.clone(), timeline.clone());
+        let host = &*archive.host;
+        let began = archive.host.now();
+        let (sender, cut) = sync_channel(1);
+        let archive = archive.clone();
+        let replica = replica.clone();
+        let timeline = timeline.clone();
         let work = move || {
             let paced = archive.clone();
             let reader =
@@ -98,10 +103,8 @@ fn upload_base_and_state(
         cut.revision,
         cut.index,
     ));
-    let (state, lineage) = (
-        Some(full_lease_and_auth_state(cut)),
-        Some(lineage::member_lineage(replica, cut.revision)),
-    );
+    let state = Some(full_lease_and_auth_state(cut));
+    let lineage = Some(lineage::member_lineage(replica, cut.revision));
     let (base, base_sha256) = archive.write_base(name.clone(), snapshot)?;
     let object = Object { state, lineage, base_sha256, ..Object::default() };
     Ok([base, archive.write_object(name.with_kind(ObjectKind::State), object)?])

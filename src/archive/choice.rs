@@ -55,8 +55,8 @@ impl RestoreTarget {
             self.timeline.as_deref().is_none_or(has_name)
         };
         let found: Vec<_> = all.iter().rev().filter(is_named).collect();
-        let (place, fix) =
-            (&archive.settings.location, "check the URL, or: kat-agent archive status");
+        let place = &archive.settings.location;
+        let fix = "check the URL, or: kat-agent archive status";
         match &self.timeline {
             _ if all.is_empty() => {
                 Err(Fault::NotCovered.error(format!("there is no archive in {place}"), fix))
@@ -164,7 +164,8 @@ fn require_single_timeline<'a>(
         let keys = keys.map_or("an unknown number of".to_owned(), |keys| keys.to_string());
         let [first, last] = [it.upload_names().next(), it.upload_names().next_back()]
             .map(|name| name.map_or("never".to_owned(), |name| show_time(name.time)));
-        let (name, summary) = (&it.name, it.summary());
+        let name = &it.name;
+        let summary = it.summary();
         let origin = summary.continues.map(|it| format!("; continues {it}")).unwrap_or_default();
         let revision = summary.revision;
         format!("\n  {name}: {keys} keys at revision {revision}, from {first} to {last}{origin}")
@@ -178,8 +179,8 @@ fn require_single_timeline<'a>(
 }
 
 fn newest_restore_point(timeline: &Timeline) -> Result<RestorePoint<'_>> {
-    let (spans, tip) =
-        (timeline.restorable_spans(), timeline.newest_upload().map_or(0, |tip| tip.name.to));
+    let spans = timeline.restorable_spans();
+    let tip = timeline.newest_upload().map_or(0, |tip| tip.name.to);
     let damaged = |what, fix: &str| Err::<_, Error>(Fault::Damaged.error(what, fix));
     match spans.last() {
         Some(span) if span.to_revision == tip => {
@@ -213,7 +214,8 @@ pub(crate) fn restore_point_at_time<'a>(
         time,
         archive.host.unix_millis(),
     );
-    let (revision, is_exact) = (place.low, place.low == place.high);
+    let revision = place.low;
+    let is_exact = place.low == place.high;
     let is_gap = !is_exact
         && !timeline
             .objects_of_kind(ObjectKind::Changes)

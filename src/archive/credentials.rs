@@ -172,11 +172,13 @@ fn aws_file_path(named_by: &str, name: &str) -> Option<PathBuf> {
 /// Parses the settings of one AWS profile. Lines before any profile count too, so an env file
 /// works.
 fn parse_profile_settings(text: &str, profile: &str) -> BTreeMap<String, String> {
-    let (mut values, mut is_wanted) = (BTreeMap::new(), true);
+    let mut values = BTreeMap::new();
+    let mut is_wanted = true;
     // The indentation of a name without a value, such as `s3 =`. Deeper lines belong to it.
     let mut parent = usize::MAX;
     for line in text.lines() {
-        let (depth, line) = (line.len() - line.trim_start().len(), line.trim());
+        let depth = line.len() - line.trim_start().len();
+        let line = line.trim();
         if let Some((section, _)) = line.strip_prefix('[').and_then(|it| it.split_once(']')) {
             let name = section.trim().trim_start_matches("profile ");
             (is_wanted, parent) = (kat_core::store::unquoted(name.trim()) == profile, usize::MAX);

@@ -39,8 +39,8 @@ pub fn probe(archive: &Archive, timeline: &mut Timeline) -> Result<Option<Error>
     let files =
         timeline.objects_of_kind(ObjectKind::Files).next_back().filter(|it| timeline.is_intact(it));
     let outcome = files.map_or(Ok(()), |files| archive.check_object_opens(files));
-    let (mut first, mut bases) =
-        (mark_unreadable_object(timeline, outcome)?, intact_bases(timeline));
+    let mut first = mark_unreadable_object(timeline, outcome)?;
+    let mut bases = intact_bases(timeline);
     for _ in ["newest", "oldest"] {
         while let Some(base) = bases.pop() {
             let Some(why) = mark_unreadable_object(timeline, archive.check_object_opens(&base))?
@@ -93,7 +93,8 @@ pub(crate) fn find_damaged_objects(
     archive: &Archive,
     timeline: &mut Timeline,
 ) -> Result<Option<Error>> {
-    let (known, mut first) = (timeline.clone(), None);
+    let known = timeline.clone();
+    let mut first = None;
     let is_there =
         |mark: &Name| known.find_object(&Name { is_damage: false, ..mark.clone() }).is_some();
     timeline.marks.retain(|mark| !mark.is_damage || !is_there(mark));
@@ -102,7 +103,8 @@ pub(crate) fn find_damaged_objects(
     }
     let files = known.objects_of_kind(ObjectKind::Files).next_back();
     let mut others: Vec<_> = known.objects_of_kind(ObjectKind::Changes).chain(files).collect();
-    let (bases, mut index) = (intact_bases(timeline), 0);
+    let bases = intact_bases(timeline);
+    let mut index = 0;
     loop {
         // The loss of an object without revisions shows only in the next object.
         let read = archive.read_each_object(&others, &mut |name, object| {
@@ -133,7 +135,8 @@ pub(crate) fn sync_damage_markers(
     timeline: &Timeline,
 ) -> Result<()> {
     for mark in timeline.marks.difference(known) {
-        let (event, object) = ("archive_damaged", Name { is_damage: false, ..mark.clone() });
+        let event = "archive_damaged";
+        let object = Name { is_damage: false, ..mark.clone() };
         let hint = "put the object or its key back, and run: kat-agent archive verify --all";
         tracing::warn!(event, %object, hint, "an object of the archive cannot be read");
         archive.write_marker(mark.clone())?;

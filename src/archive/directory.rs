@@ -113,7 +113,8 @@ impl DirectoryStorage {
         let (file, temporary) = created.map_err(|why| timeline.explain(why))?.into_parts();
         let file = SpaceLimitedFile::new(file, self.reserve.load(Ordering::Relaxed));
         let path = self.path.join(name.to_string());
-        let (archive, is_shared) = (self, name.kind > ObjectKind::State || name.is_damage);
+        let archive = self;
+        let is_shared = name.kind > ObjectKind::State || name.is_damage;
         Ok(PartialFile { file, temporary, _timeline: timeline, archive, path, is_shared, bytes: 0 })
     }
 
@@ -208,7 +209,8 @@ impl Storage for DirectoryStorage {
 
 impl Write for PartialFile<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let (before, written) = (self.bytes, self.file.write(bytes)?);
+        let before = self.bytes;
+        let written = self.file.write(bytes)?;
         self.bytes += written as u64;
         if self.bytes / BYTES_BETWEEN_FSYNCS > before / BYTES_BETWEEN_FSYNCS {
             // This sync only spreads the writes. `finish` makes the file durable.

@@ -102,7 +102,8 @@ mod tests {
         let words = Vec::from_iter((2..40).map(|at| format!("{at}-{at}")));
         let all = Vec::from_iter(timeline(&words.join(" ")).entries.iter().cloned());
         let listed = SortedObjectSet::from_sorted(all.iter().step_by(2).cloned().collect());
-        let (mut entries, mut model) = (listed.clone(), BTreeSet::from_iter(listed.iter()));
+        let mut entries = listed.clone();
+        let mut model = BTreeSet::from_iter(listed.iter());
         for at in [37, 35, 36, 21, 21, 22, 1] {
             entries.insert(all[at].clone());
             model.insert(&all[at]);

@@ -47,7 +47,8 @@ pub fn run(data: &[u8]) {
 }
 
 fn sample_changes_name() -> Name {
-    let (timeline, kind) = (timeline_name(1, 1, 1), ObjectKind::Changes);
+    let timeline = timeline_name(1, 1, 1);
+    let kind = ObjectKind::Changes;
     Name {
         timeline,
         to: 5,

@@ -100,15 +100,19 @@ pub fn history(past: &HistoryReader, arguments: &Arguments) -> Result<Report> {
             Fault::Usage.error("the key is empty", "name a key, or add --prefix for all keys")
         );
     }
-    let (range, began) = (parse_key_range(key, *prefix), Instant::now());
-    let (mut report, mut shown, mut bytes) = (Report::default(), Vec::new(), 0);
+    let range = parse_key_range(key, *prefix);
+    let began = Instant::now();
+    let mut report = Report::default();
+    let mut shown = Vec::new();
+    let mut bytes = 0;
     past.is_impatient.set(true);
     let mut bound = |moment: Option<Moment>, shift: i64| match moment {
         None => Ok((0, i64::MAX)),
         Some(Moment::Revision(revision)) => Ok((revision, revision)),
         Some(Moment::Time(time)) => past.estimate_revision_at(time - shift).map(|place| {
             if matches!(place.fit, TimePosition::Ambiguous(_)) {
-                let (low, high) = (place.low, place.high);
+                let low = place.low;
+                let high = place.high;
                 let note = format!(
                     "A clock was wrong: the time may be any revision from {low} to {high}."
                 );
@@ -120,7 +124,8 @@ pub fn history(past: &HistoryReader, arguments: &Arguments) -> Result<Report> {
             )
         }),
     };
-    let ((first, _), (_, last)) = (bound(*since, 1)?, bound(*until, 0)?);
+    let (first, _) = bound(*since, 1)?;
+    let (_, last) = bound(*until, 0)?;
     let gaps = past.walk_revisions(
         &range,
         (first, last.min(past.newest_revision())),
@@ -189,7 +194,8 @@ fn is_written_by(row: &Row, client: &str) -> bool {
 pub(crate) fn history_row(revision: &Revision) -> Row {
     let keys = &revision.keys;
     let deletes = keys.iter().filter(|kv| kv.version == 0).count();
-    let (puts, first) = (keys.len() - deletes, keys.first().map_or(&[][..], |kv| &kv.key));
+    let puts = keys.len() - deletes;
+    let first = keys.first().map_or(&[][..], |kv| &kv.key);
     let common = |kv: &KeyValue| first.iter().zip(&kv.key).take_while(|(a, b)| a == b).count();
     let mut key = &first[..keys.iter().map(common).min().unwrap_or(0)];
     if keys.len() > 1 {
@@ -282,7 +288,8 @@ fn add_diffs(
     shown: &[Vec<(Bytes, DiffValue)>],
 ) -> Result<()> {
     let Some((first, last)) = rows.first().zip(rows.last()) else { return Ok(()) };
-    let (first, last) = (first.revision, last.revision);
+    let first = first.revision;
+    let last = last.revision;
     let places: BTreeMap<_, _> =
         rows.iter().zip(shown).map(|(row, keys)| (row.revision, keys)).collect();
     // For each key, the revision whose diff still needs the key's previous value.
@@ -318,7 +325,8 @@ fn add_diffs(
 }
 
 fn diff_lines(old: &DiffValue, new: &DiffValue) -> Vec<String> {
-    let (before, after) = (old.display_text(), new.display_text());
+    let before = old.display_text();
+    let after = new.display_text();
     if matches!((old, new), (DiffValue::Other(_), DiffValue::Other(_))) {
         return vec![format!("-{}", before.trim_end()), format!("+{}", after.trim_end())];
     }

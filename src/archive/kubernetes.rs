@@ -243,7 +243,8 @@ mod tests {
         let json = br#"{"metadata":{"uid":"u","deletionTimestamp":"1970-01-01T00:00:07Z",
             "ownerReferences":[{}]}}"#;
         let protobuf = b"k8s\0\x12\x0b\x0a\x09\x2a\x01u\x4a\x02\x08\x07\x6a\x00";
-        let (uid, owners) = ("u".to_owned(), vec![OwnerReference::default()]);
+        let uid = "u".to_owned();
+        let owners = vec![OwnerReference::default()];
         let expected =
             ObjectMetadata { uid, is_terminating: true, owners, labels: BTreeMap::new() };
         assert_eq!(ObjectMetadata::parse(json).as_ref(), Some(&expected));

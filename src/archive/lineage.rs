@@ -86,7 +86,8 @@ pub(crate) fn compare_with_lineage(
     archived: &Lineage,
     revision: i64,
 ) -> HistoryRelation {
-    let (own, member) = (member_lineage(replica, revision), replica.identity().member.0);
+    let own = member_lineage(replica, revision);
+    let member = replica.identity().member.0;
     let history = |numbers: &[u64]| match *numbers {
         [revision, checksum, run] => Some(History { revision, checksum, run }),
         _ => None,
@@ -94,8 +95,8 @@ pub(crate) fn compare_with_lineage(
     let histories = history(&own.history).zip(history(&archived.history));
     let differs = |(revision, sum)| own.checksums.get(revision).is_some_and(|own| own != sum);
     let is_same_run = histories.is_some_and(|(own, archived)| own.run != 0 && own == archived);
-    let (is_older, has_others) =
-        (replica.reader().revision() < revision, archived.checksums.iter().any(differs));
+    let is_older = replica.reader().revision() < revision;
+    let has_others = archived.checksums.iter().any(differs);
     // A restore that can keep the ids leaves a row without a key where it raises the revision.
     let is_raised = replica.reader().versions(b"", 1).iter().any(|(at, _)| revision < at.0);
     // Unless `run` matches, this may be another cluster with the same flags, or a restore.
@@ -194,7 +195,8 @@ pub(crate) fn choose_timeline(
     (all, cause): (&[Timeline], Option<NewTimelineReason>),
     scratch: &Scratch,
 ) -> Result<Timeline> {
-    let (mut kin, mut locked) = (Vec::new(), None);
+    let mut kin = Vec::new();
+    let mut locked = None;
     for timeline in all.iter().filter(|_| cause != Some(NewTimelineReason::Forked)) {
         let mut timeline = timeline.clone();
         let is_last = all.last().is_some_and(|last| last.name == timeline.name);
@@ -248,13 +250,16 @@ pub(crate) fn choose_timeline(
         end,
         parent.map_or(0, Timeline::number),
     ));
-    let (event, timeline, continues) = ("archive_timeline", &*own.name, parent.map(|it| &*it.name));
+    let event = "archive_timeline";
+    let timeline = &*own.name;
+    let continues = parent.map(|it| &*it.name);
     tracing::info!(event, timeline, continues, why, "the archive begins a timeline");
     Ok(own)
 }
 
 fn foreign_archive_error(archive: &Archive, last: &Timeline) -> Error {
-    let (place, name) = (&archive.settings.location, &last.name);
+    let place = &archive.settings.location;
+    let name = &last.name;
     let what = format!(
         "the archive {place} holds an earlier or another cluster (timeline {name}), so this one, \
          which began empty, writes nothing to it"
@@ -274,7 +279,8 @@ fn find_restore_source_timeline<'a>(
 ) -> Result<Option<&'a Timeline>> {
     let restored = replica.history().and_then(|it| i64::try_from(it.revision).ok());
     let highest = all.iter().map(Timeline::highest_known_revision).max().unwrap_or(0);
-    let (bound, mut last) = (restored.unwrap_or(highest), KeyValue::default());
+    let bound = restored.unwrap_or(highest);
+    let mut last = KeyValue::default();
     scan_store(replica.reader(), &all_keys_range(), 0, &mut |kv| {
         if (last.mod_revision..=bound).contains(&kv.mod_revision) {
             last = kv;
@@ -293,7 +299,8 @@ fn find_restore_source_timeline<'a>(
             let Some(base) = base else { return Ok(false) };
             let replay =
                 Replay::download_base(archive, timeline, (base.name.to, i64::MAX), scratch)?;
-            let (row, mut is_found) = (last.encode_to_vec(), false);
+            let row = last.encode_to_vec();
+            let mut is_found = false;
             replay.scan_base(&mut |_, _, value| {
                 is_found |= value == row;
                 Ok(())

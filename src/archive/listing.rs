@@ -35,11 +35,13 @@ impl Archive {
     /// # Errors
     /// Fails if the directory or the bucket cannot be listed.
     pub fn list(&self, reach: ListingDepth) -> Result<Vec<Timeline>> {
-        let (mut bases, mut floors) = (Vec::new(), BTreeMap::<Arc<str>, i64>::new());
+        let mut bases = Vec::new();
+        let mut floors = BTreeMap::<Arc<str>, i64>::new();
         let mut skip = |page: &[Entry]| {
             let names = page.iter().map(|entry| &entry.name).filter(|name| !name.is_marker());
             bases.extend(names.filter(|name| name.kind == ObjectKind::Base).cloned());
-            let (first, last) = (&page.first()?.name, &page.last()?.name);
+            let first = &page.first()?.name;
+            let last = &page.last()?.name;
             let Name { timeline, from, to, .. } = last;
             if reach == ListingDepth::All || last.kind != ObjectKind::Changes || last.is_marker() {
                 return None;
@@ -95,7 +97,8 @@ mod tests {
 
     impl Storage for Pages {
         fn list(&self, skip: &mut SkipAhead<'_>) -> Result<Vec<Entry>> {
-            let (mut all, mut after) = (Vec::new(), String::new());
+            let mut all = Vec::new();
+            let mut after = String::new();
             loop {
                 self.1.fetch_add(1, Ordering::Relaxed);
                 let later = self.0.iter().filter(|(name, _)| **name > after);

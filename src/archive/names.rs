@@ -101,8 +101,8 @@ impl Name {
     pub fn parse(text: &str) -> Option<Name> {
         let (timeline, file) =
             text.split_once('/').filter(|(it, _)| parse_timeline_name(it).is_some())?;
-        let (is_damage, file) =
-            (file.starts_with(DAMAGE_MARKER_PREFIX), file.trim_start_matches(DAMAGE_MARKER_PREFIX));
+        let is_damage = file.starts_with(DAMAGE_MARKER_PREFIX);
+        let file = file.trim_start_matches(DAMAGE_MARKER_PREFIX);
         let mut parts = file.split_inclusive('Z').next()?.split('-');
         let word = parts.next()?;
         let (kind, _) = OBJECT_KIND_NAMES.into_iter().find(|(_, name)| *name == word)?;
@@ -110,12 +110,14 @@ impl Name {
             || parts.next()?.parse().ok().filter(|it| (1..REVISION_MAX).contains(it));
         let from = if kind == ObjectKind::Changes { Some(revision()?) } else { None };
         let to = revision()?;
-        let (from, index) = (from.unwrap_or(to + 1), parts.next()?.parse().ok()?);
+        let from = from.unwrap_or(to + 1);
+        let index = parts.next()?.parse().ok()?;
         let time = DateTime::strptime(NAME_TIME_FORMAT, parts.next()?)
             .ok()?
             .to_zoned_datetime(TimeZone::UTC)
             .ok()?;
-        let (time, is_encrypted) = (time.timestamp().as_millisecond(), text.ends_with(".age"));
+        let time = time.timestamp().as_millisecond();
+        let is_encrypted = text.ends_with(".age");
         let timeline = timeline.into();
         let name = Name { timeline, to, index, time, kind, from, is_encrypted, is_damage };
         (from <= to + 1 && name.to_string() == text).then_some(name)

@@ -199,7 +199,8 @@ impl UndoPlanner<'_> {
     /// Removes from `objects` those that controllers recreate, and those that only such objects
     /// own.
     fn skip_recreated_objects(&mut self, objects: &mut KeyValueMap, name: &str) {
-        let (mut left, mut dependents) = (BTreeSet::new(), Vec::new());
+        let mut left = BTreeSet::new();
+        let mut dependents = Vec::new();
         for _ in 0..OWNER_DEPTH_MAX {
             let count = objects.len();
             objects.retain(|key, kv| {
@@ -231,7 +232,8 @@ impl UndoPlanner<'_> {
     /// Adds a note if the namespace had more objects shortly before its deletion, with that
     /// revision: `helm uninstall` and `kubectl delete -f` delete objects before their namespace.
     fn note_recent_deletions(&mut self, name: &str, revisions: (i64, i64)) {
-        let (mut changes, mut matters) = (Vec::new(), BTreeMap::new());
+        let mut changes = Vec::new();
+        let mut matters = BTreeMap::new();
         let read = self.past.visit_revisions_newest_first(
             &parse_key_range(REGISTRY_KEY_PREFIX, true),
             revisions,
@@ -257,7 +259,9 @@ impl UndoPlanner<'_> {
             self.report.notes.push(format!("Earlier deletions in it are not known: {why}."));
         }
         changes.retain(|(_, key, _)| matters[key]);
-        let (mut surplus, mut most, mut first) = (0, 0, i64::MAX);
+        let mut surplus = 0;
+        let mut most = 0;
+        let mut first = i64::MAX;
         for (revision, _, is_deletion) in &changes {
             surplus += if *is_deletion { 1 } else { -1 };
             if most < surplus {
@@ -270,7 +274,8 @@ impl UndoPlanner<'_> {
             since.map(|(_, key, is_deletion)| (key, is_deletion)).collect();
         deleted.retain(|_, is_deletion| *is_deletion);
         if !deleted.is_empty() {
-            let (keys, to) = (join_with_limit(deleted.into_keys()), first - 1);
+            let keys = join_with_limit(deleted.into_keys());
+            let to = first - 1;
             self.report.notes.push(format!(
                 "Deleted shortly before the namespace, and not part of this undo: {keys}. To bring \
                  them back too, use --namespace {name} --to {to}"
@@ -281,8 +286,10 @@ impl UndoPlanner<'_> {
 
 /// Returns the keys of a namespace in the order in which they are restored.
 fn keys_in_restore_order(objects: &KeyValueMap, namespace: &str) -> Vec<Bytes> {
-    let (mut places, mut owners) = (Vec::new(), Vec::new());
-    let (mut by_uid, mut unreadable) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());
+    let mut places = Vec::new();
+    let mut owners = Vec::new();
+    let mut by_uid = BTreeMap::new();
+    let mut unreadable = BTreeMap::<_, Vec<_>>::new();
     for (at, kv) in objects.values().enumerate() {
         let resource = resource_in_namespace(&kv.key, namespace).unwrap_or_default();
         let metadata = ObjectMetadata::parse(&kv.value);

@@ -78,7 +78,8 @@ impl Archive {
             }
             #[cfg(feature = "full")]
             Location::Bucket { name, prefix } => {
-                let (credentials, stop) = (&settings.credentials, stop.clone());
+                let credentials = &settings.credentials;
+                let stop = stop.clone();
                 Arc::new(crate::bucket::BucketStorage::new(
                     (name, prefix),
                     credentials,
@@ -123,7 +124,8 @@ impl Archive {
 
     /// Checks that the start of an object can be read, and that the archive key decrypts it.
     pub(crate) fn check_object_opens(&self, entry: &Entry) -> Result<()> {
-        let (codec, name) = (Codec::of(&self.settings.key)?, &entry.name);
+        let codec = Codec::of(&self.settings.key)?;
+        let name = &entry.name;
         let head = Entry { bytes: entry.bytes.min(PROBE_READ_BYTES), ..entry.clone() };
         let head = self
             .storage
@@ -157,7 +159,8 @@ impl Archive {
         to: i64,
         index: u64,
     ) -> Name {
-        let (timeline, is_encrypted) = (Arc::clone(timeline), self.is_encrypted());
+        let timeline = Arc::clone(timeline);
+        let is_encrypted = self.is_encrypted();
         let time = self.host.unix_millis();
         Name { timeline, to, index, time, kind, from: to + 1, is_encrypted, is_damage: false }
     }
@@ -210,7 +213,8 @@ impl Archive {
         name: Name,
         fill: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>,
     ) -> Result<Entry> {
-        let (codec, mut upload) = (Codec::of(&self.settings.key)?, self.storage.create(&name)?);
+        let codec = Codec::of(&self.settings.key)?;
+        let mut upload = self.storage.create(&name)?;
         let encoded = codec.encode(&mut upload, fill);
         let place = &self.settings.location;
         encoded.map_err(|why| Error::io(format_args!("write to the archive {place}"), &why))?;
@@ -293,7 +297,8 @@ impl Archive {
     ) -> Result<()> {
         let source = CountingReader(self.storage.open(base)?, &self.progress[1]);
         let mut source = codec.decode(&base.name, Box::new(source))?;
-        let (mut buffer, mut tail) = (vec![0; 256 << 10], Vec::new());
+        let mut buffer = vec![0; 256 << 10];
+        let mut tail = Vec::new();
         loop {
             self.check_not_cancelled()?;
             let count =

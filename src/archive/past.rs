@@ -126,7 +126,8 @@ impl HistoryReader {
         scratch: Scratch,
     ) -> Result<HistoryReader> {
         let open = move |reach, _| {
-            let (others, timeline) = (archive.list(reach)?, timeline.clone());
+            let others = archive.list(reach)?;
+            let timeline = timeline.clone();
             let own = RestoreTarget { moment: None, timeline }.current(&archive, &others)?.clone();
             Ok(ArchiveListing { archive: archive.clone(), own, others })
         };
@@ -219,7 +220,10 @@ impl HistoryReader {
         wants_times: bool,
         visit: &mut RevisionVisitor<'_>,
     ) -> Result<Vec<(i64, i64)>> {
-        let (first, mut gaps, mut lost, mut bad) = (first.max(2), Vec::new(), 0, BTreeSet::new());
+        let first = first.max(2);
+        let mut gaps = Vec::new();
+        let mut lost = 0;
+        let mut bad = BTreeSet::new();
         while next >= first {
             self.check_not_cancelled()?;
             let journal = self.replica.as_ref().map(|it| (it.journal(), it.reader()));
@@ -243,7 +247,8 @@ impl HistoryReader {
             let before = next;
             let flow = match listed.as_ref().filter(|_| archived >= next) {
                 Some(listed) => {
-                    let (archive, revisions) = (&listed.archive, (first, &mut next));
+                    let archive = &listed.archive;
+                    let revisions = (first, &mut next);
                     let read = visit_archived_revisions(archive, &objects, range, revisions, visit);
                     // Damage that is already marked counts as a gap, as it does in the status.
                     let blamed = read.as_ref().err().and_then(|why| why.object.clone());
@@ -288,11 +293,13 @@ impl HistoryReader {
         visit: &mut RevisionVisitor<'_>,
     ) -> Result<ControlFlow<()>> {
         let replica = self.replica.as_ref().expect("only a member has revisions in a store");
-        let (journal, reader, mut window) =
-            (replica.journal(), replica.reader(), INITIAL_READ_REVISIONS);
+        let journal = replica.journal();
+        let reader = replica.reader();
+        let mut window = INITIAL_READ_REVISIONS;
         'windows: while *last >= first {
             let from = first.max(*last - window + 1);
-            let (mut found, mut next) = (Vec::new(), from);
+            let mut found = Vec::new();
+            let mut next = from;
             while next <= *last {
                 self.check_not_cancelled()?;
                 match journal.read(reader, range, (next, *last)) {
@@ -362,8 +369,10 @@ impl HistoryReader {
         if self.open.is_none() {
             return Err(Fault::NotCovered.error("without an archive, revisions have no times", fix));
         }
-        let (place, shown) = (self.estimate_revision_at(time)?, show_time(time));
-        let (next, is_exact) = (place.low + 1, place.low == place.high);
+        let place = self.estimate_revision_at(time)?;
+        let shown = show_time(time);
+        let next = place.low + 1;
+        let is_exact = place.low == place.high;
         let has_next = || {
             let gaps =
                 self.visit_revisions_newest_first(&all_keys_range(), (next, next), &mut |_, _| {
@@ -400,7 +409,8 @@ impl HistoryReader {
         let Some(Ok(Some(listed))) = listed else { return why };
         let mut others = listed.others.iter().filter(|it| it.name != listed.own.name);
         let Some(other) = others.rfind(has_it) else { return why };
-        let (name, number) = (&other.name, other.number());
+        let name = &other.name;
+        let number = other.number();
         let what =
             format!("{}; timeline {name} has it, from before a restore or a recovery", why.what);
         let fix = format!(
@@ -530,7 +540,8 @@ impl CollectedKeys {
         self.bytes -= self.keys.remove(&kv.key).as_ref().map_or(0, weight);
         if kv.version != 0 {
             // Copied, because slices of an object would keep all of it in memory.
-            let (key, value) = (Bytes::copy_from_slice(&kv.key), Bytes::copy_from_slice(&kv.value));
+            let key = Bytes::copy_from_slice(&kv.key);
+            let value = Bytes::copy_from_slice(&kv.value);
             self.bytes += weight(kv);
             self.keys.insert(key.clone(), KeyValue { key, value, ..*kv });
         }

@@ -89,7 +89,8 @@ impl<'a> Replay<'a> {
         archive.read_base(base, &state, &mut file)?;
         let mut held = LeasesAndAuth::default();
         held.apply(&base.name, state.state.unwrap_or_default())?;
-        let (file, has_all) = (scratch.flush_into_file(file)?, timeline.listed_after.is_none());
+        let file = scratch.flush_into_file(file)?;
+        let has_all = timeline.listed_after.is_none();
         Ok(Replay { archive, base, changes, file, revision, until, has_all, held })
     }
 
@@ -112,8 +113,11 @@ impl<'a> Replay<'a> {
         &mut self,
         visit: &mut dyn FnMut(Revision) -> Result<()>,
     ) -> Result<()> {
-        let (mut reached, last, until) = (self.base.name.to, self.revision, self.until);
-        let (held, has_all) = (&mut self.held, self.has_all);
+        let mut reached = self.base.name.to;
+        let last = self.revision;
+        let until = self.until;
+        let held = &mut self.held;
+        let has_all = self.has_all;
         let mut seen = OverlapChecksums::for_changes(reached, &self.changes);
         self.archive.read_each_object(&self.changes, &mut |name, object| {
             let Object { revisions, used, state, .. } = object;
@@ -213,7 +217,8 @@ pub(crate) fn not_archived_error(timeline: &Timeline, wanted: &str) -> Error {
     let show = crate::moment::show_time;
     let spans = timeline.intact_spans();
     let spans = spans[spans.len().saturating_sub(SHOWN_SPANS_MAX)..].iter().map(|it| {
-        let (from, to) = (show(it.from_millis + 999), show(it.to_millis));
+        let from = show(it.from_millis + 999);
+        let to = show(it.to_millis);
         format!("\n  revisions {} to {}, from {from} to {to}", it.from_revision, it.to_revision)
     });
     let fix = match spans.collect::<String>() {

@@ -125,7 +125,8 @@ pub fn restore_raised(
         }
         Ok(())
     })?;
-    let (spool, keys) = (scratch.flush_into_file(spool)?, live.keys.len());
+    let spool = scratch.flush_into_file(spool)?;
+    let keys = live.keys.len();
     let highest = all.iter().map(Timeline::highest_known_revision).max();
     let revision_after = raise(highest.unwrap_or(0).max(point.revision));
     let is_live = add_leases_and_auth(&mut buckets, live, &replay.held, revision_after);
@@ -141,7 +142,8 @@ pub fn restore_raised(
     };
     let written = archive.write_with_hash(sink, &mut |sink| bolt::write(fill, |_| sink).map(drop));
     written.map_err(|why| Error::io("write the snapshot", &why))?;
-    let (timeline, revision) = (point.timeline.name.to_string(), point.revision);
+    let timeline = point.timeline.name.to_string();
+    let revision = point.revision;
     let [leases, users] = [&b"lease"[..], b"authUsers"].map(|name| buckets[name].len());
     Ok(RestoreSummary { timeline, revision, revision_after, keys, leases, users })
 }
@@ -154,7 +156,8 @@ fn collect_base_rows(
     let copied = ["cluster", "members", "members_removed", "meta"];
     let mut buckets =
         BTreeMap::from(copied.map(|name| (name.as_bytes().to_vec(), BoltBucketRows::new())));
-    let (last, mut bytes) = (encode_revision_key(replay.base.name.to, u64::MAX), 0);
+    let last = encode_revision_key(replay.base.name.to, u64::MAX);
+    let mut bytes = 0;
     let mut previous = [0; REVISION_KEY_BYTES];
     replay.scan_base(&mut |bucket, key, value| {
         if bucket == b"key" {
@@ -182,7 +185,8 @@ fn add_leases_and_auth(
     held: &LeasesAndAuth,
     raised: i64,
 ) -> Vec<bool> {
-    let (mut is_live, mut leases) = (vec![false; live.rows], held.leases.clone());
+    let mut is_live = vec![false; live.rows];
+    let mut leases = held.leases.clone();
     live.keys.into_values().for_each(|(row, lease)| {
         is_live[row] = true;
         // A key whose lease is missing would never expire.
@@ -226,9 +230,11 @@ fn write_live_keys(
         false => Ok(()),
     })?;
     spool.rewind()?;
-    let (mut spool, mut value) = (BufReader::with_capacity(256 << 10, spool), Vec::new());
+    let mut spool = BufReader::with_capacity(256 << 10, spool);
+    let mut value = Vec::new();
     while !spool.fill_buf()?.is_empty() {
-        let (mut key, mut length) = ([0; REVISION_KEY_BYTES], [0; 4]);
+        let mut key = [0; REVISION_KEY_BYTES];
+        let mut length = [0; 4];
         spool.read_exact(&mut key).and_then(|()| spool.read_exact(&mut length))?;
         let length = u32::from_be_bytes(length);
         if is_live.next() == Some(true) {

@@ -30,7 +30,10 @@ pub(crate) fn expired_objects(timeline: &Timeline, retention: i64, now: i64) -> 
 }
 
 fn newest_base_older_than(timeline: &Timeline, wanted: i64, now: i64) -> Option<&Entry> {
-    let (mut earliest, mut age, mut longest, mut later) = (now, 0, 0, None);
+    let mut earliest = now;
+    let mut age = 0;
+    let mut longest = 0;
+    let mut later = None;
     timeline.entries.iter().rev().find(|entry| {
         let Name { to, index, kind, .. } = entry.name;
         // A verification has its base's index, so it may be newer than changes that sort after it.
@@ -56,8 +59,8 @@ fn newest_base_older_than(timeline: &Timeline, wanted: i64, now: i64) -> Option<
 /// Returns the objects that precede `base`, in the order for deletion. Bases come first, so an
 /// interrupted deletion leaves no base without its changes. Damage markers come last.
 pub(crate) fn objects_before_base(timeline: &Timeline, base: &Entry) -> Vec<Name> {
-    let (files, check) =
-        (timeline.objects_of_kind(ObjectKind::Files).next_back(), timeline.last_verification());
+    let files = timeline.objects_of_kind(ObjectKind::Files).next_back();
+    let check = timeline.last_verification();
     let older = timeline.entries.iter().take_while(|entry| *entry < base);
     let older = older.filter(|entry| Some(*entry) != files && Some(&entry.name) != check);
     let marks = timeline.marks.iter().filter(|mark| mark.is_damage && **mark < base.name);

@@ -79,7 +79,8 @@ impl BaseSnapshotSchedule {
             return false;
         };
         // Use the base's own time if this writer's clock could have produced it.
-        let (earliest, now) = (self.newest.as_ref().map_or(0, |it| it.1), host.unix_millis());
+        let earliest = self.newest.as_ref().map_or(0, |it| it.1);
+        let now = host.unix_millis();
         let is_plausible = (earliest - CLOCK_SKEW_MILLIS_MAX..=now).contains(&base.name.time);
         let millis = if is_plausible { base.name.time } else { now };
         (self.newest, self.bytes) = (Some((base.name.clone(), millis, host.now())), 0);
@@ -166,7 +167,8 @@ mod tests {
 
     #[test]
     fn only_the_first_base_that_overflows_is_repeated_at_once() {
-        let (mut schedule, now) = (BaseSnapshotSchedule::default(), Duration::from_secs(100));
+        let mut schedule = BaseSnapshotSchedule::default();
+        let now = Duration::from_secs(100);
         for pauses in [false, true] {
             schedule.on_upload_ended(Some(&Fault::Full.error("it does not fit", "")), now, now);
             assert_eq!(schedule.is_backing_off(now), pauses);
@@ -176,7 +178,8 @@ mod tests {
     #[test]
     fn a_postponed_base_is_reported_as_a_full_disk_and_repeated_after_a_minute() {
         let failure = |why: io::Error| Error::io("write to the archive", &why);
-        let (mut schedule, now) = (BaseSnapshotSchedule::default(), Duration::from_secs(1000));
+        let mut schedule = BaseSnapshotSchedule::default();
+        let now = Duration::from_secs(1000);
         schedule.on_upload_ended(Some(&failure(io::Error::other(SnapshotPostponed))), now, now);
         assert!(schedule.was_postponed() && schedule.is_demanded);
         assert_eq!(schedule.not_before, now + POSTPONED_BASE_DELAY);

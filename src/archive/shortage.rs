@@ -70,8 +70,9 @@ impl DiskShortage {
         let reserve =
             space().map_or(0, |space| room::store_reserve_bytes(space.total, store_bytes));
         // A base is at most a little larger than the store.
-        let (floor, base_max, now) =
-            (reserve / 2, store_bytes + store_bytes / 16, archive.host.now());
+        let floor = reserve / 2;
+        let base_max = store_bytes + store_bytes / 16;
+        let now = archive.host.now();
         let target = reserve.max(floor + base_max);
         self.since = (free() < target).then(|| self.since.unwrap_or(now));
         let lasts = self.since.is_some_and(|since| now > since + SHORTAGE_GRACE_PERIOD);
@@ -93,7 +94,8 @@ impl DiskShortage {
             delete_objects_for_space(archive, own, &all.cloned().collect::<Vec<_>>())?;
         }
         let last = intact_bases(own).next_back().or(own.complete_bases().next_back()).cloned();
-        let (last_bytes, total) = (last.as_ref().map_or(0, |it| it.bytes), timeline_bytes(own));
+        let last_bytes = last.as_ref().map_or(0, |it| it.bytes);
+        let total = timeline_bytes(own);
         // A new base must fit beside the last one, and leave the reserve once it is alone.
         let room = free().saturating_add(total);
         let missing = |base: u64| (base + reserve.max(floor + last_bytes)).saturating_sub(room);
@@ -152,7 +154,8 @@ fn newest_objects_to_delete(own: &Timeline, kept: Option<&Entry>, mut wanted: u6
 }
 
 fn delete_objects_for_space(archive: &Archive, own: &mut Timeline, names: &[Name]) -> Result<()> {
-    let (event, objects) = ("archive_gave_way", names.len());
+    let event = "archive_gave_way";
+    let objects = names.len();
     tracing::warn!(event, objects, "the disk is short of space: deleting from the archive");
     archive.storage.delete(names)?;
     own.remove_objects(names);
@@ -161,7 +164,8 @@ fn delete_objects_for_space(archive: &Archive, own: &mut Timeline, names: &[Name
 
 fn space_needed_error(reserve: u64, missing: u64) -> Error {
     // `size` rounds down by up to a tenth.
-    let (reserve, missing) = (size(reserve), size(missing + missing / 8));
+    let reserve = size(reserve);
+    let missing = size(missing + missing / 8);
     let what = format!("the archive pauses: its disk keeps {reserve} for the store");
     let fix = format!(
         "free {missing} on that disk, where the status names any unused files; or move the \

@@ -18,7 +18,9 @@ pub(crate) struct ListingJob {
 
 impl ListingJob {
     pub(crate) fn spawn(archive: &Archive, own: &Timeline) -> Result<ListingJob> {
-        let (host, archive, known) = (&*archive.host, archive.clone(), own.clone());
+        let host = &*archive.host;
+        let archive = archive.clone();
+        let known = own.clone();
         let work = move || {
             let mut all = archive.timelines()?;
             if let Some(own) = all.iter_mut().find(|it| it.name == known.name) {

@@ -205,7 +205,8 @@ impl Timeline {
         // A damage marker sorts right after its object.
         names.sort();
         // The spans before `closed` end at damage.
-        let (mut spans, mut closed) = (Vec::<Span>::new(), 0);
+        let mut spans = Vec::<Span>::new();
+        let mut closed = 0;
         for name in names.iter().copied() {
             if name.is_damage {
                 // An object without revisions is still needed for the state at its revision.
@@ -220,8 +221,10 @@ impl Timeline {
                 continue;
             }
             if name.kind == ObjectKind::Base {
-                let (from_revision, from_millis) = (name.to, name.time);
-                let (to_revision, to_millis) = (from_revision, from_millis);
+                let from_revision = name.to;
+                let from_millis = name.time;
+                let to_revision = from_revision;
+                let to_millis = from_millis;
                 spans.push(Span { from_revision, from_millis, to_revision, to_millis });
             }
             // An object that does not extend a span yet is covered by a later one that will.
@@ -282,8 +285,8 @@ impl Timeline {
                 ClockStep { revision: name.to, from_millis: before.time, to_millis: name.time };
             (name.time < before.time - CLOCK_TOLERANCE_MILLIS).then_some(step)
         };
-        let (spans, mut damaged) =
-            (self.intact_spans(), self.marks.iter().filter(|it| it.is_damage));
+        let spans = self.intact_spans();
+        let mut damaged = self.marks.iter().filter(|it| it.is_damage);
         let first = spans.first().map_or(0, |span| span.from_revision);
         Summary {
             timeline: self.name.to_string(),
@@ -333,7 +336,8 @@ pub(crate) mod tests {
         let mut timeline = Timeline::new(timeline_name(1, 1, 1));
         for (index, word) in (1..).zip(text.split(' ')) {
             let (word, time) = word.split_once('@').unwrap_or((word, ""));
-            let (is_damaged, word) = (word.starts_with('!'), word.trim_start_matches('!'));
+            let is_damaged = word.starts_with('!');
+            let word = word.trim_start_matches('!');
             let (kinds, from, to): (&[ObjectKind], _, _) = match word.split_once('-') {
                 Some((from, to)) => (&[ObjectKind::Changes], from.parse().ok(), to),
                 None if word.starts_with('v') => (&[ObjectKind::Verified], None, &word[1..]),
@@ -344,8 +348,11 @@ pub(crate) mod tests {
                 timeline.complete_bases().next_back().filter(|_| kinds == [ObjectKind::Verified]);
             let index = base.map_or(index, |base| base.name.index);
             for &kind in kinds {
-                let (from, time) = (from.unwrap_or(to + 1), time.parse().unwrap_or(to));
-                let (of, is_encrypted, is_damage) = (Arc::clone(&timeline.name), false, false);
+                let from = from.unwrap_or(to + 1);
+                let time = time.parse().unwrap_or(to);
+                let of = Arc::clone(&timeline.name);
+                let is_encrypted = false;
+                let is_damage = false;
                 let name =
                     Name { timeline: of, to, index, time, kind, from, is_encrypted, is_damage };
                 timeline.marks.extend(is_damaged.then(|| name.damage_marker()));

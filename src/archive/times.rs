@@ -94,8 +94,10 @@ pub(crate) fn collect_timestamps(
     timeline: &Timeline,
     time: i64,
 ) -> Result<Vec<RevisionTimestamp>> {
-    let (mut stamps, mut undated) = (Vec::new(), Vec::new());
-    let (mut before, mut reads) = (i64::MIN, 0..MISDATED_UPLOAD_READS_MAX);
+    let mut stamps = Vec::new();
+    let mut undated = Vec::new();
+    let mut before = i64::MIN;
+    let mut reads = 0..MISDATED_UPLOAD_READS_MAX;
     for name in timeline.upload_names() {
         // A machine may boot with an old clock, which matters only if clients write meanwhile. A
         // step back that ends beside the time stays: the clock may have been ahead before it.
@@ -157,7 +159,8 @@ pub(crate) fn estimate_revision_at(
     // Skip leading timestamps from a clock that was in the future from the beginning.
     let start =
         stamps.iter().take_while(|it| it.millis > time.max(now + CLOCK_TOLERANCE_MILLIS)).count();
-    let (high, stamps) = (stamps[any].revision, &stamps[start..]);
+    let high = stamps[any].revision;
+    let stamps = &stamps[start..];
     let first = stamps.iter().take_while(|it| it.millis > time).count();
     if stamps[..first].iter().any(|it| it.millis > stamps[first].millis + CLOCK_TOLERANCE_MILLIS) {
         return RevisionEstimate {
@@ -168,7 +171,8 @@ pub(crate) fn estimate_revision_at(
     }
     let stamps = &stamps[first..];
     let (before, after) = stamps.split_at(stamps.iter().take_while(|it| it.millis <= time).count());
-    let (last, latest) = (before[before.len() - 1], before.iter().max_by_key(|it| it.millis));
+    let last = before[before.len() - 1];
+    let latest = before.iter().max_by_key(|it| it.millis);
     let behind = latest.filter(|latest| latest.millis > last.millis + CLOCK_TOLERANCE_MILLIS);
     let present =
         RevisionTimestamp { revision: newest, is_upload: true, index: u64::MAX, millis: now };
@@ -198,10 +202,12 @@ pub(crate) fn ambiguous_time_error(
     place: &RevisionEstimate,
     crossings: &[[RevisionTimestamp; 2]],
 ) -> Error {
-    let (RevisionEstimate { low, high, .. }, time) = (place, show_time(time));
+    let RevisionEstimate { low, high, .. } = place;
+    let time = show_time(time);
     let what = format!("a clock was wrong, so {time} may be any revision from {low} to {high}");
     let line = |[before, after]: &[RevisionTimestamp; 2]| {
-        let (from, to) = (show_time(before.millis), show_time(after.millis));
+        let from = show_time(before.millis);
+        let to = show_time(after.millis);
         format!("\n  revision {}, by the clocks from {from} to {to}", before.revision)
     };
     let lines: String = crossings.iter().map(line).collect();

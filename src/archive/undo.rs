@@ -372,7 +372,8 @@ impl UndoPlanner<'_> {
             self.report.notes.extend((!gaps.is_empty()).then(|| note.to_owned()));
         }
         for key in keys {
-            let (before, current) = (before.get(key), current.get(key));
+            let before = before.get(key);
+            let current = current.get(key);
             let value = |kv: Option<&KeyValue>| kv.map(|kv| (kv.value.clone(), kv.lease));
             let mod_revision = current.map_or(0, |kv| kv.mod_revision);
             let skipped = if value(before) == value(current) {
@@ -445,7 +446,8 @@ impl UndoPlanner<'_> {
             .filter(|kv| kv.version > 1)
             .map(|kv| (kv.key.clone(), kv.mod_revision))
             .collect();
-        let (mut began, mut window) = (BTreeMap::new(), DELETION_SEARCH_REVISIONS);
+        let mut began = BTreeMap::new();
+        let mut window = DELETION_SEARCH_REVISIONS;
         let mut offer = |open: &mut BTreeMap<Bytes, i64>, kv: KeyValue| {
             let Some(known) = values.get_mut(&kv.key) else { return };
             // The versions show whether a gap hides a value.

@@ -146,8 +146,11 @@ fn comparison_interrupted_error() -> Error {
 fn checksum_store_keys(archive: &Archive, expected: &ExpectedState<'_>) -> Result<KeysChecksum> {
     let mut live = KeysChecksum { hasher: RandomState::new(), total: 0, keys: 0 };
     let is_read = scan_store(expected.reader, &all_keys_range(), expected.revision, &mut |kv| {
-        let (key, value, lease) = (&*kv.key, &*kv.value, kv.lease);
-        let (create_revision, version) = (kv.create_revision, kv.version);
+        let key = &*kv.key;
+        let value = &*kv.value;
+        let lease = kv.lease;
+        let create_revision = kv.create_revision;
+        let version = kv.version;
         live.add(KeyVersion { key, value, create_revision, version, lease });
         archive.check_not_cancelled()
     })?;
@@ -216,7 +219,8 @@ fn restore_and_scan_snapshot(
 }
 
 pub(crate) fn read_leases_and_auth(file: &File) -> io::Result<(BTreeMap<i64, i64>, Accounts)> {
-    let (mut leases, mut accounts) = (BTreeMap::new(), Accounts::default());
+    let mut leases = BTreeMap::new();
+    let mut accounts = Accounts::default();
     bolt::each_row(file, &[], |bucket, key, value| {
         let row = || Row { key: key.to_vec().into(), value: value.to_vec().into() };
         match bucket {

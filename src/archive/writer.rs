@@ -183,10 +183,8 @@ impl Writer {
         let was_running = self.survey.is_some();
         self.collect_finished_listing(limit);
         let objects = u32::try_from(self.own_timeline().entries.len()).unwrap_or(u32::MAX);
-        let (every, now) = (
-            LISTING_INTERVAL_MIN.max(LISTING_INTERVAL_PER_OBJECT * objects),
-            self.archive.host.now(),
-        );
+        let every = LISTING_INTERVAL_MIN.max(LISTING_INTERVAL_PER_OBJECT * objects);
+        let now = self.archive.host.now();
         let is_fresh = match &self.listed {
             Some(Ok(listed)) => now < *listed + every,
             _ => was_running,
@@ -292,7 +290,8 @@ impl Writer {
                     && self.may_begin_base(is_current)
                     && self.revision == reached =>
             {
-                let (event, after) = ("archive_gap", reached);
+                let event = "archive_gap";
+                let after = reached;
                 tracing::warn!(event, after, "the archive has a gap: {why}");
                 self.replica.journal().forget_through(self.replica.reader().revision(), 0);
                 self.reset_upload_position();
@@ -391,7 +390,8 @@ impl Writer {
         let applied = self.replica.status().applied.0;
         let is_idle = self.cut.as_ref().is_some_and(|cut| cut.index == applied);
         let Some(mut reached) = self.revision.filter(|_| !is_idle) else { return Ok(()) };
-        let (cut, time) = (self.replica.reader().cut(), self.archive.host.unix_millis());
+        let cut = self.replica.reader().cut();
+        let time = self.archive.host.unix_millis();
         block_on(self.replica.applied(LogIndex(cut.index)));
         let grants = self.replica.journal().grants();
         let state = self.cut.as_ref().map_or_else(
@@ -409,7 +409,8 @@ impl Writer {
         let mut state = Some(state);
         while state.is_some() {
             let Some((revisions, to)) = self.read_changes(reached + 1, cut.revision) else {
-                let (event, after) = ("archive_gap", reached);
+                let event = "archive_gap";
+                let after = reached;
                 tracing::warn!(
                     event,
                     after,
@@ -451,8 +452,11 @@ impl Writer {
     /// Reads the revisions for one object, starting at `from`, and returns them with the last one's
     /// number. Returns `None` if revision `from` is gone, or is too large for an object.
     fn read_changes(&self, from: i64, last: i64) -> Option<(Vec<Revision>, i64)> {
-        let (journal, reader) = (self.replica.journal(), self.replica.reader());
-        let (mut revisions, mut next, mut bytes) = (Vec::new(), from, 0);
+        let journal = self.replica.journal();
+        let reader = self.replica.reader();
+        let mut revisions = Vec::new();
+        let mut next = from;
+        let mut bytes = 0;
         while next <= last && bytes < CHANGES_OBJECT_TARGET_BYTES {
             let Some((more, after)) = journal.read(reader, &all_keys_range(), (next, last)) else {
                 break;
@@ -469,7 +473,8 @@ impl Writer {
     }
 
     fn maybe_begin_base(&mut self) -> Result<()> {
-        let (own, host) = (self.timeline.as_ref().expect("a turn has one"), &*self.archive.host);
+        let own = self.timeline.as_ref().expect("a turn has one");
+        let host = &*self.archive.host;
         if self.schedule.observe_newest_base(own, host) {
             // Upload the CA files again: the new base's key may be the only one that is kept.
             self.uploaded_files.clear();
@@ -500,20 +505,24 @@ impl Writer {
         self.base = None;
         self.schedule.on_upload_ended(outcome.as_ref().err(), now, took);
         let Ok(entries) = outcome else { return };
-        let (event, revision, bytes) = ("archive_base", entries[0].name.to, entries[0].bytes);
+        let event = "archive_base";
+        let revision = entries[0].name.to;
+        let bytes = entries[0].bytes;
         tracing::info!(event, revision, bytes, ?took, "the archive has a new base");
         entries.into_iter().for_each(|entry| self.add_to_timeline(entry));
     }
 
     fn upload_certificate_files(&mut self) -> Result<()> {
-        let (own, files) = (self.own_timeline(), self.files.as_ref());
+        let own = self.own_timeline();
+        let files = self.files.as_ref();
         let is_there =
             own.objects_of_kind(ObjectKind::Files).next_back().is_some_and(|it| own.is_intact(it));
         let files = files.and_then(|(directory, read)| read(directory));
         let Some(files) = files.filter(|files| !is_there || *files != self.uploaded_files) else {
             return Ok(());
         };
-        let (revision, index) = (self.replica.reader().revision(), self.replica.status().applied.0);
+        let revision = self.replica.reader().revision();
+        let index = self.replica.status().applied.0;
         let name = own.with_time_after_equal_names(self.archive.new_object_name(
             &own.name,
             ObjectKind::Files,

@@ -207,7 +207,8 @@ fn read_archive_status(
     timeline: Option<String>,
 ) -> Result<ArchiveState, Failure> {
     let archive = open_archive(settings, &Progress::default())?;
-    let (all, wanted) = (archive.timelines()?, RestoreTarget { moment: None, timeline });
+    let all = archive.timelines()?;
+    let wanted = RestoreTarget { moment: None, timeline };
     let newest = wanted.timelines(&archive, &all)?[0];
     let mut own = wanted.current(&archive, &all).unwrap_or(newest).clone();
     let mut problem = wanted.find(&archive, &all).err();
@@ -220,7 +221,8 @@ fn read_archive_status(
     let damaged = Fault::Damaged.error("the newest state needs an object that cannot be read", fix);
     let problem = problem.or((!own.is_whole()).then_some(damaged));
     let others = all.iter().filter(|it| it.name != own.name).map(Timeline::summary).collect();
-    let (url, summary) = (settings.location.to_string(), Some(own.summary()));
+    let url = settings.location.to_string();
+    let summary = Some(own.summary());
     Ok(ArchiveState {
         url,
         is_whole: problem.is_none(),
@@ -238,7 +240,9 @@ fn status_lines(standing: &ArchiveState) -> Vec<String> {
         let ends = ends.map(|(first, last)| {
             format!("revisions {} to {}, ", first.from_revision, last.to_revision)
         });
-        let (name, ends, bytes) = (&it.timeline, ends.unwrap_or_default(), size(it.bytes));
+        let name = &it.timeline;
+        let ends = ends.unwrap_or_default();
+        let bytes = size(it.bytes);
         let origin = it.continues.map(|it| format!("; continues {it}")).unwrap_or_default();
         format!("{heading:<10}{name}, {ends}{bytes}{origin}")
     };
@@ -248,8 +252,8 @@ fn status_lines(standing: &ArchiveState) -> Vec<String> {
         timeline("Timeline", summary),
     ];
     for pair in summary.spans.windows(2) {
-        let (from, to) =
-            (short_time(pair[0].to_millis, true), short_time(pair[1].from_millis + 999, true));
+        let from = short_time(pair[0].to_millis, true);
+        let to = short_time(pair[1].from_millis + 999, true);
         lines.push(format!(
             "Gap       between revisions {} and {}, from {from} to {to}",
             pair[0].to_revision, pair[1].from_revision
@@ -262,7 +266,8 @@ fn status_lines(standing: &ArchiveState) -> Vec<String> {
         ));
     }
     if let Some(ClockStep { revision, from_millis, to_millis }) = summary.clock_step {
-        let (from, to) = (show_time(from_millis), show_time(to_millis));
+        let from = show_time(from_millis);
+        let to = show_time(to_millis);
         lines.push(format!("Clock     went back from {from} to {to} at revision {revision}"));
         lines
             .push("          times between those two may be ambiguous; revisions never are".into());
@@ -274,7 +279,8 @@ fn status_lines(standing: &ArchiveState) -> Vec<String> {
 }
 
 async fn run_verify(args: &VerifyArgs, global: &GlobalArgs) -> Result<(), Failure> {
-    let (ReadArchiveArgs { source, endpoints }, all) = (&args.read, args.all);
+    let ReadArchiveArgs { source, endpoints } = &args.read;
+    let all = args.all;
     let wanted = args.point.restore_target(&source.within);
     let source = match wanted.moment {
         Some(_) => ArchiveSource::Archive(source.archive_settings(global)?),
@@ -317,9 +323,10 @@ async fn run_restore(args: &RestoreArgs, global: &GlobalArgs) -> Result<(), Fail
         archive: args.url.clone().or(args.source.archive.clone()),
         ..args.source.clone()
     };
-    let (settings, wanted) =
-        (source.archive_settings(global)?, args.point.restore_target(&source.within));
-    let (url, to) = (settings.location.to_string(), args.to.clone().filter(|_| !args.dry_run));
+    let settings = source.archive_settings(global)?;
+    let wanted = args.point.restore_target(&source.within);
+    let url = settings.location.to_string();
+    let to = args.to.clone().filter(|_| !args.dry_run);
     let path = to.clone();
     let (chosen, restored) =
         progress::run_blocking_with_progress(&Progress::default(), move |progress| {
@@ -394,7 +401,8 @@ pub(crate) fn restore_to_temporary_file(
     bump: Option<i64>,
     progress: &Progress,
 ) -> Result<(SelectedRestorePoint, ArchiveSnapshot), Failure> {
-    let (archive, scratch) = (open_archive(settings, progress)?, scratch_directory());
+    let archive = open_archive(settings, progress)?;
+    let scratch = scratch_directory();
     let all = archive.timelines()?;
     let point = wanted.find(&archive, &all)?;
     let certificates = files(&archive, point.timeline)?;

@@ -178,7 +178,8 @@ fn run_validate(
         .into());
     };
     if format == OutputFormat::Json {
-        let (notes, reserved) = (&config.notes, config.reserved());
+        let notes = &config.notes;
+        let reserved = config.reserved();
         let output = json!({
             "file": source, "valid": true, "notes": notes, "reserved": reserved,
         });
@@ -230,7 +231,8 @@ fn changes_text(applied: &AppliedConfig, is_dry_run: bool) -> String {
         );
     }
     for Change { field, from, to, effect } in changed {
-        let (change, when) = (format!("{from} -> {to}"), effect.to_string());
+        let change = format!("{from} -> {to}");
+        let when = effect.to_string();
         line(format!("{field:<23} {change:<23} {when}"));
     }
     for (field, value) in kept {

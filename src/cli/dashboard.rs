@@ -44,7 +44,8 @@ pub(crate) fn run(args: &DashboardArgs, global: &GlobalArgs) -> Result<(), Failu
         }
         OutputFormat::Json => print(json!({ "url": url })),
     };
-    let (credentials, own) = (args.endpoints.non_secret_credential_variables(), global.clone());
+    let credentials = args.endpoints.non_secret_credential_variables();
+    let own = global.clone();
     let direct = Arc::new(move |verdict: &mut Verdict| {
         direct_fixes(verdict, &credentials, &|all| env::etcdctl_variables(all, &own).ok());
     });
@@ -56,7 +57,8 @@ pub(crate) fn run(args: &DashboardArgs, global: &GlobalArgs) -> Result<(), Failu
 
 /// Parses `--listen`. A missing host or port is that of [`DEFAULT_LISTEN_ADDRESS`].
 fn parse_listen_address(text: &str) -> Result<SocketAddr, &'static str> {
-    let (ip, port) = (DEFAULT_LISTEN_ADDRESS.ip().to_string(), DEFAULT_LISTEN_ADDRESS.port());
+    let ip = DEFAULT_LISTEN_ADDRESS.ip().to_string();
+    let port = DEFAULT_LISTEN_ADDRESS.port();
     let text = text.trim().to_lowercase();
     let text = text.trim_start_matches("http://").trim_end_matches('/');
     let text = match text.split_at(text.find(':').unwrap_or(text.len())) {

@@ -207,7 +207,8 @@ impl EndpointArgs {
     /// the unset `ETCDCTL_*` variables that point at the pod's own member. It adds none if
     /// endpoints are named, so that the pod's credentials go to no other server.
     fn environment_with_pod_defaults(&self) -> Result<BTreeMap<String, String>, Report> {
-        let (mut environment, flags) = (environment_variables(), self.flag_values());
+        let mut environment = environment_variables();
+        let flags = self.flag_values();
         let is_set = |name: &&str| {
             flags.iter().any(|(flag, value)| flag == name && value.is_some())
                 || environment
@@ -342,7 +343,8 @@ impl ConnectionSettings {
         let command =
             self.parse_flag_or_default("command-timeout", parse_duration, COMMAND_TIMEOUT)?;
         let path = |name: &str| self.0.get(name).map(PathBuf::from);
-        let (certificate, key) = (path("cert"), path("key"));
+        let certificate = path("cert");
+        let key = path("key");
         if certificate.is_some() != key.is_some() {
             return Err(Report::usage("--cert and --key belong together", "name both files"));
         }

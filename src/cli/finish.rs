@@ -140,7 +140,8 @@ async fn retry_while_transient<T, F: Future<Output = Result<T, Status>>>(
 }
 
 fn finish_error_report(endpoint: &str, why: &Status) -> Report {
-    let (what, text) = ("cannot finish the migration", why.message());
+    let what = "cannot finish the migration";
+    let text = why.message();
     let is = |refusal: refusals::Refusal| text == refusal.text();
     let (kind, fix) = match why.code() {
         Code::Unimplemented => {

@@ -64,7 +64,8 @@ pub(crate) struct HistoryArgs {
 /// Queries a member or reads the archive, and prints the matching revisions.
 pub(crate) fn run(args: &HistoryArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let &HistoryArgs { prefix, since, until, diff, limit, .. } = args;
-    let (key, client) = (escape_non_utf8_argument(&args.target), args.client.clone());
+    let key = escape_non_utf8_argument(&args.target);
+    let client = args.client.clone();
     let arguments = Arguments { key, prefix, since, until, client, diff, limit: limit.into() };
     let (report, asked) = block_on(async {
         Ok::<(Report, _), Failure>(

@@ -117,7 +117,9 @@ mod tests {
     fn the_tolerance_is_always_a_number() {
         let text = |voters, tolerates| {
             let [cluster, id, name] = ["home", "c1", "node-c"].map(str::to_owned);
-            let (deletes_key, is_revoked, pending) = (true, true, Vec::new());
+            let deletes_key = true;
+            let is_revoked = true;
+            let pending = Vec::new();
             removal_summary(&Removal {
                 cluster,
                 id,

@@ -129,7 +129,8 @@ fn print_takeover_check(checked: &TakeoverCheck, format: OutputFormat) {
         seconds,
         others,
     } = checked;
-    let (cluster, member) = (identity.cluster.to_string(), identity.member.to_string());
+    let cluster = identity.cluster.to_string();
+    let member = identity.member.to_string();
     if format == OutputFormat::Json {
         let others = others.iter().map(|(id, name, program)| {
             json!({"member_id": id.to_string(), "name": name, "program": program})
@@ -182,7 +183,8 @@ fn print_reverted_member(returned: Option<&RevertedMember>, format: OutputFormat
             Some(RevertedMember { identity, cluster_version, wal_dir, excess, .. }),
             OutputFormat::Text,
         ) => {
-            let (member, wal_dir) = (identity.member, wal_dir.display());
+            let member = identity.member;
+            let wal_dir = wal_dir.display();
             let version = cluster_version.as_deref().and_then(etcd_release_name);
             print(format!("Member {member} belongs to etcd again; its WAL is in {wal_dir}."));
             print(format!("Start etcd {} with its flags.", version.unwrap_or("as before,")));

@@ -111,7 +111,8 @@ impl NodeArgs {
         let user = self.user.clone().zip(password);
         let endpoints = self.endpoints.clone();
         let remote = RemoteStore { endpoints, user, allow_plaintext: self.insecure_plaintext };
-        let (authority, certificate) = (self.cacert.clone(), self.cert.clone());
+        let authority = self.cacert.clone();
+        let certificate = self.cert.clone();
         let files = TlsFiles { authority, certificate, key: self.key.clone() };
         block_on(with_external_store(purpose, inputs, remote, files, ready_banner_printer()))?
     }
@@ -122,7 +123,8 @@ impl NodeArgs {
 pub(crate) fn ready_banner_printer() -> OnReady {
     Box::new(|ready: &ReadyInfo| {
         if stdout().is_terminal() {
-            let (program, path) = (env::current_exe().unwrap_or_default(), env::var_os("PATH"));
+            let program = env::current_exe().unwrap_or_default();
+            let path = env::var_os("PATH");
             print(ready_banner(ready, &program, &path.unwrap_or_default()));
         }
     })
@@ -149,7 +151,8 @@ fn ready_banner(ready: &ReadyInfo, program: &Path, path: &OsStr) -> String {
     } else {
         next.push("kat-agent status".to_owned() + &flag);
     }
-    let (clients, next) = (client_urls.join(", "), next.join("\n          "));
+    let clients = client_urls.join(", ");
+    let next = next.join("\n          ");
     format!("{text}Clients   {clients}\n\nNext      {next}\n")
 }
 

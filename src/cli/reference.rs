@@ -116,8 +116,8 @@ fn command_sections(parent: &Command, prefix: &str) -> String {
     let section = |command: &Command| {
         let name = format!("{prefix}{}", command.get_name());
         let about = command.get_about().map(ToString::to_string).unwrap_or_default();
-        let (own, below) =
-            (arguments_table(command, false), command_sections(command, &format!("{name} ")));
+        let own = arguments_table(command, false);
+        let below = command_sections(command, &format!("{name} "));
         format!("\n### {name}\n\n{about}.\n{own}{below}")
     };
     let is_listed = |command: &&Command| command.get_name() != "help" && !command.is_hide_set();
@@ -166,7 +166,8 @@ fn metrics_table() -> String {
 /// Replaces the Go template actions in a Prometheus alert's summary by placeholders for the manual.
 fn replace_alert_templates(summary: &str) -> String {
     let mut parts = summary.split("{{ ");
-    let (mut text, mut is_skipped) = (parts.next().unwrap().to_owned(), false);
+    let mut text = parts.next().unwrap().to_owned();
+    let mut is_skipped = false;
     for (action, rest) in parts.map(|part| part.split_once(" }}").unwrap()) {
         is_skipped = action.starts_with("with ") || (is_skipped && action != "else");
         if is_skipped {
@@ -219,7 +220,8 @@ fn check_generated_tables(page: &str, tables: &[(&str, String)]) {
 fn the_page_of_commands_equals_the_code() {
     let mut root = CommandLine::command();
     root.build();
-    let (global, all) = (arguments_table(&root, true), command_sections(&root, ""));
+    let global = arguments_table(&root, true);
+    let all = command_sections(&root, "");
     let connection =
         ("connection", shared_flags_table(root.find_subcommand("status").unwrap(), "Connection"));
     let external = (

@@ -75,7 +75,8 @@ pub(crate) fn archive_to_restore(
     args: &RestoreArgs,
     global: &GlobalArgs,
 ) -> Result<Option<(Settings, RestoreTarget)>, Failure> {
-    let (text, wanted) = (args.file.to_string_lossy(), args.point.restore_target(&args.within));
+    let text = args.file.to_string_lossy();
+    let wanted = args.point.restore_target(&args.within);
     let is_url = text.contains("://") && !args.file.exists();
     if !is_url && !Archive::is_in(&args.file) {
         if wanted.moment.is_some() || wanted.timeline.is_some() || args.within.key_file.is_some() {

@@ -112,7 +112,8 @@ pub(crate) async fn publish_certificates(inputs: Inputs) -> bool {
 
 /// Advances the CA rotation to `goal`, and waits until all members have reached that stage.
 async fn advance_rotation(inputs: Inputs, goal: RotationGoal) -> Result<RotationState, Failure> {
-    let (node, begin) = (local_node(inputs)?, Instant::now());
+    let node = local_node(inputs)?;
+    let begin = Instant::now();
     let mut state: RotationState = node.post("/certs/rotate", &goal).await?;
     loop {
         let is_reached = match goal {

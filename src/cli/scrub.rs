@@ -72,7 +72,8 @@ struct ClusterScrubProgress {
 
 /// Runs a scrub, and prints the result of each member.
 pub(crate) fn run(args: &ScrubArgs, global: &GlobalArgs) -> Result<(), Failure> {
-    let (target, progress) = (args.endpoints.query_target(global)?, Progress::default());
+    let target = args.endpoints.query_target(global)?;
+    let progress = Progress::default();
     if let Some(name) = &args.dispute.trust {
         return block_on(trust::run(name, &args.dispute, &target, global))?;
     }
@@ -146,8 +147,8 @@ impl ClusterScrubProgress {
         let standings = answers.into_iter().filter_map(|it| Some((it.member, it.answer.ok()?)));
         let mut standings: BTreeMap<_, _> = standings.collect();
         for member in &mut self.members {
-            let (since, seen) =
-                (self.arguments.since.get(&member.id), self.seen.get_mut(&member.id));
+            let since = self.arguments.since.get(&member.id);
+            let seen = self.seen.get_mut(&member.id);
             let (Some(since), Some((at, done, total))) = (since, seen) else { continue };
             if let Some(ScrubStatus { running, last, .. }) = standings.remove(&member.id) {
                 *at = Instant::now();
@@ -203,7 +204,8 @@ fn format_results(members: &[MemberScrubResult]) -> String {
 }
 
 fn result_row(member: &MemberScrubResult) -> [String; 5] {
-    let (name, none) = (member.name.clone(), || "-".to_owned());
+    let name = member.name.clone();
+    let none = || "-".to_owned();
     let Some(outcome) = &member.outcome else {
         let result = if member.error.is_some() { "no result" } else { "does not scrub" };
         return [name, none(), none(), none(), result.to_owned()];

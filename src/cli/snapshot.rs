@@ -251,7 +251,8 @@ fn print_saved(
 }
 
 async fn run_list(global: &GlobalArgs) -> Result<(), Failure> {
-    let (inputs, format) = (global.config_inputs(), global.format());
+    let inputs = global.config_inputs();
+    let format = global.format();
     let work = move |progress: &Progress| {
         let mut found = Vec::new();
         let mut show = |snapshot: ListedSnapshot| {
@@ -288,7 +289,9 @@ fn format_snapshot_row(snapshot: &ListedSnapshot, now: Timestamp) -> String {
         }
         Err(report) => ("UNCHECKED".to_owned(), format!("  {}", unverified_reason(report))),
     };
-    let (size, node, file) = (size(*bytes), node.as_deref().unwrap_or("-"), file.display());
+    let size = size(*bytes);
+    let node = node.as_deref().unwrap_or("-");
+    let file = file.display();
     printable(&format!("{age:<7}{revision:<11} {size:<11}{node:<11} {file}{note}")).into_owned()
 }
 
@@ -391,7 +394,8 @@ async fn restore_node(
     if dry_run {
         return Ok(());
     }
-    let (given, cluster) = (args.confirm.as_deref(), &planned.plan.cluster);
+    let given = args.confirm.as_deref();
+    let cluster = &planned.plan.cluster;
     confirm_cluster_name(given, cluster, "", progress::read_line).await?;
     let restored =
         progress::run_blocking_with_progress(&progress, |it| planned.carry_out(it)).await?;

@@ -104,10 +104,8 @@ impl ArchiveSourceArgs {
         let environment = environment_variables();
         let [url, key, credentials, _] =
             VARIABLES.map(|name| environment.get(name).map_or("", |it| unquoted(it)));
-        let (url, key) = (
-            self.archive.as_deref().unwrap_or(url),
-            self.within.key_file.as_deref().unwrap_or(key),
-        );
+        let url = self.archive.as_deref().unwrap_or(url);
+        let key = self.within.key_file.as_deref().unwrap_or(key);
         match Settings::parse([url, key, credentials, ""]) {
             Ok(None) if self.archive.is_some() => {
                 Err(Report::usage("the URL of the archive is empty", "name one"))

@@ -73,7 +73,8 @@ fn all_commands_that_connect_take_the_same_flags_under_one_heading() {
                          insecure-skip-tls-verify insecure-transport dial-timeout command-timeout";
     let mut root = CommandLine::command();
     root.build();
-    let (mut open, mut connecting) = (vec![&root], 0);
+    let mut open = vec![&root];
+    let mut connecting = 0;
     while let Some(command) = open.pop() {
         open.extend(command.get_subcommands());
         // The endpoints of a node are its store, not a member to ask.

@@ -113,7 +113,8 @@ fn describe_outcome(outcome: Outcome, count: usize, is_done: bool) -> String {
 /// Describes an undo plan or its result. `is_open` means that a later run could select other
 /// revisions, so the suggested command names the revisions explicitly.
 fn format_report(report: &Report, is_open: bool) -> Vec<String> {
-    let (to, until) = (report.to_revision, report.until_revision);
+    let to = report.to_revision;
+    let until = report.until_revision;
     let mut lines = vec![match &report.change {
         Some(change) => format_revision_table(std::slice::from_ref(change)).trim_end().to_owned(),
         None => format!("Back to the state of revision {to}, from that of {until}"),

@@ -111,7 +111,8 @@ async fn open_connection(
     // The error of tonic's own timeout would not show that no request was sent.
     let late = |_| Err(io::Error::new(io::ErrorKind::TimedOut, "no connection in time"));
     loop {
-        let (began, connecting) = (Instant::now(), connector.clone().oneshot(uri.clone()));
+        let began = Instant::now();
+        let connecting = connector.clone().oneshot(uri.clone());
         let io =
             match timeout(limit, connecting).await.unwrap_or_else(late).map(TokioIo::into_inner) {
                 Ok(io) if is_secure && began.elapsed() < slow_after => {

@@ -120,7 +120,8 @@ async fn handle_apply_config(
         ApplyScope::All => file.clone(),
     };
     if wanted.cluster != record.cluster_name {
-        let (theirs, ours) = (&wanted.cluster, &record.cluster_name);
+        let theirs = &wanted.cluster;
+        let ours = &record.cluster_name;
         let what = format!("the file is for cluster \"{theirs}\", not for \"{ours}\"");
         let fix = "name the file of this cluster; the name of a cluster never changes";
         return Err(Reason::OTHER_CLUSTER.report(what, fix).into());
@@ -166,8 +167,8 @@ fn rejection_reason(local: &NodeContext, field: &str, to: &Value) -> Option<Stri
     let reader = local.replica.reader();
     match field {
         "storeQuotaMiB" => {
-            let (quota, size) =
-                (store_quota_bytes(to.as_u64()?, &local.paths.data_dir), reader.sizes().in_use);
+            let quota = store_quota_bytes(to.as_u64()?, &local.paths.data_dir);
+            let size = reader.sizes().in_use;
             let used = units::size(size.unsigned_abs());
             (quota <= size).then(|| format!("the store is larger than that: it has {used}"))
         }

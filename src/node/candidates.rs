@@ -82,8 +82,8 @@ pub(super) async fn remove_stale_keys(
     (member, node): (&Replica, &str),
     held: Option<ElectionKey>,
 ) -> Result<(), Error> {
-    let (all, own) =
-        (list_election_keys(store).await?, Some(AgentId::from_member_or_random(Some(member))));
+    let all = list_election_keys(store).await?;
+    let own = Some(AgentId::from_member_or_random(Some(member)));
     let is_own = |kv: &&KV| {
         let is_held = |it: &ElectionKey| it.key == kv.key && it.create_revision == kv.version.0;
         held.as_ref().is_some_and(is_held)
@@ -112,7 +112,8 @@ pub(super) async fn remove_stale_keys(
 /// Ends the leadership or the candidacy of a node that is about to be removed. After its removal
 /// the node cannot resign, and the election would wait until its lease expires.
 pub(super) async fn withdraw_from_election(local: &NodeContext, member: &Member) {
-    let (store, node) = (&*local.state, member.name.as_str());
+    let store = &*local.state;
+    let node = member.name.as_str();
     let is_its = |kv: &KV| {
         kv.value == node.as_bytes()
             && AgentId::from_election_key(&kv.key)
@@ -140,7 +141,8 @@ pub(super) async fn withdraw_from_election(local: &NodeContext, member: &Member)
 /// Asks the KAT Leader to resign by rewriting its election key, and waits for the key's deletion.
 /// The leader then stops before its successor wins, which a plain deletion does not ensure.
 async fn ask_to_resign(local: &NodeContext, key: &str) -> Option<()> {
-    let (ignore_value, ignore_lease) = (true, true);
+    let ignore_value = true;
+    let ignore_lease = true;
     let put =
         PutRequest { key: key.to_owned().into(), ignore_value, ignore_lease, ..<_>::default() };
     let written = KvClient::new(local.api.agent_channel()).put(put).await.ok()?;

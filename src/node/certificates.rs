@@ -104,7 +104,8 @@ pub(super) async fn run_renewals(local: NodeContext) {
 /// Publishes the expiry times of the node and CA certificates to the status and to Prometheus.
 pub(super) fn update_expiry_status(local: &NodeContext) {
     let Ok(pki) = Pki::open(&local.paths.pki_dir) else { return };
-    let (end, authority_end) = (pki.not_after(), pki.ca().facts.not_after);
+    let end = pki.not_after();
+    let authority_end = pki.ca().facts.not_after;
     let is_renewed = local.access.has_renewed_ca(&pki);
     let is_rotating = local.access.ledger().active_rotation().is_some();
     local.observer.certificates.set_expiry(end.as_second());

@@ -195,9 +195,11 @@ impl Candidate {
     }
 
     fn on_elected(&self, leadership: &Leadership) {
-        let (node, key) = (self.node.as_str(), leadership.key.as_str());
+        let node = self.node.as_str();
+        let key = leadership.key.as_str();
         let ttl = format!("{}s", self.ttl_seconds);
-        let (event, agent) = ("became_leader", self.owner.to_string());
+        let event = "became_leader";
+        let agent = self.owner.to_string();
         tracing::info!(event, scope = "kat", node, agent, key, ttl, "Became leader: {node}");
         let event = "leadership_state";
         tracing::info!(event, scope = "kat", agent, "leadership state: became leader node={node}");
@@ -212,8 +214,11 @@ impl Candidate {
     fn on_leadership_lost(&self, reason: Option<LostReason>) {
         self.role.send_replace(ElectionRole::Unknown);
         let reason = reason.unwrap_or(LostReason::ConnectionLost);
-        let (event, node, word) = ("lost_leadership", self.node.as_str(), reason.as_str());
-        let (agent, text) = (self.owner.to_string(), format!("Lost KAT leadership: {reason}"));
+        let event = "lost_leadership";
+        let node = self.node.as_str();
+        let word = reason.as_str();
+        let agent = self.owner.to_string();
+        let text = format!("Lost KAT leadership: {reason}");
         if [LostReason::Resigned, LostReason::Shutdown].contains(&reason) {
             tracing::info!(event, scope = "kat", node, reason = word, agent, "{text}");
         } else {
@@ -253,7 +258,8 @@ impl Candidate {
             return tracing::debug!("the leader has this node's key");
         }
         // Two agents on one machine have the same name.
-        let (event, agent) = ("observing_leader", self.owner.to_string());
+        let event = "observing_leader";
+        let agent = self.owner.to_string();
         let leader_agent = AgentId::from_election_key(key).map(|owner| owner.to_string());
         tracing::info!(
             event,

@@ -144,7 +144,8 @@ pub(super) async fn repair_cluster_keys(
         let stored = kept.map_or_else(|| config_with_uid(&config, uid), value_text);
         let wanted =
             [(CLUSTER_UID_KEY, uid), (CLUSTER_NAME_KEY, name), (CLUSTER_CONFIG_KEY, &stored)];
-        let (mut checks, mut puts) = (Vec::new(), Vec::new());
+        let mut checks = Vec::new();
+        let mut puts = Vec::new();
         for ((key, value), found) in wanted.into_iter().zip(&found) {
             if !found.as_ref().is_some_and(|kv| !is_leader || value_text(kv) == *value) {
                 let expected_version = found.as_ref().map_or(Revision(0), |kv| kv.version);

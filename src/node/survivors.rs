@@ -175,7 +175,8 @@ async fn serve_log_position(
     let member = uri.query().and_then(|id| u64::from_str_radix(id, 16).ok()).unwrap_or_default();
     let (term, index) = local.peers.promised(MemberId(member));
     let cluster = cluster_relation(&local, &asking);
-    let (promised, replaced_by) = ((term.0, index.0), local.memory.findings().replaced_by);
+    let promised = (term.0, index.0);
+    let replaced_by = local.memory.findings().replaced_by;
     Ok(Json(PositionResponse { cluster, position, promised, predecessors, replaced_by }))
 }
 

@@ -102,7 +102,8 @@ mod tests {
 
     #[test]
     fn the_order_of_urls_and_members_does_not_matter() {
-        let (a, b) = ("http://a:1".to_owned(), "http://b:1".to_owned());
+        let a = "http://a:1".to_owned();
+        let b = "http://b:1".to_owned();
         let one = MemberId::derived(&[a.clone(), b.clone()], "t");
         assert_eq!(one, MemberId::derived(&[b, a.clone()], "t"));
         assert_ne!(one, MemberId::derived(&[a], "t"));

@@ -14,7 +14,8 @@ const DURATION_MAX: Duration = Duration::from_secs(100 * 365 * DAY_SECONDS);
 /// Parses the duration of any flag: `0`, or a sum of numbers with units, such as `1.5s`, `1h30m` or
 /// `2d`. A day has 24 hours.
 pub fn parse_duration(text: &str) -> Option<Duration> {
-    let (mut sum, mut rest) = (Duration::ZERO, if text == "0" { "0s" } else { text });
+    let mut sum = Duration::ZERO;
+    let mut rest = if text == "0" { "0s" } else { text };
     loop {
         let unit_at = rest.find(char::is_alphabetic).unwrap_or(rest.len());
         let (number, tail) = rest.split_at(unit_at);
@@ -52,7 +53,8 @@ pub fn duration(seconds: u64) -> String {
 pub fn size(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
     let power = bytes.max(1).ilog(1024);
-    let (tenths, unit) = ((u128::from(bytes) * 10) >> (10 * power), UNITS[power as usize]);
+    let tenths = (u128::from(bytes) * 10) >> (10 * power);
+    let unit = UNITS[power as usize];
     match tenths {
         0..100 if tenths % 10 > 0 => format!("{}.{}{unit}", tenths / 10, tenths % 10),
         _ => format!("{}{unit}", tenths / 10),

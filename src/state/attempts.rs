@@ -72,10 +72,15 @@ impl CallAttempts<'_> {
         first: usize,
         call: &AnyCall<'_>,
     ) -> (Result<AnyResponse>, usize) {
-        let (total, interval) = (self.routes.len(), self.hedge_delay());
-        let (mut attempts, mut running) = (FuturesUnordered::new(), vec![0; total]);
-        let (mut started, mut next, mut wants_another) = (0, first, true);
-        let (mut samples, mut failure) = (self.sample_traffic(), None::<Error>);
+        let total = self.routes.len();
+        let interval = self.hedge_delay();
+        let mut attempts = FuturesUnordered::new();
+        let mut running = vec![0; total];
+        let mut started = 0;
+        let mut next = first;
+        let mut wants_another = true;
+        let mut samples = self.sample_traffic();
+        let mut failure = None::<Error>;
         let mut handles = Vec::new();
         let (running_max, usual) = match self.kind {
             RetryPolicy::KeepAlive => (2, Duration::ZERO),
@@ -166,8 +171,8 @@ impl CallAttempts<'_> {
         call: &'a AnyCall<'_>,
         handles: &mut Vec<AttemptHandle>,
     ) -> BoxFuture<'a, Option<Result<AnyResponse>>> {
-        let ((attempt, abort), traffic) =
-            (abortable(self.attempt_with_login(route, call)), Arc::default());
+        let (attempt, abort) = abortable(self.attempt_with_login(route, call));
+        let traffic = Arc::default();
         if matches!(self.kind, RetryPolicy::Read) {
             handles.push(AttemptHandle { abort, traffic: Arc::clone(&traffic) });
         }

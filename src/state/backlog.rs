@@ -62,7 +62,8 @@ impl WatchBacklog {
 
     /// Adds the events of whole revisions. Returns the first revision that did not fit, if any.
     pub(crate) async fn extend(&self, mut events: Vec<WatchEvent>) -> Option<Revision> {
-        let (first, mut left_out) = (events.first()?.kv.version, None);
+        let first = events.first()?.kv.version;
+        let mut left_out = None;
         if !self.has_room(events.iter().map(event_bytes).sum()) {
             if !self.has_waiting_reader().await {
                 return Some(first);
@@ -117,7 +118,8 @@ impl WatchBacklog {
     pub(crate) fn poll_next(&self, cx: &Context<'_>) -> Poll<Option<Result<WatchEvent>>> {
         let mut state = self.state.lock();
         if let Some(event) = state.events.pop_front() {
-            let (bytes, left) = (event_bytes(&event), state.events.len());
+            let bytes = event_bytes(&event);
+            let left = state.events.len();
             state.bytes -= bytes;
             self.client_bytes.fetch_sub(bytes, Ordering::Relaxed);
             if 4 * left + 16 < state.events.capacity() {

@@ -321,7 +321,8 @@ impl Connection {
             (Err(error), RetryPolicy::Write(write))
                 if write.stop_all_attempts() && !error.maybe_applied() =>
             {
-                let (why, detail) = (Obstacle::Unreachable, format!("{doing}: {error}"));
+                let why = Obstacle::Unreachable;
+                let detail = format!("{doing}: {error}");
                 Err(Error::Unavailable { why, maybe_applied: true, detail })
             }
             (result, _) => result,

@@ -56,8 +56,8 @@ pub(crate) fn open_keep_alive_stream(
     channel: Channel,
     token: Option<HeaderValue>,
 ) -> (UnboundedSender<LeaseKeepAliveRequest>, ResponseStream<LeaseKeepAliveResponse>) {
-    let ((requests, request), mut client) =
-        (new_streaming_request(token), LeaseClient::new(channel));
+    let (requests, request) = new_streaming_request(token);
+    let mut client = LeaseClient::new(channel);
     let opening = async move { client.lease_keep_alive(request).await.map(Response::into_inner) };
     (requests, stream::once(opening).try_flatten().boxed())
 }

@@ -85,7 +85,8 @@ impl Election {
         loop {
             let grant = self.await_lease(&connection, ttl_seconds, withdrawn);
             let lease = withdrawn.run_until_cancelled(grant).await.ok_or(Error::Closed)??;
-            let (lost, place) = (lease.tenure.lost.clone(), self.new_candidate(lease.id)?);
+            let lost = lease.tenure.lost.clone();
+            let place = self.new_candidate(lease.id)?;
             let won =
                 lost.run_until_cancelled(Box::pin(place.join_and_await_election(leader_id))).await;
             if let Some(won) = won.filter(|_| !lost.is_cancelled())
@@ -152,7 +153,8 @@ impl Election {
     }
 
     fn new_candidate(&self, lease_id: LeaseId) -> Result<Candidate> {
-        let (connection, prefix) = (self.connection.clone()?, self.prefix.clone());
+        let connection = self.connection.clone()?;
+        let prefix = self.prefix.clone();
         Ok(Candidate { key: format!("{prefix}{lease_id}"), connection, prefix, lease_id })
     }
 }
@@ -169,7 +171,8 @@ impl Candidate {
     /// Begins the leadership of a key that was first in the queue at revision `read_at`.
     fn into_leadership(self, leader: Leader, read_at: Revision, lease: Lease) -> Leadership {
         let Leader { id: leader_id, key, create_revision } = leader;
-        let (lost, tenure) = (lease.tenure.lost.clone(), lease.tenure.clone());
+        let lost = lease.tenure.lost.clone();
+        let tenure = lease.tenure.clone();
         let guard = async move { tenure.mark_lost(self.await_leadership_loss(read_at).await) };
         tokio::spawn(lost.clone().run_until_cancelled_owned(guard));
         Leadership { lost, key, create_revision, lease_id: lease.id, leader_id, lease }

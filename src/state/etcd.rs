@@ -152,8 +152,8 @@ impl EtcdStore {
         let mut current = self.get(key).await?;
         while let Some(value) = change(current.as_ref()) {
             let expected_version = current.map_or(Revision(0), |kv| kv.version);
-            let (unchanged, put) =
-                (Compare { key: key.into(), expected_version }, [Op::put(key, value)]);
+            let unchanged = Compare { key: key.into(), expected_version };
+            let put = [Op::put(key, value)];
             let mut result = self.do_transaction(&[unchanged], &put, &[Op::get(key)]).await?;
             let [Op { key, value, .. }] = put;
             current = match result.results.pop() {

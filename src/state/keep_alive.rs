@@ -207,9 +207,10 @@ impl KeepAliveStream {
     ) -> Arc<KeepAliveStream> {
         let (requests, responses) =
             duplex::open_keep_alive_stream(connection.channel.clone(), token);
-        let (unused, entered) = (CancellationToken::new(), scope.register_task());
-        let (requests, unanswered) =
-            (Mutex::new(Some(requests)), Mutex::new(Some(BTreeMap::new())));
+        let unused = CancellationToken::new();
+        let entered = scope.register_task();
+        let requests = Mutex::new(Some(requests));
+        let unanswered = Mutex::new(Some(BTreeMap::new()));
         let stream = Arc::new(KeepAliveStream {
             connection,
             is_spare,

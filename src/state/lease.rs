@@ -132,8 +132,8 @@ impl Lease {
         }
         let tenure = LeaseLiveness::new(parent, connection.shutdown_token());
         let held = Arc::new(tenure.lost.clone().drop_guard());
-        let ((on_granted, granted), (on_revoked, revoked)) =
-            (oneshot::channel(), watch::channel(None));
+        let (on_granted, granted) = oneshot::channel();
+        let (on_revoked, revoked) = watch::channel(None);
         let keeper =
             LeaseTask { connection: connection.clone(), tenure: tenure.clone(), on_revoked };
         tokio::spawn(keeper.run(ttl_seconds, on_granted));
@@ -187,7 +187,8 @@ impl LeaseTask {
             Ok(granted) => granted,
             Err(error) => return drop(on_granted.send(Err(error))),
         };
-        let (lease, entered) = (LeaseId(granted.id()), connection.shutdown_scope().register_task());
+        let lease = LeaseId(granted.id());
+        let entered = connection.shutdown_scope().register_task();
         on_granted.send(Ok(lease)).ok();
         let ttl = Duration::from_secs(granted.ttl().unsigned_abs());
         let lost = tenure.lost.run_until_cancelled(self.renew_until_lost(lease, ttl, sent)).await;

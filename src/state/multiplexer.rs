@@ -191,7 +191,8 @@ impl WatchMultiplexer {
         };
         state.created += 1;
         state.next_id += 1;
-        let (id, (recipient, responses)) = (state.next_id, mpsc::unbounded_channel());
+        let id = state.next_id;
+        let (recipient, responses) = mpsc::unbounded_channel();
         commands
             .send(WatchStreamCommand::Create(
                 WatchCreateRequest { watch_id: id, ..request.clone() },

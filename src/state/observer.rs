@@ -77,7 +77,9 @@ async fn forward_leader_changes(
     (mut queue, source): (CandidateQueue, RawWatch),
     leaders: &mpsc::Sender<Result<Option<Leader>>>,
 ) -> Result<Infallible> {
-    let (mut reported, mut found, mut source) = (None, vec![queue.leader()], Some(source));
+    let mut reported = None;
+    let mut found = vec![queue.leader()];
+    let mut source = Some(source);
     loop {
         for leader in std::mem::take(&mut found) {
             if reported.replace(leader.clone()) != reported {

@@ -39,9 +39,11 @@ impl Pages {
         prefix: &str,
         each: KeyValueConverter,
     ) -> Pages {
-        let (from, prefix) = (Some(prefix_start_key(prefix).to_vec()), prefix.to_owned());
-        let (revision, keys_max, page_bytes) =
-            (Revision(0), FIRST_PAGE_KEYS_MAX, PAGE_TARGET_BYTES);
+        let from = Some(prefix_start_key(prefix).to_vec());
+        let prefix = prefix.to_owned();
+        let revision = Revision(0);
+        let keys_max = FIRST_PAGE_KEYS_MAX;
+        let page_bytes = PAGE_TARGET_BYTES;
         Pages { connection, prefix, each, from, revision, keys_max, page_bytes }
     }
 
@@ -53,8 +55,10 @@ impl Pages {
     /// page. After [`Error::Compacted`], begin a new list.
     pub async fn next_page(&mut self) -> Result<Option<Listing>> {
         let Some(from) = self.from.as_deref() else { return Ok(None) };
-        let (doing, end) = (format!("list {:?}", self.prefix), &prefix_range_end(&self.prefix)[..]);
-        let (connection, at) = (self.connection.clone()?, self.revision.0);
+        let doing = format!("list {:?}", self.prefix);
+        let end = &prefix_range_end(&self.prefix)[..];
+        let connection = self.connection.clone()?;
+        let at = self.revision.0;
         let page = loop {
             let count = self.keys_max;
             let call = |mut clients: EndpointClients| async move {
@@ -107,7 +111,8 @@ async fn read_all_pages(
     prefix: &str,
     each: KeyValueConverter,
 ) -> Result<Listing> {
-    let (mut pages, mut items) = (Pages::new(Ok(connection.clone()), prefix, each), Vec::new());
+    let mut pages = Pages::new(Ok(connection.clone()), prefix, each);
+    let mut items = Vec::new();
     while let Some(page) = pages.next_page().await? {
         items.extend(page.items);
     }

@@ -38,7 +38,9 @@ async fn send_at_most_once(
     request: Request<Body>,
 ) -> Result<Response<Body>, Status> {
     let (head, body) = request.into_parts();
-    let (head, message, last) = (&head, &body.collect().await?.to_bytes(), &Mutex::new(None));
+    let head = &head;
+    let message = &body.collect().await?.to_bytes();
+    let last = &Mutex::new(None);
     let call = |EndpointClients { route, .. }| async move {
         let request = Request::from_parts(head.clone(), Body::new(Full::new(message.clone())));
         let response = fail_on_grpc_error(call_service(route.raw.clone(), request).await?).await;

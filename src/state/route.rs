@@ -60,8 +60,8 @@ impl EndpointConnections {
         dial: Dialer,
         login: Option<Arc<SharedLogin>>,
     ) -> EndpointConnections {
-        let ((calls, reconnect), traffic) =
-            (reconnectable_service(dial.clone()), Arc::<TrafficMeter>::default());
+        let (calls, reconnect) = reconnectable_service(dial.clone());
+        let traffic = Arc::<TrafficMeter>::default();
         let metered = client_from_service(with_traffic_metering(
             with_token_and_write_guard(calls.clone(), login.clone()),
             &traffic,
@@ -110,7 +110,8 @@ fn boxed_service(channel: Channel) -> GrpcService {
 /// Returns a gRPC service, and a function that moves it to a new connection. The old connection
 /// closes after its last call.
 fn reconnectable_service(dial: Dialer) -> (GrpcService, ReconnectFn) {
-    let (current, runtime) = (Arc::new(Mutex::new(dial.monitored())), Handle::try_current());
+    let current = Arc::new(Mutex::new(dial.monitored()));
+    let runtime = Handle::try_current();
     let shared = Arc::clone(&current);
     let send = move |request| shared.lock().clone().oneshot(request).map_err(BoxError::from);
     let reconnect = move || {
@@ -143,7 +144,9 @@ fn with_traffic_metering(
 ) -> GrpcService {
     let traffic = Arc::clone(traffic);
     GrpcService::new(service.map_future(move |response| {
-        let (traffic, reconnect, began) = (Arc::clone(&traffic), reconnect.clone(), Instant::now());
+        let traffic = Arc::clone(&traffic);
+        let reconnect = reconnect.clone();
+        let began = Instant::now();
         let of_attempt = ATTEMPT_TRAFFIC.try_with(Arc::clone).unwrap_or_default();
         let count = move |body| {
             let body = of_attempt.meter_response_body(body, began.elapsed(), None);

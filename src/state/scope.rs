@@ -37,7 +37,8 @@ impl Scope {
 
     /// Returns a child scope, which also ends when this scope ends.
     pub(crate) fn child(&self) -> Scope {
-        let (ended, outer) = (self.ended.child_token(), Some(self.sessions.clone()));
+        let ended = self.ended.child_token();
+        let outer = Some(self.sessions.clone());
         Scope { ended, outer, ..Scope::default() }
     }
 

@@ -129,7 +129,8 @@ impl RawWatch {
                 progress_notify: true,
                 ..WatchCreateRequest::default()
             };
-            let (watches, token) = (&route.watches[target.group as usize], route.auth_token());
+            let watches = &route.watches[target.group as usize];
+            let token = route.auth_token();
             let (watcher, first) =
                 watches.create_watcher(&request, token.as_ref(), late_after).await?;
             Ok((watcher, fail_if_cancelled(first)?.header.unwrap_or_default(), route.index))
@@ -157,7 +158,8 @@ impl RawWatch {
             let error = Error::from_etcd_client_error(&status.into(), &self.doing, false);
             if is_stale_token(&error) {
                 // The next watch logs in, or is refused.
-                let (why, detail) = (Obstacle::Unreachable, error.to_string());
+                let why = Obstacle::Unreachable;
+                let detail = error.to_string();
                 return Error::Unavailable { why, maybe_applied: false, detail };
             }
             if !is_replaced {

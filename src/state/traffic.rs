@@ -123,11 +123,13 @@ pub(crate) async fn await_attempts_to_cancel(
     if attempts.len() < 2 {
         return std::future::pending().await;
     }
-    let (mut since, mut before) = (Instant::now(), Vec::<(usize, TrafficSample)>::new());
+    let mut since = Instant::now();
+    let mut before = Vec::<(usize, TrafficSample)>::new();
     loop {
         let samples = attempts.iter().map(|traffic| traffic.sample()).enumerate();
         let samples = Vec::from_iter(samples.filter(|(_, sample)| 0 < sample.missing_bytes));
-        let (now, positions) = (Instant::now(), samples.iter().map(|(at, _)| *at));
+        let now = Instant::now();
+        let positions = samples.iter().map(|(at, _)| *at);
         let rivals = samples.iter().zip(&before).map(|((_, now), (_, before))| {
             (now.missing_bytes, now.received_bytes - before.received_bytes)
         });

@@ -88,7 +88,8 @@ impl Drop for CloseViewOnDrop {
 
 impl View {
     pub(crate) async fn open(connection: Connection, prefix: &str) -> Result<View> {
-        let (shared, prefix) = (Arc::<SharedView>::default(), prefix.to_owned());
+        let shared = Arc::<SharedView>::default();
+        let prefix = prefix.to_owned();
         shared.update_and_notify(|state| state.has_changed = true);
         let source = shared.watch_and_list(&connection, &prefix).await?;
         let own = CloseViewOnDrop(Arc::clone(&shared));
@@ -129,8 +130,8 @@ impl View {
     /// The write may be outside the prefix. With etcd before 3.5.13, this can return too early:
     /// those versions may report progress ahead of events.
     pub async fn wait_for(&self, revision: Revision) -> Result<()> {
-        let (mut pause, mut due) =
-            (PROGRESS_REQUEST_DELAY_MIN, Instant::now() + PROGRESS_REQUEST_DELAY_MIN);
+        let mut pause = PROGRESS_REQUEST_DELAY_MIN;
+        let mut due = Instant::now() + PROGRESS_REQUEST_DELAY_MIN;
         loop {
             let changed = self.shared.changed.notified();
             if revision <= self.revision()? {
@@ -187,7 +188,8 @@ impl SharedView {
         prefix: &str,
         first: RawWatch,
     ) -> Result<Infallible> {
-        let (mut source, mut backoff) = (Ok(first), Backoff::new());
+        let mut source = Ok(first);
+        let mut backoff = Backoff::new();
         loop {
             let Err(ended) = match source {
                 Ok(source) => self.apply_events(source, to.request_timeout(), &mut backoff).await,

@@ -77,8 +77,8 @@ pub(crate) async fn open_resumable_watch(
     let source = RawWatch::open(connection, &target, start).await?;
     let RawWatch { created, reached, .. } = source;
     let next = if start.0 == 0 { Revision(created.0 + 1) } else { start };
-    let (backlog, ended) =
-        (Arc::new(connection.new_watch_backlog()), connection.shutdown_token().clone());
+    let backlog = Arc::new(connection.new_watch_backlog());
+    let ended = connection.shutdown_token().clone();
     let connection = connection.clone();
     let mut pump = WatchTask { connection, target, backlog: Arc::clone(&backlog), next, reached };
     let task = tokio::spawn(async move {
@@ -133,7 +133,8 @@ impl WatchTask {
         loop {
             let response = source.next_response().await?;
             *backoff = Backoff::new();
-            let (mut events, last) = (convert_events(&response), progress_revision(&response));
+            let mut events = convert_events(&response);
+            let last = progress_revision(&response);
             events.retain(|event| self.next <= event.kv.version);
             self.reached = self.reached.max(last);
             if let Some(left_out) = self.backlog.extend(events).await {

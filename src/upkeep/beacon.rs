@@ -181,7 +181,8 @@ impl Beacon {
 
     /// Returns the state that a running member announces to its peers.
     pub(crate) fn running_announcement(&self, replica: &Replica) -> Announcement {
-        let (reader, status) = (replica.reader(), replica.status());
+        let reader = replica.reader();
+        let status = replica.status();
         Announcement {
             history: replica.history().map(|it| [it.revision, it.checksum, it.run]),
             state: match self.state() {

@@ -57,7 +57,8 @@ pub async fn run(
     };
     let compactions = async {
         let Some(every) = checks.compactions else { return };
-        let (mut last, mut compared) = (host.clock().now(), 0);
+        let mut last = host.clock().now();
+        let mut compared = 0;
         loop {
             await_interval_as_leader(host, replica, every, &mut last).await;
             check_compaction_hashes(replica, network, &mut compared).await;
@@ -250,7 +251,8 @@ async fn query_hashes(
 
 /// Raises the alarm `CORRUPT` for a member.
 pub async fn raise_alarm(replica: &Replica, member: MemberId) {
-    let (action, alarm) = (AlarmAction::Activate.into(), pb::AlarmType::Corrupt.into());
+    let action = AlarmAction::Activate.into();
+    let alarm = pb::AlarmType::Corrupt.into();
     let request = pb::AlarmRequest { action, member_id: member.0, alarm };
     if let Err(why) = replica.propose(&Caller::default(), Request::Alarm(request)).await {
         tracing::error!(%why, "member hashes differ, but no alarm could be raised");
@@ -281,7 +283,8 @@ mod tests {
 
     #[test]
     fn a_member_with_other_data_is_found() {
-        let (before, after) = (hashed(7, 2, 9), hashed(8, 2, 10));
+        let before = hashed(7, 2, 9);
+        let after = hashed(8, 2, 10);
         let suspect = |answer| find_corrupt_member(LEADER, &before, &after, &[answer]);
         assert_eq!(suspect(answer(2, 7, 2, 9)), None);
         assert_eq!(suspect((MemberId(2), None)), None);

@@ -117,7 +117,8 @@ pub(crate) async fn await_old_cluster(network: &dyn Network) -> OldCluster {
 /// Returns whether a request comes from this member's old cluster. If so, the member must stop
 /// answering under its IDs: the sender would count it as a voter, although its history differs.
 pub async fn is_old(network: &dyn Network, replica: &Replica, sender: Sender) -> bool {
-    let (beacon, Sender { id, urls, cluster, history }) = (network.beacon(), sender);
+    let beacon = network.beacon();
+    let Sender { id, urls, cluster, history } = sender;
     let Some(&(start, since)) = beacon.bootstrapped.get() else { return false };
     let has_served = |it: &Member| it.id == id.0 && !it.client_ur_ls.is_empty();
     if !is_foreign_cluster(replica, cluster, history)
@@ -147,7 +148,8 @@ pub async fn is_old(network: &dyn Network, replica: &Replica, sender: Sender) ->
     }
     if warned.is_none_or(|at| now - at >= OLD_CLUSTER_WARNING_INTERVAL) {
         *warned = Some(now);
-        let (cluster, caller) = (ClusterId(old.cluster).to_string(), urls.join(","));
+        let cluster = ClusterId(old.cluster).to_string();
+        let caller = urls.join(",");
         let hint = "if that cluster was given up, stop the caller. Otherwise stop this member, \
                     and check that its volume is mounted";
         let text = "a member of an earlier cluster calls this one, which keeps serving";
@@ -209,7 +211,9 @@ fn collect_bootstrap_evidence(
     start: BootstrapFacts,
     age: Duration,
 ) -> AccidentalBootstrapEvidence {
-    let (own, status, reader) = (replica.identity(), replica.status(), replica.reader());
+    let own = replica.identity();
+    let status = replica.status();
+    let reader = replica.reader();
     // After a restart, the log may have writes that the store has not yet applied.
     let knows_all = start.is_first_start || status.last <= status.applied;
     // The ID of an initial member is derived from the cluster token.

@@ -110,7 +110,9 @@ pub(crate) async fn request_new_member_id(
     let asked = ClaimRequest { name, peer_urls, old: old.map(|id| id.0), number };
     let mut replies: FuturesUnordered<_> =
         urls.iter().map(|url| request_replacement_via(network, url, cluster, &asked)).collect();
-    let (mut of_follower, mut failures, mut has_older) = (None, Vec::new(), false);
+    let mut of_follower = None;
+    let mut failures = Vec::new();
+    let mut has_older = false;
     while let Some(reply) = replies.next().await {
         match reply {
             Ok(Some(Reply::Leader(decision))) => return decision,
@@ -146,8 +148,8 @@ async fn request_replacement_via(
         Some(cluster) => cluster,
         None => network.identify(url, PEER_PROBE_TIMEOUT).await.map_err(failed)?.cluster,
     };
-    let (call, limit) =
-        (Call::Claim(cluster, asked.clone()), REPLACEMENT_DECISION_TIMEOUT + PEER_PROBE_TIMEOUT);
+    let call = Call::Claim(cluster, asked.clone());
+    let limit = REPLACEMENT_DECISION_TIMEOUT + PEER_PROBE_TIMEOUT;
     let reply = network.request_json(url, call.clone(), limit).await.map_err(failed)?;
     let Some(Reply::Follower(_, Some(leader))) = &reply else {
         return Ok(reply);
@@ -168,8 +170,8 @@ pub async fn answer(
     leader: Option<String>,
 ) -> Reply {
     let claim = Claim { name, peer_urls, old: old.map(MemberId) };
-    let (cluster, no_leader) =
-        (replica.identity().cluster.0, Decision::NoMajority(NO_LEADER_REASON.to_owned()));
+    let cluster = replica.identity().cluster.0;
+    let no_leader = Decision::NoMajority(NO_LEADER_REASON.to_owned());
     if replica.status().is_leader {
         let judging = Box::pin(replace_as_leader(network, replica, claim, number));
         return Reply::Leader(
@@ -248,7 +250,8 @@ async fn replace_as_leader(
             Step::Change(change) => change,
             Step::Admit(id) => return Ok(id.0),
         };
-        let (name, old) = (claim.name.as_str(), old_id.to_string());
+        let name = claim.name.as_str();
+        let old = old_id.to_string();
         let text = "changing the members for one that has lost its raft log";
         tracing::warn!(event = "replacing_member", name, old, "{text}");
         propose_member_change(replica, change, &seen).await?;
@@ -298,7 +301,8 @@ pub async fn check_stores(
     replica: &Replica,
     needy: MemberId,
 ) -> Result<(), Denial> {
-    let (has_finding, applied) = (replica.has_finding(), replica.status().applied);
+    let has_finding = replica.has_finding();
+    let applied = replica.status().applied;
     if has_finding {
         network.clock().sleep(FOLLOWER_CATCH_UP_WAIT).await;
     }

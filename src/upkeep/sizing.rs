@@ -53,7 +53,8 @@ pub fn admit(set: &StatefulSet, pod: usize, cluster: &Cluster<'_>) -> Option<Ste
             (member.is_learner || member.name.is_empty()) && cluster.has_never_started(member);
         return (is_new && listed.next().is_none()).then_some(Step::Admit(MemberId(member.id)));
     }
-    let (urls, salt) = (set.urls(pod), format!("{:?} {}", cluster.now, cluster.removed.len()));
+    let urls = set.urls(pod);
+    let salt = format!("{:?} {}", cluster.now, cluster.removed.len());
     let member = Member {
         id: MemberId::derived(&urls, &salt).0,
         name: set.pod(pod),

@@ -145,7 +145,8 @@ impl StatefulSet {
         let listed = members.iter().find(|it| it.id == own.0).map(|it| &it.peer_ur_ls);
         let is_other = |urls: &&Vec<_>| !urls.is_empty() && self.pod_at(urls) != Some(self.own);
         let Some(listed) = listed.filter(is_other) else { return Ok(()) };
-        let (pod, urls) = (self.pod(self.own), self.urls(self.own).join(","));
+        let pod = self.pod(self.own);
+        let urls = self.urls(self.own).join(",");
         let reason =
             format!("{pod} has the peer URL {urls}, but the cluster lists {}", listed.join(","));
         let hint = format!(

@@ -139,7 +139,8 @@ async fn query_repair_state_at(
     let Announcement {
         cluster, member, history, state, applied, leader, store_bytes, links, ..
     } = theirs;
-    let (id, leader) = (MemberId(member), leader.map(MemberId));
+    let id = MemberId(member);
+    let leader = leader.map(MemberId);
     let peer = Peer { id, state, applied: LogIndex(applied), leader };
     let history = history.map(|[revision, checksum, run]| History { revision, checksum, run });
     let members = responder.map(|it| it.members).unwrap_or_default();

@@ -154,7 +154,8 @@ impl View<'_> {
         if self.peers.iter().any(|peer| peer.state == State::Migrating) {
             return Err(Obstacle::Migration);
         }
-        let (answering, voters) = (self.answering_voter_count(), self.voters.len());
+        let answering = self.answering_voter_count();
+        let voters = self.voters.len();
         if answering <= voters / 2 {
             return Err(Obstacle::NoMajority { answering, voters });
         }

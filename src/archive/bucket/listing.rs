@@ -79,9 +79,14 @@ pub(super) fn list_all_pages(
     skip: &mut SkipAhead<'_>,
     enough: usize,
 ) -> Result<Vec<Entry>> {
-    let (mut entries, mut start, mut reached) = (Vec::new(), PageStart::First, String::new());
-    let (mut tokens, mut last_keys) = (BTreeSet::new(), BTreeSet::new());
-    let (mut objects, mut empty_pages, mut is_ordered) = (0, 0, true);
+    let mut entries = Vec::new();
+    let mut start = PageStart::First;
+    let mut reached = String::new();
+    let mut tokens = BTreeSet::new();
+    let mut last_keys = BTreeSet::new();
+    let mut objects = 0;
+    let mut empty_pages = 0;
+    let mut is_ordered = true;
     while objects < LISTED_OBJECTS_MAX && empty_pages < EMPTY_PAGES_MAX {
         let has_skipped = matches!(start, PageStart::After(_));
         let page = fetch(start)?;

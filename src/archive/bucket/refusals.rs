@@ -50,7 +50,8 @@ pub(super) fn response_error(response: &Response<Bytes>, read: Option<&Name>) ->
     let text = String::from_utf8_lossy(response.body());
     // The rest of a server's answer may repeat the signed request.
     let tag = |name: &str| text.split_once(&format!("<{name}>"))?.1.split('<').next();
-    let (status, code) = (response.status(), tag("Code").unwrap_or_default());
+    let status = response.status();
+    let code = tag("Code").unwrap_or_default();
     let reason = match code {
         "" => format!("the server answers {status}"),
         code => format!("{code}: {}", tag("Message").unwrap_or_default()),
@@ -58,7 +59,8 @@ pub(super) fn response_error(response: &Response<Bytes>, read: Option<&Name>) ->
     let region = response.headers().get("x-amz-bucket-region").and_then(|it| it.to_str().ok());
     let region =
         region.or_else(|| tag("Region")).filter(|it| !it.is_empty()).map(sanitize_server_text);
-    let (reason, has) = (sanitize_server_text(&reason), |word: &str| code.contains(word));
+    let reason = sanitize_server_text(&reason);
+    let has = |word: &str| code.contains(word);
     // S3 names the region in other refusals too.
     let is_elsewhere = status.is_redirection()
         || ["AuthorizationHeaderMalformed", "LocationConstraint", "Region"].into_iter().any(has);

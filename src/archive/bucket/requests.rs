@@ -182,7 +182,9 @@ impl RetryingHttpClient {
             Role::Writer => WRITER_TIMEOUT_FACTORS,
         };
         let mut first_failure = None;
-        let (mut pause, mut timed_out, mut broken) = (self.timeout / 100, 0, 0);
+        let mut pause = self.timeout / 100;
+        let mut timed_out = 0;
+        let mut broken = 0;
         loop {
             let (began, last_success) = (Instant::now(), *self.last_success.lock());
             let is_slow = timed_out > 0 || last_success > Some(self.timeout);
@@ -334,7 +336,9 @@ fn is_list_request(request: &Request<Bytes>) -> bool {
 /// Returns the error that an S3 response reports, or `None` if the response is to be passed on to
 /// `object_store`.
 fn error_in_response(request: &Request<Bytes>, response: &Response<Bytes>) -> Option<Error> {
-    let (method, path, status) = (request.method(), request.uri().path(), response.status());
+    let method = request.method();
+    let path = request.uri().path();
+    let status = response.status();
     let name = path.rmatch_indices('/').nth(1).and_then(|(at, _)| Name::parse(&path[at + 1..]));
     let read = name.as_ref().filter(|_| method == Method::GET);
     // S3 may fail after it has sent the status 200.

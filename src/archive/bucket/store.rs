@@ -76,8 +76,8 @@ impl BucketStorage {
         let is_set = |key| builder.get_config_value(&key).is_some_and(|it| is_truthy_setting(&it));
         // The sessions of S3 Express have their own signatures, and no Object Lock.
         let signs = !is_set(Variable::SkipSignature) && !is_set(Variable::S3Express);
-        let (pays, region) =
-            (is_set(Variable::RequestPayer), builder.get_config_value(&Variable::Region));
+        let pays = is_set(Variable::RequestPayer);
+        let region = builder.get_config_value(&Variable::Region);
         // `RetryingHttpClient` does the retries.
         let retry = RetryConfig { max_retries: 0, ..RetryConfig::default() };
         // Not all servers support bulk deletion.
@@ -178,7 +178,8 @@ impl Storage for BucketStorage {
     }
 
     fn open(&self, entry: &Entry) -> Result<Box<dyn Read + '_>> {
-        let (path, left) = (self.object_path(&entry.name), 0..entry.bytes);
+        let path = self.object_path(&entry.name);
+        let left = 0..entry.bytes;
         Ok(Box::new(ObjectDownload { bucket: self, path, left, chunks: VecDeque::new() }))
     }
 
@@ -251,7 +252,8 @@ struct ObjectUpload<'a> {
 
 impl ObjectUpload<'_> {
     fn send_part(&mut self) -> Result<()> {
-        let (bucket, part) = (self.bucket, std::mem::take(&mut self.part));
+        let bucket = self.bucket;
+        let part = std::mem::take(&mut self.part);
         let upload = match &mut self.upload {
             Some(upload) => upload,
             none => none.insert(

@@ -169,7 +169,8 @@ fn a_part_of_a_listing_is_an_error() {
         response("200 OK", "<ListAllMyBucketsResult/>"),
         response("200 OK", "<ListBucketResult><Name>b</Name>"),
     ] {
-        let (text, mut number) = (answer.clone(), 100_000);
+        let text = answer.clone();
+        let mut number = 100_000;
         let bucket = bucket(move |_| {
             number += 1;
             text.replace("NUMBER", &number.to_string())
@@ -209,10 +210,8 @@ fn a_refusal_names_its_cause_and_is_not_repeated() {
 #[test]
 fn a_refusal_of_a_proxy_is_repeated_and_proves_no_damage() {
     for status in ["404 No", "403 No", "400 Bad", "200 OK"] {
-        let (whole, refused) = (
-            response("206 Part\r\ncontent-range: bytes 0-1/2", "ab"),
-            response(status, "no route"),
-        );
+        let whole = response("206 Part\r\ncontent-range: bytes 0-1/2", "ab");
+        let refused = response(status, "no route");
         let mut answers = vec![whole, refused.clone(), refused.clone()];
         let passing = bucket(move |fields| {
             assert!(fields["user-agent"].starts_with("kat-agent/"));

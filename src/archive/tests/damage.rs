@@ -103,7 +103,8 @@ fn a_missing_object_without_revisions_is_noticed_too() {
 fn a_wrong_key_stops_the_writer_and_a_second_key_rotates() {
     let mut site = site(true);
     let path = site.folder.path().join("key");
-    let (old, new) = (fs::read_to_string(&path).unwrap(), new_key().unwrap());
+    let old = fs::read_to_string(&path).unwrap();
+    let new = new_key().unwrap();
     fs::write(&path, &new).unwrap();
     assert_eq!(site.restore(None).unwrap_err().fault, Fault::Key);
     let mut next = site.another_writer(false);
@@ -121,7 +122,8 @@ fn a_wrong_key_stops_the_writer_and_a_second_key_rotates() {
 fn a_replaced_key_ends_the_offer_of_older_states_until_it_is_back() {
     let mut site = site(true);
     let path = site.folder.path().join("key");
-    let (old, new) = (fs::read_to_string(&path).unwrap(), new_key().unwrap());
+    let old = fs::read_to_string(&path).unwrap();
+    let new = new_key().unwrap();
     fs::write(&path, &new).unwrap();
     let revision = site.put("/a", "5");
     site.turn();
@@ -130,7 +132,8 @@ fn a_replaced_key_ends_the_offer_of_older_states_until_it_is_back() {
     assert_eq!(site.restore(None).unwrap().keys, site.keys());
     fs::write(&path, format!("{new}{old}")).unwrap();
     assert_eq!(site.restore(Some(Moment::Revision(3))).unwrap().keys[&b"/a"[..]].0, b"2");
-    let (reader, timeline) = (site.replica.reader(), site.timeline().name);
+    let reader = site.replica.reader();
+    let timeline = site.timeline().name;
     let expected = ExpectedState { reader, before: &reader.cut(), timeline: &timeline, revision };
     against(&site.archive, &expected, &site.scratch(), true).unwrap();
     assert_eq!(site.timeline().summary().spans[0].from_revision, 1);
@@ -143,7 +146,9 @@ fn the_wrong_key_of_one_member_marks_nothing() {
     fs::write(&path, new_key().unwrap()).unwrap();
     let mut archive = site.archive.clone();
     archive.settings.key = Key::File(path);
-    let (reader, timeline, revision) = (site.replica.reader(), site.timeline(), site.revision());
+    let reader = site.replica.reader();
+    let timeline = site.timeline();
+    let revision = site.revision();
     let expected =
         ExpectedState { reader, before: &reader.cut(), timeline: &timeline.name, revision };
     assert_eq!(against(&archive, &expected, &site.scratch(), true).unwrap_err().fault, Fault::Key);

@@ -22,13 +22,17 @@ fn dice(mut seed: u64) -> impl FnMut(u64) -> u64 {
 
 #[test]
 fn every_revision_and_time_equals_the_model_or_lies_in_a_gap() {
-    let (mut restored, mut in_gaps) = (0, 0);
+    let mut restored = 0;
+    let mut in_gaps = 0;
     let first = crate::seed::seed(1);
     for seed in first..first + 3 {
-        let (mut site, mut roll) = (Site::new(), dice(seed * 0x9e37_79b9));
+        let mut site = Site::new();
+        let mut roll = dice(seed * 0x9e37_79b9);
         // Two writers overlap, as two leaders may.
         let mut other: Writer = site.another_writer(false);
-        let (mut model, mut leases, mut times) = (BTreeMap::new(), Vec::new(), Vec::new());
+        let mut model = BTreeMap::new();
+        let mut leases = Vec::new();
+        let mut times = Vec::new();
         for step in 1..=150 {
             let key = format!("/{}/{}", roll(3), roll(6));
             match roll(20) {
@@ -89,12 +93,14 @@ fn every_revision_and_time_equals_the_model_or_lies_in_a_gap() {
 #[test]
 fn a_compaction_before_the_upload_makes_a_gap_only_after_a_restart() {
     let mut site = Site::new();
-    let (first, before) = (site.put("/a", "1"), instant());
+    let first = site.put("/a", "1");
+    let before = instant();
     site.delete("/a");
     site.compact();
     site.turn();
     assert_eq!(site.restore(Some(Moment::Time(before))).unwrap().revision, first);
-    let (lost, during) = (site.put("/a", "2"), instant());
+    let lost = site.put("/a", "2");
+    let during = instant();
     site.put("/a", "3");
     site.compact();
     site.forget();
@@ -111,7 +117,8 @@ fn a_compaction_before_the_upload_makes_a_gap_only_after_a_restart() {
 #[test]
 fn a_compaction_of_more_than_the_journal_holds_makes_no_gap() {
     let mut site = Site::new();
-    let (first, value) = (site.put("/small", "1"), "v".repeat(7 << 20));
+    let first = site.put("/small", "1");
+    let value = "v".repeat(7 << 20);
     (0..5).for_each(|_| _ = site.put("/large", &value));
     let revision = site.delete("/");
     // It returns when the rows are purged.
@@ -124,7 +131,8 @@ fn a_compaction_of_more_than_the_journal_holds_makes_no_gap() {
     for (revision, keys) in [(first, 1), (revision - 1, 2), (revision, 0)] {
         assert_eq!(site.restore(Some(Moment::Revision(revision))).unwrap().keys.len(), keys);
     }
-    let (journal, reader) = (site.replica.journal(), site.replica.reader());
+    let journal = site.replica.journal();
+    let reader = site.replica.reader();
     assert_eq!(journal.oldest(reader), site.revision() + 1, "nothing is held after the upload");
 }
 
@@ -139,7 +147,8 @@ fn a_lease_that_has_ended_comes_back_with_its_ttl_and_users_as_they_were() {
     );
     site.turn();
     site.grant(7, 777);
-    let (revision, time) = (site.put_leased("/a", "1", 7), instant());
+    let revision = site.put_leased("/a", "1", 7);
+    let time = instant();
     site.propose(Request::LeaseRevoke(pb::LeaseRevokeRequest { id: 7 }));
     change(&site, AccountChange::UserDelete(pb::AuthUserDeleteRequest { name: "bob".into() }));
     site.turn();

@@ -140,13 +140,15 @@ impl Site {
     }
 
     pub(super) fn put_leased(&self, key: &str, value: &str, lease: i64) -> i64 {
-        let (key, value) = (key.to_owned().into(), value.to_owned().into());
+        let key = key.to_owned().into();
+        let value = value.to_owned().into();
         self.propose(Request::Put(pb::PutRequest { key, value, lease, ..Default::default() }));
         self.revision()
     }
 
     pub(super) fn delete(&self, prefix: &str) -> i64 {
-        let (key, range_end) = (prefix.to_owned().into(), format!("{prefix}~").into());
+        let key = prefix.to_owned().into();
+        let range_end = format!("{prefix}~").into();
         self.propose(Request::DeleteRange(pb::DeleteRangeRequest {
             key,
             range_end,
@@ -224,7 +226,8 @@ impl Site {
         let examined = examine_snapshot(&file, &mut |kv| {
             assert!(keys.insert(kv.key.to_vec(), (kv.value.to_vec(), kv.lease)).is_none());
         });
-        let (examined, (leases, _)) = (examined.unwrap(), read_leases_and_auth(&file).unwrap());
+        let examined = examined.unwrap();
+        let (leases, _) = read_leases_and_auth(&file).unwrap();
         Ok(Snapshot {
             revision: point.revision,
             raised: examined.revision,

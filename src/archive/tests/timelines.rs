@@ -160,7 +160,8 @@ fn a_boot_with_an_old_clock_makes_no_time_ambiguous_unless_clients_write() {
         site.writer = site.another_writer(false);
         key.inspect(|key| _ = site.put(key, "at the boot"));
         site.turn();
-        let (timeline, mut turned) = (site.timeline(), site.timeline());
+        let timeline = site.timeline();
+        let mut turned = site.timeline();
         let boot = timeline.entries.last().unwrap();
         // The same object, as the old clock would have named it.
         let name = Name { time: boot.name.time - 200 * 86_400_000, ..boot.name.clone() };

@@ -74,10 +74,8 @@ fn a_prefix_goes_back_to_a_time_before_and_after_the_upload() {
 #[test]
 fn a_namespace_comes_back_as_before_its_deletion_began() {
     let mut site = Site::new();
-    let (live, owned) = (
-        r#"{"metadata":{"uid":"1"}}"#,
-        r#"{"metadata":{"uid":"2","ownerReferences":[{"uid":"4"}]}}"#,
-    );
+    let live = r#"{"metadata":{"uid":"1"}}"#;
+    let owned = r#"{"metadata":{"uid":"2","ownerReferences":[{"uid":"4"}]}}"#;
     let ending = r#"{"metadata":{"uid":"1","deletionTimestamp":"2026-01-01T00:00:00Z"}}"#;
     let objects = [
         ("secrets/web/deeper", r#"{"metadata":{"ownerReferences":[{"uid":"2"}]}}"#),
@@ -255,7 +253,8 @@ fn a_terminating_object_returns_as_before_its_deletion_began() {
         web.add(CLAIM);
         web.put(CLAIM, terminating());
         let to = Moment::Revision(web.put(CLAIM, terminating()));
-        let (during, name) = (Moment::Revision(web.delete()), "web".to_owned());
+        let during = Moment::Revision(web.delete());
+        let name = "web".to_owned();
         let target = match way {
             0 => Target::Revision(web.0.revision()),
             1 => Target::Keys { key: "/registry/".into(), prefix: true, to, until: None },

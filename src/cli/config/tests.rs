@@ -101,7 +101,9 @@ fn a_field_without_a_value_is_usage() {
 
 #[test]
 fn each_change_says_when_it_takes_effect() {
-    let (field, from, to) = ("storeProfile".to_owned(), json!("default"), json!("wan"));
+    let field = "storeProfile".to_owned();
+    let from = json!("default");
+    let to = json!("wan");
     let refused = kat_server::config::RefusedChange { field: "a".to_owned(), why: "b".to_owned() };
     let changes = Changes {
         changed: vec![Change { field, from, to, effect: ChangeTiming::Restart }],

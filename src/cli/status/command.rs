@@ -118,7 +118,8 @@ pub(crate) fn run(args: &StatusArgs, global: &GlobalArgs) -> Result<ExitCode, Fa
 }
 
 fn format_cluster_status(status: &Verdict, width: usize) -> String {
-    let (mut text, has_nodes) = (String::new(), status.setup == ClusterSetup::Nodes);
+    let mut text = String::new();
+    let has_nodes = status.setup == ClusterSetup::Nodes;
     let title = match has_nodes {
         true => cluster_title(&status.cluster, &status.uid),
         false => format!("Cluster  {}", status.cluster),

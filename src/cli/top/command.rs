@@ -92,7 +92,9 @@ fn run_interactive_view(
     limit: Option<usize>,
 ) -> io::Result<()> {
     let mut terminal = Terminal::open()?;
-    let (mut query, mut asked_at, mut drawn) = (JoinSet::new(), Instant::now(), None);
+    let mut query = JoinSet::new();
+    let mut asked_at = Instant::now();
+    let mut drawn = None;
     let start = Instant::now();
     while screen.mode != InputMode::Quit {
         let view = screen.view;

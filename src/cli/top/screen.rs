@@ -197,13 +197,14 @@ impl Screen {
             false if width < 64 => String::new(),
             false => format!(" {} {} ", at + 1, VIEWS[at].1),
         };
-        let (tabs, row) =
-            (String::from_iter((0..VIEWS.len()).map(tab)), rows.min(self.selected + 1));
+        let tabs = String::from_iter((0..VIEWS.len()).map(tab));
+        let row = rows.min(self.selected + 1);
         format!("{tabs}  by {}, row {row} of {rows}", self.sort_column().heading)
     }
 
     fn render_footer(&self, width: usize) -> String {
-        let (filter, is_typing) = (&self.filter, self.mode == InputMode::Filter);
+        let filter = &self.filter;
+        let is_typing = self.mode == InputMode::Filter;
         let states = [
             self.is_paused.then(|| "PAUSED  ".to_owned()),
             self.is_late.then(|| "NO ANSWER YET  ".to_owned()),

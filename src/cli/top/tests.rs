@@ -74,7 +74,8 @@ fn every_size_shows_the_heaviest_row_and_no_line_overflows() {
 
 #[test]
 fn keys_select_sort_and_filter_the_rows() {
-    let (mut screen, mut parser) = (screen(0, "Quota"), termina::Parser::default());
+    let mut screen = screen(0, "Quota");
+    let mut parser = termina::Parser::default();
     for (keys, row, text) in [
         ("jjk", Some(1), "by WORK, row 2 of 50"),
         ("Gj", Some(49), "> list /Quota/49/"),

@@ -20,8 +20,10 @@ pub(super) fn encode_entry(entry: &eraftpb::Entry, out: &mut Vec<u8>) {
 
 pub(super) fn entry_from_raft(entry: &eraftpb::Entry) -> peer::Entry {
     if entry.context.first() == Some(&CONF_CHANGE_TAG) {
-        let (r#type, data) = (peer::EntryType::ConfChange.into(), entry.context.slice(1..));
-        let (term, index) = (entry.term, entry.index);
+        let r#type = peer::EntryType::ConfChange.into();
+        let data = entry.context.slice(1..);
+        let term = entry.term;
+        let index = entry.index;
         return peer::Entry { r#type, term, index, data, context: Bytes::new() };
     }
     let kind = match entry.entry_type {
@@ -134,7 +136,8 @@ pub(super) fn build_propose_message(from: MemberId, entries: Vec<Vec<u8>>) -> er
         assert!(!data.is_empty(), "an empty entry is raft's own");
         eraftpb::Entry { data: data.into(), ..eraftpb::Entry::default() }
     };
-    let (msg_type, entries) = (eraftpb::MessageType::MsgPropose, entries.into_iter().map(entry));
+    let msg_type = eraftpb::MessageType::MsgPropose;
+    let entries = entries.into_iter().map(entry);
     eraftpb::Message { msg_type, from: from.0, entries: entries.collect(), ..Default::default() }
 }
 
@@ -147,7 +150,8 @@ fn snapshot_from_raft(snapshot: &eraftpb::Snapshot) -> peer::Snapshot {
         learners: members.learners.clone(),
         ..peer::ConfState::default()
     };
-    let (index, term) = (metadata.index, metadata.term);
+    let index = metadata.index;
+    let term = metadata.term;
     let metadata = peer::SnapshotMetadata { conf_state: Some(conf_state), index, term };
     peer::Snapshot { data: Bytes::new(), metadata: Some(metadata) }
 }
@@ -159,7 +163,8 @@ pub(super) fn snapshot_to_raft(snapshot: peer::Snapshot) -> eraftpb::Snapshot {
     let mut snapshot = eraftpb::Snapshot::default();
     let place = snapshot.mut_metadata();
     (place.index, place.term) = (metadata.index, metadata.term);
-    let (voters, learners) = (members.voters, members.learners);
+    let voters = members.voters;
+    let learners = members.learners;
     place.set_conf_state(eraftpb::ConfState { voters, learners, ..Default::default() });
     snapshot
 }
@@ -215,7 +220,8 @@ pub(super) fn message_to_raft(message: peer::Message) -> Result<eraftpb::Message
 
 /// Checks that the entries of an append are consecutive and have valid terms, or raft would panic.
 fn check_append(message: &peer::Message) -> Result<(), String> {
-    let (mut index, mut term) = (message.index, message.log_term);
+    let mut index = message.index;
+    let mut term = message.log_term;
     // No entry has term 0, but raft uses it as the term of any index after the end of its log.
     if term == 0 && index > 0 {
         return Err(format!("an append after entry {index} without a term"));

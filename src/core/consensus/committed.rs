@@ -26,7 +26,8 @@ impl CommittedEntry {
     /// # Panics
     /// Panics if the entry has a type or a membership change that kat never proposes.
     pub(super) fn from_raft(entry: Entry) -> CommittedEntry {
-        let (index, term) = (LogIndex(entry.index), Term(entry.term));
+        let index = LogIndex(entry.index);
+        let term = Term(entry.term);
         match entry.entry_type {
             // The store would mistake this data for a membership change that raft has not made.
             EntryType::EntryNormal if entry.data.first() == Some(&CONF_CHANGE_TAG) => {

@@ -350,7 +350,8 @@ impl Core {
 
     /// Steps down if this leader was removed. raft would keep it as leader, and then panic.
     fn maybe_step_down(&mut self) {
-        let (role, left) = (self.role(), self.matched());
+        let role = self.role();
+        let left = self.matched();
         if let Some(left) = left.filter(|left| left.iter().all(|(id, _)| *id != self.member)) {
             self.node.raft.become_follower(role.term.0, 0);
             self.departure = Some(RemovedLeader::new(self.member, role, &left));
@@ -448,8 +449,8 @@ impl Core {
         // applier's own report of `index` may arrive after this call.
         self.on_applied(index);
         let index = index.0.min(self.node.raft.raft_log.applied());
-        let (cut, bytes) =
-            (self.node.store().truncated_index(), self.node.store().appended_bytes());
+        let cut = self.node.store().truncated_index();
+        let bytes = self.node.store().appended_bytes();
         if index <= cut {
             return;
         }

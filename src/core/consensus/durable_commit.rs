@@ -64,7 +64,8 @@ impl CommitSyncPolicy {
 /// Returns `(commit index, term)` for a `term` that this member has led, if that index is final:
 /// the log has later entries, and no other leader can commit them without appending to this log.
 fn final_commit_of_term(raft: &Raft<Log>, term: u64) -> Option<(u64, u64)> {
-    let (log, voters) = (&raft.raft_log, raft.prs().conf().voters().ids());
+    let log = &raft.raft_log;
+    let voters = raft.prs().conf().voters().ids();
     // A committed entry that is not applied yet may change the voters.
     let is_in_every_quorum =
         voters.contains(raft.id) && voters.iter().count() <= 2 && log.applied() == log.committed;

@@ -46,7 +46,8 @@ impl Fetch {
     /// truncated since the request.
     pub fn read(self, engine: &dyn Engine) -> FetchedEntries {
         let Fetch { context, low, high } = self;
-        let (mut entries, mut bytes) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut bytes = 0;
         engine.scan(
             ENTRIES_FAMILY,
             &low.to_be_bytes(),

@@ -18,7 +18,8 @@ pub(super) fn maybe_acknowledge_fetched_store(
     message: &Message,
 ) -> Option<Message> {
     (message.r#type() == MessageType::MsgHeartbeat && message.term == raft.term).then_some(())?;
-    let (log, &Message { from, term, commit, .. }) = (&raft.raft_log, message);
+    let log = &raft.raft_log;
+    let &Message { from, term, commit, .. } = message;
     let index = log.first_index() - 1;
     (commit < index && index <= log.persisted && log.match_term(index, term)).then(|| Message {
         r#type: MessageType::MsgAppendResponse.into(),

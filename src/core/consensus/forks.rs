@@ -36,7 +36,8 @@ impl ForkDetector {
         message: &Message,
         out: &mut Vec<Message>,
     ) -> bool {
-        let (log, &Message { from, term, index, commit, .. }) = (&raft.raft_log, message);
+        let log = &raft.raft_log;
+        let &Message { from, term, index, commit, .. } = message;
         let last = log.last_index();
         self.is_found &= raft.state != StateRole::Leader;
         // raft counts this response for no entry and, as it has no context, for no read.

@@ -160,7 +160,8 @@ impl Log {
         gap: &Gap,
         term: Option<Term>,
     ) -> Result<(), RaftLogError> {
-        let (applied, last) = (self.applied, gap.last_key.max(self.cut.0));
+        let applied = self.applied;
+        let last = gap.last_key.max(self.cut.0);
         if let Some(term) = term.filter(|_| self.cut.0 <= applied) {
             (self.cut, self.last, self.persisted) = ((applied, term.0), (applied, term.0), applied);
             if self.load_entries().is_ok() && self.last.0 == last {
@@ -180,7 +181,8 @@ impl Log {
             let expected = self.last.0 + 1;
             match decode_entry(key, value) {
                 Ok(entry) if entry.index == expected && entry.term < self.last.1 => {
-                    let (before, term) = (self.last.1, entry.term);
+                    let before = self.last.1;
+                    let term = entry.term;
                     let terms = format!("term {term} follows an entry of term {before}");
                     failure = Some(format!("entry {expected} of {terms}"));
                 }
@@ -198,7 +200,8 @@ impl Log {
     }
 
     fn check_index_bounds(&self, applied: LogIndex) -> Result<(), RaftLogError> {
-        let (commit, last) = (self.hard_state.commit, self.last.0);
+        let commit = self.hard_state.commit;
+        let last = self.last.0;
         if applied.0 > last {
             return Err(RaftLogError(format!("it ends at {last}, but {applied} was applied")));
         }
@@ -224,10 +227,12 @@ impl Log {
         applied: LogIndex,
         visit: &mut dyn FnMut(CommittedEntry),
     ) -> Result<(), RaftLogError> {
-        let (from, to) = (applied.0 + 1, self.hard_state.commit + 1);
+        let from = applied.0 + 1;
+        let to = self.hard_state.commit + 1;
         let mut failure = None;
         if from < to {
-            let (from, to) = (from.to_be_bytes(), to.to_be_bytes());
+            let from = from.to_be_bytes();
+            let to = to.to_be_bytes();
             self.engine.scan(ENTRIES_FAMILY, &from, Some(&to), &mut |key, value| {
                 match decode_entry(key, value) {
                     Ok(entry) => visit(CommittedEntry::from_raft(entry)),
@@ -280,7 +285,8 @@ impl Log {
         // A new term keeps these entries apart from those that other members still write.
         self.hard_state.term += 1;
         self.hard_state.vote = 0;
-        let (begin, term) = (self.hard_state.commit + 1, self.hard_state.term);
+        let begin = self.hard_state.commit + 1;
+        let term = self.hard_state.term;
         let entry = |(index, (change, data)): (u64, (Change, Vec<u8>))| Entry {
             entry_type: EntryType::EntryConfChangeV2,
             index,
@@ -474,7 +480,8 @@ impl Log {
 
 impl Storage for Log {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        let (voters, learners) = (self.voters.clone(), self.learners.clone());
+        let voters = self.voters.clone();
+        let learners = self.learners.clone();
         let conf_state = ConfState { voters, learners, ..ConfState::default() };
         Ok(RaftState::new(self.hard_state.clone(), conf_state))
     }
@@ -539,7 +546,8 @@ impl Storage for Log {
     /// Returns only snapshot metadata, as of the applied index. The store that is sent may be
     /// newer, so the follower takes the index and term from that store.
     fn snapshot(&self, _: u64, _: u64) -> raft::Result<Snapshot> {
-        let (voters, learners) = (self.voters.clone(), self.learners.clone());
+        let voters = self.voters.clone();
+        let learners = self.learners.clone();
         let mut snapshot = Snapshot::default();
         let metadata = snapshot.mut_metadata();
         metadata.index = self.applied;

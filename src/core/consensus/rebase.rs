@@ -98,7 +98,8 @@ mod tests {
         assert_eq!(generation(&*log).unwrap(), 4);
         Log::open_read_only(log.clone(), LogIndex(index), Some(Term(term))).unwrap();
         let peer::HardState { term, vote, commit } = read_hard_state(&*log).unwrap();
-        let (cut, last) = (check_log_without_store(&log).unwrap(), last_entry(&*log).unwrap().0);
+        let cut = check_log_without_store(&log).unwrap();
+        let last = last_entry(&*log).unwrap().0;
         Ok([cut.0 + 1, last.0, term, vote, commit])
     }
 

@@ -67,7 +67,8 @@ pub(crate) fn export_entries_for_etcd<E: From<RaftLogError>>(
     after: LogIndex,
     mut visit: impl FnMut(peer::Entry) -> Result<(), E>,
 ) -> Result<peer::HardState, E> {
-    let (mut last, mut outcome) = (after.0, Ok(()));
+    let mut last = after.0;
+    let mut outcome = Ok(());
     engine.scan(ENTRIES_FAMILY, &(last + 1).to_be_bytes(), None, &mut |key, row| {
         last += 1;
         outcome = match decode_entry(key, row) {

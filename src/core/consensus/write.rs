@@ -71,7 +71,8 @@ pub struct PersistedWrites {
 pub fn persist(engine: &dyn Engine, writes: Vec<LogWrite>) -> PersistedWrites {
     let mut batch = Batch::default();
     let mut persisted = PersistedWrites::default();
-    let (mut hard_state, mut cut) = (None, None);
+    let mut hard_state = None;
+    let mut cut = None;
     batch.reserve(writes.iter().map(LogWrite::bytes).sum::<usize>() + 64);
     for write in writes {
         persisted.number = write.number.max(persisted.number);

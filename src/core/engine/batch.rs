@@ -114,8 +114,8 @@ impl Batch {
     pub fn changes(&self) -> impl Iterator<Item = (Family, Change<'_>)> {
         let mut start = 0;
         self.steps.iter().map(move |step| {
-            let (first, second) =
-                (&self.bytes[start..step.split], &self.bytes[step.split..step.end]);
+            let first = &self.bytes[start..step.split];
+            let second = &self.bytes[step.split..step.end];
             start = step.end;
             let change = match step.kind {
                 ChangeKind::Put => Change::Put(first, second),

@@ -221,7 +221,8 @@ impl Generations for RocksGenerations {
         let engine = self.opened.lock().get(&generation).and_then(Weak::upgrade);
         let kept = self.parent.join(name);
         let parent = kept.join(self.parent.file_name().unwrap_or_default());
-        let (new, copy) = (parent.join("new"), parent.join(self.name));
+        let new = parent.join("new");
+        let copy = parent.join(self.name);
         saved::remove_directory(&new).and_then(|()| pinned::create_dir_all(&parent))?;
         engine.ok_or(io::ErrorKind::NotFound)?.checkpoint_to(&pinned::resolve(&new)?)?;
         saved::remove_directory(&copy).and_then(|()| pinned::rename(new, copy))?;

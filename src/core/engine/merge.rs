@@ -60,7 +60,8 @@ fn find_run_in_level(level: &[SstFile], levels: &[&[SstFile]]) -> Option<SstFile
     let mut from = 0;
     loop {
         let run = find_mergeable_run(&sizes[from..])?;
-        let (first, last) = (&level[from + run.start], &level[from + run.end - 1]);
+        let first = &level[from + run.start];
+        let last = &level[from + run.end - 1];
         let bytes = estimate_rewritten_bytes(levels, &first.first_key, &last.last_key);
         if bytes <= MERGE_REWRITE_BYTES_MAX {
             return Some(SstFile {
@@ -104,7 +105,8 @@ fn estimate_rewritten_bytes<'a>(
 /// Returns the index range of the first mergeable run, given the sizes of adjacent tables.
 fn find_mergeable_run(sizes: &[u64]) -> Option<Range<usize>> {
     for start in 0..(sizes.len() + 1).saturating_sub(MERGE_FILES_MIN) {
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         for size in sizes[start..].iter().take(MERGE_FILES_MAX) {
             if bytes + size > MERGE_RUN_BYTES_MAX {
                 break;
@@ -126,7 +128,8 @@ mod tests {
     /// Simulates flushes of these sizes. Returns the final table sizes and the total bytes
     /// rewritten.
     fn flush_all(flushes: impl Iterator<Item = u64>) -> (Vec<u64>, u64) {
-        let (mut sizes, mut rewritten) = (Vec::new(), 0);
+        let mut sizes = Vec::new();
+        let mut rewritten = 0;
         for flush in flushes {
             sizes.push(flush);
             // Earlier tables were already considered.
@@ -160,7 +163,8 @@ mod tests {
     #[test]
     fn a_run_that_would_rewrite_a_large_store_is_passed_over() {
         let table = |level, first: u8, last: u8, bytes| {
-            let (first_key, last_key) = (vec![first], vec![last]);
+            let first_key = vec![first];
+            let last_key = vec![last];
             SstFile {
                 family: "revisions".to_owned(),
                 level,

@@ -210,7 +210,8 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let [own, moved] = ["own", "moved"].map(|name| folder.path().join(name));
         fs::create_dir(&own).unwrap();
-        let (pin, file) = (pin(&own).unwrap(), own.join("file"));
+        let pin = pin(&own).unwrap();
+        let file = own.join("file");
         let resolved = resolve(&file).unwrap();
         fs::rename(&own, &moved).unwrap();
         assert!(create_dir_all(&own.join("below")).is_err() && !own.exists());
@@ -227,7 +228,8 @@ mod tests {
     #[test]
     fn a_deleted_directory_is_created_again_unless_another_program_was_first() {
         let folder = tempfile::tempdir().unwrap();
-        let (outer, inner) = (folder.path().join("a"), folder.path().join("a/b"));
+        let outer = folder.path().join("a");
+        let inner = folder.path().join("a/b");
         fs::create_dir_all(&inner).unwrap();
         let _pins = [&outer, &inner].map(|path| pin(path).unwrap());
         fs::remove_dir_all(&outer).unwrap();
@@ -240,7 +242,8 @@ mod tests {
     #[test]
     fn a_bookmark_follows_only_to_an_empty_directory_or_to_its_own_files() {
         let folder = tempfile::tempdir().unwrap();
-        let (bookmark, path) = (DirectoryBookmark::default(), folder.path().join("own"));
+        let bookmark = DirectoryBookmark::default();
+        let path = folder.path().join("own");
         let passes = |is_own| bookmark.check(&path, || is_own).is_ok();
         let exchange = |name: &str, content: &str| {
             fs::rename(&path, folder.path().join(name)).ok();

@@ -54,7 +54,8 @@ impl CacheMissDetector {
     /// Runs a read, and also returns whether it was slow.
     pub(super) fn time_read<T>(&self, read: impl FnOnce() -> T) -> (T, bool) {
         let began = Instant::now();
-        let (found, now) = (read(), Instant::now());
+        let found = read();
+        let now = Instant::now();
         let is_slow = SLOW_READ_THRESHOLD < now - began;
         if is_slow {
             self.record_if_cache_miss(now, disk_read_bytes);
@@ -121,15 +122,16 @@ mod tests {
             misses.record_if_cache_miss(first + MISS_CHECK_INTERVAL, || bytes[1]);
             misses.is_cold()
         };
-        let (recent, old) =
-            (Instant::now() + 3600 * COLD_CACHE_PERIOD, Instant::now() - 2 * COLD_CACHE_PERIOD);
+        let recent = Instant::now() + 3600 * COLD_CACHE_PERIOD;
+        let old = Instant::now() - 2 * COLD_CACHE_PERIOD;
         assert!(is_cold(recent, [Some(1), Some(2)]) && is_cold(recent, [None, None]));
         assert!(!is_cold(recent, [Some(1), Some(1)]) && !is_cold(old, [Some(1), Some(2)]));
     }
 
     #[test]
     fn the_rows_after_a_slow_one_are_read_at_the_same_time() {
-        let (together, reads) = (Barrier::new(PARALLEL_READS_MAX), AtomicUsize::new(0));
+        let together = Barrier::new(PARALLEL_READS_MAX);
+        let reads = AtomicUsize::new(0);
         let mut keys = [&b"other"[..]; 1 + ROWS_PER_THREAD * PARALLEL_READS_MAX];
         keys[0] = b"slow";
         CacheMissDetector::default().prefetch(&keys, &|key| {

@@ -145,7 +145,8 @@ impl Rocks {
     /// Returns whether reclaiming space is urgent. Deleted rows that earlier manual compactions
     /// could not remove do not count.
     pub(super) fn is_reclaim_urgent(&self, live_bytes: u64) -> bool {
-        let (free, left) = (self.free_bytes(), self.unreclaimed.load(Ordering::Relaxed));
+        let free = self.free_bytes();
+        let left = self.unreclaimed.load(Ordering::Relaxed);
         free < LOW_DISK_SPACE_BYTES
             && left + URGENT_RECLAIM_BYTES_MIN.max(free / 4) < self.deleted_row_bytes(live_bytes)
             && self.may_delete_sst_files()
@@ -156,7 +157,8 @@ impl Rocks {
         ManualCompactions { compactions, unfit, headroom }: &mut ManualCompactions,
         live_bytes: u64,
     ) -> bool {
-        let (before, mut work) = (self.live_sst_bytes(), 0);
+        let before = self.live_sst_bytes();
+        let mut work = 0;
         for _ in 0..MANUAL_COMPACTIONS_MAX {
             self.update_compaction_mode(compactions);
             if *compactions == CompactionMode::Automatic || !self.may_start_compaction() {
@@ -239,8 +241,8 @@ impl Rocks {
         // Only rows inside the span are sure to meet their tombstones: a wider span may write less.
         loop {
             let inputs = compaction_inputs(&tables, self.base_level(table), span);
-            let (read, widest) =
-                (inputs.iter().map(|it| it.bytes).sum(), widen_span(span, &inputs));
+            let read = inputs.iter().map(|it| it.bytes).sum();
+            let widest = widen_span(span, &inputs);
             let wider = widen_span(span, &overlapping_tables(&inputs, LAST_LEVEL, widest));
             if read <= room
                 || reclaims && wider == span && self.compaction_output_fits(&inputs, span, room)
@@ -268,7 +270,8 @@ impl Rocks {
     /// Sums the sizes of the live rows in a key range, and stops once the sum exceeds `limit`
     /// bytes.
     fn live_bytes_in_span(&self, family: &str, (first, last): KeySpan<'_>, limit: u64) -> u64 {
-        let (mut bytes, end) = (0, [last, &[0]].concat());
+        let mut bytes = 0;
+        let end = [last, &[0]].concat();
         self.scan_long(self.family_by_name(family), first, Some(&end), &mut |key, value| {
             bytes += (key.len() + value.len()) as u64;
             if bytes <= limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
@@ -413,7 +416,8 @@ fn compaction_inputs<'a>(
     first_level: i32,
     span: KeySpan<'a>,
 ) -> Vec<&'a SstFile> {
-    let (mut above, mut inputs) = (span, overlapping_tables(tables, 0, span));
+    let mut above = span;
+    let mut inputs = overlapping_tables(tables, 0, span);
     // The tables of level 0 overlap one another.
     while widen_span(above, &inputs) != above {
         above = widen_span(above, &inputs);

@@ -105,7 +105,8 @@ impl Rocks {
     /// Deletes the SST files that an interrupted flush or compaction has left in a closed engine.
     /// RocksDB deletes them only at the end of opening, but opening needs their space.
     pub(super) fn remove_orphan_sst_files(path: &Path, options: Options) -> Result<(), Damage> {
-        let (_lock, rocks) = (lock_directory(path)?, Rocks::open_read_only(path, options)?);
+        let _lock = lock_directory(path)?;
+        let rocks = Rocks::open_read_only(path, options)?;
         let tables = rocks.db.live_files().map_err(|why| to_open_error(&rocks.directory, &why))?;
         let names = tables.iter().map(|table| table.name.trim_matches('/')).collect();
         rocks_files::remove_orphan_files(path, &names).map_err(|why| Damage::Io(why.to_string()))
@@ -126,7 +127,8 @@ impl Rocks {
         let lost =
             |file: PathBuf| Damage::Corrupt(format!("{} is {LOST_FILE_TEXT}", file.display()));
         rocks_files::first_lost_file(path, []).map_or(Ok(()), |file| Err(lost(file)))?;
-        let (name, directory) = (path.display(), open_directory(path)?);
+        let name = path.display();
+        let directory = open_directory(path)?;
         let preview =
             (!torn.is_empty()).then(|| wal::mirror_without_torn_writes(path, torn)).transpose();
         let preview = preview.map_err(|why| Damage::Io(format!("{name}: {why}")))?;

@@ -119,7 +119,8 @@ pub(super) fn db_options(directory: &Path, wal: bool) -> Result<rocksdb::Options
 }
 
 fn family_options(family: &str, wal: bool) -> rocksdb::Options {
-    let (mut options, mut blocks) = (rocksdb::Options::default(), BlockBasedOptions::default());
+    let mut options = rocksdb::Options::default();
+    let mut blocks = BlockBasedOptions::default();
     if family == DEFAULT_FAMILY {
         options.set_max_bytes_for_level_multiplier(VALUES_LEVEL_MULTIPLIER);
         // The tombstones of a purge span all keys, so without a filter a read would try each level.

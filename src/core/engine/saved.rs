@@ -29,11 +29,12 @@ pub(super) fn write_rescue_copy(
     original: &Path,
     options: Options,
 ) -> io::Result<PathBuf> {
-    let (saving, saved) =
-        (with_suffix(original, UNFINISHED_COPY_SUFFIX), rescue_copy_path(original));
+    let saving = with_suffix(original, UNFINISHED_COPY_SUFFIX);
+    let saved = rescue_copy_path(original);
     remove_rescue_copy(original)?;
     let copy = Rocks::open(&saving, options).map_err(io::Error::other)?;
-    let (frozen, mut batch) = (engine.freeze(), Batch::default());
+    let frozen = engine.freeze();
+    let mut batch = Batch::default();
     for family in (0u8..).zip(options.families).map(|(number, _)| Family(number)) {
         frozen.scan(family, &[], None, &mut |key, value| {
             batch.put(family, key, value);

@@ -74,7 +74,8 @@ proptest! {
 #[test]
 fn what_is_frozen_stands_at_one_batch_in_all_families() {
     let folder = tempfile::tempdir().unwrap();
-    let (rocks, memory) = (Rocks::open(folder.path(), STATE).unwrap(), Memory::new(STATE));
+    let rocks = Rocks::open(folder.path(), STATE).unwrap();
+    let memory = Memory::new(STATE);
     for engine in [&rocks as &dyn Engine, &memory] {
         let write = |number: &str| {
             let mut batch = put(number, number);
@@ -124,7 +125,8 @@ fn a_crash_keeps_what_was_synced_and_all_before_it() {
 
 #[test]
 fn a_state_engine_comes_back_as_it_was_at_its_last_flush() {
-    let (folder, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let folder = tempfile::tempdir().unwrap();
+    let other = tempfile::tempdir().unwrap();
     let rocks = Rocks::open(folder.path(), STATE).unwrap();
     let mut batch = put("flushed", "1");
     batch.put(META, b"applied", b"7");
@@ -140,7 +142,8 @@ fn a_state_engine_comes_back_as_it_was_at_its_last_flush() {
 /// Opens a copy of an engine with 100 rows, the last of which was not synced,
 /// behind a change to one of its files; the rows that are left.
 fn damaged(file: &str, damage: impl FnOnce(&mut Vec<u8>)) -> Result<usize, super::Damage> {
-    let (folder, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let folder = tempfile::tempdir().unwrap();
+    let other = tempfile::tempdir().unwrap();
     let rocks = Rocks::open(folder.path(), LOG).unwrap();
     for row in 0..99 {
         rocks.write_synced(put(&format!("{row:03}"), &"x".repeat(500)));
@@ -265,7 +268,8 @@ fn a_compaction_frees_the_rows_that_an_earlier_one_kept_for_a_frozen_engine() {
     // Not RocksDB's own compaction after the release, which a crash or a tight disk prevents.
     let off = [("disable_auto_compactions", "true")];
     rocks.db.set_options_cf(rocks.family_handle(ROWS), &off).unwrap();
-    let (frozen, mut batch) = (rocks.freeze(), put("kept", "x"));
+    let frozen = rocks.freeze();
+    let mut batch = put("kept", "x");
     batch.delete(ROWS, b"gone");
     rocks.write(batch);
     rocks.compact();

@@ -133,7 +133,8 @@ impl TornWrite {
             truncate_file(path, 0)?;
         }
         truncate_file(path, *end)?;
-        let (event, file) = ("torn_write_removed", path.display().to_string());
+        let event = "torn_write_removed";
+        let file = path.display().to_string();
         tracing::warn!(event, file, end, size, "removed a torn write left by a power failure");
         Ok(())
     }
@@ -170,7 +171,8 @@ pub(super) fn find_torn_writes(folder: &Path, has_wal: bool) -> Result<Vec<TornW
 /// Finds the first invalid record of the write-ahead log, synced or not, and returns the log from
 /// there on as a `TornWrite`.
 pub(super) fn tail_from_first_damage(folder: &Path) -> Option<TornWrite> {
-    let (logs, mut known) = (wal_files(folder).ok()?, WalScanState::default());
+    let logs = wal_files(folder).ok()?;
+    let mut known = WalScanState::default();
     logs.iter().enumerate().find_map(|(number, path)| {
         let bytes = fs::read(path).ok()?;
         let BadRecord { end, .. } = find_bad_record(&bytes, &mut known, true)?;
@@ -187,7 +189,8 @@ pub(super) fn mirror_without_torn_writes(folder: &Path, torn: &[TornWrite]) -> i
         fs::set_permissions(preview.path(), Permissions::from_mode(0o700))?;
         for entry in fs::read_dir(folder)? {
             let entry = entry?;
-            let (path, target) = (entry.path(), preview.path().join(entry.file_name()));
+            let path = entry.path();
+            let target = preview.path().join(entry.file_name());
             if let Some(torn) = torn.iter().find(|torn| torn.path == path) {
                 let mut copy = pinned::open(&target, |it| it.create_new(true))?;
                 io::copy(&mut File::open(path)?.take(torn.end as u64), &mut copy)?;
@@ -219,7 +222,8 @@ fn find_torn_write_in(paths: &[PathBuf], has_marks: bool) -> Result<Option<TornW
         for path in later {
             was_synced = was_synced || has_proof_of_sync(&read_file(path)?, known);
         }
-        let (file, size) = (path.display(), bytes.len());
+        let file = path.display();
+        let size = bytes.len();
         if was_synced || !is_torn {
             let why = if was_synced { "synced data is damaged" } else { "a record is damaged" };
             return Err(Damage::Corrupt(format!("{file}: {why} at byte {end} of {size}")));
@@ -402,7 +406,8 @@ fn candidate_records(bytes: &[u8]) -> impl Iterator<Item = (&[u8], Cow<'_, [u8]>
 /// than a write-ahead log number precedes it.
 fn next_file_number(mut record: &[u8]) -> Option<u64> {
     loop {
-        let (tag, value) = (varint::take(&mut record)?, varint::take(&mut record)?);
+        let tag = varint::take(&mut record)?;
+        let value = varint::take(&mut record)?;
         match tag {
             LOG_NUMBER_TAG | PREVIOUS_LOG_NUMBER_TAG => {}
             NEXT_FILE_NUMBER_TAG => return Some(value),

@@ -269,7 +269,8 @@ impl Applier {
     }
 
     fn log_slow_apply(&self, entry: &CommittedEntry, applied: &AppliedEntry, took: Duration) {
-        let (count, bytes) = (applied.answers.len(), uncompressed_entry_len(&entry.data));
+        let count = applied.answers.len();
+        let bytes = uncompressed_entry_len(&entry.data);
         let first = applied.answers.first().map_or("", |answer| answer.operation);
         let heaviest = (0..self.costs.len()).max_by_key(|place| self.costs[*place].price());
         let named = heaviest
@@ -308,7 +309,8 @@ impl Applier {
                 _ => {}
             }
         }
-        let (mut puts, mut bytes) = (0, 0);
+        let mut puts = 0;
+        let mut bytes = 0;
         let events = applied.changes.iter().flat_map(|changes| &changes.events);
         for event in events.filter(|event| !event.deleted) {
             puts += 1;

@@ -76,7 +76,8 @@ struct ProposalAttempt {
 impl MembershipChangeQueue {
     /// Queues the membership change of a caller on this member.
     pub(super) fn push(&mut self, change: Option<Change>, mut proposal: Proposal) {
-        let (count, check) = (Some(proposal.count), proposal.check.take());
+        let count = Some(proposal.count);
+        let check = proposal.check.take();
         let entry = proposal.into_entry_data();
         self.waiting.push_back(QueuedMembershipChange {
             change,
@@ -98,7 +99,8 @@ impl MembershipChangeQueue {
         core: &mut Core,
         shared: &ReplicaState,
     ) {
-        let (role, count) = (core.role(), proposal.count);
+        let role = core.role();
+        let count = proposal.count;
         let is_settled = role.is_leader && core.may_change();
         if is_settled
             && shared.reader.membership() == *members
@@ -211,7 +213,8 @@ impl MembershipChangeQueue {
                 Some(change) => core.propose_checked_change(change, next.entry.clone(), applied),
                 None => core.propose(next.entry.clone()),
             };
-            let (term, deadline) = (Some(role.term), now + CHANGE_RETRY_AFTER);
+            let term = Some(role.term);
+            let deadline = now + CHANGE_RETRY_AFTER;
             next.attempt = Some(ProposalAttempt { checked_at: applied, term, deadline });
             next.is_in_doubt |= !role.is_leader && shared.reader.format() < GRANTS_FORMAT;
             if let (false, Some(count)) = (is_taken, next.count) {

@@ -172,7 +172,8 @@ impl Replica {
         let count = shared
             .pending
             .register_waiter(answer, shared.now() + shared.timings.request_timeout)?;
-        let (format, writer) = (MIGRATED_FORMAT, env!("CARGO_PKG_VERSION").to_owned());
+        let format = MIGRATED_FORMAT;
+        let writer = env!("CARGO_PKG_VERSION").to_owned();
         let request = Request::ClusterVersion(ClusterVersion { version, format, writer });
         let proposal = shared.encode_in_kat_format(count, &Caller::default(), request, None);
         shared.inbox.push_input(Input::Finish(members, proposal));

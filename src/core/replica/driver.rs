@@ -395,7 +395,8 @@ impl Driver {
             self.shared.counters.proposals_failed.inc();
             pending.fail_proposals(&[count], Unavailable::NotProposed);
         }
-        let (role, timings) = (self.core.role(), &self.shared.timings);
+        let role = self.core.role();
+        let timings = &self.shared.timings;
         let is_idle = role.leader.is_some() && role.last <= self.shared.progress.applied_index();
         let due = (now + timings.request_timeout)
             .saturating_sub(timings.heartbeat * PROPOSAL_LOST_AFTER_TICKS);

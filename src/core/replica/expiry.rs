@@ -74,7 +74,8 @@ impl Driver {
             // The next entry follows as soon as this one is applied.
             self.next_expiry = now;
         }
-        let (mut leases, mut keys) = (0, 0);
+        let mut leases = 0;
+        let mut keys = 0;
         for more in reader.count_lease_keys(&expired) {
             (leases, keys) = (leases + 1, keys + more);
             if keys >= EXPIRY_BATCH_KEYS_MAX {

@@ -90,7 +90,8 @@ impl Flusher {
     /// table rewrites are blocked by a long read of a frozen engine view, the wait ends with that
     /// read.
     pub(super) fn await_next_flush(&self, flushes: &Queue<()>) -> bool {
-        let (reader, mut left) = (&self.shared.reader, self.pause);
+        let reader = &self.shared.reader;
+        let mut left = self.pause;
         while !left.is_zero() && reader.needs_space_reclaim() {
             let is_due = flushes.is_ready_within(LOW_DISK_FLUSH_INTERVAL) || !reader.is_frozen();
             left =

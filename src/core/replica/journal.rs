@@ -127,8 +127,8 @@ impl Journal {
         if authors.is_empty() && inner.revisions.is_empty() && !self.is_on.load(Ordering::Relaxed) {
             return;
         }
-        let (mut authors, bytes_max) =
-            (authors.into_iter().peekable(), budget::scaled(JOURNAL_BYTES_MAX));
+        let mut authors = authors.into_iter().peekable();
+        let bytes_max = budget::scaled(JOURNAL_BYTES_MAX);
         let mut is_full = false;
         for changes in &applied.changes {
             let author = authors.next_if(|author| author.revision == changes.revision.0);
@@ -333,7 +333,9 @@ impl JournalState {
     ) -> Option<(Vec<Revision>, i64)> {
         let first =
             self.revision_offset(from).filter(|place| !self.revisions[*place].keys.is_empty())?;
-        let (mut found, mut next, mut bytes) = (Vec::new(), from, 0);
+        let mut found = Vec::new();
+        let mut next = from;
+        let mut bytes = 0;
         let is_next = |it: &&Revision| it.revision <= to && !it.keys.is_empty();
         for revision in self.revisions.range(first..).take_while(is_next) {
             let keys = revision.keys.iter().filter(|kv| range.holds(&kv.key));
@@ -359,7 +361,8 @@ fn to_archive_revision(changes: &Changes, author: Option<Revision>) -> Revision 
 }
 
 fn clone_without_keys(revision: &Revision) -> Revision {
-    let (user, address) = (revision.user.clone(), revision.address.clone());
+    let user = revision.user.clone();
+    let address = revision.address.clone();
     Revision { user, address, keys: Vec::new(), ..*revision }
 }
 
@@ -391,7 +394,8 @@ mod tests {
 
     #[test]
     fn a_revision_that_does_not_fit_keeps_its_time_and_displaces_no_other() {
-        let (mut inner, all) = (with(1..=5), KeyRange { from: Bytes::new(), to: None });
+        let mut inner = with(1..=5);
+        let all = KeyRange { from: Bytes::new(), to: None };
         assert_eq!(inner.get_revision(5).map(|it| (it.millis, it.keys.len())), Some((5, 0)));
         assert_eq!(inner.read_revisions(&all, (4, 5), usize::MAX), None);
         let (found, next) = inner.read_revisions(&all, (2, 5), usize::MAX).unwrap();

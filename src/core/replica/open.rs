@@ -169,7 +169,8 @@ pub fn begin_restored(
 ) -> Result<(), BootstrapError> {
     let store = Store::open(state, &store::Options::default());
     let reader = store.map_err(|why| BootstrapError::Snapshot(why.into()))?.reader();
-    let (revision, checksum) = (imported.revision.unsigned_abs(), reader.hash().into());
+    let revision = imported.revision.unsigned_abs();
+    let checksum = reader.hash().into();
     History { revision, checksum, run: 0 }.write_to_log(log, Some(imported.index));
     Log::create(log, identity, imported.index, imported.term);
     Ok(())
@@ -197,8 +198,8 @@ fn open_verified_engines(
     options: &store::Options,
     checked_max: u64,
 ) -> Result<(Log, Store, u64), UnusableMember> {
-    let ((log, store, generation), states) =
-        (inspect_log_and_store(engines, options, checked_max)?, &engines.states);
+    let (log, store, generation) = inspect_log_and_store(engines, options, checked_max)?;
+    let states = &engines.states;
     // Remove first: an unfinished store or table may have filled the disk, and opening needs space.
     states.retain(generation);
     states.remove_unfinished(generation);
@@ -216,7 +217,8 @@ fn inspect_log_and_store(
     options: &store::Options,
     checked_max: u64,
 ) -> Result<(Log, LoadedStore, u64), UnusableMember> {
-    let (states, generation) = (&engines.states, consensus::generation(&*engines.log));
+    let states = &engines.states;
+    let generation = consensus::generation(&*engines.log);
     let generation = generation.map_err(damaged_member_error)?;
     if !states.exists(generation) {
         return Err(UnusableMember::Damaged(format!("{} is missing", states.place(generation))));
@@ -284,7 +286,8 @@ fn open_and_replay(
     let (mut log, mut store, generation) = open_verified_engines(engines, options, checked_max)?;
     store.set_etcd_limits(limits);
     let reader = store.reader();
-    let (durable, journal) = (reader.applied(), Journal::default());
+    let durable = reader.applied();
+    let journal = Journal::default();
     log.set_members(&reader.voters(), &[]);
     let applied = (durable, log.term_at(durable).map_err(damaged_member_error)?);
     let mut applied = replay_committed_entries(&log, (&mut store, &journal), applied)
@@ -384,7 +387,9 @@ pub(super) fn open_with_etcd_limits(
         place = force_new_cluster(&mut log, (&mut store, &journal), place)
             .map_err(damaged_member_error)?;
     }
-    let (reader, identity, boot) = (store.reader(), log.identity(), log.boot());
+    let reader = store.reader();
+    let identity = log.identity();
+    let boot = log.boot();
     store.catch_up();
     let members = reader.membership();
     log.set_members(&members.voters, &members.learners);

@@ -188,7 +188,8 @@ mod tests {
             let progress = progress.clone();
             tokio::spawn(async move { progress.await_applied(LogIndex(index)).await })
         };
-        let (near, far) = (waits(3), waits(5));
+        let near = waits(3);
+        let far = waits(5);
         while progress.waiting.load(Ordering::SeqCst) < 2 {
             tokio::task::yield_now().await;
         }

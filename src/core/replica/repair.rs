@@ -109,7 +109,8 @@ pub fn intact(log: &Arc<dyn Engine>) -> Result<IntactLog, UnusableMember> {
 /// Fails if the stream is incomplete, damaged or too new, or its store does not match the log. The
 /// partial import is then deleted.
 pub fn import(engines: &Engines, stream: impl Read) -> Result<FetchedStore, UnusableMember> {
-    let (log, states) = (&*engines.log, &engines.states);
+    let log = &*engines.log;
+    let states = &engines.states;
     let identity =
         consensus::identity(log).ok_or_else(|| damaged_member_error("the log has no identity"))?;
     let generation = consensus::generation(log).map_err(damaged_member_error)? + 1;
@@ -121,11 +122,13 @@ pub fn import(engines: &Engines, stream: impl Read) -> Result<FetchedStore, Unus
             ImportError::Newer(writer) => UnusableMember::Newer(writer),
             ImportError::Damaged(why) => damaged_member_error(why),
         })?;
-        let (members, own) = (&imported.membership, &identity.member);
+        let members = &imported.membership;
+        let own = &identity.member;
         if !members.voters.contains(own) && !members.learners.contains(own) {
             return Err(damaged_member_error("the new store does not list this member"));
         }
-        let (index, term) = (imported.index, imported.term);
+        let index = imported.index;
+        let term = imported.term;
         consensus::build_rebase_batch(log, (index, term), generation)
             .map_err(damaged_member_error)?;
         Ok(FetchedStore { generation, index, term })

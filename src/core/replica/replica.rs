@@ -195,7 +195,8 @@ impl Replica {
         let (outcome, sender) = shared.read_groups.join_open_group(runtime.id());
         if let Some(sender) = sender {
             Meter::add_round_trip();
-            let (replica, id) = (self.clone(), runtime.id());
+            let replica = self.clone();
+            let id = runtime.id();
             runtime.spawn(boxed(async move {
                 // The reads that have arrived on this thread join meanwhile.
                 yield_now().await;
@@ -349,7 +350,8 @@ impl Replica {
     /// Fails if this member is not the leader.
     #[doc(hidden)]
     pub async fn may_renew(&self, user: &str, id: LeaseId) -> Result<bool, Failure> {
-        let (shared, reader) = (&self.shared, self.reader());
+        let shared = &self.shared;
+        let reader = self.reader();
         self.await_lease_leadership().await?;
         if !reader.is_auth_on() {
             return Ok(true);
@@ -366,7 +368,8 @@ impl Replica {
             *next = (*next).max(began + waited * RENEWAL_WAIT_SHARE_DIVISOR);
         }
 
-        let (user, auth_revision) = (user.to_owned(), reader.auth_revision());
+        let user = user.to_owned();
+        let auth_revision = reader.auth_revision();
         let caller = Caller { user, auth_revision, is_agent: false };
         Ok(reader.may_use(&caller, id, Access::Write).is_ok())
     }
@@ -572,7 +575,8 @@ impl Replica {
     /// Waits until the member list differs from `known`, and returns it; `None` if the member has
     /// stopped. The list is returned because a later read could find `known` again.
     pub async fn members_changed(&self, known: &[Member]) -> Option<Vec<Member>> {
-        let (shared, mut found) = (&self.shared, None);
+        let shared = &self.shared;
+        let mut found = None;
         let is_over = || {
             found = Some(shared.reader.members()).filter(|now| now != known);
             found.is_some() || shared.inbox.is_shut_down()

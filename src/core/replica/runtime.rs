@@ -164,9 +164,12 @@ pub fn start_with_limits(
         .peers
         .spawn(Box::pin(drive_on_peer_messages(Arc::downgrade(&member), shared.inbox.clone())));
     member.peers.spawn(Box::pin(replica.pulse(WatchedPart::Peers)));
-    let (for_driver, for_writer, for_applier) = (member.clone(), member.clone(), member.clone());
+    let for_driver = member.clone();
+    let for_writer = member.clone();
+    let for_applier = member.clone();
     let for_fetcher = member;
-    let (for_flusher, to_flusher) = (flushes.clone(), flushes.clone());
+    let for_flusher = flushes.clone();
+    let to_flusher = flushes.clone();
     let of_flusher = shared.clone();
     Ok(RunningMember {
         driver: spawn_member_thread("kat-driver", &shared, move || for_driver.run_driver_loop()),
@@ -244,7 +247,8 @@ impl SharedThreadState {
         let outbox = driver.turn(inputs, now);
         let Outbox { messages, writes, restored, committed, fetches, stop } = outbox;
         for message in messages {
-            let (kind, to) = (message.r#type(), message.to);
+            let kind = message.r#type();
+            let to = message.to;
             let is_snapshot = kind == MessageType::MsgSnapshot;
             if !self.peers.send(message) {
                 driver.lost(MemberId(to), is_snapshot);
@@ -455,7 +459,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_leader_hands_over_when_its_disk_stands_still_between_two_entries() {
-        let (disk, followers) = (Disk::of(3), Arc::new(Followers::default()));
+        let disk = Disk::of(3);
+        let followers = Arc::new(Followers::default());
         let running = start(disk.engines(), Arc::new(SystemClock), followers.clone(), &options());
         let running = running.unwrap();
         let replica = running.replica();

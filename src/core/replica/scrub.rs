@@ -81,8 +81,8 @@ impl Replica {
     #[doc(hidden)]
     pub fn scrub_bytes(&self, has_mark: bool) -> u64 {
         let log = self.shared_state().scrubs.log.upgrade().map_or(0, |log| log.disk_bytes());
-        let (all, split) =
-            (self.reader().sizes().in_use.unsigned_abs(), self.reader().split_row_bytes());
+        let all = self.reader().sizes().in_use.unsigned_abs();
+        let split = self.reader().split_row_bytes();
         let keys = if has_mark { all.saturating_sub(split) } else { 0 };
         self.reader().disk_bytes() + log + keys + if split == 0 { 0 } else { all }
     }

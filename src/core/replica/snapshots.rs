@@ -88,7 +88,8 @@ impl Replica {
         message: peer::Message,
         fill: impl FnOnce(&dyn Engine) -> Result<ImportSummary, ImportError>,
     ) -> Result<ReceivedSnapshot, UnusableMember> {
-        let (shared, imports) = (self.shared_state(), &self.counters().imports);
+        let shared = self.shared_state();
+        let imports = &self.counters().imports;
         let generation = shared.last_generation.fetch_add(1, Ordering::Relaxed) + 1;
         imports.inc();
         let received = self.import_and_open_store(message, fill, generation);
@@ -112,7 +113,8 @@ impl Replica {
             ImportError::Damaged(why) => damaged(why),
         })?;
         let store = Store::open(engine, &shared.store_options).map_err(damaged)?;
-        let (index, term) = (imported.index, imported.term);
+        let index = imported.index;
+        let term = imported.term;
         self.check_snapshot_continues_store(&store.reader())?;
         let metadata = peer::SnapshotMetadata {
             conf_state: Some(membership_to_conf_state(&store.reader().membership())),
@@ -209,7 +211,8 @@ mod tests {
         let member = pb::Member { id: 1, is_learner: true, ..pb::Member::default() };
         let add = MemberAdd { member: Some(member), learners_max: 1, replaces: 0 };
         replica.change_members(&Caller::default(), Request::MemberAdd(add)).await.unwrap();
-        let (version, writer) = ("3.7.0".to_owned(), "9.8.7".to_owned());
+        let version = "3.7.0".to_owned();
+        let writer = "9.8.7".to_owned();
         let decision = Request::ClusterVersion(ClusterVersion { version, format, writer });
         replica.propose(&Caller::default(), decision).await.unwrap();
         let mut stream = Vec::new();
@@ -247,7 +250,8 @@ mod tests {
         let engines = join_in_memory(MemberId(1));
         let running = start_in_memory(engines.clone(), Arc::new(NoPeers));
         let replica = running.replica();
-        let (token, user) = ("alice.0".to_owned(), "alice".to_owned());
+        let token = "alice.0".to_owned();
+        let user = "alice".to_owned();
         let login = TokenChange::Assigned { token: token.clone(), user, password: <_>::default() };
         let shared = replica.shared_state();
         shared.tokens.apply_token_changes(vec![login], shared.now());

@@ -184,7 +184,8 @@ async fn propose(replica: &Replica, request: Request) -> Outcome {
 }
 
 pub(super) fn count(replica: &Replica) -> i64 {
-    let (key, range_end) = (vec![0].into(), vec![0].into());
+    let key = vec![0].into();
+    let range_end = vec![0].into();
     let all = pb::RangeRequest { key, range_end, count_only: true, ..pb::RangeRequest::default() };
     replica.reader().range(&all).unwrap().count
 }
@@ -267,7 +268,8 @@ async fn watchers_know_before_the_writer() {
     let running = disk.start();
     let replica = running.replica();
     replica.ready().await.unwrap();
-    let (progress_every, fragment_bytes) = (Duration::from_secs(600), 1 << 20);
+    let progress_every = Duration::from_secs(600);
+    let fragment_bytes = 1 << 20;
     let reason = |rejection: store::Rejection| rejection.to_string();
     let mut stream = replica.watch(WatchOptions { progress_every, fragment_bytes, reason });
     let create = pb::WatchCreateRequest { key: "a".into(), ..pb::WatchCreateRequest::default() };
@@ -500,7 +502,8 @@ async fn a_caller_reads_its_own_write_whichever_thread_applied_it() {
                 let Ok(Reply::Put(response)) = reply else { panic!("{reply:?}") };
                 let written = response.header.unwrap().revision;
                 replica.linearize().await.unwrap();
-                let (key, get) = (format!("{name}").into(), pb::RangeRequest::default());
+                let key = format!("{name}").into();
+                let get = pb::RangeRequest::default();
                 let read = replica.reader().range(&pb::RangeRequest { key, ..get }).unwrap();
                 assert_eq!(read.kvs[0].mod_revision, written);
                 assert_eq!(read.kvs[0].value.len(), bytes);

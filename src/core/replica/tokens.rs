@@ -151,7 +151,9 @@ mod tests {
             let request = Request::Accounts(Accounts { change: Some(change) });
             replica.propose(&Caller::agent(), request).await.unwrap()
         };
-        let (name, role, hashed_password) = ("root", "root".to_owned(), "aGFzaA==".to_owned());
+        let name = "root";
+        let role = "root".to_owned();
+        let hashed_password = "aGFzaA==".to_owned();
         let root = pb::AuthUserAddRequest { name: name.into(), hashed_password, ..<_>::default() };
         change(Change::UserAdd(root)).await;
         let grant = pb::AuthUserGrantRoleRequest { user: name.into(), role };

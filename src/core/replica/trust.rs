@@ -123,7 +123,8 @@ impl Replica {
         &self,
         new: &Reader,
     ) -> Result<(), UnusableMember> {
-        let (old, revision) = (self.reader(), self.reader().revision());
+        let old = self.reader();
+        let revision = self.reader().revision();
         if 0 < old.applied().0 && old.applied() < new.applied() {
             let compare =
                 || Some(writes_at_revision(old, revision)? != writes_at_revision(new, revision)?);

@@ -83,7 +83,8 @@ impl Watchdog {
         compare(WatchedPart::LogWrites, self.writing);
         compare(WatchedPart::LogReads, self.reading);
         vitals.count_ticks_without_progress(compare);
-        let ((part, ticks), timings) = (worst, &shared.timings);
+        let (part, ticks) = worst;
+        let timings = &shared.timings;
         let time = |ticks| timings.heartbeat * u32::try_from(ticks).unwrap_or(u32::MAX);
         let counted = ticks / part.stall_tolerance_factor();
         let stall = (time(counted) >= stall_report_delay(timings))

@@ -38,7 +38,8 @@ impl RaftLogWriter {
     /// Takes up to `SYNC_BATCH_BYTES_MAX` from the front of `waiting`, but at least one write, and
     /// blocks until the batch is written and, if necessary, synced.
     pub(super) fn write_next_batch(&self, waiting: &mut VecDeque<LogWrite>) -> PersistedWrites {
-        let (mut batch, mut bytes) = (Vec::with_capacity(waiting.len()), 0);
+        let mut batch = Vec::with_capacity(waiting.len());
+        let mut bytes = 0;
         while let Some(write) = waiting.front() {
             bytes += write.bytes();
             if bytes > SYNC_BATCH_BYTES_MAX && !batch.is_empty() {

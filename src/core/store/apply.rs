@@ -72,7 +72,8 @@ impl Store {
     /// Replaces this store with a store at a later entry, such as an imported snapshot. New reads
     /// see the new store at once; reads in progress finish on the old store.
     pub fn replace(&mut self, newer: Store) {
-        let (applied, to) = (self.reader().applied(), newer.reader().applied());
+        let applied = self.reader().applied();
+        let to = newer.reader().applied();
         assert!(to > applied, "a store of entry {to} would replace one of {applied}");
         newer.shared.quota.store(self.shared.quota.load(Ordering::Relaxed), Ordering::Relaxed);
         newer.shared.set_quota_policy(self.shared.policy.read().clone());
@@ -124,7 +125,8 @@ impl Store {
             let stamped = stamp.zip(request.as_ref());
             let author = stamped
                 .map(|(it, (caller, request))| stamp::authorship_record(it, caller, request));
-            let (known, done) = (work.applied.changes.len(), Cost::thread_total());
+            let known = work.applied.changes.len();
+            let done = Cost::thread_total();
             let outcome = request.ok_or(Rejection::Malformed).and_then(|(caller, mut request)| {
                 let restored = work.value_blocks.restore(&mut request, compressed_values);
                 restored.ok_or(Rejection::Malformed)?;

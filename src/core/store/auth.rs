@@ -245,7 +245,8 @@ impl AuthStore {
             return Ok(String::new());
         }
         let token = format!("{}.{index}", login.prefix);
-        let (name, password) = (login.name, user.password.clone());
+        let name = login.name;
+        let password = user.password.clone();
         let assigned = TokenChange::Assigned { token: token.clone(), user: name, password };
         work.applied.tokens.push(assigned);
         Ok(token)

@@ -140,7 +140,8 @@ pub fn begin_entry() -> Vec<u8> {
 /// Returns the start of an entry like `begin_entry`, for commands that compression has shortened by
 /// `saved_bytes` in all.
 pub(crate) fn begin_compressed_entry(saved_bytes: usize) -> Vec<u8> {
-    let (mut entry, bytes) = (begin_entry(), saved_bytes.try_into().unwrap_or(u32::MAX));
+    let mut entry = begin_entry();
+    let bytes = saved_bytes.try_into().unwrap_or(u32::MAX);
     log::Savings { bytes }.encode(&mut entry).expect("a vector grows");
     entry
 }

@@ -136,7 +136,8 @@ impl PurgeQueue {
         shared.engine.write(batch);
         if is_done {
             let hashed = job.hasher.finish();
-            let (revision, rows) = (job.to, job.removed);
+            let revision = job.to;
+            let rows = job.removed;
             self.finished = Some(FinishedPurge { revision, rows, hash: hashed.hash });
             // etcd's hash would not include the rows that an earlier purge kept.
             if job.is_whole && !self.has_leftovers {
@@ -179,7 +180,8 @@ impl PurgeJob {
     ) -> bool {
         let PurgeJob { to, listed, removed, next, hasher, .. } = self;
         let listed = listed.as_deref().unwrap_or_default();
-        let (mut rows, mut bytes) = (0, 0);
+        let mut rows = 0;
+        let mut bytes = 0;
         let from = std::mem::take(next);
         let main = from.get(..8).and_then(decode_i64).unwrap_or(0);
         let stop = stops.range(main + 1..).next().filter(|stop| **stop <= *to).copied();

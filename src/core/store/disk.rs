@@ -54,8 +54,8 @@ impl Reader {
     /// Returns whether a single-key read is likely to wait for the disk.
     #[doc(hidden)]
     pub fn is_cold_get(&self, get: &RangeRequest) -> bool {
-        let (shared, at) =
-            (self.shared_store(), if get.revision > 0 { get.revision } else { i64::MAX });
+        let shared = self.shared_store();
+        let at = if get.revision > 0 { get.revision } else { i64::MAX };
         shared.engine.is_cold()
             && shared.state.read().keyspace.cached_row_at(&get.key, at).is_none()
     }

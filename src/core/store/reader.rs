@@ -524,14 +524,16 @@ impl Reader {
     pub fn versions(&self, key: &[u8], max: usize) -> Vec<(Revision, bool)> {
         let shared = self.shared_store();
         let state = shared.state.read();
-        let (newest, compacted) = (state.published.revision, state.published.compacted);
+        let newest = state.published.revision;
+        let compacted = state.published.compacted;
         let Some(index) = state.keyspace.get(key) else { return Vec::new() };
         let oldest = index.compaction_survivor(compacted).map_or(compacted, |version| version.main);
         let mut versions = Vec::new();
         for version in
             index.versions_since(oldest).rev().skip_while(|version| version.main > newest)
         {
-            let (revision, last) = (Revision(version.main), versions.last());
+            let revision = Revision(version.main);
+            let last = versions.last();
             // A txn may change a key twice, and readers see the last change.
             if last.is_none_or(|(known, _)| *known != revision) {
                 if versions.len() == max {

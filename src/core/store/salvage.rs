@@ -61,7 +61,8 @@ impl Losses {
                 Continue(())
             });
         }
-        let (mut losses, mut next) = (Losses::default(), 0);
+        let mut losses = Losses::default();
+        let mut next = 0;
         while next < ROW_POSITION_END {
             let scanned = tolerate(|| {
                 from.scan(REVISIONS_FAMILY, &next.to_be_bytes(), None, &mut |key, row| {
@@ -172,8 +173,9 @@ impl Losses {
     /// Removes the lost rows from the engine of a store, which has to be opened again. Returns the
     /// keys whose newest version was lost: these are deleted.
     pub fn delete_keys(&self, store: Store) -> Vec<Vec<u8>> {
-        let (shared, mut batch, mut keys) =
-            (store.reader().shared_store(), Batch::default(), Vec::new());
+        let shared = store.reader().shared_store();
+        let mut batch = Batch::default();
+        let mut keys = Vec::new();
         drop(store);
         let (state, engine, mut rows) = (shared.state.read(), &shared.engine, self.rows.clone());
         // A put with `ignore_value` has copied the placeholder.
@@ -230,7 +232,8 @@ fn next_readable_position(engine: &dyn Engine, mut failed: u128) -> u128 {
         at == ROW_POSITION_END || tolerate(seek).is_ok()
     };
     // Small steps come first: a large one could pass intact blocks, and end in a damaged one.
-    let (mut step, mut readable) = (1, failed + 1);
+    let mut step = 1;
+    let mut readable = failed + 1;
     while !is_readable(readable) {
         step *= 2;
         (failed, readable) = (readable, ROW_POSITION_END.min(readable + step));

@@ -31,6 +31,7 @@ pub(super) fn authorship_record(stamp: Stamp, caller: &Caller, request: &Request
         _ if caller.is_agent => Cause::Agent,
         _ => Cause::Client,
     };
-    let (Stamp { millis, address }, user) = (stamp, caller.user.clone());
+    let Stamp { millis, address } = stamp;
+    let user = caller.user.clone();
     Revision { millis, user, address, cause: cause.into(), ..Revision::default() }
 }

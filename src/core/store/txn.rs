@@ -242,7 +242,8 @@ fn compare_holds(source: RevisionReader<'_>, compare: &Compare) -> bool {
     let range = KeyRange::new(&compare.key, &compare.range_end);
     let bodies = test.target == Some(CompareTarget::Value);
     let mut cursor = RangeCursor::new(&range, ScanFields { keys: false, bodies });
-    let (mut is_missing, mut keys) = (true, COMPARE_FIRST_SLICE_KEYS);
+    let mut is_missing = true;
+    let mut keys = COMPARE_FIRST_SLICE_KEYS;
     loop {
         let mut picks = cursor.next_keys(source, keys);
         if picks.is_empty() {

@@ -73,7 +73,8 @@ impl<'a> WriteTxn<'a> {
         state.leases.move_key(&request.key, written.lease, lease);
         let format = state.members.storage_format();
         drop(state);
-        let (key, batch) = (version.row_key(), &mut self.work.batch);
+        let key = version.row_key();
+        let batch = &mut self.work.batch;
         let splits = SPLIT_ROWS_FORMAT <= format;
         let compression = self.work.value_blocks.compression_of(request, format);
         match splits.then(|| write_split_row(&key, &written.body, compression, batch)).flatten() {

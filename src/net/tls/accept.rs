@@ -342,7 +342,8 @@ fn check_client_key_pair((cert, key): &(PathBuf, PathBuf)) -> Result<(), BadTls>
         (true, true) => Ok(()),
         (false, false) => CertKeyPair::open(cert, key).map(drop),
         (true, false) | (false, true) => {
-            let (key, cert) = (key.display(), cert.display());
+            let key = key.display();
+            let cert = cert.display();
             Err(BadTls(format!(
                 "ClientKeyFile and ClientCertFile must both be present or both absent: key: {key}, \
                  cert: {cert}]"

@@ -45,7 +45,8 @@ impl std::fmt::Debug for CachedKeyPair {
 impl CertKeyPair {
     /// Reads and validates the certificate file and the key file.
     pub(super) fn open(cert_file: &Path, key_file: &Path) -> Result<CertKeyPair, BadTls> {
-        let (cert_file, key_file) = (cert_file.to_owned(), key_file.to_owned());
+        let cert_file = cert_file.to_owned();
+        let key_file = key_file.to_owned();
         let pair = CertKeyPair { cert_file, key_file, parsed: Mutex::new(None) };
         pair.load()?;
         Ok(pair)
@@ -54,8 +55,10 @@ impl CertKeyPair {
     /// Rereads both files and returns the current pair. A failure is also logged.
     pub(super) fn reload(&self) -> Result<Arc<CertifiedKey>, BadTls> {
         self.load().inspect_err(|error| {
-            let (cert, key) = (self.cert_file.display(), self.key_file.display());
-            let (cert, key) = (cert.to_string(), key.to_string());
+            let cert = self.cert_file.display();
+            let key = self.key_file.display();
+            let cert = cert.to_string();
+            let key = key.to_string();
             tracing::warn!(
                 "cert-file" = cert,
                 "key-file" = key,
@@ -67,8 +70,8 @@ impl CertKeyPair {
 
     /// Returns the pair that the files hold now, and logs nothing.
     pub(super) fn load(&self) -> Result<Arc<CertifiedKey>, BadTls> {
-        let (cert_file, key_file) =
-            (TlsFile::from_path(&self.cert_file), TlsFile::from_path(&self.key_file));
+        let cert_file = TlsFile::from_path(&self.cert_file);
+        let key_file = TlsFile::from_path(&self.key_file);
         let (cert, key) = (cert_file.read()?, key_file.read()?);
         let mut parsed = self.parsed.lock();
         if let Some(known) = &*parsed

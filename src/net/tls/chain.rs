@@ -290,7 +290,8 @@ mod tests {
 
     #[test]
     fn an_issuer_needs_more_than_the_right_name() {
-        let (good, evil) = (root(ca("root")), root(ca("root")));
+        let good = root(ca("root"));
+        let evil = root(ca("root"));
         let client = below(ca("client"), &evil);
         assert_eq!(ask(&client, &[], &[&good]), Err(CertificateError::UnknownIssuer));
         assert_eq!(ask(&client, &[&evil], &[&good]), Err(CertificateError::UnknownIssuer));

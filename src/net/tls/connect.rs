@@ -135,7 +135,8 @@ mod tests {
     /// Whether a handshake between `client` and a `server` at `host` succeeds on both sides.
     async fn connects(client: &TlsOptions, server: &TlsOptions, host: &str) -> bool {
         let (near, far) = tokio::io::duplex(64 << 10);
-        let (client, server) = (ClientTls::new(client).unwrap(), Tls::new(server.clone()).unwrap());
+        let client = ClientTls::new(client).unwrap();
+        let server = Tls::new(server.clone()).unwrap();
         let connecting = async {
             let mut stream = client.connect(near, host).await.ok()?;
             // The server may refuse the certificate after its part of the handshake.
@@ -154,7 +155,8 @@ mod tests {
     #[tokio::test]
     async fn members_of_one_authority_connect() {
         let ours = Authority::new();
-        let (a, b) = (ours.member("a", "127.0.0.1"), ours.member("b", "b.example"));
+        let a = ours.member("a", "127.0.0.1");
+        let b = ours.member("b", "b.example");
         assert!(connects(&a, &b, "b.example").await);
         assert!(connects(&b, &a, "127.0.0.1").await);
         assert!(!connects(&a, &b, "127.0.0.1").await, "the certificate is for another host");
@@ -200,8 +202,10 @@ mod tests {
 
     #[tokio::test]
     async fn members_of_another_authority_are_refused_on_both_sides() {
-        let (ours, theirs) = (Authority::new(), Authority::new());
-        let (a, b) = (ours.member("a", "a.example"), theirs.member("b", "b.example"));
+        let ours = Authority::new();
+        let theirs = Authority::new();
+        let a = ours.member("a", "a.example");
+        let b = theirs.member("b", "b.example");
         assert!(!connects(&a, &b, "b.example").await);
         // A client that trusts all servers is still refused by them.
         let blind = TlsOptions { trusts_all: true, ..a.clone() };
@@ -230,10 +234,14 @@ mod tests {
 
     #[tokio::test]
     async fn a_changed_ca_file_applies_to_the_next_connection() {
-        let (ours, theirs) = (Authority::new(), Authority::new());
-        let (a, b) = (ours.member("a", "a.example"), theirs.member("b", "b.example"));
-        let (file, other) = (a.ca_file.clone().unwrap(), b.ca_file.clone().unwrap());
-        let (old, new) = (std::fs::read(&file).unwrap(), std::fs::read(other).unwrap());
+        let ours = Authority::new();
+        let theirs = Authority::new();
+        let a = ours.member("a", "a.example");
+        let b = theirs.member("b", "b.example");
+        let file = a.ca_file.clone().unwrap();
+        let other = b.ca_file.clone().unwrap();
+        let old = std::fs::read(&file).unwrap();
+        let new = std::fs::read(other).unwrap();
         let client = ClientTls::new(&a).unwrap().for_grpc();
         let server = Tls::new(TlsOptions { ca_file: None, client_cert_auth: false, ..b }).unwrap();
         let both = [&old[..], &new[..]].concat();
@@ -250,7 +258,8 @@ mod tests {
     #[tokio::test]
     async fn a_member_needs_an_allowed_name() {
         let ours = Authority::new();
-        let (a, b) = (ours.member("a", "a.example"), ours.member("b", "b.example"));
+        let a = ours.member("a", "a.example");
+        let b = ours.member("b", "b.example");
         let only = |name: &str| TlsOptions { allowed_names: vec![name.to_owned()], ..a.clone() };
         assert!(connects(&b, &only("b"), "a.example").await);
         assert!(!connects(&b, &only("c"), "a.example").await);

@@ -68,7 +68,8 @@ fn constraint_covers(
         (NameConstraint::Dns(base), GeneralName::DNSName(_))
         | (NameConstraint::Email(base), GeneralName::RFC822Name(_))
         | (NameConstraint::Uri(base), GeneralName::URI(_)) => {
-            let (base, domain) = (base.to_ascii_lowercase(), domain.to_ascii_lowercase());
+            let base = base.to_ascii_lowercase();
+            let domain = domain.to_ascii_lowercase();
             let parent = |name: &str| name.split_once('.').map(|(_, parent)| parent.to_owned());
             // A wildcard is excluded if it can stand for an excluded name.
             let may_match = domain.starts_with('*') && parent(&domain) == parent(&base);

@@ -36,11 +36,12 @@ impl CertificateFacts {
 
     /// Parses a DER certificate.
     pub(super) fn from_der(der: &[u8]) -> Result<CertificateFacts, BadTls> {
-        let (der, none) = (der.to_vec(), || BadTls("there is no certificate in it".to_owned()));
+        let der = der.to_vec();
+        let none = || BadTls("there is no certificate in it".to_owned());
         let (_, certificate) = X509Certificate::from_der(&der).map_err(|_malformed| none())?;
         let validity = certificate.validity();
-        let (not_before, not_after) =
-            (validity.not_before.timestamp(), validity.not_after.timestamp());
+        let not_before = validity.not_before.timestamp();
+        let not_after = validity.not_after.timestamp();
         let CertificateNames { common, hosts, addresses } = CertificateNames::from_der(&der);
         let addresses = addresses.iter().map(ToString::to_string);
         let hosts = hosts.into_iter().chain(addresses).collect();

@@ -46,7 +46,8 @@ pub fn run(input: &[u8]) {
             CertificateFacts::from_der(&sign_certificate(signed)).expect("it was accepted")
         };
         let root = unsigned_certificate("root", "root", &[ca_flag_extension()]);
-        let (leaf, issuers) = (facts(leaf), [facts(middle), facts(&root)]);
+        let leaf = facts(leaf);
+        let issuers = [facts(middle), facts(&root)];
         assert!(issuers.iter().any(|issuer| leaf.is_signed_by(issuer)));
     }
 }
@@ -133,8 +134,9 @@ fn unsigned_certificate(subject: &str, issuer: &str, extensions: &[Vec<u8>]) -> 
     );
     let extensions = encode_der(0xa3, &[&encode_sequence(&extensions.concat())]);
     let version_and_serial = [0xa0, 3, INTEGER, 1, 2, INTEGER, 1, 1];
-    let (issuer, validity, subject) =
-        (name(issuer), encode_sequence(&times.concat()), name(subject));
+    let issuer = name(issuer);
+    let validity = encode_sequence(&times.concat());
+    let subject = name(subject);
     encode_der(
         SEQUENCE,
         &[
@@ -248,7 +250,8 @@ mod tests {
             assert!(accepts(&[&excluded(tag, good)]), "{good:?}");
             assert!(!accepts(&[&excluded(tag, bad)]), "{bad:?}");
         }
-        let (own, other) = (excluded(0x82, b"a.test"), excluded(0x82, b"b.test"));
+        let own = excluded(0x82, b"a.test");
+        let other = excluded(0x82, b"b.test");
         assert!(accepts(&[&[0xa0, 0], &other]) && !accepts(&[&[0xa0, 0], &own]));
         assert!(!accepts(&[]) && !accepts(&[&[0xa1, 0]]) && !accepts(&[&[0xa1, 2, SEQUENCE, 0]]));
         assert!(!accepts(&[&other, &own]) && !accepts(&[&other, &[5, 0]]));

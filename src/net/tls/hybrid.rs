@@ -57,7 +57,8 @@ impl SupportedKxGroup for X25519MlKem768 {
 impl ActiveKeyExchange for ClientKeyExchange {
     fn complete(self: Box<Self>, server_share: &[u8]) -> Result<SharedSecret, Error> {
         let (ciphertext, point) = split_key_share(server_share)?;
-        let (secret, x25519) = (self.ml_kem.decapsulate(ciphertext), self.x25519.complete(point)?);
+        let secret = self.ml_kem.decapsulate(ciphertext);
+        let x25519 = self.x25519.complete(point)?;
         Ok([secret.as_slice(), x25519.secret_bytes()].concat().into())
     }
 

@@ -202,7 +202,8 @@ mod tests {
 
     #[test]
     fn a_list_of_suites_limits_only_tls_1_2() {
-        let (old, new) = (TlsVersion::V12, TlsVersion::V13);
+        let old = TlsVersion::V12;
+        let new = TlsVersion::V13;
         let count = |names: &[&str]| options(names, old, new).crypto_provider().cipher_suites.len();
         assert_eq!(count(&[]), 9);
         assert_eq!(count(&["TLS_RSA_WITH_RC4_128_SHA"]), 3);

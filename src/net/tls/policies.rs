@@ -30,7 +30,9 @@ struct PolicyExtensions<'a> {
 pub(super) fn chain_meets_policies(chain: &[&Certificate<'_>]) -> bool {
     let mut expected = PolicyOids::from([ANY_POLICY_OID]);
     // The number of certificates until each restriction applies.
-    let (mut explicit, mut mapping, mut any) = (u32::MAX, u32::MAX, u32::MAX);
+    let mut explicit = u32::MAX;
+    let mut mapping = u32::MAX;
+    let mut any = u32::MAX;
     // The extensions of the trusted CA do not count.
     for (depth, certificate) in chain.iter().enumerate().rev().skip(1) {
         let own = policy_extensions(certificate);

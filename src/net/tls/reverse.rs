@@ -75,7 +75,8 @@ mod tests {
             \x07in-addr\x04arpa\0\0\x0c\0\x01";
         let record = [0xc0, 12, 0, 12, 0, 1, 0, 0, 0, 9, 0];
         let test = u8::try_from(query.len() + record.len() + 3).unwrap();
-        let (a, b) = (b"\x08\x01a\x04test\0", [4, 1, b'b', 0xc0, test]);
+        let a = b"\x08\x01a\x04test\0";
+        let b = [4, 1, b'b', 0xc0, test];
         let mut response = [query, &record, a, &record, &b].concat();
         (response[2], response[7]) = (0x81, 2);
         response

@@ -125,7 +125,8 @@ impl Revocations {
         if let Some(why) = state.rule.as_ref().and_then(|rule| rule(&certificate)) {
             if state.logged.is_none_or(|last| last.elapsed() >= REJECTION_LOG_EVERY) {
                 state.logged = Some(Instant::now());
-                let (event, name) = ("certificate_refused", certificate.common_name.as_str());
+                let event = "certificate_refused";
+                let name = certificate.common_name.as_str();
                 tracing::warn!(event, name, remote, why, "refused a revoked certificate");
             }
             return Verdict::Revoked(on_revoked);
@@ -133,7 +134,8 @@ impl Revocations {
         if state.seen.len() < SEEN_CERTIFICATES_MAX {
             state.seen.entry(serial).or_insert_with(|| certificate.clone());
         }
-        let (is_revoked, waker) = (AtomicBool::new(false), AtomicWaker::new());
+        let is_revoked = AtomicBool::new(false);
+        let waker = AtomicWaker::new();
         let open = Arc::new(OpenConnection { certificate, is_revoked, waker });
         state.last_number += 1;
         let number = state.last_number;

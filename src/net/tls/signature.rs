@@ -267,7 +267,8 @@ fn verify_rsa(key: &[u8], scheme: SigningScheme, message: &[u8], signature: &[u8
         let fits = (1..=SUPPORTED_RSA_KEY_BITS.end() / 8).contains(&bytes.len());
         fits.then(|| BoxedUint::from_be_slice_vartime(bytes))
     };
-    let (modulus, exponent) = (number(key.modulus)?, number(key.exponent)?);
+    let modulus = number(key.modulus)?;
+    let exponent = number(key.exponent)?;
     let key =
         rsa::PublicKey::new_with_size_limits(modulus, exponent, SUPPORTED_RSA_KEY_BITS).ok()?;
     match scheme {

@@ -206,10 +206,8 @@ fn check_access_description(list: &mut DerReader<'_>) -> Option<()> {
 pub(super) fn parse_name_constraints(value: &[u8]) -> Option<CaNameConstraints<'_>> {
     let mut value = DerReader(value);
     let mut lists = value.read(SEQUENCE)?;
-    let (permitted, excluded) = (
-        lists.read_optional(0xa0)?.read_all(read_name_constraint)?,
-        lists.read_optional(0xa1)?.read_all(read_name_constraint)?,
-    );
+    let permitted = lists.read_optional(0xa0)?.read_all(read_name_constraint)?;
+    let excluded = lists.read_optional(0xa1)?.read_all(read_name_constraint)?;
     let is_whole = value.0.is_empty() && lists.0.is_empty();
     (is_whole && permitted.len() + excluded.len() > 0)
         .then_some(CaNameConstraints { permitted, excluded })

@@ -20,7 +20,8 @@ pub(super) fn is_valid_constraint_domain(name: &str) -> bool {
 /// Splits an email address (RFC 2821 §4.1.2) into its unquoted user and its domain.
 pub(super) fn split_email_address(address: &str) -> Option<(String, &str)> {
     let quoted = address.strip_prefix('"');
-    let (mut rest, mut user) = (quoted.unwrap_or(address).chars(), String::new());
+    let mut rest = quoted.unwrap_or(address).chars();
+    let mut user = String::new();
     let is_allowed = |c: char, is_escaped: bool| match quoted {
         Some(_) => c.is_ascii() && !"\0\r\n".contains(c) && (is_escaped || c != '\t'),
         None => is_escaped || c.is_ascii_alphanumeric() || "!#$%&'*+-/=?^_`{|}~.".contains(c),

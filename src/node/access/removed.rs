@@ -19,7 +19,8 @@ use kat_upkeep::succession::is_continued;
 /// removed.
 pub(super) fn record_member_names(local: &NodeContext) -> bool {
     let cluster = local.replica.identity().cluster.to_string();
-    let (members, mut has_changed) = (local.replica.reader().members(), false);
+    let members = local.replica.reader().members();
+    let mut has_changed = false;
     let noted = local.access.update_access_file(|saved| {
         let before = saved.members.clone();
         if saved.cluster != cluster {
@@ -101,7 +102,8 @@ fn add_revocation(
     let is_ambiguous = keys.is_none();
     let keys = keys.into_iter().flatten();
     let spared = keys.flat_map(|key| saved.ledger.key_and_replacements(key)).collect();
-    let (event, member) = ("node_revoked", id.as_str());
+    let event = "node_revoked";
+    let member = id.as_str();
     if is_ambiguous {
         let hint = "kat-agent cert rotate-ca   revokes its access";
         let text = "a removed node's certificate cannot be distinguished from its successor's";

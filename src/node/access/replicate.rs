@@ -184,7 +184,8 @@ pub(super) async fn publish_ledger(local: &NodeContext) -> Result<(), Report> {
         return advanced;
     }
     let authority = Pki::open(&local.paths.pki_dir).map(|pki| pki.ca().key.clone());
-    let (uid, authority) = (local.read_record()?.uid, authority.unwrap_or_default());
+    let uid = local.read_record()?.uid;
+    let authority = authority.unwrap_or_default();
     let value = StoredLedger { uid, authority, ledger };
     let value = serde_json::to_vec(&value).expect("the ledger is plain data");
     let put = local.state.put(LEDGER_KEY, &value).await;
@@ -221,7 +222,8 @@ fn merge_ledger_value(local: &NodeContext, value: &[u8]) -> CertificateLedger {
 
 /// Sends the new CA's private key to the members that are waiting for it in a CA rotation.
 async fn distribute_ca_key(local: &NodeContext) -> Result<(), Report> {
-    let (ledger, members) = (local.access.ledger(), member_ids(local));
+    let ledger = local.access.ledger();
+    let members = member_ids(local);
     let Some(rotation) = ledger.active_rotation() else { return Ok(()) };
     let progress = members.iter().filter_map(|id| rotation.members.get(id));
     let waiting: Vec<_> =

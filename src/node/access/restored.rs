@@ -77,7 +77,8 @@ mod tests {
 
     #[test]
     fn a_restore_deletes_the_tokens_that_are_live_at_the_end_of_the_snapshot() {
-        let (live, used) = (format!("{TOKENS}live"), format!("{TOKENS}used"));
+        let live = format!("{TOKENS}live");
+        let used = format!("{TOKENS}used");
         let mut access = SnapshotAccessState::default();
         for (key, version) in [(&*live, 1), (&*used, 1), ("/app", 1), (&*used, 0)] {
             let key = key.as_bytes();

@@ -41,7 +41,8 @@ pub(super) async fn rotate_ca(
 
 /// Begins a CA rotation, unless an unfinished rotation can continue.
 async fn begin_or_resume_rotation(local: &NodeContext) -> Result<(), Report> {
-    let (ledger, members) = (local.access.ledger(), local.replica.reader().members());
+    let ledger = local.access.ledger();
+    let members = local.replica.reader().members();
     if let Some(open) = unfinished_rotation(&ledger, &members) {
         // The nodes with the new CA's key may have been removed, or lost before a restore.
         let has_key =
@@ -135,7 +136,8 @@ async fn diagnose_lag(
 }
 
 async fn rotation_state(local: &NodeContext) -> Result<RotationState, Report> {
-    let (ledger, members) = (local.access.ledger(), local.replica.reader().members());
+    let ledger = local.access.ledger();
+    let members = local.replica.reader().members();
     let open = unfinished_rotation(&ledger, &members);
     let key = |pem: &str| CaCertificate::parse(pem).map(|ca| ca.key).unwrap_or_default();
     let (old, new) = match open {
@@ -262,7 +264,8 @@ mod tests {
 
     #[test]
     fn a_node_that_has_replaced_itself_has_exposed_no_key() {
-        let (done, old) = (ledger(RotationPhase::Done, &[RotationStep::Dropped; 2]), MemberId(2));
+        let done = ledger(RotationPhase::Done, &[RotationStep::Dropped; 2]);
+        let old = MemberId(2);
         let mut members = members(2);
         members[1].id = MemberId::derived(&[old.to_string()], "successor").0;
         assert!(former_key_holders(&done, &members, &[old]).is_empty());

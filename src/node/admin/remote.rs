@@ -124,7 +124,8 @@ impl RemoteCluster {
     /// Returns connections to the client URLs in an endpoint's member list that the operator did
     /// not name.
     async fn other_member_connections(&self, at: &EndpointProbe) -> Vec<Arc<Connection>> {
-        let (method, request) = ("/etcdserverpb.Cluster/MemberList", MemberListRequest::default());
+        let method = "/etcdserverpb.Cluster/MemberList";
+        let request = MemberListRequest::default();
         let list: Result<MemberListResponse, _> =
             at.connection.call(method, request, self.timeout).await;
         let urls = list.iter().flat_map(|list| &list.members).flat_map(|it| &it.client_ur_ls);
@@ -142,7 +143,8 @@ impl RemoteCluster {
     ) -> (Vec<EndpointProbe>, EndpointErrors) {
         let election_ends = Instant::now() + LEADER_WAIT_TIMEOUT;
         loop {
-            let (mut running, mut outcomes) = (FuturesUnordered::new(), Vec::new());
+            let mut running = FuturesUnordered::new();
+            let mut outcomes = Vec::new();
             for (at, connection) in all.iter().cloned().enumerate() {
                 running
                     .push(async move { (at, EndpointProbe::run(connection, self.timeout).await) });
@@ -156,7 +158,8 @@ impl RemoteCluster {
                 }
                 outcomes[at] = outcome;
             }
-            let (mut probes, mut refusals) = (Vec::new(), EndpointErrors::new());
+            let mut probes = Vec::new();
+            let mut refusals = EndpointErrors::new();
             for (connection, outcome) in all.iter().zip(outcomes) {
                 match outcome {
                     Ok(probe) => probes.push(probe),
@@ -177,7 +180,8 @@ fn check_one_cluster(probes: &[EndpointProbe]) -> Result<(), Report> {
     let Some(other) = probes.iter().find(|it| it.asked.contradicts(&probes[0].asked)) else {
         return Ok(());
     };
-    let (one, other) = (&probes[0].connection.url, &other.connection.url);
+    let one = &probes[0].connection.url;
+    let other = &other.connection.url;
     let what = format!("the endpoints {one} and {other} are of different clusters");
     Err(Report::usage(what, "name the members of one cluster in --endpoints"))
 }
@@ -263,7 +267,8 @@ mod tests {
             let refusals = errors.iter().map(|why| ("a:1".to_owned(), why.clone())).collect();
             endpoints_error("du", &refusals).exit
         };
-        let (down, stock) = (Status::unavailable("refused"), Status::unimplemented("unknown"));
+        let down = Status::unavailable("refused");
+        let stock = Status::unimplemented("unknown");
         assert_eq!(exit(&[down.clone(), Status::deadline_exceeded("timed out")]), 3);
         assert_eq!(exit(&[down.clone(), stock.clone()]), Kind::UNSUPPORTED.exit());
         assert_eq!(exit(&[stock, refusals::PERMISSION_DENIED.into()]), 4);

@@ -82,7 +82,8 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("home.db");
         fs::write(&path, bolt::write(fill, |_| Vec::new()).unwrap()).unwrap();
-        let (file, progress) = (File::open(&path).unwrap(), Progress::default());
+        let file = File::open(&path).unwrap();
+        let progress = Progress::default();
         let report =
             check_snapshot_file(&path, &file, HashPolicy::Required, &progress, &mut |_| {})
                 .unwrap_err();

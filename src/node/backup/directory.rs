@@ -143,7 +143,8 @@ pub(crate) fn write_backup_record(paths: &Paths, member: &Path) -> io::Result<()
 
 /// Computes the content of `backups.json` from `paths` and the data directory's earlier record.
 fn current_backup_record(paths: &Paths) -> io::Result<BackupDirRecord> {
-    let (data_dir, backup_path) = (fs::canonicalize(&paths.data_dir)?, paths.backup_path.clone());
+    let data_dir = fs::canonicalize(&paths.data_dir)?;
+    let backup_path = paths.backup_path.clone();
     let Some(earlier) = read_backup_record(&data_dir) else {
         // A restore writes no record into a directory that had no node.
         let is_copy = !read_predecessor_ids(&data_dir).is_empty();

@@ -100,7 +100,8 @@ mod tests {
     use kat_server::config::StoredConfig;
 
     fn row<'a>(key: &'a str, value: &'a str, version: i64, lease: i64) -> KeyVersion<'a> {
-        let (key, value) = (key.as_bytes(), value.as_bytes());
+        let key = key.as_bytes();
+        let value = value.as_bytes();
         KeyVersion { key, value, create_revision: 5, version, lease }
     }
 

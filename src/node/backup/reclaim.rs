@@ -29,7 +29,8 @@ pub(crate) fn reclaim_backup_space(
     is_space_held: &mut bool,
 ) -> io::Result<bool> {
     let is_intact = |backup: &BackupFile| {
-        let (path, progress) = (&backup.path, Progress::default());
+        let path = &backup.path;
+        let progress = Progress::default();
         File::open(path).is_ok_and(|file| {
             check_snapshot_file(path, &file, HashPolicy::Required, &progress, &mut |_| {}).is_ok()
         })
@@ -86,7 +87,8 @@ pub(crate) fn delete_backups_for_space(
     let Some(expendable) = select_backups_to_delete(backups, retention, bytes, is_intact) else {
         return Ok(false);
     };
-    let (event, count) = ("backups_deleted", expendable.len());
+    let event = "backups_deleted";
+    let count = expendable.len();
     tracing::warn!(event, count, "the disk of backups is full: deleting old ones");
     if !expendable.into_iter().all(delete_backup) {
         return Ok(false);
@@ -114,7 +116,8 @@ fn select_backups_to_delete(
     newest.sort_by_key(|backup| Reverse(backup.revision));
     let intact = newest.into_iter().find(|backup| is_intact(backup))?;
     let times: Vec<_> = backups.iter().map(|backup| backup.time).collect();
-    let (mut freed, mut expendable) = (0, Vec::new());
+    let mut freed = 0;
+    let mut expendable = Vec::new();
     for at in retention.deletion_order(&times) {
         if freed < missing && backups[at].path != intact.path {
             freed += sizes[at];
@@ -125,7 +128,8 @@ fn select_backups_to_delete(
 }
 
 pub(crate) fn delete_backup(path: &Path) -> bool {
-    let (deleted, file) = (pinned::remove_file(path), path.display().to_string());
+    let deleted = pinned::remove_file(path);
+    let file = path.display().to_string();
     match &deleted {
         Ok(()) => tracing::debug!(file, "deleted an old backup"),
         Err(why) => tracing::warn!(file, %why, "cannot delete an old backup"),

@@ -38,8 +38,8 @@ impl Retention {
             times.iter().map(|time| time.as_second().div_euclid(SECONDS_PER_DAY)).collect();
         // The first day of 1970 was a Thursday.
         let weeks: Vec<_> = days.iter().map(|day| (day + 3).div_euclid(7)).collect();
-        let (is_daily, is_weekly) =
-            (last_in_period_flags(&days, self.daily), last_in_period_flags(&weeks, self.weekly));
+        let is_daily = last_in_period_flags(&days, self.daily);
+        let is_weekly = last_in_period_flags(&weeks, self.weekly);
         let kept = |at| at < self.keep.max(1) || is_daily[at] || is_weekly[at];
         (0..times.len()).map(kept).collect()
     }

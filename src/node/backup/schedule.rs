@@ -124,7 +124,8 @@ async fn attempt_backup(local: &NodeContext, earlier: &mut SchedulerState) -> bo
     // The thread ends soon after this task.
     let _stop = progress.cancel_on_drop();
     let begin = Instant::now();
-    let (attempt, mut found) = (BackupAttempt::new(local, progress), earlier.clone());
+    let attempt = BackupAttempt::new(local, progress);
+    let mut found = earlier.clone();
     let work = move || {
         attempt.map(|attempt| (attempt.with_own_backup_dir(&mut found).run(&mut found), found))
     };
@@ -137,8 +138,10 @@ async fn attempt_backup(local: &NodeContext, earlier: &mut SchedulerState) -> bo
     });
     let checked = match outcome {
         Ok(BackupOutcome::Saved(saved)) => {
-            let (file, took) = (saved.path.display().to_string(), begin.elapsed().as_millis());
-            let (revision, bytes) = (saved.revision, saved.bytes);
+            let file = saved.path.display().to_string();
+            let took = begin.elapsed().as_millis();
+            let revision = saved.revision;
+            let bytes = saved.bytes;
             let took = format!("{took}ms");
             tracing::info!(event = "backup", file, revision, bytes, took, "Saved a backup");
             saved
@@ -173,8 +176,8 @@ async fn refresh_newest_backup(local: &NodeContext, bookmark: DirectoryBookmark)
     let paths = Paths::clone(&local.paths);
     let memory = local.memory.clone();
     let find = move || {
-        let (owner, directory) =
-            (BackupOwner::from_record(&record), directory::own_backup_dir(&paths));
+        let owner = BackupOwner::from_record(&record);
+        let directory = directory::own_backup_dir(&paths);
         let elsewhere = (directory != paths.backup_path).then(|| directory.clone());
         memory.update(|findings| findings.backups_elsewhere = elsewhere);
         if let Ok(Some(_pin)) = pin_backup_dir(&bookmark, &paths, &directory, &owner) {
@@ -182,7 +185,8 @@ async fn refresh_newest_backup(local: &NodeContext, bookmark: DirectoryBookmark)
         }
         let newest = owner.list_backups(&directory, Timestamp::now())?.into_iter().next();
         let told = newest.map(|BackupFile { path, time: made, revision, .. }| {
-            let (bytes, revision) = (fs::metadata(path)?.len(), Some(revision));
+            let bytes = fs::metadata(path)?.len();
+            let revision = Some(revision);
             io::Result::Ok(crate::context::facts::Backup { made, bytes, revision })
         });
         told.transpose()
@@ -320,7 +324,8 @@ impl BackupAttempt {
         let directory = directory::own_backup_dir(&self.paths);
         let gives_way = directory != self.directory;
         if gives_way && !earlier.has_given_way {
-            let (taken, own) = (self.directory.display(), directory.display());
+            let taken = self.directory.display();
+            let own = directory.display();
             tracing::warn!(
                 event = "backups_elsewhere",
                 hint = CLAIM_BACKUP_PATH_HINT,
@@ -403,7 +408,8 @@ impl BackupAttempt {
                 &mut |_| {},
             )
             .ok()?;
-            let (revision, auth_revision) = (checked.revision, checked.auth_revision);
+            let revision = checked.revision;
+            let auth_revision = checked.auth_revision;
             *last =
                 Some(VerifiedBackup { path: backup.path.clone(), bytes, revision, auth_revision });
         }
@@ -479,7 +485,8 @@ impl BackupAttempt {
         let bytes = file.metadata().map_err(failed)?.len();
         let path = self.directory.join(self.owner.file_name(time, checked.revision));
         partial.publish(&path).map_err(failed)?;
-        let (revision, auth_revision) = (checked.revision, checked.auth_revision);
+        let revision = checked.revision;
+        let auth_revision = checked.auth_revision;
         Ok(Some(VerifiedBackup { path, bytes, revision, auth_revision }))
     }
 

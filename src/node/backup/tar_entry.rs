@@ -161,7 +161,8 @@ impl Entry {
         input: &mut dyn Read,
     ) -> io::Result<Entry> {
         let HeaderExtensions { name, sparse_name, size, has_map_in_data, .. } = extensions;
-        let (mut sparse_size, mut map) = (extensions.sparse_size, extensions.map);
+        let mut sparse_size = extensions.sparse_size;
+        let mut map = extensions.map;
         let mut bytes = match header.entry_type().as_byte() {
             // A directory has no data, whatever its size.
             b'5' => 0,
@@ -224,7 +225,8 @@ fn add_sparse_parts(map: &mut Vec<u64>, parts: &[GnuSparseHeader]) -> io::Result
 /// the data size `bytes`. The map has one number in each line: the count of parts, then their
 /// offsets and lengths.
 fn read_sparse_map(input: &mut dyn Read, bytes: &mut u64) -> io::Result<Vec<u64>> {
-    let (mut numbers, mut digits) = (Vec::new(), Vec::new());
+    let mut numbers = Vec::new();
+    let mut digits = Vec::new();
     loop {
         let left = bytes.checked_sub(BLOCK_BYTES as u64);
         *bytes = left.ok_or_else(|| invalid_tar_error("a sparse map is malformed"))?;

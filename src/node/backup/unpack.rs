@@ -132,7 +132,8 @@ impl<'a> Unpacker<'a> {
         let mut choice = SnapshotSelector::default();
         while let Some(entry) = next_entry(input)? {
             self.count_entry()?;
-            let (name, mut stored) = (lossy_string(&entry.name), input.take(entry.stored_bytes));
+            let name = lossy_string(&entry.name);
+            let mut stored = input.take(entry.stored_bytes);
             let found = self.unpack_stream(&mut entry.into_content_reader(&mut stored), depth);
             choice.add_entry(name, found)?;
             self.discard_rest(&mut stored)?;
@@ -147,7 +148,8 @@ impl<'a> Unpacker<'a> {
     pub(super) fn unpack_zip(&mut self, file: File, depth: usize) -> UnpackResult {
         let mut buffer = vec![0; MAX_CENTRAL_DIRECTORY_RECORD_SIZE];
         let archive = ZipArchive::from_file(file, &mut buffer)?;
-        let (mut records, mut choice) = (archive.entries(&mut buffer), SnapshotSelector::default());
+        let mut records = archive.entries(&mut buffer);
+        let mut choice = SnapshotSelector::default();
         while let Some(record) = records.next_entry()? {
             self.count_entry()?;
             let entry = archive.get_entry(record.wayfinder())?;
@@ -209,7 +211,8 @@ impl<'a> Unpacker<'a> {
         let mut created = roomy.filter_map(|at| Some((at, tempfile::tempfile_in(at).ok()?)));
         let (directory, mut file) = created.next().ok_or_else(full)?;
         self.progress.begin("Unpacking", expected);
-        let (mut chunk, mut copied) = (Vec::new(), 0);
+        let mut chunk = Vec::new();
+        let mut copied = 0;
         loop {
             chunk.clear();
             if input.take(COPY_CHUNK_BYTES).read_to_end(&mut chunk)? == 0 {

@@ -78,7 +78,8 @@ pub(super) fn write_backup(
 ) -> io::Result<()> {
     let hashing =
         HashingWriter::begin(paced_writer(file), reader.sizes().in_use.unsigned_abs(), progress);
-    let (mut out, mut written) = (BufWriter::with_capacity(WRITE_BUFFER_BYTES, hashing), Ok(()));
+    let mut out = BufWriter::with_capacity(WRITE_BUFFER_BYTES, hashing);
+    let mut written = Ok(());
     reader.scheduled_snapshot(may_postpone, &mut |_, snapshot| written = snapshot(&mut out));
     written?;
     out.into_inner().map_err(io::IntoInnerError::into_error)?.finish()

@@ -168,7 +168,8 @@ pub struct CertificateRow {
 /// CA's private key.
 pub fn list_certificates(inputs: Inputs) -> Result<(Vec<CertificateRow>, Vec<String>), Failure> {
     let dir = place::of(inputs)?.paths.pki_dir;
-    let (pki, ledger) = (Pki::open(&dir)?, read_ledger(&dir)?);
+    let pki = Pki::open(&dir)?;
+    let ledger = read_ledger(&dir)?;
     let trusted = pki.trusted_cas()?;
     let authorities = trusted.iter().map(|ca| ("ca", &ca.facts));
     let own = authorities.chain([("node", pki.node_certificate())]);

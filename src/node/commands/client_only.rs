@@ -116,7 +116,8 @@ async fn create_cluster_keys(state: &EtcdStore, config: &Config) -> Result<Clust
     let created = retry_while_unavailable(|| keys::create_if_absent(state, &new)).await;
     let cluster = created.map_err(|error| store("store the cluster's keys", &error))?;
     if cluster.stored.name != config.name {
-        let (theirs, ours) = (&cluster.stored.name, &config.name);
+        let theirs = &cluster.stored.name;
+        let ours = &config.name;
         let what = format!("that store belongs to cluster \"{theirs}\", not \"{ours}\"");
         return Err(Kind::OTHER_CLUSTER.report(what, "name another store in --endpoints"));
     }
@@ -261,7 +262,8 @@ async fn run_election(
     on_ready: OnReady,
 ) -> Result<(), Failure> {
     let (inputs, config) = load_stored_config(&Inputs { purpose, ..inputs }, &cluster.stored)?;
-    let (name, uid) = (cluster.stored.name.as_str(), cluster.uid.as_str());
+    let name = cluster.stored.name.as_str();
+    let uid = cluster.uid.as_str();
     let node = config.node_name.as_str();
     tracing::info!(event = "client_only", cluster = name, uid, node, "Using an external store");
     let ttl = i64::from(config.spec.leader_lease_ttl_seconds);

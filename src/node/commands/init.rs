@@ -117,7 +117,8 @@ fn choose_init_action(config: &Config, paths: &Paths) -> Result<InitAction, Repo
         NodeState::InitInProgress | NodeState::Initialised | NodeState::Joined => {}
     }
     if record.cluster_name != config.name {
-        let (theirs, ours) = (&record.cluster_name, &config.name);
+        let theirs = &record.cluster_name;
+        let ours = &config.name;
         let what =
             format!("{} belongs to cluster \"{theirs}\", not \"{ours}\"", data_dir.display());
         let leave = leave_command(data_dir);
@@ -222,7 +223,8 @@ fn describe_init_plan(config: &Config, paths: &Paths, task: &InitAction) -> Stri
     line("new nodes", config.api_url().to_string());
     let metrics = config.metrics_address();
     line("metrics", metrics.map_or_else(|| "off".to_owned(), |at| format!("http://{at}")));
-    let (pki_dir, days) = (paths.pki_dir.display(), config.spec.cert_lifetime_days);
+    let pki_dir = paths.pki_dir.display();
+    let days = config.spec.cert_lifetime_days;
     line("certificates", format!("{pki_dir}: a CA, and {days} days for this node"));
     let written =
         [keys::CLUSTER_UID_KEY, keys::CLUSTER_NAME_KEY, keys::CLUSTER_CONFIG_KEY].join(", ");

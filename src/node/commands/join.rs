@@ -145,7 +145,8 @@ impl JoinAttempt {
         let mut node = JoiningNodeKey::load_or_generate(&paths.pki_dir, &greeting.authority)?;
         let credentials =
             JoinCredentials { token: token.id, secret: token.secret, key: node.public_key_hash() };
-        let (node_name, allow_degraded) = (look.node_name, request.allow_degraded);
+        let node_name = look.node_name;
+        let allow_degraded = request.allow_degraded;
         let mut question = JoinCheckRequest { credentials, node: node_name, allow_degraded };
         let offer: JoinCheckResponse = client
             .post("/join/check", &question)
@@ -235,7 +236,8 @@ impl JoinAttempt {
             join_as_learner(&joining, question, &node, &config, &paths, &mut record).await;
         let is_member = outcome.is_ok();
         if is_member {
-            let (paths, joining) = (paths.clone(), Some(Arc::clone(&joining)));
+            let paths = paths.clone();
+            let joining = Some(Arc::clone(&joining));
             let node = Node { inputs, config, paths, record, ports, lock, joining };
             outcome = Box::pin(node.run(stop, on_ready)).await;
         }

@@ -190,7 +190,8 @@ async fn wait_until_joinable(
     config: &Config,
     paths: &Paths,
 ) -> Result<JoinAttempt, Failure> {
-    let (begin, mut logged) = (Instant::now(), String::new());
+    let begin = Instant::now();
+    let mut logged = String::new();
     loop {
         let failure = match prepare_join_attempt(inputs, config).await {
             Ok(attempt) => return Ok(attempt),
@@ -225,7 +226,8 @@ async fn prepare_join_attempt(inputs: &Inputs, config: &Config) -> Result<JoinAt
         let fix = "set both to join a cluster, or neither to create one";
         return Err(Report::usage(what, fix).into());
     };
-    let (url, token) = (url.clone(), read_token(file)?);
+    let url = url.clone();
+    let token = read_token(file)?;
     let request = JoinRequest { url, token, allow_degraded: false, is_dry_run: false };
     let quiet: OnJoinProgress = Arc::new(drop);
     JoinAttempt::prepare(inputs.clone(), &request, &quiet).await

@@ -71,11 +71,13 @@ pub async fn examine(inputs: Inputs) -> Result<StoppedNode, Failure> {
     let next = start_command(&data_dir, &environment);
     let options = replica_options(&config, &data_dir);
     let written = newest_mtime(&data_dir.join(MEMBER));
-    let (directory, reading) = (data_dir.clone(), options.clone());
+    let directory = data_dir.clone();
+    let reading = options.clone();
     let member = spawn_blocking(move || StoppedMember::open(&directory, &reading));
     let member = member.await.map_err(|why| store_open_error(&why))?;
     let member = member.map_err(|report| with_repair_hint(report, &data_dir))?;
-    let (own, mut members) = (member.identity, member.reader.members());
+    let own = member.identity;
+    let mut members = member.reader.members();
     if members.is_empty() {
         // The node has not received its first snapshot.
         return Err(unfinished_join_error(&data_dir).into());
@@ -215,7 +217,8 @@ fn recovery_summary(
     line("Node", format!("{}  (member {})", record.node_name, record.member_id));
     line("Store", position.to_string());
     for other in others {
-        let (name, member) = (other.name(), &other.member);
+        let name = other.name();
+        let member = &other.member;
         let role = if member.is_learner { "learner" } else { "voter" };
         let urls = member.peer_ur_ls.join(", ");
         line("To remove", format!("{name}  ({role} {:x}, {urls})", member.id));

@@ -172,7 +172,8 @@ pub fn plan_from(
         None => (SnapshotInput::open(path, &data_dir, progress)?, None, Vec::new()),
     };
     let hash = if options.skip_hash_check { HashPolicy::Optional } else { HashPolicy::Required };
-    let (mut keys, mut access) = (SnapshotKeys::default(), SnapshotAccessState::default());
+    let mut keys = SnapshotKeys::default();
+    let mut access = SnapshotAccessState::default();
     let examined = check_snapshot_file(path, &input.file, hash, progress, &mut |row| {
         keys.add_key_version(row);
         access.add_key_version(row);
@@ -205,7 +206,8 @@ pub fn plan_from(
         has_old_store,
     };
     let next = start_command(&data_dir, &inputs.environment);
-    let (file, paths) = (input.file, place.paths);
+    let file = input.file;
+    let paths = place.paths;
     Ok(PlannedRestore {
         plan,
         file,
@@ -313,7 +315,8 @@ impl PlannedRestore {
     /// Fails if there is too little disk space, or the command is interrupted. The old store is
     /// then unchanged.
     pub fn carry_out(self, progress: &Progress) -> Result<RestoreResult, Failure> {
-        let (data_dir, path) = (&self.plan.data_dir, self.destination.path());
+        let data_dir = &self.plan.data_dir;
+        let path = self.destination.path();
         let failed = |why: io::Error| disk("replace", path, &why);
         let is_whole = matches!(self.destination, RestoreDestination::Whole(_));
         let user = FileOwner::of_path(if is_whole { path } else { data_dir }).map_err(failed)?;

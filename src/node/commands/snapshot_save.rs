@@ -144,7 +144,8 @@ async fn save_from_origin(
                 ..
             }),
         ) => {
-            let (owner, directory) = (BackupOwner::from_record(record), &paths.backup_path);
+            let owner = BackupOwner::from_record(record);
+            let directory = &paths.backup_path;
             check_mounted(directory, &paths.data_dir)?;
             let created = FileOwner::of_path(&paths.data_dir)
                 .and_then(|user| user.create_owned_dir(directory));
@@ -158,7 +159,8 @@ async fn save_from_origin(
             return Err(Report::usage("this store has no directory for backups", fix).into());
         }
     };
-    let (out, is_named) = (writeback_writer(partial.file()), named.is_some());
+    let out = writeback_writer(partial.file());
+    let is_named = named.is_some();
     let (notes, loss) = write_from_origin(origin, out, partial.path(), is_named, progress).await?;
     // The node reads and deletes its backups, whatever user owns their directory.
     let data_dir = backup.as_ref().map(|(paths, ..)| paths.data_dir.as_path());
@@ -260,7 +262,8 @@ pub(super) fn verify_and_publish(
     name: impl FnOnce(i64) -> PathBuf,
     progress: &Progress,
 ) -> Result<SavedSnapshot, Report> {
-    let (file, path) = (partial.file(), partial.path().to_owned());
+    let file = partial.file();
+    let path = partial.path().to_owned();
     let failed = |why: io::Error| cannot_write(&path, &why);
     let bytes = file.metadata().map_err(failed)?.len();
     let revision =
@@ -362,7 +365,8 @@ impl LocalSnapshotSource {
         let size: u64 =
             size.ok_or_else(|| truncated_stream_error("the node did not send the snapshot size"))?;
         let mut pieces = Body::new(response.into_body()).into_data_stream();
-        let (mut out, mut received) = (HashingWriter::begin(out, size, progress), 0);
+        let mut out = HashingWriter::begin(out, size, progress);
+        let mut received = 0;
         loop {
             let piece = tokio::select! {
                 piece = pieces.next() => piece,

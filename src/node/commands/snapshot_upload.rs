@@ -47,10 +47,8 @@ pub fn upload_snapshot(
 /// Refuses a snapshot that does not fit twice on the volume: the restored store needs as much
 /// again.
 fn check_volume_space(path: &Path, bytes: u64) -> Result<(), Report> {
-    let (needed, space) = (
-        2 * bytes + RESTORE_OVERHEAD_BYTES,
-        path.ancestors().find_map(|it| total_and_free_bytes(it).ok()),
-    );
+    let needed = 2 * bytes + RESTORE_OVERHEAD_BYTES;
+    let space = path.ancestors().find_map(|it| total_and_free_bytes(it).ok());
     let Some((_, free)) = space.filter(|(_, free)| *free < needed) else { return Ok(()) };
     let fix =
         "nothing was changed: grow the claims, or install again with a larger persistence.size";

@@ -184,11 +184,13 @@ async fn examine_stopped_node(
         return Ok(status);
     }
     let written = newest_mtime(&data_dir.join(MEMBER));
-    let (directory, options) = (data_dir.clone(), replica_options(&place.config, data_dir));
+    let directory = data_dir.clone();
+    let options = replica_options(&place.config, data_dir);
     let opened = spawn_blocking(move || StoppedMember::open(&directory, &options));
     let opened = opened.await.unwrap_or_else(|why| Err(damaged(why)));
     let joins = |member: &StoppedMember| {
-        let (reader, own) = (&member.reader, member.identity.member);
+        let reader = &member.reader;
+        let own = member.identity.member;
         record.state == NodeState::JoinInProgress && !reader.voters().contains(&own)
     };
     let joins = opened.as_ref().is_ok_and(joins);

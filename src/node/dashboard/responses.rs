@@ -66,7 +66,8 @@ pub(super) async fn apply_security_policy(request: Request, next: Next) -> Respo
         error_response(StatusCode::FORBIDDEN, "only the status page itself may read this")
     };
     for (name, value) in SECURITY_HEADERS {
-        let (name, value) = (HeaderName::from_static(name), HeaderValue::from_static(value));
+        let name = HeaderName::from_static(name);
+        let value = HeaderValue::from_static(value);
         response.headers_mut().insert(name, value);
     }
     response

@@ -110,7 +110,8 @@ mod tests {
 
     #[test]
     fn no_table_names_a_join_token() {
-        let (token, other) = ("/kat/join/tokens/abc", json!({"prefix": "/kat/"}));
+        let token = "/kat/join/tokens/abc";
+        let other = json!({"prefix": "/kat/"});
         let table = json!({"rows": [{"prefix": token}, other], "longHistories": [{"key": token}]});
         assert_eq!(without_join_tokens(table), json!({"rows": [other], "longHistories": []}));
     }

@@ -58,7 +58,8 @@ pub(super) fn read_key_details(
     let compacted = reader.compact_revision().max(0);
     // The version before the compaction is what a read at the compaction finds.
     let at = if revision > 0 { revision.max(compacted) } else { 0 };
-    let (mut found, mut versions) = (None, Vec::new());
+    let mut found = None;
+    let mut versions = Vec::new();
     if !is_hidden(key) {
         let request = RangeRequest { key: key.clone(), revision: at, ..RangeRequest::default() };
         found = reader.range(&request)?.kvs.pop();

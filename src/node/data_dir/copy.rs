@@ -34,7 +34,8 @@ pub(crate) fn update_record_copy(saved: &mut AccessFile, record: NodeRecord, rep
     let is_needed = is_member && replica.reader().members().len() > 1;
     // Omit the election key, or every election would rewrite the file.
     let record = NodeRecord { election_key: None, ..record };
-    let (own, removed) = (replica.identity().member, replica.reader().removed_members());
+    let own = replica.identity().member;
+    let removed = replica.reader().removed_members();
     let predecessors = predecessors(own, &removed).map(|id| id.to_string()).collect();
     let copy = NodeRecordCopy { record, peers, predecessors };
     saved.node = serde_json::to_value(copy).ok().filter(|_| is_needed);

@@ -121,7 +121,8 @@ pub fn choose(
         }
     };
     if are_nested(&paths.data_dir, &paths.backup_path) {
-        let (data, backups) = (paths.data_dir.display(), paths.backup_path.display());
+        let data = paths.data_dir.display();
+        let backups = paths.backup_path.display();
         let what = format!("dataDir {data} and backupPath {backups} are nested");
         let fix = "set both, to separate directories";
         let why = "backups must outlive the store";

@@ -157,7 +157,8 @@ pub(crate) fn damaged_record_error(data_dir: &Path, has_copy: bool) -> Report {
     let [path, copy] = [NODE_RECORD, RECORD_COPY].map(|name| data_dir.join(name));
     let dir = quoted(data_dir);
     let fix = if has_copy {
-        let (from, to) = (quoted(&copy), quoted(&path));
+        let from = quoted(&copy);
+        let to = quoted(&path);
         format!("cp {from} {to}   and then\n{}", start_command(data_dir, false))
     } else if is_mount_point(data_dir) {
         let below = data_dir.join("etcd");

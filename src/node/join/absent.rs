@@ -81,7 +81,8 @@ mod tests {
 
     #[test]
     fn only_learners_that_never_connected_are_removed() {
-        let (begin, mut seen) = (Instant::now(), LearnerFirstSeenTimes::new());
+        let begin = Instant::now();
+        let mut seen = LearnerFirstSeenTimes::new();
         let mut look = |minutes: u64, new: &[(u64, bool)]| {
             timed_out_learners(&mut seen, new, begin + Duration::from_secs(60 * minutes))
         };

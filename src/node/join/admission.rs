@@ -105,7 +105,8 @@ pub(super) async fn add_learner(
             let member = Member { id, peer_ur_ls, is_learner: true, ..Member::default() };
             let add = MemberAdd { member: Some(member), learners_max: LEARNERS_MAX, replaces };
             propose_member_change(&local.replica, Request::MemberAdd(add)).await?;
-            let (node, member) = (question.node.as_str(), format!("{id:x}"));
+            let node = question.node.as_str();
+            let member = format!("{id:x}");
             tracing::info!(event = "node_joins", node, member, "added {node} as a learner");
             id
         }
@@ -320,7 +321,8 @@ async fn remove_stale_learners(
             remove_if_learner(&local.replica, member.id).await?;
             continue;
         }
-        let (url, name) = (member.peer_ur_ls.join(", "), display_name(&member));
+        let url = member.peer_ur_ls.join(", ");
+        let name = display_name(&member);
         let what = format!("{url} is the address of {name}");
         let fix = format!(
             "if the machines share that address, as behind Vagrant's NAT, give each node its own: \

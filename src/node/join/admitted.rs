@@ -13,7 +13,8 @@ use kat_server::errors::Report;
 pub(crate) async fn list_admitted_nodes(
     local: &NodeContext,
 ) -> Result<BTreeMap<String, KnownNode>, Report> {
-    let (mut found, reader) = (BTreeMap::new(), local.replica.reader());
+    let mut found = BTreeMap::new();
+    let reader = local.replica.reader();
     for listed in tokens::list(&*local.state).await? {
         let Some((row, _)) = tokens::read_token(&*local.state, &listed.id).await? else { continue };
         let Some(holder) = row.holder else { continue };

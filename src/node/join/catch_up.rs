@@ -234,7 +234,8 @@ impl PendingJoin {
     /// Returns once this member has lagged by fewer than `PROMOTION_LAG_ENTRIES_MAX` entries for
     /// `LOW_LAG_DURATION_MIN`.
     async fn wait_until_caught_up(&self, member: &Member) -> Result<(), Report> {
-        let (mut heard, mut near) = (Instant::now(), None);
+        let mut heard = Instant::now();
+        let mut near = None;
         loop {
             match self.client.post::<JoinStatus>("/join/standing", &self.credentials).await {
                 Ok(standing) => {

@@ -65,7 +65,8 @@ pub(crate) async fn handle_member_remove(
         tolerates = left.ok_or_else(|| stuck_voter_error(&change, first, ""))?;
     }
     let deletes_key = is_up(member) && access::supports_revocation(local, member.id).await;
-    let (mut is_revoked, mut pending) = (false, Vec::new());
+    let mut is_revoked = false;
+    let mut pending = Vec::new();
     if !is_plan {
         // The other nodes will revoke this node's certificate, so query them before the removal.
         let is_own = member.id == local.replica.identity().member.0;
@@ -82,7 +83,8 @@ pub(crate) async fn handle_member_remove(
             removed = remove_member(&local.replica, member.id, &members) => removed?,
             Exclusion::Removed = local.peers.excluded(), if is_own => {}
         }
-        let (name, voters) = (display_name(member), then.total);
+        let name = display_name(member);
+        let voters = then.total;
         tracing::info!(event = "member_removed", name, voters, tolerates, "removed {name}");
         if !is_own {
             // If this fails, the nodes retry it. The result lists the nodes that still lag.
@@ -93,7 +95,9 @@ pub(crate) async fn handle_member_remove(
             pending = access::wait_for_enforcement(local).await;
         }
     }
-    let (id, name, voters) = (hex_member_id(member), display_name(member), then.total);
+    let id = hex_member_id(member);
+    let name = display_name(member);
+    let voters = then.total;
     let pending = pending.iter().map(ToString::to_string).collect();
     Ok(Removal { cluster, id, name, voters, tolerates, deletes_key, is_revoked, pending })
 }

@@ -44,7 +44,8 @@ impl JoinToken {
         let words =
             words.filter_map(|word| Some(word[word.find(&prefix)?..].trim_end_matches('.')));
         // A host may be called `kat1.example`, so only whole tokens count.
-        let (mut whole, mut has_fragment) = (Vec::new(), false);
+        let mut whole = Vec::new();
+        let mut has_fragment = false;
         for word in words {
             match JoinToken::parse_word(word) {
                 Some(token) if !whole.contains(&token) => whole.push(token),

@@ -53,7 +53,8 @@ async fn wait_for_new_address(local: &NodeContext, tracker: &mut AddressTracker)
     loop {
         sleep(ADDRESS_CHECK_INTERVAL).await;
         let Some(address) = detect_address_change(local, tracker).await else { continue };
-        let (old, new) = (local.location.current_config().address.ip, address.ip);
+        let old = local.location.current_config().address.ip;
+        let new = address.ip;
         match switch_to_address(local, address).await {
             Ok(ports) => {
                 let text = "the address of this node has changed";
@@ -62,7 +63,8 @@ async fn wait_for_new_address(local: &NodeContext, tracker: &mut AddressTracker)
             }
             // A new IPv6 address may take a moment to become usable, so it is tried again.
             Err(Report { what, why, fix, .. }) if failed_at.replace(new) != Some(new) => {
-                let (why, text) = (why.unwrap_or_default(), "cannot move to the new address");
+                let why = why.unwrap_or_default();
+                let text = "cannot move to the new address";
                 tracing::error!(event = "address_unusable", %new, what, why, hint = fix, "{text}");
             }
             Err(_logged) => {}
@@ -76,7 +78,8 @@ async fn detect_address_change(
     local: &NodeContext,
     tracker: &mut AddressTracker,
 ) -> Option<Address> {
-    let (config, is_unreached) = (local.location.current_config(), local.location.is_unreachable());
+    let config = local.location.current_config();
+    let is_unreached = local.location.is_unreachable();
     let members = local.replica.reader().members();
     let urls = members.iter().flat_map(|member| local.peers.dialled_urls(MemberId(member.id)));
     let others: Vec<_> = urls.filter_map(|url| Endpoint::parse(&url).ok()).collect();

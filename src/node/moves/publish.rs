@@ -29,7 +29,8 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// published once per start or address change, so `etcdctl member update` lasts until the next one.
 pub(crate) async fn keep_urls_published(local: NodeContext) {
     let mut moves = local.location.subscribe();
-    let (mut is_listed, mut has_moved) = (false, false);
+    let mut is_listed = false;
+    let mut has_moved = false;
     loop {
         sleep(URL_CHECK_INTERVAL).await;
         if moves.has_changed().unwrap_or(false) {
@@ -63,12 +64,15 @@ pub(crate) async fn update_own_peer_urls(replica: &Replica, urls: &[String]) {
     if own.peer_ur_ls == peer_urls {
         return;
     }
-    let (event, old, new) = ("address", own.peer_ur_ls.join(","), peer_urls.join(","));
+    let event = "address";
+    let old = own.peer_ur_ls.join(",");
+    let new = peer_urls.join(",");
     let update = Request::MemberUpdate(MemberUpdate { member: own.id, peer_urls });
     match timeout(PROPOSAL_TIMEOUT, propose_member_change(replica, update)).await {
         Ok(Ok(())) => tracing::info!(event, old, new, "other members reach this one at {new}"),
         Ok(Err(Report { what, why, .. })) => {
-            let (why, text) = (why.unwrap_or_default(), "cannot publish the new address yet");
+            let why = why.unwrap_or_default();
+            let text = "cannot publish the new address yet";
             tracing::warn!(event, old, new, what, why, "{text}");
         }
         Err(_elapsed) => tracing::debug!(event, old, new, "the new address is not confirmed yet"),

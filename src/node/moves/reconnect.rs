@@ -41,7 +41,8 @@ pub(crate) async fn handle_reconnect(
     local: &NodeContext,
     addresses: &[String],
 ) -> Result<Reconnection, Report> {
-    let (me, members) = (local.replica.identity().member, local.replica.reader().members());
+    let me = local.replica.identity().member;
+    let members = local.replica.reader().members();
     let listed = members.iter().flat_map(|member| &member.peer_ur_ls);
     let ports = listed.filter_map(|url| Endpoint::parse(url).ok()?.port());
     let ports: BTreeSet<u16> = ports.chain([local.config.spec.etcd_peer_port]).collect();

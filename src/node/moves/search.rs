@@ -62,7 +62,8 @@ pub(super) struct AnnouncementOutcome {
 
 /// Runs announcement rounds until the task is dropped.
 pub(crate) async fn announce_periodically(local: NodeContext) {
-    let (mut searched, mut is_in_doubt) = (Instant::now(), true);
+    let mut searched = Instant::now();
+    let mut is_in_doubt = true;
     loop {
         if is_in_doubt
             || !is_connected_and_listed(&local)
@@ -81,7 +82,8 @@ pub(crate) async fn announce_periodically(local: NodeContext) {
 
 /// Returns whether all other members are connected, and the member list has this node's URLs.
 fn is_connected_and_listed(local: &NodeContext) -> bool {
-    let (me, own) = (local.replica.identity().member, local.location.peer_urls());
+    let me = local.replica.identity().member;
+    let own = local.location.peer_urls();
     local.replica.reader().members().iter().all(|member| match MemberId(member.id) {
         id if id == me => member.peer_ur_ls == own,
         id => local.peers.active_since(id).is_some(),

@@ -120,7 +120,8 @@ impl CertificateState {
     fn enforce_revocations(&self, ledger: &CertificateLedger) {
         let retired: Vec<_> =
             ledger.retired.iter().filter_map(|pem| CaCertificate::parse(pem).ok()).collect();
-        let (revoked, removed) = (ledger.revoked.clone(), ledger.removed.clone());
+        let revoked = ledger.revoked.clone();
+        let removed = ledger.removed.clone();
         // Nodes of 0.2.0 compute the same hash.
         let text = serde_json::to_vec(&(&revoked, &removed)).expect("revocations are plain data");
         let replaced_keys = ledger.replaced_keys.clone();

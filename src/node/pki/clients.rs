@@ -36,7 +36,8 @@ impl NewClientCertificate {
         subject: &CertificateSubject,
         ttl: Option<Duration>,
     ) -> Result<NewClientCertificate, Report> {
-        let (ledger, bundle) = (read_ledger(dir)?, CaBundle::read(dir)?);
+        let ledger = read_ledger(dir)?;
+        let bundle = CaBundle::read(dir)?;
         let (authority, ca) = load_signer_for_key(dir, signing_key_file(dir, &ledger))?;
         if ledger.is_ca_retired(&ca.key) {
             return Err(retired_ca_error(dir));
@@ -65,7 +66,8 @@ impl NewClientCertificate {
             client_ledger_entry(&facts.map_err(|why| bad_certificate_error(dir, &why))?, &ca);
         let retired = ledger.retired.iter().filter_map(|pem| CaCertificate::parse(pem).ok());
         let lineage = retired.chain(bundle.0.clone()).map(|ca| ca.key).collect();
-        let (key, authorities) = (key.serialize_pem(), bundle.to_pem());
+        let key = key.serialize_pem();
+        let authorities = bundle.to_pem();
         Ok(NewClientCertificate { certificate, key, authorities, serial, record, lineage })
     }
 

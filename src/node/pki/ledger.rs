@@ -215,7 +215,8 @@ impl CertificateLedger {
     /// Returns whether a certificate is revoked: by its name, by the removal of its node, or
     /// because a CA rotation has replaced its key.
     pub(crate) fn is_revoked(&self, certificate: &CertificateFacts) -> bool {
-        let (name, issued) = (&certificate.common_name, identity::issue_timestamp(certificate));
+        let name = &certificate.common_name;
+        let issued = identity::issue_timestamp(certificate);
         match CertificateKind::of(certificate) {
             CertificateKind::Client => self.is_client_revoked(name, issued),
             CertificateKind::Node => {

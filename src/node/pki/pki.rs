@@ -67,7 +67,8 @@ pub(crate) struct NodeTls {
 impl Pki {
     /// Reads the certificates of a node.
     pub(crate) fn open(dir: &Path) -> Result<Pki, Report> {
-        let (authority, path) = (signer::current_ca(dir)?, dir.join(NODE_CERT_FILE));
+        let authority = signer::current_ca(dir)?;
+        let path = dir.join(NODE_CERT_FILE);
         let node = CertificateFacts::of_pem(read_required(&path)?.as_bytes());
         let node = node.map_err(|why| bad_certificate_error(&path, &why))?;
         Ok(Pki { dir: dir.to_owned(), authority, node })
@@ -402,8 +403,10 @@ pub(super) fn replace_node_key(
     now: Timestamp,
 ) -> Result<(), Report> {
     let key = KeyPair::generate().map_err(|why| bad_certificate_error(dir, &why))?;
-    let (certificate, key) = (sign_node_certificate(dir, subject, &key, now)?, key.serialize_pem());
-    let (key_file, cert_file) = (dir.join(NODE_KEY_FILE), dir.join(NODE_CERT_FILE));
+    let certificate = sign_node_certificate(dir, subject, &key, now)?;
+    let key = key.serialize_pem();
+    let key_file = dir.join(NODE_KEY_FILE);
+    let cert_file = dir.join(NODE_CERT_FILE);
     write_files(
         dir,
         &[(&key_file, &key, SECRET_FILE_MODE), (&cert_file, &certificate, PUBLIC_FILE_MODE)],
@@ -424,7 +427,8 @@ fn sign_node_certificate(
 }
 
 fn log_certificate_issued(dir: &Path, subject: &CertificateSubject) {
-    let (path, days) = (dir.join(NODE_CERT_FILE).display().to_string(), subject.days);
+    let path = dir.join(NODE_CERT_FILE).display().to_string();
+    let days = subject.days;
     tracing::info!(event = "certificate", path, days, "issued a new certificate for this node");
 }
 
@@ -480,7 +484,8 @@ mod tests {
     #[test]
     fn a_damaged_ca_is_copied_from_another_node() {
         let folder = tempfile::tempdir().unwrap();
-        let (dir, owner) = (folder.path(), subject(&["a"]));
+        let dir = folder.path();
+        let owner = subject(&["a"]);
         Pki::create_or_renew(dir, "home", &owner, true).unwrap();
         for name in [CA_KEY_FILE, CA_CERT_FILE] {
             let whole = fs::read(dir.join(name)).unwrap();

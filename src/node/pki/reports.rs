@@ -41,7 +41,8 @@ pub(super) fn read_required(path: &Path) -> Result<String, Report> {
 /// Logs that the certificate of this node is not renewed.
 pub(crate) fn log_renewal_failure(report: &Report) {
     let Report { what, why, fix, .. } = report;
-    let (why, event) = (why.as_deref().unwrap_or_default(), "no_certificate");
+    let why = why.as_deref().unwrap_or_default();
+    let event = "no_certificate";
     tracing::error!(event, why, hint = fix, "the certificate of this node is not renewed: {what}");
 }
 

@@ -55,7 +55,8 @@ pub(super) fn replace_with_new_ca(
     let name = format!("kat cluster {cluster} {}", now.as_second());
     let ca =
         CaSigner::create_ca_certificate(name, &key, now).map_err(|why| bad_ca_error(dir, &why))?;
-    let (key_file, ca_file) = (dir.join(CA_KEY_FILE), dir.join(CA_CERT_FILE));
+    let key_file = dir.join(CA_KEY_FILE);
+    let ca_file = dir.join(CA_CERT_FILE);
     write_files(
         dir,
         &[(&key_file, &key.serialize_pem(), SECRET_FILE_MODE), (&ca_file, &ca, PUBLIC_FILE_MODE)],
@@ -71,8 +72,10 @@ pub(super) fn replace_with_new_ca(
 
 /// Returns the hash of this node's key if the key predates the last rotation and must be replaced.
 pub(super) fn pre_rotation_key_hash(dir: &Path, ledger: &CertificateLedger) -> Option<String> {
-    let (rotation, pki) = (ledger.rotation.as_ref()?, Pki::open(dir).ok()?);
-    let (old, key) = (CaCertificate::parse(&rotation.old).ok()?, pki.node_key_hash());
+    let rotation = ledger.rotation.as_ref()?;
+    let pki = Pki::open(dir).ok()?;
+    let old = CaCertificate::parse(&rotation.old).ok()?;
+    let key = pki.node_key_hash();
     (pki.node_certificate().is_signed_by(&old.facts) || ledger.is_pre_rotation_key(&key))
         .then_some(key)
 }
@@ -112,7 +115,9 @@ pub(super) fn perform_pending_steps(
 ) -> Result<Option<RotationStep>, Report> {
     let Some(rotation) = &ledger.rotation else { return Ok(None) };
     let parse = |pem: &str| CaCertificate::parse(pem).map_err(|why| bad_ca_error(dir, &why));
-    let (old, new, own) = (parse(&rotation.old)?, parse(&rotation.new)?, current_ca(dir)?);
+    let old = parse(&rotation.old)?;
+    let new = parse(&rotation.new)?;
+    let own = current_ca(dir)?;
     let key = read_new_ca_key(dir, &new)?;
     let is_left_behind = rotation.phase == RotationPhase::Done && key.is_none();
     if own.key != old.key && own.key != new.key || is_left_behind {
@@ -153,7 +158,9 @@ fn update_trusted_cas(
     ledger: &CertificateLedger,
     new: &CaCertificate,
 ) -> Result<(), Report> {
-    let (mut bundle, own, path) = (CaBundle::read(dir)?, current_ca(dir)?, dir.join(CA_CERT_FILE));
+    let mut bundle = CaBundle::read(dir)?;
+    let own = current_ca(dir)?;
+    let path = dir.join(CA_CERT_FILE);
     let retired: Vec<_> =
         ledger.retired.iter().filter_map(|pem| CaCertificate::parse(pem).ok()).collect();
     bundle.0.retain(|ca| ca.key == own.key || retired.iter().all(|it| it.key != ca.key));

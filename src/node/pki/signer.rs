@@ -43,7 +43,8 @@ pub(super) fn load_signer_for_key(
     dir: &Path,
     key_file: &str,
 ) -> Result<(CaSigner, CaCertificate), Report> {
-    let (bundle, key) = (CaBundle::read(dir)?, read_required(&dir.join(key_file))?);
+    let bundle = CaBundle::read(dir)?;
+    let key = read_required(&dir.join(key_file))?;
     let pair = KeyPair::from_pem(&key).map_err(|why| bad_ca_error(dir, &why))?;
     let other =
         || bad_ca_error(dir, &format!("{key_file} is not the key of a CA in {CA_CERT_FILE}"));
@@ -54,7 +55,8 @@ pub(super) fn load_signer_for_key(
 
 /// Creates the CA of a new cluster.
 pub(super) fn create_cluster_ca(dir: &Path, cluster: &str, now: Timestamp) -> Result<(), Report> {
-    let (key, path) = (read_or_create_key(&dir.join(CA_KEY_FILE))?, dir.join(CA_CERT_FILE));
+    let key = read_or_create_key(&dir.join(CA_KEY_FILE))?;
+    let path = dir.join(CA_CERT_FILE);
     let certificate = CaSigner::create_ca_certificate(format!("kat cluster {cluster}"), &key, now);
     write_atomically(
         &path,
@@ -102,7 +104,8 @@ pub(super) fn renew_ca_if_due(dir: &Path, now: Timestamp) -> Result<(), Report> 
         write_atomically(&dir.join(EXPIRED_CA_FILE), &ca.pem, PUBLIC_FILE_MODE)?;
     }
     put_first_in_bundle(dir, &renewed)?;
-    let (event, valid) = ("ca_renewed", format_validity(&ca));
+    let event = "ca_renewed";
+    let valid = format_validity(&ca);
     let hint = "check the clock; clients elsewhere need the new ca.crt of this node";
     tracing::warn!(event, valid, hint, "the CA is expired or not yet valid, and was renewed");
     Ok(())

@@ -33,8 +33,8 @@ const ENDORSEMENTS_MAX: usize = 256;
 pub(super) fn endorse_new_ca(dir: &Path, ledger: &CertificateLedger) -> Option<(String, String)> {
     let rotation =
         ledger.rotation.as_ref().filter(|it| !ledger.successors.contains_key(&it.new))?;
-    let (old, new) =
-        (CaCertificate::parse(&rotation.old).ok()?, CaCertificate::parse(&rotation.new).ok()?);
+    let old = CaCertificate::parse(&rotation.old).ok()?;
+    let new = CaCertificate::parse(&rotation.new).ok()?;
     if current_ca(dir).ok()?.key != old.key {
         return None;
     }
@@ -53,15 +53,14 @@ pub(crate) fn endorsed_cas_pem(
     successors: &BTreeMap<String, String>,
 ) -> String {
     let parse = |(ca, endorsement): (&String, &String)| {
-        let (ca, facts) = (
-            CaCertificate::parse(ca).ok()?,
-            CertificateFacts::of_pem(endorsement.as_bytes()).ok()?,
-        );
+        let ca = CaCertificate::parse(ca).ok()?;
+        let facts = CertificateFacts::of_pem(endorsement.as_bytes()).ok()?;
         (facts.hosts == [ENDORSEMENT_HOST_NAME] && public_key_hash(&facts) == ca.key)
             .then_some((ca, facts))
     };
     let mut left: Vec<_> = successors.iter().take(ENDORSEMENTS_MAX).filter_map(parse).collect();
-    let (mut issuers, mut found) = (trusted, String::new());
+    let mut issuers = trusted;
+    let mut found = String::new();
     while let Some(issuer) = issuers.pop() {
         for (ca, _) in left.extract_if(.., |(_, it)| it.is_signed_by(&issuer.facts)) {
             // Encode only the verified certificate: the PEM text may contain more.

@@ -55,9 +55,11 @@ impl Node {
 
     /// Connects to the client port.
     async fn connect(&self, cert_file: &Path, key_file: &Path) -> Option<Connection> {
-        let (cert_file, key_file) = (cert_file.to_owned(), key_file.to_owned());
+        let cert_file = cert_file.to_owned();
+        let key_file = key_file.to_owned();
         let options = TlsOptions { cert_file, key_file, trusts_all: true, ..TlsOptions::default() };
-        let (client, (near, far)) = (ClientTls::new(&options).ok()?, tokio::io::duplex(64 << 10));
+        let client = ClientTls::new(&options).ok()?;
+        let (near, far) = tokio::io::duplex(64 << 10);
         let server = &self.tls.clients;
         let (_, accepted) = tokio::join!(client.connect(near, "a"), server.accept(far, "", None));
         let Verdict::Accepted(registration) = server.admit(&accepted?.stream, "") else {
@@ -141,7 +143,9 @@ impl World {
             let before = self.store.ledger.clone();
             let key = self.nodes.iter().find_map(|node| node.access.new_ca_key().unwrap());
             for (node, seen) in self.nodes.iter().zip(&mut self.seen).filter(|it| it.0.is_up) {
-                let (access, owner, store) = (&node.access, subject(&node.name), &mut self.store);
+                let access = &node.access;
+                let owner = subject(&node.name);
+                let store = &mut self.store;
                 access
                     .update_access_file(|saved| saved.ledger.merge(store.ledger.clone()))
                     .unwrap();
@@ -181,15 +185,19 @@ impl World {
 
     /// Copies the files of a node: the operator for a restore, and the thief.
     async fn back_up(&mut self) {
-        let (dir, node) = (self.path(), &self.nodes[0]);
+        let dir = self.path();
+        let node = &self.nodes[0];
         copy_certificates(&node.dir, &dir).unwrap();
         self.copies.push((dir.clone(), self.seen[0].clone()));
-        let (name, authority) = (node.name.clone(), node.pki().ca().key.clone());
+        let name = node.name.clone();
+        let authority = node.pki().ca().key.clone();
         self.steal(name, dir.join("node.crt"), dir.join("node.key"), authority).await;
     }
 
     async fn issue(&mut self) {
-        let (name, cert, key) = (format!("client-{}", self.below(2)), self.path(), self.path());
+        let name = format!("client-{}", self.below(2));
+        let cert = self.path();
+        let key = self.path();
         let owner = CertificateSubject { hosts: Vec::new(), ..subject(&name) };
         let new = NewClientCertificate::sign(&self.nodes[0].dir, &owner, None).unwrap();
         fs::write(&cert, &new.certificate).unwrap();
@@ -237,9 +245,11 @@ impl World {
     /// Lets a node join, with the old files of a former member if there is one.
     fn join(&mut self) {
         let fresh = self.path();
-        let (dir, name) = (self.former.pop().unwrap_or(fresh), format!("node-{}", self.count));
+        let dir = self.former.pop().unwrap_or(fresh);
+        let name = format!("node-{}", self.count);
         let pki = self.nodes[0].pki();
-        let (authority, key) = (pki.ca_certificate_pem().unwrap(), pki.ca_key_pem().unwrap());
+        let authority = pki.ca_certificate_pem().unwrap();
+        let key = pki.ca_key_pem().unwrap();
         let new = JoiningNodeKey::load_or_generate(&dir, &authority).unwrap();
         let certificate =
             pki.sign_request(&new.signing_request().unwrap(), &subject(&name)).unwrap();
@@ -254,7 +264,8 @@ impl World {
         self.seen.remove(at);
         self.former.push(dir);
         self.revoke(&name, |ledger, now| {
-            let (at, spared) = (ledger.next_issue_time(&name, now), BTreeSet::new());
+            let at = ledger.next_issue_time(&name, now);
+            let spared = BTreeSet::new();
             let name = name.clone();
             ledger.removed.insert(id, RemovedNode { name, at, spared, is_ambiguous: false });
         });
@@ -271,7 +282,8 @@ impl World {
 
     async fn step(&mut self) {
         let at = self.below(self.nodes.len());
-        let (name, own) = (self.nodes[at].name.clone(), self.nodes[at].dir.clone());
+        let name = self.nodes[at].name.clone();
+        let own = self.nodes[at].dir.clone();
         let own = (own, self.seen[at].clone());
         // The first node is always up, and takes the commands.
         if self.nodes[at].is_up {
@@ -289,9 +301,10 @@ impl World {
             11..16 if at > 0 => self.nodes[at].is_up ^= true,
             16 => self.replace(&name, own.clone(), own.1),
             17 | 18 if !self.snapshots.is_empty() && !self.copies.is_empty() => {
-                let (snapshot, copy) =
-                    (self.below(self.snapshots.len()), self.below(self.copies.len()));
-                let ((from, known), dir) = (self.copies[copy].clone(), self.path());
+                let snapshot = self.below(self.snapshots.len());
+                let copy = self.below(self.copies.len());
+                let (from, known) = self.copies[copy].clone();
+                let dir = self.path();
                 copy_certificates(&from, &dir).unwrap();
                 let files = if self.below(2) == 0 { own } else { (dir, known) };
                 self.replace(&name, files, self.snapshots[snapshot].clone());
@@ -349,7 +362,8 @@ async fn what_was_locked_out_stays_out() {
 #[tokio::test]
 async fn a_key_that_an_older_version_has_kept_is_replaced_and_refused() {
     let mut world = World::new(1);
-    let (dir, kept) = (world.nodes[0].dir.clone(), world.path());
+    let dir = world.nodes[0].dir.clone();
+    let kept = world.path();
     copy_certificates(&dir, &kept).unwrap();
     world.rotate(true);
     world.settle();
@@ -386,7 +400,8 @@ fn a_crash_between_the_new_key_and_its_certificate_is_repaired_at_the_start() {
 
 #[test]
 fn only_an_endorsement_by_a_trusted_ca_makes_a_successor() {
-    let (mut world, stranger) = (World::new(1), World::new(2));
+    let mut world = World::new(1);
+    let stranger = World::new(2);
     let trusted = |world: &World| world.nodes[0].pki().trusted_cas().unwrap();
     let first = trusted(&world);
     // A client's certificate is signed by the CA too, for a key that its owner can make a CA of.

@@ -42,7 +42,8 @@ pub(crate) async fn serve_admin_socket(local: NodeContext) {
     match bind_admin_socket(&local.paths.data_dir) {
         Ok(listener) => {
             if let Err(why) = symlink_admin_socket(&local.paths.data_dir, &local.paths.socket) {
-                let (path, why) = (local.paths.socket.display().to_string(), why.to_string());
+                let path = local.paths.socket.display().to_string();
+                let why = why.to_string();
                 tracing::warn!(event = "no_socket_link", path, why, "KAT_SOCKET has no effect");
             }
             let routes = all_admin_routes().with_state(local);

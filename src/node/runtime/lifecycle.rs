@@ -170,7 +170,8 @@ impl Node {
         let tracker = tracker.awaiting(record.lost_addresses.clone());
         let closer = lifecycle.closer.clone();
         lifecycle.spawn(moves::follow(local.clone(), tracker, tls, served.joining, closer));
-        let (state, directories) = (Arc::clone(&local.state), Arc::clone(&local.paths));
+        let state = Arc::clone(&local.state);
+        let directories = Arc::clone(&local.paths);
         let serving = ServingNode {
             environment,
             config,
@@ -222,7 +223,8 @@ async fn open_member(
     ports: Ports,
     stop: &StopSignal,
 ) -> Result<Option<OpenedMember>, Report> {
-    let (data_dir, settings) = (paths.data_dir.clone(), config.spec.member_settings());
+    let data_dir = paths.data_dir.clone();
+    let settings = config.spec.member_settings();
     limit_memory(settings.memory_limit);
     let advise = |report| with_repair_hint(report, &paths.data_dir);
     // The advice becomes one log line, in which three spaces end a command.
@@ -253,7 +255,8 @@ async fn open_member(
         repairs = Repairs::new(&data_dir, true, Setup { setting, ..setup });
     }
     let served = ports.with_tls(tls.as_ref());
-    let (options, api) = (replica_options(config, &data_dir), api_options(config));
+    let options = replica_options(config, &data_dir);
+    let api = api_options(config);
     let transport = transport(tls.as_ref().map(|tls| tls.others.clone()), None)?;
     let others = transport.clone();
     let open = move || Member::open(&data_dir, &options, api.clone(), others.clone());
@@ -329,7 +332,8 @@ impl ServingNode<'_> {
     /// Records in `kat-state.json` why the member has stopped, for the next start and for
     /// `kat-agent status`. Returns the error to exit with.
     fn on_member_stopped(&mut self, end: StopReason) -> Result<(), Report> {
-        let (record, data_dir) = (&mut self.record, &self.paths.data_dir);
+        let record = &mut self.record;
+        let data_dir = &self.paths.data_dir;
         let has_crashed = self.lifecycle.member.replica().crash_reason().is_some();
         let report = match end {
             // A node that its old cluster has contacted during `init` continues as `kat-agent run`.
@@ -371,8 +375,8 @@ impl ServingNode<'_> {
         moves::publish_peer_urls(member.replica(), &peer_urls).await;
         self.record.members = member.replica().reader().members().len();
         self.log_ready(&urls(self.config.client_urls()), &peer_urls);
-        let (own, held) =
-            ((member.replica(), &*self.config.node_name), &mut self.record.election_key);
+        let own = (member.replica(), &*self.config.node_name);
+        let held = &mut self.record.election_key;
         if let Err(error) = candidates::remove_stale_keys(state, own, held.take()).await {
             tracing::debug!(%error, "an earlier key is left to expire");
         }
@@ -437,7 +441,8 @@ impl ServingNode<'_> {
                 let fields = changed.iter().filter(|change| change.effect == effect);
                 fields.map(|change| change.field.as_str()).collect::<Vec<_>>().join(", ")
             };
-            let (now, at_restart) = (fields(ChangeTiming::Now), fields(ChangeTiming::Restart));
+            let now = fields(ChangeTiming::Now);
+            let at_restart = fields(ChangeTiming::Restart);
             let event = "config_changed";
             tracing::info!(event, now, at_restart, "the configuration of the cluster has changed");
         }
@@ -468,8 +473,9 @@ impl ServingNode<'_> {
     }
 
     fn log_ready(&self, client_urls: &[String], peer_urls: &[String]) {
-        let (member, client, peer) =
-            (self.lifecycle.member.id().to_string(), client_urls.join(","), peer_urls.join(","));
+        let member = self.lifecycle.member.id().to_string();
+        let client = client_urls.join(",");
+        let peer = peer_urls.join(",");
         let took = format!("{}ms", self.begin.elapsed().as_millis());
         let event = "store_ready";
         tracing::info!(event, member, client, peer, took, "Successfully initialized etcd");

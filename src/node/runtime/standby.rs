@@ -27,7 +27,8 @@ const EXCLUSION_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Serves the repair's progress on the admin socket once the member is closed. Never returns.
 pub(super) async fn serve_repair_status<T>(repairs: &Repairs) -> T {
     repairs.closed().await;
-    let (own, other) = (repairs.clone(), repairs.clone());
+    let own = repairs.clone();
+    let other = repairs.clone();
     let refuse = async move || {
         let Report { what, why, fix, .. } = other.progress();
         ErrorResponse::from(Report { why, ..Kind::UNREACHABLE.report(what, fix) })

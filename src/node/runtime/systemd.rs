@@ -55,7 +55,8 @@ pub(super) async fn while_joining<T>(catch_up: impl Future<Output = T>) -> T {
 }
 
 async fn report_readiness_and_status(local: &NodeContext) {
-    let (replica, mut seconds_with_leader) = (&local.replica, 0);
+    let replica = &local.replica;
+    let mut seconds_with_leader = 0;
     while local.memory.uptime_seconds() < READY_DELAY_SECONDS_MAX
         && seconds_with_leader < CATCH_UP_SECONDS_MAX
         // The service that brings the address may be waiting for the end of the boot.

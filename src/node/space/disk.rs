@@ -129,7 +129,8 @@ impl StoreDisk {
         let path = self.directory.join(RESERVE);
         match pinned::remove_file(&path) {
             Ok(()) => {
-                let (event, path) = ("reserve_released", path.display().to_string());
+                let event = "reserve_released";
+                let path = path.display().to_string();
                 tracing::info!(event, path, "the disk is full: released the reserve");
             }
             Err(why) if why.kind() == io::ErrorKind::NotFound => {}
@@ -159,7 +160,8 @@ impl StoreDisk {
                 return;
             }
             self.can_reserve = false;
-            let (event, path) = ("no_reserve", path.display().to_string());
+            let event = "no_reserve";
+            let path = path.display().to_string();
             let hint = "if the disk is full, delete other files on it";
             tracing::warn!(event, path, %why, hint, "no space can be reserved for deletions");
         }

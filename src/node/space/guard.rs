@@ -178,7 +178,8 @@ fn members_with_nospace(local: &NodeContext) -> Vec<MemberId> {
 /// Raises this member's `NOSPACE` alarm if no quorum has disk space (`is_short`). Clears alarms
 /// once that has ended and the store is no longer near its quota (`is_full`).
 async fn update_alarms(local: &NodeContext, is_full: bool, is_short: bool) {
-    let (own, raised) = (local.replica.identity().member, members_with_nospace(local));
+    let own = local.replica.identity().member;
+    let raised = members_with_nospace(local);
     if is_short && !raised.contains(&own) {
         propose_nospace_action(local, AlarmAction::Activate, own).await;
     }
@@ -196,7 +197,8 @@ async fn update_alarms(local: &NodeContext, is_full: bool, is_short: bool) {
 /// Returns whether the other voters that are connected and have disk space are a quorum. `short`
 /// remembers which voters last reported a nearly full disk, for when they are slow to respond.
 async fn other_quorum_has_space(local: &NodeContext, short: &mut BTreeSet<MemberId>) -> bool {
-    let (voters, own) = (local.replica.reader().voters(), local.replica.identity().member);
+    let voters = local.replica.reader().voters();
+    let own = local.replica.identity().member;
     let is_connected = |id: &MemberId| *id != own && local.peers.active_since(*id).is_some();
     let others: Vec<_> = voters.iter().copied().filter(is_connected).collect();
     let answers = join_all(others.iter().map(|id| query_disk_nearly_full(local, *id))).await;
@@ -224,7 +226,8 @@ fn is_removed_or_disconnected(local: &NodeContext, member: MemberId) -> bool {
 }
 
 async fn propose_nospace_action(local: &NodeContext, action: AlarmAction, member: MemberId) {
-    let (action, alarm) = (action as i32, AlarmType::Nospace as i32);
+    let action = action as i32;
+    let alarm = AlarmType::Nospace as i32;
     let request = AlarmRequest { action, member_id: member.0, alarm };
     if let Err(why) = local.replica.propose(&Caller::default(), Request::Alarm(request)).await {
         tracing::debug!(%why, "the alarm NOSPACE cannot be changed yet");

@@ -35,7 +35,8 @@ pub(super) async fn maintain_default_quota(local: &NodeContext) {
     let look = move || are_on_one_disk(&paths.data_dir, &paths.backup_path);
     let Ok(has_backups) = spawn_blocking(look).await else { return };
     let copies = if has_backups && local.config.spec.backup_interval_minutes > 0 { 3 } else { 2 };
-    let (data_dir, reader) = (&local.paths.data_dir, local.replica.reader());
+    let data_dir = &local.paths.data_dir;
+    let reader = local.replica.reader();
     let Ok(size) = disk_size(data_dir) else { return };
     let signed = |copies| i64::try_from(quota(size, copies)).unwrap_or(i64::MAX);
     let defaults = [None, Some(2), Some(3)].map(signed);

@@ -33,7 +33,8 @@ const STORE_GROWTH_BYTES_MIN: u64 = 8 << 20;
 /// needs their space.
 pub(in super::super) fn register_snapshot_space_hook(local: &NodeContext) {
     // The transport owns the callback, so the callback must not hold the transport.
-    let (config, paths) = (Arc::clone(&local.config), Arc::clone(&local.paths));
+    let config = Arc::clone(&local.config);
+    let paths = Arc::clone(&local.paths);
     let is_space_held = Mutex::new(false);
     local.peers.on_short_disk(move |needed| {
         // An earlier call may still wait for the disk of backups.
@@ -57,7 +58,9 @@ fn delete_backups(config: &Config, paths: &Paths, needed: u64, is_space_held: &m
 /// never returns.
 pub(super) async fn monitor_snapshot_space(local: &NodeContext) {
     let in_use = || local.replica.reader().stored_bytes();
-    let (mut smallest, mut is_space_held, mut backups) = (in_use(), false, 0);
+    let mut smallest = in_use();
+    let mut is_space_held = false;
+    let mut backups = 0;
     for check in 0_u32.. {
         let Ok((_, free)) = total_and_free_bytes(&local.paths.data_dir.join(MEMBER)) else {
             return;
@@ -68,7 +71,8 @@ pub(super) async fn monitor_snapshot_space(local: &NodeContext) {
             .filter(|it| free < LOW_FREE_SPACE_BYTES && *it >= STORE_GROWTH_BYTES_MIN);
         let room = |backups| free + reserve_file_bytes(&local.paths.data_dir) + backups;
         if check.is_multiple_of(CHECKS_PER_BACKUP_SCAN) || room(0) < 4 * store || grown.is_some() {
-            let (config, paths) = (Arc::clone(&local.config), Arc::clone(&local.paths));
+            let config = Arc::clone(&local.config);
+            let paths = Arc::clone(&local.paths);
             let look = move || {
                 if let Some(grown) = grown {
                     let needed = free + grown.min(LOW_FREE_SPACE_BYTES);

@@ -17,7 +17,8 @@ pub(super) fn add_endpoint_problems(
     probes: &[EndpointProbe],
     refusals: &EndpointErrors,
 ) {
-    let (mut foreign, mut failed) = (Vec::new(), Vec::new());
+    let mut foreign = Vec::new();
+    let mut failed = Vec::new();
     let is_reported = |row: &Row| row.role == Role::Voter && row.fault.is_some();
     for EndpointProbe { connection, asked, .. } in probes {
         let url = connection.url.clone();
@@ -45,7 +46,8 @@ pub(super) fn add_endpoint_problems(
         }
     }
     if !foreign.is_empty() {
-        let (urls, name) = (foreign.join(", "), &verdict.seen_by);
+        let urls = foreign.join(", ");
+        let name = &verdict.seen_by;
         let text = format!("the endpoints are of different clusters: {name} has no peer at {urls}");
         let fix = "clients that use them all see different data: run this command for each \
                    endpoint alone, and give the clients those of one cluster";

@@ -66,8 +66,8 @@ pub(super) async fn list_members(
     let mut refusals = Vec::new();
     let others = remote.connections.iter().filter(|other| !Arc::ptr_eq(other, first));
     for connection in [first].into_iter().chain(others).collect::<Vec<_>>() {
-        let (method, request) =
-            ("/etcdserverpb.Cluster/MemberList", pb::MemberListRequest::default());
+        let method = "/etcdserverpb.Cluster/MemberList";
+        let request = pb::MemberListRequest::default();
         match connection.call(method, request, remote.timeout).await {
             Ok(pb::MemberListResponse { header, members }) => {
                 let cluster = ClusterId(header.map_or(0, |header| header.cluster_id));

@@ -35,7 +35,8 @@ pub(super) fn full_store_problem(status: &Verdict, has_alarm: bool) -> Option<Pr
     let names = Vec::from_iter(full.iter().map(|it| &*it.name)).join(", ");
     let [used, quota] = [worst.store_bytes, worst.quota_bytes].map(|it| size(it.unsigned_abs()));
     let share = quota_used_percent(worst).map(|it| format!(", {it}% of its quota of {quota}"));
-    let (share, fix) = (share.unwrap_or_default(), full_store_advice(status, worst, has_alarm));
+    let share = share.unwrap_or_default();
+    let fix = full_store_advice(status, worst, has_alarm);
     let text = format!("the store of {names} has {used}{share}{}", describe_store_contents(worst));
     Some(match has_alarm {
         true => Problem::new(Health::Critical, format!("{NOSPACE_ALARM_TEXT}: {text}"), fix),
@@ -53,7 +54,8 @@ fn quota_used_percent(facts: &NodeFacts) -> Option<i64> {
 /// key.
 fn full_store_cause(facts: &NodeFacts) -> FullStoreCause {
     let or_total = |bytes| if bytes > 0 { bytes } else { facts.store_bytes.unsigned_abs() };
-    let (in_use, quota) = (or_total(facts.snapshot_bytes), facts.quota_bytes.unsigned_abs());
+    let in_use = or_total(facts.snapshot_bytes);
+    let quota = facts.quota_bytes.unsigned_abs();
     FullStoreCause::of(
         in_use,
         facts.history.as_ref().map_or(in_use, |it| it.bytes),
@@ -79,7 +81,8 @@ fn describe_store_contents(facts: &NodeFacts) -> String {
 
 fn full_store_advice(status: &Verdict, worst: &NodeFacts, has_alarm: bool) -> String {
     let largest = status.member_facts().map(|it| it.store_bytes.unsigned_abs()).max().unwrap_or(0);
-    let (mib, has_nodes) = ((2 * largest).div_ceil(1 << 20), status.setup == ClusterSetup::Nodes);
+    let mib = (2 * largest).div_ceil(1 << 20);
+    let has_nodes = status.setup == ClusterSetup::Nodes;
     let raise = match has_nodes {
         true => format!("set storeQuotaMiB: {mib} in cluster.kat (then: kat-agent config apply)"),
         false => format!(

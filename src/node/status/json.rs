@@ -31,7 +31,8 @@ pub(super) fn serialize<S: Serializer>(rows: &[Row], to: S) -> Result<S::Ok, S::
 
 pub(super) fn deserialize<'a, D: Deserializer<'a>>(from: D) -> Result<Vec<Row>, D::Error> {
     let row = |RowJson { node, program, can_go_back, client_urls, details }| {
-        let (mut notes, is_way_back_closed) = (Notes::default(), can_go_back.map(|it| !it));
+        let mut notes = Notes::default();
+        let is_way_back_closed = can_go_back.map(|it| !it);
         notes.details = details;
         Row { node, extra: RowExtras { program, is_way_back_closed, client_urls, notes } }
     };

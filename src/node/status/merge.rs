@@ -33,7 +33,8 @@ pub(super) fn merge_similar(problems: Vec<Problem>, rows: &[Row]) -> Vec<Problem
 
 fn merge_sentences(texts: &[String], rows: &[Row]) -> Option<String> {
     let texts: Vec<Vec<_>> = texts.iter().map(|text| text.split(' ').collect()).collect();
-    let (mut merged, mut names) = (Vec::new(), 0);
+    let mut merged = Vec::new();
+    let mut names = 0;
     for at in 0..texts.iter().map(Vec::len).max()? {
         let words =
             texts.iter().map(|text| Some(text.get(at)?.trim_end_matches(TRAILING_PUNCTUATION)));

@@ -54,7 +54,8 @@ pub(super) async fn admin_and_public_status(
     own::cache_service_state(local);
     let mut survey = Box::pin(local.observer.survey()).await;
     let judge = |survey| {
-        let (name, uid) = (record.cluster_name.clone(), record.uid.clone());
+        let name = record.cluster_name.clone();
+        let uid = record.uid.clone();
         let mut verdict = problems::judge(survey, ClusterSetup::Nodes, name, uid);
         if let Some(by) = local.memory.findings().replaced_by {
             mark_cluster_replaced(&mut verdict, cluster_replaced_error(&by, &local.paths.data_dir));

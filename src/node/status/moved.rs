@@ -23,7 +23,8 @@ pub(super) fn address_change_problems(status: &Verdict) -> Option<Vec<Problem>> 
     if now.is_empty() || this.peer_urls.is_empty() || parsed(now) == parsed(&this.peer_urls) {
         return None;
     }
-    let (old, new) = (this.peer_urls.join(", "), now.join(", "));
+    let old = this.peer_urls.join(", ");
+    let new = now.join(", ");
     let text = format!(
         "no quorum: the address of {} has changed from {old} to {new}, and too few voters answer \
          at the addresses that it knows",
@@ -41,8 +42,10 @@ pub(super) fn address_change_problems(status: &Verdict) -> Option<Vec<Problem>> 
 }
 
 fn unreachable_member_problem(node: &Row) -> Problem {
-    let (urls, reason) = (node.peer_urls.join(", "), node.reason.as_deref().unwrap_or("unknown"));
-    let (name, health) = (node.name(), node.health_without());
+    let urls = node.peer_urls.join(", ");
+    let reason = node.reason.as_deref().unwrap_or("unknown");
+    let name = node.name();
+    let health = node.health_without();
     let fix = "see there whether it runs, and at which address: kat-agent status";
     Problem::new(health, format!("{name} does not answer at {urls}: {reason}"), fix)
 }

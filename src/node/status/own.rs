@@ -35,9 +35,11 @@ pub(crate) fn register_node_facts(local: &NodeContext) {
     local.observer.complete_with(move |facts| with_node_facts(own.clone(), facts).boxed());
     let own = local.clone();
     local.observer.add(move |notes| add_foreign_address_notice(&own, notes));
-    let (memory, paths) = (local.memory.clone(), local.paths.clone());
+    let memory = local.memory.clone();
+    let paths = local.paths.clone();
     local.observer.add(move |notes| {
-        let (issued, now) = (memory.findings().client_certificates, Timestamp::now().as_second());
+        let issued = memory.findings().client_certificates;
+        let now = Timestamp::now().as_second();
         notes.certificates.extend(issued.into_iter().filter(|it| it.ends > now));
         if let Some(Report { what, why, fix, .. }) = memory.findings().backup_failure {
             let why = why.map(|why| format!(": {why}")).unwrap_or_default();
@@ -52,8 +54,9 @@ pub(crate) fn register_node_facts(local: &NodeContext) {
             notes.problem(Health::Ok, text, "run there: systemctl enable kat-agent");
         }
         if let Some(directory) = memory.findings().backups_elsewhere {
-            let (name, own, taken) =
-                (notes.name(), directory.display(), paths.backup_path.display());
+            let name = notes.name();
+            let own = directory.display();
+            let taken = paths.backup_path.display();
             let text = format!(
                 "{name} saves its backups to {own}, because {taken} has those of another data \
                  directory"
@@ -107,7 +110,8 @@ fn newest_client_certificates(ledger: &CertificateLedger) -> Vec<ClientCertifica
 
 async fn with_node_facts(local: NodeContext, facts: NodeFacts) -> NodeFacts {
     let (kat_leader, ()) = tokio::join!(read_kat_leader(&local), pending::refresh(&local));
-    let (spec, findings) = (&local.config.spec, local.memory.findings());
+    let spec = &local.config.spec;
+    let findings = local.memory.findings();
     let is_voter = facts.role == Role::Voter;
     NodeFacts {
         name: local.config.node_name.clone(),
@@ -132,7 +136,8 @@ async fn with_node_facts(local: NodeContext, facts: NodeFacts) -> NodeFacts {
 /// Reads the KAT Leader on a blocking thread: the disk may hang, and the calling thread may carry
 /// raft messages.
 async fn read_kat_leader(local: &NodeContext) -> Option<KatLeader> {
-    let (may_read, local) = (local.replica.stall().is_none(), local.clone());
+    let may_read = local.replica.stall().is_none();
+    let local = local.clone();
     let read = may_read.then(|| spawn_blocking(move || read_kat_leader_blocking(&local)))?;
     timeout(KAT_LEADER_READ_TIMEOUT, read).await.ok()?.ok()?
 }

@@ -36,7 +36,8 @@ pub fn judge(survey: Survey, setup: ClusterSetup, cluster: String, uid: String) 
 }
 
 fn find_all_problems(status: &Verdict) -> Vec<Problem> {
-    let (rows, setup) = (&status.nodes, status.setup);
+    let rows = &status.nodes;
+    let setup = status.setup;
     let mut found = moved::address_change_problems(status)
         .unwrap_or_else(|| voters::find_voter_problems(status, setup));
     found.extend(alarm_problems(status, setup));
@@ -65,7 +66,8 @@ fn find_all_problems(status: &Verdict) -> Vec<Problem> {
 
 fn alarm_problems(status: &Verdict, setup: ClusterSetup) -> Vec<Problem> {
     let newest = status.member_facts().max_by_key(|facts| facts.applied_index);
-    let (mut found, mut is_at_quota) = (Vec::new(), false);
+    let mut found = Vec::new();
+    let mut is_at_quota = false;
     let alarms = newest.iter().flat_map(|facts| &facts.alarms);
     let is_corrupt = alarms.clone().any(|alarm| alarm.kind == "CORRUPT");
     let safe = |fix: &str| {
@@ -172,10 +174,8 @@ fn clock_skew_problem(node: &Row, seen_by: &str) -> Option<Problem> {
     if ahead.unsigned_abs() <= CLOCK_SKEW_MILLIS_MAX {
         return None;
     }
-    let (time, way) = (
-        duration(ahead.unsigned_abs().div_ceil(1000)),
-        if ahead > 0 { "ahead of" } else { "behind" },
-    );
+    let time = duration(ahead.unsigned_abs().div_ceil(1000));
+    let way = if ahead > 0 { "ahead of" } else { "behind" };
     let text = format!("the clock of {} is {time} {way} that of {seen_by}", node.name);
     Some(Problem::new(Health::Ok, text, "set the wrong one: timedatectl set-ntp true"))
 }
@@ -209,7 +209,9 @@ fn overdue_backup_problem(node: &Row) -> Option<Problem> {
     let age = |time: Timestamp| (facts.now.as_second() - time.as_second()).max(0).unsigned_abs();
     let age = facts.backed_up.map_or(facts.up_seconds, age);
     (age > MISSED_BACKUPS_MAX * interval).then(|| {
-        let (name, age, interval) = (&node.name, duration(age), duration(interval));
+        let name = &node.name;
+        let age = duration(age);
+        let interval = duration(interval);
         let text = format!("{name} has made no backup for {age}, and one is due every {interval}");
         let fix = "read there why: journalctl -g 'No backup' -u kat-agent";
         Problem::new(Health::Degraded, text, fix)

@@ -56,7 +56,8 @@ async fn status_via_member(
             let looks = Box::pin(EtcdApiChecks::run(remote, cluster, &rows, &rows)).await;
             let Some(member) = looks.member_with_queries() else {
                 let is_compatible = looks.fill_all_rows(&mut rows, &first.connection)?;
-                let (cluster, now) = (cluster.to_string(), Timestamp::now());
+                let cluster = cluster.to_string();
+                let now = Timestamp::now();
                 return Ok(verdict_from_survey(
                     Survey { cluster, now, is_compatible, rows },
                     ClusterSetup::EtcdApi,

@@ -26,13 +26,15 @@ pub(crate) async fn log_on_signal_without_member(
             ElectionRole::Leader(_) => node.clone(),
             ElectionRole::Observer(leader) => leader.clone(),
         };
-        let (event, node) = ("status", node.as_str());
+        let event = "status";
+        let node = node.as_str();
         tracing::info!(event, node, kat_leader, "Status: using an external store");
     }
 }
 
 async fn log_status(local: &NodeContext) {
-    let (facts, reader) = (local.observer.facts().await, local.replica.reader());
+    let facts = local.observer.facts().await;
+    let reader = local.replica.reader();
     let alarms: Vec<_> = facts.alarms.iter().map(|alarm| alarm.kind.as_str()).collect();
     let text = match (&facts.raft_leader, alarms.is_empty()) {
         (None, _) => "waiting for quorum",

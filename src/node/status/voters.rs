@@ -111,11 +111,13 @@ fn down_member_problem(node: &Row, status: &Verdict, setup: ClusterSetup) -> Opt
     if node.is_up() {
         return None;
     }
-    let (name, urls) = (&node.name, node.peer_urls.join(", "));
+    let name = &node.name;
+    let urls = node.peer_urls.join(", ");
     let reason = node.reason.as_deref().unwrap_or("unknown");
     let reaches = |it: &&Row| it.checks().is_some_and(|it| it.reached.contains(&node.member));
     if let Some(witness) = status.nodes.iter().filter(|it| !it.is_this).find(reaches) {
-        let (witness, seen_by) = (&witness.name, &status.seen_by);
+        let witness = &witness.name;
+        let seen_by = &status.seen_by;
         let text = format!(
             "{name} runs, and {witness} reaches it, but {seen_by} cannot connect to {urls}: \
              {reason}"
@@ -146,10 +148,8 @@ fn down_member_advice(node: &Row, status: &Verdict, setup: ClusterSetup) -> Stri
         return format!("it may run: {ADD_ENDPOINT_HINT}");
     }
     let on_node = format!("run   kat-agent status   on {name}");
-    let (look, unless) = (
-        setup.choose_advice(&on_node, "read its log"),
-        setup.choose_advice(REPLACED_CLUSTER_WARNING, RESTORED_CLUSTER_WARNING),
-    );
+    let look = setup.choose_advice(&on_node, "read its log");
+    let unless = setup.choose_advice(REPLACED_CLUSTER_WARNING, RESTORED_CLUSTER_WARNING);
     let start = format!("start it there: {START}");
     let start = setup.choose_advice(&start, "start it, or read in its log why it has stopped");
     let fix = match node.fault.unwrap_or(Fault::Refused) {

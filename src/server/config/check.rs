@@ -33,7 +33,8 @@ impl ConfigLayers<'_> {
         if let (Some(data), Some(backups)) = (&spec.data_dir, &spec.backup_path)
             && are_nested(data, backups)
         {
-            let (data, backups) = (data.display(), backups.display());
+            let data = data.display();
+            let backups = backups.display();
             let what = format!("dataDir {data} and backupPath {backups} are nested");
             let fix = "choose two separate directories";
             self.report_conflict(
@@ -122,7 +123,8 @@ impl ConfigLayers<'_> {
     }
 
     fn check_leader_lease_ttl(&mut self, spec: &Spec) {
-        let (ttl, election) = (spec.leader_lease_ttl_seconds, spec.store_profile.election_millis());
+        let ttl = spec.leader_lease_ttl_seconds;
+        let election = spec.store_profile.election_millis();
         let least = (election * 3).div_ceil(2000);
         if ttl < least {
             let what = format!(

@@ -81,7 +81,8 @@ pub struct Problem {
 impl Problem {
     /// Creates a problem without a position in a file.
     pub fn new(kind: ProblemKind, what: impl Into<String>, fix: impl Into<String>) -> Self {
-        let (what, fix) = (what.into(), fix.into().into_boxed_str());
+        let what = what.into();
+        let fix = fix.into().into_boxed_str();
         Self { kind, what, labels: Vec::new(), given_by: Vec::new(), why: None, fix }
     }
 

@@ -111,7 +111,8 @@ impl ConfigLayers<'_> {
             if REMOVED_FIELDS.contains(&format!("{place}.{name}").trim_start_matches("spec.")) {
                 self.add_note(Some(entry.place), &format!("note: {name} has no effect any more"));
             } else if let Some(first) = entries.insert(name, entry) {
-                let (one, other) = (first.place.line, entry.place.line);
+                let one = first.place.line;
+                let other = entry.place.line;
                 let what =
                     format!("field \"{key}\" {inside} is given on line {one} and line {other}");
                 let fix = "remove one of the two lines";

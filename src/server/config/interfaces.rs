@@ -146,7 +146,8 @@ fn parse_route_networks(routes: &str) -> impl Iterator<Item = (&str, Ipv4Addr)> 
     let rows = routes.lines().skip(1).filter_map(|line| {
         let mut words = line.split_ascii_whitespace();
         // The kernel prints the address's bytes as an integer in native byte order.
-        let (interface, bytes) = (words.next()?, u32::from_str_radix(words.next()?, 16).ok()?);
+        let interface = words.next()?;
+        let bytes = u32::from_str_radix(words.next()?, 16).ok()?;
         Some((interface, Ipv4Addr::from(bytes.to_ne_bytes())))
     });
     rows.filter(|(_, network)| !network.is_link_local())

@@ -86,7 +86,8 @@ impl<'a> ConfigLayers<'a> {
             (self.origins.get(field.path), origin)
             && is_start
         {
-            let (place, path) = (*place, field.path);
+            let place = *place;
+            let path = field.path;
             let what = format!("{path} applies again when the node starts without {flag}");
             self.add_note(Some(place), &format!("note: {what}"));
         }

@@ -90,7 +90,8 @@ fn indent_continuation_lines(mut text: String) -> String {
     for _ in 0..INDENT_REPAIRS_MAX {
         let Some(error) = Parser::new_from_str(&text).find_map(Result::err) else { break };
         let mut lines: Vec<_> = text.split('\n').map(str::to_owned).collect();
-        let (at, column) = (error.marker().line().saturating_sub(1), error.marker().col());
+        let at = error.marker().line().saturating_sub(1);
+        let column = error.marker().col();
         let (skipped, count) = match error.info() {
             "invalid indentation" | "invalid indentation in flow construct" => (at, 1),
             "invalid indentation in quoted scalar" => {
@@ -110,7 +111,8 @@ fn indent_continuation_lines(mut text: String) -> String {
 /// Counts the line breaks from an opening quote to the closing one.
 fn count_quoted_line_breaks(text: impl Iterator<Item = char>) -> usize {
     let mut text = text.peekable();
-    let (quote, mut count) = (text.next(), 0);
+    let quote = text.next();
+    let mut count = 0;
     while let Some(next) = text.next() {
         if next == '\\' && quote == Some('"') {
             text.next_if(|escaped| *escaped != '\n');
@@ -178,7 +180,8 @@ impl YamlTreeBuilder {
     /// in etcd, merged entries override the keys before the merge key, and the first mapping of a
     /// merged list wins.
     fn build_map_entries(&mut self, items: Vec<YamlValue>) -> Result<Vec<YamlMapEntry>, String> {
-        let (mut entries, mut written) = (BTreeMap::new(), BTreeSet::new());
+        let mut entries = BTreeMap::new();
+        let mut written = BTreeSet::new();
         let mut items = items.into_iter();
         while let (Some(key), Some(value)) = (items.next(), items.next()) {
             let YamlContent::Scalar { text: key, quoted } = key.body else {

@@ -119,7 +119,8 @@ pub fn schema() -> Json {
             "required": required,
         })
     };
-    let (mut metadata, mut spec) = (json!({}), json!({}));
+    let mut metadata = json!({});
+    let mut spec = json!({});
     for field in FIELDS {
         let mut property = field.shape.json_schema();
         let scope = if field.scope == FieldScope::Cluster { "cluster" } else { "node" };
@@ -160,7 +161,8 @@ pub fn field_rows() -> Vec<[String; 7]> {
             other => format!("`{other}`"),
         };
         let scope = if field.scope == FieldScope::Cluster { "cluster" } else { "node" };
-        let (path, variable) = (format!("`{}`", field.path), format!("`{}`", field.variable));
+        let path = format!("`{}`", field.path);
+        let variable = format!("`{}`", field.variable);
         let [why, scope, change] = [field.why, scope, field.change].map(str::to_owned);
         [path, field.shape.describe_accepted_values(), default, why, scope, change, variable]
     };

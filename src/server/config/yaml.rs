@@ -111,12 +111,14 @@ pub(super) fn replace_tabs_after_colons(text: &str) -> String {
     let chars = |text: &str| -> Vec<Vec<char>> {
         text.split('\n').map(|line| line.chars().collect()).collect()
     };
-    let (original, mut lines) = (chars(text), chars(&spaced));
+    let original = chars(text);
+    let mut lines = chars(&spaced);
     for (event, span) in Parser::new_from_str(&spaced).map_while(Result::ok) {
         if !matches!(event, Event::Scalar(_, style, ..) if style != ScalarStyle::Plain) {
             continue;
         }
-        let (start, end) = (span.start, span.end);
+        let start = span.start;
+        let end = span.end;
         for line in start.line().max(1)..=end.line().min(lines.len()) {
             let length = lines[line - 1].len();
             let to = if line == end.line() { end.col().min(length) } else { length };

@@ -67,7 +67,8 @@ impl BootstrapSettings {
             return Err(FlagError::new(text));
         };
         if !is_joining && !are_urls_equivalent(urls, advertised) {
-            let (urls, advertised) = (urls.join(","), advertised.join(","));
+            let urls = urls.join(",");
+            let advertised = advertised.join(",");
             let text = format!(
                 "--initial-cluster has {name}={urls}, but --initial-advertise-peer-urls is \
                  {advertised}"
@@ -201,7 +202,8 @@ impl BootstrapSettings {
         transport: &Transport,
     ) -> Result<(Vec<MemberList>, Option<CompatibleCluster>), Report> {
         let others = self.members.iter().filter(|(name, _)| **name != self.name);
-        let (mut lists, mut programs) = (Vec::new(), Vec::new());
+        let mut lists = Vec::new();
+        let mut programs = Vec::new();
         for answer in join_all(others.map(|(_, urls)| transport.members_and_program(urls))).await {
             match answer {
                 Ok((list, program)) => {
@@ -290,7 +292,8 @@ impl BootstrapSettings {
             });
         }
         if let Some(member) = unpaired.first() {
-            let (id, urls) = (MemberId(member.id), member.peer_ur_ls.join(","));
+            let id = MemberId(member.id);
+            let urls = member.peer_ur_ls.join(",");
             return Err(format!("no match found for existing member ({id}, [{urls}])"));
         }
         own.ok_or_else(|| format!("no member has the URLs of {:?}", self.name))
@@ -412,7 +415,8 @@ fn already_bootstrapped_error(id: MemberId) -> Report {
 /// Returns the error for peer URLs that resolve to the address of another member, which has served
 /// clients under other URLs.
 fn address_conflict_error(urls: &[String], other: &Member) -> Report {
-    let (urls, theirs) = (urls.join(","), other.peer_ur_ls.join(","));
+    let urls = urls.join(",");
+    let theirs = other.peer_ur_ls.join(",");
     let why = format!(
         "{urls} resolves to the address of member {} ({theirs}), which has served clients",
         MemberId(other.id)
@@ -444,7 +448,8 @@ mod tests {
 
     #[test]
     fn a_name_with_the_address_of_another_member_does_not_take_its_id() {
-        let (new, healthy) = ("http://localhost:1", "http://127.0.0.1:1");
+        let new = "http://localhost:1";
+        let healthy = "http://127.0.0.1:1";
         let joined = |flag: &str, rows: &[(u64, &str, bool)]| {
             let member = |&(id, url, has_served): &(u64, &str, bool)| Member {
                 id,
@@ -454,8 +459,9 @@ mod tests {
             };
             let list =
                 MemberList { members: rows.iter().map(member).collect(), ..listed(1, 2, false) };
-            let (name, members, token) =
-                ("a".to_owned(), parse_initial_cluster(flag).unwrap(), String::new());
+            let name = "a".to_owned();
+            let members = parse_initial_cluster(flag).unwrap();
+            let token = String::new();
             let joining = BootstrapSettings {
                 name,
                 members,
@@ -490,7 +496,8 @@ mod tests {
             srv: None,
         };
         for had_served in [false, true] {
-            let (behind, newest) = (listed(10, 2, had_served), listed(12, 3, false));
+            let behind = listed(10, 2, had_served);
+            let newest = listed(12, 3, false);
             for lists in [vec![behind.clone(), newest.clone()], vec![newest, behind.clone()]] {
                 let origin = joining.origin_from_member_lists(lists).unwrap();
                 assert_eq!(origin.identity.member, MemberId(3));

@@ -49,8 +49,8 @@ enum DiscoveryError {
 impl V3Discovery {
     /// Reads the discovery flags. Returns `None` if discovery is not configured.
     pub(super) fn from_flags(flags: &Flags) -> Result<Option<V3Discovery>, FlagError> {
-        let (token, endpoints) =
-            (flags.string_value("discovery-token"), flags.list_value("discovery-endpoints"));
+        let token = flags.string_value("discovery-token");
+        let endpoints = flags.list_value("discovery-endpoints");
         if token.is_empty() != endpoints.is_empty() {
             let text = "both --discovery-token and --discovery-endpoints must be set";
             return Err(FlagError::new(text));
@@ -68,11 +68,13 @@ impl V3Discovery {
                 (flags.string_value("discovery-user"), flags.string_value("discovery-password"))
             }
         };
-        let (user, password) = (user.to_owned(), password.to_owned());
+        let user = user.to_owned();
+        let password = password.to_owned();
         let credentials = (!user.is_empty()).then_some(Credentials { user, password });
         let request_timeout = flags.duration_value("discovery-request-timeout");
         let options = Options { request_timeout, credentials };
-        let (token, tls) = (token.to_owned(), discovery_tls_options(flags));
+        let token = token.to_owned();
+        let tls = discovery_tls_options(flags);
         let files = ["discovery-cert", "discovery-key", "discovery-cacert"];
         let has_tls = files.iter().any(|file| !flags.string_value(file).is_empty())
             || flags.is_on("discovery-insecure-skip-tls-verify")
@@ -140,8 +142,8 @@ impl V3Discovery {
         let size = std::str::from_utf8(&size.value).ok().and_then(|size| size.trim().parse().ok());
         let size = size.filter(|size: &usize| *size > 0);
         let size = size.ok_or_else(|| permanent_discovery_error("discovery: size key is bad"))?;
-        let (key, prefix) =
-            (self.registry_key(&format!("members/{own}")), self.registry_key("members/"));
+        let key = self.registry_key(&format!("members/{own}"));
+        let prefix = self.registry_key("members/");
         let is_listed = |founders: &[KV]| founders.iter().any(|founder| founder.key == key);
         let founders = first_registered_members(store.list(&prefix).await?.items, size);
         if !is_listed(&founders) && founders.len() < size {
@@ -203,7 +205,8 @@ mod tests {
     #[test]
     fn token_and_endpoints_belong_together() {
         assert!(discovery(&[]).unwrap().is_none());
-        let (token, endpoints) = ("--discovery-token=t", "--discovery-endpoints=http://a:1,b:2");
+        let token = "--discovery-token=t";
+        let endpoints = "--discovery-endpoints=http://a:1,b:2";
         for half in [token, endpoints] {
             let refused = discovery(&[half]).unwrap_err().text;
             assert_eq!(refused, "both --discovery-token and --discovery-endpoints must be set");

@@ -49,7 +49,8 @@ impl SrvDomain {
         let lookups =
             queries.iter().map(|(query, is_secure)| query_srv_records(&servers, query, *is_secure));
         let outcomes = join_all(lookups).await;
-        let (mut records, mut errors) = (Vec::new(), Vec::new());
+        let mut records = Vec::new();
+        let mut errors = Vec::new();
         for ((query, _), outcome) in queries.iter().zip(outcomes) {
             match outcome {
                 Ok(found) => records.extend(found),

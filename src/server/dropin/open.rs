@@ -69,7 +69,8 @@ async fn prepare_and_open_member(
     if bootstrap.is_some() {
         refuse_beside_migrated_member(data_dir)?;
     }
-    let (mut bound, server_tls) = (None, tls.server.as_ref());
+    let mut bound = None;
+    let server_tls = tls.server.as_ref();
     if let Some(pod) = &settings.pod {
         transport.beacon().statefulset.get_or_init(|| pod.set.clone());
     }
@@ -176,7 +177,8 @@ fn create_or_take_over(
     takeover: Option<(TakeoverPlan, bool)>,
     was_initialized: bool,
 ) -> Result<(), Report> {
-    let (data_dir, wal_dir) = (&settings.data_dir, wal_dir(settings));
+    let data_dir = &settings.data_dir;
+    let wal_dir = wal_dir(settings);
     match origin {
         Some(origin) if !was_initialized => {
             wal_dir.map_or(Ok(()), |it| refuse_orphaned_wal(data_dir, it))?;
@@ -193,7 +195,8 @@ fn create_or_take_over(
 
 /// Opens the existing member in the data directory.
 fn open_existing_member(settings: &Settings, transport: &Transport) -> Result<Member, Report> {
-    let (data_dir, api) = (&settings.data_dir, settings.api.clone());
+    let data_dir = &settings.data_dir;
+    let api = settings.api.clone();
     let member = Member::open(data_dir, &settings.replica, api, transport.clone())?;
     if member.replica().reader().is_compatible() {
         migration::record_wal_dir(data_dir, wal_dir(settings))?;
@@ -226,7 +229,8 @@ async fn plan_takeover(
     transport: &Transport,
     mut stand_by: impl FnMut() -> Result<(), Report>,
 ) -> Result<Option<(TakeoverPlan, bool)>, Report> {
-    let (pod, settings) = (&settings.pod, settings.clone());
+    let pod = &settings.pod;
+    let settings = settings.clone();
     let read = move || {
         TakeoverPlan::from_data_dir(
             &settings.data_dir,
@@ -259,7 +263,8 @@ fn make_data_dir(data_dir: &Path) -> Result<(), Report> {
     let metadata = fs::metadata(data_dir).map_err(|why| disk("read", data_dir, &why))?;
     let mode = metadata.permissions().mode() & 0o7777;
     if mode & 0o077 != 0 {
-        let (dir, mode) = (data_dir.display().to_string(), format!("{mode:o}"));
+        let dir = data_dir.display().to_string();
+        let mode = format!("{mode:o}");
         tracing::warn!(dir, mode, "the data directory should have mode 0700");
     }
     Ok(())
@@ -273,7 +278,8 @@ async fn refuse_old_archive(
     origin: &Origin,
     transport: &Transport,
 ) -> Result<(), Report> {
-    let (members, own) = (&origin.genesis.members, origin.identity);
+    let members = &origin.genesis.members;
+    let own = origin.identity;
     let archive = settings.upkeep.settings.archive.as_ref().filter(|_| !members.is_empty());
     let Some(old) = old_archive(archive, &settings.data_dir).await? else { return Ok(()) };
     for other in members.iter().filter(|member| member.id != own.member.0) {

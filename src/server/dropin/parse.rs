@@ -429,7 +429,8 @@ mod tests {
         );
         assert_eq!(flags.non_default_flags(FlagSupport::Refused), ["proxy"]);
         let notes = |variable, value| with(&[], variable, value).unwrap().notes;
-        let (invalid, secret) = (notes("ETCD_DEBUG", "yes"), notes("ETCD_DISCOVERY", "http://a/b"));
+        let invalid = notes("ETCD_DEBUG", "yes");
+        let secret = notes("ETCD_DISCOVERY", "http://a/b");
         assert_eq!(invalid, [FlagLogMessage::Unrecognized("ETCD_DEBUG=<redacted>".into())]);
         assert_eq!(
             secret,
@@ -440,7 +441,8 @@ mod tests {
     #[test]
     fn a_gate_is_set_by_itself_or_with_its_stage() {
         let gate = |name: &str| FEATURE_GATES.iter().find(|gate| gate.name == name).unwrap();
-        let (alpha, beta) = (gate("LeaseCheckpoint"), gate("FastLeaseKeepAlive"));
+        let alpha = gate("LeaseCheckpoint");
+        let beta = gate("FastLeaseKeepAlive");
         for (gates, expected) in [
             ("", (false, true)),
             ("AllAlpha=true", (true, true)),

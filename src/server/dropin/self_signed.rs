@@ -66,8 +66,8 @@ fn generate_certificate(purpose: &CertificateSpec<'_>) -> Result<(String, String
     params.distinguished_name.push(DnType::OrganizationName, "etcd");
     let now = jiff::Timestamp::now().as_second();
     let lifetime = purpose.years.saturating_mul(DAYS_PER_YEAR * SECONDS_PER_DAY);
-    let (begin, end) =
-        (utc_date_from_unix(now)?, utc_date_from_unix(now.saturating_add(lifetime))?);
+    let begin = utc_date_from_unix(now)?;
+    let end = utc_date_from_unix(now.saturating_add(lifetime))?;
     let day = |date: jiff::civil::Date| {
         let month = u8::try_from(date.month()).unwrap_or(1);
         date_time_ymd(date.year().into(), month, u8::try_from(date.day()).unwrap_or(1))

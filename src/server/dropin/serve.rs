@@ -174,7 +174,9 @@ pub(crate) async fn run_member(
         let variables = &settings.flags.variables;
         Ok::<Infallible, _>(root_password::watch_password_file(member, variables, password).await)
     };
-    let (replica, peers, data_dir) = (member.replica(), member.peers(), &settings.data_dir);
+    let replica = member.replica();
+    let peers = member.peers();
+    let data_dir = &settings.data_dir;
     let outcome = tokio::select! {
         biased;
         end = lifecycle.ended() => outcome_of_stop(end),
@@ -230,7 +232,8 @@ fn apply_optional_flags(settings: &Settings, member: &Member) {
 /// Starts the background tasks that only drop-in and embedded members run, or that a KAT node runs
 /// in another form.
 fn spawn_background_tasks(settings: &Settings, lifecycle: &Lifecycle) {
-    let (replica, transport) = (lifecycle.member.replica(), lifecycle.member.peers().clone());
+    let replica = lifecycle.member.replica();
+    let transport = lifecycle.member.peers().clone();
     lifecycle.spawn(watch_health(replica.clone()));
     if settings.pod.is_some() && settings.flags.integer_value("quota-backend-bytes") == 0 {
         lifecycle.spawn(quota::fit_quota_to_volume(replica.clone(), settings.data_dir.clone()));
@@ -264,7 +267,8 @@ async fn serve_clients(
     password: Option<String>,
     was_initialized: bool,
 ) -> Result<(), Report> {
-    let (member, began) = (&lifecycle.member, Instant::now());
+    let member = &lifecycle.member;
+    let began = Instant::now();
     if settings.checks_at_start && was_initialized {
         let host = &**lifecycle.repairs.host();
         check_at_start(host, member.replica(), member.peers()).await.map_err(|why| {
@@ -325,7 +329,8 @@ fn exit_by_stop_signal(stop: &StopSignal) -> ProcessExit {
 }
 
 fn log_member_published(settings: &Settings, member: &Member) {
-    let (id, name) = (member.id().to_string(), settings.name.as_str());
+    let id = member.id().to_string();
+    let name = settings.name.as_str();
     let cluster = member.replica().identity().cluster.to_string();
     let urls = settings.urls.advertise_clients.join(",");
     tracing::info!(

@@ -243,8 +243,8 @@ fn corruption_check_intervals(flags: &Flags) -> CheckIntervals {
 }
 
 pub(super) fn replica_options(flags: &Flags) -> Result<replica::Options, FlagError> {
-    let (heartbeat, election) =
-        (flags.integer_value("heartbeat-interval"), flags.integer_value("election-timeout"));
+    let heartbeat = flags.integer_value("heartbeat-interval");
+    let election = flags.integer_value("election-timeout");
     let wrong = if heartbeat < 1 {
         Some("--heartbeat-interval must be >0 (set to 0ms)".to_owned())
     } else if election < 1 {
@@ -479,7 +479,8 @@ mod tests {
         let check = |arguments: &[&str], history: HistoryRetention| {
             assert_eq!(settings(arguments).unwrap().upkeep.history, history, "{arguments:?}");
         };
-        let (mode, keep) = ("--auto-compaction-mode=revision", "--auto-compaction-retention");
+        let mode = "--auto-compaction-mode=revision";
+        let keep = "--auto-compaction-retention";
         check(&[], HistoryRetention::All);
         check(&[keep, "2"], HistoryRetention::Period(2 * HOUR));
         check(&[keep, "90m"], HistoryRetention::Period(HOUR * 3 / 2));

@@ -33,8 +33,8 @@ impl SrvDiscovery {
         flags: &Flags,
         advertised: &[String],
     ) -> Result<Option<SrvDiscovery>, FlagError> {
-        let (name, suffix) =
-            (flags.string_value("discovery-srv"), flags.string_value("discovery-srv-name"));
+        let name = flags.string_value("discovery-srv");
+        let suffix = flags.string_value("discovery-srv-name");
         let initial = flags.string_value("initial-cluster");
         // In a configuration file, the default of `initial-cluster` counts as no value.
         let is_default =
@@ -127,7 +127,8 @@ impl SrvDiscovery {
         members.values_mut().for_each(|urls| urls.sort_unstable());
         let urls = members.get(&self.name).ok_or(missing)?;
         if !self.is_joining && urls.len() != own.len() {
-            let (urls, advertised) = (urls.join(","), self.advertised.join(","));
+            let urls = urls.join(",");
+            let advertised = self.advertised.join(",");
             return Err(format!(
                 "the SRV records have {urls} for this member, but --initial-advertise-peer-urls \
                  is {advertised}"

@@ -42,8 +42,8 @@ impl TlsSettings {
         let oldest = version("tls-min-version")?.unwrap_or(TlsVersion::V12);
         let newest = version("tls-max-version")?.unwrap_or(TlsVersion::V13);
         if oldest > newest {
-            let (min, max) =
-                (flags.string_value("tls-min-version"), flags.string_value("tls-max-version"));
+            let min = flags.string_value("tls-min-version");
+            let max = flags.string_value("tls-max-version");
             let text = format!("min version ({min}) is greater than max version ({max})");
             return Err(FlagError::new(text));
         }
@@ -192,8 +192,8 @@ impl ListenerTlsSettings {
             );
             return Err(FlagError::new(text).into());
         }
-        let (cert, key) =
-            (options.cert_file.display().to_string(), options.key_file.display().to_string());
+        let cert = options.cert_file.display().to_string();
+        let key = options.key_file.display().to_string();
         if cert.is_empty() || key.is_empty() {
             let text =
                 format!("KeyFile and CertFile must both be present[key: {key}, cert: {cert}]");

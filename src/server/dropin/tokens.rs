@@ -68,7 +68,8 @@ fn parse_jwt_options(options: &BTreeMap<&str, &str>) -> Result<Jwt, FlagError> {
         let text = small_file::decode(&bytes).ok().filter(|_| !method.starts_with("HS"));
         Ok::<_, FlagError>(text.map_or(bytes, String::into_bytes))
     };
-    let (public, private) = (read("pub-key")?, read("priv-key")?);
+    let public = read("pub-key")?;
+    let private = read("priv-key")?;
     let nanos = i64::try_from(ttl.as_nanos()).unwrap_or(i64::MAX);
     Jwt::new(method, &public, &private, nanos).map_err(|BadKeys(why)| FlagError::new(why))
 }

@@ -179,7 +179,8 @@ mod tests {
             let owned = |urls: &[&str]| urls.iter().map(|&url| url.to_owned()).collect::<Vec<_>>();
             are_urls_equivalent(&owned(some), &owned(others))
         };
-        let (a, b) = ("http://a.invalid:1", "http://b.invalid:1");
+        let a = "http://a.invalid:1";
+        let b = "http://b.invalid:1";
         assert!(same(&[a, b], &[b, a]));
         assert!(same(&["http://localhost:1"], &["http://127.0.0.1:1"]));
         assert!(!same(&["http://localhost:1"], &["https://127.0.0.1:1"]));

@@ -60,7 +60,8 @@ impl DataDirReservation {
         if !poll_until(ENGINE_CLOSE_TIMEOUT, || !has_open_engine(data_dir)).await {
             return Err(engine_failure(&Damage::Locked(data_dir.display().to_string())));
         }
-        let (stop, scope) = (CancellationToken::new(), Scope::default());
+        let stop = CancellationToken::new();
+        let scope = Scope::default();
         let dropped = stop.child_token();
         let claim =
             Arc::new(DataDirReservation { data_dir: data_dir.to_owned(), dropped, stop, scope });

@@ -61,7 +61,8 @@ impl Server {
         let outlets = MemberTaskChannels { link: HostLink::default(), ids, phases };
         let channel = outlets.link.channel();
         // The drop guard also stops a member whose start is cancelled.
-        let (stop, scope) = (claim.stop.clone().drop_guard(), claim.scope.clone());
+        let stop = claim.stop.clone().drop_guard();
+        let scope = claim.scope.clone();
         tokio::spawn(boxed(async move {
             let token = CancellationToken::new();
             let running = async {
@@ -163,7 +164,8 @@ async fn run_member_once(
     stop: &CancellationToken,
     outlets: &MemberTaskChannels,
 ) -> Result<(), Report> {
-    let (MemberTaskChannels { link, ids, phases }, mut replica) = (outlets, None);
+    let MemberTaskChannels { link, ids, phases } = outlets;
+    let mut replica = None;
     let on_stage = |stage: MemberStage<'_>| match stage {
         MemberStage::Repairing(None) => {}
         MemberStage::Repairing(identity) => ids.send_modify(|ids| *ids = identity),

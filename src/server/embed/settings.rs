@@ -77,8 +77,8 @@ impl UnvalidatedMemberSettings {
         let invalid = |method: &str, why: String| {
             Report::usage(format!("invalid {method}: {why}"), "correct the options of the builder")
         };
-        let (quotas, limit) =
-            (self.prefix_quotas.parse(), MemoryLimit::of_bytes(self.memory_bytes));
+        let quotas = self.prefix_quotas.parse();
+        let limit = MemoryLimit::of_bytes(self.memory_bytes);
         let archive = self.archive.as_ref().map_or(Ok(None), Archive::to_validated_settings);
         Ok(MemberSettings {
             archive: archive.map_err(|why| invalid("archive", why))?,

@@ -145,9 +145,13 @@ async fn spawn_store_task(
     temporary: Option<TempDir>,
 ) -> Result<Store, Failure> {
     let claim = DataDirReservation::reserve(&builder.data_dir).await?;
-    let (stop, scope, link) = (claim.stop.clone(), claim.scope.clone(), HostLink::default());
-    let (users, owner) = (Arc::new(stop.clone().drop_guard()), claim.dropped.clone().drop_guard());
-    let ((on_started, started), own_link) = (oneshot::channel(), link.clone());
+    let stop = claim.stop.clone();
+    let scope = claim.scope.clone();
+    let link = HostLink::default();
+    let users = Arc::new(stop.clone().drop_guard());
+    let owner = claim.dropped.clone().drop_guard();
+    let (on_started, started) = oneshot::channel();
+    let own_link = link.clone();
     let (on_crash, crash) = watch::channel(None);
     let task = tokio::spawn(boxed(async move {
         let (lifecycle, address) = match Box::pin(start_member(builder)).await {
@@ -204,7 +208,9 @@ async fn start_member(builder: StoreBuilder) -> Result<(Lifecycle, Option<Socket
             (Some(listener), Some(bound))
         }
     };
-    let (place, name, quota_bytes) = (data_dir.clone(), options.name.clone(), options.quota_bytes);
+    let place = data_dir.clone();
+    let name = options.name.clone();
+    let quota_bytes = options.quota_bytes;
     let opened = spawn_blocking(move || open_single_member(&place, &name, quota_bytes)).await;
     let member =
         opened.map_err(|why| Report::system("the store cannot be opened", why.to_string()))??;

@@ -191,7 +191,8 @@ impl LineWriterLayer {
         let level = *metadata.level();
         let is_etcd = matches!(self.form, LineFormat::Etcd | LineFormat::EtcdConsole);
         for (output, spool) in &self.outputs {
-            let (output, line) = (output.clone(), line.clone());
+            let output = output.clone();
+            let line = line.clone();
             spool.queue_write(line.len(), move || {
                 // A line that cannot be written is lost. The drop-in for etcd also ends when
                 // the reader of its output has gone: test harnesses rely on that to stop it.
@@ -216,7 +217,8 @@ impl LastLine {
     }
 
     fn repeat_summary(&self, now: Timestamp) -> LogMessage {
-        let (LogMessage { text, fields }, repeats) = (&self.message, self.repeats);
+        let LogMessage { text, fields } = &self.message;
+        let repeats = self.repeats;
         let seconds = now.duration_since(self.since).as_secs();
         let text = format!("{text} (repeated {repeats}x in {seconds}s)");
         LogMessage { text, fields: fields.clone() }
@@ -253,7 +255,8 @@ impl LineFormat {
             LineFormat::Human(colour) => format_human_line(*metadata.level(), message, now, colour),
             LineFormat::Json => {
                 let level = metadata.level().as_str().to_ascii_lowercase();
-                let (ts, text) = (format_timestamp_millis(now), message.text.as_str());
+                let ts = format_timestamp_millis(now);
+                let text = message.text.as_str();
                 format_json_object(
                     &[("ts", &ts), ("level", &level), ("msg", text)],
                     &message.fields,

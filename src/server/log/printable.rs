@@ -59,7 +59,8 @@ impl<S: Subscriber, T: Subscriber + Send + Sync> Layer<S> for EscapingLayer<T> {
         let mut texts = EscapedFields::default();
         event.record(&mut texts);
         texts.repeat_in_message();
-        let (metadata, output) = (event.metadata(), Arc::clone(&self.output));
+        let metadata = event.metadata();
+        let output = Arc::clone(&self.output);
         let bytes = texts.0.iter().map(|found| size_of_val(found) + found.1.len()).sum();
         self.spool.queue_write(bytes, move || {
             // The new event has the same fields, all of them as text.

@@ -104,7 +104,8 @@ impl RotatingFile {
         let file = RotatingFile::open(&self.path, self.rotation.clone())?;
         copy_owner_and_mode(&file.file, &before);
         *self = RotatingFile { bytes_max: self.bytes_max, ..file };
-        let (path, rotation) = (self.path.clone(), self.rotation.clone());
+        let path = self.path.clone();
+        let rotation = self.rotation.clone();
         // Compression takes long, and writers of the log must not wait for it.
         std::thread::spawn(move || prune_and_compress_rotated(&path, &rotation).ok());
         Ok(())
@@ -114,7 +115,8 @@ impl RotatingFile {
 /// Gives a file the owner, the group and the mode of another file, as far as this process may. If
 /// the group cannot be set, the file's group gets no access.
 fn copy_owner_and_mode(file: &File, from: &Metadata) {
-    let (owner, group) = (Some(from.uid()), Some(from.gid()));
+    let owner = Some(from.uid());
+    let group = Some(from.gid());
     let owned = fchown(file, owner, group).or_else(|_| fchown(file, None, group));
     let mode = from.mode() & if owned.is_ok() { 0o777 } else { 0o707 };
     file.set_permissions(Permissions::from_mode(mode)).ok();

@@ -100,7 +100,8 @@ impl Spool {
         {
             return;
         }
-        let (begin, number) = (Instant::now(), state.queued);
+        let begin = Instant::now();
+        let number = state.queued;
         let (left, since) = state.budget;
         let budget = (left + begin.saturating_duration_since(since) / WAIT_BUDGET_DIVISOR)
             .min(WAIT_BUDGET_MAX);

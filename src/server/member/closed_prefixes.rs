@@ -73,8 +73,9 @@ async fn log_closed_prefix_changes(reader: Reader, load: Arc<Load>) {
         );
         let lacks = |list: &[Quota], quota: &Quota| list.iter().all(|it| it.prefix != quota.prefix);
         for quota in closed.iter().filter(|quota| lacks(&known, quota)) {
-            let (prefix, live, (problem, hint)) =
-                (&quota.prefix, quota.live_bytes, quota.explain());
+            let prefix = &quota.prefix;
+            let live = quota.live_bytes;
+            let (problem, hint) = quota.explain();
             let client = load.writer(&parse_key_text(prefix)).map(|writer| writer.client);
             tracing::warn!(event = "prefix_closed", prefix, live, client, hint, "{problem}");
         }

@@ -85,7 +85,8 @@ pub fn member_exists(data_dir: &Path) -> Result<bool, Report> {
     let is_staged = is_log_in_staging(&member_dir, &member_dir.join(STAGING_DIR));
     for entry in entries {
         let entry = entry.map_err(cannot_read)?;
-        let (name, path) = (entry.file_name(), entry.path());
+        let name = entry.file_name();
+        let path = entry.path();
         let is_data = match &*name.to_string_lossy() {
             LOG | IMPORT => true,
             STATE => !is_staged,
@@ -166,7 +167,8 @@ pub fn make_private(path: &Path) -> Result<(), Report> {
     synced::create_dir_all(path).map_err(|why| disk("create", path, &why))?;
     let mode = fs::metadata(path).map_err(|why| disk("read", path, &why))?.permissions().mode();
     if mode & 0o077 != 0 {
-        let (shown, mode) = (path.display().to_string(), format!("{:o}", mode & 0o7777));
+        let shown = path.display().to_string();
+        let mode = format!("{:o}", mode & 0o7777);
         tracing::warn!(
             event = "perm_repaired",
             path = shown,

@@ -162,7 +162,8 @@ async fn handle_du_query(
 }
 
 fn build_du_report(reader: &Reader, sample: &SizeSample, prefix: &[u8], limit: usize) -> Report {
-    let (revision, listing) = (reader.revision(), reader.list_prefixes(prefix));
+    let revision = reader.revision();
+    let listing = reader.list_prefixes(prefix);
     let row = |row: &PrefixRow| {
         let growth = sample.growth(row);
         Row {
@@ -175,8 +176,8 @@ fn build_du_report(reader: &Reader, sample: &SizeSample, prefix: &[u8], limit: u
             growth_is_estimate: growth.is_estimate,
         }
     };
-    let (total, rows) =
-        (row(&listing.total), Vec::from_iter(listing.rows.iter().take(limit).map(row)));
+    let total = row(&listing.total);
+    let rows = Vec::from_iter(listing.rows.iter().take(limit).map(row));
     let has_others = !listing.is_complete || rows.len() < listing.rows.len();
     let histories = reader.long_histories(prefix).into_iter().take(LONG_HISTORY_KEYS_MAX);
     let histories = histories.map(|it| History {

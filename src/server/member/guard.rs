@@ -118,7 +118,8 @@ impl FileGuard {
 
 impl GuardedFiles {
     fn run_check_loop(mut self, requests: &Receiver<GuardRequest>) {
-        let (replica, mut request) = (self.replica.clone(), None);
+        let replica = self.replica.clone();
+        let mut request = None;
         while replica.contain(|| self.check_for_lost_files()).is_some() {
             match request {
                 Some(GuardRequest::Stop) => {

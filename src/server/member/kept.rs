@@ -71,7 +71,8 @@ pub(super) fn prune_old_stores(member_dir: &Path, store_bytes: u64) {
 /// `is_enough` returns true.
 pub(super) fn delete_old_stores_until(member_dir: &Path, is_enough: impl Fn() -> bool) {
     for directory in list_old_store_dirs(member_dir).iter().take_while(|_| !is_enough()) {
-        let (event, path) = ("kept_files_deleted", directory.display().to_string());
+        let event = "kept_files_deleted";
+        let path = directory.display().to_string();
         match pinned::remove_dir_all(directory) {
             Ok(()) => tracing::info!(event, path, "deleted the files of an earlier store"),
             Err(error) => return tracing::warn!(path, %error, "cannot delete an earlier store"),
@@ -109,7 +110,8 @@ mod tests {
     #[test]
     fn the_files_of_the_last_two_repairs_are_kept_if_there_is_room() {
         let folder = tempfile::tempdir().unwrap();
-        let (member_dir, parts) = (folder.path(), [folder.path().join("state")]);
+        let member_dir = folder.path();
+        let parts = [folder.path().join("state")];
         let repair = |began, bytes| {
             fs::create_dir(&parts[0]).unwrap();
             fs::File::create(parts[0].join("table")).unwrap().set_len(bytes).unwrap();

@@ -169,7 +169,8 @@ pub struct Lifecycle {
 
 /// Registers the query handlers that need no task of their own.
 fn register_queries(member: &Member) {
-    let (api, transport) = (member.api(), member.peers());
+    let api = member.api();
+    let transport = member.peers();
     status::register_status_queries(member.observer());
     queries::register_query_all(transport);
     queries::register_finish_check(transport);
@@ -189,10 +190,13 @@ impl Lifecycle {
         routes: &Routes,
         upkeep: &UpkeepSettings,
     ) -> Lifecycle {
-        let (api, replica, transport) = (member.api(), member.replica(), member.peers());
+        let api = member.api();
+        let replica = member.replica();
+        let transport = member.peers();
         member.threads.file_guard().watch_directories(lock.pinned_directories());
         lock.relocate_lock_file();
-        let (mut tasks, stop_others) = (JoinSet::new(), CancellationToken::new());
+        let mut tasks = JoinSet::new();
+        let stop_others = CancellationToken::new();
         replica.reader().set_prefix_quotas(upkeep.settings.prefix_quotas.clone());
         let observer = member.observer();
         observer.track_peer_and_metrics_certificates(&peers, &metrics);
@@ -213,7 +217,9 @@ impl Lifecycle {
         tasks.spawn(boxed(versions::run_version_monitor(replica.clone(), transport.clone())));
         tasks
             .spawn(boxed(stock_release::run_release_announcer(replica.clone(), transport.clone())));
-        let (host, own, others) = (Arc::clone(repairs.host()), replica.clone(), transport.clone());
+        let host = Arc::clone(repairs.host());
+        let own = replica.clone();
+        let others = transport.clone();
         let checks = upkeep.checks;
         tasks.spawn(boxed(async move { corruption::run(&*host, &own, &others, checks).await }));
         let scrubs = scrub::start_scrub_service(&member, &repairs);
@@ -230,12 +236,14 @@ impl Lifecycle {
         tasks.spawn(boxed(archiver.start(observer, api)));
         let closer = ListenerCloser::default();
         for listener in peers {
-            let (api, stop) = (api.clone(), closer.register(&listener, &stop_others));
+            let api = api.clone();
+            let stop = closer.register(&listener, &stop_others);
             let more = routes.for_members(observer, (replica, transport));
             tasks.spawn(boxed(async move { api.serve_peers(listener, more, stop).await }));
         }
         for listener in metrics {
-            let (api, stop) = (api.clone(), stop_others.clone());
+            let api = api.clone();
+            let stop = stop_others.clone();
             let more = if listener.is_local() { routes.local.clone() } else { Router::new() };
             tasks.spawn(boxed(async move { api.serve_metrics(listener, more, stop).await }));
         }
@@ -274,7 +282,8 @@ impl Lifecycle {
     /// Waits until the member has to stop, and returns the reason. Repairs begin, and the cluster
     /// scales with its StatefulSet, only while this future is polled.
     pub async fn ended(&self) -> StopReason {
-        let (Lifecycle { member, repairs, .. }, replica) = (self, self.member.replica());
+        let Lifecycle { member, repairs, .. } = self;
+        let replica = self.member.replica();
         let set = member.peers().beacon().statefulset.get();
         let resized = async {
             let Some(set) = set else { return pending().await };
@@ -316,7 +325,8 @@ impl Lifecycle {
     /// Waits until a member that was asked to stop may do so. A pod that a scale-down drops stops
     /// serving clients, and waits until [`Lifecycle::ended`] reports its removal.
     pub async fn await_stop(&self) {
-        let (peers, replica) = (self.member.peers(), self.member.replica());
+        let peers = self.member.peers();
+        let replica = self.member.replica();
         if let Some(set) = peers.beacon().statefulset.get() {
             let _awaited = StopDelayGuard::begin();
             Box::pin(scale::await_stop(set, peers, replica, || self.stop_clients.cancel())).await;

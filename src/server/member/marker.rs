@@ -96,7 +96,8 @@ pub(crate) fn ensure_marker(member_dir: &Path) {
 /// its place. Both happen atomically if the file system can exchange names; otherwise
 /// [`ensure_marker`] writes the marker later.
 pub(crate) fn replace_snap_with_marker(member_dir: &Path, new_name: &str) -> io::Result<()> {
-    let (snap, aside) = (member_dir.join(ETCD_SNAP_DIR), member_dir.join(new_name));
+    let snap = member_dir.join(ETCD_SNAP_DIR);
+    let aside = member_dir.join(new_name);
     if is_kat_marker(&aside) {
         // The marker of an interrupted attempt.
         remove_if_exists(&aside)?;
@@ -125,7 +126,8 @@ pub(crate) fn replace_snap_with_marker(member_dir: &Path, new_name: &str) -> io:
 /// Renames the directory `name` to `snap`, replacing kat's marker. The marker is then called
 /// `name`, or is removed if the file system cannot exchange names.
 pub(crate) fn replace_marker_with(member_dir: &Path, name: &str) -> io::Result<()> {
-    let (snap, directory) = (member_dir.join(ETCD_SNAP_DIR), member_dir.join(name));
+    let snap = member_dir.join(ETCD_SNAP_DIR);
+    let directory = member_dir.join(name);
     if exchange_paths(&directory, &snap).is_err() {
         remove_if_exists(&snap).ok();
         pinned::rename(&directory, &snap)?;
@@ -134,7 +136,8 @@ pub(crate) fn replace_marker_with(member_dir: &Path, name: &str) -> io::Result<(
 }
 
 fn exchange_paths(one: &Path, other: &Path) -> io::Result<()> {
-    let (one, other) = (pinned::resolve(one)?, pinned::resolve(other)?);
+    let one = pinned::resolve(one)?;
+    let other = pinned::resolve(other)?;
     Ok(renameat_with(CWD, &*one, CWD, &*other, RenameFlags::EXCHANGE)?)
 }
 

@@ -192,7 +192,8 @@ impl Member {
         let (log, states) =
             open_read_only(&place).map_err(|why| diagnose_overwritten_dir(&place, why))?;
         let engines = Engines { log: log.clone(), states: states.clone() };
-        let (clock, limits) = (Arc::new(SystemClock), etcd_limits(&api));
+        let clock = Arc::new(SystemClock);
+        let limits = etcd_limits(&api);
         let running = start_with_limits(engines, clock, Arc::new(peers.clone()), options, limits)
             .map_err(|why| diagnose_overwritten_dir(&place, why.report(&place)))?;
         marker::ensure_marker(&place);
@@ -272,7 +273,8 @@ impl Member {
     /// Publishes `peer_urls` if the member has none, which happens after it was removed and then
     /// forced a new cluster.
     pub(crate) async fn ensure_peer_urls(&self, peer_urls: &[String]) -> Result<(), Report> {
-        let (member, members) = (self.id().0, self.replica.reader().members());
+        let member = self.id().0;
+        let members = self.replica.reader().members();
         if !members.iter().any(|row| row.id == member && row.peer_ur_ls.is_empty()) {
             return Ok(());
         }
@@ -391,7 +393,8 @@ mod tests {
     #[test]
     fn a_first_start_that_crashed_in_a_prepared_directory_is_repeated() {
         let folder = tempfile::tempdir().unwrap();
-        let (data_dir, place) = (folder.path(), folder.path().join(MEMBER));
+        let data_dir = folder.path();
+        let place = folder.path().join(MEMBER);
         // The store has moved up, and the log has not.
         for left in ["state/stale", "new/log", "lost+found"] {
             fs::create_dir_all(place.join(left)).unwrap();

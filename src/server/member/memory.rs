@@ -101,7 +101,8 @@ fn watch_memory_pressure(notify: fn(bool)) {
 
 /// Adds the memory and its warnings to the status and the metrics.
 pub(super) fn register_memory_status(observer: &Observer, api: &Api, replica: Replica) {
-    let (name, help) = ("kat_memory_used_bytes", "Memory of the process, without mapped files.");
+    let name = "kat_memory_used_bytes";
+    let help = "Memory of the process, without mapped files.";
     api.add_gauges(move || vec![(name, help, used_bytes().cast_signed())]);
     observer.add(move |notes| MemoryUsage::measure(&replica).add_to_status(notes));
 }
@@ -109,12 +110,15 @@ pub(super) fn register_memory_status(observer: &Observer, api: &Api, replica: Re
 /// Rereads the memory limit, which can change while a container runs, and logs warnings. Never
 /// returns.
 pub(super) async fn run_memory_monitor(replica: Replica) {
-    let (mut known, mut logged, mut quiet) = (None, None, 0);
+    let mut known = None;
+    let mut logged = None;
+    let mut quiet = 0;
     loop {
         let memory = MemoryUsage::measure(&replica);
         if memory.limit_bytes != known {
             known = memory.limit_bytes;
-            let (event, limit) = ("memory_limit", known.map_or("none".to_owned(), size));
+            let event = "memory_limit";
+            let limit = known.map_or("none".to_owned(), size);
             tracing::info!(
                 event,
                 bytes = known,
@@ -158,7 +162,9 @@ impl MemoryUsage {
     /// 80% of the limit. The caller puts the member's name before the warning's text.
     fn shortage_warning(&self) -> Option<MemoryWarning> {
         let limit = self.limit_bytes?;
-        let (used, index, of) = (size(self.used_bytes), size(self.index_bytes), size(limit));
+        let used = size(self.used_bytes);
+        let index = size(self.index_bytes);
+        let of = size(limit);
         if self.index_bytes > limit / 2 {
             let text = format!(
                 "needs about {index} for its index of keys, which will not fit into its memory \

@@ -40,7 +40,8 @@ enum HealthChange {
 
 /// Logs alarms and a lost quorum. It never returns.
 pub async fn watch_health(replica: Replica) {
-    let (mut monitor, begin) = (HealthMonitor::default(), Instant::now());
+    let mut monitor = HealthMonitor::default();
+    let begin = Instant::now();
     let mut ticks = interval(HEALTH_CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -65,7 +66,8 @@ impl HealthMonitor {
         notices.extend(cleared.cloned().map(HealthChange::Cleared));
         self.alarms = alarms;
         if has_leader {
-            let (since, reminded) = (self.leaderless.take(), self.reminded.take());
+            let since = self.leaderless.take();
+            let reminded = self.reminded.take();
             let since = since.filter(|_| reminded.is_some());
             notices.extend(since.map(|since| HealthChange::Quorum(now - since)));
             return notices;
@@ -88,7 +90,8 @@ fn log_health_change(notice: &HealthChange, replica: &Replica) {
         HealthChange::Raised(alarm) if alarm.alarm == AlarmType::Nospace as i32 => {
             let member = format!("{:x}", alarm.member_id);
             let sizes = replica.reader().sizes();
-            let (size, quota) = (sizes.total, sizes.quota);
+            let size = sizes.total;
+            let quota = sizes.quota;
             if size < quota / 10 * 9 {
                 // The store is below its quota. The alarmed member's agent has logged the reason,
                 // or a client has raised the alarm.
@@ -101,22 +104,26 @@ fn log_health_change(notice: &HealthChange, replica: &Replica) {
             tracing::error!(event = "quota_reached", member, size, quota, hint, "{text}");
         }
         HealthChange::Raised(alarm) => {
-            let ((alarm, member), event) = (of(alarm), "alarm_raised");
+            let (alarm, member) = of(alarm);
+            let event = "alarm_raised";
             tracing::error!(event, alarm, member, "alarm {alarm} is active");
         }
         HealthChange::Cleared(alarm) => {
-            let ((alarm, member), event) = (of(alarm), "alarm_cleared");
+            let (alarm, member) = of(alarm);
+            let event = "alarm_cleared";
             tracing::info!(event, alarm, member, "alarm {alarm} is cleared");
         }
         HealthChange::NoQuorum(lasting) => {
-            let (event, lasting) = ("no_quorum", format!("{}s", lasting.as_secs()));
+            let event = "no_quorum";
+            let lasting = format!("{}s", lasting.as_secs());
             let voters = replica.reader().voters().len();
             let needed = voters / 2 + 1;
             let text = "waiting for quorum: no writes and no linearizable reads are served";
             tracing::warn!(event, lasting, voters, needed, "{text}");
         }
         HealthChange::Quorum(lasted) => {
-            let (event, lasted) = ("quorum", format!("{}s", lasted.as_secs()));
+            let event = "quorum";
+            let lasted = format!("{}s", lasted.as_secs());
             tracing::info!(event, lasted, "there is a quorum again");
         }
     }

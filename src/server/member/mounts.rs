@@ -105,8 +105,8 @@ fn find_absent_mount(
     data_dir: &Path,
     seen: Option<SeenMount>,
 ) -> Option<AbsentMount> {
-    let (directory, data_dir) =
-        (canonicalize_existing_part(directory), canonicalize_existing_part(data_dir));
+    let directory = canonicalize_existing_part(directory);
+    let data_dir = canonicalize_existing_part(data_dir);
     let mounted = read_mounts();
     let listed = configured_mount_points()
         .into_iter()
@@ -222,7 +222,8 @@ mod tests {
     fn a_new_directory_needs_a_disk_only_where_one_is_expected() {
         let folder = tempfile::tempdir().unwrap();
         let top = fs::canonicalize(folder.path()).unwrap();
-        let (disk, store) = (top.join("disk"), top.join("store"));
+        let disk = top.join("disk");
+        let store = top.join("store");
         fs::create_dir(&disk).unwrap();
         std::os::unix::fs::symlink(&disk, top.join("link")).unwrap();
         let absent = |below: &str, seen: Option<&Path>| {

@@ -58,7 +58,8 @@ impl Origin {
     /// Returns the origin of a member that an existing cluster has added with the ID `own`. Its log
     /// and its store are empty until the raft leader has sent it everything.
     pub fn joined(own: MemberId, cluster: ClusterId) -> Origin {
-        let (index, term) = (LogIndex(0), Term(0));
+        let index = LogIndex(0);
+        let term = Term(0);
         Origin {
             identity: Identity { cluster, member: own },
             genesis: Genesis { cluster, members: Vec::new(), index, term },
@@ -81,7 +82,8 @@ mod tests {
             .collect();
         let origin =
             |port| Origin::for_initial_member(MemberId::derived(&url(port), "t"), &members, "t");
-        let (first, second) = (origin(1), origin(2));
+        let first = origin(1);
+        let second = origin(2);
         assert_ne!(first.identity.member, second.identity.member);
         assert_eq!(first.identity.cluster, second.identity.cluster);
         assert_eq!(first.genesis.members, second.genesis.members);

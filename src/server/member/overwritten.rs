@@ -77,7 +77,8 @@ fn has_mixed_age_files(directory: &Path) -> bool {
     let current = current.trim().strip_prefix("MANIFEST-").and_then(|it| it.parse::<u64>().ok());
     let manifests = numbers("MANIFEST-", "");
     let has_later = |own| manifests.contains(&own) && manifests.iter().any(|it| own < *it);
-    let (open, sealed) = (numbers("segment-", ".log"), numbers("segment-", ".sealed"));
+    let open = numbers("segment-", ".log");
+    let sealed = numbers("segment-", ".sealed");
     let is_outdated =
         |number: &u64| sealed.contains(number) || open.iter().any(|it| number + 1 < *it);
     current.is_some_and(has_later) || directory.ends_with(LOG) && open.iter().any(is_outdated)

@@ -63,8 +63,10 @@ pub async fn record(replica: &Replica, data_dir: &Path, copies: u64, quota: i64)
 
 /// Lowers etcd's default quota of a pod to what fits on its volume, which may grow. Never returns.
 pub(crate) async fn fit_quota_to_volume(replica: Replica, data_dir: PathBuf) {
-    let (reader, mut copies) = (replica.reader(), recorded(&data_dir));
-    let (default, first_bytes) = (reader.sizes().quota, reader.sizes().total);
+    let reader = replica.reader();
+    let mut copies = recorded(&data_dir);
+    let default = reader.sizes().quota;
+    let first_bytes = reader.sizes().total;
     loop {
         let member_dir = data_dir.join(MEMBER);
         // Until a migration is finished, the quota stays that of the stock etcd members.

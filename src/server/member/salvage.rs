@@ -57,12 +57,12 @@ impl SalvagedStore {
             Some((store.reader(), missing, String::new()))
         };
         let read_intact = |generation| {
-            let (damaged, engine) =
-                (states.inspect(generation).ok()?, copies.open(generation).ok()?);
+            let damaged = states.inspect(generation).ok()?;
+            let engine = copies.open(generation).ok()?;
             let mut losses = Losses::copy(&*damaged, &*engine);
             let mut store = Store::open(Arc::clone(&engine), options).ok()?;
-            let (flushed, missing) =
-                (store.reader().revision(), replay_remaining_log(&mut store, &place, &mut losses)?);
+            let flushed = store.reader().revision();
+            let missing = replay_remaining_log(&mut store, &place, &mut losses)?;
             let lost = describe_losses(&losses.delete_keys(store), &losses, flushed);
             let missing = missing + &describe_lost_history(&losses);
             Some((Store::open(engine, options).ok()?.reader(), missing, lost))

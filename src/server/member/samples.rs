@@ -46,8 +46,8 @@ impl RevisionSampleFile {
     /// Loads the revision samples that earlier runs of the member have saved. Starts without
     /// samples if the file is missing or invalid.
     pub(super) async fn open(data_dir: &Path, replica: &Replica) -> RevisionSampleFile {
-        let (path, cluster) =
-            (data_dir.join(MEMBER).join(REVISION_TIMES_FILE), replica.identity().cluster.0);
+        let path = data_dir.join(MEMBER).join(REVISION_TIMES_FILE);
+        let cluster = replica.identity().cluster.0;
         let to_read = path.clone();
         let text = spawn_blocking(move || small_file::read_text(to_read, CONFIG_BYTES_MAX)).await;
         let text = text.ok().and_then(Result::ok).unwrap_or_default();
@@ -78,12 +78,14 @@ impl RevisionSampleFile {
         let old = self.samples.prune_to_newest_expired(now, saturating_millis(period));
         if is_new {
             let text = self.samples.encode(now, self.cluster, Timestamp::now().as_millisecond());
-            let (path, new) = (self.path.clone(), self.path.with_extension("new"));
+            let path = self.path.clone();
+            let new = self.path.with_extension("new");
             let write = move || synced::replace(&path, &new, text.as_bytes(), DEFAULT_MODE);
             if let Ok(Err(why)) = spawn_blocking(write).await
                 && !std::mem::replace(&mut self.has_failed, true)
             {
-                let (event, path) = ("auto_compaction", self.path.display().to_string());
+                let event = "auto_compaction";
+                let path = self.path.display().to_string();
                 let text = "cannot record the times of revisions: a restart delays the compaction";
                 tracing::warn!(event, path, %why, "{text}");
             }
@@ -170,7 +172,9 @@ mod tests {
     /// true time. Returns the longest history that it had at the end of a run.
     fn longest_history(up: i64, down: i64, clock: impl Fn(i64, i64) -> i64) -> i64 {
         const PERIOD: i64 = 1000;
-        let (mut file, mut compacted, mut longest) = (String::new(), 0, 0);
+        let mut file = String::new();
+        let mut compacted = 0;
+        let mut longest = 0;
         for start in (0..400).map(|run| run * (up + down)) {
             let mut samples =
                 RevisionSamples::decode(&file, 7, clock(start, 0)).unwrap_or_default();

@@ -20,7 +20,8 @@ pub(crate) fn create_member_atomically<T>(
     data_dir: &Path,
     write: impl FnOnce(&Path) -> Result<T, Report>,
 ) -> Result<T, Report> {
-    let (member_dir, beside) = (data_dir.join(MEMBER), data_dir.join(NEW_MEMBER));
+    let member_dir = data_dir.join(MEMBER);
+    let beside = data_dir.join(NEW_MEMBER);
     remove_dir_if_exists(&beside)?;
     if member_dir.is_dir() {
         let staging = member_dir.join(STAGING_DIR);

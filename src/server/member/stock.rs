@@ -76,7 +76,8 @@ fn both_stores_error(member_dir: &Path) -> Report {
     };
     let parts = [ETCD_SNAP_DIR, ETCD_WAL_DIR].map(|name| member_dir.join(name));
     let parts: Vec<_> = parts.iter().filter(|it| it.is_dir()).map(|it| quoted(it)).collect();
-    let (parts, target) = (parts.join(" "), quoted(&aside.join(MEMBER)));
+    let parts = parts.join(" ");
+    let target = quoted(&aside.join(MEMBER));
     let what = format!("{} holds both kat's store and one of stock etcd", member_dir.display());
     let why = "stock etcd was started on this directory of kat and made a new, empty store, or its \
                files were copied here. The keys from before are intact in kat's store";

@@ -144,7 +144,8 @@ fn read_member_copy(copy: TempDir, options: &Options) -> Result<StoppedMember, R
 /// damaged data, which must end a node, but not a command that looks for the damage.
 pub fn catch<T>(work: impl FnOnce() -> T) -> Result<T, String> {
     let hook = Arc::new(panic::take_hook());
-    let (here, of_others) = (thread::current().id(), Arc::clone(&hook));
+    let here = thread::current().id();
+    let of_others = Arc::clone(&hook);
     panic::set_hook(Box::new(move |panic| {
         let current = thread::current();
         if current.id() != here && current.name() != Some(LOADER) {
@@ -158,7 +159,8 @@ pub fn catch<T>(work: impl FnOnce() -> T) -> Result<T, String> {
 
 /// Replaces the temporary copy's path in an error by the path of the member's own files.
 fn with_member_paths(report: Report, copy: &Path, place: &Path) -> Report {
-    let (copy, place) = (copy.display().to_string(), place.display().to_string());
+    let copy = copy.display().to_string();
+    let place = place.display().to_string();
     let why = report.why.map(|why| why.replace(&copy, &place));
     Report { what: report.what.replace(&copy, &place), why, ..report }
 }
@@ -188,7 +190,8 @@ fn copy_engine_files(parent: &Path, place: &Path, engines: &[&str]) -> io::Resul
         fs::create_dir(&target)?;
         for file in fs::read_dir(engine.path())? {
             let file = file?;
-            let (path, target) = (file.path(), target.join(file.file_name()));
+            let path = file.path();
+            let target = target.join(file.file_name());
             if file.file_name().to_string_lossy().starts_with(ROCKSDB_INFO_LOG_PREFIX)
                 || !path.is_file()
             {

@@ -134,7 +134,8 @@ fn merge_load_reports(
     answers: &[MemberAnswer<LoadReport>],
 ) -> Top {
     let mut top = Top { by, ..Top::default() };
-    let (mut parts, mut work) = (BTreeMap::<_, Vec<MemberLoadEntry<'_>>>::new(), 0.0);
+    let mut parts = BTreeMap::<_, Vec<MemberLoadEntry<'_>>>::new();
+    let mut work = 0.0;
     for MemberAnswer { member, name, answer } in answers {
         let name = if name.is_empty() { member } else { name };
         let report = match answer {
@@ -253,7 +254,8 @@ mod tests {
             let top = merge_load_reports(Arguments { by, limit: None }, &answers);
             assert_eq!((top.members.len(), &*top.missing[0].member), (2, "1f"));
             let line = |row: Row| {
-                let (key, user) = (row.key.unwrap(), row.user.unwrap());
+                let key = row.key.unwrap();
+                let user = row.user.unwrap();
                 format!("{key} {user} {}/s {}%", row.calls_per_second, row.work_percent)
             };
             top.rows.into_iter().map(line).collect::<Vec<_>>()

@@ -70,7 +70,8 @@ pub(crate) async fn update_cluster_version(
         return Err(Unavailable::TimedOut.into());
     }
     let parsed = |version: Option<String>| version.and_then(|version| Version::parse(&version));
-    let (now, target) = (parsed(reader.cluster_version()), parsed(reader.downgrade()));
+    let now = parsed(reader.cluster_version());
+    let target = parsed(reader.downgrade());
     let versions: Vec<_> = others.iter().map(|other| other.map(|(version, _)| version)).collect();
     let formats: Vec<_> = others.iter().map(|other| other.map(|(_, format)| format)).collect();
     let format = next_store_format(reader.format(), FORMAT, &formats);
@@ -79,7 +80,8 @@ pub(crate) async fn update_cluster_version(
     else {
         return Ok(());
     };
-    let (version, format) = (version.to_string(), format.unwrap_or_default());
+    let version = version.to_string();
+    let format = format.unwrap_or_default();
     let action = if now.is_none() { "setting up initial" } else { "updating" };
     tracing::info!(version, format, "{action} cluster version");
     let writer = env!("CARGO_PKG_VERSION").to_owned();
@@ -175,7 +177,8 @@ mod tests {
 
     #[test]
     fn the_version_is_that_of_the_oldest_member() {
-        let (own, old) = (Version::OWN, Version::OWN.before());
+        let own = Version::OWN;
+        let old = Version::OWN.before();
         assert_eq!(next_cluster_version(None, None, &[]), Some(own));
         assert_eq!(next_cluster_version(None, None, &[Some(own), old]), old);
         assert_eq!(next_cluster_version(None, None, &[Some(own), None]), Some(own));
@@ -199,7 +202,8 @@ mod tests {
 
     #[test]
     fn a_downgrade_lowers_the_version_until_it_is_cancelled() {
-        let (own, old) = (Some(Version::OWN), Version::OWN.before());
+        let own = Some(Version::OWN);
+        let old = Version::OWN.before();
         assert_eq!(next_cluster_version(own, old, &[own]), old);
         assert_eq!(next_cluster_version(old, old, &[own]), None);
         assert_eq!(next_cluster_version(old, None, &[own]), own);

@@ -34,7 +34,8 @@ pub(super) async fn monitor_peer_metadata(replica: &Replica, peers: &Transport) 
 }
 
 async fn run_metadata_comparison(replica: &Replica, peers: &Transport) {
-    let (own, mut differing) = (replica.identity().member.0, BTreeSet::new());
+    let own = replica.identity().member.0;
+    let mut differing = BTreeSet::new();
     loop {
         sleep(PRE_COMPARE_DELAY).await;
         let members = replica.reader().members();
@@ -47,7 +48,8 @@ async fn run_metadata_comparison(replica: &Replica, peers: &Transport) {
                 Ok(None) => drop(differing.remove(&member.id)),
                 Ok(Some(why)) => {
                     differing.insert(member.id);
-                    let (event, member) = ("migration_diverged", MemberId(member.id).to_string());
+                    let event = "migration_diverged";
+                    let member = MemberId(member.id).to_string();
                     tracing::error!(event, member, "another member differs from this one in {why}");
                 }
                 Err(why) => tracing::debug!(why = why.message(), "a member cannot be compared"),
@@ -69,9 +71,12 @@ async fn run_metadata_comparison(replica: &Replica, peers: &Transport) {
 }
 
 async fn run_role_correction(replica: &Replica, peers: &Transport) {
-    let (reader, mut examined, mut next_question) = (replica.reader(), Vec::new(), Instant::now());
+    let reader = replica.reader();
+    let mut examined = Vec::new();
+    let mut next_question = Instant::now();
     loop {
-        let (members, mislisted) = (reader.members(), reader.mislisted_members());
+        let members = reader.members();
+        let mislisted = reader.mislisted_members();
         let is_open = !mislisted.is_empty() || members.iter().any(|member| member.is_learner);
         let is_new = mislisted.iter().any(|id| !examined.contains(id));
         if is_open && (is_new || Instant::now() >= next_question) {

@@ -96,13 +96,15 @@ fn convert_to_etcd_format(
     files: &MigrationPaths,
     member: &EtcdExport,
 ) -> Result<RevertedMember, Report> {
-    let (member_dir, wal_dir) = (&files.member_dir, &files.wal_dir);
+    let member_dir = &files.member_dir;
+    let wal_dir = &files.wal_dir;
     if !wal_files(wal_dir).map_err(|why| disk("read", wal_dir, &why))?.is_empty() {
         let what = format!("{} holds the WAL of another member", wal_dir.display());
         return Err(Report::usage(what, "nothing was changed: check --wal-dir"));
     }
     let (store_bytes, log_bytes) = member.bytes();
-    let (database, wal) = (store_bytes + store_bytes / 4, log_bytes + WAL_PREALLOCATED_BYTES);
+    let database = store_bytes + store_bytes / 4;
+    let wal = log_bytes + WAL_PREALLOCATED_BYTES;
     let device = |path: &Path| path.metadata().map(|metadata| metadata.dev()).ok();
     match device(wal_dir).is_some_and(|it| Some(it) != device(member_dir)) {
         true => require_free_space(wal_dir, wal)?,
@@ -112,7 +114,8 @@ fn convert_to_etcd_format(
     require_free_space(member_dir, database + FREE_SPACE_MARGIN_BYTES)?;
     let absolute = std::path::absolute(wal_dir).unwrap_or_else(|_| wal_dir.clone());
     files.write_synced_file(MIGRATE_BACK_FILE, absolute.as_os_str().as_bytes())?;
-    let (owner, snap) = (FileOwner::of_path(member_dir)?, files.member_path(STAGED_SNAP_DIR));
+    let owner = FileOwner::of_path(member_dir)?;
+    let snap = files.member_path(STAGED_SNAP_DIR);
     let (index, term) = member.position();
     owner.create_directory(&snap)?;
     owner.create_file(&snap.join("db"), |file| Ok(member.write_database(file)?))?;
@@ -127,7 +130,8 @@ fn convert_to_etcd_format(
     correct_bitnami_files(member_dir, member.identity())?;
     marker::replace_marker_with(member_dir, STAGED_SNAP_DIR)
         .map_err(|why| disk("rename", &snap, &why))?;
-    let (identity, cluster_version) = (member.identity(), member.cluster_version().cloned());
+    let identity = member.identity();
+    let cluster_version = member.cluster_version().cloned();
     Ok(RevertedMember {
         identity,
         cluster_version,

@@ -52,7 +52,8 @@ pub async fn check(
     let tls = tls.authority.as_ref().or(tls.certificate.as_ref()).map(|_| tls.load());
     let others = others::query_peer_programs(&plan, &transport(tls.transpose()?, None)?).await?;
     let (imported, row_bytes) = catch_read_panic(|| plan.measure_database())?;
-    let (disk_bytes, member_dir) = (plan.needed_disk_bytes(row_bytes), &plan.files.member_dir);
+    let disk_bytes = plan.needed_disk_bytes(row_bytes);
+    let member_dir = &plan.files.member_dir;
     require_free_space(member_dir, disk_bytes)?;
     let name = |program| match program {
         Program::Stock(version) => format!("etcd {version}"),

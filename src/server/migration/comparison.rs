@@ -118,7 +118,8 @@ async fn await_migration_finish(replica: &Replica, peers: &Transport) {
 /// Periodically compares HashKV with the peers. Returns only if this member's hash differs from
 /// that of a quorum of stock etcd members, with a description of the difference.
 async fn compare_until_diverged(replica: &Replica, peers: &Transport) -> String {
-    let (mut next_scan, mut compacted) = (Instant::now(), 0);
+    let mut next_scan = Instant::now();
+    let mut compacted = 0;
     loop {
         sleep(MIGRATION_POLL_INTERVAL).await;
         if replica.reader().members().len() < 2 {
@@ -160,7 +161,9 @@ async fn compare_until_diverged(replica: &Replica, peers: &Transport) -> String 
 /// Returns whether any key is known to exist at a revision. Without a key, a scan and a compaction
 /// give different hashes, in etcd too.
 async fn has_keys_at_revision(replica: &Replica, revision: i64) -> bool {
-    let (reader, key, range_end) = (replica.reader().clone(), "\0".into(), "\0".into());
+    let reader = replica.reader().clone();
+    let key = "\0".into();
+    let range_end = "\0".into();
     let all = RangeRequest { key, range_end, revision, count_only: true, ..Default::default() };
     matches!(run_blocking(move || reader.range(&all)).await, Ok(Ok(found)) if found.count > 0)
 }
@@ -176,7 +179,8 @@ async fn log_unsupported_stock_versions(replica: &Replica, peers: &Transport) {
             && let Ok(versions) = peers.version(&member.peer_ur_ls).await
             && let Err(why) = check_stock_version(&versions.server, true)
         {
-            let (event, member) = ("migration_unsupported", id.to_string());
+            let event = "migration_unsupported";
+            let member = id.to_string();
             tracing::error!(event, member, why, "the stores may diverge: upgrade or swap etcd");
         }
     }
@@ -191,7 +195,8 @@ async fn query_peer_hashes(
     own: KvHash,
 ) -> BTreeMap<MemberId, u32> {
     let answers = join_all(others(replica).into_iter().map(async |member| {
-        let (mut attempts, mut previous) = (0, None);
+        let mut attempts = 0;
+        let mut previous = None;
         let accept = |answer: hashes::Answer| {
             attempts += 1;
             let answer = answer.ok().filter(|it| it.compact_revision == own.compact_revision);
@@ -213,13 +218,15 @@ async fn act_on_comparison(
     own: KvHash,
     hashes: &BTreeMap<MemberId, u32>,
 ) -> Result<(), String> {
-    let (revision, voters, id) =
-        (own.revision, replica.reader().voters(), replica.identity().member);
+    let revision = own.revision;
+    let voters = replica.reader().voters();
+    let id = replica.identity().member;
     match classify_hashes(own.hash, hashes, &voters, |member| peers.runs_stock(member)) {
         HashComparison::Equal if hashes.is_empty() => {}
         HashComparison::Equal => {
             peers.set_equal_revision(revision);
-            let (event, members) = ("migration_hash_equal", hashes.len());
+            let event = "migration_hash_equal";
+            let members = hashes.len();
             tracing::info!(event, revision, members, "HashKV equals that of the other members");
         }
         HashComparison::Diverged(hash) => {

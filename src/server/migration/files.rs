@@ -155,7 +155,9 @@ pub(super) fn require_free_space(path: &Path, needed: u64) -> Result<(), Report>
     for old in beside.filter(|it| it.file_name().to_string_lossy().starts_with("member-old-")) {
         fix += &format!("; you can move the earlier store {} to another disk", quoted(&old.path()));
     }
-    let (path, needed, free) = (path.display(), size(needed), size(free));
+    let path = path.display();
+    let needed = size(needed);
+    let free = size(free);
     let what = format!("{path} needs {needed} of free space, and has {free}");
     Err(Kind::NO_SPACE.report(what, fix))
 }

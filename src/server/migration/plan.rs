@@ -73,7 +73,8 @@ impl TakeoverPlan {
         // gives an exclusive lock only for a file that is open for writing.
         lock_etcd_file(&files, &locked, |file| flock(file, FlockOperation::NonBlockingLockShared))?;
         let log = read_etcd_wal(&files)?;
-        let (is_restored, newest) = (log.is_restored(), log.snapshots().next());
+        let is_restored = log.is_restored();
+        let newest = log.snapshots().next();
         let (database, mut facts) = open_etcd_database(&files, newest.filter(|_| !is_restored))?;
         if !is_restored {
             facts.forget_outdated();
@@ -178,10 +179,8 @@ fn lock_etcd_file(
         Err(Errno::WOULDBLOCK | Errno::ACCESS) => {
             let what = format!("etcd is running on {}", files.member_dir.display());
             let bytes = files.member_path(DATABASE).metadata().map_or(0, |metadata| metadata.len());
-            let (needed, seconds) = (
-                size(bytes + bytes / 10 + FREE_SPACE_MARGIN_BYTES),
-                estimate_takeover_seconds(bytes, 0),
-            );
+            let needed = size(bytes + bytes / 10 + FREE_SPACE_MARGIN_BYTES);
+            let seconds = estimate_takeover_seconds(bytes, 0);
             let why = format!(
                 "its files are locked. By the size of its database, a takeover needs up to \
                  {needed} of disk and roughly {seconds} s"

@@ -48,8 +48,9 @@ impl QuotaExcess {
 
 impl fmt::Display for QuotaExcess {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (database, quota, needed) =
-            (size(self.database), size(self.quota), self.needed_quota());
+        let database = size(self.database);
+        let quota = size(self.quota);
+        let needed = self.needed_quota();
         write!(
             f,
             "etcd's database takes about {database}, and the quota is {quota}. Start etcd with \
@@ -79,7 +80,8 @@ fn read_recorded_quota(files: &MigrationPaths) -> Option<i64> {
 /// Records the quota for `migrate back`, and warns while the store is near the quota. Never
 /// returns.
 pub(super) async fn monitor_etcd_quota(replica: &Replica, files: &MigrationPaths) {
-    let (files, quota) = (files.clone(), replica.reader().sizes().quota);
+    let files = files.clone();
+    let quota = replica.reader().sizes().quota;
     let record =
         move || match read_recorded_quota(&files).unwrap_or(ETCD_QUOTA_BYTES_DEFAULT) == quota {
             true => Ok(()),
@@ -95,7 +97,8 @@ pub(super) async fn monitor_etcd_quota(replica: &Replica, files: &MigrationPaths
             sleep(QUOTA_CHECK_INTERVAL).await;
             continue;
         };
-        let (event, hint) = ("migration_quota", excess.to_string());
+        let event = "migration_quota";
+        let hint = excess.to_string();
         tracing::warn!(event, hint, "the store may be too large for a member with stock etcd");
         sleep(QUOTA_WARNING_INTERVAL).await;
     }

@@ -50,8 +50,10 @@ pub(crate) fn take_over_data_dir(
     };
     plan.check_free_space()?;
     back::recover_interrupted_revert(&files)?;
-    let (began, directory) = (Instant::now(), files.member_dir.display().to_string());
-    let (identity, bytes) = (plan.takeover.identity(), plan.database_bytes);
+    let began = Instant::now();
+    let directory = files.member_dir.display().to_string();
+    let identity = plan.takeover.identity();
+    let bytes = plan.database_bytes;
     tracing::info!(
         event = "takeover_started",
         directory,
@@ -79,7 +81,8 @@ pub(crate) fn take_over_data_dir(
 
 /// Writes the new member beside etcd's files, and returns the revision of its store.
 fn import_etcd_member(plan: &mut TakeoverPlan, is_compatible: bool) -> Result<i64, Report> {
-    let (member_dir, import) = (plan.files.member_dir.clone(), plan.files.member_path(IMPORT));
+    let member_dir = plan.files.member_dir.clone();
+    let import = plan.files.member_path(IMPORT);
     if plan.files.exists(LOG) {
         // An earlier import was not committed: move its log back into the staging directory.
         let moved = pinned::rename(member_dir.join(LOG), import.join(LOG));
@@ -88,7 +91,8 @@ fn import_etcd_member(plan: &mut TakeoverPlan, is_compatible: bool) -> Result<i6
     create_member_in_place(&member_dir, &import, |directory| {
         let engines = engines(directory)?;
         let state = engines.states.open(0).map_err(|why| engine_failure(&why))?;
-        let (file, size) = (&plan.database, plan.database_bytes);
+        let file = &plan.database;
+        let size = plan.database_bytes;
         let database =
             ProgressLoggingReader { file, size, bytes: 0, reads: 0, logged: Instant::now() };
         let imported = stock::import(&*state, database, plan.takeover.source());
@@ -146,7 +150,8 @@ fn rename_wal_files(directory: &Path) -> Result<(), Report> {
 /// Renames the symbolic link `member/wal.imported` back to `member/wal`. The takeover of release
 /// 0.2.0 renamed that link.
 fn restore_wal_symlink(files: &MigrationPaths) -> Result<(), Report> {
-    let (link, wal) = (files.member_path(IMPORTED_WAL_NAME), files.member_path(ETCD_WAL_DIR));
+    let link = files.member_path(IMPORTED_WAL_NAME);
+    let wal = files.member_path(ETCD_WAL_DIR);
     if !link.is_symlink() || !link.is_dir() || wal.symlink_metadata().is_ok() {
         return Ok(());
     }
@@ -184,7 +189,9 @@ impl Read for ProgressLoggingReader<'_> {
         (self.bytes, self.reads) = (self.bytes + read as u64, self.reads + 1);
         if self.reads.is_multiple_of(64) && self.logged.elapsed() >= PROGRESS_LOG_INTERVAL {
             self.logged = Instant::now();
-            let (event, bytes, size) = ("takeover_progress", self.bytes, self.size);
+            let event = "takeover_progress";
+            let bytes = self.bytes;
+            let size = self.size;
             tracing::info!(event, bytes, size, "importing the database of etcd");
         }
         Ok(read)

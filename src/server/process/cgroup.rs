@@ -45,14 +45,16 @@ impl Cgroups {
                 continue;
             };
             // A group outside the namespace begins with `/..`, and no mount shows it.
-            let (is_v2, group) = (controllers.is_empty(), Path::new(group));
+            let is_v2 = controllers.is_empty();
+            let group = Path::new(group);
             let is_outside = group.components().any(|part| part == Component::ParentDir);
             if is_outside || !(is_v2 || has_memory(controllers)) {
                 continue;
             }
             let mounted = mounts.lines().filter_map(|line| {
                 let (mount, system) = line.split_once(" - ")?;
-                let (mut mount, mut system) = (mount.split(' ').skip(3), system.split(' '));
+                let mut mount = mount.split(' ').skip(3);
+                let mut system = system.split(' ');
                 let is_wanted = match system.next()? {
                     "cgroup2" => is_v2,
                     "cgroup" => !is_v2 && has_memory(system.nth(1)?),

@@ -110,7 +110,8 @@ pub fn exit_on_panic() {
     panic::set_hook(Box::new(|info| {
         let panic = Panic::of(info.payload());
         let place = info.location().map(ToString::to_string).unwrap_or_default();
-        let (failure, text) = (classify_storage_failure(&panic.cause), &panic.text);
+        let failure = classify_storage_failure(&panic.cause);
+        let text = &panic.text;
         let decide = || DISK_FAILURE_HANDLER.lock().as_ref().map(|decide| decide(&panic));
         let reaction = failure.and_then(|_| decide()).unwrap_or(PanicReaction::Exit);
         if reaction == PanicReaction::Unwind {

@@ -165,7 +165,8 @@ fn start_stop_watchdog(second: SecondSignal) -> io::Result<()> {
     let mut signals = Signals::new([SIGTERM, SIGINT])?;
     let limit = move || {
         let Some(signal) = signals.forever().next() else { return };
-        let (signalled, mut since) = (Instant::now(), Instant::now());
+        let signalled = Instant::now();
+        let mut since = Instant::now();
         while since.elapsed() < GRACEFUL_STOP_TIMEOUT && signalled.elapsed() < DELAYED_STOP_TIMEOUT
         {
             thread::sleep(STOP_WATCHDOG_INTERVAL);

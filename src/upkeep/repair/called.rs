@@ -16,7 +16,8 @@ use kat_proto::report::{Kind, Report};
 /// Starts to watch for peer requests from a cluster to which this member belonged earlier, unless
 /// the operator has confirmed the new cluster with `--force-new-cluster`.
 pub(super) fn watch_for_old_cluster(repairer: &Repairer, network: &dyn Network, replica: &Replica) {
-    let (host, setup) = (repairer.host(), repairer.setup());
+    let host = repairer.host();
+    let setup = repairer.setup();
     if !is_new_cluster(replica) || host.exists(MemberPath::Forced) {
         return;
     }
@@ -35,7 +36,8 @@ pub(super) fn watch_for_old_cluster(repairer: &Repairer, network: &dyn Network, 
 /// Records the call from an old cluster on disk, and returns the report with which the member
 /// stops.
 pub(super) fn on_old_cluster_call(repairer: &Repairer, old: &OldCluster) -> Report {
-    let (cluster, peers) = (ClusterId(old.cluster).to_string(), old.peer_urls.join(","));
+    let cluster = ClusterId(old.cluster).to_string();
+    let peers = old.peer_urls.join(",");
     let text = "this member has begun a new cluster, but its old one calls it: it stops serving";
     tracing::error!(event = "old_cluster_calls", cluster, peers, "{text}");
     match repairer.host().write_json(MemberPath::OldCluster, old) {

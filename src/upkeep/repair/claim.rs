@@ -49,14 +49,16 @@ pub async fn claim(
     lost: LostMember,
 ) -> Result<Identity, RepairError> {
     let LostMember { text, cluster, member, urls, waits } = lost;
-    let (damage, clock) = (Damage::new(Fault::Log, text), network.clock());
+    let damage = Damage::new(Fault::Log, text);
+    let clock = network.clock();
     repairer.check_daily_repair_limit(&damage)?;
     let event = "member_lost";
     tracing::error!(event, damage = damage.text, "the member has lost its raft log");
     let Setup { name, peer_urls, .. } = repairer.setup().clone();
     let claim = Claim { name, peer_urls, old: member };
     let is_one_of_two = repairer.known_peers().is_some_and(|known| {
-        let (own, voters) = (known.identity().member, known.voters());
+        let own = known.identity().member;
+        let voters = known.voters();
         member == Some(own) && voters.contains(&own) && voters.len() < 3
     });
     let mut heard = clock.now();
@@ -98,7 +100,8 @@ pub async fn claim(
 
 /// Returns `urls` plus the other members' peer URLs that are known from the flags or from callers.
 fn all_known_peer_urls(repairer: &Repairer, network: &dyn Network, urls: &[String]) -> Vec<String> {
-    let (setup, callers) = (repairer.setup(), network.beacon().callers());
+    let setup = repairer.setup();
+    let callers = network.beacon().callers();
     let more = setup.named_urls.iter().chain(&callers).filter(|url| !setup.peer_urls.contains(url));
     urls.iter().chain(more).cloned().collect::<BTreeSet<_>>().into_iter().collect()
 }
@@ -111,8 +114,8 @@ async fn check_disk_for_replacement(
     cluster: Option<ClusterId>,
     urls: &[String],
 ) -> Result<(), Report> {
-    let (host, bytes) =
-        (Arc::clone(repairer.host()), query_store_bytes(network, cluster, urls).await);
+    let host = Arc::clone(repairer.host());
+    let bytes = query_store_bytes(network, cluster, urls).await;
     let check = move || {
         host.check_writable(Files::Member)?;
         host.check_room(bytes.saturating_add(EMPTY_MEMBER_BYTES), Some(Files::Member))

@@ -34,14 +34,16 @@ pub(super) async fn await_turn_to_close(
     network: &dyn Network,
     replica: &Replica,
 ) -> Option<Damage> {
-    let (beacon, own) = (network.beacon(), replica.identity());
+    let beacon = network.beacon();
+    let own = replica.identity();
     let mut applied = replica.status().applied;
     let stale_at = applied;
     let is_behind = || repairer.is_stale() && replica.status().applied == stale_at;
     // A forked store has writes that no other member has.
     while replica.known_damage().is_some() || is_behind() && !replica.is_forked() {
         let damage = repairer.0.found.borrow().clone()?;
-        let (known, now_applied) = (KnownPeers::of(replica), replica.status().applied);
+        let known = KnownPeers::of(replica);
+        let now_applied = replica.status().applied;
         let answers =
             query_repair_states(network, own, replica.history(), &known.other_peer_urls()).await;
         let peers: Vec<_> = answers.iter().map(|it| it.peer).collect();
@@ -153,7 +155,8 @@ async fn peers_have_own_writes(
     replica: &Replica,
     others: &[PeerRepairState],
 ) -> bool {
-    let (revision, commit) = (replica.reader().revision(), replica.status().commit);
+    let revision = replica.reader().revision();
+    let commit = replica.status().commit;
     let mut witnesses = Vec::new();
     for PeerRepairState { peer, .. } in others {
         if peer.state == State::Serving && commit < peer.applied {
@@ -162,7 +165,8 @@ async fn peers_have_own_writes(
             witnesses.extend(answer.ok().and_then(|it| serde_json::from_value(it).ok()));
         }
     }
-    let (is_applied, replica) = (commit <= replica.status().applied, replica.clone());
+    let is_applied = commit <= replica.status().applied;
+    let replica = replica.clone();
     let compare = move || replica.is_continued_by(&witnesses, revision);
     is_applied && repairer.host().run_blocking(compare).await.unwrap_or(false)
 }

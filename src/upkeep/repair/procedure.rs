@@ -78,11 +78,13 @@ pub async fn open<M: AsRef<Replica> + Send + 'static>(
     network: &dyn Network,
     open: impl Fn() -> Result<M, Report> + Send + Sync + 'static,
 ) -> Result<M, Report> {
-    let (host, setup) = (repairer.host(), repairer.setup());
+    let host = repairer.host();
+    let setup = repairer.setup();
     if let Some(old) = host.read_json(MemberPath::OldCluster).filter(|_| !setup.is_forced) {
         Box::pin(rejoin_old_cluster(repairer, network, old)).await?;
     }
-    let (open, mut failure) = (Arc::new(open), None);
+    let open = Arc::new(open);
+    let mut failure = None;
     // The daily limit of repairs ends the loop.
     loop {
         let pending = host.read_json::<PendingRepair>(MemberPath::Pending).filter(|pending| {
@@ -122,7 +124,8 @@ pub async fn open<M: AsRef<Replica> + Send + 'static>(
         };
         let Err(declined) = repaired else { continue };
         let (RepairError::Because(why) | RepairError::Failed(Report { what: why, .. })) = &declined;
-        let (why, report) = (why.clone(), declined.into_report(refusal));
+        let why = why.clone();
+        let report = declined.into_report(refusal);
         if !may_open || repairer.is_removed() || report.is(Kind::REPAIR_DUE) {
             return Err(report);
         }
@@ -192,7 +195,8 @@ async fn replace_damaged_store(
         repairer.begin(damage)?;
         let fetched = sources.fetch_store_with_retries(&engines).await?;
         // The commit point: from here on, the log names the new generation.
-        let (engines, place) = (engines.clone(), repairer.host().path(MemberPath::Member));
+        let engines = engines.clone();
+        let place = repairer.host().path(MemberPath::Member);
         let commit = move || commit(&engines, &fetched).map_err(|why| why.report(&place));
         repairer.blocking(commit).await?;
         tracing::info!(event = "store_fetched", index = fetched.index.0, "the new store is in use");
@@ -248,7 +252,8 @@ async fn rejoin_old_cluster(
     if repairer.setup().setting != Repair::Replace {
         return Err(refusal);
     }
-    let (cluster, member) = (ClusterId(old.cluster), MemberId(old.member));
+    let cluster = ClusterId(old.cluster);
+    let member = MemberId(old.member);
     repairer.close(network, Some(Identity { cluster, member }));
     let lost = LostMember {
         text: "the data directory was empty, and the member began a new cluster".to_owned(),

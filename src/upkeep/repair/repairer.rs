@@ -314,7 +314,8 @@ impl Repairer {
 
     /// Logs the reason for waiting unless it was just logged, and sleeps before the next attempt.
     pub async fn pause(&self, waiter: Waiter, reason: String, hint: &str) {
-        let (clock, is_member) = (self.host().clock(), waiter == Waiter::Member);
+        let clock = self.host().clock();
+        let is_member = waiter == Waiter::Member;
         let is_logged = |(last, advice, at): &(String, String, Duration)| {
             *last == reason
                 && advice == hint
@@ -394,8 +395,8 @@ impl Repairer {
     /// Records that a repair begins. An interrupted repair continues, and counts once.
     pub fn begin(&self, damage: &Damage) -> Result<(), Report> {
         self.check_daily_repair_limit(damage)?;
-        let (is_resumed, now) =
-            (self.unfinished().is_some(), self.host().wall_clock_time().as_second());
+        let is_resumed = self.unfinished().is_some();
+        let now = self.host().wall_clock_time().as_second();
         self.update_repair_history(|entries| {
             let interrupted = entries.pop_if(|entry| entry.ended.is_none());
             let began = interrupted.map_or(now, |entry| entry.began);
@@ -443,8 +444,8 @@ impl Repairer {
         let finished = self.mark_repair_ended()?;
         self.host().save(MemberPath::Pending, None)?;
         if let Some(RepairRecord { began, ended: Some(ended), kept, .. }) = finished {
-            let (took, kept) =
-                (format!("{}s", ended - began), kept.unwrap_or_else(|| "no".to_owned()));
+            let took = format!("{}s", ended - began);
+            let kept = kept.unwrap_or_else(|| "no".to_owned());
             tracing::warn!(event = "repair_finished", took, kept, "the member is repaired");
         }
         Ok(())

@@ -60,8 +60,8 @@ async fn handle_damage_findings(repairer: &Repairer, replica: &Replica) {
         if replica.is_forked() {
             // After a restart and a compaction, the member could not find the fork again.
             replica.applied(replica.status().commit).await;
-            let (name, replica) =
-                (format!("forked-{}", replica.reader().revision()), replica.clone());
+            let name = format!("forked-{}", replica.reader().revision());
+            let replica = replica.clone();
             repairer.host().run_blocking(move || replica.keep_store(&name)).await.ok();
         }
     }
@@ -69,9 +69,11 @@ async fn handle_damage_findings(repairer: &Repairer, replica: &Replica) {
 
 /// Keeps the saved member list in sync with the member list in the store.
 async fn keep_member_list_saved(repairer: &Repairer, replica: &Replica) {
-    let (host, mut has_failed) = (repairer.host(), false);
+    let host = repairer.host();
+    let mut has_failed = false;
     loop {
-        let (members, known) = (replica.reader().members(), KnownPeers::of(replica));
+        let members = replica.reader().members();
+        let known = KnownPeers::of(replica);
         // Without the file, a startup would query the members that the flags name. That is wrong
         // for a member that is now alone. During a migration, those members refuse anyway.
         let names_others = !known.is_compatible && !repairer.other_peer_urls().is_empty();
@@ -114,7 +116,9 @@ async fn promote_self_after_replacement(
     network: &dyn Network,
     replica: &Replica,
 ) {
-    let (own, beacon, clock) = (replica.identity().member, network.beacon(), network.clock());
+    let own = replica.identity().member;
+    let beacon = network.beacon();
+    let clock = network.clock();
     let is_catching_up = is_successor_without_store(repairer, replica);
     if is_catching_up {
         // Announcing `Waiting` keeps running members from closing for a repair meanwhile.

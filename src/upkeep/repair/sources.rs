@@ -53,7 +53,8 @@ impl<'a> StoreFetcher<'a> {
 
     /// Waits until no other member's repair goes first, and another member can send its store.
     pub(super) async fn await_turn_to_fetch(&mut self) -> Result<(), RepairError> {
-        let (beacon, own) = (self.network.beacon(), self.log.identity.member);
+        let beacon = self.network.beacon();
+        let own = self.log.identity.member;
         let clock = self.network.clock();
         let mut deadline = clock.now() + MAJORITY_WAIT_MAX;
         loop {
@@ -160,7 +161,8 @@ impl<'a> StoreFetcher<'a> {
         &mut self,
         engines: &Engines,
     ) -> Result<FetchedStore, RepairError> {
-        let (mut failures, mut pause) = (0, FETCH_BACKOFF_MIN);
+        let mut failures = 0;
+        let mut pause = FETCH_BACKOFF_MIN;
         loop {
             match self.fetch_store_from(&self.found[failures % self.found.len()], engines).await {
                 Err(RepairError::Because(error))
@@ -182,7 +184,8 @@ impl<'a> StoreFetcher<'a> {
         source: &PeerRepairState,
         engines: &Engines,
     ) -> Result<FetchedStore, RepairError> {
-        let (peer, bytes) = (source.peer.id.to_string(), source.store_bytes);
+        let peer = source.peer.id.to_string();
+        let bytes = source.store_bytes;
         engines.states.retain(self.log.generation);
         // The damaged store is deleted only while two other members have an intact one.
         let spare = (2 <= self.found.len()).then_some(Files::Store(self.log.generation));

@@ -31,7 +31,8 @@ pub async fn run(
     network: &dyn Network,
     replica: &Replica,
 ) -> Report {
-    let (clock, own) = (network.clock(), replica.identity());
+    let clock = network.clock();
+    let own = replica.identity();
     loop {
         let is_member = !replica.reader().was_removed(own.member);
         let outcome = if is_member && replica.status().is_leader {
@@ -89,7 +90,8 @@ async fn scale_membership(
             return Ok(());
         }
         let mut healthy = find_healthy_members(network, replica).await;
-        let (size, members) = (set.size().await?, replica.reader().members());
+        let size = set.size().await?;
+        let members = replica.reader().members();
         // The answers are seconds old if another member or the API was slow.
         healthy.retain(|id| *id == replica.identity().member || network.is_connected(*id));
         let requests = match sizing_view(set, size, replica, &members, &healthy).decide()? {
@@ -116,7 +118,8 @@ async fn scale_membership(
 /// Returns the members that answer now, follow this leader, have reached its applied index, and are
 /// not suspected of damage. Stock etcd does not report that, and never counts.
 async fn find_healthy_members(network: &dyn Network, replica: &Replica) -> Vec<MemberId> {
-    let (own, applied) = (replica.identity(), replica.status().applied);
+    let own = replica.identity();
+    let applied = replica.status().applied;
     network.clock().sleep(FOLLOWER_CATCH_UP_WAIT).await;
     let others =
         query_repair_states(network, own, replica.history(), &other_members_peer_urls(replica))
@@ -142,7 +145,8 @@ async fn check_volume_not_outdated(
     network: &dyn Network,
     replica: &Replica,
 ) -> Result<(), Report> {
-    let (members, reader) = (replica.reader().members(), replica.reader());
+    let members = replica.reader().members();
+    let reader = replica.reader();
     let is_member = |pod: &usize| members.iter().any(|it| set.pod_at(&it.peer_ur_ls) == Some(*pod));
     let pods = (0..size.unwrap_or(FIRST_PODS)).filter(|pod| !is_member(pod));
     let urls = Vec::from_iter(pods.flat_map(|pod| set.urls(pod)));
@@ -180,7 +184,8 @@ async fn check_size_allows_quorum(
 /// Promotes this learner once it has caught up, during a migration, when stock etcd may lead. etcd
 /// allows one learner at a time, so a second voter waits until the third pod is ready to follow.
 async fn maybe_promote_itself(set: &StatefulSet, network: &dyn Network, replica: &Replica) {
-    let (own, reader) = (replica.identity().member, replica.reader());
+    let own = replica.identity().member;
+    let reader = replica.reader();
     let is_ready = |it: &Member| it.id == own.0 && it.is_learner && !it.client_ur_ls.is_empty();
     if !reader.is_compatible() || !reader.members().iter().any(is_ready) {
         return;
@@ -203,7 +208,8 @@ fn promotion_request(member: MemberId) -> Request {
 /// Proposes a membership change, which fails if another change of voters comes first. Returns
 /// whether the change is known to have been applied.
 async fn try_member_change(network: &dyn Network, replica: &Replica, request: Request) -> bool {
-    let (agent, seen) = (Caller::agent(), replica.reader().members());
+    let agent = Caller::agent();
+    let seen = replica.reader().members();
     let changing = replica.change_members_from(&agent, request, &seen);
     matches!(network.clock().timeout(MEMBER_CHANGE_TIMEOUT, changing).await, Some(Ok(_)))
 }
@@ -215,6 +221,7 @@ pub(super) fn sizing_view<'a>(
     members: &'a [Member],
     healthy: &'a [MemberId],
 ) -> View<'a> {
-    let (leader, is_compatible) = (replica.identity().member, replica.reader().is_compatible());
+    let leader = replica.identity().member;
+    let is_compatible = replica.reader().is_compatible();
     View { set, size, members, leader, healthy, is_compatible }
 }

@@ -30,8 +30,10 @@ pub async fn await_stop(
     replica: &Replica,
     on_surplus: impl Fn(),
 ) {
-    let (clock, mut last) = (network.clock(), None);
-    let (began, mut has_handed_over) = (clock.now(), false);
+    let clock = network.clock();
+    let mut last = None;
+    let began = clock.now();
+    let mut has_handed_over = false;
     let mut led = began;
     loop {
         let answer = set.size().await;
@@ -41,7 +43,8 @@ pub async fn await_stop(
             Ok(size) => Some(size),
             Err(KubernetesError::Silent(_)) => last,
         };
-        let (waited, is_news) = (clock.now() - began, size != std::mem::replace(&mut last, size));
+        let waited = clock.now() - began;
+        let is_news = size != std::mem::replace(&mut last, size);
         if replica.status().leader.is_some() {
             led = clock.now();
         }
@@ -104,7 +107,8 @@ async fn cluster_needs_this_pod(
     network: &dyn Network,
     replica: &Replica,
 ) -> bool {
-    let (own, voters) = (replica.identity(), replica.reader().voters());
+    let own = replica.identity();
+    let voters = replica.reader().voters();
     if sizing_view(set, size, replica, &replica.reader().members(), &[]).has_surplus_voter() {
         return true;
     }

@@ -61,7 +61,8 @@ pub(super) async fn fetch_peer_digest(
         scrubs,
     };
     let clock = network.clock();
-    let (mut seen, mut pause) = (clock.now(), DIGEST_POLL_DELAY_MIN);
+    let mut seen = clock.now();
+    let mut pause = DIGEST_POLL_DELAY_MIN;
     loop {
         let response =
             network.ask(MemberId(peer.id), DIGEST_QUERY, mark.0.into(), PEER_ABSENCE_TIMEOUT).await;
@@ -84,6 +85,7 @@ pub(super) async fn fetch_peer_digest(
     let deadline = clock.now() + PEER_ABSENCE_TIMEOUT;
     let accept = |answer: Answer| (answer.is_ok() || deadline <= clock.now()).then_some(answer);
     let hashed = hashes::ask(network, replica, peer, revision, accept).await?;
-    let (compact_revision, keys) = (hashed.compact_revision, hashed.hash);
+    let compact_revision = hashed.compact_revision;
+    let keys = hashed.hash;
     Ok(of(Digest { revision, compact_revision, keys, ..Digest::default() }, false))
 }

@@ -182,7 +182,8 @@ impl Scrubs {
     /// that started the scrub.
     pub fn digest(&self, mark: LogIndex) -> Response {
         // Read in this order: the applier stores a mark before its entry counts as applied.
-        let (applied, last_mark) = (self.replica.status().applied, self.replica.last_mark());
+        let applied = self.replica.status().applied;
+        let last_mark = self.replica.last_mark();
         match self.inner.lock().digests.iter().find(|(index, _)| *index >= mark) {
             Some((index, Some(digest))) if *index == mark => {
                 self.fetched.send_modify(|count| *count += 1);

@@ -50,7 +50,8 @@ pub async fn run(state: &Scrubs, repairer: &Repairer, network: &dyn Network) {
 
 impl ScrubTask<'_> {
     async fn run(self) {
-        let (replica, started) = (&self.state.replica, self.clock.now());
+        let replica = &self.state.replica;
+        let started = self.clock.now();
         // The operator may have fixed the files, or turned repairs on.
         let mut is_recheck = replica.is_suspect();
         loop {
@@ -92,7 +93,8 @@ impl ScrubTask<'_> {
     /// Fails with the reason if the stores cannot be compared now.
     async fn obtain_scrub_mark(&self) -> Result<Option<ScrubMark>, String> {
         let replica = &self.state.replica;
-        let (members, own) = (replica.reader().members(), replica.identity().member.0);
+        let members = replica.reader().members();
+        let own = replica.identity().member.0;
         if members.len() == 1 {
             return Ok(None);
         }
@@ -119,7 +121,8 @@ impl ScrubTask<'_> {
     }
 
     async fn run_scrub(&self, mark: Result<Option<ScrubMark>, String>) {
-        let (state, replica) = (&self.state, &self.state.replica);
+        let state = &self.state;
+        let replica = &self.state.replica;
         let _turn = state.turn.lock().await;
         let generation = replica.store_generation();
         let mut outcome =
@@ -163,7 +166,8 @@ impl ScrubTask<'_> {
         mark: Option<ScrubMark>,
         outcome: &mut Outcome,
     ) -> Option<Digest> {
-        let (Scrubs { host, replica, done, .. }, has_mark) = (self.state, mark.is_some());
+        let Scrubs { host, replica, done, .. } = self.state;
+        let has_mark = mark.is_some();
         let scrubbed = host.scrub(replica.clone(), mark, Arc::clone(done)).await;
         outcome.findings.extend(findings_from_result(&scrubbed, has_mark));
         scrubbed.digest
@@ -176,8 +180,11 @@ impl ScrubTask<'_> {
         generation: u64,
         outcome: &mut Outcome,
     ) -> ComparisonVerdict {
-        let (replica, begin) = (&self.state.replica, self.clock.now());
-        let (index, revision, mut peers) = (mark.index, mark.revision(), mark.members.clone());
+        let replica = &self.state.replica;
+        let begin = self.clock.now();
+        let index = mark.index;
+        let revision = mark.revision();
+        let mut peers = mark.members.clone();
         let voters = peers.iter().filter(|it| !it.is_learner).count();
         let own = replica.identity().member.0;
         let is_voter = peers.iter().any(|it| it.id == own && !it.is_learner);
@@ -225,7 +232,8 @@ impl ScrubTask<'_> {
 
     /// Saves and logs an outcome, and reports any damage to the repairer.
     async fn save_and_report_outcome(&self, record: ScrubRecord) {
-        let (copy, host) = (record.clone(), Arc::clone(&self.state.host));
+        let copy = record.clone();
+        let host = Arc::clone(&self.state.host);
         let written =
             self.state.host.run_blocking(move || host.write_json(MemberPath::Scrub, &copy)).await;
         if let Ok(Err(Report { what, why, .. })) = written {
@@ -241,12 +249,14 @@ impl ScrubTask<'_> {
                 _ => tracing::warn!(event = "scrub_finding", "{label}: {text}"),
             }
         }
-        let (bytes, result) = (outcome.bytes, outcome.label());
+        let bytes = outcome.bytes;
+        let result = outcome.label();
         tracing::info!(event = "scrub_ended", bytes, result, "the scrub has ended");
         let Some(Finding { kind, text }) = outcome.damage() else { return };
         self.clock.timeout(OUTCOME_DELIVERY_WAIT_MAX, self.state.observed.notified()).await;
         // A member that has closed for its repair no longer has its digest.
-        let (mut fetched, peers) = (self.state.fetched.subscribe(), outcome.compared_with.len());
+        let mut fetched = self.state.fetched.subscribe();
+        let peers = outcome.compared_with.len();
         self.clock
             .timeout(DIGEST_FETCH_TIMEOUT, fetched.wait_for(|count| peers <= *count).map(drop))
             .await;

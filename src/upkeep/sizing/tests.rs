@@ -49,7 +49,8 @@ fn members(text: &str) -> (Vec<Member>, Vec<MemberId>) {
 }
 
 fn with_view<T>(text: &str, size: usize, leader: u64, look: impl Fn(View<'_>) -> T) -> T {
-    let ((members, healthy), leader) = (&members(text), MemberId(leader));
+    let (members, healthy) = &members(text);
+    let leader = MemberId(leader);
     look(View { set: &set(), size, members, leader, healthy, is_compatible: false })
 }
 
@@ -102,8 +103,11 @@ fn a_size_without_a_quorum_names_the_size_that_has_one() {
 #[test]
 fn an_id_is_handed_out_again_only_before_its_first_entry() {
     let admit = |text, matched| {
-        let (members, matched) = (&members(text).0, &[(MemberId(1), LogIndex(matched))]);
-        let (removed, answering, now) = (&[][..], &[][..], Duration::ZERO);
+        let members = &members(text).0;
+        let matched = &[(MemberId(1), LogIndex(matched))];
+        let removed = &[][..];
+        let answering = &[][..];
+        let now = Duration::ZERO;
         let cluster = Cluster { members, removed, is_compatible: false, answering, matched, now };
         admit(&set(), 1, &cluster)
     };

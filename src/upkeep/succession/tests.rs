@@ -33,7 +33,8 @@ impl World {
             is_learner: false,
         };
         let members = (1..).zip(names.chars()).map(member).collect();
-        let (removed, matched) = (Vec::new(), Vec::new());
+        let removed = Vec::new();
+        let matched = Vec::new();
         World { members, removed, down, matched, is_compatible: false, now: 500_000 * HOUR }
     }
 
@@ -42,7 +43,9 @@ impl World {
         let up = self.members.iter().filter(|member| !self.down.contains(&member.name));
         let answering: Vec<_> = up.map(|member| MemberId(member.id)).collect();
         let World { members, removed, matched, is_compatible, now, .. } = &*self;
-        let (answering, is_compatible, now) = (&answering, *is_compatible, *now);
+        let answering = &answering;
+        let is_compatible = *is_compatible;
+        let now = *now;
         match decide(claim, &Cluster { members, removed, is_compatible, answering, matched, now })?
         {
             Step::Admit(id) => return Ok(Some(id)),
@@ -175,7 +178,8 @@ fn a_suspect_leader_gives_way_to_an_intact_voter_and_a_repair_of_a_store_comes_f
         // Member 4 is a learner.
         check_stores(is_suspect, &[1, 2, 3].map(MemberId), &peers)
     };
-    let (intact, damaged) = (State::Serving, State::Damaged);
+    let intact = State::Serving;
+    let damaged = State::Damaged;
     assert_eq!(check(true, [intact, damaged, intact]), Err(Denial::Suspect(Some(MemberId(2)))));
     assert_eq!(check(true, [damaged, State::Older, intact]), Err(Denial::Suspect(None)));
     assert_eq!(check(false, [damaged, State::Waiting, intact]), Ok(()));

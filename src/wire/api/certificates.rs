@@ -99,7 +99,8 @@ mod tests {
 
     #[test]
     fn a_certificate_counts_until_it_is_renewed_or_unused() {
-        let (table, begin) = (ClientCertificates::default(), Instant::now());
+        let table = ClientCertificates::default();
+        let begin = Instant::now();
         let at = |hours: u64| begin + Duration::from_secs(hours * 3600);
         let ends = |hours| table.in_use(at(hours)).iter().map(|it| it.ends).collect::<Vec<_>>();
         let old = table.record_handshake(certificate("api", 1, 10), at(0));
@@ -115,7 +116,8 @@ mod tests {
 
     #[test]
     fn a_short_lived_certificate_is_forgotten_before_it_is_late() {
-        let (table, begin) = (ClientCertificates::default(), Instant::now());
+        let table = ClientCertificates::default();
+        let begin = Instant::now();
         let of_an_hour = |name| ClientCertificate { begins: 0, ..certificate(name, 1, 3600) };
         drop(table.record_handshake(of_an_hour("once"), begin));
         let _open = table.record_handshake(of_an_hour("open"), begin);
@@ -125,7 +127,8 @@ mod tests {
 
     #[test]
     fn a_full_table_keeps_the_certificates_that_expire_first() {
-        let (table, now) = (ClientCertificates::default(), Instant::now());
+        let table = ClientCertificates::default();
+        let now = Instant::now();
         for ends in (0..1100).rev() {
             drop(table.record_handshake(certificate(&format!("client-{ends}"), 1, ends), now));
         }

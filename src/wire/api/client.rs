@@ -120,7 +120,8 @@ impl ClientInfo {
     /// common name and address are kept only for the load statistics: a certificate gives no
     /// permissions through the gateway.
     pub(crate) fn to_gateway_client(&self) -> ClientInfo {
-        let (common_name, remote) = (self.common_name.clone(), self.remote);
+        let common_name = self.common_name.clone();
+        let remote = self.remote;
         ClientInfo {
             common_name,
             remote,

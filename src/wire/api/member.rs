@@ -131,7 +131,8 @@ impl Member {
             }
             TokenKind::Signed(jwt) => match jwt.cached_content(token) {
                 None => {
-                    let (jwt, token) = (Arc::clone(jwt), token.to_owned());
+                    let jwt = Arc::clone(jwt);
+                    let token = token.to_owned();
                     run_blocking(move || jwt.verify(&token)).await?
                 }
                 known => known,
@@ -484,7 +485,8 @@ mod tests {
 
     fn txn(success: Vec<Op>, failure: Vec<Op>) -> pb::TxnRequest {
         let ops = |ops: Vec<Op>| ops.into_iter().map(|op| pb::RequestOp { request: Some(op) });
-        let (success, failure) = (ops(success).collect(), ops(failure).collect());
+        let success = ops(success).collect();
+        let failure = ops(failure).collect();
         pb::TxnRequest { success, failure, ..Default::default() }
     }
 

@@ -72,9 +72,11 @@ impl Api {
             };
             workers
                 .spawn_on_each(|| self.shared.services.member.replica.pulse(WatchedPart::Clients));
-            let (shared, config) = (&self.shared, listener.config.clone());
+            let shared = &self.shared;
+            let config = listener.config.clone();
             let spawn = |connections: &TaskTracker, accepted, slot, stop| {
-                let (shared, config) = (Arc::clone(shared), config.clone());
+                let shared = Arc::clone(shared);
+                let config = config.clone();
                 let slot = self.connections.register_connection(slot, &stop);
                 workers.spawn_connection(connections, accepted, |accepted| {
                     handshake::handshake_and_serve(shared, accepted, slot, config)

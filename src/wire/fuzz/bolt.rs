@@ -70,7 +70,8 @@ fn import_as_store(file: &[u8]) -> Option<Store> {
 /// Reads, overwrites and deletes all keys of a store, and expires all its leases.
 fn exercise_store(mut store: Store) {
     let reader = store.reader();
-    let (key, range_end) = ("\0".into(), "\0".into());
+    let key = "\0".into();
+    let range_end = "\0".into();
     let all = pb::RangeRequest { key, range_end, ..Default::default() };
     let found = reader.range(&all).expect("the newest revision can be read");
     let put = |kv: KeyValue| pb::PutRequest { key: kv.key, ..Default::default() };

@@ -44,7 +44,8 @@ fn example_member(id: u64) -> pb::Member {
 /// Creates the in-memory engines of one member of a two-member cluster that still uses etcd's entry
 /// format (the compatible phase of a migration). Its store is at index 2, term 1.
 fn bootstrapped_engines() -> Engines {
-    let (engines, members) = (empty_engines(), vec![example_member(1), example_member(2)]);
+    let engines = empty_engines();
+    let members = vec![example_member(1), example_member(2)];
     let genesis = Genesis { cluster: CLUSTER, members, index: LogIndex(2), term: Term(1) };
     let identity = Identity { cluster: CLUSTER, member: MemberId(1) };
     replica::found(&engines, identity, &genesis).expect("memory has no errors");
@@ -188,7 +189,8 @@ pub(super) fn entry_seeds() -> Vec<Vec<u8>> {
     ];
     let reader = open_example_store().reader();
     let entry = |it| encode(&reader, 9, &Caller::default(), it).expect("etcd has such an entry");
-    let (path, value) = ("/0/version".into(), "3.5.0".into());
+    let path = "/0/version".into();
+    let value = "3.5.0".into();
     let v2 = etcd_log::V2Request {
         id: 1 << 40,
         method: "PUT".into(),
@@ -222,7 +224,9 @@ pub(super) fn fuzz_peer_snapshot(data: &[u8]) {
 }
 
 pub(super) fn peer_snapshot_seeds() -> Vec<Vec<u8>> {
-    let (reader, mut stream, mut message) = (open_example_store().reader(), vec![0], vec![1]);
+    let reader = open_example_store().reader();
+    let mut stream = vec![0];
+    let mut message = vec![1];
     reader.write_stream(&mut stream).expect("memory takes everything");
     let database = reader.export_for_etcd(|view| {
         message.extend(view.raft_snapshot().encode_length_delimited_to_vec());
@@ -253,7 +257,8 @@ pub(super) fn open_store_of_newest_format(request: Request) -> Store {
 /// Returns a seed input for the `snapshot` target: a row stream that contains a compressed value.
 fn compressed_value_seed() -> Vec<u8> {
     let put = pb::PutRequest { key: "k".into(), value: vec![7; 3000].into(), ..Default::default() };
-    let (store, mut stream) = (open_store_of_newest_format(Request::Put(put)), vec![0]);
+    let store = open_store_of_newest_format(Request::Put(put));
+    let mut stream = vec![0];
     store.reader().write_stream(&mut stream).expect("memory takes everything");
     assert!(stream.len() < 3000, "the value is compressed");
     stream

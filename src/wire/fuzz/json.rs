@@ -10,7 +10,8 @@ use crate::api::fuzz as api;
 /// the gRPC method can decode each resulting message.
 pub(super) fn run(data: &[u8]) {
     let line = data.iter().position(|byte| *byte == b'\n').unwrap_or(data.len());
-    let (path, body) = (&data[..line], data.get(line + 1..).unwrap_or_default());
+    let path = &data[..line];
+    let body = data.get(line + 1..).unwrap_or_default();
     let Ok(path) = std::str::from_utf8(path) else { return };
     let Some((call, messages)) = api::take_json(path, body, path.len()) else { return };
     let call = api::number(call).expect("a path leads to a call");

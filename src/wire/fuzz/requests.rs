@@ -111,8 +111,8 @@ impl FuzzedServer {
     /// Purges compacted rows, and checks that the store equals one reopened from its engine.
     fn check_after_reopen(mut self) {
         while self.store.purge() {}
-        let (before, after) =
-            (self.store.reader(), FuzzedServer::open_store(&self.engine).reader());
+        let before = self.store.reader();
+        let after = FuzzedServer::open_store(&self.engine).reader();
         assert_eq!(before.hash(), after.hash());
         assert_eq!(before.hash_kv(0).is_ok(), after.hash_kv(0).is_ok());
         assert_eq!(before.revision(), after.revision());
@@ -311,7 +311,8 @@ fn lease_calls() -> Vec<u8> {
 }
 
 fn auth_calls() -> Vec<u8> {
-    let (user, role) = ("root".to_owned(), "root".to_owned());
+    let user = "root".to_owned();
+    let role = "root".to_owned();
     let add = pb::AuthUserAddRequest { name: user.clone(), ..Default::default() };
     let grant = pb::AuthUserGrantRoleRequest { user, role: role.clone() };
     let permission =

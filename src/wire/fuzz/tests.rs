@@ -59,7 +59,8 @@ fn certificates_and_peer_streams_may_change_in_several_places() {
         for _ in 0..4000 {
             let mut bytes = corpus[below(corpus.len())].clone();
             for _ in 0..=below(3) {
-                let (at, byte) = (below(bytes.len()), u8::try_from(below(256)).unwrap());
+                let at = below(bytes.len());
+                let byte = u8::try_from(below(256)).unwrap();
                 match below(8) {
                     0 => bytes.insert(at, byte),
                     1..4 => bytes[at] = byte,

@@ -186,7 +186,8 @@ fn timeout_error(what: &str, peer_url: &str, patience: Duration) -> io::Error {
 /// Flattens an error and its sources into one `io::Error`, because the outermost only says that the
 /// client failed. The kind is that of the underlying I/O error, if any.
 fn flatten_error(error: &(dyn Error + 'static)) -> io::Error {
-    let (mut text, mut kind) = (error.to_string(), io::ErrorKind::Other);
+    let mut text = error.to_string();
+    let mut kind = io::ErrorKind::Other;
     for why in causes(error).skip(1) {
         text = format!("{text}: {why}");
         kind = why.downcast_ref().map_or(kind, io::Error::kind);

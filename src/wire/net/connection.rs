@@ -106,7 +106,8 @@ impl Connection {
             Login::Token(token) => Some(token.clone()),
             _ => self.token.lock().clone(),
         };
-        let (mut grpc, path) = (self.ready_grpc_client().await?, PathAndQuery::from_static(method));
+        let mut grpc = self.ready_grpc_client().await?;
+        let path = PathAndQuery::from_static(method);
         let response =
             grpc.server_streaming(request_with_token(message, token), path, ProstCodec::default());
         Ok(response.await?.into_inner())
@@ -148,7 +149,8 @@ impl Connection {
         Q: prost::Message + 'static,
         A: prost::Message + Default + 'static,
     {
-        let (mut grpc, path) = (self.ready_grpc_client().await?, PathAndQuery::from_static(method));
+        let mut grpc = self.ready_grpc_client().await?;
+        let path = PathAndQuery::from_static(method);
         Ok(grpc.unary(request, path, ProstCodec::default()).await?.into_inner())
     }
 

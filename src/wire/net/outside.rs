@@ -106,7 +106,8 @@ struct IoActivity([Arc<Mutex<Instant>>; 2]);
 impl ExternalClient {
     /// A client that trusts the CAs of a file, or else those of the system.
     pub fn new(ca_file: Option<&Path>, proxies: Proxies) -> ExternalClient {
-        let (tls, moved) = (ClientTls::for_bundle(ca_file), Arc::new(Instant::now().into()));
+        let tls = ClientTls::for_bundle(ca_file);
+        let moved = Arc::new(Instant::now().into());
         ExternalClient { tls, proxies, moved, idle: Mutex::default() }
     }
 

@@ -34,7 +34,8 @@ impl Version {
             let part = parts.next()?;
             part.bytes().all(|byte| byte.is_ascii_digit()).then(|| part.parse().ok())?
         };
-        let (major, minor) = (number()?, number()?);
+        let major = number()?;
+        let minor = number()?;
         let is_whole = match parts.next() {
             None => true,
             Some(patch) => patch.parse::<u64>().is_ok() && parts.next().is_none(),

@@ -183,7 +183,8 @@ impl Transport {
     #[doc(hidden)]
     pub async fn compare_state(&self, other: &Member) -> Result<Option<Difference>, Status> {
         let local = self.local_member().map_err(|PeerError(_, why)| Status::unavailable(why))?;
-        let (replica, id) = (&local.replica, MemberId(other.id));
+        let replica = &local.replica;
+        let id = MemberId(other.id);
         let mut lasting = BTreeSet::new();
         for round in 0..COMPARISON_ROUNDS {
             if round > 0 {
@@ -370,7 +371,8 @@ mod tests {
             (|it| it.auth_checksum += 1, Difference::Auth),
         ];
         for (change, expected) in changes {
-            let (own, mut changed) = (summary(), summary());
+            let own = summary();
+            let mut changed = summary();
             change(&mut changed);
             assert_eq!(find_differences(&own, &seen(&changed), &own), [expected].into());
             // The other member has answered before or after the change.

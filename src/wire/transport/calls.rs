@@ -310,7 +310,8 @@ impl Transport {
         turns: &'static Semaphore,
     ) -> Result<BufferedResponse, Status> {
         let head = || request_builder(Method::POST).header(CONTENT_TYPE, PROTOBUF_CONTENT_TYPE);
-        let (transport, path) = (self.clone(), path.to_owned());
+        let transport = self.clone();
+        let path = path.to_owned();
         let calling = AbortOnDropHandle::new(tokio::spawn(async move {
             let _turn = turns.acquire().await.expect("the semaphore is never closed");
             transport

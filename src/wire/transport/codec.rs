@@ -173,7 +173,8 @@ impl RaftStreamDecoder {
     /// fields follow from the previous append. Returns the message and its size in bytes.
     async fn read_short_append(&mut self) -> io::Result<(Message, usize)> {
         let count = self.input.read_u64().await?;
-        let (mut entries, mut bytes) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut bytes = 0;
         for _ in 0..count {
             let left = MESSAGE_BYTES_MAX.checked_sub(bytes);
             let left =
@@ -280,7 +281,8 @@ mod tests {
             append(4, 3, 11, &[b"d"]),
         ];
         for channel in [RaftStreamKind::Messages, RaftStreamKind::Appends] {
-            let (mut encoder, mut bytes) = (RaftStreamEncoder::new(channel), BytesMut::new());
+            let mut encoder = RaftStreamEncoder::new(channel);
+            let mut bytes = BytesMut::new();
             for message in &messages {
                 encoder.write_keep_alive(&mut bytes);
                 encoder.write_message(message, &mut bytes);

@@ -114,7 +114,8 @@ impl Transport {
         }
         let members = replica.reader().membership();
         let others = self.check_ready_to_finish().await?;
-        let (this, replica) = (self.clone(), replica.clone());
+        let this = self.clone();
+        let replica = replica.clone();
         // A cancellation would leave the migration unfinished, and some members unable to go back.
         run_uncancellable(async move {
             // One member at a time, so that after a failure most can still go back to etcd.
@@ -164,7 +165,8 @@ impl Transport {
     }
 
     async fn compare_hash_kv(&self, local: &LocalMember, others: &[Member]) -> Result<(), Status> {
-        let (cluster, reader) = (local.replica.identity().cluster, local.replica.reader().clone());
+        let cluster = local.replica.identity().cluster;
+        let reader = local.replica.reader().clone();
         let own = run_blocking(move || reader.hash_kv(0)).await?;
         let own = own.map_err(|why| Status::unavailable(why.to_string()))?;
         let deadline = Instant::now() + APPLY_CATCH_UP_TIMEOUT;
@@ -198,7 +200,8 @@ impl Transport {
                 Err(why) => why,
             };
             if Instant::now() >= deadline {
-                let (id, why) = (MemberId(member.id), why.message());
+                let id = MemberId(member.id);
+                let why = why.message();
                 return Err(Status::unavailable(format!("cannot compare with member {id}: {why}")));
             }
             sleep(CATCH_UP_POLL_EVERY).await;
@@ -215,7 +218,8 @@ impl Transport {
         let answers = join_all(others.iter().map(|member| self.compare_state(member))).await;
         for (member, answer) in others.iter().zip(answers) {
             let difference = answer.map_err(|why| {
-                let (id, why) = (MemberId(member.id), why.message());
+                let id = MemberId(member.id);
+                let why = why.message();
                 Status::unavailable(format!("cannot compare with member {id}: {why}"))
             })?;
             if let Some(difference) = difference {

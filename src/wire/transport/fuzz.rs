@@ -39,17 +39,21 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let message = |kind: MessageType, index: u64| {
         let data = Bytes::from_static(b"put");
         let entries = vec![Entry { term: 3, index: index + 1, data, ..Entry::default() }];
-        let (r#type, from, to) = (kind.into(), SENDER_ID.0, RECEIVER_ID.0);
+        let r#type = kind.into();
+        let from = SENDER_ID.0;
+        let to = RECEIVER_ID.0;
         Message { r#type, from, to, term: 3, log_term: 3, index, entries, ..Message::default() }
     };
-    let (append, proposal) = (MessageType::MsgAppend, MessageType::MsgPropose);
+    let append = MessageType::MsgAppend;
+    let proposal = MessageType::MsgPropose;
     let messages = [message(append, 7), message(append, 8), message(proposal, 0)];
     let seed = |(first, channel)| [&[first][..], &encode_messages(channel, &messages)].concat();
     [(6, RaftStreamKind::Messages), (7, RaftStreamKind::Appends)].map(seed).into()
 }
 
 fn encode_messages(channel: RaftStreamKind, messages: &[Message]) -> BytesMut {
-    let (mut encoder, mut bytes) = (RaftStreamEncoder::new(channel), BytesMut::new());
+    let mut encoder = RaftStreamEncoder::new(channel);
+    let mut bytes = BytesMut::new();
     for message in messages {
         encoder.write_keep_alive(&mut bytes);
         encoder.write_message(message, &mut bytes);

@@ -95,7 +95,8 @@ impl ConflictingHistories {
     /// fingerprint that the remaining voters cannot form a quorum; otherwise `None`.
     pub(crate) fn describe_if_outvoted(&self, replica: &Replica) -> Option<String> {
         let differing = self.0.lock().clone();
-        let (own, voters) = (replica.history()?, replica.reader().voters());
+        let own = replica.history()?;
+        let voters = replica.reader().voters();
         let others: Vec<_> = differing
             .iter()
             .filter(|(member, _)| voters.contains(member))

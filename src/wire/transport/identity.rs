@@ -117,7 +117,8 @@ pub(super) fn check_cluster_and_version(
     cluster: ClusterId,
 ) -> Result<(), &'static str> {
     let version = |name: &HeaderName| header_text(headers, name).and_then(parse_major_minor);
-    let (ours, oldest) = (parse_major_minor(ETCD_VERSION), parse_major_minor(MIN_ETCD_VERSION));
+    let ours = parse_major_minor(ETCD_VERSION);
+    let oldest = parse_major_minor(MIN_ETCD_VERSION);
     let is_known = version(&ETCD_VERSION_HEADER).is_some_and(|theirs| Some(theirs) >= oldest)
         && version(&MIN_VERSION_HEADER).is_some_and(|oldest| Some(oldest) <= ours);
     if !is_known {

@@ -256,7 +256,8 @@ async fn probe_process_at_url(
     id: MemberId,
     urls: &PeerUrls,
 ) -> Option<ProcessIdentity> {
-    let (url, head) = (urls.current_url()?, request_builder(Method::GET));
+    let url = urls.current_url()?;
+    let head = request_builder(Method::GET);
     let answer = local
         .client
         .send_and_read_short(&url, "/raft/probing", head, Body::empty(), PEER_URL_PROBE_TIMEOUT)
@@ -279,7 +280,8 @@ mod tests {
     #[test]
     fn a_new_process_has_what_the_member_has_promised() {
         use MessageType::{MsgAppendResponse, MsgRequestPreVoteResponse, MsgRequestVoteResponse};
-        let (known, outdated) = (PeerRecord::default(), Err(Exclusion::Outdated));
+        let known = PeerRecord::default();
+        let outdated = Err(Exclusion::Outdated);
         let accept = |process| known.accept_process(process, true);
         assert_eq!(accept(process(1, 2, 10)), Ok(()));
         known.record_vote_or_ack(&message(MsgAppendResponse, 2, 20, false));

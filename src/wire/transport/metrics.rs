@@ -212,7 +212,8 @@ impl SnapshotTransferGuard<'_> {
 
 impl Drop for SnapshotTransferGuard<'_> {
     fn drop(&mut self) {
-        let (counts, label) = (self.counts, [&self.member]);
+        let counts = self.counts;
+        let label = [&self.member];
         self.running.dec();
         if self.has_succeeded {
             counts.succeeded.with_label_values(&label).inc();

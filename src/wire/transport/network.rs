@@ -103,7 +103,8 @@ impl Network for Transport {
         into: Engines,
     ) -> io::Result<Result<FetchedStore, UnusableMember>> {
         let mut input = self.request_store_stream(url, serde_json::to_vec(&fetch)?).await?;
-        let ((out, pieces), beacon) = (mpsc::channel(QUEUED_CHUNKS_MAX), Arc::clone(self.beacon()));
+        let (out, pieces) = mpsc::channel(QUEUED_CHUNKS_MAX);
+        let beacon = Arc::clone(self.beacon());
         let _receiving = AbortOnDropHandle::new(self.runtime().spawn(async move {
             while let Ok(Some(chunk)) = input.next_chunk().await {
                 beacon.on_chunk();
@@ -119,7 +120,8 @@ impl Network for Transport {
 
 impl Transport {
     async fn request_store_stream(&self, url: &str, fetch: Vec<u8>) -> io::Result<BodyReader> {
-        let (client, url) = (self.http_client(), url.to_owned());
+        let client = self.http_client();
+        let url = url.to_owned();
         let asking = self.runtime().spawn(async move {
             let head = request_builder(Method::POST);
             let response =

@@ -95,11 +95,13 @@ impl Peer {
         };
         peer.urls.set_from_member_list(urls);
         for channel in [RaftStreamKind::Messages, RaftStreamKind::Appends] {
-            let (urls, activity) = (Arc::clone(&peer.urls), Arc::clone(&peer.activity));
+            let urls = Arc::clone(&peer.urls);
+            let activity = Arc::clone(&peer.activity);
             let sender = SendingPeer { id, urls, activity, known: Arc::clone(&peer.known) };
             tasks.spawn(incoming::receive_messages(Arc::clone(local), sender, channel));
         }
-        let (urls, messages) = (Arc::clone(&peer.urls), peer.posts.attach_consumer());
+        let urls = Arc::clone(&peer.urls);
+        let messages = peer.posts.attach_consumer();
         tasks.spawn(posts::post_queued_messages(Arc::clone(local), id, urls, messages));
         tasks.spawn(probe_periodically(Arc::clone(local), id, Arc::clone(&peer.urls)));
         peer
@@ -132,8 +134,10 @@ impl Peer {
         &self,
         message: Message,
     ) -> impl Future<Output = ()> + Send + 'static {
-        let (local, urls) = (Arc::clone(&self.local), Arc::clone(&self.urls));
-        let (replaced, pace) = (self.newest_upload.supersede_previous(), self.upload_pace.clone());
+        let local = Arc::clone(&self.local);
+        let urls = Arc::clone(&self.urls);
+        let replaced = self.newest_upload.supersede_previous();
+        let pace = self.upload_pace.clone();
         let sending = send::send_snapshot(local, self.id, urls, message, replaced, pace);
         self.uploads.track_future(sending)
     }

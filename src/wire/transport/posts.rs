@@ -48,7 +48,9 @@ pub(super) async fn post_queued_messages(
     urls: Arc<PeerUrls>,
     messages: QueueConsumer,
 ) {
-    let (local, urls, messages) = (&local, &urls, &messages);
+    let local = &local;
+    let urls = &urls;
+    let messages = &messages;
     let send_one = |message: Message| async move {
         let Err(error) = post_message(local, to, urls, &message).await else { return };
         // Otherwise a peer that comes back would get proposals whose callers gave up a minute ago.

@@ -49,7 +49,8 @@ pub(super) async fn probe_periodically(
 ) {
     let id = member.to_string();
     let seconds = local.metrics.round_trips.with_label_values(&[&id]);
-    let (mut was_apart, mut smoothed) = (false, Duration::ZERO);
+    let mut was_apart = false;
+    let mut smoothed = Duration::ZERO;
     loop {
         let probed = probe_once(&local, &urls).await;
         let mut shortest = probed.as_ref().ok().map(|(round_trip, _)| *round_trip);
@@ -66,7 +67,8 @@ pub(super) async fn probe_periodically(
                 // The member may have read its clock at any time during the round trip.
                 let is_apart = drift > CLOCK_DRIFT_MAX + round_trip / 2;
                 if is_apart && !was_apart {
-                    let (drift, rtt) = (format!("{drift:.1?}"), format!("{round_trip:.1?}"));
+                    let drift = format!("{drift:.1?}");
+                    let rtt = format!("{round_trip:.1?}");
                     tracing::warn!(
                         "remote-peer-id" = id,
                         "clock-drift" = drift,

@@ -115,7 +115,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_query_is_answered_until_its_handler_is_dropped() {
-        let (queries, held) = (Queries::new(), Arc::new(1));
+        let queries = Queries::new();
+        let held = Arc::new(1);
         let step = Arc::clone(&held);
         queries.register("next", move |number: u32| std::future::ready(Ok(number + *step)));
         assert_eq!(queries.answer("next", b"7").await.unwrap(), "8");

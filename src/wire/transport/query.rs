@@ -105,8 +105,8 @@ impl Transport {
         }
         let urls =
             self.peer_urls(to).map_err(|_unknown| Status::unavailable("it is not a member"))?;
-        let (path, mut answer) =
-            (QUERY_PATH.replace("{name}", name), Err("it has no peer URL".to_owned()));
+        let path = QUERY_PATH.replace("{name}", name);
+        let mut answer = Err("it has no peer URL".to_owned());
         for url in urls {
             let request = (
                 self.add_membership_proof(local.peer_post_builder(JSON_CONTENT_TYPE)),

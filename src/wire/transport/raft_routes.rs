@@ -47,8 +47,8 @@ pub(super) async fn admit_peer_request(
     let headers = request.headers().clone();
     let theirs = identity::header_text(&headers, &identity::CLUSTER_ID_HEADER)
         .and_then(identity::parse_member_id);
-    let (cluster, history) =
-        (theirs.map(|id| ClusterId(id.0)), history::parse_history_header(&headers));
+    let cluster = theirs.map(|id| ClusterId(id.0));
+    let history = history::parse_history_header(&headers);
     if let Some((id, urls)) = identity::sender_id_and_urls(&headers)
         && is_old(&transport, &local.replica, Sender { id, urls, cluster, history }).await
     {

@@ -81,7 +81,9 @@ impl Transport {
         );
         if at_new && !at_old && dialled.relocate(&old, urls) {
             self.local_member().ok()?.relocated.lock().insert(member, urls.to_vec());
-            let (event, old, new) = ("peer_moved", old.join(","), urls.join(","));
+            let event = "peer_moved";
+            let old = old.join(",");
+            let new = urls.join(",");
             tracing::info!(event, "peer-id" = member.to_string(), old, new, "a member has moved");
         }
         Some(at_old || at_new)

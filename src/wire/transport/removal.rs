@@ -62,8 +62,8 @@ impl Transport {
         let Ok(local) = self.local_member() else { return };
         let message = Message { from: local.id().0, ..Message::default() }.encode_to_vec();
         for url in urls {
-            let (request, body) =
-                (local.peer_post_builder("application/protobuf"), Body::from(message.clone()));
+            let request = local.peer_post_builder("application/protobuf");
+            let body = Body::from(message.clone());
             match local
                 .client
                 .send_and_read_short(url, "/raft", request, body, PEER_IDLE_TIMEOUT)

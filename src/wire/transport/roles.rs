@@ -79,7 +79,8 @@ impl Transport {
         let Some(replica) = self.replica_if_migrating() else { return Ok(()) };
         let mut lists = self.fetch_etcd_member_lists(&replica).await?;
         lists.retain(|list| list.overwrites_role);
-        let (reader, mut wrong) = (replica.reader(), replica.reader().mislisted_members());
+        let reader = replica.reader();
+        let mut wrong = replica.reader().mislisted_members();
         wrong.extend(reader.membership().learners);
         wrong.sort();
         wrong.dedup();
@@ -122,7 +123,8 @@ impl Transport {
         replica: &Replica,
         urls: &[String],
     ) -> Result<(), Status> {
-        let (lists, reader) = (self.fetch_etcd_member_lists(replica).await?, replica.reader());
+        let lists = self.fetch_etcd_member_lists(replica).await?;
+        let reader = replica.reader();
         let own = reader.members();
         let is_leftover = |it: &&Member| {
             own.iter().all(|member| member.id != it.id) && !reader.was_removed(MemberId(it.id))
@@ -172,7 +174,8 @@ async fn correct_learner_flag(replica: &Replica, id: MemberId) -> Result<(), Sta
     let mut requested = replica.reader().requested_urls(id);
     let members = replica.reader().members();
     let Some(member) = members.into_iter().find(|it| it.id == id.0) else { return Ok(()) };
-    let (event, text) = ("migration_role_corrected", "an update has listed a learner as a voter");
+    let event = "migration_role_corrected";
+    let text = "an update has listed a learner as a voter";
     tracing::warn!(event, member = id.to_string(), "{text} in older releases of etcd");
     let mut peer_urls = member.peer_ur_ls;
     loop {

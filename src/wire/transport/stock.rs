@@ -112,10 +112,12 @@ mod tests {
                 data: data.to_vec().into(),
                 ..Entry::default()
             };
-            let (r#type, entries) = (MessageType::MsgAppend.into(), entries.iter().map(entry));
+            let r#type = MessageType::MsgAppend.into();
+            let entries = entries.iter().map(entry);
             has_kat_entries(&Message { r#type, entries: entries.collect(), ..Message::default() })
         };
-        let (empty, put) = ((EntryType::Normal, &b""[..]), (EntryType::Normal, &b"\x22\x00"[..]));
+        let empty = (EntryType::Normal, &b""[..]);
+        let put = (EntryType::Normal, &b"\x22\x00"[..]);
         assert!(!append(&[empty, put, (EntryType::ConfChange, b"\x08\x01")]));
         assert!(append(&[put, (EntryType::Normal, &begin_entry())]));
         assert!(append(&[put, (EntryType::ConfChangeV2, b"")]));

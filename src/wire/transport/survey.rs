@@ -126,7 +126,9 @@ impl Transport {
         limit: Duration,
         bytes_max: usize,
     ) -> io::Result<BufferedResponse> {
-        let (client, url, path) = (self.http_client(), url.to_owned(), path.to_owned());
+        let client = self.http_client();
+        let url = url.to_owned();
+        let path = path.to_owned();
         let asking =
             async move { client.send_and_read(&url, &path, request, limit, bytes_max).await };
         // Pooled connections must belong to the runtime of the transport, not to the caller's.

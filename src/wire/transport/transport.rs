@@ -212,7 +212,8 @@ impl Transport {
         };
         local.metrics.retain_listed_members(&is_named);
         for member in list.iter().filter(|member| member.id != local.id().0) {
-            let (id, urls) = (MemberId(member.id), &member.peer_ur_ls);
+            let id = MemberId(member.id);
+            let urls = &member.peer_ur_ls;
             match peers.get(&id) {
                 Some(peer) => peer.urls.set_from_member_list(urls),
                 None => {
@@ -545,8 +546,9 @@ impl Peers for Transport {
         match peers.get(&to) {
             Some(peer) if !peer.known.is_kat() && !suits_stock() => false,
             Some(peer) if is_snapshot => {
-                let (upload, this, local) =
-                    (peer.send_snapshot(message), self.clone(), Arc::clone(local));
+                let upload = peer.send_snapshot(message);
+                let this = self.clone();
+                let local = Arc::clone(local);
                 self.shared.tasks.spawn(async move {
                     upload.await;
                     if local.replica.has_finding() {

@@ -38,7 +38,8 @@ fn append(log: &mut Log, list: &[(u64, u64)]) {
 
 fn held(log: &Log) -> Vec<(u64, u64)> {
     let context = GetEntriesContext::empty(false);
-    let (first, last) = (log.first_index().unwrap(), log.last_index().unwrap());
+    let first = log.first_index().unwrap();
+    let last = log.last_index().unwrap();
     let entries = log.entries(first, last + 1, None, context).unwrap();
     entries.iter().map(|entry| (entry.index, entry.term)).collect()
 }

@@ -173,7 +173,9 @@ impl MetaPage {
         let page_bytes = u64::from(u32_at(meta, 8)?);
         let is_size =
             page_bytes.is_power_of_two() && (PAGE_BYTES_MIN..=PAGE_BYTES_MAX).contains(&page_bytes);
-        let (root, pages, transaction) = (u64_at(meta, 16)?, u64_at(meta, 40)?, u64_at(meta, 48)?);
+        let root = u64_at(meta, 16)?;
+        let pages = u64_at(meta, 40)?;
+        let transaction = u64_at(meta, 48)?;
         (is_good && is_size).then_some(MetaPage { page_bytes, root, pages, transaction })
     }
 }
@@ -219,7 +221,8 @@ impl<'a> Page<'a> {
             let value = begin.checked_add(usize_at(self.bytes, place + 8)?)?;
             let behind = value.checked_add(usize_at(self.bytes, place + 12)?)?;
             let is_free = begin >= *end;
-            let (key, value) = (self.bytes.get(begin..value)?, self.bytes.get(value..behind)?);
+            let key = self.bytes.get(begin..value)?;
+            let value = self.bytes.get(value..behind)?;
             is_free.then_some((behind, (flags, key, value)))
         };
         let (behind, row) =

@@ -186,7 +186,8 @@ fn the_checksum_of_a_meta_page_is_fnv() {
 #[test]
 fn a_page_is_filled_to_its_last_byte() {
     // A header, and an element with its key.
-    let (header, row) = (16, 16 + 8);
+    let header = 16;
+    let row = 16 + 8;
     let room = PAGE_BYTES - header - row;
     for len in [room - 1, room, room + 1, room + PAGE_BYTES, room + PAGE_BYTES + 1] {
         round(&bucket([len]));
@@ -270,7 +271,8 @@ fn what_is_no_file_is_refused() {
 #[test]
 fn pages_that_lie_are_refused() {
     // The leaf of the bucket, and the root behind it.
-    let (rows, root) = (3 * PAGE_BYTES, 4 * PAGE_BYTES);
+    let rows = 3 * PAGE_BYTES;
+    let root = 4 * PAGE_BYTES;
     let small = &bucket([5, 5]);
     let with = |at: usize, byte: u8| refusal(small, |file| file[at] = byte);
     assert_eq!(with(rows, 9), "page 3: wrong page ID in the header");

@@ -136,7 +136,8 @@ impl UnfinishedPage {
     }
 
     fn push_element(&mut self, flags: u32, key: &[u8], value: &[u8], child: u64) {
-        let (key_bytes, value_bytes) = (key.len(), value.len());
+        let key_bytes = key.len();
+        let value_bytes = value.len();
         self.elements.push(PageElement { flags, key_bytes, value_bytes, child });
         self.data.extend_from_slice(key);
         self.data.extend_from_slice(value);
@@ -156,7 +157,8 @@ impl UnfinishedPage {
         for element in elements {
             // bbolt's offset is relative to the element itself.
             let distance = to_u32(place - head.len());
-            let (key_bytes, value_bytes) = (to_u32(element.key_bytes), to_u32(element.value_bytes));
+            let key_bytes = to_u32(element.key_bytes);
+            let value_bytes = to_u32(element.value_bytes);
             if kind == LEAF_PAGE_TYPE {
                 for number in [element.flags, distance, key_bytes, value_bytes] {
                     head.extend_from_slice(&number.to_le_bytes());

@@ -147,7 +147,8 @@ impl RaftLog {
         pinned::write(&self.path.join(COPYING_MARKER_FILE), [])?;
         sync_all(&self.lock)?;
         let segments = SegmentedLog::create(&self.path)?;
-        let (mut batch, mut written) = (Batch::default(), Ok(()));
+        let mut batch = Batch::default();
+        let mut written = Ok(());
         for family in [METADATA_FAMILY, ENTRIES_FAMILY] {
             frozen.scan(family, &[], None, &mut |key, value| {
                 batch.put(family, key, value);
@@ -167,7 +168,8 @@ impl RaftLog {
         copy: io::Result<SegmentedLog>,
     ) -> io::Result<ReplacedBackend<'_>> {
         let mut writing = self.writing.lock();
-        let (collected, segments) = (writing.take().unwrap_or_default(), copy?);
+        let collected = writing.take().unwrap_or_default();
+        let segments = copy?;
         collected.iter().try_for_each(|batch| segments.write(batch, false))?;
         segments.sync()?;
         pinned::remove_file(self.path.join(COPYING_MARKER_FILE))?;

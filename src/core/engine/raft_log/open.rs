@@ -129,7 +129,8 @@ impl RaftLog {
 
     /// Repairs an inspected log, makes it writable, and writes `batch` with an fsync.
     pub(super) fn make_writable(&self, batch: Batch) -> Result<(), Damage> {
-        let (path, store) = (&*self.path, self.get(METADATA_FAMILY, self.store_row));
+        let path = &*self.path;
+        let store = self.get(METADATA_FAMILY, self.store_row);
         let failed = |why: io::Error| Damage::Io(format!("{}: {why}", path.display()));
         let mut backend = self.backend.write();
         *backend = if let LogBackend::Found(found) = &*backend {

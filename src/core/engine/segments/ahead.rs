@@ -100,7 +100,9 @@ mod tests {
     /// records were written over space that was not fully zeroed.
     fn unprepared(file: &File, bytes: usize) -> usize {
         file.write_all_at(&vec![1; LIMIT], 0).unwrap();
-        let (mut ahead, mut found, mut count) = (Preallocation::default(), vec![0; bytes], 0);
+        let mut ahead = Preallocation::default();
+        let mut found = vec![0; bytes];
+        let mut count = 0;
         let starts = (0..LIMIT - bytes).step_by(bytes);
         for start in starts.clone() {
             ahead.allocate(file, (start, start + bytes), LIMIT);

@@ -57,7 +57,8 @@ impl SegmentedLog {
         if last.end + record::record_bytes(batch) > self.segment_bytes {
             self.start_next_segment(&mut last)?;
         }
-        let (marks, start) = (last.marks, last.end);
+        let marks = last.marks;
+        let start = last.end;
         let encoded = last.append(batch, self.segment_bytes)?;
         if sync {
             last.sync()?;
@@ -154,7 +155,8 @@ impl SegmentedLog {
         if kept == SegmentFileState::Emptied {
             self.start_next_segment(&mut last)?;
         }
-        let (oldest, end) = (last.marks.oldest, last.preamble.number);
+        let oldest = last.marks.oldest;
+        let end = last.preamble.number;
         drop(last);
         let is_lost = |number: &u64| {
             let path = names::segment_path(&self.directory, *number, SEALED);

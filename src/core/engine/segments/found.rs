@@ -144,7 +144,8 @@ impl InspectedSegments {
             number,
             &self.rows.read().metadata_batch(),
         )?;
-        let (mut copied, mut written) = (Batch::default(), Ok(()));
+        let mut copied = Batch::default();
+        let mut written = Ok(());
         self.scan(ENTRIES_FAMILY, (&[], None), &mut |key, value| {
             copied.put(ENTRIES_FAMILY, key, value);
             if copied.bytes() >= COPY_BATCH_BYTES {

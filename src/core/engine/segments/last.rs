@@ -63,7 +63,8 @@ impl OpenSegment {
         let mut file = create_temporary_file(directory)?;
         file.write_all(&preamble.encode())?;
         let marks = SyncMarks { synced: 0, oldest };
-        let (end, ahead) = (PREAMBLE_BYTES, Preallocation::default());
+        let end = PREAMBLE_BYTES;
+        let ahead = Preallocation::default();
         let mut last =
             OpenSegment { file, preamble, marks, end, ahead, checked: 0, was_torn: false };
         last.append(head, 0)?;
@@ -98,7 +99,8 @@ impl OpenSegment {
         let mut file = pinned::open(&path, |it| it.read(true))?;
         if is_torn {
             file.set_len(end as u64)?;
-            let (event, file) = ("torn_write_removed", path.display().to_string());
+            let event = "torn_write_removed";
+            let file = path.display().to_string();
             let size = bytes.len();
             tracing::warn!(event, file, end, size, "removed a torn write left by a power failure");
         }
@@ -182,7 +184,8 @@ impl OpenSegment {
     /// check saw last. The file's length is not enough: a write after a truncation restores the
     /// length, and leaves zeros.
     fn has_intact_checked_bytes(&self) -> io::Result<bool> {
-        let (mut preamble, mut end) = ([0; PREAMBLE_BYTES], [0]);
+        let mut preamble = [0; PREAMBLE_BYTES];
+        let mut end = [0];
         let read = self.file.read_exact_at(&mut preamble, 0);
         match read.and_then(|()| self.file.read_exact_at(&mut end, self.checked as u64 - 1)) {
             Err(why) if why.kind() == io::ErrorKind::UnexpectedEof => Ok(false),

@@ -176,7 +176,8 @@ impl<'a> Record<'a> {
         let table = table.ok_or(table_at..data_at)?;
         let mut at = data_at;
         for row in table.as_chunks::<ROW_DESCRIPTOR_BYTES>().0 {
-            let (first, second) = (u32_at(row, 2) as usize, u32_at(row, 6) as usize);
+            let first = u32_at(row, 2) as usize;
+            let second = u32_at(row, 6) as usize;
             let place = at..at + first + second;
             if place.end > end_at || !is_valid_row(row[0], Family(row[1]), first) {
                 return Err(table_at..data_at);
@@ -203,7 +204,8 @@ impl<'a> Record<'a> {
     }
 
     pub(super) fn rows(&self) -> impl Iterator<Item = RecordRow<'a>> {
-        let (mut rest, mut at) = (self.data, self.start + RECORD_HEADER_BYTES + self.table.len());
+        let mut rest = self.data;
+        let mut at = self.start + RECORD_HEADER_BYTES + self.table.len();
         self.table.as_chunks::<ROW_DESCRIPTOR_BYTES>().0.iter().map(move |row| {
             let (first, after) = rest.split_at(u32_at(row, 2) as usize);
             let (second, after) = after.split_at(u32_at(row, 6) as usize);

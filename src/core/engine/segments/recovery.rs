@@ -73,8 +73,9 @@ pub(super) fn read_all_segments(
         let why = format!("synced data is damaged at byte {} of {synced}", last.end);
         return Err(corrupt(path, &why));
     }
-    let (mut rows, mut unsealed, mut before) =
-        (RowIndex::default(), Vec::new(), None::<(SegmentSummary, &Path)>);
+    let mut rows = RowIndex::default();
+    let mut unsealed = Vec::new();
+    let mut before = None::<(SegmentSummary, &Path)>;
     for wanted in last.marks.oldest.min(*number)..=*number {
         let found = files.binary_search_by_key(&wanted, |(number, _)| *number);
         let path = &files[found.map_err(|_at| missing(wanted))?].1;
@@ -154,8 +155,8 @@ pub(super) fn length_without_trailing_zeros(bytes: &[u8]) -> usize {
 /// has only zeros from the record's start on.
 fn touches_unwritten_sector(bytes: &[u8], record: usize, part: &Range<usize>) -> bool {
     (part.start / SECTOR_BYTES..part.end.div_ceil(SECTOR_BYTES)).any(|sector| {
-        let (start, end) =
-            (record.max(sector * SECTOR_BYTES), bytes.len().min((sector + 1) * SECTOR_BYTES));
+        let start = record.max(sector * SECTOR_BYTES);
+        let end = bytes.len().min((sector + 1) * SECTOR_BYTES);
         bytes[start..end].iter().all(|byte| *byte == 0)
     })
 }

@@ -62,7 +62,8 @@ impl RowIndex {
         self.large.drain(replaced.clone());
         if let Change::Put(key, _) = row.change {
             let key = key.try_into().expect("the record was checked");
-            let (start, end) = (to_u32(row.place.start), to_u32(row.place.end));
+            let start = to_u32(row.place.start);
+            let end = to_u32(row.place.end);
             let place = EntryLocation { key, segment, start, end, checksum: row.checksum };
             self.large.insert(replaced.start, place);
         }

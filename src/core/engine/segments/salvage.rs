@@ -78,7 +78,9 @@ fn salvage_last_segment(
     is_final: bool,
     rows: &mut RowIndex,
 ) -> Option<()> {
-    let (number, salt, synced) = (position.segment, position.salt, position.end as usize);
+    let number = position.segment;
+    let salt = position.salt;
+    let synced = position.end as usize;
     let end = visit_valid_records(bytes, salt, synced, &mut |record, follows_damage| {
         apply_record(rows, number, record, follows_damage);
     });
@@ -119,7 +121,8 @@ pub(in crate::engine) fn visit_intact_runs(
     visit: &mut dyn FnMut(&dyn Engine),
 ) {
     let empty = || Memory::new(Options { wal: false, ..options });
-    let (mut run, files) = (empty(), names::list_segments(directory).unwrap_or_default());
+    let mut run = empty();
+    let files = names::list_segments(directory).unwrap_or_default();
     visit_records_in_files(&files, position, &mut |_, record, follows_damage| {
         if follows_damage {
             visit(&std::mem::replace(&mut run, empty()));
@@ -180,7 +183,8 @@ fn visit_valid_records(
     limit: usize,
     visit: &mut dyn FnMut(&Record<'_>, bool),
 ) -> usize {
-    let (limit, mut end) = (limit.min(length_without_trailing_zeros(bytes)), PREAMBLE_BYTES);
+    let limit = limit.min(length_without_trailing_zeros(bytes));
+    let mut end = PREAMBLE_BYTES;
     while let Some(record) = (end..limit).find_map(|at| Record::decode(bytes, salt, at).ok()) {
         visit(&record, record.start != end);
         end = record.end_offset();

@@ -26,7 +26,9 @@ pub(super) fn scan_rows(
         rows.iter().any(|(key, value)| visit(key, value).is_break());
         return Ok(());
     }
-    let (mut from, mut bytes, mut rewrites) = (from.to_vec(), Vec::new(), None);
+    let mut from = from.to_vec();
+    let mut bytes = Vec::new();
+    let mut rewrites = None;
     loop {
         let rows = all.read();
         let is_same = *rewrites.get_or_insert(rows.rewrites) == rows.rewrites;

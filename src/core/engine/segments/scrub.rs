@@ -48,7 +48,8 @@ fn read_segment_uncached(
     number: u64,
     throttle: &mut Throttle<'_>,
 ) -> io::Result<Option<Vec<u8>>> {
-    let (file, mut bytes) = (names::open_segment(directory, number)?, Vec::new());
+    let file = names::open_segment(directory, number)?;
+    let mut bytes = Vec::new();
     evict_from_page_cache(&file);
     loop {
         let length = (&file).take(THROTTLE_STEP_BYTES as u64).read_to_end(&mut bytes)?;

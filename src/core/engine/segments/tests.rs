@@ -63,7 +63,8 @@ fn segment(synced: u64, unsynced: u64, bytes: usize) -> (Vec<u8>, Vec<usize>) {
     for index in 0..synced + unsynced {
         segments.write(&entry(index, bytes), index < synced).unwrap();
     }
-    let (mut bytes, mut ends) = (fs::read(&files(folder.path())[0]).unwrap(), Vec::new());
+    let mut bytes = fs::read(&files(folder.path())[0]).unwrap();
+    let mut ends = Vec::new();
     let end = read_segment(&bytes, 1, &mut |record| ends.push(record.end_offset())).unwrap().end;
     bytes.truncate(end + 2000);
     (bytes, ends.split_off(1))
@@ -135,8 +136,10 @@ proptest! {
             batch.put(SMALL, &[u8::try_from(step).unwrap()], &number.to_be_bytes());
             segments.write(&batch, true).unwrap();
         }
-        let (large, small) = (rows(&segments, ENTRIES_FAMILY), rows(&segments, SMALL));
-        let (position, all) = (segments.synced_position(), files(folder.path()));
+        let large = rows(&segments, ENTRIES_FAMILY);
+        let small = rows(&segments, SMALL);
+        let position = segments.synced_position();
+        let all = files(folder.path());
         let path = &all[file % all.len()];
         let mut bytes = fs::read(path).unwrap();
         let at = at % bytes.len();
@@ -165,7 +168,8 @@ fn a_power_cut_keeps_all_synced_batches_whichever_sectors_are_lost() {
     let (bytes, ends) = segment(3, 4, 900);
     let sectors: Vec<_> = (ends[2] / 512..ends[6].div_ceil(512)).collect();
     for lost in 0..1_u32 << sectors.len() {
-        let (mut torn, mut first_lost) = (bytes.clone(), usize::MAX);
+        let mut torn = bytes.clone();
+        let mut first_lost = usize::MAX;
         for (_, sector) in sectors.iter().enumerate().filter(|(bit, _)| lost >> bit & 1 == 1) {
             let start = ends[2].max(sector * 512);
             torn[start..(sector + 1) * 512].fill(0);

@@ -24,7 +24,8 @@ fn written(unsynced: usize) -> Written {
     let folder = tempfile::tempdir().unwrap();
     let engine = Rocks::open(folder.path(), LOG).unwrap();
     let path = log_files(folder.path()).pop().unwrap();
-    let (mut ends, mut synced) = (Vec::new(), 0);
+    let mut ends = Vec::new();
+    let mut synced = 0;
     for number in 0..BATCHES {
         let mut batch = Batch::default();
         let size = [20, 300, 2_000, 9, 40_000, 700][number % 6];
@@ -163,7 +164,8 @@ fn synced_data_that_reads_as_zeros_is_refused_wherever_it_stands() {
 #[test]
 fn a_flipped_bit_is_refused_wherever_it_stands() {
     let written = written(0);
-    let (count, size) = (written.ends.len(), written.bytes.len());
+    let count = written.ends.len();
+    let size = written.bytes.len();
     // Every byte of the last batch, and some of those before it.
     let last = written.ends[count - 2]..size;
     for at in (0..size).step_by(509).chain(last) {
@@ -177,7 +179,8 @@ fn a_flipped_bit_is_refused_wherever_it_stands() {
 #[test]
 fn a_value_that_looks_like_a_batch_proves_nothing() {
     let written = written(0);
-    let (start, mut bytes) = (written.bytes.len(), written.bytes.clone());
+    let start = written.bytes.len();
+    let mut bytes = written.bytes.clone();
     let mut batch = vec![0xff; 8];
     batch.extend([1, 0, 0, 0, 3, 12]);
     batch.extend(SyncMark { key: 7, synced: u64::MAX - 1 }.encode());

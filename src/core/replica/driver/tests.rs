@@ -33,7 +33,8 @@ impl Stepped {
     }
 
     fn with(voters: u64, options: &Options) -> Stepped {
-        let (disk, clock) = (Disk::of(voters), Arc::new(Pushed::default()));
+        let disk = Disk::of(voters);
+        let clock = Arc::new(Pushed::default());
         let parts = open(disk.engines(), clock.clone(), options).unwrap();
         let mut member = Stepped { disk, clock, parts, applies: true, committed: Vec::new() };
         member.work(Vec::new());
@@ -239,7 +240,8 @@ fn a_follower_whose_disk_stands_still_takes_a_bounded_number_of_appends() {
             let data = data.clone();
             let entry = peer::Entry { term: 2, index: before + 1, data, ..Default::default() };
             let log_term = if before == GENESIS.0.0 { GENESIS.1.0 } else { 2 };
-            let (kind, entries) = (MessageType::MsgAppend.into(), vec![entry]);
+            let kind = MessageType::MsgAppend.into();
+            let entries = vec![entry];
             let head = Message { r#type: kind, from: 2, to: 1, term: 2, ..Message::default() };
             vec![Input::Message(Message { index: before, log_term, entries, ..head })]
         };
@@ -358,7 +360,8 @@ fn a_long_entry_reports_its_steps() {
         (5000, before),
         "a reader makes none"
     );
-    let (key, range_end) = (vec![0].into(), vec![0].into());
+    let key = vec![0].into();
+    let range_end = vec![0].into();
     let all = pb::DeleteRangeRequest { key, range_end, prev_kv: false };
     drop(submit(&replica, Request::DeleteRange(all)));
     member.work(Vec::new());
@@ -369,7 +372,8 @@ fn a_long_entry_reports_its_steps() {
 fn an_expiry_does_not_end_a_later_lease_with_the_same_id() {
     let grant = |id, ttl| Request::LeaseGrant(pb::LeaseGrantRequest { id, ttl });
     for (is_compatible, is_committed) in [(false, false), (false, true), (true, true)] {
-        let (disk, clock) = (Disk::of(1), Arc::new(Pushed::default()));
+        let disk = Disk::of(1);
+        let clock = Arc::new(Pushed::default());
         if is_compatible {
             store::stock::begin_compatible(&*disk.states.open(0).unwrap());
         }
@@ -429,7 +433,8 @@ fn send_store(leader: &Stepped, follower: &mut Stepped) -> RestoredStore {
 
 #[test]
 fn a_second_snapshot_may_arrive_before_the_first_is_applied() {
-    let (mut leader, mut follower) = (Stepped::of(3), Stepped::of(3));
+    let mut leader = Stepped::of(3);
+    let mut follower = Stepped::of(3);
     leader.lead();
     let stores = ["a", "b"].map(|key| {
         drop(submit(&leader.replica(), put(key, 1)));
@@ -449,7 +454,8 @@ fn a_second_snapshot_may_arrive_before_the_first_is_applied() {
 
 #[test]
 fn the_wait_for_a_physical_compaction_ends_after_a_snapshot() {
-    let (mut leader, mut follower) = (Stepped::of(3), Stepped::of(3));
+    let mut leader = Stepped::of(3);
+    let mut follower = Stepped::of(3);
     leader.lead();
     let compact = pb::CompactionRequest { revision: 1, physical: true };
     drop(submit(&leader.replica(), Request::Compact(compact)));

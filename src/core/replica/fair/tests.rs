@@ -26,7 +26,8 @@ impl World {
 
     fn enter(&mut self, flow: usize, cost: u32) -> usize {
         self.last += 1;
-        let (number, mut waits) = (self.last, false);
+        let number = self.last;
+        let mut waits = false;
         let place = self.schedule.add_work(self.flows[flow], cost, || {
             waits = true;
             number
@@ -117,7 +118,8 @@ fn a_light_flow_passes_a_flood_and_its_second_call_is_the_next_to_run() {
     for call in 0..400 {
         world.enter(call % 4, 10);
     }
-    let (first, second) = (world.enter(5, 1), world.enter(5, 1));
+    let first = world.enter(5, 1);
+    let second = world.enter(5, 1);
     assert!(world.runs(first) && !world.runs(second));
     world.finish_oldest();
     assert!(world.runs(second));
@@ -159,7 +161,8 @@ fn a_flow_is_not_charged_for_the_calls_that_it_cancels() {
 
 #[tokio::test]
 async fn waiters_wake_together_and_a_dropped_one_gives_its_place_back() {
-    let (lane, flow) = (Lane::new(4, 0), Flow::unique());
+    let lane = Lane::new(4, 0);
+    let flow = Flow::unique();
     let all = lane.enter(flow, 4).await;
     assert!(lane.enter(flow, 1).now_or_never().is_none());
     let mut waiting: Vec<_> = (0..5).map(|_| lane.request_ticket(flow, 1)).collect();

@@ -166,7 +166,8 @@ mod tests {
         let [(id, recorded)] = lessor.take_due_checkpoints(s(590), 10)[..] else {
             panic!("not one")
         };
-        let (ended, granted) = (LeaseChange::Ended(id), LeaseChange::Granted(id, 60));
+        let ended = LeaseChange::Ended(id);
+        let granted = LeaseChange::Granted(id, 60);
         lessor.on_applied(&[ended, granted, LeaseChange::Checkpointed(id, recorded)], s(590));
         assert_eq!(record(&lessor, s(590)), [60]);
     }

@@ -172,8 +172,8 @@ mod tests {
 
     #[tokio::test]
     async fn small_proposals_pass_the_large_ones_of_their_own_flow() {
-        let (admission, progress) =
-            (ProposalAdmission::new(), ApplyProgress::new(LogIndex(1), Term(1)));
+        let admission = ProposalAdmission::new();
+        let progress = ApplyProgress::new(LogIndex(1), Term(1));
         let request = put("a", 1);
         let admit = |cost| {
             admission.await_admission(&request, cost, &progress, &SystemClock, LONG).now_or_never()
@@ -186,8 +186,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_window_follows_the_round_trip_as_far_as_the_rate_fills_it() {
-        let (admission, progress) =
-            (ProposalAdmission::new(), ApplyProgress::new(LogIndex(1), Term(1)));
+        let admission = ProposalAdmission::new();
+        let progress = ApplyProgress::new(LogIndex(1), Term(1));
         let request = put("a", 1);
         let fill_after = |ticks| {
             (0..ticks).for_each(|_| admission.on_tick(Duration::from_millis(100)));
@@ -222,8 +222,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_waiting_proposals_are_bounded() {
-        let (admission, progress) =
-            (ProposalAdmission::new(), ApplyProgress::new(LogIndex(1), Term(1)));
+        let admission = ProposalAdmission::new();
+        let progress = ApplyProgress::new(LogIndex(1), Term(1));
         let request = put("a", 1 << 20);
         let admit = || {
             Box::pin(admission.await_admission(&request, u32::MAX, &progress, &SystemClock, LONG))
@@ -245,9 +245,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_wait_times_out_only_when_nothing_is_applied() {
-        let (admission, progress) =
-            (ProposalAdmission::new(), ApplyProgress::new(LogIndex(1), Term(1)));
-        let (request, limit) = (put("a", 1), Duration::from_millis(200));
+        let admission = ProposalAdmission::new();
+        let progress = ApplyProgress::new(LogIndex(1), Term(1));
+        let request = put("a", 1);
+        let limit = Duration::from_millis(200);
         let admit = || {
             Box::pin(admission.await_admission(&request, u32::MAX, &progress, &SystemClock, limit))
         };

@@ -22,7 +22,8 @@ pub(in crate::replica) fn pack_into_batches(
 ) {
     let mut rest = proposals.into_iter();
     while let Some(first) = rest.as_slice().first() {
-        let (is_etcd, mut bytes) = (first.is_etcd, 0);
+        let is_etcd = first.is_etcd;
+        let mut bytes = 0;
         let fits = |proposal: &&Proposal| {
             bytes += proposal.uncompressed_len;
             proposal.is_etcd == is_etcd && bytes <= BATCH_BYTES_MAX

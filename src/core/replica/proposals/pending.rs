@@ -103,7 +103,8 @@ impl PendingProposals {
     /// keeps waiting.
     pub(in crate::replica) fn release_lost_proposal_tickets(&self, due: Duration, is_idle: bool) {
         let mut ring = self.ring.lock();
-        let (first, end) = (ring.first, if is_idle { u64::MAX } else { ring.applied });
+        let first = ring.first;
+        let end = if is_idle { u64::MAX } else { ring.applied };
         let waiters = (first..end).zip(&mut ring.places).filter_map(|(_, place)| place.as_mut());
         let old = waiters.take_while(|waiter| waiter.deadline <= due);
         let tickets: Vec<_> = old.filter_map(|waiter| waiter.ticket.take()).collect();
@@ -373,7 +374,8 @@ mod tests {
 
     #[test]
     fn an_old_proposal_gives_up_its_ticket_if_it_was_overtaken_or_the_log_is_idle() {
-        let (pending, lane) = (PendingProposals::new(), Lane::new(1, 0));
+        let pending = PendingProposals::new();
+        let lane = Lane::new(1, 0);
         let has_room = || !lane.request_ticket(Flow::default(), 1).is_waiting();
         let propose = |deadline| {
             let ticket = Some(lane.request_ticket(Flow::default(), 1));

@@ -19,7 +19,8 @@ impl Replica {
     /// Records the round-trip time of a probe to another member; `None` if the probe has failed.
     #[doc(hidden)]
     pub fn on_probed(&self, member: MemberId, round_trip: Option<Duration>) {
-        let (admission, voters) = (&self.shared_state().admission, self.reader().voters());
+        let admission = &self.shared_state().admission;
+        let voters = self.reader().voters();
         let mut round_trips = admission.round_trips.lock();
         round_trips.record_sample(member, round_trip);
         admission.set_commit_round_trip(
@@ -102,7 +103,8 @@ impl Replica {
             Box::pin(self.check_safe_for_etcd(caller, request)).await?;
         }
         let Some(cost) = shared.reader.estimate_command_price(request) else { return Ok(None) };
-        let (progress, limit) = (&shared.progress, shared.timings.request_timeout);
+        let progress = &shared.progress;
+        let limit = shared.timings.request_timeout;
         let ticket = shared
             .admission
             .await_admission(request, cost, progress, &*shared.clock, limit)

@@ -46,7 +46,8 @@ mod tests {
 
     #[test]
     fn a_distant_member_counts_only_while_commits_need_it() {
-        let (mut trips, voters) = (RoundTripSamples::default(), [1, 2, 3].map(MemberId));
+        let mut trips = RoundTripSamples::default();
+        let voters = [1, 2, 3].map(MemberId);
         let mut after = |member, millis: Option<u64>, leader| {
             trips.record_sample(MemberId(member), millis.map(Duration::from_millis));
             trips.estimate_commit_round_trip(&voters, Some(MemberId(leader))).as_millis()

@@ -55,10 +55,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_read_that_comes_after_its_group_has_asked_begins_another() {
-        let (groups, id) =
-            (LinearizableReadGroups::default(), tokio::runtime::Handle::current().id());
-        let ((first, sender), (second, none)) =
-            (groups.join_open_group(id), groups.join_open_group(id));
+        let groups = LinearizableReadGroups::default();
+        let id = tokio::runtime::Handle::current().id();
+        let (first, sender) = groups.join_open_group(id);
+        let (second, none) = groups.join_open_group(id);
         groups.close_open_group(id);
         let (late, other_sender) = groups.join_open_group(id);
         assert!(none.is_none() && other_sender.is_some());

@@ -201,7 +201,8 @@ mod tests {
 
     #[test]
     fn a_probe_is_neither_slow_nor_failed() {
-        let (mut reads, (answer, _index)) = (ReadIndexRounds::new(PATIENCE), oneshot::channel());
+        let mut reads = ReadIndexRounds::new(PATIENCE);
+        let (answer, _index) = oneshot::channel();
         reads.queue_health_probe(answer, Duration::ZERO);
         reads.maybe_start_round(Duration::ZERO);
         assert_eq!(reads.maybe_start_round(READ_INDEX_RETRY_AFTER), Some(2));

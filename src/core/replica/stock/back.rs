@@ -64,7 +64,8 @@ impl EtcdExport {
     }
 
     fn check_and_prepare(engines: &Engines) -> Result<EtcdExport, NoWayBack> {
-        let (log, generation) = (Arc::clone(&engines.log), consensus::generation(&*engines.log)?);
+        let log = Arc::clone(&engines.log);
+        let generation = consensus::generation(&*engines.log)?;
         let missing = |what: String| NoWayBack::Damaged(format!("{what} is missing"));
         if !engines.states.exists(generation) {
             return Err(missing(engines.states.place(generation)));
@@ -82,7 +83,8 @@ impl EtcdExport {
         let is_34 = view.roster.version().is_some_and(|version| version.starts_with("3.4."));
         let mut log_bytes = 0;
         transfer::export_entries_for_etcd(&*log, view.position.0, |entry| {
-            let (index, data) = (entry.index, &entry.data);
+            let index = entry.index;
+            let data = &entry.data;
             log_bytes += data.len() as u64;
             // An entry that kat cannot read is a reason to go back, unless it is in kat's format.
             let is_own = entry.r#type == 0 && !data.is_empty() && !stock::is_etcd_entry(data);

@@ -66,7 +66,8 @@ impl<F: Read + Seek> EtcdLog<F> {
         let (hard_state, events) = Default::default();
         let mut log =
             EtcdLog { files: Vec::new(), identity, hard_state, events, has_commands: false };
-        let (mut reader, count) = (WalReader::default(), files.len());
+        let mut reader = WalReader::default();
+        let count = files.len();
         for (name, mut file) in files {
             let is_last = log.files.len() + 1 == count;
             let read = reader
@@ -98,9 +99,12 @@ impl<F: Read + Seek> EtcdLog<F> {
             }
             Kind::Entry => {
                 let entry: peer::Entry = decode_record_data(record)?;
-                let (index, term, bytes) = (entry.index, entry.term, entry.data.len() as u64);
+                let index = entry.index;
+                let term = entry.term;
+                let bytes = entry.data.len() as u64;
                 self.has_commands |= entry.r#type() != EntryType::ConfChange;
-                let (file, subject) = (self.files.len(), classify_etcd_entry(entry).ok());
+                let file = self.files.len();
+                let subject = classify_etcd_entry(entry).ok();
                 let located = WalEntryLocation { index, term, bytes, subject, file, offset };
                 self.events.push(WalEvent::Entry(located));
                 // There is no entry 0.
@@ -226,7 +230,8 @@ impl<F: Read + Seek> EtcdLog<F> {
                     match entries.last() {
                         Some(last) if last.index + 1 == entry.index && last.term <= entry.term => {}
                         Some(last) if entry.index > applied + 1 => {
-                            let (index, last) = (entry.index, last.index);
+                            let index = entry.index;
+                            let last = last.index;
                             return Err(damaged_wal_error(format!(
                                 "entry {index} does not follow {last}"
                             )));

@@ -54,7 +54,8 @@ impl EtcdMembership {
         };
         let votes =
             base.votes.unwrap_or_else(|| RaftConfState::from_member_list(&roster.members()));
-        let (base, changes) = (EtcdMembership { roster, votes }, changes.unwrap_or_default());
+        let base = EtcdMembership { roster, votes };
+        let changes = changes.unwrap_or_default();
         let older =
             base.clone().replay_changes(changes, limits, LearnerFlagOnUpdate::OverwriteRole)?;
         let newer = base.replay_changes(changes, limits, LearnerFlagOnUpdate::KeepRole)?;
@@ -71,7 +72,8 @@ impl EtcdMembership {
         changes: Option<&[MembershipEntry]>,
         database: &EtcdMetadata,
     ) -> EtcdMembership {
-        let (list, recorded) = (&database.members, database.votes.clone().unwrap_or_default());
+        let list = &database.members;
+        let recorded = database.votes.clone().unwrap_or_default();
         let mut votes = base.unwrap_or_default();
         match changes {
             _ if database.storage >= Some((3, 7)) => votes = RaftConfState::from_member_list(list),
@@ -113,8 +115,8 @@ impl EtcdMembership {
 
     /// Returns the members whose listed role, voter or learner, differs from their role in raft.
     pub(super) fn members_with_wrong_role(&self) -> Vec<Member> {
-        let (mut list, assigned) =
-            (self.roster.members(), self.votes.members_with_raft_roles(self.roster.members()));
+        let mut list = self.roster.members();
+        let assigned = self.votes.members_with_raft_roles(self.roster.members());
         list.retain(|member| !assigned.contains(member));
         list
     }
@@ -160,7 +162,8 @@ mod tests {
     /// Reads a list. `v1` is voter 1, and `l2` learner 2.
     fn list(text: &str) -> Vec<Member> {
         let member = |word: &str| {
-            let (id, is_learner) = (word[1..].parse().unwrap(), word.starts_with('l'));
+            let id = word[1..].parse().unwrap();
+            let is_learner = word.starts_with('l');
             Member { id, is_learner, peer_ur_ls: vec![format!("{id}")], ..Member::default() }
         };
         text.split_whitespace().map(member).collect()
@@ -195,7 +198,8 @@ mod tests {
     fn take_over(script: &str) -> Result<String, TakeoverError> {
         let parts: Vec<_> = script.split('|').map(str::trim).collect();
         let [minor, listed, raft, applied, recorded, tail] = parts[..] else { panic!("{script}") };
-        let (version, minor) = (format!("3.{minor}.0"), minor.parse().unwrap());
+        let version = format!("3.{minor}.0");
+        let minor = minor.parse().unwrap();
         let database = EtcdMetadata {
             storage: (minor >= 6).then_some((3, minor)),
             cluster_version: Some(version.clone()),

@@ -18,7 +18,8 @@ pub(super) fn find_release_dependent_entry<F: Read + Seek>(
     kept: usize,
     review: &mut WalReview<impl Read + Seek>,
 ) -> Result<Option<LogIndex>, TakeoverError> {
-    let (position, first) = (aligned.position.0.0, aligned.entries.len() - kept);
+    let position = aligned.position.0.0;
+    let first = aligned.entries.len() - kept;
     let entries = &mut aligned.entries[first..];
     let (applied, tail) = entries.split_at_mut(entries.partition_point(|it| it.index <= position));
     let is_request = |subject: Option<EtcdEntryKind>| subject != Some(EtcdEntryKind::Members);

@@ -50,7 +50,8 @@ pub(super) fn encode_snap_file(view: &ExportPosition) -> Vec<u8> {
 impl ExportPosition {
     /// Returns the raft snapshot that stock etcd expects with this store.
     pub fn raft_snapshot(&self) -> peer::Snapshot {
-        let (index, term) = (self.position.0.0, self.position.1.0);
+        let index = self.position.0.0;
+        let term = self.position.1.0;
         let conf_state = Some(membership_to_conf_state(&self.membership()));
         let metadata = Some(peer::SnapshotMetadata { conf_state, index, term });
         peer::Snapshot { data: self.roster.to_json().into(), metadata }

@@ -42,9 +42,11 @@ impl<F: Read + Seek> Takeover<F> {
         limits: Limits,
     ) -> Result<Takeover<F>, TakeoverError> {
         let aligned = log.align_with_database(database)?;
-        let (entries, applied) = (&aligned.entries, aligned.position.0.0);
+        let entries = &aligned.entries;
+        let applied = aligned.position.0.0;
         let (before, after) = entries.split_at(entries.partition_point(|it| it.index <= applied));
-        let (index, has_roster) = (base.index.0, base.roster.is_some());
+        let index = base.index.0;
+        let has_roster = base.roster.is_some();
         let first = before.first().map_or(applied + 1, |first| first.index);
         if has_roster && !before.is_empty() && first > index + 1 {
             return Err(damaged_wal_error(format!("no .snap file goes with entry {first}")));
@@ -65,9 +67,10 @@ impl<F: Read + Seek> Takeover<F> {
         }
         let newest =
             members.member_list_after(&read_membership_entries(&mut log, after, true)?, limits)?;
-        let (mislisted, EtcdMembership { roster, votes }) =
-            (members.members_with_wrong_role(), members);
-        let (cluster, position) = (log.identity().cluster, aligned.position);
+        let mislisted = members.members_with_wrong_role();
+        let EtcdMembership { roster, votes } = members;
+        let cluster = log.identity().cluster;
+        let position = aligned.position;
         let source =
             TakeoverPosition { cluster, position, roster: has_roster.then_some(roster), votes };
         Ok(Takeover { log, aligned, source, newest, mislisted })
@@ -118,7 +121,8 @@ impl<F: Read + Seek> Takeover<F> {
 
     /// Writes kat's log: all unapplied entries, committed or not, and the newest applied ones.
     pub fn write_log(&mut self, engine: &dyn Engine) -> Result<(), TakeoverError> {
-        let ((cut, entries), identity) = (entries_to_copy(&self.aligned), self.identity());
+        let (cut, entries) = entries_to_copy(&self.aligned);
+        let identity = self.identity();
         let entries = entries.iter().map(|entry| self.log.read_entry(entry));
         transfer::import_etcd_entries(engine, identity, cut, self.aligned.hard_state, entries)
     }

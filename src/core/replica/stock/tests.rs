@@ -28,7 +28,8 @@ fn files(script: &str) -> Vec<Vec<u8>> {
         wal.write_record(&mut file, Kind::Identity, &Identity { member: 1, cluster: 2 }).unwrap();
         for word in script.split_whitespace() {
             let (index, term) = word.trim_start_matches(['s', 'c', 'm']).split_once('@').unwrap();
-            let (index, term) = (index.parse().unwrap(), term.parse().unwrap());
+            let index = index.parse().unwrap();
+            let term = term.parse().unwrap();
             let snapshot =
                 SnapshotRecord { index: Some(index), term: Some(term), conf_state: None };
             // A range, which changes nothing, of 600 bytes.
@@ -59,8 +60,8 @@ fn align(files: Vec<Vec<u8>>, (index, term): (u64, u64)) -> Result<String, Takeo
         EtcdMetadata { index: LogIndex(index), term: Term(term), ..EtcdMetadata::default() };
     let aligned = EtcdLog::read(files.collect())?.align_with_database(&database)?;
     let entries = aligned.entries.iter().map(|it| format!(" {}@{}", it.index, it.term));
-    let ((index, applied), HardState { term, vote, commit }) =
-        (aligned.position, aligned.hard_state);
+    let (index, applied) = aligned.position;
+    let HardState { term, vote, commit } = aligned.hard_state;
     Ok(format!("{index}@{applied}:{} c{commit}@{term} v{vote}", entries.collect::<String>()))
 }
 
@@ -156,7 +157,8 @@ fn a_member_without_its_store_is_not_exported_and_gets_no_empty_one() {
 
 #[test]
 fn a_torn_write_ends_only_the_last_file() {
-    let (whole, before) = (files("1@1 c1@1 2@1").remove(0), files("1@1 c1@1")[0].len());
+    let whole = files("1@1 c1@1 2@1").remove(0);
+    let before = files("1@1 c1@1")[0].len();
     for end in before..whole.len() - 8 {
         let mut zeroed = whole[..end / 512 * 512].to_vec();
         zeroed.extend(&whole[zeroed.len()..before.max(zeroed.len())]);
@@ -173,10 +175,12 @@ fn a_torn_write_ends_only_the_last_file() {
 #[test]
 fn damage_before_a_synced_write_is_never_taken_for_a_torn_one() {
     let script = "1@1 c1@1 2@1 c2@1 3@1 c3@1 4@1 c4@1 5@1 c5@1 6@1 c6@1";
-    let (whole, end) = (files(script).remove(0), files("1@1 c1@1 2@1 c2@1")[0].len());
+    let whole = files(script).remove(0);
+    let end = files("1@1 c1@1 2@1 c2@1")[0].len();
     let intact = align(vec![whole.clone()], (1, 1)).unwrap();
     for at in 0..end {
-        let (mut flipped, mut zeroed) = (whole.clone(), whole.clone());
+        let mut flipped = whole.clone();
+        let mut zeroed = whole.clone();
         flipped[at] ^= 0x10;
         zeroed[at / 512 * 512..][..512].fill(0);
         for damaged in [flipped, zeroed] {

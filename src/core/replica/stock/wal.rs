@@ -64,7 +64,8 @@ impl WalReader {
     ) -> Result<(), TakeoverError> {
         let size = file.seek(SeekFrom::End(0))?;
         file.rewind()?;
-        let (mut file, mut offset) = (BufReader::with_capacity(256 << 10, file), 0);
+        let mut file = BufReader::with_capacity(256 << 10, file);
+        let mut offset = 0;
         loop {
             let (frame, bytes) = self.read_frame(&mut file, offset, size)?;
             let problem = match frame {
@@ -173,7 +174,9 @@ fn has_later_synced_writes(file: &mut (impl Read + Seek), offset: u64) -> io::Re
     let mut rest = Vec::new();
     file.take(TAIL_SEARCH_BYTES_MAX).read_to_end(&mut rest)?;
     let rest = Bytes::from(rest);
-    let (mut at, mut tried, mut checksum) = (LENGTH_FIELD_BYTES, 0, None);
+    let mut at = LENGTH_FIELD_BYTES;
+    let mut tried = 0;
+    let mut checksum = None;
     let mut awaited = &[Kind::Entry, Kind::HardState][..];
     while at < rest.len() && tried < TAIL_SEARCH_FRAMES_MAX {
         let Some((body, next)) = parse_frame_at(&rest, at) else {

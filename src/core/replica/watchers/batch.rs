@@ -178,7 +178,8 @@ mod tests {
     #[test]
     fn batches_share_the_room_and_never_wait() {
         let memory = EventMemoryBudget::default();
-        let (first, second) = (filled(&memory), filled(&memory));
+        let first = filled(&memory);
+        let second = filled(&memory);
         assert_eq!(first.events.len(), BATCH_BYTES_MAX / SLICE_BYTES);
         assert_eq!(second.events.len(), BATCH_BYTES_MAX / SLICE_BYTES);
         let third = filled(&memory);

@@ -25,8 +25,10 @@ impl WatchStream {
         if changes.is_some() && note.revision < watcher.next {
             return;
         }
-        let (interest, memory) = (&watcher.interest, self.hub.event_memory_budget());
-        let (mut own, mut common) = (0, 0);
+        let interest = &watcher.interest;
+        let memory = self.hub.event_memory_budget();
+        let mut own = 0;
+        let mut common = 0;
         let events = changes.and_then(|changes| {
             let found = changes.events_in_range(&interest.range);
             interest.build_response_events(
@@ -96,7 +98,8 @@ impl WatchStream {
     }
 
     pub(super) fn start_history_read(&self, watcher: &Watcher) -> HistoryRead {
-        let (readers, reader) = (self.hub.history_read_lanes(), self.hub.store_reader());
+        let readers = self.hub.history_read_lanes();
+        let reader = self.hub.store_reader();
         readers.start_read(
             reader,
             &watcher.interest,

@@ -292,7 +292,8 @@ mod tests {
 
     #[test]
     fn a_revision_is_noted_once_for_each_watcher() {
-        let (mut index, mailbox) = (WatcherIndex::default(), Arc::<StreamMailbox>::default());
+        let mut index = WatcherIndex::default();
+        let mailbox = Arc::<StreamMailbox>::default();
         let puts = EventKinds { puts: true, deletes: false };
         let deletes = EventKinds { puts: false, deletes: true };
         for (number, wants) in [(1, BOTH), (2, puts), (3, deletes), (4, EventKinds::default())] {
@@ -320,9 +321,11 @@ mod tests {
         fn every_key_finds_all_who_watch_it(
             steps in prop::collection::vec((any::<bool>(), 0..30_u8, 0..32_u8), 1..120),
         ) {
-            let (mut index, mailbox) = (WatcherIndex::default(), Arc::<StreamMailbox>::default());
+            let mut index = WatcherIndex::default();
+            let mailbox = Arc::<StreamMailbox>::default();
             let mut model = BTreeMap::new();
-            let (mut woken, mut revision) = (Vec::new(), 1);
+            let mut woken = Vec::new();
+            let mut revision = 1;
             for (number, (grows, from, length)) in (1..).zip(steps) {
                 if !grows && let Some((number, range)) = model.pop_first() {
                     index.remove(&range, number);

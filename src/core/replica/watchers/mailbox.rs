@@ -169,7 +169,8 @@ mod tests {
     use crate::store::Changes;
 
     fn changes(revision: i64) -> Arc<PublishedRevision> {
-        let (revision, events) = (Revision(revision), Vec::new());
+        let revision = Revision(revision);
+        let events = Vec::new();
         Arc::new(PublishedRevision::new(Changes { revision, events }))
     }
 
@@ -184,7 +185,8 @@ mod tests {
 
     #[test]
     fn only_the_first_note_wakes_the_stream() {
-        let (mailbox, changes) = (StreamMailbox::default(), changes(2));
+        let mailbox = StreamMailbox::default();
+        let changes = changes(2);
         assert!(mailbox.post_notification(1, &changes, STREAM_NOTIFICATIONS_MAX));
         assert!(!mailbox.post_notification(2, &changes, STREAM_NOTIFICATIONS_MAX));
         assert_eq!(taken(&mailbox), [(1, 2, true), (2, 2, true)]);
@@ -225,7 +227,8 @@ mod tests {
 
     #[test]
     fn nothing_follows_a_lost_note() {
-        let (mailbox, later) = (StreamMailbox::default(), changes(9));
+        let mailbox = StreamMailbox::default();
+        let later = changes(9);
         assert!(mailbox.mark_watcher_unsynced(1, Revision(5)));
         assert!(!mailbox.post_notification(1, &later, STREAM_NOTIFICATIONS_MAX));
         assert!(!mailbox.post_notification(2, &later, STREAM_NOTIFICATIONS_MAX));

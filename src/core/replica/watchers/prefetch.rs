@@ -56,10 +56,12 @@ impl WatchStream {
             }
         }
         let (Ok(runtime), false) = (Handle::try_current(), keys.is_empty()) else { return };
-        let (reader, lane) =
-            (self.hub.store_reader().clone(), self.hub.history_read_lanes().prefetches.clone());
-        let (mailbox, is_running) = (self.mailbox.clone(), self.prefetch.is_running.clone());
-        let (flow, meter) = (Flow::current(), Meter::of_call());
+        let reader = self.hub.store_reader().clone();
+        let lane = self.hub.history_read_lanes().prefetches.clone();
+        let mailbox = self.mailbox.clone();
+        let is_running = self.prefetch.is_running.clone();
+        let flow = Flow::current();
+        let meter = Meter::of_call();
         let read = meter.wrap(move || reader.prefetch_previous_versions(keys));
         is_running.store(true, Ordering::Release);
         runtime.spawn(boxed(async move {

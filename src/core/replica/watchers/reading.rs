@@ -58,7 +58,8 @@ impl HistorySlice {
         from: Revision,
         memory: &EventMemoryBudget,
     ) -> Result<HistorySlice, Rejection> {
-        let (current, room) = (Revision(reader.revision()), memory.available_bytes());
+        let current = Revision(reader.revision());
+        let room = memory.available_bytes();
         let bytes_max = (HISTORY_SLICE_BYTES.min(room / 2).max(1), room);
         let history = reader.history_with_memory_limit(&interest.range, from, bytes_max)?;
         if reader.is_cold() {
@@ -141,8 +142,11 @@ impl HistoryReadLanes {
     ) -> HistoryRead {
         let state = Arc::<Mutex<HistoryReadState>>::default();
         let reading = HistoryRead { state: Arc::clone(&state), meter: Meter::of_call() };
-        let (lane, mailbox) = (Arc::clone(&self.history), Arc::clone(mailbox));
-        let (reader, interest, memory) = (reader.clone(), interest.clone(), memory.clone());
+        let lane = Arc::clone(&self.history);
+        let mailbox = Arc::clone(mailbox);
+        let reader = reader.clone();
+        let interest = interest.clone();
+        let memory = memory.clone();
         let read = move || HistorySlice::read(&reader, &interest, from, &memory);
         let Ok(runtime) = Handle::try_current() else {
             // The simulator has no other threads.
@@ -150,7 +154,8 @@ impl HistoryReadLanes {
             mailbox.wake_stream();
             return reading;
         };
-        let (flow, read) = (Flow::current(), reading.meter.wrap(read));
+        let flow = Flow::current();
+        let read = reading.meter.wrap(read);
         runtime.spawn(boxed(async move {
             let _turn = lane.enter(flow, 1).await;
             // The stream drops its side when it takes the slice, or ends.

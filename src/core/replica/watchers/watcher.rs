@@ -71,7 +71,8 @@ impl Watcher {
         request: &WatchCreateRequest,
         fragment_bytes: usize,
     ) -> Watcher {
-        let (wants, prev_kv) = (event_kinds_from_filters(&request.filters), request.prev_kv);
+        let wants = event_kinds_from_filters(&request.filters);
+        let prev_kv = request.prev_kv;
         let fragment_bytes = request.fragment.then_some(fragment_bytes);
         let interest = WatchSpec { range, wants, prev_kv, fragment_bytes };
         Watcher {

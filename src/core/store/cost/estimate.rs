@@ -243,7 +243,8 @@ impl<'r, 'a> CostEstimator<'r, 'a> {
     fn estimate_txn(&mut self, txn: &'a TxnRequest) -> (Cost, [Option<CostliestOp<'a>>; 2]) {
         let compares =
             txn.compare.iter().fold(Cost::default(), |sum, it| sum + self.estimate_compare(it));
-        let (before, known) = (self.heaviest, self.puts.len());
+        let before = self.heaviest;
+        let known = self.puts.len();
         let [failure, success] = [&txn.failure, &txn.success].map(|ops| {
             let mut cost = Cost::default();
             for op in ops.iter().filter_map(|op| op.request.as_ref()) {
@@ -313,7 +314,8 @@ impl<'r, 'a> CostEstimator<'r, 'a> {
         if self.puts.is_empty() || request.count_only {
             return Cost::default();
         }
-        let (mut held, mut held_bytes) = (self.puts.len(), self.put_bytes);
+        let mut held = self.puts.len();
+        let mut held_bytes = self.put_bytes;
         if let Some(left) = self.steps.checked_sub(held) {
             let range = KeyRange::new(&request.key, &request.range_end);
             let found = self.puts.iter().filter(|put| range.holds(&put.key));
@@ -326,7 +328,8 @@ impl<'r, 'a> CostEstimator<'r, 'a> {
     }
 
     fn estimate_key_read(&mut self, key: &Bytes, range_end: &Bytes, keys_only: bool) -> Cost {
-        let (key, range_end) = (key.clone(), range_end.clone());
+        let key = key.clone();
+        let range_end = range_end.clone();
         self.estimate_range(&RangeRequest { key, range_end, keys_only, ..RangeRequest::default() })
     }
 
@@ -334,7 +337,8 @@ impl<'r, 'a> CostEstimator<'r, 'a> {
         let one = Cost { looks: 1, ..Cost::default() };
         let shared = self.reader.shared_store();
         let state = shared.state.read();
-        let (keyspace, newest) = (&state.keyspace, state.published.revision);
+        let keyspace = &state.keyspace;
+        let newest = state.published.revision;
         // A future revision may have arrived by the time that the request runs.
         let at = state.published.resolve_revision(request.revision.min(newest));
         let (Ok(plan), Ok(at)) = (RangePlan::new(request), at) else { return one };
@@ -389,14 +393,17 @@ impl<'r, 'a> CostEstimator<'r, 'a> {
         KeyRange { from, to }: KeyRange,
         at: i64,
     ) -> Option<Cost> {
-        let (mut cost, mut longest) = (Cost::default(), BinaryHeap::new());
-        let (mut next, mut left) = (Some(from), visited_keys_max(request));
+        let mut cost = Cost::default();
+        let mut longest = BinaryHeap::new();
+        let mut next = Some(from);
+        let mut left = visited_keys_max(request);
         let wants = ScanFields { keys: !plan.needs_values(), bodies: false };
         while let Some(from) = next.filter(|_| left > 0) {
             if self.steps == 0 || !self.reader.pace_callback()() {
                 return None;
             }
-            let (before, shared) = (Cost::thread_total(), self.reader.shared_store());
+            let before = Cost::thread_total();
+            let shared = self.reader.shared_store();
             let within = (&*from, to.as_deref());
             let picks;
             (picks, next) =

@@ -80,7 +80,8 @@ impl Cost {
     /// Runs `work` without adding to this thread's work counters. Used for a preparatory pass over
     /// keys that the real read counts later.
     pub(in crate::store) fn run_uncounted<T>(work: impl FnOnce() -> T) -> T {
-        let (before, result) = (Cost::thread_total(), work());
+        let before = Cost::thread_total();
+        let result = work();
         THREAD_WORK_TOTAL.set(before);
         result
     }

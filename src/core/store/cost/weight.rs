@@ -69,7 +69,8 @@ impl Reader {
     pub fn index_bytes(&self) -> u64 {
         let shared = self.shared_store();
         let state = shared.state.read();
-        let (keyspace, tree) = (&state.keyspace, state.keyspace.tree());
+        let keyspace = &state.keyspace;
+        let tree = state.keyspace.tree();
         let sampled = tree.estimate_memory_bytes(|key| {
             match key.old_version_count().min(SAMPLED_VERSIONS_MAX) {
                 0 if key.lease() == 0 => 0,

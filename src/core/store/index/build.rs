@@ -75,7 +75,8 @@ impl<V> RunBuilder<V> {
         let keys = SortedKeys::from_sorted(
             self.bounds.iter().map(|(start, end)| &self.bytes[*start..*end]),
         );
-        let (mut values, marks) = (std::mem::take(&mut self.values), self.marks);
+        let mut values = std::mem::take(&mut self.values);
+        let marks = self.marks;
         values.shrink_to_fit();
         self.bytes.clear();
         self.bounds.clear();
@@ -100,7 +101,8 @@ struct MergeInput<V> {
 
 impl<V> MergeInput<V> {
     fn new(run: SortedRun<V>) -> Self {
-        let (keys, values) = (SortedKeys::default(), Vec::new().into_iter());
+        let keys = SortedKeys::default();
+        let values = Vec::new().into_iter();
         MergeInput { leaves: run.leaves.into_iter(), keys, values, marks: 0 }
     }
 
@@ -160,7 +162,8 @@ impl<V: TreeValue> SortedRun<V> {
         // The run with the smallest key stays out of the heap: it often has the next keys too.
         let mut least = waiting.pop().map(|Reverse(least)| least);
         while let Some(next) = &mut least {
-            let (key, source) = (&mut next.1, &mut sources[next.2]);
+            let key = &mut next.1;
+            let source = &mut sources[next.2];
             let limit = waiting.peek().map(|Reverse((_, key, _))| &key[..]);
             if let Some(earlier) = builder.last_value_for_key(key) {
                 let marked = combine(earlier, source.take_entry().0);
@@ -226,7 +229,8 @@ impl<V: TreeValue> SortedRun<V> {
 
 /// Returns the first 16 bytes of `suffix` as a number, which sorts as those bytes do.
 fn sort_prefix_u128(suffix: &[u8]) -> u128 {
-    let (mut bytes, length) = ([0; 16], suffix.len().min(16));
+    let mut bytes = [0; 16];
+    let length = suffix.len().min(16);
     bytes[..length].copy_from_slice(&suffix[..length]);
     u128::from_be_bytes(bytes)
 }
@@ -235,7 +239,8 @@ fn sort_prefix_u128(suffix: &[u8]) -> u128 {
 /// root. Each level has as few branches as possible, evenly filled.
 fn build_branches<V: TreeValue>(mut nodes: Vec<(Vec<u8>, Node<V>)>) -> Node<V> {
     while nodes.len() > 1 {
-        let (len, branches) = (nodes.len(), nodes.len().div_ceil(BRANCH_CHILDREN_MAX));
+        let len = nodes.len();
+        let branches = nodes.len().div_ceil(BRANCH_CHILDREN_MAX);
         let mut below = nodes.into_iter();
         let branch = |number| {
             let share = len * (number + 1) / branches - len * number / branches;

@@ -140,7 +140,8 @@ mod tests {
 
     #[test]
     fn long_rows_find_room_among_short_ones() {
-        let (mut cache, long) = (full(), Bytes::from(vec![b'x'; 100_000]));
+        let mut cache = full();
+        let long = Bytes::from(vec![b'x'; 100_000]);
         for main in 40_000..40_200 {
             let ticket = cache.put(version(main), &long, MIB);
             assert!(cache.get(ticket, version(main)).is_some() && cache.bytes <= MIB);

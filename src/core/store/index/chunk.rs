@@ -68,7 +68,8 @@ impl RowSortBuffer {
         self.sort();
         let mut builder = RunBuilder::<KeyIndex>::default();
         for row in self.order.iter().map(|(_, at)| &self.rows[*at]) {
-            let (key, is_alive) = (&self.keys[row.key.clone()], !row.version.deleted);
+            let key = &self.keys[row.key.clone()];
+            let is_alive = !row.version.deleted;
             if let Some(index) = builder.last_value_for_key(key) {
                 index.push_version(row.version);
                 index.set_metadata(row.head);
@@ -116,7 +117,8 @@ impl RowSortBuffer {
 /// Returns the first `RADIX_DIGIT_BYTES` of a suffix as a sortable number. The number's last byte
 /// is the suffix's length, capped at `RADIX_DIGIT_BYTES + 1`.
 fn radix_digit(suffix: &[u8]) -> (u64, u64) {
-    let (mut halves, length) = ([[0; 8]; 2], suffix.len().min(RADIX_DIGIT_BYTES));
+    let mut halves = [[0; 8]; 2];
+    let length = suffix.len().min(RADIX_DIGIT_BYTES);
     let bytes = halves.as_flattened_mut();
     bytes[..length].copy_from_slice(&suffix[..length]);
     bytes[RADIX_DIGIT_BYTES] = suffix.len().min(RADIX_DIGIT_BYTES + 1).to_le_bytes()[0];

@@ -289,7 +289,8 @@ impl KeyIndex {
             return TrimOutcome::Gone;
         }
         let Some(rare) = &mut self.rare else { return TrimOutcome::Kept(0) };
-        let (older, mut freed) = (&mut rare.older, 0);
+        let older = &mut rare.older;
+        let mut freed = 0;
         let below = retained.partition_point(|version| version.main < compacted);
         // A purge calls this for each deleted row. Only the first call may copy the history.
         if older.partition_point(|row| row.main < compacted) > below {
@@ -363,7 +364,8 @@ mod tests {
 
     #[test]
     fn a_history_of_more_than_4_gib_is_counted_exactly() {
-        let (mut key, row) = (key(&[1]), (1 << 30) + ROW_OVERHEAD_BYTES as i64);
+        let mut key = key(&[1]);
+        let row = (1 << 30) + ROW_OVERHEAD_BYTES as i64;
         for main in 2..=9 {
             key.set_latest_row_len(1 << 30);
             key.push_version(Version { main, sub: 0, deleted: false });

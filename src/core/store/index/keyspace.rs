@@ -220,7 +220,8 @@ impl Keyspace {
             (done.writes, done.written_bytes) = (done.writes + 1, done.written_bytes + row);
         });
         if past.flips {
-            let (main, key) = (version.main, key.clone());
+            let main = version.main;
+            let key = key.clone();
             self.flips.push(LivenessChange { main, key, is_alive: !version.deleted });
         }
     }
@@ -278,8 +279,11 @@ impl Keyspace {
         (max, row_bytes_max): (usize, usize),
         wants: ScanFields,
     ) -> (Vec<IndexHit>, Option<Bytes>) {
-        let (mut picks, mut next) = (Vec::new(), None);
-        let (mut seen, mut key_bytes, mut row_bytes) = (0, 0, 0);
+        let mut picks = Vec::new();
+        let mut next = None;
+        let mut seen = 0;
+        let mut key_bytes = 0;
+        let mut row_bytes = 0;
         for (key, index) in self.tree.range(from, to) {
             if let Some(version) = index.visible_version_at(at) {
                 let name = if wants.keys { key.to_vec().into() } else { Bytes::new() };
@@ -403,7 +407,8 @@ impl KeyIndex {
 
     /// Adds a version, and removes the previous version's row from the cache.
     fn supersede_latest(&mut self, version: Version, cache: &mut RowCache) -> PreviousState {
-        let (was_alive, lease) = (self.is_alive(), self.lease());
+        let was_alive = self.is_alive();
+        let lease = self.lease();
         // If a txn changes a key twice, the previous version is the one from before the txn.
         let is_first = self.latest_version().main < version.main;
         let is_creation = !version.deleted && (!was_alive || self.create_revision == version.main);
@@ -482,7 +487,8 @@ mod tests {
             put(&mut keyspace, main, "lock");
             let size = keyspace.quota_bytes() - ROW_OVERHEAD_BYTES;
             keyspace.delete(version(main + 1, true), &"lock".into());
-            let (value, tombstone) = (version(main, false), version(main + 1, true));
+            let value = version(main, false);
+            let tombstone = version(main + 1, true);
             let row = body::encode_key_value(&mut KeyValue::default(), b"lock").len();
             assert_eq!(
                 keyspace.purge_version(value, b"lock", size, (main + 2, &[])),

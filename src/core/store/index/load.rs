@@ -112,7 +112,8 @@ struct PartitionTotals {
 
 impl IndexLoader<'_> {
     fn run(&self, leases: &mut Leases, workers: RunOnWorkers) -> Result<Keyspace, StoreDamage> {
-        let (starts, next) = (self.partition_start_keys(), AtomicUsize::new(0));
+        let starts = self.partition_start_keys();
+        let next = AtomicUsize::new(0);
         let runs = Mutex::new(PendingRuns {
             waiting: Vec::new(),
             repeats: 0,
@@ -195,14 +196,16 @@ impl IndexLoader<'_> {
         chunk: &mut RowSortBuffer,
         runs: &Mutex<PendingRuns>,
     ) -> Result<PartitionTotals, StoreDamage> {
-        let (mut part, mut failure) = (self.empty_totals(), None);
+        let mut part = self.empty_totals();
+        let mut failure = None;
         self.engine.scan_long(REVISIONS_FAMILY, from, to, &mut |key, row| {
             let (Some(version), Some(row)) = (Version::parse(key), StoredRow::parse(row)) else {
                 failure = Some(format!("bad row of a revision: {key:?}"));
                 return ControlFlow::Break(());
             };
             if version.main > self.revision {
-                let (main, revision) = (version.main, self.revision);
+                let main = version.main;
+                let revision = self.revision;
                 failure = Some(format!("revision {main} is after the current one, {revision}"));
                 return ControlFlow::Break(());
             }
@@ -280,7 +283,8 @@ fn merge_runs_in_parallel(
     let split = |start: &Vec<u8>| runs.iter_mut().map(|run| run.split_off(start)).collect();
     let mut ranges: Vec<Vec<_>> = starts.map(split).collect();
     ranges.push(runs);
-    let (ranges, merged) = (Mutex::new(ranges), Mutex::new(Vec::new()));
+    let ranges = Mutex::new(ranges);
+    let merged = Mutex::new(Vec::new());
     workers(&|| {
         loop {
             let Some(range) = ranges.lock().pop() else { return };
@@ -305,7 +309,8 @@ mod tests {
 
     /// Writes a history to an engine, and to an index one change at a time.
     fn history() -> (Memory, Keyspace) {
-        let (mut batch, mut keyspace) = (Batch::default(), Keyspace::new(1000, 0));
+        let mut batch = Batch::default();
+        let mut keyspace = Keyspace::new(1000, 0);
         for (main, number) in (2..1000).zip(2_usize..) {
             let key = Bytes::from_static(&KEY[..=number * number % 67]);
             let deleted = main % 7 == 0 && keyspace.get(&key).is_some_and(KeyIndex::is_alive);
@@ -355,7 +360,8 @@ mod tests {
     #[test]
     fn the_versions_of_a_long_key_do_not_each_keep_a_copy_of_it() {
         let runs = Mutex::new(PendingRuns { waiting: Vec::new(), repeats: 0, merge_at: 1 << 20 });
-        let (mut keyspace, key) = (Keyspace::new(1, 0), Bytes::from(vec![b'k'; 256 << 10]));
+        let mut keyspace = Keyspace::new(1, 0);
+        let key = Bytes::from(vec![b'k'; 256 << 10]);
         let mut chunk = RowSortBuffer::default();
         for main in 2..40 {
             let version = Version { main, sub: 0, deleted: false };

@@ -68,8 +68,8 @@ mod tests {
 
     #[test]
     fn the_newest_rows_are_those_that_fit() {
-        let (mut newest, mut later) =
-            (CacheWarmupTracker::new(30_000), CacheWarmupTracker::new(30_000));
+        let mut newest = CacheWarmupTracker::new(30_000);
+        let mut later = CacheWarmupTracker::new(30_000);
         (1..9901).for_each(|revision| newest.count_row(revision, 100));
         (9901..10_000).for_each(|revision| later.count_row(revision, 100));
         newest.append(later);

@@ -10,7 +10,8 @@ const GOLDEN_RATIO_STEP: u64 = 0x9e37_79b9_7f4a_7c15;
 impl<V> Tree<V> {
     /// Estimates the bytes of all leaves. `beside` returns the heap memory that a value owns.
     pub(crate) fn estimate_memory_bytes(&self, beside: impl Fn(&V) -> usize) -> usize {
-        let (mut bytes, mut entries) = (0, 0);
+        let mut bytes = 0;
+        let mut entries = 0;
         for sample in 0..SAMPLED_LEAVES {
             let Leaf { keys, values, .. } =
                 self.leaf_at_fraction(GOLDEN_RATIO_STEP.wrapping_mul(sample.into()));

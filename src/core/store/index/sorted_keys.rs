@@ -134,7 +134,9 @@ impl SortedKeys {
         if !key.starts_with(self.prefix()) {
             *self = self.copy_with_prefix_len(0..self.len(), common_prefix_len(self.prefix(), key));
         }
-        let (suffix, start, end) = (&key[self.prefix..], self.suffix_offset(at), self.bytes.len());
+        let suffix = &key[self.prefix..];
+        let start = self.suffix_offset(at);
+        let end = self.bytes.len();
         if self.bytes.capacity() - end < suffix.len() {
             self.bytes.reserve_exact(suffix.len() + (end / 4).min(256));
         }
@@ -153,7 +155,8 @@ impl SortedKeys {
     }
 
     pub(super) fn remove(&mut self, at: usize) {
-        let (start, end) = (self.suffix_offset(at), self.suffix_offset(at + 1));
+        let start = self.suffix_offset(at);
+        let end = self.suffix_offset(at + 1);
         self.bytes.drain(start..end);
         self.slots.remove(at);
         self.slots[at..].iter_mut().for_each(|slot| slot.end -= offset_u32(end - start));
@@ -255,7 +258,8 @@ mod tests {
         fn keys_are_found_in_order_after_any_changes(
             steps in prop::collection::vec((key(), 0..4_u8), 1..60),
         ) {
-            let (mut keys, mut model) = (SortedKeys::default(), BTreeSet::new());
+            let mut keys = SortedKeys::default();
+            let mut model = BTreeSet::new();
             for (key, step) in steps {
                 let sorted: Vec<Vec<u8>> = model.iter().cloned().collect();
                 prop_assert_eq!(&all(&keys), &sorted);

@@ -52,7 +52,8 @@ impl SubtreeSummary {
         SubtreeSummary { marked: 0, stamp: i64::MIN, held: QuotaBytes { live: 0, history: 0 } };
 
     pub(super) fn combine(self, other: SubtreeSummary) -> SubtreeSummary {
-        let (marked, held) = (self.marked + other.marked, self.held + other.held);
+        let marked = self.marked + other.marked;
+        let held = self.held + other.held;
         SubtreeSummary { marked, stamp: self.stamp.max(other.stamp), held }
     }
 }

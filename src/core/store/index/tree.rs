@@ -455,7 +455,8 @@ impl<V: TreeValue> Leaf<V> {
         }
         self.keys.insert(at, key);
         self.values.insert(at, value);
-        let (low, high) = (self.marks & mask_below(at), self.marks & !mask_below(at));
+        let low = self.marks & mask_below(at);
+        let high = self.marks & !mask_below(at);
         self.marks = low | high << 1;
         let change = self.set_entry_mark(at, true, self.values[at].held());
         let len = self.keys.len();
@@ -468,7 +469,8 @@ impl<V: TreeValue> Leaf<V> {
 
     fn remove(&mut self, at: usize) -> (V, EntryChange) {
         let change = self.set_entry_mark(at, false, QuotaBytes::default() - self.values[at].held());
-        let (low, high) = (self.marks & mask_below(at), self.marks & !mask_below(at));
+        let low = self.marks & mask_below(at);
+        let high = self.marks & !mask_below(at);
         self.marks = low | high >> 1;
         self.keys.remove(at);
         (self.values.remove(at), change)

@@ -184,8 +184,8 @@ fn add_member_to_checksum(sum: u32, mut member: Member) -> u32 {
 
 /// Returns the checksum of users and roles, and that of passwords.
 fn auth_checksums(accounts: &AuthStore) -> (u32, u32) {
-    let (mut sum, mut passwords) =
-        (add_field_to_checksum(0, &[u8::from(accounts.is_enabled())]), 0);
+    let mut sum = add_field_to_checksum(0, &[u8::from(accounts.is_enabled())]);
+    let mut passwords = 0;
     for name in accounts.user_names() {
         let Ok(user) = accounts.user(&name) else { continue };
         let has_none = user.options.is_some_and(|options| options.no_password);

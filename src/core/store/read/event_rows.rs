@@ -123,7 +123,8 @@ impl EventRows {
     /// # Errors
     /// Fails with `Compacted` if a purge has removed rows of the revision.
     pub fn read(&mut self, out: &mut Vec<u8>, bytes_target: usize) -> Result<bool, Rejection> {
-        let (begin, mut has_enough) = (out.len(), false);
+        let begin = out.len();
+        let mut has_enough = false;
         self.revision.visit_events(self.sub, &mut |sub, event, previous, len| {
             out.push(EVENTS_FIELD_TAG);
             encode_varint(len as u64, out);
@@ -152,16 +153,20 @@ impl PinnedRevision {
 
     /// Visits the events that match the filter, from sub-revision `sub` on.
     fn visit_events(&self, mut sub: u32, visit: &mut EventVisitor<'_>) -> Result<(), Rejection> {
-        let (after, before) =
-            (self.after.begin_read()?, self.before.as_ref().map(ResponsePin::begin_read));
-        let (before, filter) = (before.transpose()?, &self.filter);
+        let after = self.after.begin_read()?;
+        let before = self.before.as_ref().map(ResponsePin::begin_read);
+        let before = before.transpose()?;
+        let filter = &self.filter;
         let before =
             before.as_ref().filter(|_| filter.prev_kv).map(ResponseReadGuard::revision_reader);
         let RevisionReader { shared, at: main, .. } = after.revision_reader();
         loop {
-            let (from, to) =
-                (Version { main, sub, deleted: false }.row_key(), revision_start_key(main + 1));
-            let (mut rows, mut seen, mut bytes, mut has_gap) = (Vec::new(), 0, 0, false);
+            let from = Version { main, sub, deleted: false }.row_key();
+            let to = revision_start_key(main + 1);
+            let mut rows = Vec::new();
+            let mut seen = 0;
+            let mut bytes = 0;
+            let mut has_gap = false;
             shared.whole_row_reader().scan(
                 (&from, Some(&to)),
                 Some(&filter.range),

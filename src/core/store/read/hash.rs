@@ -137,9 +137,11 @@ impl HashKvScan {
     pub(crate) fn hash_next_bytes(&mut self, rows_max: usize, bytes_max: usize) -> Option<usize> {
         let HashKvScan { rows, hasher, follows_etcd, next } = self;
         let shared = rows.shared_store();
-        let (compacted, at) = (hasher.compacted, hasher.revision);
+        let compacted = hasher.compacted;
+        let at = hasher.revision;
         let end = revision_start_key(at.saturating_add(1));
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         let from = std::mem::take(next);
         shared.engine.scan(REVISIONS_FAMILY, &from, Some(&end), &mut |key, row| {
             if count == rows_max || bytes >= bytes_max {
@@ -186,7 +188,8 @@ pub(crate) fn hash_whole_store(shared: &Arc<SharedStore>, pace: &Pace) -> u32 {
     let compacted =
         frozen.get(META_FAMILY, meta::SCHEDULED_COMPACTION).and_then(|row| decode_i64(&row));
     let compacted = compacted.unwrap_or(pinned.published.compacted);
-    let (mut sum, mut rows) = (0, 0_usize);
+    let mut sum = 0;
+    let mut rows = 0_usize;
     frozen.scan(REVISIONS_FAMILY, &[], None, &mut |key, row| {
         rows += 1;
         if rows.is_multiple_of(HASH_SLICE_ROWS_MAX) && !pace() {

@@ -241,7 +241,8 @@ fn scan_events(
 ) -> History {
     let mut piece = HistoryBuilder::new(bytes_max, SCANNED_ROWS_MAX);
     let (from, newest) = revisions.into_inner();
-    let (start, end) = (revision_start_key(from), revision_start_key(newest + 1));
+    let start = revision_start_key(from);
+    let end = revision_start_key(newest + 1);
     let mut next = newest + 1;
     rows.scan((&start, Some(&end)), Some(range), &mut |key, row| {
         let (version, StoredRow { body, .. }) = StoredRow::parse_with_version(key, row);

@@ -112,7 +112,9 @@ impl<'a> RangePlan<'a> {
         source: RevisionReader<'_>,
         cursor: &mut RangeCursor,
     ) -> (Vec<IndexHit>, usize) {
-        let (max, mut chosen, mut seen) = (visited_keys_max(self.request), Vec::new(), 0);
+        let max = visited_keys_max(self.request);
+        let mut chosen = Vec::new();
+        let mut seen = 0;
         while seen < max {
             let mut slice = cursor.next_keys(source, max - seen);
             if slice.is_empty() {
@@ -309,7 +311,8 @@ fn take_kv_without_value(pick: &mut IndexHit) -> KeyValue {
             (kv.create_revision, kv.version, kv.lease)
         }
     };
-    let (key, mod_revision) = (std::mem::take(&mut pick.key), pick.version.main);
+    let key = std::mem::take(&mut pick.key);
+    let mod_revision = pick.version.main;
     KeyValue { key, create_revision, mod_revision, version, lease, value: Bytes::new() }
 }
 

@@ -56,7 +56,10 @@ impl RangeRows {
         let source = view.revision_reader();
         let keys_only = request.keys_only;
         let mut scout = RangeCursor::new(&range, ScanFields { keys: keys_only, bodies: false });
-        let (mut rows, mut bytes, mut longest, mut more) = (0, 0, 0, false);
+        let mut rows = 0;
+        let mut bytes = 0;
+        let mut longest = 0;
+        let mut more = false;
         while !more {
             let left = limit - rows;
             let mut picks =

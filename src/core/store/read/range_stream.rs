@@ -54,7 +54,8 @@ impl RangeStream {
         } else {
             ChunkSource::Sorted(request.clone())
         };
-        let (shared, revision) = (Arc::clone(view.shared_store()), view.published.revision);
+        let shared = Arc::clone(view.shared_store());
+        let revision = view.published.revision;
         RangeStream { shared, revision, at: view.at, pieces, is_done: false }
     }
 

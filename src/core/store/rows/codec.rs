@@ -145,7 +145,8 @@ impl<'a> Sequence<'a> {
 
 /// Completes the length `short` of a token: further bytes add to it, up to the first below 255.
 fn read_length(short: u8, block: &mut &[u8]) -> Option<usize> {
-    let (mut length, mut has_more) = (usize::from(short), short == LONG_LENGTH);
+    let mut length = usize::from(short);
+    let mut has_more = short == LONG_LENGTH;
     while has_more {
         let byte = block.try_get_u8().ok()?;
         (length, has_more) = (length + usize::from(byte), byte == u8::MAX);
@@ -189,7 +190,8 @@ mod tests {
             value in compressible(),
             tail in prop_oneof![Just(Vec::new()), vec(any::<u8>(), 1..300)],
         ) {
-            let (row, block) = ([&head[..], &value, &tail].concat(), compress(&value).unwrap());
+            let row = [&head[..], &value, &tail].concat();
+            let block = compress(&value).unwrap();
             let mut packed = u32::try_from(row.len()).unwrap().to_be_bytes().to_vec();
             extend_block(&head, &block[LENGTH_PREFIX_BYTES..], &tail, &mut packed).unwrap();
             prop_assert!(packed.len() < block.len() + head.len() + tail.len() + 7);
@@ -217,8 +219,8 @@ mod tests {
         let block = compress(&vec![7; 100_000]).unwrap().slice(LENGTH_PREFIX_BYTES..);
         let least = u32::try_from(TRUSTED_RATIO_MAX * (block.len() + 1)).unwrap();
         for length in [least, 99_999, 100_001, 1 << 30] {
-            let (packed, mut buffer) =
-                ([&length.to_be_bytes(), &block[..]].concat(), BytesMut::new());
+            let packed = [&length.to_be_bytes(), &block[..]].concat();
+            let mut buffer = BytesMut::new();
             assert_eq!(decompress_into(packed.into(), &mut buffer), None, "{length}");
             assert_eq!(buffer.capacity(), 0, "{length}");
         }

@@ -51,7 +51,9 @@ impl Reader {
         };
         shared.conversion_waits.store(false, Ordering::Relaxed);
         let from = engine.get(META_FAMILY, meta::CONVERSION_PROGRESS).unwrap_or_default();
-        let (mut bytes, mut last_large, mut next) = (0, None, CONVERSION_DONE_MARKER.to_vec());
+        let mut bytes = 0;
+        let mut last_large = None;
+        let mut next = CONVERSION_DONE_MARKER.to_vec();
         let mut has_converted = false;
         engine.scan_long(REVISIONS_FAMILY, &from, None, &mut |key, row| {
             if bytes_max <= bytes {
@@ -59,8 +61,8 @@ impl Reader {
                 return ControlFlow::Break(());
             }
             bytes += key.len() + row.len();
-            let ((version, stored), mut batch) =
-                (StoredRow::parse_with_version(key, row), Batch::default());
+            let (version, stored) = StoredRow::parse_with_version(key, row);
+            let mut batch = Batch::default();
             if let Some(sizes) = write_split_row(key, row, ValueCompression::Untried, &mut batch) {
                 shared.write_converted_row((stored.body.key, version), batch, sizes);
                 has_converted = true;
@@ -100,7 +102,8 @@ impl Reader {
 impl SharedStore {
     fn warn_of_low_space(&self) {
         let state = self.state.read();
-        let (in_use, split) = (state.bytes_in_use().unsigned_abs(), state.keyspace.split.whole);
+        let in_use = state.bytes_in_use().unsigned_abs();
+        let split = state.keyspace.split.whole;
         drop(state);
         // A store smaller than one step has little to gain, and so has one with few unsplit rows.
         let waits =

@@ -7,7 +7,8 @@ const CRC32C_POLYNOMIAL: u32 = 0x82f6_3b78;
 
 /// The polynomials by which appending 1, 2, 4, … bytes multiplies a CRC.
 const BYTE_SHIFT_FACTORS: [u32; 32] = {
-    let (mut factors, mut at) = ([1 << (31 - 8); 32], 1);
+    let mut factors = [1 << (31 - 8); 32];
+    let mut at = 1;
     while at < factors.len() {
         factors[at] = multiply_polynomials(factors[at - 1], factors[at - 1]);
         at += 1;
@@ -39,7 +40,8 @@ mod tests {
     fn the_sum_is_that_of_the_bytes() {
         let bytes = Vec::from_iter((0..251).cycle().take(1 << 21));
         for len in (0..300).chain([15_001, (1 << 21) - 1, 1 << 21]) {
-            let (part, sum) = (&bytes[..len as usize], u32::wrapping_mul(len, 0x9e37_79b9));
+            let part = &bytes[..len as usize];
+            let sum = u32::wrapping_mul(len, 0x9e37_79b9);
             assert_eq!(
                 super::combine_crcs(sum, len, crc32c(part)),
                 crc32c_append(sum, part),

@@ -138,7 +138,8 @@ impl WholeRowReader<'_> {
         last: i64,
         throttle: &mut Throttle<'_>,
     ) -> Result<(), ScrubError> {
-        let (mut next, end) = (Some(Vec::new()), revision_start_key(last + 1));
+        let mut next = Some(Vec::new());
+        let end = revision_start_key(last + 1);
         while let Some(from) = next.take() {
             let mut bytes = 0;
             let checked = self.try_scan((&from, Some(&end)), None, &mut |key, row| {
@@ -161,7 +162,8 @@ impl WholeRowReader<'_> {
         visit: &mut JoinedRowVisitor<'_>,
     ) {
         // A buffered row is filed under `VALUES_FAMILY` if its value has to be read.
-        let (mut waiting, mut value_bytes) = (Batch::default(), 0);
+        let mut waiting = Batch::default();
+        let mut value_bytes = 0;
         self.scan_family(REVISIONS_FAMILY, span, &mut |key, row| {
             if waiting.is_empty() {
                 value_bytes = 0;
@@ -200,7 +202,8 @@ impl WholeRowReader<'_> {
             _ => None,
         }));
         let last = rows.iter().rfind(|(.., is_wanted)| *is_wanted).expect("the first one is");
-        let (first, end) = (rows[0].0, [last.0, &[0]].concat());
+        let first = rows[0].0;
+        let end = [last.0, &[0]].concat();
         let mut take = |(key, row, is_wanted): (&[u8], &[u8], bool), found: Option<&[u8]>| {
             if !is_wanted {
                 return visit(key, row, None);
@@ -217,7 +220,8 @@ impl WholeRowReader<'_> {
         let is_long =
             LONG_SCAN_ROWS_MIN <= rows.iter().filter(|(.., is_wanted)| *is_wanted).count();
         let scan = if is_long { Self::bulk_scan_family } else { Self::scan_family };
-        let (mut rows, mut flow) = (rows.into_iter().peekable(), Continue(()));
+        let mut rows = rows.into_iter().peekable();
+        let mut flow = Continue(());
         scan(self, VALUES_FAMILY, (first, Some(&end)), &mut |key, packed| {
             let mut reached = std::iter::from_fn(|| rows.next_if(|row| row.0 <= key));
             flow = reached.try_for_each(|row| take(row, (row.0 == key).then_some(packed)));

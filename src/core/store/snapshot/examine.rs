@@ -56,7 +56,9 @@ pub fn examine_snapshot(
     file: impl Read + Seek,
     visit: &mut VisitKey<'_>,
 ) -> Result<SnapshotContents, ImportError> {
-    let (cluster, index, term) = (ClusterId(1), LogIndex(1), Term(1));
+    let cluster = ClusterId(1);
+    let index = LogIndex(1);
+    let term = Term(1);
     let genesis = Genesis { cluster, members: Vec::new(), index, term };
     let import_as = ImportAs::NewCluster {
         genesis,

@@ -266,7 +266,8 @@ impl RowExporter<'_> {
         let Some(compacted) = self.read_i64_row(META_FAMILY, meta::SCHEDULED_COMPACTION) else {
             return last;
         };
-        let (from, end) = (revision_start_key(compacted), revision_start_key(compacted + 1));
+        let from = revision_start_key(compacted);
+        let end = revision_start_key(compacted + 1);
         self.0.scan(REVISIONS_FAMILY, &from, Some(&end), &mut |key, row| {
             let (version, StoredRow { body, .. }) = StoredRow::parse_with_version(key, row);
             if !version.deleted || last.contains_key(body.key) {
@@ -288,14 +289,16 @@ impl RowExporter<'_> {
         let keeps_all = recipient == SnapshotRecipient::Member
             || recipient == SnapshotRecipient::Any && !self.has_unpurged_rows();
         let last = if keeps_all { BTreeMap::new() } else { self.last_versions_at_compaction() };
-        let (is_measuring, mut zeros, mut outcome) = (file.is_measuring(), Vec::new(), Ok(()));
+        let is_measuring = file.is_measuring();
+        let mut zeros = Vec::new();
+        let mut outcome = Ok(());
         let mut put = |key: &[u8], row: &[u8]| {
             let (version, stored) = StoredRow::parse_with_version(key, row);
             if last.get(stored.body.key).is_some_and(|it| version < *it) {
                 return ControlFlow::Continue(());
             }
-            let ((key, len), whole_len) =
-                (encode_etcd_revision_key(version), stored.uncompressed_len());
+            let (key, len) = encode_etcd_revision_key(version);
+            let whole_len = stored.uncompressed_len();
             zeros.resize(whole_len.max(zeros.len()), 0);
             outcome = file.put(&key[..len], if is_measuring { &zeros[..whole_len] } else { row });
             if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }

@@ -309,7 +309,8 @@ impl RowImporter {
     /// Imports one version of a key. Versions arrive in ascending order.
     fn import_key_version(&mut self, key: &[u8], row: &[u8]) -> Option<()> {
         let version = parse_etcd_revision_key(key).filter(|version| version.main > 0)?;
-        let (key, batch) = (version.row_key(), &mut self.batch);
+        let key = version.row_key();
+        let batch = &mut self.batch;
         let whole =
             match self.keeps_members && COMPRESSED_STREAM_FORMAT <= self.format && is_stub(row) {
                 true => Some(import_stub_and_value(&key, row, stream::FRAME_BYTES_MAX, batch)?),

@@ -108,8 +108,10 @@ pub(crate) fn read_snapshot_stream(
     if read_array(&mut source)? != STREAM_MAGIC {
         return Err(malformed_error("it is not a stream of rows"));
     }
-    let (mut bucket, mut last) = (Vec::new(), Vec::new());
-    let (mut frame, mut checksum) = (Vec::new(), 0);
+    let mut bucket = Vec::new();
+    let mut last = Vec::new();
+    let mut frame = Vec::new();
+    let mut checksum = 0;
     loop {
         let before = checksum;
         let (kind, key, value) = read_frame(&mut source, &mut frame, &mut checksum)?;

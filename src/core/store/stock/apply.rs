@@ -104,7 +104,8 @@ impl Store {
                 (id, "unknown", Ok(Reply::Done))
             }
             EtcdEntryContent::V2Write { .. } => {
-                let (event, text) = ("migration_v2_write", "only stock members have its result");
+                let event = "migration_v2_write";
+                let text = "only stock members have its result";
                 return tracing::warn!(event, %index, "skipped a write of the v2 API: {text}");
             }
             EtcdEntryContent::Nothing => return,

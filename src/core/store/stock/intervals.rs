@@ -44,10 +44,8 @@ pub(in crate::store) fn allows_empty_range<'a>(
     let mut root = None;
     for permission in permissions {
         let range = KeyRange::new(&permission.key, &permission.range_end);
-        let (from, to) = (
-            IntervalBound::from_key(Some(&range.from)),
-            IntervalBound::from_key(range.to.as_ref()),
-        );
+        let from = IntervalBound::from_key(Some(&range.from));
+        let to = IntervalBound::from_key(range.to.as_ref());
         let new = Box::new(IntervalNode { from, to, is_red: true, children: [None, None] });
         let mut top = insert_interval(root, new, rules.has(EtcdBehaviourChange::OrderedIntervals));
         top.is_red = false;

@@ -92,7 +92,9 @@ fn reencode_known_fields(
 /// Splits a protobuf message into field numbers and values, skipping groups and fixed-size numbers.
 /// As in etcd up to 3.6, a group's end need not repeat its number, and a varint may overflow.
 pub(super) fn split_fields(data: &Bytes) -> Result<Vec<(u64, FieldValue)>, InvalidMessage> {
-    let (mut rest, mut fields, mut groups) = (&data[..], Vec::new(), 0_usize);
+    let mut rest = &data[..];
+    let mut fields = Vec::new();
+    let mut groups = 0_usize;
     while !rest.is_empty() || groups > 0 {
         let key = read_varint(&mut rest)?;
         let value = match key & 7 {

@@ -37,7 +37,8 @@ enum BranchOp {
 impl NestedTxn {
     /// Decodes a `TxnRequest`.
     pub(super) fn decode(data: Bytes) -> Result<NestedTxn, InvalidMessage> {
-        let (mut found, mut txns) = (vec![data], Vec::new());
+        let mut found = vec![data];
+        let mut txns = Vec::new();
         while let Some(data) = found.get(txns.len()) {
             let mut txn = TxnNode::default();
             for field in lenient::split_fields(data)? {
@@ -87,7 +88,8 @@ impl NestedTxn {
     /// Returns the operations that the txn at position `at` would execute, in order.
     fn executed_ops(&self, at: usize, holds: &impl Fn(&[Compare]) -> bool) -> Vec<RequestOp> {
         let first = BranchOp::Txn(at);
-        let (mut waiting, mut ops) = (vec![&first], Vec::new());
+        let mut waiting = vec![&first];
+        let mut ops = Vec::new();
         while let Some(step) = waiting.pop() {
             match step {
                 BranchOp::Op(op) => ops.push(op.clone()),
@@ -103,9 +105,11 @@ impl NestedTxn {
     /// Returns the txn at position `at` and all txns nested in it, as a flat list. Each keeps its
     /// compares and its other operations.
     fn all_descendant_txns(&self, at: usize) -> Vec<RequestOp> {
-        let (mut waiting, mut txns) = (vec![at], Vec::new());
+        let mut waiting = vec![at];
+        let mut txns = Vec::new();
         while let Some(at) = waiting.pop() {
-            let (TxnNode { compare, success, failure }, mut ops) = (&self.0[at], Vec::new());
+            let TxnNode { compare, success, failure } = &self.0[at];
+            let mut ops = Vec::new();
             for step in success.iter().chain(failure) {
                 match step {
                     BranchOp::Op(op) => ops.push(op.clone()),

@@ -47,7 +47,8 @@ pub struct WalReview<R> {
 impl<R: Read + Seek> WalReview<R> {
     /// Reads the users, roles and alarms of a database. The import reports damaged rows.
     pub fn new(mut database: R, version: Option<&String>) -> io::Result<WalReview<R>> {
-        let (mut accounts, mut alarms) = (AuthStore::default(), Alarms::default());
+        let mut accounts = AuthStore::default();
+        let mut alarms = Alarms::default();
         each_row(&mut database, &[b"key", b"lease"], |bucket, key, row| {
             let account = |kind| {
                 names::import_account_row(kind, key, row)
@@ -78,10 +79,8 @@ impl<R: Read + Seek> WalReview<R> {
             Ok(())
         })?;
         accounts.rebuild_permissions();
-        let (oldest, newest) = (
-            ApplyRules::oldest_for_cluster_version(version),
-            ApplyRules::for_cluster(version, None),
-        );
+        let oldest = ApplyRules::oldest_for_cluster_version(version);
+        let newest = ApplyRules::for_cluster(version, None);
         let leases = Leases::default();
         Ok(WalReview { database, oldest, newest, accounts, alarms, leases, has_all_leases: false })
     }
@@ -236,7 +235,9 @@ fn attach_key_to_lease(leases: &mut Leases, key: &[u8], id: i64) {
 
 /// Returns the puts that a request may make, and whether it is a txn that may delete.
 fn possible_writes(request: &Request) -> (Vec<&PutRequest>, bool) {
-    let (mut puts, mut deletes, mut txns) = (Vec::new(), false, Vec::new());
+    let mut puts = Vec::new();
+    let mut deletes = false;
+    let mut txns = Vec::new();
     match request {
         Request::Put(put) => puts.push(put),
         Request::Txn(txn) => txns.push(txn),

@@ -163,7 +163,8 @@ impl Roster {
         for (name, node) in cluster.children_at(&["members"]) {
             let RaftAttributes { peer_urls, is_learner } =
                 node.parse_child_json("raftAttributes")?;
-            let (id, peer_ur_ls) = (id(name)?, peer_urls.unwrap_or_default());
+            let id = id(name)?;
+            let peer_ur_ls = peer_urls.unwrap_or_default();
             let V2MemberAttributes { name, client_urls: client_ur_ls } =
                 node.parse_child_json("attributes")?;
             members.insert(Member { id, name, peer_ur_ls, client_ur_ls, is_learner });

@@ -211,8 +211,11 @@ mod tests {
     fn the_next_update_of_kat_lists_a_mislisted_member_as_a_learner() {
         for is_promoted in [false, true] {
             let member = |id| Member { id, is_learner: id == 2, ..Member::default() };
-            let (engine, members) = (Arc::new(Memory::new(ENGINE)), vec![member(1), member(2)]);
-            let (cluster, index, term) = (ClusterId(7), LogIndex(1), Term(1));
+            let engine = Arc::new(Memory::new(ENGINE));
+            let members = vec![member(1), member(2)];
+            let cluster = ClusterId(7);
+            let index = LogIndex(1);
+            let term = Term(1);
             Store::found(&*engine, &Genesis { cluster, members, index, term });
             begin_compatible(&*engine);
             let mut store = Store::open(engine, &Options::default()).unwrap();

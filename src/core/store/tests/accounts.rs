@@ -34,27 +34,32 @@ pub(super) fn request(name: &str, words: &mut Words) -> Outcome<Option<Request>>
         }),
         "user_del" => Change::UserDelete(pb::AuthUserDeleteRequest { name: words.next()? }),
         "user_grant" => {
-            let (user, role) = (words.next()?, words.next()?);
+            let user = words.next()?;
+            let role = words.next()?;
             Change::UserGrantRole(pb::AuthUserGrantRoleRequest { user, role })
         }
         "user_revoke" => {
-            let (name, role) = (words.next()?, words.next()?);
+            let name = words.next()?;
+            let role = words.next()?;
             Change::UserRevokeRole(pb::AuthUserRevokeRoleRequest { name, role })
         }
         "role_add" => Change::RoleAdd(pb::AuthRoleAddRequest { name: words.next()? }),
         "role_del" => Change::RoleDelete(pb::AuthRoleDeleteRequest { role: words.next()? }),
         "role_grant" => {
-            let (name, perm) = (words.next()?, permission(words)?);
+            let name = words.next()?;
+            let perm = permission(words)?;
             Change::RoleGrantPermission(pb::AuthRoleGrantPermissionRequest { name, perm })
         }
         "role_revoke" => {
-            let (role, range) = (words.next()?, words.range()?);
+            let role = words.next()?;
+            let range = words.range()?;
             let pb::RangeRequest { key, range_end, .. } = range;
             let request = pb::AuthRoleRevokePermissionRequest { role, key, range_end };
             Change::RoleRevokePermission(request)
         }
         "login" => {
-            let (name, prefix) = (words.next()?, words.next().unwrap_or_default());
+            let name = words.next()?;
+            let prefix = words.next().unwrap_or_default();
             Change::Login(Login { name, prefix })
         }
         _ => return Ok(None),
@@ -72,7 +77,8 @@ fn permission(words: &mut Words) -> Outcome<Option<Permission>> {
 
 /// All that there is to know of accounts.
 pub(super) fn told(reader: &Reader) -> String {
-    let (is_on, revision) = (reader.is_auth_on(), reader.auth_revision());
+    let is_on = reader.is_auth_on();
+    let revision = reader.auth_revision();
     let mut lines = format!("on {is_on} revision {revision}\n");
     for user in reader.users() {
         writeln!(lines, "{user}: {}", reader.roles_of(&user).unwrap().join(" ")).unwrap();

@@ -22,15 +22,19 @@ use kat_proto::kat::log::{self, CompressedWrite};
 const LEASE: i64 = 1 << 40;
 
 fn fixture(options: &Options) -> Fixture {
-    let (mut fixture, grant) = (Fixture::new(options), pb::LeaseGrantRequest { ttl: 9, id: LEASE });
+    let mut fixture = Fixture::new(options);
+    let grant = pb::LeaseGrantRequest { ttl: 9, id: LEASE };
     fixture.apply(vec![decide(COMPRESSED_LOG_FORMAT), Request::LeaseGrant(grant)]);
     fixture
 }
 
 /// Returns an entry as a cluster of this storage format writes it, and its uncompressed size.
 fn entry(requests: &[Request], format: u32) -> (Bytes, usize) {
-    let (mut entry, stamp) = (begin_entry(), log::Stamp { millis: 1, address: Bytes::new() });
-    let (mut size, id, caller) = (entry.len(), ProposalId::default(), Caller::default());
+    let mut entry = begin_entry();
+    let stamp = log::Stamp { millis: 1, address: Bytes::new() };
+    let mut size = entry.len();
+    let id = ProposalId::default();
+    let caller = Caller::default();
     for request in requests.iter().cloned() {
         size += append_stamped_command(&mut entry, id, &caller, request, Some(&stamp), || format);
     }
@@ -94,7 +98,8 @@ proptest! {
                 [COMPRESSED_LOG_FORMAT - 1, COMPRESSED_LOG_FORMAT].map(|it| entry(&requests, it));
             prop_assert_eq!([size, same_size], [before.len(); 2]);
             prop_assert!(after.len() <= size && is_known_entry(&after));
-            let (expected, applied) = (whole.apply_entry(&before), compressed.apply_entry(&after));
+            let expected = whole.apply_entry(&before);
+            let applied = compressed.apply_entry(&after);
             let mut answers = expected.answers.iter().zip(&applied.answers);
             prop_assert!(answers.all(|(one, other)| one.outcome == other.outcome));
             prop_assert!(expected.changes == applied.changes);
@@ -122,7 +127,8 @@ fn the_store_keeps_the_block_of_the_log() {
     // 270 literal bytes, a match of 2,569, and 5 literal bytes. A compressor needs only 25 bytes.
     let block = [&[0xff, 255, 0][..], &[7; 270], &[1, 0], &[255; 10], &[0, 0x50], &[7; 5]].concat();
     let values = vec![[&2844u32.to_be_bytes()[..], &block].concat().into()];
-    let (mut fixture, write) = (fixture(&UNCACHED), Some(Write::Put(put_request(&[]))));
+    let mut fixture = fixture(&UNCACHED);
+    let write = Some(Write::Put(put_request(&[])));
     let applied = fixture.apply_entry(&entry_of(&CompressedWrite { write, values }));
     assert!(applied.changes[0].events[0].kv.value == [7; 2844][..]);
     let stored = fixture.engine.get(VALUES_FAMILY, &revision_start_key(2)).unwrap();

@@ -62,7 +62,8 @@ pub(super) fn put(key: &str, value: &str) -> Request {
 }
 
 fn put_request(key: &str, value: &str) -> pb::PutRequest {
-    let (key, value) = (key.to_owned().into(), value.to_owned().into());
+    let key = key.to_owned().into();
+    let value = value.to_owned().into();
     pb::PutRequest { key, value, ..pb::PutRequest::default() }
 }
 
@@ -119,8 +120,8 @@ fn hash_kv_is_the_sum_of_the_rows() {
     for request in [put("a", "1"), put("a", "2"), delete("a")] {
         fixture.one(request).unwrap();
     }
-    let (first, second) =
-        ((row_key(2, ""), row(2, 2, 1, b'1')), (row_key(3, ""), row(2, 3, 2, b'2')));
+    let first = (row_key(2, ""), row(2, 2, 1, b'1'));
+    let second = (row_key(3, ""), row(2, 3, 2, b'2'));
     let third = row_key(4, "t");
     let two = crc(&[b"key", &first.0, &first.1, &second.0, &second.1]);
     let all = crc(&[b"key", &first.0, &first.1, &second.0, &second.1, &third, TOMBSTONE]);
@@ -135,7 +136,8 @@ fn hash_kv_takes_all_rows_where_nothing_is_alive() {
     while fixture.store.purge() {}
     fixture.one(delete("a")).unwrap();
     // The row at the compact revision is not alive at 3; nothing is.
-    let (first, second) = ((row_key(2, ""), row(2, 2, 1, b'1')), row_key(3, "t"));
+    let first = (row_key(2, ""), row(2, 2, 1, b'1'));
+    let second = row_key(3, "t");
     let all = crc(&[b"key", &first.0, &first.1, &second, TOMBSTONE]);
     let reader = fixture.store.reader();
     assert_eq!(reader.hash_kv(0).unwrap().hash, all);
@@ -416,7 +418,10 @@ fn opens_after(damage: impl FnOnce(&mut Batch)) -> Result<Store, String> {
 
 #[test]
 fn a_store_that_makes_no_sense_is_not_opened() {
-    let (revisions, leases, alarms, meta) = (Family(0), Family(1), Family(4), Family(5));
+    let revisions = Family(0);
+    let leases = Family(1);
+    let alarms = Family(4);
+    let meta = Family(5);
     assert!(opens_after(|_| ()).is_ok());
     let why = |damage: &dyn Fn(&mut Batch)| opens_after(damage).err().unwrap();
     assert!(why(&|batch| batch.delete(meta, b"format")).contains("format"));
@@ -438,15 +443,16 @@ fn a_store_that_makes_no_sense_is_not_opened() {
 
 #[test]
 fn the_plain_checksum_knows_neither_purge_nor_index() {
-    let (mut one, mut other) =
-        (Fixture::new(&Options::default()), Fixture::new(&Options::default()));
+    let mut one = Fixture::new(&Options::default());
+    let mut other = Fixture::new(&Options::default());
     for fixture in [&mut one, &mut other] {
         fixture.apply(vec![put("a", "1"), put("a", "2"), delete("a"), put("b", "1"), compact(4)]);
     }
     other.apply_entry(&Bytes::new());
     while other.store.purge() {}
     other.store.settle();
-    let (one_reader, other_reader) = (one.store.reader(), other.store.reader());
+    let one_reader = one.store.reader();
+    let other_reader = other.store.reader();
     assert_eq!(one_reader.hash(), other_reader.hash());
     other.one(put("a", "3")).unwrap();
     assert_ne!(one_reader.hash(), other_reader.hash());

@@ -41,7 +41,8 @@ fn short_requests_that_touch_many_keys_cost_much() {
         Request::Txn(on_failure(Op::RequestTxn(nested)))
     };
     let deletion = |key: &'static str| {
-        let (key, range_end) = (key.into(), "z".into());
+        let key = key.into();
+        let range_end = "z".into();
         Request::DeleteRange(pb::DeleteRangeRequest { key, range_end, prev_kv: false })
     };
     let small = 3 * effort(put("a", "b"));
@@ -98,7 +99,8 @@ fn random_op(below: &mut impl FnMut(i64) -> i64, revision: i64) -> Op {
     let first = below(100);
     let key = format!("k{first:03}").into();
     let end = if below(3) == 0 { String::new() } else { format!("k{:03}", first + below(60)) };
-    let (range_end, prev_kv) = (end.into(), below(2) == 0);
+    let range_end = end.into();
+    let prev_kv = below(2) == 0;
     let value = vec![7; 1 << below(14)].into();
     match below(12) {
         0 => Op::RequestDeleteRange(pb::DeleteRangeRequest { key, range_end, prev_kv }),

@@ -13,7 +13,8 @@ fn range(key: &str, end: &str) -> KeyRange {
 
 /// All of a range's history from a revision on, in pieces of some size.
 fn read(reader: &Reader, range: &KeyRange, from: i64, bytes: usize) -> Vec<Changes> {
-    let (mut all, mut next) = (Vec::new(), Revision(from));
+    let mut all = Vec::new();
+    let mut next = Revision(from);
     while next.0 <= reader.revision() {
         let piece = reader.history(range, next, bytes).unwrap();
         assert!(piece.next > next, "history must go on");

@@ -74,7 +74,8 @@ pub(super) fn check_import(reader: &Reader, engine: Arc<dyn Engine>, cluster: Cl
     assert_eq!((imported.index, imported.revision), (reader.applied(), reader.revision()));
     assert_eq!(imported.membership, reader.membership());
     assert!(snapshot(&copy) == file, "the same store has the same snapshot");
-    let (mut stream, engine) = (Vec::new(), Arc::new(Memory::new(ENGINE)));
+    let mut stream = Vec::new();
+    let engine = Arc::new(Memory::new(ENGINE));
     reader.write_stream(&mut stream).unwrap();
     assert_eq!(Store::import_stream(&*engine, &*stream, cluster).unwrap(), imported);
     let copy = Store::open(engine, &Options::default()).unwrap();
@@ -253,7 +254,8 @@ fn files_of_others_are_refused() {
 #[test]
 fn a_snapshot_of_a_newer_version_names_that_version() {
     let mut fixture = filled(1);
-    let (version, writer) = ("3.7.0".to_owned(), "9.8.7".to_owned());
+    let version = "3.7.0".to_owned();
+    let writer = "9.8.7".to_owned();
     let decision = ClusterVersion { version, format: FORMAT + 1, writer };
     fixture.one(Request::ClusterVersion(decision)).unwrap();
     let whole = snapshot(&fixture.store.reader());
@@ -353,7 +355,9 @@ fn a_new_cluster_may_begin_with_changes_of_keys() {
     let kvs = reader.range(&everything()).unwrap().kvs;
     let changed = KeyValue { value: "other".into(), version: 2, ..kvs[0].clone() };
     let deleted = KeyValue { version: 0, ..kvs[1].clone() };
-    let (cluster, index, term) = (CLUSTER, LogIndex(1), Term(1));
+    let cluster = CLUSTER;
+    let index = LogIndex(1);
+    let term = Term(1);
     let import_as = ImportAs::NewCluster {
         genesis: Genesis { cluster, members: vec![], index, term },
         revisions_skipped: 10,
@@ -378,7 +382,9 @@ fn a_new_cluster_may_leave_the_alarms_behind() {
     fixture.one(Request::Alarm(raise)).unwrap();
     let file = snapshot(&fixture.store.reader());
     for keeps_alarms in [true, false] {
-        let (cluster, index, term) = (CLUSTER, LogIndex(1), Term(1));
+        let cluster = CLUSTER;
+        let index = LogIndex(1);
+        let term = Term(1);
         let genesis = Genesis { cluster, members: vec![], index, term };
         let import_as =
             ImportAs::NewCluster { genesis, revisions_skipped: 0, changes: vec![], keeps_alarms };

@@ -337,7 +337,8 @@ fn a_txn_weighs_its_heavier_way() {
     let reader = fixture.store.reader();
     let keys = |success: Vec<Op>, failure: Vec<Op>| {
         let ops = |ops: Vec<Op>| ops.into_iter().map(|op| RequestOp { request: Some(op) });
-        let (success, failure) = (ops(success).collect(), ops(failure).collect());
+        let success = ops(success).collect();
+        let failure = ops(failure).collect();
         let txn = TxnRequest { success, failure, ..TxnRequest::default() };
         reader.weigh_txn(&txn, Weight::MAX).keys
     };
@@ -345,7 +346,8 @@ fn a_txn_weighs_its_heavier_way() {
     let plain = || PutRequest { key: "k001".into(), ..PutRequest::default() };
     let telling = || Op::RequestPut(PutRequest { prev_kv: true, ..plain() });
     let deletion = |prev_kv| {
-        let (key, range_end) = ("a".into(), "z".into());
+        let key = "a".into();
+        let range_end = "z".into();
         Op::RequestDeleteRange(DeleteRangeRequest { key, range_end, prev_kv })
     };
     assert_eq!(keys(vec![range()], vec![telling()]), 100);
@@ -438,7 +440,8 @@ fn writes_go_on_while_the_keys_of_a_lease_are_read() {
     let reader = fixture.store.reader();
     let weight = Weight { keys: KEYS, bytes: KEYS * 5, looks: KEYS };
     assert_eq!(reader.weigh_lease(LeaseId(LEASE)), weight);
-    let (fixture, writes) = (Mutex::new(fixture), Arc::new(AtomicUsize::new(0)));
+    let fixture = Mutex::new(fixture);
+    let writes = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&writes);
     let pace = move || {
         fixture.lock().one(put("other", "v")).unwrap();
@@ -461,8 +464,8 @@ fn a_sorted_stream_equals_its_range() {
     let reader = fixture.store.reader();
     for limit in [0, -1, 25] {
         let request = RangeRequest { sort_target: SortTarget::Mod.into(), limit, ..all() };
-        let (mut stream, whole) =
-            (reader.range_stream(&request, 1000).unwrap(), reader.range(&request).unwrap());
+        let mut stream = reader.range_stream(&request, 1000).unwrap();
+        let whole = reader.range(&request).unwrap();
         assert_eq!(whole.kvs[0].key, "k299");
         assert_eq!([stream.next_piece(), stream.next_piece()], [Ok(Some(whole)), Ok(None)]);
     }

@@ -122,7 +122,9 @@ proptest! {
     ) {
         let options = Options { cache_bytes, ..Options::default() };
         let mut fixture = Fixture::new(&options);
-        let (mut happened, mut revision, mut compacted) = (Happened::new(), 1, -1);
+        let mut happened = Happened::new();
+        let mut revision = 1;
+        let mut compacted = -1;
         for step in steps {
             match step {
                 Step::Entry(changes) => {

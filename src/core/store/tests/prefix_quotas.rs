@@ -15,7 +15,8 @@ fn fixture(quotas: &str) -> Fixture {
 
 /// Writes a key as a member does; false if a quota of a prefix refuses it.
 fn write(fixture: &mut Fixture, key: &str, bytes: usize) -> bool {
-    let (request, reader) = (put(key, &"v".repeat(bytes)), fixture.store.reader());
+    let request = put(key, &"v".repeat(bytes));
+    let reader = fixture.store.reader();
     if reader.may_exceed_prefix_quota(&request).is_some() {
         return false;
     }
@@ -79,7 +80,8 @@ fn a_txn_is_refused_only_for_the_branch_that_it_takes() {
 
 #[test]
 fn auto_closes_the_prefix_that_grows_and_not_a_larger_one_that_rests() {
-    let (mut fixture, runaway) = (fixture("auto"), "/registry/a.io/reports/");
+    let mut fixture = fixture("auto");
+    let runaway = "/registry/a.io/reports/";
     assert_eq!(fill(&mut fixture, "/registry/pods/default/", 420), 420);
     let taken = fill(&mut fixture, &format!("{runaway}default/"), 999);
     assert_eq!((closed(&fixture), percent(&fixture)), (vec![format!("{runaway}default/")], 85));

@@ -159,7 +159,8 @@ proptest! {
                     fixture.store = Store::open(fixture.engine.clone(), &options).unwrap();
                 }
                 Step::Snapshot => {
-                    let (mut stream, engine) = (Vec::new(), Arc::new(Memory::new(ENGINE)));
+                    let mut stream = Vec::new();
+                    let engine = Arc::new(Memory::new(ENGINE));
                     reader.write_stream(&mut stream).unwrap();
                     Store::import_stream(&*engine, &*stream, ClusterId(1)).unwrap();
                     let store = Store::open(engine.clone(), &options).unwrap();

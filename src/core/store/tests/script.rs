@@ -269,7 +269,8 @@ impl Script {
                 self.read(|reader| Ok(words::range_response(&reader.range(&range)?)))
             }
             "stream" => {
-                let (bytes, range) = (words.number()?, words.range()?);
+                let bytes = words.number()?;
+                let range = words.range()?;
                 self.read(|reader| {
                     let mut stream = reader.range_stream(&range, bytes)?;
                     let mut pieces = String::new();
@@ -288,7 +289,8 @@ impl Script {
                 self.read(|reader| Ok(format!("{:?}", reader.hash_kv(revision)?)))
             }
             "before" => {
-                let (key, revision) = (words.next()?, Revision(words.number()?));
+                let key = words.next()?;
+                let revision = Revision(words.number()?);
                 self.read(|reader| {
                     let held = reader.before(key.as_bytes(), revision);
                     Ok(held.map_or("nothing".to_owned(), |held| words::kv(&held)))
@@ -349,8 +351,10 @@ fn alarm(word: &str) -> Outcome<pb::AlarmType> {
 }
 
 fn status(reader: &Reader) -> String {
-    let (applied, revision) = (reader.applied(), reader.revision());
-    let (compacted, purged) = (reader.compact_revision(), reader.purged_revision());
+    let applied = reader.applied();
+    let revision = reader.revision();
+    let compacted = reader.compact_revision();
+    let purged = reader.purged_revision();
     let keys = reader.keys_total();
     format!("applied {applied} rev {revision} compacted {compacted} purged {purged} keys {keys}")
 }
@@ -383,7 +387,8 @@ impl Runner for Script {
             "commit" => return Ok(self.commit(context)),
             "as" => {
                 words.next()?;
-                let (user, auth_revision) = (words.next()?, words.number()?);
+                let user = words.next()?;
+                let auth_revision = words.number()?;
                 self.caller = Caller { user, auth_revision, ..Caller::default() };
             }
             "as_agent" => self.caller = Caller::agent(),
@@ -398,7 +403,9 @@ impl Runner for Script {
             }
             "fill" => {
                 words.next()?;
-                let (key, count, bytes) = (words.next()?, words.number()?, words.number()?);
+                let key = words.next()?;
+                let count = words.number()?;
+                let bytes = words.number()?;
                 for _ in 0..count {
                     let put = pb::PutRequest {
                         key: key.clone().into(),

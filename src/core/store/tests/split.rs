@@ -34,7 +34,8 @@ fn put_kind(key: u8, kind: u8) -> Request {
         3 => (12_000, vec![key; 13_000]),
         _ => (33_000, vec![key; 3000]),
     };
-    let (key, value) = (key.to_string().repeat(name).into(), value.into());
+    let key = key.to_string().repeat(name).into();
+    let value = value.into();
     Request::Put(PutRequest { key, value, prev_kv: true, ..PutRequest::default() })
 }
 
@@ -123,7 +124,8 @@ fn filled(format: u32) -> Fixture {
 #[test]
 fn a_stream_keeps_values_compressed_once_all_members_can_read_that() {
     let sizes = [SPLIT_ROWS_FORMAT, COMPRESSED_STREAM_FORMAT].map(|format| {
-        let (mut fixture, mut stream) = (filled(format), Vec::new());
+        let mut fixture = filled(format);
+        let mut stream = Vec::new();
         fixture.apply((0..100).map(|key| put_kind(key, 1)).collect());
         let reader = fixture.store.reader();
         reader.write_stream(&mut stream).unwrap();
@@ -190,8 +192,9 @@ fn a_scrub_finds_a_stub_and_a_value_that_differ() {
         (VALUES_FAMILY, 9),
     ];
     for (main, place) in [2, 3].into_iter().flat_map(|main| (0..7).map(move |at| (main, at))) {
-        let (fixture, key, mut batch) =
-            (filled(SPLIT_ROWS_FORMAT), revision_start_key(main), Batch::default());
+        let fixture = filled(SPLIT_ROWS_FORMAT);
+        let key = revision_start_key(main);
+        let mut batch = Batch::default();
         if let Some(&(family, at)) = places.get(place) {
             let mut row = fixture.engine.get(family, &key).unwrap().to_vec();
             row[at] ^= 0x40;
@@ -211,7 +214,8 @@ fn a_scrub_finds_a_stub_and_a_value_that_differ() {
 
 #[test]
 fn each_step_of_a_conversion_frees_the_space_of_its_rows() {
-    let (mut old, folder) = (Fixture::new(&UNCACHED), tempfile::tempdir().unwrap());
+    let mut old = Fixture::new(&UNCACHED);
+    let folder = tempfile::tempdir().unwrap();
     old.apply((0..80).map(|key| put(&key.to_string(), &"v".repeat(100_000))).collect());
     let engine = Arc::new(Rocks::open(folder.path(), ENGINE).unwrap());
     let expected = old.store.reader().range(&everything());
@@ -232,7 +236,8 @@ fn a_snapshot_of_split_rows_ends_soon_after_its_pace() {
     let value =
         String::from_iter((0..1600u32).map(|at| hex::encode(Sha256::digest(at.to_be_bytes()))));
     fixture.apply((0..300).map(|key| put(&key.to_string(), &value)).collect());
-    let (calls, mut file) = (AtomicUsize::new(0), Vec::new());
+    let calls = AtomicUsize::new(0);
+    let mut file = Vec::new();
     let reader =
         fixture.store.reader().paced(Arc::new(move || calls.fetch_add(1, Ordering::Relaxed) < 2));
     reader.scheduled_snapshot(false, &mut |_, write| assert!(write(&mut file).is_err()));

@@ -49,7 +49,8 @@ impl PrefixCensus {
     }
 
     fn record_key_prefixes(&mut self, tree: &Tree<KeyIndex>, key: &[u8]) {
-        let (name, mut parent) = (&key[..key.len().min(GROUP_PREFIX_BYTES_MAX)], &key[..0]);
+        let name = &key[..key.len().min(GROUP_PREFIX_BYTES_MAX)];
+        let mut parent = &key[..0];
         for _ in 0..PREFIX_DEPTH_MAX {
             let (prefix, is_last) = match child_prefix(name, parent.len()) {
                 ChildPrefix::Part(part) => (part, false),

@@ -150,7 +150,8 @@ pub fn key_text(key: &[u8]) -> String {
 /// Parses a key from the escaped text that [`key_text`] writes. A backslash that does not begin
 /// `\xNN` is taken literally.
 pub fn parse_key_text(text: &str) -> Vec<u8> {
-    let (mut key, mut rest) = (Vec::new(), text.as_bytes());
+    let mut key = Vec::new();
+    let mut rest = text.as_bytes();
     while let [first, tail @ ..] = rest {
         let digits = rest.strip_prefix(b"\\x").and_then(|after| after.get(..2));
         match digits.and_then(|digits| hex::decode(digits).ok()) {
@@ -200,7 +201,8 @@ mod tests {
     fn a_child_is_one_level_below_any_prefix() {
         let key = b"/registry/a.io/jobs/default/web-0";
         let children = [0, 3, 15, 20, 28, 32, 33].map(|from| child_prefix(key, from));
-        let (resource, stem) = (ChildPrefix::Part(&key[..20]), ChildPrefix::Stem(&key[..32]));
+        let resource = ChildPrefix::Part(&key[..20]);
+        let stem = ChildPrefix::Stem(&key[..32]);
         let namespace = ChildPrefix::Part(&key[..28]);
         assert_eq!(
             children,

@@ -42,7 +42,8 @@ pub struct Growth {
 impl SizeSample {
     /// Takes a sample of the store's sizes, holding the lock only for short steps.
     pub fn of(reader: &Reader) -> SizeSample {
-        let (shared, mut keys) = (reader.shared_store(), vec![Box::<[u8]>::default()]);
+        let shared = reader.shared_store();
+        let mut keys = vec![Box::<[u8]>::default()];
         let mut add = |key: &[u8]| keys.push(key[..key.len().min(SAMPLED_KEY_BYTES_MAX)].into());
         let groups = list_top_level_prefixes(&shared, SAMPLE_WALK_STEPS).rows;
         let parents = groups.iter().filter(|row| !row.is_key).take(EXPANDED_PREFIXES_MAX);
@@ -61,7 +62,8 @@ impl SizeSample {
         keys.sort_unstable();
         keys.dedup();
         // Each range is measured at one moment, so a write meanwhile shifts no other range.
-        let (mut total, mut before) = (0, Vec::with_capacity(keys.len()));
+        let mut total = 0;
+        let mut before = Vec::with_capacity(keys.len());
         for (at, key) in keys.iter().enumerate() {
             before.push(total);
             let end = keys.get(at + 1).map(|end| &**end);
@@ -75,7 +77,9 @@ impl SizeSample {
         let from = self.bytes_before_key(&row.prefix);
         let to =
             row.range_end().map_or((self.total, self.total), |end| self.bytes_before_key(&end));
-        let (least, most, now) = (to.0.saturating_sub(from.1), to.1 - from.0, row.sums.bytes());
+        let least = to.0.saturating_sub(from.1);
+        let most = to.1 - from.0;
+        let now = row.sums.bytes();
         let bytes = now.cast_signed() - now.clamp(least, most).cast_signed();
         Growth { bytes, is_estimate: least != most }
     }

@@ -65,7 +65,8 @@ pub struct OverQuota {
 impl fmt::Display for OverQuota {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let QuotaState { prefix, live, quota, is_auto, is_frozen } = &self.state;
-        let (live, quota) = (size(*live), size(*quota));
+        let live = size(*live);
+        let quota = size(*quota);
         write!(formatter, "kat: prefix quota exceeded: {} ", key_text(prefix))?;
         match (is_auto, is_frozen) {
             (false, _) if self.growth > self.state.hard_limit_bytes() => write!(
@@ -203,7 +204,8 @@ fn find_exceeded_quota(shared: &SharedStore, puts: &[&PutRequest]) -> Option<Ove
     let mut concerned = prefix_limits(&policy)
         .filter(|limit| puts.iter().any(|put| limit.applies_to_put(shared, put)));
     concerned.find_map(|limit| {
-        let (mut creates, mut growth) = (false, 0);
+        let mut creates = false;
+        let mut growth = 0;
         for put in puts.iter().filter(|put| limit.applies_to_put(shared, put)) {
             let (is_new, bytes) = put_size_effect(&shared.state.read(), put);
             (creates, growth) = (creates || is_new, growth + bytes);

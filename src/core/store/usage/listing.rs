@@ -100,7 +100,8 @@ impl Reader {
         let mut found = Vec::new();
         let visit = |_: &Tree<KeyIndex>, key: &[u8], index: &KeyIndex| {
             let name = key[..key.len().min(prefix.len() + GROUPED_SUFFIX_BYTES_MAX)].to_vec();
-            let (versions, bytes) = (index.old_version_count() as u64, index.held().history);
+            let versions = index.old_version_count() as u64;
+            let bytes = index.held().history;
             found.push(LongHistory { key: name, versions, bytes: bytes.unsigned_abs() });
             Some(key_successor(key).into())
         };
@@ -170,7 +171,8 @@ fn listing_row_for_key(
         sums: RangeSize::of_prefix(tree, prefix),
     };
     let QuotaBytes { live, history } = index.held();
-    let (live, history) = (live.unsigned_abs(), history.unsigned_abs());
+    let live = live.unsigned_abs();
+    let history = history.unsigned_abs();
     let own = RangeSize { keys: index.is_alive().into(), live, history };
     let name = &key[..key.len().min(from + GROUPED_SUFFIX_BYTES_MAX)];
     let shared = match child_prefix(name, from) {

@@ -149,8 +149,8 @@ impl QuotaPolicy {
         can_wait: bool,
     ) -> Option<&'a [u8]> {
         let closed: Vec<_> = self.closed_prefixes().map(|(prefix, _)| &prefix[..]).collect();
-        let (prefix, last) =
-            (now.fastest_growing_prefix(since, measure, &closed, can_wait), &self.reviewed.1);
+        let prefix = now.fastest_growing_prefix(since, measure, &closed, can_wait);
+        let last = &self.reviewed.1;
         let is_cause = now.growth_since(since, &[], RangeSize::bytes) / 2
             <= now.growth_since(since, &[], measure);
         let still_grows =

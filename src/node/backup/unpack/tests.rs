@@ -45,7 +45,8 @@ fn zip(name: &str, bytes: &[u8]) -> Vec<u8> {
 }
 
 fn unpack(mut input: impl Read) -> Result<(Vec<u8>, Option<String>), UnpackError> {
-    let (directories, progress) = ([std::env::temp_dir()], Progress::default());
+    let directories = [std::env::temp_dir()];
+    let progress = Progress::default();
     let UnpackedSnapshot { file, name } =
         Unpacker::new(&directories, &progress).unpack_stream(&mut input, 0)?;
     let mut bytes = vec![0; usize::try_from(file.metadata().unwrap().len()).unwrap()];
@@ -134,7 +135,8 @@ fn database_with_holes() -> Vec<u8> {
 
 #[test]
 fn archives_are_read_as_their_programs_write_them() {
-    let (folder, database) = (tempfile::tempdir().unwrap(), database_with_holes());
+    let folder = tempfile::tempdir().unwrap();
+    let database = database_with_holes();
     let long = format!("{}/s.db", "d".repeat(120));
     std::fs::write(folder.path().join("whole"), &database).unwrap();
     let shell = |line: &str| {

@@ -52,7 +52,8 @@ fn facts(row: &mut Row) -> &mut NodeFacts {
 }
 
 fn judge(rows: &[Row], setup: ClusterSetup, is_compatible: bool) -> Verdict {
-    let (now, rows) = (Timestamp::from_second(NOW).unwrap(), rows.to_vec());
+    let now = Timestamp::from_second(NOW).unwrap();
+    let rows = rows.to_vec();
     let survey = Survey { cluster: "c1".to_owned(), now, is_compatible, rows };
     crate::judge(survey, setup, "c1".to_owned(), "c1".to_owned())
 }
@@ -197,14 +198,16 @@ fn hidden_names_do_not_change_the_health() {
         notes.fact("writer", &"secret");
     };
     let expiring = |row: &mut Row| {
-        let (name, address) = ("secret".to_owned(), Some([10, 0, 0, 5].into()));
+        let name = "secret".to_owned();
+        let address = Some([10, 0, 0, 5].into());
         let certificate = ClientCertificate { name, address, begins: 0, ends: NOW + DAY };
         row.extra.notes.certificates.push(certificate);
     };
     for change in [&full as &dyn Fn(&mut Row), &closed, &expiring] {
         let mut row = member(0xa);
         change(&mut row);
-        let (now, rows) = (Timestamp::from_second(NOW).unwrap(), vec![row]);
+        let now = Timestamp::from_second(NOW).unwrap();
+        let rows = vec![row];
         let mut survey = Survey { cluster: "c1".to_owned(), now, is_compatible: false, rows };
         let shown = json!(judge(&survey.rows, ClusterSetup::Nodes, false));
         survey.hide_names();
@@ -237,7 +240,8 @@ fn a_client_certificate_is_a_notice_until_its_renewal_is_late() {
     let check = |days_left: i64, days: i64| {
         let ends = NOW + days_left * DAY;
         let rows = [0xa, 0xb, 0xc].map(|id| {
-            let (mut row, name) = (member(id), "api".to_owned());
+            let mut row = member(id);
+            let name = "api".to_owned();
             let address = (id != 0xc).then(|| [10, 0, 0, 5].into());
             let certificate = ClientCertificate { name, address, begins: ends - days * DAY, ends };
             row.extra.notes.certificates.push(certificate);

@@ -10,7 +10,8 @@ use crate::config::{
 
 fn compare(spec: &str) -> Result<(Changes, Spec), InvalidConfig> {
     let look = Inputs { purpose: Purpose::Look, ..Inputs::default() };
-    let (wanted, node) = (read(&look, &file(spec)).unwrap().wanted(), read(&look, &file("")));
+    let wanted = read(&look, &file(spec)).unwrap().wanted();
+    let node = read(&look, &file(""));
     let refuse = |field: &str, _: &Json| (field == "apiPort").then(|| "no".to_owned());
     wanted.compare("{}", &node.unwrap(), refuse)
 }

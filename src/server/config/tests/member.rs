@@ -30,7 +30,8 @@ fn the_variable_for_repairs_overrides_the_store() {
         let stored =
             StoredConfig { name: "home".into(), cluster_json: r#"{"repair":"store"}"#.into() };
         let environment = [("KAT_REPAIR".to_owned(), text.to_owned())].into();
-        let (purpose, stored) = (Purpose::Run, Some(stored));
+        let purpose = Purpose::Run;
+        let stored = Some(stored);
         let inputs = Inputs { purpose, stored, environment, ..Inputs::default() };
         read(&inputs, &file("")).map(|config| config.spec.member_settings().repair)
     };

@@ -40,7 +40,8 @@ fn every_number_has_its_bounds() {
 #[test]
 fn names_are_dns_labels_and_domains_consist_of_them() {
     let named = |name: &str| read(&Inputs::default(), &file("").replace("home", name)).is_ok();
-    let (long, longer) = ("a".repeat(63), "a".repeat(64));
+    let long = "a".repeat(63);
+    let longer = "a".repeat(64);
     for name in ["a", "home-2", "\"0\"", &long] {
         assert!(named(name), "{name}");
     }

@@ -79,7 +79,8 @@ async fn connect_and_log_in(
     for url in urls {
         let tls = url.starts_with("https").then(|| files.load()).transpose()?;
         let connection = Connection::new(url.clone(), tls, login.clone());
-        let (method, request) = ("/etcdserverpb.Auth/AuthStatus", pb::AuthStatusRequest {});
+        let method = "/etcdserverpb.Auth/AuthStatus";
+        let request = pb::AuthStatusRequest {};
         match connection.call(method, request, ETCD_RPC_TIMEOUT).await {
             Ok(pb::AuthStatusResponse { enabled, .. }) => return Ok(Ok((connection, enabled))),
             // etcd 3.4 lacks the call, and is refused for its version.

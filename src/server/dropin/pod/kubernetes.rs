@@ -157,7 +157,8 @@ fn parse_stateful_set(
     status: StatusCode,
     body: &Value,
 ) -> Result<StatefulSetSpec, KubernetesError> {
-    let (spec, metadata) = (&body["spec"], &body["metadata"]);
+    let spec = &body["spec"];
+    let metadata = &body["metadata"];
     if status == StatusCode::NOT_FOUND {
         return Err(KubernetesError::Gone(describe_api_error(status, body)));
     }

@@ -67,7 +67,8 @@ async fn restore_from_file(
     path: PathBuf,
     is_upload: bool,
 ) -> Result<(), Report> {
-    let (data_dir, uid) = (settings.data_dir.clone(), pod.api.stateful_set_uid());
+    let data_dir = settings.data_dir.clone();
+    let uid = pod.api.stateful_set_uid();
     let token = getrandom::u64().expect("the system has random numbers").to_string();
     let Origin { identity, genesis, .. } = Origin::alone(&settings.name, pod.set.urls(0), &token);
     let restored = open_blocking(move || {
@@ -82,7 +83,8 @@ async fn restore_from_file(
         tracing::info!(event = "restore_started", file = %path.display(), "restoring a snapshot");
         let revision = verify_snapshot_file(&path, is_upload)?;
         let raised = revision_after_loss(revision, Timestamp::now());
-        let (revisions_skipped, changes) = ((raised - revision).unsigned_abs(), Vec::new());
+        let revisions_skipped = (raised - revision).unsigned_abs();
+        let changes = Vec::new();
         let import =
             ImportAs::NewCluster { genesis, revisions_skipped, changes, keeps_alarms: false };
         create_from(&data_dir, identity, open_snapshot_file(&path)?, &import)?;
@@ -126,7 +128,8 @@ async fn restore_from_archive(
     pod: &PodSettings,
     (wanted, text): (&RestoreTarget, &str),
 ) -> Result<(), Report> {
-    let (data_dir, wanted) = (settings.data_dir.clone(), wanted.clone());
+    let data_dir = settings.data_dir.clone();
+    let wanted = wanted.clone();
     let archive = settings.upkeep.settings.archive.clone().expect("the variables were checked");
     let token = format!("{} {text}", pod.api.stateful_set_uid());
     let Origin { identity, genesis, .. } = Origin::alone(&settings.name, pod.set.urls(0), &token);
@@ -148,7 +151,8 @@ async fn restore_from_archive(
         let scratch = Scratch { directory: data_dir.clone(), reserve: 0 };
         let restored = kat_archive::restore(&archive, &all, point, &scratch, &mut file)?;
         file.rewind().map_err(failed)?;
-        let (revisions_skipped, changes) = (0, Vec::new());
+        let revisions_skipped = 0;
+        let changes = Vec::new();
         let import =
             ImportAs::NewCluster { genesis, revisions_skipped, changes, keeps_alarms: false };
         create_from(&data_dir, identity, file, &import).map(|_| restored)

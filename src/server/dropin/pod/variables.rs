@@ -52,10 +52,8 @@ impl PodSettings {
         settings: &MemberSettings,
         (name, peer_urls): (&str, &[String]),
     ) -> Result<Option<PodSettings>, String> {
-        let (set, restore) = (
-            non_empty_variable(variables, STATEFULSET_VARIABLE),
-            non_empty_variable(variables, RESTORE_VARIABLE),
-        );
+        let set = non_empty_variable(variables, STATEFULSET_VARIABLE);
+        let restore = non_empty_variable(variables, RESTORE_VARIABLE);
         if restore.is_some() && set.is_none() {
             return Err(format!("{RESTORE_VARIABLE} needs {STATEFULSET_VARIABLE}"));
         }
@@ -125,7 +123,8 @@ pub fn upload_path(
     ) else {
         return Ok(None);
     };
-    let (first, path) = (format!("{set}-0"), Some(data_dir.join(UPLOADED_SNAPSHOT_FILE)));
+    let first = format!("{set}-0");
+    let path = Some(data_dir.join(UPLOADED_SNAPSHOT_FILE));
     if is_dry_run {
         return Ok(path);
     }

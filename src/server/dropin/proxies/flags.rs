@@ -186,7 +186,8 @@ mod tests {
 
     #[test]
     fn the_help_lists_the_flags() {
-        let (gateway, grpc) = (help_text("gateway"), help_text("grpc-proxy"));
+        let gateway = help_text("gateway");
+        let grpc = help_text("grpc-proxy");
         assert!(gateway.contains("\n  --retry-delay '1m0s'\n") && !gateway.contains("--cacert"));
         assert!(grpc.contains("\n  --cacert ''\n") && grpc.contains("--listen-addr"));
     }

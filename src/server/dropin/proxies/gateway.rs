@@ -76,7 +76,8 @@ pub(super) async fn run_gateway(flags: &ProxyFlags) -> Result<Infallible, FlagEr
     loop {
         match listener.accept().await {
             Ok((client, _)) => {
-                let (endpoints, backends) = (Arc::clone(&endpoints), Arc::clone(&backends));
+                let endpoints = Arc::clone(&endpoints);
+                let backends = Arc::clone(&backends);
                 tokio::spawn(boxed(async move {
                     if let Err(why) = endpoints.forward_connection(client, &backends).await {
                         tracing::debug!(%why, "a connection has failed");
@@ -206,7 +207,8 @@ impl GatewayEndpoint {
             Some((scheme, _)) => format!("{}://{address}", scheme.to_ascii_lowercase()),
             None => address.to_owned(),
         };
-        let (address, failed) = (address.to_owned(), Mutex::new(None));
+        let address = address.to_owned();
+        let failed = Mutex::new(None);
         Ok(GatewayEndpoint { address, url, host, port, priority: 0, weight: 0, failed })
     }
 

@@ -20,8 +20,8 @@ const ENDPOINT_DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Looks up the SRV records that the proxy uses instead of `--endpoints`. The list is empty without
 /// `--discovery-srv`, or if no record is usable.
 pub(super) async fn discover_endpoints(flags: &ProxyFlags) -> Result<Vec<SrvRecord>, FlagError> {
-    let (name, suffix) =
-        (flags.string_value("discovery-srv"), flags.string_value("discovery-srv-name"));
+    let name = flags.string_value("discovery-srv");
+    let suffix = flags.string_value("discovery-srv-name");
     if name.is_empty() {
         return Ok(Vec::new());
     }

@@ -273,7 +273,8 @@ impl Archiver {
     /// unchanged.
     async fn choose_writer(&self) {
         let Some(settings) = &self.settings else { return };
-        let (me, reader) = (self.replica.identity().member, self.replica.reader());
+        let me = self.replica.identity().member;
+        let reader = self.replica.reader();
         if !settings.location.is_bucket() {
             // A node that joins removes its data directory if the join fails.
             return self.set_writer_role(!self.is_local || reader.voters().contains(&me), None);
@@ -327,8 +328,8 @@ impl Archiver {
     async fn run_upload_round(self: &Arc<Self>, relist: bool, may_wait: bool) -> ArchiveState {
         let mut slot = Arc::clone(&self.writer).lock_owned().await;
         self.read_key_fingerprints().await;
-        let (this, has_timeline) =
-            (Arc::clone(self), slot.iter().any(|it| it.timeline().is_some()));
+        let this = Arc::clone(self);
+        let has_timeline = slot.iter().any(|it| it.timeline().is_some());
         let writes = self.state.lock().own.writes && !self.stop.is_cancelled();
         if !writes || !has_timeline && !may_wait {
             if has_timeline {
@@ -343,7 +344,8 @@ impl Archiver {
         else {
             return self.local_archive_state();
         };
-        let (this, began) = (Arc::clone(self), Instant::now());
+        let this = Arc::clone(self);
+        let began = Instant::now();
         let is_current =
             may_wait && timeout(PEER_RESPONSE_TIMEOUT, self.replica.probe_read()).await == Ok(true);
         let turn = move || {

@@ -95,7 +95,8 @@ impl Archiver {
         &self,
         work: impl FnOnce(CancellationToken) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
-        let (turn, stop) = (ARCHIVE_READ_PERMITS.acquire().await, self.stop.child_token());
+        let turn = ARCHIVE_READ_PERMITS.acquire().await;
+        let stop = self.stop.child_token();
         let _guard = stop.clone().drop_guard();
         self.run_blocking(move || (work(stop), turn).0).await?
     }
@@ -117,7 +118,8 @@ impl Archiver {
         self: &Arc<Self>,
         work: impl FnOnce(&HistoryReader) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
-        let (this, runtime) = (Arc::clone(self), Handle::current());
+        let this = Arc::clone(self);
+        let runtime = Handle::current();
         self.run_archive_read(move |stop| {
             let open = this
                 .settings
@@ -136,10 +138,8 @@ impl Archiver {
         stop: CancellationToken,
     ) -> ListArchive {
         Box::new(move |reach, waits| {
-            let (this, limit) = (
-                Arc::clone(&self),
-                if waits { QUERY_UPLOAD_TIMEOUT } else { OPTIONAL_ARCHIVE_TIMEOUT },
-            );
+            let this = Arc::clone(&self);
+            let limit = if waits { QUERY_UPLOAD_TIMEOUT } else { OPTIONAL_ARCHIVE_TIMEOUT };
             let writer = runtime.spawn(async move { this.upload_missing_revisions(limit).await });
             let writer = futures::executor::block_on(writer).unwrap_or_default();
             let stop = stop.child_token();
@@ -167,7 +167,8 @@ impl Archiver {
     /// Requests an upload if there is a gap between the archive's newest revision and the oldest
     /// revision that this member still has. Returns the archive state of the writing member.
     async fn upload_missing_revisions(self: &Arc<Self>, limit: Duration) -> ArchiveState {
-        let (writer, replica) = (self.writer_archive_state(), &self.replica);
+        let writer = self.writer_archive_state();
+        let replica = &self.replica;
         if writer.restorable_revision() + 1 >= replica.journal().oldest(replica.reader()) {
             return writer;
         }

@@ -108,11 +108,12 @@ impl ArchiveState {
             notes.line("Archive", line);
         }
         for Summary { timeline, bytes, .. } in &self.others {
-            let (url, size) = (&self.url, size(*bytes));
+            let url = &self.url;
+            let size = size(*bytes);
             notes.line("Kept", format!("timeline {url}/{timeline} ({size}) until {UNTIL_DELETED}"));
         }
-        let (is_behind, behind) =
-            (self.behind_seconds > ARCHIVE_LAG_SECONDS_MAX, duration(self.behind_seconds));
+        let is_behind = self.behind_seconds > ARCHIVE_LAG_SECONDS_MAX;
+        let behind = duration(self.behind_seconds);
         let problem = match &self.problem {
             Some(why) if !self.writes => {
                 Some((format!("{name} could not write the archive: {why}"), &*why.fix))

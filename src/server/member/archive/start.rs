@@ -30,8 +30,10 @@ pub async fn old_archive(
     let Some(settings) = settings.map(|it| it.clone().in_data_dir(data_dir)) else {
         return Ok(None);
     };
-    let (url, stop) = (settings.location.to_string(), CancellationToken::new());
-    let (_guard, key) = (stop.clone().drop_guard(), settings.key.clone());
+    let url = settings.location.to_string();
+    let stop = CancellationToken::new();
+    let _guard = stop.clone().drop_guard();
+    let key = settings.key.clone();
     let list =
         spawn_blocking(move || Archive::open_as(&settings, Role::Writer, stop)?.has_objects());
     let why = match timeout(ARCHIVE_LISTING_TIMEOUT, list).await {

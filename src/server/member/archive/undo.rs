@@ -33,11 +33,12 @@ impl Archiver {
         arguments: undo::Arguments,
     ) -> Result<undo::Report, Error> {
         self.replica.linearize().await.map_err(undo_stopped_error)?;
-        let (target, internal) = (arguments.target, self.files.as_ref().map(|_| NODE_KEY_PREFIX));
+        let target = arguments.target;
+        let internal = self.files.as_ref().map(|_| NODE_KEY_PREFIX);
         let plan = move |past: &HistoryReader| undo::plan(past, &target, internal);
         let undo::Plan { mut report, txns, expected } = self.with_history_reader(plan).await?;
-        let (caller, reader) =
-            (Caller { user: "undo".to_owned(), ..Caller::agent() }, self.replica.reader());
+        let caller = Caller { user: "undo".to_owned(), ..Caller::agent() };
+        let reader = self.replica.reader();
         let mut responses = Vec::new();
         for steps in txns.iter().filter(|_| arguments.confirm) {
             let request = Request::Txn(undo::txn(steps));
@@ -56,8 +57,9 @@ impl Archiver {
             responses.push(response);
         }
         if arguments.confirm && !txns.is_empty() {
-            let (from, to, after) =
-                (report.to_revision + 1, report.until_revision, report.revision_after);
+            let from = report.to_revision + 1;
+            let to = report.until_revision;
+            let after = report.revision_after;
             tracing::info!(
                 event = "undo",
                 from,
@@ -84,11 +86,13 @@ impl Archiver {
         expected: undo::ExpectedObjects,
         pause: Duration,
     ) -> Result<BTreeMap<String, String>, Error> {
-        let (expected, mut lost) = (Arc::new(expected), BTreeMap::new());
+        let expected = Arc::new(expected);
+        let mut lost = BTreeMap::new();
         for _ in 0..LOST_OBJECT_CHECKS_MAX {
             sleep(pause).await;
             self.replica.linearize().await.map_err(undo_stopped_error)?;
-            let (expected, reader) = (Arc::clone(&expected), self.replica.reader().clone());
+            let expected = Arc::clone(&expected);
+            let reader = self.replica.reader().clone();
             let known = lost.len();
             lost = self.run_blocking(move || expected.lost(&reader)).await?;
             if lost.len() <= known {

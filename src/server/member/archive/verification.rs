@@ -73,9 +73,11 @@ impl Archiver {
         caught_up.map_err(|why| {
             Fault::Unreachable.error(format!("the member cannot read: {why}"), "try again")
         })?;
-        let (scratch, summary) = (self.scratch_space(), writer.summary.unwrap_or_default());
+        let scratch = self.scratch_space();
+        let summary = writer.summary.unwrap_or_default();
         self.run_archive_read(move |stop| {
-            let (timeline, revision) = (&*summary.timeline, summary.revision);
+            let timeline = &*summary.timeline;
+            let revision = summary.revision;
             let expected = ExpectedState { reader: &reader, before: &before, timeline, revision };
             verify::against(&Archive::open(&settings, stop)?, &expected, &scratch, all)
         })
@@ -84,7 +86,8 @@ impl Archiver {
 
     /// Verifies the archive when due, and checks hourly that this member could take over as writer.
     pub(super) async fn run_verification_loop(self: &Arc<Self>) {
-        let (mut next_access, mut next_verify) = (Instant::now(), Instant::now());
+        let mut next_access = Instant::now();
+        let mut next_verify = Instant::now();
         let mut pause = SCHEDULE_CHECK_INTERVAL;
         sleep(FIRST_SCHEDULE_CHECK_DELAY).await;
         while let Ok(settings) = self.require_settings() {
@@ -140,7 +143,8 @@ impl Archiver {
         let writer = self.writer_archive_state();
         let is_steady = writer.is_whole && !writer.is_writing_base && writer.problem.is_none();
         let Some(summary) = writer.summary.filter(|_| is_steady) else { return false };
-        let (me, leader) = (self.replica.identity().member.0, self.replica.status().leader);
+        let me = self.replica.identity().member.0;
+        let leader = self.replica.status().leader;
         let members = self.replica.reader().members();
         let is_before = |id: u64| id != me && (leader.is_some_and(|it| it.0 == me) || id < me);
         let rank: u64 = members.iter().map(|it| u64::from(is_before(it.id))).sum();

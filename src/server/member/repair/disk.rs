@@ -136,8 +136,8 @@ impl Host for DataDirHost {
     }
 
     fn check_room(&self, bytes: u64, spare: Option<Files>) -> Result<(), Report> {
-        let (free, kept) =
-            (free_bytes(self.store_parent_dir()), kept::list_old_store_dirs(&self.member_dir));
+        let free = free_bytes(self.store_parent_dir());
+        let kept = kept::list_old_store_dirs(&self.member_dir);
         let spare = spare.map(|files| self.list_directories(files)).unwrap_or_default();
         let freed = kept.iter().chain(&spare).map(|it| kept::directory_size_bytes(it)).sum();
         if bytes <= Transport::largest_snapshot(free.saturating_add(freed)) {
@@ -200,7 +200,8 @@ impl Host for DataDirHost {
 
 impl DataDirHost {
     pub(super) fn new(data_dir: &Path, owns_process: bool) -> DataDirHost {
-        let (member_dir, contents) = (data_dir.join(MEMBER), member_and_log_exist(data_dir));
+        let member_dir = data_dir.join(MEMBER);
+        let contents = member_and_log_exist(data_dir);
         DataDirHost {
             data_dir: data_dir.into(),
             member_dir,
@@ -236,8 +237,10 @@ impl DataDirHost {
         // The time at which the old cluster made contact is the same for each attempt.
         let called = fs::metadata(self.path(MemberPath::OldCluster))?.modified()?;
         let time = Timestamp::try_from(called).unwrap_or_default().strftime("%Y%m%dT%H%M%SZ");
-        let (member_dir, name) = (&self.member_dir, format!("new-cluster-{time}"));
-        let (kept, unfinished) = (member_dir.join(&name), member_dir.join(format!("{name}.new")));
+        let member_dir = &self.member_dir;
+        let name = format!("new-cluster-{time}");
+        let kept = member_dir.join(&name);
+        let unfinished = member_dir.join(format!("{name}.new"));
         let mut parts =
             self.list_directories(Files::Member).into_iter().filter(|part| part.exists());
         if kept.exists() {

@@ -108,7 +108,8 @@ impl Repairs {
     /// Attaches the repair to the opened member, which takes over the peer sockets from the standby
     /// server. Returns the member's background repair task.
     pub(crate) fn attach_to_member(&self, member: &Member) -> impl Future<Output = ()> + use<> {
-        let (replica, transport) = (member.replica().clone(), member.peers().clone());
+        let replica = member.replica().clone();
+        let transport = member.peers().clone();
         self.standby.serves_peers.cancel();
         repair::attach(self, &transport, &replica);
         let for_peers = replica.clone();
@@ -163,14 +164,17 @@ async fn repair_if_snapshot_needs_room(
 async fn run_old_store_pruning(member_dir: PathBuf, reader: Reader) {
     loop {
         tokio::time::sleep(OLD_STORE_PRUNE_INTERVAL).await;
-        let (member_dir, bytes) = (member_dir.clone(), reader.stored_bytes());
+        let member_dir = member_dir.clone();
+        let bytes = reader.stored_bytes();
         spawn_blocking(move || kept::prune_old_stores(&member_dir, bytes)).await.ok();
     }
 }
 
 /// Adds the repairs of the last day to the status, and any repair that is waiting.
 fn add_repairs_to_status(repairer: &Repairer, notes: &mut Notes) {
-    let (name, recent, now) = (notes.name(), repairer.recent(), Timestamp::now().as_second());
+    let name = notes.name();
+    let recent = repairer.recent();
+    let now = Timestamp::now().as_second();
     for RepairRecord { damage, ended, kept, .. } in &recent {
         let done = match damage.fault {
             Fault::Store => "fetched a new store",

@@ -111,7 +111,8 @@ impl StandbyServer {
 
 async fn send_systemd_keepalives(beacon: Arc<Beacon>) {
     notify(&[NotifyState::Status("repairing the member")]);
-    let (begin, limit) = (Instant::now(), watchdog_enabled().filter(|limit| !limit.is_zero()));
+    let begin = Instant::now();
+    let limit = watchdog_enabled().filter(|limit| !limit.is_zero());
     loop {
         if limit.is_some() && !beacon.is_stuck() {
             notify(&[NotifyState::Watchdog]);

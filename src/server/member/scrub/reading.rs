@@ -49,7 +49,8 @@ pub(in crate::member) async fn run_throttled_scrub(
     mark: Option<ScrubMark>,
     done: Arc<AtomicU64>,
 ) -> Result<ScrubResult, String> {
-    let ((running, stopped), (ending, ended)) = (mpsc::channel::<()>(), mpsc::channel::<()>());
+    let (running, stopped) = mpsc::channel::<()>();
+    let (ending, ended) = mpsc::channel::<()>();
     let (respond, response) = oneshot::channel();
     let thread = Builder::new().name("kat-scrub".to_owned()).spawn(move || {
         let mut resumed = Instant::now();

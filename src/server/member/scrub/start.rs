@@ -23,7 +23,8 @@ pub(in crate::member) fn start_scrub_service(
     member: &Member,
     repairer: &Repairs,
 ) -> impl Future<Output = ()> + Send + use<> {
-    let (replica, transport) = (member.replica().clone(), member.peers().clone());
+    let replica = member.replica().clone();
+    let transport = member.peers().clone();
     let scrubs = Arc::new(Scrubs::new(Arc::clone(repairer.host()), replica.clone()));
     let [for_query, for_peers, for_trust, for_status, for_metrics] =
         [(); 5].map(|()| Arc::clone(&scrubs));
@@ -56,7 +57,8 @@ pub(in crate::member) fn start_scrub_service(
 
 /// Adds the last scrub and its problems to the status.
 fn add_scrub_to_status(scrubs: &Scrubs, replica: &Replica, data_dir: &Path, notes: &mut Notes) {
-    let (standing, name) = (scrubs.standing(), notes.name());
+    let standing = scrubs.standing();
+    let name = notes.name();
     notes.fact("scrub", &standing);
     if let Some(line) = standing.line() {
         notes.line("Scrub", line);

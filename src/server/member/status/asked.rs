@@ -33,7 +33,8 @@ pub struct PingResponse {
 
 impl PingResponse {
     pub(super) async fn collect(observer: &Observer) -> PingResponse {
-        let (own, members) = (observer.replica.identity(), observer.replica.reader().members());
+        let own = observer.replica.identity();
+        let members = observer.replica.reader().members();
         let listed = members.into_iter().find(|it| it.id == own.member.0 && !it.name.is_empty());
         PingResponse {
             name: listed.map_or(own.member.to_string(), |it| it.name),

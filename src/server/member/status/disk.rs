@@ -110,7 +110,8 @@ impl DiskUsageMonitor {
     /// measurement.
     pub(super) async fn measure(self: &Arc<DiskUsageMonitor>, reader: &Reader) {
         let turn = Arc::clone(&self.measuring).lock_owned().await;
-        let (disk, conversion_waits) = (Arc::clone(self), reader.conversion_waits());
+        let disk = Arc::clone(self);
+        let conversion_waits = reader.conversion_waits();
         let measured = spawn_blocking(move || {
             let sizes = disk.read_file_sizes(conversion_waits);
             *disk.last.lock() = Some(sizes);
@@ -146,7 +147,8 @@ impl DiskUsageMonitor {
     pub(super) fn add_to_status(&self, notes: &mut Notes) {
         let Some(sizes) = self.last.lock().clone() else { return };
         notes.fact("disk", &sizes);
-        let (store, log) = (size(sizes.store_bytes), size(sizes.log_bytes));
+        let store = size(sizes.store_bytes);
+        let log = size(sizes.log_bytes);
         let waits = " (the conversion that compresses older values waits for free disk space)";
         let waits = if sizes.conversion_waits { waits } else { "" };
         notes.line("Disk", format!("store {store} + log {log}{waits}"));

@@ -34,18 +34,21 @@ const APPLIED_INDEX_POLL_INTERVAL: Duration = Duration::from_millis(100);
 impl Observer {
     /// Runs this member's status checks, and collects the reports of all other members.
     pub async fn survey(self: &Arc<Observer>) -> Survey {
-        let (identity, reader) = (self.replica.identity(), self.replica.reader());
+        let identity = self.replica.identity();
+        let reader = self.replica.reader();
         let (listed, others): (Vec<_>, Vec<_>) =
             reader.members().into_iter().partition(|member| member.id == identity.member.0);
         let asked = join_all(others.iter().map(|member| query_peer_row(self, member)));
         let (report, mut rows) = tokio::join!(own::collect_report_with_checks(self), asked);
         let mut own = Row::of(&listed.into_iter().next().unwrap_or_default());
-        let (node, facts) = (&mut own.node, &report.facts);
+        let node = &mut own.node;
+        let facts = &report.facts;
         (node.name, node.member) = (facts.name.clone(), facts.member.clone());
         (node.role, node.is_this, node.clock_ahead_millis) = (facts.role, true, Some(0));
         fill_row_from_report(&mut own, report);
         rows.push(own);
-        let (cluster, is_compatible) = (identity.cluster.to_string(), reader.is_compatible());
+        let cluster = identity.cluster.to_string();
+        let is_compatible = reader.is_compatible();
         Survey { cluster, now: Timestamp::now(), is_compatible, rows }
     }
 }
@@ -66,7 +69,8 @@ async fn query_peer_row(observer: &Observer, member: &Member) -> Row {
         return row;
     };
     let mut row = Row::of(member);
-    let (node, since) = (&mut row.node, observer.peers.lost_since(MemberId(member.id)));
+    let node = &mut row.node;
+    let since = observer.peers.lost_since(MemberId(member.id));
     (node.state, node.fault, node.reason) = (MemberState::Down, Some(fault), Some(reason));
     node.down_seconds = since.map(|since| since.elapsed().as_secs());
     node.facts = observer.timeline.last_peer_facts(&node.member);
@@ -114,7 +118,8 @@ async fn fill_stock_etcd_row(observer: &Observer, url: &str, row: &mut Row) -> i
 }
 
 async fn fetch_peer_report(observer: &Observer, url: &str, row: &mut Row) -> io::Result<()> {
-    let (sent, begin) = (Timestamp::now(), Instant::now());
+    let sent = Timestamp::now();
+    let begin = Instant::now();
     let path = format!("{OWN_STATUS_PATH}?{RUN_CHECKS_QUERY_STRING}");
     let Some(body) = observer.peers.read_route_as_member(url, &path, PEER_STATUS_TIMEOUT).await?
     else {

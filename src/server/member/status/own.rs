@@ -111,7 +111,9 @@ impl Observer {
 
 async fn collect_in_memory_facts(observer: &Observer) -> NodeFacts {
     let Observer { replica, timeline, heartbeat, .. } = observer;
-    let (reader, raft, me) = (replica.reader(), replica.status(), replica.identity().member);
+    let reader = replica.reader();
+    let raft = replica.status();
+    let me = replica.identity().member;
     let matched = async { if raft.is_leader { replica.matched().await } else { None } };
     let matched = timeout(LOCAL_READ_TIMEOUT, matched).await.ok().flatten().unwrap_or_default();
     let listed = reader.members().into_iter().find(|member| member.id == me.0).unwrap_or_default();
@@ -149,7 +151,8 @@ async fn read_disk_facts(observer: &Observer, tls: Vec<Tls>) -> DiskFacts {
     if observer.replica.stall().is_some() {
         return DiskFacts::default();
     }
-    let (replica, data_dir) = (observer.replica.clone(), observer.data_dir.clone());
+    let replica = observer.replica.clone();
+    let data_dir = observer.data_dir.clone();
     let certificates = Arc::clone(&observer.certificates);
     let read = spawn_blocking(move || {
         let certificate = certificates.read_first_to_expire();

@@ -15,7 +15,8 @@ const REPORTED_RANGES_MAX: usize = 20;
 /// Adds a notice for each key range on which a role has several permissions. Only administrators
 /// see the notice, so it does not affect the health.
 pub(super) fn report_duplicate_permissions(reader: &Reader, notes: &mut Notes) {
-    let (mut left, replaces) = (REPORTED_RANGES_MAX, GRANTS_FORMAT <= reader.format());
+    let mut left = REPORTED_RANGES_MAX;
+    let replaces = GRANTS_FORMAT <= reader.format();
     for role in reader.roles() {
         let mut all = reader.permissions_of(&role).unwrap_or_default();
         // The sort is stable, so the permissions of a range stay in the order of their grants.
@@ -37,7 +38,8 @@ fn describe_duplicate_permissions(
     duplicates: &[Permission],
     replaces: bool,
 ) -> (String, String) {
-    let (key, end) = (key_text(&duplicates[0].key), key_text(&duplicates[0].range_end));
+    let key = key_text(&duplicates[0].key);
+    let end = key_text(&duplicates[0].range_end);
     let (range, arguments, end) = match &duplicates[0].range_end[..] {
         b"" => (key.clone(), key.clone(), ""),
         b"\0" => (format!("the keys from {key}"), format!("{key} --from-key"), ""),

@@ -135,7 +135,8 @@ pub(super) async fn run_load_sampler(replica: &Replica, api: &Api, samples: &Loa
         ticks.tick().await;
         let now = CounterReading::read(replica, api);
         let (watchers, _) = replica.watchers();
-        let (size, memory) = (replica.reader().sizes().total, used_bytes());
+        let size = replica.reader().sizes().total;
+        let memory = used_bytes();
         samples.push(now.sample_since(
             &before,
             Timestamp::now().as_second(),
@@ -163,7 +164,9 @@ mod tests {
         let before = counts(begin, 100, 10);
         let sample =
             counts(begin + LOAD_SAMPLE_INTERVAL, 350, 110).sample_since(&before, 5, 3, 4096, 9);
-        let (sync, read, write) = (Some(1.98), None, Some(1.98));
+        let sync = Some(1.98);
+        let read = None;
+        let write = Some(1.98);
         let expected = Sample {
             time: 5,
             puts: 25.0,
@@ -183,7 +186,8 @@ mod tests {
 
     #[test]
     fn the_samples_of_one_hour_are_kept() {
-        let (samples, begin) = (LoadSamples::default(), Instant::now());
+        let samples = LoadSamples::default();
+        let begin = Instant::now();
         let zero = counts(begin, 0, 0);
         for time in 0..1000 {
             samples.push(zero.sample_since(&zero, time, 0, 0, 0));

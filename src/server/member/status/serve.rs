@@ -51,7 +51,8 @@ async fn handle_own_status_request(
 /// Registers the queries `status`, `ping` and `samples`. A node's response to `status` has the
 /// health verdict.
 pub(in crate::member) fn register_status_queries(observer: &Arc<Observer>) {
-    let (queries, own) = (observer.peers.queries(), Arc::clone(observer));
+    let queries = observer.peers.queries();
+    let own = Arc::clone(observer);
     queries.register("status", move |()| {
         let observer = Arc::clone(&own);
         async move { Ok(json!({ "survey": observer.survey().await })) }
@@ -108,7 +109,8 @@ pub(in crate::member) fn start_status_collection(
 /// Tries a linearizable read periodically, so that a status can distinguish a stuck member from a
 /// slow one. Logs when a member with a raft leader stops and resumes replicating.
 pub(in crate::member) async fn run_read_probes(observer: Arc<Observer>) {
-    let (mut is_logged, mut had_leader) = (false, false);
+    let mut is_logged = false;
+    let mut had_leader = false;
     let mut last_progress = Instant::now();
     loop {
         let before = observer.replica.status();
@@ -128,7 +130,9 @@ pub(in crate::member) async fn run_read_probes(observer: Arc<Observer>) {
         let has_lasted =
             observer.timeline.reads_failing_seconds().is_some_and(|it| it >= ELECTION_MAX);
         if has_lasted && had_leader && raft.leader.is_some() && !is_logged {
-            let (event, applied, hint) = ("not_replicating", raft.applied.0, "kat-agent status");
+            let event = "not_replicating";
+            let applied = raft.applied.0;
+            let hint = "kat-agent status";
             let text = "this member has a raft leader, but has not caught up with its log";
             tracing::warn!(event, applied, hint, "{text}");
             is_logged = true;

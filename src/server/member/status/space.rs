@@ -36,7 +36,8 @@ impl FullStoreCause {
     /// the "nearly full" warning. All arguments are in bytes: `history` is the size of old
     /// revisions.
     pub fn of(in_use: u64, history: u64, quota: u64) -> FullStoreCause {
-        let (percent, limit) = (quota / 100, quota / 100 * WARNING_PERCENT.unsigned_abs());
+        let percent = quota / 100;
+        let limit = quota / 100 * WARNING_PERCENT.unsigned_abs();
         if in_use < DEFRAG_SUFFICES_PERCENT * percent || in_use < limit && history < percent {
             FullStoreCause::Freed
         } else if in_use.saturating_sub(history) < limit {
@@ -57,7 +58,9 @@ impl FullStoreUsage {
     pub(super) async fn monitor_usage(&self, reader: &Reader, load: &Load) {
         let mut is_logged = false;
         loop {
-            let (sizes, own, mut usage) = (reader.sizes(), reader.clone(), None);
+            let sizes = reader.sizes();
+            let own = reader.clone();
+            let mut usage = None;
             let has_alarm = reader.alarms().iter().any(|it| it.alarm == AlarmType::Nospace as i32);
             if has_alarm || is_nearly_full(sizes) {
                 usage = spawn_blocking(move || own.usage()).await.ok();
@@ -86,7 +89,8 @@ impl FullStoreUsage {
         facts.large_prefixes = largest.map(|it| shown(&it.prefix, it.bytes)).collect();
         facts.history = Some(shown(&usage.history_prefix, reader.history_bytes()));
         if let Some(writer) = writer {
-            let (client, rate) = (&writer.client, size(writer.bytes_per_second));
+            let client = &writer.client;
+            let rate = size(writer.bytes_per_second);
             let text = format!("gets most from {client} ({rate}/s to {})", writer.prefix);
             notes.private().line("Writes", text);
             notes.private().fact("writer", &writer);
@@ -99,7 +103,8 @@ fn is_nearly_full(Sizes { total, quota, .. }: Sizes) -> bool {
 }
 
 fn log_full_store_cause(Sizes { in_use, quota, .. }: Sizes, usage: &Usage, load: &Load) {
-    let (live, history) = (usage.live_bytes, usage.history_bytes);
+    let live = usage.live_bytes;
+    let history = usage.history_bytes;
     let (cause, prefix) =
         match FullStoreCause::of(in_use.unsigned_abs(), history, quota.unsigned_abs()) {
             FullStoreCause::Freed => ("space that is no longer in use", &[][..]),
@@ -109,7 +114,9 @@ fn log_full_store_cause(Sizes { in_use, quota, .. }: Sizes, usage: &Usage, load:
             }
         };
     // Only the member that serves the client knows that client; all members write this line.
-    let (client, prefix) = (load.writer(prefix).map(|writer| writer.client), key_text(prefix));
-    let (event, hint) = ("store_full", "for the remedy, see: kat-agent status");
+    let client = load.writer(prefix).map(|writer| writer.client);
+    let prefix = key_text(prefix);
+    let event = "store_full";
+    let hint = "for the remedy, see: kat-agent status";
     tracing::warn!(event, live, history, prefix, client, hint, "the store is filled by {cause}");
 }

@@ -61,7 +61,8 @@ impl Gateway {
         unsent: Arc<UnsentBytes>,
         stop: CancellationToken,
     ) -> Gateway {
-        let (client, dispatcher) = (client.to_gateway_client(), OnceLock::new());
+        let client = client.to_gateway_client();
+        let dispatcher = OnceLock::new();
         Gateway(Arc::new(GatewayState { services, client, unsent, stop, dispatcher }))
     }
 
@@ -121,7 +122,8 @@ impl Gateway {
     ) -> Result<JsonResponses, Status> {
         let GatewayState { services, client, unsent, stop, dispatcher } = &*self.0;
         let dispatcher = dispatcher.get_or_init(|| {
-            let (services, unsent) = (Arc::clone(services), Arc::clone(unsent));
+            let services = Arc::clone(services);
+            let unsent = Arc::clone(unsent);
             Box::new(Dispatcher::new(services, client.clone(), unsent, stop.clone()))
         });
         JsonResponses::start_call((&services.member, dispatcher), method, metadata, messages).await
@@ -138,7 +140,8 @@ impl Gateway {
     ) -> Result<Response, Status> {
         let open = deadline.run_with_timeout(self.acquire_call_permit()).await?;
         let messages = if method.kind == StreamingKind::BidiStream {
-            let (kind, bytes_max) = (method.input.clone(), self.json_bytes_max());
+            let kind = method.input.clone();
+            let bytes_max = self.json_bytes_max();
             requests::decode_message_stream(body, kind, bytes_max, self.list_elements_max())
                 .left_stream()
         } else {
@@ -198,7 +201,8 @@ impl Gateway {
     async fn read_request_message(&self, method: &Method, body: Body) -> Result<Bytes, Status> {
         let json = requests::read_whole_body(body, self.json_bytes_max()).await?;
         let is_short = json.len() <= INLINE_DECODE_BYTES_MAX;
-        let (kind, elements_max) = (method.input.clone(), self.list_elements_max());
+        let kind = method.input.clone();
+        let elements_max = self.list_elements_max();
         let decode = move || json::decode(&kind, &json, elements_max);
         if is_short { decode() } else { run_blocking(decode).await? }
     }

@@ -41,8 +41,10 @@ pub(crate) fn decode(
 /// Returns an upper bound on the number of elements in all arrays of a JSON text. They are counted
 /// before decoding, because an element has two bytes as text and hundreds once decoded.
 fn count_list_elements(json: &[u8]) -> usize {
-    let (mut lists, mut elements) = (Vec::new(), 0);
-    let (mut is_string, mut is_escaped) = (false, false);
+    let mut lists = Vec::new();
+    let mut elements = 0;
+    let mut is_string = false;
+    let mut is_escaped = false;
     for byte in json {
         match byte {
             _ if is_escaped => is_escaped = false,

@@ -106,7 +106,8 @@ impl JsonResponses {
 
     /// Returns the JSON response of a unary call, or the next part of a long response.
     pub(super) async fn next_unary_part(&mut self) -> Result<Bytes, Status> {
-        let (mut json, kind) = (Vec::new(), &self.method.output);
+        let mut json = Vec::new();
+        let kind = &self.method.output;
         if !self.has_unfinished_message() {
             let len = self.read_message_length().await?.ok_or_else(truncated_response)?;
             if len <= CONVERSION_STEP_BYTES {
@@ -125,7 +126,9 @@ impl JsonResponses {
     /// Returns the next JSON line of a stream, or the next part of a line; `None` when the stream
     /// has ended.
     pub(super) async fn next_line(&mut self) -> Result<Option<Bytes>, Status> {
-        let (mut json, mut memory, kind) = (Vec::new(), None, &self.method.output);
+        let mut json = Vec::new();
+        let mut memory = None;
+        let kind = &self.method.output;
         if !self.has_unfinished_message() {
             let Some(len) = self.read_message_length().await? else { return Ok(None) };
             if len <= CONVERSION_STEP_BYTES {
@@ -202,8 +205,8 @@ impl JsonResponses {
             return Ok(());
         }
         let mut encoded = Vec::new();
-        let (tag, number) =
-            (self.read_varint(&mut encoded).await?, self.read_varint(&mut encoded).await?);
+        let tag = self.read_varint(&mut encoded).await?;
+        let number = self.read_varint(&mut encoded).await?;
         let field = u32::try_from(tag >> 3)
             .ok()
             .and_then(|it| kind.get_field(it))

@@ -55,11 +55,13 @@ pub(crate) async fn upgrade_and_serve(gateway: Gateway, request: Request) -> Res
         Ok(upgrade) => upgrade,
         Err(refused) => return refused.into_response(),
     };
-    let (uri, headers) = (parts.uri.clone(), authorization_headers(&parts));
+    let uri = parts.uri.clone();
+    let headers = authorization_headers(&parts);
     let bytes_max = gateway.json_bytes_max();
     let upgrade =
         upgrade.max_message_size(bytes_max).max_frame_size(bytes_max).read_buffer_size(8 << 10);
-    let (flow, meter) = (Flow::current(), Meter::current());
+    let flow = Flow::current();
+    let meter = Meter::current();
     let run = move |socket| flow.scope(meter.scope(serve_websocket(gateway, uri, headers, socket)));
     upgrade.protocols([BEARER_SUBPROTOCOL]).on_upgrade(run)
 }
@@ -91,7 +93,8 @@ async fn serve_websocket(gateway: Gateway, uri: Uri, headers: HeaderMap, socket:
     let stop = gateway.stop_token().clone();
     let response = async {
         let mut body = Box::pin(gateway.respond(request)).await.into_body().into_data_stream();
-        let (mut lines, mut kept) = (LineSplitter::default(), gateway.stream_memory());
+        let mut lines = LineSplitter::default();
+        let mut kept = gateway.stream_memory();
         while let Some(piece) = body.next().await {
             let piece = piece.map_err(|why| Status::from_error(why.into_inner()));
             // A line is sent as a whole, and the socket keeps a buffer for the longest.

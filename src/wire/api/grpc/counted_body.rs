@@ -39,7 +39,8 @@ pub(crate) fn track_unsent_bytes(
         // Open streams are not counted: HTTP/2 limits their number.
         let is_stream = matches!(body, Body::Other(_)) && made == 0;
         let response = unsent.claim(if is_stream { 0 } else { RESPONSE_OVERHEAD_BYTES });
-        let (made, unsent) = (unsent.claim(made), Arc::clone(unsent));
+        let made = unsent.claim(made);
+        let unsent = Arc::clone(unsent);
         CountedBody {
             body,
             unsent,

@@ -90,7 +90,8 @@ impl Services {
             ),
         };
         let outcome = async {
-            let (body, bytes_max) = (request.into_body(), member.message_bytes_max());
+            let body = request.into_body();
+            let bytes_max = member.message_bytes_max();
             // The gateway has reserved the memory of its request.
             let intake =
                 unsent.intake.as_ref().filter(|_| !matches!(body, InboundBody::Gateway(_)));
@@ -128,16 +129,19 @@ impl DirectCall<'_> {
         let (response, rows) = serve!(self, range, Pieces);
         let Some(rows) = rows else {
             self.record_load(response.encoded_len()).log_range_response(&response);
-            let (kind, share) = (Reply::ResponseRange, self.share.take());
+            let kind = Reply::ResponseRange;
+            let share = self.share.take();
             return Ok(response::respond_chunked(response, kind, self.budget, share).await);
         };
-        let (bytes, longest) = (rows.bytes(), rows.longest());
+        let bytes = rows.bytes();
+        let longest = rows.longest();
         self.record_load(response.encoded_len() + bytes).log_streamed_range(&response, &rows);
-        let (member, unsent) = (Arc::clone(&self.services.member), Some(Arc::clone(self.unsent)));
+        let member = Arc::clone(&self.services.member);
+        let unsent = Some(Arc::clone(self.unsent));
         let listing =
             RowStream { rows: *rows, read: RangeRows::read, bytes, longest, member, unsent };
-        let (tally, held) =
-            (self.tally.for_streamed_rest(Arc::clone(self.account)), self.held.take());
+        let tally = self.tally.for_streamed_rest(Arc::clone(self.account));
+        let held = self.held.take();
         Ok(response::stream_range_response(&response, listing, move || {
             // Hold the memory of the response's chunks until the last chunk is sent.
             let _held = &held;

@@ -145,7 +145,8 @@ impl Dispatcher {
         start: CallStart,
         call_options: CallOptions,
     ) -> GrpcResponse {
-        let (member, method) = (&self.services.member, open.call.method);
+        let member = &self.services.member;
+        let method = open.call.method;
         let tally = self.attach_load_tally(&mut request, method, start.began);
         let request = self.prepare_tonic_request(request, StreamingKind::Unary).map(|body| {
             let is_txn = method.direct == Some(DirectMethod::Txn);
@@ -172,7 +173,8 @@ impl Dispatcher {
         method: &'static Method,
         began: Instant,
     ) -> SharedTally {
-        let (account, user) = (Arc::clone(&self.account), VerifiedUser::attach_to_request(request));
+        let account = Arc::clone(&self.account);
+        let user = VerifiedUser::attach_to_request(request);
         let tally = SharedTally::new(CallTally::new(
             account,
             user,
@@ -276,8 +278,8 @@ impl Dispatcher {
         if open.call.method.kind == StreamingKind::ServerStream {
             open.call.received.inc();
         }
-        let (mut kept, held) =
-            (StreamMemory::new(self.unsent.intake.as_ref()), Arc::clone(&request.body().held));
+        let mut kept = StreamMemory::new(self.unsent.intake.as_ref());
+        let held = Arc::clone(&request.body().held);
         if let Err(refusal) = kept.grow_to(STREAM_OVERHEAD_BYTES) {
             // On `Unavailable`, clients retry and keep their watchers and leases.
             open.end_with_code(Code::Unavailable);

@@ -73,8 +73,10 @@ async fn read_ahead(
     mut tx: mpsc::Sender<Bytes>,
     intake: Arc<RequestLimiter>,
 ) -> Result<(), BoxError> {
-    let (mut backlog, mut is_open) = (Vec::new(), true);
-    let (mut held, mut held_bytes) = (None, FORWARDED_CHUNK_BYTES_MAX);
+    let mut backlog = Vec::new();
+    let mut is_open = true;
+    let mut held = None;
+    let mut held_bytes = FORWARDED_CHUNK_BYTES_MAX;
     let mut stalled = pin!(Arc::clone(&intake).await_stall_error());
     while is_open || !backlog.is_empty() {
         let is_paused = is_open && backlog.len() >= READ_AHEAD_BYTES_MAX;

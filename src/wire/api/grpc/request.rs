@@ -79,8 +79,11 @@ pub(crate) struct MessageReader {
 impl MessageReader {
     /// Creates a reader for a message of at most `bytes_max` bytes.
     pub(crate) fn new(bytes_max: usize) -> MessageReader {
-        let (prefix, message) = ([0; GRPC_PREFIX_BYTES], BytesMut::new());
-        let (intake, held, stalled) = (None, None, None);
+        let prefix = [0; GRPC_PREFIX_BYTES];
+        let message = BytesMut::new();
+        let intake = None;
+        let held = None;
+        let stalled = None;
         MessageReader { bytes_max, prefix, prefix_len: 0, message, intake, held, stalled }
     }
 

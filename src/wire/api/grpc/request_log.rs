@@ -242,7 +242,8 @@ impl RequestLog<'_> {
         request: impl Fn() -> String,
         response: impl Fn() -> String,
     ) {
-        let (took, expected) = (self.took, self.member.options.slow_apply);
+        let took = self.took;
+        let expected = self.member.options.slow_apply;
         if took <= expected {
             return;
         }

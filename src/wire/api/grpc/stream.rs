@@ -140,7 +140,8 @@ impl StreamBody {
         bytes_max: usize,
     ) -> StreamBody {
         let counts_messages = open.call.method.kind == StreamingKind::ServerStream;
-        let (open, (tally, kept)) = (Some(open), Default::default());
+        let open = Some(open);
+        let (tally, kept) = Default::default();
         StreamBody { body, end: Some(Box::pin(end)), open, bytes_max, tally, counts_messages, kept }
     }
 

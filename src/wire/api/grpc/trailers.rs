@@ -47,7 +47,8 @@ mod tests {
 
     #[test]
     fn only_the_percent_sign_and_unprintable_bytes_stay_escaped() {
-        let (text, mut headers) = ("a \"b\" <{?}> 5%20 ü\n", HeaderMap::new());
+        let text = "a \"b\" <{?}> 5%20 ü\n";
+        let mut headers = HeaderMap::new();
         Status::unknown(text).add_header(&mut headers).unwrap();
         reencode_grpc_message(&mut headers);
         assert_eq!(headers[&GRPC_MESSAGE_HEADER], "a \"b\" <{?}> 5%2520 %C3%BC%0A");

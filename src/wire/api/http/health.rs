@@ -106,9 +106,11 @@ async fn check_client_tls(member: &Member) -> Result<(), String> {
 ///   load. The pod does not wait for a leader whose peer URL has another form, which may be unable
 ///   to open the stream until the roll-out reaches it.
 fn check_reachable_by_peers(member: &Member) -> Result<(), String> {
-    let (peers, own) = (&member.peers, member.replica.identity().member);
+    let peers = &member.peers;
+    let own = member.replica.identity().member;
     let Some(set) = peers.beacon().statefulset.get() else { return Ok(()) };
-    let (members, leader) = (member.reader().members(), member.replica.status().leader);
+    let members = member.reader().members();
+    let leader = member.replica.status().leader;
     set.check_listed(own, &members).map_err(|wait| format!("{}; {}", wait.reason, wait.hint))?;
     if peers.awaits_stream_from_etcd(DNS_RESOLUTION_TIMEOUT) {
         return Err("a member with stock etcd does not reach this pod yet".to_owned());

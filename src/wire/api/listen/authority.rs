@@ -131,7 +131,8 @@ impl FrameChecker {
 /// Returns a HEADERS frame with its invalid `:authority` replaced; `None` if it needs no change.
 fn with_valid_authority(frame: &[u8]) -> Option<Vec<u8>> {
     let flags = frame[4];
-    let (mut begin, mut end) = (FRAME_HEADER_BYTES, frame.len());
+    let mut begin = FRAME_HEADER_BYTES;
+    let mut end = frame.len();
     if flags & PADDED_FLAG != 0 {
         end = end.checked_sub(usize::from(*frame.get(FRAME_HEADER_BYTES)?))?;
         begin += 1;
@@ -233,7 +234,8 @@ mod tests {
             let again = frame(HEADERS_FRAME_TYPE, 4, &[0x83, 0xbe]);
             [HTTP2_PREFACE, &settings, &first, &data, &again, &padded(other), &data].concat()
         };
-        let (bad, other) = (b"#initially=[http://127.0.0.1:2379]", b"%2Ftmp%2Fkat");
+        let bad = b"#initially=[http://127.0.0.1:2379]";
+        let other = b"%2Ftmp%2Fkat";
         for chunk_bytes in [1, 2, 7, 10_000] {
             let (out, checker) = checked(&sent(bad, other), chunk_bytes);
             assert_eq!(out, sent(&[b'a'; 34], &[b'a'; 12]), "{chunk_bytes}");

@@ -53,8 +53,8 @@ pub(crate) struct ClientSlot {
 
 impl ClientConnectionLimit {
     pub(crate) fn new() -> Arc<ClientConnectionLimit> {
-        let (unused, (admitted, queue)) =
-            (IdleConnectionEvictor::new(Role::Calls), Default::default());
+        let unused = IdleConnectionEvictor::new(Role::Calls);
+        let (admitted, queue) = Default::default();
         Arc::new(ClientConnectionLimit {
             files: ConnectionLimit::for_clients(),
             unused,
@@ -156,8 +156,8 @@ impl ClientSlot {
     }
 
     async fn admit_when_memory_free(&self) {
-        let (limit, is_admitted) =
-            (&*self.limit, |it: &ConnectionUsage| it.is_admitted.load(Ordering::Relaxed));
+        let limit = &*self.limit;
+        let is_admitted = |it: &ConnectionUsage| it.is_admitted.load(Ordering::Relaxed);
         let _turn = limit.queue.lock().await;
         // Another request of the connection may have been first.
         if is_admitted(&self.usage) {

@@ -295,12 +295,14 @@ pub(crate) async fn serve_client_connection(
     let connection = Arc::new(connection);
     let received_bytes = Arc::new(AtomicU64::new(0));
     let usage = slot.as_ref().map(|slot| Arc::clone(&slot.usage));
-    let (_slot, counted) = (slot.clone(), Arc::clone(&received_bytes));
+    let _slot = slot.clone();
+    let counted = Arc::clone(&received_bytes);
     let filter = TrafficCounter { received_bytes: counted, has_sent: false, _slot };
     let responses = ResponseState::default();
     let io = responses.wrap_connection(Filtered { io, filter });
     let service = service_fn(move |request: http::Request<Incoming>| {
-        let (connection, due) = (Arc::clone(&connection), responses.mark_pending(&request));
+        let connection = Arc::clone(&connection);
+        let due = responses.mark_pending(&request);
         // Boxed, or each future that the request passes through would hold two copies of it.
         let request = Box::new(LingeringBody::wrap(request).map(InboundBody::Direct));
         let slot = slot.clone();

@@ -171,7 +171,8 @@ impl Filter for FrameMerger {
             let begin = buffer.filled().len();
             ready!(Pin::new(&mut *io).poll_read(cx, buffer))?;
             let bytes = &mut buffer.filled_mut()[begin..];
-            let (received, left) = (bytes.len(), self.frames.merge_data_frames(bytes));
+            let received = bytes.len();
+            let left = self.frames.merge_data_frames(bytes);
             self.uncharged += received;
             buffer.set_filled(begin + left);
             // A read without bytes means the end of the connection.
@@ -301,7 +302,8 @@ mod tests {
     async fn a_read_of_only_empty_frames_is_not_the_end_of_the_connection() {
         let empty = encode(&vec![(DATA_FRAME_TYPE, 0, 1, vec![]); 3]);
         let last = encode(&[(DATA_FRAME_TYPE, END_STREAM_FLAG, 1, vec![])]);
-        let (empty, end) = (&empty[HTTP2_PREFACE.len()..], &last[HTTP2_PREFACE.len()..]);
+        let empty = &empty[HTTP2_PREFACE.len()..];
+        let end = &last[HTTP2_PREFACE.len()..];
         let io = HTTP2_PREFACE.chain(empty).chain(end);
         let mut read = Vec::new();
         Filtered { io, filter: FrameMerger::default() }.read_to_end(&mut read).await.unwrap();

@@ -51,7 +51,8 @@ pub(super) async fn handshake_and_identify(
     config: &ListenerConfig,
     usage: &ConnectionUsage,
 ) -> Option<(Box<dyn AnyIo>, ClientInfo)> {
-    let (plain, remote) = (plaintext_client_info(&accepted), accepted.remote_address_text());
+    let plain = plaintext_client_info(&accepted);
+    let remote = accepted.remote_address_text();
     let shown = tokio::time::timeout(HANDSHAKE_TIMEOUT, async {
         match (starts_with_tls(&accepted).await?, &config.tls) {
             (true, Some(tls)) => {
@@ -96,8 +97,9 @@ async fn accept_tls(
     let host = accepted.remote_ip();
     let handshake = tls.accept(accepted.into_boxed_io(), remote, host).await?;
     let certificate = handshake.certificate().map(|it| {
-        let (address, begins, ends) =
-            (host.map(|ip| ip.to_canonical()), it.not_before, it.not_after);
+        let address = host.map(|ip| ip.to_canonical());
+        let begins = it.not_before;
+        let ends = it.not_after;
         Box::new(ClientCertificate { name: it.common_name, address, begins, ends })
     });
     let common_name = handshake.common_name;

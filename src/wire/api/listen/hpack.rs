@@ -65,7 +65,8 @@ static HUFFMAN_TABLE: LazyLock<HuffmanTable> = LazyLock::new(|| {
 /// Decodes Huffman-coded bytes; `None` if they are not valid.
 fn huffman_decode(coded: &[u8]) -> Option<Vec<u8>> {
     let mut text = Vec::new();
-    let (mut code, mut bits) = (0_u32, 0);
+    let mut code = 0_u32;
+    let mut bits = 0;
     for bit in coded.iter().flat_map(|byte| (0..8).rev().map(move |at| byte >> at & 1)) {
         code = code << 1 | u32::from(bit);
         bits += 1;
@@ -110,7 +111,8 @@ pub(crate) fn find_authority(block: &[u8]) -> Option<AuthorityField> {
             let begin = fields.at;
             let value = fields.read_string()?;
             if is_authority {
-                let (text, at) = (value.decode()?, begin..fields.at);
+                let text = value.decode()?;
+                let at = begin..fields.at;
                 return Some(AuthorityField { text, at, is_coded: value.is_coded });
             }
         }

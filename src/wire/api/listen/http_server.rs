@@ -69,7 +69,8 @@ async fn serve_listener(
     role: Role,
 ) {
     let config = listener.config.clone();
-    let (total, unused) = (Arc::default(), IdleConnectionEvictor::new(role));
+    let total = Arc::default();
+    let unused = IdleConnectionEvictor::new(role);
     let spawn = |connections: &TaskTracker, accepted, slot, stop| {
         let unsent = UnsentBytes::new(Arc::clone(&total));
         let held = ConnectionState {
@@ -102,19 +103,24 @@ async fn serve_connection(
     };
     let Some((io, client)) = identified else { return };
     // A connection without requests is closed: there are few slots, and probes need one.
-    let (received, requests) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
-    let (has_request, asked) = (Arc::clone(&received), Arc::clone(&requests));
-    let (counted, responses) = (Arc::clone(&usage), ResponseState::default());
+    let received = Arc::new(AtomicU64::new(0));
+    let requests = Arc::new(AtomicU64::new(0));
+    let has_request = Arc::clone(&received);
+    let asked = Arc::clone(&requests);
+    let counted = Arc::clone(&usage);
+    let responses = ResponseState::default();
     let io = responses.wrap_connection(io);
     let service = service_fn(move |request: http::Request<Incoming>| {
         let mut request = LingeringBody::wrap(request);
-        let (open, due) = (OpenRequest::new(&counted), responses.mark_pending(&request));
+        let open = OpenRequest::new(&counted);
+        let due = responses.mark_pending(&request);
         has_request.store(u64::MAX, Ordering::Relaxed);
         asked.fetch_add(1, Ordering::Relaxed);
         if client.is_secured {
             request.extensions_mut().insert(TlsRequestMarker);
         }
-        let (routes, unsent) = (routes.clone(), Arc::clone(&unsent));
+        let routes = routes.clone();
+        let unsent = Arc::clone(&unsent);
         async move {
             unsent.await_send_capacity().await;
             let Ok(response) = routes.oneshot(request).await;

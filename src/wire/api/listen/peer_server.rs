@@ -61,7 +61,8 @@ async fn serve_with_limit(
     limit: &ConnectionLimit,
     stop: CancellationToken,
 ) {
-    let (config, unused) = (listener.config.clone(), IdleConnectionEvictor::new(Role::Pages));
+    let config = listener.config.clone();
+    let unused = IdleConnectionEvictor::new(Role::Pages);
     let spawn =
         |connections: &TaskTracker, accepted: AcceptedStream, slot, stop: CancellationToken| {
             accepted.set_user_timeout(PEER_TCP_USER_TIMEOUT);
@@ -71,12 +72,11 @@ async fn serve_with_limit(
                 let _entered = runtime.enter();
                 attach()?
             };
-            let (routes, config, usage) = (
-                routes.clone(),
-                config.clone(),
-                ConnectionUsage::new(&unused, CancellationToken::new()),
-            );
-            let (runtime, served) = (runtime.clone(), connections.clone());
+            let routes = routes.clone();
+            let config = config.clone();
+            let usage = ConnectionUsage::new(&unused, CancellationToken::new());
+            let runtime = runtime.clone();
+            let served = connections.clone();
             connections.spawn(boxed(async move {
                 let identified = tokio::select! {
                     identified = handshake_and_identify(accepted, &config, &usage) => identified,
@@ -101,10 +101,12 @@ async fn serve_connection(
     usage: Arc<ConnectionUsage>,
     stop: CancellationToken,
 ) {
-    let (counted, responses) = (Arc::clone(&usage), ResponseState::default());
+    let counted = Arc::clone(&usage);
+    let responses = ResponseState::default();
     let io = responses.wrap_connection(io);
     let service = service_fn(move |mut request: http::Request<Incoming>| {
-        let (open, due) = (OpenRequest::new(&counted), responses.mark_pending(&request));
+        let open = OpenRequest::new(&counted);
+        let due = responses.mark_pending(&request);
         if client.is_secured {
             request.extensions_mut().insert(TlsRequestMarker);
         }
@@ -195,7 +197,8 @@ mod tests {
     #[test]
     fn an_unfinished_handshake_is_no_task_of_the_runtime_that_carries_raft() {
         let new_runtime = || tokio::runtime::Builder::new_multi_thread().enable_all().build();
-        let (accepting, raft) = (new_runtime().unwrap(), new_runtime().unwrap());
+        let accepting = new_runtime().unwrap();
+        let raft = new_runtime().unwrap();
         let work = async {
             let tls = Some(Tls::new(Authority::new().member("a", "127.0.0.1")).unwrap());
             let config = ListenerConfig { tls, ..ListenerConfig::default() };
@@ -204,7 +207,8 @@ mod tests {
             let listener = Listener::from(listener).with(config);
             let routes = axum::Router::new().route("/", get(async || "a"));
             let stop = CancellationToken::new();
-            let (until, handle) = (stop.clone(), raft.handle().clone());
+            let until = stop.clone();
+            let handle = raft.handle().clone();
             let serving =
                 tokio::spawn(async move { serve_peers(listener, routes, &handle, until).await });
             let silent = join_all((0..5).map(|_| TcpStream::connect(&address))).await;

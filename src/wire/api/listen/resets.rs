@@ -231,7 +231,8 @@ impl ResetGuard {
     /// Counts the received frames until the read batch is full, and returns how many leading bytes
     /// of `all` may be passed to h2.
     fn count_received_frames(&mut self, all: &[u8]) -> usize {
-        let (mut bytes, batch_max) = (all, self.resets.batch_frames_max());
+        let mut bytes = all;
+        let batch_max = self.resets.batch_frames_max();
         while let Some((kind, _, stream)) = self.received.next_header(&mut bytes) {
             self.batch += 1;
             match (kind, &mut self.backlog) {
@@ -350,7 +351,8 @@ mod tests {
         static BUDGET: Semaphore = Semaphore::const_new(0);
         let all = budget::scaled(SMALL_SHARE_RESET_RESERVE) + 2 * RESET_ALLOWANCE;
         BUDGET.add_permits(all);
-        let (mut large, mut small) = (resets(&BUDGET), resets(&BUDGET));
+        let mut large = resets(&BUDGET);
+        let mut small = resets(&BUDGET);
         assert!((0..all).any(|_| !large.try_count_reset(usize::MAX)));
         assert!((0..RESET_ALLOWANCE).all(|_| small.try_count_reset(usize::MAX)));
         drop((large, small));
@@ -360,11 +362,13 @@ mod tests {
     #[tokio::test]
     async fn without_a_budget_batches_are_small_and_a_pause_ends_with_the_window() {
         static BUDGET: Semaphore = Semaphore::const_new(0);
-        let (mut guard, mut cx) = (blocked(), Context::from_waker(Waker::noop()));
+        let mut guard = blocked();
+        let mut cx = Context::from_waker(Waker::noop());
         guard.resets = resets(&BUDGET);
         guard.on_flushed(&cx);
         let sent = Vec::from_iter((0..1000).flat_map(|stream| frame(DATA_FRAME_TYPE, 0, stream)));
-        let (mut socket, mut received) = (&sent[..], Vec::new());
+        let mut socket = &sent[..];
+        let mut received = Vec::new();
         for size in [4096, 100].repeat(200) {
             let mut bytes = vec![0; size];
             let mut buffer = ReadBuf::new(&mut bytes);

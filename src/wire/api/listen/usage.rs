@@ -102,7 +102,8 @@ impl IdleConnectionEvictor {
     /// have sent no request. Returns whether it closed one.
     pub(super) fn evict_one(&self, is_chosen: impl Fn(&ConnectionUsage) -> bool) -> bool {
         let all = Vec::from_iter(self.connections.lock().values().filter_map(Weak::upgrade));
-        let (now, chosen) = (Instant::now(), all.iter().filter(|it| is_chosen(it)));
+        let now = Instant::now();
+        let chosen = all.iter().filter(|it| is_chosen(it));
         let unused = Vec::from_iter(chosen.filter_map(|it| {
             let (state, it) = (it.state.lock(), Some(it).filter(|it| !it.end.is_cancelled()));
             (state.open == 0).then_some((state.stage, now - state.since, it))
@@ -124,7 +125,8 @@ fn choose_connection_to_evict<T: Copy>(
 ) -> Option<T> {
     let many = FLOOD_CONNECTIONS_MIN.max(unused.len() / 8);
     let unserved = unused.iter().filter(|it| it.0 != ConnectionStage::Used).count();
-    let (is_flood, is_pages) = (many <= unserved, role == Role::Pages);
+    let is_flood = many <= unserved;
+    let is_pages = role == Role::Pages;
     let older = |min| unused.iter().filter(move |it| it.2.is_some() && min <= it.1);
     for stage in [ConnectionStage::Silent, ConnectionStage::Connected, ConnectionStage::Handshake] {
         // At least one of the three stages has a third. The others may be honest clients.

@@ -46,11 +46,13 @@ impl Workers {
     pub(crate) fn start() -> io::Result<Workers> {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let stop = CancellationToken::new();
-        let (mut workers, (running, ended)) = (Vec::new(), mpsc::channel());
+        let mut workers = Vec::new();
+        let (running, ended) = mpsc::channel();
         for number in 0..cores.min(WORKER_THREADS_MAX) {
             let runtime = Builder::new_current_thread().enable_all().build()?;
             let handle = runtime.handle().clone();
-            let (stop, running) = (stop.clone(), running.clone());
+            let stop = stop.clone();
+            let running = running.clone();
             std::thread::Builder::new().name(format!("kat-api-{number}")).spawn(move || {
                 Meter::dedicate_thread();
                 runtime.block_on(stop.cancelled());

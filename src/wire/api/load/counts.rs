@@ -178,7 +178,8 @@ mod tests {
     fn the_percentile_is_at_most_a_quarter_too_high() {
         assert_eq!(Latencies::default().p99_ms(), None);
         for micros in [33, 100, 999, 4096, 70_000, 900_000, 7_000_000] {
-            let (mut fast, mut slow) = (Latencies::default(), Latencies::default());
+            let mut fast = Latencies::default();
+            let mut slow = Latencies::default();
             (0..980).for_each(|_| fast.observe(micros / 2));
             (0..15).for_each(|_| slow.observe(micros));
             (0..5).for_each(|_| slow.observe(u64::MAX));

@@ -42,7 +42,8 @@ mod tests {
 
     #[test]
     fn a_flood_of_slow_calls_is_counted_and_not_logged() {
-        let (lines, now) = (SlowCallLogLimiter::default(), Instant::now());
+        let lines = SlowCallLogLimiter::default();
+        let now = Instant::now();
         assert_eq!((0..1000).filter_map(|_| lines.try_admit_warning(now)).count(), 20);
         assert_eq!(lines.try_admit_warning(now + Duration::from_secs(1)), Some(980));
     }

@@ -65,7 +65,8 @@ impl ConnectionAccount {
     /// calls.
     pub(crate) fn record_unattributed_cpu(&self) {
         if self.meter.nanos() >= CONNECTION_CPU_FLUSH_NANOS {
-            let (subject, counts) = (CallLoadLabel::without_key("other"), Counts::default());
+            let subject = CallLoadLabel::without_key("other");
+            let counts = Counts::default();
             self.record_load(None, &subject, counts, None, Instant::now());
         }
     }
@@ -78,7 +79,8 @@ impl ConnectionAccount {
         took: Option<Duration>,
         now: Instant,
     ) {
-        let ((nanos, keys), paid) = (self.meter.take(now), self.paid_ahead.load(Relaxed));
+        let (nanos, keys) = self.meter.take(now);
+        let paid = self.paid_ahead.load(Relaxed);
         let work = nanos
             .saturating_sub(paid)
             .max(RESPONSE_PREPAID_CPU_NANOS + counts.bytes_out / BYTES_PER_CPU_NANO);
@@ -165,8 +167,10 @@ impl<A: Deref<Target = ConnectionAccount>> CallTally<A> {
     /// Returns a shared copy of this load record, which counts the rest of a response that is read
     /// from the store while it is sent.
     pub(crate) fn for_streamed_rest(&self, account: Arc<ConnectionAccount>) -> SharedTally {
-        let (user, subject) = (self.user.clone(), self.subject.clone());
-        let (began, took) = (self.began, self.took);
+        let user = self.user.clone();
+        let subject = self.subject.clone();
+        let began = self.began;
+        let took = self.took;
         SharedTally::new(CallTally { account, user, began, took, subject, bytes_in: 0 })
     }
 
@@ -290,7 +294,8 @@ impl SharedTally {
 
     /// Counts a request of a stream, with its response, as a call.
     pub(crate) fn count_stream_request(&self, began: Instant, bytes_in: usize, bytes_out: usize) {
-        let (now, counts) = (Instant::now(), single_call_counts(bytes_in, bytes_out));
+        let now = Instant::now();
+        let counts = single_call_counts(bytes_in, bytes_out);
         let took = Some(now.saturating_duration_since(began));
         self.with_locked(|tally| tally.record_load(&tally.subject, counts, took, now));
     }

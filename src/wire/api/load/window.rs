@@ -193,7 +193,8 @@ impl Load {
     }
 
     fn report_at(&self, by: LoadGrouping, now: Instant) -> LoadReport {
-        let (newest, mut all) = (self.step_number_at(now), LoadTables::default());
+        let newest = self.step_number_at(now);
+        let mut all = LoadTables::default();
         drop(self.merge_shards(now));
         for (step, percent) in (0..=newest).rev().zip(STEP_WEIGHT_PERCENTS) {
             // The lock is held for one step at a time: the threads of the API wait for it.

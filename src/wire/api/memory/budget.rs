@@ -226,8 +226,8 @@ impl BudgetQueue {
     /// Waits until `bytes` bytes are reserved. While it waits, it reclaims memory from slow clients
     /// at the interval `every`.
     async fn reserve(self: &Arc<BudgetQueue>, bytes: usize, every: Duration) -> BudgetShare {
-        let (units, reclaim) =
-            (bytes.div_ceil(BYTES_PER_PERMIT), || self.reclaim_from_slow_clients(Instant::now()));
+        let units = bytes.div_ceil(BYTES_PER_PERMIT);
+        let reclaim = || self.reclaim_from_slow_clients(Instant::now());
         let permits = self.turns.acquire_or_reclaim(units, every, reclaim).await;
         BudgetShare { permits, queue: Arc::clone(self), counted: None }
     }
@@ -267,7 +267,8 @@ impl BudgetShare {
         time: Duration,
     ) -> LargeResponse {
         self.shrink(content.bytes());
-        let (queue, deadline) = (Arc::clone(&self.queue), Instant::now() + time);
+        let queue = Arc::clone(&self.queue);
+        let deadline = Instant::now() + time;
         let state =
             Arc::new(ResponseSendState { content: Mutex::new(Some((content, self))), deadline });
         let mut sending = queue.sending.lock();
@@ -383,9 +384,11 @@ mod tests {
 
     #[tokio::test]
     async fn a_call_does_not_wait_for_all_calls_of_another_connection() {
-        let (budget, turns) = (&ResponseBudget::new(40 * MIB), &Mutex::new(Vec::new()));
+        let budget = &ResponseBudget::new(40 * MIB);
+        let turns = &Mutex::new(Vec::new());
         let first = budget.reserve(30 * MIB).await;
-        let (greedy, polite) = (Flow::unique(), Flow::unique());
+        let greedy = Flow::unique();
+        let polite = Flow::unique();
         let wait = |flow: Flow| {
             flow.scope(async move {
                 let _share = budget.reserve(20 * MIB).await;

@@ -115,7 +115,8 @@ struct PendingKeyValues {
 impl ChunkedEncoder {
     /// Creates the encoder for a response whose encoded size is `bytes`.
     pub(crate) fn new(message: Reply, bytes: usize) -> Result<ChunkedEncoder, Status> {
-        let (lists, end) = (VecDeque::new(), begin_grpc_message(bytes, 0)?);
+        let lists = VecDeque::new();
+        let end = begin_grpc_message(bytes, 0)?;
         let mut pieces =
             ChunkedEncoder { lists, end, left: GRPC_PREFIX_BYTES + bytes, list_bytes: 0 };
         pieces.add_response(message);
@@ -235,7 +236,8 @@ mod tests {
             })),
         ];
         all.insert(1, Some(Reply::ResponseTxn(txn(all.clone()))));
-        let (whole, mut joined) = (txn(all), Vec::new());
+        let whole = txn(all);
+        let mut joined = Vec::new();
         let mut pieces =
             ChunkedEncoder::new(Reply::ResponseTxn(whole.clone()), whole.encoded_len()).unwrap();
         while !pieces.is_done() {

@@ -166,7 +166,8 @@ impl RequestLimiter {
 
     fn try_reserve(self: &Arc<RequestLimiter>, bytes: usize) -> Option<RequestMemory> {
         let held = self.account_request_memory(bytes, None);
-        let (pool, own) = (&self.pool, self.bytes.load(Relaxed));
+        let pool = &self.pool;
+        let own = self.bytes.load(Relaxed);
         let max = match () {
             () if own <= HTTP2_FRAME_BYTES => usize::MAX,
             () if own <= CONNECTION_ALLOWANCE_BYTES => {
@@ -212,7 +213,8 @@ impl StreamMemory {
         let Some((intake, counted)) = self.0.as_ref().filter(|(_, it)| it.bytes < bytes) else {
             return Ok(());
         };
-        let (more, max) = (bytes - counted.bytes, intake.pool.long_lived_bytes_max());
+        let more = bytes - counted.bytes;
+        let max = intake.pool.long_lived_bytes_max();
         let own = intake.kept_bytes.load(Relaxed) + more;
         let max = if own > CONNECTION_ALLOWANCE_BYTES { max - max / 8 } else { max };
         // Every connection may renew its leases and watch a few keys.
@@ -281,8 +283,10 @@ mod tests {
     #[tokio::test]
     async fn a_flood_pauses_then_takes_spare_memory_and_is_then_refused() {
         let pool = MemoryPool::new(64 << 20);
-        let (greedy, polite) = (RequestLimiter::new(&pool), RequestLimiter::new(&pool));
-        let (mut held, mut paused) = (Vec::new(), Vec::new());
+        let greedy = RequestLimiter::new(&pool);
+        let polite = RequestLimiter::new(&pool);
+        let mut held = Vec::new();
+        let mut paused = Vec::new();
         loop {
             let mut next = Box::pin(greedy.reserve_or_wait(MIB));
             match (&mut next).now_or_never() {

@@ -35,7 +35,8 @@ async fn await_line_memory(
     let mut stuck = pool.stuck_bytes.lock().await;
     let deadline = Instant::now() + timeout;
     loop {
-        let (used, max) = (pool.used_bytes(MemoryCategory::Large), pool.large_request_bytes_max(0));
+        let used = pool.used_bytes(MemoryCategory::Large);
+        let max = pool.large_request_bytes_max(0);
         // Half of the limit stays free for a large response.
         let fits_beside = |used| bytes <= max && (used == 0 || used + bytes <= max / 2);
         *stuck = if deadline <= Instant::now() { used } else { used.min(*stuck) };
@@ -75,7 +76,8 @@ mod tests {
         let sent = at_once(4).unwrap();
         assert!(line(4).now_or_never().is_none());
         drop((unread, sent));
-        let (sent, mut next) = (at_once(30).unwrap(), line(10));
+        let sent = at_once(30).unwrap();
+        let mut next = line(10);
         assert!((&mut next).now_or_never().is_none());
         drop(sent);
         assert!(next.await.is_some());

@@ -201,7 +201,8 @@ impl CallMetricFamilies {
                 &["success"],
             ),
             open_seconds: is_extensive.then(|| {
-                let (name, help) = ("grpc_server_handling_seconds", "Duration of gRPC calls.");
+                let name = "grpc_server_handling_seconds";
+                let help = "Duration of gRPC calls.";
                 histograms(registry, name, help, DEFAULT_BUCKETS.to_vec(), LABELS)
             }),
         }

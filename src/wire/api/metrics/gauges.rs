@@ -83,7 +83,8 @@ fn store_metrics(replica: &Replica) -> Vec<MetricFamily> {
         ];
         gauge_sample(&labels, 1_u64)
     });
-    let (alarms, told) = (Vec::from_iter(alarms), replica.events_sent());
+    let alarms = Vec::from_iter(alarms);
+    let told = replica.events_sent();
     let mut families = vec![
         counter_family(
             "etcd_debugging_mvcc_events_total",
@@ -135,7 +136,8 @@ fn store_metrics(replica: &Replica) -> Vec<MetricFamily> {
         ),
     ];
     if !alarms.is_empty() {
-        let (name, help) = ("etcd_debugging_server_alarms", "Active alarms.");
+        let name = "etcd_debugging_server_alarms";
+        let help = "Active alarms.";
         families.push(metric_family(name, help, MetricType::GAUGE, alarms));
     }
     families
@@ -166,7 +168,8 @@ fn identity_metrics(replica: &Replica) -> Vec<MetricFamily> {
         let peer = format!("{:x}", peer.id);
         gauge_sample(&[("Local", id.clone()), ("Remote", peer)], 1_u64)
     });
-    let (name, help) = ("etcd_network_known_peers", "Members of the cluster, by id.");
+    let name = "etcd_network_known_peers";
+    let help = "Members of the cluster, by id.";
     families.push(metric_family(name, help, MetricType::GAUGE, known.collect()));
     if let Some(version) = replica.reader().cluster_version() {
         let short = version.rsplit_once('.').map_or(&version[..], |(short, _)| short);
@@ -187,7 +190,8 @@ fn feature_gate_metric(features: &[Feature]) -> Option<MetricFamily> {
         gauge_sample(&labels, feature.is_on)
     });
     let states: Vec<_> = states.collect();
-    let (name, help) = ("etcd_server_feature_enabled", "Whether a feature is enabled.");
+    let name = "etcd_server_feature_enabled";
+    let help = "Whether a feature is enabled.";
     (!states.is_empty()).then(|| metric_family(name, help, MetricType::GAUGE, states))
 }
 
@@ -199,7 +203,8 @@ fn os_metrics() -> Vec<MetricFamily> {
         families.push(gauge_family("os_fd_limit", "Limit of open files.", limit));
     }
     let memory = limit(rustix::process::Resource::As).unwrap_or(u64::MAX);
-    let (name, help) = ("process_virtual_memory_max_bytes", "Limit of virtual memory, in bytes.");
+    let name = "process_virtual_memory_max_bytes";
+    let help = "Limit of virtual memory, in bytes.";
     families.push(gauge_family(name, help, memory));
     if let Ok(open) = std::fs::read_dir("/proc/self/fd") {
         let open = u64::try_from(open.count()).unwrap_or(u64::MAX);
@@ -220,7 +225,8 @@ fn os_metrics() -> Vec<MetricFamily> {
 /// Collects the metrics of the memory limit, the key index's memory, and the requests refused for
 /// lack of memory.
 fn memory_metrics(replica: &Replica) -> [MetricFamily; 3] {
-    let (limit, index) = (kat_core::budget::limit().unwrap_or(0), replica.reader().index_bytes());
+    let limit = kat_core::budget::limit().unwrap_or(0);
+    let index = replica.reader().index_bytes();
     [
         gauge_family("kat_memory_limit_bytes", "Memory limit of the process, or 0.", limit),
         gauge_family("kat_memory_index_bytes", "Estimated memory of the key index.", index),
@@ -236,7 +242,8 @@ fn memory_metrics(replica: &Replica) -> [MetricFamily; 3] {
 /// of names and a line of numbers.
 fn parse_netstat_counter(table: &str, name: &str) -> Option<u64> {
     let mut lines = table.lines().filter(|line| line.starts_with("IpExt:"));
-    let (names, numbers) = (lines.next()?, lines.next()?);
+    let names = lines.next()?;
+    let numbers = lines.next()?;
     let at = names.split_whitespace().position(|other| other == name)?;
     numbers.split_whitespace().nth(at)?.parse().ok()
 }

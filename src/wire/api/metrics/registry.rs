@@ -75,17 +75,15 @@ pub(crate) struct ScrapeMetrics {
 
 impl ScrapeMetrics {
     fn new(on: &Registry) -> ScrapeMetrics {
-        let (name, help) =
-            ("promhttp_metric_handler_requests_total", "Requests for the metrics, by HTTP status.");
+        let name = "promhttp_metric_handler_requests_total";
+        let help = "Requests for the metrics, by HTTP status.";
         let by_code = counters(on, name, help, &["code"]);
         // Errors cannot happen here, but dashboards ask for these series.
         for code in ["500", "503"] {
             by_code.with_label_values(&[code]);
         }
-        let (name, help) = (
-            "promhttp_metric_handler_requests_in_flight",
-            "Requests for the metrics that are being served.",
-        );
+        let name = "promhttp_metric_handler_requests_in_flight";
+        let help = "Requests for the metrics that are being served.";
         let running = gauge_family(on, name, help, &[]).with_label_values::<&str>(&[]);
         ScrapeMetrics { running, answered: by_code.with_label_values(&["200"]) }
     }
@@ -211,10 +209,11 @@ pub(crate) struct DefragmentationGuard<'a> {
 impl DefragmentationMetrics {
     fn new(on: &Registry) -> DefragmentationMetrics {
         let buckets = doubling(0.1, 13);
-        let (name, help) = ("etcd_disk_defrag_inflight", "Whether a defragmentation is running.");
+        let name = "etcd_disk_defrag_inflight";
+        let help = "Whether a defragmentation is running.";
         let running = gauge_family(on, name, help, &[]).with_label_values::<&str>(&[]);
-        let (name, help) =
-            ("etcd_disk_backend_defrag_duration_seconds", "Duration of a defragmentation.");
+        let name = "etcd_disk_backend_defrag_duration_seconds";
+        let help = "Duration of a defragmentation.";
         let seconds = histograms(on, name, help, buckets, &[]).with_label_values::<&str>(&[]);
         DefragmentationMetrics { seconds, running }
     }

@@ -98,20 +98,23 @@ impl ProxyMemberList {
         lease: &mut Option<i64>,
     ) -> Result<(), Status> {
         let channel = forwarder.channel_to_best_member().await?;
-        let (mut keys, mut leases) = (KvClient::new(channel.clone()), LeaseClient::new(channel));
+        let mut keys = KvClient::new(channel.clone());
+        let mut leases = LeaseClient::new(channel);
         let Registry { prefix, ttl_seconds } = registry;
-        let (own, mut is_listed) = (format!("{prefix}/{}", self.url), false);
+        let own = format!("{prefix}/{}", self.url);
+        let mut is_listed = false;
         loop {
             let id = with_call_timeout(renew_or_grant(&mut leases, *lease, *ttl_seconds)).await?;
             if lease.replace(id) != Some(id) || !is_listed {
-                let (key, value) =
-                    (own.clone().into(), encode_registration(&self.name, &self.url).into());
+                let key = own.clone().into();
+                let value = encode_registration(&self.name, &self.url).into();
                 let put = pb::PutRequest { key, value, lease: id, ..Default::default() };
                 with_call_timeout(keys.put(put)).await?;
                 tracing::info!(addr = self.url, "registered session with lease");
             }
             // `0` follows `/`.
-            let (key, range_end) = (format!("{prefix}/").into(), format!("{prefix}0").into());
+            let key = format!("{prefix}/").into();
+            let range_end = format!("{prefix}0").into();
             let range = pb::RangeRequest { key, range_end, ..Default::default() };
             let found = with_call_timeout(keys.range(range)).await?.into_inner().kvs;
             is_listed = found.iter().any(|found| found.key == own.as_bytes());

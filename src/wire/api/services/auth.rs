@@ -131,7 +131,8 @@ impl AuthService {
         if self.known.is_verified(name, fingerprint) {
             return Ok(true);
         }
-        let (known, user) = (Arc::clone(&self.known), name.to_owned());
+        let known = Arc::clone(&self.known);
+        let user = name.to_owned();
         let compare = move || {
             // Another login may have verified this password in the meantime.
             if known.is_verified(&user, fingerprint) {
@@ -171,7 +172,8 @@ impl AuthService {
         let token = match &self.member.options.tokens {
             TokenKind::Simple(_) => token,
             TokenKind::Signed(jwt) => {
-                let (jwt, user) = (Arc::clone(jwt), name.to_owned());
+                let jwt = Arc::clone(jwt);
+                let user = name.to_owned();
                 let known = TokenContent { user, auth_revision, password: Some(password) };
                 let signed = run_blocking(move || jwt.sign(&known)).await?;
                 signed.map_err(Refusal::from)?
@@ -389,7 +391,8 @@ mod tests {
 
     #[test]
     fn prefixes_are_random_letters() {
-        let (one, other) = (random_token_prefix(), random_token_prefix());
+        let one = random_token_prefix();
+        let other = random_token_prefix();
         assert_ne!(one, other);
         assert!(one.len() == TOKEN_PREFIX_LENGTH && one.chars().all(|c| c.is_ascii_alphabetic()));
     }

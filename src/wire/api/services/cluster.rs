@@ -65,8 +65,9 @@ impl ClusterService {
             let caller = self.member.identify_caller(credentials).await?;
             replica.reader().may_administer(&caller)?;
             peers.prepare_membership_change(&request).await?;
-            let (member, user, change) =
-                (Arc::downgrade(&self.member), caller.clone(), request.clone());
+            let member = Arc::downgrade(&self.member);
+            let user = caller.clone();
+            let change = request.clone();
             let check = move |members: &[pb::Member]| {
                 member.upgrade().is_some_and(|it| {
                     it.reader().may_administer(&user).is_ok()

@@ -230,7 +230,9 @@ impl ContenderState {
     /// Deletes a failed call's key from the queue, unless another call may need it. Returns false
     /// if the queue has changed meanwhile, so that the caller must retry.
     async fn try_delete_key(&mut self) -> Result<bool, Status> {
-        let (queue, key, written) = (&self.queue, &self.key, &self.written);
+        let queue = &self.queue;
+        let key = &self.key;
+        let written = &self.written;
         if let Some(created) = written.own.as_ref().filter(|kv| kv.version == 1)
             && queue
                 .delete_if(key, vec![mod_revision_compare(key, created.mod_revision)])

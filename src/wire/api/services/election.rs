@@ -81,7 +81,8 @@ impl Election for ElectionService {
         &self,
         request: Request<pb::ProclaimRequest>,
     ) -> Result<Response<pb::ProclaimResponse>, Status> {
-        let (credentials, request) = (Credentials::from_request(&request), request.into_inner());
+        let credentials = Credentials::from_request(&request);
+        let request = request.into_inner();
         let pb::LeaderKey { key, rev, .. } =
             request.leader.ok_or_else(missing_leader_field_error)?;
         let not_leader = || Status::unknown("election: not leader");

@@ -30,7 +30,8 @@ pub(crate) fn encode_watch_responses(
     member: Arc<Member>,
     is_compressed: bool,
 ) -> EncodedChunkStream {
-    let (mut responses, mut large) = (Box::pin(responses.fuse()), None::<EncodedChunkStream>);
+    let mut responses = Box::pin(responses.fuse());
+    let mut large = None::<EncodedChunkStream>;
     let small_max = if member.pool.is_some() {
         MEMORY_LIMITED_CHUNK_BYTES
     } else {
@@ -88,16 +89,19 @@ fn encode_large_response(
         return Ok(stream::iter([chunks::encode_grpc_message(&response, true)]).boxed());
     }
     // The events are the last field.
-    let (events, mut buffer) =
-        (std::mem::take(&mut response.events).into_iter(), begin_grpc_message(bytes, 0)?);
+    let events = std::mem::take(&mut response.events).into_iter();
+    let mut buffer = begin_grpc_message(bytes, 0)?;
     response.encode_raw(&mut buffer);
     let Some(rows) = rows else {
-        let (parts, copies) = (VecDeque::new(), member.pool.is_some());
+        let parts = VecDeque::new();
+        let copies = member.pool.is_some();
         return Ok(
             stream::iter(EventChunkEncoder { events, buffer, parts, copies }.map(Ok)).boxed()
         );
     };
-    let (bytes, longest, member) = (rows.bytes(), rows.longest(), Arc::clone(member));
+    let bytes = rows.bytes();
+    let longest = rows.longest();
+    let member = Arc::clone(member);
     let listing = RowStream { rows, read: EventRows::read, bytes, longest, member, unsent: None };
     // After `Unavailable` or a truncated message, clients watch again, and then learn of the
     // compaction.
@@ -178,7 +182,8 @@ mod tests {
     fn the_chunks_are_the_encoded_events_and_share_long_values() {
         let long = Bytes::from(vec![7; 300_000]);
         let kv = |key: usize, value: usize| {
-            let (key, value) = (long.slice(..key), long.slice(..value));
+            let key = long.slice(..key);
+            let value = long.slice(..value);
             Some(KeyValue {
                 key,
                 value,
@@ -195,7 +200,8 @@ mod tests {
         ];
         let whole = WatchResponse { events: events.clone(), ..<_>::default() }.encode_to_vec();
         for copies in [false, true] {
-            let (events, (parts, buffer)) = (events.clone().into_iter(), Default::default());
+            let events = events.clone().into_iter();
+            let (parts, buffer) = Default::default();
             let chunks: Vec<_> = EventChunkEncoder { events, parts, buffer, copies }.collect();
             assert!(chunks.concat() == whole);
             assert_eq!(chunks.iter().any(|chunk| chunk.as_ptr() == long.as_ptr()), !copies);

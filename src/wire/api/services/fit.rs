@@ -73,7 +73,8 @@ async fn await_calls_within_limit(pool: &MemoryPool, timeout: Duration) -> Resul
 /// Returns the error for a request that needs more than `room` bytes of memory.
 fn refuse_oversized_request(room: usize) -> Status {
     count_memory_refusal();
-    let (room, limit) = (size(room as u64), size(budget::limit().unwrap_or(0)));
+    let room = size(room as u64);
+    let limit = size(budget::limit().unwrap_or(0));
     Status::resource_exhausted(format!(
         "etcdserver: the request needs more than {room}, which is too much for the member's \
          memory limit of {limit}: use a smaller range or a limit"

@@ -87,7 +87,8 @@ impl KvService {
         request: pb::RangeRequest,
         caller: &mut Caller,
     ) -> Result<RangeResult, Status> {
-        let (reader, operation) = (self.member.reader(), Operation::Range(&request));
+        let reader = self.member.reader();
+        let operation = Operation::Range(&request);
         let estimate = reader.estimate(operation);
         let is_long =
             !is_cheap_read(estimate.cost) || estimate.cost.held_bytes >= large_response_bytes_min();
@@ -138,7 +139,8 @@ impl KvService {
         call: &mut KvCall<'_>,
         request: pb::DeleteRangeRequest,
     ) -> Result<pb::DeleteRangeResponse, Status> {
-        let (member, operation) = (&*self.member, Operation::Delete(&request));
+        let member = &*self.member;
+        let operation = Operation::Delete(&request);
         call.set_load_label(CallLoadLabel::new("delete", &request.key, &request.range_end));
         validate::check_delete_range(&request)?;
         call.reserve_memory(member, operation, member.reader().estimate(operation)).await?;
@@ -215,7 +217,8 @@ impl KvService {
         self.reserve_read_memory(call, Operation::Txn(&request), estimate, &mut caller).await?;
         let response =
             self.run_store_read(call, estimate, move |reader| reader.txn(&request)).await??;
-        let (counters, count) = (self.member.replica.counters(), count_range_responses(&response));
+        let counters = self.member.replica.counters();
+        let count = count_range_responses(&response);
         counters.ranges.inc_by(count);
         counters.txns.inc_by(u64::from(count > 1));
         self.member.check_auth_revision(&caller)?;

@@ -39,8 +39,8 @@ macro_rules! serve {
         let invalid = |_: &_| CallLoadLabel::without_key("invalid");
         let tally = SharedTally::label_request(&$request, invalid);
         let mut describe = |subject| _ = tally.with_locked(|tally| tally.subject = subject);
-        let (credentials, unsent) =
-            (Credentials::from_request(&$request), UnsentBytes::from_request(&$request));
+        let credentials = Credentials::from_request(&$request);
+        let unsent = UnsentBytes::from_request(&$request);
         let mut call = KvCall::new(&credentials, ResponseEncoding::Compressed);
         call.unsent = unsent.as_deref();
         call.describe = Some(&mut describe);
@@ -86,15 +86,13 @@ impl Kv for KvService {
         request: Request<pb::RangeRequest>,
     ) -> Result<Response<Self::RangeStreamStream>, Status> {
         SharedTally::label_request(&request, CallLoadLabel::for_range_request);
-        let (credentials, unsent) =
-            (Credentials::from_request(&request), UnsentBytes::from_request(&request));
-        let (is_compressed, request) =
-            (encoded::wants_compressed_response(&request), request.into_inner());
+        let credentials = Credentials::from_request(&request);
+        let unsent = UnsentBytes::from_request(&request);
+        let is_compressed = encoded::wants_compressed_response(&request);
+        let request = request.into_inner();
         validate::check_range_stream(&request)?;
-        let (call, member) = (
-            &mut KvCall::new(&credentials, ResponseEncoding::Compressed),
-            Arc::clone(&self.member),
-        );
+        let call = &mut KvCall::new(&credentials, ResponseEncoding::Compressed);
+        let member = Arc::clone(&self.member);
         if request.sort_target() != SortTarget::Key {
             // A sort holds the whole result in memory, so it is sent as one message and reserves
             // memory like a Range.

@@ -108,7 +108,9 @@ impl Lease for LeaseService {
     ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
         let credentials = Credentials::from_request(&request);
         self.member.require_authenticated_caller(&credentials).await?;
-        let (member, revoke, mut share) = (&self.member, request.into_inner(), None);
+        let member = &self.member;
+        let revoke = request.into_inner();
+        let mut share = None;
         if member.pool.is_some() {
             // Never refuse a large lease: it would expire anyway. The store then keeps no events
             // for it.
@@ -134,9 +136,11 @@ impl Lease for LeaseService {
             Credentials::from_request(&request),
             SharedTally::from_stream_request(&request),
         ));
-        let (member, call) = (Arc::clone(&self.member), Arc::clone(&self.call));
+        let member = Arc::clone(&self.member);
+        let call = Arc::clone(&self.call);
         let renew = move |request| {
-            let (member, call) = (Arc::clone(&member), Arc::clone(&call));
+            let member = Arc::clone(&member);
+            let call = Arc::clone(&call);
             let client = Arc::clone(&client);
             async move { serve_keep_alive(&member, &call, &client, request).await }
         };
@@ -152,8 +156,8 @@ impl Lease for LeaseService {
         &self,
         request: Request<pb::LeaseTimeToLiveRequest>,
     ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
-        let (credentials, unsent) =
-            (Credentials::from_request(&request), UnsentBytes::from_request(&request));
+        let credentials = Credentials::from_request(&request);
+        let unsent = UnsentBytes::from_request(&request);
         let pb::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
         self.member.require_authenticated_caller(&credentials).await?;
         let mut found = leader::time_to_live(&self.member, LeaseId(id)).await?;

@@ -78,7 +78,9 @@ impl<R: Clone + Send + Sync + 'static> RowStream<R> {
     /// progresses; otherwise the chunk may be empty.
     async fn read_batch(&self, again: Option<usize>) -> Result<(Bytes, RowBatch<R>), Status> {
         let sent = again.unwrap_or(0);
-        let (mut rows, read, member) = (self.rows.clone(), self.read, Arc::clone(&self.member));
+        let mut rows = self.rows.clone();
+        let read = self.read;
+        let member = Arc::clone(&self.member);
         let is_short = self.unsent.as_ref().is_some_and(|unsent| unsent.wants_small_chunks());
         let target =
             if is_short { MEMORY_LIMITED_CHUNK_BYTES } else { ENCODE_BATCH_BYTES }.max(sent + 1);
@@ -98,8 +100,8 @@ impl<R: Clone + Send + Sync + 'static> RowStream<R> {
             piece.drain(..sent.min(piece.len()));
             let mut piece = Bytes::from(piece.into_boxed_slice());
             let chunk = if again.is_some() { take_chunk(&mut piece) } else { Bytes::new() };
-            let (sent, rest) =
-                (sent + chunk.len(), (!piece.is_empty()).then(|| share.into_chunk_response(piece)));
+            let sent = sent + chunk.len();
+            let rest = (!piece.is_empty()).then(|| share.into_chunk_response(piece));
             Ok((chunk, RowBatch { sent, rest, after }))
         })
         .await

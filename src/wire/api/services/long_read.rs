@@ -54,7 +54,8 @@ pub(crate) async fn run_long_read<T: Send + 'static>(
     share: Option<BudgetShare>,
     work: impl FnOnce(&Reader) -> T + Send + 'static,
 ) -> Result<(T, Option<BudgetShare>), Status> {
-    let (caller, flow) = (CancelGuard::default(), Flow::current());
+    let caller = CancelGuard::default();
+    let flow = Flow::current();
     let thread = READ_THREAD_LANE.enter(flow, 1).await;
     let pace = ReadPacer::new(&caller, Arc::clone(&TIME_SLICE_LANE));
     let start = UNPACED_READ_LANE.enter(flow, 1).await;
@@ -74,7 +75,8 @@ pub(crate) async fn spawn_chunk_read<M: Send + 'static, T: Send + 'static>(
     memory: impl Future<Output = M> + Send + 'static,
     work: impl FnOnce(M) -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {
-    let (flow, meter) = (Flow::current(), Meter::of_call());
+    let flow = Flow::current();
+    let meter = Meter::of_call();
     let payer = meter.clone();
     let task = tokio::spawn(flow.scope(async move {
         let memory = memory.await;

@@ -127,7 +127,8 @@ impl Maintenance for MaintenanceService {
         self.member.check_admin(&Credentials::from_request(&request)).await?;
         let closed = |_closed| Status::from(refusals::STOPPED);
         let next = Arc::clone(&self.next_defragmentation).acquire_owned().await.map_err(closed)?;
-        let (member, running) = (Arc::clone(&self.member), Arc::clone(&self.defragmentation));
+        let member = Arc::clone(&self.member);
+        let running = Arc::clone(&self.defragmentation);
         let steps = async move {
             let _running = running.acquire().await.map_err(closed)?;
             drop(next);
@@ -288,7 +289,8 @@ async fn defragment(member: &Member) -> Result<(), Status> {
     let purged = member.replica.purged(member.reader().compact_revision());
     tokio::time::timeout(Duration::from_secs(60), purged).await.ok();
     loop {
-        let (began, was_frozen) = (std::time::Instant::now(), member.reader().is_frozen());
+        let began = std::time::Instant::now();
+        let was_frozen = member.reader().is_frozen();
         let is_done = member.replica.defragment().await;
         // The engine's own threads do this work, so charge its duration instead of CPU time.
         let nanos = u64::try_from(began.elapsed().as_nanos()).unwrap_or(0);
@@ -301,7 +303,8 @@ async fn defragment(member: &Member) -> Result<(), Status> {
         }
         if !was_frozen && !member.reader().is_frozen() {
             // Log the failure too, because the client may have disconnected.
-            let (event, hint) = ("defragmentation_refused", "free disk space, and run it again");
+            let event = "defragmentation_refused";
+            let hint = "free disk space, and run it again";
             tracing::warn!(event, hint, "the disk has too little space for a defragmentation");
             return Err(status::NO_SPACE_TO_DEFRAGMENT.into());
         }

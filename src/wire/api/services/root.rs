@@ -21,7 +21,8 @@ const PASSWORD_SETUP_ATTEMPTS_MAX: usize = 8;
 /// nothing if both are already in effect. Members may run this concurrently, and repeat it after a
 /// crash.
 pub(crate) async fn ensure_root_password(member: &Member, password: String) -> Result<(), Status> {
-    let (replica, cost) = (&member.replica, member.options.bcrypt_cost);
+    let replica = &member.replica;
+    let cost = member.options.bcrypt_cost;
     let mut refusal = String::new();
     for _attempt in 0..PASSWORD_SETUP_ATTEMPTS_MAX {
         replica.linearize().await?;
@@ -34,7 +35,8 @@ pub(crate) async fn ensure_root_password(member: &Member, password: String) -> R
             );
             return Ok(());
         }
-        let (password, stored) = (password.clone(), stored.unwrap_or_default());
+        let password = password.clone();
+        let stored = stored.unwrap_or_default();
         let hash = move || match bcrypt::verify(&password, &String::from_utf8_lossy(&stored)) {
             Ok(true) => None,
             _ => Some(bcrypt::hash(password, cost)),

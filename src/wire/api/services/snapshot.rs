@@ -118,7 +118,8 @@ impl SnapshotSender {
         let queue = Arc::new(Mutex::new(queue));
         self.running.lock().retain(|queue| queue.strong_count() > 0);
         self.running.lock().push(Arc::downgrade(&queue));
-        let (held, meter) = (hold(), Meter::current());
+        let held = hold();
+        let meter = Meter::current();
         spawn_blocking(move || {
             meter.run(|| send_snapshot(&member, encoding, &out));
             drop((held, room));

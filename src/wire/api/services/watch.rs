@@ -152,7 +152,8 @@ impl WatchSession {
                 CallLoadLabel::new(WATCH_OP_NAME, &range.from, range.to.as_deref().unwrap_or(&[0]));
             let bytes = outgoing.response.encoded_len()
                 + outgoing.rows.as_ref().map_or(0, EventRows::bytes);
-            let (events, bytes_out) = (outgoing.events() as u64, bytes as u64);
+            let events = outgoing.events() as u64;
+            let bytes_out = bytes as u64;
             self.tally
                 .count_watcher_load(subject, Counts { events, bytes_out, ..Counts::default() });
         }
@@ -172,10 +173,8 @@ impl WatchSession {
                 self.call.received.inc();
                 let mut permission = self.check_permission(&request).await;
                 if let Some(RequestUnion::CreateRequest(create)) = &request.request_union {
-                    let (subject, bytes) = (
-                        CallLoadLabel::new(WATCH_OP_NAME, &create.key, &create.range_end),
-                        create.encoded_len(),
-                    );
+                    let subject = CallLoadLabel::new(WATCH_OP_NAME, &create.key, &create.range_end);
+                    let bytes = create.encoded_len();
                     let counts = Counts { calls: 1, bytes_in: bytes as u64, ..Counts::default() };
                     self.tally.count_watcher_load(subject, counts);
                     let more = self.responses.watcher_bytes() + 2 * bytes + 1;

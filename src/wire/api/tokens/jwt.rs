@@ -217,7 +217,9 @@ mod tests {
 
     #[test]
     fn a_token_is_verified_with_the_same_key_only() {
-        let (ours, same, other) = (jwt("a", HOUR), jwt("a", 0), jwt("b", HOUR));
+        let ours = jwt("a", HOUR);
+        let same = jwt("a", 0);
+        let other = jwt("b", HOUR);
         let token = ours.sign(&known("alice", 7)).unwrap();
         assert_eq!(same.cached_content(&token), None);
         assert_eq!(same.verify(&token), Some(known("alice", 7)));

@@ -127,7 +127,8 @@ impl Backends {
     }
 
     fn start_probing(urls: &[String], tls: Option<ClientTls>, is_blind: bool) -> Arc<Backends> {
-        let (all, changes) = (Mutex::default(), watch::Sender::new(()));
+        let all = Mutex::default();
+        let changes = watch::Sender::new(());
         let backends = Arc::new(Backends { all, tls, is_blind, changes });
         backends.replace_urls(urls);
         backends
@@ -237,7 +238,8 @@ impl BackendProber {
         if backends.is_blind && !backend.url.contains("://") {
             urls.push(format!("https://{}", backend.url));
         }
-        let (backend, tls) = (Arc::clone(backend), backends.tls.clone());
+        let backend = Arc::clone(backend);
+        let tls = backends.tls.clone();
         let is_blind = backends.is_blind;
         BackendProber { backend, tls, urls, channel: None, is_blind, may_be_opaque: is_blind }
     }
@@ -360,7 +362,8 @@ mod tests {
     #[tokio::test]
     async fn open_calls_leave_a_member_only_for_one_that_serves() {
         let (backends, [a, b]) = two();
-        let (begin, left) = (Instant::now(), a.left());
+        let begin = Instant::now();
+        let left = a.left();
         let report = |second, member: &Backend, state| {
             backends.record_state_at(member, state, "", begin + Duration::from_secs(second));
             left.is_cancelled()

@@ -73,7 +73,8 @@ impl Forwarder {
     /// Forwards a call with its metadata, and returns the response with its body still streaming.
     pub(crate) async fn forward_call(&self, request: Request<Body>) -> Result<Response, Status> {
         let (head, body) = request.into_parts();
-        let (body, begin) = (ReplayableBody::new(body), Instant::now());
+        let body = ReplayableBody::new(body);
+        let begin = Instant::now();
         let mut changes = self.backends.subscribe_to_changes();
         let mut status = no_endpoints_error();
         loop {
@@ -131,7 +132,8 @@ impl Forwarder {
             return Err(failed(FAILOVER_MESSAGE, true));
         }
         let left = Box::pin(left.cancelled_owned());
-        let (backends, backend) = (Arc::clone(&self.backends), Arc::clone(backend));
+        let backends = Arc::clone(&self.backends);
+        let backend = Arc::clone(backend);
         Ok(response
             .map(|body| Body::new(RelayedBody { body: Some(body), left, backends, backend })))
     }
@@ -257,8 +259,8 @@ mod tests {
     /// Returns its URL, and the number of its puts.
     async fn resetting(reason: h2::Reason) -> (String, Arc<AtomicUsize>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (url, puts) =
-            (listener.local_addr().unwrap().to_string(), Arc::<AtomicUsize>::default());
+        let url = listener.local_addr().unwrap().to_string();
+        let puts = Arc::<AtomicUsize>::default();
         let counted = Arc::clone(&puts);
         let respond = move |request: Request<h2::RecvStream>,
                             mut sender: h2::server::SendResponse<Bytes>| {

@@ -46,7 +46,8 @@ async fn head(io: &mut impl AnyIo) -> String {
 #[tokio::test]
 async fn a_thin_link_outlasts_the_timeout() {
     const CHUNKS: usize = 60;
-    let ((listener, address), client) = (listen(), client(None, None));
+    let (listener, address) = listen();
+    let client = client(None, None);
     let server = async {
         let (mut thin, _) = listener.accept().await.unwrap();
         let (mut starved, _) = listener.accept().await.unwrap();
@@ -66,7 +67,8 @@ async fn a_thin_link_outlasts_the_timeout() {
         }
         starved.write_all(OK).await.unwrap();
     };
-    let (url, timeout) = (format!("http://{address}/"), Duration::from_millis(600));
+    let url = format!("http://{address}/");
+    let timeout = Duration::from_millis(600);
     let both = async {
         let (thin, starved) =
             tokio::join!(put(&client, &url, CHUNKS << 15, timeout), put(&client, &url, 0, timeout));
@@ -77,7 +79,8 @@ async fn a_thin_link_outlasts_the_timeout() {
 
 #[tokio::test]
 async fn a_silent_server_times_out_in_both_directions() {
-    let ((_listener, address), client) = (listen(), client(None, None));
+    let (_listener, address) = listen();
+    let client = client(None, None);
     for bytes in [0, 8 << 20] {
         let sent =
             put(&client, &format!("http://{address}/"), bytes, Duration::from_millis(50)).await;
@@ -108,8 +111,10 @@ async fn a_proxy_gets_the_whole_url_or_refuses_a_tunnel() {
 
 #[tokio::test]
 async fn a_tunnel_is_secured_by_a_bundle_with_an_odd_certificate() {
-    let (ours, theirs) = (Authority::new(), Authority::new());
-    let (server, other) = (ours.member("s3", "s3.test"), theirs.member("s3", "s3.test"));
+    let ours = Authority::new();
+    let theirs = Authority::new();
+    let server = ours.member("s3", "s3.test");
+    let other = theirs.member("s3", "s3.test");
     let bundle = server.ca_file.clone().unwrap();
     let odd = "-----BEGIN CERTIFICATE-----\nb2Rk\n-----END CERTIFICATE-----\n";
     std::fs::write(&bundle, format!("{odd}{}", std::fs::read_to_string(&bundle).unwrap())).unwrap();

@@ -79,7 +79,8 @@ mod tests {
 
     #[test]
     fn a_learner_gives_up_after_failures_in_a_row() {
-        let (failures, now) = (SnapshotFailures::default(), Instant::now());
+        let failures = SnapshotFailures::default();
+        let now = Instant::now();
         for _ in 0..2 {
             failures.clear();
             (1..CONSECUTIVE_FAILURES_MAX)
@@ -95,7 +96,8 @@ mod tests {
 
     #[test]
     fn a_voter_pauses_the_snapshots_of_one_leader() {
-        let (failures, now) = (SnapshotFailures::default(), Instant::now());
+        let failures = SnapshotFailures::default();
+        let now = Instant::now();
         (0..CONSECUTIVE_FAILURES_MAX)
             .for_each(|_| failures.record_failure(2, "bad row", true, now));
         assert!(!failures.has_given_up.is_cancelled());

@@ -121,7 +121,8 @@ pub(crate) async fn serve_snapshot(
     let mut input = BodyReader::new(body, SNAPSHOT_IDLE_TIMEOUT);
     let message = read_snapshot_message(&local, &mut input, is_etcd).await.inspect_err(log)?;
     local.arrivals.failures.check_backoff(message.term, Instant::now()).inspect_err(log)?;
-    let (term, sender) = (message.term, transport.metric_label(MemberId(message.from)));
+    let term = message.term;
+    let sender = transport.metric_label(MemberId(message.from));
     let transfer = local.metrics.received_snapshots.begin_transfer(&sender);
     let busy = || {
         let text = "the member is stopping, or a newer snapshot is arriving";
@@ -241,7 +242,8 @@ impl SnapshotDownload {
             "incoming-snapshot-index" = index,
             "receiving database snapshot"
         );
-        let (mut bytes, mut checked) = (0, 0);
+        let mut bytes = 0;
+        let mut checked = 0;
         while let Some(piece) = input.next_chunk().await? {
             bytes += piece.len() as u64;
             if bytes - checked >= SPACE_CHECK_EVERY_BYTES {
@@ -267,7 +269,8 @@ impl SnapshotDownload {
     /// as unnecessary.
     async fn import_and_install(&self, message: Message, stream: ChunkReader) -> io::Result<()> {
         let SnapshotDownload { local, sender, index, .. } = self;
-        let (replica, is_etcd) = (local.replica.clone(), self.is_etcd);
+        let replica = local.replica.clone();
+        let is_etcd = self.is_etcd;
         let import = move || match is_etcd {
             true => import_etcd_database(&replica, message, stream),
             false => replica.import(message, stream).map_err(io::Error::other),

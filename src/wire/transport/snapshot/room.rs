@@ -136,7 +136,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_owner_frees_space_before_a_snapshot_is_refused() {
-        let (room, free) = (SnapshotDiskSpace::default(), Arc::new(AtomicU64::new(0)));
+        let room = SnapshotDiskSpace::default();
+        let free = Arc::new(AtomicU64::new(0));
         let disk = Arc::clone(&free);
         let free_space = move |needed: u64| disk.store(needed.min(200 << 20), Ordering::SeqCst);
         room.free_space.lock().push(Arc::new(free_space));

@@ -165,7 +165,8 @@ async fn post_snapshot(
 ) -> io::Result<u64> {
     let url = urls.current_url().ok_or_else(|| io::Error::other("the member has no peer URLs"))?;
     let reader = local.replica.reader();
-    let (bytes, is_compatible) = (reader.stream_bytes(), reader.is_compatible());
+    let bytes = reader.stream_bytes();
+    let is_compatible = reader.is_compatible();
     let form =
         if is_compatible { StoreTransferFormat::Etcd } else { StoreTransferFormat::Snapshot };
     let reading = start_store_stream(&local.replica, form(message.clone()));
@@ -227,13 +228,15 @@ mod tests {
 
     #[test]
     fn raft_hears_of_the_newest_upload_alone() {
-        let (newest, reports) = (NewestUploadToken::default(), Mutex::new(Vec::new()));
+        let newest = NewestUploadToken::default();
+        let reports = Mutex::new(Vec::new());
         let begin = |number| {
             let reports = &reports;
             let report = move |has_arrived| reports.lock().push((number, has_arrived));
             UploadReportGuard { report, replaced: newest.supersede_previous(), has_arrived: false }
         };
-        let (first, second) = (begin(1), begin(2));
+        let first = begin(1);
+        let second = begin(2);
         assert!(first.replaced.is_cancelled() && !second.replaced.is_cancelled());
         drop(first);
         assert_eq!(*reports.lock(), []);

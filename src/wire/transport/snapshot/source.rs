@@ -55,7 +55,8 @@ pub(crate) fn start_store_stream(
     if !replica.may_send_store() {
         return Err(UNTRUSTED_STORE_MESSAGE);
     }
-    let (replica, (out, pieces)) = (replica.clone(), mpsc::channel(QUEUED_CHUNKS_MAX));
+    let replica = replica.clone();
+    let (out, pieces) = mpsc::channel(QUEUED_CHUNKS_MAX);
     let thread = tokio::task::spawn_blocking(move || {
         let mut bytes = 0;
         let send = |piece: Bytes| {

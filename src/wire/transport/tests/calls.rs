@@ -17,7 +17,8 @@ async fn the_raft_leader_renews_the_leases_of_other_members() {
     let (machines, _) = found(3).await;
     let nodes = start(machines).await;
     let leads = leader(&nodes).await;
-    let (leader, follower) = (nodes[leads].id(), &nodes[(leads + 1) % 3]);
+    let leader = nodes[leads].id();
+    let follower = &nodes[(leads + 1) % 3];
     let grant = pb::LeaseGrantRequest { id: 7, ttl: 100 };
     propose(&follower.replica, &Request::LeaseGrant(grant)).await;
     let key = pb::PutRequest { key: "key".into(), lease: 7, ..pb::PutRequest::default() };
@@ -43,7 +44,8 @@ async fn renewals_whose_client_does_not_read_hold_up_no_others() {
     let (machines, _) = found(3).await;
     let nodes = start(machines).await;
     let leads = leader(&nodes).await;
-    let (leader, follower) = (nodes[leads].id(), &nodes[(leads + 1) % 3].transport);
+    let leader = nodes[leads].id();
+    let follower = &nodes[(leads + 1) % 3].transport;
     let renew = || Box::pin(follower.renew_lease(leader, LeaseId(7)));
     let mut unread: Vec<_> = (0..100).map(|_| renew()).collect();
     unread.retain_mut(|renewal| renewal.now_or_never().is_none());

@@ -50,8 +50,10 @@ async fn a_member_that_lacks_what_it_has_acknowledged_is_refused() {
     let (machines, _) = found(2).await;
     let mut nodes = start(machines).await;
     let leads = leader(&nodes).await;
-    let (node, member) = (nodes.remove(leads), nodes.remove(0));
-    let (from, to) = (member.id().0, node.id().0);
+    let node = nodes.remove(leads);
+    let member = nodes.remove(0);
+    let from = member.id().0;
+    let to = node.id().0;
     let message =
         |kind: MessageType| Message { r#type: kind.into(), from, to, ..Message::default() };
     // It is too large to be posted.
@@ -59,7 +61,8 @@ async fn a_member_that_lacks_what_it_has_acknowledged_is_refused() {
     let large = Message { context, ..message(MessageType::MsgHeartbeatResponse) };
     until("there is a stream", || member.transport.send(large.clone())).await;
     put(&node.replica, "key", 1).await;
-    let (term, committed) = (node.replica.status().term, node.replica.status().commit);
+    let term = node.replica.status().term;
+    let committed = node.replica.status().commit;
     let last = member.replica.status().last;
     member.stop().await;
     let promised = node.transport.promised(MemberId(from));
@@ -71,13 +74,15 @@ async fn a_member_that_lacks_what_it_has_acknowledged_is_refused() {
         headers.extend(identity::identity_headers(cluster, MemberId(from), &[]));
         headers
             .extend(process.map(|process| (identity::PROCESS_HEADER, process.to_header_value())));
-        let (url, client) = (format!("http://{}", node.address), Client::new(None, None));
+        let url = format!("http://{}", node.address);
+        let client = Client::new(None, None);
         let answer =
             client.send_and_read_short(&url, "/raft", head, body.into(), PATIENCE).await.unwrap();
         (answer.status, answer.body_text())
     };
     // A stranger can post this. It neither stops the leader nor counts as a promise.
-    let (kind, index) = (MessageType::MsgAppendResponse, u64::MAX);
+    let kind = MessageType::MsgAppendResponse;
+    let index = u64::MAX;
     let forged = Message { term: term.0, index, ..message(kind) }.encode_to_vec();
     assert_eq!(ask(None, forged).await.0, StatusCode::BAD_REQUEST);
     let start =
@@ -107,7 +112,8 @@ async fn a_founder_may_begin_to_serve_while_it_is_checked() {
     let (machines, _) = found(1).await;
     let nodes = start(machines).await;
     leader(&nodes).await;
-    let (local, id) = (nodes[0].transport.local_member().unwrap(), nodes[0].id());
+    let local = nodes[0].transport.local_member().unwrap();
+    let id = nodes[0].id();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let urls = PeerUrls::from(vec![format!("http://{}", listener.local_addr().unwrap())]);
     let founder = ProcessIdentity { number: 7, term: Term(0), last: GENESIS.0 };
@@ -133,7 +139,8 @@ async fn the_first_request_of_a_founder_may_arrive_after_it_has_served() {
     let (machines, _) = found(1).await;
     let nodes = start(machines).await;
     leader(&nodes).await;
-    let (local, id) = (nodes[0].transport.local_member().unwrap(), nodes[0].id());
+    let local = nodes[0].transport.local_member().unwrap();
+    let id = nodes[0].id();
     let client_urls = vec!["http://a:2379".to_owned()];
     let attributes = MemberAttributes { member: id.0, name: "a".to_owned(), client_urls };
     propose(&nodes[0].replica, &Request::MemberAttributes(attributes)).await;

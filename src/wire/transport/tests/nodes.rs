@@ -51,7 +51,8 @@ pub(super) async fn found_with(
     count: u64,
     tls: impl Fn(u64) -> Option<TlsOptions>,
 ) -> (Vec<Machine>, Vec<pb::Member>) {
-    let (mut listeners, mut members) = (Vec::new(), Vec::new());
+    let mut listeners = Vec::new();
+    let mut members = Vec::new();
     for id in 1..=count {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
@@ -98,7 +99,8 @@ impl Machine {
         let tls = self.tls.as_ref().map(|tls| ClientTls::new(tls).unwrap());
         let transport = Transport::new(TransportOptions { tls, local: None }).unwrap();
         let running = start_in_memory(self.engines.clone(), Arc::new(transport.clone()));
-        let (replica, address) = (running.replica(), self.address.clone());
+        let replica = running.replica();
+        let address = self.address.clone();
         transport.attach(replica.clone());
         let mut node = Node { replica, transport, address, machine: self, running, serving: None };
         node.open_port().await;
@@ -120,7 +122,8 @@ impl Node {
         let config = ListenerConfig { accepts_plain: tls.is_none(), tls, ..Default::default() };
         let listener = Listener::from(listener).with(config);
         let stop = CancellationToken::new();
-        let (transport, until) = (self.transport.clone(), stop.clone());
+        let transport = self.transport.clone();
+        let until = stop.clone();
         let serving = tokio::spawn(async move {
             serve_peers(listener, transport.peer_router(), transport.runtime(), until).await;
         });

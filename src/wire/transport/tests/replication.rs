@@ -103,7 +103,8 @@ async fn a_transfer_of_the_store_is_known_while_it_lasts() {
     let add = MemberAdd { member: Some(member), learners_max: 1, replaces: 0 };
     let add = Request::MemberAdd(add);
     nodes[0].replica.change_members(&Caller::default(), add).await.unwrap();
-    let (transport, learner) = (&nodes[0].transport, MemberId(2));
+    let transport = &nodes[0].transport;
+    let learner = MemberId(2);
     let message = Message { to: 2, r#type: MessageType::MsgSnapshot.into(), ..Message::default() };
     // It has said that it runs kat.
     let headers = identity::identity_headers(nodes[0].replica.identity().cluster, learner, &[]);

@@ -58,7 +58,8 @@ async fn ask(
 async fn send(node: &Node, headers: HeaderMap, message: Vec<u8>) -> (StatusCode, String) {
     let mut head = request_builder(Method::POST);
     head.headers_mut().unwrap().extend(headers);
-    let (url, client) = (format!("http://{}", node.address), Client::new(None, None));
+    let url = format!("http://{}", node.address);
+    let client = Client::new(None, None);
     let answer =
         client.send_and_read_short(&url, "/raft", head, message.into(), PATIENCE).await.unwrap();
     (answer.status, answer.body_text())
@@ -94,8 +95,10 @@ async fn requests_that_make_no_sense_are_refused() {
     let (machines, _) = found(3).await;
     let nodes = start(machines).await;
     leader(&nodes).await;
-    let (node, ours) = (&nodes[0], nodes[0].replica.identity().cluster);
-    let (get, post) = (Method::GET, Method::POST);
+    let node = &nodes[0];
+    let ours = nodes[0].replica.identity().cluster;
+    let get = Method::GET;
+    let post = Method::POST;
     let mismatch = (StatusCode::PRECONDITION_FAILED, "cluster ID mismatch".to_owned());
     for path in ["/raft/stream/message/2", "/raft/stream/msgapp/2"] {
         let found = ask(node, get.clone(), path, (ClusterId(1), 2), "").await;
@@ -131,19 +134,23 @@ async fn stock_etcd_is_forbidden_only_after_its_removal() {
     let (machines, _) = found(3).await;
     let nodes = start(machines.into_iter().map(Machine::compatible).collect()).await;
     let at = leader(&nodes).await;
-    let (node, from) = (&nodes[at], nodes[(at + 1) % 3].id().0);
+    let node = &nodes[at];
+    let from = nodes[(at + 1) % 3].id().0;
     let stock = unnamed(node, from, "");
     let (status, text) = send(node, stock.clone(), heartbeat(from, 99)).await;
     assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE, "{text}");
     // A snapshot of a member that does not lead.
-    let (r#type, to) = (MessageType::MsgSnapshot.into(), node.id().0);
-    let (mut body, mut head) = (BytesMut::new(), request_builder(Method::POST));
+    let r#type = MessageType::MsgSnapshot.into();
+    let to = node.id().0;
+    let mut body = BytesMut::new();
+    let mut head = request_builder(Method::POST);
     codec::write_length_prefixed(
         &Message { r#type, from, to, term: 1, ..Message::default() },
         &mut body,
     );
     head.headers_mut().unwrap().extend(stock.clone());
-    let (url, client) = (format!("http://{}", node.address), Client::new(None, None));
+    let url = format!("http://{}", node.address);
+    let client = Client::new(None, None);
     let answer = client
         .send_and_read_short(&url, "/raft/snapshot", head, body.freeze().into(), PATIENCE)
         .await;
@@ -160,7 +167,8 @@ async fn snapshots_that_do_not_fit_or_come_from_no_leader_are_refused() {
     let nodes = start(machines).await;
     leader(&nodes).await;
     // It leads itself, so its own id stands for that of the leader.
-    let (node, ours) = (&nodes[0], nodes[0].replica.identity().cluster);
+    let node = &nodes[0];
+    let ours = nodes[0].replica.identity().cluster;
     let term = node.replica.status().term.0;
     let snapshot = |from: u64, term: u64| {
         let kind = MessageType::MsgSnapshot as i32;
@@ -207,8 +215,10 @@ async fn an_import_ends_with_its_connection_and_with_the_member() {
     let (machines, _) = found(1).await;
     let nodes = start(machines).await;
     leader(&nodes).await;
-    let (node, imports) = (&nodes[0], &nodes[0].replica.counters().imports);
-    let (kind, term) = (MessageType::MsgSnapshot as i32, node.replica.status().term.0);
+    let node = &nodes[0];
+    let imports = &nodes[0].replica.counters().imports;
+    let kind = MessageType::MsgSnapshot as i32;
+    let term = node.replica.status().term.0;
     let mut body = BytesMut::new();
     codec::write_length_prefixed(
         &Message { r#type: kind, from: 1, to: 1, term, ..Message::default() },
@@ -252,8 +262,10 @@ async fn a_sender_that_does_not_run_kat_is_refused() {
 async fn unknown_senders_are_asked_for_their_version_a_few_at_a_time() {
     let (machines, _) = found(1).await;
     let nodes = start(machines).await;
-    let (asked, end) = (Arc::new(AtomicUsize::default()), CancellationToken::new());
-    let (count, wait) = (Arc::clone(&asked), end.clone());
+    let asked = Arc::new(AtomicUsize::default());
+    let end = CancellationToken::new();
+    let count = Arc::clone(&asked);
+    let wait = end.clone();
     let version = get(move || async move {
         count.fetch_add(1, Ordering::Relaxed);
         wait.cancelled().await;
@@ -276,15 +288,18 @@ async fn unknown_senders_are_asked_for_their_version_a_few_at_a_time() {
 async fn a_slow_member_without_a_stream_gets_several_messages_at_once_and_no_long_backlog() {
     let (machines, _) = found(1).await;
     let nodes = start(machines).await;
-    let (arrived, answer) = (Arc::new(AtomicUsize::default()), CancellationToken::new());
-    let (count, wait) = (Arc::clone(&arrived), answer.clone());
+    let arrived = Arc::new(AtomicUsize::default());
+    let answer = CancellationToken::new();
+    let count = Arc::clone(&arrived);
+    let wait = answer.clone();
     let receive = post(move |_message: Bytes| async move {
         count.fetch_add(1, Ordering::Relaxed);
         wait.cancelled().await;
         StatusCode::NO_CONTENT
     });
     let (url, _server) = serve("/raft", receive).await;
-    let (transport, cluster) = (&nodes[0].transport, nodes[0].replica.identity().cluster);
+    let transport = &nodes[0].transport;
+    let cluster = nodes[0].replica.identity().cluster;
     transport.add_unlisted_sender(&identity::identity_headers(cluster, MemberId(9), &[url]));
     let offer = |count| {
         (0..count).filter(|_| transport.send(Message { to: 9, ..Message::default() })).count()
@@ -304,10 +319,13 @@ async fn a_stranger_cannot_end_a_member() {
     let (machines, _) = found(2).await;
     let nodes = start(machines).await;
     let leads = leader(&nodes).await;
-    let (leader, node) = (&nodes[leads], &nodes[1 - leads]);
-    let (ours, term) = (node.replica.identity().cluster, node.replica.status().term.0);
+    let leader = &nodes[leads];
+    let node = &nodes[1 - leads];
+    let ours = node.replica.identity().cluster;
+    let term = node.replica.status().term.0;
     let beat = async |from: u64, url: &str, term: u64, commit: u64| {
-        let (kind, to) = (MessageType::MsgHeartbeat.into(), node.id().0);
+        let kind = MessageType::MsgHeartbeat.into();
+        let to = node.id().0;
         let message = Message { r#type: kind, from, to, term, commit, ..Message::default() };
         let headers = identity::identity_headers(ours, MemberId(from), &[url.to_owned()]);
         send(node, headers, message.encode_to_vec()).await
@@ -342,7 +360,8 @@ async fn a_message_that_takes_far_more_memory_than_bytes_is_refused() {
     let (machines, _) = found(1).await;
     let nodes = start(machines).await;
     let headers = identity::identity_headers(nodes[0].replica.identity().cluster, MemberId(2), &[]);
-    let (kind, to) = (MessageType::MsgAppend.into(), nodes[0].id().0);
+    let kind = MessageType::MsgAppend.into();
+    let to = nodes[0].id().0;
     let head = Message { r#type: kind, from: 2, to, term: 1, ..Message::default() };
     let entries = Message { entries: vec![Entry::default(); 200_000], ..head.clone() };
     let snapshot = Message { snapshot: Some(Snapshot::default()), ..head };
@@ -394,7 +413,8 @@ async fn small_messages_do_not_wait_for_slow_clients() {
     let nodes = start(machines).await;
     let line = "POST /raft HTTP/1.1\r\nContent-Length: 4000000";
     let slow = futures::future::join_all((0..40).map(|_| open_request(&nodes[0], 2, line))).await;
-    let (begin, ours) = (Instant::now(), nodes[0].replica.identity().cluster);
+    let begin = Instant::now();
+    let ours = nodes[0].replica.identity().cluster;
     let (status, text) = ask(&nodes[0], Method::POST, "/raft", (ours, 2), heartbeat(2, 1)).await;
     assert_eq!(status, StatusCode::NO_CONTENT, "{text}");
     assert!(begin.elapsed() < Duration::from_secs(8), "{:?}", begin.elapsed());
@@ -408,7 +428,8 @@ async fn a_member_that_reads_nothing_delays_no_other() {
     let silent = machines.pop().unwrap();
     let nodes = start(machines).await;
     let leads = leader(&nodes).await;
-    let (leader, follower) = (&nodes[leads], &nodes[1 - leads]);
+    let leader = &nodes[leads];
+    let follower = &nodes[1 - leads];
     let append = |bytes: usize| {
         let entries = vec![Entry { data: vec![0; bytes].into(), ..Entry::default() }];
         let kind = MessageType::MsgAppend as i32;
@@ -462,7 +483,8 @@ async fn another_server_at_the_url_of_the_leader_ends_no_lease() {
         let (mut machines, mut members) = found(2).await;
         members[1].peer_ur_ls = vec![url];
         let node = machines.remove(0).wiped(MemberId(1), members).start().await;
-        let (leader, lease) = (MemberId(2), LeaseId(7));
+        let leader = MemberId(2);
+        let lease = LeaseId(7);
         until("the member knows the URL", || node.transport.peer_urls(leader).is_ok()).await;
         let renewal = node.transport.renew_lease(leader, lease).await.unwrap_err();
         let left = node.transport.lease_time_to_live(leader, lease, false).await.unwrap_err();

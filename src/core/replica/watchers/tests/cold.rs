@@ -12,7 +12,8 @@ use kat_proto::etcdserverpb::WatchCreateRequest;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stream_waits_for_the_disk_without_its_thread_and_keeps_its_order() {
-    let (engine, (disk, reads)) = (Arc::new(Memory::new(ENGINE)), sync_channel(0));
+    let engine = Arc::new(Memory::new(ENGINE));
+    let (disk, reads) = sync_channel(0);
     engine.prefetches.set(disk).unwrap();
     let mut world = World::on(engine, &Options { cache_bytes: 0, ..Options::default() });
     world.write(vec![put("a", "1"), put("b", "2")]);

@@ -170,10 +170,12 @@ fn progress_does_not_fall_behind_what_history_told() {
 #[test]
 fn a_full_mailbox_costs_its_own_stream_a_look_into_history() {
     let mut world = World::new();
-    let (mut slow, mut fast) = (world.stream(), world.stream());
+    let mut slow = world.stream();
+    let mut fast = world.stream();
     create(&mut slow, on("a", ""));
     create(&mut fast, on("a", "b"));
-    let (mut heard_fast, mut last) = (0, 1);
+    let mut heard_fast = 0;
+    let mut last = 1;
     for _ in 0..900 {
         last = world.write(vec![put("a", "x"); 10]);
         heard_fast += received(&mut fast).len();
@@ -226,7 +228,8 @@ fn what_fell_out_of_the_ring_is_read_from_history() {
 #[test]
 fn a_store_that_jumps_ahead_sends_all_watchers_to_history() {
     let mut world = World::new();
-    let (mut stream, mut other) = (world.stream(), world.stream());
+    let mut stream = world.stream();
+    let mut other = world.stream();
     create(&mut stream, on("a", ""));
     create(&mut stream, since(5, "a", "b"));
     create(&mut other, since(20, "b", ""));

@@ -33,10 +33,13 @@ fn a_watcher_gets_the_same_events_and_fragments_with_and_without_memory() {
 fn a_revision_that_is_being_sent_survives_a_compaction() {
     let mut world = World::with_memory(0, 1000);
     fill(&mut world);
-    let (revision, mut stream) = (world.write(vec![delete("k", "l")]), world.stream());
+    let revision = world.write(vec![delete("k", "l")]);
+    let mut stream = world.stream();
     create(&mut stream, WatchCreateRequest { prev_kv: true, ..since(revision, "k", "l") });
     let [_created, events] = [(); 2].map(|()| block_on(stream.next_outgoing()).unwrap());
-    let (mut rows, mut before, mut after) = (events.rows.unwrap(), Vec::new(), Vec::new());
+    let mut rows = events.rows.unwrap();
+    let mut before = Vec::new();
+    let mut after = Vec::new();
     assert!(!rows.clone().read(&mut before, usize::MAX).unwrap() && before.len() == rows.bytes());
     let later = world.put("k001", "again");
     world.compact(later);
@@ -47,7 +50,8 @@ fn a_revision_that_is_being_sent_survives_a_compaction() {
 
 #[test]
 fn only_a_single_revision_makes_a_response_that_clients_refuse_by_default() {
-    let (mut world, value) = (World::new(), "v".repeat(900_000));
+    let mut world = World::new();
+    let value = "v".repeat(900_000);
     let first = world.put("k", &value);
     (0..11).for_each(|_| _ = world.put("k", &value));
     let mut stream = world.stream();

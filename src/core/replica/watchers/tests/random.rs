@@ -119,7 +119,8 @@ impl Client {
     }
 
     fn hear(&mut self, response: WatchResponse) {
-        let (id, revision) = (response.watch_id, response.header.unwrap().revision);
+        let id = response.watch_id;
+        let revision = response.header.unwrap().revision;
         if response.created {
             let request = self.asked.remove(0);
             let next =
@@ -217,7 +218,8 @@ fn write_down(
     for changes in &applied.changes {
         let mut told = Vec::new();
         for event in &changes.events {
-            let (deleted, kv) = (event.deleted, event.kv.clone());
+            let deleted = event.deleted;
+            let kv = event.kv.clone();
             let previous = match deleted {
                 true => model.remove(&kv.key),
                 false => model.insert(kv.key.clone(), kv.clone()),
@@ -248,7 +250,8 @@ async fn run(seed: u64) {
     let clients: Vec<_> = clients.collect();
     let hub = Arc::clone(&world.hub);
     let writer = tokio::task::spawn_blocking(move || {
-        let (mut rng, mut model) = (Rng(seed), BTreeMap::new());
+        let mut rng = Rng(seed);
+        let mut model = BTreeMap::new();
         let mut write = |requests, is_swallowed| {
             // The model is updated before any stream can read this history.
             let mut known = truth.lock();

@@ -28,7 +28,8 @@ fn change_password(name: &str) -> Request {
 }
 
 fn grant_role(user: &str, role: &str) -> Request {
-    let (user, role) = (user.to_owned(), role.to_owned());
+    let user = user.to_owned();
+    let role = role.to_owned();
     change(Change::UserGrantRole(pb::AuthUserGrantRoleRequest { user, role }))
 }
 
@@ -85,7 +86,8 @@ fn watch(stream: &mut WatchStream, prefix: &str) {
 fn a_watcher_ends_with_the_right_to_read_and_no_other_is_affected() {
     let mut world = settled();
     world.write(vec![enforce()]);
-    let (mut alice, mut bob) = (stream_of(&world, "alice"), stream_of(&world, "bob"));
+    let mut alice = stream_of(&world, "alice");
+    let mut bob = stream_of(&world, "bob");
     watch(&mut alice, "a");
     watch(&mut alice, "shared");
     watch(&mut bob, "shared");
@@ -138,7 +140,8 @@ fn who_must_log_in_again_loses_the_stream_at_once() {
 #[test]
 fn when_accounts_are_enforced_only_those_go_on_who_are_known() {
     let mut world = settled();
-    let (mut unknown, mut bob) = (world.stream(), stream_of(&world, "bob"));
+    let mut unknown = world.stream();
+    let mut bob = stream_of(&world, "bob");
     watch(&mut unknown, "shared");
     watch(&mut bob, "shared");
     watch(&mut bob, "a");
@@ -169,7 +172,8 @@ fn however_many_watchers_there_are_none_is_told_what_it_may_not_know() {
         watch(&mut alice, prefix);
     }
     world.write(vec![forbid("a"), put("a/1", "1"), put("shared/1", "1")]);
-    let (mut canceled, mut told) = (0, 0);
+    let mut canceled = 0;
+    let mut told = 0;
     while let Some(response) = poll(&mut alice) {
         canceled += u32::from(response.canceled);
         for event in &response.events {

@@ -29,7 +29,8 @@ async fn few_streams_read_history_between_the_turns_of_other_tasks() {
         let mut stream = late_stream(&world).await;
         streams.push(tokio::spawn(async move { events(&mut stream).await }));
     }
-    let (mut told, mut most) = (0, 0);
+    let mut told = 0;
+    let mut most = 0;
     while told < STREAMS {
         yield_now().await;
         let before = std::mem::replace(&mut told, world.hub.told());

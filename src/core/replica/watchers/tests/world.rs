@@ -113,7 +113,8 @@ pub(super) fn put(key: &str, value: &str) -> Request {
 }
 
 fn put_op(key: &str, value: &str) -> PutRequest {
-    let (key, value) = (Bytes::copy_from_slice(key.as_bytes()), value.to_owned().into());
+    let key = Bytes::copy_from_slice(key.as_bytes());
+    let value = value.to_owned().into();
     PutRequest { key, value, ..PutRequest::default() }
 }
 
@@ -122,7 +123,8 @@ pub(super) fn delete(key: &str, range_end: &str) -> Request {
 }
 
 fn delete_op(key: &str, range_end: &str) -> DeleteRangeRequest {
-    let (key, range_end) = (key.to_owned().into(), range_end.to_owned().into());
+    let key = key.to_owned().into();
+    let range_end = range_end.to_owned().into();
     DeleteRangeRequest { key, range_end, ..DeleteRangeRequest::default() }
 }
 
@@ -140,7 +142,8 @@ pub(super) fn txn(ops: &[(&str, &str)]) -> Request {
 
 /// A request for a watcher of a range.
 pub(super) fn on(key: &str, range_end: &str) -> WatchCreateRequest {
-    let (key, range_end) = (key.to_owned().into(), range_end.to_owned().into());
+    let key = key.to_owned().into();
+    let range_end = range_end.to_owned().into();
     WatchCreateRequest { key, range_end, ..WatchCreateRequest::default() }
 }
 
@@ -203,7 +206,8 @@ pub(super) fn line(response: &WatchResponse) -> String {
     for event in &response.events {
         let kv = event.kv.as_ref().unwrap();
         let text = |bytes: &Bytes| String::from_utf8_lossy(bytes).into_owned();
-        let (key, value) = (text(&kv.key), text(&kv.value));
+        let key = text(&kv.key);
+        let value = text(&kv.value);
         line += &match event.r#type {
             0 => format!(" {key}={value}"),
             _ => format!(" -{key}"),

@@ -154,7 +154,8 @@ fn look(tree: &Tree<u32>, model: &Model, from: &[u8], to: Option<&[u8]>) {
         (tree.count_marked(from, to), held),
         "sum from {from:?} to {to:?}"
     );
-    let (skip, mut passed) = (held.history / 2, 0);
+    let skip = held.history / 2;
+    let mut passed = 0;
     let reached = inside(model, from, None).into_iter().find(|(_, (value, _))| {
         passed += value.held().history;
         passed > skip
@@ -208,7 +209,8 @@ fn check(node: &Node<u32>, low: &[u8], high: Option<&[u8]>, is_root: bool) -> (u
                 let low = if i == 0 { low } else { &separators[i - 1] };
                 let high = separators.get(i).map(|high| &high[..]).or(high);
                 let (depth, marked) = check(child, low, high, false);
-                let (is, known) = (child.summary(), branch.summaries[i]);
+                let is = child.summary();
+                let known = branch.summaries[i];
                 assert_eq!((marked, is.held), (known.marked, known.held));
                 assert!(is.stamp <= known.stamp, "a stamp above that of the branch");
                 depths.push(depth);
@@ -230,7 +232,8 @@ proptest! {
 
     #[test]
     fn a_tree_is_an_ordered_map(steps in prop::collection::vec(step(), 1..120)) {
-        let (mut tree, mut model) = (Tree::new(), Model::new());
+        let mut tree = Tree::new();
+        let mut model = Model::new();
         for step in steps {
             play(&mut tree, &mut model, step);
             check(&tree.root, &[], None, true);
@@ -246,7 +249,8 @@ proptest! {
 #[test]
 fn a_hundred_thousand_keys_in_any_order_come_and_go() {
     for stride in [1_u32, 99_999, 7_919] {
-        let (mut tree, mut model) = (Tree::new(), Model::new());
+        let mut tree = Tree::new();
+        let mut model = Model::new();
         let order = || {
             (0..100_000_u32).scan(0_u32, move |at, _| {
                 *at = (*at + stride) % 100_000;
@@ -258,7 +262,8 @@ fn a_hundred_thousand_keys_in_any_order_come_and_go() {
         }
         agree(&tree, &model);
         for i in 0..200_u32 {
-            let (from, to) = ((i * 331).to_be_bytes(), (i * 499).to_be_bytes());
+            let from = (i * 331).to_be_bytes();
+            let to = (i * 499).to_be_bytes();
             look(&tree, &model, &from, Some(&to));
         }
         for number in order().filter(|number: &u32| !number.is_multiple_of(10)) {
@@ -311,7 +316,8 @@ fn a_range_that_ends_before_it_begins_is_empty() {
     for number in 0..1_000_u32 {
         put(&mut tree, &number.to_be_bytes(), number);
     }
-    let (from, to) = (900_u32.to_be_bytes(), 100_u32.to_be_bytes());
+    let from = 900_u32.to_be_bytes();
+    let to = 100_u32.to_be_bytes();
     assert_eq!(tree.range(&from, Some(&to)).count(), 0);
     assert_eq!(tree.count_marked(&from, Some(&to)), 0);
     assert_eq!(tree.range(&from, Some(&from)).count(), 0);
@@ -320,7 +326,8 @@ fn a_range_that_ends_before_it_begins_is_empty() {
 
 #[test]
 fn a_search_for_what_is_new_passes_over_what_is_old() {
-    let (mut tree, old) = (Tree::new(), 1_u32);
+    let mut tree = Tree::new();
+    let old = 1_u32;
     for number in 0..100_000_u32 {
         let key = number.wrapping_mul(0x9e37_79b1).to_be_bytes();
         put(&mut tree, &key, old);

@@ -24,7 +24,8 @@ fn member(id: u64, is_learner: bool) -> pb::Member {
 
 /// Opens a compatible store of a cluster version.
 pub(super) fn open(version: &str) -> Store {
-    let (engine, members) = (Arc::new(Memory::new(ENGINE)), vec![member(1, false)]);
+    let engine = Arc::new(Memory::new(ENGINE));
+    let members = vec![member(1, false)];
     let genesis = Genesis { cluster: ClusterId(7), members, index: LogIndex(1), term: Term(1) };
     Store::found(&*engine, &genesis);
     begin_compatible(&*engine);
@@ -34,7 +35,8 @@ pub(super) fn open(version: &str) -> Store {
 }
 
 pub(super) fn v2(method: &str, path: &str, value: &str) -> Vec<u8> {
-    let (path, value) = (path.to_owned().into(), value.to_owned().into());
+    let path = path.to_owned().into();
+    let value = value.to_owned().into();
     let method = method.to_owned();
     etcd_log::V2Request { id: 1 << 40, method, path, value, ..Default::default() }.encode_to_vec()
 }
@@ -81,7 +83,8 @@ fn before_3_7_the_writes_of_a_txn_stand_if_only_its_range_fails() {
 fn requests_that_crash_etcd_are_refused_before_they_are_proposed() {
     let reader = open("3.7.0").reader();
     let check = |request| reader.check_safe_for_etcd(&Caller::default(), &request);
-    let (key, range_end) = ("a".into(), "\0".into());
+    let key = "a".into();
+    let range_end = "\0".into();
     let delete = Op::RequestDeleteRange(pb::DeleteRangeRequest { key, range_end, prev_kv: false });
     let txn = |success, failure| pb::TxnRequest { compare: vec![], success, failure };
     let either = Op::RequestTxn(txn(ops(vec![delete]), ops(vec![put(true)])));
@@ -117,7 +120,8 @@ fn the_minimum_ttl_of_this_member_applies_and_3_5_has_one_learner() {
 fn a_password_in_clear_is_hashed_alike_and_a_token_is_etcds() {
     let hashes = [(); 2].map(|()| {
         let mut store = open("3.4.0");
-        let (name, password) = ("root".to_owned(), "secret".to_owned());
+        let name = "root".to_owned();
+        let password = "secret".to_owned();
         let add = pb::AuthUserAddRequest { name: name.clone(), password, ..Default::default() };
         let grant = pb::AuthUserGrantRoleRequest { user: name.clone(), role: name.clone() };
         apply(&mut store, auth(AccountChange::UserAdd(add))).unwrap();
@@ -137,7 +141,8 @@ fn a_password_in_clear_is_hashed_alike_and_a_token_is_etcds() {
 #[test]
 fn only_an_entry_of_kat_finishes_the_migration() {
     let mut store = open("3.5.0");
-    let (version, writer) = ("3.7.0".to_owned(), "0.1.0".to_owned());
+    let version = "3.7.0".to_owned();
+    let writer = "0.1.0".to_owned();
     let finish = Request::ClusterVersion(log::ClusterVersion { version, format: 2, writer });
     apply(&mut store, finish.clone()).unwrap();
     assert!(store.reader().is_compatible());
@@ -189,7 +194,8 @@ fn rows_that_the_clusters_version_does_not_update_do_not_count() {
     for (version, needs_roster, term) in
         [("3.4.0", true, 0), ("3.5.0", true, 9), ("3.7.0", false, 9)]
     {
-        let (storage, cluster_version) = (Some((3, 7)), Some(version.to_owned()));
+        let storage = Some((3, 7));
+        let cluster_version = Some(version.to_owned());
         let mut facts =
             EtcdMetadata { storage, cluster_version, term: Term(9), ..EtcdMetadata::default() };
         facts.forget_outdated();

@@ -32,7 +32,8 @@ fn has(store: &Store, key: &'static str) -> bool {
 fn the_fields_that_etcd_skips_are_skipped() {
     let group = [[0x7b].repeat(5000), field(1, b"other"), [0x7c].repeat(5000)].concat();
     let overflow = [&[0x78][..], &[0xff; 9], &[0x7f]].concat();
-    let (wrong_types, other_end) = ([0x08, 1, 0x1a, 0, 0x15, 1, 2, 3, 4], [0x7b, 0x74]);
+    let wrong_types = [0x08, 1, 0x1a, 0, 0x15, 1, 2, 3, 4];
+    let other_end = [0x7b, 0x74];
     let large_number = [0xf8, 0xff, 0xff, 0xff, 0x3f, 0];
     for skipped in [&group[..], &overflow, &wrong_types, &other_end, &large_number] {
         let mut store = open("3.7.0");
@@ -50,7 +51,8 @@ fn a_txn_of_any_depth_takes_its_path() {
     let compare = field(1, &[&[0x10, 3][..], &field(3, b"missing")].concat());
     let put = |branch, key: &[u8]| field(branch, &field(2, &field(1, key)));
     let bottom = [compare, put(2, b"success"), put(3, b"failure")].concat();
-    let (mut heads, mut length) = (Vec::new(), bottom.len());
+    let mut heads = Vec::new();
+    let mut length = bottom.len();
     for number in [4, 2].repeat(20_000) {
         let mut head = Vec::new();
         encode_key(number, WireType::LengthDelimited, &mut head);
@@ -91,7 +93,8 @@ fn names_keep_their_bytes_through_the_store() {
     assert_eq!(review.locked_out_user().unwrap(), r"j\xfcrgen");
 
     let engine = Arc::new(Memory::new(ENGINE));
-    let (position, votes) = ((LogIndex(9), Term(1)), RaftConfState::new(&[1], &[]).unwrap());
+    let position = (LogIndex(9), Term(1));
+    let votes = RaftConfState::new(&[1], &[]).unwrap();
     let source = TakeoverPosition { cluster: ClusterId(7), position, roster: None, votes };
     import(&*engine, Cursor::new(&database), &source).unwrap();
     let again = Store::open(engine, &Options::default()).unwrap();

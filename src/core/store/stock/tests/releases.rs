@@ -42,7 +42,8 @@ fn permission(key: &'static str, end: &'static str) -> Permission {
 }
 
 fn grant(key: &'static str, end: &'static str) -> Request {
-    let (name, perm) = ("app".to_owned(), Some(permission(key, end)));
+    let name = "app".to_owned();
+    let perm = Some(permission(key, end));
     auth(AccountChange::RoleGrantPermission(pb::AuthRoleGrantPermissionRequest { name, perm }))
 }
 
@@ -102,8 +103,8 @@ fn an_entry_gets_the_rules_of_the_announced_release_also_after_a_restart() {
             assert!(store.reader().follows(Release::parse(release)));
             // A client of kat is refused beside any release.
             store.reader().check_safe_for_etcd(&caller(&store, "app"), &request).unwrap_err();
-            let (before, entry) =
-                (store.reader().revision(), entry(&store, "app", request.clone()));
+            let before = store.reader().revision();
+            let entry = entry(&store, "app", request.clone());
             apply_entry(&mut store, entry).ok();
             assert_eq!(store.reader().revision() > before, writes, "{release}: {request:?}");
         }

@@ -11,7 +11,8 @@ fn set(key: &'static str) -> Op {
 }
 
 fn del(key: &'static str, range_end: &'static str) -> Op {
-    let (key, range_end) = (key.into(), range_end.into());
+    let key = key.into();
+    let range_end = range_end.into();
     Op::RequestDeleteRange(pb::DeleteRangeRequest { key, range_end, prev_kv: false })
 }
 
