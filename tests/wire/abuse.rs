@@ -31,7 +31,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint};
 
-use super::server::{Builder, Program, Server};
+use crate::support::server::{Builder, Program, Server};
 
 /// How long one answer may take on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(30);

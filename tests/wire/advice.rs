@@ -15,11 +15,11 @@ use etcd_client::{CompactionOptions, GetOptions};
 use serde_json::Value;
 
 use crate::cluster::{Cluster, found_on};
-use crate::network::Network;
-use crate::process::{Folder, free_ports, peer};
-use crate::server::{Program, Server, connect};
-use crate::skip::skip;
-use crate::wait::{block_on, until};
+use crate::support::network::Network;
+use crate::support::process::{Folder, free_ports, peer};
+use crate::support::server::{Program, Server, connect};
+use crate::support::skip::skip;
+use crate::support::wait::{block_on, until};
 
 /// Runs a command: its exit code, and its output.
 pub(crate) fn run(words: &str, endpoints: &[String]) -> (i32, String) {

@@ -58,9 +58,9 @@ use std::process::{Command, Output};
 use etcd_client::{Client, GetOptions};
 use serde_json::Value;
 
-use super::process::{Folder, Process, free_ports};
-use super::server::{connect, value};
-use super::wait::{block_on, until};
+use crate::support::process::{Folder, Process, free_ports};
+use crate::support::server::{connect, value};
+use crate::support::wait::{block_on, until};
 
 const UID: &str = "/kat/config/cluster_uid";
 /// The variables that move every default path of a node.

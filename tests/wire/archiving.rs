@@ -21,9 +21,9 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::cluster::{Cluster, found_on};
-use crate::process::{Folder, peer};
-use crate::server::{Builder, Program, Server};
-use crate::wait::{TIMEOUT, within};
+use crate::support::process::{Folder, peer};
+use crate::support::server::{Builder, Program, Server};
+use crate::support::wait::{TIMEOUT, within};
 
 /// The value and the lease of each key.
 type Keys = BTreeMap<Vec<u8>, (Vec<u8>, i64)>;

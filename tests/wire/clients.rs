@@ -11,10 +11,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use super::server::Server;
-use super::wait::within;
-use crate::process::tool;
-use crate::skip::skip;
+use crate::support::process::tool;
+use crate::support::server::Server;
+use crate::support::skip::skip;
+use crate::support::wait::within;
 
 /// How long a program may take for its start and all its checks, on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(120);

@@ -35,8 +35,8 @@ use std::ops::{Deref, DerefMut};
 
 use etcd_client::{Client, MemberAddOptions, StatusResponse};
 
-use super::server::{Builder, PEER, Program, Server, connect};
-use super::wait::{block_on, until};
+use crate::support::server::{Builder, PEER, Program, Server, connect};
+use crate::support::wait::{block_on, until};
 
 /// The line of the log that says that a member serves.
 pub(crate) const READY: &str = "ready to serve client requests";

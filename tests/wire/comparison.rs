@@ -22,7 +22,7 @@ macro_rules! comparison {
     ($subject:ident $(, $flag:literal)* $(,)?) => {
         mod $subject {
             use crate::comparison::compare;
-            use crate::server::Program;
+            use crate::support::server::Program;
 
             #[test]
             fn kat_answers_as_etcd() {
@@ -70,9 +70,9 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::process::peer;
-use super::server::{Program, Server};
-use super::wait::{POLL_INTERVAL, block_on, until};
+use crate::support::process::peer;
+use crate::support::server::{Program, Server};
+use crate::support::wait::{POLL_INTERVAL, block_on, until};
 use wire::{Exchange, SCRIPT_ERROR, Wire};
 
 /// How long one comparison may take. The longest start a thousand processes, on a busy machine.

@@ -34,7 +34,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status, Streaming};
 
-use super::server::Server;
+use crate::support::server::Server;
 use faults::EtcdFault;
 
 const DEEP: usize = 60;

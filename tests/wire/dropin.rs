@@ -33,9 +33,9 @@ use etcd_client::GetOptions;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use super::process::{Folder, peer};
-use super::server::{Builder, CLIENT, PEER, Program, Server, connect, value};
-use super::wait::{block_on, until_async};
+use crate::support::process::{Folder, peer};
+use crate::support::server::{Builder, CLIENT, PEER, Program, Server, connect, value};
+use crate::support::wait::{block_on, until_async};
 
 /// The line of the log that etcd's starters wait for.
 const READY: &str = "ready to serve client requests";

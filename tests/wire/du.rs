@@ -13,9 +13,9 @@ use kat::state::{self, Fault, StateStore as _};
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, found_on};
-use crate::process::{Folder, free_ports};
-use crate::server::{CLIENT, Program, Server, connect};
-use crate::wait::{block_on, until};
+use crate::support::process::{Folder, free_ports};
+use crate::support::server::{CLIENT, Program, Server, connect};
+use crate::support::wait::{block_on, until};
 
 fn run(server: &Server, words: &[impl AsRef<OsStr>]) -> Output {
     let folder = Folder::new();

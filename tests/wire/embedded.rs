@@ -9,8 +9,8 @@ use std::process::Command;
 use kat::embed::{self, Options};
 use kat::state::StateStore as _;
 
-use crate::process::Folder;
-use crate::wait::block_on;
+use crate::support::process::Folder;
+use crate::support::wait::block_on;
 
 #[test]
 fn the_example_finds_its_data_again() {

@@ -27,7 +27,7 @@
 //! | the `StateStore` of the agent | `state/`, with `contract!(name);` |
 //! | a client library of another language | `clients.rs`, and a program in `tests/clients/` |
 //!
-//! [`server::Server`] starts servers, [`wait::until`] waits for a condition. `rows.md` lists
+//! [`support`], in `tests/support/`, starts servers, waits and injects faults. `rows.md` lists
 //! what etcd does, with the test that shows it. Stock programs come from `make peers`.
 //! `cluster/faults.rs` has real faults of processes, networks and disks; those of clocks are
 //! tested in `tests/sim`.
@@ -42,32 +42,25 @@ mod clients;
 mod cluster;
 mod comparison;
 mod differences;
-mod disk;
 mod dropin;
 mod du;
 mod embedded;
 mod findings;
 mod guarantees;
-mod harm;
 mod metrics;
 mod migration;
 mod mounts;
-mod network;
 mod pages;
 mod power;
-mod process;
 mod reclaiming;
 mod released;
 mod routes;
 mod rows;
 #[path = "../seed.rs"]
 mod seed;
-mod server;
-mod simulator;
-mod skip;
-mod slow;
 mod state;
+#[path = "../support/mod.rs"]
+mod support;
 mod terminal;
 mod tls;
 mod top;
-mod wait;

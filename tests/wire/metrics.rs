@@ -11,8 +11,8 @@ use etcd_client::{
     Compare, CompareOp, DeleteOptions, GetOptions, LeaseGrantOptions, PutOptions, Txn, TxnOp,
 };
 
-use super::server::{Server, connect};
-use super::wait::block_on;
+use crate::support::server::{Server, connect};
+use crate::support::wait::block_on;
 
 /// A metric: its type, the names of its labels, and its values.
 #[derive(Debug, Default)]

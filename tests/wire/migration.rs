@@ -38,7 +38,7 @@ mod votes;
 mod wal;
 mod way_back;
 
-use crate::server::Program;
+use crate::support::server::Program;
 pub(crate) use api::{Api, retry};
 pub(crate) use commands::go_back;
 pub(crate) use members::{await_cluster_version, lead, start, swap};

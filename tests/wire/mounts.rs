@@ -9,9 +9,9 @@ use std::process::Command;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::process::Signal;
 
-use crate::process::{Folder, free_ports};
-use crate::server::{Program, Server, connect, value};
-use crate::wait::{block_on, in_time};
+use crate::support::process::{Folder, free_ports};
+use crate::support::server::{Program, Server, connect, value};
+use crate::support::wait::{block_on, in_time};
 
 /// Returns the files below a directory, with their checksums.
 pub(crate) fn files(directory: &Path) -> BTreeMap<PathBuf, u32> {
@@ -68,7 +68,7 @@ fn a_volume_that_is_mounted_over_any_directory_of_a_member_stays_unchanged() {
         Command::new(program).arg(flag).args(paths).output().is_ok_and(|it| it.status.success())
     };
     let folder = Folder::new();
-    if crate::disk::SmallDisk::mount(folder.path("trial")).is_none() {
+    if crate::support::disk::SmallDisk::mount(folder.path("trial")).is_none() {
         return;
     }
     let mount = |path: &Path, other: &Path, is_on| match is_on {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::server::Server;
+use crate::support::server::Server;
 
 /// Headers that clients use.
 const HEADERS: &[&str] = &[

@@ -2,11 +2,7 @@
 //!
 //! A cut keeps what the kernel has sent to the device, and loses the page cache: the image is
 //! copied while it is mounted, and the copy is mounted in its place. Procedures lose their power on
-//! a [`VolatileDisk`], in `power_cuts.rs` of each area and in `migration/crashes.rs`.
-
-mod synced;
-mod tree;
-mod volatile;
+//! a `VolatileDisk`, in `power_cuts.rs` of each area and in `migration/crashes.rs`.
 
 use std::fs;
 use std::path::PathBuf;
@@ -15,13 +11,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures::future::{join, join_all};
 
-use crate::disk::{CrashingDisk, noise};
-use crate::network::PROGRAMS;
-use crate::process::Folder;
-use crate::server::{Builder, Program, Server, connect, value};
-use crate::skip::skip;
-use crate::wait::{block_on, until, until_async};
-pub(crate) use volatile::{Cut, Loss, VolatileDisk, with_power_cuts};
+use crate::support::disk::{CrashingDisk, noise};
+use crate::support::network::PROGRAMS;
+use crate::support::process::Folder;
+use crate::support::server::{Builder, Program, Server, connect, value};
+use crate::support::skip::skip;
+use crate::support::wait::{block_on, until, until_async};
 
 const WRITERS: usize = 4;
 /// Writes before each cut: from hardly any to several segments of the log. The last rounds have

@@ -9,10 +9,10 @@ use std::fs;
 use etcd_client::{Client, CompactionOptions, DeleteOptions};
 use serde_json::Value;
 
-use crate::disk::{SmallDisk, noise};
-use crate::process::Folder;
-use crate::server::{Program, Server, connect, value};
-use crate::wait::{block_on, until, until_async};
+use crate::support::disk::{SmallDisk, noise};
+use crate::support::process::Folder;
+use crate::support::server::{Program, Server, connect, value};
+use crate::support::wait::{block_on, until, until_async};
 
 const VALUE_BYTES: usize = 128 << 10;
 

@@ -18,7 +18,7 @@ mod log_fields;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::process::Folder;
+use crate::support::process::Folder;
 
 /// What a release, or the first commit with a format, has left in `tests/released/`.
 #[derive(Clone, Copy)]

@@ -3,8 +3,8 @@
 use std::process::Command;
 
 use crate::cluster::Cluster;
-use crate::server::{EXTRA, PEER, Program, Server, connect};
-use crate::wait::block_on;
+use crate::support::server::{EXTRA, PEER, Program, Server, connect};
+use crate::support::wait::block_on;
 
 /// Returns the head and the body of a response, and its trailers.
 fn curl(server: &Server, arguments: &[&str]) -> String {

@@ -8,8 +8,8 @@
 macro_rules! contract {
     ($case:ident) => {
         mod $case {
-            use crate::server::Server;
-            use crate::wait::block_on;
+            use crate::support::server::Server;
+            use crate::support::wait::block_on;
 
             #[test]
             fn passes_against_stock_etcd() {
@@ -44,7 +44,7 @@ macro_rules! everywhere {
                     super::$case(&mut rig).await;
                     rig.stop().await;
                 };
-                crate::wait::block_on(Box::pin(case));
+                crate::support::wait::block_on(Box::pin(case));
             }
         )*}
     };
@@ -70,8 +70,8 @@ use futures::StreamExt;
 use kat::state::{EtcdStore, Options, WatchEvent, WatchStream};
 
 use self::rig::Rig;
-use super::server::{Server, connect};
-use super::wait::{block_on, in_time, until_async};
+use crate::support::server::{Server, connect};
+use crate::support::wait::{block_on, in_time, until_async};
 
 /// A TTL that outlasts a test, so that no expiry hides a key that was left behind.
 const FOREVER: i64 = 900;

@@ -5,11 +5,11 @@ use std::process::Command;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::network::PROGRAMS;
-use crate::process::{Folder, Process};
-use crate::server::{Server, connect};
-use crate::skip::skip;
-use crate::wait::{block_on, until};
+use crate::support::network::PROGRAMS;
+use crate::support::process::{Folder, Process};
+use crate::support::server::{Server, connect};
+use crate::support::skip::skip;
+use crate::support::wait::{block_on, until};
 
 /// Whether the alternate screen is on, the cursor is visible, and lines wrap.
 const MODES: &str = "#{alternate_on}#{cursor_flag}#{wrap_flag}";

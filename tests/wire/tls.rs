@@ -5,7 +5,6 @@
 //! were refused.
 
 mod authentication;
-pub(crate) mod certificates;
 mod chains;
 mod client;
 mod endpoints;
@@ -25,9 +24,9 @@ use std::thread;
 
 use serde_json::Value;
 
-use super::server::{Builder, PORTS, Program, Server};
-use super::wait::until;
-use certificates::Certificates;
+use crate::support::certificates::Certificates;
+use crate::support::server::{Builder, PORTS, Program, Server};
+use crate::support::wait::until;
 
 /// A server, its certificates, and what clients got from it.
 struct RecordedServer {

@@ -20,9 +20,9 @@ use tonic::codec::CompressionEncoding::Gzip;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::cluster::Cluster;
-use crate::process::Folder;
-use crate::server::{CLIENT, PEER, Program, Server, connect};
-use crate::wait::{block_on, until};
+use crate::support::process::Folder;
+use crate::support::server::{CLIENT, PEER, Program, Server, connect};
+use crate::support::wait::{block_on, until};
 
 const POLITE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 const GREEDY: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 3);

@@ -12,7 +12,7 @@ use pb::range_request::{SortOrder, SortTarget};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
-use crate::wait::block_on;
+use crate::support::wait::block_on;
 
 const KEYS: usize = 65_536;
 const VALUE_BYTES: usize = 1024;

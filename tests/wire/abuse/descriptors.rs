@@ -7,8 +7,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::JoinSet;
 
 use super::*;
-use crate::disk::noise;
-use crate::server::{CLIENT, EXTRA, PEER};
+use crate::support::disk::noise;
+use crate::support::server::{CLIENT, EXTRA, PEER};
 
 #[tokio::test]
 async fn idle_connections_leave_descriptors_for_the_store() {

@@ -5,7 +5,7 @@ use futures::stream::FuturesUnordered;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
 
 use super::*;
-use crate::wait::block_on;
+use crate::support::wait::block_on;
 
 const TXNS: usize = 64;
 

@@ -6,7 +6,7 @@ use h2::Reason;
 use pb::lease_client::LeaseClient;
 
 use super::*;
-use crate::wait::block_on;
+use crate::support::wait::block_on;
 
 const PUT: &str = "/etcdserverpb.KV/Put";
 const LEASES: &str = "/etcdserverpb.Lease/LeaseGrant";

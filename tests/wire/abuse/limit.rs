@@ -14,12 +14,12 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::{MIB, OtherClient, call_on, channel, everything, fill, head, raw};
-use crate::disk::noise;
-use crate::network::PROGRAMS;
-use crate::server::{Program, Server};
-use crate::skip::skip;
-use crate::slow::is_slow;
-use crate::wait::{block_on, until};
+use crate::support::disk::noise;
+use crate::support::network::PROGRAMS;
+use crate::support::server::{Program, Server};
+use crate::support::skip::skip;
+use crate::support::slow::is_slow;
+use crate::support::wait::{block_on, until};
 
 /// Starts a member that sees a folder with this file in place of the machine's cgroups.
 fn in_cgroup(file: &str, bytes: u64) -> Option<Server> {

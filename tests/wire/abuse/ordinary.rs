@@ -22,9 +22,9 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::peak::assert_below;
 use super::{everything, fill};
-use crate::server::{CLIENT, EXTRA, Program, Server};
-use crate::skip::skip;
-use crate::wait::{block_on, in_time};
+use crate::support::server::{CLIENT, EXTRA, Program, Server};
+use crate::support::skip::skip;
+use crate::support::wait::{block_on, in_time};
 
 /// The range of [`everything`], and a watch of the key `w`.
 const RANGE: &str = r#"{"key":"aw==","range_end":"bA=="}"#;

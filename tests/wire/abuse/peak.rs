@@ -18,9 +18,9 @@ use tokio::time::timeout;
 use super::limit::limited;
 use super::{MIB, OtherClient, TIMEOUT, channel, framed, head, raw};
 use crate::seed::seeds;
-use crate::server::{Server, connect};
-use crate::slow::is_slow;
-use crate::wait::block_on;
+use crate::support::server::{Server, connect};
+use crate::support::slow::is_slow;
+use crate::support::wait::block_on;
 
 /// Prefixes, with the number of their keys, the padding of each key, and the size of its value.
 const PREFIXES: [(&str, usize, usize, usize); 4] =

@@ -18,7 +18,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::task::JoinSet;
 
 use super::*;
-use crate::wait::block_on;
+use crate::support::wait::block_on;
 
 const KEYS: usize = 65_536;
 const VALUE_BYTES: usize = 1024;
@@ -209,7 +209,7 @@ fn a_full_store_frees_the_rows_of_an_unread_list_without_a_second_compaction() {
         let server = Server::kat_with(&["--quota-backend-bytes=20000000"]);
         fill(&server, 16_384, VALUE_BYTES).await;
         let list = begin_list(&server).await;
-        let mut client = crate::server::connect(&server.endpoint()).await;
+        let mut client = crate::support::server::connect(&server.endpoint()).await;
         let all = etcd_client::DeleteOptions::new().with_all_keys();
         client.delete("", Some(all)).await.unwrap();
         compact(&mut KvClient::new(channel(&server).await)).await;
@@ -217,7 +217,7 @@ fn a_full_store_frees_the_rows_of_an_unread_list_without_a_second_compaction() {
             let in_use = client.maintenance_client().status().await.unwrap().raft_used_db_size();
             (in_use < 2_000_000).then_some(())
         };
-        crate::wait::until_async("the rows are purged", is_free).await;
+        crate::support::wait::until_async("the rows are purged", is_free).await;
         assert_eq!(read(list).await.1, "11");
     });
 }

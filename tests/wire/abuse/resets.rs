@@ -10,8 +10,8 @@ use kat::proto::etcdserverpb as pb;
 
 use super::limit::limited;
 use super::{MIB, PREFACE, TIMEOUT, fill, framed, proxy};
-use crate::server::{CLIENT, EXTRA, PEER, Program, Server};
-use crate::wait::block_on;
+use crate::support::server::{CLIENT, EXTRA, PEER, Program, Server};
+use crate::support::wait::block_on;
 
 /// Frame types, and flags.
 const DATA: u8 = 0;

@@ -3,7 +3,7 @@
 use pb::auth_client::AuthClient;
 
 use super::*;
-use crate::wait::block_on;
+use crate::support::wait::block_on;
 
 /// The quota of the store.
 const QUOTA: &str = "--quota-backend-bytes=1000000";

@@ -9,8 +9,8 @@ use futures::future::join_all;
 use pb::range_request::{SortOrder, SortTarget};
 
 use super::*;
-use crate::disk::noise;
-use crate::wait::block_on;
+use crate::support::disk::noise;
+use crate::support::wait::block_on;
 
 const KEYS: usize = 65_536;
 const VALUE_BYTES: usize = 100;

@@ -9,11 +9,11 @@ use etcd_client::{Compare, CompareOp, GetOptions, PutOptions, Txn, TxnOp};
 use super::{etcdutl_restore, expect, run};
 use crate::cluster::replacing::copy;
 use crate::cluster::{Cluster, READY};
-use crate::disk::noise;
-use crate::harm::{MARK, flip_marked};
-use crate::process::Folder;
-use crate::server::{Program, Server, connect};
-use crate::wait::{block_on, until};
+use crate::support::disk::noise;
+use crate::support::harm::{MARK, flip_marked};
+use crate::support::process::Folder;
+use crate::support::server::{Program, Server, connect};
+use crate::support::wait::{block_on, until};
 
 type Keys = BTreeMap<String, String>;
 

@@ -12,10 +12,10 @@ use serde_json::Value;
 
 use super::{run, try_paste};
 use crate::cluster::{Cluster, READY, found_on};
-use crate::disk::{SmallDisk, noise};
-use crate::process::Folder;
-use crate::server::{Program, Server};
-use crate::wait::{block_on, until, within};
+use crate::support::disk::{SmallDisk, noise};
+use crate::support::process::Folder;
+use crate::support::server::{Program, Server};
+use crate::support::wait::{block_on, until, within};
 
 const VALUE_BYTES: usize = 256 << 10;
 /// The keys that the operator never deletes.

@@ -13,12 +13,12 @@ use super::operator::Site;
 use super::{etcdutl_restore, run};
 use crate::cluster::replacing::copy;
 use crate::cluster::spreading::cut_logs;
-use crate::process::Folder;
 use crate::seed::seed;
-use crate::server::connect;
-use crate::simulator::Rng;
-use crate::slow::is_slow;
-use crate::wait::{block_on, until};
+use crate::support::process::Folder;
+use crate::support::server::connect;
+use crate::support::simulator::Rng;
+use crate::support::slow::is_slow;
+use crate::support::wait::{block_on, until};
 
 const DISK_MIB: u32 = 120;
 /// Values that do not compress fill the disk first, and others the quota.

@@ -8,8 +8,8 @@ use std::time::Duration;
 use etcd_client::{Client, ConnectOptions};
 
 use super::{Host, UID, block_on, candidates, connect, value};
-use crate::process::peer;
-use crate::wait::until;
+use crate::support::process::peer;
+use crate::support::wait::until;
 
 /// The steps of etcd's guide to authentication.
 pub(super) const GUIDE: [&[&str]; 4] = [
@@ -75,7 +75,7 @@ fn an_agent_keeps_its_store_once_authentication_is_on() {
     // The drop-in refuses the agent's store, and changes nothing.
     let data_dir = host.data_dir();
     let [client, peer] =
-        crate::process::free_ports().map(|port| format!("http://127.0.0.1:{port}"));
+        crate::support::process::free_ports().map(|port| format!("http://127.0.0.1:{port}"));
     let listen = ["--listen-client-urls", &client, "--advertise-client-urls", &client];
     let others = ["--listen-peer-urls", &peer, "--data-dir", data_dir.to_str().unwrap()];
     let (exit, said) = host.refused(&[&["etcd"][..], &listen, &others].concat());

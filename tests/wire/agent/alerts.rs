@@ -10,8 +10,8 @@ use std::process::Command;
 use etcd_client::{AlarmAction, AlarmType};
 
 use super::{Host, block_on};
-use crate::process::Folder;
-use crate::skip::skip;
+use crate::support::process::Folder;
+use crate::support::skip::skip;
 
 /// How the names of exported metrics begin.
 const PREFIXES: [&str; 4] = ["etcd_", "grpc_", "kat_", "process_"];

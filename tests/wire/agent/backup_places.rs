@@ -9,8 +9,8 @@ use std::process::Command;
 use super::access::must;
 use super::{Host, Process, until};
 use crate::advice::paste_forget;
-use crate::disk::SmallDisk;
 use crate::mounts::exchange;
+use crate::support::disk::SmallDisk;
 
 /// The names and sizes of the files in a directory.
 fn files(directory: &Path) -> BTreeMap<PathBuf, u64> {

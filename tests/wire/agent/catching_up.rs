@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::access::{etcdctl, must};
 use super::joining::{B, C, node};
 use super::{Host, Process, block_on, until};
-use crate::disk::{SmallDisk, noise};
+use crate::support::disk::{SmallDisk, noise};
 
 const VALUE_BYTES: usize = 512 << 10;
 

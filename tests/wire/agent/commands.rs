@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use super::Host;
-use crate::process::peer;
+use crate::support::process::peer;
 
 fn said(host: &Host, arguments: &[&str]) -> String {
     let output = host.output(arguments);
@@ -136,7 +136,7 @@ fn kat_socket_is_a_further_path_of_the_admin_socket() {
     // The second start finds what a crash has left.
     for words in [&["init", "--node-name", "node-a"][..], &["run"]] {
         let _agent = start(words);
-        crate::wait::until("the socket answers", version);
+        crate::support::wait::until("the socket answers", version);
     }
     std::fs::remove_file(&path).unwrap();
     std::fs::write(&path, "precious").unwrap();

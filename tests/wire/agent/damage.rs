@@ -13,10 +13,10 @@ use proptest::test_runner::{RngAlgorithm, TestRng, TestRunner};
 use serde_json::Value;
 
 use super::Host;
-use crate::disk::{await_segments, noise};
 use crate::seed::seed;
-use crate::server::{Builder, Program, Server, connect};
-use crate::wait::{block_on, until};
+use crate::support::disk::{await_segments, noise};
+use crate::support::server::{Builder, Program, Server, connect};
+use crate::support::wait::{block_on, until};
 
 const READY: &str = "ready to serve client requests";
 const PAGE: usize = 4096;

@@ -8,7 +8,7 @@ use kat::state::{Compare, EtcdStore, EventKind, Op, Options, Revision, StateStor
 use super::access::{etcdctl, must};
 use super::joining::{B, C, node};
 use super::{Host, Process, UID, block_on, candidates, until};
-use crate::wait::until_async;
+use crate::support::wait::until_async;
 
 fn await_candidates(host: &Host, count: usize) {
     let has = async || (candidates(&mut host.client().await).await.len() == count).then_some(());

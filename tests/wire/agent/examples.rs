@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use super::machine::Machine;
-use crate::network::Network;
-use crate::process::Process;
-use crate::skip::skip;
+use crate::support::network::Network;
+use crate::support::process::Process;
+use crate::support::skip::skip;
 
 /// What an example needs, and when it is done.
 #[derive(Clone, Copy, Debug, PartialEq)]

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::{Host, Process, block_on, candidates, connect, value};
 use crate::cluster::Cluster;
-use crate::server::{Program, Server};
+use crate::support::server::{Program, Server};
 
 /// The time to live of the leader's lease.
 const TTL: Duration = Duration::from_secs(5);
@@ -115,7 +115,7 @@ fn an_agent_observes_the_node_that_carries_the_store() {
 #[test]
 fn an_agent_waits_for_an_unreachable_store() {
     let host = Host::new("home");
-    let [port] = crate::process::free_ports();
+    let [port] = crate::support::process::free_ports();
     let mut agent = visit(&host, "node-b", &format!("http://127.0.0.1:{port}"));
     agent.wait_for("store unreachable");
     agent.stop();

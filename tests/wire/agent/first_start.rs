@@ -6,9 +6,9 @@ use std::path::Path;
 
 use super::Host;
 use super::machine::Machine;
-use crate::network::Network;
-use crate::process::await_free;
-use crate::skip::skip;
+use crate::support::network::Network;
+use crate::support::process::await_free;
+use crate::support::skip::skip;
 
 const INSTALL: &str = "set -e
 mkdir -p /run/systemd/system /usr/lib/systemd/system /etc/systemd/system/a.target.wants /etc/kat

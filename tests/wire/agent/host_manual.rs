@@ -8,10 +8,10 @@ use super::hosts::{HOSTS, Hosts, blocks};
 use super::machine::Machine;
 use super::migration_manual::{script, source};
 use super::operations::{APT, make_packages};
-use crate::network::Network;
-use crate::process::{Folder, peer, tool};
-use crate::skip::skip;
-use crate::wait::until;
+use crate::support::network::Network;
+use crate::support::process::{Folder, peer, tool};
+use crate::support::skip::skip;
+use crate::support::wait::until;
 
 const BOOTSTRAP: &str = "Bootstrap three hosts with TLS";
 /// Small, so that a few writes raise NOSPACE.

@@ -4,7 +4,7 @@ use std::fs;
 
 use super::machine::Machine;
 use super::migration_manual::source;
-use crate::process::Folder;
+use crate::support::process::Folder;
 
 pub(super) const HOSTS: [&str; 3] = ["host-a", "host-b", "host-c"];
 

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 
 use super::{Host, UID, block_on, candidates, value};
-use crate::disk::await_segments;
+use crate::support::disk::await_segments;
 
 #[test]
 fn init_makes_a_cluster_and_leads_it() {

@@ -9,9 +9,9 @@ use etcd_client::{DeleteOptions, PutOptions};
 use super::access::{etcdctl, must};
 use super::joining::{B, node};
 use super::{Host, Process, UID, block_on, candidates, change_record};
-use crate::disk::noise;
-use crate::process::peer;
-use crate::wait::until;
+use crate::support::disk::noise;
+use crate::support::process::peer;
+use crate::support::wait::until;
 
 const NAME: &str = "/kat/config/cluster_name";
 const CONFIG: &str = "/kat/config/cluster_config";
@@ -202,7 +202,9 @@ fn a_node_takes_larger_requests_after_a_change_of_its_limits() {
     let write = |endpoint: String| {
         let put = |at| etcd_client::TxnOp::put(format!("k{at}"), noise(at, 10_000), None);
         let txn = etcd_client::Txn::new().and_then(Vec::from_iter((0..300).map(put)));
-        block_on(async { crate::server::connect(&endpoint).await.txn(txn).await.map(drop) })
+        block_on(async {
+            crate::support::server::connect(&endpoint).await.txn(txn).await.map(drop)
+        })
     };
     let mut agent = host.init();
     write(host.endpoint()).unwrap_err();

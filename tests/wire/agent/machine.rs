@@ -11,10 +11,10 @@ use std::process::{Child, Command, Output, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::network::{Host, Network, PROGRAMS};
-use crate::process::{Folder, Process, peer};
-use crate::skip::skip;
-use crate::wait::until;
+use crate::support::network::{Host, Network, PROGRAMS};
+use crate::support::process::{Folder, Process, peer};
+use crate::support::skip::skip;
+use crate::support::wait::until;
 
 /// Holds the namespaces and the mounts, until it is killed.
 const KEEPER: &str = "set -e

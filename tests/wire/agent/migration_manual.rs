@@ -13,10 +13,10 @@ use std::process::Command;
 
 use super::machine::Machine;
 use super::packages::run;
-use crate::network::Network;
-use crate::process::{Folder, Process, peer};
-use crate::skip::skip;
-use crate::wait::until;
+use crate::support::network::Network;
+use crate::support::process::{Folder, Process, peer};
+use crate::support::skip::skip;
+use crate::support::wait::until;
 
 const NAMES: [&str; 3] = ["node-a", "node-b", "node-c"];
 

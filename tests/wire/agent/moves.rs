@@ -13,10 +13,10 @@ use serde_json::Value;
 use super::access::{etcdctl, must};
 use super::joining::{B, C, node};
 use super::{DIRECTORIES, Host, Process, block_on, until};
-use crate::disk::{SmallDisk, noise};
-use crate::network::{Network, PROGRAMS};
-use crate::process::peer;
-use crate::skip::skip;
+use crate::support::disk::{SmallDisk, noise};
+use crate::support::network::{Network, PROGRAMS};
+use crate::support::process::peer;
+use crate::support::skip::skip;
 
 const NAMES: [&str; 3] = ["node-a", "node-b", "node-c"];
 

@@ -13,9 +13,9 @@ use std::process::Command;
 
 use super::machine::Machine;
 use super::packages::{pack, run};
-use crate::network::Network;
-use crate::process::Folder;
-use crate::skip::skip;
+use crate::support::network::Network;
+use crate::support::process::Folder;
+use crate::support::skip::skip;
 
 /// Answers for the operator. The machines have no connection to Debian's packages.
 pub(super) const APT: &str = "#!/bin/sh\nexec apt-get --yes --no-install-recommends \"$@\"\n";

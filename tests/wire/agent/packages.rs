@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use super::Host;
-use crate::process::Folder;
-use crate::skip::skip;
+use crate::support::process::Folder;
+use crate::support::skip::skip;
 
 pub(super) fn run(command: &mut Command) -> String {
     let Output { status, stdout, stderr } = command.output().expect("the program can be started");

@@ -12,10 +12,10 @@ use super::Host;
 use super::access::{GUIDE, etcdctl, must};
 use crate::cluster::Cluster;
 use crate::migration::retry;
-use crate::process::{Folder, Process, free_ports};
-use crate::server::{Program, connect};
-use crate::skip::skip;
-use crate::wait::{block_on, until};
+use crate::support::process::{Folder, Process, free_ports};
+use crate::support::server::{Program, connect};
+use crate::support::skip::skip;
+use crate::support::wait::{block_on, until};
 
 const FILES: [&str; 7] = [
     "/",

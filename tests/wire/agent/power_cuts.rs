@@ -8,7 +8,7 @@ use super::access::{etcdctl, must};
 use super::joining::{B, members, node, token};
 use super::restores::save_and_stop;
 use super::{Host, Process, UID, block_on, connect, until, value};
-use crate::power::{Cut, VolatileDisk, with_power_cuts};
+use crate::support::power::{Cut, VolatileDisk, with_power_cuts};
 
 const LEADS: &str = "Became leader: node-a";
 /// The directories of a host's first node: its data, and its backups.

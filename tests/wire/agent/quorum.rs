@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::access::{etcdctl, must};
 use super::restores::assert_watcher_notices;
 use super::{Host, block_on, value};
-use crate::process::free_ports;
+use crate::support::process::free_ports;
 
 #[test]
 fn an_agent_takes_no_member_that_could_not_connect() {

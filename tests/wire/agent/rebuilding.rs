@@ -10,7 +10,7 @@ use super::access::{etcdctl, must};
 use super::joining::{B, C, members, node};
 use super::{Host, Process, until};
 use crate::cluster::replacing::{await_whole, id, set_role, writing};
-use crate::harm::{Harm, MARK, cases, flip_marked, flip_table, store_files};
+use crate::support::harm::{Harm, MARK, cases, flip_marked, flip_table, store_files};
 
 const REPAIRED: &str = "repair_finished";
 

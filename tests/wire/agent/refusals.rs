@@ -8,7 +8,7 @@ use std::process::Command;
 
 use super::restores::shell;
 use super::{Host, block_on, write_record};
-use crate::process::await_free;
+use crate::support::process::await_free;
 
 /// Everything below a folder, by name.
 fn listing(folder: &Path) -> Vec<String> {

@@ -14,11 +14,11 @@ use serde_json::Value;
 
 use super::access::{etcdctl, must};
 use super::{Host, Process, block_on, value};
-use crate::disk::{LimitedDisk, SmallDisk};
-use crate::network::PROGRAMS;
-use crate::server::{Program, Server};
-use crate::skip::skip;
-use crate::wait::{in_time, until};
+use crate::support::disk::{LimitedDisk, SmallDisk};
+use crate::support::network::PROGRAMS;
+use crate::support::server::{Program, Server};
+use crate::support::skip::skip;
+use crate::support::wait::{in_time, until};
 
 /// A revision far ahead of the clock, as after a restore on a machine with a wrong date.
 const AHEAD: i64 = 80_000_000_000_000;
@@ -171,7 +171,7 @@ fn a_snapshot_is_saved_through_the_endpoint_of_either_program() {
 fn a_snapshot_from_a_member_that_freezes_ends_with_an_error() {
     let (host, server) = (Host::new("home"), Server::kat());
     block_on(async {
-        let mut client = crate::server::connect(&server.endpoint()).await;
+        let mut client = crate::support::server::connect(&server.endpoint()).await;
         for key in 0..60 {
             client.put([key], vec![key; 1 << 20], None).await.unwrap();
         }

@@ -11,9 +11,9 @@ use std::process::{Command, Output};
 
 use super::access::must;
 use super::{DIRECTORIES, Host, Process, until};
-use crate::network::{self, Network, PROGRAMS};
-use crate::process::peer;
-use crate::skip::skip;
+use crate::support::network::{self, Network, PROGRAMS};
+use crate::support::process::peer;
+use crate::support::skip::skip;
 
 /// Hosts on a network, or `None` and a message.
 fn network(count: u32) -> Option<Network> {

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use super::Host;
 use super::machine::Machine;
-use crate::network::Network;
-use crate::skip::skip;
+use crate::support::network::Network;
+use crate::support::skip::skip;
 
 /// Where the package installs the program.
 const INSTALLED: &str = "/usr/bin/kat-agent";

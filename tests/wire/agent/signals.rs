@@ -8,7 +8,7 @@ use rustix::process::Signal;
 use super::invariant::Running;
 use super::joining::{B, C, node};
 use super::{Host, block_on, until};
-use crate::disk::SlowDisk;
+use crate::support::disk::SlowDisk;
 
 #[test]
 fn a_closed_terminal_does_not_end_an_agent() {

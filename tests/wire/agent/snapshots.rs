@@ -15,9 +15,9 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use super::{Host, UID, block_on, until, value};
-use crate::process::{Process, peer};
-use crate::server::Server;
-use crate::wait::in_time;
+use crate::support::process::{Process, peer};
+use crate::support::server::Server;
+use crate::support::wait::in_time;
 
 /// The files in a directory that are complete backups, in the order of their names.
 fn backups(host: &Host) -> Vec<PathBuf> {
@@ -304,7 +304,7 @@ fn a_store_is_saved_and_restored() {
 fn a_snapshot_of_stock_etcd_makes_a_cluster() {
     let etcd = Server::etcd();
     let (lease, revision, before) = block_on(async {
-        let lease = fill(&mut crate::server::connect(&etcd.endpoint()).await).await;
+        let lease = fill(&mut crate::support::server::connect(&etcd.endpoint()).await).await;
         let mut root = log_in(&etcd.endpoint(), "root").await;
         let revision = root.status().await.unwrap().header().unwrap().revision();
         (lease, revision, all(&mut root).await)

@@ -13,9 +13,9 @@ use etcd_client::{Client, CompactionOptions, DeleteOptions, GetOptions};
 use super::access::{etcdctl, must};
 use super::restores::shell;
 use super::{Host, Process, block_on};
-use crate::disk::{HangingDisk, SmallDisk, noise};
-use crate::network::PROGRAMS;
-use crate::wait::{until, within};
+use crate::support::disk::{HangingDisk, SmallDisk, noise};
+use crate::support::network::PROGRAMS;
+use crate::support::wait::{until, within};
 
 /// The error of a write that is refused for want of space.
 const NO_SPACE: &str = "database space exceeded";

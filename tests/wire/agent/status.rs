@@ -14,10 +14,10 @@ use super::Host;
 use super::joining::{B, C, node};
 use super::quorum::lose_quorum;
 use crate::cluster::Cluster;
-use crate::disk::SlowDisk;
-use crate::process::{await_free, free_ports};
-use crate::server::{PEER, Program};
-use crate::wait::{block_on, until};
+use crate::support::disk::SlowDisk;
+use crate::support::process::{await_free, free_ports};
+use crate::support::server::{PEER, Program};
+use crate::support::wait::{block_on, until};
 
 const SLOW_DISK: &str = "!  the disk of node-a is slow";
 

@@ -17,10 +17,10 @@ use super::access::must;
 use super::invariant::{Running, check_invariant};
 use super::joining::{B, C, node};
 use super::{DIRECTORIES, Host, Process, until};
-use crate::disk::{SlowDisk, SmallDisk};
-use crate::network::{Network, PROGRAMS};
-use crate::process::peer;
-use crate::skip::skip;
+use crate::support::disk::{SlowDisk, SmallDisk};
+use crate::support::network::{Network, PROGRAMS};
+use crate::support::process::peer;
+use crate::support::skip::skip;
 
 const HEALTHY: &str = "OK: 3 of 3 voters up, tolerates 1 more failure";
 

@@ -5,9 +5,9 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 
-use crate::process::{Folder, Process, free_ports, tool};
-use crate::skip::skip;
-use crate::wait::until;
+use crate::support::process::{Folder, Process, free_ports, tool};
+use crate::support::skip::skip;
+use crate::support::wait::until;
 
 pub(crate) const URL: &str = "s3://kat/prod";
 pub(super) const USER: &str = "archivist";

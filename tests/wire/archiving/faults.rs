@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use super::bucket::{Bucket, SECRET, USER};
 use super::{Operator, at, etcdctl};
-use crate::disk::SmallDisk;
 use crate::mounts::{exchange, files};
-use crate::process::Folder;
-use crate::server::{Program, connect};
-use crate::wait::{block_on, until};
+use crate::support::disk::SmallDisk;
+use crate::support::process::Folder;
+use crate::support::server::{Program, connect};
+use crate::support::wait::{block_on, until};
 
 #[test]
 fn wrong_credentials_and_keys_are_named_and_no_secret_is() {

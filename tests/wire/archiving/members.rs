@@ -6,9 +6,9 @@ use kat::state::StateStore as _;
 use super::bucket::Bucket;
 use super::{Operator, at, etcdctl, keys_of};
 use crate::cluster::Cluster;
-use crate::process::peer;
-use crate::server::{Program, Server, connect};
-use crate::wait::{block_on, in_time, until};
+use crate::support::process::peer;
+use crate::support::server::{Program, Server, connect};
+use crate::support::wait::{block_on, in_time, until};
 
 #[test]
 fn a_deletion_is_traced_to_its_user_and_undone_after_a_compaction() {

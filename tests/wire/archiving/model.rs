@@ -13,8 +13,8 @@ use serde_json::Value;
 use super::bucket::Bucket;
 use super::{Keys, Operator, at, keys_of};
 use crate::seed::seed;
-use crate::server::{Program, connect};
-use crate::wait::{block_on, until, until_async};
+use crate::support::server::{Program, connect};
+use crate::support::wait::{block_on, until, until_async};
 
 const ROUNDS: usize = 8;
 const WRITES: usize = 40;

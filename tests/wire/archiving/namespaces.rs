@@ -5,7 +5,7 @@
 use serde_json::{Value, json};
 
 use super::{Operator, at, etcdctl};
-use crate::server::Program;
+use crate::support::server::Program;
 
 #[test]
 fn an_object_that_a_controller_has_replaced_fails_the_undo() {

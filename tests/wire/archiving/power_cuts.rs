@@ -2,9 +2,9 @@
 
 use super::{Operator, at, etcdctl, keys_of};
 use crate::cluster::READY;
-use crate::power::{Cut, VolatileDisk, with_power_cuts};
-use crate::server::Program;
-use crate::wait::until;
+use crate::support::power::{Cut, VolatileDisk, with_power_cuts};
+use crate::support::server::Program;
+use crate::support::wait::until;
 
 #[test]
 fn an_archive_in_a_directory_survives_a_power_cut() {

@@ -6,10 +6,10 @@ use std::path::Path;
 use super::bucket::Bucket;
 use super::{Operator, at, etcdctl, keys_of, serve, succeeded};
 use crate::cluster::READY;
-use crate::network::PROGRAMS;
-use crate::server::{Program, Server, connect};
-use crate::skip::skip;
-use crate::wait::block_on;
+use crate::support::network::PROGRAMS;
+use crate::support::server::{Program, Server, connect};
+use crate::support::skip::skip;
+use crate::support::wait::block_on;
 
 #[test]
 fn stock_etcd_serves_a_base_that_age_and_zstd_have_opened() {

@@ -10,7 +10,7 @@ use etcd_client::{
 };
 use tokio::time::timeout;
 
-use crate::server::Server;
+use crate::support::server::Server;
 
 /// How long one check may take.
 const TIMEOUT: Duration = Duration::from_secs(30);

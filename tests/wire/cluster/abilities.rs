@@ -10,10 +10,10 @@ use super::replacing::{self, await_whole, copy, data, endpoints, refused, unmoun
 use super::scrubbing::{command, flip, forge_key, passes, put, scrub, start_with, table};
 use super::spreading::{SHORT_LOG, cut_logs};
 use crate::advice::paste_forget;
-use crate::disk::SmallDisk;
-use crate::harm::kept;
-use crate::server::{PEER, Program, Server, connect};
-use crate::wait::{block_on, until};
+use crate::support::disk::SmallDisk;
+use crate::support::harm::kept;
+use crate::support::server::{PEER, Program, Server, connect};
+use crate::support::wait::{block_on, until};
 
 /// Stops a member, and moves its directory to a file system of its own.
 fn move_to_small_disk(member: &mut Server) -> Option<SmallDisk> {

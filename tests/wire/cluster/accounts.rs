@@ -9,8 +9,8 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::Cluster;
 use crate::differences::rights::{change_password, enforce, log_in, with};
-use crate::server::{Program, Server};
-use crate::wait::{block_on, in_time};
+use crate::support::server::{Program, Server};
+use crate::support::wait::{block_on, in_time};
 
 async fn channel(member: &Server) -> Channel {
     let endpoint = Endpoint::from_shared(member.endpoint()).unwrap();

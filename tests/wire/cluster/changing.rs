@@ -5,8 +5,8 @@ use etcd_client::Client;
 
 use super::founding::{check_all, followers, write_while};
 use super::{Cluster, READY, refusal};
-use crate::server::{PEER, Program, Server, connect, value};
-use crate::wait::{block_on, until, until_async};
+use crate::support::server::{PEER, Program, Server, connect, value};
+use crate::support::wait::{block_on, until, until_async};
 
 /// Operators who change members faster than the checks allow.
 const UNCHECKED: &str = "--strict-reconfig-check=false";

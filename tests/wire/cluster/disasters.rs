@@ -10,10 +10,10 @@ use kat::embed;
 use serde_json::{Value, json};
 
 use super::{Cluster, READY, status};
-use crate::disk::SmallDisk;
-use crate::process::{Folder, Process};
-use crate::server::{PEER, Program, Server, connect, value};
-use crate::wait::{block_on, until};
+use crate::support::disk::SmallDisk;
+use crate::support::process::{Folder, Process};
+use crate::support::server::{PEER, Program, Server, connect, value};
+use crate::support::wait::{block_on, until};
 
 const FORCE: &str = "--force-new-cluster";
 

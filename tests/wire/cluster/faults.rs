@@ -24,15 +24,15 @@ use rustix::process::Signal;
 use tokio::time::timeout;
 
 use super::{Cluster, READY, found_on, id, status};
-use crate::disk::{SlowDisk, SmallDisk};
 use crate::migration::{self, go_back};
-use crate::network::{Link, Network, Relay};
 use crate::seed::seed;
-use crate::server::{Builder, PEER, Program, Server, connect};
-use crate::simulator::Rng;
-use crate::skip::skip;
-use crate::slow::is_slow;
-use crate::wait::{block_on, until};
+use crate::support::disk::{SlowDisk, SmallDisk};
+use crate::support::network::{Link, Network, Relay};
+use crate::support::server::{Builder, PEER, Program, Server, connect};
+use crate::support::simulator::Rng;
+use crate::support::skip::skip;
+use crate::support::slow::is_slow;
+use crate::support::wait::{block_on, until};
 use load::Load;
 
 /// How long each fault lasts at least: some elections.

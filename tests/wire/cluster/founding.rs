@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use etcd_client::{Client, GetOptions, WatchOptions};
 
 use super::{Cluster, clients};
-use crate::server::{Program, connect, value};
-use crate::wait::{block_on, in_time, until};
+use crate::support::server::{Program, connect, value};
+use crate::support::wait::{block_on, in_time, until};
 
 /// How many keys there are below a prefix.
 async fn count(client: &mut Client, prefix: &str) -> i64 {

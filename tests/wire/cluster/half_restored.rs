@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Command;
 
 use super::replacing::{await_whole, data, endpoints, id, put, start, unmount};
-use crate::server::{PEER, Server};
+use crate::support::server::{PEER, Server};
 
 #[test]
 fn empty_members_do_not_begin_a_cluster_beside_a_restored_one() {
@@ -14,7 +14,7 @@ fn empty_members_do_not_begin_a_cluster_beside_a_restored_one() {
     let former = id(&all[2]);
     let folder = cluster[0].path("");
     let run = |program: &str, arguments: &[&str]| {
-        let mut command = Command::new(crate::process::peer(program));
+        let mut command = Command::new(crate::support::process::peer(program));
         let output = command.args(arguments).current_dir(&folder).output().unwrap();
         assert!(output.status.success(), "{output:?}");
     };

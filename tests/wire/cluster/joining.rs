@@ -7,8 +7,8 @@ use etcd_client::{Client, GetOptions, WatchOptions};
 use serde_json::Value;
 
 use super::{Cluster, READY, refusal};
-use crate::server::{Program, Server, connect, value};
-use crate::wait::{block_on, until_async};
+use crate::support::server::{Program, Server, connect, value};
+use crate::support::wait::{block_on, until_async};
 
 /// What a learner answers to calls of each kind.
 async fn calls_at_learner(client: &mut Client) -> Vec<String> {

@@ -8,9 +8,9 @@ use futures::future::join_all;
 use rustix::process::Signal;
 
 use super::{Cluster, clients, founders, id, refusal, status};
-use crate::disk::noise;
-use crate::server::{Program, connect};
-use crate::wait::{block_on, in_time, until, until_async};
+use crate::support::disk::noise;
+use crate::support::server::{Program, connect};
+use crate::support::wait::{block_on, in_time, until, until_async};
 
 /// A lease that the tests do not let expire.
 const TTL: i64 = 60;

@@ -5,8 +5,8 @@ use kat::state::{Compare, EtcdStore, Options, StateStore};
 use rustix::process::Signal;
 
 use super::Cluster;
-use crate::server::{Program, Server, connect};
-use crate::wait::{block_on, until_async};
+use crate::support::server::{Program, Server, connect};
+use crate::support::wait::{block_on, until_async};
 
 #[test]
 fn an_abandoned_call_does_not_take_a_released_lock() {

@@ -8,10 +8,10 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use super::{Cluster, READY, founders};
-use crate::process::{Folder, peer};
-use crate::server::{PEER, Program, Server, connect, value};
-use crate::tls::certificates::Certificates;
-use crate::wait::block_on;
+use crate::support::certificates::Certificates;
+use crate::support::process::{Folder, peer};
+use crate::support::server::{PEER, Program, Server, connect, value};
+use crate::support::wait::block_on;
 
 /// Founds a cluster whose members connect with TLS, and uses it.
 fn check_secured(flags: &[&str]) {

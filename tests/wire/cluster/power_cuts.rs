@@ -7,9 +7,9 @@ use super::disasters::{command, get, kill_all, member_count, put, revision, save
 use super::rebuilding::{REPAIRED, stop_and_damage};
 use super::spreading::{SHORT_LOG, cut_logs};
 use super::{Cluster, READY};
-use crate::power::{Cut, VolatileDisk, with_power_cuts};
-use crate::process::Folder;
-use crate::server::{Program, Server};
+use crate::support::power::{Cut, VolatileDisk, with_power_cuts};
+use crate::support::process::Folder;
+use crate::support::server::{Program, Server};
 
 const RESTORE: &str = "snapshot restore saved --confirm m0";
 

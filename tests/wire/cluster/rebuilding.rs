@@ -10,13 +10,13 @@ use super::founding::{Written, check_all, followers, write_while};
 use super::replacing::set_role;
 use super::{Cluster, READY, found_on};
 use crate::advice::paste_forget;
-use crate::disk::{CrashingDisk, SmallDisk};
-use crate::harm::{MARK, cases, flip_marked, flip_table, kept, store_files};
 use crate::migration;
-use crate::process::{Folder, free_ports};
-use crate::server::{PEER, Program, Server, connect, value};
-use crate::slow::is_slow;
-use crate::wait::{block_on, until};
+use crate::support::disk::{CrashingDisk, SmallDisk};
+use crate::support::harm::{MARK, cases, flip_marked, flip_table, kept, store_files};
+use crate::support::process::{Folder, free_ports};
+use crate::support::server::{PEER, Program, Server, connect, value};
+use crate::support::slow::is_slow;
+use crate::support::wait::{block_on, until};
 
 pub(super) const REPAIRED: &str = "repair_finished";
 

@@ -6,9 +6,9 @@ use std::process::Command;
 
 use super::{Cluster, READY, founders};
 use crate::advice::paste_forget;
-use crate::process::peer;
-use crate::server::{Builder, PEER, Program, Server, connect, value};
-use crate::wait::{block_on, until, until_async};
+use crate::support::process::peer;
+use crate::support::server::{Builder, PEER, Program, Server, connect, value};
+use crate::support::wait::{block_on, until, until_async};
 
 const FORCE: &str = "--force-new-cluster";
 const DIVERGED: &str = "were not bootstrapped or restored together";

@@ -11,12 +11,12 @@ use etcd_client::{Client, ConnectOptions, GetOptions, Member};
 use rustix::process::Signal;
 
 use super::{Cluster, READY, found_on, refusal};
-use crate::disk::{await_segments, noise};
-use crate::harm::{Harm, MARK, flip_marked};
-use crate::process::Folder;
-use crate::server::{Builder, PEER, Program, Server, connect, value};
-use crate::slow::is_slow;
-use crate::wait::{block_on, until, until_async};
+use crate::support::disk::{await_segments, noise};
+use crate::support::harm::{Harm, MARK, flip_marked};
+use crate::support::process::Folder;
+use crate::support::server::{Builder, PEER, Program, Server, connect, value};
+use crate::support::slow::is_slow;
+use crate::support::wait::{block_on, until, until_async};
 
 const REPLACE: [(&str, &str); 1] = [("KAT_REPAIR", "replace")];
 const PEER_TLS: [&str; 4] = [
@@ -563,7 +563,7 @@ fn a_first_member_on_a_new_disk_rejoins_and_keeps_what_it_took_meanwhile() {
 fn a_first_member_that_was_restored_from_a_snapshot_is_not_stopped() {
     let mut cluster = grown(&REPLACE);
     let run = |program: &str, arguments: &[&str]| {
-        let mut command = Command::new(crate::process::peer(program));
+        let mut command = Command::new(crate::support::process::peer(program));
         let output = command.args(arguments).current_dir(cluster[0].path("")).output().unwrap();
         assert!(output.status.success(), "{output:?}");
     };

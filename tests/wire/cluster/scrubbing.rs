@@ -15,11 +15,11 @@ use serde_json::{Value, json};
 use super::rebuilding::stop;
 use super::{Cluster, founders};
 use crate::advice;
-use crate::disk::{await_segments, noise};
-use crate::harm::{MARK, flip_marked, kept};
-use crate::process::{Folder, free_ports};
-use crate::server::{PEER, Program, Server, connect, value};
-use crate::wait::{block_on, in_time, until, until_async, within};
+use crate::support::disk::{await_segments, noise};
+use crate::support::harm::{MARK, flip_marked, kept};
+use crate::support::process::{Folder, free_ports};
+use crate::support::server::{PEER, Program, Server, connect, value};
+use crate::support::wait::{block_on, in_time, until, until_async, within};
 
 fn start(repair: &str) -> Cluster {
     start_with(repair, &[])

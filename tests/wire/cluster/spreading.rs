@@ -8,9 +8,9 @@ use etcd_client::GetOptions;
 use super::Cluster;
 use super::replacing::{self, copy, data, endpoints, set_role};
 use super::scrubbing::{command, flip, forge_key, passes, put, scrub, start_with, table, trust};
-use crate::process::Folder;
-use crate::server::{Server, connect};
-use crate::wait::{block_on, until};
+use crate::support::process::Folder;
+use crate::support::server::{Server, connect};
+use crate::support::wait::{block_on, until};
 
 pub(super) const SHORT_LOG: [&str; 2] = ["--snapshot-count=10", "--snapshot-catchup-entries=2"];
 

@@ -4,8 +4,8 @@ use std::fs;
 
 use super::replacing::{data, grown, put};
 use super::{Cluster, founders};
-use crate::server::{PEER, Program, connect};
-use crate::wait::block_on;
+use crate::support::server::{PEER, Program, connect};
+use crate::support::wait::block_on;
 
 const IGNORED: &str = "old_cluster_ignored";
 

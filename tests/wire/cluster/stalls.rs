@@ -13,10 +13,10 @@ use rustix::fs::{CWD, Mode, mkfifoat};
 use rustix::process::Signal;
 
 use super::{Cluster, READY, founders};
-use crate::disk::{HangingDisk, noise};
-use crate::process::Process;
-use crate::server::{Builder, CLIENT, EXTRA, Program, Server, connect};
-use crate::wait::{block_on, in_time, until};
+use crate::support::disk::{HangingDisk, noise};
+use crate::support::process::Process;
+use crate::support::server::{Builder, CLIENT, EXTRA, Program, Server, connect};
+use crate::support::wait::{block_on, in_time, until};
 
 /// The file that makes calls of a server hang.
 const HANGS: &str = "hangs";

@@ -7,13 +7,13 @@ use etcd_client::{Client, ConnectOptions, GetOptions, LockOptions, LockResponse}
 use rustix::process::Signal;
 
 use super::{Cluster, founders, refusal};
-use crate::disk::{SmallDisk, noise};
 use crate::migration::lead;
-use crate::network::Network;
-use crate::process::Folder;
-use crate::server::{Builder, Program, Server, connect, value};
-use crate::skip::skip;
-use crate::wait::{block_on, in_time, latency, until_async};
+use crate::support::disk::{SmallDisk, noise};
+use crate::support::network::Network;
+use crate::support::process::Folder;
+use crate::support::server::{Builder, Program, Server, connect, value};
+use crate::support::skip::skip;
+use crate::support::wait::{block_on, in_time, latency, until_async};
 
 const SHORT_LOG: [&str; 2] = ["--snapshot-count=100", "--snapshot-catchup-entries=20"];
 

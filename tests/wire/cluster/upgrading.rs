@@ -8,9 +8,9 @@ use kat::store::FORMAT;
 
 use super::founding::{check_all, followers, write_value_while, write_while};
 use super::{Cluster, READY};
-use crate::disk::noise;
-use crate::server::{Program, Server, connect, value};
-use crate::wait::{block_on, until, until_async};
+use crate::support::disk::noise;
+use crate::support::server::{Program, Server, connect, value};
+use crate::support::wait::{block_on, until, until_async};
 
 /// Returns a value that is split from storage format 4 on.
 fn large(number: usize) -> String {

@@ -17,9 +17,9 @@ use super::etcdctl::Running;
 use super::requests::{all, get, range};
 use super::wire::{Wire, hide_number, hide_word};
 use super::{POLL_INTERVAL, Program, compare, peer};
-use crate::process::Folder;
 use crate::rows::is_test;
-use crate::tls::certificates::Certificates;
+use crate::support::certificates::Certificates;
+use crate::support::process::Folder;
 
 /// The output formats; some commands refuse some of them.
 const FORMATS: [&str; 5] = ["simple", "json", "fields", "table", "protobuf"];

@@ -17,7 +17,7 @@ use tempfile::NamedTempFile;
 use super::requests::{all, put};
 use super::wire::{TIMED_OUT, Wire, hide_number, hide_word};
 use super::{Program, Server, bytes, peer, until};
-use crate::slow::is_slow;
+use crate::support::slow::is_slow;
 
 /// Fields whose numbers differ, in the formats of `etcdctl`.
 const PRIVATE: &[&str] = &[

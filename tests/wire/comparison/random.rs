@@ -29,8 +29,8 @@ use tokio::runtime::{Builder, Runtime};
 
 use super::wire::{Exchange, TIMED_OUT};
 use crate::seed::seeds;
-use crate::server::{Program, Server};
-use crate::slow::is_slow;
+use crate::support::server::{Program, Server};
+use crate::support::slow::is_slow;
 use session::{Sequence, Session};
 use tested::Tested;
 

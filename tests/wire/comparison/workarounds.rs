@@ -13,7 +13,7 @@ use tonic::{Response, Status};
 use super::requests::put;
 use super::wire::Wire;
 use crate::differences::faults::EtcdFault;
-use crate::server::Program;
+use crate::support::server::Program;
 
 impl Wire {
     /// Whether this server has a fault, so that the script must work around it.

@@ -14,8 +14,8 @@ use crate::comparison::requests::{
     Operation, absent, all, compact, create, delete_then_put, get, put, put_then_delete, txn, watch,
 };
 use crate::comparison::wire::Wire;
-use crate::server::EXTRA;
-use crate::wait::until_async;
+use crate::support::server::EXTRA;
+use crate::support::wait::until_async;
 
 /// "OK", or the code of the error, for the last call.
 fn last_code(wire: &Wire) -> String {

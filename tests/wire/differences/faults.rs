@@ -10,8 +10,8 @@ use std::fmt::Debug;
 
 use crate::comparison::wire::Wire;
 use crate::rows::is_test;
-use crate::server::{Program, Server};
-use crate::wait::block_on;
+use crate::support::server::{Program, Server};
+use crate::support::wait::block_on;
 
 macro_rules! faults {
     ($($(#[$doc:meta])+ $fault:ident: $probe:literal,)+) => {

@@ -17,7 +17,7 @@ use super::faults::{EtcdFault, Expected};
 use super::rights::enforce;
 use crate::comparison::requests::{delete, get};
 use crate::comparison::wire::Wire;
-use crate::wait::until_async;
+use crate::support::wait::until_async;
 
 /// The time that etcd has to delete the key of a cancelled call.
 const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(25);

@@ -23,9 +23,9 @@ use crate::comparison::requests::{
 };
 use crate::comparison::wire::Wire;
 use crate::migration::{Api, State, lead, retry, start, swap};
-use crate::process::{Folder, free_ports};
-use crate::server::{Program, Server};
-use crate::wait::{block_on, until_async};
+use crate::support::process::{Folder, free_ports};
+use crate::support::server::{Program, Server};
+use crate::support::wait::{block_on, until_async};
 
 /// The password that [`enforce`] gives to all users.
 const PASSWORD: &str = "secret";

@@ -6,8 +6,8 @@ use std::time::Instant;
 use etcd_client::MemberAddOptions;
 
 use crate::cluster::Cluster;
-use crate::server::{Program, Server, connect};
-use crate::wait::{block_on, until};
+use crate::support::server::{Program, Server, connect};
+use crate::support::wait::{block_on, until};
 
 const GATES: &str = "--feature-gates=LeaseCheckpoint=true,LeaseCheckpointPersist=true";
 

@@ -4,8 +4,8 @@ use std::fs;
 
 use serde_json::Value;
 
-use crate::process::Folder;
-use crate::server::{Builder, Program, Server};
+use crate::support::process::Folder;
+use crate::support::server::{Builder, Program, Server};
 
 const START: &str = "starting an etcd server";
 

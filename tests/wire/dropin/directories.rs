@@ -9,10 +9,10 @@ use serde_json::Value;
 
 use super::{Program, Server, block_on, connect, kat, peer, value};
 use crate::cluster::Cluster;
-use crate::disk::noise;
-use crate::network::PROGRAMS;
-use crate::server::Builder;
-use crate::wait::until;
+use crate::support::disk::noise;
+use crate::support::network::PROGRAMS;
+use crate::support::server::Builder;
+use crate::support::wait::until;
 
 fn put(server: &Server, text: &str) {
     block_on(async { connect(&server.endpoint()).await.put("k", text, None).await.unwrap() });

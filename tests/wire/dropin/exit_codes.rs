@@ -4,9 +4,9 @@
 use std::fs;
 use std::os::unix::process::ExitStatusExt as _;
 
-use crate::disk::{LIBRARY, compile};
-use crate::process::Folder;
-use crate::server::{Program, Server};
+use crate::support::disk::{LIBRARY, compile};
+use crate::support::process::Folder;
+use crate::support::server::{Program, Server};
 
 const LISTEN: [&str; 3] = [
     "--listen-peer-urls=http://127.0.0.1:0",
@@ -107,7 +107,7 @@ fn invalid_files_end_with_1() {
 
 #[test]
 fn a_member_exits_without_running_static_destructors() {
-    let library = compile("tests/wire/aborting_destructor.c");
+    let library = compile("tests/support/aborting_destructor.c");
     let path = library.path(LIBRARY).display().to_string();
     let builder = Server::quiet(Program::Kat).variables(&[("LD_PRELOAD", &path)]);
     assert_eq!(builder.start().terminate().signal(), Some(15), "as etcd ends");

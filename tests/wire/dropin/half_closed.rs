@@ -5,7 +5,7 @@ use std::net::{Shutdown, TcpStream};
 
 use super::kat;
 use super::proxies::Proxy;
-use crate::server::{CLIENT, EXTRA, PEER};
+use crate::support::server::{CLIENT, EXTRA, PEER};
 
 /// Sends requests, and returns all that the server sends until it closes the connection.
 fn half_closed(port: u16, requests: &str) -> String {

@@ -6,8 +6,8 @@ use kat::store::FORMAT;
 use serde_json::Value;
 
 use super::READY;
-use crate::server::{Program, Server, connect};
-use crate::wait::{block_on, until};
+use crate::support::server::{Program, Server, connect};
+use crate::support::wait::{block_on, until};
 
 /// Starts stock etcd and kat with the same flags.
 fn both(flags: &[&str]) -> [Server; 2] {

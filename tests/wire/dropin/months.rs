@@ -7,8 +7,8 @@ use std::path::Path;
 use etcd_client::{GetOptions, MemberAddOptions, PutOptions, WatchOptions};
 
 use super::kat;
-use crate::server::{CLIENT, EXTRA, Server, connect};
-use crate::wait::{block_on, in_time, until};
+use crate::support::server::{CLIENT, EXTRA, Server, connect};
+use crate::support::wait::{block_on, in_time, until};
 
 /// Each entry causes a flush, which otherwise takes 30 s of a quiet member.
 const FLUSHES: [&str; 2] = ["--snapshot-count=1", "--snapshot-catchup-entries=5"];

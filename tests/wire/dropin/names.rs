@@ -2,9 +2,9 @@
 
 use super::READY;
 use super::sandbox::Sandbox;
-use crate::process::Process;
-use crate::server::Program;
-use crate::wait::until;
+use crate::support::process::Process;
+use crate::support::server::Program;
+use crate::support::wait::until;
 
 /// Lets a single member elect itself soon.
 const QUICK: &str = "--heartbeat-interval=10 --election-timeout=50";

@@ -3,8 +3,8 @@
 use std::process::Command;
 
 use super::kat;
-use crate::process::{Folder, peer};
-use crate::slow::is_full;
+use crate::support::process::{Folder, peer};
+use crate::support::slow::is_full;
 
 /// Returns the flags that the help of a stock etcd lists.
 fn listed(version: &str) -> Vec<String> {

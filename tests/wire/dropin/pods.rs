@@ -12,10 +12,10 @@ use serde_json::{Value, json};
 
 use super::READY;
 use super::sandbox::Sandbox;
-use crate::process::{Folder, Process, peer};
-use crate::server::{Program, Server};
-use crate::tls::certificates::Certificates;
-use crate::wait::until;
+use crate::support::certificates::Certificates;
+use crate::support::process::{Folder, Process, peer};
+use crate::support::server::{Program, Server};
+use crate::support::wait::until;
 
 const PODS: usize = 9;
 const SET: &str = "apis/apps/v1/namespaces/ns/statefulsets/kat";

@@ -13,11 +13,11 @@ use tokio::time::timeout;
 
 use super::{READY, kat};
 use crate::cluster::Cluster;
-use crate::network::PROGRAMS;
-use crate::process::{Folder, Process, free_ports};
-use crate::server::{Program, Server, connect, value};
-use crate::skip::skip;
-use crate::wait::{block_on, in_time, until, until_async};
+use crate::support::network::PROGRAMS;
+use crate::support::process::{Folder, Process, free_ports};
+use crate::support::server::{Program, Server, connect, value};
+use crate::support::skip::skip;
+use crate::support::wait::{block_on, in_time, until, until_async};
 
 const PROXIES: [&str; 2] = ["gateway", "grpc-proxy"];
 /// How long a call may take before a test tries again.
@@ -41,7 +41,7 @@ impl Proxy {
         let started = if kind == "gateway" { "ready to proxy" } else { "started gRPC proxy" };
         let builder = Server::builder(program).no_defaults().flags(&usual).flags(flags);
         let server = builder.ready_when(started).start();
-        Proxy { port: server.port(crate::server::CLIENT), server }
+        Proxy { port: server.port(crate::support::server::CLIENT), server }
     }
 
     async fn client(&self) -> Client {

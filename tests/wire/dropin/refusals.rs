@@ -5,8 +5,8 @@ use std::fs;
 
 use serde_json::Value;
 
-use crate::process::Folder;
-use crate::server::{Program, Server};
+use crate::support::process::Folder;
+use crate::support::server::{Program, Server};
 
 /// The exit code of a program that refuses to start, and its reason.
 type Refusal = (i32, String);

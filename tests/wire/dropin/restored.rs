@@ -6,7 +6,7 @@ use std::process::Command;
 use etcd_client::{GetOptions, PutOptions};
 
 use super::{Program, Server, block_on, connect, kat, peer, value};
-use crate::wait::until;
+use crate::support::wait::until;
 
 /// Runs a stock program, which must succeed.
 fn run(program: &str, arguments: &[&str]) {

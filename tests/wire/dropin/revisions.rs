@@ -11,11 +11,11 @@ use serde_json::{Value, json};
 
 use super::READY;
 use super::pods::Pods;
-use crate::network::PROGRAMS;
-use crate::process::{Process, confine, peer};
 use crate::seed::seeds;
-use crate::simulator::Rng;
-use crate::wait::until;
+use crate::support::network::PROGRAMS;
+use crate::support::process::{Process, confine, peer};
+use crate::support::simulator::Rng;
+use crate::support::wait::until;
 
 const CLUSTER_FILE: &str = "apiVersion: kat.dws.rip/v1alpha1
 kind: ClusterConfiguration

@@ -8,11 +8,11 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use crate::network::PROGRAMS;
-use crate::process::{Folder, Process, confine, peer};
-use crate::server::{Program, Server};
-use crate::skip::skip;
-use crate::wait::until;
+use crate::support::network::PROGRAMS;
+use crate::support::process::{Folder, Process, confine, peer};
+use crate::support::server::{Program, Server};
+use crate::support::skip::skip;
+use crate::support::wait::until;
 
 const SETUP: &str = "set -e
 for file in hosts nsswitch.conf resolv.conf; do mount --bind $file /etc/$file; done

@@ -13,7 +13,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::READY;
 use super::pods::Pods;
-use crate::wait::{until, within};
+use crate::support::wait::{until, within};
 
 fn keys(pods: &Pods, pod: usize) -> Vec<String> {
     let keys = pods.etcdctl(pod, "get --prefix / --keys-only");

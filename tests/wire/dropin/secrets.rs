@@ -6,9 +6,9 @@ use std::process::Command;
 use etcd_client::{Client, ConnectOptions};
 
 use super::kat;
-use crate::process::{Process, confine};
-use crate::server::connect;
-use crate::wait::{block_on, until};
+use crate::support::process::{Process, confine};
+use crate::support::server::connect;
+use crate::support::wait::{block_on, until};
 
 const SECRET: &str = "made-up-value";
 

@@ -2,8 +2,8 @@
 
 use super::READY;
 use super::sandbox::Sandbox;
-use crate::process::Process;
-use crate::server::Program;
+use crate::support::process::Process;
+use crate::support::server::Program;
 
 const HOSTS: &str = "127.0.0.11 m1.corp.test\n127.0.0.12 m2.corp.test\n127.0.0.13 m3.corp.test\n";
 

@@ -11,9 +11,9 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use super::{READY, page};
-use crate::process::Folder;
-use crate::server::{Builder, CLIENT, EXTRA, PEER, Program, Server, connect};
-use crate::wait::{block_on, until};
+use crate::support::process::Folder;
+use crate::support::server::{Builder, CLIENT, EXTRA, PEER, Program, Server, connect};
+use crate::support::wait::{block_on, until};
 
 /// A server that gets no flags but those of the test.
 fn bare(program: Program, flags: &[&str]) -> Builder {

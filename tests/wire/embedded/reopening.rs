@@ -11,8 +11,8 @@ use kat::state::{Error, EtcdStore, LostReason, Revision, StateStore as _};
 use tokio::time::timeout;
 
 use super::replicated::{member, serving};
-use crate::process::{Folder, free_ports};
-use crate::wait::{block_on, in_time};
+use crate::support::process::{Folder, free_ports};
+use crate::support::wait::{block_on, in_time};
 
 /// Checks that the earlier rounds have written, and writes.
 async fn count(state: &EtcdStore, round: u8) {

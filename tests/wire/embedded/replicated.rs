@@ -9,11 +9,11 @@ use kat::embed::{Builder, Failure, Repair, Server as Embedded, Tls};
 use kat::state::StateStore as _;
 
 use crate::cluster::READY;
-use crate::disk::{SmallDisk, noise};
-use crate::harm::{MARK, flip_marked, flip_table, kept};
-use crate::process::{Folder, free_ports, peer};
-use crate::server::{PEER, Program, Server};
-use crate::wait::{block_on, in_time, until_async};
+use crate::support::disk::{SmallDisk, noise};
+use crate::support::harm::{MARK, flip_marked, flip_table, kept};
+use crate::support::process::{Folder, free_ports, peer};
+use crate::support::server::{PEER, Program, Server};
+use crate::support::wait::{block_on, in_time, until_async};
 
 /// A member on free ports, and its peer URL.
 pub(super) fn member(name: &str, data_dir: &Path, scheme: &str) -> (Builder, String) {
@@ -87,9 +87,9 @@ fn an_embedded_member_and_two_processes_fail_over_with_tls() {
     block_on(async {
         let server = serving(builder.clone()).await;
         running.iter_mut().for_each(|process| drop(process.wait_for(READY)));
-        let mut first = crate::server::connect(&running[0].endpoint()).await;
+        let mut first = crate::support::server::connect(&running[0].endpoint()).await;
         let first_id = first.status().await.unwrap().header().unwrap().member_id();
-        let second = crate::server::connect(&running[1].endpoint()).await;
+        let second = crate::support::server::connect(&running[1].endpoint()).await;
         let clients = [server.client(), first, second];
         let lead = async |id: u64| {
             Box::pin(until_async("raft leadership is transferred", async || {

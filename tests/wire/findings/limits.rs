@@ -2,8 +2,8 @@
 
 use etcd_client::{CompactionOptions, WatchOptions};
 
-use crate::server::{Program, Server, connect};
-use crate::wait::{block_on, in_time, until_async};
+use crate::support::server::{Program, Server, connect};
+use crate::support::wait::{block_on, in_time, until_async};
 
 #[test]
 fn a_name_that_etcd_cannot_store_is_refused() {

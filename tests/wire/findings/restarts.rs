@@ -6,8 +6,8 @@ use tonic::transport::Endpoint;
 
 use crate::cluster::Cluster;
 use crate::differences::rights::enforce;
-use crate::server::{Program, Server, connect, value};
-use crate::wait::{block_on, until_async};
+use crate::support::server::{Program, Server, connect, value};
+use crate::support::wait::{block_on, until_async};
 
 /// A member that has missed a few entries needs a snapshot.
 const FLAGS: [&str; 4] = [

@@ -11,8 +11,8 @@ use tonic::{Code, Response, Status};
 
 use super::models::Keyspace;
 use crate::differences::rights::with;
-use crate::server::Server;
-use crate::wait::{POLL_INTERVAL, latency};
+use crate::support::server::Server;
+use crate::support::wait::{POLL_INTERVAL, latency};
 
 /// The time after which a client gives up on a call that a failover may have lost.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(3);

@@ -11,7 +11,7 @@ use kat::proto::mvccpb::KeyValue;
 use super::calls::Connection;
 use super::models::{Keyspace, OPEN_END, Operations, PREFIX, op};
 use super::{seeded, single_member};
-use crate::wait::{block_on, in_time};
+use crate::support::wait::{block_on, in_time};
 
 const RESTARTS: usize = 8;
 const COMPACTIONS_PER_START: usize = 10;

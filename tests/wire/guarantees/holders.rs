@@ -22,9 +22,9 @@ use super::calls::Connection;
 use super::{number, program, seeded};
 use crate::cluster::{Cluster, found_on};
 use crate::migration::lead;
-use crate::server::{Program, Server};
-use crate::simulator::Rng;
-use crate::wait::{block_on, until, until_async};
+use crate::support::server::{Program, Server};
+use crate::support::simulator::Rng;
+use crate::support::wait::{block_on, until, until_async};
 use contender::{Contender, Counts};
 use queue::Queue;
 

@@ -13,10 +13,10 @@ use super::calls::Connection;
 use super::{program, seeded};
 use crate::cluster::{Cluster, found_on};
 use crate::differences::rights::with;
-use crate::network::Network;
-use crate::server::Server;
-use crate::skip::skip;
-use crate::wait::{block_on, in_time, latency, until_async};
+use crate::support::network::Network;
+use crate::support::server::Server;
+use crate::support::skip::skip;
+use crate::support::wait::{block_on, in_time, latency, until_async};
 
 const FLAGS: [&str; 1] = ["--bcrypt-cost=4"];
 const ROUNDS: usize = 12;

@@ -16,10 +16,10 @@ use tonic::{Code, Status};
 use super::calls::{Connection, or_done, retry};
 use super::{program, seeded};
 use crate::cluster::{Cluster, READY};
-use crate::process::free_ports;
-use crate::server::{PEER, Server};
-use crate::simulator::Rng;
-use crate::wait::{block_on, until};
+use crate::support::process::free_ports;
+use crate::support::server::{PEER, Server};
+use crate::support::simulator::Rng;
+use crate::support::wait::{block_on, until};
 use roster::{Change, Roster};
 
 const FLAGS: [&str; 1] = ["--max-learners=3"];

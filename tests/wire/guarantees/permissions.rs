@@ -14,9 +14,9 @@ use super::models::keyspace::holds;
 use super::models::{Role, random_permission};
 use super::{seeded, single_member};
 use crate::differences::rights::{enforce, log_in, with};
-use crate::server::Server;
-use crate::simulator::Rng;
-use crate::wait::{block_on, until_async};
+use crate::support::server::Server;
+use crate::support::simulator::Rng;
+use crate::support::wait::{block_on, until_async};
 
 const CHANGES: usize = 400;
 const ACCESSES_PER_CHANGE: usize = 4;

@@ -6,7 +6,7 @@ use kat::proto::etcdserverpb::request_op::Request;
 use super::calls::Connection;
 use super::models::{Keyspace, Operations, check_range, op};
 use super::{seeded, single_member};
-use crate::wait::block_on;
+use crate::support::wait::block_on;
 
 /// The numbers of keys, and of ranges on them. The store reads the most keys in several slices.
 const STAGES: [(usize, usize); 3] = [(8, 250), (60, 200), (1500, 80)];

@@ -20,8 +20,8 @@ use tokio_stream::StreamExt as _;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status, Streaming};
 
-use crate::server::Server;
-use crate::wait::until;
+use crate::support::server::Server;
+use crate::support::wait::until;
 
 /// The password of all users.
 pub(super) const PASSWORD: &str = "secret";

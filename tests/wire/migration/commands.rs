@@ -10,10 +10,10 @@ use super::api::{PASSWORD, retry};
 use super::files::{DIRECTORIES, imported, unchanged_by};
 use super::members::await_metric;
 use crate::cluster::READY;
-use crate::network::PROGRAMS;
-use crate::process::{Process, confine};
-use crate::server::{Builder, CLIENT, EXTRA, Program, Server};
-use crate::wait::until;
+use crate::support::network::PROGRAMS;
+use crate::support::process::{Process, confine};
+use crate::support::server::{Builder, CLIENT, EXTRA, Program, Server};
+use crate::support::wait::until;
 
 /// The flags with which `migrate check` asks the other members for their versions.
 const PEER_FILES: [&str; 3] = ["peer-cert-file", "peer-key-file", "peer-trusted-ca-file"];

@@ -12,10 +12,10 @@ use super::files::{copy, imported, restore};
 use super::members::{await_metric, lead, quick, serve, start};
 use super::state::{State, fill};
 use crate::cluster::READY;
-use crate::power::{Cut, Loss, VolatileDisk};
-use crate::server::{Builder, Program, Server};
-use crate::slow::is_slow;
-use crate::wait::until;
+use crate::support::power::{Cut, Loss, VolatileDisk};
+use crate::support::server::{Builder, Program, Server};
+use crate::support::slow::is_slow;
+use crate::support::wait::until;
 
 /// The directories of a member.
 const DIRECTORIES: [&str; 2] = ["data", "log"];

@@ -8,7 +8,7 @@ use super::commands::{Migrate, assert_start_refused};
 use super::files::{path, replace_in_database, unchanged_by};
 use super::members::{add_learner, id, member, promote, remove, serve, start, swap};
 use super::state::{assert_agree, compact};
-use crate::server::{Program, Server};
+use crate::support::server::{Program, Server};
 
 #[test]
 fn a_kat_member_that_differs_exits_and_must_be_replaced() {

@@ -6,7 +6,7 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::server::Builder;
+use crate::support::server::Builder;
 
 /// The flags that name a member's directories.
 pub(super) const DIRECTORIES: [&str; 2] = ["data-dir", "wal-dir"];

@@ -15,8 +15,8 @@ use super::members::{await_metric, quick, serve, start, start_alone, update};
 use super::state::{State, add_user, assert_permissions, compact, enable_auth, fill};
 use super::traffic::{Traffic, assert_kept};
 use crate::cluster::READY;
-use crate::process::peer;
-use crate::server::{Builder, PEER, Program, Server};
+use crate::support::process::peer;
+use crate::support::server::{Builder, PEER, Program, Server};
 
 /// Starts all members with a program. The third starts when the others serve: of two members, the
 /// one with the longer log leads, so the same uncommitted entries survive in each run.

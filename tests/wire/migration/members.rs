@@ -5,8 +5,8 @@ use kat::proto::etcdserverpb::{self as pb};
 use super::api::{Api, ask, or_done, require, retry};
 use super::commands::go_back;
 use crate::cluster::{Cluster, READY, found_on, named};
-use crate::server::{Builder, PEER, Program, Server};
-use crate::wait::until;
+use crate::support::server::{Builder, PEER, Program, Server};
+use crate::support::wait::until;
 
 /// Logs are cut early, so that there are snapshots. Members may change at once after a start.
 const FLAGS: [&str; 4] = [

@@ -15,8 +15,8 @@ use super::api::{Api, PASSWORD, ask, or_done, retry};
 use super::members::{lead, start, swap};
 use super::state::{assert_agree, enable_auth};
 use crate::seed::seed;
-use crate::server::{Program, Server};
-use crate::slow::is_slow;
+use crate::support::server::{Program, Server};
+use crate::support::slow::is_slow;
 
 /// The names of users and roles. The others cannot be listed alike, and are deleted first.
 const NAMES: [&[u8]; 4] = [b"plain", b"j\xfcrgen", b"\xc3", b"non-utf8:c3"];

@@ -20,10 +20,10 @@ use super::files::{copy, path, replace, replace_in_database, restore, unchanged_
 use super::members::{add_learner, await_metric, id, member, serve, start_alone};
 use super::state::{State, enable_auth, fill};
 use super::wal::Wal;
-use crate::disk::SmallDisk;
-use crate::process::await_free;
-use crate::server::{Builder, PEER, Program, Server};
-use crate::wait::{POLL_INTERVAL, until};
+use crate::support::disk::SmallDisk;
+use crate::support::process::await_free;
+use crate::support::server::{Builder, PEER, Program, Server};
+use crate::support::wait::{POLL_INTERVAL, until};
 
 /// The field of a put in an `InternalRaftRequest`, and one that no version of etcd has.
 const PUT: u32 = 4;

@@ -12,7 +12,7 @@ use super::members::{lead, serve, start, start_alone, swap};
 use super::state::{assert_agree, compact, enable_auth};
 use super::wal::Wal;
 use crate::cluster::READY;
-use crate::server::Program;
+use crate::support::server::Program;
 
 /// The field of a txn in an `InternalRaftRequest`.
 const TXN: u32 = 6;

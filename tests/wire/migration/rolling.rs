@@ -13,10 +13,10 @@ use super::members::{
 use super::state::{assert_agree, assert_permissions, compact, enable_auth, fill};
 use super::traffic::Traffic;
 use crate::cluster::Cluster;
-use crate::process::Folder;
-use crate::server::{Builder, Program};
-use crate::tls::certificates::Certificates;
-use crate::wait::until;
+use crate::support::certificates::Certificates;
+use crate::support::process::Folder;
+use crate::support::server::{Builder, Program};
+use crate::support::wait::until;
 
 /// How often a round is begun if its leader loses an election on a busy machine.
 const ATTEMPTS: usize = 3;

@@ -7,7 +7,7 @@ use kat::proto::etcdserverpb::{self as pb};
 use tonic::{Code, Status};
 
 use super::api::{Api, PASSWORD, ask, get, or_done};
-use crate::server::Server;
+use crate::support::server::Server;
 
 /// Lines of a difference that are printed, for each side.
 const PRINTED_MAX: usize = 12;

@@ -10,10 +10,10 @@ use super::api::{PASSWORD, retry};
 use super::commands::finish;
 use super::members::{start, swap};
 use super::state::enable_auth;
-use crate::process::{Folder, free_ports};
-use crate::server::{EXTRA, PEER, Program};
-use crate::tls::certificates::Certificates;
-use crate::wait::block_on;
+use crate::support::certificates::Certificates;
+use crate::support::process::{Folder, free_ports};
+use crate::support::server::{EXTRA, PEER, Program};
+use crate::support::wait::block_on;
 
 /// Runs a command in a folder without a node: its exit code, and its output. Words that begin
 /// with `ETCDCTL_` are variables.

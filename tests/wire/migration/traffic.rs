@@ -12,8 +12,8 @@ use parking_lot::Mutex;
 use tonic::Status;
 
 use super::api::{Api, ask, get, revision_of};
-use crate::server::Server;
-use crate::wait::until;
+use crate::support::server::Server;
+use crate::support::wait::until;
 
 /// The pause between two writes of a client.
 const PAUSE: Duration = Duration::from_millis(10);

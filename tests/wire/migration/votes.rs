@@ -13,8 +13,8 @@ use super::members::{
     add_learner, await_metric, id, lead, member, serve, start, start_alone, swap,
 };
 use super::state::{add_user, assert_agree};
-use crate::server::{Program, Server};
-use crate::wait::until;
+use crate::support::server::{Program, Server};
+use crate::support::wait::until;
 
 versions!(a_learner_with_new_urls_gets_no_vote: etcd_3_7, etcd_3_6, etcd_3_5, etcd_3_4);
 /// The learner never runs: with a vote for it, the other member would have no quorum.

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use prost::Message;
 
 use super::files::{list, path};
-use crate::server::Builder;
+use crate::support::server::Builder;
 
 /// The kinds of records.
 const METADATA: i64 = 1;

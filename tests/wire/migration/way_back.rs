@@ -10,9 +10,9 @@ use super::files::{list, path, replace};
 use super::members::{member, quick, serve, start_alone};
 use super::state::{State, fill};
 use super::wal::Wal;
-use crate::process::peer;
-use crate::server::{Builder, PEER, Program, Server};
-use crate::wait::until;
+use crate::support::process::peer;
+use crate::support::server::{Builder, PEER, Program, Server};
+use crate::support::wait::until;
 
 #[test]
 fn a_linked_wal_and_a_stray_file_stay_where_they_are() {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::{both, connect};
-use crate::server::Server;
+use crate::support::server::Server;
 
 const TEXT: u8 = 1;
 const CLOSE: u8 = 8;

@@ -15,10 +15,10 @@ use super::{
     V0_5_0, V0_6_0, command, kat, printed,
 };
 use crate::cluster::READY;
-use crate::disk::CrashingDisk;
-use crate::process::{Folder, Process, peer};
-use crate::server::{Program, Server};
-use crate::wait::until;
+use crate::support::disk::CrashingDisk;
+use crate::support::process::{Folder, Process, peer};
+use crate::support::server::{Program, Server};
+use crate::support::wait::until;
 
 /// Fields that depend on the member that answers, and on its restarts.
 const VARYING: [&str; 5] = ["MemberID", "Revision", "RaftTerm", "Endpoint", "TTL"];

@@ -11,8 +11,8 @@ use std::process::Command;
 use serde_json::Value;
 
 use super::{RELEASES, command, kat, printed};
-use crate::process::{Folder, Process, free_ports};
-use crate::wait::until;
+use crate::support::process::{Folder, Process, free_ports};
+use crate::support::wait::until;
 
 type Lines = BTreeSet<String>;
 

@@ -86,7 +86,7 @@ async fn a_view_reaches_the_revision_of_any_write(rig: &mut Rig) {
 
 everywhere!(the_whole_api_has_the_login_and_the_endpoints);
 async fn the_whole_api_has_the_login_and_the_endpoints(rig: &mut Rig) {
-    let [closed] = crate::process::free_ports();
+    let [closed] = crate::support::process::free_ports();
     let endpoints = [vec![format!("127.0.0.1:{closed}")], rig.addresses()].concat();
     let credentials = Some(Credentials { user: "root".into(), password: "secret".into() });
     let state = rig.connect_to(&endpoints, Options { credentials, ..Options::default() });

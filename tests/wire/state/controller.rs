@@ -15,7 +15,7 @@ use proptest::test_runner::{RngAlgorithm, TestRng};
 use super::proxy::{Link, Proxy};
 use super::{Rig, block_on, next};
 use crate::seed::seed;
-use crate::wait::latency;
+use crate::support::wait::latency;
 
 const TTL_SECONDS: i64 = 9;
 const TTL: Duration = Duration::from_secs(TTL_SECONDS.unsigned_abs());

@@ -8,8 +8,8 @@ use kat::state::{Error, EtcdStore, Fault, Options, StateStore as _, TlsFiles};
 
 use super::rig::{Needs, SERIAL};
 use super::{FOREVER, Rig, in_time, until_async};
-use crate::process::{Folder, free_ports};
-use crate::tls::certificates::Certificates;
+use crate::support::certificates::Certificates;
+use crate::support::process::{Folder, free_ports};
 
 const SMALL_QUOTA: Needs = Needs { tls: false, flags: &["--quota-backend-bytes=1000000"] };
 const TLS: Needs = Needs { tls: true, flags: &[] };
@@ -127,7 +127,7 @@ async fn a_lock_reports_a_wrong_certificate_and_awaits_a_renewal(rig: &mut Rig) 
 
     let renew = async {
         // The others have then waited longer than this client.
-        crate::wait::latency(Duration::from_secs(3)).await;
+        crate::support::wait::latency(Duration::from_secs(3)).await;
         let untrusting =
             EtcdStore::connect_tls(&rig.addresses(), Options::default(), &TlsFiles::default())
                 .unwrap();

@@ -9,7 +9,7 @@ use kat::state::{Error, LEADER_ELECTION, Leadership, LostReason, Op, StateStore}
 
 use super::proxy::Proxy;
 use super::{Server, client, in_time, store, store_at, until_async};
-use crate::process::peer;
+use crate::support::process::peer;
 
 const TTL_SECONDS: i64 = 3;
 

@@ -13,8 +13,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::Server;
-use crate::server::CLIENT;
-use crate::wait::latency;
+use crate::support::server::CLIENT;
+use crate::support::wait::latency;
 
 /// Forwards connections to a server.
 pub(super) struct Proxy {

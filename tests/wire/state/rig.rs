@@ -11,10 +11,10 @@ use tokio::net::TcpStream;
 
 use super::proxy::Proxy;
 use crate::cluster::{Cluster, READY, found_on};
-use crate::process::{Folder, Process, free_ports, peer};
-use crate::server::{CLIENT, EXTRA, Program, Server, connect};
-use crate::tls::certificates::Certificates;
-use crate::wait::{in_time, until_async};
+use crate::support::certificates::Certificates;
+use crate::support::process::{Folder, Process, free_ports, peer};
+use crate::support::server::{CLIENT, EXTRA, Program, Server, connect};
+use crate::support::wait::{in_time, until_async};
 
 /// The limit of streams is one that proxies commonly announce.
 const FLAGS: [&str; 2] = ["--max-concurrent-streams=100", "--bcrypt-cost=4"];

@@ -9,8 +9,8 @@ use kat::state::{EtcdStore, Options, Revision, StateStore as _};
 use super::proxy::{Link, Proxy};
 use super::{FOREVER, Rig, Server, block_on, until_async};
 use crate::cluster::{READY, named};
-use crate::server::{PEER, Program};
-use crate::wait::latency;
+use crate::support::server::{PEER, Program};
+use crate::support::wait::latency;
 
 /// Returns a client with three endpoints, and a request timeout of 8 s.
 fn three_endpoints(rig: &Rig) -> EtcdStore {

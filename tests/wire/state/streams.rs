@@ -8,7 +8,7 @@ use kat::state::{Credentials, EtcdStore, Options, Revision, StateStore as _};
 
 use super::proxy::Proxy;
 use super::{Rig, Server, block_on, in_time, next, store, store_at, until_async};
-use crate::process::{Folder, Process, free_ports, peer};
+use crate::support::process::{Folder, Process, free_ports, peer};
 
 /// Opens watches concurrently, and checks that each gets the events of its own key.
 async fn check_watches(state: &EtcdStore, count: usize) {
@@ -164,7 +164,7 @@ fn watches_views_and_sessions_work_through_the_grpc_proxy_of_etcd() {
         let view = state.view("a/").await.unwrap();
         let written = store(&server).put("b", b"").await.unwrap();
         in_time("the view has the revision", view.wait_for(written)).await.unwrap();
-        crate::wait::latency(Duration::from_secs(5)).await;
+        crate::support::wait::latency(Duration::from_secs(5)).await;
         assert_eq!(session.lost_reason(), None);
 
         // The proxy confirms the second watch with a future revision. That is no restore.

@@ -7,7 +7,7 @@ use kat::ids::Revision;
 use kat::state::{Error, EtcdStore, Obstacle, Options, StateStore};
 
 use super::{Server, block_on, next};
-use crate::process::free_ports;
+use crate::support::process::free_ports;
 
 fn nowhere() -> String {
     let [port] = free_ports();

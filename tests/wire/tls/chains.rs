@@ -12,9 +12,9 @@ use rsa::signature::{SignatureEncoding as _, Signer as _};
 use sha1::Sha1;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-use super::certificates::{Certificates, Issuer, named};
 use super::client::{Client, with};
 use super::compare;
+use crate::support::certificates::{Certificates, Issuer, named};
 
 pub(super) const MUTUAL: [&str; 4] = [
     "--cert-file=server.pem",

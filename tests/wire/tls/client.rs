@@ -20,8 +20,8 @@ use serde_json::Value;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use super::RecordedServer;
-use crate::process::peer;
-use crate::wait::block_on;
+use crate::support::process::peer;
+use crate::support::wait::block_on;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -1,8 +1,8 @@
 //! Agents without a store that reach one over TLS, with `--cacert`, `--cert`, `--key`.
 
 use super::openssl::{CA, LOCAL, MUTUAL, OpenSsl};
-use crate::process::free_ports;
-use crate::server::Program;
+use crate::support::process::free_ports;
+use crate::support::server::Program;
 
 const FILES: &str = "--cacert ca.pem --cert client.pem --key client.key";
 

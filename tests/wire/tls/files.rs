@@ -2,7 +2,7 @@
 //! names the flag, the file and its content for the others.
 
 use super::openssl::{LOCAL, MUTUAL, OpenSsl, P521, showing};
-use crate::server::Program;
+use crate::support::server::Program;
 
 /// Lines of the shell that change `server.pem` or `server.key`, which start as copies of `good.pem`
 /// and `good.key`. Both servers use the result.

@@ -4,9 +4,9 @@
 use std::process::Command;
 
 use super::openssl::{CA, LOCAL, MUTUAL, OpenSsl, P256, P521, showing};
-use crate::process::{Process, peer};
-use crate::server::Program;
-use crate::wait::until;
+use crate::support::process::{Process, peer};
+use crate::support::server::Program;
+use crate::support::wait::until;
 
 const P384: &str = "-algorithm EC -pkeyopt ec_paramgen_curve:P-384";
 const RSA: &str = "-algorithm RSA";

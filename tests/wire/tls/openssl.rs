@@ -4,8 +4,8 @@ use std::fs;
 use std::io::Write as _;
 use std::process::{Command, Stdio};
 
-use crate::process::{Folder, Process};
-use crate::server::{Builder, Program};
+use crate::support::process::{Folder, Process};
+use crate::support::server::{Builder, Program};
 
 /// The arguments of `openssl genpkey` for the usual key.
 pub(super) const P256: &str = "-algorithm EC -pkeyopt ec_paramgen_curve:P-256";

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::thread;
 
 use super::openssl::{OpenSsl, showing};
-use crate::process::Process;
-use crate::server::{PEER, Program};
-use crate::skip::skip;
-use crate::wait::POLL_INTERVAL;
+use crate::support::process::Process;
+use crate::support::server::{PEER, Program};
+use crate::support::skip::skip;
+use crate::support::wait::POLL_INTERVAL;
 
 const HOSTS: &str = "127.0.0.1 localhost\n127.0.0.2 short a.peers.test\n127.0.0.3 a.other.test\n";
 

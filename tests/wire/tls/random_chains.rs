@@ -10,13 +10,13 @@ use rcgen::{
     KeyUsagePurpose, date_time_ymd,
 };
 
-use super::certificates::{Certificates, Issuer, named};
 use super::chains::MUTUAL;
 use super::client::{Client, with};
 use super::compare;
 use crate::seed::seeds;
-use crate::simulator::Rng;
-use crate::slow::is_full;
+use crate::support::certificates::{Certificates, Issuer, named};
+use crate::support::simulator::Rng;
+use crate::support::slow::is_full;
 use Name::{Dns, Email, Ip, Uri};
 use Property::{
     Ca, Constraints, Ed25519Key, Expired, InhibitsAnyPolicyAfter, InhibitsMappingAfter, KeyUsage,

@@ -3,8 +3,8 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use super::openssl::{CA, LOCAL, MUTUAL, OpenSsl, P521, showing};
-use crate::server::{PEER, Program, Server};
-use crate::wait::until;
+use crate::support::server::{PEER, Program, Server};
+use crate::support::wait::until;
 
 #[test]
 fn a_listener_follows_its_ca_file() {

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::client::Client;
 use super::{Certificates, RecordedServer, builder, compare};
-use crate::server::{PORTS, Program};
+use crate::support::server::{PORTS, Program};
 
 const SERVER: [&str; 2] = ["--cert-file=server.pem", "--key-file=server.key"];
 

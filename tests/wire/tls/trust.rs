@@ -5,7 +5,7 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
 use super::openssl::{CA, LOCAL, MUTUAL, OpenSsl, showing};
-use crate::server::{CLIENT, EXTRA, Program, Server};
+use crate::support::server::{CLIENT, EXTRA, Program, Server};
 
 /// Starts a server whose revocation list is `list`. The client `bad` is revoked in `v1` and `v2`.
 /// In `foreign`, another CA revokes the serial number of `client`.

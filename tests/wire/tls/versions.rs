@@ -8,7 +8,7 @@ use std::thread;
 
 use super::client::{Client, NEW, OLD};
 use super::{Certificates, compare};
-use crate::process::{Folder, peer};
+use crate::support::process::{Folder, peer};
 
 const SERVER: [&str; 2] = ["--cert-file=server.pem", "--key-file=server.key"];
 

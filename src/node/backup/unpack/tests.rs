@@ -1,6 +1,6 @@
 //! Layers around a snapshot: whole, damaged, and built to exhaust a limit.
 
-#[path = "../../../../tests/wire/skip.rs"]
+#[path = "../../../../tests/support/skip.rs"]
 mod skip;
 
 use std::os::unix::fs::FileExt as _;

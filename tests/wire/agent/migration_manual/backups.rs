@@ -2,8 +2,8 @@
 
 use super::{KUBEADM, NAMES, SYSTEMD, Site, State};
 use crate::agent::hosts::Hosts;
-use crate::process::{Folder, Process};
-use crate::wait::until;
+use crate::support::process::{Folder, Process};
+use crate::support::wait::until;
 
 const SAVE: &str = "Of drop-in and embedded members";
 const RESTORE: &str = "Restore drop-in and embedded members";

@@ -18,7 +18,7 @@ use serde_json::Value;
 use crate::agent::access::must;
 use crate::agent::joining::{B, C, node, token};
 use crate::agent::{Host, Process, block_on, connect, until};
-use crate::process::peer;
+use crate::support::process::peer;
 
 /// The key of the ledger in the store.
 const LEDGER: &str = "/kat/join/access";

@@ -19,9 +19,9 @@ use tokio::task::JoinHandle;
 use tokio::time::{interval, timeout};
 
 use super::history::{Held, History, Operation, PREFIX, Reply};
-use crate::server::connect;
-use crate::simulator::{Answer, Call, Rng, Value};
-use crate::wait::{in_time, until, until_async};
+use crate::support::server::connect;
+use crate::support::simulator::{Answer, Call, Rng, Value};
+use crate::support::wait::{in_time, until, until_async};
 
 /// Clients that write and read at each member.
 const CLIENTS_EACH: usize = 3;

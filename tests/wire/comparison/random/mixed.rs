@@ -10,8 +10,8 @@ use super::session::{Sequence, Session};
 use super::{QUICK, SEQUENCES, STEPS};
 use crate::migration::{Api, State, lead, retry, start, swap, versions};
 use crate::seed::seeds;
-use crate::server::{Program, Server};
-use crate::slow::is_slow;
+use crate::support::server::{Program, Server};
+use crate::support::slow::is_slow;
 
 /// The number of sequences without `KAT_SLOW`.
 const SEQUENCES_QUICK: u64 = 24;

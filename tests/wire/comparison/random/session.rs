@@ -17,7 +17,7 @@ use super::rng::{LEASES, Rng};
 use super::streams::{MARKER, Stream};
 use super::tested::Tested;
 use crate::differences::faults::EtcdFault;
-use crate::server::Program;
+use crate::support::server::Program;
 
 /// Watch streams that are open at the same time.
 const STREAMS_MAX: usize = 3;

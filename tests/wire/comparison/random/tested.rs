@@ -4,8 +4,8 @@
 use super::super::Server;
 use super::QUICK;
 use crate::cluster::{Cluster, READY};
-use crate::server::{CLIENT, PEER, Program, connect};
-use crate::wait::{block_on, until};
+use crate::support::server::{CLIENT, PEER, Program, connect};
+use crate::support::wait::{block_on, until};
 
 /// The server follows to the end, also on a busy machine.
 const CALM: [&str; 2] = ["--heartbeat-interval=200", "--election-timeout=2000"];

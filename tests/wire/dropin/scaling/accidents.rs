@@ -9,8 +9,8 @@ use serde_json::json;
 use super::{keys, three_with_a_key};
 use crate::dropin::READY;
 use crate::dropin::pods::{Pods, peer_url};
-use crate::server::Program;
-use crate::wait::{until, within};
+use crate::support::server::Program;
+use crate::support::wait::{until, within};
 
 #[test]
 fn pods_that_a_forced_cluster_has_removed_give_up_their_own_quorum() {

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::keys;
 use crate::dropin::pods::Pods;
-use crate::wait::until;
+use crate::support::wait::until;
 
 /// Stands in for `kubectl exec` on a slow link: the last byte is lost if the command exits before
 /// that byte arrives. The exit code is always 0.

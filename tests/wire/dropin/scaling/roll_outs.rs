@@ -6,7 +6,7 @@ use rustix::process::Signal;
 
 use super::{keys, three_with_a_key};
 use crate::dropin::pods::Pods;
-use crate::wait::{until, within};
+use crate::support::wait::{until, within};
 
 fn await_readiness(pods: &Pods, pod: usize, text: &str) -> String {
     until(text, || Some(pods.readiness(pod)).filter(|it| it.lines().any(|it| it.starts_with(text))))

@@ -13,8 +13,8 @@ use tonic::Status;
 
 use super::queue::Queue;
 use crate::guarantees::calls::{CALL_TIMEOUT, Connection};
-use crate::simulator::Rng;
-use crate::wait::{POLL_INTERVAL, latency};
+use crate::support::simulator::Rng;
+use crate::support::wait::{POLL_INTERVAL, latency};
 
 const TIMEOUT_MIN: Duration = Duration::from_millis(4);
 /// The longest time that a holder works before it checks its key.

@@ -16,7 +16,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 use tokio::net::TcpSocket;
 
-use super::wait::until;
+use crate::support::wait::until;
 
 /// The ports that servers get.
 const PORTS: Range<u16> = 10_000..30_000;

@@ -19,12 +19,12 @@ use rustix::process::Signal;
 
 use super::synced::SyncedState;
 use super::tree::Tree;
-use crate::disk::CrashingDisk;
-use crate::process::Process;
 use crate::seed::seed;
-use crate::server::Builder;
-use crate::slow::is_full;
-use crate::wait::until;
+use crate::support::disk::CrashingDisk;
+use crate::support::process::Process;
+use crate::support::server::Builder;
+use crate::support::slow::is_full;
+use crate::support::wait::until;
 
 /// What a crash loses of the changes that were not synced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -8,10 +8,10 @@ use std::process::Command;
 
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
-use crate::network::PROGRAMS;
-use crate::process::Folder;
-use crate::skip::skip;
-use crate::wait::until;
+use crate::support::network::PROGRAMS;
+use crate::support::process::Folder;
+use crate::support::skip::skip;
+use crate::support::wait::until;
 
 /// The file that takes the space of a full disk.
 const FOREIGN: &str = "foreign";
@@ -135,7 +135,7 @@ pub(crate) struct HangingDisk(Folder);
 impl HangingDisk {
     /// Compiles the library.
     pub(crate) fn new() -> HangingDisk {
-        HangingDisk(compile("tests/wire/hanging_disk.c"))
+        HangingDisk(compile("tests/support/hanging_disk.c"))
     }
 
     /// Returns the environment of a program whose calls hang as a file in its folder says.
@@ -154,7 +154,7 @@ pub(crate) struct LimitedDisk {
 impl LimitedDisk {
     /// Compiles the library.
     pub(crate) fn new() -> LimitedDisk {
-        LimitedDisk { folder: compile("tests/wire/limited_disk.c") }
+        LimitedDisk { folder: compile("tests/support/limited_disk.c") }
     }
 
     /// Returns the environment of a program that cannot sync directories below this one.
@@ -172,7 +172,7 @@ pub(crate) struct CrashingDisk {
 impl CrashingDisk {
     /// Compiles the library.
     pub(crate) fn new() -> CrashingDisk {
-        CrashingDisk { folder: compile("tests/wire/crashing_disk.c") }
+        CrashingDisk { folder: compile("tests/support/crashing_disk.c") }
     }
 
     /// Returns the environment of a program that is killed before a step; 0 lets it live. No step

@@ -19,10 +19,10 @@ use std::time::Duration;
 
 use etcd_client::Client;
 
-use super::network::{Host, PROGRAMS};
-use super::process::{Folder, Process, free_ports, peer, release};
-use super::tls::certificates::Certificates;
-use super::wait::until;
+use crate::support::certificates::Certificates;
+use crate::support::network::{Host, PROGRAMS};
+use crate::support::process::{Folder, Process, free_ports, peer, release};
+use crate::support::wait::until;
 
 /// The ports of each server, by the names that stand for them in flags: `PEER` is
 /// replaced by the port, `PEER_URL` by its URL.

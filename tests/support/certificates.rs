@@ -9,7 +9,7 @@ use rcgen::{
     KeyUsagePurpose, RevokedCertParams, SerialNumber, date_time_ymd,
 };
 
-pub(super) type Issuer = CertifiedIssuer<'static, KeyPair>;
+pub(crate) type Issuer = CertifiedIssuer<'static, KeyPair>;
 
 /// The authority that servers trust, another one, and the certificates that both sign,
 /// as files in a folder.
@@ -19,7 +19,7 @@ pub(crate) struct Certificates {
     other: Issuer,
 }
 
-pub(super) fn named(name: &str) -> CertificateParams {
+pub(crate) fn named(name: &str) -> CertificateParams {
     let mut params = CertificateParams::new(Vec::new()).unwrap();
     params.distinguished_name = DistinguishedName::new();
     if !name.is_empty() {
@@ -49,17 +49,17 @@ impl Certificates {
     }
 
     /// The authority that servers trust.
-    pub(super) fn ca(&self) -> &Issuer {
+    pub(crate) fn ca(&self) -> &Issuer {
         &self.ours
     }
 
     /// Adds authorities to those that servers trust.
-    pub(super) fn trust(&self, others: &[&Issuer]) {
+    pub(crate) fn trust(&self, others: &[&Issuer]) {
         let others: String = others.iter().map(|issuer| issuer.pem()).collect();
         self.write("ca.pem", self.ours.pem() + &others);
     }
 
-    pub(super) fn write(&self, file: &str, bytes: impl AsRef<[u8]>) {
+    pub(crate) fn write(&self, file: &str, bytes: impl AsRef<[u8]>) {
         // The server may read the file at any time, so it is replaced at once.
         let aside = self.folder.join(format!("{file}.new"));
         fs::write(&aside, bytes).unwrap();
@@ -107,14 +107,14 @@ impl Certificates {
     }
 
     /// A client's certificate whose key usage allows servers alone.
-    pub(super) fn for_servers_only(&self, file: &str) {
+    pub(crate) fn for_servers_only(&self, file: &str) {
         self.client_with(file, file, |params| {
             params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         });
     }
 
     /// A client's certificate that is itself a CA.
-    pub(super) fn client_that_is_a_ca(&self, file: &str) {
+    pub(crate) fn client_that_is_a_ca(&self, file: &str) {
         self.client_with(file, file, |params| {
             params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         });
@@ -126,7 +126,7 @@ impl Certificates {
     }
 
     /// A self-signed CA that a client uses as its certificate; servers trust it.
-    pub(super) fn own_trusted_ca(&self, file: &str) {
+    pub(crate) fn own_trusted_ca(&self, file: &str) {
         let root = ca(file);
         self.write(&format!("{file}.key"), root.key().serialize_pem());
         self.write(&format!("{file}.pem"), root.pem());
@@ -134,12 +134,12 @@ impl Certificates {
     }
 
     /// A folder beside the certificates.
-    pub(super) fn create_folder(&self, name: &str) {
+    pub(crate) fn create_folder(&self, name: &str) {
         fs::create_dir(self.folder.join(name)).unwrap();
     }
 
     /// A file that an earlier run left behind.
-    pub(super) fn stale_file(&self, file: &str) {
+    pub(crate) fn stale_file(&self, file: &str) {
         self.write(file, "stale");
     }
 

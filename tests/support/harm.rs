@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use crate::slow::is_slow;
+use crate::support::slow::is_slow;
 
 /// The text that [`flip_marked`] looks for: a part of a value.
 pub(crate) const MARK: &str = "this value is damaged on the disk";

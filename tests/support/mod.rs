@@ -1,0 +1,28 @@
+//! The harness of the tests: everything that several areas need, and no test.
+//!
+//! | To | use |
+//! |---|---|
+//! | start stock etcd or `kat-agent etcd` | [`server::Server`] |
+//! | start any other program, get a folder or a port | [`process`] |
+//! | wait for a condition | [`wait::until`] |
+//! | issue certificates | [`certificates::Certificates`] |
+//! | fill, slow down or hang a disk | [`disk`] |
+//! | cut the power | [`power`] |
+//! | damage a store | [`harm`] |
+//! | delay or lose packets | [`network::Network`] |
+//! | check a history as the simulator does | [`simulator`] |
+//! | skip a test, or lengthen it | [`skip`], [`slow`] |
+//!
+//! `tests/wire` includes the whole folder. Other test programs include single files with `#[path]`.
+
+pub(crate) mod certificates;
+pub(crate) mod disk;
+pub(crate) mod harm;
+pub(crate) mod network;
+pub(crate) mod power;
+pub(crate) mod process;
+pub(crate) mod server;
+pub(crate) mod simulator;
+pub(crate) mod skip;
+pub(crate) mod slow;
+pub(crate) mod wait;

@@ -1,0 +1,7 @@
+//! Power cuts at the steps of a procedure, on a [`VolatileDisk`].
+
+mod synced;
+mod tree;
+mod volatile;
+
+pub(crate) use volatile::{Cut, Loss, VolatileDisk, with_power_cuts};
