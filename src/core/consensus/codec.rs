@@ -20,12 +20,15 @@ pub(super) fn encode_entry(entry: &eraftpb::Entry, out: &mut Vec<u8>) {
 
 pub(super) fn entry_from_raft(entry: &eraftpb::Entry) -> peer::Entry {
     if entry.context.first() == Some(&CONF_CHANGE_TAG) {
-        let r#type = peer::EntryType::ConfChange.into();
-        let data = entry.context.slice(1..);
-        let term = entry.term;
-        let index = entry.index;
-        return peer::Entry { r#type, term, index, data, context: Bytes::new() };
+        return peer::Entry {
+            r#type: peer::EntryType::ConfChange.into(),
+            term: entry.term,
+            index: entry.index,
+            data: entry.context.slice(1..),
+            context: Bytes::new(),
+        };
     }
+
     let kind = match entry.entry_type {
         eraftpb::EntryType::EntryNormal => peer::EntryType::Normal,
         eraftpb::EntryType::EntryConfChange => peer::EntryType::ConfChange,
@@ -42,11 +45,12 @@ pub(super) fn entry_from_raft(entry: &eraftpb::Entry) -> peer::Entry {
 
 pub(super) fn entry_to_raft(entry: peer::Entry) -> Result<eraftpb::Entry, String> {
     use eraftpb::EntryType::{EntryConfChangeV2, EntryNormal};
+    if entry.context.first() == Some(&CONF_CHANGE_TAG) {
+        return Err("an entry with a bad context".to_owned());
+    }
+
     // raft parses the data of a membership change, so it gets only bytes that kat has encoded.
     let (kind, data, context) = match peer::EntryType::try_from(entry.r#type) {
-        _ if entry.context.first() == Some(&CONF_CHANGE_TAG) => {
-            return Err("an entry with a bad context".to_owned());
-        }
         Ok(peer::EntryType::Normal) => (EntryNormal, entry.data, entry.context),
         Ok(peer::EntryType::ConfChangeV2) => {
             (EntryConfChangeV2, Change::decode(&entry.data)?.encode().into(), entry.context)
@@ -57,6 +61,7 @@ pub(super) fn entry_to_raft(entry: peer::Entry) -> Result<eraftpb::Entry, String
         }
         Err(unknown) => return Err(format!("entry type {unknown}")),
     };
+
     Ok(eraftpb::Entry {
         entry_type: kind,
         term: entry.term,
@@ -136,9 +141,12 @@ pub(super) fn build_propose_message(from: MemberId, entries: Vec<Vec<u8>>) -> er
         assert!(!data.is_empty(), "an empty entry is raft's own");
         eraftpb::Entry { data: data.into(), ..eraftpb::Entry::default() }
     };
-    let msg_type = eraftpb::MessageType::MsgPropose;
-    let entries = entries.into_iter().map(entry);
-    eraftpb::Message { msg_type, from: from.0, entries: entries.collect(), ..Default::default() }
+    eraftpb::Message {
+        msg_type: eraftpb::MessageType::MsgPropose,
+        from: from.0,
+        entries: entries.into_iter().map(entry).collect(),
+        ..Default::default()
+    }
 }
 
 /// Converts the metadata of a snapshot: index, term and members. The data is sent outside raft.
@@ -150,9 +158,11 @@ fn snapshot_from_raft(snapshot: &eraftpb::Snapshot) -> peer::Snapshot {
         learners: members.learners.clone(),
         ..peer::ConfState::default()
     };
-    let index = metadata.index;
-    let term = metadata.term;
-    let metadata = peer::SnapshotMetadata { conf_state: Some(conf_state), index, term };
+    let metadata = peer::SnapshotMetadata {
+        conf_state: Some(conf_state),
+        index: metadata.index,
+        term: metadata.term,
+    };
     peer::Snapshot { data: Bytes::new(), metadata: Some(metadata) }
 }
 
@@ -162,10 +172,13 @@ pub(super) fn snapshot_to_raft(snapshot: peer::Snapshot) -> eraftpb::Snapshot {
     let members = metadata.conf_state.unwrap_or_default();
     let mut snapshot = eraftpb::Snapshot::default();
     let place = snapshot.mut_metadata();
-    (place.index, place.term) = (metadata.index, metadata.term);
-    let voters = members.voters;
-    let learners = members.learners;
-    place.set_conf_state(eraftpb::ConfState { voters, learners, ..Default::default() });
+    place.index = metadata.index;
+    place.term = metadata.term;
+    place.set_conf_state(eraftpb::ConfState {
+        voters: members.voters,
+        learners: members.learners,
+        ..Default::default()
+    });
     snapshot
 }
 
@@ -183,12 +196,14 @@ pub(super) fn message_to_raft(message: peer::Message) -> Result<eraftpb::Message
     if raft::raw_node::is_local_msg(*kind) {
         return Err(format!("{ours:?} does not come from a peer"));
     }
+
     // raft panics if such a request has no entry, or if it has a term when raft forwards it.
     let is_request =
         matches!(ours, peer::MessageType::MsgPropose | peer::MessageType::MsgReadIndex);
     if is_request && message.entries.is_empty() {
         return Err(format!("{ours:?} without an entry"));
     }
+
     // raft itself sets the term of the messages that a follower forwards to its leader.
     let has_term = !is_request && ours != peer::MessageType::MsgTransferLeader;
     if has_term && message.term == 0 {
@@ -197,6 +212,7 @@ pub(super) fn message_to_raft(message: peer::Message) -> Result<eraftpb::Message
     if ours == peer::MessageType::MsgAppend {
         check_append(&message)?;
     }
+
     let entries: Result<Vec<_>, _> = message.entries.into_iter().map(entry_to_raft).collect();
     Ok(eraftpb::Message {
         msg_type: *kind,
@@ -226,9 +242,11 @@ fn check_append(message: &peer::Message) -> Result<(), String> {
     if term == 0 && index > 0 {
         return Err(format!("an append after entry {index} without a term"));
     }
+
     for entry in &message.entries {
-        if index.checked_add(1) != Some(entry.index) || !(term..=message.term).contains(&entry.term)
-        {
+        let is_next = index.checked_add(1) == Some(entry.index);
+        let has_valid_term = (term..=message.term).contains(&entry.term);
+        if !is_next || !has_valid_term {
             return Err(format!("entry {} of term {} after {index}", entry.index, entry.term));
         }
         (index, term) = (entry.index, entry.term);

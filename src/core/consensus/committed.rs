@@ -39,7 +39,7 @@ impl CommittedEntry {
             EntryType::EntryConfChangeV2 => {
                 let change = match entry.context.split_first() {
                     Some((&CONF_CHANGE_TAG, etcd)) => {
-                        Change::decode_etcd_conf_change(etcd).map(|(it, _)| it)
+                        Change::decode_etcd_conf_change(etcd).map(|(change, _)| change)
                     }
                     _ => Change::decode(&entry.data),
                 };

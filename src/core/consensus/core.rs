@@ -172,10 +172,12 @@ impl Core {
             // A sole voter would become leader at once, and raft then expects the log on disk.
             return;
         }
+
         self.followers.save_recent_activity(raft);
         if self.stalls.handle_stall_before_tick(&mut self.node, &self.followers) {
             self.node.tick();
         }
+
         if let Some(departure) = &self.departure {
             self.messages.extend(departure.commit_heartbeats(self.role()));
         }
@@ -202,6 +204,8 @@ impl Core {
         if !self.fork.admits_message(&self.node.raft, &message, &mut self.messages) {
             return;
         }
+
+        // kat reads the message before raft does, and answers some requests itself.
         self.followers.on_message(&self.node.raft, &message);
         if let Some(departure) = &mut self.departure {
             departure.on_message(&message);
@@ -211,6 +215,7 @@ impl Core {
         if let Some(answer) = follower_reads::maybe_answer_read_index(&self.node.raft, &message) {
             return self.messages.push(answer);
         }
+
         if self.node.raft.state == StateRole::Leader {
             self.stock_reads.add_context_prefix(self.asker, &mut message);
         }
@@ -254,15 +259,20 @@ impl Core {
             // The sender had stepped down when it read its store. No log may be ahead of its term.
             return false;
         }
+
         message.set_snapshot(snapshot);
         if let Err(why) = self.node.step(message) {
             tracing::debug!(%why, "raft dropped a snapshot");
         }
+
+        // raft keeps a pending snapshot only if its log does not already cover that index.
         if self.node.snap().is_none() {
             return false;
         }
+
         self.restoring = Some(generation);
-        (self.is_restoring, self.fork) = (true, ForkDetector::default());
+        self.is_restoring = true;
+        self.fork = ForkDetector::default();
         // A pending truncation refers to the log that the snapshot replaces.
         self.cut = None;
         self.restored = index;
@@ -325,7 +335,7 @@ impl Core {
     ) -> bool {
         let is_taken = self.propose_change(change, data);
         let is_forwarded = is_taken && !self.role().is_leader;
-        if let Some(message) = self.node.raft.msgs.last_mut().filter(|_| is_forwarded) {
+        if is_forwarded && let Some(message) = self.node.raft.msgs.last_mut() {
             message.index = at.0;
         }
         is_taken
@@ -351,8 +361,9 @@ impl Core {
     /// Steps down if this leader was removed. raft would keep it as leader, and then panic.
     fn maybe_step_down(&mut self) {
         let role = self.role();
-        let left = self.matched();
-        if let Some(left) = left.filter(|left| left.iter().all(|(id, _)| *id != self.member)) {
+        let Some(left) = self.matched() else { return };
+        let is_removed = left.iter().all(|(id, _)| *id != self.member);
+        if is_removed {
             self.node.raft.become_follower(role.term.0, 0);
             self.departure = Some(RemovedLeader::new(self.member, role, &left));
         }
@@ -371,8 +382,12 @@ impl Core {
     /// Returns the match index of each member; `None` unless this member is the leader.
     pub fn matched(&self) -> Option<Vec<(MemberId, LogIndex)>> {
         let raft = &self.node.raft;
-        let each = || raft.prs().iter().map(|(id, pr)| (MemberId(*id), LogIndex(pr.matched)));
-        (raft.state == StateRole::Leader).then(|| each().collect())
+        if raft.state != StateRole::Leader {
+            return None;
+        }
+        let matched =
+            raft.prs().iter().map(|(id, progress)| (MemberId(*id), LogIndex(progress.matched)));
+        Some(matched.collect())
     }
 
     /// Returns the index and term of the last log entry, which may not be committed.
@@ -445,6 +460,7 @@ impl Core {
             // snapshot, and must not be truncated at an earlier index.
             return;
         }
+
         // Before it campaigns, raft reads the entries that it does not know to be applied. The
         // applier's own report of `index` may arrive after this call.
         self.on_applied(index);
@@ -454,20 +470,25 @@ impl Core {
         if index <= cut {
             return;
         }
+
         self.durable.seed_initial_point(index, cut, |earlier| self.node.store().term(earlier).ok());
         // Read the term now, while the entry is in memory.
         let term = self.node.store().term(index).expect("what is applied is in the log");
         self.durable.record_flush((index, term), bytes);
+
         let raft = &self.node.raft;
-        let needed = (!self.is_only_member).then(|| self.followers.lowest_match_index(raft));
+        let needed =
+            if self.is_only_member { None } else { Some(self.followers.lowest_match_index(raft)) };
         let sends_store = is_sending_snapshot(raft);
         if let Some(place) =
             self.durable.take_truncation_point(cut, needed, bytes, sends_store, free)
         {
+            let (cut_index, _) = place;
             self.cut = Some(self.node.mut_store().truncate_prefix(place));
             // Fail these snapshots: raft then sends a newer one, which ends the old transfer.
-            let stranded = stale_snapshot_receivers(&self.node.raft, place.0);
-            stranded.into_iter().for_each(|member| self.on_snapshot_sent(member, false));
+            for member in stale_snapshot_receivers(&self.node.raft, cut_index) {
+                self.on_snapshot_sent(member, false);
+            }
         }
     }
 

@@ -46,15 +46,18 @@ impl CommitSyncPolicy {
                 self.unsynced_ticks = Some(0);
             }
         }
+
         let leads = (raft.state == StateRole::Leader).then_some(raft.term);
         let led = std::mem::replace(&mut self.led, leads);
-        let abandoned =
-            led.filter(|_| led != leads).and_then(|term| final_commit_of_term(raft, term));
-        if abandoned.is_none()
-            && self.unsynced_ticks.is_none_or(|ticks| ticks < COMMIT_SYNC_IDLE_TICKS)
-        {
+        let abandoned = match led {
+            Some(term) if led != leads => final_commit_of_term(raft, term),
+            _ => None,
+        };
+        let is_idle = self.unsynced_ticks.is_some_and(|ticks| ticks >= COMMIT_SYNC_IDLE_TICKS);
+        if abandoned.is_none() && !is_idle {
             return None;
         }
+
         self.unsynced_ticks = None;
         let hard_state = Some(raft.hard_state());
         Some(LogWrite { hard_state, abandoned, sync: true, ..LogWrite::default() })

@@ -48,25 +48,19 @@ impl Fetch {
         let Fetch { context, low, high } = self;
         let mut entries = Vec::new();
         let mut bytes = 0;
-        engine.scan(
-            ENTRIES_FAMILY,
-            &low.to_be_bytes(),
-            Some(&high.to_be_bytes()),
-            &mut |key, value| {
-                let entry =
-                    decode_entry(key, value).unwrap_or_else(|why| panic!("raft log: {why}"));
-                if entry.index != low + entries.len() as u64 {
-                    return ControlFlow::Break(());
-                }
-                bytes += entry_memory_bytes(&entry);
-                entries.push(entry);
-                if bytes < FETCH_BYTES_MAX {
-                    ControlFlow::Continue(())
-                } else {
-                    ControlFlow::Break(())
-                }
-            },
-        );
+
+        let from = low.to_be_bytes();
+        let to = high.to_be_bytes();
+        engine.scan(ENTRIES_FAMILY, &from, Some(&to), &mut |key, value| {
+            let entry = decode_entry(key, value).unwrap_or_else(|why| panic!("raft log: {why}"));
+            if entry.index != low + entries.len() as u64 {
+                return ControlFlow::Break(());
+            }
+            bytes += entry_memory_bytes(&entry);
+            entries.push(entry);
+            if bytes < FETCH_BYTES_MAX { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        });
+
         FetchedEntries { context, run: ConsecutiveEntries { first: low, entries } }
     }
 }

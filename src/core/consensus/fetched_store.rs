@@ -17,11 +17,19 @@ pub(super) fn maybe_acknowledge_fetched_store(
     raft: &Raft<Log>,
     message: &Message,
 ) -> Option<Message> {
-    (message.r#type() == MessageType::MsgHeartbeat && message.term == raft.term).then_some(())?;
+    if message.r#type() != MessageType::MsgHeartbeat || message.term != raft.term {
+        return None;
+    }
+
     let log = &raft.raft_log;
     let &Message { from, term, commit, .. } = message;
     let index = log.first_index() - 1;
-    (commit < index && index <= log.persisted && log.match_term(index, term)).then(|| Message {
+    let should_report = commit < index && index <= log.persisted && log.match_term(index, term);
+    if !should_report {
+        return None;
+    }
+
+    Some(Message {
         r#type: MessageType::MsgAppendResponse.into(),
         from: raft.id,
         to: from,

@@ -19,16 +19,26 @@ pub(super) fn maybe_answer_read_index(raft: &Raft<Log>, request: &Message) -> Op
         && request.term <= raft.term
         && matches!(&request.entries[..],
             [entry] if parse_read_index_context(&entry.data).is_some());
+    if !is_request {
+        return None;
+    }
+
     // A membership change that is not applied yet may make the quorum larger.
-    let is_settled = || {
-        raft.state == StateRole::Leader && raft.commit_to_current_term() && !raft.has_pending_conf()
-    };
-    let are_quorum = || {
-        let voters = raft.prs().conf().voters().ids();
-        let are_voters = voters.contains(raft.id) && voters.contains(request.from);
-        are_voters && request.from != raft.id && voters.iter().count() <= 3
-    };
-    (is_request && is_settled() && are_quorum()).then(|| Message {
+    let is_settled = raft.state == StateRole::Leader
+        && raft.commit_to_current_term()
+        && !raft.has_pending_conf();
+    if !is_settled {
+        return None;
+    }
+
+    let voters = raft.prs().conf().voters().ids();
+    let are_voters = voters.contains(raft.id) && voters.contains(request.from);
+    let are_quorum = are_voters && request.from != raft.id && voters.iter().count() <= 3;
+    if !are_quorum {
+        return None;
+    }
+
+    Some(Message {
         r#type: MessageType::MsgReadIndexResp.into(),
         to: request.from,
         from: raft.id,

@@ -31,7 +31,9 @@ impl FollowerHealth {
         self.unreachable.retain(|id| *id != from);
         if message.r#type() == MessageType::MsgHeartbeatResponse {
             self.slow.retain(|id| *id != from && raft.prs().get(*id).is_some());
-            self.slow.extend(message.reject.then_some(from));
+            if message.reject {
+                self.slow.push(from);
+            }
         }
     }
 

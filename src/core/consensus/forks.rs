@@ -39,7 +39,10 @@ impl ForkDetector {
         let log = &raft.raft_log;
         let &Message { from, term, index, commit, .. } = message;
         let last = log.last_index();
-        self.is_found &= raft.state != StateRole::Leader;
+        if raft.state == StateRole::Leader {
+            self.is_found = false;
+        }
+
         // raft counts this response for no entry and, as it has no context, for no read.
         let refusal = || Message {
             r#type: MessageType::MsgHeartbeatResponse.into(),
@@ -50,6 +53,7 @@ impl ForkDetector {
             reject: true,
             ..Message::default()
         };
+
         match message.r#type() {
             _ if last < held_by_sender(message) => {
                 // A response of an earlier term may name entries that were overwritten since.
@@ -81,11 +85,20 @@ impl ForkDetector {
             }
             MessageType::MsgAppend => {
                 let was_found = self.is_found;
-                let matches = || log.committed < index && log.match_term(index, message.log_term);
-                self.is_found = append_conflicts_with_commit(raft, message)
-                    .unwrap_or_else(|| was_found && !matches());
+                self.is_found = match append_conflicts_with_commit(raft, message) {
+                    Some(conflicts) => conflicts,
+                    // A fork ends when the leader's log matches this one after the commit index.
+                    None => {
+                        was_found
+                            && !(log.committed < index && log.match_term(index, message.log_term))
+                    }
+                };
+
                 // Refuse only once, because the leader answers each response with an append.
-                out.extend((self.is_found && !was_found).then(refusal));
+                if self.is_found && !was_found {
+                    out.push(refusal());
+                }
+
                 // raft rejects an append after the commit index, but would acknowledge an earlier
                 // one without comparing it.
                 !self.is_found || log.committed < index
@@ -109,8 +122,12 @@ pub fn held_by_sender(message: &Message) -> u64 {
 /// Returns whether an append conflicts with this member's last committed entry; `None` if the
 /// append does not show that. Relies on terms never decreasing within a log.
 fn append_conflicts_with_commit(raft: &Raft<Log>, append: &Message) -> Option<bool> {
-    let committed = Some(raft.raft_log.committed).filter(|it| append.index <= *it)?;
+    let committed = raft.raft_log.committed;
+    if committed < append.index {
+        return None;
+    }
     let own = raft.raft_log.term(committed).ok().filter(|term| *term > 0)?;
+
     let entries = append.entries.iter().map(|entry| (entry.index, entry.term));
     let mut places = [(append.index, append.log_term)].into_iter().chain(entries);
     places.find(|(at, term)| *at == committed || own < *term).map(|(_, term)| term != own)

@@ -68,15 +68,18 @@ impl History {
         let (mut last, _) = read_meta_pair(log, b"run").ok().filter(|(start, _)| *start > 0)?;
         let mut run = None;
         log.scan(ENTRIES_FAMILY, &(last + 1).to_be_bytes(), None, &mut |key, row| {
-            let entry = decode_entry(key, row).ok();
-            let Some(entry) = entry.filter(|it| it.index == last + 1 && it.index <= applied.0)
-            else {
+            let Ok(entry) = decode_entry(key, row) else { return ControlFlow::Break(()) };
+            if entry.index != last + 1 || applied.0 < entry.index {
                 return ControlFlow::Break(());
-            };
+            }
             last = entry.index;
+
+            // A leader begins its term with an empty entry, which is no command.
             if entry.data.is_empty() {
                 return ControlFlow::Continue(());
             }
+
+            // The checksum is at least 1, because 0 means that it is unknown.
             let sum = crc32c::crc32c_append(crc32c::crc32c(&entry.data), &entry.context);
             run = Some(u64::from(sum.max(1)));
             ControlFlow::Break(())

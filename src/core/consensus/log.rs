@@ -109,6 +109,7 @@ impl Log {
         let cut = read_meta_pair(&*engine, b"cut")?;
         let hard_state = read_hard_state(&*engine)?;
         let boot = read_boot_number(&*engine)? + 1;
+
         let mut log = Log {
             identity: Identity { cluster: ClusterId(cluster), member: MemberId(member) },
             boot,
@@ -126,11 +127,13 @@ impl Log {
             fetches: RefCell::default(),
             engine,
         };
+
         match log.engine.gap() {
             Some(gap) => log.load_entries_after_gap(&gap, term)?,
             None => log.load_entries()?,
         }
         log.check_index_bounds(applied)?;
+
         // Entries that were in the log at startup may leave the tail before they are applied.
         log.released = log.last.0;
         // The commit index is written lazily; what is applied was committed.
@@ -162,12 +165,17 @@ impl Log {
     ) -> Result<(), RaftLogError> {
         let applied = self.applied;
         let last = gap.last_key.max(self.cut.0);
-        if let Some(term) = term.filter(|_| self.cut.0 <= applied) {
-            (self.cut, self.last, self.persisted) = ((applied, term.0), (applied, term.0), applied);
+        if self.cut.0 <= applied
+            && let Some(term) = term
+        {
+            self.cut = (applied, term.0);
+            self.last = self.cut;
+            self.persisted = applied;
             if self.load_entries().is_ok() && self.last.0 == last {
                 return Ok(());
             }
         }
+
         let damage = &gap.damage;
         Err(RaftLogError(format!(
             "{damage}; it had entries up to {last}, the store up to {applied}"
@@ -192,6 +200,8 @@ impl Log {
                 }
                 Err(why) => failure = Some(format!("entry {expected} cannot be read: {why}")),
             }
+
+            // The tail shrinks after each entry, so that a long log is never all in memory.
             self.persisted = self.last.0;
             self.shrink_tail();
             if failure.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
@@ -285,6 +295,7 @@ impl Log {
         // A new term keeps these entries apart from those that other members still write.
         self.hard_state.term += 1;
         self.hard_state.vote = 0;
+
         let begin = self.hard_state.commit + 1;
         let term = self.hard_state.term;
         let entry = |(index, (change, data)): (u64, (Change, Vec<u8>))| Entry {
@@ -296,11 +307,13 @@ impl Log {
             ..Entry::default()
         };
         let entries: Vec<_> = (begin..).zip(changes).map(entry).collect();
+
         if begin <= self.last.0 {
             self.truncate_suffix(begin);
         }
         self.append(&entries);
         self.hard_state.commit = self.last.0;
+
         let mut batch = Batch::default();
         batch.delete_range(ENTRIES_FAMILY, &begin.to_be_bytes(), &u64::MAX.to_be_bytes());
         let mut value = Vec::new();
@@ -396,6 +409,7 @@ impl Log {
             self.truncate_suffix(first.index);
             self.fetches.get_mut().clear();
         }
+
         for entry in entries {
             assert_eq!(entry.index, self.last.0 + 1, "raft appended with a gap");
             self.push_to_tail(entry.clone());
@@ -433,8 +447,8 @@ impl Log {
     }
 
     fn shrink_tail(&mut self) {
-        while self.tail_bytes > budget::scaled(MEMORY_TAIL_BYTES_MAX).max(MEMORY_TAIL_BYTES_MAX / 2)
-        {
+        let bytes_max = budget::scaled(MEMORY_TAIL_BYTES_MAX).max(MEMORY_TAIL_BYTES_MAX / 2);
+        while self.tail_bytes > bytes_max {
             match self.tail.front() {
                 Some(entry) if entry.index <= self.persisted.min(self.released) => {
                     self.tail_bytes -= entry_memory_bytes(entry);
@@ -447,9 +461,11 @@ impl Log {
 
     /// Truncates the log in memory up to and including the entry with this index and term. Returns
     /// the truncation point, which [`super::persist`] has to write.
-    pub(super) fn truncate_prefix(&mut self, (index, term): (u64, u64)) -> (u64, u64) {
+    pub(super) fn truncate_prefix(&mut self, place: (u64, u64)) -> (u64, u64) {
+        let (index, _) = place;
         assert!(index <= self.persisted, "the log is cut only where it is on disk");
-        self.cut = (index, term);
+        self.cut = place;
+
         // The store has applied the entry, perhaps in a replay that was never reported.
         self.on_applied(index);
         while self.tail.front().is_some_and(|entry| entry.index <= index) {
@@ -470,6 +486,14 @@ impl Log {
         self.tail.front().map_or(self.last.0 + 1, |entry| entry.index)
     }
 
+    fn conf_state(&self) -> ConfState {
+        ConfState {
+            voters: self.voters.clone(),
+            learners: self.learners.clone(),
+            ..ConfState::default()
+        }
+    }
+
     fn entry_at(&self, index: u64) -> Entry {
         match index.checked_sub(self.tail_first_index()) {
             Some(at) => self.tail[usize::try_from(at).expect("the tail is in memory")].clone(),
@@ -480,10 +504,7 @@ impl Log {
 
 impl Storage for Log {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        let voters = self.voters.clone();
-        let learners = self.learners.clone();
-        let conf_state = ConfState { voters, learners, ..ConfState::default() };
-        Ok(RaftState::new(self.hard_state.clone(), conf_state))
+        Ok(RaftState::new(self.hard_state.clone(), self.conf_state()))
     }
 
     fn entries(
@@ -497,15 +518,19 @@ impl Storage for Log {
             return Err(raft::Error::Store(StorageError::Compacted));
         }
         assert!(high <= self.last.0 + 1, "raft asked for entries that it never wrote");
+
         let max = max_size.into().unwrap_or(u64::MAX);
         let tail_first = self.tail_first_index();
         if low < tail_first && context.can_async() {
             let mut fetches = self.fetches.borrow_mut();
-            return fetches.get(low, high, max).ok_or_else(|| {
-                fetches.request_entries(low, high.min(tail_first), context);
-                raft::Error::Store(StorageError::LogTemporarilyUnavailable)
-            });
+            if let Some(cached) = fetches.get(low, high, max) {
+                return Ok(cached);
+            }
+            // The driver must not wait for the disk. raft asks again once the entries are read.
+            fetches.request_entries(low, high.min(tail_first), context);
+            return Err(raft::Error::Store(StorageError::LogTemporarilyUnavailable));
         }
+
         let mut bytes = 0u64;
         let mut entries = Vec::new();
         for index in low..high {
@@ -546,13 +571,11 @@ impl Storage for Log {
     /// Returns only snapshot metadata, as of the applied index. The store that is sent may be
     /// newer, so the follower takes the index and term from that store.
     fn snapshot(&self, _: u64, _: u64) -> raft::Result<Snapshot> {
-        let voters = self.voters.clone();
-        let learners = self.learners.clone();
         let mut snapshot = Snapshot::default();
         let metadata = snapshot.mut_metadata();
         metadata.index = self.applied;
         metadata.term = self.term(self.applied)?;
-        metadata.set_conf_state(ConfState { voters, learners, ..ConfState::default() });
+        metadata.set_conf_state(self.conf_state());
         Ok(snapshot)
     }
 }

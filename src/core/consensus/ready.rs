@@ -22,6 +22,7 @@ impl Core {
         while self.node.has_ready() {
             self.process_ready(&mut turn);
         }
+
         // After a restart without a quorum, the member applies entries up to this index.
         if !self.is_sole_voter()
             && let Some(hard_state) = self.unwritten.take()
@@ -33,9 +34,12 @@ impl Core {
         if let Some(cut) = self.cut.take() {
             turn.writes.push(LogWrite { cut: Some(cut), ..LogWrite::default() });
         }
+
+        // The store applies a membership change only after its commit is on disk.
         if self.reported >= self.change_written {
             turn.committed = std::mem::take(&mut self.committed);
         }
+
         turn.messages = merge_appends(turn.messages, APPEND_MESSAGE_BYTES_MAX);
         self.stalls.report_stall_in_heartbeats(&mut turn.messages);
         turn.fetches = self.node.mut_store().take_fetch_requests();
@@ -56,11 +60,13 @@ impl Core {
         let mut ready = self.node.ready();
         let messages = ready.take_messages().into_iter().map(codec::message_from_raft);
         let messages = messages.map(stock_reads::strip_context_prefix);
+
         // An answer to an earlier boot may come late; its caller is gone.
         turn.reads.extend(ready.take_read_states().into_iter().filter_map(|state| {
             let (asker, round) = parse_read_index_context(&state.request_ctx)?;
             (asker == self.asker).then_some(ReadReady { round, index: LogIndex(state.index) })
         }));
+
         let mut changes_members = false;
         for entry in ready.take_committed_entries() {
             let committed = CommittedEntry::from_raft(entry);
@@ -68,17 +74,22 @@ impl Core {
             self.changing.extend(committed.change.map(|change| (committed.index, change)));
             self.committed.push(committed);
         }
+
         let mut write = self.build_log_write(&mut ready, turn);
         if changes_members {
-            (write.sync, self.change_written) = (true, write.number);
+            // The commit of a membership change must survive a crash (`Core::committed`).
+            write.sync = true;
+            self.change_written = write.number;
         }
         self.send_or_hold_messages(messages, &mut write, turn);
+
         self.node.advance_append_async(ready);
         if write.sync || !write.messages.is_empty() {
             self.handed = write.number;
             turn.writes.push(write);
             return;
         }
+
         // A commit index alone is not worth a write, because a restarted member can learn it again.
         // It is stored with the next write.
         self.unwritten = write.hard_state;
@@ -111,10 +122,16 @@ impl Core {
     /// Builds the log write for a raft `Ready`. A follower's messages that need not wait for that
     /// write are added to the output `turn`, to be sent at once.
     fn build_log_write(&mut self, ready: &mut Ready, turn: &mut Turn) -> LogWrite {
-        let restore = self.restoring.take_if(|_| !ready.snapshot().is_empty()).map(|generation| {
+        let mut restore = None;
+        if !ready.snapshot().is_empty()
+            && let Some(generation) = self.restoring.take()
+        {
             let metadata = ready.snapshot().get_metadata();
-            SnapshotRestore { place: (metadata.index, metadata.term), generation }
-        });
+            restore = Some(SnapshotRestore { place: (metadata.index, metadata.term), generation });
+        }
+
+        // The log in memory changes now, because raft reads it before the write is done. The
+        // snapshot comes first: the entries continue from it.
         let log = self.node.mut_store();
         if let Some(SnapshotRestore { place, .. }) = &restore {
             log.reset_to_snapshot(*place);
@@ -124,10 +141,12 @@ impl Core {
             log.set_hard_state(hard_state);
         }
         let entries = ready.take_entries();
+
         let messages = ready.take_persisted_messages().into_iter().map(codec::message_from_raft);
         let messages = messages.map(stock_reads::strip_context_prefix);
         let (messages, now): (Vec<_>, Vec<_>) = messages.partition(waits_for_disk);
         turn.messages.extend(now);
+
         LogWrite {
             number: ready.number(),
             replaces: log.append(&entries),

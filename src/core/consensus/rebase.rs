@@ -37,7 +37,8 @@ pub(crate) fn check_log_without_store(engine: &Arc<dyn Engine>) -> Result<LogInd
 /// directory `generation`.
 pub(crate) fn build_rebase_batch(
     engine: &dyn Engine,
-    (LogIndex(index), Term(term)): (LogIndex, Term),
+    LogIndex(index): LogIndex,
+    Term(term): Term,
     generation: u64,
 ) -> Result<Batch, RaftLogError> {
     let (cut, cut_term) = read_meta_pair(engine, b"cut")?;
@@ -47,12 +48,14 @@ pub(crate) fn build_rebase_batch(
             "it starts after {cut}, and the new store ends at {index}"
         )));
     }
+
     let key = index.to_be_bytes();
     let own_term = match engine.get(ENTRIES_FAMILY, &key) {
         _ if index == cut => Some(cut_term),
         Some(row) => Some(decode_entry(&key, &row).map_err(RaftLogError)?.term),
         None => None,
     };
+
     let mut batch = Batch::default();
     if own_term != Some(term) {
         if index <= hard_state.commit.max(cut) {
@@ -61,8 +64,10 @@ pub(crate) fn build_rebase_batch(
         batch.delete_range(ENTRIES_FAMILY, &0u64.to_be_bytes(), &u64::MAX.to_be_bytes());
         batch.put(META_FAMILY, b"cut", &encode_u64_pair(index, term));
     }
+
     if hard_state.term < term {
-        (hard_state.term, hard_state.vote) = (term, 0);
+        hard_state.term = term;
+        hard_state.vote = 0;
     }
     hard_state.commit = hard_state.commit.max(index);
     batch.put(META_FAMILY, b"hard_state", &hard_state.encode_to_vec());
@@ -93,7 +98,7 @@ mod tests {
         batch.put(META_FAMILY, b"hard_state", &hard_state.encode_to_vec());
         log.write_synced(batch);
         log.write_synced(
-            build_rebase_batch(&*log, (LogIndex(index), Term(term)), 4).map_err(|why| why.0)?,
+            build_rebase_batch(&*log, LogIndex(index), Term(term), 4).map_err(|why| why.0)?,
         );
         assert_eq!(generation(&*log).unwrap(), 4);
         Log::open_read_only(log.clone(), LogIndex(index), Some(Term(term))).unwrap();

@@ -22,11 +22,11 @@ pub(crate) fn replay_salvaged_entries(
     let commit = read_hard_state(writes).map_or(0, |state| state.commit);
     let mut next = applied.0 + 1;
     writes.scan(ENTRIES_FAMILY, &next.to_be_bytes(), None, &mut |key, value| {
-        let entry = decode_entry(key, value).ok();
+        let Ok(entry) = decode_entry(key, value) else { return ControlFlow::Break(()) };
         let is_committed = is_sole_voter || next <= commit;
-        let Some(entry) = entry.filter(|entry| entry.index == next && is_committed) else {
+        if entry.index != next || !is_committed {
             return ControlFlow::Break(());
-        };
+        }
         is_sole_voter = visit(CommittedEntry::from_raft(entry));
         next += 1;
         ControlFlow::Continue(())

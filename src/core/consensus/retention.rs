@@ -109,6 +109,7 @@ impl StoreFlushPoints {
         let bytes_max =
             if self.catches_up { CATCH_UP_LOG_BYTES_MAX } else { RETAINED_LOG_BYTES_MAX };
         let bytes_max = bytes_max.min(free / RETENTION_FREE_SPACE_DIVISOR);
+
         // A position's byte count includes later entries, so the remainder may appear to be 0.
         let is_large = |bytes: u64| free == 0 || appended.saturating_sub(bytes) > bytes_max;
         let is_due =
@@ -116,14 +117,17 @@ impl StoreFlushPoints {
         if slowest.is_some() && !is_due {
             return None;
         }
+
         let kept = last.saturating_sub(self.retention.entries);
         let needed = slowest.map_or(last, |slowest| slowest.min(kept));
         let newest = self.places.len() - 1;
         // Keep what a member needs, unless truncating one position earlier keeps too many bytes.
-        let at = (0..newest).rev().find(|at| {
-            let earlier = at.checked_sub(1).map_or(self.cut_bytes, |at| self.places[at].1);
-            self.places[*at].0.0 <= needed || is_large(earlier)
+        let at = (0..newest).rev().find(|&at| {
+            let ((index, _), _) = self.places[at];
+            let earlier_bytes = if at == 0 { self.cut_bytes } else { self.places[at - 1].1 };
+            index <= needed || is_large(earlier_bytes)
         })?;
+
         let (place, bytes) = self.places[at];
         self.places.drain(..=at);
         self.cut_bytes = bytes;

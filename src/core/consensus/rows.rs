@@ -60,6 +60,7 @@ pub fn identity(engine: &dyn Engine) -> Option<Identity> {
 pub fn last_entry(engine: &dyn Engine) -> Result<(LogIndex, Term), RaftLogError> {
     let (cut, term) = read_meta_pair(engine, b"cut")?;
     let row = |index: u64| engine.get(ENTRIES_FAMILY, &index.to_be_bytes());
+
     // The entries have no holes, so a binary search finds the last one.
     let mut step = 1_u64;
     while row(cut + step).is_some() {
@@ -70,7 +71,9 @@ pub fn last_entry(engine: &dyn Engine) -> Result<(LogIndex, Term), RaftLogError>
         step /= 2;
         last += if row(last + step).is_some() { step } else { 0 };
     }
-    let Some(value) = row(last).filter(|_| last > cut) else {
+
+    let value = if last > cut { row(last) } else { None };
+    let Some(value) = value else {
         return Ok((LogIndex(cut), Term(term)));
     };
     let entry = decode_entry(&last.to_be_bytes(), &value);

@@ -63,7 +63,8 @@ impl StallPolicy {
             self.yield_leadership(node, followers);
             return true;
         }
-        (self.yielding, self.asked) = (0, None);
+        self.yielding = 0;
+        self.asked = None;
         !self.maybe_delay_campaign(&mut node.raft)
     }
 
@@ -72,13 +73,17 @@ impl StallPolicy {
         if well.len() <= voter_count(&node.raft) / 2 {
             return;
         }
+
         let timeout = node.raft.election_timeout();
         if self.yielding >= timeout {
             let term = node.raft.term;
             node.raft.become_follower(term, 0);
         } else if self.yielding.is_multiple_of(timeout.div_ceil(2)) {
+            // The second attempt, after half a timeout, goes to another voter.
             self.asked = well.into_iter().rfind(|id| Some(*id) != self.asked);
-            self.asked.into_iter().for_each(|id| node.transfer_leader(id));
+            if let Some(successor) = self.asked {
+                node.transfer_leader(successor);
+            }
         }
         self.yielding += 1;
     }

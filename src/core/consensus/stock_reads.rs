@@ -20,7 +20,8 @@ pub(super) struct EtcdReadIndexPrefixer(u64);
 
 impl EtcdReadIndexPrefixer {
     /// Prefixes the context of a read request that a leader has received from stock etcd.
-    pub(super) fn add_context_prefix(&mut self, (member, boot): (u64, u64), message: &mut Message) {
+    pub(super) fn add_context_prefix(&mut self, asker: (u64, u64), message: &mut Message) {
+        let (member, boot) = asker;
         if let Some(context) = read_index_context_mut(message, MessageType::MsgReadIndex)
             && context.len() != KAT_READ_CONTEXT_BYTES
         {
@@ -42,8 +43,10 @@ pub(super) fn strip_context_prefix(mut message: Message) -> Message {
 }
 
 fn read_index_context_mut(message: &mut Message, kind: MessageType) -> Option<&mut Bytes> {
-    let is_kind = message.r#type() == kind;
-    Some(&mut message.entries.first_mut().filter(|_| is_kind)?.data)
+    if message.r#type() != kind {
+        return None;
+    }
+    Some(&mut message.entries.first_mut()?.data)
 }
 
 #[cfg(test)]

@@ -49,8 +49,11 @@ pub(crate) fn import_etcd_entries<E>(
             engine.write(std::mem::take(&mut batch));
         }
     }
+
+    // The identity is written last, because an engine without it holds no log.
     batch.put(META_FAMILY, b"identity", &encode_u64_pair(identity.cluster.0, identity.member.0));
-    batch.put(META_FAMILY, b"cut", &encode_u64_pair(cut.0.0, cut.1.0));
+    let (LogIndex(cut_index), Term(cut_term)) = cut;
+    batch.put(META_FAMILY, b"cut", &encode_u64_pair(cut_index, cut_term));
     batch.put(META_FAMILY, b"boot", &0u64.to_be_bytes());
     batch.put(META_FAMILY, b"hard_state", &hard_state.encode_to_vec());
     engine.write_synced(batch);
@@ -79,6 +82,7 @@ pub(crate) fn export_entries_for_etcd<E: From<RaftLogError>>(
         if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
     outcome?;
+
     let mut hard_state = read_hard_state(engine)?;
     if hard_state.commit > last {
         return Err(RaftLogError(format!("entry {} is missing", last + 1)).into());

@@ -74,22 +74,28 @@ pub fn persist(engine: &dyn Engine, writes: Vec<LogWrite>) -> PersistedWrites {
     let mut hard_state = None;
     let mut cut = None;
     batch.reserve(writes.iter().map(LogWrite::bytes).sum::<usize>() + 64);
+
     for write in writes {
         persisted.number = write.number.max(persisted.number);
         persisted.weight += write.weight();
         persisted.synced |= write.sync;
         persisted.messages.extend(write.messages);
         hard_state = write.hard_state.or(hard_state);
-        if let Some(SnapshotRestore { place, generation }) = write.restore {
+
+        if let Some(SnapshotRestore { place: (index, term), generation }) = write.restore {
             // One batch, so that a crash leaves either the old log with the old store, or an empty
             // log with the new store.
             batch.delete_range(ENTRIES_FAMILY, &0u64.to_be_bytes(), &u64::MAX.to_be_bytes());
-            batch.put(META_FAMILY, b"cut", &encode_u64_pair(place.0, place.1));
+            batch.put(META_FAMILY, b"cut", &encode_u64_pair(index, term));
             batch.put(META_FAMILY, GENERATION_ROW, &generation.to_be_bytes());
             persisted.is_restored = true;
             persisted.last = None;
         }
-        if let (true, Some(first)) = (write.replaces, write.entries.first()) {
+
+        // The overwritten entries may reach beyond the new ones, so all of them are deleted first.
+        if write.replaces
+            && let Some(first) = write.entries.first()
+        {
             batch.delete_range(ENTRIES_FAMILY, &first.index.to_be_bytes(), &u64::MAX.to_be_bytes());
         }
         for entry in &write.entries {
@@ -97,6 +103,7 @@ pub fn persist(engine: &dyn Engine, writes: Vec<LogWrite>) -> PersistedWrites {
             batch.put_with(ENTRIES_FAMILY, &key, |value| codec::encode_entry(entry, value));
             persisted.last = Some((entry.index, entry.term));
         }
+
         if let Some((commit, term)) = write.abandoned {
             batch.put(META_FAMILY, b"abandoned", &encode_u64_pair(commit, term));
         }
@@ -107,15 +114,20 @@ pub fn persist(engine: &dyn Engine, writes: Vec<LogWrite>) -> PersistedWrites {
             cut = Some(index);
         }
     }
+
+    // A later hard state supersedes an earlier one, so only the last is written.
     if let Some(hard_state) = hard_state {
         let row = codec::hard_state_from_raft(&hard_state);
         batch.put(META_FAMILY, b"hard_state", &row.encode_to_vec());
     }
+
     if persisted.synced {
         engine.write_synced(batch);
     } else if !batch.is_empty() {
         engine.write(batch);
     }
+
+    // Rows are discarded only now that the new truncation point is on disk.
     if let Some(cut) = cut {
         engine.discard(ENTRIES_FAMILY, &cut.to_be_bytes());
     }

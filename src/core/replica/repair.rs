@@ -79,9 +79,13 @@ pub fn diagnose(engines: &Engines) -> Fault {
     let Ok(Ok(IntactLog { generation, .. })) = tolerate(|| intact(&engines.log)) else {
         return Fault::Log;
     };
+
     let read_applied = || {
-        let state = engines.states.exists(generation).then(|| engines.states.inspect(generation));
-        Store::read_applied_index(&*state?.ok()?)
+        if !engines.states.exists(generation) {
+            return None;
+        }
+        let state = engines.states.inspect(generation).ok()?;
+        Store::read_applied_index(&*state)
     };
     let applied = tolerate(read_applied).ok().flatten().unwrap_or_default();
     match consensus::last_entry(&*engines.log) {
@@ -115,6 +119,7 @@ pub fn import(engines: &Engines, stream: impl Read) -> Result<FetchedStore, Unus
         consensus::identity(log).ok_or_else(|| damaged_member_error("the log has no identity"))?;
     let generation = consensus::generation(log).map_err(damaged_member_error)? + 1;
     states.retain(generation - 1);
+
     let fill = || {
         let engine = states.open(generation).map_err(damaged_member_error)?;
         let imported = Store::import_stream(&*engine, stream, identity.cluster);
@@ -122,14 +127,17 @@ pub fn import(engines: &Engines, stream: impl Read) -> Result<FetchedStore, Unus
             ImportError::Newer(writer) => UnusableMember::Newer(writer),
             ImportError::Damaged(why) => damaged_member_error(why),
         })?;
+
         let members = &imported.membership;
         let own = &identity.member;
         if !members.voters.contains(own) && !members.learners.contains(own) {
             return Err(damaged_member_error("the new store does not list this member"));
         }
+
+        // The batch is built only as a check that the store matches the log. `commit` writes it.
         let index = imported.index;
         let term = imported.term;
-        consensus::build_rebase_batch(log, (index, term), generation)
+        consensus::build_rebase_batch(log, index, term, generation)
             .map_err(damaged_member_error)?;
         Ok(FetchedStore { generation, index, term })
     };
@@ -143,7 +151,7 @@ pub fn import(engines: &Engines, stream: impl Read) -> Result<FetchedStore, Unus
 /// Fails if the log cannot be written, or does not match the fetched store.
 pub fn commit(engines: &Engines, fetched: &FetchedStore) -> Result<(), UnusableMember> {
     let FetchedStore { generation, index, term } = *fetched;
-    let batch = consensus::build_rebase_batch(&*engines.log, (index, term), generation)
+    let batch = consensus::build_rebase_batch(&*engines.log, index, term, generation)
         .map_err(damaged_member_error)?;
     // A separate write: only an ordinary write also names the new store for earlier releases.
     engines.log.resume(Batch::default()).map_err(damaged_member_error)?;
