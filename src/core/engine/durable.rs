@@ -95,12 +95,15 @@ impl SyncedEndFile {
         if before.as_ref() == Some(self) {
             return Ok(());
         }
+
         let mut bytes = self.encode_with_checksum();
         bytes.resize(bytes.len().next_multiple_of(SECTOR_BYTES), 0);
         let path = directory.join(DURABLE_FILE_NAME);
-        let file = pinned::open(&path, |it| it.create(true).truncate(false))?;
+        let file = pinned::open(&path, |options| options.create(true).truncate(false))?;
         file.write_all_at(&bytes, 0)?;
         sync_data(&file)?;
+
+        // A file that could not be read may be new, and its name must be durable too.
         if before.is_none() { sync_directory(directory) } else { Ok(()) }
     }
 

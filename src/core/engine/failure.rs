@@ -117,6 +117,7 @@ impl FirstFailure {
         if let Err(changed) = pinned::check(path) {
             self.record_and_panic(Cause::DirectoryChanged.with(changed));
         }
+
         let why = why.to_string();
         // In the first two cases the disk is healthy, and a later restart can succeed.
         let (cause, what) = if why.contains("Too many open files") {

@@ -111,7 +111,9 @@ impl RocksGenerations {
     pub fn guard(&self) {
         // Opening or removing a large store takes seconds, and the caller has other duties.
         let Some(opened) = self.opened.try_lock() else { return };
-        opened.values().filter_map(Weak::upgrade).for_each(|engine| engine.check_lost_files());
+        for engine in opened.values().filter_map(Weak::upgrade) {
+            engine.check_lost_files();
+        }
     }
 
     /// Opens a generation like [`Generations::open`], in a temporary copy of a damaged member's
@@ -168,17 +170,17 @@ impl Generations for RocksGenerations {
         // The lock is held throughout, so that `retain` cannot remove a directory being opened.
         let mut opened = self.opened.lock();
         let directory = self.directory(generation);
-        let adopted = if self.needs_rescue_copy(generation) {
-            saved::restore_rescue_copy(&directory)
-        } else {
-            Ok(())
-        };
-        let cleared = adopted.and_then(|()| saved::remove_rescue_copy(&directory));
-        cleared.map_err(|why| Damage::Io(format!("{}: {why}", directory.display())))?;
+        let failed = |why| Damage::Io(format!("{}: {why}", directory.display()));
+        if self.needs_rescue_copy(generation) {
+            saved::restore_rescue_copy(&directory).map_err(failed)?;
+        }
+        saved::remove_rescue_copy(&directory).map_err(failed)?;
+
         let engine = Arc::new(Rocks::open(&directory, self.options)?);
         // The raft log will name the generation, so its directory must survive a power cut.
         let synced = sync_directory(&self.parent);
         synced.map_err(|why| Damage::Io(format!("{}: {why}", self.parent.display())))?;
+
         opened.insert(generation, Arc::downgrade(&engine));
         Ok(engine)
     }
@@ -223,10 +225,18 @@ impl Generations for RocksGenerations {
         let parent = kept.join(self.parent.file_name().unwrap_or_default());
         let new = parent.join("new");
         let copy = parent.join(self.name);
-        saved::remove_directory(&new).and_then(|()| pinned::create_dir_all(&parent))?;
+
+        // The copy is made under another name, so that a failure leaves the earlier copy in place.
+        saved::remove_directory(&new)?;
+        pinned::create_dir_all(&parent)?;
         engine.ok_or(io::ErrorKind::NotFound)?.checkpoint_to(&pinned::resolve(&new)?)?;
-        saved::remove_directory(&copy).and_then(|()| pinned::rename(new, copy))?;
-        [&parent, &kept, &self.parent].into_iter().try_for_each(|it| sync_directory(it))
+
+        saved::remove_directory(&copy)?;
+        pinned::rename(new, copy)?;
+        for directory in [&parent, &kept, &self.parent] {
+            sync_directory(directory)?;
+        }
+        Ok(())
     }
 
     fn scratch_file(&self) -> io::Result<File> {
@@ -249,7 +259,9 @@ impl MemoryGenerations {
 
     /// Simulates a power cut: every in-memory store reverts to its last flush.
     pub fn crash(&self) {
-        self.engines.lock().values().for_each(|engine| engine.crash());
+        for engine in self.engines.lock().values() {
+            engine.crash();
+        }
     }
 
     /// Returns the number of store generations that were opened and not yet removed.

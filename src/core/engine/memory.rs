@@ -147,7 +147,11 @@ impl Engine for Memory {
 
     #[cfg(test)]
     fn prefetch(&self, _: Family, keys: &[&[u8]]) {
-        self.prefetches.get().filter(|_| !keys.is_empty()).map(|it| it.send(keys.len()));
+        if !keys.is_empty()
+            && let Some(prefetches) = self.prefetches.get()
+        {
+            prefetches.send(keys.len()).ok();
+        }
     }
 
     fn freeze(&self) -> Box<dyn Frozen + '_> {

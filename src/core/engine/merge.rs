@@ -63,6 +63,7 @@ fn find_run_in_level(level: &[SstFile], levels: &[&[SstFile]]) -> Option<SstFile
         let first = &level[from + run.start];
         let last = &level[from + run.end - 1];
         let bytes = estimate_rewritten_bytes(levels, &first.first_key, &last.last_key);
+
         if bytes <= MERGE_REWRITE_BYTES_MAX {
             return Some(SstFile {
                 family: first.family.clone(),
@@ -88,15 +89,16 @@ fn estimate_rewritten_bytes<'a>(
     for &level in levels {
         // The tables of level 0 overlap one another, so one may bring in all the others.
         let met = if level[0].level == 0 {
-            let meets = |it: &SstFile| *it.first_key <= *last && *first <= *it.last_key;
+            let meets = |table: &SstFile| *table.first_key <= *last && *first <= *table.last_key;
             if level.iter().any(meets) { level } else { &[] }
         } else {
-            let rest = &level[level.partition_point(|it| *it.last_key < *first)..];
-            &rest[..rest.partition_point(|it| *it.first_key <= *last)]
+            let rest = &level[level.partition_point(|table| *table.last_key < *first)..];
+            &rest[..rest.partition_point(|table| *table.first_key <= *last)]
         };
         for table in met {
             bytes += table.bytes;
-            (first, last) = (first.min(&table.first_key[..]), last.max(&table.last_key[..]));
+            first = first.min(&table.first_key[..]);
+            last = last.max(&table.last_key[..]);
         }
     }
     bytes
@@ -111,7 +113,8 @@ fn find_mergeable_run(sizes: &[u64]) -> Option<Range<usize>> {
             if bytes + size > MERGE_RUN_BYTES_MAX {
                 break;
             }
-            (count, bytes) = (count + 1, bytes + size);
+            count += 1;
+            bytes += size;
         }
         if count >= MERGE_FILES_MIN && 2 * sizes[start] <= bytes {
             return Some(start..start + count);

@@ -35,9 +35,11 @@ impl PinnedPath {
     /// Replaces the `/proc/self/fd/N` path in an error with the configured path. Errors of
     /// `tempfile` include the path.
     pub fn explain(&self, why: io::Error) -> io::Error {
-        match self.pin.as_ref().filter(|_| why.get_ref().is_some()) {
-            Some(pin) => io::Error::new(why.kind(), pin.with_configured_path(&why.to_string())),
-            None => why,
+        match &self.pin {
+            Some(pin) if why.get_ref().is_some() => {
+                io::Error::new(why.kind(), pin.with_configured_path(&why.to_string()))
+            }
+            _ => why,
         }
     }
 }
@@ -69,12 +71,13 @@ impl DirectoryBookmark {
     /// it is new, empty and on the same mount.
     pub fn check(&self, path: &Path, is_own: impl FnOnce() -> bool) -> io::Result<Option<Pin>> {
         check(path)?;
-        let pin = path.is_dir().then(|| pin(path)).transpose()?;
+        let pin = if path.is_dir() { Some(pin(path)?) } else { None };
+
         let mut last = self.0.lock();
         let now = DirectoryIdentity::of_path(path)?;
         let is_empty = || !fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_some());
         let follows = |last: DirectoryIdentity| {
-            last == now || last.mount == now.mount && (last.inode.is_none() || is_empty())
+            last == now || (last.mount == now.mount && (last.inode.is_none() || is_empty()))
         };
         if !last.is_none_or(follows) && !is_own() {
             return Err(DirectoryChanged(path.to_owned()).into());
@@ -86,12 +89,14 @@ impl DirectoryBookmark {
 
 impl DirectoryIdentity {
     fn of_path(path: &Path) -> io::Result<DirectoryIdentity> {
-        let existing = path.ancestors().find(|it| it.exists()).unwrap_or(Path::new("."));
+        let existing =
+            path.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(Path::new("."));
         let found = fs::metadata(existing)?;
         // Bind mounts share a device. Linux reports the mount ID from 5.8 on.
-        let mount = statx(CWD, existing, AtFlags::empty(), StatxFlags::MNT_ID);
-        let id = statvfs(existing).map_or(0, |it| it.f_fsid);
-        let mount = [found.dev(), mount.map_or(0, |it| it.stx_mnt_id), id];
+        let mount_id = statx(CWD, existing, AtFlags::empty(), StatxFlags::MNT_ID)
+            .map_or(0, |stat| stat.stx_mnt_id);
+        let file_system_id = statvfs(existing).map_or(0, |stat| stat.f_fsid);
+        let mount = [found.dev(), mount_id, file_system_id];
         Ok(DirectoryIdentity { mount, inode: (existing == path).then(|| found.ino()) })
     }
 }

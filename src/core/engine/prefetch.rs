@@ -43,12 +43,13 @@ struct MissHistory {
 
 impl CacheMissDetector {
     pub(super) fn is_cold(&self) -> bool {
-        self.may_be_cold.load(Ordering::Relaxed) && {
-            let last = self.last.lock();
-            let is_cold = last.miss.is_some_and(|at| at.elapsed() < COLD_CACHE_PERIOD);
-            self.may_be_cold.store(is_cold, Ordering::Relaxed);
-            is_cold
+        if !self.may_be_cold.load(Ordering::Relaxed) {
+            return false;
         }
+        let last = self.last.lock();
+        let is_cold = last.miss.is_some_and(|at| at.elapsed() < COLD_CACHE_PERIOD);
+        self.may_be_cold.store(is_cold, Ordering::Relaxed);
+        is_cold
     }
 
     /// Runs a read, and also returns whether it was slow.
@@ -70,25 +71,34 @@ impl CacheMissDetector {
         let Some(mut last) = self.last.try_lock() else { return };
         if last.check.is_none_or(|at| at + MISS_CHECK_INTERVAL <= now) {
             let bytes = disk_bytes();
-            if bytes.is_none() || last.disk_bytes.is_some() && last.disk_bytes != bytes {
+            let has_read_disk = last.disk_bytes.is_some() && last.disk_bytes != bytes;
+            if bytes.is_none() || has_read_disk {
                 last.miss = Some(now);
                 self.may_be_cold.store(true, Ordering::Relaxed);
             }
-            (last.check, last.disk_bytes) = (Some(now), bytes);
+            last.check = Some(now);
+            last.disk_bytes = bytes;
         }
     }
 
     /// Reads keys one by one until a read is slow, and then reads the rest in parallel.
     pub(super) fn prefetch(&self, keys: &[&[u8]], read: &(dyn Fn(&[u8]) + Sync)) {
-        let first =
-            keys.iter().take(PREFETCH_SAMPLE_ROWS).position(|key| self.time_read(|| read(key)).1);
-        let Some(rest) = first.map(|at| &keys[at + 1..]) else { return };
+        let is_slow = |key: &&[u8]| {
+            let ((), is_slow) = self.time_read(|| read(key));
+            is_slow
+        };
+        let Some(first_slow) = keys.iter().take(PREFETCH_SAMPLE_ROWS).position(is_slow) else {
+            return;
+        };
+        let rest = &keys[first_slow + 1..];
+
         let next = AtomicUsize::new(0);
         let work = || {
             while let Some(key) = rest.get(next.fetch_add(1, Ordering::Relaxed)) {
                 self.time_read(|| read(key));
             }
         };
+
         let readers = (rest.len() / ROWS_PER_THREAD)
             .min(budget::scaled(PARALLEL_READS_MAX))
             .max(PARALLEL_READS_MIN);

@@ -96,29 +96,33 @@ impl Rocks {
     pub(super) fn update_compaction_mode(&self, compactions: &mut CompactionMode) {
         let wanted = CompactionMode::for_free_space(self.free_bytes(), self.live_sst_bytes());
         if std::mem::replace(compactions, wanted) != wanted {
-            self.options
-                .families
-                .iter()
-                .for_each(|family| self.set_compaction_options(family, wanted, 0));
+            for family in self.options.families {
+                self.set_compaction_options(family, wanted, 0);
+            }
         }
     }
 
     /// Sets a column family's compaction mode and its table, level and memtable sizes. RocksDB will
     /// not split a compaction of up to `whole_bytes`.
     fn set_compaction_options(&self, family: &str, compactions: CompactionMode, whole_bytes: u64) {
-        let numbers = match compactions {
-            CompactionMode::InSteps(it) => [1, it.max(2 << 20), it, (2 * it).max(whole_bytes + 1)],
-            _ => [0, DEFAULT_SST_FILE_BYTES, BASE_LEVEL_BYTES, BASE_LEVEL_BYTES],
-        };
-        let [is_off, table, level, compaction] = numbers.map(|number| number.to_string());
+        let is_manual = matches!(compactions, CompactionMode::InSteps(_));
+        let mut table_bytes = DEFAULT_SST_FILE_BYTES;
+        let mut level_bytes = BASE_LEVEL_BYTES;
+        let mut compaction_bytes = BASE_LEVEL_BYTES;
+        if let CompactionMode::InSteps(step_bytes) = compactions {
+            table_bytes = step_bytes.max(2 << 20);
+            level_bytes = step_bytes;
+            compaction_bytes = (2 * step_bytes).max(whole_bytes + 1);
+        }
         // Limits the unflushed rows during manual compactions: the next startup must write them.
-        let memtable = (numbers[2] + (2 << 20)).min(state_memtable_bytes() as u64).to_string();
+        let memtable_bytes = (level_bytes + (2 << 20)).min(state_memtable_bytes() as u64);
+
         let options = [
-            ("disable_auto_compactions", &*is_off),
-            ("target_file_size_base", &table),
-            ("max_bytes_for_level_base", &level),
-            ("max_compaction_bytes", &compaction),
-            ("write_buffer_size", &memtable),
+            ("disable_auto_compactions", if is_manual { "1" } else { "0" }),
+            ("target_file_size_base", &table_bytes.to_string()),
+            ("max_bytes_for_level_base", &level_bytes.to_string()),
+            ("max_compaction_bytes", &compaction_bytes.to_string()),
+            ("write_buffer_size", &memtable_bytes.to_string()),
         ];
         // The options take effect even if the disk has no space for RocksDB's OPTIONS file.
         self.db.set_options_cf(self.family_handle(self.family_by_name(family)), &options).ok();
@@ -152,11 +156,8 @@ impl Rocks {
             && self.may_delete_sst_files()
     }
 
-    fn run_manual_compactions(
-        &self,
-        ManualCompactions { compactions, unfit, headroom }: &mut ManualCompactions,
-        live_bytes: u64,
-    ) -> bool {
+    fn run_manual_compactions(&self, steps: &mut ManualCompactions, live_bytes: u64) -> bool {
+        let ManualCompactions { compactions, unfit, headroom } = steps;
         let before = self.live_sst_bytes();
         let mut work = 0;
         for _ in 0..MANUAL_COMPACTIONS_MAX {
@@ -164,17 +165,22 @@ impl Rocks {
             if *compactions == CompactionMode::Automatic || !self.may_start_compaction() {
                 return false;
             }
+
+            // Deleted rows are worth a rewrite once they exceed a quarter of the free space. Their
+            // tombstones must first reach a table.
             let reclaims = self.frozen_count() == 0
                 && self.free_bytes() / 4
                     < before.min(self.live_sst_bytes()).saturating_sub(live_bytes);
             if reclaims && self.sum_property("rocksdb.num-deletes-active-mem-table") > 0 {
                 self.flush();
             }
+
             let tables = self.live_sst_files();
             let room = self.free_bytes_after_flush() / 4 * 3;
-            let due = tables.iter().filter(|it| !unfit.contains(it));
-            let due = due.filter(|it| self.needs_compaction(it, &tables, reclaims));
-            let Some(table) = due.min_by_key(|it| (it.level, &it.first_key)) else {
+            let due = tables.iter().filter(|table| {
+                !unfit.contains(table) && self.needs_compaction(table, &tables, reclaims)
+            });
+            let Some(table) = due.min_by_key(|table| (table.level, &table.first_key)) else {
                 // The tables that did not fit may fit now.
                 let has_more = !std::mem::take(unfit).is_empty() && self.live_sst_bytes() < before;
                 if reclaims && !has_more {
@@ -182,28 +188,30 @@ impl Rocks {
                 }
                 return has_more;
             };
+
             // Clients may use up released headroom, so it goes only to a step that can regain it.
-            let found = self.find_span_to_compact(table, &tables, room, reclaims).or_else(|| {
-                (reclaims && 0 < table.deletions.min(headroom.bytes())).then_some(())?;
-                let found = self.find_span_to_compact(
-                    table,
-                    &tables,
-                    room + headroom.bytes() / 4 * 3,
-                    true,
-                );
-                found
-                    .filter(|(_, read)| headroom.bytes() / 8 < *read)
-                    .inspect(|_| headroom.release())
-            });
+            let mut found = self.find_span_to_compact(table, &tables, room, reclaims);
+            if found.is_none() && reclaims && 0 < table.deletions && 0 < headroom.bytes() {
+                let more_room = room + headroom.bytes() / 4 * 3;
+                if let Some((span, read)) =
+                    self.find_span_to_compact(table, &tables, more_room, true)
+                    && headroom.bytes() / 8 < read
+                {
+                    headroom.release();
+                    found = Some((span, read));
+                }
+            }
+
             if let Some((span, read)) = found {
                 // Compacting only half of a table's tombstones would rewrite half of its dead rows.
-                let tune = |bytes| {
-                    (room < read)
-                        .then(|| self.set_compaction_options(&table.family, *compactions, bytes))
-                };
-                tune(read);
+                let must_stay_whole = room < read;
+                if must_stay_whole {
+                    self.set_compaction_options(&table.family, *compactions, read);
+                }
                 self.compact_range(&table.family, Some(span), table.level == LAST_LEVEL);
-                tune(0);
+                if must_stay_whole {
+                    self.set_compaction_options(&table.family, *compactions, 0);
+                }
                 work += read;
             } else {
                 unfit.insert(table.clone());
@@ -217,7 +225,8 @@ impl Rocks {
     }
 
     fn needs_compaction(&self, table: &SstFile, tables: &[SstFile], reclaims: bool) -> bool {
-        let flushed = tables.iter().filter(|it| it.level == 0 && it.family == table.family);
+        let flushed =
+            tables.iter().filter(|other| other.level == 0 && other.family == table.family);
         match table.level {
             _ if reclaims && 0 < table.deletions => true,
             0 => LEVEL0_COMPACTION_TRIGGER <= flushed.count(),
@@ -236,35 +245,50 @@ impl Rocks {
         room: u64,
         reclaims: bool,
     ) -> Option<(KeySpan<'a>, u64)> {
-        let tables = Vec::from_iter(tables.iter().filter(|it| it.family == table.family));
+        let tables: Vec<_> = tables.iter().filter(|other| other.family == table.family).collect();
         let mut span = (&table.first_key[..], &table.first_key[..]);
+
         // Only rows inside the span are sure to meet their tombstones: a wider span may write less.
         loop {
             let inputs = compaction_inputs(&tables, self.base_level(table), span);
-            let read = inputs.iter().map(|it| it.bytes).sum();
+            let read = inputs.iter().map(|input| input.bytes).sum();
             let widest = widen_span(span, &inputs);
             let wider = widen_span(span, &overlapping_tables(&inputs, LAST_LEVEL, widest));
             if read <= room
-                || reclaims && wider == span && self.compaction_output_fits(&inputs, span, room)
+                || (reclaims && wider == span && self.compaction_output_fits(&inputs, span, room))
             {
                 return Some((span, read));
             }
-            span = [wider, widest].into_iter().find(|it| *it != span)?;
+
+            if wider != span {
+                span = wider;
+            } else if widest != span {
+                span = widest;
+            } else {
+                return None;
+            }
         }
     }
 
     /// Returns whether the output of compacting `inputs` over `span` fits in `room` bytes.
     fn compaction_output_fits(&self, inputs: &[&SstFile], span: KeySpan<'_>, room: u64) -> bool {
-        let beside = |it: &&SstFile| match widen_span(span, &[it]) == span {
-            true => it.bytes.min(it.deletions * TOMBSTONE_BYTES_MAX),
-            // The tombstones for this table's rows are on level 0 too, and so among the inputs.
-            false if it.level == 0 && it.deletions == 0 => {
-                self.live_bytes_in_span(&it.family, (&it.first_key, &it.last_key), it.bytes)
+        let bytes_beside_span = |input: &&SstFile| {
+            let is_inside_span = widen_span(span, &[input]) == span;
+            if is_inside_span {
+                input.bytes.min(input.deletions * TOMBSTONE_BYTES_MAX)
+            } else if input.level == 0 && input.deletions == 0 {
+                // The tombstones for this table's rows are on level 0 too, and so among the inputs.
+                let keys = (&input.first_key[..], &input.last_key[..]);
+                self.live_bytes_in_span(&input.family, keys, input.bytes)
+            } else {
+                input.bytes
             }
-            false => it.bytes,
         };
-        let left = room.checked_sub(inputs.iter().map(beside).sum());
-        left.is_some_and(|left| self.live_bytes_in_span(&inputs[0].family, span, left) <= left)
+
+        let Some(left) = room.checked_sub(inputs.iter().map(bytes_beside_span).sum()) else {
+            return false;
+        };
+        self.live_bytes_in_span(&inputs[0].family, span, left) <= left
     }
 
     /// Sums the sizes of the live rows in a key range, and stops once the sum exceeds `limit`
@@ -290,6 +314,7 @@ impl Rocks {
         {
             return false;
         }
+
         self.compact_range(&run.family, Some((&run.first_key, &run.last_key)), true);
         let tables = self.live_sst_files();
         tables.len() < before && merge::next_run_to_merge(tables).is_some()
@@ -306,21 +331,23 @@ impl Rocks {
         if !self.may_start_compaction() {
             return SpanRoom::Busy;
         }
+
         if CompactionMode::for_free_space(self.free_bytes(), self.live_sst_bytes())
             == CompactionMode::Automatic
         {
             return SpanRoom::Bytes(u64::MAX);
         }
-        let tables = self
-            .live_sst_files()
-            .into_iter()
-            .filter(|it| self.family_by_name(&it.family) == family);
-        let tables = Vec::from_iter(tables);
-        let first_level = tables.first().map_or(0, |it| self.base_level(it).min(LAST_LEVEL - 1));
-        let beside =
-            tables.iter().filter(|it| it.level <= first_level).map(|it| it.bytes).sum::<u64>()
-                + 2 * tables.iter().map(|it| it.bytes).max().unwrap_or(0)
-                + self.sum_property("rocksdb.cur-size-all-mem-tables");
+
+        let mut tables = self.live_sst_files();
+        tables.retain(|table| self.family_by_name(&table.family) == family);
+        let first_level =
+            tables.first().map_or(0, |table| self.base_level(table).min(LAST_LEVEL - 1));
+        let upper_levels = tables.iter().filter(|table| table.level <= first_level);
+        let upper_level_bytes: u64 = upper_levels.map(|table| table.bytes).sum();
+        let largest_table_bytes = tables.iter().map(|table| table.bytes).max().unwrap_or(0);
+        let memtable_bytes = self.sum_property("rocksdb.cur-size-all-mem-tables");
+        let beside = upper_level_bytes + 2 * largest_table_bytes + memtable_bytes;
+
         // The rewrite must not make the disk nearly full for clients.
         SpanRoom::Bytes(self.free_bytes().saturating_sub(LOW_DISK_SPACE_BYTES + beside) / 2)
     }
@@ -329,7 +356,8 @@ impl Rocks {
     /// one table would hold the range and the newest rows, and all tables between them would be
     /// rewritten.
     pub(super) fn flush_and_compact_span(&self, family: Family, span: KeySpan<'_>) {
-        let (steps, family) = (self.steps.lock(), self.options.families[usize::from(family.0)]);
+        let steps = self.steps.lock();
+        let family = self.options.families[usize::from(family.0)];
         self.set_compaction_options(family, CompactionMode::InSteps(DEFAULT_SST_FILE_BYTES / 4), 0);
         self.flush();
         self.compact_range(family, Some(span), false);
@@ -423,6 +451,7 @@ fn compaction_inputs<'a>(
         above = widen_span(above, &inputs);
         inputs = overlapping_tables(tables, 0, above);
     }
+
     for level in first_level..=LAST_LEVEL {
         inputs.extend(overlapping_tables(tables, level, above));
         above = widen_span(span, &overlapping_tables(tables, level, span));
@@ -435,13 +464,14 @@ fn overlapping_tables<'a>(
     level: i32,
     (first, last): KeySpan<'_>,
 ) -> Vec<&'a SstFile> {
-    let meets =
-        |it: &&SstFile| it.level == level && *it.first_key <= *last && *first <= *it.last_key;
+    let meets = |table: &&SstFile| {
+        table.level == level && *table.first_key <= *last && *first <= *table.last_key
+    };
     tables.iter().copied().filter(meets).collect()
 }
 
 fn widen_span<'a>(span: KeySpan<'a>, tables: &[&'a SstFile]) -> KeySpan<'a> {
-    tables
-        .iter()
-        .fold(span, |(first, last), it| (first.min(&it.first_key[..]), last.max(&it.last_key[..])))
+    tables.iter().fold(span, |(first, last), table| {
+        (first.min(&table.first_key[..]), last.max(&table.last_key[..]))
+    })
 }

@@ -82,7 +82,11 @@ impl Rocks {
         options: Options,
         lock: Option<File>,
     ) -> Result<Rocks, Damage> {
-        wal::find_torn_writes(path, options.wal)?.iter().try_for_each(TornWrite::remove)?;
+        // Torn writes are removed first, because RocksDB cannot tell them from damage (`wal.rs`).
+        for torn in wal::find_torn_writes(path, options.wal)? {
+            torn.remove()?;
+        }
+
         let directory = open_directory(path)?;
         let mut compactions = if options.wal {
             CompactionMode::Automatic
@@ -91,9 +95,10 @@ impl Rocks {
         };
         let families = family_descriptors(options, compactions == CompactionMode::Automatic);
         let db = db_options(path, options.wal)
-            .and_then(|it| DB::open_cf_descriptors(&it, &directory.stable, families))
+            .and_then(|tuning| DB::open_cf_descriptors(&tuning, &directory.stable, families))
             .map_err(|why| to_open_error(&directory, &why))?;
         pinned::remove_file(path.join(SUSPECT_MARKER_FILE)).ok();
+
         let rocks = Rocks::new(db, directory, options, lock);
         if compactions == CompactionMode::Suspended {
             rocks.update_compaction_mode(&mut compactions);
@@ -126,26 +131,33 @@ impl Rocks {
     ) -> Result<Rocks, Damage> {
         let lost =
             |file: PathBuf| Damage::Corrupt(format!("{} is {LOST_FILE_TEXT}", file.display()));
-        rocks_files::first_lost_file(path, []).map_or(Ok(()), |file| Err(lost(file)))?;
-        let name = path.display();
+        if let Some(file) = rocks_files::first_lost_file(path, []) {
+            return Err(lost(file));
+        }
+
+        // No file may change yet, so RocksDB reads a mirror that lacks the torn writes.
         let directory = open_directory(path)?;
-        let preview =
-            (!torn.is_empty()).then(|| wal::mirror_without_torn_writes(path, torn)).transpose();
-        let preview = preview.map_err(|why| Damage::Io(format!("{name}: {why}")))?;
+        let preview = if torn.is_empty() {
+            None
+        } else {
+            let mirror = wal::mirror_without_torn_writes(path, torn);
+            Some(mirror.map_err(|why| Damage::Io(format!("{}: {why}", path.display())))?)
+        };
         let files = preview.as_ref().map_or(path, TempDir::path);
         let db = db_options(path, options.wal)
-            .and_then(|it| {
-                DB::open_cf_descriptors_read_only(
-                    &it,
-                    files,
-                    family_descriptors(options, false),
-                    false,
-                )
+            .and_then(|tuning| {
+                let families = family_descriptors(options, false);
+                DB::open_cf_descriptors_read_only(&tuning, files, families, false)
             })
             .map_err(|why| to_open_error(&directory, &why))?;
         let mut rocks = Rocks::new(db, directory, options, None);
         rocks.preview = preview;
-        rocks.find_lost_file().map_or(Ok(rocks), |file| Err(lost(file)))
+
+        // Only the open database knows which SST files it needs.
+        match rocks.find_lost_file() {
+            Some(file) => Err(lost(file)),
+            None => Ok(rocks),
+        }
     }
 
     /// Reads all rows to verify their checksums. Returns damage as an error, where any other read
@@ -217,11 +229,14 @@ impl Rocks {
             let tables = self.db.live_files().unwrap_or_default().into_iter();
             rocks_files::first_lost_file(
                 &self.directory.stable,
-                tables.map(|it| (it.name, it.size as u64)),
+                tables.map(|table| (table.name, table.size as u64)),
             )
         };
         // RocksDB may have replaced the file since it was listed.
-        let lost = find().filter(|file| find().as_ref() == Some(file))?;
+        let lost = find()?;
+        if find().as_ref() != Some(&lost) {
+            return None;
+        }
         Some(self.directory.with_configured_path(&lost.to_string_lossy()).into())
     }
 
@@ -238,9 +253,13 @@ impl Rocks {
         if let Err(changed) = self.directory.check() {
             self.failure.record_and_panic(Cause::DirectoryChanged.with(changed));
         }
-        let Some(file) = self.find_lost_file().filter(|_| self.failure.get().is_none()) else {
+        let Some(file) = self.find_lost_file() else { return };
+        if self.failure.get().is_some() {
             return;
-        };
+        }
+
+        // RocksDB can still read a deleted file that it has open, so the rows are saved before the
+        // member stops.
         let why = format!("{} is {LOST_FILE_TEXT}", file.display());
         tracing::error!(event = "store_saving", "{why}: saving the store; do not stop the member");
         match saved::write_rescue_copy(
@@ -276,6 +295,7 @@ impl Rocks {
         buffered.disable_wal(!options.wal);
         let mut synced = WriteOptions::default();
         synced.set_sync(true);
+
         // Opening has flushed and synced all earlier writes.
         let mark = SyncMark {
             key: rocks_files::identity_checksum(&directory.stable),
@@ -325,6 +345,7 @@ impl Rocks {
                 Change::DeleteRange(from, to) => rows.delete_range_cf(family, from, to),
             }
         }
+
         // Freed before the memtable makes a third copy.
         drop(batch);
         self.unwrap_or_fail(self.db.write_opt(rows, options));
@@ -451,12 +472,13 @@ impl Engine for Rocks {
 
     fn compact(&self) {
         // A rewrite of a damaged table would fail all writes, so a store reads its tables first.
-        let scrubbed = (!self.options.wal).then(|| self.scrub(&mut |_| true));
+        let scrubbed = if self.options.wal { None } else { Some(self.scrub(&mut |_| true)) };
         if let Some(Err(ScrubError::Damaged(why))) = &scrubbed {
             let event = "defragmentation_refused";
             tracing::error!(event, "the store is damaged, and is not defragmented: {why}");
             return;
         }
+
         // A rewrite while a frozen view was open leaves deleted rows on the last level. The raft
         // log discards whole files instead.
         let includes_last_level = scrubbed == Some(Ok(()));

@@ -47,14 +47,21 @@ pub(super) fn first_lost_file(
     if is_missing_or_shorter(&current, 1) {
         return Some(current);
     }
-    let manifest = fs::read_to_string(current).map(|name| directory.join(name.trim_end()));
-    let manifest =
-        manifest.ok().filter(|path| is_missing_or_shorter(path, 1) || starts_with_zeros(path));
-    manifest.or_else(|| {
-        let tables = tables.into_iter();
-        let mut tables = tables.map(|(name, size)| (directory.join(name.trim_matches('/')), size));
-        tables.find(|(path, size)| is_missing_or_shorter(path, *size)).map(|(path, _)| path)
-    })
+
+    if let Ok(name) = fs::read_to_string(current) {
+        let manifest = directory.join(name.trim_end());
+        if is_missing_or_shorter(&manifest, 1) || starts_with_zeros(&manifest) {
+            return Some(manifest);
+        }
+    }
+
+    for (name, size) in tables {
+        let table = directory.join(name.trim_matches('/'));
+        if is_missing_or_shorter(&table, size) {
+            return Some(table);
+        }
+    }
+    None
 }
 
 /// Returns whether the write-ahead log is missing or emptied. Call only if it should hold rows.
@@ -116,12 +123,15 @@ pub(super) fn restore_current_file(directory: &Path) -> io::Result<()> {
 
 /// Deletes the temporary files of a closed database, and all SST files that are not in `tables`.
 pub(super) fn remove_orphan_files(directory: &Path, tables: &BTreeSet<&str>) -> io::Result<()> {
-    let names = fs::read_dir(directory)?.flatten().flat_map(|it| it.file_name().into_string());
-    let is_left =
-        |name: &str| name.ends_with(".dbtmp") || name.ends_with(".sst") && !tables.contains(name);
-    names
-        .filter(|name| is_left(name))
-        .try_for_each(|name| pinned::remove_file(directory.join(name)))
+    let names =
+        fs::read_dir(directory)?.flatten().flat_map(|entry| entry.file_name().into_string());
+    for name in names {
+        let is_orphan_table = name.ends_with(".sst") && !tables.contains(name.as_str());
+        if is_orphan_table || name.ends_with(".dbtmp") {
+            pinned::remove_file(directory.join(name))?;
+        }
+    }
+    Ok(())
 }
 
 /// Deletes a database from a directory that also has other files.

@@ -93,11 +93,13 @@ pub(super) fn db_options(directory: &Path, wal: bool) -> Result<rocksdb::Options
     } else {
         DEFAULT_WRITEBACK_BYTES
     });
+
     options.create_if_missing(true);
     options.create_missing_column_families(true);
     options.set_paranoid_checks(true);
     options.set_use_adaptive_mutex(false);
     options.set_atomic_flush(!wal);
+
     // Torn writes were already removed by `wal.rs`, which relies on log files not being recycled.
     // Any corruption that remains is an error.
     options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
@@ -106,11 +108,13 @@ pub(super) fn db_options(directory: &Path, wal: bool) -> Result<rocksdb::Options
     options.set_max_manifest_file_size(MANIFEST_BYTES_MAX);
     // The default of 4 MiB could take the last free space, which the rest of the opening needs.
     options.set_manifest_preallocation_size(0);
+
     options.set_max_open_files(open_files_max(wal));
     options.set_writable_file_max_buffer_size(SST_WRITE_BUFFER_BYTES);
     options.set_compaction_readahead_size(COMPACTION_READAHEAD_BYTES);
     options.set_max_background_jobs(2);
     options.set_allow_concurrent_memtable_write(false);
+
     options.set_stats_dump_period_sec(0);
     options.set_keep_log_file_num(2);
     options.set_max_log_file_size(1 << 20);
@@ -128,10 +132,12 @@ fn family_options(family: &str, wal: bool) -> rocksdb::Options {
     }
     blocks.set_block_cache(&Cache::new_lru_cache(budget::scaled(BLOCK_CACHE_BYTES)));
     options.set_block_based_table_factory(&blocks);
+
     options.set_max_bytes_for_level_base(BASE_LEVEL_BYTES);
     options.set_max_compaction_bytes(BASE_LEVEL_BYTES);
     options.set_level_zero_slowdown_writes_trigger(LEVEL0_STALL_TRIGGERS[0]);
     options.set_level_zero_stop_writes_trigger(LEVEL0_STALL_TRIGGERS[1]);
+
     // The default depends on the build of RocksDB, and each build must read the other's tables.
     options.set_compression_type(DBCompressionType::None);
     options.set_write_buffer_size(if wal { LOG_MEMTABLE_BYTES } else { state_memtable_bytes() });

@@ -25,6 +25,7 @@ impl Rocks {
         throttle: &mut Throttle<'_>,
     ) -> Result<(), ScrubError> {
         let directory = open_directory(path).map_err(|why| ScrubError::Unread(why.to_string()))?;
+
         // Direct I/O bypasses the page cache, but RocksDB uses it only for SST files.
         evict_matching_files(path, |name| {
             name == rocks_files::CURRENT_FILE || name.starts_with("MANIFEST-")
@@ -34,6 +35,7 @@ impl Rocks {
             evict_matching_files(path, |name| name.ends_with(".sst"));
             read_all_rows(path, options, false, throttle)
         });
+
         match read.map_err(|why| to_open_error(&directory, &why)) {
             Ok(true) => Ok(()),
             Ok(false) => Err(ScrubError::stopped()),
@@ -63,6 +65,7 @@ fn read_all_rows(
         family_descriptors(options, false),
         false,
     )?;
+
     let mut bytes = 0;
     for family in options.families.iter().filter_map(|name| db.cf_handle(name)) {
         let mut rows = db.raw_iterator_cf_opt(family, long_scan_options(None));

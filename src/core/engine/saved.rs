@@ -32,6 +32,7 @@ pub(super) fn write_rescue_copy(
     let saving = with_suffix(original, UNFINISHED_COPY_SUFFIX);
     let saved = rescue_copy_path(original);
     remove_rescue_copy(original)?;
+
     let copy = Rocks::open(&saving, options).map_err(io::Error::other)?;
     let frozen = engine.freeze();
     let mut batch = Batch::default();
@@ -44,10 +45,13 @@ pub(super) fn write_rescue_copy(
             ControlFlow::Continue(())
         });
     }
+
+    // The copy gets its final name only when it is durable, because a startup trusts that name.
     copy.write(batch);
     copy.flush();
     drop(copy);
-    synced::rename(&saving, &saved).map(|()| saved)
+    synced::rename(&saving, &saved)?;
+    Ok(saved)
 }
 
 /// Replaces the engine at `original` with its rescue copy.

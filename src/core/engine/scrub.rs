@@ -54,8 +54,11 @@ pub(super) fn evict_from_page_cache(file: &File) {
 /// Calls [`evict_from_page_cache`] for each file in a directory whose name `selects` accepts.
 pub(super) fn evict_matching_files(directory: &Path, selects: impl Fn(&str) -> bool) {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    let entries = entries.filter(|entry| selects(&entry.file_name().to_string_lossy()));
-    entries
-        .flat_map(|entry| File::open(entry.path()))
-        .for_each(|file| evict_from_page_cache(&file));
+    for entry in entries {
+        if selects(&entry.file_name().to_string_lossy())
+            && let Ok(file) = File::open(entry.path())
+        {
+            evict_from_page_cache(&file);
+        }
+    }
 }

@@ -153,10 +153,12 @@ pub(super) fn find_torn_writes(folder: &Path, has_wal: bool) -> Result<Vec<TornW
         Err(why) if why.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         Err(why) => return Err(failed(why)),
     };
+
     let mut torn = Vec::new();
     if manifest.is_file() {
         torn.extend(find_torn_write_in(&[manifest], false)?);
     }
+
     let logs = wal_files(folder).map_err(failed)?;
     match (find_torn_write_in(&logs, true), logs.split_first()) {
         (Err(Damage::Corrupt(_)), Some((path, later))) if !has_wal => {
@@ -200,6 +202,7 @@ pub(super) fn mirror_without_torn_writes(folder: &Path, torn: &[TornWrite]) -> i
         }
         io::Result::Ok(preview)
     };
+
     // A container may have no temporary directory.
     preview_in(&std::env::temp_dir())
         .or_else(|_| preview_in(Path::new("/dev/shm")))
@@ -215,6 +218,7 @@ fn find_torn_write_in(paths: &[PathBuf], has_marks: bool) -> Result<Option<TornW
         else {
             continue;
         };
+
         let later = &paths[number + 1..];
         let behind = &bytes[end..];
         let mut was_synced =
@@ -222,6 +226,7 @@ fn find_torn_write_in(paths: &[PathBuf], has_marks: bool) -> Result<Option<TornW
         for path in later {
             was_synced = was_synced || has_proof_of_sync(&read_file(path)?, known);
         }
+
         let file = path.display();
         let size = bytes.len();
         if was_synced || !is_torn {
@@ -253,7 +258,8 @@ fn find_bad_record(bytes: &[u8], known: &mut WalScanState, has_marks: bool) -> O
             Ok(None) => return None,
             Err(is_torn) => return Some(BadRecord { end, is_torn }),
         };
-        if let (true, Some((first, rows))) = (has_marks, sequence_and_row_count(&head)) {
+
+        if has_marks && let Some((first, rows)) = sequence_and_row_count(&head) {
             let mark = SyncMark::from_batch(&head);
             // If two files were written since the last sync, the second may have survived without
             // the end of the first.
@@ -292,6 +298,7 @@ fn read_record(bytes: &[u8], start: usize) -> Result<Option<RecordPrefix<'_>>, b
     let Some(Fragment { kind, data, mut end }) = read_fragment(bytes, start)? else {
         return Ok(None);
     };
+
     let mut head = Cow::Borrowed(data);
     match kind {
         FIRST_FRAGMENT => {}
@@ -300,6 +307,7 @@ fn read_record(bytes: &[u8], start: usize) -> Result<Option<RecordPrefix<'_>>, b
         // RocksDB's own records.
         _ => return Ok(Some((Cow::Borrowed(&[]), end))),
     }
+
     loop {
         let Some(next) = read_fragment(bytes, end)? else { return Err(true) };
         if !matches!(next.kind, MIDDLE_FRAGMENT | LAST_FRAGMENT) {
@@ -324,10 +332,12 @@ fn read_fragment(bytes: &[u8], start: usize) -> Result<Option<Fragment<'_>>, boo
     if start >= bytes.len() {
         return Ok(None);
     }
+
     let limit = bytes.len().min(start - start % BLOCK_BYTES + BLOCK_BYTES);
     let Some(header) = bytes[start..limit].first_chunk::<FRAGMENT_HEADER_BYTES>() else {
         return Err(true);
     };
+
     let end =
         start + FRAGMENT_HEADER_BYTES + usize::from(u16::from_le_bytes([header[4], header[5]]));
     if end > limit {

@@ -84,13 +84,16 @@ fn visit_items(
     if meta.pages > bytes / meta.page_bytes {
         return Err(malformed_error("the file is truncated"));
     }
+
     let pages =
         usize::try_from(meta.pages).ok().ok_or_else(|| malformed_error("too many pages"))?;
-    let met = vec![false; pages];
     let page_bytes = usize::try_from(meta.page_bytes).expect("it is at most PAGE_BYTES_MAX");
+    // The two meta pages count as read, so that no tree can refer to them.
+    let mut met = vec![false; pages];
+    met[..pages.min(2)].fill(true);
+
     let mut walk =
         TreeWalker { file, page_bytes, skipped, met, depth: 0, bytes: 0, take: &mut *take };
-    walk.met.iter_mut().take(2).for_each(|met| *met = true);
     walk.visit_tree(meta.root, &mut Vec::new())
 }
 
@@ -147,6 +150,7 @@ impl MetaPage {
                 second
             }
         };
+
         let metas = first.into_iter().chain(second);
         metas.max_by_key(|meta| meta.transaction).ok_or_else(|| malformed_error("not a bbolt file"))
     }
@@ -189,6 +193,13 @@ struct Page<'a> {
     count: usize,
 }
 
+/// A row or a bucket in a leaf page.
+struct LeafElement<'a> {
+    flags: u32,
+    key: &'a [u8],
+    value: &'a [u8],
+}
+
 impl<'a> Page<'a> {
     fn parse(number: u64, bytes: &'a [u8]) -> io::Result<Page<'a>> {
         let kind = u16_at(bytes, 8).zip(u16_at(bytes, 10));
@@ -209,26 +220,25 @@ impl<'a> Page<'a> {
 
     /// Returns the flags, key and value of a leaf element. `end` is the offset where the previous
     /// element's data ends, and is advanced: elements must not overlap.
-    fn leaf_element(
-        &self,
-        element: usize,
-        end: &mut usize,
-    ) -> io::Result<(u32, &'a [u8], &'a [u8])> {
-        let row = || {
-            let place = PAGE_HEADER_BYTES + element * ELEMENT_BYTES;
-            let flags = u32_at(self.bytes, place)?;
-            let begin = place.checked_add(usize_at(self.bytes, place + 4)?)?;
-            let value = begin.checked_add(usize_at(self.bytes, place + 8)?)?;
-            let behind = value.checked_add(usize_at(self.bytes, place + 12)?)?;
-            let is_free = begin >= *end;
-            let key = self.bytes.get(begin..value)?;
-            let value = self.bytes.get(value..behind)?;
-            is_free.then_some((behind, (flags, key, value)))
-        };
-        let (behind, row) =
-            row().ok_or_else(|| self.malformed("leaf elements overlap or are out of bounds"))?;
-        *end = behind;
-        Ok(row)
+    fn leaf_element(&self, element: usize, end: &mut usize) -> io::Result<LeafElement<'a>> {
+        self.parse_leaf_element(element, end)
+            .ok_or_else(|| self.malformed("leaf elements overlap or are out of bounds"))
+    }
+
+    fn parse_leaf_element(&self, element: usize, end: &mut usize) -> Option<LeafElement<'a>> {
+        let place = PAGE_HEADER_BYTES + element * ELEMENT_BYTES;
+        let flags = u32_at(self.bytes, place)?;
+        let key_start = place.checked_add(usize_at(self.bytes, place + 4)?)?;
+        let value_start = key_start.checked_add(usize_at(self.bytes, place + 8)?)?;
+        let value_end = value_start.checked_add(usize_at(self.bytes, place + 12)?)?;
+        if key_start < *end {
+            return None;
+        }
+
+        let key = self.bytes.get(key_start..value_start)?;
+        let value = self.bytes.get(value_start..value_end)?;
+        *end = value_end;
+        Some(LeafElement { flags, key, value })
     }
 }
 
@@ -283,19 +293,24 @@ impl<R: Read + Seek> TreeWalker<'_, R> {
         if at >= self.met.len() {
             return Err(bad("page ID out of range"));
         }
+
+        // The header, in the first page, says how many overflow pages follow.
         self.file.seek(SeekFrom::Start(number * self.page_bytes as u64))?;
         let mut bytes = vec![0; self.page_bytes];
         self.file.read_exact(&mut bytes)?;
-        let more = usize_at(&bytes, 12).unwrap_or(usize::MAX);
-        let run = at.checked_add(more).and_then(|last| self.met.get_mut(at..=last));
+        let overflow_pages = usize_at(&bytes, 12).unwrap_or(usize::MAX);
+        let run = at.checked_add(overflow_pages).and_then(|last| self.met.get_mut(at..=last));
         let run = run.ok_or_else(|| bad("overflow extends past the last page"))?;
         if u64_at(&bytes, 0) != Some(number) {
             return Err(bad("wrong page ID in the header"));
         }
+
+        // No page is read twice, so a cycle or a shared subtree cannot multiply the work.
         if run.iter().any(|met| *met) {
             return Err(bad("referenced twice"));
         }
         run.fill(true);
+
         let length = run.len().saturating_mul(self.page_bytes);
         if length > LOADED_PAGE_BYTES_MAX - self.bytes {
             return Err(bad("exceeds the size limit"));
@@ -308,11 +323,12 @@ impl<R: Read + Seek> TreeWalker<'_, R> {
     fn visit_leaf(&mut self, page: &Page<'_>, last: &mut Vec<u8>) -> io::Result<()> {
         let mut end = PAGE_HEADER_BYTES + page.count * ELEMENT_BYTES;
         for element in 0..page.count {
-            let (flags, key, value) = page.leaf_element(element, &mut end)?;
+            let LeafElement { flags, key, value } = page.leaf_element(element, &mut end)?;
             if *key <= **last {
                 return Err(page.malformed("keys are out of order"));
             }
             key.clone_into(last);
+
             match flags {
                 0 => (self.take)(Item::Row(key, value))?,
                 BUCKET_ELEMENT_FLAG if self.skipped.contains(&key) => {}

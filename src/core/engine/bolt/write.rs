@@ -136,9 +136,12 @@ impl UnfinishedPage {
     }
 
     fn push_element(&mut self, flags: u32, key: &[u8], value: &[u8], child: u64) {
-        let key_bytes = key.len();
-        let value_bytes = value.len();
-        self.elements.push(PageElement { flags, key_bytes, value_bytes, child });
+        self.elements.push(PageElement {
+            flags,
+            key_bytes: key.len(),
+            value_bytes: value.len(),
+            child,
+        });
         self.data.extend_from_slice(key);
         self.data.extend_from_slice(value);
     }
@@ -149,10 +152,11 @@ impl UnfinishedPage {
         let elements = &self.elements[..count];
         let data: usize = elements.iter().map(|row| row.key_bytes + row.value_bytes).sum();
         let bytes = PAGE_HEADER_BYTES + count * ELEMENT_BYTES + data;
-        let more = to_u32(bytes.div_ceil(PAGE_BYTES) - 1);
+        let overflow_pages = to_u32(bytes.div_ceil(PAGE_BYTES) - 1);
         let count = u16::try_from(count).expect("a page holds a few hundred rows");
         let mut head = Vec::with_capacity(bytes - data);
-        put_page_header(&mut head, number, kind, count, more);
+        put_page_header(&mut head, number, kind, count, overflow_pages);
+
         let mut place = bytes - data;
         for element in elements {
             // bbolt's offset is relative to the element itself.
@@ -239,6 +243,7 @@ impl Writer<'_> {
         let node = &self.current_bucket().levels[level];
         let first = node.data[..node.elements[0].key_bytes].to_vec();
         let child = self.write_page(level, count)?;
+
         let tree = self.current_bucket();
         if tree.levels.len() == level + 1 {
             tree.levels.push(UnfinishedPage::default());
@@ -273,9 +278,11 @@ impl Writer<'_> {
         let (head, data) = node.encode_header_and_elements(number, kind, count);
         let bytes = head.len() + data;
         let pages = bytes.div_ceil(PAGE_BYTES);
+
         self.sink.write_all(&head)?;
         self.sink.write_all(&node.data[..data])?;
         self.sink.write_all(&[0; PAGE_BYTES][..pages * PAGE_BYTES - bytes])?;
+
         node.elements.drain(..count);
         node.data.drain(..data);
         self.next += pages as u64;

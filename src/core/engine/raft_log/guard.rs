@@ -31,6 +31,7 @@ impl RaftLog {
         if self.failure.get().is_some() {
             return LogFileState::Whole;
         }
+
         self.with_backend(|backend| match backend {
             LogBackend::Segments(segments) if segments.check_lost_files()? => {
                 Ok(LogFileState::LostEntries)

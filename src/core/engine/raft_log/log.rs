@@ -103,7 +103,9 @@ impl RaftLog {
     fn write_batch(&self, batch: Batch, sync: bool) {
         self.write_with_backend(|backend, collected| match backend {
             LogBackend::Rocks(rocks) => {
-                collected.iter_mut().for_each(|collected| collected.push(batch.clone()));
+                if let Some(collected) = collected {
+                    collected.push(batch.clone());
+                }
                 if sync {
                     rocks.write_synced(batch);
                 } else {
@@ -127,6 +129,9 @@ impl RaftLog {
             _ => None,
         });
         let Some(store) = stores.last() else { return segments.write(batch, sync) };
+
+        // The batch names another store. Earlier releases read that name from the stub, and delete
+        // all other stores. So the stub's row is invalid until the segments have the batch.
         let _stub = self.stub.lock();
         let rocks = stub::open_or_recreate(&self.path, self.options).map_err(io::Error::other)?;
         stub::mark_as_moved(&rocks, self.store_row, Some(b""));
@@ -138,15 +143,20 @@ impl RaftLog {
     /// Copies all rows from RocksDB into new segment files. Batches that are written meanwhile are
     /// collected for `switch_to_segments`.
     pub(super) fn copy_to_segments(&self, rocks: &Rocks) -> io::Result<SegmentedLog> {
+        // Under the write lock, each batch is either in the frozen view or collected.
         let frozen = {
             let mut writing = self.writing.lock();
             *writing = Some(Vec::new());
             rocks.freeze()
         };
+
+        // The marker is durable before the first segment exists. Without it, a startup would take
+        // the incomplete segments for the log.
         remove_unfinished_segments(&self.path)?;
         pinned::write(&self.path.join(COPYING_MARKER_FILE), [])?;
         sync_all(&self.lock)?;
         let segments = SegmentedLog::create(&self.path)?;
+
         let mut batch = Batch::default();
         let mut written = Ok(());
         for family in [METADATA_FAMILY, ENTRIES_FAMILY] {
@@ -158,7 +168,9 @@ impl RaftLog {
                 if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             });
         }
-        written.and_then(|()| segments.write(&batch, true)).map(|()| segments)
+        written?;
+        segments.write(&batch, true)?;
+        Ok(segments)
     }
 
     /// Appends the batches that were written during the copy to the new segments, and makes the
@@ -170,11 +182,16 @@ impl RaftLog {
         let mut writing = self.writing.lock();
         let collected = writing.take().unwrap_or_default();
         let segments = copy?;
-        collected.iter().try_for_each(|batch| segments.write(batch, false))?;
+        for batch in &collected {
+            segments.write(batch, false)?;
+        }
         segments.sync()?;
+
+        // Removing the marker is the commit point, so the segments were synced first.
         pinned::remove_file(self.path.join(COPYING_MARKER_FILE))?;
         // No write may reach RocksDB from here on.
         self.unwrap_or_fail(sync_all(&self.lock));
+
         let store = self.get(METADATA_FAMILY, self.store_row);
         if let LogBackend::Rocks(rocks) = &*self.backend.read_recursive() {
             stub::mark_as_moved(rocks, self.store_row, store.as_deref());
@@ -216,7 +233,7 @@ impl Engine for RaftLog {
                 rocks.scan(family, from, to, visit);
                 Ok(())
             }
-            LogBackend::Segments(segments) => match segments.scan(family, (from, to), visit) {
+            LogBackend::Segments(segments) => match segments.scan(family, from, to, visit) {
                 // The next start skips the record if the store holds its entries.
                 Err(why) if LOST_RECORD_ERRORS.contains(&why.kind()) => {
                     pinned::check(&self.path)?;
@@ -225,7 +242,7 @@ impl Engine for RaftLog {
                 }
                 scanned => scanned,
             },
-            LogBackend::Found(found) => found.scan(family, (from, to), visit),
+            LogBackend::Found(found) => found.scan(family, from, to, visit),
         });
     }
 
@@ -302,6 +319,7 @@ impl Engine for RaftLog {
             LogBackend::Found(_) => return Ok(()),
             LogBackend::Rocks(rocks) => rocks.set_file_deletions_disabled(true),
         }
+
         // Without the lock: the move to segments waits for it, and writes wait for the move.
         let scrubbed = Rocks::scrub_files(&self.path, self.options, throttle);
         match &*self.backend.read_recursive() {
@@ -340,6 +358,8 @@ impl Engine for RaftLog {
             LogBackend::Rocks(rocks) => self.copy_to_segments(rocks),
             LogBackend::Segments(_) | LogBackend::Found(_) => return,
         };
+
+        // A failed copy goes to the switch too, which ends the collecting of batches.
         match self.switch_to_segments(copy) {
             Ok(replaced) => {
                 self.clear_old_backend(&replaced);

@@ -38,11 +38,11 @@ impl RaftLog {
         if !RaftLog::exists(path) {
             let lock = rocks_files::lock_directory(path)?;
             let rocks = Rocks::open_locked(path, options, None)?;
-            let log =
-                RaftLog::new((path, lock), options, store_row, LogBackend::Rocks(rocks.into()));
+            let log = RaftLog::new(path, lock, options, store_row, LogBackend::Rocks(rocks.into()));
             log.is_resumed.store(true, Ordering::Relaxed);
             return Ok(log);
         }
+
         let log = RaftLog::inspect(path, options, store_row)?;
         if log.gap().is_none() {
             log.make_writable(Batch::default())?;
@@ -67,6 +67,7 @@ impl RaftLog {
             stopped.is_some() && stopped == rocks_files::manifest_generation_checksum(path);
         let is_copying = path.join(COPYING_MARKER_FILE).exists();
         let is_moved = (position.is_some() || segments::has_segments(path)) && !is_copying;
+
         let rocks = if is_moved { Ok(None) } else { inspect_rocks(path, options, sequence) };
         let backend = match (rocks, summary) {
             (Ok(Some(rocks)), _) => LogBackend::Rocks(rocks.into()),
@@ -81,7 +82,7 @@ impl RaftLog {
             }
             (Err(why), _) => return Err(why),
         };
-        Ok(RaftLog::new((path, lock), options, store_row, backend))
+        Ok(RaftLog::new(path, lock, options, store_row, backend))
     }
 
     /// Reads what remains of a damaged raft log, and changes no file. `visit` gets each run of
@@ -96,19 +97,21 @@ impl RaftLog {
     ) -> Option<u64> {
         if !segments::has_segments(path) || path.join(COPYING_MARKER_FILE).exists() {
             let flaw = wal::tail_from_first_damage(path);
-            let rocks = Rocks::open_without_torn_writes(path, options, flaw.as_slice());
-            rocks
-                .iter()
-                .filter(|rocks| rocks.verify_all_rows().is_ok())
-                .for_each(|rocks| visit(rocks));
+            if let Ok(rocks) = Rocks::open_without_torn_writes(path, options, flaw.as_slice())
+                && rocks.verify_all_rows().is_ok()
+            {
+                visit(&rocks);
+            }
         }
+
         let position = SyncedEndFile::read(path).and_then(|durable| durable.position);
-        segments::visit_intact_runs(path, (options, position.as_ref()), &from.to_be_bytes(), visit);
+        segments::visit_intact_runs(path, options, position.as_ref(), &from.to_be_bytes(), visit);
         position.map(|position| position.last_key)
     }
 
     fn new(
-        (path, lock): (&Path, File),
+        path: &Path,
+        lock: File,
         options: Options,
         store_row: &'static [u8],
         backend: LogBackend,
@@ -132,6 +135,7 @@ impl RaftLog {
         let path = &*self.path;
         let store = self.get(METADATA_FAMILY, self.store_row);
         let failed = |why: io::Error| Damage::Io(format!("{}: {why}", path.display()));
+
         let mut backend = self.backend.write();
         *backend = if let LogBackend::Found(found) = &*backend {
             // Segments first: opening RocksDB invalidates the record of a clean shutdown, which

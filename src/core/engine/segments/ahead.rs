@@ -58,7 +58,7 @@ impl Preallocation {
 
     /// Preallocates file space for a record from offset `start` to `end`, and for later records up
     /// to offset `limit`.
-    pub(super) fn allocate(&mut self, file: &File, (start, end): (usize, usize), limit: usize) {
+    pub(super) fn allocate(&mut self, file: &File, start: usize, end: usize, limit: usize) {
         if end > self.requested && end < limit {
             // Leave most free space to the store, which needs it to compact away deleted rows.
             let free = fstatvfs(file).map_or(0, |it| it.f_bavail.saturating_mul(it.f_frsize));
@@ -74,11 +74,12 @@ impl Preallocation {
     }
 
     /// Writes zeros after the records from `start` to `end`, if their sync needs new blocks.
-    pub(super) fn zero_fill_before_sync(&mut self, file: &File, (start, end): (usize, usize)) {
+    pub(super) fn zero_fill_before_sync(&mut self, file: &File, start: usize, end: usize) {
         self.sync_bytes = (7 * self.sync_bytes + end - start) / 8;
         if end <= self.zeroed || self.sync_bytes > ZERO_FILL_SYNC_BYTES_MAX {
             return;
         }
+
         let from = end.next_multiple_of(ZERO_PAGE.len());
         self.zeroed =
             (from + ZERO_FILL_BYTES).min(self.allocated / ZERO_PAGE.len() * ZERO_PAGE.len());
@@ -105,13 +106,13 @@ mod tests {
         let mut count = 0;
         let starts = (0..LIMIT - bytes).step_by(bytes);
         for start in starts.clone() {
-            ahead.allocate(file, (start, start + bytes), LIMIT);
+            ahead.allocate(file, start, start + bytes, LIMIT);
             // The kernel clears the rest of a page.
             let fresh = &mut found[start.next_multiple_of(ZERO_PAGE.len()) - start..];
             file.read_exact_at(fresh, (start + bytes - fresh.len()) as u64).unwrap();
             count += usize::from(fresh.contains(&1));
             file.write_all_at(&vec![2; bytes], start as u64).unwrap();
-            ahead.zero_fill_before_sync(file, (start, start + bytes));
+            ahead.zero_fill_before_sync(file, start, start + bytes);
         }
         let mut records = vec![0; starts.len() * bytes];
         file.read_exact_at(&mut records, 0).unwrap();

@@ -37,7 +37,7 @@ pub(in crate::engine) struct SegmentedLog {
 impl SegmentedLog {
     /// Writes the first segment into a directory that has none.
     pub(in crate::engine) fn create(directory: &Path) -> io::Result<SegmentedLog> {
-        let last = OpenSegment::create(directory, (1, 0), 1, &Batch::default())?;
+        let last = OpenSegment::create(directory, 1, 0, 1, &Batch::default())?;
         Ok(SegmentedLog::new(directory, last, RowIndex::default()))
     }
 
@@ -57,15 +57,18 @@ impl SegmentedLog {
         if last.end + record::record_bytes(batch) > self.segment_bytes {
             self.start_next_segment(&mut last)?;
         }
+
         let marks = last.marks;
         let start = last.end;
         let encoded = last.append(batch, self.segment_bytes)?;
         if sync {
             last.sync()?;
         }
-        self.rows
-            .write()
-            .apply_record(last.preamble.number, &Record::from_batch(&encoded, batch, marks, start));
+
+        let record = Record::from_batch(&encoded, batch, marks, start);
+        self.rows.write().apply_record(last.preamble.number, &record);
+
+        // Deleting a range of entries may have left whole segments without a live entry.
         let is_range = |(_, change)| matches!(change, Change::DeleteRange(..));
         if sync && batch.changes().any(is_range) {
             self.delete_unused_segments(&mut last)
@@ -95,6 +98,7 @@ impl SegmentedLog {
         if oldest == last.marks.oldest {
             return Ok(());
         }
+
         last.sync()?;
         last.marks.oldest = oldest;
         last.append(&Batch::default(), self.segment_bytes)?;
@@ -103,19 +107,26 @@ impl SegmentedLog {
     }
 
     fn start_next_segment(&self, last: &mut OpenSegment) -> io::Result<()> {
+        // Only the last segment may have a torn write, so this one is synced before it gets a
+        // successor.
         last.sync()?;
         last.check_and_restore(&self.directory)?;
-        let (number, head) = (last.preamble.number, self.rows.read().metadata_batch());
+
+        let number = last.preamble.number;
+        let head = self.rows.read().metadata_batch();
         let mut next = OpenSegment::create_temporary(
             &self.directory,
-            (number + 1, last.end),
+            number + 1,
+            last.end,
             last.marks.oldest,
             &head,
         )?;
         next.preallocate_like(last, self.segment_bytes);
         next.sync_and_rename(&self.directory)?;
         *last = next;
-        // The next call of `check_lost_files` reports a missing file.
+
+        // Sealing comes last, because a sealed last file means that a segment is missing. The next
+        // call of `check_lost_files` reports a missing file.
         unless_missing(names::seal_segment(&self.directory, number))
     }
 
@@ -126,11 +137,12 @@ impl SegmentedLog {
     pub(in crate::engine) fn scan(
         &self,
         family: Family,
-        range: (&[u8], Option<&[u8]>),
+        from: &[u8],
+        to: Option<&[u8]>,
         visit: &mut Visit<'_>,
     ) -> io::Result<()> {
         let restore = || self.last.lock().check_and_restore(&self.directory).map(drop);
-        scan_rows((&self.directory, &self.rows), family, range, visit, &restore)
+        scan_rows(&self.directory, &self.rows, family, from, to, visit, &restore)
     }
 
     /// Returns the synced end of the log. Its last key and metadata rows may come from later,
@@ -158,6 +170,8 @@ impl SegmentedLog {
         let oldest = last.marks.oldest;
         let end = last.preamble.number;
         drop(last);
+
+        // The earlier segments are checked without the lock, so that writes do not wait.
         let is_lost = |number: &u64| {
             let path = names::segment_path(&self.directory, *number, SEALED);
             is_missing_or_shorter(&path, PREAMBLE_BYTES as u64)
@@ -168,6 +182,7 @@ impl SegmentedLog {
         let Some(lost) = lost.filter(|lost| *lost >= self.last.lock().marks.oldest) else {
             return Ok(kept != SegmentFileState::Whole);
         };
+
         self.intact_from.store(lost + 1, Ordering::Relaxed);
         let file = names::segment_path(&self.directory, lost, "*").display().to_string();
         let text =
@@ -184,10 +199,11 @@ impl SegmentedLog {
             let last = self.last.lock();
             (last.preamble.number, last.marks.synced)
         };
+
+        // Each preamble says where the records of the previous segment must end.
         let is_needed = |number: &u64| *number >= self.last.lock().marks.oldest;
         for number in (0..=newest).rev().take_while(is_needed) {
-            match scrub::verify_segment(&self.directory, (number, end), number == newest, throttle)
-            {
+            match scrub::verify_segment(&self.directory, number, end, number == newest, throttle) {
                 Ok(preamble) => end = usize::try_from(preamble.previous_end).unwrap_or(usize::MAX),
                 // The segment was deleted by `delete_unused_segments` meanwhile.
                 Err(_) if !is_needed(&number) => break,

@@ -57,13 +57,8 @@ impl InspectedSegments {
                     return Err(damage);
                 };
                 let SalvagedLog { rows, newest, last_key } = salvaged;
-                (
-                    rows,
-                    InspectionOutcome::Damaged {
-                        newest,
-                        gap: Gap { last_key, damage: damage.to_string() },
-                    },
-                )
+                let gap = Gap { last_key, damage: damage.to_string() };
+                (rows, InspectionOutcome::Damaged { newest, gap })
             }
         };
         Ok(InspectedSegments { directory: directory.to_owned(), rows: RwLock::new(rows), state })
@@ -94,10 +89,11 @@ impl InspectedSegments {
     pub(in crate::engine) fn scan(
         &self,
         family: Family,
-        range: (&[u8], Option<&[u8]>),
+        from: &[u8],
+        to: Option<&[u8]>,
         visit: &mut Visit<'_>,
     ) -> io::Result<()> {
-        scan_rows((&self.directory, &self.rows), family, range, visit, &|| Ok(()))
+        scan_rows(&self.directory, &self.rows, family, from, to, visit, &|| Ok(()))
     }
 
     /// Makes the log writable: removes a torn write or the damaged segments, and writes `batch`,
@@ -109,8 +105,13 @@ impl InspectedSegments {
                 let last = OpenSegment::reopen_for_append(directory, last, bytes)?;
                 // A killed process may have left the name of the last segment unsynced.
                 sync_directory(directory)?;
-                unsealed.iter().try_for_each(|number| names::seal_segment(directory, *number))?;
+
+                // A crash may have interrupted the sealing or the deletion of segments.
+                for number in unsealed {
+                    names::seal_segment(directory, *number)?;
+                }
                 names::remove_segments_before(directory, last.marks.oldest)?;
+
                 let segments =
                     SegmentedLog::new(directory, last, std::mem::take(&mut self.rows.write()));
                 if !batch.is_empty() {
@@ -122,6 +123,8 @@ impl InspectedSegments {
                 self.rewrite_into_new_segment(newest + 1, batch)?;
                 let text = "dropped damaged records of the raft log; the store holds their entries";
                 tracing::warn!(event = "log_damage_skipped", damage = gap.damage, "{text}");
+
+                // The new segment is a whole log, so it is opened like any other.
                 let found =
                     InspectedSegments::read(directory, None, false).map_err(io::Error::other)?;
                 if let Some(gap) = found.skipped_damage() {
@@ -138,15 +141,18 @@ impl InspectedSegments {
         let marks = SyncMarks { synced: 0, oldest: number };
         let encoded = record::encode_header_and_table(batch, marks, 0, 0);
         self.rows.write().apply_record(number, &Record::from_batch(&encoded, batch, marks, 0));
+
         let mut last = OpenSegment::create_temporary(
             &self.directory,
-            (number, 0),
+            number,
+            0,
             number,
             &self.rows.read().metadata_batch(),
         )?;
+
         let mut copied = Batch::default();
         let mut written = Ok(());
-        self.scan(ENTRIES_FAMILY, (&[], None), &mut |key, value| {
+        self.scan(ENTRIES_FAMILY, &[], None, &mut |key, value| {
             copied.put(ENTRIES_FAMILY, key, value);
             if copied.bytes() >= COPY_BATCH_BYTES {
                 written = last.append(&std::mem::take(&mut copied), 0).map(drop);
@@ -154,6 +160,7 @@ impl InspectedSegments {
             if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
         written?;
+
         last.append(&copied, 0)?;
         last.sync_and_rename(&self.directory)
     }

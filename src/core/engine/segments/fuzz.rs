@@ -31,6 +31,7 @@ pub fn run(input: &[u8]) {
             [&SAMPLE_PREAMBLE.encode(), &framed, data, &RECORD_END_MARKER].concat()
         }
     };
+
     let mut rows = RowIndex::default();
     let Ok(first) = read_segment(&bytes, 1, &mut |record| rows.apply_record(1, record)) else {
         return;
@@ -39,6 +40,7 @@ pub fn run(input: &[u8]) {
         let row = &bytes[place.start as usize..place.end as usize];
         assert!(row.starts_with(&place.key) && crc32c::crc32c(row) == place.checksum);
     }
+
     let again =
         read_segment(&bytes[..first.end], 1, &mut |_| ()).expect("the valid records remain valid");
     assert_eq!((again.end, again.marks, again.is_torn), (first.end, first.marks, false));

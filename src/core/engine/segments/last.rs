@@ -41,12 +41,15 @@ impl OpenSegment {
     /// name.
     pub(super) fn create(
         directory: &Path,
-        place: (u64, usize),
+        number: u64,
+        previous_end: usize,
         oldest: u64,
         head: &Batch,
     ) -> io::Result<OpenSegment> {
-        let mut last = OpenSegment::create_temporary(directory, place, oldest, head)?;
-        last.sync_and_rename(directory).map(|()| last)
+        let mut last =
+            OpenSegment::create_temporary(directory, number, previous_end, oldest, head)?;
+        last.sync_and_rename(directory)?;
+        Ok(last)
     }
 
     /// Writes a new segment whose first record is `head`, under a temporary name until
@@ -54,7 +57,8 @@ impl OpenSegment {
     /// needed.
     pub(super) fn create_temporary(
         directory: &Path,
-        (number, previous_end): (u64, usize),
+        number: u64,
+        previous_end: usize,
         oldest: u64,
         head: &Batch,
     ) -> io::Result<OpenSegment> {
@@ -62,11 +66,16 @@ impl OpenSegment {
         let preamble = SegmentPreamble { number, previous_end: previous_end as u64, salt };
         let mut file = create_temporary_file(directory)?;
         file.write_all(&preamble.encode())?;
-        let marks = SyncMarks { synced: 0, oldest };
-        let end = PREAMBLE_BYTES;
-        let ahead = Preallocation::default();
-        let mut last =
-            OpenSegment { file, preamble, marks, end, ahead, checked: 0, was_torn: false };
+
+        let mut last = OpenSegment {
+            file,
+            preamble,
+            marks: SyncMarks { synced: 0, oldest },
+            end: PREAMBLE_BYTES,
+            ahead: Preallocation::default(),
+            checked: 0,
+            was_torn: false,
+        };
         last.append(head, 0)?;
         last.checked = last.end;
         Ok(last)
@@ -76,7 +85,7 @@ impl OpenSegment {
     /// sync also writes the zeros.
     pub(super) fn preallocate_like(&mut self, previous: &OpenSegment, limit: usize) {
         self.ahead = previous.ahead.for_next_segment();
-        self.ahead.allocate(&self.file, (self.end, self.end), limit);
+        self.ahead.allocate(&self.file, self.end, self.end, limit);
     }
 
     /// Syncs a new segment, and durably renames it to its final name.
@@ -104,11 +113,13 @@ impl OpenSegment {
             let size = bytes.len();
             tracing::warn!(event, file, end, size, "removed a torn write left by a power failure");
         }
+
         // After a failed sync, the page cache may hold records that it will never write.
         let unsynced = marks.synced.min(end);
         file.seek(SeekFrom::Start(unsynced as u64))?;
         file.write_all(&bytes[unsynced..end])?;
         synced::sync_all(&file)?;
+
         let ahead = Preallocation::for_existing_file(if is_torn { end } else { bytes.len() });
         let marks = SyncMarks { synced: end, ..marks };
         Ok(OpenSegment { file, preamble, marks, end, ahead, checked: end, was_torn: is_torn })
@@ -120,7 +131,8 @@ impl OpenSegment {
         let encoded =
             record::encode_header_and_table(batch, self.marks, self.preamble.salt, self.end);
         let end = self.end + record::record_bytes(batch);
-        self.ahead.allocate(&self.file, (self.end, end), limit);
+        self.ahead.allocate(&self.file, self.end, end, limit);
+
         let mut parts = [&encoded[..], &batch.bytes, &RECORD_END_MARKER].map(IoSlice::new);
         let mut parts = &mut parts[..];
         while !parts.is_empty() {
@@ -137,7 +149,7 @@ impl OpenSegment {
 
     pub(super) fn sync(&mut self) -> io::Result<()> {
         if self.marks.synced < self.end {
-            self.ahead.zero_fill_before_sync(&self.file, (self.marks.synced, self.end));
+            self.ahead.zero_fill_before_sync(&self.file, self.marks.synced, self.end);
             synced::sync_data(&self.file)?;
             self.marks.synced = self.end;
         }
@@ -152,6 +164,7 @@ impl OpenSegment {
             return Ok(SegmentFileState::Emptied);
         }
         self.checked = self.end;
+
         let path = names::segment_path(directory, self.preamble.number, OPEN_SEGMENT_EXTENSION);
         let is_named = match path.metadata() {
             Ok(found) => (found.dev(), found.ino()) == (own.dev(), own.ino()),
@@ -160,12 +173,15 @@ impl OpenSegment {
         if is_named {
             return Ok(SegmentFileState::Whole);
         }
+
+        // The open descriptor still reads the deleted file, so its records can be copied.
         pinned::check(directory)?;
         let file = path.display().to_string();
         match self.copy_to_temporary_file(directory) {
             Ok(copy) => {
-                (self.file, self.ahead, self.marks.synced) =
-                    (copy, self.ahead.for_next_segment(), self.end);
+                self.file = copy;
+                self.ahead = self.ahead.for_next_segment();
+                self.marks.synced = self.end;
             }
             Err(error) => {
                 pinned::remove_file(directory.join(TEMPORARY_SEGMENT_NAME)).ok();
@@ -189,9 +205,8 @@ impl OpenSegment {
         let read = self.file.read_exact_at(&mut preamble, 0);
         match read.and_then(|()| self.file.read_exact_at(&mut end, self.checked as u64 - 1)) {
             Err(why) if why.kind() == io::ErrorKind::UnexpectedEof => Ok(false),
-            read => {
-                read.map(|()| preamble[..] == self.preamble.encode() && end == RECORD_END_MARKER)
-            }
+            Err(why) => Err(why),
+            Ok(()) => Ok(preamble[..] == self.preamble.encode() && end == RECORD_END_MARKER),
         }
     }
 
@@ -200,7 +215,8 @@ impl OpenSegment {
         self.file.read_exact_at(&mut bytes, 0)?;
         let mut copy = create_temporary_file(directory)?;
         copy.write_all(&bytes)?;
-        synced::sync_data(&copy).map(|()| copy)
+        synced::sync_data(&copy)?;
+        Ok(copy)
     }
 }
 

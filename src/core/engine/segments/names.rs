@@ -38,10 +38,15 @@ pub(super) fn list_segments(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>>
 /// both names, so an older copy of the directory was mixed into this one.
 pub(super) fn check_no_duplicate_segments(directory: &Path, oldest: u64) -> Result<(), Damage> {
     let files = list_segments(directory).unwrap_or_default();
-    let twins = files.windows(2).find(|pair| pair[0].0 == pair[1].0 && oldest <= pair[0].0);
-    twins.map_or(Ok(()), |pair| {
-        Err(Damage::Corrupt(format!("{}: the segment exists twice", pair[0].1.display())))
-    })
+    for pair in files.windows(2) {
+        if let [(number, path), (next_number, _)] = pair
+            && number == next_number
+            && oldest <= *number
+        {
+            return Err(Damage::Corrupt(format!("{}: the segment exists twice", path.display())));
+        }
+    }
+    Ok(())
 }
 
 /// Returns whether a path has the extension of an open (not yet sealed) segment.
@@ -75,8 +80,10 @@ pub(super) fn open_segment(directory: &Path, number: u64) -> io::Result<File> {
 
 /// Deletes the segments whose numbers are below `end`.
 pub(super) fn remove_segments_before(directory: &Path, end: u64) -> io::Result<()> {
-    let obsolete = list_segments(directory)?.into_iter().take_while(|(number, _)| *number < end);
-    obsolete.into_iter().try_for_each(|(_, path)| pinned::remove_file(path))
+    for (_, path) in list_segments(directory)?.into_iter().take_while(|(number, _)| *number < end) {
+        pinned::remove_file(path)?;
+    }
+    Ok(())
 }
 
 /// Deletes all segments of a directory.

@@ -146,7 +146,10 @@ pub(super) fn sync_marks_at(segment: &[u8], salt: u32, start: usize) -> Option<S
     let header = segment.get(start..)?.get(..RECORD_HEADER_BYTES)?;
     let is_valid = header.starts_with(RECORD_MAGIC)
         && u32_at(header, 28) == header_checksum(&header[..28], salt, start);
-    is_valid.then(|| SyncMarks { synced: u32_at(header, 12) as usize, oldest: u64_at(header, 16) })
+    if !is_valid {
+        return None;
+    }
+    Some(SyncMarks { synced: u32_at(header, 12) as usize, oldest: u64_at(header, 16) })
 }
 
 impl<'a> Record<'a> {
@@ -171,9 +174,12 @@ impl<'a> Record<'a> {
         let marks = sync_marks_at(segment, salt, start).ok_or(start..table_at)?;
         let data_at = table_at + u32_at(segment, start + 4) as usize * ROW_DESCRIPTOR_BYTES;
         let end_at = data_at + u32_at(segment, start + 8) as usize;
-        let table = segment.get(table_at..data_at);
-        let table = table.filter(|table| crc32c(table) == u32_at(segment, start + 24));
-        let table = table.ok_or(table_at..data_at)?;
+
+        let table = match segment.get(table_at..data_at) {
+            Some(table) if crc32c(table) == u32_at(segment, start + 24) => table,
+            _ => return Err(table_at..data_at),
+        };
+
         let mut at = data_at;
         for row in table.as_chunks::<ROW_DESCRIPTOR_BYTES>().0 {
             let first = u32_at(row, 2) as usize;
@@ -183,11 +189,13 @@ impl<'a> Record<'a> {
                 return Err(table_at..data_at);
             }
             at = place.end;
-            segment
-                .get(place.clone())
-                .filter(|data| crc32c(data) == u32_at(row, 10))
-                .ok_or(place)?;
+            let is_intact =
+                segment.get(place.clone()).is_some_and(|data| crc32c(data) == u32_at(row, 10));
+            if !is_intact {
+                return Err(place);
+            }
         }
+
         if at != end_at || segment.get(end_at) != RECORD_END_MARKER.first() {
             return Err(end_at..end_at + RECORD_END_MARKER.len());
         }
@@ -210,7 +218,8 @@ impl<'a> Record<'a> {
             let (first, after) = rest.split_at(u32_at(row, 2) as usize);
             let (second, after) = after.split_at(u32_at(row, 6) as usize);
             let place = at..at + first.len() + second.len();
-            (rest, at) = (after, place.end);
+            rest = after;
+            at = place.end;
             let change = match row[0] {
                 PUT_KIND => Change::Put(first, second),
                 DELETE_KIND => Change::Delete(first),
@@ -223,7 +232,7 @@ impl<'a> Record<'a> {
 
 fn is_valid_row(kind: u8, family: Family, key_bytes: usize) -> bool {
     matches!(kind, DELETE_KIND | DELETE_RANGE_KIND)
-        || kind == PUT_KIND && (family != ENTRIES_FAMILY || key_bytes == 8)
+        || (kind == PUT_KIND && (family != ENTRIES_FAMILY || key_bytes == 8))
 }
 
 fn header_checksum(header: &[u8], salt: u32, start: usize) -> u32 {

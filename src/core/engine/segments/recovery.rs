@@ -60,37 +60,50 @@ pub(super) fn read_all_segments(
     let corrupt = |path: &Path, why: &str| Damage::Corrupt(format!("{}: {why}", path.display()));
     let missing =
         |number| corrupt(&names::segment_path(directory, number, "*"), "the file is missing");
+
     let files = names::list_segments(directory).map_err(|why| io(directory, why))?;
     let (number, path) =
         files.last().ok_or_else(|| corrupt(directory, "all segments are missing"))?;
-    if !is_unsealed(path) || position.is_some_and(|it| it.segment > *number) {
+    if !is_unsealed(path) || position.is_some_and(|synced| synced.segment > *number) {
         return Err(missing(number.saturating_add(1)));
     }
+
+    // The last segment is read first, because its last record names the oldest needed segment.
     let bytes = fs::read(path).map_err(|why| io(path, why))?;
     let last = read_segment(&bytes, *number, &mut |_| ()).map_err(|why| corrupt(path, &why))?;
-    let position = position.filter(|it| (it.segment, it.salt) == (*number, last.preamble.salt));
-    if let Some(synced) = position.map(|it| it.end as usize).filter(|synced| *synced > last.end) {
+    if let Some(position) = position
+        && position.segment == *number
+        && position.salt == last.preamble.salt
+        && position.end as usize > last.end
+    {
+        let synced = position.end;
         let why = format!("synced data is damaged at byte {} of {synced}", last.end);
         return Err(corrupt(path, &why));
     }
+
     let mut rows = RowIndex::default();
     let mut unsealed = Vec::new();
     let mut before = None::<(SegmentSummary, &Path)>;
     for wanted in last.marks.oldest.min(*number)..=*number {
         let found = files.binary_search_by_key(&wanted, |(number, _)| *number);
         let path = &files[found.map_err(|_at| missing(wanted))?].1;
-        let earlier = (wanted < *number).then(|| fs::read(path)).transpose();
-        let earlier = earlier.map_err(|why| io(path, why))?;
+        let is_earlier = wanted < *number;
+        let earlier =
+            if is_earlier { Some(fs::read(path).map_err(|why| io(path, why))?) } else { None };
         let segment = read_segment(earlier.as_ref().unwrap_or(&bytes), wanted, &mut |record| {
             rows.apply_record(wanted, record);
         });
         let segment = segment.map_err(|why| corrupt(path, &why))?;
+
+        // The previous segment was synced whole, so it must end where this preamble says.
         if let Some((SegmentSummary { end, .. }, path)) = before
             && end as u64 != segment.preamble.previous_end
         {
             return Err(corrupt(path, &format!("synced data is damaged at byte {end}")));
         }
-        unsealed.extend((wanted < *number && is_unsealed(path)).then_some(wanted));
+        if is_earlier && is_unsealed(path) {
+            unsealed.push(wanted);
+        }
         before = Some((segment, path));
     }
     Ok(RecoveredLog { rows, last, bytes, unsealed })
@@ -123,17 +136,20 @@ pub(super) fn read_records_from(
         match Record::decode(bytes, preamble.salt, end) {
             Ok(record) => {
                 visit(&record);
-                (end, marks) = (record.end_offset(), Some(record.marks));
+                end = record.end_offset();
+                marks = Some(record.marks);
             }
             Err(invalid) => break invalid,
         }
     };
+
     let written = end + length_without_trailing_zeros(&bytes[end..]);
     let covers =
         |at| sync_marks_at(bytes, preamble.salt, at).is_some_and(|later| later.synced > end);
     // A damaged header hides where the next record begins, so every position is tried.
-    let Some(marks) = marks.filter(|_| !(end..written).any(covers)) else {
-        return Err(format!("synced data is damaged at byte {end}"));
+    let marks = match marks {
+        Some(marks) if !(end..written).any(covers) => marks,
+        _ => return Err(format!("synced data is damaged at byte {end}")),
     };
     if invalid.end <= written && !touches_unwritten_sector(bytes, end, &invalid) {
         return Err(format!("a record is damaged at byte {end}"));

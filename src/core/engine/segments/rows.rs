@@ -60,6 +60,7 @@ impl RowIndex {
         };
         self.rewrites += u64::from(!replaced.is_empty());
         self.large.drain(replaced.clone());
+
         if let Change::Put(key, _) = row.change {
             let key = key.try_into().expect("the record was checked");
             let start = to_u32(row.place.start);
@@ -168,7 +169,9 @@ impl RowIndex {
     /// Returns the first record of a new segment: a batch that repeats all metadata rows.
     pub(super) fn metadata_batch(&self) -> Batch {
         let mut batch = Batch::default();
-        self.small.iter().for_each(|((family, key), value)| batch.put(*family, key, value));
+        for ((family, key), value) in &self.small {
+            batch.put(*family, key, value);
+        }
         batch
     }
 }

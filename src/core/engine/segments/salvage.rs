@@ -40,13 +40,15 @@ pub(super) fn salvage_segments(
     is_final: bool,
 ) -> Option<SalvagedLog> {
     let mut files = names::list_segments(directory).ok()?;
-    let newest = files.last().map(|(number, _)| *number).max(position.map(|it| it.segment))?;
+    let newest_file = files.last().map(|(number, _)| *number);
+    let newest = newest_file.max(position.map(|synced| synced.segment))?;
     let bytes = match files.pop_if(|(number, _)| *number == newest) {
         Some((_, path)) if names::is_unsealed(&path) => read_or_empty_on_eio(&path)?,
         // The newest file is sealed, so its successor is missing.
         Some(_) => return None,
         None => Vec::new(),
     };
+
     let mut rows = RowIndex::default();
     let before = visit_records_in_files(&files, None, &mut |number, record, follows_damage| {
         apply_record(&mut rows, number, record, follows_damage);
@@ -55,13 +57,16 @@ pub(super) fn salvage_segments(
     if !follows_previous_segment(preamble, before) {
         rows.clear_entries();
     }
+
     let is_of_segment = |position: &&SyncedPosition| {
-        position.segment == newest && preamble.is_none_or(|it| it.salt == position.salt)
+        position.segment == newest && preamble.is_none_or(|preamble| preamble.salt == position.salt)
     };
     let Some(position) = position.filter(is_of_segment) else {
+        // Without a recorded position, the last segment must be intact. Its first record has all
+        // metadata rows.
         rows.set_metadata_rows(&[]);
-        read_records_from(&bytes, preamble?, PREAMBLE_BYTES, None, &mut |it| {
-            rows.apply_record(newest, it);
+        read_records_from(&bytes, preamble?, PREAMBLE_BYTES, None, &mut |record| {
+            rows.apply_record(newest, record);
         })
         .ok()?;
         return Some(SalvagedLog { last_key: rows.last_key()?, rows, newest });
@@ -93,6 +98,8 @@ fn salvage_last_segment(
         }
         rows.clear_entries();
     }
+
+    // The position has the metadata rows as of its time, and only later records can change them.
     rows.set_metadata_rows(&position.small);
     if !is_final {
         let preamble = SegmentPreamble { number, previous_end: 0, salt };
@@ -116,17 +123,21 @@ fn apply_record(rows: &mut RowIndex, number: u64, record: &Record<'_>, follows_d
 /// wrote. Entries with keys below `from` are left out.
 pub(in crate::engine) fn visit_intact_runs(
     directory: &Path,
-    (options, position): (Options, Option<&SyncedPosition>),
+    options: Options,
+    position: Option<&SyncedPosition>,
     from: &[u8],
     visit: &mut dyn FnMut(&dyn Engine),
 ) {
     let empty = || Memory::new(Options { wal: false, ..options });
     let mut run = empty();
     let files = names::list_segments(directory).unwrap_or_default();
+
     visit_records_in_files(&files, position, &mut |_, record, follows_damage| {
+        // A lost record may have replaced any earlier row, so damage ends the run.
         if follows_damage {
             visit(&std::mem::replace(&mut run, empty()));
         }
+
         let mut batch = Batch::default();
         for row in record.rows() {
             match row.change {
@@ -155,15 +166,21 @@ fn visit_records_in_files(
     for (number, path) in files {
         let bytes = read_or_empty_on_eio(path)?;
         let preamble = SegmentPreamble::decode(&bytes, *number);
-        let recorded = position.filter(|it| it.segment == *number).map(|it| it.salt);
         let mut is_broken = !follows_previous_segment(preamble, before);
-        before = preamble.map(|it| it.salt).or(recorded).and_then(|salt| {
-            let end =
-                visit_valid_records(&bytes, salt, usize::MAX, &mut |record, follows_damage| {
-                    visit(*number, record, std::mem::take(&mut is_broken) || follows_damage);
-                });
-            (end > PREAMBLE_BYTES).then_some((*number, end))
+        before = None;
+
+        // Without its salt, no record of a segment can be verified.
+        let salt = match (preamble, position) {
+            (Some(preamble), _) => preamble.salt,
+            (None, Some(position)) if position.segment == *number => position.salt,
+            (None, _) => continue,
+        };
+        let end = visit_valid_records(&bytes, salt, usize::MAX, &mut |record, follows_damage| {
+            visit(*number, record, std::mem::take(&mut is_broken) || follows_damage);
         });
+        if end > PREAMBLE_BYTES {
+            before = Some((*number, end));
+        }
     }
     Some(before)
 }

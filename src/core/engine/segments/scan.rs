@@ -15,27 +15,35 @@ use crate::engine::{Family, Visit};
 /// Visits rows in ascending order, and ends early if entries are replaced meanwhile. `restore` is
 /// called if a segment file is missing, and may rewrite the file.
 pub(super) fn scan_rows(
-    (directory, all): (&Path, &RwLock<RowIndex>),
+    directory: &Path,
+    all: &RwLock<RowIndex>,
     family: Family,
-    (from, to): (&[u8], Option<&[u8]>),
+    from: &[u8],
+    to: Option<&[u8]>,
     visit: &mut Visit<'_>,
     restore: &dyn Fn() -> io::Result<()>,
 ) -> io::Result<()> {
     if family != ENTRIES_FAMILY {
         let rows = all.read().metadata_in_range(family, from, to);
-        rows.iter().any(|(key, value)| visit(key, value).is_break());
+        for (key, value) in &rows {
+            if visit(key, value).is_break() {
+                break;
+            }
+        }
         return Ok(());
     }
+
     let mut from = from.to_vec();
     let mut bytes = Vec::new();
     let mut rewrites = None;
     loop {
         let rows = all.read();
-        let is_same = *rewrites.get_or_insert(rows.rewrites) == rows.rewrites;
-        let span = rows.adjacent_entry_locations(&from, to);
-        let Some((first, last)) = span.first().zip(span.last()).filter(|_| is_same) else {
+        if *rewrites.get_or_insert(rows.rewrites) != rows.rewrites {
             return Ok(());
-        };
+        }
+        let span = rows.adjacent_entry_locations(&from, to);
+        let (Some(first), Some(last)) = (span.first(), span.last()) else { return Ok(()) };
+
         // Opened under the lock, so that the segment cannot be deleted first.
         let file = names::open_segment(directory, first.segment);
         drop(rows);
@@ -45,10 +53,12 @@ pub(super) fn scan_rows(
             }
             file => file?,
         };
+
         bytes.resize((last.end - first.start) as usize, 0);
         file.read_exact_at(&mut bytes, first.start.into())?;
         for place in &span {
-            let [start, end] = [place.start, place.end].map(|at| (at - first.start) as usize);
+            let start = (place.start - first.start) as usize;
+            let end = (place.end - first.start) as usize;
             if crc32c::crc32c(&bytes[start..end]) != place.checksum {
                 let why =
                     format!("bad checksum at byte {} of segment {}", place.start, place.segment);

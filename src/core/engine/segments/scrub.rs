@@ -14,7 +14,8 @@ use crate::engine::scrub::{ScrubError, THROTTLE_STEP_BYTES, Throttle, evict_from
 /// its preamble. Only the last segment may have bytes after that offset.
 pub(super) fn verify_segment(
     directory: &Path,
-    (number, end): (u64, usize),
+    number: u64,
+    end: usize,
     is_last: bool,
     throttle: &mut Throttle<'_>,
 ) -> Result<SegmentPreamble, ScrubError> {
@@ -25,6 +26,7 @@ pub(super) fn verify_segment(
         let is_missing = why.kind() == io::ErrorKind::NotFound && directory.exists();
         is_missing || Errno::from_io_error(why) == Some(Errno::IO)
     };
+
     let mut bytes = match read_segment_uncached(directory, number, throttle) {
         Ok(bytes) => bytes.ok_or_else(ScrubError::stopped)?,
         Err(why) if is_lost(&why) => return Err(ScrubError::Damaged(text(&why.to_string()))),
@@ -33,12 +35,13 @@ pub(super) fn verify_segment(
     if is_last {
         bytes.truncate(end);
     }
-    match recovery::read_segment(&bytes, number, &mut |_| ()) {
-        Ok(read) if read.end == end && !read.is_torn => Ok(read.preamble),
-        Ok(read) => Err(format!("synced data is damaged at byte {}", read.end)),
-        Err(why) => Err(why),
-    }
-    .map_err(|why| ScrubError::Damaged(text(&why)))
+
+    let why = match recovery::read_segment(&bytes, number, &mut |_| ()) {
+        Ok(read) if read.end == end && !read.is_torn => return Ok(read.preamble),
+        Ok(read) => format!("synced data is damaged at byte {}", read.end),
+        Err(why) => why,
+    };
+    Err(ScrubError::Damaged(text(&why)))
 }
 
 /// Reads a segment from the disk, bypassing the page cache. Returns `None` if the throttle stops

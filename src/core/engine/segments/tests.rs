@@ -41,7 +41,7 @@ fn entry(index: u64, bytes: usize) -> Batch {
 
 fn rows(segments: &SegmentedLog, family: Family) -> Rows {
     let mut rows = Vec::new();
-    let scanned = segments.scan(family, (&[], None), &mut |key, value| {
+    let scanned = segments.scan(family, &[], None, &mut |key, value| {
         rows.push((key.to_vec(), value.to_vec()));
         ControlFlow::Continue(())
     });
@@ -266,7 +266,7 @@ fn a_row_that_is_damaged_after_the_start_is_not_read() {
     let mut bytes = fs::read(&path).unwrap();
     bytes[600] ^= 1;
     fs::write(path, bytes).unwrap();
-    let scanned = segments.scan(ENTRIES_FAMILY, (&[], None), &mut |_, _| panic!("it was visited"));
+    let scanned = segments.scan(ENTRIES_FAMILY, &[], None, &mut |_, _| panic!("it was visited"));
     assert_eq!(scanned.unwrap_err().kind(), std::io::ErrorKind::InvalidData);
 }
 
