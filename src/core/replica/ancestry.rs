@@ -37,6 +37,7 @@ impl Witness {
         if reader.revision() < revision {
             return Some(Witness { writes: Some(0), keys: BTreeSet::new() });
         }
+
         let at = RangeRequest {
             revision: revision.max(reader.compact_revision()),
             ..RangeRequest::default()
@@ -49,21 +50,21 @@ impl Witness {
             max_mod_revision: revision,
             ..at.clone()
         };
+
         let mut keys = BTreeSet::new();
         for kv in reader.range(&recent).ok()?.kvs {
-            let kv = match kv.mod_revision == revision {
-                true => {
-                    reader.range(&RangeRequest { key: kv.key, ..at.clone() }).ok()?.kvs.pop()?
-                }
-                false => KeyValue { lease: 0, ..kv },
+            let kv = if kv.mod_revision == revision {
+                // The listing has no values, so the keys of the last write are read again.
+                reader.range(&RangeRequest { key: kv.key, ..at.clone() }).ok()?.kvs.pop()?
+            } else {
+                KeyValue { lease: 0, ..kv }
             };
             keys.insert((kv.mod_revision, crc32c(&kv.encode_to_vec())));
         }
+
         let add = |sum, (_, kv): &(bool, KeyValue)| crc32c_append(sum, &kv.encode_to_vec());
-        Some(Witness {
-            writes: writes_at_revision(reader, revision).map(|it| it.iter().fold(0, add)),
-            keys,
-        })
+        let writes = writes_at_revision(reader, revision).map(|writes| writes.iter().fold(0, add));
+        Some(Witness { writes, keys })
     }
 
     /// Whether the store with the checksums `newer` is known to have another history.

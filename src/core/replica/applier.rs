@@ -98,20 +98,33 @@ impl Applier {
     /// - Users must log in again, because the snapshot does not say which tokens were revoked.
     pub fn replace(&mut self, restored: RestoredStore) {
         let RestoredStore { store, generation, index, term } = restored;
+
+        // Tokens are dropped first, so that no revoked token is valid with the new store.
         self.shared.tokens.apply_token_changes(vec![TokenChange::Cleared], self.shared.now());
         self.store.replace(store);
+
         let shared = &self.shared;
         let reader = &shared.reader;
         shared.generation.store(generation, Ordering::SeqCst);
         shared.lessor.replace(reader.leases());
         self.compactor.reset_for_new_store(reader);
+
         // A flush is due at once: the flusher removes the old store, which may fill the disk.
-        (self.unflushed, self.unflushed_entries) = (0, self.flush_after.max(1));
-        // The snapshot may have reduced the permissions of any user.
+        self.unflushed = 0;
+        self.unflushed_entries = self.flush_after.max(1);
+
+        // The journal holds consecutive revisions, and the snapshot has skipped some.
         shared.journal.clear();
+
+        // The snapshot may have reduced the permissions of any user. The streams must learn that
+        // before they get any of its events.
         shared.watchers.recheck(&[ReducedAccess::OfAll]);
+
+        // The applied index advances only now, because it releases the reads that wait for it.
         shared.progress.on_applied(index, term);
         shared.progress.notify_all();
+
+        // A revision without its changes makes all watchers read the gap from the history.
         shared.watchers.publish(Vec::new(), Revision(reader.revision()));
         shared.inbox.wake_driver();
         tracing::info!(%index, %term, "applied snapshot");
@@ -121,14 +134,18 @@ impl Applier {
     /// that a snapshot already covers are skipped.
     pub fn turn(&mut self, entries: Vec<CommittedEntry>) {
         let format = self.shared.reader.format();
+
         for entry in entries {
             if entry.index > self.shared.progress.applied_index() {
                 self.shared.write_meter.clone().run(|| self.apply_entry(&entry));
             }
+
+            // A skipped entry counts too, because the driver has added it to the backlog.
             self.unflushed += entry_backlog_bytes(&entry);
             self.unflushed_entries += 1;
             self.shared.progress.subtract_backlog(entry_backlog_bytes(&entry));
         }
+
         if self.shared.reader.format() != format {
             // A flush is due at once: the flusher upgrades the log after it.
             self.unflushed_entries = self.flush_after.max(1);
@@ -145,6 +162,7 @@ impl Applier {
                 self.unflushed_entries = self.flush_after.max(1);
             }
         }
+
         let settling = std::mem::take(&mut *self.shared.settling.lock());
         if !settling.is_empty() {
             self.store.settle();
@@ -153,6 +171,7 @@ impl Applier {
             // The caller may have gone.
             waiter.send(()).ok();
         }
+
         self.compactor.time_to_next_purge(self.shared.now())
     }
 
@@ -168,21 +187,27 @@ impl Applier {
         if is_due {
             let ReplicaState { progress, reader, .. } = &*self.shared;
             progress.flush_lag.on_flush_requested(self.unflushed as u64, reader.free_bytes());
-            (self.unflushed, self.unflushed_entries) = (0, 0);
+            self.unflushed = 0;
+            self.unflushed_entries = 0;
         }
         is_due
     }
 
     fn is_flush_due(&self) -> bool {
-        self.unflushed_entries >= self.flush_after.max(1)
-            || self.unflushed >= FLUSH_THRESHOLD_BYTES_MIN && {
-                let rows = usize::try_from(self.shared.reader.sizes().in_use).unwrap_or(0);
-                let has_disk = self.shared.progress.has_spare_disk.load(Ordering::Relaxed);
-                let least =
-                    if has_disk { budget::scaled(PREFERRED_FLUSH_THRESHOLD_BYTES) } else { 0 };
-                let share = (rows / 64).max(least);
-                self.unflushed >= share.min(budget::scaled(FLUSH_THRESHOLD_BYTES_MAX))
-            }
+        if self.unflushed_entries >= self.flush_after.max(1) {
+            return true;
+        }
+        if self.unflushed < FLUSH_THRESHOLD_BYTES_MIN {
+            return false;
+        }
+
+        let store_bytes = usize::try_from(self.shared.reader.sizes().in_use).unwrap_or(0);
+        let has_spare_disk = self.shared.progress.has_spare_disk.load(Ordering::Relaxed);
+        let preferred =
+            if has_spare_disk { budget::scaled(PREFERRED_FLUSH_THRESHOLD_BYTES) } else { 0 };
+        let threshold =
+            (store_bytes / 64).max(preferred).min(budget::scaled(FLUSH_THRESHOLD_BYTES_MAX));
+        self.unflushed >= threshold
     }
 
     fn apply_entry(&mut self, entry: &CommittedEntry) {
@@ -191,6 +216,7 @@ impl Applier {
         self.costs.clear();
         let applied = shared.journal.apply_and_record(&mut self.store, entry, &mut self.costs);
         let now = shared.now();
+
         let took = now.saturating_sub(began);
         shared.counters.applies.observe(took.as_secs_f64());
         for answer in &applied.answers {
@@ -200,12 +226,17 @@ impl Applier {
         if took > self.slow_after && !applied.answers.is_empty() {
             self.log_slow_apply(entry, &applied, took);
         }
+
+        // All members must hash the same state, so the view is taken before the next entry.
         if has_scrub_mark(&entry.data, &applied) {
             shared.scrubs.capture_scrub_mark(&shared.reader);
         }
         if applied.compacted {
             self.compactor.on_compacted(now);
         }
+
+        // Leases and tokens are updated before the applied index advances. A call that has waited
+        // for this index then finds the lease or the token that the entry has created.
         if entry.term != shared.progress.applied_term() {
             shared.lessor.on_term_changed(shared.progress.applied_term(), entry.term);
         }
@@ -227,18 +258,25 @@ impl Applier {
         if applied.membership.is_some() || applied.compacted {
             shared.progress.notify_all();
         }
-        let ends_leases = applied.leases.iter().any(|it| matches!(it, LeaseChange::Ended(_)))
-            && shared.lessor.leads();
-        if shared.progress.on_applied(entry.index, entry.term) || ends_leases {
+
+        // Advancing the applied index releases the linearizable reads that wait for this entry.
+        let is_ended = |change: &LeaseChange| matches!(change, LeaseChange::Ended(_));
+        let ends_leases = applied.leases.iter().any(is_ended) && shared.lessor.leads();
+        let is_first_of_term = shared.progress.on_applied(entry.index, entry.term);
+        if is_first_of_term || ends_leases {
             // Wake the driver: a new leader may now start timing leases, and a leader that has
             // expired leases may expire the next ones.
             shared.inbox.wake_driver();
         }
+
         if !applied.changes.is_empty() {
             // Before the write is answered: clients may then cancel their watch, and expect to have
             // received the event, although etcd does not guarantee that.
             shared.watchers.publish(applied.changes, Revision(shared.reader.revision()));
         }
+
+        // The answers come last, so that a client's next request sees every effect of its write.
+        // The CPU is charged before that, because an answer removes the waiter with its meter.
         if !applied.answers.is_empty() {
             self.charge_cpu_to_proposers(&applied.answers);
             let shared = &self.shared;
@@ -256,10 +294,12 @@ impl Applier {
         if answers.iter().any(is_compaction) {
             self.purge_meter = Meter::default();
         }
+
         let nanos =
             shared.write_meter.divide_cpu_by_cost(&self.costs, shared.reader.member_count());
-        let all = answers.iter().zip(&self.costs);
-        let ours = all.filter_map(|work| Some((shared.own_proposal_number(work.0.id)?, work)));
+        let ours = answers.iter().zip(&self.costs).filter_map(|(answer, cost)| {
+            Some((shared.own_proposal_number(answer.id)?, (answer, cost)))
+        });
         shared.pending.charge_waiter_meters(ours, |meter, (answer, cost)| {
             meter.add(nanos(*cost), cost.touched_key_count());
             if is_compaction(answer) {
@@ -276,6 +316,7 @@ impl Applier {
         let named = heaviest
             .and_then(|place| self.shared.reader.costliest_key_and_user(&entry.data, place));
         let (key, user) = named.unwrap_or_default();
+
         tracing::warn!(
             took = format!("{took:?}"),
             "expected-duration" = format!("{:?}", self.slow_after),
@@ -292,6 +333,7 @@ impl Applier {
 
     fn update_counters(&self, applied: &AppliedEntry) {
         let counters = &self.shared.counters;
+
         let mut deleted = 0;
         for answer in &applied.answers {
             match &answer.outcome {
@@ -309,6 +351,7 @@ impl Applier {
                 _ => {}
             }
         }
+
         let mut puts = 0;
         let mut bytes = 0;
         let events = applied.changes.iter().flat_map(|changes| &changes.events);
@@ -318,11 +361,13 @@ impl Applier {
         }
         counters.puts.inc_by(puts);
         counters.put_bytes.inc_by(bytes as u64);
+
         // Keys that no command wrote or deleted were deleted with their leases.
         let written: u64 = self.costs.iter().map(|cost| cost.writes as u64).sum();
         let with_leases = written.saturating_sub(puts + deleted);
         counters.deletes.inc_by(with_leases);
         counters.txns.inc_by(u64::from(with_leases > 1));
+
         for change in &applied.leases {
             match change {
                 LeaseChange::Granted(_, ttl) => {

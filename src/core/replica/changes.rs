@@ -78,10 +78,9 @@ impl MembershipChangeQueue {
     pub(super) fn push(&mut self, change: Option<Change>, mut proposal: Proposal) {
         let count = Some(proposal.count);
         let check = proposal.check.take();
-        let entry = proposal.into_entry_data();
         self.waiting.push_back(QueuedMembershipChange {
             change,
-            entry,
+            entry: proposal.into_entry_data(),
             count,
             check,
             attempt: None,
@@ -120,14 +119,18 @@ impl MembershipChangeQueue {
         checked_at: LogIndex,
         now: Duration,
     ) {
-        let attempt =
-            Some(ProposalAttempt { checked_at, term: None, deadline: now + CHANGE_RETRY_AFTER });
+        // A repeated change replaces its earlier attempt.
         self.waiting.retain(|waiting| waiting.count.is_some() || waiting.entry != entry);
+
         let is_own = self.waiting.iter().any(|waiting| waiting.entry == entry);
         if !is_own && self.waiting.len() < QUEUED_CHANGES_MAX {
-            let change = Some(change);
+            let attempt = Some(ProposalAttempt {
+                checked_at,
+                term: None,
+                deadline: now + CHANGE_RETRY_AFTER,
+            });
             self.waiting.push_back(QueuedMembershipChange {
-                change,
+                change: Some(change),
                 entry,
                 count: None,
                 check: None,
@@ -154,8 +157,11 @@ impl MembershipChangeQueue {
     /// restart or in a snapshot. They are assumed to have changed the membership.
     fn skip_unseen_entries(&mut self, index: LogIndex) {
         if self.committed < index {
-            (self.committed, self.last_change) = (index, index);
-            self.waiting.iter_mut().for_each(|it| it.is_in_doubt |= it.attempt.is_some());
+            self.committed = index;
+            self.last_change = index;
+            for waiting in &mut self.waiting {
+                waiting.is_in_doubt |= waiting.attempt.is_some();
+            }
         }
     }
 
@@ -167,29 +173,34 @@ impl MembershipChangeQueue {
         now: Duration,
     ) {
         let role = core.role();
-        if let Some(leader) = role.leader.filter(|_| !role.is_leader) {
-            self.other_leader = Some((leader, now));
-        } else if !role.commits_own_term {
-            self.other_leader = self.other_leader.map(|(leader, _)| (leader, now));
-        }
+        self.track_other_leader(role, now);
         if self.waiting.is_empty() {
             return;
         }
+
         let applied = shared.reader.applied();
         self.skip_unseen_entries(applied);
         self.drop_outdated_changes(shared, now);
         self.finishing
             .take_if(|(term, at)| *term != role.term || *at <= shared.progress.applied_index());
+
+        // The next change waits until the last one is applied, because its precondition is checked
+        // on the store's member list.
         let is_busy = self.finishing.is_some() || core.is_transferring() || !core.may_change();
         if is_busy || applied < self.last_change {
             return;
         }
+
         while let Some(next) = self.waiting.front_mut() {
             // The leader drops an attempt that was checked before the last change.
-            let open = next.attempt.filter(|it| self.last_change <= it.checked_at);
-            if open.is_some_and(|it| it.term == Some(role.term) && now < it.deadline) {
+            let open = next.attempt.filter(|attempt| self.last_change <= attempt.checked_at);
+            if open.is_some_and(|attempt| attempt.term == Some(role.term) && now < attempt.deadline)
+            {
                 return;
             }
+
+            // If an earlier attempt may still apply, the caller must learn that the outcome is
+            // unknown.
             if next.check.as_ref().is_some_and(|check| !check.0(&shared.reader.members())) {
                 let may_apply = open.is_some() || next.is_in_doubt;
                 let why =
@@ -198,29 +209,35 @@ impl MembershipChangeQueue {
                 self.waiting.pop_front();
                 continue;
             }
+
             if next.change == Some(Change::Leave(shared.identity.member))
                 && transfer_leadership_before_removal(core, role)
             {
                 return;
             }
-            let drains = |(id, led)| {
-                next.change == Some(Change::Leave(id)) && now < led + FORMER_LEADER_REMOVAL_DELAY
-            };
-            if role.is_leader && self.other_leader.is_some_and(drains) {
+            if role.is_leader
+                && let Some((former_leader, led_until)) = self.other_leader
+                && next.change == Some(Change::Leave(former_leader))
+                && now < led_until + FORMER_LEADER_REMOVAL_DELAY
+            {
                 return;
             }
+
             let is_taken = match next.change {
                 Some(change) => core.propose_checked_change(change, next.entry.clone(), applied),
                 None => core.propose(next.entry.clone()),
             };
-            let term = Some(role.term);
-            let deadline = now + CHANGE_RETRY_AFTER;
-            next.attempt = Some(ProposalAttempt { checked_at: applied, term, deadline });
+            next.attempt = Some(ProposalAttempt {
+                checked_at: applied,
+                term: Some(role.term),
+                deadline: now + CHANGE_RETRY_AFTER,
+            });
             next.is_in_doubt |= !role.is_leader && shared.reader.format() < GRANTS_FORMAT;
-            if let (false, Some(count)) = (is_taken, next.count) {
+            if !is_taken && let Some(count) = next.count {
                 shared.counters.proposals_failed.inc();
                 shared.pending.fail_proposals(&[count], Unavailable::Overloaded);
             }
+
             // A change that will not be retried leaves the queue.
             if next.count.is_none() || next.change.is_none() || !is_taken {
                 self.waiting.pop_front();
@@ -229,11 +246,23 @@ impl MembershipChangeQueue {
         }
     }
 
+    /// Keeps `other_leader` current until this member has committed an entry of its own term.
+    fn track_other_leader(&mut self, role: Role, now: Duration) {
+        if !role.is_leader
+            && let Some(leader) = role.leader
+        {
+            self.other_leader = Some((leader, now));
+        } else if !role.commits_own_term {
+            self.other_leader = self.other_leader.map(|(leader, _)| (leader, now));
+        }
+    }
+
     /// Drops the changes whose callers no longer wait, and forwarded changes that have timed out or
     /// were checked against an outdated member list.
     fn drop_outdated_changes(&mut self, shared: &ReplicaState, now: Duration) {
-        let is_current =
-            |it: ProposalAttempt| self.last_change <= it.checked_at && now < it.deadline;
+        let is_current = |attempt: ProposalAttempt| {
+            self.last_change <= attempt.checked_at && now < attempt.deadline
+        };
         self.waiting.retain(|waiting| match (waiting.count, waiting.change) {
             (Some(count), _) => shared.pending.is_waiting_without_deadline(count),
             (None, Some(Change::Update(_))) => true,

@@ -74,10 +74,12 @@ impl Compactor {
         if !self.is_purge_due(began) {
             return false;
         }
+
         self.is_behind = store.purge();
         let now = shared.now();
         self.due = now + self.pause.unwrap_or_default();
         self.repeat_at = store.has_unpurged_rows().then_some(now + REPEAT_PURGE_AFTER);
+
         let took = now.saturating_sub(began);
         shared.counters.purge_slices.observe(took.as_secs_f64() * 1000.0);
         if let Some(purged) = store.take_purged() {

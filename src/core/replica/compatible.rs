@@ -118,11 +118,13 @@ impl Replica {
         let count = shared
             .pending
             .register_waiter(answer, shared.now() + shared.timings.request_timeout)?;
+
         let command = store::stock::encode_release_announcement(
             shared.migration.etcd_request_id(count),
             release,
         );
         let proposal = Proposal::of_etcd_entry(count, command);
+
         shared
             .inbox
             .try_queue_proposal(proposal)
@@ -172,6 +174,7 @@ impl Replica {
         let count = shared
             .pending
             .register_waiter(answer, shared.now() + shared.timings.request_timeout)?;
+
         let format = MIGRATED_FORMAT;
         let writer = env!("CARGO_PKG_VERSION").to_owned();
         let request = Request::ClusterVersion(ClusterVersion { version, format, writer });

@@ -112,12 +112,14 @@ impl ApplyDurations {
 
     /// Records how long the operation `name` took to apply.
     pub(super) fn observe(&mut self, name: &'static str, is_success: bool, took: Duration) {
-        let at = self.known.iter().position(|(known, _)| *known == name).unwrap_or_else(|| {
-            let by = |success| self.family.with_label_values(&["v3", name, success]);
-            self.known.push((name, ["false", "true"].map(by)));
+        let known_at = self.known.iter().position(|(known, _)| *known == name);
+        let at = known_at.unwrap_or_else(|| {
+            let histogram_for = |success| self.family.with_label_values(&["v3", name, success]);
+            self.known.push((name, ["false", "true"].map(histogram_for)));
             self.known.len() - 1
         });
-        self.known[at].1[usize::from(is_success)].observe(took.as_secs_f64());
+        let (_, by_success) = &self.known[at];
+        by_success[usize::from(is_success)].observe(took.as_secs_f64());
     }
 }
 

@@ -26,7 +26,13 @@ impl CrashState {
         if self.reason.get().is_some() {
             return None;
         }
-        catch_unwind(AssertUnwindSafe(work)).map_err(|it| self.record_panic(&Panic::of(&*it))).ok()
+        match catch_unwind(AssertUnwindSafe(work)) {
+            Ok(done) => Some(done),
+            Err(payload) => {
+                self.record_panic(&Panic::of(&*payload));
+                None
+            }
+        }
     }
 
     pub(super) fn record_panic(&self, reason: &Panic) {

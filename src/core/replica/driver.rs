@@ -137,58 +137,91 @@ impl Driver {
     /// Processes a batch of inputs, and returns what to send, write, apply and read.
     pub fn turn(&mut self, inputs: Vec<Input>, now: Duration) -> Outbox {
         let mut outbox = Outbox::default();
+
+        // Inputs come first, so that every later step sees the newest term, leader and commit
+        // index. Proposals are only collected here, so that they can share log entries.
         let mut proposals = Vec::new();
         for input in inputs {
             match input {
                 Input::Persisted(mut persisted) => {
+                    // These messages have waited for the write that is now on disk.
                     outbox.messages.append(&mut persisted.messages);
                     self.unwritten -= persisted.weight;
                     self.watchdog.on_log_write_done();
                     self.core.on_persisted(&persisted);
+                    // A snapshot may replace the store only once the log on disk names it.
                     if persisted.is_restored {
                         outbox.restored = self.restoring.take().map(|received| received.restored);
                     }
                 }
                 Input::Proposals(more) => proposals.extend(more),
                 Input::Reads(reads) => {
-                    reads.into_iter().for_each(|read| self.reads.queue_read(read, now));
+                    for read in reads {
+                        self.reads.queue_read(read, now);
+                    }
                 }
                 other => self.handle_input(other, now),
             }
         }
+
+        // raft allows an election or a membership change only after the previous change is applied,
+        // so it learns the applied index before the tick and the next change.
         self.core.on_applied(self.shared.progress.applied_index());
         self.maybe_tick(now);
         self.changes.maybe_propose_next(&mut self.core, &self.shared, now);
+
+        // Proposals that had to wait for a leader go before this turn's own proposals.
         if self.accepts_forwarded_proposals(now) {
             let since = now.saturating_sub(self.shared.timings.request_timeout);
-            self.forwarded.take_arrived_since(since).for_each(|message| self.core.step(message));
+            for message in self.forwarded.take_arrived_since(since) {
+                self.core.step(message);
+            }
         }
         if !self.held.is_empty() && self.may_propose() {
-            self.held_bytes = 0;
-            // A caller that has given up does not expect its request to be applied.
-            let still_waits =
-                |held: &Proposal| self.shared.pending.retain_if_caller_waits(held.count);
-            let held = self.held.drain(..).filter(still_waits);
-            proposals = held.chain(proposals).collect();
+            proposals = self.prepend_held_proposals(proposals);
         }
         self.propose_in_batches(proposals);
+
         self.maintain_leases(now);
-        let mut turn = self.collect_raft_output(now);
+
+        // The output is collected after the last proposal. Otherwise an entry would not be written
+        // or sent until the next turn.
+        let mut output = self.collect_raft_output(now);
         if self.shared.may_skip_syncs.load(Ordering::Relaxed) {
-            self.core.skip_syncs_if_alone(&mut turn);
+            self.core.skip_syncs_if_alone(&mut output);
         }
-        self.changes.on_committed(&turn.committed);
-        let committed = turn.committed.iter().map(entry_backlog_bytes).sum();
-        self.shared.progress.add_backlog(committed);
-        self.watchdog.record_dispatched_work(&turn, committed);
-        self.unwritten += turn.writes.iter().map(LogWrite::weight).sum::<usize>();
+        self.changes.on_committed(&output.committed);
+
+        // The work is counted before it is handed out, because its completion subtracts from these
+        // counts.
+        let committed_bytes = output.committed.iter().map(entry_backlog_bytes).sum();
+        self.shared.progress.add_backlog(committed_bytes);
+        self.watchdog.record_dispatched_work(&output, committed_bytes);
+        self.unwritten += output.writes.iter().map(LogWrite::weight).sum::<usize>();
+
+        // The status is published before the applier gets the entries, so that a caller whose write
+        // was answered finds a commit index that covers that write.
         self.publish_status();
-        outbox.messages.append(&mut turn.messages);
-        outbox.writes = turn.writes;
-        outbox.committed = turn.committed;
-        outbox.fetches = turn.fetches;
+
+        outbox.messages.append(&mut output.messages);
+        outbox.writes = output.writes;
+        outbox.committed = output.committed;
+        outbox.fetches = output.fetches;
         outbox.stop = self.poll_shutdown(now);
         outbox
+    }
+
+    /// Empties the queue of held proposals, and returns them followed by `newer`.
+    fn prepend_held_proposals(&mut self, newer: Vec<Proposal>) -> Vec<Proposal> {
+        debug_assert_eq!(
+            self.held_bytes,
+            self.held.iter().map(|held| held.command.len()).sum::<usize>()
+        );
+        self.held_bytes = 0;
+
+        // A caller that has given up does not expect its request to be applied.
+        let still_waits = |held: &Proposal| self.shared.pending.retain_if_caller_waits(held.count);
+        self.held.drain(..).filter(still_waits).chain(newer).collect()
     }
 
     /// Collects raft's output. When a ReadIndex round ends, the next round begins at once.
@@ -199,16 +232,21 @@ impl Driver {
             self.asked_in = term;
             self.reads.retry_round();
         }
+
+        // A confirmed round makes room for the reads that arrived during it. The loop starts their
+        // round now, because no further input may come to cause another turn.
         let mut all = Turn::default();
         loop {
             if let Some(round) = self.reads.maybe_start_round(now) {
                 self.core.read_index(round);
             }
+
             let turn = self.core.turn();
             for read in &turn.reads {
                 self.reads.on_read_index_confirmed(read.round, read.index);
             }
             all.append(turn);
+
             if !self.reads.should_start_round() {
                 self.shared.inbox.set_read_wakeups_deferred(self.reads.is_in_flight());
                 return all;
@@ -330,24 +368,33 @@ impl Driver {
             tracing::warn!(%from, "a member of another version proposed an unknown command");
             return;
         }
+
         let changes = Change::forwarded(&message);
-        // A follower drops a change from kat, whose sender retries. Stock etcd never retries.
-        let is_etcd = |entry: &peer::Entry| entry.r#type() == peer::EntryType::ConfChange;
         if !changes.is_empty() {
-            let takes = self.core.role().is_leader || message.entries.iter().any(is_etcd);
-            // etcd and kat 0.5.0 do not send the index of their check.
-            let sent = (message.index > 0).then_some(LogIndex(message.index));
-            let checked_at = sent.unwrap_or(self.core.role().commit);
-            for (change, entry) in changes.into_iter().filter(|_| takes) {
-                self.changes.push_forwarded(change, entry, checked_at, now);
+            // A follower drops a change from kat, whose sender retries. Stock etcd never retries.
+            let is_etcd = |entry: &peer::Entry| entry.r#type() == peer::EntryType::ConfChange;
+            if self.core.role().is_leader || message.entries.iter().any(is_etcd) {
+                // etcd and kat 0.5.0 do not send the index of their check.
+                let checked_at = if message.index > 0 {
+                    LogIndex(message.index)
+                } else {
+                    self.core.role().commit
+                };
+                for (change, entry) in changes {
+                    self.changes.push_forwarded(change, entry, checked_at, now);
+                }
             }
             return;
         }
+
+        // raft would drop a proposal that it cannot take now, and followers never resend one.
         if message.r#type() == peer::MessageType::MsgPropose
             && !self.accepts_forwarded_proposals(now)
         {
             return self.forwarded.push(message, now);
         }
+
+        // A follower slows its leader down by dropping appends, which the leader resends.
         let is_append = message.r#type() == peer::MessageType::MsgAppend;
         if is_append
             && self.shared.progress.backlog_bytes() > budget::scaled_queue(APPLY_BACKLOG_BYTES_MAX)
@@ -370,6 +417,8 @@ impl Driver {
         if now < self.next_tick {
             return;
         }
+
+        // The stall level is set first, because raft's tick acts on it.
         let condition = self.watchdog.on_tick(&self.shared, self.unwritten > 0, now);
         if self.acts_on_stalls {
             self.core.set_stall_level(condition);
@@ -378,31 +427,37 @@ impl Driver {
         self.shared.lessor.on_tick(now, self.shared.timings.heartbeat);
         self.shared.admission.on_tick(self.shared.timings.heartbeat);
         self.maybe_transfer_for_slow_disk();
+
         self.count_late_heartbeat(now.saturating_sub(self.next_tick));
         self.next_tick += self.shared.timings.heartbeat;
         if self.next_tick <= now {
             // After a suspend the missed ticks are dropped, so that they cause no election.
             self.next_tick = now + self.shared.timings.heartbeat;
         }
+
+        // Held proposals expire before the other waiters, so that their callers learn that nothing
+        // was proposed. A plain timeout would leave the outcome unknown.
         let pending = &self.shared.pending;
-        while self
-            .held
-            .front()
-            .is_some_and(|proposal| pending.is_expired_or_gone(proposal.count, now))
+        while let Some(oldest) = self.held.front()
+            && pending.is_expired_or_gone(oldest.count, now)
         {
             let Some(Proposal { count, command, .. }) = self.held.pop_front() else { break };
             self.held_bytes -= command.len();
             self.shared.counters.proposals_failed.inc();
             pending.fail_proposals(&[count], Unavailable::NotProposed);
         }
+
+        // A waiter records only its deadline, so the age of a lost proposal becomes a deadline.
         let role = self.core.role();
         let timings = &self.shared.timings;
         let is_idle = role.leader.is_some() && role.last <= self.shared.progress.applied_index();
         let due = (now + timings.request_timeout)
             .saturating_sub(timings.heartbeat * PROPOSAL_LOST_AFTER_TICKS);
         pending.release_lost_proposal_tickets(due, is_idle);
+
         let expired = pending.fail_expired_waiters(now);
         self.shared.counters.proposals_failed.inc_by(expired as u64);
+
         self.reads.drop_expired_reads(now);
         let (slow, failed) = self.reads.take_slow_and_failed_counts();
         self.shared.counters.slow_reads.inc_by(slow);
@@ -413,9 +468,11 @@ impl Driver {
     fn maybe_transfer_for_slow_disk(&mut self) {
         let role = self.core.role();
         let leads = role.is_leader && !self.core.is_sole_voter();
+
         // A writer that applies a long entry is late through no fault of the disk.
         let applies = self.shared.progress.vitals.is_writer_applying();
         let written = if applies { role.commit } else { self.core.written() };
+
         let is_slow = self.lag.on_tick(written.0, leads.then_some(role.commit.0));
         if is_slow && !self.core.is_transferring() && self.try_transfer_leadership() {
             tracing::warn!(
@@ -431,6 +488,7 @@ impl Driver {
         if late <= heartbeat || self.core.is_sole_voter() || !self.core.role().is_leader {
             return;
         }
+
         self.shared.counters.late_heartbeats.inc();
         tracing::warn!(
             "heartbeat-interval" = format!("{heartbeat:?}"),
@@ -459,6 +517,7 @@ impl Driver {
         if !proposals.is_empty() && !self.may_propose() {
             return self.hold_until_leader(proposals);
         }
+
         pack_into_batches(proposals, |ProposalBatch { entries, counts }| {
             let is_behind = self.shared.progress.backlog_bytes()
                 > budget::scaled_queue(APPLY_BACKLOG_BYTES_MAX);
@@ -472,18 +531,22 @@ impl Driver {
     /// Publishes the status of the member, and logs a change of the leader.
     fn publish_status(&mut self) {
         let Role { term, leader, is_leader, commit, last, .. } = self.core.role();
-        let applied = LogIndex::default();
-        let now = Status { term, leader, is_leader, last, commit, applied };
-        let before = std::mem::replace(&mut *self.shared.status.lock(), now);
+        let status = Status { term, leader, is_leader, last, commit, applied: LogIndex::default() };
+        let before = std::mem::replace(&mut *self.shared.status.lock(), status);
+
         if before.commit < commit && !self.core.has_diverged_from_leader() {
             self.shared.scrubs.set_forked(false);
         }
+
         // A sole voter leads soon.
         self.shared.inbox.set_is_leader(is_leader || self.core.is_sole_voter());
+
+        // A ReadIndex request to the former leader may never be answered.
         if (before.term, before.leader, before.is_leader) != (term, leader, is_leader) {
             self.shared.progress.notify_all();
             self.reads.retry_round();
         }
+
         match leader {
             Some(leader) if before.leader != Some(leader) => {
                 self.shared.counters.leader_changes.inc();
@@ -500,17 +563,20 @@ impl Driver {
     /// Whether the member was asked to stop, and has no transfer or proposal left to wait for.
     fn poll_shutdown(&mut self, now: Duration) -> bool {
         let Some(by) = self.stop_by else { return false };
+
+        // A leader hands over first, so that the cluster does not wait for an election timeout.
         if now < by && (self.core.is_transferring() || self.try_transfer_leadership()) {
             return false;
         }
+
         self.shared.pending.close();
         self.shared.inbox.close_to_requests();
-        let may = self.shared.pending.len() == 0 || now >= by;
-        if may {
+        let may_stop = self.shared.pending.len() == 0 || now >= by;
+        if may_stop {
             self.reads.drop_all_reads();
             self.shared.only_member.set(None);
         }
-        may
+        may_stop
     }
 }
 
@@ -526,6 +592,7 @@ fn proposes_only_known_commands(message: &peer::Message) -> bool {
             !store::stock::is_etcd_entry(&entry.context) && store::is_known_entry(&entry.context)
         }
     };
+
     message.r#type() != peer::MessageType::MsgPropose || message.entries.iter().all(is_known)
 }
 

@@ -30,24 +30,31 @@ impl Driver {
     pub(super) fn maintain_leases(&mut self, now: Duration) {
         let role = self.core.role();
         let lessor = &self.shared.lessor;
+
+        // Deadlines belong to one term. Another leader may renew leases before this member leads
+        // again.
         if self.leads_since.is_some_and(|(term, _)| !role.is_leader || term != role.term) {
-            (self.leads_since, self.alone_since) = (None, None);
+            self.leads_since = None;
+            self.alone_since = None;
             lessor.demote();
             self.shared.only_member.set(None);
         }
         if !role.commits_own_term {
             return;
         }
+
+        // raft has dropped the ReadIndex requests from before the first commit of this term.
         if self.leads_since.is_none() {
             self.reads.retry_round();
         }
-        let since = *self.leads_since.get_or_insert((role.term, role.commit));
+        let (_, term_start) = *self.leads_since.get_or_insert((role.term, role.commit));
         if self.core.is_only_member() {
             let floor = *self.alone_since.get_or_insert(role.commit);
             self.shared.only_member.set(Some(floor));
         }
+
         if !lessor.leads() {
-            if self.shared.progress.applied_index() < since.1 {
+            if self.shared.progress.applied_index() < term_start {
                 return;
             }
             lessor.promote(now, self.shared.timings.election_timeout());
@@ -56,6 +63,7 @@ impl Driver {
             self.expiry = LogIndex::default();
             self.checkpoints = LeaseCheckpointProposer::default();
         }
+
         if now >= self.next_expiry && self.shared.progress.applied_index() >= self.expiry {
             self.expire_leases(now);
         }
@@ -74,16 +82,22 @@ impl Driver {
             // The next entry follows as soon as this one is applied.
             self.next_expiry = now;
         }
+
+        // The leases are only peeked so far, because their keys decide how many fit into the entry.
         let mut leases = 0;
         let mut keys = 0;
         for more in reader.count_lease_keys(&expired) {
-            (leases, keys) = (leases + 1, keys + more);
+            leases += 1;
+            keys += more;
             if keys >= EXPIRY_BATCH_KEYS_MAX {
                 self.next_expiry = now;
                 break;
             }
         }
-        // In this order, so that the log or the lessor shows each revocation.
+
+        // An expiry that follows a client's revocation could end a new lease with the same id, so
+        // such leases are left out. The log is read before the lessor: a revocation that is applied
+        // in between then shows in at least one of them.
         let unapplied = self.core.entry_data_after(self.shared.progress.applied_index());
         let Some(revoked) = unapplied.map(leases_revoked_by) else { return };
         let expired = lessor.take_expired(now, leases).into_iter();
@@ -92,6 +106,7 @@ impl Driver {
             // Their clients have revoked them meanwhile.
             return;
         }
+
         let count = ids.len();
         let request = Request::LeaseExpire(LeaseExpire { ids });
         if self.core.propose_entries(self.shared.encode_leader_entries(request)) {

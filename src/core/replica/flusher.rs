@@ -75,7 +75,8 @@ impl Flusher {
             self.shared.inbox.push_input(Input::Durable(self.durable, free));
         }
         let in_use = self.shared.reader.sizes().in_use;
-        if in_use < std::mem::replace(&mut self.in_use, in_use) && free < LOW_FREE_DISK_BYTES {
+        let in_use_before = std::mem::replace(&mut self.in_use, in_use);
+        if in_use < in_use_before && free < LOW_FREE_DISK_BYTES {
             self.pause = LOW_DISK_FLUSH_INTERVAL;
         }
     }
@@ -105,8 +106,12 @@ impl Flusher {
     pub(super) fn flush_and_clean_up(&mut self) {
         let shared = Arc::clone(&self.shared);
         self.pause = FLUSH_INTERVAL_MAX.min(2 * self.pause);
+
         // Read first: the flush then covers the entry that has set the format.
         let upgrades = self.is_log_upgrade_due();
+
+        // The index is read before the flush too. Entries that are applied during the flush may not
+        // be on disk, and the log must keep them.
         let applied = shared.progress.applied_index();
         if applied > self.durable || upgrades {
             let flushing = shared.progress.vitals.watch_for_stall(WatchedPart::Flush);
@@ -116,6 +121,7 @@ impl Flusher {
             }
             shared.reader.flush();
             drop(flushing);
+
             self.durable = applied;
             let free = self.measure_free_disk_bytes();
             // The log is not truncated while another member fetches the store for a repair.
@@ -125,9 +131,11 @@ impl Flusher {
                 self.report_durable_index(free);
             }
         }
+
         if upgrades {
             self.log.upgrade();
         }
+
         // Readers of a store that was replaced may have ended since.
         shared.generations.retain(shared.generation.load(Ordering::SeqCst));
     }

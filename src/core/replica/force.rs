@@ -13,7 +13,8 @@ use kat_proto::kat::log::{MemberAdd, MemberPromote, MemberRemove};
 /// and term.
 pub(super) fn replay_committed_entries(
     log: &Log,
-    (store, journal): (&mut Store, &Journal),
+    store: &mut Store,
+    journal: &Journal,
     mut position: (LogIndex, Term),
 ) -> Result<(LogIndex, Term), RaftLogError> {
     log.replay(position.0, &mut |entry| {
@@ -30,7 +31,8 @@ pub(super) fn replay_committed_entries(
 /// no peer URLs until it publishes them.
 pub(super) fn force_new_cluster(
     log: &mut Log,
-    (store, journal): (&mut Store, &Journal),
+    store: &mut Store,
+    journal: &Journal,
     position: (LogIndex, Term),
 ) -> Result<(LogIndex, Term), RaftLogError> {
     let reader = store.reader();
@@ -38,8 +40,12 @@ pub(super) fn force_new_cluster(
         // A new member without a snapshot has no data to continue with.
         return Ok(position);
     }
+
     log.commit_possibly_acknowledged();
-    let position = replay_committed_entries(log, (store, journal), position)?;
+    let position = replay_committed_entries(log, store, journal, position)?;
+
+    // This member becomes a voter before the others are removed, so that the cluster always has
+    // one.
     let Membership { voters, learners } = reader.membership();
     let mut own = log.identity().member;
     let mut changes = Vec::new();
@@ -54,10 +60,13 @@ pub(super) fn force_new_cluster(
         let add = MemberAdd { member, learners_max: 0, replaces: 0 };
         changes.push((Change::Vote(own), Request::MemberAdd(add)));
     }
-    let others = voters.iter().chain(&learners).filter(|other| **other != own);
-    changes.extend(others.map(|other| {
-        (Change::Leave(*other), Request::MemberRemove(MemberRemove { member: other.0 }))
-    }));
+    for &other in voters.iter().chain(&learners) {
+        if other != own {
+            let remove = MemberRemove { member: other.0 };
+            changes.push((Change::Leave(other), Request::MemberRemove(remove)));
+        }
+    }
+
     // A proposal number of 0 means that no caller waits.
     let id = ProposalId { member: own, boot: log.boot(), count: 0 };
     let encode = |(change, request)| {
@@ -71,7 +80,7 @@ pub(super) fn force_new_cluster(
         (change, entry)
     };
     log.force_changes_as_member(own, changes.into_iter().map(encode).collect());
-    replay_committed_entries(log, (store, journal), position)
+    replay_committed_entries(log, store, journal, position)
 }
 
 #[cfg(test)]

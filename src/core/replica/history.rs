@@ -33,7 +33,7 @@ impl KnownClusterOrigin {
     pub(super) fn adopt_if_compatible(&self, history: History) {
         let _writing = self.writing.lock();
         let is_open = self.get().is_none_or(|own| own.run == 0 && !own.conflicts_with(history));
-        if let Some(log) = self.log.upgrade().filter(|_| is_open) {
+        if is_open && let Some(log) = self.log.upgrade() {
             history.write_to_log(&*log, None);
             *self.known.lock() = Some(history);
         }

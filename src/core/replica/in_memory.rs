@@ -15,18 +15,20 @@ use kat_proto::ids::{ClusterId, LogIndex, MemberId, Term};
 /// Creates in-memory engines for one of the initial `members` of a new cluster. The engines outlive
 /// the running member, so a test can restart it.
 pub fn found_in_memory(member: MemberId, members: Vec<pb::Member>) -> Engines {
-    create_memory_engines(member, members, GENESIS)
+    let (index, term) = GENESIS;
+    create_memory_engines(member, members, index, term)
 }
 
 /// Creates empty in-memory engines for a member that joins an existing cluster.
 pub fn join_in_memory(member: MemberId) -> Engines {
-    create_memory_engines(member, Vec::new(), (LogIndex(0), Term(0)))
+    create_memory_engines(member, Vec::new(), LogIndex(0), Term(0))
 }
 
 fn create_memory_engines(
     member: MemberId,
     members: Vec<pb::Member>,
-    (index, term): (LogIndex, Term),
+    index: LogIndex,
+    term: Term,
 ) -> Engines {
     let log = Memory::new(engine::Options { families: LOG_FAMILIES, wal: true });
     let states = MemoryGenerations::new(store::ENGINE);

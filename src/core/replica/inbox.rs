@@ -193,6 +193,7 @@ impl InboxState {
         if !self.reads.is_empty() {
             inputs.push(Input::Reads(std::mem::take(&mut self.reads)));
         }
+
         if with_proposals {
             inputs.append(&mut self.forwarded);
             self.forwarded_bytes = 0;
@@ -310,6 +311,7 @@ impl Inbox {
         {
             return Err(Unavailable::Overloaded);
         }
+
         waiting.proposal_bytes += proposal.command.len();
         waiting.proposals.push(proposal);
         if !waiting.delaying.contains(&thread::current().id()) {
@@ -321,11 +323,13 @@ impl Inbox {
     /// Lets this thread queue proposals without waking the driver, until the returned guard is
     /// dropped; `None` if this thread already has such a guard.
     pub(super) fn delay_proposal_wakeup(&self) -> Option<DelayedWakeGuard> {
-        let (thread, mut waiting) = (thread::current().id(), self.lock());
-        (!waiting.delaying.contains(&thread)).then(|| {
-            waiting.delaying.push(thread);
-            DelayedWakeGuard(self.clone(), thread)
-        })
+        let thread = thread::current().id();
+        let mut waiting = self.lock();
+        if waiting.delaying.contains(&thread) {
+            return None;
+        }
+        waiting.delaying.push(thread);
+        Some(DelayedWakeGuard(self.clone(), thread))
     }
 
     /// Wakes the thread that takes proposals, unless they are being batched. Notifying a condition
@@ -374,10 +378,12 @@ impl Inbox {
     ) -> Option<peer::Message> {
         let mut waiting = self.lock();
         let is_proposal = message.r#type() == MessageType::MsgPropose;
-        let before = if is_proposal { waiting.forwarded_bytes } else { waiting.message_bytes };
-        if before > budget::scaled(QUEUED_MESSAGE_BYTES_MAX) && !waiting.has_ended {
+        let queued_bytes =
+            if is_proposal { waiting.forwarded_bytes } else { waiting.message_bytes };
+        if queued_bytes > budget::scaled(QUEUED_MESSAGE_BYTES_MAX) && !waiting.has_ended {
             return Some(message);
         }
+
         if is_proposal {
             waiting.forwarded_bytes += bytes;
             waiting.forwarded.push(Input::Message(message));
@@ -406,15 +412,19 @@ impl Inbox {
     /// (`awaits_commit`), further proposals are batched meanwhile.
     pub(super) fn queue_log_writes(&self, writes: Vec<LogWrite>, awaits_commit: bool) {
         let mut waiting = self.lock();
-        let mut is_due = !writes.is_empty();
+        let mut wakes_writer = !writes.is_empty();
         if !awaits_commit {
-            is_due |= std::mem::take(&mut waiting.gathers) && waiting.has_proposals();
+            // Batching ends with the commit, and the writer takes the proposals that were held
+            // back.
+            let was_batching = std::mem::take(&mut waiting.gathers);
+            wakes_writer |= was_batching && waiting.has_proposals();
         } else if writes.iter().any(|write| write.bytes() > 0) {
             waiting.gathers = true;
         }
         waiting.writes.extend(writes);
         drop(waiting);
-        if is_due {
+
+        if wakes_writer {
             self.queue.writer.notify_one();
         }
     }
@@ -434,9 +444,13 @@ impl Inbox {
             if waiting.has_ended {
                 return None;
             }
+
+            // Batching has a time limit, because the commit that would end it may be far away.
             if waiting.gathers {
                 let waited = self.queue.writer.wait_for(&mut waiting, BATCHING_DELAY_MAX);
-                waiting.gathers &= !waited.timed_out();
+                if waited.timed_out() {
+                    waiting.gathers = false;
+                }
             } else {
                 self.queue.writer.wait(&mut waiting);
             }

@@ -93,14 +93,18 @@ impl Journal {
     /// Returns the current time and the client address of the current RPC, to be stored in a
     /// command; `None` while the journal is off.
     pub(super) fn time_and_client_stamp(&self, clock: &dyn Clock) -> Option<Stamp> {
-        self.is_on.load(Ordering::Relaxed).then(|| {
-            let address = match Flow::current().address().map(|it| it.to_canonical()) {
-                Some(IpAddr::V4(address)) => Bytes::copy_from_slice(&address.octets()),
-                Some(IpAddr::V6(address)) => Bytes::copy_from_slice(&address.octets()),
-                None => Bytes::new(),
-            };
-            Stamp { millis: i64::try_from(clock.time().as_millis()).unwrap_or(0).max(1), address }
-        })
+        if !self.is_on.load(Ordering::Relaxed) {
+            return None;
+        }
+
+        let address = match Flow::current().address().map(|ip| ip.to_canonical()) {
+            Some(IpAddr::V4(address)) => Bytes::copy_from_slice(&address.octets()),
+            Some(IpAddr::V6(address)) => Bytes::copy_from_slice(&address.octets()),
+            None => Bytes::new(),
+        };
+        // A time of 0 would mean that the revision has no timestamp.
+        let millis = i64::try_from(clock.time().as_millis()).unwrap_or(0).max(1);
+        Some(Stamp { millis, address })
     }
 
     /// Applies an entry to the store, and records the revisions that it creates.
@@ -127,6 +131,7 @@ impl Journal {
         if authors.is_empty() && inner.revisions.is_empty() && !self.is_on.load(Ordering::Relaxed) {
             return;
         }
+
         let mut authors = authors.into_iter().peekable();
         let bytes_max = budget::scaled(JOURNAL_BYTES_MAX);
         let mut is_full = false;
@@ -134,15 +139,17 @@ impl Journal {
             let author = authors.next_if(|author| author.revision == changes.revision.0);
             is_full |= !inner.push_revision(changes, author, bytes_max);
         }
+
         for change in &applied.leases {
             if let LeaseChange::Granted(id, ttl) = change {
                 inner.grants.push_back((index, id.0, *ttl));
             }
         }
         inner.drop_excess_revisions(budget::scaled(JOURNAL_REVISIONS_MAX));
+
         // Changes of users and roles have no timestamps, so an upload of their own dates them.
         let has_accounts =
-            applied.answers.iter().any(|it| matches!(it.outcome, Ok(Reply::Accounts(_))));
+            applied.answers.iter().any(|answer| matches!(answer.outcome, Ok(Reply::Accounts(_))));
         if has_accounts || is_full || inner.bytes > bytes_max / 4 {
             self.due.notify_one();
         }
@@ -151,9 +158,12 @@ impl Journal {
     /// Freezes a view of the engine if the backup archive still needs compacted revisions that are
     /// not in memory.
     fn on_compacted(&self, reader: &Reader) {
-        let (compacted, mut inner) = (reader.compact_revision(), self.inner.lock());
+        let compacted = reader.compact_revision();
+        let mut inner = self.inner.lock();
         let before = std::mem::replace(&mut inner.compacted, compacted);
-        let Some(first) = inner.wanted.map(|wanted| wanted.max(before + 1)) else { return };
+        let Some(wanted) = inner.wanted else { return };
+
+        let first = wanted.max(before + 1);
         if first < inner.oldest_readable_revision(compacted + 1)
             && inner.holds.len() < HISTORY_HOLDS_MAX
         {
@@ -165,7 +175,8 @@ impl Journal {
     /// Sets the next revision that the backup archive needs, or `None` while uploads are failing.
     /// Releases the frozen engine views that are no longer needed or have expired.
     pub fn want_from(&self, reader: &Reader, next: Option<i64>, now: Duration) {
-        let (compacted, mut inner) = (reader.compact_revision(), self.inner.lock());
+        let compacted = reader.compact_revision();
+        let mut inner = self.inner.lock();
         if inner.compacted == 0 {
             inner.compacted = compacted;
         }
@@ -184,15 +195,18 @@ impl Journal {
     /// Frees what was uploaded to the backup archive: the keys up to `revision`, and the lease
     /// grants up to the raft index `index`.
     pub fn forget_through(&self, revision: i64, index: u64) {
-        let (mut guard, mut freed) = (self.inner.lock(), Vec::new());
+        let mut guard = self.inner.lock();
+        let mut freed = Vec::new();
         let inner = &mut *guard;
         while inner.revisions.get(inner.stripped).is_some_and(|it| it.revision <= revision) {
             freed.push(inner.strip_oldest_keys());
         }
+
         let count = inner.stripped.saturating_sub(budget::scaled(UPLOADED_TIMESTAMPS_MAX));
         inner.revisions.drain(..count);
         inner.stripped -= count;
         inner.grants.drain(..inner.grants.partition_point(|(at, ..)| *at <= index));
+
         // The keys are freed without the lock.
         drop(guard);
     }
@@ -236,18 +250,26 @@ impl Journal {
         (from, to): (i64, i64),
     ) -> Option<(Vec<Revision>, i64)> {
         const READ_SLICE_BYTES: usize = 256 << 10;
-        if let Some(found) = self.inner.lock().read_revisions(range, (from, to), READ_SLICE_BYTES) {
+        if let Some(found) = self.inner.lock().read_revisions(range, from, to, READ_SLICE_BYTES) {
             return Some(found);
         }
-        let history = reader.history(range, ids::Revision(from), READ_SLICE_BYTES).ok();
-        let history = history.filter(|_| from > reader.compact_revision()).or_else(|| {
-            let hold = Arc::clone(self.inner.lock().history_hold_covering(from)?);
-            Some(hold.read_events(range, from, READ_SLICE_BYTES))
-        })?;
+
+        // The compact revision is read after the history, to notice a compaction during that read.
+        let stored = reader.history(range, ids::Revision(from), READ_SLICE_BYTES).ok();
+        let history = match stored {
+            Some(history) if from > reader.compact_revision() => history,
+            _ => {
+                let hold = Arc::clone(self.inner.lock().history_hold_covering(from)?);
+                hold.read_events(range, from, READ_SLICE_BYTES)
+            }
+        };
+
+        // The store has only the keys. The journal adds the times and authors that it knows.
         let inner = self.inner.lock();
-        let changes = history.changes.iter().take_while(|it| it.revision.0 <= to);
-        let found = changes.map(|it| {
-            to_archive_revision(it, inner.get_revision(it.revision.0).map(clone_without_keys))
+        let wanted = history.changes.iter().take_while(|changes| changes.revision.0 <= to);
+        let found = wanted.map(|changes| {
+            let author = inner.get_revision(changes.revision.0).map(clone_without_keys);
+            to_archive_revision(changes, author)
         });
         Some((found.collect(), history.next.0.min(to + 1)))
     }
@@ -264,10 +286,13 @@ impl JournalState {
     ) -> bool {
         let bytes: usize = changes.events.iter().map(|event| key_value_bytes(&event.kv)).sum();
         let fits = self.bytes + bytes <= bytes_max && !changes.events.is_empty();
-        let revision = match fits {
-            true => to_archive_revision(changes, author),
-            false => Revision { revision: changes.revision.0, ..author.unwrap_or_default() },
+        let revision = if fits {
+            to_archive_revision(changes, author)
+        } else {
+            Revision { revision: changes.revision.0, ..author.unwrap_or_default() }
         };
+
+        // Revisions are found by their offset, so the journal begins anew after a gap.
         if self.revisions.back().is_some_and(|last| last.revision + 1 != revision.revision) {
             *self = JournalState::default();
         }
@@ -328,22 +353,31 @@ impl JournalState {
     fn read_revisions(
         &self,
         range: &KeyRange,
-        (from, to): (i64, i64),
+        from: i64,
+        to: i64,
         bytes_max: usize,
     ) -> Option<(Vec<Revision>, i64)> {
-        let first =
-            self.revision_offset(from).filter(|place| !self.revisions[*place].keys.is_empty())?;
+        let first = self.revision_offset(from)?;
+        if self.revisions[first].keys.is_empty() {
+            return None;
+        }
+
         let mut found = Vec::new();
         let mut next = from;
         let mut bytes = 0;
-        let is_next = |it: &&Revision| it.revision <= to && !it.keys.is_empty();
-        for revision in self.revisions.range(first..).take_while(is_next) {
-            let keys = revision.keys.iter().filter(|kv| range.holds(&kv.key));
-            let keys: Vec<_> = keys.cloned().collect();
-            found.extend(
-                (!keys.is_empty()).then(|| Revision { keys, ..clone_without_keys(revision) }),
-            );
-            (next, bytes) = (revision.revision + 1, bytes + revision_bytes(revision));
+        for revision in self.revisions.range(first..) {
+            if to < revision.revision || revision.keys.is_empty() {
+                break;
+            }
+
+            let keys: Vec<_> =
+                revision.keys.iter().filter(|kv| range.holds(&kv.key)).cloned().collect();
+            if !keys.is_empty() {
+                found.push(Revision { keys, ..clone_without_keys(revision) });
+            }
+
+            next = revision.revision + 1;
+            bytes += revision_bytes(revision);
             if bytes >= bytes_max {
                 break;
             }
@@ -361,9 +395,12 @@ fn to_archive_revision(changes: &Changes, author: Option<Revision>) -> Revision 
 }
 
 fn clone_without_keys(revision: &Revision) -> Revision {
-    let user = revision.user.clone();
-    let address = revision.address.clone();
-    Revision { user, address, keys: Vec::new(), ..*revision }
+    Revision {
+        user: revision.user.clone(),
+        address: revision.address.clone(),
+        keys: Vec::new(),
+        ..*revision
+    }
 }
 
 fn revision_bytes(revision: &Revision) -> usize {
@@ -397,8 +434,8 @@ mod tests {
         let mut inner = with(1..=5);
         let all = KeyRange { from: Bytes::new(), to: None };
         assert_eq!(inner.get_revision(5).map(|it| (it.millis, it.keys.len())), Some((5, 0)));
-        assert_eq!(inner.read_revisions(&all, (4, 5), usize::MAX), None);
-        let (found, next) = inner.read_revisions(&all, (2, 5), usize::MAX).unwrap();
+        assert_eq!(inner.read_revisions(&all, 4, 5, usize::MAX), None);
+        let (found, next) = inner.read_revisions(&all, 2, 5, usize::MAX).unwrap();
         assert_eq!((found.len(), next), (2, 4));
         assert_eq!([3, 4].map(|last| inner.oldest_revision_with_keys(last)), [1, 5]);
         inner.drop_excess_revisions(3);

@@ -38,12 +38,15 @@ impl SlowDiskDetector {
             self.late = 0;
             return false;
         };
+
         self.late = self.late << 1 | u32::from(written < self.committed);
         self.committed = committed;
+
         let is_slow = self.late.count_ones() > LAGGING_TICKS_MAX && self.rest == 0;
         if is_slow {
             // If the transfer fails, it is requested again later.
-            (self.late, self.has_asked) = (0, true);
+            self.late = 0;
+            self.has_asked = true;
         }
         is_slow
     }

@@ -32,8 +32,9 @@ impl Replica {
         request: Request,
         seen: &[Member],
     ) -> Outcome {
-        let voters =
-            |all: &[Member]| Vec::from_iter(all.iter().filter(|it| !it.is_learner).map(|it| it.id));
+        let voters = |members: &[Member]| -> Vec<u64> {
+            members.iter().filter(|member| !member.is_learner).map(|member| member.id).collect()
+        };
         let seen = voters(seen);
         self.change_members_if(caller, request, move |now| voters(now) == seen).await
     }
@@ -95,11 +96,14 @@ impl Replica {
             Request::MemberUpdate(update) => Change::Update(MemberId(update.member)),
             _ => return Err(Rejection::Malformed.into()),
         };
+
         let (answer, outcome) = oneshot::channel();
         let count = shared.pending.register_without_deadline(answer)?;
         let proposal = Proposal { check, ..shared.encode_proposal(count, caller, request)? };
+
         // In kat's format, an update of peer URLs is a normal entry.
-        let change = Some(change).filter(|it| proposal.is_etcd || !matches!(it, Change::Update(_)));
+        let is_normal_entry = !proposal.is_etcd && matches!(change, Change::Update(_));
+        let change = if is_normal_entry { None } else { Some(change) };
         shared.inbox.push_input(Input::Change(change, proposal));
         Ok(outcome)
     }

@@ -14,6 +14,7 @@ use super::clock::Clock;
 use super::counters::Counters;
 use super::crash::CrashState;
 use super::driver::Driver;
+use super::fair::Meter;
 use super::force::{force_new_cluster, replay_committed_entries};
 use super::history::KnownClusterOrigin;
 use super::inbox::Inbox;
@@ -199,12 +200,15 @@ fn open_verified_engines(
     checked_max: u64,
 ) -> Result<(Log, Store, u64), UnusableMember> {
     let (log, store, generation) = inspect_log_and_store(engines, options, checked_max)?;
+
     let states = &engines.states;
     // Remove first: an unfinished store or table may have filled the disk, and opening needs space.
     states.retain(generation);
     states.remove_unfinished(generation);
+
     log.make_writable().map_err(damaged_member_error)?;
-    Ok((log, store.into_store(states.open(generation).map_err(damaged_member_error)?), generation))
+    let state = states.open(generation).map_err(damaged_member_error)?;
+    Ok((log, store.into_store(state), generation))
 }
 
 /// Runs all startup checks, including those of all large values, and changes no file.
@@ -218,20 +222,24 @@ fn inspect_log_and_store(
     checked_max: u64,
 ) -> Result<(Log, LoadedStore, u64), UnusableMember> {
     let states = &engines.states;
-    let generation = consensus::generation(&*engines.log);
-    let generation = generation.map_err(damaged_member_error)?;
+    let generation = consensus::generation(&*engines.log).map_err(damaged_member_error)?;
     if !states.exists(generation) {
         return Err(UnusableMember::Damaged(format!("{} is missing", states.place(generation))));
     }
+
+    // The version is checked first, because the rows of a newer release could look like damage.
     let state = states.inspect(generation).map_err(damaged_member_error)?;
     if let Some(writer) = Store::newer_writer(&*state) {
         return Err(UnusableMember::Newer(writer));
     }
+
     let store =
         Store::load_and_check(&*state, options, run_on_all_cores).map_err(damaged_member_error)?;
     let checked_max = if state.has_read_damage() { u64::MAX } else { checked_max };
     store.verify_large_values(&*state, checked_max).map_err(damaged_member_error)?;
     drop(state);
+
+    // The log is checked last, because it must continue from the store's applied index.
     let (applied, term) = store.position;
     let log = Log::open_read_only(Arc::clone(&engines.log), applied, Some(term))
         .map_err(damaged_member_error)?;
@@ -289,15 +297,21 @@ fn open_and_replay(
     let durable = reader.applied();
     let journal = Journal::default();
     log.set_members(&reader.voters(), &[]);
-    let applied = (durable, log.term_at(durable).map_err(damaged_member_error)?);
-    let mut applied = replay_committed_entries(&log, (&mut store, &journal), applied)
+
+    // The store is flushed only from time to time, so after a crash it lacks the latest committed
+    // entries.
+    let flushed = (durable, log.term_at(durable).map_err(damaged_member_error)?);
+    let mut applied = replay_committed_entries(&log, &mut store, &journal, flushed)
         .map_err(damaged_member_error)?;
-    // A sole voter writes its commit index lazily.
+
+    // A sole voter writes its commit index lazily. The voters are read after the first replay,
+    // which may have changed them.
     if reader.voters() == [log.identity().member] {
         log.commit_all();
-        applied = replay_committed_entries(&log, (&mut store, &journal), applied)
+        applied = replay_committed_entries(&log, &mut store, &journal, applied)
             .map_err(damaged_member_error)?;
     }
+
     Ok(LoadedMember { log, store, journal, generation, durable, applied })
 }
 
@@ -335,6 +349,7 @@ pub fn read_stopped(
 ) -> Result<StoppedMemberData, UnusableMember> {
     let LoadedMember { mut log, mut store, applied, .. } =
         open_and_replay(engines, options, Limits::default(), u64::MAX)?;
+
     log.commit_possibly_acknowledged();
     let replayed = log.replay(applied.0, &mut |CommittedEntry { index, term, data, change }| {
         // The committed membership decides whether the cluster has a quorum.
@@ -342,6 +357,7 @@ pub fn read_stopped(
         store.apply(index, term, &data);
     });
     replayed.map_err(damaged_member_error)?;
+
     store.catch_up();
     Ok(StoppedMemberData {
         reader: store.reader(),
@@ -381,20 +397,26 @@ pub(super) fn open_with_etcd_limits(
 ) -> Result<MemberParts, UnusableMember> {
     // A forced start removes the members that could repair this one.
     let checked_max = if options.force_new_cluster { u64::MAX } else { STARTUP_VERIFY_BYTES_MAX };
-    let LoadedMember { mut log, mut store, journal, generation, durable, applied: mut place } =
+    let LoadedMember { mut log, mut store, journal, generation, durable, mut applied } =
         open_and_replay(&engines, &options.store, etcd_limits, checked_max)?;
     if options.force_new_cluster {
-        place = force_new_cluster(&mut log, (&mut store, &journal), place)
+        applied = force_new_cluster(&mut log, &mut store, &journal, applied)
             .map_err(damaged_member_error)?;
     }
+    let (applied_index, applied_term) = applied;
+
     let reader = store.reader();
     let identity = log.identity();
     let boot = log.boot();
     store.catch_up();
+
+    // The store is the source of truth for the membership, so raft starts only after the replay and
+    // any forced change.
     let members = reader.membership();
     log.set_members(&members.voters, &members.learners);
-    let core = start_raft_core(log, place.0, options);
+    let core = start_raft_core(log, applied_index, options);
     let inbox = Inbox::new(core.is_sole_voter());
+
     // Other members may query the status before the driver's first turn.
     let Role { term, last, .. } = core.role();
     let shared = Arc::new(ReplicaState {
@@ -413,9 +435,9 @@ pub(super) fn open_with_etcd_limits(
         inbox: inbox.clone(),
         committed: Queue::new(),
         admission: ProposalAdmission::new(),
-        write_meter: <_>::default(),
+        write_meter: Meter::default(),
         pending: PendingProposals::new(),
-        progress: ApplyProgress::new(place.0, place.1),
+        progress: ApplyProgress::new(applied_index, applied_term),
         read_groups: LinearizableReadGroups::default(),
         lessor: Lessor::new(reader.leases()),
         journal,
@@ -432,6 +454,7 @@ pub(super) fn open_with_etcd_limits(
         may_skip_syncs: false.into(),
         reader,
     });
+
     Ok(MemberParts {
         replica: Replica::new(shared.clone()),
         inbox,

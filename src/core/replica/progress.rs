@@ -90,6 +90,9 @@ impl ApplyProgress {
         if is_first {
             self.notify_all();
         }
+
+        // The count is read after the index is stored. A task that registers later sees the new
+        // index itself (`await_applied`).
         if self.waiting.load(Ordering::SeqCst) > 0 {
             let reached = {
                 let AppliedIndexWaiters { waiting, .. } = &mut *self.waiters.lock();

@@ -191,6 +191,8 @@ impl Replica {
         if shared.only_member.allows_local_read(shared.progress.applied_index()) {
             return Ok(());
         }
+
+        // Only the first read of a group gets the sender, and requests the read index for all.
         let runtime = Handle::current();
         let (outcome, sender) = shared.read_groups.join_open_group(runtime.id());
         if let Some(sender) = sender {
@@ -200,6 +202,8 @@ impl Replica {
             runtime.spawn(boxed(async move {
                 // The reads that have arrived on this thread join meanwhile.
                 yield_now().await;
+                // The group closes before the request, because a read index is valid only for the
+                // reads that arrived before it was requested.
                 replica.shared.read_groups.close_open_group(id);
                 // The callers may have gone.
                 sender.send(replica.await_read_index().await).ok();
@@ -214,6 +218,8 @@ impl Replica {
         let Ok(index) = self.read_index().await else {
             return Err(self.read_failure_reason(before));
         };
+
+        // The read index is a commit index, so the store may not have reached it yet.
         self.await_applied_within(index, self.shared.timings.request_timeout).await
     }
 
@@ -259,6 +265,7 @@ impl Replica {
             .clock
             .timeout(shared.timings.request_timeout, shared.progress.wait_until(is_ready))
             .await;
+
         match waited {
             _ if shared.inbox.is_closed() => Err(Unavailable::Stopped),
             Some(()) => Ok(()),
@@ -378,9 +385,11 @@ impl Replica {
         let shared = &self.shared;
         let mut renewed = shared.lessor.renew(id, shared.now());
         if renewed.is_none() {
+            // The lease may have been granted by an entry that is not applied here yet.
             self.await_commit_applied().await?;
             renewed = shared.lessor.renew(id, shared.now());
         }
+
         if renewed.is_some() {
             self.clear_lease_checkpoint(id).await?;
         }

@@ -81,6 +81,7 @@ impl RunningMember {
             !matches!(part, WatchedPart::Peers | WatchedPart::Listeners | WatchedPart::Clients)
         };
         let stall = self.replica().stall().filter(|stall| delays(stall.part));
+
         let shared = self.shared.clone();
         let (stopping, stopped) = mpsc::channel::<()>();
         let stop = move || {
@@ -89,16 +90,27 @@ impl RunningMember {
         };
         let stopper = thread::Builder::new().name("kat-stopper".to_owned()).spawn(stop);
         stopper.unwrap_or_else(|why| panic!("cannot start thread kat-stopper: {why}"));
+
+        // A long backlog is not a failure, so the wait continues while the store makes progress.
         let limit =
             if stall.is_some() { STUCK_MEMBER_STOP_TIMEOUT } else { STOP_NO_PROGRESS_TIMEOUT };
-        let progress = || (shared.progress.applied_index(), shared.reader.apply_progress_counter());
-        let mut before = None;
-        while before.replace(progress()) != before {
+        let mut last_progress = None;
+        loop {
+            let progress =
+                (shared.progress.applied_index(), shared.reader.apply_progress_counter());
+            if last_progress == Some(progress) {
+                break;
+            }
+            last_progress = Some(progress);
             if stopped.recv_timeout(limit) != Err(RecvTimeoutError::Timeout) {
                 return;
             }
         }
-        let why = stall.map_or("its threads have not stopped".to_owned(), |it| it.to_string());
+
+        let why = match stall {
+            Some(stall) => stall.to_string(),
+            None => "its threads have not stopped".to_owned(),
+        };
         let text = format!("the member is stuck, and its store is not flushed: {why}");
         shared.crash.record_panic(&Cause::Other.with(text));
         shared.shut_down_after_crash();
@@ -107,15 +119,19 @@ impl RunningMember {
     fn stop_threads(self) {
         let RunningMember { shared, driver, writer, applier, flusher, flushes, fetcher, fetches } =
             self;
+
         shared.inbox.push_input(Input::Stop);
         join_member_thread(driver);
         join_member_thread(writer);
         fetches.close();
         join_member_thread(fetcher);
+
         // The driver runs no more turns: all committed entries are in the queue.
         shared.committed.close();
         join_member_thread(applier);
         shared.fail_waiting_callers();
+
+        // The last flush comes after the applier has exited, so that it covers every applied entry.
         flushes.close();
         if let Some(mut flusher) = join_member_thread(flusher) {
             shared.run_unless_crashed(|| flusher.flush_and_clean_up());
@@ -148,6 +164,7 @@ pub fn start_with_limits(
     let MemberParts { replica, driver, applier, durable, .. } =
         open_with_etcd_limits(engines.clone(), clock.clone(), options, limits)?;
     let shared = replica.shared_state().clone();
+
     let writer = RaftLogWriter::new(engines.log.clone(), clock, shared.counters.clone());
     let flusher = Flusher::new(shared.clone(), engines.log.clone(), durable);
     let flushes = Arc::new(Queue::new());
@@ -160,32 +177,37 @@ pub fn start_with_limits(
         fetches: fetches.clone(),
         shared: shared.clone(),
     });
+
     member
         .peers
         .spawn(Box::pin(drive_on_peer_messages(Arc::downgrade(&member), shared.inbox.clone())));
     member.peers.spawn(Box::pin(replica.pulse(WatchedPart::Peers)));
-    let for_driver = member.clone();
-    let for_writer = member.clone();
-    let for_applier = member.clone();
-    let for_fetcher = member;
-    let for_flusher = flushes.clone();
-    let to_flusher = flushes.clone();
-    let of_flusher = shared.clone();
+
     Ok(RunningMember {
-        driver: spawn_member_thread("kat-driver", &shared, move || for_driver.run_driver_loop()),
-        writer: spawn_member_thread("kat-writer", &shared, move || {
-            Meter::dedicate_thread();
-            for_writer.shared.write_meter.run(|| for_writer.run_writer_loop(&writer));
+        driver: spawn_member_thread("kat-driver", &shared, {
+            let member = member.clone();
+            move || member.run_driver_loop()
         }),
-        applier: spawn_member_thread("kat-applier", &shared, move || {
-            for_applier.run_applier_loop(&to_flusher);
+        writer: spawn_member_thread("kat-writer", &shared, {
+            let member = member.clone();
+            move || {
+                Meter::dedicate_thread();
+                member.shared.write_meter.run(|| member.run_writer_loop(&writer));
+            }
         }),
-        flusher: spawn_member_thread("kat-flusher", &shared, move || {
-            run_flusher_loop(flusher, &of_flusher, &for_flusher)
+        applier: spawn_member_thread("kat-applier", &shared, {
+            let member = member.clone();
+            let flushes = flushes.clone();
+            move || member.run_applier_loop(&flushes)
+        }),
+        flusher: spawn_member_thread("kat-flusher", &shared, {
+            let shared = shared.clone();
+            let flushes = flushes.clone();
+            move || run_flusher_loop(flusher, &shared, &flushes)
         }),
         flushes,
         fetcher: spawn_member_thread("kat-fetcher", &shared, move || {
-            for_fetcher.run_log_fetch_loop(&*engines.log);
+            member.run_log_fetch_loop(&*engines.log);
         }),
         fetches,
         shared,
@@ -244,20 +266,28 @@ impl SharedThreadState {
             // followers commit them, which shows that leadership should be transferred.
             inputs.extend(shared.inbox.take_all());
         }
+
         let outbox = driver.turn(inputs, now);
         let Outbox { messages, writes, restored, committed, fetches, stop } = outbox;
+
+        // Messages leave before the writes are queued, so that the followers write while this
+        // member does. A message that must wait for a write is not here, but inside that write.
         for message in messages {
-            let kind = message.r#type();
-            let to = message.to;
-            let is_snapshot = kind == MessageType::MsgSnapshot;
+            let to = MemberId(message.to);
+            let is_snapshot = message.r#type() == MessageType::MsgSnapshot;
             if !self.peers.send(message) {
-                driver.lost(MemberId(to), is_snapshot);
+                driver.lost(to, is_snapshot);
             }
         }
+
+        // The snapshot's store is set before any later entry is queued. Otherwise the applier could
+        // apply that entry to the old store.
         if let Some(restored) = restored {
             *self.restored.lock() = Some(restored);
             shared.committed.wake_receiver();
         }
+
+        // The caller applies a small batch itself, which saves a change of threads.
         let bytes: usize = committed.iter().map(entry_backlog_bytes).sum();
         let is_small = bytes > 0 && bytes <= small;
         if is_small {
@@ -265,8 +295,10 @@ impl SharedThreadState {
         } else {
             shared.committed.push_and_wake(committed);
         }
+
         self.fetches.push_and_wake(fetches);
         shared.inbox.queue_log_writes(writes, driver.awaits_quorum_commit());
+
         if stop && !shared.inbox.is_shut_down() {
             shared.inbox.shut_down();
         }
@@ -278,13 +310,18 @@ impl SharedThreadState {
         let mut patience = Duration::ZERO;
         while !inbox.is_shut_down() {
             inbox.await_inputs(patience);
+
             // A client's read may meet a disk failure on a thread that the member does not own.
             if let Some(reason) = self.shared.reader.disk_failure() {
                 self.shared.crash.record_panic(&reason);
             }
-            patience = self
-                .run_guarded_driver_turn(self.driver.lock(), Inbox::take_inputs_outside_writer, 0)
-                .idle_for;
+
+            let outcome = self.run_guarded_driver_turn(
+                self.driver.lock(),
+                Inbox::take_inputs_outside_writer,
+                0,
+            );
+            patience = outcome.idle_for;
         }
     }
 
@@ -293,20 +330,27 @@ impl SharedThreadState {
         while let Some(writes) = self.shared.inbox.await_log_writes() {
             waiting.extend(writes);
             if waiting.is_empty() {
+                // Proposals have woken the writer. This turn makes log writes of them.
                 self.run_guarded_driver_turn(self.driver.lock(), Inbox::take_all, 0);
             }
+
             while !waiting.is_empty() && self.shared.crash.reason().is_none() {
+                // The driver is not locked during the sync, so that heartbeats and reads continue.
                 let persisted = Input::Persisted(writer.write_next_batch(&mut waiting));
                 Meter::settle();
+
+                // One turn reports the write and takes the proposals that arrived during the sync.
                 let inputs = |inbox: &Inbox| {
                     let mut inputs = vec![persisted];
                     inputs.extend(inbox.take_inputs_after_write());
                     inputs
                 };
-                if self
-                    .run_guarded_driver_turn(self.driver.lock(), inputs, WRITER_APPLY_BYTES_MAX)
-                    .apply_here
-                {
+                let outcome = self.run_guarded_driver_turn(
+                    self.driver.lock(),
+                    inputs,
+                    WRITER_APPLY_BYTES_MAX,
+                );
+                if outcome.apply_here {
                     self.try_apply_on_writer();
                 }
             }
@@ -316,9 +360,9 @@ impl SharedThreadState {
     /// Runs the driver once on the thread of the peer connections. That thread applies no entries:
     /// a small entry may delete a million keys, and heartbeats must not wait for that.
     fn drive_on_peer_thread(&self) {
-        let (driver, inbox) = (self.driver.lock(), &self.shared.inbox);
+        let driver = self.driver.lock();
         // `RunningMember::stop` does not wait for this thread. The inbox ends under the same lock.
-        if !inbox.is_shut_down() {
+        if !self.shared.inbox.is_shut_down() {
             self.run_guarded_driver_turn(driver, Inbox::take_inputs_outside_writer, 0);
         }
     }
@@ -327,10 +371,14 @@ impl SharedThreadState {
     /// and will take them.
     fn try_apply_on_writer(&self) {
         let Some(mut applier) = self.applier.try_lock() else { return };
+
+        // Log writes now wait for the store, and the watchdog must not blame the disk for that.
         let vitals = &self.shared.progress.vitals;
         vitals.set_writer_applying(true);
         self.apply_committed_entries(&mut applier);
         vitals.set_writer_applying(false);
+
+        // Only the applier's thread purges rows and requests flushes.
         if applier.is_purge_or_flush_due() {
             self.shared.committed.wake_receiver();
         }
@@ -367,6 +415,7 @@ impl SharedThreadState {
                 flushes.wake_receiver();
             }
         }
+
         // A snapshot may have arrived just before the stop, and the log already names its store.
         self.apply_committed_entries(&mut self.applier.lock());
     }
@@ -391,6 +440,7 @@ fn run_flusher_loop(mut flusher: Flusher, shared: &ReplicaState, flushes: &Queue
         flushes.wake_receiver();
     }
     shared.run_unless_crashed(|| flusher.report_initial_durable_index());
+
     // Not a part of the turn, so that it does not delay the last flush of a member that stops.
     let rewrite_tables = || {
         if shared.run_unless_crashed(|| shared.reader.rewrite_some_sst_files()) == Some(true) {
@@ -398,6 +448,7 @@ fn run_flusher_loop(mut flusher: Flusher, shared: &ReplicaState, flushes: &Queue
         }
     };
     rewrite_tables();
+
     while flusher.await_next_flush(flushes) {
         shared.run_unless_crashed(|| {
             shared.progress.flush_lag.run_flush(|| flusher.flush_and_clean_up());

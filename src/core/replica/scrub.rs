@@ -99,17 +99,22 @@ impl Replica {
             // Damage that the hash meets is reported by the check of the tables.
             let digest = mark.and_then(|mark| tolerate(|| mark.compute_digest(throttle)).ok()?);
             let scrubbed = self.scrub_files(throttle);
-            ScrubResult { digest: digest.filter(|_| scrubbed.store.is_none()), ..scrubbed }
+            let digest = if scrubbed.store.is_none() { digest } else { None };
+            ScrubResult { digest, ..scrubbed }
         })
     }
 
     fn scrub_files(&self, throttle: &mut Throttle<'_>) -> ScrubResult {
         let mut scrubbed = ScrubResult {
             store: self.reader().verify_files_and_values(throttle).err(),
-            ..<_>::default()
+            ..ScrubResult::default()
         };
-        let log = self.shared_state().scrubs.log.upgrade();
-        let Some(log) = log.filter(|_| scrubbed.store.is_none()) else { return scrubbed };
+        if scrubbed.store.is_some() {
+            return scrubbed;
+        }
+        let Some(log) = self.shared_state().scrubs.log.upgrade() else { return scrubbed };
+
+        // The store is intact, so a damaged segment can be dropped once the store has its entries.
         scrubbed.log = log.scrub(throttle).err();
         for _ in 0..SEGMENT_DROP_ATTEMPTS {
             let Some(ScrubError::Segment(why, last)) = scrubbed.log else { break };
@@ -130,7 +135,8 @@ impl Replica {
             shared.reader.flush();
             // Reporting no free space makes the log keep nothing for other members. The log is
             // truncated at the second-newest durable index, so that index is reported twice.
-            (0..2).for_each(|_| shared.inbox.push_input(Input::Durable(applied, 0)));
+            shared.inbox.push_input(Input::Durable(applied, 0));
+            shared.inbox.push_input(Input::Durable(applied, 0));
         }
     }
 }

@@ -72,7 +72,7 @@ impl Replica {
     /// ignores v2 writes in the log.
     #[doc(hidden)]
     pub fn check_v2_keys(&self, message: &peer::Message) -> Result<(), &'static str> {
-        let v2_store = message.snapshot.as_ref().map(|it| Roster::from_json(&it.data));
+        let v2_store = message.snapshot.as_ref().map(|snapshot| Roster::from_json(&snapshot.data));
         if !matches!(v2_store, Some(Err(UnreadableEtcdData::V2Data))) {
             return Ok(());
         }
@@ -90,6 +90,9 @@ impl Replica {
     ) -> Result<ReceivedSnapshot, UnusableMember> {
         let shared = self.shared_state();
         let imports = &self.counters().imports;
+
+        // The snapshot gets a directory of its own, so that the member keeps its store if the
+        // transfer fails or raft refuses the snapshot.
         let generation = shared.last_generation.fetch_add(1, Ordering::Relaxed) + 1;
         imports.inc();
         let received = self.import_and_open_store(message, fill, generation);
@@ -104,18 +107,23 @@ impl Replica {
         generation: u64,
     ) -> Result<ReceivedSnapshot, UnusableMember> {
         let shared = self.shared_state();
-        let engine = shared.generations.open(generation);
-        let engine =
-            engine.map_err(|why| UnusableMember::Damaged(format!("a new store: {why}")))?;
+        let engine = shared
+            .generations
+            .open(generation)
+            .map_err(|why| UnusableMember::Damaged(format!("a new store: {why}")))?;
         let damaged = |why: store::StoreDamage| UnusableMember::Damaged(why.to_string());
         let imported = fill(&*engine).map_err(|why| match why {
             ImportError::Newer(writer) => UnusableMember::Newer(writer),
             ImportError::Damaged(why) => damaged(why),
         })?;
         let store = Store::open(engine, &shared.store_options).map_err(damaged)?;
-        let index = imported.index;
-        let term = imported.term;
+
+        // raft accepts any newer snapshot, so the comparison with this member's writes comes first.
         self.check_snapshot_continues_store(&store.reader())?;
+
+        // The store that was sent may be newer than the leader's message says, so raft gets the
+        // position and the members of that store.
+        let ImportSummary { index, term, .. } = imported;
         let metadata = peer::SnapshotMetadata {
             conf_state: Some(membership_to_conf_state(&store.reader().membership())),
             index: index.0,
@@ -156,14 +164,23 @@ pub fn import_etcd(
     let bad = |why: &dyn Display| store::StoreDamage(format!("bad snapshot: {why}"));
     let mut facts = stock::inspect(&mut database).map_err(|why| bad(&why))?;
     facts.forget_outdated();
-    let (index, term) = snapshot.metadata.as_ref().map_or((0, 0), |it| (it.index, it.term));
+    let (index, term) = match &snapshot.metadata {
+        Some(metadata) => (metadata.index, metadata.term),
+        None => (0, 0),
+    };
     if facts.index.0 > index || term == 0 {
         return Err(bad(&format!("its database holds entry {}, not {index}", facts.index)).into());
     }
-    let roster = facts.needs_roster().then(|| Roster::from_snapshot(snapshot));
-    let roster = roster.transpose().map_err(|why| bad(&why))?;
-    let roster = roster.filter(|roster| !roster.members().is_empty());
+
+    let mut roster = None;
+    if facts.needs_roster() {
+        let listed = Roster::from_snapshot(snapshot).map_err(|why| bad(&why))?;
+        if !listed.members().is_empty() {
+            roster = Some(listed);
+        }
+    }
     let list = roster.as_ref().map_or(facts.members, Roster::members);
+
     let votes = RaftConfState::from_snapshot(snapshot)
         .unwrap_or_else(|| RaftConfState::from_member_list(&list));
     if let Some(voter) = votes.voter_missing_from_list(&list) {
@@ -173,6 +190,7 @@ pub fn import_etcd(
         let hint = format!("etcdctl member remove {member}");
         tracing::warn!(hint, "the leader lists a member that raft does not know: it is left out");
     }
+
     let source =
         TakeoverPosition { cluster, position: (LogIndex(index), Term(term)), roster, votes };
     let imported = stock::import(engine, database, &source)?;

@@ -80,10 +80,11 @@ impl Replica {
     /// spread: two equal wrong stores would outvote the correct one.
     #[doc(hidden)]
     pub fn may_send_store(&self) -> bool {
-        let (shared, doubt) = (self.shared_state(), *self.shared_state().scrubs.doubt.lock());
+        let shared = self.shared_state();
+        let doubt = *shared.scrubs.doubt.lock();
         let is_late =
             doubt.is_some_and(|(_, _, since)| since + SCRUB_VERDICT_TIMEOUT < shared.now());
-        !self.is_suspect() || is_late && !self.has_finding()
+        !self.is_suspect() || (is_late && !self.has_finding())
     }
 
     /// Runs a background read of the whole store. Damage is recorded and returned as an error, and
@@ -132,10 +133,12 @@ impl Replica {
             if is_comparable && let Ok(Some(differs)) = tolerate(compare) {
                 self.shared_state().scrubs.set_forked(differs);
             }
+
             if !self.is_forked() && room_to_keep(old.disk_bytes()) <= old.free_bytes() {
                 self.keep_store(SUPERSEDED);
             }
         }
+
         let why = "the snapshot lacks acknowledged writes that this member has";
         if self.is_forked() { Err(UnusableMember::Damaged(why.to_owned())) } else { Ok(()) }
     }
@@ -146,6 +149,10 @@ impl Replica {
 pub(super) fn writes_at_revision(reader: &Reader, revision: i64) -> Option<Vec<(bool, KeyValue)>> {
     let all = KeyRange { from: Bytes::from_static(&[0]), to: None };
     let changes = reader.history(&all, Revision(revision), 1).ok()?.changes.into_iter();
-    let events = changes.filter(|it| it.revision.0 == revision).flat_map(|it| it.events);
-    (reader.compact_revision() < revision).then(|| events.map(|it| (it.deleted, it.kv)).collect())
+    let events =
+        changes.filter(|changes| changes.revision.0 == revision).flat_map(|changes| changes.events);
+    if revision <= reader.compact_revision() {
+        return None;
+    }
+    Some(events.map(|event| (event.deleted, event.kv)).collect())
 }

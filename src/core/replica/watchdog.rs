@@ -55,7 +55,8 @@ impl Watchdog {
     }
 
     pub(super) fn on_log_read_done(&mut self) {
-        (self.fetches, self.reading) = (self.fetches.saturating_sub(1), 0);
+        self.fetches = self.fetches.saturating_sub(1);
+        self.reading = 0;
     }
 
     /// Counts a raft tick, publishes any stall, and returns the member's stall level. `is_writing`
@@ -74,9 +75,14 @@ impl Watchdog {
             shared.progress.backlog_bytes(),
             shared.reader.apply_progress_counter(),
         );
+
+        // The part that has waited longest, relative to its tolerance, decides.
         let mut worst = (WatchedPart::Store, applying);
         let mut compare = |part: WatchedPart, ticks: usize| {
-            if ticks / part.stall_tolerance_factor() > worst.1 / worst.0.stall_tolerance_factor() {
+            let (worst_part, worst_ticks) = worst;
+            if ticks / part.stall_tolerance_factor()
+                > worst_ticks / worst_part.stall_tolerance_factor()
+            {
                 worst = (part, ticks);
             }
         };
@@ -84,13 +90,16 @@ impl Watchdog {
         compare(WatchedPart::LogReads, self.reading);
         vitals.count_ticks_without_progress(compare);
         let (part, ticks) = worst;
+
         let timings = &shared.timings;
         let time = |ticks| timings.heartbeat * u32::try_from(ticks).unwrap_or(u32::MAX);
         let counted = ticks / part.stall_tolerance_factor();
-        let stall = (time(counted) >= stall_report_delay(timings))
-            .then(|| Stall { part, lasts: time(ticks) });
+        let is_reported = time(counted) >= stall_report_delay(timings);
+        let stall = if is_reported { Some(Stall { part, lasts: time(ticks) }) } else { None };
         log_stall_transition(vitals.publish_stall(now, stall), stall);
-        match 2 * counted / timings.election_ticks {
+
+        let half_election_timeouts = 2 * counted / timings.election_ticks;
+        match half_election_timeouts {
             0 => StallLevel::Well,
             1 | 2 => StallLevel::Slow,
             _ => StallLevel::Stuck,
@@ -103,13 +112,17 @@ impl Watchdog {
     fn count_apply_stall_ticks(&mut self, backlog: usize, steps: u64) -> usize {
         let applied = self.handed.wrapping_sub(backlog);
         if backlog == 0 || applied != self.applied {
-            (self.applying, self.advanced) = (0, 0);
+            self.applying = 0;
+            self.advanced = 0;
         } else if steps != self.steps {
-            (self.applying, self.advanced) = (0, self.advanced + 1);
+            self.applying = 0;
+            self.advanced += 1;
         } else {
             self.applying += 1;
         }
-        (self.applied, self.steps) = (applied, steps);
+        self.applied = applied;
+        self.steps = steps;
+
         // The first tick that finds steps may have come right after the entry began.
         self.applying.saturating_sub(LAST_STEP_TOLERANCE_FACTOR * self.advanced.saturating_sub(1))
     }
@@ -134,8 +147,8 @@ impl Replica {
     #[doc(hidden)]
     pub fn stall(&self) -> Option<Stall> {
         let shared = self.shared_state();
-        let stall = shared.progress.vitals.current_stall(shared.now(), &shared.timings);
-        stall.filter(|_| !shared.inbox.is_shut_down())
+        let stall = shared.progress.vitals.current_stall(shared.now(), &shared.timings)?;
+        if shared.inbox.is_shut_down() { None } else { Some(stall) }
     }
 
     /// Returns a task that periodically proves that the runtime which polls it is running. The

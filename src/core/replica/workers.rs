@@ -18,6 +18,8 @@ pub(super) fn run_on_all_cores(worker: &(dyn Fn() + Sync)) {
         let start = |_| Builder::new().name(LOADER.to_owned()).spawn_scoped(scope, worker);
         let others: Vec<_> = (1..threads).flat_map(start).collect();
         worker();
-        others.into_iter().for_each(|other| other.join().unwrap_or_else(|why| resume_unwind(why)));
+        for other in others {
+            other.join().unwrap_or_else(|why| resume_unwind(why));
+        }
     });
 }

@@ -38,6 +38,8 @@ impl RaftLogWriter {
     /// Takes up to `SYNC_BATCH_BYTES_MAX` from the front of `waiting`, but at least one write, and
     /// blocks until the batch is written and, if necessary, synced.
     pub(super) fn write_next_batch(&self, waiting: &mut VecDeque<LogWrite>) -> PersistedWrites {
+        // The first write is taken even if it exceeds the limit. Otherwise it would never be
+        // written.
         let mut batch = Vec::with_capacity(waiting.len());
         let mut bytes = 0;
         while let Some(write) = waiting.front() {
@@ -48,8 +50,10 @@ impl RaftLogWriter {
             }
             batch.extend(waiting.pop_front());
         }
+
         let began = self.clock.now();
         let persisted = persist(&*self.engine, batch);
+
         if persisted.synced {
             let took = self.clock.now().saturating_sub(began);
             self.counters.log_syncs.observe(took.as_secs_f64());

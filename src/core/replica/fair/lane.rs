@@ -84,10 +84,12 @@ impl Drop for Ticket {
         let mut signals = self.schedule.lock().remove_work(&self.place);
         // Group the calls by connection: a thread reads its CPU clock at each change of connection.
         signals.sort_by_key(|signal| signal.flow);
+
         // Each wake-up from another thread is a system call, so a runtime wakes its own waiters.
         while signals.len() > 1 {
             let Some(runtime) = signals[0].runtime.clone() else { return };
-            let is_own = |it: &WakeGuard| it.runtime.as_ref().map(Handle::id) == Some(runtime.id());
+            let is_own =
+                |signal: &WakeGuard| signal.runtime.as_ref().map(Handle::id) == Some(runtime.id());
             let (own, others): (Vec<_>, Vec<_>) = signals.into_iter().partition(is_own);
             runtime.spawn(boxed(async move { drop(own) }));
             signals = others;

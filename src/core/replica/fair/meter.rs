@@ -81,11 +81,16 @@ impl Meter {
     /// Runs `work`, and charges its CPU time to this meter.
     pub fn run<T>(&self, work: impl FnOnce() -> T) -> T {
         let outer = THREAD.with_borrow_mut(|thread| {
-            let is_other = !thread.payer.as_ref().is_some_and(|it| Arc::ptr_eq(&it.0, &self.0));
-            is_other
-                .then(|| thread.switch_charged_meter(Some(self.clone())))
-                .filter(|_| !thread.is_dedicated)
+            let is_charged =
+                thread.payer.as_ref().is_some_and(|payer| Arc::ptr_eq(&payer.0, &self.0));
+            if is_charged {
+                return None;
+            }
+            let outer = thread.switch_charged_meter(Some(self.clone()));
+            // A dedicated thread does not switch back, which saves a read of the CPU clock.
+            if thread.is_dedicated { None } else { Some(outer) }
         });
+
         let result = work();
         if let Some(outer) = outer {
             THREAD.with_borrow_mut(|thread| thread.switch_charged_meter(outer));
@@ -159,6 +164,7 @@ impl Meter {
         let total: usize = costs.iter().map(|cost| cost.price()).sum();
         // Nanoseconds for 1,024 units of price.
         let rate = nanos.saturating_mul(1024) / total.max(1) as u64;
+
         move |cost| {
             let stored =
                 STORED_ROW_CPU_NANOS * cost.writes + STORED_BYTE_CPU_NANOS * cost.written_bytes;
@@ -184,7 +190,8 @@ impl ThreadMeter {
         if let Some(payer) = &self.payer {
             payer.add(nanos.saturating_sub(self.nanos), keys.saturating_sub(self.keys));
         }
-        (self.nanos, self.keys) = (nanos, keys);
+        self.nanos = nanos;
+        self.keys = keys;
     }
 }
 

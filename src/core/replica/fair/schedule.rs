@@ -123,11 +123,13 @@ impl<T> FairScheduler<T> {
             self.running += cost;
             return ScheduledWork { flow, cost, entry: AdmissionPath::Window };
         }
+
         let is_first = self.waiting.range((flow, 0)..=(flow, u64::MAX)).next().is_none();
         if is_first && cost <= self.reserve_left && self.in_reserve.insert(flow) {
             self.reserve_left -= cost;
             return ScheduledWork { flow, cost, entry: AdmissionPath::Reserve };
         }
+
         self.last_number += 1;
         self.waiting
             .insert((flow, self.last_number), QueuedWork { cost, since: None, item: waiter() });
@@ -173,6 +175,7 @@ impl<T> FairScheduler<T> {
         if self.running >= self.window - self.window / 4 {
             return admitted;
         }
+
         while self.running < self.window {
             let Some((end, number, flow)) = self.order.pop_first() else {
                 self.now = 0;

@@ -48,6 +48,8 @@ impl LeaseCheckpointProposer {
         if checkpoints.is_empty() {
             return;
         }
+
+        // A full entry means that more checkpoints may be due already.
         self.next_check = if checkpoints.len() == CHECKPOINTS_PER_ENTRY_MAX {
             now
         } else {

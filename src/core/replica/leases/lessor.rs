@@ -169,7 +169,8 @@ impl Lessor {
     /// Records that the first entry of `term` was applied, after an entry of the term `previous`.
     pub(in crate::replica) fn on_term_changed(&self, previous: Term, term: Term) {
         let mut inner = self.inner.lock();
-        (inner.previous_term, inner.term) = (previous, term);
+        inner.previous_term = previous;
+        inner.term = term;
     }
 
     /// Turns on lease checkpoints, which record remaining TTLs in the log while this member leads.
@@ -189,14 +190,17 @@ impl Lessor {
         let mut taken = Vec::new();
         let (mut inner, now) = self.lock_with_lease_time(now);
         inner.checkpoints_proposed.clear();
+
         while taken.len() < max
             && let Some((due, id)) = inner.checkpoints_due.first().copied()
             && due <= now
         {
             inner.checkpoints_due.pop_first();
             let Some(lease) = inner.leases.get(&id).copied() else { continue };
+
             let left = lease.deadline.saturating_sub(now).as_nanos().div_ceil(1_000_000_000);
             let left = i64::try_from(left).unwrap_or(i64::MAX).min(lease.ttl);
+            // A lease with its full TTL needs a checkpoint only to replace an older one.
             if left < lease.ttl || lease.recorded != 0 {
                 taken.push((id, Checkpoint::new(left, inner.term).encode()));
                 inner.checkpoints_proposed.insert(id);
@@ -219,6 +223,7 @@ impl Lessor {
         let (mut inner, now) = self.lock_with_lease_time(now);
         let inner = &mut *inner;
         inner.leads = true;
+
         let from = now.saturating_add(extend);
         #[expect(clippy::iter_over_hash_type, reason = "the set orders them")]
         for lease in inner.leases.values_mut() {
@@ -226,6 +231,7 @@ impl Lessor {
                 from.saturating_add(lease.ttl_after_leader_change(inner.previous_term));
             lease.due = lease.deadline;
         }
+
         inner.due = inner.leases.iter().map(|(id, lease)| lease.expiry_key(*id)).collect();
         inner.schedule_all_checkpoints();
     }
@@ -264,6 +270,10 @@ impl Lessor {
     pub fn take_expired(&self, now: Duration, max: usize) -> Vec<LeaseId> {
         let (mut inner, now) = self.lock_with_lease_time(now);
         let inner = &mut *inner;
+        debug_assert_eq!(inner.due.len(), if inner.leads { inner.leases.len() } else { 0 });
+
+        // A lease stays until its revocation is applied. It becomes due again, because that
+        // proposal may be lost.
         let expired = inner.expired_leases(now, max);
         for id in &expired {
             let lease = inner.leases.get_mut(id).expect("what is due exists");
@@ -280,15 +290,19 @@ impl Lessor {
         let (mut inner, now) = self.lock_with_lease_time(now);
         let inner = &mut *inner;
         let lease = inner.leases.get_mut(&id)?;
+
         // The driver may have taken the lease for revocation since the caller read the clock.
         let is_handed_out = lease.due != lease.deadline;
         if !inner.leads || lease.deadline <= now || is_handed_out {
             return None;
         }
+
+        // The due time is part of the key, so the old key is removed before that time changes.
         inner.due.remove(&lease.expiry_key(id));
         lease.deadline = now.saturating_add(ttl_to_duration(lease.ttl));
         lease.due = lease.deadline;
         inner.due.insert(lease.expiry_key(id));
+
         let ttl = lease.ttl;
         inner.schedule_next_checkpoint(id, now);
         Some(ttl)
@@ -307,9 +321,10 @@ impl Lessor {
     pub fn remaining(&self, id: LeaseId, now: Duration) -> Option<RemainingTtl> {
         let (inner, now) = self.lock_with_lease_time(now);
         let lease = inner.leases.get(&id)?;
-        let left = match inner.leads {
-            true => lease.deadline.saturating_sub(now),
-            false => lease.ttl_after_leader_change(inner.term),
+        let left = if inner.leads {
+            lease.deadline.saturating_sub(now)
+        } else {
+            lease.ttl_after_leader_change(inner.term)
         };
         Some(RemainingTtl { granted: lease.ttl, left })
     }

@@ -25,7 +25,8 @@ impl LeaseClock {
     /// Records a tick of the driver. The next tick is expected after `heartbeat`.
     pub(in crate::replica) fn on_tick(&mut self, now: Duration, heartbeat: Duration) {
         self.lease_time_at(now);
-        (self.heartbeat, self.seen) = (Some(heartbeat), self.seen.max(now));
+        self.heartbeat = Some(heartbeat);
+        self.seen = self.seen.max(now);
     }
 
     /// Converts `now` from the member's clock to the lease clock, which excludes pauses of the

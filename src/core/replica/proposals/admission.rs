@@ -103,12 +103,13 @@ impl ProposalAdmission {
     pub(super) fn set_commit_round_trip(&self, round_trip: Duration, voters: usize) {
         let millis = u32::try_from(round_trip.as_millis()).unwrap_or(u32::MAX);
         let wanted = (SMALL_LANE_WINDOW_COST / BASE_ROUND_TRIP_MILLIS).saturating_mul(millis);
-        let each = budget::scaled_queue(UNCOMMITTED_BYTES_MAX) / voters.max(3);
-        let share = each
-            .saturating_sub((LARGE_LANE_WINDOW_COST + LARGE_LANE_RESERVE_COST) as usize)
-            .min(each / 3 * 2);
-        let most = u32::try_from(share).unwrap_or(u32::MAX).saturating_sub(SMALL_LANE_RESERVE_COST);
-        self.wanted.store(wanted.min(most).into(), Ordering::Relaxed);
+
+        let per_voter = budget::scaled_queue(UNCOMMITTED_BYTES_MAX) / voters.max(3);
+        let large_lane = (LARGE_LANE_WINDOW_COST + LARGE_LANE_RESERVE_COST) as usize;
+        let small_lane = per_voter.saturating_sub(large_lane).min(per_voter / 3 * 2);
+        let window_max =
+            u32::try_from(small_lane).unwrap_or(u32::MAX).saturating_sub(SMALL_LANE_RESERVE_COST);
+        self.wanted.store(wanted.min(window_max).into(), Ordering::Relaxed);
     }
 
     /// Moves the limit on small proposals in flight towards its target, as far as the recent
@@ -142,17 +143,22 @@ impl ProposalAdmission {
         if !ticket.is_waiting() {
             return Ok(ticket);
         }
+
+        // A waiting call keeps its request in memory, so the queue is limited in bytes.
         let bytes = CALL_OVERHEAD_BYTES + request.encoded_len();
         let before = waiting_bytes.fetch_add(bytes, Ordering::Relaxed);
         let _waiting = WaitingBytesGuard(waiting_bytes, bytes);
         if before + bytes > budget::scaled(WAITING_CALL_BYTES_MAX) {
             return Err(Unavailable::Overloaded);
         }
+
         let mut applied = progress.applied_index();
         while clock.timeout(limit, ticket.await_admission()).await.is_none() {
-            if std::mem::replace(&mut applied, progress.applied_index()) == applied {
+            let applied_now = progress.applied_index();
+            if applied_now == applied {
                 return Err(Unavailable::TimedOut);
             }
+            applied = applied_now;
         }
         Ok(ticket)
     }

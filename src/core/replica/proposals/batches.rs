@@ -22,6 +22,7 @@ pub(in crate::replica) fn pack_into_batches(
 ) {
     let mut rest = proposals.into_iter();
     while let Some(first) = rest.as_slice().first() {
+        // A batch has one format, and at least one proposal, however large that is.
         let is_etcd = first.is_etcd;
         let mut bytes = 0;
         let fits = |proposal: &&Proposal| {
@@ -30,14 +31,16 @@ pub(in crate::replica) fn pack_into_batches(
         };
         let count = rest.as_slice().iter().take_while(fits).count().max(1);
         let counts = rest.as_slice()[..count].iter().map(|proposal| proposal.count).collect();
-        let mut entries =
-            Vec::from_iter((!is_etcd).then(|| begin_entry(&rest.as_slice()[..count])));
-        for Proposal { command, .. } in rest.by_ref().take(count) {
-            match entries.last_mut().filter(|_| !is_etcd) {
-                Some(entry) => entry.extend_from_slice(&command),
-                None => entries.push(command),
+
+        let entries = if is_etcd {
+            rest.by_ref().take(count).map(|proposal| proposal.command).collect()
+        } else {
+            let mut entry = begin_entry(&rest.as_slice()[..count]);
+            for proposal in rest.by_ref().take(count) {
+                entry.extend_from_slice(&proposal.command);
             }
-        }
+            vec![entry]
+        };
         take(ProposalBatch { entries, counts });
     }
 }

@@ -91,6 +91,7 @@ impl PendingProposals {
         if ring.waiting >= PROPOSAL_WAITERS_MAX {
             return Err(Unavailable::Overloaded);
         }
+
         let count = ring.first + ring.places.len() as u64;
         ring.places.push_back(Some(ProposalWaiter { answer, deadline, ticket, meter, runtime }));
         ring.waiting += 1;
@@ -122,10 +123,12 @@ impl PendingProposals {
         if ring.is_closed {
             return Err(Unavailable::Stopped);
         }
+
         ring.untimed.retain(|_, waiter| !waiter.answer.is_closed());
         if ring.untimed.len() >= MEMBERSHIP_CHANGE_WAITERS_MAX {
             return Err(Unavailable::Overloaded);
         }
+
         // The waiter needs a unique number, so it uses up an empty slot of the timed queue.
         let count = ring.first + ring.places.len() as u64;
         ring.places.push_back(None);
@@ -281,12 +284,17 @@ impl WaiterQueue {
     }
 }
 
-type PendingOutcome = (oneshot::Sender<Outcome>, Outcome);
+/// The outcomes for the callers that wait on one tokio runtime.
+struct RuntimeOutcomes {
+    id: Id,
+    runtime: Handle,
+    answers: Vec<(oneshot::Sender<Outcome>, Outcome)>,
+}
 
 /// Sends outcomes to their waiters, with one task for each tokio runtime. The runtime is woken only
 /// once from outside and wakes its own tasks cheaply, and their responses are sent together.
 fn deliver_outcomes(answered: Vec<(ProposalWaiter, Outcome)>) {
-    let mut runtimes: Vec<(Id, Handle, Vec<PendingOutcome>)> = Vec::new();
+    let mut runtimes: Vec<RuntimeOutcomes> = Vec::new();
     let count = answered.len();
     for (waiter, outcome) in answered {
         let Some(runtime) = waiter.runtime else {
@@ -294,16 +302,18 @@ fn deliver_outcomes(answered: Vec<(ProposalWaiter, Outcome)>) {
             continue;
         };
         let id = runtime.id();
-        match runtimes.iter_mut().find(|(one, _, _)| *one == id) {
-            Some((_, _, answers)) => answers.push((waiter.answer, outcome)),
+        match runtimes.iter_mut().find(|group| group.id == id) {
+            Some(group) => group.answers.push((waiter.answer, outcome)),
             None => {
                 let mut answers = Vec::with_capacity(count / (runtimes.len() + 1));
                 answers.push((waiter.answer, outcome));
-                runtimes.push((id, runtime, answers));
+                runtimes.push(RuntimeOutcomes { id, runtime, answers });
             }
         }
     }
-    for (_, runtime, mut answers) in runtimes {
+
+    for RuntimeOutcomes { runtime, mut answers, .. } in runtimes {
+        // A single answer wakes the runtime only once, so it needs no task.
         if answers.len() == 1
             && let Some((answer, outcome)) = answers.pop()
         {

@@ -53,19 +53,25 @@ impl Replica {
         if shared.reader.exceeds_account_size(&request) {
             return Err(Failure::TooLarge);
         }
+
+        // The waiter is registered first: the command carries its id, and may be applied as soon as
+        // it is queued.
         let (answer, outcome) = oneshot::channel();
         let deadline = shared.now() + shared.timings.request_timeout;
         let count = shared.pending.register_with_ticket(answer, deadline, ticket, meter)?;
-        let stamp = shared
-            .journal
-            .time_and_client_stamp(&*shared.clock)
-            .filter(|_| !shared.reader.is_compatible());
+
+        let mut stamp = shared.journal.time_and_client_stamp(&*shared.clock);
+        if stamp.is_some() && shared.reader.is_compatible() {
+            // An entry in etcd's format has no field for the stamp.
+            stamp = None;
+        }
         // The archive's stamp does not count against the size limit of a request.
         let bytes_max =
             shared.request_bytes_max.saturating_add(stamp.as_ref().map_or(0, Message::encoded_len));
-        let accepted = match shared.encode_stamped_proposal(count, caller, request, stamp.as_ref())
-        {
-            Ok(it) if it.uncompressed_len > bytes_max => Err(Failure::TooLarge),
+
+        let encoded = shared.encode_stamped_proposal(count, caller, request, stamp.as_ref());
+        let accepted = match encoded {
+            Ok(proposal) if proposal.uncompressed_len > bytes_max => Err(Failure::TooLarge),
             Ok(proposal) => shared.inbox.try_queue_proposal(proposal).map_err(Failure::from),
             Err(rejection) => Err(rejection.into()),
         };
@@ -102,6 +108,7 @@ impl Replica {
             // Boxed, so that the calls of other clusters do not carry its state.
             Box::pin(self.check_safe_for_etcd(caller, request)).await?;
         }
+
         let Some(cost) = shared.reader.estimate_command_price(request) else { return Ok(None) };
         let progress = &shared.progress;
         let limit = shared.timings.request_timeout;
@@ -109,6 +116,7 @@ impl Replica {
             .admission
             .await_admission(request, cost, progress, &*shared.clock, limit)
             .await?;
+
         // The ticket is held, so at most one window of writes proceeds after the longest delay.
         if progress.flush_lag.is_excessive() && matches!(request, Request::Put(_) | Request::Txn(_))
         {
@@ -143,6 +151,7 @@ impl Replica {
                 drop(delay);
             }));
         }
+
         let meter = Meter::of_call();
         let submitted = self.submit_with_ticket(caller, request, ticket, Some(meter.clone()));
         async move {

@@ -82,7 +82,8 @@ impl ReadIndexRounds {
             Some(round) => {
                 let counts = round.reads.iter().chain(&self.forming).any(|read| read.counts);
                 self.slow += u64::from(counts && now >= round.asked + READ_INDEX_RETRY_AFTER);
-                (round.asked, round.asks_again) = (now, false);
+                round.asked = now;
+                round.asks_again = false;
             }
             None if self.forming.is_empty() => return None,
             None => {
@@ -92,6 +93,7 @@ impl ReadIndexRounds {
                     Some(InFlightRound { first, asked: now, asks_again: false, reads });
             }
         }
+
         self.last_round += 1;
         Some(self.last_round)
     }
@@ -133,10 +135,12 @@ impl ReadIndexRounds {
             failed += u64::from(read.counts && !is_gone && read.deadline <= now);
             read.deadline > now && !is_gone
         };
+
         self.forming.retain(&mut waits);
         if let Some(round) = &mut self.in_flight {
             round.reads.retain(&mut waits);
         }
+
         self.failed += failed;
         self.in_flight.take_if(|round| round.reads.is_empty());
     }

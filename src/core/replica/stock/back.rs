@@ -73,6 +73,7 @@ impl EtcdExport {
         let state = engines.states.open(generation);
         let state = state.map_err(|why| NoWayBack::Damaged(why.to_string()))?;
         let identity = consensus::identity(&*log).ok_or_else(|| missing("its id".to_owned()))?;
+
         let view = stock::view(&*state)?;
         if !view.is_compatible {
             return Err(NoWayBack::Finished);
@@ -80,7 +81,9 @@ impl EtcdExport {
         if transfer::is_etcd_rollback_forbidden(&*log) {
             return Err(NoWayBack::Finishing);
         }
-        let is_34 = view.roster.version().is_some_and(|version| version.starts_with("3.4."));
+
+        // This pass writes nothing: it only checks the entries, and sums their sizes.
+        let is_etcd_3_4 = view.roster.version().is_some_and(|version| version.starts_with("3.4."));
         let mut log_bytes = 0;
         transfer::export_entries_for_etcd(&*log, view.position.0, |entry| {
             let index = entry.index;
@@ -90,7 +93,7 @@ impl EtcdExport {
             let is_own = entry.r#type == 0 && !data.is_empty() && !stock::is_etcd_entry(data);
             match classify_etcd_entry(entry) {
                 _ if is_own => Err(NoWayBack::Finishing),
-                Ok(EtcdEntryKind::MembersSince35 | EtcdEntryKind::PasswordHash) if is_34 => {
+                Ok(EtcdEntryKind::MembersSince35 | EtcdEntryKind::PasswordHash) if is_etcd_3_4 => {
                     Err(NoWayBack::Misread(index))
                 }
                 _ => Ok(()),
@@ -133,13 +136,21 @@ impl EtcdExport {
         wal.write_record(file, Kind::Checksum, &())?;
         let identity = etcd_log::Identity { member: member.0, cluster: cluster.0 };
         wal.write_record(file, Kind::Identity, &identity)?;
+
         let start = SnapshotRecord { index: Some(0), term: Some(0), conf_state: None };
         wal.write_record(file, Kind::Snapshot, &start)?;
-        if let Some(it) = self.view.raft_snapshot().metadata.filter(|it| it.index > 0) {
-            let conf_state = it.conf_state.map(|members| members.encode_to_vec().into());
-            let record = SnapshotRecord { index: Some(it.index), term: Some(it.term), conf_state };
+        if let Some(snapshot) = self.view.raft_snapshot().metadata
+            && snapshot.index > 0
+        {
+            let conf_state = snapshot.conf_state.map(|members| members.encode_to_vec().into());
+            let record = SnapshotRecord {
+                index: Some(snapshot.index),
+                term: Some(snapshot.term),
+                conf_state,
+            };
             wal.write_record(file, Kind::Snapshot, &record)?;
         }
+
         let hard_state =
             transfer::export_entries_for_etcd(&*self.log, self.view.position.0, |entry| {
                 wal.write_record(file, Kind::Entry, &entry).map_err(NoWayBack::Io)

@@ -57,6 +57,7 @@ impl EtcdFiles {
             None => SnapMembership::empty(facts.needs_roster()),
         };
         let mut takeover = Takeover::new(log, &mut facts, base, Limits::default())?;
+
         let state = engines.states.open(0)?;
         stock::import(&*state, Cursor::new(&self.database), takeover.source())?;
         stock::begin_compatible(&*state);
@@ -93,6 +94,8 @@ pub fn import(replica: &Replica, message: peer::Message, database: &[u8]) -> Rec
 /// Proposes on a leader the entry that finishes the migration from etcd, and returns the receiver
 /// of the outcome; `None` if the migration is already finished there.
 pub fn finish(replica: &Replica) -> Option<oneshot::Receiver<Outcome>> {
-    let members = replica.reader().is_compatible().then(|| replica.reader().membership())?;
-    replica.submit_migration_finish(members, "3.7.0".to_owned()).ok()
+    if !replica.reader().is_compatible() {
+        return None;
+    }
+    replica.submit_migration_finish(replica.reader().membership(), "3.7.0".to_owned()).ok()
 }

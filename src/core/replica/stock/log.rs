@@ -62,10 +62,14 @@ pub(super) struct AlignedLog {
 impl<F: Read + Seek> EtcdLog<F> {
     /// Reads and verifies the files of a WAL, given as `(name, file)` with the oldest first.
     pub fn read(files: Vec<(String, F)>) -> Result<EtcdLog<F>, TakeoverError> {
-        let identity = Identity { cluster: ClusterId(0), member: MemberId(0) };
-        let (hard_state, events) = Default::default();
-        let mut log =
-            EtcdLog { files: Vec::new(), identity, hard_state, events, has_commands: false };
+        let mut log = EtcdLog {
+            files: Vec::new(),
+            identity: Identity { cluster: ClusterId(0), member: MemberId(0) },
+            hard_state: peer::HardState::default(),
+            events: Vec::new(),
+            has_commands: false,
+        };
+
         let mut reader = WalReader::default();
         let count = files.len();
         for (name, mut file) in files {
@@ -78,6 +82,7 @@ impl<F: Read + Seek> EtcdLog<F> {
             })?;
             log.files.push(file);
         }
+
         if log.identity.member.0 == 0 || log.identity.cluster.0 == 0 {
             return Err(damaged_wal_error("it names no member"));
         }
@@ -85,7 +90,7 @@ impl<F: Read + Seek> EtcdLog<F> {
     }
 
     fn add_record(&mut self, offset: u64, record: Record) -> Result<(), TakeoverError> {
-        let numbers = match record.kind() {
+        let index_and_term = match record.kind() {
             Kind::Identity => {
                 let etcd_log::Identity { member, cluster } = decode_record_data(record)?;
                 let identity = Identity { cluster: ClusterId(cluster), member: MemberId(member) };
@@ -101,13 +106,16 @@ impl<F: Read + Seek> EtcdLog<F> {
                 let entry: peer::Entry = decode_record_data(record)?;
                 let index = entry.index;
                 let term = entry.term;
-                let bytes = entry.data.len() as u64;
                 self.has_commands |= entry.r#type() != EntryType::ConfChange;
-                let file = self.files.len();
-                let subject = classify_etcd_entry(entry).ok();
-                let located = WalEntryLocation { index, term, bytes, subject, file, offset };
-                self.events.push(WalEvent::Entry(located));
-                // There is no entry 0.
+                self.events.push(WalEvent::Entry(WalEntryLocation {
+                    index,
+                    term,
+                    bytes: entry.data.len() as u64,
+                    subject: classify_etcd_entry(entry).ok(),
+                    file: self.files.len(),
+                    offset,
+                }));
+                // There is no entry 0 and no term 0: both wrap around, and fail the check below.
                 [index.wrapping_sub(1), term.wrapping_sub(1)]
             }
             Kind::HardState => {
@@ -121,12 +129,13 @@ impl<F: Read + Seek> EtcdLog<F> {
             }
             Kind::Checksum | Kind::None => return Ok(()),
         };
-        match numbers.iter().all(|number| *number < INDEX_OR_TERM_MAX) {
-            true => Ok(()),
-            false => Err(damaged_wal_error(format!(
+
+        if index_and_term.iter().any(|number| *number >= INDEX_OR_TERM_MAX) {
+            return Err(damaged_wal_error(format!(
                 "the record at byte {offset} has a bad index or term"
-            ))),
+            )));
         }
+        Ok(())
     }
 
     pub(crate) fn identity(&self) -> Identity {
@@ -181,8 +190,11 @@ impl<F: Read + Seek> EtcdLog<F> {
             return Err(damaged_wal_error("the database has a bad index or term"));
         }
         let mut entries = self.surviving_entries(applied)?;
-        let of_snapshot = self.snapshots().find(|(index, _)| index.0 == applied);
-        let term = match (of_snapshot, find_entry_by_index(&entries, applied), database.term.0) {
+
+        // The term of the applied entry comes from a snapshot record, the entry or the database.
+        let applied_snapshot = self.snapshots().find(|(index, _)| index.0 == applied);
+        let applied_entry = find_entry_by_index(&entries, applied);
+        let term = match (applied_snapshot, applied_entry, database.term.0) {
             _ if applied == 0 => 0,
             (Some((_, term)), _, _) => term.0,
             (None, Some(entry), term) if term == 0 || applied <= self.hard_state.commit => {
@@ -194,7 +206,9 @@ impl<F: Read + Seek> EtcdLog<F> {
             // The database may be ahead of the log: etcd applies what a quorum has written.
             (None, _, term) => term,
         };
-        let continues = match (entries.first(), find_entry_by_index(&entries, applied)) {
+
+        // The WAL's entries are kept only if they continue from the applied entry.
+        let continues = match (entries.first(), applied_entry) {
             (_, Some(entry)) => entry.term == term,
             (Some(first), None) if first.index > applied + 1 => {
                 return Err(damaged_wal_error(format!("entry {} is missing", applied + 1)));
@@ -204,17 +218,20 @@ impl<F: Read + Seek> EtcdLog<F> {
         if !continues {
             entries.clear();
         }
-        let last = entries.last().map_or((applied, term), |entry| (entry.index, entry.term));
+
+        let (last_index, last_term) =
+            entries.last().map_or((applied, term), |entry| (entry.index, entry.term));
         let mut hard_state = self.hard_state;
-        if hard_state.commit > last.0 {
+        if hard_state.commit > last_index {
             return Err(damaged_wal_error(format!(
                 "entry {} is committed, and missing",
-                last.0 + 1
+                last_index + 1
             )));
         }
         hard_state.commit = hard_state.commit.max(applied);
-        if last.1 > hard_state.term {
-            (hard_state.term, hard_state.vote) = (last.1, 0);
+        if last_term > hard_state.term {
+            hard_state.term = last_term;
+            hard_state.vote = 0;
         }
         Ok(AlignedLog { position: (LogIndex(applied), Term(term)), entries, hard_state })
     }
@@ -225,8 +242,11 @@ impl<F: Read + Seek> EtcdLog<F> {
         let mut entries: Vec<WalEntryLocation> = Vec::new();
         for event in &self.events {
             match *event {
+                // An entry overwrites those at and after its index. A gap before it is harmless
+                // only if the database has applied the missing entries.
                 WalEvent::Entry(entry) => {
-                    entries.truncate(entries.partition_point(|it| it.index < entry.index));
+                    entries
+                        .truncate(entries.partition_point(|earlier| earlier.index < entry.index));
                     match entries.last() {
                         Some(last) if last.index + 1 == entry.index && last.term <= entry.term => {}
                         Some(last) if entry.index > applied + 1 => {
@@ -243,9 +263,9 @@ impl<F: Read + Seek> EtcdLog<F> {
                 // A snapshot of the leader has replaced the log.
                 WalEvent::Snapshot(index, term) if index <= applied.min(self.hard_state.commit) => {
                     let is_older = entries.first().is_some_and(|first| index < first.index);
-                    if !is_older
-                        && find_entry_by_index(&entries, index).is_none_or(|it| it.term != term)
-                    {
+                    let is_in_log = find_entry_by_index(&entries, index)
+                        .is_some_and(|entry| entry.term == term);
+                    if !is_older && !is_in_log {
                         entries.clear();
                     }
                 }
@@ -270,7 +290,7 @@ fn decode_record_data<T: Message + Default>(record: Record) -> Result<T, Takeove
 pub(super) fn classify_etcd_entry(entry: peer::Entry) -> Result<EtcdEntryKind, UnreadableEtcdData> {
     let is_known = entry.r#type() != EntryType::ConfChangeV2 && entry.context.is_empty();
     let data = transfer::entry_data_for_store(entry).map_err(UnreadableEtcdData::Malformed)?;
-    if !is_known || !data.is_empty() && !is_etcd_entry(&data) {
+    if !is_known || (!data.is_empty() && !is_etcd_entry(&data)) {
         return Err(UnreadableEtcdData::Malformed("etcd writes no such entry".to_owned()));
     }
     subject(&data)

@@ -55,12 +55,15 @@ impl EtcdMembership {
         let votes =
             base.votes.unwrap_or_else(|| RaftConfState::from_member_list(&roster.members()));
         let base = EtcdMembership { roster, votes };
+
+        // Releases of etcd differ in whether an update overwrites a member's role, so the changes
+        // are replayed in both ways.
         let changes = changes.unwrap_or_default();
         let older =
             base.clone().replay_changes(changes, limits, LearnerFlagOnUpdate::OverwriteRole)?;
         let newer = base.replay_changes(changes, limits, LearnerFlagOnUpdate::KeepRole)?;
         // No file names the patch release, but from 3.5 on the database records the result.
-        let is_older = database.votes.as_ref().is_none_or(|it| *it == older.votes);
+        let is_older = database.votes.as_ref().is_none_or(|recorded| *recorded == older.votes);
         let is_known = database.votes.is_none() || older.votes != newer.votes;
         Ok(if is_older && is_known { older } else { newer })
     }
@@ -78,12 +81,13 @@ impl EtcdMembership {
         match changes {
             _ if database.storage >= Some((3, 7)) => votes = RaftConfState::from_member_list(list),
             Some(changes) => {
-                changes
-                    .iter()
-                    .for_each(|(_, data)| votes.replay_applied_entry(data, list, &recorded));
+                for (_, data) in changes {
+                    votes.replay_applied_entry(data, list, &recorded);
+                }
             }
             None => votes.reconcile_with_database(list, &recorded),
         }
+
         let roster = Roster::new(list.clone(), database.cluster_version.as_ref());
         EtcdMembership { roster, votes }
     }
@@ -131,11 +135,11 @@ impl EtcdMembership {
         limits: Limits,
     ) -> Result<Roster, TakeoverError> {
         let mut own = self.clone();
-        self.votes
-            .members_with_raft_roles(self.roster.members())
-            .into_iter()
-            .for_each(|it| own.roster.upsert_member(it));
+        for member in self.votes.members_with_raft_roles(self.roster.members()) {
+            own.roster.upsert_member(member);
+        }
         let own = own.replay_changes(changes, limits, LearnerFlagOnUpdate::KeepRole)?;
+
         let is_fixed = self.roster.version().is_some_and(|version| version.starts_with("3.7."));
         let updates = if is_fixed {
             LearnerFlagOnUpdate::KeepRole
@@ -143,9 +147,11 @@ impl EtcdMembership {
             LearnerFlagOnUpdate::OverwriteRole
         };
         let stock = self.clone().replay_changes(changes, limits, updates)?;
-        match own.votes.voters().eq(stock.votes.voters()) {
-            true => Ok(own.roster),
-            false => Err(TakeoverError::OpenPromotion),
+
+        if own.votes.voters().eq(stock.votes.voters()) {
+            Ok(own.roster)
+        } else {
+            Err(TakeoverError::OpenPromotion)
         }
     }
 }

@@ -18,18 +18,22 @@ pub(super) fn find_release_dependent_entry<F: Read + Seek>(
     kept: usize,
     review: &mut WalReview<impl Read + Seek>,
 ) -> Result<Option<LogIndex>, TakeoverError> {
-    let position = aligned.position.0.0;
+    let (LogIndex(applied_index), _) = aligned.position;
     let first = aligned.entries.len() - kept;
     let entries = &mut aligned.entries[first..];
-    let (applied, tail) = entries.split_at_mut(entries.partition_point(|it| it.index <= position));
+    let (applied, tail) =
+        entries.split_at_mut(entries.partition_point(|entry| entry.index <= applied_index));
     let is_request = |subject: Option<EtcdEntryKind>| subject != Some(EtcdEntryKind::Members);
-    for entry in applied.iter_mut().rev().filter(|it| is_request(it.subject)) {
+
+    // Only the newest such entry is marked, because the new log begins after it.
+    for entry in applied.iter_mut().rev().filter(|entry| is_request(entry.subject)) {
         if !review.is_safe_to_replicate(&log.read_entry(entry)?.data) {
             entry.subject = None;
             break;
         }
     }
-    for entry in tail.iter().filter(|it| is_request(it.subject)) {
+
+    for entry in tail.iter().filter(|entry| is_request(entry.subject)) {
         if !review.review_next_entry(&log.read_entry(entry)?.data)? {
             return Ok(Some(LogIndex(entry.index)));
         }

@@ -6,7 +6,7 @@ use prost::Message as _;
 use super::members::SnapMembership;
 use crate::replica::snapshots::membership_to_conf_state;
 use crate::store::stock::{ExportPosition, RaftConfState, Roster, UnreadableEtcdData};
-use kat_proto::ids::LogIndex;
+use kat_proto::ids::{LogIndex, Term};
 use kat_proto::kat::etcd_log::SnapshotFile;
 use kat_proto::kat::peer;
 
@@ -22,7 +22,7 @@ pub fn read_base(
     needs_roster: bool,
 ) -> Result<SnapMembership, UnreadableEtcdData> {
     let snapshot = decode_snap_file(file)?;
-    let roster = needs_roster.then(|| Roster::from_json(&snapshot.data)).transpose()?;
+    let roster = if needs_roster { Some(Roster::from_json(&snapshot.data)?) } else { None };
     Ok(SnapMembership { index, roster, votes: RaftConfState::from_snapshot(&snapshot) })
 }
 
@@ -50,8 +50,7 @@ pub(super) fn encode_snap_file(view: &ExportPosition) -> Vec<u8> {
 impl ExportPosition {
     /// Returns the raft snapshot that stock etcd expects with this store.
     pub fn raft_snapshot(&self) -> peer::Snapshot {
-        let index = self.position.0.0;
-        let term = self.position.1.0;
+        let (LogIndex(index), Term(term)) = self.position;
         let conf_state = Some(membership_to_conf_state(&self.membership()));
         let metadata = Some(peer::SnapshotMetadata { conf_state, index, term });
         peer::Snapshot { data: self.roster.to_json().into(), metadata }

@@ -43,22 +43,29 @@ impl<F: Read + Seek> Takeover<F> {
     ) -> Result<Takeover<F>, TakeoverError> {
         let aligned = log.align_with_database(database)?;
         let entries = &aligned.entries;
-        let applied = aligned.position.0.0;
-        let (before, after) = entries.split_at(entries.partition_point(|it| it.index <= applied));
-        let index = base.index.0;
+        let (LogIndex(applied), _) = aligned.position;
+        let (before, after) =
+            entries.split_at(entries.partition_point(|entry| entry.index <= applied));
+
+        // The membership at the applied index results from the `.snap` file and the entries after
+        // it.
+        let snap_index = base.index.0;
         let has_roster = base.roster.is_some();
         let first = before.first().map_or(applied + 1, |first| first.index);
-        if has_roster && !before.is_empty() && first > index + 1 {
+        let continues_snap = first <= snap_index + 1;
+        if has_roster && !before.is_empty() && !continues_snap {
             return Err(damaged_wal_error(format!("no .snap file goes with entry {first}")));
         }
-        let later = &before[before.partition_point(|it| it.index <= index)..];
+        let later = &before[before.partition_point(|entry| entry.index <= snap_index)..];
         let changes = read_membership_entries(&mut log, later, has_roster)?;
-        let changes = (first <= index + 1).then_some(&changes[..]);
+        let changes = if continues_snap { Some(&changes[..]) } else { None };
         let mut members = EtcdMembership::from_snap_and_wal(base, changes, database, limits)?;
         members.check_list_matches_raft()?;
         if members.roster.version().is_none() {
             members.roster.set_cluster_version(database.cluster_version.as_ref());
         }
+
+        // kat may have to apply any of the later entries, so it must be able to read all of them.
         for entry in after {
             log.check_entry_readable(entry)?;
             if entry.subject == Some(EtcdEntryKind::Condition) {
@@ -67,12 +74,15 @@ impl<F: Read + Seek> Takeover<F> {
         }
         let newest =
             members.member_list_after(&read_membership_entries(&mut log, after, true)?, limits)?;
+
         let mislisted = members.members_with_wrong_role();
         let EtcdMembership { roster, votes } = members;
-        let cluster = log.identity().cluster;
-        let position = aligned.position;
-        let source =
-            TakeoverPosition { cluster, position, roster: has_roster.then_some(roster), votes };
+        let source = TakeoverPosition {
+            cluster: log.identity().cluster,
+            position: aligned.position,
+            roster: has_roster.then_some(roster),
+            votes,
+        };
         Ok(Takeover { log, aligned, source, newest, mislisted })
     }
 
@@ -129,10 +139,11 @@ impl<F: Read + Seek> Takeover<F> {
 }
 
 /// Returns the index and term before the new log's first entry, and the entries to copy.
-fn entries_to_copy(
-    AlignedLog { position, entries, .. }: &AlignedLog,
-) -> ((LogIndex, Term), &[WalEntryLocation]) {
-    let applied = entries.partition_point(|entry| entry.index <= position.0.0);
+fn entries_to_copy(aligned: &AlignedLog) -> ((LogIndex, Term), &[WalEntryLocation]) {
+    let AlignedLog { position, entries, .. } = aligned;
+    let (LogIndex(applied_index), _) = *position;
+    let applied = entries.partition_point(|entry| entry.index <= applied_index);
+
     let mut bytes = 0;
     let fits = |entry: &&WalEntryLocation| {
         bytes += entry.bytes;
@@ -141,6 +152,7 @@ fn entries_to_copy(
     // The first entry only supplies the truncation point, so a new member always gets a snapshot.
     let candidates = entries[..applied].iter().skip(1).rev().take(KEPT_APPLIED_ENTRIES_MAX);
     let begin = applied - candidates.take_while(fits).count();
+
     let cut = entries[..begin].last().map(|entry| (LogIndex(entry.index), Term(entry.term)));
     (cut.unwrap_or(*position), &entries[begin..])
 }
@@ -155,11 +167,9 @@ fn read_membership_entries<F: Read + Seek>(
     for entry in entries {
         match entry.subject {
             Some(EtcdEntryKind::Members | EtcdEntryKind::MembersSince35) => {
-                changes.push((
-                    entry.index,
-                    transfer::entry_data_for_store(log.read_entry(entry)?)
-                        .map_err(damaged_wal_error)?,
-                ));
+                let data = transfer::entry_data_for_store(log.read_entry(entry)?)
+                    .map_err(damaged_wal_error)?;
+                changes.push((entry.index, data));
             }
             // The database has the result of any unreadable request, except one of the v2 API.
             None if has_v2_store

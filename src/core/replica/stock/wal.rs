@@ -65,6 +65,7 @@ impl WalReader {
         let size = file.seek(SeekFrom::End(0))?;
         file.rewind()?;
         let mut file = BufReader::with_capacity(256 << 10, file);
+
         let mut offset = 0;
         loop {
             let (frame, bytes) = self.read_frame(&mut file, offset, size)?;
@@ -94,11 +95,10 @@ impl WalReader {
         size: u64,
     ) -> io::Result<(FrameReadResult, u64)> {
         let Some(left) = (size - offset).checked_sub(LENGTH_FIELD_BYTES as u64) else {
-            return Ok((
-                if offset == size { FrameReadResult::End } else { FrameReadResult::Torn },
-                0,
-            ));
+            let frame = if offset == size { FrameReadResult::End } else { FrameReadResult::Torn };
+            return Ok((frame, 0));
         };
+
         let (length, padding) = read_frame_header(file)?;
         match length {
             0 => return Ok((FrameReadResult::End, 0)),
@@ -106,16 +106,14 @@ impl WalReader {
             _ if length + padding > left => return Ok((FrameReadResult::Torn, 0)),
             _ => {}
         }
+
         let bytes = read_frame_body(file, length, padding)?;
-        let frame = match Record::decode(bytes.clone())
-            .ok()
-            .filter(|it| self.verify_running_checksum(it))
-        {
-            Some(record) => FrameReadResult::Intact(record),
-            None if has_zeroed_sector(offset + LENGTH_FIELD_BYTES as u64, &bytes) => {
+        let frame = match Record::decode(bytes.clone()) {
+            Ok(record) if self.verify_running_checksum(&record) => FrameReadResult::Intact(record),
+            _ if has_zeroed_sector(offset + LENGTH_FIELD_BYTES as u64, &bytes) => {
                 FrameReadResult::Torn
             }
-            None => FrameReadResult::Corrupt,
+            _ => FrameReadResult::Corrupt,
         };
         Ok((frame, LENGTH_FIELD_BYTES as u64 + length + padding))
     }
@@ -148,7 +146,9 @@ fn read_frame_header(file: &mut impl Read) -> io::Result<(u64, u64)> {
     file.read_exact(&mut head)?;
     let head = u64::from_le_bytes(head);
     // The highest bit says that there is padding; the low three bits of the top byte say how much.
-    Ok((head & (u64::MAX >> 8), if head >> 63 == 1 { head >> 56 & 7 } else { 0 }))
+    let length = head & (u64::MAX >> 8);
+    let padding = if head >> 63 == 1 { (head >> 56) & 7 } else { 0 };
+    Ok((length, padding))
 }
 
 fn read_frame_body(file: &mut impl Read, length: u64, padding: u64) -> io::Result<Bytes> {
@@ -174,6 +174,8 @@ fn has_later_synced_writes(file: &mut (impl Read + Seek), offset: u64) -> io::Re
     let mut rest = Vec::new();
     file.take(TAIL_SEARCH_BYTES_MAX).read_to_end(&mut rest)?;
     let rest = Bytes::from(rest);
+
+    // A damaged length hides where the next frame begins, so every aligned offset is tried.
     let mut at = LENGTH_FIELD_BYTES;
     let mut tried = 0;
     let mut checksum = None;
@@ -188,6 +190,9 @@ fn has_later_synced_writes(file: &mut (impl Read + Seek), offset: u64) -> io::Re
             at += LENGTH_FIELD_BYTES;
             continue;
         };
+
+        // A record counts only if its checksum continues that of the record before it. An entry, a
+        // hard state and then any record prove a sync.
         if checksum.is_some_and(|sum| crc32c_append(sum, &record.data) == record.checksum()) {
             match awaited {
                 [] => return Ok(true),
@@ -195,7 +200,8 @@ fn has_later_synced_writes(file: &mut (impl Read + Seek), offset: u64) -> io::Re
                 _ => {}
             }
         }
-        (at, checksum) = (next, record.checksum);
+        at = next;
+        checksum = record.checksum;
     }
     Ok(false)
 }
@@ -206,7 +212,10 @@ fn parse_frame_at(bytes: &Bytes, at: usize) -> Option<(Bytes, usize)> {
     let begin = at + LENGTH_FIELD_BYTES;
     let next = begin.checked_add(usize::try_from(length + padding).ok()?)?;
     let is_frame = length > 0 && next <= bytes.len() && next % LENGTH_FIELD_BYTES == 0;
-    is_frame.then(|| (bytes.slice(begin..next - usize::try_from(padding).unwrap_or(0)), next))
+    if !is_frame {
+        return None;
+    }
+    Some((bytes.slice(begin..next - usize::try_from(padding).unwrap_or(0)), next))
 }
 
 /// Writes records in etcd's WAL format, with their running checksum.
@@ -237,6 +246,7 @@ impl Writer {
         let data = Bytes::from(data);
         self.checksum = crc32c_append(self.checksum, &data);
         let record = Record { kind: kind.into(), checksum: Some(self.checksum), data };
+
         let mut bytes = record.encode_to_vec();
         let length = bytes.len() as u64;
         bytes.resize(bytes.len().next_multiple_of(LENGTH_FIELD_BYTES), 0);

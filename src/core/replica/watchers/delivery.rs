@@ -9,7 +9,7 @@ use super::published::store_event_memory_bytes;
 use super::reading::{HistoryRead, HistorySlice};
 use super::stream::WatchStream;
 use super::watcher::{Watcher, WatcherState};
-use crate::store::{EventRows, Previous, Rejection};
+use crate::store::{self, EventRows, Previous, Rejection};
 use kat_proto::etcdserverpb::WatchResponse;
 use kat_proto::ids::Revision;
 use kat_proto::mvccpb::{Event, KeyValue};
@@ -21,37 +21,44 @@ impl WatchStream {
         if watcher.state != WatcherState::Synced {
             return;
         }
+
+        // A watcher that has read this revision from the history must not get it twice.
         let changes = note.changes.upgrade();
         if changes.is_some() && note.revision < watcher.next {
             return;
         }
+
+        // Keys and values are shared with other streams, so the revision has one reservation for
+        // them. This stream reserves only its own structs, and the previous values that it reads.
         let interest = &watcher.interest;
         let memory = self.hub.event_memory_budget();
-        let mut own = 0;
-        let mut common = 0;
-        let events = changes.and_then(|changes| {
+        let events = if let Some(changes) = changes {
+            let mut own_bytes = 0;
+            let mut common_bytes = 0;
+            let fits = |event: &store::Event, built: &Event| {
+                own_bytes += size_of::<Event>();
+                if event.previous == Previous::Unknown {
+                    own_bytes += built.prev_kv.as_ref().map_or(0, KeyValue::encoded_len);
+                }
+                common_bytes += store_event_memory_bytes(event);
+                if common_bytes > memory.free_bytes && self.common.is_none() {
+                    self.common = changes.shared_memory_reservation(memory);
+                }
+                let has_common = common_bytes <= memory.free_bytes || self.common.is_some();
+                has_common && self.share.try_reserve(own_bytes, memory)
+            };
             let found = changes.events_in_range(&interest.range);
-            interest.build_response_events(
-                found,
-                note.revision,
-                self.hub.store_reader(),
-                |event, made| {
-                    let fetched =
-                        made.prev_kv.as_ref().filter(|_| event.previous == Previous::Unknown);
-                    own += size_of::<Event>() + fetched.map_or(0, KeyValue::encoded_len);
-                    common += store_event_memory_bytes(event);
-                    if common > memory.free_bytes && self.common.is_none() {
-                        self.common = changes.shared_memory_reservation(memory);
-                    }
-                    let has_common = common <= memory.free_bytes || self.common.is_some();
-                    has_common && self.share.try_reserve(own, memory)
-                },
-            )
-        });
+            interest.build_response_events(found, note.revision, self.hub.store_reader(), fits)
+        } else {
+            None
+        };
+
+        // If the changes have left the ring buffer or got no memory, the history still has them.
         let Some(events) = events else {
             watcher.next = watcher.next.max(note.revision);
             return self.mark_watcher_unsynced(note.number);
         };
+
         watcher.next = Revision(note.revision.0 + 1);
         self.send_events(note.number, note.revision, events);
     }
@@ -69,14 +76,15 @@ impl WatchStream {
         if events.is_empty() {
             return;
         }
+
         watcher.quiet = false;
         self.hub.count_events_sent(events.len());
         let response = WatchResponse { events, ..watcher.empty_response(revision) };
         match watcher.interest.fragment_bytes {
             Some(bytes) => {
-                fragments::split_into_fragments(response, bytes)
-                    .into_iter()
-                    .for_each(|it| self.queue_response(it));
+                for fragment in fragments::split_into_fragments(response, bytes) {
+                    self.queue_response(fragment);
+                }
             }
             None => self.queue_response(response),
         }
@@ -122,6 +130,7 @@ impl WatchStream {
         let Some(watcher) = self.watchers.get(&number) else { return };
         let slice = slice.unwrap_or_else(|| self.read_history_slice(watcher));
         let Some(current) = self.add_slice_to_batch(number, slice) else { return };
+
         let watcher = &self.watchers[&number];
         if watcher.next <= current {
             if !watcher.batch.is_empty() {
@@ -129,12 +138,15 @@ impl WatchStream {
             }
             return;
         }
-        // A few revisions may have been published meanwhile.
+
+        // A few revisions may have been published meanwhile. The watcher registers first and closes
+        // that gap afterwards, because the other order would miss a revision in between.
         let registration = self.build_watcher_registration(number, watcher);
         let published = self.hub.register_watcher(&watcher.interest.range, registration).published;
         let watcher = self.watchers.get_mut(&number).expect("it has just read");
         watcher.state = WatcherState::Synced;
         self.behind.remove(&number);
+
         while self.watchers[&number].next <= published {
             // Responses must not pile up, so the watcher tries again once they are sent.
             if self.responses.len() > 1 {
@@ -172,10 +184,13 @@ impl WatchStream {
             );
             return None;
         };
+
         if !slice.long.is_empty() {
             self.send_oversized_revision(number, slice.long);
         }
         self.watchers.get_mut(&number).expect("it has just read").batch.share.merge(slice.share);
+
+        // A response ends only between revisions, so that a client gets each revision whole.
         for events in slice.revisions {
             let Watcher { interest, batch, .. } = &*self.watchers[&number];
             if interest.fragment_bytes.is_none() && !batch.has_room_for(&events) {
@@ -187,6 +202,8 @@ impl WatchStream {
                 self.send_batch(number);
             }
         }
+
+        // A batch may wait for the next slice only if the budget covers its memory.
         let watcher = self.watchers.get_mut(&number).expect("it has just read");
         watcher.next = slice.next;
         if !watcher.batch.try_reserve_for_growth(self.hub.event_memory_budget()) {
@@ -216,6 +233,7 @@ impl WatchStream {
         watcher.state = WatcherState::Compacted;
         self.behind.remove(&number);
         self.hub.update_watcher_count(0, 1);
+
         let response = watcher.empty_response(Revision(0));
         self.queue_response(WatchResponse {
             canceled: true,

@@ -23,6 +23,7 @@ pub(super) fn split_into_fragments(
     if response.events.len() < 2 || response.encoded_len() + RESPONSE_HEADER_BYTES_MAX < bytes {
         return vec![response];
     }
+
     let events = std::mem::take(&mut response.events);
     let frame = response.encoded_len() + RESPONSE_HEADER_BYTES_MAX;
     let mut pieces = Vec::new();
@@ -38,6 +39,7 @@ pub(super) fn split_into_fragments(
         size += more;
         piece.events.push(event);
     }
+
     piece.fragment = false;
     pieces.push(piece);
     pieces

@@ -91,6 +91,9 @@ impl Watchers {
         let mut inner = self.inner.lock();
         let before = self.published.load(Ordering::Relaxed);
         assert!(before <= revision.0, "revision {revision} was published after {before}");
+
+        // The index stays locked until the revision is stored. A watcher that registers meanwhile
+        // is therefore either notified of these changes, or sees them as published.
         if !inner.index.is_empty() {
             if are_consecutive_revisions(&changes, before, revision) {
                 for changes in changes {
@@ -108,12 +111,16 @@ impl Watchers {
                 inner.index.mark_watchers_unsynced(Revision(before + 1), None, &mut woken);
             }
         }
+
         // A stream that sees this revision has all notes up to it in its mailbox.
         self.published.store(revision.0, Ordering::Release);
+
+        // A stream with a pending progress request waits for a revision, whatever keys it changes.
         for mailbox in &inner.awaiting {
             mailbox.swap_wake_on_publish(false);
         }
         woken.append(&mut inner.awaiting);
+
         drop(inner);
         for mailbox in woken {
             mailbox.wake_stream();
@@ -284,11 +291,9 @@ impl Watchers {
 impl WatchHubState {
     fn notify_and_buffer(&mut self, changes: Changes, woken: &mut Vec<Arc<StreamMailbox>>) {
         let changes = Arc::new(PublishedRevision::new(changes));
-        if self.index.notify_watchers(
-            &changes,
-            mailbox::notification_limit_per_stream(self.streams.len()),
-            woken,
-        ) {
+        let room = mailbox::notification_limit_per_stream(self.streams.len());
+        let is_wanted = self.index.notify_watchers(&changes, room, woken);
+        if is_wanted {
             self.ring.push(changes);
         }
     }

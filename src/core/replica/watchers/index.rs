@@ -101,11 +101,13 @@ impl WatcherIndex {
             }
             return;
         };
+
         let map = self.keys.shard_for_key(key);
         let registrations = map.get_mut(key).expect("the watcher had a registration");
         registrations.remove(number);
         if registrations.is_empty() {
             map.remove(key);
+            // A map gives back its memory once it is less than a quarter full.
             let capacity = 2 * map.len();
             if map.capacity() > 2 * capacity {
                 map.shrink_to(capacity);
@@ -226,14 +228,16 @@ impl WatcherGroup {
         room: usize,
         woken: &mut Vec<Arc<StreamMailbox>>,
     ) -> bool {
+        // The group is visited once for each kind of event in a revision, however many keys match.
         if self.told.0 != changes.revision {
             self.told = (changes.revision, EventKinds::default());
         }
-        let told = self.told.1;
+        let (_, told) = self.told;
         if told.includes_kind(deleted) {
             return false;
         }
         self.told.1.add_kind(deleted);
+
         let mut wanted = false;
         for registration in self.iter() {
             // A revision is noted once, however many of its events are wanted.

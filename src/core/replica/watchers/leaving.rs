@@ -40,7 +40,8 @@ impl EndedWatchers {
 
 impl Drop for EndedWatchers {
     fn drop(&mut self) {
-        let registered = self.watchers.iter().filter(|(_, it)| it.state == WatcherState::Synced);
+        let registered =
+            self.watchers.iter().filter(|(_, watcher)| watcher.state == WatcherState::Synced);
         self.hub.unregister_watchers(
             registered.map(|(number, watcher)| (&watcher.interest.range, *number)),
         );

@@ -82,6 +82,8 @@ impl StreamMailbox {
             return notes.mark_watcher_unsynced(number, revision);
         }
         notes.taken = revision;
+
+        // A watcher that must read the history finds this revision there.
         if !notes.lost.is_empty() && notes.lost.contains(&number) {
             return false;
         }
@@ -90,6 +92,8 @@ impl StreamMailbox {
             revision,
             changes: Arc::downgrade(changes),
         });
+
+        // Only the first notification wakes the stream, which then takes all of them.
         notes.queue.len() == 1
     }
 

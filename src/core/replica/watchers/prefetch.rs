@@ -41,21 +41,22 @@ impl WatchStream {
         let mut keys = Vec::new();
         for note in self.notes.iter().take(PREFETCH_NOTIFICATIONS_MAX) {
             self.prefetch.notes += 1;
-            if let Some(interest) = self.watchers.get(&note.number).map(|it| &it.interest)
-                && interest.prev_kv
+            if let Some(watcher) = self.watchers.get(&note.number)
+                && watcher.interest.prev_kv
                 && let Some(changes) = note.changes.upgrade()
             {
-                keys.extend(
-                    interest
-                        .missing_prev_kvs(changes.events_in_range(&interest.range))
-                        .take(PREFETCH_ROWS_MAX),
-                );
+                let events = changes.events_in_range(&watcher.interest.range);
+                keys.extend(watcher.interest.missing_prev_kvs(events).take(PREFETCH_ROWS_MAX));
             }
             if PREFETCH_NOTIFICATIONS_MAX <= keys.len() {
                 break;
             }
         }
-        let (Ok(runtime), false) = (Handle::try_current(), keys.is_empty()) else { return };
+        if keys.is_empty() {
+            return;
+        }
+        let Ok(runtime) = Handle::try_current() else { return };
+
         let reader = self.hub.store_reader().clone();
         let lane = self.hub.history_read_lanes().prefetches.clone();
         let mailbox = self.mailbox.clone();
@@ -63,6 +64,7 @@ impl WatchStream {
         let flow = Flow::current();
         let meter = Meter::of_call();
         let read = meter.wrap(move || reader.prefetch_previous_versions(keys));
+
         is_running.store(true, Ordering::Release);
         runtime.spawn(boxed(async move {
             let _held = (lane.enter(flow, 1).await, meter);

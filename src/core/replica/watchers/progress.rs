@@ -78,11 +78,16 @@ impl ProgressRequests {
         delivered: Revision,
         watchers: &WatchersByNumber,
     ) -> Option<Option<WatchResponse>> {
-        let request = *self.requests.front().filter(|front| front.at <= delivered)?;
+        let request = *self.requests.front()?;
+        if delivered < request.at {
+            return None;
+        }
         self.requests.pop_front();
         if !request.are_targets_synced(watchers) {
             return Some(None);
         }
+
+        // The reported revision must not be lower than one that the client has already seen.
         let heard =
             request.target_watchers(watchers).map(|watcher| Revision(watcher.next.0 - 1)).max();
         let at = request.at.max(self.told).max(heard.unwrap_or_default());
@@ -91,6 +96,7 @@ impl ProgressRequests {
             self.requests.push_front(ProgressRequest { at, ..request });
             return Some(None);
         }
+
         self.told = at;
         let id = request.whom.and_then(|number| watchers.get(&number)).map(|watcher| watcher.id);
         Some(Some(empty_response(id.unwrap_or(NO_WATCH_ID), at)))

@@ -40,12 +40,17 @@ impl PublishedRevision {
         memory: &EventMemoryBudget,
     ) -> Option<Arc<MemoryReservation>> {
         let mut known = self.share.lock();
-        known.upgrade().or_else(|| {
-            let mut share = MemoryReservation::default();
-            let share = share.try_reserve(self.bytes, memory).then(|| Arc::new(share))?;
-            *known = Arc::downgrade(&share);
-            Some(share)
-        })
+        if let Some(share) = known.upgrade() {
+            return Some(share);
+        }
+
+        let mut share = MemoryReservation::default();
+        if !share.try_reserve(self.bytes, memory) {
+            return None;
+        }
+        let share = Arc::new(share);
+        *known = Arc::downgrade(&share);
+        Some(share)
     }
 
     /// Returns the events whose keys are in `range`, in their original order.
@@ -54,12 +59,14 @@ impl PublishedRevision {
         if events.len() <= LINEAR_SEARCH_EVENTS_MAX {
             return events.iter().filter(|event| range.holds(&event.kv.key)).collect();
         }
+
         let key = |place: usize| &events[place].kv.key;
         let by_key = self.by_key.get_or_init(|| {
             let mut places: Vec<usize> = (0..events.len()).collect();
             places.sort_by(|one, other| key(*one).cmp(key(*other)));
             places
         });
+
         let first = by_key.partition_point(|place| *key(*place) < range.from);
         let found = by_key[first..].iter().copied();
         let mut found: Vec<usize> = found.take_while(|place| range.holds(key(*place))).collect();

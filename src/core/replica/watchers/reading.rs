@@ -66,8 +66,14 @@ impl HistorySlice {
             let events = history.changes.iter().flat_map(|changes| &changes.events);
             reader.prefetch_previous_versions(interest.missing_prev_kvs(events));
         }
-        let (revisions, share, long) = Default::default();
-        let mut slice = HistorySlice { revisions, share, long, next: history.next, current };
+
+        let mut slice = HistorySlice {
+            revisions: Vec::new(),
+            share: MemoryReservation::default(),
+            long: Vec::new(),
+            next: history.next,
+            current,
+        };
         let mut bytes = 0;
         for changes in history.changes {
             let fits = |_: &_, event: &_| {
@@ -81,6 +87,7 @@ impl HistorySlice {
                 break;
             };
             slice.revisions.push(events);
+
             // Previous values may be much longer than the rows that were read.
             if bytes > 4 * HISTORY_SLICE_BYTES {
                 slice.next = Revision(changes.revision.0 + 1);
@@ -90,6 +97,8 @@ impl HistorySlice {
         if slice.revisions.is_empty() {
             slice.share = MemoryReservation::default();
         }
+
+        // If not even the first revision fits into memory, its events are read while they are sent.
         if slice.next == from && from <= current {
             let bytes = interest
                 .fragment_bytes
@@ -142,6 +151,7 @@ impl HistoryReadLanes {
     ) -> HistoryRead {
         let state = Arc::<Mutex<HistoryReadState>>::default();
         let reading = HistoryRead { state: Arc::clone(&state), meter: Meter::of_call() };
+
         let lane = Arc::clone(&self.history);
         let mailbox = Arc::clone(mailbox);
         let reader = reader.clone();
@@ -154,6 +164,7 @@ impl HistoryReadLanes {
             mailbox.wake_stream();
             return reading;
         };
+
         let flow = Flow::current();
         let read = reading.meter.wrap(read);
         runtime.spawn(boxed(async move {
@@ -163,9 +174,14 @@ impl HistoryReadLanes {
             if !is_awaited() {
                 return;
             }
+
             let read = spawn_blocking(read).await;
             *state.lock() = read.map_or(HistoryReadState::Dropped, HistoryReadState::Read);
             mailbox.wake_stream();
+
+            // The permit is held until the stream has taken the slice, which limits the slices in
+            // memory. A stream that is not polled must not keep the permit, so its slice is
+            // dropped.
             for _ in 0..YIELDS_BEFORE_SLICE_DROP {
                 yield_now().await;
                 if !is_awaited() {

@@ -188,6 +188,8 @@ impl WatchStream {
     #[doc(hidden)]
     pub async fn next_outgoing(&mut self) -> Option<OutgoingResponse> {
         loop {
+            // This comes before any response is returned, because a queued response may hold events
+            // that the client may no longer read.
             if self.mailbox.take_permission_recheck() {
                 self.start_permission_recheck();
             }
@@ -197,10 +199,15 @@ impl WatchStream {
             if let Some(response) = self.responses.pop_front() {
                 return Some(response);
             }
+
             // The caller has sent the last response when it asks for the next.
-            (self.share, self.common) = (MemoryReservation::default(), None);
+            self.share = MemoryReservation::default();
+            self.common = None;
+
             // Thousands of responses may be ready, and other tasks need the thread.
             consume_budget().await;
+
+            // No event is delivered while a permission check is in progress.
             if let Some(from) = self.check_from {
                 self.check_permissions(from);
                 tokio::task::yield_now().await;
@@ -241,8 +248,10 @@ impl WatchStream {
         if request.start_revision < 0 {
             return self.refuse(NEGATIVE_REVISION_CANCEL_REASON.into());
         }
+
         // Copies, so that the watcher does not keep the buffer of the request.
-        let [key, end] = [&request.key, &request.range_end].map(|it| Bytes::copy_from_slice(it));
+        let key = Bytes::copy_from_slice(&request.key);
+        let end = Bytes::copy_from_slice(&request.range_end);
         let range = KeyRange::new(&key, &end);
         if range.is_empty() {
             return self.refuse(EMPTY_RANGE_CANCEL_REASON.into());
@@ -251,6 +260,7 @@ impl WatchStream {
         if self.ids.contains_key(&id) {
             return self.refuse(DUPLICATE_ID_CANCEL_REASON.into());
         }
+
         let number = self.hub.next_unique_number();
         let mut watcher = Watcher::new(id, range, &request, self.options.fragment_bytes);
         let current = self.try_register_watcher(number, &mut watcher);
@@ -260,11 +270,14 @@ impl WatchStream {
         if watcher.notify {
             self.progress.start_periodic_timer(self.options.progress_every);
         }
+
+        // Events are queued only by later steps of the stream, so they follow this response.
         self.queue_response(WatchResponse { created: true, ..watcher.empty_response(current) });
         self.ids.insert(id, number);
         self.watcher_bytes += watcher.memory_bytes();
         self.watchers.insert(number, Box::new(watcher));
         self.hub.update_watcher_count(1, 0);
+
         // A permission check since the client was authenticated may have missed this watcher.
         if self.holder.has_stale_auth_revision(self.hub.store_reader()) {
             self.check_from = Some(0);
@@ -288,6 +301,7 @@ impl WatchStream {
         if !from_now && watcher.start <= self.hub.published_revision() {
             return self.store_revision();
         }
+
         let entry = self.hub.register_watcher(
             &watcher.interest.range,
             self.build_watcher_registration(number, watcher),
@@ -295,6 +309,8 @@ impl WatchStream {
         if from_now {
             watcher.next = Revision(entry.current.0 + 1);
         }
+
+        // The hub may have published the start revision since the check above.
         if watcher.next > entry.published {
             watcher.state = WatcherState::Synced;
         } else {
@@ -324,6 +340,7 @@ impl WatchStream {
             WatcherState::Behind => drop(self.behind.remove(&number)),
             WatcherState::Compacted => {}
         }
+
         self.hub.update_watcher_count(0, u64::from(watcher.state != WatcherState::Compacted));
         let answer = watcher.empty_response(self.store_revision());
         self.queue_response(WatchResponse { canceled: true, cancel_reason, ..answer });
@@ -338,17 +355,21 @@ impl WatchStream {
             self.catch_up_watcher(number, reading.into_slice());
             return StepOutcome::Done;
         }
+
+        // One watcher at a time reads history, on another thread, while live events continue below.
         if self.reading.is_none()
             && let Some(number) = self.next_unsynced_watcher()
         {
             self.turn = number + 1;
             self.reading = Some((number, self.start_history_read(&self.watchers[&number])));
         }
+
         let Some(first) = self.notes.front() else { return self.poll_mailbox() };
         // Notes are in order, so all revisions before the first note were delivered.
         if self.try_answer_progress_request(Revision(first.revision.0 - 1)) {
             return StepOutcome::Done;
         }
+
         if !self.poll_prev_kv_prefetch() {
             return StepOutcome::Idle;
         }
@@ -368,18 +389,21 @@ impl WatchStream {
         if self.progress.take_timer_tick() {
             self.progress.queue_periodic_requests(self.store_revision(), &mut self.watchers);
         }
+
         // Read the published revision first: all notes up to it are then in the mailbox.
         let published = self.hub.published_revision();
         self.mailbox.drain_into(&mut self.notes);
         if !self.notes.is_empty() || self.try_answer_progress_request(published) {
             return StepOutcome::Done;
         }
+
         // The next publication may be what a progress request waits for.
-        let waits = self.progress.awaited_revision();
-        match waits.is_some_and(|at| !self.hub.wake_at_next_revision(at, &self.mailbox)) {
-            true => StepOutcome::Done,
-            false => StepOutcome::Idle,
+        if let Some(awaited) = self.progress.awaited_revision()
+            && !self.hub.wake_at_next_revision(awaited, &self.mailbox)
+        {
+            return StepOutcome::Done;
         }
+        StepOutcome::Idle
     }
 
     /// Handles the first progress request if its revision is at most `delivered`, and returns
@@ -409,8 +433,10 @@ impl WatchStream {
     /// canceled if their events must be dropped, so that no watcher continues after a gap.
     fn start_permission_recheck(&mut self) {
         let Some(caller) = self.current_caller() else { return };
+
         let mut refused = BTreeMap::new();
-        for OutgoingResponse { response, .. } in self.responses.iter().filter(|it| it.events() > 0)
+        for OutgoingResponse { response, .. } in
+            self.responses.iter().filter(|queued| queued.events() > 0)
         {
             let Some(number) = self.ids.get(&response.watch_id) else { continue };
             let range = &self.watchers[number].interest.range;
@@ -419,11 +445,14 @@ impl WatchStream {
                 refused.insert(response.watch_id, rejection);
             }
         }
-        self.responses
-            .retain(|it| it.events() == 0 || !refused.contains_key(&it.response.watch_id));
+
+        self.responses.retain(|queued| {
+            queued.events() == 0 || !refused.contains_key(&queued.response.watch_id)
+        });
         for (id, rejection) in refused {
             self.cancel_watcher(id, (self.options.reason)(rejection));
         }
+
         self.check_from = Some(0);
     }
 
@@ -432,11 +461,12 @@ impl WatchStream {
     fn check_permissions(&mut self, from: u64) {
         self.check_from = None;
         let Some(caller) = self.current_caller() else { return };
+
         let watchers: Vec<(u64, i64)> = self
             .watchers
             .range(from..)
             .take(PERMISSION_CHECK_BATCH_MAX)
-            .map(|(n, it)| (*n, it.id))
+            .map(|(number, watcher)| (*number, watcher.id))
             .collect();
         for (number, id) in &watchers {
             let range = &self.watchers[number].interest.range;
@@ -445,6 +475,7 @@ impl WatchStream {
                 self.cancel_watcher(*id, (self.options.reason)(rejection));
             }
         }
+
         if watchers.len() == PERMISSION_CHECK_BATCH_MAX {
             self.check_from = watchers.last().map(|(last, _)| last + 1);
         }

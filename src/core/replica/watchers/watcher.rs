@@ -71,10 +71,12 @@ impl Watcher {
         request: &WatchCreateRequest,
         fragment_bytes: usize,
     ) -> Watcher {
-        let wants = event_kinds_from_filters(&request.filters);
-        let prev_kv = request.prev_kv;
-        let fragment_bytes = request.fragment.then_some(fragment_bytes);
-        let interest = WatchSpec { range, wants, prev_kv, fragment_bytes };
+        let interest = WatchSpec {
+            range,
+            wants: event_kinds_from_filters(&request.filters),
+            prev_kv: request.prev_kv,
+            fragment_bytes: request.fragment.then_some(fragment_bytes),
+        };
         Watcher {
             id,
             interest,
@@ -117,10 +119,11 @@ impl WatchSpec {
         mut fits: impl FnMut(&Event, &mvccpb::Event) -> bool,
     ) -> Option<Vec<mvccpb::Event>> {
         let wanted = events.into_iter().filter(|event| self.wants.includes_kind(event.deleted));
-        let made = |event| {
-            Some(self.build_response_event(event, revision, reader)).filter(|it| fits(event, it))
+        let build = |event| {
+            let built = self.build_response_event(event, revision, reader);
+            if fits(event, &built) { Some(built) } else { None }
         };
-        wanted.map(made).collect()
+        wanted.map(build).collect()
     }
 
     /// Returns the key and the revision of each event whose `prev_kv` must be read from the store.
@@ -128,10 +131,11 @@ impl WatchSpec {
         &self,
         events: impl IntoIterator<Item = &'a Event>,
     ) -> impl Iterator<Item = (Bytes, Revision)> {
-        let wanted =
-            events.into_iter().filter(|it| self.prev_kv && self.wants.includes_kind(it.deleted));
-        let lacking = wanted.filter(|it| it.previous == Previous::Unknown);
-        lacking.map(|it| (it.kv.key.clone(), Revision(it.kv.mod_revision)))
+        let wanted = events
+            .into_iter()
+            .filter(|event| self.prev_kv && self.wants.includes_kind(event.deleted));
+        let lacking = wanted.filter(|event| event.previous == Previous::Unknown);
+        lacking.map(|event| (event.kv.key.clone(), Revision(event.kv.mod_revision)))
     }
 
     /// Returns the watcher's filter for events that are read from the store while they are sent.
