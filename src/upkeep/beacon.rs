@@ -108,13 +108,11 @@ impl Beacon {
     /// Returns the repair state to announce. A repair without recent progress announces `Damaged`,
     /// so that it does not block other members' repairs.
     pub fn state(&self) -> State {
-        match *self.state.lock() {
-            (state, since)
-                if state == State::Serving || self.clock.now() - since < STALLED_REPAIR_TIMEOUT =>
-            {
-                state
-            }
-            _ => State::Damaged,
+        let (state, since) = &*self.state.lock();
+        if *state == State::Serving || self.clock.now() - *since < STALLED_REPAIR_TIMEOUT {
+            *state
+        } else {
+            State::Damaged
         }
     }
 
@@ -184,7 +182,7 @@ impl Beacon {
         let reader = replica.reader();
         let status = replica.status();
         Announcement {
-            history: replica.history().map(|it| [it.revision, it.checksum, it.run]),
+            history: replica.history().map(|origin| [origin.revision, origin.checksum, origin.run]),
             state: match self.state() {
                 _ if reader.is_compatible() => State::Migrating,
                 State::Serving if replica.is_suspect() => State::Damaged,

@@ -55,6 +55,7 @@ pub async fn run(
             }
         }
     };
+
     let compactions = async {
         let Some(every) = checks.compactions else { return };
         let mut last = host.clock().now();
@@ -64,6 +65,7 @@ pub async fn run(
             check_compaction_hashes(replica, network, &mut compared).await;
         }
     };
+
     tokio::join!(stores, compactions);
 }
 
@@ -97,9 +99,11 @@ pub async fn check_at_start(
 ) -> Result<(), String> {
     let own = replica.identity().member;
     tracing::info!("local-member-id" = own.to_string(), "starting initial corruption check");
+
     let begin = host.clock().now();
     let hashed = hash_own_store(host, replica).await?;
     let limit = host.clock().now() - begin + STARTUP_HASH_KV_GRACE;
+
     for (member, answer) in query_hashes(replica, network, hashed.revision, limit).await {
         if answer.is_some_and(|answer| is_hash_mismatch(&hashed, &answer)) {
             let other = member.to_string();
@@ -110,6 +114,7 @@ pub async fn check_at_start(
             return Err(format!("{own} found data inconsistency with peers"));
         }
     }
+
     tracing::info!("initial corruption checking passed; no corruption");
     Ok(())
 }
@@ -126,12 +131,15 @@ async fn check_store_hashes(
 ) -> Result<(), String> {
     let before = hash_own_store(host, replica).await?;
     let answers = query_hashes(replica, network, before.revision, HASH_KV_TIMEOUT).await;
+
+    // After a linearizable read, no answer can be ahead of this member's store unless it is wrong.
     replica.linearize().await.map_err(|why| why.to_string())?;
     let after = hash_own_store(host, replica).await?;
     if let Some(member) = find_corrupt_member(replica.identity().member, &before, &after, &answers)
     {
         raise_alarm(replica, member).await;
     }
+
     let checked = answers.iter().filter(|(_, answer)| answer.is_some()).count();
     tracing::info!("number-of-peers-checked" = checked, "finished peer corruption check");
     Ok(())
@@ -150,6 +158,7 @@ fn find_corrupt_member(
     if is_same_history && before.hash != after.hash {
         return Some(leader);
     }
+
     let is_wrong = |answer: &pb::HashKvResponse| {
         let revision = answer.header.as_ref().map_or(0, |header| header.revision);
         revision > after.revision
@@ -166,6 +175,7 @@ async fn check_compaction_hashes(replica: &Replica, network: &dyn Network, compa
     let mut hashes = replica.reader().compaction_hashes();
     hashes.retain(|hashed| hashed.revision > *compared);
     let count = hashes.len();
+
     for hashed in hashes.into_iter().rev() {
         let answers = query_hashes(replica, network, hashed.revision, HASH_KV_TIMEOUT).await;
         match compare_compaction_hashes(replica.identity().member, &hashed, &answers) {
@@ -183,6 +193,7 @@ async fn check_compaction_hashes(replica: &Replica, network: &dyn Network, compa
         }
         break;
     }
+
     tracing::info!("number-of-hashes" = count, "finished compaction hash check");
 }
 
@@ -203,22 +214,24 @@ fn compare_compaction_hashes(
     answers: &[MemberHashResponse],
 ) -> HashComparison {
     let comparable = |(member, answer): &MemberHashResponse| {
-        let answer = answer.as_ref().filter(|it| it.compact_revision == hashed.compact_revision);
-        Some((*member, answer?.hash))
+        let answer = answer.as_ref()?;
+        let is_comparable = answer.compact_revision == hashed.compact_revision;
+        is_comparable.then_some((*member, answer.hash))
     };
     let mut all = vec![(leader, hashed.hash)];
     all.extend(answers.iter().filter_map(comparable));
+    let member_count = answers.len() + 1;
+
     if all.iter().all(|(_, hash)| *hash == hashed.hash) {
-        return if answers.len() < all.len() {
-            HashComparison::Equal
-        } else {
-            HashComparison::Incomplete
-        };
+        let is_complete = all.len() == member_count;
+        return if is_complete { HashComparison::Equal } else { HashComparison::Incomplete };
     }
-    HashComparison::Corrupt(match majority(all.iter().map(|(_, hash)| *hash), answers.len() + 1) {
-        Some(right) => all.iter().filter(|(_, hash)| *hash != right).map(|it| it.0).collect(),
-        None => vec![MemberId(0)],
-    })
+
+    let Some(right) = majority(all.iter().map(|(_, hash)| *hash), member_count) else {
+        return HashComparison::Corrupt(vec![MemberId(0)]);
+    };
+    let wrong = all.iter().filter(|(_, hash)| *hash != right);
+    HashComparison::Corrupt(wrong.map(|(member, _)| *member).collect())
 }
 
 /// Computes the HashKV of this member's store at its current revision.
@@ -239,6 +252,7 @@ async fn query_hashes(
         let asking = hashes::ask(network, replica, &member, revision, Some);
         let answer = network.clock().timeout(limit, asking).await;
         let answer = answer.unwrap_or_else(|| Err("no answer in time".to_owned()));
+
         let member = MemberId(member.id);
         if let Err(error) = &answer {
             let peer = member.to_string();

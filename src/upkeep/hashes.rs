@@ -41,5 +41,6 @@ pub async fn ask<T>(
 /// Returns the hash that more than half of all `voters` have, if there is one.
 pub fn majority<H: Copy + Eq>(votes: impl IntoIterator<Item = H>, voters: usize) -> Option<H> {
     let votes: Vec<_> = votes.into_iter().collect();
-    votes.iter().copied().find(|hash| voters / 2 < votes.iter().filter(|it| *it == hash).count())
+    let count = |hash: &H| votes.iter().filter(|vote| *vote == hash).count();
+    votes.iter().copied().find(|hash| voters / 2 < count(hash))
 }

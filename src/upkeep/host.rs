@@ -132,7 +132,9 @@ impl dyn Host + '_ {
     /// Parses a side file. One that cannot be read counts as missing.
     pub(crate) fn read_json<T: DeserializeOwned>(&self, file: MemberPath) -> Option<T> {
         let value = self.load(file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
-        if let Some(error) = value.as_ref().err().filter(|_| self.exists(file)) {
+        if let Err(error) = &value
+            && self.exists(file)
+        {
             let path = self.path(file).display().to_string();
             tracing::warn!(path, %error, "ignoring a file that cannot be read");
         }

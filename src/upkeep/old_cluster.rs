@@ -78,9 +78,10 @@ impl AccidentalBootstrapEvidence {
     fn must_stop_member(self, has_old_majority: bool) -> bool {
         let AccidentalBootstrapEvidence { has_same_flags, has_bare_flags, is_unused, is_young } =
             self;
-        match has_old_majority {
-            true => (has_same_flags || has_bare_flags) && (is_unused || is_young),
-            false => has_same_flags && is_unused,
+        if has_old_majority {
+            (has_same_flags || has_bare_flags) && (is_unused || is_young)
+        } else {
+            has_same_flags && is_unused
         }
     }
 }
@@ -120,23 +121,30 @@ pub async fn is_old(network: &dyn Network, replica: &Replica, sender: Sender) ->
     let beacon = network.beacon();
     let Sender { id, urls, cluster, history } = sender;
     let Some(&(start, since)) = beacon.bootstrapped.get() else { return false };
-    let has_served = |it: &Member| it.id == id.0 && !it.client_ur_ls.is_empty();
+
+    let has_served = |member: &Member| member.id == id.0 && !member.client_ur_ls.is_empty();
     if !is_foreign_cluster(replica, cluster, history)
         || !is_new_cluster(replica)
         || replica.reader().members().iter().any(has_served)
     {
         return false;
     }
+
+    // One caller is checked at a time, and an earlier one may have decided the question meanwhile.
     let mut warned = beacon.warned.lock().await;
     if beacon.old_cluster.borrow().is_some() {
         return true;
     }
+
+    // Headers prove nothing: the caller must list this member when it is asked at its own peer URL.
     let asked = urls
         .iter()
         .take(QUERIED_URLS_MAX)
         .map(|url| query_caller_cluster(network, replica, id, url));
     let answer = join_all(asked).await.into_iter().flatten().next();
     let Some((old, theirs)) = answer else { return false };
+
+    // The old voters are queried only if their majority decides the question.
     let now = network.clock().now();
     let evidence = collect_bootstrap_evidence(replica, &old, start, now - since);
     if evidence.must_stop_member(false)
@@ -146,6 +154,7 @@ pub async fn is_old(network: &dyn Network, replica: &Replica, sender: Sender) ->
         beacon.old_cluster.send_replace(Some(old));
         return true;
     }
+
     if warned.is_none_or(|at| now - at >= OLD_CLUSTER_WARNING_INTERVAL) {
         *warned = Some(now);
         let cluster = ClusterId(old.cluster).to_string();
@@ -168,16 +177,21 @@ async fn has_old_cluster_majority(
     let answers = async |voter: &Member| {
         let urls = voter.peer_ur_ls.iter().take(QUERIED_URLS_MAX);
         let asked = urls.map(|url| network.identify(url, MEMBER_LIST_QUERY_TIMEOUT));
-        join_all(asked).await.into_iter().flatten().any(|it| {
-            let is_old = it.cluster.0 == old.cluster && !it.members.is_empty();
-            is_old && is_foreign_cluster(replica, Some(it.cluster), it.history)
+        join_all(asked).await.into_iter().flatten().any(|answer| {
+            let is_old = answer.cluster.0 == old.cluster && !answer.members.is_empty();
+            is_old && is_foreign_cluster(replica, Some(answer.cluster), answer.history)
         })
     };
+
     let voters: Vec<_> = theirs.iter().filter(|member| !member.is_learner).collect();
     let mut asked = FuturesUnordered::new();
     for voter in voters.iter().take(QUERIED_VOTERS_MAX) {
-        asked.extend((voter.id != old.member).then(|| answers(voter)));
+        if voter.id != old.member {
+            asked.push(answers(voter));
+        }
     }
+
+    // The count ends at a majority, so that it does not wait for voters that are down.
     let mut count = 0;
     while count <= voters.len() / 2 {
         let Some(has_answered) = asked.next().await else { return false };
@@ -198,8 +212,11 @@ async fn query_caller_cluster(
         network.identify(url, MEMBER_LIST_QUERY_TIMEOUT).await.ok()?;
     let own = replica.identity().member.0;
     let own = replica.reader().members().into_iter().find(|member| member.id == own)?;
-    let member =
-        find_own_member_id(&own, &theirs).filter(|_| theirs.iter().any(|it| it.id == id.0))?;
+    let member = find_own_member_id(&own, &theirs)?;
+    if !theirs.iter().any(|other| other.id == id.0) {
+        return None;
+    }
+
     let others = theirs.iter().filter(|other| other.id != member);
     let peer_urls = others.flat_map(|other| other.peer_ur_ls.clone()).collect();
     Some((OldCluster { cluster: cluster.0, member, peer_urls }, theirs))
@@ -214,10 +231,12 @@ fn collect_bootstrap_evidence(
     let own = replica.identity();
     let status = replica.status();
     let reader = replica.reader();
+
     // After a restart, the log may have writes that the store has not yet applied.
     let knows_all = start.is_first_start || status.last <= status.applied;
     // The ID of an initial member is derived from the cluster token.
     let has_new_token = start.has_token && old.member != own.member.0;
+
     AccidentalBootstrapEvidence {
         has_same_flags: old.cluster == own.cluster.0,
         has_bare_flags: reader.members().len() == 1 && !has_new_token,
@@ -233,11 +252,12 @@ fn is_foreign_cluster(
     history: Option<History>,
 ) -> bool {
     let both = replica.history().zip(history);
+    let is_incomparable = both.is_none_or(|(own, theirs)| own.run == 0 || theirs.run == 0);
     // Only a lone member knows without a comparison that its cluster has no other member.
     let is_alone = || replica.reader().members().len() == 1;
     cluster.is_some_and(|cluster| cluster != replica.identity().cluster)
         || histories_conflict(replica.history(), history)
-        || both.is_none_or(|(own, theirs)| own.run == 0 || theirs.run == 0) && is_alone()
+        || (is_incomparable && is_alone())
 }
 
 /// Returns this member's ID in another cluster's member list, if it has served there, or is a

@@ -56,11 +56,9 @@ pub async fn is_empty_at(network: &dyn Network, urls: &[String]) -> bool {
 /// Returns whether the pod at these peer URLs has an empty data directory, or `None` unless that
 /// pod is waiting there. An outdated DNS record can lead to another pod.
 pub(crate) async fn is_pod_empty(network: &dyn Network, urls: &[String]) -> Option<bool> {
-    query_closed_members(network, urls)
-        .await
-        .iter()
-        .find(|it| it.pod_urls == urls)
-        .map(|it| it.is_empty)
+    let claimants = query_closed_members(network, urls).await;
+    let pod = claimants.iter().find(|claimant| claimant.pod_urls == urls)?;
+    Some(pod.is_empty)
 }
 
 /// Checks that the raft leader, one of `others`, could replace this member under a new ID. Fails
@@ -73,8 +71,8 @@ pub(crate) fn check_replaceable(
     check_leader_release(replica.status().leader, others)?;
     let claim =
         Claim { name: String::new(), peer_urls: Vec::new(), old: Some(replica.identity().member) };
-    with_cluster_view(network, replica, &[], &[], |it| {
-        find(&claim, it).map(drop).map_err(|why| why.to_string())
+    with_cluster_view(network, replica, &[], &[], |cluster| {
+        find(&claim, cluster).map(drop).map_err(|why| why.to_string())
     })
 }
 
@@ -83,7 +81,7 @@ fn check_leader_release(
     leader: Option<MemberId>,
     others: &[PeerRepairState],
 ) -> Result<(), String> {
-    if others.iter().any(|it| Some(it.peer.id) == leader && it.peer.state == Older) {
+    if others.iter().any(|other| Some(other.peer.id) == leader && other.peer.state == Older) {
         return Err(LEADER_TOO_OLD_REASON.to_owned());
     }
     Ok(())
@@ -108,6 +106,8 @@ pub(crate) async fn request_new_member_id(
     let peer_urls = if old.is_some() { Vec::new() } else { peer_urls };
     let number = network.beacon().introduce().number;
     let asked = ClaimRequest { name, peer_urls, old: old.map(|id| id.0), number };
+
+    // All members are asked at once, and the first decision of a leader ends the wait.
     let mut replies: FuturesUnordered<_> =
         urls.iter().map(|url| request_replacement_via(network, url, cluster, &asked)).collect();
     let mut of_follower = None;
@@ -128,11 +128,15 @@ pub(crate) async fn request_new_member_id(
             Err(why) => failures.push(why),
         }
     }
+
+    if let Some(decision) = of_follower {
+        return decision;
+    }
+    if has_older {
+        return Decision::Denied(LEADER_TOO_OLD_REASON.to_owned());
+    }
     failures.sort_unstable();
-    of_follower.unwrap_or_else(|| match has_older {
-        true => Decision::Denied(LEADER_TOO_OLD_REASON.to_owned()),
-        false => Decision::NoMajority(format!("no member can decide: {}", failures.join("; "))),
-    })
+    Decision::NoMajority(format!("no member can decide: {}", failures.join("; ")))
 }
 
 /// Sends a replacement request to a member, and then to the leader that it names. Returns `None` if
@@ -148,12 +152,15 @@ async fn request_replacement_via(
         Some(cluster) => cluster,
         None => network.identify(url, PEER_PROBE_TIMEOUT).await.map_err(failed)?.cluster,
     };
+
     let call = Call::Claim(cluster, asked.clone());
     let limit = REPLACEMENT_DECISION_TIMEOUT + PEER_PROBE_TIMEOUT;
     let reply = network.request_json(url, call.clone(), limit).await.map_err(failed)?;
     let Some(Reply::Follower(_, Some(leader))) = &reply else {
         return Ok(reply);
     };
+
+    // The follower's reply stands only if its leader cannot be reached.
     let of_leader = network.request_json(leader, call, limit).await;
     Ok(match of_leader {
         Ok(None) => Some(Reply::Leader(Decision::Denied(LEADER_TOO_OLD_REASON.to_owned()))),
@@ -172,19 +179,19 @@ pub async fn answer(
     let claim = Claim { name, peer_urls, old: old.map(MemberId) };
     let cluster = replica.identity().cluster.0;
     let no_leader = Decision::NoMajority(NO_LEADER_REASON.to_owned());
+
     if replica.status().is_leader {
         let judging = Box::pin(replace_as_leader(network, replica, claim, number));
-        return Reply::Leader(
-            match network.clock().timeout(REPLACEMENT_DECISION_TIMEOUT, judging).await {
-                Some(Ok(member)) => Decision::Admitted { cluster, member },
-                Some(Err(decision)) => decision,
-                None => no_leader,
-            },
-        );
+        let decision = match network.clock().timeout(REPLACEMENT_DECISION_TIMEOUT, judging).await {
+            Some(Ok(member)) => Decision::Admitted { cluster, member },
+            Some(Err(decision)) => decision,
+            None => no_leader,
+        };
+        return Reply::Leader(decision);
     }
-    let decision = match with_cluster_view(network, replica, &[], &[], |it| {
-        find(&claim, it).map(drop)
-    }) {
+
+    let found = with_cluster_view(network, replica, &[], &[], |view| find(&claim, view).map(drop));
+    let decision = match found {
         // A leader would add an unknown pod.
         Err(Denial::Unknown) if network.beacon().statefulset.get().is_some() => no_leader,
         // A new learner has no member list yet.
@@ -204,11 +211,15 @@ async fn replace_as_leader(
     let Identity { cluster, member: own } = replica.identity();
     let no_leader = || Decision::NoMajority(NO_LEADER_REASON.to_owned());
     let _turn = network.beacon().claims.acquire().await;
+
+    // Each round makes one membership change, and the next decides anew from the member list. So
+    // any leader can continue a replacement.
     loop {
         replica.linearize().await.map_err(|_unavailable| no_leader())?;
         let matched = replica.matched().await.ok_or_else(no_leader)?;
         let seen = replica.reader().members();
-        match Box::pin(decide_pod_join(network, replica, (&claim, number), &matched)).await? {
+
+        match Box::pin(decide_pod_join(network, replica, &claim, number, &matched)).await? {
             Some(Step::Admit(id)) => return Ok(id.0),
             Some(Step::Change(add)) => {
                 tracing::info!(event = "adding_member", name = claim.name, "a new pod joins");
@@ -217,21 +228,30 @@ async fn replace_as_leader(
             }
             None => {}
         }
+
+        // The requesting process must itself answer at the old member's peer URL, or a copy of its
+        // flags could remove that member.
         let old = with_cluster_view(network, replica, &[], &matched, |cluster| {
             find(&claim, cluster).cloned()
         })?;
         let old_id = MemberId(old.id);
         let claimants = query_closed_members(network, &old.peer_ur_ls).await;
-        let is_listed_url = claimants.iter().any(|it| it.number == number);
+        let is_listed_url = claimants.iter().any(|claimant| claimant.number == number);
+
+        // A member for which a process still answers is not lost.
         let ids = matched.iter().map(|(id, _)| *id);
         let mut answering: Vec<_> =
             ids.filter(|id| *id == own || network.is_connected(*id)).collect();
         let found = old.peer_ur_ls.iter().map(|url| network.identify(url, PEER_PROBE_TIMEOUT));
-        answering.extend(join_all(found).await.into_iter().filter_map(|found| match found {
-            Ok(responder) => responder.member.filter(|_| responder.cluster == cluster),
-            // A member that is starting, or repairing its store, does not report its ID.
-            Err(why) => (why.kind() == ResourceBusy && !is_listed_url).then_some(old_id),
-        }));
+        for found in join_all(found).await {
+            match found {
+                Ok(responder) if responder.cluster == cluster => answering.extend(responder.member),
+                // A member that is starting, or repairing its store, does not report its ID.
+                Err(why) if why.kind() == ResourceBusy && !is_listed_url => answering.push(old_id),
+                Ok(_) | Err(_) => {}
+            }
+        }
+
         let step = with_cluster_view(network, replica, &answering, &matched, |cluster| {
             decide(&claim, cluster)
         })?;
@@ -243,9 +263,12 @@ async fn replace_as_leader(
             );
             return Err(Decision::Wait(text));
         }
+
+        // The successor gets its store from the leader.
         if replica.is_suspect() || step.begins() {
             check_stores(network, replica, old_id).await?;
         }
+
         let change = match step {
             Step::Change(change) => change,
             Step::Admit(id) => return Ok(id.0),
@@ -263,20 +286,26 @@ async fn replace_as_leader(
 async fn decide_pod_join(
     network: &dyn Network,
     replica: &Replica,
-    (claim, number): (&Claim, u64),
+    claim: &Claim,
+    number: u64,
     matched: &[(MemberId, LogIndex)],
 ) -> Result<Option<Step>, Decision> {
-    let set = network.beacon().statefulset.get();
-    let set = set.filter(|_| claim.old.is_none() && !replica.reader().is_compatible());
-    let Some((set, pod)) = set.and_then(|set| Some((set, set.pod_at(&claim.peer_urls)?))) else {
+    let Some(set) = network.beacon().statefulset.get() else { return Ok(None) };
+    if claim.old.is_some() || replica.reader().is_compatible() {
         return Ok(None);
-    };
+    }
+    let Some(pod) = set.pod_at(&claim.peer_urls) else { return Ok(None) };
+
     let step = with_cluster_view(network, replica, &[], matched, |cluster| {
         sizing::admit(set, pod, cluster)
     });
+
+    // The requesting process must answer at the pod's URL, and the replica count must include the
+    // pod.
     if step.is_some() {
         let urls = set.urls(pod);
-        if query_closed_members(network, &urls).await.iter().all(|it| it.number != number) {
+        let claimants = query_closed_members(network, &urls).await;
+        if claimants.iter().all(|claimant| claimant.number != number) {
             let text = format!("the raft leader does not reach this pod at {}", urls.join(","));
             return Err(Decision::Wait(text));
         }
@@ -306,17 +335,19 @@ pub async fn check_stores(
     if has_finding {
         network.clock().sleep(FOLLOWER_CATCH_UP_WAIT).await;
     }
+
     let others = replica.reader().members().into_iter().filter(|member| member.id != needy.0);
     let urls: Vec<_> = others.flat_map(|member| member.peer_ur_ls).collect();
     let states = query_repair_states(network, replica.identity(), replica.history(), &urls).await;
     let peers: Vec<_> = states.iter().map(|other| other.peer).collect();
     let checked =
         succession::check_stores(replica.is_suspect(), &replica.reader().voters(), &peers);
+
+    // A leadership transfer to a member that lags would only delay writes.
     if let Err(Denial::Suspect(Some(intact))) = checked
-            && has_finding
-            && replica.status().is_leader
-            // A leadership transfer to a member that lags would only delay writes.
-            && peers.iter().any(|peer| peer.id == intact && applied <= peer.applied)
+        && has_finding
+        && replica.status().is_leader
+        && peers.iter().any(|peer| peer.id == intact && applied <= peer.applied)
     {
         replica.transfer_leader(intact);
     }

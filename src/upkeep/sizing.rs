@@ -46,13 +46,15 @@ pub enum Change {
 /// Decides on the join request of a pod without data. Returns `None` if the pod has a member that
 /// must be replaced instead.
 pub fn admit(set: &StatefulSet, pod: usize, cluster: &Cluster<'_>) -> Option<Step> {
-    let mut listed = cluster.members.iter().filter(|it| set.pod_at(&it.peer_ur_ls) == Some(pod));
+    let mut listed =
+        cluster.members.iter().filter(|member| set.pod_at(&member.peer_ur_ls) == Some(pod));
     if let Some(member) = listed.next() {
         // A voter without a name was added by an operator, and has never started.
         let is_new =
             (member.is_learner || member.name.is_empty()) && cluster.has_never_started(member);
         return (is_new && listed.next().is_none()).then_some(Step::Admit(MemberId(member.id)));
     }
+
     let urls = set.urls(pod);
     let salt = format!("{:?} {}", cluster.now, cluster.removed.len());
     let member = Member {
@@ -79,33 +81,44 @@ impl View<'_> {
     /// # Errors
     /// Fails with a reason to wait if a removal or a promotion is due, but is not safe now.
     pub fn decide(&self) -> Result<Option<Change>, WaitReason> {
-        if let Some(learner) =
-            self.members.iter().find(|it| it.is_learner && self.is_beyond_replica_count(it))
-        {
+        // A learner counts for no quorum, so its removal needs no check.
+        let mut learners = self.members.iter().filter(|member| member.is_learner);
+        if let Some(learner) = learners.find(|learner| self.is_beyond_replica_count(learner)) {
             return Ok(Some(Change::Remove(MemberId(learner.id))));
         }
-        let ready = self.members.iter().filter(|it| self.should_promote(it) && self.is_healthy(it));
-        let ready: Vec<_> = ready.map(|member| MemberId(member.id)).collect();
+
+        let ready: Vec<_> = self
+            .members
+            .iter()
+            .filter(|member| self.should_promote(member) && self.is_healthy(member))
+            .map(|member| MemberId(member.id))
+            .collect();
         // A cluster of two voters fails with either one, so a lone voter gets two more at once.
         let count = if self.voters().count() == 1 && 3 <= self.size { 2 } else { 1 };
         if count <= ready.len() {
             return Ok(Some(Change::Promote(ready[..count].to_vec())));
         }
+
+        // An unhealthy voter is removed first, and otherwise the one with the highest ordinal.
         let surplus = self.voters().filter(|member| self.is_beyond_replica_count(member));
-        let order = |it: &&Member| (!self.is_healthy(it), self.set.pod_at(&it.peer_ur_ls));
+        let order = |voter: &&Member| (!self.is_healthy(voter), self.set.pod_at(&voter.peer_ur_ls));
         let Some(next) = surplus.max_by_key(order) else {
             let reason = "a learner gets its vote only with a second one, which has not caught up";
             let wait = WaitReason::new(reason, "start the other pods, or set the size to 2");
             return if ready.is_empty() { Ok(None) } else { Err(wait) };
         };
+
+        // The remaining voters must be a quorum after the last removal, and after this one.
         self.check_remaining_quorum(|member| !self.is_beyond_replica_count(member))?;
         self.check_remaining_quorum(|member| member.id != next.id)?;
-        if self
+
+        let is_leader_surplus = self
             .voters()
-            .any(|member| member.id == self.leader.0 && self.is_beyond_replica_count(member))
-        {
-            let heir =
-                self.voters().find(|it| !self.is_beyond_replica_count(it) && self.is_healthy(it));
+            .any(|voter| voter.id == self.leader.0 && self.is_beyond_replica_count(voter));
+        if is_leader_surplus {
+            let heir = self
+                .voters()
+                .find(|voter| !self.is_beyond_replica_count(voter) && self.is_healthy(voter));
             return Ok(heir.map(|member| Change::HandOver(MemberId(member.id))));
         }
         Ok(Some(Change::Remove(MemberId(next.id))))
@@ -117,8 +130,10 @@ impl View<'_> {
     /// Fails if the replica count is too low for a quorum. The reason names the smallest count that
     /// suffices.
     pub fn check_size(&self) -> Result<(), WaitReason> {
+        // The smallest quorum consists of the lowest ordinals, and ends with the middle one.
         let voters = self.voters().count();
-        let mut pods: Vec<_> = self.voters().map(|it| self.set.pod_at(&it.peer_ur_ls)).collect();
+        let mut pods: Vec<_> =
+            self.voters().map(|voter| self.set.pod_at(&voter.peer_ur_ls)).collect();
         pods.sort_unstable();
         let (Some(Some(needed)), Some(Some(last))) = (pods.get(voters / 2), pods.last()) else {
             return Ok(());
@@ -126,6 +141,7 @@ impl View<'_> {
         if *needed < self.size {
             return Ok(());
         }
+
         let reason = format!(
             "the cluster has {voters} voters, so it needs a size of at least {} for a quorum, and \
              has {}",
@@ -149,6 +165,7 @@ impl View<'_> {
         if others.len() < healthy.len() {
             return Ok(());
         }
+
         let names: Vec<_> = others.iter().map(|member| member.name.as_str()).collect();
         let why = match names[..] {
             [] => "no pod below it is a voter yet".to_owned(),

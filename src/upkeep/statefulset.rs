@@ -97,6 +97,7 @@ impl StatefulSet {
     ) -> Result<StatefulSet, String> {
         let own = pod.strip_prefix(&format!("{name}-")).and_then(parse_pod_ordinal);
         let own = own.ok_or(format!("--name must be that of the pod, such as {name}-0"))?;
+
         let pattern = |url: &String| {
             let (scheme, rest) = url.split_once("://").unwrap_or_default();
             let after = rest.strip_prefix(pod).filter(|after| after.starts_with(['.', ':']));
@@ -142,9 +143,12 @@ impl StatefulSet {
     /// Fails if the cluster lists this member under another URL. A rollout must then not go on to
     /// change the other pods.
     pub fn check_listed(&self, own: MemberId, members: &[Member]) -> Result<(), WaitReason> {
-        let listed = members.iter().find(|it| it.id == own.0).map(|it| &it.peer_ur_ls);
-        let is_other = |urls: &&Vec<_>| !urls.is_empty() && self.pod_at(urls) != Some(self.own);
-        let Some(listed) = listed.filter(is_other) else { return Ok(()) };
+        let Some(member) = members.iter().find(|member| member.id == own.0) else { return Ok(()) };
+        let listed = &member.peer_ur_ls;
+        if listed.is_empty() || self.pod_at(listed) == Some(self.own) {
+            return Ok(());
+        }
+
         let pod = self.pod(self.own);
         let urls = self.urls(self.own).join(",");
         let reason =
@@ -180,13 +184,16 @@ impl StatefulSet {
     /// Fails with a reason to wait if the replica count excludes the pod, or is unknown.
     pub async fn size_with(&self, pod: usize) -> Result<usize, WaitReason> {
         let size = self.size().await?;
-        let hint = match pod < MEMBER_PODS_MAX {
-            true => "Kubernetes ends such a pod".to_owned(),
-            false => format!("a cluster has at most {MEMBER_PODS_MAX} members: scale down"),
+        if pod < size {
+            return Ok(size);
+        }
+
+        let hint = if pod < MEMBER_PODS_MAX {
+            "Kubernetes ends such a pod".to_owned()
+        } else {
+            format!("a cluster has at most {MEMBER_PODS_MAX} members: scale down")
         };
-        let surplus =
-            WaitReason::new(format!("{} is above the size of {size}", self.pod(pod)), hint);
-        if pod < size { Ok(size) } else { Err(surplus) }
+        Err(WaitReason::new(format!("{} is above the size of {size}", self.pod(pod)), hint))
     }
 
     /// Checks that no pod with an ordinal of `size` or more has left a volume, which may hold data.
@@ -215,12 +222,15 @@ impl StatefulSet {
     /// Sets or clears the reason for waiting. Logs a new reason at once, and repeats it each
     /// minute.
     pub fn report(&self, clock: &dyn Clock, wait: Option<WaitReason>) {
-        let (mut last, now) = (self.wait.lock(), clock.now());
-        if last.as_ref().is_some_and(|(it, at)| {
-            Some(it) == wait.as_ref() && now - *at < WAIT_REASON_LOG_INTERVAL
-        }) {
+        let mut last = self.wait.lock();
+        let now = clock.now();
+        if let Some((logged, at)) = &*last
+            && Some(logged) == wait.as_ref()
+            && now - *at < WAIT_REASON_LOG_INTERVAL
+        {
             return;
         }
+
         if let Some(WaitReason { reason, hint }) = &wait {
             tracing::warn!(event = "resize_waits", hint, "{reason}");
         }

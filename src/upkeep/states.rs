@@ -85,15 +85,23 @@ pub async fn admit(
     fetch: &FetchRequest,
     urls: &[String],
 ) -> Result<OwnedSemaphorePermit, TransferRefusal> {
-    let expected = (replica.identity().cluster.0, fetch.member, hash_of_secret(&fetch.secret));
+    let cluster = replica.identity().cluster.0;
+    let secret_hash = hash_of_secret(&fetch.secret);
     for url in urls {
+        // The process at the member's peer URL announces the hash of a secret that only it knows.
         let Ok(Some(theirs)) = fetch_announcement(network, url).await else { continue };
-        if (theirs.cluster, theirs.member, theirs.secret_hash) != expected {
+        let is_requester = theirs.cluster == cluster
+            && theirs.member == fetch.member
+            && theirs.secret_hash == secret_hash;
+        if !is_requester {
             break;
         }
+
         let is_fit = network.beacon().running_announcement(replica).state == State::Serving;
-        let turn = network.beacon().transfers.clone().try_acquire_owned();
-        return turn.ok().filter(|_| is_fit).ok_or(TransferRefusal::Unfit);
+        return match network.beacon().transfers.clone().try_acquire_owned() {
+            Ok(turn) if is_fit => Ok(turn),
+            Ok(_) | Err(_) => Err(TransferRefusal::Unfit),
+        };
     }
     Err(TransferRefusal::Stranger)
 }
@@ -120,22 +128,26 @@ async fn query_repair_state_at(
     own_history: Option<History>,
     url: &str,
 ) -> Option<PeerRepairState> {
+    // A member that is closed for a repair announces its state, but refuses to identify itself.
     let announced = fetch_announcement(network, url).await.ok()?;
     let responder = match network.identify(url, STATE_QUERY_TIMEOUT).await {
         Err(why) if why.kind() == io::ErrorKind::ResourceBusy => None,
         responder => Some(responder.ok()?),
     };
+
+    // Stock etcd and a kat release without repairs announce nothing, so their identity stands in.
     let theirs = match (announced, &responder) {
         (None, Some(older)) => Announcement {
             cluster: older.cluster.0,
             member: older.member.unwrap_or_default().0,
-            history: older.history.map(|it| [it.revision, it.checksum, it.run]),
+            history: older.history.map(|origin| [origin.revision, origin.checksum, origin.run]),
             state: if network.is_migrated(url).await? { State::Older } else { State::Migrating },
             applied: older.applied.0,
             ..Announcement::default()
         },
         (announced, _) => announced?,
     };
+
     let Announcement {
         cluster, member, history, state, applied, leader, store_bytes, links, ..
     } = theirs;
@@ -143,7 +155,8 @@ async fn query_repair_state_at(
     let leader = leader.map(MemberId);
     let peer = Peer { id, state, applied: LogIndex(applied), leader };
     let history = history.map(|[revision, checksum, run]| History { revision, checksum, run });
-    let members = responder.map(|it| it.members).unwrap_or_default();
+    let members = responder.map(|responder| responder.members).unwrap_or_default();
+
     let is_peer =
         cluster == own.cluster.0 && id != own.member && !histories_conflict(own_history, history);
     is_peer.then(|| PeerRepairState { peer, url: url.to_owned(), members, store_bytes, links })

@@ -125,14 +125,18 @@ pub fn decide(claim: &Claim, cluster: &Cluster<'_>) -> Result<Step, Denial> {
     if cluster.answering.contains(&id) {
         return Err(Denial::Answers(id));
     }
+
     // An earlier leader may have seen this member acknowledge entries, and added a successor.
     if cluster.is_unstarted_successor(old) && cluster.successor_of(id).is_none() {
         return Ok(Step::Admit(id));
     }
+
     let answers = |voter: &&Member| cluster.answering.contains(&MemberId(voter.id));
     if cluster.voters().filter(answers).count() <= cluster.voters().count() / 2 {
         return Err(Denial::NoQuorum);
     }
+
+    // The successor is added first, and the old member is removed in the next step.
     if cluster.successor_of(id).is_some() {
         return Ok(Step::Change(Request::MemberRemove(MemberRemove { member: old.id })));
     }
@@ -156,11 +160,15 @@ pub fn decide(claim: &Claim, cluster: &Cluster<'_>) -> Result<Step, Denial> {
 pub fn check_stores(is_suspect: bool, voters: &[MemberId], peers: &[Peer]) -> Result<(), Denial> {
     if is_suspect {
         let intact =
-            peers.iter().filter(|it| it.state == State::Serving && voters.contains(&it.id));
-        return Err(Denial::Suspect(intact.max_by_key(|it| it.applied).map(|it| it.id)));
+            peers.iter().filter(|peer| peer.state == State::Serving && voters.contains(&peer.id));
+        let newest = intact.max_by_key(|peer| peer.applied);
+        return Err(Denial::Suspect(newest.map(|peer| peer.id)));
     }
-    let busy = peers.iter().find(|it| matches!(it.state, State::Leaving | State::Fetching));
-    busy.map_or(Ok(()), |it| Err(Denial::Busy(format!("member {}", it.id))))
+
+    match peers.iter().find(|peer| matches!(peer.state, State::Leaving | State::Fetching)) {
+        Some(busy) => Err(Denial::Busy(format!("member {}", busy.id))),
+        None => Ok(()),
+    }
 }
 
 /// Finds the member that a replacement request is about. Any member can run these checks on its own
@@ -173,20 +181,26 @@ pub fn find<'a>(claim: &Claim, cluster: &Cluster<'a>) -> Result<&'a Member, Deni
     if cluster.is_compatible {
         return Err(Denial::Migration);
     }
+
     let old = match claim.old {
         Some(id) if cluster.removed.contains(&id) => {
-            let unused = cluster.successor_of(id).filter(|it| cluster.is_unstarted_successor(it));
-            return unused.ok_or(Denial::Removed);
+            // The claimant may have crashed after its removal, and before it used its new ID.
+            return match cluster.successor_of(id) {
+                Some(successor) if cluster.is_unstarted_successor(successor) => Ok(successor),
+                _ => Err(Denial::Removed),
+            };
         }
         Some(id) => cluster.members.iter().find(|member| member.id == id.0),
         None => cluster.members.iter().find(|member| {
             let is_there = member.peer_ur_ls.iter().any(|url| claim.peer_urls.contains(url));
             let mut others = cluster.members.iter();
-            let comes_next = others.any(|it| succeeds(MemberId(member.id), MemberId(it.id)));
-            is_there && member.name == claim.name && !comes_next
+            let is_successor =
+                others.any(|other| succeeds(MemberId(member.id), MemberId(other.id)));
+            is_there && member.name == claim.name && !is_successor
         }),
     };
     let old = old.ok_or(Denial::Unknown)?;
+
     if !old.is_learner && cluster.voters().count() < 3 {
         return Err(Denial::TooFewVoters);
     }
@@ -269,7 +283,8 @@ impl<'a> Cluster<'a> {
             // The clock of an earlier leader may be ahead.
             age.min(ID_TIMESTAMP_PERIOD_MINUTES - age) < MINUTES_PER_DAY
         };
-        let earlier = |id: &MemberId| find_predecessor(*id, self.removed).filter(|_| is_recent(id));
+        let earlier =
+            |id: &MemberId| if is_recent(id) { find_predecessor(*id, self.removed) } else { None };
         std::iter::successors(earlier(&id), earlier).take(DAILY_REPLACEMENTS_MAX).count()
     }
 

@@ -118,6 +118,7 @@ impl View<'_> {
         if let Some(closed) = self.peers.iter().find(|peer| peer.state == State::Waiting) {
             return Err(Obstacle::Closed(closed.id));
         }
+
         let works = |peer: &&Peer| {
             applied <= peer.applied && (peer.leader.is_some() || peer.state == State::Older)
         };
@@ -140,6 +141,7 @@ impl View<'_> {
         if !sources.is_empty() {
             return Ok(sources.iter().map(|peer| peer.id).collect());
         }
+
         let all_are_older = self.peers.iter().all(|peer| peer.state == State::Older)
             && self.answering_voter_count() == self.voters.len();
         Err(if all_are_older { Obstacle::Older } else { Obstacle::NoSource })
@@ -154,13 +156,18 @@ impl View<'_> {
         if self.peers.iter().any(|peer| peer.state == State::Migrating) {
             return Err(Obstacle::Migration);
         }
+
         let answering = self.answering_voter_count();
         let voters = self.voters.len();
         if answering <= voters / 2 {
             return Err(Obstacle::NoMajority { answering, voters });
         }
+
         let claiming = self.peers.iter().filter(|peer| claims.contains(&peer.state));
-        claiming.map(|peer| peer.id).min().map_or(Ok(()), |first| Err(Obstacle::Turn(first)))
+        match claiming.map(|peer| peer.id).min() {
+            Some(first) => Err(Obstacle::Turn(first)),
+            None => Ok(()),
+        }
     }
 
     fn answering_other_voters(&self) -> impl Iterator<Item = &Peer> {

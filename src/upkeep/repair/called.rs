@@ -25,6 +25,8 @@ pub(super) fn watch_for_old_cluster(repairer: &Repairer, network: &dyn Network, 
         network.beacon().bootstrapped.get_or_init(|| (setup.bootstrapped, network.clock().now()));
         return;
     }
+
+    // The confirmation is saved, so that it also holds for later starts without the flag.
     let confirmed = host
         .save(MemberPath::OldCluster, None)
         .and_then(|()| host.write_json(MemberPath::Forced, &true));
@@ -40,6 +42,7 @@ pub(super) fn on_old_cluster_call(repairer: &Repairer, old: &OldCluster) -> Repo
     let peers = old.peer_urls.join(",");
     let text = "this member has begun a new cluster, but its old one calls it: it stops serving";
     tracing::error!(event = "old_cluster_calls", cluster, peers, "{text}");
+
     match repairer.host().write_json(MemberPath::OldCluster, old) {
         Ok(()) if repairer.setup().setting == Repair::Replace => {
             let fix = "start it again: it rejoins its old cluster";

@@ -51,20 +51,28 @@ pub async fn claim(
     let LostMember { text, cluster, member, urls, waits } = lost;
     let damage = Damage::new(Fault::Log, text);
     let clock = network.clock();
+
+    // The limit is checked before the request, with which the leader removes the old member.
     repairer.check_daily_repair_limit(&damage)?;
     let event = "member_lost";
     tracing::error!(event, damage = damage.text, "the member has lost its raft log");
+
     let Setup { name, peer_urls, .. } = repairer.setup().clone();
     let claim = Claim { name, peer_urls, old: member };
+
+    // The other voter of two is no majority, so waiting for one would never end.
     let is_one_of_two = repairer.known_peers().is_some_and(|known| {
         let own = known.identity().member;
         let voters = known.voters();
         member == Some(own) && voters.contains(&own) && voters.len() < 3
     });
-    let mut heard = clock.now();
+
+    let mut leader_heard_at = clock.now();
     let (cluster, member) = loop {
+        // The removal cannot be undone, so each request follows a new check of the disk.
         let urls = all_known_peer_urls(repairer, network, &urls);
         check_disk_for_replacement(repairer, network, cluster, &urls).await?;
+
         let reason = match replacement::request_new_member_id(network, &claim, cluster, &urls).await
         {
             Decision::Admitted { cluster, member } => break (cluster, member),
@@ -76,21 +84,25 @@ pub async fn claim(
             Decision::NoMajority(_) if is_one_of_two => {
                 return Err(RepairError::Because(Denial::TooFewVoters.to_string()));
             }
-            Decision::NoMajority(why) if !waits && clock.now() - heard > MAJORITY_WAIT_MAX => {
+            Decision::NoMajority(why)
+                if !waits && clock.now() - leader_heard_at > MAJORITY_WAIT_MAX =>
+            {
                 return Err(RepairError::Because(why));
             }
             Decision::NoMajority(why) => why,
             Decision::Wait(why) => {
-                heard = clock.now();
+                leader_heard_at = clock.now();
                 why
             }
         };
+
         let hint = "mount the volume of this member if it is missing, and start the other \
                     members. If they run as a restored cluster: restore this member too, or \
                     join it again. If a majority has lost its data: stop this member, and \
                     recover the cluster from one that has data, or from a snapshot";
         repairer.pause(Waiter::Member, reason, hint).await;
     };
+
     repairer.clear_wait_reason();
     repairer.begin(&damage)?;
     let id = MemberId(member);

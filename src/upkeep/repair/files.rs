@@ -108,11 +108,12 @@ impl KnownPeers {
 
     /// Returns this member list with `successor` in place of this member's ID.
     pub(super) fn with_successor(mut self, successor: MemberId) -> KnownPeers {
-        self.members.retain(|it| it.id != successor.0 || it.id == self.member);
-        self.members
-            .iter_mut()
-            .filter(|it| it.id == self.member)
-            .for_each(|it| it.id = successor.0);
+        self.members.retain(|member| member.id != successor.0 || member.id == self.member);
+        for member in &mut self.members {
+            if member.id == self.member {
+                member.id = successor.0;
+            }
+        }
         KnownPeers { member: successor.0, ..self }
     }
 

@@ -39,15 +39,19 @@ pub(super) async fn await_turn_to_close(
     let mut applied = replica.status().applied;
     let stale_at = applied;
     let is_behind = || repairer.is_stale() && replica.status().applied == stale_at;
+
     // A forked store has writes that no other member has.
-    while replica.known_damage().is_some() || is_behind() && !replica.is_forked() {
+    while replica.known_damage().is_some() || (is_behind() && !replica.is_forked()) {
         let damage = repairer.0.found.borrow().clone()?;
         let known = KnownPeers::of(replica);
         let now_applied = replica.status().applied;
         let answers =
             query_repair_states(network, own, replica.history(), &known.other_peer_urls()).await;
-        let peers: Vec<_> = answers.iter().map(|it| it.peer).collect();
+        let peers: Vec<_> = answers.iter().map(|answer| answer.peer).collect();
         let view = View { own: own.member, voters: &known.voters(), peers: &peers };
+
+        // The member announces `Leaving`, and closes only if a further round finds no obstacle. Of
+        // two members that announce it at once, at least one then sees the other.
         match view.may_leave(applied) {
             Ok(()) if beacon.state() == State::Leaving => return Some(damage),
             Ok(()) => match prepare_to_close(repairer, network, replica, damage, &answers).await {
@@ -68,6 +72,7 @@ pub(super) async fn await_turn_to_close(
                 repairer.pause(Waiter::Repair, obstacle.to_string(), hint).await;
             }
         }
+
         // Compare with the previous round's index: the others may lag by one pause.
         applied = now_applied;
     }
@@ -97,6 +102,9 @@ async fn prepare_to_close(
 ) -> Result<(), Report> {
     let host = repairer.host();
     let unable = |what: String, fix: &str| Err(Kind::REPAIR_DUE.report(what, fix));
+
+    // A closed member neither serves nor votes, so what could stop the repair is checked before the
+    // member closes.
     if !damage.is_stale
         && REPAIRS_MAX <= repairer.recent().len()
         && host.exists(MemberPath::Repairs)
@@ -105,8 +113,8 @@ async fn prepare_to_close(
         let fix = format!("replace its disk. To repair it once more:   {command}");
         return unable(format!("it has had {REPAIRS_MAX} repairs in a day"), &fix);
     }
-    if let Some(FailedRepair { why, .. }) =
-        repairer.0.failed.get().filter(|it| host.clock().now() - it.at < REPAIR_RETRY_DELAY)
+    if let Some(FailedRepair { why, at, .. }) = repairer.0.failed.get()
+        && host.clock().now() - *at < REPAIR_RETRY_DELAY
     {
         return unable(format!("the last one has failed: {why}"), "it tries again in an hour");
     }
@@ -118,28 +126,34 @@ async fn prepare_to_close(
     {
         return unable(why, "remove the member, and add it again with an empty directory");
     }
+
     let mut sizes = Vec::new();
-    for source in others.iter().filter(|it| it.peer.state == State::Serving) {
+    for source in others.iter().filter(|other| other.peer.state == State::Serving) {
         // A peer looks up a query's name only after it has reached the caller's peer URL. So
         // `Unsupported` for this unknown name proves that the peer reaches this member.
         let answer = network.ask(source.peer.id, "none", Value::Null, STATE_QUERY_TIMEOUT).await;
-        let is_confirmed = answer == Err(QueryError::Unsupported);
-        sizes.extend(is_confirmed.then_some(source.store_bytes));
+        if answer == Err(QueryError::Unsupported) {
+            sizes.push(source.store_bytes);
+        }
     }
     let Some(&bytes) = sizes.iter().max() else {
         let what = "no member with an intact store reaches it".to_owned();
         return unable(what, "check its peer URL, and the firewall");
     };
+
     if damage.is_stale && !peers_have_own_writes(repairer, network, replica, others).await {
         let what = "kat cannot show that the other members have its writes".to_owned();
         let fix = "free space on its disk, or make the store smaller. Or stop the member, save a \
                    snapshot of it, and replace it (docs/operations.md)";
         return unable(what, fix);
     }
+
+    // The damage is recorded last, because the next startup repairs whatever is recorded.
     let own = repairer.clone();
     let prepare = host.run_blocking(move || {
         let files = if damage.fault == Fault::Log { Files::Member } else { Files::Stores };
         own.host().check_writable(files)?;
+        // A damaged store may be deleted for space only if two other members have an intact one.
         let may_delete = damage.fault == Fault::Log || 2 <= sizes.len();
         own.host().check_room(bytes, may_delete.then_some(files))?;
         own.save_pending_repair(damage, None)
@@ -157,14 +171,20 @@ async fn peers_have_own_writes(
 ) -> bool {
     let revision = replica.reader().revision();
     let commit = replica.status().commit;
+
     let mut witnesses = Vec::new();
     for PeerRepairState { peer, .. } in others {
         if peer.state == State::Serving && commit < peer.applied {
             let answer =
                 network.ask(peer.id, WITNESS_QUERY, revision.into(), WITNESS_QUERY_TIMEOUT).await;
-            witnesses.extend(answer.ok().and_then(|it| serde_json::from_value(it).ok()));
+            if let Ok(answer) = answer
+                && let Ok(witness) = serde_json::from_value(answer)
+            {
+                witnesses.push(witness);
+            }
         }
     }
+
     let is_applied = commit <= replica.status().applied;
     let replica = replica.clone();
     let compare = move || replica.is_continued_by(&witnesses, revision);

@@ -30,16 +30,20 @@ pub async fn due(repairer: &Repairer, network: &dyn Network, replica: &Replica) 
     let leave = async {
         loop {
             repairer.0.found.subscribe().wait_for(Option::is_some).await.ok();
+
             // A damaged leader sends no snapshots, so it could not help followers that lag.
             replica.hand_over().await;
             if let Some(damage) = await_turn_to_close(repairer, network, replica).await {
                 return damage;
             }
+
+            // A snapshot or a later scrub has cleared the damage, so the member keeps serving.
             repairer.0.found.send_replace(None);
             repairer.clear_wait_reason();
             withdraw_repair_claim(repairer, network, State::Serving).await;
         }
     };
+
     tokio::select! {
         biased;
         old = old_cluster::await_old_cluster(network) => on_old_cluster_call(repairer, &old),
@@ -55,11 +59,15 @@ pub fn on_crash(repairer: &Repairer, panic: &Panic) -> Option<Report> {
 /// Records a damaged log for a repair, when this member lacks entries that it acknowledged and its
 /// startup removed a torn write. Without a torn write the directory is an old copy: returns `None`.
 pub fn on_outdated(repairer: &Repairer, replica: &Replica) -> Option<Report> {
-    (replica.was_log_torn() && repairer.is_possible(Fault::Log)).then(|| {
-        let text = "the end of the raft log is damaged, and had acknowledged entries";
-        let damage = Damage::new(Fault::Log, text);
-        repairer.save_pending_repair(damage, None).err().unwrap_or_else(|| repair_due_report(text))
-    })
+    if !replica.was_log_torn() || !repairer.is_possible(Fault::Log) {
+        return None;
+    }
+
+    let text = "the end of the raft log is damaged, and had acknowledged entries";
+    match repairer.save_pending_repair(Damage::new(Fault::Log, text), None) {
+        Ok(()) => Some(repair_due_report(text)),
+        Err(report) => Some(report),
+    }
 }
 
 fn repair_due_report(damage: &str) -> Report {
@@ -80,18 +88,26 @@ pub async fn open<M: AsRef<Replica> + Send + 'static>(
 ) -> Result<M, Report> {
     let host = repairer.host();
     let setup = repairer.setup();
-    if let Some(old) = host.read_json(MemberPath::OldCluster).filter(|_| !setup.is_forced) {
+
+    // A store that began a new cluster by accident is intact and would open, so this comes first.
+    if let Some(old) = host.read_json(MemberPath::OldCluster)
+        && !setup.is_forced
+    {
         Box::pin(rejoin_old_cluster(repairer, network, old)).await?;
     }
+
     let open = Arc::new(open);
     let mut failure = None;
     // The daily limit of repairs ends the loop.
     loop {
+        // Recorded damage is repaired without an attempt to open, unless a repair has already
+        // failed in this process.
         let pending = host.read_json::<PendingRepair>(MemberPath::Pending).filter(|pending| {
             repairer.is_possible(pending.damage.fault) && repairer.0.failed.get().is_none()
         });
+
         // A store with recorded damage may still open, and its member may vote.
-        let may_open = pending.as_ref().is_some_and(|it| it.damage.fault == Fault::Store);
+        let may_open = pending.as_ref().is_some_and(|pending| pending.damage.fault == Fault::Store);
         let (refusal, PendingRepair { damage, generation }) = match pending {
             Some(pending) => (damaged(&pending.damage.text), pending),
             None => {
@@ -103,9 +119,15 @@ pub async fn open<M: AsRef<Replica> + Send + 'static>(
                     }
                     Err(refusal) => refusal,
                 };
-                if let Some(failure) = failure.take().filter(|_| !setup.is_service) {
+
+                // The repair has failed, and the member does not open either. Only a service tries
+                // again, because systemd does not restart one that has refused to start.
+                if let Some(failure) = failure.take()
+                    && !setup.is_service
+                {
                     return Err(failure);
                 }
+
                 match diagnose_open_failure(repairer, &refusal).await {
                     Ok(Some(damage)) => (refusal, PendingRepair { damage, generation: None }),
                     Ok(None) => return Err(refusal),
@@ -115,6 +137,8 @@ pub async fn open<M: AsRef<Replica> + Send + 'static>(
                 }
             }
         };
+
+        // A member that may still open does not wait indefinitely: its cluster may need its vote.
         let waits = setup.is_service && !may_open;
         let repaired = match damage.fault {
             Fault::Store => {
@@ -122,6 +146,8 @@ pub async fn open<M: AsRef<Replica> + Send + 'static>(
             }
             Fault::Log => Box::pin(replace_lost_member(repairer, network, &damage)).await,
         };
+
+        // After a repair, the next round opens the member.
         let Err(declined) = repaired else { continue };
         let (RepairError::Because(why) | RepairError::Failed(Report { what: why, .. })) = &declined;
         let why = why.clone();
@@ -129,6 +155,8 @@ pub async fn open<M: AsRef<Replica> + Send + 'static>(
         if !may_open || repairer.is_removed() || report.is(Kind::REPAIR_DUE) {
             return Err(report);
         }
+
+        // With the failure recorded, the next round ignores the recorded damage, and tries to open.
         tracing::error!(event = "repair_failed", why, "trying to open the damaged member");
         repairer.0.failed.get_or_init(|| FailedRepair { damage, why, at: host.clock().now() });
         failure = Some(report);
@@ -141,10 +169,16 @@ async fn diagnose_open_failure(
     repairer: &Repairer,
     refusal: &Report,
 ) -> Result<Option<Damage>, &'static str> {
-    let Some(text) = refusal.why.clone().filter(|_| refusal.is_damage()) else {
+    if !refusal.is_damage() {
         return Ok(None);
-    };
-    repairer.hindrance(Fault::Store).map_or(Ok(()), Err)?;
+    }
+    let Some(text) = refusal.why.clone() else { return Ok(None) };
+
+    // Whatever forbids the repair of a store also forbids that of a log, so no file is inspected.
+    if let Some(hindrance) = repairer.hindrance(Fault::Store) {
+        return Err(hindrance);
+    }
+
     let host = Arc::clone(repairer.host());
     let names_log = text.contains(&*host.path(MemberPath::Log).to_string_lossy());
     let fault = match repairer.blocking(move || Ok(diagnose(&host.inspect()?))).await {
@@ -154,7 +188,11 @@ async fn diagnose_open_failure(
         Err(report) if report.is_damage() => Fault::Log,
         Err(_) => return Ok(None),
     };
-    repairer.hindrance(fault).map_or(Ok(Some(Damage::new(fault, text))), Err)
+
+    match repairer.hindrance(fault) {
+        Some(hindrance) => Err(hindrance),
+        None => Ok(Some(Damage::new(fault, text))),
+    }
 }
 
 /// Replaces a damaged store with a copy from another member. `damaged` is the damaged store's
@@ -167,6 +205,7 @@ async fn replace_damaged_store(
     damaged: Option<u64>,
     waits: bool,
 ) -> Result<(), RepairError> {
+    // The member keeps its ID, term and vote, so this repair needs an intact log.
     let host = Arc::clone(repairer.host());
     let inspect = move || {
         let engines = host.inspect()?;
@@ -178,6 +217,9 @@ async fn replace_damaged_store(
         Err(report) if report.is_damage() => return Ok(repairer.abandon_unfinished_repair()?),
         inspected => inspected?,
     };
+
+    // If the log names another generation, an earlier run has passed the commit point, and only the
+    // last step remains.
     let damaged = damaged.unwrap_or(log.generation);
     if damaged == log.generation {
         repairer.check_daily_repair_limit(damage)?;
@@ -185,15 +227,21 @@ async fn replace_damaged_store(
             let text = "the store is damaged; its log is intact";
             tracing::error!(event = "store_damaged", damage = damage.text, "{text}");
         }
+
+        // The member announces that it is closed before it asks for the turn, so that running
+        // members do not close meanwhile.
         repairer.close(network, Some(log.identity));
         let mut sources = StoreFetcher::new(repairer, network, log, waits);
         sources.await_turn_to_fetch().await?;
         let host = Arc::clone(repairer.host());
         repairer.blocking(move || host.check_writable(Files::Stores)).await?;
-        // No file has changed up to here.
+
+        // No file has changed up to here. The damaged generation is recorded before the fetch, so
+        // that a start after a crash can tell on which side of the commit point it is.
         repairer.save_pending_repair(damage.clone(), Some(damaged))?;
         repairer.begin(damage)?;
         let fetched = sources.fetch_store_with_retries(&engines).await?;
+
         // The commit point: from here on, the log names the new generation.
         let engines = engines.clone();
         let place = repairer.host().path(MemberPath::Member);
@@ -202,6 +250,9 @@ async fn replace_damaged_store(
         tracing::info!(event = "store_fetched", index = fetched.index.0, "the new store is in use");
         network.beacon().set_repair_state(State::Waiting);
     }
+
+    // The damaged files are moved only now that the new store is in use. The record of the damage
+    // goes last, so a crash repeats this step.
     let own = repairer.clone();
     let finish = move || {
         drop(engines);
@@ -222,14 +273,16 @@ async fn replace_lost_member(
     repairer.close(network, identity);
     let lost = LostMember {
         text: damage.text.clone(),
-        cluster: identity.map(|it| it.cluster),
-        member: identity.map(|it| it.member),
+        cluster: identity.map(|identity| identity.cluster),
+        member: identity.map(|identity| identity.member),
         urls: repairer.other_peer_urls(),
         // Waiting blocks no operator command if the directory has no files.
         waits: repairer.setup().is_service || !repairer.host().exists(MemberPath::Log),
     };
+
     // The leader removes the old member here. No file has changed before this point.
     let successor = claim(repairer, network, lost).await?;
+
     let own = repairer.clone();
     let renew = move || {
         own.move_damaged_files_aside(Files::Member)?;
@@ -252,6 +305,7 @@ async fn rejoin_old_cluster(
     if repairer.setup().setting != Repair::Replace {
         return Err(refusal);
     }
+
     let cluster = ClusterId(old.cluster);
     let member = MemberId(old.member);
     repairer.close(network, Some(Identity { cluster, member }));
@@ -262,7 +316,11 @@ async fn rejoin_old_cluster(
         urls: old.peer_urls,
         waits: true,
     };
-    let successor = claim(repairer, network, lost).await.map_err(|it| it.into_report(refusal))?;
+
+    // The new cluster's files stay in place until the old cluster has admitted a successor.
+    let claimed = claim(repairer, network, lost).await;
+    let successor = claimed.map_err(|declined| declined.into_report(refusal))?;
+
     let own = repairer.clone();
     let renew = move || {
         own.host().keep_new_cluster()?;

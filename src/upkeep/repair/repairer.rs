@@ -42,7 +42,7 @@ pub(super) struct RepairerState {
     /// Damage that was found while the member runs, and awaits a repair.
     pub(super) found: watch::Sender<Option<Damage>>,
     /// The reason for which the repair waits, the advice, and the time at which they were logged.
-    wait: Mutex<Option<(String, String, Duration)>>,
+    wait: Mutex<Option<LoggedWait>>,
     pub(super) failed: OnceLock<FailedRepair>,
     is_removed: AtomicBool,
     /// Set while the member is being opened. An engine panic is then returned as an error.
@@ -50,6 +50,13 @@ pub(super) struct RepairerState {
     /// Set once the member is closed (neither serving nor voting) for a repair. The inner value is
     /// its cluster and member IDs, if it knows them.
     closed: watch::Sender<Option<Option<Identity>>>,
+}
+
+/// The last logged reason for which a repair waits.
+struct LoggedWait {
+    reason: String,
+    hint: String,
+    at: Duration,
 }
 
 /// A repair that this process attempted and gave up.
@@ -140,8 +147,10 @@ impl Repairer {
     /// Returns the peer URLs of the other members, as far as they are known without the store.
     pub(crate) fn other_peer_urls(&self) -> Vec<String> {
         let Setup { named_urls, peer_urls: own, .. } = self.setup();
-        let named = || named_urls.iter().filter(|url| !own.contains(url)).cloned().collect();
-        self.known_peers().map_or_else(named, |known| known.other_peer_urls())
+        match self.known_peers() {
+            Some(known) => known.other_peer_urls(),
+            None => named_urls.iter().filter(|url| !own.contains(url)).cloned().collect(),
+        }
     }
 
     /// Returns whether the setting and the cluster allow a repair of the store or the log.
@@ -153,31 +162,38 @@ impl Repairer {
     /// or `None` if the repair is allowed.
     pub fn hindrance(&self, fault: Fault) -> Option<&'static str> {
         let known = self.known_peers();
-        let has_peers = known
-            .as_ref()
-            .map_or(!self.other_peer_urls().is_empty(), KnownPeers::can_repair_this_member);
-        Some(match self.setup().setting {
-            _ if self.setup().is_forced => "it was started with --force-new-cluster",
-            _ if known.is_some_and(|it| it.is_compatible) => {
-                "the migration from etcd is not finished"
-            }
-            _ if !has_peers => "it knows no other voter",
-            Repair::Off => "the setting for repairs is off",
+        let has_peers = match &known {
+            Some(known) => known.can_repair_this_member(),
+            None => !self.other_peer_urls().is_empty(),
+        };
+
+        if self.setup().is_forced {
+            return Some("it was started with --force-new-cluster");
+        }
+        if known.is_some_and(|known| known.is_compatible) {
+            return Some("the migration from etcd is not finished");
+        }
+        if !has_peers {
+            return Some("it knows no other voter");
+        }
+
+        match self.setup().setting {
+            Repair::Off => Some("the setting for repairs is off"),
             Repair::Store if fault == Fault::Log => {
-                "a raft log needs the setting replace, and a node also needs its keys"
+                Some("a raft log needs the setting replace, and a node also needs its keys")
             }
-            Repair::Store | Repair::Replace => return None,
-        })
+            Repair::Store | Repair::Replace => None,
+        }
     }
 
     /// Returns the member's IDs, and the other members with their peer URLs, from the saved list.
     pub fn recorded(&self) -> Option<(Identity, Vec<pb::Member>)> {
         let known = self.known_peers()?;
         let own = known.identity();
-        let others = known.members.into_iter().filter(|it| it.id != own.member.0);
-        let row = |it: KnownMember| pb::Member {
-            id: it.id,
-            peer_ur_ls: it.peer_urls,
+        let others = known.members.into_iter().filter(|member| member.id != own.member.0);
+        let row = |member: KnownMember| pb::Member {
+            id: member.id,
+            peer_ur_ls: member.peer_urls,
             ..pb::Member::default()
         };
         Some((own, others.map(row).collect()))
@@ -189,11 +205,12 @@ impl Repairer {
         if !self.is_possible(damage.fault) {
             return;
         }
+
         self.0.found.send_if_modified(|found| {
             // The replacement of a member also replaces its store.
-            let is_news = found.as_ref().is_none_or(|it| {
-                (it.fault, damage.fault) == (Fault::Store, Fault::Log)
-                    || it.is_stale && !damage.is_stale
+            let is_news = found.as_ref().is_none_or(|known| {
+                (known.fault == Fault::Store && damage.fault == Fault::Log)
+                    || (known.is_stale && !damage.is_stale)
             });
             if is_news {
                 *found = Some(damage);
@@ -249,10 +266,16 @@ impl Repairer {
             let is_mended = matches!(panic.cause, Cause::FileLost | Cause::RecordLost);
             return is_mended && self.is_possible(Fault::Store);
         };
-        let damage = Damage::new(fault, &panic.text);
+
+        if !self.is_possible(fault) {
+            return false;
+        }
+
         // Count an interrupted repair, or a disk that corrupts all writes would repair forever.
-        let is_counted = || self.unfinished().is_none() || self.mark_repair_ended().is_ok();
-        self.is_possible(fault) && is_counted() && self.save_pending_repair(damage, None).is_ok()
+        if self.unfinished().is_some() && self.mark_repair_ended().is_err() {
+            return false;
+        }
+        self.save_pending_repair(Damage::new(fault, &panic.text), None).is_ok()
     }
 
     /// Returns the part, the store or the raft log, whose data loss caused a panic. Returns `None`
@@ -263,11 +286,15 @@ impl Repairer {
             Cause::Damaged(path) | Cause::Unreadable(path) => path.to_string_lossy(),
             _ => return None,
         };
+
         let is_in = |part| place.starts_with(&*self.host().path(part).to_string_lossy());
-        [(MemberPath::Store, Fault::Store), (MemberPath::Log, Fault::Log)]
-            .into_iter()
-            .find(|it| is_in(it.0))
-            .map(|it| it.1)
+        if is_in(MemberPath::Store) {
+            Some(Fault::Store)
+        } else if is_in(MemberPath::Log) {
+            Some(Fault::Log)
+        } else {
+            None
+        }
     }
 
     /// Saves the damage to disk, for the next startup to repair. `generation` is the damaged
@@ -316,16 +343,19 @@ impl Repairer {
     pub async fn pause(&self, waiter: Waiter, reason: String, hint: &str) {
         let clock = self.host().clock();
         let is_member = waiter == Waiter::Member;
-        let is_logged = |(last, advice, at): &(String, String, Duration)| {
-            *last == reason
-                && advice == hint
-                && !(is_member && WAIT_REASON_LOG_INTERVAL <= clock.now() - *at)
+        let is_logged = |last: &LoggedWait| {
+            last.reason == reason
+                && last.hint == hint
+                && !(is_member && WAIT_REASON_LOG_INTERVAL <= clock.now() - last.at)
         };
         if !self.0.wait.lock().as_ref().is_some_and(is_logged) {
             let subject = if is_member { "member" } else { "repair" };
-            *self.0.wait.lock() = Some((reason.clone(), hint.to_owned(), clock.now()));
+            let wait =
+                LoggedWait { reason: reason.clone(), hint: hint.to_owned(), at: clock.now() };
+            *self.0.wait.lock() = Some(wait);
             tracing::warn!(event = "repair_waits", hint, "the {subject} waits: {reason}");
         }
+
         clock.sleep(PEER_POLL_INTERVAL).await;
     }
 
@@ -335,7 +365,7 @@ impl Repairer {
 
     /// Returns why the repair is waiting, and the advice for the operator.
     pub fn obstacle(&self) -> Option<(String, String)> {
-        self.0.wait.lock().clone().map(|(reason, hint, _)| (reason, hint))
+        self.0.wait.lock().as_ref().map(|wait| (wait.reason.clone(), wait.hint.clone()))
     }
 
     /// Fails if the member has already had `REPAIRS_MAX` repairs in the last 24 hours. The
@@ -345,6 +375,7 @@ impl Repairer {
         if count < REPAIRS_MAX || damage.is_stale {
             return Ok(());
         }
+
         let what =
             format!("the member is damaged again after {count} repairs in a day: it stays down");
         let fix = format!(
@@ -395,6 +426,7 @@ impl Repairer {
     /// Records that a repair begins. An interrupted repair continues, and counts once.
     pub fn begin(&self, damage: &Damage) -> Result<(), Report> {
         self.check_daily_repair_limit(damage)?;
+
         let is_resumed = self.unfinished().is_some();
         let now = self.host().wall_clock_time().as_second();
         self.update_repair_history(|entries| {
@@ -403,6 +435,7 @@ impl Repairer {
             entries.push(RepairRecord { damage: damage.clone(), began, ended: None, kept: None });
             entries.drain(..entries.len().saturating_sub(REPAIR_HISTORY_RECORDS_MAX));
         })?;
+
         let text = match damage.fault {
             Fault::Store => "fetching a new store from another member",
             Fault::Log => "replacing this member by a new one",
@@ -418,20 +451,23 @@ impl Repairer {
 
     /// Moves aside the damaged files of the current repair, and records their new directory.
     pub(super) fn move_damaged_files_aside(&self, files: Files) -> Result<(), Report> {
-        let began = self.0.entries.lock().last().map(|it| it.began);
+        let began = self.0.entries.lock().last().map(|entry| entry.began);
         let kept = self.host().set_aside(files, began.unwrap_or_default())?;
         let kept = kept.map(|path| path.display().to_string());
-        self.update_repair_history(|all| {
-            all.last_mut().into_iter().for_each(|it| it.kept.clone_from(&kept));
+        self.update_repair_history(|entries| {
+            if let Some(current) = entries.last_mut() {
+                current.kept = kept;
+            }
         })
     }
 
     /// Creates the successor of a replaced member. The new ID is saved first: if the successor also
     /// loses its log, the leader would refuse a request with the predecessor's ID.
     pub(super) fn create_successor_member(&self, successor: Identity) -> Result<(), Report> {
-        let known =
-            self.known_peers().filter(|known| known.identity().cluster == successor.cluster);
-        if let Some(known) = known.map(|known| known.with_successor(successor.member)) {
+        if let Some(known) = self.known_peers()
+            && known.identity().cluster == successor.cluster
+        {
+            let known = known.with_successor(successor.member);
             self.host().write_json(MemberPath::Peers, &known)?;
             *self.0.known.lock() = Some(known);
         }
@@ -477,6 +513,7 @@ impl Repairer {
         &self,
         change: impl FnOnce(&mut Vec<RepairRecord>),
     ) -> Result<(), Report> {
+        // The history in memory changes only after the file has been written.
         let mut entries = self.0.entries.lock().clone();
         change(&mut entries);
         self.host().write_json(MemberPath::Repairs, &entries)?;
@@ -490,6 +527,7 @@ impl Repairer {
         let is_active = is_closed || self.0.found.borrow().is_some();
         let last = self.0.entries.lock().iter().filter_map(|entry| entry.ended).max();
         let recent = i64::try_from(self.recent().len()).unwrap_or(i64::MAX);
+
         vec![
             (
                 "kat_repair_active",

@@ -32,8 +32,8 @@ const SELF_PROMOTION_TIMEOUT: Duration = Duration::from_secs(10);
 pub fn attach(repairer: &Repairer, network: &dyn Network, replica: &Replica) {
     network.beacon().set_repair_state(State::Serving);
     called::watch_for_old_cluster(repairer, network, replica);
-    if let Some(FailedRepair { damage, .. }) =
-        repairer.0.failed.get().filter(|it| !it.damage.is_stale)
+    if let Some(FailedRepair { damage, .. }) = repairer.0.failed.get()
+        && !damage.is_stale
     {
         replica.set_known_damage(replica.store_generation(), Some(damage.text.clone()));
         repairer.report_damage(damage.clone());
@@ -74,14 +74,19 @@ async fn keep_member_list_saved(repairer: &Repairer, replica: &Replica) {
     loop {
         let members = replica.reader().members();
         let known = KnownPeers::of(replica);
+
         // Without the file, a startup would query the members that the flags name. That is wrong
         // for a member that is now alone. During a migration, those members refuse anyway.
         let names_others = !known.is_compatible && !repairer.other_peer_urls().is_empty();
         let is_needed =
             host.exists(MemberPath::Peers) || known.can_repair_this_member() || names_others;
-        let is_new = !members.is_empty()
-            && (repairer.0.known.lock().replace(known.clone()).as_ref() != Some(&known)
-                || has_failed);
+        // A new learner has no member list yet, and must keep the saved one.
+        let is_new = if members.is_empty() {
+            false
+        } else {
+            let previous = repairer.0.known.lock().replace(known.clone());
+            previous.as_ref() != Some(&known) || has_failed
+        };
         if is_new && is_needed {
             let own = Arc::clone(host);
             let written =
@@ -91,6 +96,7 @@ async fn keep_member_list_saved(repairer: &Repairer, replica: &Replica) {
                 tracing::warn!(why, "{what}");
             }
         }
+
         // The end of a migration is not a membership change, so it has to be polled for.
         let limit = if replica.reader().is_compatible() {
             4 * PEER_POLL_INTERVAL
@@ -124,6 +130,7 @@ async fn promote_self_after_replacement(
         // Announcing `Waiting` keeps running members from closing for a repair meanwhile.
         beacon.set_repair_state(State::Waiting);
     }
+
     loop {
         let members = replica.reader().members();
         match members.iter().find(|member| member.id == own.0) {
@@ -141,6 +148,7 @@ async fn promote_self_after_replacement(
             Some(_) => break,
         }
     }
+
     if is_catching_up {
         beacon.set_repair_state(State::Serving);
     }

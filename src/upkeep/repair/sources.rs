@@ -59,6 +59,9 @@ impl<'a> StoreFetcher<'a> {
         let mut deadline = clock.now() + MAJORITY_WAIT_MAX;
         loop {
             self.repairer.host().check_unchanged()?;
+
+            // The member announces `Fetching`, and proceeds only if a further query finds no
+            // obstacle. Of two members that announce it at once, at least one then sees the other.
             let obstacle = match self.query_sources().await? {
                 Ok(sources) if beacon.state() == State::Fetching => {
                     self.repairer.clear_wait_reason();
@@ -71,12 +74,16 @@ impl<'a> StoreFetcher<'a> {
                 }
                 Err(obstacle) => obstacle,
             };
+
             if !obstacle.keeps_claim(own) || beacon.state() != State::Fetching {
                 beacon.set_repair_state(State::Waiting);
             }
+
+            // Waiting for another member's repair does not count against the deadline.
             if self.waits || matches!(obstacle, Obstacle::Turn(_)) {
                 deadline = clock.now() + MAJORITY_WAIT_MAX;
             }
+
             let (reason, hint) = self.describe_obstacle(obstacle).await;
             if obstacle.is_final() || deadline <= clock.now() {
                 return Err(RepairError::Because(format!("{reason}; {hint}")));
@@ -118,8 +125,9 @@ impl<'a> StoreFetcher<'a> {
         let IntactLog { identity, history, .. } = self.log;
         let stranger = |url: String| async move {
             let theirs = self.network.identify(&url, CLUSTER_ID_QUERY_TIMEOUT).await.ok()?;
-            (histories_conflict(history, theirs.history) || theirs.cluster != identity.cluster)
-                .then_some(url)
+            let is_foreign =
+                histories_conflict(history, theirs.history) || theirs.cluster != identity.cluster;
+            is_foreign.then_some(url)
         };
         join_all(self.peer_urls().into_iter().map(stranger)).await.into_iter().flatten().collect()
     }
@@ -138,14 +146,18 @@ impl<'a> StoreFetcher<'a> {
         let urls = self.peer_urls();
         let asked = [urls.clone(), self.network.beacon().callers()].concat();
         let answers = query_repair_states(self.network, identity, history, &asked).await;
+
+        // The saved member list may be outdated, and a majority is counted among the current
+        // voters.
         let newest = newest_member_list(&answers, identity.member, cut);
         if let Some(members) = newest.map_err(|why| self.repairer.on_member_removed(why))? {
             self.known = Some(KnownPeers::new(identity, members.to_vec(), false));
         }
-        let peers: Vec<_> = answers.iter().map(|it| it.peer).collect();
+
+        let peers: Vec<_> = answers.iter().map(|answer| answer.peer).collect();
         let voters = self.known.as_ref().map(KnownPeers::voters).unwrap_or_default();
         let sources = View { own: identity.member, voters: &voters, peers: &peers }.sources(cut);
-        let answer = |id| answers.iter().find(|it| it.peer.id == id).cloned();
+        let answer = |id| answers.iter().find(|answer| answer.peer.id == id).cloned();
         Ok(match sources {
             // No member list is known, so count the members that the flags name.
             Err(Obstacle::NoMajority { voters: 0, .. }) => {
@@ -164,7 +176,9 @@ impl<'a> StoreFetcher<'a> {
         let mut failures = 0;
         let mut pause = FETCH_BACKOFF_MIN;
         loop {
-            match self.fetch_store_from(&self.found[failures % self.found.len()], engines).await {
+            // Each failure moves on to the next source.
+            let source = &self.found[failures % self.found.len()];
+            match self.fetch_store_from(source, engines).await {
                 Err(RepairError::Because(error))
                     if self.waits || failures + 1 < FETCH_FAILURES_MAX =>
                 {
@@ -172,9 +186,12 @@ impl<'a> StoreFetcher<'a> {
                 }
                 fetched => return fetched,
             }
+
+            // The turn is given up during the pause, so that another member's repair can run.
             self.network.beacon().set_repair_state(State::Waiting);
             self.network.clock().sleep(pause).await;
-            (failures, pause) = (failures + 1, FETCH_BACKOFF_MAX.min(pause * 2));
+            failures += 1;
+            pause = FETCH_BACKOFF_MAX.min(pause * 2);
             self.await_turn_to_fetch().await?;
         }
     }
@@ -186,10 +203,13 @@ impl<'a> StoreFetcher<'a> {
     ) -> Result<FetchedStore, RepairError> {
         let peer = source.peer.id.to_string();
         let bytes = source.store_bytes;
+
+        // An earlier attempt may have left an incomplete store, whose space is needed.
         engines.states.retain(self.log.generation);
         // The damaged store is deleted only while two other members have an intact one.
         let spare = (2 <= self.found.len()).then_some(Files::Store(self.log.generation));
         self.repairer.host().make_room(bytes, spare)?;
+
         tracing::info!(event = "store_fetching", peer, bytes, "fetching the store");
         let secret = self.network.beacon().secret(STORE_SECRET_PURPOSE);
         let fetch = FetchRequest { member: self.log.identity.member.0, secret };
@@ -208,8 +228,9 @@ fn newest_member_list(
     own: MemberId,
     cut: LogIndex,
 ) -> Result<Option<&[Member]>, String> {
-    let lists = answers.iter().filter(|it| !it.members.is_empty() && cut <= it.peer.applied);
-    let Some(newest) = lists.max_by_key(|it| it.peer.applied) else { return Ok(None) };
+    let lists =
+        answers.iter().filter(|answer| !answer.members.is_empty() && cut <= answer.peer.applied);
+    let Some(newest) = lists.max_by_key(|answer| answer.peer.applied) else { return Ok(None) };
     // The member list at index `cut` had this member, so a later list without it is a removal.
     if newest.members.iter().all(|member| member.id != own.0) {
         return Err(format!("member {} does not list this one any more", newest.peer.id));

@@ -33,18 +33,19 @@ pub(super) struct RemovalRecord {
 pub fn on_removed(repairer: &Repairer, Identity { cluster, member }: Identity) -> Report {
     tracing::info!(event = "member_left", %member, "the cluster has removed this pod's member");
     let removed = RemovalRecord { cluster: cluster.0, member: member.0 };
-    repairer
-        .host()
-        .write_json(MemberPath::Removed, &removed)
-        .err()
-        .unwrap_or_else(member_removed_report)
+    match repairer.host().write_json(MemberPath::Removed, &removed) {
+        Ok(()) => member_removed_report(),
+        Err(report) => report,
+    }
 }
 
 /// Returns the report for a pod whose member could not start. If its repair was declined because
 /// the member was removed, records that with `on_removed`. Otherwise returns `refusal` unchanged.
 pub fn on_refused(repairer: &Repairer, refusal: Report) -> Report {
-    let removed = repairer.recorded().filter(|_| repairer.is_removed());
-    removed.map_or(refusal, |(identity, _)| on_removed(repairer, identity))
+    match repairer.recorded() {
+        Some((identity, _)) if repairer.is_removed() => on_removed(repairer, identity),
+        _ => refusal,
+    }
 }
 
 pub(super) fn member_removed_report() -> Report {
@@ -63,13 +64,14 @@ pub async fn is_removed(
 ) -> bool {
     let urls = Vec::from_iter(BTreeSet::from_iter(set.other_urls(size).into_iter().chain(urls)));
     let others = query_repair_states(network, own, None, &urls).await;
-    let lacks = |it: &&PeerRepairState| {
-        is_leader(it) && is_in_any_member_list([*it], own.member) == Some(false)
+    let lacks = |other: &&PeerRepairState| {
+        is_leader(other) && is_in_any_member_list([*other], own.member) == Some(false)
     };
     let Some(leader) = others.iter().find(lacks) else { return false };
     if leader.members.iter().any(|member| succeeds(MemberId(member.id), own.member)) {
         return true;
     }
+
     // A leader whose disk was rolled back has never known the member.
     let claim = Claim { name: set.pod(set.own), peer_urls: Vec::new(), old: Some(own.member) };
     let leader = std::slice::from_ref(&leader.url);
@@ -112,5 +114,5 @@ pub(super) fn is_in_any_member_list<'a>(
     member: MemberId,
 ) -> Option<bool> {
     let lists = others.into_iter().map(|other| &other.members).filter(|list| !list.is_empty());
-    lists.map(|list| list.iter().any(|it| it.id == member.0)).max()
+    lists.map(|list| list.iter().any(|listed| listed.id == member.0)).max()
 }

@@ -47,12 +47,14 @@ pub async fn run(
         {
             Ok(())
         } else {
+            // The member is removed or reaches no leader. Only a leader can confirm a removal.
             let size = set.size().await.ok();
             if is_replica_removed(set, size, network, replica).await {
                 return on_removed(repairer, own);
             }
             check_size_allows_quorum(set, replica, size.filter(|size| set.own < *size)).await
         };
+
         let listed = set.check_listed(own.member, &replica.reader().members());
         set.report(clock, listed.and(outcome).err());
         maybe_promote_itself(set, network, replica).await;
@@ -89,11 +91,13 @@ async fn scale_membership(
         if replica.linearize().await.is_err() || !replica.status().is_leader {
             return Ok(());
         }
+
         let mut healthy = find_healthy_members(network, replica).await;
         let size = set.size().await?;
         let members = replica.reader().members();
         // The answers are seconds old if another member or the API was slow.
         healthy.retain(|id| *id == replica.identity().member || network.is_connected(*id));
+
         let requests = match sizing_view(set, size, replica, &members, &healthy).decide()? {
             None => return Ok(()),
             Some(Change::HandOver(heir)) => {
@@ -106,6 +110,7 @@ async fn scale_membership(
             }
             Some(Change::Promote(ids)) => ids.into_iter().map(promotion_request).collect(),
         };
+
         for request in requests {
             if !replica.status().is_leader || !try_member_change(network, replica, request).await {
                 return Ok(());
@@ -121,20 +126,26 @@ async fn find_healthy_members(network: &dyn Network, replica: &Replica) -> Vec<M
     let own = replica.identity();
     let applied = replica.status().applied;
     network.clock().sleep(FOLLOWER_CATCH_UP_WAIT).await;
-    let others =
-        query_repair_states(network, own, replica.history(), &other_members_peer_urls(replica))
-            .await;
+    let urls = other_members_peer_urls(replica);
+    let others = query_repair_states(network, own, replica.history(), &urls).await;
     let healthy = others.iter().map(|other| other.peer).filter(|peer| {
         matches!(peer.state, State::Serving | State::Migrating)
             && peer.leader == Some(own.member)
             && applied <= peer.applied
     });
+
     let mut alarms = replica.reader().alarms();
-    alarms.retain(|it| it.alarm() == AlarmType::Corrupt);
+    alarms.retain(|alarm| alarm.alarm() == AlarmType::Corrupt);
     // The id 0 stands for a member that the comparison could not single out.
-    let is_corrupt = |id: &MemberId| alarms.iter().any(|it| [0, id.0].contains(&it.member_id));
-    let healthy = healthy.map(|peer| peer.id).chain((!replica.is_suspect()).then_some(own.member));
-    healthy.filter(|id| !is_corrupt(id)).collect()
+    let is_corrupt =
+        |id: &MemberId| alarms.iter().any(|alarm| [0, id.0].contains(&alarm.member_id));
+
+    let mut healthy: Vec<_> = healthy.map(|peer| peer.id).collect();
+    if !replica.is_suspect() {
+        healthy.push(own.member);
+    }
+    healthy.retain(|id| !is_corrupt(id));
+    healthy
 }
 
 /// Checks, as the raft leader, that the pods outside its member list do not run a cluster with the
@@ -147,20 +158,24 @@ async fn check_volume_not_outdated(
 ) -> Result<(), Report> {
     let members = replica.reader().members();
     let reader = replica.reader();
-    let is_member = |pod: &usize| members.iter().any(|it| set.pod_at(&it.peer_ur_ls) == Some(*pod));
+    let is_member =
+        |pod: &usize| members.iter().any(|member| set.pod_at(&member.peer_ur_ls) == Some(*pod));
     let pods = (0..size.unwrap_or(FIRST_PODS)).filter(|pod| !is_member(pod));
     let urls = Vec::from_iter(pods.flat_map(|pod| set.urls(pod)));
     let others = query_repair_states(network, replica.identity(), replica.history(), &urls).await;
     if others.is_empty() || replica.linearize().await.is_err() {
         return Ok(());
     }
+
     let ids = reader.members().into_iter().map(|member| MemberId(member.id));
     let known = BTreeSet::from_iter(ids.chain(reader.removed_members()));
     let has_unknown_quorum = |other: &&PeerRepairState| {
         let voters = other.members.iter().filter(|member| !member.is_learner);
-        voters.clone().count() / 2 < voters.filter(|it| !known.contains(&MemberId(it.id))).count()
+        let unknown = voters.clone().filter(|voter| !known.contains(&MemberId(voter.id)));
+        voters.count() / 2 < unknown.count()
     };
     let Some(other) = others.iter().find(has_unknown_quorum) else { return Ok(()) };
+
     let what = "this pod's volume is older than those of the other pods";
     let fix = "save what was written here since: `kat-agent snapshot save` reads its volume. Then \
                delete its claim and the pod, which joins the others again";
@@ -174,7 +189,8 @@ async fn check_size_allows_quorum(
     replica: &Replica,
     size: Option<usize>,
 ) -> Result<(), WaitReason> {
-    let (Some(size), members) = (size, replica.reader().members()) else { return Ok(()) };
+    let Some(size) = size else { return Ok(()) };
+    let members = replica.reader().members();
     if members.is_empty() && replica.status().leader.is_none() {
         return set.check_no_surplus_volumes(size).await;
     }
@@ -186,15 +202,19 @@ async fn check_size_allows_quorum(
 async fn maybe_promote_itself(set: &StatefulSet, network: &dyn Network, replica: &Replica) {
     let own = replica.identity().member;
     let reader = replica.reader();
-    let is_ready = |it: &Member| it.id == own.0 && it.is_learner && !it.client_ur_ls.is_empty();
+    let is_ready = |member: &Member| {
+        member.id == own.0 && member.is_learner && !member.client_ur_ls.is_empty()
+    };
     if !reader.is_compatible() || !reader.members().iter().any(is_ready) {
         return;
     }
+
     let Ok(size) = set.size_with(set.own).await else { return };
     let mut is_alone = reader.members().len() == 2 && 3 <= size;
     for pod in (0..size).filter(|pod| *pod != set.own) {
         is_alone = is_alone && is_pod_empty(network, &set.urls(pod)).await.is_none();
     }
+
     if !is_alone && replica.linearize().await.is_ok() {
         try_member_change(network, replica, promotion_request(own)).await;
     }

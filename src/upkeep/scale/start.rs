@@ -45,15 +45,20 @@ pub async fn begin(
     repairer: &Repairer,
     network: &dyn Network,
 ) -> Result<StartMode, Report> {
+    // A pod that keeps the files of a removed member does not count as empty.
     if !repairer.host().exists(MemberPath::Former) {
         network.beacon().set_empty();
     }
+
     loop {
         let outcome = match find_running_cluster(set, network).await {
-            Ok((size, Some(found))) => request_to_join(set, repairer, network, size, found).await?,
+            Ok((size, Some((url, identity)))) => {
+                request_to_join(set, repairer, network, size, url, identity).await?
+            }
             Ok((size, None)) => check_may_bootstrap(set, repairer, network, size).await,
             Err(wait) => Err(wait),
         };
+
         repairer.host().check_unchanged()?;
         match outcome {
             Ok(beginning) => return Ok(beginning),
@@ -97,8 +102,9 @@ async fn find_running_cluster(
     let size = set.size_with(set.own).await?;
     let urls = other_pod_urls(set, network, size);
     let found = join_all(urls.iter().map(|url| network.identify(url, STATE_QUERY_TIMEOUT))).await;
-    let found = urls.into_iter().zip(found).filter_map(|(url, it)| Some((url, it.ok()?)));
-    Ok((size, found.filter(|(_, it)| set.is_among(&it.members)).max_by_key(|(_, it)| it.applied)))
+    let answers = urls.into_iter().zip(found).filter_map(|(url, answer)| Some((url, answer.ok()?)));
+    let own_cluster = answers.filter(|(_, answer)| set.is_among(&answer.members));
+    Ok((size, own_cluster.max_by_key(|(_, answer)| answer.applied)))
 }
 
 /// Returns the peer URLs of the other pods: those with ordinals below `size`, and those that have
@@ -115,7 +121,8 @@ async fn request_to_join(
     repairer: &Repairer,
     network: &dyn Network,
     size: usize,
-    (url, PeerIdentity { cluster, members, .. }): (String, PeerIdentity),
+    url: String,
+    PeerIdentity { cluster, members, .. }: PeerIdentity,
 ) -> Result<Result<StartMode, WaitReason>, Report> {
     if network.is_migrated(&url).await == Some(false) {
         return Ok(Ok(StartMode::Compatible(cluster, members)));
@@ -123,15 +130,19 @@ async fn request_to_join(
     if let Some(member) = set.awaited_voter(&members) {
         return Ok(Ok(StartMode::Join(Identity { cluster, member })));
     }
+
     let voters = members.iter().filter(|member| !member.is_learner).count();
     let (own, others): (Vec<_>, Vec<_>) =
-        members.into_iter().partition(|it| set.pod_at(&it.peer_ur_ls) == Some(set.own));
+        members.into_iter().partition(|member| set.pod_at(&member.peer_ur_ls) == Some(set.own));
     if voters < 3 && own.iter().any(|member| !member.is_learner && !member.name.is_empty()) {
         let reason = "this pod has lost its data, and the other voters are no quorum without it";
         let hint = "mount its volume. If that is gone for good: restore the archive; or delete the \
                     other claims, and start the pod that has data with --force-new-cluster";
         return Ok(Err(WaitReason::new(reason, hint)));
     }
+
+    // A member that has published its client URLs has run before, so it is replaced. Any other pod
+    // joins as a new member.
     let last = others.iter().filter_map(|member| set.pod_at(&member.peer_ur_ls)).max();
     let urls: Vec<_> = others.into_iter().flat_map(|member| member.peer_ur_ls).collect();
     let why = if own.iter().any(|member| !member.client_ur_ls.is_empty()) {
@@ -159,6 +170,7 @@ async fn request_to_join(
             Decision::Removed => "its member was removed".to_owned(),
         }
     };
+
     let hint = match last.filter(|last| size <= *last) {
         Some(last) => {
             format!("the other members need a quorum; if they lack it: {}", set.scale_command(last))
@@ -179,18 +191,22 @@ async fn check_may_bootstrap(
         let reason = format!("waiting for {} to bootstrap, or for a member to answer", set.pod(0));
         return Err(WaitReason::new(reason, "see the logs of the other pods"));
     }
+
     set.check_no_surplus_volumes(size).await?;
-    let hint = "start all pods, with podManagementPolicy: Parallel. To give up the data of one, \
-                delete its claim and the pod";
+
     let is_empty = async |pod| match pod {
         0 => !repairer.host().exists(MemberPath::Former),
         _ => is_pod_empty(network, &set.urls(pod)).await == Some(true),
     };
     let answers = (0..size).zip(join_all((0..size).map(is_empty)).await);
-    let unsure: Vec<_> = answers.filter(|it| !it.1).map(|(pod, _)| set.pod(pod)).collect();
+    let unsure: Vec<_> =
+        answers.filter(|(_, is_empty)| !is_empty).map(|(pod, _)| set.pod(pod)).collect();
     if unsure.is_empty() {
         return Ok(StartMode::Bootstrap);
     }
+
+    let hint = "start all pods, with podManagementPolicy: Parallel. To give up the data of one, \
+                delete its claim and the pod";
     Err(WaitReason::new(
         format!("no cluster begins while {} may have data", unsure.join(", ")),
         hint,
@@ -227,12 +243,14 @@ async fn query_is_still_member(
 ) -> Result<bool, WaitReason> {
     let size = set.size_with(set.own).await?;
     let others = query_repair_states(network, own, None, &other_pod_urls(set, network, size)).await;
+
     // Stock etcd does not say whether it leads.
     let decides =
         |other: &&PeerRepairState| is_leader(other) || other.peer.state == State::Migrating;
     if let Some(is_listed) = is_in_any_member_list(others.iter().filter(decides), own.member) {
         return Ok(is_listed);
     }
+
     set.check_no_surplus_volumes(size).await?;
     let reason = format!(
         "this pod has the data of a member that cluster {} has removed, and keeps it until that \

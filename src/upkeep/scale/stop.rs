@@ -34,8 +34,10 @@ pub async fn await_stop(
     let mut last = None;
     let began = clock.now();
     let mut has_handed_over = false;
-    let mut led = began;
+    let mut leader_seen_at = began;
+
     loop {
+        // While the API is silent, the last known size applies.
         let answer = set.size().await;
         let is_denied = answer.as_ref().is_err_and(KubernetesError::is_access_denied);
         let size = match answer {
@@ -43,13 +45,17 @@ pub async fn await_stop(
             Ok(size) => Some(size),
             Err(KubernetesError::Silent(_)) => last,
         };
+
         let waited = clock.now() - began;
-        let is_news = size != std::mem::replace(&mut last, size);
+        let is_news = size != last;
+        last = size;
         if replica.status().leader.is_some() {
-            led = clock.now();
+            leader_seen_at = clock.now();
         }
+
+        // Without a size, any pod but pod 0 may be above it, and a leader may still remove it.
         let may_leave = set.own != 0
-            && clock.now() - led < KUBERNETES_ANSWER_WAIT_MAX
+            && clock.now() - leader_seen_at < KUBERNETES_ANSWER_WAIT_MAX
             && waited < MEMBER_REMOVAL_TIMEOUT;
         let (event, text) = match size {
             None if may_leave && !is_denied => {
@@ -80,6 +86,7 @@ pub async fn await_stop(
             }
             _ => return,
         };
+
         if is_news {
             tracing::info!(event, size, "{text}");
         }
@@ -94,9 +101,16 @@ fn hand_leadership_to_pod_zero(
     replica: &Replica,
 ) -> bool {
     let members = replica.reader().members();
-    let first = members.iter().find(|it| set.pod_at(&it.peer_ur_ls) == Some(0) && !it.is_learner);
-    let heir = first.map(|it| MemberId(it.id)).filter(|id| network.is_connected(*id));
-    heir.filter(|_| replica.status().is_leader).map(|heir| replica.transfer_leader(heir)).is_some()
+    let is_first_voter =
+        |member: &&Member| set.pod_at(&member.peer_ur_ls) == Some(0) && !member.is_learner;
+    let Some(first) = members.iter().find(is_first_voter) else { return false };
+
+    let heir = MemberId(first.id);
+    if !network.is_connected(heir) || !replica.status().is_leader {
+        return false;
+    }
+    replica.transfer_leader(heir);
+    true
 }
 
 /// Returns whether a removal is due, or the other voters could be a connected quorum but are not. A
@@ -115,17 +129,20 @@ async fn cluster_needs_this_pod(
     if voters.len() < 3 || !voters.contains(&own.member) {
         return false;
     }
-    let mut others =
-        query_repair_states(network, own, replica.history(), &other_members_peer_urls(replica))
-            .await;
+
+    let urls = other_members_peer_urls(replica);
+    let mut others = query_repair_states(network, own, replica.history(), &urls).await;
     // Stock etcd reports neither its member ID nor its connections.
     if others.iter().any(|other| other.peer.state == State::Migrating && other.links.is_none()) {
         return false;
     }
+
+    // The pod is needed unless another voter reaches a majority without it.
     others.retain(|other| voters.contains(&other.peer.id) && !other.members.is_empty());
     let reached = |one: &PeerRepairState| {
         let is_linked = |id: MemberId| one.links.as_ref().is_none_or(|links| links.contains(&id.0));
-        others.iter().filter(|it| it.peer.id == one.peer.id || is_linked(it.peer.id)).count()
+        let ids = others.iter().map(|other| other.peer.id);
+        ids.filter(|id| *id == one.peer.id || is_linked(*id)).count()
     };
     others.iter().all(|other| reached(other) <= voters.len() / 2)
 }

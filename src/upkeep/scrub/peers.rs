@@ -52,14 +52,16 @@ pub(super) async fn fetch_peer_digest(
     network: &dyn Network,
     replica: &Replica,
     peer: &Member,
-    (mark, revision): (LogIndex, i64),
+    mark: LogIndex,
+    revision: i64,
 ) -> Result<MemberDigest, String> {
-    let of = |digest, scrubs| MemberDigest {
+    let member_digest = |digest, scrubs| MemberDigest {
         name: member_name_or_id(peer),
         is_voter: !peer.is_learner,
         digest,
         scrubs,
     };
+
     let clock = network.clock();
     let mut seen = clock.now();
     let mut pause = DIGEST_POLL_DELAY_MIN;
@@ -67,10 +69,10 @@ pub(super) async fn fetch_peer_digest(
         let response =
             network.ask(MemberId(peer.id), DIGEST_QUERY, mark.0.into(), PEER_ABSENCE_TIMEOUT).await;
         let parse =
-            |it| serde_json::from_value(it).map_err(|it| QueryError::Failed(it.to_string()));
+            |json| serde_json::from_value(json).map_err(|why| QueryError::Failed(why.to_string()));
         let is_late = clock.now() - seen > PEER_ABSENCE_TIMEOUT;
         match response.and_then(parse) {
-            Ok(Response::Digest(digest)) => return Ok(of(digest, true)),
+            Ok(Response::Digest(digest)) => return Ok(member_digest(digest, true)),
             Ok(Response::Missing) => return Err("it has no checksums for this scrub".to_owned()),
             Ok(Response::Pending) => seen = clock.now(),
             Ok(Response::Behind) if is_late => return Err("it is behind".to_owned()),
@@ -78,14 +80,20 @@ pub(super) async fn fetch_peer_digest(
             Err(_) if is_late => return Err("it does not answer".to_owned()),
             Ok(Response::Behind) | Err(_) => {}
         }
+
         clock.sleep(pause).await;
         pause = (pause * 2).min(DIGEST_POLL_DELAY_MAX);
     }
+
     // The peer does not scrub, and may not have applied the revision yet.
     let deadline = clock.now() + PEER_ABSENCE_TIMEOUT;
     let accept = |answer: Answer| (answer.is_ok() || deadline <= clock.now()).then_some(answer);
     let hashed = hashes::ask(network, replica, peer, revision, accept).await?;
-    let compact_revision = hashed.compact_revision;
-    let keys = hashed.hash;
-    Ok(of(Digest { revision, compact_revision, keys, ..Digest::default() }, false))
+    let digest = Digest {
+        revision,
+        compact_revision: hashed.compact_revision,
+        keys: hashed.hash,
+        ..Digest::default()
+    };
+    Ok(member_digest(digest, false))
 }

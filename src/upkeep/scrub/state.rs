@@ -96,9 +96,20 @@ impl Scrubs {
             |record: &ScrubRecord| record.owner == cluster_and_member_ids(replica.identity());
         let last = host.read_json(MemberPath::Scrub).filter(is_own);
         replica.expect_marks();
-        let (done, requested, observed, fetched, turn, inner) = Default::default();
-        let scrubs = Scrubs { host, replica, done, requested, observed, fetched, turn, inner };
-        last.into_iter().for_each(|record| scrubs.on_scrub_ended(record));
+
+        let scrubs = Scrubs {
+            host,
+            replica,
+            done: Arc::default(),
+            requested: Notify::default(),
+            observed: Notify::default(),
+            fetched: watch::Sender::default(),
+            turn: tokio::sync::Mutex::default(),
+            inner: Mutex::default(),
+        };
+        if let Some(record) = last {
+            scrubs.on_scrub_ended(record);
+        }
         scrubs
     }
 
@@ -130,12 +141,19 @@ impl Scrubs {
     pub(super) fn on_scrub_ended(&self, record: ScrubRecord) {
         let damage = record.outcome.damage().map(|finding| finding.text.clone());
         self.replica.set_known_damage(record.generation, damage);
-        let doubts =
-            [(FindingKind::Differs, Doubt::Outvoted), (FindingKind::Disputed, Doubt::Disputed)];
-        let doubt = doubts.into_iter().find(|(kind, _)| record.outcome.has_finding(*kind));
-        self.replica.set_doubt(record.generation, doubt.map(|(_, doubt)| doubt));
+
+        let doubt = if record.outcome.has_finding(FindingKind::Differs) {
+            Some(Doubt::Outvoted)
+        } else if record.outcome.has_finding(FindingKind::Disputed) {
+            Some(Doubt::Disputed)
+        } else {
+            None
+        };
+        self.replica.set_doubt(record.generation, doubt);
+
         let mut inner = self.inner.lock();
-        (inner.running, inner.last) = (None, Some(record));
+        inner.running = None;
+        inner.last = Some(record);
     }
 
     /// Ends the dispute about this member's store, which other members may then copy. Known damage
@@ -184,6 +202,7 @@ impl Scrubs {
         // Read in this order: the applier stores a mark before its entry counts as applied.
         let applied = self.replica.status().applied;
         let last_mark = self.replica.last_mark();
+
         match self.inner.lock().digests.iter().find(|(index, _)| *index >= mark) {
             Some((index, Some(digest))) if *index == mark => {
                 self.fetched.send_modify(|count| *count += 1);
@@ -197,7 +216,8 @@ impl Scrubs {
 
     /// Returns the progress of the running scrub, and the outcome of the last one.
     pub fn standing(&self) -> ScrubStatus {
-        let (inner, done_bytes) = (self.inner.lock(), self.done.load(Ordering::Relaxed));
+        let inner = self.inner.lock();
+        let done_bytes = self.done.load(Ordering::Relaxed);
         ScrubStatus {
             now: self.host.wall_clock_time(),
             running: inner.running.map(|running| ScrubProgress { done_bytes, ..running }),
@@ -212,6 +232,7 @@ impl Scrubs {
         let problems = i64::try_from(standing.problems().count()).unwrap_or(i64::MAX);
         let has =
             |kind| i64::from(standing.last.as_ref().is_some_and(|last| last.has_finding(kind)));
+
         vec![
             ("kat_scrub_running", "Whether a scrub is running.", standing.running.is_some().into()),
             (

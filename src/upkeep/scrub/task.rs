@@ -65,11 +65,13 @@ impl ScrubTask<'_> {
                     is_due && self.clock.now() - started >= OVERDUE_SCRUB_DELAY
                 }
             };
+
             // Damage that another read found, and that cannot be repaired, needs a scrub record so
             // that the status shows it.
             is_recheck |= replica.known_damage().is_some()
                 && !self.repairer.is_possible(Fault::Store)
                 && self.state.last_record().is_none_or(|last| last.outcome.damage().is_none());
+
             if std::mem::take(&mut is_recheck) || is_due || self.state.is_scrub_requested() {
                 self.run_scrub(self.obtain_scrub_mark().await).await;
             } else {
@@ -101,6 +103,8 @@ impl ScrubTask<'_> {
         if replica.reader().is_compatible() {
             return Err("until the migration is finished, its own check compares them".to_owned());
         }
+
+        // The leader proposes at once, and the others in the order of their IDs.
         let before = members.iter().filter(|member| member.id <= own).fold(0, |turns, _| turns + 1);
         let turns = if replica.status().is_leader { 0 } else { before };
         if let Some(mark) =
@@ -108,16 +112,20 @@ impl ScrubTask<'_> {
         {
             return Ok(Some(mark));
         }
-        let proposed = async {
-            replica.ready().await?;
-            replica.propose_mark().await
+
+        let proposed = match replica.ready().await {
+            Ok(()) => replica.propose_mark().await,
+            Err(why) => Err(why),
+        };
+
+        // Another member's mark serves as well, even if this proposal has failed.
+        if let Some(mark) = self.clock.timeout(Duration::ZERO, replica.next_mark()).await {
+            return Ok(Some(mark));
         }
-        .await;
-        let mark = self.clock.timeout(Duration::ZERO, replica.next_mark()).await;
-        mark.map(Some).ok_or_else(|| match proposed {
-            Ok(()) => "the member has received a snapshot".to_owned(),
-            Err(why) => format!("the cluster takes no writes: {why}"),
-        })
+        match proposed {
+            Ok(()) => Err("the member has received a snapshot".to_owned()),
+            Err(why) => Err(format!("the cluster takes no writes: {why}")),
+        }
     }
 
     async fn run_scrub(&self, mark: Result<Option<ScrubMark>, String>) {
@@ -127,15 +135,21 @@ impl ScrubTask<'_> {
         let generation = replica.store_generation();
         let mut outcome =
             Outcome { began: self.state.host.wall_clock_time(), ..Outcome::default() };
+
+        // A lone member has no peer that could confirm its store, and needs none.
         let mut verdict = ComparisonVerdict {
             is_confirmed: matches!(mark, Ok(None)),
             ..ComparisonVerdict::default()
         };
-        let mark = mark.unwrap_or_else(|why| {
-            let text = format!("the stores were not compared: {why}");
-            outcome.findings.push(FindingKind::NotCompared.into_finding(text));
-            None
-        });
+        let mark = match mark {
+            Ok(mark) => mark,
+            Err(why) => {
+                let text = format!("the stores were not compared: {why}");
+                outcome.findings.push(FindingKind::NotCompared.into_finding(text));
+                None
+            }
+        };
+
         state.on_scrub_started(outcome.began, replica.scrub_bytes(mark.is_some()));
         tracing::info!(event = "scrub_started", "reading all files of the member");
         match mark {
@@ -144,12 +158,16 @@ impl ScrubTask<'_> {
             }
             None => drop(self.verify_own_files(None, &mut outcome).await),
         }
+
         outcome.findings.append(&mut verdict.findings);
-        if let Some(last) = state.last_record().filter(|last| last.generation == generation) {
+        if let Some(last) = state.last_record()
+            && last.generation == generation
+        {
             carry_over_unchecked_findings(&last.outcome, verdict.is_confirmed, &mut outcome);
         }
-        (outcome.ended, outcome.bytes) =
-            (self.state.host.wall_clock_time(), state.done.load(Ordering::Relaxed));
+
+        outcome.ended = self.state.host.wall_clock_time();
+        outcome.bytes = state.done.load(Ordering::Relaxed);
         outcome.findings.sort_by_key(|finding| finding.kind);
         self.save_and_report_outcome(ScrubRecord {
             owner: record::cluster_and_member_ids(replica.identity()),
@@ -185,12 +203,13 @@ impl ScrubTask<'_> {
         let index = mark.index;
         let revision = mark.revision();
         let mut peers = mark.members.clone();
-        let voters = peers.iter().filter(|it| !it.is_learner).count();
+        let voters = peers.iter().filter(|member| !member.is_learner).count();
         let own = replica.identity().member.0;
-        let is_voter = peers.iter().any(|it| it.id == own && !it.is_learner);
-        peers.retain(|it| it.id != own);
+        let is_voter = peers.iter().any(|member| member.id == own && !member.is_learner);
+        peers.retain(|member| member.id != own);
+
         let ask = |peer| {
-            Box::pin(maybe_done(fetch_peer_digest(self.network, replica, peer, (index, revision))))
+            Box::pin(maybe_done(fetch_peer_digest(self.network, replica, peer, index, revision)))
         };
         let mut asked: Vec<_> = peers.iter().map(ask).collect();
         let digest = tokio::select! {
@@ -199,22 +218,26 @@ impl ScrubTask<'_> {
             never = join_all(&mut asked).then(|_| pending()) => never,
             digest = self.verify_own_files(Some(mark), outcome) => digest,
         };
+
         // Mark the store as unconfirmed from before a peer gets the digest until the verdict: that
         // peer may need a store for a repair.
         replica.set_doubt(generation, replica.doubt().or(Some(Doubt::Compared)));
         self.state.store_digest(index, digest);
+
         // Wait even without a digest: no repair may copy a store before the peers have checked it.
         self.clock
             .timeout(self.clock.now() - begin + PEER_DIGESTS_TIMEOUT, join_all(&mut asked))
             .await;
         let Some(digest) = digest else { return ComparisonVerdict::default() };
+
         let mut witnesses = Vec::new();
         for (peer, mut witness) in peers.iter().zip(asked) {
             let why = match witness.as_mut().take_output() {
-                Some(Ok(it))
-                    if it.scrubs || it.digest.compact_revision == digest.compact_revision =>
+                Some(Ok(theirs))
+                    if theirs.scrubs
+                        || theirs.digest.compact_revision == digest.compact_revision =>
                 {
-                    witnesses.push(it);
+                    witnesses.push(theirs);
                     outcome.compared_with.push(member_name_or_id(peer));
                     continue;
                 }
@@ -225,6 +248,7 @@ impl ScrubTask<'_> {
             let text = format!("not compared with {}: {why}", member_name_or_id(peer));
             outcome.findings.push(FindingKind::NotCompared.into_finding(text));
         }
+
         outcome.compared_with.sort();
         let own = MemberDigest { name: "this member".to_owned(), is_voter, digest, scrubs: true };
         judge_own_digest(&own, &witnesses, voters)
@@ -239,6 +263,7 @@ impl ScrubTask<'_> {
         if let Ok(Err(Report { what, why, .. })) = written {
             tracing::warn!(event = "scrub_not_recorded", error = why, "{what}");
         }
+
         let outcome = record.outcome.clone();
         self.state.on_scrub_ended(record);
         for Finding { kind, text } in &outcome.findings {
@@ -249,9 +274,12 @@ impl ScrubTask<'_> {
                 _ => tracing::warn!(event = "scrub_finding", "{label}: {text}"),
             }
         }
+
         let bytes = outcome.bytes;
         let result = outcome.label();
         tracing::info!(event = "scrub_ended", bytes, result, "the scrub has ended");
+
+        // The repair closes the member, so a waiting `kat-agent scrub` gets the outcome first.
         let Some(Finding { kind, text }) = outcome.damage() else { return };
         self.clock.timeout(OUTCOME_DELIVERY_WAIT_MAX, self.state.observed.notified()).await;
         // A member that has closed for its repair no longer has its digest.
@@ -260,6 +288,7 @@ impl ScrubTask<'_> {
         self.clock
             .timeout(DIGEST_FETCH_TIMEOUT, fetched.wait_for(|count| peers <= *count).map(drop))
             .await;
+
         // A snapshot may have replaced the damaged files meanwhile.
         if self.state.replica.known_damage().is_some() {
             let fault = if *kind == FindingKind::DamagedLog { Fault::Log } else { Fault::Store };
@@ -276,6 +305,7 @@ fn findings_from_result(scrubbed: &ScrubResult, had_mark: bool) -> Vec<Finding> 
             ScrubError::Unread(why) => FindingKind::Incomplete.into_finding(why),
         })
     };
+
     let has_yielded = had_mark && scrubbed.store.is_none() && scrubbed.digest.is_none();
     let yielded = "the keys were not compared: a compaction needed their space";
     let findings = [

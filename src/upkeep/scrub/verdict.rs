@@ -50,33 +50,39 @@ pub(super) fn judge_own_digest(
     let mut verdict = ComparisonVerdict::default();
     for (at, part) in CHECKSUM_LABELS.into_iter().enumerate() {
         let sum = |witness: &MemberDigest| witness.checksums()[at];
-        let all: Vec<_> = peers.iter().chain([own]).filter(|it| sum(it).is_some()).collect();
-        let majority = majority(all.iter().filter(|it| it.is_voter).map(|it| sum(it)), voters);
+        let all: Vec<_> =
+            peers.iter().chain([own]).filter(|member| sum(member).is_some()).collect();
+        let votes = all.iter().filter(|member| member.is_voter).map(|voter| sum(voter));
+        let majority = majority(votes, voters);
         let names = |selects: &dyn Fn(&MemberDigest) -> bool| {
             let mut names: Vec<_> =
-                all.iter().filter(|it| selects(it)).map(|it| &*it.name).collect();
+                all.iter().filter(|member| selects(member)).map(|member| &*member.name).collect();
             names.sort_unstable();
-            Some(names.join(", ")).filter(|_| !names.is_empty())
+            if names.is_empty() { None } else { Some(names.join(", ")) }
         };
+
         verdict.is_confirmed |= part == KEYS_LABEL && majority == Some(sum(own));
-        verdict.findings.extend(match majority {
-            Some(right) if right != sum(own) => names(&|it| sum(it) == right).map(|names| {
+        let finding = match majority {
+            Some(right) if right != sum(own) => names(&|peer| sum(peer) == right).map(|names| {
                 FindingKind::Differs
                     .into_finding(format!("its {part} differ from those of {names}"))
             }),
             // A peer that runs scrubs reaches this verdict itself.
-            Some(right) => names(&|it| !it.scrubs && sum(it) != right).map(|names| {
+            Some(right) => names(&|peer| !peer.scrubs && sum(peer) != right).map(|names| {
                 let text = format!("the {part} of {names} differ from those of the majority");
                 FindingKind::PeerDiffers.into_finding(text)
             }),
             None if part == PASSWORDS_LABEL => None,
-            None => names(&|it| sum(it) != sum(own)).map(|names| {
+            None => names(&|peer| sum(peer) != sum(own)).map(|names| {
                 let text = format!("its {part} differ from those of {names}; no majority agrees");
                 FindingKind::Disputed.into_finding(text)
             }),
-        });
+        };
+        verdict.findings.extend(finding);
     }
-    verdict.is_confirmed &= verdict.findings.iter().all(|it| it.kind != FindingKind::Differs);
+
+    verdict.is_confirmed &=
+        verdict.findings.iter().all(|finding| finding.kind != FindingKind::Differs);
     verdict
 }
 
