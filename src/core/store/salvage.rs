@@ -61,12 +61,13 @@ impl Losses {
                 Continue(())
             });
         }
+
         let mut losses = Losses::default();
         let mut next = 0;
         while next < ROW_POSITION_END {
             let scanned = tolerate(|| {
                 from.scan(REVISIONS_FAMILY, &next.to_be_bytes(), None, &mut |key, row| {
-                    losses.copy_row((from, to), key, row);
+                    losses.copy_row(from, to, key, row);
                     next = row_position(key) + 1;
                     Continue(())
                 });
@@ -76,19 +77,22 @@ impl Losses {
             if scanned.is_ok() {
                 break;
             }
+
+            // The scan has met damage at `next`. It continues where the rows can be read again.
             let end = next_readable_position(from, next);
-            losses.salvage_damaged_block((from, to), next, end);
-            losses.revisions.push(((next >> 64) as u64, ((end - 1) >> 64) as u64));
+            losses.salvage_damaged_block(from, to, next, end);
+            let main_revision = |position: u128| (position >> 64) as u64;
+            losses.revisions.push((main_revision(next), main_revision(end - 1)));
             next = end;
         }
         losses
     }
 
-    fn copy_row(&mut self, (from, to): (&dyn Engine, &dyn Engine), key: &[u8], row: &[u8]) {
+    fn copy_row(&mut self, from: &dyn Engine, to: &dyn Engine, key: &[u8], row: &[u8]) {
         if is_stub(row) {
             let (_, stub) = StoredRow::parse_with_version(key, row);
             let value = tolerate(|| from.get(VALUES_FAMILY, key)).ok().flatten();
-            let value = value.filter(|it| stub.decompress_and_verify(it.clone()).is_some());
+            let value = value.filter(|packed| stub.decompress_and_verify(packed.clone()).is_some());
             let Some(value) = value else { return self.write_placeholder(to, key, row) };
             write_one_row(to, VALUES_FAMILY, key, &value);
         }
@@ -99,13 +103,14 @@ impl Losses {
     /// can still be read one by one.
     fn salvage_damaged_block(
         &mut self,
-        (from, to): (&dyn Engine, &dyn Engine),
+        from: &dyn Engine,
+        to: &dyn Engine,
         start: u128,
         end: u128,
     ) {
         let mut visit = |key: &[u8], unverified: &[u8]| {
             match tolerate(|| from.get(REVISIONS_FAMILY, key)) {
-                Ok(Some(row)) => self.copy_row((from, to), key, &row),
+                Ok(Some(row)) => self.copy_row(from, to, key, &row),
                 Err(_) if (start..end).contains(&row_position(key)) => {
                     self.write_placeholder(to, key, unverified);
                 }
@@ -113,6 +118,7 @@ impl Losses {
             }
             Continue(())
         };
+
         let [start, end] = [start, end].map(u128::to_be_bytes);
         // The damage may also make the keys unreadable.
         tolerate(|| from.scan_unverified(REVISIONS_FAMILY, &start, &end, &mut visit)).ok();
@@ -123,6 +129,7 @@ impl Losses {
         let (Some(version), Some(row)) = (Version::parse(key), StoredRow::parse(row)) else {
             return;
         };
+
         // An unverified row that contradicts its revision does not name a key reliably.
         if !row.body.key.is_empty() && (version.deleted || row.body.mod_revision == version.main) {
             let mut copy = decode_key_value(row_without_value(&row.body).into());
@@ -147,22 +154,26 @@ impl Losses {
             let get = pb::RangeRequest { key: key.to_vec().into(), ..Default::default() };
             reader
                 .range(&get)
-                .is_ok_and(|it| it.kvs.iter().any(|kv| kv.value == LOST_VALUE_PLACEHOLDER))
+                .is_ok_and(|found| found.kvs.iter().any(|kv| kv.value == LOST_VALUE_PLACEHOLDER))
         };
+
         let mut keys = self.rows.iter().map(|(_, key)| key);
         let depends = if is_etcd_entry(data) {
             // An entry in etcd's format counts if it contains the key's bytes anywhere.
-            keys.any(|key| data.windows(key.len()).any(|it| it == key) && is_lost(key))
+            keys.any(|key| data.windows(key.len()).any(|bytes| bytes == key) && is_lost(key))
         } else {
-            let requests =
-                Vec::from_iter(decode_entry_commands(data).into_iter().filter_map(|it| it.request));
+            let commands = decode_entry_commands(data);
             keys.any(|key| {
-                let reads =
-                    |it: &Request| matches!(it, Request::Txn(txn) if compares_value_of(txn, key));
-                requests.iter().any(|it| reads(&it.1)) && is_lost(key)
+                let is_compared = commands.iter().any(|command| match &command.request {
+                    Some((_, Request::Txn(txn))) => compares_value_of(txn, key),
+                    _ => false,
+                });
+                is_compared && is_lost(key)
             })
         };
-        self.entries.extend(depends.then_some(index));
+        if depends {
+            self.entries.push(index);
+        }
     }
 
     /// Returns the last revision that has written a lost value, be it current or overwritten.
@@ -174,24 +185,31 @@ impl Losses {
     /// keys whose newest version was lost: these are deleted.
     pub fn delete_keys(&self, store: Store) -> Vec<Vec<u8>> {
         let shared = store.reader().shared_store();
-        let mut batch = Batch::default();
-        let mut keys = Vec::new();
         drop(store);
-        let (state, engine, mut rows) = (shared.state.read(), &shared.engine, self.rows.clone());
+        let state = shared.state.read();
+        let engine = &shared.engine;
+
         // A put with `ignore_value` has copied the placeholder.
+        let mut rows = self.rows.clone();
+        let is_affected = |key: &[u8]| self.rows.iter().any(|(_, lost)| lost == key);
         engine.scan(REVISIONS_FAMILY, &[], None, &mut |at, row| {
-            let is_affected = |key: &[u8]| self.rows.iter().any(|it| it.1 == key);
             let (version, stored) = StoredRow::parse_with_version(at, row);
-            let whole = (is_stub(row) && is_affected(stored.body.key))
-                .then(|| engine.get(VALUES_FAMILY, at).and_then(decompress));
-            let whole = whole.flatten();
-            if KeyValueRef::parse(whole.as_deref().unwrap_or(row))
-                .is_some_and(|it| it.value == LOST_VALUE_PLACEHOLDER)
-            {
+            let whole = if is_stub(row) && is_affected(stored.body.key) {
+                engine.get(VALUES_FAMILY, at).and_then(decompress)
+            } else {
+                None
+            };
+            let body = KeyValueRef::parse(whole.as_deref().unwrap_or(row));
+            if body.is_some_and(|body| body.value == LOST_VALUE_PLACEHOLDER) {
                 rows.push((version, stored.body.key.to_vec()));
             }
             Continue(())
         });
+
+        // A lost newest version becomes a tombstone, so that its key does not go back to an earlier
+        // value.
+        let mut batch = Batch::default();
+        let mut keys = Vec::new();
         for (version, key) in &rows {
             batch.delete(REVISIONS_FAMILY, &version.row_key());
             batch.delete(VALUES_FAMILY, &version.row_key());
@@ -206,6 +224,7 @@ impl Losses {
             }
         }
         shared.engine.write(batch);
+
         keys.sort();
         keys.dedup();
         keys
@@ -214,9 +233,9 @@ impl Losses {
 
 /// Returns whether a txn, or a txn nested in it, compares the value of `key`.
 fn compares_value_of(txn: &pb::TxnRequest, key: &[u8]) -> bool {
-    let reads = |it: &pb::Compare| {
-        it.target == i32::from(CompareTarget::Value)
-            && KeyRange::new(&it.key, &it.range_end).holds(key)
+    let reads = |compare: &pb::Compare| {
+        compare.target == i32::from(CompareTarget::Value)
+            && KeyRange::new(&compare.key, &compare.range_end).holds(key)
     };
     let mut nested = txn.success.iter().chain(&txn.failure).filter_map(|op| op.request.as_ref());
     txn.compare.iter().any(reads)
@@ -231,16 +250,24 @@ fn next_readable_position(engine: &dyn Engine, mut failed: u128) -> u128 {
         let seek = || engine.scan(REVISIONS_FAMILY, &at.to_be_bytes(), None, &mut |_, _| Break(()));
         at == ROW_POSITION_END || tolerate(seek).is_ok()
     };
+
     // Small steps come first: a large one could pass intact blocks, and end in a damaged one.
     let mut step = 1;
     let mut readable = failed + 1;
     while !is_readable(readable) {
         step *= 2;
-        (failed, readable) = (readable, ROW_POSITION_END.min(readable + step));
+        failed = readable;
+        readable = ROW_POSITION_END.min(readable + step);
     }
+
+    // A bisection finds where the damage ends within the last step.
     while failed + 1 < readable {
         let middle = failed.midpoint(readable);
-        *if is_readable(middle) { &mut readable } else { &mut failed } = middle;
+        if is_readable(middle) {
+            readable = middle;
+        } else {
+            failed = middle;
+        }
     }
     readable
 }

@@ -50,6 +50,7 @@ pub(in crate::store) fn decompress_into(mut packed: Bytes, buffer: &mut BytesMut
     if len == packed.len() {
         return Some(packed);
     }
+
     let room = credible_len(len, &packed)?;
     // Not `vec![0; len]`: jemalloc clears 16 KiB or more by returning the pages to the kernel.
     buffer.resize(len, 0);
@@ -89,7 +90,8 @@ fn measure(mut block: &[u8]) -> Option<usize> {
             return Some(len);
         }
         let (match_len, after) = sequence.parse_match()?;
-        (len, block) = (len + match_len, after);
+        len += match_len;
+        block = after;
     }
 }
 
@@ -101,12 +103,15 @@ pub(super) fn extend_block(
     tail: &[u8],
     out: &mut Vec<u8>,
 ) -> Option<()> {
+    // `head` joins the literals of the first sequence.
     let first = Sequence::parse(block).filter(|first| !first.rest.is_empty())?;
     append_literals([head, first.literals], first.short_match_len, out);
     if tail.is_empty() {
         out.extend_from_slice(first.rest);
         return Some(());
     }
+
+    // `tail` joins the literals of the last sequence, which only a walk over all sequences finds.
     let mut last = first.parse_match()?.1;
     let literals = loop {
         match Sequence::parse(last)? {
@@ -114,6 +119,7 @@ pub(super) fn extend_block(
             sequence => last = sequence.parse_match()?.1,
         }
     };
+
     out.extend_from_slice(&first.rest[..first.rest.len() - last.len()]);
     append_literals([literals, tail], 0, out);
     Some(())
@@ -149,7 +155,8 @@ fn read_length(short: u8, block: &mut &[u8]) -> Option<usize> {
     let mut has_more = short == LONG_LENGTH;
     while has_more {
         let byte = block.try_get_u8().ok()?;
-        (length, has_more) = (length + usize::from(byte), byte == u8::MAX);
+        length += usize::from(byte);
+        has_more = byte == u8::MAX;
     }
     Some(length)
 }
@@ -164,7 +171,9 @@ fn append_literals(parts: [&[u8]; 2], short_match_len: u8, out: &mut Vec<u8>) {
         out.put_bytes(u8::MAX, more / 255);
         out.push(u8::try_from(more % 255).expect("a remainder of 255 fits"));
     }
-    parts.into_iter().for_each(|part| out.extend_from_slice(part));
+    for part in parts {
+        out.extend_from_slice(part);
+    }
 }
 
 #[cfg(test)]

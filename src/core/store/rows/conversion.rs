@@ -38,6 +38,8 @@ impl Reader {
         {
             return false;
         }
+
+        // A step needs disk space for the rows that it rewrites.
         let bytes_max = match engine.span_room(REVISIONS_FAMILY) {
             SpanRoom::Bytes(room @ CONVERSION_STEP_BYTES_MIN..) => {
                 usize::try_from(room).map_or(bytes_max, |room| room.min(bytes_max))
@@ -50,6 +52,7 @@ impl Reader {
             SpanRoom::Held => return false,
         };
         shared.conversion_waits.store(false, Ordering::Relaxed);
+
         let from = engine.get(META_FAMILY, meta::CONVERSION_PROGRESS).unwrap_or_default();
         let mut bytes = 0;
         let mut last_large = None;
@@ -61,18 +64,23 @@ impl Reader {
                 return ControlFlow::Break(());
             }
             bytes += key.len() + row.len();
+
             let (version, stored) = StoredRow::parse_with_version(key, row);
             let mut batch = Batch::default();
             if let Some(sizes) = write_split_row(key, row, ValueCompression::Untried, &mut batch) {
-                shared.write_converted_row((stored.body.key, version), batch, sizes);
+                shared.write_converted_row(stored.body.key, version, batch, sizes);
                 has_converted = true;
             }
+
             // The old copy of a stub may be left from a step before a crash.
-            last_large = (SPLIT_ROW_BYTES_MIN <= stored.uncompressed_len())
-                .then_some(version)
-                .or(last_large);
+            if SPLIT_ROW_BYTES_MIN <= stored.uncompressed_len() {
+                last_large = Some(version);
+            }
             ControlFlow::Continue(())
         });
+
+        // The old copies are dropped before the progress is recorded: after a crash, no later step
+        // would return to them.
         if let Some(last) = last_large {
             engine.compact_span(REVISIONS_FAMILY, &from, &last.row_key());
         }
@@ -105,6 +113,7 @@ impl SharedStore {
         let in_use = state.bytes_in_use().unsigned_abs();
         let split = state.keyspace.split.whole;
         drop(state);
+
         // A store smaller than one step has little to gain, and so has one with few unsplit rows.
         let waits =
             CONVERSION_STEP_BYTES as u64 <= in_use && split + CONVERSION_STEP_BYTES_MIN <= in_use;
@@ -120,15 +129,19 @@ impl SharedStore {
     /// has removed the row's version meanwhile.
     fn write_converted_row(
         &self,
-        (key, version): (&[u8], Version),
+        key: &[u8],
+        version: Version,
         batch: Batch,
         sizes: SplitRowBytes,
     ) {
         let _purging = self.purging.lock();
         let mut state = self.state.write();
-        let versions =
-            state.keyspace.get(key).into_iter().flat_map(|it| it.versions_since(version.main));
-        if versions.take_while(|it| *it <= version).any(|it| it == version) {
+        let exists = state.keyspace.get(key).is_some_and(|index| {
+            let mut candidates =
+                index.versions_since(version.main).take_while(|other| *other <= version);
+            candidates.any(|other| other == version)
+        });
+        if exists {
             state.keyspace.split += sizes;
             drop(state);
             self.engine.write(batch);

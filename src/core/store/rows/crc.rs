@@ -20,7 +20,8 @@ const fn multiply_polynomials(mut terms: u32, mut shifted: u32) -> u32 {
     let mut sum = 0;
     while terms != 0 {
         sum ^= shifted * (terms >> 31);
-        (terms, shifted) = (terms << 1, (shifted >> 1) ^ (CRC32C_POLYNOMIAL * (shifted & 1)));
+        terms <<= 1;
+        shifted = (shifted >> 1) ^ (CRC32C_POLYNOMIAL * (shifted & 1));
     }
     sum
 }

@@ -48,6 +48,14 @@ struct VerifiedValue<'a> {
     whole: &'a [u8],
 }
 
+/// A row of the column family `revisions` that waits for the scan of the large values.
+#[derive(Clone, Copy)]
+struct WaitingRow<'a> {
+    key: &'a [u8],
+    row: &'a [u8],
+    needs_value: bool,
+}
+
 /// A reader of complete rows, from a live engine or an engine snapshot. It joins each large row's
 /// metadata (stub) with its separately stored value.
 #[derive(Clone, Copy)]
@@ -114,11 +122,13 @@ impl WholeRowReader<'_> {
                     range.holds(StoredRow::parse_with_version(key, row).1.body.key)
                 })
         };
+
         let mut checked = Ok(());
         self.join_stubs_with_values(span, &wants, &mut |key, row, packed| {
             if !wants(key, row) {
                 return visit(key, row, None);
             }
+
             if let Some(packed) = packed
                 && let Some(whole) =
                     StoredRow::parse_with_version(key, row).1.decompress_and_verify(packed.clone())
@@ -140,15 +150,23 @@ impl WholeRowReader<'_> {
     ) -> Result<(), ScrubError> {
         let mut next = Some(Vec::new());
         let end = revision_start_key(last + 1);
+
+        // Each step is a scan of its own, and the throttle waits between two scans.
         while let Some(from) = next.take() {
             let mut bytes = 0;
             let checked = self.try_scan((&from, Some(&end)), None, &mut |key, row| {
                 bytes += key.len() + row.len();
-                next = (4 * THROTTLE_STEP_BYTES <= bytes).then(|| [key, &[0]].concat());
-                if next.is_some() { Break(()) } else { Continue(()) }
+                if bytes < 4 * THROTTLE_STEP_BYTES {
+                    return Continue(());
+                }
+                next = Some([key, &[0]].concat());
+                Break(())
             });
+
             checked.map_err(|StoreDamage(why)| ScrubError::Damaged(why))?;
-            throttle(bytes as u64).then_some(()).ok_or_else(ScrubError::stopped)?;
+            if !throttle(bytes as u64) {
+                return Err(ScrubError::stopped());
+            }
         }
         Ok(())
     }
@@ -168,22 +186,25 @@ impl WholeRowReader<'_> {
             if waiting.is_empty() {
                 value_bytes = 0;
             }
-            match wants(key, row) {
-                true => {
-                    value_bytes += StoredRow::parse_with_version(key, row).1.uncompressed_len();
-                    waiting.put(VALUES_FAMILY, key, row);
-                }
-                false if waiting.is_empty() || JOIN_BUFFER_BYTES_MAX <= row.len() => {
-                    self.join_buffered_stubs(&mut waiting, visit)?;
-                    return visit(key, row, None);
-                }
-                false => waiting.put(REVISIONS_FAMILY, key, row),
+
+            // Rows are visited in order, so a whole row waits behind the buffered stubs, unless it
+            // is too large for the buffer.
+            if wants(key, row) {
+                value_bytes += StoredRow::parse_with_version(key, row).1.uncompressed_len();
+                waiting.put(VALUES_FAMILY, key, row);
+            } else if waiting.is_empty() || JOIN_BUFFER_BYTES_MAX <= row.len() {
+                self.join_buffered_stubs(&mut waiting, visit)?;
+                return visit(key, row, None);
+            } else {
+                waiting.put(REVISIONS_FAMILY, key, row);
             }
+
             if JOIN_BUFFER_BYTES_MAX <= waiting.bytes() || JOIN_VALUE_BYTES_MAX <= value_bytes {
                 self.join_buffered_stubs(&mut waiting, visit)?;
             }
             Continue(())
         });
+
         let (Break(()) | Continue(())) = self.join_buffered_stubs(&mut waiting, visit);
     }
 
@@ -196,39 +217,48 @@ impl WholeRowReader<'_> {
         if waiting.is_empty() {
             return Continue(());
         }
+
         let waiting = std::mem::take(waiting);
         let rows = Vec::from_iter(waiting.changes().filter_map(|(family, change)| match change {
-            Change::Put(key, row) => Some((key, row, family == VALUES_FAMILY)),
+            Change::Put(key, row) => {
+                Some(WaitingRow { key, row, needs_value: family == VALUES_FAMILY })
+            }
             _ => None,
         }));
-        let last = rows.iter().rfind(|(.., is_wanted)| *is_wanted).expect("the first one is");
-        let first = rows[0].0;
-        let end = [last.0, &[0]].concat();
-        let mut take = |(key, row, is_wanted): (&[u8], &[u8], bool), found: Option<&[u8]>| {
-            if !is_wanted {
+        let last = rows.iter().rfind(|row| row.needs_value).expect("the first one is");
+        let first = rows[0].key;
+        let end = [last.key, &[0]].concat();
+
+        let mut visit_row = |waiting: WaitingRow<'_>, found: Option<&[u8]>| {
+            let WaitingRow { key, row, needs_value } = waiting;
+            if !needs_value {
                 return visit(key, row, None);
             }
-            match found
-                .map(Bytes::copy_from_slice)
-                .or_else(|| self.get_in_family(VALUES_FAMILY, key))
-            {
-                // A purge has removed the stub and its value since the stub was read.
-                None if self.get_in_family(REVISIONS_FAMILY, key).is_none() => Continue(()),
-                packed => visit(key, row, packed),
+            let packed = match found {
+                Some(packed) => Some(Bytes::copy_from_slice(packed)),
+                None => self.get_in_family(VALUES_FAMILY, key),
+            };
+            // A purge has removed the stub and its value since the stub was read.
+            if packed.is_none() && self.get_in_family(REVISIONS_FAMILY, key).is_none() {
+                return Continue(());
             }
+            visit(key, row, packed)
         };
-        let is_long =
-            LONG_SCAN_ROWS_MIN <= rows.iter().filter(|(.., is_wanted)| *is_wanted).count();
+
+        // Both families have the same order, so each value is next to its stub in one merged pass.
+        let is_long = LONG_SCAN_ROWS_MIN <= rows.iter().filter(|row| row.needs_value).count();
         let scan = if is_long { Self::bulk_scan_family } else { Self::scan_family };
         let mut rows = rows.into_iter().peekable();
         let mut flow = Continue(());
         scan(self, VALUES_FAMILY, (first, Some(&end)), &mut |key, packed| {
-            let mut reached = std::iter::from_fn(|| rows.next_if(|row| row.0 <= key));
-            flow = reached.try_for_each(|row| take(row, (row.0 == key).then_some(packed)));
+            let mut reached = std::iter::from_fn(|| rows.next_if(|row| row.key <= key));
+            flow = reached.try_for_each(|row| visit_row(row, (row.key == key).then_some(packed)));
             flow
         });
         flow?;
-        rows.try_for_each(|row| take(row, None))
+
+        // These rows follow the last value that the scan has found.
+        rows.try_for_each(|row| visit_row(row, None))
     }
 
     fn decompress_or_crash(self, key: &[u8], packed: Bytes) -> Bytes {
@@ -306,13 +336,15 @@ impl SharedStore {
         if keys.is_empty() {
             return rows;
         }
+
         let found = self.engine.get_many(REVISIONS_FAMILY, &keys);
         let others = wanted.iter().zip(&mut rows).filter(|(_, row)| row.is_none());
         for (((key, _), row), found) in others.zip(found) {
             // The conversion to storage format 4 may have split the row meanwhile.
-            *row = found.and_then(|it| {
-                if is_stub(&it) { self.whole_row_reader().get(key) } else { Some(it) }
-            });
+            *row = match found {
+                Some(stub) if is_stub(&stub) => self.whole_row_reader().get(key),
+                found => found,
+            };
         }
         rows
     }

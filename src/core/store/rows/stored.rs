@@ -44,13 +44,15 @@ pub(in crate::store) struct SplitRowBytes {
 
 impl AddAssign for SplitRowBytes {
     fn add_assign(&mut self, more: SplitRowBytes) {
-        (self.whole, self.stored) = (self.whole + more.whole, self.stored + more.stored);
+        self.whole += more.whole;
+        self.stored += more.stored;
     }
 }
 
 impl SubAssign for SplitRowBytes {
     fn sub_assign(&mut self, less: SplitRowBytes) {
-        (self.whole, self.stored) = (self.whole - less.whole, self.stored - less.stored);
+        self.whole -= less.whole;
+        self.stored -= less.stored;
     }
 }
 
@@ -102,9 +104,12 @@ impl<'a> StoredRow<'a> {
     /// Decompresses `packed`, the separately stored value of this row. Returns `None` if the result
     /// does not match this row's stub, or if this row is not a stub.
     pub(in crate::store) fn decompress_and_verify(&self, packed: Bytes) -> Option<Bytes> {
-        let stub = self.stub.filter(|stub| {
-            packed.len() == stub.packed_len as usize && packed.starts_with(&stub.len.to_be_bytes())
-        })?;
+        let stub = self.stub?;
+        if packed.len() != stub.packed_len as usize || !packed.starts_with(&stub.len.to_be_bytes())
+        {
+            return None;
+        }
+
         let row = decompress(packed).filter(|row| crc32c(row) == stub.crc)?;
         let is_same = KeyValueRef { value: &[], ..KeyValueRef::parse(&row)? } == self.body;
         is_same.then_some(row)
@@ -151,8 +156,13 @@ pub(in crate::store) fn write_split_row(
     compression: ValueCompression<'_>,
     batch: &mut Batch,
 ) -> Option<SplitRowBytes> {
-    let len = u32::try_from(row.len()).ok().filter(|_| SPLIT_ROW_BYTES_MIN <= row.len())?;
+    if row.len() < SPLIT_ROW_BYTES_MIN {
+        return None;
+    }
+    let len = u32::try_from(row.len()).ok()?;
     let body = KeyValueRef::parse(row).filter(|body| body.key.len() < body.value.len())?;
+
+    // The value is written first, because the stub records its length.
     let packed_len = batch.put_with(VALUES_FAMILY, key, |out| {
         out.put_u32(len);
         let is_compressed = match compression {
@@ -167,12 +177,14 @@ pub(in crate::store) fn write_split_row(
         }
     });
     let packed_len = u32::try_from(packed_len).expect("a row fits into a message");
+
     let stub = StubHeader { len, crc: crc32c(row), packed_len };
-    Some(stub.split_row_bytes(batch.put_with(REVISIONS_FAMILY, key, |out| {
+    let stub_len = batch.put_with(REVISIONS_FAMILY, key, |out| {
         out.push(STUB_TAG);
         out.extend([len, stub.crc, packed_len].map(u32::to_be_bytes).as_flattened());
         body.encode_without_value(out);
-    })))
+    });
+    Some(stub.split_row_bytes(stub_len))
 }
 
 /// Writes a large row from a snapshot stream, where `joined` is the stub followed by the compressed
@@ -183,10 +195,14 @@ pub(in crate::store) fn import_stub_and_value(
     row_bytes_max: u64,
     batch: &mut Batch,
 ) -> Option<Bytes> {
-    let (header, _) =
-        StubHeader::parse(joined).filter(|(it, _)| u64::from(it.len) <= row_bytes_max)?;
+    let (header, _) = StubHeader::parse(joined)?;
+    if u64::from(header.len) > row_bytes_max {
+        return None;
+    }
+
     let (stub, packed) = joined.split_at(joined.len().checked_sub(header.packed_len as usize)?);
     let row = StoredRow::parse(stub)?.decompress_and_verify(Bytes::copy_from_slice(packed))?;
+
     batch.put(VALUES_FAMILY, key, packed);
     batch.put(REVISIONS_FAMILY, key, stub);
     Some(row)

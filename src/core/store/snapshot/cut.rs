@@ -72,6 +72,8 @@ impl Reader {
         take: &mut dyn FnMut(UnversionedState, &mut WriteSnapshot<'_>),
     ) {
         let shared = Arc::clone(&self.shared_store());
+
+        // The state and the file come from one engine snapshot, so both are of the same entry.
         let frozen = shared.engine.freeze();
         let check = || {
             if may_postpone && self.needs_space_reclaim() {
@@ -83,14 +85,24 @@ impl Reader {
                 Err(io::Error::other("it was interrupted"))
             }
         };
-        let (unchecked, failure) = Default::default();
-        let paced = CancellableScan { frozen: &*frozen, check: &check, unchecked, failure };
+        let paced = CancellableScan {
+            frozen: &*frozen,
+            check: &check,
+            unchecked: Cell::default(),
+            failure: RefCell::default(),
+        };
+
         take(RowExporter(&*frozen).read_unversioned_state(), &mut |sink| {
             let fill = |file: &mut bolt::Writer<'_>| {
                 let filled = RowExporter(&paced).write_all_buckets(file, SnapshotRecipient::Any);
-                paced.failure.take().map_or(filled, Err)
+                // A cancelled scan ends like a complete one, so its failure is fetched here.
+                match paced.failure.take() {
+                    Some(failure) => Err(failure),
+                    None => filled,
+                }
             };
-            check().and_then(|()| bolt::write(fill, |_| sink)).map(drop)
+            check()?;
+            bolt::write(fill, |_| sink).map(drop)
         });
     }
 }
@@ -126,6 +138,7 @@ impl Frozen for CancellableScan<'_> {
                 self.unchecked.set(0);
                 self.failure.replace((self.check)().err());
             }
+
             if self.failure.borrow().is_some() {
                 return ControlFlow::Break(());
             }
@@ -141,10 +154,14 @@ impl RowExporter<'_> {
             self.0.get(META_FAMILY, meta::APPLIED_POSITION).and_then(|row| decode_i64_pair(&row));
         cut.index = place.map_or(0, |(index, _)| index.cast_unsigned());
         cut.revision = self.read_i64_row(META_FAMILY, meta::REVISION).unwrap_or(1);
+
         let leases = self.each(LEASES_FAMILY, |key, row| {
-            cut.leases.extend(decode_i64(key).zip(decode_i64_pair(row).map(|(ttl, _)| ttl)));
+            if let (Some(id), Some((ttl, _))) = (decode_i64(key), decode_i64_pair(row)) {
+                cut.leases.insert(id, ttl);
+            }
             Ok(())
         });
+
         let Accounts { auth, roles, users } = &mut cut.accounts;
         let read = leases
             .and(self.write_auth_status(auth))

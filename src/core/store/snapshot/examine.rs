@@ -56,16 +56,16 @@ pub fn examine_snapshot(
     file: impl Read + Seek,
     visit: &mut VisitKey<'_>,
 ) -> Result<SnapshotContents, ImportError> {
-    let cluster = ClusterId(1);
-    let index = LogIndex(1);
-    let term = Term(1);
-    let genesis = Genesis { cluster, members: Vec::new(), index, term };
+    // The rows are dropped, so any new cluster will do.
+    let genesis =
+        Genesis { cluster: ClusterId(1), members: Vec::new(), index: LogIndex(1), term: Term(1) };
     let import_as = ImportAs::NewCluster {
         genesis,
         revisions_skipped: 0,
         changes: Vec::new(),
         keeps_alarms: false,
     };
+
     let auth_revision = auth::FIRST_AUTH_REVISION;
     let mut examined = SnapshotContents { auth_revision, ..SnapshotContents::default() };
     let mut write = |batch| examined.record_batch(&batch, visit);

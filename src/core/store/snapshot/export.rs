@@ -62,6 +62,8 @@ pub(crate) fn write_snapshot_file<W: Write>(
     shared: &SharedStore,
     begin: impl FnOnce(u64, i64) -> W,
 ) -> io::Result<W> {
+    // `bolt::write` reads the rows twice, first to measure the file. Both passes must see the same
+    // rows, while the applier continues.
     let frozen = shared.engine.freeze();
     let rows = RowExporter(&*frozen);
     let revision =
@@ -131,17 +133,22 @@ impl RowExporter<'_> {
         file: &mut impl BucketSink,
         recipient: SnapshotRecipient,
     ) -> io::Result<()> {
+        // etcd refuses a file of a newer version, so a file for a restore names the older etcd
+        // version that the data came from.
         let mut members = self.read_members()?;
-        let origin = self.0.get(META_FAMILY, meta::ORIGIN_ETCD_VERSION);
-        let origin = origin.filter(|_| self.0.get(META_FAMILY, meta::IS_ETCD_COMPATIBLE).is_none());
+        let mut origin = self.0.get(META_FAMILY, meta::ORIGIN_ETCD_VERSION);
+        if origin.is_some() && self.0.get(META_FAMILY, meta::IS_ETCD_COMPATIBLE).is_some() {
+            origin = None;
+        }
         let version =
             members.cluster_version().and_then(|version| parse_major_minor(version.as_bytes()));
-        let is_lowered = |origin: &&[u8]| {
-            recipient == SnapshotRecipient::Any && parse_major_minor(origin) < version
-        };
-        if let Some(origin) = origin.as_deref().filter(is_lowered) {
+        if recipient == SnapshotRecipient::Any
+            && let Some(origin) = &origin
+            && parse_major_minor(origin) < version
+        {
             members.load_cluster_version(origin);
         }
+
         file.bucket(b"alarm", |file| self.write_alarms(file))?;
         file.bucket(b"auth", |file| self.write_auth_status(file))?;
         file.bucket(b"authRoles", |file| self.write_users_or_roles(ROLE_KEY_PREFIX, file))?;
@@ -149,15 +156,25 @@ impl RowExporter<'_> {
         file.bucket(b"cluster", |file| {
             write_version_and_downgrade(&members, file)?;
             self.write_storage_format(recipient, file)?;
-            let origin = origin.as_deref().filter(|_| recipient == SnapshotRecipient::Member);
-            origin.map_or(Ok(()), |origin| file.put(b"origin", origin))
+            match &origin {
+                Some(origin) if recipient == SnapshotRecipient::Member => {
+                    file.put(b"origin", origin)
+                }
+                _ => Ok(()),
+            }
         })?;
+
+        // The storage format precedes the keys, so the importer knows whether to expect stubs.
         let is_split = recipient == SnapshotRecipient::Member
             && Some(COMPRESSED_STREAM_FORMAT) <= self.storage_format();
-        file.bucket(b"key", |file| match is_split {
-            true => self.write_compressed_key_bucket(file),
-            false => self.write_key_bucket(recipient, file),
+        file.bucket(b"key", |file| {
+            if is_split {
+                self.write_compressed_key_bucket(file)
+            } else {
+                self.write_key_bucket(recipient, file)
+            }
         })?;
+
         file.bucket(b"lease", |file| self.write_leases(file))?;
         file.bucket(b"members", |file| write_members(&members, file))?;
         file.bucket(b"members_removed", |file| write_removed_members(&members, file))?;
@@ -214,6 +231,7 @@ impl RowExporter<'_> {
             SnapshotRecipient::Member => *format != FIRST_STORAGE_FORMAT,
         };
         let Some(format) = self.storage_format().filter(is_named) else { return Ok(()) };
+
         file.put(b"katFormat", &format.to_be_bytes())?;
         file.put(
             b"katWriter",
@@ -244,10 +262,9 @@ impl RowExporter<'_> {
     ) -> io::Result<()> {
         let mut rows = Vec::new();
         self.each(AUTH_FAMILY, |key, row| {
-            rows.extend(
-                key.strip_prefix(kind.as_bytes())
-                    .map(|it| names::export_account_row(kind, it, row)),
-            );
+            if let Some(name) = key.strip_prefix(kind.as_bytes()) {
+                rows.push(names::export_account_row(kind, name, row));
+            }
             Ok(())
         })?;
         rows.sort();
@@ -266,6 +283,7 @@ impl RowExporter<'_> {
         let Some(compacted) = self.read_i64_row(META_FAMILY, meta::SCHEDULED_COMPACTION) else {
             return last;
         };
+
         let from = revision_start_key(compacted);
         let end = revision_start_key(compacted + 1);
         self.0.scan(REVISIONS_FAMILY, &from, Some(&end), &mut |key, row| {
@@ -289,23 +307,29 @@ impl RowExporter<'_> {
         let keeps_all = recipient == SnapshotRecipient::Member
             || recipient == SnapshotRecipient::Any && !self.has_unpurged_rows();
         let last = if keeps_all { BTreeMap::new() } else { self.last_versions_at_compaction() };
+
+        // The measuring pass needs only lengths, which the stubs have. It passes zeros in place of
+        // the rows, and so reads no large value.
         let is_measuring = file.is_measuring();
         let mut zeros = Vec::new();
         let mut outcome = Ok(());
         let mut put = |key: &[u8], row: &[u8]| {
             let (version, stored) = StoredRow::parse_with_version(key, row);
-            if last.get(stored.body.key).is_some_and(|it| version < *it) {
+            if last.get(stored.body.key).is_some_and(|last| version < *last) {
                 return ControlFlow::Continue(());
             }
+
             let (key, len) = encode_etcd_revision_key(version);
             let whole_len = stored.uncompressed_len();
             zeros.resize(whole_len.max(zeros.len()), 0);
             outcome = file.put(&key[..len], if is_measuring { &zeros[..whole_len] } else { row });
             if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         };
-        match is_measuring {
-            true => self.0.scan(REVISIONS_FAMILY, &[], None, &mut put),
-            false => WholeRowReader::Frozen(self.0).scan((&[], None), None, &mut put),
+
+        if is_measuring {
+            self.0.scan(REVISIONS_FAMILY, &[], None, &mut put);
+        } else {
+            WholeRowReader::Frozen(self.0).scan((&[], None), None, &mut put);
         }
         outcome
     }
@@ -342,18 +366,23 @@ impl RowExporter<'_> {
     ) -> io::Result<()> {
         let version =
             members.cluster_version().and_then(|version| parse_major_minor(version.as_bytes()));
-        let reads_term =
-            recipient != SnapshotRecipient::StockMember || version.is_none_or(|it| it >= (3, 5));
+        let reads_term = recipient != SnapshotRecipient::StockMember
+            || version.is_none_or(|version| version >= (3, 5));
         let place =
             self.0.get(META_FAMILY, meta::APPLIED_POSITION).and_then(|row| decode_i64_pair(&row));
         let (index, term) = place.expect("every store stands somewhere");
+
+        // The rows of a bucket are written in ascending order of their keys.
         if reads_term {
             file.put(b"confState", &to_json_bytes(&EtcdConfStateJson::from_members(members)))?;
         }
         file.put(b"consistent_index", &index.to_be_bytes())?;
-        let finished = self
-            .read_i64_row(META_FAMILY, meta::FINISHED_COMPACTION)
-            .filter(|_| !self.has_unpurged_rows());
+
+        // A purge that has kept rows counts as unfinished, so that the recipient purges them.
+        let mut finished = self.read_i64_row(META_FAMILY, meta::FINISHED_COMPACTION);
+        if finished.is_some() && self.has_unpurged_rows() {
+            finished = None;
+        }
         let scheduled = self.read_i64_row(META_FAMILY, meta::SCHEDULED_COMPACTION);
         for (name, main) in [("finishedCompactRev", finished), ("scheduledCompactRev", scheduled)] {
             if let Some(main) = main {
@@ -361,8 +390,11 @@ impl RowExporter<'_> {
                 file.put(name.as_bytes(), &key[..len])?;
             }
         }
+
         // As in etcd, the storage version is the cluster version, and exists from 3.6 on.
-        if let Some(version) = members.cluster_version().filter(|_| version >= Some((3, 6))) {
+        if version >= Some((3, 6))
+            && let Some(version) = members.cluster_version()
+        {
             file.put(b"storageVersion", version.as_bytes())?;
         }
         if reads_term { file.put(b"term", &term.to_be_bytes()) } else { Ok(()) }
@@ -393,9 +425,9 @@ pub(crate) fn parse_etcd_revision_key(key: &[u8]) -> Option<Version> {
 
 /// Writes the members, sorted by their hexadecimal IDs as text, which differs from numeric order.
 fn write_members(members: &Members, file: &mut impl BucketSink) -> io::Result<()> {
-    let rows = members
-        .all()
-        .map(|it| (format!("{:x}", it.id), to_json_bytes(&EtcdMemberJson::from_member(it))));
+    let rows = members.all().map(|member| {
+        (format!("{:x}", member.id), to_json_bytes(&EtcdMemberJson::from_member(member)))
+    });
     let rows: BTreeMap<_, _> = rows.collect();
     rows.iter().try_for_each(|(id, row)| file.put(id.as_bytes(), row))
 }

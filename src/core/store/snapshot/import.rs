@@ -141,6 +141,8 @@ fn import(
     if !is_engine_empty(engine) {
         return Err(StoreDamage("a snapshot is imported into an empty folder only".into()).into());
     }
+
+    // The store's engine has no WAL, so only the flush makes the rows durable.
     let imported = convert_snapshot_rows(read, import_as, None, &mut |batch| engine.write(batch))?;
     engine.flush();
     Ok(imported)
@@ -153,6 +155,7 @@ pub(crate) fn convert_snapshot_rows(
     source: Option<&TakeoverPosition>,
     write: &mut dyn FnMut(Batch),
 ) -> Result<ImportSummary, ImportError> {
+    // Full batches are written during the read, so that memory does not grow with the snapshot.
     let mut rows = RowImporter::new(import_as, source);
     let read = read(&mut |item| {
         rows.import_item(item)?;
@@ -161,11 +164,15 @@ pub(crate) fn convert_snapshot_rows(
         }
         Ok(())
     });
+
+    // This check precedes the result of the read: the rows of a newer format may only look damaged.
     if rows.format > FORMAT {
         return Err(ImportError::Newer(rows.writer));
     }
-    let (batch, imported) =
-        read.and_then(|()| rows.finish(import_as, source)).map_err(bad_snapshot_error)?;
+
+    // The last batch has the rows that identify a store, so a failed import leaves none.
+    read.map_err(bad_snapshot_error)?;
+    let (batch, imported) = rows.finish(import_as, source).map_err(bad_snapshot_error)?;
     write(batch);
     Ok(imported)
 }
@@ -285,11 +292,12 @@ impl RowImporter {
                     self.missing.retain(|missing| missing.as_bytes() != name);
                 }
             }
-            (Item::Row(key, row), Some((name, take))) => {
-                let key_shown = || key[..key.len().min(32)].escape_ascii();
-                let bad =
-                    || malformed_error(format!("bad row \"{}\" in the bucket {name}", key_shown()));
-                take(self, key, row).ok_or_else(bad)?;
+            (Item::Row(key, row), Some((name, import_row))) => {
+                if import_row(self, key, row).is_none() {
+                    let shown = key[..key.len().min(32)].escape_ascii();
+                    let why = format!("bad row \"{shown}\" in the bucket {name}");
+                    return Err(malformed_error(why));
+                }
             }
             (Item::Row(..), None) => {}
             (Item::End, _) => {
@@ -310,23 +318,31 @@ impl RowImporter {
     fn import_key_version(&mut self, key: &[u8], row: &[u8]) -> Option<()> {
         let version = parse_etcd_revision_key(key).filter(|version| version.main > 0)?;
         let key = version.row_key();
-        let batch = &mut self.batch;
-        let whole =
-            match self.keeps_members && COMPRESSED_STREAM_FORMAT <= self.format && is_stub(row) {
-                true => Some(import_stub_and_value(&key, row, stream::FRAME_BYTES_MAX, batch)?),
-                false => None,
-            };
+
+        // Another member sends a large row as it is stored: the stub and the compressed value.
+        let arrives_split =
+            self.keeps_members && COMPRESSED_STREAM_FORMAT <= self.format && is_stub(row);
+        let whole = if arrives_split {
+            Some(import_stub_and_value(&key, row, stream::FRAME_BYTES_MAX, &mut self.batch)?)
+        } else {
+            None
+        };
+
+        // Later commands add to these numbers, and must not overflow.
         let body = KeyValueRef::parse(whole.as_deref().unwrap_or(row))?;
         let counts = [version.main, body.create_revision, body.mod_revision, body.version];
         if !counts.iter().all(|count| (0..COUNTER_VALUE_MAX).contains(count)) {
             return None;
         }
-        if whole.is_none()
-            && (!self.splits_large_rows()
-                || write_split_row(&key, row, ValueCompression::Untried, &mut self.batch).is_none())
-        {
-            self.batch.put(REVISIONS_FAMILY, &key, row);
+
+        if !arrives_split {
+            let is_split = self.splits_large_rows()
+                && write_split_row(&key, row, ValueCompression::Untried, &mut self.batch).is_some();
+            if !is_split {
+                self.batch.put(REVISIONS_FAMILY, &key, row);
+            }
         }
+
         self.revision = version.main;
         self.versions += 1;
         Some(())
@@ -441,7 +457,8 @@ impl RowImporter {
             b"confState" => {
                 let EtcdConfStateJson { voters, learners, .. } =
                     serde_json::from_slice(row).ok()?;
-                (self.voters, self.learners) = (voters, learners);
+                self.voters = voters;
+                self.learners = learners;
             }
             // etcd before 3.6 does not write it.
             b"storageVersion" => self.release = parse_major_minor(row).unwrap_or(self.release),
@@ -465,10 +482,12 @@ impl RowImporter {
                 "etcd {major}.{minor} wrote it, and that version is too new"
             )));
         }
+
         // The newest version may be a deletion that a compaction has removed.
         let compacted = self.scheduled.max(self.finished);
         self.revision = self.revision.max(compacted);
         self.scheduled = compacted;
+
         let genesis = match import_as {
             ImportAs::Member(cluster) => self.members_and_raft_position(*cluster, source)?,
             ImportAs::NewCluster { genesis, revisions_skipped, changes, .. } => {
@@ -478,6 +497,8 @@ impl RowImporter {
                 genesis.clone()
             }
         };
+
+        // These rows follow the raising of the revision, which also compacts.
         for (name, revision) in [
             (meta::SCHEDULED_COMPACTION, self.scheduled),
             (meta::FINISHED_COMPACTION, self.finished),
@@ -486,15 +507,20 @@ impl RowImporter {
                 self.batch.put(META_FAMILY, name, &revision.to_be_bytes());
             }
         }
+
         // In a snapshot from another kat member, an older cluster version means a downgrade.
         if (source.is_some() || !self.keeps_members) && is_etcd_34_to_36(&self.cluster_version) {
             self.batch.put(META_FAMILY, meta::ORIGIN_ETCD_VERSION, &self.cluster_version);
         }
+
+        // The initial rows name the first storage format, so the snapshot's format is written after
+        // them.
         open::write_initial_rows(&genesis, self.revision, &mut self.batch);
         self.batch.put(META_FAMILY, meta::FORMAT, &self.format.to_be_bytes());
         if self.splits_large_rows() {
             self.batch.put(META_FAMILY, meta::CONVERSION_PROGRESS, CONVERSION_DONE_MARKER);
         }
+
         let imported = ImportSummary {
             index: genesis.index,
             term: genesis.term,
@@ -517,11 +543,13 @@ impl RowImporter {
         if is_missing || index.0.max(term.0) >= COUNTER_VALUE_MAX.cast_unsigned() {
             return Err(malformed_error("it has no valid raft index and term"));
         }
+
+        // In a takeover, etcd's WAL is more reliable than its database.
         let mut members: Vec<_> = std::mem::take(&mut self.members).into_values().collect();
         if let Some(Roster(roster)) = source.and_then(|source| source.roster.as_ref()) {
-            roster
-                .removed_ids()
-                .for_each(|id| members::write_removed_member_row(id, &mut self.batch));
+            for id in roster.removed_ids() {
+                members::write_removed_member_row(id, &mut self.batch);
+            }
             if let Some(version) = roster.cluster_version() {
                 self.batch.put(META_FAMILY, meta::CLUSTER_VERSION, version.as_bytes());
             }
@@ -535,6 +563,9 @@ impl RowImporter {
                 term,
             });
         }
+
+        // `confState` decides who is a learner, because older etcd releases leave the flag in the
+        // bucket `members` wrong.
         for member in &mut members {
             member.is_learner |= self.learners.contains(&member.id);
             member.is_learner &= !self.voters.contains(&member.id);
@@ -548,22 +579,25 @@ impl RowImporter {
         let raised = i64::try_from(revisions).ok().and_then(|more| self.revision.checked_add(more));
         let raised = raised.filter(|revision| *revision < COUNTER_VALUE_MAX);
         let main = raised.ok_or_else(|| malformed_error("the raised revision is too large"))?;
+
         if changes.is_empty() {
             self.write_bumped_row(Version { main, sub: 0, deleted: false }, &[]);
         }
         for (sub, change) in (0..).zip(changes) {
             let deleted = change.version == 0;
-            let row = match deleted {
-                true => KeyValue { key: change.key.clone(), ..KeyValue::default() },
+            let row = if deleted {
+                KeyValue { key: change.key.clone(), ..KeyValue::default() }
+            } else if change.version == 1 {
                 // The first version of a key creates it.
-                false if change.version == 1 => {
-                    KeyValue { create_revision: main, mod_revision: main, ..change.clone() }
-                }
-                false => KeyValue { mod_revision: main, ..change.clone() },
+                KeyValue { create_revision: main, mod_revision: main, ..change.clone() }
+            } else {
+                KeyValue { mod_revision: main, ..change.clone() }
             };
             self.write_bumped_row(Version { main, sub, deleted }, &row.encode_to_vec());
         }
-        (self.revision, self.scheduled) = (main, main);
+
+        self.revision = main;
+        self.scheduled = main;
         Ok(())
     }
 

@@ -108,16 +108,22 @@ pub(crate) fn read_snapshot_stream(
     if read_array(&mut source)? != STREAM_MAGIC {
         return Err(malformed_error("it is not a stream of rows"));
     }
+
+    // The current bucket's name and its last key, against which the order is checked.
     let mut bucket = Vec::new();
     let mut last = Vec::new();
-    let mut frame = Vec::new();
+    let mut buffer = Vec::new();
     let mut checksum = 0;
     loop {
+        // The last frame has the checksum of the frames before it.
         let before = checksum;
-        let (kind, key, value) = read_frame(&mut source, &mut frame, &mut checksum)?;
+        let Frame { kind, key, value } = read_frame(&mut source, &mut buffer, &mut checksum)?;
+
+        // No frame ends a bucket: the next bucket or the end of the stream does.
         if kind != ROW_FRAME && !bucket.is_empty() {
             take(Item::End)?;
         }
+
         match kind {
             ROW_FRAME if !bucket.is_empty() && *key > *last => {
                 key.clone_into(&mut last);
@@ -134,10 +140,18 @@ pub(crate) fn read_snapshot_stream(
             _ => return Err(malformed_error("it has a frame of an unknown kind")),
         }
     }
+
     match source.read(&mut [0])? {
         0 => Ok(()),
         _ => Err(malformed_error("it has trailing data")),
     }
+}
+
+/// One frame of a snapshot stream.
+struct Frame<'a> {
+    kind: u8,
+    key: &'a [u8],
+    value: &'a [u8],
 }
 
 /// Reads the kind, key and value of the next frame. Memory is allocated only as the bytes arrive.
@@ -145,7 +159,7 @@ fn read_frame<'a>(
     source: &mut impl Read,
     frame: &'a mut Vec<u8>,
     checksum: &mut u32,
-) -> io::Result<(u8, &'a [u8], &'a [u8])> {
+) -> io::Result<Frame<'a>> {
     let head = read_array(source)?;
     let [kind, a, b, c, d, value_bytes @ ..]: [u8; 9] = head;
     let key_bytes = u32::from_be_bytes([a, b, c, d]);
@@ -153,13 +167,15 @@ fn read_frame<'a>(
     if bytes > FRAME_BYTES_MAX {
         return Err(malformed_error("a row is too long"));
     }
+
     frame.clear();
     if (source.take(bytes).read_to_end(frame)? as u64) < bytes {
         return Err(truncated_stream_error());
     }
+
     *checksum = crc32c_append(crc32c_append(*checksum, &head), frame);
     let (key, value) = frame.split_at(key_bytes as usize);
-    Ok((kind, key, value))
+    Ok(Frame { kind, key, value })
 }
 
 fn read_array<const N: usize>(source: &mut impl Read) -> io::Result<[u8; N]> {
