@@ -93,12 +93,13 @@ impl Store {
                  back to etcd with `kat-agent migrate back`"
             )
         });
+
         let (id, operation, outcome) = match content {
-            EtcdEntryContent::Command(command) => (
-                command.id,
-                operation_name(&command.request),
-                self.apply_etcd_command(index, *command, work),
-            ),
+            EtcdEntryContent::Command(command) => {
+                let id = command.id;
+                let operation = operation_name(&command.request);
+                (id, operation, self.apply_etcd_command(index, *command, work))
+            }
             EtcdEntryContent::Release(id, release) => {
                 self.set_etcd_release(release, &mut work.batch);
                 (id, "unknown", Ok(Reply::Done))
@@ -110,6 +111,7 @@ impl Store {
             }
             EtcdEntryContent::Nothing => return,
         };
+
         let id = ProposalId { member: MemberId(0), boot: 0, count: id };
         work.applied.answers.push(CommandOutcome { id, operation, outcome });
     }
@@ -118,7 +120,7 @@ impl Store {
     /// it instead if the migration is finished.
     pub(in crate::store) fn set_etcd_release(&self, release: Option<Release>, batch: &mut Batch) {
         let mut state = self.shared.state.write();
-        let release = release.filter(|_| state.members.is_compatible);
+        let release = if state.members.is_compatible { release } else { None };
         if std::mem::replace(&mut state.stock, release) != release {
             releases::write_release_row(release, batch);
         }
@@ -133,7 +135,9 @@ impl Store {
         let EtcdCommand { caller, mut request, nested, wants_ranges, .. } = command;
         let rules = self.shared.state.read().etcd_apply_rules();
         self.etcd_limits.apply_with_rules(rules, &mut request);
+
         if let Request::Txn(txn) = &mut request {
+            // The store recurses into nested txns, so it gets a flat txn with the same effect.
             if let Some(nested) = nested {
                 let source = self.shared.unpublished_reader(work);
                 *txn = nested.flatten(|compares| all_compares_hold(source, compares));
@@ -145,6 +149,7 @@ impl Store {
                 return self.apply_txn_despite_ranges(rules, &caller, txn, work);
             }
         }
+
         self.shared.state.read().admission_check(rules).admit(&caller, &request)?;
         self.hash_password(index, &mut request);
         // A simple token ends with the index that etcd's store has before the login.
@@ -168,6 +173,9 @@ impl Store {
             Err(rejection) => rejection,
             done => return done,
         };
+
+        // The other members skip the ranges. If the txn has other operations that succeed, the
+        // client must not be told that it has failed.
         drop_top_level_ranges(txn);
         match attempt(txn) {
             Ok(Reply::Txn(done)) if !done.responses.is_empty() => Err(Rejection::OutcomeUnknown),
@@ -180,20 +188,25 @@ impl Store {
         let Request::Accounts(Accounts { change: Some(change) }) = request else { return };
         let (password, hashed) = match change {
             // Only etcd 3.4 logs such a user without a hash, and its password may be empty.
-            AccountChange::UserAdd(it) if !it.options.is_some_and(|it| it.no_password) => {
-                (&mut it.password, &mut it.hashed_password)
+            AccountChange::UserAdd(add) if !add.options.is_some_and(|set| set.no_password) => {
+                (&mut add.password, &mut add.hashed_password)
             }
-            AccountChange::UserChangePassword(it) if !it.password.is_empty() => {
-                (&mut it.password, &mut it.hashed_password)
+            AccountChange::UserChangePassword(change) if !change.password.is_empty() => {
+                (&mut change.password, &mut change.hashed_password)
             }
             _ => return,
         };
         if !hashed.is_empty() {
             return;
         }
+
+        // The salt is the cluster ID, followed by the entry's index.
         let cluster = self.shared.engine.get(META_FAMILY, meta::CLUSTER_ID).unwrap_or_default();
         let mut salt = u128::from(index.0).to_be_bytes();
-        salt.iter_mut().zip(cluster).for_each(|(byte, of_cluster)| *byte = of_cluster);
+        for (byte, of_cluster) in salt.iter_mut().zip(cluster) {
+            *byte = of_cluster;
+        }
+
         let hash = bcrypt::hash_with_salt(names::unescape(password.as_bytes()), BCRYPT_COST, salt);
         password.clear();
         let hash = hash.expect("the cost is valid").format_for_version(bcrypt::Version::TwoA);

@@ -56,13 +56,13 @@ impl Reader {
             rules
         };
         check_account_names(caller, request)?;
+
         match request {
-            Request::Alarm(alarm)
-                if AlarmAction::try_from(alarm.action).is_err()
-                    || !rules.has(EtcdBehaviourChange::UnknownAlarms)
-                        && AlarmType::try_from(alarm.alarm).is_err() =>
-            {
-                Err(Rejection::Malformed)
+            Request::Alarm(alarm) => {
+                let has_action = AlarmAction::try_from(alarm.action).is_ok();
+                let has_type = rules.has(EtcdBehaviourChange::UnknownAlarms)
+                    || AlarmType::try_from(alarm.alarm).is_ok();
+                if has_action && has_type { Ok(()) } else { Err(Rejection::Malformed) }
             }
             Request::MemberRemove(remove) if self.voters() == [MemberId(remove.member)] => {
                 Err(Rejection::LastVoter)
@@ -70,6 +70,8 @@ impl Reader {
             Request::Txn(txn) => {
                 check_puts_after_deletes(&txn.success, &mut Vec::new())?;
                 check_puts_after_deletes(&txn.failure, &mut Vec::new())?;
+
+                // A range at a compacted or future revision would fail on one stock member only.
                 let has_revisions =
                     txn.success.iter().chain(&txn.failure).any(is_range_at_revision);
                 if !has_revisions || !may_diverge_on_ranges(rules, txn) {
@@ -103,11 +105,12 @@ fn check_account_names(caller: &Caller, request: &Request) -> Result<(), Rejecti
         Some(AccountChange::Login(login)) => [&login.name, ""],
         Some(AccountChange::Enable(_) | AccountChange::Disable(_)) | None => ["", ""],
     };
+
     let is_unfit = |name: &str| name.len() > ACCOUNT_NAME_BYTES_MAX || names::is_escaped(name);
-    match [first, second, &caller.user].into_iter().any(is_unfit) {
-        true => Err(Rejection::Malformed),
-        false => Ok(()),
+    if [first, second, &caller.user].into_iter().any(is_unfit) {
+        return Err(Rejection::Malformed);
     }
+    Ok(())
 }
 
 fn is_range_at_revision(op: &RequestOp) -> bool {
@@ -132,6 +135,7 @@ fn check_puts_after_deletes(
                 return Err(Rejection::KeyNotFound);
             }
             Some(Op::RequestTxn(txn)) => {
+                // Only one branch runs, so neither sees the deletions of the other.
                 let before = deleted.len();
                 check_puts_after_deletes(&txn.success, deleted)?;
                 let on_success = deleted.split_off(before);

@@ -50,16 +50,15 @@ impl EtcdMetadata {
     /// Clears the fields that etcd does not maintain at the database's cluster version. A restore
     /// by etcd 3.4 leaves a newer release's values in the database.
     pub fn forget_outdated(&mut self) {
-        let Some(version) =
-            self.cluster_version.as_ref().and_then(|it| parse_major_minor(it.as_bytes()))
-        else {
-            return;
-        };
+        let Some(text) = &self.cluster_version else { return };
+        let Some(version) = parse_major_minor(text.as_bytes()) else { return };
+
         if version < (3, 6) {
             self.storage = None;
         }
         if version == (3, 4) {
-            (self.term, self.votes) = (Term(0), None);
+            self.term = Term(0);
+            self.votes = None;
         }
     }
 

@@ -118,6 +118,7 @@ pub fn subject(data: &Bytes) -> Result<EtcdEntryKind, UnreadableEtcdData> {
         EtcdEntryContent::V2Write { may_add: true } => return Err(UnreadableEtcdData::V2Data),
         _ => return Ok(EtcdEntryKind::Other),
     };
+
     let hash = |hashed: &str| {
         if hashed.is_empty() { EtcdEntryKind::Other } else { EtcdEntryKind::PasswordHash }
     };
@@ -171,30 +172,34 @@ fn command_without_caller(id: u64, request: Request) -> EtcdEntryContent {
 }
 
 fn decode_normal_entry(data: &Bytes) -> Result<EtcdEntryContent, UnreadableEtcdData> {
+    // Most entries are decoded by prost. The others need etcd's lenient rules, which leave a txn
+    // empty because it may nest too deeply.
     let (entry, nested) = match etcd::Entry::decode(data.clone()) {
         Ok(entry) if needs_no_name_escaping(&entry) => (entry, None),
         _ => {
             let mut entry: etcd::Entry = lenient::decode_message("kat.etcd_log.Entry", data)?;
-            let mut all = None;
+            let mut full_txn = None;
             if let Some(Etcd::Txn(txn)) = &mut entry.request {
-                *txn = all
-                    .insert(NestedTxn::decode(nested::last_field_bytes(data, TXN_FIELD_NUMBER)?)?)
-                    .flatten(|_| true);
+                let decoded = NestedTxn::decode(nested::last_field_bytes(data, TXN_FIELD_NUMBER)?)?;
+                *txn = decoded.flatten(|_| true);
+                full_txn = Some(decoded);
             }
-            (entry, all)
+            (entry, full_txn)
         }
     };
+
     let etcd::Header { id, user, auth_revision, wants_ranges } = entry.header.unwrap_or_default();
-    let request =
-        match entry.request.ok_or_else(|| malformed_data_error("its request is unknown"))? {
-            Etcd::V2(request) => return convert_v2_request(&request),
-            Etcd::Range(range) if range.key == RELEASE_ANNOUNCEMENT_KEY => {
-                let release = Release::parse(&String::from_utf8_lossy(&range.range_end));
-                return Ok(EtcdEntryContent::Release(id, release));
-            }
-            request => convert_v3_request(request),
-        };
+    let request = match entry.request {
+        None => return Err(malformed_data_error("its request is unknown")),
+        Some(Etcd::V2(request)) => return convert_v2_request(&request),
+        Some(Etcd::Range(range)) if range.key == RELEASE_ANNOUNCEMENT_KEY => {
+            let release = Release::parse(&String::from_utf8_lossy(&range.range_end));
+            return Ok(EtcdEntryContent::Release(id, release));
+        }
+        Some(request) => convert_v3_request(request),
+    };
     let Some(request) = request else { return Ok(EtcdEntryContent::Nothing) };
+
     let caller = Caller { user, auth_revision, is_agent: false };
     Ok(EtcdEntryContent::Command(Box::new(EtcdCommand {
         id,
@@ -231,9 +236,13 @@ pub(super) fn make_ranges_count_only(txn: &mut TxnRequest) {
         match &mut op.request {
             Some(Op::RequestRange(range)) => {
                 let RangeRequest { key, range_end, revision, .. } = std::mem::take(range);
-                let count_only = true;
-                *range =
-                    RangeRequest { key, range_end, revision, count_only, ..Default::default() };
+                *range = RangeRequest {
+                    key,
+                    range_end,
+                    revision,
+                    count_only: true,
+                    ..Default::default()
+                };
             }
             Some(Op::RequestTxn(nested)) => make_ranges_count_only(nested),
             _ => {}
@@ -307,16 +316,19 @@ fn convert_v2_request(request: &etcd::V2Request) -> Result<EtcdEntryContent, Unr
         && request.previous_value.is_empty()
         && request.previous_index == 0
         && request.previous_exists.is_none();
+
     if is_set && path == "/0/version" {
         let version = String::from_utf8(request.value.to_vec()).map_err(malformed_data_error)?;
         return Ok(command_without_caller(request.id, cluster_version_request(version)));
     }
-    if let Some(member) = parse_attributes_path(&path).filter(|_| is_set)
+    if is_set
+        && let Some(member) = parse_attributes_path(&path)
         && let Ok(V2MemberAttributes { name, client_urls }) = serde_json::from_slice(&request.value)
     {
         let attributes = log::MemberAttributes { member, name, client_urls };
         return Ok(command_without_caller(request.id, Request::MemberAttributes(attributes)));
     }
+
     Ok(match request.method.as_str() {
         "PUT" | "POST" => EtcdEntryContent::V2Write { may_add: true },
         "DELETE" => EtcdEntryContent::V2Write { may_add: false },
@@ -348,6 +360,7 @@ fn convert_conf_change(change: &etcd::ConfChange) -> Result<Request, UnreadableE
     if kind == Kind::Remove {
         return Ok(Request::MemberRemove(log::MemberRemove { member }));
     }
+
     let PromotionFlag { is_promotion } =
         serde_json::from_slice(&change.context).map_err(malformed_data_error)?;
     let row: export::EtcdMemberJson =
@@ -355,6 +368,7 @@ fn convert_conf_change(change: &etcd::ConfChange) -> Result<Request, UnreadableE
     if row.id != member {
         return Err(malformed_data_error("it names two members"));
     }
+
     let mut row = row.into_member();
     Ok(match kind {
         Kind::Update => {

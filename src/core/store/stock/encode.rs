@@ -12,6 +12,7 @@ use crate::store::rejection::Rejection;
 use crate::store::snapshot::export;
 use kat_proto::etcdserverpb::request_op::Request as Op;
 use kat_proto::etcdserverpb::{Member, RangeRequest, TxnRequest};
+use kat_proto::ids::MemberId;
 use kat_proto::kat::CONF_CHANGE_TAG;
 use kat_proto::kat::etcd_log::conf_change::Kind;
 use kat_proto::kat::etcd_log::entry::Request as Etcd;
@@ -62,9 +63,11 @@ pub fn encode(
         | Request::MemberPromote(_)
         | Request::MemberUpdate(_) => return encode_conf_change(reader, id, request),
     };
-    let (user, auth_revision) = match caller.is_agent {
-        true => (ROOT_NAME.to_owned(), reader.auth_revision()),
-        false => (caller.user.clone(), caller.auth_revision),
+
+    let (user, auth_revision) = if caller.is_agent {
+        (ROOT_NAME.to_owned(), reader.auth_revision())
+    } else {
+        (caller.user.clone(), caller.auth_revision)
     };
     let wants_ranges = matches!(request, Etcd::Txn(_));
     let header = Some(etcd::Header { id, user, auth_revision, wants_ranges });
@@ -118,24 +121,30 @@ fn encode_conf_change(reader: &Reader, id: u64, request: Request) -> Result<Vec<
         json["isPromote"] = is_promotion.into();
         Bytes::from(json.to_string())
     };
-    let (kind, member, context) = match request {
+    let change = |kind: Kind, member: u64, context: Bytes| etcd::ConfChange {
+        id,
+        kind: Some(kind.into()),
+        member,
+        context,
+    };
+
+    let change = match request {
         Request::MemberAdd(log::MemberAdd { member: Some(member), .. }) => {
             let kind = if member.is_learner { Kind::AddLearner } else { Kind::AddVoter };
-            (kind, member.id, json(&member, false))
+            change(kind, member.id, json(&member, false))
         }
         Request::MemberPromote(log::MemberPromote { member: id }) => {
-            (Kind::AddVoter, id, json(&Member { id, ..Member::default() }, true))
+            change(Kind::AddVoter, id, json(&Member { id, ..Member::default() }, true))
         }
         Request::MemberUpdate(log::MemberUpdate { member: id, peer_urls: peer_ur_ls }) => {
             // etcd overwrites this flag together with the URLs.
-            let is_learner = reader.members().iter().any(|it| it.id == id && it.is_learner)
-                || reader.mislisted_members().iter().any(|it| it.0 == id);
+            let is_learner = reader.members().iter().any(|row| row.id == id && row.is_learner)
+                || reader.mislisted_members().contains(&MemberId(id));
             let member = Member { id, peer_ur_ls, is_learner, ..Member::default() };
-            (Kind::Update, id, json(&member, false))
+            change(Kind::Update, id, json(&member, false))
         }
-        Request::MemberRemove(remove) => (Kind::Remove, remove.member, Bytes::new()),
+        Request::MemberRemove(remove) => change(Kind::Remove, remove.member, Bytes::new()),
         _ => return Err(Rejection::Malformed),
     };
-    let change = etcd::ConfChange { id, kind: Some(kind.into()), member, context };
     Ok([&[CONF_CHANGE_TAG], &change.encode_to_vec()[..]].concat())
 }

@@ -51,6 +51,7 @@ pub(in crate::store) fn allows_empty_range<'a>(
         top.is_red = false;
         root = Some(top);
     }
+
     finds_overlapping_interval(
         &root,
         &IntervalBound::from_key(Some(&wanted.from)),
@@ -68,8 +69,8 @@ fn finds_overlapping_interval(
         return finds_overlapping_interval(&node.children[0], key, end);
     }
     *key < node.to
-        || node.from < *end
-            && node.children.iter().any(|it| finds_overlapping_interval(it, key, end))
+        || (node.from < *end
+            && node.children.iter().any(|child| finds_overlapping_interval(child, key, end)))
 }
 
 /// Inserts a node, and returns the subtree's new root. Rebalances if a child and grandchild are
@@ -80,22 +81,29 @@ fn insert_interval(
     orders_ends: bool,
 ) -> Box<IntervalNode> {
     let Some(mut top) = tree else { return new };
-    let is_before = new.from < top.from || orders_ends && new.from == top.from && new.to < top.to;
+    let is_before = new.from < top.from || (orders_ends && new.from == top.from && new.to < top.to);
     let (side, other) = if is_before { (0, 1) } else { (1, 0) };
     let mut child = insert_interval(top.children[side].take(), new, orders_ends);
+
+    // If the child's sibling is black, one or two rotations resolve the red pair.
     let has_red_pair = child.is_red && child.children.iter().any(is_red);
     if has_red_pair && !is_red(&top.children[other]) {
         if is_red(&child.children[other]) {
             child = rotate_child_up(child, other);
         }
-        (child.is_red, top.is_red) = (false, true);
+        child.is_red = false;
+        top.is_red = true;
         top.children[side] = Some(child);
         return rotate_child_up(top, side);
     }
+
+    // If the sibling is red, both become black, and the next level checks `top`.
     top.children[side] = Some(child);
     if has_red_pair {
         top.is_red = true;
-        top.children.iter_mut().flatten().for_each(|child| child.is_red = false);
+        for child in top.children.iter_mut().flatten() {
+            child.is_red = false;
+        }
     }
     top
 }

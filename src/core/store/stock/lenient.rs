@@ -58,10 +58,11 @@ fn reencode_known_fields(
     if message.full_name() == TXN_MESSAGE_NAME {
         return Ok(out);
     }
+
     for (number, value) in split_fields(data)? {
-        let Some(field) = u32::try_from(number).ok().and_then(|it| message.get_field(it)) else {
-            continue;
-        };
+        let Ok(number) = u32::try_from(number) else { continue };
+        let Some(field) = message.get_field(number) else { continue };
+
         let bytes = match (field.kind(), value) {
             (Kind::Message(inner), FieldValue::Bytes(bytes)) => {
                 reencode_known_fields(&inner, &bytes)?.into()
@@ -73,6 +74,7 @@ fn reencode_known_fields(
             }
             (Kind::String, FieldValue::Bytes(bytes)) => names::escape(&bytes).into_owned().into(),
             (Kind::Bytes, FieldValue::Bytes(bytes)) => bytes,
+            // etcd skips a known field of the wrong wire type.
             (Kind::Message(_) | Kind::String | Kind::Bytes, _) | (_, FieldValue::Bytes(_)) => {
                 continue;
             }
@@ -82,6 +84,7 @@ fn reencode_known_fields(
                 continue;
             }
         };
+
         encode_key(field.number(), WireType::LengthDelimited, &mut out);
         encode_varint(bytes.len() as u64, &mut out);
         out.extend_from_slice(&bytes);
@@ -96,10 +99,15 @@ pub(super) fn split_fields(data: &Bytes) -> Result<Vec<(u64, FieldValue)>, Inval
     let mut fields = Vec::new();
     let mut groups = 0_usize;
     while !rest.is_empty() || groups > 0 {
+        // The low three bits of a key are the wire type: 0 is a varint, 1 and 5 are numbers of a
+        // fixed size, 2 has a length, and 3 and 4 begin and end a group.
         let key = read_varint(&mut rest)?;
         let value = match key & 7 {
             0 => Some(FieldValue::Number(read_varint(&mut rest)?)),
-            1 => take_bytes(&mut rest, 8).map(|_| None)?,
+            1 => {
+                take_bytes(&mut rest, 8)?;
+                None
+            }
             2 => {
                 let length = read_varint(&mut rest)?;
                 Some(FieldValue::Bytes(data.slice_ref(take_bytes(&mut rest, length)?)))
@@ -112,10 +120,18 @@ pub(super) fn split_fields(data: &Bytes) -> Result<Vec<(u64, FieldValue)>, Inval
                 groups -= 1;
                 None
             }
-            5 => take_bytes(&mut rest, 4).map(|_| None)?,
+            5 => {
+                take_bytes(&mut rest, 4)?;
+                None
+            }
             _ => return Err(InvalidMessage("a field has an invalid wire type")),
         };
-        fields.extend(value.filter(|_| groups == 0).map(|value| (key >> 3, value)));
+
+        if groups == 0
+            && let Some(value) = value
+        {
+            fields.push((key >> 3, value));
+        }
     }
     Ok(fields)
 }

@@ -77,12 +77,14 @@ fn convert_row_names(kind: &str, row: &[u8], convert: fn(&[u8]) -> Bytes) -> Opt
         let new = Role { name: convert(&role.name), ..role.clone() };
         return Some(if new == role { row.to_vec() } else { new.encode_to_vec() });
     }
+
     let user = RawUser::decode(row).ok()?;
     let roles = user.roles.iter().map(|role| convert(role)).collect();
     let mut new = RawUser { name: convert(&user.name), roles, ..user.clone() };
     if new == user {
         return Some(row.to_vec());
     }
+
     // Both kat and etcd use a binary search on a user's roles.
     new.roles.sort();
     Some(new.encode_to_vec())

@@ -37,6 +37,7 @@ enum BranchOp {
 impl NestedTxn {
     /// Decodes a `TxnRequest`.
     pub(super) fn decode(data: Bytes) -> Result<NestedTxn, InvalidMessage> {
+        // `found` has the bytes of all txns seen so far, and grows while they are decoded in turn.
         let mut found = vec![data];
         let mut txns = Vec::new();
         while let Some(data) = found.get(txns.len()) {
@@ -77,6 +78,7 @@ impl NestedTxn {
             };
             steps.iter().map(flat).collect()
         };
+
         let TxnNode { compare, success, failure } = &self.0[0];
         TxnRequest {
             compare: compare.clone(),

@@ -54,6 +54,7 @@ impl<R: Read + Seek> WalReview<R> {
                 names::import_account_row(kind, key, row)
                     .map(|(name, row)| (auth::account_row_key(kind, &name), row))
             };
+
             let found = match (bucket, key) {
                 (b"authUsers", _) => account(USER_KEY_PREFIX),
                 (b"authRoles", _) => account(ROLE_KEY_PREFIX),
@@ -73,11 +74,13 @@ impl<R: Read + Seek> WalReview<R> {
                 }
                 _ => None,
             };
+
             if let Some((key, row)) = found {
                 accounts.load_row(&key, &row).ok();
             }
             Ok(())
         })?;
+
         accounts.rebuild_permissions();
         let oldest = ApplyRules::oldest_for_cluster_version(version);
         let newest = ApplyRules::for_cluster(version, None);
@@ -104,6 +107,7 @@ impl<R: Read + Seek> WalReview<R> {
             }
             _ => false,
         };
+
         !changes_state
             && !self.differs_between_releases(
                 &caller,
@@ -116,6 +120,9 @@ impl<R: Read + Seek> WalReview<R> {
     /// releases give that entry the same result.
     pub(crate) fn review_next_entry(&mut self, data: &Bytes) -> io::Result<bool> {
         let Some((caller, request)) = self.decode_request(data) else { return Ok(true) };
+
+        // The worst case of the leases' keys is tried first, because reading the real keys takes a
+        // scan of the database.
         if self.differs_between_releases(&caller, &request, &leases_with_placeholder_key(&request))
         {
             self.load_lease_keys()?;
@@ -123,22 +130,19 @@ impl<R: Read + Seek> WalReview<R> {
                 return Ok(false);
             }
         }
+
+        // Later entries are checked against the state that this entry leaves.
         for put in possible_writes(&request).0 {
             attach_key_to_lease(&mut self.leases, &put.key, put.lease);
         }
+
         let is_admitted =
             self.admission_check(self.newest, &self.leases).admit(&caller, &request).is_ok();
         match request {
             Request::Alarm(alarm) => drop(self.alarms.apply_request(&alarm, &mut Batch::default())),
             Request::Accounts(log::Accounts { change: Some(change) }) if is_admitted => {
-                self.accounts
-                    .apply_change(
-                        change,
-                        LogIndex(0),
-                        MIGRATED_FORMAT,
-                        &mut PendingEntry::default(),
-                    )
-                    .ok();
+                let unused = &mut PendingEntry::default();
+                self.accounts.apply_change(change, LogIndex(0), MIGRATED_FORMAT, unused).ok();
             }
             _ => {}
         }
@@ -148,7 +152,10 @@ impl<R: Read + Seek> WalReview<R> {
     /// Returns a user who could not log in after the migration, if any: kat's API accepts only
     /// UTF-8 names.
     pub fn locked_out_user(&self) -> Option<String> {
-        let users = self.accounts.user_names().into_iter().filter(|_| self.accounts.is_enabled());
+        if !self.accounts.is_enabled() {
+            return None;
+        }
+        let users = self.accounts.user_names().into_iter();
         let names = users.map(|name| names::unescape(name.as_bytes()).into_owned());
         let mut invalid = names.filter(|name| std::str::from_utf8(name).is_err());
         invalid.next().map(|name| name.escape_ascii().to_string())
@@ -176,21 +183,22 @@ impl<R: Read + Seek> WalReview<R> {
         let needs = match request {
             Request::Txn(_) if possible_writes(request) == (Vec::new(), false) => return false,
             Request::Accounts(log::Accounts { change: Some(change) }) => match change {
-                AccountChange::RoleGrantPermission(grant) => grant
-                    .perm
-                    .as_ref()
-                    .filter(|it| !is_valid_permission(it))
-                    .map(|_| EtcdBehaviourChange::ValidPermissions),
-                AccountChange::UserChangePassword(it) => {
-                    let is_empty = it.password.is_empty() && it.hashed_password.is_empty();
+                AccountChange::RoleGrantPermission(grant) => {
+                    let is_invalid =
+                        grant.perm.as_ref().is_some_and(|perm| !is_valid_permission(perm));
+                    is_invalid.then_some(EtcdBehaviourChange::ValidPermissions)
+                }
+                AccountChange::UserChangePassword(change) => {
+                    let is_empty = change.password.is_empty() && change.hashed_password.is_empty();
                     is_empty.then_some(EtcdBehaviourChange::EmptyPasswordLocks)
                 }
                 _ => None,
             },
             _ => None,
         };
+
         let is_changed = needs.is_some_and(|change| !self.oldest.has(change));
-        admits(self.oldest) != admits(self.newest) || is_changed && admits(self.oldest)
+        admits(self.oldest) != admits(self.newest) || (is_changed && admits(self.oldest))
     }
 
     fn admission_check<'a>(&'a self, rules: ApplyRules, leases: &'a Leases) -> AdmissionCheck<'a> {
@@ -243,6 +251,7 @@ fn possible_writes(request: &Request) -> (Vec<&PutRequest>, bool) {
         Request::Txn(txn) => txns.push(txn),
         _ => {}
     }
+
     while let Some(txn) = txns.pop() {
         for op in txn.success.iter().chain(&txn.failure) {
             match &op.request {

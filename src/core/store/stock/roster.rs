@@ -122,7 +122,9 @@ impl V2Node {
 impl Roster {
     pub fn new(all: Vec<Member>, version: Option<&String>) -> Roster {
         let mut members = Members::default();
-        all.into_iter().for_each(|member| members.insert(member));
+        for member in all {
+            members.insert(member);
+        }
         let mut roster = Roster(members);
         roster.set_cluster_version(version);
         roster
@@ -134,10 +136,9 @@ impl Roster {
         let mut roster =
             Roster::from_cluster_directory(&V2Root::from_json(&snapshot.data)?.cluster)?;
         if let Some(votes) = RaftConfState::from_snapshot(snapshot) {
-            votes
-                .members_with_raft_roles(roster.members())
-                .into_iter()
-                .for_each(|member| roster.upsert_member(member));
+            for member in votes.members_with_raft_roles(roster.members()) {
+                roster.upsert_member(member);
+            }
         }
         Ok(roster)
     }
@@ -156,6 +157,7 @@ impl Roster {
         if cluster.children_at(&["members"]).count() > SNAPSHOT_MEMBERS_MAX {
             return Err(malformed_data_error("it has too many members"));
         }
+
         let id = |name: &str| {
             parse_member_id(name.as_bytes()).ok_or_else(|| malformed_data_error("bad member id"))
         };
@@ -169,6 +171,7 @@ impl Roster {
                 node.parse_child_json("attributes")?;
             members.insert(Member { id, name, peer_ur_ls, client_ur_ls, is_learner });
         }
+
         for (name, _) in cluster.children_at(&["removed_members"]) {
             members.insert_removed(MemberId(id(name)?));
         }
@@ -185,10 +188,12 @@ impl Roster {
         fn json(value: &impl Serialize) -> String {
             serde_json::to_string(value).expect("text and lists are JSON")
         }
+
         let mut root = V2Node { path: "/".to_owned(), ..V2Node::default() };
         for directory in [&["0"][..], &["0", "members"], &["1"]] {
             root.get_or_create(directory).children.get_or_insert_default();
         }
+
         for Member { id, name, peer_ur_ls, client_ur_ls, is_learner } in self.members() {
             let node = root.get_or_create(&["0", "members", &format!("{id:x}")]);
             let raft = RaftAttributes { peer_urls: Some(peer_ur_ls), is_learner };
@@ -196,6 +201,7 @@ impl Roster {
             let attributes = V2MemberAttributes { name, client_urls: client_ur_ls };
             node.get_or_create(&["attributes"]).value = json(&attributes);
         }
+
         for id in self.0.removed_ids() {
             root.get_or_create(&["0", "removed_members", &format!("{:x}", id.0)]);
         }
@@ -214,13 +220,14 @@ impl Roster {
         limits: Limits,
         updates: LearnerFlagOnUpdate,
     ) -> Result<(), UnreadableEtcdData> {
-        let is_accepted = self.apply_entry(data, limits)?;
-        let Some((id, step)) = ConfChangeEffect::from_entry(data).filter(|_| is_accepted) else {
+        if !self.apply_entry(data, limits)? {
             return Ok(());
-        };
+        }
+        let Some((id, step)) = ConfChangeEffect::from_entry(data) else { return Ok(()) };
         votes.apply_conf_change(id, step);
-        if let (ConfChangeEffect::Update { is_learner }, LearnerFlagOnUpdate::OverwriteRole) =
-            (step, updates)
+
+        if updates == LearnerFlagOnUpdate::OverwriteRole
+            && let ConfChangeEffect::Update { is_learner } = step
             && let Some(member) = self.members().into_iter().find(|member| member.id == id.0)
         {
             self.upsert_member(Member { is_learner, ..member });
@@ -238,6 +245,7 @@ impl Roster {
         let Some(mut command) = decode_command(data)? else { return Ok(false) };
         limits.apply_to(&self.0, &mut command.request);
         let unused = &mut Batch::default();
+
         Ok(match command.request {
             Request::ClusterVersion(version) => {
                 self.0.set_cluster_version(version, unused);
@@ -252,7 +260,9 @@ impl Roster {
 
     /// Sets the cluster version, unless `version` is `None`.
     pub(crate) fn set_cluster_version(&mut self, version: Option<&String>) {
-        version.into_iter().for_each(|version| self.0.load_cluster_version(version.as_bytes()));
+        if let Some(version) = version {
+            self.0.load_cluster_version(version.as_bytes());
+        }
     }
 
     /// Adds or replaces a member, without any check.

@@ -57,19 +57,24 @@ impl PrefixCensus {
                 ChildPrefix::Stem(stem) => (stem, true),
                 ChildPrefix::Key => (name, true),
             };
+
             if !self.sums.contains_key(prefix) {
-                let sums = match is_last && prefix == key {
-                    true => RangeSize::of_range(tree, key, Some(&key_successor(key))),
-                    false => RangeSize::of_prefix(tree, prefix),
+                let sums = if is_last && prefix == key {
+                    RangeSize::of_range(tree, key, Some(&key_successor(key)))
+                } else {
+                    RangeSize::of_prefix(tree, prefix)
                 };
                 self.sums.insert(prefix.to_vec(), sums);
-                self.vital.extend(is_auto_quota_exempt(tree, prefix).then(|| prefix.to_vec()));
+                if is_auto_quota_exempt(tree, prefix) {
+                    self.vital.push(prefix.to_vec());
+                }
                 // A last part counts as a child only if it is smaller than its parent.
                 if !is_last || parent.is_empty() || sums != self.sums[parent] {
                     self.children.entry(parent.to_vec()).or_default().push(prefix.to_vec());
                 }
             }
-            if is_last || self.vital.iter().any(|it| it == prefix) {
+
+            if is_last || self.vital.iter().any(|exempt| exempt == prefix) {
                 return;
             }
             parent = prefix;
@@ -101,22 +106,29 @@ impl PrefixCensus {
     ) -> &[u8] {
         // The growth of closed and exempt prefixes counts only for the whole store.
         let gross = |prefix: &[u8]| self.growth_since(earlier, prefix, measure);
-        let known = closed.iter().copied().filter(|it| self.sums.contains_key(*it));
+        let known = closed.iter().copied().filter(|prefix| self.sums.contains_key(*prefix));
         let others: Vec<_> = known.chain(self.vital.iter().map(Vec::as_slice)).collect();
         let growth = |prefix: &[u8]| {
-            let below = others.iter().filter(|it| !prefix.is_empty() && it.starts_with(prefix));
-            gross(prefix).saturating_sub(below.map(|it| gross(it)).sum())
+            let below =
+                others.iter().filter(|other| !prefix.is_empty() && other.starts_with(prefix));
+            gross(prefix).saturating_sub(below.map(|other| gross(other)).sum())
         };
+
         let mut parent: &[u8] = &[];
         while let Some(children) = self.children.get(parent)
-            && let Some(top) = children.iter().max_by_key(|it| growth(it))
+            && let Some(top) = children.iter().max_by_key(|child| growth(child))
         {
-            let beside = closed.iter().filter(|it| it.starts_with(parent) && !it.starts_with(top));
+            // The parent is the cause if its growth is spread over many children, or keeps moving
+            // on from closed children to new ones.
             let shares = if parent.is_empty() { 10 } else { 4 };
-            let has_moved_on = !parent.is_empty() && CLOSED_SIBLINGS_MAX <= beside.count();
-            if growth(top) <= growth(parent) / shares || has_moved_on {
+            let is_spread = growth(top) <= growth(parent) / shares;
+            let closed_siblings =
+                closed.iter().filter(|other| other.starts_with(parent) && !other.starts_with(top));
+            let has_moved_on = !parent.is_empty() && CLOSED_SIBLINGS_MAX <= closed_siblings.count();
+            if is_spread || has_moved_on {
                 break;
             }
+
             // A small group has just begun to grow, or is one of a series, such as one job's keys.
             if !parent.is_empty() && measure(self.sums[top]) <= growth(parent) / 3 * 2 {
                 return if can_wait { &[] } else { parent };

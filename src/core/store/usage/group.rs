@@ -76,8 +76,9 @@ pub(super) fn is_auto_quota_exempt(tree: &Tree<KeyIndex>, key: &[u8]) -> bool {
         KUBERNETES_ROOT_PREFIXES.contains(&root) || APISERVER_MARKER_KEYS.iter().any(exists)
     };
     let is_lease = |(root, rest): (_, &[u8])| {
-        KUBERNETES_LEASE_RESOURCES.iter().any(|it| rest.starts_with(it)) && is_root(root)
+        KUBERNETES_LEASE_RESOURCES.iter().any(|name| rest.starts_with(name)) && is_root(root)
     };
+
     // Below a known root, a deeper part is a namespace or a custom resource.
     let parts = if is_kubernetes_key(key) { 1 } else { 3 };
     let ends = successors(path_segment_end(key, 0), |end| path_segment_end(key, *end)).take(parts);
@@ -129,6 +130,7 @@ pub fn key_text(key: &[u8]) -> String {
             write!(text, "\\x{byte:02x}").expect("a string grows");
         }
     }
+
     let mut text = String::with_capacity(key.len());
     for chunk in key.utf8_chunks() {
         for letter in chunk.valid().chars() {

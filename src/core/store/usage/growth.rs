@@ -45,6 +45,7 @@ impl SizeSample {
         let shared = reader.shared_store();
         let mut keys = vec![Box::<[u8]>::default()];
         let mut add = |key: &[u8]| keys.push(key[..key.len().min(SAMPLED_KEY_BYTES_MAX)].into());
+
         let groups = list_top_level_prefixes(&shared, SAMPLE_WALK_STEPS).rows;
         let parents = groups.iter().filter(|row| !row.is_key).take(EXPANDED_PREFIXES_MAX);
         let children = parents
@@ -53,6 +54,7 @@ impl SizeSample {
             add(&row.prefix);
             add(&row.range_end().unwrap_or_default());
         }
+
         visit_sampled_keys(&shared, &[], SAMPLE_WALK_STEPS, QuotaBytes::total, |_, key, _| {
             let next = key_successor(key);
             add(key);
@@ -61,6 +63,7 @@ impl SizeSample {
         });
         keys.sort_unstable();
         keys.dedup();
+
         // Each range is measured at one moment, so a write meanwhile shifts no other range.
         let mut total = 0;
         let mut before = Vec::with_capacity(keys.len());
@@ -74,11 +77,15 @@ impl SizeSample {
 
     /// Returns how much the prefix or key of `row` has grown since the sample was taken.
     pub fn growth(&self, row: &PrefixRow) -> Growth {
-        let from = self.bytes_before_key(&row.prefix);
-        let to =
-            row.range_end().map_or((self.total, self.total), |end| self.bytes_before_key(&end));
-        let least = to.0.saturating_sub(from.1);
-        let most = to.1 - from.0;
+        let (from_min, from_max) = self.bytes_before_key(&row.prefix);
+        let (to_min, to_max) = match row.range_end() {
+            Some(end) => self.bytes_before_key(&end),
+            None => (self.total, self.total),
+        };
+
+        // The earlier size lies between these bounds.
+        let least = to_min.saturating_sub(from_max);
+        let most = to_max - from_min;
         let now = row.sums.bytes();
         let bytes = now.cast_signed() - now.clamp(least, most).cast_signed();
         Growth { bytes, is_estimate: least != most }

@@ -68,6 +68,7 @@ impl fmt::Display for OverQuota {
         let live = size(*live);
         let quota = size(*quota);
         write!(formatter, "kat: prefix quota exceeded: {} ", key_text(prefix))?;
+
         match (is_auto, is_frozen) {
             (false, _) if self.growth > self.state.hard_limit_bytes() => write!(
                 formatter,
@@ -103,7 +104,8 @@ impl Reader {
     /// quota refuses.
     pub fn prefix_quotas(&self) -> Vec<QuotaState> {
         let shared = self.shared_store();
-        let (policy, state) = (shared.policy.read(), shared.state.read());
+        let policy = shared.policy.read();
+        let state = shared.state.read();
         prefix_limits(&policy).map(|limit| limit.quota_state(&state)).collect()
     }
 
@@ -148,7 +150,8 @@ impl SharedStore {
     /// changed.
     pub(crate) fn update_auto_quotas(&self) {
         if self.has_policy.load(Ordering::Relaxed) && self.policy.read().quotas.is_auto {
-            let (mut policy, state) = (self.policy.write(), self.state.read());
+            let mut policy = self.policy.write();
+            let state = self.state.read();
             let quota = self.quota.load(Ordering::Relaxed).max(0).unsigned_abs();
             policy.close_and_reopen_prefixes(
                 state.keyspace.tree(),
@@ -183,10 +186,19 @@ impl PrefixLimit<'_> {
 }
 
 fn prefix_limits(policy: &QuotaPolicy) -> impl Iterator<Item = PrefixLimit<'_>> {
-    let given = policy.quotas.prefixes.iter().map(|it| (it, false));
-    given.chain(policy.closed_prefixes().map(|it| (it, true))).map(|((prefix, quota), is_auto)| {
-        PrefixLimit { prefix, quota: *quota, is_auto, is_frozen: is_auto && policy.is_frozen }
-    })
+    let given = policy.quotas.prefixes.iter().map(|(prefix, quota)| PrefixLimit {
+        prefix,
+        quota: *quota,
+        is_auto: false,
+        is_frozen: false,
+    });
+    let auto = policy.closed_prefixes().map(|(prefix, quota)| PrefixLimit {
+        prefix,
+        quota: *quota,
+        is_auto: true,
+        is_frozen: policy.is_frozen,
+    });
+    given.chain(auto)
 }
 
 fn collect_all_puts<'a>(txn: &'a TxnRequest, puts: &mut Vec<&'a PutRequest>) {
@@ -201,20 +213,27 @@ fn collect_all_puts<'a>(txn: &'a TxnRequest, puts: &mut Vec<&'a PutRequest>) {
 
 fn find_exceeded_quota(shared: &SharedStore, puts: &[&PutRequest]) -> Option<OverQuota> {
     let policy = shared.policy.read();
-    let mut concerned = prefix_limits(&policy)
-        .filter(|limit| puts.iter().any(|put| limit.applies_to_put(shared, put)));
-    concerned.find_map(|limit| {
+    for limit in prefix_limits(&policy) {
+        if !puts.iter().any(|put| limit.applies_to_put(shared, put)) {
+            continue;
+        }
+
         let mut creates = false;
         let mut growth = 0;
         for put in puts.iter().filter(|put| limit.applies_to_put(shared, put)) {
             let (is_new, bytes) = put_size_effect(&shared.state.read(), put);
-            (creates, growth) = (creates || is_new, growth + bytes);
+            creates |= is_new;
+            growth += bytes;
         }
+
+        // A closed prefix still takes updates, up to its hard limit.
         let state = limit.quota_state(&shared.state.read());
         let overflows = growth > 0 && state.live + growth > state.hard_limit_bytes();
-        let is_refused = creates && state.is_closed() || overflows || state.is_frozen;
-        is_refused.then_some(OverQuota { state, growth })
-    })
+        if (creates && state.is_closed()) || overflows || state.is_frozen {
+            return Some(OverQuota { state, growth });
+        }
+    }
+    None
 }
 
 /// Returns whether a put creates a key, and by how much the live bytes grow. An update is measured
@@ -227,9 +246,10 @@ fn put_size_effect(state: &StoreState, put: &PutRequest) -> (bool, u64) {
         None if put.ignore_lease => (false, 0),
         None => (true, (ROW_OVERHEAD_BYTES + kv.encoded_len()) as u64),
         Some(index) => {
-            (kv.create_revision, kv.mod_revision) =
-                (index.create_revision, index.latest_version().main);
-            (kv.version, kv.lease) = (index.version, index.lease());
+            kv.create_revision = index.create_revision;
+            kv.mod_revision = index.latest_version().main;
+            kv.version = index.version;
+            kv.lease = index.lease();
             (false, (kv.encoded_len() as u64).saturating_sub(index.latest_row_len().into()))
         }
     }

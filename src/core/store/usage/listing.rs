@@ -81,6 +81,7 @@ impl Reader {
         if prefix.is_empty() {
             return list_top_level_prefixes(&shared, LISTING_WALK_STEPS);
         }
+
         let mut listing = list_child_prefixes(&shared, prefix, LISTING_WALK_STEPS);
         // A single group that holds all keys says nothing, so list the level below it.
         if let [only] = &listing.rows[..]
@@ -105,6 +106,7 @@ impl Reader {
             found.push(LongHistory { key: name, versions, bytes: bytes.unsigned_abs() });
             Some(key_successor(key).into())
         };
+
         let (total, _) = visit_sampled_keys(
             &self.shared_store(),
             prefix,
@@ -112,9 +114,10 @@ impl Reader {
             |held| held.history,
             visit,
         );
-        let is_heavy = |it: &LongHistory| it.versions > 2 && it.bytes >= total.bytes() / 10;
-        found.retain(|it| it.versions >= LONG_HISTORY_VERSIONS_MIN || is_heavy(it));
-        found.sort_by_key(|it| Reverse(it.bytes));
+
+        let is_heavy = |key: &LongHistory| key.versions > 2 && key.bytes >= total.bytes() / 10;
+        found.retain(|key| key.versions >= LONG_HISTORY_VERSIONS_MIN || is_heavy(key));
+        found.sort_by_key(|key| Reverse(key.bytes));
         found
     }
 }
@@ -125,18 +128,22 @@ pub(super) fn list_top_level_prefixes(shared: &SharedStore, steps: i64) -> Listi
     let mut listing = list_child_prefixes(shared, &[], steps);
     for (place, row) in std::mem::take(&mut listing.rows).into_iter().enumerate() {
         let may_split = place < EXPANDED_ROWS_MAX && !row.is_key && !is_kubernetes_key(&row.prefix);
-        let parts =
-            may_split.then(|| list_child_prefixes(shared, &row.prefix, EXPANDED_ROW_CHILDREN_MAX));
+        if !may_split {
+            listing.rows.push(row);
+            continue;
+        }
+
+        let parts = list_child_prefixes(shared, &row.prefix, EXPANDED_ROW_CHILDREN_MAX);
         let is_dominant = |part: &PrefixRow| {
             part.prefix.ends_with(b"/") && part.sums.bytes() >= row.sums.bytes() / 4
         };
-        match parts {
-            Some(parts) if parts.is_complete && parts.rows.first().is_some_and(is_dominant) => {
-                listing.rows.extend(parts.rows);
-            }
-            _ => listing.rows.push(row),
+        if parts.is_complete && parts.rows.first().is_some_and(is_dominant) {
+            listing.rows.extend(parts.rows);
+        } else {
+            listing.rows.push(row);
         }
     }
+
     listing.rows.sort_by_key(|row| Reverse(row.sums.bytes()));
     listing
 }
@@ -153,6 +160,7 @@ pub(super) fn list_child_prefixes(shared: &SharedStore, prefix: &[u8], steps: i6
         rows.push(row);
         end
     };
+
     let (sums, is_complete) = visit_sampled_keys(shared, prefix, steps, QuotaBytes::total, visit);
     rows.sort_by_key(|row| Reverse(row.sums.bytes()));
     Listing { total: PrefixRow { prefix: prefix.to_vec(), is_key: false, sums }, rows, is_complete }
@@ -170,20 +178,31 @@ fn listing_row_for_key(
         is_key: false,
         sums: RangeSize::of_prefix(tree, prefix),
     };
+
     let QuotaBytes { live, history } = index.held();
-    let live = live.unsigned_abs();
-    let history = history.unsigned_abs();
-    let own = RangeSize { keys: index.is_alive().into(), live, history };
-    let name = &key[..key.len().min(from + GROUPED_SUFFIX_BYTES_MAX)];
-    let shared = match child_prefix(name, from) {
-        ChildPrefix::Part(part) => return group(part),
-        ChildPrefix::Stem(stem) => Some(group(stem)).filter(|row| row.sums != own),
-        ChildPrefix::Key => None,
+    let own = RangeSize {
+        keys: index.is_alive().into(),
+        live: live.unsigned_abs(),
+        history: history.unsigned_abs(),
     };
-    shared.unwrap_or_else(|| match name.len() < key.len() {
-        true => group(name),
-        false => PrefixRow { prefix: key.to_vec(), is_key: true, sums: own },
-    })
+
+    let name = &key[..key.len().min(from + GROUPED_SUFFIX_BYTES_MAX)];
+    match child_prefix(name, from) {
+        ChildPrefix::Part(part) => return group(part),
+        ChildPrefix::Stem(stem) => {
+            // A stem forms a group only if it has other keys too.
+            let row = group(stem);
+            if row.sums != own {
+                return row;
+            }
+        }
+        ChildPrefix::Key => {}
+    }
+
+    if name.len() < key.len() {
+        return group(name);
+    }
+    PrefixRow { prefix: key.to_vec(), is_key: true, sums: own }
 }
 
 /// Visits keys below `prefix` for which `measure` is nonzero, and skips ahead after `steps` visits.
@@ -199,17 +218,25 @@ pub(super) fn visit_sampled_keys(
     let total = RangeSize::of_prefix(shared.state.read().keyspace.tree(), prefix);
     let held = QuotaBytes { live: total.live.cast_signed(), history: total.history.cast_signed() };
     let mut from = prefix.max(SMALLEST_CLIENT_KEY).to_vec();
+
     for step in 0..=2 * steps {
-        let skip = if step <= steps { 0 } else { measure(held) / steps };
+        let is_complete = step <= steps;
+        let skip = if is_complete { 0 } else { measure(held) / steps };
+
+        // Each step takes the lock anew, so that the applier waits for one step at most.
         let state = shared.state.read();
         let tree = state.keyspace.tree();
-        let found = tree
-            .entry_at_byte_offset(&from, skip, measure)
-            .map(|(key, index)| (key.to_vec(), index));
-        let found = found.filter(|(key, _)| key.starts_with(prefix));
-        match found.and_then(|(key, index)| visit(tree, &key, index)) {
+        let Some((key, index)) = tree.entry_at_byte_offset(&from, skip, measure) else {
+            return (total, is_complete);
+        };
+        let key = key.to_vec();
+        if !key.starts_with(prefix) {
+            return (total, is_complete);
+        }
+
+        match visit(tree, &key, index) {
             Some(next) => from = next,
-            None => return (total, step <= steps),
+            None => return (total, is_complete),
         }
     }
     (total, false)

@@ -98,6 +98,8 @@ impl QuotaPolicy {
     ) {
         let percent = (size * 100).checked_div(quota).unwrap_or(0);
         self.is_frozen = REFUSE_UPDATES_PERCENT <= percent;
+
+        // Each prefix reopens by the rule of the tracker that has closed it.
         if !self.is_frozen {
             self.all.closed.clear();
             self.live.closed.retain(|(prefix, live)| {
@@ -105,26 +107,37 @@ impl QuotaPolicy {
                     && live - live / 4 < RangeSize::of_prefix(tree, prefix).live
             });
         }
+
         if percent < TRACK_GROWTH_PERCENT {
-            (self.live.marks, self.all.marks) = (None, None);
-        } else if quota / REVIEW_STEP_QUOTA_DIVISOR < size.abs_diff(self.reviewed.0) {
-            let (now, live): (_, SizeSelector) =
-                (Arc::new(PrefixCensus::sample_tree(tree)), |sums| sums.live);
-            let can_wait = percent < CLOSE_PARENT_PERCENTS[usize::from(self.is_frozen)];
-            let since = self.live.advance_baseline(&now, live, quota / 50);
-            if REFUSE_NEW_KEYS_PERCENT <= percent
-                && let Some(prefix) =
-                    since.and_then(|it| self.prefix_to_close(tree, &it, &now, live, can_wait))
-            {
-                self.live.close_to_new_keys(tree, prefix, &now);
-            }
-            let since = self
-                .all
-                .advance_baseline(&now, RangeSize::bytes, quota / 100)
-                .filter(|_| self.is_frozen);
-            while let Some(since) = &since
-                && let Some(prefix) =
-                    self.prefix_to_close(tree, since, &now, RangeSize::bytes, can_wait)
+            self.live.marks = None;
+            self.all.marks = None;
+            return;
+        }
+        let (reviewed_size, _) = self.reviewed;
+        if size.abs_diff(reviewed_size) <= quota / REVIEW_STEP_QUOTA_DIVISOR {
+            return;
+        }
+
+        let now = Arc::new(PrefixCensus::sample_tree(tree));
+        let can_wait = percent < CLOSE_PARENT_PERCENTS[usize::from(self.is_frozen)];
+
+        // Refusing new keys stops only the growth of live bytes, so that growth is judged first.
+        let live: SizeSelector = |sums| sums.live;
+        let since = self.live.advance_baseline(&now, live, quota / 50);
+        if REFUSE_NEW_KEYS_PERCENT <= percent
+            && let Some(since) = since
+            && let Some(prefix) = self.prefix_to_close(tree, &since, &now, live, can_wait)
+        {
+            self.live.close_to_new_keys(tree, prefix, &now);
+        }
+
+        // History counts only once updates are refused too, but its baseline advances before that.
+        let since = self.all.advance_baseline(&now, RangeSize::bytes, quota / 100);
+        if self.is_frozen
+            && let Some(since) = &since
+        {
+            while let Some(prefix) =
+                self.prefix_to_close(tree, since, &now, RangeSize::bytes, can_wait)
             {
                 self.all.close_to_new_keys(tree, prefix, &now);
                 if can_wait {
@@ -133,8 +146,8 @@ impl QuotaPolicy {
                 // No room is left to judge each further prefix by its later growth.
                 self.reviewed.1 = Arc::clone(since);
             }
-            self.reviewed = (size, now);
         }
+        self.reviewed = (size, now);
     }
 
     /// Returns the prefix whose new keys to refuse next: the one that has grown most since the
@@ -150,12 +163,13 @@ impl QuotaPolicy {
     ) -> Option<&'a [u8]> {
         let closed: Vec<_> = self.closed_prefixes().map(|(prefix, _)| &prefix[..]).collect();
         let prefix = now.fastest_growing_prefix(since, measure, &closed, can_wait);
+
         let last = &self.reviewed.1;
         let is_cause = now.growth_since(since, &[], RangeSize::bytes) / 2
             <= now.growth_since(since, &[], measure);
         let still_grows =
             now.growth_since(last, &[], measure) / 10 < now.growth_since(last, prefix, measure);
-        let is_open = !prefix.is_empty() && !closed.iter().any(|it| prefix.starts_with(it));
+        let is_open = !prefix.is_empty() && !closed.iter().any(|other| prefix.starts_with(other));
         (is_cause && still_grows && is_open && !is_auto_quota_exempt(tree, prefix))
             .then_some(prefix)
     }
@@ -171,7 +185,9 @@ impl GrowthTracker {
         span: u64,
     ) -> Option<Arc<PrefixCensus>> {
         let bytes = measure(now.total);
+        // A store that has shrunk below the baseline is measured anew.
         self.marks.take_if(|[older, _]| bytes < measure(older.total));
+
         let [older, newer] = self.marks.get_or_insert_with(|| [now, now].map(Arc::clone));
         let since = Arc::clone(older);
         if measure(newer.total) + span <= bytes {

@@ -57,25 +57,30 @@ impl PrefixQuotas {
         if OFF_KEYWORDS.iter().any(|word| word.eq_ignore_ascii_case(unquoted(text))) {
             return Ok(quotas);
         }
+
         for item in text.split(QUOTA_SEPARATORS).flat_map(split_quota_items) {
             if item.eq_ignore_ascii_case(AUTO_KEYWORD) {
                 quotas.is_auto = true;
                 continue;
             }
-            let parts = item.rsplit_once('=');
-            let parts = parts.map(|(name, size)| (unquoted(name), unquoted(size)));
-            let Some((name, size)) = parts.filter(|(name, _)| name.contains(|it| it != '*')) else {
+
+            let parts = item.rsplit_once('=').map(|(name, size)| (unquoted(name), unquoted(size)));
+            let has_prefix = |(name, _): &(&str, &str)| name.contains(|letter| letter != '*');
+            let Some((name, size)) = parts.filter(has_prefix) else {
                 return Err(format!(
                     "{item:?} is neither PREFIX=SIZE nor {AUTO_KEYWORD}; in a prefix, write a \
                      space as \\x20, a comma as \\x2c and a semicolon as \\x3b"
                 ));
             };
+
             if let Some(why) = check(name) {
                 return Err(format!("{item:?} {why}; if keys do begin so, write it with \\xNN"));
             }
+
             let prefix = parse_key_text(name.trim_end_matches('*'));
             let bytes = parse_size(size)
                 .ok_or_else(|| format!("{size:?} is no size such as 500MiB, 1.5GiB or 4096"))?;
+
             if quotas.prefixes.iter().any(|(known, _)| *known == prefix) {
                 return Err(format!("the prefix {name:?} has two quotas"));
             }
@@ -103,9 +108,9 @@ fn split_quota_items(text: &str) -> Vec<String> {
         let is_unit =
             word.chars().all(char::is_alphabetic) && !word.eq_ignore_ascii_case(AUTO_KEYWORD);
         let continues = |last: &&mut String| {
-            let has_number = last.ends_with(|it: char| it.is_ascii_digit());
+            let has_number = last.ends_with(|letter: char| letter.is_ascii_digit());
             let is_size = last.ends_with('=') && !word.contains('=');
-            is_size || word.starts_with('=') || has_number && is_unit
+            is_size || word.starts_with('=') || (has_number && is_unit)
         };
         match items.last_mut().filter(continues) {
             Some(last) => last.push_str(word),
@@ -119,28 +124,39 @@ fn split_quota_items(text: &str) -> Vec<String> {
 /// plausible prefix.
 fn likely_prefix_mistake(written: &str) -> Option<&str> {
     let name = written.trim_end_matches('*');
+
+    let first_word =
+        if name.ends_with(':') { name } else { name.split(['=', ':']).next().unwrap_or(name) };
+    let mut keywords = OFF_KEYWORDS.iter().chain([&AUTO_KEYWORD]);
+    if keywords.any(|keyword| keyword.eq_ignore_ascii_case(first_word)) {
+        return Some("gives a value to a word that takes none");
+    }
+
     let begins_with_size = |rest: &str| {
-        let word = rest.split(|it: char| !it.is_alphanumeric() && it != '.').next().unwrap_or(rest);
+        let ends_word = |letter: char| !letter.is_alphanumeric() && letter != '.';
+        let word = rest.split(ends_word).next().unwrap_or(rest);
         word.ends_with(char::is_alphabetic) && parse_size(word).is_some()
     };
-    let first = name.split(['=', ':']).next().filter(|_| !name.ends_with(':')).unwrap_or(name);
-    if OFF_KEYWORDS.iter().chain([&AUTO_KEYWORD]).any(|word| word.eq_ignore_ascii_case(first)) {
-        Some("gives a value to a word that takes none")
-    } else if name.split('=').skip(1).any(begins_with_size) {
-        Some("contains a second quota: put a comma between two")
-    } else if name.contains(|it| "*?^$[]{}()…".contains(it))
-        || [".*", ".+", "...", "/|/", "/%="].iter().any(|it| format!("{written}=").contains(it))
+    if name.split('=').skip(1).any(begins_with_size) {
+        return Some("contains a second quota: put a comma between two");
+    }
+
+    let patterns = [".*", ".+", "...", "/|/", "/%="];
+    if name.contains(|letter| "*?^$[]{}()…".contains(letter))
+        || patterns.iter().any(|pattern| format!("{written}=").contains(pattern))
         || name.split('\\').skip(1).any(|rest| !rest.starts_with('x'))
     {
-        Some("has a pattern, but a prefix is plain text without wildcards")
-    } else if name.starts_with('=')
-        || name.contains(['<', '>'])
-        || ["==", "=/", "+=", "!=", "~=", "/:="].iter().any(|it| format!("{name}=").contains(it))
-    {
-        Some("needs a single = between the prefix and the size")
-    } else {
-        None
+        return Some("has a pattern, but a prefix is plain text without wildcards");
     }
+
+    let operators = ["==", "=/", "+=", "!=", "~=", "/:="];
+    if name.starts_with('=')
+        || name.contains(['<', '>'])
+        || operators.iter().any(|operator| format!("{name}=").contains(operator))
+    {
+        return Some("needs a single = between the prefix and the size");
+    }
+    None
 }
 
 /// Removes the spaces and quotes around the value of a setting.
@@ -150,31 +166,38 @@ pub fn unquoted(text: &str) -> &str {
 
 impl fmt::Display for PrefixQuotas {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let item = |(prefix, bytes): &(Vec<u8>, u64)| {
-            let text = key_text(prefix);
-            let is_odd = likely_prefix_mistake(&text).is_some();
-            let is_special = |at, it: char| {
-                let is_suspect =
-                    is_odd && !"/\\".contains(it) && (at == 0 || !it.is_alphanumeric());
-                is_suspect
-                    || ",;=*".contains(it)
-                    || it.is_whitespace()
-                    || TRIMMED_CHARS.contains(&it)
-            };
-            let escape = |(at, letter): (usize, char)| match is_special(at, letter) {
-                true => letter.to_string().bytes().map(|byte| format!("\\x{byte:02x}")).collect(),
-                false => letter.to_string(),
-            };
-            let prefix: String = text.char_indices().map(escape).collect();
+        let mut items = Vec::new();
+        for (prefix, bytes) in &self.prefixes {
             let unit =
                 SIZE_UNITS.iter().find(|(_, unit)| bytes >= unit && bytes.is_multiple_of(*unit));
             let (name, unit) = unit.copied().unwrap_or(("", 1));
-            format!("{prefix}={}{name}B", bytes / unit)
-        };
-        let items =
-            self.prefixes.iter().map(item).chain(self.is_auto.then(|| AUTO_KEYWORD.to_owned()));
-        formatter.write_str(&items.collect::<Vec<_>>().join(","))
+            items.push(format!("{}={}{name}B", escape_prefix(prefix), bytes / unit));
+        }
+        if self.is_auto {
+            items.push(AUTO_KEYWORD.to_owned());
+        }
+        formatter.write_str(&items.join(","))
     }
+}
+
+/// Writes a prefix as text that the parser of the setting reads back as that prefix.
+fn escape_prefix(prefix: &[u8]) -> String {
+    let text = key_text(prefix);
+
+    // The parser refuses a likely mistake, unless its first letter and punctuation are escaped.
+    let is_odd = likely_prefix_mistake(&text).is_some();
+    let escape = |(at, letter): (usize, char)| {
+        let is_suspect =
+            is_odd && !"/\\".contains(letter) && (at == 0 || !letter.is_alphanumeric());
+        let is_syntax =
+            ",;=*".contains(letter) || letter.is_whitespace() || TRIMMED_CHARS.contains(&letter);
+        if is_suspect || is_syntax {
+            letter.to_string().bytes().map(|byte| format!("\\x{byte:02x}")).collect()
+        } else {
+            letter.to_string()
+        }
+    };
+    text.char_indices().map(escape).collect()
 }
 
 /// Reads a size such as `500MiB`, `1.5GB` or `4096`. The result is below 2^63.
@@ -183,11 +206,13 @@ pub fn parse_size(text: &str) -> Option<u64> {
     let (number, name) = text.split_at(digits);
     let name = name.trim_start().strip_suffix(['B', 'b']).unwrap_or(name.trim_start());
     let (_, unit) = SIZE_UNITS.iter().find(|(known, _)| known.eq_ignore_ascii_case(name))?;
+
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     // The dot in `500.000` may separate thousands.
     if *unit == 1 && !fraction.is_empty() {
         return None;
     }
+
     let scaled =
         format!("{whole}{fraction}").parse::<u128>().ok()?.checked_mul(u128::from(*unit))?;
     let bytes = scaled / 10_u128.checked_pow(fraction.len().try_into().ok()?)?;

@@ -54,10 +54,12 @@ impl Reader {
     pub fn usage(&self) -> Usage {
         let mut listing = self.list_prefixes(&[]);
         let RangeSize { live: live_bytes, history: history_bytes, .. } = listing.total.sums;
-        let keys = self.long_histories(&[]).into_iter().map(|it| (it.key, it.bytes));
+
+        let keys = self.long_histories(&[]).into_iter().map(|long| (long.key, long.bytes));
         let groups = listing.rows.iter().map(|row| (row.prefix.clone(), row.sums.history));
         let most = keys.chain(groups).find(|(_, bytes)| *bytes > history_bytes / 2);
         let history_prefix = most.map(|(prefix, _)| prefix.into()).unwrap_or_default();
+
         listing.rows.retain(|row| row.sums.keys > 0);
         listing.rows.sort_by_key(|row| Reverse(row.sums.live));
         let size = |PrefixRow { prefix, sums, .. }| PrefixSize {
