@@ -26,8 +26,8 @@ impl Reader {
             Some(AccountChange::RoleAdd(add)) => ACCOUNT_NAME_BYTES_MAX < add.name.len(),
             Some(AccountChange::UserGrantRole(grant)) => {
                 let held = self.roles_of(&grant.user).unwrap_or_default();
-                ACCOUNT_GRANTS_BYTES_MAX
-                    < held.iter().chain([&grant.role]).map(String::len).sum::<usize>()
+                let bytes: usize = held.iter().chain([&grant.role]).map(String::len).sum();
+                ACCOUNT_GRANTS_BYTES_MAX < bytes
             }
             Some(AccountChange::RoleGrantPermission(grant)) => {
                 let mut held = self.permissions_of(&grant.name).unwrap_or_default();
@@ -36,12 +36,13 @@ impl Reader {
                 if let Some(new) = &grant.perm
                     && let Some(at) = held
                         .iter()
-                        .position(|it| (&it.key, &it.range_end) == (&new.key, &new.range_end))
+                        .position(|old| old.key == new.key && old.range_end == new.range_end)
                 {
                     held.swap_remove(at);
                 }
-                ACCOUNT_GRANTS_BYTES_MAX
-                    < held.iter().chain(&grant.perm).map(Message::encoded_len).sum::<usize>()
+
+                let bytes: usize = held.iter().chain(&grant.perm).map(Message::encoded_len).sum();
+                ACCOUNT_GRANTS_BYTES_MAX < bytes
             }
             _ => false,
         }

@@ -45,18 +45,10 @@ impl AlarmKind {
 impl Alarms {
     /// Loads an alarm from the key of its stored row.
     pub(super) fn load_row(&mut self, key: &[u8]) -> Result<(), StoreDamage> {
-        let read = || {
-            let (kind, rest) = key.split_first()?;
-            let (kind, member) = match *kind {
-                UNKNOWN_TYPE_TAG => {
-                    let (number, member) = rest.split_first_chunk()?;
-                    (AlarmKind::from_number(i32::from_be_bytes(*number)), member)
-                }
-                known => (AlarmKind::from_number(i32::from(known)), rest),
-            };
-            Some((kind, u64::from_be_bytes(member.try_into().ok()?)))
+        let Some(alarm) = parse_alarm_row_key(key) else {
+            return Err(StoreDamage(format!("bad row of an alarm: {key:?}")));
         };
-        self.0.insert(read().ok_or_else(|| StoreDamage(format!("bad row of an alarm: {key:?}")))?);
+        self.0.insert(alarm);
         Ok(())
     }
 
@@ -88,6 +80,7 @@ impl Alarms {
             let all = if action == AlarmAction::Get { self.all() } else { Vec::new() };
             return Ok((all, false));
         }
+
         let alarm = (kind, request.member_id);
         Ok(match action {
             AlarmAction::Get => {
@@ -96,7 +89,8 @@ impl Alarms {
             }
             AlarmAction::Activate => {
                 write_alarm_row(&to_alarm_member(alarm), batch);
-                (vec![to_alarm_member(alarm)], self.0.insert(alarm))
+                let is_new = self.0.insert(alarm);
+                (vec![to_alarm_member(alarm)], is_new)
             }
             AlarmAction::Deactivate if self.0.remove(&alarm) => {
                 batch.delete(ALARMS_FAMILY, &alarm_row_key(alarm));
@@ -118,6 +112,18 @@ pub(super) fn write_alarm_row(alarm: &AlarmMember, batch: &mut Batch) {
 
 fn to_alarm_member((kind, member_id): Alarm) -> AlarmMember {
     AlarmMember { member_id, alarm: kind.number }
+}
+
+fn parse_alarm_row_key(key: &[u8]) -> Option<Alarm> {
+    let (tag, rest) = key.split_first()?;
+    let (kind, member) = match *tag {
+        UNKNOWN_TYPE_TAG => {
+            let (number, member) = rest.split_first_chunk()?;
+            (AlarmKind::from_number(i32::from_be_bytes(*number)), member)
+        }
+        known => (AlarmKind::from_number(i32::from(known)), rest),
+    };
+    Some((kind, u64::from_be_bytes(member.try_into().ok()?)))
 }
 
 fn alarm_row_key((kind, member): Alarm) -> Vec<u8> {

@@ -75,16 +75,23 @@ impl Store {
         let applied = self.reader().applied();
         let to = newer.reader().applied();
         assert!(to > applied, "a store of entry {to} would replace one of {applied}");
+
+        // The quotas are settings of this member, which a snapshot does not carry.
         newer.shared.quota.store(self.shared.quota.load(Ordering::Relaxed), Ordering::Relaxed);
         newer.shared.set_quota_policy(self.shared.policy.read().clone());
+
         // A snapshot in etcd's format does not say which release the stock etcd members run.
-        let (stock, mut batch) = (self.shared.state.read().stock, crate::engine::Batch::default());
+        let stock = self.shared.state.read().stock;
+        let mut batch = crate::engine::Batch::default();
         newer.set_etcd_release(stock, &mut batch);
         if !batch.is_empty() {
             newer.shared.engine.write(batch);
         }
+
+        // The swap comes last, so that no reader sees the new store without those settings.
         self.current.store(Arc::clone(&newer.shared));
-        (self.shared, self.jobs) = (newer.shared, newer.jobs);
+        self.shared = newer.shared;
+        self.jobs = newer.jobs;
     }
 
     /// Applies one raft log entry as one engine batch. `data` is empty for the no-op entry of a new
@@ -106,40 +113,60 @@ impl Store {
         let before = self.shared.state.read().published;
         assert!(index > before.applied, "entry {index} after {} is applied", before.applied);
         let mut work = PendingEntry::default();
+
+        // During a migration from etcd, entries have etcd's format and follow etcd's rules.
         if is_etcd_entry(data) {
-            let done = Cost::thread_total();
+            let cost_before = Cost::thread_total();
             self.apply_etcd_entry(index, data, &mut work);
-            costs.push(Cost::thread_work_since(done));
+            costs.push(Cost::thread_work_since(cost_before));
             if work.applied.membership.is_some() {
                 self.record_etcd_member_update(data);
             }
             return self.publish_entry(index, term, before, work);
         }
+
         let commands = decode_entry_commands(data);
         // The rows of puts are about as long as their commands; large ones also have a stub.
         work.batch.reserve(data.len() / 16 * 17 + 96 * commands.len() + 128);
         work.applied.answers.reserve_exact(commands.len());
+
+        // All commands share one batch, and each sees the changes of those before it.
         for DecodedCommand { id, request, compressed_values, stamp } in commands {
-            let operation =
-                request.as_ref().map_or("unknown", |(_, request)| operation_name(request));
-            let stamped = stamp.zip(request.as_ref());
-            let author = stamped
-                .map(|(it, (caller, request))| stamp::authorship_record(it, caller, request));
-            let known = work.applied.changes.len();
-            let done = Cost::thread_total();
-            let outcome = request.ok_or(Rejection::Malformed).and_then(|(caller, mut request)| {
-                let restored = work.value_blocks.restore(&mut request, compressed_values);
-                restored.ok_or(Rejection::Malformed)?;
-                self.admit_and_execute(index, &caller, request, &mut work)
-            });
+            // Executing consumes the request, so its name and its author are read first.
+            let operation = match &request {
+                Some((_, request)) => operation_name(request),
+                None => "unknown",
+            };
+            let author = match (stamp, &request) {
+                (Some(stamp), Some((caller, request))) => {
+                    Some(stamp::authorship_record(stamp, caller, request))
+                }
+                _ => None,
+            };
+
+            // A rejected or malformed command gets an answer too, because its caller waits for one.
+            let earlier_changes = work.applied.changes.len();
+            let cost_before = Cost::thread_total();
+            let outcome = match request {
+                Some((caller, mut request)) => {
+                    match work.value_blocks.restore(&mut request, compressed_values) {
+                        Some(()) => self.admit_and_execute(index, &caller, request, &mut work),
+                        None => Err(Rejection::Malformed),
+                    }
+                }
+                None => Err(Rejection::Malformed),
+            };
             work.applied.answers.push(CommandOutcome { id, operation, outcome });
-            costs.push(Cost::thread_work_since(done));
+            costs.push(Cost::thread_work_since(cost_before));
+
+            // One command may make several revisions: an expiry makes one for each lease with keys.
             if let Some(author) = author {
-                let made = work.applied.changes[known..].iter();
-                authors
-                    .extend(made.map(|it| Revision { revision: it.revision.0, ..author.clone() }));
+                for changes in &work.applied.changes[earlier_changes..] {
+                    authors.push(Revision { revision: changes.revision.0, ..author.clone() });
+                }
             }
         }
+
         self.publish_entry(index, term, before, work)
     }
 
@@ -151,13 +178,18 @@ impl Store {
         before: PublishedPosition,
         work: PendingEntry,
     ) -> AppliedEntry {
-        let PendingEntry { mut batch, applied: done, .. } = work;
+        let PendingEntry { mut batch, applied: results, .. } = work;
+
+        // The applied index is in the same batch as the rows, so that after a crash the store is
+        // exactly at some entry.
         let revision = self.shared.state.read().keyspace.revision;
-        let place = encode_i64_pair(applied.0.cast_signed(), term.0.cast_signed());
-        batch.put(META_FAMILY, meta::APPLIED_POSITION, &place);
+        let position = encode_i64_pair(applied.0.cast_signed(), term.0.cast_signed());
+        batch.put(META_FAMILY, meta::APPLIED_POSITION, &position);
         if revision != before.revision {
             batch.put(META_FAMILY, meta::REVISION, &revision.to_be_bytes());
         }
+
+        // Like the size of etcd's file, the reported size falls only in a defragmentation.
         let (allocated, in_use) = {
             let state = self.shared.state.read();
             (state.allocated, state.bytes_in_use())
@@ -165,18 +197,26 @@ impl Store {
         if in_use > allocated {
             batch.put(META_FAMILY, meta::ALLOCATED_BYTES, &in_use.to_be_bytes());
         }
+
+        // The write precedes the publication: a reader that saw the new revision earlier would look
+        // for rows that the engine does not have yet.
         self.shared.engine.write(batch);
+
         let mut state = self.shared.state.write();
         state.published = PublishedPosition { applied, revision, compacted: self.jobs.scheduled };
         state.allocated = allocated.max(in_use);
         if !state.members.is_compatible && self.shared.is_compatible.load(Ordering::Relaxed) {
             self.shared.is_compatible.store(false, Ordering::Release);
         }
-        let flips = state.keyspace.take_liveness_changes();
+
+        // An entry may create or delete any number of keys, so their list is freed after the lock
+        // is released.
+        let liveness_changes = state.keyspace.take_liveness_changes();
         drop(state);
-        drop(flips);
+        drop(liveness_changes);
+
         self.shared.update_auto_quotas();
-        done
+        results
     }
 
     fn admit_and_execute(
@@ -186,17 +226,23 @@ impl Store {
         request: Request,
         work: &mut PendingEntry,
     ) -> Result<Reply, Rejection> {
+        // An alarm or a change of permissions may have entered the log since the command was
+        // proposed. Only a check at this point gives the same result on all members.
         self.shared
             .state
             .read()
             .admission_check(ApplyRules::KAT_LOG_ENTRIES)
             .admit(caller, &request)?;
+
+        // A recovery compacts at a future revision, to raise the store's revision. The compaction
+        // would refuse that revision unless it is raised first.
         if let Request::Compact(compact) = &request
             && *caller == Caller::recovery()
         {
             let revision = &mut self.shared.state.write().keyspace.revision;
             *revision = compact.revision.max(*revision);
         }
+
         self.execute_request(index, request, work)
     }
 
@@ -258,7 +304,9 @@ impl Store {
     }
 
     fn apply_put(&self, put: &pb::PutRequest, work: &mut PendingEntry) -> Result<Reply, Rejection> {
+        // A write cannot be undone, so every check precedes it.
         check_put(self.shared.unpublished_reader(work), put)?;
+
         let mut write = WriteTxn::begin(&self.shared, work);
         let response = write.put(put);
         write.finish();
@@ -270,14 +318,19 @@ impl Store {
         txn: &pb::TxnRequest,
         work: &mut PendingEntry,
     ) -> Result<Reply, Rejection> {
+        // The compares see the earlier commands of this entry, which are not published yet.
         let source = self.shared.unpublished_reader(work);
         let decided = EvaluatedTxn::new(source, txn)?;
+
+        // A write cannot be undone, so all chosen operations are checked before the first runs.
+        // Their ranges may read the revisions of this entry too; `applied` plays no part in that.
         let current = PublishedPosition {
             applied: LogIndex(0),
             revision: self.revision(),
             compacted: self.jobs.scheduled,
         };
         decided.check_ops(source, current)?;
+
         let mut write = WriteTxn::begin(&self.shared, work);
         let response = decided.execute(&mut write);
         let header = revision_header(write.finish());
@@ -322,9 +375,13 @@ impl Store {
         if !self.shared.state.read().leases.exists(id) {
             return false;
         }
+
+        // The keys go first, because only the lease knows which keys are attached to it.
         let mut write = WriteTxn::begin(&self.shared, work);
         write.delete_lease_keys(id);
         write.finish();
+
+        // The lessor learns from the entry's results that it can forget the lease's deadline.
         self.shared.state.write().leases.remove(id, &mut work.batch);
         work.applied.leases.push(LeaseChange::Ended(id));
         true
@@ -380,6 +437,7 @@ impl Store {
         let format = state.members.storage_format();
         let token = state.accounts.apply_change(change, index, format, work)?;
         self.shared.is_auth_on.store(state.accounts.is_enabled(), Ordering::Release);
+
         let revision = state.keyspace.revision;
         Ok(match token {
             Some(token) => Reply::Token { token, revision },
@@ -424,6 +482,7 @@ impl Store {
         state.allocated = state.bytes_in_use();
         let allocated = state.allocated;
         drop(state);
+
         let mut batch = crate::engine::Batch::default();
         batch.put(META_FAMILY, meta::ALLOCATED_BYTES, &allocated.to_be_bytes());
         self.shared.engine.write(batch);

@@ -201,6 +201,7 @@ impl AuthStore {
     ) -> Result<Option<String>, AuthRejection> {
         let revision = self.revision;
         let reduced = ReducedAccess::from_change(&change);
+
         match change {
             Change::Login(login) => return self.login(login, index, work).map(Some),
             Change::Enable(_) => self.enable(&mut work.batch)?,
@@ -219,6 +220,9 @@ impl AuthStore {
                 self.revoke_permission(&request, &mut work.batch)?;
             }
         }
+
+        // A request that changes nothing, such as a repeated grant of a role, leaves the revision
+        // alone.
         if self.revision != revision {
             work.batch.put(AUTH_FAMILY, AUTH_REVISION_KEY, &self.revision.to_be_bytes());
             self.rebuild_permissions();
@@ -240,14 +244,18 @@ impl AuthStore {
         if is_without_password(user) {
             return Err(AuthRejection::AuthFailed);
         }
+
         // A JWT is made by the member that received the login, which has the signing keys.
         if login.prefix.is_empty() {
             return Ok(String::new());
         }
+
         let token = format!("{}.{index}", login.prefix);
-        let name = login.name;
-        let password = user.password.clone();
-        let assigned = TokenChange::Assigned { token: token.clone(), user: name, password };
+        let assigned = TokenChange::Assigned {
+            token: token.clone(),
+            user: login.name,
+            password: user.password.clone(),
+        };
         work.applied.tokens.push(assigned);
         Ok(token)
     }
@@ -288,12 +296,14 @@ impl AuthStore {
         if self.users.contains_key(&name) {
             return Err(AuthRejection::UserAlreadyExists);
         }
+
         let options = options.unwrap_or(UserAddOptions { no_password: false });
         let password = if options.no_password {
             Bytes::new()
         } else {
             decode_password_hash(&hashed_password)?
         };
+
         let user =
             User { name: name.clone().into(), password, roles: Vec::new(), options: Some(options) };
         write_user(&name, &user, batch);
@@ -312,6 +322,7 @@ impl AuthStore {
         let is_without = is_without_password(user);
         user.password =
             if is_without { Bytes::new() } else { decode_password_hash(&request.hashed_password)? };
+
         write_user(&name, user, &mut work.batch);
         self.revision += 1;
         work.applied.tokens.push(TokenChange::Dropped(name));
@@ -327,6 +338,7 @@ impl AuthStore {
         if self.is_on && name == ROOT_NAME {
             return Err(AuthRejection::InvalidAuthManagement);
         }
+
         self.users.remove(&name).ok_or(AuthRejection::UserNotFound)?;
         work.batch.delete(AUTH_FAMILY, &account_row_key(USER_KEY_PREFIX, &name));
         self.revision += 1;
@@ -345,6 +357,7 @@ impl AuthStore {
         if role != ROOT_NAME && !self.roles.contains_key(&role) {
             return Err(AuthRejection::RoleNotFound);
         }
+
         if let Err(place) = user.roles.binary_search(&role) {
             user.roles.insert(place, role);
             write_user(&name, user, batch);
@@ -364,6 +377,7 @@ impl AuthStore {
         }
         let user = self.users.get_mut(name).ok_or(AuthRejection::UserNotFound)?;
         let place = user.roles.binary_search(role).or(Err(AuthRejection::RoleNotGranted))?;
+
         user.roles.remove(place);
         write_user(name, user, batch);
         self.revision += 1;
@@ -382,6 +396,7 @@ impl AuthStore {
         if self.roles.contains_key(&name) {
             return Err(AuthRejection::RoleAlreadyExists);
         }
+
         let role = Role { name: name.clone().into(), key_permission: Vec::new() };
         write_role(&name, &role, batch);
         self.roles.insert(name, role);
@@ -398,6 +413,7 @@ impl AuthStore {
         if self.is_on && name == ROOT_NAME {
             return Err(AuthRejection::InvalidAuthManagement);
         }
+
         self.roles.remove(name).ok_or(AuthRejection::RoleNotFound)?;
         batch.delete(AUTH_FAMILY, &account_row_key(ROLE_KEY_PREFIX, name));
         for (user_name, user) in &mut self.users {
@@ -406,6 +422,7 @@ impl AuthStore {
                 write_user(user_name, user, batch);
             }
         }
+
         self.revision += 1;
         Ok(())
     }
@@ -420,11 +437,13 @@ impl AuthStore {
         if !is_valid_permission(&given) {
             return Err(AuthRejection::InvalidAuthManagement);
         }
+
         let role = self.roles.get_mut(&request.name).ok_or(AuthRejection::RoleNotFound)?;
         let all = &mut role.key_permission;
         let is_same =
             |held: &Permission| held.key == given.key && held.range_end == given.range_end;
         let place = if GRANTS_FORMAT <= format {
+            // Earlier releases may have stored the same range several times. The first one stays.
             let mut is_first = true;
             all.retain(|held| !is_same(held) || std::mem::take(&mut is_first));
             all.iter().position(is_same)
@@ -433,12 +452,14 @@ impl AuthStore {
             let first = all.partition_point(|held| held.key < given.key);
             all.get(first).is_some_and(is_same).then_some(first)
         };
+
         if let Some(place) = place {
             all[place].perm_type = given.perm_type;
         } else {
             all.push(given);
             all.sort_by(|one, other| one.key.cmp(&other.key));
         }
+
         write_role(&request.name, role, batch);
         self.revision += 1;
         Ok(())
@@ -456,6 +477,7 @@ impl AuthStore {
         if role.key_permission.len() == before {
             return Err(AuthRejection::PermissionNotGranted);
         }
+
         write_role(&request.role, role, batch);
         self.revision += 1;
         Ok(())

@@ -29,6 +29,7 @@ impl<'a> KeyValueRef<'a> {
     pub(super) fn parse(mut bytes: &'a [u8]) -> Option<KeyValueRef<'a>> {
         let mut body = KeyValueRef::default();
         while !bytes.is_empty() {
+            // A tag is the field's number times 8, plus 2 for a field with a length.
             match read_varint(&mut bytes)? {
                 tag if tag == u64::from(KEY_FIELD_TAG) => {
                     body.key = read_length_delimited(&mut bytes)?;
@@ -73,8 +74,10 @@ pub(super) fn encode_key_value(kv: &mut KeyValue, key: &[u8]) -> Bytes {
     kv.key = Bytes::new();
     kv.encode(&mut bytes).expect("a vector grows");
     let bytes = Bytes::from(bytes);
+
     kv.key = bytes.slice(key_end - key.len()..key_end);
     if !kv.value.is_empty() {
+        // Only the lease follows the value in the encoding.
         let lease = KeyValue { lease: kv.lease, ..KeyValue::default() };
         let end = bytes.len() - lease.encoded_len();
         kv.value = bytes.slice(end - kv.value.len()..end);

@@ -176,18 +176,30 @@ pub(crate) fn append_stamped_command(
         is_agent: caller.is_agent,
         request: Some(request),
     };
+
+    // The command is measured before compression takes the request out of it.
     let stamp_len = stamp.map_or(0, Message::encoded_len);
     let whole_len = stamp_len + command.encoded_len();
     let compresses = SPLIT_ROW_BYTES_MIN <= whole_len && COMPRESSED_LOG_FORMAT <= storage_format();
-    let write = compresses.then(|| take_compressed(&mut command.request)).flatten();
-    let length =
-        write.as_ref().map_or(whole_len, |it| stamp_len + command.encoded_len() + it.encoded_len());
+    let compressed = if compresses { take_compressed(&mut command.request) } else { None };
+    let length = match &compressed {
+        Some(write) => stamp_len + command.encoded_len() + write.encoded_len(),
+        None => whole_len,
+    };
+
+    // The three messages together form one field of the entry. The stamp comes first, because the
+    // decoder detects it by the command's first byte.
     out.reserve(length + 8);
     encode_key(COMMANDS_FIELD_NUMBER, WireType::LengthDelimited, out);
     encode_varint(length as u64, out);
-    let stamped = stamp.map_or(Ok(()), |stamp| stamp.encode(out));
-    let encoded = stamped.and_then(|()| command.encode(out));
-    encoded.and_then(|()| write.map_or(Ok(()), |it| it.encode(out))).expect("a vector grows");
+    if let Some(stamp) = stamp {
+        stamp.encode(out).expect("a vector grows");
+    }
+    command.encode(out).expect("a vector grows");
+    if let Some(write) = compressed {
+        write.encode(out).expect("a vector grows");
+    }
+
     key_len(COMMANDS_FIELD_NUMBER) + encoded_len_varint(whole_len as u64) + whole_len
 }
 
@@ -242,19 +254,21 @@ fn try_decode_entry(data: &Bytes) -> Result<Vec<DecodedCommand>, String> {
 }
 
 fn decode_command(bytes: Bytes) -> Result<DecodedCommand, String> {
+    // A command that cannot be decoded keeps its ID, so that its caller gets an answer.
     let Ok((command, compressed_values)) = decode_with_compressed_write(&bytes) else {
         let named =
             CommandId::decode(bytes).map_err(|why| format!("a command has no name: {why}"))?;
         return Ok(DecodedCommand { id: proposal_id_from_proto(named.id), ..Default::default() });
     };
+
     // Members that skipped an unknown command would diverge from the others.
-    let is_known = match &command.request {
-        None => false,
-        Some(Request::Accounts(accounts)) => accounts.change.is_some(),
-        Some(_) => true,
+    let request = match command.request {
+        None | Some(Request::Accounts(log::Accounts { change: None })) => {
+            return Err("unknown command: a newer member wrote it".to_owned());
+        }
+        Some(request) => request,
     };
-    let request = command.request.filter(|_| is_known);
-    let request = request.ok_or("unknown command: a newer member wrote it")?;
+
     let log::Command { user, auth_revision, is_agent, .. } = command;
     Ok(DecodedCommand {
         id: proposal_id_from_proto(command.id),
@@ -271,6 +285,7 @@ fn decode_with_compressed_write(bytes: &Bytes) -> Result<(log::Command, Vec<Byte
     if command.request.is_some() {
         return Ok((command, Vec::new()));
     }
+
     let log::CompressedWrite { write, values } = Message::decode(bytes.clone())?;
     command.request = write.map(|write| match write {
         Write::Put(put) => Request::Put(put),

@@ -95,9 +95,13 @@ impl PurgeQueue {
         if to > revision {
             return Err(Rejection::FutureRevision);
         }
+
         batch.put(META_FAMILY, meta::SCHEDULED_COMPACTION, &to.to_be_bytes());
+
+        // The new purge covers, and so replaces, one that waits behind the running purge.
         self.queue.truncate(QUEUED_PURGES_MAX - 1);
-        self.queue.push_back(PurgeJob::new(self.scheduled, to, self.queue.is_empty()));
+        let is_whole = self.queue.is_empty();
+        self.queue.push_back(PurgeJob::new(self.scheduled, to, is_whole));
         self.scheduled = to;
         Ok(())
     }
@@ -117,6 +121,8 @@ impl PurgeQueue {
     /// Runs one bounded step of the oldest pending purge. Returns whether there is more to purge.
     pub(super) fn purge_next_slice(&mut self, shared: &Arc<SharedStore>) -> bool {
         let Some(job) = self.queue.front_mut() else { return false };
+
+        // A purge cannot begin while a view pins an older revision. The next step tries again.
         if job.listed.is_none() {
             let is_space_short = shared.exceeds_quota_percent(50);
             job.listed = shared.pins.lock().begin_purge(job.to, is_space_short);
@@ -124,27 +130,34 @@ impl PurgeQueue {
                 return true;
             }
         }
-        let (_purging, mut batch) = (shared.purging.lock(), Batch::default());
+
+        // Without this lock, the conversion of large rows could write a purged row again.
+        let _purging = shared.purging.lock();
+        let mut batch = Batch::default();
         let is_done = job.purge_slice(shared, self.slice_rows_max, &mut self.stops, &mut batch);
-        let leaves = job.listed.as_ref().is_some_and(|listed| !listed.is_empty());
+
+        // The end of the purge is in the batch of its last deletions, so a crash keeps both or
+        // neither.
+        let keeps_rows = job.listed.as_ref().is_some_and(|listed| !listed.is_empty());
         if is_done {
             batch.put(META_FAMILY, meta::FINISHED_COMPACTION, &job.to.to_be_bytes());
-            if leaves != self.has_leftovers {
-                batch.put(META_FAMILY, meta::HAS_UNPURGED_ROWS, &i64::from(leaves).to_be_bytes());
+            if keeps_rows != self.has_leftovers {
+                let flag = i64::from(keeps_rows);
+                batch.put(META_FAMILY, meta::HAS_UNPURGED_ROWS, &flag.to_be_bytes());
             }
         }
         shared.engine.write(batch);
+
         if is_done {
             let hashed = job.hasher.finish();
-            let revision = job.to;
-            let rows = job.removed;
-            self.finished = Some(FinishedPurge { revision, rows, hash: hashed.hash });
+            self.finished =
+                Some(FinishedPurge { revision: job.to, rows: job.removed, hash: hashed.hash });
             // etcd's hash would not include the rows that an earlier purge kept.
             if job.is_whole && !self.has_leftovers {
                 shared.hashes.lock().push(hashed);
             }
             shared.state.write().finished = job.to;
-            self.has_leftovers = leaves;
+            self.has_leftovers = keeps_rows;
             self.queue.pop_front();
         }
         !self.queue.is_empty()
@@ -180,13 +193,17 @@ impl PurgeJob {
     ) -> bool {
         let PurgeJob { to, listed, removed, next, hasher, .. } = self;
         let listed = listed.as_deref().unwrap_or_default();
-        let mut rows = 0;
-        let mut bytes = 0;
+
+        // Rows that earlier purges have deleted cost the engine time, but do not count against
+        // `rows_max`. So the slice also ends at the next stop.
         let from = std::mem::take(next);
-        let main = from.get(..8).and_then(decode_i64).unwrap_or(0);
-        let stop = stops.range(main + 1..).next().filter(|stop| **stop <= *to).copied();
+        let from_revision = from.get(..8).and_then(decode_i64).unwrap_or(0);
+        let stop = stops.range(from_revision + 1..).next().filter(|stop| **stop <= *to).copied();
         let end = revision_start_key(stop.unwrap_or(*to + 1));
         let mut is_done = stop.is_none();
+
+        let mut rows = 0;
+        let mut bytes = 0;
         shared.engine.scan_long(REVISIONS_FAMILY, &from, Some(&end), &mut |key, row| {
             if rows == rows_max || bytes >= PURGE_SLICE_BYTES_MAX {
                 is_done = false;
@@ -195,18 +212,16 @@ impl PurgeJob {
             }
             rows += 1;
             bytes += row.len();
+
             let (version, row) = StoredRow::parse_with_version(key, row);
             let mut state = shared.state.write();
-            let fate = state.keyspace.purge_version(
-                version,
-                row.body.key,
-                row.uncompressed_len(),
-                (*to, listed),
-            );
+            let row_len = row.uncompressed_len();
+            let fate = state.keyspace.purge_version(version, row.body.key, row_len, *to, listed);
             if fate == PurgeDecision::Goes {
                 state.keyspace.split -= row.split_row_bytes();
             }
             drop(state);
+
             hasher.add_row(version, &row, fate == PurgeDecision::Survives);
             if fate == PurgeDecision::Goes {
                 *removed += 1;
@@ -217,6 +232,8 @@ impl PurgeJob {
             }
             ControlFlow::Continue(())
         });
+
+        // A slice that ran up to a stop continues there.
         if !is_done && next.is_empty() {
             next.extend_from_slice(&end);
         }

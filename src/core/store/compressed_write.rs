@@ -49,11 +49,25 @@ impl ValueBlocks {
         if packed.is_empty() {
             return Some(());
         }
-        let values = Some(put_values(request)).filter(|values| values.len() == packed.len())?;
-        for (value, packed) in values.into_iter().zip(packed).filter(|(_, it)| !it.is_empty()) {
+
+        let values = put_values(request);
+        if values.len() != packed.len() {
+            return None;
+        }
+
+        for (value, packed) in values.into_iter().zip(packed) {
+            // A value that was not compressed is still in its put.
+            if packed.is_empty() {
+                continue;
+            }
+
             // `decompress_into` also accepts uncompressed bytes, which are no block.
-            *value = decompress_into(packed.clone(), &mut self.buffer)
-                .filter(|value| packed.len() < value.len())?;
+            let whole = decompress_into(packed.clone(), &mut self.buffer)?;
+            if whole.len() <= packed.len() {
+                return None;
+            }
+            *value = whole;
+
             let block = packed.slice(LENGTH_PREFIX_BYTES..);
             self.by_address.insert(value.as_ptr().addr(), (value.clone(), block));
         }
@@ -69,6 +83,7 @@ impl ValueBlocks {
         if put.ignore_value || put.value.len() < SPLIT_ROW_BYTES_MIN {
             return ValueCompression::Untried;
         }
+
         match self.by_address.get(&put.value.as_ptr().addr()) {
             Some((known, block)) if known.len() == put.value.len() => {
                 ValueCompression::Block(block)
@@ -82,12 +97,22 @@ impl ValueBlocks {
 /// Moves a put or a txn out of `request`, with its large values compressed. Returns `None`, and
 /// changes nothing, if the request has no value that is large and compresses well.
 pub(super) fn take_compressed(request: &mut Option<Request>) -> Option<CompressedWrite> {
+    // Each put gets an element, which is empty if the value stays in the put.
     let compress_value = |value: &mut Bytes| {
-        let packed = (SPLIT_ROW_BYTES_MIN <= value.len()).then(|| compress(value)).flatten();
-        packed.inspect(|_| *value = Bytes::new()).unwrap_or_default()
+        if SPLIT_ROW_BYTES_MIN <= value.len()
+            && let Some(packed) = compress(value)
+        {
+            *value = Bytes::new();
+            return packed;
+        }
+        Bytes::new()
     };
     let values = Vec::from_iter(put_values(request.as_mut()?).into_iter().map(compress_value));
-    let write = match request.take_if(|_| values.iter().any(|packed| !packed.is_empty()))? {
+    if values.iter().all(Bytes::is_empty) {
+        return None;
+    }
+
+    let write = match request.take()? {
         Request::Put(put) => Write::Put(put),
         Request::Txn(txn) => Write::Txn(txn),
         _ => unreachable!("only puts and txns have values"),

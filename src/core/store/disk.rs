@@ -29,9 +29,10 @@ impl Reader {
     /// Estimates the size of the snapshot stream that [`Reader::write_stream`] writes, in bytes.
     #[doc(hidden)]
     pub fn stream_bytes(&self) -> u64 {
-        match COMPRESSED_STREAM_FORMAT <= self.format() {
-            true => self.stored_bytes(),
-            false => self.shared_store().state.read().bytes_in_use().unsigned_abs(),
+        if COMPRESSED_STREAM_FORMAT <= self.format() {
+            self.stored_bytes()
+        } else {
+            self.shared_store().state.read().bytes_in_use().unsigned_abs()
         }
     }
 
@@ -119,13 +120,20 @@ impl Reader {
         let in_use = self.stored_bytes();
         // Clone the `Arc`, so that the store can be replaced during the rewrite.
         let shared = Arc::clone(&self.shared_store());
+
         // Require 25% extra free space, because clients continue to write.
         let has_room = |bytes| shared.engine.free_bytes() >= bytes + bytes / 4;
-        let fits = || match self.is_frozen() {
-            true => has_room(in_use.max(shared.engine.disk_bytes())) && !self.needs_space_reclaim(),
-            false => has_room(in_use),
+        let fits = || {
+            if self.is_frozen() {
+                has_room(in_use.max(shared.engine.disk_bytes())) && !self.needs_space_reclaim()
+            } else {
+                has_room(in_use)
+            }
         };
+
+        // Rewriting single files may free enough space for the whole rewrite.
         while !fits() && shared.engine.reclaim(in_use) {}
+
         let is_affordable = fits();
         if is_affordable {
             shared.engine.compact();

@@ -46,6 +46,7 @@ impl PermissionChecker<'_> {
         if self.is_exempt() {
             return Ok(());
         }
+
         match request {
             Request::Put(put) => self.check_put(put),
             Request::DeleteRange(delete) => self.check_delete(delete),
@@ -83,11 +84,8 @@ impl PermissionChecker<'_> {
             let range = KeyRange::new(key, range_end);
             if self.rules.is_etcd && range.is_empty() {
                 let all = self.accounts.permissions_of_user(&self.caller.user);
-                return intervals::allows_empty_range(
-                    all.filter(|it| grants_access(it, access)),
-                    &range,
-                    self.rules,
-                );
+                let granting = all.filter(|permission| grants_access(permission, access));
+                return intervals::allows_empty_range(granting, &range, self.rules);
             }
             rights.allowed_keys(access).contains_range(&range)
         })
@@ -102,6 +100,7 @@ impl PermissionChecker<'_> {
         if self.is_exempt() {
             return Ok(());
         }
+
         // A caller that has logged in has a nonzero auth revision.
         if self.caller.auth_revision == 0 {
             return Err(AuthRejection::UserEmpty);
@@ -109,17 +108,22 @@ impl PermissionChecker<'_> {
         if self.caller.auth_revision < self.accounts.revision() {
             return Err(AuthRejection::AuthOldRevision);
         }
+
         let name = &self.caller.user;
         let user = self.accounts.user(name).or(Err(AuthRejection::PermissionDenied))?;
-        let allow = |rights: &MergedPermissions| {
-            let wider = rights.including_empty_key_grants().filter(|_| self.rules.takes_empty_keys);
-            are_allowed(wider.unwrap_or(rights))
-        };
-        if has_role(user, ROOT_NAME) || self.accounts.merged_permissions(name).is_some_and(allow) {
-            Ok(())
-        } else {
-            Err(AuthRejection::PermissionDenied)
+        if has_role(user, ROOT_NAME) {
+            return Ok(());
         }
+
+        let Some(mut rights) = self.accounts.merged_permissions(name) else {
+            return Err(AuthRejection::PermissionDenied);
+        };
+        if self.rules.takes_empty_keys
+            && let Some(wider) = rights.including_empty_key_grants()
+        {
+            rights = wider;
+        }
+        if are_allowed(rights) { Ok(()) } else { Err(AuthRejection::PermissionDenied) }
     }
 
     /// Checks that the caller has `access` to all keys of a lease. A lease without keys always
@@ -138,12 +142,14 @@ impl PermissionChecker<'_> {
 
     fn check_put(&self, put: &PutRequest) -> PermissionResult {
         self.check_range(Access::Write, &put.key, &Bytes::new())?;
+
         // A caller that may not revoke the lease may not attach keys to it.
         let lease = Some(LeaseId(put.lease));
         if put.lease != 0 && self.lease.get() != lease {
             self.check_lease_keys(LeaseId(put.lease), Access::Write)?;
             self.lease.set(lease);
         }
+
         if put.prev_kv { self.check_range(Access::Read, &put.key, &Bytes::new()) } else { Ok(()) }
     }
 
@@ -217,6 +223,7 @@ impl<'a> AdmissionCheck<'a> {
         if let Request::Txn(txn) = request {
             return self.admit_txn(caller, txn);
         }
+
         self.check_alarms(caller, is_mutation(request), || cost(request) > 0)?;
         if self.enforces_permissions() {
             Ok(self.permission_checker(caller).check_command(request)?)
@@ -227,13 +234,15 @@ impl<'a> AdmissionCheck<'a> {
 
     /// Checks that a txn may be applied: first the alarms, then the caller's permissions.
     pub(super) fn admit_txn(&self, caller: &Caller, txn: &TxnRequest) -> Result<(), Rejection> {
-        let is_put = |op: &RequestOp| matches!(op.request, Some(Op::RequestPut(_)));
-        self.check_alarms(caller, true, || {
-            match self.rules.has(EtcdBehaviourChange::NestedPutsCost) {
-                true => txn_quota_bytes(txn) > 0,
-                false => txn.success.iter().chain(&txn.failure).any(is_put),
+        let takes_space = || {
+            if self.rules.has(EtcdBehaviourChange::NestedPutsCost) {
+                return txn_quota_bytes(txn) > 0;
             }
-        })?;
+            let is_put = |op: &RequestOp| matches!(op.request, Some(Op::RequestPut(_)));
+            txn.success.iter().chain(&txn.failure).any(is_put)
+        };
+        self.check_alarms(caller, true, takes_space)?;
+
         if self.enforces_permissions() {
             Ok(self.permission_checker(caller).check_txn(txn)?)
         } else {
@@ -258,9 +267,9 @@ impl<'a> AdmissionCheck<'a> {
     }
 
     fn enforces_permissions(&self) -> bool {
+        let has_alarm = || self.alarms.has_corrupt_alarm() || self.alarms.has_nospace_alarm();
         self.accounts.is_enabled()
-            && (self.rules.has(EtcdBehaviourChange::AlarmsKeepAuth)
-                || !self.alarms.has_corrupt_alarm() && !self.alarms.has_nospace_alarm())
+            && (self.rules.has(EtcdBehaviourChange::AlarmsKeepAuth) || !has_alarm())
     }
 
     fn permission_checker<'b>(&self, caller: &'b Caller) -> PermissionChecker<'b>

@@ -162,6 +162,7 @@ impl Leases {
         if self.exists(id) {
             return Err(Rejection::LeaseExists);
         }
+
         let lease = Lease::new(request.ttl, 0);
         lease.write_row(id, batch);
         self.by_id.insert(id, lease);
@@ -203,6 +204,7 @@ impl Leases {
             lease.key_bytes -= key.len();
             self.attached_bytes -= ATTACHED_KEY_OVERHEAD_BYTES + key.len();
         }
+
         if let Some(lease) = self.by_id.get_mut(&LeaseId(to))
             && lease.keys.insert(Bytes::copy_from_slice(key))
         {

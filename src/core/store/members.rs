@@ -176,10 +176,12 @@ impl Members {
             return Err(Rejection::MemberExists);
         }
         self.check_peer_urls_unused(&member.peer_ur_ls, MemberId(add.replaces))?;
+
         let learners = self.all().filter(|member| member.is_learner).count();
         if member.is_learner && learners as u64 >= u64::from(add.learners_max) {
             return Err(Rejection::TooManyLearners);
         }
+
         write_member_row(&member, batch);
         self.by_id.insert(id, member);
         Ok(())
@@ -190,6 +192,7 @@ impl Members {
         if !leaving.is_learner && self.membership().voters == [id] {
             return Err(Rejection::LastVoter);
         }
+
         self.by_id.remove(&id);
         self.mislisted.remove(&id);
         self.requested_urls.remove(&id);
@@ -219,6 +222,7 @@ impl Members {
             return Err(Rejection::MemberNotFound);
         }
         self.check_peer_urls_unused(&update.peer_urls, id)?;
+
         let member = self.by_id.get_mut(&id).ok_or(Rejection::MemberNotFound)?;
         member.peer_ur_ls = update.peer_urls;
         write_member_row(member, batch);
@@ -279,6 +283,7 @@ impl Members {
         let ClusterVersion { version, format, writer } = decision;
         batch.put(META_FAMILY, meta::CLUSTER_VERSION, version.as_bytes());
         let before = self.version.replace(version);
+
         if self.is_compatible && format > 0 {
             match before.filter(|version| is_etcd_34_to_36(version.as_bytes())) {
                 Some(origin) => {
@@ -289,6 +294,7 @@ impl Members {
             batch.delete(META_FAMILY, meta::IS_ETCD_COMPATIBLE);
             self.is_compatible = false;
         }
+
         // The format never falls: entries and rows of the current format may exist.
         if format > self.format {
             batch.put(META_FAMILY, meta::FORMAT, &format.to_be_bytes());

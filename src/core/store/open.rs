@@ -105,8 +105,10 @@ impl Store {
         options: &Options,
         workers: RunOnWorkers,
     ) -> Result<LoadedStore, StoreDamage> {
+        // The format comes first: the other rows of an unknown format might only look damaged.
         let rows = RowLoader(engine);
         rows.check_storage_format()?;
+
         let (applied, term) = rows.read_required_meta(meta::APPLIED_POSITION, decode_i64_pair)?;
         let revision = rows.read_required_meta(meta::REVISION, decode_i64)?;
         let scheduled = rows
@@ -119,10 +121,14 @@ impl Store {
             .read_optional_meta(meta::HAS_UNPURGED_ROWS, decode_i64)?
             .is_some_and(|left| left != 0);
         let allocated = rows.read_optional_meta(meta::ALLOCATED_BYTES, decode_i64)?.unwrap_or(0);
+
+        // The leases precede the keys. No row lists a lease's keys: loading the index attaches each
+        // key to its lease, which must exist by then.
         let mut leases = Leases::default();
         rows.for_each_row(LEASES_FAMILY, |key, row| leases.load_row(key, row))?;
         let cache_bytes = budget::scaled(options.cache_bytes);
-        let keyspace = load_keyspace(engine, (revision, cache_bytes), &mut leases, workers)?;
+        let keyspace = load_keyspace(engine, revision, cache_bytes, &mut leases, workers)?;
+
         let applied = LogIndex(applied.cast_unsigned());
         let mut state = StoreState {
             keyspace,
@@ -136,6 +142,8 @@ impl Store {
             allocated,
         };
         state.allocated = allocated.max(state.bytes_in_use());
+
+        // The purge queue resumes a purge that the last run did not finish.
         let quota =
             if options.quota_bytes == 0 { QUOTA_BYTES_DEFAULT } else { options.quota_bytes };
         let jobs =
@@ -166,7 +174,9 @@ impl LoadedStore {
             // rewrite.
             engine.scan_long(VALUES_FAMILY, &[], None, &mut |_, _| ControlFlow::Continue(()));
         }
-        if !(1..=bytes_max).contains(&self.state.keyspace.split.whole) {
+
+        let split_bytes = self.state.keyspace.split.whole;
+        if split_bytes == 0 || split_bytes > bytes_max {
             return Ok(());
         }
         WholeRowReader::Live(engine)
@@ -217,9 +227,10 @@ impl RowLoader<'_> {
         read: impl Fn(&[u8]) -> Option<T>,
     ) -> Result<Option<T>, StoreDamage> {
         let Some(row) = self.0.get(META_FAMILY, name) else { return Ok(None) };
-        let value = read(&row);
-        let bad = || StoreDamage(format!("bad row {:?}", String::from_utf8_lossy(name)));
-        value.ok_or_else(bad).map(Some)
+        match read(&row) {
+            Some(value) => Ok(Some(value)),
+            None => Err(StoreDamage(format!("bad row {:?}", String::from_utf8_lossy(name)))),
+        }
     }
 
     fn read_required_meta<T>(
@@ -261,11 +272,12 @@ impl RowLoader<'_> {
     fn load_members(&self) -> Result<Members, StoreDamage> {
         let mut members = Members::default();
         self.for_each_row(MEMBERS_FAMILY, |key, row| members.load_row(key, row))?;
+
         if let Some(version) = self.0.get(META_FAMILY, meta::CLUSTER_VERSION) {
             members.load_cluster_version(&version);
         }
-        if let Some(format) =
-            self.0.get(META_FAMILY, meta::FORMAT).and_then(|row| decode_storage_format(&row))
+        if let Some(row) = self.0.get(META_FAMILY, meta::FORMAT)
+            && let Some(format) = decode_storage_format(&row)
         {
             members.load_storage_format(format);
         }

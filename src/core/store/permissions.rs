@@ -61,9 +61,9 @@ impl MergedPermissions {
     fn merge(permissions: &[&Permission]) -> MergedPermissions {
         let cover = |access| {
             let granted = permissions.iter().filter(|permission| grants_access(permission, access));
-            KeyRangeSet::from_ranges(
-                granted.map(|it| KeyRange::new(&it.key, &it.range_end)).collect(),
-            )
+            let ranges =
+                granted.map(|permission| KeyRange::new(&permission.key, &permission.range_end));
+            KeyRangeSet::from_ranges(ranges.collect())
         };
         MergedPermissions {
             read: cover(Access::Read),
@@ -94,6 +94,7 @@ pub(super) struct KeyRangeSet(Vec<KeyRange>);
 impl KeyRangeSet {
     fn from_ranges(mut ranges: Vec<KeyRange>) -> KeyRangeSet {
         ranges.sort();
+
         let mut merged: Vec<KeyRange> = Vec::with_capacity(ranges.len());
         for range in ranges {
             match merged.last_mut() {

@@ -90,17 +90,21 @@ impl RevisionPins {
         if self.views.range(..to).next().is_some() {
             return None;
         }
+
+        // The map ascends, so the surplus are the oldest revisions.
         let mut surplus = self.lists.range(..to).count().saturating_sub(RESPONSE_REVISIONS_MAX);
         self.lists.retain(|at, lists| {
             if *at >= to {
                 return true;
             }
+
             let is_surplus = surplus > 0;
             surplus = surplus.saturating_sub(1);
             let is_lost = is_surplus || (is_space_short && lists.is_idle);
             lists.is_idle = true;
             lists.reading > 0 || !is_lost
         });
+
         Some(self.lists.range(..to).map(|(at, _)| *at).collect())
     }
 }

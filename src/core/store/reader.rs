@@ -94,6 +94,9 @@ impl Reader {
         if range::is_single_get(request) {
             return Ok(self.read_newest_single_key(request));
         }
+
+        // The range releases the lock between slices. The pin keeps a purge from deleting its rows
+        // meanwhile.
         let view = self.pin_revision(request.revision)?;
         range::run_range(view.revision_reader(), request, view.published.revision)
     }
@@ -104,19 +107,25 @@ impl Reader {
         let state = shared.state.read();
         let published = state.published;
         let revision = published.revision;
+
+        // If the index and the cache have the answer, the read needs no pin.
         if let Some(body) = state.keyspace.cached_row_at(&request.key, revision) {
             drop(state);
             Cost::add_to_thread_total(|done| done.looks += 1);
             return range::single_key_response(body, request, revision);
         }
+
+        // The pin is taken under the lock, so that no purge removes the row before it is read.
         let view = shared.pin_revision(published, revision);
         drop(state);
+
         let source = view.revision_reader();
         let Some(pick) = source.lookup_in_index(&request.key) else {
             return range::single_key_response(None, request, revision);
         };
         let version = pick.version;
         let body = source.read_row(pick);
+
         // Cache the row, but only if that needs no wait for the lock.
         if let Some(mut state) = shared.state.try_write() {
             state.keyspace.cache_row(&request.key, version, &body);
@@ -147,7 +156,10 @@ impl Reader {
     /// # Errors
     /// Fails if the requested revision is compacted, or in the future.
     pub fn range_rows(&self, request: &pb::RangeRequest) -> Result<Option<RangeRows>, Rejection> {
-        range::is_plain_list_request(request)?.then(|| self.listing(request)).transpose()
+        if !range::is_plain_list_request(request)? {
+            return Ok(None);
+        }
+        self.listing(request).map(Some)
     }
 
     /// Returns whether a range's response can be read from the store while it is sent. Unlike
@@ -187,8 +199,10 @@ impl Reader {
     /// Fails if a range's revision is compacted or in the future, if the txn would write, or if its
     /// results exceed the size of a gRPC message.
     pub fn txn(&self, request: &pb::TxnRequest) -> Result<pb::TxnResponse, Rejection> {
+        // All compares and ranges read one pinned revision, so the txn is atomic without a lock.
         let view = self.pin_revision(0)?;
         let revision = view.published.revision;
+
         let decided = EvaluatedTxn::new(view.revision_reader(), request)?;
         decided.check_ops(view.revision_reader(), view.published)?;
         let response = decided.execute_read_only(view.revision_reader(), revision, &mut 0)?;
@@ -282,7 +296,8 @@ impl Reader {
             keys.reserve(SCAN_SLICE_KEYS_MAX);
             let ttl =
                 shared.state.read().leases.append_next_keys(id, &mut keys, SCAN_SLICE_KEYS_MAX)?;
-            if keys.len() - before < SCAN_SLICE_KEYS_MAX || !(self.pace_callback())() {
+            let is_last_slice = keys.len() - before < SCAN_SLICE_KEYS_MAX;
+            if is_last_slice || !(self.pace_callback())() {
                 return Some(LeaseView { ttl, keys });
             }
         }
@@ -504,6 +519,8 @@ impl Reader {
         from: Revision,
         bytes_max: (usize, usize),
     ) -> Result<History, Rejection> {
+        let (batch, revision) = bytes_max;
+        let bytes_max = history::EventByteLimits { batch, revision };
         history::read_history(&self.shared_store(), range, from, bytes_max)
     }
 
@@ -527,20 +544,23 @@ impl Reader {
         let newest = state.published.revision;
         let compacted = state.published.compacted;
         let Some(index) = state.keyspace.get(key) else { return Vec::new() };
+
+        // The index may still have compacted versions, and already those of an unpublished entry.
         let oldest = index.compaction_survivor(compacted).map_or(compacted, |version| version.main);
+        let readable =
+            index.versions_since(oldest).rev().skip_while(|version| version.main > newest);
+
         let mut versions = Vec::new();
-        for version in
-            index.versions_since(oldest).rev().skip_while(|version| version.main > newest)
-        {
-            let revision = Revision(version.main);
-            let last = versions.last();
+        for version in readable {
             // A txn may change a key twice, and readers see the last change.
-            if last.is_none_or(|(known, _)| *known != revision) {
-                if versions.len() == max {
-                    break;
-                }
-                versions.push((revision, version.deleted));
+            let revision = Revision(version.main);
+            if versions.last().is_some_and(|(listed, _)| *listed == revision) {
+                continue;
             }
+            if versions.len() == max {
+                break;
+            }
+            versions.push((revision, version.deleted));
         }
         versions
     }

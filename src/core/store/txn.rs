@@ -9,7 +9,7 @@ use std::cmp::Ordering;
 use bytes::Bytes;
 
 use super::body;
-use super::index::keyspace::{IndexHit, SCAN_SLICE_KEYS_MAX, ScanFields};
+use super::index::keyspace::{IndexHit, KeyMetadata, SCAN_SLICE_KEYS_MAX, ScanFields};
 use super::key_range::KeyRange;
 use super::read::cursor::RangeCursor;
 use super::read::range::{self, revision_header, run_range};
@@ -53,6 +53,7 @@ impl<'a> EvaluatedTxn<'a> {
         txn: &'a TxnRequest,
     ) -> Result<EvaluatedTxn<'a>, Rejection> {
         let holds = all_compares_hold(source, &txn.compare);
+
         let ops = if holds { &txn.success } else { &txn.failure };
         let ops = ops.iter().map(|op| {
             Ok(match op.request.as_ref().ok_or(Rejection::Malformed)? {
@@ -79,9 +80,11 @@ impl<'a> EvaluatedTxn<'a> {
     pub(super) fn puts(&self) -> Vec<&'a PutRequest> {
         let mut steps = Vec::new();
         self.flatten_into(&mut steps);
-        let put =
-            |step: &ChosenOp<'a>| if let ChosenOp::Put(put) = step { Some(*put) } else { None };
-        steps.into_iter().filter_map(put).collect()
+        let puts = steps.into_iter().filter_map(|step| match step {
+            ChosenOp::Put(put) => Some(*put),
+            _ => None,
+        });
+        puts.collect()
     }
 
     /// Checks that all chosen operations can succeed, and returns the first failure, as etcd does.
@@ -93,6 +96,7 @@ impl<'a> EvaluatedTxn<'a> {
     ) -> Result<(), Rejection> {
         let mut steps = Vec::new();
         self.flatten_into(&mut steps);
+
         let mut deleted = Vec::new();
         for step in &steps {
             match step {
@@ -117,7 +121,7 @@ impl<'a> EvaluatedTxn<'a> {
     ) -> Result<TxnResponse, Rejection> {
         let mut responses = Vec::with_capacity(self.ops.len());
         for op in &self.ops {
-            responses.push(to_response_op(match op {
+            let response = match op {
                 ChosenOp::Txn(nested) => {
                     Response::ResponseTxn(nested.execute_read_only(source, revision, found)?)
                 }
@@ -131,8 +135,10 @@ impl<'a> EvaluatedTxn<'a> {
                     Response::ResponseRange(response)
                 }
                 ChosenOp::Put(_) | ChosenOp::Delete(_) => return Err(Rejection::Malformed),
-            }));
+            };
+            responses.push(to_response_op(response));
         }
+
         Ok(TxnResponse { header: revision_header(0), succeeded: self.holds, responses })
     }
 
@@ -140,22 +146,22 @@ impl<'a> EvaluatedTxn<'a> {
     pub(super) fn execute(&self, write: &mut WriteTxn<'_>) -> TxnResponse {
         let mut responses = Vec::with_capacity(self.ops.len());
         for op in &self.ops {
-            responses.push(to_response_op(match op {
+            let response = match op {
                 ChosenOp::Txn(nested) => Response::ResponseTxn(nested.execute(write)),
                 ChosenOp::Put(put) => Response::ResponsePut(write.put(put)),
                 ChosenOp::Delete(delete) => {
                     Response::ResponseDeleteRange(write.delete_range(delete))
                 }
                 ChosenOp::Range(range) => {
+                    // A range sees the txn's earlier writes.
                     let revision = write.revision();
-                    Response::ResponseRange(run_txn_range(
-                        write.unpublished_reader(),
-                        range,
-                        revision,
-                    ))
+                    let source = write.unpublished_reader();
+                    Response::ResponseRange(run_txn_range(source, range, revision))
                 }
-            }));
+            };
+            responses.push(to_response_op(response));
         }
+
         TxnResponse { header: revision_header(0), succeeded: self.holds, responses }
     }
 }
@@ -206,11 +212,11 @@ fn check_put_key(source: RevisionReader<'_>, put: &PutRequest) -> Result<(), Rej
 
 /// Checks that the lease of a put exists, if the put names one.
 fn check_put_lease(source: RevisionReader<'_>, put: &PutRequest) -> Result<(), Rejection> {
-    let exists = || source.shared.state.read().leases.exists(LeaseId(put.lease));
-    if put.lease == 0 || put.ignore_lease || exists() {
+    if put.lease == 0 || put.ignore_lease {
         return Ok(());
     }
-    Err(Rejection::LeaseNotFound)
+    let exists = source.shared.state.read().leases.exists(LeaseId(put.lease));
+    if exists { Ok(()) } else { Err(Rejection::LeaseNotFound) }
 }
 
 /// Checks that a range of a txn can be read. etcd and kat 0.5.0 may log a negative revision, and
@@ -239,29 +245,30 @@ fn compare_holds(source: RevisionReader<'_>, compare: &Compare) -> bool {
     if compare.range_end.is_empty() {
         return test.holds_for_key(source, source.lookup_in_index(&compare.key));
     }
+
     let range = KeyRange::new(&compare.key, &compare.range_end);
     let bodies = test.target == Some(CompareTarget::Value);
     let mut cursor = RangeCursor::new(&range, ScanFields { keys: false, bodies });
-    let mut is_missing = true;
-    let mut keys = COMPARE_FIRST_SLICE_KEYS;
+    let mut has_keys = false;
+    let mut slice_keys = COMPARE_FIRST_SLICE_KEYS;
     loop {
-        let mut picks = cursor.next_keys(source, keys);
+        let mut picks = cursor.next_keys(source, slice_keys);
         if picks.is_empty() {
-            return !is_missing || test.holds_for_key(source, None);
+            return has_keys || test.holds_for_key(source, None);
         }
-        (is_missing, keys) = (false, SCAN_SLICE_KEYS_MAX.min(4 * keys));
+        has_keys = true;
+        slice_keys = SCAN_SLICE_KEYS_MAX.min(4 * slice_keys);
+
         for part in split_into_fetch_batches(&mut picks) {
             if bodies {
                 source.fetch_missing_rows(part);
             }
-            // Each value is freed once it is compared.
-            let take = |pick: &mut IndexHit| IndexHit {
-                key: Bytes::new(),
-                body: pick.body.take(),
-                ..*pick
-            };
-            if !part.iter_mut().map(take).all(|pick| test.holds_for_key(source, Some(pick))) {
-                return false;
+            for pick in part {
+                // Each value is freed once it is compared.
+                let pick = IndexHit { key: Bytes::new(), body: pick.body.take(), ..*pick };
+                if !test.holds_for_key(source, Some(pick)) {
+                    return false;
+                }
             }
         }
     }
@@ -295,6 +302,7 @@ impl CompareCondition<'_> {
         pick: Option<IndexHit>,
     ) -> Option<Ordering> {
         let Some(target) = self.target else { return Some(Ordering::Equal) };
+
         if target == CompareTarget::Value {
             let operand = match self.operand {
                 Some(TargetUnion::Value(value)) => value.clone(),
@@ -303,6 +311,8 @@ impl CompareCondition<'_> {
             let held = body::decode_key_value(source.read_row(pick?));
             return Some(held.value.cmp(&operand));
         }
+
+        // All numbers of a missing key count as zero.
         let number = pick.map_or(0, |pick| compare_target_number(source, target, pick));
         Some(number.cmp(&self.operand_number()))
     }
@@ -323,16 +333,15 @@ fn compare_target_number(source: RevisionReader<'_>, target: CompareTarget, pick
     if target == CompareTarget::Mod {
         return pick.version.main;
     }
-    let (create_revision, version, lease) = match pick.head {
-        Some(head) => (head.create_revision, head.version, head.lease),
-        None => {
-            let kv = body::decode_key_value(source.read_row(pick));
-            (kv.create_revision, kv.version, kv.lease)
-        }
+
+    // The index has the metadata of a key's newest version only.
+    let head = match pick.head {
+        Some(head) => head,
+        None => KeyMetadata::from_row(source.read_row(pick)),
     };
     match target {
-        CompareTarget::Version => version,
-        CompareTarget::Create => create_revision,
-        _ => lease,
+        CompareTarget::Version => head.version,
+        CompareTarget::Create => head.create_revision,
+        _ => head.lease,
     }
 }

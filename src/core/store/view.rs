@@ -51,11 +51,12 @@ pub(super) fn split_into_fetch_batches(
     mut picks: &mut [IndexHit],
 ) -> impl Iterator<Item = &mut [IndexHit]> {
     std::iter::from_fn(move || {
+        // The row that crosses the limit still belongs to the batch, so no batch is empty.
         let mut bytes = 0;
         let fits = |pick: &&IndexHit| {
-            let is_in = bytes < FETCH_BYTES_MAX;
+            let has_room = bytes < FETCH_BYTES_MAX;
             bytes += pick.row_len();
-            is_in
+            has_room
         };
         let count = picks.iter().take(FETCH_ROWS_MAX).take_while(fits).count();
         picks.split_off_mut(..count).filter(|part| !part.is_empty())
@@ -355,13 +356,17 @@ impl RevisionReader<'_> {
     /// Reads the rows of the keys in `picks` that were not in the cache, and stores them in
     /// `picks`.
     pub(super) fn fetch_missing_rows(&self, picks: &mut [IndexHit]) {
-        split_into_fetch_batches(picks).for_each(|part| self.fetch_row_batch(part, usize::MAX));
+        for part in split_into_fetch_batches(picks) {
+            self.fetch_row_batch(part, usize::MAX);
+        }
     }
 
     /// Works like `fetch_missing_rows`, with one engine call, and only for rows of fewer than
     /// `bytes_limit` bytes.
     pub(super) fn fetch_row_batch(&self, picks: &mut [IndexHit], bytes_limit: usize) {
         let is_wanted = |pick: &&mut IndexHit| pick.body.is_none() && pick.row_len() < bytes_limit;
+
+        // The rows of the entry that is being applied are not in the engine yet.
         let mut absent = Vec::new();
         for pick in picks.iter_mut().filter(is_wanted) {
             match self.unwritten.binary_search_by_key(&pick.version, |(version, _)| *version) {
@@ -372,14 +377,15 @@ impl RevisionReader<'_> {
         if absent.is_empty() {
             return;
         }
+
+        // The index has each of these versions, so a row that the engine lacks is damage.
         self.count_apply_progress();
         let lacking = picks.iter_mut().filter(is_wanted);
         for (pick, body) in lacking.zip(self.shared.get_whole_rows(&absent)) {
-            let body = body.unwrap_or_else(|| {
-                self.shared
-                    .whole_row_reader()
-                    .crash_on_damage(&damaged_value_error(&pick.version.row_key()))
-            });
+            let Some(body) = body else {
+                let damage = damaged_value_error(&pick.version.row_key());
+                self.shared.whole_row_reader().crash_on_damage(&damage);
+            };
             count_row_read(body.len());
             pick.body = Some(body);
         }

@@ -57,33 +57,50 @@ impl<'a> WriteTxn<'a> {
 
     /// Puts a key. The put must have passed `check_put`.
     pub(super) fn put(&mut self, request: &PutRequest) -> PutResponse {
-        let asks = request.prev_kv || request.ignore_value || request.ignore_lease;
-        let held = if asks { self.unpublished_reader().get(&request.key) } else { None };
+        // Reading the current version may need the disk, so a plain put does without it.
+        let needs_current = request.prev_kv || request.ignore_value || request.ignore_lease;
+        let current =
+            if needs_current { self.unpublished_reader().get(&request.key) } else { None };
         let mut value = request.value.clone();
         let mut lease = request.lease;
         if request.ignore_value {
-            value = held.as_ref().map(|kv| kv.value.clone()).unwrap_or_default();
+            value = current.as_ref().map(|kv| kv.value.clone()).unwrap_or_default();
         }
         if request.ignore_lease {
-            lease = held.as_ref().map(|kv| kv.lease).unwrap_or_default();
+            lease = current.as_ref().map(|kv| kv.lease).unwrap_or_default();
         }
+
+        // The index precedes the row, because it supplies the row's `create_revision` and
+        // `version`. Readers skip the new version until the entry is published.
         let version = self.next_version(false);
         let mut state = self.shared.state.write();
         let written = state.keyspace.put(version, &request.key, value, lease);
         state.leases.move_key(&request.key, written.lease, lease);
         let format = state.members.storage_format();
         drop(state);
+
+        // A large value is stored apart, if the format allows, so that a purge or a hash need not
+        // read it.
         let key = version.row_key();
         let batch = &mut self.work.batch;
-        let splits = SPLIT_ROWS_FORMAT <= format;
         let compression = self.work.value_blocks.compression_of(request, format);
-        match splits.then(|| write_split_row(&key, &written.body, compression, batch)).flatten() {
+        let split_bytes = if SPLIT_ROWS_FORMAT <= format {
+            write_split_row(&key, &written.body, compression, batch)
+        } else {
+            None
+        };
+        match split_bytes {
             Some(bytes) => self.shared.state.write().keyspace.split += bytes,
             None => batch.put(REVISIONS_FAMILY, &key, &written.body),
         }
+
+        // The engine gets the batch only at the end of the entry. Until then, later operations find
+        // the row by a binary search in `unwritten`.
+        debug_assert!(self.work.unwritten.last().is_none_or(|(last, _)| *last < version));
         self.work.unwritten.push((version, written.body));
         self.events.push(Event { deleted: false, kv: written.kv, previous: written.previous });
-        let prev_kv = held.filter(|_| request.prev_kv);
+
+        let prev_kv = if request.prev_kv { current } else { None };
         PutResponse { header: revision_header(self.revision()), prev_kv }
     }
 
@@ -93,23 +110,29 @@ impl<'a> WriteTxn<'a> {
         let mut cursor =
             RangeCursor::new(&range, ScanFields { keys: true, bodies: request.prev_kv });
         let mut response = DeleteRangeResponse::default();
+
+        // The keys are deleted in slices, so that readers get the lock in between.
         loop {
             let mut picks = cursor.next_keys(self.unpublished_reader(), SCAN_SLICE_KEYS_MAX);
             if picks.is_empty() {
                 break;
             }
+
             if request.prev_kv {
                 self.unpublished_reader().fetch_missing_rows(&mut picks);
                 let bodies = picks.iter().filter_map(|pick| pick.body.clone());
                 response.prev_kvs.extend(bodies.map(body::decode_key_value));
             }
             response.deleted += len_to_i64(picks.len() as u64);
+
             let begin = self.begin;
             self.delete_keys(picks.into_iter().map(|pick| {
                 // A version that this transaction wrote is not the key's previous version.
-                (pick.key, pick.body.filter(|_| pick.version.main <= begin))
+                let is_previous = pick.version.main <= begin;
+                (pick.key, if is_previous { pick.body } else { None })
             }));
         }
+
         response.header = revision_header(self.revision());
         response
     }
@@ -118,17 +141,27 @@ impl<'a> WriteTxn<'a> {
     /// memory limit the watch events of a very large lease are dropped: they take most of the
     /// memory.
     pub(super) fn delete_lease_keys(&mut self, id: LeaseId) {
+        // The events of all leases that this entry ends may take an eighth of the memory limit.
         let (count, bytes) = self.shared.state.read().leases.key_count_and_bytes(id);
         self.work.lease_bytes += Cost::of_deleting(count, bytes).applier_bytes;
-        let keeps_events = budget::limit().is_none_or(|it| self.work.lease_bytes as u64 <= it / 8);
+        let keeps_events =
+            budget::limit().is_none_or(|limit| self.work.lease_bytes as u64 <= limit / 8);
+
+        // Deleting a key detaches it from the lease, so each slice begins at the lease's first key.
         for _ in 0..count.div_ceil(SCAN_SLICE_KEYS_MAX) {
             let mut keys = Vec::new();
             self.shared.state.read().leases.append_next_keys(id, &mut keys, SCAN_SLICE_KEYS_MAX);
             self.delete_keys(keys.iter().map(|key| (key.clone(), None)));
+
             if !keeps_events {
-                keys.extend(self.work.eventless.take().into_iter().flat_map(<[_; 2]>::from));
+                // Watchers read dropped events from the history. The span of their keys, over all
+                // slices and leases of this entry, says which watchers have to.
+                if let Some((smallest, largest)) = self.work.eventless.take() {
+                    keys.extend([smallest, largest]);
+                }
                 self.work.eventless = keys.iter().min().cloned().zip(keys.iter().max().cloned());
                 self.shared.eventless.lock().clone_from(&self.work.eventless);
+
                 self.events.clear();
                 self.shared.state.write().keyspace.drop_liveness_changes();
             }
@@ -140,12 +173,17 @@ impl<'a> WriteTxn<'a> {
         let shared = self.shared;
         shared.count_apply_progress();
         let mut state = shared.state.write();
+
         for (key, fetched) in keys {
             let version = self.next_version(true);
             let (previous, lease) = state.keyspace.delete(version, &key);
             state.leases.move_key(&key, lease, 0);
+
+            // A tombstone's row has only the key.
             let body = body::encode_key_value(&mut KeyValue::default(), &key);
             self.work.batch.put(REVISIONS_FAMILY, &version.row_key(), &body);
+
+            // A row that is already fetched saves a watcher from reading it again.
             let previous = match (previous, fetched) {
                 (Previous::Unknown, Some(body)) => Previous::Known(body),
                 (previous, _) => previous,
@@ -158,11 +196,14 @@ impl<'a> WriteTxn<'a> {
     /// Ends the transaction, and returns the resulting revision of the keyspace.
     pub(super) fn finish(self) -> i64 {
         let revision = self.revision();
+
+        // A transaction that has changed nothing makes no revision.
         if self.count > 0 {
             self.shared.state.write().keyspace.revision = revision;
             let changes = Changes { revision: Revision(revision), events: self.events };
             self.work.applied.changes.push(changes);
         }
+
         revision
     }
 }

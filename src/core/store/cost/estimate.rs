@@ -12,7 +12,7 @@ use bytes::Bytes;
 use super::prices::{COMMAND_BASE_PRICE, COPIES_PER_WRITTEN_BYTE, Cost, DELETED_KEY_MEMORY_BYTES};
 use crate::store::command::{Request, decode_entry_commands};
 use crate::store::compressed_write::ValueBlocks;
-use crate::store::index::keyspace::ScanFields;
+use crate::store::index::keyspace::{ScanFields, SliceLimits};
 use crate::store::key_range::KeyRange;
 use crate::store::read::range::{RangePlan, visited_keys_max};
 use crate::store::reader::Reader;
@@ -20,7 +20,9 @@ use crate::store::schema::{ROW_OVERHEAD_BYTES, len_to_i64};
 use crate::store::stock::is_etcd_entry;
 use kat_proto::etcdserverpb::compare::CompareTarget;
 use kat_proto::etcdserverpb::request_op::Request as Op;
-use kat_proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
+use kat_proto::etcdserverpb::{
+    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+};
 use kat_proto::ids::LeaseId;
 
 /// The most index keys that an estimate visits on the thread of a connection.
@@ -109,8 +111,10 @@ impl Reader {
             (_, Some(operation)) => self.estimate(operation).cost,
             (Request::LeaseGrant(_), _) => Cost { writes: 1, ..Cost::default() },
             (Request::LeaseRevoke(revoke), _) => self.estimate_revocation(LeaseId(revoke.id)),
-            _ => (bytes > COMMAND_BASE_PRICE).then(Cost::default)?,
+            _ if bytes > COMMAND_BASE_PRICE => Cost::default(),
+            _ => return None,
         };
+
         // All bytes of the request are in the log, whichever branch runs.
         let written_bytes = cost.written_bytes.max(bytes);
         u32::try_from(Cost { written_bytes, ..cost }.price().min(COMMAND_PRICE_MAX)).ok()
@@ -123,10 +127,13 @@ impl Reader {
         entry: &Bytes,
         place: usize,
     ) -> Option<(Bytes, String)> {
-        let commands = (!is_etcd_entry(entry)).then(|| decode_entry_commands(entry))?;
-        let command = commands.into_iter().nth(place)?;
+        if is_etcd_entry(entry) {
+            return None;
+        }
+        let command = decode_entry_commands(entry).into_iter().nth(place)?;
         let (caller, mut request) = command.request?;
         ValueBlocks::default().restore(&mut request, command.compressed_values)?;
+
         let mut walk = CostEstimator::new(self, QUICK_ESTIMATE_KEYS_MAX);
         walk.estimate_operation(Operation::from_request(&request)?);
         Some((walk.heaviest?.key.clone(), caller.user))
@@ -186,18 +193,24 @@ struct CostEstimator<'r, 'a> {
     deleted: i64,
 }
 
+/// The estimate for one branch of a txn.
+struct BranchEstimate<'a> {
+    cost: Cost,
+    heaviest: Option<CostliestOp<'a>>,
+    puts: Vec<&'a PutRequest>,
+}
+
 impl<'r, 'a> CostEstimator<'r, 'a> {
     fn new(reader: &'r Reader, steps: usize) -> CostEstimator<'r, 'a> {
-        let (estimate, heaviest, puts, put_bytes, deleted) = Default::default();
         CostEstimator {
             reader,
             steps,
-            estimate,
+            estimate: Estimate::default(),
             has_range: false,
-            heaviest,
-            puts,
-            put_bytes,
-            deleted,
+            heaviest: None,
+            puts: Vec::new(),
+            put_bytes: 0,
+            deleted: 0,
         }
     }
 
@@ -207,68 +220,95 @@ impl<'r, 'a> CostEstimator<'r, 'a> {
     }
 
     fn estimate_operation(&mut self, operation: Operation<'a>) -> Cost {
-        let (op, key, end, cost) = match operation {
+        let part = |op, key: &'a Bytes, end: &'a [u8], cost: Cost| {
+            (CostliestOp { op, key, end, price: cost.price() }, cost)
+        };
+        let (part, cost) = match operation {
             Operation::Range(range) => {
-                self.estimate.is_linearizable |= !range.serializable;
-                self.has_range = true;
-                // After the txn has deleted keys, a range with a limit reads that many keys
-                // further.
-                let limit = range.limit.saturating_add(self.deleted * i64::from(range.limit > 0));
-                let further =
-                    (limit > range.limit).then(|| RangeRequest { limit, ..range.clone() });
-                let cost = self.estimate_range(further.as_ref().unwrap_or(range))
-                    + self.cost_of_earlier_puts(range);
-                ("txn", &range.key, &range.range_end[..], cost)
+                part("txn", &range.key, &range.range_end, self.estimate_range_operation(range))
             }
-            Operation::Put(put) => ("put", &put.key, &[][..], self.estimate_put(put)),
-            Operation::Delete(it) => {
-                ("delete", &it.key, &it.range_end[..], self.estimate_deletion(it))
+            Operation::Put(put) => part("put", &put.key, &[], self.estimate_put(put)),
+            Operation::Delete(delete) => {
+                part("delete", &delete.key, &delete.range_end, self.estimate_deletion(delete))
             }
             // The decoder bounds the nesting.
             Operation::Txn(txn) => return self.estimate_txn(txn).0,
         };
-        self.track_costliest(CostliestOp { op, key, end, price: cost.price() });
+        self.track_costliest(part);
         cost
+    }
+
+    fn estimate_range_operation(&mut self, range: &RangeRequest) -> Cost {
+        self.estimate.is_linearizable |= !range.serializable;
+        self.has_range = true;
+
+        // After the txn has deleted keys, a range with a limit reads that many keys further.
+        let limit = range.limit.saturating_add(self.deleted);
+        let stored = if 0 < range.limit && range.limit < limit {
+            self.estimate_range(&RangeRequest { limit, ..range.clone() })
+        } else {
+            self.estimate_range(range)
+        };
+        stored + self.cost_of_earlier_puts(range)
     }
 
     fn track_costliest(&mut self, part: CostliestOp<'a>) {
         // A read of one key never hides a write: Kubernetes compares or gets the key that it
         // writes.
-        let rank = |it: &CostliestOp<'_>| (it.op != "txn" || !it.end.is_empty(), it.price);
+        let rank = |part: &CostliestOp<'_>| (part.op != "txn" || !part.end.is_empty(), part.price);
         if self.heaviest.is_none_or(|known| rank(&known) < rank(&part)) {
             self.heaviest = Some(part);
         }
     }
 
     fn estimate_txn(&mut self, txn: &'a TxnRequest) -> (Cost, [Option<CostliestOp<'a>>; 2]) {
-        let compares =
-            txn.compare.iter().fold(Cost::default(), |sum, it| sum + self.estimate_compare(it));
-        let before = self.heaviest;
-        let known = self.puts.len();
-        let [failure, success] = [&txn.failure, &txn.success].map(|ops| {
-            let mut cost = Cost::default();
-            for op in ops.iter().filter_map(|op| op.request.as_ref()) {
-                cost = cost + self.estimate_operation(op.into());
-                self.estimate.is_nested |= matches!(op, Op::RequestTxn(_));
-                if let Op::RequestPut(put) = op {
-                    self.puts.push(put);
-                    self.put_bytes += put.key.len() + put.value.len();
-                }
+        let mut compares = Cost::default();
+        for compare in &txn.compare {
+            compares = compares + self.estimate_compare(compare);
+        }
+
+        let failure = self.estimate_branch(&txn.failure);
+        let success = self.estimate_branch(&txn.success);
+
+        // Only one branch runs, but later operations may see the puts of either.
+        self.puts.extend(success.puts.into_iter().chain(failure.puts));
+        let heaviest = [success.heaviest, failure.heaviest];
+        for part in heaviest.into_iter().flatten() {
+            self.track_costliest(part);
+        }
+        (compares + success.cost.fieldwise_max(failure.cost), heaviest)
+    }
+
+    /// Estimates one branch of a txn. Its puts and its costliest operation are taken out of `self`
+    /// again, so that the other branch does not see them.
+    fn estimate_branch(&mut self, ops: &'a [RequestOp]) -> BranchEstimate<'a> {
+        let earlier_heaviest = self.heaviest;
+        let earlier_puts = self.puts.len();
+
+        let mut cost = Cost::default();
+        for op in ops.iter().filter_map(|op| op.request.as_ref()) {
+            cost = cost + self.estimate_operation(op.into());
+            self.estimate.is_nested |= matches!(op, Op::RequestTxn(_));
+            if let Op::RequestPut(put) = op {
+                self.puts.push(put);
+                self.put_bytes += put.key.len() + put.value.len();
             }
-            (cost, std::mem::replace(&mut self.heaviest, before), self.puts.split_off(known))
-        });
-        self.puts.extend(success.2.into_iter().chain(failure.2));
-        let heaviest = [success.1, failure.1];
-        heaviest.into_iter().flatten().for_each(|part| self.track_costliest(part));
-        (compares + success.0.fieldwise_max(failure.0), heaviest)
+        }
+
+        BranchEstimate {
+            cost,
+            heaviest: std::mem::replace(&mut self.heaviest, earlier_heaviest),
+            puts: self.puts.split_off(earlier_puts),
+        }
     }
 
     fn estimate_compare(&mut self, compare: &'a Compare) -> Cost {
         let Compare { key, range_end: end, .. } = compare;
         let keys_only = compare.target != i32::from(CompareTarget::Value);
-        let cost = match keys_only && end.is_empty() {
-            true => Cost { looks: 1, ..Cost::default() },
-            false => Cost { held: 0, held_bytes: 0, ..self.estimate_key_read(key, end, keys_only) },
+        let cost = if keys_only && end.is_empty() {
+            Cost { looks: 1, ..Cost::default() }
+        } else {
+            Cost { held: 0, held_bytes: 0, ..self.estimate_key_read(key, end, keys_only) }
         };
         self.track_costliest(CostliestOp { op: "txn", key, end, price: cost.price() });
         cost
@@ -276,6 +316,7 @@ impl<'r, 'a> CostEstimator<'r, 'a> {
 
     fn estimate_put(&mut self, put: &PutRequest) -> Cost {
         self.estimate.writes = true;
+
         let reads = put.prev_kv || put.ignore_value || put.ignore_lease;
         let mut old = if reads {
             self.estimate_key_read(&put.key, &Bytes::new(), false)
@@ -283,8 +324,10 @@ impl<'r, 'a> CostEstimator<'r, 'a> {
             Cost::default()
         };
         if !put.prev_kv {
-            (old.held, old.held_bytes) = (0, 0);
+            old.held = 0;
+            old.held_bytes = 0;
         }
+
         // A put with `ignore_value` writes the old value again.
         let kept = if put.ignore_value { old.read_bytes } else { 0 };
         let written_bytes = put.key.len() + put.value.len() + kept;
@@ -300,6 +343,7 @@ impl<'r, 'a> CostEstimator<'r, 'a> {
             self.deleted += 1;
             return old + Cost::of_deleting(1, 0);
         }
+
         let Cost { looks, held, held_bytes, .. } = self.estimate_key_read(key, range_end, true);
         // Deletions may overlap, but each key is deleted once.
         if self.deleted.unsigned_abs() > self.reader.keys_total() {
@@ -314,13 +358,17 @@ impl<'r, 'a> CostEstimator<'r, 'a> {
         if self.puts.is_empty() || request.count_only {
             return Cost::default();
         }
+
+        // Each put that is compared with the range takes a step. Without enough steps, all puts
+        // count.
         let mut held = self.puts.len();
         let mut held_bytes = self.put_bytes;
         if let Some(left) = self.steps.checked_sub(held) {
             let range = KeyRange::new(&request.key, &request.range_end);
             let found = self.puts.iter().filter(|put| range.holds(&put.key));
-            let bytes = found.clone().map(|put| put.key.len() + put.value.len()).sum();
-            (self.steps, held, held_bytes) = (left, found.count(), bytes);
+            held_bytes = found.clone().map(|put| put.key.len() + put.value.len()).sum();
+            held = found.count();
+            self.steps = left;
         } else {
             self.estimate.is_loose = true;
         }
@@ -328,9 +376,12 @@ impl<'r, 'a> CostEstimator<'r, 'a> {
     }
 
     fn estimate_key_read(&mut self, key: &Bytes, range_end: &Bytes, keys_only: bool) -> Cost {
-        let key = key.clone();
-        let range_end = range_end.clone();
-        self.estimate_range(&RangeRequest { key, range_end, keys_only, ..RangeRequest::default() })
+        self.estimate_range(&RangeRequest {
+            key: key.clone(),
+            range_end: range_end.clone(),
+            keys_only,
+            ..RangeRequest::default()
+        })
     }
 
     fn estimate_range(&mut self, request: &RangeRequest) -> Cost {
@@ -339,6 +390,7 @@ impl<'r, 'a> CostEstimator<'r, 'a> {
         let state = shared.state.read();
         let keyspace = &state.keyspace;
         let newest = state.published.revision;
+
         // A future revision may have arrived by the time that the request runs.
         let at = state.published.resolve_revision(request.revision.min(newest));
         let (Ok(plan), Ok(at)) = (RangePlan::new(request), at) else { return one };
@@ -347,39 +399,52 @@ impl<'r, 'a> CostEstimator<'r, 'a> {
             let (reads, read_bytes) = if reads_rows { (held, held_bytes) } else { (0, 0) };
             Cost { looks, reads, read_bytes, held, held_bytes, ..Cost::default() }
         };
+
         if request.range_end.is_empty() {
-            let pick = keyspace.lookup_at(&request.key, at).filter(|_| !request.count_only);
-            let key_bytes = (!plan.needs_values()).then_some(request.key.len());
-            return pick.map_or(one, |pick| holding(1, 1, key_bytes.unwrap_or(pick.row_len())));
+            return match keyspace.lookup_at(&request.key, at) {
+                Some(_) if request.count_only => one,
+                Some(pick) if plan.needs_values() => holding(1, 1, pick.row_len()),
+                Some(_) => holding(1, 1, request.key.len()),
+                None => one,
+            };
         }
         if request.count_only && request.revision <= 0 {
             return one;
         }
+
         let range = KeyRange::new(&request.key, &request.range_end);
         let (live, sums) = keyspace.tree().range_totals(&range.from, range.to.as_deref());
-        let [live_bytes, old_bytes] =
-            [sums.live, sums.history].map(|it| it.try_into().unwrap_or(0));
+        let live_bytes: usize = sums.live.try_into().unwrap_or(0);
+        let old_bytes: usize = sums.history.try_into().unwrap_or(0);
         // Deleted keys stay in the index until a compaction, and a walk has to pass them.
         let dead = usize::min(
             old_bytes / ROW_OVERHEAD_BYTES,
             keyspace.tree().len() - keyspace.live_key_count(),
         );
         drop(state);
+
+        // An older revision may have any of the deleted keys and old versions.
         let (keys, bytes) = if at < newest { (live + dead, old_bytes) } else { (live, 0) };
         let wanted = keys.min(visited_keys_max(request));
+
         // Only the newest revision has its count in the tree.
         let counted = Cost { looks: if request.revision > 0 { live + dead } else { 1 }, ..one };
         if request.count_only || range.is_empty() {
             return counted;
         }
+
+        // The tree's sums give an upper bound, which a scan of the index cannot lower if the
+        // response has all current rows.
         let bound = holding(wanted + dead, wanted, bytes + live_bytes - live * ROW_OVERHEAD_BYTES);
         if at == newest && dead == 0 && plan.returns_all_rows() {
             return bound.fieldwise_max(counted);
         }
-        let may_walk = wanted <= self.steps;
-        let walked = Cost::run_uncounted(|| {
-            may_walk.then(|| self.estimate_by_index_scan(&plan, request, range, at))?
-        });
+
+        let walked = if wanted <= self.steps {
+            Cost::run_uncounted(|| self.estimate_by_index_scan(&plan, request, range, at))
+        } else {
+            None
+        };
         self.estimate.is_loose |= walked.is_none();
         walked.unwrap_or(bound).fieldwise_max(counted)
     }
@@ -398,38 +463,50 @@ impl<'r, 'a> CostEstimator<'r, 'a> {
         let mut next = Some(from);
         let mut left = visited_keys_max(request);
         let wants = ScanFields { keys: !plan.needs_values(), bodies: false };
-        while let Some(from) = next.filter(|_| left > 0) {
+
+        while left > 0
+            && let Some(from) = next
+        {
             if self.steps == 0 || !self.reader.pace_callback()() {
                 return None;
             }
+
             let before = Cost::thread_total();
             let shared = self.reader.shared_store();
-            let within = (&*from, to.as_deref());
-            let picks;
-            (picks, next) =
-                shared.state.read().keyspace.scan_slice(within, at, (left, usize::MAX), wants);
+            let limits = SliceLimits { keys: left, row_bytes: usize::MAX };
+            let (picks, rest) =
+                shared.state.read().keyspace.scan_slice(&from, to.as_deref(), at, limits, wants);
             let looks = Cost::thread_work_since(before).looks;
-            (self.steps, left) = (self.steps.saturating_sub(looks), left - picks.len());
+            next = rest;
+            left -= picks.len();
+            self.steps = self.steps.saturating_sub(looks);
             cost.looks += looks;
+
             for pick in picks.iter().filter(|pick| plan.accepts_mod_revision(pick.version.main)) {
                 if plan.sorts_by_value() || pick.head.is_none() {
-                    (cost.reads, cost.read_bytes) =
-                        (cost.reads + 1, cost.read_bytes + pick.row_len());
+                    cost.reads += 1;
+                    cost.read_bytes += pick.row_len();
                 }
                 if pick.head.is_some_and(|head| !plan.accepts_create_revision(head.create_revision))
                 {
                     continue;
                 }
+
                 let bytes = if wants.keys { pick.key.len() } else { pick.row_len() };
-                (cost.held, cost.held_bytes) = (cost.held + 1, cost.held_bytes + bytes);
-                longest.extend((plan.buffered_keys_max() < usize::MAX).then_some(Reverse(bytes)));
+                cost.held += 1;
+                cost.held_bytes += bytes;
+                if plan.buffered_keys_max() < usize::MAX {
+                    longest.push(Reverse(bytes));
+                }
                 if cost.held > plan.buffered_keys_max()
                     && let Some(Reverse(shortest)) = longest.pop()
                 {
-                    (cost.held, cost.held_bytes) = (cost.held - 1, cost.held_bytes - shortest);
+                    cost.held -= 1;
+                    cost.held_bytes -= shortest;
                 }
             }
         }
+
         let (reads, read_bytes) = if wants.keys { (0, 0) } else { (cost.held, cost.held_bytes) };
         Some(cost.fieldwise_max(Cost { reads, read_bytes, ..cost }))
     }

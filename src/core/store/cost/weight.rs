@@ -38,8 +38,10 @@ impl Reader {
     /// Estimates the size of a range's response, up to the limit `max`. Returns zero if the range's
     /// revision is compacted or in the future.
     pub fn weigh_range(&self, request: &RangeRequest, max: Weight) -> Weight {
-        let weigh = |_| self.estimate_response_size(Operation::Range(request), max);
-        self.pin_revision(request.revision).map(weigh).unwrap_or_default()
+        match self.pin_revision(request.revision) {
+            Ok(_view) => self.estimate_response_size(Operation::Range(request), max),
+            Err(_) => Weight::default(),
+        }
     }
 
     /// Estimates the size of the response to a deletion with `prev_kv`, up to the limit `max`.
@@ -77,6 +79,7 @@ impl Reader {
                 versions => KEY_EXTRAS_BYTES + versions * size_of::<Version>(),
             }
         });
+
         // Each revision since the compaction has left a version, also where the sample missed it.
         let revisions = usize::try_from(keyspace.revision - state.published.compacted.max(0));
         let versions = revisions.unwrap_or(0).min(keyspace.quota_bytes() / ROW_OVERHEAD_BYTES);

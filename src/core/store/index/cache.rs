@@ -67,6 +67,7 @@ impl RowCache {
         if bytes > self.bytes_max {
             return CacheSlotId::default();
         }
+
         for _ in 0..EVICTIONS_PER_PUT + row.len() / ROW_BYTES_PER_EVICTION {
             if self.bytes + bytes <= limit {
                 break;
@@ -75,15 +76,16 @@ impl RowCache {
             self.first = self.first.wrapping_add(1);
             self.bytes -= SLOT_OVERHEAD_BYTES + slot.row.map_or(0, |row| row.len());
         }
-        let at = u32::try_from(self.slots.len());
-        match at.ok().filter(|_| self.bytes + bytes <= self.bytes_max + self.bytes_max / 8) {
-            None => CacheSlotId::default(),
-            Some(at) => {
-                self.slots.push_back(CacheSlot { version, row: Some(row.clone()) });
-                self.bytes += bytes;
-                CacheSlotId(self.first.wrapping_add(at))
-            }
+
+        // An insertion evicts only a few rows, so there may still be no room.
+        let Ok(at) = u32::try_from(self.slots.len()) else { return CacheSlotId::default() };
+        if self.bytes + bytes > self.bytes_max + self.bytes_max / 8 {
+            return CacheSlotId::default();
         }
+
+        self.slots.push_back(CacheSlot { version, row: Some(row.clone()) });
+        self.bytes += bytes;
+        CacheSlotId(self.first.wrapping_add(at))
     }
 }
 

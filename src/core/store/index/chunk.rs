@@ -66,6 +66,8 @@ impl RowSortBuffer {
     pub(super) fn take_sorted(&mut self) -> Option<SortedChunk> {
         let first = self.rows.first()?.version.main;
         self.sort();
+
+        // The rows of one key are adjacent now, the oldest first, and form one entry.
         let mut builder = RunBuilder::<KeyIndex>::default();
         for row in self.order.iter().map(|(_, at)| &self.rows[*at]) {
             let key = &self.keys[row.key.clone()];
@@ -81,6 +83,8 @@ impl RowSortBuffer {
             }
         }
         let run = builder.finish();
+
+        // A row other than a key's first version suggests that another chunk has that key too.
         let entry_bytes = size_of::<KeyIndex>() + self.keys.len() / self.rows.len();
         let repeats = self.rows.drain(..).filter(|row| row.head.version != 1).count();
         self.keys.clear();
@@ -92,6 +96,8 @@ impl RowSortBuffer {
     fn sort(&mut self) {
         self.order.clear();
         self.order.extend((0..self.rows.len()).map(|at| ((0, 0), at)));
+
+        // Each element is a group of rows whose keys agree in their first `depth` bytes.
         let mut unsorted = vec![(&mut self.order[..], 0)];
         while let Some((order, depth)) = unsorted.pop() {
             let rest = |at: usize| &self.keys[self.rows[at].key.clone()][depth..];
@@ -101,15 +107,19 @@ impl RowSortBuffer {
             for (number, at) in &mut *order {
                 *number = radix_digit(&rest(*at)[common.len()..]);
             }
+
             // Stable, and quick for rows that are nearly in order.
             order.sort_by_key(|(number, _)| *number);
-            let ties = order.chunk_by_mut(|one, other| one.0 == other.0);
-            let goes_on = |tie: &&mut [((u64, u64), usize)]| {
-                tie.len() > 1 && usize::from(tie[0].0.1.to_be_bytes()[7]) > RADIX_DIGIT_BYTES
-            };
-            unsorted.extend(
-                ties.filter(goes_on).map(|tie| (tie, depth + common.len() + RADIX_DIGIT_BYTES)),
-            );
+
+            // Rows that tie on a digit need another pass, unless their keys end within that digit.
+            let next_depth = depth + common.len() + RADIX_DIGIT_BYTES;
+            for tie in order.chunk_by_mut(|one, other| one.0 == other.0) {
+                let ((_, low_half), _) = tie[0];
+                let suffix_len = usize::from(low_half.to_be_bytes()[7]);
+                if tie.len() > 1 && suffix_len > RADIX_DIGIT_BYTES {
+                    unsorted.push((tie, next_depth));
+                }
+            }
         }
     }
 }

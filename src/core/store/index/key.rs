@@ -186,22 +186,27 @@ impl KeyIndex {
 
     /// Merges another entry of the same key into this one. The entries must share no version.
     pub(crate) fn merge(&mut self, mut other: KeyIndex) {
+        // The entry with the newest version supplies the metadata.
         if self.latest_version() < other.latest_version() {
             std::mem::swap(self, &mut other);
         }
+
         let latest = other.newest;
         let bytes =
             i64::from(self.older_bytes) + i64::from(other.older_bytes) + latest.quota_bytes();
         self.older_bytes = saturating_u32(bytes);
+
         let mut versions = other.rare.map(|rare| rare.older).unwrap_or_default();
         let older = &mut self.rare.get_or_insert_default().older;
         let is_in_order = older.first().is_none_or(|first| latest.version() < first.version());
+
         // A long history is merged many times, so it grows by doubling.
         if versions.len() < 1024 {
             versions.reserve_exact(1 + older.len());
         }
         versions.push(latest);
         versions.append(older);
+
         if !is_in_order {
             versions.sort_by_key(|row| row.version());
         }
@@ -277,7 +282,9 @@ impl KeyIndex {
         compacted: i64,
         listed: &[i64],
     ) -> TrimOutcome {
-        let (survivor, several);
+        // Most purges have no range response to respect, and so need no allocation.
+        let survivor;
+        let several;
         let mut retained = if listed.is_empty() {
             survivor = self.compaction_survivor(compacted);
             survivor.as_slice()
@@ -285,9 +292,13 @@ impl KeyIndex {
             several = self.retained_versions(compacted, listed);
             several.as_slice()
         };
+
+        // If the newest version is compacted, it is the last retained one or none is retained. It
+        // is not in `older`, so it leaves the list.
         if self.newest.main <= compacted && retained.split_off_last().is_none() {
             return TrimOutcome::Gone;
         }
+
         let Some(rare) = &mut self.rare else { return TrimOutcome::Kept(0) };
         let older = &mut rare.older;
         let mut freed = 0;
@@ -296,7 +307,9 @@ impl KeyIndex {
         if older.partition_point(|row| row.main < compacted) > below {
             older.retain(|row| {
                 let stays = row.main >= compacted || retained.contains(&row.version());
-                freed += if stays { 0 } else { row.quota_bytes() };
+                if !stays {
+                    freed += row.quota_bytes();
+                }
                 stays
             });
             if older.capacity() > 2 * older.len() {

@@ -3,7 +3,7 @@
 //! Only the index knows which versions each key has; the rows themselves are in the engine. A
 //! reader looks up the versions at a revision, and also gets those rows that are in the cache.
 
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 
 use bytes::Bytes;
 
@@ -58,6 +58,15 @@ pub(crate) struct LivenessChange {
 pub(crate) struct ScanFields {
     pub(crate) keys: bool,
     pub(crate) bodies: bool,
+}
+
+/// The limits of one slice of an index scan.
+#[derive(Clone, Copy)]
+pub(crate) struct SliceLimits {
+    /// The most live keys.
+    pub(crate) keys: usize,
+    /// The total length of their rows above which the slice ends.
+    pub(crate) row_bytes: usize,
 }
 
 /// A key's version that a read found in the index, with its metadata and row if those are in
@@ -139,7 +148,8 @@ impl Keyspace {
 
     /// Installs the tree that was built from the engine's rows, and the total bytes of those rows.
     pub(super) fn install_tree(&mut self, tree: Tree<KeyIndex>, bytes: usize) {
-        (self.tree, self.bytes) = (tree, bytes);
+        self.tree = tree;
+        self.bytes = bytes;
     }
 
     /// Adds a new version of a key to the index and the cache. The caller writes the row.
@@ -150,6 +160,7 @@ impl Keyspace {
         value: Bytes,
         lease: i64,
     ) -> PutOutcome {
+        // These values hold for a new key. The closure corrects them if the key exists.
         let mut kv = KeyValue {
             key: Bytes::new(),
             create_revision: version.main,
@@ -161,13 +172,19 @@ impl Keyspace {
         let mut body = Bytes::new();
         let mut past = PreviousState { previous: Previous::None, lease: 0, flips: true };
         let limit = self.cache_bytes_max();
+
+        // One descent of the tree both reads the key's old state and writes the new one.
         self.tree.upsert(key, |found| {
-            if let Some(index) = found.as_ref().filter(|index| index.is_alive()) {
+            // The row contains these two numbers, so they are set before it is encoded.
+            if let Some(index) = &found
+                && index.is_alive()
+            {
                 kv.create_revision = index.create_revision;
                 kv.version = index.version + 1;
             }
             body = body::encode_key_value(&mut kv, key);
-            let was = found.as_ref().map_or(0, |index| index.live_bytes());
+
+            let old_bytes = found.as_ref().map_or(0, |index| index.live_bytes());
             let mut created = None;
             let index = match found {
                 Some(index) => {
@@ -178,9 +195,12 @@ impl Keyspace {
             };
             index.set_metadata(key_metadata(&kv, &body));
             index.ticket = self.cache.put(version, &body, limit);
-            let grown = QuotaBytes { live: index.live_bytes() - was, history: was };
+
+            // The superseded version still counts against the quota, as history.
+            let grown = QuotaBytes { live: index.live_bytes() - old_bytes, history: old_bytes };
             (created, grown)
         });
+
         self.count_written_row(version, &kv.key, body.len(), &past);
         PutOutcome { kv, body, previous: past.previous, lease: past.lease }
     }
@@ -190,19 +210,18 @@ impl Keyspace {
         let row = body::tombstone_len(key);
         let past = self.tree.update(key, |index| {
             assert!(index.is_alive(), "only what lives is deleted");
-            let was = index.live_bytes();
+            let old_bytes = index.live_bytes();
             let past = index.supersede_latest(version, &mut self.cache);
             let row_len = u32::try_from(row).expect("a key fits into a message");
             index.set_metadata(KeyMetadata { row_len, ..KeyMetadata::default() });
-            (
-                past,
-                false,
-                QuotaBytes {
-                    live: -was,
-                    history: was + len_to_i64((ROW_OVERHEAD_BYTES + row) as u64),
-                },
-            )
+
+            // The deleted version and its tombstone both count as history.
+            let tombstone_bytes = len_to_i64((ROW_OVERHEAD_BYTES + row) as u64);
+            let grown = QuotaBytes { live: -old_bytes, history: old_bytes + tombstone_bytes };
+            let is_alive = false;
+            (past, is_alive, grown)
         });
+
         let past = past.expect("only what lives is deleted");
         self.count_written_row(version, key, row, &past);
         (past.previous, past.lease)
@@ -217,12 +236,18 @@ impl Keyspace {
     ) {
         self.bytes += ROW_OVERHEAD_BYTES + row;
         Cost::add_to_thread_total(|done| {
-            (done.writes, done.written_bytes) = (done.writes + 1, done.written_bytes + row);
+            done.writes += 1;
+            done.written_bytes += row;
         });
+
+        // The tree's count of live keys includes this change already, but readers must not see it
+        // before the entry is published.
         if past.flips {
-            let main = version.main;
-            let key = key.clone();
-            self.flips.push(LivenessChange { main, key, is_alive: !version.deleted });
+            self.flips.push(LivenessChange {
+                main: version.main,
+                key: key.clone(),
+                is_alive: !version.deleted,
+            });
         }
     }
 
@@ -274,9 +299,10 @@ impl Keyspace {
     /// Also returns the key at which to continue, or `None` at the end of the range.
     pub(crate) fn scan_slice(
         &self,
-        (from, to): (&[u8], Option<&[u8]>),
+        from: &[u8],
+        to: Option<&[u8]>,
         at: i64,
-        (max, row_bytes_max): (usize, usize),
+        limits: SliceLimits,
         wants: ScanFields,
     ) -> (Vec<IndexHit>, Option<Bytes>) {
         let mut picks = Vec::new();
@@ -284,35 +310,42 @@ impl Keyspace {
         let mut seen = 0;
         let mut key_bytes = 0;
         let mut row_bytes = 0;
+
         for (key, index) in self.tree.range(from, to) {
             if let Some(version) = index.visible_version_at(at) {
                 let name = if wants.keys { key.to_vec().into() } else { Bytes::new() };
                 let pick = IndexHit::new(name, index, version, wants.bodies.then_some(&self.cache));
-                (key_bytes, row_bytes) = (key_bytes + pick.key.len(), row_bytes + pick.row_len());
+                key_bytes += pick.key.len();
+                row_bytes += pick.row_len();
                 picks.push(pick);
             }
+
+            // Keys that are not alive count too: passing them also takes time under the lock.
             seen += 1;
-            let is_large = key_bytes > SLICE_KEY_BYTES_MAX || row_bytes > row_bytes_max;
-            if picks.len() == max || seen == SCAN_SLICE_KEYS_MAX || is_large {
+            let is_large = key_bytes > SLICE_KEY_BYTES_MAX || row_bytes > limits.row_bytes;
+            if picks.len() == limits.keys || seen == SCAN_SLICE_KEYS_MAX || is_large {
                 next = Some(key_successor(&key.to_vec()));
                 break;
             }
         }
+
         Cost::add_to_thread_total(|done| done.looks += seen);
         (picks, next)
     }
 
-    /// Appends the versions that a range's keys had in the revisions `since..end`, key by key,
+    /// Appends the versions that a range's keys had in `revisions`, key by key,
     /// until `versions` has `max`. Returns the key at which to continue, or `None` at the end.
     pub(crate) fn collect_versions(
         &self,
-        (from, to): (&[u8], Option<&[u8]>),
-        (since, end): (i64, i64),
+        from: &[u8],
+        to: Option<&[u8]>,
+        revisions: Range<i64>,
         max: usize,
         versions: &mut Vec<Version>,
     ) -> Option<Bytes> {
+        let Range { start: since, end } = revisions;
         let mut seen = 0;
-        let walk = self.tree.visit_changed_since((from, to), since, &mut |key, index| {
+        let walk = self.tree.visit_changed_since(from, to, since, &mut |key, index| {
             let new = index.versions_since(since).take_while(|version| version.main < end);
             versions.extend(new.take(max - versions.len()));
             seen += 1;
@@ -328,6 +361,8 @@ impl Keyspace {
     /// revision that readers see.
     pub(crate) fn count_live_keys(&self, range: &KeyRange, at: i64) -> i64 {
         let mut count = len_to_i64(self.tree.count_marked(&range.from, range.to.as_deref()) as u64);
+
+        // The tree counts the newest state, so the changes after `at` are taken back.
         let seen = self.flips.partition_point(|flip| flip.main <= at);
         for flip in self.flips[seen..].iter().filter(|flip| range.holds(&flip.key)) {
             count += if flip.is_alive { -1 } else { 1 };
@@ -348,18 +383,22 @@ impl Keyspace {
         version: Version,
         key: &[u8],
         row: usize,
-        (to, listed): (i64, &[i64]),
+        to: i64,
+        listed: &[i64],
     ) -> PurgeDecision {
+        // An earlier row of this key may have removed the whole entry.
         let Some(index) = self.tree.get_mut(key) else {
             self.bytes -= ROW_OVERHEAD_BYTES + row;
             return PurgeDecision::Goes;
         };
+
         if index.compaction_survivor(to) == Some(version) {
             return PurgeDecision::Survives;
         }
         if index.retains_version(version, to, listed) {
             return PurgeDecision::Retained;
         }
+
         self.bytes -= ROW_OVERHEAD_BYTES + row;
         match index.remove_compacted_versions(to, listed) {
             TrimOutcome::Kept(0) => {}
@@ -409,16 +448,30 @@ impl KeyIndex {
     fn supersede_latest(&mut self, version: Version, cache: &mut RowCache) -> PreviousState {
         let was_alive = self.is_alive();
         let lease = self.lease();
+
+        // The row leaves the cache in any case: only a key's newest version is looked up there.
+        let cached = cache.take(self.ticket, self.latest_version());
+
         // If a txn changes a key twice, the previous version is the one from before the txn.
         let is_first = self.latest_version().main < version.main;
         let is_creation = !version.deleted && (!was_alive || self.create_revision == version.main);
-        let previous = match cache.take(self.ticket, self.latest_version()) {
+        let previous = match cached {
             _ if is_creation => Previous::None,
             Some(body) if is_first => Previous::Known(body),
             _ => Previous::Unknown,
         };
+
         self.push_version(version);
         PreviousState { previous, lease, flips: was_alive == version.deleted }
+    }
+}
+
+impl KeyMetadata {
+    /// Decodes the metadata of a version from its row.
+    pub(crate) fn from_row(row: Bytes) -> KeyMetadata {
+        let row_len = row_len_u32(row.len());
+        let KeyValue { create_revision, version, lease, .. } = body::decode_key_value(row);
+        KeyMetadata { create_revision, version, lease, row_len }
     }
 }
 
@@ -491,11 +544,11 @@ mod tests {
             let tombstone = version(main + 1, true);
             let row = body::encode_key_value(&mut KeyValue::default(), b"lock").len();
             assert_eq!(
-                keyspace.purge_version(value, b"lock", size, (main + 2, &[])),
+                keyspace.purge_version(value, b"lock", size, main + 2, &[]),
                 PurgeDecision::Goes
             );
             assert_eq!(
-                keyspace.purge_version(tombstone, b"lock", row, (main + 2, &[])),
+                keyspace.purge_version(tombstone, b"lock", row, main + 2, &[]),
                 PurgeDecision::Goes
             );
             main += 2;

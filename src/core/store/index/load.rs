@@ -67,7 +67,8 @@ const LEAVES_PER_SAMPLE: usize = 64;
 /// Fails if a row cannot be parsed, or is newer than `revision`.
 pub(crate) fn load_keyspace(
     engine: &dyn Engine,
-    (revision, cache_bytes): (i64, usize),
+    revision: i64,
+    cache_bytes: usize,
     leases: &mut Leases,
     workers: RunOnWorkers,
 ) -> Result<Keyspace, StoreDamage> {
@@ -112,6 +113,7 @@ struct PartitionTotals {
 
 impl IndexLoader<'_> {
     fn run(&self, leases: &mut Leases, workers: RunOnWorkers) -> Result<Keyspace, StoreDamage> {
+        // Each worker takes the next unread range of revisions, and sorts its rows into runs.
         let starts = self.partition_start_keys();
         let next = AtomicUsize::new(0);
         let runs = Mutex::new(PendingRuns {
@@ -126,7 +128,7 @@ impl IndexLoader<'_> {
                 let at = next.fetch_add(1, Ordering::Relaxed);
                 let Some(from) = starts.get(at) else { return };
                 let to = starts.get(at + 1).map(Vec::as_slice);
-                let part = self.read_partition((from, to), &mut chunk, &runs);
+                let part = self.read_partition(from, to, &mut chunk, &runs);
                 parts.lock().push((at, part));
             }
         };
@@ -135,26 +137,31 @@ impl IndexLoader<'_> {
         } else {
             workers(&worker);
         }
+
+        // The workers end in any order, but the cache's warm-up needs the rows in revision order.
         let mut parts = parts.into_inner();
         parts.sort_by_key(|(at, _)| *at);
         let mut all = self.empty_totals();
         for (_, part) in parts {
             let PartitionTotals { bytes, split, has_leases, newest } = part?;
+            all.bytes += bytes;
             all.split += split;
-            (all.bytes, all.has_leases) = (all.bytes + bytes, all.has_leases || has_leases);
+            all.has_leases |= has_leases;
             all.newest.append(newest);
         }
-        let tree = merge_runs_in_parallel(
-            runs.into_inner().take_oldest_first(),
-            self.sizes.range_entries,
-            workers,
-        )
-        .into_tree();
+
+        let runs = runs.into_inner().take_oldest_first();
+        let tree = merge_runs_in_parallel(runs, self.sizes.range_entries, workers).into_tree();
+
+        // Only a key's newest version says which lease it has, so this follows the merge.
         if all.has_leases {
             for (key, index) in tree.range(&[], None).filter(|(_, index)| index.lease() != 0) {
                 leases.move_key(&key.to_vec(), 0, index.lease());
             }
         }
+
+        // The warm-up comes last: the cache's size depends on the size of all rows, and the index
+        // says which of them are current.
         let mut keyspace = Keyspace::new(self.revision, self.cache_bytes);
         keyspace.install_tree(tree, all.bytes);
         keyspace.split = all.split;
@@ -176,15 +183,20 @@ impl IndexLoader<'_> {
             .min(REVISION_PARTITIONS_MAX)
             .cast_signed();
         let mut starts = vec![Vec::new()];
-        if parts > 1 {
-            let mut first = 0;
-            self.engine.scan(REVISIONS_FAMILY, &[], None, &mut |key, _| {
-                first = Version::parse(key).map_or(0, |version| version.main.max(0));
-                ControlFlow::Break(())
-            });
-            let step = self.revision.saturating_sub(first) / parts;
-            let later = (1..parts).filter(|_| step > 0);
-            starts.extend(later.map(|part| revision_start_key(first + part * step).to_vec()));
+        if parts <= 1 {
+            return starts;
+        }
+
+        // After a compaction, the rows may begin far above revision 1.
+        let mut first = 0;
+        self.engine.scan(REVISIONS_FAMILY, &[], None, &mut |key, _| {
+            first = Version::parse(key).map_or(0, |version| version.main.max(0));
+            ControlFlow::Break(())
+        });
+
+        let step = self.revision.saturating_sub(first) / parts;
+        if step > 0 {
+            starts.extend((1..parts).map(|part| revision_start_key(first + part * step).to_vec()));
         }
         starts
     }
@@ -192,13 +204,15 @@ impl IndexLoader<'_> {
     /// Reads the rows of one revision range into sorted `runs`, and returns the range's totals.
     fn read_partition(
         &self,
-        (from, to): (&[u8], Option<&[u8]>),
+        from: &[u8],
+        to: Option<&[u8]>,
         chunk: &mut RowSortBuffer,
         runs: &Mutex<PendingRuns>,
     ) -> Result<PartitionTotals, StoreDamage> {
         let mut part = self.empty_totals();
         let mut failure = None;
         self.engine.scan_long(REVISIONS_FAMILY, from, to, &mut |key, row| {
+            // Later reads panic on a row that cannot be parsed, so such a store is refused here.
             let (Some(version), Some(row)) = (Version::parse(key), StoredRow::parse(row)) else {
                 failure = Some(format!("bad row of a revision: {key:?}"));
                 return ControlFlow::Break(());
@@ -209,18 +223,24 @@ impl IndexLoader<'_> {
                 failure = Some(format!("revision {main} is after the current one, {revision}"));
                 return ControlFlow::Break(());
             }
+
             if chunk.is_full(self.sizes.chunk_rows) {
                 flush_chunk_to_runs(chunk, runs);
             }
             chunk.push(version, &row);
+
             part.bytes += ROW_OVERHEAD_BYTES + row.uncompressed_len();
             part.split += row.split_row_bytes();
             part.has_leases |= row.body.lease != 0;
             part.newest.count_row(version.main, row.uncompressed_len());
             ControlFlow::Continue(())
         });
+
         flush_chunk_to_runs(chunk, runs);
-        failure.map_or(Ok(part), |why| Err(StoreDamage(why)))
+        match failure {
+            Some(why) => Err(StoreDamage(why)),
+            None => Ok(part),
+        }
     }
 
     /// Fills the row cache with the rows from revision `from` on. Fails if one of their large
@@ -246,13 +266,19 @@ fn flush_chunk_to_runs(chunk: &mut RowSortBuffer, runs: &Mutex<PendingRuns>) {
     let Some(SortedChunk { first, run, repeats, entry_bytes }) = chunk.take_sorted() else {
         return;
     };
+
     let mut locked = runs.lock();
     locked.waiting.push((first, run));
     locked.repeats += repeats * entry_bytes;
+
+    // The merge runs without the lock, so that the other workers continue.
     if locked.repeats >= locked.merge_at {
         let waiting = locked.take_oldest_first();
         drop(locked);
         let merged = merge_runs(waiting);
+
+        // The threshold grows with the merged run, so that a large run is not merged again and
+        // again.
         let mut locked = runs.lock();
         locked.merge_at = locked.merge_at.max(2 * merged.len() * entry_bytes);
         locked.waiting.push((0, merged));
@@ -276,6 +302,9 @@ fn merge_runs_in_parallel(
     if count < 2 {
         return merge_runs(runs);
     }
+
+    // A sample of the keys yields ranges of similar size. They are split off from the end of each
+    // run.
     let mut sample: Vec<_> =
         runs.iter().flat_map(|run| run.sample_keys(LEAVES_PER_SAMPLE)).collect();
     sample.sort_unstable();
@@ -283,6 +312,7 @@ fn merge_runs_in_parallel(
     let split = |start: &Vec<u8>| runs.iter_mut().map(|run| run.split_off(start)).collect();
     let mut ranges: Vec<Vec<_>> = starts.map(split).collect();
     ranges.push(runs);
+
     let ranges = Mutex::new(ranges);
     let merged = Mutex::new(Vec::new());
     workers(&|| {
@@ -292,6 +322,7 @@ fn merge_runs_in_parallel(
             merged.lock().push(run);
         }
     });
+
     // The merged ranges do not overlap, so this merge moves whole leaves.
     merge_runs(merged.into_inner())
 }

@@ -1,8 +1,8 @@
 //! The in-memory index of all keys.
 //!
-//! `keyspace.rs` is the index with its cache of values (`cache.rs`): a counted B-tree (`tree.rs`)
+//! `keyspace.rs` is the index with its cache of values (`cache.rs`): a counted B-tree (`tree/`)
 //! whose nodes compress their keys (`sorted_keys.rs`), with the revisions of each key (`key.rs`).
-//! The tree also adds up the bytes of any range of keys (`sums.rs`).
+//! The tree also adds up the bytes of any range of keys (`tree/sums.rs`).
 //! `load.rs` builds it from the rows when a store is opened: `chunk.rs` sorts them, and `newest.rs`
 //! selects those that fill the cache.
 

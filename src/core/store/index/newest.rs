@@ -41,7 +41,9 @@ impl CacheWarmupTracker {
 
     /// Adds the rows that another tracker has recorded, which must be of later revisions.
     pub(super) fn append(&mut self, later: CacheWarmupTracker) {
-        later.groups.into_iter().for_each(|group| self.push_group(group));
+        for group in later.groups {
+            self.push_group(group);
+        }
     }
 
     fn push_group(&mut self, group: RowGroup) {

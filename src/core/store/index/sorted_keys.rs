@@ -59,8 +59,15 @@ impl SortedKeys {
             return SortedKeys::default();
         };
         let prefix = common_prefix_len(first, last);
-        let (count, suffixes) =
-            keys.clone().fold((0, 0), |(count, sum), key| (count + 1, sum + key.len() - prefix));
+
+        // The exact sizes are computed first, so that no memory stays unused.
+        let mut count = 0;
+        let mut suffixes = 0;
+        for key in keys.clone() {
+            count += 1;
+            suffixes += key.len() - prefix;
+        }
+
         let mut bytes = Vec::with_capacity(prefix + suffixes);
         bytes.extend_from_slice(&first[..prefix]);
         let mut slots = Vec::with_capacity(count);
@@ -101,12 +108,14 @@ impl SortedKeys {
 
     /// Returns `Ok` with the position of `key`, or `Err` with the position at which to insert it.
     pub(super) fn binary_search(&self, key: &[u8]) -> Result<usize, usize> {
+        // A key without the common prefix sorts before or after all keys.
         let (begin, suffix) = key.split_at(self.prefix.min(key.len()));
         match begin.cmp(self.prefix()) {
             Ordering::Less => return Err(0),
             Ordering::Greater => return Err(self.len()),
             Ordering::Equal => {}
         }
+
         let head = sort_prefix_u32(suffix);
         // Count instead of bisecting: the loads are independent, and no branch is mispredicted.
         let (mut low, mut high) =
@@ -114,6 +123,8 @@ impl SortedKeys {
                 let other = slot.head;
                 (below + usize::from(other < head), up_to + usize::from(other <= head))
             });
+
+        // Only the slots from `low` to `high` tie with the key's first bytes.
         while low < high {
             let middle = low.midpoint(high);
             match self.suffix(middle).cmp(suffix) {
@@ -131,9 +142,12 @@ impl SortedKeys {
             *self = SortedKeys::from_sorted([key].into_iter());
             return;
         }
+
         if !key.starts_with(self.prefix()) {
             *self = self.copy_with_prefix_len(0..self.len(), common_prefix_len(self.prefix(), key));
         }
+
+        // The suffix is appended to make room, and then moved to its place.
         let suffix = &key[self.prefix..];
         let start = self.suffix_offset(at);
         let end = self.bytes.len();
@@ -145,13 +159,14 @@ impl SortedKeys {
             self.bytes.copy_within(start..end, start + suffix.len());
             self.bytes[start..start + suffix.len()].copy_from_slice(suffix);
         }
+
         if self.slots.len() == self.slots.capacity() {
             self.slots.reserve_exact(NODE_GROWTH_SLOTS);
         }
         self.slots.insert(at, SuffixSlot { head: sort_prefix_u32(suffix), end: offset_u32(start) });
-        self.slots[at..]
-            .iter_mut()
-            .for_each(|slot| slot.end = offset_u32(slot.end as usize + suffix.len()));
+        for slot in &mut self.slots[at..] {
+            slot.end = offset_u32(slot.end as usize + suffix.len());
+        }
     }
 
     pub(super) fn remove(&mut self, at: usize) {
@@ -159,7 +174,10 @@ impl SortedKeys {
         let end = self.suffix_offset(at + 1);
         self.bytes.drain(start..end);
         self.slots.remove(at);
-        self.slots[at..].iter_mut().for_each(|slot| slot.end -= offset_u32(end - start));
+        for slot in &mut self.slots[at..] {
+            slot.end -= offset_u32(end - start);
+        }
+
         if self.slots.is_empty() {
             *self = SortedKeys::default();
         } else if self.bytes.capacity() > 2 * self.bytes.len() + 256 {
@@ -194,13 +212,17 @@ impl SortedKeys {
 
     /// Copies the keys in the non-empty `range`, with a common prefix of `prefix` bytes.
     fn copy_with_prefix_len(&self, range: std::ops::Range<usize>, prefix: usize) -> SortedKeys {
+        // A shorter prefix moves its end into each suffix. A longer one takes the first `skipped`
+        // bytes from each suffix.
         let (kept, moved) = self.prefix().split_at(prefix.min(self.prefix));
         let skipped = prefix - kept.len();
         let suffixes = self.suffix_offset(range.end) - self.suffix_offset(range.start);
         let length = prefix + suffixes + range.len() * moved.len() - range.len() * skipped;
+
         let mut bytes = Vec::with_capacity(length);
         bytes.extend_from_slice(kept);
         bytes.extend_from_slice(&self.suffix(range.start)[..skipped]);
+
         let slot = |at| {
             let start = bytes.len();
             bytes.extend_from_slice(moved);

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-use crate::store::index::keyspace::{IndexHit, SCAN_SLICE_KEYS_MAX, ScanFields};
+use crate::store::index::keyspace::{IndexHit, SCAN_SLICE_KEYS_MAX, ScanFields, SliceLimits};
 use crate::store::key_range::KeyRange;
 use crate::store::schema::len_to_i64;
 use crate::store::view::RevisionReader;
@@ -37,16 +37,21 @@ impl RangeCursor {
         max: usize,
         bytes: usize,
     ) -> Vec<IndexHit> {
-        let max = (max, if self.wants.bodies { bytes } else { usize::MAX });
+        let row_bytes = if self.wants.bodies { bytes } else { usize::MAX };
+        let limits = SliceLimits { keys: max, row_bytes };
+
+        // A slice of the index may hold only keys that are not alive at this revision.
         while let Some(from) = &self.from {
             if !source.should_continue() {
                 self.from = None;
                 break;
             }
+
             let state = source.shared.state.read();
-            let within = (&**from, self.to.as_deref());
-            let (picks, next) = state.keyspace.scan_slice(within, source.at, max, self.wants);
+            let to = self.to.as_deref();
+            let (picks, next) = state.keyspace.scan_slice(from, to, source.at, limits, self.wants);
             drop(state);
+
             self.from = next;
             if !picks.is_empty() {
                 return picks;

@@ -76,8 +76,8 @@ pub(crate) fn has_scrub_mark(data: &Bytes, applied: &AppliedEntry) -> bool {
         && !is_etcd_entry(data)
         && decode_entry_commands(data)
             .into_iter()
-            .filter_map(|it| it.request)
-            .any(|it| it.1 == scrub_mark_request())
+            .filter_map(|command| command.request)
+            .any(|(_, request)| request == scrub_mark_request())
 }
 
 impl Reader {
@@ -86,22 +86,23 @@ impl Reader {
     pub(crate) fn capture_scrub_mark(&self) -> ScrubMark {
         let store = Arc::clone(&self.shared_store());
         let keys = HashKvScan::new(&store, 0).expect("the newest revision is readable");
+
         let state = store.state.read();
         let members: Vec<Member> = state.members.all().cloned().collect();
+
         // Clamp TTLs as a snapshot import does, so that imported stores get the same checksum.
-        let leases = state
-            .leases
-            .ids_and_ttls()
-            .into_iter()
-            .map(|(id, ttl, _)| [id.0, ttl.clamp(1, TTL_SECONDS_MAX)]);
-        let add =
-            |sum, pair: [i64; 2]| crc32c_append(sum, pair.map(i64::to_be_bytes).as_flattened());
+        let mut leases = 0;
+        for (id, ttl, _) in state.leases.ids_and_ttls() {
+            let pair = [id.0, ttl.clamp(1, TTL_SECONDS_MAX)];
+            leases = crc32c_append(leases, pair.map(i64::to_be_bytes).as_flattened());
+        }
+
         let (users, passwords) = auth_checksums(&state.accounts);
         let digest = Digest {
             revision: state.published.revision,
             compact_revision: state.published.compacted,
             keys: 0,
-            leases: leases.fold(0, add),
+            leases,
             users,
             passwords,
             members: members.iter().cloned().fold(0, add_member_to_checksum),
@@ -186,24 +187,28 @@ fn add_member_to_checksum(sum: u32, mut member: Member) -> u32 {
 fn auth_checksums(accounts: &AuthStore) -> (u32, u32) {
     let mut sum = add_field_to_checksum(0, &[u8::from(accounts.is_enabled())]);
     let mut passwords = 0;
+
     for name in accounts.user_names() {
         let Ok(user) = accounts.user(&name) else { continue };
-        let has_none = user.options.is_some_and(|options| options.no_password);
-        sum = add_field_to_checksum(
-            add_field_to_checksum(sum, name.as_bytes()),
-            &[u8::from(has_none)],
-        );
-        sum = user.roles.iter().fold(sum, |sum, role| add_field_to_checksum(sum, role.as_bytes()));
+        let no_password = user.options.is_some_and(|options| options.no_password);
+        sum = add_field_to_checksum(sum, name.as_bytes());
+        sum = add_field_to_checksum(sum, &[u8::from(no_password)]);
+        for role in &user.roles {
+            sum = add_field_to_checksum(sum, role.as_bytes());
+        }
         passwords = add_field_to_checksum(passwords, &user.password);
     }
+
     for name in accounts.role_names() {
         let permissions = accounts.permissions_of_role(&name).unwrap_or_default();
         // Permissions with the same key may be in any order in the database of stock etcd.
         let mut permissions: Vec<_> = permissions.iter().map(Permission::encode_to_vec).collect();
         permissions.sort();
-        sum = permissions.iter().fold(add_field_to_checksum(sum, name.as_bytes()), |sum, it| {
-            add_field_to_checksum(sum, it)
-        });
+        sum = add_field_to_checksum(sum, name.as_bytes());
+        for permission in &permissions {
+            sum = add_field_to_checksum(sum, permission);
+        }
     }
+
     (sum, passwords)
 }

@@ -76,21 +76,22 @@ impl Reader {
         fragment_bytes: usize,
     ) -> Result<Vec<EventRows>, Rejection> {
         let view = self.pin_revision(revision)?;
-        let before = view
-            .shared_store()
-            .pin_requested_revision(revision - 1)
-            .ok()
-            .map(|view| ResponsePin::new(&view));
+        let before = match view.shared_store().pin_requested_revision(revision - 1) {
+            Ok(previous_view) => Some(ResponsePin::new(&previous_view)),
+            Err(_) => None,
+        };
         let revision = Arc::new(PinnedRevision { filter, after: ResponsePin::new(&view), before });
+
         let mut fragments = Vec::<EventRows>::new();
         revision.visit_events(0, &mut |sub, _, _, len| {
             let bytes = encoded_field_len(len);
-            match fragments.last_mut().filter(|last| last.bytes + bytes < fragment_bytes) {
-                Some(last) => {
-                    (last.events, last.bytes) = (last.events + 1, last.bytes + bytes);
+            match fragments.last_mut() {
+                Some(last) if last.bytes + bytes < fragment_bytes => {
+                    last.events += 1;
+                    last.bytes += bytes;
                     last.longest = last.longest.max(bytes);
                 }
-                None => {
+                _ => {
                     let revision = Arc::clone(&revision);
                     fragments.push(EventRows { revision, sub, events: 1, bytes, longest: bytes });
                 }
@@ -134,14 +135,20 @@ impl EventRows {
                 encode_varint(pick.row_len.into(), out);
                 out.extend_from_slice(&source.read_row(pick));
             }
-            (self.sub, self.events) = (sub + 1, self.events - 1);
+
+            self.sub = sub + 1;
+            self.events -= 1;
             has_enough = self.events == 0 || out.len() - begin >= bytes_target;
             if has_enough { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
-        let left = self.bytes.checked_sub(out.len() - begin);
-        let left = left.filter(|left| has_enough && (*left == 0) == (self.events == 0));
-        self.bytes =
-            left.ok_or(Rejection::Compacted { oldest: self.revision.compact_revision()? })?;
+
+        // The events must match what was measured. If they end early, or their bytes do not add up,
+        // a purge has removed rows since.
+        let oldest = self.revision.compact_revision()?;
+        match self.bytes.checked_sub(out.len() - begin) {
+            Some(left) if has_enough && (left == 0) == (self.events == 0) => self.bytes = left,
+            _ => return Err(Rejection::Compacted { oldest }),
+        }
         Ok(self.events > 0)
     }
 }
@@ -153,13 +160,17 @@ impl PinnedRevision {
 
     /// Visits the events that match the filter, from sub-revision `sub` on.
     fn visit_events(&self, mut sub: u32, visit: &mut EventVisitor<'_>) -> Result<(), Rejection> {
+        // No purge drops a pin while its guard lives.
         let after = self.after.begin_read()?;
-        let before = self.before.as_ref().map(ResponsePin::begin_read);
-        let before = before.transpose()?;
+        let before_guard = self.before.as_ref().map(ResponsePin::begin_read).transpose()?;
         let filter = &self.filter;
-        let before =
-            before.as_ref().filter(|_| filter.prev_kv).map(ResponseReadGuard::revision_reader);
+        let before = if filter.prev_kv {
+            before_guard.as_ref().map(ResponseReadGuard::revision_reader)
+        } else {
+            None
+        };
         let RevisionReader { shared, at: main, .. } = after.revision_reader();
+
         loop {
             let from = Version { main, sub, deleted: false }.row_key();
             let to = revision_start_key(main + 1);
@@ -167,42 +178,49 @@ impl PinnedRevision {
             let mut seen = 0;
             let mut bytes = 0;
             let mut has_gap = false;
-            shared.whole_row_reader().scan(
-                (&from, Some(&to)),
-                Some(&filter.range),
-                &mut |key, row| {
-                    let (version, StoredRow { body, .. }) = StoredRow::parse_with_version(key, row);
-                    has_gap |= version.sub != sub;
-                    (sub, seen, bytes) = (version.sub + 1, seen + 1, bytes + row.len());
-                    let is_wanted = if version.deleted { filter.deletes } else { filter.puts };
-                    if is_wanted && filter.range.holds(body.key) {
-                        rows.push((
-                            version.sub,
-                            event_from_row(version, Bytes::copy_from_slice(row)),
-                        ));
-                    }
-                    let has_room = seen < SCAN_ROWS_MAX && bytes < SCAN_BYTES_MAX;
-                    if has_room { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-                },
-            );
+            let mut collect = |key: &[u8], row: &[u8]| {
+                let (version, StoredRow { body, .. }) = StoredRow::parse_with_version(key, row);
+                has_gap |= version.sub != sub;
+                sub = version.sub + 1;
+                seen += 1;
+                bytes += row.len();
+
+                let is_wanted = if version.deleted { filter.deletes } else { filter.puts };
+                if is_wanted && filter.range.holds(body.key) {
+                    let event = event_from_row(version, Bytes::copy_from_slice(row));
+                    rows.push((version.sub, event));
+                }
+
+                let has_room = seen < SCAN_ROWS_MAX && bytes < SCAN_BYTES_MAX;
+                if has_room { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            };
+            shared.whole_row_reader().scan((&from, Some(&to)), Some(&filter.range), &mut collect);
+
             // A purge keeps no row that its own txn has overwritten, and no tombstone of a purged
             // version.
             let oldest = self.compact_revision()?;
             if has_gap && main < oldest {
                 return Err(Rejection::Compacted { oldest });
             }
+
             for (sub, found) in rows {
-                let source = before.filter(|_| found.previous != Previous::None);
-                let previous = source.and_then(|it| Some((it, it.lookup_in_index(&found.kv.key)?)));
+                // The index has the length of the previous row, so measuring need not read it.
+                let previous = match before {
+                    Some(source) if found.previous != Previous::None => {
+                        source.lookup_in_index(&found.kv.key).map(|pick| (source, pick))
+                    }
+                    _ => None,
+                };
                 let event =
                     Event { r#type: found.deleted.into(), kv: Some(found.kv), prev_kv: None };
-                let more =
+                let previous_len =
                     previous.as_ref().map_or(0, |(_, pick)| encoded_field_len(pick.row_len()));
-                let len = event.encoded_len() + more;
+                let len = event.encoded_len() + previous_len;
                 if visit(sub, event, previous, len).is_break() {
                     return Ok(());
                 }
             }
+
             if seen == 0 {
                 return Ok(());
             }

@@ -58,11 +58,15 @@ impl KvHasher {
         if version.deleted && version.main == self.compacted {
             return;
         }
+
+        // The hash covers the row's key in etcd's form: `main`, `_`, `sub`, and `t` for a
+        // tombstone.
         let mut key = [b't'; 18];
         key[..8].copy_from_slice(&version.main.to_be_bytes());
         key[8] = b'_';
         key[9..17].copy_from_slice(&u64::from(version.sub).to_be_bytes());
         let key = &key[..if version.deleted { 18 } else { 17 }];
+
         let add = |sum| row.extend_crc(crc32c_append(sum, key));
         if !self.is_anything_alive {
             self.sum_of_all = add(self.sum_of_all);
@@ -140,6 +144,7 @@ impl HashKvScan {
         let compacted = hasher.compacted;
         let at = hasher.revision;
         let end = revision_start_key(at.saturating_add(1));
+
         let mut count = 0;
         let mut bytes = 0;
         let from = std::mem::take(next);
@@ -148,10 +153,15 @@ impl HashKvScan {
                 next.extend_from_slice(key);
                 return ControlFlow::Break(());
             }
-            (count, bytes) = (count + 1, bytes + key.len() + row.len());
+            count += 1;
+            bytes += key.len() + row.len();
+
             let (version, row) = StoredRow::parse_with_version(key, row);
             let state = shared.state.read();
             let index = state.keyspace.get(row.body.key);
+
+            // A compacted row counts as purged, so that the hash does not depend on how far this
+            // member's purge has come.
             let is_doomed = version.main <= compacted
                 && index.and_then(|index| index.compaction_survivor(compacted)) != Some(version);
             let is_alive = index.and_then(|index| index.visible_version_at(at)) == Some(version);
@@ -159,14 +169,17 @@ impl HashKvScan {
                 && compacted < at
                 && version.main == at
                 && index.is_some_and(|index| {
-                    index.versions_since(at).take_while(|it| *it < version).any(|it| it.deleted)
+                    let mut earlier = index.versions_since(at).take_while(|other| *other < version);
+                    earlier.any(|other| other.deleted)
                 });
             drop(state);
+
             if !is_doomed {
                 hasher.add_row(version, &row, is_alive && !is_recreated);
             }
             ControlFlow::Continue(())
         });
+
         (!next.is_empty()).then_some(bytes)
     }
 
@@ -180,6 +193,7 @@ impl HashKvScan {
 /// equal on all members at the same entry. It is meaningless if the callback `pace` cancels the
 /// scan.
 pub(crate) fn hash_whole_store(shared: &Arc<SharedStore>, pace: &Pace) -> u32 {
+    // The pin keeps a later purge from removing versions from the index during the scan.
     let pinned = {
         let state = shared.state.read();
         shared.pin_revision(state.published, state.published.compacted)
@@ -188,6 +202,8 @@ pub(crate) fn hash_whole_store(shared: &Arc<SharedStore>, pace: &Pace) -> u32 {
     let compacted =
         frozen.get(META_FAMILY, meta::SCHEDULED_COMPACTION).and_then(|row| decode_i64(&row));
     let compacted = compacted.unwrap_or(pinned.published.compacted);
+
+    // Compacted rows are left out, because members purge them at different times.
     let mut sum = 0;
     let mut rows = 0_usize;
     frozen.scan(REVISIONS_FAMILY, &[], None, &mut |key, row| {
@@ -195,6 +211,7 @@ pub(crate) fn hash_whole_store(shared: &Arc<SharedStore>, pace: &Pace) -> u32 {
         if rows.is_multiple_of(HASH_SLICE_ROWS_MAX) && !pace() {
             return ControlFlow::Break(());
         }
+
         let (version, row) = StoredRow::parse_with_version(key, row);
         let state = shared.state.read();
         let survivor =
@@ -205,6 +222,7 @@ pub(crate) fn hash_whole_store(shared: &Arc<SharedStore>, pace: &Pace) -> u32 {
         }
         ControlFlow::Continue(())
     });
+
     frozen.scan(LEASES_FAMILY, &[], None, &mut |key, row| {
         // Older kat releases, and members that have received a snapshot, lack lease checkpoints.
         let plain =
@@ -212,12 +230,14 @@ pub(crate) fn hash_whole_store(shared: &Arc<SharedStore>, pace: &Pace) -> u32 {
         sum = crc32c_append(crc32c_append(sum, key), plain.as_ref().map_or(row, |row| &row[..]));
         ControlFlow::Continue(())
     });
+
     for family in [AUTH_FAMILY, MEMBERS_FAMILY, ALARMS_FAMILY] {
         frozen.scan(family, &[], None, &mut |key, row| {
             sum = crc32c_append(crc32c_append(sum, key), row);
             ControlFlow::Continue(())
         });
     }
+
     for name in [
         meta::FORMAT,
         meta::CLUSTER_ID,
@@ -228,5 +248,6 @@ pub(crate) fn hash_whole_store(shared: &Arc<SharedStore>, pace: &Pace) -> u32 {
         let row = frozen.get(META_FAMILY, name).unwrap_or_default();
         sum = crc32c_append(crc32c_append(sum, name), &row);
     }
+
     sum
 }

@@ -37,7 +37,11 @@ const SCANNED_ROWS_PER_LOOKUP: i64 = 8;
 const PREFETCH_ROWS: usize = 32;
 
 /// Two limits in bytes: for the rows of one batch of events, and for the memory of one revision.
-type EventByteLimits = (usize, usize);
+#[derive(Clone, Copy)]
+pub(crate) struct EventByteLimits {
+    pub(crate) batch: usize,
+    pub(crate) revision: usize,
+}
 
 /// A builder of one batch of past events.
 ///
@@ -68,11 +72,13 @@ impl HistoryBuilder {
 
     /// Counts the row of `version`, and returns true, if the batch has room for that row.
     fn try_count_row(&mut self, version: Version) -> bool {
-        let is_full = self.rows >= self.rows_max || self.bytes >= self.bytes_max.0;
-        if self.is_revision_too_large() || is_full && version.main != self.last {
+        let is_full = self.rows >= self.rows_max || self.bytes >= self.bytes_max.batch;
+        let begins_revision = version.main != self.last;
+        if self.is_revision_too_large() || (is_full && begins_revision) {
             return false;
         }
-        if version.main != self.last {
+
+        if begins_revision {
             self.last_bytes = 0;
         }
         self.last = version.main;
@@ -81,7 +87,7 @@ impl HistoryBuilder {
     }
 
     fn is_revision_too_large(&self) -> bool {
-        self.last_bytes > self.bytes_max.1
+        self.last_bytes > self.bytes_max.revision
     }
 
     fn push_event(&mut self, version: Version, row: Bytes) {
@@ -100,7 +106,8 @@ impl HistoryBuilder {
     fn finish(mut self, next: i64) -> History {
         Cost::add_to_thread_total(|done| done.looks += self.rows);
         let left_out = if self.is_revision_too_large() { self.changes.pop() } else { None };
-        History { changes: self.changes, next: left_out.map_or(Revision(next), |it| it.revision) }
+        let next = left_out.map_or(Revision(next), |changes| changes.revision);
+        History { changes: self.changes, next }
     }
 }
 
@@ -123,7 +130,8 @@ pub(crate) fn read_history(
     bytes_max: EventByteLimits,
 ) -> Result<History, Rejection> {
     let Some(view) = pin_history_from(shared, from.0)? else {
-        return Ok(HistoryBuilder::new((0, 0), 0).finish(from.0));
+        let no_room = EventByteLimits { batch: 0, revision: 0 };
+        return Ok(HistoryBuilder::new(no_room, 0).finish(from.0));
     };
     match range.single() {
         Some(key) => Ok(read_key_history(shared, &view, key, from.0, bytes_max)),
@@ -149,7 +157,8 @@ impl RetainedHistory {
     /// `from` on.
     pub(crate) fn read_events(&self, range: &KeyRange, from: i64, bytes_max: usize) -> History {
         let rows = WholeRowReader::Frozen(&*self.rows);
-        scan_events(rows, range, from..=*self.revisions.end(), (bytes_max, usize::MAX))
+        let bytes_max = EventByteLimits { batch: bytes_max, revision: usize::MAX };
+        scan_events(rows, range, from..=*self.revisions.end(), bytes_max)
     }
 }
 
@@ -160,7 +169,10 @@ fn pin_history_from(shared: &Arc<SharedStore>, from: i64) -> Result<Option<Pinne
     if from < published.compacted {
         return Err(Rejection::Compacted { oldest: published.compacted });
     }
-    Ok((from <= published.revision).then(|| shared.pin_revision(published, from)))
+    if from > published.revision {
+        return Ok(None);
+    }
+    Ok(Some(shared.pin_revision(published, from)))
 }
 
 fn read_range_history(
@@ -186,9 +198,11 @@ fn collect_range_versions(
     range: &KeyRange,
     since: i64,
 ) -> Option<Vec<Version>> {
+    // Lookups pay only while they take less time than a scan of those revisions.
     let end = view.published.revision + 1;
     let max = usize::try_from((end - since) / SCANNED_ROWS_PER_LOOKUP).unwrap_or(usize::MAX);
     let max = max.clamp(LOOKED_UP_ROWS_MAX, GATHERED_VERSIONS_MAX);
+
     let mut versions = Vec::new();
     let mut next = Some(range.from.clone());
     while let Some(from) = next {
@@ -197,9 +211,11 @@ fn collect_range_versions(
         }
         // The lock is released between slices: versions written meanwhile are after `end`.
         let state = shared.state.read();
-        let keys = (&*from, range.to.as_deref());
-        next = state.keyspace.collect_versions(keys, (since, end), max, &mut versions);
+        let to = range.to.as_deref();
+        next = state.keyspace.collect_versions(&from, to, since..end, max, &mut versions);
     }
+
+    // The index yields the versions key by key, and a watcher gets them by revision.
     versions.sort_unstable();
     Some(versions)
 }
@@ -216,14 +232,17 @@ fn read_events_by_version(
         if !piece.try_count_row(*version) {
             return piece.finish(version.main);
         }
+
         if at.is_multiple_of(PREFETCH_ROWS) && shared.engine.is_cold() {
-            let keys =
-                Vec::from_iter(versions[at..].iter().take(PREFETCH_ROWS).map(|it| it.row_key()));
+            let ahead = versions[at..].iter().take(PREFETCH_ROWS);
+            let keys = Vec::from_iter(ahead.map(|version| version.row_key()));
             let keys = Vec::from_iter(keys.iter().map(|key| &**key));
-            [REVISIONS_FAMILY, VALUES_FAMILY]
-                .into_iter()
-                .for_each(|it| shared.engine.prefetch(it, &keys));
+            for family in [REVISIONS_FAMILY, VALUES_FAMILY] {
+                shared.engine.prefetch(family, &keys);
+            }
         }
+
+        // The view pins these versions, so a missing row is damage.
         let Some(row) = shared.whole_row_reader().get(&version.row_key()) else {
             shared.whole_row_reader().crash_on_damage(&damaged_value_error(&version.row_key()));
         };
@@ -243,6 +262,7 @@ fn scan_events(
     let (from, newest) = revisions.into_inner();
     let start = revision_start_key(from);
     let end = revision_start_key(newest + 1);
+
     let mut next = newest + 1;
     rows.scan((&start, Some(&end)), Some(range), &mut |key, row| {
         let (version, StoredRow { body, .. }) = StoredRow::parse_with_version(key, row);
@@ -267,9 +287,13 @@ fn read_key_history(
     bytes_max: EventByteLimits,
 ) -> History {
     let newest = view.published.revision;
+
+    // The versions are collected under the lock, and their rows are read after it. This builder
+    // gets no events: it only limits the number of versions.
+    let unlimited = EventByteLimits { batch: usize::MAX, revision: usize::MAX };
+    let mut bound = HistoryBuilder::new(unlimited, LOOKED_UP_ROWS_MAX);
     let mut next = newest + 1;
     let mut versions = Vec::new();
-    let mut bound = HistoryBuilder::new((usize::MAX, usize::MAX), LOOKED_UP_ROWS_MAX);
     let state = shared.state.read();
     for version in state.keyspace.get(key).into_iter().flat_map(|index| index.versions_since(from))
     {
@@ -283,6 +307,8 @@ fn read_key_history(
         versions.push(version);
     }
     drop(state);
+
+    // The limit in bytes may end the batch before `next`.
     let history = read_events_by_version(shared, view, &versions, bytes_max);
     History { next: history.next.min(Revision(next)), ..history }
 }
@@ -293,7 +319,7 @@ pub(crate) fn read_previous_version(
     key: &[u8],
     revision: Revision,
 ) -> Option<KeyValue> {
-    let view =
-        shared.pin_requested_revision(revision.0.checked_sub(1).filter(|at| *at > 0)?).ok()?;
+    let at = revision.0.checked_sub(1).filter(|at| *at > 0)?;
+    let view = shared.pin_requested_revision(at).ok()?;
     view.revision_reader().get(key)
 }

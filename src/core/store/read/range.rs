@@ -11,9 +11,7 @@ use bytes::Bytes;
 
 use super::cursor::RangeCursor;
 use crate::store::body;
-use crate::store::index::keyspace::{
-    IndexHit, KeyMetadata, SCAN_SLICE_KEYS_MAX, ScanFields, row_len_u32,
-};
+use crate::store::index::keyspace::{IndexHit, KeyMetadata, SCAN_SLICE_KEYS_MAX, ScanFields};
 use crate::store::key_range::KeyRange;
 use crate::store::rejection::Rejection;
 use crate::store::schema::len_to_i64;
@@ -99,9 +97,8 @@ impl<'a> RangePlan<'a> {
     pub(in crate::store) fn buffered_keys_max(&self) -> usize {
         match self.limit {
             0 => usize::MAX,
-            limit => {
-                limit.saturating_add(1).saturating_mul(1 + usize::from(self.needs_whole_range()))
-            }
+            limit if self.needs_whole_range() => limit.saturating_add(1).saturating_mul(2),
+            limit => limit.saturating_add(1),
         }
     }
 
@@ -121,22 +118,30 @@ impl<'a> RangePlan<'a> {
                 break;
             }
             seen += slice.len();
+
+            // The index has every version's revision, so this filter goes first: it needs no row.
             slice.retain(|pick| self.accepts_mod_revision(pick.version.main));
-            while self.needs_key_metadata() && !slice.is_empty() && source.should_continue() {
-                let reads = self.sorts_by_value() || slice.iter().any(|pick| pick.head.is_none());
-                let count = split_into_fetch_batches(&mut slice)
-                    .next()
-                    .filter(|_| reads)
-                    .map(|part| part.len());
-                let mut part: Vec<IndexHit> = slice.drain(..count.unwrap_or(slice.len())).collect();
-                self.fill_key_metadata(source, &mut part);
-                part.retain(|pick| {
-                    pick.head.is_some_and(|it| self.accepts_create_revision(it.create_revision))
-                });
-                self.append_within_limit(&mut chosen, part);
-            }
             if !self.needs_key_metadata() {
                 self.append_within_limit(&mut chosen, slice);
+                continue;
+            }
+
+            // Rows are fetched one batch at a time, so that the limit can drop some before the next
+            // batch takes memory.
+            while !slice.is_empty() && source.should_continue() {
+                let reads_rows =
+                    self.sorts_by_value() || slice.iter().any(|pick| pick.head.is_none());
+                let mut count = slice.len();
+                if reads_rows && let Some(batch) = split_into_fetch_batches(&mut slice).next() {
+                    count = batch.len();
+                }
+
+                let mut part: Vec<IndexHit> = slice.drain(..count).collect();
+                self.fill_key_metadata(source, &mut part);
+                part.retain(|pick| {
+                    pick.head.is_some_and(|head| self.accepts_create_revision(head.create_revision))
+                });
+                self.append_within_limit(&mut chosen, part);
             }
         }
         (chosen, seen)
@@ -147,19 +152,17 @@ impl<'a> RangePlan<'a> {
         if self.target != SortTarget::Value && part.iter().all(|pick| pick.head.is_some()) {
             return;
         }
+
         source.fetch_missing_rows(part);
         for pick in part {
-            if let (None, Some(row)) = (pick.head, &pick.body) {
-                let KeyValue { create_revision, version, lease, .. } =
-                    body::decode_key_value(row.clone());
-                pick.head = Some(KeyMetadata {
-                    create_revision,
-                    version,
-                    lease,
-                    row_len: row_len_u32(row.len()),
-                });
+            if pick.head.is_none()
+                && let Some(row) = &pick.body
+            {
+                pick.head = Some(KeyMetadata::from_row(row.clone()));
             }
-            pick.body.take_if(|_| !self.needs_values());
+            if !self.needs_values() {
+                pick.body = None;
+            }
         }
     }
 
@@ -171,9 +174,12 @@ impl<'a> RangePlan<'a> {
         } else {
             chosen.append(&mut later);
         }
+
         if chosen.len() <= self.buffered_keys_max() {
             return;
         }
+
+        // Keys arrive in ascending order, so for a descending order the last ones are the best.
         if self.is_descending_by_key() {
             chosen.drain(..chosen.len() - self.limit - 1);
         } else {
@@ -246,7 +252,12 @@ pub(crate) fn run_range(
 ) -> Result<RangeResponse, Rejection> {
     let plan = RangePlan::new(request)?;
     let range = KeyRange::new(&request.key, &request.range_end);
+
+    // `count` covers the whole range, whatever the limit and the filters. For the newest revision,
+    // the index has it without a scan.
     let count = source.try_count_keys(&range);
+
+    // A row contains its key, so the keys are copied from the index only if no rows are read.
     let by_body = plan.needs_values();
     let mut cursor = RangeCursor::new(&range, ScanFields { keys: !by_body, bodies: by_body });
     let mut response =
@@ -255,16 +266,25 @@ pub(crate) fn run_range(
         response.count = count.unwrap_or_else(|| cursor.count_remaining(source));
         return Ok(response);
     }
+
     let (mut picks, seen) = plan.select_keys(source, &mut cursor);
     response.count =
         count.unwrap_or_else(|| len_to_i64(seen as u64) + cursor.count_remaining(source));
+
+    // The limit applies to the sorted keys. The remaining rows are fetched after it, so that none
+    // is read only to be dropped.
     plan.sort(&mut picks);
     response.more = plan.truncate_to_limit(&mut picks);
     response.kvs =
         if by_body { kvs_with_values(source, picks) } else { kvs_without_values(source, picks) };
-    for kv in response.kvs.iter_mut().filter(|_| request.keys_only && by_body) {
-        // Copy the key: a slice of the row would keep the whole row in memory.
-        (kv.key, kv.value) = (Bytes::copy_from_slice(&kv.key), Bytes::new());
+
+    // With `keys_only`, the values were read only for the sort.
+    if request.keys_only && by_body {
+        for kv in &mut response.kvs {
+            // Copy the key: a slice of the row would keep the whole row in memory.
+            kv.key = Bytes::copy_from_slice(&kv.key);
+            kv.value = Bytes::new();
+        }
     }
     Ok(response)
 }
@@ -304,16 +324,19 @@ pub(crate) fn kvs_without_values(
 
 /// Builds a `KeyValue` without a value. It uses the index's copy of the key, so the row is freed.
 fn take_kv_without_value(pick: &mut IndexHit) -> KeyValue {
-    let (create_revision, version, lease) = match (pick.head, pick.body.take()) {
-        (Some(head), _) => (head.create_revision, head.version, head.lease),
-        (None, row) => {
-            let kv = body::decode_key_value(row.expect("it was fetched"));
-            (kv.create_revision, kv.version, kv.lease)
-        }
+    let row = pick.body.take();
+    let head = match pick.head {
+        Some(head) => head,
+        None => KeyMetadata::from_row(row.expect("it was fetched")),
     };
-    let key = std::mem::take(&mut pick.key);
-    let mod_revision = pick.version.main;
-    KeyValue { key, create_revision, mod_revision, version, lease, value: Bytes::new() }
+    KeyValue {
+        key: std::mem::take(&mut pick.key),
+        create_revision: head.create_revision,
+        mod_revision: pick.version.main,
+        version: head.version,
+        lease: head.lease,
+        value: Bytes::new(),
+    }
 }
 
 /// Builds the response for one key from its row. `body` is `None` if the key does not exist.

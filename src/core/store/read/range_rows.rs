@@ -55,6 +55,8 @@ impl RangeRows {
         let limit = limit.unwrap_or(usize::MAX);
         let source = view.revision_reader();
         let keys_only = request.keys_only;
+
+        // The first scan only measures. It asks for one key beyond the limit, to learn `more`.
         let mut scout = RangeCursor::new(&range, ScanFields { keys: keys_only, bodies: false });
         let mut rows = 0;
         let mut bytes = 0;
@@ -69,19 +71,22 @@ impl RangeRows {
             }
             more = picks.len() > left;
             picks.truncate(left);
+
             rows += picks.len();
             longest = picks.iter().map(IndexHit::row_len).fold(longest, usize::max);
-            bytes += match keys_only {
-                true => kvs_without_values(source, picks)
-                    .iter()
-                    .map(|kv| encoded_field_len(kv.encoded_len()))
-                    .sum(),
-                false => picks.iter().map(|pick| encoded_field_len(pick.row_len())).sum::<usize>(),
+            bytes += if keys_only {
+                let kvs = kvs_without_values(source, picks);
+                kvs.iter().map(|kv| encoded_field_len(kv.encoded_len())).sum::<usize>()
+            } else {
+                picks.iter().map(|pick| encoded_field_len(pick.row_len())).sum::<usize>()
             };
         }
+
         let seen = len_to_i64(rows as u64) + i64::from(more);
         let count =
             source.try_count_keys(&range).unwrap_or_else(|| seen + scout.count_remaining(source));
+
+        // A purge waits for a view, so the response takes a pin for which no purge waits.
         let cursor = RangeCursor::new(&range, ScanFields { keys: keys_only, bodies: !keys_only });
         RangeRows {
             view: Arc::new(ResponsePin::new(view)),
@@ -128,19 +133,22 @@ impl RangeRows {
     pub fn read(&mut self, out: &mut Vec<u8>, bytes_target: usize) -> Result<bool, Rejection> {
         let read = self.view.begin_read()?;
         let begin = out.len();
+
         while self.left > 0 && out.len() - begin < bytes_target {
             let room = bytes_target - (out.len() - begin);
             let mut picks =
                 self.cursor.next_keys_within_bytes(read.revision_reader(), self.left, room);
             assert!(!picks.is_empty(), "a pinned revision keeps its rows");
             self.left -= picks.len();
+
             if self.keys_only {
                 let kvs = kvs_without_values(read.revision_reader(), picks);
                 RangeResponse { kvs, ..RangeResponse::default() }.encode_raw(out);
-                continue;
+            } else {
+                append_kvs(read.revision_reader(), &mut picks, out);
             }
-            append_kvs(read.revision_reader(), &mut picks, out);
         }
+
         self.read += out.len() - begin;
         let is_done = self.left == 0;
         assert!(!is_done || self.read == self.bytes, "a row is as long as the index says");
@@ -159,6 +167,7 @@ pub(super) fn append_kvs(source: RevisionReader<'_>, picks: &mut [IndexHit], out
 
 fn append_fetch_batch(source: RevisionReader<'_>, picks: &mut [IndexHit], out: &mut Vec<u8>) {
     let shared = source.shared;
+    // Once all large rows are split, only the small rows are fetched into memory.
     let has_split_rows = shared.is_converted.load(Ordering::Relaxed);
     source.fetch_row_batch(picks, if has_split_rows { SPLIT_ROW_BYTES_MIN } else { usize::MAX });
 

@@ -54,6 +54,7 @@ impl RangeStream {
         } else {
             ChunkSource::Sorted(request.clone())
         };
+
         let shared = Arc::clone(view.shared_store());
         let revision = view.published.revision;
         RangeStream { shared, revision, at: view.at, pieces, is_done: false }
@@ -81,6 +82,8 @@ impl RangeStream {
         if self.is_done {
             return Ok(None);
         }
+
+        // Nothing is pinned between chunks, so a slow client delays no purge.
         let view = self.shared.pin_requested_revision(self.at)?;
         let end = match &mut self.pieces {
             ChunkSource::InOrder(pieces) => pieces.next_chunk(view.revision_reader(), out),
@@ -133,6 +136,7 @@ impl KeyOrderedChunks {
         let limit = usize::try_from(request.limit.max(0)).unwrap_or(usize::MAX);
         let left = Some(limit).filter(|limit| *limit > 0);
         let wants = ScanFields { keys: request.keys_only, bodies: !request.keys_only };
+
         KeyOrderedChunks {
             cursor: RangeCursor::new(&range, wants),
             left: if request.count_only { Some(0) } else { left },

@@ -242,7 +242,8 @@ fn auto_stops_several_hot_keys_and_the_runner_up_of_the_leases_before_the_alarm(
 
 #[test]
 fn quotas_outlast_a_snapshot() {
-    let (mut fixture, mut newer) = (fixture("/a/=1KB"), fixture(""));
+    let mut newer = fixture("");
+    let mut fixture = fixture("/a/=1KB");
     assert_eq!(fill(&mut newer, "/a/", 2), 2);
     fixture.store.replace(newer.store);
     assert_eq!(closed(&fixture), ["/a/"]);

@@ -310,7 +310,8 @@ impl Script {
 
     /// From a revision on, all of it, in pieces of so many bytes.
     fn history(&mut self, words: &mut Words) -> Outcome<String> {
-        let (from, bytes): (i64, usize) = (words.number()?, words.number()?);
+        let from: i64 = words.number()?;
+        let bytes: usize = words.number()?;
         let range = words.range()?;
         let range = KeyRange::new(&range.key, &range.range_end);
         self.read(|reader| {

@@ -5,9 +5,8 @@ use std::ops::{Bound, ControlFlow};
 
 use proptest::prelude::*;
 
-use super::{
-    BRANCH_CHILDREN_MAX, LEAF_ENTRIES_MAX, Node, QuotaBytes, RunBuilder, SortedRun, Tree, TreeValue,
-};
+use super::node::{BRANCH_CHILDREN_MAX, LEAF_ENTRIES_MAX, Node};
+use super::{QuotaBytes, RunBuilder, SortedRun, Tree, TreeValue};
 
 /// How many stamps there are.
 const STAMPS: u32 = 1000;
@@ -176,7 +175,7 @@ fn look(tree: &Tree<u32>, model: &Model, from: &[u8], to: Option<&[u8]>) {
 
 fn stamped(tree: &Tree<u32>, from: &[u8], to: Option<&[u8]>, since: i64) -> Vec<(Vec<u8>, u32)> {
     let mut found = Vec::new();
-    let end = tree.visit_changed_since((from, to), since, &mut |key, value| {
+    let end = tree.visit_changed_since(from, to, since, &mut |key, value| {
         found.push((key.to_vec(), *value));
         ControlFlow::<()>::Continue(())
     });

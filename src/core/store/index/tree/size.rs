@@ -1,6 +1,7 @@
 //! Estimates the memory of a tree from a sample of its leaves.
 
-use super::{Leaf, Node, Tree};
+use super::map::Tree;
+use super::node::{Leaf, Node};
 
 /// The number of leaves in a sample.
 const SAMPLED_LEAVES: u32 = 64;

@@ -6,10 +6,9 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-use super::{
-    BRANCH_CHILDREN_MAX, Branch, KeyRef, LEAF_ENTRIES_MAX, Leaf, Node, SortedKeys, Tree, TreeValue,
-    common_prefix_len,
-};
+use super::map::Tree;
+use super::node::{BRANCH_CHILDREN_MAX, Branch, LEAF_ENTRIES_MAX, Leaf, Node, TreeValue};
+use crate::store::index::sorted_keys::{KeyRef, SortedKeys, common_prefix_len};
 
 /// A sorted run of entries, packed into non-empty leaves.
 pub(in crate::store::index) struct SortedRun<V> {
@@ -53,7 +52,7 @@ impl<V> RunBuilder<V> {
     /// Returns the value of the last added entry, if that entry's key is `key`.
     pub(in crate::store::index) fn last_value_for_key(&mut self, key: &[u8]) -> Option<&mut V> {
         let (start, _) = self.bounds.last()?;
-        self.values.last_mut().filter(|_| self.bytes[*start..] == *key)
+        if self.bytes[*start..] == *key { self.values.last_mut() } else { None }
     }
 
     /// Sets whether the last added entry, which [`RunBuilder::last_value_for_key`] has returned,
@@ -76,12 +75,13 @@ impl<V> RunBuilder<V> {
             self.bounds.iter().map(|(start, end)| &self.bytes[*start..*end]),
         );
         let mut values = std::mem::take(&mut self.values);
-        let marks = self.marks;
         values.shrink_to_fit();
+        let leaf = Leaf { keys, values, marks: self.marks };
+
         self.bytes.clear();
         self.bounds.clear();
         self.marks = 0;
-        self.push_leaf(Leaf { keys, values, marks });
+        self.push_leaf(leaf);
     }
 
     fn push_leaf(&mut self, leaf: Leaf<V>) {
@@ -97,6 +97,16 @@ struct MergeInput<V> {
     keys: SortedKeys,
     values: std::vec::IntoIter<V>,
     marks: u64,
+}
+
+/// The next key of one input of a merge. The order of the fields is the order of the merge.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct NextKey {
+    /// The first bytes after the prefix that all keys share, which decide most comparisons.
+    head: u128,
+    key: Vec<u8>,
+    /// The position of the input, so that the earlier run comes first if keys are equal.
+    source: usize,
 }
 
 impl<V> MergeInput<V> {
@@ -118,10 +128,15 @@ impl<V> MergeInput<V> {
 
     /// Takes the run's next leaf whole, if all its keys are below `limit`; `None` means no limit.
     fn take_leaf_below(&mut self, limit: Option<&[u8]>) -> Option<Leaf<V>> {
-        let next = self.leaves.as_slice().first().filter(|_| self.values.len() == 0)?;
+        let is_within_leaf = self.values.len() > 0;
+        if is_within_leaf {
+            return None;
+        }
+
+        let next = self.leaves.as_slice().first()?;
         let is_below =
             limit.is_none_or(|limit| next.keys.binary_search(limit) == Err(next.keys.len()));
-        is_below.then(|| self.leaves.next())?
+        if is_below { self.leaves.next() } else { None }
     }
 
     /// Takes the next entry, whose key [`MergeInput::peek_key`] has returned. Returns its value,
@@ -129,7 +144,9 @@ impl<V> MergeInput<V> {
     fn take_entry(&mut self) -> (V, bool) {
         if self.values.len() == 0 {
             let Leaf { keys, values, marks } = self.leaves.next().expect("a key was seen");
-            (self.keys, self.values, self.marks) = (keys, values.into_iter(), marks);
+            self.keys = keys;
+            self.values = values.into_iter();
+            self.marks = marks;
         }
         let marked = self.marks & 1 == 1;
         self.marks >>= 1;
@@ -148,23 +165,27 @@ impl<V: TreeValue> SortedRun<V> {
         runs: Vec<SortedRun<V>>,
         combine: impl Fn(&mut V, V) -> bool,
     ) -> SortedRun<V> {
+        // Each run is sorted, so a prefix of all first and last keys is a prefix of all keys.
         let ends: Vec<_> = runs.iter().flat_map(SortedRun::first_and_last_key).collect();
         let prefix = ends.iter().map(|key| common_prefix_len(key, &ends[0])).min().unwrap_or(0);
+
         let mut sources: Vec<_> = runs.into_iter().map(MergeInput::new).collect();
         let mut waiting = BinaryHeap::new();
         for (number, source) in sources.iter().enumerate() {
             let mut key = Vec::new();
             if source.peek_key(&mut key) {
-                waiting.push(Reverse((sort_prefix_u128(&key[prefix..]), key, number)));
+                let head = sort_prefix_u128(&key[prefix..]);
+                waiting.push(Reverse(NextKey { head, key, source: number }));
             }
         }
+
         let mut builder = RunBuilder::default();
         // The run with the smallest key stays out of the heap: it often has the next keys too.
         let mut least = waiting.pop().map(|Reverse(least)| least);
         while let Some(next) = &mut least {
-            let key = &mut next.1;
-            let source = &mut sources[next.2];
-            let limit = waiting.peek().map(|Reverse((_, key, _))| &key[..]);
+            let key = &mut next.key;
+            let source = &mut sources[next.source];
+            let limit = waiting.peek().map(|Reverse(other)| &other.key[..]);
             if let Some(earlier) = builder.last_value_for_key(key) {
                 let marked = combine(earlier, source.take_entry().0);
                 builder.set_last_entry_mark(marked);
@@ -174,15 +195,19 @@ impl<V: TreeValue> SortedRun<V> {
                 let (value, marked) = source.take_entry();
                 builder.push(key, value, marked);
             }
+
             if !source.peek_key(key) {
                 least = waiting.pop().map(|Reverse(least)| least);
                 continue;
             }
-            next.0 = sort_prefix_u128(&key[prefix..]);
-            if let Some(mut top) = waiting.peek_mut().filter(|top| top.0 < *next) {
+            next.head = sort_prefix_u128(&key[prefix..]);
+            if let Some(mut top) = waiting.peek_mut()
+                && top.0 < *next
+            {
                 std::mem::swap(&mut top.0, next);
             }
         }
+
         builder.finish()
     }
 
@@ -205,10 +230,14 @@ impl<V: TreeValue> SortedRun<V> {
     pub(in crate::store::index) fn split_off(&mut self, key: &[u8]) -> SortedRun<V> {
         let at = self.leaves.partition_point(|leaf| leaf.lower_bound(key) > 0);
         let mut leaves = self.leaves.split_off(at);
-        if let Some(last) = self.leaves.last_mut().filter(|it| it.lower_bound(key) < it.keys.len())
+
+        // The last leaf that begins before `key` may reach beyond it.
+        if let Some(last) = self.leaves.last_mut()
+            && last.lower_bound(key) < last.keys.len()
         {
             leaves.insert(0, last.split_off(last.lower_bound(key)).1);
         }
+
         self.leaves.shrink_to_fit();
         let len = leaves.iter().map(|leaf| leaf.keys.len()).sum();
         self.len -= len;

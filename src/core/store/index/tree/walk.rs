@@ -1,6 +1,7 @@
 //! Iterates over the entries of a tree, from leaf to leaf.
 
-use super::{KeyRef, Leaf, Node};
+use super::node::{Leaf, Node};
+use crate::store::index::sorted_keys::KeyRef;
 
 /// An iterator over a range of a tree's entries.
 pub(super) struct RangeIter<'a, V> {
@@ -33,6 +34,7 @@ impl<'a, V> Iterator for RangeIter<'a, V> {
 
 impl<'a, V> RangeIter<'a, V> {
     fn next_leaf(&mut self) -> Option<&'a Leaf<V>> {
+        // Climb to the lowest level that has a sibling left.
         let mut node = loop {
             let siblings = self.above.last_mut()?;
             if let Some((first, rest)) = siblings.split_first() {
@@ -41,6 +43,8 @@ impl<'a, V> RangeIter<'a, V> {
             }
             self.above.pop();
         };
+
+        // Descend to that sibling's first leaf.
         loop {
             match node {
                 Node::Leaf(leaf) => return Some(leaf),

@@ -1,41 +1,9 @@
-//! An ordered map from byte keys that counts its marked entries in any range.
-//!
-//! A B+ tree in RAM: entries live in leaves, and every branch knows how many
-//! marked entries lie below each of its children, so a count is two walks
-//! from the root, however many keys it covers. The keyspace marks the keys
-//! that are alive; what it has deleted stays unmarked until compaction.
-//!
-//! ```text
-//!                separators    g       p
-//!                children    /     |      \
-//!                counts     2      1       3
-//!                        [a b e] [g k]  [p q r z]     marked: a e k p q z
-//! ```
-//!
-//! Keys that arrive in ascending order fill their leaves completely, because a leaf that overflows
-//! at its end splits off only the last entry. Keys in random order fill two thirds. Deliberately
-//! not here: revisions, and the meaning of a mark.
-//!
-//! Every branch also knows the highest stamp (time of the last change) below each of its children,
-//! so a search for the entries changed since some stamp skips all other subtrees. A branch also
-//! knows its children's bytes, which `sums.rs` adds up for any range.
-
-#[path = "build.rs"]
-mod build;
-#[path = "size.rs"]
-mod size;
-#[path = "sums.rs"]
-mod sums;
-#[path = "walk.rs"]
-mod walk;
+//! [`Node`]: the leaves and branches of the index tree, and how they split and merge.
 
 use std::ops::ControlFlow;
 
-pub(super) use self::build::{RunBuilder, SortedRun};
-pub(crate) use self::sums::QuotaBytes;
-use self::sums::SubtreeSummary;
-use self::walk::RangeIter;
-use super::sorted_keys::{KeyRef, NODE_GROWTH_SLOTS, SortedKeys, common_prefix_len};
+use super::summary::{QuotaBytes, SubtreeSummary};
+use crate::store::index::sorted_keys::{KeyRef, NODE_GROWTH_SLOTS, SortedKeys, common_prefix_len};
 
 /// A value in the index tree, with a size in bytes and a stamp: a growing number that says when the
 /// value last changed.
@@ -49,10 +17,10 @@ pub(crate) trait TreeValue {
 
 /// The most entries of a leaf. Like `BRANCH_CHILDREN_MAX`, it is one less than a power of two, so
 /// that the extra entry which makes a node split still fits its array.
-const LEAF_ENTRIES_MAX: usize = 31;
+pub(super) const LEAF_ENTRIES_MAX: usize = 31;
 
 /// The most children of a branch.
-const BRANCH_CHILDREN_MAX: usize = 63;
+pub(super) const BRANCH_CHILDREN_MAX: usize = 63;
 
 /// The size below which a leaf is merged with a neighbour. `BRANCH_CHILDREN_MIN` is the same for a
 /// branch.
@@ -62,17 +30,7 @@ const BRANCH_CHILDREN_MIN: usize = BRANCH_CHILDREN_MAX / 4;
 // The marks of two leaves that are being joined must fit one word.
 const _: () = assert!(LEAF_ENTRIES_MAX + LEAF_ENTRIES_MIN < 64);
 
-/// A B+ tree with byte keys. Each entry has a flag, its mark, and the tree counts the marked
-/// entries of any range in O(log n).
-///
-/// - `len` is the number of all entries, marked or not.
-/// - All leaves are equally deep.
-pub(crate) struct Tree<V> {
-    root: Node<V>,
-    len: usize,
-}
-
-enum Node<V> {
+pub(super) enum Node<V> {
     Leaf(Leaf<V>),
     Branch(Branch<V>),
 }
@@ -81,10 +39,10 @@ enum Node<V> {
 ///
 /// - `keys` and `values` are equally long; only a root may be empty.
 /// - Bit `i` of `marks` is the mark of entry `i`; bits beyond are zero.
-struct Leaf<V> {
-    keys: SortedKeys,
-    values: Vec<V>,
-    marks: u64,
+pub(super) struct Leaf<V> {
+    pub(super) keys: SortedKeys,
+    pub(super) values: Vec<V>,
+    pub(super) marks: u64,
 }
 
 /// An inner node: children in ascending order of their keys.
@@ -92,138 +50,23 @@ struct Leaf<V> {
 /// - All keys of child `i` are below `separators[i]`; none of child `i + 1` is.
 /// - `summaries[i]` is that of child `i`; its stamp may be too high after a removal.
 /// - There are two children at least.
-struct Branch<V> {
-    separators: SortedKeys,
-    children: Vec<Node<V>>,
-    summaries: Vec<SubtreeSummary>,
+pub(super) struct Branch<V> {
+    pub(super) separators: SortedKeys,
+    pub(super) children: Vec<Node<V>>,
+    pub(super) summaries: Vec<SubtreeSummary>,
 }
 
 /// The result of an insertion: if the node has split, the separator key and the right half.
-type NodeSplit<V> = Option<(Vec<u8>, Node<V>)>;
+pub(super) type NodeSplit<V> = Option<(Vec<u8>, Node<V>)>;
 
 /// The effect of a write on one entry: its mark before and after, its new stamp, and the growth of
 /// its bytes. A missing entry counts as unmarked, with no bytes.
 #[derive(Clone, Copy)]
-struct EntryChange {
+pub(super) struct EntryChange {
     was: bool,
     is: bool,
     stamp: i64,
     grown: QuotaBytes,
-}
-
-impl<V: TreeValue> Tree<V> {
-    /// Makes an empty tree.
-    pub(crate) fn new() -> Self {
-        Self { root: Node::Leaf(Leaf::new()), len: 0 }
-    }
-
-    /// Counts all entries, marked or not.
-    pub(crate) fn len(&self) -> usize {
-        self.len
-    }
-
-    /// Finds the value of a key.
-    pub(crate) fn get(&self, key: &[u8]) -> Option<&V> {
-        let leaf = self.root.leaf_for_key(key);
-        let at = leaf.find(key).ok()?;
-        Some(&leaf.values[at])
-    }
-
-    /// Returns a key's value for modification. The caller must not change its stamp or its bytes.
-    pub(crate) fn get_mut(&mut self, key: &[u8]) -> Option<&mut V> {
-        let mut node = &mut self.root;
-        loop {
-            match node {
-                Node::Branch(branch) => {
-                    let at = branch.child_index(key);
-                    node = &mut branch.children[at];
-                }
-                Node::Leaf(leaf) => {
-                    let at = leaf.find(key).ok()?;
-                    return Some(&mut leaf.values[at]);
-                }
-            }
-        }
-    }
-
-    /// Updates or inserts the entry for `key` in one descent, and marks it as live.
-    ///
-    /// `write` gets the existing value, if any. It returns the value to insert if there was none,
-    /// and the growth of the entry's bytes.
-    pub(crate) fn upsert(
-        &mut self,
-        key: &[u8],
-        write: impl FnOnce(Option<&mut V>) -> (Option<V>, QuotaBytes),
-    ) {
-        let len = &mut self.len;
-        let (_, split) = self.root.upsert(key, |value| {
-            *len += usize::from(value.is_none());
-            write(value)
-        });
-        if let Some((separator, right)) = split {
-            let left = std::mem::replace(&mut self.root, Node::Leaf(Leaf::new()));
-            self.root = Node::Branch(Branch::from_two_children(left, &separator, right));
-        }
-    }
-
-    /// Changes the value and the mark of an entry in one descent.
-    ///
-    /// `change` returns the caller's result, the new mark, and by how much the bytes grew; it is
-    /// not called if there is no such key.
-    pub(crate) fn update<R>(
-        &mut self,
-        key: &[u8],
-        change: impl FnOnce(&mut V) -> (R, bool, QuotaBytes),
-    ) -> Option<R> {
-        self.root.update(key, change).map(|(result, _)| result)
-    }
-
-    /// Takes an entry out, and returns its value.
-    pub(crate) fn remove(&mut self, key: &[u8]) -> Option<V> {
-        let (value, _) = self.root.remove(key)?;
-        self.len -= 1;
-        if let Node::Branch(branch) = &mut self.root
-            && branch.children.len() == 1
-        {
-            self.root = branch.children.remove(0);
-        }
-        Some(value)
-    }
-
-    /// Iterates over the entries in the key range `from..to`. `None` means no upper bound.
-    pub(crate) fn range<'a>(
-        &'a self,
-        from: &[u8],
-        to: Option<&[u8]>,
-    ) -> impl Iterator<Item = (KeyRef<'a>, &'a V)> + use<'a, V> {
-        // A range that ends before it begins would never meet its end.
-        let to = to.map(|to| to.max(from));
-        let mut above = Vec::new();
-        let leaf = self.root.descend_collecting_siblings(from, &mut above);
-        let end = to.map(|to| {
-            let leaf = self.root.leaf_for_key(to);
-            (leaf, leaf.lower_bound(to))
-        });
-        RangeIter { above, leaf, at: leaf.lower_bound(from), end }
-    }
-
-    /// Visits the entries in the key range `from..to` whose last change is at revision `since` or
-    /// later. It may also visit older entries in the same leaves.
-    pub(crate) fn visit_changed_since<'a, B>(
-        &'a self,
-        (from, to): (&[u8], Option<&[u8]>),
-        since: i64,
-        visit: &mut impl FnMut(KeyRef<'a>, &'a V) -> ControlFlow<B>,
-    ) -> ControlFlow<B> {
-        self.root.visit_changed_since((from, to), since, visit)
-    }
-
-    /// Counts the marked (live) entries in the key range `from..to`. `None` means no upper bound.
-    pub(crate) fn count_marked(&self, from: &[u8], to: Option<&[u8]>) -> usize {
-        let until =
-            to.map_or_else(|| self.root.marked_count(), |to| self.root.count_marked_before(to));
-        until.saturating_sub(self.root.count_marked_before(from))
-    }
 }
 
 impl<V: TreeValue> Node<V> {
@@ -248,16 +91,55 @@ impl<V: TreeValue> Node<V> {
         }
     }
 
-    fn marked_count(&self) -> usize {
+    pub(super) fn marked_count(&self) -> usize {
         match self {
             Node::Leaf(leaf) => leaf.count_marked_before(leaf.keys.len()),
             Node::Branch(branch) => branch.summaries.iter().map(|it| it.marked).sum(),
         }
     }
 
-    fn visit_changed_since<'a, B>(
+    /// Returns the totals of all entries below the node.
+    pub(super) fn summary(&self) -> SubtreeSummary {
+        self.summary_of_first(self.len())
+    }
+
+    /// Returns the totals of the first `count` entries of a leaf, or children of a branch.
+    fn summary_of_first(&self, count: usize) -> SubtreeSummary {
+        match self {
+            Node::Leaf(leaf) => {
+                let of = |value: &V| SubtreeSummary {
+                    marked: 0,
+                    stamp: value.stamp(),
+                    held: value.held(),
+                };
+                let marks = SubtreeSummary {
+                    marked: leaf.count_marked_before(count),
+                    ..SubtreeSummary::EMPTY
+                };
+                leaf.values[..count].iter().map(of).fold(marks, SubtreeSummary::combine)
+            }
+            Node::Branch(branch) => branch.summaries[..count]
+                .iter()
+                .copied()
+                .fold(SubtreeSummary::EMPTY, SubtreeSummary::combine),
+        }
+    }
+
+    /// Returns the totals of the entries that sort before `key`.
+    pub(super) fn summary_before_key(&self, key: &[u8]) -> SubtreeSummary {
+        match self {
+            Node::Leaf(leaf) => self.summary_of_first(leaf.lower_bound(key)),
+            Node::Branch(branch) => {
+                let at = branch.child_index(key);
+                self.summary_of_first(at).combine(branch.children[at].summary_before_key(key))
+            }
+        }
+    }
+
+    pub(super) fn visit_changed_since<'a, B>(
         &'a self,
-        (from, to): (&[u8], Option<&[u8]>),
+        from: &[u8],
+        to: Option<&[u8]>,
         since: i64,
         visit: &mut impl FnMut(KeyRef<'a>, &'a V) -> ControlFlow<B>,
     ) -> ControlFlow<B> {
@@ -266,7 +148,7 @@ impl<V: TreeValue> Node<V> {
                 let last = to.map_or(branch.separators.len(), |to| branch.child_index(to));
                 for at in branch.child_index(from)..=last {
                     if branch.summaries[at].stamp >= since {
-                        branch.children[at].visit_changed_since((from, to), since, visit)?;
+                        branch.children[at].visit_changed_since(from, to, since, visit)?;
                     }
                 }
             }
@@ -280,7 +162,7 @@ impl<V: TreeValue> Node<V> {
         ControlFlow::Continue(())
     }
 
-    fn count_marked_before(&self, key: &[u8]) -> usize {
+    pub(super) fn count_marked_before(&self, key: &[u8]) -> usize {
         let mut node = self;
         let mut sum = 0;
         loop {
@@ -296,7 +178,7 @@ impl<V: TreeValue> Node<V> {
     }
 
     /// Returns the leaf in which `key` is, or would be inserted.
-    fn leaf_for_key(&self, key: &[u8]) -> &Leaf<V> {
+    pub(super) fn leaf_for_key(&self, key: &[u8]) -> &Leaf<V> {
         let mut node = self;
         loop {
             match node {
@@ -308,7 +190,7 @@ impl<V: TreeValue> Node<V> {
 
     /// Returns the leaf for `key`, and pushes the right siblings at each level onto `above`, root
     /// first.
-    fn descend_collecting_siblings<'a>(
+    pub(super) fn descend_collecting_siblings<'a>(
         &'a self,
         key: &[u8],
         above: &mut Vec<&'a [Node<V>]>,
@@ -326,7 +208,7 @@ impl<V: TreeValue> Node<V> {
         }
     }
 
-    fn upsert(
+    pub(super) fn upsert(
         &mut self,
         key: &[u8],
         write: impl FnOnce(Option<&mut V>) -> (Option<V>, QuotaBytes),
@@ -337,23 +219,26 @@ impl<V: TreeValue> Node<V> {
                     let (_, grown) = write(Some(&mut leaf.values[at]));
                     (leaf.set_entry_mark(at, true, grown), None)
                 }
-                Err(at) => leaf.insert(at, key, write(None).0.expect("a new entry gets a value")),
+                Err(at) => {
+                    let (value, _) = write(None);
+                    leaf.insert(at, key, value.expect("a new entry gets a value"))
+                }
             },
             Node::Branch(branch) => {
                 let at = branch.child_index(key);
                 let (change, split) = branch.children[at].upsert(key, write);
                 branch.update_child_summary(at, change);
-                (
-                    change,
-                    split.and_then(|(separator, right)| {
-                        branch.absorb_child_split(at, &separator, right)
-                    }),
-                )
+                match split {
+                    Some((separator, right)) => {
+                        (change, branch.absorb_child_split(at, &separator, right))
+                    }
+                    None => (change, None),
+                }
             }
         }
     }
 
-    fn update<R>(
+    pub(super) fn update<R>(
         &mut self,
         key: &[u8],
         change: impl FnOnce(&mut V) -> (R, bool, QuotaBytes),
@@ -373,7 +258,7 @@ impl<V: TreeValue> Node<V> {
         }
     }
 
-    fn remove(&mut self, key: &[u8]) -> Option<(V, EntryChange)> {
+    pub(super) fn remove(&mut self, key: &[u8]) -> Option<(V, EntryChange)> {
         match self {
             Node::Leaf(leaf) => {
                 let at = leaf.find(key).ok()?;
@@ -426,16 +311,16 @@ impl<V: TreeValue> Node<V> {
 }
 
 impl<V: TreeValue> Leaf<V> {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self { keys: SortedKeys::default(), values: Vec::new(), marks: 0 }
     }
 
     /// Returns the position of `key`, or as an error the position at which it would be inserted.
-    fn find(&self, key: &[u8]) -> Result<usize, usize> {
+    pub(super) fn find(&self, key: &[u8]) -> Result<usize, usize> {
         self.keys.binary_search(key)
     }
 
-    fn lower_bound(&self, key: &[u8]) -> usize {
+    pub(super) fn lower_bound(&self, key: &[u8]) -> usize {
         self.find(key).unwrap_or_else(|at| at)
     }
 
@@ -455,10 +340,15 @@ impl<V: TreeValue> Leaf<V> {
         }
         self.keys.insert(at, key);
         self.values.insert(at, value);
+
+        // The marks from `at` on move up with their entries.
         let low = self.marks & mask_below(at);
         let high = self.marks & !mask_below(at);
         self.marks = low | high << 1;
         let change = self.set_entry_mark(at, true, self.values[at].held());
+
+        // A leaf that overflows at its end splits off only the new entry, so that ascending keys
+        // fill their leaves.
         let len = self.keys.len();
         if len <= LEAF_ENTRIES_MAX {
             return (change, None);
@@ -476,7 +366,7 @@ impl<V: TreeValue> Leaf<V> {
         (self.values.remove(at), change)
     }
 
-    fn split_off(&mut self, at: usize) -> (Vec<u8>, Self) {
+    pub(super) fn split_off(&mut self, at: usize) -> (Vec<u8>, Self) {
         let right = Self {
             keys: self.keys.split_off(at),
             values: self.values.split_off(at),
@@ -491,7 +381,7 @@ impl<V: TreeValue> Leaf<V> {
 
     /// Returns the shortest key that sorts after all keys of this leaf, and not after any of
     /// `next`.
-    fn separator_before(&self, next: &Self) -> Vec<u8> {
+    pub(super) fn separator_before(&self, next: &Self) -> Vec<u8> {
         let last = self.keys.get(self.keys.len() - 1).to_vec();
         let mut first = next.keys.get(0).to_vec();
         first.truncate(common_prefix_len(&last, &first) + 1);
@@ -500,14 +390,14 @@ impl<V: TreeValue> Leaf<V> {
 }
 
 impl<V: TreeValue> Branch<V> {
-    fn from_two_children(left: Node<V>, separator: &[u8], right: Node<V>) -> Self {
+    pub(super) fn from_two_children(left: Node<V>, separator: &[u8], right: Node<V>) -> Self {
         let summaries = vec![left.summary(), right.summary()];
         let separators = SortedKeys::from_sorted([separator].into_iter());
         Self { separators, children: vec![left, right], summaries }
     }
 
     /// Returns the position of the child that covers `key`.
-    fn child_index(&self, key: &[u8]) -> usize {
+    pub(super) fn child_index(&self, key: &[u8]) -> usize {
         self.separators.binary_search(key).map_or_else(|at| at, |at| at + 1)
     }
 
@@ -535,12 +425,14 @@ impl<V: TreeValue> Branch<V> {
     /// Merges child `at`, which became too small, with a neighbour, and splits the result evenly if
     /// it is too large for one node.
     fn rebalance_child(&mut self, at: usize) {
+        // `at` becomes the left child of the pair. The first child has only a right neighbour.
         let at = at.saturating_sub(1);
         let separator = self.separators.get(at).to_vec();
         self.separators.remove(at);
         let right = self.children.remove(at + 1);
         let joined = self.summaries.remove(at + 1);
         self.summaries[at] = self.summaries[at].combine(joined);
+
         let left = &mut self.children[at];
         left.append_right_sibling(&separator, right);
         if left.is_too_large() {
@@ -573,6 +465,3 @@ impl<V: TreeValue> Branch<V> {
 fn mask_below(at: usize) -> u64 {
     (1 << at) - 1
 }
-
-#[cfg(test)]
-mod tests;
