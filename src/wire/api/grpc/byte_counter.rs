@@ -48,10 +48,12 @@ impl ByteCounter {
                 bytes += u64::from(taken);
                 chunk = &chunk[taken as usize..];
             }
+
             if self.prefix_len == GRPC_PREFIX_BYTES && self.left == 0 {
                 self.prefix_len = 0;
             }
         }
+
         self.counter.inc_by(bytes);
     }
 }

@@ -28,6 +28,7 @@ pub(crate) fn track_unsent_bytes(
     if !matches!(response.body(), Body::Message(_)) {
         reencode_grpc_message(response.headers_mut());
     }
+
     let counts_ahead = response.extensions().get::<SelfReservingStreamMarker>().is_some();
     response.map(|body| {
         let made = match &body {
@@ -36,14 +37,14 @@ pub(crate) fn track_unsent_bytes(
             // These bodies are produced chunk by chunk.
             _ => 0,
         };
+
         // Open streams are not counted: HTTP/2 limits their number.
         let is_stream = matches!(body, Body::Other(_)) && made == 0;
         let response = unsent.claim(if is_stream { 0 } else { RESPONSE_OVERHEAD_BYTES });
         let made = unsent.claim(made);
-        let unsent = Arc::clone(unsent);
         CountedBody {
             body,
-            unsent,
+            unsent: Arc::clone(unsent),
             made,
             _response: response,
             counts_ahead,
@@ -94,12 +95,14 @@ impl HttpBody for CountedBody {
         if matches!(this.body, Body::Other(_)) && this.made.is_empty() && !this.counts_ahead {
             std::task::ready!(this.unsent.poll_stream_send_capacity(cx, &mut this.queued));
         }
+
         let is_success = matches!(this.body, Body::Success);
         let polled = Pin::new(&mut this.body).poll_frame(cx);
         polled.map_ok(|mut frame| {
             if !is_success && let Some(trailers) = frame.trailers_mut() {
                 reencode_grpc_message(trailers);
             }
+
             frame.map_data(|bytes| {
                 if let Some(counter) = &mut this.counter {
                     counter.count(&bytes);

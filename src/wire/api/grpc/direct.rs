@@ -25,6 +25,9 @@ use kat_core::store::RangeRows;
 use kat_core::tasks::boxed;
 use kat_proto::etcdserverpb::response_op::Response as Reply;
 
+/// The memory, in bytes, that the decoded operations of a txn may use without a reservation.
+const UNRESERVED_TXN_BYTES_MAX: usize = 4 << 10;
+
 /// The state of one Put, Range, Txn or DeleteRange call that is served without tonic.
 struct DirectCall<'a> {
     services: &'a Services,
@@ -43,16 +46,27 @@ struct DirectCall<'a> {
     held: Option<ResponseMemory>,
 }
 
+/// The counters of the connection on which a call has arrived.
+pub(crate) struct ConnectionCounters<'a> {
+    pub(crate) unsent: &'a Arc<UnsentBytes>,
+    pub(crate) account: &'a Arc<ConnectionAccount>,
+}
+
 /// Decodes the request of a call, and passes it to the function of its method.
 macro_rules! serve {
     ($this:ident, $method:ident, $encoding:ident) => {{
         let request = request::decode($this.message.clone())?;
         let mut describe = |subject| $this.tally.subject = subject;
         let mut call = KvCall::new($this.caller, ResponseEncoding::$encoding);
-        (call.unsent, call.has_budget) = (Some(&**$this.unsent), $this.budget.is_some());
+        call.unsent = Some(&**$this.unsent);
+        call.has_budget = $this.budget.is_some();
         call.describe = Some(&mut describe);
+
         let response = $this.services.keys.$method(&mut call, request).await?;
-        ($this.share, $this.held) = (call.share, call.held);
+
+        // The reservations must outlive `call`: the response is not encoded yet.
+        $this.share = call.share;
+        $this.held = call.held;
         response
     }};
 }
@@ -66,12 +80,17 @@ impl Services {
         request: Box<http::Request<InboundBody>>,
         start: CallStart,
         has_budget: bool,
-        (unsent, account): (&Arc<UnsentBytes>, &Arc<ConnectionAccount>),
+        connection: ConnectionCounters<'_>,
     ) -> GrpcResponse {
+        let ConnectionCounters { unsent, account } = connection;
+        let member = &*self.member;
+
         // Read the credentials even while authentication is off: this member may lag, and learn
         // before its read that authentication is on.
         let caller = Credentials::from_headers(request.headers(), request.extensions());
-        let member = &*self.member;
+
+        // The tally exists before the message is read, so that a malformed or cancelled call counts
+        // too. The service replaces the label `invalid` once the request is decoded.
         let mut call = DirectCall {
             services: self,
             caller: &caller,
@@ -89,15 +108,19 @@ impl Services {
                 start.began,
             ),
         };
+
         let outcome = async {
             let body = request.into_body();
             let bytes_max = member.message_bytes_max();
             // The gateway has reserved the memory of its request.
-            let intake =
-                unsent.intake.as_ref().filter(|_| !matches!(body, InboundBody::Gateway(_)));
+            let is_from_gateway = matches!(body, InboundBody::Gateway(_));
+            let intake = if is_from_gateway { None } else { unsent.intake.as_ref() };
             let (message, _held) = request::read_first_message(body, bytes_max, intake).await?;
+
             member.metrics.received_bytes.inc_by(message.len() as u64);
-            (call.tally.bytes_in, call.message) = (message.len(), message);
+            call.tally.bytes_in = message.len();
+            call.message = message;
+
             match method {
                 DirectMethod::Put => call.put().await,
                 DirectMethod::Range => call.range().await,
@@ -108,6 +131,8 @@ impl Services {
             }
         }
         .await;
+
+        // A successful call has recorded and logged itself, with the size of its response.
         outcome.unwrap_or_else(|status| {
             let took = call.tally.record_completion(0);
             if took > member.options.slow_after {
@@ -127,19 +152,25 @@ impl DirectCall<'_> {
 
     async fn range(&mut self) -> Result<GrpcResponse, Status> {
         let (response, rows) = serve!(self, range, Pieces);
+
         let Some(rows) = rows else {
             self.record_load(response.encoded_len()).log_range_response(&response);
             let kind = Reply::ResponseRange;
             let share = self.share.take();
             return Ok(response::respond_chunked(response, kind, self.budget, share).await);
         };
+
+        // The response has no keys yet: they are read from the store while the client receives
+        // them.
         let bytes = rows.bytes();
         let longest = rows.longest();
         self.record_load(response.encoded_len() + bytes).log_streamed_range(&response, &rows);
+
         let member = Arc::clone(&self.services.member);
         let unsent = Some(Arc::clone(self.unsent));
         let listing =
             RowStream { rows: *rows, read: RangeRows::read, bytes, longest, member, unsent };
+
         let tally = self.tally.for_streamed_rest(Arc::clone(self.account));
         let held = self.held.take();
         Ok(response::stream_range_response(&response, listing, move || {
@@ -150,10 +181,16 @@ impl DirectCall<'_> {
     }
 
     async fn txn(&mut self) -> Result<GrpcResponse, Status> {
-        let decoded =
-            txn_size::check_encoded_txn(&self.message, self.services.member.options.txn_ops_max)?;
-        let intake = self.unsent.intake.as_ref().filter(|_| decoded > 4 << 10);
-        let _held = intake.map(|intake| intake.reserve_or_refuse(decoded)).transpose()?;
+        // The operations are counted first, because decoding multiplies their size.
+        let ops_max = self.services.member.options.txn_ops_max;
+        let decoded_bytes = txn_size::check_encoded_txn(&self.message, ops_max)?;
+        let _held = match &self.unsent.intake {
+            Some(intake) if decoded_bytes > UNRESERVED_TXN_BYTES_MAX => {
+                Some(intake.reserve_or_refuse(decoded_bytes)?)
+            }
+            _ => None,
+        };
+
         let response = serve!(self, txn, Pieces);
         self.record_load(response.encoded_len()).log_txn(&response);
         Ok(self.encode_response(response, Reply::ResponseTxn).await)

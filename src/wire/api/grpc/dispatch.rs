@@ -17,6 +17,7 @@ use crate::api::client::{
     ClientInfo, ClientKind, ConnectionNumber, PlaintextCallMarker, VerifiedUser,
 };
 use crate::api::grpc::byte_counter::ByteCounter;
+use crate::api::grpc::direct::ConnectionCounters;
 use crate::api::grpc::inbound::InboundBody;
 use crate::api::grpc::metadata::{self, Metadata};
 use crate::api::grpc::request::RequestBody;
@@ -85,48 +86,57 @@ impl Dispatcher {
         &self,
         mut request: Box<http::Request<InboundBody>>,
     ) -> GrpcResponse {
+        // The services find the user of a certificate, and the agent's marker, in the extensions.
         self.client.add_to_extensions(request.extensions_mut());
+
         let headers = Metadata::from_headers(request.headers());
         if let Some(refused) = headers.refusal_response(&self.services.member.options.web.access) {
             return refused;
         }
+
+        // The metrics are per method, so the refusals up to here are not counted.
         let path = request.uri().path();
         let call = match self.services.member.metrics.calls.find(path) {
             MethodLookup::Call(call) => Arc::clone(call),
             MethodLookup::Service => return status::unknown_method(path, true).into_http(),
             MethodLookup::Nothing => return status::unknown_method(path, false).into_http(),
         };
+
+        // From here on, `open` counts the end of the call, even if the client cancels it.
         call.started.inc();
         let method = call.method;
         let open = CallMetricsGuard::new(call);
         if method.kind == StreamingKind::Unary {
             open.call.received.inc();
         }
+
         let is_served = self.check_allowed_on_learner(path);
         let is_valid = is_served.and_then(|()| self.check_headers(&headers, &open));
         if let Err(refusal) = is_valid {
             return open.end_with_error(refusal);
         }
+
         let call_options =
             CallOptions { timeout: headers.timeout, wants_leader: headers.wants_leader };
         if method.kind == StreamingKind::Unary {
-            let direct = method.direct.filter(|_| !headers.is_compressed);
             let start = CallStart::now(self.client.remote);
-            return match direct {
-                Some(direct) => {
-                    let has_budget = self.uses_response_budget();
-                    let from = (&self.unsent, &self.account);
-                    let work =
-                        self.services.serve_without_tonic(direct, request, start, has_budget, from);
-                    // In a box of its own: otherwise each call copies kilobytes several times.
-                    let work = boxed(work);
-                    self.run_unary_call(open, work, start, call_options.timeout).await
-                }
-                None => {
-                    boxed(self.serve_unary_with_tonic(open, *request, start, call_options)).await
-                }
+
+            // Only tonic decompresses messages.
+            let direct = if headers.is_compressed { None } else { method.direct };
+            let Some(direct) = direct else {
+                let work = self.serve_unary_with_tonic(open, *request, start, call_options);
+                return boxed(work).await;
             };
+
+            let has_budget = self.uses_response_budget();
+            let connection = ConnectionCounters { unsent: &self.unsent, account: &self.account };
+            // In a box of its own: otherwise each call copies kilobytes several times.
+            let work = boxed(
+                self.services.serve_without_tonic(direct, request, start, has_budget, connection),
+            );
+            return self.run_unary_call(open, work, start, call_options.timeout).await;
         }
+
         let tally = self.attach_load_tally(&mut request, method, Instant::now());
         let stream = boxed(self.serve_stream(
             open,
@@ -152,12 +162,17 @@ impl Dispatcher {
             let is_txn = method.direct == Some(DirectMethod::Txn);
             if is_txn { body.with_txn_ops_limit(member.options.txn_ops_max) } else { body }
         });
+
+        // The request's memory stays reserved until the call ends, although tonic drops the body
+        // earlier.
         let _held = Arc::clone(&request.body().held);
         let work = async {
             let response = self.services.call_tonic_handler(method, request).await;
             self.services.collect_unary_response(response, &self.unsent, &tally).await
         };
         let response = self.run_unary_call(open, work, start, call_options.timeout).await;
+
+        // A successful call is already recorded, with the size of its response.
         tally.with_locked(|tally| {
             let took = tally.record_completion(0);
             start.log_if_slow(member, method.path.path(), took, || tally.slow_call_labels());
@@ -175,12 +190,8 @@ impl Dispatcher {
     ) -> SharedTally {
         let account = Arc::clone(&self.account);
         let user = VerifiedUser::attach_to_request(request);
-        let tally = SharedTally::new(CallTally::new(
-            account,
-            user,
-            method.service_and_method_names().1,
-            began,
-        ));
+        let (_service, name) = method.service_and_method_names();
+        let tally = SharedTally::new(CallTally::new(account, user, name, began));
         request.extensions_mut().insert(tally.clone());
         tally
     }
@@ -197,6 +208,7 @@ impl Dispatcher {
             request.extensions_mut().insert(PlaintextCallMarker);
         }
         request.extensions_mut().insert(Arc::clone(&self.unsent));
+
         let bytes_max = self.services.member.message_bytes_max();
         let counter = ByteCounter::new(&self.services.member.metrics.received_bytes);
         let intake = self.unsent.intake.clone();
@@ -226,8 +238,8 @@ impl Dispatcher {
         headers: &Metadata<'_>,
         open: &CallMetricsGuard,
     ) -> Result<(), Refusal> {
-        let kind = open.call.method.kind;
         let version = headers.client_api_version()?;
+        let kind = open.call.method.kind;
         let metrics = &self.services.member.metrics;
         let counters = self.version.get_or_init(|| ClientVersionCounters {
             version: version.to_owned(),
@@ -239,11 +251,18 @@ impl Dispatcher {
             StreamingKind::Unary => counters.unary.inc(),
             StreamingKind::ServerStream | StreamingKind::BidiStream => counters.stream.inc(),
         }
+
+        // A stranded member knows its leader but gets no entries, so its watchers would wait in
+        // vain.
         let replica = &self.services.member.replica;
-        let has_leader = || {
-            replica.status().leader.is_some() && !(replica.is_stranded() && open.carries_events())
-        };
-        if headers.wants_leader && !has_leader() { Err(status::NO_LEADER) } else { Ok(()) }
+        if headers.wants_leader {
+            let has_leader = replica.status().leader.is_some()
+                && !(replica.is_stranded() && open.carries_events());
+            if !has_leader {
+                return Err(status::NO_LEADER);
+            }
+        }
+        Ok(())
     }
 
     async fn run_unary_call(
@@ -260,6 +279,8 @@ impl Dispatcher {
                 Err(_elapsed) => return open.end_with_error(status::DEADLINE_EXCEEDED),
             },
         };
+
+        // The metrics count the code that the client gets, so the status is translated first.
         let (response, code) = self.normalize_status(response, StreamingKind::Unary);
         if open.call.measures_latency() {
             open.call.observe_latency(start.began.elapsed(), code);
@@ -278,6 +299,9 @@ impl Dispatcher {
         if open.call.method.kind == StreamingKind::ServerStream {
             open.call.received.inc();
         }
+
+        // The memory is reserved before the service runs, so that a refused stream has started
+        // nothing.
         let mut kept = StreamMemory::new(self.unsent.intake.as_ref());
         let held = Arc::clone(&request.body().held);
         if let Err(refusal) = kept.grow_to(STREAM_OVERHEAD_BYTES) {
@@ -285,6 +309,7 @@ impl Dispatcher {
             open.end_with_code(Code::Unavailable);
             return Status::unavailable(refusal.message()).into_http();
         }
+
         let deadline = call_options.timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         let call = self.services.call_tonic_handler(open.call.method, request);
         let response = match deadline {
@@ -295,11 +320,16 @@ impl Dispatcher {
                 Err(_elapsed) => return open.end_with_error(status::DEADLINE_EXCEEDED),
             },
         };
+
+        // A status in the headers means that the call has ended without a stream.
         if response.headers().contains_key(&GRPC_STATUS_HEADER) {
             let (response, code) = self.normalize_status(response, open.call.method.kind);
             open.end_with_code(code);
             return response;
         }
+
+        // The body outlives this function, so it takes over the deadline, the metrics and the
+        // memory reservations.
         let member = Arc::clone(&self.services.member);
         let bytes_max = member.message_bytes_max();
         let end = await_stream_termination(
@@ -309,7 +339,11 @@ impl Dispatcher {
             call_options.wants_leader,
             open.carries_events(),
         );
-        let end = async move { (end.await, held).0 };
+        let end = async move {
+            let refusal = end.await;
+            drop(held);
+            refusal
+        };
         response.map(|body| {
             let body = StreamBody::new(body, end, open, bytes_max).with_accounting(tally, kept);
             Body::Other(tonic::body::Body::new(body))
@@ -326,14 +360,13 @@ impl Dispatcher {
         if matches!(response.body(), Body::Message(_)) {
             return (response, Code::Ok);
         }
-        let Some(status) = response
-            .headers()
-            .contains_key(&GRPC_STATUS_HEADER)
-            .then(|| Status::from_header_map(response.headers()))
-            .flatten()
-        else {
+        if !response.headers().contains_key(&GRPC_STATUS_HEADER) {
+            return (response, Code::Ok);
+        }
+        let Some(status) = Status::from_header_map(response.headers()) else {
             return (response, Code::Ok);
         };
+
         let text = status.message().to_owned();
         let bytes_max = self.services.member.message_bytes_max();
         let status = status::translate_decoder_error(status, kind, bytes_max);
@@ -373,6 +406,7 @@ impl Services {
         if response.headers().contains_key(&GRPC_STATUS_HEADER) {
             return response;
         }
+
         let (parts, body) = response.into_parts();
         // Encoding and compressing a large message takes seconds, so it is done on another
         // thread.
@@ -391,17 +425,24 @@ impl Services {
             Ok(collected) => collected,
             Err(status) => return status.into_http(),
         };
+
         tally.with_locked(|tally| {
             tally.record_completion(message.len().saturating_sub(GRPC_PREFIX_BYTES))
         });
+
         // A large response without an earlier reservation is already in memory while it waits for
         // one.
-        let is_unweighed = share.is_none() && message.len() >= budget::large_response_bytes_min();
-        let intake = unsent.intake.as_ref().filter(|_| is_unweighed);
-        let _held = match intake.map(|intake| intake.reserve_or_refuse(message.len())).transpose() {
-            Ok(held) => held,
-            Err(status) => return status.into_http(),
+        let is_large = message.len() >= budget::large_response_bytes_min();
+        let _held = match &unsent.intake {
+            Some(intake) if is_large && share.is_none() => {
+                match intake.reserve_or_refuse(message.len()) {
+                    Ok(held) => Some(held),
+                    Err(status) => return status.into_http(),
+                }
+            }
+            _ => None,
         };
+
         let share = self.member.budget.reserve_unless_held(share, message.len()).await;
         let response = http::Response::from_parts(parts, Body::Message(message));
         response::attach_budget_share(response, share)

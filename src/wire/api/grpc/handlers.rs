@@ -46,9 +46,9 @@ impl Handlers {
     /// Adds the handler of a gRPC method. `function` is the method's name in snake case.
     pub(super) fn add(&mut self, service: &str, function: &str, handler: Box<dyn Handler>) {
         let name = function.replace('_', "");
-        let is_named = |it: &&Method| {
-            it.service_and_method_names().0 == service
-                && it.service_and_method_names().1.eq_ignore_ascii_case(&name)
+        let is_named = |method: &&Method| {
+            let (its_service, its_name) = method.service_and_method_names();
+            its_service == service && its_name.eq_ignore_ascii_case(&name)
         };
         let method =
             METHODS.iter().find(is_named).expect("the function is generated from a method");
@@ -95,10 +95,11 @@ where
     ) -> Result<ResponseFuture<'_, Box<dyn TypeErasedMessage>>, Status> {
         let (metadata, extensions, bytes) = request.into_parts();
         let message = T::decode(bytes).map_err(|why| Status::internal(why.to_string()))?;
-        let reply = self.1(&self.0, Request::from_parts(metadata, extensions, message));
-        Ok(boxed(
-            reply.map_ok(|response| response.map(|it| Box::new(it) as Box<dyn TypeErasedMessage>)),
-        ))
+
+        let (service, function) = self;
+        let reply = function(service, Request::from_parts(metadata, extensions, message));
+        let erase_type = |message: U| Box::new(message) as Box<dyn TypeErasedMessage>;
+        Ok(boxed(reply.map_ok(move |response| response.map(erase_type))))
     }
 }
 

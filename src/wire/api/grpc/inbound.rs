@@ -53,6 +53,7 @@ impl InboundBody {
         let InboundBody::Direct(body) = self else { return self };
         let (tx, chunks) = mpsc::channel(0);
         let mut reading = Box::pin(read_ahead(body, tx, Arc::clone(intake)));
+
         // Poll once, so that the call immediately gets a request that has already arrived.
         // Otherwise a burst of new streams would use all memory before the first of them creates
         // its watcher.
@@ -78,22 +79,30 @@ async fn read_ahead(
     let mut held = None;
     let mut held_bytes = FORWARDED_CHUNK_BYTES_MAX;
     let mut stalled = pin!(Arc::clone(&intake).await_stall_error());
+
     while is_open || !backlog.is_empty() {
+        // While the task is paused, h2 may buffer a whole window for the stream.
         let is_paused = is_open && backlog.len() >= READ_AHEAD_BYTES_MAX;
         let bytes = backlog.capacity() + if is_paused { stream_window_bytes() as usize } else { 0 };
         if bytes > held_bytes {
             drop(held.take());
-            (held, held_bytes) = (Some(intake.reserve_or_refuse(bytes)?), bytes);
+            held = Some(intake.reserve_or_refuse(bytes)?);
+            held_bytes = bytes;
         }
+
         tokio::select! {
             biased;
             ready = poll_fn(|cx| tx.poll_ready(cx)), if !backlog.is_empty() => {
                 ready?;
                 let count = backlog.len().min(FORWARDED_CHUNK_BYTES_MAX);
                 tx.start_send(Bytes::copy_from_slice(backlog.drain(..count).as_slice()))?;
+
+                // The call has made progress, so the stall timeout starts again.
                 stalled.set(Arc::clone(&intake).await_stall_error());
                 if backlog.is_empty() {
-                    (backlog, held, held_bytes) = (Vec::new(), None, FORWARDED_CHUNK_BYTES_MAX);
+                    backlog = Vec::new();
+                    held = None;
+                    held_bytes = FORWARDED_CHUNK_BYTES_MAX;
                 }
             }
             frame = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)), if is_open && !is_paused => {
@@ -129,9 +138,12 @@ impl Body for InboundBody {
             InboundBody::Gateway(body) => return Pin::new(body).poll_frame(cx).map_err(Into::into),
             InboundBody::Ahead { chunks, task } => (chunks, task),
         };
+
         if let Some(chunk) = ready!(chunks.poll_next_unpin(cx)) {
             return Poll::Ready(Some(Ok(Frame::data(chunk))));
         }
+
+        // The channel has closed. The task's result says whether the body has ended or failed.
         let Some(running) = task else { return Poll::Ready(None) };
         let ended = ready!(Pin::new(running).poll(cx)).unwrap_or_else(|why| Err(why.into()));
         *task = None;

@@ -47,17 +47,24 @@ impl LingeringBody {
 
 impl Drop for LingeringBody {
     fn drop(&mut self) {
-        let Some(mut body) = self.body.take().filter(|_| self.is_http2) else { return };
-        if poll_discard_until_end(&mut body, &mut Context::from_waker(Waker::noop())).is_pending()
-            && let (Ok(place), Ok(runtime)) = (LINGER_PERMITS.try_acquire(), Handle::try_current())
-        {
-            runtime.spawn(async move {
-                timeout(LINGER_TIMEOUT, poll_fn(|cx| poll_discard_until_end(&mut body, cx)))
-                    .await
-                    .ok();
-                drop(place);
-            });
+        let Some(mut body) = self.body.take() else { return };
+        if !self.is_http2 {
+            return;
         }
+
+        // A request whose end has already arrived needs no task.
+        let mut cx = Context::from_waker(Waker::noop());
+        if poll_discard_until_end(&mut body, &mut cx).is_ready() {
+            return;
+        }
+
+        let Ok(permit) = LINGER_PERMITS.try_acquire() else { return };
+        let Ok(runtime) = Handle::try_current() else { return };
+        runtime.spawn(async move {
+            let discard = poll_fn(|cx| poll_discard_until_end(&mut body, cx));
+            timeout(LINGER_TIMEOUT, discard).await.ok();
+            drop(permit);
+        });
     }
 }
 

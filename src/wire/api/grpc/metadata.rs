@@ -110,16 +110,21 @@ impl<'a> Metadata<'a> {
                 Status::permission_denied(FOREIGN_ORIGIN_ERROR),
             ));
         }
+
         if !self.is_grpc {
             let status = Status::invalid_argument("invalid gRPC request content-type");
             return Some(http_error(StatusCode::UNSUPPORTED_MEDIA_TYPE, status));
         }
+
         if self.has_bad_timeout {
             let status = Status::internal("malformed grpc-timeout");
             return Some(http_error(StatusCode::BAD_REQUEST, status));
         }
-        let is_late = self.timeout == Some(Duration::ZERO);
-        is_late.then(|| Status::from(status::DEADLINE_EXCEEDED).into_http())
+
+        if self.timeout == Some(Duration::ZERO) {
+            return Some(Status::from(status::DEADLINE_EXCEEDED).into_http());
+        }
+        None
     }
 }
 
@@ -136,6 +141,7 @@ pub(crate) fn parse_timeout(value: &HeaderValue) -> Option<Duration> {
     if !(1..=8).contains(&digits.len()) || !digits.iter().all(u8::is_ascii_digit) {
         return None;
     }
+
     let count = digits.iter().fold(0, |count, digit| count * 10 + u64::from(digit - b'0'));
     Some(match unit {
         b'H' => Duration::from_secs(count * 3600),

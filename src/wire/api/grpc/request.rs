@@ -49,16 +49,21 @@ pub(crate) async fn read_first_message(
     bytes_max: usize,
     intake: Option<&Arc<RequestLimiter>>,
 ) -> Result<(Bytes, Option<RequestMemory>), Status> {
+    // Under a memory limit, only the length is read at first: the rest may have to wait for memory.
     let mut reader = MessageReader::new(bytes_max);
     let until = if intake.is_some() { MessageReader::has_length } else { MessageReader::is_done };
     reader.read_until(&mut body, until).await?;
-    let held = match intake.filter(|_| reader.has_length()) {
-        None => None,
+
+    let held = match intake {
         Some(intake) if reader.is_done() => {
             Some(intake.reserve_or_refuse(reader.message_length())?)
         }
         // Boxed, so that small calls do not carry its state.
-        Some(intake) => Some(Box::pin(reader.read_with_reservation(&mut body, intake)).await?),
+        Some(intake) if reader.has_length() => {
+            Some(Box::pin(reader.read_with_reservation(&mut body, intake)).await?)
+        }
+        // There is no memory limit, or the body has ended within the prefix.
+        _ => None,
     };
     Ok((reader.into_message()?, held))
 }
@@ -79,12 +84,15 @@ pub(crate) struct MessageReader {
 impl MessageReader {
     /// Creates a reader for a message of at most `bytes_max` bytes.
     pub(crate) fn new(bytes_max: usize) -> MessageReader {
-        let prefix = [0; GRPC_PREFIX_BYTES];
-        let message = BytesMut::new();
-        let intake = None;
-        let held = None;
-        let stalled = None;
-        MessageReader { bytes_max, prefix, prefix_len: 0, message, intake, held, stalled }
+        MessageReader {
+            bytes_max,
+            prefix: [0; GRPC_PREFIX_BYTES],
+            prefix_len: 0,
+            message: BytesMut::new(),
+            intake: None,
+            held: None,
+            stalled: None,
+        }
     }
 
     /// Reads until a condition holds, or the body ends.
@@ -139,16 +147,18 @@ impl MessageReader {
             if self.prefix_len < GRPC_PREFIX_BYTES {
                 return Ok(());
             }
+
+            // The length is only the client's claim, so it is checked before anything is allocated.
             if self.message_length() > self.bytes_max {
                 return Err(status::message_too_large(self.message_length(), self.bytes_max));
             }
-            self.held = self
-                .intake
-                .as_ref()
-                .map(|it| it.reserve_or_refuse(self.message_length()))
-                .transpose()?;
+            if let Some(intake) = &self.intake {
+                self.held = Some(intake.reserve_or_refuse(self.message_length())?);
+            }
             self.message.reserve(self.message_length().min(PREALLOCATED_BYTES_MAX));
         }
+
+        // Bytes after the first message are ignored.
         data.truncate(self.message_length() - self.message.len());
         if self.message.len() + data.len() > self.message.capacity() {
             // In few steps, because each copies the message.
@@ -157,7 +167,9 @@ impl MessageReader {
             larger.extend_from_slice(&self.message);
             self.message = larger;
         }
+
         self.message.extend_from_slice(&data);
+        debug_assert!(self.message.len() <= self.message_length());
         Ok(())
     }
 
@@ -285,6 +297,7 @@ fn poll_message(
     cx: &mut Context<'_>,
 ) -> Poll<Option<Result<Bytes, Status>>> {
     let Some(reading) = reader else { return Poll::Ready(None) };
+
     while !reading.is_done() {
         let taken = match poll_data(body, cx) {
             Poll::Ready(None) => break,
@@ -296,25 +309,42 @@ fn poll_message(
             return Poll::Ready(Some(Err(status)));
         }
     }
+
     let Some(reading) = reader.take() else { return Poll::Ready(None) };
-    let message = reading.check_framing().and_then(|()| {
-        let MessageReader { prefix, message, bytes_max, intake, held: arriving, .. } = reading;
-        let mut unpacked = Vec::new();
-        if prefix[0] == 1 && (ops_max.is_some() || intake.is_some()) {
-            // The error of a malformed message comes from tonic.
-            GzDecoder::new(&message[..]).take(bytes_max as u64).read_to_end(&mut unpacked).ok();
-        }
-        let plain = if prefix[0] == 1 { &unpacked[..] } else { &message[..] };
-        let decoded =
-            ops_max.map_or(Ok(0), |ops_max| txn_size::check_encoded_txn(plain, ops_max))?;
-        if let Some(intake) = intake {
-            drop(arriving);
-            held.set(intake.reserve_or_refuse(TONIC_CALL_OVERHEAD_BYTES + plain.len() + decoded)?)
-                .ok();
-        }
-        Ok([&prefix[..], &message[..]].concat().into())
-    });
-    Poll::Ready(Some(message))
+    Poll::Ready(Some(finish_message(reading, ops_max, held)))
+}
+
+/// Checks the message that `reader` has assembled, and returns it with its gRPC prefix. `ops_max`
+/// and `held` are those of [`poll_message`].
+fn finish_message(
+    reader: MessageReader,
+    ops_max: Option<usize>,
+    held: &OnceLock<RequestMemory>,
+) -> Result<Bytes, Status> {
+    reader.check_framing()?;
+    let MessageReader { prefix, message, bytes_max, intake, held: arriving, .. } = reader;
+
+    // tonic decompresses the message again. This copy serves only to count operations and memory.
+    let is_compressed = prefix[0] == 1;
+    let mut unpacked = Vec::new();
+    if is_compressed && (ops_max.is_some() || intake.is_some()) {
+        // The error of a malformed message comes from tonic.
+        GzDecoder::new(&message[..]).take(bytes_max as u64).read_to_end(&mut unpacked).ok();
+    }
+    let plain = if is_compressed { &unpacked[..] } else { &message[..] };
+
+    let decoded_bytes = match ops_max {
+        Some(ops_max) => txn_size::check_encoded_txn(plain, ops_max)?,
+        None => 0,
+    };
+    if let Some(intake) = intake {
+        // The new reservation includes the message, which must not count twice.
+        drop(arriving);
+        let bytes = TONIC_CALL_OVERHEAD_BYTES + plain.len() + decoded_bytes;
+        held.set(intake.reserve_or_refuse(bytes)?).ok();
+    }
+
+    Ok([&prefix[..], &message[..]].concat().into())
 }
 
 /// Changes a refusal for lack of memory to `Unavailable`, on which clients reopen their stream.
@@ -348,8 +378,10 @@ impl Body for RequestBody {
             BodyKind::Txn(reader, max) => poll_message(body, reader, Some(*max), held, cx),
             BodyKind::Stream(..) => poll_data(body, cx).map_err(into_retryable),
         };
+
         if let Poll::Ready(Some(Ok(chunk))) = &polled {
             counter.count(chunk);
+
             // tonic refuses a message that is too long.
             if let BodyKind::Stream(kept, max) = form
                 && counter.longest as usize <= *max

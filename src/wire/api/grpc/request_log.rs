@@ -49,6 +49,14 @@ const UNKNOWN_SIZES: LoggedCallSizes = LoggedCallSizes {
     response_bytes: -1,
 };
 
+/// The fields of a `request stats` log line that describe the call.
+struct LoggedCall<'a> {
+    method: &'a str,
+    took: Duration,
+    sizes: LoggedCallSizes,
+    content: &'a str,
+}
+
 impl CallStart {
     /// A call that begins now.
     pub(crate) fn now(remote: Option<SocketAddr>) -> CallStart {
@@ -64,23 +72,24 @@ impl CallStart {
         names: impl FnOnce() -> SlowCallLabels,
     ) {
         if should_log_call(member, took) {
-            self.log_request_stats(member, method, took, (UNKNOWN_SIZES, ""), names);
+            let call = LoggedCall { method, took, sizes: UNKNOWN_SIZES, content: "" };
+            self.log_request_stats(member, &call, names);
         }
     }
 
     fn log_request_stats(
         self,
         member: &Member,
-        method: &str,
-        took: Duration,
-        (sizes, content): (LoggedCallSizes, &str),
+        call: &LoggedCall<'_>,
         names: impl FnOnce() -> SlowCallLabels,
     ) {
+        let LoggedCall { method, took, sizes, content } = *call;
         let start = Timestamp::now() - took;
         let start = start.strftime("%Y-%m-%dT%H:%M:%S%.6fZ").to_string();
         let remote = self.remote.map_or("memory".to_owned(), |remote| remote.to_string());
         let LoggedCallSizes { request_count, request_bytes, response_count, response_bytes } =
             sizes;
+
         macro_rules! line {
             ($level:ident, $($more:tt)*) => {
                 tracing::$level!(
@@ -98,6 +107,7 @@ impl CallStart {
                 )
             };
         }
+
         // As in etcd: if debug lines are on, slow calls are logged at that level too.
         if tracing::enabled!(Level::DEBUG) || took <= member.options.slow_after {
             line!(debug,);
@@ -184,6 +194,7 @@ impl RequestLog<'_> {
                 .chain(&request.failure)
                 .all(|op| matches!(op.request, Some(Op::RequestRange(_))))
         };
+
         if self.took > self.member.options.slow_apply && is_read() {
             let count = response.responses.len();
             self.log_slow_read(
@@ -192,6 +203,7 @@ impl RequestLog<'_> {
                 || format!("responses:{count} size:{}", response.encoded_len()),
             );
         }
+
         self.log_request_stats(DirectMethod::Txn, || {
             let request = request();
             let ops = if response.succeeded { &request.success } else { &request.failure };
@@ -226,13 +238,8 @@ impl RequestLog<'_> {
         let took = self.took;
         if should_log_call(self.member, took) {
             let (sizes, content) = sizes_and_content();
-            self.start.log_request_stats(
-                self.member,
-                call.path(),
-                took,
-                (sizes, content.as_str()),
-                || self.tally.slow_call_labels(),
-            );
+            let call = LoggedCall { method: call.path(), took, sizes, content: &content };
+            self.start.log_request_stats(self.member, &call, || self.tally.slow_call_labels());
         }
     }
 
@@ -247,10 +254,13 @@ impl RequestLog<'_> {
         if took <= expected {
             return;
         }
+
+        // The metric counts every slow read, even if its warning is suppressed.
         self.member.replica.counters().slow_applies.inc();
         let Some(unlogged) = self.member.slow_lines.try_admit_warning(Instant::now()) else {
             return;
         };
+
         let SlowCallLabels { prefix: key_prefix, client, busiest } = self.tally.slow_call_labels();
         tracing::warn!(
             took = format!("{took:?}"),
@@ -296,6 +306,7 @@ fn loggable_range(range: &pb::RangeRequest) -> String {
             write!(text, " {name}:{number}").expect("memory takes any text");
         }
     }
+
     for (name, is_set) in [
         ("serializable", range.serializable),
         ("keys_only", range.keys_only),
@@ -314,6 +325,7 @@ fn loggable_txn(txn: &pb::TxnRequest) -> String {
         let span = loggable_key_range(&compare.key, &compare.range_end);
         write!(text, "compare:<{span}> ").expect("memory takes any text");
     }
+
     for (name, ops) in [("success", &txn.success), ("failure", &txn.failure)] {
         for op in ops {
             let op = match &op.request {
@@ -328,6 +340,7 @@ fn loggable_txn(txn: &pb::TxnRequest) -> String {
                 Some(Op::RequestTxn(inner)) => format!("request_txn:<{}>", inner.encoded_len()),
                 None => String::new(),
             };
+
             write!(text, "{name}:<{op}> ").expect("memory takes any text");
             if text.len() > LOGGED_CONTENT_BYTES_MAX {
                 return text + "...";

@@ -32,7 +32,10 @@ pub(crate) fn from_tonic_response(
     mut response: http::Response<tonic::body::Body>,
 ) -> http::Response<Body> {
     let own = encoded::take_encoded_chunks(response.extensions_mut());
-    response.map(|body| own.map_or(Body::Other(body), Body::Chunks))
+    response.map(|body| match own {
+        Some(chunks) => Body::Chunks(chunks),
+        None => Body::Other(body),
+    })
 }
 
 /// The body of a response.
@@ -108,8 +111,10 @@ impl HttpBody for Body {
 
 /// Builds a successful gRPC response with one uncompressed message.
 pub(crate) fn message_response(message: &impl Message) -> http::Response<Body> {
-    encode_grpc_message(message, false)
-        .map_or_else(Status::into_http, |it| grpc_response_with_body(Body::Message(it)))
+    match encode_grpc_message(message, false) {
+        Ok(encoded) => grpc_response_with_body(Body::Message(encoded)),
+        Err(status) => status.into_http(),
+    }
 }
 
 /// Builds the response for a message. If there is a budget, a large message first reserves its
@@ -136,10 +141,12 @@ pub(crate) async fn respond_chunked<M: Message>(
     if bytes <= ENCODE_BATCH_BYTES {
         return respond_within_budget(&message, budget, share).await;
     }
+
     let mut pieces = match ChunkedEncoder::new(kind(message), bytes) {
         Ok(pieces) => Box::new(pieces),
         Err(status) => return status.into_http(),
     };
+
     if let Some(budget) = budget
         && let Some(share) = budget.reserve_unless_held(share, bytes).await
     {
@@ -147,7 +154,8 @@ pub(crate) async fn respond_chunked<M: Message>(
             share.into_response(pieces).into_stream().boxed(),
         ));
     }
-    let next = move || (!pieces.is_done()).then(|| Ok(pieces.next_chunk()));
+
+    let next = move || if pieces.is_done() { None } else { Some(Ok(pieces.next_chunk())) };
     grpc_response_with_body(Body::Chunks(stream::iter(std::iter::from_fn(next)).boxed()))
 }
 
@@ -174,9 +182,10 @@ pub(crate) async fn collect(mut body: Body) -> Result<Bytes, Status> {
             Ok(data) => message = [message, data].concat().into(),
             Err(frame) => {
                 let trailers = frame.into_trailers().unwrap_or_default();
-                match Status::from_header_map(&trailers) {
-                    Some(status) if status.code() != Code::Ok => return Err(status),
-                    Some(_) | None => {}
+                if let Some(status) = Status::from_header_map(&trailers)
+                    && status.code() != Code::Ok
+                {
+                    return Err(status);
                 }
             }
         }
@@ -191,19 +200,25 @@ pub(crate) fn stream_range_response(
     rows: RowStream<RangeRows>,
     on_chunk: impl Fn() + Send + 'static,
 ) -> http::Response<Body> {
+    // In the order of the fields' numbers, the header precedes the keys, and `more` and `count`
+    // follow them.
     let RangeResponse { header, more, count, .. } = *frame;
     let head = RangeResponse { header, ..RangeResponse::default() };
     let tail = RangeResponse { more, count, ..RangeResponse::default() };
+
+    // The gRPC prefix comes first, and has the length of the whole message.
     let head_bytes = head.encoded_len();
-    let mut buffer =
-        match begin_grpc_message(head_bytes + rows.bytes + tail.encoded_len(), head_bytes) {
-            Ok(buffer) => buffer,
-            Err(status) => return status.into_http(),
-        };
+    let message_bytes = head_bytes + rows.bytes + tail.encoded_len();
+    let mut buffer = match begin_grpc_message(message_bytes, head_bytes) {
+        Ok(buffer) => buffer,
+        Err(status) => return status.into_http(),
+    };
     head.encode(&mut buffer).expect("the buffer grows");
-    let [head, tail] =
-        [buffer.freeze(), tail.encode_to_vec().into()].map(|it| stream::iter([Ok(it)]));
+
+    let head = stream::iter([Ok(buffer.freeze())]);
+    let tail = stream::iter([Ok(Bytes::from(tail.encode_to_vec()))]);
     let chunks = head.chain(rows.into_chunks().inspect(move |_| on_chunk())).chain(tail);
+
     // An empty frame would only count against a limit of the client's HTTP/2.
     let has_bytes =
         |chunk: &Result<Bytes, _>| std::future::ready(!chunk.as_ref().is_ok_and(Bytes::is_empty));

@@ -62,9 +62,11 @@ macro_rules! handlers {
         $(
             let service = $service;
             $($(
-                let it = Arc::clone(&service);
-                let it = handlers::$kind(it, |it, request| $module::$trait::$name(it, request));
-                all.add($module::SERVICE_NAME, stringify!($name), it);
+                let instance = Arc::clone(&service);
+                let handler = handlers::$kind(instance, |instance, request| {
+                    $module::$trait::$name(instance, request)
+                });
+                all.add($module::SERVICE_NAME, stringify!($name), handler);
             )*)*
         )*
         all
@@ -115,6 +117,7 @@ fn all_handlers(member: &Arc<Member>, keys: &Arc<KvService>) -> Handlers {
             server_streaming: watch;
         }
     };
+
     for method in METHODS.iter() {
         assert!(all.get(method).is_some(), "{} is missing from `all_handlers`", method.path);
     }
@@ -127,21 +130,20 @@ impl Services {
         let metrics = Metrics::new(&options);
         let budget = ResponseBudget::new(kat_core::budget::scaled(options.answers_bytes_max));
         let unsent = Arc::<UnsentTotal>::default();
-        let pool = unsent.pool.clone();
-        let (audience, plaintext_url, contenders, slow_lines) = Default::default();
         let member = Arc::new(Member {
             replica,
             peers,
             metrics,
             budget,
             options,
-            pool,
-            audience,
-            plaintext_url,
+            pool: unsent.pool.clone(),
+            audience: Default::default(),
+            plaintext_url: std::sync::OnceLock::new(),
             client_tls: std::sync::OnceLock::new(),
-            contenders,
-            slow_lines,
+            contenders: Arc::default(),
+            slow_lines: Default::default(),
         });
+
         let streams_max = usize::try_from(member.options.streams_max).unwrap_or(usize::MAX);
         let keys = Arc::new(KvService::new(Arc::clone(&member)));
         Services {

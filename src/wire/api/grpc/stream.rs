@@ -95,6 +95,7 @@ pub(crate) async fn await_stream_termination(
             None => std::future::pending().await,
         }
     };
+
     let leaderless = async {
         if !wants_leader {
             return std::future::pending().await;
@@ -109,6 +110,7 @@ pub(crate) async fn await_stream_termination(
             missed = if has_leader && !is_silent { 0 } else { missed + 1 };
         }
     };
+
     tokio::select! {
         () = stop.cancelled() => status::STOPPED,
         () = deadline => status::DEADLINE_EXCEEDED,
@@ -140,16 +142,23 @@ impl StreamBody {
         bytes_max: usize,
     ) -> StreamBody {
         let counts_messages = open.call.method.kind == StreamingKind::ServerStream;
-        let open = Some(open);
-        let (tally, kept) = Default::default();
-        StreamBody { body, end: Some(Box::pin(end)), open, bytes_max, tally, counts_messages, kept }
+        StreamBody {
+            body,
+            end: Some(Box::pin(end)),
+            open: Some(open),
+            bytes_max,
+            tally: SharedTally::default(),
+            counts_messages,
+            kept: StreamMemory::default(),
+        }
     }
 
     /// Records the call in the load statistics now, and its messages as they are sent. `kept` is
     /// the stream's memory reservation, which the body holds until it is dropped.
     pub(crate) fn with_accounting(mut self, tally: SharedTally, kept: StreamMemory) -> StreamBody {
         tally.with_locked(|tally| tally.record_completion(0));
-        (self.tally, self.kept) = (tally, kept);
+        self.tally = tally;
+        self.kept = kept;
         self
     }
 
@@ -189,46 +198,51 @@ impl HttpBody for StreamBody {
     type Data = Bytes;
     type Error = Status;
 
-    /// `end` is polled only when there is nothing to send, so it costs a busy stream
-    /// nothing. If a stream always has something to send, its connection is closed one
-    /// second after the stop.
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        if let Poll::Ready(mut frame) = Pin::new(&mut self.body).poll_frame(cx) {
-            match &mut frame {
-                Some(Ok(frame)) => {
-                    if let Some(Err(status)) =
-                        frame.data_ref().map(|data| self.account_sent_data(data.len()))
-                    {
-                        return self.end_with_error(&status);
-                    }
-                    if let Some(trailers) = frame.trailers_mut() {
-                        let ended = Status::from_header_map(trailers);
-                        let ended = ended.filter(|status| status.code() != Code::Ok);
-                        match ended {
-                            Some(status) => {
-                                // The service may have passed on an error of tonic's decoder.
-                                let kind = StreamingKind::BidiStream;
-                                let status =
-                                    status::translate_decoder_error(status, kind, self.bytes_max);
-                                self.record_call_end(status.code());
-                                return Poll::Ready(Some(status::trailers_frame(&status)));
-                            }
-                            None => self.record_call_end(Code::Ok),
-                        }
-                    }
-                }
-                Some(Err(status)) => self.record_call_end(status.code()),
-                None => self.record_call_end(Code::Ok),
+        // `end` is polled only when there is nothing to send, so it costs a busy stream nothing. If
+        // a stream always has something to send, its connection is closed one second after the
+        // stop.
+        let Poll::Ready(polled) = Pin::new(&mut self.body).poll_frame(cx) else {
+            self.tally.record_unattributed_cpu();
+            let Some(end) = &mut self.end else { return Poll::Pending };
+            let Poll::Ready(refusal) = end.as_mut().poll(cx) else { return Poll::Pending };
+            return self.end_with_error(&refusal.into());
+        };
+
+        let frame = match polled {
+            Some(Ok(frame)) => frame,
+            Some(Err(status)) => {
+                self.record_call_end(status.code());
+                return Poll::Ready(Some(Err(status)));
             }
-            return Poll::Ready(frame);
+            None => {
+                self.record_call_end(Code::Ok);
+                return Poll::Ready(None);
+            }
+        };
+
+        if let Some(data) = frame.data_ref()
+            && let Err(status) = self.account_sent_data(data.len())
+        {
+            return self.end_with_error(&status);
         }
-        self.tally.record_unattributed_cpu();
-        let Some(end) = &mut self.end else { return Poll::Pending };
-        let Poll::Ready(refusal) = end.as_mut().poll(cx) else { return Poll::Pending };
-        self.end_with_error(&refusal.into())
+
+        if let Some(trailers) = frame.trailers_ref() {
+            match Status::from_header_map(trailers) {
+                Some(status) if status.code() != Code::Ok => {
+                    // The service may have passed on an error of tonic's decoder.
+                    let kind = StreamingKind::BidiStream;
+                    let status = status::translate_decoder_error(status, kind, self.bytes_max);
+                    self.record_call_end(status.code());
+                    return Poll::Ready(Some(status::trailers_frame(&status)));
+                }
+                _ => self.record_call_end(Code::Ok),
+            }
+        }
+        Poll::Ready(Some(Ok(frame)))
     }
 
     fn is_end_stream(&self) -> bool {

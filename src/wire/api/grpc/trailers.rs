@@ -26,10 +26,14 @@ pub(crate) fn reencode_grpc_message(headers: &mut HeaderMap) {
     if !message.as_bytes().contains(&b'%') {
         return;
     }
+
+    // gRPC requires an escape only for `%` and for bytes that are not printable ASCII, so all other
+    // escapes are undone.
     let mut parts = message.as_bytes().split(|byte| *byte == b'%');
     let mut text = parts.next().unwrap_or_default().to_vec();
     for part in parts {
-        match part.get(..2).and_then(|digits| hex::decode(digits).ok()).as_deref() {
+        let escaped = part.get(..2).and_then(|digits| hex::decode(digits).ok());
+        match escaped.as_deref() {
             Some(&[byte @ b' '..=b'~']) if byte != b'%' => {
                 text.extend([byte].iter().chain(&part[2..]));
             }
