@@ -114,12 +114,14 @@ impl Member {
     }
 
     async fn verify_credentials(&self, credentials: &Credentials) -> Result<Caller, Status> {
+        // The certificate names the user only if the call has no token.
         let Some(token) = credentials.token() else {
             let Some(name) = credentials.common_name() else { return Ok(Caller::default()) };
             let auth_revision = self.reader().auth_revision();
             let user = name.to_owned();
             return Ok(Caller { user, auth_revision, ..Caller::default() });
         };
+
         let known = match &self.options.tokens {
             TokenKind::Simple(ttl) => {
                 let login = self.replica.user_of(token, *ttl).await;
@@ -139,9 +141,10 @@ impl Member {
             },
             TokenKind::None => None,
         };
-        let known = known.ok_or(status::INVALID_AUTH_TOKEN)?;
-        let TokenContent { user, auth_revision, password } = known;
+        let TokenContent { user, auth_revision, password } =
+            known.ok_or(status::INVALID_AUTH_TOKEN)?;
         let caller = Caller { user, auth_revision, ..Caller::default() };
+
         if let Some(password) = password
             && self.is_password_replaced(&password, &caller)
         {
@@ -151,6 +154,7 @@ impl Member {
                 return Err(status::INVALID_AUTH_TOKEN.into());
             }
         }
+
         credentials.set_verified_user(&caller.user);
         Ok(caller)
     }
@@ -178,6 +182,7 @@ impl Member {
             let user = credentials.common_name().unwrap_or_default().to_owned();
             return Ok(WatchOwner { caller: Caller { user, ..caller }, password: None });
         }
+
         let password = self.reader().password_mark(&caller.user);
         // The token is still valid, so `password` is the one that it was issued for.
         let caller = self.identify_caller(credentials).await?;
@@ -253,6 +258,7 @@ impl Member {
                 ..Caller::default()
             });
         }
+
         let mut caller = self.identify_caller(credentials).await?;
         check(self.reader(), &caller)?;
         if caller == Caller::default() {
@@ -317,17 +323,24 @@ impl Member {
         request: Request,
         share: &mut Option<BudgetShare>,
     ) -> Result<Reply, Status> {
+        // The permissions come first, so that a refused write takes no turn of the scheduler.
         let caller = self.authorize_proposal(credentials, &request).await?;
+
+        // The start precedes the wait for a turn, so that it explains a timeout there too.
         let begin = ProposalStart::capture(self);
         let turn = self.await_proposal_admission(&caller, &request, &begin).await?;
         if turn.is_some() {
             // The store may have reached its quota during the wait.
             self.check_storage_quota(credentials, &request).await?;
         }
+
         let outcome = self.replica.propose_in_turn(&caller, request, turn);
         if share.is_none() {
             return outcome.await.map_err(|failure| self.failure_status(failure, &begin));
         }
+
+        // A task of its own holds the reservation, because this future is dropped if the client
+        // disconnects.
         let held = share.take();
         let done = tokio::spawn(async move { (outcome.await, held) }).await;
         let (reply, held) = done.map_err(|error| Status::internal(error.to_string()))?;
@@ -341,6 +354,7 @@ impl Member {
         if failure != Failure::Unavailable(Unavailable::TimedOut) {
             return failure.into();
         }
+
         let replica::Status { leader, term, .. } = self.replica.status();
         let own = self.replica.identity().member;
         let was_connected = |id: &MemberId| {
@@ -351,6 +365,7 @@ impl Member {
             let connected = voters.iter().filter(|id| was_connected(id)).count();
             if leader == own { connected <= voters.len() / 2 } else { !was_connected(&leader) }
         };
+
         let refusal = match leader {
             Some(_) if (leader, term) != (begin.leader, begin.term) => status::LEADER_FAILED,
             Some(leader) if is_cut_off(leader) => status::CONNECTION_LOST,
@@ -368,20 +383,24 @@ impl Member {
         request: &Request,
     ) -> Result<Caller, Status> {
         let caller = self.identify_caller(credentials).await?;
-        let is_reserved = |prefix| !caller.is_agent && puts_under_prefix(prefix, request);
-        if self.options.agent_keys.is_some_and(is_reserved) {
+        if let Some(prefix) = self.options.agent_keys
+            && !caller.is_agent
+            && puts_under_prefix(prefix, request)
+        {
             return Err(status::AGENT_KEYS.into());
         }
+
         let reader = self.reader();
         if reader.needs_exact_admission() {
             boxed(self.replica.linearize()).await?;
             reader.admits(&caller, request)?;
             return Ok(caller);
         }
-        let is_refused = || reader.is_auth_on() && reader.admits(&caller, request).is_err();
+
         // This member may not have the newest permissions yet. If it cannot get them, the
         // request is decided when it is applied.
-        if is_refused() && boxed(self.replica.linearize()).await.is_ok() && reader.is_auth_on() {
+        let is_refused = reader.is_auth_on() && reader.admits(&caller, request).is_err();
+        if is_refused && boxed(self.replica.linearize()).await.is_ok() && reader.is_auth_on() {
             reader.admits(&caller, request)?;
         }
         Ok(caller)
@@ -411,10 +430,12 @@ impl Member {
         credentials: &Credentials,
         request: &Request,
     ) -> Result<(), Status> {
+        // A write that is refused for another reason must not stop the writes of all clients.
         let caller = self.authorize_proposal(credentials, request).await?;
         if self.reader().may_exceed_prefix_quota(request).is_some() {
             boxed(self.check_prefix_quotas(&caller, request)).await?;
         }
+
         let member = self.replica.identity().member.0;
         let alarm = pb::AlarmType::Nospace as i32;
         let raised = pb::AlarmMember { member_id: member, alarm };

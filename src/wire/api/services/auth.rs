@@ -69,6 +69,7 @@ impl AuthService {
         if let Change::RoleGrantPermission(grant) = &change {
             self.raise_format_for_grant(grant).await;
         }
+
         let request = store::Request::Accounts(log::Accounts { change: Some(change) });
         match self.member.propose_with_credentials(credentials, request).await? {
             Reply::Accounts(revision) => Ok(Some(self.member.response_header(revision))),
@@ -85,9 +86,11 @@ impl AuthService {
         if GRANTS_FORMAT <= reader.format() || reader.is_compatible() {
             return;
         }
-        let (Some(given), Some(leader)) = (&grant.perm, replica.status().leader) else { return };
+
+        let Some(given) = &grant.perm else { return };
+        let Some(leader) = replica.status().leader else { return };
         let held = reader.permissions_of(&grant.name).unwrap_or_default();
-        if held.iter().filter(|it| it.key == given.key).count() > 1 {
+        if held.iter().filter(|permission| permission.key == given.key).count() > 1 {
             peers.query::<_, ()>(leader, FORMAT_QUERY, &(), FORMAT_QUERY_TIMEOUT).await.ok();
         }
     }
@@ -99,21 +102,24 @@ impl AuthService {
         &self,
         credentials: &Credentials,
         connection: ConnectionNumber,
-        (user, password): (&str, String),
+        user: &str,
+        password: String,
     ) -> Result<String, Status> {
         if password.len() > PASSWORD_BYTES_MAX {
             return Err(status::PASSWORD_TOO_LONG.into());
         }
         let caller = self.member.identify_caller_linearized(credentials).await?;
         self.member.reader().may_administer(&caller)?;
+
         let cost = self.member.options.bcrypt_cost;
         let stored = self.member.reader().password_mark(user).unwrap_or_default();
         let stored = String::from_utf8_lossy(&stored).into_owned();
-        let has_cost = stored.parse().is_ok_and(|it: bcrypt::HashParts| it.get_cost() == cost);
-        let work = move || match has_cost && bcrypt::verify(&password, &stored).unwrap_or(false) {
-            true => Ok(stored),
-            false => bcrypt::hash(password, cost),
+        let has_cost = stored.parse().is_ok_and(|hash: bcrypt::HashParts| hash.get_cost() == cost);
+        let work = move || {
+            let is_unchanged = has_cost && bcrypt::verify(&password, &stored).unwrap_or(false);
+            if is_unchanged { Ok(stored) } else { bcrypt::hash(password, cost) }
         };
+
         let hashed = self.turns.run_with_permit(&caller.user, connection, work).await?;
         hashed
             .map(|hash| STANDARD.encode(hash))
@@ -131,6 +137,7 @@ impl AuthService {
         if self.known.is_verified(name, fingerprint) {
             return Ok(true);
         }
+
         let known = Arc::clone(&self.known);
         let user = name.to_owned();
         let compare = move || {
@@ -138,6 +145,7 @@ impl AuthService {
             if known.is_verified(&user, fingerprint) {
                 return true;
             }
+
             // A user without a hash has no password, so none is right.
             let hash = String::from_utf8(hash).unwrap_or_default();
             let is_right = bcrypt::verify(password, &hash).unwrap_or(false);
@@ -169,6 +177,7 @@ impl AuthService {
             Reply::Token { token, revision } => (token, revision),
             other => panic_on_unexpected_reply(&other),
         };
+
         let token = match &self.member.options.tokens {
             TokenKind::Simple(_) => token,
             TokenKind::Signed(jwt) => {
@@ -180,9 +189,12 @@ impl AuthService {
             }
             TokenKind::None => return Err(status::AUTH_FAILED.into()),
         };
-        let is_still_right = self.member.reader().auth_revision() == auth_revision;
+
+        if self.member.reader().auth_revision() != auth_revision {
+            return Ok(None);
+        }
         let header = Some(self.member.response_header(revision));
-        Ok(is_still_right.then_some(pb::AuthenticateResponse { header, token }))
+        Ok(Some(pb::AuthenticateResponse { header, token }))
     }
 }
 
@@ -253,6 +265,7 @@ serve! {
             let tally = SharedTally::from_request(&request);
             let pb::AuthenticateRequest { name, password } = request.into_inner();
             let password = truncate_password(password);
+
             self.member.replica.linearize().await?;
             loop {
                 let (hash, auth_revision) = self.member.reader().password_of(&name)?;
@@ -260,6 +273,9 @@ serve! {
                 if !self.verify_password(&name, connection, password.clone(), hash).await? {
                     return Err(status::AUTH_FAILED.into());
                 }
+
+                // There is no token if users or roles have changed during the comparison. The next
+                // round then compares with the current hash.
                 if let Some(response) = self.issue_token(&name, mark, auth_revision).await? {
                     if is_command {
                         tally.exclude_from_load();
@@ -276,15 +292,15 @@ serve! {
             let credentials = Credentials::from_request(&request);
             let connection = connection_number(&request);
             let mut request = request.into_inner();
+
             let password = std::mem::take(&mut request.password);
-            let has_none = request.options.is_some_and(|options| options.no_password);
-            request.hashed_password = match has_none {
-                true => String::new(),
-                false => {
-                    let login = (request.name.as_str(), password);
-                    self.hash_new_password(&credentials, connection, login).await?
-                }
+            let has_no_password = request.options.is_some_and(|options| options.no_password);
+            request.hashed_password = if has_no_password {
+                String::new()
+            } else {
+                self.hash_new_password(&credentials, connection, &request.name, password).await?
             };
+
             let header = self.propose_auth_change(&credentials, Change::UserAdd(request)).await?;
             Ok(Response::new(pb::AuthUserAddResponse { header }))
         }
@@ -296,13 +312,15 @@ serve! {
             let credentials = Credentials::from_request(&request);
             let connection = connection_number(&request);
             let mut request = request.into_inner();
+
             let password = std::mem::take(&mut request.password);
             // Without a password, the hash in the request is used, as in etcd.
             if !password.is_empty() {
-                let login = (request.name.as_str(), password);
+                let user = &request.name;
                 request.hashed_password =
-                    self.hash_new_password(&credentials, connection, login).await?;
+                    self.hash_new_password(&credentials, connection, user, password).await?;
             }
+
             let header =
                 self.propose_auth_change(&credentials, Change::UserChangePassword(request)).await?;
             Ok(Response::new(pb::AuthUserChangePasswordResponse { header }))
@@ -336,10 +354,12 @@ serve! {
             let caller = self.member.identify_caller_linearized(&credentials).await?;
             let name = request.into_inner().name;
             let reader = self.member.reader();
+
             // A user may read its own account.
             if name != caller.user {
                 reader.may_administer(&caller)?;
             }
+
             let header = self.member.current_response_header();
             let roles = reader.roles_of(&name)?;
             Ok(Response::new(pb::AuthUserGetResponse { header, roles }))
@@ -353,11 +373,13 @@ serve! {
             let caller = self.member.identify_caller_linearized(&credentials).await?;
             let role = request.into_inner().role;
             let reader = self.member.reader();
+
             let own = reader.roles_of(&caller.user).unwrap_or_default();
             // A user may read its own roles.
             if !own.contains(&role) {
                 reader.may_administer(&caller)?;
             }
+
             let header = self.member.current_response_header();
             let perm = reader.permissions_of(&role)?;
             Ok(Response::new(pb::AuthRoleGetResponse { header, perm }))

@@ -54,6 +54,7 @@ impl ClusterService {
         let Member { replica, peers, .. } = &*self.member;
         loop {
             check_quorum(&self.member, &replica.reader().members(), &request)?;
+
             // A member that lags may still consider the caller an administrator.
             if let Err(why) = replica.linearize().await {
                 if why == Unavailable::Stopped {
@@ -65,14 +66,15 @@ impl ClusterService {
             let caller = self.member.identify_caller(credentials).await?;
             replica.reader().may_administer(&caller)?;
             peers.prepare_membership_change(&request).await?;
+
+            // The change may wait for earlier ones, so both checks run again when it is proposed.
             let member = Arc::downgrade(&self.member);
             let user = caller.clone();
             let change = request.clone();
             let check = move |members: &[pb::Member]| {
-                member.upgrade().is_some_and(|it| {
-                    it.reader().may_administer(&user).is_ok()
-                        && check_quorum(&it, members, &change).is_ok()
-                })
+                let Some(member) = member.upgrade() else { return false };
+                member.reader().may_administer(&user).is_ok()
+                    && check_quorum(&member, members, &change).is_ok()
             };
             match replica.change_members_if(&caller, request.clone(), check).await {
                 // The check has failed, and the next round returns its reason.
@@ -106,6 +108,7 @@ impl ClusterService {
             }
             outcome
         };
+
         let token = credentials.token();
         let there = move |leader| self.member.peers.promote(leader, MemberId(id), token);
         leader::call_leader(&self.member, here, there).await
@@ -118,6 +121,7 @@ impl ClusterService {
         id: u64,
     ) -> Result<Option<Vec<pb::Member>>, Status> {
         self.member.check_admin(credentials).await?;
+
         let deadline = Instant::now() + LEARNER_READY_TIMEOUT;
         loop {
             let Some(matched) = self.member.replica.matched().await else { return Ok(None) };
@@ -126,6 +130,7 @@ impl ClusterService {
                 Ok(()) => self.propose_membership_change(credentials, promote).await,
                 Err(why) => Err(why),
             };
+
             let is_early = |why: &Status| why.message() == status::LEARNER_NOT_READY.text();
             if !outcome.as_ref().is_err_and(is_early) || deadline < Instant::now() {
                 return outcome.map(Some);
@@ -165,12 +170,14 @@ impl Cluster for ClusterService {
         if !self.member.options.adds_members {
             return Err(status::NO_LINKS.into());
         }
+
         // The time makes the ids of members with the same URLs different.
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let id = MemberId::derived(&peer_ur_ls, &now.to_string());
         let member = pb::Member { id: id.0, peer_ur_ls, is_learner, ..pb::Member::default() };
         let learners_max = self.member.options.learners_max;
         let add = MemberAdd { member: Some(member.clone()), learners_max, replaces: 0 };
+
         let members =
             self.propose_membership_change(&credentials, store::Request::MemberAdd(add)).await?;
         let header = self.response_header();
@@ -196,11 +203,13 @@ impl Cluster for ClusterService {
         let credentials = Credentials::from_request(&request);
         let pb::MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
         self.member.check_admin(&credentials).await?;
+
         if let Err(invalid) = validate::normalize_peer_urls(&peer_ur_ls) {
             // etcd checks only that the member exists, so a missing member takes precedence.
             let is_listed = self.member.reader().members().iter().any(|member| member.id == id);
             return Err(if is_listed { invalid.into() } else { status::MEMBER_NOT_FOUND.into() });
         }
+
         // Unlike those of a new member, the URLs are listed as they were given, as in etcd.
         let peer_urls = peer_ur_ls.iter().map(|url| url.trim().to_owned()).collect();
         let update = MemberUpdate { member: id, peer_urls };
@@ -218,11 +227,12 @@ impl Cluster for ClusterService {
         if request.get_ref().linearizable {
             self.member.replica.linearize().await?;
         }
+
         let mut members = self.member.reader().members();
         // kat's own commands get the unfiltered client URLs.
         let is_plain = request.extensions().get::<PlaintextCallMarker>().is_some()
             && !request.metadata().contains_key("kat-command");
-        if let Some(own) = self.member.plaintext_url.get().filter(|_| is_plain) {
+        if is_plain && let Some(own) = self.member.plaintext_url.get() {
             for member in &mut members {
                 member.client_ur_ls.retain(|url| !url.starts_with("https://"));
                 if member.id == self.own_member_id() && member.client_ur_ls.is_empty() {
@@ -260,6 +270,7 @@ fn check_quorum(
         Some(since) if since.elapsed() < STABLE_CONNECTION_AGE => PeerConnectionState::New,
         Some(_) => PeerConnectionState::Stable,
     };
+
     let quorum = QuorumCheck::new(members, &connection);
     match change {
         store::Request::MemberAdd(MemberAdd { member: Some(new), .. }) => {

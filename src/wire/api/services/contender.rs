@@ -89,18 +89,20 @@ impl Contender {
 
         let key = queue.key_for_lease(lease);
         let unfinished = queue.member.contenders.record_call_start(&key);
-        let (writing, written, inherited, is_permitted, is_in_doubt) = Default::default();
         let mut call = Contender { state: None };
         let state = call.state.insert(ContenderState {
             queue,
             key,
-            writing,
-            written,
-            inherited,
-            is_permitted,
-            is_in_doubt,
+            writing: None,
+            written: QueuePosition::default(),
+            inherited: 0,
+            is_permitted: false,
+            is_in_doubt: false,
             _unfinished: unfinished,
         });
+
+        // On an error or a cancellation, `call` is dropped with its state, which starts the
+        // clean-up.
         let victory = match state.await_first_in_queue(lease, value).await {
             Err(_) if state.is_permitted && !state.queue.has_lease(lease) => None,
             outcome => Some(outcome?),
@@ -208,12 +210,15 @@ impl ContenderState {
 
     async fn clean_up_key(mut self) {
         self.await_pending_write().await.ok();
+
+        // A call that never ran a txn can have a key only if its write has an unknown outcome.
         let attempts =
             if self.is_permitted { CLEAN_UP_ATTEMPTS_MAX } else { self.is_in_doubt.into() };
         if self.is_permitted {
             // The client's token may have expired during the wait.
             self.queue = self.queue.into_privileged();
         }
+
         for _ in 0..attempts {
             match self.try_delete_key().await {
                 Ok(true) => return,
@@ -233,28 +238,40 @@ impl ContenderState {
         let queue = &self.queue;
         let key = &self.key;
         let written = &self.written;
-        if let Some(created) = written.own.as_ref().filter(|kv| kv.version == 1)
-            && queue
-                .delete_if(key, vec![mod_revision_compare(key, created.mod_revision)])
-                .await?
-                .succeeded
+
+        // A write that has created the key is abandoned, which is proof unless another followed.
+        if let Some(created) = &written.own
+            && created.version == 1
         {
-            return Ok(true);
+            let is_last_write = mod_revision_compare(key, created.mod_revision);
+            if queue.delete_if(key, vec![is_last_write]).await?.succeeded {
+                return Ok(true);
+            }
         }
+
         let now = queue.read_position(key).await?;
         let Some(own) = &now.own else { return Ok(true) };
+
+        // A write that found the key waiting is abandoned too.
+        let waited = match &written.own {
+            Some(kv) if written.ahead.is_some() => kv.mod_revision,
+            _ => 0,
+        };
+        let abandoned = waited.max(self.inherited);
+
+        // After any other write, only an older key proves that no call has returned this one.
         let mut proof = vec![mod_revision_compare(key, own.mod_revision)];
-        let waited = written.own.as_ref().filter(|_| written.ahead.is_some());
-        let abandoned = waited.map_or(0, |kv| kv.mod_revision).max(self.inherited);
         if own.mod_revision != abandoned {
             let Some(ahead) = &now.ahead else { return Ok(true) };
             proof.push(create_revision_compare(&ahead.key, ahead.create_revision));
         }
+
+        // Another open call still needs the key, and cleans it up if it fails too.
         let member = &queue.member;
-        Ok(member
-            .contenders
-            .hand_over_cleanup(key, abandoned, &member.peers, member.reader())
-            .await
-            || queue.delete_if(key, proof).await?.succeeded)
+        if member.contenders.hand_over_cleanup(key, abandoned, &member.peers, member.reader()).await
+        {
+            return Ok(true);
+        }
+        Ok(queue.delete_if(key, proof).await?.succeeded)
     }
 }

@@ -50,6 +50,7 @@ impl ElectionService {
         let lease = queue.ensure_lease(lease).await?;
         let won = Contender::acquire(queue, lease, Some(value)).await?;
         let won = won.ok_or_else(|| Status::unknown("election: session is expired"))?;
+
         self.member.contenders.record_leader_write(won.kv.mod_revision);
         let KeyValue { key, create_revision: rev, .. } = won.kv;
         let leader = Some(pb::LeaderKey { name, key, rev, lease });
@@ -68,12 +69,9 @@ impl Election for ElectionService {
         SharedTally::label_request(&request, |campaign| {
             CallLoadLabel::for_lock_queue("Campaign", &campaign.name)
         });
-        let won = ElectionService::campaign(
-            self,
-            Credentials::from_request(&request),
-            request.into_inner(),
-        )
-        .await;
+
+        let credentials = Credentials::from_request(&request);
+        let won = ElectionService::campaign(self, credentials, request.into_inner()).await;
         won.map(Response::new).map_err(to_etcd_lock_error)
     }
 
@@ -86,20 +84,25 @@ impl Election for ElectionService {
         let pb::LeaderKey { key, rev, .. } =
             request.leader.ok_or_else(missing_leader_field_error)?;
         let not_leader = || Status::unknown("election: not leader");
+        if rev <= 0 {
+            return Err(not_leader());
+        }
+
         // The key names its election, also if the client has left the name out.
-        let slash = key.iter().rposition(|byte| *byte == b'/').filter(|_| 0 < rev);
-        let queue = self.candidate_queue(credentials, &key[..slash.ok_or_else(not_leader)?]);
+        let slash = key.iter().rposition(|byte| *byte == b'/').ok_or_else(not_leader)?;
+        let queue = self.candidate_queue(credentials, &key[..slash]);
         let done = queue
             .update_value_if_first(key, rev, request.value)
             .await
             .map_err(to_etcd_lock_error)?;
-        if done.succeeded
-            && let Some(header) = done.header
-        {
+        if !done.succeeded {
+            return Err(not_leader());
+        }
+
+        if let Some(header) = done.header {
             self.member.contenders.record_leader_write(header.revision);
         }
-        let response = Response::new(pb::ProclaimResponse { header: done.header });
-        done.succeeded.then_some(response).ok_or_else(not_leader)
+        Ok(Response::new(pb::ProclaimResponse { header: done.header }))
     }
 
     async fn leader(
@@ -128,6 +131,7 @@ impl Election for ElectionService {
             member: Arc::clone(&self.member),
             leader: LeaderState::Unknown,
         };
+
         let call = Arc::clone(&self.call);
         let leaders = stream::try_unfold(observer, ElectionObserver::next_leader_response)
             .map_err(to_etcd_lock_error);
@@ -205,6 +209,8 @@ impl ElectionObserver {
             if let Some(kv) = first.kvs.into_iter().next() {
                 return Ok((revision, kv));
             }
+
+            // The queue is empty, so the first key that is put belongs to the leader.
             let mut changes = self.queue.watch_whole_queue(revision).await?;
             while let Some(events) = changes.next_events().await? {
                 let put = events.into_iter().find(|event| !is_deletion(event));

@@ -37,9 +37,12 @@ pub(crate) fn encode_watch_responses(
     } else {
         2 * MEMORY_LIMITED_CHUNK_BYTES
     };
+
     let chunks = stream::poll_fn(move |cx| {
         let mut small = Vec::new();
         while small.len() < small_max {
+            // The chunks of a large response must follow the small responses before it, and precede
+            // all later ones.
             if let Some(chunks) = &mut large {
                 if !small.is_empty() {
                     break;
@@ -49,11 +52,15 @@ pub(crate) fn encode_watch_responses(
                     chunk => return Poll::Ready(chunk),
                 }
             }
+
             let outgoing = match responses.poll_next_unpin(cx) {
                 Poll::Ready(Some(outgoing)) => outgoing,
+                // The small responses that are ready do not wait for further ones.
                 _ if !small.is_empty() => break,
-                end => return end.map(|_| None),
+                Poll::Ready(None) => return Poll::Ready(None),
+                Poll::Pending => return Poll::Pending,
             };
+
             if let Ok(OutgoingResponse { response, rows: None }) = &outgoing
                 && let bytes = response.encoded_len()
                 && bytes <= small_max
@@ -65,7 +72,9 @@ pub(crate) fn encode_watch_responses(
                 response.encode_raw(&mut small);
                 continue;
             }
-            let chunks = outgoing.and_then(|it| encode_large_response(it, &member, is_compressed));
+
+            let chunks = outgoing
+                .and_then(|outgoing| encode_large_response(outgoing, &member, is_compressed));
             large = Some(chunks.unwrap_or_else(|status| stream::iter([Err(status)]).boxed()));
         }
         Poll::Ready(Some(Ok(small.into())))
@@ -88,21 +97,26 @@ fn encode_large_response(
     {
         return Ok(stream::iter([chunks::encode_grpc_message(&response, true)]).boxed());
     }
-    // The events are the last field.
+
+    // The events are the last field, so all other fields can be sent before them.
     let events = std::mem::take(&mut response.events).into_iter();
     let mut buffer = begin_grpc_message(bytes, 0)?;
     response.encode_raw(&mut buffer);
+
     let Some(rows) = rows else {
-        let parts = VecDeque::new();
         let copies = member.pool.is_some();
-        return Ok(
-            stream::iter(EventChunkEncoder { events, buffer, parts, copies }.map(Ok)).boxed()
-        );
+        let encoder = EventChunkEncoder { events, buffer, parts: VecDeque::new(), copies };
+        return Ok(stream::iter(encoder.map(Ok)).boxed());
     };
-    let bytes = rows.bytes();
-    let longest = rows.longest();
-    let member = Arc::clone(member);
-    let listing = RowStream { rows, read: EventRows::read, bytes, longest, member, unsent: None };
+
+    let listing = RowStream {
+        bytes: rows.bytes(),
+        longest: rows.longest(),
+        rows,
+        read: EventRows::read,
+        member: Arc::clone(member),
+        unsent: None,
+    };
     // After `Unavailable` or a truncated message, clients watch again, and then learn of the
     // compaction.
     let rest = listing.into_chunks().map_err(|lost| Status::unavailable(lost.message()));
@@ -130,9 +144,12 @@ impl Iterator for EventChunkEncoder {
         {
             self.encode_event(event);
         }
+
         let Some(mut part) = self.parts.pop_front() else {
-            return Some(std::mem::take(&mut self.buffer).freeze()).filter(|it| !it.is_empty());
+            let rest = std::mem::take(&mut self.buffer).freeze();
+            return if rest.is_empty() { None } else { Some(rest) };
         };
+
         let chunk = if self.copies { take_chunk(&mut part) } else { std::mem::take(&mut part) };
         if !part.is_empty() {
             self.parts.push_front(part);
@@ -146,12 +163,16 @@ impl EventChunkEncoder {
     fn encode_event(&mut self, event: Event) {
         self.write_field_header(11, event.encoded_len());
         Event { r#type: event.r#type, ..Event::default() }.encode_raw(&mut self.buffer);
+
         for (number, kv) in [(2, event.kv), (3, event.prev_kv)] {
             let Some(kv) = kv else { continue };
             self.write_field_header(number, kv.encoded_len());
+
+            // The fields are in the order of their numbers: the key, the revisions and the version,
+            // the value, the lease.
             self.encode_bytes_field(1, kv.key);
-            let (key, value) = Default::default();
-            KeyValue { key, value, lease: 0, ..kv }.encode_raw(&mut self.buffer);
+            let revisions = KeyValue { key: Bytes::new(), value: Bytes::new(), lease: 0, ..kv };
+            revisions.encode_raw(&mut self.buffer);
             self.encode_bytes_field(5, kv.value);
             KeyValue { lease: kv.lease, ..KeyValue::default() }.encode_raw(&mut self.buffer);
         }
@@ -201,7 +222,8 @@ mod tests {
         let whole = WatchResponse { events: events.clone(), ..<_>::default() }.encode_to_vec();
         for copies in [false, true] {
             let events = events.clone().into_iter();
-            let (parts, buffer) = Default::default();
+            let parts = VecDeque::new();
+            let buffer = BytesMut::new();
             let chunks: Vec<_> = EventChunkEncoder { events, parts, buffer, copies }.collect();
             assert!(chunks.concat() == whole);
             assert_eq!(chunks.iter().any(|chunk| chunk.as_ptr() == long.as_ptr()), !copies);

@@ -22,9 +22,14 @@ impl Member {
     /// Returns the current memory limit for one request, in bytes, if `bytes` exceeds it. Returns
     /// `None` if the request fits.
     pub(crate) fn exceeded_request_memory_limit(&self, bytes: usize) -> Option<usize> {
-        let pool = self.pool.as_ref().filter(|pool| bytes > pool.guaranteed_bytes())?;
+        let pool = self.pool.as_ref()?;
+        if bytes <= pool.guaranteed_bytes() {
+            return None;
+        }
+
         let index_bytes = usize::try_from(self.reader().index_bytes()).unwrap_or(usize::MAX);
-        Some(pool.large_request_bytes_max(index_bytes)).filter(|room| *room < bytes)
+        let room = pool.large_request_bytes_max(index_bytes);
+        if room < bytes { Some(room) } else { None }
     }
 
     /// Waits until `bytes` bytes of the response budget are reserved. Returns `None` for a small
@@ -40,14 +45,19 @@ impl Member {
         if let Some(room) = self.exceeded_request_memory_limit(bytes) {
             return Err(refuse_oversized_request(room));
         }
+
         let mut share = self.budget.reserve(bytes).await;
         let Some(pool) = &self.pool else { return Ok(Some(share)) };
+
         // Each response that is not read leaves its first chunks on the connection.
-        while let Some(unsent) = unsent.filter(|unsent| unsent.is_backed_up()) {
+        while let Some(unsent) = unsent
+            && unsent.is_backed_up()
+        {
             drop(share);
             unsent.await_send_capacity().await;
             share = self.budget.reserve(bytes).await;
         }
+
         // From now on, further calls get less memory.
         share.counted = Some(pool.reserve_unchecked(MemoryCategory::Large, bytes));
         if bytes > pool.guaranteed_bytes() {
@@ -86,7 +96,8 @@ fn refuse_oversized_request(room: usize) -> Status {
 /// memory changes with the load.
 pub(crate) fn refuse_oversized_write(cost: Cost, room: usize) -> Status {
     count_memory_refusal();
-    let keys = (room - room / 8) / cost.applier_bytes.div_ceil(cost.writes.max(1)).max(1);
+    let bytes_per_key = cost.applier_bytes.div_ceil(cost.writes.max(1)).max(1);
+    let keys = (room - room / 8) / bytes_per_key;
     let is_deletion = cost.written_bytes < cost.applier_bytes / 8;
     let (what, verb) = if is_deletion { ("deletion", "delete") } else { ("txn", "write") };
     let limit = size(budget::limit().unwrap_or(0));

@@ -33,6 +33,14 @@ impl HealthService {
     }
 }
 
+/// The state of an open health `Watch` stream.
+struct HealthWatch {
+    call: Arc<MethodMetrics>,
+    replica: Replica,
+    /// The last status that the client has got.
+    sent: Option<ServingStatus>,
+}
+
 type HealthResponseStream =
     Pin<Box<dyn Stream<Item = Result<pb::HealthCheckResponse, Status>> + Send>>;
 
@@ -64,17 +72,19 @@ impl Health for HealthService {
         request: Request<pb::HealthCheckRequest>,
     ) -> Result<Response<HealthResponseStream>, Status> {
         let is_known = request.into_inner().service.is_empty();
-        let watched = (Arc::clone(&self.call), self.replica.clone(), None::<ServingStatus>);
-        let states = stream::unfold(watched, move |(call, replica, sent)| async move {
+        let watch =
+            HealthWatch { call: Arc::clone(&self.call), replica: self.replica.clone(), sent: None };
+        let states = stream::unfold(watch, move |mut watch| async move {
             loop {
-                let status =
-                    if is_known { serving_status(&replica) } else { ServingStatus::ServiceUnknown };
-                if Some(status) != sent {
-                    call.sent.inc();
-                    return Some((
-                        Ok::<_, Status>(health_response(status)),
-                        (call, replica, Some(status)),
-                    ));
+                let status = if is_known {
+                    serving_status(&watch.replica)
+                } else {
+                    ServingStatus::ServiceUnknown
+                };
+                if Some(status) != watch.sent {
+                    watch.call.sent.inc();
+                    watch.sent = Some(status);
+                    return Some((Ok::<_, Status>(health_response(status)), watch));
                 }
                 sleep(HEALTH_POLL_INTERVAL).await;
             }

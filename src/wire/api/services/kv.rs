@@ -55,27 +55,34 @@ impl KvService {
     ) -> Result<RangeResult, Status> {
         let member = &*self.member;
         call.set_load_label(CallLoadLabel::for_range_request(&request));
+
+        // The dispatcher lets every range through to a learner, because only the decoded request
+        // says whether it is serializable.
         let is_served = request.serializable || *call.credentials == Credentials::Agent;
         if !is_served && member.is_learner() {
             return Err(status::NOT_FOR_LEARNER.into());
         }
         validate::check_range(&request)?;
+
+        // A linearizable read catches up first, so that its permissions are the newest ones too.
         let mut caller = self
             .linearize_and_authorize(call, Operation::Range(&request), !request.serializable)
             .await?;
         member.replica.counters().ranges.inc();
+
         // Estimating the size first would slow all gets. So a large value is dropped, and read
         // again with a memory reservation.
         let is_small = |response: &pb::RangeResponse| {
             response.kvs.iter().all(|kv| kv.key.len() + kv.value.len() < large_response_bytes_min())
         };
-        let is_quick = request.range_end.is_empty() && !member.reader().is_cold_get(&request);
-        let got = is_quick.then(|| member.reader().range(&request));
-        let got = got.transpose()?.filter(is_small);
-        let (mut response, rows) = match got {
+        let is_quick_get = request.range_end.is_empty() && !member.reader().is_cold_get(&request);
+        let got = if is_quick_get { Some(member.reader().range(&request)?) } else { None };
+        let (mut response, rows) = match got.filter(is_small) {
             Some(response) => (response, None),
             None => Box::pin(self.serve_costly_range(call, request, &mut caller)).await?,
         };
+
+        // The permissions may have changed between their check and the read.
         member.check_auth_revision(&caller)?;
         member.fill_header(&mut response.header);
         Ok((response, rows))
@@ -90,6 +97,8 @@ impl KvService {
         let reader = self.member.reader();
         let operation = Operation::Range(&request);
         let estimate = reader.estimate(operation);
+
+        // A long list is not held in memory: its rows are read while they are sent.
         let is_long =
             !is_cheap_read(estimate.cost) || estimate.cost.held_bytes >= large_response_bytes_min();
         // Without a memory limit, a single value is sent faster as a whole.
@@ -99,16 +108,18 @@ impl KvService {
             && call.encoding == ResponseEncoding::Pieces
             && reader.has_listing(&request)
         {
+            // The reservation may wait, so the permissions are checked again after it.
             call.reserve_range_chunks().await?;
             *caller = self.member.authorize_operation(call.credentials, operation).await?;
-            let rows = run_long_read(reader, None, move |it| it.listing(&request)).await?.0?;
+            let list = move |reader: &Reader| reader.listing(&request);
+            let rows = run_long_read(reader, None, list).await?.0?;
             return Ok((rows.frame(), Some(Box::new(rows))));
         }
+
         self.reserve_read_memory(call, operation, estimate, caller).await?;
-        Ok((
-            self.run_store_read(call, estimate, move |reader| reader.range(&request)).await??,
-            None,
-        ))
+        let read = move |reader: &Reader| reader.range(&request);
+        let response = self.run_store_read(call, estimate, read).await??;
+        Ok((response, None))
     }
 
     /// Serves a Put request.
@@ -120,14 +131,20 @@ impl KvService {
         let member = &*self.member;
         call.set_load_label(CallLoadLabel::new("put", &request.key, &[]));
         validate::check_put(&request)?;
+
+        // With either option, the put needs memory for the old value, which may be large.
         if request.prev_kv || request.ignore_value {
             let operation = Operation::Put(&request);
             call.reserve_memory(member, operation, member.reader().estimate(operation)).await?;
         }
+
+        // A put that exceeds the quota never enters the log; the check proposes an alarm instead.
         let request = Request::Put(request);
         member.check_storage_quota(call.credentials, &request).await?;
         let reply =
             member.propose_with_reservation(call.credentials, request, &mut call.share).await?;
+
+        // The store's reply is the same on all members, so its header has only the revision.
         let mut reply = expect_reply!(reply, Put);
         member.fill_header(&mut reply.header);
         Ok(reply)
@@ -143,11 +160,13 @@ impl KvService {
         let operation = Operation::Delete(&request);
         call.set_load_label(CallLoadLabel::new("delete", &request.key, &request.range_end));
         validate::check_delete_range(&request)?;
+
         call.reserve_memory(member, operation, member.reader().estimate(operation)).await?;
         let request = Request::DeleteRange(request);
         let reply =
             member.propose_with_reservation(call.credentials, request, &mut call.share).await?;
         let mut reply = expect_reply!(reply, DeleteRange);
+
         member.fill_header(&mut reply.header);
         Ok(reply)
     }
@@ -160,21 +179,24 @@ impl KvService {
     ) -> Result<pb::TxnResponse, Status> {
         clear_negative_revisions(&mut request);
         let member = &*self.member;
+
+        // The load counts under the branch that runs, which is known only from the reply.
         let (estimate, parts) = member.reader().estimate_txn(&request);
         let [success, failure] = parts.map(CallLoadLabel::for_txn_branch);
         call.set_load_label(success);
         validate::check_txn(&request, member.options.txn_ops_max)?;
+
         let mut reply = if self.can_bypass_raft_log(estimate) {
             Box::pin(self.serve_read_only_txn(call, request, estimate)).await?
         } else {
             call.reserve_memory(member, Operation::Txn(&request), estimate).await?;
             let request = Request::Txn(request);
             member.check_storage_quota(call.credentials, &request).await?;
-            expect_reply!(
-                member.propose_with_reservation(call.credentials, request, &mut call.share).await?,
-                Txn
-            )
+            let reply =
+                member.propose_with_reservation(call.credentials, request, &mut call.share).await?;
+            expect_reply!(reply, Txn)
         };
+
         // Writes that were under way can make the response much larger than its estimate.
         if member.pool.is_some()
             && estimate.writes
@@ -185,6 +207,7 @@ impl KvService {
                  memory limit",
             ));
         }
+
         if !reply.succeeded {
             call.set_load_label(failure);
         }
@@ -195,11 +218,15 @@ impl KvService {
     /// Whether a txn can be served without the raft log. A read-only txn with nested txns goes
     /// through the log while the alarm `CORRUPT` is on, so that it is refused there.
     fn can_bypass_raft_log(&self, estimate: Estimate) -> bool {
-        let is_corrupt = || {
-            let alarms = self.member.reader().alarms();
-            alarms.iter().any(|alarm| alarm.alarm() == pb::AlarmType::Corrupt)
-        };
-        !(estimate.writes || estimate.is_nested && is_corrupt())
+        if estimate.writes {
+            return false;
+        }
+        if !estimate.is_nested {
+            return true;
+        }
+
+        let alarms = self.member.reader().alarms();
+        !alarms.iter().any(|alarm| alarm.alarm() == pb::AlarmType::Corrupt)
     }
 
     async fn serve_read_only_txn(
@@ -212,15 +239,19 @@ impl KvService {
         let is_linearizable = estimate.is_linearizable || estimate.is_nested;
         let mut caller =
             self.linearize_and_authorize(call, Operation::Txn(&request), is_linearizable).await?;
+
         // The store may have grown during the wait.
         let estimate = self.member.reader().estimate(Operation::Txn(&request));
         self.reserve_read_memory(call, Operation::Txn(&request), estimate, &mut caller).await?;
         let response =
             self.run_store_read(call, estimate, move |reader| reader.txn(&request)).await??;
+
         let counters = self.member.replica.counters();
         let count = count_range_responses(&response);
         counters.ranges.inc_by(count);
         counters.txns.inc_by(u64::from(count > 1));
+
+        // The permissions may have changed between their check and the read.
         self.member.check_auth_revision(&caller)?;
         Ok(response)
     }
@@ -236,6 +267,9 @@ impl KvService {
         if is_linearizable {
             self.member.replica.linearize_in_group().await?;
         }
+
+        // The wait for the client comes second: the ReadIndex releases many reads at once, and all
+        // of them would build their responses.
         call.await_send_capacity().await;
         self.member.authorize_operation(call.credentials, operation).await
     }
@@ -262,10 +296,13 @@ impl KvService {
         estimate: Estimate,
         read: impl FnOnce(&Reader) -> T + Send + 'static,
     ) -> Result<T, Status> {
-        let waits = 0 < estimate.cost.reads && self.member.reader().is_cold();
-        if !waits && (is_cheap_read(estimate.cost) || estimate.cost.looks == 1) {
+        // A read on this thread delays all connections of the thread.
+        let may_wait_for_disk = 0 < estimate.cost.reads && self.member.reader().is_cold();
+        if !may_wait_for_disk && (is_cheap_read(estimate.cost) || estimate.cost.looks == 1) {
             return Ok(read(self.member.reader()));
         }
+
+        // The thread holds the reservation, because it may outlive a cancelled call.
         let (result, share) = run_long_read(self.member.reader(), call.share.take(), read).await?;
         call.share = share;
         Ok(result)

@@ -22,6 +22,8 @@ use kat_core::store::{Caller, Cost, Estimate, Operation, Reader};
 const TXN_VISITED_ROWS_MAX: usize = 4 << 20;
 /// The maximum bytes that a writing txn may return: no gRPC message is larger.
 const TXN_RESPONSE_BYTES_MAX: usize = i32::MAX as usize;
+/// The memory, in bytes, that a response may use without being counted under a memory limit.
+const UNCOUNTED_RESPONSE_BYTES_MAX: usize = 2 << 10;
 
 /// The context of one KV call, whether it arrived directly, through tonic, or from a lock or
 /// election.
@@ -48,8 +50,15 @@ pub(crate) type ResponseMemory = (RequestMemory, Option<OwnedSemaphorePermit>);
 impl<'a> KvCall<'a> {
     /// Creates the context of a call with these credentials, with no memory reserved yet.
     pub(crate) fn new(credentials: &'a Credentials, encoding: ResponseEncoding) -> KvCall<'a> {
-        let (unsent, describe, share, held) = Default::default();
-        KvCall { credentials, encoding, has_budget: true, unsent, describe, share, held }
+        KvCall {
+            credentials,
+            encoding,
+            has_budget: true,
+            unsent: None,
+            describe: None,
+            share: None,
+            held: None,
+        }
     }
 
     pub(super) fn set_load_label(&mut self, subject: CallLoadLabel) {
@@ -72,12 +81,17 @@ impl<'a> KvCall<'a> {
         member: &Member,
         bytes: usize,
     ) -> Result<(), Status> {
-        match self.unsent.and_then(|it| it.intake.as_ref()).filter(|_| bytes > 2 << 10) {
-            Some(intake) if intake.is_under_memory_pressure() => {
-                self.share = Some(Box::pin(member.budget.reserve(bytes)).await);
-            }
-            Some(intake) => self.held = Some((intake.reserve_or_refuse(bytes)?, None)),
-            None => {}
+        let Some(intake) = self.unsent.and_then(|unsent| unsent.intake.as_ref()) else {
+            return Ok(());
+        };
+        if bytes <= UNCOUNTED_RESPONSE_BYTES_MAX {
+            return Ok(());
+        }
+
+        if intake.is_under_memory_pressure() {
+            self.share = Some(Box::pin(member.budget.reserve(bytes)).await);
+        } else {
+            self.held = Some((intake.reserve_or_refuse(bytes)?, None));
         }
         Ok(())
     }
@@ -85,7 +99,7 @@ impl<'a> KvCall<'a> {
     /// Under a memory limit, waits until the connection may stream another range, and counts the
     /// chunks that the connection will buffer for it.
     pub(super) async fn reserve_range_chunks(&mut self) -> Result<(), Status> {
-        if let Some(intake) = self.unsent.and_then(|it| it.intake.as_ref()) {
+        if let Some(intake) = self.unsent.and_then(|unsent| unsent.intake.as_ref()) {
             let turn = Arc::clone(&intake.lists).acquire_owned().await.ok();
             self.held = Some((intake.reserve_or_refuse(3 * MEMORY_LIMITED_CHUNK_BYTES)?, turn));
         }
@@ -105,6 +119,7 @@ impl<'a> KvCall<'a> {
         {
             return self.reserve_small_response(member, bytes).await;
         }
+
         // Boxed, so that small calls do not carry its state.
         Box::pin(self.reserve_large_request(member, operation, estimate)).await
     }
@@ -121,6 +136,8 @@ impl<'a> KvCall<'a> {
             member.replica.linearize().await?;
             member.authorize_operation(self.credentials, operation).await?;
         }
+
+        // A loose estimate may be far too high, so it must not refuse the request.
         let keys = usize::try_from(member.reader().keys_total()).unwrap_or(usize::MAX);
         let steps = keys.saturating_add(TXN_VISITED_ROWS_MAX);
         if estimate.is_loose {
@@ -128,29 +145,35 @@ impl<'a> KvCall<'a> {
             let exact = move |reader: &Reader| reader.estimate_within((&op).into(), steps);
             estimate = run_long_read(member.reader(), None, exact).await?.0;
         }
+
         if matches!(operation, Operation::Txn(_)) && would_stall_writers(estimate, steps) {
             return Err(status::TOO_MANY_OPS.into());
         }
         let cost = estimate.cost;
-        if let Some(room) =
-            member.exceeded_request_memory_limit(cost.applier_bytes).filter(|_| self.has_budget)
+        if self.has_budget
+            && let Some(room) = member.exceeded_request_memory_limit(cost.applier_bytes)
         {
             return Err(fit::refuse_oversized_write(cost, room));
         }
+
         let bytes = self.bytes_to_reserve(member, cost);
         self.share = member.reserve_response_memory(bytes, self.unsent).await?;
-        self.reserve_small_response(member, if self.share.is_none() { bytes } else { 0 }).await
+        if self.share.is_none() {
+            self.reserve_small_response(member, bytes).await?;
+        }
+        Ok(())
     }
 
     fn bytes_to_reserve(&self, member: &Member, cost: Cost) -> usize {
-        // The window of in-flight proposals already bounds the memory of smaller writes.
-        let counts = member.pool.is_some() && cost.applier_bytes >= 4 * large_response_bytes_min();
-        let applier_bytes = if counts { cost.applier_bytes } else { 0 };
-        if self.has_budget {
-            self.encoding.estimate_memory_bytes(cost).saturating_add(applier_bytes)
-        } else {
-            0
+        if !self.has_budget {
+            return 0;
         }
+
+        // The window of in-flight proposals already bounds the memory of smaller writes.
+        let is_large_write =
+            member.pool.is_some() && cost.applier_bytes >= 4 * large_response_bytes_min();
+        let applier_bytes = if is_large_write { cost.applier_bytes } else { 0 };
+        self.encoding.estimate_memory_bytes(cost).saturating_add(applier_bytes)
     }
 }
 

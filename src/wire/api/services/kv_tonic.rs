@@ -41,9 +41,11 @@ macro_rules! serve {
         let mut describe = |subject| _ = tally.with_locked(|tally| tally.subject = subject);
         let credentials = Credentials::from_request(&$request);
         let unsent = UnsentBytes::from_request(&$request);
+
         let mut call = KvCall::new(&credentials, ResponseEncoding::Compressed);
         call.unsent = unsent.as_deref();
         call.describe = Some(&mut describe);
+
         let response = KvService::$method($service, &mut call, $request.into_inner()).await?;
         response_with_budget_share(response, call.share)
     }};
@@ -91,6 +93,7 @@ impl Kv for KvService {
         let is_compressed = encoded::wants_compressed_response(&request);
         let request = request.into_inner();
         validate::check_range_stream(&request)?;
+
         let call = &mut KvCall::new(&credentials, ResponseEncoding::Compressed);
         let member = Arc::clone(&self.member);
         if request.sort_target() != SortTarget::Key {
@@ -98,6 +101,7 @@ impl Kv for KvService {
             // memory like a Range.
             call.unsent = unsent.as_deref();
             let (mut whole, _) = KvService::range(self, call, request).await?;
+
             let encode = move |_: &Reader| {
                 let kvs = pb::RangeResponse { kvs: take(&mut whole.kvs), ..Default::default() };
                 let mut buffer = vec![0; HEAD_BYTES_MAX];
@@ -109,13 +113,16 @@ impl Kv for KvService {
                 run_long_read(self.member.reader(), call.share.take(), encode).await?;
             return Ok(encoded::self_encoded_response(into_chunk_stream(message?, share)));
         }
+
         let caller = self
             .linearize_and_authorize(call, Operation::Range(&request), !request.serializable)
             .await?;
         member.replica.counters().ranges.inc();
+
         let bytes_target = budget::scaled(member.options.request_bytes_max);
         let begin = move |reader: &Reader| reader.range_stream(&request, bytes_target);
         let pieces = run_long_read(member.reader(), None, begin).await?.0?;
+
         let call =
             Arc::new(RangeStreamCall { member, caller, unsent, bytes_target, is_compressed });
         let messages =
@@ -133,6 +140,7 @@ impl Kv for KvService {
         let pb::CompactionRequest { revision, physical } = request.into_inner();
         let request = store::Request::Compact(pb::CompactionRequest { revision, physical });
         let mut reply = expect_reply!(self.member.propose_as_server(request).await?, Compact);
+
         if physical {
             self.member.replica.purged(revision).await;
         }
@@ -164,11 +172,16 @@ impl RangeStreamCall {
             Some(unsent) => Some(unsent.reserve_stream_message(bytes_max).await),
             None => None,
         };
+
         let member = Arc::clone(&self.member);
         let share = async move {
-            member.pool.as_ref()?;
-            Some(member.budget.reserve(2 * (bytes_max + member.message_bytes_max())).await)
+            if member.pool.is_some() {
+                Some(member.budget.reserve(2 * (bytes_max + member.message_bytes_max())).await)
+            } else {
+                None
+            }
         };
+
         spawn_chunk_read(share, move |share| {
             let mut buffer = vec![0; HEAD_BYTES_MAX];
             let Some(piece) = pieces.next_encoded_piece(&mut buffer)? else { return Ok(None) };

@@ -35,9 +35,12 @@ pub(crate) async fn renew_lease(
         member.replica.keep_alive(id).await
     };
     let here = move || async move { none_if_not_leader(renew().await) };
+
     let there = move |leader| {
         abort_on_leader_change(member, leader, async move {
             let ttl = member.peers.renew_lease_as_user(leader, id, user).await?;
+            // The client should learn that its lease has ended only once this member has deleted
+            // the lease's keys.
             if ttl == 0 {
                 member.replica.lease_ended(id).await;
             }
@@ -60,6 +63,7 @@ pub(crate) async fn time_to_live(
         granted_ttl: remaining.granted,
         keys: Vec::new(),
     };
+
     let here = move || async move {
         let remaining = member.replica.time_to_live(id).await;
         none_if_not_leader(remaining.map(|remaining| remaining.map(response)))
@@ -87,7 +91,9 @@ async fn abort_on_leader_change<T>(
     call: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
     // Two round trips: one to the leader, and one in which the leader confirms its leadership.
-    (0..2).for_each(|_| Meter::add_round_trip());
+    Meter::add_round_trip();
+    Meter::add_round_trip();
+
     tokio::select! {
         answer = call => answer,
         () = member.replica.led_by_other(leader) => {
@@ -113,7 +119,9 @@ where
             if let Some(answer) = here().await? {
                 return Ok(answer);
             }
-            if let Some(leader) = member.replica.status().leader.filter(|leader| *leader != own) {
+            if let Some(leader) = member.replica.status().leader
+                && leader != own
+            {
                 match there(leader).await {
                     Err(why) if why.code() == Code::Unavailable => {
                         tracing::debug!(%leader, %why, "the raft leader does not answer yet");
@@ -124,6 +132,7 @@ where
             sleep(FORWARD_RETRY_DELAY).await;
         }
     };
+
     let outcome = timeout(request_timeout(member.options.election_timeout), calls).await;
     outcome.unwrap_or_else(|_elapsed| {
         let has_leader = member.replica.status().leader.is_some();

@@ -54,6 +54,7 @@ impl LeaseService {
     ) -> Result<(Option<Vec<Bytes>>, Option<BudgetShare>), Status> {
         self.member.replica.linearize().await?;
         let caller = authorize_lease_access(&self.member, credentials, id, Access::Read).await?;
+
         let reader = self.member.reader();
         // The list shares the keys of the store; its encoding and compression copy them.
         let Weight { keys, bytes, .. } = reader.weigh_lease(id);
@@ -62,6 +63,7 @@ impl LeaseService {
             .reserve_response_memory(LISTED_ITEM_OVERHEAD_BYTES * keys + 3 * bytes, unsent)
             .await?;
         unsent::await_capacity_unless_reserved(unsent, &share).await;
+
         let list = move |reader: &Reader| {
             let keys = reader.lease(id).map(|lease| lease.keys);
             // Keys may have been attached, or permissions revoked, during the wait.
@@ -89,15 +91,15 @@ impl Lease for LeaseService {
         let mut grant = request.into_inner();
         self.member.require_authenticated_caller(&credentials).await?;
         self.member.check_storage_quota(&credentials, &store::Request::LeaseGrant(grant)).await?;
+
         grant.ttl = grant.ttl.max(self.member.options.lease_ttl_min);
         if grant.id == 0 {
             grant.id = random_lease_id();
         }
+
         let request = store::Request::LeaseGrant(grant);
-        let mut reply = expect_reply!(
-            self.member.propose_with_credentials(&credentials, request).await?,
-            LeaseGrant
-        );
+        let reply = self.member.propose_with_credentials(&credentials, request).await?;
+        let mut reply = expect_reply!(reply, LeaseGrant);
         self.member.fill_header(&mut reply.header);
         Ok(Response::new(reply))
     }
@@ -110,15 +112,19 @@ impl Lease for LeaseService {
         self.member.require_authenticated_caller(&credentials).await?;
         let member = &self.member;
         let revoke = request.into_inner();
+
         let mut share = None;
         if member.pool.is_some() {
             // Never refuse a large lease: it would expire anyway. The store then keeps no events
             // for it.
             let bytes = member.reader().estimate_revocation(LeaseId(revoke.id)).applier_bytes;
-            let bytes =
-                member.exceeded_request_memory_limit(bytes).map_or(bytes, |room| room - room / 8);
+            let bytes = match member.exceeded_request_memory_limit(bytes) {
+                Some(room) => room - room / 8,
+                None => bytes,
+            };
             share = member.reserve_response_memory(bytes, None).await?;
         }
+
         let request = store::Request::LeaseRevoke(revoke);
         let reply = member.propose_with_reservation(&credentials, request, &mut share).await?;
         let mut reply = expect_reply!(reply, LeaseRevoke);
@@ -132,10 +138,13 @@ impl Lease for LeaseService {
         &self,
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> Result<Response<KeepAliveResponseStream>, Status> {
-        let client = Arc::new((
-            Credentials::from_request(&request),
-            SharedTally::from_stream_request(&request),
-        ));
+        let client = Arc::new(KeepAliveClient {
+            credentials: Credentials::from_request(&request),
+            tally: SharedTally::from_stream_request(&request),
+        });
+
+        // The renewals of a stream run concurrently and outlive this function, so each owns its
+        // handles.
         let member = Arc::clone(&self.member);
         let call = Arc::clone(&self.call);
         let renew = move |request| {
@@ -144,9 +153,11 @@ impl Lease for LeaseService {
             let client = Arc::clone(&client);
             async move { serve_keep_alive(&member, &call, &client, request).await }
         };
+
         let requests = stream::try_unfold(request.into_inner(), |mut requests| async move {
             Ok::<_, Status>(requests.message().await?.map(|request| (request, requests)))
         });
+
         let call = Arc::clone(&self.call);
         let renewals = renew_concurrently(requests, renew).inspect_ok(move |_| call.sent.inc());
         Ok(Response::new(Box::pin(renewals)))
@@ -161,6 +172,7 @@ impl Lease for LeaseService {
         let pb::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
         self.member.require_authenticated_caller(&credentials).await?;
         let mut found = leader::time_to_live(&self.member, LeaseId(id)).await?;
+
         let mut share = None;
         if keys && let Some(response) = found.take() {
             let (list, reserved) =
@@ -168,6 +180,7 @@ impl Lease for LeaseService {
             found = list.map(|keys| pb::LeaseTimeToLiveResponse { keys, ..response });
             share = reserved;
         }
+
         let missing = pb::LeaseTimeToLiveResponse { id, ttl: -1, ..Default::default() };
         let mut response = found.unwrap_or(missing);
         response.header = self.member.current_response_header();
@@ -181,14 +194,13 @@ impl Lease for LeaseService {
         self.member.replica.linearize().await?;
         let caller =
             self.member.require_authenticated_caller(&Credentials::from_request(&request)).await?;
+
         let replica = self.member.replica.clone();
         let bytes = replica.lease_count().saturating_mul(LISTED_ITEM_OVERHEAD_BYTES);
         let share = self.member.reserve_response_memory(bytes, None).await?;
-        unsent::await_capacity_unless_reserved(
-            UnsentBytes::from_request(&request).as_deref(),
-            &share,
-        )
-        .await;
+        let unsent = UnsentBytes::from_request(&request);
+        unsent::await_capacity_unless_reserved(unsent.as_deref(), &share).await;
+
         let list = move |reader: &Reader| {
             let leases = replica.leases();
             if reader.is_auth_on() {
@@ -197,6 +209,7 @@ impl Lease for LeaseService {
             let statuses = leases.into_iter().map(|LeaseId(id)| pb::LeaseStatus { id });
             Ok::<_, Rejection>(statuses.collect())
         };
+
         let (leases, share) = run_long_read(self.member.reader(), share, list).await?;
         let header = self.member.current_response_header();
         Ok(response_with_budget_share(pb::LeaseLeasesResponse { header, leases: leases? }, share))
@@ -213,10 +226,16 @@ fn renew_concurrently<T, F: Future<Output = Result<T, Status>>>(
     requests.map(renew).buffered(CONCURRENT_RENEWALS_MAX)
 }
 
+/// The client of a keep-alive stream.
+struct KeepAliveClient {
+    credentials: Credentials,
+    tally: SharedTally,
+}
+
 async fn serve_keep_alive(
     member: &Member,
     call: &MethodMetrics,
-    (credentials, tally): &(Credentials, SharedTally),
+    client: &KeepAliveClient,
     request: Result<pb::LeaseKeepAliveRequest, Status>,
 ) -> Result<pb::LeaseKeepAliveResponse, Status> {
     let bytes_max = member.message_bytes_max();
@@ -225,12 +244,18 @@ async fn serve_keep_alive(
     let pb::LeaseKeepAliveRequest { id } = request.map_err(refused)?;
     call.received.inc();
     let began = Instant::now();
+
     // Read before the renewal, because the lease certainly existed at this revision.
     let header = member.current_response_header();
-    let ttl = renew_if_permitted(member, credentials, LeaseId(id)).await?;
+
+    // The credentials are checked for each renewal, because a stream can outlive its token or its
+    // permissions.
+    let ttl = renew_if_permitted(member, &client.credentials, LeaseId(id)).await?;
     let response = pb::LeaseKeepAliveResponse { header, id, ttl };
+
+    // The stream itself is no call in the load statistics; each renewal is one.
     let request = pb::LeaseKeepAliveRequest { id };
-    tally.count_stream_request(began, request.encoded_len(), response.encoded_len());
+    client.tally.count_stream_request(began, request.encoded_len(), response.encoded_len());
     Ok(response)
 }
 
@@ -243,12 +268,18 @@ async fn renew_if_permitted(
     id: LeaseId,
 ) -> Result<i64, Status> {
     let renewed = match authorize_lease_access(member, credentials, id, Access::Write).await {
-        Ok(it) => leader::renew_lease(member, id, (!it.is_agent).then_some(&it.user)).await,
+        Ok(caller) => {
+            let user = if caller.is_agent { None } else { Some(caller.user.as_str()) };
+            leader::renew_lease(member, id, user).await
+        }
         Err(denial) => Err(denial),
     };
     if !renewed.as_ref().is_err_and(|why| why.code() == Code::PermissionDenied) {
         return renewed;
     }
+
+    // The ReadIndex brings this member's permissions up to date, so the leader need not check the
+    // user again.
     member.replica.linearize().await?;
     authorize_lease_access(member, credentials, id, Access::Write).await?;
     leader::renew_lease(member, id, None).await

@@ -48,7 +48,8 @@ impl<R: Clone + Send + Sync + 'static> RowStream<R> {
     pub(crate) fn into_chunks(self) -> impl Stream<Item = Result<Bytes, Status>> + Send {
         let first = RowBatch { sent: 0, rest: None, after: Some(self.rows.clone()) };
         stream::try_unfold((self, first), |(mut listing, piece)| async move {
-            Ok(listing.next_chunk(piece).await?.map(|(chunk, piece)| (chunk, (listing, piece))))
+            let next = listing.next_chunk(piece).await?;
+            Ok(next.map(|(chunk, piece)| (chunk, (listing, piece))))
         })
         .try_filter(|chunk| std::future::ready(!chunk.is_empty()))
     }
@@ -57,19 +58,21 @@ impl<R: Clone + Send + Sync + 'static> RowStream<R> {
         &mut self,
         piece: RowBatch<R>,
     ) -> Result<Option<(Bytes, RowBatch<R>)>, Status> {
-        Ok(Some(match piece.rest.as_ref().map(LargeResponse::next_chunk) {
+        let next = match piece.rest.as_ref().map(LargeResponse::next_chunk) {
             Some(NextChunk::Piece(chunk)) => {
                 let sent = piece.sent + chunk.len();
                 (chunk, RowBatch { sent, ..piece })
             }
             Some(NextChunk::Last(chunk)) => (chunk, RowBatch { rest: None, ..piece }),
+            // `self.rows` is still at the start of this batch, so the batch can be read again.
             Some(NextChunk::Reclaimed) => self.read_batch(Some(piece.sent)).await?,
             None => {
                 let Some(rows) = piece.after else { return Ok(None) };
                 self.rows = rows;
                 self.read_batch(None).await?
             }
-        }))
+        };
+        Ok(Some(next))
     }
 
     /// Reads a batch of rows from the store, and returns a chunk to send and the batch's remainder.
@@ -78,30 +81,42 @@ impl<R: Clone + Send + Sync + 'static> RowStream<R> {
     /// progresses; otherwise the chunk may be empty.
     async fn read_batch(&self, again: Option<usize>) -> Result<(Bytes, RowBatch<R>), Status> {
         let sent = again.unwrap_or(0);
-        let mut rows = self.rows.clone();
-        let read = self.read;
-        let member = Arc::clone(&self.member);
+
+        // A reread must reach beyond the bytes that are already sent.
         let is_short = self.unsent.as_ref().is_some_and(|unsent| unsent.wants_small_chunks());
-        let target =
-            if is_short { MEMORY_LIMITED_CHUNK_BYTES } else { ENCODE_BATCH_BYTES }.max(sent + 1);
+        let batch_bytes = if is_short { MEMORY_LIMITED_CHUNK_BYTES } else { ENCODE_BATCH_BYTES };
+        let target = batch_bytes.max(sent + 1);
         let capacity = self.bytes.min(target + self.longest + MEMORY_LIMITED_CHUNK_BYTES);
+
         // The engine has a copy of the rows while they are read.
         let memory = 2 * capacity.max(self.longest);
+        let member = Arc::clone(&self.member);
         let share = async move {
-            member.pool.as_ref()?;
-            Some(member.budget.reserve_chunk(memory).await)
+            if member.pool.is_some() {
+                Some(member.budget.reserve_chunk(memory).await)
+            } else {
+                None
+            }
         };
+
+        // The thread reads from a clone, so that `self.rows` stays at the start of the batch.
+        let mut rows = self.rows.clone();
+        let read = self.read;
         spawn_chunk_read(share, move |share| {
             let mut piece = Vec::with_capacity(capacity.min(target + MEMORY_LIMITED_CHUNK_BYTES));
-            let after = read(&mut rows, &mut piece, target)?.then_some(rows);
+            let has_more = read(&mut rows, &mut piece, target)?;
+            let after = has_more.then_some(rows);
             let Some(share) = share else {
                 return Ok((piece.into(), RowBatch { sent, rest: None, after }));
             };
+
+            // Under a memory limit, the unsent bytes stay with their reservation, where waiting
+            // calls can reclaim them.
             piece.drain(..sent.min(piece.len()));
             let mut piece = Bytes::from(piece.into_boxed_slice());
             let chunk = if again.is_some() { take_chunk(&mut piece) } else { Bytes::new() };
             let sent = sent + chunk.len();
-            let rest = (!piece.is_empty()).then(|| share.into_chunk_response(piece));
+            let rest = if piece.is_empty() { None } else { Some(share.into_chunk_response(piece)) };
             Ok((chunk, RowBatch { sent, rest, after }))
         })
         .await

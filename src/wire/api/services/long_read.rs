@@ -54,12 +54,17 @@ pub(crate) async fn run_long_read<T: Send + 'static>(
     share: Option<BudgetShare>,
     work: impl FnOnce(&Reader) -> T + Send + 'static,
 ) -> Result<(T, Option<BudgetShare>), Status> {
+    // If the caller is cancelled, this guard is dropped, and the read stops at its next check.
     let caller = CancelGuard::default();
     let flow = Flow::current();
+
+    // The thread's slot lasts as long as the read. The pacer gives the unpaced slot back when the
+    // read first needs a time slice.
     let thread = READ_THREAD_LANE.enter(flow, 1).await;
     let pace = ReadPacer::new(&caller, Arc::clone(&TIME_SLICE_LANE));
     let start = UNPACED_READ_LANE.enter(flow, 1).await;
     pace.now.lock().start = Some(start);
+
     let reader = reader.paced(Arc::new(move || pace.await_time_slice()));
     run_blocking(move || {
         let _thread = thread;
@@ -81,8 +86,14 @@ pub(crate) async fn spawn_chunk_read<M: Send + 'static, T: Send + 'static>(
     let task = tokio::spawn(flow.scope(async move {
         let memory = memory.await;
         let running = UNPACED_READ_LANE.enter(flow, 1).await;
-        spawn_blocking(payer.wrap(move || (work(memory), running).0)).await
+        spawn_blocking(payer.wrap(move || {
+            let result = work(memory);
+            drop(running);
+            result
+        }))
+        .await
     }));
+
     let done = AbortOnDropHandle::new(task).await.flatten();
     done.map_err(|error| Status::internal(format!("a response was aborted: {error}")))?
 }
@@ -133,7 +144,8 @@ impl ReadPacer {
         let since = *now.since.get_or_insert_with(Instant::now);
         if since.elapsed() >= TIME_SLICE && !self.is_cancelled.load(Ordering::Relaxed) {
             // The turn is given back first, so that waiting reads come before this one.
-            (now.start, now.turn) = (None, None);
+            now.start = None;
+            now.turn = None;
             now.turn = Some(block_on(self.turns.enter(self.flow, 1)));
             now.since = Some(Instant::now());
         }

@@ -43,9 +43,12 @@ pub(crate) struct MaintenanceService {
 impl MaintenanceService {
     /// Creates the `Maintenance` service of a member.
     pub(crate) fn new(member: Arc<Member>) -> MaintenanceService {
-        let [defragmentation, next_defragmentation] = [1, 1].map(Semaphore::new).map(Arc::new);
-        let snapshots = SnapshotSender::new();
-        MaintenanceService { member, snapshots, defragmentation, next_defragmentation }
+        MaintenanceService {
+            member,
+            snapshots: SnapshotSender::new(),
+            defragmentation: Arc::new(Semaphore::new(1)),
+            next_defragmentation: Arc::new(Semaphore::new(1)),
+        }
     }
 
     /// Returns the storage version, which is the cluster version; empty until that is decided.
@@ -58,6 +61,7 @@ impl MaintenanceService {
     async fn validate_downgrade_target(&self, version: &str) -> Result<String, Status> {
         let wanted = Version::parse(version).ok_or(status::WRONG_DOWNGRADE_FORMAT)?;
         self.member.replica.linearize().await?;
+
         let reader = self.member.reader();
         let current = reader.cluster_version().and_then(|version| Version::parse(&version));
         let current = current.ok_or(status::CLUSTER_VERSION_UNKNOWN)?;
@@ -84,6 +88,9 @@ impl Maintenance for MaintenanceService {
         } else {
             self.member.check_admin_linearized(&credentials).await?;
         }
+
+        // Disarming all members takes several proposals, which a client that disconnects must not
+        // interrupt.
         let member = Arc::clone(&self.member);
         let steps = async move { propose_alarm(&member, &credentials, request).await };
         let mut reply = if disarms_all_members(&request) {
@@ -91,6 +98,7 @@ impl Maintenance for MaintenanceService {
         } else {
             steps.await?
         };
+
         self.member.fill_header(&mut reply.header);
         Ok(Response::new(reply))
     }
@@ -100,6 +108,7 @@ impl Maintenance for MaintenanceService {
         request: Request<pb::StatusRequest>,
     ) -> Result<Response<pb::StatusResponse>, Status> {
         self.member.require_authenticated_caller(&Credentials::from_request(&request)).await?;
+
         let reader = self.member.reader();
         let standing = self.member.replica.status();
         let sizes = reader.sizes();
@@ -125,8 +134,10 @@ impl Maintenance for MaintenanceService {
         request: Request<pb::DefragmentRequest>,
     ) -> Result<Response<pb::DefragmentResponse>, Status> {
         self.member.check_admin(&Credentials::from_request(&request)).await?;
+
         let closed = |_closed| Status::from(refusals::STOPPED);
         let next = Arc::clone(&self.next_defragmentation).acquire_owned().await.map_err(closed)?;
+
         let member = Arc::clone(&self.member);
         let running = Arc::clone(&self.defragmentation);
         let steps = async move {
@@ -154,12 +165,14 @@ impl Maintenance for MaintenanceService {
         request: Request<pb::HashKvRequest>,
     ) -> Result<Response<pb::HashKvResponse>, Status> {
         self.member.check_admin(&Credentials::from_request(&request)).await?;
+
         let timer = self.member.metrics.revision_hashes.start_timer();
         let revision = request.into_inner().revision;
         let hash = move |reader: &Reader| reader.hash_kv(revision);
         let (hashed, _) = run_long_read(self.member.reader(), None, hash).await?;
         let hashed = hashed?;
         timer.observe_duration();
+
         Ok(Response::new(pb::HashKvResponse {
             header: self.member.current_response_header(),
             hash: hashed.hash,
@@ -174,8 +187,11 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<pb::SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
+        // The first check precedes the wait, so that a caller without the role takes no snapshot
+        // slot.
         let credentials = Credentials::from_request(&request);
         self.member.check_admin(&credentials).await?;
+
         let member = Arc::clone(&self.member);
         let timer = || self.member.metrics.snapshots.start_timer();
         let encoding = SnapshotEncoding {
@@ -198,12 +214,14 @@ impl Maintenance for MaintenanceService {
         self.member.check_admin(&Credentials::from_request(&request)).await?;
         let target = MemberId(request.into_inner().target_id);
         let replica = &self.member.replica;
+
         if !replica.status().is_leader {
             return Err(status::NOT_LEADER.into());
         }
         if !self.member.reader().voters().contains(&target) {
             return Err(status::BAD_LEADER_TRANSFEREE.into());
         }
+
         if target != replica.identity().member {
             replica.transfer_leader(target);
         }
@@ -224,6 +242,7 @@ impl Maintenance for MaintenanceService {
                 "kat: a downgrade is not supported until the migration from etcd is finished";
             return Err(Status::failed_precondition(text));
         }
+
         let pb::DowngradeRequest { action, version } = request.into_inner();
         let target = match DowngradeAction::try_from(action) {
             Ok(DowngradeAction::Validate) => {
@@ -237,11 +256,13 @@ impl Maintenance for MaintenanceService {
             }
             Err(_) => return Err(status::UNKNOWN_METHOD.into()),
         };
+
         if let Some(target) = target {
             // This member has caught up since the first check.
             self.member.check_admin(&credentials).await?;
             self.member.propose_as_server(store::Request::Downgrade(Downgrade { target })).await?;
         }
+
         let version = self.member.reader().cluster_version();
         let version = version.and_then(|version| Version::parse(&version));
         let version = version.map_or_else(String::new, Version::short);
@@ -263,6 +284,7 @@ async fn propose_alarm(
             member.propose_with_credentials(credentials, store::Request::Alarm(request)).await?;
         Ok::<_, Status>(expect_reply!(reply, Alarm))
     };
+
     let mut reply = propose(request).await?;
     if disarms_all_members(&request) {
         for pb::AlarmMember { member_id, alarm } in member.reader().alarms() {
@@ -292,9 +314,11 @@ async fn defragment(member: &Member) -> Result<(), Status> {
         let began = std::time::Instant::now();
         let was_frozen = member.reader().is_frozen();
         let is_done = member.replica.defragment().await;
+
         // The engine's own threads do this work, so charge its duration instead of CPU time.
         let nanos = u64::try_from(began.elapsed().as_nanos()).unwrap_or(0);
         Meter::current().add(nanos, 0);
+
         if member.reader().has_damaged_table() {
             return Err(refusals::TOO_DAMAGED_TO_DEFRAGMENT.into());
         }
@@ -326,12 +350,17 @@ fn status_errors(leader: Option<MemberId>, alarms: &[pb::AlarmMember]) -> Vec<St
 
 /// An alarm in protobuf's text format, which leaves out fields that are zero.
 fn alarm_text(alarm: &pb::AlarmMember) -> String {
-    let member = (alarm.member_id != 0).then(|| format!("memberID:{}", alarm.member_id));
-    let kind = (alarm.alarm != 0).then(|| match pb::AlarmType::try_from(alarm.alarm) {
-        Ok(kind) => format!("alarm:{}", kind.as_str_name()),
-        Err(_) => format!("alarm:{}", alarm.alarm),
-    });
-    [member, kind].into_iter().flatten().collect::<Vec<_>>().join(" ")
+    let mut fields = Vec::new();
+    if alarm.member_id != 0 {
+        fields.push(format!("memberID:{}", alarm.member_id));
+    }
+    if alarm.alarm != 0 {
+        fields.push(match pb::AlarmType::try_from(alarm.alarm) {
+            Ok(kind) => format!("alarm:{}", kind.as_str_name()),
+            Err(_) => format!("alarm:{}", alarm.alarm),
+        });
+    }
+    fields.join(" ")
 }
 
 #[cfg(test)]

@@ -73,6 +73,7 @@ impl PasswordQueue {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {
         let turn = self.acquire_permit(user, connection).await?;
+
         let (sender, done) = oneshot::channel();
         let meter = kat_core::replica::Meter::of_call();
         let work = meter.wrap(work);
@@ -82,6 +83,7 @@ impl PasswordQueue {
             // The caller may have gone.
             drop(sender.send(done));
         };
+
         let failed =
             |why: &dyn Display| Status::internal(format!("the password task failed: {why}"));
         let thread = std::thread::Builder::new().name("kat-password".to_owned()).spawn(work);
@@ -129,12 +131,14 @@ impl HashQueueState {
     ) -> Result<oneshot::Receiver<HashPermit>, Status> {
         let user_queue = self.users.entry(user.to_owned()).or_default();
         let waiting = user_queue.connections.entry(connection).or_default();
+
         if waiting.len() >= WAITERS_PER_CONNECTION_MAX {
             waiting.retain(|caller| !caller.is_closed());
         }
         if waiting.len() >= WAITERS_PER_CONNECTION_MAX {
             return Err(status::TOO_MANY_REQUESTS.into());
         }
+
         let (caller, turn) = oneshot::channel();
         waiting.push_back(caller);
         Ok(turn)
@@ -146,6 +150,7 @@ impl HashQueueState {
         let connection = next_key_wrapping(&user_queue.connections, &user_queue.last)?;
         let waiting = user_queue.connections.get_mut(&connection)?;
         let next = waiting.pop_front();
+
         if waiting.is_empty() {
             user_queue.connections.remove(&connection);
         }

@@ -19,6 +19,7 @@ impl Member {
         if caller.is_agent && self.options.agent_keys.is_some() {
             return Ok(());
         }
+
         // The client may have deleted keys or created this one through another member.
         self.replica.linearize().await?;
         let over = match request {
@@ -29,6 +30,9 @@ impl Member {
             }
             _ => self.reader().may_exceed_prefix_quota(request),
         };
-        over.map_or(Ok(()), |over| Err(Status::resource_exhausted(over.to_string())))
+        match over {
+            Some(over) => Err(Status::resource_exhausted(over.to_string())),
+            None => Ok(()),
+        }
     }
 }

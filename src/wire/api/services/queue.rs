@@ -133,11 +133,9 @@ impl LockQueue {
 
     /// Reads the queue's oldest key, whose client holds the lock or is the election's leader.
     pub(crate) async fn read_oldest_key(&self) -> Result<pb::RangeResponse, Status> {
-        Ok(self
-            .keys
-            .range(&mut self.new_kv_call(), self.oldest_or_newest_request(SortOrder::Ascend, 0))
-            .await?
-            .0)
+        let request = self.oldest_or_newest_request(SortOrder::Ascend, 0);
+        let (response, _rows) = self.keys.range(&mut self.new_kv_call(), request).await?;
+        Ok(response)
     }
 
     /// Waits until the queue has no key older than `key`, whose creation revision is `created`, and
@@ -151,10 +149,12 @@ impl LockQueue {
         loop {
             let reads = self.position_read_ops(key, SortOrder::Descend, created - 1);
             let now = QueuePosition::from_txn_response(self.run_txn(Vec::new(), reads).await?);
-            let Some(ahead) = now.ahead.as_ref().filter(|_| now.create_revision() == created)
-            else {
+            let Some(ahead) = &now.ahead else { return Ok(now) };
+            if now.create_revision() != created {
                 return Ok(now);
-            };
+            }
+
+            // Both watchers start right after the read, so that they miss no deletion.
             let revision = now.header.map_or(0, |header| header.revision);
             let mut changes =
                 self.watch_range(ahead.key.clone(), Bytes::new(), revision + 1).await?;
@@ -314,6 +314,7 @@ impl QueueWatch {
                     Err(status::STOPPED.into())
                 };
             };
+
             if response.canceled {
                 return Ok(None);
             }

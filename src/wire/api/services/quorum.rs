@@ -54,14 +54,17 @@ impl<'a> QuorumCheck<'a> {
         if self.members.iter().any(|member| member.id == id && member.is_learner) {
             return Ok(());
         }
+
         let (left, started) = self.count_voters_without(id);
         if left == 0 || started < majority(left) {
             return Err(status::NOT_ENOUGH_STARTED);
         }
+
         // Removing a member that is down does not reduce the number of connected members.
         if id != me && (self.connection)(id) == PeerConnectionState::Down {
             return Ok(());
         }
+
         let (voters, _) = self.count_voters_without(0);
         if self.connected_voter_count().saturating_sub(1) < majority(voters - 1) {
             return Err(status::UNHEALTHY);
@@ -76,6 +79,7 @@ impl<'a> QuorumCheck<'a> {
         if started + 1 < majority(others + 1) {
             return Err(status::NOT_ENOUGH_STARTED);
         }
+
         // A learner that has died still looks up to date until the log has grown.
         let is_learner = self.members.iter().any(|member| member.id == id && member.is_learner);
         let is_down = is_learner && (self.connection)(id) == PeerConnectionState::Down;

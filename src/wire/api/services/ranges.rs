@@ -47,6 +47,7 @@ impl KeyRangeSet {
             begin = earlier.clone();
             end = end.max(its_end.clone());
         }
+
         while let Some((later, its_end)) = self.ends.range(begin.clone()..=end.clone()).next() {
             let later = later.clone();
             end = end.max(its_end.clone());

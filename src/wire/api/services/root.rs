@@ -27,6 +27,7 @@ pub(crate) async fn ensure_root_password(member: &Member, password: String) -> R
     for _attempt in 0..PASSWORD_SETUP_ATTEMPTS_MAX {
         replica.linearize().await?;
         let is_on = replica.reader().is_auth_on();
+
         // The store gives out a hash only while authentication is on.
         let stored = replica.reader().password_of(ROOT_NAME).map(|(hash, _)| hash).ok();
         if is_on && stored.is_none() {
@@ -35,6 +36,7 @@ pub(crate) async fn ensure_root_password(member: &Member, password: String) -> R
             );
             return Ok(());
         }
+
         let password = password.clone();
         let stored = stored.unwrap_or_default();
         let hash = move || match bcrypt::verify(&password, &String::from_utf8_lossy(&stored)) {
@@ -43,6 +45,8 @@ pub(crate) async fn ensure_root_password(member: &Member, password: String) -> R
         };
         let Some(hash) = run_blocking(hash).await? else { return Ok(()) };
         let hash = STANDARD.encode(hash.map_err(|why| Status::internal(why.to_string()))?);
+
+        // A rejected change may only have been unnecessary. The next attempt checks the result.
         for change in root_password_changes(is_on, hash) {
             let request = Request::Accounts(log::Accounts { change: Some(change) });
             match replica.propose(&Caller::agent(), request).await {

@@ -110,14 +110,21 @@ impl SnapshotSender {
         encoding: SnapshotEncoding,
         hold: impl FnOnce() -> H,
     ) -> Result<SnapshotResponseStream, Status> {
+        // A waiting client evicts a slow one, or clients that do not read would keep all slots.
         let reclaim = || self.evict_slowest_client(Instant::now());
         let room = self.room.acquire_or_reclaim(1, SLOW_CLIENT_CHECK_INTERVAL, reclaim).await;
+
+        // `running` has only weak references, so that the queue closes if the client disconnects,
+        // which ends the thread.
         let (out, batches) = mpsc::channel(QUEUED_CHUNKS_MAX / usize::from(chunks_per_batch()));
         let queue =
             ChunkQueue { batches: Some(batches), until: Instant::now() + READ_GRACE_PERIOD };
         let queue = Arc::new(Mutex::new(queue));
         self.running.lock().retain(|queue| queue.strong_count() > 0);
         self.running.lock().push(Arc::downgrade(&queue));
+
+        // The thread holds the slot, not the response: the thread keeps the store from freeing
+        // deleted rows.
         let held = hold();
         let meter = Meter::current();
         spawn_blocking(move || {
@@ -150,8 +157,11 @@ impl ChunkQueue {
             self.batches = Some(mpsc::channel(1).1);
             return Poll::Ready(Some(Err(status::TOO_MANY_REQUESTS.into())));
         };
+
         let polled = batches.poll_recv(cx);
         if polled.is_ready() {
+            // Each batch that the client reads extends its deadline, but never beyond the grace
+            // period from now.
             let read_time = READ_TIME_PER_CHUNK * u32::from(chunks_per_batch());
             self.until = (self.until + read_time).min(Instant::now() + READ_GRACE_PERIOD);
         }
@@ -170,12 +180,16 @@ impl Stream for SnapshotResponseStream {
 fn send_snapshot(member: &Member, encoding: SnapshotEncoding, out: &mpsc::Sender<EncodedBatch>) {
     let metrics = member.metrics.calls.get("/etcdserverpb.Maintenance/Snapshot");
     let mut splitter = SnapshotChunker::new(out.clone(), encoding, metrics.sent.clone());
-    let written = member.replica.read_whole(|it| {
-        it.snapshot_with_revision(|bytes, at| {
-            splitter.file_writer(bytes, Some(member.response_header(at)))
-        })?
-        .flush()
+
+    // `read_whole` turns damage into an error, so that a snapshot cannot crash the member.
+    let written = member.replica.read_whole(|reader| {
+        let mut file = reader.snapshot_with_revision(|bytes, revision| {
+            splitter.file_writer(bytes, Some(member.response_header(revision)))
+        })?;
+        file.flush()
     });
+
+    // Only a complete file gets its hash, so a client cannot take a truncated file for a valid one.
     if let Err(why) = written.flatten().and_then(|()| splitter.send_file_hash()) {
         tracing::debug!(%why, "a snapshot ended early");
         // The client gets the reason, unless it has disconnected.

@@ -55,11 +55,17 @@ fn has_too_many_ops(txn: &[u8], ops_max: usize, left: &mut usize, depth: usize) 
             return true;
         }
         *left -= 1;
-        let is_op = number != COMPARE_FIELD_NUMBER && depth > 0;
-        let mut nested = LengthDelimitedFields(bytes)
-            .filter(|(number, _)| is_op && *number == NESTED_TXN_FIELD_NUMBER);
-        if nested.any(|(_, txn)| has_too_many_ops(txn, ops_max, left, depth - 1)) {
-            return true;
+
+        // Only an operation can be a nested txn.
+        if number == COMPARE_FIELD_NUMBER || depth == 0 {
+            continue;
+        }
+        for (number, nested) in LengthDelimitedFields(bytes) {
+            if number == NESTED_TXN_FIELD_NUMBER
+                && has_too_many_ops(nested, ops_max, left, depth - 1)
+            {
+                return true;
+            }
         }
     }
     false
@@ -74,6 +80,8 @@ impl<'a> Iterator for LengthDelimitedFields<'a> {
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
+            // A tag has the field's number, and its wire type in the lowest three bits: 0 is a
+            // varint, 1 has eight bytes, 2 has a length, and 5 has four bytes.
             let tag = varint::take(&mut self.0)?;
             match tag & 7 {
                 0 => varint::take(&mut self.0).map(|_| ())?,

@@ -90,6 +90,7 @@ fn check_key_not_empty(key: &Bytes) -> ValidationResult {
 fn check_txn_fields(request: &pb::TxnRequest, ops_max: usize) -> ValidationResult {
     let longest = request.compare.len().max(request.success.len()).max(request.failure.len());
     let left = ops_max.checked_sub(longest).ok_or(status::TOO_MANY_OPS)?;
+
     for compare in &request.compare {
         check_key_not_empty(&compare.key)?;
         // In etcd an invalid compare can succeed whatever the key is, so the guarded writes would
@@ -98,6 +99,7 @@ fn check_txn_fields(request: &pb::TxnRequest, ops_max: usize) -> ValidationResul
             return Err(status::INVALID_COMPARE);
         }
     }
+
     for op in request.success.iter().chain(&request.failure) {
         match &op.request {
             Some(Op::RequestRange(inner)) => check_range(inner)?,
@@ -127,11 +129,13 @@ impl<'a> TxnWriteSet<'a> {
                 writes.deletions.add(&deletion.key, &deletion.range_end);
             }
         }
+
         for op in ops {
             if let Some(Op::RequestTxn(nested)) = &op.request {
                 writes.add_nested_txn(nested)?;
             }
         }
+
         for op in ops {
             if let Some(Op::RequestPut(put)) = &op.request {
                 writes.add_put(&put.key)?;

@@ -60,13 +60,11 @@ impl Watch for WatchService {
         let options = self.member.watch_options();
         let is_compressed = encoded::wants_compressed_response(&request);
         let follows_compactions = request.metadata().contains_key("kat-progress-on-compaction");
+        let intake = UnsentBytes::from_request(&request).and_then(|unsent| unsent.intake.clone());
+
         let session = WatchSession {
             compacted: follows_compactions.then(|| self.member.reader().compact_revision()),
-            kept: StreamMemory::new(
-                UnsentBytes::from_request(&request)
-                    .and_then(|unsent| unsent.intake.clone())
-                    .as_ref(),
-            ),
+            kept: StreamMemory::new(intake.as_ref()),
             credentials: Credentials::from_request(&request),
             tally: SharedTally::from_stream_request(&request),
             requests: Some(request.into_inner()),
@@ -75,12 +73,13 @@ impl Watch for WatchService {
             member: Arc::clone(&self.member),
             call: Arc::clone(&self.call),
         };
+
+        // The session runs only when the connection polls for a response, so a client that does not
+        // read gets no queue of responses.
         let responses = stream::try_unfold(Box::new(session), WatchSession::next_response);
-        Ok(encoded::self_encoded_response(events::encode_watch_responses(
-            responses,
-            Arc::clone(&self.member),
-            is_compressed,
-        )))
+        let member = Arc::clone(&self.member);
+        let chunks = events::encode_watch_responses(responses, member, is_compressed);
+        Ok(encoded::self_encoded_response(chunks))
     }
 }
 
@@ -107,9 +106,11 @@ impl WatchSession {
         mut self: Box<WatchSession>,
     ) -> Result<Option<(OutgoingResponse, Box<WatchSession>)>, Status> {
         let response = loop {
+            // A client that has ended its requests keeps its watchers.
             let Some(requests) = &mut self.requests else {
                 break self.responses.next_outgoing().await;
             };
+
             let outgoing = async {
                 while let Some(compacted) = &mut self.compacted {
                     *compacted = tokio::select! {
@@ -121,6 +122,7 @@ impl WatchSession {
                 }
                 self.responses.next_outgoing().await
             };
+
             // Requests and responses take turns if both are ready, so that neither has to
             // wait for ever.
             let request = if self.prefers_responses {
@@ -138,18 +140,23 @@ impl WatchSession {
             };
             Box::pin(self.handle_request(request)).await?;
         };
+
+        // The watch stream ends only if its user must log in again, or the member stops.
         let Some(mut outgoing) = response else {
             let is_logged_out = self.responses.is_logged_out();
             return Err(if is_logged_out { status::LOGGED_OUT } else { status::STOPPED }.into());
         };
+
         self.prefers_responses = false;
         self.member.fill_header(&mut outgoing.response.header);
         self.call.sent.inc();
+
         // Stream-wide progress notifications and cancellations have no key range, and are not
         // counted.
         if let Some(range) = self.responses.range_of(outgoing.response.watch_id) {
-            let subject =
-                CallLoadLabel::new(WATCH_OP_NAME, &range.from, range.to.as_deref().unwrap_or(&[0]));
+            // In etcd's ranges, an end of one zero byte means that there is no upper bound.
+            let range_end = range.to.as_deref().unwrap_or(&[0]);
+            let subject = CallLoadLabel::new(WATCH_OP_NAME, &range.from, range_end);
             let bytes = outgoing.response.encoded_len()
                 + outgoing.rows.as_ref().map_or(0, EventRows::bytes);
             let events = outgoing.events() as u64;
@@ -166,28 +173,38 @@ impl WatchSession {
     ) -> Result<(), Status> {
         let bytes_max = self.member.message_bytes_max();
         self.prefers_responses = true;
-        match request.map_err(|error| {
+        let request = request.map_err(|error| {
             status::translate_decoder_error(error, StreamingKind::BidiStream, bytes_max)
-        })? {
-            Some(request) => {
-                self.call.received.inc();
-                let mut permission = self.check_permission(&request).await;
-                if let Some(RequestUnion::CreateRequest(create)) = &request.request_union {
-                    let subject = CallLoadLabel::new(WATCH_OP_NAME, &create.key, &create.range_end);
-                    let bytes = create.encoded_len();
-                    let counts = Counts { calls: 1, bytes_in: bytes as u64, ..Counts::default() };
-                    self.tally.count_watcher_load(subject, counts);
-                    let more = self.responses.watcher_bytes() + 2 * bytes + 1;
-                    permission = permission.and_then(|()| self.kept.grow_to(more));
-                }
-                match permission {
-                    Ok(()) => self.responses.request(request),
-                    Err(status) => self.responses.refuse(status::format_like_grpc_go(&status)),
-                }
-                self.kept.resize(self.responses.watcher_bytes());
+        })?;
+        let Some(request) = request else {
+            self.requests = None;
+            return Ok(());
+        };
+        self.call.received.inc();
+
+        let mut permission = self.check_permission(&request).await;
+        if let Some(RequestUnion::CreateRequest(create)) = &request.request_union {
+            let subject = CallLoadLabel::new(WATCH_OP_NAME, &create.key, &create.range_end);
+            let bytes = create.encoded_len();
+            let counts = Counts { calls: 1, bytes_in: bytes as u64, ..Counts::default() };
+            self.tally.count_watcher_load(subject, counts);
+
+            // The memory is reserved before the watcher exists, so that it can still be refused.
+            let needed_bytes = self.responses.watcher_bytes() + 2 * bytes + 1;
+            if permission.is_ok() {
+                permission = self.kept.grow_to(needed_bytes);
             }
-            None => self.requests = None,
         }
+
+        // A refusal goes through the watch stream too: it keeps its place among the responses, and
+        // the other watchers stay open.
+        match permission {
+            Ok(()) => self.responses.request(request),
+            Err(status) => self.responses.refuse(status::format_like_grpc_go(&status)),
+        }
+
+        // The reservation above was an estimate.
+        self.kept.resize(self.responses.watcher_bytes());
         Ok(())
     }
 
@@ -196,16 +213,20 @@ impl WatchSession {
         let Some(RequestUnion::CreateRequest(create)) = &request.request_union else {
             return Ok(());
         };
+
         // The watch stream refuses a negative revision itself, without a check of
         // permissions.
         if create.start_revision < 0 {
             return Ok(());
         }
+
         // An empty key means the first possible key.
         let first = Bytes::from_static(&[0]);
         let key = if create.key.is_empty() { &first } else { &create.key };
         let holder = self.member.watch_owner(&self.credentials).await?;
         self.member.reader().may_read(&holder.caller, key, &create.range_end)?;
+
+        // The stream checks the owner's permissions again whenever they may have been reduced.
         self.responses.belongs_to(holder);
         Ok(())
     }
