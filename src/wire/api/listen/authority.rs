@@ -88,21 +88,25 @@ impl FrameChecker {
         if !self.has_preface {
             return self.skip_preface();
         }
+
         if self.unchecked > 0 {
             let bytes = self.unchecked.min(self.received.len());
             self.unchecked -= bytes;
             self.forward_unchanged(bytes);
             return self.unchecked == 0;
         }
+
         let Some(head) = self.received.first_chunk::<FRAME_HEADER_BYTES>() else { return false };
         let length = usize::from(head[0]) << 16 | usize::from(head[1]) << 8 | usize::from(head[2]);
-        if head[3] != HEADERS_FRAME_TYPE || length > FRAME_PAYLOAD_BYTES_MAX {
+        let frame_type = head[3];
+        if frame_type != HEADERS_FRAME_TYPE || length > FRAME_PAYLOAD_BYTES_MAX {
             self.unchecked = FRAME_HEADER_BYTES + length;
             return true;
         }
         if self.received.len() < FRAME_HEADER_BYTES + length {
             return false;
         }
+
         match with_valid_authority(&self.received[..FRAME_HEADER_BYTES + length]) {
             Some(frame) => {
                 self.replaces = true;
@@ -130,6 +134,7 @@ impl FrameChecker {
 
 /// Returns a HEADERS frame with its invalid `:authority` replaced; `None` if it needs no change.
 fn with_valid_authority(frame: &[u8]) -> Option<Vec<u8>> {
+    // The header block lies between the optional fields of the frame and its padding.
     let flags = frame[4];
     let mut begin = FRAME_HEADER_BYTES;
     let mut end = frame.len();
@@ -141,11 +146,14 @@ fn with_valid_authority(frame: &[u8]) -> Option<Vec<u8>> {
         begin += PRIORITY_FIELD_BYTES;
     }
     let block = frame.get(begin..end)?;
+
     let authority = hpack::find_authority(block)?;
     print_authority(&authority.text);
     if uri::Authority::try_from(&authority.text[..]).is_ok() {
         return None;
     }
+
+    // The new block may have another length, which is the first three bytes of the frame.
     let block = authority.replace_in_block(block);
     let length = frame.len() - FRAME_HEADER_BYTES - (end - begin) + block.len();
     let length = u32::try_from(length).ok()?;
@@ -187,6 +195,7 @@ impl Filter for AuthorityRewriter {
                 self.checker = None;
                 break;
             }
+
             let mut chunk = [0; READ_CHUNK_BYTES];
             let mut read = ReadBuf::new(&mut chunk);
             ready!(Pin::new(&mut *io).poll_read(cx, &mut read))?;

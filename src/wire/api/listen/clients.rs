@@ -54,12 +54,11 @@ pub(crate) struct ClientSlot {
 impl ClientConnectionLimit {
     pub(crate) fn new() -> Arc<ClientConnectionLimit> {
         let unused = IdleConnectionEvictor::new(Role::Calls);
-        let (admitted, queue) = Default::default();
         Arc::new(ClientConnectionLimit {
             files: ConnectionLimit::for_clients(),
             unused,
-            admitted,
-            queue,
+            admitted: AtomicUsize::new(0),
+            queue: Mutex::default(),
         })
     }
 
@@ -78,15 +77,15 @@ impl ClientConnectionLimit {
         if enough <= assured {
             return assured;
         }
-        assured.max(
-            number((limit / 4 * 3).saturating_sub(budget::used_bytes())) / CONNECTION_BUFFER_BYTES,
-        )
+
+        let spare_bytes = (limit / 4 * 3).saturating_sub(budget::used_bytes());
+        assured.max(number(spare_bytes) / CONNECTION_BUFFER_BYTES)
     }
 
     pub(crate) fn gauges(&self) -> Vec<Gauge> {
         let free = self.free_slots();
-        let [free, max] =
-            [free, free + self.unused.connection_count()].map(|it| it.cast_signed() as i64);
+        let max = free + self.unused.connection_count();
+        let [free, max] = [free, max].map(|count| count.cast_signed() as i64);
         vec![
             (
                 "kat_client_connections_free",
@@ -99,25 +98,24 @@ impl ClientConnectionLimit {
 
     /// Waits until another connection may be accepted.
     pub(crate) async fn acquire(&self) -> ConnectionSlot {
+        // If too many connections wait for memory, one of them is closed: the next connection may
+        // be a health probe.
         let waiting =
             || self.unused.connection_count().saturating_sub(self.admitted.load(Ordering::Relaxed));
         while WAITING_CONNECTIONS_MAX <= waiting()
             && self.free_slots_by_memory(1) == 0
-            && !self.unused.evict_one(|it| !it.is_admitted.load(Ordering::Relaxed))
+            && !self.unused.evict_one(|usage| !usage.is_admitted.load(Ordering::Relaxed))
         {
             sleep(MEMORY_POLL_INTERVAL).await;
         }
+
         loop {
             let open = self.unused.connection_count();
-            self.files.warn_if_full(
-                self.files.free_slots().min(self.free_slots_by_memory(open / 7 + 2)),
-                open,
-            );
-            if let Some(slot) = self
-                .unused
-                .evict_and_await_slot(&self.files, self.files.acquire_slot_silently())
-                .await
-            {
+            let free = self.files.free_slots().min(self.free_slots_by_memory(open / 7 + 2));
+            self.files.warn_if_full(free, open);
+
+            let next_slot = self.files.acquire_slot_silently();
+            if let Some(slot) = self.unused.evict_and_await_slot(&self.files, next_slot).await {
                 return slot;
             }
         }
@@ -157,16 +155,18 @@ impl ClientSlot {
 
     async fn admit_when_memory_free(&self) {
         let limit = &*self.limit;
-        let is_admitted = |it: &ConnectionUsage| it.is_admitted.load(Ordering::Relaxed);
+        let is_admitted = |usage: &ConnectionUsage| usage.is_admitted.load(Ordering::Relaxed);
         let _turn = limit.queue.lock().await;
         // Another request of the connection may have been first.
         if is_admitted(&self.usage) {
             return;
         }
+
         while limit.free_slots_by_memory(1) == 0 && !limit.unused.evict_one(is_admitted) {
             limit.files.warn_if_full(0, limit.admitted.load(Ordering::Relaxed));
             sleep(MEMORY_POLL_INTERVAL).await;
         }
+
         self.usage.is_admitted.store(true, Ordering::Relaxed);
         limit.admitted.fetch_add(1, Ordering::Relaxed);
     }

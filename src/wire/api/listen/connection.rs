@@ -215,19 +215,33 @@ impl Connection {
         if is_call {
             drop_unused_headers(request.headers_mut());
         }
-        let intake = self.unsent.intake.as_ref().filter(|_| is_call && self.unsent.is_backed_up());
-        if let Some(intake) = intake {
+
+        // Under a memory limit, a call that has to wait counts its own memory, and the bytes that
+        // its client sends in the meantime.
+        let mut waiting = None;
+        if let Some(intake) = &self.unsent.intake
+            && is_call
+            && self.unsent.is_backed_up()
+        {
             *request = request.map(|body| body.with_read_ahead(intake));
+            match intake.reserve_or_refuse(0) {
+                Ok(memory) => waiting = Some(memory),
+                Err(status) => return track_unsent_bytes(&self.unsent, status.into_http()),
+            }
         }
-        match intake.map(|intake| intake.reserve_or_refuse(0)).transpose() {
-            Ok(_waiting) => self.unsent.await_send_capacity().await,
-            Err(status) => return track_unsent_bytes(&self.unsent, status.into_http()),
-        }
+
+        // The wait precedes the work, so that a client that does not read gets no further responses
+        // built.
+        self.unsent.await_send_capacity().await;
+        drop(waiting);
+
         // Boxed, so that a request that waits above takes less memory.
         let response = boxed(async {
             if is_call {
                 return self.dispatcher.respond(request).await;
             }
+
+            // The gateway's calls record their own CPU time.
             if !request.uri().path().starts_with("/v3") {
                 self.dispatcher.account.record_unattributed_cpu();
             }
@@ -235,6 +249,7 @@ impl Connection {
             let page = self.shared.routes.respond(*request, &self.gateway, &self.client);
             boxed(page).await
         });
+
         let mut response = track_unsent_bytes(&self.unsent, response.await);
         if is_call {
             let sent = &self.shared.services.member.metrics.sent_bytes;
@@ -250,10 +265,11 @@ impl Connection {
         request: &http::Request<InboundBody>,
     ) -> http::Response<CountedBody> {
         let text = intake::refuse_for_memory().message().to_owned();
-        let response = match self.is_grpc_call(request) {
-            true => Status::unavailable(text).into_http(),
-            false => error_response(http::StatusCode::SERVICE_UNAVAILABLE, &text)
-                .map(|body| Body::Other(tonic::body::Body::new(body))),
+        let response = if self.is_grpc_call(request) {
+            Status::unavailable(text).into_http()
+        } else {
+            error_response(http::StatusCode::SERVICE_UNAVAILABLE, &text)
+                .map(|body| Body::Other(tonic::body::Body::new(body)))
         };
         track_unsent_bytes(&self.unsent, response)
     }
@@ -263,6 +279,7 @@ impl Connection {
         if request.version() != http::Version::HTTP_2 {
             return false;
         }
+
         match self.protocols {
             _ if !self.client.is_secured => true,
             Protocols::Grpc => true,
@@ -287,19 +304,21 @@ pub(crate) async fn serve_client_connection(
     stop: CancellationToken,
 ) {
     let is_secured = client.is_secured;
+    let flow = Flow::unique().of_client(client.remote.map(|remote| remote.ip()));
+    let usage = slot.as_ref().map(|slot| Arc::clone(&slot.usage));
+
     // Under a memory limit, a client that does not read must not hold a batch. A connection without
     // a slot is in memory, and has no system calls to save.
     let io = BatchedWriter::new(io, budget::limit().is_none() && slot.is_some());
-    let flow = Flow::unique().of_client(client.remote.map(|remote| remote.ip()));
+
     let connection = Connection::new(Arc::clone(&shared), client, protocols, stop.clone());
     let connection = Arc::new(connection);
     let received_bytes = Arc::new(AtomicU64::new(0));
-    let usage = slot.as_ref().map(|slot| Arc::clone(&slot.usage));
-    let _slot = slot.clone();
     let counted = Arc::clone(&received_bytes);
-    let filter = TrafficCounter { received_bytes: counted, has_sent: false, _slot };
+    let filter = TrafficCounter { received_bytes: counted, has_sent: false, _slot: slot.clone() };
     let responses = ResponseState::default();
     let io = responses.wrap_connection(Filtered { io, filter });
+
     let service = service_fn(move |request: http::Request<Incoming>| {
         let connection = Arc::clone(&connection);
         let due = responses.mark_pending(&request);
@@ -307,21 +326,28 @@ pub(crate) async fn serve_client_connection(
         let request = Box::new(LingeringBody::wrap(request).map(InboundBody::Direct));
         let slot = slot.clone();
         async move {
-            let waiting = slot.as_ref().filter(|slot| slot.must_await_memory(request.uri().path()));
-            let is_admitted = match waiting {
-                Some(slot) => Box::pin(slot.await_memory()).await,
-                None => true,
+            let is_admitted = match &slot {
+                Some(slot) if slot.must_await_memory(request.uri().path()) => {
+                    Box::pin(slot.await_memory()).await
+                }
+                _ => true,
             };
+
+            // The request counts as open only after that wait, so that a connection that waits for
+            // memory can still be evicted.
             let open = slot.map(|slot| OpenRequest::new(&slot.usage));
-            let response = match is_admitted {
-                true => connection.respond(request).await,
-                false => connection.memory_refusal_response(&request),
+            let response = if is_admitted {
+                connection.respond(request).await
+            } else {
+                connection.memory_refusal_response(&request)
             };
-            Ok::<_, Infallible>(
-                due.attach_to_response(response.map(|body| BodyWithGuard::new(body, open))),
-            )
+
+            // The body takes both guards, because the request lasts until its response is sent.
+            let response = response.map(|body| BodyWithGuard::new(body, open));
+            Ok::<_, Infallible>(due.attach_to_response(response))
         }
     });
+
     let io = with_http2_filters(io, shared.streams_max);
     flow.scope(async {
         match protocols {
@@ -346,8 +372,11 @@ pub(crate) async fn serve_client_connection(
         }
     })
     .await;
+
     // The connection may continue as a WebSocket.
-    usage.inspect(|usage| usage.count_open_request());
+    if let Some(usage) = usage {
+        usage.count_open_request();
+    }
 }
 
 /// Runs a connection until it closes, until its client has sent nothing for
@@ -367,6 +396,7 @@ pub(crate) async fn drive_connection<C, E: fmt::Display>(
             std::future::pending::<()>().await;
         }
     };
+
     let ended = tokio::select! {
         ended = &mut connection => ended,
         () = silent => return,
@@ -407,6 +437,7 @@ pub(crate) fn in_memory_channel_via(
                 io::Error::new(io::ErrorKind::ConnectionRefused, "the member has stopped");
             return boxed(std::future::ready(Err(stopped)));
         };
+
         let (ours, theirs) = tokio::io::duplex(DUPLEX_BUFFER_BYTES);
         let connection = serve_client_connection(
             shared,

@@ -26,6 +26,8 @@ use crate::net::filter::Filter;
 pub(super) const DATA_FRAME_TYPE: u8 = 0;
 pub(super) const END_STREAM_FLAG: u8 = 0x1;
 const PADDED_FLAG: u8 = 0x8;
+/// The position of the flags in a frame's header.
+const FLAGS_OFFSET: usize = 4;
 
 /// DATA frames with a payload up to this size, in bytes, are merged. A merged frame has at most the
 /// 16 KiB that HTTP/2 always allows.
@@ -74,65 +76,80 @@ pub(super) fn frame_payload_length(head: &[u8; FRAME_HEADER_BYTES]) -> usize {
 impl FrameParser {
     /// Merges the frames in `bytes` in place; returns the new length.
     fn merge_data_frames(&mut self, bytes: &mut [u8]) -> usize {
-        let mut from = self.skip_preface(bytes);
+        let start = self.skip_preface(bytes);
         if self.is_other {
             return bytes.len();
         }
-        let mut to = from;
+
+        // Merging only removes bytes, so the write offset never passes the read offset.
+        let mut offsets = Offsets { read: start, write: start };
         let mut open: Option<MergeTargetFrame> = None;
-        while from < bytes.len() {
+        while offsets.read < bytes.len() {
+            let unread = bytes.len() - offsets.read;
             if self.left > 0 {
-                let count = self.left.min(bytes.len() - from);
-                move_bytes_down(bytes, (&mut from, &mut to), count);
+                let count = self.left.min(unread);
+                move_bytes_down(bytes, &mut offsets, count);
                 self.left -= count;
                 continue;
             }
-            let whole =
-                bytes[from..].first_chunk::<FRAME_HEADER_BYTES>().filter(|_| self.head_bytes == 0);
-            let Some(head) = whole.copied() else {
-                self.head[self.head_bytes] = bytes[from];
+
+            // A header that is split across reads passes byte by byte, and its frame is not merged.
+            let whole_head = if self.head_bytes == 0 {
+                bytes[offsets.read..].first_chunk::<FRAME_HEADER_BYTES>().copied()
+            } else {
+                None
+            };
+            let Some(head) = whole_head else {
+                self.head[self.head_bytes] = bytes[offsets.read];
                 self.head_bytes = (self.head_bytes + 1) % FRAME_HEADER_BYTES;
                 if self.head_bytes == 0 {
                     self.left = frame_payload_length(&self.head);
                 }
-                move_bytes_down(bytes, (&mut from, &mut to), 1);
+                move_bytes_down(bytes, &mut offsets, 1);
                 open = None;
                 continue;
             };
             self.left = frame_payload_length(&head);
-            let is_whole = self.left <= bytes.len() - from - FRAME_HEADER_BYTES;
-            let is_small = is_whole && (1..=MERGEABLE_FRAME_BYTES_MAX).contains(&self.left);
             let [_, _, _, kind, flags, stream @ ..] = head;
-            if (kind, flags, self.left) == (DATA_FRAME_TYPE, 0, 0) {
-                from += FRAME_HEADER_BYTES;
+
+            // An empty DATA frame without flags has no meaning, and counts against a limit of h2.
+            if kind == DATA_FRAME_TYPE && flags == 0 && self.left == 0 {
+                offsets.read += FRAME_HEADER_BYTES;
                 continue;
             }
+
+            // A frame that cannot be merged closes the open one, so that bytes keep their order.
+            let is_whole = self.left <= unread - FRAME_HEADER_BYTES;
+            let is_small = is_whole && (1..=MERGEABLE_FRAME_BYTES_MAX).contains(&self.left);
             if kind != DATA_FRAME_TYPE || flags & PADDED_FLAG != 0 || !is_small {
-                move_bytes_down(bytes, (&mut from, &mut to), FRAME_HEADER_BYTES);
+                move_bytes_down(bytes, &mut offsets, FRAME_HEADER_BYTES);
                 open = None;
                 continue;
             }
-            let takes = |open: &MergeTargetFrame| {
+
+            // A frame that joins the open one loses its header. The next round moves the payload.
+            let has_room = |open: &MergeTargetFrame| {
                 open.stream == stream && open.length + self.left <= MERGED_FRAME_BYTES_MAX
             };
-            let mut merged = match open.take().filter(takes) {
+            let mut merged = match open.take().filter(has_room) {
                 Some(open) => {
-                    from += FRAME_HEADER_BYTES;
-                    bytes[open.at + 4] |= flags;
+                    offsets.read += FRAME_HEADER_BYTES;
+                    bytes[open.at + FLAGS_OFFSET] |= flags;
                     open
                 }
                 None => {
-                    let at = to;
-                    move_bytes_down(bytes, (&mut from, &mut to), FRAME_HEADER_BYTES);
+                    let at = offsets.write;
+                    move_bytes_down(bytes, &mut offsets, FRAME_HEADER_BYTES);
                     MergeTargetFrame { at, length: 0, stream }
                 }
             };
+
             merged.length += self.left;
             let [.., high, middle, low] = merged.length.to_be_bytes();
             bytes[merged.at..merged.at + 3].copy_from_slice(&[high, middle, low]);
-            open = Some(merged).filter(|_| flags & END_STREAM_FLAG == 0);
+            open = if flags & END_STREAM_FLAG == 0 { Some(merged) } else { None };
         }
-        to
+        offsets.write
     }
 
     /// Skips the HTTP/2 preface; returns how many of `bytes` belong to it.
@@ -147,13 +164,19 @@ impl FrameParser {
     }
 }
 
-/// Moves `count` bytes from the read offset `from` to the write offset `to`, and advances both.
-fn move_bytes_down(bytes: &mut [u8], (from, to): (&mut usize, &mut usize), count: usize) {
-    if from != to {
-        bytes.copy_within(*from..*from + count, *to);
+/// The positions at which a buffer is read and written while its frames are merged in place.
+struct Offsets {
+    read: usize,
+    write: usize,
+}
+
+/// Moves `count` bytes from the read offset to the write offset, and advances both.
+fn move_bytes_down(bytes: &mut [u8], offsets: &mut Offsets, count: usize) {
+    if offsets.read != offsets.write {
+        bytes.copy_within(offsets.read..offsets.read + count, offsets.write);
     }
-    *from += count;
-    *to += count;
+    offsets.read += count;
+    offsets.write += count;
 }
 
 impl Filter for FrameMerger {
@@ -168,6 +191,7 @@ impl Filter for FrameMerger {
                 ready!(coop::poll_proceed(cx)).made_progress();
                 self.uncharged -= BYTES_PER_COOP_UNIT;
             }
+
             let begin = buffer.filled().len();
             ready!(Pin::new(&mut *io).poll_read(cx, buffer))?;
             let bytes = &mut buffer.filled_mut()[begin..];
@@ -175,6 +199,7 @@ impl Filter for FrameMerger {
             let left = self.frames.merge_data_frames(bytes);
             self.uncharged += received;
             buffer.set_filled(begin + left);
+
             // A read without bytes means the end of the connection.
             if left > 0 || received == 0 {
                 return Poll::Ready(Ok(()));

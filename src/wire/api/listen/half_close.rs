@@ -105,6 +105,7 @@ impl Filter for HalfCloseFilter {
             // The TLS client closed the connection without a `close_notify` alert.
             Err(why) => why.kind() == io::ErrorKind::UnexpectedEof,
         };
+
         if has_ended && self.responses.0.load(Ordering::Relaxed) != RESPONSE_NONE {
             let held =
                 self.held.get_or_insert_with(|| Box::pin(sleep(HALF_CLOSED_RESPONSE_TIMEOUT)));

@@ -25,14 +25,18 @@ pub(crate) async fn handshake_and_serve(
     config: ListenerConfig,
 ) {
     let stop = slot.usage.end.clone();
+
     // Boxed, so that open connections do not keep its memory.
-    let shown =
+    let identified =
         Box::pin(stop.run_until_cancelled(handshake_and_identify(accepted, &config, &slot.usage)))
             .await;
-    let Some(Some((io, mut client))) = shown else { return };
+    let Some(Some((io, mut client))) = identified else { return };
+
+    // The certificate counts as in use for as long as this guard lives.
     let certificates = &shared.services.certificates;
-    let _open =
-        client.certificate.take().map(|it| certificates.record_handshake(*it, Instant::now()));
+    let certificate = client.certificate.take();
+    let _open = certificate.map(|shown| certificates.record_handshake(*shown, Instant::now()));
+
     connection::serve_client_connection(
         shared,
         io,
@@ -53,7 +57,7 @@ pub(super) async fn handshake_and_identify(
 ) -> Option<(Box<dyn AnyIo>, ClientInfo)> {
     let plain = plaintext_client_info(&accepted);
     let remote = accepted.remote_address_text();
-    let shown = tokio::time::timeout(HANDSHAKE_TIMEOUT, async {
+    let identify = async {
         match (starts_with_tls(&accepted).await?, &config.tls) {
             (true, Some(tls)) => {
                 usage.advance_to_stage(ConnectionStage::Handshake);
@@ -65,12 +69,18 @@ pub(super) async fn handshake_and_identify(
             }
             _ => Some((accepted.into_boxed_io(), plain)),
         }
-    });
-    let shown = shown.await;
-    if let (Err(_), Some(tls)) = (&shown, &config.tls) {
-        tls.log_rejected(&remote, "the handshake took too long");
+    };
+
+    let Ok(identified) = tokio::time::timeout(HANDSHAKE_TIMEOUT, identify).await else {
+        if let Some(tls) = &config.tls {
+            tls.log_rejected(&remote, "the handshake took too long");
+        }
+        return None;
+    };
+    if identified.is_some() {
+        usage.advance_to_stage(ConnectionStage::Connected);
     }
-    shown.ok()?.inspect(|_| usage.advance_to_stage(ConnectionStage::Connected))
+    identified
 }
 
 /// Returns the identity of a client without TLS, of which only the address is known.
@@ -96,14 +106,18 @@ async fn accept_tls(
     let client = plaintext_client_info(&accepted);
     let host = accepted.remote_ip();
     let handshake = tls.accept(accepted.into_boxed_io(), remote, host).await?;
-    let certificate = handshake.certificate().map(|it| {
-        let address = host.map(|ip| ip.to_canonical());
-        let begins = it.not_before;
-        let ends = it.not_after;
-        Box::new(ClientCertificate { name: it.common_name, address, begins, ends })
+
+    let certificate = handshake.certificate().map(|facts| {
+        Box::new(ClientCertificate {
+            name: facts.common_name,
+            address: host.map(|ip| ip.to_canonical()),
+            begins: facts.not_before,
+            ends: facts.not_after,
+        })
     });
     let common_name = handshake.common_name;
     let client = ClientInfo { is_secured: true, common_name, certificate, ..client };
+
     let stream = handshake.stream;
     match tls.admit(&stream, remote) {
         Verdict::Unchecked => Some((Box::new(stream), client)),

@@ -70,15 +70,21 @@ fn huffman_decode(coded: &[u8]) -> Option<Vec<u8>> {
     for bit in coded.iter().flat_map(|byte| (0..8).rev().map(move |at| byte >> at & 1)) {
         code = code << 1 | u32::from(bit);
         bits += 1;
+
+        // The codes of one length are consecutive numbers. Bits that are none of them begin a
+        // longer code.
         let (first, bytes) = HUFFMAN_TABLE.lengths.get(bits)?;
         let at = usize::try_from(code.checked_sub(*first).unwrap_or(u32::MAX)).ok()?;
         if at < bytes.len() {
             text.push(HUFFMAN_TABLE.bytes[bytes.start + at]);
-            (code, bits) = (0, 0);
+            code = 0;
+            bits = 0;
         }
     }
+
     // The last byte is padded with ones.
-    (bits < 8 && code + 1 == 1 << bits).then_some(text)
+    let has_valid_padding = bits < 8 && code + 1 == 1 << bits;
+    has_valid_padding.then_some(text)
 }
 
 /// An `:authority` whose value is a literal in the HPACK header block.
@@ -103,11 +109,13 @@ pub(crate) fn find_authority(block: &[u8]) -> Option<AuthorityField> {
             // A dynamic table size update.
             fields.read_integer(5)?;
         } else {
+            // A literal value. Its name is an index into a table, or a string if that index is 0.
             let name = fields.read_integer(if first & 0x40 != 0 { 6 } else { 4 })?;
             let is_authority = match name {
                 0 => fields.read_string()?.decode()? == AUTHORITY_HEADER_NAME,
                 name => name == AUTHORITY_STATIC_INDEX,
             };
+
             let begin = fields.at;
             let value = fields.read_string()?;
             if is_authority {

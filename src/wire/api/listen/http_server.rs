@@ -71,6 +71,7 @@ async fn serve_listener(
     let config = listener.config.clone();
     let total = Arc::default();
     let unused = IdleConnectionEvictor::new(role);
+
     let spawn = |connections: &TaskTracker, accepted, slot, stop| {
         let unsent = UnsentBytes::new(Arc::clone(&total));
         let held = ConnectionState {
@@ -84,6 +85,7 @@ async fn serve_listener(
         }));
         Ok(())
     };
+
     listener.run_accept_loop(stop, || unused.acquire(open), spawn).await;
 }
 
@@ -102,6 +104,7 @@ async fn serve_connection(
         () = stop.cancelled() => None,
     };
     let Some((io, client)) = identified else { return };
+
     // A connection without requests is closed: there are few slots, and probes need one.
     let received = Arc::new(AtomicU64::new(0));
     let requests = Arc::new(AtomicU64::new(0));
@@ -110,31 +113,36 @@ async fn serve_connection(
     let counted = Arc::clone(&usage);
     let responses = ResponseState::default();
     let io = responses.wrap_connection(io);
+
     let service = service_fn(move |request: http::Request<Incoming>| {
         let mut request = LingeringBody::wrap(request);
         let open = OpenRequest::new(&counted);
         let due = responses.mark_pending(&request);
+        // `drive_connection` closes a connection whose count of received bytes stays low. Here only
+        // a request raises the count.
         has_request.store(u64::MAX, Ordering::Relaxed);
         asked.fetch_add(1, Ordering::Relaxed);
         if client.is_secured {
             request.extensions_mut().insert(TlsRequestMarker);
         }
+
         let routes = routes.clone();
         let unsent = Arc::clone(&unsent);
         async move {
             unsent.await_send_capacity().await;
             let Ok(response) = routes.oneshot(request).await;
             let body = |page| Body::Other(tonic::body::Body::new(BodyWithGuard::new(page, open)));
-            Ok::<_, Infallible>(
-                due.attach_to_response(track_unsent_bytes(&unsent, response.map(body))),
-            )
+            let response = track_unsent_bytes(&unsent, response.map(body));
+            Ok::<_, Infallible>(due.attach_to_response(response))
         }
     });
+
     let http2 =
         http2_settings(role, &Options { streams_max: GRPC_STREAMS_MAX, ..Options::default() });
     let protocol = connection_builder(TokioExecutor::new(), &http2);
     let connection = protocol.serve_connection(with_http2_filters(io, http2.streams_max), service);
     let close = auto::Connection::graceful_shutdown;
+
     let stop = stop.child_token();
     let displaced = async {
         usage.await_eviction().await;

@@ -212,7 +212,10 @@ impl Listener {
     ) {
         let connections = TaskTracker::new();
         let mut pause = ACCEPT_BACKOFF_MIN;
+
         loop {
+            // The slot comes first, so that further clients wait in the kernel's queue, where they
+            // use no file descriptor.
             let next = async { (acquire().await, self.accept().await) };
             // After the stop, a connection belongs to any other listener on the same socket.
             let (slot, accepted) = tokio::select! {
@@ -220,6 +223,7 @@ impl Listener {
                 () = stop.cancelled() => break,
                 next = next => next,
             };
+
             match accepted.and_then(|accepted| spawn(&connections, accepted, slot, stop.clone())) {
                 Ok(()) => pause = ACCEPT_BACKOFF_MIN,
                 Err(error) if is_per_connection_error(&error) => {
@@ -234,6 +238,9 @@ impl Listener {
                 }
             }
         }
+
+        // The socket closes before the wait, so that new clients do not queue behind a listener
+        // that accepts no more.
         drop(self);
         connections.close();
         connections.wait().await;

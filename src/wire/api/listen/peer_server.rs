@@ -72,6 +72,7 @@ async fn serve_with_limit(
                 let _entered = runtime.enter();
                 attach()?
             };
+
             let routes = routes.clone();
             let config = config.clone();
             let usage = ConnectionUsage::new(&unused, CancellationToken::new());
@@ -83,27 +84,31 @@ async fn serve_with_limit(
                     () = usage.await_idle_or_eviction(PEER_IDLE_TIMEOUT) => None,
                     () = stop.cancelled() => None,
                 };
-                let Some(identified) = identified else { return };
+
+                let Some((io, client)) = identified else { return };
                 let serving = async move {
-                    serve_connection(routes, identified, usage, stop).await;
+                    serve_connection(routes, io, client, usage, stop).await;
                     drop(slot);
                 };
                 served.spawn_on(boxed(serving), &runtime);
             }));
             Ok(())
         };
+
     listener.run_accept_loop(stop, || unused.acquire(limit), spawn).await;
 }
 
 async fn serve_connection(
     routes: axum::Router,
-    (io, client): (Box<dyn AnyIo>, ClientInfo),
+    io: Box<dyn AnyIo>,
+    client: ClientInfo,
     usage: Arc<ConnectionUsage>,
     stop: CancellationToken,
 ) {
     let counted = Arc::clone(&usage);
     let responses = ResponseState::default();
     let io = responses.wrap_connection(io);
+
     let service = service_fn(move |mut request: http::Request<Incoming>| {
         let open = OpenRequest::new(&counted);
         let due = responses.mark_pending(&request);
@@ -113,20 +118,22 @@ async fn serve_connection(
         if client.is_revoked {
             request.extensions_mut().insert(RevokedCertificate);
         }
+
         let response = routes.clone().oneshot(request);
         async move {
             let Ok(response) = response.await;
-            Ok::<_, Infallible>(
-                due.attach_to_response(response.map(|page| BodyWithGuard::new(page, open))),
-            )
+            let response = response.map(|page| BodyWithGuard::new(page, open));
+            Ok::<_, Infallible>(due.attach_to_response(response))
         }
     });
+
     let http2 = http2_settings(Role::Pages, &Options::default());
     let protocol = connection_builder(TokioExecutor::new(), &http2);
     // Members speak HTTP/1.1, so the filters for gRPC clients are left out.
     let io = Filtered { io, filter: ResetGuard::new(http2.streams_max) };
     let connection = protocol.serve_connection(TokioIo::new(io), service);
     let close = auto::Connection::graceful_shutdown;
+
     // `usage` ends connections that are silent.
     let received = AtomicU64::new(u64::MAX);
     tokio::select! {

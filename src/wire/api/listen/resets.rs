@@ -120,30 +120,46 @@ struct FrameHeaderScanner {
     left: usize,
 }
 
+/// The fields of an HTTP/2 frame header, without the length.
+struct FrameHeader {
+    kind: u8,
+    flags: u8,
+    stream: u32,
+}
+
 impl FrameHeaderScanner {
     /// Consumes bytes up to the end of the next header, and returns its type, flags and stream.
-    fn next_header(&mut self, bytes: &mut &[u8]) -> Option<(u8, u8, u32)> {
+    fn next_header(&mut self, bytes: &mut &[u8]) -> Option<FrameHeader> {
         self.skip_payload(bytes);
+
         let count = (FRAME_HEADER_BYTES - self.head_bytes).min(bytes.len());
         self.head[self.head_bytes..][..count].copy_from_slice(&bytes[..count]);
-        (*bytes, self.head_bytes) = (&bytes[count..], self.head_bytes + count);
+        self.head_bytes += count;
+        *bytes = &bytes[count..];
         if self.head_bytes < FRAME_HEADER_BYTES {
             return None;
         }
-        (self.left, self.head_bytes) = (frame_payload_length(&self.head), 0);
+
+        self.left = frame_payload_length(&self.head);
+        self.head_bytes = 0;
         let [_, _, _, kind, flags, stream @ ..] = self.head;
-        Some((kind, flags, u32::from_be_bytes(stream) & STREAM_ID_MASK))
+        Some(FrameHeader { kind, flags, stream: u32::from_be_bytes(stream) & STREAM_ID_MASK })
     }
 
     fn skip_payload(&mut self, bytes: &mut &[u8]) {
         let count = self.left.min(bytes.len());
-        (*bytes, self.left) = (&bytes[count..], self.left - count);
+        self.left -= count;
+        *bytes = &bytes[count..];
     }
 }
 
 impl ResetCounter {
     fn new(budget: &'static Semaphore) -> ResetCounter {
-        let free = budget::limit().map_or(RESET_ALLOWANCE, |_| MEMORY_LIMITED_RESET_ALLOWANCE);
+        let free = if budget::limit().is_some() {
+            MEMORY_LIMITED_RESET_ALLOWANCE
+        } else {
+            RESET_ALLOWANCE
+        };
         ResetCounter { budget, free, count: 0, since: Instant::now(), share: 0 }
     }
 
@@ -157,17 +173,22 @@ impl ResetCounter {
     /// is the most reset streams that h2 remembers for a connection.
     fn try_count_reset(&mut self, remembered_max: usize) -> bool {
         if RESET_STREAM_RETENTION <= self.since.elapsed() {
-            (self.count, self.since) = (0, Instant::now());
+            self.count = 0;
+            self.since = Instant::now();
         }
         self.count += 1;
         if self.count.min(remembered_max) <= self.free + self.share {
             return true;
         }
+
+        // The last part of the budget is kept for connections that hold little of it.
         if RESET_ALLOWANCE <= self.share
             && self.budget.available_permits() <= budget::scaled(SMALL_SHARE_RESET_RESERVE)
         {
             return false;
         }
+
+        // `drop` returns the permits, when the connection closes.
         let Ok(permit) = self.budget.try_acquire() else { return false };
         permit.forget();
         self.share += 1;
@@ -207,20 +228,31 @@ impl ResetGuard {
 
     /// Waits until h2 may get further frames.
     fn poll_read_allowed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        // If the last read has yielded, h2 has since written all that the socket takes. Whatever is
+        // still not flushed is a backlog.
         if replace(&mut self.has_yielded, true) {
             self.batch = 0;
-            self.backlog = (!self.is_flushed).then(|| self.backlog.take().unwrap_or_default());
+            if self.is_flushed {
+                self.backlog = None;
+            } else {
+                self.backlog.get_or_insert_default();
+            }
         }
+
         if let Some(pause) = &mut self.pause {
             ready!(pause.as_mut().poll(cx));
             self.pause = None;
         }
-        let queued = self.backlog.as_ref().map_or(0, |it| it.open.len() + it.cancelled);
+
+        let queued =
+            self.backlog.as_ref().map_or(0, |backlog| backlog.open.len() + backlog.cancelled);
         // The margin is for late frames of streams that have ended.
         self.is_stopped = self.streams_max + READ_BATCH_FRAMES_MAX < queued;
         if self.is_stopped {
             return Poll::Pending;
         }
+
+        // A full batch only yields, so that h2 can write before it reads on.
         if self.resets.batch_frames_max() <= self.batch {
             cx.waker().wake_by_ref();
             return Poll::Pending;
@@ -233,15 +265,16 @@ impl ResetGuard {
     fn count_received_frames(&mut self, all: &[u8]) -> usize {
         let mut bytes = all;
         let batch_max = self.resets.batch_frames_max();
-        while let Some((kind, _, stream)) = self.received.next_header(&mut bytes) {
+        while let Some(FrameHeader { kind, stream, .. }) = self.received.next_header(&mut bytes) {
             self.batch += 1;
             match (kind, &mut self.backlog) {
                 (WINDOW_UPDATE_FRAME_TYPE, _) | (_, None) => {}
-                (RST_STREAM_FRAME_TYPE, Some(it)) => {
-                    it.cancelled += usize::from(it.open.remove(&stream));
+                (RST_STREAM_FRAME_TYPE, Some(backlog)) => {
+                    backlog.cancelled += usize::from(backlog.open.remove(&stream));
                 }
-                (_, Some(it)) => drop(it.open.insert(stream)),
+                (_, Some(backlog)) => drop(backlog.open.insert(stream)),
             }
+
             if batch_max <= self.batch && self.is_http2 == Some(true) {
                 self.received.skip_payload(&mut bytes);
                 break;
@@ -262,6 +295,8 @@ impl Filter for ResetGuard {
             return Pin::new(io).poll_read(cx, buffer);
         }
         ready!(self.poll_read_allowed(cx));
+
+        // Bytes beyond the end of the batch are held back, and a later read gets them first.
         if self.held.is_empty() {
             let begin = buffer.filled().len();
             ready!(Pin::new(io).poll_read(cx, buffer))?;
@@ -274,6 +309,7 @@ impl Filter for ResetGuard {
             buffer.put_slice(&held[..count]);
             self.held = held[count..].to_vec();
         }
+
         self.has_yielded = false;
         Poll::Ready(Ok(()))
     }
@@ -285,15 +321,15 @@ impl Filter for ResetGuard {
     fn on_sent(&mut self, mut bytes: &[u8]) {
         self.is_http2 = self.is_http2.or(bytes.first().map(|first| *first == 0));
         while self.is_http2 == Some(true)
-            && let Some((kind, flags, stream)) = self.sent.next_header(&mut bytes)
+            && let Some(FrameHeader { kind, flags, stream }) = self.sent.next_header(&mut bytes)
         {
             let is_last = matches!(kind, DATA_FRAME_TYPE | HEADERS_FRAME_TYPE)
                 && flags & END_STREAM_FLAG != 0;
-            if let Some(backlog) =
-                self.backlog.as_mut().filter(|_| is_last || kind == RST_STREAM_FRAME_TYPE)
-            {
+            let ends_stream = is_last || kind == RST_STREAM_FRAME_TYPE;
+            if ends_stream && let Some(backlog) = &mut self.backlog {
                 backlog.open.remove(&stream);
             }
+
             // h2 remembers twice as many streams as may be open.
             if kind == RST_STREAM_FRAME_TYPE && !self.resets.try_count_reset(2 * self.streams_max) {
                 let end = self.resets.since + RESET_STREAM_RETENTION;

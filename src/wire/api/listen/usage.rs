@@ -103,12 +103,22 @@ impl IdleConnectionEvictor {
     pub(super) fn evict_one(&self, is_chosen: impl Fn(&ConnectionUsage) -> bool) -> bool {
         let all = Vec::from_iter(self.connections.lock().values().filter_map(Weak::upgrade));
         let now = Instant::now();
-        let chosen = all.iter().filter(|it| is_chosen(it));
-        let unused = Vec::from_iter(chosen.filter_map(|it| {
-            let (state, it) = (it.state.lock(), Some(it).filter(|it| !it.end.is_cancelled()));
-            (state.open == 0).then_some((state.stage, now - state.since, it))
-        }));
-        choose_connection_to_evict(&unused, self.role).inspect(|usage| usage.end.cancel()).is_some()
+
+        let mut unused = Vec::new();
+        for usage in &all {
+            if !is_chosen(usage) {
+                continue;
+            }
+            let state = usage.state.lock();
+            let handle = if usage.end.is_cancelled() { None } else { Some(usage) };
+            if state.open == 0 {
+                unused.push(IdleConnection { stage: state.stage, idle: now - state.since, handle });
+            }
+        }
+
+        let Some(chosen) = choose_connection_to_evict(&unused, self.role) else { return false };
+        chosen.end.cancel();
+        true
     }
 
     pub(super) fn connection_count(&self) -> usize {
@@ -116,36 +126,56 @@ impl IdleConnectionEvictor {
     }
 }
 
+/// A connection without an open request.
+struct IdleConnection<T> {
+    stage: ConnectionStage,
+    idle: Duration,
+    handle: Option<T>,
+}
+
 /// Chooses the idle connection to close, or `None` if all must stay. Each element of `unused` has a
 /// connection's stage, idle time and handle. The handle is `None` if the connection is already
 /// closing: it still has its slot, so it counts towards a flood.
-fn choose_connection_to_evict<T: Copy>(
-    unused: &[(ConnectionStage, Duration, Option<T>)],
-    role: Role,
-) -> Option<T> {
+fn choose_connection_to_evict<T: Copy>(unused: &[IdleConnection<T>], role: Role) -> Option<T> {
     let many = FLOOD_CONNECTIONS_MIN.max(unused.len() / 8);
-    let unserved = unused.iter().filter(|it| it.0 != ConnectionStage::Used).count();
+    let unserved =
+        unused.iter().filter(|connection| connection.stage != ConnectionStage::Used).count();
     let is_flood = many <= unserved;
     let is_pages = role == Role::Pages;
-    let older = |min| unused.iter().filter(move |it| it.2.is_some() && min <= it.1);
+    let idle_for = |min| {
+        unused
+            .iter()
+            .filter(move |connection| connection.handle.is_some() && min <= connection.idle)
+    };
+
+    // Connections that have sent no request go first.
     for stage in [ConnectionStage::Silent, ConnectionStage::Connected, ConnectionStage::Handshake] {
+        let is_at_stage = |connection: &&IdleConnection<T>| connection.stage == stage;
         // At least one of the three stages has a third. The others may be honest clients.
-        let is_common = unserved <= 3 * unused.iter().filter(|it| it.0 == stage).count();
+        let is_common = unserved <= 3 * unused.iter().filter(is_at_stage).count();
         let min = match (is_flood && is_pages && is_common, stage) {
             (true, ConnectionStage::Handshake) => FLOOD_HANDSHAKE_EVICTION_AGE,
             (true, _) => FLOOD_IDLE_EVICTION_AGE,
             (false, _) => SILENT_EVICTION_AGE,
         };
-        if let Some(oldest) = older(min).filter(|it| it.0 == stage).max_by_key(|it| it.1) {
-            return oldest.2;
+        let oldest = idle_for(min).filter(is_at_stage).max_by_key(|connection| connection.idle);
+        if let Some(oldest) = oldest {
+            return oldest.handle;
         }
     }
+
+    // A flood must not displace clients that have sent a request.
     if is_flood {
         return None;
     }
-    let is_crowded = is_pages && many <= older(Duration::ZERO).count();
+
+    // Of all others, the oldest goes first, and a handshake in progress last.
+    let is_crowded = is_pages && many <= idle_for(Duration::ZERO).count();
     let min = if is_crowded { FLOOD_IDLE_EVICTION_AGE } else { IDLE_EVICTION_AGE };
-    older(min).max_by_key(|it| (it.0 != ConnectionStage::Handshake, it.1))?.2
+    let chosen = idle_for(min).max_by_key(|connection| {
+        (connection.stage != ConnectionStage::Handshake, connection.idle)
+    })?;
+    chosen.handle
 }
 
 /// Tracks one connection's open requests and idle time, so that an idle connection can be closed.
@@ -197,14 +227,16 @@ impl ConnectionUsage {
     pub(super) fn advance_to_stage(&self, stage: ConnectionStage) {
         let mut state = self.state.lock();
         if state.stage < stage {
-            (state.stage, state.since) = (stage, Instant::now());
+            state.stage = stage;
+            state.since = Instant::now();
         }
     }
 
     /// Counts one more open request, so that the connection is not closed as idle.
     pub(super) fn count_open_request(&self) {
         let mut state = self.state.lock();
-        (state.open, state.stage) = (state.open + 1, ConnectionStage::Used);
+        state.open += 1;
+        state.stage = ConnectionStage::Used;
     }
 
     /// Waits until the connection is told to close, normally to free its slot for a new connection.
@@ -216,9 +248,11 @@ impl ConnectionUsage {
     pub(super) async fn await_idle_or_eviction(&self, unused_max: Duration) {
         loop {
             let unused = self.idle_since().map_or(Duration::ZERO, |since| since.elapsed());
-            let Some(left) = unused_max.checked_sub(unused).filter(|left| !left.is_zero()) else {
+            let left = unused_max.saturating_sub(unused);
+            if left.is_zero() {
                 return;
-            };
+            }
+
             tokio::select! {
                 () = tokio::time::sleep(left) => {}
                 () = self.await_eviction() => return,
@@ -292,8 +326,11 @@ mod tests {
 
     /// Returns the index of the next to end, among connections with unused times in milliseconds.
     fn next(role: Role, unused: &[(ConnectionStage, u64)]) -> Option<usize> {
-        let timed =
-            unused.iter().zip(0..).map(|(it, at)| (it.0, Duration::from_millis(it.1), Some(at)));
+        let timed = unused.iter().zip(0..).map(|(&(stage, millis), at)| IdleConnection {
+            stage,
+            idle: Duration::from_millis(millis),
+            handle: Some(at),
+        });
         choose_connection_to_evict(&Vec::from_iter(timed), role)
     }
 

@@ -48,6 +48,7 @@ impl Workers {
         let stop = CancellationToken::new();
         let mut workers = Vec::new();
         let (running, ended) = mpsc::channel();
+
         for number in 0..cores.min(WORKER_THREADS_MAX) {
             let runtime = Builder::new_current_thread().enable_all().build()?;
             let handle = runtime.handle().clone();
@@ -62,6 +63,7 @@ impl Workers {
             })?;
             workers.push(handle);
         }
+
         Ok(Workers { workers, ended: Mutex::new(ended), next: AtomicUsize::new(0), stop })
     }
 
@@ -70,9 +72,9 @@ impl Workers {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        self.workers
-            .iter()
-            .for_each(|worker| drop(worker.spawn(boxed(Meter::default().scope(task())))));
+        for worker in &self.workers {
+            worker.spawn(boxed(Meter::default().scope(task())));
+        }
     }
 
     /// Serves a connection on the next thread, in round-robin order.
@@ -85,8 +87,10 @@ impl Workers {
     where
         F: Future<Output = ()> + Send + 'static,
     {
+        // The socket moves to the worker's runtime, so that its events wake no other thread.
         let attach = accepted.detach_from_runtime()?;
         let turn = self.next.fetch_add(1, Ordering::Relaxed) % self.workers.len();
+
         let connection = async move {
             match attach() {
                 Ok(accepted) => serve(accepted).await,
