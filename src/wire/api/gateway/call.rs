@@ -74,19 +74,19 @@ impl Gateway {
         if request.method() != http::Method::POST {
             return error_response(&Status::unimplemented("Method Not Allowed"));
         }
+
         let (parts, body) = request.into_parts();
         let deadline = match Deadline::from_headers(&parts.headers) {
             Ok(deadline) => deadline,
             Err(status) => return error_response(&status),
         };
         let metadata = grpc_metadata_from_headers(&parts.headers);
-        let response = if method.kind != StreamingKind::Unary {
-            self.serve_stream(method, metadata, body, deadline).await
+
+        let response = if method.kind == StreamingKind::Unary {
+            let call = self.serve_unary(method, metadata, body);
+            deadline.run_with_timeout(call).await.map(success_response)
         } else {
-            deadline
-                .run_with_timeout(self.serve_unary(method, metadata, body))
-                .await
-                .map(success_response)
+            self.serve_stream(method, metadata, body, deadline).await
         };
         response.unwrap_or_else(|status| error_response(&status))
     }
@@ -101,15 +101,19 @@ impl Gateway {
         let (message, _held) = self.read_message_with_reservation(method, body).await?;
         let _open = self.acquire_call_permit().await?;
         let mut responses = self.start_grpc_call(method, metadata, stream::iter([message])).await?;
+
+        // The first part is read before the response begins, because an error decides the HTTP
+        // status.
         let first = responses.next_unary_part().await?;
         if !responses.has_unfinished_message() {
             return Ok(Body::from(first));
         }
+
         let rest = stream::try_unfold(responses, |mut responses| async move {
-            match responses.has_unfinished_message() {
-                true => responses.next_unary_part().await.map(|part| Some((part, responses))),
-                false => Ok(None),
+            if !responses.has_unfinished_message() {
+                return Ok(None);
             }
+            responses.next_unary_part().await.map(|part| Some((part, responses)))
         });
         Ok(Body::from_stream(stream::iter([Ok(first)]).chain(rest)))
     }
@@ -126,7 +130,7 @@ impl Gateway {
             let unsent = Arc::clone(unsent);
             Box::new(Dispatcher::new(services, client.clone(), unsent, stop.clone()))
         });
-        JsonResponses::start_call((&services.member, dispatcher), method, metadata, messages).await
+        JsonResponses::start_call(&services.member, dispatcher, method, metadata, messages).await
     }
 
     /// Makes a streaming gRPC call, and returns its messages as lines of JSON. Waits for the first
@@ -145,11 +149,10 @@ impl Gateway {
             requests::decode_message_stream(body, kind, bytes_max, self.list_elements_max())
                 .left_stream()
         } else {
-            stream::iter([deadline
-                .run_with_timeout(self.read_request_message(method, body))
-                .await?])
-            .right_stream()
+            let request = self.read_request_message(method, body);
+            stream::iter([deadline.run_with_timeout(request).await?]).right_stream()
         };
+
         let first = async {
             let mut lines = Box::pin(self.start_grpc_call(method, metadata, messages)).await?;
             Ok((lines.next_line().await?, lines))
@@ -159,19 +162,26 @@ impl Gateway {
             Ok((None, _)) => return Ok(Response::new(Body::empty())),
             Err(status) => return Ok(stream_error_response(&status)),
         };
+
         // There is no queue: a message is read when the connection can send the next line. An error
         // becomes the last line, even after a partial line, and the call counts as open until then.
-        let missing = |chunk: &Bytes| if chunk.ends_with(b"\n") { &b""[..] } else { b"\n" };
-        let rest = stream::unfold(Some((missing(&first), lines, open)), move |rest| async move {
-            let (end, mut lines, open) = rest?;
-            Some(match deadline.run_with_timeout(lines.next_line()).await.transpose()? {
-                Ok(chunk) => (chunk.clone(), Some((missing(&chunk), lines, open))),
-                Err(status) => ([end, &json::encode_error_line(&status)].concat().into(), None),
-            })
+        let rest = RemainingLines { lines, is_mid_line: !first.ends_with(b"\n"), _open: open };
+        let rest = stream::unfold(Some(rest), move |rest| async move {
+            let mut rest = rest?;
+            match deadline.run_with_timeout(rest.lines.next_line()).await {
+                Ok(None) => None,
+                Ok(Some(chunk)) => {
+                    rest.is_mid_line = !chunk.ends_with(b"\n");
+                    Some((chunk, Some(rest)))
+                }
+                Err(status) => {
+                    let line_end: &[u8] = if rest.is_mid_line { b"\n" } else { b"" };
+                    Some(([line_end, &json::encode_error_line(&status)].concat().into(), None))
+                }
+            }
         });
-        Ok(success_response(Body::from_stream(
-            stream::iter([first]).chain(rest).map(Ok::<_, Infallible>),
-        )))
+        let chunks = stream::iter([first]).chain(rest).map(Ok::<_, Infallible>);
+        Ok(success_response(Body::from_stream(chunks)))
     }
 
     /// Reads and decodes a JSON request. Under a memory limit, it also reserves the request's
@@ -186,15 +196,24 @@ impl Gateway {
         let Some(intake) = &self.0.unsent.intake else {
             return Ok((self.read_request_message(method, body).await?, None));
         };
+
+        // With a known length, the request waits for its memory before it is read. Otherwise it can
+        // only be counted afterwards.
         let length = hyper::body::Body::size_hint(&body).exact();
         let length = length.and_then(|length| usize::try_from(length).ok());
-        let held = match length.filter(|length| *length <= self.json_bytes_max()) {
-            Some(length) => Some(intake.reserve_or_wait(COPIES * length).await?),
-            None => None,
+        let held = match length {
+            Some(length) if length <= self.json_bytes_max() => {
+                Some(intake.reserve_or_wait(COPIES * length).await?)
+            }
+            _ => None,
         };
+
         let message =
             intake.read_with_stall_timeout(self.read_request_message(method, body)).await?;
-        let held = held.map_or_else(|| intake.reserve_or_refuse(COPIES * message.len()), Ok)?;
+        let held = match held {
+            Some(held) => held,
+            None => intake.reserve_or_refuse(COPIES * message.len())?,
+        };
         Ok((message, Some(held)))
     }
 
@@ -234,6 +253,15 @@ impl Gateway {
     }
 }
 
+/// The rest of a streamed response, after its first chunk.
+struct RemainingLines {
+    /// The call's permit under the limit on concurrent gateway calls.
+    _open: OwnedSemaphorePermit,
+    lines: JsonResponses,
+    /// Whether the last chunk ended within a line.
+    is_mid_line: bool,
+}
+
 /// The client's deadline for its call.
 #[derive(Clone, Copy)]
 struct Deadline(Option<Instant>);
@@ -245,9 +273,12 @@ impl Deadline {
             let value = String::from_utf8_lossy(value.as_bytes());
             return Err(Status::invalid_argument(format!("invalid grpc-timeout: {value}")));
         };
+
         // As with etcd, zero means no deadline.
-        let some = Some(timeout).filter(|timeout| *timeout > Duration::ZERO);
-        Ok(Deadline(some.and_then(|timeout| Instant::now().checked_add(timeout))))
+        if timeout == Duration::ZERO {
+            return Ok(Deadline(None));
+        }
+        Ok(Deadline(Instant::now().checked_add(timeout)))
     }
 
     async fn run_with_timeout<T>(
@@ -281,6 +312,7 @@ fn grpc_metadata_from_headers(headers: &HeaderMap) -> HeaderMap {
         };
         metadata.append(name, value.clone());
     }
+
     drop_unused_headers(&mut metadata);
     metadata
 }

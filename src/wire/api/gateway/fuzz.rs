@@ -74,6 +74,7 @@ fn example_field_value(field: &FieldDescriptor, choice: usize, depth: usize) -> 
 pub fn take_json(path: &str, body: &[u8], cut: usize) -> Option<(&'static str, Vec<Bytes>)> {
     let method = routes::find_grpc_method(path)?;
     let takes_stream = method.kind == methods::StreamingKind::BidiStream;
+
     for kind in [&method.input, &method.output] {
         let Ok(message) = json::decode(kind, body, LIST_ELEMENTS_MAX) else { continue };
         let written = json::encode(kind, message.clone()).expect("what was read can be written");
@@ -81,14 +82,17 @@ pub fn take_json(path: &str, body: &[u8], cut: usize) -> Option<(&'static str, V
             json::decode(kind, &written, LIST_ELEMENTS_MAX).expect("what was written can be read");
         assert_eq!(message, again, "{kind:?}: {}", String::from_utf8_lossy(&written));
     }
-    let whole = match takes_stream {
-        true => requests::split_json_objects(&[body]),
-        false => vec![Bytes::copy_from_slice(body)],
+
+    let whole = if takes_stream {
+        requests::split_json_objects(&[body])
+    } else {
+        vec![Bytes::copy_from_slice(body)]
     };
     if takes_stream {
         let (first, second) = body.split_at(cut.min(body.len()));
         assert_eq!(requests::split_json_objects(&[first, second]), whole, "a cut changes nothing");
     }
+
     let messages =
         whole.iter().map_while(|json| json::decode(&method.input, json, LIST_ELEMENTS_MAX).ok());
     Some((method.path.path(), messages.collect()))

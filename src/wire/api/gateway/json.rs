@@ -29,6 +29,7 @@ pub(crate) fn decode(
         let is_txn = kind.name() == "TxnRequest";
         return Err(if is_txn { status::TOO_MANY_OPS } else { status::REQUEST_TOO_LARGE }.into());
     }
+
     let options = DeserializeOptions::new().deny_unknown_fields(false);
     let mut reader = serde_json::Deserializer::from_slice(json);
     match DynamicMessage::deserialize_with_options(kind.clone(), &mut reader, &options) {
@@ -41,10 +42,12 @@ pub(crate) fn decode(
 /// Returns an upper bound on the number of elements in all arrays of a JSON text. They are counted
 /// before decoding, because an element has two bytes as text and hundreds once decoded.
 fn count_list_elements(json: &[u8]) -> usize {
+    // For each open bracket or brace: whether it is a bracket, in which a comma adds an element.
     let mut lists = Vec::new();
     let mut elements = 0;
     let mut is_string = false;
     let mut is_escaped = false;
+
     for byte in json {
         match byte {
             _ if is_escaped => is_escaped = false,

@@ -52,6 +52,7 @@ pub(crate) fn decode_message_stream(
         pieces: body.into_data_stream(),
         splitter: JsonObjectSplitter::default(),
     };
+
     stream::unfold(reader, move |mut reader| {
         let kind = kind.clone();
         async move {
@@ -120,6 +121,7 @@ impl JsonObjectSplitter {
                 self.is_escaped = !self.is_escaped && byte == b'\\';
                 continue;
             }
+
             match byte {
                 b'{' => self.depth += 1,
                 _ if self.depth == 0 && !json::is_space(byte) => return SplitResult::NotAnObject,

@@ -72,7 +72,8 @@ impl AsRef<[u8]> for ReservedJsonLine {
 impl JsonResponses {
     /// Starts a gRPC call with these request messages.
     pub(super) async fn start_call(
-        (member, dispatcher): (&Member, &Dispatcher),
+        member: &Member,
+        dispatcher: &Dispatcher,
         method: &'static Method,
         mut headers: HeaderMap,
         messages: impl Stream<Item = Bytes> + Send + 'static,
@@ -84,9 +85,12 @@ impl JsonResponses {
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         let body = InboundBody::Gateway(axum::body::Body::from_stream(messages.map(framed)));
         let mut request = Box::new(http::Request::new(body));
-        (*request.uri_mut(), *request.headers_mut()) = (method.path.clone().into(), headers);
+        *request.uri_mut() = method.path.clone().into();
+        *request.headers_mut() = headers;
+
         let (parts, body) = dispatcher.respond(request).await.into_parts();
         check_grpc_status(&parts.headers)?;
+
         Ok(JsonResponses {
             pool: member.pool.clone(),
             method,
@@ -115,11 +119,10 @@ impl JsonResponses {
             }
             self.begin_message(kind.clone(), len, &mut json);
         }
-        self.convert_long_message(
-            &mut json,
-            if self.pool.is_some() { CONVERSION_STEP_BYTES } else { RESPONSE_PART_BYTES },
-        )
-        .await?;
+
+        let part_bytes =
+            if self.pool.is_some() { CONVERSION_STEP_BYTES } else { RESPONSE_PART_BYTES };
+        self.convert_long_message(&mut json, part_bytes).await?;
         Ok(json.into())
     }
 
@@ -132,25 +135,25 @@ impl JsonResponses {
         if !self.has_unfinished_message() {
             let Some(len) = self.read_message_length().await? else { return Ok(None) };
             if len <= CONVERSION_STEP_BYTES {
-                return Ok(Some(
-                    json::encode_result_line(kind, self.read_bytes(len).await?)?.into(),
-                ));
+                let line = json::encode_result_line(kind, self.read_bytes(len).await?)?;
+                return Ok(Some(line.into()));
             }
+
             if let Some(pool) = &self.pool {
                 memory = lines::reserve_json_line(Arc::clone(pool), len.saturating_mul(2)).await;
             }
             json.extend_from_slice(br#"{"result":"#);
             self.begin_message(kind.clone(), len, &mut json);
         }
+
+        // Under a memory limit, a line without a reservation is sent in parts.
         let is_whole = self.pool.is_none() || memory.is_some();
-        self.convert_long_message(
-            &mut json,
-            if is_whole { usize::MAX } else { CONVERSION_STEP_BYTES },
-        )
-        .await?;
+        let part_bytes = if is_whole { usize::MAX } else { CONVERSION_STEP_BYTES };
+        self.convert_long_message(&mut json, part_bytes).await?;
         if !self.has_unfinished_message() {
             json.extend_from_slice(b"}\n");
         }
+
         if let Some(memory) = &mut memory {
             // The JSON of short keys is several times as long as their message.
             json.shrink_to_fit();
@@ -160,10 +163,8 @@ impl JsonResponses {
     }
 
     async fn read_message_length(&mut self) -> Result<Option<usize>, Status> {
-        Ok(self
-            .try_read_bytes(GRPC_PREFIX_BYTES)
-            .await?
-            .map(|prefix| (&prefix[1..]).get_u32() as usize))
+        let Some(prefix) = self.try_read_bytes(GRPC_PREFIX_BYTES).await? else { return Ok(None) };
+        Ok(Some((&prefix[1..]).get_u32() as usize))
     }
 
     /// Converts the current long message, until it ends or `json` has about `bytes` bytes.
@@ -193,38 +194,41 @@ impl JsonResponses {
             let part =
                 self.read_bytes(CONVERSION_STEP_BYTES.min(self.value_end - self.position)).await?;
             json.extend_from_slice(BASE64_STANDARD.encode(part).as_bytes());
-            json.extend((self.position == self.value_end).then_some(b'"'));
+            if self.position == self.value_end {
+                json.push(b'"');
+            }
             return Ok(());
         }
+
         let Some(PartlyConvertedMessage { kind, end, last }) = self.open.pop() else {
             return Ok(());
         };
-        let list_end = last.as_ref().filter(|last| last.is_list()).map(|_| b']');
+        let is_in_list = last.as_ref().is_some_and(FieldDescriptor::is_list);
         if end <= self.position {
-            json.extend(list_end.into_iter().chain([b'}']));
+            if is_in_list {
+                json.push(b']');
+            }
+            json.push(b'}');
             return Ok(());
         }
+
+        // The second varint is the value of a numeric field, and the length of any other.
         let mut encoded = Vec::new();
         let tag = self.read_varint(&mut encoded).await?;
         let number = self.read_varint(&mut encoded).await?;
         let field = u32::try_from(tag >> 3)
             .ok()
-            .and_then(|it| kind.get_field(it))
+            .and_then(|field_number| kind.get_field(field_number))
             .ok_or_else(truncated_response)?;
-        if last.as_ref() == Some(&field) {
-            json.push(b',');
-        } else {
-            json.extend(list_end.into_iter().chain(last.map(|_| b',')));
-            json.extend(
-                format!(r#""{}":"#, field.name()).bytes().chain(field.is_list().then_some(b'[')),
-            );
-        }
+        write_field_start(last.as_ref(), &field, json);
         self.open.push(PartlyConvertedMessage {
             kind: kind.clone(),
             end,
             last: Some(field.clone()),
         });
-        let len = if tag & 7 == 2 { usize::try_from(number).unwrap_or(0) } else { 0 };
+
+        let has_length = tag & 7 == 2;
+        let len = if has_length { usize::try_from(number).unwrap_or(0) } else { 0 };
         match field.kind() {
             Kind::Message(inner) if len > CONVERSION_STEP_BYTES => {
                 self.begin_message(inner, len, json);
@@ -242,11 +246,8 @@ impl JsonResponses {
             _ => {
                 // Encode the field alone, and cut the value out of `{"name":value}`.
                 let alone = json::encode(&kind, encoded.into())?;
-                json.extend(
-                    alone
-                        .get(field.name().len() + 4..alone.len() - 1)
-                        .ok_or_else(truncated_response)?,
-                );
+                let value = alone.get(field.name().len() + 4..alone.len() - 1);
+                json.extend(value.ok_or_else(truncated_response)?);
             }
         }
         Ok(())
@@ -270,29 +271,60 @@ impl JsonResponses {
         if len <= self.unread.len() {
             return Ok(Some(self.unread.split_to(len)));
         }
+
         let mut bytes = Vec::with_capacity(len);
         loop {
-            bytes
-                .extend_from_slice(&self.unread.split_to(self.unread.len().min(len - bytes.len())));
+            let count = self.unread.len().min(len - bytes.len());
+            bytes.extend_from_slice(&self.unread.split_to(count));
             if bytes.len() == len {
                 return Ok(Some(bytes.into()));
             }
+
             let frame = poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx)).await;
             match frame.transpose()?.map(hyper::body::Frame::into_data) {
                 Some(Ok(data)) => {
                     self.counter.count(&data);
                     self.unread = data;
                 }
-                Some(Err(frame)) => frame.trailers_ref().map_or(Ok(()), check_grpc_status)?,
+                Some(Err(frame)) => {
+                    if let Some(trailers) = frame.trailers_ref() {
+                        check_grpc_status(trailers)?;
+                    }
+                }
                 None => return Ok(None),
             }
         }
     }
 }
 
+/// Writes the JSON that precedes a value of `field`. `last` is the field of the previous value in
+/// the same message.
+fn write_field_start(last: Option<&FieldDescriptor>, field: &FieldDescriptor, json: &mut Vec<u8>) {
+    // Protobuf repeats the field for each element of a list.
+    if last == Some(field) {
+        json.push(b',');
+        return;
+    }
+
+    if let Some(last) = last {
+        if last.is_list() {
+            json.push(b']');
+        }
+        json.push(b',');
+    }
+
+    json.extend(format!(r#""{}":"#, field.name()).bytes());
+    if field.is_list() {
+        json.push(b'[');
+    }
+}
+
 /// Fails with the gRPC status in headers or trailers, if that status is an error.
 fn check_grpc_status(headers: &HeaderMap) -> Result<(), Status> {
-    Status::from_header_map(headers).filter(|it| it.code() != Code::Ok).map_or(Ok(()), Err)
+    match Status::from_header_map(headers) {
+        Some(status) if status.code() != Code::Ok => Err(status),
+        _ => Ok(()),
+    }
 }
 
 fn truncated_response() -> Status {

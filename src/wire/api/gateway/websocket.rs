@@ -55,11 +55,14 @@ pub(crate) async fn upgrade_and_serve(gateway: Gateway, request: Request) -> Res
         Ok(upgrade) => upgrade,
         Err(refused) => return refused.into_response(),
     };
+
     let uri = parts.uri.clone();
     let headers = authorization_headers(&parts);
     let bytes_max = gateway.json_bytes_max();
     let upgrade =
         upgrade.max_message_size(bytes_max).max_frame_size(bytes_max).read_buffer_size(8 << 10);
+
+    // The WebSocket runs in a new task, which must keep the connection's flow and meter.
     let flow = Flow::current();
     let meter = Meter::current();
     let run = move |socket| flow.scope(meter.scope(serve_websocket(gateway, uri, headers, socket)));
@@ -75,6 +78,7 @@ fn authorization_headers(parts: &Parts) -> HeaderMap {
     let protocol = text(&SEC_WEBSOCKET_PROTOCOL)
         .and_then(|protocols| protocols.split_once("Bearer,"))
         .map(|(_, token)| token.trim_matches(' '));
+
     if let Some(token) = cookie.or(protocol)
         && let Ok(value) = HeaderValue::from_str(&format!("{BEARER_SUBPROTOCOL} {token}"))
     {
@@ -88,8 +92,10 @@ async fn serve_websocket(gateway: Gateway, uri: Uri, headers: HeaderMap, socket:
     let (tx, rx) = mpsc::channel(BUFFERED_MESSAGES_MAX);
     let pieces = ReceiverStream::new(rx).map(Ok::<_, std::convert::Infallible>);
     let mut request = Request::new(Body::from_stream(pieces));
-    (*request.method_mut(), *request.uri_mut(), *request.headers_mut()) =
-        (Method::POST, uri, headers);
+    *request.method_mut() = Method::POST;
+    *request.uri_mut() = uri;
+    *request.headers_mut() = headers;
+
     let stop = gateway.stop_token().clone();
     let response = async {
         let mut body = Box::pin(gateway.respond(request)).await.into_body().into_data_stream();
@@ -109,15 +115,18 @@ async fn serve_websocket(gateway: Gateway, uri: Uri, headers: HeaderMap, socket:
                     break;
                 }
             };
+
             for line in lines.push_chunk(&piece) {
                 sink.send(Message::text(line)).await?;
             }
         }
+
         match lines.into_partial_line() {
             Some(line) => sink.send(Message::text(line)).await,
             None => Ok(()),
         }
     };
+
     tokio::select! {
         () = forward_client_messages(source, tx) => {}
         () = stop.cancelled() => {}
@@ -140,6 +149,7 @@ async fn forward_client_messages(mut source: SplitStream<WebSocket>, tx: mpsc::S
             // The next read answers a close frame, and ends the stream.
             Message::Ping(_) | Message::Pong(_) | Message::Close(_) => continue,
         };
+
         let piece = Bytes::from([&piece[..], b"\n"].concat());
         if let Some(open) = &tx
             && open.send(piece).await.is_err()
