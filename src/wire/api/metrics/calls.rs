@@ -130,14 +130,19 @@ impl MethodMetricsTable {
     /// Returns the combined latency histogram of these methods, as upper bounds in seconds with
     /// cumulative counts. Range has two histograms; the finer one is used.
     pub(crate) fn latency_buckets(&self, methods: &[DirectMethod]) -> Vec<(f64, u64)> {
-        let is_wanted =
-            |call: &&Arc<MethodMetrics>| call.method.direct.is_some_and(|it| methods.contains(&it));
+        let is_wanted = |call: &&Arc<MethodMetrics>| {
+            call.method.direct.is_some_and(|direct| methods.contains(&direct))
+        };
+
         let mut sums: Vec<(f64, u64)> = Vec::new();
-        for seconds in self.0.iter().filter(is_wanted).filter_map(|it| it.seconds.last()).flatten()
-        {
-            let times = bucket_counts(seconds).into_iter();
-            let before = sums.iter().map(|(_, count)| *count).chain(std::iter::repeat(0));
-            sums = times.zip(before).map(|((bound, count), more)| (bound, count + more)).collect();
+        for call in self.0.iter().filter(is_wanted) {
+            let Some(failures_and_successes) = call.seconds.last() else { continue };
+            for seconds in failures_and_successes {
+                let times = bucket_counts(seconds).into_iter();
+                let before = sums.iter().map(|(_, count)| *count).chain(std::iter::repeat(0));
+                sums =
+                    times.zip(before).map(|((bound, count), more)| (bound, count + more)).collect();
+            }
         }
         sums
     }
@@ -219,6 +224,7 @@ impl CallMetricFamilies {
         let handled = GRPC_CODE_NAMES
             .iter()
             .map(|code| self.handled.with_label_values(&[grpc_type, service, name, code]));
+
         let mut seconds = Vec::new();
         if has_latency_histogram(method) {
             // etcd names a request by its message.
@@ -230,6 +236,7 @@ impl CallMetricFamilies {
             let by = |success: &str| self.range_seconds.with_label_values(&[success]);
             seconds.push(["false", "true"].map(by));
         }
+
         MethodMetrics {
             method,
             started: self.started.with_label_values(&labels),

@@ -75,21 +75,14 @@ fn store_metrics(replica: &Replica) -> Vec<MetricFamily> {
     let sizes = reader.sizes();
     let (watchers, streams) = replica.watchers();
     let (behind, waiting) = replica.watchers_lag();
-    let alarms = reader.alarms().into_iter().map(|alarm| {
-        let kind = AlarmType::try_from(alarm.alarm);
-        let labels = [
-            ("server_id", format!("{:x}", alarm.member_id)),
-            ("alarm_type", kind.map_or(alarm.alarm.to_string(), |kind| kind.as_str_name().into())),
-        ];
-        gauge_sample(&labels, 1_u64)
-    });
-    let alarms = Vec::from_iter(alarms);
-    let told = replica.events_sent();
+    let alarms = alarm_metric(replica);
+    let events_sent = replica.events_sent();
+
     let mut families = vec![
         counter_family(
             "etcd_debugging_mvcc_events_total",
             "Events that were sent to watchers.",
-            told,
+            events_sent,
         ),
         gauge_family(
             "etcd_server_quota_backend_bytes",
@@ -135,12 +128,27 @@ fn store_metrics(replica: &Replica) -> Vec<MetricFamily> {
             reader.auth_revision(),
         ),
     ];
-    if !alarms.is_empty() {
-        let name = "etcd_debugging_server_alarms";
-        let help = "Active alarms.";
-        families.push(metric_family(name, help, MetricType::GAUGE, alarms));
-    }
+    families.extend(alarms);
     families
+}
+
+/// Returns the metric of the active alarms; `None` if there are none.
+fn alarm_metric(replica: &Replica) -> Option<MetricFamily> {
+    let mut samples = Vec::new();
+    for alarm in replica.reader().alarms() {
+        let kind = match AlarmType::try_from(alarm.alarm) {
+            Ok(kind) => kind.as_str_name().to_owned(),
+            Err(_) => alarm.alarm.to_string(),
+        };
+        let labels = [("server_id", format!("{:x}", alarm.member_id)), ("alarm_type", kind)];
+        samples.push(gauge_sample(&labels, 1_u64));
+    }
+    if samples.is_empty() {
+        return None;
+    }
+
+    let name = "etcd_debugging_server_alarms";
+    Some(metric_family(name, "Active alarms.", MetricType::GAUGE, samples))
 }
 
 /// The ids and versions of this member and its cluster.
@@ -149,6 +157,7 @@ fn identity_metrics(replica: &Replica) -> Vec<MetricFamily> {
     let named = |name, help, label, value: String| {
         metric_family(name, help, MetricType::GAUGE, vec![gauge_sample(&[(label, value)], 1_u64)])
     };
+
     let mut families = vec![
         named("etcd_server_id", "Id of this member.", "server_id", id.clone()),
         named(
@@ -164,6 +173,7 @@ fn identity_metrics(replica: &Replica) -> Vec<MetricFamily> {
             ETCD_VERSION.to_owned(),
         ),
     ];
+
     let known = replica.reader().members().into_iter().map(|peer| {
         let peer = format!("{:x}", peer.id);
         gauge_sample(&[("Local", id.clone()), ("Remote", peer)], 1_u64)
@@ -171,6 +181,7 @@ fn identity_metrics(replica: &Replica) -> Vec<MetricFamily> {
     let name = "etcd_network_known_peers";
     let help = "Members of the cluster, by id.";
     families.push(metric_family(name, help, MetricType::GAUGE, known.collect()));
+
     if let Some(version) = replica.reader().cluster_version() {
         let short = version.rsplit_once('.').map_or(&version[..], |(short, _)| short);
         families.push(named(
@@ -185,14 +196,17 @@ fn identity_metrics(replica: &Replica) -> Vec<MetricFamily> {
 
 /// Returns the metric of the feature gates' states; `None` if there are no feature gates.
 fn feature_gate_metric(features: &[Feature]) -> Option<MetricFamily> {
+    if features.is_empty() {
+        return None;
+    }
+
     let states = features.iter().map(|feature| {
         let labels = [("name", feature.name.to_owned()), ("stage", feature.stage.to_owned())];
         gauge_sample(&labels, feature.is_on)
     });
-    let states: Vec<_> = states.collect();
     let name = "etcd_server_feature_enabled";
     let help = "Whether a feature is enabled.";
-    (!states.is_empty()).then(|| metric_family(name, help, MetricType::GAUGE, states))
+    Some(metric_family(name, help, MetricType::GAUGE, states.collect()))
 }
 
 /// The limits and the traffic that the kernel reports.
@@ -202,14 +216,17 @@ fn os_metrics() -> Vec<MetricFamily> {
     if let Some(limit) = limit(rustix::process::Resource::Nofile) {
         families.push(gauge_family("os_fd_limit", "Limit of open files.", limit));
     }
+
     let memory = limit(rustix::process::Resource::As).unwrap_or(u64::MAX);
     let name = "process_virtual_memory_max_bytes";
     let help = "Limit of virtual memory, in bytes.";
     families.push(gauge_family(name, help, memory));
+
     if let Ok(open) = std::fs::read_dir("/proc/self/fd") {
         let open = u64::try_from(open.count()).unwrap_or(u64::MAX);
         families.push(gauge_family("os_fd_used", "Number of open files.", open));
     }
+
     let traffic = std::fs::read_to_string("/proc/self/net/netstat").unwrap_or_default();
     for (name, help, octets) in [
         ("process_network_receive_bytes_total", "Bytes received by the machine.", "InOctets"),
@@ -296,6 +313,7 @@ pub(super) fn gauge_sample(labels: &[(&str, String)], value: impl MetricValue) -
         })
         .collect();
     pairs.sort_by(|a, b| a.name().cmp(b.name()));
+
     let mut gauge = prometheus::proto::Gauge::default();
     gauge.set_value(value.float());
     let mut metric = Metric::from_label(pairs);

@@ -16,13 +16,14 @@ pub(crate) fn collect_prefix_metrics(reader: &Reader, may_name: bool) -> Vec<Met
     let quotas = reader.prefix_quotas();
     let mut families = Vec::new();
     if may_name {
-        families
-            .extend(prefix_size_metrics(reader).into_iter().chain(prefix_quota_metrics(&quotas)));
+        families.extend(prefix_size_metrics(reader));
+        families.extend(prefix_quota_metrics(&quotas));
         families.retain(|family| !family.get_metric().is_empty());
     }
+
     if !may_name || quotas.is_empty() {
-        let any =
-            gauge_sample(&[("prefix", String::new())], quotas.iter().any(QuotaState::is_closed));
+        let is_any_closed = quotas.iter().any(QuotaState::is_closed);
+        let any = gauge_sample(&[("prefix", String::new())], is_any_closed);
         families.push(metric_family(
             PREFIX_CLOSED_METRIC,
             PREFIX_CLOSED_METRIC_HELP,
@@ -37,12 +38,14 @@ fn prefix_size_metrics(reader: &Reader) -> [MetricFamily; 3] {
     let mut rows = reader.list_prefixes(&[]).rows;
     rows.retain(|row| !row.is_key);
     rows.truncate(EXPORTED_PREFIXES_MAX);
+
     let of = |name, help, value: fn(RangeSize) -> u64| {
         let series = rows
             .iter()
             .map(|row| gauge_sample(&[("prefix", key_text(&row.prefix))], value(row.sums)));
         metric_family(name, help, MetricType::GAUGE, series.collect())
     };
+
     [
         of("kat_prefix_keys", "Number of keys in one of the 20 largest prefixes.", |sums| {
             sums.keys
@@ -62,12 +65,16 @@ fn prefix_size_metrics(reader: &Reader) -> [MetricFamily; 3] {
 
 fn prefix_quota_metrics(quotas: &[QuotaState]) -> [MetricFamily; 3] {
     let of = |name, help, value: fn(&QuotaState) -> u64| {
-        let series = quotas.iter().map(|it| {
-            let by = if it.is_auto { "auto" } else { "quota" };
-            gauge_sample(&[("by", by.to_owned()), ("prefix", key_text(&it.prefix))], value(it))
+        let series = quotas.iter().map(|state| {
+            let by = if state.is_auto { "auto" } else { "quota" };
+            gauge_sample(
+                &[("by", by.to_owned()), ("prefix", key_text(&state.prefix))],
+                value(state),
+            )
         });
         metric_family(name, help, MetricType::GAUGE, series.collect())
     };
+
     [
         of("kat_prefix_quota_bytes", "Quota of a prefix.", |it| it.quota),
         of(

@@ -82,6 +82,7 @@ impl ScrapeMetrics {
         for code in ["500", "503"] {
             by_code.with_label_values(&[code]);
         }
+
         let name = "promhttp_metric_handler_requests_in_flight";
         let help = "Requests for the metrics that are being served.";
         let running = gauge_family(on, name, help, &[]).with_label_values::<&str>(&[]);
@@ -97,10 +98,12 @@ impl Metrics {
         let on = &registry;
         let process = prometheus::process_collector::ProcessCollector::for_self();
         registry.register(Box::new(process)).expect("no other has these names");
+
         let count = |name, help| counters(on, name, help, &[]).with_label_values::<&str>(&[]);
         let times = |name, help, first, steps| {
             histograms(on, name, help, doubling(first, steps), &[]).with_label_values::<&str>(&[])
         };
+
         Metrics {
             calls,
             clients: counters(
@@ -169,6 +172,7 @@ impl Metrics {
         if !is_counted {
             return self.clients.with_label_values(&[kind, "other"]);
         }
+
         if !versions.contains(version) {
             versions.insert(version.to_owned());
         }
@@ -188,6 +192,7 @@ impl Metrics {
         }
         families.extend(gauges::collect_gauges(replica, &options.features));
         families.extend(unmeasured::zero_metrics());
+
         families.sort_by(|a, b| a.name().cmp(b.name()));
         TextEncoder::new().encode_to_string(&families).expect("every family has a metric")
     }
@@ -212,6 +217,7 @@ impl DefragmentationMetrics {
         let name = "etcd_disk_defrag_inflight";
         let help = "Whether a defragmentation is running.";
         let running = gauge_family(on, name, help, &[]).with_label_values::<&str>(&[]);
+
         let name = "etcd_disk_backend_defrag_duration_seconds";
         let help = "Duration of a defragmentation.";
         let seconds = histograms(on, name, help, buckets, &[]).with_label_values::<&str>(&[]);
