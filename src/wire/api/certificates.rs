@@ -48,17 +48,20 @@ impl ClientCertificates {
     pub(crate) fn record_handshake(&self, certificate: ClientCertificate, now: Instant) -> Arc<()> {
         let mut table = self.0.lock();
         let key = (certificate.name.clone(), certificate.address);
-        let open = table.get(&key).and_then(|it| it.connections.upgrade()).unwrap_or_default();
+        let open = table.get(&key).and_then(|seen| seen.connections.upgrade()).unwrap_or_default();
         table.insert(
             key,
             CertificateRecord { certificate, connections: Arc::downgrade(&open), last: now },
         );
+
         if table.len() > CERTIFICATES_MAX {
             let rank = |seen: &CertificateRecord| {
                 (seen.connections.strong_count() == 0, seen.certificate.ends)
             };
-            let dropped = table.iter().max_by_key(|(_, seen)| rank(seen)).map(|it| it.0.clone());
-            dropped.and_then(|key| table.remove(&key));
+            let dropped = table.iter().max_by_key(|(_, seen)| rank(seen));
+            if let Some(key) = dropped.map(|(key, _)| key.clone()) {
+                table.remove(&key);
+            }
         }
         open
     }
@@ -68,6 +71,7 @@ impl ClientCertificates {
     /// name and a later expiry was seen afterwards, even from another address.
     pub(crate) fn in_use(&self, now: Instant) -> Vec<ClientCertificate> {
         let mut table = self.0.lock();
+
         let mut latest = BTreeMap::new();
         for seen in table.values_mut() {
             if seen.connections.strong_count() > 0 {
@@ -76,6 +80,7 @@ impl ClientCertificates {
             let known = latest.entry(seen.certificate.name.clone()).or_insert((i64::MIN, now));
             *known = (*known).max((seen.certificate.ends, seen.last));
         }
+
         table.retain(|(name, _), seen| {
             let (ends, last) = latest[name];
             let is_renewed = ends > seen.certificate.ends && last > seen.last;
@@ -84,6 +89,7 @@ impl ClientCertificates {
                 UNUSED_CERTIFICATE_RETENTION.min(Duration::from_secs(ends.abs_diff(begins) / 4));
             !is_renewed && now.saturating_duration_since(seen.last) <= kept_for
         });
+
         table.values().map(|seen| seen.certificate.clone()).collect()
     }
 }

@@ -83,7 +83,11 @@ impl VerifiedUser {
     /// Adds an empty slot to a call's extensions and returns it; `None` if the call has no token.
     pub(crate) fn attach_to_request<B>(call: &mut http::Request<B>) -> Option<VerifiedUser> {
         let has_token = TOKEN_HEADERS.iter().any(|name| call.headers().contains_key(name));
-        let user = has_token.then(VerifiedUser::default)?;
+        if !has_token {
+            return None;
+        }
+
+        let user = VerifiedUser::default();
         call.extensions_mut().insert(user.clone());
         Some(user)
     }
@@ -120,11 +124,9 @@ impl ClientInfo {
     /// common name and address are kept only for the load statistics: a certificate gives no
     /// permissions through the gateway.
     pub(crate) fn to_gateway_client(&self) -> ClientInfo {
-        let common_name = self.common_name.clone();
-        let remote = self.remote;
         ClientInfo {
-            common_name,
-            remote,
+            common_name: self.common_name.clone(),
+            remote: self.remote,
             is_secured: self.is_secured,
             ..ClientKind::Gateway.into()
         }
@@ -132,7 +134,8 @@ impl ClientInfo {
 
     /// Adds the certificate's `CommonName`, or the `AgentCallMarker`, to a request's extensions.
     pub(crate) fn add_to_extensions(&self, call: &mut Extensions) {
-        if let Some(name) = self.common_name.as_ref().filter(|_| self.source == ClientKind::Client)
+        if self.source == ClientKind::Client
+            && let Some(name) = &self.common_name
         {
             call.insert(CommonName(Arc::clone(name)));
         }
@@ -155,15 +158,23 @@ impl Credentials {
         if extensions.get::<AgentCallMarker>().is_some() {
             return Credentials::Agent;
         }
+
         let value = TOKEN_HEADERS.iter().find_map(|name| headers.get(name));
         let token = value.map(|value| {
             let token = String::from_utf8_lossy(value.as_bytes());
             token.strip_prefix("Bearer ").unwrap_or(&token).to_owned()
         });
-        let common_name = extensions.get::<CommonName>();
-        let common_name =
-            common_name.filter(|_| !headers.contains_key(GATEWAY_MARKER_HEADER)).cloned();
-        let user = value.map(|_| extensions.get::<VerifiedUser>().cloned().unwrap_or_default());
+        let user = if token.is_some() {
+            Some(extensions.get::<VerifiedUser>().cloned().unwrap_or_default())
+        } else {
+            None
+        };
+
+        // The certificate of a gateway does not identify the user of its calls.
+        let common_name = match extensions.get::<CommonName>() {
+            Some(name) if !headers.contains_key(GATEWAY_MARKER_HEADER) => Some(name.clone()),
+            _ => None,
+        };
         Credentials::Client { token, common_name, user }
     }
 

@@ -72,9 +72,10 @@ impl Contenders {
     /// Registers the handlers of the queries that other members send.
     pub(crate) fn register_query_handler(self: &Arc<Self>, peers: &Transport) {
         let own = Arc::clone(self);
-        peers.queries().register(OPEN_LOCK_CALL_QUERY, move |question| {
-            std::future::ready(Ok(own.inherit_abandoned_write(question)))
+        peers.queries().register(OPEN_LOCK_CALL_QUERY, move |(hash, abandoned): (KeyHash, i64)| {
+            std::future::ready(Ok(own.inherit_abandoned_write(hash, abandoned)))
         });
+
         let own = Arc::clone(self);
         peers.queries().register(LEADER_WRITE_QUERY, move |revision: i64| {
             std::future::ready(Ok(own.leader_writes.lock().contains(&revision)))
@@ -110,23 +111,19 @@ impl Contenders {
         peers: &Transport,
         reader: &Reader,
     ) -> bool {
-        let is_known = self.leader_writes.lock().contains(&revision);
-        is_known
-            || self
-                .any_member_confirms(
-                    peers,
-                    reader,
-                    LEADER_WRITE_QUERY,
-                    &revision,
-                    LEADER_WRITE_QUERY_TIMEOUT,
-                )
-                .await
+        if self.leader_writes.lock().contains(&revision) {
+            return true;
+        }
+
+        let limit = LEADER_WRITE_QUERY_TIMEOUT;
+        self.any_member_confirms(peers, reader, LEADER_WRITE_QUERY, &revision, limit).await
     }
 
     /// Records that a `Lock` or `Campaign` call for `key` has ended. Returns the revision of the
     /// newest write to the key by another call that has failed, or 0 if none is known.
     pub(crate) fn record_call_end(&self, key: &[u8]) -> i64 {
-        let (hash, mut all): (KeyHash, _) = (Sha256::digest(key).into(), self.open.lock());
+        let hash: KeyHash = Sha256::digest(key).into();
+        let mut all = self.open.lock();
         let OpenCalls { count, abandoned } = all.remove(&hash).expect("the call was added");
         if count > 1 {
             all.insert(hash, OpenCalls { count: count - 1, abandoned });
@@ -144,24 +141,23 @@ impl Contenders {
         peers: &Transport,
         reader: &Reader,
     ) -> bool {
-        let question = (Sha256::digest(key).into(), abandoned);
-        self.inherit_abandoned_write(question)
-            || self
-                .any_member_confirms(
-                    peers,
-                    reader,
-                    OPEN_LOCK_CALL_QUERY,
-                    &question,
-                    CONTENDER_QUERY_TIMEOUT,
-                )
-                .await
+        let hash: KeyHash = Sha256::digest(key).into();
+        if self.inherit_abandoned_write(hash, abandoned) {
+            return true;
+        }
+
+        let question = (hash, abandoned);
+        let limit = CONTENDER_QUERY_TIMEOUT;
+        self.any_member_confirms(peers, reader, OPEN_LOCK_CALL_QUERY, &question, limit).await
     }
 
     /// Stores the revision of a failed call's write with the open calls for the same key, which
     /// need it for their clean-up. Returns whether this member has such a call.
-    fn inherit_abandoned_write(&self, (hash, abandoned): (KeyHash, i64)) -> bool {
+    fn inherit_abandoned_write(&self, hash: KeyHash, abandoned: i64) -> bool {
         let mut all = self.open.lock();
-        all.get_mut(&hash).map(|calls| calls.abandoned = calls.abandoned.max(abandoned)).is_some()
+        let Some(calls) = all.get_mut(&hash) else { return false };
+        calls.abandoned = calls.abandoned.max(abandoned);
+        true
     }
 
     /// Whether any member answers a query with `true` within `limit`.
@@ -179,6 +175,7 @@ impl Contenders {
             let Ok(_turn) = timeout(limit, permits.acquire()).await else { return false };
             peers.query(MemberId(id), query, question, limit).await.unwrap_or(false)
         };
+
         let mut answers = Vec::new();
         for member in reader.members() {
             answers.push(ask(member.id));

@@ -65,6 +65,7 @@ impl Api {
     pub fn serve(&self, listener: Listener, stop: CancellationToken) -> BoxFuture<'_, ()> {
         let mut widest = self.shared.services.member.audience.lock();
         *widest = listener.audience().max(*widest);
+
         Box::pin(async move {
             let workers = match Workers::start() {
                 Ok(workers) => workers,
@@ -72,6 +73,7 @@ impl Api {
             };
             workers
                 .spawn_on_each(|| self.shared.services.member.replica.pulse(WatchedPart::Clients));
+
             let shared = &self.shared;
             let config = listener.config.clone();
             let spawn = |connections: &TaskTracker, accepted, slot, stop| {
@@ -83,6 +85,7 @@ impl Api {
                 })
             };
             listener.run_accept_loop(stop, || self.connections.acquire(), spawn).await;
+
             // The clean-ups run on the workers, which end with this future.
             self.await_lock_clean_ups().await;
         })
@@ -101,7 +104,7 @@ impl Api {
     /// Makes the member's readiness depend on the TLS files that its client listeners share.
     #[doc(hidden)]
     pub fn require_usable_tls(&self, listeners: &[Listener]) {
-        if let Some(tls) = listeners.iter().find_map(|it| it.config.tls.as_ref()) {
+        if let Some(tls) = listeners.iter().find_map(|listener| listener.config.tls.as_ref()) {
             self.shared.services.member.client_tls.get_or_init(|| tls.clone());
         }
     }

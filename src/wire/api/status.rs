@@ -56,6 +56,7 @@ pub(crate) fn translate_decoder_error(
     let found = text
         .split_once("message length too large: found ")
         .and_then(|(_, rest)| rest.split_once(" bytes"));
+
     match (status.code(), found) {
         (Code::OutOfRange, Some((found, _))) => message_too_large(found, bytes_max),
         (Code::ResourceExhausted, _) if text.starts_with("Error decompressing") => {
@@ -89,6 +90,7 @@ pub(crate) fn malformed_message_error(why: &str, kind: StreamingKind) -> Status 
     } else {
         "proto: cannot parse invalid wire-format data"
     };
+
     let what = match kind {
         StreamingKind::Unary => "error unmarshalling request",
         StreamingKind::ServerStream | StreamingKind::BidiStream => {

@@ -33,6 +33,7 @@ fn host_or_origin_refusal(access: &BrowserAccess, request: &Request) -> Option<R
             "the request has more than one Host header",
         ));
     }
+
     let host = request_host(headers);
     let is_secured = request.extensions().get::<TlsRequestMarker>().is_some();
     if !is_secured && !access.allows_host(host) {
@@ -46,6 +47,7 @@ fn host_or_origin_refusal(access: &BrowserAccess, request: &Request) -> Option<R
         let text = format!("this server does not accept the host name {host:?}\n{served}");
         return Some(error_response(StatusCode::MISDIRECTED_REQUEST, &text));
     }
+
     let origin = headers.get(ORIGIN).filter(|origin| !access.allows_origin(origin))?;
     tracing::warn!(?origin, "rejecting cross-origin HTTP request from another host");
     Some(error_response(StatusCode::FORBIDDEN, FOREIGN_ORIGIN_ERROR))
@@ -66,12 +68,14 @@ pub(crate) async fn guard_client_request(
     if let Some(refused) = host_or_origin_refusal(&web.access, &request) {
         return refused;
     }
+
     let origin = web.access.allow_origin_header(request.headers());
     let mut response = if request.method() == Method::OPTIONS {
         Response::new(Body::empty())
     } else {
         next.run(request).await
     };
+
     if let Some(origin) = origin {
         let headers = [
             ("access-control-allow-methods", "POST, GET, OPTIONS, PUT, DELETE"),
@@ -115,6 +119,7 @@ pub(crate) async fn guard_peer_request(
     let has_origin = headers.contains_key(ORIGIN);
     let host = request_host(headers);
     let is_address = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
+
     let is_listed = || {
         let members = member.reader().members();
         let mut urls = members.iter().flat_map(|member| &member.peer_ur_ls);
@@ -123,6 +128,7 @@ pub(crate) async fn guard_peer_request(
             || urls
                 .any(|url| url.rsplit('/').next().is_some_and(|at| host_without_port(at) == host))
     };
+
     if !has_origin && (is_address || is_listed()) {
         return next.run(request).await;
     }

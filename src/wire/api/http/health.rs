@@ -31,6 +31,7 @@ pub(crate) async fn serve_health(
     if method != Method::GET {
         return method_not_allowed();
     }
+
     let query = QueryString::from_uri(&uri);
     let problem = find_health_problem(&member, &query).await;
     let counts = &member.metrics;
@@ -53,17 +54,17 @@ pub(crate) async fn serve_health(
 }
 
 async fn find_health_problem(member: &Member, query: &QueryString<'_>) -> Option<String> {
-    let alarms = member.reader().alarms();
-    let raised = alarms.iter().find_map(|alarm| {
-        let kind = pb::AlarmType::try_from(alarm.alarm).ok();
-        let name = kind.map_or(alarm.alarm.to_string(), |kind| kind.as_str_name().to_owned());
+    for alarm in member.reader().alarms() {
         // An unknown alarm can be excluded by its number, and is reported as `UNKNOWN`.
-        let reported = if kind.is_some() { name.clone() } else { "UNKNOWN".to_owned() };
-        (!query.has_pair("exclude", &name)).then_some(reported)
-    });
-    if let Some(alarm) = raised {
-        return Some(format!("ALARM {alarm}"));
+        let (name, reported) = match pb::AlarmType::try_from(alarm.alarm) {
+            Ok(kind) => (kind.as_str_name().to_owned(), kind.as_str_name()),
+            Err(_) => (alarm.alarm.to_string(), "UNKNOWN"),
+        };
+        if !query.has_pair("exclude", &name) {
+            return Some(format!("ALARM {reported}"));
+        }
     }
+
     let is_serializable = query.first_value("serializable") == Some("true");
     // The serializable form is a liveness probe, and the quorum may need a damaged member.
     if !is_serializable && store_differs_from_majority(member) {
@@ -75,6 +76,7 @@ async fn find_health_problem(member: &Member, query: &QueryString<'_>) -> Option
     if !is_serializable && check_client_tls(member).await.is_err() {
         return Some("TLS".to_owned());
     }
+
     let read = probe_read(member, is_serializable).await;
     read.err().map(|error| format!("RANGE ERROR:{}", error.message()))
 }
@@ -109,19 +111,24 @@ fn check_reachable_by_peers(member: &Member) -> Result<(), String> {
     let peers = &member.peers;
     let own = member.replica.identity().member;
     let Some(set) = peers.beacon().statefulset.get() else { return Ok(()) };
+
     let members = member.reader().members();
     let leader = member.replica.status().leader;
     set.check_listed(own, &members).map_err(|wait| format!("{}; {}", wait.reason, wait.hint))?;
     if peers.awaits_stream_from_etcd(DNS_RESOLUTION_TIMEOUT) {
         return Err("a member with stock etcd does not reach this pod yet".to_owned());
     }
+
     let is_pod = |id: &MemberId| {
-        members.iter().any(|it| it.id == id.0 && set.pod_at(&it.peer_ur_ls).is_some())
+        members.iter().any(|listed| listed.id == id.0 && set.pod_at(&listed.peer_ur_ls).is_some())
     };
-    match leader.filter(is_pod).is_some_and(|leader| peers.awaits_stream_of(leader)) {
-        true => Err("the raft leader does not reach this pod yet".to_owned()),
-        false => Ok(()),
+    if let Some(leader) = leader
+        && is_pod(&leader)
+        && peers.awaits_stream_of(leader)
+    {
+        return Err("the raft leader does not reach this pod yet".to_owned());
     }
+    Ok(())
 }
 
 /// Probes the store by reading one key, which need not exist. Fails if the member is stuck (makes
@@ -133,6 +140,7 @@ async fn probe_read(member: &Member, is_serializable: bool) -> Result<(), Status
     if !is_serializable {
         member.replica.linearize().await?;
     }
+
     let request = pb::RangeRequest {
         key: "\0".into(),
         serializable: is_serializable,
@@ -239,6 +247,7 @@ async fn run_all_checks(
 ) -> Response {
     let mut wanted = checks.to_vec();
     wanted.retain(|check| !query.has_pair("exclude", check.name()));
+
     let is_known = |name: &str| checks.iter().any(|check| check.name() == name);
     let excluded = query.pairs().filter(|(key, name)| *key == "exclude" && !name.is_empty());
     let unknown: Vec<_> = excluded.map(|(_, name)| name).filter(|name| !is_known(name)).collect();
@@ -246,6 +255,7 @@ async fn run_all_checks(
         let missing = format!("\"{}\"", unknown.join("\",\""));
         tracing::warn!("missing-health-checks" = missing, "some health checks cannot be excluded");
     }
+
     run_checks(member, kind, wanted, method, query).await
 }
 
@@ -275,18 +285,18 @@ async fn run_checks(
     if method != Method::GET {
         return method_not_allowed();
     }
+
     let mut lines = String::new();
     let mut is_good = true;
     for check in checks {
         let name = check.name();
         let outcome = check.run(member).await;
+
         let status = if outcome.is_ok() { "success" } else { "error" };
-        member.metrics.checks.with_label_values(&[kind, name, status]).inc();
-        member
-            .metrics
-            .check_states
-            .with_label_values(&[kind, name])
-            .set(i64::from(outcome.is_ok()));
+        let metrics = &member.metrics;
+        metrics.checks.with_label_values(&[kind, name, status]).inc();
+        metrics.check_states.with_label_values(&[kind, name]).set(i64::from(outcome.is_ok()));
+
         match outcome {
             Ok(()) => lines += &format!("[+]{name} ok\n"),
             Err(reason) => {
@@ -298,6 +308,7 @@ async fn run_checks(
     if !is_good {
         return error_response(StatusCode::SERVICE_UNAVAILABLE, &lines);
     }
+
     let reported = if query.first_value("verbose").is_some() { lines } else { String::new() };
     let mut response = respond(StatusCode::OK, PLAIN_CONTENT_TYPE, reported + "ok\n");
     let nosniff = HeaderValue::from_static("nosniff");

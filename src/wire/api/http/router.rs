@@ -56,6 +56,7 @@ impl ClientHttpRoutes {
         if let Some(clean) = without_empty_path_segments(request.uri()) {
             *request.uri_mut() = clean;
         }
+
         let path = request.uri().path();
         let is_for_gateway = path.starts_with("/v3/") || path.starts_with("/v3beta/");
         let has_name = client.common_name.as_ref().is_some_and(|name| !name.is_empty());
@@ -63,6 +64,7 @@ impl ClientHttpRoutes {
             let refused = error_response(StatusCode::BAD_REQUEST, COMMON_NAME_IGNORED_ERROR);
             return refused.map(|body| ResponseBody::Other(tonic::body::Body::new(body)));
         }
+
         let mut request = DrainingBody::wrap_request(request);
         request.extensions_mut().insert(gateway.clone());
         if !is_for_gateway {
@@ -71,6 +73,7 @@ impl ClientHttpRoutes {
         if client.is_secured {
             request.extensions_mut().insert(TlsRequestMarker);
         }
+
         let Ok(response) = self.router.clone().oneshot(request).await;
         response.map(|body| ResponseBody::Other(tonic::body::Body::new(body)))
     }
@@ -101,6 +104,7 @@ fn client_router(member: Arc<Member>) -> Router {
             routes = routes.route(path, any(serve_gateway));
         }
     }
+
     routes
         .fallback(async || not_found())
         .layer(middleware::from_fn_with_state(Arc::clone(&member), guard::guard_client_request))
@@ -156,6 +160,7 @@ async fn serve_debug_vars(State(member): MemberExtractor, method: Method) -> Res
     if method != Method::GET {
         return method_not_allowed();
     }
+
     let standing = member.replica.status();
     let hex = |id: u64| format!("{id:x}");
     let arguments = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
@@ -182,8 +187,9 @@ async fn serve_metrics(State(member): MemberExtractor, request: Request) -> Resp
     let is_client = request
         .extensions()
         .get::<ListenerAudience>()
-        .is_none_or(|it| *it <= *member.audience.lock());
+        .is_none_or(|audience| *audience <= *member.audience.lock());
     let may_name = is_client && member.check_admin(&credentials).await.is_ok();
+
     let scrapes = &member.metrics.scrapes;
     scrapes.running.inc();
     let mut families = member.peers.gather_metrics();
@@ -191,6 +197,7 @@ async fn serve_metrics(State(member): MemberExtractor, request: Request) -> Resp
     let text = member.metrics.render_text(&member.replica, &member.options, families);
     scrapes.running.dec();
     scrapes.answered.inc();
+
     let accepted = request.headers().get(ACCEPT_ENCODING).and_then(|value| value.to_str().ok());
     if !accepted.is_some_and(accepts_gzip) {
         return respond(StatusCode::OK, METRICS_CONTENT_TYPE, text);

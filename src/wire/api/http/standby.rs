@@ -26,17 +26,21 @@ pub fn standby_routes(
 ) -> Router {
     let unavailable = |text: &str| error_response(StatusCode::SERVICE_UNAVAILABLE, text);
     let live = || {
-        get(async move |State(beacon): State<Arc<Beacon>>| match beacon.is_stuck() {
-            true => unavailable("the repair is stuck"),
-            false => respond(StatusCode::OK, PLAIN_CONTENT_TYPE, "ok\n"),
+        get(async move |State(beacon): State<Arc<Beacon>>| {
+            if beacon.is_stuck() {
+                unavailable("the repair is stuck")
+            } else {
+                respond(StatusCode::OK, PLAIN_CONTENT_TYPE, "ok\n")
+            }
         })
     };
     let ready =
         || get(async move || unavailable(&format!("[-]repair failed: {UNDER_REPAIR_MESSAGE}")));
+
     let health = async move |State(beacon): State<Arc<Beacon>>, uri: Uri| {
         // kubeadm used this query as its liveness probe before `/livez` existed.
         let mut query = uri.query().unwrap_or_default().split('&');
-        if query.any(|it| it == "serializable=true") && !beacon.is_stuck() {
+        if query.any(|pair| pair == "serializable=true") && !beacon.is_stuck() {
             return respond(
                 StatusCode::OK,
                 PLAIN_CONTENT_TYPE,
@@ -45,15 +49,17 @@ pub fn standby_routes(
         }
         unavailable(r#"{"health":"false","reason":"REPAIR"}"#)
     };
+
     let fallback = async move |headers: HeaderMap| {
         let is_call =
-            headers.get(CONTENT_TYPE).is_some_and(|it| is_grpc_content_type(it.as_bytes()));
+            headers.get(CONTENT_TYPE).is_some_and(|kind| is_grpc_content_type(kind.as_bytes()));
         if is_call {
             Status::from(NOT_SERVING_YET).into_http()
         } else {
             unavailable(UNDER_REPAIR_MESSAGE)
         }
     };
+
     Router::new()
         .route("/livez", live())
         .route("/livez/serializable_read", live())

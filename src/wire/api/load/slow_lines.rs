@@ -25,7 +25,8 @@ impl SlowCallLogLimiter {
     pub(crate) fn try_admit_warning(&self, now: Instant) -> Option<u64> {
         let mut second = self.0.lock();
         if second.began.is_none_or(|began| began + Duration::from_secs(1) <= now) {
-            (second.began, second.lines) = (Some(now), 0);
+            second.began = Some(now);
+            second.lines = 0;
         }
         if second.lines == WARNINGS_PER_SECOND_MAX {
             second.unlogged += 1;

@@ -34,6 +34,7 @@ impl KeyOrPrefix {
         if end.is_empty() || end.strip_prefix(&key[..]) == Some(&[0][..]) {
             return KeyOrPrefix::from_key(key);
         }
+
         let common = key.iter().zip(end).take_while(|(first, last)| first == last).count();
         // The range of a prefix ends at that prefix with its last byte raised by one.
         let is_raised = end.len() == common + 1

@@ -79,7 +79,9 @@ impl LoadTableEntry {
             }
         } else if apply_opposing_vote(&mut self.client_lead, work) {
             self.client.clone_from(client);
-            (self.hashes.client, self.port, self.port_lead) = (hash, port, self.client_lead);
+            self.hashes.client = hash;
+            self.port = port;
+            self.port_lead = self.client_lead;
         }
     }
 
@@ -126,12 +128,14 @@ impl LoadTable {
             self.entries[*at].count_record(record, hashes);
             return true;
         }
+
         if self.entries.len() >= UNSAMPLED_ENTRIES_MAX
             && call.dice.next_random() % ALWAYS_SAMPLED_CPU_NANOS >= record.counts.work
         {
             self.is_lossy = true;
             return false;
         }
+
         let mut entry = LoadTableEntry {
             id,
             hashes,
@@ -167,7 +171,9 @@ impl LoadTable {
 
     fn merge(&mut self, other: LoadTable) {
         self.is_lossy |= other.is_lossy;
-        other.entries.into_iter().for_each(|entry| self.merge_entry(entry));
+        for entry in other.entries {
+            self.merge_entry(entry);
+        }
     }
 
     /// Keeps the `UNSAMPLED_ENTRIES_MAX` entries with the most CPU time, and returns the removed
@@ -176,6 +182,7 @@ impl LoadTable {
         if self.entries.len() <= UNSAMPLED_ENTRIES_MAX {
             return Vec::new();
         }
+
         self.entries
             .select_nth_unstable_by_key(UNSAMPLED_ENTRIES_MAX, |entry| Reverse(entry.counts.work));
         let light = self.entries.split_off(UNSAMPLED_ENTRIES_MAX);
@@ -236,6 +243,7 @@ impl LoadTables {
             self.clients.count_record(client_op_entry_id(hashes, record.op), None, call);
             self.prefixes.count_record(hashes.group, record.group, call);
         }
+
         if record.op == super::subject::WATCH_OP_NAME {
             self.watches.count_record(hashes.client ^ hashes.key, record.key, call);
         } else if record.key.is_some() {
@@ -261,11 +269,13 @@ impl LoadTables {
 
     /// Shrinks each table to the `UNSAMPLED_ENTRIES_MAX` entries with the most CPU time.
     pub(super) fn prune(&mut self) {
+        // A pair that loses its entry still counts for its client, and for its prefix.
         for pair in self.pairs.prune() {
             let id = client_op_entry_id(pair.hashes, pair.op);
             self.clients.merge_entry(LoadTableEntry { id, key: None, ..pair.clone() });
             self.prefixes.merge_entry(LoadTableEntry { id: pair.hashes.group, ..pair });
         }
+
         for table in [&mut self.clients, &mut self.prefixes, &mut self.keys, &mut self.watches] {
             table.prune();
         }

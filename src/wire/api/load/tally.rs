@@ -53,6 +53,7 @@ impl ConnectionAccount {
             (_, Some(remote)) => Address::Ip(remote.ip()),
             (_, None) => Address::Unix,
         };
+
         let client =
             Client { name: info.common_name.as_ref().and_then(truncate_client_name), address };
         let port = info.remote.map_or(0, |remote| remote.port());
@@ -79,13 +80,17 @@ impl ConnectionAccount {
         took: Option<Duration>,
         now: Instant,
     ) {
+        // A response is sent after it is counted, so it pays for that in advance. The advance is
+        // deducted from the next measured time.
         let (nanos, keys) = self.meter.take(now);
         let paid = self.paid_ahead.load(Relaxed);
         let work = nanos
             .saturating_sub(paid)
             .max(RESPONSE_PREPAID_CPU_NANOS + counts.bytes_out / BYTES_PER_CPU_NANO);
         self.paid_ahead.store(paid + work - nanos, Relaxed);
-        (counts.work, counts.keys) = (work, keys as u64);
+        counts.work = work;
+        counts.keys = keys as u64;
+
         let record = CallRecord {
             client: user.unwrap_or(&self.client),
             port: self.port,
@@ -94,7 +99,7 @@ impl ConnectionAccount {
             key: target.as_ref().map(|target| &target.key[..]),
             is_prefix: target.as_ref().is_some_and(|target| target.is_prefix),
             counts: &counts,
-            micros: took.map(|it| it.as_secs() * 1_000_000 + u64::from(it.subsec_micros())),
+            micros: took.map(|took| took.as_secs() * 1_000_000 + u64::from(took.subsec_micros())),
         };
         self.load.count_record(&record, now);
     }
@@ -109,7 +114,7 @@ impl Drop for ConnectionAccount {
 /// Truncates a client name to `CLIENT_NAME_BYTES_MAX` bytes; `None` if the name is empty.
 fn truncate_client_name(whole: &Arc<str>) -> Option<Arc<str>> {
     if whole.len() <= CLIENT_NAME_BYTES_MAX {
-        return (!whole.is_empty()).then(|| Arc::clone(whole));
+        return if whole.is_empty() { None } else { Some(Arc::clone(whole)) };
     }
     let end = (0..=CLIENT_NAME_BYTES_MAX).rfind(|end| whole.is_char_boundary(*end))?;
     Some(whole[..end].into())
@@ -153,25 +158,25 @@ impl<A: Deref<Target = ConnectionAccount>> CallTally<A> {
         if let Some(took) = self.took {
             return took;
         }
+
         let now = Instant::now();
         let took = *self.took.insert(now.saturating_duration_since(self.began));
-        self.record_load(
-            &self.subject,
-            single_call_counts(self.bytes_in, bytes_out),
-            Some(took),
-            now,
-        );
+        let counts = single_call_counts(self.bytes_in, bytes_out);
+        self.record_load(&self.subject, counts, Some(took), now);
         took
     }
 
     /// Returns a shared copy of this load record, which counts the rest of a response that is read
     /// from the store while it is sent.
     pub(crate) fn for_streamed_rest(&self, account: Arc<ConnectionAccount>) -> SharedTally {
-        let user = self.user.clone();
-        let subject = self.subject.clone();
-        let began = self.began;
-        let took = self.took;
-        SharedTally::new(CallTally { account, user, began, took, subject, bytes_in: 0 })
+        SharedTally::new(CallTally {
+            account,
+            user: self.user.clone(),
+            began: self.began,
+            took: self.took,
+            subject: self.subject.clone(),
+            bytes_in: 0,
+        })
     }
 
     /// Returns the call's key prefix and client, and the busiest prefix and client, for a slow-call
@@ -265,7 +270,8 @@ impl SharedTally {
         let shared = SharedTally::from_request(request);
         let message = request.get_ref();
         shared.with_locked(|tally| {
-            (tally.subject, tally.bytes_in) = (subject(message), message.encoded_len());
+            tally.subject = subject(message);
+            tally.bytes_in = message.encoded_len();
         });
         shared
     }

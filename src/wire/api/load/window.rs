@@ -157,6 +157,7 @@ impl Load {
             let overlaps = group.starts_with(prefix) || prefix.starts_with(group);
             (overlaps && VALUE_WRITING_OPS.contains(&entry.op)).then_some(entry.counts.bytes_in)
         };
+
         let (BusiestPrefixAndClient { prefix, client }, bytes) =
             self.top_prefix_and_client(now, WINDOW_STEP_COUNT, bytes)?;
         Some(TopWriter {
@@ -169,7 +170,8 @@ impl Load {
     /// Returns the prefix and client with the most CPU time in the last seconds. The result is
     /// cached, because each slow-call warning needs it.
     pub(crate) fn busiest_prefix_and_client(&self) -> Option<BusiestPrefixAndClient> {
-        let (now, mut known) = (Instant::now(), self.busiest.lock());
+        let now = Instant::now();
+        let mut known = self.busiest.lock();
         if known.as_ref().is_none_or(|(at, _)| *at + BUSIEST_CACHE_TTL <= now) {
             let found =
                 self.top_prefix_and_client(now, RECENT_STEP_COUNT, |entry| Some(entry.counts.work));
@@ -185,6 +187,7 @@ impl Load {
             group: self.hasher.hash_one((record.op, record.group)),
             key: self.hasher.hash_one((record.op, record.key, record.is_prefix)),
         };
+
         let current = &mut *self.shards[SHARD.with(|shard| *shard)].0.lock();
         if current.ends <= now || current.tables.is_full() {
             self.flush_shard(current, now);
@@ -203,6 +206,7 @@ impl Load {
             all.merge(scaled.unwrap_or_default());
         }
         all.prune();
+
         let none = LoadTable::default();
         let (pairs, table) = match by {
             LoadGrouping::Prefix => (&all.pairs, &all.prefixes),
@@ -218,6 +222,7 @@ impl Load {
             port: entry.port,
             counts: entry.counts.clone(),
         };
+
         LoadReport {
             seconds: self.window_duration(now).as_secs_f64(),
             work: all.work,
@@ -244,6 +249,7 @@ impl Load {
                 *sum = sum.saturating_add(figure);
             }
         }
+
         let ((group, client), sum) = sums.into_iter().max_by_key(|(_, sum)| *sum)?;
         let prefix = group.map(format_truncated_key).unwrap_or_default();
         Some((BusiestPrefixAndClient { prefix, client: client.to_string() }, sum))
@@ -269,6 +275,7 @@ impl Load {
             step.merge(tables);
             step.prune();
         }
+
         let first = self.oldest_step_number(now, WINDOW_STEP_COUNT);
         steps.retain(|step, _| first <= *step);
         current.step = current.step.max(self.step_number_at(now));
@@ -286,10 +293,8 @@ impl Load {
 
     /// Returns the time that the load statistics cover: between a second and a minute.
     fn window_duration(&self, now: Instant) -> Duration {
-        let first = self.began
-            + Duration::from_secs(
-                self.oldest_step_number(now, WINDOW_STEP_COUNT) * WINDOW_STEP_SECONDS,
-            );
+        let oldest_step = self.oldest_step_number(now, WINDOW_STEP_COUNT);
+        let first = self.began + Duration::from_secs(oldest_step * WINDOW_STEP_SECONDS);
         now.saturating_duration_since(first).max(Duration::from_secs(1))
     }
 }

@@ -183,9 +183,9 @@ impl ResponseBudget {
 
     /// Waits until `bytes` bytes of the budget are reserved.
     pub(crate) async fn reserve(&self, bytes: usize) -> BudgetShare {
-        self.queues[usize::from(bytes > SMALL_RESPONSE_BYTES_MAX)]
-            .reserve(bytes, READ_GRACE_PERIOD / 5)
-            .await
+        let [small, large] = &self.queues;
+        let queue = if bytes > SMALL_RESPONSE_BYTES_MAX { large } else { small };
+        queue.reserve(bytes, READ_GRACE_PERIOD / 5).await
     }
 
     /// Waits until `bytes` bytes are reserved for a chunk that can be read from the store again.
@@ -200,18 +200,23 @@ impl ResponseBudget {
         share: Option<BudgetShare>,
         bytes: usize,
     ) -> Option<BudgetShare> {
-        match share {
-            _ if bytes < large_response_bytes_min() => None,
-            // Boxed, so that small calls do not carry its state.
-            None => Some(Box::pin(self.reserve(bytes)).await),
-            share => share,
+        if bytes < large_response_bytes_min() {
+            return None;
         }
+        if share.is_some() {
+            return share;
+        }
+
+        // Boxed, so that small calls do not carry its state.
+        Some(Box::pin(self.reserve(bytes)).await)
     }
 
     /// Reclaims the memory of responses whose clients read too slowly.
     #[cfg(test)]
     pub(crate) fn reclaim_from_slow_clients(&self, now: Instant) {
-        self.queues.iter().for_each(|queue| queue.reclaim_from_slow_clients(now));
+        for queue in &self.queues {
+            queue.reclaim_from_slow_clients(now);
+        }
     }
 }
 
@@ -271,6 +276,7 @@ impl BudgetShare {
         let deadline = Instant::now() + time;
         let state =
             Arc::new(ResponseSendState { content: Mutex::new(Some((content, self))), deadline });
+
         let mut sending = queue.sending.lock();
         // Prune only when the vector is full, so that the amortized cost per response is constant.
         if sending.len() == sending.capacity() {
@@ -282,7 +288,9 @@ impl BudgetShare {
 
     /// Shrinks the memory reservation to `bytes` bytes, and releases the rest.
     fn shrink(&mut self, bytes: usize) {
-        self.counted.iter_mut().for_each(|counted| counted.resize(bytes));
+        if let Some(counted) = &mut self.counted {
+            counted.resize(bytes);
+        }
         let surplus = self.permits.num_permits().saturating_sub(bytes.div_ceil(BYTES_PER_PERMIT));
         drop(self.permits.split(surplus));
     }
@@ -293,13 +301,15 @@ impl LargeResponse {
     pub(crate) fn next_chunk(&self) -> NextChunk {
         let mut content = self.0.content.lock();
         let Some((left, share)) = content.as_mut() else { return NextChunk::Reclaimed };
+
         if left.encoded.is_empty()
             && let Some(mut pieces) = left.rest.take()
         {
             left.encoded = pieces.next_chunk();
-            left.rest = Some(pieces).filter(|pieces| !pieces.is_done());
+            left.rest = if pieces.is_done() { None } else { Some(pieces) };
             share.shrink(left.bytes());
         }
+
         let piece = take_chunk(&mut left.encoded);
         if !left.encoded.is_empty() || left.rest.is_some() {
             return NextChunk::Piece(piece);

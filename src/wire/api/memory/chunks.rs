@@ -33,7 +33,8 @@ pub(crate) const MEMORY_LIMITED_CHUNK_BYTES: usize = 16 << 10;
 /// Splits the next chunk for the connection off `bytes`. The chunk is a copy, so that a client that
 /// stops reading does not keep the whole buffer in memory.
 pub(crate) fn take_chunk(bytes: &mut Bytes) -> Bytes {
-    let max = budget::limit().map_or(ENCODE_BATCH_BYTES, |_| MEMORY_LIMITED_CHUNK_BYTES);
+    let max =
+        if budget::limit().is_some() { MEMORY_LIMITED_CHUNK_BYTES } else { ENCODE_BATCH_BYTES };
     Bytes::copy_from_slice(&bytes.split_to(bytes.len().min(max)))
 }
 
@@ -65,6 +66,8 @@ pub(crate) fn append_grpc_message(
 
 /// Compresses an encoded message with gzip. Both forms begin with their gRPC prefix.
 pub(crate) fn compress_grpc_message(plain: &[u8]) -> Result<Bytes, Status> {
+    // The buffer begins with the prefix: the flag 1 for compression, and room for the length, which
+    // is known only afterwards.
     let mut gzip = GzEncoder::new(vec![1; GRPC_PREFIX_BYTES], Compression::default());
     let mut packed = gzip.write_all(&plain[GRPC_PREFIX_BYTES..]).and_then(|()| gzip.finish())?;
     let prefix = begin_grpc_message(packed.len() - GRPC_PREFIX_BYTES, 0)?;
@@ -81,6 +84,7 @@ pub(crate) fn begin_grpc_message(bytes: usize, capacity: usize) -> Result<BytesM
             "grpc: trying to send message larger than max ({bytes} vs. {SENT_MESSAGE_BYTES_MAX})"
         )));
     };
+
     let mut buffer = BytesMut::with_capacity(GRPC_PREFIX_BYTES + capacity);
     buffer.put_u8(0);
     buffer.put_u32(length);
@@ -115,10 +119,12 @@ struct PendingKeyValues {
 impl ChunkedEncoder {
     /// Creates the encoder for a response whose encoded size is `bytes`.
     pub(crate) fn new(message: Reply, bytes: usize) -> Result<ChunkedEncoder, Status> {
-        let lists = VecDeque::new();
-        let end = begin_grpc_message(bytes, 0)?;
-        let mut pieces =
-            ChunkedEncoder { lists, end, left: GRPC_PREFIX_BYTES + bytes, list_bytes: 0 };
+        let mut pieces = ChunkedEncoder {
+            lists: VecDeque::new(),
+            end: begin_grpc_message(bytes, 0)?,
+            left: GRPC_PREFIX_BYTES + bytes,
+            list_bytes: 0,
+        };
         pieces.add_response(message);
         Ok(pieces)
     }
@@ -145,14 +151,15 @@ impl ChunkedEncoder {
             Reply::ResponseTxn(mut txn) => {
                 let operations = take(&mut txn.responses);
                 txn.encode_raw(&mut self.end);
+
                 for operation in operations {
                     write_field_header(3, operation.encoded_len(), &mut self.end);
                     let Some(inner) = operation.response else { continue };
                     let (number, len) = match &inner {
-                        Reply::ResponseRange(it) => (1, it.encoded_len()),
-                        Reply::ResponsePut(it) => (2, it.encoded_len()),
-                        Reply::ResponseDeleteRange(it) => (3, it.encoded_len()),
-                        Reply::ResponseTxn(it) => (4, it.encoded_len()),
+                        Reply::ResponseRange(range) => (1, range.encoded_len()),
+                        Reply::ResponsePut(put) => (2, put.encoded_len()),
+                        Reply::ResponseDeleteRange(deletion) => (3, deletion.encoded_len()),
+                        Reply::ResponseTxn(nested) => (4, nested.encoded_len()),
                     };
                     write_field_header(number, len, &mut self.end);
                     self.add_response(inner);
@@ -197,9 +204,11 @@ impl ChunkedEncoder {
                 self.lists.pop_front();
             }
         }
+
         if self.lists.is_empty() {
             buffer.extend_from_slice(&take(&mut self.end));
         }
+
         self.left = self.left.saturating_sub(buffer.len());
         buffer.freeze()
     }

@@ -82,15 +82,15 @@ struct PausedWindow<'a>(&'a AtomicUsize, usize);
 impl RequestLimiter {
     /// Creates the limiter of a new connection, and counts the connection's buffers in the pool.
     pub(crate) fn new(pool: &Arc<MemoryPool>) -> Arc<RequestLimiter> {
-        let (bytes, paused_bytes, kept_bytes) = Default::default();
-        let (pool, _buffers) = (
-            Arc::clone(pool),
-            pool.reserve_unchecked(MemoryCategory::Lasting, CONNECTION_BUFFER_BYTES),
-        );
-        let lists = Arc::new(Semaphore::new(
-            budget::scaled(STREAMED_RANGES_MAX).max(STREAMED_RANGES_MAX / 8),
-        ));
-        Arc::new(RequestLimiter { lists, pool, bytes, paused_bytes, kept_bytes, _buffers })
+        let lists_max = budget::scaled(STREAMED_RANGES_MAX).max(STREAMED_RANGES_MAX / 8);
+        Arc::new(RequestLimiter {
+            pool: Arc::clone(pool),
+            bytes: AtomicUsize::new(0),
+            paused_bytes: AtomicUsize::new(0),
+            kept_bytes: AtomicUsize::new(0),
+            lists: Arc::new(Semaphore::new(lists_max)),
+            _buffers: pool.reserve_unchecked(MemoryCategory::Lasting, CONNECTION_BUFFER_BYTES),
+        })
     }
 
     /// Waits until memory is reserved for reading a message of `bytes` bytes, or refuses the
@@ -99,13 +99,16 @@ impl RequestLimiter {
         self: &Arc<RequestLimiter>,
         bytes: usize,
     ) -> Result<RequestMemory, Status> {
+        // A message of one frame cannot pause, and the shares are too few for a very large one.
         if bytes <= HTTP2_FRAME_BYTES || bytes > self.pool.guaranteed_bytes() {
             return self.reserve_or_refuse(bytes);
         }
+
         let mut share = std::pin::pin!(self.pool.shares.acquire(bytes / BYTES_PER_PERMIT));
         if let Some(share) = poll_immediate(&mut share).await {
             return Ok(self.account_request_memory(bytes, Some(share)));
         }
+
         // A connection without other requests does not wait behind those with many.
         if self.bytes.load(Relaxed) <= CONNECTION_ALLOWANCE_BYTES
             && (bytes < CONNECTION_ALLOWANCE_BYTES
@@ -114,6 +117,9 @@ impl RequestLimiter {
         {
             return Ok(held);
         }
+
+        // Only some streams may pause, because they use up the connection's window. The others need
+        // spare memory.
         let unread = bytes.min(stream_window_bytes() as usize);
         if let Some(_paused) = self.try_pause_stream(unread) {
             let _buffered = self.reserve_or_refuse(unread + HTTP2_FRAME_BYTES)?;
@@ -168,14 +174,17 @@ impl RequestLimiter {
         let held = self.account_request_memory(bytes, None);
         let pool = &self.pool;
         let own = self.bytes.load(Relaxed);
-        let max = match () {
-            () if own <= HTTP2_FRAME_BYTES => usize::MAX,
-            () if own <= CONNECTION_ALLOWANCE_BYTES => {
-                pool.call_bytes_max() + pool.guaranteed_bytes() / 2
-            }
+
+        // The less a connection holds, the later it is refused.
+        let max = if own <= HTTP2_FRAME_BYTES {
+            usize::MAX
+        } else if own <= CONNECTION_ALLOWANCE_BYTES {
+            pool.call_bytes_max() + pool.guaranteed_bytes() / 2
+        } else if bytes > HTTP2_FRAME_BYTES {
             // Large messages leave a quarter of the spare memory to small ones.
-            () if bytes > HTTP2_FRAME_BYTES => pool.call_bytes_max() / 4 * 3,
-            () => pool.call_bytes_max(),
+            pool.call_bytes_max() / 4 * 3
+        } else {
+            pool.call_bytes_max()
         };
         (pool.used_bytes(MemoryCategory::Calls) <= max).then_some(held)
     }
@@ -210,19 +219,23 @@ impl StreamMemory {
     /// Grows the reservation to `bytes` bytes, or refuses if memory is short. The last eighth of
     /// the limit is kept for connections that hold little.
     pub(crate) fn grow_to(&mut self, bytes: usize) -> Result<(), Status> {
-        let Some((intake, counted)) = self.0.as_ref().filter(|(_, it)| it.bytes < bytes) else {
+        let Some((intake, counted)) = &self.0 else { return Ok(()) };
+        if bytes <= counted.bytes {
             return Ok(());
-        };
+        }
+
         let more = bytes - counted.bytes;
         let max = intake.pool.long_lived_bytes_max();
         let own = intake.kept_bytes.load(Relaxed) + more;
         let max = if own > CONNECTION_ALLOWANCE_BYTES { max - max / 8 } else { max };
+
         // Every connection may renew its leases and watch a few keys.
         let is_short = own > CONNECTION_BUFFER_BYTES
             && intake.pool.used_bytes(MemoryCategory::Lasting) + more > max;
         if is_short && !intake.pool.fits_in_half_limit(more) {
             return Err(refuse_for_memory());
         }
+
         self.resize(bytes);
         Ok(())
     }

@@ -22,9 +22,8 @@ pub(crate) async fn reserve_json_line(
 ) -> Option<PoolReservation> {
     // Wait in a separate task: a response is not polled while its client does not read, and would
     // keep the lock.
-    AbortOnDropHandle::new(tokio::spawn(await_line_memory(pool, bytes, LINE_RESERVATION_TIMEOUT)))
-        .await
-        .ok()?
+    let waiting = tokio::spawn(await_line_memory(pool, bytes, LINE_RESERVATION_TIMEOUT));
+    AbortOnDropHandle::new(waiting).await.ok()?
 }
 
 async fn await_line_memory(
@@ -39,6 +38,8 @@ async fn await_line_memory(
         let max = pool.large_request_bytes_max(0);
         // Half of the limit stays free for a large response.
         let fits_beside = |used| bytes <= max && (used == 0 || used + bytes <= max / 2);
+
+        // Memory that is still held at the deadline counts as stuck, until it is freed.
         *stuck = if deadline <= Instant::now() { used } else { used.min(*stuck) };
         if fits_beside(used) {
             return Some(pool.reserve_unchecked(MemoryCategory::Large, bytes));

@@ -164,6 +164,7 @@ impl UnsentBytes {
                 // Bytes that were sent in the meantime have woken no stream: check again.
                 continue;
             };
+
             if queued.as_mut().poll(cx).is_pending() {
                 return Poll::Pending;
             }
@@ -204,11 +205,13 @@ impl UnsentBytes {
         if beyond > 0 {
             self.total.bytes.fetch_sub(beyond, Ordering::Relaxed);
         }
+
         if self.waiting.load(Ordering::Relaxed) > 0
             && !self.exceeds_limit(REQUEST_BACKPRESSURE_DIVISOR)
         {
             self.room.notify_one();
         }
+
         // Wake all waiting streams once, not for each chunk that is sent.
         if self.has_waiting_streams.load(Ordering::SeqCst)
             && !self.exceeds_limit(REQUEST_BACKPRESSURE_DIVISOR)

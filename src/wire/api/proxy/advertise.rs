@@ -68,6 +68,7 @@ impl ProxyMemberList {
     /// Keeps this proxy registered until `stop`, if there is a registry.
     pub(super) async fn run_registration(&self, forwarder: &Forwarder, stop: &CancellationToken) {
         let Some(registry) = &self.registry else { return };
+
         let mut lease = None;
         let staying = async {
             let mut logged = None;
@@ -82,6 +83,8 @@ impl ProxyMemberList {
             }
         };
         stop.run_until_cancelled(Box::pin(staying)).await;
+
+        // Revoking the lease deletes the key now, instead of at its expiry.
         let Some(id) = lease else { return };
         let leaving = async {
             let mut leases = LeaseClient::new(forwarder.channel_to_best_member().await?);
@@ -103,15 +106,20 @@ impl ProxyMemberList {
         let Registry { prefix, ttl_seconds } = registry;
         let own = format!("{prefix}/{}", self.url);
         let mut is_listed = false;
+
         loop {
             let id = with_call_timeout(renew_or_grant(&mut leases, *lease, *ttl_seconds)).await?;
-            if lease.replace(id) != Some(id) || !is_listed {
+
+            // A new lease needs a new key, and so does a key that was deleted.
+            let has_new_lease = lease.replace(id) != Some(id);
+            if has_new_lease || !is_listed {
                 let key = own.clone().into();
                 let value = encode_registration(&self.name, &self.url).into();
                 let put = pb::PutRequest { key, value, lease: id, ..Default::default() };
                 with_call_timeout(keys.put(put)).await?;
                 tracing::info!(addr = self.url, "registered session with lease");
             }
+
             // `0` follows `/`.
             let key = format!("{prefix}/").into();
             let range_end = format!("{prefix}0").into();
@@ -119,7 +127,8 @@ impl ProxyMemberList {
             let found = with_call_timeout(keys.range(range)).await?.into_inner().kvs;
             is_listed = found.iter().any(|found| found.key == own.as_bytes());
             *self.registered.lock() =
-                found.iter().filter_map(|it| decode_registration(&it.value)).collect();
+                found.iter().filter_map(|kv| decode_registration(&kv.value)).collect();
+
             sleep(REGISTRATION_REFRESH_INTERVAL).await;
         }
     }

@@ -53,6 +53,7 @@ pub fn serve_proxy_as(
     Box::pin(async move {
         let forwarder = Arc::new(Forwarder::new(&upstream.endpoints, upstream.tls));
         let advertised = advertised.map(Arc::new);
+
         let mut routes = Router::new()
             .route("/health", routing::get(serve_health))
             .route("/proxy/health", routing::get(serve_health))
@@ -62,6 +63,7 @@ pub fn serve_proxy_as(
                 move |request: Request| async move { advertised.serve_member_list(request).await };
             routes = routes.route(MEMBER_LIST_PATH, routing::post(list));
         }
+
         let serving =
             serve_calls(listener, routes.with_state(Arc::clone(&forwarder)), stop.clone());
         let updating = async {
@@ -74,6 +76,7 @@ pub fn serve_proxy_as(
                 advertised.run_registration(&forwarder, &stop).await;
             }
         };
+
         tokio::join!(serving, updating, registering);
     })
 }

@@ -107,6 +107,7 @@ impl Jwt {
         if let Some(password) = password {
             claims[PASSWORD_CLAIM] = json!(password);
         }
+
         let part = |value: &Value| JWT_BASE64.encode(value.to_string());
         let text = format!("{}.{}", part(&header), part(&claims));
         let signature = self.keys.sign(text.as_bytes())?;
@@ -123,6 +124,7 @@ impl Jwt {
     pub(crate) fn verify(&self, token: &str) -> Option<TokenContent> {
         let claims = self.verified_claims(token)?;
         let found = claims.content_if_valid_at(now_seconds())?;
+
         let mut remembered = self.remembered.lock();
         if remembered.len() >= CACHED_TOKENS_MAX {
             remembered.clear();
@@ -138,6 +140,7 @@ impl Jwt {
         let read = |part: &str| -> Option<Value> {
             serde_json::from_slice(&JWT_BASE64.decode(part).ok()?).ok()
         };
+
         if read(header)?.get("alg")?.as_str()? != self.method {
             return None;
         }
@@ -145,12 +148,15 @@ impl Jwt {
         if !self.keys.verify(text.as_bytes(), &signature) {
             return None;
         }
+
         let claims = read(claims)?;
         // Zero means no limit.
-        let time = |name: &str| match claims.get(name) {
-            None => Some(None),
-            Some(time) => time.as_f64().map(|time| (time != 0.0).then(|| time.floor())),
+        let time = |name: &str| {
+            let Some(time) = claims.get(name) else { return Some(None) };
+            let time = time.as_f64()?;
+            Some(if time == 0.0 { None } else { Some(time.floor()) })
         };
+
         let known = TokenContent {
             user: claims.get("username")?.as_str()?.to_owned(),
             auth_revision: to_revision(claims.get("revision")?.as_f64()?),

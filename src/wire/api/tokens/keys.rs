@@ -110,14 +110,17 @@ fn first_pem_block(file: &[u8]) -> Result<Vec<u8>, BadKeys> {
 /// match. `half` derives the public key from the private key. Without a private key, tokens can
 /// only be verified.
 fn read_key_pair<Private, Public: PartialEq>(
-    (public, private): (&[u8], &[u8]),
+    public: &[u8],
+    private: &[u8],
     read_public: impl FnOnce(&[u8]) -> Result<Public, BadKeys>,
     read_private: impl FnOnce(&[u8]) -> Result<Private, BadKeys>,
     half: impl FnOnce(&Private) -> Public,
 ) -> Result<(Public, Option<Private>), BadKeys> {
-    let read = |file: &[u8]| (!file.is_empty()).then(|| first_pem_block(file)).transpose();
-    let private = read(private)?.map(|der| read_private(&der)).transpose()?;
-    let public = read(public)?.map(|der| read_public(&der)).transpose()?;
+    let private =
+        if private.is_empty() { None } else { Some(read_private(&first_pem_block(private)?)?) };
+    let public =
+        if public.is_empty() { None } else { Some(read_public(&first_pem_block(public)?)?) };
+
     match (public, private) {
         (None, None) => Err(missing_key_error()),
         (Some(public), None) => Ok((public, None)),
@@ -172,8 +175,10 @@ fn read_rsa_keys(
         key.or_else(|_| RsaPrivateKey::from_pkcs8_der(der))
             .map_err(|_other| bad_keys_error("key is not a valid RSA private key"))
     };
+
     let half = |key: &RsaPrivateKey| key.to_public_key();
-    let (public, private) = read_key_pair((public, private), read_public, read_private, half)?;
+    let (public, private) = read_key_pair(public, private, read_public, read_private, half)?;
+
     Ok(match private.as_ref().and_then(|key| ring_rsa_sign_fn(key, padding)) {
         Some(sign) => JwtKeys { sign, ..keys(public, None) },
         None => keys(public, private),
@@ -225,7 +230,8 @@ macro_rules! curve {
             /// Reads the key files for this curve; `None` if the keys are for another curve.
             pub(crate) fn keys(
                 method: &str,
-                files: (&[u8], &[u8]),
+                public: &[u8],
+                private: &[u8],
             ) -> Option<Result<JwtKeys, BadKeys>> {
                 let read_public = |der: &[u8]| {
                     let spki = certified_key(der).unwrap_or_else(|| der.to_owned());
@@ -237,7 +243,9 @@ macro_rules! curve {
                     key.or_else(|| SecretKey::from_pkcs8_der(der).ok())
                         .ok_or_else(|| bad_keys_error(WRONG_CURVE_ERROR))
                 };
-                match read_key_pair(files, read_public, read_private, SecretKey::public_key) {
+
+                let half = SecretKey::public_key;
+                match read_key_pair(public, private, read_public, read_private, half) {
                     Err(BadKeys(why)) if why == WRONG_CURVE_ERROR => None,
                     Err(why) => Some(Err(why)),
                     // As in etcd, this is an error only when a token is signed.
@@ -270,10 +278,9 @@ fn wrong_curve_keys(is_private: bool) -> JwtKeys {
 }
 
 fn read_ecdsa_keys(method: &str, public: &[u8], private: &[u8]) -> Result<JwtKeys, BadKeys> {
-    let files = (public, private);
-    let keys = smallest::keys(method, files)
-        .or_else(|| middle::keys(method, files))
-        .or_else(|| largest::keys(method, files));
+    let keys = smallest::keys(method, public, private)
+        .or_else(|| middle::keys(method, public, private))
+        .or_else(|| largest::keys(method, public, private));
     let kind = if private.is_empty() { "public" } else { "private" };
     keys.unwrap_or_else(|| Err(bad_keys_error(format!("key is not a valid ECDSA {kind} key"))))
 }
@@ -287,8 +294,9 @@ fn read_ed25519_keys(public: &[u8], private: &[u8]) -> Result<JwtKeys, BadKeys> 
         let key = ed25519::SigningKey::from_pkcs8_der(der);
         key.map_err(|_other| bad_keys_error("key is not a valid Ed25519 private key"))
     };
+
     let half = |key: &ed25519::SigningKey| key.verifying_key();
-    let (public, private) = read_key_pair((public, private), read_public, read_private, half)?;
+    let (public, private) = read_key_pair(public, private, read_public, read_private, half)?;
     Ok(asymmetric_keys(public, private, Signer::<ed25519::Signature>::try_sign))
 }
 
@@ -299,12 +307,14 @@ fn hmac_keys<M: Mac + KeyInit + Clone + Send + Sync + 'static>(
     if secret.is_empty() {
         return Err(missing_key_error());
     }
+
     let begun = <M as KeyInit>::new_from_slice(secret).map_err(|_length| missing_key_error())?;
     let mac = move |text: &[u8]| {
         let mut mac = begun.clone();
         mac.update(text);
         mac
     };
+
     let verify = mac.clone();
     let sign = move |(): &(), text: &[u8]| Some(mac(text).finalize().into_bytes().to_vec());
     Ok(JwtKeys {
