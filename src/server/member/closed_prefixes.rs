@@ -48,16 +48,18 @@ impl Quota {
     pub fn explain(&self) -> (String, String) {
         let prefix = &self.prefix;
         let updates = if self.frozen { ", which has no room for its updates either" } else { "" };
-        let (cause, remedy) = match self.auto {
-            true => (
+
+        let (cause, remedy) = if self.auto {
+            (
                 format!("it fills the store{updates}"),
                 "make room in the store, as the status advises",
-            ),
-            false => (
+            )
+        } else {
+            (
                 format!("it has reached its quota of {}", size(self.quota_bytes)),
                 "delete keys below it that no client needs, or raise its quota: in \
                  KAT_PREFIX_QUOTAS, or on nodes in prefixQuotas with kat-agent config apply",
-            ),
+            )
         };
         let fix = format!("To open it, stop its writer (see: kat-agent top) and {remedy}");
         (format!("prefix {prefix} is closed to new keys: {cause}"), fix)
@@ -71,6 +73,7 @@ async fn log_closed_prefix_changes(reader: Reader, load: Arc<Load>) {
         let closed = Vec::from_iter(
             quotas_overlapping_prefix(&reader, &[]).into_iter().filter(|it| it.closed),
         );
+
         let lacks = |list: &[Quota], quota: &Quota| list.iter().all(|it| it.prefix != quota.prefix);
         for quota in closed.iter().filter(|quota| lacks(&known, quota)) {
             let prefix = &quota.prefix;

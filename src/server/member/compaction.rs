@@ -61,6 +61,7 @@ pub(crate) async fn run_auto_compaction(
             sleep(pace.min(LEADERSHIP_POLL_INTERVAL)).await;
             continue;
         }
+
         let revision = replica.reader().revision();
         let target = match history {
             HistoryRetention::All => None,
@@ -73,7 +74,8 @@ pub(crate) async fn run_auto_compaction(
                 samples.insert(file).record_and_find_expired(revision, period, pace).await
             }
         };
-        let target = target.filter(|it| *it > replica.reader().compact_revision().max(0));
+
+        let target = target.filter(|target| *target > replica.reader().compact_revision().max(0));
         match target {
             Some(target) if replica.status().is_leader => {
                 propose_compaction(&replica, target, mode).await;

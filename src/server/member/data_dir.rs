@@ -76,12 +76,17 @@ pub fn member_exists(data_dir: &Path) -> Result<bool, Report> {
     let cannot_read = |why: io::Error| disk("read", &member_dir, &why);
     let entries = match fs::read_dir(&member_dir) {
         Err(why) if why.kind() == io::ErrorKind::NotFound => {
-            let target = fs::read_link(&member_dir);
-            return target
-                .map_or(Ok(false), |target| Err(dangling_symlink_error(&member_dir, &target)));
+            // A dangling link suggests a volume that is not mounted, and not a new member.
+            return match fs::read_link(&member_dir) {
+                Ok(target) => Err(dangling_symlink_error(&member_dir, &target)),
+                Err(_) => Ok(false),
+            };
         }
         entries => entries.map_err(cannot_read)?,
     };
+
+    // A store whose log is still in the staging directory has served no client, and the next
+    // attempt to create the member starts over.
     let is_staged = is_log_in_staging(&member_dir, &member_dir.join(STAGING_DIR));
     for entry in entries {
         let entry = entry.map_err(cannot_read)?;
@@ -113,12 +118,15 @@ pub fn wal_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
         entries => entries?,
     };
     let mut files = entries.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+
     // etcd ignores other names than SEQUENCE-INDEX.wal.
     let is_hex = |text: &str| u64::from_str_radix(text, 16).is_ok();
     files.retain(|path| {
         let stem = path.file_name().and_then(|name| name.to_str()?.strip_suffix(".wal"));
-        stem.and_then(|it| it.split_once('-')).is_some_and(|(a, b)| is_hex(a) && is_hex(b))
+        let numbers = stem.and_then(|stem| stem.split_once('-'));
+        numbers.is_some_and(|(sequence, index)| is_hex(sequence) && is_hex(index))
     });
+
     files.sort();
     Ok(files)
 }
@@ -165,20 +173,17 @@ pub fn refuse_node(data_dir: &Path) -> Result<(), Report> {
 /// users can enter it.
 pub fn make_private(path: &Path) -> Result<(), Report> {
     synced::create_dir_all(path).map_err(|why| disk("create", path, &why))?;
+
     let mode = fs::metadata(path).map_err(|why| disk("read", path, &why))?.permissions().mode();
     if mode & 0o077 != 0 {
         let shown = path.display().to_string();
         let mode = format!("{:o}", mode & 0o7777);
-        tracing::warn!(
-            event = "perm_repaired",
-            path = shown,
-            mode,
-            "set the directory's mode \
-                                                                     to 0700"
-        );
+        let text = "set the directory's mode to 0700";
+        tracing::warn!(event = "perm_repaired", path = shown, mode, "{text}");
         let changed = fs::set_permissions(path, fs::Permissions::from_mode(0o700));
         changed.map_err(|why| disk("make private", path, &why))?;
     }
+
     rustix::fs::access(path, rustix::fs::Access::WRITE_OK | rustix::fs::Access::EXEC_OK)
         .map_err(|why| disk("write into", path, &why.into()))
 }

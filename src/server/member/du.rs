@@ -129,9 +129,10 @@ pub(super) fn start_du_service(
     replica: &Replica,
 ) -> impl Future<Output = ()> + use<> {
     let samples = Arc::new(SizeSamples::default());
-    let state = (replica.clone(), Arc::clone(&samples));
+    let for_query = replica.clone();
+    let samples_for_query = Arc::clone(&samples);
     queries.register(QUERY, move |arguments| {
-        handle_du_query(state.0.clone(), Arc::clone(&state.1), arguments)
+        handle_du_query(for_query.clone(), Arc::clone(&samples_for_query), arguments)
     });
     run_size_sampler(replica.clone(), samples)
 }
@@ -146,12 +147,15 @@ async fn handle_du_query(
         let problem = format!("the prefix is longer than {PREFIX_BYTES_MAX} bytes");
         return Err(Status::invalid_argument(problem));
     }
+
     timeout(READ_INDEX_TIMEOUT, replica.linearize()).await.ok();
     let limit = arguments.limit.unwrap_or(REPORT_ROWS_DEFAULT);
     let work = move || {
-        let (reader, oldest) = (replica.reader(), samples.lock().front().cloned());
+        let reader = replica.reader();
+        let oldest = samples.lock().front().cloned();
         let (taken, sample) = oldest.unwrap_or_else(|| take_size_sample(reader));
-        let own = reader.members().into_iter().find(|it| it.id == replica.identity().member.0);
+        let own =
+            reader.members().into_iter().find(|member| member.id == replica.identity().member.0);
         Report {
             member: own.map(|member| member.name).unwrap_or_default(),
             growth_seconds: taken.elapsed().as_secs(),
@@ -176,15 +180,18 @@ fn build_du_report(reader: &Reader, sample: &SizeSample, prefix: &[u8], limit: u
             growth_is_estimate: growth.is_estimate,
         }
     };
+
     let total = row(&listing.total);
     let rows = Vec::from_iter(listing.rows.iter().take(limit).map(row));
     let has_others = !listing.is_complete || rows.len() < listing.rows.len();
+
     let histories = reader.long_histories(prefix).into_iter().take(LONG_HISTORY_KEYS_MAX);
-    let histories = histories.map(|it| History {
-        key: key_text(&it.key),
-        versions: it.versions,
-        history_bytes: it.bytes,
+    let histories = histories.map(|history| History {
+        key: key_text(&history.key),
+        versions: history.versions,
+        history_bytes: history.bytes,
     });
+
     Report {
         member: String::new(),
         prefix: key_text(prefix),
@@ -202,14 +209,15 @@ fn build_du_report(reader: &Reader, sample: &SizeSample, prefix: &[u8], limit: u
 /// Returns the quotas of the prefixes that contain `prefix` or lie below it.
 pub(super) fn quotas_overlapping_prefix(reader: &Reader, prefix: &[u8]) -> Vec<Quota> {
     let all = reader.prefix_quotas().into_iter();
-    let near = all.filter(|it| it.prefix.starts_with(prefix) || prefix.starts_with(&it.prefix));
-    near.map(|it| Quota {
-        prefix: key_text(&it.prefix),
-        live_bytes: it.live,
-        quota_bytes: it.quota,
-        closed: it.is_closed(),
-        auto: it.is_auto,
-        frozen: it.is_frozen,
+    let near =
+        all.filter(|quota| quota.prefix.starts_with(prefix) || prefix.starts_with(&quota.prefix));
+    near.map(|quota| Quota {
+        prefix: key_text(&quota.prefix),
+        live_bytes: quota.live,
+        quota_bytes: quota.quota,
+        closed: quota.is_closed(),
+        auto: quota.is_auto,
+        frozen: quota.is_frozen,
     })
     .collect()
 }
@@ -237,6 +245,7 @@ async fn run_size_sampler(replica: Replica, samples: Arc<SizeSamples>) {
         sleep(LEADER_POLL_INTERVAL).await;
     }
     replica.linearize().await.ok();
+
     loop {
         let reader = replica.reader().clone();
         if let Ok(sample) = spawn_blocking(move || take_size_sample(&reader)).await {

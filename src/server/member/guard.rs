@@ -83,12 +83,14 @@ impl FileGuard {
             had_lost_entries: false,
             is_failing: false,
         };
+
         let (running, ended) = mpsc::channel();
         let thread = Builder::new().name("kat-guard".to_owned()).spawn(move || {
             files.run_check_loop(&received);
             drop(running);
         });
         thread.unwrap_or_else(|why| panic!("cannot start thread kat-guard: {why}"));
+
         FileGuard { requests, ended: Mutex::new(ended) }
     }
 
@@ -120,6 +122,9 @@ impl GuardedFiles {
     fn run_check_loop(mut self, requests: &Receiver<GuardRequest>) {
         let replica = self.replica.clone();
         let mut request = None;
+
+        // A request is handled after the check that follows its arrival, so that the caller knows
+        // that the files were checked.
         while replica.contain(|| self.check_for_lost_files()).is_some() {
             match request {
                 Some(GuardRequest::Stop) => {
@@ -129,6 +134,7 @@ impl GuardedFiles {
                 Some(GuardRequest::Watch(more)) => self.directories.extend(more),
                 None => {}
             }
+
             self.warn_on_record_failure(self.log.record());
             request = match requests.recv_timeout(FILE_CHECK_INTERVAL) {
                 Ok(request) => Some(request),
@@ -140,17 +146,22 @@ impl GuardedFiles {
 
     fn check_for_lost_files(&mut self) {
         self.log.require(&self.directories);
+
         let log = self.log.guard();
         let has_lost_entries = log != LogFileState::Whole;
         if has_lost_entries {
             // Record first, because the check of the store may end the process.
             self.warn_on_record_failure(self.log.record());
         }
+
         self.states.guard();
+
         // The second flush covers the entries that were not yet applied at the first.
-        if std::mem::replace(&mut self.had_lost_entries, has_lost_entries) || has_lost_entries {
+        let had_lost_entries = std::mem::replace(&mut self.had_lost_entries, has_lost_entries);
+        if had_lost_entries || has_lost_entries {
             self.replica.reader().flush();
         }
+
         if let LogFileState::Broken(why) = log {
             self.log.fail(&why);
         }
@@ -158,7 +169,9 @@ impl GuardedFiles {
 
     fn warn_on_record_failure(&mut self, recorded: io::Result<()>) {
         let was_failing = std::mem::replace(&mut self.is_failing, recorded.is_err());
-        if let (Err(error), false) = (recorded, was_failing) {
+        if let Err(error) = recorded
+            && !was_failing
+        {
             let text = "cannot record how far the raft log is synced";
             tracing::warn!(event = "log_record_failed", %error, "{text}");
         }

@@ -29,6 +29,7 @@ pub(super) fn set_aside_damaged_files(
 ) -> io::Result<Option<PathBuf>> {
     let time = Timestamp::from_second(began).unwrap_or_default().strftime("%Y%m%dT%H%M%SZ");
     let directory = member_dir.join(format!("{DAMAGED_DIR_PREFIX}{time}"));
+
     for part in parts.iter().filter(|part| part.exists()) {
         pinned::create_dir_all(&directory)?;
         let target = directory.join(part.file_name().unwrap_or_default());
@@ -38,12 +39,14 @@ pub(super) fn set_aside_damaged_files(
         synced::rename(part, &target)?;
         synced::sync_directory(member_dir)?;
     }
+
     let needed = room_to_keep(directory_size_bytes(&directory));
     let mut all = list_old_store_dirs(member_dir);
     // The files of this repair are deleted last.
     all.sort_by_key(|path| *path == directory);
     for (at, path) in all.iter().enumerate() {
-        if all.len() - at > KEPT_REPAIRS_MAX || free_bytes(member_dir) < needed {
+        let is_surplus = all.len() - at > KEPT_REPAIRS_MAX;
+        if is_surplus || free_bytes(member_dir) < needed {
             pinned::remove_dir_all(path)?;
         }
     }
@@ -97,6 +100,7 @@ pub(super) fn list_old_store_dirs(member_dir: &Path) -> Vec<PathBuf> {
         entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(DAMAGED_DIR_PREFIX));
     let mut kept: Vec<_> = kept.map(|entry| entry.path()).filter(|path| path.is_dir()).collect();
     kept.sort();
+
     let superseded = Some(member_dir.join(SUPERSEDED)).filter(|it| it.is_dir());
     let former =
         Some(member_dir.with_file_name(REMOVED_MEMBER_DIR)).filter(|it| it.join(MEMBER).is_dir());

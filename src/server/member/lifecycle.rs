@@ -179,6 +179,31 @@ fn register_queries(member: &Member) {
     top::register_load_queries(transport, api.load());
 }
 
+/// Spawns the tasks that compact the history, watch the member's resources, and track versions.
+fn spawn_monitors(tasks: &mut JoinSet<()>, member: &Member, upkeep: &UpkeepSettings) {
+    let api = member.api();
+    let replica = member.replica();
+    let transport = member.peers();
+    let observer = member.observer();
+
+    let compactor =
+        compaction::run_auto_compaction(replica.clone(), upkeep.history, upkeep.data_dir.clone());
+    tasks.spawn(boxed(compactor));
+
+    tasks.spawn(boxed(du::start_du_service(transport.queries(), replica)));
+    let quotas = closed_prefixes::start_quota_reporting(observer, replica.reader(), api.load());
+    tasks.spawn(boxed(quotas));
+
+    memory::register_memory_status(observer, api, replica.clone());
+    tasks.spawn(boxed(memory::run_memory_monitor(replica.clone())));
+
+    // The pulse shows the watchdog that the runtime of the listeners still runs.
+    tasks.spawn(boxed(replica.pulse(WatchedPart::Listeners)));
+
+    tasks.spawn(boxed(versions::run_version_monitor(replica.clone(), transport.clone())));
+    tasks.spawn(boxed(stock_release::run_release_announcer(replica.clone(), transport.clone())));
+}
+
 impl Lifecycle {
     /// Starts serving the `peers` and `metrics` listeners, and spawns the background tasks that
     /// every member runs.
@@ -193,47 +218,45 @@ impl Lifecycle {
         let api = member.api();
         let replica = member.replica();
         let transport = member.peers();
+
+        // A write into a replaced directory would be lost, so the guard also checks the directories
+        // that were pinned with the lock.
         member.threads.file_guard().watch_directories(lock.pinned_directories());
+
+        // The lock file can move into `member/` only now: a new member had no such directory when
+        // it took the lock.
         lock.relocate_lock_file();
+
         let mut tasks = JoinSet::new();
         let stop_others = CancellationToken::new();
         replica.reader().set_prefix_quotas(upkeep.settings.prefix_quotas.clone());
+
         let observer = member.observer();
         observer.track_peer_and_metrics_certificates(&peers, &metrics);
         tasks.spawn(boxed(status::start_status_collection(observer)));
         register_queries(&member);
-        let compactor = compaction::run_auto_compaction(
-            replica.clone(),
-            upkeep.history,
-            upkeep.data_dir.clone(),
-        );
-        tasks.spawn(boxed(compactor));
-        tasks.spawn(boxed(du::start_du_service(transport.queries(), replica)));
-        let quotas = closed_prefixes::start_quota_reporting(observer, replica.reader(), api.load());
-        tasks.spawn(boxed(quotas));
-        memory::register_memory_status(observer, api, replica.clone());
-        tasks.spawn(boxed(memory::run_memory_monitor(replica.clone())));
-        tasks.spawn(boxed(replica.pulse(WatchedPart::Listeners)));
-        tasks.spawn(boxed(versions::run_version_monitor(replica.clone(), transport.clone())));
-        tasks
-            .spawn(boxed(stock_release::run_release_announcer(replica.clone(), transport.clone())));
+        spawn_monitors(&mut tasks, &member, upkeep);
+
         let host = Arc::clone(repairs.host());
         let own = replica.clone();
         let others = transport.clone();
         let checks = upkeep.checks;
         tasks.spawn(boxed(async move { corruption::run(&*host, &own, &others, checks).await }));
+
+        // The scrub service loads its last result before the repair attaches. The repair adds the
+        // damage of a failed attempt to that result.
         let scrubs = scrub::start_scrub_service(&member, &repairs);
         tasks.spawn(boxed(repairs.attach_to_member(&member)));
         tasks.spawn(boxed(scrubs));
+
         let UpkeepSettings { settings, data_dir, archived_files, is_forced, .. } = upkeep.clone();
-        let archiver = Archiver::new(
-            settings.archive.as_ref(),
-            (replica, transport),
-            data_dir,
-            archived_files,
-            is_forced,
-        );
+        let archive = settings.archive.as_ref();
+        let archiver =
+            Archiver::new(archive, replica, transport, data_dir, archived_files, is_forced);
         tasks.spawn(boxed(archiver.start(observer, api)));
+
+        // The listeners come last: the handlers above are registered by now, and the repair has
+        // told the standby server to stop serving these sockets.
         let closer = ListenerCloser::default();
         for listener in peers {
             let api = api.clone();
@@ -241,12 +264,14 @@ impl Lifecycle {
             let more = routes.for_members(observer, (replica, transport));
             tasks.spawn(boxed(async move { api.serve_peers(listener, more, stop).await }));
         }
+
         for listener in metrics {
             let api = api.clone();
             let stop = stop_others.clone();
             let more = if listener.is_local() { routes.local.clone() } else { Router::new() };
             tasks.spawn(boxed(async move { api.serve_metrics(listener, more, stop).await }));
         }
+
         Lifecycle {
             clients: Mutex::default(),
             stop_clients: CancellationToken::new(),
@@ -267,11 +292,14 @@ impl Lifecycle {
 
     /// Starts serving clients on `listeners`.
     pub fn serve_clients(&self, listeners: Vec<Listener>) {
+        // After a repair, the standby server may still accept connections on the same sockets.
         self.repairs.on_serving_clients();
+
         let observer = self.member.observer();
         observer.track_listener_certificates(&listeners);
         self.member.api().require_usable_tls(&listeners);
         self.spawn(status::run_read_probes(observer.clone()));
+
         for listener in listeners {
             let api = self.member.api().clone();
             let stop = self.closer.register(&listener, &self.stop_clients);
@@ -285,19 +313,25 @@ impl Lifecycle {
         let Lifecycle { member, repairs, .. } = self;
         let replica = self.member.replica();
         let set = member.peers().beacon().statefulset.get();
+
         let resized = async {
             let Some(set) = set else { return pending().await };
             Box::pin(scale::run(set, repairs, member.peers(), replica)).await
         };
+
         let removed = async {
             let removed = member.removed().await;
             // A pod waits for a raft leader to confirm its removal, which stock etcd does not do.
-            if let Some(set) = set.filter(|_| removed.is_ok() && !replica.reader().is_compatible())
+            if let Some(set) = set
+                && removed.is_ok()
+                && !replica.reader().is_compatible()
             {
                 Box::pin(scale::await_removal(set, member.peers(), replica)).await;
             }
             removed
         };
+
+        // If several reasons hold at once, the earlier branch wins: a due repair comes first.
         tokio::select! {
             biased;
             report = Box::pin(repair::due(repairs, member.peers(), replica)) => {
@@ -313,10 +347,10 @@ impl Lifecycle {
                     StopReason::Failed(scale::on_removed(repairs, replica.identity()))
                 }
                 Ok(()) => StopReason::Removed,
-                Err(why @ Exclusion::Outdated) => {
-                    repair::on_outdated(repairs, replica)
-                        .map_or(StopReason::Excluded(why), StopReason::Failed)
-                }
+                Err(why @ Exclusion::Outdated) => match repair::on_outdated(repairs, replica) {
+                    Some(report) => StopReason::Failed(report),
+                    None => StopReason::Excluded(why),
+                },
                 Err(why) => StopReason::Excluded(why),
             },
         }
@@ -347,13 +381,18 @@ impl Lifecycle {
     /// Waits for open client requests, as long as the API allows, and then ends all tasks. Peers
     /// are served until then, because a write needs them.
     pub async fn stop_serving(&self) {
+        // The clients go first, while the peers are still served: an open write needs a quorum.
         self.stop_clients.cancel();
         let mut clients = std::mem::take(&mut *self.clients.lock());
         let served = async { while clients.join_next().await.is_some() {} };
         // The calls of an embedding program come through no listener.
         let cleaned_up = self.member.api().await_lock_clean_ups();
         timeout(TASK_STOP_TIMEOUT, futures::future::join(served, cleaned_up)).await.ok();
+
+        // The archive is flushed after the clients' last writes, so that it has them, and before
+        // the other tasks end, because it may have to ask another member for the upload.
         self.archiver.flush_and_stop().await;
+
         self.stop_others.cancel();
         let mut others = std::mem::take(&mut *self.others.lock());
         timeout(TASK_STOP_TIMEOUT, others.shutdown()).await.ok();
@@ -362,9 +401,12 @@ impl Lifecycle {
     /// Stops serving if the member still serves, flushes the store, and releases the data
     /// directory's lock.
     pub async fn stop(self) {
+        // The tasks end first, because they use the store.
         self.stop_serving().await;
         drop(self.archiver);
         self.member.stop().await;
+
+        // The lock is released last: another process must not open files that are still written.
         drop(self.lock);
     }
 }

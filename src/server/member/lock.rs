@@ -80,11 +80,18 @@ impl Lock {
 
     /// Moves the lock file into `member/`, unless the member belongs to a node.
     pub(super) fn relocate_lock_file(&mut self) {
-        if !self.data_dir.join(NODE_RECORD).exists() {
-            let file = create_lock_file(&self.data_dir.join(MEMBER)).ok();
-            self.locked.extend(file.filter(|file| flock(file, NonBlockingLockExclusive).is_ok()));
-            pinned::remove_file(self.data_dir.join(LOCK)).ok();
+        if self.data_dir.join(NODE_RECORD).exists() {
+            return;
         }
+
+        // The new file is locked before the old one is removed, because other hosts of an NFS
+        // volume see only the locks on files.
+        if let Ok(file) = create_lock_file(&self.data_dir.join(MEMBER))
+            && flock(&file, NonBlockingLockExclusive).is_ok()
+        {
+            self.locked.push(file);
+        }
+        pinned::remove_file(self.data_dir.join(LOCK)).ok();
     }
 
     /// Fails if another process holds the exclusive lock; shared locks are allowed. Changes
@@ -105,6 +112,7 @@ impl Lock {
             if let Some(lock) = Lock::try_acquire(data_dir, NonBlockingLockExclusive)? {
                 return lock.pin(data_dir);
             }
+
             may_wait()?;
             if !is_logged {
                 is_logged = true;
@@ -128,6 +136,7 @@ impl Lock {
             }
         }
         locked.push(File::open(data_dir).map_err(|why| disk("open", data_dir, &why))?);
+
         match locked.iter().try_for_each(|file| flock(file, operation)) {
             Ok(()) => Ok(Some(Lock { data_dir: data_dir.into(), pins: vec![], locked })),
             Err(rustix::io::Errno::WOULDBLOCK) => Ok(None),
@@ -149,7 +158,8 @@ fn lock_holder_pid(path: &Path) -> Option<u32> {
         let words: Vec<_> = line.split_whitespace().collect();
         let [_, "FLOCK", _, _, process, file, ..] = words[..] else { return None };
         // On btrfs and overlayfs the list has another device than `stat`.
-        process.parse().ok().filter(|it| file.ends_with(&inode) && may_have_file_open(*it, path))
+        let pid = process.parse().ok()?;
+        (file.ends_with(&inode) && may_have_file_open(pid, path)).then_some(pid)
     })
 }
 
@@ -166,13 +176,14 @@ fn may_have_file_open(process: u32, path: &Path) -> bool {
 
 fn lock_held_error(data_dir: &Path) -> Report {
     let holder = lock_holder_pid(&data_dir.join(LOCK)).or_else(|| lock_holder_pid(data_dir));
-    let fix = match holder == Some(std::process::id()) {
-        true => "that is this process: stop or drop its other member first",
-        false if is_of_service(data_dir) => {
-            "stop that process (the service: systemctl stop kat-agent), or name another --data-dir"
-        }
-        false => "stop that process, or name another --data-dir",
+    let fix = if holder == Some(std::process::id()) {
+        "that is this process: stop or drop its other member first"
+    } else if is_of_service(data_dir) {
+        "stop that process (the service: systemctl stop kat-agent), or name another --data-dir"
+    } else {
+        "stop that process, or name another --data-dir"
     };
+
     let holder = holder.map_or("another process".to_owned(), |it| format!("process {it}"));
     let what = format!("data directory {} is in use by {holder}", data_dir.display());
     Kind::LOCKED.report(what, fix)

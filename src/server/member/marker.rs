@@ -52,6 +52,7 @@ pub(crate) fn has_etcd_database(snap: &Path) -> bool {
 fn has_empty_database(snap: &Path) -> bool {
     let path = snap.join(ETCD_DB_FILE);
     let Ok(found) = path.symlink_metadata() else { return false };
+
     let refuse_row = |_: &[u8], _: &[u8], _: &[u8]| Err(io::ErrorKind::AlreadyExists.into());
     let has_no_row = || match File::open(&path) {
         Ok(file) => bolt::each_row(file, &[b"meta"], refuse_row).is_ok(),
@@ -60,6 +61,7 @@ fn has_empty_database(snap: &Path) -> bool {
             why.kind() == io::ErrorKind::PermissionDenied && found.len() == EMPTY_BBOLT_FILE_BYTES
         }
     };
+
     snap.join(ETCD_BLOCKER_DIR).is_dir() && found.is_file() && (found.len() == 0 || has_no_row())
 }
 
@@ -76,14 +78,19 @@ pub(crate) fn ensure_marker(member_dir: &Path) {
         }
         return;
     }
+
     // Removes `wal` only if it is empty, as a deployment prepares it for etcd.
     pinned::remove_dir(member_dir.join(ETCD_WAL_DIR)).ok();
+
     let create = || {
         if !path.is_file() {
             return write_marker(&path);
         }
+
+        // Releases up to 0.3.0 wrote a regular file, which the directory replaces.
         let new = write_staged_marker(member_dir)?;
-        replace_marker_with(member_dir, STAGED_MARKER_DIR).and_then(|()| remove_if_exists(&new))
+        replace_marker_with(member_dir, STAGED_MARKER_DIR)?;
+        remove_if_exists(&new)
     };
     if let Err(error) = create().and_then(|()| sync_directory(member_dir)) {
         let path = path.display().to_string();
@@ -102,6 +109,8 @@ pub(crate) fn replace_snap_with_marker(member_dir: &Path, new_name: &str) -> io:
         // The marker of an interrupted attempt.
         remove_if_exists(&aside)?;
     }
+
+    // With an exchange there is no moment without `snap`, in which etcd could start.
     if !aside.exists() {
         pinned::rename(write_staged_marker(member_dir)?, &aside)?;
         if exchange_paths(&aside, &snap).is_ok() {
@@ -109,6 +118,7 @@ pub(crate) fn replace_snap_with_marker(member_dir: &Path, new_name: &str) -> io:
         }
         remove_if_exists(&aside)?;
     }
+
     if pinned::rename(&snap, &aside).is_err() {
         // overlayfs renames the files of a lower layer, but not its directories.
         pinned::create_dir_all(&aside)?;
@@ -145,7 +155,9 @@ fn exchange_paths(one: &Path, other: &Path) -> io::Result<()> {
 /// its path.
 fn write_staged_marker(member_dir: &Path) -> io::Result<PathBuf> {
     let new = member_dir.join(STAGED_MARKER_DIR);
-    remove_if_exists(&new).and_then(|()| write_marker(&new)).map(|()| new)
+    remove_if_exists(&new)?;
+    write_marker(&new)?;
+    Ok(new)
 }
 
 fn write_marker(path: &Path) -> io::Result<()> {
@@ -157,10 +169,12 @@ fn write_marker(path: &Path) -> io::Result<()> {
 }
 
 fn remove_if_exists(path: &Path) -> io::Result<()> {
-    match path.is_dir() {
-        true => pinned::remove_dir_all(path),
-        false if path.exists() => pinned::remove_file(path),
-        false => Ok(()),
+    if path.is_dir() {
+        pinned::remove_dir_all(path)
+    } else if path.exists() {
+        pinned::remove_file(path)
+    } else {
+        Ok(())
     }
 }
 

@@ -59,6 +59,7 @@ pub fn create(data_dir: &Path, origin: &Origin) -> Result<(), Report> {
     staging::create_member_atomically(data_dir, |directory| {
         let engines = engines(directory)?;
         found(&engines, origin.identity, &origin.genesis).map_err(|why| engine_failure(&why))?;
+
         if origin.is_compatible {
             let state = engines.states.open(0).map_err(|why| engine_failure(&why))?;
             begin_compatible(&*state);
@@ -66,6 +67,7 @@ pub fn create(data_dir: &Path, origin: &Origin) -> Result<(), Report> {
                 release.save(&*state);
             }
         }
+
         randomize_boot(&engines);
         Ok(())
     })
@@ -133,6 +135,8 @@ pub fn engines(place: &Path) -> Result<Engines, Report> {
     let states = store_generations(place);
     let has_gap = log.gap().is_some();
     let engines = Engines { log: Arc::new(log), states: Arc::new(states) };
+
+    // A deleted segment leaves a gap in the log, which is harmless if the store has those entries.
     if has_gap {
         skip_gap(&engines).map_err(|why| why.report(place))?;
     }
@@ -187,17 +191,27 @@ impl Member {
         peers: Transport,
     ) -> Result<Member, Report> {
         let place = data_dir.join(MEMBER);
+
+        // The directories are pinned before a file is opened, so that no write can reach another
+        // directory that later appears at the same path.
         let directories = pin_existing_directories(&[data_dir, &place, &place.join(LOG)])?;
         overwritten::refuse_restore_among_old_files(&place)?;
+
+        // The engines are opened read-only, so that a member that is refused as damaged keeps its
+        // files unchanged.
         let (log, states) =
             open_read_only(&place).map_err(|why| diagnose_overwritten_dir(&place, why))?;
         let engines = Engines { log: log.clone(), states: states.clone() };
+
         let clock = Arc::new(SystemClock);
         let limits = etcd_limits(&api);
         let running = start_with_limits(engines, clock, Arc::new(peers.clone()), options, limits)
             .map_err(|why| diagnose_overwritten_dir(&place, why.report(&place)))?;
+
+        // These steps change files, so they wait until the member has passed all checks.
         marker::ensure_marker(&place);
         overwritten::unmark_unused_restore(&place);
+
         let replica = running.replica();
         let guard = FileGuard::start(log, states, replica.clone(), directories);
         let api = Api::new(replica.clone(), peers.clone(), api);
@@ -266,6 +280,7 @@ impl Member {
                     return Err(Kind::STORE.report(what, fix).because(why));
                 }
             }
+
             tokio::time::sleep(PUBLISH_RETRY_INTERVAL).await;
         }
     }
@@ -278,6 +293,7 @@ impl Member {
         if !members.iter().any(|row| row.id == member && row.peer_ur_ls.is_empty()) {
             return Ok(());
         }
+
         let update = Request::MemberUpdate(MemberUpdate { member, peer_urls: peer_urls.to_vec() });
         let updated = self.replica.change_members(&Caller::default(), update).await;
         updated.map(drop).map_err(|why| {
@@ -313,6 +329,7 @@ impl Member {
         if why != Exclusion::Removed {
             return Err(why);
         }
+
         tracing::warn!("this member was removed from its cluster: shutting down");
         tokio::time::sleep(EXIT_DELAY_AFTER_REMOVAL).await;
         Ok(())
@@ -325,11 +342,13 @@ impl Member {
     ) -> Result<(), Failure> {
         let replica = &self.replica;
         replica.ready().await?;
+
         let me = self.id().0;
         let row = replica.reader().members().into_iter().find(|member| member.id == me);
         // A new member has not received its snapshot yet. A proposal would arrive inside that
         // snapshot, and its caller would get no result.
         let row = row.ok_or(Unavailable::NotProposed)?;
+
         if row.name != name || row.client_ur_ls != client_urls {
             let attributes = MemberAttributes {
                 member: me,
@@ -339,6 +358,7 @@ impl Member {
             let request = Request::MemberAttributes(attributes);
             replica.propose(&Caller::default(), request).await?;
         }
+
         // Sets the first cluster version. Later the raft leader updates it in `versions.rs`.
         if replica.reader().cluster_version().is_none() {
             if !replica.status().is_leader {
@@ -346,6 +366,7 @@ impl Member {
             }
             versions::update_cluster_version(replica, &self.peers).await?;
         }
+
         Ok(replica.linearize().await?)
     }
 
@@ -361,8 +382,12 @@ impl Member {
     pub async fn stop(self) {
         let Member { threads, replica, peers, api, observer, .. } = self;
         let begin = Instant::now();
+
+        // The transport stops first, so that no peer message arrives while the threads end.
         peers.stop().await;
         drop((peers, api, observer));
+
+        // Dropping the threads blocks until the store is flushed.
         let stop = move || drop((threads, replica));
         if spawn_blocking(stop).await.is_err() {
             tracing::warn!("the store did not shut down cleanly");
@@ -376,10 +401,12 @@ pub(super) fn check_member_files(place: &Path) -> Result<(), Report> {
     stock::refuse_stock_etcd_data(place)?;
     let log = place.join(LOG);
     let path = log.join(ROCKSDB_CURRENT_FILE);
-    match RaftLog::exists(&log) || path.try_exists().map_err(|why| disk("read", &path, &why))? {
-        true => Ok(()),
-        false => Err(damaged(format!("{} is missing", path.display()))),
+    let has_log =
+        RaftLog::exists(&log) || path.try_exists().map_err(|why| disk("read", &path, &why))?;
+    if !has_log {
+        return Err(damaged(format!("{} is missing", path.display())));
     }
+    Ok(())
 }
 
 #[cfg(test)]

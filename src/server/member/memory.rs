@@ -69,7 +69,10 @@ fn refresh_memory_limit() {
             Some(PROCESS_CGROUPS.memory_limit().unwrap_or(bytes).min(bytes))
         }
     });
-    if let (Some(_), Some(&notify)) = (budget::limit(), MEMORY_PRESSURE_CALLBACK.get()) {
+
+    if budget::limit().is_some()
+        && let Some(&notify) = MEMORY_PRESSURE_CALLBACK.get()
+    {
         static STARTED: Once = Once::new();
         let thread = std::thread::Builder::new().name("kat-memory".to_owned());
         STARTED.call_once(|| drop(thread.spawn(move || watch_memory_pressure(notify))));
@@ -90,11 +93,14 @@ fn watch_memory_pressure(notify: fn(bool)) {
     loop {
         let threshold = budget::limit().unwrap_or(u64::MAX) / 3 * 2;
         let left = threshold.saturating_sub(budget::resident_bytes());
-        if std::mem::replace(&mut was_high, left == 0) || left == 0 {
-            notify(left == 0);
+        let is_high = left == 0;
+        if is_high || was_high {
+            notify(is_high);
         }
+        was_high = is_high;
+
         let millis =
-            if left == 0 { 1000 } else { (left / GROWTH_BYTES_PER_MILLI_MAX).clamp(10, 1000) };
+            if is_high { 1000 } else { (left / GROWTH_BYTES_PER_MILLI_MAX).clamp(10, 1000) };
         std::thread::sleep(Duration::from_millis(millis));
     }
 }
@@ -125,6 +131,7 @@ pub(super) async fn run_memory_monitor(replica: Replica) {
                 "caches and queues follow the memory limit: {limit}"
             );
         }
+
         match memory.shortage_warning() {
             Some(MemoryWarning { event, text, fix }) => {
                 if logged.replace(event) != Some(event) {
@@ -135,6 +142,7 @@ pub(super) async fn run_memory_monitor(replica: Replica) {
             None if quiet < CHECKS_BEFORE_WARNING_RESET => quiet += 1,
             None => logged = None,
         }
+
         sleep(MEMORY_CHECK_INTERVAL).await;
         refresh_memory_limit();
     }
@@ -165,6 +173,7 @@ impl MemoryUsage {
         let used = size(self.used_bytes);
         let index = size(self.index_bytes);
         let of = size(limit);
+
         if self.index_bytes > limit / 2 {
             let text = format!(
                 "needs about {index} for its index of keys, which will not fit into its memory \
@@ -173,8 +182,12 @@ impl MemoryUsage {
             let fix = "Raise the limit to twice the index, or delete keys and compact";
             return Some(MemoryWarning { event: "index_too_large", text, fix });
         }
+
         let percent = self.used_bytes.saturating_mul(100) / limit;
-        (percent >= 80).then(|| MemoryWarning {
+        if percent < 80 {
+            return None;
+        }
+        Some(MemoryWarning {
             event: "memory_high",
             text: format!("uses {used} of memory, {percent}% of its limit of {of}"),
             fix: "Raise the limit, or find the load: kat-agent top",

@@ -49,7 +49,9 @@ pub async fn watch_health(replica: Replica) {
         let has_leader = replica.status().leader.is_some();
         let notices =
             monitor.detect_changes(begin.elapsed(), has_leader, replica.reader().alarms());
-        notices.iter().for_each(|notice| log_health_change(notice, &replica));
+        for notice in &notices {
+            log_health_change(notice, &replica);
+        }
     }
 }
 
@@ -65,17 +67,24 @@ impl HealthMonitor {
         let mut notices: Vec<_> = raised.cloned().map(HealthChange::Raised).collect();
         notices.extend(cleared.cloned().map(HealthChange::Cleared));
         self.alarms = alarms;
+
         if has_leader {
             let since = self.leaderless.take();
             let reminded = self.reminded.take();
-            let since = since.filter(|_| reminded.is_some());
-            notices.extend(since.map(|since| HealthChange::Quorum(now - since)));
+            // The return of a quorum is logged only if its loss was.
+            if reminded.is_some()
+                && let Some(since) = since
+            {
+                notices.push(HealthChange::Quorum(now - since));
+            }
             return notices;
         }
+
         let since = *self.leaderless.get_or_insert(now);
-        let next = self
-            .reminded
-            .map_or(since + QUORUM_LOSS_THRESHOLD, |last| last + NO_QUORUM_LOG_INTERVAL);
+        let next = match self.reminded {
+            Some(last) => last + NO_QUORUM_LOG_INTERVAL,
+            None => since + QUORUM_LOSS_THRESHOLD,
+        };
         if now >= next {
             self.reminded = Some(now);
             notices.push(HealthChange::NoQuorum(now - since));
@@ -99,6 +108,7 @@ fn log_health_change(notice: &HealthChange, replica: &Replica) {
                 tracing::warn!(event = "no_space", member, size, quota, "{text}");
                 return;
             }
+
             let text = "the store has reached its quota: only reads and deletions are served";
             let hint = "for the cause and the remedy, see: kat-agent status";
             tracing::error!(event = "quota_reached", member, size, quota, hint, "{text}");

@@ -92,6 +92,7 @@ impl AbsentMount {
                 "create the directory".to_owned(),
             ),
         };
+
         let what = format!("the disk of {name} is not mounted at {}", self.path.display());
         let fix = format!("mount it, or choose another path; to do without that disk, {otherwise}");
         Kind::IO.report(what, fix).because(why)
@@ -107,12 +108,13 @@ fn find_absent_mount(
 ) -> Option<AbsentMount> {
     let directory = canonicalize_existing_part(directory);
     let data_dir = canonicalize_existing_part(data_dir);
+
     let mounted = read_mounts();
     let listed = configured_mount_points()
         .into_iter()
         // Resolving the path of an unrelated share would block while its server is down.
         .filter(|(path, _)| {
-            directory.starts_with(path) || !mounted.iter().any(|it| it.path == *path)
+            directory.starts_with(path) || !mounted.iter().any(|mount| mount.path == *path)
         })
         .map(|(path, file)| (canonicalize_existing_part(&path), MountEvidence::Listed(file)));
     let seen = seen.map(|SeenMount { path, record }| {
@@ -120,6 +122,7 @@ fn find_absent_mount(
         (path, MountEvidence::Seen(command))
     });
     let usual = conventional_mount_point(&directory).map(|path| (path, MountEvidence::Convention));
+
     let is_absent = |path: &Path| {
         directory.starts_with(path) && !data_dir.starts_with(path) && !is_mounted(path)
     };
@@ -141,7 +144,7 @@ fn device_id(path: &Path) -> Option<u64> {
 }
 
 fn is_mounted(path: &Path) -> bool {
-    is_mount_point(path) && !is_bound_to_itself(path)
+    (is_mount_point(path) && !is_bound_to_itself(path))
         || device_id(path).is_some_and(|own| Some(own) != path.parent().and_then(device_id))
 }
 
@@ -174,9 +177,11 @@ fn configured_mount_points() -> Vec<(PathBuf, PathBuf)> {
         let bytes = small_file::read(file, small_file::CONFIG_BYTES_MAX).unwrap_or_default();
         String::from_utf8_lossy(&bytes).into_owned()
     };
+
     let in_table = parse_fstab_mount_points(&read(Path::new(FSTAB)))
         .into_iter()
         .map(|path| (path, FSTAB.into()));
+
     let units =
         fs::read_dir(SYSTEMD_UNIT_DIR).into_iter().flatten().flatten().map(|entry| entry.path());
     let units = units.filter(|unit| unit.extension().is_some_and(|ending| ending == "mount"));

@@ -46,6 +46,7 @@ impl Origin {
             ..pb::Member::default()
         };
         let members: Vec<_> = members.iter().map(row).collect();
+
         let ids: Vec<_> = members.iter().map(|member| MemberId(member.id)).collect();
         let cluster = ClusterId::derived(&ids);
         let (index, term) = GENESIS;
@@ -58,11 +59,9 @@ impl Origin {
     /// Returns the origin of a member that an existing cluster has added with the ID `own`. Its log
     /// and its store are empty until the raft leader has sent it everything.
     pub fn joined(own: MemberId, cluster: ClusterId) -> Origin {
-        let index = LogIndex(0);
-        let term = Term(0);
         Origin {
             identity: Identity { cluster, member: own },
-            genesis: Genesis { cluster, members: Vec::new(), index, term },
+            genesis: Genesis { cluster, members: Vec::new(), index: LogIndex(0), term: Term(0) },
             is_compatible: false,
             stock_release: None,
         }

@@ -45,6 +45,7 @@ pub(super) fn diagnose_overwritten_dir(place: &Path, report: Report) -> Report {
     if !report.is_damage() || !has_mixed_age_directory(place) {
         return report;
     }
+
     let what = format!(
         "{} has files of two ages: it seems that a backup was copied over it",
         place.display()
@@ -73,13 +74,15 @@ fn has_mixed_age_files(directory: &Path) -> bool {
         let number = |name: &String| name.strip_prefix(prefix)?.strip_suffix(suffix)?.parse().ok();
         Vec::<u64>::from_iter(names.iter().filter_map(number))
     };
+
     let current = fs::read_to_string(directory.join("CURRENT")).unwrap_or_default();
     let current = current.trim().strip_prefix("MANIFEST-").and_then(|it| it.parse::<u64>().ok());
     let manifests = numbers("MANIFEST-", "");
-    let has_later = |own| manifests.contains(&own) && manifests.iter().any(|it| own < *it);
+    let has_later = |own| manifests.contains(&own) && manifests.iter().any(|other| own < *other);
+
     let open = numbers("segment-", ".log");
     let sealed = numbers("segment-", ".sealed");
     let is_outdated =
-        |number: &u64| sealed.contains(number) || open.iter().any(|it| number + 1 < *it);
-    current.is_some_and(has_later) || directory.ends_with(LOG) && open.iter().any(is_outdated)
+        |number: &u64| sealed.contains(number) || open.iter().any(|other| number + 1 < *other);
+    current.is_some_and(has_later) || (directory.ends_with(LOG) && open.iter().any(is_outdated))
 }

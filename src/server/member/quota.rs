@@ -31,7 +31,11 @@ pub const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// large, the quota is four fifths of the disk.
 pub fn of_disk(disk_bytes: u64, copies: Option<u64>) -> u64 {
     let headroom = (disk_bytes / 8 * 3).min(DISK_HEADROOM_BYTES).max(disk_bytes / 5);
-    copies.map_or(disk_bytes / 5 * 4, |copies| (disk_bytes - headroom) / copies).max(QUOTA_MIN)
+    let quota = match copies {
+        Some(copies) => (disk_bytes - headroom) / copies,
+        None => disk_bytes / 5 * 4,
+    };
+    quota.max(QUOTA_MIN)
 }
 
 /// Returns the number of store copies that the default quota allows for, if it is recorded.
@@ -67,6 +71,7 @@ pub(crate) async fn fit_quota_to_volume(replica: Replica, data_dir: PathBuf) {
     let mut copies = recorded(&data_dir);
     let default = reader.sizes().quota;
     let first_bytes = reader.sizes().total;
+
     loop {
         let member_dir = data_dir.join(MEMBER);
         // Until a migration is finished, the quota stays that of the stock etcd members.
@@ -75,11 +80,14 @@ pub(crate) async fn fit_quota_to_volume(replica: Replica, data_dir: PathBuf) {
                 spawn_blocking(move || Space::at(&member_dir)).await
         {
             let quota = |copies| i64::try_from(of_disk(total, copies)).unwrap_or(i64::MAX);
-            if copies.is_none() && quota(Some(2)) < default && fits(&replica, quota(Some(2))).await
-            {
-                record(&replica, &data_dir, 2, quota(Some(2))).await;
+            let for_two = quota(Some(2));
+            if copies.is_none() && for_two < default && fits(&replica, for_two).await {
+                record(&replica, &data_dir, 2, for_two).await;
                 copies = Some(2);
             }
+
+            // A store that is too large for two copies keeps room to grow, or it would refuse
+            // writes.
             let least = if copies.is_none() { first_bytes + first_bytes / 8 } else { 0 };
             reader.set_quota(quota(copies).max(least).min(default));
         }

@@ -30,6 +30,15 @@ pub struct SalvagedStore {
     _copy: TempDir,
 }
 
+/// The keys that could be read from one store generation.
+struct Salvage {
+    reader: Reader,
+    /// The text about the log entries and the history that are missing.
+    missing: String,
+    /// The text about the lost keys; empty if no key is lost or in doubt.
+    lost: String,
+}
+
 impl SalvagedStore {
     /// Reads the intact keys from the newest usable store of a member that has failed to open with
     /// the error `refusal`. Blocks, and changes nothing in the data directory `dir`. The caller
@@ -45,17 +54,23 @@ impl SalvagedStore {
     ) -> Result<SalvagedStore, Report> {
         let cause = refusal.why.clone().unwrap_or_else(|| refusal.what.clone());
         let is_damage = refusal.is_damage() || cause.contains("Input/output error");
-        let place = fs::canonicalize(dir.join(MEMBER)).ok().filter(|_| is_damage);
-        let copy = place.as_ref().and_then(|place| copy_engines_to_temp(place, &[STATE]).ok());
-        let Some((place, copy)) = place.zip(copy) else { return Err(refusal) };
-        let [states, copies] = [STATE, "salvaged"]
-            .map(|name| RocksGenerations::new(copy.path().to_owned(), name, store::ENGINE));
+        if !is_damage {
+            return Err(refusal);
+        }
+
+        let Ok(place) = fs::canonicalize(dir.join(MEMBER)) else { return Err(refusal) };
+        let Ok(copy) = copy_engines_to_temp(&place, &[STATE]) else { return Err(refusal) };
+        let states = RocksGenerations::new(copy.path().to_owned(), STATE, store::ENGINE);
+        let copies = RocksGenerations::new(copy.path().to_owned(), "salvaged", store::ENGINE);
+
+        // If only the log is damaged, the store can be read as it is.
         let read_whole = |generation| {
             let mut store = Store::open(states.open_copy(generation).ok()?, options).ok()?;
             store.reader().check_values(&mut |_| true).ok()?;
             let missing = replay_remaining_log(&mut store, &place, &mut Losses::default())?;
-            Some((store.reader(), missing, String::new()))
+            Some(Salvage { reader: store.reader(), missing, lost: String::new() })
         };
+
         let read_intact = |generation| {
             let damaged = states.inspect(generation).ok()?;
             let engine = copies.open(generation).ok()?;
@@ -65,12 +80,15 @@ impl SalvagedStore {
             let missing = replay_remaining_log(&mut store, &place, &mut losses)?;
             let lost = describe_losses(&losses.delete_keys(store), &losses, flushed);
             let missing = missing + &describe_lost_history(&losses);
-            Some((Store::open(engine, options).ok()?.reader(), missing, lost))
+            Some(Salvage { reader: Store::open(engine, options).ok()?.reader(), missing, lost })
         };
+
         for generation in states.found().into_iter().rev() {
             let whole = catch(|| read_whole(generation)).ok().flatten();
-            match whole.map_or_else(|| catch(|| read_intact(generation)), |it| Ok(Some(it))) {
-                Ok(Some((reader, missing, lost))) => {
+            let salvage =
+                if whole.is_some() { Ok(whole) } else { catch(|| read_intact(generation)) };
+            match salvage {
+                Ok(Some(Salvage { reader, missing, lost })) => {
                     let warning = format!(
                         "the member is damaged: {cause}\n\
                          the snapshot has revision {} (raft entry {}); {missing}{lost}\n\
@@ -105,10 +123,13 @@ fn replay_remaining_log(
             apply_remains(store, writes, losses);
         });
     store.catch_up();
+
     let applied = store.reader().applied().0;
-    let missing = match last.filter(|last| *last > applied) {
-        Some(last) => format!("the writes in entries {} to {last} are missing", applied + 1),
-        None => "later writes may be missing".to_owned(),
+    let missing = match last {
+        Some(last) if last > applied => {
+            format!("the writes in entries {} to {last} are missing", applied + 1)
+        }
+        _ => "later writes may be missing".to_owned(),
     };
     (!store.reader().members().is_empty()).then_some(missing)
 }
@@ -129,10 +150,12 @@ fn describe_losses(keys: &[Vec<u8>], losses: &Losses, newest: i64) -> String {
     for key in keys {
         write!(text, "\nlost key: {}", key_text(key)).ok();
     }
+
     for index in &losses.entries {
         let effect = "its txn may have taken the wrong branch";
         write!(text, "\nraft entry {index} compares a lost value: {effect}").ok();
     }
+
     for (first, last) in &losses.revisions {
         let last = newest.unsigned_abs().min(*last);
         let effect =

@@ -54,6 +54,7 @@ impl RevisionSampleFile {
         let mut samples =
             RevisionSamples::decode(&text, cluster, Timestamp::now().as_millisecond())
                 .unwrap_or_default();
+
         // A store that was rolled back will write the later revisions again.
         let newest = replica.reader().revision();
         samples.0.retain(|(_, revision)| *revision <= newest);
@@ -70,12 +71,10 @@ impl RevisionSampleFile {
         pace: Duration,
     ) -> Option<i64> {
         let now = saturating_millis(self.opened.elapsed());
-        let is_new = self.samples.maybe_add(
-            now,
-            revision,
-            saturating_millis(pace.max(period / SAMPLES_PER_PERIOD_MAX)),
-        );
+        let spacing = saturating_millis(pace.max(period / SAMPLES_PER_PERIOD_MAX));
+        let is_new = self.samples.maybe_add(now, revision, spacing);
         let old = self.samples.prune_to_newest_expired(now, saturating_millis(period));
+
         if is_new {
             let text = self.samples.encode(now, self.cluster, Timestamp::now().as_millisecond());
             let path = self.path.clone();
@@ -140,9 +139,11 @@ impl RevisionSamples {
         {
             return None;
         }
+
         let written: i64 = written.parse().ok()?;
         let stopped =
             if written < VALID_UNIX_MILLIS_MIN { 0 } else { time_of_day.max(written) - written };
+
         let sample = |line: Option<(&str, &str)>| {
             let (age, revision) = line?;
             Some((-stopped.checked_add(age.parse().ok()?)?, revision.parse().ok()?))

@@ -40,6 +40,7 @@ pub(super) fn check_sandbox(name: &str, directory: &Path) -> Result<(), Report> 
         let fix = "choose a directory outside /tmp and /var/tmp";
         return Err(Kind::NO_ACCESS.report(what, fix).because("its unit has PrivateTmp=yes"));
     }
+
     if mount.is_protected {
         let is_home = HOME_DIRS.iter().any(|home| directory.starts_with(home));
         let setting = if is_home { "ProtectHome=" } else { "ProtectSystem= or ReadOnlyPaths=" };

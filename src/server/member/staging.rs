@@ -23,6 +23,8 @@ pub(crate) fn create_member_atomically<T>(
     let member_dir = data_dir.join(MEMBER);
     let beside = data_dir.join(NEW_MEMBER);
     remove_dir_if_exists(&beside)?;
+
+    // An existing directory may be a link or a mount point, so a rename must not replace it.
     if member_dir.is_dir() {
         let staging = member_dir.join(STAGING_DIR);
         let written = create_member_in_place(&member_dir, &staging, write)?;
@@ -30,6 +32,8 @@ pub(crate) fn create_member_atomically<T>(
         remove_dir_if_exists(&staging)?;
         return Ok(written);
     }
+
+    // The marker is written before the rename, so that the member appears together with it.
     let written = write_synced_directory(&beside, write)?;
     marker::ensure_marker(&beside);
     let renamed = synced::rename(&beside, &member_dir);
@@ -44,14 +48,19 @@ pub(crate) fn create_member_in_place<T>(
     staging: &Path,
     write: impl FnOnce(&Path) -> Result<T, Report>,
 ) -> Result<T, Report> {
+    // An interrupted attempt may have moved its store up. That store is removed before the staging
+    // directory, whose log is the only sign that the store is unused.
     if is_log_in_staging(member_dir, staging) {
         remove_dir_if_exists(&member_dir.join(STATE))?;
         sync_directory(member_dir).map_err(|why| disk("write", member_dir, &why))?;
     }
     remove_dir_if_exists(staging)?;
+
     // The next attempt also removes what is left after an error.
     let written = write_synced_directory(staging, write)
         .inspect_err(|_report| drop(remove_dir_if_exists(staging)))?;
+
+    // The log moves last, because its move completes the member.
     for part in [STATE, LOG] {
         let moved = synced::rename(&staging.join(part), &member_dir.join(part));
         moved.map_err(|why| disk("move into place", &staging.join(part), &why))?;

@@ -69,21 +69,26 @@ fn both_stores_error(member_dir: &Path) -> Report {
     {
         aside = with_suffix(&aside, "+");
     }
+
     let database = quoted(&aside.join(MEMBER).join(DATABASE));
-    let reading = match has_wal(&member_dir.join(ETCD_WAL_DIR)) {
-        true => format!("it serves them with --data-dir {}", quoted(&aside)),
-        false => format!("etcdutl snapshot restore --skip-hash-check {database}"),
+    let reading = if has_wal(&member_dir.join(ETCD_WAL_DIR)) {
+        format!("it serves them with --data-dir {}", quoted(&aside))
+    } else {
+        format!("etcdutl snapshot restore --skip-hash-check {database}")
     };
+
     let parts = [ETCD_SNAP_DIR, ETCD_WAL_DIR].map(|name| member_dir.join(name));
     let parts: Vec<_> = parts.iter().filter(|it| it.is_dir()).map(|it| quoted(it)).collect();
     let parts = parts.join(" ");
     let target = quoted(&aside.join(MEMBER));
+
     let what = format!("{} holds both kat's store and one of stock etcd", member_dir.display());
     let why = "stock etcd was started on this directory of kat and made a new, empty store, or its \
                files were copied here. The keys from before are intact in kat's store";
-    let restoring = match member_dir.with_file_name(NODE_RECORD).exists() {
-        true => "then run kat-agent snapshot restore FILE",
-        false => "restore it into an empty data directory, on every member",
+    let restoring = if member_dir.with_file_name(NODE_RECORD).exists() {
+        "then run kat-agent snapshot restore FILE"
+    } else {
+        "restore it into an empty data directory, on every member"
     };
     let fix = format!(
         "nothing was changed. To get the keys back, stop stock etcd, move its files aside, and \

@@ -63,6 +63,7 @@ impl StoppedMember {
         let place = data_dir.join(MEMBER);
         check_member_files(&place)?;
         let place = fs::canonicalize(&place).map_err(|why| disk("read", &place, &why))?;
+
         let temporary = env::temp_dir();
         let read = copy_and_read_member(&temporary, &place, options).or_else(|first| {
             if first.is_damage() {
@@ -71,10 +72,13 @@ impl StoppedMember {
             let again = copy_and_read_member(Path::new(SHARED_MEMORY_DIR), &place, options);
             again.map_err(|second| if second.is_damage() { second } else { first })
         });
+
         // Nothing is written to the member's disk, so it is the temporary directory that is full.
-        let read = read.map_err(|why| {
-            if why.is(Kind::NO_SPACE) { temp_dir_full_error(&temporary) } else { why }
-        });
+        let read = match read {
+            Err(why) if why.is(Kind::NO_SPACE) => Err(temp_dir_full_error(&temporary)),
+            read => read,
+        };
+
         // A node that has started meanwhile may have changed files while they were read.
         Lock::check_free(data_dir).and(read)
     }
@@ -91,6 +95,7 @@ pub fn with_engines<T>(
     let place = fs::canonicalize(&place).map_err(|why| disk("read", &place, &why))?;
     let copy = copy_engines_to_temp(&place, &[LOG, STATE])
         .map_err(|why| disk("copy files of", &place, &why))?;
+
     let done = catch(|| work(&engines(copy.path())?));
     let done = done.unwrap_or_else(|why| Err(engine_failure(&Damage::Io(why))));
     done.map_err(|report| with_member_paths(report, copy.path(), &place))
@@ -106,8 +111,11 @@ pub(crate) fn read_members(
     let copy = copy_engines_to_temp(&place, &[LOG, STATE])
         .map_err(|why| disk("copy files of", &place, &why))?;
     // `catch` would replace the panic hook of an embedding program.
-    tolerate(|| read_member_copy(copy, options).map(|it| (it.identity, it.reader.members())))
-        .unwrap_or_else(|panic| Err(damaged(panic.text)))
+    let read = tolerate(|| {
+        let member = read_member_copy(copy, options)?;
+        Ok((member.identity, member.reader.members()))
+    });
+    read.unwrap_or_else(|panic| Err(damaged(panic.text)))
 }
 
 /// Reads a member from a temporary copy that is made below `parent`.
@@ -143,6 +151,7 @@ fn read_member_copy(copy: TempDir, options: &Options) -> Result<StoppedMember, R
 /// Runs `work`, and returns the message of a panic as an error. The engine panics when it reads
 /// damaged data, which must end a node, but not a command that looks for the damage.
 pub fn catch<T>(work: impl FnOnce() -> T) -> Result<T, String> {
+    // The hook is global, so the panics of unrelated threads must still reach the previous one.
     let hook = Arc::new(panic::take_hook());
     let here = thread::current().id();
     let of_others = Arc::clone(&hook);
@@ -152,6 +161,7 @@ pub fn catch<T>(work: impl FnOnce() -> T) -> Result<T, String> {
             of_others(panic);
         }
     }));
+
     let done = panic::catch_unwind(AssertUnwindSafe(work));
     panic::set_hook(Box::new(move |panic| hook(panic)));
     done.map_err(|payload| Panic::of(&*payload).text)
@@ -179,15 +189,19 @@ fn copy_engine_files(parent: &Path, place: &Path, engines: &[&str]) -> io::Resul
         .prefix("kat-agent-")
         .permissions(Permissions::from_mode(0o700))
         .tempdir_in(parent)?;
+
     for engine in fs::read_dir(place)? {
         let engine = engine?;
         let name = engine.file_name().to_string_lossy().into_owned();
         let kind = name.split_once('.').map_or(&*name, |(kind, _generation)| kind);
-        if !engines.contains(&kind) || kind == LOG && name != LOG || !engine.path().is_dir() {
+        let is_wanted = engines.contains(&kind) && (kind != LOG || name == LOG);
+        if !is_wanted || !engine.path().is_dir() {
             continue;
         }
+
         let target = copy.path().join(engine.file_name());
         fs::create_dir(&target)?;
+
         for file in fs::read_dir(engine.path())? {
             let file = file?;
             let path = file.path();
@@ -197,9 +211,13 @@ fn copy_engine_files(parent: &Path, place: &Path, engines: &[&str]) -> io::Resul
             {
                 continue;
             }
-            match path.extension().is_some_and(|end| end == SST_FILE_EXTENSION || end == SEALED) {
-                true => symlink(&path, &target)?,
-                false => fs::copy(&path, &target).map(|_| ())?,
+
+            let is_immutable =
+                path.extension().is_some_and(|end| end == SST_FILE_EXTENSION || end == SEALED);
+            if is_immutable {
+                symlink(&path, &target)?;
+            } else {
+                fs::copy(&path, &target)?;
             }
         }
     }

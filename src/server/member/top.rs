@@ -127,7 +127,11 @@ async fn run_blocking<T: Send + 'static>(
 }
 
 /// One entry of a member's load report, with that member's name and the whole report.
-type MemberLoadEntry<'a> = (&'a LoadEntry, &'a str, &'a LoadReport);
+struct MemberLoadEntry<'a> {
+    entry: &'a LoadEntry,
+    member: &'a str,
+    report: &'a LoadReport,
+}
 
 fn merge_load_reports(
     Arguments { by, limit }: Arguments,
@@ -136,6 +140,7 @@ fn merge_load_reports(
     let mut top = Top { by, ..Top::default() };
     let mut parts = BTreeMap::<_, Vec<MemberLoadEntry<'_>>>::new();
     let mut work = 0.0;
+
     for MemberAnswer { member, name, answer } in answers {
         let name = if name.is_empty() { member } else { name };
         let report = match answer {
@@ -145,17 +150,21 @@ fn merge_load_reports(
                 continue;
             }
         };
+
         top.members.push(name.clone());
         top.seconds = top.seconds.max(report.seconds);
         top.estimate |= report.is_estimate;
         work += report.work as f64;
+
         for entry in &report.entries {
             let keys = (by != LoadGrouping::Client).then_some(key_and_operation(entry));
             let client =
                 matches!(by, LoadGrouping::Client | LoadGrouping::Watch).then_some(&entry.client);
-            parts.entry((keys, client)).or_default().push((entry, name.as_str(), report));
+            let part = MemberLoadEntry { entry, member: name, report };
+            parts.entry((keys, client)).or_default().push(part);
         }
     }
+
     top.rows = parts.values().filter_map(|parts| sum_into_row(parts, work, top.estimate)).collect();
     top.rows.sort_by(|first, second| second.work_percent.total_cmp(&first.work_percent));
     top.rows.truncate(limit.unwrap_or(TOP_ROWS_DEFAULT));
@@ -172,25 +181,26 @@ fn key_and_operation(entry: &LoadEntry) -> (Option<&str>, bool, &str) {
 fn sum_into_row(parts: &[MemberLoadEntry<'_>], work: f64, estimate: bool) -> Option<Row> {
     let mut counts = Counts::default();
     let mut shares = BTreeMap::<_, u64>::new();
-    for (entry, ..) in parts {
+    for MemberLoadEntry { entry, .. } in parts {
         counts.add(&entry.counts);
         let share = shares.entry((&entry.client, key_and_operation(entry))).or_default();
         *share = share.saturating_add(entry.counts.work);
     }
-    let rank = |(entry, ..): &&MemberLoadEntry<'_>| {
-        Reverse((
-            shares.get(&(&entry.client, key_and_operation(entry))).copied(),
-            entry.counts.work,
-        ))
+
+    let rank = |MemberLoadEntry { entry, .. }: &&MemberLoadEntry<'_>| {
+        let share = shares.get(&(&entry.client, key_and_operation(entry))).copied();
+        Reverse((share, entry.counts.work))
     };
-    let (heaviest, ..) = parts.iter().min_by_key(rank)?;
+    let heaviest = parts.iter().min_by_key(rank)?.entry;
+
     // A member that has just started has a shorter period than the others.
     let rate = |count: fn(&Counts) -> u64| {
-        let each = parts.iter().map(|(entry, _, it)| count(&entry.counts) as f64 / it.seconds);
+        let each = parts.iter().map(|part| count(&part.entry.counts) as f64 / part.report.seconds);
         round_to_thousandths(each.filter(|rate| rate.is_finite()).sum())
     };
-    let clients: BTreeSet<&Client> = parts.iter().map(|(entry, ..)| &entry.client).collect();
-    let members: BTreeSet<&str> = parts.iter().map(|(_, member, _)| *member).collect();
+
+    let clients: BTreeSet<&Client> = parts.iter().map(|part| &part.entry.client).collect();
+    let members: BTreeSet<&str> = parts.iter().map(|part| part.member).collect();
     Some(Row {
         key: heaviest.key.clone(),
         range: heaviest.is_prefix,

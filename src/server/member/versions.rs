@@ -65,21 +65,25 @@ pub(crate) async fn update_cluster_version(
     if reader.is_compatible() && reader.cluster_version().is_some() {
         return Ok(());
     }
+
     let others = query_peer_versions(replica, peers).await;
     if reader.is_compatible() && others.iter().any(Option::is_none) {
         return Err(Unavailable::TimedOut.into());
     }
+
     let parsed = |version: Option<String>| version.and_then(|version| Version::parse(&version));
     let now = parsed(reader.cluster_version());
     let target = parsed(reader.downgrade());
     let versions: Vec<_> = others.iter().map(|other| other.map(|(version, _)| version)).collect();
     let formats: Vec<_> = others.iter().map(|other| other.map(|(_, format)| format)).collect();
     let format = next_store_format(reader.format(), FORMAT, &formats);
-    let Some(version) =
-        next_cluster_version(now, target, &versions).or(now.filter(|_| format.is_some()))
-    else {
-        return Ok(());
+    let version = match (next_cluster_version(now, target, &versions), now) {
+        (Some(version), _) => version,
+        // The same command carries the format, so a new format repeats the current version.
+        (None, Some(now)) if format.is_some() => now,
+        (None, _) => return Ok(()),
     };
+
     let version = version.to_string();
     let format = format.unwrap_or_default();
     let action = if now.is_none() { "setting up initial" } else { "updating" };

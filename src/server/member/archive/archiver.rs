@@ -75,13 +75,15 @@ struct ArchiverState {
 impl Archiver {
     pub(in crate::member) fn new(
         settings: Option<&Settings>,
-        (replica, peers): (&Replica, &Transport),
+        replica: &Replica,
+        peers: &Transport,
         data_dir: PathBuf,
         files: Option<CertificateFiles>,
         is_forced: bool,
     ) -> Arc<Archiver> {
         replica.journal().set_on(settings.is_some());
         retain_revisions_from(replica, settings.map(|_| 1));
+
         let is_local = settings.is_some_and(|it| it.location == Location::Local);
         let settings = settings.map(|it| it.clone().in_data_dir(&data_dir));
         let url = settings.as_ref().map(|it| it.location.to_string()).unwrap_or_default();
@@ -133,6 +135,7 @@ impl Archiver {
             self.choose_writer().await;
             let standing = self.run_upload_round(false, true).await;
             sleep(UPLOAD_PAUSE_MIN).await;
+
             let pause =
                 if standing.is_writing_base { BASE_UPLOAD_POLL_INTERVAL } else { UPLOAD_INTERVAL };
             let may_hurry = standing.writes && standing.problem.is_none();
@@ -152,13 +155,15 @@ impl Archiver {
             let revision = self.replica.reader().revision();
             let uploaded =
                 timeout(SHUTDOWN_UPLOAD_TIMEOUT, self.upload_through_revision(revision)).await;
-            let (event, archived) = ("archive_incomplete", self.state.lock().archived);
+            let archived = self.state.lock().archived;
             if let Err(why) = uploaded.unwrap_or_else(|_elapsed| Err("timed out".to_owned())) {
+                let event = "archive_incomplete";
                 let hint = "keep the data directory until a member has run again";
                 let text = "the member stops, and the archive may lack its last writes";
                 tracing::warn!(event, revision, archived, why, hint, "{text}");
             }
         }
+
         self.stop.cancel();
         let end = async {
             let writer = self.writer.lock().await.take();
@@ -174,6 +179,7 @@ impl Archiver {
     async fn upload_through_revision(self: &Arc<Self>, revision: i64) -> Result<(), String> {
         self.run_upload_round(false, false).await;
         let has_all = || self.state.lock().archived >= revision;
+
         while !has_all() {
             let standing = self
                 .request_upload(false, SHUTDOWN_UPLOAD_TIMEOUT)
@@ -201,14 +207,17 @@ impl Archiver {
     }
 
     pub(super) fn local_archive_state(&self) -> ArchiveState {
-        let (state, revision) = (self.state.lock(), self.replica.reader().revision());
+        let state = self.state.lock();
+        let revision = self.replica.reader().revision();
         let own = &state.own;
         let has_all = own.restorable_revision() >= revision;
+
         // An upload round that hangs reports no problem, so the time counts too.
         let behind = state.caught_up.elapsed();
         let is_level = has_all && own.problem.is_none() && behind < 3 * UPLOAD_INTERVAL;
         let behind_seconds = if own.writes && !is_level { behind.as_secs() } else { 0 };
         let is_writing_base = own.is_writing_base && state.turned.elapsed() < 3 * UPLOAD_INTERVAL;
+
         let last = state.other.as_ref().map_or(own, |(_, writer)| writer).last_verification();
         let is_overtaken = |known| last != known && last.is_some_and(|last| last.passed);
         let unverified = state.unverified.clone().filter(|(_, known)| !is_overtaken(*known));
@@ -248,6 +257,7 @@ impl Archiver {
                 answer.map_err(|why| why.message().to_owned())
             }
         };
+
         let failed = |why| {
             Fault::Unreachable
                 .error(format!("the archive cannot be brought up to date: {why}"), "try again")
@@ -279,15 +289,17 @@ impl Archiver {
             // A node that joins removes its data directory if the join fails.
             return self.set_writer_role(!self.is_local || reader.voters().contains(&me), None);
         }
+
         let Some(leader) = self.replica.status().leader else { return };
-        let lower = reader.members().into_iter().map(|it| MemberId(it.id)).filter(|it| *it < me);
+        let ids = reader.members().into_iter().map(|member| MemberId(member.id));
+        let lower = ids.filter(|id| *id < me);
         let url = settings.location.to_string();
+
+        // The leader writes if it has this archive, and otherwise the lowest member that has it.
         for member in [leader].into_iter().chain(lower).take_while(|member| *member != me) {
-            match self
-                .peers
-                .query::<_, ArchiveState>(member, STANDING, &(), PEER_RESPONSE_TIMEOUT)
-                .await
-            {
+            let asked =
+                self.peers.query::<_, ArchiveState>(member, STANDING, &(), PEER_RESPONSE_TIMEOUT);
+            match asked.await {
                 Ok(standing) if standing.url == url => {
                     return self.set_writer_role(false, Some((member, standing)));
                 }
@@ -304,13 +316,19 @@ impl Archiver {
         }
         if !writes {
             // This member may have to take over. A new writer has no summary yet.
-            let writer = other.as_ref().map(|(_, it)| it).filter(|it| it.problem.is_none());
-            let archived = writer.map(|it| it.summary.as_ref().map_or(0, |it| it.revision));
-            retain_revisions_from(&self.replica, archived.map(|revision| revision + 1));
+            let next_needed = match &other {
+                Some((_, writer)) if writer.problem.is_none() => {
+                    Some(writer.summary.as_ref().map_or(0, |summary| summary.revision) + 1)
+                }
+                _ => None,
+            };
+            retain_revisions_from(&self.replica, next_needed);
         }
+
         let mut state = self.state.lock();
-        state.archived =
-            other.as_ref().map_or(state.archived, |(_, other)| other.restorable_revision());
+        if let Some((_, writer)) = &other {
+            state.archived = writer.restorable_revision();
+        }
         if state.own.writes != writes {
             // The lag of the last writer continues.
             let behind = state.other.as_ref().map_or(0, |(_, other)| other.behind_seconds);
@@ -331,7 +349,8 @@ impl Archiver {
         let this = Arc::clone(self);
         let has_timeline = slot.iter().any(|it| it.timeline().is_some());
         let writes = self.state.lock().own.writes && !self.stop.is_cancelled();
-        if !writes || !has_timeline && !may_wait {
+
+        if !writes || (!has_timeline && !may_wait) {
             if has_timeline {
                 let resign =
                     move || this.set_archived_revision(slot.as_mut().and_then(Writer::resign));
@@ -339,11 +358,13 @@ impl Archiver {
             }
             return self.local_archive_state();
         }
+
         let Ok(Some(mut slot)) =
             self.run_blocking(move || this.open_writer_and_list(slot, relist)).await
         else {
             return self.local_archive_state();
         };
+
         let this = Arc::clone(self);
         let began = Instant::now();
         let is_current =
@@ -382,6 +403,7 @@ impl Archiver {
                 self.is_forced,
             ))
         };
+
         let on_disk = check_archive_disk(&settings.location, &self.data_dir);
         let writer = on_disk.and_then(|()| slot.take().map_or_else(open, Ok));
         match writer.and_then(|writer| slot.insert(writer).survey(relist)) {
@@ -398,11 +420,14 @@ impl Archiver {
         if outcome.as_ref().is_err_and(|why| summary.is_none() || why.fault == Fault::Key) {
             retain_revisions_from(&self.replica, None);
         }
-        let (is_whole, index) = writer.map_or((false, 0), |it| (it.is_whole(), it.index()));
+        let is_whole = writer.is_some_and(Writer::is_whole);
+        let index = writer.map_or(0, Writer::index);
+
         let mut state = self.state.lock();
         if !state.own.writes || self.stop.is_cancelled() {
             return;
         }
+
         match (&outcome, &state.own.problem) {
             (Err(why), known) if known.as_ref().is_none_or(|known| known.fault != why.fault) => {
                 tracing::warn!(
@@ -417,10 +442,12 @@ impl Archiver {
             }
             _ => {}
         }
+
         state.turned = Instant::now();
-        if let (Ok(began), true) = (&outcome, is_whole) {
+        if is_whole && let Ok(began) = &outcome {
             state.caught_up = *began;
         }
+
         let others = writer.map(|it| it.others.clone()).unwrap_or_default();
         let is_writing_base = writer.is_some_and(Writer::is_writing_base);
         state.own = ArchiveState {

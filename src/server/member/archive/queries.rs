@@ -47,6 +47,7 @@ impl Archiver {
         self.register_query(VERIFY, Archiver::verify_with_retries);
         self.register_query(history::QUERY, Archiver::handle_history_query);
         self.register_query(undo::QUERY, Archiver::handle_undo_query);
+
         let this = Arc::clone(self);
         if self.settings.is_some() {
             observer.add(move |notes: &mut Notes| {
@@ -56,6 +57,7 @@ impl Archiver {
         }
         let this = Arc::clone(self);
         api.add_gauges(move || this.local_archive_state().gauges());
+
         let this = Arc::clone(self);
         async move {
             let _stop = this.stop.clone().drop_guard();
@@ -98,7 +100,12 @@ impl Archiver {
         let turn = ARCHIVE_READ_PERMITS.acquire().await;
         let stop = self.stop.child_token();
         let _guard = stop.clone().drop_guard();
-        self.run_blocking(move || (work(stop), turn).0).await?
+        self.run_blocking(move || {
+            // The permit lasts as long as the work, which may outlive this future.
+            let _turn = turn;
+            work(stop)
+        })
+        .await?
     }
 
     async fn handle_status_query(self: Arc<Self>) -> Result<ArchiveState, Error> {
@@ -142,6 +149,7 @@ impl Archiver {
             let limit = if waits { QUERY_UPLOAD_TIMEOUT } else { OPTIONAL_ARCHIVE_TIMEOUT };
             let writer = runtime.spawn(async move { this.upload_missing_revisions(limit).await });
             let writer = futures::executor::block_on(writer).unwrap_or_default();
+
             let stop = stop.child_token();
             let archive = Archive::open(&settings, stop.clone())?;
             if !waits {
@@ -154,9 +162,11 @@ impl Archiver {
                 let late = Fault::Unreachable.error("it does not answer", "try again");
                 answer.map_err(|why| if why.fault == Fault::Interrupted { late } else { why })?;
             }
+
             let others = archive.list(reach)?;
-            let own =
-                writer.summary.and_then(|own| others.iter().find(|it| *it.name == *own.timeline));
+            let own = writer
+                .summary
+                .and_then(|own| others.iter().find(|other| *other.name == *own.timeline));
             let none = Fault::NotCovered
                 .error("the archive has no objects of this cluster yet", "try again");
             let own = own.cloned().ok_or(writer.problem.unwrap_or(none))?;
@@ -172,11 +182,10 @@ impl Archiver {
         if writer.restorable_revision() + 1 >= replica.journal().oldest(replica.reader()) {
             return writer;
         }
-        timeout(limit, self.request_upload(false, limit))
-            .await
-            .ok()
-            .and_then(Result::ok)
-            .unwrap_or(writer)
+        match timeout(limit, self.request_upload(false, limit)).await {
+            Ok(Ok(updated)) => updated,
+            Ok(Err(_)) | Err(_) => writer,
+        }
     }
 
     async fn handle_history_query(

@@ -58,6 +58,7 @@ fn describe_with(detail: Detail, summary: &Summary, behind_seconds: Option<u64>)
         return format!("nothing is restorable before {base} base is complete");
     };
     let from = short_time((first.from_millis + 999).min(last.to_millis), true);
+
     let behind = behind_seconds.map(|it| format!(", {} behind", duration(it))).unwrap_or_default();
     let gaps = match summary.gaps() {
         0 if detail == Detail::Brief => String::new(),
@@ -69,6 +70,7 @@ fn describe_with(detail: Detail, summary: &Summary, behind_seconds: Option<u64>)
         let age = duration(((now_millis() - check.millis).max(0) / 1000).unsigned_abs());
         format!("{} {age} ago", if check.passed { "verified" } else { "verification FAILED" })
     });
+
     let to = match detail {
         Detail::Full => format!(" to {}", short_time(last.to_millis, true)),
         Detail::Brief => String::new(),
@@ -87,7 +89,10 @@ impl ArchiveState {
 
     /// Returns the newest archived revision if it can be restored, or else 0.
     pub(super) fn restorable_revision(&self) -> i64 {
-        self.summary.as_ref().filter(|_| self.is_whole).map_or(0, |it| it.revision)
+        match &self.summary {
+            Some(summary) if self.is_whole => summary.revision,
+            _ => 0,
+        }
     }
 
     /// Describes the member's archive timeline in one line, if the member knows the timeline.
@@ -97,7 +102,9 @@ impl ArchiveState {
 
     fn line_with(&self, detail: Detail) -> Option<String> {
         let mut summary = self.summary.clone()?;
-        summary.last_check.iter_mut().for_each(|it| it.passed &= self.unverified.is_none());
+        if let Some(check) = &mut summary.last_check {
+            check.passed &= self.unverified.is_none();
+        }
         Some(describe_with(detail, &summary, self.writes.then_some(self.behind_seconds)))
     }
 
@@ -107,11 +114,13 @@ impl ArchiveState {
         if let Some(line) = self.line_with(Detail::Brief) {
             notes.line("Archive", line);
         }
+
         for Summary { timeline, bytes, .. } in &self.others {
             let url = &self.url;
             let size = size(*bytes);
             notes.line("Kept", format!("timeline {url}/{timeline} ({size}) until {UNTIL_DELETED}"));
         }
+
         let is_behind = self.behind_seconds > ARCHIVE_LAG_SECONDS_MAX;
         let behind = duration(self.behind_seconds);
         let problem = match &self.problem {
@@ -135,6 +144,7 @@ impl ArchiveState {
             }
             _ => None,
         };
+
         if let Some((text, fix)) = problem {
             notes.problem(Health::Degraded, text, fix);
         }
@@ -157,6 +167,7 @@ impl ArchiveState {
         let number = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
         let began = summary.spans.first().map_or(0, |span| span.from_millis / 1000);
         let checked = summary.last_check.map_or(0, |check| check.millis / 1000);
+
         vec![
             ("kat_archive_writer", "Whether this member writes the archive.", self.writes.into()),
             (

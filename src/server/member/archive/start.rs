@@ -30,12 +30,14 @@ pub async fn old_archive(
     let Some(settings) = settings.map(|it| it.clone().in_data_dir(data_dir)) else {
         return Ok(None);
     };
+
     let url = settings.location.to_string();
     let stop = CancellationToken::new();
     let _guard = stop.clone().drop_guard();
     let key = settings.key.clone();
     let list =
         spawn_blocking(move || Archive::open_as(&settings, Role::Writer, stop)?.has_objects());
+
     let why = match timeout(ARCHIVE_LISTING_TIMEOUT, list).await {
         Ok(Ok(Ok(has_objects))) => return Ok(has_objects.then_some(OldArchive { url, key })),
         Ok(Ok(Err(why))) if !matches!(why.fault, Fault::Unreachable | Fault::Interrupted) => {
@@ -57,13 +59,15 @@ impl OldArchive {
             Key::File(path) => format!("{url} --key-file {}", quoted(path)),
             Key::None | Key::Unset => url.to_string(),
         };
-        let restore = match is_node {
-            true => format!("kat-agent snapshot restore {source}"),
-            false => format!(
+        let restore = if is_node {
+            format!("kat-agent snapshot restore {source}")
+        } else {
+            format!(
                 "kat-agent archive restore {source} --to restored.db\nthen, on the first host: \
                  kat-agent snapshot restore restored.db"
-            ),
+            )
         };
+
         let fix =
             format!("to get that data back: {restore}\nto begin without it: name another archive");
         let what =

@@ -37,10 +37,12 @@ impl Archiver {
         let internal = self.files.as_ref().map(|_| NODE_KEY_PREFIX);
         let plan = move |past: &HistoryReader| undo::plan(past, &target, internal);
         let undo::Plan { mut report, txns, expected } = self.with_history_reader(plan).await?;
+
         let caller = Caller { user: "undo".to_owned(), ..Caller::agent() };
         let reader = self.replica.reader();
         let mut responses = Vec::new();
-        for steps in txns.iter().filter(|_| arguments.confirm) {
+        let confirmed = if arguments.confirm { &txns[..] } else { &[] };
+        for steps in confirmed {
             let request = Request::Txn(undo::txn(steps));
             if reader.exceeds_quota(&request) || !reader.alarms().is_empty() {
                 let fix = format!(
@@ -56,7 +58,8 @@ impl Archiver {
             report.revision_after = response.header.map(|header| header.revision);
             responses.push(response);
         }
-        if arguments.confirm && !txns.is_empty() {
+
+        if !confirmed.is_empty() {
             let from = report.to_revision + 1;
             let to = report.until_revision;
             let after = report.revision_after;
@@ -68,11 +71,17 @@ impl Archiver {
                 "an administrator has undone revisions"
             );
         }
-        if let Some(expected) = expected.filter(|_| arguments.confirm) {
+
+        if arguments.confirm
+            && let Some(expected) = expected
+        {
             let pause = if txns.is_empty() { Duration::ZERO } else { LOST_OBJECT_CHECK_DELAY };
             report.lost = Some(self.find_lost_objects(expected, pause).await?);
         }
-        txns.iter().enumerate().for_each(|(at, steps)| report.count(steps, responses.get(at)));
+
+        for (at, steps) in txns.iter().enumerate() {
+            report.count(steps, responses.get(at));
+        }
         match report.loss() {
             Some(loss) if !arguments.reads_lost => Err(loss),
             _ => Ok(undo::Report { done: arguments.confirm, ..report }),
@@ -91,6 +100,7 @@ impl Archiver {
         for _ in 0..LOST_OBJECT_CHECKS_MAX {
             sleep(pause).await;
             self.replica.linearize().await.map_err(undo_stopped_error)?;
+
             let expected = Arc::clone(&expected);
             let reader = self.replica.reader().clone();
             let known = lost.len();
@@ -124,8 +134,8 @@ mod tests {
     }
 
     async fn undo_overwrite(member: &Member, data_dir: &Path) -> Result<undo::Report, Error> {
-        let parts = (member.replica(), member.peers());
-        let archiver = Archiver::new(None, parts, data_dir.to_owned(), None, false);
+        let archiver =
+            Archiver::new(None, member.replica(), member.peers(), data_dir.to_owned(), None, false);
         let target = undo::Target::Revision(OVERWRITTEN_AT);
         let arguments = undo::Arguments { target, confirm: true, reads_lost: true };
         archiver.handle_undo_query(arguments).await

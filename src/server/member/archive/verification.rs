@@ -44,11 +44,13 @@ impl Archiver {
         if outcome.as_ref().is_err_and(is_overtaken) {
             return outcome;
         }
+
         if let Err(Error { what: why, fix: hint, .. }) = &outcome {
             let event = "archive_verify_failed";
             tracing::error!(event, why, hint, "the verification of the archive has failed");
         }
         self.set_verification_failure(outcome.as_ref().err().cloned());
+
         // The writer learns the result from a listing.
         self.request_upload(true, QUERY_UPLOAD_TIMEOUT).await.ok();
         outcome
@@ -61,6 +63,7 @@ impl Archiver {
     ) -> Result<VerifyReport, Error> {
         let reader = self.replica.reader().clone();
         let (before, reader) = self.run_blocking(move || (reader.cut(), reader)).await?;
+
         let writer = loop {
             let writer = self.request_upload(false, PRE_VERIFY_UPLOAD_TIMEOUT).await?;
             match writer.problem {
@@ -69,10 +72,12 @@ impl Archiver {
                 None => sleep(BASE_COMPLETION_POLL_INTERVAL).await,
             }
         };
+
         let caught_up = self.replica.linearize().await;
         caught_up.map_err(|why| {
             Fault::Unreachable.error(format!("the member cannot read: {why}"), "try again")
         })?;
+
         let scratch = self.scratch_space();
         let summary = writer.summary.unwrap_or_default();
         self.run_archive_read(move |stop| {
@@ -90,6 +95,7 @@ impl Archiver {
         let mut next_verify = Instant::now();
         let mut pause = SCHEDULE_CHECK_INTERVAL;
         sleep(FIRST_SCHEDULE_CHECK_DELAY).await;
+
         while let Ok(settings) = self.require_settings() {
             let is_standby = !self.local_archive_state().writes && settings.location.is_bucket();
             if is_standby && next_access <= Instant::now() {
@@ -97,9 +103,11 @@ impl Archiver {
                 next_access =
                     Instant::now() + if problem.is_some() { Duration::ZERO } else { HOUR };
                 // The writer reports an outage.
-                let is_own = |it: &Error| !matches!(it.fault, Fault::Unreachable | Fault::Damaged);
+                let is_own =
+                    |why: &Error| !matches!(why.fault, Fault::Unreachable | Fault::Damaged);
                 self.set_non_writer_error(problem.filter(is_own));
             }
+
             if next_verify <= Instant::now() && self.is_verification_due() {
                 let has_passed = self.run_scheduled_verification().await;
                 pause = if has_passed { SCHEDULE_CHECK_INTERVAL } else { HOUR.min(2 * pause) };
@@ -114,18 +122,24 @@ impl Archiver {
         self.run_archive_read(move |stop| {
             let archive = Archive::open_as(&settings, Role::Writer, stop)?;
             let all = archive.list(ListingDepth::Revision(i64::MAX))?;
-            let own = all.iter().rfind(|it| own.as_ref().is_none_or(|own| *it.name == **own));
-            own.map_or(Ok(()), |own| archive.check_access(own))
+            let own =
+                all.iter().rfind(|timeline| own.as_ref().is_none_or(|own| *timeline.name == **own));
+            match own {
+                Some(own) => archive.check_access(own),
+                None => Ok(()),
+            }
         })
         .await
     }
 
     async fn run_scheduled_verification(self: &Arc<Self>) -> bool {
         let store_bytes = self.replica.reader().sizes().in_use.unsigned_abs();
-        let outcome = match self.scratch_space().has_room(3 * store_bytes) {
-            true => Arc::clone(self).verify_with_retries(false).await.map_err(|why| why.what),
-            false => Err("the disk lacks room for three times the store".to_owned()),
+        let outcome = if self.scratch_space().has_room(3 * store_bytes) {
+            Arc::clone(self).verify_with_retries(false).await.map_err(|why| why.what)
+        } else {
+            Err("the disk lacks room for three times the store".to_owned())
         };
+
         match outcome.as_ref().map(|it| it.restored.revision) {
             Ok(revision) => {
                 tracing::info!(event = "archive_verified", revision, "the archive is verified");
@@ -142,12 +156,17 @@ impl Archiver {
     fn is_verification_due(&self) -> bool {
         let writer = self.writer_archive_state();
         let is_steady = writer.is_whole && !writer.is_writing_base && writer.problem.is_none();
-        let Some(summary) = writer.summary.filter(|_| is_steady) else { return false };
+        if !is_steady {
+            return false;
+        }
+        let Some(summary) = writer.summary else { return false };
+
         let me = self.replica.identity().member.0;
-        let leader = self.replica.status().leader;
+        let is_leader = self.replica.status().leader.is_some_and(|leader| leader.0 == me);
         let members = self.replica.reader().members();
-        let is_before = |id: u64| id != me && (leader.is_some_and(|it| it.0 == me) || id < me);
-        let rank: u64 = members.iter().map(|it| u64::from(is_before(it.id))).sum();
+        let is_before = |id: u64| id != me && (is_leader || id < me);
+        let rank: u64 = members.iter().map(|member| u64::from(is_before(member.id))).sum();
+
         let (since, pause) = match summary.last_check {
             Some(check) if check.passed => (check.millis, DAY_MILLIS),
             Some(check) => (check.millis, VERIFICATION_STAGGER_MILLIS / 10),
@@ -156,6 +175,7 @@ impl Archiver {
                 VERIFICATION_STAGGER_MILLIS,
             ),
         };
+
         // A timestamp in the future is wrong, and must not delay the verification.
         let is_late = now_millis().abs_diff(since) > pause + rank * VERIFICATION_STAGGER_MILLIS;
         is_late || self.local_archive_state().unverified.is_some()

@@ -43,6 +43,16 @@ fn member_and_log_exist(data_dir: &Path) -> [bool; 2] {
     [member_exists(data_dir) == Ok(true), data_dir.join(MEMBER).join(LOG).exists()]
 }
 
+/// Writes and syncs an anonymous file in `directory`.
+fn probe_write(directory: &Path) -> io::Result<()> {
+    let inside = pinned::inside(directory)?;
+    let mut file = tempfile::tempfile_in(&*inside).map_err(|why| inside.explain(why))?;
+    file.write_all(&[0; 512])?;
+
+    // The sync reports a disk that fails. Nothing depends on the file.
+    synced::sync_data(&file)
+}
+
 #[async_trait]
 impl Host for DataDirHost {
     fn clock(&self) -> &dyn Clock {
@@ -88,11 +98,15 @@ impl Host for DataDirHost {
     fn save(&self, file: MemberPath, content: Option<&[u8]>) -> Result<(), Report> {
         let path = self.path(file);
         let Some(content) = content else { return files::remove_state_file(&path) };
+
         // A member with an empty data directory records its repair before it is created.
-        if let Some(parent) = path.parent().filter(|_| file == MemberPath::Repairs) {
+        if file == MemberPath::Repairs
+            && let Some(parent) = path.parent()
+        {
             synced::create_dir_all(parent).map_err(|why| disk("write", &path, &why))?;
         }
-        let _writing = (file == MemberPath::Pending).then(|| self.pending.lock());
+
+        let _writing = if file == MemberPath::Pending { Some(self.pending.lock()) } else { None };
         files::write_state_file(&path, content)
     }
 
@@ -112,23 +126,16 @@ impl Host for DataDirHost {
     }
 
     fn check_writable(&self, files: Files) -> Result<(), Report> {
-        let others =
-            [self.store_parent_dir().to_owned(), self.path(MemberPath::Repairs).with_file_name("")];
-        for directory in
-            self.list_directories(Files::Member).iter().chain(&others).filter(|it| it.is_dir())
-        {
-            let write = || {
-                let inside = pinned::inside(directory)?;
-                let mut file =
-                    tempfile::tempfile_in(&*inside).map_err(|why| inside.explain(why))?;
-                // The sync reports a disk that fails. Nothing depends on the file.
-                file.write_all(&[0; 512]).and_then(|()| synced::sync_data(&file))
-            };
-            write().map_err(|why| disk("write into", directory, &why))?;
+        let store_parent = self.store_parent_dir().to_owned();
+        let records_dir = self.path(MemberPath::Repairs).with_file_name("");
+        let mut directories = self.list_directories(Files::Member);
+        directories.extend([store_parent, records_dir]);
+        for directory in directories.iter().filter(|directory| directory.is_dir()) {
+            probe_write(directory).map_err(|why| disk("write into", directory, &why))?;
         }
-        if let Some(part) =
-            self.list_directories(files).iter().find(|it| !it.is_symlink() && is_mount_point(it))
-        {
+
+        let parts = self.list_directories(files);
+        if let Some(part) = parts.iter().find(|part| !part.is_symlink() && is_mount_point(part)) {
             let what = format!("{} is a mount point, which a repair cannot move", part.display());
             return Err(Kind::FOREIGN_FILES.report(what, "mount the volume at the data directory"));
         }
@@ -143,6 +150,7 @@ impl Host for DataDirHost {
         if bytes <= Transport::largest_snapshot(free.saturating_add(freed)) {
             return Ok(());
         }
+
         let why = format!(
             "a new store takes {} and a margin of 4MiB to 64MiB; {} are free",
             size(bytes),
@@ -154,11 +162,16 @@ impl Host for DataDirHost {
 
     fn make_room(&self, bytes: u64, spare: Option<Files>) -> Result<(), Report> {
         let fits = || bytes <= Transport::largest_snapshot(free_bytes(&self.member_dir));
+
+        // The check comes first, so that no file is deleted for a repair that cannot fit anyway.
         self.check_room(bytes, spare)?;
         kept::delete_old_stores_until(&self.member_dir, fits);
         if fits() {
             return Ok(());
         }
+
+        // The member's own store goes last, and only if the files of earlier stores were not
+        // enough.
         let spare =
             spare.into_iter().flat_map(|files| self.list_directories(files)).find(|it| it.exists());
         let Some(damaged) = spare else { return self.check_room(bytes, None) };
@@ -241,21 +254,27 @@ impl DataDirHost {
         let name = format!("new-cluster-{time}");
         let kept = member_dir.join(&name);
         let unfinished = member_dir.join(format!("{name}.new"));
+
         let mut parts =
             self.list_directories(Files::Member).into_iter().filter(|part| part.exists());
         if kept.exists() {
             // These files are of an interrupted attempt to create the new member, which never ran.
             return parts.try_for_each(pinned::remove_dir_all);
         }
+
+        // The files are gathered under a temporary name, so that `kept` exists only when it is
+        // complete.
         let inside = unfinished.join(MEMBER);
         pinned::create_dir_all(&inside)?;
         synced::sync_directory(&unfinished)?;
         for part in parts {
             synced::rename(&part, &inside.join(part.file_name().unwrap_or_default()))?;
         }
+
         // The sampled revisions are not those of the old cluster.
         pinned::remove_file(member_dir.join(samples::REVISION_TIMES_FILE)).ok();
         synced::rename(&unfinished, &kept)?;
+
         let path = kept.display().to_string();
         let hint = format!("kat-agent snapshot save FILE --data-dir {}", quoted(&kept));
         let text = "kept the store of the new cluster; the old cluster does not get its writes";

@@ -37,6 +37,7 @@ pub fn resolve_member_path(data_dir: &Path, place: MemberPath) -> PathBuf {
         MemberPath::Forced => "forced",
         MemberPath::Removed => "removed.json",
     };
+
     let is_outside = [PEERS, RECORD].contains(&name)
         && [name, NODE_RECORD].iter().any(|name| data_dir.join(name).exists());
     if is_outside { data_dir.join(name) } else { data_dir.join(MEMBER).join(name) }
@@ -50,14 +51,20 @@ pub fn write_peers(data_dir: &Path, known: &KnownPeers) -> Result<(), Report> {
 /// Moves the files `PEERS` and `RECORD` from the top of the data directory, where release 0.3.0
 /// kept them, into `member/`, which may be on another file system. A node's files stay at the top.
 pub(super) fn migrate_legacy_state_files(data_dir: &Path) -> Result<(), Report> {
+    if data_dir.join(NODE_RECORD).exists() {
+        return Ok(());
+    }
+
     let is_json = |bytes: &Vec<u8>| serde_json::from_slice::<serde_json::Value>(bytes).is_ok();
-    for name in [PEERS, RECORD].into_iter().filter(|_| !data_dir.join(NODE_RECORD).exists()) {
+    for name in [PEERS, RECORD] {
         let outside = data_dir.join(name);
         if let Some(content) = read_state_file(&outside).ok().filter(is_json) {
             write_state_file(&data_dir.join(MEMBER).join(name), &content)?;
         }
-        remove_state_file(&outside)
-            .and_then(|()| remove_state_file(&outside.with_extension("new")))?;
+
+        // The old file is removed after the new one is synced, so that a crash leaves one of them.
+        remove_state_file(&outside)?;
+        remove_state_file(&outside.with_extension("new"))?;
     }
     Ok(())
 }

@@ -58,12 +58,14 @@ impl Repairs {
         setup.is_service = owns_process && std::env::var_os("NOTIFY_SOCKET").is_some();
         let repairer =
             Arc::new(Repairer::new(Arc::new(DataDirHost::new(data_dir, owns_process)), setup));
+
         if owns_process {
             let weak = Arc::downgrade(&repairer);
             set_disk_failure_handler(Box::new(move |panic| {
                 weak.upgrade().map_or(PanicReaction::Exit, |repairer| repairer.on_panic(panic))
             }));
         }
+
         Repairs { repairer, standby: Arc::default(), data_dir: data_dir.to_owned(), owns_process }
     }
 
@@ -81,6 +83,8 @@ impl Repairs {
         transport: &Transport,
         open: impl Fn() -> Result<Member, Report> + Send + Sync + 'static,
     ) -> Result<Member, Report> {
+        // The repair closes the member in the middle of `repair::open`, so the standby server gets
+        // a chance to start after every poll.
         let mut opening = pin!(repair::open(self, transport, open));
         let member = std::future::poll_fn(|context| {
             let polled = opening.as_mut().poll(context);
@@ -88,6 +92,8 @@ impl Repairs {
             polled
         });
         let member = member.await?;
+
+        // The files move only now, because a start that is refused must change no file.
         if let Err(Report { what, why, .. }) = files::migrate_legacy_state_files(&self.data_dir) {
             tracing::warn!(why, "{what}");
         }
@@ -110,14 +116,18 @@ impl Repairs {
     pub(crate) fn attach_to_member(&self, member: &Member) -> impl Future<Output = ()> + use<> {
         let replica = member.replica().clone();
         let transport = member.peers().clone();
+
         self.standby.serves_peers.cancel();
         repair::attach(self, &transport, &replica);
+
         let for_peers = replica.clone();
         transport.queries().register(repair::WITNESS_QUERY, move |revision: i64| {
             let own = for_peers.clone();
             async move { Ok(spawn_blocking(move || own.witness(revision)).await.ok().flatten()) }
         });
-        let [repairer, for_status, for_metrics] = [(); 3].map(|()| Repairer::clone(self));
+
+        let repairer = Repairer::clone(self);
+        let for_status = Repairer::clone(self);
         let reader = replica.reader().clone();
         let set = transport.beacon().statefulset.get().cloned();
         member.observer().add(move |notes: &mut Notes| {
@@ -127,8 +137,12 @@ impl Repairs {
             add_repairs_to_status(&for_status, notes);
             add_replacements_to_status(&reader, notes);
         });
+
+        let for_metrics = Repairer::clone(self);
         member.api().add_gauges(move || for_metrics.gauges(false));
+
         let pruning = run_old_store_pruning(self.data_dir.join(MEMBER), replica.reader().clone());
+
         async move {
             // A store that is always alone leaves the files of an earlier cluster as they are.
             if !repairer.setup().peer_urls.is_empty() {
@@ -175,6 +189,7 @@ fn add_repairs_to_status(repairer: &Repairer, notes: &mut Notes) {
     let name = notes.name();
     let recent = repairer.recent();
     let now = Timestamp::now().as_second();
+
     for RepairRecord { damage, ended, kept, .. } in &recent {
         let done = match damage.fault {
             Fault::Store => "fetched a new store",
@@ -187,10 +202,12 @@ fn add_repairs_to_status(repairer: &Repairer, notes: &mut Notes) {
     if !recent.is_empty() {
         notes.fact("repairs", &recent);
     }
+
     if REPAIRS_MAX <= recent.len() {
         let text = format!("{name} was repaired twice in a day, and gets no third repair");
         notes.problem(Health::Degraded, text, "Check its kernel log, and replace its disk");
     }
+
     if let Some((obstacle, fix)) = repairer.obstacle() {
         let state = if repairer.is_stale() { "has no room for a snapshot" } else { "is damaged" };
         let text = format!("{name} {state}, and its repair waits: {obstacle}");
@@ -202,7 +219,8 @@ fn add_repairs_to_status(repairer: &Repairer, notes: &mut Notes) {
 /// replacement member may be down.
 fn add_replacements_to_status(reader: &Reader, notes: &mut Notes) {
     let removed = reader.removed_members();
-    for pb::Member { name, id, .. } in reader.members().iter().filter(|it| is_joining(it, &removed))
+    let members = reader.members();
+    for pb::Member { name, id, .. } in members.iter().filter(|member| is_joining(member, &removed))
     {
         let text = format!("{name} has lost its data, and its replacement is not finished");
         let fix = format!(

@@ -67,17 +67,24 @@ impl StandbyServer {
         beacon: &Arc<Beacon>,
         owns_process: bool,
     ) {
-        let is_first = |_: &_| !self.has_begun.swap(true, Ordering::SeqCst);
-        let Some(identity) = repairer.closed_as().filter(is_first) else { return };
+        let Some(identity) = repairer.closed_as() else { return };
+        if self.has_begun.swap(true, Ordering::SeqCst) {
+            return;
+        }
+
         let mut metrics = String::new();
         for (name, help, value) in repairer.gauges(true) {
             writeln!(metrics, "# HELP {name} {help}\n# TYPE {name} gauge\n{name} {value}").ok();
         }
+
+        // The member serves its peers and metrics before its clients, so the sockets return to it
+        // in two steps.
         let probes = standby_routes(beacon.clone(), move || metrics.clone());
         self.serve_cloned_listeners(sockets.clients, &probes, &self.serves_clients);
         self.serve_cloned_listeners(sockets.metrics, &probes, &self.serves_peers);
         let for_peers = closed_routes(beacon.clone(), identity);
         self.serve_cloned_listeners(sockets.peers, &for_peers, &self.serves_peers);
+
         if owns_process {
             let keeping = send_systemd_keepalives(beacon.clone());
             tokio::spawn(boxed(self.serves_clients.clone().run_until_cancelled_owned(keeping)));
@@ -100,8 +107,8 @@ impl StandbyServer {
     ) {
         for listener in listeners {
             match listener.try_clone() {
-                Ok(it) => {
-                    drop(self.servers.spawn(boxed(serve_pages(it, routes.clone(), stop.clone()))));
+                Ok(duplicate) => {
+                    self.servers.spawn(boxed(serve_pages(duplicate, routes.clone(), stop.clone())));
                 }
                 Err(error) => tracing::warn!(%error, "cannot answer on a port during the repair"),
             }
@@ -113,6 +120,11 @@ async fn send_systemd_keepalives(beacon: Arc<Beacon>) {
     notify(&[NotifyState::Status("repairing the member")]);
     let begin = Instant::now();
     let limit = watchdog_enabled().filter(|limit| !limit.is_zero());
+    let pause = match limit {
+        Some(limit) => SYSTEMD_NOTIFY_INTERVAL.min(limit / 3),
+        None => SYSTEMD_NOTIFY_INTERVAL,
+    };
+
     loop {
         if limit.is_some() && !beacon.is_stuck() {
             notify(&[NotifyState::Watchdog]);
@@ -120,9 +132,6 @@ async fn send_systemd_keepalives(beacon: Arc<Beacon>) {
         if begin.elapsed() >= SYSTEMD_READY_DELAY {
             notify(&[NotifyState::Ready]);
         }
-        sleep(
-            limit.map_or(SYSTEMD_NOTIFY_INTERVAL, |limit| SYSTEMD_NOTIFY_INTERVAL.min(limit / 3)),
-        )
-        .await;
+        sleep(pause).await;
     }
 }

@@ -52,6 +52,7 @@ pub(in crate::member) async fn run_throttled_scrub(
     let (running, stopped) = mpsc::channel::<()>();
     let (ending, ended) = mpsc::channel::<()>();
     let (respond, response) = oneshot::channel();
+
     let thread = Builder::new().name("kat-scrub".to_owned()).spawn(move || {
         let mut resumed = Instant::now();
         let scrubbed = replica.scrub(mark, &mut |bytes| {
@@ -64,6 +65,7 @@ pub(in crate::member) async fn run_throttled_scrub(
         drop(ending);
         respond.send(scrubbed).ok();
     });
+
     thread.map_err(|why| format!("cannot start a thread: {why}"))?;
     let _stop = ScrubThreadGuard { running: Some(running), ended };
     response.await.ok().flatten().ok_or_else(|| "the member has crashed".to_owned())

@@ -26,14 +26,18 @@ pub(in crate::member) fn start_scrub_service(
     let replica = member.replica().clone();
     let transport = member.peers().clone();
     let scrubs = Arc::new(Scrubs::new(Arc::clone(repairer.host()), replica.clone()));
-    let [for_query, for_peers, for_trust, for_status, for_metrics] =
-        [(); 5].map(|()| Arc::clone(&scrubs));
+
+    let for_query = Arc::clone(&scrubs);
     transport.queries().register(scrub::QUERY, move |arguments: Arguments| {
         std::future::ready(Ok(for_query.query(&arguments)))
     });
+
+    let for_peers = Arc::clone(&scrubs);
     transport.queries().register(scrub::DIGEST_QUERY, move |mark: u64| {
         std::future::ready(Ok(for_peers.digest(LogIndex(mark))))
     });
+
+    let for_trust = Arc::clone(&scrubs);
     let own_id = replica.identity().member.to_string();
     transport.queries().register(TRUST_QUERY, move |trusted: String| {
         let scrubs = Arc::clone(&for_trust);
@@ -47,10 +51,13 @@ pub(in crate::member) fn start_scrub_service(
     });
 
     let data_dir = absolute(repairer.data_dir()).unwrap_or_else(|_| repairer.data_dir().into());
+    let for_status = Arc::clone(&scrubs);
     member
         .observer()
         .add(move |notes| add_scrub_to_status(&for_status, &replica, &data_dir, notes));
+    let for_metrics = Arc::clone(&scrubs);
     member.api().add_gauges(move || for_metrics.gauges());
+
     let repairer = Repairer::clone(repairer);
     async move { scrub::run(&scrubs, &repairer, &transport).await }
 }
@@ -63,10 +70,12 @@ fn add_scrub_to_status(scrubs: &Scrubs, replica: &Replica, data_dir: &Path, note
     if let Some(line) = standing.line() {
         notes.line("Scrub", line);
     }
+
     if replica.is_forked() {
         let text = format!("{name} has acknowledged writes that the raft leader lacks");
         notes.problem(Health::Degraded, text, FORK_ADVICE);
     }
+
     for Finding { kind, text } in standing.problems() {
         let fix = if kind.is_damage() && replica.reader().voters() == [replica.identity().member] {
             &format!(

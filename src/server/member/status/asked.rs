@@ -49,7 +49,7 @@ impl PingResponse {
     /// Whether this response and `other` cannot come from the same cluster.
     pub fn contradicts(&self, other: &PingResponse) -> bool {
         let is_other_process = self.started.zip(other.started).is_some_and(|(a, b)| a != b);
-        self.cluster != other.cluster || self.member == other.member && is_other_process
+        self.cluster != other.cluster || (self.member == other.member && is_other_process)
     }
 }
 

@@ -43,12 +43,15 @@ pub(super) async fn run_status_checks(observer: &Observer) -> Checks {
     voters.retain(|member| member.id != me && !member.is_learner);
     let links = join_all(voters.iter().map(|voter| identify_peer(observer, voter)));
     let (is_current, links) = tokio::join!(probe_linearizable_read(observer), links);
+
+    let failing_seconds = observer.timeline.reads_failing_seconds();
     let mut checks = Checks {
         is_current,
-        stalled_seconds: observer.timeline.reads_failing_seconds().filter(|_| !is_current),
+        stalled_seconds: if is_current { None } else { failing_seconds },
         is_importing: observer.replica.counters().imports.get() > 0,
         ..Checks::default()
     };
+
     for (voter, link) in voters.iter().zip(links) {
         let id = MemberId(voter.id).to_string();
         match link {
@@ -82,6 +85,7 @@ pub(super) async fn identify_peer(
         let reason = "it has no peer URL".to_owned();
         return Err(PeerUnreachable { fault: Fault::Unreachable, reason });
     }
+
     let attempts =
         urls.iter().map(|url| Box::pin(identify_peer_at_url(observer, MemberId(member.id), url)));
     select_ok(attempts).await.map(|(found, _)| found)
@@ -97,14 +101,16 @@ async fn identify_peer_at_url(
         let reason = "a node of another cluster answers there".to_owned();
         return Err(PeerUnreachable { fault: Fault::OtherCluster, reason });
     }
+
     if found.member.is_none() && !observer.replica.reader().is_compatible() {
         let reason = "stock etcd answers there".to_owned();
         return Err(PeerUnreachable { fault: Fault::OtherCluster, reason });
     }
+
     if let Some(other) = found.member.filter(|other| *other != id) {
         let mut members = observer.replica.reader().members().into_iter();
-        let named = members.find(|it| it.id == other.0 && !it.name.is_empty());
-        let name = named.map_or_else(|| format!("member {other}"), |it| it.name);
+        let named = members.find(|member| member.id == other.0 && !member.name.is_empty());
+        let name = named.map_or_else(|| format!("member {other}"), |member| member.name);
         let reason = format!("{name} answers there");
         return Err(PeerUnreachable { fault: Fault::OtherMember, reason });
     }

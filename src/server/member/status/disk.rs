@@ -88,9 +88,9 @@ impl DiskUsageMonitor {
             last: Mutex::default(),
             measuring: Arc::default(),
         };
-        SET_ASIDE_FILE_PATTERNS.iter().for_each(|(pattern, until)| {
+        for (pattern, until) in SET_ASIDE_FILE_PATTERNS {
             disk.add_set_aside_pattern(&data_dir.join(pattern), until);
-        });
+        }
         disk
     }
 
@@ -129,6 +129,7 @@ impl DiskUsageMonitor {
                 found.entry(path.canonicalize().unwrap_or(path)).or_insert(until);
             }
         }
+
         let set_aside = |(path, until): (PathBuf, _)| SetAsideFile {
             bytes: path_size_bytes(&path),
             path: path.display().to_string(),
@@ -180,7 +181,10 @@ fn list_matching_paths(pattern: &Path) -> Vec<PathBuf> {
     let Some((start, end)) = name.rsplit_once('*') else { return Vec::new() };
     let entries = pattern.with_file_name("").read_dir().into_iter().flatten().flatten();
     let is_match = |name: &str| name.strip_prefix(start).is_some_and(|rest| rest.ends_with(end));
-    entries.filter(|it| is_match(&it.file_name().to_string_lossy())).map(|it| it.path()).collect()
+    entries
+        .filter(|entry| is_match(&entry.file_name().to_string_lossy()))
+        .map(|entry| entry.path())
+        .collect()
 }
 
 /// Returns the size of a file, or the total size of the files below a directory, in bytes.

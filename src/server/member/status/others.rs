@@ -40,25 +40,35 @@ impl Observer {
             reader.members().into_iter().partition(|member| member.id == identity.member.0);
         let asked = join_all(others.iter().map(|member| query_peer_row(self, member)));
         let (report, mut rows) = tokio::join!(own::collect_report_with_checks(self), asked);
+
         let mut own = Row::of(&listed.into_iter().next().unwrap_or_default());
         let node = &mut own.node;
         let facts = &report.facts;
-        (node.name, node.member) = (facts.name.clone(), facts.member.clone());
-        (node.role, node.is_this, node.clock_ahead_millis) = (facts.role, true, Some(0));
+        node.name = facts.name.clone();
+        node.member = facts.member.clone();
+        node.role = facts.role;
+        node.is_this = true;
+        node.clock_ahead_millis = Some(0);
         fill_row_from_report(&mut own, report);
         rows.push(own);
-        let cluster = identity.cluster.to_string();
-        let is_compatible = reader.is_compatible();
-        Survey { cluster, now: Timestamp::now(), is_compatible, rows }
+
+        Survey {
+            cluster: identity.cluster.to_string(),
+            is_compatible: reader.is_compatible(),
+            now: Timestamp::now(),
+            rows,
+        }
     }
 }
 
 fn fill_row_from_report(Row { node, extra }: &mut Row, report: MemberStatusReport) {
     let MemberStatusReport { facts, stall, is_way_back_closed, notes } = report;
     node.version = Some(facts.version.clone());
-    (node.facts, node.reason) = (Some(facts), stall);
+    node.facts = Some(facts);
+    node.reason = stall;
     extra.program = Some(Program::Kat);
-    (extra.is_way_back_closed, extra.notes) = (is_way_back_closed, notes);
+    extra.is_way_back_closed = is_way_back_closed;
+    extra.notes = notes;
 }
 
 async fn query_peer_row(observer: &Observer, member: &Member) -> Row {
@@ -68,10 +78,14 @@ async fn query_peer_row(observer: &Observer, member: &Member) -> Row {
     else {
         return row;
     };
+
+    // The failed query may have filled a part of the row, so the row starts over.
     let mut row = Row::of(member);
     let node = &mut row.node;
     let since = observer.peers.lost_since(MemberId(member.id));
-    (node.state, node.fault, node.reason) = (MemberState::Down, Some(fault), Some(reason));
+    node.state = MemberState::Down;
+    node.fault = Some(fault);
+    node.reason = Some(reason);
     node.down_seconds = since.map(|since| since.elapsed().as_secs());
     node.facts = observer.timeline.last_peer_facts(&node.member);
     node.version = node.facts.as_ref().map(|facts| facts.version.clone());
@@ -90,8 +104,12 @@ async fn fill_row_from_peer(
         if found.member.is_none() {
             return fill_stock_etcd_row(observer, &url, row).await;
         }
-        (row.node.version, row.extra.program) = (found.release, Some(Program::Kat));
+
+        row.node.version = found.release;
+        row.extra.program = Some(Program::Kat);
         fetch_peer_report(observer, &url, row).await?;
+
+        // An earlier release may run no checks. Its applied index shows whether it replicates.
         let has_checks = row.node.facts.as_ref().is_some_and(|facts| facts.checks.is_some());
         if !has_checks
             && found.applied < commit
@@ -99,6 +117,7 @@ async fn fill_row_from_peer(
         {
             row.node.fault = Some(Fault::Behind);
         }
+
         if row.node.facts.is_none() && observer.replica.reader().is_compatible() {
             let is_open = observer.peers.is_way_back_open(MemberId(member.id)).await;
             row.extra.is_way_back_closed = is_open.map(|is_open| !is_open);
@@ -113,7 +132,8 @@ async fn fill_stock_etcd_row(observer: &Observer, url: &str, row: &mut Row) -> i
     let versions = versions.map_err(|why| io::Error::other(why.message().to_owned()))?;
     observer.timeline.forget_peer_facts(&row.node.member);
     row.node.version = Some(format!("etcd {}", versions.server));
-    (row.node.fault, row.extra.program) = (Some(Fault::Unreachable), Some(Program::Etcd));
+    row.node.fault = Some(Fault::Unreachable);
+    row.extra.program = Some(Program::Etcd);
     Ok(())
 }
 
@@ -125,6 +145,7 @@ async fn fetch_peer_report(observer: &Observer, url: &str, row: &mut Row) -> io:
     else {
         return Ok(());
     };
+
     // The peer read its clock at some time between the request and the response.
     let half = i64::try_from(begin.elapsed().as_millis() / 2).unwrap_or(i64::MAX);
     let report: MemberStatusReport = serde_json::from_slice(&body)
@@ -132,6 +153,7 @@ async fn fetch_peer_report(observer: &Observer, url: &str, row: &mut Row) -> io:
     if report.facts.member != row.node.member {
         return Err(io::Error::other(format!("{} answers there", report.facts.name)));
     }
+
     let ahead = report.facts.now.as_millisecond() - sent.as_millisecond() - half;
     observer.timeline.save_peer_facts(&report.facts);
     row.node.clock_ahead_millis = Some(if ahead.abs() <= half + 1 { 0 } else { ahead });

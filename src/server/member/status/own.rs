@@ -65,11 +65,12 @@ pub(super) async fn collect_report(observer: &Arc<Observer>) -> MemberStatusRepo
     let measured = timeout(LOCAL_READ_TIMEOUT, observer.disk.measure(observer.replica.reader()));
     let (mut facts, on_disk, _) =
         tokio::join!(collect_in_memory_facts(observer), read_disk_facts(observer, tls), measured);
+
     let DiskFacts { free_bytes, certificate, tls_obstacle, is_way_back_closed } = on_disk;
-    facts.disk =
-        free_bytes.map(|it| DiskSpace { free_bytes: it, is_short: it < DISK_FREE_BYTES_MIN });
+    facts.disk = free_bytes
+        .map(|free_bytes| DiskSpace { free_bytes, is_short: free_bytes < DISK_FREE_BYTES_MIN });
     let room = free_bytes.map(Transport::largest_snapshot);
-    facts.snapshot_room_bytes = room.map(|it| observer.replica.reader().fitting_into(it));
+    facts.snapshot_room_bytes = room.map(|room| observer.replica.reader().fitting_into(room));
     if let Some((begins, ends)) = certificate {
         facts.certificate_ends = Timestamp::from_second(ends).ok();
         facts.certificate_days = u32::try_from((ends - begins) / (24 * 3600)).unwrap_or(0);
@@ -77,12 +78,14 @@ pub(super) async fn collect_report(observer: &Arc<Observer>) -> MemberStatusRepo
     if let Some(complete) = completion {
         facts = complete(facts).await;
     }
+
     let mut notes = Notes::of(if facts.name.is_empty() { &facts.member } else { &facts.name });
     observer.space.add_to_status(observer.replica.reader(), &mut facts, &mut notes);
     observer.disk.add_to_status(&mut notes);
     permissions::report_duplicate_permissions(observer.replica.reader(), &mut notes);
     notes.fact("storageFormat", &observer.replica.reader().format());
     notes.fact("started", &observer.started);
+
     if observer.api.is_at_connection_limit() {
         let text = format!("{} accepts no more connections of clients", notes.name());
         let fix = "close idle clients, or raise the limit of open files (LimitNOFILE=) or of \
@@ -93,11 +96,15 @@ pub(super) async fn collect_report(observer: &Arc<Observer>) -> MemberStatusRepo
         let text = format!("{} refuses all new TLS connections: {why}", notes.name());
         notes.problem(Health::Degraded, text, "correct the file; the member needs no restart");
     }
+
     notes.certificates = observer.api.client_certificates();
-    sources.iter().for_each(|source| source(&mut notes));
-    notes.certificates.retain(|it| it.ends - facts.now.as_second() < EXPIRES_SOON_SECONDS);
-    notes.certificates.sort_by_key(|it| it.ends);
+    for source in &sources {
+        source(&mut notes);
+    }
+    notes.certificates.retain(|client| client.ends - facts.now.as_second() < EXPIRES_SOON_SECONDS);
+    notes.certificates.sort_by_key(|client| client.ends);
     notes.certificates.truncate(REPORTED_CERTIFICATES_MAX);
+
     let stall = observer.replica.stall().map(|stall| stall.to_string());
     MemberStatusReport { facts, stall, is_way_back_closed, notes }
 }
@@ -118,8 +125,11 @@ async fn collect_in_memory_facts(observer: &Observer) -> NodeFacts {
     let matched = timeout(LOCAL_READ_TIMEOUT, matched).await.ok().flatten().unwrap_or_default();
     let listed = reader.members().into_iter().find(|member| member.id == me.0).unwrap_or_default();
     let sizes = reader.sizes();
-    let alarm =
-        |it: &AlarmMember| Alarm { kind: alarm_name(it), member: format!("{:x}", it.member_id) };
+
+    let alarm = |alarm: &AlarmMember| Alarm {
+        kind: alarm_name(alarm),
+        member: format!("{:x}", alarm.member_id),
+    };
     NodeFacts {
         name: listed.name,
         member: me.to_string(),
@@ -151,6 +161,7 @@ async fn read_disk_facts(observer: &Observer, tls: Vec<Tls>) -> DiskFacts {
     if observer.replica.stall().is_some() {
         return DiskFacts::default();
     }
+
     let replica = observer.replica.clone();
     let data_dir = observer.data_dir.clone();
     let certificates = Arc::clone(&observer.certificates);

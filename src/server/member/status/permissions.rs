@@ -17,10 +17,11 @@ const REPORTED_RANGES_MAX: usize = 20;
 pub(super) fn report_duplicate_permissions(reader: &Reader, notes: &mut Notes) {
     let mut left = REPORTED_RANGES_MAX;
     let replaces = GRANTS_FORMAT <= reader.format();
+
     for role in reader.roles() {
         let mut all = reader.permissions_of(&role).unwrap_or_default();
         // The sort is stable, so the permissions of a range stay in the order of their grants.
-        all.sort_by_key(|it| (it.key.clone(), it.range_end.clone()));
+        all.sort_by_key(|permission| (permission.key.clone(), permission.range_end.clone()));
         let ranges = all.chunk_by(|a, b| (&a.key, &a.range_end) == (&b.key, &b.range_end));
         for duplicates in ranges.filter(|same| same.len() > 1).take(left) {
             let (text, fix) =
@@ -40,16 +41,21 @@ fn describe_duplicate_permissions(
 ) -> (String, String) {
     let key = key_text(&duplicates[0].key);
     let end = key_text(&duplicates[0].range_end);
-    let (range, arguments, end) = match &duplicates[0].range_end[..] {
-        b"" => (key.clone(), key.clone(), ""),
-        b"\0" => (format!("the keys from {key}"), format!("{key} --from-key"), ""),
-        _ => (format!("[{key}, {end})"), format!("{key} {end}"), &*end),
+    let range_end = &duplicates[0].range_end[..];
+    let (range, arguments) = match range_end {
+        b"" => (key.clone(), key.clone()),
+        b"\0" => (format!("the keys from {key}"), format!("{key} --from-key")),
+        _ => (format!("[{key}, {end})"), format!("{key} {end}")),
     };
+    let end = if matches!(range_end, b"" | b"\0") { "" } else { &*end };
+
     let name = |it: &Permission| it.perm_type().as_str_name().to_lowercase();
     let types = Vec::from_iter(BTreeSet::from_iter(duplicates.iter().map(name))).join(", ");
     let text = format!(
         "role {role} has duplicate permissions for {range}, and all of them apply: {types}"
     );
+
+    // A command is offered only if a shell takes its words as they are.
     let is_plain = |word: &str| {
         !word.starts_with('-')
             && word.chars().all(|it| it.is_ascii_alphanumeric() || "/._-".contains(it))
@@ -57,15 +63,14 @@ fn describe_duplicate_permissions(
     if key.is_empty() || ![role, &key, end].into_iter().all(is_plain) {
         return (text, "revoke that range, and grant the intended permission again".to_owned());
     }
+
     let last = name(&duplicates[duplicates.len() - 1]);
     let revoke = format!("etcdctl role revoke-permission {role} {arguments}; ");
     let revoke = if replaces { "" } else { &revoke };
-    (
-        text,
-        format!(
-            "to keep only {last}: {revoke}etcdctl role grant-permission {role} {last} {arguments}"
-        ),
-    )
+    let fix = format!(
+        "to keep only {last}: {revoke}etcdctl role grant-permission {role} {last} {arguments}"
+    );
+    (text, fix)
 }
 
 #[cfg(test)]

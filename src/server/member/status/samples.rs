@@ -98,14 +98,14 @@ impl CounterReading {
             let seconds = p99_seconds(&histogram_delta(&self.times[at], &before.times[at]));
             seconds.map(|seconds| round_to_hundredths(seconds * 1000.0))
         });
+        let rate = |now: u64, before: u64| {
+            round_to_hundredths(count_as_f64(now.saturating_sub(before)) / seconds)
+        };
+
         Sample {
             time,
-            puts: round_to_hundredths(
-                count_as_f64(self.puts.saturating_sub(before.puts)) / seconds,
-            ),
-            gets: round_to_hundredths(
-                count_as_f64(self.gets.saturating_sub(before.gets)) / seconds,
-            ),
+            puts: rate(self.puts, before.puts),
+            gets: rate(self.gets, before.gets),
             watchers,
             sync,
             read,
@@ -137,13 +137,8 @@ pub(super) async fn run_load_sampler(replica: &Replica, api: &Api, samples: &Loa
         let (watchers, _) = replica.watchers();
         let size = replica.reader().sizes().total;
         let memory = used_bytes();
-        samples.push(now.sample_since(
-            &before,
-            Timestamp::now().as_second(),
-            watchers,
-            size,
-            memory,
-        ));
+        let time = Timestamp::now().as_second();
+        samples.push(now.sample_since(&before, time, watchers, size, memory));
         before = now;
     }
 }

@@ -57,11 +57,13 @@ pub(in crate::member) fn register_status_queries(observer: &Arc<Observer>) {
         let observer = Arc::clone(&own);
         async move { Ok(json!({ "survey": observer.survey().await })) }
     });
+
     let own = Arc::clone(observer);
     queries.register("ping", move |()| {
         let observer = Arc::clone(&own);
         async move { Ok(PingResponse::collect(&observer).await) }
     });
+
     let own = Arc::clone(observer);
     // The argument is an age, because the clocks of the members may differ.
     queries.register("samples", move |seconds: u32| {
@@ -91,6 +93,7 @@ pub(in crate::member) fn start_status_collection(
     observer.api.add_gauges(move || disk.gauges());
     let certificates = Arc::clone(&observer.certificates);
     observer.api.add_gauges(move || certificates.gauges());
+
     async move {
         let Observer { replica, api, timeline, samples, space, disk, certificates, .. } =
             &*registered.0;

@@ -38,7 +38,7 @@ impl FullStoreCause {
     pub fn of(in_use: u64, history: u64, quota: u64) -> FullStoreCause {
         let percent = quota / 100;
         let limit = quota / 100 * WARNING_PERCENT.unsigned_abs();
-        if in_use < DEFRAG_SUFFICES_PERCENT * percent || in_use < limit && history < percent {
+        if in_use < DEFRAG_SUFFICES_PERCENT * percent || (in_use < limit && history < percent) {
             FullStoreCause::Freed
         } else if in_use.saturating_sub(history) < limit {
             FullStoreCause::History
@@ -65,12 +65,16 @@ impl FullStoreUsage {
             if has_alarm || is_nearly_full(sizes) {
                 usage = spawn_blocking(move || own.usage()).await.ok();
             }
+
             let is_full = has_alarm && is_nearly_full(sizes);
-            usage
-                .iter()
-                .filter(|_| is_full && !is_logged)
-                .for_each(|it| log_full_store_cause(sizes, it, load));
+            if is_full
+                && !is_logged
+                && let Some(usage) = &usage
+            {
+                log_full_store_cause(sizes, usage, load);
+            }
             is_logged = is_full;
+
             *self.0.lock() = usage.map(|usage| (usage, load.writer(b"")));
             sleep(USAGE_CHECK_INTERVAL).await;
         }
@@ -83,11 +87,13 @@ impl FullStoreUsage {
             return;
         }
         let (usage, writer) = self.0.lock().clone().unwrap_or_default();
+
         let shown = |prefix: &[u8], bytes| LargePrefix { prefix: key_text(prefix), bytes };
         let least = facts.quota_bytes.max(0).unsigned_abs() / 100;
         let largest = usage.largest.iter().filter(|it| least <= it.bytes);
         facts.large_prefixes = largest.map(|it| shown(&it.prefix, it.bytes)).collect();
         facts.history = Some(shown(&usage.history_prefix, reader.history_bytes()));
+
         if let Some(writer) = writer {
             let client = &writer.client;
             let rate = size(writer.bytes_per_second);
@@ -113,6 +119,7 @@ fn log_full_store_cause(Sizes { in_use, quota, .. }: Sizes, usage: &Usage, load:
                 ("live keys", usage.largest.first().map_or(&[][..], |it| &it.prefix))
             }
         };
+
     // Only the member that serves the client knows that client; all members write this line.
     let client = load.writer(prefix).map(|writer| writer.client);
     let prefix = key_text(prefix);

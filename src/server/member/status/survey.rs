@@ -108,11 +108,16 @@ impl Survey {
 pub(super) fn redact_keys_and_clients(facts: Option<&mut NodeFacts>, notes: &mut Notes) {
     if let Some(facts) = facts {
         facts.large_prefixes.clear();
-        facts.history.iter_mut().for_each(|history| history.prefix.clear());
+        if let Some(history) = &mut facts.history {
+            history.prefix.clear();
+        }
     }
+
     for certificate in &mut notes.certificates {
-        (certificate.name, certificate.address) = ("a client".to_owned(), None);
+        certificate.name = "a client".to_owned();
+        certificate.address = None;
     }
+
     for problem in notes.private.take().into_iter().flat_map(|private| private.problems) {
         let text = "there is a problem that names keys or clients, which are hidden here";
         notes.problem(problem.health, text, "as an administrator, run: kat-agent status");
@@ -165,7 +170,7 @@ impl Row {
 
     /// Returns the member's own report, if the member has responded in this survey.
     pub fn fresh(&self) -> Option<&NodeFacts> {
-        self.facts.as_ref().filter(|_| self.is_up())
+        if self.is_up() { self.facts.as_ref() } else { None }
     }
 
     /// Returns the results of the member's checks, if it has run any in this survey.

@@ -59,7 +59,7 @@ impl StatusHistory {
                 self.record_sync_times(replica.counters().log_sync_times());
                 let members = replica.reader().members();
                 let is_member =
-                    |id: &String| members.iter().any(|it| format!("{:x}", it.id) == *id);
+                    |id: &String| members.iter().any(|member| format!("{:x}", member.id) == *id);
                 self.others.lock().retain(|id, _| is_member(id));
             }
         }
