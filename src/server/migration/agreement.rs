@@ -41,6 +41,7 @@ async fn run_metadata_comparison(replica: &Replica, peers: &Transport) {
         let members = replica.reader().members();
         let others: Vec<_> = members.iter().filter(|member| member.id != own).collect();
         let answers = join_all(others.iter().map(|member| peers.compare_state(member))).await;
+
         differing.retain(|id| others.iter().any(|member| member.id == *id));
         let compared = answers.iter().flatten().count();
         for (member, answer) in others.iter().zip(answers) {
@@ -56,11 +57,13 @@ async fn run_metadata_comparison(replica: &Replica, peers: &Transport) {
             }
         }
         peers.set_differing_members(differing.len());
+
         let is_equal = differing.is_empty() && compared > 0;
         if is_equal {
             let text = "no difference in members, leases and users was found";
             tracing::info!(event = "migration_state_equal", members = compared, "{text}");
         }
+
         let pause = if is_equal || others.is_empty() {
             METADATA_COMPARE_INTERVAL
         } else {
@@ -77,20 +80,20 @@ async fn run_role_correction(replica: &Replica, peers: &Transport) {
     loop {
         let members = reader.members();
         let mislisted = reader.mislisted_members();
-        let is_open = !mislisted.is_empty() || members.iter().any(|member| member.is_learner);
+        let may_be_wrong = !mislisted.is_empty() || members.iter().any(|member| member.is_learner);
         let is_new = mislisted.iter().any(|id| !examined.contains(id));
-        if is_open && (is_new || Instant::now() >= next_question) {
+        if may_be_wrong && (is_new || Instant::now() >= next_question) {
             next_question = Instant::now() + ROLE_CORRECTION_INTERVAL;
             if let Err(why) = peers.correct_roles().await {
                 tracing::debug!(why = why.message(), "the roles cannot be corrected yet");
             }
         }
+
         examined = reader.mislisted_members();
         examined.retain(|id| mislisted.contains(id));
-        if matches!(
-            timeout(MEMBER_LIST_POLL_INTERVAL, replica.members_changed(&members)).await,
-            Ok(None)
-        ) {
+
+        let changed = timeout(MEMBER_LIST_POLL_INTERVAL, replica.members_changed(&members)).await;
+        if matches!(changed, Ok(None)) {
             // The member is stopping.
             sleep(MEMBER_LIST_POLL_INTERVAL).await;
         }

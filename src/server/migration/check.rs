@@ -40,27 +40,31 @@ pub async fn check(
     let limits = Limits { learners_max: u32::MAX, ..Limits::default() };
     let Some(plan) = catch_read_panic(|| TakeoverPlan::from_data_dir(data_dir, wal_dir, limits))?
     else {
-        let (what, fix) = match MigrationPaths::new(data_dir, wal_dir).exists(LOG) {
-            true => ("belongs to kat already", "there is nothing to take over"),
-            false => {
-                ("holds no database of etcd", "name etcd's --data-dir, which contains member/")
-            }
+        let (what, fix) = if MigrationPaths::new(data_dir, wal_dir).exists(LOG) {
+            ("belongs to kat already", "there is nothing to take over")
+        } else {
+            ("holds no database of etcd", "name etcd's --data-dir, which contains member/")
         };
         return Err(Kind::TAKEOVER.report(format!("{} {what}", data_dir.display()), fix).into());
     };
+
     // Without TLS files, members that use TLS are reported as not responding.
-    let tls = tls.authority.as_ref().or(tls.certificate.as_ref()).map(|_| tls.load());
-    let others = others::query_peer_programs(&plan, &transport(tls.transpose()?, None)?).await?;
+    let has_tls_files = tls.authority.is_some() || tls.certificate.is_some();
+    let tls = if has_tls_files { Some(tls.load()?) } else { None };
+    let others = others::query_peer_programs(&plan, &transport(tls, None)?).await?;
+
     let (imported, row_bytes) = catch_read_panic(|| plan.measure_database())?;
     let disk_bytes = plan.needed_disk_bytes(row_bytes);
     let member_dir = &plan.files.member_dir;
     require_free_space(member_dir, disk_bytes)?;
+
     let name = |program| match program {
         Program::Stock(version) => format!("etcd {version}"),
         Program::Compatible | Program::Finished => "kat".to_owned(),
     };
-    let others =
-        others.into_iter().map(|(it, program)| (MemberId(it.id), it.name, program.map(name)));
+    let others = others
+        .into_iter()
+        .map(|(member, program)| (MemberId(member.id), member.name, program.map(name)));
     Ok(TakeoverCheck {
         identity: plan.takeover.identity(),
         cluster_version: plan.takeover.cluster_version().cloned(),

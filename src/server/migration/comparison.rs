@@ -65,6 +65,7 @@ async fn monitor_migration_phase(
 ) -> Report {
     let event = "migration_phase";
     let wal = files.pin_wal_dir();
+
     if replica.reader().is_compatible() {
         let text = "the cluster is compatible: members may run stock etcd, and go back to it";
         tracing::info!(event, phase = "compatible", "{text}");
@@ -79,19 +80,21 @@ async fn monitor_migration_phase(
             () = quota::monitor_etcd_quota(replica, &files) => {}
             () = await_migration_finish(replica, peers) => {}
         }
+
         peers.set_differing_members(0);
         tracing::info!(event, phase = "finished", "the migration from etcd is finished");
     }
+
     // A restored member begins in this phase. Its old files stay until its cluster has a leader.
     while replica.ready().await.is_err() {
         sleep(MIGRATION_POLL_INTERVAL).await;
     }
+
     let removing = run_blocking(move || {
         let _wal = wal?;
         files.remove_old_etcd_files()?;
-        [WAL_DIR_RECORD_FILE, QUOTA_RECORD_FILE]
-            .into_iter()
-            .try_for_each(|name| remove_if_exists(&files.member_path(name)))
+        remove_if_exists(&files.member_path(WAL_DIR_RECORD_FILE))?;
+        remove_if_exists(&files.member_path(QUOTA_RECORD_FILE))
     });
     if let Ok(Err(Report { what, why, .. })) = removing.await {
         tracing::warn!(why, "the old files of etcd stay: {what}");
@@ -125,6 +128,8 @@ async fn compare_until_diverged(replica: &Replica, peers: &Transport) -> String 
         if replica.reader().members().len() < 2 {
             continue;
         }
+
+        // The hash of a new compaction costs nothing, so it is preferred to a scan of the store.
         let newest = replica.reader().compaction_hashes().pop();
         let own = match newest.filter(|hashed| hashed.revision > compacted) {
             Some(hashed) => {
@@ -143,15 +148,19 @@ async fn compare_until_diverged(replica: &Replica, peers: &Transport) -> String 
             }
             None => continue,
         };
+
         let mut hashes = query_peer_hashes(replica, peers, own).await;
         if hashes.values().any(|hash| *hash != own.hash)
             && !has_keys_at_revision(replica, own.revision).await
         {
             hashes.clear();
         }
+
+        // A scan that no peer could confirm is repeated soon.
         if hashes.is_empty() && own.revision != compacted {
             next_scan = Instant::now() + COMPARE_RETRY_INTERVAL;
         }
+
         if let Err(why) = act_on_comparison(replica, peers, own, &hashes).await {
             return why;
         }
@@ -162,9 +171,13 @@ async fn compare_until_diverged(replica: &Replica, peers: &Transport) -> String 
 /// give different hashes, in etcd too.
 async fn has_keys_at_revision(replica: &Replica, revision: i64) -> bool {
     let reader = replica.reader().clone();
-    let key = "\0".into();
-    let range_end = "\0".into();
-    let all = RangeRequest { key, range_end, revision, count_only: true, ..Default::default() };
+    let all = RangeRequest {
+        key: "\0".into(),
+        range_end: "\0".into(),
+        revision,
+        count_only: true,
+        ..Default::default()
+    };
     matches!(run_blocking(move || reader.range(&all)).await, Ok(Ok(found)) if found.count > 0)
 }
 
@@ -199,11 +212,18 @@ async fn query_peer_hashes(
         let mut previous = None;
         let accept = |answer: hashes::Answer| {
             attempts += 1;
-            let answer = answer.ok().filter(|it| it.compact_revision == own.compact_revision);
-            let is_sure = |hash: &u32| *hash == own.hash || previous.replace(*hash) == Some(*hash);
-            let hash = answer.map(|it| it.hash).filter(is_sure);
-            (hash.is_some() || attempts == HASH_REQUEST_ATTEMPTS_MAX).then_some(hash)
+            if let Ok(answer) = answer
+                && answer.compact_revision == own.compact_revision
+            {
+                let hash = answer.hash;
+                if hash == own.hash || previous.replace(hash) == Some(hash) {
+                    return Some(Some(hash));
+                }
+            }
+            // `None` asks the peer again, and `Some(None)` gives up.
+            if attempts == HASH_REQUEST_ATTEMPTS_MAX { Some(None) } else { None }
         };
+
         let hash = hashes::ask(peers, replica, &member, own.revision, accept).await;
         Some((MemberId(member.id), hash?))
     }));
@@ -221,6 +241,7 @@ async fn act_on_comparison(
     let revision = own.revision;
     let voters = replica.reader().voters();
     let id = replica.identity().member;
+
     match classify_hashes(own.hash, hashes, &voters, |member| peers.runs_stock(member)) {
         HashComparison::Equal if hashes.is_empty() => {}
         HashComparison::Equal => {
@@ -268,11 +289,16 @@ fn classify_hashes(
     if hashes.values().all(|hash| *hash == own) {
         return HashComparison::Equal;
     }
+
     let stock = hashes.iter().filter(|(id, _)| is_stock(**id) && voters.contains(id));
     let reference = majority(stock.map(|(_, hash)| *hash), voters.len());
-    if let Some(hash) = reference.filter(|hash| *hash != own) {
+    if let Some(hash) = reference
+        && hash != own
+    {
         return HashComparison::Diverged(hash);
     }
+
+    // A kat member that differs from a quorum of stock members stops by itself.
     let differing = hashes.iter().filter(|(_, hash)| **hash != own).map(|(id, _)| *id);
     HashComparison::Differ(differing.filter(|id| reference.is_none() || is_stock(*id)).collect())
 }

@@ -42,6 +42,7 @@ pub(crate) fn set_aside_for_copied_restore(
     let aside = files.member_path(&format!("{REPLACED_PREFIX}-{time}"));
     let parts = list_own_parts(&files).map_err(|why| disk("read", &files.member_dir, &why))?;
 
+    // If the staged directory exists, an earlier start has made these checks and decided.
     if !files.exists(STAGED_DIR) {
         // Other files of etcd are refused when the member opens, with their own advice.
         if !read_etcd_wal(&files).is_ok_and(|log| log.is_restored()) {
@@ -115,6 +116,7 @@ fn unfinished_restore_error(
         let paths = Vec::from_iter(paths.iter().filter(|it| it.exists()).map(|it| quoted(it)));
         format!("mkdir -p {target} && mv {} {target}", paths.join(" "))
     };
+
     let what = format!("a restored directory was copied over {}", files.member_dir.display());
     let fix = format!(
         "nothing was changed. To finish the restore, stop all members, and restore each from the \

@@ -116,9 +116,11 @@ impl MigrationPaths {
         remove_if_exists(&self.member_path(IMPORTED_WAL_NAME))?;
         for directory in [&self.wal_dir, &self.member_path(ETCD_WAL_DIR)] {
             let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-            let mut old =
-                entries.filter(|it| it.file_name().to_string_lossy().ends_with(IMPORTED_WAL_NAME));
-            old.try_for_each(|entry| remove_if_exists(&entry.path()))?;
+            for entry in entries {
+                if entry.file_name().to_string_lossy().ends_with(IMPORTED_WAL_NAME) {
+                    remove_if_exists(&entry.path())?;
+                }
+            }
         }
         Ok(())
     }
@@ -149,12 +151,14 @@ pub(super) fn require_free_space(path: &Path, needed: u64) -> Result<(), Report>
     if free >= needed {
         return Ok(());
     }
+
     let mut fix = "nothing was changed: free space there, and try again".to_owned();
     // No status can name the stores that restores have replaced, because the member is down.
     let beside = path.with_file_name("").read_dir().into_iter().flatten().flatten();
     for old in beside.filter(|it| it.file_name().to_string_lossy().starts_with("member-old-")) {
         fix += &format!("; you can move the earlier store {} to another disk", quoted(&old.path()));
     }
+
     let path = path.display();
     let needed = size(needed);
     let free = size(free);

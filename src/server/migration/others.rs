@@ -57,6 +57,7 @@ pub(super) async fn query_peer_programs(
         (member, answer.ok().and_then(Result::ok).map(Program::from))
     }))
     .await;
+
     for (member, program) in &others {
         let Some(program) = program else { continue };
         check_peer_compatibility(member, program, plan.facts.is_auth_on, plan.is_restored)?;
@@ -88,6 +89,7 @@ fn check_peer_compatibility(
         }
         Program::Finished | Program::Compatible => return Ok(()),
     };
+
     let fix = format!("nothing was changed; {fix}");
     Err(Kind::TAKEOVER.report("kat cannot join the other members", fix).because(why))
 }
@@ -105,23 +107,21 @@ async fn check_member_list_roles(
     for Member { id, is_learner, .. } in plan.takeover.mislisted().iter().filter(is_lasting) {
         let asking = timeout(PEER_QUERY_TIMEOUT, transport.members_and_program(&stock.peer_ur_ls));
         let Ok(Ok((list, _))) = asking.await else { continue };
-        let is_as_listed = |it: &Member| (it.id, it.is_learner) == (*id, *is_learner);
+
+        let is_as_listed = |member: &Member| member.id == *id && member.is_learner == *is_learner;
         // A later entry may have changed its role.
         if !list.members.iter().any(is_as_listed)
             || plan.takeover.members().iter().any(is_as_listed)
         {
             continue;
         }
+
         let id = MemberId(*id);
-        let (why, fix) = match is_learner {
-            true => (
-                "a learner, but raft gives it a vote",
-                format!("run `etcdctl member promote {id}`"),
-            ),
-            false => (
-                "a voter, but raft gives it no vote",
-                format!("etcd cannot promote it: remove {id}, and add it again"),
-            ),
+        let (why, fix) = if *is_learner {
+            ("a learner, but raft gives it a vote", format!("run `etcdctl member promote {id}`"))
+        } else {
+            let fix = format!("etcd cannot promote it: remove {id}, and add it again");
+            ("a voter, but raft gives it no vote", fix)
         };
         let fix = format!("nothing was changed; {fix}. Or stop all members, and start kat on each");
         let report = Kind::TAKEOVER.report("kat cannot join the other members", fix);
@@ -139,7 +139,10 @@ pub(crate) async fn peers_if_all_unresponsive(
 ) -> Result<Option<Vec<Member>>, Report> {
     let others = query_peer_programs(plan, transport).await?;
     let are_silent = !plan.is_restored && others.iter().all(|(_, program)| program.is_none());
-    Ok(are_silent.then(|| others.into_iter().map(|(member, _)| member).collect()))
+    if !are_silent {
+        return Ok(None);
+    }
+    Ok(Some(others.into_iter().map(|(member, _)| member).collect()))
 }
 
 /// Checks the peers before a takeover, and returns whether this member starts in the compatible
@@ -151,7 +154,8 @@ pub(crate) async fn detect_compatible_phase(
     transport: &Transport,
 ) -> Result<bool, Report> {
     let others = query_peer_programs(plan, transport).await?;
-    if let Some(release) = others.iter().filter_map(|(_, it)| it.as_ref()?.stock_release()).min() {
+    let releases = others.iter().filter_map(|(_, program)| program.as_ref()?.stock_release());
+    if let Some(release) = releases.min() {
         plan.stock_release.set(release).ok();
     }
     Ok(starts_in_compatible_phase(plan.is_restored, &others))

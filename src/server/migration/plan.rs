@@ -68,19 +68,24 @@ impl TakeoverPlan {
         files: MigrationPaths,
         limits: Limits,
     ) -> Result<TakeoverPlan, Report> {
+        // The lock comes before the first read, so that the files cannot change while they are
+        // verified.
         let locked = open_etcd_file(&files.member_path(DATABASE))?;
         // etcd uses the same locks, so it cannot start meanwhile. The lock is shared, because NFS
         // gives an exclusive lock only for a file that is open for writing.
         lock_etcd_file(&files, &locked, |file| flock(file, FlockOperation::NonBlockingLockShared))?;
+
         let log = read_etcd_wal(&files)?;
         let is_restored = log.is_restored();
         let newest = log.snapshots().next();
-        let (database, mut facts) = open_etcd_database(&files, newest.filter(|_| !is_restored))?;
+        let installed = if is_restored { None } else { newest };
+        let (database, mut facts) = open_etcd_database(&files, installed)?;
         if !is_restored {
             facts.forget_outdated();
         }
+
         let mut needs_roster = facts.needs_roster();
-        if let Some((index, term)) = newest.filter(|_| is_restored) {
+        if is_restored && let Some((index, term)) = newest {
             // etcd 3.4's restore leaves the old cluster's term and members in the database.
             needs_roster = facts.term != term;
             if facts.index != index {
@@ -90,8 +95,10 @@ impl TakeoverPlan {
             }
             facts.term = term;
         }
+
         let base = read_snap_membership(&files, &log, needs_roster)?;
         let takeover = Takeover::new(log, &mut facts, base, limits).map_err(takeover_refusal)?;
+
         let database_bytes = database.metadata().map_or(0, |metadata| metadata.len());
         let mut plan = TakeoverPlan {
             files,
@@ -103,14 +110,13 @@ impl TakeoverPlan {
             stock_release: OnceLock::new(),
             _locked_database: locked,
         };
+
         if !is_restored {
             plan.check_version_and_state()?;
             let review = WalReview::new(&plan.database, plan.facts.cluster_version.as_ref());
             let mut review = review.map_err(unreadable_database_error)?;
-            super::releases::refuse_release_dependent_data(
-                plan.takeover.review(&mut review).map_err(takeover_refusal)?,
-                &review,
-            )?;
+            let disputed = plan.takeover.review(&mut review).map_err(takeover_refusal)?;
+            super::releases::refuse_release_dependent_data(disputed, &review)?;
         }
         Ok(plan)
     }
@@ -123,11 +129,13 @@ impl TakeoverPlan {
     /// Refuses versions and states in which kat and etcd could apply entries differently.
     fn check_version_and_state(&self) -> Result<(), Report> {
         let storage = self.facts.storage.map(|(major, minor)| format!("{major}.{minor}"));
-        let is_known =
-            |it| Version::parse(TAKEOVER_ETCD_VERSION_MIN) <= it && it <= Some(Version::OWN);
+        let is_known = |version| {
+            Version::parse(TAKEOVER_ETCD_VERSION_MIN) <= version && version <= Some(Version::OWN)
+        };
         let mut versions = self.takeover.cluster_version().into_iter().chain(&storage);
         // etcd sets 3.0.0 until it knows the versions of all members.
-        let unknown = versions.find(|it| *it != "3.0.0" && !is_known(Version::parse(it)));
+        let unknown = versions.find(|text| *text != "3.0.0" && !is_known(Version::parse(text)));
+
         let (what, fix) = if let Some(version) = unknown {
             let fix = "kat takes over etcd 3.4 to 3.7: upgrade etcd, or install a newer kat";
             (format!("the data of etcd {version} is not supported"), fix)
@@ -208,17 +216,22 @@ pub(super) fn read_etcd_wal(files: &MigrationPaths) -> Result<EtcdLog<File>, Rep
         let log = read_locked_wal_files(files, &paths)?;
         log.map(Some).map_err(|why| unreadable_wal_error(files, &paths, why))
     };
+
     if let Some(log) = read(&files.wal_dir)? {
         return Ok(log);
     }
+
     // A restore may have run without the flag. Any other log there is an old one.
-    read(&files.member_path(ETCD_WAL_DIR))?.filter(EtcdLog::is_restored).ok_or_else(|| {
-        let what =
-            format!("{} holds data of stock etcd without its log", files.member_dir.display());
-        let fix = missing_wal_hint(files);
-        let why = format!("{} has no .wal file", files.wal_dir.display());
-        Kind::STORE.report(what, fix).because(why)
-    })
+    if let Some(log) = read(&files.member_path(ETCD_WAL_DIR))?
+        && log.is_restored()
+    {
+        return Ok(log);
+    }
+
+    let what = format!("{} holds data of stock etcd without its log", files.member_dir.display());
+    let fix = missing_wal_hint(files);
+    let why = format!("{} has no .wal file", files.wal_dir.display());
+    Err(Kind::STORE.report(what, fix).because(why))
 }
 
 /// Returns the advice for an etcd database without a WAL. A `.snap` file beside the database
@@ -231,6 +244,7 @@ fn missing_wal_hint(files: &MigrationPaths) -> String {
     if entries.any(|entry| entry.path().extension().is_some_and(|end| end == "snap")) {
         return format!("nothing was changed: {wal_dir}");
     }
+
     format!(
         "nothing was changed. A snapshot or a copy of the database needs a restore: move {} out of \
          the data directory, empty that directory, and run\n\
@@ -264,6 +278,7 @@ fn read_locked_wal_files(
 fn unreadable_wal_error(files: &MigrationPaths, paths: &[PathBuf], why: TakeoverError) -> Report {
     let text = why.to_string();
     let damaged = paths.iter().position(|path| text.contains(&path.display().to_string()));
+
     let is_enough = |first: &usize| {
         let Some(begin) = paths.get(*first).and_then(|path| wal_file_first_index(path)) else {
             return false;
@@ -271,9 +286,11 @@ fn unreadable_wal_error(files: &MigrationPaths, paths: &[PathBuf], why: Takeover
         let rest = read_locked_wal_files(files, &paths[*first..]);
         matches!(rest, Ok(Ok(log)) if log.snapshots().any(|(index, _)| index.0 >= begin))
     };
+
     // A gap between two files shows in the later one.
     let mut candidates = damaged.into_iter().flat_map(|at| [at, at + 1]).filter(|at| *at > 0);
     let Some(first) = candidates.find(is_enough) else { return takeover_refusal(why) };
+
     let fix = format!(
         "nothing was changed. A snapshot holds the entries of the WAL files before {}: move those \
          files to another directory, and try again",
@@ -303,10 +320,12 @@ fn open_etcd_database(
         })?;
         Ok::<_, Report>((file, facts))
     };
+
     let (file, facts) = inspect(&files.member_path(DATABASE))?;
     let Some((index, _)) = newest.filter(|(index, _)| *index > facts.index) else {
         return Ok((file, facts));
     };
+
     let path = files.member_path(ETCD_SNAP_DIR).join(format!("{:016x}.snap.db", index.0));
     if !path.exists() {
         let why = format!("the WAL has a snapshot of entry {index}, the database {}", facts.index);
@@ -334,6 +353,7 @@ fn read_snap_membership(
             }
             continue;
         }
+
         let file = small_file::read(&path, SNAP_BYTES_MAX);
         match file.map(|bytes| read_base(index, bytes.into(), needs_roster)) {
             Ok(Ok(base)) => return Ok(base),

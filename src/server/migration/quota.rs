@@ -82,14 +82,16 @@ fn read_recorded_quota(files: &MigrationPaths) -> Option<i64> {
 pub(super) async fn monitor_etcd_quota(replica: &Replica, files: &MigrationPaths) {
     let files = files.clone();
     let quota = replica.reader().sizes().quota;
-    let record =
-        move || match read_recorded_quota(&files).unwrap_or(ETCD_QUOTA_BYTES_DEFAULT) == quota {
-            true => Ok(()),
-            false => files.write_synced_file(QUOTA_RECORD_FILE, format!("{quota}\n").as_bytes()),
-        };
+    let record = move || {
+        if read_recorded_quota(&files).unwrap_or(ETCD_QUOTA_BYTES_DEFAULT) == quota {
+            return Ok(());
+        }
+        files.write_synced_file(QUOTA_RECORD_FILE, format!("{quota}\n").as_bytes())
+    };
     if let Ok(Err(Report { what, why, .. })) = run_blocking(record).await {
         tracing::warn!(why, "`migrate back` will not know the quota: {what}");
     }
+
     loop {
         let Sizes { in_use, quota, .. } = replica.reader().sizes();
         let rows = in_use.unsigned_abs();
@@ -97,6 +99,7 @@ pub(super) async fn monitor_etcd_quota(replica: &Replica, files: &MigrationPaths
             sleep(QUOTA_CHECK_INTERVAL).await;
             continue;
         };
+
         let event = "migration_quota";
         let hint = excess.to_string();
         tracing::warn!(event, hint, "the store may be too large for a member with stock etcd");

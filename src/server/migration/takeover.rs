@@ -43,13 +43,18 @@ pub(crate) fn take_over_data_dir(
 ) -> Result<(), Report> {
     let files = MigrationPaths::new(data_dir, wal_dir);
     let _wal = files.pin_wal_dir()?;
+
     let Some((mut plan, is_compatible)) = plan else {
         files.refuse_diverged()?;
         back::recover_interrupted_revert(&files)?;
         return complete_committed_takeover(&files);
     };
+
+    // The space is checked before the first change, so that a refusal leaves the files as they
+    // were.
     plan.check_free_space()?;
     back::recover_interrupted_revert(&files)?;
+
     let began = Instant::now();
     let directory = files.member_dir.display().to_string();
     let identity = plan.takeover.identity();
@@ -62,17 +67,27 @@ pub(crate) fn take_over_data_dir(
         "local-member-id" = identity.member.to_string(),
         "taking over the data directory of etcd"
     );
+
+    // etcd's files still own the directory during the import, so the next start repeats an import
+    // that a crash has interrupted.
     let revision = import_etcd_member(&mut plan, is_compatible)?;
+
+    // The backup of an earlier takeover has the names that etcd's files are about to get.
     files.remove_old_etcd_files()?;
     if is_compatible {
         record_wal_dir(data_dir, wal_dir)?;
     }
+
+    // This exchange commits the takeover: from here on, stock etcd refuses to start. The store and
+    // the record of the WAL directory must be on disk before it.
     marker::replace_snap_with_marker(&files.member_dir, IMPORTED_SNAP_DIR)
         .map_err(|why| disk("rename the files of etcd in", &files.member_dir, &why))?;
     complete_committed_takeover(&files)?;
-    let text = match plan.is_restored {
-        true => "took over a store that etcdutl has restored",
-        false => "took over the data directory of etcd",
+
+    let text = if plan.is_restored {
+        "took over a store that etcdutl has restored"
+    } else {
+        "took over the data directory of etcd"
     };
     let took = format!("{:.1?}", began.elapsed());
     tracing::info!(event = "takeover_finished", directory, revision, took, "{text}");
@@ -88,15 +103,22 @@ fn import_etcd_member(plan: &mut TakeoverPlan, is_compatible: bool) -> Result<i6
         let moved = pinned::rename(member_dir.join(LOG), import.join(LOG));
         moved.map_err(|why| disk("repeat the import in", &member_dir, &why))?;
     }
+
     create_member_in_place(&member_dir, &import, |directory| {
         let engines = engines(directory)?;
         let state = engines.states.open(0).map_err(|why| engine_failure(&why))?;
-        let file = &plan.database;
-        let size = plan.database_bytes;
-        let database =
-            ProgressLoggingReader { file, size, bytes: 0, reads: 0, logged: Instant::now() };
+        let database = ProgressLoggingReader {
+            file: &plan.database,
+            size: plan.database_bytes,
+            bytes: 0,
+            reads: 0,
+            logged: Instant::now(),
+        };
         let imported = stock::import(&*state, database, plan.takeover.source());
         let imported = imported.map_err(unreadable_database_error)?;
+
+        // A compatible member continues etcd's raft log, as the same member of the same cluster. A
+        // restored one begins a new log.
         if is_compatible {
             stock::begin_compatible(&*state);
             if let Some(release) = plan.stock_release.get() {
@@ -106,6 +128,7 @@ fn import_etcd_member(plan: &mut TakeoverPlan, is_compatible: bool) -> Result<i6
         } else {
             begin_restored(&*engines.log, state, plan.takeover.identity(), &imported)?;
         }
+
         randomize_boot(&engines);
         Ok(imported.revision)
     })
@@ -116,22 +139,30 @@ pub(super) fn complete_committed_takeover(files: &MigrationPaths) -> Result<(), 
     if files.exists(LOG) && !files.has_etcd_database() {
         restore_wal_symlink(files)?;
     }
-    if !files.exists(LOG) || !files.exists(IMPORT) || files.has_etcd_database() {
+
+    let is_committed = files.exists(LOG) && !files.has_etcd_database();
+    if !is_committed || !files.exists(IMPORT) {
         return Ok(());
     }
+
     if files.member_path(ETCD_SNAP_DIR).is_dir()
         && !marker::is_kat_marker(&files.member_path(ETCD_SNAP_DIR))
     {
         marker::replace_snap_with_marker(&files.member_dir, IMPORTED_SNAP_DIR)
             .map_err(|why| disk("rename the files of etcd in", &files.member_dir, &why))?;
     }
+
     // A directory that the operator has named, linked or mounted stays where it is.
     if !files.member_path(ETCD_WAL_DIR).is_symlink() {
         pinned::rename(files.member_path(ETCD_WAL_DIR), files.member_path(IMPORTED_WAL_NAME)).ok();
     }
     rename_wal_files(&files.wal_dir)?;
     rename_wal_files(&files.member_path(ETCD_WAL_DIR))?;
+
     marker::ensure_marker(&files.member_dir);
+
+    // `import` is the sign that this function must run again, so it is removed after the renames
+    // are on disk.
     fsync_directory(&files.member_dir)?;
     remove_if_exists(&files.member_path(IMPORT))?;
     fsync_directory(&files.member_dir)
@@ -186,7 +217,9 @@ struct ProgressLoggingReader<'a> {
 impl Read for ProgressLoggingReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let read = self.file.read(buffer)?;
-        (self.bytes, self.reads) = (self.bytes + read as u64, self.reads + 1);
+        self.bytes += read as u64;
+        self.reads += 1;
+
         if self.reads.is_multiple_of(64) && self.logged.elapsed() >= PROGRESS_LOG_INTERVAL {
             self.logged = Instant::now();
             let event = "takeover_progress";
