@@ -20,11 +20,13 @@ const DNS_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) fn advertised_urls(flags: &Flags, flag: &str, listen_flag: &str) -> Vec<String> {
     let given = sorted_unique_urls(split_urls(flags.string_value(flag)));
     let default = find_flag(flag).expect("the flag is in the table").default;
+
     // If `--initial-cluster` lists this member on `localhost`, it must advertise that URL.
     let is_pinned = flag == "initial-advertise-peer-urls"
         && flags.string_value("discovery-endpoints").is_empty()
         && flags.string_value("discovery-srv").is_empty()
         && own_initial_cluster_urls(flags).iter().any(|url| url == default);
+
     let listening = sorted_unique_urls(split_urls(flags.string_value(listen_flag)));
     let first = listening.first().and_then(|url| Endpoint::parse(url).ok());
     if let Some(Endpoint { socket: Socket::Tcp(host, port), .. }) = first
@@ -75,10 +77,9 @@ fn default_route_source_ip() -> Option<IpAddr> {
 /// Refuses a URL without a host, which an unset variable in `http://${POD_IP}:2380` leaves.
 pub(super) fn reject_empty_hosts(flag: &str, advertised: &[String]) -> Result<(), FlagError> {
     let lacks_host = |url: &&String| Endpoint::parse(url).is_ok_and(|url| url.host() == Some(""));
-    advertised.iter().find(lacks_host).map_or(Ok(()), |url| {
-        let text = format!("--{flag} {url:?} must be \"host:port\" (unexpected empty host)");
-        Err(FlagError::new(text))
-    })
+    let Some(url) = advertised.iter().find(lacks_host) else { return Ok(()) };
+    let text = format!("--{flag} {url:?} must be \"host:port\" (unexpected empty host)");
+    Err(FlagError::new(text))
 }
 
 /// Waits until the host names resolve that are needed to match a new member's advertised peer URLs
@@ -91,6 +92,7 @@ pub(super) fn await_peer_dns_names(flags: &Flags, advertised: &[String]) -> Resu
     if !is_compared || own == advertised || own.len() != advertised.len() {
         return Ok(());
     }
+
     let begin = Instant::now();
     for url in own.iter().chain(advertised) {
         while let Err(error) = resolve_url_addresses(url) {

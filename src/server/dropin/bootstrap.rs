@@ -50,15 +50,16 @@ impl BootstrapSettings {
         name: &str,
         advertised: &[String],
     ) -> Result<BootstrapSettings, FlagError> {
-        let own = || NamedMembers::from([(name.to_owned(), advertised.to_vec())]);
         let is_joining = flags.string_value("initial-cluster-state") == "existing";
         let srv = SrvDiscovery::from_flags(flags, advertised)?;
         let discovery = V3Discovery::from_flags(flags)?;
         let is_static = discovery.is_none() && srv.is_none();
-        let members = match flags.is_given("initial-cluster") && is_static {
-            true => parse_initial_cluster(flags.string_value("initial-cluster"))?,
-            false => own(),
+        let members = if flags.is_given("initial-cluster") && is_static {
+            parse_initial_cluster(flags.string_value("initial-cluster"))?
+        } else {
+            NamedMembers::from([(name.to_owned(), advertised.to_vec())])
         };
+
         if name.is_empty() {
             return Err(FlagError::new("--name is empty"));
         }
@@ -75,6 +76,7 @@ impl BootstrapSettings {
             );
             return Err(FlagError::new(text));
         }
+
         let mut all: Vec<_> = members.values().flatten().collect();
         all.sort_unstable();
         if all.windows(2).any(|pair| pair[0] == pair[1]) {
@@ -82,10 +84,12 @@ impl BootstrapSettings {
                 format!("initial cluster {} has duplicate url", format_initial_cluster(&members));
             return Err(FlagError::new(text));
         }
+
         if is_joining && discovery.is_some() {
             let text = "discovery is for new clusters, not for --initial-cluster-state=existing";
             return Err(FlagError::new(text));
         }
+
         let token = match &discovery {
             Some(discovery) => discovery.token.clone(),
             None => flags.string_value("initial-cluster-token").to_owned(),
@@ -95,9 +99,14 @@ impl BootstrapSettings {
 
     /// Returns the settings with which the member `name` joins the existing cluster of `members`.
     pub(super) fn joining(name: &str, members: NamedMembers) -> BootstrapSettings {
-        let name = name.to_owned();
-        let token = String::new();
-        BootstrapSettings { name, members, token, is_joining: true, discovery: None, srv: None }
+        BootstrapSettings {
+            name: name.to_owned(),
+            members,
+            token: String::new(),
+            is_joining: true,
+            discovery: None,
+            srv: None,
+        }
     }
 
     /// Returns whether the flags name other members, directly or through SRV records.
@@ -117,11 +126,14 @@ impl BootstrapSettings {
         if let Some(srv) = self.srv.take() {
             self.members = srv.discover_members().await?;
         }
+
         let own = MemberId::derived(&self.members[&self.name], &self.token);
         let identity = Origin::for_initial_member(own, &self.members, &self.token).identity;
+
         transport.beacon().set_empty();
         repairs.close(transport, Some(identity));
         repairs.maybe_start_standby_server(sockets, transport);
+
         let founds = (!self.is_joining).then_some(identity.cluster);
         let found =
             lost::detect_own_data_loss(transport, repairs, &self.name, &self.members, founds)
@@ -129,6 +141,7 @@ impl BootstrapSettings {
         let Some((list, old)) = found else {
             return self.resolve_origin(transport).await;
         };
+
         let others = list.members.into_iter().filter(|member| member.id != old.0);
         let lost = LostMember {
             text: "the data directory is empty".to_owned(),
@@ -137,15 +150,20 @@ impl BootstrapSettings {
             urls: others.flat_map(|member| member.peer_ur_ls).collect(),
             waits: true,
         };
+
         let claimed = claim(repairs, transport, lost).await;
-        claimed.map(|it| Origin::joined(it.member, it.cluster)).map_err(|declined| match declined {
-            RepairError::Failed(report) => report,
-            RepairError::Because(why) => {
+        match claimed {
+            Ok(identity) => Ok(Origin::joined(identity.member, identity.cluster)),
+            Err(RepairError::Failed(report)) => Err(report),
+            Err(RepairError::Because(why)) => {
                 let report = already_bootstrapped_error(old);
                 // Start scripts look at the end of the reason.
-                Report { what: format!("{}; it is not replaced: {why}", report.what), ..report }
+                Err(Report {
+                    what: format!("{}; it is not replaced: {why}", report.what),
+                    ..report
+                })
             }
-        })
+        }
     }
 
     /// Determines the cluster ID, member ID and initial members with which this member starts.
@@ -157,24 +175,32 @@ impl BootstrapSettings {
         if self.is_joining {
             return self.resolve_join_origin(transport).await;
         }
+
         let own = MemberId::derived(&self.members[&self.name], &self.token);
+
         let (clusters, compatible) = self.query_peer_member_lists(transport).await?;
+
         // The pods of a StatefulSet share their flags, so a re-added pod also has the state `new`.
         let cluster = Origin::for_initial_member(own, &self.members, &self.token).identity.cluster;
-        let lists = clusters.iter().filter(|list| list.cluster == cluster && compatible.is_none());
-        if let Some(list) = lists.max_by_key(|list| list.applied)
+        let lists = clusters.iter().filter(|list| list.cluster == cluster);
+        if compatible.is_none()
+            && let Some(list) = lists.max_by_key(|list| list.applied)
             && let Some(id) = lost::unstarted_member_id(list, &self.members[&self.name])
         {
             return Ok(Origin::joined(id, list.cluster));
         }
+
+        // A member that has served and lost its data must not vote a second time.
         if clusters.iter().any(|cluster| has_served_clients(cluster, own)) {
             return Err(already_bootstrapped_error(own));
         }
+
         if let Some(discovery) = &self.discovery {
             let list =
                 discovery.discover_members(own, &format_initial_cluster(&self.members)).await?;
             self.members = parse_initial_cluster(&list)?;
         }
+
         let origin = Origin::for_initial_member(own, &self.members, &self.token);
         if clusters.iter().any(|cluster| was_removed(cluster, &origin)) {
             return Err(member_removed_error(own));
@@ -182,6 +208,7 @@ impl BootstrapSettings {
         if let Some(id) = clusters.iter().find_map(|cluster| rejoined_id(cluster, &origin)) {
             return Err(already_bootstrapped_error(id));
         }
+
         match compatible {
             None if clusters.iter().any(|cluster| is_restored_form(cluster, &origin)) => {
                 Err(missing_restore_error())
@@ -204,6 +231,7 @@ impl BootstrapSettings {
         let others = self.members.iter().filter(|(name, _)| **name != self.name);
         let mut lists = Vec::new();
         let mut programs = Vec::new();
+
         for answer in join_all(others.map(|(_, urls)| transport.members_and_program(urls))).await {
             match answer {
                 Ok((list, program)) => {
@@ -219,9 +247,14 @@ impl BootstrapSettings {
                 }
             }
         }
+
         let is_finished = programs.iter().any(|(_, program)| *program == Program::Finished);
         let release = programs.iter().filter_map(|(_, program)| program.stock_release()).min();
-        Ok((lists, programs.first().filter(|_| !is_finished).map(|(id, _)| (*id, release))))
+        let compatible = match programs.first() {
+            Some((cluster, _)) if !is_finished => Some((*cluster, release)),
+            _ => None,
+        };
+        Ok((lists, compatible))
     }
 
     /// Finds this member's ID in an existing cluster, for `--initial-cluster-state=existing`.
@@ -231,6 +264,7 @@ impl BootstrapSettings {
             // Stock etcd does not report the applied index of its member list.
             lists.retain(|list| self.find_own_member(list).is_ok());
         }
+
         let stock_release = compatible.and_then(|(_, release)| release);
         Ok(Origin {
             is_compatible: compatible.is_some(),
@@ -247,6 +281,7 @@ impl BootstrapSettings {
                        it prints";
             Kind::STORE.report("cannot join the cluster", fix).because(why)
         };
+
         let Some(newest) = lists.into_iter().max_by_key(|list| list.applied) else {
             let why = "cannot fetch cluster info from peer urls: could not retrieve cluster \
                        information from the given URLs";
@@ -276,6 +311,7 @@ impl BootstrapSettings {
         if cluster.members.len() != self.members.len() {
             return Err("member count is unequal".to_owned());
         }
+
         let mut unpaired: Vec<_> = cluster.members.iter().collect();
         let mut names: Vec<_> = self.members.iter().collect();
         let mut own = None;
@@ -291,6 +327,7 @@ impl BootstrapSettings {
                 false
             });
         }
+
         if let Some(member) = unpaired.first() {
             let id = MemberId(member.id);
             let urls = member.peer_ur_ls.join(",");
@@ -325,7 +362,9 @@ pub fn parse_initial_cluster(text: &str) -> Result<NamedMembers, FlagError> {
         check_url_syntax(url).map_err(wrong)?;
         members.entry(name.to_owned()).or_default().push(url.to_owned());
     }
-    members.values_mut().for_each(|urls| urls.sort_unstable());
+    for urls in members.values_mut() {
+        urls.sort_unstable();
+    }
     Ok(members)
 }
 
@@ -357,9 +396,11 @@ fn rejoined_id(cluster: &MemberList, origin: &Origin) -> Option<MemberId> {
     if !initial.iter().any(|member| has_served_clients(cluster, MemberId(member.id))) {
         return None;
     }
+
     let own = initial.iter().find(|member| member.id == origin.identity.member.0)?;
-    let is_own =
-        |it: &&Member| it.name == own.name && are_urls_identical(&it.peer_ur_ls, &own.peer_ur_ls);
+    let is_own = |member: &&Member| {
+        member.name == own.name && are_urls_identical(&member.peer_ur_ls, &own.peer_ur_ls)
+    };
     let id = MemberId(cluster.members.iter().find(is_own)?.id);
     has_served_clients(cluster, id).then_some(id)
 }

@@ -62,18 +62,21 @@ impl V3Discovery {
             let text = "--initial-cluster and --discovery-endpoints are both set: give only one";
             return Err(FlagError::new(text));
         }
+
         let (user, password) = match flags.string_value("discovery-user").split_once(':') {
             Some((user, password)) => (user, password),
             None => {
                 (flags.string_value("discovery-user"), flags.string_value("discovery-password"))
             }
         };
-        let user = user.to_owned();
-        let password = password.to_owned();
-        let credentials = (!user.is_empty()).then_some(Credentials { user, password });
+        let credentials = if user.is_empty() {
+            None
+        } else {
+            Some(Credentials { user: user.to_owned(), password: password.to_owned() })
+        };
         let request_timeout = flags.duration_value("discovery-request-timeout");
         let options = Options { request_timeout, credentials };
-        let token = token.to_owned();
+
         let tls = discovery_tls_options(flags);
         let files = ["discovery-cert", "discovery-key", "discovery-cacert"];
         let has_tls = files.iter().any(|file| !flags.string_value(file).is_empty())
@@ -81,7 +84,7 @@ impl V3Discovery {
             || !flags.is_on("discovery-insecure-transport");
         let endpoints =
             endpoints.iter().map(|endpoint| normalize_client_endpoint(endpoint, has_tls)).collect();
-        Ok(Some(V3Discovery { token, endpoints, options, tls }))
+        Ok(Some(V3Discovery { token: token.to_owned(), endpoints, options, tls }))
     }
 
     /// Registers this member with the discovery service under its ID `own`, and waits for the other
@@ -96,6 +99,7 @@ impl V3Discovery {
         let refused = |why: String| {
             Kind::STORE.report("failed to bootstrap; discovery failed", fix).because(why)
         };
+
         let channels = self.create_grpc_channels().map_err(refused)?;
         let store = EtcdStore::over_each(&channels, self.options.clone());
         loop {
@@ -115,17 +119,17 @@ impl V3Discovery {
     fn create_grpc_channels(&self) -> Result<Vec<(String, Channel)>, String> {
         let is_secure = |url: &str| url.starts_with("https:") || url.starts_with("unixs:");
         let needs_tls = self.endpoints.iter().any(|endpoint| is_secure(endpoint));
+        let mut tls = None;
         if needs_tls {
             self.tls.check_client_files("discovery-").map_err(|bad| bad.to_string())?;
+            tls = Some(ClientTls::new(&self.tls).map_err(|why| why.to_string())?);
         }
-        let tls = needs_tls.then(|| ClientTls::new(&self.tls)).transpose();
-        let tls = tls.map_err(|why| why.to_string())?;
+
         let channel = |endpoint: &String| match connect_to(endpoint, tls.as_ref()) {
             Ok(channel) => Ok((endpoint.clone(), channel)),
-            Err(why) => Err(redact_url_credentials(&format!(
-                "{endpoint:?} is not a valid endpoint: \
-                                                        {why}"
-            ))),
+            Err(why) => {
+                Err(redact_url_credentials(&format!("{endpoint:?} is not a valid endpoint: {why}")))
+            }
         };
         self.endpoints.iter().map(channel).collect()
     }
@@ -142,6 +146,7 @@ impl V3Discovery {
         let size = std::str::from_utf8(&size.value).ok().and_then(|size| size.trim().parse().ok());
         let size = size.filter(|size: &usize| *size > 0);
         let size = size.ok_or_else(|| permanent_discovery_error("discovery: size key is bad"))?;
+
         let key = self.registry_key(&format!("members/{own}"));
         let prefix = self.registry_key("members/");
         let is_listed = |founders: &[KV]| founders.iter().any(|founder| founder.key == key);
@@ -149,16 +154,17 @@ impl V3Discovery {
         if !is_listed(&founders) && founders.len() < size {
             store.put(&key, member.as_bytes()).await?;
         }
+
         loop {
             let listing = store.list(&prefix).await?;
             let founders = first_registered_members(listing.items, size);
-            match (founders.len() == size, is_listed(&founders)) {
-                (true, true) => return to_initial_cluster(&founders),
-                (true, false) => {
+            if founders.len() == size {
+                if !is_listed(&founders) {
                     return Err(permanent_discovery_error("discovery: cluster is full"));
                 }
-                (false, _) => {}
+                return to_initial_cluster(&founders);
             }
+
             let found = founders.len();
             tracing::info!(size, found, "waiting for peers from discovery service");
             let next = Revision(listing.revision.0 + 1);

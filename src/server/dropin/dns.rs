@@ -49,6 +49,7 @@ impl SrvDomain {
         let lookups =
             queries.iter().map(|(query, is_secure)| query_srv_records(&servers, query, *is_secure));
         let outcomes = join_all(lookups).await;
+
         let mut records = Vec::new();
         let mut errors = Vec::new();
         for ((query, _), outcome) in queries.iter().zip(outcomes) {
@@ -60,6 +61,7 @@ impl SrvDomain {
                 }
             }
         }
+
         if records.is_empty() {
             return Err(format!("error querying DNS SRV records: {}", errors.join("; ")));
         }
@@ -75,10 +77,9 @@ async fn query_srv_records(
 ) -> Result<Vec<SrvRecord>, String> {
     let mut failure = None;
     for name in servers.full_names(query) {
-        match servers
-            .ask(&name, SRV_RECORD_TYPE, |response| dns::records::<6>(response, SRV_RECORD_TYPE))
-            .await
-        {
+        let asked = servers
+            .ask(&name, SRV_RECORD_TYPE, |response| dns::records::<6>(response, SRV_RECORD_TYPE));
+        match asked.await {
             Ok(found) if !found.is_empty() => return parse_srv_answers(&found, is_secure),
             Ok(_) => {}
             Err(why) => failure = failure.or(Some(why)),
@@ -99,6 +100,7 @@ fn parse_srv_answers(
         let endpoint = Endpoint { is_secure, socket: Socket::Tcp(host, port) };
         records.push(SrvRecord { endpoint, priority, weight });
     }
+
     records.sort_by_cached_key(|record| (record.priority, record.endpoint.to_string()));
     if records.is_empty() { Err("no record has a valid target".to_owned()) } else { Ok(records) }
 }

@@ -97,12 +97,14 @@ pub(super) struct FileSettings {
 pub(super) fn read_config_file(path: &str) -> Result<FileSettings, FlagError> {
     let text = small_file::read_text(path, CONFIG_BYTES_MAX)
         .map_err(|why| FlagError::new(format!("cannot read {path}: {why}")))?;
+
     // No-break spaces come with text copied from a web page, and are no whitespace in YAML.
     let has_one = |line: &str| line.split('#').next().is_some_and(|it| it.contains('\u{a0}'));
     let space = text
         .lines()
         .position(has_one)
         .map(|at| format!("line {} has a no-break space (U+00A0): type a plain space", at + 1));
+
     let cause = space.as_ref().map(|space| format!("; {space}")).unwrap_or_default();
     let mut contents =
         parse_config_text(&text).map_err(|why| FlagError::new(format!("{path}: {why}{cause}")))?;
@@ -116,6 +118,7 @@ fn parse_config_text(text: &str) -> Result<FileSettings, FlagError> {
         Ok(json) => YamlDocument { root: YamlValue::from_json(&json), warnings: Vec::new() },
         Err(_) => parse_lenient_yaml(text).map_err(FlagError::new)?,
     };
+
     let mut contents = FileSettings { warnings, ..FileSettings::default() };
     if root.typed_value() == TypedValue::Nothing {
         contents.warnings.push("the file has no settings: all have their defaults".to_owned());
@@ -135,6 +138,7 @@ impl FileSettings {
                 return Err(FlagError::new(format!("{place} must have keys and values")));
             }
         };
+
         let mut old = Vec::new();
         for YamlMapEntry { key, value, .. } in entries {
             let key = format!("{prefix}{}", key.to_ascii_lowercase());
@@ -147,6 +151,7 @@ impl FileSettings {
                 self.read_key(key, value)?;
             }
         }
+
         // The `experimental-` keys are read last, because the current keys win.
         for (key, value) in old {
             self.read_experimental_key(key, value);
@@ -165,19 +170,20 @@ impl FileSettings {
             self.warnings.push(format!("the key {key} has no effect: write it as {inside}"));
             return Ok(());
         }
+
         let name = all_nested_keys().find(|(inside, _)| *inside == key).map(|(_, name)| *name);
-        match find_flag(name.unwrap_or(&key))
-            .filter(|flag| !FLAGS_WITHOUT_FILE_KEY.contains(&flag.name))
-        {
-            Some(flag)
-                if is_dropped_flag(flag) && validate_key_value(flag, &key, value).is_err() =>
-            {
+        let flag = match find_flag(name.unwrap_or(&key)) {
+            Some(flag) if !FLAGS_WITHOUT_FILE_KEY.contains(&flag.name) => flag,
+            _ => {
                 self.unknown.push(key);
+                return Ok(());
             }
-            Some(flag) => {
-                self.given.extend(validate_key_value(flag, &key, value)?.map(|it| (flag.name, it)));
-            }
-            None => self.unknown.push(key),
+        };
+
+        match validate_key_value(flag, &key, value) {
+            Ok(text) => self.given.extend(text.map(|text| (flag.name, text))),
+            Err(_) if is_dropped_flag(flag) => self.unknown.push(key),
+            Err(why) => return Err(why),
         }
         Ok(())
     }
@@ -191,6 +197,7 @@ impl FileSettings {
         let spelt = key.replace("catch-up", "catchup");
         let name =
             FORMERLY_EXPERIMENTAL_FLAGS.iter().find(|name| spelt == format!("experimental-{name}"));
+
         let warning = if let Some(gate) = gate
             && let Some(is_on) = boolean(&normalize_yaml_boolean(value.scalar_text()))
         {
@@ -232,6 +239,7 @@ fn validate_key_value(
         }
         _ => {}
     }
+
     let Some(text) = to_flag_syntax(flag, value) else { return Ok(None) };
     check_flag_value(flag, &text)
         .map_err(|why| FlagError::new(format!("invalid value {text:?} for {key}: {why}")))?;

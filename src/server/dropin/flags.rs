@@ -339,6 +339,7 @@ pub fn help() -> String {
          the members.\n\n  etcd grpc-proxy start [flags]\n    Forward gRPC calls to the \
          members.\n\nFlags:\n\n",
     );
+
     for Flag { name, kind, default, effect, help } in all_flags() {
         let value = match kind {
             Bool if *default == "true" => "=true",
@@ -365,7 +366,11 @@ pub fn help() -> String {
 /// (`Some(false)`), or are refused (`None`).
 #[cfg(any(test, feature = "testing"))]
 pub fn flag_rows(has_effect: Option<bool>) -> Vec<[String; 3]> {
-    let effect = has_effect.map_or(Refused, |has_effect| if has_effect { Works } else { HasNone });
+    let effect = match has_effect {
+        Some(true) => Works,
+        Some(false) => HasNone,
+        None => Refused,
+    };
     let row = |Flag { name, default, help, .. }: &Flag| {
         let default = if default.is_empty() { String::new() } else { format!("`{default}`") };
         [format!("`--{name}`"), default, (*help).to_owned()]

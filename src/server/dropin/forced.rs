@@ -29,6 +29,7 @@ pub(super) async fn must_force(settings: &Settings, transport: &Transport, has_d
     if !settings.replica.force_new_cluster || !has_data {
         return false;
     }
+
     if !Box::pin(is_force_flag_forgotten(settings, transport)).await {
         if !settings.is_pod {
             let hint = "restart all clients that watch, or run kat-agent recover";
@@ -36,6 +37,7 @@ pub(super) async fn must_force(settings: &Settings, transport: &Transport, has_d
         }
         return true;
     }
+
     let text = "ignoring --force-new-cluster, because other members have joined this cluster";
     let hint = "remove the flag. If those members are lost, run kat-agent recover, or start once \
                 without the flag, and then with it";
@@ -50,9 +52,11 @@ async fn is_force_flag_forgotten(settings: &Settings, transport: &Transport) -> 
     let options = settings.replica.clone();
     let read = open_blocking(move || read_members(&member_dir, &options)).await;
     let Ok((identity, members)) = read else { return is_spent };
+
     let ids: Vec<_> = members.iter().map(|member| MemberId(member.id)).collect();
     let (own, mut others): (Vec<_>, Vec<_>) =
         members.into_iter().partition(|member| member.id == identity.member.0);
+
     if is_spent {
         // A member that was added, but has never started, has no name.
         return others.iter().any(|member| !member.name.is_empty());
@@ -60,17 +64,22 @@ async fn is_force_flag_forgotten(settings: &Settings, transport: &Transport) -> 
 
     // A copy of the disk at another address is meant to leave the running cluster.
     let urls = &settings.urls.advertise_peers;
-    let is_in_place = own.iter().flat_map(|it| &it.peer_ur_ls).any(|url| urls.contains(url));
+    let is_in_place =
+        own.iter().flat_map(|member| &member.peer_ur_ls).any(|url| urls.contains(url));
     let has_initial_members = ClusterId::derived(&ids) == identity.cluster;
     if !is_in_place || has_initial_members {
         return false;
     }
+
     others.retain(|member| !member.is_learner);
     let expects_this_member = |peer: &&PeerIdentity| {
-        peer.cluster == identity.cluster && peer.members.iter().any(|it| it.id == identity.member.0)
+        let lists_this_member = peer.members.iter().any(|member| member.id == identity.member.0);
+        peer.cluster == identity.cluster && lists_this_member
     };
     let peers = identify_members(transport, &others).await;
     let running = peers.iter().flatten().filter(expects_this_member).count();
+
+    // Half of the other voters are enough for a quorum, together with this member.
     0 < running && others.len() <= 2 * running
 }
 

@@ -28,16 +28,14 @@ pub(super) fn bind_client_listeners(settings: &Settings) -> Result<ClientListene
                     secure url";
         return Err(FlagError::new(text).into());
     }
+
     let tls = settings.tls.client.load_server_tls(&settings.data_dir, &all)?;
     let serves = if listen_http.is_empty() { Protocols::All } else { Protocols::Grpc };
     let mut clients = bind_listeners(settings, "clients", listen_clients, tls.as_ref(), serves)?;
-    clients.extend(bind_listeners(
-        settings,
-        "clients",
-        listen_http,
-        tls.as_ref(),
-        Protocols::Http,
-    )?);
+    let http_only =
+        bind_listeners(settings, "clients", listen_http, tls.as_ref(), Protocols::Http)?;
+    clients.extend(http_only);
+
     let metrics =
         bind_listeners(settings, "metrics", listen_metrics, tls.as_ref(), Protocols::Http)?;
     Ok(ClientListeners { clients, metrics })
@@ -66,12 +64,15 @@ fn bind_listeners(
         if urls[..at].iter().any(|before| before.address.is_same_socket(address)) {
             continue;
         }
+
         let same = || urls.iter().filter(|other| other.address.is_same_socket(address));
+        let has_secure_url = same().any(|url| url.endpoint.is_secure);
         let manner = ListenerConfig {
             accepts_plain: same().any(|url| !url.endpoint.is_secure),
-            tls: tls.filter(|_| same().any(|url| url.endpoint.is_secure)).cloned(),
+            tls: if has_secure_url { tls.cloned() } else { None },
             protocols: serves,
         };
+
         let bound = match address {
             ListenAddress::Tcp(address) => {
                 listen_dual_stack(*address, reuses_port).map(Listener::from)
@@ -99,6 +100,7 @@ fn bind_error(kind: &str, address: &ListenAddress, why: &io::Error) -> Report {
         ),
         _ => (why.to_string(), "correct the URL, or the permissions of this process"),
     };
+
     let report = Kind::PORT_TAKEN.report(format!("failed to listen for {kind}"), fix);
     Report { exit: 1, ..report.because(format!("listen {network} {address}: bind: {why}")) }
 }
@@ -113,6 +115,7 @@ pub(super) fn log_ready_to_serve(clients: &[Listener]) {
             Protocols::Grpc => "grpc",
             Protocols::Http => "http",
         };
+
         tracing::info!("ready to serve client requests");
         if listener.config().accepts_plain {
             let text = "serving client traffic insecurely; this is strongly discouraged!";
@@ -122,6 +125,7 @@ pub(super) fn log_ready_to_serve(clients: &[Listener]) {
             tracing::info!(traffic, address, "serving client traffic securely");
         }
     }
+
     // The npm package @testcontainers/etcd waits for the status.
     tracing::info!(service = "", status = "SERVING", "grpc service status changed");
     tracing::info!("now serving peer/client/metrics");

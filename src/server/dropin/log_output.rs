@@ -30,6 +30,7 @@ pub fn start_log(flags: &Flags) -> Result<(), FlagError> {
             return Err(FlagError::syntax(text));
         }
     };
+
     let form = match flags.string_value("log-format") {
         "json" => LineFormat::Etcd,
         "console" => LineFormat::EtcdConsole,
@@ -38,10 +39,12 @@ pub fn start_log(flags: &Flags) -> Result<(), FlagError> {
             return Err(FlagError::new(text));
         }
     };
+
     let logger = flags.string_value("logger");
     if !["zap", "capnslog"].contains(&logger) {
         return Err(FlagError::new(format!("unknown logger option {logger:?}")));
     }
+
     let mut names = flags.list_value("log-outputs");
     // Each line is written once, however often an output is named.
     for name in names.iter_mut().filter(|name| *name == "default") {
@@ -49,6 +52,7 @@ pub fn start_log(flags: &Flags) -> Result<(), FlagError> {
     }
     names.sort_unstable();
     names.dedup();
+
     if names.iter().any(|name| name == JOURNALD_OUTPUT) {
         if names.len() > 1 {
             let text =
@@ -59,6 +63,7 @@ pub fn start_log(flags: &Flags) -> Result<(), FlagError> {
             return Ok(());
         }
     }
+
     let rotation = parse_rotation_flags(flags, &names)?;
     let mut outputs = Vec::new();
     for name in &names {
@@ -69,9 +74,11 @@ pub fn start_log(flags: &Flags) -> Result<(), FlagError> {
                 .map_err(|why| FlagError::new(format!("open sink {path:?}: {why}")))?,
         });
     }
+
     if outputs.is_empty() {
         outputs.push(Output::Stderr);
     }
+
     log::write_to(outputs, form, log::filter(level));
     Ok(())
 }

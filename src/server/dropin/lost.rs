@@ -48,12 +48,11 @@ pub(super) async fn detect_own_data_loss(
 ) -> Result<Option<(MemberList, MemberId)>, Report> {
     let others: Vec<_> = members.iter().filter(|(other, _)| *other != name).collect();
     let lost_id = |PeerClusterInfo { list, is_restored, .. }: &PeerClusterInfo| {
-        let own = list
-            .members
-            .iter()
-            .find(|it| is_own_lost_member(it, name, &members[name], *is_restored));
-        own.map(|own| MemberId(own.id))
+        let is_own =
+            |member: &&Member| is_own_lost_member(member, name, &members[name], *is_restored);
+        list.members.iter().find(is_own).map(|own| MemberId(own.id))
     };
+
     loop {
         let lists =
             join_all(others.iter().map(|(_, urls)| query_peer_cluster(transport, urls, founds)));
@@ -63,21 +62,24 @@ pub(super) async fn detect_own_data_loss(
             join_all(callers.chunks(1).map(|url| query_peer_cluster(transport, url, founds)));
         let (lists, empty, of_callers) = tokio::join!(lists, empty, of_callers);
         repairs.host().check_unchanged()?;
-        let lists = others.iter().zip(lists).filter_map(|((name, _), it)| Some((*name, it?)));
-        let of_callers = callers.iter().zip(of_callers).filter_map(|(url, it)| Some((url, it?)));
+
+        let lists = others.iter().zip(lists).filter_map(|((name, _), peer)| Some((*name, peer?)));
+        let of_callers =
+            callers.iter().zip(of_callers).filter_map(|(url, peer)| Some((url, peer?)));
         // A connecting peer may be a leftover of a cluster that the operator has abandoned.
-        let is_own = |it: &PeerClusterInfo| {
-            founds.is_none_or(|own| own == it.list.cluster) && lost_id(it).is_some()
+        let is_own = |peer: &PeerClusterInfo| {
+            founds.is_none_or(|own| own == peer.list.cluster) && lost_id(peer).is_some()
         };
-        let newest = lists.max_by_key(|(_, it)| it.list.applied).or_else(|| {
-            of_callers.filter(|(_, it)| is_own(it)).max_by_key(|(_, it)| it.list.applied)
+        let newest = lists.max_by_key(|(_, peer)| peer.list.applied).or_else(|| {
+            of_callers.filter(|(_, peer)| is_own(peer)).max_by_key(|(_, peer)| peer.list.applied)
         });
+
         if let Some((other, newest)) = newest {
             if let Some(own) = lost_id(&newest) {
                 return Ok(Some((newest.list, own)));
             }
             let is_added = unstarted_member_id(&newest.list, &members[name]).is_some();
-            if !newest.is_foreign || is_added && founds == Some(newest.list.cluster) {
+            if !newest.is_foreign || (is_added && founds == Some(newest.list.cluster)) {
                 return Ok(None);
             }
             let reason = format!("{other} has the data of a cluster that lacks this member");
@@ -87,11 +89,13 @@ pub(super) async fn detect_own_data_loss(
             repairs.pause(Waiter::Member, reason, hint).await;
             continue;
         }
+
         let silent = others.iter().zip(empty).filter(|(_, is_empty)| !is_empty);
         let silent: Vec<_> = silent.map(|((name, _), _)| name.as_str()).collect();
         if silent.is_empty() && founds.is_some() {
             return Ok(None);
         }
+
         let silent = if silent.is_empty() { "a call".to_owned() } else { silent.join(", ") };
         let reason = format!("waiting for {silent}: a member that is silent may have the data");
         let hint = "start all initial members; without KAT_REPAIR=replace, a majority of them \
@@ -103,10 +107,11 @@ pub(super) async fn detect_own_data_loss(
 /// Returns the ID of the member that an operator has added with `peer_urls`, if that member has
 /// never started.
 pub(super) fn unstarted_member_id(list: &MemberList, peer_urls: &[String]) -> Option<MemberId> {
-    let unstarted =
-        list.members.iter().filter(|it| it.name.is_empty() && it.client_ur_ls.is_empty());
-    let mut own = unstarted.filter(|it| it.peer_ur_ls.iter().any(|url| peer_urls.contains(url)));
-    own.next().map(|member| MemberId(member.id))
+    let own = list.members.iter().find(|member| {
+        let is_unstarted = member.name.is_empty() && member.client_ur_ls.is_empty();
+        is_unstarted && member.peer_ur_ls.iter().any(|url| peer_urls.contains(url))
+    });
+    own.map(|member| MemberId(member.id))
 }
 
 /// Queries the peer at `urls` for its member list. Returns `None` if the peer does not respond or
@@ -116,12 +121,16 @@ async fn query_peer_cluster(
     urls: &[String],
     founds: Option<ClusterId>,
 ) -> Option<PeerClusterInfo> {
-    let answer = transport.members_and_program(urls).await.ok();
-    let (list, program) = answer.filter(|(list, _)| !list.members.is_empty())?;
+    let (list, program) = transport.members_and_program(urls).await.ok()?;
+    if list.members.is_empty() {
+        return None;
+    }
+
     // A member that joins, or enters the compatible phase, gets its log from the raft leader.
-    let Some(founds) = founds.filter(|_| program == Program::Finished) else {
+    let (Some(founds), Program::Finished) = (founds, &program) else {
         return Some(PeerClusterInfo { list, is_restored: false, is_foreign: false });
     };
+
     let origins =
         join_all(urls.iter().map(|url| transport.identify(url, PEER_IDENTIFY_TIMEOUT))).await;
     let history = origins.into_iter().flatten().next()?.history;

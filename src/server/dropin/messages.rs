@@ -68,12 +68,14 @@ pub(super) fn log_flag_notes(settings: &Settings) {
             ),
         }
     }
+
     for (_, text) in DEPRECATED_FLAG_WARNINGS.iter().filter(|(flag, _)| flags.is_given(flag)) {
         tracing::warn!("{text}");
     }
     if flags.string_value("logger") == "capnslog" {
         tracing::warn!("--logger=capnslog has no effect any more: the log has the format of zap");
     }
+
     let without_effect =
         [FlagSupport::HasNone, FlagSupport::Refused].map(|it| flags.non_default_flags(it)).concat();
     if !without_effect.is_empty() {
@@ -111,6 +113,7 @@ pub(super) fn log_startup_settings(settings: &Settings, is_initialized: bool) {
             fields.insert(flag.name.to_owned(), flag_value_as_json(flag, &settings.flags));
         }
     }
+
     fields.insert("etcd-version".to_owned(), json!(ETCD_VERSION));
     fields.insert("git-sha".to_owned(), json!(format!("kat-{}", env!("CARGO_PKG_VERSION"))));
     fields.insert("data-dir".to_owned(), json!(settings.data_dir));

@@ -7,6 +7,7 @@ pub(super) fn parse_go_integer(text: &str) -> Option<i128> {
     if !unsigned.starts_with(|first: char| first.is_ascii_digit()) {
         return None;
     }
+
     let plain = unsigned.replace('_', "").to_ascii_lowercase();
     let (digits, radix) = match plain.split_at_checked(2) {
         Some(("0x", digits)) => (digits, 16),
@@ -15,8 +16,12 @@ pub(super) fn parse_go_integer(text: &str) -> Option<i128> {
         _ if plain.starts_with('0') && !plain.contains(['8', '9']) => (plain.as_str(), 8),
         _ => (plain.as_str(), 10),
     };
-    let number = i128::from_str_radix(digits, radix).ok();
-    let number = number.filter(|_| !digits.starts_with(['-', '+']))?;
+
+    // `from_str_radix` would accept a second sign.
+    if digits.starts_with(['-', '+']) {
+        return None;
+    }
+    let number = i128::from_str_radix(digits, radix).ok()?;
     Some(if text.starts_with('-') { -number } else { number })
 }
 

@@ -42,9 +42,10 @@ pub(super) async fn open_or_create_member(
     sockets: Sockets<'_>,
 ) -> Result<OpenedMember, Report> {
     let opened = Box::pin(prepare_and_open_member(settings, repairs, sockets)).await;
-    opened.map_err(
-        |why| if settings.pod.is_some() { pod::on_start_refused(repairs, why) } else { why },
-    )
+    match opened {
+        Err(why) if settings.pod.is_some() => Err(pod::on_start_refused(repairs, why)),
+        opened => opened,
+    }
 }
 
 /// Creates, takes over or repairs the member as needed, and opens it.
@@ -61,14 +62,22 @@ async fn prepare_and_open_member(
     // A takeover is planned before the lock is taken.
     let _pins = pin_existing_directories(&[data_dir, &data_dir.join(MEMBER)])?;
     check_foreign_files(settings).await?;
+
     let tls = settings.tls.peer.load_peer_tls(data_dir, &settings.urls.listen_peers)?;
     let transport = transport(tls.client, settings.local_address)?;
+
+    // This wait needs the peer port closed, so it comes before every step that binds the port.
     Box::pin(await_first_host(settings, &transport)).await?;
+
     // An embedded member is opened again with the settings of its first start.
-    let bootstrap = settings.bootstrap.clone().filter(|_| member_exists(data_dir) != Ok(true));
+    let bootstrap =
+        if member_exists(data_dir) == Ok(true) { None } else { settings.bootstrap.clone() };
     if bootstrap.is_some() {
         refuse_beside_migrated_member(data_dir)?;
     }
+
+    // A member that may have to wait for its peers binds the peer port early, so that the standby
+    // server can respond meanwhile.
     let mut bound = None;
     let server_tls = tls.server.as_ref();
     if let Some(pod) = &settings.pod {
@@ -80,12 +89,14 @@ async fn prepare_and_open_member(
         (_, Some(pod)) if needs_member() => {
             let (peers, _) = bound.insert(bind_peers_and_lock(settings, server_tls).await?);
             let sockets = Sockets { peers: peers.as_slice(), ..sockets };
-            Box::pin(pod::await_pod_origin(settings, pod, (&transport, repairs), sockets)).await?
+            Box::pin(pod::await_pod_origin(settings, pod, &transport, repairs, sockets)).await?
         }
         (Some(bootstrap), _)
             if repairs.setup().setting == Repair::Replace && bootstrap.names_other_members() =>
         {
-            wal_dir(settings).map_or(Ok(()), |it| refuse_orphaned_wal(data_dir, it))?;
+            if let Some(wal_dir) = wal_dir(settings) {
+                refuse_orphaned_wal(data_dir, wal_dir)?;
+            }
             let (peers, _) = bound.insert(bind_peers_and_lock(settings, server_tls).await?);
             let sockets = Sockets { peers: peers.as_slice(), ..sockets };
             Some(bootstrap.resolve_origin_or_replace(&transport, repairs, sockets).await?)
@@ -96,6 +107,8 @@ async fn prepare_and_open_member(
     if let Some(origin) = &origin {
         refuse_old_archive(settings, origin, &transport).await?;
     }
+
+    // A takeover binds the peer port only if it has to wait.
     let mut waiting = None;
     let stand_by = || {
         if bound.is_none() && waiting.is_none() {
@@ -106,14 +119,26 @@ async fn prepare_and_open_member(
         Ok(())
     };
     let takeover = plan_takeover(settings, repairs, &transport, stand_by).await?;
-    let locked = match (bound, waiting) {
+
+    // The next step may create or convert the member, so the port and the lock must be held.
+    let (peers, lock) = match (bound, waiting) {
         (Some(bound), _) => bound,
         (None, Some(peers)) => (peers, create_and_lock_dir(settings).await?),
         (None, None) => bind_peers_and_lock(settings, server_tls).await?,
     };
-    let opening =
-        open_locked_member(settings, repairs, &transport, sockets, locked, (origin, takeover));
+    let start = LockedStart { peers, lock, origin, takeover };
+    let opening = open_locked_member(settings, repairs, &transport, sockets, start);
     Box::pin(opening).await
+}
+
+/// The state of a start that has bound the peer port and locked the data directory.
+struct LockedStart {
+    peers: Vec<Listener>,
+    lock: Lock,
+    /// The IDs and the initial members, if the member has to be created.
+    origin: Option<Origin>,
+    /// The plan for a directory of stock etcd, and whether the member starts as compatible.
+    takeover: Option<(TakeoverPlan, bool)>,
 }
 
 /// Creates or takes over the member in the locked data directory, and opens it.
@@ -122,11 +147,13 @@ async fn open_locked_member(
     repairs: &Repairs,
     transport: &Transport,
     sockets: Sockets<'_>,
-    (peers, lock): (Vec<Listener>, Lock),
-    (origin, takeover): (Option<Origin>, Option<(TakeoverPlan, bool)>),
+    start: LockedStart,
 ) -> Result<OpenedMember, Report> {
+    let LockedStart { peers, lock, origin, takeover } = start;
     let data_dir = &settings.data_dir;
     refuse_unfinished_recovery(data_dir)?;
+
+    // Only now, under the lock, is it certain whether the directory has a member.
     let was_initialized = member_exists(data_dir)?;
     log_startup_settings(settings, was_initialized);
 
@@ -136,13 +163,15 @@ async fn open_locked_member(
     let mut settings = settings.clone();
     settings.replica.force_new_cluster = is_forced;
 
-    let for_member = (settings.clone(), transport.clone());
+    let member_settings = settings.clone();
+    let member_transport = transport.clone();
     open_blocking(move || create_or_take_over(&settings, origin, takeover, was_initialized))
         .await?;
     if !was_initialized && repairs.unfinished().is_some() {
         repairs.finish()?;
     }
-    let open = move || open_existing_member(&for_member.0, &for_member.1);
+
+    let open = move || open_existing_member(&member_settings, &member_transport);
     let member = repairs.open(Sockets { peers: &peers, ..sockets }, transport, open).await?;
     record_spent_force_flag(data_dir, is_flag_spent)?;
     Ok(OpenedMember { lock, member, peers, was_initialized, is_forced })
@@ -155,6 +184,7 @@ async fn check_foreign_files(settings: &Settings) -> Result<(), Report> {
     if !migration::may_have_copied_restore(&settings.data_dir) {
         return Ok(());
     }
+
     let lock = Lock::wait_and_acquire(&settings.data_dir).await?;
     let settings = settings.clone();
     let set_aside = move || {
@@ -179,9 +209,12 @@ fn create_or_take_over(
 ) -> Result<(), Report> {
     let data_dir = &settings.data_dir;
     let wal_dir = wal_dir(settings);
+
     match origin {
         Some(origin) if !was_initialized => {
-            wal_dir.map_or(Ok(()), |it| refuse_orphaned_wal(data_dir, it))?;
+            if let Some(wal_dir) = wal_dir {
+                refuse_orphaned_wal(data_dir, wal_dir)?;
+            }
             create(data_dir, &origin)
         }
         None if !was_initialized => {
@@ -239,6 +272,7 @@ async fn plan_takeover(
         )
     };
     let Some(plan) = open_blocking(read).await? else { return Ok(None) };
+
     while let Some(pod) = pod {
         // The volume may be left from a scale-down under etcd, if the migration finished without
         // it.
@@ -249,6 +283,7 @@ async fn plan_takeover(
         stand_by()?;
         scale::pause(&pod.set, transport, wait).await;
     }
+
     let is_compatible = migration::detect_compatible_phase(&plan, transport).await?;
     Ok(Some((plan, is_compatible)))
 }
@@ -280,8 +315,14 @@ async fn refuse_old_archive(
 ) -> Result<(), Report> {
     let members = &origin.genesis.members;
     let own = origin.identity;
-    let archive = settings.upkeep.settings.archive.as_ref().filter(|_| !members.is_empty());
+    if members.is_empty() {
+        // The member joins a cluster, and bootstraps none.
+        return Ok(());
+    }
+
+    let archive = settings.upkeep.settings.archive.as_ref();
     let Some(old) = old_archive(archive, &settings.data_dir).await? else { return Ok(()) };
+
     for other in members.iter().filter(|member| member.id != own.member.0) {
         let answer = transport.members_and_program(&other.peer_ur_ls).await;
         if answer.is_ok_and(|(list, _)| list.cluster == own.cluster) {

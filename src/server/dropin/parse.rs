@@ -70,7 +70,10 @@ impl Flags {
             let body = &argument[dashes..];
             if argument == "--" || dashes == 0 || body.is_empty() {
                 let word = if argument == "--" { rest.next() } else { Some(argument) };
-                return word.map_or(Ok(flags), |word| Err(not_a_flag_error(word)));
+                return match word {
+                    Some(word) => Err(not_a_flag_error(word)),
+                    None => Ok(flags),
+                };
             }
             if body.starts_with(['-', '=']) {
                 let shown = match argument.split_once('=') {
@@ -82,6 +85,7 @@ impl Flags {
                 };
                 return Err(FlagError::syntax(format!("bad flag syntax: {shown}")));
             }
+
             let (name, value) = match body.split_once('=') {
                 Some((name, value)) => (name, Some(value)),
                 None => (body, None),
@@ -108,6 +112,7 @@ impl Flags {
         let misspelt = MemberSettings::misspelling_warnings(environment)
             .into_iter()
             .map(FlagLogMessage::Warning);
+
         let path = match self.string_value("config-file") {
             "" => environment.get("ETCD_CONFIG_FILE").map_or("", String::as_str),
             path => path,
@@ -117,13 +122,17 @@ impl Flags {
             self.notes.extend(misspelt);
             return Ok(self);
         }
+
         let file::FileSettings { given, warnings, unknown } = file::read_config_file(path)?;
         let mut notes = vec![FlagLogMessage::Loaded(path.to_owned())];
         notes.extend(
             warnings.into_iter().map(|text| FlagLogMessage::Warning(format!("{path}: {text}"))),
         );
         notes.extend(misspelt);
-        notes.extend((!unknown.is_empty()).then_some(FlagLogMessage::UnknownKeys(unknown)));
+        if !unknown.is_empty() {
+            notes.push(FlagLogMessage::UnknownKeys(unknown));
+        }
+
         let arguments = self.given.keys().filter(|name| **name != "config-file");
         let is_setting = |name: &&String| {
             name.starts_with(ENV_VARIABLE_PREFIX)
@@ -137,6 +146,7 @@ impl Flags {
                 "no effect beside a configuration file: {ignored}"
             )));
         }
+
         Ok(Flags { given, notes, wants_help: false, is_file: true, variables: self.variables })
     }
 
@@ -162,6 +172,7 @@ impl Flags {
         let Some(flag) = self.find_or_translate_flag(name) else {
             return Err(FlagError::syntax(format!("flag provided but not defined: -{name}")));
         };
+
         let value = match (value, flag.kind) {
             (Some(value), _) => value,
             (None, FlagType::Bool) => "true",
@@ -169,6 +180,7 @@ impl Flags {
                 .next()
                 .ok_or_else(|| FlagError::syntax(format!("flag needs an argument: -{name}")))?,
         };
+
         check_flag_value(flag, value).map_err(|why| {
             FlagError::syntax(format!("invalid value {value:?} for flag -{name}: {why}"))
         })?;
@@ -187,6 +199,7 @@ impl Flags {
             if variable == IMAGE_VERSION_VARIABLE || self.handle_removed_flag(&name, Some(value)) {
                 continue;
             }
+
             let counts =
                 |flag: &&Flag| !is_dropped_flag(flag) || check_flag_value(flag, value).is_ok();
             let Some(flag) = self.find_or_translate_flag(&name).filter(counts) else {
@@ -199,6 +212,7 @@ impl Flags {
             if value.is_empty() {
                 continue;
             }
+
             if arguments.contains(&flag.name) {
                 let text = format!("{variable} is shadowed by --{}: give only one", flag.name);
                 return Err(FlagError::new(text));
@@ -206,6 +220,7 @@ impl Flags {
             check_flag_value(flag, value).map_err(|why| {
                 FlagError::new(format!("invalid value {value:?} for {variable}: {why}"))
             })?;
+
             self.notes
                 .push(FlagLogMessage::Used(variable.clone(), redact_flag_value(flag.name, value)));
             self.set(flag, normalize_flag_value(flag, value));
@@ -223,6 +238,7 @@ impl Flags {
         let Some((_, gate)) = FLAGS_REPLACED_BY_GATES.iter().find(|(old, _)| *old == name) else {
             return false;
         };
+
         let value = value.unwrap_or("true");
         self.add_warning(format!("--{name} is now --feature-gates={gate}={value}"));
         let flag = find_flag("feature-gates").expect("it is in the table");
@@ -300,12 +316,12 @@ impl Flags {
     pub(super) fn is_gate_enabled(&self, gate: &FeatureGate) -> bool {
         let gates = self.list_value("feature-gates");
         let last = |name: &str| {
-            let value = |gate: &String| {
-                let (gate, value) = gate.split_once('=')?;
-                (gate.trim() == name).then(|| boolean(value.trim()))?
-            };
-            gates.iter().rev().find_map(value)
+            gates.iter().rev().find_map(|setting| {
+                let (gate, value) = setting.split_once('=')?;
+                if gate.trim() == name { boolean(value.trim()) } else { None }
+            })
         };
+
         let of_stage = match gate.stage {
             _ if [ALL_ALPHA_GATE, ALL_BETA_GATE].contains(&gate.name) => Some(false),
             GateStage::Alpha => last(ALL_ALPHA_GATE),

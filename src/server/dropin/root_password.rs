@@ -28,6 +28,7 @@ pub(super) fn read_password_file(
 ) -> Result<Option<String>, Report> {
     let path = variables.get(ROOT_PASSWORD_FILE_VARIABLE).map(|path| unquoted(path));
     let Some(path) = path.filter(|path| !path.is_empty()) else { return Ok(None) };
+
     let text = small_file::read_text(path, PASSWORD_FILE_BYTES_MAX).map_err(|why| why.to_string());
     let password = text.and_then(|text| match text.lines().next().unwrap_or_default() {
         "" => Err("its first line is empty".to_owned()),
@@ -49,6 +50,7 @@ pub(super) async fn watch_password_file(
     known: Option<String>,
 ) -> Infallible {
     let Some(mut known) = known else { return std::future::pending().await };
+
     loop {
         sleep(PASSWORD_FILE_POLL_INTERVAL).await;
         let variables = variables.clone();
@@ -81,6 +83,7 @@ pub(super) async fn apply_root_password(member: &Member, password: &str) -> Resu
                     after `migrate finish`";
         tracing::warn!(event = "root_password_waits", "{text}");
     }
+
     while !reader.is_compatible() {
         match member.api().require_root_password(password.to_owned()).await {
             Ok(()) => break,

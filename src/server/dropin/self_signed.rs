@@ -38,20 +38,22 @@ pub(super) fn find_or_create_certificate(
     if purpose.years <= 0 {
         return Err(FlagError::new("--self-signed-cert-validity must be greater than 0"));
     }
+
     synced::create_dir_all(directory).map_err(|why| file_error("create", directory, &why))?;
-    let pair = (directory.join("cert.pem"), directory.join("key.pem"));
-    if pair.0.exists() && pair.1.exists() {
-        return Ok(pair);
+    let cert_path = directory.join("cert.pem");
+    let key_path = directory.join("key.pem");
+    if cert_path.exists() && key_path.exists() {
+        return Ok((cert_path, key_path));
     }
     let (cert, key) = generate_certificate(purpose)?;
 
     // A start trusts any pair that exists. So an old certificate is removed first, and the new
     // one is written last.
-    synced::remove_file(&pair.0).map_err(|why| file_error("write", &pair.0, &why))?;
-    write_file_with_mode(&pair.1, &key, 0o600)?;
-    write_file_with_mode(&pair.0, &cert, 0o644)?;
+    synced::remove_file(&cert_path).map_err(|why| file_error("write", &cert_path, &why))?;
+    write_file_with_mode(&key_path, &key, 0o600)?;
+    write_file_with_mode(&cert_path, &cert, 0o644)?;
     tracing::info!(path = directory.display().to_string(), "created a certificate and its key");
-    Ok(pair)
+    Ok((cert_path, key_path))
 }
 
 /// Makes a certificate and its key, both as PEM.
@@ -64,6 +66,7 @@ fn generate_certificate(purpose: &CertificateSpec<'_>) -> Result<(String, String
     let mut params = CertificateParams::new(hosts).map_err(cannot)?;
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::OrganizationName, "etcd");
+
     let now = jiff::Timestamp::now().as_second();
     let lifetime = purpose.years.saturating_mul(DAYS_PER_YEAR * SECONDS_PER_DAY);
     let begin = utc_date_from_unix(now)?;
@@ -72,7 +75,9 @@ fn generate_certificate(purpose: &CertificateSpec<'_>) -> Result<(String, String
         let month = u8::try_from(date.month()).unwrap_or(1);
         date_time_ymd(date.year().into(), month, u8::try_from(date.day()).unwrap_or(1))
     };
-    (params.not_before, params.not_after) = (day(begin), day(end));
+    params.not_before = day(begin);
+    params.not_after = day(end);
+
     // The certificate is a CA, so that a client can use the file as its trusted CA.
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![
@@ -84,10 +89,12 @@ fn generate_certificate(purpose: &CertificateSpec<'_>) -> Result<(String, String
     if purpose.is_for_clients {
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
     }
+
     tracing::warn!(
         "certificate-validity-bound-not-after" = format!("{end}T00:00:00Z"),
         "automatically generate certificates"
     );
+
     let key = KeyPair::generate().map_err(cannot)?;
     let certificate = params.self_signed(&key).map_err(cannot)?;
     Ok((certificate.pem(), key.serialize_pem()))

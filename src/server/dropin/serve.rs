@@ -66,9 +66,11 @@ async fn run_until_exit(settings: &Settings) -> Result<ProcessExit, Report> {
         MemberStage::Serving => notify(&[NotifyState::Ready]),
         MemberStage::Stopping => notify(&[NotifyState::Stopping]),
     };
+
     let repairs = create_repairer(settings, true);
     let was_removed =
         run_member(settings, &repairs, &stop.token, EXIT_FLUSH_TIMEOUT, on_stage).await;
+
     if was_removed.as_ref().is_err_and(|report| report.is(Kind::REPAIR_DUE)) {
         if stop.token.is_cancelled() {
             return Ok(exit_by_stop_signal(&stop));
@@ -90,6 +92,7 @@ pub(crate) fn create_repairer(settings: &Settings, owns_process: bool) -> Repair
         None if is_forced => (Repair::Off, initial_cluster_urls(&settings.flags)),
         None => (settings.upkeep.settings.repair, initial_cluster_urls(&settings.flags)),
     };
+
     let setup = Setup {
         setting,
         name: settings.name.clone(),
@@ -133,11 +136,14 @@ pub(crate) async fn run_member(
     check_store_dir("the data directory", &settings.data_dir)?;
     limit_memory(settings.upkeep.settings.memory_limit);
     let password = root_password::read_password_file(&settings.flags.variables)?;
+
     let ClientListeners { clients, metrics } = bind_client_listeners(settings)?;
     // The ports are bound now: clients that connect wait until the member serves them.
     if let Some(warning) = &settings.token_warning {
         tracing::warn!("{warning}");
     }
+
+    // A repair can take long, so the caller learns of it meanwhile, and may stop the member.
     let sockets = Sockets { clients: &clients, peers: &[], metrics: &metrics };
     let repairing = async {
         on_stage(MemberStage::Repairing(repairs.closed().await));
@@ -148,12 +154,16 @@ pub(crate) async fn run_member(
         () = repairing => return Ok(false),
         () = stop.cancelled() => return Ok(false),
     };
+
     apply_optional_flags(settings, &member);
     // The metrics listeners answer probes before the clients are served.
     member.api().require_usable_tls(&clients);
+
+    // With the initial corruption check, `serve_clients` connects the member after the check.
     if !(settings.checks_at_start && was_initialized) {
         member.connect();
     }
+
     // A pod cannot run `kat-agent recover`. Other forced members keep their revision, as in etcd.
     let must_raise = is_forced && settings.is_pod;
     let raised = if must_raise {
@@ -161,12 +171,14 @@ pub(crate) async fn run_member(
     } else {
         Ok(())
     };
+
     let upkeep = UpkeepSettings { is_forced, ..settings.upkeep.clone() };
     let opened = (member, repairs.clone());
     let lifecycle = Lifecycle::start(opened, lock, peers, metrics, &Routes::default(), &upkeep);
     let member = &lifecycle.member;
     spawn_background_tasks(settings, &lifecycle);
     on_stage(MemberStage::Opened(member));
+
     let serve = async {
         raised?;
         serve_clients(settings, &lifecycle, clients, password.clone(), was_initialized).await?;
@@ -174,6 +186,8 @@ pub(crate) async fn run_member(
         let variables = &settings.flags.variables;
         Ok::<Infallible, _>(root_password::watch_password_file(member, variables, password).await)
     };
+
+    // The member runs until the first branch ends. If several are ready, the earlier one wins.
     let replica = member.replica();
     let peers = member.peers();
     let data_dir = &settings.data_dir;
@@ -187,6 +201,7 @@ pub(crate) async fn run_member(
         }
         () = stop.cancelled().then(|()| lifecycle.await_stop()) => Ok(false),
     };
+
     let is_repaired = outcome.as_ref().is_err_and(|report| report.is(Kind::REPAIR_DUE));
     on_stage(if is_repaired { MemberStage::Closing } else { MemberStage::Stopping });
     shut_down_member(settings, lifecycle, flush_within).await;
@@ -214,6 +229,7 @@ fn apply_optional_flags(settings: &Settings, member: &Member) {
     if settings.flags.is_gate_on("LeaseCheckpoint") {
         replica.enable_lease_checkpoints();
     }
+
     if !settings.flags.is_on("unsafe-no-fsync") {
         return;
     }
@@ -235,6 +251,7 @@ fn spawn_background_tasks(settings: &Settings, lifecycle: &Lifecycle) {
     let replica = lifecycle.member.replica();
     let transport = lifecycle.member.peers().clone();
     lifecycle.spawn(watch_health(replica.clone()));
+
     if settings.pod.is_some() && settings.flags.integer_value("quota-backend-bytes") == 0 {
         lifecycle.spawn(quota::fit_quota_to_volume(replica.clone(), settings.data_dir.clone()));
     }
@@ -242,16 +259,23 @@ fn spawn_background_tasks(settings: &Settings, lifecycle: &Lifecycle) {
         let observer = lifecycle.member.observer();
         observer.add_set_aside(&wal_dir.join("*.imported"), status::UNTIL_FINISHED);
     }
+
     let urls = initial_cluster_urls(&settings.flags);
     lifecycle.spawn(async move { transport.await_store(&urls).await });
 }
 
 async fn shut_down_member(settings: &Settings, lifecycle: Lifecycle, flush_within: Duration) {
     log_shutdown(settings, "closing etcd server");
+
+    // The leadership moves first, while the peers are served, so that the cluster need not wait for
+    // an election timeout.
     if !lifecycle.hand_over(LEADER_TRANSFER_TIMEOUT).await {
         tracing::warn!("raft leadership transfer timed out");
     }
     lifecycle.stop_serving().await;
+
+    // The timeout may cut the stop short, and the contents of a deleted file would end with the
+    // process.
     lifecycle.member.save_deleted_files().await;
     if timeout(flush_within, lifecycle.stop()).await.is_err() {
         tracing::info!("the store is not flushed: the next start replays more of the raft log");
@@ -280,8 +304,10 @@ async fn serve_clients(
         // Connect only after the check: a member with a damaged store must neither vote nor lead.
         member.connect();
     }
+
     member.publish(&settings.name, &settings.urls.advertise_clients).await?;
     member.ensure_peer_urls(&settings.urls.advertise_peers).await?;
+
     if let Some(pod) = &settings.pod {
         if was_initialized {
             scale::check_start(&pod.set, member.peers(), member.replica()).await?;
@@ -289,14 +315,17 @@ async fn serve_clients(
         // The pod is ready from here on, so its clients wait instead of reaching the standby.
         lifecycle.repairs.on_serving_clients();
     }
+
     if !was_initialized && is_called(member.peers(), member.replica(), began.elapsed()).await {
         // The member is being stopped.
         return std::future::pending().await;
     }
+
     if let Some(password) = password {
         root_password::apply_root_password(member, &password).await?;
     }
     maybe_defragment(settings, member).await;
+
     log_member_published(settings, member);
     // A script connects as soon as it sees the ready line, and must not reach the standby server.
     lifecycle.repairs.on_serving_clients();
@@ -312,10 +341,12 @@ async fn maybe_defragment(settings: &Settings, member: &Member) {
     if threshold == 0 {
         return;
     }
+
     let sizes = member.replica().reader().sizes();
     if sizes.total - sizes.in_use >= threshold && member.replica().defragment().await {
         return;
     }
+
     tracing::info!(
         "current-db-size-bytes" = sizes.total,
         "current-db-size-in-use-bytes" = sizes.in_use,

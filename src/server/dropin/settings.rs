@@ -83,31 +83,33 @@ impl Settings {
         if !has_data {
             refuse_v2_flags(flags)?;
         }
+
         let replica = replica_options(flags)?;
         let settings = MemberSettings::from_variables(&flags.variables).map_err(FlagError::new)?;
         let urls = MemberUrls::from_flags(flags)?;
-        let pod = PodSettings::from_variables(
-            &flags.variables,
-            &settings,
-            (&name, &urls.advertise_peers),
-        );
+
+        let pod =
+            PodSettings::from_variables(&flags.variables, &settings, &name, &urls.advertise_peers);
         let is_pod = matches!(pod, Ok(Some(_)));
         // The operator has declared the other pods lost.
-        let pod = pod.map_err(FlagError::new)?.filter(|_| !(replica.force_new_cluster && has_data));
-        let bootstrap = match has_data || pod.is_some() {
-            true => None,
-            false => {
-                reject_empty_hosts("initial-advertise-peer-urls", &urls.advertise_peers)?;
-                reject_empty_hosts("advertise-client-urls", &urls.advertise_clients)?;
-                await_peer_dns_names(flags, &urls.advertise_peers)?;
-                Some(BootstrapSettings::from_flags(flags, &name, &urls.advertise_peers)?)
-            }
+        let pod = pod.map_err(FlagError::new)?;
+        let pod = if replica.force_new_cluster && has_data { None } else { pod };
+
+        let bootstrap = if has_data || pod.is_some() {
+            None
+        } else {
+            reject_empty_hosts("initial-advertise-peer-urls", &urls.advertise_peers)?;
+            reject_empty_hosts("advertise-client-urls", &urls.advertise_clients)?;
+            await_peer_dns_names(flags, &urls.advertise_peers)?;
+            Some(BootstrapSettings::from_flags(flags, &name, &urls.advertise_peers)?)
         };
+
         let (tokens, token_warning) = tokens::parse_auth_token_flag(flags)?;
         let mut tls = TlsSettings::from_flags(flags)?;
         if !has_data {
             tls.peer.require_srv_domain(flags.string_value("discovery-srv"));
         }
+
         Ok(Settings {
             tls,
             local_address: peer_source_address(flags, &urls.advertise_peers),
@@ -147,6 +149,7 @@ impl MemberUrls {
         let listen = |flag: &str| -> Result<Vec<_>, FlagError> {
             split_urls(flags.string_value(flag)).map(ListenUrl::parse).collect()
         };
+
         Ok(MemberUrls {
             listen_clients: listen("listen-client-urls")?,
             listen_http: listen("listen-client-http-urls")?,
@@ -179,11 +182,13 @@ fn refuse_v2_flags(flags: &Flags) -> Result<(), FlagError> {
     if flags.string_value("v2-deprecation") == "not-yet" {
         // etcd's text and exit codes: its end-to-end tests look for them.
         let invalid = r#"invalid value "not-yet""#;
-        return Err(match flags.has_used_variable("ETCD_V2_DEPRECATION") {
-            true => FlagError::new(format!("{invalid} for ETCD_V2_DEPRECATION: {invalid}")),
-            false => FlagError::syntax(format!("{invalid} for flag -v2-deprecation: {invalid}")),
+        return Err(if flags.has_used_variable("ETCD_V2_DEPRECATION") {
+            FlagError::new(format!("{invalid} for ETCD_V2_DEPRECATION: {invalid}"))
+        } else {
+            FlagError::syntax(format!("{invalid} for flag -v2-deprecation: {invalid}"))
         });
     }
+
     let Some(name) = flags.non_default_flags(FlagSupport::Refused).into_iter().next() else {
         return Ok(());
     };
@@ -212,11 +217,13 @@ fn peer_source_address(flags: &Flags, advertised: &[String]) -> Option<IpAddr> {
 /// periodic mode, and revisions in revision mode.
 fn history_retention(flags: &Flags, has_data: bool) -> Result<HistoryRetention, FlagError> {
     let mode = flags.string_value("auto-compaction-mode");
-    let value =
-        Some(flags.string_value("auto-compaction-retention")).filter(|value| !value.is_empty());
-    let value = value.unwrap_or("0");
+    let value = match flags.string_value("auto-compaction-retention") {
+        "" => "0",
+        given => given,
+    };
     let number = value.parse::<u32>().ok();
     let period = number.map(|hours| HOUR * hours).or_else(|| parse_duration(value));
+
     match (mode, number, period) {
         ("periodic" | "revision", Some(0), _) | ("periodic", _, Some(Duration::ZERO)) => {
             Ok(HistoryRetention::All)
@@ -237,34 +244,19 @@ fn corruption_check_intervals(flags: &Flags) -> CheckIntervals {
     let every = |flag: &str| Some(flags.duration_value(flag)).filter(|every| !every.is_zero());
     CheckIntervals {
         stores: every("corrupt-check-time"),
-        compactions: every("compact-hash-check-time")
-            .filter(|_| flags.is_gate_on("CompactHashCheck")),
+        compactions: if flags.is_gate_on("CompactHashCheck") {
+            every("compact-hash-check-time")
+        } else {
+            None
+        },
     }
 }
 
 pub(super) fn replica_options(flags: &Flags) -> Result<replica::Options, FlagError> {
     let heartbeat = flags.integer_value("heartbeat-interval");
     let election = flags.integer_value("election-timeout");
-    let wrong = if heartbeat < 1 {
-        Some("--heartbeat-interval must be >0 (set to 0ms)".to_owned())
-    } else if election < 1 {
-        Some("--election-timeout must be >0 (set to 0ms)".to_owned())
-    } else if election / 5 < heartbeat {
-        Some(format!(
-            "--election-timeout[{election}ms] should be at least as 5 times as \
-             --heartbeat-interval[{heartbeat}ms]"
-        ))
-    } else if election > ELECTION_TIMEOUT_MILLIS_MAX {
-        Some(format!(
-            "--election-timeout[{election}ms] is too long, and should be set less than \
-             {ELECTION_TIMEOUT_MILLIS_MAX}ms"
-        ))
-    } else {
-        None
-    };
-    if let Some(text) = wrong {
-        return Err(FlagError::new(text));
-    }
+    check_raft_timings(heartbeat, election)?;
+
     Ok(replica::Options {
         timings: Timings {
             heartbeat: Duration::from_millis(heartbeat.unsigned_abs()),
@@ -282,9 +274,11 @@ pub(super) fn replica_options(flags: &Flags) -> Result<replica::Options, FlagErr
         },
         slow_apply: flags.duration_value("warning-apply-duration"),
         // Without the flag, a compaction needs no pauses of a fixed length.
-        compaction_pause: flags
-            .is_given("compaction-sleep-interval")
-            .then(|| flags.duration_value("compaction-sleep-interval")),
+        compaction_pause: if flags.is_given("compaction-sleep-interval") {
+            Some(flags.duration_value("compaction-sleep-interval"))
+        } else {
+            None
+        },
         election_ticks_exact: None,
         advances_election: flags.is_on("initial-election-tick-advance"),
         force_new_cluster: flags.is_on("force-new-cluster"),
@@ -295,6 +289,30 @@ pub(super) fn replica_options(flags: &Flags) -> Result<replica::Options, FlagErr
     })
 }
 
+/// Refuses a heartbeat interval and an election timeout, in milliseconds, that etcd refuses.
+fn check_raft_timings(heartbeat: i64, election: i64) -> Result<(), FlagError> {
+    if heartbeat < 1 {
+        return Err(FlagError::new("--heartbeat-interval must be >0 (set to 0ms)"));
+    }
+    if election < 1 {
+        return Err(FlagError::new("--election-timeout must be >0 (set to 0ms)"));
+    }
+
+    if election / 5 < heartbeat {
+        return Err(FlagError::new(format!(
+            "--election-timeout[{election}ms] should be at least as 5 times as \
+             --heartbeat-interval[{heartbeat}ms]"
+        )));
+    }
+    if election > ELECTION_TIMEOUT_MILLIS_MAX {
+        return Err(FlagError::new(format!(
+            "--election-timeout[{election}ms] is too long, and should be set less than \
+             {ELECTION_TIMEOUT_MILLIS_MAX}ms"
+        )));
+    }
+    Ok(())
+}
+
 fn api_options(flags: &Flags, tokens: TokenKind) -> api::Options {
     let defaults = api::Options::default();
     let slow_after = flags.duration_value("warning-unary-request-duration");
@@ -302,6 +320,7 @@ fn api_options(flags: &Flags, tokens: TokenKind) -> api::Options {
     // etcd also uses its default for a cost that bcrypt does not have.
     let bcrypt_cost = u32::try_from(flags.integer_value("bcrypt-cost")).unwrap_or_default();
     let election = election_timeout(flags);
+
     api::Options {
         answers_bytes_max: defaults.answers_bytes_max,
         request_bytes_max: flag_as_usize(flags, "max-request-bytes"),

@@ -39,13 +39,14 @@ impl SrvDiscovery {
         // In a configuration file, the default of `initial-cluster` counts as no value.
         let is_default =
             flags.is_file && find_flag("initial-cluster").is_some_and(|it| it.default == initial);
-        let has_other = flags.is_given("initial-cluster") && !initial.is_empty() && !is_default
+        let has_other = (flags.is_given("initial-cluster") && !initial.is_empty() && !is_default)
             || !flags.string_value("discovery-endpoints").is_empty();
+
         if name.is_empty() {
-            return match suffix.is_empty() || has_other || flags.is_file {
-                true => Ok(None),
-                false => Err(FlagError::new("--discovery-srv-name needs --discovery-srv")),
-            };
+            if suffix.is_empty() || has_other || flags.is_file {
+                return Ok(None);
+            }
+            return Err(FlagError::new("--discovery-srv-name needs --discovery-srv"));
         }
         if has_other {
             return Err(FlagError::new(
@@ -53,6 +54,7 @@ impl SrvDiscovery {
                  \"discovery-endpoints\" or \"discovery-srv\"",
             ));
         }
+
         Ok(Some(SrvDiscovery {
             domain: SrvDomain { name: name.to_owned(), suffix: suffix.to_owned() },
             name: flags.string_value("name").to_owned(),
@@ -64,8 +66,8 @@ impl SrvDiscovery {
     /// Looks up the cluster's members in the SRV records.
     pub(super) async fn discover_members(&self) -> Result<NamedMembers, Report> {
         self.look_up_members().await.map_err(|why| {
-            let [secure, plain] =
-                [true, false].map(|it| self.domain.service_name("etcd-server", it));
+            let secure = self.domain.service_name("etcd-server", true);
+            let plain = self.domain.service_name("etcd-server", false);
             let fix = format!(
                 "publish an SRV record for each peer URL of each member, as {secure} for https \
                  and {plain} for http, and check --initial-advertise-peer-urls"
@@ -81,6 +83,7 @@ impl SrvDiscovery {
             let endpoint = Endpoint::parse(url).map_err(|why| format!("{why}: {url}"))?;
             own.push(resolve_url(endpoint).await.map_err(|why| format!("lookup {url}: {why}"))?);
         }
+
         let mut found = Vec::new();
         for record in self.domain.look_up_records("etcd-server").await? {
             let url = record.endpoint.to_string();
@@ -90,6 +93,7 @@ impl SrvDiscovery {
                 Err(error) => tracing::warn!(url, %error, "failed to resolve during SRV discovery"),
             }
         }
+
         let members = self.assign_member_names(&own, &found)?;
         for (name, urls) in &members {
             for url in urls {
@@ -124,7 +128,10 @@ impl SrvDiscovery {
                 members.entry(name).or_default().push(url.to_string());
             }
         }
-        members.values_mut().for_each(|urls| urls.sort_unstable());
+
+        for urls in members.values_mut() {
+            urls.sort_unstable();
+        }
         let urls = members.get(&self.name).ok_or(missing)?;
         if !self.is_joining && urls.len() != own.len() {
             let urls = urls.join(",");
@@ -134,6 +141,7 @@ impl SrvDiscovery {
                  is {advertised}"
             ));
         }
+
         let mut all: Vec<_> = members.values().flatten().collect();
         all.sort_unstable();
         if let Some(pair) = all.windows(2).find(|pair| pair[0] == pair[1]) {

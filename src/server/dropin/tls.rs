@@ -47,8 +47,10 @@ impl TlsSettings {
             let text = format!("min version ({min}) is greater than max version ({max})");
             return Err(FlagError::new(text));
         }
+
         let suites = flags.list_value("cipher-suites");
         TlsOptions::check_suites(&suites).map_err(FlagError::new)?;
+
         let side = |name: &'static str, prefix: &'static str, rejection: &'static str| {
             let flag = |flag: &str| format!("{prefix}{flag}");
             let file = |flag: &str| Some(flags.string_value(flag)).filter(|path| !path.is_empty());
@@ -75,6 +77,7 @@ impl TlsSettings {
             let is_auto = flags.is_on(&flag("auto-tls"));
             ListenerTlsSettings { name, prefix, options, is_auto, years, server_name: None }
         };
+
         let client = side("client", "", "rejected connection on client endpoint");
         let mut peer = side("peer", "peer-", "rejected connection on peer endpoint");
         peer.options.allowed_names = parse_allowed_names(flags, "peer-cert-allowed-cn");
@@ -147,10 +150,13 @@ impl ListenerTlsSettings {
         let options = self.prepare_tls_options(data_dir, urls)?;
         let own = &self.options;
         let has_settings = own.ca_file.is_some() || !own.cert_file.as_os_str().is_empty();
-        let for_client = options.clone().or_else(|| has_settings.then(|| own.clone()));
-        if options.is_none() && has_settings {
+        let for_client = if options.is_none() && has_settings {
             self.check_tls_files(own)?;
-        }
+            Some(own.clone())
+        } else {
+            options.clone()
+        };
+
         let with_name = |tls: ClientTls| match &self.server_name {
             Some(name) => tls.for_name(name),
             None => tls,
@@ -171,6 +177,7 @@ impl ListenerTlsSettings {
         let ListenerTlsSettings { name, prefix, .. } = self;
         let is_given =
             !options.cert_file.as_os_str().is_empty() || !options.key_file.as_os_str().is_empty();
+
         let Some(secure) = urls.iter().find(|url| url.endpoint.is_secure) else {
             if is_given {
                 let text = "no URL to listen on uses TLS: the certificate is ignored";
@@ -178,6 +185,7 @@ impl ListenerTlsSettings {
             }
             return Ok(None);
         };
+
         if self.is_auto && is_given {
             tracing::warn!("ignoring {name} auto TLS since certs given");
         } else if self.is_auto {
@@ -192,6 +200,7 @@ impl ListenerTlsSettings {
             );
             return Err(FlagError::new(text).into());
         }
+
         let cert = options.cert_file.display().to_string();
         let key = options.key_file.display().to_string();
         if cert.is_empty() || key.is_empty() {
@@ -199,11 +208,13 @@ impl ListenerTlsSettings {
                 format!("KeyFile and CertFile must both be present[key: {key}, cert: {cert}]");
             return Err(FlagError::new(text).into());
         }
+
         let missing = options.missing_suites();
         if !missing.is_empty() {
             let suites = missing.join(",");
             tracing::warn!(suites, "these cipher suites are not supported");
         }
+
         // Only the given files are checked: no flag names a self-signed certificate.
         self.check_tls_files(&self.options)?;
         tracing::info!(cert, key, "starting with {name} TLS");
@@ -244,10 +255,10 @@ impl ListenerTlsSettings {
 /// Returns the names listed in `flag`, of which a certificate must have one. An empty value is a
 /// list with one empty name, which no host has: then no client is allowed.
 fn parse_allowed_names(flags: &Flags, flag: &str) -> Vec<String> {
-    match flags.is_given(flag) {
-        true => flags.string_value(flag).split(',').map(str::to_owned).collect(),
-        false => Vec::new(),
+    if !flags.is_given(flag) {
+        return Vec::new();
     }
+    flags.string_value(flag).split(',').map(str::to_owned).collect()
 }
 
 #[cfg(test)]

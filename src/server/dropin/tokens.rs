@@ -33,6 +33,7 @@ pub(super) fn parse_auth_token_flag(
             option.ok_or_else(|| invalid_auth_token_error(format!("{part:?} has no value")))?;
         options.insert(name, value);
     }
+
     match kind {
         "simple" => {
             let seconds = flags.integer_value("auth-token-ttl").unsigned_abs();
@@ -59,15 +60,21 @@ fn parse_jwt_options(options: &BTreeMap<&str, &str>) -> Result<Jwt, FlagError> {
     let ttl = parse_duration(ttl)
         .ok_or_else(|| invalid_auth_token_error(format!("{ttl:?} is not a valid duration")))?;
     let method = option("sign-method").unwrap_or_default();
+
     let read = |name: &str| {
         let Some(path) = option(name) else { return Ok(Vec::new()) };
         let bytes = small_file::read(path, CONFIG_BYTES_MAX);
         let bytes =
             bytes.map_err(|why| invalid_auth_token_error(format!("cannot read {path}: {why}")))?;
         // An HMAC secret is the file's raw bytes. All other keys are PEM text.
-        let text = small_file::decode(&bytes).ok().filter(|_| !method.starts_with("HS"));
-        Ok::<_, FlagError>(text.map_or(bytes, String::into_bytes))
+        if !method.starts_with("HS")
+            && let Ok(text) = small_file::decode(&bytes)
+        {
+            return Ok(text.into_bytes());
+        }
+        Ok::<_, FlagError>(bytes)
     };
+
     let public = read("pub-key")?;
     let private = read("priv-key")?;
     let nanos = i64::try_from(ttl.as_nanos()).unwrap_or(i64::MAX);

@@ -63,16 +63,20 @@ pub(super) fn are_urls_equivalent(some: &[String], others: &[String]) -> bool {
         urls.sort_unstable();
         urls
     };
+
     let resolve_alike = || {
         let mut unmatched: Vec<_> =
             others.iter().map(|url| resolve_url_addresses(url).ok()).collect();
-        some.iter().all(|url| {
+        for url in some {
             let places = resolve_url_addresses(url).unwrap_or_default();
             let shares =
                 |other: &Option<Vec<_>>| other.iter().flatten().any(|place| places.contains(place));
-            unmatched.iter().position(shares).map(|at| unmatched.swap_remove(at)).is_some()
-        })
+            let Some(at) = unmatched.iter().position(shares) else { return false };
+            unmatched.swap_remove(at);
+        }
+        true
     };
+
     some.len() == others.len() && (sorted(some) == sorted(others) || resolve_alike())
 }
 
@@ -85,6 +89,7 @@ pub(super) fn resolve_url_addresses(url: &str) -> io::Result<Vec<Endpoint>> {
     if host.is_empty() {
         return Ok(vec![endpoint]);
     }
+
     let found: Vec<_> = (host.replacen("%25", "%", 1), *port).to_socket_addrs()?.collect();
     let place = |address: &SocketAddr| Endpoint {
         is_secure: endpoint.is_secure,

@@ -204,10 +204,10 @@ impl Builder {
     }
 
     fn set_path_flag(mut self, flag: &str, path: &Path) -> Builder {
-        match path.to_str() {
-            Some(text) => return self.etcd_flag(flag, text),
-            None => self.invalid_path.get_or_insert_with(|| path.to_owned()),
-        };
+        if let Some(text) = path.to_str() {
+            return self.etcd_flag(flag, text);
+        }
+        self.invalid_path.get_or_insert_with(|| path.to_owned());
         self
     }
 
@@ -223,6 +223,7 @@ impl Builder {
         if let Some(flag) = self.flags.keys().find(is_of_process) {
             return Err(invalid(format!("--{flag} configures a process, not an embedded member")));
         }
+
         for (advertised, listened) in [
             ("advertise-client-urls", "listen-client-urls"),
             ("initial-advertise-peer-urls", "listen-peer-urls"),
@@ -233,15 +234,16 @@ impl Builder {
             }
             self.flags.entry(listened.to_owned()).or_insert(urls);
         }
+
         let arguments: Vec<_> =
             self.flags.iter().map(|(name, value)| format!("--{name}={value}")).collect();
-        let settings = Flags::parse(&arguments).and_then(|mut flags| {
-            flags
-                .variables
-                .extend(self.stateful_set.map(|name| (STATEFULSET_VARIABLE.to_owned(), name)));
-            Settings::from_flags(&flags)
-        });
-        Ok(settings.map_err(|why| invalid(why.text))?.with_member_settings(self.given.validate()?))
+        let mut flags = Flags::parse(&arguments).map_err(|why| invalid(why.text))?;
+        if let Some(name) = self.stateful_set {
+            flags.variables.insert(STATEFULSET_VARIABLE.to_owned(), name);
+        }
+
+        let settings = Settings::from_flags(&flags).map_err(|why| invalid(why.text))?;
+        Ok(settings.with_member_settings(self.given.validate()?))
     }
 }
 

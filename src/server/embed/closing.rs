@@ -50,21 +50,30 @@ impl DataDirReservation {
         let has_left = || {
             let claims =
                 Vec::from_iter(DATA_DIR_RESERVATIONS.lock().iter().filter_map(Weak::upgrade));
-            let dropped = claims.iter().filter(|it| real.is_some() && it.dropped.is_cancelled());
-            let same = dropped.filter(|it| it.data_dir.canonicalize().ok() == real);
-            same.inspect(|it| it.stop.cancel()).count() == 0
+            let mut has_left = true;
+            for claim in &claims {
+                let is_dropped = real.is_some() && claim.dropped.is_cancelled();
+                if is_dropped && claim.data_dir.canonicalize().ok() == real {
+                    claim.stop.cancel();
+                    has_left = false;
+                }
+            }
+            has_left
         };
         poll_until(DROPPED_MEMBER_STOP_TIMEOUT, has_left).await;
+
         // Fail at once if the directory is locked; `kat-agent etcd` would wait, as etcd does.
         Lock::check_free(data_dir)?;
         if !poll_until(ENGINE_CLOSE_TIMEOUT, || !has_open_engine(data_dir)).await {
             return Err(engine_failure(&Damage::Locked(data_dir.display().to_string())));
         }
+
         let stop = CancellationToken::new();
         let scope = Scope::default();
         let dropped = stop.child_token();
         let claim =
             Arc::new(DataDirReservation { data_dir: data_dir.to_owned(), dropped, stop, scope });
+
         let mut claims = DATA_DIR_RESERVATIONS.lock();
         claims.retain(|it| it.strong_count() > 0);
         claims.push(Arc::downgrade(&claim));
@@ -82,9 +91,9 @@ impl DataDirReservation {
 /// Returns whether a storage engine of the member is open. Each engine locks its own directory.
 fn has_open_engine(data_dir: &Path) -> bool {
     let entries = fs::read_dir(data_dir.join(MEMBER)).into_iter().flatten().flatten();
-    let directories = entries.map(|it| it.path()).filter(|it| it.is_dir());
-    let mut opened = directories.filter_map(|it| File::open(it).ok());
-    opened.any(|it| matches!(it.try_lock_shared(), Err(TryLockError::WouldBlock)))
+    let directories = entries.map(|entry| entry.path()).filter(|path| path.is_dir());
+    let mut opened = directories.filter_map(|path| File::open(path).ok());
+    opened.any(|directory| matches!(directory.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }
 
 /// Closes the storage engines, so that the directory can be opened again at once.

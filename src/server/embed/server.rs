@@ -60,9 +60,11 @@ impl Server {
         let (ids, mut identity) = watch::channel(None);
         let outlets = MemberTaskChannels { link: HostLink::default(), ids, phases };
         let channel = outlets.link.channel();
+
         // The drop guard also stops a member whose start is cancelled.
         let stop = claim.stop.clone().drop_guard();
         let scope = claim.scope.clone();
+
         tokio::spawn(boxed(async move {
             let token = CancellationToken::new();
             let running = async {
@@ -70,17 +72,19 @@ impl Server {
                 claim.stop.cancel();
                 outcome
             };
+
+            // The member stops only after the host's sessions have ended, because they need it to
+            // revoke their leases.
             let (outcome, ()) =
                 tokio::join!(running, claim.end_sessions_on_stop().map(|()| token.cancel()));
             outlets.phases.send_replace(ServerPhase::Stopped(outcome));
         }));
-        let is_known = identity.wait_for(Option::is_some).await.is_ok();
-        match is_known {
-            true => Ok(Server { channel, scope, identity, phase, stop }),
-            false => {
-                Err(await_stop_result(phase).await.err().unwrap_or_else(task_ended_error).into())
-            }
+
+        if identity.wait_for(Option::is_some).await.is_err() {
+            let failure = await_stop_result(phase).await.err().unwrap_or_else(task_ended_error);
+            return Err(failure.into());
         }
+        Ok(Server { channel, scope, identity, phase, stop })
     }
 
     /// Waits until the member has joined a quorum and serves clients. It waits without limit
@@ -91,10 +95,8 @@ impl Server {
     pub async fn ready(&self) -> Result<(), Failure> {
         let mut phase = self.phase.clone();
         let next = phase.wait_for(|phase| !matches!(phase, ServerPhase::Starting)).await;
-        match next.is_ok_and(|phase| matches!(*phase, ServerPhase::Serving)) {
-            true => Ok(()),
-            false => Err(self.stopped().await),
-        }
+        let is_serving = next.is_ok_and(|phase| matches!(*phase, ServerPhase::Serving));
+        if is_serving { Ok(()) } else { Err(self.stopped().await) }
     }
 
     /// Returns a new high-level client for keys, watches, transactions and leader election, with
@@ -181,19 +183,25 @@ async fn run_member_once(
             link.disconnect();
         }
     };
+
     let repairs = create_repairer(settings, false);
     let was_removed = run_member(settings, &repairs, stop, Duration::MAX, on_stage).await;
     // A pod that a scale-down drops waits for its removal when it stops, so that is no failure.
     let has_left = stop.is_cancelled() && repairs.host().exists(MemberPath::Removed);
     let was_removed = if has_left { Ok(false) } else { was_removed };
+
     repairs.stop_standby_server().await;
     let crash = replica.as_ref().and_then(Replica::crash_reason);
     if let Some(replica) = replica {
         close_engines(replica).await;
     }
+
     if was_removed? {
         let fix = "to rejoin, add the member again and start it on an empty data directory";
         return Err(Kind::REMOVED.report("the member was removed from its cluster", fix));
     }
-    crash.map_or(Ok(()), |reason| Err(crash_report(&reason)))
+    match crash {
+        Some(reason) => Err(crash_report(&reason)),
+        None => Ok(()),
+    }
 }

@@ -64,8 +64,8 @@ impl Archive {
         if cfg!(not(feature = "archive")) {
             return Err("kat was built without the cargo feature archive".to_owned());
         }
-        let (key, credentials) =
-            self.key_file.to_str().zip(self.credentials.to_str()).ok_or("a path is not UTF-8")?;
+        let key = self.key_file.to_str().ok_or("a path is not UTF-8")?;
+        let credentials = self.credentials.to_str().ok_or("a path is not UTF-8")?;
         let days = self.retention_days.map(|days| days.to_string()).unwrap_or_default();
         Settings::of_member([&self.url, key, credentials, &days])
     }

@@ -150,6 +150,7 @@ async fn spawn_store_task(
     let link = HostLink::default();
     let users = Arc::new(stop.clone().drop_guard());
     let owner = claim.dropped.clone().drop_guard();
+
     let (on_started, started) = oneshot::channel();
     let own_link = link.clone();
     let (on_crash, crash) = watch::channel(None);
@@ -158,16 +159,19 @@ async fn spawn_store_task(
             Ok(started) => started,
             Err(failure) => return drop(on_started.send(Err(failure))),
         };
+
         own_link.connect(lifecycle.member.api());
         let replica = lifecycle.member.replica().clone();
         lifecycle.spawn(async move {
             on_crash.send_replace(Some(crash_report(&replica.crashed().await)));
         });
         on_started.send(Ok(address)).ok();
+
         RunningStore { lifecycle, _temporary: temporary, claim }
             .serve_until_stopped(&own_link)
             .await;
     }));
+
     let started = started.await;
     let address =
         started.map_err(|why| Report::system("the store cannot be opened", why.to_string()))??;
@@ -178,9 +182,13 @@ impl RunningStore {
     async fn serve_until_stopped(self, link: &HostLink) {
         self.claim.dropped.cancelled().await;
         self.lifecycle.close_client_listeners();
+
+        // The sessions end while the in-memory link still works, because they revoke their leases
+        // through it.
         self.claim.end_sessions_on_stop().await;
         link.disconnect();
         self.lifecycle.stop_serving().await;
+
         let replica = self.lifecycle.member.replica().clone();
         // Drop all parts together, so that a shutdown of the runtime keeps their drop order.
         spawn_blocking(move || drop(self)).await.ok();
@@ -192,6 +200,7 @@ async fn start_member(builder: StoreBuilder) -> Result<(Lifecycle, Option<Socket
     let StoreBuilder { data_dir, options, given } = builder;
     let settings = given.validate()?;
     limit_memory(settings.memory_limit);
+
     check_store_dir("the data directory", &data_dir)?;
     make_private(&data_dir)?;
     refuse_node(&data_dir)?;
@@ -201,6 +210,7 @@ async fn start_member(builder: StoreBuilder) -> Result<(Lifecycle, Option<Socket
     {
         return Err(old.refusal(false).into());
     }
+
     let (listener, address) = match options.listen {
         None => (None, None),
         Some(address) => {
@@ -208,18 +218,21 @@ async fn start_member(builder: StoreBuilder) -> Result<(Lifecycle, Option<Socket
             (Some(listener), Some(bound))
         }
     };
+
     let place = data_dir.clone();
     let name = options.name.clone();
     let quota_bytes = options.quota_bytes;
     let opened = spawn_blocking(move || open_single_member(&place, &name, quota_bytes)).await;
     let member =
         opened.map_err(|why| Report::system("the store cannot be opened", why.to_string()))??;
+
     let history = options.keep_history.map_or(HistoryRetention::All, HistoryRetention::Period);
     let upkeep = UpkeepSettings::new(history, &data_dir, settings);
     member.connect();
     let repairs = Repairs::new(&data_dir, false, Setup { setting: Repair::Off, ..<_>::default() });
     let lifecycle =
         Lifecycle::start((member, repairs), lock, vec![], vec![], &Routes::default(), &upkeep);
+
     let urls: Vec<String> = address.iter().map(|address| format!("http://{address}")).collect();
     lifecycle.member.publish(&options.name, &urls).await?;
     lifecycle.serve_clients(listener.into_iter().collect());
@@ -242,6 +255,7 @@ fn open_single_member(data_dir: &Path, name: &str, quota_bytes: i64) -> Result<M
         let peer_urls = vec!["http://localhost:2380".to_owned()];
         create(data_dir, &Origin::alone(name, peer_urls, "etcd-cluster"))?;
     }
+
     let api = api::Options {
         lease_ttl_min: lease_ttl_min(ELECTION_TIMEOUT),
         election_timeout: ELECTION_TIMEOUT,

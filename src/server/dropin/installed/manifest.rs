@@ -28,6 +28,7 @@ pub(super) fn read_manifest(path: &str) -> Result<Launch, String> {
             }
         }
     }
+
     let word = |word: &YamlValue| match word.scalar_text().split_once('=') {
         Some((flag, value)) => format!("{flag}={}", on_host(value, &mounts)),
         None => on_host(word.scalar_text(), &mounts),
@@ -37,7 +38,8 @@ pub(super) fn read_manifest(path: &str) -> Result<Launch, String> {
     if command.iter().any(|word| word.contains("$(")) {
         return Err("the kubelet substitutes variables in its command".to_owned());
     }
-    let variable = |it| (text(it, "name").to_owned(), on_host(text(it, "value"), &mounts));
+
+    let variable = |entry| (text(entry, "name").to_owned(), on_host(text(entry, "value"), &mounts));
     let user = [(container, "securityContext.runAsUser"), (&pod, "spec.securityContext.runAsUser")];
     let user = user.iter().find_map(|(parent, path)| field(parent, path));
 
@@ -67,7 +69,7 @@ pub(super) fn read_manifest(path: &str) -> Result<Launch, String> {
 fn is_stock_image(image: &str) -> bool {
     let has_etcd_tag = image.contains("/etcd:3.") || image.contains("/etcd:v3.");
     let names_kat = image.split(['/', '-']).any(|word| word == "kat");
-    image.starts_with("registry.k8s.io/") || has_etcd_tag && !names_kat
+    image.starts_with("registry.k8s.io/") || (has_etcd_tag && !names_kat)
 }
 
 /// Translates a path by the innermost mount that holds it. Any other value stays as it is.

@@ -47,6 +47,7 @@ impl InstalledMember {
         if let Some(path) = manifests.iter().find(|path| Path::new(path).exists()) {
             return InstalledMember::read(path).map(Some);
         }
+
         let unit = read_unit(DEFAULT_UNIT);
         let unit = unit.map_err(|why| unreadable_settings_error(DEFAULT_UNIT, why))?;
         if unit.is_none() && Path::new(KUBEADM_MEMBER_DIR).exists() {
@@ -100,6 +101,7 @@ impl InstalledMember {
         {
             return Err(unreadable_settings_error(source, "no hostPath has its data directory"));
         }
+
         Ok(InstalledMember {
             name: flags.string_value("name").to_owned(),
             data_dir,

@@ -23,6 +23,7 @@ pub(super) fn read_unit(unit: &str) -> Result<Option<Launch>, String> {
     let shown = Command::new("systemctl").args(["show", PROPERTIES, "--", unit]).output();
     let Ok(shown) = shown else { return Ok(None) };
     let shown = String::from_utf8_lossy(&shown.stdout);
+
     let property = |name: &str| shown.lines().find_map(|line| line.strip_prefix(name));
     let Some(start) = property("ExecStart={ path=") else { return Ok(None) };
     if property("NeedDaemonReload=") == Some("yes") {
@@ -48,6 +49,7 @@ pub(super) fn read_unit(unit: &str) -> Result<Option<Launch>, String> {
             Err(why) => return Err(format!("{path}: {why}")),
         }
     }
+
     for unset in split_words(property("UnsetEnvironment=").unwrap_or_default()) {
         environment
             .retain(|name: &String, value| unset != *name && unset != format!("{name}={value}"));
@@ -106,9 +108,11 @@ fn parse_shell_command(
         if word.starts_with("GOMAXPROCS=") || word == "exec" {
             continue;
         }
+
         if word.contains(['$', '`', ';', '&', '|', '<', '>']) {
             return Err("a shell computes its command".to_owned());
         }
+
         match word.split_once('=') {
             Some((name, value)) if command.is_empty() => {
                 environment.insert(name.to_owned(), value.to_owned());
@@ -135,6 +139,7 @@ fn substitute_variables(command: &str, environment: &BTreeMap<String, String>) -
             words.extend(split_words(value(name)));
             continue;
         }
+
         let mut word = String::new();
         while let Some((before, reference)) = rest.split_once("${")
             && let Some((name, after)) = reference.split_once('}')
@@ -161,6 +166,7 @@ fn split_words(text: &str) -> Vec<String> {
         }
         words.push(word);
     }
+
     words.retain(|word| !word.is_empty());
     words
 }
@@ -182,6 +188,7 @@ fn parse_environment_file(text: &str) -> BTreeMap<String, String> {
                     value += &read_until(&mut rest, c);
                 }
             }
+
             value += read_until(&mut rest, '\n').trim_ascii_end();
             variables.insert(name.trim().to_owned(), value);
             name.clear();
@@ -192,7 +199,7 @@ fn parse_environment_file(text: &str) -> BTreeMap<String, String> {
 
 /// Reads up to a closing quote or the end of a line, and resolves backslashes as a shell does.
 fn read_until(rest: &mut Peekable<Chars<'_>>, end: char) -> String {
-    let is_escapable = |c: &char| end == '\n' || end == '"' && "\"\\`$\n".contains(*c);
+    let is_escapable = |c: &char| end == '\n' || (end == '"' && "\"\\`$\n".contains(*c));
     let mut text = String::new();
     while let Some(c) = rest.next().filter(|c| *c != end) {
         let escaped = if c == '\\' { rest.next_if(is_escapable) } else { None };

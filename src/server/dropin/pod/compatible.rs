@@ -30,19 +30,25 @@ pub(super) async fn join_via_etcd_api(
     settings: &Settings,
     set: &StatefulSet,
     transport: &Transport,
-    (cluster, members): (ClusterId, &[pb::Member]),
+    cluster: ClusterId,
+    members: &[pb::Member],
 ) -> Result<Result<Origin, WaitReason>, Report> {
-    let others = members.iter().filter(|it| set.pod_at(&it.peer_ur_ls) != Some(set.own));
-    let versions = join_all(others.clone().map(|it| transport.version(&it.peer_ur_ls))).await;
+    let others = members.iter().filter(|member| set.pod_at(&member.peer_ur_ls) != Some(set.own));
+    let versions =
+        join_all(others.clone().map(|member| transport.version(&member.peer_ur_ls))).await;
     let answered =
-        others.zip(versions).filter_map(|(it, version)| Some((it, version.ok()?.into())));
+        others.zip(versions).filter_map(|(member, version)| Some((member, version.ok()?.into())));
     let answered: Vec<(&pb::Member, Program)> = answered.collect();
-    let stock_release = answered.iter().filter_map(|(_, it)| it.stock_release()).min();
+    let stock_release = answered.iter().filter_map(|(_, program)| program.stock_release()).min();
     let compatible = |origin| Origin { is_compatible: true, stock_release, ..origin };
-    if let Some(member) = set.awaited_voter(members).filter(|_| !answered.is_empty()) {
+
+    if let Some(member) = set.awaited_voter(members)
+        && !answered.is_empty()
+    {
         check_stock_etcd_versions(&answered, false)?;
         return Ok(Ok(compatible(Origin::joined(member, cluster))));
     }
+
     let voters = answered.iter().filter(|(member, _)| !member.is_learner);
     let urls = voters.flat_map(|(member, _)| &member.client_ur_ls);
     let (connection, is_auth_on) = match connect_and_log_in(settings, urls).await? {
@@ -73,11 +79,14 @@ async fn connect_and_log_in(
     urls: impl Iterator<Item = &String>,
 ) -> Result<Result<(Connection, bool), Status>, Report> {
     let files = client_tls_files(|name| settings.flags.string_value(name));
-    let login = root_password::read_password_file(&settings.flags.variables)?
-        .map_or(Login::None, |password| Login::Password { user: "root".to_owned(), password });
+    let login = match root_password::read_password_file(&settings.flags.variables)? {
+        Some(password) => Login::Password { user: "root".to_owned(), password },
+        None => Login::None,
+    };
+
     let mut failure = Status::unavailable("no voter answers");
     for url in urls {
-        let tls = url.starts_with("https").then(|| files.load()).transpose()?;
+        let tls = if url.starts_with("https") { Some(files.load()?) } else { None };
         let connection = Connection::new(url.clone(), tls, login.clone());
         let method = "/etcdserverpb.Auth/AuthStatus";
         let request = pb::AuthStatusRequest {};
@@ -107,7 +116,9 @@ async fn add_pod_as_learner(
             "a client URL leads to another cluster",
         )));
     }
-    let own = match members.into_iter().find(|it| set.pod_at(&it.peer_ur_ls) == Some(set.own)) {
+
+    let listed = members.into_iter().find(|member| set.pod_at(&member.peer_ur_ls) == Some(set.own));
+    let own = match listed {
         Some(own) => own,
         None => {
             let request = pb::MemberAddRequest { peer_ur_ls: set.urls(set.own), is_learner: true };
@@ -120,6 +131,7 @@ async fn add_pod_as_learner(
             })?
         }
     };
+
     let member = MemberId(own.id);
     if !own.name.is_empty() {
         let reason =
@@ -127,6 +139,7 @@ async fn add_pod_as_learner(
         let hint = format!("if its volume is gone for good: etcdctl member remove {member}");
         return Err(WaitReason::new(reason, hint));
     }
+
     tracing::info!(event = "member_admitted", %member, "joining as a new learner");
     Ok(Origin::joined(member, ClusterId(header.unwrap_or_default().cluster_id)))
 }

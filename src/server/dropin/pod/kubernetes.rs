@@ -58,6 +58,7 @@ impl KubernetesClient {
         if !name.bytes().all(|it| it.is_ascii_lowercase() || b"0123456789-.".contains(&it)) {
             return Err("it must be the name of a StatefulSet in the pod's namespace".to_owned());
         }
+
         let variable = |name| std::env::var(name).ok().ok_or(format!("{name} is not set"));
         let host = variable("KUBERNETES_SERVICE_HOST")?;
         let host = if host.contains(':') { format!("[{host}]") } else { host };
@@ -91,6 +92,7 @@ impl KubernetesClient {
                 "the API has asked for a pause (Retry-After)".to_owned(),
             ));
         }
+
         // The token is read for each request, because the kubelet renews it.
         let token = read_service_account_file("token").map_err(KubernetesError::Silent)?;
         let request =
@@ -100,6 +102,7 @@ impl KubernetesClient {
                 .header(AUTHORIZATION, format!("Bearer {token}"))
                 .body(Bytes::new());
         let request = request.map_err(|why| KubernetesError::Silent(why.to_string()))?;
+
         let sending =
             Box::pin(self.client.send(request, (API_RESPONSE_TIMEOUT, API_RESPONSE_TIMEOUT)));
         let response = timeout(API_RESPONSE_TIMEOUT, sending).await;
@@ -112,6 +115,7 @@ impl KubernetesClient {
             | Failure::Invalid(text)) = why;
             KubernetesError::Silent(text)
         })?;
+
         *self.not_before.lock() =
             parse_retry_after(response.headers()).map(|pause| Instant::now() + pause);
         Ok((response.status(), serde_json::from_slice(response.body()).unwrap_or_default()))
@@ -162,18 +166,22 @@ fn parse_stateful_set(
     if status == StatusCode::NOT_FOUND {
         return Err(KubernetesError::Gone(describe_api_error(status, body)));
     }
+
     let replicas = spec["replicas"].as_u64().and_then(|replicas| replicas.try_into().ok());
-    let found = replicas.zip(metadata["uid"].as_str()).filter(|_| status == StatusCode::OK);
-    let (replicas, uid) =
-        found.ok_or_else(|| KubernetesError::Silent(describe_api_error(status, body)))?;
+    let (StatusCode::OK, Some(replicas), Some(uid)) = (status, replicas, metadata["uid"].as_str())
+    else {
+        return Err(KubernetesError::Silent(describe_api_error(status, body)));
+    };
     if !metadata["deletionTimestamp"].is_null() {
         return Err(KubernetesError::Gone("it is being deleted".to_owned()));
     }
     if spec["ordinals"]["start"].as_u64().is_some_and(|start| start != 0) {
         return Err(KubernetesError::Gone("its ordinals must start at 0".to_owned()));
     }
+
     let templates = spec["volumeClaimTemplates"].as_array().into_iter().flatten();
-    let claims = templates.filter_map(|it| it["metadata"]["name"].as_str()).map(str::to_owned);
+    let claims =
+        templates.filter_map(|claim| claim["metadata"]["name"].as_str()).map(str::to_owned);
     Ok(StatefulSetSpec { replicas, uid: uid.to_owned(), claims: claims.collect() })
 }
 

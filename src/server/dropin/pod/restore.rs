@@ -35,11 +35,12 @@ pub(super) async fn restore_first_member(
 ) -> Result<Result<(), WaitReason>, Report> {
     let (path, is_upload) = match restore {
         RestoreSource::Archive(wanted, text) => {
-            return restore_from_archive(settings, pod, (wanted, text)).await.map(Ok);
+            return restore_from_archive(settings, pod, wanted, text).await.map(Ok);
         }
         RestoreSource::File(path) => (path.clone(), false),
         RestoreSource::Upload => (settings.data_dir.join(UPLOADED_SNAPSHOT_FILE), true),
     };
+
     if is_upload && !path.exists() {
         let first = pod.set.pod(0);
         let hint = format!("kubectl exec -i {first} -- kat-agent snapshot restore - <FILE");
@@ -48,6 +49,7 @@ pub(super) async fn restore_first_member(
             hint,
         )));
     }
+
     let restored = restore_from_file(settings, pod, path.clone(), is_upload).await;
     restored.map(Ok).map_err(|report| add_available_snapshots(report, &path))
 }
@@ -71,6 +73,7 @@ async fn restore_from_file(
     let uid = pod.api.stateful_set_uid();
     let token = getrandom::u64().expect("the system has random numbers").to_string();
     let Origin { identity, genesis, .. } = Origin::alone(&settings.name, pod.set.urls(0), &token);
+
     let restored = open_blocking(move || {
         let is_series = path.is_dir();
         let record =
@@ -84,10 +87,14 @@ async fn restore_from_file(
         let revision = verify_snapshot_file(&path, is_upload)?;
         let raised = revision_after_loss(revision, Timestamp::now());
         let revisions_skipped = (raised - revision).unsigned_abs();
-        let changes = Vec::new();
-        let import =
-            ImportAs::NewCluster { genesis, revisions_skipped, changes, keeps_alarms: false };
+        let import = ImportAs::NewCluster {
+            genesis,
+            revisions_skipped,
+            changes: Vec::new(),
+            keeps_alarms: false,
+        };
         create_from(&data_dir, identity, open_snapshot_file(&path)?, &import)?;
+
         let recorded = if is_upload {
             synced::remove_file(&path)
         } else {
@@ -99,6 +106,7 @@ async fn restore_from_file(
         }
         Ok(raised)
     });
+
     let revision = restored.await?;
     tracing::info!(event = "restore_finished", revision, "restored a new cluster");
     Ok(())
@@ -126,13 +134,15 @@ fn open_snapshot_file(path: &Path) -> Result<File, Report> {
 async fn restore_from_archive(
     settings: &Settings,
     pod: &PodSettings,
-    (wanted, text): (&RestoreTarget, &str),
+    wanted: &RestoreTarget,
+    text: &str,
 ) -> Result<(), Report> {
     let data_dir = settings.data_dir.clone();
     let wanted = wanted.clone();
     let archive = settings.upkeep.settings.archive.clone().expect("the variables were checked");
     let token = format!("{} {text}", pod.api.stateful_set_uid());
     let Origin { identity, genesis, .. } = Origin::alone(&settings.name, pod.set.urls(0), &token);
+
     let stop = CancellationToken::new();
     let _guard = stop.clone().drop_guard();
     tracing::info!(event = "restore_started", point = text, "restoring from the archive");
@@ -142,21 +152,27 @@ async fn restore_from_archive(
         if all.iter().any(|timeline| timeline.cluster() == Some(identity.cluster.0)) {
             return Err(already_restored_error());
         }
+
         let point = wanted.find(&archive, &all).map_err(add_restore_syntax_hint)?;
         if let Some(revision) = point.lost_until {
             tracing::warn!(revision, "the old cluster had a later revision, which no object holds");
         }
+
         let failed = |why| disk("write into", &data_dir, &why);
         let mut file = tempfile::tempfile_in(&data_dir).map_err(failed)?;
         let scratch = Scratch { directory: data_dir.clone(), reserve: 0 };
         let restored = kat_archive::restore(&archive, &all, point, &scratch, &mut file)?;
         file.rewind().map_err(failed)?;
-        let revisions_skipped = 0;
-        let changes = Vec::new();
-        let import =
-            ImportAs::NewCluster { genesis, revisions_skipped, changes, keeps_alarms: false };
+
+        let import = ImportAs::NewCluster {
+            genesis,
+            revisions_skipped: 0,
+            changes: Vec::new(),
+            keeps_alarms: false,
+        };
         create_from(&data_dir, identity, file, &import).map(|_| restored)
     });
+
     let kat_archive::RestoreSummary { timeline, revision, keys, .. } = restored.await?;
     tracing::info!(event = "restore_finished", timeline, revision, keys, "restored a new cluster");
     Ok(())

@@ -19,23 +19,29 @@ use kat_wire::api::Transport;
 pub(crate) async fn await_pod_origin(
     settings: &Settings,
     pod: &PodSettings,
-    (transport, repairs): (&Transport, &Repairs),
+    transport: &Transport,
+    repairs: &Repairs,
     sockets: Sockets<'_>,
 ) -> Result<Option<Origin>, Report> {
-    let (set, network): (_, &dyn Network) = (&*pod.set, transport);
+    let set = &*pod.set;
+    let network: &dyn Network = transport;
+
     repairs.close(transport, None);
     repairs.maybe_start_standby_server(sockets, transport);
     scale::await_return(set, repairs, network).await?;
     if member_exists(&settings.data_dir)? {
         return Ok(None);
     }
+
     loop {
         match scale::begin(set, repairs, network).await? {
-            StartMode::Join(it) => return Ok(Some(Origin::joined(it.member, it.cluster))),
+            StartMode::Join(identity) => {
+                return Ok(Some(Origin::joined(identity.member, identity.cluster)));
+            }
             StartMode::Compatible(cluster, list) => {
-                match compatible::join_via_etcd_api(settings, set, transport, (cluster, &list))
-                    .await?
-                {
+                let joined =
+                    compatible::join_via_etcd_api(settings, set, transport, cluster, &list);
+                match joined.await? {
                     Ok(origin) => return Ok(Some(origin)),
                     Err(wait) => scale::pause(set, network, wait).await,
                 }

@@ -50,7 +50,8 @@ impl PodSettings {
     pub(crate) fn from_variables(
         variables: &EnvVariables,
         settings: &MemberSettings,
-        (name, peer_urls): (&str, &[String]),
+        name: &str,
+        peer_urls: &[String],
     ) -> Result<Option<PodSettings>, String> {
         let set = non_empty_variable(variables, STATEFULSET_VARIABLE);
         let restore = non_empty_variable(variables, RESTORE_VARIABLE);
@@ -65,23 +66,36 @@ impl PodSettings {
                 "{STATEFULSET_VARIABLE} needs KAT_REPAIR=replace, which is its default"
             ));
         }
-        let restore = restore.map(|text| match text {
-            "-" => Ok(RestoreSource::Upload),
-            _ if text.starts_with('/') => Ok(RestoreSource::File(text.into())),
-            _ if settings.archive.is_none() => Err(format!(
-                "{RESTORE_VARIABLE} needs {STATEFULSET_VARIABLE} and KAT_ARCHIVE, or an \
-                     absolute path"
-            )),
-            _ => match parse_restore_point(text) {
-                Ok(wanted) => Ok(RestoreSource::Archive(wanted, text.to_owned())),
-                Err(why) => Err(format!("invalid value {text:?} for {RESTORE_VARIABLE}: {why}")),
-            },
-        });
-        let restore = restore.transpose()?;
+
+        let restore = match restore {
+            Some(text) => Some(parse_restore_source(text, settings)?),
+            None => None,
+        };
+
         let invalid = |why| format!("{STATEFULSET_VARIABLE} is {set:?}: {why}");
         let api = Arc::new(KubernetesClient::from_pod_environment(set).map_err(invalid)?);
         let set = StatefulSet::new(set, name, peer_urls, api.clone()).map_err(invalid)?;
         Ok(Some(PodSettings { set: Arc::new(set), api, restore }))
+    }
+}
+
+/// Parses the value of `KAT_RESTORE`.
+fn parse_restore_source(text: &str, settings: &MemberSettings) -> Result<RestoreSource, String> {
+    if text == "-" {
+        return Ok(RestoreSource::Upload);
+    }
+    if text.starts_with('/') {
+        return Ok(RestoreSource::File(text.into()));
+    }
+
+    if settings.archive.is_none() {
+        return Err(format!(
+            "{RESTORE_VARIABLE} needs {STATEFULSET_VARIABLE} and KAT_ARCHIVE, or an absolute path"
+        ));
+    }
+    match parse_restore_point(text) {
+        Ok(wanted) => Ok(RestoreSource::Archive(wanted, text.to_owned())),
+        Err(why) => Err(format!("invalid value {text:?} for {RESTORE_VARIABLE}: {why}")),
     }
 }
 
@@ -99,6 +113,7 @@ pub fn client_variables(environment: &EnvVariables) -> Result<Vec<(&'static str,
     if url.is_empty() || non_empty_variable(environment, STATEFULSET_VARIABLE).is_none() {
         return Ok(Vec::new());
     }
+
     let TlsFiles { authority, certificate, key } = client_tls_files(flag);
     let files = [("cacert", authority), ("cert", certificate), ("key", key)].into_iter();
     let files = files.filter_map(|(name, path)| Some((name, path?.display().to_string())));
@@ -117,17 +132,16 @@ pub fn upload_path(
     environment: &EnvVariables,
     is_dry_run: bool,
 ) -> Result<Option<PathBuf>, Report> {
-    let (Some(set), Some(data_dir)) = (
-        non_empty_variable(environment, STATEFULSET_VARIABLE),
-        non_empty_variable(environment, "ETCD_DATA_DIR").map(Path::new),
-    ) else {
-        return Ok(None);
-    };
+    let Some(set) = non_empty_variable(environment, STATEFULSET_VARIABLE) else { return Ok(None) };
+    let Some(data_dir) = non_empty_variable(environment, "ETCD_DATA_DIR") else { return Ok(None) };
+    let data_dir = Path::new(data_dir);
+
     let first = format!("{set}-0");
     let path = Some(data_dir.join(UPLOADED_SNAPSHOT_FILE));
     if is_dry_run {
         return Ok(path);
     }
+
     if non_empty_variable(environment, RESTORE_VARIABLE) != Some("-") || member_exists(data_dir)? {
         let fix = "nothing was changed. Uninstall the release, delete its claims, and install it \
                    with startFromSnapshot.enabled=true; without the chart, with KAT_RESTORE=-";
@@ -156,10 +170,15 @@ fn non_empty_variable<'a>(variables: &'a EnvVariables, name: &str) -> Option<&'a
 
 /// Parses a restore point: `latest`, a time or a revision, optionally followed by `in TIMELINE`.
 fn parse_restore_point(text: &str) -> Result<RestoreTarget, String> {
-    let (point, timeline) = text.split_once(" in ").map_or((text, None), |it| (it.0, Some(it.1)));
-    let is_latest = point.trim().eq_ignore_ascii_case("latest");
-    let moment = (!is_latest).then(|| Moment::parse(point)).transpose();
-    let moment = moment.map_err(|why| format!("{why}; or a revision, or latest"))?;
+    let (point, timeline) = match text.split_once(" in ") {
+        Some((point, timeline)) => (point, Some(timeline)),
+        None => (text, None),
+    };
+    let moment = if point.trim().eq_ignore_ascii_case("latest") {
+        None
+    } else {
+        Some(Moment::parse(point).map_err(|why| format!("{why}; or a revision, or latest"))?)
+    };
     Ok(RestoreTarget { moment, timeline: timeline.map(|name| name.trim().to_owned()) })
 }
 
@@ -184,7 +203,7 @@ mod tests {
             let variables = variables(text);
             let settings = MemberSettings::from_variables(&variables).unwrap();
             let error =
-                PodSettings::from_variables(&variables, &settings, ("kat-0", &[])).unwrap_err();
+                PodSettings::from_variables(&variables, &settings, "kat-0", &[]).unwrap_err();
             assert!(error.contains(why), "{text}: {error}");
         }
     }

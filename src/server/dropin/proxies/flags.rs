@@ -78,6 +78,7 @@ impl ProxyFlags {
         let defaults = flags_with_values(proxy).map(|(name, value)| (*name, (*value).to_owned()));
         let mut flags = ProxyFlags(defaults.collect());
         flags.0.extend(boolean_flags(proxy).iter().map(|name| (*name, "false".to_owned())));
+
         let mut has_start = false;
         let mut rest = arguments.iter();
         while let Some(argument) = rest.next() {
@@ -89,6 +90,7 @@ impl ProxyFlags {
                 has_start = true;
                 continue;
             };
+
             let (name, value) = match flag.split_once('=') {
                 Some((name, value)) => (name, Some(value)),
                 None if boolean_flags(proxy).contains(&flag) => (flag, Some("true")),
@@ -99,6 +101,7 @@ impl ProxyFlags {
             let missing = || FlagError::new(format!("flag needs an argument: --{name}"));
             value.ok_or_else(missing)?.clone_into(known);
         }
+
         if has_start {
             return Ok(flags);
         }

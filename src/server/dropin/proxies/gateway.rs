@@ -64,6 +64,7 @@ pub(super) async fn run_gateway(flags: &ProxyFlags) -> Result<Infallible, FlagEr
     if endpoints.all.is_empty() {
         return Err(FlagError::new("no endpoints found"));
     }
+
     let listener = listen_on_host(flags.string_value("listen-addr")).await?;
     if let Ok(own) = listener.local_addr() {
         endpoints.refuse_forwarding_loop(own).await?;
@@ -71,6 +72,7 @@ pub(super) async fn run_gateway(flags: &ProxyFlags) -> Result<Infallible, FlagEr
     let addresses: Vec<_> = endpoints.all.iter().map(|it| it.address.as_str()).collect();
     tracing::info!(endpoints = addresses.join(","), "ready to proxy client requests");
     notify(&[NotifyState::Ready]);
+
     let urls: Vec<_> = endpoints.all.iter().map(|endpoint| endpoint.url.clone()).collect();
     let backends = Backends::blind(&urls);
     loop {
@@ -96,11 +98,10 @@ impl GatewayBalancer {
     /// Refuses an endpoint that leads to the gateway itself: one client would make it connect to
     /// itself until no file descriptor is left.
     async fn refuse_forwarding_loop(&self, own: SocketAddr) -> Result<(), FlagError> {
-        for GatewayEndpoint { address, host, .. } in
-            self.all.iter().filter(|it| it.port == own.port())
-        {
+        let on_own_port = self.all.iter().filter(|endpoint| endpoint.port == own.port());
+        for GatewayEndpoint { address, host, .. } in on_own_port {
             let is_own = |found: SocketAddr| {
-                found.ip() == own.ip() || own.ip().is_unspecified() && found.ip().is_loopback()
+                found.ip() == own.ip() || (own.ip().is_unspecified() && found.ip().is_loopback())
             };
             let found = tokio::net::lookup_host((host.as_str(), 0)).await;
             if found.is_ok_and(|mut found| found.any(is_own)) {
@@ -135,12 +136,15 @@ impl GatewayBalancer {
         state: impl Fn(&GatewayEndpoint) -> Option<State>,
     ) -> Vec<&GatewayEndpoint> {
         let turn = self.next.fetch_add(1, Ordering::Relaxed);
-        let rank = |it: &GatewayEndpoint| {
-            let down = state(it).filter(|state| state.is_down());
-            (down, it.has_failed_within(self.retry_delay), it.priority, it.weight == 0)
+        let rank = |endpoint: &GatewayEndpoint| {
+            let down = state(endpoint).filter(|state| state.is_down());
+            let has_failed = endpoint.has_failed_within(self.retry_delay);
+            (down, has_failed, endpoint.priority, endpoint.weight == 0)
         };
-        let mut ranked: Vec<_> = self.all.iter().map(|it| (rank(it), it)).collect();
+        let mut ranked: Vec<_> =
+            self.all.iter().map(|endpoint| (rank(endpoint), endpoint)).collect();
         ranked.sort_by_key(|(rank, _)| *rank);
+
         let mut order = Vec::new();
         for class in ranked.chunk_by(|one, other| one.0 == other.0) {
             let mut class: Vec<_> = class.iter().map(|(_, endpoint)| *endpoint).collect();
@@ -158,7 +162,9 @@ impl GatewayBalancer {
         backends: &Backends,
     ) -> io::Result<(TcpStream, CancellationToken)> {
         let known = backends.ranked().await;
-        let backend = |endpoint: &GatewayEndpoint| known.iter().find(|it| it.url == endpoint.url);
+        let backend =
+            |endpoint: &GatewayEndpoint| known.iter().find(|backend| backend.url == endpoint.url);
+
         let mut failure = io::Error::from(io::ErrorKind::NotConnected);
         for endpoint in self.next_dial_order(|endpoint| backend(endpoint).map(|it| it.state())) {
             match dial(&endpoint.host, endpoint.port, None).await {
@@ -207,9 +213,16 @@ impl GatewayEndpoint {
             Some((scheme, _)) => format!("{}://{address}", scheme.to_ascii_lowercase()),
             None => address.to_owned(),
         };
-        let address = address.to_owned();
-        let failed = Mutex::new(None);
-        Ok(GatewayEndpoint { address, url, host, port, priority: 0, weight: 0, failed })
+
+        Ok(GatewayEndpoint {
+            address: address.to_owned(),
+            url,
+            host,
+            port,
+            priority: 0,
+            weight: 0,
+            failed: Mutex::new(None),
+        })
     }
 
     fn has_failed_within(&self, within: Duration) -> bool {

@@ -42,15 +42,16 @@ pub(super) async fn bind_grpc_proxy(flags: &ProxyFlags) -> Result<GrpcProxy, Fla
             return Err(FlagError::new(format!("cert has non empty Common Name ({name}): {cert}")));
         }
     }
+
     upstream_tls_options(flags).check_client_files("").map_err(FlagError::new)?;
     let every = flags.duration_value("endpoints-auto-sync-interval")?;
     let has_tls = flags.skips_tls_verify()
-        || ["cert", "key", "cacert"].iter().any(|it| flags.path_value(it).is_some());
+        || ["cert", "key", "cacert"].iter().any(|flag| flags.path_value(flag).is_some());
     let endpoints = match &discover_endpoints(flags).await?[..] {
         [] => flags
             .list_value("endpoints")
             .iter()
-            .map(|it| normalize_client_endpoint(it, has_tls))
+            .map(|endpoint| normalize_client_endpoint(endpoint, has_tls))
             .collect(),
         records => records.iter().map(|record| record.endpoint.to_string()).collect(),
     };
@@ -62,11 +63,13 @@ pub(super) async fn bind_grpc_proxy(flags: &ProxyFlags) -> Result<GrpcProxy, Fla
     if upstream.endpoints.is_empty() {
         return Err(FlagError::new("no endpoints found"));
     }
+
     let options = listener_tls_options(flags).map_err(FlagError::new)?;
     if let Some(options) = &options {
         options.check_server_files("").map_err(FlagError::new)?;
     }
     let tls = options.map(Tls::new).transpose().map_err(FlagError::new)?;
+
     let address = flags.string_value("listen-addr");
     let listener = listen_on_host(address).await?;
     let config = ListenerConfig { accepts_plain: tls.is_none(), tls, protocols: Protocols::All };
@@ -77,8 +80,9 @@ pub(super) async fn bind_grpc_proxy(flags: &ProxyFlags) -> Result<GrpcProxy, Fla
 /// Returns the URL and registry that the proxy reports as its member list, or `None` if it reports
 /// the real members.
 fn advertised_member_list(flags: &ProxyFlags) -> Result<Option<ProxyMemberList>, FlagError> {
-    let [url, prefix, ttl] = ["advertise-client-url", "resolver-prefix", "resolver-ttl"]
-        .map(|flag| flags.string_value(flag));
+    let url = flags.string_value("advertise-client-url");
+    let prefix = flags.string_value("resolver-prefix");
+    let ttl = flags.string_value("resolver-ttl");
     let invalid =
         |flag: &str| FlagError::new(format!("invalid {flag} {:?}", flags.string_value(flag)));
     let registry = match (prefix, ttl.parse::<i64>()) {
@@ -88,6 +92,7 @@ fn advertised_member_list(flags: &ProxyFlags) -> Result<Option<ProxyMemberList>,
         _ if url.is_empty() => return Err(invalid("advertise-client-url")),
         (_, Ok(ttl_seconds)) => Some(Registry { prefix: prefix.to_owned(), ttl_seconds }),
     };
+
     if flags.is_default("advertise-client-url") && !flags.is_default("listen-addr") {
         let hint = "set --advertise-client-url to the address at which clients reach the proxy";
         tracing::warn!(url, hint, "the member list names the default address of a proxy");

@@ -25,11 +25,13 @@ pub(super) async fn discover_endpoints(flags: &ProxyFlags) -> Result<Vec<SrvReco
     if name.is_empty() {
         return Ok(Vec::new());
     }
+
     let domain = SrvDomain { name: name.to_owned(), suffix: suffix.to_owned() };
     let records = domain.look_up_records("etcd-client").await.map_err(FlagError::new)?;
     let endpoints: Vec<_> = records.iter().map(|record| record.endpoint.to_string()).collect();
     let endpoints = endpoints.join(",");
     tracing::info!("srv-server" = name, endpoints, "discovered cluster from SRV");
+
     if flags.allows_insecure_discovery() {
         return Ok(records);
     }

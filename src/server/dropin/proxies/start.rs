@@ -56,11 +56,13 @@ async fn run_proxy_until_cancelled(
         None => ("", arguments),
     };
     let flags = ProxyFlags::parse(command, rest)?;
+
     log::write_to(vec![Output::Stderr], LineFormat::Etcd, log::filter("info"));
     let without_effect = flags.flags_without_effect(command).join(",");
     if !without_effect.is_empty() {
         tracing::warn!(flags = without_effect, "accepted flags that have no effect here");
     }
+
     if command == "gateway" {
         let ended = stop.run_until_cancelled(Box::pin(gateway::run_gateway(&flags))).await;
         return ended.transpose().map(drop);
