@@ -69,6 +69,7 @@ pub fn disk(doing: &str, path: &Path, why: &io::Error) -> Report {
     if let Some(changed) = why.get_ref().and_then(|why| why.downcast_ref::<DirectoryChanged>()) {
         return changed.into();
     }
+
     let what = format!("cannot {doing} {}", path.display());
     let kind = match why.kind() {
         io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem => Kind::NO_ACCESS,
@@ -96,6 +97,7 @@ pub fn store(doing: &str, error: &Error) -> Report {
         Error::Operator { .. } => Kind::DAMAGED,
         Error::Misuse { .. } | Error::Compacted { .. } | Error::Closed => Kind::STORE,
     };
+
     let fix = match kind {
         Kind::UNREACHABLE => "start the store, or correct --endpoints",
         Kind::NO_QUORUM => "start enough members for a quorum",

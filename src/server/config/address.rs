@@ -71,6 +71,7 @@ impl Address {
                 kept.or_else(default_source_address).or(last).unwrap_or(Ipv4Addr::LOCALHOST.into());
             return (Address::from_ip(ip), Ok(()));
         }
+
         let named = |ip| Address { host: field.to_owned(), ip };
         match lookup_given_ips(field) {
             Ok(given) => (named(choose_listen_ip(&given, last)), Ok(())),

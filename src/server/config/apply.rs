@@ -114,13 +114,19 @@ impl DesiredFields {
             if from == to {
                 continue;
             }
+
             let of_node = "it is a per-node field, which each node reads from its own file at \
                            startup: restart the node with this file";
-            let why = (field.scope == FieldScope::Node).then(|| of_node.to_owned());
-            if let Some(why) = why.or_else(|| refuse(field.path, &to)) {
+            let why = if field.scope == FieldScope::Node {
+                Some(of_node.to_owned())
+            } else {
+                refuse(field.path, &to)
+            };
+            if let Some(why) = why {
                 changes.refused.push(RefusedChange { field: path.clone(), why });
                 continue;
             }
+
             spec.values.insert(field.path, to.clone());
             changes.changed.push(Change {
                 field: path.clone(),
@@ -129,6 +135,9 @@ impl DesiredFields {
                 effect: change_timing(field),
             });
         }
+
+        // The fields are valid one by one, but the new configuration may have conflicts between
+        // them.
         let spec = Spec::new(spec.values);
         let stored = StoredConfig { name: self.cluster.clone(), cluster_json: spec.cluster_json() };
         let inputs = Inputs {
@@ -151,7 +160,9 @@ pub fn differences(older: &str, newer: &str) -> Vec<Change> {
     else {
         return Vec::new();
     };
-    let changed = FIELDS.iter().filter(|it| older.values[it.path] != newer.values[it.path]);
+
+    let changed =
+        FIELDS.iter().filter(|field| older.values[field.path] != newer.values[field.path]);
     let change = |field: &Field| Change {
         field: field.path.to_owned(),
         from: older.values[field.path].clone(),

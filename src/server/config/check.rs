@@ -22,14 +22,18 @@ impl ConfigLayers<'_> {
             ("etcdPeerURLs", spec.peer_urls()),
             ("telemetry.metricsListen", spec.metrics_url().into_iter().collect()),
         ] {
-            urls.iter().for_each(|url| self.check_listen_url(field, url));
+            for url in &urls {
+                self.check_listen_url(field, url);
+            }
         }
+
         self.check_leader_lease_ttl(spec);
         self.check_cidr_overlap();
         if let Err(why) = spec.archive_settings() {
             let fields = ["archive.url", "archive.keyFile"];
             self.report_conflict(&fields, why, "no key is chosen", "set archive.keyFile");
         }
+
         if let (Some(data), Some(backups)) = (&spec.data_dir, &spec.backup_path)
             && are_nested(data, backups)
         {
@@ -37,12 +41,8 @@ impl ConfigLayers<'_> {
             let backups = backups.display();
             let what = format!("dataDir {data} and backupPath {backups} are nested");
             let fix = "choose two separate directories";
-            self.report_conflict(
-                &["backupPath", "dataDir"],
-                what,
-                "backups must outlive the store",
-                fix,
-            );
+            let fields = ["backupPath", "dataDir"];
+            self.report_conflict(&fields, what, "backups must outlive the store", fix);
         }
     }
 
@@ -69,10 +69,12 @@ impl ConfigLayers<'_> {
                 }
             }
         }
+
         let metrics = spec.metrics_url().and_then(|url| url.port());
         ports.extend(metrics.map(|port| ("telemetry.metricsListen", port)));
         ports.retain(|(field, _)| !self.broken.contains(field));
         ports.dedup();
+
         let mut holders = BTreeMap::<u16, &str>::new();
         for (field, port) in ports {
             if let Some(holder) = holders.insert(port, field).filter(|holder| *holder != field) {
@@ -80,6 +82,7 @@ impl ConfigLayers<'_> {
                 let fix = "change one of them";
                 self.report_conflict(&[field, holder], what, "all ports must be distinct", fix);
             }
+
             let offset = self.inputs.port_offset;
             if port.checked_add(offset).is_none() {
                 let what = format!("{field} {port} and --port-offset {offset} exceed 65535");
@@ -115,9 +118,12 @@ impl ConfigLayers<'_> {
             let (address, bits) = self.values[field].as_str()?.split_once('/')?;
             Some((address.parse::<Ipv4Addr>().ok()?.to_bits(), bits.parse::<u32>().ok()?))
         };
-        if let Some((one, other)) = network("clusterCIDR").zip(network("serviceCIDR"))
-            && one.1.min(other.1) <= (one.0 ^ other.0).leading_zeros()
-        {
+        let Some((cluster, cluster_bits)) = network("clusterCIDR") else { return };
+        let Some((service, service_bits)) = network("serviceCIDR") else { return };
+
+        // Two blocks overlap if their addresses agree in all bits of the shorter prefix.
+        let common_bits = (cluster ^ service).leading_zeros();
+        if cluster_bits.min(service_bits) <= common_bits {
             self.add_note(None, "warning: clusterCIDR and serviceCIDR overlap");
         }
     }

@@ -172,6 +172,7 @@ impl InvalidConfig {
                 "column": place.map(|place| place.column),
             })
         };
+
         let mut error = one(&self.problems[0]);
         error["file"] = json!(self.file);
         error["problems"] = self.problems.iter().map(one).collect();
@@ -204,12 +205,14 @@ impl fmt::Display for InvalidConfig {
             if let Some(why) = &problem.why {
                 writeln!(f, "  why:  {}", replace_unprintable(why))?;
             }
+
             let ProblemKind((code, exit)) = problem.kind;
             // Only the advice for a machine without a node has several lines of its own.
             let is_break = |it| it == '\n' && problem.kind == ProblemKind::NOTHING;
             let fix = Vec::from_iter(problem.fix.split(is_break).map(replace_unprintable));
             write!(f, "  fix:  {}\n  code: {code} (exit {exit})", fix.join("\n        "))?;
         }
+
         match self.hidden {
             0 => Ok(()),
             1 => f.write_str("\n\nand 1 more problem"),
@@ -226,6 +229,7 @@ fn write_labeled_excerpt(
     let shown: BTreeSet<usize> = labels.iter().map(|(place, _)| place.line).collect();
     let gutter = shown.last().map_or(1, |line| line.to_string().len());
     writeln!(f, " {:gutter$} |", "")?;
+
     let mut before = None;
     for line in shown {
         if before.is_some_and(|before| before + 1 < line) {
@@ -233,6 +237,7 @@ fn write_labeled_excerpt(
         }
         before = Some(line);
         let here = || labels.iter().filter(|(place, _)| place.line == line);
+
         // Of a long line, the part around its first label is shown.
         let text = lines.get(line - 1).copied().unwrap_or("");
         let column = here().next().map_or(0, |(place, _)| place.column);
@@ -240,6 +245,7 @@ fn write_labeled_excerpt(
         let skipped = if is_long { column.saturating_sub(EXCERPT_CHARS_MAX / 2) } else { 0 };
         let excerpt: String = text.chars().skip(skipped).take(EXCERPT_CHARS_MAX).collect();
         writeln!(f, " {line:gutter$} | {}", replace_unprintable(&excerpt).trim_end())?;
+
         for (place, hint) in here() {
             let mark = if *place == labels[0].0 { "^" } else { "-" };
             let indent = place.column.saturating_sub(1 + skipped);
@@ -275,10 +281,14 @@ pub(super) fn did_you_mean<'a>(
     known: impl IntoIterator<Item = &'a str>,
 ) -> Option<String> {
     // No known name is longer than 64 bytes, so a longer name needs no edit distance.
-    let distance = |known: &str| match known.eq_ignore_ascii_case(name) {
-        true => 0,
-        false if name.len() > 64 => usize::MAX,
-        false => strsim::levenshtein(known, name),
+    let distance = |known: &str| {
+        if known.eq_ignore_ascii_case(name) {
+            0
+        } else if name.len() > 64 {
+            usize::MAX
+        } else {
+            strsim::levenshtein(known, name)
+        }
     };
     let nearest = known.into_iter().min_by_key(|known| distance(known));
     nearest.filter(|known| distance(known) <= 2).map(|known| format!("did you mean \"{known}\"?"))

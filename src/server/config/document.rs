@@ -28,13 +28,11 @@ impl ConfigLayers<'_> {
         for (name, accepted) in [("apiVersion", DOCUMENT_API_VERSION), ("kind", DOCUMENT_KIND)] {
             let Some(YamlMapEntry { value, .. }) = entries.get(name) else {
                 let fix = format!("add   {name}: {accepted}");
-                self.problems.push(Problem::new(
-                    ProblemKind::MISSING,
-                    format!("{name} is missing"),
-                    fix,
-                ));
+                let what = format!("{name} is missing");
+                self.problems.push(Problem::new(ProblemKind::MISSING, what, fix));
                 continue;
             };
+
             let found = match value.typed_value() {
                 TypedValue::Text(text) if text == accepted => continue,
                 TypedValue::Text(text) => format!("\"{text}\""),
@@ -50,6 +48,7 @@ impl ConfigLayers<'_> {
                 PRINT_EXAMPLE_HINT,
             );
         }
+
         if let Some(entry) = entries.get("spec") {
             self.read_field_group(&entry.value, "spec", "");
         }
@@ -62,6 +61,7 @@ impl ConfigLayers<'_> {
     fn read_field_group(&mut self, value: &YamlValue, place: &str, prefix: &str) {
         let known: Vec<_> =
             FIELDS.iter().filter_map(|field| path_component_after(field.path, prefix)).collect();
+
         for (name, entry) in self.read_known_entries(value, place, &known).unwrap_or_default() {
             let path = format!("{prefix}{name}");
             match find_field(&path) {
@@ -101,6 +101,7 @@ impl ConfigLayers<'_> {
                 return None;
             }
         };
+
         let inside = if place.is_empty() { "at the top level" } else { &format!("in {place}") };
         let mut entries = BTreeMap::<&str, &YamlMapEntry>::new();
         for entry in map {
@@ -108,6 +109,7 @@ impl ConfigLayers<'_> {
             let name = proper.unwrap_or(&entry.key);
             // Truncated for messages, because a key can be as long as the file.
             let key: String = name.chars().take(64).collect();
+
             if REMOVED_FIELDS.contains(&format!("{place}.{name}").trim_start_matches("spec.")) {
                 self.add_note(Some(entry.place), &format!("note: {name} has no effect any more"));
             } else if let Some(first) = entries.insert(name, entry) {
@@ -116,17 +118,10 @@ impl ConfigLayers<'_> {
                 let what =
                     format!("field \"{key}\" {inside} is given on line {one} and line {other}");
                 let fix = "remove one of the two lines";
-                self.report_problem(
-                    ProblemKind::DUPLICATE_FIELD,
-                    what,
-                    entry.place,
-                    "given again",
-                    fix,
-                );
-                let labels = self.problems.last_mut().map(|problem| &mut problem.labels);
-                labels
-                    .expect("it was just added")
-                    .push((first.place, "first given here".to_owned()));
+                let problem = Problem::new(ProblemKind::DUPLICATE_FIELD, what, fix)
+                    .with_label(entry.place, "given again")
+                    .with_label(first.place, "first given here");
+                self.problems.push(problem);
             } else if !known.contains(&name) {
                 let hint = did_you_mean(name, known.iter().copied())
                     .unwrap_or_else(|| misplaced_field_hint(name));
@@ -143,6 +138,7 @@ impl ConfigLayers<'_> {
                 self.add_note(Some(entry.place), &note);
             }
         }
+
         entries.retain(|name, _| known.contains(name));
         Some(entries)
     }
@@ -161,8 +157,10 @@ impl ConfigLayers<'_> {
 
 /// Returns the component of a dotted path that follows `prefix`.
 fn path_component_after<'a>(path: &'a str, prefix: &str) -> Option<&'a str> {
-    let is_inside = prefix == "metadata." || !path.starts_with("metadata.");
-    path.strip_prefix(prefix).filter(|_| is_inside)?.split('.').next()
+    if path.starts_with("metadata.") && prefix != "metadata." {
+        return None;
+    }
+    path.strip_prefix(prefix)?.split('.').next()
 }
 
 /// Returns a hint that names the mapping in which a misplaced field belongs.

@@ -85,20 +85,26 @@ impl DesiredFields {
     /// Returns the stored values of the fields that have another value in this file.
     #[doc(hidden)]
     pub fn stored_differences(&self, stored: &Spec) -> Map<String, Json> {
-        let values = stored.values.iter().map(|(path, it)| ((*path).to_owned(), it.clone()));
-        values.filter(|(path, it)| self.fields.get(path).is_some_and(|own| own != it)).collect()
+        let values = stored.values.iter().map(|(path, value)| ((*path).to_owned(), value.clone()));
+        values
+            .filter(|(path, value)| self.fields.get(path).is_some_and(|own| own != value))
+            .collect()
     }
 
     /// Returns the paths of the per-node fields that were edited since `at_start`, and that take
     /// effect when `node` restarts.
     #[doc(hidden)]
     pub fn node_edits(&self, at_start: &DesiredFields, node: &Config) -> Vec<&'static str> {
-        let own = FIELDS.iter().filter(|it| it.scope == FieldScope::Node && it.change != LIVE);
+        let own =
+            FIELDS.iter().filter(|field| field.scope == FieldScope::Node && field.change != LIVE);
         let is_edited = |path: &&str| {
             let Some(value) = self.fields.get(*path) else { return false };
             at_start.fields.get(*path) != Some(value) && node.spec.values[*path] != *value
         };
         // A node joins only once.
-        own.map(|it| it.path).filter(|it| !it.starts_with("join.")).filter(is_edited).collect()
+        own.map(|field| field.path)
+            .filter(|path| !path.starts_with("join."))
+            .filter(is_edited)
+            .collect()
     }
 }

@@ -203,10 +203,12 @@ impl Field {
             let fix = "kat-agent config schema   shows what every field accepts";
             Problem::new(kind, what, fix).with_label(value.place, hint)
         };
+
         let wrong_type = |value: &YamlValue, subject: &str, hint: &str| {
             let ending = format!(", and {subject} {}", value.type_name());
             Err(refused(ProblemKind::WRONG_TYPE, value, &ending, hint))
         };
+
         let text = |value: &YamlValue, subject: &str| match value.typed_value() {
             TypedValue::Text(text) => self
                 .shape
@@ -217,6 +219,7 @@ impl Field {
             }
             _ => wrong_type(value, subject, ""),
         };
+
         match (self.shape, value.typed_value()) {
             (Whole(least, most), TypedValue::Whole(number)) => match i64::try_from(number) {
                 Ok(number) if (least..=most).contains(&number) => Ok(json!(number)),
@@ -234,10 +237,8 @@ impl Field {
             (Quotas, TypedValue::List(list)) => {
                 list.iter().try_for_each(|item| text(item, "an item is").map(drop))?;
                 let items: Vec<_> = list.iter().map(YamlValue::scalar_text).collect();
-                text(
-                    &YamlValue { place: value.place, ..YamlValue::scalar(&items.join(","), true) },
-                    "is",
-                )
+                let joined = YamlValue::scalar(&items.join(","), true);
+                text(&YamlValue { place: value.place, ..joined }, "is")
             }
             (Urls | Names, TypedValue::List(list)) => {
                 list.iter().map(|item| text(item, "an item is")).collect()

@@ -22,9 +22,10 @@ pub enum ConfigSource {
 impl ConfigSource {
     /// Reads the argument of `--config`, where `-` is standard input.
     pub fn of_flag(argument: &Path) -> Self {
-        match argument == Path::new("-") {
-            true => ConfigSource::Stdin,
-            false => ConfigSource::File(argument.to_owned()),
+        if argument == Path::new("-") {
+            ConfigSource::Stdin
+        } else {
+            ConfigSource::File(argument.to_owned())
         }
     }
 }
@@ -83,6 +84,7 @@ impl ConfigText {
             let fix = "kat-agent config example   prints a complete file";
             Problem::new(ProblemKind::UNREADABLE, what, fix)
         })?;
+
         Ok(Self {
             name: name.to_owned(),
             path: path.to_owned(),
@@ -100,6 +102,7 @@ pub(super) fn decode_config_text(name: &str, bytes: &[u8]) -> Result<String, Inv
         if valid.is_empty() || valid.contains('\0') {
             return problem.because(error.to_string()).into();
         }
+
         let line = valid.matches('\n').count() + 1;
         let column = valid.rsplit('\n').next().unwrap_or("").chars().count() + 1;
         let problem =
@@ -114,6 +117,7 @@ fn default_config_paths(environment: &BTreeMap<String, String>) -> Vec<PathBuf> 
     let system = set("CONFIGURATION_DIRECTORY").map_or("/etc/kat", String::as_str);
     let system = system.split(':').next().unwrap_or("/etc/kat");
     let mut places = vec![PathBuf::from("./cluster.kat"), Path::new(system).join("cluster.kat")];
+
     let own = set("XDG_CONFIG_HOME")
         .map(PathBuf::from)
         .filter(|path| path.is_absolute())

@@ -51,6 +51,7 @@ pub(super) fn is_local_address(ip: IpAddr) -> bool {
         let setting = fs::read_to_string(format!("/proc/sys/net/{family}/ip_nonlocal_bind"));
         setting.is_ok_and(|setting| setting.trim() != "0")
     };
+
     let socket = UdpSocket::bind((ip, 0));
     match ip {
         IpAddr::V4(_) => socket.is_ok_and(|socket| {
@@ -58,9 +59,10 @@ pub(super) fn is_local_address(ip: IpAddr) -> bool {
         }),
         // An address cannot be bound while the kernel checks it for duplicates.
         IpAddr::V6(ip) => {
-            let is_usable = |it: &InterfaceAddress| it.ip == ip && it.flags & IFA_F_DADFAILED == 0;
-            socket.is_ok() && !binds_any("ipv6")
-                || !ip.is_unicast_link_local() && read_ipv6_addresses().iter().any(is_usable)
+            let is_usable =
+                |own: &InterfaceAddress| own.ip == ip && own.flags & IFA_F_DADFAILED == 0;
+            (socket.is_ok() && !binds_any("ipv6"))
+                || (!ip.is_unicast_link_local() && read_ipv6_addresses().iter().any(is_usable))
         }
     }
 }
@@ -95,16 +97,16 @@ pub(super) fn prefer_stable_address(ip: IpAddr) -> IpAddr {
 }
 
 fn stable_address_among(ip: Ipv6Addr, all: &[InterfaceAddress]) -> Ipv6Addr {
-    let Some(temporary) = all.iter().find(|it| it.ip == ip && it.flags & IFA_F_TEMPORARY != 0)
-    else {
-        return ip;
-    };
-    let siblings = all.iter().filter(|it| it.interface == temporary.interface && it.is_stable());
+    let is_temporary = |own: &&InterfaceAddress| own.ip == ip && own.flags & IFA_F_TEMPORARY != 0;
+    let Some(temporary) = all.iter().find(is_temporary) else { return ip };
+
+    let siblings =
+        all.iter().filter(|other| other.interface == temporary.interface && other.is_stable());
     let common_prefix =
-        |it: &InterfaceAddress| (it.ip.to_bits() ^ ip.to_bits()).leading_zeros().min(64);
-    siblings
-        .min_by_key(|it| (Reverse(common_prefix(it)), stability_sort_key(it)))
-        .map_or(ip, |it| it.ip)
+        |other: &InterfaceAddress| (other.ip.to_bits() ^ ip.to_bits()).leading_zeros().min(64);
+    let best =
+        siblings.min_by_key(|other| (Reverse(common_prefix(other)), stability_sort_key(other)));
+    best.map_or(ip, |best| best.ip)
 }
 
 /// Returns the sort key of a stable address. The addresses that will last longest sort first.
@@ -132,6 +134,7 @@ fn ipv4_route_source_ips() -> Option<Vec<(u32, IpAddr)>> {
         .filter_map(|(interface, network)| Some((name_to_index(&socket, interface).ok()?, network)))
         .collect();
     networks.sort_unstable();
+
     let source = |(interface, network): (u32, Ipv4Addr)| {
         // The network address itself may be a broadcast address.
         let host = Ipv4Addr::from(u32::from(network) | 1);

@@ -82,9 +82,9 @@ impl<'a> ConfigLayers<'a> {
     /// flag, and then the file's value applies again.
     fn note_flag_override(&mut self, field: &Field, origin: &ValueOrigin) {
         let is_start = self.inputs.purpose != Purpose::Look && field.scope == FieldScope::Node;
-        if let (Some(ValueOrigin::File(place)), ValueOrigin::Flag(Override { flag, .. })) =
-            (self.origins.get(field.path), origin)
-            && is_start
+        if is_start
+            && let Some(ValueOrigin::File(place)) = self.origins.get(field.path)
+            && let ValueOrigin::Flag(Override { flag, .. }) = origin
         {
             let place = *place;
             let path = field.path;
@@ -107,10 +107,12 @@ impl<'a> ConfigLayers<'a> {
         if fields.iter().any(|field| self.broken.contains(field)) {
             return;
         }
+
         let mut problem = Problem::new(ProblemKind::CONFLICT, what, fix);
         for origin in fields.iter().filter_map(|field| self.origins.get(field)) {
             origin.add_to_problem(&mut problem);
         }
+
         match problem.labels.first_mut() {
             Some((_, text)) => hint.clone_into(text),
             None => problem.why = Some(hint.to_owned()),

@@ -49,21 +49,29 @@ pub(crate) fn parse_lenient_yaml(text: &str) -> Result<YamlDocument, String> {
     // YAML 1.1 has three more line breaks, which also end a comment.
     let text = replace_tabs_after_colons(&text.replace(['\u{85}', '\u{2028}', '\u{2029}'], "\n"));
     let text = indent_continuation_lines(text);
+
     let mut parser = Parser::new_from_str(&text);
     let mut builder = YamlTreeBuilder::default();
     while let Some(event) = parser.next_event() {
-        let line = event.as_ref().map_or_else(|why| why.marker().line(), |it| it.1.start.line());
+        let line = match &event {
+            Ok((_, span)) => span.start.line(),
+            Err(why) => why.marker().line(),
+        };
         let at_line = |why: String| format!("line {line}: {why}");
         let event = event.map(|(event, _)| event);
+
         let Some(root) = &builder.root else {
             let invalid = |info: &str| {
-                let cause =
-                    guess_syntax_error_cause(&text).map(|it| format!("; {it}")).unwrap_or_default();
+                let cause = guess_syntax_error_cause(&text)
+                    .map(|cause| format!("; {cause}"))
+                    .unwrap_or_default();
                 at_line(format!("the file is not valid YAML: {info}{cause}"))
             };
             builder.on_event(event.map_err(|why| invalid(why.info()))?).map_err(at_line)?;
             continue;
         };
+
+        // The first document is complete. Only empty documents may follow without a message.
         match event {
             Ok(Event::DocumentStart(_) | Event::DocumentEnd | Event::StreamEnd) => {}
             Ok(Event::Scalar(text, ..)) if ["", "~"].contains(&&*text) => {}
@@ -80,6 +88,7 @@ pub(crate) fn parse_lenient_yaml(text: &str) -> Result<YamlDocument, String> {
             }
         }
     }
+
     let root = builder.root.unwrap_or_else(|| YamlValue::scalar("", false));
     Ok(YamlDocument { root, warnings: builder.warnings })
 }
@@ -100,6 +109,7 @@ fn indent_continuation_lines(mut text: String) -> String {
             }
             _ => break,
         };
+
         for line in lines.iter_mut().skip(skipped).take(count.min(INDENT_REPAIRS_MAX)) {
             line.insert_str(0, &" ".repeat(4 * NESTING_DEPTH_MAX));
         }
@@ -146,6 +156,7 @@ impl YamlTreeBuilder {
             }
             _ => return Ok(()),
         };
+
         if anchor > 0 {
             self.anchors.insert(anchor, value.clone());
         }
@@ -187,6 +198,7 @@ impl YamlTreeBuilder {
             let YamlContent::Scalar { text: key, quoted } = key.body else {
                 return Err("a key is a list or a mapping: is it a template?".to_owned());
             };
+
             if key != "<<" || quoted {
                 if !written.insert(key.clone()) {
                     self.warnings.push(format!("the key {key:?} is repeated: the last one counts"));
@@ -194,6 +206,7 @@ impl YamlTreeBuilder {
                 entries.insert(key, value);
                 continue;
             }
+
             let merged = match value.body {
                 YamlContent::List(list) => list,
                 body => vec![body.into()],
@@ -205,6 +218,7 @@ impl YamlTreeBuilder {
                 entries.extend(map.into_iter().map(|entry| (entry.key, entry.value)));
             }
         }
+
         let entry = |(key, value)| YamlMapEntry { key, place: SourceSpan::default(), value };
         Ok(entries.into_iter().map(entry).collect())
     }
@@ -223,18 +237,26 @@ fn build_scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Result<Yam
 /// Returns the bytes that a value counts against `ALIAS_EXPANSION_BYTES_MAX`, and its nesting
 /// depth.
 fn size_and_depth(value: &YamlValue) -> (usize, usize) {
-    let add = |(bytes, depth): (usize, usize), (key, child): (&str, &YamlValue)| {
-        let (more, below) = size_and_depth(child);
-        (bytes + key.len() + more, depth.max(below + 1))
+    let mut bytes = VALUE_OVERHEAD_BYTES;
+    let mut depth: usize = 1;
+    let mut add = |key: &str, child: &YamlValue| {
+        let (child_bytes, child_depth) = size_and_depth(child);
+        bytes += key.len() + child_bytes;
+        depth = depth.max(child_depth + 1);
     };
+
     match &value.body {
-        YamlContent::Scalar { text, .. } => (VALUE_OVERHEAD_BYTES + text.len(), 0),
+        YamlContent::Scalar { text, .. } => return (VALUE_OVERHEAD_BYTES + text.len(), 0),
         YamlContent::List(list) => {
-            list.iter().map(|item| ("", item)).fold((VALUE_OVERHEAD_BYTES, 1), add)
+            for item in list {
+                add("", item);
+            }
         }
-        YamlContent::Map(map) => map
-            .iter()
-            .map(|entry| (entry.key.as_str(), &entry.value))
-            .fold((VALUE_OVERHEAD_BYTES, 1), add),
+        YamlContent::Map(map) => {
+            for entry in map {
+                add(&entry.key, &entry.value);
+            }
+        }
     }
+    (bytes, depth)
 }

@@ -83,6 +83,7 @@ pub(super) fn load_text(
             config.notes.push(format!("warning: {what}: {why}"));
             return Ok(config);
         }
+
         let fix = "give an IP address, or auto for the source address of the default route";
         let mut problem = Problem::new(ProblemKind::BAD_VALUE, what, fix).because(why);
         config.origins["advertiseAddress"].add_to_problem(&mut problem);
@@ -99,27 +100,36 @@ pub(super) fn merge_config(
 ) -> Result<Config, InvalidConfig> {
     let (file, content) = text.map_or(("", ""), |text| (&text.name, &text.content));
     let mut layers = ConfigLayers::new(inputs, file);
+
     let root = text.map(|text| yaml::parse(&text.content)).transpose();
     let root = root.map_err(|problem| InvalidConfig::new(vec![problem], file, content))?;
+
+    // Each layer overrides the ones before it.
     layers.apply_remembered_fields();
     let metadata = root.and_then(|root| layers.read_document(&root));
     layers.apply_environment();
     layers.apply_flags();
+
     let differences = layers.apply_stored_fields().unwrap_or_else(|problem| {
         layers.problems.push(problem);
         Vec::new()
     });
-    ARCHIVE_FIELDS.into_iter().chain(["repair"]).for_each(|path| layers.apply_node_override(path));
+    for path in ARCHIVE_FIELDS.into_iter().chain(["repair"]) {
+        layers.apply_node_override(path);
+    }
+
     layers.require_cluster_name(metadata, text.is_some());
     let node_name = name::choose_node_name(inputs).unwrap_or_else(|problem| {
         layers.problems.push(problem);
         String::new()
     });
+
     let spec = Spec::new(layers.values.clone());
     layers.check_conflicts(&spec);
     if !layers.problems.is_empty() {
         return Err(InvalidConfig::new(layers.problems, file, content));
     }
+
     Ok(Config {
         name: layers.values["metadata.name"].as_str().unwrap_or_default().to_owned(),
         node_name,
@@ -138,16 +148,17 @@ impl ConfigLayers<'_> {
     /// Applies the per-node fields kept from `init` or `join`. Drops a value that is invalid now.
     fn apply_remembered_fields(&mut self) {
         for (path, json) in &self.inputs.remembered {
-            let field = find_field(path).filter(|field| field.scope == FieldScope::Node);
-            match field.map(|field| (field, field.validate_value(&YamlValue::from_json(json)))) {
-                Some((field, Ok(json))) => {
+            let Some(field) = find_field(path) else { continue };
+            if field.scope != FieldScope::Node {
+                continue;
+            }
+
+            match field.validate_value(&YamlValue::from_json(json)) {
+                Ok(json) => {
                     self.values.insert(field.path, json);
                     self.origins.insert(field.path, ValueOrigin::Remembered);
                 }
-                Some((_, Err(problem))) => {
-                    self.notes.push(format!("note: kept from init: {}", problem.what));
-                }
-                None => {}
+                Err(problem) => self.notes.push(format!("note: kept from init: {}", problem.what)),
             }
         }
     }
@@ -157,10 +168,11 @@ impl ConfigLayers<'_> {
             // The store also wins over `KAT_PREFIX_QUOTAS`, but drop-in members obey that variable,
             // so it is read in order to report a difference.
             let is_read = !self.is_stored_field(field) || field.variable == PREFIX_QUOTAS_VARIABLE;
-            if let Some((value, origin)) = self.environment_value(field).filter(|_| is_read) {
+            if is_read && let Some((value, origin)) = self.environment_value(field) {
                 self.apply_value(field, &value, origin);
             }
         }
+
         let misspelt = MemberSettings::misspelling_warnings(&self.inputs.environment);
         self.notes.extend(misspelt.iter().map(|text| format!("warning: {text}")));
     }
@@ -189,16 +201,15 @@ impl ConfigLayers<'_> {
                 None if is_removed_field(&given.field) => {
                     self.notes.push(format!("note: {} has no effect any more", given.field));
                 }
-                found => {
-                    let mut problem = found.map_or_else(
-                        || unknown_field_problem(&given.field),
-                        cluster_field_flag_problem,
-                    );
-                    origin.add_to_problem(&mut problem);
-                    self.problems.push(problem);
-                }
+                Some(field) => self.refuse_flag(cluster_field_flag_problem(field), &origin),
+                None => self.refuse_flag(unknown_field_problem(&given.field), &origin),
             }
         }
+    }
+
+    fn refuse_flag(&mut self, mut problem: Problem, origin: &ValueOrigin) {
+        origin.add_to_problem(&mut problem);
+        self.problems.push(problem);
     }
 
     /// Applies the cluster's stored fields over all other layers, and returns the fields for which
@@ -210,6 +221,7 @@ impl ConfigLayers<'_> {
         }
         self.values.insert("metadata.name", json!(stored.name));
         self.origins.insert("metadata.name", ValueOrigin::Store);
+
         let written = self.written.iter().filter(|(field, file)| self.values[*field] != **file);
         let difference = |(field, file): (&&'static str, &Json)| Difference {
             field,
@@ -223,11 +235,11 @@ impl ConfigLayers<'_> {
     /// change the store, and the archive's file paths may differ between machines.
     fn apply_node_override(&mut self, path: &str) {
         let field = find_field(path).expect("it is in the table");
-        let Some((value, origin)) =
-            self.environment_value(field).filter(|_| self.is_stored_field(field))
-        else {
+        if !self.is_stored_field(field) {
             return;
-        };
+        }
+        let Some((value, origin)) = self.environment_value(field) else { return };
+
         match field.validate_value(&value) {
             Ok(json) => {
                 self.values.insert(field.path, json);
@@ -247,6 +259,7 @@ impl ConfigLayers<'_> {
         if !is_needed || !self.values[field].is_null() || self.broken.contains(field) {
             return;
         }
+
         let what = "metadata.name, the name of the cluster, is missing";
         self.problems.push(if has_file {
             let problem = Problem::new(ProblemKind::MISSING, what, "add   metadata: {name: home}");

@@ -84,10 +84,14 @@ impl MemberSettings {
     pub(crate) fn misspelling_warnings(variables: &BTreeMap<String, String>) -> Vec<String> {
         let warning = |name: &String| {
             let upper = name.to_ascii_uppercase();
+            if !upper.starts_with("KAT") {
+                return None;
+            }
+
             let is_near = |known: &&str| strsim::levenshtein(known, &upper) <= known.len() / 4;
-            let near =
-                Self::VARIABLES.into_iter().filter(|_| upper.starts_with("KAT")).filter(is_near);
+            let near = Self::VARIABLES.into_iter().filter(is_near);
             let meant = near.min_by_key(|known| strsim::levenshtein(known, &upper));
+
             // Names that the fields of `cluster.kat` suggest.
             let meant = match &*upper {
                 "KAT_ARCHIVE_URL" => ARCHIVE[0],

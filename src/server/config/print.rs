@@ -52,6 +52,7 @@ impl Config {
             "node": { "name": self.node_name, "portOffset": self.port_offset },
             "derived": derived,
         });
+
         if show_origin {
             let origin = |path: &str| (path.to_owned(), json!(self.describe_origin(path)));
             root["origins"] = Json::Object(FIELDS.iter().map(|field| origin(field.path)).collect());
@@ -71,19 +72,19 @@ impl Config {
             if value.is_null() {
                 continue;
             }
+
             let (group, name) = field.path.rsplit_once('.').unwrap_or(("spec", field.path));
             let indent = if ["metadata", "spec"].contains(&group) { "" } else { "  " };
             if begun.insert(group) {
                 text += &format!("{indent}{group}:\n");
             }
+
             let mark = if derived.contains_key(field.path) { "# " } else { "" };
             let line = format!("{indent}  {mark}{name}: {}", to_flow_yaml(value));
-            text += &match show_origin {
-                true => format!(
-                    "{line:ORIGIN_COMMENT_COLUMN$} # {}\n",
-                    self.describe_origin(field.path)
-                ),
-                false => line + "\n",
+            text += &if show_origin {
+                format!("{line:ORIGIN_COMMENT_COLUMN$} # {}\n", self.describe_origin(field.path))
+            } else {
+                line + "\n"
             };
         }
         text
@@ -119,6 +120,7 @@ pub fn schema() -> Json {
             "required": required,
         })
     };
+
     let mut metadata = json!({});
     let mut spec = json!({});
     for field in FIELDS {
@@ -128,6 +130,7 @@ pub fn schema() -> Json {
         if !field.default_value().is_null() {
             property["default"] = field.default_value();
         }
+
         match field.path.split_once('.') {
             None => spec[field.path] = property,
             Some(("metadata", name)) => metadata[name] = property,
@@ -139,6 +142,7 @@ pub fn schema() -> Json {
             }
         }
     }
+
     let root = json!({
         "apiVersion": { "const": DOCUMENT_API_VERSION },
         "kind": { "const": DOCUMENT_KIND },

@@ -128,6 +128,7 @@ impl FieldShape {
     pub(super) fn validate_text(self, text: &str) -> Result<Json, String> {
         let ip = text.parse::<IpAddr>().ok();
         let is_known = ip.is_some() || is_dns_name(text);
+
         let hint = match self {
             FieldShape::Label if !is_dns_label(text) => "not a DNS label",
             FieldShape::Domain if text.len() > 200 => "longer than 200 characters",
@@ -231,6 +232,7 @@ fn validate_log_filter(text: &str) -> Result<Json, String> {
         }
         defaults += u32::from(target.is_empty());
     }
+
     if defaults > 1 {
         Err("only one level may be given without a module".to_owned())
     } else {

@@ -242,19 +242,19 @@ pub(super) fn read_stored_fields(
     if !root.is_object() {
         return Err(broken("it is not a JSON object".to_owned()));
     }
+
     let mut given = Vec::new();
     for field in FIELDS.iter().filter(|field| is_stored_spec_field(field)) {
         let stored = root.pointer(&format!("/{}", field.path.replace('.', "/")));
-        if let Some(stored) = stored.filter(|stored| !stored.is_null()) {
-            let quotas = stored.as_str().filter(|_| field.path == "prefixQuotas");
-            let escaped = quotas.and_then(PrefixQuotas::escape_stored).map(Json::from);
-            let stored = escaped.as_ref().unwrap_or(stored);
-            let value = field
-                .validate_value(&YamlValue::from_json(stored))
-                .map_err(|why| broken(why.what))?;
-            values.insert(field.path, value);
-            given.push(field.path);
-        }
+        let Some(stored) = stored.filter(|stored| !stored.is_null()) else { continue };
+
+        let quotas = if field.path == "prefixQuotas" { stored.as_str() } else { None };
+        let escaped = quotas.and_then(PrefixQuotas::escape_stored).map(Json::from);
+        let stored = escaped.as_ref().unwrap_or(stored);
+        let value =
+            field.validate_value(&YamlValue::from_json(stored)).map_err(|why| broken(why.what))?;
+        values.insert(field.path, value);
+        given.push(field.path);
     }
     Ok(given)
 }

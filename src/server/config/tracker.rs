@@ -92,6 +92,7 @@ impl AddressTracker {
             seen: None,
             misses: 0,
         };
+
         // If the address is gone at the first check, its interface cannot be found any more.
         if is_local_address(now) {
             tracker.record_address_present(now);
@@ -125,6 +126,7 @@ impl AddressTracker {
         if is_given && is_local_address(now.ip) {
             return None;
         }
+
         self.maybe_look_up(&now.host);
         let given = self.given.clone()?;
         if let Some(ip) = given.iter().copied().find(|ip| is_local_address(*ip)) {
@@ -139,7 +141,10 @@ impl AddressTracker {
             back
         } else if is_local_address(now.ip) {
             self.record_address_present(now.ip);
-            (self.is_auto && is_unreached).then(toward_others).flatten()?
+            if !(self.is_auto && is_unreached) {
+                return None;
+            }
+            toward_others()?
         } else {
             self.misses = self.misses.saturating_add(1);
             if self.misses < MISSED_CHECKS_BEFORE_MOVE {
@@ -147,6 +152,7 @@ impl AddressTracker {
             }
             self.choose_replacement_address(now.ip, toward_others)?
         };
+
         let host = if self.is_auto { ip.to_string() } else { now.host.clone() };
         (ip != now.ip && may_substitute(ip, &given)).then_some(Address { host, ip })
     }
@@ -180,10 +186,11 @@ impl AddressTracker {
         let is_alike = |ip: &IpAddr| ip.is_ipv4() == old.is_ipv4();
         let all: Vec<_> =
             interfaces::usable_addresses().into_iter().filter(|(_, ip)| is_alike(ip)).collect();
+
         let interface = self.seen.and_then(|(_, interface)| interface);
         let same = all.iter().find(|(other, _)| Some(*other) == interface).map(|(_, ip)| *ip);
         // A node that started without a network takes the first address, as at startup.
-        let first = all.first().filter(|_| self.seen.is_none()).map(|(_, ip)| *ip);
+        let first = if self.seen.is_none() { all.first().map(|(_, ip)| *ip) } else { None };
         let default = || interfaces::default_route_source_ips().find(is_alike);
         same.or_else(toward_others).or_else(default).or(first)
     }

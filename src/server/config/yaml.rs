@@ -22,6 +22,7 @@ pub(super) fn parse(text: &str) -> Result<YamlValue, Problem> {
     let mut open: Vec<OpenCollection> = Vec::new();
     let mut document = None;
     let mut document_start = SourceSpan::default();
+
     while let Some(event) = parser.next_event() {
         let (event, span) = event.map_err(|error| {
             let place = to_source_span(*error.marker(), *error.marker(), &lines);
@@ -29,6 +30,7 @@ pub(super) fn parse(text: &str) -> Result<YamlValue, Problem> {
             Problem { why: guess_syntax_error_cause(text), ..problem }
         })?;
         let place = to_source_span(span.start, span.end, &lines);
+
         let begun = match event {
             Event::DocumentStart(_) => {
                 document_start = place;
@@ -70,15 +72,14 @@ pub(super) fn parse(text: &str) -> Result<YamlValue, Problem> {
             }
             _ => continue,
         };
+
         if open.len() == NESTING_DEPTH_MAX {
-            return Err(syntax_problem(
-                place,
-                "the file nests too deeply",
-                "no field is this deep",
-            ));
+            let what = "the file nests too deeply";
+            return Err(syntax_problem(place, what, "no field is this deep"));
         }
         open.push((YamlValue { place, body: begun }, None));
     }
+
     let empty =
         || syntax_problem(SourceSpan { line: 1, column: 1, width: 1 }, "the file is empty", "");
     document.ok_or_else(empty)
@@ -108,11 +109,15 @@ pub(super) fn replace_tabs_after_colons(text: &str) -> String {
     if spaced == text {
         return spaced;
     }
+
     let chars = |text: &str| -> Vec<Vec<char>> {
         text.split('\n').map(|line| line.chars().collect()).collect()
     };
     let original = chars(text);
     let mut lines = chars(&spaced);
+
+    // The parser finds the quoted and block scalars in the spaced text, and these get their tabs
+    // back.
     for (event, span) in Parser::new_from_str(&spaced).map_while(Result::ok) {
         if !matches!(event, Event::Scalar(_, style, ..) if style != ScalarStyle::Plain) {
             continue;
@@ -140,6 +145,7 @@ fn add_to_parent(
         *document = Some(value);
         return Ok(());
     };
+
     match (&mut parent.body, key.take(), value.body) {
         (YamlContent::Map(map), Some((name, place)), body) => {
             // An absent value has no position, so errors point at its key.
@@ -166,11 +172,13 @@ fn add_to_parent(
 }
 
 fn refuse_anchor_or_tag(anchor: usize, has_tag: bool, place: SourceSpan) -> Result<(), Problem> {
-    match has_tag {
-        _ if anchor > 0 => Err(unsupported_feature_problem(place, "anchors")),
-        true => Err(unsupported_feature_problem(place, "tags")),
-        false => Ok(()),
+    if anchor > 0 {
+        return Err(unsupported_feature_problem(place, "anchors"));
     }
+    if has_tag {
+        return Err(unsupported_feature_problem(place, "tags"));
+    }
+    Ok(())
 }
 
 fn unsupported_feature_problem(place: SourceSpan, what: &str) -> Problem {

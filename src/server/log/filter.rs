@@ -50,8 +50,10 @@ pub fn filter(level: &str) -> Targets {
         .map(|part| part.split_once('=').unwrap_or(("kat", part)))
         .map(|(name, level)| (name.strip_prefix("kat::").unwrap_or(name), level))
         .collect();
+
     // Of two parts with the same target, the later one wins, so the more specific must be later.
     parts.sort_by_key(|(name, _)| name.len());
+
     let levels = parts.into_iter().flat_map(|(name, level)| {
         let level = level.parse::<Level>().unwrap_or(Level::INFO);
         targets_for_module(name)
@@ -67,13 +69,16 @@ fn targets_for_module(name: &str) -> Vec<String> {
     if name.starts_with("kat") {
         return vec![name.to_owned()];
     }
+
     let mut found: Vec<_> =
         MODULE_LOOKUP_CRATES.iter().map(|root| format!("{root}::{name}")).collect();
+
     let around = TARGET_ALIASES
         .iter()
         .rev()
         .find_map(|(old, new)| Some((new, strip_module_prefix(name, old)?)));
     found.extend(around.map(|(new, rest)| format!("{new}{rest}")));
+
     let inside = TARGET_ALIASES.iter().filter(|(old, _)| strip_module_prefix(old, name).is_some());
     found.extend(inside.map(|(_, new)| (*new).to_owned()));
     found
@@ -83,10 +88,17 @@ fn targets_for_module(name: &str) -> Vec<String> {
 fn with_moved_targets(target: String) -> Vec<String> {
     let moved = |(old, new): &(&str, &str)| {
         // A longer target would outrank other parts of the list.
-        (!new.starts_with(&target)).then_some(())?;
-        let rest = strip_module_prefix(&target, old).or(old.starts_with(&target).then_some(""))?;
+        if new.starts_with(&target) {
+            return None;
+        }
+        let rest = match strip_module_prefix(&target, old) {
+            Some(rest) => rest,
+            None if old.starts_with(&target) => "",
+            None => return None,
+        };
         Some(format!("{new}{rest}"))
     };
+
     let mut found: Vec<_> = MOVED_TARGETS.iter().filter_map(moved).collect();
     found.push(target);
     found

@@ -170,18 +170,22 @@ impl LineWriterLayer {
         let mut last_line = self.last_line.lock();
         // Programs that start an etcd may count its lines.
         if matches!(self.form, LineFormat::Human(_) | LineFormat::Json) {
-            if let Some(last) =
-                last_line.as_mut().filter(|last| last.is_repeated_by(metadata, message, now))
+            if let Some(last) = last_line.as_mut()
+                && last.is_repeated_by(metadata, message, now)
             {
                 last.repeats += 1;
                 return;
             }
-            if let Some(last) = last_line.take().filter(|last| last.repeats > 0) {
+
+            if let Some(last) = last_line.take()
+                && last.repeats > 0
+            {
                 self.write_line(last.metadata, &last.repeat_summary(now), now);
             }
             *last_line =
                 Some(LastLine { metadata, message: message.clone(), since: now, repeats: 0 });
         }
+
         self.write_line(metadata, message, now);
     }
 
@@ -190,6 +194,7 @@ impl LineWriterLayer {
         line.push('\n');
         let level = *metadata.level();
         let is_etcd = matches!(self.form, LineFormat::Etcd | LineFormat::EtcdConsole);
+
         for (output, spool) in &self.outputs {
             let output = output.clone();
             let line = line.clone();
@@ -275,6 +280,7 @@ impl LineFormat {
                 let ts = now.strftime("%Y-%m-%dT%H:%M:%S%.6fZ").to_string();
                 let fields = &message.fields;
                 let text = message.text.as_str();
+
                 if self == LineFormat::EtcdConsole {
                     let line = format!("{ts}\t{level}\t{caller}\t{}", printable(text));
                     let fields = format_json_object(&[], fields);
@@ -314,10 +320,12 @@ fn format_human_line(level: Level, message: &LogMessage, now: Timestamp, colour:
     let (on, off) = if colour { (colour_code, "\x1b[0m") } else { ("", "") };
     let text = printable(&message.text);
     let mut line = format!("{} {on}{level:<5}{off} {text}", format_timestamp_millis(now));
+
     if !message.fields.is_empty() {
         let gap = MESSAGE_PADDING_CHARS.saturating_sub(text.chars().count()).max(2);
         line.extend(std::iter::repeat_n(' ', gap));
     }
+
     for (at, (name, value)) in message.fields.iter().enumerate() {
         let gap = if at == 0 { "" } else { " " };
         let is_bare = |text: &str| {
@@ -358,8 +366,12 @@ impl Visit for LogMessage {
     /// `Debug` text is valid JSON.
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         let text = format!("{value:?}");
-        let list = text.starts_with('[').then(|| serde_json::from_str::<Vec<String>>(&text).ok());
-        self.record_field(field, list.flatten().map_or_else(|| text.into(), Value::from));
+        if text.starts_with('[')
+            && let Ok(list) = serde_json::from_str::<Vec<String>>(&text)
+        {
+            return self.record_field(field, list.into());
+        }
+        self.record_field(field, text.into());
     }
 
     fn record_str(&mut self, field: &Field, value: &str) {

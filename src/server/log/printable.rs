@@ -26,6 +26,7 @@ pub fn printable(text: &str) -> Cow<'_, str> {
     if !text.contains(needs_escape) {
         return text.into();
     }
+
     let mut escaped = String::with_capacity(text.len() + 8);
     for c in text.chars() {
         match c {
@@ -59,6 +60,7 @@ impl<S: Subscriber, T: Subscriber + Send + Sync> Layer<S> for EscapingLayer<T> {
         let mut texts = EscapedFields::default();
         event.record(&mut texts);
         texts.repeat_in_message();
+
         let metadata = event.metadata();
         let output = Arc::clone(&self.output);
         let bytes = texts.0.iter().map(|found| size_of_val(found) + found.1.len()).sum();

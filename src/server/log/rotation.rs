@@ -97,13 +97,13 @@ impl RotatingFile {
     fn rotate(&mut self) -> io::Result<()> {
         let before = self.file.metadata()?;
         // If the operator has moved or removed the file, logging continues in a new one.
-        unless_missing(fs::rename(
-            &self.path,
-            rotated_file_path(&self.path, self.rotation.file_name_time_now()),
-        ))?;
+        let rotated = rotated_file_path(&self.path, self.rotation.file_name_time_now());
+        unless_missing(fs::rename(&self.path, rotated))?;
+
         let file = RotatingFile::open(&self.path, self.rotation.clone())?;
         copy_owner_and_mode(&file.file, &before);
         *self = RotatingFile { bytes_max: self.bytes_max, ..file };
+
         let path = self.path.clone();
         let rotation = self.rotation.clone();
         // Compression takes long, and writers of the log must not wait for it.
@@ -143,7 +143,8 @@ fn prune_and_compress_rotated(path: &Path, rotation: &RotationConfig) -> io::Res
     for (at, (time, old)) in list_rotated_files(path)?.into_iter().enumerate() {
         let age = Duration::try_from(now.duration_since(time)).unwrap_or_default();
         let is_old = rotation.maxage > 0 && age > DAY * rotation.maxage;
-        if is_old || rotation.maxbackups > 0 && at >= rotation.maxbackups {
+        let is_surplus = rotation.maxbackups > 0 && at >= rotation.maxbackups;
+        if is_old || is_surplus {
             fs::remove_file(&old)?;
         } else if rotation.compress && old.extension().is_none_or(|extension| extension != "gz") {
             gzip_and_remove(&old)?;
@@ -156,17 +157,20 @@ fn prune_and_compress_rotated(path: &Path, rotation: &RotationConfig) -> io::Res
 fn list_rotated_files(path: &Path) -> io::Result<Vec<(DateTime, PathBuf)>> {
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
     let (stem, extension) = split_file_name(path);
+
     let mut found = Vec::new();
     for entry in fs::read_dir(folder.unwrap_or(Path::new(".")))? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
         let plain = name.strip_suffix(".gz").unwrap_or(&name);
         let time = plain.strip_prefix(&format!("{stem}-")).and_then(|n| n.strip_suffix(&extension));
-        if let Some(Ok(time)) = time.map(|time| DateTime::strptime(ROTATED_NAME_TIME_FORMAT, time))
+        if let Some(time) = time
+            && let Ok(time) = DateTime::strptime(ROTATED_NAME_TIME_FORMAT, time)
         {
             found.push((time, entry.path()));
         }
     }
+
     found.sort_unstable_by(|a, b| b.cmp(a));
     Ok(found)
 }

@@ -70,11 +70,13 @@ impl Spool {
             budget: (WAIT_BUDGET_MAX, Instant::now()),
             has_thread: false,
         });
+
         let spool = Arc::new(Spool { state, queued: Condvar::new(), written: Condvar::new() });
         let own = Arc::clone(&spool);
         let thread = thread::Builder::new()
             .name(WRITER_THREAD_NAME.to_owned())
             .spawn(move || own.run_writer_thread());
+
         spool.state.lock().has_thread = thread.is_ok();
         SPOOLS.lock().push(Arc::clone(&spool));
         spool
@@ -92,14 +94,19 @@ impl Spool {
             state.dropped += 1;
             return;
         }
+
         state.waiting.push_back((bytes, Box::new(write)));
-        (state.bytes, state.queued) = (state.bytes + bytes, state.queued + 1);
+        state.bytes += bytes;
+        state.queued += 1;
         self.queued.notify_one();
+
+        // The writer thread also logs, and would wait for itself.
         if state.is_write_blocked_for(LINE_WAIT_MAX)
             || thread::current().name() == Some(WRITER_THREAD_NAME)
         {
             return;
         }
+
         let begin = Instant::now();
         let number = state.queued;
         let (left, since) = state.budget;
@@ -107,7 +114,7 @@ impl Spool {
             .min(WAIT_BUDGET_MAX);
         self.written.wait_while_for(
             &mut state,
-            |it| it.written < number,
+            |state| state.written < number,
             budget.min(LINE_WAIT_MAX),
         );
         state.budget = (budget.saturating_sub(begin.elapsed()), Instant::now());
@@ -120,14 +127,19 @@ impl Spool {
             let Some((bytes, write)) = state.waiting.pop_front() else { continue };
             state.writing_since = Some(Instant::now());
             drop(state);
+
+            // The write may block, so it runs without the lock.
             write();
+
             let mut state = self.state.lock();
-            (state.bytes, state.written) = (state.bytes - bytes, state.written + 1);
+            state.bytes -= bytes;
+            state.written += 1;
             state.writing_since = None;
             let has_room = state.bytes <= QUEUED_BYTES_MAX / 2;
             let lines = if has_room { std::mem::take(&mut state.dropped) } else { 0 };
             drop(state);
             self.written.notify_all();
+
             if lines > 0 {
                 let text = "an output of the log was blocked, and has lost lines";
                 tracing::warn!(event = "log_lines_dropped", lines, "{text}");
@@ -156,8 +168,11 @@ impl SpoolState {
 /// Waits until the queued log lines are written, before the process exits. Gives up on an output
 /// that is blocked.
 pub fn flush() {
-    let (spools, deadline) = (SPOOLS.lock().clone(), Instant::now() + EXIT_FLUSH_TIMEOUT);
-    spools.iter().for_each(|spool| spool.flush(deadline));
+    let spools = SPOOLS.lock().clone();
+    let deadline = Instant::now() + EXIT_FLUSH_TIMEOUT;
+    for spool in &spools {
+        spool.flush(deadline);
+    }
 }
 
 #[cfg(test)]

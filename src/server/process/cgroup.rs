@@ -44,6 +44,7 @@ impl Cgroups {
             let [_, controllers, group] = line.splitn(3, ':').collect::<Vec<_>>()[..] else {
                 continue;
             };
+
             // A group outside the namespace begins with `/..`, and no mount shows it.
             let is_v2 = controllers.is_empty();
             let group = Path::new(group);
@@ -51,6 +52,7 @@ impl Cgroups {
             if is_outside || !(is_v2 || has_memory(controllers)) {
                 continue;
             }
+
             let mounted = mounts.lines().filter_map(|line| {
                 let (mount, system) = line.split_once(" - ")?;
                 let mut mount = mount.split(' ').skip(3);
@@ -60,16 +62,16 @@ impl Cgroups {
                     "cgroup" => !is_v2 && has_memory(system.nth(1)?),
                     _ => false,
                 };
-                is_wanted.then_some((
-                    unescape_mountinfo_path(mount.next()?),
-                    unescape_mountinfo_path(mount.next()?),
-                ))
+                let root = unescape_mountinfo_path(mount.next()?);
+                let point = unescape_mountinfo_path(mount.next()?);
+                is_wanted.then_some((root, point))
             });
             let assumed = usual.iter().map(|point| (PathBuf::from("/"), PathBuf::from(point)));
             for (root, point) in mounted.chain(assumed) {
                 places.extend(group.strip_prefix(root).map(|below| (point, below.to_owned())));
             }
         }
+
         places.sort();
         places.dedup();
         Cgroups { places }
@@ -88,10 +90,12 @@ impl Cgroups {
 /// Reads the memory limits of one cgroup, in bytes. Version 2 writes `max` for no limit.
 fn read_memory_limits(group: &Path, is_own: bool) -> Vec<u64> {
     let read = |file| read_text(group.join(file), SECRET_BYTES_MAX).unwrap_or_default();
+
     // In version 1, a group may leave its children out of its count.
     if !is_own && read("memory.use_hierarchy").trim() == "0" {
         return Vec::new();
     }
+
     // In version 1, this includes the groups above the mount.
     let statistics = read("memory.stat");
     let above = statistics.lines().find_map(|it| it.strip_prefix("hierarchical_memory_limit "));

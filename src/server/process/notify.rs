@@ -22,9 +22,8 @@ const NOTIFY_SEND_TIMEOUT: Duration = Duration::from_millis(500);
 /// Sends states such as `READY=1` to systemd. An error is only logged: the process works without a
 /// service manager.
 pub fn notify(states: &[NotifyState<'_>]) {
-    if let Some(Err(why)) =
-        env::var_os(NOTIFY_SOCKET_VARIABLE).map(|socket| send_notification(&socket, states))
-    {
+    let Some(socket) = env::var_os(NOTIFY_SOCKET_VARIABLE) else { return };
+    if let Err(why) = send_notification(&socket, states) {
         tracing::debug!(%why, "cannot reach the service manager");
     }
 }

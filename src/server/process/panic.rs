@@ -30,45 +30,64 @@ static LEADER_LOST_ENTRIES_HINT: LazyLock<String> = LazyLock::new(|| {
     )
 });
 
+/// The way in which a storage failure is reported.
+#[derive(Clone, Copy)]
+struct StorageFailure {
+    kind: Kind,
+    event: &'static str,
+    hint: &'static str,
+}
+
 /// Returns the report kind, the log event and the advice for a storage failure; `None` for any
 /// other panic. The kind's exit code makes a supervisor restart the process, unless the disk is
 /// broken or has lost data.
-fn classify_storage_failure(cause: &Cause) -> Option<(Kind, &'static str, &'static str)> {
+fn classify_storage_failure(cause: &Cause) -> Option<StorageFailure> {
     let check_disk = "check the kernel log, and replace the disk if it is broken";
     Some(match cause {
-        Cause::DirectoryChanged => (Kind::DIRECTORY_CHANGED, "directory_changed", CHECK_MOUNT),
-        Cause::DiskFull => (
-            Kind::NO_SPACE,
-            "disk_full",
-            "free space on that file system and start again: nothing that was acknowledged is lost",
-        ),
-        Cause::Damaged(_) => (Kind::DAMAGED, "damaged_data", check_disk),
-        Cause::Unreadable(_) | Cause::Disk => (Kind::DAMAGED, "disk_failure", check_disk),
-        Cause::FileLost => (
-            Kind::IO,
-            "store_file_lost",
-            "start again: the member continues with the saved copy. Keep other programs out of \
-             the data directory",
-        ),
-        Cause::RecordLost => (
-            Kind::IO,
-            "log_record_lost",
-            "check the kernel log, and start again: the member continues if its store holds the \
-             entries of that record",
-        ),
-        Cause::EntriesLost => (
-            Kind::DAMAGED,
-            "entries_lost",
-            "this data directory is an old copy, or its disk has lost writes",
-        ),
-        Cause::LeaderLostEntries => {
-            (Kind::DAMAGED, "leader_lost_entries", &LEADER_LOST_ENTRIES_HINT)
+        Cause::DirectoryChanged => StorageFailure {
+            kind: Kind::DIRECTORY_CHANGED,
+            event: "directory_changed",
+            hint: CHECK_MOUNT,
+        },
+        Cause::DiskFull => StorageFailure {
+            kind: Kind::NO_SPACE,
+            event: "disk_full",
+            hint: "free space on that file system and start again: nothing that was acknowledged \
+                   is lost",
+        },
+        Cause::Damaged(_) => {
+            StorageFailure { kind: Kind::DAMAGED, event: "damaged_data", hint: check_disk }
         }
-        Cause::NoDescriptor => (
-            Kind::IO,
-            "no_descriptor",
-            "raise the limit of open files (LimitNOFILE= in a service unit)",
-        ),
+        Cause::Unreadable(_) | Cause::Disk => {
+            StorageFailure { kind: Kind::DAMAGED, event: "disk_failure", hint: check_disk }
+        }
+        Cause::FileLost => StorageFailure {
+            kind: Kind::IO,
+            event: "store_file_lost",
+            hint: "start again: the member continues with the saved copy. Keep other programs out \
+                   of the data directory",
+        },
+        Cause::RecordLost => StorageFailure {
+            kind: Kind::IO,
+            event: "log_record_lost",
+            hint: "check the kernel log, and start again: the member continues if its store holds \
+                   the entries of that record",
+        },
+        Cause::EntriesLost => StorageFailure {
+            kind: Kind::DAMAGED,
+            event: "entries_lost",
+            hint: "this data directory is an old copy, or its disk has lost writes",
+        },
+        Cause::LeaderLostEntries => StorageFailure {
+            kind: Kind::DAMAGED,
+            event: "leader_lost_entries",
+            hint: &LEADER_LOST_ENTRIES_HINT,
+        },
+        Cause::NoDescriptor => StorageFailure {
+            kind: Kind::IO,
+            event: "no_descriptor",
+            hint: "raise the limit of open files (LimitNOFILE= in a service unit)",
+        },
         Cause::Other => return None,
     })
 }
@@ -99,8 +118,10 @@ pub fn set_repair(text: String) {
 
 /// Turns a panic into the error that an embedded member reports to its host.
 pub fn crash_report(Panic { cause, text }: &Panic) -> Report {
-    let (kind, _, fix) =
-        classify_storage_failure(cause).unwrap_or((Kind::IO, "", "start the member again"));
+    let (kind, fix) = match classify_storage_failure(cause) {
+        Some(failure) => (failure.kind, failure.hint),
+        None => (Kind::IO, "start the member again"),
+    };
     kind.report("the member has crashed", fix).because(text)
 }
 
@@ -112,25 +133,33 @@ pub fn exit_on_panic() {
         let place = info.location().map(ToString::to_string).unwrap_or_default();
         let failure = classify_storage_failure(&panic.cause);
         let text = &panic.text;
-        let decide = || DISK_FAILURE_HANDLER.lock().as_ref().map(|decide| decide(&panic));
-        let reaction = failure.and_then(|_| decide()).unwrap_or(PanicReaction::Exit);
+
+        let reaction = if failure.is_some()
+            && let Some(decide) = &*DISK_FAILURE_HANDLER.lock()
+        {
+            decide(&panic)
+        } else {
+            PanicReaction::Exit
+        };
         if reaction == PanicReaction::Unwind {
             return;
         }
+
         if HAS_PANICKED.swap(true, Ordering::SeqCst) {
             // Another thread reports the same failure, and ends the process.
             loop {
                 thread::park();
             }
         }
+
         match failure {
-            Some((_, event, _)) if reaction == PanicReaction::Restart => {
+            Some(StorageFailure { event, .. }) if reaction == PanicReaction::Restart => {
                 tracing::error!(event, "{text}");
                 restart_after_panic();
                 log::flush();
                 signal_hook::low_level::exit(1);
             }
-            Some((_, event, hint)) => {
+            Some(StorageFailure { event, hint, .. }) => {
                 let has_lost_data = matches!(panic.cause, Cause::Damaged(_) | Cause::EntriesLost);
                 let repair = CUSTOM_REPAIR_HINT.get().map_or(REPAIR, String::as_str);
                 let hint =
@@ -139,12 +168,14 @@ pub fn exit_on_panic() {
             }
             None => tracing::error!(target: FATAL, event = "panic", place, "{text}"),
         }
+
         if !tracing::dispatcher::has_been_set() {
             let line = log::fatal_text(&format!("kat-agent: {text} ({place})"));
             writeln!(std::io::stderr(), "{line}").ok();
         }
         log::flush();
-        if let Some((kind, ..)) = failure {
+
+        if let Some(StorageFailure { kind, .. }) = failure {
             signal_hook::low_level::exit(kind.exit().into());
         }
         signal_hook::low_level::abort();

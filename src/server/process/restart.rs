@@ -64,11 +64,11 @@ pub(super) fn forbid_restart() {
 /// Replaces the process by a new run of the same program (`exec`), for a repair. Returns only if
 /// restarts are not allowed, or `exec` fails.
 pub fn restart() {
-    let Some(arguments) =
-        RESTART_ARGUMENTS.get().filter(|_| !IS_RESTART_FORBIDDEN.load(Ordering::SeqCst))
-    else {
+    let Some(arguments) = RESTART_ARGUMENTS.get() else { return };
+    if IS_RESTART_FORBIDDEN.load(Ordering::SeqCst) {
         return;
-    };
+    }
+
     let name = env::args_os().next().unwrap_or_default();
     let file = env::current_exe().ok().filter(|file| file.exists());
     // The kernel names the process after the path, which may be a link called `etcd`.
@@ -76,6 +76,8 @@ pub fn restart() {
     let is_link =
         link.components().count() > 1 && file.is_some() && fs::canonicalize(&link).ok() == file;
     let program = if is_link { link } else { file.unwrap_or_else(|| SELF_EXE_PATH.into()) };
+
+    // `exec` ends the threads that write the log, so their queues are emptied first.
     tracing::warn!(event = "restart", "restarting the process to repair the member");
     log::flush();
     let error = Command::new(program).arg0(name).args(arguments).exec();

@@ -75,8 +75,9 @@ pub fn start_command(data_dir: &Path, is_found: bool) -> String {
         let verb = if is_unit_enabled(SERVICE_UNIT) { "restart" } else { "enable --now" };
         return format!("systemctl {verb} kat-agent");
     }
-    match is_found {
-        true => "kat-agent run".to_owned(),
-        false => format!("kat-agent run --data-dir {}", quoted(data_dir)),
+    if is_found {
+        "kat-agent run".to_owned()
+    } else {
+        format!("kat-agent run --data-dir {}", quoted(data_dir))
     }
 }

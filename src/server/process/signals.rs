@@ -80,7 +80,8 @@ impl StopSignal {
         };
         let catch = |kind| signal(kind).map_err(failed);
         let mut signals = StopSignalReceiver::install().map_err(failed)?;
-        let hangup = Some(SignalKind::hangup()).filter(|_| second == SecondSignal::Exits);
+
+        let hangup = if second == SecondSignal::Exits { Some(SignalKind::hangup()) } else { None };
         // After a handler is installed, the default action stays off even if the handler is
         // dropped.
         let ignored = [
@@ -92,6 +93,7 @@ impl StopSignal {
         for kind in ignored.into_iter().chain(hangup) {
             drop(catch(kind)?);
         }
+
         start_stop_watchdog(second).map_err(failed)?;
         let stop = StopSignal { token: CancellationToken::new(), signal: Arc::default() };
         let shared = stop.clone();
@@ -102,6 +104,7 @@ impl StopSignal {
             shared.signal.store(first, Ordering::SeqCst);
             forbid_restart();
             shared.token.cancel();
+
             loop {
                 let again = signals.recv().await;
                 if second == SecondSignal::Exits {
@@ -162,9 +165,11 @@ fn start_stop_watchdog(second: SecondSignal) -> io::Result<()> {
     if IS_STARTED.swap(true, Ordering::SeqCst) {
         return Ok(());
     }
+
     let mut signals = Signals::new([SIGTERM, SIGINT])?;
     let limit = move || {
         let Some(signal) = signals.forever().next() else { return };
+
         let signalled = Instant::now();
         let mut since = Instant::now();
         while since.elapsed() < GRACEFUL_STOP_TIMEOUT && signalled.elapsed() < DELAYED_STOP_TIMEOUT
@@ -174,6 +179,7 @@ fn start_stop_watchdog(second: SecondSignal) -> io::Result<()> {
                 since = Instant::now();
             }
         }
+
         let hint = "check the disk and the kernel log; nothing that was acknowledged is lost";
         tracing::error!(event = "shutdown_stuck", hint, "the shutdown is stuck: exiting now");
         log::flush();
@@ -183,5 +189,6 @@ fn start_stop_watchdog(second: SecondSignal) -> io::Result<()> {
         }
         exit(1);
     };
+
     thread::Builder::new().name("kat-signals".to_owned()).spawn(limit).map(drop)
 }
