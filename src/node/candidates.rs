@@ -36,7 +36,7 @@ pub(super) struct AgentId(u64);
 
 impl AgentId {
     pub(super) fn from_member_or_random(member: Option<&Replica>) -> AgentId {
-        AgentId::from_low_bits(member.map_or_else(random_u64, |it| it.identity().member.0))
+        AgentId::from_low_bits(member.map_or_else(random_u64, |member| member.identity().member.0))
     }
 
     /// Returns the owner of an election key; `None` for a key of another program, or of an agent
@@ -79,25 +79,29 @@ async fn list_election_keys(store: &EtcdStore) -> Result<Vec<KV>, Error> {
 /// keys. None of them can lead while the stale key exists, and a live agent campaigns again.
 pub(super) async fn remove_stale_keys(
     store: &EtcdStore,
-    (member, node): (&Replica, &str),
+    member: &Replica,
+    node: &str,
     held: Option<ElectionKey>,
 ) -> Result<(), Error> {
     let all = list_election_keys(store).await?;
     let own = Some(AgentId::from_member_or_random(Some(member)));
     let is_own = |kv: &&KV| {
-        let is_held = |it: &ElectionKey| it.key == kv.key && it.create_revision == kv.version.0;
+        let is_held =
+            |held: &ElectionKey| held.key == kv.key && held.create_revision == kv.version.0;
         held.as_ref().is_some_and(is_held)
-            || AgentId::from_election_key(&kv.key) == own && kv.value == node.as_bytes()
+            || (AgentId::from_election_key(&kv.key) == own && kv.value == node.as_bytes())
     };
+
     let leader = store.election(LEADER_ELECTION).leader().await?;
     for stale in all.iter().filter(is_own) {
         // Only a leader's key is ever written twice. During an alarm, no agent gets a new lease.
         let waits = |kv: &&KV| {
             stale.version < kv.version
                 && AgentId::from_election_key(&kv.key).is_some()
-                && leader.as_ref().is_some_and(|it| it.key != kv.key)
+                && leader.as_ref().is_some_and(|leader| leader.key != kv.key)
                 && member.reader().alarms().is_empty()
         };
+
         let keys = all.iter().filter(waits).take(DELETIONS_PER_TXN_MAX).chain([stale]);
         let deletions = Vec::from_iter(keys.map(|kv| Op::delete(&kv.key)));
         let exists = Compare { key: stale.key.clone(), expected_version: stale.version };
@@ -114,13 +118,15 @@ pub(super) async fn remove_stale_keys(
 pub(super) async fn withdraw_from_election(local: &NodeContext, member: &Member) {
     let store = &*local.state;
     let node = member.name.as_str();
-    let is_its = |kv: &KV| {
+    let is_of_member = |kv: &KV| {
         kv.value == node.as_bytes()
             && AgentId::from_election_key(&kv.key)
-                .is_none_or(|it| it == AgentId::from_low_bits(member.id))
+                .is_none_or(|agent| agent == AgentId::from_low_bits(member.id))
     };
+
     let withdrawn = async {
-        for KV { key, .. } in list_election_keys(store).await?.into_iter().filter(is_its) {
+        for KV { key, .. } in list_election_keys(store).await?.into_iter().filter(is_of_member) {
+            // While another key leads, this one only waits, and can be deleted at once.
             let leader = store.election(LEADER_ELECTION).leader().await?;
             if let Some(other) = leader.filter(|leader| leader.key != key) {
                 let leads = Compare { key: other.key, expected_version: other.create_revision };
@@ -128,11 +134,14 @@ pub(super) async fn withdraw_from_election(local: &NodeContext, member: &Member)
                     continue;
                 }
             }
+
+            // The key may be that of the leader, which should stop before its successor wins.
             timeout(RESIGN_TIMEOUT, ask_to_resign(local, &key)).await.ok();
             store.delete(&key).await?;
         }
         Ok::<_, Error>(())
     };
+
     if let Err(error) = Box::pin(withdrawn).await {
         tracing::warn!(event = "not_withdrawn", node, %error, "its lease is left to expire");
     }
@@ -141,10 +150,12 @@ pub(super) async fn withdraw_from_election(local: &NodeContext, member: &Member)
 /// Asks the KAT Leader to resign by rewriting its election key, and waits for the key's deletion.
 /// The leader then stops before its successor wins, which a plain deletion does not ensure.
 async fn ask_to_resign(local: &NodeContext, key: &str) -> Option<()> {
-    let ignore_value = true;
-    let ignore_lease = true;
-    let put =
-        PutRequest { key: key.to_owned().into(), ignore_value, ignore_lease, ..<_>::default() };
+    let put = PutRequest {
+        key: key.to_owned().into(),
+        ignore_value: true,
+        ignore_lease: true,
+        ..PutRequest::default()
+    };
     let written = KvClient::new(local.api.agent_channel()).put(put).await.ok()?;
     let after = Revision(written.into_inner().header?.revision + 1);
     local.state.watch_key(key, after).await.ok()?.next().await.map(drop)

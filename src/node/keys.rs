@@ -48,13 +48,17 @@ const WATCH_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Reads the cluster's UID, name and configuration; `None` if the store has no UID.
 pub(super) async fn read(store: &dyn StateStore) -> Result<Option<ClusterKeys>, Error> {
-    let ([uid, name, config], _) = get_raw_cluster_keys(store).await?;
+    let RawClusterKeys { uid, name, config, .. } = get_raw_cluster_keys(store).await?;
+    let Some(uid) = uid else { return Ok(None) };
+
     let stored = StoredConfig {
         name: name.as_ref().map(value_text).unwrap_or_default(),
-        cluster_json: config
-            .map_or_else(|| "{}".to_owned(), |it| split_config_and_uid(&value_text(&it)).0),
+        cluster_json: match config {
+            Some(config) => split_config_and_uid(&value_text(&config)).0,
+            None => "{}".to_owned(),
+        },
     };
-    Ok(uid.map(|uid| ClusterKeys { uid: value_text(&uid), stored }))
+    Ok(Some(ClusterKeys { uid: value_text(&uid), stored }))
 }
 
 /// Returns a JSON configuration with the cluster UID added as a field, as it is written to the
@@ -80,10 +84,17 @@ fn value_text(kv: &KV) -> String {
     String::from_utf8_lossy(&kv.value).into_owned()
 }
 
+/// The cluster's keys as one read has found them; `None` for a key that does not exist.
+struct RawClusterKeys {
+    uid: Option<KV>,
+    name: Option<KV>,
+    config: Option<KV>,
+    /// The revision of the read.
+    revision: Revision,
+}
+
 /// Reads the UID, name and configuration keys, and returns them with the revision of the read.
-async fn get_raw_cluster_keys(
-    store: &dyn StateStore,
-) -> Result<([Option<KV>; 3], Revision), Error> {
+async fn get_raw_cluster_keys(store: &dyn StateStore) -> Result<RawClusterKeys, Error> {
     let gets = [CLUSTER_UID_KEY, CLUSTER_NAME_KEY, CLUSTER_CONFIG_KEY].map(Op::get);
     let done = store.do_transaction(&[], &gets, &[]).await?;
     let mut found = done.results.into_iter().map(|result| match result {
@@ -91,14 +102,14 @@ async fn get_raw_cluster_keys(
         OpResult::Put | OpResult::Delete { .. } => None,
     });
     let mut next = || found.next().flatten();
-    Ok(([next(), next(), next()], done.revision))
+    Ok(RawClusterKeys { uid: next(), name: next(), config: next(), revision: done.revision })
 }
 
 /// Reads the stored configuration and the version of its key; `None` if the key was deleted.
 pub(super) async fn read_config(
     store: &dyn StateStore,
 ) -> Result<Option<(String, Revision)>, Error> {
-    let ([_, _, config], _) = get_raw_cluster_keys(store).await?;
+    let config = get_raw_cluster_keys(store).await?.config;
     Ok(config.map(|config| (split_config_and_uid(&value_text(&config)).0, config.version)))
 }
 
@@ -126,36 +137,53 @@ pub(super) async fn repair_cluster_keys(
     let ClusterKeys { uid, stored: StoredConfig { name, cluster_json } } = copy;
     let mut has_waited = false;
     for _ in 0..TXN_ATTEMPTS_MAX {
-        let (found, revision) = get_raw_cluster_keys(store).await?;
-        let (mut config, named) = found[2]
-            .as_ref()
-            .map_or((cluster_json.clone(), None), |it| split_config_and_uid(&value_text(it)));
-        let is_new = found[2].is_some() && named.is_none() && config != newest;
-        if is_new && !std::mem::replace(&mut has_waited, true) {
+        let found = get_raw_cluster_keys(store).await?;
+        let (mut config, uid_in_config) = match &found.config {
+            Some(kv) => split_config_and_uid(&value_text(kv)),
+            None => (cluster_json.clone(), None),
+        };
+
+        // If a mirror has copied this configuration, the other cluster's UID key follows soon.
+        let is_new_without_uid =
+            found.config.is_some() && uid_in_config.is_none() && config != newest;
+        if is_new_without_uid && !has_waited {
+            has_waited = true;
             sleep(MIRRORED_UID_WAIT).await;
             continue;
         }
-        let has_other_uid = found[0].as_ref().is_some_and(|it| it.value != uid.as_bytes());
-        let is_foreign = named.map_or(is_new && has_other_uid, |named| named != *uid);
+
+        let has_other_uid = found.uid.as_ref().is_some_and(|kv| kv.value != uid.as_bytes());
+        let is_foreign = match uid_in_config {
+            Some(uid_in_config) => uid_in_config != *uid,
+            None => is_new_without_uid && has_other_uid,
+        };
         if is_foreign {
             newest.clone_into(&mut config);
         }
-        let kept = found[2].as_ref().filter(|_| !is_foreign);
-        let stored = kept.map_or_else(|| config_with_uid(&config, uid), value_text);
-        let wanted =
-            [(CLUSTER_UID_KEY, uid), (CLUSTER_NAME_KEY, name), (CLUSTER_CONFIG_KEY, &stored)];
+        let stored = match &found.config {
+            Some(kv) if !is_foreign => value_text(kv),
+            _ => config_with_uid(&config, uid),
+        };
+
         let mut checks = Vec::new();
         let mut puts = Vec::new();
-        for ((key, value), found) in wanted.into_iter().zip(&found) {
-            if !found.as_ref().is_some_and(|kv| !is_leader || value_text(kv) == *value) {
-                let expected_version = found.as_ref().map_or(Revision(0), |kv| kv.version);
-                checks.push(Compare { key: key.to_owned(), expected_version });
-                puts.push(Op::put(key, value.as_str()));
-            }
+        for (key, value, existing) in [
+            (CLUSTER_UID_KEY, uid, &found.uid),
+            (CLUSTER_NAME_KEY, name, &found.name),
+            (CLUSTER_CONFIG_KEY, &stored, &found.config),
+        ] {
+            let expected_version = match existing {
+                None => Revision(0),
+                Some(kv) if is_leader && value_text(kv) != *value => kv.version,
+                Some(_) => continue,
+            };
+            checks.push(Compare { key: key.to_owned(), expected_version });
+            puts.push(Op::put(key, value.as_str()));
         }
         if puts.is_empty() {
-            return Ok((config, revision));
+            return Ok((config, found.revision));
         }
+
         // If the keys have changed meanwhile, the transaction fails, and they are read again.
         if store.do_transaction(&checks, &puts, &[]).await?.committed {
             let keys = puts.iter().map(|put| put.key.as_str()).collect::<Vec<_>>().join(", ");
@@ -198,6 +226,7 @@ pub(super) async fn create_if_absent(
         Op::put(CLUSTER_NAME_KEY, stored.name.as_str()),
         Op::put(CLUSTER_CONFIG_KEY, config_with_uid(&stored.cluster_json, uid)),
     ];
+
     for attempt in 1..=TXN_ATTEMPTS_MAX {
         // The comparison makes it safe to retry a transaction that has already committed.
         let done = match store.do_transaction(&checks, &puts, &[]).await {

@@ -35,6 +35,8 @@ pub(crate) fn check_snapshot_file(
         let fix = "use another file: kat-agent snapshot list   shows those of this node";
         progress.or_interrupted(Kind::BAD_SNAPSHOT.report(what, fix).because(why))
     };
+
+    // Both threads read the whole file, so the progress counts it twice.
     let bytes = file.metadata().map_err(|why| bad(&why))?.len();
     progress.begin("Verifying", 2 * bytes);
     let (has_hash, examined) = thread::scope(|scope| {
@@ -42,6 +44,7 @@ pub(crate) fn check_snapshot_file(
         let examined = examine_snapshot(progress.counting_reader(file), visit);
         (hash.join().expect("a panic ends the process"), examined)
     });
+
     let examined = examined.map_err(|why| match why {
         ImportError::Newer(version) => progress.or_interrupted(newer(display_name(path), &version)),
         ImportError::Damaged(why) => bad(&why),

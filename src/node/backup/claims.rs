@@ -40,15 +40,15 @@ impl BackupDirClaim {
     /// Returns whether the claim is obsolete: its data directory is known to no longer hold a node
     /// of `owner`'s cluster.
     pub(super) fn has_lapsed(&self, owner: &BackupOwner) -> bool {
-        self.host == host_name()
-            && match inspect_data_dir(&self.data_dir) {
-                Ok(DataDirContents::Node(record)) => {
-                    BackupOwner::from_record(&record).uid != owner.uid
-                }
-                Ok(_) => true,
-                // The directory may belong to another user.
-                Err(_) => false,
-            }
+        if self.host != host_name() {
+            return false;
+        }
+        match inspect_data_dir(&self.data_dir) {
+            Ok(DataDirContents::Node(record)) => BackupOwner::from_record(&record).uid != owner.uid,
+            Ok(_) => true,
+            // The directory may belong to another user.
+            Err(_) => false,
+        }
     }
 }
 

@@ -36,20 +36,25 @@ impl RestoreDestination {
             }
         }
         check_store_dir("dataDir", data_dir)?;
-        let obstacle =
-            find_link_or_mount(&member).or_else(|| is_mount_point(&member).then(|| member.clone()));
+
+        let mut obstacle = find_link_or_mount(&member);
+        if obstacle.is_none() && is_mount_point(&member) {
+            obstacle = Some(member.clone());
+        }
         if let Some(path) = obstacle {
             let what = format!("{} is a link or a mount point", path.display());
             let why = "a restore could not keep the store on that disk; nothing was changed";
             let fix = "restore into a directory on that disk with --data-dir, and run it there";
             return Err(Kind::FOREIGN_FILES.report(what, fix).because(why));
         }
+
         let is_writable = |parent: &Path| access(parent, Access::WRITE_OK).is_ok();
         let can_move = !is_mount_point(&whole) && whole.parent().is_some_and(is_writable);
-        Ok(match !whole.exists() || can_move && find_link_or_mount(&whole).is_none() {
-            true => RestoreDestination::Whole(whole),
-            false => RestoreDestination::Member(member),
-        })
+        if !whole.exists() || (can_move && find_link_or_mount(&whole).is_none()) {
+            Ok(RestoreDestination::Whole(whole))
+        } else {
+            Ok(RestoreDestination::Member(member))
+        }
     }
 
     pub(crate) fn path(&self) -> &Path {

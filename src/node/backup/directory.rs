@@ -93,6 +93,7 @@ fn is_claimed_by_other(paths: &Paths) -> bool {
     else {
         return false;
     };
+
     let owner = BackupOwner::from_record(&record);
     let mut claims = claims::read_cluster_claims(&paths.backup_path, &owner);
     if claims.is_empty() {
@@ -104,11 +105,12 @@ fn is_claimed_by_other(paths: &Paths) -> bool {
         let usual = usual.filter_map(|data_dir| BackupDirClaim::for_data_dir(&data_dir).ok());
         claims.extend(usual.filter(|claim| !claim.has_lapsed(&owner)));
     }
+
     let has_given_way = backup_dir_of_copy(&paths.data_dir).exists();
     let is_free = |claim: &BackupDirClaim| !has_given_way && claim.has_lapsed(&owner);
     // A moved node keeps its backup directory, even if other nodes share that directory.
-    let has_moved =
-        claims::read_node_claim(&paths.backup_path, &owner).is_some_and(|it| is_free(&it));
+    let node_claim = claims::read_node_claim(&paths.backup_path, &owner);
+    let has_moved = node_claim.is_some_and(|claim| is_free(&claim));
     let is_own = |claim: &BackupDirClaim| claim.data_dir == own.data_dir;
     !(has_moved || claims.iter().any(is_own) || claims.iter().all(is_free))
 }
@@ -131,7 +133,9 @@ pub(crate) fn claim_backup_dir(paths: &Paths, owner: &BackupOwner) -> io::Result
     let mut now = current_backup_record(paths)?;
     now.mount_point = separate_mount_point(&paths.backup_path, &paths.data_dir);
     let claimed = BackupDirClaim::for_data_dir(&paths.data_dir)?.write(&paths.backup_path, owner);
-    now.is_copy &= claimed.is_err();
+    if claimed.is_ok() {
+        now.is_copy = false;
+    }
     write_json(&paths.data_dir.join(MEMBER).join(BACKUP_RECORD_FILE), &now).and(claimed)
 }
 

@@ -48,13 +48,18 @@ async fn copy_snapshot_stream(
     path: &Path,
     progress: &Progress,
 ) -> Result<(), Report> {
-    let refused = |why: Status| match is_denied(&why) {
-        true => endpoints_error("snapshot", &vec![(connection.url.clone(), why)]),
-        false => truncated_stream_error(cause(&why)),
+    let refused = |why: Status| {
+        if is_denied(&why) {
+            endpoints_error("snapshot", &vec![(connection.url.clone(), why)])
+        } else {
+            truncated_stream_error(cause(&why))
+        }
     };
     let failed = |why| progress.or_interrupted(cannot_write(path, &why));
     let mut pieces =
         connection.stream(SNAPSHOT_RPC_PATH, SnapshotRequest {}).await.map_err(refused)?;
+
+    // Each chunk is written only when the next one arrives, because the last one is the hash.
     let mut hash = Sha256::default();
     let mut last = None;
     while let Some(SnapshotResponse { blob, remaining_bytes, .. }) =
@@ -67,6 +72,7 @@ async fn copy_snapshot_stream(
         hash.update(&before);
         out.write_all(&before).and_then(|()| progress.advance(before.len())).map_err(failed)?;
     }
+
     let hash = hash.finish();
     if last.as_deref() != Some(&hash[..]) {
         return Err(truncated_stream_error("it does not end with its hash"));

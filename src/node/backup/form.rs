@@ -82,17 +82,20 @@ impl FileFormat {
             let pages = bytes_at(head, BOLT_PAGE_COUNT_OFFSET).map_or(0, u64::from_le_bytes);
             return FileFormat::Database(pages.saturating_mul(page_bytes.into()));
         }
+
         if head.starts_with(b"\x1f\x8b") {
             return FileFormat::Gzip;
         }
         if head.starts_with(b"PK\x03\x04") || head.starts_with(b"PK\x05\x06") {
             return FileFormat::Zip;
         }
+
         // Check this before `UNSUPPORTED_FORMATS`: a tar archive begins with a file name, which may
         // be any text.
         if bytes_at(head, TAR_MAGIC_OFFSET) == Some(*b"ustar") || is_tar_header(head) {
             return FileFormat::Tar;
         }
+
         match UNSUPPORTED_FORMATS.iter().find(|(magic, ..)| head.starts_with(magic)) {
             Some(&(_, description, decoder)) => {
                 FileFormat::Foreign(UnsupportedFormat { description, decoder })

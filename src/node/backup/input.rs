@@ -39,11 +39,12 @@ impl SnapshotInput {
         progress: &Progress,
     ) -> Result<SnapshotInput, Report> {
         let unreadable = |why: io::Error| cannot_read(path, &why);
-        let mut file = match path == Path::new(STDIN_PATH) {
-            true => io::stdin().as_fd().try_clone_to_owned().map(File::from),
-            false => File::open(path),
-        }
-        .map_err(unreadable)?;
+        let opened = if path == Path::new(STDIN_PATH) {
+            io::stdin().as_fd().try_clone_to_owned().map(File::from)
+        } else {
+            File::open(path)
+        };
+        let mut file = opened.map_err(unreadable)?;
         let metadata = file.metadata().map_err(unreadable)?;
         if metadata.is_dir() {
             return Err(unreadable(io::ErrorKind::IsADirectory.into()));
@@ -52,9 +53,12 @@ impl SnapshotInput {
             let fix = "name a file, or pipe one:   … | kat-agent snapshot restore - --confirm NAME";
             return Err(Report::usage("a snapshot cannot be read from a terminal", fix));
         }
-        let modified = metadata.modified().ok().filter(|_| metadata.is_file());
+
+        let modified = if metadata.is_file() { metadata.modified().ok() } else { None };
         let modified = modified.and_then(|time| Timestamp::try_from(time).ok());
         let names = fs::canonicalize(path).into_iter().chain([path.to_owned()]);
+
+        // A pipe cannot be read twice, so the unpacker detects its format while it reads.
         let mut head = Vec::new();
         if metadata.is_file() {
             let mut front = progress.counting_reader(&file).take(FORMAT_DETECTION_BYTES as u64);
@@ -71,6 +75,7 @@ impl SnapshotInput {
             FileFormat::Zip => unpacker.unpack_zip(file, 1),
             _ => unpacker.unpack_stream(&mut progress.counting_reader(&file), 0),
         };
+
         let refused = |why| progress.or_interrupted(unpack_error_report(path, why, &directories));
         let UnpackedSnapshot { file, name } = unpacked.map_err(refused)?;
         let names = name.map(PathBuf::from).into_iter().chain(names).collect();
@@ -101,9 +106,10 @@ fn temporary_directories(data_dir: &Path) -> Vec<PathBuf> {
 
 /// Returns the name of a snapshot input for error messages: its path, or "standard input" for `-`.
 pub(crate) fn display_name(path: &Path) -> String {
-    match path == Path::new(STDIN_PATH) {
-        true => "standard input".to_owned(),
-        false => printable(&path.to_string_lossy()).into_owned(),
+    if path == Path::new(STDIN_PATH) {
+        "standard input".to_owned()
+    } else {
+        printable(&path.to_string_lossy()).into_owned()
     }
 }
 
@@ -128,9 +134,12 @@ fn unpack_error_report(path: &Path, why: UnpackError, directories: &[PathBuf]) -
         }
         UnpackError::Foreign(UnsupportedFormat { description, decoder }) => {
             let file = if path.is_file() { printable(&quoted(path)).into() } else { String::new() };
-            let fix = decoder.map_or("copy the original file again, as binary data".into(), |it| {
-                format!("{it} {file} | kat-agent snapshot restore - --dry-run")
-            });
+            let fix = match decoder {
+                Some(decoder) => {
+                    format!("{decoder} {file} | kat-agent snapshot restore - --dry-run")
+                }
+                None => "copy the original file again, as binary data".to_owned(),
+            };
             unsupported_format_error(format!("{name} is {description}"), fix)
         }
         UnpackError::Ambiguous(names) => {

@@ -31,11 +31,13 @@ impl SnapshotKeys {
     /// Applies one key version of the snapshot. Versions must arrive in revision order.
     pub(crate) fn add_key_version(&mut self, row: KeyVersion<'_>) {
         let key = self.hasher.hash_one(row.key);
+        // Version 0 marks a deletion.
         if row.version == 0 {
             self.alive.remove(&key);
         } else {
             self.alive.insert(key);
         }
+
         if !row.key.starts_with(KAT_KEY_PREFIX) {
             return;
         }
@@ -45,6 +47,7 @@ impl SnapshotKeys {
             self.kat.remove(row.key);
             return;
         }
+
         let kv = KeyValue {
             key: row.key.to_vec().into(),
             value: row.value.to_vec().into(),
@@ -75,9 +78,12 @@ impl SnapshotKeys {
             (CLUSTER_NAME_KEY, &cluster.stored.name),
             (CLUSTER_CONFIG_KEY, &config),
         ];
+
+        // A change with version 0 is a deletion.
         let is_wanted = |kv: &KeyValue| wanted.iter().any(|(key, _)| key.as_bytes() == kv.key);
         let leased = self.kat.values().filter(|kv| !is_wanted(kv));
         let mut changes: Vec<_> = leased.map(|kv| KeyValue { version: 0, ..kv.clone() }).collect();
+
         for (key, value) in wanted {
             let held = self.kat.get(key.as_bytes()).cloned().unwrap_or_default();
             if held.value != value.as_bytes() {

@@ -80,10 +80,10 @@ impl FileOwner {
         }
         let found = fs::symlink_metadata(path)?;
         let is_new = found.uid() == 0 && (found.is_dir() || found.nlink() == 1);
-        match is_new && (found.uid(), found.gid()) != (self.uid, self.gid) {
-            true => lchown(path, Some(self.uid), Some(self.gid)),
-            false => Ok(()),
+        if is_new && (found.uid(), found.gid()) != (self.uid, self.gid) {
+            lchown(path, Some(self.uid), Some(self.gid))?;
         }
+        Ok(())
     }
 
     /// Creates a private directory and its missing parents, which this user then owns.
@@ -91,7 +91,10 @@ impl FileOwner {
         let missing = directory.ancestors().take_while(|at| fs::symlink_metadata(at).is_err());
         let missing: Vec<_> = missing.collect();
         synced::create_dir_all(directory)?;
-        missing.last().map_or(Ok(()), |outermost| self.chown_tree(outermost))
+        match missing.last() {
+            Some(outermost) => self.chown_tree(outermost),
+            None => Ok(()),
+        }
     }
 }
 
@@ -101,6 +104,11 @@ pub(crate) fn chown_node_files(data_dir: &Path) -> Result<(), Report> {
     let user = FileOwner::of_path(data_dir).map_err(|why| disk("read", data_dir, &why))?;
     // The trailing `.` follows `member` if it is a symbolic link.
     let names = [&format!("{MEMBER}/."), NODE_RECORD, RECORD_COPY, LOCK];
-    let mut paths = names.iter().map(|name| data_dir.join(name)).filter(|path| path.exists());
-    paths.try_for_each(|path| user.chown_tree(&path).map_err(|why| disk("hand over", &path, &why)))
+    for name in names {
+        let path = data_dir.join(name);
+        if path.exists() {
+            user.chown_tree(&path).map_err(|why| disk("hand over", &path, &why))?;
+        }
+    }
+    Ok(())
 }

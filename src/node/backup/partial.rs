@@ -58,7 +58,7 @@ impl PartialFile {
             match PartialFile::create(directory.join(owner.partial_file_name(time))) {
                 Ok(partial) => {
                     let backups = owner.list_backups(directory, time)?;
-                    if backups.iter().all(|it| it.time.as_second() != time.as_second()) {
+                    if backups.iter().all(|backup| backup.time.as_second() != time.as_second()) {
                         return Ok((partial, time));
                     }
                 }
@@ -101,6 +101,7 @@ pub(crate) fn remove_abandoned(path: &Path) -> io::Result<()> {
         Err(why) if why.kind() == io::ErrorKind::NotFound => return Ok(()),
         file => file?,
     };
+
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => pinned::remove_file(path),
         Err(Errno::WOULDBLOCK) => Ok(()),
@@ -128,10 +129,12 @@ fn rename_no_replace(from: &Path, to: &Path) -> io::Result<()> {
         RenameFlags::NOREPLACE,
     ) {
         // Some file systems cannot check and rename atomically.
-        Err(why) if is_unsupported(why) => match to.try_exists()? {
-            true => Err(Errno::EXIST.into()),
-            false => pinned::rename(from, to),
-        },
+        Err(why) if is_unsupported(why) => {
+            if to.try_exists()? {
+                return Err(Errno::EXIST.into());
+            }
+            pinned::rename(from, to)
+        }
         renamed => Ok(renamed?),
     }
 }

@@ -25,7 +25,10 @@ impl Progress {
     /// Returns the current step's name, such as `Saving`, its completed bytes and its total bytes;
     /// `None` before the first step.
     pub fn now(&self) -> Option<(&'static str, u64, u64)> {
-        let step = Some(*self.step.lock()).filter(|step| !step.is_empty())?;
+        let step = *self.step.lock();
+        if step.is_empty() {
+            return None;
+        }
         let total = self.total.load(Ordering::Relaxed);
         Some((step, self.done.load(Ordering::Relaxed).min(total), total))
     }

@@ -35,6 +35,7 @@ pub(crate) fn reclaim_backup_space(
             check_snapshot_file(path, &file, HashPolicy::Required, &progress, &mut |_| {}).is_ok()
         })
     };
+
     let backups = backups_on_store_disk(paths)?;
     delete_backups_for_space(
         &backups,
@@ -84,15 +85,19 @@ pub(crate) fn delete_backups_for_space(
         *is_space_held = bytes > 0;
         return Ok(bytes == 0);
     }
+
     let Some(expendable) = select_backups_to_delete(backups, retention, bytes, is_intact) else {
         return Ok(false);
     };
     let event = "backups_deleted";
     let count = expendable.len();
     tracing::warn!(event, count, "the disk of backups is full: deleting old ones");
-    if !expendable.into_iter().all(delete_backup) {
-        return Ok(false);
+    for path in expendable {
+        if !delete_backup(path) {
+            return Ok(false);
+        }
     }
+
     *is_space_held = missing()? > 0;
     Ok(!*is_space_held)
 }
@@ -111,10 +116,12 @@ fn select_backups_to_delete(
     if sizes.iter().sum::<u64>() - sizes.iter().min()? < missing {
         return None;
     }
+
     // By revision, which no wrong clock changes.
     let mut newest: Vec<_> = backups.iter().collect();
     newest.sort_by_key(|backup| Reverse(backup.revision));
     let intact = newest.into_iter().find(|backup| is_intact(backup))?;
+
     let times: Vec<_> = backups.iter().map(|backup| backup.time).collect();
     let mut freed = 0;
     let mut expendable = Vec::new();

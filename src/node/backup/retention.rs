@@ -57,13 +57,16 @@ impl Retention {
 /// Returns for each backup whether it is the last one of its day or week, among the newest `count`
 /// days or weeks. `periods` has each backup's day or week number, the newest first.
 fn last_in_period_flags(periods: &[i64], count: usize) -> Vec<bool> {
-    let mut found = 0;
-    let is_last = |at: usize| at == 0 || periods[at - 1] != periods[at];
-    let mut is_kept = |at| {
-        found += usize::from(is_last(at));
-        is_last(at) && found <= count
-    };
-    (0..periods.len()).map(&mut is_kept).collect()
+    let mut flags = Vec::with_capacity(periods.len());
+    let mut periods_seen = 0;
+    for at in 0..periods.len() {
+        let is_last = at == 0 || periods[at - 1] != periods[at];
+        if is_last {
+            periods_seen += 1;
+        }
+        flags.push(is_last && periods_seen <= count);
+    }
+    flags
 }
 
 #[cfg(test)]

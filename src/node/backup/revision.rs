@@ -24,7 +24,8 @@ pub(crate) const RESTORE_REVISION_MAX: i64 = i64::MAX / 8;
 
 /// Checks the range of `--above-revision` and `--bump-revision`.
 pub fn check_revision_flags(above: Option<i64>, by: Option<i64>) -> Result<RevisionChoice, Report> {
-    if [above, by].into_iter().flatten().any(|it| !(1..=RESTORE_REVISION_MAX).contains(&it)) {
+    let is_out_of_range = |number: i64| !(1..=RESTORE_REVISION_MAX).contains(&number);
+    if above.is_some_and(is_out_of_range) || by.is_some_and(is_out_of_range) {
         let fix = format!("give a number from 1 to {RESTORE_REVISION_MAX}");
         return Err(Report::usage("the revision is out of range", fix));
     }

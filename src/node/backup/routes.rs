@@ -41,6 +41,7 @@ async fn stream_snapshot(State(local): State<NodeContext>) -> Result<Response, E
     let (out, pieces) = mpsc::channel(QUEUED_CHUNKS_MAX);
     let (size, begun) = oneshot::channel();
     let reader = local.replica.reader().clone();
+
     // The thread ends when the channel closes; there is no result to wait for.
     drop(spawn_low_priority("kat-snapshot", move || {
         let send = |bytes: &[u8]| {
@@ -57,6 +58,8 @@ async fn stream_snapshot(State(local): State<NodeContext>) -> Result<Response, E
             out.blocking_send(Err(why)).ok();
         }
     }));
+
+    // The size is a header, so the response waits until the thread has measured the store.
     let bytes: u64 = begun.await.map_err(|_ended| {
         Kind::STORE.report("the node cannot read its store", "read the log of the node")
     })?;

@@ -77,31 +77,38 @@ pub(crate) async fn run_scheduled_backups(local: NodeContext) {
     {
         tracing::debug!(%why, "cannot record the directory of backups");
     }
+
     add_backup_gauges(&local);
     let mut earlier = SchedulerState::default();
     refresh_newest_backup(&local, earlier.bookmark.clone()).await;
+
     // This also returns without a quorum, and the store can still be saved.
     local.replica.ready().await.ok();
     // A new cluster begins without keys, and an empty file is no backup.
     while local.replica.reader().revision() <= EMPTY_STORE_REVISION {
         tokio::time::sleep(EMPTY_STORE_POLL_INTERVAL).await;
     }
+
     let interval = Duration::from_secs(60 * u64::from(local.config.spec.backup_interval_minutes));
     // A restore or a recovery compacts beyond every earlier backup, which then delays no new one.
     let compacted = local.replica.reader().compact_revision();
     let newest = local.memory.findings().backup;
-    let newest = newest.filter(|it| Some(compacted) <= it.revision).map(|it| it.made);
-    let first = Deadline::after(first_backup_delay(newest, Timestamp::now(), interval));
-    let mut due = Some(first).filter(|_| !interval.is_zero());
-    if due.is_none() {
+    let newest =
+        newest.filter(|backup| Some(compacted) <= backup.revision).map(|backup| backup.made);
+    let mut due = if interval.is_zero() {
         tracing::warn!(event = "backups_off", "backupIntervalMinutes is 0: there are no backups");
-    }
+        None
+    } else {
+        Some(Deadline::after(first_backup_delay(newest, Timestamp::now(), interval)))
+    };
+
     loop {
-        let pause = due.map(Deadline::left);
-        tokio::time::sleep(
-            pause.map_or(BACKUP_RESCAN_INTERVAL, |pause| pause.min(BACKUP_RESCAN_INTERVAL)),
-        )
-        .await;
+        let pause = match due {
+            Some(due) => due.left().min(BACKUP_RESCAN_INTERVAL),
+            None => BACKUP_RESCAN_INTERVAL,
+        };
+        tokio::time::sleep(pause).await;
+
         if due.is_some_and(|due| due.left().is_zero()) {
             let pause = if attempt_backup(&local, &mut earlier).await {
                 interval
@@ -120,22 +127,28 @@ async fn attempt_backup(local: &NodeContext, earlier: &mut SchedulerState) -> bo
         // The store is about to be replaced, and the new one needs the space.
         return false;
     }
+
+    // The attempt runs on a thread of its own, because the backup disk may hang.
     let progress = Progress::default();
     // The thread ends soon after this task.
     let _stop = progress.cancel_on_drop();
     let begin = Instant::now();
     let attempt = BackupAttempt::new(local, progress);
-    let mut found = earlier.clone();
+    let mut state = earlier.clone();
     let work = move || {
-        attempt.map(|attempt| (attempt.with_own_backup_dir(&mut found).run(&mut found), found))
+        let outcome = attempt?.with_own_backup_dir(&mut state).run(&mut state);
+        Ok((outcome, state))
     };
-    let done =
-        spawn_low_priority("kat-backup", work).await.unwrap_or_else(|_| Err(thread_spawn_error()));
-    let outcome = done.and_then(|(outcome, found)| {
-        // Keep the updated state even if the attempt has failed.
-        *earlier = found;
-        outcome
-    });
+    let outcome = match spawn_low_priority("kat-backup", work).await {
+        Ok(Ok((outcome, state))) => {
+            // Keep the updated state even if the attempt has failed.
+            *earlier = state;
+            outcome
+        }
+        Ok(Err(report)) => Err(report),
+        Err(_) => Err(thread_spawn_error()),
+    };
+
     let checked = match outcome {
         Ok(BackupOutcome::Saved(saved)) => {
             let file = saved.path.display().to_string();
@@ -162,7 +175,9 @@ async fn attempt_backup(local: &NodeContext, earlier: &mut SchedulerState) -> bo
             return false;
         }
     };
-    (earlier.checked, earlier.failure) = (Some(checked), None);
+
+    earlier.checked = Some(checked);
+    earlier.failure = None;
     local.memory.update(|findings| {
         findings.backed_up = Some(Timestamp::now());
         findings.backup_failure = None;
@@ -178,20 +193,21 @@ async fn refresh_newest_backup(local: &NodeContext, bookmark: DirectoryBookmark)
     let find = move || {
         let owner = BackupOwner::from_record(&record);
         let directory = directory::own_backup_dir(&paths);
-        let elsewhere = (directory != paths.backup_path).then(|| directory.clone());
+        let elsewhere = if directory == paths.backup_path { None } else { Some(directory.clone()) };
         memory.update(|findings| findings.backups_elsewhere = elsewhere);
         if let Ok(Some(_pin)) = pin_backup_dir(&bookmark, &paths, &directory, &owner) {
             claim_if_configured(&paths, &directory, &owner);
         }
-        let newest = owner.list_backups(&directory, Timestamp::now())?.into_iter().next();
-        let told = newest.map(|BackupFile { path, time: made, revision, .. }| {
-            let bytes = fs::metadata(path)?.len();
-            let revision = Some(revision);
-            io::Result::Ok(crate::context::facts::Backup { made, bytes, revision })
-        });
-        told.transpose()
+
+        let backups = owner.list_backups(&directory, Timestamp::now())?;
+        let Some(BackupFile { path, time, revision, .. }) = backups.into_iter().next() else {
+            return io::Result::Ok(None);
+        };
+        let bytes = fs::metadata(path)?.len();
+        Ok(Some(crate::context::facts::Backup { made: time, bytes, revision: Some(revision) }))
     };
     let Ok(Ok(newest)) = spawn_low_priority("kat-backups", find).await else { return };
+
     let now = Timestamp::now();
     local.memory.update(|findings| {
         let made = newest.as_ref().map(|backup| backup.made).filter(|made| *made <= now);
@@ -238,6 +254,7 @@ fn add_backup_gauges(local: &NodeContext) {
         if interval == 0 || !replica.reader().voters().contains(&replica.identity().member) {
             return Vec::new();
         }
+
         let started = || Timestamp::now().as_second() - memory.uptime_seconds().cast_signed();
         vec![
             (
@@ -340,6 +357,9 @@ impl BackupAttempt {
         if !self.replica.reader().voters().contains(&self.replica.identity().member) {
             return Ok(BackupOutcome::NoVoter);
         }
+
+        // The first check keeps the directory from being created while its disk is missing. The
+        // second one holds it open, now that it exists.
         let failed = |why: io::Error| cannot_write(&self.directory, &why);
         let enter = || pin_backup_dir(&earlier.bookmark, &self.paths, &self.directory, &self.owner);
         enter()?;
@@ -347,28 +367,38 @@ impl BackupAttempt {
         synced::create_dir_all(&self.directory).map_err(failed)?;
         let _pin = enter()?;
         claim_if_configured(&self.paths, &self.directory, &self.owner);
+
+        // Abandoned files go before the free space is measured.
         for path in self.owner.list_partial_files(&self.directory).map_err(failed)? {
             if let Err(why) = remove_abandoned(&path) {
                 // It may belong to another user, and is not in the way.
                 tracing::debug!(path = %path.display(), %why, "cannot remove an unfinished backup");
             }
         }
+
         let backups = self.owner.list_backups(&self.directory, Timestamp::now()).map_err(failed)?;
         let SchedulerState { checked, is_space_held, .. } = earlier;
         let newest = backups.first().and_then(|newest| self.find_current_backup(newest, checked));
         if let Some(newest) = newest {
             return Ok(BackupOutcome::Unchanged(newest));
         }
+
+        // Old backups make room only once it is certain that a new one is needed.
         let missing = || Ok(self.missing_free_bytes());
         let is_intact = |backup: &BackupFile| self.verify_backup(backup, checked).is_some();
-        let made =
+        let has_space =
             delete_backups_for_space(&backups, self.retention, missing, is_intact, is_space_held);
-        if !made.map_err(failed)? {
+        if !has_space.map_err(failed)? {
             return Err(self.no_space_error(*is_space_held));
         }
-        let saved = self.save(!std::mem::take(&mut earlier.has_postponed))?;
+
+        // A backup is postponed at most once in a row.
+        let was_postponed = std::mem::take(&mut earlier.has_postponed);
+        let saved = self.save(!was_postponed)?;
         earlier.has_postponed = saved.is_none();
         let Some(saved) = saved else { return Ok(BackupOutcome::Postponed) };
+
+        // Retention comes last, so that it deletes old backups only when the new one is verified.
         self.apply_retention(&saved.path).map_err(failed)?;
         Ok(BackupOutcome::Saved(saved))
     }
@@ -408,10 +438,12 @@ impl BackupAttempt {
                 &mut |_| {},
             )
             .ok()?;
-            let revision = checked.revision;
-            let auth_revision = checked.auth_revision;
-            *last =
-                Some(VerifiedBackup { path: backup.path.clone(), bytes, revision, auth_revision });
+            *last = Some(VerifiedBackup {
+                path: backup.path.clone(),
+                bytes,
+                revision: checked.revision,
+                auth_revision: checked.auth_revision,
+            });
         }
         last.clone()
     }
@@ -422,9 +454,10 @@ impl BackupAttempt {
         // If the file system does not report its free space, try to write the file anyway.
         let Ok((size, free)) = total_and_free_bytes(&self.directory) else { return 0 };
         let is_on_root = are_on_one_disk(&self.directory, Path::new("/"));
-        let reserved = match self.shares_disk_with_store() || is_on_root {
-            true => (size / RESERVED_SPACE_DIVISOR).min(RESERVED_BYTES_MAX),
-            false => 0,
+        let reserved = if self.shares_disk_with_store() || is_on_root {
+            (size / RESERVED_SPACE_DIVISOR).min(RESERVED_BYTES_MAX)
+        } else {
+            0
         };
         (self.estimated_bytes() + reserved).saturating_sub(free)
     }
@@ -445,12 +478,11 @@ impl BackupAttempt {
         let why = format!("a backup takes {}", size(self.estimated_bytes()));
         let shared = self.shares_disk_with_store();
         let more = if shared { ", and the store is on the same disk" } else { "" };
-        let held = match is_space_held {
-            true => {
-                "; deleting old backups has not freed enough: snapshots of the file system or hard \
-                 links may keep them"
-            }
-            false => "",
+        let held = if is_space_held {
+            "; deleting old backups has not freed enough: snapshots of the file system or hard \
+             links may keep them"
+        } else {
+            ""
         };
         Kind::NO_SPACE.report(what, fix).because(why + more + held)
     }
@@ -461,16 +493,20 @@ impl BackupAttempt {
         let (partial, time) =
             PartialFile::create_for_backup(&self.directory, &self.owner).map_err(failed)?;
         let file = partial.file();
+
+        // A backup of a damaged store would take the place of an intact one under retention.
         let unfit = Kind::SCRUB_DAMAGE.report("its store is damaged", "kat-agent status");
         if self.replica.doubt() == Some(Doubt::Outvoted) {
             return Err(unfit.because("it differs from that of a majority"));
         }
-        let written =
-            self.replica.read_whole(|it| write_backup(it, file, may_postpone, &self.progress));
+        let written = self
+            .replica
+            .read_whole(|reader| write_backup(reader, file, may_postpone, &self.progress));
         let written = written.map_err(|why| unfit.because(why))?;
         if written.as_ref().is_err_and(SnapshotPostponed::causes) {
             return Ok(None);
         }
+
         // The check must read what the disk has, and only synced pages can be evicted.
         written.and_then(|()| synced::sync_all(file)).map_err(failed)?;
         evict_from_page_cache(file);
@@ -482,12 +518,18 @@ impl BackupAttempt {
             &mut |_| {},
         )?;
         evict_from_page_cache(file);
+
+        // The file gets a backup's name only now, so that every file with such a name was
+        // verified.
         let bytes = file.metadata().map_err(failed)?.len();
         let path = self.directory.join(self.owner.file_name(time, checked.revision));
         partial.publish(&path).map_err(failed)?;
-        let revision = checked.revision;
-        let auth_revision = checked.auth_revision;
-        Ok(Some(VerifiedBackup { path, bytes, revision, auth_revision }))
+        Ok(Some(VerifiedBackup {
+            path,
+            bytes,
+            revision: checked.revision,
+            auth_revision: checked.auth_revision,
+        }))
     }
 
     /// Deletes this node's backups that retention does not keep. The `new` backup stays, even if

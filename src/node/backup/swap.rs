@@ -53,11 +53,13 @@ impl ReplacementDir {
             sync_parent(data_dir)?;
             return Ok(None);
         }
+
         let mut old = with_suffix(data_dir, &format!("{OLD_DIR_SUFFIX}{time}"));
         // Two restores may end in the same second.
         while old.try_exists()? {
             old = with_suffix(&old, "+");
         }
+
         // From here on the new directory has the name that the old one gets.
         fs::rename(new, &old)?;
         let exchanged = match renameat_with(CWD, &old, CWD, data_dir, RenameFlags::EXCHANGE) {
@@ -74,6 +76,7 @@ impl ReplacementDir {
             }
             return Err(why);
         }
+
         sync_parent(data_dir)?;
         Ok(Some(old))
     }
@@ -103,9 +106,9 @@ fn remove_leftover_dirs(data_dir: &Path) -> io::Result<bool> {
 /// Deletes what an interrupted restore has left, when a node starts and may need the space. The
 /// node must hold its data directory's lock, so that no restore is running.
 pub(crate) fn remove_unfinished_restore(data_dir: &Path) {
-    destination_candidates(data_dir)
-        .iter()
-        .for_each(|directory| remove_and_log_leftovers(directory));
+    for directory in destination_candidates(data_dir) {
+        remove_and_log_leftovers(&directory);
+    }
 }
 
 /// Returns glob patterns for the old directories that restores have replaced.
@@ -136,12 +139,23 @@ fn remove_and_log_leftovers(data_dir: &Path) {
 }
 
 fn exchange_by_renames(new: &Path, data_dir: &Path, old: &Path) -> io::Result<()> {
+    // The name tells the next restore that the directory is complete, if a crash comes between
+    // the two renames below.
     let complete = with_suffix(data_dir, REPLACING_SUFFIX);
     fs::rename(new, &complete)?;
+
+    // Each failure undoes the renames before it.
     let replaced = fs::rename(data_dir, old).and_then(|()| {
-        fs::rename(&complete, data_dir).or_else(|why| fs::rename(old, data_dir).and(Err(why)))
+        if let Err(why) = fs::rename(&complete, data_dir) {
+            fs::rename(old, data_dir)?;
+            return Err(why);
+        }
+        Ok(())
     });
-    replaced.or_else(|why| fs::rename(&complete, new).and(Err(why)))
+    if replaced.is_err() {
+        fs::rename(&complete, new)?;
+    }
+    replaced
 }
 
 /// Completes a restore that was interrupted between its two renames; the operator has already

@@ -71,6 +71,7 @@ fn read_headers(input: &mut dyn Read) -> io::Result<Option<Entry>> {
         if !is_tar_header(&block) {
             return Err(invalid_tar_error("a header is damaged"));
         }
+
         let header = Header::from_byte_slice(&block);
         match header.entry_type().as_byte() {
             // A volume label, whose size may be blank.
@@ -115,6 +116,7 @@ impl HeaderExtensions {
             let length = usize::try_from(parse_decimal(digits)?).ok();
             let parts = length.and_then(|length| records.split_at_checked(length));
             let (record, rest) = parts.ok_or_else(malformed)?;
+
             let pair = record.get(digits.len() + 1..).and_then(|pair| pair.strip_suffix(b"\n"));
             let (key, value) =
                 pair.and_then(|pair| split_at_byte(pair, b'=')).ok_or_else(malformed)?;
@@ -166,9 +168,15 @@ impl Entry {
         let mut bytes = match header.entry_type().as_byte() {
             // A directory has no data, whatever its size.
             b'5' => 0,
-            _ => size.map_or_else(|| header.entry_size(), Ok)?,
+            _ => match size {
+                Some(size) => size,
+                None => header.entry_size()?,
+            },
         };
-        if let Some(gnu) = header.as_gnu().filter(|_| header.entry_type().is_gnu_sparse()) {
+
+        if let Some(gnu) = header.as_gnu()
+            && header.entry_type().is_gnu_sparse()
+        {
             sparse_size = Some(gnu.real_size()?);
             add_sparse_parts(&mut map, &gnu.sparse)?;
             let mut has_more = gnu.is_extended();
@@ -181,9 +189,12 @@ impl Entry {
         } else if has_map_in_data {
             map = read_sparse_map(input, &mut bytes)?;
         }
+
+        // A file that is not sparse has one part.
         if sparse_size.is_none() {
             map = vec![0, bytes];
         }
+
         let entry = Entry {
             name: sparse_name.or(name).unwrap_or_else(|| header.path_bytes().into_owned()),
             stored_bytes: round_up_to_block(bytes)?,
@@ -199,12 +210,16 @@ impl Entry {
 
     /// Returns whether the stored parts are in order, lie within the file, and total `bytes`.
     fn is_sparse_map_valid(&self, bytes: u64) -> bool {
-        let add = |(end, sum): (u64, u64), &(offset, length): &(u64, u64)| {
-            let next_end = offset.checked_add(length).filter(|_| end <= offset)?;
-            Some((next_end, sum + length))
-        };
-        let totals = self.parts.iter().try_fold((0, 0), add);
-        totals.is_some_and(|(end, sum)| end <= self.file_bytes && sum == bytes)
+        let mut end = 0;
+        let mut sum = 0;
+        for &(offset, length) in &self.parts {
+            match offset.checked_add(length) {
+                Some(part_end) if end <= offset => end = part_end,
+                _ => return false,
+            }
+            sum += length;
+        }
+        end <= self.file_bytes && sum == bytes
     }
 
     /// Returns a reader of the file's content, with zeros for sparse holes. `stored` reads the
@@ -256,10 +271,12 @@ impl Read for ContentReader<'_> {
         while parts.front().is_some_and(|(offset, length)| offset + length <= self.at) {
             parts.pop_front();
         }
+
         let (offset, length) = parts.front().copied().unwrap_or((*file_bytes, 0));
         let is_hole = self.at < offset;
         let left = if is_hole { offset - self.at } else { offset + length - self.at };
         let mut count = usize::try_from(left).unwrap_or(usize::MAX).min(buffer.len());
+
         if is_hole {
             buffer[..count].fill(0);
         } else if count > 0 {

@@ -95,6 +95,7 @@ impl<'a> Unpacker<'a> {
         let mut head = Vec::new();
         input.take(FORMAT_DETECTION_BYTES as u64).read_to_end(&mut head)?;
         let mut input = head.as_slice().chain(input);
+
         match FileFormat::detect(&head) {
             FileFormat::Database(bytes) => {
                 let limit = bytes.saturating_mul(2).saturating_add(BOLT_PREALLOCATION_BYTES_MAX);
@@ -149,6 +150,7 @@ impl<'a> Unpacker<'a> {
         let mut buffer = vec![0; MAX_CENTRAL_DIRECTORY_RECORD_SIZE];
         let archive = ZipArchive::from_file(file, &mut buffer)?;
         let mut records = archive.entries(&mut buffer);
+
         let mut choice = SnapshotSelector::default();
         while let Some(record) = records.next_entry()? {
             self.count_entry()?;
@@ -176,10 +178,10 @@ impl<'a> Unpacker<'a> {
     fn count_entry(&mut self) -> Result<(), UnpackError> {
         self.entries += 1;
         self.progress.advance(0)?;
-        match self.entries > ARCHIVE_ENTRIES_MAX {
-            true => Err(limit_exceeded_error(&format!("{ARCHIVE_ENTRIES_MAX} entries"))),
-            false => Ok(()),
+        if self.entries > ARCHIVE_ENTRIES_MAX {
+            return Err(limit_exceeded_error(&format!("{ARCHIVE_ENTRIES_MAX} entries")));
         }
+        Ok(())
     }
 
     /// Discards the rest of the input, counting the bytes against `SKIPPED_BYTES_MAX`.
@@ -207,9 +209,11 @@ impl<'a> Unpacker<'a> {
             total_and_free_bytes(directory).is_ok_and(|(_, free)| free >= needed)
         };
         let full = || UnpackError::Write(io::ErrorKind::StorageFull.into());
+
         let roomy = self.directories.iter().filter(|directory| has_space(directory, expected));
         let mut created = roomy.filter_map(|at| Some((at, tempfile::tempfile_in(at).ok()?)));
         let (directory, mut file) = created.next().ok_or_else(full)?;
+
         self.progress.begin("Unpacking", expected);
         let mut chunk = Vec::new();
         let mut copied = 0;
@@ -218,6 +222,7 @@ impl<'a> Unpacker<'a> {
             if input.take(COPY_CHUNK_BYTES).read_to_end(&mut chunk)? == 0 {
                 return Ok(file);
             }
+
             copied += chunk.len() as u64;
             if copied > limit {
                 return Err(io::Error::other("it is far longer than its meta page declares").into());
@@ -289,9 +294,13 @@ impl<R: Read> Read for MultiMemberGzipReader<R> {
             if length > 0 || buffer.is_empty() {
                 return Ok(length);
             }
+
+            // A member begins with gzip's magic number, whose first byte is 0x1f.
             let has_next = member.get_mut().fill_buf()?.first() == Some(&0x1f);
-            let rest = self.0.take().filter(|_| has_next).map(GzDecoder::into_inner);
-            self.0 = rest.map(GzDecoder::new);
+            let ended = self.0.take();
+            if has_next {
+                self.0 = ended.map(GzDecoder::into_inner).map(GzDecoder::new);
+            }
         }
         Ok(0)
     }

@@ -73,6 +73,7 @@ pub fn issue_certificate(
         let what = format!("{CA_FILE_STEM}.crt is the certificate of the CA, not that of a client");
         return Err(Report::usage(what, "choose another name").into());
     }
+
     let caller = FileOwner::sudo_user_in(&Path::new(".").join(directory), &inputs.environment);
     let place = place::of(inputs)?;
     if let DataDirContents::Node(record) = &place.contents
@@ -80,11 +81,13 @@ pub fn issue_certificate(
     {
         return Err(removed_node_error(record, &place.paths.data_dir).into());
     }
+
     let days = place.config.spec.cert_lifetime_days;
     let subject = CertificateSubject { name: name.to_owned(), hosts: Vec::new(), days };
     let new = NewClientCertificate::sign(&place.paths.pki_dir, &subject, ttl)?;
     let whole_days = |ttl: Duration| u32::try_from(ttl.as_secs() / (24 * 3600)).unwrap_or(u32::MAX);
     let days = ttl.map_or(days, whole_days);
+
     let urls = place.config.advertised_client_urls();
     let files = ClientFiles {
         authority: directory.join(format!("{CA_FILE_STEM}.crt")),
@@ -93,6 +96,7 @@ pub fn issue_certificate(
         endpoint: urls.first().map(Endpoint::to_string).unwrap_or_default(),
         days,
     };
+
     check_no_overwrite(&files, |found| new.recognises_all_cas(found))?;
     write_client_files(&new, &files, directory, caller)?;
     // If `pki/` is read-only, the node records the certificate at the client's first connection.
@@ -127,8 +131,8 @@ fn write_client_files(
     caller: Option<FileOwner>,
 ) -> Result<(), Report> {
     let created = match caller {
-        Some(caller) => absolute(directory).and_then(|it| caller.create_owned_dir(&it)),
-        None => synced::create_dir_all_with(directory, |it| fs::create_dir_all(it)),
+        Some(caller) => absolute(directory).and_then(|path| caller.create_owned_dir(&path)),
+        None => synced::create_dir_all_with(directory, |path| fs::create_dir_all(path)),
     };
     created.map_err(|why| disk("create", directory, &why))?;
 
@@ -171,11 +175,13 @@ pub fn list_certificates(inputs: Inputs) -> Result<(Vec<CertificateRow>, Vec<Str
     let pki = Pki::open(&dir)?;
     let ledger = read_ledger(&dir)?;
     let trusted = pki.trusted_cas()?;
-    let authorities = trusted.iter().map(|ca| ("ca", &ca.facts));
-    let own = authorities.chain([("node", pki.node_certificate())]);
-    let mut rows: Vec<_> = own
-        .map(|(kind, it)| certificate_row(&it.common_name, kind, Some(it.not_after), None))
-        .collect();
+
+    let mut rows = Vec::new();
+    for ca in &trusted {
+        rows.push(certificate_row(&ca.facts.common_name, "ca", Some(ca.facts.not_after), None));
+    }
+    let own = pki.node_certificate();
+    rows.push(certificate_row(&own.common_name, "node", Some(own.not_after), None));
     for node in ledger.removed.values() {
         let state = if node.is_ambiguous { "removed" } else { "revoked" };
         rows.push(certificate_row(&node.name, "node", None, Some(state)));
@@ -191,18 +197,23 @@ fn client_certificate_rows(
 ) -> Vec<CertificateRow> {
     let mut rows = Vec::new();
     for (serial, client) in &ledger.clients {
-        let state = match ledger.is_client_revoked(&client.name, client.issued) {
-            true => Some("revoked"),
-            false => (!is_trusted(&client.authority)).then_some("untrusted"),
+        let state = if ledger.is_client_revoked(&client.name, client.issued) {
+            Some("revoked")
+        } else if !is_trusted(&client.authority) {
+            Some("untrusted")
+        } else {
+            None
         };
         let row = certificate_row(&client.name, "client", Some(client.expires), state);
         rows.push(CertificateRow { serial: Some(serial.clone()), ..row });
     }
+
     for name in ledger.revoked.keys() {
         if !rows.iter().any(|row| row.name == *name && row.state == "revoked") {
             rows.push(certificate_row(name, "client", None, Some("revoked")));
         }
     }
+
     rows.sort_by(|a, b| (&a.name, a.expires).cmp(&(&b.name, b.expires)));
     rows
 }

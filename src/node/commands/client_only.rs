@@ -87,6 +87,7 @@ pub async fn with_external_store(
     let first = if creates { Purpose::Init } else { Purpose::Look };
     let config = load(&Inputs { purpose: first, ..inputs.clone() })?;
     let (state, stop) = connect_external_store(&config, remote, &files)?;
+
     let finding = async {
         if creates {
             create_cluster_keys(&state, &config).await
@@ -115,6 +116,7 @@ async fn create_cluster_keys(state: &EtcdStore, config: &Config) -> Result<Clust
     let new = ClusterKeys { uid: uuid::Uuid::new_v4().to_string(), stored };
     let created = retry_while_unavailable(|| keys::create_if_absent(state, &new)).await;
     let cluster = created.map_err(|error| store("store the cluster's keys", &error))?;
+
     if cluster.stored.name != config.name {
         let theirs = &cluster.stored.name;
         let ours = &config.name;
@@ -130,6 +132,7 @@ fn connect_external_store(
     files: &TlsFiles,
 ) -> Result<(Arc<EtcdStore>, StopSignal), Failure> {
     log::start(config.spec.log_format, &config.spec.log_level);
+
     let has_files = files.authority.is_some() || files.certificate.is_some();
     let mut urls = Vec::new();
     for endpoint in &remote.endpoints {
@@ -137,16 +140,20 @@ fn connect_external_store(
         check_plaintext(&url, remote.allow_plaintext)?;
         urls.push(url);
     }
+
     let uses_tls = urls.iter().any(|url| url.is_secure);
     if has_files && !uses_tls {
         let what = "--cacert, --cert and --key are for TLS, and no endpoint uses TLS";
         return Err(Report::usage(what, "begin the endpoints with https://").into());
     }
-    let tls = uses_tls.then(|| check_tls_files(files)).transpose()?;
-    if let Some(oddity) = remote.user.as_ref().and_then(|(_, password)| password_warning(password))
+    let tls = if uses_tls { Some(check_tls_files(files)?) } else { None };
+
+    if let Some((_, password)) = &remote.user
+        && let Some(oddity) = password_warning(password)
     {
         tracing::warn!("the password in --password-file {oddity}; it is used as it is");
     }
+
     let credentials = remote.user.map(|(user, password)| Credentials { user, password });
     let options = Options { credentials, ..Options::default() };
     let urls = Vec::from_iter(urls.iter().map(Endpoint::to_string));
@@ -177,6 +184,7 @@ fn parse_endpoint(endpoint: &str, has_files: bool) -> Result<Endpoint, Report> {
         let fix = "give the user with --user, and the password with --password-file";
         return Err(Report::usage("an endpoint must not contain a user or a password", fix));
     }
+
     let url = match (endpoint.contains("://"), has_files) {
         (true, _) => endpoint.to_owned(),
         (false, true) => format!("https://{endpoint}"),
@@ -227,6 +235,7 @@ async fn retry_while_unavailable<T, F: Future<Output = Result<T, Error>>>(
             Err(error) if error.is_unavailable() => error.to_string(),
             result => return result,
         };
+
         // The connection logs the first cause. A later one may be what the operator must fix,
         // such as a wrong CA after the store has started.
         if logged.len() < LOGGED_ERRORS_MAX && !logged.contains(&error) {
@@ -248,8 +257,10 @@ fn tls_error_hint(error: &str) -> Option<&'static str> {
         return Some("check --cacert, and that the store's certificate names the endpoint's host");
     }
     let is_broken = has(&["fatal alert", "reset", "broken pipe", "closed", "canceled"]);
-    (is_broken && has(&["https://", "unixs://"]))
-        .then_some("the store may have rejected the client certificate: check --cert and --key")
+    if is_broken && has(&["https://", "unixs://"]) {
+        return Some("the store may have rejected the client certificate: check --cert and --key");
+    }
+    None
 }
 
 /// Takes part in the KAT Leader election until the node is asked to stop.
@@ -266,6 +277,7 @@ async fn run_election(
     let uid = cluster.uid.as_str();
     let node = config.node_name.as_str();
     tracing::info!(event = "client_only", cluster = name, uid, node, "Using an external store");
+
     let ttl = i64::from(config.spec.leader_lease_ttl_seconds);
     let election = Election::enter(state, None, node, ttl);
     let mut background = JoinSet::new();
@@ -273,6 +285,7 @@ async fn run_election(
     background
         .spawn(status::log_on_signal_without_member(election.role_receiver(), node.to_owned()));
     notify(&[NotifyState::Ready, NotifyState::Status("using an external store")]);
+
     let mut role = election.role_receiver();
     let has_role = async {
         let known = role.wait_for(|role| *role != ElectionRole::Unknown).await;
@@ -288,6 +301,7 @@ async fn run_election(
         });
         stop.token.cancelled().await;
     }
+
     notify(&[NotifyState::Stopping]);
     election.shut_down().await;
     Ok(())

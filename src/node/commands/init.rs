@@ -59,15 +59,18 @@ enum InitAction {
 pub async fn init(inputs: Inputs, on_ready: OnReady) -> Result<(), Failure> {
     let config = load(&Inputs { purpose: Purpose::Init, ..inputs.clone() })?;
     let paths = choose(&config, Purpose::Init, &inputs.environment)?;
+
     let record = match choose_init_action(&config, &paths)? {
         InitAction::Create => new_node_record(&config),
         InitAction::Complete(begun) => {
+            // The member's ids may be derived from the UID already, so the UID has to stay.
             NodeRecord { uid: begun.uid, step: begun.step, ..new_node_record(&config) }
         }
         InitAction::Start(node) => {
             return start_existing_node(inputs, Purpose::Init, &paths, *node, on_ready).await;
         }
     };
+
     create_and_run(inputs, config, paths, record, on_ready).await
 }
 
@@ -95,19 +98,30 @@ pub async fn plan(inputs: Inputs) -> Result<String, Failure> {
 /// interrupted `init`, or starts the existing node.
 fn choose_init_action(config: &Config, paths: &Paths) -> Result<InitAction, Report> {
     let data_dir = &paths.data_dir;
+
+    // The lock comes first, because a running node may change the directory while it is read.
     Lock::check_free(data_dir)?;
     let record = match inspect_data_dir(data_dir)? {
         DataDirContents::Empty => {
-            let awaited = find_awaited_cluster(config, paths).filter(|_| !is_join_target(config));
-            let other = awaited
-                .or_else(|| find_etcd(config, paths))
-                .or_else(|| find_port_holder(config, paths));
-            return other.map_or(Ok(InitAction::Create), Err);
+            // The directory alone does not show that this machine needs a new cluster.
+            if let Some(awaited) = find_awaited_cluster(config, paths)
+                && !is_join_target(config)
+            {
+                return Err(awaited);
+            }
+            if let Some(etcd) = find_etcd(config, paths) {
+                return Err(etcd);
+            }
+            if let Some(holder) = find_port_holder(config, paths) {
+                return Err(holder);
+            }
+            return Ok(InitAction::Create);
         }
         DataDirContents::Node(record) => record,
         DataDirContents::EtcdStore => return Err(etcd_store_error(data_dir)),
         DataDirContents::ForeignFiles(names) => return Err(foreign_files_error(data_dir, &names)),
     };
+
     match record.state {
         NodeState::InitRequested => return Ok(InitAction::Create),
         NodeState::JoinRequested | NodeState::JoinInProgress => {
@@ -116,6 +130,7 @@ fn choose_init_action(config: &Config, paths: &Paths) -> Result<InitAction, Repo
         NodeState::Removed => return Err(removed_node_error(&record, data_dir)),
         NodeState::InitInProgress | NodeState::Initialised | NodeState::Joined => {}
     }
+
     if record.cluster_name != config.name {
         let theirs = &record.cluster_name;
         let ours = &config.name;
@@ -125,6 +140,7 @@ fn choose_init_action(config: &Config, paths: &Paths) -> Result<InitAction, Repo
         let fix = format!("name another --data-dir\nor give that cluster up: {leave}");
         return Err(Kind::OTHER_CLUSTER.report(what, fix));
     }
+
     Ok(match record.state {
         NodeState::InitInProgress => InitAction::Complete(record),
         _ => InitAction::Start(record),
@@ -173,6 +189,8 @@ async fn create_and_run(
 ) -> Result<(), Failure> {
     init_logging(&config, &paths);
     let stop = StopSignal::listen(SecondSignal::Exits)?;
+
+    // The refusals come before the first write, so that a refused `init` changes no file.
     if record.step < InitStep::Store
         && let Some(old) =
             old_archive(config.spec.member_settings().archive.as_ref(), &paths.data_dir).await?
@@ -180,12 +198,19 @@ async fn create_and_run(
         return Err(old.refusal(true).into());
     }
     let ports = Ports::bind(&config).await?;
+
+    // The lock is a file in the data directory. The record follows it at once, so that a repeated
+    // `init` recognizes the directory, and finds the same UID.
     paths.create()?;
     make_private(&paths.data_dir)?;
     let lock = Lock::wait_for_readers(&paths.data_dir).await?;
     record.write(&paths.data_dir)?;
+
     // Only after the record: if the record found no space, the machine still has had no node.
     paths.create_agent_dir()?;
+
+    // A crash between the member and its record leaves a member, which the repeated `init` keeps.
+    // The record comes last, or it could claim a member that does not exist.
     if record.step < InitStep::Store {
         if !member_exists(&paths.data_dir)? {
             let peer_urls = config.advertised_peer_urls();
@@ -196,6 +221,8 @@ async fn create_and_run(
         record.step = InitStep::Store;
         record.write(&paths.data_dir)?;
     }
+
+    // The remaining steps write to the store, so the running node performs them.
     let node = Node { inputs, config, paths, record, ports, lock, joining: None };
     Ok(Box::pin(node.run(&stop, on_ready)).await?)
 }
@@ -207,6 +234,7 @@ fn describe_init_plan(config: &Config, paths: &Paths, task: &InitAction) -> Stri
     };
     let urls =
         |urls: Vec<Endpoint>| urls.iter().map(Endpoint::to_string).collect::<Vec<_>>().join(", ");
+
     let steps = match task {
         InitAction::Create => "data directory, store, keys, election, ready".to_owned(),
         InitAction::Complete(record) => format!("those after \"{:?}\"", record.step).to_lowercase(),
@@ -214,6 +242,7 @@ fn describe_init_plan(config: &Config, paths: &Paths, task: &InitAction) -> Stri
             format!("none: {} is a member already", record.member_id)
         }
     };
+
     line("cluster", config.name.clone());
     line("node", config.node_name.clone());
     line("stages", steps);

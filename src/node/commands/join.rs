@@ -110,16 +110,21 @@ pub async fn join(
         return Err(join_interrupted_error(&stop).into());
     };
     let attempt = attempt?;
+
     if !systemctl::is_main_process()
         && let Some(hint) = service_setup_hint(&attempt.paths.data_dir)
     {
         let text = "The node will not start after a reboot: the service has another data directory";
         news(JoinProgress::Note(format!("{text}.\nOnce it has joined, stop it, {hint}")));
     }
+
     if request.is_dry_run {
-        attempt.dry_run_lines().into_iter().for_each(|line| news(JoinProgress::Note(line)));
+        for line in attempt.dry_run_lines() {
+            news(JoinProgress::Note(line));
+        }
         return Ok(());
     }
+
     attempt.join_and_run(&stop, news, on_ready).await
 }
 
@@ -133,41 +138,55 @@ impl JoinAttempt {
     ) -> Result<JoinAttempt, Failure> {
         let token = JoinToken::parse(&request.token)?;
         let url = parse_join_url(&request.url)?;
-        let (mut inputs, look, paths, previous) = load_local_state(inputs)?;
+        let LocalState { mut inputs, look, paths, previous } = load_local_state(inputs)?;
         inputs.last_address = inputs.last_address.or_else(|| Address::toward(&url));
+
+        // The server is not verified until the hash of its CA matches the token, so the token's
+        // secret is sent only after this step.
         let begin = Instant::now();
         let greeting = fetch_ca(&url).await?;
         verify_ca_hash(&greeting, &token, &url)?;
         check_clock_skew(&greeting, Timestamp::now().as_second())?;
         news(JoinProgress::Done("Verified the CA of the cluster".to_owned(), begin.elapsed()));
+
+        // The cluster binds the token to the node's key. A repeated join therefore loads the key
+        // of the interrupted attempt.
         let begin = Instant::now();
         let client = JoinClient::new(&url, &greeting.authority)?;
         let mut node = JoiningNodeKey::load_or_generate(&paths.pki_dir, &greeting.authority)?;
         let credentials =
             JoinCredentials { token: token.id, secret: token.secret, key: node.public_key_hash() };
-        let node_name = look.node_name;
-        let allow_degraded = request.allow_degraded;
-        let mut question = JoinCheckRequest { credentials, node: node_name, allow_degraded };
+        let mut question = JoinCheckRequest {
+            credentials,
+            node: look.node_name,
+            allow_degraded: request.allow_degraded,
+        };
         let offer: JoinCheckResponse = client
             .post("/join/check", &question)
             .await
             .map_err(|why| with_own_vote_hint(why, previous.as_ref(), &paths.data_dir, &inputs))?;
+
         if let Some(record) = &previous {
             check_previous_record(record, &offer, &paths.data_dir)?;
             if record.state != NodeState::JoinInProgress {
                 renew_key_for_rejoin(&client, &mut node, &mut question).await;
             }
         }
+
+        // The ports are bound last, because the offer has the cluster's part of the
+        // configuration.
         let stored =
             StoredConfig { name: offer.cluster.clone(), cluster_json: offer.config.clone() };
         let inputs = Inputs { stored: Some(stored), ..inputs };
         let config = load(&inputs)?;
         let paths = paths.with_configured_dirs(&config.spec);
-        find_enabled_etcd(&config, &paths).map_or(Ok(()), Err)?;
+        if let Some(etcd) = find_enabled_etcd(&config, &paths) {
+            return Err(etcd.into());
+        }
         let ports = Ports::bind(&config).await?;
+
         let text = format!("Cluster \"{}\" accepts {}", offer.cluster, question.node);
         news(JoinProgress::Done(text, begin.elapsed()));
-        let authority = greeting.authority;
         Ok(JoinAttempt {
             inputs,
             config,
@@ -175,7 +194,7 @@ impl JoinAttempt {
             ports,
             previous,
             client,
-            authority,
+            authority: greeting.authority,
             node,
             question,
             offer,
@@ -192,6 +211,7 @@ impl JoinAttempt {
             (false, true) => "a voter, in the place of the dead node of that name",
             (false, false) => "a voter, after it has received a snapshot",
         };
+
         vec![
             format!("cluster       {}  (uid {})", self.offer.cluster, self.offer.uid),
             format!("node          {}: {role}", self.question.node),
@@ -210,6 +230,8 @@ impl JoinAttempt {
         on_ready: OnReady,
     ) -> Result<(), Failure> {
         init_logging(&self.config, &self.paths);
+
+        // The rollback needs to know whether the machine had a node before these steps mark it.
         let is_new = is_new_node(&self.paths);
         self.paths.create()?;
         self.paths.create_agent_dir()?;
@@ -217,11 +239,15 @@ impl JoinAttempt {
         let data_dir = self.paths.data_dir.clone();
         make_private(&data_dir)?;
         let lock = Lock::take(&data_dir)?;
+
+        // The record and the key are on disk before the cluster is changed. After a crash, the
+        // same command then resumes with the key to which the token is bound.
         let mut record =
             NodeRecord { earlier: self.move_old_store_aside(&news)?, ..self.initial_node_record() };
         let earlier = record.earlier.clone();
         record.write(&data_dir)?;
         self.node.write_key(&self.paths.pki_dir, &self.authority)?;
+
         let JoinAttempt { inputs, config, paths, ports, client, node, question, offer, .. } = self;
         let joining = PendingJoin {
             client,
@@ -232,6 +258,7 @@ impl JoinAttempt {
             end: Mutex::default(),
         };
         let joining = Arc::new(joining);
+
         let mut outcome =
             join_as_learner(&joining, question, &node, &config, &paths, &mut record).await;
         let is_member = outcome.is_ok();
@@ -241,14 +268,20 @@ impl JoinAttempt {
             let node = Node { inputs, config, paths, record, ports, lock, joining };
             outcome = Box::pin(node.run(stop, on_ready)).await;
         }
+
         let end = *joining.end.lock();
-        if let (Err(report), None) = (&outcome, end) {
+        if let Err(report) = &outcome
+            && end.is_none()
+        {
             // The node failed before it began to catch up with the cluster.
             outcome = Err(joining
                 .undo(report.clone(), is_member)
                 .await
                 .unwrap_or_else(joined_not_running_error));
         }
+
+        // The files go only once the membership is undone. A node that may still be a learner
+        // needs them to resume.
         let end = *joining.end.lock();
         if outcome.is_err() && end == Some(JoinOutcome::Undone) {
             roll_back_join_files(&paths, earlier)?;
@@ -283,11 +316,13 @@ impl JoinAttempt {
         if previous.state == NodeState::JoinInProgress {
             return Ok(previous.earlier.clone());
         }
+
         let record = Box::new(NodeRecord { earlier: None, ..previous.clone() });
         let data_dir = &self.paths.data_dir;
         if !member_exists(data_dir)? {
             return Ok(Some(PreviousNode { record, store: None }));
         }
+
         let store = format!("{MEMBER}-{}", Timestamp::now().as_second());
         let old = data_dir.join(&store);
         pinned::rename(data_dir.join(MEMBER), &old).map_err(|why| disk("rename", &old, &why))?;
@@ -296,21 +331,30 @@ impl JoinAttempt {
     }
 }
 
-/// Loads this machine's part of the configuration, and reads the record of its data directory.
-fn load_local_state(
+/// This machine's configuration and data directory, as a join finds them.
+struct LocalState {
     inputs: Inputs,
-) -> Result<(Inputs, Config, Paths, Option<NodeRecord>), Failure> {
+    /// The configuration without the cluster's part.
+    look: Config,
+    paths: Paths,
+    /// The data directory's `kat-state.json`, if there is one.
+    previous: Option<NodeRecord>,
+}
+
+/// Loads this machine's part of the configuration, and reads the record of its data directory.
+fn load_local_state(inputs: Inputs) -> Result<LocalState, Failure> {
     let inputs = Inputs { purpose: Purpose::Join, ..inputs };
     let look = load(&inputs)?;
     let paths = choose(&look, Purpose::Join, &inputs.environment)?;
     let Some(record) = read_previous_record(&paths.data_dir)? else {
-        return Ok((inputs, look, paths, None));
+        return Ok(LocalState { inputs, look, paths, previous: None });
     };
+
     // A node that comes back keeps its name, its address and its ports.
     let inputs = Inputs { stored: None, ..with_node_record(inputs, &record) };
     let look = load(&inputs)?;
     let paths = paths.with_configured_dirs(&look.spec);
-    Ok((inputs, look, paths, Some(record)))
+    Ok(LocalState { inputs, look, paths, previous: Some(record) })
 }
 
 /// Gives a rejoining node a new key, so that revoking the member that it replaces also revokes the
@@ -344,10 +388,14 @@ async fn join_as_learner(
         request: node.signing_request()?,
         hosts: node_subject(config).hosts,
     };
+
     // A signal does not cancel this request: undoing the join needs to know its result.
     let admission: AddLearnerResponse = joining.client.post("/join/add", &application).await?;
     let AddLearnerResponse { certificate, authority_key, .. } = &admission;
     node.write_certificate(&paths.pki_dir, certificate, authority_key)?;
+
+    // A resumed join keeps its member. The files of a member with another id are of no use,
+    // because the cluster has given this node a new one.
     let id = MemberId(admission.member);
     let is_same = record.member_id == id.to_string() && member_exists(&paths.data_dir)?;
     if !is_same {
@@ -356,6 +404,7 @@ async fn join_as_learner(
         record.write(&paths.data_dir)?;
         create(&paths.data_dir, &Origin::joined(id, ClusterId(admission.cluster)))?;
     }
+
     joining.report_step_done("Became a learner", begin);
     Ok(())
 }
@@ -364,10 +413,12 @@ async fn join_as_learner(
 fn roll_back_join_files(paths: &Paths, earlier: Option<PreviousNode>) -> Result<(), Report> {
     let Paths { data_dir, pki_dir, .. } = paths;
     remove_member_dirs(data_dir)?;
+
     // An earlier node that is still a member needs its certificates.
     if earlier.as_ref().is_none_or(|earlier| earlier.record.state == NodeState::Removed) {
         remove_pki_files(pki_dir)?;
     }
+
     // `agent_dir` stays: without it, the service would create a cluster at the next boot.
     let Some(PreviousNode { record, store }) = earlier else {
         for name in [BASELINE_FILE, RESERVE, SOCKET, RECORD_COPY, NODE_RECORD, LOCK] {
@@ -377,12 +428,12 @@ fn roll_back_join_files(paths: &Paths, earlier: Option<PreviousNode>) -> Result<
         }
         return Ok(());
     };
+
     // The record comes first: with the join's record, the next `join` would remove the old store.
     record.write(data_dir)?;
-    store.map_or(Ok(()), |store| {
-        let old = data_dir.join(store);
-        synced::rename(&old, &data_dir.join(MEMBER)).map_err(|why| disk("rename", &old, &why))
-    })
+    let Some(store) = store else { return Ok(()) };
+    let old = data_dir.join(store);
+    synced::rename(&old, &data_dir.join(MEMBER)).map_err(|why| disk("rename", &old, &why))
 }
 
 fn remove_member_dirs(data_dir: &Path) -> Result<(), Report> {
@@ -462,6 +513,7 @@ fn check_previous_record(
     if [NodeState::Removed, NodeState::JoinInProgress].contains(state) {
         return Ok(());
     }
+
     if *uid != offer.uid {
         let what = format!(
             "{} belongs to another cluster, \"{cluster_name}\" with UID {uid}",
@@ -474,6 +526,7 @@ fn check_previous_record(
         );
         return Err(Kind::OTHER_CLUSTER.report(what, fix));
     }
+
     let is_member = offer.members.iter().any(|id| MemberId(*id).to_string() == *member_id);
     if is_member && !offer.replaces {
         let what = format!("{node_name} is a member of the cluster already");
@@ -508,6 +561,7 @@ fn verify_ca_hash(greeting: &CaResponse, token: &JoinToken, url: &Endpoint) -> R
     if is_alone && hash == token.authority {
         return Ok(());
     }
+
     let what = format!("{url} is not a node of the cluster that the token is for");
     let fix = "copy URL and token from the same command that kat-agent token create   prints";
     let why = "its CA has another hash; no secret was sent";

@@ -107,6 +107,7 @@ async fn start_and_wait(data_dir: &Path, news: &OnJoinProgress) -> Result<(), Re
         news(JoinProgress::Progress("Waiting for the node to become a voter".to_owned()));
         sleep(PROMOTION_POLL_INTERVAL).await;
     }
+
     let fix = "kat-agent status   names the cause; the service keeps trying";
     Err(Kind::TIMED_OUT.report("the service runs, but the node has no vote yet", fix))
 }

@@ -70,8 +70,10 @@ pub async fn join_and_exit(
 
 /// Returns whether this machine's node is a member that has joined with a token.
 pub(super) fn has_joined_with(inputs: &Inputs, token: &str) -> Result<bool, Failure> {
-    let receipt = join_receipt(inputs, &JoinToken::parse(token)?);
-    Ok(receipt.is_some_and(|(file, text)| fs::read_to_string(file).is_ok_and(|it| it == text)))
+    let Some((file, text)) = join_receipt(inputs, &JoinToken::parse(token)?) else {
+        return Ok(false);
+    };
+    Ok(fs::read_to_string(file).is_ok_and(|written| written == text))
 }
 
 /// Joins a cluster, and leaves a stopped learner that has caught up.
@@ -85,9 +87,12 @@ pub(super) async fn join_and_stop(
     let preparing = JoinAttempt::prepare(inputs.clone(), request, news);
     let attempt = stop.token.run_until_cancelled(preparing).await;
     let mut attempt = attempt.ok_or_else(|| join_interrupted_error(&stop))??;
+
+    // The join is complete once the node is ready, so that callback stops the node.
     attempt.will_exit = true;
     let joined = stop.token.clone();
     attempt.join_and_run(&stop, Arc::clone(news), Box::new(move |_| joined.cancel())).await?;
+
     if let Some((file, text)) = join_receipt(inputs, &token)
         && let Err(why) = synced::write_in_place(&file, text.as_bytes())
     {
@@ -106,7 +111,10 @@ fn join_receipt(inputs: &Inputs, token: &JoinToken) -> Option<(PathBuf, String)>
     let is_member = record.state == NodeState::Joined
         && record.refused.is_none()
         && read_replacing_node(&paths.data_dir).ok()?.is_none();
-    is_member.then(|| (paths.agent_dir.join(JOIN_RECEIPT_FILE), text))
+    if !is_member {
+        return None;
+    }
+    Some((paths.agent_dir.join(JOIN_RECEIPT_FILE), text))
 }
 
 /// An automatic join, requested by `join.url` and `join.tokenFile` in the configuration, whose
@@ -170,10 +178,12 @@ impl ConfiguredJoin {
     /// Warns if this node has created its own cluster, but its configured token is for another
     /// cluster.
     pub(crate) fn warn_if_other_cluster(config: &Config, paths: &Paths, node: &NodeRecord) {
-        let text = config.spec.join_token_file.as_ref().and_then(|it| token_file::read(it).ok());
+        let file = config.spec.join_token_file.as_ref();
+        let text = file.and_then(|file| token_file::read(file).ok());
         let token = text.and_then(|text| JoinToken::parse(&text).ok());
         let own = Pki::open(&paths.pki_dir).ok().map(|pki| pki.ca_certificate_hash());
         let is_other = token.zip(own).is_some_and(|(token, own)| token.authority != own);
+
         if is_other && node.state == NodeState::Initialised && node.members <= 1 {
             log::start(config.spec.log_format, &config.spec.log_level);
             let data = paths.data_dir.display().to_string();
@@ -200,6 +210,7 @@ async fn wait_until_joinable(
             }
             Err(failure) => return Err(with_retryable_exit(failure)),
         };
+
         let why = failure.summary().replace('\n', " ");
         if why != logged {
             tracing::warn!(event = "join_waits", why, "waiting to join the cluster");
@@ -226,9 +237,13 @@ async fn prepare_join_attempt(inputs: &Inputs, config: &Config) -> Result<JoinAt
         let fix = "set both to join a cluster, or neither to create one";
         return Err(Report::usage(what, fix).into());
     };
-    let url = url.clone();
-    let token = read_token(file)?;
-    let request = JoinRequest { url, token, allow_degraded: false, is_dry_run: false };
+
+    let request = JoinRequest {
+        url: url.clone(),
+        token: read_token(file)?,
+        allow_degraded: false,
+        is_dry_run: false,
+    };
     let quiet: OnJoinProgress = Arc::new(drop);
     JoinAttempt::prepare(inputs.clone(), &request, &quiet).await
 }

@@ -68,6 +68,7 @@ pub async fn examine(inputs: Inputs) -> Result<StoppedNode, Failure> {
     if record.state == NodeState::InitRequested {
         return Err(no_cluster_error(&data_dir).into());
     }
+
     let next = start_command(&data_dir, &environment);
     let options = replica_options(&config, &data_dir);
     let written = newest_mtime(&data_dir.join(MEMBER));
@@ -76,17 +77,20 @@ pub async fn examine(inputs: Inputs) -> Result<StoppedNode, Failure> {
     let member = spawn_blocking(move || StoppedMember::open(&directory, &reading));
     let member = member.await.map_err(|why| store_open_error(&why))?;
     let member = member.map_err(|report| with_repair_hint(report, &data_dir))?;
+
     let own = member.identity;
     let mut members = member.reader.members();
     if members.is_empty() {
         // The node has not received its first snapshot.
         return Err(unfinished_join_error(&data_dir).into());
     }
+
     members.retain(|other| other.id != own.member.0);
     let others = survivors::query_positions(own, &node_subject(&config), &pki_dir, members).await;
     let has_vote = member.reader.voters().contains(&own.member);
     let position = LogPosition::of_stopped_member(&member, written);
     let replaced_by = lineage::read_replacing_node(&data_dir)?;
+
     let is_unfinished = data_dir.join(MEMBER).join(UNFINISHED_RECOVERY_FILE).exists();
     let advice = match (RecoveryAdvice::new(has_vote, position, member.term, &others), &replaced_by)
     {
@@ -95,6 +99,7 @@ pub async fn examine(inputs: Inputs) -> Result<StoppedNode, Failure> {
         (RecoveryAdvice::Start, Some(by)) => RecoveryAdvice::Join(by.clone()),
         (advice, _) => advice,
     };
+
     Ok(StoppedNode {
         cluster: record.cluster_name.clone(),
         summary: recovery_summary(&record, position, &others, &advice, replaced_by.as_deref()),
@@ -216,6 +221,7 @@ fn recovery_summary(
     line("Cluster", format!("{}  (uid {})", record.cluster_name, record.uid));
     line("Node", format!("{}  (member {})", record.node_name, record.member_id));
     line("Store", position.to_string());
+
     for other in others {
         let name = other.name();
         let member = &other.member;
@@ -224,6 +230,7 @@ fn recovery_summary(
         line("To remove", format!("{name}  ({role} {:x}, {urls})", member.id));
         line("", other.to_string());
     }
+
     if !others.is_empty() {
         line("Recommended", advice.to_string());
     }

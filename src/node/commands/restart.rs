@@ -39,6 +39,7 @@ async fn choose_start_config(
 ) -> Result<StartConfig, Failure> {
     let recalled =
         |record: &NodeRecord| Inputs { purpose, ..with_node_record(inputs.clone(), record) };
+
     let mut unusable = None;
     if let Some(newer) = record.newer_config.take() {
         let tried = NodeRecord { cluster_config: newer, ..record.clone() };
@@ -51,6 +52,7 @@ async fn choose_start_config(
             Err(why) => unusable = Some(why.summary()),
         }
     }
+
     let mut inputs = recalled(record);
     if let Err(why) = Spec::from_cluster_json(&record.cluster_config) {
         // The file, the environment and the defaults remain.
@@ -94,7 +96,7 @@ pub(crate) async fn start_existing_node(
     inputs: Inputs,
     purpose: Purpose,
     paths: &Paths,
-    record: NodeRecord,
+    mut record: NodeRecord,
     on_ready: OnReady,
 ) -> Result<(), Failure> {
     Lock::check_free(&paths.data_dir)?;
@@ -102,22 +104,28 @@ pub(crate) async fn start_existing_node(
     let stop = StopSignal::listen(SecondSignal::Exits)?;
     // Before the ports are bound: `kat-agent status` would find them in use by a node that waits.
     let Some(lock) = lock_data_dir(&inputs, paths, &stop).await? else { return Ok(()) };
-    let mut record = record;
+
+    // A new configuration may name other ports and directories, so it is chosen before the
+    // directories are checked.
     let prepared = choose_start_config(&inputs, purpose, &mut record).await?;
     let StartConfig { inputs, config, ports, unusable } = prepared;
     let paths = &paths.with_configured_dirs(&config.spec);
     init_logging(&config, paths);
     paths.check_store_dirs()?;
     refuse_unfinished_recovery(&paths.data_dir)?;
+
     if let Some(why) = unusable {
         log_unusable_config(&why);
     }
+
+    // This needs the lock: a running restore would lose its directory.
     backup::remove_unfinished_restore(&paths.data_dir);
     if purpose == Purpose::Init {
         let member = record.member_id.as_str();
         let text = "Data directory already initialized; continuing as member";
         tracing::info!(event = "already_initialised", member, "{text} {member}");
     }
+
     make_private(&paths.data_dir)?;
     record.set_address(&config);
     let record = NodeRecord {

@@ -31,10 +31,14 @@ use kat_server::member::member_exists;
 /// Fails if the data directory has no node or belongs to something else, or the node cannot start.
 pub async fn run(inputs: Inputs, on_ready: OnReady) -> Result<(), Failure> {
     let look = load(&Inputs { purpose: Purpose::Look, ..inputs.clone() })?;
+
+    // The record comes first: the choice below depends on the contents of the data directory.
     restore_node_record(&inputs, &look)?;
-    match ConfiguredJoin::is_configured(&look) {
-        true => Box::pin(run_or_join(inputs, &look, on_ready)).await,
-        false => run_existing_node(inputs, &look, on_ready).await,
+
+    if ConfiguredJoin::is_configured(&look) {
+        Box::pin(run_or_join(inputs, &look, on_ready)).await
+    } else {
+        run_existing_node(inputs, &look, on_ready).await
     }
 }
 
@@ -45,6 +49,7 @@ async fn run_existing_node(
 ) -> Result<(), Failure> {
     let paths = place::existing_paths(look, &inputs)?;
     let record = inspect_data_dir(&paths.data_dir)?.require_node(look, &paths)?.clone();
+
     if record.state == NodeState::InitRequested {
         return run_requested_init(inputs, on_ready).await;
     }
@@ -52,6 +57,7 @@ async fn run_existing_node(
         // The node may have crashed before it moved its keys aside, or have run an older version.
         retire_keys_if_removed(&place::of(inputs.clone())?.paths);
     }
+
     check_startable(&record, &paths.data_dir)?;
     start_existing_node(inputs, Purpose::Run, &paths, record, on_ready).await
 }
@@ -65,9 +71,11 @@ async fn run_existing_node(
 pub async fn run_or_init(inputs: Inputs, on_ready: OnReady) -> Result<(), Failure> {
     let look = load(&Inputs { purpose: Purpose::Look, ..inputs.clone() })?;
     restore_node_record(&inputs, &look)?;
+
     if ConfiguredJoin::is_configured(&look) {
         return Box::pin(run_or_join(inputs, &look, on_ready)).await;
     }
+
     let paths = existing_or_new_paths(&inputs, &look, Purpose::Init)?;
     match inspect_data_dir(&paths.data_dir)? {
         DataDirContents::Empty => {
@@ -93,6 +101,7 @@ async fn run_or_join(inputs: Inputs, look: &Config, on_ready: OnReady) -> Result
     let DataDirContents::Node(record) = inspect_data_dir(&paths.data_dir)? else {
         return ConfiguredJoin::wait_and_run(inputs, look, &paths, on_ready).await;
     };
+
     let is_member = matches!(record.state, NodeState::Initialised | NodeState::Joined);
     let is_outside = matches!(record.state, NodeState::JoinInProgress | NodeState::Removed);
     if is_member && read_replacing_node(&paths.data_dir)?.is_none() {
@@ -106,6 +115,7 @@ async fn run_or_join(inputs: Inputs, look: &Config, on_ready: OnReady) -> Result
     } else {
         return ConfiguredJoin::wait_and_run(inputs, look, &paths, on_ready).await;
     }
+
     run_existing_node(inputs, look, on_ready).await
 }
 
@@ -115,9 +125,11 @@ fn restore_node_record(inputs: &Inputs, look: &Config) -> Result<(), Failure> {
     let Ok(paths) = existing_or_new_paths(inputs, look, Purpose::Look) else { return Ok(()) };
     // A directory whose disk is late was not emptied.
     paths.check_store_dirs()?;
-    let refusal = copy::restore_record_from_copy(inputs, &paths)?
-        .filter(|_| !ConfiguredJoin::is_configured(look));
-    refusal.map_or(Ok(()), |refusal| Err(refusal.into()))
+
+    match copy::restore_record_from_copy(inputs, &paths)? {
+        Some(refusal) if !ConfiguredJoin::is_configured(look) => Err(refusal.into()),
+        _ => Ok(()),
+    }
 }
 
 /// Returns the paths of the existing node, or else those in which `purpose` would create one.

@@ -60,29 +60,28 @@ pub fn list(
         Err(why) if why.kind() == std::io::ErrorKind::NotFound => return Ok(directory),
         Err(why) => return Err(disk("read", &directory, &why).into()),
     };
+
     let files = names.flatten().map(|entry| entry.path());
     let files =
         files.filter(|path| is_named_as_snapshot(path) || has_extension(path, &ARCHIVE_EXTENSIONS));
     let mut found: Vec<_> = files.filter_map(CandidateFile::from_path).collect();
-    found.sort_by_cached_key(|it| {
-        Reverse((it.backup.as_ref().map(|backup| backup.time), it.modified, it.file.clone()))
+    found.sort_by_cached_key(|candidate| {
+        let saved = candidate.backup.as_ref().map(|backup| backup.time);
+        Reverse((saved, candidate.modified, candidate.file.clone()))
     });
+
     for CandidateFile { file, mut backup, modified, bytes } in found {
         let revision = SnapshotInput::open(&file, &paths.data_dir, progress).and_then(|input| {
-            let revision = check_snapshot_file(
-                &file,
-                &input.file,
-                HashPolicy::Required,
-                progress,
-                &mut |_| {},
-            )?
-            .revision;
+            let hash = HashPolicy::Required;
+            let revision =
+                check_snapshot_file(&file, &input.file, hash, progress, &mut |_| {})?.revision;
             backup = input.parse_backup_name(revision);
             Ok(revision)
         });
         if progress.is_cancelled() {
             return Err(crate::backup::progress::interrupted_error().into());
         }
+
         if revision.is_ok() || is_named_as_snapshot(&file) {
             let time = backup.as_ref().map_or(modified, |backup| backup.time);
             let node = backup.map(|backup| backup.owner.node);

@@ -28,6 +28,7 @@ use crate::backup::revision;
 use crate::backup::swap::{ReplacementDir, complete_interrupted_restore, is_unfinished_restore};
 use crate::data_dir::lineage::record_predecessors;
 use crate::data_dir::paths::Paths;
+use crate::data_dir::place::DataDirectory;
 use crate::data_dir::refusals::{etcd_store_error, foreign_files_error, unfinished_join_error};
 use crate::data_dir::remember::start_command;
 use crate::data_dir::state_file::{DataDirContents, InitStep, NodeRecord, NodeState};
@@ -155,22 +156,23 @@ pub fn plan_from(
     fetch: impl FnOnce() -> Result<Option<ArchiveSnapshot>, Failure>,
     progress: &Progress,
 ) -> Result<PlannedRestore, Failure> {
+    // These refusals come first, because fetching and verifying a large snapshot takes long.
     let mut place = locate_or_default_dirs(inputs)?;
     let data_dir = place.paths.data_dir.clone();
-    let cannot_complete = |why: io::Error| disk("complete the last restore of", &data_dir, &why);
     if !options.dry_run {
-        if complete_interrupted_restore(&data_dir).map_err(cannot_complete)? {
-            place = locate_or_default_dirs(inputs)?;
-        }
+        place = complete_last_restore(inputs, place)?;
         Lock::check_free(&data_dir)?;
     }
     let destination = RestoreDestination::choose(&data_dir)?;
     let old = existing_node_record(place.contents, &data_dir)?;
+
     let path = &options.file;
-    let (input, millis, certificates) = match fetch()? {
-        Some(found) => (SnapshotInput::from_file(found.file), found.millis, found.certificates),
-        None => (SnapshotInput::open(path, &data_dir, progress)?, None, Vec::new()),
+    let SnapshotSource { input, millis, certificates } = match fetch()? {
+        Some(archived) => SnapshotSource::from_archive(archived),
+        None => SnapshotSource::from_input(SnapshotInput::open(path, &data_dir, progress)?),
     };
+
+    // The pass that verifies the snapshot also collects what the restore needs from its keys.
     let hash = if options.skip_hash_check { HashPolicy::Optional } else { HashPolicy::Required };
     let mut keys = SnapshotKeys::default();
     let mut access = SnapshotAccessState::default();
@@ -178,15 +180,21 @@ pub fn plan_from(
         keys.add_key_version(row);
         access.add_key_version(row);
     })?;
+
+    // An existing node keeps its cluster's name, UID and configuration. Only a new node takes
+    // them from the snapshot.
     let has_old_store = old.is_some();
     let (record, config) = match old {
         Some(record) => (restored_record(record), place.config),
         None => new_node_from_snapshot(inputs, &keys)?,
     };
+
+    // Clients may have seen any of these revisions, so the restored store begins above all.
     let revision_replaced =
-        has_old_store.then(|| revision::read_store_revision(&config, &data_dir)).flatten();
+        if has_old_store { revision::read_store_revision(&config, &data_dir) } else { None };
     let backed_up = revision::highest_backup_revision(&place.paths.backup_path, &record);
     let revision_known = revision_replaced.max(backed_up).unwrap_or(0).max(examined.revision);
+
     let archived = millis.and_then(|millis| Timestamp::from_millisecond(millis).ok());
     let plan = RestorePlan {
         file: path.clone(),
@@ -205,21 +213,46 @@ pub fn plan_from(
         data_dir: data_dir.clone(),
         has_old_store,
     };
-    let next = start_command(&data_dir, &inputs.environment);
-    let file = input.file;
-    let paths = place.paths;
     Ok(PlannedRestore {
         plan,
-        file,
+        file: input.file,
         keys,
         access,
         record,
         config,
-        paths,
+        paths: place.paths,
         destination,
-        next,
+        next: start_command(&data_dir, &inputs.environment),
         certificates,
     })
+}
+
+/// The snapshot to restore, with the time and the certificates that only an archive provides.
+struct SnapshotSource {
+    input: SnapshotInput,
+    millis: Option<i64>,
+    certificates: Vec<Row>,
+}
+
+impl SnapshotSource {
+    fn from_archive(archived: ArchiveSnapshot) -> SnapshotSource {
+        let ArchiveSnapshot { file, millis, certificates } = archived;
+        SnapshotSource { input: SnapshotInput::from_file(file), millis, certificates }
+    }
+
+    fn from_input(input: SnapshotInput) -> SnapshotSource {
+        SnapshotSource { input, millis: None, certificates: Vec::new() }
+    }
+}
+
+/// Completes an interrupted restore, if there is one, and returns what the directory holds then.
+fn complete_last_restore(inputs: &Inputs, place: DataDirectory) -> Result<DataDirectory, Failure> {
+    let data_dir = &place.paths.data_dir;
+    let failed = |why: io::Error| disk("complete the last restore of", data_dir, &why);
+    if complete_interrupted_restore(data_dir).map_err(failed)? {
+        return locate_or_default_dirs(inputs);
+    }
+    Ok(place)
 }
 
 /// Returns the record of the node in a data directory, and refuses one that holds something else.
@@ -263,15 +296,19 @@ fn new_node_from_snapshot(
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '-';
         (1..=63).contains(&text.len()) && text.chars().all(is_allowed)
     };
-    let [uid, name] =
-        [CLUSTER_UID_KEY, CLUSTER_NAME_KEY].map(|key| keys.value_text(key).filter(is_plain));
+    let uid = keys.value_text(CLUSTER_UID_KEY).filter(is_plain);
+    let name = keys.value_text(CLUSTER_NAME_KEY).filter(is_plain);
     let (Some(uid), Some(name)) = (uid, name) else {
         let config = load(&Inputs { purpose: Purpose::Init, ..inputs.clone() })?;
         return Ok((restored_record(new_node_record(&config)), config));
     };
+
     let json =
         keys.value_text(CLUSTER_CONFIG_KEY).filter(|json| Spec::from_cluster_json(json).is_ok());
-    let cluster_json = json.map_or_else(|| "{}".to_owned(), |json| split_config_and_uid(&json).0);
+    let cluster_json = match json {
+        Some(json) => split_config_and_uid(&json).0,
+        None => "{}".to_owned(),
+    };
     let stored = Some(StoredConfig { name, cluster_json: cluster_json.clone() });
     let config = load(&Inputs { purpose: Purpose::Run, stored, ..inputs.clone() })?;
     let record = NodeRecord { uid, cluster_config: cluster_json, ..new_node_record(&config) };
@@ -323,15 +360,21 @@ impl PlannedRestore {
         if !self.plan.has_old_store {
             self.create_directories(user)?;
         }
+
+        // The node may have started since the plan. The lock refuses that, and keeps the node
+        // from starting until the restore ends.
         let needs_lock = self.plan.has_old_store || !is_whole;
-        let lock = needs_lock.then(|| Lock::hold(data_dir)).transpose()?;
+        let lock = if needs_lock { Some(Lock::hold(data_dir)?) } else { None };
         if lock.is_some() && data_dir.join(LOCK).exists() {
             user.chown_tree(&data_dir.join(LOCK)).map_err(failed)?;
         }
+
         // What an interrupted restore has left is removed first: it may have filled the disk.
         let new = ReplacementDir::prepare(path).map_err(failed)?;
         make_private(&new.path)?;
         check_space(&self.file, &new.path, data_dir)?;
+
+        // The new store is built beside the old one, which stays usable if a step fails.
         let record = self.write_restored_member(&new.path, progress)?;
         if is_whole {
             self.copy_pki_dir(&new.path)?;
@@ -339,13 +382,18 @@ impl PlannedRestore {
         } else {
             flatten_member_dir(&new.path).map_err(failed)?;
         }
+
         if !self.certificates.is_empty() {
-            let below = self.paths.pki_dir.strip_prefix(data_dir).ok().filter(|_| is_whole);
-            let pki_dir = below.map_or(self.paths.pki_dir.clone(), |below| new.path.join(below));
+            let pki_dir = match self.paths.pki_dir.strip_prefix(data_dir) {
+                Ok(below) if is_whole => new.path.join(below),
+                _ => self.paths.pki_dir.clone(),
+            };
             restore_pki_from_archive(&pki_dir, &self.certificates)?;
             user.chown_tree(&pki_dir).map_err(failed)?;
         }
         user.chown_tree(&new.path).map_err(failed)?;
+
+        // This is the last point at which an interruption leaves the old store in place.
         if progress.is_cancelled() {
             return Err(crate::backup::progress::interrupted_error().into());
         }
@@ -354,6 +402,7 @@ impl PlannedRestore {
         } else {
             self.swap_member_dir(new, &record)?
         };
+
         if let Some(old) = &old {
             // The restore is complete, even if the old directory takes more space than it needs.
             remove_reserve_file(old).ok();
@@ -391,7 +440,8 @@ impl PlannedRestore {
             write_record()?;
         }
         let old = install_restored_dir(new, self.destination.path())?;
-        write_record().map(|()| old)
+        write_record()?;
+        Ok(old)
     }
 
     /// Imports the snapshot as a new member into `directory`, and returns the node record for that
@@ -407,6 +457,7 @@ impl PlannedRestore {
         // A random token gives ids that no other cluster has, not even an earlier restore.
         let token = format!("{}/{}/{}", self.record.cluster_name, self.record.uid, Uuid::new_v4());
         let Origin { identity, genesis, .. } = Origin::alone(&config.node_name, peer_urls, &token);
+
         let cluster_json = self.record.newest_config().to_owned();
         let name = self.record.cluster_name.clone();
         let cluster = ClusterKeys {
@@ -419,12 +470,14 @@ impl PlannedRestore {
             changes: self.access.with_token_deletions(self.keys.changes_for_restore(&cluster)),
             keeps_alarms: false,
         };
+
         let bytes = self.file.metadata().map_or(0, |metadata| metadata.len());
         progress.begin("Restoring", bytes);
         let file = progress.counting_reader(&self.file);
         create_from(directory, identity, file, &import_as)
             .map_err(|report| progress.or_interrupted(report))?;
-        record_predecessors(directory, (&self.plan.data_dir, &self.record.member_id), &self.file)?;
+
+        record_predecessors(directory, &self.plan.data_dir, &self.record.member_id, &self.file)?;
         let member_id = identity.member.to_string();
         if self.plan.has_old_store {
             // The node records its backup directory again when it starts.

@@ -13,6 +13,7 @@ use std::time::Duration;
 use axum::body::Body;
 use futures::StreamExt as _;
 use http::Method;
+use jiff::Timestamp;
 use rustix::io::Errno;
 
 use crate::admin::{AdminClient, RemoteCluster};
@@ -26,6 +27,7 @@ use crate::backup::progress::{Progress, interrupted_error};
 use crate::backup::routes::{SNAPSHOT_ROUTE, SNAPSHOT_SIZE_HEADER};
 use crate::backup::write::{HashingWriter, write_store_snapshot, writeback_writer};
 use crate::data_dir::machine::no_node_error;
+use crate::data_dir::paths::Paths;
 use crate::data_dir::place::DataDirectory;
 use crate::data_dir::refusals::with_repair_hint;
 use crate::data_dir::state_file::DataDirContents;
@@ -118,15 +120,20 @@ async fn save_from_origin(
     let named = match target {
         SnapshotTarget::Stream(mut out) => {
             let name = Path::new("standard output");
-            return Ok((None, write_from_origin(origin, &mut out, name, false, progress).await?.0));
+            let (notes, _) = write_from_origin(origin, &mut out, name, false, progress).await?;
+            return Ok((None, notes));
         }
         SnapshotTarget::File(path) if is_pipe_or_device(&path) => {
             let out = open_pipe_or_device(&path)?;
-            return Ok((None, write_from_origin(origin, out, &path, false, progress).await?.0));
+            let (notes, _) = write_from_origin(origin, out, &path, false, progress).await?;
+            return Ok((None, notes));
         }
         SnapshotTarget::File(path) => Some(path),
         SnapshotTarget::Backups => None,
     };
+
+    // The snapshot is written under a temporary name, so that a crash leaves no file that looks
+    // complete.
     let (partial, backup) = match (&named, origin) {
         (Some(path), _) if path.exists() => {
             return Err(cannot_write(path, &Errno::EXIST.into()).into());
@@ -145,33 +152,34 @@ async fn save_from_origin(
             }),
         ) => {
             let owner = BackupOwner::from_record(record);
-            let directory = &paths.backup_path;
-            check_mounted(directory, &paths.data_dir)?;
-            let created = FileOwner::of_path(&paths.data_dir)
-                .and_then(|user| user.create_owned_dir(directory));
-            let begin = || PartialFile::create_for_backup(directory, &owner);
-            let begun = created.and_then(|()| tokio::task::block_in_place(begin));
-            let (partial, time) = begun.map_err(|why| cannot_write(directory, &why))?;
-            (partial, Some((paths, owner, time)))
+            let (partial, time) = begin_backup(paths, &owner)?;
+            (partial, Some(PendingBackup { paths, owner, time }))
         }
         (None, _) => {
             let fix = "name a file, or - for standard output:   kat-agent snapshot save FILE";
             return Err(Report::usage("this store has no directory for backups", fix).into());
         }
     };
+
     let out = writeback_writer(partial.file());
     let is_named = named.is_some();
     let (notes, loss) = write_from_origin(origin, out, partial.path(), is_named, progress).await?;
+
     // The node reads and deletes its backups, whatever user owns their directory.
-    let data_dir = backup.as_ref().map(|(paths, ..)| paths.data_dir.as_path());
-    let model = named.as_deref().map_or(data_dir, Path::parent);
+    let model = match (&named, &backup) {
+        (Some(path), _) => path.parent(),
+        (None, Some(backup)) => Some(backup.paths.data_dir.as_path()),
+        (None, None) => None,
+    };
     if let Some(model) = model.filter(|model| !model.as_os_str().is_empty()) {
         // A network share may refuse this, and the snapshot is good all the same.
         FileOwner::of_path(model).and_then(|user| user.chown_tree(partial.path())).ok();
     }
+
+    // A backup's name has its revision, which is known only once the file is verified.
     let name = |revision| match (named, backup) {
         (Some(path), _) => path,
-        (None, Some((paths, owner, time))) => {
+        (None, Some(PendingBackup { paths, owner, time })) => {
             paths.backup_path.join(owner.file_name(time, revision))
         }
         (None, None) => unreachable!("a file without a name was refused"),
@@ -181,6 +189,25 @@ async fn save_from_origin(
         Some(loss) => Err(incomplete_snapshot_error(loss, &saved.file, notes.warning).into()),
         None => Ok((Some(saved), notes)),
     }
+}
+
+/// The directories, owner and time from which a new backup gets its final path.
+struct PendingBackup<'a> {
+    paths: &'a Paths,
+    owner: BackupOwner,
+    time: Timestamp,
+}
+
+/// Creates the partial file of a new backup, and returns it with the time in its name.
+fn begin_backup(paths: &Paths, owner: &BackupOwner) -> Result<(PartialFile, Timestamp), Report> {
+    // Without its disk, the directory would be created on the file system below the mount point.
+    let directory = &paths.backup_path;
+    check_mounted(directory, &paths.data_dir)?;
+
+    let failed = |why: io::Error| cannot_write(directory, &why);
+    let user = FileOwner::of_path(&paths.data_dir).map_err(failed)?;
+    user.create_owned_dir(directory).map_err(failed)?;
+    tokio::task::block_in_place(|| PartialFile::create_for_backup(directory, owner)).map_err(failed)
 }
 
 /// Returns the error for a snapshot that lacks damaged keys. It keeps the error code of `damage`.
@@ -203,12 +230,13 @@ fn is_pipe_or_device(path: &Path) -> bool {
 
 fn open_pipe_or_device(path: &Path) -> Result<File, Report> {
     let file = File::options().write(true).open(path).map_err(|why| cannot_write(path, &why))?;
-    match file.is_terminal() {
-        true => {
-            Err(Report::usage("cannot write a snapshot to a terminal", "name a file or a pipe"))
-        }
-        false => Ok(file),
+    if file.is_terminal() {
+        return Err(Report::usage(
+            "cannot write a snapshot to a terminal",
+            "name a file or a pipe",
+        ));
     }
+    Ok(file)
 }
 
 /// Writes a snapshot to `out`. Returns the notes for the operator, and the damage
@@ -225,10 +253,12 @@ async fn write_from_origin(
         SnapshotOrigin::Directory(place) => place,
         SnapshotOrigin::Endpoints(remote) => {
             let asked = download_snapshot(remote, out, path, progress).await?;
-            let warning = (!asked.is_current).then(|| format!("the snapshot is from {asked}"));
+            let warning =
+                if asked.is_current { None } else { Some(format!("the snapshot is from {asked}")) };
             return Ok((SnapshotNotes { source: format!("member {asked}"), warning }, None));
         }
     };
+
     let source = LocalSnapshotSource::open(place)?;
     let loss = if let LocalSnapshotSource::Salvaged(salvaged, _) = &source {
         salvaged.loss.clone()
@@ -241,15 +271,17 @@ async fn write_from_origin(
                    command with the name of a file:   kat-agent snapshot save FILE";
         return Err(Report { fix: fix.to_owned(), ..loss }.into());
     }
+
     let warning = match &source {
         LocalSnapshotSource::Salvaged(salvaged, _) => Some(salvaged.warning.clone()),
-        LocalSnapshotSource::Running(admin) => {
-            let stale = admin.asked().await.ok().filter(|asked| !asked.is_current);
-            stale.map(|asked| format!("the snapshot is from {asked}"))
-        }
+        LocalSnapshotSource::Running(admin) => match admin.asked().await {
+            Ok(asked) if !asked.is_current => Some(format!("the snapshot is from {asked}")),
+            _ => None,
+        },
         LocalSnapshotSource::Stopped(..) => None,
     };
     let notes = SnapshotNotes { source: source.describe(place), warning };
+
     let copied = source.write_snapshot(out, path, progress).await;
     tokio::task::block_in_place(|| drop(source));
     copied.map(|()| (notes, loss))
@@ -325,7 +357,9 @@ impl LocalSnapshotSource {
             LocalSnapshotSource::Salvaged(..) => "damaged",
         };
         let store = match &place.contents {
-            DataDirContents::Node(it) => format!("node {} of {}", it.node_name, it.cluster_name),
+            DataDirContents::Node(record) => {
+                format!("node {} of {}", record.node_name, record.cluster_name)
+            }
             _ => "member".to_owned(),
         };
         format!("{state} {store} in {}", place.paths.data_dir.display())
@@ -351,6 +385,7 @@ impl LocalSnapshotSource {
                 return Ok(tokio::task::block_in_place(written).map_err(failed)?);
             }
         };
+
         // The node measures its store first, which takes longer the larger it is.
         let response = tokio::select! {
             response = admin.send_request(
@@ -364,6 +399,7 @@ impl LocalSnapshotSource {
             .and_then(|size| size.to_str().ok()?.parse().ok());
         let size: u64 =
             size.ok_or_else(|| truncated_stream_error("the node did not send the snapshot size"))?;
+
         let mut pieces = Body::new(response.into_body()).into_data_stream();
         let mut out = HashingWriter::begin(out, size, progress);
         let mut received = 0;
@@ -377,6 +413,8 @@ impl LocalSnapshotSource {
             received += piece.len() as u64;
             out.write_all(&piece).map_err(failed)?;
         }
+
+        // `finish` appends the hash, which would make a truncated snapshot look intact.
         if received != size {
             return Err(
                 truncated_stream_error(format!("{received} of {size} bytes have arrived")).into()

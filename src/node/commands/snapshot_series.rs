@@ -85,8 +85,10 @@ fn delete_superseded(
     keep: NonZeroUsize,
 ) -> Result<usize, Report> {
     // A cluster that is bootstrapped again with the same flags has its old ID, but lower revisions.
-    let older = files.iter().filter(|it| {
-        it.cluster == newest.cluster && it.revision <= newest.revision && it.path != newest.path
+    let older = files.iter().filter(|file| {
+        file.cluster == newest.cluster
+            && file.revision <= newest.revision
+            && file.path != newest.path
     });
 
     let superseded: Vec<_> = older.rev().skip(keep.get() - 1).collect();

@@ -30,9 +30,12 @@ pub fn upload_snapshot(
     let SnapshotInput { file, .. } = SnapshotInput::open(&options.file, path, progress)?;
     let hash = if options.skip_hash_check { HashPolicy::Optional } else { HashPolicy::Required };
     let revision = check_snapshot_file(&options.file, &file, hash, progress, &mut |_| {})?.revision;
+
     let write = || {
         progress.begin("Saving", file.metadata()?.len());
-        path.parent().map_or(Ok(()), synced::create_dir_all)?;
+        if let Some(parent) = path.parent() {
+            synced::create_dir_all(parent)?;
+        }
         let partial = PartialFile::create(with_suffix(path, ".part"))?;
         io::copy(&mut progress.counting_reader(&file), &mut partial.file())?;
         partial.publish(path)
@@ -49,7 +52,11 @@ pub fn upload_snapshot(
 fn check_volume_space(path: &Path, bytes: u64) -> Result<(), Report> {
     let needed = 2 * bytes + RESTORE_OVERHEAD_BYTES;
     let space = path.ancestors().find_map(|it| total_and_free_bytes(it).ok());
-    let Some((_, free)) = space.filter(|(_, free)| *free < needed) else { return Ok(()) };
+    let Some((_, free)) = space else { return Ok(()) };
+    if needed <= free {
+        return Ok(());
+    }
+
     let fix =
         "nothing was changed: grow the claims, or install again with a larger persistence.size";
     let why = format!("the restore needs {}, and {} are free", size(needed), size(free));

@@ -133,6 +133,7 @@ pub async fn verdict<T: DeserializeOwned>(
     let place = place::of(inputs)?;
     let data_dir = &place.paths.data_dir;
     let record = place.contents.require_node(&place.config, &place.paths)?;
+
     let admin = AdminClient::for_data_dir(data_dir);
     let repair = match timeout(STATUS_RESPONSE_TIMEOUT, admin.get("/status")).await {
         Ok(Ok(verdict)) => return Ok(Ok(verdict)),
@@ -140,6 +141,7 @@ pub async fn verdict<T: DeserializeOwned>(
         Ok(Err(failure)) if failure.exit() != Kind::UNREACHABLE.exit() => return Err(failure),
         Ok(Err(_)) | Err(_) => None,
     };
+
     let next = start_command(data_dir, &environment);
     let status = examine_stopped_node(&place, record, next).await?;
     let cause = repair.or(status.cause).or_else(|| failed_service_error(data_dir));
@@ -172,8 +174,9 @@ async fn examine_stopped_node(
         cause: None,
         store: None,
         next,
-        warning: (record.members > 1).then(|| REPLACED_CLUSTER_WARNING.to_owned()),
+        warning: if record.members > 1 { Some(REPLACED_CLUSTER_WARNING.to_owned()) } else { None },
     };
+
     if let Err(held) = Lock::check_free(data_dir) {
         let fix = "if it is starting, try again; if not, read its log, and restart it".to_owned();
         let why = Some("that process does not answer".to_owned());
@@ -183,28 +186,31 @@ async fn examine_stopped_node(
     if record.state == NodeState::InitRequested {
         return Ok(status);
     }
+
     let written = newest_mtime(&data_dir.join(MEMBER));
     let directory = data_dir.clone();
     let options = replica_options(&place.config, data_dir);
     let opened = spawn_blocking(move || StoppedMember::open(&directory, &options));
     let opened = opened.await.unwrap_or_else(|why| Err(damaged(why)));
-    let joins = |member: &StoppedMember| {
-        let reader = &member.reader;
-        let own = member.identity.member;
-        record.state == NodeState::JoinInProgress && !reader.voters().contains(&own)
-    };
-    let joins = opened.as_ref().is_ok_and(joins);
-    if joins && opened.as_ref().is_ok_and(|member| member.reader.members().is_empty()) {
+
+    let is_joining_learner = opened.as_ref().is_ok_and(|member| {
+        record.state == NodeState::JoinInProgress
+            && !member.reader.voters().contains(&member.identity.member)
+    });
+    if is_joining_learner && opened.as_ref().is_ok_and(|member| member.reader.members().is_empty())
+    {
         return Err(unfinished_join_error(data_dir).into());
     }
     status.store =
         opened.as_ref().ok().map(|member| LogPosition::of_stopped_member(member, written));
+
+    // Only the first cause is reported.
     let of_disk = check_not_replaced(data_dir)
         .err()
         .or_else(|| unwritable_dir_error(data_dir))
         .or_else(|| full_disk_error(data_dir))
         .or_else(|| opened.err().map(|report| with_repair_hint(report, data_dir)))
-        .or_else(|| joins.then(|| unpromoted_learner_error(data_dir)))
+        .or_else(|| is_joining_learner.then(|| unpromoted_learner_error(data_dir)))
         .or_else(|| record.refused.map(|why| excluded_node_error(why, data_dir)));
     let of_file = place.config.file_error.as_ref().map(InvalidConfig::to_report);
     status.cause = match of_disk.or(of_file) {
@@ -226,8 +232,9 @@ fn unwritable_dir_error(data_dir: &Path) -> Option<Report> {
 /// Returns the error for a data directory on a full disk; `None` if there is enough space.
 fn full_disk_error(data_dir: &Path) -> Option<Report> {
     let free = free_bytes(data_dir);
-    (free < FREE_DISK_BYTES_MIN).then(|| {
-        let what = format!("the disk of {} is full: {} are free", data_dir.display(), size(free));
-        Kind::NO_SPACE.report(what, "free space on that file system; nothing was overwritten")
-    })
+    if FREE_DISK_BYTES_MIN <= free {
+        return None;
+    }
+    let what = format!("the disk of {} is full: {} are free", data_dir.display(), size(free));
+    Some(Kind::NO_SPACE.report(what, "free space on that file system; nothing was overwritten"))
 }

@@ -11,9 +11,10 @@ use kat_server::errors::Report;
 
 /// Returns the text of a file with a token or a password, or of standard input for `-`.
 pub fn read(file: &Path) -> io::Result<String> {
-    match file == Path::new("-") {
-        true => small_file::decode(&small_file::read_from(io::stdin(), SECRET_BYTES_MAX)?),
-        false => small_file::read_text(file, SECRET_BYTES_MAX),
+    if file == Path::new("-") {
+        small_file::decode(&small_file::read_from(io::stdin(), SECRET_BYTES_MAX)?)
+    } else {
+        small_file::read_text(file, SECRET_BYTES_MAX)
     }
 }
 

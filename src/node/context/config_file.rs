@@ -82,9 +82,10 @@ impl ConfigFile {
         stored: &str,
     ) -> PendingConfig {
         let mut pending = PendingConfig::default();
-        let Some(tracked) = self.tracked.as_mut().filter(|it| it.path.is_file()) else {
+        let Some(tracked) = self.tracked.as_mut().filter(|tracked| tracked.path.is_file()) else {
             return pending;
         };
+
         pending.path.clone_from(&tracked.path);
         let file = match DesiredFields::read(&tracked.path, node) {
             Ok(file) => self.current.insert(file),
@@ -101,6 +102,7 @@ impl ConfigFile {
                 pending.at_restart.clear();
             }
         }
+
         if let Ok(stored) = Spec::from_cluster_json(stored) {
             pending.unapplied = tracked.baseline.advance(file, &stored);
         }

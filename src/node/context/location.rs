@@ -69,6 +69,6 @@ impl NodeAddress {
 
     pub(crate) fn set_unreachable(&self, is_unreached: bool) {
         let mut since = self.unreached_since.lock();
-        *since = is_unreached.then(|| since.unwrap_or_else(Instant::now));
+        *since = if is_unreached { Some(since.unwrap_or_else(Instant::now)) } else { None };
     }
 }

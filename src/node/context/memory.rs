@@ -87,8 +87,9 @@ impl FindingsCache {
         let mut gauges = findings.cluster.clone();
         // A CA that never expires has a date beyond the largest timestamp.
         let authority_ends = findings.authority.ends.unwrap_or(Timestamp::MAX);
+
         let mut add =
-            |name, help, value: Option<_>| gauges.extend(value.map(|it| (name, help, it)));
+            |name, help, value: Option<_>| gauges.extend(value.map(|value| (name, help, value)));
         add(
             "kat_ca_expiration_timestamp_seconds",
             "Expiry time of the cluster's CA.",

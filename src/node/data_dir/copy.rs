@@ -38,7 +38,7 @@ pub(crate) fn update_record_copy(saved: &mut AccessFile, record: NodeRecord, rep
     let removed = replica.reader().removed_members();
     let predecessors = predecessors(own, &removed).map(|id| id.to_string()).collect();
     let copy = NodeRecordCopy { record, peers, predecessors };
-    saved.node = serde_json::to_value(copy).ok().filter(|_| is_needed);
+    saved.node = if is_needed { serde_json::to_value(copy).ok() } else { None };
 }
 
 /// Restores `kat-state.json` and the peer list from `pki/` into an empty data directory, if the
@@ -48,11 +48,13 @@ pub(crate) fn restore_record_from_copy(
     inputs: &Inputs,
     paths: &Paths,
 ) -> Result<Option<Report>, Report> {
-    let is_empty = || matches!(inspect_data_dir(&paths.data_dir), Ok(DataDirContents::Empty));
-    let Some(NodeRecordCopy { record, peers, .. }) = read_record_copy(paths).filter(|_| is_empty())
-    else {
+    let Some(NodeRecordCopy { record, peers, .. }) = read_record_copy(paths) else {
         return Ok(None);
     };
+    if !matches!(inspect_data_dir(&paths.data_dir), Ok(DataDirContents::Empty)) {
+        return Ok(None);
+    }
+
     // As at a start, the newest configuration counts if it is valid.
     let configs = record.newer_config.iter().chain([&record.cluster_config]);
     let config = configs.cloned().find_map(|cluster_config| {
@@ -60,18 +62,21 @@ pub(crate) fn restore_record_from_copy(
             with_node_record(inputs.clone(), &NodeRecord { cluster_config, ..record.clone() });
         load(&Inputs { purpose: Purpose::Look, ..recalled }).ok()
     });
+
     let refusal = |why| Ok(Some(emptied_dir_error(&record, &paths.data_dir).because(why)));
-    if config.is_none_or(|it| it.spec.member_settings().repair != Repair::Replace) {
+    if config.is_none_or(|config| config.spec.member_settings().repair != Repair::Replace) {
         return refusal("it does not replace itself: its setting repair is not replace");
     }
     if Pki::open(&paths.pki_dir).is_err() {
         return refusal("it does not replace itself: its keys cannot be read");
     }
+
     make_private(&paths.data_dir)?;
     let _lock = Lock::take(&paths.data_dir)?;
     // The directory counts as empty until it has the record.
     write_peers(&paths.data_dir, &peers)?;
-    record.write(&paths.data_dir).map(|()| None)
+    record.write(&paths.data_dir)?;
+    Ok(None)
 }
 
 /// Returns whether `pki/` now belongs to a member that has replaced the member of `record`.

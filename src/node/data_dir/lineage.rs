@@ -40,11 +40,13 @@ pub(crate) fn read_predecessor_ids(data_dir: &Path) -> Vec<String> {
 /// `old_dir` with its predecessors, and the members that are listed in the snapshot.
 pub(crate) fn record_predecessors(
     new_dir: &Path,
-    (old_dir, old_member): (&Path, &str),
+    old_dir: &Path,
+    old_member: &str,
     snapshot: &File,
 ) -> Result<(), Report> {
     let mut ids = BTreeSet::from_iter(read_predecessor_ids(old_dir));
     ids.insert(old_member.to_owned());
+
     let mut is_in_members = false;
     let listed = bolt::read(snapshot, |item| {
         match item {
@@ -55,6 +57,7 @@ pub(crate) fn record_predecessors(
         Ok(())
     });
     listed.map_err(|why| disk("read the snapshot for", old_dir, &why))?;
+
     ids.retain(|id| u64::from_str_radix(id, 16).is_ok());
     write_lineage_file(new_dir, PREDECESSORS_FILE, &Vec::from_iter(ids).join("\n"))
 }
@@ -73,7 +76,10 @@ pub(crate) fn read_replacing_node(data_dir: &Path) -> Result<Option<String>, Rep
 
 /// Fails if the data directory's cluster was replaced by a recovery or a restore on another node.
 pub(crate) fn check_not_replaced(data_dir: &Path) -> Result<(), Report> {
-    read_replacing_node(data_dir)?.map_or(Ok(()), |by| Err(cluster_replaced_error(&by, data_dir)))
+    match read_replacing_node(data_dir)? {
+        Some(by) => Err(cluster_replaced_error(&by, data_dir)),
+        None => Ok(()),
+    }
 }
 
 /// Records that a recovery or a restore on the node named `by` has replaced this data directory's

@@ -172,6 +172,7 @@ pub(crate) fn lost_data_error(paths: &Paths) -> Report {
         }
         None => format!("{} is not empty", agents.display()),
     };
+
     let dir = quoted(&paths.data_dir);
     let elsewhere = note.as_ref().filter(|note| note.data_dir.join(MEMBER).exists());
     let hint = elsewhere.and_then(|note| service_setup_hint(&note.data_dir));
@@ -233,11 +234,17 @@ pub(crate) fn check_client_port_unclaimed(config: &Config, paths: &Paths) -> Res
     if config.client_urls().iter().filter_map(Endpoint::socket_addr).any(is_taken)
         && let Some(file) = taken_port_file(config, paths)
     {
-        let created = file.parent().map_or(Ok(()), pinned::create_dir_all);
-        let written = created.and_then(|()| pinned::write(&file, ""));
-        written.map_err(|why| disk("write", &file, &why))?;
+        let failed = |why: io::Error| disk("write", &file, &why);
+        if let Some(parent) = file.parent() {
+            pinned::create_dir_all(parent).map_err(failed)?;
+        }
+        pinned::write(&file, "").map_err(failed)?;
     }
-    find_port_holder(config, paths).map_or(Ok(()), Err)
+
+    match find_port_holder(config, paths) {
+        Some(holder) => Err(holder),
+        None => Ok(()),
+    }
 }
 
 /// Describes the server that had the client port at the service's first start, if there was one.

@@ -90,16 +90,20 @@ pub fn choose(
     };
     let system = DefaultPaths::for_system(&config.node_name, environment);
     let own = DefaultPaths::for_user(&config.node_name, environment);
+
     // An existing node can start and be saved even while its backup disk is missing.
     if matches!(purpose, Purpose::Init | Purpose::Join) {
         configured.check_writable()?;
     }
+
     let reason = match purpose {
         Purpose::Run => configured.user_paths_reason(&system, own.as_ref())?,
         Purpose::Init | Purpose::Join | Purpose::Look => {
             configured.unwritable_default_reason(&system)
         }
     };
+
+    // Falling back to the user's paths would create a second cluster beside that of the service.
     if let (Purpose::Init | Purpose::Join, Some(why)) = (purpose, &reason)
         && configured.data_dir.is_none()
         && !own.as_ref().is_some_and(DefaultPaths::has_node)
@@ -111,6 +115,7 @@ pub fn choose(
             .because(why.as_str())
             .into());
     }
+
     let paths = match (reason, own) {
         (None, _) => configured.with_defaults(system, None),
         (Some(reason), Some(own)) => configured.with_defaults(own, Some(reason)),
@@ -120,6 +125,7 @@ pub fn choose(
             return Err(Problem::new(ProblemKind::PATH, what, fix).because(reason).into());
         }
     };
+
     if are_nested(&paths.data_dir, &paths.backup_path) {
         let data = paths.data_dir.display();
         let backups = paths.backup_path.display();
@@ -173,7 +179,10 @@ impl Paths {
             create_dir_with_mode(&self.backup_path, 0o700)?;
         }
         create_dir_with_mode(&self.pki_dir, 0o700)?;
-        self.socket.parent().map_or(Ok(()), |parent| create_dir_with_mode(parent, 0o755))
+        if let Some(parent) = self.socket.parent() {
+            create_dir_with_mode(parent, 0o755)?;
+        }
+        Ok(())
     }
 
     /// Creates `agent_dir`, whose existence later shows that this machine has had a node.
@@ -213,6 +222,7 @@ impl DefaultPaths {
         let agent = named("kat-agent", "/var/lib/kat-agent");
         let kat = named("kat", "/var/lib/kat");
         let run = dirs_from_env(environment, "RUNTIME_DIRECTORY").into_iter().next();
+
         Self {
             data_dir: agent.join("etcd"),
             backup_path: kat.join("backups"),
@@ -230,6 +240,7 @@ impl DefaultPaths {
             |name: &str| path_from_env(environment, name).filter(|path| path.is_absolute());
         let home = absolute("HOME");
         let at_home = |below: &str| home.as_ref().map(|home| home.join(below));
+
         let data = absolute("XDG_DATA_HOME").or_else(|| at_home(".local/share"))?.join("kat");
         let state = absolute("XDG_STATE_HOME").or_else(|| at_home(".local/state"));
         let agent_dir = match state {
@@ -275,34 +286,34 @@ impl ConfiguredPaths<'_> {
             ("tls.pkiDir", self.pki_dir),
             ("KAT_SOCKET directory", socket_dir),
         ] {
-            if let Some((path, why)) = path.and_then(|path| Some((path, unwritable_reason(path)?)))
-            {
-                // A missing disk or the sandbox explains more than the permissions do.
-                if let Err(Report { what, why, fix, .. }) = check_store_dir(name, path) {
-                    return Err(
-                        Problem { why, ..Problem::new(ProblemKind::PATH, what, fix) }.into()
-                    );
-                }
-                let what = format!("{name} {} cannot be written", path.display());
-                let fix = "make it writable for this user, or give another path";
-                return Err(Problem::new(ProblemKind::PATH, what, fix).because(why).into());
+            let Some(path) = path else { continue };
+            let Some(why) = unwritable_reason(path) else { continue };
+
+            // A missing disk or the sandbox explains more than the permissions do.
+            if let Err(Report { what, why, fix, .. }) = check_store_dir(name, path) {
+                return Err(Problem { why, ..Problem::new(ProblemKind::PATH, what, fix) }.into());
             }
+            let what = format!("{name} {} cannot be written", path.display());
+            let fix = "make it writable for this user, or give another path";
+            return Err(Problem::new(ProblemKind::PATH, what, fix).because(why).into());
         }
         Ok(())
     }
 
     /// Returns why one of the default paths that are needed cannot be written, if so.
     fn unwritable_default_reason(&self, defaults: &DefaultPaths) -> Option<String> {
-        let unset: [(bool, Option<&Path>); 4] = [
-            (self.data_dir.is_none(), Some(&defaults.data_dir)),
-            (self.backup_path.is_none(), Some(&defaults.backup_path)),
-            (true, Some(&defaults.agent_dir)),
-            (self.socket.is_none(), defaults.runtime_dir.as_deref()),
-        ];
-        unset
-            .into_iter()
-            .filter(|(is_unset, _)| *is_unset)
-            .find_map(|(_, path)| unwritable_reason(path?))
+        let mut needed = Vec::new();
+        if self.data_dir.is_none() {
+            needed.push(&defaults.data_dir);
+        }
+        if self.backup_path.is_none() {
+            needed.push(&defaults.backup_path);
+        }
+        needed.push(&defaults.agent_dir);
+        if self.socket.is_none() {
+            needed.extend(&defaults.runtime_dir);
+        }
+        needed.into_iter().find_map(|path| unwritable_reason(path))
     }
 
     /// Chooses the data directory for `run`. Returns the reason to use the user's paths; `None` to
@@ -315,6 +326,7 @@ impl ConfiguredPaths<'_> {
         if self.data_dir.is_some() {
             return Ok(self.unwritable_default_reason(system));
         }
+
         let data_dir = system.data_dir.display();
         let Err(error) = fs::read_dir(&system.data_dir) else { return Ok(None) };
         let why = match error.kind() {
@@ -324,6 +336,7 @@ impl ConfiguredPaths<'_> {
         if own.is_some_and(DefaultPaths::has_node) {
             return Ok(Some(why));
         }
+
         if error.kind() == io::ErrorKind::PermissionDenied {
             let what = format!("{data_dir} belongs to another user");
             return Err(Problem::new(ProblemKind::FORBIDDEN, what, RUN_AS_ROOT_HINT)
@@ -339,12 +352,14 @@ impl ConfiguredPaths<'_> {
 
 /// Returns why a directory cannot be created or written, if so.
 fn unwritable_reason(path: &Path) -> Option<String> {
+    // The nearest path that exists decides.
     for at in path.ancestors() {
         let metadata = match fs::metadata(at) {
             Ok(metadata) => metadata,
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             Err(error) => return Some(format!("{}: {error}", at.display())),
         };
+
         if !metadata.is_dir() {
             return Some(format!("{} is not a directory", at.display()));
         }

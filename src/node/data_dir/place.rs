@@ -73,6 +73,7 @@ pub fn of(inputs: Inputs) -> Result<DataDirectory, Failure> {
         }
         return Ok(DataDirectory { config: look, paths, contents });
     };
+
     let mut inputs = Inputs { purpose: Purpose::Look, ..with_node_record(inputs, record) };
     if Spec::from_cluster_json(&record.cluster_config).is_err() {
         // `run` also starts without an invalid configuration.
@@ -107,9 +108,12 @@ pub fn local_node(inputs: Inputs) -> Result<AdminClient, Failure> {
 /// Returns when a file below a directory was last written.
 pub(crate) fn newest_mtime(directory: &Path) -> Option<SystemTime> {
     let entries = fs::read_dir(directory).ok()?.flatten();
-    let times = entries.filter_map(|entry| match entry.file_type().ok()?.is_dir() {
-        true => newest_mtime(&entry.path()),
-        false => entry.metadata().ok()?.modified().ok(),
+    let times = entries.filter_map(|entry| {
+        if entry.file_type().ok()?.is_dir() {
+            newest_mtime(&entry.path())
+        } else {
+            entry.metadata().ok()?.modified().ok()
+        }
     });
     times.max()
 }

@@ -154,7 +154,8 @@ pub(crate) fn excluded_node_error(why: Exclusion, data_dir: &Path) -> Report {
 
 /// Returns the error for a damaged or missing `kat-state.json`. The store may be intact.
 pub(crate) fn damaged_record_error(data_dir: &Path, has_copy: bool) -> Report {
-    let [path, copy] = [NODE_RECORD, RECORD_COPY].map(|name| data_dir.join(name));
+    let path = data_dir.join(NODE_RECORD);
+    let copy = data_dir.join(RECORD_COPY);
     let dir = quoted(data_dir);
     let fix = if has_copy {
         let from = quoted(&copy);
@@ -166,16 +167,17 @@ pub(crate) fn damaged_record_error(data_dir: &Path, has_copy: bool) -> Report {
     } else {
         format!("mv {dir} {dir}-damaged   and then: {}", repair_hint(data_dir))
     };
+
     let what = format!("{} does not hold what was written", path.display());
     Kind::BAD_RECORD.report(what, fix)
 }
 
 /// Adds the repair instructions to the error for a damaged store. Other errors are unchanged.
 pub(crate) fn with_repair_hint(report: Report, data_dir: &Path) -> Report {
-    match report.is_damage() {
-        true => Report { fix: format!("nothing was changed; {}", repair_hint(data_dir)), ..report },
-        false => report,
+    if !report.is_damage() {
+        return report;
     }
+    Report { fix: format!("nothing was changed; {}", repair_hint(data_dir)), ..report }
 }
 
 /// Returns the instructions for getting a node's data back. `join` and `restore` both move a
@@ -194,9 +196,10 @@ pub(crate) fn repair_hint(data_dir: &Path) -> String {
 
 /// Returns the command with which the node of a data directory leaves its cluster.
 pub(crate) fn leave_command(data_dir: &Path) -> String {
-    match is_of_service(data_dir) {
-        true => "kat-agent leave".to_owned(),
-        false => format!("kat-agent leave --data-dir {}", quoted(data_dir)),
+    if is_of_service(data_dir) {
+        "kat-agent leave".to_owned()
+    } else {
+        format!("kat-agent leave --data-dir {}", quoted(data_dir))
     }
 }
 

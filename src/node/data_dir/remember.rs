@@ -107,5 +107,5 @@ pub(crate) fn non_default_data_dir(
         let paths = choose(&config, Purpose::Look, &bare.environment);
         config.spec.data_dir.is_none() && paths.is_ok_and(|paths| paths.data_dir == data_dir)
     });
-    Some(data_dir).filter(|_| !is_found)
+    if is_found { None } else { Some(data_dir) }
 }

@@ -205,12 +205,14 @@ pub(crate) fn inspect_data_dir(data_dir: &Path) -> Result<DataDirContents, Repor
         let entry = entry.map_err(|why| disk("read", data_dir, &why))?;
         names.push(entry.file_name().to_string_lossy().into_owned());
     }
+
     if names.iter().any(|name| name == NODE_RECORD || name == RECORD_COPY) {
         return read_node_record(data_dir).map(|record| DataDirContents::Node(Box::new(record)));
     }
     if names.iter().any(|name| name == MEMBER || name == NEW_MEMBER) {
         return Ok(DataDirContents::EtcdStore);
     }
+
     // A node that was stopped while it was joining has left the last two.
     let own = [
         kat_archive::Location::LOCAL,
@@ -274,11 +276,12 @@ impl NodeRecord {
     pub(crate) fn write(&self, data_dir: &Path) -> Result<(), Report> {
         let new = data_dir.join(RECORD_TEMP_FILE);
         let text = self.encode();
-        [NODE_RECORD, RECORD_COPY].iter().try_for_each(|name| {
+        for name in [NODE_RECORD, RECORD_COPY] {
             let path = data_dir.join(name);
             may_block(|| synced::replace(&path, &new, text.as_bytes(), 0o600))
-                .map_err(|why| disk("write", &path, &why))
-        })
+                .map_err(|why| disk("write", &path, &why))?;
+        }
+        Ok(())
     }
 }
 

@@ -77,7 +77,8 @@ pub(super) fn check_members(
 
 pub(super) fn started_voters(members: Vec<Member>) -> NamedMembers {
     let mut named = NamedMembers::new();
-    for member in members.into_iter().filter(|it| !it.is_learner && !it.name.is_empty()) {
+    let has_started_as_voter = |member: &Member| !member.is_learner && !member.name.is_empty();
+    for member in members.into_iter().filter(has_started_as_voter) {
         let urls = named.entry(member.name).or_default();
         urls.extend(member.peer_ur_ls);
         urls.sort_unstable();

@@ -54,7 +54,9 @@ impl Survivor {
                     "runs in another cluster".to_owned()
                 }
                 Some(peer) => {
-                    votes += usize::from(!other.is_learner);
+                    if !other.is_learner {
+                        votes += 1;
+                    }
                     if highest < peer.applied {
                         highest = peer.applied;
                         survivor.newer = Some(other.name.clone());
@@ -65,6 +67,7 @@ impl Survivor {
             let urls = other.peer_ur_ls.join(", ");
             survivor.removed.push(format!("{} ({urls}): {state}", other.name));
         }
+
         // A single member may have been interrupted before it raised its revision.
         survivor.has_quorum = !others.is_empty() && store.reader.voters().len() / 2 < votes;
         Ok(survivor)
@@ -80,11 +83,13 @@ impl Survivor {
             );
             return Err(Kind::UNSAFE.report(what, fix));
         }
+
         if self.has_quorum {
             let start = &member.launch.start_command;
             let fix = format!("{start}\nif the others are given up, stop them first");
             return Err(Kind::UNSAFE.report("the cluster has not lost its quorum", fix));
         }
+
         if let Some(name) = &self.newer
             && !allow_older
         {
@@ -117,6 +122,7 @@ fn open_recoverable(member: &InstalledMember) -> Result<StoppedMember, Report> {
         let fix = "recover a member that has data, or run   kat-agent snapshot restore FILE";
         Kind::NO_CLUSTER.report(format!("{} has no data", member.data_dir.display()), fix)
     };
+
     refuse_node(&member.data_dir)?;
     if !member_exists(&member.data_dir)? {
         return Err(no_data());

@@ -53,8 +53,9 @@ impl<'a> Rejoin<'a> {
         let members = rejoin.retry("member list", async || rejoin.list_members().await).await?;
 
         // A member without a name has never started: the operator or an interrupted run added it.
-        let is_taken =
-            |it: &&Member| it.name == member.name || rejoin.is_own(it) && !it.name.is_empty();
+        let is_taken = |listed: &&Member| {
+            listed.name == member.name || (rejoin.is_own(listed) && !listed.name.is_empty())
+        };
         if let Some(Member { name, id, .. }) = members.iter().find(is_taken) {
             let what = format!("the cluster still has {name}, with this name or peer URL");
             let fix = format!(
@@ -120,6 +121,7 @@ impl<'a> Rejoin<'a> {
                 Ok(response) => return Ok(response),
                 Err(why) => why,
             };
+
             let is_transient = matches!(why.code(), Code::Unavailable | Code::DeadlineExceeded)
                 || why.message() == Status::from(NOT_ENOUGH_STARTED).message();
             if is_denied(&why) || is_unidentified(&why) {
@@ -137,6 +139,7 @@ impl<'a> Rejoin<'a> {
                            variables, and run the same command again";
                 return Err(Kind::UNREACHABLE.report(what, fix).because(cause(&why)));
             }
+
             if !is_reported {
                 let seconds = CLUSTER_READY_TIMEOUT.as_secs();
                 (self.report_wait)(format!("up to {seconds} s for {name}: {}", cause(&why)));

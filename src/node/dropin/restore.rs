@@ -66,19 +66,25 @@ impl MemberRestore {
             Some(file) => file,
             None => SnapshotInput::open(path, &member.data_dir, progress)?.file,
         };
+
         let policy =
             if options.skip_hash_check { HashPolicy::Optional } else { HashPolicy::Required };
         let mut keys = SnapshotKeys::default();
-        let contents =
-            check_snapshot_file(path, &file, policy, progress, &mut |it| keys.add_key_version(it))?;
+        let contents = check_snapshot_file(path, &file, policy, progress, &mut |row| {
+            keys.add_key_version(row);
+        })?;
         let hash = hash_file(&file, progress);
         let hash = hash.map_err(|why| progress.or_interrupted(disk("read", path, &why)))?;
 
         // A damaged store is a reason to restore, and must not prevent the restore.
         let old = StoppedMember::open(&member.data_dir, &member.options).ok();
         let stored = old.iter().flat_map(|old| old.reader.members()).collect();
-        let members = members.map_or_else(|| choose_members(&member, stored, &file), Ok)?;
+        let members = match members {
+            Some(members) => members,
+            None => choose_members(&member, stored, &file)?,
+        };
         check_members(&member, &members)?;
+
         Ok(MemberRestore {
             members,
             revision: contents.revision,
@@ -218,6 +224,7 @@ impl MemberRestore {
         progress.begin("Restoring", self.file.metadata().map_or(0, |found| found.len()));
         create_from(new.path(), identity, progress.counting_reader(&self.file), &import_as)
             .map_err(|report| progress.or_interrupted(report))?;
+
         let path = new.path().join(MEMBER).join(RESTORE_ID_FILE);
         synced::replace(&path, &path.with_extension("new"), id.to_string().as_bytes(), 0o600)
             .map_err(|why| disk("write", &path, &why))?;

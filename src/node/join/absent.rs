@@ -26,12 +26,14 @@ pub(crate) async fn remove_absent_learners(local: NodeContext) {
     let mut ticks = interval(LEARNER_CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut seen = LearnerFirstSeenTimes::new();
+
     loop {
         ticks.tick().await;
         if !local.replica.status().is_leader {
             seen.clear();
             continue;
         }
+
         // A learner with a name has run before.
         let members = local.replica.reader().members().into_iter();
         let new = members.filter(|member| member.is_learner && member.name.is_empty());
@@ -39,6 +41,7 @@ pub(crate) async fn remove_absent_learners(local: NodeContext) {
         let new = new.filter(|member| !local.peers.sends_store_to(MemberId(member.id)));
         let new =
             new.map(|member| (member.id, is_reachable(&local.replica, &local.peers, member.id)));
+
         for id in timed_out_learners(&mut seen, &new.collect::<Vec<_>>(), Instant::now()) {
             let member = format!("{id:x}");
             match remove_if_learner(&local.replica, id).await {
@@ -62,6 +65,7 @@ fn timed_out_learners(
     now: Instant,
 ) -> Vec<u64> {
     seen.retain(|id, _| new.iter().any(|(known, _)| known == id));
+
     let mut absent = Vec::new();
     for (id, is_connected) in new {
         let since = seen.entry(*id).or_insert(Some(now));

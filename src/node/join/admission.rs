@@ -78,10 +78,13 @@ pub(super) async fn add_learner(
     let AddLearnerRequest { question, peer_urls, request, hosts } = application;
     let credentials = &question.credentials;
     let (row, version) = authenticate_token(local, credentials).await?;
+
+    // The token is bound to `credentials.key`, so only that key may get a certificate.
     if Pki::request_key_hash(request)? != credentials.key {
         let fix = "run the same version of kat on all nodes";
         return Err(Kind::TOKEN.report("the certificate request is for another key", fix));
     }
+
     let known = member_of_token(local, &row);
     let id = match &known {
         Some(member) => {
@@ -95,22 +98,28 @@ pub(super) async fn add_learner(
             let replaced = check_may_join(local, question, &row).await?;
             let replaces =
                 remove_stale_learners(local, question, peer_urls, replaced.as_ref()).await?;
+
+            // The token is bound before the member is added. Of two nodes with one token only one
+            // passes this step, and a repeated request finds the member by the token.
             let time = Timestamp::now().as_nanosecond().to_string();
             let id = MemberId::derived(peer_urls, &time).0;
             let key = credentials.key.clone();
             let holder = Some(TokenHolder { key, member: id, node: question.node.clone() });
             let row = StoredToken { holder, is_spent: false, ..row };
             tokens::replace_if_unchanged(&*local.state, &credentials.token, &row, version).await?;
+
             let peer_ur_ls = peer_urls.clone();
             let member = Member { id, peer_ur_ls, is_learner: true, ..Member::default() };
             let add = MemberAdd { member: Some(member), learners_max: LEARNERS_MAX, replaces };
             propose_member_change(&local.replica, Request::MemberAdd(add)).await?;
+
             let node = question.node.as_str();
             let member = format!("{id:x}");
             tracing::info!(event = "node_joins", node, member, "added {node} as a learner");
             id
         }
     };
+
     let pki = Pki::open(&local.paths.pki_dir)?;
     let days = local.config.spec.cert_lifetime_days;
     let subject = CertificateSubject { name: question.node.clone(), hosts: hosts.clone(), days };
@@ -146,9 +155,12 @@ pub(super) async fn complete_join(
 ) -> Result<JoinStatus, Report> {
     let (row, version) = authenticate_token(local, who).await?;
     let member = member_of_token(local, &row).ok_or_else(removed_during_join_error)?;
+
     if member.is_learner && !row.is_learner {
         let node = row.holder.as_ref().map_or("", |holder| holder.node.as_str());
         remove_replaced_member(local, node, member.id).await?;
+
+        // The dead member is gone by now, so it does not count as a voter that is down.
         let VoterCounts { total, up } = VoterCounts::count(&local.replica, &local.peers);
         let then = VoterCounts { total: total + 1, up: up + 1 };
         if then.tolerated_failures().is_none() {
@@ -156,9 +168,12 @@ pub(super) async fn complete_join(
             let fix = "start the nodes that are down, and run the same command again";
             return Err(Kind::UNSAFE.report(what, fix));
         }
+
         promote_learner(&local.replica, &local.peers, member.id).await?;
         tracing::info!(event = "node_joined", node, "{node} is a voter");
     }
+
+    // The token is spent last. If a step above fails, the node can still cancel its join.
     if !row.is_spent {
         let spent = StoredToken { is_spent: true, ..row };
         tokens::replace_if_unchanged(&*local.state, &who.token, &spent, version).await?;
@@ -197,6 +212,8 @@ pub(super) async fn cancel_join(
     if now.is_complete {
         return Ok(now);
     }
+
+    // The token is freed after the removal, because only its holder identifies the learner.
     remove_joining_learner(local, &row).await?;
     if row.holder.is_some() {
         let free = StoredToken { holder: None, ..row };
@@ -258,24 +275,29 @@ async fn check_may_join(
         let why = "a token works once, and its node has joined";
         return Err(Kind::TOKEN.report("the token is used", fix).because(why));
     }
+
     let own = row.holder.as_ref().map_or(0, |holder| holder.member);
-    let mut looks = 0;
+    let mut checks = 0;
     loop {
-        looks += 1;
+        checks += 1;
         let replaced = dead_member_named(local, &question.node, own)?;
-        let is_replaced = |member: &Member| replaced.as_ref().is_some_and(|it| it.id == member.id);
+        let is_replaced =
+            |member: &Member| replaced.as_ref().is_some_and(|dead| dead.id == member.id);
         let mut down = unreachable_voters(&local.replica, &local.peers);
         down.retain(|member| !is_replaced(member));
         if question.allow_degraded {
             return Ok(replaced);
         }
+
+        // A voter that is connected may still be behind or partitioned.
         let Some(first) = down.first() else {
             let stuck = find_stuck_voters(local, replaced.as_slice()).await?.pop();
             let Some(stuck) = stuck else { return Ok(replaced) };
             let otherwise = "\nor accept the risk: --allow-degraded";
             return Err(stuck_voter_error("a new member could cost the quorum", &stuck, otherwise));
         };
-        if looks == VOTER_CHECKS_MAX {
+
+        if checks == VOTER_CHECKS_MAX {
             let first = display_name(first);
             let what = format!("{first} is down: a new member now could cost the quorum");
             let fix = format!(
@@ -311,16 +333,21 @@ async fn remove_stale_learners(
     peer_urls: &[String],
     replaced: Option<&Member>,
 ) -> Result<u64, Report> {
-    let shares_url = |it: &Member| it.peer_ur_ls.iter().any(|url| peer_urls.contains(url));
+    let shares_url = |member: &Member| member.peer_ur_ls.iter().any(|url| peer_urls.contains(url));
     for member in members(local) {
         let is_in_the_way = shares_url(&member) || member.name == question.node;
-        if !is_in_the_way || replaced.is_some_and(|it| it.id == member.id && !it.is_learner) {
+        // The replaced voter stays until the new node has caught up.
+        let is_replaced_voter =
+            replaced.is_some_and(|dead| dead.id == member.id && !dead.is_learner);
+        if !is_in_the_way || is_replaced_voter {
             continue;
         }
+
         if member.is_learner && !is_reachable(&local.replica, &local.peers, member.id) {
             remove_if_learner(&local.replica, member.id).await?;
             continue;
         }
+
         let url = member.peer_ur_ls.join(", ");
         let name = display_name(&member);
         let what = format!("{url} is the address of {name}");

@@ -93,10 +93,14 @@ impl PendingJoin {
             report = cannot_catch_up(member.peers()) => Err(report),
             () = stop.token.cancelled() => Err(join_interrupted_error(stop)),
         };
+
         // The cluster may rely on this voter, even if the response to its promotion was lost.
         let is_voter = member.replica().reader().voters().contains(&member.id());
         match outcome {
-            Err(report) if !is_voter => self.undo(report, is_member).await.map_or(Ok(()), Err),
+            Err(report) if !is_voter => match self.undo(report, is_member).await {
+                Some(report) => Err(report),
+                None => Ok(()),
+            },
             Ok(()) | Err(_) => {
                 *self.end.lock() = Some(JoinOutcome::Complete);
                 Ok(())
@@ -139,14 +143,16 @@ impl PendingJoin {
                 (JoinOutcome::Undone, unchanged.to_owned())
             }
             Err(why) => {
-                let next = match why.is(Kind::TOKEN) {
-                    true => "join again with a new token",
-                    false => "run the same command again, with the URL of any node",
+                let next = if why.is(Kind::TOKEN) {
+                    "join again with a new token"
+                } else {
+                    "run the same command again, with the URL of any node"
                 };
                 let what = format!("it may still be a learner ({})", why.what);
                 (JoinOutcome::Interrupted, format!("{what}: {next}, or remove the node elsewhere"))
             }
         };
+
         *self.end.lock() = Some(end);
         let why = report.why.iter().cloned().chain([text]).collect::<Vec<_>>().join("; ");
         Some(report.because(why))
@@ -157,6 +163,7 @@ impl PendingJoin {
         member: &Member,
         local: &NodeContext,
     ) -> Result<(), Report> {
+        // Publishing returns only when linearizable reads work, so it waits for the snapshot.
         let config = &*local.config;
         let begin = Instant::now();
         let urls = config.advertised_client_urls();
@@ -169,16 +176,24 @@ impl PendingJoin {
             }
         }
         self.report_step_done("Received the store", begin);
+
         // The node whose URL the operator gave may stop before the join is complete.
         let members = member.replica().reader().members().into_iter();
-        let others = members.filter(|it| it.id != member.id().0).flat_map(|it| it.peer_ur_ls);
+        let others =
+            members.filter(|other| other.id != member.id().0).flat_map(|other| other.peer_ur_ls);
         self.client.add_fallback_urls(others.filter_map(|url| config.api_url_beside(&url)));
+
+        // A voter that lags would count for the quorum without helping to commit, so the
+        // promotion waits.
         let begin = Instant::now();
         self.wait_until_caught_up(member).await?;
         self.report_step_done("Caught up with the log", begin);
+
+        // This process is about to exit, and a stopped voter can cost the cluster its quorum.
         if self.defers_promotion {
             return remove_replaced_member(local, &config.node_name, member.id().0).await;
         }
+
         let begin = Instant::now();
         let standing: JoinStatus = self.client.post("/join/complete", &self.credentials).await?;
         if self.is_learner {
@@ -205,12 +220,8 @@ impl PendingJoin {
             match member.peers().snapshot_progress() {
                 Some((arrived, size)) if arrived < size => {
                     let (since, before) = *first.get_or_insert((Instant::now(), arrived));
-                    let text = format_transfer_progress(
-                        arrived,
-                        size,
-                        arrived - before.min(arrived),
-                        since.elapsed(),
-                    );
+                    let recent = arrived.saturating_sub(before);
+                    let text = format_transfer_progress(arrived, size, recent, since.elapsed());
                     (self.news)(JoinProgress::Progress(text));
                 }
                 Some(_) => (self.news)(JoinProgress::Progress("Opening the store".to_owned())),
@@ -234,26 +245,26 @@ impl PendingJoin {
     /// Returns once this member has lagged by fewer than `PROMOTION_LAG_ENTRIES_MAX` entries for
     /// `LOW_LAG_DURATION_MIN`.
     async fn wait_until_caught_up(&self, member: &Member) -> Result<(), Report> {
-        let mut heard = Instant::now();
-        let mut near = None;
+        let mut last_response = Instant::now();
+        let mut low_lag_since = None;
         loop {
             match self.client.post::<JoinStatus>("/join/standing", &self.credentials).await {
                 Ok(standing) => {
-                    heard = Instant::now();
+                    last_response = Instant::now();
                     let applied = member.replica().reader().applied().0;
                     let lag = standing.commit.saturating_sub(applied);
                     if lag < PROMOTION_LAG_ENTRIES_MAX {
-                        let since = *near.get_or_insert_with(Instant::now);
+                        let since = *low_lag_since.get_or_insert_with(Instant::now);
                         if since.elapsed() >= LOW_LAG_DURATION_MIN {
                             return Ok(());
                         }
                     } else {
-                        near = None;
+                        low_lag_since = None;
                         let text = format!("Catching up: {lag} entries behind");
                         (self.news)(JoinProgress::Progress(text));
                     }
                 }
-                Err(why) if heard.elapsed() > CLUSTER_CONTACT_TIMEOUT => return Err(why),
+                Err(why) if last_response.elapsed() > CLUSTER_CONTACT_TIMEOUT => return Err(why),
                 Err(_) => {}
             }
             sleep(PROGRESS_POLL_INTERVAL).await;

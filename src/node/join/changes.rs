@@ -61,10 +61,11 @@ pub(super) async fn promote_learner(
 ) -> Result<(), Report> {
     let down = Vec::from_iter(unreachable_voters(replica, peers).iter().map(|it| it.id));
     let keeps_quorum = move |all: &[Member]| {
-        let voters = all.iter().filter(|it| !it.is_learner || it.id == member);
-        let up = voters.clone().filter(|it| !down.contains(&it.id)).count();
+        let voters = all.iter().filter(|other| !other.is_learner || other.id == member);
+        let up = voters.clone().filter(|voter| !down.contains(&voter.id)).count();
         VoterCounts { total: voters.count(), up }.tolerated_failures().is_some()
     };
+
     let request = Request::MemberPromote(MemberPromote { member });
     await_member_change(replica.change_members_if(&Caller::agent(), request, keeps_quorum)).await
 }
@@ -72,7 +73,8 @@ pub(super) async fn promote_learner(
 /// Removes a learner, unless it has become a voter.
 pub(super) async fn remove_if_learner(replica: &Replica, member: u64) -> Result<(), Report> {
     let request = Request::MemberRemove(MemberRemove { member });
-    let has_no_vote = move |all: &[Member]| all.iter().all(|it| it.id != member || it.is_learner);
+    let has_no_vote =
+        move |all: &[Member]| all.iter().all(|other| other.id != member || other.is_learner);
     await_member_change(replica.change_members_if(&Caller::agent(), request, has_no_vote)).await
 }
 
@@ -96,9 +98,10 @@ pub(super) async fn find_stuck_voters(
     let stuck = stuck_member_ids(local)
         .await
         .ok_or_else(|| no_quorum_error(&"too few voters replicate"))?;
+
     let mut members = local.replica.reader().members();
     members.retain(|member| {
-        let is_known = known.iter().any(|it| it.id == member.id);
+        let is_known = known.iter().any(|other| other.id == member.id);
         !member.is_learner && !is_known && stuck.contains(&format!("{:x}", member.id))
     });
     Ok(members)

@@ -37,6 +37,7 @@ pub(crate) async fn fetch_ca(url: &Endpoint) -> Result<CaResponse, Report> {
     let answer =
         AgentClient::new(tls).ask(&url_text, "/join/authority", None, CA_FETCH_TIMEOUT).await;
     let (_, body) = answer.map_err(|why| match url.port() {
+        // These are etcd's client, peer and metrics ports.
         Some(2379..=2381) => not_join_port_error(url, &why),
         _ => with_shared_address_hint(unreachable_node_error(&url_text, &why), url),
     })?;
@@ -73,6 +74,7 @@ impl JoinClient {
         // A join that is interrupted has to learn what the cluster has done, and to undo it.
         let _awaited = StopDelayGuard::begin();
         let (url, (status, body)) = self.send_with_failover(path, &body).await?;
+
         let garbled = |why: &dyn std::fmt::Display| {
             let what = format!("{url} sent an unexpected response");
             Kind::STORE.report(what, "run the same version of kat on all nodes").because(why)
@@ -98,7 +100,11 @@ impl JoinClient {
                     self.urls.lock().sort_by_key(|other| *other != url);
                     return Ok((url, answer));
                 }
-                Err(why) => failed = failed.or_else(|| Some(unreachable_node_error(&url, &why))),
+                Err(why) => {
+                    if failed.is_none() {
+                        failed = Some(unreachable_node_error(&url, &why));
+                    }
+                }
             }
         }
         Err(failed.expect("there is a URL from the beginning"))

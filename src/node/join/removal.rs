@@ -50,13 +50,16 @@ pub(crate) async fn handle_member_remove(
         let what = format!("the cluster has no member {wanted}");
         return Err(Kind::NO_MEMBER.report(what, format!("choose one of {names}")));
     };
+
     let now = VoterCounts::count(&local.replica, &local.peers);
-    let then = match member.is_learner {
-        true => now,
-        false => VoterCounts { total: now.total - 1, up: now.up - usize::from(is_up(member)) },
+    let then = if member.is_learner {
+        now
+    } else {
+        VoterCounts { total: now.total - 1, up: now.up - usize::from(is_up(member)) }
     };
     let down = unreachable_voters(&local.replica, &local.peers);
     let mut tolerates = check_quorum_kept(member, now, then, &down)?;
+
     let mut stuck = find_stuck_voters(local, &down).await?;
     stuck.retain(|voter| voter.id != member.id);
     if let Some(first) = stuck.first() {
@@ -64,6 +67,7 @@ pub(crate) async fn handle_member_remove(
         let left = tolerates.checked_sub(stuck.len());
         tolerates = left.ok_or_else(|| stuck_voter_error(&change, first, ""))?;
     }
+
     let deletes_key = is_up(member) && access::supports_revocation(local, member.id).await;
     let mut is_revoked = false;
     let mut pending = Vec::new();
@@ -74,10 +78,12 @@ pub(crate) async fn handle_member_remove(
             pending = access::wait_for_enforcement(local).await;
             is_revoked = pending.len() + 1 < members.len();
         }
+
         // An unreachable node keeps its lease: it may still run, and act as the KAT Leader.
         if is_up(member) {
             candidates::withdraw_from_election(local, member).await;
         }
+
         // The others may refuse this member before it has received the commit of its own removal.
         tokio::select! {
             removed = remove_member(&local.replica, member.id, &members) => removed?,
@@ -86,20 +92,27 @@ pub(crate) async fn handle_member_remove(
         let name = display_name(member);
         let voters = then.total;
         tracing::info!(event = "member_removed", name, voters, tolerates, "removed {name}");
+
         if !is_own {
             // If this fails, the nodes retry it. The result lists the nodes that still lag.
             access::sync_ledger(local).await.ok();
             let ledger = local.access.ledger();
-            is_revoked =
-                ledger.removed.get(&hex_member_id(member)).is_some_and(|it| !it.is_ambiguous);
+            let entry = ledger.removed.get(&hex_member_id(member));
+            is_revoked = entry.is_some_and(|removed| !removed.is_ambiguous);
             pending = access::wait_for_enforcement(local).await;
         }
     }
-    let id = hex_member_id(member);
-    let name = display_name(member);
-    let voters = then.total;
-    let pending = pending.iter().map(ToString::to_string).collect();
-    Ok(Removal { cluster, id, name, voters, tolerates, deletes_key, is_revoked, pending })
+
+    Ok(Removal {
+        cluster,
+        id: hex_member_id(member),
+        name: display_name(member),
+        voters: then.total,
+        tolerates,
+        deletes_key,
+        is_revoked,
+        pending: pending.iter().map(ToString::to_string).collect(),
+    })
 }
 
 fn hex_member_id(member: &Member) -> String {
@@ -113,8 +126,10 @@ fn find_member<'a>(
     wanted: &str,
     is_up: impl Fn(&Member) -> bool,
 ) -> Option<&'a Member> {
-    let named = || members.iter().filter(|it| it.name == wanted).min_by_key(|it| is_up(it));
-    members.iter().find(|it| hex_member_id(it) == wanted).or_else(named)
+    if let Some(member) = members.iter().find(|member| hex_member_id(member) == wanted) {
+        return Some(member);
+    }
+    members.iter().filter(|member| member.name == wanted).min_by_key(|member| is_up(member))
 }
 
 /// Fails if removing `member` would cost the cluster its quorum. `now` and `then` count the voters
@@ -127,6 +142,7 @@ fn check_quorum_kept(
 ) -> Result<usize, Report> {
     let leaving = display_name(member);
     let names = down.iter().map(display_name).collect::<Vec<_>>().join(", ");
+
     if now.tolerated_failures().is_none() {
         let what = format!("{leaving} cannot be removed: the cluster has no quorum");
         let fix = format!(
@@ -135,11 +151,13 @@ fn check_quorum_kept(
         );
         return Err(Kind::NO_QUORUM.report(what, fix));
     }
+
     if then.total == 0 {
         let what = format!("{leaving} is the last voter, and cannot be removed");
         let fix = "let another node join first: kat-agent token create   prints the command";
         return Err(Kind::UNSAFE.report(what, fix));
     }
+
     then.tolerated_failures().ok_or_else(|| {
         let what = format!("without {leaving} the cluster would lose its quorum: {names} is down");
         // Removing a dead voter is always safe, because as many voters stay up as before.

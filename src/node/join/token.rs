@@ -43,6 +43,7 @@ impl JoinToken {
         let prefix = format!("{TOKEN_VERSION_PREFIX}.");
         let words =
             words.filter_map(|word| Some(word[word.find(&prefix)?..].trim_end_matches('.')));
+
         // A host may be called `kat1.example`, so only whole tokens count.
         let mut whole = Vec::new();
         let mut has_fragment = false;
@@ -53,6 +54,7 @@ impl JoinToken {
                 None => has_fragment = true,
             }
         }
+
         let form = "a token is one word with four parts: kat1.<id>.<secret>.<hash of the CA>";
         let fix = "copy the whole command that kat-agent token create   prints";
         match &whole[..] {
@@ -78,16 +80,16 @@ impl JoinToken {
         let is_hex = |part: &str, digits: usize| {
             part.len() == digits && part.bytes().all(|byte| byte.is_ascii_hexdigit())
         };
+
         let parts: Vec<&str> = word.split('.').collect();
         let [TOKEN_VERSION_PREFIX, id, secret, authority] = parts[..] else { return None };
         let is_whole = is_hex(id, 2 * ID_BYTES)
             && is_hex(secret, 2 * SECRET_BYTES)
             && is_hex(authority, CA_HASH_HEX_DIGITS);
-        is_whole.then(|| JoinToken {
-            id: id.into(),
-            secret: secret.into(),
-            authority: authority.into(),
-        })
+        if !is_whole {
+            return None;
+        }
+        Some(JoinToken { id: id.into(), secret: secret.into(), authority: authority.into() })
     }
 }
 

@@ -53,9 +53,11 @@ impl StoredToken {
             let fix = "kat-agent token create   on a node of the cluster makes a new one";
             Err(Kind::TOKEN.report(what, fix).because(why))
         };
+
         if self.hash != hash_secret(&credentials.secret) {
             return refused("the token is wrong", "its secret does not match its id".to_owned());
         }
+
         match &self.holder {
             Some(holder) if holder.key == credentials.key => Ok(()),
             Some(holder) => {
@@ -85,6 +87,7 @@ pub(super) async fn store_new_token(
             delete(state, &id).await?;
         }
     }
+
     let expires = now.saturating_add_unsigned(seconds);
     let hash = hash_secret(&token.secret);
     let row = StoredToken { hash, expires, is_learner, holder: None, is_spent: false };

@@ -18,10 +18,15 @@ use crate::status;
 use kat_wire::api::{ETCD_VERSION, serve_calls};
 
 fn all_admin_routes() -> Router<NodeContext> {
-    let routes = Router::new().route("/version", get(serve_version)).merge(apply::routes());
-    let routes = routes.merge(moves::admin_router()).route("/query/{name}", post(handle_query));
-    let routes = routes.merge(access::admin_router());
-    routes.merge(backup::routes()).merge(join::routes()).merge(status::routes())
+    Router::new()
+        .route("/version", get(serve_version))
+        .merge(apply::routes())
+        .merge(moves::admin_router())
+        .route("/query/{name}", post(handle_query))
+        .merge(access::admin_router())
+        .merge(backup::routes())
+        .merge(join::routes())
+        .merge(status::routes())
 }
 
 async fn serve_version() -> Json<Value> {
@@ -50,6 +55,7 @@ pub(crate) async fn serve_admin_socket(local: NodeContext) {
             // Some responses take long, such as a snapshot.
             serve_calls(listener, routes, CancellationToken::new()).await;
         }
+
         // Keep running: the store matters more than the local commands.
         Err(error) => {
             let hint = "commands cannot connect to this node";

@@ -24,6 +24,7 @@ pub(super) async fn serve_when_ready(
     if let Some(url) = local.config.client_urls().iter().find(|url| !url.is_secure) {
         local.api.list_to_plaintext_clients(url.to_string());
     }
+
     let member = &lifecycle.member;
     let is_fit = match node.state {
         NodeState::InitInProgress => {
@@ -39,6 +40,7 @@ pub(super) async fn serve_when_ready(
         },
         _ => true,
     };
+
     if is_fit {
         lifecycle.serve_clients(clients);
     }

@@ -73,17 +73,21 @@ async fn fence_when_replaced(local: NodeContext) -> Report {
             None => sleep(REPLACEMENT_CHECK_INTERVAL).await,
         }
     };
+
     let data_dir = &local.paths.data_dir;
     // Write the file first: a signal may end this task at any later point.
     let recorded = mark_cluster_replaced(data_dir, &by);
     local.memory.update(|findings| findings.replaced_by = Some(by.clone()));
     local.peers.stop().await;
+
     let report = cluster_replaced_error(&by, data_dir);
     tracing::error!(event = "cluster_replaced", by, hint = report.fix, "{}", report.what);
     if let Err(Report { what, why, .. }) = recorded {
         let text = "this node will not remember that its cluster was replaced: do not start it";
         tracing::error!(event = "replacement_not_recorded", what, why, "{text}");
     }
+
+    // In a cluster of two, no other old node is left to learn of the replacement.
     if local.replica.reader().members().len() > 2 {
         sleep(LINGER_AFTER_REPLACEMENT).await;
     }
@@ -95,7 +99,8 @@ async fn fence_when_replaced(local: NodeContext) -> Report {
 async fn query_disconnected_members(local: &NodeContext) -> Option<String> {
     let me = local.replica.identity().member.0;
     let mut members = local.replica.reader().members();
-    members.retain(|it| it.id != me && local.peers.active_since(MemberId(it.id)).is_none());
+    members
+        .retain(|other| other.id != me && local.peers.active_since(MemberId(other.id)).is_none());
     let asker = FenceClient { peers: &local.peers, config: &local.config, paths: &local.paths };
     asker.find_replacing_node(local.replica.identity(), &members).await
 }
@@ -124,6 +129,7 @@ impl FenceClient<'_> {
                 requests.push(self.query_peer_port(own, member, url));
             }
         }
+
         while let Some(answer) = requests.next().await {
             if answer.is_some() {
                 return answer;
@@ -163,9 +169,11 @@ impl FenceClient<'_> {
         let url = self.config.api_url_beside(peer_url)?.to_string();
         let successors =
             http_get(ClientTls::anonymous(None).ok()?, &url, CA_SUCCESSORS_ROUTE).await?;
+
         let trusted = Pki::open(&self.paths.pki_dir).and_then(|pki| pki.trusted_cas()).ok()?;
         let later = endorsed_cas_pem(trusted, &serde_json::from_slice(&successors).ok()?);
         let tls = ClientTls::anonymous(Some(later.as_bytes())).ok()?.for_name(NODE_DNS_NAME);
+
         http_get(tls, &url, &format!("{JOIN_POSITION_ROUTE}{}", own.cluster)).await
     }
 }

@@ -105,6 +105,7 @@ pub(crate) fn init_logging(config: &Config, paths: &Paths) {
         let data = paths.data_dir.display().to_string();
         tracing::info!(event = "xdg_paths", data, reason, "Using user paths");
     }
+
     let mut edits = config.differences.clone();
     if let Some(baseline) = ConfigFile::open(config, &paths.data_dir).baseline() {
         edits.retain(|difference| baseline.is_edit(difference));
@@ -125,13 +126,18 @@ impl Node {
     pub(crate) async fn run(self, stop: &StopSignal, on_ready: OnReady) -> Result<(), Report> {
         let begin = Instant::now();
         let Node { inputs, config, paths, mut record, ports, lock, joining } = self;
+
+        // A node of a replaced cluster must not open its store: with other old nodes it could
+        // take writes beside the new cluster.
         lineage::check_not_replaced(&paths.data_dir)?;
+
         let tracker = AddressTracker::new(&config, inputs.last_address);
         let lock = lock.pin(&paths.data_dir.join(MEMBER))?.pin(&paths.pki_dir)?;
         let opened = Box::pin(open_member(&config, &paths, &record, ports, stop)).await?;
         let Some(opened) = opened else { return Ok(()) };
         let OpenedMember { member, repairs, tls, served, upkeep } = opened;
         let lock = lock.pin(&paths.pki_dir)?; // A first start has created it by now.
+
         let Listeners { clients, peers, metrics } = served.member;
         let local = NodeContext {
             config: Arc::new(config.clone()),
@@ -146,12 +152,19 @@ impl Node {
             memory: Arc::default(),
             observer: Arc::clone(member.observer()),
         };
+
+        // The revocations and the hooks are in place before the peer port serves its first
+        // request.
         access::enforce_stored_ledger(&local);
         member.connect();
         tasks::register_hooks(&local);
         let lifecycle =
             Lifecycle::start((member, repairs), lock, peers, metrics, &web_routes(&local), &upkeep);
-        let learner = record.is_promotion_due.then(|| local.clone());
+
+        let learner = if record.is_promotion_due { Some(local.clone()) } else { None };
+
+        // The join needs the peer port, on which the snapshot arrives. It ends before clients are
+        // served, because the store is empty until then, and a failed join removes it.
         if let Some(joining) = joining {
             let catch_up = joining.finish(&lifecycle.member, &local, stop);
             if let Err(report) = systemd::while_joining(catch_up).await {
@@ -164,12 +177,14 @@ impl Node {
             }
             joining.record_completion(&local, &mut record).await?;
         }
+
         clients::serve_when_ready(&lifecycle, &local, clients, &record, stop).await;
         let environment = inputs.environment.clone();
         tasks::spawn_background_tasks(&lifecycle, &local, inputs);
         let tracker = tracker.awaiting(record.lost_addresses.clone());
         let closer = lifecycle.closer.clone();
         lifecycle.spawn(moves::follow(local.clone(), tracker, tls, served.joining, closer));
+
         let state = Arc::clone(&local.state);
         let directories = Arc::clone(&local.paths);
         let serving = ServingNode {
@@ -186,6 +201,9 @@ impl Node {
             seen: None,
         };
         let outcome = fence::run_until_replaced(local, serving.run(learner, on_ready)).await;
+
+        // The store closes last, so that it flushes every write that an open request
+        // acknowledges.
         tracing::info!(event = "shutdown", step = "3/4", "Shutting down: finishing open requests");
         lifecycle.stop_serving().await;
         certificates::retire_keys_if_removed(&directories);
@@ -229,6 +247,7 @@ async fn open_member(
     let advise = |report| with_repair_hint(report, &paths.data_dir);
     // The advice becomes one log line, in which three spaces end a command.
     set_repair(repair_hint(&data_dir).replace('\n', "   "));
+
     let setup = Setup {
         setting: settings.repair,
         name: config.node_name.clone(),
@@ -240,6 +259,7 @@ async fn open_member(
         ..Setup::default()
     };
     let mut repairs = Repairs::new(&data_dir, true, setup.clone());
+
     if !certificates::are_up_to_date(config, paths) {
         // Check the store before writing certificates, because a refused start must change no file.
         let data_dir = data_dir.clone();
@@ -248,18 +268,21 @@ async fn open_member(
             checked => checked.map_err(advise)?,
         }
     }
+
     let tls = certificates::prepare_node_tls(config, paths, record);
     if tls.is_none() {
         // A node that has lost its keys needs a token for a new member.
         let setting = settings.repair.min(Repair::Store);
         repairs = Repairs::new(&data_dir, true, Setup { setting, ..setup });
     }
+
     let served = ports.with_tls(tls.as_ref());
     let options = replica_options(config, &data_dir);
     let api = api_options(config);
     let transport = transport(tls.as_ref().map(|tls| tls.others.clone()), None)?;
     let others = transport.clone();
     let open = move || Member::open(&data_dir, &options, api.clone(), others.clone());
+
     let Listeners { clients, peers, metrics } = &served.member;
     let asker = FenceClient { peers: &transport, config, paths };
     let member = tokio::select! {
@@ -268,9 +291,11 @@ async fn open_member(
         refusal = Box::pin(standby::wait_for_exclusion(&repairs, asker, record)) => Err(refusal?),
         () = async { repairs.closed().await; stop.token.cancelled().await } => return Ok(None),
     };
+
     if repairs.is_removed() {
         return Err(standby::record_node_removal(record, paths)?);
     }
+
     let mut upkeep =
         UpkeepSettings::new(history_retention(&config.spec), &paths.data_dir, settings);
     upkeep.archived_files = Some((paths.pki_dir.clone(), crate::pki::pki_to_archive_rows));
@@ -300,12 +325,15 @@ impl ServingNode<'_> {
         let token = self.stop.token.clone();
         let state = Arc::clone(&self.state);
         let lifecycle @ Lifecycle { member, .. } = self.lifecycle;
+
+        // This step waits for a quorum, so a signal or the end of the member has to interrupt it.
         tokio::select! {
             biased;
             end = lifecycle.ended() => return self.on_member_stopped(end),
             joined = self.publish_and_sync_keys(&state, learner) => joined?,
             () = token.cancelled() => return Ok(()),
         }
+
         let ttl = i64::from(self.config.spec.leader_lease_ttl_seconds);
         let replica = Some(member.replica().clone());
         let election = Election::enter(state.clone(), replica, &self.config.node_name, ttl);
@@ -316,15 +344,18 @@ impl ServingNode<'_> {
             outcome = self.maintain_state_file(&election, &*state, on_ready) => outcome,
             () = token.cancelled() => Ok(()),
         };
+
         // After `Stopping`, systemd would kill a process that restarts itself for a repair.
         if !outcome.as_ref().is_err_and(|report| report.is(Kind::REPAIR_DUE)) {
             notify(&[NotifyState::Stopping]);
         }
         election.shut_down().await;
+
         // A disk that hangs would hold up the stop. The next start removes a stale key.
         if self.record.election_key.take().is_some() && member.replica().stall().is_none() {
             self.record.write(&self.paths.data_dir)?;
         }
+
         transfer_raft_leadership(self.lifecycle).await;
         outcome
     }
@@ -335,6 +366,7 @@ impl ServingNode<'_> {
         let record = &mut self.record;
         let data_dir = &self.paths.data_dir;
         let has_crashed = self.lifecycle.member.replica().crash_reason().is_some();
+
         let report = match end {
             // A node that its old cluster has contacted during `init` continues as `kat-agent run`.
             StopReason::Failed(report)
@@ -349,10 +381,12 @@ impl ServingNode<'_> {
                 excluded_node_error(why, data_dir)
             }
             StopReason::Removed => {
-                (record.state, record.election_key) = (NodeState::Removed, None);
+                record.state = NodeState::Removed;
+                record.election_key = None;
                 removed_node_error(record, data_dir)
             }
         };
+
         record.write(data_dir).and(Err(report))
     }
 
@@ -367,31 +401,42 @@ impl ServingNode<'_> {
         let client_urls = urls(self.config.advertised_client_urls());
         let member = &self.lifecycle.member;
         member.publish(&self.config.node_name, &client_urls).await?;
+
         // The record may be that of a new cluster, which the node has left for its old one.
         let is_new_member = self.record.member_id != member.id().to_string();
         self.record.member_id = member.id().to_string();
         self.record.refused = None;
+
         let peer_urls = self.location.peer_urls();
         moves::publish_peer_urls(member.replica(), &peer_urls).await;
         self.record.members = member.replica().reader().members().len();
         self.log_ready(&urls(self.config.client_urls()), &peer_urls);
-        let own = (member.replica(), &*self.config.node_name);
-        let held = &mut self.record.election_key;
-        if let Err(error) = candidates::remove_stale_keys(state, own, held.take()).await {
+
+        // The election key of the last run is removed before this node enters the election again.
+        // Otherwise the node would wait until the lease of that key expires.
+        let held = self.record.election_key.take();
+        let node = &self.config.node_name;
+        if let Err(error) = candidates::remove_stale_keys(state, member.replica(), node, held).await
+        {
             tracing::debug!(%error, "an earlier key is left to expire");
         }
+
+        // Keys that exist win over the record, which then takes their UID and name.
         if self.record.step < InitStep::Keys || is_new_member {
             let found = keys::create_if_absent(state, &self.recorded_cluster_keys()).await;
             let found = found.map_err(|why| store("store the cluster's keys", &why))?;
             self.record.uid = found.uid;
             self.record.cluster_name = found.stored.name;
         }
+
         self.sync_cluster_keys(state).await;
         machine::note_node(&self.paths, &self.record.cluster_name);
+
         if let Some(local) = learner {
             join::promote_this_node(&local).await;
             self.record.is_promotion_due = false;
         }
+
         let is_voter = member.replica().reader().voters().contains(&member.id());
         self.record.state = match self.record.state {
             // A learner stays in this state, so that running `join` again resumes.
@@ -402,6 +447,9 @@ impl ServingNode<'_> {
         if self.record.state == NodeState::Joined {
             self.record.earlier = None;
         }
+
+        // The step is recorded after the keys are stored, so that the next start repeats what a
+        // crash has interrupted.
         self.record.step = self.record.step.max(InitStep::Keys);
         self.record.write(&self.paths.data_dir)
     }
@@ -434,6 +482,7 @@ impl ServingNode<'_> {
                 return false;
             }
         };
+
         let has_changed = newer != self.record.newer_config;
         if has_changed && let Some(newer) = &newer {
             let changed = differences(&self.record.cluster_config, newer);
@@ -446,6 +495,7 @@ impl ServingNode<'_> {
             let event = "config_changed";
             tracing::info!(event, now, at_restart, "the configuration of the cluster has changed");
         }
+
         self.record.newer_config = newer;
         has_changed
     }
@@ -460,6 +510,7 @@ impl ServingNode<'_> {
                 return None;
             }
         };
+
         let reader = self.lifecycle.member.replica().reader();
         let quota = store_quota_bytes(spec.store_quota_mib, &self.paths.data_dir);
         let is_known = json == self.record.cluster_config;
@@ -467,6 +518,7 @@ impl ServingNode<'_> {
             keys::log_unusable_config("storeQuotaMiB: the store is larger than that");
             return None;
         }
+
         reader.set_quota(quota);
         reader.set_prefix_quotas(spec.member_settings().prefix_quotas);
         (!is_known).then_some(json)
@@ -500,6 +552,7 @@ impl ServingNode<'_> {
         let mut members = replica.reader().members();
         let mut moves = self.location.subscribe();
         moves.mark_changed();
+
         loop {
             let now = role.borrow_and_update().clone();
             let key = match &now {
@@ -507,20 +560,24 @@ impl ServingNode<'_> {
                 ElectionRole::Unknown | ElectionRole::Observer(_) => None,
             };
             let is_taking_part = now != ElectionRole::Unknown;
-            if key != self.record.election_key
-                || is_taking_part && self.record.step < InitStep::Ready
-            {
+            let completes_init = is_taking_part && self.record.step < InitStep::Ready;
+
+            if key != self.record.election_key || completes_init {
                 self.record.election_key = key;
-                self.record.step = if is_taking_part { InitStep::Ready } else { self.record.step };
+                if is_taking_part {
+                    self.record.step = InitStep::Ready;
+                }
                 if self.record.election_key.is_some() {
                     // Values may have changed while no node was the leader.
                     self.sync_cluster_keys(state).await;
                 }
                 self.record.write(&self.paths.data_dir)?;
             }
+
             if is_taking_part && let Some(on_ready) = on_ready.take() {
                 on_ready(&self.ready_info());
             }
+
             tokio::select! {
                 changed = role.changed() => if changed.is_err() {
                     return std::future::pending().await;
@@ -566,11 +623,13 @@ impl ServingNode<'_> {
 /// Transfers the raft leadership to another voter, so that the cluster needs no election.
 async fn transfer_raft_leadership(lifecycle: &Lifecycle) {
     let is_alone = lifecycle.member.replica().reader().voters().len() <= 1;
-    let text = match is_alone {
-        true => "no other voter takes over the raft leader role",
-        false => "handing over the raft leader role",
+    let text = if is_alone {
+        "no other voter takes over the raft leader role"
+    } else {
+        "handing over the raft leader role"
     };
     tracing::info!(event = "shutdown", step = "2/4", "Shutting down: {text}");
+
     let replica = lifecycle.member.replica();
     if is_alone
         && replica.stall().is_none()
@@ -580,6 +639,7 @@ async fn transfer_raft_leadership(lifecycle: &Lifecycle) {
         // The next KAT Leader confirms its election with a read, which no other member can serve.
         tokio::time::sleep(LEADER_TRANSFER_TIMEOUT).await;
     }
+
     if !is_alone && !lifecycle.hand_over(LEADER_TRANSFER_TIMEOUT).await {
         tracing::warn!("no other member has taken over the raft leadership in time");
     }

@@ -27,6 +27,7 @@ const EXCLUSION_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Serves the repair's progress on the admin socket once the member is closed. Never returns.
 pub(super) async fn serve_repair_status<T>(repairs: &Repairs) -> T {
     repairs.closed().await;
+
     let own = repairs.clone();
     let other = repairs.clone();
     let refuse = async move || {
@@ -36,6 +37,7 @@ pub(super) async fn serve_repair_status<T>(repairs: &Repairs) -> T {
     let routes = Router::new()
         .route("/status", get(async move || ErrorResponse::from(own.progress())))
         .fallback(refuse);
+
     let stop = CancellationToken::new();
     let _ends_connections = stop.clone().drop_guard();
     match bind_admin_socket(repairs.data_dir()) {
@@ -57,6 +59,7 @@ pub(super) async fn wait_for_exclusion(
     let Some((own, others)) = repairs.recorded().filter(|(own, _)| closed == Some(*own)) else {
         return std::future::pending().await;
     };
+
     let data_dir = &asker.paths.data_dir;
     loop {
         if let Some(by) = asker.find_replacing_node(own, &others).await {
@@ -65,9 +68,12 @@ pub(super) async fn wait_for_exclusion(
             mark_cluster_replaced(data_dir, &by)?;
             return Ok(cluster_replaced_error(&by, data_dir));
         }
-        if join_all(others.iter().map(|it| asker.is_expelled_by(own, it))).await.contains(&true) {
+
+        let expulsions = others.iter().map(|member| asker.is_expelled_by(own, member));
+        if join_all(expulsions).await.contains(&true) {
             return record_node_removal(record, asker.paths);
         }
+
         sleep(EXCLUSION_CHECK_INTERVAL).await;
     }
 }

@@ -35,6 +35,7 @@ pub(crate) async fn without_blocking_boot<T>(delay: Duration, wait: impl Future<
     let begin = Instant::now();
     let mut wait = Box::pin(wait);
     let mut is_started = false;
+
     loop {
         if let Ok(outcome) = timeout(STATUS_POLL_INTERVAL, &mut wait).await {
             return outcome;
@@ -64,10 +65,14 @@ async fn report_readiness_and_status(local: &NodeContext) {
     {
         sleep(STATUS_POLL_INTERVAL).await;
         let is_importing = replica.counters().imports.get() > 0;
-        seconds_with_leader += u64::from(replica.status().leader.is_some() && !is_importing);
+        if replica.status().leader.is_some() && !is_importing {
+            seconds_with_leader += 1;
+        }
     }
+
     // If the node has reported this already, the repetition has no effect.
     notify(&[NotifyState::Ready]);
+
     let mut reported = None;
     loop {
         let awaited =
@@ -75,10 +80,12 @@ async fn report_readiness_and_status(local: &NodeContext) {
         // This status is repeated, because the end of the start replaces it with "serving".
         let is_waiting = awaited.is_some();
         let complaint = awaited.or(local.memory.findings().complaint);
+
         if is_waiting || reported.as_ref() != Some(&complaint) {
             notify(&[NotifyState::Status(&printable(complaint.as_deref().unwrap_or("serving")))]);
             reported = Some(complaint);
         }
+
         sleep(STATUS_POLL_INTERVAL).await;
     }
 }

@@ -17,10 +17,13 @@ pub(crate) fn register_hooks(local: &NodeContext) {
     local.api.add_gauges(move || memory.gauges());
     space::register_snapshot_space_hook(local);
     status::register_node_facts(local);
+
     let mut old = Vec::from(backup::swap::old_directory_globs(&local.paths.data_dir));
     old.push(local.paths.pki_dir.join("old-*"));
     old.push(local.paths.data_dir.join(format!("{LEFT_DIR_PREFIX}*")));
-    old.iter().for_each(|pattern| local.observer.add_set_aside(pattern, UNTIL_DELETED));
+    for pattern in &old {
+        local.observer.add_set_aside(pattern, UNTIL_DELETED);
+    }
 }
 
 /// Starts the node's background tasks. They end when the member stops serving.
