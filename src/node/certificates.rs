@@ -31,12 +31,14 @@ pub(super) fn node_subject(config: &Config) -> CertificateSubject {
     let mut hosts: Vec<String> = local.into_iter().chain(own).collect();
     hosts.push(config.address.ip.to_string());
     hosts.extend(config.spec.extra_sans.iter().cloned());
+
     for host in &mut hosts {
         // An IP address has several spellings, so use the canonical form that certificates have.
         if let Ok(address) = host.parse::<IpAddr>() {
             *host = address.to_string();
         }
     }
+
     hosts.sort_unstable();
     hosts.dedup();
     CertificateSubject {
@@ -61,12 +63,12 @@ pub(super) fn prepare_node_tls(
     let is_alone = record.members <= 1;
     let pki =
         Pki::create_or_renew(&paths.pki_dir, &record.cluster_name, &node_subject(config), is_alone);
-    let load = |pki: Pki| {
+    let tls = pki.and_then(|pki| {
         let expires = pki.not_after().to_string();
         tracing::debug!(event = "certificate_loaded", expires, "loaded the certificates");
         pki.load_tls()
-    };
-    pki.and_then(load).inspect_err(log_renewal_failure).ok()
+    });
+    tls.inspect_err(log_renewal_failure).ok()
 }
 
 /// Renews the certificates when they are due, checking periodically and on SIGHUP. Never returns.
@@ -76,11 +78,13 @@ pub(super) async fn run_renewals(local: NodeContext) {
     let mut ticks = interval(RENEWAL_CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut has_failed = false;
+
     loop {
         tokio::select! {
             _ = ticks.tick() => {}
             _ = hangups.recv() => {}
         }
+
         let renewed = local.access.renew_if_due(&node_subject(&local.location.current_config()));
         let failure = match &renewed {
             Err(Report { what, fix, .. }) => Some((what.clone(), fix.clone())),
@@ -92,6 +96,7 @@ pub(super) async fn run_renewals(local: NodeContext) {
         };
         local.memory.update(|findings| findings.authority.failure = failure);
         update_expiry_status(&local);
+
         if let Err(why) = &renewed
             && !has_failed
         {
@@ -130,6 +135,7 @@ pub(super) fn retire_keys_if_removed(paths: &Paths) {
     if !inspect_data_dir(&paths.data_dir).is_ok_and(is_removed) || !paths.pki_dir.exists() {
         return;
     }
+
     let hint = "delete that directory when the removal is final: it may hold the key of the CA";
     match retire_pki_files(&paths.pki_dir) {
         Ok(None) => {}

@@ -37,9 +37,10 @@ pub(super) async fn revocation_digest(
 /// Checks that a member can take part in a CA rotation. Fails if the member is silent or stuck, or
 /// runs release 0.2.0, which would keep its node key.
 pub(super) async fn check_can_rotate(local: &NodeContext, member: u64) -> Result<(), LagCause> {
-    let answer = match member == local.replica.identity().member.0 {
-        true => rotation_readiness(local),
-        false => read_member_route(local, member, REPLACES_KEY_ROUTE).await?,
+    let answer = if member == local.replica.identity().member.0 {
+        rotation_readiness(local)
+    } else {
+        read_member_route(local, member, REPLACES_KEY_ROUTE).await?
     };
     if answer == "true" { Ok(()) } else { Err(LagCause::Stuck) }
 }

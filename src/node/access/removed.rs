@@ -20,11 +20,13 @@ use kat_upkeep::succession::is_continued;
 pub(super) fn record_member_names(local: &NodeContext) -> bool {
     let cluster = local.replica.identity().cluster.to_string();
     let members = local.replica.reader().members();
+
     let mut has_changed = false;
     let noted = local.access.update_access_file(|saved| {
         let before = saved.members.clone();
         if saved.cluster != cluster {
-            (saved.cluster, saved.members) = (cluster, BTreeMap::new());
+            saved.cluster = cluster;
+            saved.members = BTreeMap::new();
         }
         for member in &members {
             let known = saved.members.entry(hex_member_id(member)).or_default();
@@ -34,6 +36,7 @@ pub(super) fn record_member_names(local: &NodeContext) -> bool {
         }
         has_changed = saved.members != before || before.keys().any(|id| was_removed(local, id));
     });
+
     // The next update repeats the write, and reports its failure.
     noted.ok();
     has_changed
@@ -61,17 +64,27 @@ pub(super) fn revoke_removed_members(
 ) -> Result<(), Report> {
     let own_id = format!("{:x}", local.replica.identity().member.0);
     let own_key = Pki::open(&local.paths.pki_dir).ok().map(|pki| pki.node_key_hash());
+
     local.access.update_access_file(|saved| {
         for (id, known) in &mut saved.members {
-            let rotated = saved.ledger.node_keys.iter().find(|(_, member)| member == id);
             let admitted = joined.get(id);
-            let key = admitted.and_then(|it| it.key.clone()).or(rotated.map(|it| it.0.clone()));
-            let key = if *id == own_id { own_key.clone() } else { key };
-            known.key = key.or(known.key.take());
-            if let Some(admitted) = admitted.filter(|_| known.name.is_empty()) {
+            let key = if *id == own_id {
+                own_key.clone()
+            } else {
+                let rotated = saved.ledger.node_keys.iter().find(|(_, member)| member == id);
+                let rotated_key = rotated.map(|(key, _)| key.clone());
+                admitted.and_then(|node| node.key.clone()).or(rotated_key)
+            };
+            if key.is_some() {
+                known.key = key;
+            }
+            if let Some(admitted) = admitted
+                && known.name.is_empty()
+            {
                 known.name.clone_from(&admitted.name);
             }
         }
+
         let mut nodes = joined;
         nodes.extend(saved.members.clone());
         let (gone, staying): (BTreeMap<_, _>, BTreeMap<_, _>) =
@@ -97,11 +110,15 @@ fn add_revocation(
     if saved.ledger.removed.contains_key(&id) {
         return;
     }
+
+    // A node that stays under the same name must keep its certificate. If its key is unknown,
+    // nothing can be revoked.
     let namesakes = staying.values().filter(|node| node.name == name);
     let keys: Option<BTreeSet<_>> = namesakes.map(|node| node.key.clone()).collect();
     let is_ambiguous = keys.is_none();
     let keys = keys.into_iter().flatten();
     let spared = keys.flat_map(|key| saved.ledger.key_and_replacements(key)).collect();
+
     let event = "node_revoked";
     let member = id.as_str();
     if is_ambiguous {
@@ -111,6 +128,7 @@ fn add_revocation(
     } else {
         tracing::info!(event, name, member, "revoked the certificate of a removed node");
     }
+
     let at = saved.ledger.next_issue_time(&name, now.as_second());
     saved.ledger.removed.insert(id, RemovedNode { name, at, spared, is_ambiguous });
 }

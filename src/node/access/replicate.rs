@@ -87,6 +87,7 @@ async fn sync_ledger_forever(local: &NodeContext) {
         let synced = sync_ledger(local).await;
         let sent = distribute_ca_key(local).await;
         certificates::update_expiry_status(local);
+
         let failure = synced.and(sent).err();
         if let Some(Report { what, why, .. }) = &failure
             && last_failure.as_ref() != Some(what)
@@ -94,6 +95,7 @@ async fn sync_ledger_forever(local: &NodeContext) {
             tracing::warn!(event = "ledger_failed", why, "{what}; trying again");
         }
         last_failure = failure.map(|report| report.what);
+
         sleep(LEDGER_SYNC_DELAY).await;
         tokio::select! {
             () = local.access.changed.notified() => {}
@@ -120,6 +122,7 @@ pub(crate) async fn sync_ledger(local: &NodeContext) -> Result<(), Report> {
     if !member_ids(local).contains(&own) {
         return recorded;
     }
+
     let recorded = recorded.and(copy_node_record(local));
     let renewed = local.access.renew_if_revoked(&node_subject(&local.location.current_config()));
     let followed = follow_rotation(local, &own).await;
@@ -129,8 +132,10 @@ pub(crate) async fn sync_ledger(local: &NodeContext) -> Result<(), Report> {
 /// Updates the copy of the node record in `access.json`, but only while there is a raft leader: the
 /// old data directory of a replaced member never sees one.
 fn copy_node_record(local: &NodeContext) -> Result<(), Report> {
-    let record = local.read_record().ok().filter(|_| local.replica.status().leader.is_some());
-    let Some(record) = record else { return Ok(()) };
+    let Ok(record) = local.read_record() else { return Ok(()) };
+    if local.replica.status().leader.is_none() {
+        return Ok(());
+    }
     local.access.update_access_file(|saved| copy::update_record_copy(saved, record, &local.replica))
 }
 
@@ -139,7 +144,10 @@ async fn follow_rotation(local: &NodeContext, own: &str) -> Result<(), Report> {
     // Reconnect before reporting the step, because the other nodes then close the old connections.
     local.access.reconnect_if_keys_changed(local.peers.reconnect()).await;
     let url = local.location.current_config().api_url().to_string();
-    step.map_or(Ok(()), |step| local.access.record_rotation_step(step, own, &url))
+    match step {
+        Some(step) => local.access.record_rotation_step(step, own, &url),
+        None => Ok(()),
+    }
 }
 
 /// Updates the `pki/` files as the ledger's CA rotation requires. `own` is this member's id in hex.
@@ -173,6 +181,7 @@ pub(super) async fn publish_ledger(local: &NodeContext) -> Result<(), Report> {
     if merge_stored_ledger(local) == wanted {
         return Ok(());
     }
+
     // Read linearizably, so that no rotation phase ends because of an outdated member list.
     let found =
         local.state.get(LEDGER_KEY).await.map_err(|why| store("read the revocations", &why))?;
@@ -183,10 +192,13 @@ pub(super) async fn publish_ledger(local: &NodeContext) -> Result<(), Report> {
     if ledger == stored {
         return advanced;
     }
+
     let authority = Pki::open(&local.paths.pki_dir).map(|pki| pki.ca().key.clone());
-    let uid = local.read_record()?.uid;
-    let authority = authority.unwrap_or_default();
-    let value = StoredLedger { uid, authority, ledger };
+    let value = StoredLedger {
+        uid: local.read_record()?.uid,
+        authority: authority.unwrap_or_default(),
+        ledger,
+    };
     let value = serde_json::to_vec(&value).expect("the ledger is plain data");
     let put = local.state.put(LEDGER_KEY, &value).await;
     put.map(drop).map_err(|why| store("store the revocations", &why))
@@ -228,9 +240,11 @@ async fn distribute_ca_key(local: &NodeContext) -> Result<(), Report> {
     let progress = members.iter().filter_map(|id| rotation.members.get(id));
     let waiting: Vec<_> =
         progress.filter(|progress| progress.step == RotationStep::Trusts).collect();
-    let Some(key) = local.access.new_ca_key()?.filter(|_| !waiting.is_empty()) else {
+    let Some(key) = local.access.new_ca_key()? else { return Ok(()) };
+    if waiting.is_empty() {
         return Ok(());
-    };
+    }
+
     let client = AgentClient::new(Pki::open(&local.paths.pki_dir)?.load_tls()?.others);
     let body = serde_json::to_vec(&key).expect("a key is text");
     let sends = waiting.iter().map(|progress| send_ca_key(&client, &progress.url, body.clone()));

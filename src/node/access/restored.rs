@@ -51,22 +51,24 @@ impl SnapshotAccessState {
                 "certificates that were revoked after the snapshot and that copy work again.",
             ];
         };
+
         let mut ledger = read_ledger(pki_dir).unwrap_or_default();
         if let Ok(stored) = serde_json::from_slice::<StoredLedger>(&self.ledger) {
             ledger.merge(stored.ledger);
         }
         let trusted = pki.trusted_cas().unwrap_or_default();
-        match trusted.iter().all(|ca| ledger.is_ca_retired(&ca.key)) {
-            true => &[
+        if trusted.iter().all(|ca| ledger.is_ca_retired(&ca.key)) {
+            &[
                 "This pki/ is from before a CA rotation, and its certificates stay locked out.",
                 "The node creates a new CA at its start, unless you put back the newest copy.",
                 "With a new CA, every client needs new files: kat-agent cert issue NAME",
-            ],
-            false => &[
+            ]
+        } else {
+            &[
                 "A revocation or CA rotation that is neither in the snapshot nor in this pki/ is",
                 "undone. Compare   kat-agent cert list   after the start, and revoke again,",
                 "or lock out all old certificates and nodes: kat-agent cert rotate-ca",
-            ],
+            ]
         }
     }
 }

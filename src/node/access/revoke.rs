@@ -24,12 +24,16 @@ pub(super) async fn revoke_certificates(
     merge_stored_ledger(local);
     local.access.record_client_certificates().ok();
     let recorded = check_revocable(local, name)?;
+
     let is_member = is_member_name(local, name);
     let is_free = joined.is_some_and(|joined| joined.values().all(|node| node.name != name));
     let written = local
         .access
         .update_access_file(|saved| saved.ledger.revoke(name, is_free && !is_member, now));
     tracing::info!(event = "certificate_revoked", name, recorded, "revoked certificates");
+
+    // The revocation is enforced even if its file could not be written, so it is published before
+    // that error is returned.
     publish_ledger(local).await.map_err(|report| Report {
         what: format!("{shown} is revoked only on this node: {}", report.what),
         fix: "the other nodes follow when the cluster has a quorum; run the same command to check"
@@ -37,6 +41,7 @@ pub(super) async fn revoke_certificates(
         ..report
     })?;
     written?;
+
     Ok(RevocationResult {
         name: name.to_owned(),
         recorded,

@@ -24,15 +24,20 @@ pub(super) async fn rotate_ca(
     if goal != RotationGoal::Look {
         refresh_ledger(local).await?;
     }
+
     match goal {
         RotationGoal::Look => drop(merge_stored_ledger(local)),
         RotationGoal::TrustBoth => begin_or_resume_rotation(local).await?,
         RotationGoal::DropOld => request_ca_switch(local).await?,
         RotationGoal::Reported => local.access.update_access_file(|saved| {
-            let done = saved.ledger.rotation.as_mut().filter(|it| it.phase == RotationPhase::Done);
-            done.into_iter().for_each(|rotation| rotation.is_reported = true);
+            if let Some(rotation) = &mut saved.ledger.rotation
+                && rotation.phase == RotationPhase::Done
+            {
+                rotation.is_reported = true;
+            }
         })?,
     }
+
     if goal != RotationGoal::Look {
         sync_ledger(local).await?;
     }
@@ -51,6 +56,7 @@ async fn begin_or_resume_rotation(local: &NodeContext) -> Result<(), Report> {
             return Ok(());
         }
     }
+
     refuse_if_lagging(&pending_members(local, None, &members).await)?;
     local.access.begin_rotation(&local.read_record()?.cluster_name)?;
     tracing::info!(event = "rotation_begun", "created a new CA, which will replace the old one");
@@ -64,10 +70,11 @@ async fn request_ca_switch(local: &NodeContext) -> Result<(), Report> {
         unable.retain(|laggard| laggard.cause == LagCause::OldVersion);
         refuse_if_lagging(&unable)?;
     }
+
     let now = Timestamp::now().as_second();
     local.access.update_access_file(|saved| {
-        if let Some(rotation) =
-            saved.ledger.rotation.as_mut().filter(|it| it.phase >= RotationPhase::Trusted)
+        if let Some(rotation) = &mut saved.ledger.rotation
+            && rotation.phase >= RotationPhase::Trusted
         {
             rotation.finishes = true;
             rotation.awaited = rotation.awaited.max(Some(now));
@@ -114,8 +121,9 @@ async fn pending_members(
     rotation: Option<&CaRotation>,
     members: &[Member],
 ) -> Vec<LaggingMember> {
-    let behind =
-        members.iter().filter(|member| rotation.is_none_or(|it| lags_in_rotation(it, member)));
+    let behind = members
+        .iter()
+        .filter(|member| rotation.is_none_or(|rotation| lags_in_rotation(rotation, member)));
     let causes = behind.map(|member| diagnose_lag(local, rotation, member));
     join_all(causes).await.into_iter().flatten().collect()
 }
@@ -139,16 +147,22 @@ async fn rotation_state(local: &NodeContext) -> Result<RotationState, Report> {
     let ledger = local.access.ledger();
     let members = local.replica.reader().members();
     let open = unfinished_rotation(&ledger, &members);
+
     let key = |pem: &str| CaCertificate::parse(pem).map(|ca| ca.key).unwrap_or_default();
     let (old, new) = match open {
         Some(rotation) => (key(&rotation.old), key(&rotation.new)),
         None => (Pki::open(&local.paths.pki_dir)?.ca().key.clone(), String::new()),
     };
     let clients = &clients_of_ca(&ledger, &old) - &clients_of_ca(&ledger, &new);
-    let ended = ledger.rotation.as_ref().filter(|it| open.is_none() && key(&it.new) == old);
-    let keeping = members
-        .iter()
-        .filter(|it| ended.is_some() && !ledger.unrotated_keys(&hex_member_id(it)).is_empty());
+
+    let ended = match &ledger.rotation {
+        Some(rotation) if open.is_none() && key(&rotation.new) == old => Some(rotation),
+        _ => None,
+    };
+    let keeping = members.iter().filter(|member| {
+        ended.is_some() && !ledger.unrotated_keys(&hex_member_id(member)).is_empty()
+    });
+
     Ok(RotationState {
         cluster: local.read_record()?.cluster_name,
         is_open: open.is_some(),
@@ -161,8 +175,9 @@ async fn rotation_state(local: &NodeContext) -> Result<RotationState, Report> {
             &members,
             &local.replica.reader().removed_members(),
         ),
-        is_unreported: ended
-            .is_some_and(|it| it.is_completion_unreported(Timestamp::now().as_second())),
+        is_unreported: ended.is_some_and(|rotation| {
+            rotation.is_completion_unreported(Timestamp::now().as_second())
+        }),
         replaces_key: true,
         kept_keys: keeping.map(|member| member.name.clone()).collect(),
     })
@@ -179,25 +194,25 @@ fn former_key_holders(
         u64::from_str_radix(id, 16).is_ok_and(|id| is_continued(MemberId(id), members, removed))
     };
     let took_part = ledger.rotation.iter().flat_map(|rotation| rotation.members.keys());
-    let lost = took_part.filter(|it| {
-        !ledger.removed.contains_key(*it)
-            && members.iter().all(|member| hex_member_id(member) != **it)
-            && !lives_on(it)
+    let lost = took_part.filter(|id| {
+        !ledger.removed.contains_key(*id)
+            && members.iter().all(|member| hex_member_id(member) != **id)
+            && !lives_on(id)
     });
-    ledger
-        .removed_nodes_with_ca_key()
-        .into_iter()
-        .chain(lost.map(|id| format!("member {id}")))
-        .collect()
+
+    let mut holders = ledger.removed_nodes_with_ca_key();
+    holders.extend(lost.map(|id| format!("member {id}")));
+    holders
 }
 
 /// Returns the names of the clients with a valid certificate from the CA whose key hash is
 /// `authority`.
 fn clients_of_ca(ledger: &CertificateLedger, authority: &str) -> BTreeSet<String> {
     let now = Timestamp::now().as_second();
-    let clients = ledger.clients.values().filter(|it| it.authority == authority);
-    let valid =
-        clients.filter(|it| it.expires > now && !ledger.is_client_revoked(&it.name, it.issued));
+    let clients = ledger.clients.values().filter(|client| client.authority == authority);
+    let valid = clients.filter(|client| {
+        client.expires > now && !ledger.is_client_revoked(&client.name, client.issued)
+    });
     valid.map(|client| client.name.clone()).collect()
 }
 

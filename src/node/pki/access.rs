@@ -56,6 +56,7 @@ impl CertificateState {
             let text = "the revocations are read from the store again";
             tracing::warn!(event = "ledger_damaged", why, "{what}: {text}");
         });
+
         let state = AccessFileState { is_written: read.is_ok(), saved: read.unwrap_or_default() };
         let access = CertificateState {
             dir: dir.to_owned(),
@@ -66,6 +67,7 @@ impl CertificateState {
             changed: Notify::new(),
             connected_with: read_key_hashes(dir).unwrap_or_default().into(),
         };
+
         access.enforce_revocations(&access.ledger());
         if let Some(tls) = tls {
             tls.clients.enforce(&access.revocations, OnRevoked::Close);
@@ -124,6 +126,7 @@ impl CertificateState {
         let removed = ledger.removed.clone();
         // Nodes of 0.2.0 compute the same hash.
         let text = serde_json::to_vec(&(&revoked, &removed)).expect("revocations are plain data");
+
         let replaced_keys = ledger.replaced_keys.clone();
         let rules =
             CertificateLedger { revoked, removed, replaced_keys, ..CertificateLedger::default() };
@@ -142,10 +145,11 @@ impl CertificateState {
     pub(crate) fn record_client_certificates(&self) -> Result<(), Report> {
         let (files, mut records): (Vec<_>, Vec<_>) =
             read_spool_files(&self.dir).into_iter().unzip();
+
         let mut seen = self.revocations.take_seen();
         let known = self.ledger().clients;
-        seen.retain(|it| CertificateKind::of(it) == CertificateKind::Client);
-        seen.retain(|it| !known.contains_key(&hex::encode(it.serial())));
+        seen.retain(|facts| CertificateKind::of(facts) == CertificateKind::Client);
+        seen.retain(|facts| !known.contains_key(&hex::encode(facts.serial())));
         if !seen.is_empty() {
             let bundle = CaBundle::read(&self.dir)?;
             for certificate in &seen {
@@ -153,12 +157,17 @@ impl CertificateState {
                 records.extend(issuer.map(|ca| client_ledger_entry(certificate, ca)));
             }
         }
+
+        // The spool files are deleted only after their records are on disk in the ledger.
         self.update_access_file(|saved| {
-            records
-                .into_iter()
-                .for_each(|(serial, client)| saved.ledger.record_client(serial, client));
+            for (serial, client) in records {
+                saved.ledger.record_client(serial, client);
+            }
         })?;
-        files.iter().try_for_each(|file| delete_if_exists(file))
+        for file in &files {
+            delete_if_exists(file)?;
+        }
+        Ok(())
     }
 
     /// Renews the CA certificate and the node certificate if they are due. Fails if a rotation has
@@ -168,10 +177,10 @@ impl CertificateState {
         let authority = signer::renew_ca_if_due(&self.dir, Timestamp::now());
         let mut pki = Pki::open(&self.dir)?;
         pki.renew_if_due(node).and(authority)?;
-        match state.saved.ledger.is_ca_retired(&pki.ca().key) {
-            true => Err(retired_ca_error(&self.dir)),
-            false => Ok(()),
+        if state.saved.ledger.is_ca_retired(&pki.ca().key) {
+            return Err(retired_ca_error(&self.dir));
         }
+        Ok(())
     }
 
     /// Replaces this node's key and certificate if a revocation covers them. The node must be a
@@ -257,9 +266,10 @@ impl CertificateState {
         self.update_locked(&mut state, |AccessFile { ledger, .. }| {
             let replaced = ledger.unrotated_keys(member).into_iter().filter(|old| *old != key);
             ledger.replaced_keys.extend(replaced.map(|old| (old, key.clone())));
+
             let Some(rotation) = &mut ledger.rotation else { return };
             let report = match rotation.members.get(member) {
-                Some(known) if known.step > step || known.step == step && known.url == url => {
+                Some(known) if known.step > step || (known.step == step && known.url == url) => {
                     return;
                 }
                 Some(known) => known.report.saturating_add(1),
@@ -283,9 +293,9 @@ impl CertificateState {
     /// that key.
     pub(crate) fn new_ca_key(&self) -> Result<Option<String>, Report> {
         let state = self.lock();
-        let new =
-            state.saved.ledger.active_rotation().and_then(|it| CaCertificate::parse(&it.new).ok());
-        new.map_or(Ok(None), |new| rotation::read_new_ca_key(&self.dir, &new))
+        let Some(rotation) = state.saved.ledger.active_rotation() else { return Ok(None) };
+        let Ok(new) = CaCertificate::parse(&rotation.new) else { return Ok(None) };
+        rotation::read_new_ca_key(&self.dir, &new)
     }
 
     /// Stores the key of the new CA, which another node has sent.

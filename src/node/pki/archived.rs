@@ -33,11 +33,16 @@ pub(crate) fn pki_to_archive_rows(dir: &Path) -> Option<Vec<Row>> {
         for (name, _) in ARCHIVED_CA_FILES {
             rows.extend(read_if_exists(&dir.join(name)).ok()?.map(|text| row(name, text)));
         }
-        rows.last().filter(|last| last.key == CA_CERT_FILE)?;
+        if rows.last()?.key != CA_CERT_FILE {
+            return None;
+        }
         rows.push(row(LEDGER_ROW_KEY, serde_json::to_string(&read_ledger(dir).ok()?).ok()?));
         Some(rows)
     };
-    read_all().filter(|rows| read_all().as_ref() == Some(rows))
+
+    // A second read shows whether a file has changed during the first.
+    let rows = read_all()?;
+    if read_all()? == rows { Some(rows) } else { None }
 }
 
 fn row_text(rows: &[Row], name: &str) -> Option<String> {
@@ -56,15 +61,20 @@ pub(crate) fn restore_pki_from_archive(dir: &Path, rows: &[Row]) -> Result<(), R
         let what = "the revocations in the archive cannot be read";
         Kind::ARCHIVE_DAMAGED.report(what, fix).because(why)
     })?;
+
     let mut saved = AccessFile::read(dir).unwrap_or_default();
     saved.ledger.merge(ledger);
     saved.write(dir)?;
+
     if dir.join(CA_CERT_FILE).exists() {
         return Ok(());
     }
-    ARCHIVED_CA_FILES.into_iter().try_for_each(|(name, mode)| {
-        row_text(rows, name).map_or(Ok(()), |text| write_atomically(&dir.join(name), &text, mode))
-    })
+    for (name, mode) in ARCHIVED_CA_FILES {
+        if let Some(text) = row_text(rows, name) {
+            write_atomically(&dir.join(name), &text, mode)?;
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

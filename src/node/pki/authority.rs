@@ -109,6 +109,7 @@ fn certificate_params(
     let mut params = CertificateParams::new(subject.hosts.clone())?;
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, subject.name.as_str());
+
     let at = |time: i64| {
         date_time_ymd(1970, 1, 1) + Duration::from_secs(u64::try_from(time).unwrap_or_default())
     };
@@ -117,6 +118,7 @@ fn certificate_params(
     let serial =
         identity::new_serial_number(terms.issued).map_err(|_why| Error::RingUnspecified)?;
     params.serial_number = Some(SerialNumber::from_slice(&serial));
+
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     if !subject.hosts.is_empty() {

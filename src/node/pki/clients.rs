@@ -42,6 +42,7 @@ impl NewClientCertificate {
         if ledger.is_ca_retired(&ca.key) {
             return Err(retired_ca_error(dir));
         }
+
         let mut terms = CertificateTimes::new(subject, Timestamp::now());
         terms.issued = ledger.next_issue_time(&subject.name, terms.now);
         if !(ca.facts.not_before..ca.facts.not_after).contains(&terms.now) {
@@ -58,17 +59,24 @@ impl NewClientCertificate {
                 return Err(Report::usage(what, fix));
             }
         }
+
         let key = KeyPair::generate().map_err(|why| bad_certificate_error(dir, &why))?;
         let certificate =
             authority.sign(subject, &key, terms).map_err(|why| bad_certificate_error(dir, &why))?;
         let facts = CertificateFacts::of_pem(certificate.as_bytes());
         let (serial, record) =
             client_ledger_entry(&facts.map_err(|why| bad_certificate_error(dir, &why))?, &ca);
+
         let retired = ledger.retired.iter().filter_map(|pem| CaCertificate::parse(pem).ok());
         let lineage = retired.chain(bundle.0.clone()).map(|ca| ca.key).collect();
-        let key = key.serialize_pem();
-        let authorities = bundle.to_pem();
-        Ok(NewClientCertificate { certificate, key, authorities, serial, record, lineage })
+        Ok(NewClientCertificate {
+            certificate,
+            key: key.serialize_pem(),
+            authorities: bundle.to_pem(),
+            serial,
+            record,
+            lineage,
+        })
     }
 
     /// Returns whether the PEM text `authorities` holds only current or retired CAs of this
@@ -87,12 +95,14 @@ impl NewClientCertificate {
 /// Returns the file name of the CA key that signs client certificates. During a rotation, the new
 /// CA signs as soon as every node trusts it.
 fn signing_key_file(dir: &Path, ledger: &CertificateLedger) -> &'static str {
-    let trusted = ledger.rotation.as_ref().filter(|it| it.phase >= RotationPhase::Trusted);
-    let new = trusted.and_then(|it| CaCertificate::parse(&it.new).ok()).map(|ca| ca.key);
-    match new.is_some() && read_key_hash(&dir.join(NEXT_CA_KEY_FILE)) == new {
-        true => NEXT_CA_KEY_FILE,
-        false => CA_KEY_FILE,
+    if let Some(rotation) = &ledger.rotation
+        && rotation.phase >= RotationPhase::Trusted
+        && let Ok(new) = CaCertificate::parse(&rotation.new)
+        && read_key_hash(&dir.join(NEXT_CA_KEY_FILE)) == Some(new.key)
+    {
+        return NEXT_CA_KEY_FILE;
     }
+    CA_KEY_FILE
 }
 
 /// Returns the hexadecimal serial number and the ledger entry of a client certificate.

@@ -29,7 +29,10 @@ pub(super) fn replace_files(files: &[(&Path, &str, u32)]) -> io::Result<()> {
         unless_missing(pinned::remove_file(&new))?;
         may_block(|| synced::create(&new, text.as_bytes(), *mode))?;
     }
-    files.iter().try_for_each(|(path, ..)| pinned::rename(staging_path(path), path))?;
+
+    for (path, ..) in files {
+        pinned::rename(staging_path(path), path)?;
+    }
     may_block(|| synced::sync_directory(directory))
 }
 

@@ -27,9 +27,10 @@ pub(super) enum CertificateKind {
 
 impl CertificateKind {
     pub(super) fn of(certificate: &CertificateFacts) -> CertificateKind {
-        match certificate.hosts.iter().any(|host| host == NODE_DNS_NAME) {
-            true => CertificateKind::Node,
-            false => CertificateKind::Client,
+        if certificate.hosts.iter().any(|host| host == NODE_DNS_NAME) {
+            CertificateKind::Node
+        } else {
+            CertificateKind::Client
         }
     }
 }

@@ -153,19 +153,22 @@ impl CertificateLedger {
         for (serial, client) in other.clients {
             self.record_client(serial, client);
         }
+
         for (name, theirs) in other.revoked {
             let ours = self.revoked.entry(name).or_default();
             ours.clients = ours.clients.max(theirs.clients);
             ours.nodes = ours.nodes.max(theirs.nodes);
         }
+
         for (member, theirs) in other.removed {
             let ours = self.removed.entry(member).or_insert_with(|| theirs.clone());
             // The node that has seen the removal first knows its time best.
-            let rank = |it: &RemovedNode| (it.is_ambiguous, it.at, it.name.clone());
+            let rank = |node: &RemovedNode| (node.is_ambiguous, node.at, node.name.clone());
             let spared = &ours.spared | &theirs.spared;
             let best = if rank(&theirs) < rank(ours) { theirs } else { ours.clone() };
             *ours = RemovedNode { spared, ..best };
         }
+
         self.retired.extend(other.retired);
         self.node_keys.extend(other.node_keys);
         merge_greatest(&mut self.replaced_keys, other.replaced_keys);
@@ -183,7 +186,7 @@ impl CertificateLedger {
             *known = client;
         }
         while self.clients.len() > CLIENT_RECORDS_MAX {
-            let first = self.clients.iter().map(|(serial, it)| (it.expires, serial)).min();
+            let first = self.clients.iter().map(|(serial, client)| (client.expires, serial)).min();
             let Some(serial) = first.map(|(_, serial)| serial.clone()) else { return };
             self.clients.remove(&serial);
         }
@@ -205,6 +208,7 @@ impl CertificateLedger {
             merge_greatest(&mut ours.members, theirs.members);
             return;
         }
+
         let is_later = (theirs.number, &theirs.new) > (ours.number, &ours.new);
         let other = if is_later { std::mem::replace(ours, theirs) } else { theirs };
         if other.phase < RotationPhase::Done && other.old == ours.old {
@@ -221,12 +225,12 @@ impl CertificateLedger {
             CertificateKind::Client => self.is_client_revoked(name, issued),
             CertificateKind::Node => {
                 let key = identity::public_key_hash(certificate);
-                let covers = |it: &RemovedNode| {
-                    it.name == *name && issued <= it.at && !it.spared.contains(&key)
+                let covers = |node: &RemovedNode| {
+                    node.name == *name && issued <= node.at && !node.spared.contains(&key)
                 };
                 self.replaced_keys.contains_key(&key)
-                    || self.revoked.get(name).is_some_and(|it| issued <= it.nodes)
-                    || self.removed.values().any(|it| !it.is_ambiguous && covers(it))
+                    || self.revoked.get(name).is_some_and(|cutoff| issued <= cutoff.nodes)
+                    || self.removed.values().any(|node| !node.is_ambiguous && covers(node))
             }
         }
     }
@@ -308,6 +312,7 @@ impl CertificateLedger {
     pub(crate) fn advance_rotation(&mut self, members: &[String]) {
         let Some(rotation) = &mut self.rotation else { return };
         let Some(Some(step)) = members.iter().map(|id| rotation.step_of(id)).min() else { return };
+
         if rotation.phase == RotationPhase::Announced && step >= RotationStep::HasKey {
             rotation.phase = RotationPhase::Trusted;
         }

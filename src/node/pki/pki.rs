@@ -97,6 +97,7 @@ impl Pki {
         if let Err(why) = signer::renew_ca_if_due(dir, now) {
             log_renewal_failure(&why);
         }
+
         let pki = Pki::open(dir);
         if pki.as_ref().is_ok_and(|pki| !pki.needs_renewal(subject, now)) {
             return pki;
@@ -211,6 +212,7 @@ impl Pki {
         let key = KeyPair::from_pem(&read_required(&key_file)?).map_err(make)?;
         let terms = node_certificate_times(dir, subject, Timestamp::now());
         let certificate = load_signer(dir)?.sign(subject, &key, terms).map_err(make)?;
+
         write_atomically(file, &certificate, PUBLIC_FILE_MODE)?;
         let options = TlsOptions {
             cert_file: file.to_owned(),
@@ -249,6 +251,7 @@ impl Pki {
             rejection: "rejected connection of a joining node",
             ..clients.clone()
         };
+
         let load = || -> Result<NodeTls, BadTls> {
             Ok(NodeTls {
                 others: ClientTls::new(&members)?.for_name(NODE_DNS_NAME),
@@ -274,9 +277,13 @@ impl JoiningNodeKey {
         let known = read_optional(&path)?;
         let theirs =
             CaCertificate::parse(authority).map_err(|why| bad_certificate_error(dir, &why))?;
-        let known =
-            known.filter(|_| signer::current_ca(dir).is_ok_and(|ours| ours.key == theirs.key));
-        let key = match known.and_then(|text| KeyPair::from_pem(&text).ok()) {
+        let reusable = match known {
+            Some(text) if signer::current_ca(dir).is_ok_and(|ours| ours.key == theirs.key) => {
+                KeyPair::from_pem(&text).ok()
+            }
+            _ => None,
+        };
+        let key = match reusable {
             Some(key) => key,
             None => KeyPair::generate().map_err(|why| bad_certificate_error(&path, &why))?,
         };
@@ -311,9 +318,15 @@ impl JoiningNodeKey {
         if known.is_some() && !is_same {
             move_into_old_dir(dir).map_err(|why| disk("move files in", dir, &why))?;
         }
+
         write_atomically(&dir.join(NODE_KEY_FILE), &self.key.serialize_pem(), SECRET_FILE_MODE)?;
-        let kept = known.filter(|_| is_same).and_then(|text| CaBundle::parse(&text).ok());
-        let others = kept.into_iter().flat_map(|it| it.0).filter(|ca| ca.key != theirs.key);
+
+        // During a rotation, the node's files of the same cluster have a second CA, which stays.
+        let kept = match known {
+            Some(text) if is_same => CaBundle::parse(&text).ok(),
+            _ => None,
+        };
+        let others = kept.into_iter().flat_map(|bundle| bundle.0).filter(|ca| ca.key != theirs.key);
         let bundle = CaBundle(std::iter::once(theirs.clone()).chain(others).collect());
         write_atomically(&dir.join(CA_CERT_FILE), &bundle.to_pem(), PUBLIC_FILE_MODE)
     }
@@ -351,9 +364,10 @@ pub(crate) fn copy_certificates(from: &Path, to: &Path) -> Result<(), Report> {
 /// there were no files.
 pub(crate) fn retire_pki_files(dir: &Path) -> Result<Option<PathBuf>, Report> {
     let has_files = PKI_FILES.iter().any(|(name, _)| dir.join(name).exists());
-    has_files
-        .then(|| move_into_old_dir(dir).map_err(|why| disk("move the keys in", dir, &why)))
-        .transpose()
+    if !has_files {
+        return Ok(None);
+    }
+    move_into_old_dir(dir).map(Some).map_err(|why| disk("move the keys in", dir, &why))
 }
 
 /// Deletes the `pki/` files of a node whose join has failed.
@@ -364,7 +378,9 @@ pub(crate) fn remove_pki_files(dir: &Path) -> Result<(), Report> {
         delete_if_exists(&staging_path(&dir.join(name)))?;
         delete_if_exists(&dir.join(name).with_extension("new"))?;
     }
-    read_spool_files(dir).iter().try_for_each(|(path, _)| delete_if_exists(path))?;
+    for (path, _) in read_spool_files(dir) {
+        delete_if_exists(&path)?;
+    }
     // The directory stays if it holds files of an earlier cluster.
     pinned::remove_dir(dir).ok();
     Ok(())

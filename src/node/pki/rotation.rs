@@ -35,6 +35,7 @@ pub(super) fn create_next_ca(
     let is_own = |pem: &&String| CaCertificate::parse(pem).is_ok_and(|ca| ca.key == own.key);
     let abandoned = ledger.active_rotation().map(|it| &it.old).filter(is_own);
     let old = abandoned.unwrap_or(&own.pem).clone();
+
     let key = KeyPair::generate().map_err(|why| bad_ca_error(dir, &why))?;
     // Clients find an issuer by its name, so each CA has its own.
     let name = format!("kat cluster {cluster} {}", number + 1);
@@ -55,6 +56,7 @@ pub(super) fn replace_with_new_ca(
     let name = format!("kat cluster {cluster} {}", now.as_second());
     let ca =
         CaSigner::create_ca_certificate(name, &key, now).map_err(|why| bad_ca_error(dir, &why))?;
+
     let key_file = dir.join(CA_KEY_FILE);
     let ca_file = dir.join(CA_CERT_FILE);
     write_files(
@@ -64,9 +66,9 @@ pub(super) fn replace_with_new_ca(
     let hint = "issue new client certificates, or put back the newest copy of pki/ and restart";
     let text = "created a new CA: a rotation had replaced the one in the files of this node";
     tracing::warn!(event = "ca_created", hint, "{text}");
-    [NEXT_CA_KEY_FILE, EXPIRED_CA_FILE]
-        .iter()
-        .try_for_each(|name| delete_if_exists(&dir.join(name)))?;
+
+    delete_if_exists(&dir.join(NEXT_CA_KEY_FILE))?;
+    delete_if_exists(&dir.join(EXPIRED_CA_FILE))?;
     replace_node_key(dir, node, now)
 }
 
@@ -76,8 +78,9 @@ pub(super) fn pre_rotation_key_hash(dir: &Path, ledger: &CertificateLedger) -> O
     let pki = Pki::open(dir).ok()?;
     let old = CaCertificate::parse(&rotation.old).ok()?;
     let key = pki.node_key_hash();
-    (pki.node_certificate().is_signed_by(&old.facts) || ledger.is_pre_rotation_key(&key))
-        .then_some(key)
+    let is_old =
+        pki.node_certificate().is_signed_by(&old.facts) || ledger.is_pre_rotation_key(&key);
+    if is_old { Some(key) } else { None }
 }
 
 /// Stores the key of the new CA, which another node has sent. Any other key is refused.
@@ -120,14 +123,17 @@ pub(super) fn perform_pending_steps(
     let own = current_ca(dir)?;
     let key = read_new_ca_key(dir, &new)?;
     let is_left_behind = rotation.phase == RotationPhase::Done && key.is_none();
-    if own.key != old.key && own.key != new.key || is_left_behind {
+    let concerns_other_ca = own.key != old.key && own.key != new.key;
+    if concerns_other_ca || is_left_behind {
         return Ok(None);
     }
+
     update_trusted_cas(dir, ledger, &new)?;
     let Some(key) = key else { return Ok(Some(RotationStep::Trusts)) };
     if rotation.phase < RotationPhase::Switching {
         return Ok(Some(RotationStep::HasKey));
     }
+
     if own.key != new.key {
         write_atomically(&dir.join(CA_KEY_FILE), &key, SECRET_FILE_MODE)?;
         delete_if_exists(&dir.join(EXPIRED_CA_FILE))?;
@@ -138,6 +144,7 @@ pub(super) fn perform_pending_steps(
     if read_key_hash(&dir.join(NEXT_CA_KEY_FILE)).is_some_and(|next| next == new.key) {
         delete_if_exists(&dir.join(NEXT_CA_KEY_FILE))?;
     }
+
     let mut pki = Pki::open(dir)?;
     if ledger.is_pre_rotation_key(&pki.node_key_hash()) {
         replace_node_key(dir, node, Timestamp::now())?;
@@ -161,13 +168,15 @@ fn update_trusted_cas(
     let mut bundle = CaBundle::read(dir)?;
     let own = current_ca(dir)?;
     let path = dir.join(CA_CERT_FILE);
+
     let retired: Vec<_> =
         ledger.retired.iter().filter_map(|pem| CaCertificate::parse(pem).ok()).collect();
-    bundle.0.retain(|ca| ca.key == own.key || retired.iter().all(|it| it.key != ca.key));
+    bundle.0.retain(|ca| ca.key == own.key || retired.iter().all(|other| other.key != ca.key));
     if bundle.find_by_key_hash(&new.key).is_none() {
         bundle.0.push(new.clone());
     }
     bundle.0.sort_by_key(|ca| ca.key != own.key);
+
     if read_optional(&path)? == Some(bundle.to_pem()) {
         return Ok(());
     }

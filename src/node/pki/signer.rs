@@ -92,18 +92,22 @@ pub(super) fn renew_ca_if_due(dir: &Path, now: Timestamp) -> Result<(), Report> 
     // Files that cannot be read are reported where they are used.
     let Ok(ca) = current_ca(dir) else { return Ok(()) };
     let original = pre_renewal_ca(dir, &ca);
-    if let Some(original) = original.as_ref().filter(|it| is_valid_at(it, now)) {
+    if let Some(original) = &original
+        && is_valid_at(original, now)
+    {
         put_first_in_bundle(dir, original)?;
         return delete_if_exists(&dir.join(EXPIRED_CA_FILE));
     }
     if is_valid_at(&ca, now) {
         return Ok(());
     }
+
     let renewed = reissue_ca_certificate(dir, &ca, now)?;
     if original.is_none() {
         write_atomically(&dir.join(EXPIRED_CA_FILE), &ca.pem, PUBLIC_FILE_MODE)?;
     }
     put_first_in_bundle(dir, &renewed)?;
+
     let event = "ca_renewed";
     let valid = format_validity(&ca);
     let hint = "check the clock; clients elsewhere need the new ca.crt of this node";
@@ -134,15 +138,16 @@ fn reissue_ca_certificate(
         );
         Kind::CERTIFICATES.report(what, fix).because(why)
     };
+
     let key = read_required(&dir.join(CA_KEY_FILE))?;
     let key = KeyPair::from_pem(&key).map_err(|why| failed(&why))?;
     let pem = CaSigner::create_ca_certificate(ca.facts.common_name.clone(), &key, now);
     let renewed =
         CaCertificate::parse(&pem.map_err(|why| failed(&why))?).map_err(|why| failed(&why))?;
-    match ca.facts.is_signed_by(&renewed.facts) {
-        true => Ok(renewed),
-        false => Err(failed(&"it was made by another program, or ca.key is not its key")),
+    if !ca.facts.is_signed_by(&renewed.facts) {
+        return Err(failed(&"it was made by another program, or ca.key is not its key"));
     }
+    Ok(renewed)
 }
 
 /// Replaces the certificate of a CA in `ca.crt`, and puts it first in the file.

@@ -31,13 +31,16 @@ const ENDORSEMENTS_MAX: usize = 256;
 /// Signs an endorsement of the new CA with the old CA, if the ledger has none and this node has
 /// both keys. Returns the new CA's certificate and the endorsement, both as PEM.
 pub(super) fn endorse_new_ca(dir: &Path, ledger: &CertificateLedger) -> Option<(String, String)> {
-    let rotation =
-        ledger.rotation.as_ref().filter(|it| !ledger.successors.contains_key(&it.new))?;
+    let rotation = ledger.rotation.as_ref()?;
+    if ledger.successors.contains_key(&rotation.new) {
+        return None;
+    }
     let old = CaCertificate::parse(&rotation.old).ok()?;
     let new = CaCertificate::parse(&rotation.new).ok()?;
     if current_ca(dir).ok()?.key != old.key {
         return None;
     }
+
     let key = KeyPair::from_pem(&read_new_ca_key(dir, &new).ok()??).ok()?;
     let name = ENDORSEMENT_HOST_NAME.to_owned();
     let subject = CertificateSubject { hosts: vec![name.clone()], name, days: 0 };
@@ -55,14 +58,16 @@ pub(crate) fn endorsed_cas_pem(
     let parse = |(ca, endorsement): (&String, &String)| {
         let ca = CaCertificate::parse(ca).ok()?;
         let facts = CertificateFacts::of_pem(endorsement.as_bytes()).ok()?;
-        (facts.hosts == [ENDORSEMENT_HOST_NAME] && public_key_hash(&facts) == ca.key)
-            .then_some((ca, facts))
+        let endorses_ca =
+            facts.hosts == [ENDORSEMENT_HOST_NAME] && public_key_hash(&facts) == ca.key;
+        if endorses_ca { Some((ca, facts)) } else { None }
     };
     let mut left: Vec<_> = successors.iter().take(ENDORSEMENTS_MAX).filter_map(parse).collect();
+
     let mut issuers = trusted;
     let mut found = String::new();
     while let Some(issuer) = issuers.pop() {
-        for (ca, _) in left.extract_if(.., |(_, it)| it.is_signed_by(&issuer.facts)) {
+        for (ca, _) in left.extract_if(.., |(_, facts)| facts.is_signed_by(&issuer.facts)) {
             // Encode only the verified certificate: the PEM text may contain more.
             found.push_str(&der_to_pem(&ca.facts.der));
             issuers.push(ca);

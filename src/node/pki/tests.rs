@@ -277,7 +277,8 @@ impl World {
         self.former.extend(others);
         self.count += 1;
         self.nodes = vec![Node::start(name, format!("id-{}", self.count), dir)];
-        (self.seen, self.store) = (vec![seen], store);
+        self.seen = vec![seen];
+        self.store = store;
     }
 
     async fn step(&mut self) {
