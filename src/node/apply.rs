@@ -96,9 +96,11 @@ pub async fn apply_config_fields(
         let problem = Problem::new(ProblemKind::NOTHING, "no cluster.kat was found", fix);
         return Err(InvalidConfig::from(problem).into());
     }
+
     // Standard input and pipes can be read only once.
     let config = file.or_else(|| inputs.config.clone());
-    let config = config.filter(|it| matches!(it, ConfigSource::File(path) if path.is_file()));
+    let config =
+        config.filter(|source| matches!(source, ConfigSource::File(path) if path.is_file()));
     let request = ApplyConfigRequest { wanted: parsed.wanted(), is_dry_run, scope };
     place::local_node(Inputs { config, ..inputs })?.post(APPLY_CONFIG_ROUTE, &request).await
 }
@@ -126,6 +128,9 @@ async fn handle_apply_config(
         let fix = "name the file of this cluster; the name of a cluster never changes";
         return Err(Reason::OTHER_CLUSTER.report(what, fix).into());
     }
+
+    // If another writer changes the configuration first, the comparison is repeated with its
+    // value.
     let failed = |why| store("read or write the configuration of the cluster", &why);
     loop {
         let found = keys::read_config(&*local.state).await.map_err(failed)?;
@@ -138,6 +143,7 @@ async fn handle_apply_config(
         if changes.changed.is_empty() || is_dry_run {
             return Ok(Json(AppliedConfig { changes, kept }));
         }
+
         let json = spec.cluster_json();
         let value = keys::config_with_uid(&json, &record.uid);
         if keys::replace_config(&*local.state, &value, version).await.map_err(failed)? {
@@ -170,7 +176,11 @@ fn rejection_reason(local: &NodeContext, field: &str, to: &Value) -> Option<Stri
             let quota = store_quota_bytes(to.as_u64()?, &local.paths.data_dir);
             let size = reader.sizes().in_use;
             let used = units::size(size.unsigned_abs());
-            (quota <= size).then(|| format!("the store is larger than that: it has {used}"))
+            if quota <= size {
+                Some(format!("the store is larger than that: it has {used}"))
+            } else {
+                None
+            }
         }
         "etcdPeerPort" | "apiPort" if reader.members().len() > 1 => {
             Some("the other members reach this node at its present port".to_owned())

@@ -65,6 +65,7 @@ impl Election {
     ) -> Election {
         let owner = AgentId::from_member_or_random(member.as_ref());
         store.number_leases(owner.first_lease_id());
+
         let leaving = CancellationToken::new();
         let (role_sender, role) = watch::channel(ElectionRole::Unknown);
         let candidate = Candidate {
@@ -77,6 +78,7 @@ impl Election {
             role: role_sender,
         };
         let candidate = Arc::new(candidate);
+
         let mut tasks = JoinSet::new();
         let observer = candidate.clone();
         tasks.spawn(boxed(async move { observer.observe_leader().await }));
@@ -99,6 +101,7 @@ impl Election {
         } else {
             tracing::info!(event = "shutdown", step, "Shutting down: leaving the election");
         }
+
         self.leaving.cancel();
         let resigned = async {
             let resigned = self.store.resign().await;
@@ -109,6 +112,7 @@ impl Election {
             Ok(Err(error)) => tracing::warn!(%error, "the lease is left to expire"),
             Err(_) => tracing::warn!("the store does not answer; the lease is left to expire"),
         }
+
         let rest = if leads { CAMPAIGN_DELAY } else { Duration::ZERO };
         let ended = timeout(rest, async { while self.tasks.join_next().await.is_some() {} });
         if ended.await.is_err() {
@@ -144,6 +148,7 @@ impl Candidate {
                     tracing::warn!(event = "no_campaign", %error, "cannot campaign");
                 }
             }
+
             tokio::select! {
                 () = self.leaving.cancelled() => return,
                 () = sleep(CAMPAIGN_DELAY + random_up_to(CAMPAIGN_DELAY)) => {}
@@ -162,6 +167,7 @@ impl Candidate {
             () = self.wait_until_stuck() => {}
             () = self.wait_for_resign_request(leadership) => {}
         }
+
         self.on_leadership_lost(Some(LostReason::Resigned));
         // The other members apply the resignation, although a stuck member cannot confirm it.
         self.store.resign().await.ok();
@@ -203,6 +209,7 @@ impl Candidate {
         tracing::info!(event, scope = "kat", node, agent, key, ttl, "Became leader: {node}");
         let event = "leadership_state";
         tracing::info!(event, scope = "kat", agent, "leadership state: became leader node={node}");
+
         let held = ElectionKey {
             key: leadership.key.clone(),
             create_revision: leadership.create_revision.0,
@@ -257,6 +264,7 @@ impl Candidate {
         if *id == self.node && AgentId::from_election_key(key) == Some(self.owner) {
             return tracing::debug!("the leader has this node's key");
         }
+
         // Two agents on one machine have the same name.
         let event = "observing_leader";
         let agent = self.owner.to_string();
@@ -270,6 +278,7 @@ impl Candidate {
             key,
             "observing leader {id}"
         );
+
         self.role.send_if_modified(|role| match role {
             ElectionRole::Leader(_) => false,
             _ => {

@@ -76,15 +76,20 @@ impl Ports {
             places
         };
         let tcp = |urls: Vec<Endpoint>| -> Result<Vec<(SocketAddr, bool)>, Report> {
-            let address = |url: &Endpoint| {
-                let address = url.socket_addr().ok_or_else(|| {
+            let mut places = Vec::new();
+            for url in urls {
+                let Some(address) = url.socket_addr() else {
                     let fix = "use an http:// address on loopback";
-                    Report::usage(format!("{url}: unix sockets are not served yet"), fix)
-                });
-                address.map(|address| (address, url.is_secure))
-            };
-            urls.iter().map(address).collect()
+                    return Err(Report::usage(
+                        format!("{url}: unix sockets are not served yet"),
+                        fix,
+                    ));
+                };
+                places.push((address, url.is_secure));
+            }
+            Ok(places)
         };
+
         let metrics = config.metrics_address().map(|address| (address, false));
         Ok(Ports {
             clients: bind_all(&new(tcp(config.client_urls())?), awaited).await?,
@@ -138,10 +143,12 @@ async fn bind_all(
         if places[..at].iter().any(|(before, _)| before == address) {
             continue;
         }
+
         // The network of this machine may come up later than the node.
-        let listener = match awaited.contains(&address.ip()) && !address.ip().is_loopback() {
-            true => bind_with_freebind(*address),
-            false => TcpListener::bind(address).await,
+        let listener = if awaited.contains(&address.ip()) && !address.ip().is_loopback() {
+            bind_with_freebind(*address)
+        } else {
+            TcpListener::bind(address).await
         };
         match listener {
             Ok(listener) => {
@@ -216,10 +223,13 @@ fn process_on_port(port: u16) -> Option<(u32, String)> {
             let columns: Vec<&str> = line.split_whitespace().collect();
             let (_, local) = columns.get(1)?.rsplit_once(':')?;
             // State 0A is LISTEN.
-            let is_it = u16::from_str_radix(local, 16) == Ok(port) && columns.get(3) == Some(&"0A");
-            is_it.then(|| columns.get(9).map(|inode| format!("socket:[{inode}]"))).flatten()
+            if u16::from_str_radix(local, 16) != Ok(port) || columns.get(3) != Some(&"0A") {
+                return None;
+            }
+            columns.get(9).map(|inode| format!("socket:[{inode}]"))
         })
     })?;
+
     for process in fs::read_dir("/proc").ok()?.flatten() {
         let name = process.file_name().to_string_lossy().into_owned();
         let Ok(number) = name.parse::<u32>() else { continue };

@@ -133,6 +133,7 @@ async fn serve_unauthenticated_position(
         let fix = "kat-agent token create   on a member prints the command to join again";
         return Err(Kind::CERTIFICATES.report("the caller has no valid certificate", fix).into());
     }
+
     let data_dir = local.paths.data_dir.clone();
     let read = spawn_blocking(move || lineage::read_predecessor_ids(&data_dir));
     let predecessors = read.await.unwrap_or_default();
@@ -148,10 +149,12 @@ async fn serve_unauthenticated_position(
 
 fn cluster_relation(local: &NodeContext, asking: &str) -> ClusterRelation {
     let asking = ClusterId(u64::from_str_radix(asking, 16).unwrap_or_default());
-    match local.replica.identity().cluster == asking {
-        true => ClusterRelation::Same,
-        false if local.replica.was_cluster(asking) => ClusterRelation::Recovered,
-        false => ClusterRelation::Other,
+    if local.replica.identity().cluster == asking {
+        ClusterRelation::Same
+    } else if local.replica.was_cluster(asking) {
+        ClusterRelation::Recovered
+    } else {
+        ClusterRelation::Other
     }
 }
 
@@ -164,6 +167,7 @@ async fn serve_log_position(
     if revoked.is_some() {
         return serve_unauthenticated_position(State(local), UrlPath(asking)).await;
     }
+
     let replica = &local.replica;
     let stops = || Kind::STORE.report("the store stops", "start the node again");
     let last = replica.last_log_entry().await.ok_or_else(stops)?;
@@ -172,12 +176,16 @@ async fn serve_log_position(
         move || (newest_mtime(&data_dir.join(MEMBER)), lineage::read_predecessor_ids(&data_dir));
     let (written, predecessors) = spawn_blocking(read).await.unwrap_or_default();
     let position = LogPosition::new(last, replica.reader().revision(), written);
+
     let member = uri.query().and_then(|id| u64::from_str_radix(id, 16).ok()).unwrap_or_default();
     let (term, index) = local.peers.promised(MemberId(member));
-    let cluster = cluster_relation(&local, &asking);
-    let promised = (term.0, index.0);
-    let replaced_by = local.memory.findings().replaced_by;
-    Ok(Json(PositionResponse { cluster, position, promised, predecessors, replaced_by }))
+    Ok(Json(PositionResponse {
+        cluster: cluster_relation(&local, &asking),
+        position,
+        promised: (term.0, index.0),
+        predecessors,
+        replaced_by: local.memory.findings().replaced_by,
+    }))
 }
 
 /// Queries the log positions of `members`, authenticating as this node with the keys in `pki_dir`.
@@ -280,19 +288,25 @@ impl RecoveryAdvice {
         others: &[PeerPosition],
     ) -> RecoveryAdvice {
         let of = |relation: ClusterRelation| {
-            let answers = others.iter().filter_map(|it| Some((it, it.answer.as_ref().ok()?)));
+            let answers =
+                others.iter().filter_map(|other| Some((other, other.answer.as_ref().ok()?)));
             answers.filter(move |(_, answer)| answer.cluster == relation)
         };
+
+        // A member refuses a node that has less than it has acknowledged, so that vote does not
+        // count.
         let has_kept = (term.0, position.index);
         let is_refused = of(ClusterRelation::Same).any(|(_, answer)| has_kept < answer.promised);
         let is_voter = |other: &&PeerPosition| !other.member.is_learner;
         let voters = others.iter().filter(is_voter).count() + usize::from(has_vote);
         let up = of(ClusterRelation::Same).filter(|(other, _)| is_voter(other)).count();
         let has_quorum = up + usize::from(has_vote && !is_refused) > voters / 2;
+
         let newest =
             of(ClusterRelation::Same).max_by_key(|(_, answer)| answer.position.term_and_index());
         let newer = newest
             .filter(|(_, answer)| answer.position.term_and_index() > position.term_and_index());
+
         let name = |(other, _): (&PeerPosition, &PositionResponse)| other.name().to_owned();
         match (of(ClusterRelation::Recovered).next(), newest) {
             (Some(recovered), _) if has_quorum => RecoveryAdvice::Choose {
@@ -305,8 +319,10 @@ impl RecoveryAdvice {
                 RecoveryAdvice::JoinAgain(name(member))
             }
             (None, _) if has_quorum => RecoveryAdvice::Start,
-            (None, _) => newer
-                .map_or(RecoveryAdvice::UseThis, |member| RecoveryAdvice::UseOther(name(member))),
+            (None, _) => match newer {
+                Some(member) => RecoveryAdvice::UseOther(name(member)),
+                None => RecoveryAdvice::UseThis,
+            },
         }
     }
 

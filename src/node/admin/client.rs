@@ -42,10 +42,9 @@ impl AdminClient {
 
     /// Sends a GET request, and decodes the JSON response.
     pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
-        self.decode_response(
-            self.send_request(Method::GET, path, Vec::new(), RESPONSE_HEADERS_TIMEOUT).await?,
-        )
-        .await
+        let response =
+            self.send_request(Method::GET, path, Vec::new(), RESPONSE_HEADERS_TIMEOUT).await?;
+        self.decode_response(response).await
     }
 
     /// Sends the named query with JSON `arguments`, and decodes the response. `limit` is the
@@ -56,10 +55,9 @@ impl AdminClient {
         arguments: Vec<u8>,
         limit: Duration,
     ) -> Result<T, Failure> {
-        self.decode_response(
-            self.send_request(Method::POST, &format!("/query/{name}"), arguments, limit).await?,
-        )
-        .await
+        let path = format!("/query/{name}");
+        let response = self.send_request(Method::POST, &path, arguments, limit).await?;
+        self.decode_response(response).await
     }
 
     /// Pings the node, and returns its identity and whether it serves linearizable reads. A node of
@@ -79,10 +77,9 @@ impl AdminClient {
         body: &B,
     ) -> Result<T, Failure> {
         let body = serde_json::to_vec(body).map_err(|why| self.unexpected_response(&why))?;
-        self.decode_response(
-            self.send_request(Method::POST, path, body, RESPONSE_HEADERS_TIMEOUT).await?,
-        )
-        .await
+        let response =
+            self.send_request(Method::POST, path, body, RESPONSE_HEADERS_TIMEOUT).await?;
+        self.decode_response(response).await
     }
 
     /// Sends an HTTP request, and returns the response before its body has arrived. `limit` is the
@@ -99,6 +96,7 @@ impl AdminClient {
         let request = Request::builder().method(method).uri(path).header(HOST, "localhost");
         let request = request.header("content-type", "application/json").body(Body::from(body));
         let request = request.map_err(|why| self.unexpected_response(&why))?;
+
         let answered = tokio::time::timeout(limit, async {
             let (mut sender, connection) =
                 hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
@@ -114,6 +112,7 @@ impl AdminClient {
                 return Err(Kind::TIMED_OUT.report(what, "read its log, and try again").into());
             }
         };
+
         if response.status().is_success() {
             return Ok(response);
         }

@@ -32,19 +32,18 @@ impl EndpointProbe {
             Err(why) if why.code() != Code::Unimplemented => return Err(why),
             answer => answer.ok(),
         };
-        let mut asked = match answer.as_ref().and_then(|it| serde_json::from_slice(it).ok()) {
+
+        let mut asked = match answer.as_ref().and_then(|json| serde_json::from_slice(json).ok()) {
             Some(asked) => asked,
             None => {
                 let status = fetch_etcd_status(&connection, limit).await?;
                 let header = status.header.unwrap_or_default();
+                let read = try_linearizable_read(&connection, status.is_learner).await;
                 PingResponse {
                     name: MemberId(header.member_id).to_string(),
                     member: MemberId(header.member_id).to_string(),
                     cluster: ClusterId(header.cluster_id).to_string(),
-                    is_current: matches!(
-                        try_linearizable_read(&connection, status.is_learner).await,
-                        Some(Ok(()))
-                    ),
+                    is_current: matches!(read, Some(Ok(()))),
                     ..PingResponse::default()
                 }
             }

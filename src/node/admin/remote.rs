@@ -68,15 +68,19 @@ impl RemoteCluster {
     /// Returns a connection to a URL from the member list. If all the operator's endpoints use TLS,
     /// the password is not sent to a URL without TLS.
     pub(crate) fn connection_to(&self, url: &str) -> Arc<Connection> {
-        if let Some(known) = self.connections.iter().find(|it| it.url == url) {
+        if let Some(known) = self.connections.iter().find(|known| known.url == url) {
             return Arc::clone(known);
         }
+
         let is_secure = |url: &str| url.starts_with("https:") || url.starts_with("unixs:");
-        let may_log_in = is_secure(url) || !self.connections.iter().all(|it| is_secure(&it.url));
+        let may_log_in =
+            is_secure(url) || !self.connections.iter().all(|known| is_secure(&known.url));
         let login = if may_log_in { self.login.clone() } else { Login::None };
         let connection = Connection::new(url.to_owned(), self.tls.clone(), login);
         if may_log_in {
-            self.connections.iter().for_each(|known| connection.share_token(known));
+            for known in &self.connections {
+                connection.share_token(known);
+            }
         }
         Arc::new(connection)
     }
@@ -92,17 +96,22 @@ impl RemoteCluster {
         {
             return Ok(probe);
         }
+
         let (mut probes, mut refusals) =
             self.probe_endpoints(&self.connections, SLOW_ENDPOINT_TIMEOUT).await;
         check_one_cluster(&probes)?;
-        if let Some(first) = probes.first().filter(|_| !probes.iter().any(|it| it.has_queries)) {
-            let (mut found, refused) = self
-                .probe_endpoints(&self.other_member_connections(first).await, Duration::ZERO)
-                .await;
-            found.retain(|it| !it.asked.contradicts(&first.asked));
+
+        // The endpoints may name only members without queries, such as stock etcd in a migration.
+        if let Some(first) = probes.first()
+            && !probes.iter().any(|probe| probe.has_queries)
+        {
+            let others = self.other_member_connections(first).await;
+            let (mut found, refused) = self.probe_endpoints(&others, Duration::ZERO).await;
+            found.retain(|probe| !probe.asked.contradicts(&first.asked));
             probes.extend(found);
             refusals.extend(refused);
         }
+
         for probe in probes {
             if probe.has_queries {
                 *self.chosen.lock() = Some(Arc::clone(&probe.connection));
@@ -128,7 +137,8 @@ impl RemoteCluster {
         let request = MemberListRequest::default();
         let list: Result<MemberListResponse, _> =
             at.connection.call(method, request, self.timeout).await;
-        let urls = list.iter().flat_map(|list| &list.members).flat_map(|it| &it.client_ur_ls);
+        let urls =
+            list.iter().flat_map(|list| &list.members).flat_map(|member| &member.client_ur_ls);
         let further = urls.filter(|url| self.connections.iter().all(|known| known.url != **url));
         further.map(|url| self.connection_to(url)).collect()
     }
@@ -150,6 +160,9 @@ impl RemoteCluster {
                     .push(async move { (at, EndpointProbe::run(connection, self.timeout).await) });
                 outcomes.push(Err(Status::deadline_exceeded("timed out")));
             }
+
+            // The first response shortens the wait, so that an endpoint that is down delays
+            // little.
             let mut limit = Duration::MAX;
             while let Ok(Some((at, outcome))) = timeout(limit, running.next()).await {
                 if let Ok(probe) = &outcome {
@@ -158,6 +171,7 @@ impl RemoteCluster {
                 }
                 outcomes[at] = outcome;
             }
+
             let mut probes = Vec::new();
             let mut refusals = EndpointErrors::new();
             for (connection, outcome) in all.iter().zip(outcomes) {
@@ -166,7 +180,9 @@ impl RemoteCluster {
                     Err(why) => refusals.push((connection.url.clone(), why)),
                 }
             }
-            probes.sort_by_key(|it| (!it.asked.is_current, !it.has_queries));
+            probes.sort_by_key(|probe| (!probe.asked.is_current, !probe.has_queries));
+
+            // A login needs a raft leader, so it is repeated while an election may be running.
             let may_elect = probes.is_empty() && refusals.iter().any(|(_, why)| lacks_quorum(why));
             if !may_elect || election_ends <= Instant::now() {
                 return (probes, refusals);
@@ -207,6 +223,7 @@ pub(crate) fn endpoints_error(name: &str, refusals: &EndpointErrors) -> Report {
         _ => format!("{url}: {}", cause(why)),
     });
     let reasons = reasons.collect::<Vec<_>>().join("\n");
+
     let report = if any(is_unidentified) {
         let fix =
             "check --user and its password, or the first line of --password-file; spaces count";

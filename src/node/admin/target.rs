@@ -61,10 +61,9 @@ impl QueryTarget {
                 let answer = send_query(&connection, name, arguments.into(), limit).await;
                 let answer = answer
                     .map_err(|why| endpoints_error(name, &vec![(connection.url.clone(), why)]))?;
-                Ok((
-                    serde_json::from_slice(&answer).map_err(|why| malformed_query(name, &why))?,
-                    asked,
-                ))
+                let answer =
+                    serde_json::from_slice(&answer).map_err(|why| malformed_query(name, &why))?;
+                Ok((answer, asked))
             }
         }
     }
@@ -79,12 +78,8 @@ impl QueryTarget {
     ) -> Result<Vec<MemberAnswer<A>>, Failure> {
         let arguments =
             serde_json::to_value(arguments).map_err(|why| malformed_query(name, &why))?;
-        self.ask(
-            "all",
-            &QueryAllArguments { name: name.to_owned(), arguments, limit },
-            limit + FORWARD_TIMEOUT_MARGIN,
-        )
-        .await
+        let forwarded = QueryAllArguments { name: name.to_owned(), arguments, limit };
+        self.ask("all", &forwarded, limit + FORWARD_TIMEOUT_MARGIN).await
     }
 }
 

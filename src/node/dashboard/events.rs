@@ -49,6 +49,7 @@ pub(super) fn read_recent_events(
     let end = reader.revision() + 1;
     let oldest = (end - SCANNED_REVISIONS_MAX).max(reader.compact_revision() + 1);
     let mut start = if from <= 0 { end } else { from.clamp(oldest.min(end), end) };
+
     let range = KeyRange::new(prefix, &prefix_range_end(prefix));
     let history = loop {
         match reader.history(&range, Revision(start), HISTORY_READ_BYTES_MAX) {
@@ -62,10 +63,12 @@ pub(super) fn read_recent_events(
             history => break history?,
         }
     };
+
     let changes = history.changes.into_iter().flat_map(|changes| changes.events);
     let mut events: Vec<_> = changes.filter(|event| !is_hidden(&event.kv.key)).collect();
     let surplus = events.len().saturating_sub(RESPONSE_EVENTS_MAX);
     events.drain(..surplus);
+
     let shown = events.into_iter().map(|event| Event {
         revision: event.kv.mod_revision,
         deleted: event.deleted,

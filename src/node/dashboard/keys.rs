@@ -60,12 +60,14 @@ pub(super) fn list_folder(
     let may_go_on = move || counted.fetch_add(1, Ordering::Relaxed) < SCAN_SLICES_MAX;
     let reader = reader.paced(Arc::new(may_go_on));
     let end = prefix_range_end(prefix);
+
     let mut listing = KeyListing {
         keys: count_keys(&reader, prefix)?,
         entries: Vec::new(),
         next: None,
         is_cut: false,
     };
+
     let mut from = prefix.max(from).clone();
     loop {
         let request = RangeRequest {
@@ -81,6 +83,7 @@ pub(super) fn list_folder(
             return Ok(listing);
         }
         let Some(found) = found else { return Ok(listing) };
+
         if is_hidden(&found.key) {
             from = prefix_range_end(HIDDEN_KEY_PREFIX);
             continue;
@@ -89,6 +92,7 @@ pub(super) fn list_folder(
             listing.next = Some(hex::encode(&from));
             return Ok(listing);
         }
+
         let (part, is_folder) = first_path_segment(&found.key[prefix.len()..]);
         let id = found.key.slice(..prefix.len() + part.len());
         let keys = if is_folder { Some(count_keys(&reader, &id)?) } else { None };
@@ -97,6 +101,8 @@ pub(super) fn list_folder(
             name: printable_text(part),
             keys,
         });
+        // The next search begins after the folder, or at the first key after this one. A single
+        // zero byte means that no key can follow.
         from = if is_folder { prefix_range_end(&id) } else { [&id[..], &[0]].concat().into() };
         if *from == [0] {
             return Ok(listing);

@@ -45,9 +45,10 @@ const SECURITY_HEADERS: [(&str, &str); 5] = [
 pub(super) fn static_file_router(has_keys: bool) -> Router {
     let mut routes = Router::new();
     for (path, kind, text) in STATIC_FILES {
-        let text = match has_keys {
-            true => Bytes::from_static(text.as_bytes()),
-            false => text.replace(r#"id="keys""#, r#"id="keys" hidden"#).into(),
+        let text = if has_keys {
+            Bytes::from_static(text.as_bytes())
+        } else {
+            text.replace(r#"id="keys""#, r#"id="keys" hidden"#).into()
         };
         // A new version of the program may have new files.
         let headers = [(CONTENT_TYPE, kind), (CACHE_CONTROL, "no-cache")];
@@ -65,6 +66,7 @@ pub(super) async fn apply_security_policy(request: Request, next: Next) -> Respo
     } else {
         error_response(StatusCode::FORBIDDEN, "only the status page itself may read this")
     };
+
     for (name, value) in SECURITY_HEADERS {
         let name = HeaderName::from_static(name);
         let value = HeaderValue::from_static(value);

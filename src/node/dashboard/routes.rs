@@ -107,6 +107,7 @@ async fn respond_from_store<T: Serialize + Send + 'static>(
         work(&reader)
     });
     let found = found.await;
+
     // Checked after the read: authentication may have been enabled in between.
     if let Some(reason) = hidden_keys_reason(local) {
         return error_response(StatusCode::FORBIDDEN, reason);
@@ -121,15 +122,15 @@ async fn respond_from_store<T: Serialize + Send + 'static>(
 /// Returns why the status page shows no keys; `None` if it may show them. The page has no login, so
 /// it shows only what every user of this machine can read with etcdctl.
 fn hidden_keys_reason(local: &NodeContext) -> Option<&'static str> {
-    status::is_store_private(local).then(|| match local.replica.reader().is_auth_on() {
-        true => {
-            "The store has users and passwords, and this page has no login. \
-             Read keys with: etcdctl --user NAME get KEY"
-        }
-        false => {
-            "Clients of the store need a certificate, and this page does not check for one. \
-             Read keys with etcdctl."
-        }
+    if !status::is_store_private(local) {
+        return None;
+    }
+    Some(if local.replica.reader().is_auth_on() {
+        "The store has users and passwords, and this page has no login. \
+         Read keys with: etcdctl --user NAME get KEY"
+    } else {
+        "Clients of the store need a certificate, and this page does not check for one. \
+         Read keys with etcdctl."
     })
 }
 

@@ -52,23 +52,26 @@ pub async fn serve(
             "use 127.0.0.1:PORT; to open it from another machine, forward that port with ssh -L";
         return Err(Report::usage(what, fix).into());
     }
+
     let taken = |why: std::io::Error| {
         let fix = "name another port with --listen; 127.0.0.1:0 takes a free one";
         Kind::PORT_TAKEN.report(format!("cannot listen on {address}"), fix).because(why)
     };
     let listener = TcpListener::bind(address).await.map_err(taken)?;
     let bound = listener.local_addr().map_err(taken)?;
+
     let Some(first) = stop.run_until_cancelled(fetch_cluster_status(&target)).await else {
         return Ok(());
     };
     first?;
+
     let is_privileged = match &target {
         QueryTarget::Node(_) => true,
         QueryTarget::Remote(remote) => {
             remote.has_credentials || remote.connections.iter().any(|it| it.url.starts_with("unix"))
         }
     };
-    let secret = is_privileged.then(|| uuid::Uuid::new_v4().simple().to_string());
+    let secret = if is_privileged { Some(uuid::Uuid::new_v4().simple().to_string()) } else { None };
     let fragment = secret.as_ref().map_or(String::new(), |secret| format!("#{secret}"));
     on_ready(&format!("http://{bound}/{fragment}"));
     serve_pages(listener.into(), status_page_router(target, direct, secret), stop).await;
@@ -99,9 +102,10 @@ async fn require_url_secret(
     // Hashes are compared, so that the time of a comparison shows nothing of the secret.
     let given =
         Sha256::digest(QueryParams::from_uri(request.uri()).get_str("secret").unwrap_or_default());
-    match secret.is_none_or(|secret| Sha256::digest(secret) == given) {
-        true => next.run(request).await,
-        false => error_response(StatusCode::FORBIDDEN, MISSING_SECRET_MESSAGE),
+    if secret.is_none_or(|secret| Sha256::digest(secret) == given) {
+        next.run(request).await
+    } else {
+        error_response(StatusCode::FORBIDDEN, MISSING_SECRET_MESSAGE)
     }
 }
 
@@ -135,9 +139,10 @@ async fn require_loopback_host(request: Request, next: Next) -> Response {
         [host] => host.to_str().is_ok_and(is_loopback_host),
         _ => false,
     };
-    match is_served {
-        true => next.run(request).await,
-        false => error_response(StatusCode::MISDIRECTED_REQUEST, "only localhost is served"),
+    if is_served {
+        next.run(request).await
+    } else {
+        error_response(StatusCode::MISDIRECTED_REQUEST, "only localhost is served")
     }
 }
 

@@ -58,6 +58,7 @@ pub(super) fn read_key_details(
     let compacted = reader.compact_revision().max(0);
     // The version before the compaction is what a read at the compaction finds.
     let at = if revision > 0 { revision.max(compacted) } else { 0 };
+
     let mut found = None;
     let mut versions = Vec::new();
     if !is_hidden(key) {
@@ -67,6 +68,7 @@ pub(super) fn read_key_details(
         found = found.filter(|kv| revision <= 0 || kv.mod_revision <= revision);
         versions = reader.versions(key, LISTED_VERSIONS_MAX + 1);
     }
+
     let has_older = versions.len() > LISTED_VERSIONS_MAX;
     versions.truncate(LISTED_VERSIONS_MAX);
     let versions = versions.into_iter();

@@ -62,12 +62,15 @@ async fn wait_for_new_address(local: &NodeContext, tracker: &mut AddressTracker)
                 return ports;
             }
             // A new IPv6 address may take a moment to become usable, so it is tried again.
-            Err(Report { what, why, fix, .. }) if failed_at.replace(new) != Some(new) => {
+            Err(Report { what, why, fix, .. }) => {
+                if failed_at == Some(new) {
+                    continue;
+                }
+                failed_at = Some(new);
                 let why = why.unwrap_or_default();
                 let text = "cannot move to the new address";
                 tracing::error!(event = "address_unusable", %new, what, why, hint = fix, "{text}");
             }
-            Err(_logged) => {}
         }
     }
 }
@@ -83,6 +86,7 @@ async fn detect_address_change(
     let members = local.replica.reader().members();
     let urls = members.iter().flat_map(|member| local.peers.dialled_urls(MemberId(member.id)));
     let others: Vec<_> = urls.filter_map(|url| Endpoint::parse(&url).ok()).collect();
+
     let mut next = tracker.clone();
     // The route to a member with a DNS name needs a name server.
     let checked = spawn_blocking(move || {
@@ -93,7 +97,10 @@ async fn detect_address_change(
     });
     let (next, address, lost) = checked.await.ok()?;
     *tracker = next;
-    if let Some(ip) = lost.filter(|_| lost != local.location.lost_address()) {
+
+    if let Some(ip) = lost
+        && lost != local.location.lost_address()
+    {
         let text = "this machine does not have the address on which the node listens";
         let hint = "the node waits for it: bring its network up, or change advertiseAddress";
         tracing::warn!(event = "address_lost", %ip, hint, "{text}");
@@ -108,6 +115,7 @@ async fn switch_to_address(local: &NodeContext, address: Address) -> Result<Port
     config.address = address;
     let config = Arc::new(config);
     let ports = Ports::bind_at_new_address(&config, &local.location.current_config()).await?;
+
     // Update the location first, or the periodic renewal would restore the certificate's old
     // address.
     local.location.update_address(Arc::clone(&config));
@@ -135,6 +143,7 @@ async fn serve_listeners(local: &NodeContext, served: NodeListeners) {
     for listener in served.joining {
         servers.push(join::serve_join_port(local.clone(), listener).boxed());
     }
+
     join_all(servers).await;
     pending::<()>().await;
 }

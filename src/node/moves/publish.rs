@@ -35,11 +35,13 @@ pub(crate) async fn keep_urls_published(local: NodeContext) {
         sleep(URL_CHECK_INTERVAL).await;
         if moves.has_changed().unwrap_or(false) {
             moves.mark_unchanged();
-            (is_listed, has_moved) = (false, true);
+            is_listed = false;
+            has_moved = true;
         }
         if local.replica.status().leader.is_none() {
             continue;
         }
+
         if !is_listed {
             // This does not wait until the node has caught up: a raft leader of an older version
             // sends a snapshot to the listed URL only.
@@ -64,6 +66,7 @@ pub(crate) async fn update_own_peer_urls(replica: &Replica, urls: &[String]) {
     if own.peer_ur_ls == peer_urls {
         return;
     }
+
     let event = "address";
     let old = own.peer_ur_ls.join(",");
     let new = peer_urls.join(",");
@@ -105,7 +108,9 @@ fn own_member_entry(replica: &Replica) -> Option<Member> {
 /// The result names the same address.
 fn unused_url_spelling(url: &str, taken: &[String]) -> String {
     let mut url = url.to_owned();
-    while let Some(colon) = url.rfind(':').filter(|_| taken.contains(&url)) {
+    while let Some(colon) = url.rfind(':')
+        && taken.contains(&url)
+    {
         url.insert(colon + 1, '0');
     }
     url

@@ -50,18 +50,21 @@ pub(crate) async fn handle_reconnect(
     for address in addresses {
         given.extend(candidate_peer_urls(address, &ports)?);
     }
+
     let contacts = run_announcement_round(local, given.clone()).await;
-    let tried: Vec<_> = contacts.iter().filter(|it| given.contains(&it.url)).collect();
-    if !tried.iter().any(|it| it.member.as_ref().is_ok_and(|member| *member != me)) {
+    let tried: Vec<_> = contacts.iter().filter(|contact| given.contains(&contact.url)).collect();
+    if !tried.iter().any(|contact| contact.member.as_ref().is_ok_and(|member| *member != me)) {
         return Err(no_peer_found_error(addresses, &tried));
     }
+
     let url_of = |id: u64| {
-        let found = contacts.iter().find(|it| it.member == Ok(MemberId(id)));
+        let found = contacts.iter().find(|contact| contact.member == Ok(MemberId(id)));
         found.map(|contact| contact.url.clone())
     };
     let voters = members.iter().filter(|member| !member.is_learner);
     let up = voters.clone().filter(|voter| voter.id == me.0 || url_of(voter.id).is_some());
     let has_majority = up.count() > voters.count() / 2;
+
     let others = members.iter().filter(|member| member.id != me.0);
     let mut nodes: Vec<_> = others
         .map(|member| match member.name.as_str() {
@@ -105,6 +108,7 @@ fn candidate_peer_urls(address: &str, peer_ports: &BTreeSet<u16>) -> Result<Vec<
             return Err(Report::usage(format!("{address:?} is not an address"), fix));
         }
     };
+
     let ports = peer_ports.iter().copied().chain([port]).filter(|port| *port != 0);
     let mut urls = Vec::new();
     for port in ports.collect::<BTreeSet<_>>() {

@@ -100,12 +100,16 @@ pub(super) async fn run_announcement_round(
     let members = local.replica.reader().members();
     let mut urls = more;
     // A cluster's sole member has no peer to find at its old address.
-    for member in members.iter().filter(|_| members.len() > 1) {
-        urls.extend(local.peers.dialled_urls(MemberId(member.id)));
-        urls.extend(member.peer_ur_ls.iter().cloned());
+    if members.len() > 1 {
+        for member in &members {
+            urls.extend(local.peers.dialled_urls(MemberId(member.id)));
+            urls.extend(member.peer_ur_ls.iter().cloned());
+        }
     }
+
     let mut contacts = announce_to_urls(local, &urls, &mut asked).await;
-    let named: Vec<_> = contacts.iter().flat_map(|it| it.reply.others.iter().cloned()).collect();
+    let named: Vec<_> =
+        contacts.iter().flat_map(|contact| contact.reply.others.iter().cloned()).collect();
     contacts.extend(announce_to_urls(local, &named, &mut asked).await);
     contacts
 }
@@ -140,6 +144,7 @@ async fn announce_to_url(local: &NodeContext, url: String) -> AnnouncementOutcom
             };
         }
     };
+
     // An older version does not have the route. Its response still shows where it is.
     let reply: AnnouncementReply =
         body.and_then(|it| serde_json::from_slice(&it).ok()).unwrap_or_default();
@@ -161,6 +166,7 @@ pub(super) async fn receive_announcement(
     let sender = MemberId(announcement.member);
     let urls: Vec<_> = dialable_urls(&announcement.peer_urls).take(URLS_PER_MEMBER_MAX).collect();
     let reaches_sender = local.peers.relocate(sender, &urls).await;
+
     let ids = local.replica.reader().members().into_iter().map(|member| MemberId(member.id));
     let connected = ids.filter(|id| *id != sender && local.peers.active_since(*id).is_some());
     let others = connected.flat_map(|id| local.peers.dialled_urls(id)).collect();

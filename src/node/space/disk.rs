@@ -153,6 +153,7 @@ impl StoreDisk {
                 allocated => Ok(allocated?),
             }
         };
+
         if let Err(why) = allocate() {
             pinned::remove_file(&path).ok();
             if why.kind() == io::ErrorKind::StorageFull && self.calm_checks < RECOVERY_CHECKS_MIN {

@@ -81,16 +81,15 @@ async fn poll_free_space(mut disk: StoreDisk, local: &NodeContext) {
         };
         let Ok((back, space)) = spawn_blocking(look).await else { return };
         disk = back;
+
         let mut pause = SPACE_CHECK_INTERVAL;
         if let Ok(space) = space {
             local.memory.update(|findings| findings.disk = Some(space));
             log_disk_full_change(was_short, space, &path);
             was_short = space.is_short;
-            pause = if space.free_bytes < LOW_SPACE_BYTES {
-                LOW_SPACE_CHECK_INTERVAL
-            } else {
-                SPACE_CHECK_INTERVAL
-            };
+            if space.free_bytes < LOW_SPACE_BYTES {
+                pause = LOW_SPACE_CHECK_INTERVAL;
+            }
         }
         sleep(pause).await;
     }
@@ -124,9 +123,11 @@ async fn manage_nospace_alarm(local: &NodeContext) {
             // The total size still counts freed space, which kat's files give back.
             local.replica.settle().await;
         }
+
         let is_full = reaches_quota_percent(QUOTA_FULL_PERCENT, sizes.in_use, sizes.quota);
         let is_needed = is_short && !other_quorum_has_space(local, &mut short_others).await;
         update_alarms(local, is_full, is_needed).await;
+
         let may_hand_over =
             handed_over.is_none_or(|last| last.elapsed() >= LEADER_TRANSFER_INTERVAL_MIN);
         if is_short && !is_needed && may_hand_over && local.replica.status().is_leader {
@@ -134,12 +135,15 @@ async fn manage_nospace_alarm(local: &NodeContext) {
             handed_over = Some(Instant::now());
             local.replica.hand_over().await;
         }
+
         let purged = Some(reader.purged_revision());
         peak = peak.max(sizes.in_use);
         let must_defragment = is_short || needs_defrag_for_snapshot(local, peak);
         if purged != settled && (!must_defragment || local.replica.defragment().await) {
             settled = purged;
-            peak = if must_defragment { 0 } else { peak };
+            if must_defragment {
+                peak = 0;
+            }
         }
     }
 }
@@ -186,9 +190,10 @@ async fn update_alarms(local: &NodeContext, is_full: bool, is_short: bool) {
     if is_full || is_short {
         return;
     }
+
     let leads = local.replica.status().is_leader;
     for member in raised {
-        if member == own || leads && is_removed_or_disconnected(local, member) {
+        if member == own || (leads && is_removed_or_disconnected(local, member)) {
             propose_nospace_action(local, AlarmAction::Deactivate, member).await;
         }
     }
@@ -202,10 +207,14 @@ async fn other_quorum_has_space(local: &NodeContext, short: &mut BTreeSet<Member
     let is_connected = |id: &MemberId| *id != own && local.peers.active_since(*id).is_some();
     let others: Vec<_> = voters.iter().copied().filter(is_connected).collect();
     let answers = join_all(others.iter().map(|id| query_disk_nearly_full(local, *id))).await;
-    let is_short = |(id, answer): (&MemberId, Option<bool>)| {
-        answer.unwrap_or_else(|| short.contains(id)).then_some(*id)
-    };
-    *short = others.iter().zip(answers).filter_map(is_short).collect();
+
+    let mut now_short = BTreeSet::new();
+    for (id, answer) in others.iter().zip(answers) {
+        if answer.unwrap_or_else(|| short.contains(id)) {
+            now_short.insert(*id);
+        }
+    }
+    *short = now_short;
     others.len() - short.len() > voters.len() / 2
 }
 

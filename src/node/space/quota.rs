@@ -35,12 +35,14 @@ pub(super) async fn maintain_default_quota(local: &NodeContext) {
     let look = move || are_on_one_disk(&paths.data_dir, &paths.backup_path);
     let Ok(has_backups) = spawn_blocking(look).await else { return };
     let copies = if has_backups && local.config.spec.backup_interval_minutes > 0 { 3 } else { 2 };
+
     let data_dir = &local.paths.data_dir;
     let reader = local.replica.reader();
     let Ok(size) = disk_size(data_dir) else { return };
     let signed = |copies| i64::try_from(quota(size, copies)).unwrap_or(i64::MAX);
     let defaults = [None, Some(2), Some(3)].map(signed);
     let mut current = recorded(data_dir);
+
     loop {
         let is_higher = current.is_some_and(|current| current > copies);
         let lower = signed(Some(copies));
@@ -48,6 +50,7 @@ pub(super) async fn maintain_default_quota(local: &NodeContext) {
             record(&local.replica, data_dir, copies, lower).await;
             current = Some(copies);
         }
+
         // A non-default quota may have just been configured, and not be in the node record yet.
         let in_effect = reader.sizes().quota;
         if in_effect != signed(current)

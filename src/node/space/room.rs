@@ -67,15 +67,16 @@ pub(super) async fn monitor_snapshot_space(local: &NodeContext) {
         };
         let store = in_use();
         smallest = smallest.min(store);
-        let grown = Some(store - smallest)
-            .filter(|it| free < LOW_FREE_SPACE_BYTES && *it >= STORE_GROWTH_BYTES_MIN);
+        let growth = store - smallest;
+        let needs_room = free < LOW_FREE_SPACE_BYTES && growth >= STORE_GROWTH_BYTES_MIN;
+
         let room = |backups| free + reserve_file_bytes(&local.paths.data_dir) + backups;
-        if check.is_multiple_of(CHECKS_PER_BACKUP_SCAN) || room(0) < 4 * store || grown.is_some() {
+        if check.is_multiple_of(CHECKS_PER_BACKUP_SCAN) || room(0) < 4 * store || needs_room {
             let config = Arc::clone(&local.config);
             let paths = Arc::clone(&local.paths);
             let look = move || {
-                if let Some(grown) = grown {
-                    let needed = free + grown.min(LOW_FREE_SPACE_BYTES);
+                if needs_room {
+                    let needed = free + growth.min(LOW_FREE_SPACE_BYTES);
                     delete_backups(&config, &paths, needed, &mut is_space_held);
                 }
                 (reclaimable_backup_bytes(&paths), is_space_held)
@@ -83,7 +84,8 @@ pub(super) async fn monitor_snapshot_space(local: &NodeContext) {
             let Ok(found) = spawn_blocking(look).await else { return };
             (backups, is_space_held) = found;
         }
-        if grown.is_some() {
+
+        if needs_room {
             smallest = store;
         } else if !local.peers.is_receiving_snapshot() {
             let bytes = Transport::largest_snapshot(room(backups));

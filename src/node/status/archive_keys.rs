@@ -10,7 +10,8 @@ use kat_server::member::status::Row;
 
 /// Reports the key with which each member encrypts, if another member lacks one of them.
 pub(super) fn key_mismatch_problem(rows: &[Row]) -> Option<Problem> {
-    let members = Vec::from_iter(rows.iter().filter_map(|it| Some((it.name(), fingerprints(it)?))));
+    let members =
+        Vec::from_iter(rows.iter().filter_map(|row| Some((row.name(), fingerprints(row)?))));
     let is_shared = |key: &str| members.iter().all(|(_, keys)| keys.contains(&key));
     if members.iter().all(|(_, keys)| is_shared(keys[0])) {
         return None;
@@ -30,7 +31,10 @@ pub(super) fn describe_unchecked_keys(rows: &[Row]) -> Option<String> {
         details.contains_key("archive") && !details.contains_key("archiveKeys")
     };
     let names = Vec::from_iter(rows.iter().filter(is_silent).map(Row::name)).join(", ");
-    (!names.is_empty()).then(|| format!("the archive key of {names}: kat reports it from 0.7 on"))
+    if names.is_empty() {
+        return None;
+    }
+    Some(format!("the archive key of {names}: kat reports it from 0.7 on"))
 }
 
 /// Returns the fingerprints of a member's keys, if it has at least one.

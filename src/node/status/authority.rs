@@ -17,6 +17,7 @@ pub(super) fn ca_problems(nodes: &[(&str, &AuthorityFacts)], now: Timestamp) -> 
     let mut found = Vec::new();
     let mut add = |health, text: String, fix: &str| found.push(Problem::new(health, text, fix));
     let rotate = "replace it, and give clients new files: kat-agent cert rotate-ca";
+
     let first_end = nodes.iter().filter_map(|(_, facts)| facts.ends).min();
     if let Some(left) = first_end.map(|end| end.as_second() - now.as_second()) {
         let time = duration(left.unsigned_abs());
@@ -33,6 +34,7 @@ pub(super) fn ca_problems(nodes: &[(&str, &AuthorityFacts)], now: Timestamp) -> 
             _ => {}
         }
     }
+
     if nodes.iter().any(|(_, facts)| facts.is_renewed) {
         let text = "the CA had expired or was not yet valid, and the nodes have renewed it: \
                     clients with the old ca.crt cannot connect";
@@ -43,6 +45,7 @@ pub(super) fn ca_problems(nodes: &[(&str, &AuthorityFacts)], now: Timestamp) -> 
         let text = "a rotation of the CA is not complete, and the old CA is still trusted";
         add(Health::Ok, text.to_owned(), "see why: kat-agent cert rotate-ca --dry-run");
     }
+
     for (name, facts) in nodes {
         if let Some((what, fix)) = &facts.failure {
             add(Health::Degraded, format!("certificates of {name}: {what}"), fix);

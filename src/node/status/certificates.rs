@@ -32,41 +32,46 @@ pub(super) fn client_expiry_problems(
     setup: ClusterSetup,
 ) -> Vec<Problem> {
     let mut found = BTreeMap::<_, (i64, BTreeSet<IpAddr>)>::new();
-    for it in rows.iter().flat_map(|row| &row.extra.notes.certificates) {
-        let (_, addresses) = found.entry((it.ends, &it.name)).or_insert((it.begins, [].into()));
-        addresses.extend(it.address);
+    for certificate in rows.iter().flat_map(|row| &row.extra.notes.certificates) {
+        let entry = found.entry((certificate.ends, &certificate.name));
+        let (_, addresses) = entry.or_insert((certificate.begins, BTreeSet::new()));
+        addresses.extend(certificate.address);
     }
-    let problem =
-        |((ends, name), (begins, addresses)): ((i64, &String), (i64, BTreeSet<IpAddr>))| {
-            let left = Some(ends - now.as_second()).filter(|left| *left < EXPIRES_SOON_SECONDS)?;
-            let shown: Vec<String> =
-                addresses.iter().take(LISTED_ADDRESSES_MAX).map(ToString::to_string).collect();
-            let from = match addresses.len() {
-                0 => String::new(),
-                1..=LISTED_ADDRESSES_MAX => format!(" at {}", shown.join(", ")),
-                all => format!(" at {} and {} more", shown.join(", "), all - LISTED_ADDRESSES_MAX),
-            };
-            let time = duration(left.unsigned_abs());
-            let when =
-                if left < 0 { format!("expired {time} ago") } else { format!("expires in {time}") };
-            let fix = setup.choose_advice(
-                "give that client a new one: kat-agent cert NAME; if it is unused: kat-agent cert \
+
+    let mut problems = Vec::new();
+    for ((ends, name), (begins, addresses)) in found {
+        let left = ends - now.as_second();
+        if EXPIRES_SOON_SECONDS <= left {
+            continue;
+        }
+
+        let from = describe_addresses(&addresses);
+        let time = duration(left.unsigned_abs());
+        let when =
+            if left < 0 { format!("expired {time} ago") } else { format!("expires in {time}") };
+        let text = format!("the client certificate of {name}{from} {when}");
+        let fix = setup.choose_advice(
+            "give that client a new one: kat-agent cert NAME; if it is unused: kat-agent cert \
              revoke NAME",
-                "renew it, and restart the client: it cannot connect again after that time",
-            );
-            let health = if left < overdue_threshold_seconds(ends - begins) {
-                Health::Degraded
-            } else {
-                Health::Ok
-            };
-            Some(Problem::new(
-                health,
-                format!("the client certificate of {name}{from} {when}"),
-                fix,
-            ))
-        };
-    let mut problems: Vec<_> = found.into_iter().filter_map(problem).collect();
+            "renew it, and restart the client: it cannot connect again after that time",
+        );
+        let is_overdue = left < overdue_threshold_seconds(ends - begins);
+        let health = if is_overdue { Health::Degraded } else { Health::Ok };
+        problems.push(Problem::new(health, text, fix));
+    }
+
     problems.sort_by_key(|problem| std::cmp::Reverse(problem.health));
     problems.truncate(LISTED_CERTIFICATES_MAX);
     problems
+}
+
+/// Returns the words that name a client's addresses after its name; empty if none is known.
+fn describe_addresses(addresses: &BTreeSet<IpAddr>) -> String {
+    let shown: Vec<String> =
+        addresses.iter().take(LISTED_ADDRESSES_MAX).map(ToString::to_string).collect();
+    match addresses.len() {
+        0 => String::new(),
+        1..=LISTED_ADDRESSES_MAX => format!(" at {}", shown.join(", ")),
+        all => format!(" at {} and {} more", shown.join(", "), all - LISTED_ADDRESSES_MAX),
+    }
 }

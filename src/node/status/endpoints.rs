@@ -30,7 +30,7 @@ pub(super) fn add_endpoint_problems(
         };
         match verdict.nodes.iter().find(is_same) {
             None => foreign.push(url),
-            Some(row) if asked.is_current || row.role == Role::Learner && row.fault.is_none() => {
+            Some(row) if asked.is_current || (row.role == Role::Learner && row.fault.is_none()) => {
                 verdict.endpoints.push((url, row.member.clone()));
             }
             Some(row) if is_reported(row) || !verdict.has_quorum => {}
@@ -40,11 +40,14 @@ pub(super) fn add_endpoint_problems(
     if verdict.endpoints.is_empty() {
         verdict.endpoints.extend(first.url.clone().map(|url| (url, first.member.clone())));
     }
+
     for (url, why) in refusals {
-        if !verdict.nodes.iter().any(|it| is_reported(it) && it.extra.client_urls.contains(url)) {
+        if !verdict.nodes.iter().any(|row| is_reported(row) && row.extra.client_urls.contains(url))
+        {
             failed.push(format!("{url} ({})", reason(&cause(why))));
         }
     }
+
     if !foreign.is_empty() {
         let urls = foreign.join(", ");
         let name = &verdict.seen_by;

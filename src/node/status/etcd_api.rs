@@ -96,6 +96,7 @@ impl EtcdApiChecks {
             .into_iter()
             .map(|url| check_member(remote.connection_to(url), cluster, remote.timeout / 2))
             .collect();
+
         let mut looks = EtcdApiChecks { found: BTreeMap::new(), failed: BTreeMap::new() };
         while !wanted.iter().all(|row| looks.found.contains_key(&row.member))
             && let Some((url, outcome)) = asked.next().await
@@ -105,22 +106,20 @@ impl EtcdApiChecks {
                 Err(why) => drop(looks.failed.insert(url, why)),
             }
         }
+
+        // An election fails all reads for a while, so they are repeated until it must have ended.
         let first_read = begin.elapsed().saturating_sub(APPLY_WITHIN);
         while looks.may_be_electing(all) {
             let tried_seconds = begin.elapsed().saturating_sub(first_read).as_secs();
-            looks.found.values_mut().for_each(|look| look.tried_seconds = tried_seconds);
+            for look in looks.found.values_mut() {
+                look.tried_seconds = tried_seconds;
+            }
             if tried_seconds >= ELECTION_MAX {
                 break;
             }
             sleep(READ_RETRY_DELAY).await;
-            join_all(
-                looks
-                    .found
-                    .values_mut()
-                    .map(EtcdMemberCheck::retry_read_and_status)
-                    .collect::<Vec<_>>(),
-            )
-            .await;
+            let retries = looks.found.values_mut().map(EtcdMemberCheck::retry_read_and_status);
+            join_all(retries.collect::<Vec<_>>()).await;
         }
         looks
     }
@@ -149,7 +148,7 @@ impl EtcdApiChecks {
         let is_current = |look: &EtcdMemberCheck| matches!(look.read, Some(Ok(())));
         let best = able.min_by_key(|look| !is_current(look))?;
         let is_stale = matches!(best.read, Some(Err(_))) && self.found.values().any(is_current);
-        (!is_stale).then(|| Arc::clone(&best.connection))
+        if is_stale { None } else { Some(Arc::clone(&best.connection)) }
     }
 
     /// Fills every member's status row from the checks. Returns whether the cluster is still
@@ -159,19 +158,22 @@ impl EtcdApiChecks {
         rows: &mut [Row],
         asked: &Connection,
     ) -> Result<bool, Report> {
-        let refusals = self.found.values().flat_map(|look| {
-            let read = look.read.as_ref().and_then(|read| read.as_ref().err());
-            read.into_iter()
-                .chain(look.migration.as_ref().err())
-                .map(move |why| (&look.connection.url, why))
-        });
-        let refusals = refusals.filter(|(_, why)| is_denied(why));
-        let failed = self.failed.iter().filter(|_| self.found.is_empty());
-        let refusals: Vec<_> =
-            refusals.chain(failed).map(|(url, why)| (url.clone(), why.clone())).collect();
+        let mut refusals = Vec::new();
+        for look in self.found.values() {
+            let read_error = look.read.as_ref().and_then(|read| read.as_ref().err());
+            for why in [read_error, look.migration.as_ref().err()].into_iter().flatten() {
+                if is_denied(why) {
+                    refusals.push((look.connection.url.clone(), why.clone()));
+                }
+            }
+        }
+        if self.found.is_empty() {
+            refusals.extend(self.failed.iter().map(|(url, why)| (url.clone(), why.clone())));
+        }
         if !refusals.is_empty() {
             return Err(endpoints_error("status", &refusals));
         }
+
         let this = self.found.iter().max_by_key(|(_, look)| look.connection.url == asked.url);
         let has_quorum = self.found.values().any(|look| matches!(look.read, Some(Ok(()))));
         for row in &mut *rows {
@@ -183,6 +185,7 @@ impl EtcdApiChecks {
                 mark_unreached(row, self.unreachable_reason(row), has_quorum);
             }
         }
+
         let is_finished =
             |look: &EtcdMemberCheck| look.migration.as_ref().is_ok_and(|it| it.was_finished);
         Ok(!self.found.values().any(is_finished))
@@ -229,7 +232,9 @@ fn mark_unreached(
         node.fault = Some(Fault::Unreachable);
         row.extra.notes.fact(UNCHECKED_REASON_KEY, &reason);
     } else {
-        (node.state, node.fault, node.reason) = (MemberState::Down, Some(fault), Some(reason));
+        node.state = MemberState::Down;
+        node.fault = Some(fault);
+        node.reason = Some(reason);
     }
 }
 
@@ -248,6 +253,7 @@ async fn check_member(
     if header.cluster_id != cluster.0 {
         return (url, Err(Status::not_found("a member of another cluster answers there")));
     }
+
     // No cluster has the id 0, so this call changes nothing.
     let finish = FinishRequest { cluster_id: 0 };
     let (read, ping, migration) = tokio::join!(
@@ -255,6 +261,7 @@ async fn check_member(
         send_query(&connection, "ping", Bytes::from_static(b"null"), limit),
         connection.call("/kat.migration.Migration/Finish", finish, limit),
     );
+
     let has_queries = ping.is_ok();
     let look =
         EtcdMemberCheck { connection, status, read, tried_seconds: 0, has_queries, migration };

@@ -24,32 +24,42 @@ pub fn direct(
     let names_all = !verdict.endpoints.is_empty()
         && (verdict.nodes.iter().any(|row| !serves(&row))
             || verdict.nodes.iter().all(|row| named(row).is_some()));
+
     let urls = verdict.nodes.iter().filter(serves).filter_map(|row| {
-        let advertised = row.extra.client_urls.first().filter(|_| names_all);
+        let advertised = if names_all { row.extra.client_urls.first() } else { None };
         named(row).map(|(url, _)| url).or(advertised).map(String::as_str)
     });
     let mut urls = Vec::from_iter(urls).join(",");
     if urls.is_empty() {
         urls = Vec::from_iter(verdict.endpoints.iter().map(|(url, _)| &**url)).join(",");
     }
+
     let directed = |fix: &str| {
         let (words, commands) = fix.split_at(fix.rfind(": etcdctl ")? + 2);
         // Other text is a name, or the advice of an earlier release.
         let marks = if commands.starts_with("etcdctl role ") { " -;/._" } else { " -;" };
-        commands.chars().all(|it| it.is_ascii_alphanumeric() || marks.contains(it)).then_some(())?;
-        let mut variables = match urls.is_empty() {
-            true => of_node(commands.contains("--cluster"))?,
-            false => vec![("ETCDCTL_ENDPOINTS", urls.clone())],
+        if !commands.chars().all(|c| c.is_ascii_alphanumeric() || marks.contains(c)) {
+            return None;
+        }
+
+        let mut variables = if urls.is_empty() {
+            of_node(commands.contains("--cluster"))?
+        } else {
+            vec![("ETCDCTL_ENDPOINTS", urls.clone())]
         };
+
         variables.extend(credentials.iter().map(|(name, value)| (&**name, value.clone())));
         if commands.contains("compact") || commands.contains("defrag") {
             variables.push(("ETCDCTL_COMMAND_TIMEOUT", "5m".to_owned()));
         }
-        let set = variables.iter().map(|(name, it)| format!(" {name}={}", quoted(it.as_ref())));
+
+        let set =
+            variables.iter().map(|(name, value)| format!(" {name}={}", quoted(value.as_ref())));
         // The URLs that the members advertise may be out of this machine's reach.
         let commands = if names_all { &commands.replace(" --cluster", "") } else { commands };
         Some(format!("{words}(export{}; {commands})", String::from_iter(set)))
     };
+
     for problem in &mut verdict.problems {
         if let Some(fix) = directed(&problem.fix) {
             problem.fix = fix;

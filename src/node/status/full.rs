@@ -21,27 +21,36 @@ pub(super) const DISARM_COMMAND: &str = "etcdctl alarm disarm";
 /// Returns the problem for stores above the quota's warning threshold. `has_alarm` is whether there
 /// is a `NOSPACE` alarm that no full disk explains.
 pub(super) fn full_store_problem(status: &Verdict, has_alarm: bool) -> Option<Problem> {
-    let is_full =
-        |it: &&NodeFacts| quota_used_percent(it).map_or(has_alarm, |it| it > WARNING_PERCENT);
-    let full: Vec<_> = status.member_facts().filter(is_full).collect();
-    let Some(worst) = full
-        .iter()
-        .max_by_key(|it| (full_store_cause(it), it.history.is_some(), quota_used_percent(it)))
-    else {
-        let text = format!("{NOSPACE_ALARM_TEXT}, though the members that answer have space");
-        return has_alarm
-            .then(|| Problem::new(Health::Critical, text, format!("clear it: {DISARM_COMMAND}")));
+    let is_full = |facts: &&NodeFacts| match quota_used_percent(facts) {
+        Some(percent) => percent > WARNING_PERCENT,
+        None => has_alarm,
     };
-    let names = Vec::from_iter(full.iter().map(|it| &*it.name)).join(", ");
-    let [used, quota] = [worst.store_bytes, worst.quota_bytes].map(|it| size(it.unsigned_abs()));
-    let share = quota_used_percent(worst).map(|it| format!(", {it}% of its quota of {quota}"));
-    let share = share.unwrap_or_default();
+    let full: Vec<_> = status.member_facts().filter(is_full).collect();
+    let worst = full.iter().max_by_key(|facts| {
+        (full_store_cause(facts), facts.history.is_some(), quota_used_percent(facts))
+    });
+    let Some(worst) = worst else {
+        if !has_alarm {
+            return None;
+        }
+        let text = format!("{NOSPACE_ALARM_TEXT}, though the members that answer have space");
+        return Some(Problem::new(Health::Critical, text, format!("clear it: {DISARM_COMMAND}")));
+    };
+
+    let names = Vec::from_iter(full.iter().map(|facts| &*facts.name)).join(", ");
+    let used = size(worst.store_bytes.unsigned_abs());
+    let quota = size(worst.quota_bytes.unsigned_abs());
+    let share = match quota_used_percent(worst) {
+        Some(percent) => format!(", {percent}% of its quota of {quota}"),
+        None => String::new(),
+    };
     let fix = full_store_advice(status, worst, has_alarm);
     let text = format!("the store of {names} has {used}{share}{}", describe_store_contents(worst));
-    Some(match has_alarm {
-        true => Problem::new(Health::Critical, format!("{NOSPACE_ALARM_TEXT}: {text}"), fix),
-        false => Problem::new(Health::Degraded, text, fix),
-    })
+    if has_alarm {
+        Some(Problem::new(Health::Critical, format!("{NOSPACE_ALARM_TEXT}: {text}"), fix))
+    } else {
+        Some(Problem::new(Health::Degraded, text, fix))
+    }
 }
 
 /// Returns a store's size in percent of its quota; `None` for etcd before 3.6, which reports no
@@ -83,20 +92,23 @@ fn full_store_advice(status: &Verdict, worst: &NodeFacts, has_alarm: bool) -> St
     let largest = status.member_facts().map(|it| it.store_bytes.unsigned_abs()).max().unwrap_or(0);
     let mib = (2 * largest).div_ceil(1 << 20);
     let has_nodes = status.setup == ClusterSetup::Nodes;
-    let raise = match has_nodes {
-        true => format!("set storeQuotaMiB: {mib} in cluster.kat (then: kat-agent config apply)"),
-        false => format!(
+    let raise = if has_nodes {
+        format!("set storeQuotaMiB: {mib} in cluster.kat (then: kat-agent config apply)")
+    } else {
+        format!(
             "restart one member at a time with --quota-backend-bytes={} (if it has \
              ETCD_QUOTA_BACKEND_BYTES or a --config-file, put the value there instead; embedded: \
              quota_bytes)",
             mib << 20
-        ),
+        )
     };
+
     let revision = status.member_facts().map(|it| it.revision).max().unwrap_or(0);
     let compact = format!("etcdctl compact --physical {revision}");
     // A node gives freed space back, and clears its alarm, by itself.
-    let defrag = (!has_nodes).then_some("etcdctl defrag --cluster");
-    let disarm = (!has_nodes && has_alarm).then_some(DISARM_COMMAND);
+    let defrag = if has_nodes { None } else { Some("etcdctl defrag --cluster") };
+    let disarm = if !has_nodes && has_alarm { Some(DISARM_COMMAND) } else { None };
+
     let setting = status.setup.choose_advice("storeCompactionHours", "--auto-compaction-retention");
     let loss = compaction_loss_warning(status);
     let (words, commands) = match full_store_cause(worst) {
@@ -120,10 +132,13 @@ fn full_store_advice(status: &Verdict, worst: &NodeFacts, has_alarm: bool) -> St
             (format!("{choice}. Otherwise, with room on the disks, {raise}{then}"), [None; 2])
         }
     };
+
     let has_learner = status.nodes.iter().any(|row| row.is_up() && row.role == Role::Learner);
-    let words = match commands[1].is_some() && has_learner {
-        true => format!("a learner frees no space until you promote it. On the voters, {words}"),
-        false => words,
+    let defragments = commands[1].is_some();
+    let words = if defragments && has_learner {
+        format!("a learner frees no space until you promote it. On the voters, {words}")
+    } else {
+        words
     };
     let commands: Vec<_> = commands.into_iter().flatten().chain(disarm).collect();
     if commands.is_empty() { words } else { format!("{words}: {}", commands.join("; ")) }
@@ -135,8 +150,9 @@ fn compaction_loss_warning(status: &Verdict) -> &'static str {
     let rows = || status.nodes.iter().filter(|row| row.is_up());
     let archives = Vec::from_iter(rows().filter_map(|row| row.extra.notes.details.get("archive")));
     // The journal keeps compacted revisions for minutes, and not while the archive fails.
-    let lags = |it: &&Value| {
-        !it["problem"].is_null() || it["behindSeconds"].as_u64() > Some(ARCHIVE_LAG_SECONDS_MAX)
+    let lags = |archive: &&Value| {
+        !archive["problem"].is_null()
+            || archive["behindSeconds"].as_u64() > Some(ARCHIVE_LAG_SECONDS_MAX)
     };
     if archives.iter().any(lags) {
         ". The archive is behind, and may get a gap: if writes can wait, let it catch up first"

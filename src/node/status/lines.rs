@@ -33,6 +33,7 @@ fn merged_member_lines(rows: &[Row]) -> Vec<Line> {
             parts.entry(heading.clone()).or_default().push(format!("{} {text}", row.name()));
         }
     }
+
     let mut lines = Vec::new();
     for (heading, parts) in parts {
         if UNMERGED_HEADINGS.contains(&heading.as_str()) {
@@ -61,6 +62,7 @@ fn no_backups_line(rows: &[Row]) -> Option<Line> {
             && row.fresh().is_some_and(|facts| saves_none(facts) && facts.backup.is_none())
             && !row.extra.notes.details.contains_key("archive")
     };
+
     let text = "none: no member saves snapshots or writes an archive (docs/backups.md)";
     let line = Line { heading: "Backups".to_owned(), text: text.to_owned() };
     (!rows.is_empty() && rows.iter().all(has_none)).then_some(line)
@@ -69,12 +71,15 @@ fn no_backups_line(rows: &[Row]) -> Option<Line> {
 /// Returns a text that names the voters whose connections to the other voters could not be checked;
 /// `None` if there are none.
 fn describe_unchecked_links(rows: &[Row]) -> Option<String> {
-    let is_silent =
-        |row: &&Row| row.checks().is_none_or(|it| it.reached.is_empty() && it.unreached.is_empty());
+    let is_silent = |row: &&Row| {
+        row.checks().is_none_or(|checks| checks.reached.is_empty() && checks.unreached.is_empty())
+    };
     let voters = rows.iter().filter(|row| is_responding_voter(row));
     let names = Vec::from_iter(voters.clone().filter(is_silent).map(Row::name)).join(", ");
-    (voters.count() > 2 && !names.is_empty())
-        .then(|| format!("the connections from {names} to the other voters"))
+    if voters.count() <= 2 || names.is_empty() {
+        return None;
+    }
+    Some(format!("the connections from {names} to the other voters"))
 }
 
 /// Returns a text that names the stock etcd members whose quota is unknown; `None` if there are
@@ -83,5 +88,8 @@ fn describe_unchecked_quotas(rows: &[Row]) -> Option<String> {
     let stock = rows.iter().filter(|row| row.extra.program == Some(Program::Etcd));
     let unknown = stock.filter(|row| row.fresh().is_some_and(|facts| facts.quota_bytes == 0));
     let names = Vec::from_iter(unknown.map(Row::name)).join(", ");
-    (!names.is_empty()).then(|| format!("the quota of {names}: etcd reports it from 3.6 on"))
+    if names.is_empty() {
+        return None;
+    }
+    Some(format!("the quota of {names}: etcd reports it from 3.6 on"))
 }

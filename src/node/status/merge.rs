@@ -16,9 +16,11 @@ pub(super) fn merge_similar(problems: Vec<Problem>, rows: &[Row]) -> Vec<Problem
         for (merged, texts) in &mut groups {
             if (merged.health, &merged.fix) != (problem.health, &problem.fix) {
                 continue;
-            } else if texts.contains(&problem.text) {
+            }
+            if texts.contains(&problem.text) {
                 continue 'next;
             }
+
             texts.push(problem.text.clone());
             if let Some(text) = merge_sentences(texts, rows) {
                 merged.text = text;
@@ -49,7 +51,8 @@ fn merge_sentences(texts: &[String], rows: &[Row]) -> Option<String> {
         } else {
             return None;
         };
+        // The first text supplies the punctuation that was trimmed.
         merged.push(word + &texts[0][at][words[0].len()..]);
     }
-    (names == 1).then(|| merged.join(" "))
+    if names == 1 { Some(merged.join(" ")) } else { None }
 }

@@ -28,12 +28,11 @@ pub(super) fn resolve_phase(rows: &mut [Row], is_compatible: bool) -> Option<Mig
             _ => extra.is_way_back_closed,
         };
     }
-    match is_compatible {
-        true => {
-            Some(if runs_kat { MigrationPhase::Compatible } else { MigrationPhase::NotStarted })
-        }
-        false => is_closed.then_some(MigrationPhase::Finished),
+
+    if !is_compatible {
+        return is_closed.then_some(MigrationPhase::Finished);
     }
+    Some(if runs_kat { MigrationPhase::Compatible } else { MigrationPhase::NotStarted })
 }
 
 /// Returns the status lines for a migration: its phase, each member's program, and which members
@@ -73,10 +72,13 @@ fn format_member_groups<T: PartialEq>(
     property: &dyn Fn(&Row) -> Option<T>,
     titles: [(&str, T); 3],
 ) -> String {
-    let group = |(title, value): (&str, T)| {
+    let mut groups = Vec::new();
+    for (title, value) in titles {
         let those = rows.iter().filter(|row| property(row).as_ref() == Some(&value));
         let names: Vec<_> = those.map(Row::name).collect();
-        (!names.is_empty()).then(|| format!("{title} {}", names.join(", ")))
-    };
-    titles.into_iter().filter_map(group).collect::<Vec<_>>().join("; ")
+        if !names.is_empty() {
+            groups.push(format!("{title} {}", names.join(", ")));
+        }
+    }
+    groups.join("; ")
 }

@@ -53,6 +53,7 @@ pub(super) async fn admin_and_public_status(
     own::cache_client_certificates(local);
     own::cache_service_state(local);
     let mut survey = Box::pin(local.observer.survey()).await;
+
     let judge = |survey| {
         let name = record.cluster_name.clone();
         let uid = record.uid.clone();
@@ -62,6 +63,7 @@ pub(super) async fn admin_and_public_status(
         }
         verdict
     };
+
     let whole = judge(survey.clone());
     if is_store_private(local) {
         survey.hide_names();
@@ -74,7 +76,9 @@ pub(super) async fn admin_and_public_status(
 /// Overwrites the status of a node whose cluster was replaced, and which is about to exit. No other
 /// advice applies.
 fn mark_cluster_replaced(status: &mut Verdict, report: Report) {
-    (status.health, status.has_quorum, status.tolerates) = (Health::Critical, false, 0);
+    status.health = Health::Critical;
+    status.has_quorum = false;
+    status.tolerates = 0;
     status.summary = format!("REPLACED: {}", report.what);
     let fix = report.fix.replace('\n', "   ");
     status.problems = vec![Problem::new(Health::Critical, report.what, fix)];
@@ -106,8 +110,12 @@ fn update_health_gauges(local: &NodeContext, status: &Verdict) {
             count(status.tolerates),
         ),
     ];
-    let complaint = (status.health != Health::Ok).then(|| status.summary.clone());
-    local.memory.update(|findings| (findings.complaint, findings.cluster) = (complaint, gauges));
+
+    let complaint = if status.health == Health::Ok { None } else { Some(status.summary.clone()) };
+    local.memory.update(|findings| {
+        findings.complaint = complaint;
+        findings.cluster = gauges;
+    });
 }
 
 #[cfg(test)]

@@ -17,12 +17,14 @@ pub(super) fn address_change_problems(status: &Verdict) -> Option<Vec<Problem>> 
     if status.has_quorum || answering > status.voters / 2 {
         return None;
     }
+
     let this = status.nodes.iter().find(|node| node.is_this)?;
     let now = &this.fresh()?.peer_urls;
     let parsed = |urls: &[String]| urls.iter().map(|it| Endpoint::parse(it)).collect::<Vec<_>>();
     if now.is_empty() || this.peer_urls.is_empty() || parsed(now) == parsed(&this.peer_urls) {
         return None;
     }
+
     let old = this.peer_urls.join(", ");
     let new = now.join(", ");
     let text = format!(
@@ -33,12 +35,9 @@ pub(super) fn address_change_problems(status: &Verdict) -> Option<Vec<Problem>> 
     let fix = "if the others have moved too, name the new address of one of them: kat-agent \
                reconnect ADDRESS";
     let down = status.nodes.iter().filter(|node| !node.is_up());
-    Some(
-        [Problem::new(Health::Critical, text, fix)]
-            .into_iter()
-            .chain(down.map(unreachable_member_problem))
-            .collect(),
-    )
+    let mut problems = vec![Problem::new(Health::Critical, text, fix)];
+    problems.extend(down.map(unreachable_member_problem));
+    Some(problems)
 }
 
 fn unreachable_member_problem(node: &Row) -> Problem {
@@ -61,16 +60,25 @@ pub(super) fn wrong_address_problem(facts: &NodeFacts, has_quorum: bool) -> Opti
     }
     // A different address is correct behind a port-forwarding router, so report it only on a
     // failure.
-    let listening = facts.listen_address.filter(|_| facts.is_unreached || !has_quorum)?;
+
+    if has_quorum && !facts.is_unreached {
+        return None;
+    }
+    let listening = facts.listen_address?;
     let url = Endpoint::parse(facts.peer_urls.first()?).ok()?;
     let host = url.host()?;
-    let is_other = host.parse::<IpAddr>().map_or(facts.is_unreached, |ip| ip != listening);
-    is_other.then(|| {
-        let text = format!("{name} advertises {host}, and its machine has the address {listening}");
-        let fix = format!(
-            "unless {host} leads to that machine, set advertiseAddress to auto or to {listening} \
-             there, and restart the node"
-        );
-        Problem::new(Health::Degraded, text, fix)
-    })
+    let is_other = match host.parse::<IpAddr>() {
+        Ok(ip) => ip != listening,
+        Err(_) => facts.is_unreached,
+    };
+    if !is_other {
+        return None;
+    }
+
+    let text = format!("{name} advertises {host}, and its machine has the address {listening}");
+    let fix = format!(
+        "unless {host} leads to that machine, set advertiseAddress to auto or to {listening} \
+         there, and restart the node"
+    );
+    Some(Problem::new(Health::Degraded, text, fix))
 }

@@ -12,7 +12,6 @@ use super::pending;
 use crate::context::facts::{Health, KatLeader, NodeFacts, Role};
 use crate::context::memory::CLAIM_BACKUP_PATH_HINT;
 use crate::context::node::NodeContext;
-use crate::data_dir::state_file::NodeRecord;
 use crate::pki::CertificateLedger;
 use kat_core::replica::Replica;
 use kat_core::tasks::spawn_blocking;
@@ -35,17 +34,20 @@ pub(crate) fn register_node_facts(local: &NodeContext) {
     local.observer.complete_with(move |facts| with_node_facts(own.clone(), facts).boxed());
     let own = local.clone();
     local.observer.add(move |notes| add_foreign_address_notice(&own, notes));
+
     let memory = local.memory.clone();
     let paths = local.paths.clone();
     local.observer.add(move |notes| {
         let issued = memory.findings().client_certificates;
         let now = Timestamp::now().as_second();
         notes.certificates.extend(issued.into_iter().filter(|it| it.ends > now));
+
         if let Some(Report { what, why, fix, .. }) = memory.findings().backup_failure {
             let why = why.map(|why| format!(": {why}")).unwrap_or_default();
             let text = format!("the last backup of {} has failed: {what}{why}", notes.name());
             notes.problem(Health::Degraded, text, fix.replace('\n', "   "));
         }
+
         if memory.findings().is_service_disabled {
             let text = format!(
                 "the service of {} is not enabled: it will not start after a reboot",
@@ -53,6 +55,7 @@ pub(crate) fn register_node_facts(local: &NodeContext) {
             );
             notes.problem(Health::Ok, text, "run there: systemctl enable kat-agent");
         }
+
         if let Some(directory) = memory.findings().backups_elsewhere {
             let name = notes.name();
             let own = directory.display();
@@ -97,9 +100,10 @@ pub(super) fn cache_client_certificates(local: &NodeContext) {
 
 fn newest_client_certificates(ledger: &CertificateLedger) -> Vec<ClientCertificate> {
     let mut newest = BTreeMap::new();
-    for client in
-        ledger.clients.values().filter(|it| !ledger.is_client_revoked(&it.name, it.issued))
-    {
+    for client in ledger.clients.values() {
+        if ledger.is_client_revoked(&client.name, client.issued) {
+            continue;
+        }
         let times = newest.entry(client.name.clone()).or_insert((i64::MIN, 0));
         *times = (*times).max((client.expires, client.issued));
     }
@@ -123,7 +127,7 @@ async fn with_node_facts(local: NodeContext, facts: NodeFacts) -> NodeFacts {
         certificate_days: spec.cert_lifetime_days,
         backup: findings.backup,
         backed_up: findings.backed_up,
-        backup_interval_minutes: Some(spec.backup_interval_minutes).filter(|_| is_voter),
+        backup_interval_minutes: if is_voter { Some(spec.backup_interval_minutes) } else { None },
         kat_leader,
         peer_urls: local.location.peer_urls(),
         listen_address: Some(local.location.current_config().address.ip),
@@ -136,18 +140,25 @@ async fn with_node_facts(local: NodeContext, facts: NodeFacts) -> NodeFacts {
 /// Reads the KAT Leader on a blocking thread: the disk may hang, and the calling thread may carry
 /// raft messages.
 async fn read_kat_leader(local: &NodeContext) -> Option<KatLeader> {
-    let may_read = local.replica.stall().is_none();
+    if local.replica.stall().is_some() {
+        return None;
+    }
     let local = local.clone();
-    let read = may_read.then(|| spawn_blocking(move || read_kat_leader_blocking(&local)))?;
+    let read = spawn_blocking(move || read_kat_leader_blocking(&local));
     timeout(KAT_LEADER_READ_TIMEOUT, read).await.ok()?.ok()?
 }
 
 /// Reads the KAT Leader from the local store. Only the leader's own node knows since when it leads.
 fn read_kat_leader_blocking(local: &NodeContext) -> Option<KatLeader> {
     let name = kat_leader_name(&local.replica)?;
-    let held = |record: NodeRecord| record.election_key;
-    let held = (name == local.config.node_name).then(|| local.read_record().ok().and_then(held));
-    Some(KatLeader { name, since: held.flatten().and_then(|key| key.since) })
+    let mut since = None;
+    if name == local.config.node_name
+        && let Ok(record) = local.read_record()
+        && let Some(key) = record.election_key
+    {
+        since = key.since;
+    }
+    Some(KatLeader { name, since })
 }
 
 /// Returns the KAT Leader's name, which is the value of the oldest election key in the local store.

@@ -43,6 +43,7 @@ fn find_all_problems(status: &Verdict) -> Vec<Problem> {
     found.extend(alarm_problems(status, setup));
     found.extend(rows.iter().filter_map(voters::unchecked_member_problem));
     found.extend(rows.iter().flat_map(|row| row.extra.notes.problems.clone()));
+
     found.extend(certificates::client_expiry_problems(rows, status.now, setup));
     found.extend(quotas::quota_mismatch_problem(rows));
     found.extend(quotas::memory_mismatch_problem(rows));
@@ -50,6 +51,7 @@ fn find_all_problems(status: &Verdict) -> Vec<Problem> {
     let authorities: Vec<_> = status.member_facts().map(|it| (&*it.name, &it.authority)).collect();
     found.extend(authority::ca_problems(&authorities, status.now));
     found.extend(room::snapshot_space_problems(status, setup));
+
     let up = rows.iter().filter(|node| node.is_up());
     for facts in status.member_facts() {
         found.extend(moved::wrong_address_problem(facts, status.has_quorum));
@@ -70,14 +72,14 @@ fn alarm_problems(status: &Verdict, setup: ClusterSetup) -> Vec<Problem> {
     let mut is_at_quota = false;
     let alarms = newest.iter().flat_map(|facts| &facts.alarms);
     let is_corrupt = alarms.clone().any(|alarm| alarm.kind == "CORRUPT");
+
+    // `etcdctl alarm disarm` clears every alarm, and would hide a `CORRUPT` one.
     let safe = |fix: &str| {
-        if is_corrupt && fix.ends_with(full::DISARM_COMMAND) {
-            RESOLVE_CORRUPT_FIRST_HINT
-        } else {
-            fix
-        }
-        .to_owned()
+        let would_clear_corrupt = is_corrupt && fix.ends_with(full::DISARM_COMMAND);
+        let fix = if would_clear_corrupt { RESOLVE_CORRUPT_FIRST_HINT } else { fix };
+        fix.to_owned()
     };
+
     for alarm in alarms {
         let node = status.nodes.iter().find(|node| node.member == alarm.member);
         let name = node.map_or(&*alarm.member, Row::name);
@@ -105,10 +107,10 @@ fn alarm_problems(status: &Verdict, setup: ClusterSetup) -> Vec<Problem> {
         };
         found.push(Problem::new(Health::Critical, format!("alarm {}: {text}", alarm.kind), fix));
     }
-    found.extend(
-        full::full_store_problem(status, is_at_quota)
-            .map(|it| Problem { fix: safe(&it.fix), ..it }),
-    );
+
+    if let Some(problem) = full::full_store_problem(status, is_at_quota) {
+        found.push(Problem { fix: safe(&problem.fix), ..problem });
+    }
     found
 }
 
@@ -121,7 +123,11 @@ fn free_bytes_if_low(facts: &NodeFacts) -> Option<u64> {
 /// already. Without the alarm, the other members have enough space for the cluster.
 fn full_disk_problem(facts: &NodeFacts) -> Option<Problem> {
     let is_own = |alarm: &Alarm| alarm.kind == "NOSPACE" && alarm.member == facts.member;
-    let free = free_bytes_if_low(facts).filter(|_| !facts.alarms.iter().any(is_own))?;
+    let free = free_bytes_if_low(facts)?;
+    if facts.alarms.iter().any(is_own) {
+        return None;
+    }
+
     let text = format!(
         "the disk of {} is nearly full: {} are free, and the node exits when it is full",
         facts.name,
@@ -155,18 +161,21 @@ fn certificate_expiry_problem(
 fn slow_disk_problem(facts: &NodeFacts, setup: ClusterSetup) -> Option<Problem> {
     let millis = facts.sync_p99_millis?;
     let heartbeat = facts.heartbeat_millis;
-    (heartbeat > 0 && millis > f64::from(heartbeat)).then(|| {
-        let text = format!(
-            "the disk of {} is slow: syncs take up to {millis:.0} ms, and raft sends heartbeats \
-             every {heartbeat} ms",
-            facts.name
-        );
-        let fix = setup.choose_advice(
-            "use a faster disk, or a slower storeProfile: kat-agent config schema",
-            "use a faster disk, or a longer --heartbeat-interval and --election-timeout",
-        );
-        Problem::new(Health::Ok, text, fix)
-    })
+    let is_slow = heartbeat > 0 && millis > f64::from(heartbeat);
+    if !is_slow {
+        return None;
+    }
+
+    let text = format!(
+        "the disk of {} is slow: syncs take up to {millis:.0} ms, and raft sends heartbeats \
+         every {heartbeat} ms",
+        facts.name
+    );
+    let fix = setup.choose_advice(
+        "use a faster disk, or a slower storeProfile: kat-agent config schema",
+        "use a faster disk, or a longer --heartbeat-interval and --election-timeout",
+    );
+    Some(Problem::new(Health::Ok, text, fix))
 }
 
 fn clock_skew_problem(node: &Row, seen_by: &str) -> Option<Problem> {
@@ -181,8 +190,10 @@ fn clock_skew_problem(node: &Row, seen_by: &str) -> Option<Problem> {
 }
 
 fn lagging_learner_problem(node: &Row) -> Option<Problem> {
-    let lag =
-        node.lag.filter(|lag| node.role == Role::Learner && *lag > LEARNER_LAG_ENTRIES_MAX)?;
+    let lag = node.lag?;
+    if node.role != Role::Learner || lag <= LEARNER_LAG_ENTRIES_MAX {
+        return None;
+    }
     let text = format!("the learner {} is {lag} entries behind, and has no vote", node.name);
     let fix = format!("wait, or remove it: etcdctl member remove {}", node.member);
     Some(Problem::new(Health::Ok, text, fix))
@@ -191,7 +202,9 @@ fn lagging_learner_problem(node: &Row) -> Option<Problem> {
 /// Reports a learner that will not be promoted: its `join` was interrupted, and `run` does not
 /// resume a join.
 fn unfinished_join_problem(node: &Row) -> Option<Problem> {
-    node.facts.as_ref().filter(|facts| facts.has_unfinished_join)?;
+    if !node.facts.as_ref()?.has_unfinished_join {
+        return None;
+    }
     let text = format!("{} has not finished joining, and has no vote", node.name);
     let fix = "stop it there, and run its join again, which resumes where it was interrupted: \
                kat-agent join URL --token TOKEN";
@@ -206,14 +219,17 @@ fn overdue_backup_problem(node: &Row) -> Option<Problem> {
     if facts.backup.as_ref().is_some_and(|backup| backup.revision == Some(facts.revision)) {
         return None;
     }
+
     let age = |time: Timestamp| (facts.now.as_second() - time.as_second()).max(0).unsigned_abs();
     let age = facts.backed_up.map_or(facts.up_seconds, age);
-    (age > MISSED_BACKUPS_MAX * interval).then(|| {
-        let name = &node.name;
-        let age = duration(age);
-        let interval = duration(interval);
-        let text = format!("{name} has made no backup for {age}, and one is due every {interval}");
-        let fix = "read there why: journalctl -g 'No backup' -u kat-agent";
-        Problem::new(Health::Degraded, text, fix)
-    })
+    if age <= MISSED_BACKUPS_MAX * interval {
+        return None;
+    }
+
+    let name = &node.name;
+    let age = duration(age);
+    let interval = duration(interval);
+    let text = format!("{name} has made no backup for {age}, and one is due every {interval}");
+    let fix = "read there why: journalctl -g 'No backup' -u kat-agent";
+    Some(Problem::new(Health::Degraded, text, fix))
 }

@@ -16,14 +16,16 @@ pub(super) fn quota_mismatch_problem(rows: &[Row]) -> Option<Problem> {
     for row in up.filter(|row| row.extra.program.is_some()) {
         settings.entry(prefix_quota_setting(row)).or_default().push(name_with_full_prefixes(row));
     }
+    if settings.len() <= 1 {
+        return None;
+    }
+
     let part = |(setting, names): (&String, &Vec<_>)| format!("{setting} on {}", names.join(", "));
     let parts: Vec<_> = settings.iter().map(part).collect();
-    (parts.len() > 1).then(|| {
-        let text = format!("the quotas of prefixes differ: {}", parts.join("; "));
-        let fix = "give all members the same: each checks only the writes that it receives, and \
-                   etcd and kat 0.2 check none";
-        Problem::new(Health::Ok, text, fix)
-    })
+    let text = format!("the quotas of prefixes differ: {}", parts.join("; "));
+    let fix = "give all members the same: each checks only the writes that it receives, and \
+               etcd and kat 0.2 check none";
+    Some(Problem::new(Health::Ok, text, fix))
 }
 
 /// Reports the members with the lowest and the highest memory limit, if those differ. This is only
@@ -63,8 +65,9 @@ fn name_with_full_prefixes(row: &Row) -> String {
     let quotas = row.extra.notes.details.get("prefixQuotas").and_then(|it| it.as_array());
     let closed = quotas.into_iter().flatten().filter(|quota| quota["closed"] == true);
     let closed: Vec<_> = closed.filter_map(|quota| quota["prefix"].as_str()).collect();
-    match closed.is_empty() {
-        true => row.name().to_owned(),
-        false => format!("{} (has closed {})", row.name(), closed.join(" ")),
+    if closed.is_empty() {
+        row.name().to_owned()
+    } else {
+        format!("{} (has closed {})", row.name(), closed.join(" "))
     }
 }

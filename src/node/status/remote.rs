@@ -48,28 +48,31 @@ async fn status_via_member(
     remote: &RemoteCluster,
     first: &EndpointProbe,
 ) -> Result<Verdict, Report> {
-    remote.connections.iter().for_each(|other| other.share_token(&first.connection));
-    let (answer, looks) = match first.has_queries {
-        true => (send_status_query(remote, &first.connection).await?, None),
-        false => {
-            let (cluster, mut rows) = etcd_api::list_members(remote, &first.connection).await?;
-            let looks = Box::pin(EtcdApiChecks::run(remote, cluster, &rows, &rows)).await;
-            let Some(member) = looks.member_with_queries() else {
-                let is_compatible = looks.fill_all_rows(&mut rows, &first.connection)?;
-                let cluster = cluster.to_string();
-                let now = Timestamp::now();
-                return Ok(verdict_from_survey(
-                    Survey { cluster, now, is_compatible, rows },
-                    ClusterSetup::EtcdApi,
-                ));
-            };
-            (send_status_query(remote, &member).await?, Some(looks))
-        }
+    for other in &remote.connections {
+        other.share_token(&first.connection);
+    }
+
+    let mut looks = None;
+    let answer = if first.has_queries {
+        send_status_query(remote, &first.connection).await?
+    } else {
+        let (cluster, mut rows) = etcd_api::list_members(remote, &first.connection).await?;
+        let checks = Box::pin(EtcdApiChecks::run(remote, cluster, &rows, &rows)).await;
+        let Some(member) = checks.member_with_queries() else {
+            let is_compatible = checks.fill_all_rows(&mut rows, &first.connection)?;
+            let survey =
+                Survey { cluster: cluster.to_string(), now: Timestamp::now(), is_compatible, rows };
+            return Ok(verdict_from_survey(survey, ClusterSetup::EtcdApi));
+        };
+        looks = Some(checks);
+        send_status_query(remote, &member).await?
     };
     let mut survey = match answer {
         StatusQueryResponse::Verdict(verdict) => return Ok(*verdict),
         StatusQueryResponse::Survey(survey) => survey,
     };
+
+    // A member that is up, but has sent no facts, can still be checked through etcd's API.
     let is_bare = |row: &Row| row.is_up() && row.facts.is_none();
     let bare: Vec<_> = survey.rows.iter().filter(|row| is_bare(row)).cloned().collect();
     if !bare.is_empty() {
@@ -78,11 +81,9 @@ async fn status_via_member(
             Some(looks) => looks,
             None => Box::pin(EtcdApiChecks::run(remote, cluster, &bare, &survey.rows)).await,
         };
-        survey
-            .rows
-            .iter_mut()
-            .filter(|row| is_bare(row))
-            .for_each(|row| looks.fill_missing_facts(row));
+        for row in survey.rows.iter_mut().filter(|row| is_bare(row)) {
+            looks.fill_missing_facts(row);
+        }
     }
     Ok(verdict_from_survey(survey, ClusterSetup::Members))
 }

@@ -23,6 +23,7 @@ fn snapshot_space_problem(facts: &NodeFacts, store: u64, setup: ClusterSetup) ->
         // A nearly full disk is reported separately, with the same remedy.
         return None;
     }
+
     let when = if room < store { "cannot" } else { "soon cannot" };
     let text = format!(
         "{} {when} catch up after an outage without deleting its store: its disk has room for a \

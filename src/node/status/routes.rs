@@ -54,7 +54,11 @@ async fn serve_public_status(
 fn etcdctl_env_vars(local: &NodeContext, all: bool) -> Option<Vec<(&'static str, String)>> {
     let url = local.config.client_urls().first()?.to_string();
     let needs_files = all || url.starts_with("https://");
-    let files = Pki::client_tls_paths(&local.paths.pki_dir).map(|it| it.display().to_string());
-    let files = ["ETCDCTL_CACERT", "ETCDCTL_CERT", "ETCDCTL_KEY"].into_iter().zip(files);
-    Some([("ETCDCTL_ENDPOINTS", url)].into_iter().chain(files.filter(|_| needs_files)).collect())
+    let mut variables = vec![("ETCDCTL_ENDPOINTS", url)];
+    if needs_files {
+        let files =
+            Pki::client_tls_paths(&local.paths.pki_dir).map(|path| path.display().to_string());
+        variables.extend(["ETCDCTL_CACERT", "ETCDCTL_CERT", "ETCDCTL_KEY"].into_iter().zip(files));
+    }
+    Some(variables)
 }

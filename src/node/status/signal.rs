@@ -41,6 +41,7 @@ async fn log_status(local: &NodeContext) {
         (Some(_), true) => "serving",
         (Some(_), false) => "serving, with alarms",
     };
+
     let (watchers, _) = local.replica.watchers();
     tracing::info!(
         event = "status",

@@ -34,8 +34,10 @@ async fn check_stuck_once(local: &NodeContext) -> Option<Vec<String>> {
         !node.is_up() || matches!(node.fault, Some(Fault::Behind | Fault::Partitioned))
     };
     let status = compute_cluster_status(local).await.ok()?;
-    let stuck = status.nodes.into_iter().filter(is_stuck).map(|row| row.node.member);
-    status.has_quorum.then(|| stuck.collect())
+    if !status.has_quorum {
+        return None;
+    }
+    Some(status.nodes.into_iter().filter(is_stuck).map(|row| row.node.member).collect())
 }
 
 #[cfg(test)]

@@ -27,27 +27,25 @@ pub(super) struct VoterTally {
 pub(super) fn tally_voters(nodes: &mut [Row]) -> VoterTally {
     mark_lagging_members(nodes);
     mark_partitioned(nodes);
+
     let voters = nodes.iter().filter(|node| node.role == Role::Voter).count();
     let majority = voters / 2 + 1;
     let has_quorum = has_quorum(nodes, majority);
     let has_alarm = nodes.iter().filter_map(Row::fresh).any(|facts| !facts.alarms.is_empty());
     let takes_writes = has_quorum && !has_alarm && !all_reads_failed(nodes);
+
+    let reliable = nodes.iter().filter(|node| is_reliable_voter(node)).count();
     VoterTally {
         voters,
         voters_up: nodes.iter().filter(|node| is_healthy_voter(node)).count(),
-        tolerates: match takes_writes {
-            true => {
-                nodes.iter().filter(|node| is_reliable_voter(node)).count().saturating_sub(majority)
-            }
-            false => 0,
-        },
+        tolerates: if takes_writes { reliable.saturating_sub(majority) } else { 0 },
         has_quorum,
     }
 }
 
 /// Returns which component of a responding member is stalled, if the member reports one.
 pub(super) fn stall_reason(node: &Row) -> Option<&str> {
-    node.reason.as_deref().filter(|_| node.is_up())
+    if node.is_up() { node.reason.as_deref() } else { None }
 }
 
 /// Whether a member is a voter that answers.
@@ -83,6 +81,7 @@ fn mark_lagging_members(nodes: &mut [Row]) {
     let is_confirmed = nodes.iter().any(Row::is_current);
     let commit =
         nodes.iter().filter_map(Row::fresh).map(|facts| facts.log_index).max().unwrap_or(0);
+
     for node in nodes {
         if stall_reason(node).is_some() {
             node.fault = Some(Fault::Behind);
@@ -117,15 +116,16 @@ fn largest_connected_group(group: Vec<&Row>) -> Vec<&Row> {
     let Some((from, to)) = pairs.find(|(from, to)| link_failure_reason(from, to).is_some()) else {
         return group;
     };
+
     let without = |left: &Row| {
         largest_connected_group(
-            group.iter().copied().filter(|it| it.member != left.member).collect(),
+            group.iter().copied().filter(|node| node.member != left.member).collect(),
         )
     };
     let leads = |node: &&Row| {
         node.fresh().is_some_and(|facts| facts.raft_leader.as_ref() == Some(&node.member))
     };
-    std::cmp::max_by_key(without(from), without(to), |it| (it.len(), it.iter().any(leads)))
+    std::cmp::max_by_key(without(from), without(to), |group| (group.len(), group.iter().any(leads)))
 }
 
 /// The reason for which one member cannot connect to another, if it cannot.
@@ -140,11 +140,13 @@ fn has_quorum(nodes: &[Row], majority: usize) -> bool {
         // If a read has succeeded, voters that this node cannot reach have confirmed it.
         return nodes.iter().any(Row::is_current);
     }
+
     let is_able = |node: &&Row| match node.checks() {
         Some(checks) => !are_reads_stalled(checks) && stall_reason(node).is_none(),
         None => node.fault != Some(Fault::Behind),
     };
-    let has_leader = |it: &NodeFacts| it.leaderless_seconds.is_none_or(|it| it < ELECTION_MAX);
+    let has_leader =
+        |facts: &NodeFacts| facts.leaderless_seconds.is_none_or(|seconds| seconds < ELECTION_MAX);
     answering().filter(is_able).count() >= majority
         && nodes.iter().filter_map(Row::fresh).any(has_leader)
 }

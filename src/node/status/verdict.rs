@@ -59,16 +59,30 @@ impl Verdict {
     ) -> Verdict {
         let Survey { now, is_compatible, rows: mut nodes, .. } = survey;
         nodes.sort_by(|a, b| (&a.name, &a.member).cmp(&(&b.name, &b.member)));
-        nodes.iter_mut().for_each(|row| row.extra.notes.reveal());
+        for row in &mut nodes {
+            row.extra.notes.reveal();
+        }
         let migration = migration::resolve_phase(&mut nodes, is_compatible);
         let tally::VoterTally { voters, voters_up, tolerates, has_quorum } =
             tally::tally_voters(&mut nodes);
+
         let facts: Vec<NodeFacts> = nodes.iter().filter_map(Row::fresh).cloned().collect();
-        let age = |it: &&NodeFacts| (it.raft_leader.is_some(), it.term, it.applied_index);
-        let newest = facts.iter().max_by_key(age);
-        let leader = newest.and_then(|facts| facts.raft_leader.as_ref()).filter(|_| has_quorum);
-        let leader = nodes.iter().find(|it| it.is_up() && Some(&it.member) == leader).cloned();
-        nodes.iter_mut().for_each(|it| set_log_lag(it, leader.as_ref().and_then(Row::fresh)));
+        let newest = facts
+            .iter()
+            .max_by_key(|facts| (facts.raft_leader.is_some(), facts.term, facts.applied_index));
+        let mut leader = None;
+        let mut kat_leader = None;
+        // Without a quorum a reported raft leader is stale, and no agent can renew its key.
+        if has_quorum && let Some(newest) = newest {
+            let is_leader =
+                |row: &&Row| row.is_up() && Some(&row.member) == newest.raft_leader.as_ref();
+            leader = nodes.iter().find(is_leader).cloned();
+            kat_leader = resolve_kat_leader(newest, &facts);
+        }
+        for row in &mut nodes {
+            set_log_lag(row, leader.as_ref().and_then(Row::fresh));
+        }
+
         Verdict {
             cluster,
             uid,
@@ -82,8 +96,7 @@ impl Verdict {
             has_quorum,
             term: newest.map_or(0, |facts| facts.term),
             raft_leader: leader.map(|row| row.node.name),
-            // Without a quorum no agent can renew its key.
-            kat_leader: newest.filter(|_| has_quorum).and_then(|it| resolve_kat_leader(it, &facts)),
+            kat_leader,
             lines: lines::footer_lines(&nodes, migration),
             nodes,
             problems: Vec::new(),
@@ -104,6 +117,7 @@ impl Verdict {
         self.problems.sort_by_key(|problem| Reverse(problem.health));
         let worst = self.problems.first().filter(|worst| worst.health > Health::Ok);
         self.health = worst.map_or(Health::Ok, |worst| worst.health);
+
         let Verdict { voters, voters_up: up, tolerates, has_quorum, .. } = *self;
         let word = match self.health {
             Health::Ok => "OK",
@@ -114,9 +128,12 @@ impl Verdict {
         let s = if tolerates == 1 { "" } else { "s" };
         self.summary =
             format!("{word}: {up} of {voters} voters up, tolerates {tolerates} more failure{s}");
+
         // A voter that is down already shows in the count, so its problem is not appended.
-        let all = self.nodes.iter().filter(|it| it.role == Role::Voter);
-        if let Some(worst) = worst.filter(|_| word == "CRITICAL" || all.clone().all(Row::is_up)) {
+        let all = self.nodes.iter().filter(|row| row.role == Role::Voter);
+        if let Some(worst) = worst
+            && (word == "CRITICAL" || all.clone().all(Row::is_up))
+        {
             self.summary.extend(["; ", &worst.text]);
         }
         let is_minority = all.filter_map(Row::fresh).count() <= voters / 2;
@@ -134,8 +151,10 @@ fn set_log_lag(node: &mut Row, leader: Option<&NodeFacts>) {
     let said = node.facts.as_ref().map(|facts| facts.log_index);
     // A member that was stuck before the election has acknowledged nothing to this leader.
     node.log_index = matched.filter(|index| *index > 0 || !is_up).or(said);
-    let behind = |leader: &NodeFacts| Some(leader.log_index.saturating_sub(node.log_index?));
-    node.lag = leader.filter(|_| is_up).and_then(behind);
+    node.lag = match (leader, node.log_index) {
+        (Some(leader), Some(index)) if is_up => Some(leader.log_index.saturating_sub(index)),
+        _ => None,
+    };
 }
 
 fn resolve_kat_leader(newest: &NodeFacts, facts: &[NodeFacts]) -> Option<KatLeader> {

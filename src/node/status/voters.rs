@@ -67,6 +67,7 @@ fn quorum_problem(status: &Verdict, setup: ClusterSetup) -> Option<Problem> {
         );
         return Some(Problem::new(Health::Critical, text, fix));
     }
+
     if !has_quorum && *voters_up < needed {
         let text = format!(
             "no quorum: {needed} of {voters} voters are needed to write, and too few of those that \
@@ -74,25 +75,30 @@ fn quorum_problem(status: &Verdict, setup: ClusterSetup) -> Option<Problem> {
         );
         return Some(Problem::new(Health::Critical, text, "repair them, as described for each"));
     }
+
     if !has_quorum {
         let text = "the voters do not agree on a raft leader, and no writes are served";
         return Some(Problem::new(Health::Critical, text, COMPARE_MEMBERS_HINT));
     }
+
     let knows_leader = status.member_facts().any(|it| it.raft_leader.is_some());
     let is_out_of_reach = knows_leader && count_responding_voters(status) < needed;
     if status.raft_leader.is_none() && !is_out_of_reach {
         let text = "the voters are electing a raft leader";
         return Some(Problem::new(Health::Degraded, text, COMPARE_MEMBERS_HINT));
     }
+
     if all_reads_failed(&status.nodes) {
         let text = "the raft leader has not confirmed its quorum in time";
         return Some(Problem::new(Health::Degraded, text, COMPARE_MEMBERS_HINT));
     }
-    (*voters == 2).then(|| {
+
+    if *voters == 2 {
         let text = "2 voters tolerate no failure: either of them can stop the cluster";
         let how = setup.choose_advice("kat-agent token create", "see etcdctl member add --help");
-        Problem::new(Health::Ok, text, format!("add a third one: {how}"))
-    })
+        return Some(Problem::new(Health::Ok, text, format!("add a third one: {how}")));
+    }
+    None
 }
 
 /// Reports a member that runs, but whose client port the command cannot reach to check it.
@@ -111,11 +117,13 @@ fn down_member_problem(node: &Row, status: &Verdict, setup: ClusterSetup) -> Opt
     if node.is_up() {
         return None;
     }
+
     let name = &node.name;
     let urls = node.peer_urls.join(", ");
     let reason = node.reason.as_deref().unwrap_or("unknown");
-    let reaches = |it: &&Row| it.checks().is_some_and(|it| it.reached.contains(&node.member));
-    if let Some(witness) = status.nodes.iter().filter(|it| !it.is_this).find(reaches) {
+    let reaches =
+        |row: &&Row| row.checks().is_some_and(|checks| checks.reached.contains(&node.member));
+    if let Some(witness) = status.nodes.iter().filter(|row| !row.is_this).find(reaches) {
         let witness = &witness.name;
         let seen_by = &status.seen_by;
         let text = format!(
@@ -125,14 +133,17 @@ fn down_member_problem(node: &Row, status: &Verdict, setup: ClusterSetup) -> Opt
         let fix = format!("check the firewall and the route from {seen_by} to {name}");
         return Some(Problem::new(node.health_without(), text, fix));
     }
+
     if name.is_empty() {
         let text = format!("a member was added for {urls}, and never started");
-        let fix = match status.has_quorum {
-            true => format!("start it, or remove it: etcdctl member remove {}", node.member),
-            false => "start it with the variables that `etcdctl member add` has printed".to_owned(),
+        let fix = if status.has_quorum {
+            format!("start it, or remove it: etcdctl member remove {}", node.member)
+        } else {
+            "start it with the variables that `etcdctl member add` has printed".to_owned()
         };
         return Some(Problem::new(node.health_without(), text, fix));
     }
+
     // With etcd's API, the reason already names the client URL that was tried.
     let at = if setup == ClusterSetup::EtcdApi { "at".to_owned() } else { format!("at {urls}:") };
     let text = format!("{name} does not answer {at} {reason}");
@@ -147,11 +158,13 @@ fn down_member_advice(node: &Row, status: &Verdict, setup: ClusterSetup) -> Stri
     if setup == ClusterSetup::EtcdApi && (may_run || node.fault == Some(Fault::OtherMember)) {
         return format!("it may run: {ADD_ENDPOINT_HINT}");
     }
+
     let on_node = format!("run   kat-agent status   on {name}");
     let look = setup.choose_advice(&on_node, "read its log");
     let unless = setup.choose_advice(REPLACED_CLUSTER_WARNING, RESTORED_CLUSTER_WARNING);
     let start = format!("start it there: {START}");
     let start = setup.choose_advice(&start, "start it, or read in its log why it has stopped");
+
     let fix = match node.fault.unwrap_or(Fault::Refused) {
         Fault::Refused if !status.has_quorum => {
             return format!("{unless}; otherwise {start}");
@@ -181,19 +194,23 @@ fn down_member_advice(node: &Row, status: &Verdict, setup: ClusterSetup) -> Stri
 
 /// Reports the voters that respond to this node, but to which the voter `from` cannot connect.
 fn broken_links_problem(from: &Row, status: &Verdict) -> Option<Problem> {
-    let targets =
-        status.nodes.iter().filter(|to| is_responding_voter(from) && is_responding_voter(to));
+    if !is_responding_voter(from) {
+        return None;
+    }
+    let targets = status.nodes.iter().filter(|to| is_responding_voter(to));
     let describe = |to: &Row| {
         let reason = link_failure_reason(from, to)?;
         Some(format!("{} at {} ({reason})", to.name, to.peer_urls.join(", ")))
     };
     let targets: Vec<_> = targets.filter_map(describe).collect();
-    (!targets.is_empty()).then(|| {
-        let text = format!("{} cannot connect to {}", from.name, targets.join(" or to "));
-        let fix = "these nodes run: check their addresses, and the firewall and the route between \
-                   them";
-        Problem::new(Health::Degraded, text, fix)
-    })
+    if targets.is_empty() {
+        return None;
+    }
+
+    let text = format!("{} cannot connect to {}", from.name, targets.join(" or to "));
+    let fix = "these nodes run: check their addresses, and the firewall and the route between \
+               them";
+    Some(Problem::new(Health::Degraded, text, fix))
 }
 
 /// Reports a member that responds, but says that one of its components is stalled.
@@ -209,8 +226,10 @@ fn stuck_member_problem(node: &Row, setup: ClusterSetup) -> Option<Problem> {
 /// Reports a member that responds, but has not heard from the cluster's raft leader.
 fn leaderless_member_problem(node: &Row, status: &Verdict) -> Option<Problem> {
     let seconds = node.fresh()?.leaderless_seconds?;
-    let leader =
-        status.raft_leader.as_ref().filter(|it| seconds >= ELECTION_MAX && **it != node.name)?;
+    let leader = status.raft_leader.as_ref()?;
+    if seconds < ELECTION_MAX || *leader == node.name {
+        return None;
+    }
     let time = duration(seconds);
     let text = format!("{} has not heard from the raft leader {leader} for {time}", node.name());
     Some(Problem::new(Health::Degraded, text, "let both connect to the peer port of the other"))
@@ -221,9 +240,13 @@ fn lagging_voter_problem(node: &Row, status: &Verdict, setup: ClusterSetup) -> O
     if node.fault != Some(Fault::Behind) || node.role != Role::Voter {
         return None;
     }
-    let stalled = node.checks().and_then(|it| it.stalled_seconds).filter(|it| *it >= ELECTION_MAX);
-    let time = stalled.map_or(String::new(), |it| format!(" for {}", duration(it)));
+
+    let time = match node.checks().and_then(|checks| checks.stalled_seconds) {
+        Some(seconds) if seconds >= ELECTION_MAX => format!(" for {}", duration(seconds)),
+        _ => String::new(),
+    };
     let text = format!("{} runs, but has not caught up with the raft log{time}", node.name());
+
     let store = status.member_facts().map(|it| it.snapshot_bytes).max().unwrap_or(0);
     let (cause, fix) = match node.fresh().and_then(|facts| facts.snapshot_room_bytes) {
         _ if node.checks().is_some_and(|it| it.is_importing) => {

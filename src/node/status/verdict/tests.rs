@@ -30,20 +30,23 @@ fn member(id: u64) -> Row {
         ..NodeFacts::default()
     });
     row.node.is_this = id == 0xa;
-    (row.extra.program, row.extra.is_way_back_closed) = (Some(Program::Kat), Some(false));
+    row.extra.program = Some(Program::Kat);
+    row.extra.is_way_back_closed = Some(false);
     row
 }
 
 fn stock(id: u64) -> Row {
     let mut row = member(id);
     facts(&mut row).checks = Some(Checks { is_current: true, ..Checks::default() });
-    (row.extra.program, row.extra.is_way_back_closed) = (Some(Program::Etcd), None);
+    row.extra.program = Some(Program::Etcd);
+    row.extra.is_way_back_closed = None;
     row
 }
 
 fn down(id: u64) -> Row {
     let mut row = Row::of(&Member { id, name: format!("{id:x}"), ..Member::default() });
-    (row.node.state, row.node.fault) = (MemberState::Down, Some(Fault::Refused));
+    row.node.state = MemberState::Down;
+    row.node.fault = Some(Fault::Refused);
     row
 }
 
@@ -81,9 +84,13 @@ fn the_setup_changes_the_advice_and_not_the_verdict() {
         vec![alone, down(0xb), down(0xc)],
         changed(&|it| it.checks = Some(Checks::default())),
         changed(&|it| {
-            (it.applied_index, it.alarms) = (1, vec![alarm("NOSPACE"), alarm("CORRUPT")]);
+            it.applied_index = 1;
+            it.alarms = vec![alarm("NOSPACE"), alarm("CORRUPT")];
         }),
-        changed(&|it| (it.store_bytes, it.quota_bytes) = (90, 100)),
+        changed(&|it| {
+            it.store_bytes = 90;
+            it.quota_bytes = 100;
+        }),
         changed(&|it| (it.sync_p99_millis, it.heartbeat_millis) = (Some(200.0), 100)),
         changed(&|it| (it.snapshot_room_bytes, it.snapshot_bytes) = (Some(1), 100)),
         changed(&|it| it.certificate_ends = Timestamp::from_second(NOW - 1).ok()),
@@ -160,7 +167,8 @@ fn a_migration_shows_the_programs_and_the_way_back() {
 #[test]
 fn a_stock_member_that_was_not_checked_does_not_count() {
     let mut unchecked = stock(0xc);
-    (unchecked.node.facts, unchecked.node.fault) = (None, Some(Fault::Unreachable));
+    unchecked.node.facts = None;
+    unchecked.node.fault = Some(Fault::Unreachable);
     unchecked.extra.notes.fact(UNCHECKED_REASON_KEY, &"http://c:2379: timed out");
     let status = judge(&[member(0xa), member(0xb), unchecked], ClusterSetup::Members, true);
     assert_eq!((status.health, status.voters_up, status.tolerates), (Health::Degraded, 2, 0));
@@ -188,8 +196,10 @@ fn hidden_names_do_not_change_the_health() {
     let large = LargePrefix { prefix: "/secret/".to_owned(), bytes: 50 };
     let full = |row: &mut Row| {
         let facts = facts(row);
-        (facts.store_bytes, facts.quota_bytes) = (90, 100);
-        (facts.large_prefixes, facts.history) = (vec![large.clone()], Some(large.clone()));
+        facts.store_bytes = 90;
+        facts.quota_bytes = 100;
+        facts.large_prefixes = vec![large.clone()];
+        facts.history = Some(large.clone());
     };
     let closed = |row: &mut Row| {
         let notes = row.extra.notes.private();
@@ -281,7 +291,8 @@ fn the_fix_ends_the_warning_for_every_mix_of_live_keys_history_and_freed_space()
     for (live, history) in (1..99).flat_map(|live| (0..99 - live).map(move |it| (live, it))) {
         let mut row = member(0xa);
         let it = facts(&mut row);
-        (it.store_bytes, it.quota_bytes) = (99_000_000, 100_000_000);
+        it.store_bytes = 99_000_000;
+        it.quota_bytes = 100_000_000;
         it.snapshot_bytes = (live + history) * 1_000_000;
         it.history = Some(LargePrefix { prefix: String::new(), bytes: history * 1_000_000 });
         let fix = judge(&[row], ClusterSetup::Members, false).problems.remove(0).fix;
@@ -298,7 +309,8 @@ fn the_fix_ends_the_warning_for_every_mix_of_live_keys_history_and_freed_space()
 fn full_of_history() -> Row {
     let mut row = member(0xa);
     let it = facts(&mut row);
-    (it.store_bytes, it.snapshot_bytes) = (it.quota_bytes, it.quota_bytes.unsigned_abs());
+    it.store_bytes = it.quota_bytes;
+    it.snapshot_bytes = it.quota_bytes.unsigned_abs();
     it.history = Some(LargePrefix { prefix: String::new(), bytes: it.snapshot_bytes });
     row
 }
