@@ -124,11 +124,13 @@ impl PeerActivity {
         if was_active {
             state.lost = Some(Instant::now());
         }
+
         let is_due = state.logged.is_none_or(|logged| logged.elapsed() >= UNREACHABLE_LOG_EVERY);
         if is_due {
             state.logged = Some(Instant::now());
         }
         drop(state);
+
         let id = &self.ids[1];
         if was_active {
             self.metrics.active.with_label_values(&self.ids).set(0);

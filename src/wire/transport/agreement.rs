@@ -109,11 +109,17 @@ impl StateSummary {
     fn from_reader(reader: &Reader) -> StateSummary {
         let auth_revision = reader.auth_revision();
         let add = |sum, bytes: &[u8]| {
-            crc32c_append(crc32c_append(sum, &(bytes.len() as u64).to_be_bytes()), bytes)
+            let sum = crc32c_append(sum, &(bytes.len() as u64).to_be_bytes());
+            crc32c_append(sum, bytes)
         };
         let add_all = |sum, name: &str, items: BTreeSet<Vec<u8>>| {
-            add(items.iter().fold(add(sum, name.as_bytes()), |sum, item| add(sum, item)), &[])
+            let mut sum = add(sum, name.as_bytes());
+            for item in &items {
+                sum = add(sum, item);
+            }
+            add(sum, &[])
         };
+
         let mut sum = u32::from(reader.is_auth_on());
         for user in reader.users() {
             let roles = reader.roles_of(&user).unwrap_or_default();
@@ -123,6 +129,7 @@ impl StateSummary {
             let permissions = reader.permissions_of(&role).unwrap_or_default();
             sum = add_all(sum, &role, permissions.iter().map(Message::encode_to_vec).collect());
         }
+
         let leases = reader.leases().into_iter().map(|(id, ttl, _)| (id.0, ttl)).collect();
         StateSummary { members: reader.members(), leases, auth_revision, auth_checksum: sum }
     }
@@ -144,6 +151,7 @@ fn find_differences(
     after: &StateSummary,
 ) -> BTreeSet<Difference> {
     let mut found = BTreeSet::new();
+
     if before.members == after.members {
         for id in before.members.iter().chain(&seen.members).map(|member| member.id) {
             let find = |members: &[Member]| {
@@ -151,26 +159,34 @@ fn find_differences(
                 Some((member.is_learner, BTreeSet::from_iter(member.peer_ur_ls.clone())))
             };
             let id = MemberId(id);
-            found.extend(match (find(&before.members), find(&seen.members)) {
-                (own, theirs) if own == theirs => None,
-                (Some(own), Some(theirs)) if own.0 != theirs.0 => Some(Difference::Role(id)),
-                (Some(_), Some(_)) => Some(Difference::PeerUrls(id)),
-                _ => Some(Difference::Member(id)),
-            });
+            let difference = match (find(&before.members), find(&seen.members)) {
+                (own, theirs) if own == theirs => continue,
+                (Some((is_learner_here, _)), Some((is_learner_there, _)))
+                    if is_learner_here != is_learner_there =>
+                {
+                    Difference::Role(id)
+                }
+                (Some(_), Some(_)) => Difference::PeerUrls(id),
+                _ => Difference::Member(id),
+            };
+            found.insert(difference);
         }
     }
+
     for (id, ttl) in &seen.leases {
         let own = before.leases.get(id);
         if own == after.leases.get(id) && own != ttl.as_ref() {
             found.insert(Difference::Lease(*id));
         }
     }
+
     let auth = |summary: &StateSummary| (summary.auth_revision, summary.auth_checksum);
-    let differs = seen.auth_revision.is_some_and(|it| it != before.auth_revision)
-        || seen.auth_checksum.is_some_and(|it| it != before.auth_checksum);
+    let differs = seen.auth_revision.is_some_and(|revision| revision != before.auth_revision)
+        || seen.auth_checksum.is_some_and(|checksum| checksum != before.auth_checksum);
     if differs && auth(before) == auth(after) {
         found.insert(Difference::Auth);
     }
+
     found
 }
 
@@ -186,26 +202,33 @@ impl Transport {
         let replica = &local.replica;
         let id = MemberId(other.id);
         let mut lasting = BTreeSet::new();
+
         for round in 0..COMPARISON_ROUNDS {
             if round > 0 {
                 sleep(COMPARISON_ROUND_PAUSE).await;
             }
+
+            // This state has no revision to compare it at, so this member reads its own before
+            // and after the query, and compares only what has not changed.
             let before = StateSummary::read_linearizable(replica).await?;
             let applied = replica.reader().applied();
-            let seen = match self.runs_stock(id) {
-                true => {
-                    let leases = sample_lease_ids(&before, &lasting, applied);
-                    self.fetch_etcd_summary(replica, other, applied, leases).await?
-                }
-                false => self.fetch_kat_summary(other, applied, &before).await?,
+
+            let seen = if self.runs_stock(id) {
+                let leases = sample_lease_ids(&before, &lasting, applied);
+                self.fetch_etcd_summary(replica, other, applied, leases).await?
+            } else {
+                self.fetch_kat_summary(other, applied, &before).await?
             };
-            let found =
-                find_differences(&before, &seen, &StateSummary::read_linearizable(replica).await?);
+
+            let after = StateSummary::read_linearizable(replica).await?;
+            let found = find_differences(&before, &seen, &after);
+
             lasting = if round == 0 { found } else { &lasting & &found };
             if lasting.is_empty() {
                 break;
             }
         }
+
         Ok(lasting.first().copied())
     }
 
@@ -227,15 +250,21 @@ impl Transport {
         let answer = self
             .post_as_member(MemberId(other.id), STATE_SUMMARY_PATH, SUMMARY_REQUEST_TIMEOUT)
             .await?;
+
+        // kat 0.2.0 lacks the route, and can report only its member list.
         if answer.status == StatusCode::NOT_FOUND {
             sleep(FOLLOWER_APPLY_WAIT).await;
             let list = self.members(&other.peer_ur_ls).await?;
-            let seen = PeerStateSummary { members: list.members, ..PeerStateSummary::default() };
-            return (list.applied >= applied).then_some(seen).ok_or_else(not_caught_up_error);
+            if list.applied < applied {
+                return Err(not_caught_up_error());
+            }
+            return Ok(PeerStateSummary { members: list.members, ..PeerStateSummary::default() });
         }
+
         if answer.status != StatusCode::OK {
             return Err(Status::unavailable(answer.body_text()));
         }
+
         let theirs =
             StateSummary::decode(answer.body).map_err(|why| Status::internal(why.to_string()))?;
         let ids = own.leases.keys().chain(theirs.leases.keys());
@@ -258,28 +287,36 @@ impl Transport {
     ) -> Result<PeerStateSummary, Status> {
         let id = MemberId(other.id);
         sleep(FOLLOWER_APPLY_WAIT).await;
+
+        // A lagging member would seem to differ. Its metrics, its match index or its leadership
+        // must show that it has the entries.
         let metrics = self.get_from_any_url(&other.client_ur_ls, "/metrics").await;
-        let auth_revision =
-            metrics.ok().and_then(|it| auth_revision_from_metrics(&it.body_text(), id, applied));
+        let auth_revision = metrics
+            .ok()
+            .and_then(|page| auth_revision_from_metrics(&page.body_text(), id, applied));
         let matched = replica.matched().await.unwrap_or_default();
         let has_entries = matched.iter().any(|(member, last)| *member == id && *last >= applied);
         if auth_revision.is_none() && !has_entries && replica.status().leader != Some(id) {
             return Err(not_caught_up_error());
         }
+
         // etcd answers this route only when it has applied all that it knows to be committed.
         self.lease_time_to_live(id, LeaseId(0), false).await?;
+
         let (list, _) = self.members_and_program(&other.peer_ur_ls).await?;
         let mut seen = PeerStateSummary {
             members: list.members,
             auth_revision,
             ..PeerStateSummary::default()
         };
+
         for lease in leases {
             // A follower of a newer etcd release refuses to report a lease that it has.
             if let Ok(found) = self.lease_time_to_live(id, LeaseId(lease), false).await {
                 seen.leases.insert(lease, found.map(|it| it.granted_ttl));
             }
         }
+
         Ok(seen)
     }
 }
@@ -296,11 +333,15 @@ fn sample_lease_ids(
     applied: LogIndex,
 ) -> Vec<i64> {
     if !doubts.is_empty() {
-        let lease = |it: &Difference| if let Difference::Lease(id) = it { Some(*id) } else { None };
+        let lease = |doubt: &Difference| match doubt {
+            Difference::Lease(id) => Some(*id),
+            _ => None,
+        };
         return doubts.iter().filter_map(lease).collect();
     }
+
     let count = own.leases.len();
-    let first = usize::try_from(applied.0).ok().and_then(|it| it.checked_rem(count));
+    let first = usize::try_from(applied.0).ok().and_then(|index| index.checked_rem(count));
     own.leases
         .keys()
         .cycle()
@@ -319,6 +360,7 @@ fn auth_revision_from_metrics(metrics: &str, id: MemberId, applied: LogIndex) ->
         // Large numbers have an exponent.
         format!("{:.0}", value.parse::<f64>().ok()?).parse::<u64>().ok()
     };
+
     number(&format!("etcd_server_id{{server_id=\"{:x}\"}}", id.0))?;
     number("etcd_server_proposals_applied_total").filter(|index| *index >= applied.0)?;
     number("etcd_debugging_auth_revision")

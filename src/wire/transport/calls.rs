@@ -133,7 +133,8 @@ impl Transport {
         if answer.status == StatusCode::FORBIDDEN && user.is_some() {
             return Err(refusals::PERMISSION_DENIED.into());
         }
-        let ttl = |it: pb::LeaseKeepAliveResponse| (it.id == id.0).then_some(it.ttl);
+        let ttl =
+            |response: pb::LeaseKeepAliveResponse| (response.id == id.0).then_some(response.ttl);
         Ok(decode_lease_response(&answer, ttl)?.unwrap_or(0))
     }
 
@@ -153,8 +154,8 @@ impl Transport {
         let answer = self
             .post_with_permit(leader, "/leases/internal", body, &FORWARDED_CALL_PERMITS)
             .await?;
-        decode_lease_response(&answer, |it: LeaseInternalResponse| {
-            it.time_to_live.filter(|it| it.id == id.0)
+        decode_lease_response(&answer, |response: LeaseInternalResponse| {
+            response.time_to_live.filter(|lease| lease.id == id.0)
         })
     }
 
@@ -174,10 +175,12 @@ impl Transport {
             Some(token) => request_builder(Method::POST).header(AUTHORIZATION, token),
             None => request_builder(Method::POST),
         };
+
         let _turn = FORWARDED_CALL_PERMITS.acquire().await.expect("the semaphore is never closed");
         let answer = self
             .send_to_any_url(&self.peer_urls(leader)?, &path, head, Bytes::new(), PEER_CALL_TIMEOUT)
             .await?;
+
         let said = answer.body_text();
         match answer.status {
             StatusCode::OK => {
@@ -269,23 +272,26 @@ impl Transport {
                 .header(CONTENT_TYPE, JSON_CONTENT_TYPE)
                 .header(CLUSTER_ID_HEADER, hex_header_value(cluster.0))
         };
+
         let answer = self
             .send_to_any_url(urls, "/members/hashkv", head, body.into(), HASH_KV_TIMEOUT)
             .await?;
+
         let said = answer.body_text();
-        let is = |refusal: refusals::Refusal| {
+        let names = |refusal: refusals::Refusal| {
             said.contains(refusal.text().trim_start_matches("etcdserver: "))
         };
         match answer.status {
             StatusCode::OK => {}
-            StatusCode::BAD_REQUEST if is(refusals::COMPACTED) => {
+            StatusCode::BAD_REQUEST if names(refusals::COMPACTED) => {
                 return Err(refusals::COMPACTED.into());
             }
-            StatusCode::BAD_REQUEST if is(refusals::FUTURE_REVISION) => {
+            StatusCode::BAD_REQUEST if names(refusals::FUTURE_REVISION) => {
                 return Err(refusals::FUTURE_REVISION.into());
             }
             _ => return Err(rejected_call_error(&answer)),
         }
+
         let hash: HashKvJson =
             serde_json::from_slice(&answer.body).map_err(|why| invalid_response_error(&why))?;
         Ok(pb::HashKvResponse {
@@ -312,18 +318,13 @@ impl Transport {
         let head = || request_builder(Method::POST).header(CONTENT_TYPE, PROTOBUF_CONTENT_TYPE);
         let transport = self.clone();
         let path = path.to_owned();
+
         let calling = AbortOnDropHandle::new(tokio::spawn(async move {
             let _turn = turns.acquire().await.expect("the semaphore is never closed");
-            transport
-                .send_to_any_url(
-                    &transport.peer_urls(to)?,
-                    &path,
-                    head,
-                    body.into(),
-                    PEER_CALL_TIMEOUT,
-                )
-                .await
+            let urls = transport.peer_urls(to)?;
+            transport.send_to_any_url(&urls, &path, head, body.into(), PEER_CALL_TIMEOUT).await
         }));
+
         calling.await.map_err(|_cancelled| Status::from(refusals::STOPPED))?
     }
 

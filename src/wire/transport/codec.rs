@@ -103,15 +103,21 @@ impl RaftStreamEncoder {
         if self.channel == RaftStreamKind::Messages {
             return write_length_prefixed(message, out);
         }
+
         if self.last.is_continued_by(message) {
             out.put_u8(SHORT_APPEND_TAG);
             out.put_u64(message.entries.len() as u64);
-            message.entries.iter().for_each(|entry| write_length_prefixed(entry, out));
+            for entry in &message.entries {
+                write_length_prefixed(entry, out);
+            }
             out.put_u64(message.commit);
         } else {
             out.put_u8(FULL_MESSAGE_TAG);
             write_length_prefixed(message, out);
         }
+
+        // The decoder tracks the same position, and derives the omitted fields of the next
+        // short append from it.
         self.last = LogPosition::at_end_of(message);
     }
 }
@@ -150,6 +156,7 @@ impl RaftStreamDecoder {
     /// Fails if the stream ends, times out, or is malformed.
     pub(super) async fn read_message(&mut self) -> io::Result<(Message, usize)> {
         loop {
+            // Only the append stream has tags.
             let kind = match self.channel {
                 RaftStreamKind::Messages => FULL_MESSAGE_TAG,
                 RaftStreamKind::Appends => self.input.read_exact(1).await?[0],
@@ -162,6 +169,8 @@ impl RaftStreamDecoder {
                 }
                 _ => return Err(invalid_data_error(format!("unknown message type: {kind}"))),
             };
+
+            // The position must follow the encoder's: the next short append begins there.
             self.last = LogPosition::at_end_of(&message);
             if !is_stream_keep_alive(&message) {
                 return Ok((message, bytes));
@@ -173,6 +182,9 @@ impl RaftStreamDecoder {
     /// fields follow from the previous append. Returns the message and its size in bytes.
     async fn read_short_append(&mut self) -> io::Result<(Message, usize)> {
         let count = self.input.read_u64().await?;
+
+        // The count comes from the peer, so it reserves no memory. Each entry is charged its
+        // overhead, which limits the number of empty entries too.
         let mut entries = Vec::new();
         let mut bytes = 0;
         for _ in 0..count {
@@ -183,6 +195,7 @@ impl RaftStreamDecoder {
             bytes += ENTRY_OVERHEAD_BYTES + length as u64;
             entries.push(entry);
         }
+
         let LogPosition { term, index } = self.last;
         let message = Message {
             r#type: MessageType::MsgAppend as i32,
@@ -208,8 +221,11 @@ pub(super) async fn read_length_prefixed<M: prost::Message + Default>(
     bytes_max: u64,
 ) -> io::Result<(M, usize)> {
     let length = input.read_u64().await?;
-    let size = usize::try_from(length).ok().filter(|_| length <= bytes_max);
-    let size = size.ok_or_else(|| invalid_data_error(format!("a message of {length} bytes")))?;
+    let size = match usize::try_from(length) {
+        Ok(size) if length <= bytes_max => size,
+        _ => return Err(invalid_data_error(format!("a message of {length} bytes"))),
+    };
+
     let bytes: Bytes = input.read_exact(size).await?;
     let message = M::decode(bytes).map_err(|why| invalid_data_error(why.to_string()))?;
     Ok((message, size))

@@ -89,15 +89,16 @@ impl Transport {
     async fn finish_through_leader(&self, local: &LocalMember) -> Result<(), Status> {
         let leader = local.replica.status().leader;
         let leader = leader.ok_or_else(|| Status::unavailable("the cluster has no leader"))?;
+
         // Check before anything is sent to the leader, which may be stock etcd.
         self.check_all_run_kat(local).await?;
-        match leader == local.id() {
-            true => self.finish_as_leader(local).await?,
-            false => {
-                self.call_migration_route(leader, FINISH_MIGRATION_PATH, FINISH_MIGRATION_TIMEOUT)
-                    .await?;
-            }
+        if leader == local.id() {
+            self.finish_as_leader(local).await?;
+        } else {
+            self.call_migration_route(leader, FINISH_MIGRATION_PATH, FINISH_MIGRATION_TIMEOUT)
+                .await?;
         }
+
         let deadline = Instant::now() + APPLY_CATCH_UP_TIMEOUT;
         while local.replica.reader().is_compatible() && Instant::now() < deadline {
             sleep(CATCH_UP_POLL_EVERY).await;
@@ -108,12 +109,16 @@ impl Transport {
     async fn finish_as_leader(&self, local: &LocalMember) -> Result<(), Status> {
         let replica = &local.replica;
         let later = |why: &dyn std::fmt::Display| Status::unavailable(why.to_string());
+
+        // An earlier attempt may have committed its entry already.
         replica.linearize().await.map_err(|why| later(&why))?;
         if !replica.reader().is_compatible() {
             return Ok(());
         }
+
         let members = replica.reader().membership();
         let others = self.check_ready_to_finish().await?;
+
         let this = self.clone();
         let replica = replica.clone();
         // A cancellation would leave the migration unfinished, and some members unable to go back.
@@ -127,7 +132,10 @@ impl Transport {
                 )
                 .await?;
             }
+
             forbid_rollback(replica.clone()).await?;
+
+            // The entry comes last, so that no member can be stock etcd when it arrives.
             let finished = replica.finish_migration(members, Version::OWN.to_string()).await;
             finished.map(drop).map_err(|why| later(&why))
         })
@@ -148,6 +156,7 @@ impl Transport {
     async fn check_all_run_kat(&self, local: &LocalMember) -> Result<Vec<Member>, Status> {
         let mut others = local.replica.reader().members();
         others.retain(|member| member.id != local.id().0);
+
         let answers = join_all(others.iter().map(|member| self.version(&member.peer_ur_ls))).await;
         for (member, answer) in others.iter().zip(answers) {
             match answer.map(Program::from) {
@@ -169,6 +178,7 @@ impl Transport {
         let reader = local.replica.reader().clone();
         let own = run_blocking(move || reader.hash_kv(0)).await?;
         let own = own.map_err(|why| Status::unavailable(why.to_string()))?;
+
         let deadline = Instant::now() + APPLY_CATCH_UP_TIMEOUT;
         let compare = |member| self.compare_member_hash_kv(cluster, member, own, deadline);
         join_all(others.iter().map(compare)).await.into_iter().collect::<Result<(), Status>>()?;
@@ -199,6 +209,7 @@ impl Transport {
                 }
                 Err(why) => why,
             };
+
             if Instant::now() >= deadline {
                 let id = MemberId(member.id);
                 let why = why.message();
@@ -216,6 +227,7 @@ impl Transport {
     ) -> Result<(), Status> {
         let own = if local.replica.status().is_leader { "the leader" } else { "the endpoint" };
         let answers = join_all(others.iter().map(|member| self.compare_state(member))).await;
+
         for (member, answer) in others.iter().zip(answers) {
             let difference = answer.map_err(|why| {
                 let id = MemberId(member.id);
@@ -263,6 +275,7 @@ impl Transport {
         };
         let local = self.local_member().map_err(|PeerError(_, why)| failed(&why))?;
         let url = self.peer_urls(to)?.into_iter().next().unwrap_or_default();
+
         let request =
             (self.add_membership_proof(local.peer_post_builder(JSON_CONTENT_TYPE)), Body::empty());
         self.request_at_url(&url, path, request, limit, LONG_RESPONSE_BYTES_MAX)
@@ -277,9 +290,10 @@ fn describe_rollback_status(members: &[(&Member, Option<bool>)]) -> String {
     let group = |(title, is_open): (&str, Option<bool>)| {
         let those = members.iter().filter(|(_, answer)| *answer == is_open);
         let names: Vec<_> =
-            those.map(|(it, _)| format!("{} ({})", MemberId(it.id), it.name)).collect();
+            those.map(|(member, _)| format!("{} ({})", MemberId(member.id), member.name)).collect();
         (!names.is_empty()).then(|| format!("{title}: {}.", names.join(", ")))
     };
+
     let groups = [
         ("Can still go back to etcd", Some(true)),
         ("Can no longer go back", Some(false)),
@@ -294,10 +308,10 @@ pub(super) async fn serve_finish_migration(
     State(transport): State<Transport>,
 ) -> Result<StatusCode, PeerError> {
     let local = transport.local_member()?;
-    to_http_status(match local.replica.status().is_leader {
-        true => transport.finish_as_leader(&local).await,
-        false => Err(Status::unavailable("leader changed")),
-    })
+    if !local.replica.status().is_leader {
+        return to_http_status(Err(Status::unavailable("leader changed")));
+    }
+    to_http_status(transport.finish_as_leader(&local).await)
 }
 
 /// Serves [`FORBID_ROLLBACK_PATH`]: records durably that this member cannot be rolled back to etcd.

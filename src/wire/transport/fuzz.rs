@@ -23,6 +23,7 @@ pub(crate) fn run(input: &[u8]) {
     let Some((first, bytes)) = input.split_first() else { return };
     let channel = if first & 1 == 0 { RaftStreamKind::Messages } else { RaftStreamKind::Appends };
     let messages = decode_messages(channel, bytes, usize::from(*first) + 1);
+
     // The short form of the append stream drops the fields that a real append does not have.
     let again = encode_messages(RaftStreamKind::Messages, &messages);
     assert_eq!(decode_messages(RaftStreamKind::Messages, &again, usize::MAX), messages);
@@ -39,11 +40,18 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let message = |kind: MessageType, index: u64| {
         let data = Bytes::from_static(b"put");
         let entries = vec![Entry { term: 3, index: index + 1, data, ..Entry::default() }];
-        let r#type = kind.into();
-        let from = SENDER_ID.0;
-        let to = RECEIVER_ID.0;
-        Message { r#type, from, to, term: 3, log_term: 3, index, entries, ..Message::default() }
+        Message {
+            r#type: kind.into(),
+            from: SENDER_ID.0,
+            to: RECEIVER_ID.0,
+            term: 3,
+            log_term: 3,
+            index,
+            entries,
+            ..Message::default()
+        }
     };
+
     let append = MessageType::MsgAppend;
     let proposal = MessageType::MsgPropose;
     let messages = [message(append, 7), message(append, 8), message(proposal, 0)];
@@ -71,6 +79,7 @@ fn decode_messages(channel: RaftStreamKind, bytes: &[u8], chunk_bytes: usize) ->
         SENDER_ID,
         RECEIVER_ID,
     );
+
     // `BodyReader` needs timers, but no chunk is ever waited for.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
     runtime.expect("a runtime needs only memory").block_on(async {

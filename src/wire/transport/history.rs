@@ -57,8 +57,10 @@ pub(crate) async fn check_request_history(
         Some(own) => own.run == 0 && theirs.run != 0,
         None => replica.reader().members().is_empty(),
     };
-    if is_news && identity::sender_id(headers).is_some_and(|id| replica.status().leader == Some(id))
-    {
+
+    let is_from_leader =
+        || identity::sender_id(headers).is_some_and(|id| replica.status().leader == Some(id));
+    if is_news && is_from_leader() {
         let replica = replica.clone();
         spawn_blocking(move || replica.adopt_history(theirs)).await.ok();
     }
@@ -77,13 +79,19 @@ impl ConflictingHistories {
         let cluster = replica.identity().cluster.to_string();
         let is_member = identity::sender_id(headers) == Some(member)
             && identity::header_text(headers, &identity::CLUSTER_ID_HEADER) == Some(&cluster);
-        let Some(own) = replica.history().filter(|_| is_member) else { return Ok(()) };
-        let Some(theirs) =
-            parse_history_header(headers).filter(|theirs| own.conflicts_with(*theirs))
-        else {
+        let Some(own) = replica.history() else { return Ok(()) };
+        if !is_member {
+            return Ok(());
+        }
+
+        let conflicting =
+            parse_history_header(headers).filter(|theirs| own.conflicts_with(*theirs));
+        let Some(theirs) = conflicting else {
             self.0.lock().remove(&member);
             return Ok(());
         };
+
+        // Streams are reopened many times a second, so only a new conflict is logged.
         if self.0.lock().insert(member, theirs) != Some(theirs) {
             let text = format!("member {member} began with {theirs}, and this one with {own}");
             tracing::error!(event = "history_differs", "{text}: neither replicates the other");

@@ -79,7 +79,10 @@ pub(super) fn parse_process_header(headers: &HeaderMap) -> Option<ProcessIdentit
 
 /// Parses the header `x-kat-process`, but only if the sender is the member `id`.
 pub(super) fn process_if_sent_by(headers: &HeaderMap, id: MemberId) -> Option<ProcessIdentity> {
-    parse_process_header(headers).filter(|_| sender_id(headers) == Some(id))
+    if sender_id(headers) != Some(id) {
+        return None;
+    }
+    parse_process_header(headers)
 }
 
 /// Returns the member that has sent a request or a response.
@@ -124,9 +127,9 @@ pub(super) fn check_cluster_and_version(
     if !is_known {
         return Err(VERSION_MISMATCH_MESSAGE);
     }
-    if parse_member_id(header_text(headers, &CLUSTER_ID_HEADER).unwrap_or_default())
-        != Some(MemberId(cluster.0))
-    {
+
+    let their_cluster = header_text(headers, &CLUSTER_ID_HEADER).and_then(parse_member_id);
+    if their_cluster != Some(MemberId(cluster.0)) {
         return Err(CLUSTER_MISMATCH_MESSAGE);
     }
     Ok(())

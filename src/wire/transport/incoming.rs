@@ -46,14 +46,19 @@ pub(super) async fn receive_messages(
     loop {
         let began = Instant::now();
         let ended = receive_until_disconnected(&local, &sender, channel, &mut has_worked).await;
+
         if let Err(why) = ended {
+            // A refusal after a working stream means that the peer's process has exited. The
+            // replica is notified once, so that it need not wait for an election timeout.
             if why.kind() == io::ErrorKind::ConnectionRefused && std::mem::take(&mut has_worked) {
                 local.replica.gone(sender.id);
             }
+            // A stream that ends normally does not make the peer inactive.
             if why.kind() != io::ErrorKind::UnexpectedEof {
                 sender.activity.on_connection_failed(&why.to_string());
             }
         }
+
         // After a stream that has worked, reconnect at once: if the peer's process has exited, its
         // host refuses the connection, which reveals the exit early.
         if began.elapsed() < STREAM_REOPEN_DELAY {
@@ -71,6 +76,9 @@ async fn receive_until_disconnected(
     let Some(url) = sender.urls.current_url() else {
         return Err(io::Error::other("the member has no peer URLs"));
     };
+
+    // The signal is taken before the stream opens, so that a change of certificates in between
+    // still replaces the stream.
     let mut is_replaced = local.client.reconnect_signal();
     let mut body = open_raft_stream(local, sender, &url, channel).await.inspect_err(|_why| {
         sender.urls.on_url_failed(&url);
@@ -78,18 +86,21 @@ async fn receive_until_disconnected(
     sender.activity.on_connected();
     sender.activity.log_stream_opened("reader", channel);
     *has_worked = true;
+
     loop {
         let mut reading = pin!(deliver_stream_to_raft(local, sender, channel, body));
         tokio::select! {
             ended = &mut reading => return ended,
-            () = async { drop(is_replaced.wait_for(|it| *it).await) } => {}
+            () = async { drop(is_replaced.wait_for(|is_replaced| *is_replaced).await) } => {}
         }
+
         // The sender ends the old stream when the new one opens, after the messages that it has
         // written there.
         let next = local.client.reconnect_signal();
         let rest = tokio::time::timeout(PEER_IDLE_TIMEOUT, reading);
         let (opened, _ended) = tokio::join!(open_raft_stream(local, sender, &url, channel), rest);
-        (body, is_replaced) = (opened?, next);
+        body = opened?;
+        is_replaced = next;
     }
 }
 
@@ -103,9 +114,13 @@ async fn deliver_stream_to_raft(
     let received = local.metrics.received_bytes.with_label_values(&[sender.id.to_string()]);
     let input = BodyReader::new(body, PEER_IDLE_TIMEOUT);
     let mut messages = RaftStreamDecoder::new(channel, input, sender.id, local.id());
+
     loop {
         let (message, bytes) = messages.read_message().await?;
         received.inc_by(bytes as u64);
+
+        // The promise is recorded before raft can rely on it, so that a later process of the
+        // peer that lacks it is rejected.
         sender.known.record_vote_or_ack(&message);
         if let Err(why) = local.deliver_to_raft(message, bytes).await {
             tracing::debug!("peer-id" = sender.id.to_string(), why, "dropped a message");
@@ -124,16 +139,24 @@ async fn open_raft_stream(
     let request = local
         .peer_request_builder(Method::GET)
         .header(identity::RECIPIENT_ID_HEADER, identity::hex_header_value(from.id.0));
+
     let has_served = local.has_served_clients(from.id);
     let response = local.client.send(url, &path, request, Body::empty(), PEER_IDLE_TIMEOUT).await;
     let response = response.map_err(|why| io::Error::new(why.kind(), format!("{url}: {why}")))?;
+
     let headers = response.headers();
     if identity::is_from_other_cluster(headers, local.replica.identity().cluster) {
         from.activity.log_cluster_mismatch();
     }
+
+    // The peer is identified before the status is read: a rejection can make this process exit,
+    // so it must not come from a member with another history, or from an outdated copy.
     let checked = if local.is_from_stock_etcd(headers) {
-        stock::check_version_header(headers)
-            .inspect(|()| from.known.mark_as_stock_etcd(stock::release_from_headers(headers)))
+        let checked = stock::check_version_header(headers);
+        if checked.is_ok() {
+            from.known.mark_as_stock_etcd(stock::release_from_headers(headers));
+        }
+        checked
     } else if peer_runs_kat(&local.client, headers, url).await {
         let process = identity::process_if_sent_by(headers, from.id);
         let compared = local.differing.check_response(&local.replica, from.id, headers);
@@ -147,6 +170,7 @@ async fn open_raft_stream(
         return Err(io::Error::other(format!("{url} {why}")));
     };
     checked.map_err(|why| io::Error::other(format!("{url}: {why}")))?;
+
     if response.status() == StatusCode::OK {
         return Ok(response.into_body());
     }
@@ -168,6 +192,7 @@ async fn handle_stream_rejection(
     let text = text.await.ok().and_then(Result::ok).unwrap_or_default();
     let text = String::from_utf8_lossy(&text).trim_end().to_owned();
     local.handle_error_response(url, head.status, &head.headers, &text);
+
     let cause = match text.as_str() {
         UNKNOWN_SENDER_MESSAGE => {
             " (its list of members lacks this one; if that lasts, it cannot resolve or reach the \

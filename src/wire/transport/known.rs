@@ -126,7 +126,8 @@ impl PeerRecord {
     /// Records that the peer runs kat, as its requests showed before it was in the member list.
     pub(super) fn mark_as_kat(&self) {
         let mut state = self.0.lock();
-        (state.is_kat, state.is_stock) = (true, false);
+        state.is_kat = true;
+        state.is_stock = false;
     }
 
     /// Whether the member is known to run stock etcd.
@@ -137,14 +138,15 @@ impl PeerRecord {
     /// Records that stock etcd answers at the peer's URL. The peer may have been migrated back.
     pub(super) fn mark_as_stock_etcd(&self, release: Option<Release>) {
         let mut state = self.0.lock();
-        (state.is_kat, state.is_stock) = (false, true);
+        state.is_kat = false;
+        state.is_stock = true;
         state.release = release;
     }
 
     /// The release of the member, if it is known to run stock etcd.
     pub(super) fn stock_etcd_release(&self) -> Option<Release> {
         let state = self.0.lock();
-        state.release.filter(|_| state.is_stock)
+        if state.is_stock { state.release } else { None }
     }
 
     /// Records the vote or append acknowledgement in a message that arrived on the peer's stream.
@@ -194,9 +196,11 @@ impl PeerRecord {
         process: Option<ProcessIdentity>,
         has_served: bool,
     ) -> Result<(), Exclusion> {
-        if let Some(process) = process.filter(|process| !self.is_current_process(*process)) {
+        if let Some(process) = process
+            && !self.is_current_process(process)
+        {
             let is_behind = (process.term, process.last) < self.highest_acknowledged();
-            if is_behind || has_empty_log(process) && has_served {
+            if is_behind || (has_empty_log(process) && has_served) {
                 return Err(Exclusion::Outdated);
             }
             self.0.lock().process = Some(process.number);
@@ -212,11 +216,13 @@ pub(super) async fn peer_runs_kat(client: &Client, headers: &HeaderMap, url: &st
     if crate::net::version::has_kat_version_header(headers) {
         return true;
     }
+
     let head = request_builder(Method::GET);
     let answer = client
         .send_and_read_short(url, "/version", head, Body::empty(), PEER_URL_PROBE_TIMEOUT)
         .await;
-    let versions = answer.ok().and_then(|it| serde_json::from_slice::<Value>(&it.body).ok());
+    let versions =
+        answer.ok().and_then(|answer| serde_json::from_slice::<Value>(&answer.body).ok());
     versions.is_some_and(|versions| versions["katformat"].is_u64())
 }
 
@@ -225,12 +231,15 @@ pub(super) async fn peer_runs_kat(client: &Client, headers: &HeaderMap, url: &st
 pub(super) async fn verify_member_process(
     local: &LocalMember,
     id: MemberId,
-    (known, urls): (&PeerRecord, &PeerUrls),
+    known: &PeerRecord,
+    urls: &PeerUrls,
     process: Option<ProcessIdentity>,
 ) -> Result<(), Exclusion> {
     let new = process.filter(|process| !known.is_current_process(*process));
     // An initial member may begin to serve while this member waits for the response below.
     let mut has_served = new.is_some() && local.has_served_clients(id);
+
+    // While a process answers at the member's peer URL, that process is the member.
     if let Some(process) = new
         && let Some(answering) = probe_process_at_url(local, id, urls).await
     {
@@ -241,6 +250,7 @@ pub(super) async fn verify_member_process(
         // proves nothing: a heartbeat also raises the term of a restored member.
         has_served &= has_empty_log(answering) || answering.last <= process.last;
     }
+
     known.accept_process(process, has_served)
 }
 

@@ -65,11 +65,13 @@ pub(super) async fn serve_lease_renewal(
     let replica = &transport.local_member()?.replica;
     let LeaseRenewalRequest { id, user } = decode_request_body(request).await?;
     let failed = |failure| failure_to_peer_error(&failure, StatusCode::BAD_REQUEST);
+
     if let Some(user) = user
         && !replica.may_renew(&user, LeaseId(id)).await.map_err(failed)?
     {
         return Err(PeerError::new(StatusCode::FORBIDDEN, "permission denied"));
     }
+
     let ttl = replica.keep_alive_for_other(LeaseId(id)).await.map_err(failed)?;
     if ttl <= 0 {
         return Err(lease_not_found_error());
@@ -86,10 +88,12 @@ pub(super) async fn serve_time_to_live(
     let replica = &transport.local_member()?.replica;
     let LeaseInternalRequest { time_to_live } = decode_request_body(request).await?;
     let pb::LeaseTimeToLiveRequest { id, keys } = time_to_live.unwrap_or_default();
+
     let remaining = replica.time_to_live(LeaseId(id)).await;
     let remaining = remaining
         .map_err(|failure| failure_to_peer_error(&failure, StatusCode::INTERNAL_SERVER_ERROR))?;
     let remaining = remaining.ok_or_else(lease_not_found_error)?;
+
     let mut response = pb::LeaseTimeToLiveResponse {
         header: Some(pb::ResponseHeader::default()),
         id,
@@ -100,6 +104,7 @@ pub(super) async fn serve_time_to_live(
     if !keys {
         return Ok(protobuf_response(&LeaseInternalResponse { time_to_live: Some(response) }));
     }
+
     // List the keys on another thread, because this thread also carries raft messages.
     let _turn = LEASE_KEY_LISTING_PERMITS.acquire().await;
     let reader = replica.reader().clone();

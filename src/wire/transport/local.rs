@@ -148,11 +148,12 @@ impl LocalMember {
         if !self.is_trusted_peer_url(url) {
             return;
         }
+
         let names_ours = |header: &HeaderName| {
             let cluster = identity::header_text(headers, header);
             cluster == Some(&self.replica.identity().cluster.to_string())
         };
-        let is_ours = names_ours(&identity::CLUSTER_ID_HEADER);
+
         // This member keeps running: the operator may have recovered the wrong node while the other
         // members have a quorum.
         if names_ours(&identity::RECOVERED_FROM_HEADER)
@@ -162,13 +163,16 @@ impl LocalMember {
             let hint = "if this cluster has lost its quorum, move the data directory away and join";
             tracing::error!(event, hint, "a member was made a cluster of its own by recover");
         }
-        let is_said = status == StatusCode::GONE && text == REMOVED_MEMBER_MESSAGE
-            || status == StatusCode::FORBIDDEN && text.contains(SENDER_REMOVED_MESSAGE);
+
+        let says_removed = (status == StatusCode::GONE && text == REMOVED_MEMBER_MESSAGE)
+            || (status == StatusCode::FORBIDDEN && text.contains(SENDER_REMOVED_MESSAGE));
         let why = match Exclusion::parse(text) {
-            Some(why) if status == StatusCode::CONFLICT => Some(why),
-            _ => is_said.then_some(Exclusion::Removed),
+            Some(why) if status == StatusCode::CONFLICT => why,
+            _ if says_removed => Exclusion::Removed,
+            _ => return,
         };
-        if let Some(why) = why.filter(|_| is_ours) {
+        // Only a member of this cluster can exclude this member.
+        if names_ours(&identity::CLUSTER_ID_HEADER) {
             self.signal_exclusion(why);
         }
     }
@@ -179,8 +183,9 @@ impl LocalMember {
     fn is_trusted_peer_url(&self, url: &str) -> bool {
         let members = self.replica.reader().members();
         let relocated = self.relocated.lock();
-        let moved = members.iter().filter_map(|it| relocated.get(&MemberId(it.id))).flatten();
-        let mut urls = members.iter().flat_map(|it| &it.peer_ur_ls).chain(moved);
+        let moved =
+            members.iter().filter_map(|member| relocated.get(&MemberId(member.id))).flatten();
+        let mut urls = members.iter().flat_map(|member| &member.peer_ur_ls).chain(moved);
         members.is_empty() || urls.any(|one| one == url)
     }
 

@@ -69,6 +69,7 @@ impl TransportMetrics {
         let name = |name: &str| format!("etcd_network_{name}");
         let count = |of: &str, help, label| counters(on, &name(of), help, &[label]);
         let pair = ["Local", "Remote"];
+
         TransportMetrics {
             sent_bytes: count("peer_sent_bytes_total", "Bytes sent to members.", "To"),
             received_bytes: count(

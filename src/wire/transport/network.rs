@@ -64,12 +64,14 @@ impl Network for Transport {
             Call::Claim(cluster, asked) => {
                 let headers =
                     identity::identity_headers(cluster, MemberId::default(), &asked.peer_urls);
-                let head = headers
-                    .iter()
-                    .fold(request_builder(Method::POST), |to, it| to.header(it.0, it.1));
+                let mut head = request_builder(Method::POST);
+                for (name, value) in &headers {
+                    head = head.header(name, value);
+                }
                 (REPLACEMENT_CLAIM_PATH, (head, serde_json::to_vec(&asked)?.into()))
             }
         };
+
         let answer =
             self.request_at_url(url, path, request, limit, SHORT_RESPONSE_BYTES_MAX).await?;
         match answer.status {
@@ -103,6 +105,7 @@ impl Network for Transport {
         into: Engines,
     ) -> io::Result<Result<FetchedStore, UnusableMember>> {
         let mut input = self.request_store_stream(url, serde_json::to_vec(&fetch)?).await?;
+
         let (out, pieces) = mpsc::channel(QUEUED_CHUNKS_MAX);
         let beacon = Arc::clone(self.beacon());
         let _receiving = AbortOnDropHandle::new(self.runtime().spawn(async move {
@@ -113,6 +116,7 @@ impl Network for Transport {
                 }
             }
         }));
+
         let stream = ChunkReader { pieces, piece: Bytes::new() };
         Ok(spawn_blocking(move || import(&into, stream)).await?)
     }
@@ -126,11 +130,13 @@ impl Transport {
             let head = request_builder(Method::POST);
             let response =
                 client.send(&url, FETCH_STORE_PATH, head, fetch.into(), SILENCE_MAX).await?;
+
             let status = response.status();
             let mut input = BodyReader::new(response.into_body(), SILENCE_MAX);
             if status == StatusCode::OK {
                 return Ok(input);
             }
+
             let why = input.next_chunk().await?.unwrap_or_default();
             let why = String::from_utf8_lossy(&why[..why.len().min(ERROR_TEXT_BYTES_MAX)]);
             Err(io::Error::other(format!("{url} refuses: {}", why.trim_end())))

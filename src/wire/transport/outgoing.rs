@@ -64,20 +64,25 @@ impl Body for OutgoingStream {
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let mut piece = BytesMut::new();
         match self.messages.poll_messages(cx, BODY_CHUNK_BYTES) {
+            // Stock etcd would skip an entry of kat, or crash on it, so the stream ends instead.
             Poll::Ready(Some(messages))
                 if self.is_stock && messages.iter().any(has_kat_entries) =>
             {
                 return Poll::Ready(None);
             }
             Poll::Ready(Some(messages)) => {
-                messages.iter().for_each(|message| self.encoder.write_message(message, &mut piece));
+                for message in &messages {
+                    self.encoder.write_message(message, &mut piece);
+                }
             }
             Poll::Ready(None) => return Poll::Ready(None),
             Poll::Pending => {
+                // The peer treats a silent stream as dead.
                 ready!(self.heartbeats.poll_tick(cx));
                 self.encoder.write_keep_alive(&mut piece);
             }
         }
+
         self.sent_bytes.inc_by(piece.len() as u64);
         Poll::Ready(Some(Ok(Frame::data(piece.freeze()))))
     }

@@ -94,12 +94,20 @@ impl Peer {
             stop: tasks.stop.clone(),
         };
         peer.urls.set_from_member_list(urls);
+
+        // This member opens the streams on which it receives. The peer opens those on which
+        // this member sends.
         for channel in [RaftStreamKind::Messages, RaftStreamKind::Appends] {
-            let urls = Arc::clone(&peer.urls);
-            let activity = Arc::clone(&peer.activity);
-            let sender = SendingPeer { id, urls, activity, known: Arc::clone(&peer.known) };
+            let sender = SendingPeer {
+                id,
+                urls: Arc::clone(&peer.urls),
+                activity: Arc::clone(&peer.activity),
+                known: Arc::clone(&peer.known),
+            };
             tasks.spawn(incoming::receive_messages(Arc::clone(local), sender, channel));
         }
+
+        // The POST queue always has a consumer, so raft can reach a peer that has opened no stream.
         let urls = Arc::clone(&peer.urls);
         let messages = peer.posts.attach_consumer();
         tasks.spawn(posts::post_queued_messages(Arc::clone(local), id, urls, messages));
@@ -113,8 +121,12 @@ impl Peer {
     /// open, they use the message stream.
     pub(super) fn send(&self, mut message: Message) -> bool {
         let is_large = matches!(message.r#type(), MessageType::MsgAppend | MessageType::MsgPropose);
-        let streams = [is_large.then_some(&self.appends), Some(&self.messages), Some(&self.posts)];
-        for queue in streams.into_iter().flatten() {
+        let appends = if is_large { Some(&self.appends) } else { None };
+        let queues = [appends, Some(&self.messages), Some(&self.posts)];
+
+        // Only a missing connection moves the message to the next queue. A full queue drops it,
+        // and raft then slows down until the peer catches up.
+        for queue in queues.into_iter().flatten() {
             match queue.push(message) {
                 Ok(()) => return true,
                 Err(PushError::Full) => return false,

@@ -51,16 +51,19 @@ pub(super) async fn post_queued_messages(
     let local = &local;
     let urls = &urls;
     let messages = &messages;
+
     let send_one = |message: Message| async move {
         let Err(error) = post_message(local, to, urls, &message).await else { return };
         // Otherwise a peer that comes back would get proposals whose callers gave up a minute ago.
         messages.clear();
         local.report_lost_messages(to);
         tracing::debug!("peer-id" = to.to_string(), %error, "lost a message");
+
         if !local.replica.reader().members().iter().any(|member| member.id == to.0) {
             local.unanswered.log_failure(to, &error);
         }
     };
+
     let waiting = stream::poll_fn(|cx| messages.poll_messages(cx, 1)).flat_map(stream::iter);
     waiting.for_each_concurrent(POSTS_IN_FLIGHT_MAX, send_one).await;
 }
@@ -75,15 +78,18 @@ async fn post_message(
     let body = message.encode_to_vec();
     let bytes = body.len() as u64;
     let request = local.peer_post_builder("application/protobuf");
+
     let answer = local
         .client
         .send_and_read_short(&url, "/raft", request, Body::from(body), PEER_IDLE_TIMEOUT)
         .await;
     let answer = answer.inspect_err(|_why| urls.on_url_failed(&url))?;
+
     if answer.status == StatusCode::NO_CONTENT {
         local.metrics.sent_bytes.with_label_values(&[to.to_string()]).inc_by(bytes);
         return Ok(());
     }
+
     urls.on_url_failed(&url);
     let text = answer.body_text();
     local.handle_error_response(&url, answer.status, &answer.headers, &text);

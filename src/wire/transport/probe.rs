@@ -51,7 +51,9 @@ pub(super) async fn probe_periodically(
     let seconds = local.metrics.round_trips.with_label_values(&[&id]);
     let mut was_apart = false;
     let mut smoothed = Duration::ZERO;
+
     loop {
+        // A slow probe may have included a handshake, so a second one runs on the open connection.
         let probed = probe_once(&local, &urls).await;
         let mut shortest = probed.as_ref().ok().map(|(round_trip, _)| *round_trip);
         if shortest > Some(SLOW_PROBE_THRESHOLD)
@@ -60,10 +62,12 @@ pub(super) async fn probe_periodically(
             shortest = shortest.min(Some(again));
         }
         local.replica.on_probed(member, shortest);
+
         match probed {
             Ok((round_trip, drift)) => {
                 smoothed = smooth_round_trip(smoothed, round_trip);
                 seconds.observe(smoothed.as_secs_f64());
+
                 // The member may have read its clock at any time during the round trip.
                 let is_apart = drift > CLOCK_DRIFT_MAX + round_trip / 2;
                 if is_apart && !was_apart {
@@ -82,6 +86,7 @@ pub(super) async fn probe_periodically(
                 tracing::debug!("remote-peer-id" = id, %error, "a member does not answer");
             }
         }
+
         tokio::time::sleep(PROBE_EVERY).await;
     }
 }
@@ -92,21 +97,20 @@ pub(super) async fn probe_once(
     urls: &PeerUrls,
 ) -> io::Result<(Duration, Duration)> {
     let url = urls.current_url().ok_or_else(|| io::Error::other("the member has no peer URLs"))?;
+
     let begin = Instant::now();
     let request = local.peer_request_builder(Method::GET);
-    let answer = local.client.send_and_read_short(
-        &url,
-        "/raft/probing",
-        request,
-        Body::empty(),
-        PEER_IDLE_TIMEOUT,
-    );
-    let answer = answer.await?;
+    let answer = local
+        .client
+        .send_and_read_short(&url, "/raft/probing", request, Body::empty(), PEER_IDLE_TIMEOUT)
+        .await?;
     let round_trip = begin.elapsed();
+
     let health: ProbeResponse = serde_json::from_slice(&answer.body).map_err(io::Error::other)?;
     if answer.status != StatusCode::OK || !health.is_ok {
         return Err(io::Error::other("it is unhealthy"));
     }
+
     // The peer read its clock about halfway through the round trip.
     let here = Timestamp::now() - round_trip / 2;
     let there: Timestamp = health.now.parse().map_err(io::Error::other)?;

@@ -44,11 +44,11 @@ pub(super) async fn require_membership_proof(
     if transport.is_from_member(&headers).await {
         return Ok(next.run(request).await);
     }
-    let why = match headers.contains_key(MEMBER_SECRET_HEADER) {
-        true => "it cannot confirm the caller as a member at the caller's peer URL",
-        false => {
-            "it cannot confirm the caller as a member; if that runs 0.3.0 or older, upgrade it"
-        }
+
+    let why = if headers.contains_key(MEMBER_SECRET_HEADER) {
+        "it cannot confirm the caller as a member at the caller's peer URL"
+    } else {
+        "it cannot confirm the caller as a member; if that runs 0.3.0 or older, upgrade it"
     };
     Err(PeerError::new(StatusCode::FORBIDDEN, why))
 }
@@ -68,16 +68,19 @@ impl Transport {
     /// that the claimed member publishes at its peer URL.
     #[doc(hidden)]
     pub async fn is_from_member(&self, headers: &HeaderMap) -> bool {
-        let claim =
-            header_text(headers, &MEMBER_SECRET_HEADER).and_then(|claim| claim.split_once(' '));
-        let claim =
-            claim.and_then(|(id, secret)| Some((parse_member_id(id)?, hash_of_secret(secret))));
-        let Some((member, hash)) = claim else { return false };
+        let Some(claim) = header_text(headers, &MEMBER_SECRET_HEADER) else { return false };
+        let Some((id, secret)) = claim.split_once(' ') else { return false };
+        let Some(member) = parse_member_id(id) else { return false };
+        let hash = hash_of_secret(secret);
         let Ok(urls) = self.peer_urls(member) else { return false };
+
         let confirmed = &self.queries().confirmed;
         if confirmed.lock().get(&member) == Some(&hash) {
             return true;
         }
+
+        // The secret is new to this member, so the process at the claimed member's URL must
+        // announce its hash.
         let asked = urls
             .iter()
             .map(|url| self.get_at_url(url, SECRET_HASH_PATH, SECRET_HASH_FETCH_TIMEOUT));

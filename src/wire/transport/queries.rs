@@ -88,6 +88,7 @@ impl Queries {
         let Ok(_turn) = self.running.try_acquire() else {
             return Err(Status::resource_exhausted("too many queries are running"));
         };
+
         let arguments = arguments.to_vec();
         let work = AbortOnDropHandle::new(runtime.spawn(async move { handler(&arguments).await }));
         Ok(work.await.map_err(|_cancelled| Status::from(refusals::STOPPED))??.into())

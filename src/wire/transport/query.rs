@@ -75,9 +75,11 @@ impl Transport {
         limit: Duration,
     ) -> Vec<MemberAnswer<A>> {
         let local = self.local_member().ok();
-        let mut members = local.map(|it| it.replica.reader().members()).unwrap_or_default();
+        let mut members = local.map(|local| local.replica.reader().members()).unwrap_or_default();
         members.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
-        let asked = members.iter().map(|it| self.query(MemberId(it.id), name, arguments, limit));
+
+        let asked =
+            members.iter().map(|member| self.query(MemberId(member.id), name, arguments, limit));
         let answers = join_all(asked.collect::<Vec<_>>()).await;
         let answered = members.into_iter().zip(answers).map(|(member, answer)| MemberAnswer {
             member: MemberId(member.id).to_string(),
@@ -98,14 +100,16 @@ impl Transport {
         if to == local.id() {
             return self.queries().answer(name, &arguments).await;
         }
-        if name.is_empty()
-            || !name.bytes().all(|it| it.is_ascii_alphanumeric() || b"._-".contains(&it))
-        {
+
+        // The name becomes a part of the URL's path.
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+        if name.is_empty() || !name.bytes().all(is_allowed) {
             return Err(Status::invalid_argument("this is not the name of a query"));
         }
         let urls =
             self.peer_urls(to).map_err(|_unknown| Status::unavailable("it is not a member"))?;
         let path = QUERY_PATH.replace("{name}", name);
+
         let mut answer = Err("it has no peer URL".to_owned());
         for url in urls {
             let request = (
@@ -119,6 +123,7 @@ impl Transport {
                 break;
             }
         }
+
         let answer = answer.map_err(Status::unavailable)?;
         match answer.status {
             StatusCode::OK if identity::sender_id(&answer.headers) == Some(to) => Ok(answer.body),

@@ -77,17 +77,25 @@ impl SendQueue {
     pub(super) fn push(&self, message: Message) -> Result<(), PushError> {
         let bytes = message.encoded_len();
         let mut state = self.state.lock();
+
+        // Without a connection the message would grow stale here, so the caller gets it back.
         if state.taker.is_none() {
             return Err(PushError::NoConnection(Box::new(message)));
         }
+
+        // The limit applies to the bytes that are queued already, so an empty queue takes a
+        // message that is larger than the limit.
         let is_full =
             state.bytes > self.limits.bytes || state.messages.len() >= self.limits.messages;
         if is_full || bytes > self.limits.message_bytes {
             return Err(PushError::Full);
         }
+
         let bytes = bytes + MESSAGE_OVERHEAD_BYTES;
         state.bytes += bytes;
         state.messages.push_back((message, bytes));
+
+        // The consumer is woken after the lock is released, because it takes the lock at once.
         let waker = state.waker.take();
         drop(state);
         if let Some(waker) = waker {
@@ -102,6 +110,8 @@ impl SendQueue {
         state.connections += 1;
         let number = state.connections;
         state.taker = Some(number);
+
+        // The previous connection must be polled again to notice that it was replaced.
         let before = state.waker.take();
         drop(state);
         if let Some(before) = before {
@@ -147,6 +157,7 @@ impl QueueConsumer {
         if state.taker != Some(self.number) {
             return Poll::Ready(None);
         }
+
         let mut taken = Vec::new();
         while bytes > 0
             && let Some((message, size)) = state.messages.pop_front()
@@ -155,6 +166,7 @@ impl QueueConsumer {
             state.bytes -= size;
             taken.push(message);
         }
+
         if taken.is_empty() {
             state.waker = Some(cx.waker().clone());
             return Poll::Pending;

@@ -44,6 +44,7 @@ pub(super) async fn admit_peer_request(
     next: Next,
 ) -> Response {
     let Ok(local) = transport.local_member() else { return next.run(request).await };
+
     let headers = request.headers().clone();
     let theirs = identity::header_text(&headers, &identity::CLUSTER_ID_HEADER)
         .and_then(identity::parse_member_id);
@@ -55,6 +56,7 @@ pub(super) async fn admit_peer_request(
         transport.stop().await;
         return PeerError::new(StatusCode::SERVICE_UNAVAILABLE, "not ready").into_response();
     }
+
     let is_stock = local.is_from_stock_etcd(&headers);
     let checked =
         match identity::check_cluster_and_version(&headers, local.replica.identity().cluster) {
@@ -65,29 +67,38 @@ pub(super) async fn admit_peer_request(
             Ok(()) => history::check_request_history(&local.replica, &headers).await,
             refused => refused,
         };
+
     if let Err(why) = checked {
         let refused = PeerError::new(StatusCode::PRECONDITION_FAILED, why);
         local.refusals.log_rejection(&refused, &headers);
         let mut response = refused.into_response();
-        if let Some(ClusterId(id)) = cluster.filter(|id| local.replica.was_cluster(*id)) {
+        if let Some(ClusterId(id)) = cluster
+            && local.replica.was_cluster(ClusterId(id))
+        {
             response
                 .headers_mut()
                 .insert(identity::RECOVERED_FROM_HEADER, identity::hex_header_value(id));
         }
         return response;
     }
+
     // Stock etcd does not name its process.
     if !is_stock && let Err(why) = transport.check_sender_process(&local, &headers).await {
         let told = format!("{}; {}", why.reason(), why.fix());
         local.exclusions.log_rejection(&PeerError(StatusCode::CONFLICT, told.into()), &headers);
         return PeerError::new(StatusCode::CONFLICT, why.reason()).into_response();
     }
+
+    // Only a sender that has passed all checks gets a send queue. The queue must exist before
+    // the handler passes the message to raft, or raft's response would be dropped.
     transport.add_unlisted_sender(&headers);
     let mut response = next.run(request).await;
+
     // Stock etcd treats any 403 as its removal from the cluster, and exits.
     if is_stock && response.status() == StatusCode::FORBIDDEN {
-        let sender = identity::sender_id(&headers);
-        if !sender.is_some_and(|sender| local.replica.reader().was_removed(sender)) {
+        let was_removed = identity::sender_id(&headers)
+            .is_some_and(|sender| local.replica.reader().was_removed(sender));
+        if !was_removed {
             *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
         }
     }
@@ -101,21 +112,31 @@ pub(super) async fn serve_posted_message(
 ) -> Result<Response, PeerError> {
     let local = transport.local_member()?;
     let (head, body) = request.into_parts();
+
     let received = async {
+        // Only large bodies wait for a permit, so that a vote never waits for a slow sender.
         let is_small =
             body.size_hint().upper().is_some_and(|bytes| bytes <= SMALL_MESSAGE_BYTES_MAX);
         let place = async { if is_small { None } else { Some(local.bodies.acquire().await) } };
         let _place = tokio::time::timeout(BODY_READ_TIMEOUT, place).await.map_err(|_elapsed| {
             PeerError::new(StatusCode::SERVICE_UNAVAILABLE, "too many messages at once")
         })?;
+
         let bytes = read_body(body, POSTED_MESSAGE_BYTES_MAX).await?;
         let size = bytes.len();
         let message = Message::decode(bytes);
         let mut message =
             message.map_err(|_why| PeerError::bad_request("error unmarshalling raft message"))?;
+
         // etcd 3.5 puts an empty snapshot into every message.
-        let is_empty = |it: &Snapshot| it.metadata.as_ref().is_some_and(|place| place.index == 0);
-        message.snapshot.take_if(|it| local.is_from_stock_etcd(&head.headers) && is_empty(it));
+        let is_empty =
+            |snapshot: &Snapshot| snapshot.metadata.as_ref().is_some_and(|place| place.index == 0);
+        message
+            .snapshot
+            .take_if(|snapshot| local.is_from_stock_etcd(&head.headers) && is_empty(snapshot));
+
+        // A POST may come from a non-member, and a snapshot must arrive with its data, on its
+        // own route.
         if message.entries.len() > POSTED_ENTRIES_MAX || message.snapshot.is_some() {
             return Err(PeerError::bad_request("the message has too many entries, or a snapshot"));
         }
@@ -126,11 +147,16 @@ pub(super) async fn serve_posted_message(
         local.refusals.log_rejection(refused, &head.headers);
         local.metrics.received_failures.with_label_values(&[UNKNOWN_SENDER_LABEL]).inc();
     })?;
+
     let name = transport.metric_label(MemberId(message.from));
     local.metrics.received_bytes.with_label_values(&[name]).inc_by(bytes as u64);
+
+    // The acknowledgement is recorded before raft can rely on it, as on a stream.
     transport.record_posted_ack(&local, &head.headers, &message);
     let weight = bytes as u64 + ENTRY_OVERHEAD_BYTES * message.entries.len() as u64;
-    Ok(match local.deliver_to_raft(message, usize::try_from(weight).unwrap_or(usize::MAX)).await {
+
+    let weight = usize::try_from(weight).unwrap_or(usize::MAX);
+    Ok(match local.deliver_to_raft(message, weight).await {
         Ok(()) => StatusCode::NO_CONTENT.into_response(),
         Err(why) => respond(
             StatusCode::FORBIDDEN,
@@ -178,15 +204,20 @@ pub(super) async fn serve_raft_stream(
         return Err(PeerError::new(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed"));
     }
     let local = transport.local_member()?;
+
     let connect = || {
         let channels = [RaftStreamKind::Messages, RaftStreamKind::Appends];
         let channel = channels.into_iter().find(|one| one.path_segment() == channel);
         let channel = channel.ok_or_else(|| not_found_error("invalid path"))?;
         let from =
             identity::parse_member_id(&from).ok_or_else(|| not_found_error("invalid from"))?;
+
+        // This response is how a member that was down during its removal learns of it.
         if local.replica.reader().was_removed(from) {
             return Err(PeerError::new(StatusCode::GONE, REMOVED_MEMBER_MESSAGE));
         }
+
+        // The sender may be dialling the address of a member that this one has replaced.
         let to = identity::header_text(&headers, &identity::RECIPIENT_ID_HEADER)
             .and_then(identity::parse_member_id);
         if to != Some(local.id()) {
@@ -195,11 +226,13 @@ pub(super) async fn serve_raft_stream(
                 identity::RECIPIENT_MISMATCH_MESSAGE,
             ));
         }
+
         let is_stock = local.is_from_stock_etcd(&headers);
         transport
             .attach_outgoing_stream(from, channel, is_stock)
             .ok_or_else(|| not_found_error(UNKNOWN_SENDER_MESSAGE))
     };
+
     let messages =
         connect().inspect_err(|refused| local.refusals.log_rejection(refused, &headers))?;
     Ok(Response::new(Body::new(messages)))

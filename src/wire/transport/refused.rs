@@ -64,15 +64,18 @@ impl RejectedRequestLog {
     /// counted.
     pub(super) fn log_rejection(&self, refused: &PeerError, headers: &HeaderMap) {
         let mut state = self.0.lock();
+
         // A new member connects before all other members know of it, and the other way round.
         if refused.1 == UNKNOWN_SENDER_MESSAGE {
             let now = Instant::now();
             let ongoing = state.unknown.filter(|(_, last)| now < *last + REJECTION_LOG_EVERY);
-            let (first, _) = *state.unknown.insert((ongoing.map_or(now, |it| it.0), now));
+            let first = ongoing.map_or(now, |(first, _)| first);
+            state.unknown = Some((first, now));
             if now < first + UNKNOWN_SENDER_LOG_DELAY {
                 return;
             }
         }
+
         if state.last.is_some_and(|last| last.elapsed() < REJECTION_LOG_EVERY) {
             state.unlogged += 1;
             return;
@@ -80,6 +83,7 @@ impl RejectedRequestLog {
         state.last = Some(Instant::now());
         let unlogged = std::mem::take(&mut state.unlogged);
         drop(state);
+
         let header = |name| identity::header_text(headers, name).unwrap_or_default().to_owned();
         let text = match &*refused.1 {
             // etcd's line, which the entry point of Bitnami's image waits for.

@@ -49,6 +49,7 @@ impl Transport {
     ) -> io::Result<(MemberId, Option<Bytes>)> {
         // Probe first: the responses of the embedding program's routes do not name the member.
         let member = self.probe_member_id(url).await?;
+
         let head = request_builder(Method::POST).header(CONTENT_TYPE, JSON_CONTENT_TYPE);
         let answer = self
             .request_at_url(
@@ -60,7 +61,9 @@ impl Transport {
             )
             .await
             .ok();
-        Ok((member, answer.filter(|it| it.status == StatusCode::OK).map(|it| it.body)))
+        let body =
+            answer.filter(|answer| answer.status == StatusCode::OK).map(|answer| answer.body);
+        Ok((member, body))
     }
 
     /// Dials `member` at `urls` from now on, if it answers there and no longer at its old URLs. The
@@ -70,11 +73,15 @@ impl Transport {
     pub async fn relocate(&self, member: MemberId, urls: &[String]) -> Option<bool> {
         let dialled = self.shared_peer_urls(member)?;
         let old = dialled.all();
+
         if urls.iter().all(|url| old.contains(url)) {
             return Some(
                 self.active_since(member).is_some() || self.member_answers_at(member, &old).await,
             );
         }
+
+        // A member that still answers at its old URLs has not moved: the process at the new
+        // ones may be a copy.
         let (at_old, at_new) = tokio::join!(
             self.member_answers_at(member, &old),
             self.member_answers_at(member, urls)
@@ -99,13 +106,15 @@ impl Transport {
     async fn probe_member_id(&self, url: &str) -> io::Result<MemberId> {
         let local =
             self.local_member().map_err(|_not_ready| io::Error::other("this member stops"))?;
+
         let probe = (request_builder(Method::GET), Body::empty());
         let answer = self
             .request_at_url(url, "/raft/probing", probe, PROBE_TIMEOUT, SHORT_RESPONSE_BYTES_MAX)
             .await?;
+
         let cluster = header_text(&answer.headers, &CLUSTER_ID_HEADER).and_then(parse_member_id);
-        match cluster.zip(header_text(&answer.headers, &SENDER_ID_HEADER).and_then(parse_member_id))
-        {
+        let member = header_text(&answer.headers, &SENDER_ID_HEADER).and_then(parse_member_id);
+        match cluster.zip(member) {
             Some((cluster, member)) if cluster.0 == local.replica.identity().cluster.0 => {
                 Ok(member)
             }

@@ -46,6 +46,7 @@ impl Transport {
             if !local.replica.reader().members().is_empty() {
                 return;
             }
+
             if round % CHECKS_PER_WARNING == 1 && local.replica.status().leader.is_none() {
                 let hint = "the other members must have a quorum, and resolve and reach the peer \
                             URL of this one: see their logs";
@@ -61,15 +62,21 @@ impl Transport {
     pub(super) async fn ask_whether_removed(&self, urls: &[String]) {
         let Ok(local) = self.local_member() else { return };
         let message = Message { from: local.id().0, ..Message::default() }.encode_to_vec();
+
         for url in urls {
             let request = local.peer_post_builder("application/protobuf");
             let body = Body::from(message.clone());
-            match local
+            let sent = local
                 .client
                 .send_and_read_short(url, "/raft", request, body, PEER_IDLE_TIMEOUT)
-                .await
-            {
-                Ok(it) => local.handle_error_response(url, it.status, &it.headers, &it.body_text()),
+                .await;
+            match sent {
+                Ok(answer) => local.handle_error_response(
+                    url,
+                    answer.status,
+                    &answer.headers,
+                    &answer.body_text(),
+                ),
                 Err(why) => tracing::debug!(url, %why, "a member does not answer"),
             }
         }

@@ -38,12 +38,13 @@ const CLAIM_REQUEST_BYTES_MAX: usize = 16 << 10;
 /// Returns the peer routes of a member that has stopped serving for a repair or replacement.
 pub fn closed_routes(beacon: Arc<Beacon>, identity: Option<Identity>) -> Router {
     type Own = State<Arc<Beacon>>;
-    let mut routes =
-        Router::new().route(CLAIMANT_IDENTITY_PATH, get(async |it: Own| Json(it.introduce())));
+    let mut routes = Router::new()
+        .route(CLAIMANT_IDENTITY_PATH, get(async |beacon: Own| Json(beacon.introduce())));
     if let Some(identity) = identity {
         let announce = async move |beacon: Own| Json(beacon.announce_closed(identity));
         routes = routes.route(REPAIR_STATE_PATH, get(announce));
     }
+
     let refuse = async |beacon: Own, headers: HeaderMap| {
         beacon.on_caller(sender_id_and_urls(&headers).unwrap_or_default().1);
         error_response(StatusCode::SERVICE_UNAVAILABLE, UNDER_REPAIR_MESSAGE)
@@ -73,6 +74,7 @@ async fn serve_store_transfer(
     let body = read_body(request.into_body(), FETCH_REQUEST_BYTES_MAX).await?;
     let fetch: FetchRequest =
         serde_json::from_slice(&body).map_err(|_why| PeerError::bad_request("bad request"))?;
+
     let member = MemberId(fetch.member);
     let urls = transport.peer_urls(member).unwrap_or_default();
     let turn =
@@ -82,11 +84,18 @@ async fn serve_store_transfer(
                 PeerError(StatusCode::SERVICE_UNAVAILABLE, why.to_string().into())
             }
         })?;
+
+    // The receiver needs the entries after the store's position, so the log is held before the
+    // store is read.
     let hold = replica.hold_log();
     let StoreStream { pieces, thread } = start_store_stream(&replica, StoreTransferFormat::Rows)
         .map_err(|why| PeerError::new(StatusCode::SERVICE_UNAVAILABLE, why))?;
+
     let peer = member.to_string();
     tracing::info!(event = "store_sending", peer, "sending the store for a repair");
+
+    // The next transfer may begin once the store is read, but the receiver needs longer to open
+    // the store and catch up.
     tokio::spawn(boxed(async move {
         thread.await.ok();
         drop(turn);
@@ -105,9 +114,11 @@ pub(super) async fn serve_replacement_claim(
     let replica = transport.local_member()?.replica.clone();
     identity::check_cluster_and_version(request.headers(), replica.identity().cluster)
         .map_err(|why| PeerError::new(StatusCode::PRECONDITION_FAILED, why))?;
+
     let body = read_body(request.into_body(), CLAIM_REQUEST_BYTES_MAX).await?;
     let asked = serde_json::from_slice(&body)
         .map_err(|_why| PeerError::bad_request("error unmarshalling request"))?;
+
     let leader =
         replica.status().leader.and_then(|id| transport.shared_peer_urls(id)?.current_url());
     Ok(Json(replacement::answer(&transport, &replica, asked, leader).await))

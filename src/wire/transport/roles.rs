@@ -79,14 +79,18 @@ impl Transport {
         let Some(replica) = self.replica_if_migrating() else { return Ok(()) };
         let mut lists = self.fetch_etcd_member_lists(&replica).await?;
         lists.retain(|list| list.overwrites_role);
+
         let reader = replica.reader();
         let mut wrong = replica.reader().mislisted_members();
         wrong.extend(reader.membership().learners);
         wrong.sort();
         wrong.dedup();
+
         for id in wrong {
             let is_known = reader.mislisted_members().contains(&id);
-            if lists.iter().any(|list| is_known || reader.is_learner(id) && list.has_voter(id)) {
+            let needs_correction =
+                |list: &EtcdMemberList| is_known || (reader.is_learner(id) && list.has_voter(id));
+            if lists.iter().any(needs_correction) {
                 correct_learner_flag(&replica, id).await?;
             }
         }
@@ -94,7 +98,8 @@ impl Transport {
     }
 
     fn replica_if_migrating(&self) -> Option<Replica> {
-        Some(self.local_member().ok()?.replica.clone()).filter(|it| it.reader().is_compatible())
+        let replica = self.local_member().ok()?.replica.clone();
+        replica.reader().is_compatible().then_some(replica)
     }
 
     async fn prepare_promotion(&self, replica: &Replica, id: MemberId) -> Result<(), Status> {
@@ -102,6 +107,7 @@ impl Transport {
         if !replica.reader().is_learner(id) {
             return Ok(());
         }
+
         lists.retain(|list| list.has_voter(id));
         if let Some(EtcdMemberList { owner, .. }) = lists.iter().find(|list| !list.overwrites_role)
         {
@@ -110,6 +116,7 @@ impl Transport {
                  reject its promotion: start kat on that member first, or replace the learner"
             )));
         }
+
         if !lists.is_empty() || replica.reader().mislisted_members().contains(&id) {
             correct_learner_flag(replica, id).await?;
         }
@@ -126,14 +133,16 @@ impl Transport {
         let lists = self.fetch_etcd_member_lists(replica).await?;
         let reader = replica.reader();
         let own = reader.members();
-        let is_leftover = |it: &&Member| {
-            own.iter().all(|member| member.id != it.id) && !reader.was_removed(MemberId(it.id))
+        let is_leftover = |listed: &&Member| {
+            own.iter().all(|member| member.id != listed.id)
+                && !reader.was_removed(MemberId(listed.id))
         };
+
         for EtcdMemberList { owner, members, .. } in &lists {
             let mut leftovers = members.iter().filter(is_leftover);
-            if let Some(holder) =
-                leftovers.find(|it| it.peer_ur_ls.iter().any(|it| urls.contains(it)))
-            {
+            let has_url =
+                |leftover: &&Member| leftover.peer_ur_ls.iter().any(|url| urls.contains(url));
+            if let Some(holder) = leftovers.find(has_url) {
                 let id = MemberId(holder.id);
                 return Err(Status::failed_precondition(format!(
                     "kat: member {owner} runs stock etcd, and lists a leftover with this peer \
@@ -152,13 +161,16 @@ impl Transport {
     ) -> Result<Vec<EtcdMemberList>, Status> {
         let ask = async |member: Member| {
             let owner = MemberId(member.id);
-            self.active_since(owner).filter(|_| self.runs_stock(owner))?;
+            if self.active_since(owner).is_none() || !self.runs_stock(owner) {
+                return None;
+            }
             let answer =
                 timeout(MEMBER_LIST_TIMEOUT, self.members_and_program(&member.peer_ur_ls)).await;
             let (list, Program::Stock(version)) = answer.ok()?.ok()? else { return None };
             let overwrites_role = overwrites_role(&version);
             Some(EtcdMemberList { owner, overwrites_role, members: list.members })
         };
+
         let lists = join_all(replica.reader().members().into_iter().map(ask)).await;
         let lists: Vec<_> = lists.into_iter().flatten().collect();
         if !lists.is_empty() {
@@ -173,24 +185,21 @@ impl Transport {
 async fn correct_learner_flag(replica: &Replica, id: MemberId) -> Result<(), Status> {
     let mut requested = replica.reader().requested_urls(id);
     let members = replica.reader().members();
-    let Some(member) = members.into_iter().find(|it| it.id == id.0) else { return Ok(()) };
+    let Some(member) = members.into_iter().find(|member| member.id == id.0) else { return Ok(()) };
+
     let event = "migration_role_corrected";
     let text = "an update has listed a learner as a voter";
     tracing::warn!(event, member = id.to_string(), "{text} in older releases of etcd");
+
     let mut peer_urls = member.peer_ur_ls;
     loop {
-        propose_membership_change(
-            replica,
-            Request::MemberUpdate(MemberUpdate { member: id.0, peer_urls }),
-        )
-        .await?;
+        let update = Request::MemberUpdate(MemberUpdate { member: id.0, peer_urls });
+        propose_membership_change(replica, update).await?;
         if replica.reader().voters().contains(&id) {
-            propose_membership_change(
-                replica,
-                Request::MemberPromote(MemberPromote { member: id.0 }),
-            )
-            .await?;
+            let promotion = Request::MemberPromote(MemberPromote { member: id.0 });
+            propose_membership_change(replica, promotion).await?;
         }
+
         // A client's next update may have come first, and the correction has then undone it.
         let newest = replica.reader().requested_urls(id);
         let Some(urls) = newest.filter(|urls| Some(urls) != requested.as_ref()) else {

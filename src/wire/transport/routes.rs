@@ -72,6 +72,7 @@ impl Transport {
             )
             .route(query::QUERY_PATH, post(query::serve_query).route_layer(confirmed))
             .layer(middleware::from_fn_with_state(self.clone(), admit_peer_request));
+
         Router::new()
             .route("/raft/probing", any(serve_probe))
             .route("/members", get(serve_member_list))
@@ -140,6 +141,7 @@ async fn add_identity_headers(
         response.headers_mut().insert(PROCESS_HEADER, local.process_identity().to_header_value());
         history::add_history_header(&local.replica, response.headers_mut());
     }
+
     response.headers_mut().insert(ETCD_VERSION_HEADER, HeaderValue::from_static(ETCD_VERSION));
     response.headers_mut().insert(crate::net::version::KAT_VERSION_HEADER, identity::KAT_VERSION);
     response
@@ -148,11 +150,12 @@ async fn add_identity_headers(
 /// Handles unknown paths. A gRPC client gets an explanation, because etcd 3.4 and 3.5 served
 /// clients on the peer port too.
 async fn serve_unknown_path(State(transport): State<Transport>, headers: HeaderMap) -> Response {
-    if !identity::header_text(&headers, &CONTENT_TYPE)
-        .is_some_and(|it| it.starts_with("application/grpc"))
-    {
+    let content_type = identity::header_text(&headers, &CONTENT_TYPE);
+    let is_grpc = content_type.is_some_and(|text| text.starts_with("application/grpc"));
+    if !is_grpc {
         return not_found();
     }
+
     let text =
         "this is the peer port, which serves no clients, unlike that of etcd 3.5: use a client URL";
     if let Ok(local) = transport.local_member() {
@@ -198,19 +201,22 @@ async fn serve_hash_kv(State(transport): State<Transport>, request: Request) -> 
             identity::CLUSTER_MISMATCH_MESSAGE,
         ));
     }
+
     let body = read_body(request.into_body(), HASH_KV_REQUEST_BYTES_MAX).await?;
     let HashKvRequestJson { revision } = serde_json::from_slice(&body)
         .map_err(|_why| PeerError::bad_request("error unmarshalling request"))?;
+
     // A hash reads the whole store, so only one runs at a time.
     let _turn = local.hashes.acquire().await;
     let replica = local.replica.clone();
-    let hashed = run_blocking(move || replica.read_whole(|it| it.hash_kv(revision))).await;
+    let hashed = run_blocking(move || replica.read_whole(|reader| reader.hash_kv(revision))).await;
     let hashed = hashed.map_err(|why| internal_server_error(why.message()))?;
     let hashed = hashed.map_err(|_damage| internal_server_error("the store cannot be read"))?;
     let hashed = hashed.map_err(|why| {
         let text = refusals::Refusal::from(&why).text().trim_start_matches("etcdserver: ");
         PeerError::bad_request(text)
     })?;
+
     let response = HashKvJson {
         header: HashKvHeaderJson { revision: local.replica.reader().revision() },
         hash: hashed.hash,

@@ -42,11 +42,12 @@ impl Program {
 /// Fails if the version is unsupported. The message names the supported versions.
 pub fn check_stock_version(version: &str, is_auth_on: bool) -> Result<(), String> {
     let refusal = format!("etcd {version} is not supported beside kat");
-    let Some(release) = Release::parse(version)
-        .filter(|it| (OLDEST_SUPPORTED_RELEASE..FIRST_TOO_NEW_RELEASE).contains(it))
+    let supported = OLDEST_SUPPORTED_RELEASE..FIRST_TOO_NEW_RELEASE;
+    let Some(release) = Release::parse(version).filter(|release| supported.contains(release))
     else {
         return Err(format!("{refusal}, only {OLDEST_SUPPORTED_RELEASE} to 3.7"));
     };
+
     // Older releases skip some auth checks, and kat would have to skip them too to agree.
     let first = release.first_with_all_auth_checks();
     if is_auth_on && release < first {

@@ -34,11 +34,13 @@ pub(super) fn parse_peer_identity(
         let text = if is_repaired { "it is being repaired" } else { "it is starting or stopping" };
         return Err(io::Error::new(io::ErrorKind::ResourceBusy, text));
     }
+
     let id = |name| header_text(headers, &name).and_then(parse_member_id);
     let Some(cluster) = id(CLUSTER_ID_HEADER) else {
         let text = format!("the server there is not a member ({status})");
         return Err(io::Error::new(io::ErrorKind::Unsupported, text));
     };
+
     let applied = header_text(headers, &APPLIED_INDEX_HEADER).and_then(|index| index.parse().ok());
     Ok(PeerIdentity {
         cluster: ClusterId(cluster.0),

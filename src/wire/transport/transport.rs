@@ -110,6 +110,13 @@ impl AttachedPeers {
     }
 }
 
+/// The sender of a request, as a member in the member list.
+struct ListedSender {
+    id: MemberId,
+    known: Arc<PeerRecord>,
+    urls: Arc<PeerUrls>,
+}
+
 /// A tokio runtime that shuts down in the background on drop, so that its own tasks may drop it.
 struct BackgroundDropRuntime(Option<Runtime>);
 
@@ -137,6 +144,7 @@ impl Transport {
             running: TaskTracker::new(),
             stop: CancellationToken::new(),
         };
+
         let mut secret = [0; 16];
         getrandom::fill(&mut secret).expect("the system has random numbers");
         let shared = TransportInner {
@@ -173,14 +181,17 @@ impl Transport {
             hashes: Semaphore::new(1),
             lookups: Semaphore::new(CONCURRENT_VERSION_CHECKS_MAX),
         });
+
         let members = AttachedPeers {
             local: Arc::clone(&local),
             peers: BTreeMap::new(),
             correspondents: VecDeque::new(),
         };
         *shared.members.write() = Some(members);
+        // The first list is applied before this call returns, so that raft can send at once.
         let known = local.replica.reader().members();
         self.update_peers(&known);
+
         let transport = self.clone();
         shared
             .tasks
@@ -200,17 +211,20 @@ impl Transport {
         let mut members = self.shared.members.write();
         let Some(AttachedPeers { local, peers, correspondents }) = &mut *members else { return };
         let is_listed = |id: MemberId| list.iter().any(|member| member.id == id.0);
+
         peers.retain(|id, _| {
             if !is_listed(*id) {
                 tracing::info!("removed-remote-peer-id" = id.to_string(), "removed member");
             }
             is_listed(*id)
         });
+
         local.relocated.lock().retain(|id, _| is_listed(*id));
         let is_named = |name: &str| {
             name == UNKNOWN_SENDER_LABEL || identity::parse_member_id(name).is_some_and(is_listed)
         };
         local.metrics.retain_listed_members(&is_named);
+
         for member in list.iter().filter(|member| member.id != local.id().0) {
             let id = MemberId(member.id);
             let urls = &member.peer_ur_ls;
@@ -223,6 +237,7 @@ impl Transport {
                 }
             }
         }
+
         // A sender that has just entered the member list stays reachable, and keeps its queued
         // messages: a new member proposes to the leader as soon as its snapshot has brought the
         // list.
@@ -239,24 +254,29 @@ impl Transport {
     }
 
     /// Returns the ID, recorded state and URLs of a request's sender, if it is in the member list.
-    fn listed_sender(
-        &self,
-        headers: &HeaderMap,
-    ) -> Option<(MemberId, Arc<PeerRecord>, Arc<PeerUrls>)> {
+    fn listed_sender(&self, headers: &HeaderMap) -> Option<ListedSender> {
         let id = identity::sender_id(headers)?;
-        self.with_peer(id, |peer| (id, Arc::clone(&peer.known), Arc::clone(&peer.urls)))
+        self.with_peer(id, |peer| ListedSender {
+            id,
+            known: Arc::clone(&peer.known),
+            urls: Arc::clone(&peer.urls),
+        })
     }
 
     /// Whether the sender of a request runs kat, and not stock etcd.
     pub(super) async fn sender_runs_kat(&self, local: &LocalMember, headers: &HeaderMap) -> bool {
-        if let Some((_, known, urls)) = self.listed_sender(headers) {
+        if let Some(ListedSender { known, urls, .. }) = self.listed_sender(headers) {
             // A learner with an empty store does not know its own URLs.
             let url = urls.current_url().unwrap_or_default();
             return known.is_kat() || known::peer_runs_kat(&local.client, headers, &url).await;
         }
+
         if crate::net::version::has_kat_version_header(headers) {
             return true;
         }
+
+        // The sender is unknown, and can name any URL, so the number of requests that it causes
+        // is limited.
         let Ok(_place) = local.lookups.try_acquire() else { return false };
         let url =
             identity::sender_id_and_urls(headers).and_then(|(_, urls)| urls.into_iter().next());
@@ -270,14 +290,11 @@ impl Transport {
         local: &LocalMember,
         headers: &HeaderMap,
     ) -> Result<(), Exclusion> {
-        let Some((id, known, urls)) = self.listed_sender(headers) else { return Ok(()) };
-        known::verify_member_process(
-            local,
-            id,
-            (&known, &urls),
-            identity::parse_process_header(headers),
-        )
-        .await
+        let Some(ListedSender { id, known, urls }) = self.listed_sender(headers) else {
+            return Ok(());
+        };
+        let process = identity::parse_process_header(headers);
+        known::verify_member_process(local, id, &known, &urls, process).await
     }
 
     /// Records the append acknowledgement in a POSTed raft message, so that a later process of that
@@ -288,7 +305,7 @@ impl Transport {
         headers: &HeaderMap,
         message: &Message,
     ) {
-        if let Some((_, known, _)) = self.listed_sender(headers)
+        if let Some(ListedSender { known, .. }) = self.listed_sender(headers)
             && let Some(process) = identity::process_if_sent_by(headers, MemberId(message.from))
         {
             known.record_posted_ack(message, process, &local.replica.status());
@@ -299,6 +316,8 @@ impl Transport {
     /// member may be lagging, and raft must be able to respond.
     pub(super) fn add_unlisted_sender(&self, headers: &HeaderMap) {
         let Some((id, urls)) = identity::sender_id_and_urls(headers) else { return };
+
+        // Nearly every sender is known, so the read lock is tried first.
         {
             let members = self.shared.members.read();
             let Some(members) = &*members else { return };
@@ -306,16 +325,22 @@ impl Transport {
                 return;
             }
         }
+
+        // Another request may have added the sender between the two locks.
         let mut members = self.shared.members.write();
-        let Some(members) = members.as_mut().filter(|members| !members.has_member(id)) else {
+        let Some(members) = &mut *members else { return };
+        if members.has_member(id) {
             return;
-        };
+        }
+
         let AttachedPeers { local, correspondents, .. } = members;
+
         if correspondents.len() >= UNLISTED_SENDERS_MAX
             && let Some((_, oldest)) = correspondents.pop_front()
         {
             oldest.close();
         }
+
         let queue = posts::new_post_queue();
         let urls = Arc::new(urls.into());
         let sending =
@@ -496,7 +521,13 @@ impl Transport {
                 && !peer.has_opened_stream()
         };
         self.shared.began.elapsed() < within
-            && self.shared.members.read().iter().flat_map(|it| it.peers.values()).any(awaits)
+            && self
+                .shared
+                .members
+                .read()
+                .iter()
+                .flat_map(|members| members.peers.values())
+                .any(awaits)
     }
 
     /// Whether `member`, unless it runs stock etcd, has no stream open to this member.
@@ -518,7 +549,9 @@ impl Transport {
     #[doc(hidden)]
     pub fn all_run_kat(&self) -> bool {
         let members = self.shared.members.read();
-        members.as_ref().is_some_and(|it| it.peers.values().all(|peer| peer.known.is_kat()))
+        members
+            .as_ref()
+            .is_some_and(|members| members.peers.values().all(|peer| peer.known.is_kat()))
     }
 
     /// Raises the gauge `kat_migration_equal_revision`: the last revision at which all members had
@@ -534,6 +567,7 @@ impl Peers for Transport {
     fn send(&self, message: Message) -> bool {
         let members = self.shared.members.read();
         let Some(AttachedPeers { local, peers, correspondents }) = &*members else { return false };
+
         let suits_stock = || local.replica.reader().is_compatible() && !has_kat_entries(&message);
         let to = MemberId(message.to);
         let is_snapshot = message.r#type() == MessageType::MsgSnapshot;
@@ -543,14 +577,18 @@ impl Peers for Transport {
             }
             is_queued
         };
+
         match peers.get(&to) {
+            // A peer that may run stock etcd must get no entry of kat: it would skip it, or crash.
             Some(peer) if !peer.known.is_kat() && !suits_stock() => false,
+            // A snapshot has its own request, so that heartbeats do not wait for it.
             Some(peer) if is_snapshot => {
                 let upload = peer.send_snapshot(message);
                 let this = self.clone();
                 let local = Arc::clone(local);
                 self.shared.tasks.spawn(async move {
                     upload.await;
+                    // A damaged store is not sent, so an intact voter must take over as the leader.
                     if local.replica.has_finding() {
                         check_stores(&this, &local.replica, to).await.ok();
                     }
@@ -558,6 +596,7 @@ impl Peers for Transport {
                 true
             }
             Some(peer) => counted(peer.send(message)),
+            // A sender outside the member list has only a queue for POSTs, which carry no snapshot.
             None if is_snapshot => false,
             None => {
                 let queue = correspondents.iter().find(|(id, _)| *id == to);

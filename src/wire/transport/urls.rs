@@ -37,7 +37,8 @@ impl PeerUrls {
         let mut list = self.0.lock();
         let is_unchanged = list.urls.iter().all(|url| old.contains(url));
         if is_unchanged {
-            (list.urls, list.used) = (new.to_vec(), 0);
+            list.urls = new.to_vec();
+            list.used = 0;
         }
         is_unchanged
     }

@@ -17,13 +17,14 @@ pub(crate) fn build_version_response(reader: &Reader, format: Option<u32>) -> Re
     let cluster = reader.cluster_version();
     let storage = cluster.as_deref().unwrap_or("unknown");
     let cluster = cluster.as_deref().unwrap_or("not_decided");
-    let (kat, format) = match format {
-        Some(format) => {
-            (if reader.is_compatible() { "" } else { "kat " }, format!(r#","katformat":{format}"#))
-        }
-        None => ("", String::new()),
+
+    let cluster_prefix = if format.is_some() && !reader.is_compatible() { "kat " } else { "" };
+    let cluster = format!("{cluster_prefix}{cluster}");
+    let format = match format {
+        Some(format) => format!(r#","katformat":{format}"#),
+        None => String::new(),
     };
-    let cluster = format!("{kat}{cluster}");
+
     let server = ETCD_VERSION;
     let body = format!(
         r#"{{"etcdserver":"{server}","etcdcluster":"{cluster}","storage":"{storage}"{format}}}"#

@@ -25,13 +25,11 @@ pub(crate) struct IncomingSnapshots {
 
 impl IncomingSnapshots {
     pub(crate) fn new() -> IncomingSnapshots {
-        let turn = Arc::new(Semaphore::new(1));
-        let (arrived, size) = Default::default();
         IncomingSnapshots {
-            turn,
+            turn: Arc::new(Semaphore::new(1)),
             last: Mutex::default(),
-            arrived,
-            size,
+            arrived: AtomicU64::new(0),
+            size: AtomicU64::new(0),
             room: SnapshotDiskSpace::default(),
             failures: Arc::default(),
         }
@@ -56,14 +54,20 @@ impl IncomingSnapshots {
         term: u64,
     ) -> Option<(OwnedSemaphorePermit, CancellationToken)> {
         let end = CancellationToken::new();
+
         {
             let mut last = self.last.lock();
-            if self.turn.available_permits() == 0 && last.0 > term {
+            let (last_term, last_end) = &*last;
+            let is_running = self.turn.available_permits() == 0;
+            if is_running && *last_term > term {
                 return None;
             }
-            last.1.cancel();
+            last_end.cancel();
             *last = (term, end.clone());
         }
+
+        // The cancelled transfer keeps its permit until its import has ended, so two imports
+        // never run at once.
         let turn = Arc::clone(&self.turn).acquire_owned().await.ok()?;
         Some((turn, end))
     }

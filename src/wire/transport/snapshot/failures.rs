@@ -55,6 +55,8 @@ impl SnapshotFailures {
         let mut last = self.last.lock();
         let count = last.as_ref().map_or(1, |last| last.count.saturating_add(1));
         *last = Some(LastFailure { count, term, at: now, why: why.to_owned() });
+
+        // A voter stays, because its vote can elect a leader with a usable snapshot.
         if count >= CONSECUTIVE_FAILURES_MAX && !is_voter {
             self.reason.get_or_init(|| why.to_owned());
             self.has_given_up.cancel();

@@ -112,15 +112,21 @@ pub(crate) async fn serve_snapshot(
     let local = transport.local_member()?;
     let (head, body) = request.into_parts();
     let log = |refused: &PeerError| local.refusals.log_rejection(refused, &head.headers);
+
+    // In the compatible phase, a snapshot without a declared size is an etcd database.
     let is_etcd =
         local.replica.reader().is_compatible() && !head.headers.contains_key(STORE_BYTES_HEADER);
     let size = if is_etcd { 0 } else { declared_size(&head.headers).inspect_err(log)? };
     let disk = header_text(&head.headers, &DISK_BYTES_HEADER)
-        .and_then(|it| it.parse().ok())
+        .and_then(|bytes| bytes.parse().ok())
         .unwrap_or(size);
+
+    // The message is checked before the transfer begins, because that cancels the running one:
+    // only the leader may do so.
     let mut input = BodyReader::new(body, SNAPSHOT_IDLE_TIMEOUT);
     let message = read_snapshot_message(&local, &mut input, is_etcd).await.inspect_err(log)?;
     local.arrivals.failures.check_backoff(message.term, Instant::now()).inspect_err(log)?;
+
     let term = message.term;
     let sender = transport.metric_label(MemberId(message.from));
     let transfer = local.metrics.received_snapshots.begin_transfer(&sender);
@@ -131,11 +137,13 @@ pub(crate) async fn serve_snapshot(
     let Some((turn, end)) = local.arrivals.begin_transfer(message.term).await else {
         return Err(busy());
     };
+
     // Check the space only now, after the previous snapshot has released its space.
     let room = &local.arrivals.room;
     let _claim = room.claim();
     let fits = room.ensure_fits(disk, 0, || local.replica.reader().free_bytes());
     end.run_until_cancelled(fits).await.ok_or_else(busy)?.inspect_err(log)?;
+
     let place = message.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref());
     let index = place.map_or(0, |place| place.index);
     let (out, pieces) = mpsc::channel(QUEUED_CHUNKS_MAX);
@@ -147,6 +155,7 @@ pub(crate) async fn serve_snapshot(
         disk,
         is_etcd,
     };
+
     // Install in a separate task, so that a complete snapshot is used even if the connection ends.
     let installer = download.clone();
     let installing = transport.runtime().spawn(async move {
@@ -156,6 +165,9 @@ pub(crate) async fn serve_snapshot(
         drop(turn);
         installed
     });
+
+    // A newer snapshot cancels the download. That closes the channel, and the import rejects
+    // the incomplete stream.
     let received = end.run_until_cancelled(download.receive_chunks(input, out)).await;
     let count = |why: &io::Error| {
         let reader = local.replica.reader();
@@ -169,6 +181,8 @@ pub(crate) async fn serve_snapshot(
         }
         log_internal_error("save KV snapshot", &why)
     })?;
+
+    // The response is the leader's only report of the outcome, so it waits for the installation.
     let installed =
         installing.await.map_err(|why| log_internal_error("process raft message", &why))?;
     installed.inspect_err(count).map_err(|why| log_internal_error("process raft message", &why))?;
@@ -197,11 +211,13 @@ async fn read_snapshot_message(
         let text = format!("failed to decode raft message ({why})");
         PeerError(StatusCode::BAD_REQUEST, text.into())
     })?;
+
     if message.r#type() != MessageType::MsgSnapshot {
         return Err(PeerError::bad_request("wrong raft message type"));
     }
     let forbidden = |why| PeerError::new(StatusCode::FORBIDDEN, why);
     local.check_sender_and_recipient(&message).map_err(forbidden)?;
+
     // A member that has just started may not know the leader yet; the leader then retries.
     let Status { leader, term, .. } = local.replica.status();
     if (leader, term) != (Some(MemberId(message.from)), Term(message.term)) {
@@ -242,10 +258,12 @@ impl SnapshotDownload {
             "incoming-snapshot-index" = index,
             "receiving database snapshot"
         );
+
         let mut bytes = 0;
         let mut checked = 0;
         while let Some(piece) = input.next_chunk().await? {
             bytes += piece.len() as u64;
+            // Other programs use the disk too, and the declared size may be too low.
             if bytes - checked >= SPACE_CHECK_EVERY_BYTES {
                 checked = bytes;
                 let free = || local.replica.reader().free_bytes();
@@ -254,12 +272,14 @@ impl SnapshotDownload {
                 let fits = local.arrivals.room.ensure_fits(self.disk, written, free).await;
                 fits.map_err(|PeerError(_, why)| io::Error::new(io::ErrorKind::StorageFull, why))?;
             }
+
             local.arrivals.set_progress(bytes, *size);
             if out.send(piece).await.is_err() {
                 // The import has failed, and reports the error itself.
                 return Ok(());
             }
         }
+
         local.arrivals.set_progress(bytes, bytes);
         local.metrics.received_bytes.with_label_values(&[sender]).inc_by(bytes);
         Ok(())
@@ -271,17 +291,23 @@ impl SnapshotDownload {
         let SnapshotDownload { local, sender, index, .. } = self;
         let replica = local.replica.clone();
         let is_etcd = self.is_etcd;
-        let import = move || match is_etcd {
-            true => import_etcd_database(&replica, message, stream),
-            false => replica.import(message, stream).map_err(io::Error::other),
+        let import = move || {
+            if is_etcd {
+                import_etcd_database(&replica, message, stream)
+            } else {
+                replica.import(message, stream).map_err(io::Error::other)
+            }
         };
         let received = spawn_blocking(import).await??;
+
         tracing::info!(
             "remote-snapshot-sender-id" = sender,
             "incoming-snapshot-index" = index,
             "incoming-snapshot-size-bytes" = local.arrivals.progress().0,
             "received and saved database snapshot"
         );
+
+        // Raft decides only now, because the log may have caught up during the import.
         let decision = local.replica.install(received).await;
         let decision = decision.map_err(|_dropped| io::Error::other("the member is stopping"))?;
         if let Err(refused) = decision {
@@ -315,6 +341,8 @@ fn save_etcd_database(
     let mut file = io::BufWriter::with_capacity(1 << 20, file);
     let bytes = io::copy(&mut stream, &mut file)?;
     let file = file.into_inner().map_err(io::IntoInnerError::into_error)?;
+
+    // The import reads the file, so the disk must hold both.
     if bytes > room::largest_fitting_snapshot(free()) {
         let text = format!("a database of {} needs twice as much free space", units::size(bytes));
         return Err(io::Error::new(io::ErrorKind::StorageFull, text));

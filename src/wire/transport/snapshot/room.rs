@@ -72,6 +72,7 @@ impl SnapshotDiskSpace {
         let needed = space_needed(size.max(arrived)) - arrived;
         // The engine has used a part of the margin by now, as intended.
         let least = if arrived == 0 { needed } else { needed - engine_overhead_bytes(arrived) };
+
         let owners = self.free_space.lock().clone();
         for free_space in owners {
             if least <= free() {
@@ -80,11 +81,13 @@ impl SnapshotDiskSpace {
             let freeing = spawn_blocking(move || free_space(needed));
             tokio::time::timeout(FREE_SPACE_TIMEOUT, freeing).await.ok();
         }
+
         let free = free();
         // A file system without a size limit reports `u64::MAX`, which equals a saturated need.
         if free >= least && least < u64::MAX {
             return Ok(());
         }
+
         self.lacking.send_replace(least - free);
         let [size, needed, free] = [size, least, free].map(units::size);
         let text = format!(

@@ -49,7 +49,9 @@ impl UploadBackoff {
     /// until the backoff ends and returns `None`.
     async fn begin_attempt(&self) -> Option<UploadAttempt> {
         let pause = Arc::clone(&self.0).lock_owned().await;
-        if let Some(BackoffPeriod { end, .. }) = pause.filter(|pause| Instant::now() < pause.end) {
+        if let Some(BackoffPeriod { end, .. }) = *pause
+            && Instant::now() < end
+        {
             tokio::time::sleep_until(end.into()).await;
             return None;
         }
@@ -65,11 +67,15 @@ impl UploadAttempt {
 
 impl Drop for UploadAttempt {
     fn drop(&mut self) {
-        let length = self
-            .pause
-            .map_or(UPLOAD_BACKOFF_MIN, |before| (before.length * 2).min(UPLOAD_BACKOFF_MAX));
-        *self.pause =
-            (!self.has_succeeded).then(|| BackoffPeriod { length, end: Instant::now() + length });
+        let length = match *self.pause {
+            Some(before) => (before.length * 2).min(UPLOAD_BACKOFF_MAX),
+            None => UPLOAD_BACKOFF_MIN,
+        };
+        *self.pause = if self.has_succeeded {
+            None
+        } else {
+            Some(BackoffPeriod { length, end: Instant::now() + length })
+        };
     }
 }
 
@@ -122,13 +128,18 @@ pub(crate) fn send_snapshot(
     let report = move |has_arrived| raft.replica.snapshot_sent(to, has_arrived);
     // Created outside the task, which may be cancelled before it first runs.
     let outcome = UploadReportGuard { report, replaced: replaced.clone(), has_arrived: false };
+
     let sending = async move {
         // After a backoff, give up: raft requests a new snapshot, at a newer log index.
         let Some(attempt) = pace.begin_attempt().await else { return };
+
         let member = to.to_string();
         let transfer = local.metrics.sent_snapshots.begin_transfer(&member);
         let place = message.snapshot.as_ref().and_then(|snapshot| snapshot.metadata.as_ref());
         let index = place.map_or(0, |place| place.index);
+
+        // Each of the three guards counts the upload as failed unless it is marked here, which
+        // covers a cancellation too.
         match post_snapshot(&local, &urls, &message, &member).await {
             Ok(bytes) => {
                 attempt.mark_succeeded();
@@ -153,6 +164,7 @@ pub(crate) fn send_snapshot(
             }
         }
     };
+
     async move { replaced.run_until_cancelled(sending).await.unwrap_or(()) }
 }
 
@@ -164,6 +176,7 @@ async fn post_snapshot(
     member: &str,
 ) -> io::Result<u64> {
     let url = urls.current_url().ok_or_else(|| io::Error::other("the member has no peer URLs"))?;
+
     let reader = local.replica.reader();
     let bytes = reader.stream_bytes();
     let is_compatible = reader.is_compatible();
@@ -172,24 +185,30 @@ async fn post_snapshot(
     let reading = start_store_stream(&local.replica, form(message.clone()));
     let StoreStream { mut pieces, thread } = reading.map_err(io::Error::other)?;
     tracing::info!("remote-peer-id" = member, bytes, "sending database snapshot");
+
     // Counting the pages of a database takes long, and etcd hangs up after 5 s of silence.
     let first = futures::stream::iter(pieces.recv().await);
     let body = Body::from_stream(first.chain(ReceiverStream::new(pieces)));
+
+    // The receiver tells kat's format from an etcd database by the declared size.
     let mut request = local.peer_post_builder("application/octet-stream");
     if !is_compatible {
         request = request
             .header(STORE_BYTES_HEADER, bytes)
             .header(DISK_BYTES_HEADER, reader.stored_bytes());
     }
+
     // No timeout: the peer responds once the snapshot is installed, and TCP detects a dead peer.
     let answer = local
         .client
         .send_and_read_short(&url, "/raft/snapshot", request, body, Duration::MAX)
         .await;
     let answer = answer.inspect_err(|_why| urls.on_url_failed(&url))?;
+
     if answer.status == StatusCode::NO_CONTENT {
         return thread.await?;
     }
+
     urls.on_url_failed(&url);
     let text = answer.body_text();
     local.handle_error_response(&url, answer.status, &answer.headers, &text);

@@ -55,19 +55,24 @@ pub(crate) fn start_store_stream(
     if !replica.may_send_store() {
         return Err(UNTRUSTED_STORE_MESSAGE);
     }
+
     let replica = replica.clone();
     let (out, pieces) = mpsc::channel(QUEUED_CHUNKS_MAX);
     let thread = tokio::task::spawn_blocking(move || {
         let mut bytes = 0;
         let send = |piece: Bytes| {
+            // Damage that is found during the transfer must not spread to the receiver.
             if replica.has_finding() {
                 return Err(io::Error::other(UNTRUSTED_STORE_MESSAGE));
             }
             bytes += piece.len() as u64;
             out.blocking_send(Ok(piece)).map_err(|_closed| io::ErrorKind::BrokenPipe.into())
         };
+
         let written = replica.read_whole(|reader| write_store_chunks(reader, form, send)).flatten();
-        if let Some(error) = written.as_ref().err().filter(|_| !out.is_closed()) {
+        if let Err(error) = &written
+            && !out.is_closed()
+        {
             tracing::error!(%error, "cannot read the store for a snapshot");
             // Send an error: etcd would accept a body that just ends as a complete database.
             out.blocking_send(Err(error.kind().into())).ok();

@@ -118,7 +118,7 @@ async fn a_founder_may_begin_to_serve_while_it_is_checked() {
     let urls = PeerUrls::from(vec![format!("http://{}", listener.local_addr().unwrap())]);
     let founder = ProcessIdentity { number: 7, term: Term(0), last: GENESIS.0 };
     let check = async || {
-        verify_member_process(&local, id, (&PeerRecord::default(), &urls), Some(founder)).await
+        verify_member_process(&local, id, &PeerRecord::default(), &urls, Some(founder)).await
     };
     let serve = async {
         // It is asked whether the member runs there, and does not answer.
@@ -148,13 +148,13 @@ async fn the_first_request_of_a_founder_may_arrive_after_it_has_served() {
     let urls = PeerUrls::from(vec![format!("http://{}", nodes[0].address)]);
     let at_start = ProcessIdentity { term: Term(0), last: GENESIS.0, ..local.process_identity() };
     assert_eq!(
-        verify_member_process(&local, id, (&PeerRecord::default(), &urls), Some(at_start)).await,
+        verify_member_process(&local, id, &PeerRecord::default(), &urls, Some(at_start)).await,
         Ok(())
     );
     // No entry has arrived since this request, although the term has risen.
     let restored = ProcessIdentity { term: GENESIS.1, ..local.process_identity() };
     let admitted =
-        verify_member_process(&local, id, (&PeerRecord::default(), &urls), Some(restored)).await;
+        verify_member_process(&local, id, &PeerRecord::default(), &urls, Some(restored)).await;
     assert_eq!(admitted, Err(Exclusion::Outdated));
     stop(nodes).await;
 }
