@@ -70,16 +70,16 @@ fn import_as_store(file: &[u8]) -> Option<Store> {
 /// Reads, overwrites and deletes all keys of a store, and expires all its leases.
 fn exercise_store(mut store: Store) {
     let reader = store.reader();
-    let key = "\0".into();
-    let range_end = "\0".into();
-    let all = pb::RangeRequest { key, range_end, ..Default::default() };
+    let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
     let found = reader.range(&all).expect("the newest revision can be read");
+
     let put = |kv: KeyValue| pb::PutRequest { key: kv.key, ..Default::default() };
     let puts = found.kvs.into_iter().map(put).map(Request::Put);
     let ids = reader.leases().into_iter().map(|(id, ..)| id.0).collect();
     let pb::RangeRequest { key, range_end, .. } = all.clone();
     let deletion = pb::DeleteRangeRequest { key, range_end, prev_kv: true };
     let last = [Request::LeaseExpire(LeaseExpire { ids }), Request::DeleteRange(deletion)];
+
     let mut entry = begin_entry();
     for request in puts.chain(last) {
         append_command(&mut entry, ProposalId::default(), &Caller::agent(), request);
@@ -98,6 +98,7 @@ fn check_round_trip(file: &[u8]) {
     };
     let bytes: usize = found.iter().map(row).sum();
     assert!(bytes <= file.len(), "{bytes} bytes of a file of {}", file.len());
+
     let written = bolt::write(|file| write_items(&mut found.iter(), file), |_| Vec::new());
     let again = read_items(&written.expect("memory takes everything"));
     assert_eq!(again.expect("what was written can be read"), found);
@@ -146,6 +147,7 @@ fn build_bolt_file(root: u8, mut pages: &[u8]) -> Vec<u8> {
         pages = behind;
         number += 1;
     }
+
     let page_bytes = u32::try_from(PAGE_BYTES).expect("a page is small");
     let meta = bolt::meta(page_bytes, u64::from(root), number, 1);
     let mut file = [&[0; 16], &meta[..]].concat();
@@ -166,11 +168,13 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
     let file = |fill: &dyn Fn(&mut Writer<'_>) -> io::Result<()>| {
         bolt::write(fill, |_| Vec::new()).expect("memory takes everything")
     };
+
     let whole = file(&rows(3));
     let nested = file(&|file: &mut Writer<'_>| {
         file.bucket(b"a", |file| file.bucket(b"b", |file| file.put(b"c", b"d")))
     });
     let store = file(&write_example_store);
+
     let mut seeds =
         vec![[&[0], &whole[..]].concat(), seed_from_file(&whole), seed_from_file(&nested)];
     seeds.push(seed_from_file(&store));
@@ -191,6 +195,7 @@ fn write_example_store(file: &mut Writer<'_>) -> io::Result<()> {
     };
     let deleted = KeyValue { key: "k".into(), ..KeyValue::default() };
     let seven = &[0, 0, 0, 0, 0, 0, 0, 7];
+
     file.bucket(b"key", |file| {
         file.put(b"\0\0\0\0\0\0\0\x02_\0\0\0\0\0\0\0\0", &kv.encode_to_vec())?;
         file.put(b"\0\0\0\0\0\0\0\x03_\0\0\0\0\0\0\0\0t", &deleted.encode_to_vec())

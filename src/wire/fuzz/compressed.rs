@@ -15,7 +15,8 @@ const LEASE: i64 = 5;
 
 /// Applies `command`, an encoded `CompressedWrite`. Every row that it stores must be intact.
 pub(super) fn apply(command: &[u8]) {
-    let (Ok(write), mut entry) = (CompressedWrite::decode(command), begin_entry()) else { return };
+    let Ok(write) = CompressedWrite::decode(command) else { return };
+    let mut entry = begin_entry();
     prost::encoding::message::encode(COMMANDS_FIELD_NUMBER, &write, &mut entry);
     let entry = entry.into();
     if is_known_entry(&entry) {
@@ -35,6 +36,7 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
     let sequences: [&[u8]; 6] =
         [&[0x1f, 7, 1, 0], &[255; 10], &[0], &[0x24, 1, 2, 2, 0], &[0xc0], &[7; 12]];
     let packed = [&2592u32.to_be_bytes()[..], &sequences.concat()].concat();
+
     let put = |lease| pb::PutRequest { key: "k".into(), lease, ..Default::default() };
     let op =
         |lease| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put(lease))) };

@@ -78,12 +78,14 @@ pub(super) fn fuzz_wal(data: &[u8]) {
             rest = tail;
         }
     }
+
     let engines = empty_engines();
     if (EtcdFiles { wal, ..example_etcd_files() }).take_over(&engines, 0).is_err() {
         return;
     }
     let again = EtcdFiles::of(&engines).expect("what was taken over can go back");
     again.take_over(&empty_engines(), 0).expect("what went back can be taken over");
+
     let second = Duration::from_secs(1);
     let options = replica::Options {
         timings: Timings { heartbeat: second, election_ticks: 10, request_timeout: second },
@@ -106,9 +108,11 @@ pub(super) fn wal_seeds() -> Vec<Vec<u8>> {
     };
     let identity = etcd_log::Identity { member: 1, cluster: CLUSTER.0 };
     let snapshot = etcd_log::SnapshotRecord { index: Some(2), term: Some(1), conf_state: None };
+
     let mut framed = vec![1];
     framed.extend(record(Kind::Identity, identity.encode_to_vec()));
     framed.extend(record(Kind::Snapshot, snapshot.encode_to_vec()));
+
     for (index, data) in (3..).zip(entry_seeds()) {
         let (r#type, data) = match data.strip_prefix(&[kat_proto::kat::CONF_CHANGE_TAG]) {
             Some(change) => (peer::EntryType::ConfChange.into(), change.to_vec().into()),
@@ -117,6 +121,7 @@ pub(super) fn wal_seeds() -> Vec<Vec<u8>> {
         let entry = peer::Entry { r#type, term: 2, index, data, context: Bytes::new() };
         framed.extend(record(Kind::Entry, entry.encode_to_vec()));
     }
+
     let hard_state = peer::HardState { term: 2, vote: 2, commit: 8 };
     framed.extend(record(Kind::HardState, hard_state.encode_to_vec()));
     vec![framed, [&[0], &example_etcd_files().wal[..]].concat()]
@@ -134,6 +139,7 @@ pub(super) fn fuzz_snap_file(data: &[u8]) {
             SnapshotFile { checksum: Some(crc32c::crc32c(&data)), data }.encode_to_vec()
         }
     };
+
     if let Ok(roster) = read_snap(file.into()) {
         let again = Roster::from_json(&roster.to_json()).expect("what was written can be read");
         assert_eq!((again.members(), again.version()), (roster.members(), roster.version()));
@@ -175,6 +181,7 @@ pub(super) fn entry_seeds() -> Vec<Vec<u8>> {
     ];
     let success = ops.map(|request| pb::RequestOp { request: Some(request) }).to_vec();
     let role = AccountChange::RoleAdd(pb::AuthRoleAddRequest { name: "r".into() });
+
     let requests = [
         Request::Put(put),
         Request::Txn(pb::TxnRequest { success, ..Default::default() }),
@@ -187,15 +194,15 @@ pub(super) fn entry_seeds() -> Vec<Vec<u8>> {
         }),
         Request::MemberRemove(log::MemberRemove { member: 2 }),
     ];
+
     let reader = open_example_store().reader();
-    let entry = |it| encode(&reader, 9, &Caller::default(), it).expect("etcd has such an entry");
-    let path = "/0/version".into();
-    let value = "3.5.0".into();
+    let entry =
+        |request| encode(&reader, 9, &Caller::default(), request).expect("etcd has such an entry");
     let v2 = etcd_log::V2Request {
         id: 1 << 40,
         method: "PUT".into(),
-        path,
-        value,
+        path: "/0/version".into(),
+        value: "3.5.0".into(),
         ..Default::default()
     };
     requests.into_iter().map(entry).chain([v2.encode_to_vec()]).collect()
@@ -218,6 +225,7 @@ pub(super) fn fuzz_peer_snapshot(data: &[u8]) {
             replica::import_etcd(&*engine, CLUSTER, &snapshot, Cursor::new(database))
         }
     };
+
     if imported.is_ok() {
         Store::open(engine, &store::Options::default()).expect("what was imported can be opened");
     }
@@ -245,7 +253,8 @@ pub(super) fn open_store_of_newest_format(request: Request) -> Store {
             writer: "fuzz".to_owned(),
         })
     };
-    let (mut store, mut entry) = (open_example_store(), store::begin_entry());
+    let mut store = open_example_store();
+    let mut entry = store::begin_entry();
     // In format 4, the store itself compresses values, which `append_command` does not.
     for request in [raise(4), request, raise(store::FORMAT)] {
         store::append_command(&mut entry, ProposalId::default(), &Caller::agent(), request);

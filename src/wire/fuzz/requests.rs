@@ -71,11 +71,13 @@ impl FuzzedServer {
             body.extend_from_slice(&length.to_be_bytes());
         }
         body.extend_from_slice(bytes);
+
         let (first, second) = body.split_at(cut.min(body.len()));
         let Ok(wish) = api::take(call & !(ADD_LENGTH_PREFIX_FLAG | AS_ROOT_FLAG), &[first, second])
         else {
             return;
         };
+
         let reader = self.store.reader();
         let caller = match call & AS_ROOT_FLAG {
             0 => Caller::default(),
@@ -97,6 +99,7 @@ impl FuzzedServer {
         let id = ProposalId { member: MemberId(1), boot: 1, count: index.0 };
         let mut entry = begin_entry();
         append_command(&mut entry, id, caller, request);
+
         let applied = self.store.apply(index, TERM, &entry.into());
         assert_eq!(applied.answers.len(), 1, "one command has one answer");
         assert_eq!(applied.answers[0].id, id);
@@ -111,6 +114,7 @@ impl FuzzedServer {
     /// Purges compacted rows, and checks that the store equals one reopened from its engine.
     fn check_after_reopen(mut self) {
         while self.store.purge() {}
+
         let before = self.store.reader();
         let after = FuzzedServer::open_store(&self.engine).reader();
         assert_eq!(before.hash(), after.hash());
@@ -192,11 +196,13 @@ fn check_range_stream(reader: &Reader, request: &pb::RangeRequest) {
         assert!(whole.is_err(), "it was found");
         return;
     };
+
     let mut sum = pb::RangeResponse::default();
     while let Some(piece) = pieces.next_piece().expect("nothing is compacted meanwhile") {
         sum.kvs.extend(piece.kvs);
         sum = pb::RangeResponse { kvs: sum.kvs, ..piece };
     }
+
     sum.kvs.sort_by(|a, b| a.key.cmp(&b.key));
     if let Ok(whole) = &mut whole {
         whole.kvs.sort_by(|a, b| a.key.cmp(&b.key));
@@ -258,6 +264,7 @@ fn key_write_calls() -> Vec<u8> {
         success: vec![op(Op::RequestTxn(nested)), op(Op::RequestPut(put("c", "4")))],
         failure: vec![op(Op::RequestDeleteRange(deletion.clone()))],
     };
+
     let compaction = pb::CompactionRequest { revision: 3, physical: false };
     let watch = pb::WatchCreateRequest {
         key: "\0".into(),
@@ -267,6 +274,7 @@ fn key_write_calls() -> Vec<u8> {
     };
     let watch = pb::watch_request::RequestUnion::CreateRequest(watch);
     let watch = pb::WatchRequest { request_union: Some(watch) };
+
     [
         encode_call_record("/etcdserverpb.KV/Put", &put("a", "1").encode_to_vec()),
         encode_call_record("/etcdserverpb.KV/Put", &put("b", "2").encode_to_vec()),
@@ -319,6 +327,7 @@ fn auth_calls() -> Vec<u8> {
         kat_proto::authpb::Permission { perm_type: 2, key: "a".into(), range_end: "c".into() };
     let permit = pb::AuthRoleGrantPermissionRequest { name: role.clone(), perm: Some(permission) };
     let role = pb::AuthRoleAddRequest { name: role };
+
     [
         encode_call_record("/etcdserverpb.Auth/UserAdd", &add.encode_to_vec()),
         encode_call_record("/etcdserverpb.Auth/RoleAdd", &role.encode_to_vec()),

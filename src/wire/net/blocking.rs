@@ -19,9 +19,12 @@ pub async fn run_blocking<T: Send + 'static>(
 pub(crate) async fn run_uncancellable<T: Send + 'static>(
     steps: impl Future<Output = Result<T, Status>> + Send + 'static,
 ) -> Result<T, Status> {
-    tokio::spawn(boxed(steps)).await.map_err(|error| match error.is_cancelled() {
-        true => Status::from(refusals::STOPPED),
-        false => Status::internal(format!("a task failed: {error}")),
+    tokio::spawn(boxed(steps)).await.map_err(|error| {
+        if error.is_cancelled() {
+            Status::from(refusals::STOPPED)
+        } else {
+            Status::internal(format!("a task failed: {error}"))
+        }
     })?
 }
 

@@ -124,6 +124,7 @@ impl Client {
         let is_socket = page.scheme_str().is_some_and(|scheme| scheme.starts_with("unix"));
         let request = if is_socket { request.header("host", "localhost") } else { request };
         let mut request = request.uri(page).body(body).map_err(|why| flatten_error(&why))?;
+
         let connection = capture_connection(&mut request);
         let response = self.pool.load().send_request(request);
         let response = tokio::time::timeout(patience, response).await;
@@ -133,11 +134,14 @@ impl Client {
             None => timeout_error("no connection to", peer_url, patience),
         })?;
         let response = response.map_err(|why| flatten_error(&why))?;
+
         // Members report expired leases with 404, thousands at a time.
-        let is_expected = response.status().is_success()
-            || response.status() == StatusCode::NOT_FOUND
-                && has_kat_version_header(response.headers());
-        if let Some(connection) = connection.as_ref().filter(|_| !is_expected) {
+        let is_missing_in_kat = response.status() == StatusCode::NOT_FOUND
+            && has_kat_version_header(response.headers());
+        let is_expected = response.status().is_success() || is_missing_in_kat;
+        // An error may come from an address that the host name no longer has, so the connection
+        // is not reused.
+        if !is_expected && let Some(connection) = connection.as_ref() {
             connection.poison();
         }
         Ok(response.map(Body::new))
@@ -169,6 +173,7 @@ impl Client {
     ) -> io::Result<BufferedResponse> {
         let began = tokio::time::Instant::now();
         let (head, body) = self.send(peer_url, path, request, body, patience).await?.into_parts();
+
         // Not a deadline: a snapshot's timeout is `Duration::MAX`, which overflows an instant.
         let left = patience.saturating_sub(began.elapsed());
         let body = tokio::time::timeout(left, axum::body::to_bytes(body, bytes_max)).await;

@@ -72,6 +72,7 @@ impl Connection {
                     outcome => return outcome,
                 }
             }
+
             match self.log_in().await {
                 Ok(token) => self.send_unary(method, request_with_token(message, token)).await,
                 // A login needs a quorum and a voter. Authentication may be off, so try anyway.
@@ -84,6 +85,7 @@ impl Connection {
                 Err(why) => Err(why),
             }
         });
+
         timeout(limit, calling).await.unwrap_or_else(|_elapsed| {
             // The connection may be dead, and the kernel takes a minute to notice that.
             *self.channel.lock() = None;
@@ -128,12 +130,14 @@ impl Connection {
             Login::Token(token) => return Ok(Some(token.clone())),
             Login::Password { user, password } => (user.clone(), password.clone()),
         };
+
         let mut login = Request::new(AuthenticateRequest { name, password });
         // With `hasleader`, a member without a raft leader fails at once instead of waiting. With
         // `kat-command`, the login is left out of `top`.
         for name in ["hasleader", "kat-command"] {
             login.metadata_mut().insert(name, tonic::metadata::MetadataValue::from_static("true"));
         }
+
         match self.send_unary("/etcdserverpb.Auth/Authenticate", login).await {
             Ok(AuthenticateResponse { token, .. }) => {
                 *self.token.lock() = Some(token.clone());

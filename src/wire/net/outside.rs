@@ -52,7 +52,7 @@ pub struct ExternalClient {
     /// The time of the last read or write on any connection.
     moved: Arc<Mutex<Instant>>,
     /// The pool of idle connections. A connection is dropped after [`IDLE_TIMEOUT`].
-    idle: Mutex<Vec<(Origin, IoActivity, Http1Connection)>>,
+    idle: Mutex<Vec<IdleConnection>>,
 }
 
 /// The reason why a request got no response.
@@ -99,6 +99,13 @@ struct Http1Connection {
     _task: AbortOnDropHandle<hyper::Result<()>>,
 }
 
+/// A connection in the pool, with the server that it leads to.
+struct IdleConnection {
+    server: Origin,
+    progress: IoActivity,
+    connection: Http1Connection,
+}
+
 /// The times of the last read or write: on this connection, and on any connection.
 #[derive(Clone)]
 struct IoActivity([Arc<Mutex<Instant>>; 2]);
@@ -125,24 +132,27 @@ impl ExternalClient {
         let invalid = || Failure::Invalid("the URL must be http[s]://HOST[:PORT]".to_owned());
         let server = Origin::from_uri(request.uri()).ok_or_else(invalid)?;
         let proxy = self.proxies.proxy_for(&server).map_err(Failure::Proxy)?;
+
         let (progress, mut connection) = match self.take_idle_connection(&server) {
             Some(idle) => idle,
             None => {
                 let progress = IoActivity([Arc::new(Instant::now().into()), self.moved.clone()]);
                 let connecting = Box::pin(self.connect(&server, proxy.as_ref(), &progress));
-                (
-                    progress.clone(),
-                    progress.with_stall_timeout(&server, connect_timeout, connecting).await?,
-                )
+                let connection =
+                    progress.with_stall_timeout(&server, connect_timeout, connecting).await?;
+                (progress, connection)
             }
         };
-        match proxy.filter(|_| !server.is_secure) {
-            Some(proxy) => add_proxy_authorization(&mut request, &proxy),
-            None => {
+
+        // A proxy needs the whole URL. A server, also at the end of a tunnel, gets only the path.
+        match proxy {
+            Some(proxy) if !server.is_secure => add_proxy_authorization(&mut request, &proxy),
+            _ => {
                 let path = request.uri().path_and_query().cloned();
                 *request.uri_mut() = path.map_or_else(Uri::default, Uri::from);
             }
         }
+
         let window = request.extensions_mut().remove::<BodyWindow>();
         let exchange = async {
             let (head, body) = connection.send(request.map(Body::from)).await?.into_parts();
@@ -154,20 +164,21 @@ impl ExternalClient {
             Ok(Response::from_parts(head, body.map_err(|why| classify_http_error(&why))?))
         };
         let response = progress.with_stall_timeout(&server, timeout, exchange).await?;
+
         // An error response may come from an address that the host name no longer resolves to.
         if response.status().is_success() {
-            self.idle.lock().push((server, progress, connection));
+            self.idle.lock().push(IdleConnection { server, progress, connection });
         }
         Ok(response)
     }
 
     fn take_idle_connection(&self, server: &Origin) -> Option<(IoActivity, Http1Connection)> {
         let mut idle = self.idle.lock();
-        idle.retain(|(_, IoActivity([own, _]), connection)| {
+        idle.retain(|IdleConnection { progress: IoActivity([own, _]), connection, .. }| {
             own.lock().elapsed() < IDLE_TIMEOUT && !connection.sender.is_closed()
         });
-        let at = idle.iter().rposition(|(origin, ..)| origin == server)?;
-        let (_, progress, connection) = idle.remove(at);
+        let at = idle.iter().rposition(|pooled| pooled.server == *server)?;
+        let IdleConnection { progress, connection, .. } = idle.remove(at);
         Some((progress, connection))
     }
 
@@ -178,19 +189,20 @@ impl ExternalClient {
         progress: &IoActivity,
     ) -> Result<Http1Connection, Failure> {
         let next = proxy.map_or(server, |proxy| &proxy.origin);
-        let dialled = dial(&next.host, next.port, None).await.map(|stream| {
-            watch(&stream);
-            // Some sandboxes lack the option.
-            socket2::SockRef::from(&stream).set_tcp_notsent_lowat(TCP_NOTSENT_LOWAT_BYTES).ok();
-            Filtered { io: stream, filter: progress.clone() }
-        });
-        let stream = dialled.map_err(|why| {
+        let stream = dial(&next.host, next.port, None).await.map_err(|why| {
             let text = format!("{}{why}", if proxy.is_some() { "the proxy: " } else { "" });
             let is_late = why.kind() == io::ErrorKind::TimedOut;
             if is_late { Failure::TimedOut(text) } else { Failure::Broken(text) }
         })?;
+        watch(&stream);
+        // Some sandboxes lack the option.
+        socket2::SockRef::from(&stream).set_tcp_notsent_lowat(TCP_NOTSENT_LOWAT_BYTES).ok();
+        let stream = Filtered { io: stream, filter: progress.clone() };
+
         let mut io = self.maybe_start_tls(Box::new(stream), next).await?;
-        if let Some(proxy) = proxy.filter(|_| server.is_secure) {
+        if let Some(proxy) = proxy
+            && server.is_secure
+        {
             io = self.maybe_start_tls(open_proxy_tunnel(io, proxy, server).await?, server).await?;
         }
         Http1Connection::handshake(io).await
@@ -232,12 +244,8 @@ impl Http1Connection {
             .entry(USER_AGENT)
             .or_insert(HeaderValue::from_static(USER_AGENT_VALUE));
         self.sender.ready().await.map_err(|why| classify_http_error(&why))?;
-        Ok(self
-            .sender
-            .send_request(request)
-            .await
-            .map_err(|why| classify_http_error(&why))?
-            .map(Body::new))
+        let response = self.sender.send_request(request).await;
+        Ok(response.map_err(|why| classify_http_error(&why))?.map(Body::new))
     }
 }
 
@@ -253,6 +261,7 @@ async fn open_proxy_tunnel(
     let request = Request::builder().method(Method::CONNECT).uri(&to).header(HOST, &to);
     let mut request = request.body(Body::empty()).map_err(|why| classify_http_error(&why))?;
     add_proxy_authorization(&mut request, proxy);
+
     let mut connection = Http1Connection::handshake(io).await?;
     let response = connection.send(request).await?;
     let status = response.status();
@@ -261,28 +270,33 @@ async fn open_proxy_tunnel(
         let is_outage = status.is_server_error() || status == 429;
         return Err(if is_outage { Failure::Broken(text) } else { Failure::Proxy(text) });
     }
-    Ok(Box::new(TokioIo::new(
-        hyper::upgrade::on(response).await.map_err(|why| classify_http_error(&why))?,
-    )))
+
+    let tunnel = hyper::upgrade::on(response).await.map_err(|why| classify_http_error(&why))?;
+    Ok(Box::new(TokioIo::new(tunnel)))
 }
 
 fn add_proxy_authorization<B>(request: &mut Request<B>, proxy: &Proxy) {
-    request.headers_mut().extend(proxy.authorization.clone().map(|it| (PROXY_AUTHORIZATION, it)));
+    if let Some(authorization) = &proxy.authorization {
+        request.headers_mut().append(PROXY_AUTHORIZATION, authorization.clone());
+    }
 }
 
 fn classify_http_error(error: &(dyn Error + 'static)) -> Failure {
     let mut texts: Vec<_> = causes(error).map(ToString::to_string).collect();
     texts.dedup();
     let of_hyper = causes(error).find_map(|why| why.downcast_ref::<hyper::Error>());
-    match of_hyper.is_none_or(hyper::Error::is_parse) {
-        true => Failure::Invalid(texts.join(": ")),
-        false => Failure::Broken(texts.join(": ")),
+    if of_hyper.is_none_or(hyper::Error::is_parse) {
+        Failure::Invalid(texts.join(": "))
+    } else {
+        Failure::Broken(texts.join(": "))
     }
 }
 
 impl IoActivity {
     fn record_activity(&self) {
-        self.0.iter().for_each(|moved| *moved.lock() = Instant::now());
+        for moved in &self.0 {
+            *moved.lock() = Instant::now();
+        }
     }
 
     /// Runs `work`, and fails it if the connection has no read or write for `timeout`. While other
@@ -298,6 +312,7 @@ impl IoActivity {
             let [own, any] = self.0.each_ref().map(|moved| *moved.lock());
             (any + timeout).min(own + SATURATED_LINK_TIMEOUT).max(own + timeout)
         };
+
         let mut work = std::pin::pin!(work);
         while Instant::now() < deadline() {
             if let Ok(outcome) = tokio::time::timeout_at(deadline(), &mut work).await {

@@ -47,15 +47,19 @@ impl Proxies {
     }
 
     pub(super) fn proxy_for(&self, server: &Origin) -> Result<Option<Proxy>, String> {
-        let (name, url) = match server.is_secure {
-            true => ("HTTPS_PROXY", &self.https),
-            false => ("HTTP_PROXY", &self.http),
+        let (name, url) = if server.is_secure {
+            ("HTTPS_PROXY", &self.https)
+        } else {
+            ("HTTP_PROXY", &self.http)
         };
         let is_direct =
             self.direct.split([',', ' ']).any(|pattern| server.matches_no_proxy(pattern));
-        let invalid = || format!("{name} must be a URL such as http://proxy.example.com:3128");
-        let url = url.as_deref().filter(|_| !is_direct);
-        url.map(|url| Proxy::parse(url).ok_or_else(invalid)).transpose()
+        match url {
+            Some(url) if !is_direct => Proxy::parse(url).map(Some).ok_or_else(|| {
+                format!("{name} must be a URL such as http://proxy.example.com:3128")
+            }),
+            _ => Ok(None),
+        }
     }
 }
 
@@ -64,11 +68,12 @@ impl Proxy {
         let (scheme, rest) = url.split_once("://").unwrap_or(("http", url));
         let (user, address) = rest.rsplit_once('@').unwrap_or(("", rest));
         let origin = Origin::from_uri(&format!("{scheme}://{address}").parse().ok()?)?;
+
         let (name, password) = user.split_once(':').unwrap_or((user, ""));
         let pair = format!("{name}:{password}");
         let pair: Vec<u8> = percent_encoding::percent_decode_str(&pair).collect();
         let basic = format!("Basic {}", BASE64_STANDARD.encode(pair)).parse().ok();
-        Some(Proxy { origin, authorization: basic.filter(|_| !user.is_empty()) })
+        Some(Proxy { origin, authorization: if user.is_empty() { None } else { basic } })
     }
 }
 
@@ -85,9 +90,13 @@ impl Origin {
     /// Whether this origin matches a `NO_PROXY` pattern: `*`, a network, or an address or domain
     /// with an optional port.
     fn matches_no_proxy(&self, pattern: &str) -> bool {
-        let bare = pattern.strip_suffix(&format!(":{}", self.port));
-        let bare = bare.filter(|_| pattern.parse::<IpAddr>().is_err()).unwrap_or(pattern);
+        // The end of a bare IPv6 address is not a port.
+        let bare = match pattern.strip_suffix(&format!(":{}", self.port)) {
+            Some(bare) if pattern.parse::<IpAddr>().is_err() => bare,
+            _ => pattern,
+        };
         let bare = bare.trim_matches(['[', ']', '*', '.']);
+
         let is_covered = match self.host.parse::<IpAddr>() {
             Ok(address) => match bare.parse::<ipnet::IpNet>() {
                 Ok(network) => network.contains(&address),

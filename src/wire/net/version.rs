@@ -32,10 +32,11 @@ impl Version {
         let mut parts = text.split('.');
         let mut number = || {
             let part = parts.next()?;
-            part.bytes().all(|byte| byte.is_ascii_digit()).then(|| part.parse().ok())?
+            if part.bytes().all(|byte| byte.is_ascii_digit()) { part.parse().ok() } else { None }
         };
         let major = number()?;
         let minor = number()?;
+
         let is_whole = match parts.next() {
             None => true,
             Some(patch) => patch.parse::<u64>().is_ok() && parts.next().is_none(),

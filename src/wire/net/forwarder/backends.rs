@@ -140,6 +140,7 @@ impl Backends {
         let before = all.len();
         all.retain(|(backend, _)| urls.contains(&backend.url));
         let kept = all.len();
+
         for url in urls {
             if all.iter().all(|(backend, _)| backend.url != *url) {
                 let left = CancellationToken::new();
@@ -150,6 +151,7 @@ impl Backends {
                 all.push((backend, AbortOnDropHandle::new(tokio::spawn(boxed(probing)))));
             }
         }
+
         kept != before || kept != all.len()
     }
 
@@ -195,10 +197,11 @@ impl Backends {
     }
 
     fn record_state_at(&self, backend: &Backend, state: State, why: &str, now: Instant) {
-        let (former, has_lasted) = {
-            let mut health = backend.health.lock();
-            (health.replace_state(state, now), health.has_lasted_failover_delay(now))
-        };
+        let mut health = backend.health.lock();
+        let former = health.replace_state(state, now);
+        let has_lasted = health.has_lasted_failover_delay(now);
+        drop(health);
+
         let endpoint = &backend.url;
         if state.is_down() && !former.is_down() {
             tracing::warn!(endpoint, why, "deactivated endpoint");
@@ -208,6 +211,7 @@ impl Backends {
         if state != former {
             self.changes.send_replace(());
         }
+
         if state == State::Serving && has_lasted {
             for (other, _) in self.all.lock().iter() {
                 let mut health = other.health.lock();
@@ -238,10 +242,14 @@ impl BackendProber {
         if backends.is_blind && !backend.url.contains("://") {
             urls.push(format!("https://{}", backend.url));
         }
-        let backend = Arc::clone(backend);
-        let tls = backends.tls.clone();
-        let is_blind = backends.is_blind;
-        BackendProber { backend, tls, urls, channel: None, is_blind, may_be_opaque: is_blind }
+        BackendProber {
+            backend: Arc::clone(backend),
+            tls: backends.tls.clone(),
+            urls,
+            channel: None,
+            is_blind: backends.is_blind,
+            may_be_opaque: backends.is_blind,
+        }
     }
 
     /// Probes once, and returns the state with its reason. Calls `on_late` if the probe is slow.
@@ -251,12 +259,14 @@ impl BackendProber {
             Ok(channel) => channel,
             Err(why) => return (State::Unreachable, why.to_string()),
         };
+
         let mut reading = Box::pin(probe_linearizable_read(channel.clone()));
         let mut outcome = timeout(PROBE_LATE_AFTER, &mut reading).await;
         if outcome.is_err() {
             on_late();
             outcome = timeout(PROBE_EXTRA_WAIT, reading).await;
         }
+
         let (state, why) = match outcome {
             Err(_elapsed) => return (State::Silent, "it does not respond".to_owned()),
             Ok(Ok(())) => (State::Serving, String::new()),
@@ -271,12 +281,15 @@ impl BackendProber {
             }
             Ok(Err(why)) => (State::Failing, why.message().to_owned()),
         };
-        (self.channel, self.may_be_opaque) = (Some(channel), false);
+
+        self.channel = Some(channel);
+        self.may_be_opaque = false;
         (state, why)
     }
 
     fn classify_connection_error(&mut self, why: &Status) -> (State, String) {
-        let dial_failure = causes(why).map(ToString::to_string).find(|it| it.starts_with("dial "));
+        let dial_failure =
+            causes(why).map(ToString::to_string).find(|text| text.starts_with("dial "));
         match dial_failure {
             Some(text) => {
                 self.may_be_opaque = self.is_blind;
@@ -303,6 +316,8 @@ async fn keep_probing(backends: Weak<Backends>, mut prober: BackendProber) {
         let on_late = || report(backend.state().max(State::Late), "it responds slowly");
         let (state, why) = prober.probe(on_late).await;
         report(state, &why);
+
+        // A member logs each probe that it rejects, so those probes become rarer.
         if state != State::Opaque {
             pause = PROBE_EVERY;
         }

@@ -74,6 +74,7 @@ impl Forwarder {
     pub(crate) async fn forward_call(&self, request: Request<Body>) -> Result<Response, Status> {
         let (head, body) = request.into_parts();
         let body = ReplayableBody::new(body);
+
         let begin = Instant::now();
         let mut changes = self.backends.subscribe_to_changes();
         let mut status = no_endpoints_error();
@@ -86,6 +87,7 @@ impl Forwarder {
                     Err(failed) => return Err(failed.status),
                 }
             }
+
             let has_voter = ranked.iter().any(|backend| backend.state() != State::Learner);
             if !has_voter || begin.elapsed() >= AVAILABLE_MEMBER_TIMEOUT {
                 return Err(status);
@@ -105,11 +107,13 @@ impl Forwarder {
             status: Status::unavailable(format!("{endpoint}: {why}")),
             is_refused,
         };
+
         let path = head.uri.path_and_query().map_or("/", |path| path.as_str());
         let mut request = Request::from_parts(head.clone(), body);
         *request.uri_mut() = page(endpoint, path).map_err(|why| failed(&why.to_string(), true))?;
         let stays = path.starts_with(MAINTENANCE_PATH_PREFIX);
         let left = if stays { CancellationToken::new() } else { backend.left() };
+
         let response = match left.run_until_cancelled(self.connections.request(request)).await {
             None => return Err(failed(FAILOVER_MESSAGE, false)),
             Some(Ok(response)) => response,
@@ -120,17 +124,21 @@ impl Forwarder {
                 return Err(failed(&root_cause_text(&why), is_stream_refused(&why)));
             }
         };
+
         let refusals = [(NOT_FOR_LEARNER, State::Learner), (NOT_SERVING_YET, State::Failing)];
         if let Some(status) = Status::from_header_map(response.headers())
-            && let Some((_, state)) = refusals.iter().find(|it| it.0.text() == status.message())
+            && let Some((_, state)) =
+                refusals.iter().find(|(refusal, _)| refusal.text() == status.message())
         {
             self.backends.record_state(backend, *state, status.message());
             return Err(AttemptFailure { status, is_refused: true });
         }
+
         // Opening a watch changes nothing, so it can be repeated.
         if path == WATCH_PATH && should_fail_over(&self.backends, backend, response.headers()) {
             return Err(failed(FAILOVER_MESSAGE, true));
         }
+
         let left = Box::pin(left.cancelled_owned());
         let backends = Arc::clone(&self.backends);
         let backend = Arc::clone(backend);
@@ -145,10 +153,8 @@ impl Forwarder {
         // The best member may have failed since its last probe.
         for (at, backend) in self.backends.ranked().await.iter().enumerate() {
             if outcome.is_err() && (at == 0 || !backend.state().is_down()) {
-                outcome = with_call_timeout(probe_linearizable_read(
-                    self.backends.open_channel(&backend.url)?,
-                ))
-                .await;
+                let channel = self.backends.open_channel(&backend.url)?;
+                outcome = with_call_timeout(probe_linearizable_read(channel)).await;
             }
         }
         outcome
@@ -163,7 +169,8 @@ impl Forwarder {
                 .await?;
         let voters = list.into_inner().members.into_iter().filter(|member| !member.is_learner);
         let found: Vec<String> = voters.flat_map(|member| member.client_ur_ls).collect();
-        Ok(Some(found).filter(|found| !found.is_empty() && self.backends.replace_urls(found)))
+        let has_changed = !found.is_empty() && self.backends.replace_urls(&found);
+        Ok(has_changed.then_some(found))
     }
 
     /// Makes a channel to the best member, for calls of the proxy itself.
@@ -225,8 +232,10 @@ impl hyper::body::Body for RelayedBody {
         let why = match Pin::new(body).poll_frame(cx) {
             Poll::Ready(None) => return Poll::Ready(None),
             Poll::Ready(Some(Ok(frame))) => {
-                let status = frame.trailers_ref();
-                if !status.is_some_and(|it| should_fail_over(&self.backends, &self.backend, it)) {
+                let trailers = frame.trailers_ref();
+                if !trailers
+                    .is_some_and(|status| should_fail_over(&self.backends, &self.backend, status))
+                {
                     return Poll::Ready(Some(Ok(frame)));
                 }
                 FAILOVER_MESSAGE.to_owned()
@@ -235,6 +244,7 @@ impl hyper::body::Body for RelayedBody {
             Poll::Pending if self.left.as_mut().poll(cx).is_ready() => FAILOVER_MESSAGE.to_owned(),
             Poll::Pending => return Poll::Pending,
         };
+
         self.body = None;
         let mut trailers = HeaderMap::new();
         let status = Status::unavailable(format!("{}: {why}", self.backend.url));

@@ -81,10 +81,12 @@ impl hyper::body::Body for AttemptBody {
         if recording.attempt != self.number {
             return Poll::Ready(Some(Err(axum::Error::new("the call has left this member"))));
         }
+
         if let Some(chunk) = recording.chunks.get(recording.read).cloned() {
             recording.read += 1;
             return Poll::Ready(Some(Ok(Frame::data(chunk))));
         }
+
         let frame = ready!(Pin::new(&mut recording.rest).poll_frame(cx));
         if let Some(frame) = &frame {
             let chunk = frame.as_ref().ok().and_then(Frame::data_ref);
@@ -111,7 +113,10 @@ impl RecordedBody {
             Some(chunk) if self.is_kept && self.bytes <= REPLAY_BYTES_MAX => {
                 self.chunks.push(chunk.clone());
             }
-            _ => (self.is_kept, self.chunks) = (false, Vec::new()),
+            _ => {
+                self.is_kept = false;
+                self.chunks = Vec::new();
+            }
         }
     }
 }
