@@ -80,6 +80,7 @@ impl Dialer {
             DialTarget::Url(uri, connector) => (uri, *connector),
             DialTarget::Channel(channel) => return channel,
         };
+
         let builder = builder.origin(uri.clone());
         let connect = move || open_connection(connector.clone(), uri.clone(), limit, slow_after);
         lazy_channel(
@@ -110,16 +111,18 @@ async fn open_connection(
     let is_secure = matches!(uri.scheme_str(), Some("https" | "unixs"));
     // The error of tonic's own timeout would not show that no request was sent.
     let late = |_| Err(io::Error::new(io::ErrorKind::TimedOut, "no connection in time"));
+
     loop {
         let began = Instant::now();
         let connecting = connector.clone().oneshot(uri.clone());
-        let io =
-            match timeout(limit, connecting).await.unwrap_or_else(late).map(TokioIo::into_inner) {
-                Ok(io) if is_secure && began.elapsed() < slow_after => {
-                    await_certificate_acceptance(io).await
-                }
-                io => io,
-            };
+        let connected = timeout(limit, connecting).await.unwrap_or_else(late);
+        let io = match connected.map(TokioIo::into_inner) {
+            Ok(io) if is_secure && began.elapsed() < slow_after => {
+                await_certificate_acceptance(io).await
+            }
+            io => io,
+        };
+
         // tonic polls this future only while a call waits. A result that arrives long after the
         // timeout belongs to a dropped call, so the current call needs a new attempt.
         if began.elapsed() < limit.saturating_add(Duration::from_secs(1)) {
@@ -138,8 +141,5 @@ impl ClientTls {
 
 /// Returns the endpoint as a URL: a bare `host:port` gets the scheme `http://`.
 pub fn with_scheme(endpoint: &str) -> String {
-    match endpoint.contains("://") {
-        true => endpoint.to_owned(),
-        false => format!("http://{endpoint}"),
-    }
+    if endpoint.contains("://") { endpoint.to_owned() } else { format!("http://{endpoint}") }
 }

@@ -95,6 +95,7 @@ impl Connector {
             }
             _ => return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a peer URL")),
         };
+
         let io = match uri.scheme_str() {
             Some("https" | "unixs") => {
                 let no_tls = || io::Error::other("this member has no TLS options for its peers");
@@ -103,11 +104,8 @@ impl Connector {
                     let text = format!("the TLS handshake with {name} timed out");
                     io::Error::new(io::ErrorKind::TimedOut, text)
                 };
-                Box::new(
-                    timeout(TLS_HANDSHAKE_TIMEOUT, tls.connect(io, &name))
-                        .await
-                        .map_err(late)??,
-                )
+                let handshake = timeout(TLS_HANDSHAKE_TIMEOUT, tls.connect(io, &name)).await;
+                Box::new(handshake.map_err(late)??)
             }
             _ => io,
         };

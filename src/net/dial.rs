@@ -47,6 +47,7 @@ fn interleave_ip_versions(addresses: Vec<SocketAddr>, local: Option<IpAddr>) -> 
     if local.is_some() {
         others.clear();
     }
+
     let rounds = 0..preferred.len().max(others.len());
     let pairs = rounds.flat_map(|at| [preferred.get(at), others.get(at)]);
     pairs.flatten().copied().take(ADDRESSES_PER_HOST_MAX).collect()
@@ -59,10 +60,13 @@ async fn race_connections(
     let mut waiting = addresses.into_iter();
     let mut running = FuturesUnordered::new();
     let mut failures = Vec::new();
+
     loop {
         if let Some(address) = waiting.next() {
             running.push(async move { (address, connect_to_address(address, local).await) });
         }
+
+        // A failure starts the next attempt at once; silence starts it after the delay.
         tokio::select! {
             ended = running.next() => match ended {
                 Some((_, Ok(stream))) => return Ok(stream),
@@ -79,6 +83,7 @@ async fn connect_to_address(address: SocketAddr, local: Option<IpAddr>) -> io::R
     if let Some(local) = local {
         socket.bind((local, 0).into())?;
     }
+
     let stream = timeout(CONNECT_TIMEOUT, socket.connect(address)).await;
     let stream = stream.map_err(|_elapsed| io::Error::from(ErrorKind::TimedOut))??;
     // The kernel may pick the port of a stopped local member as the source, and connect the
@@ -95,6 +100,7 @@ fn combine_failures(failures: &[(SocketAddr, io::Error)]) -> io::Error {
     let Some((_, first)) = failures.first() else {
         return io::Error::new(ErrorKind::AddrNotAvailable, "no suitable address found");
     };
+
     let occurred = |kind: &ErrorKind| failures.iter().any(|(_, why)| why.kind() == *kind);
     let kind = [ErrorKind::TimedOut, ErrorKind::ConnectionRefused].into_iter().find(occurred);
     let texts = failures.iter().map(|(address, why)| format!("connect to {}: {why}", address.ip()));

@@ -65,17 +65,24 @@ impl NameServers {
             attempts: 2,
             uses_tcp: false,
         };
+
         for line in text.lines() {
-            let mut words = line.split_whitespace().take_while(|it| !it.starts_with(['#', ';']));
+            let mut words =
+                line.split_whitespace().take_while(|word| !word.starts_with(['#', ';']));
             match words.next() {
                 Some("nameserver") => {
                     found.servers.extend(words.next().and_then(parse_server_address));
                 }
                 Some("search" | "domain") => found.search = words.map(str::to_owned).collect(),
-                Some("options") => words.for_each(|option| found.set_option(option)),
+                Some("options") => {
+                    for option in words {
+                        found.set_option(option);
+                    }
+                }
                 _ => {}
             }
         }
+
         found.servers.truncate(NAME_SERVERS_MAX);
         if found.servers.is_empty() {
             found.servers = vec![
@@ -129,6 +136,7 @@ impl NameServers {
     ) -> io::Result<T> {
         let question = encode_question(full_name, kind);
         let question = question.ok_or_else(|| io::Error::other("it is not a domain name"))?;
+
         let mut failures = Vec::new();
         for _ in 0..self.attempts {
             failures.clear();
@@ -152,14 +160,17 @@ impl NameServers {
     async fn query_server(&self, server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
         let mut id = [0; 2];
         getrandom::fill(&mut id).map_err(|why| io::Error::other(why.to_string()))?;
+
         // Recursion is desired; one question and one additional record follow.
         let query = [&id[..], &[1, 0, 0, 1, 0, 0, 0, 0, 0, 1], question, &EDNS_RECORD].concat();
+
         if !self.uses_tcp {
             let response = query_over_udp(server, &query).await?;
             if response[2] & TRUNCATED_FLAG == 0 {
                 return Ok(response);
             }
         }
+
         let mut stream = TcpStream::connect(server).await?;
         let length = u16::try_from(query.len()).map_err(io::Error::other)?;
         stream.write_all(&[&length.to_be_bytes()[..], &query].concat()).await?;
@@ -187,6 +198,8 @@ fn encode_question(full_name: &str, kind: u16) -> Option<Vec<u8>> {
         question.push(length.filter(|length| (1..=LABEL_BYTES_MAX).contains(length))?);
         question.extend(label.bytes());
     }
+
+    // A name, with its final zero, has at most 255 bytes.
     u8::try_from(question.len() + 1).ok()?;
     Some([&question[..], &[0], &kind.to_be_bytes(), &[0, 1]].concat())
 }
@@ -197,6 +210,7 @@ async fn query_over_udp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>>
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(server).await?;
     socket.send(query).await?;
+
     let mut response = vec![0; DATAGRAM_BYTES_MAX];
     loop {
         let length = socket.recv(&mut response).await?;
@@ -237,6 +251,7 @@ pub fn records<const N: usize>(response: &[u8], kind: u16) -> Option<Vec<([u8; N
     let mut records = Vec::new();
     // The name of the question is followed by its type and class.
     let mut at = decode_name_at(response, HEADER_BYTES)?.1 + 4;
+
     for _ in 0..u16::from_be_bytes([response[6], response[7]]) {
         let (_, after_owner) = decode_name_at(response, at)?;
         // Type, class, time to live, and the length of the data.
@@ -259,11 +274,13 @@ fn decode_name_at(message: &[u8], mut at: usize) -> Option<(String, usize)> {
     for _ in 0..NAME_DECODE_STEPS_MAX {
         match usize::from(*message.get(at)?) {
             0 => return Some((labels.join("."), end.unwrap_or(at + 1))),
+            // A label with its length.
             length @ 1..64 => {
                 let label = str::from_utf8(message.get(at + 1..at + 1 + length)?).ok();
                 labels.push(label.filter(|label| !label.contains('.'))?);
                 at += 1 + length;
             }
+            // A compression pointer. The name ends after the first pointer, wherever that leads.
             high @ 0xc0.. => {
                 end.get_or_insert(at + 2);
                 at = ((high & 0x3f) << 8) | usize::from(*message.get(at + 1)?);

@@ -75,6 +75,7 @@ impl<I: AsyncWrite + Unpin, F: Filter + Unpin> AsyncWrite for Filtered<I, F> {
         if let skipped @ 1.. = self.filter.skip_sent(bytes.len()) {
             return Poll::Ready(Ok(skipped));
         }
+
         let written = Pin::new(&mut self.io).poll_write(cx, bytes);
         self.filter.on_write(written.is_ready());
         if let Poll::Ready(Ok(count)) = written {

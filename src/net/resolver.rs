@@ -69,12 +69,15 @@ impl Resolver {
         if let Ok(ip) = host.parse::<IpAddr>() {
             return Ok(vec![SocketAddr::new(ip.to_canonical(), port)]);
         }
+
         let (mut lookup, previous) = self.join_or_start_lookup(host);
         let patience = if previous.is_some() { SLOW_LOOKUP_WAIT } else { LOOKUP_TIMEOUT };
         let ended = async { lookup.wait_for(Option::is_some).await.ok()?.clone() };
+
         let found = timeout(patience, ended).await.ok().flatten().or(previous.map(Ok));
         let found = found.unwrap_or_else(|| Err("the name server does not answer".to_owned()));
         let mut found = found.map_err(|why| io::Error::other(format!("lookup {host}: {why}")))?;
+
         for address in &mut found {
             address.set_port(port);
         }
@@ -91,6 +94,7 @@ impl Resolver {
         if let Some(name) = names.get(host).filter(|name| name.is_running()) {
             return (name.newest.clone(), previous);
         }
+
         let (result, lookup) = watch::channel(None);
         if let Some(name) = names.get_mut(host) {
             name.newest = lookup.clone();
@@ -101,6 +105,7 @@ impl Resolver {
             );
         }
         drop(names);
+
         let host = host.to_owned();
         tokio::task::spawn_blocking(move || {
             let found = (self.lookup)(&host);

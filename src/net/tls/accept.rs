@@ -87,7 +87,9 @@ impl Tls {
         let pair = Arc::new(CertKeyPair::open(&options.cert_file, &options.key_file)?);
         check_client_key_pair(&options.client_pair)?;
         let verifies = options.ca_file.is_some() || options.client_cert_auth;
-        let trust = verifies.then(|| TrustStore::open(options.ca_file.as_deref())).transpose()?;
+        let trust =
+            if verifies { Some(TrustStore::open(options.ca_file.as_deref())?) } else { None };
+
         let tls = Tls(Arc::new(TlsInner {
             options,
             pair,
@@ -95,6 +97,8 @@ impl Tls {
             provider,
             trust,
         }));
+
+        // Options that allow no handshake must fail at the start, not at the first connection.
         tls.build_server_config(None, false, &[])?;
         Ok(tls)
     }
@@ -113,10 +117,12 @@ impl Tls {
         let builder = ServerConfig::builder_with_provider(Arc::new(provider))
             .with_protocol_versions(&options.protocol_versions())
             .map_err(|why| BadTls(format!("tls: {why}")))?;
+
         let builder = match verifier {
             Some(verifier) => builder.with_client_cert_verifier(verifier),
             None => builder.with_no_client_auth(),
         };
+
         let mut config = builder.with_cert_resolver(pair.clone());
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
@@ -134,8 +140,8 @@ impl Tls {
     fn preferred_kx_groups(&self, offered: &[NamedGroup]) -> Vec<NamedGroup> {
         let first = |version| {
             let usable =
-                self.0.provider.kx_groups.iter().filter(|it| it.usable_for_version(version));
-            offered.iter().copied().find(|group| usable.clone().any(|it| it.name() == *group))
+                self.0.provider.kx_groups.iter().filter(|known| known.usable_for_version(version));
+            offered.iter().copied().find(|group| usable.clone().any(|known| known.name() == *group))
         };
         [ProtocolVersion::TLSv1_3, ProtocolVersion::TLSv1_2].into_iter().filter_map(first).collect()
     }
@@ -229,44 +235,47 @@ impl Tls {
     {
         let start = LazyConfigAcceptor::new(Acceptor::default(), io).await;
         let mut start = start.map_err(|why| RejectedHandshake::from_io_error(&why, ""))?;
+
+        // The configuration depends on the client's offer, so it is built after the hello has
+        // arrived.
         let (name, h2, groups) = {
             let hello = start.client_hello();
             let name = hello.server_name().unwrap_or_default().to_owned();
-            let mut protocols: Vec<&[u8]> = hello.alpn().into_iter().flatten().collect();
-            protocols.retain(|name| *name != b"http/1.1");
-            (
-                name,
-                !protocols.is_empty(),
-                self.preferred_kx_groups(hello.named_groups().unwrap_or_default()),
-            )
+            let h2 = hello.alpn().into_iter().flatten().any(|protocol| protocol != b"http/1.1");
+            let groups = self.preferred_kx_groups(hello.named_groups().unwrap_or_default());
+            (name, h2, groups)
         };
+
+        // Each handshake has its own verifier, which holds the current CAs and keeps the reason
+        // of a rejection.
         let verifier = self.0.trust.as_ref().map(|trust| {
             let allowed = AllowedNames::from_options(&self.0.options);
             Arc::new(HandshakeVerifier::new(Some(trust.current_cas()), allowed))
         });
-        let config = match self
-            .0
-            .pair
-            .reload()
-            .and_then(|_| self.build_server_config(verifier.clone(), h2, &groups))
-        {
-            Ok(config) => Arc::new(config),
-            Err(why) => {
-                // The client may have disconnected.
-                start.io.write_all(&INTERNAL_ERROR_ALERT).await.ok();
-                return Err(RejectedHandshake {
-                    server_name: name,
-                    why: why.0,
-                    ..RejectedHandshake::default()
-                });
-            }
-        };
+
+        // rustls could only report that there is no certificate, so the files are read here first.
+        let reloaded = self.0.pair.reload();
+        let config =
+            match reloaded.and_then(|_| self.build_server_config(verifier.clone(), h2, &groups)) {
+                Ok(config) => Arc::new(config),
+                Err(why) => {
+                    // The client may have disconnected.
+                    start.io.write_all(&INTERNAL_ERROR_ALERT).await.ok();
+                    return Err(RejectedHandshake {
+                        server_name: name,
+                        why: why.0,
+                        ..RejectedHandshake::default()
+                    });
+                }
+            };
+
         let stream = start.into_stream(config).await.map_err(|why| {
-            RejectedHandshake::from_io_error(
-                &HandshakeVerifier::explain_handshake_error(verifier.as_deref(), why),
-                &name,
-            )
+            let why = HandshakeVerifier::explain_handshake_error(verifier.as_deref(), why);
+            RejectedHandshake::from_io_error(&why, &name)
         })?;
+
+        // The address check may wait for DNS, which a verifier of rustls cannot do. As in etcd,
+        // it follows the handshake, and so does the check for revocation.
         let presented = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let names = presented.first().map(|certificate| CertificateNames::from_der(certificate));
         let checked = self.check_crl_and_address(presented, names.as_ref(), address).await;
@@ -276,9 +285,13 @@ impl Tls {
             why: why.0,
             is_end: false,
         })?;
-        let common_name = names.map(|names| names.common);
-        let common_name = common_name.filter(|_| self.0.options.client_cert_auth);
-        Ok(Handshake { common_name: common_name.map(Arc::from), stream })
+
+        // The common name is an etcd user name only if the operator has asked for that.
+        let common_name = match names {
+            Some(names) if self.0.options.client_cert_auth => Some(Arc::from(names.common)),
+            _ => None,
+        };
+        Ok(Handshake { common_name, stream })
     }
 
     /// Runs etcd's post-handshake checks: the revocation list, and the client's address.
@@ -289,7 +302,9 @@ impl Tls {
         address: Option<IpAddr>,
     ) -> Result<(), BadTls> {
         let options = &self.0.options;
-        if let Some(list) = options.crl_file.as_deref().filter(|_| !presented.is_empty()) {
+        if let Some(list) = options.crl_file.as_deref()
+            && !presented.is_empty()
+        {
             crl::check_not_revoked(TlsFile::from_path(list), presented)?;
         }
         if options.checks_address

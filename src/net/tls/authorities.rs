@@ -78,10 +78,12 @@ impl TrustStore {
         let Some(path) = ca_file else {
             return Ok(TrustStore::new(None, Vec::new(), load_system_cas()));
         };
+
         let file = TlsFile::from_path(path);
         let content = file.read()?;
         let authorities = parse(file, &content)?;
         warn_of_skipped_block(file, &content);
+
         // A pipe can be read only once.
         let mut trust =
             TrustStore::new(path.is_file().then(|| path.to_owned()), content, authorities);
@@ -119,10 +121,10 @@ impl TrustStore {
 impl TrustStoreState {
     fn reload_cas(&mut self, file: TlsFile<'_>, content: Result<Vec<u8>, BadTls>) {
         let path = file.path.display().to_string();
-        let parsed = content
-            .as_deref()
-            .map_err(BadTls::clone)
-            .and_then(|pem| (self.parse)(file, pem).inspect(|_| warn_of_skipped_block(file, pem)));
+        let parsed = match &content {
+            Ok(pem) => (self.parse)(file, pem).inspect(|_| warn_of_skipped_block(file, pem)),
+            Err(why) => Err(why.clone()),
+        };
         match parsed {
             Ok(authorities) => {
                 let count = authorities.certificates.len();
@@ -145,8 +147,9 @@ impl CaCertificates {
     ) -> CaCertificates {
         let mut subjects = Vec::new();
         certificates.retain(|der| {
-            let subject = Certificate::parse(der).map(|it| it.x509.subject().as_raw().to_vec());
-            subject.map(|subject| subjects.push(subject.into())).is_ok()
+            let Ok(certificate) = Certificate::parse(der) else { return false };
+            subjects.push(certificate.x509.subject().as_raw().to_vec().into());
+            true
         });
         CaCertificates { certificates, subjects }
     }
@@ -158,6 +161,7 @@ impl CaCertificates {
             return Err(file
                 .content_error("there is no certificate in it", &pem::describe_content(content)));
         }
+
         for (block, number) in blocks.iter().zip(1..) {
             if let Err(why) = Certificate::parse(&block.der) {
                 let label = pem::quote_label(&block.label);
@@ -178,7 +182,7 @@ impl CaCertificates {
     /// Whether any of the CAs is within its validity period.
     pub(super) fn has_valid_ca(&self) -> bool {
         let mut parsed = self.certificates.iter().filter_map(|der| Certificate::parse(der).ok());
-        parsed.any(|it| it.x509.validity().is_valid())
+        parsed.any(|ca| ca.x509.validity().is_valid())
     }
 
     /// Whether the set contains exactly this DER certificate.

@@ -24,16 +24,18 @@ pub(super) async fn check_peer_address(
 ) -> Result<(), BadTls> {
     let address = address.to_canonical();
     let CertificateNames { hosts, addresses, .. } = names;
-    if addresses.contains(&address) || addresses.is_empty() && hosts.is_empty() {
+    if addresses.contains(&address) || (addresses.is_empty() && hosts.is_empty()) {
         return Ok(());
     }
     if hosts.is_empty() {
         return Err(BadTls(names.mismatch_message(&address.to_string())));
     }
+
     let mut lookups = vec![check_reverse_lookup(hosts, address).boxed()];
     for host in hosts.iter().filter(|host| !host.starts_with("*.")) {
         lookups.push(check_host_resolves_to(host, address).boxed());
     }
+
     let mut results = stream::iter(lookups).buffer_unordered(CONCURRENT_LOOKUPS_MAX).boxed();
     let mut reasons = Vec::new();
     while let Some(result) = results.next().await {
@@ -42,6 +44,7 @@ pub(super) async fn check_peer_address(
             Err(reason) => reasons.push(reason),
         }
     }
+
     let reasons = reasons.join("; ");
     Err(BadTls(format!("tls: \"{address}\" does not match any of DNSNames {hosts:?} ({reasons})")))
 }

@@ -55,10 +55,8 @@ impl CertKeyPair {
     /// Rereads both files and returns the current pair. A failure is also logged.
     pub(super) fn reload(&self) -> Result<Arc<CertifiedKey>, BadTls> {
         self.load().inspect_err(|error| {
-            let cert = self.cert_file.display();
-            let key = self.key_file.display();
-            let cert = cert.to_string();
-            let key = key.to_string();
+            let cert = self.cert_file.display().to_string();
+            let key = self.key_file.display().to_string();
             tracing::warn!(
                 "cert-file" = cert,
                 "key-file" = key,
@@ -72,7 +70,10 @@ impl CertKeyPair {
     pub(super) fn load(&self) -> Result<Arc<CertifiedKey>, BadTls> {
         let cert_file = TlsFile::from_path(&self.cert_file);
         let key_file = TlsFile::from_path(&self.key_file);
-        let (cert, key) = (cert_file.read()?, key_file.read()?);
+        let cert = cert_file.read()?;
+        let key = key_file.read()?;
+
+        // Parsing takes longer than reading, so unchanged files are not parsed again.
         let mut parsed = self.parsed.lock();
         if let Some(known) = &*parsed
             && known.cert == cert
@@ -80,10 +81,10 @@ impl CertKeyPair {
         {
             return Ok(Arc::clone(&known.pair));
         }
-        let pair = Arc::new(pair_chain_with_key(
-            parse_chain(cert_file, &cert)?,
-            parse_private_key(key_file, &key)?,
-        )?);
+
+        let chain = parse_chain(cert_file, &cert)?;
+        let signer = parse_private_key(key_file, &key)?;
+        let pair = Arc::new(pair_chain_with_key(chain, signer)?);
         if let Some(why) = pem::skipped_block_reason(&cert) {
             tracing::warn!("a block of a certificate file is ignored: {cert_file} {why}");
         }
@@ -118,6 +119,7 @@ pub(super) fn parse_chain(
         let summary = "tls: failed to find any PEM data in certificate input";
         return Err(file.content_error(summary, &pem::describe_content(content)));
     };
+
     let why = match Certificate::parse(first) {
         Ok(certificate) if certificate.key.is_some() => return Ok(chain),
         Ok(_) => "tls: unknown public key algorithm".to_owned(),
@@ -136,14 +138,16 @@ pub(super) fn parse_private_key(
         let summary = "tls: failed to find any PEM data in key input";
         return Err(file.content_error(summary, &pem::describe_content(content)));
     };
+
     private_key::load(&block.der).ok_or_else(|| {
-        let content = match block.is_encrypted {
-            true => "holds an encrypted key: decrypt it with `openssl pkey`".to_owned(),
-            false => format!(
+        let content = if block.is_encrypted {
+            "holds an encrypted key: decrypt it with `openssl pkey`".to_owned()
+        } else {
+            format!(
                 "holds a block of type {} that is not a supported key: RSA (1024 to 8192 bits), \
                  ECDSA with the named curve P-256, P-384 or P-521, or Ed25519",
                 pem::quote_label(&block.label)
-            ),
+            )
         };
         file.content_error("tls: failed to parse private key", &content)
     })
@@ -161,6 +165,7 @@ pub(super) fn pair_chain_with_key(
     else {
         return Err(BadTls("tls: failed to parse public key".to_owned()));
     };
+
     let certified = certificate.x509.public_key();
     if certified.algorithm.algorithm != own.algorithm.algorithm {
         return Err(BadTls("tls: private key type does not match public key type".to_owned()));

@@ -66,17 +66,26 @@ pub(super) fn verify(
     let intermediates = intermediates
         .collect::<Result<Vec<_>, _>>()
         .map_err(CertificateRejection::bad_certificate)?;
-    if intermediates.iter().chain([&leaf]).flat_map(|it| &it.key).any(PublicKey::is_too_large) {
+
+    // The other side chooses these keys, so their size is limited before any signature is
+    // verified with them.
+    let mut keys = intermediates.iter().chain([&leaf]).flat_map(|certificate| &certificate.key);
+    if keys.any(PublicKey::is_too_large) {
         return Err(CertificateRejection::bad_certificate(
             "a certificate has an RSA key larger than 8192 bits",
         ));
     }
+
+    // A leaf that is itself among the trusted CAs needs no issuer. Its dates still count, so
+    // they are checked first.
     check_validity(&leaf, now)?;
     if authorities.contains(der) {
         return check_chain_constraints(&[&leaf], purpose);
     }
+
     // Only CAs that can be part of the chain are parsed.
-    let issuers = intermediates.iter().chain([&leaf]).map(|it| it.x509.issuer().as_raw());
+    let issuers =
+        intermediates.iter().chain([&leaf]).map(|certificate| certificate.x509.issuer().as_raw());
     let roots = authorities.find_by_subjects(&issuers.collect::<Vec<_>>());
     let mut search =
         ChainSearch { purpose, roots: &roots, intermediates: &intermediates, now, tried: 0 };
@@ -100,27 +109,35 @@ impl<'a> ChainSearch<'a> {
         chain: &mut Vec<&'a Certificate<'a>>,
     ) -> Result<(), CertificateRejection> {
         let last = chain[chain.len() - 1];
+
+        // Trusted CAs are tried first, because they end the chain.
         let roots = self.roots.iter().map(|issuer| (issuer, true));
         let candidates = roots.chain(self.intermediates.iter().map(|issuer| (issuer, false)));
+
         let mut refusal: Option<CertificateRejection> = None;
         for (issuer, is_root) in candidates {
-            if issuer.x509.subject().as_raw() != last.x509.issuer().as_raw()
-                || chain.iter().any(|used| used.has_same_names_and_key(issuer))
-            {
+            // A certificate is used only once, or CAs that sign each other would form a loop.
+            let is_named_issuer = issuer.x509.subject().as_raw() == last.x509.issuer().as_raw();
+            if !is_named_issuer || chain.iter().any(|used| used.has_same_names_and_key(issuer)) {
                 continue;
             }
+
+            // The count covers the whole search: the other side can send intermediates that
+            // form very many chains, and each candidate costs a signature check.
             self.tried += 1;
             if self.tried > ISSUER_CANDIDATES_MAX {
                 return Err(CertificateRejection::bad_certificate(
                     "x509: the chain has too many possible issuers",
                 ));
             }
+
             let Err(why) = self.try_issuer(chain, issuer, is_root) else { return Ok(()) };
             // Prefer the error of an issuer that did sign the certificate: it explains more.
             if refusal.as_ref().is_none_or(|known| known.alert == CertificateError::UnknownIssuer) {
                 refusal = Some(why);
             }
         }
+
         Err(refusal.unwrap_or_else(|| {
             let issuer = last.x509.issuer().to_string();
             CertificateRejection::unknown_authority(&format!(
@@ -136,10 +153,16 @@ impl<'a> ChainSearch<'a> {
         is_root: bool,
     ) -> Result<(), CertificateRejection> {
         let name = || issuer.quoted_subject();
+
+        // The signature comes first. A CA that only has the right name must fail as an unknown
+        // authority, so that `extend_to_root` prefers the error of the real issuer.
         check_signature(chain[chain.len() - 1], issuer).map_err(|why| {
             CertificateRejection::unknown_authority(&format!("issuer {}: {why}", name()))
         })?;
+
         check_validity(issuer, self.now)?;
+        // The first check lets a certificate of version 1 sign, but only a trusted CA may lack
+        // the CA flag.
         if !is_root && !issuer.is_ca() {
             let text = "x509: certificate is not authorized to sign other certificates";
             return Err(CertificateRejection::bad_certificate(format!("{text}: {}", name())));
@@ -148,6 +171,9 @@ impl<'a> ChainSearch<'a> {
             let text = "x509: too many intermediates for path length constraint";
             return Err(CertificateRejection::bad_certificate(format!("{text} of {}", name())));
         }
+
+        // Usage, policies and name constraints depend on the whole chain, so they are checked
+        // at its root. The issuer is removed again for the caller's next candidate.
         chain.push(issuer);
         let verdict = if is_root {
             check_chain_constraints(chain, self.purpose)
@@ -182,6 +208,7 @@ fn check_validity(certificate: &Certificate<'_>, now: i64) -> Result<(), Certifi
             "x509: unhandled critical extension {oid} in {name}"
         )));
     }
+
     let refuse = |alert, words: &str, time: ASN1Time| {
         let time = jiff::Timestamp::from_second(time.timestamp()).unwrap_or_default();
         let text = "x509: certificate has expired or is not yet valid";
@@ -206,6 +233,8 @@ fn check_chain_constraints(
     chain: &[&Certificate<'_>],
     purpose: CertificatePurpose,
 ) -> Result<(), CertificateRejection> {
+    // A CA's extended key usage restricts the certificates below it. A certificate without the
+    // extension serves any purpose.
     let serves = |certificate: &Certificate<'_>| {
         certificate.x509.extended_key_usage().ok().flatten().is_none_or(|usage| match purpose {
             CertificatePurpose::Client => usage.value.any || usage.value.client_auth,
@@ -221,11 +250,13 @@ fn check_chain_constraints(
             unfit.quoted_subject()
         )));
     }
+
     if !policies::chain_meets_policies(chain) {
         return Err(CertificateRejection::bad_certificate(
             "x509: the chain lacks a certificate policy that it requires",
         ));
     }
+
     constraints::check_name_constraints(chain).map_err(|why| {
         let text =
             "x509: a root or intermediate certificate is not authorized to sign for this name";

@@ -39,9 +39,10 @@ impl ClientTls {
     /// # Errors
     /// Fails if a file is missing or malformed.
     pub fn new(options: &TlsOptions) -> Result<ClientTls, BadTls> {
-        let trust = match options.trusts_all {
-            true => None,
-            false => Some(TrustStore::open(options.ca_file.as_deref())?),
+        let trust = if options.trusts_all {
+            None
+        } else {
+            Some(TrustStore::open(options.ca_file.as_deref())?)
         };
         ClientTls::with_trust(options, trust)
     }
@@ -72,6 +73,7 @@ impl ClientTls {
             .map_err(|why| BadTls(format!("tls: {why}")))?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier));
+
         let (cert, key) = match &options.client_pair {
             (cert, _) if cert.as_os_str().is_empty() => (&options.cert_file, &options.key_file),
             (cert, key) => (cert, key),
@@ -81,6 +83,7 @@ impl ClientTls {
         } else {
             builder.with_client_cert_resolver(Arc::new(CertKeyPair::open(cert, key)?))
         };
+
         // A resumed session would skip the check against the current CAs.
         config.resumption = Resumption::disabled();
         Ok(ClientTls { config: Arc::new(config), trust: trust.map(Arc::new), allowed, name: None })
@@ -108,10 +111,12 @@ impl ClientTls {
     {
         let name = ServerName::try_from(self.name.as_deref().unwrap_or(host).to_owned());
         let name = name.map_err(|why| io::Error::new(io::ErrorKind::InvalidInput, why))?;
+
         let authorities = self.trust.as_deref().map(TrustStore::current_cas);
         let verifier = Arc::new(HandshakeVerifier::new(authorities, self.allowed.clone()));
         let mut config = ClientConfig::clone(&self.config);
         config.dangerous().set_certificate_verifier(verifier.clone());
+
         let connected = TlsConnector::from(Arc::new(config)).connect(name, io).await;
         connected.map_err(|why| HandshakeVerifier::explain_handshake_error(Some(&verifier), why))
     }

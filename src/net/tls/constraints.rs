@@ -36,12 +36,15 @@ fn constraints_permit(constraints: &CaNameConstraints<'_>, name: &GeneralName<'_
         _ => Some(""),
     };
     let Some(domain) = domain.filter(|domain| is_valid_domain(domain)) else { return false };
+
     let results = |bases: &[NameConstraint<'_>], is_exclusion: bool| -> Vec<bool> {
         bases
             .iter()
             .filter_map(|base| constraint_covers(*base, name, domain, is_exclusion))
             .collect()
     };
+
+    // A CA that permits no name of this kind does not restrict the kind.
     let permitted = results(&constraints.permitted, false);
     let excluded = results(&constraints.excluded, true);
     (permitted.is_empty() || permitted.contains(&true)) && !excluded.contains(&true)
@@ -63,7 +66,9 @@ fn constraint_covers(
         }
         (NameConstraint::Email(base), GeneralName::RFC822Name(address)) if base.contains('@') => {
             let both = split_email_address(base).zip(split_email_address(address));
-            both.is_some_and(|(a, b)| a.0 == b.0 && a.1.eq_ignore_ascii_case(b.1))
+            both.is_some_and(|((base_user, base_domain), (user, domain))| {
+                base_user == user && base_domain.eq_ignore_ascii_case(domain)
+            })
         }
         (NameConstraint::Dns(base), GeneralName::DNSName(_))
         | (NameConstraint::Email(base), GeneralName::RFC822Name(_))
@@ -73,7 +78,7 @@ fn constraint_covers(
             let parent = |name: &str| name.split_once('.').map(|(_, parent)| parent.to_owned());
             // A wildcard is excluded if it can stand for an excluded name.
             let may_match = domain.starts_with('*') && parent(&domain) == parent(&base);
-            is_within_domain(&domain, &base) || is_exclusion && may_match
+            is_within_domain(&domain, &base) || (is_exclusion && may_match)
         }
         _ => return None,
     })

@@ -33,6 +33,7 @@ fn check_against_crl(
     if let Some(why) = pem::skipped_block_reason(content) {
         return Err(malformed(why));
     }
+
     let blocks = pem::blocks(content);
     let mut lists = Vec::new();
     for block in blocks.iter().filter(|block| block.label == "X509 CRL") {
@@ -53,7 +54,7 @@ fn check_against_crl(
         let serial = strip_leading_zeros(certificate.raw_serial());
         // etcd applies the first list to all issuers, and ignores the others. Those count for their
         // own issuer, because the serial numbers of different CAs often coincide.
-        let issuer = DerReader(certificate.issuer().as_raw()).read(SEQUENCE).map(|it| it.0);
+        let issuer = DerReader(certificate.issuer().as_raw()).read(SEQUENCE).map(|name| name.0);
         let of_issuer = lists[1..].iter().filter(|list| Some(list.issuer) == issuer);
         let mut revoked = of_issuer.chain(&lists[..1]).flat_map(|list| &list.serials);
         if revoked.any(|revoked| strip_leading_zeros(revoked) == serial) {

@@ -28,13 +28,20 @@ impl<'a> DerReader<'a> {
             0x81..=0x84 => {
                 let (bytes, rest) = rest.split_at_checked(usize::from(first - 0x80))?;
                 let length = bytes.iter().fold(0, |sum, byte| (sum << 8) | usize::from(*byte));
-                (length >= 0x80 && bytes[0] != 0).then_some((length, rest))?
+                // DER allows only the shortest encoding of a length.
+                if length < 0x80 || bytes[0] == 0 {
+                    return None;
+                }
+                (length, rest)
             }
             _ => return None,
         };
+
         let (content, rest) = rest.split_at_checked(length)?;
         self.0 = rest;
-        (tag & 0x1f != 0x1f).then_some((tag, DerReader(content)))
+        // Go does not read tags of several bytes.
+        let is_long_tag = tag & 0x1f == 0x1f;
+        if is_long_tag { None } else { Some((tag, DerReader(content))) }
     }
 
     /// Reads the next DER element and returns its content; `None` unless the element has this tag.
@@ -52,7 +59,11 @@ impl<'a> DerReader<'a> {
         mut self,
         mut read: impl FnMut(&mut Self) -> Option<T>,
     ) -> Option<Vec<T>> {
-        std::iter::from_fn(|| (!self.0.is_empty()).then(|| read(&mut self))).collect()
+        let mut items = Vec::new();
+        while !self.0.is_empty() {
+            items.push(read(&mut self)?);
+        }
+        Some(items)
     }
 
     /// Reads an optional BOOLEAN element, and returns false if the next element is not a BOOLEAN.
@@ -90,7 +101,7 @@ impl<'a> DerReader<'a> {
 
     /// Reads the bytes of an OID whose arcs each fit in 31 bits.
     pub(super) fn read_oid(&mut self) -> Option<&'a [u8]> {
-        let fits = |arc: &[u8]| arc.len() < 5 || arc.len() == 5 && arc[0] < 0x88;
+        let fits = |arc: &[u8]| arc.len() < 5 || (arc.len() == 5 && arc[0] < 0x88);
         self.read_unbounded_oid().filter(|bytes| oid_arcs(bytes).all(fits))
     }
 
@@ -104,7 +115,7 @@ impl<'a> DerReader<'a> {
     /// Reads a `UTCTime` or `GeneralizedTime`, and checks that it is a valid date and time.
     pub(super) fn skip_valid_time(&mut self) -> Option<()> {
         let (tag, DerReader(text)) = self.read_any_element()?;
-        let (digits, zone) = text.split_at(text.iter().position(|it| !it.is_ascii_digit())?);
+        let (digits, zone) = text.split_at(text.iter().position(|byte| !byte.is_ascii_digit())?);
         let digits = str::from_utf8(digits).ok()?;
         let century = if digits < "50" { "20" } else { "19" };
         let full = match (tag, digits.len()) {
@@ -113,14 +124,20 @@ impl<'a> DerReader<'a> {
             (GENERALIZED_TIME, 14) => digits.to_owned(),
             _ => return None,
         };
+
         let part = |at: usize| full[at..at + 2].parse::<i8>().ok();
         jiff::civil::Date::new(full[..4].parse().ok()?, part(4)?, part(6)?).ok()?;
         jiff::civil::Time::new(part(8)?, part(10)?, part(12)?, 0).ok()?;
+
         match zone {
             b"Z" => Some(()),
             [b'+' | b'-', offset @ ..] => {
-                let offset = str::from_utf8(offset).ok().filter(|it| it.len() == 4)?;
-                let number = offset.parse::<u16>().ok().filter(|_| !offset.starts_with('+'))?;
+                // `parse` would accept a second sign.
+                let offset = str::from_utf8(offset).ok()?;
+                if offset.len() != 4 || offset.starts_with('+') {
+                    return None;
+                }
+                let number = offset.parse::<u16>().ok()?;
                 ((1..2500).contains(&number) && number % 100 < 60).then_some(())
             }
             _ => None,

@@ -67,11 +67,10 @@ impl CertificateFacts {
         let own = X509Certificate::from_der(&self.der);
         let issuer = X509Certificate::from_der(&issuer.der);
         let (Ok((_, own)), Ok((_, issuer))) = (own, issuer) else { return false };
+
         // Use the chain verifier's algorithms, so every accepted certificate matches its issuer.
-        let (Ok(Some(key)), Ok(scheme)) = (
-            PublicKey::parse(issuer.public_key()),
-            SigningScheme::from_algorithm_id(&own.signature_algorithm),
-        ) else {
+        let Ok(Some(key)) = PublicKey::parse(issuer.public_key()) else { return false };
+        let Ok(scheme) = SigningScheme::from_algorithm_id(&own.signature_algorithm) else {
             return false;
         };
         own.issuer() == issuer.subject()

@@ -24,9 +24,16 @@ impl TlsOptions {
     #[doc(hidden)]
     pub fn check_server_files(&self, prefix: &str) -> Result<(), BadFile> {
         let flag = |name: &str| format!("--{prefix}{name}-file");
-        check_key_pair_files((&flag("cert"), &self.cert_file), (&flag("key"), &self.key_file))?;
+        check_key_pair_files(
+            TlsFile { flag: &flag("cert"), path: &self.cert_file },
+            TlsFile { flag: &flag("key"), path: &self.key_file },
+        )?;
         let (cert, key) = &self.client_pair;
-        check_key_pair_files((&flag("client-cert"), cert), (&flag("client-key"), key))?;
+        check_key_pair_files(
+            TlsFile { flag: &flag("client-cert"), path: cert },
+            TlsFile { flag: &flag("client-key"), path: key },
+        )?;
+
         if let Some(path) = &self.crl_file {
             let flag = if prefix.is_empty() { flag("client-crl") } else { flag("crl") };
             // As in etcd, the server starts: the file may be written later.
@@ -42,22 +49,23 @@ impl TlsOptions {
     #[doc(hidden)]
     pub fn check_client_files(&self, prefix: &str) -> Result<(), BadFile> {
         let flag = |name: &str| format!("--{prefix}{name}");
-        check_key_pair_files((&flag("cert"), &self.cert_file), (&flag("key"), &self.key_file))?;
+        check_key_pair_files(
+            TlsFile { flag: &flag("cert"), path: &self.cert_file },
+            TlsFile { flag: &flag("key"), path: &self.key_file },
+        )?;
         check_ca_file(&flag("cacert"), self.ca_file.as_deref())
     }
 }
 
 /// Checks that a certificate file and a key file, each given as its flag and path, form a valid
 /// pair. Does nothing if either path is empty.
-fn check_key_pair_files(cert: (&str, &Path), key: (&str, &Path)) -> Result<(), BadFile> {
-    let [cert, key] = [cert, key].map(|(flag, path)| TlsFile { flag, path });
+fn check_key_pair_files(cert: TlsFile<'_>, key: TlsFile<'_>) -> Result<(), BadFile> {
     if cert.path.as_os_str().is_empty() || key.path.as_os_str().is_empty() {
         return Ok(());
     }
-    let (cert_pem, key_pem) = (
-        cert.read().map_err(attach_file_names(cert))?,
-        key.read().map_err(attach_file_names(key))?,
-    );
+
+    let cert_pem = cert.read().map_err(attach_file_names(cert))?;
+    let key_pem = key.read().map_err(attach_file_names(key))?;
     let chain = certificate::parse_chain(cert, &cert_pem).map_err(attach_file_names(cert))?;
     let signer = certificate::parse_private_key(key, &key_pem).map_err(attach_file_names(key))?;
     certificate::pair_chain_with_key(chain, signer)
@@ -66,9 +74,12 @@ fn check_key_pair_files(cert: (&str, &Path), key: (&str, &Path)) -> Result<(), B
 }
 
 fn check_ca_file(flag: &str, path: Option<&Path>) -> Result<(), BadFile> {
+    let Some(path) = path else { return Ok(()) };
     // A pipe can be read only once.
-    let is_pipe = |path: &&Path| path.metadata().is_ok_and(|it| it.file_type().is_fifo());
-    let Some(path) = path.filter(|path| !is_pipe(path)) else { return Ok(()) };
+    if path.metadata().is_ok_and(|metadata| metadata.file_type().is_fifo()) {
+        return Ok(());
+    }
+
     let file = TlsFile { flag, path };
     file.read()
         .and_then(|pem| CaCertificates::parse(file, &pem))

@@ -39,8 +39,9 @@ static TRUSTED_ROOT_CA: LazyLock<CaCertificates> = LazyLock::new(|| {
 pub fn run(input: &[u8]) {
     structure::parse_revocation_list(input);
     let mut rest = DerReader(input);
-    let (leaf, middle) =
-        input.split_at(rest.read_any_element().map_or(0, |_| input.len() - rest.0.len()));
+    let leaf_bytes = if rest.read_any_element().is_some() { input.len() - rest.0.len() } else { 0 };
+    let (leaf, middle) = input.split_at(leaf_bytes);
+
     if sign_and_verify_chain(leaf, middle).is_ok() {
         let facts = |signed| {
             CertificateFacts::from_der(&sign_certificate(signed)).expect("it was accepted")
@@ -73,6 +74,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     ];
     let policy = encode_der(OID, &[&[0x2a, 3]]);
     let policies = encode_extension(32, &encode_sequence(&encode_sequence(&policy)));
+
     let leaf = [
         encode_extension(14, &encode_der(OCTET_STRING, &[b"id"])),
         encode_extension(17, &encode_sequence(&names.concat())),
@@ -87,6 +89,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         encode_extension(37, &encode_sequence(&encode_der(OID, &[&[0x2b, 6, 1, 5, 5, 7, 3, 2]]))),
         policies.clone(),
     ];
+
     let permitted = [
         encode_sequence(&names[0]),
         encode_sequence(&names[1]),
@@ -109,6 +112,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         encode_extension(54, &[INTEGER, 1, 0]),
         policies,
     ];
+
     vec![
         unsigned_chain(&[], &[ca_flag_extension()]).concat(),
         unsigned_chain(&leaf, &middle).concat(),
@@ -127,6 +131,7 @@ fn unsigned_certificate(subject: &str, issuer: &str, extensions: &[Vec<u8>]) -> 
             encode_der(SEQUENCE, &[&[OID, 3, 0x55, 4, 3], &encode_der(0x0c, &[name.as_bytes()])]);
         encode_sequence(&encode_der(SET, &[&attribute]))
     };
+
     let times = [b"250101000000Z", b"350101000000Z"].map(|time| encode_der(UTC_TIME, &[time]));
     let key = encode_der(
         SEQUENCE,
@@ -137,6 +142,7 @@ fn unsigned_certificate(subject: &str, issuer: &str, extensions: &[Vec<u8>]) -> 
     let issuer = name(issuer);
     let validity = encode_sequence(&times.concat());
     let subject = name(subject);
+
     encode_der(
         SEQUENCE,
         &[

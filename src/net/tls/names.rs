@@ -45,6 +45,7 @@ impl CertificateNames {
         let common = certificate.subject().iter_common_name().last();
         let common =
             common.and_then(|name| decode_attribute(name.attr_value())).unwrap_or_default();
+
         let mut names = CertificateNames { common, ..CertificateNames::default() };
         let others = certificate.subject_alternative_name().ok().flatten();
         for name in others.iter().flat_map(|others| &others.value.general_names) {

@@ -55,13 +55,15 @@ pub fn blocks(file: &[u8]) -> Vec<Block> {
                 body: Vec::new(),
             });
         } else if let Some(rest) = line.strip_prefix(END_PREFIX) {
-            let whole =
-                open.take().filter(|open| rest.strip_suffix(BOUNDARY_SUFFIX) == Some(open.label));
-            found.extend(whole.and_then(|UnfinishedPemBlock { label, is_encrypted, body }| {
+            if let Some(UnfinishedPemBlock { label, is_encrypted, body }) = open.take()
+                && rest.strip_suffix(BOUNDARY_SUFFIX) == Some(label)
+                && let Ok(der) = LENIENT_BASE64.decode(body)
+            {
                 let label = String::from_utf8_lossy(label).into_owned();
-                Some(Block { label, is_encrypted, der: LENIENT_BASE64.decode(body).ok()? })
-            }));
+                found.push(Block { label, is_encrypted, der });
+            }
         } else if let Some(open) = &mut open {
+            // Headers precede the body, and base64 has no colon.
             if open.body.is_empty() && line.contains(&b':') {
                 open.is_encrypted |= contains_subslice(line, b"ENCRYPTED");
             } else {
@@ -84,6 +86,7 @@ pub(super) fn skipped_block_reason(file: &[u8]) -> Option<&'static str> {
     if begun <= blocks(file).len() {
         return None;
     }
+
     let has = |text: &[u8]| contains_subslice(file, text);
     Some(if has(&[BYTE_ORDER_MARK, BEGIN_PREFIX].concat()) {
         "has a byte order mark (BOM) before -----BEGIN: save it as UTF-8 without BOM"
@@ -108,13 +111,15 @@ pub(super) fn describe_content(file: &[u8]) -> String {
     if let Some(why) = skipped_block_reason(file) {
         return why.to_owned();
     }
+
     let mut labels: Vec<String> =
         blocks(file).iter().map(|block| quote_label(&block.label)).collect();
     labels.dedup();
     labels.truncate(DESCRIBED_LABELS_MAX);
-    match labels.is_empty() {
-        true => describe_non_pem(file).to_owned(),
-        false => format!("holds only PEM blocks of type {}", labels.join(", ")),
+    if labels.is_empty() {
+        describe_non_pem(file).to_owned()
+    } else {
+        format!("holds only PEM blocks of type {}", labels.join(", "))
     }
 }
 

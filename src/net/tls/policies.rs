@@ -29,44 +29,54 @@ struct PolicyExtensions<'a> {
 /// Whether a chain, ordered from the leaf to the CA, meets its certificate policy requirements.
 pub(super) fn chain_meets_policies(chain: &[&Certificate<'_>]) -> bool {
     let mut expected = PolicyOids::from([ANY_POLICY_OID]);
+
     // The number of certificates until each restriction applies.
-    let mut explicit = u32::MAX;
-    let mut mapping = u32::MAX;
-    let mut any = u32::MAX;
+    let mut until_explicit = u32::MAX;
+    let mut until_no_mapping = u32::MAX;
+    let mut until_no_any = u32::MAX;
+
     // The extensions of the trusted CA do not count.
     for (depth, certificate) in chain.iter().enumerate().rev().skip(1) {
         let own = policy_extensions(certificate);
         let x509 = &certificate.x509;
         let is_self_issued = depth > 0 && x509.subject().as_raw() == x509.issuer().as_raw();
+
+        // Keep the policies that the issuer expects (RFC 5280 §6.1.3 d).
         let mut valid = own.policies.clone();
-        valid.retain(|it| {
-            *it != ANY_POLICY_OID && (expected.contains(it) || expected.contains(ANY_POLICY_OID))
+        valid.retain(|policy| {
+            *policy != ANY_POLICY_OID
+                && (expected.contains(policy) || expected.contains(ANY_POLICY_OID))
         });
-        if own.policies.contains(ANY_POLICY_OID) && (any > 0 || is_self_issued) {
+        if own.policies.contains(ANY_POLICY_OID) && (until_no_any > 0 || is_self_issued) {
             valid.extend(&expected);
         }
+
+        // The leaf needs a policy only if an explicit one is required by now (§6.1.5).
         if depth == 0 {
-            return !valid.is_empty() || explicit > 1 && own.require_explicit != Some(0);
+            return !valid.is_empty() || (until_explicit > 1 && own.require_explicit != Some(0));
         }
-        if mapping > 0
-            && own
-                .mappings
-                .iter()
-                .any(|(from, to)| *from == ANY_POLICY_OID || *to == ANY_POLICY_OID)
-        {
+
+        // The next certificate must have the mapped policies in place of their sources
+        // (§6.1.4 a, b).
+        let may_map = until_no_mapping > 0;
+        let maps_any_policy =
+            own.mappings.iter().any(|(from, to)| *from == ANY_POLICY_OID || *to == ANY_POLICY_OID);
+        if may_map && maps_any_policy {
             return false;
         }
         expected = valid.clone();
         expected.retain(|policy| own.mappings.iter().all(|(from, _)| from != policy));
         let applies =
-            |from: &[u8]| mapping > 0 && (valid.contains(from) || valid.contains(ANY_POLICY_OID));
+            |from: &[u8]| may_map && (valid.contains(from) || valid.contains(ANY_POLICY_OID));
         expected.extend(own.mappings.iter().filter(|(from, _)| applies(from)).map(|(_, to)| *to));
+
+        // A self-issued certificate does not count, and a limit can only shrink (§6.1.4 h to j).
         let count_down = |left: u32, limit: Option<u32>| {
             left.saturating_sub(u32::from(!is_self_issued)).min(limit.unwrap_or(u32::MAX))
         };
-        explicit = count_down(explicit, own.require_explicit);
-        mapping = count_down(mapping, own.inhibit_mapping);
-        any = count_down(any, own.inhibit_any);
+        until_explicit = count_down(until_explicit, own.require_explicit);
+        until_no_mapping = count_down(until_no_mapping, own.inhibit_mapping);
+        until_no_any = count_down(until_no_any, own.inhibit_any);
     }
     true
 }

@@ -102,7 +102,8 @@ impl SigningKey for RustCryptoKey {
             }
         };
         let mut schemes = HANDSHAKE_SCHEMES.into_iter();
-        let (name, scheme) = schemes.find(|(name, it)| offered.contains(name) && fits(*it))?;
+        let (name, scheme) =
+            schemes.find(|(name, scheme)| offered.contains(name) && fits(*scheme))?;
         Some(Box::new(RustCryptoSigner { secret: self.secret.clone(), name, scheme }))
     }
 

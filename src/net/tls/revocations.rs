@@ -92,6 +92,7 @@ impl Revocations {
             state.rule = Some(Arc::clone(&rule));
             state.open.values().cloned().collect()
         };
+
         for open in open {
             if let Some(why) = rule(&open.certificate)
                 && !open.is_revoked.swap(true, Ordering::AcqRel)
@@ -120,6 +121,7 @@ impl Revocations {
             return Verdict::Revoked(OnRevoked::Close);
         };
         let serial = certificate.serial();
+
         // One lock for the check and the registration: a new rule misses no connection.
         let mut state = self.0.lock();
         if let Some(why) = state.rule.as_ref().and_then(|rule| rule(&certificate)) {
@@ -131,12 +133,16 @@ impl Revocations {
             }
             return Verdict::Revoked(on_revoked);
         }
+
         if state.seen.len() < SEEN_CERTIFICATES_MAX {
             state.seen.entry(serial).or_insert_with(|| certificate.clone());
         }
-        let is_revoked = AtomicBool::new(false);
-        let waker = AtomicWaker::new();
-        let open = Arc::new(OpenConnection { certificate, is_revoked, waker });
+
+        let open = Arc::new(OpenConnection {
+            certificate,
+            is_revoked: AtomicBool::new(false),
+            waker: AtomicWaker::new(),
+        });
         state.last_number += 1;
         let number = state.last_number;
         state.open.insert(number, Arc::clone(&open));

@@ -97,11 +97,15 @@ impl SigningScheme {
             (oid::OID_PKCS1_SHA512WITHRSA, Some(SigningScheme::Pkcs1(HashAlgorithm::Sha512))),
             (oid::OID_SIG_ED25519, found.parameters.is_none().then_some(SigningScheme::Ed25519)),
         ];
+
         if found.algorithm == oid::OID_PKCS1_RSASSAPSS {
             let unfit = "RSA-PSS needs SHA-256, SHA-384 or SHA-512, and a salt of the same length";
             return pss_hash_algorithm(found).map(SigningScheme::Pss).ok_or(unfit);
         }
-        let scheme = known.into_iter().find(|(oid, _)| *oid == found.algorithm).and_then(|it| it.1);
+        let scheme = known
+            .into_iter()
+            .find(|(oid, _)| *oid == found.algorithm)
+            .and_then(|(_, scheme)| scheme);
         scheme
             .ok_or("the signature algorithm is not supported, or is insecure as SHA-1 and MD5 are")
     }
@@ -131,6 +135,7 @@ fn pss_hash_algorithm(algorithm: &AlgorithmIdentifier<'_>) -> Option<HashAlgorit
         64 => (oid::OID_NIST_HASH_SHA512, HashAlgorithm::Sha512),
         _ => return None,
     };
+
     let mask = parameters.mask_gen_algorithm().ok()?;
     let has_mask = mask.mgf.to_id_string() == "1.2.840.113549.1.1.8" && mask.hash == oid;
     let is_usual = has_mask && parameters.trailer_field() == 1;
@@ -164,7 +169,7 @@ impl PublicKey {
         let bytes = info.subject_public_key.data.to_vec();
         let AlgorithmIdentifier { algorithm, parameters } = &info.algorithm;
         let algorithm = if *algorithm == oid::OID_PKCS1_RSAENCRYPTION {
-            if parameters.as_ref().is_none_or(|it| it.as_null().is_err()) {
+            if parameters.as_ref().is_none_or(|value| value.as_null().is_err()) {
                 return Err("RSA key missing NULL parameters");
             }
             let (_, exponent) = rsa_modulus_and_exponent(&bytes).ok_or("invalid RSA public key")?;
@@ -194,6 +199,8 @@ impl PublicKey {
         } else {
             return Ok(None);
         };
+
+        // An ECDSA key must be a point on its curve.
         let is_valid = match algorithm {
             id if id == alg_id::ECDSA_P256 => p256::PublicKey::from_sec1_bytes(&bytes).is_ok(),
             id if id == alg_id::ECDSA_P384 => p384::PublicKey::from_sec1_bytes(&bytes).is_ok(),
@@ -210,7 +217,7 @@ impl PublicKey {
     pub(super) fn is_too_large(&self) -> bool {
         self.algorithm == alg_id::RSA_ENCRYPTION
             && rsa_modulus_and_exponent(&self.bytes)
-                .is_some_and(|it| it.0.len() > PEER_RSA_KEY_BYTES_MAX)
+                .is_some_and(|(modulus, _)| modulus.len() > PEER_RSA_KEY_BYTES_MAX)
     }
 
     /// Whether TLS 1.3 allows `scheme` for this key. TLS 1.3 ties each ECDSA curve to one hash, and
@@ -237,6 +244,7 @@ impl PublicKey {
         if *algorithm == alg_id::RSA_ENCRYPTION && !RING_RSA_KEY_BYTES.contains(&signature.len()) {
             return verify_rsa(bytes, scheme, message, signature).is_some();
         }
+
         let by_ring = RING_SIGNATURE_ALGORITHMS.all.iter().find(|known| {
             known.public_key_alg_id() == *algorithm
                 && known.signature_alg_id() == scheme.algorithm_id()
@@ -271,6 +279,7 @@ fn verify_rsa(key: &[u8], scheme: SigningScheme, message: &[u8], signature: &[u8
     let exponent = number(key.exponent)?;
     let key =
         rsa::PublicKey::new_with_size_limits(modulus, exponent, SUPPORTED_RSA_KEY_BITS).ok()?;
+
     match scheme {
         SigningScheme::Pkcs1(HashAlgorithm::Sha256) => {
             key.pkcs1v15_verify::<Sha256>(message, signature).ok()

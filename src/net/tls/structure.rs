@@ -49,6 +49,9 @@ pub(super) fn check_and_count_extensions(certificate: &[u8]) -> Option<usize> {
     let mut signed = outer.read(SEQUENCE)?;
     check_algorithm_id(&mut outer)?;
     outer.read_bit_string()?;
+
+    // The signed fields follow in the order of RFC 5280 §4.1: version, serial number,
+    // algorithm, issuer, validity, subject and key.
     if signed.next_has_tag(0xa0) {
         signed.read(0xa0)?.read_i64(INTEGER)?;
     }
@@ -61,8 +64,10 @@ pub(super) fn check_and_count_extensions(certificate: &[u8]) -> Option<usize> {
     let mut key = signed.read(SEQUENCE)?;
     check_algorithm_id(&mut key)?;
     key.read_bit_string()?;
+
     // The unique ids of the issuer and the subject.
     signed.read_optional(0x81).and(signed.read_optional(0x82))?;
+
     if !signed.next_has_tag(0xa3) {
         return Some(0);
     }
@@ -86,12 +91,14 @@ pub(super) fn parse_revocation_list(list: &[u8]) -> Option<RevocationList<'_>> {
     if signed.next_has_tag(UTC_TIME) || signed.next_has_tag(GENERALIZED_TIME) {
         signed.skip_valid_time()?;
     }
+
     let serials = signed.read_optional(SEQUENCE)?.read_all(|entries| {
         let mut entry = entries.read(SEQUENCE)?;
         let serial = entry.read_integer_bytes(INTEGER)?;
         entry.skip_valid_time()?;
         entry.read_optional(SEQUENCE)?.read_all(check_extension_envelope).map(|_| serial)
     })?;
+
     // Only extensions may follow. Anything else may be entries with a damaged tag.
     signed.read_optional(0xa0)?;
     signed.0.is_empty().then_some(RevocationList { issuer, serials })
@@ -159,16 +166,20 @@ fn check_alternative_name(names: &mut DerReader<'_>) -> Option<()> {
         URI_NAME_TAG => uri_host(as_ascii(name)?).map(drop),
         IP_ADDRESS_TAG => [4, 16].contains(&name.len()).then_some(()),
         // Go skips a name with a constructed tag, but `x509-parser` would accept it.
-        _ => (![EMAIL_NAME_TAG, DNS_NAME_TAG, URI_NAME_TAG, IP_ADDRESS_TAG]
-            .contains(&(tag & !CONSTRUCTED_TAG_BIT)))
-        .then_some(()),
+        _ => {
+            let checked_tags = [EMAIL_NAME_TAG, DNS_NAME_TAG, URI_NAME_TAG, IP_ADDRESS_TAG];
+            if checked_tags.contains(&(tag & !CONSTRUCTED_TAG_BIT)) { None } else { Some(()) }
+        }
     }
 }
 
 fn check_basic_constraints(mut fields: DerReader<'_>) -> Option<()> {
     fields.read_optional_bool()?;
-    let has_length = fields.next_has_tag(INTEGER);
-    (fields.0.is_empty() || has_length && fields.read_i64(INTEGER)? >= 0).then_some(())
+    if fields.0.is_empty() {
+        return Some(());
+    }
+    let path_length = fields.read_i64(INTEGER)?;
+    (path_length >= 0).then_some(())
 }
 
 fn check_distribution_point(points: &mut DerReader<'_>) -> Option<()> {
@@ -215,20 +226,21 @@ pub(super) fn parse_name_constraints(value: &[u8]) -> Option<CaNameConstraints<'
 
 fn read_name_constraint<'a>(subtrees: &mut DerReader<'a>) -> Option<NameConstraint<'a>> {
     let (tag, DerReader(base)) = subtrees.read(SEQUENCE)?.read_any_element()?;
-    let is_email = |it: &&str| {
-        if it.contains('@') {
-            split_email_address(it).is_some()
+    let is_email = |text: &&str| {
+        if text.contains('@') {
+            split_email_address(text).is_some()
         } else {
-            is_valid_constraint_domain(it)
+            is_valid_constraint_domain(text)
         }
     };
+
     match tag {
-        DNS_NAME_TAG => {
-            as_ascii(base).filter(|it| is_valid_constraint_domain(it)).map(NameConstraint::Dns)
-        }
+        DNS_NAME_TAG => as_ascii(base)
+            .filter(|domain| is_valid_constraint_domain(domain))
+            .map(NameConstraint::Dns),
         EMAIL_NAME_TAG => as_ascii(base).filter(is_email).map(NameConstraint::Email),
         URI_NAME_TAG => as_ascii(base)
-            .filter(|it| is_valid_constraint_domain(it) && it.parse::<IpAddr>().is_err())
+            .filter(|host| is_valid_constraint_domain(host) && host.parse::<IpAddr>().is_err())
             .map(NameConstraint::Uri),
         IP_ADDRESS_TAG => {
             let (network, mask) = base.split_at(base.len() / 2);

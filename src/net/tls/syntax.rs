@@ -27,13 +27,16 @@ pub(super) fn split_email_address(address: &str) -> Option<(String, &str)> {
         None => is_escaped || c.is_ascii_alphanumeric() || "!#$%&'*+-/=?^_`{|}~.".contains(c),
     };
     let end = if quoted.is_some() { '"' } else { '@' };
+
     loop {
         match rest.next()? {
             c if c == end => break,
             '\\' => user.push(rest.next().filter(|c| is_allowed(*c, true))?),
-            c => user.push(Some(c).filter(|c| is_allowed(*c, false))?),
+            c if is_allowed(c, false) => user.push(c),
+            _ => return None,
         }
     }
+
     let domain = match quoted {
         Some(_) => rest.as_str().strip_prefix('@')?,
         None if user.split('.').any(str::is_empty) => return None,
@@ -48,25 +51,33 @@ pub(super) fn uri_host(uri: &str) -> Option<&str> {
     if uri.bytes().any(|byte| byte.is_ascii_control()) || !has_valid_percent_escapes(fragment) {
         return None;
     }
+
     let is_scheme = |text: &str| {
         text.starts_with(|c: char| c.is_ascii_alphabetic())
             && text.chars().all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c))
     };
-    let (scheme, rest) = uri.split_once(':').filter(|it| is_scheme(it.0)).unwrap_or(("", uri));
+    let (scheme, rest) =
+        uri.split_once(':').filter(|(scheme, _)| is_scheme(scheme)).unwrap_or(("", uri));
     let rest = rest.split('?').next()?;
+    // An opaque URI, such as `mailto:a@b`, has no host.
     if !scheme.is_empty() && !rest.starts_with('/') {
         return Some("");
     }
-    let after = rest.strip_prefix("//").filter(|it| !scheme.is_empty() || !it.starts_with('/'));
+
+    let after =
+        rest.strip_prefix("//").filter(|after| !scheme.is_empty() || !after.starts_with('/'));
     let Some(after) = after else {
-        return (has_valid_percent_escapes(rest) && !rest.split('/').next()?.contains(':'))
-            .then_some("");
+        // Only a path is left. A colon in its first segment would be ambiguous with a scheme.
+        let is_valid_path =
+            has_valid_percent_escapes(rest) && !rest.split('/').next()?.contains(':');
+        return is_valid_path.then_some("");
     };
+
     let (authority, path) = after.split_once('/').unwrap_or((after, ""));
     let (user, host) = authority.rsplit_once('@').unwrap_or(("", authority));
     let is_user =
         user.chars().all(|c| c.is_ascii_alphanumeric() || "-._:~!$&'()*+,;=%@".contains(c));
-    let is_web = ["http", "https"].iter().any(|it| scheme.eq_ignore_ascii_case(it));
+    let is_web = ["http", "https"].iter().any(|web| scheme.eq_ignore_ascii_case(web));
     let is_valid = is_user && has_valid_percent_escapes(user) && has_valid_percent_escapes(path);
     (is_valid && is_valid_uri_host(host, is_web) && is_valid_domain(host)).then_some(host)
 }
@@ -79,6 +90,7 @@ fn is_valid_uri_host(host: &str, is_web: bool) -> bool {
         let port = if is_web { host.split_once(':') } else { host.rsplit_once(':') };
         return is_plain(host) && port.is_none_or(|(_, port)| is_port(port));
     };
+
     let Some((literal, port)) = literal.rsplit_once(']') else { return false };
     let (address, zone) = literal.split_once("%25").unwrap_or((literal, "none"));
     address.parse::<Ipv6Addr>().is_ok()

@@ -69,20 +69,25 @@ impl HandshakeVerifier {
         let purpose =
             if host.is_some() { CertificatePurpose::Server } else { CertificatePurpose::Client };
         let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
-        let verdict =
-            chain::verify(leaf, purpose, intermediates, authorities, now).and_then(|()| {
-                let Some(host) = host else { return Ok(()) };
-                let names = CertificateNames::from_der(leaf);
-                if names.matches_host(host) {
-                    Ok(())
-                } else {
-                    Err(CertificateRejection::bad_certificate(names.mismatch_message(host)))
-                }
-            });
+
+        // A certificate's names mean nothing until a trusted CA vouches for them, so the chain
+        // is verified first.
+        let mut verdict = chain::verify(leaf, purpose, intermediates, authorities, now);
+        if verdict.is_ok()
+            && let Some(host) = host
+        {
+            let names = CertificateNames::from_der(leaf);
+            if !names.matches_host(host) {
+                verdict = Err(CertificateRejection::bad_certificate(names.mismatch_message(host)));
+            }
+        }
         if let Err(CertificateRejection { alert, text }) = verdict {
             let text = format!("tls: failed to verify certificate: {text}");
             return Err(self.record_rejection(CertificateRejection { alert, text }));
         }
+
+        // The allow list narrows the certificates that the CAs vouch for. It never admits one
+        // by itself.
         if self.allowed.allows_certificate(leaf) {
             return Ok(());
         }
@@ -107,6 +112,7 @@ impl HandshakeVerifier {
         {
             return Ok(HandshakeSignatureValid::assertion());
         }
+
         let text = format!("tls: invalid signature by the certificate {}", leaf.quoted_subject());
         Err(self
             .record_rejection(CertificateRejection { alert: CertificateError::BadSignature, text }))

@@ -38,16 +38,21 @@ impl<'a> Certificate<'a> {
             Ok(([_, ..], _)) => return Err("x509: trailing data".to_owned()),
             Ok(_) | Err(_) => return Err("x509: malformed certificate".to_owned()),
         };
+
+        // `x509-parser` accepts BER and leaves out what it cannot read, so the strict parser
+        // must find as many extensions.
         check_certificate_fields(&x509).map_err(|why| format!("x509: {why}"))?;
         if structure::check_and_count_extensions(der) != Some(x509.extensions().len()) {
             return Err("x509: malformed certificate".to_owned());
         }
+
         let mut seen = BTreeSet::new();
         for extension in x509.extensions() {
             let is_repeated = !seen.insert(extension.oid.as_bytes());
             let checked = if is_repeated { Err("is repeated") } else { check_extension(extension) };
             checked.map_err(|why| format!("x509: extension {} {why}", extension.oid))?;
         }
+
         let key = PublicKey::parse(x509.public_key()).map_err(|why| format!("x509: {why}"))?;
         Ok(Certificate { x509, key })
     }
@@ -74,8 +79,11 @@ impl<'a> Certificate<'a> {
     /// Returns the names that this CA may or may not certify; `None` without a name constraints
     /// extension.
     pub(super) fn name_constraints(&self) -> Option<CaNameConstraints<'a>> {
-        let found =
-            self.x509.extensions().iter().find(|it| it.oid.as_bytes() == NAME_CONSTRAINTS_OID);
+        let found = self
+            .x509
+            .extensions()
+            .iter()
+            .find(|extension| extension.oid.as_bytes() == NAME_CONSTRAINTS_OID);
         structure::parse_name_constraints(found?.value)
     }
 
@@ -115,7 +123,9 @@ impl<'a> Certificate<'a> {
     /// Returns the OID of the first critical extension that kat does not handle, if any.
     pub(super) fn unhandled_critical_extension(&self) -> Option<String> {
         let mut extensions = self.x509.extensions().iter();
-        extensions.find(|it| it.critical && !is_handled_extension(it)).map(|it| it.oid.to_string())
+        let unhandled =
+            extensions.find(|extension| extension.critical && !is_handled_extension(extension))?;
+        Some(unhandled.oid.to_string())
     }
 }
 
@@ -135,8 +145,8 @@ fn has_strict_outer_tags(der: &[u8], signed: &[u8]) -> bool {
 
 fn check_certificate_fields(x509: &X509Certificate<'_>) -> Result<(), &'static str> {
     let version = x509.version();
-    if version.0 > X509Version::V3.0 || version != X509Version::V3 && !x509.extensions().is_empty()
-    {
+    let has_stray_extensions = version != X509Version::V3 && !x509.extensions().is_empty();
+    if version.0 > X509Version::V3.0 || has_stray_extensions {
         return Err("invalid version");
     }
     if x509.raw_serial().first().is_some_and(|first| first & 0x80 != 0) {
@@ -167,9 +177,13 @@ fn check_extension(extension: &X509Extension<'_>) -> Result<(), &'static str> {
         }
         _ => false,
     };
+
     let X509Extension { oid, critical, value, .. } = extension;
     let checked = structure::check_extension_value(oid.as_bytes(), *critical, value);
-    checked.filter(|()| !is_malformed).ok_or("is malformed")
+    if checked.is_none() || is_malformed {
+        return Err("is malformed");
+    }
+    Ok(())
 }
 
 fn is_enforced_extension(extension: &X509Extension<'_>) -> bool {
@@ -186,12 +200,14 @@ fn is_handled_extension(extension: &X509Extension<'_>) -> bool {
                 | GeneralName::IPAddress(_)
         )
     };
+
     if extension.oid.as_bytes() == NAME_CONSTRAINTS_OID {
         let found = structure::parse_name_constraints(extension.value);
-        return found.is_some_and(|it| {
-            ![it.permitted, it.excluded].concat().contains(&NameConstraint::Other)
+        return found.is_some_and(|constraints| {
+            ![constraints.permitted, constraints.excluded].concat().contains(&NameConstraint::Other)
         });
     }
+
     match extension.parsed_extension() {
         ParsedExtension::SubjectAlternativeName(names) => names.general_names.iter().any(is_known),
         ParsedExtension::CRLDistributionPoints(_) => true,
