@@ -74,6 +74,7 @@ impl CallAttempts<'_> {
     ) -> (Result<AnyResponse>, usize) {
         let total = self.routes.len();
         let interval = self.hedge_delay();
+        let is_write = matches!(self.kind, RetryPolicy::Write(_));
         let mut attempts = FuturesUnordered::new();
         let mut running = vec![0; total];
         let mut started = 0;
@@ -82,22 +83,27 @@ impl CallAttempts<'_> {
         let mut samples = self.sample_traffic();
         let mut failure = None::<Error>;
         let mut handles = Vec::new();
+
         let (running_max, usual) = match self.kind {
             RetryPolicy::KeepAlive => (2, Duration::ZERO),
             _ => (1, (samples[first].latency * 5 / 4).min(self.request_timeout / 2)),
         };
         // Wait for the usual latency, so that a slow cluster does not get every call several times.
         let mut due = Instant::now() + interval.max(usual);
+
         loop {
+            // Another attempt must not begin once a write may have reached a server.
             let is_sent = matches!(self.kind, RetryPolicy::Write(write) if write.is_sent());
             let may_begin = started == 0 || (!is_sent && Instant::now() < self.deadline);
-            let free =
-                (next..next + total).map(|at| at % total).find(|at| running[*at] < running_max);
-            if let Some(at) = free.filter(|_| wants_another && may_begin) {
+            let should_begin = wants_another && may_begin;
+            if should_begin && let Some(at) = next_free_endpoint(&running, next, running_max) {
                 let attempt = self.cancellable_attempt(&self.routes[at], call, &mut handles);
                 attempts.push(attempt.map(move |result| (at, result)));
-                (started, next, running[at]) = (started + 1, (at + 1) % total, running[at] + 1);
+                started += 1;
+                next = (at + 1) % total;
+                running[at] += 1;
             }
+
             let ended = tokio::select! {
                 biased;
                 ended = timeout_at(due, attempts.next()) => ended,
@@ -105,10 +111,13 @@ impl CallAttempts<'_> {
                     timeout_at(due, attempts.next()).await
                 }
             };
+
             wants_another = match ended {
+                // The attempt was cancelled in favour of a faster response.
                 Ok(Some((at, None))) => {
                     running[at] -= 1;
-                    (samples, due) = (self.sample_traffic(), Instant::now() + interval);
+                    samples = self.sample_traffic();
+                    due = Instant::now() + interval;
                     false
                 }
                 Ok(Some((at, Some(Err(error))))) if is_endpoint_specific(&error) => {
@@ -117,15 +126,13 @@ impl CallAttempts<'_> {
                     }
                     running[at] -= 1;
                     failure =
-                        failure.filter(|it| error_rank(it) > error_rank(&error)).or(Some(error));
+                        failure.filter(|old| error_rank(old) > error_rank(&error)).or(Some(error));
                     // The first endpoint is tried twice: its connection may only have been stale.
                     started <= total
                 }
                 // A misconfigured endpoint must not fail a call while its first attempt runs.
                 Ok(Some((at, Some(Err(error)))))
-                    if at != first
-                        && running[first] > 0
-                        && !matches!(self.kind, RetryPolicy::Write(_)) =>
+                    if at != first && running[first] > 0 && !is_write =>
                 {
                     failure = Some(error);
                     false
@@ -209,6 +216,7 @@ impl CallAttempts<'_> {
             let token = token
                 .unwrap_or_else(|_| Err(Error::timed_out(&self.describe_call_at(route), false)))?;
             let result = self.send_to_endpoint(route, call).await;
+
             match &result {
                 Err(error) if is_stale_token(error) && logins < LOGINS_PER_ATTEMPT_MAX => {
                     logins += 1;
@@ -242,12 +250,15 @@ impl CallAttempts<'_> {
             }
             Err(_) => Error::timed_out(&self.describe_call_at(route), has_written),
         };
+
         if let RetryPolicy::Write(write) = self.kind
             && has_written
             && !error.maybe_applied()
         {
             // After a final refusal, no attempt that is still connecting may send the write.
-            if !(is_endpoint_specific(&error) || self.login.is_some() && is_stale_token(&error)) {
+            let may_retry =
+                is_endpoint_specific(&error) || (self.login.is_some() && is_stale_token(&error));
+            if !may_retry {
                 write.stop_all_attempts();
             }
             write.allow_resend();
@@ -258,6 +269,13 @@ impl CallAttempts<'_> {
     fn describe_call_at(&self, route: &EndpointConnections) -> String {
         format!("{} at {}", self.doing, route.name)
     }
+}
+
+/// Returns the first endpoint with fewer than `running_max` attempts, beginning at `next` and
+/// wrapping around.
+fn next_free_endpoint(running: &[usize], next: usize, running_max: usize) -> Option<usize> {
+    let total = running.len();
+    (next..next + total).map(|at| at % total).find(|at| running[*at] < running_max)
 }
 
 /// Returns whether another endpoint may serve a call that has failed with this error.

@@ -69,17 +69,21 @@ impl WatchBacklog {
                 return Some(first);
             }
             if CLIENT_OVERDRAFT_BYTES_MAX < self.client_bytes.load(Ordering::Relaxed) {
-                left_out = events.iter().map(|it| it.kv.version).find(|it| first < *it);
-                events.retain(|it| it.kv.version == first);
+                left_out =
+                    events.iter().map(|event| event.kv.version).find(|revision| first < *revision);
+                events.retain(|event| event.kv.version == first);
             }
         }
+
         let bytes: usize = events.iter().map(event_bytes).sum();
         let mut state = self.state.lock();
         state.is_awaited = false;
         self.client_bytes.fetch_add(bytes, Ordering::Relaxed);
         state.bytes += bytes;
         state.events.extend(events);
-        state.reader.take().inspect(Waker::wake_by_ref);
+        if let Some(reader) = state.reader.take() {
+            reader.wake();
+        }
         left_out
     }
 
@@ -104,7 +108,9 @@ impl WatchBacklog {
         if !std::mem::replace(&mut state.has_ended, true) {
             state.error = Some(error);
         }
-        state.reader.take().inspect(Waker::wake_by_ref);
+        if let Some(reader) = state.reader.take() {
+            reader.wake();
+        }
     }
 
     /// Waits until the reader has drained the queue and polls for the next event.
@@ -127,6 +133,7 @@ impl WatchBacklog {
             }
             return Poll::Ready(Some(Ok(event)));
         }
+
         if state.has_ended {
             return Poll::Ready(state.error.take().map(Err));
         }

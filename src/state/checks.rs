@@ -9,17 +9,15 @@ const TXN_OPS_MAX: usize = 128;
 
 /// Refuses an empty key.
 pub(crate) fn check_key(key: &str) -> Result<()> {
-    match key.is_empty() {
-        true => Err(Error::misuse("the key is empty")),
-        false => Ok(()),
-    }
+    if key.is_empty() { Err(Error::misuse("the key is empty")) } else { Ok(()) }
 }
 
 /// Refuses a negative start revision for a watch.
 pub(crate) fn check_start_revision(start: Revision) -> Result<()> {
-    match start.0 < 0 {
-        true => Err(Error::misuse(format!("a watch cannot start at revision {start}"))),
-        false => Ok(()),
+    if start.0 < 0 {
+        Err(Error::misuse(format!("a watch cannot start at revision {start}")))
+    } else {
+        Ok(())
     }
 }
 
@@ -31,6 +29,7 @@ pub(crate) fn check_transaction(checks: &[Compare], branches: [&[Op]; 2]) -> Res
         let what = format!("a transaction has {longest} entries, more than {TXN_OPS_MAX}");
         return Err(Error::misuse(what));
     }
+
     for check in checks {
         check_key(&check.key)?;
         if check.expected_version.0 < 0 {
@@ -42,7 +41,10 @@ pub(crate) fn check_transaction(checks: &[Compare], branches: [&[Op]; 2]) -> Res
 }
 
 fn check_txn_branch(branch: &[Op]) -> Result<()> {
-    branch.iter().try_for_each(|op| check_key(&op.key))?;
+    for op in branch {
+        check_key(&op.key)?;
+    }
+
     let mut written: Vec<&str> =
         branch.iter().filter(|op| op.op_type != OpType::Get).map(|op| op.key.as_str()).collect();
     written.sort_unstable();

@@ -108,10 +108,11 @@ impl Connection {
     ) -> Connection {
         let Options { request_timeout, credentials } = options;
         let request_timeout = request_timeout.min(REQUEST_TIMEOUT_MAX);
-        let login = credentials.map(|it| SharedLogin::new(it, request_timeout));
+        let login = credentials.map(|credentials| SharedLogin::new(credentials, request_timeout));
         let new = |(index, (name, dial))| {
             Arc::new(EndpointConnections::new(index, name, dial, login.clone()))
         };
+
         Connection(Arc::new(ConnectionState {
             endpoints: endpoints.into_iter().enumerate().map(new).collect(),
             current: AtomicUsize::new(0),
@@ -303,6 +304,7 @@ impl Connection {
         if matches!(kind, RetryPolicy::Write(_)) {
             self.probe_endpoints().await;
         }
+
         let attempts = CallAttempts {
             routes: &self.0.endpoints,
             login: self.0.login.as_ref(),
@@ -311,19 +313,23 @@ impl Connection {
             request_timeout: self.0.request_timeout,
             doing,
         };
+
         let first = self.0.current.load(Ordering::Relaxed);
         let ended = closed.run_until_cancelled(attempts.run(first, call)).await;
         let (result, next) = ended.unwrap_or((Err(Error::Closed), first));
         self.switch_endpoint(first, next);
         self.log_reachability(result.as_ref().err());
+
         match (result, kind) {
             // The client was closed, or another attempt has failed, while the write was under way.
             (Err(error), RetryPolicy::Write(write))
                 if write.stop_all_attempts() && !error.maybe_applied() =>
             {
-                let why = Obstacle::Unreachable;
-                let detail = format!("{doing}: {error}");
-                Err(Error::Unavailable { why, maybe_applied: true, detail })
+                Err(Error::Unavailable {
+                    why: Obstacle::Unreachable,
+                    maybe_applied: true,
+                    detail: format!("{doing}: {error}"),
+                })
             }
             (result, _) => result,
         }
@@ -336,6 +342,7 @@ impl Connection {
         if self.0.endpoints.len() == 1 || self.0.login.is_some() || self.received_bytes() > 0 {
             return;
         }
+
         let timeout = ENDPOINT_PROBE_TIMEOUT_MAX.min(self.0.request_timeout / 10);
         let attempts = CallAttempts {
             routes: &self.0.endpoints,
@@ -345,10 +352,12 @@ impl Connection {
             request_timeout: timeout,
             doing: "probe",
         };
+
         let probe = |mut clients: EndpointClients| {
             let options = Some(GetOptions::new().with_count_only().with_serializable());
             async move { Ok(Box::new(clients.kv.get([0], options).await?) as AnyResponse) }.boxed()
         };
+
         let first = self.0.current.load(Ordering::Relaxed);
         if let (Ok(_), answering) = attempts.run(first, &probe).await {
             self.switch_endpoint(first, answering);

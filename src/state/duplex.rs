@@ -38,16 +38,18 @@ pub(crate) fn open_watch_stream(
     for name in ["hasleader", "kat-progress-on-compaction"] {
         request.metadata_mut().as_mut().insert(name, HeaderValue::from_static("true"));
     }
+
     let count = move |body: Body| {
         Body::new(body.map_frame(move |frame| {
-            frame
-                .data_ref()
-                .inspect(|it| _ = received_bytes.fetch_add(it.len(), Ordering::Relaxed));
+            if let Some(data) = frame.data_ref() {
+                received_bytes.fetch_add(data.len(), Ordering::Relaxed);
+            }
             frame
         }))
     };
     let channel = channel.map_response(move |response: http::Response<Body>| response.map(count));
     let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
+
     let opening = async move { client.watch(request).await.map(Response::into_inner) };
     (requests, stream::once(opening).try_flatten().boxed())
 }

@@ -39,9 +39,10 @@ pub struct Election {
 
 impl Election {
     pub(crate) fn new(connection: Result<Connection>, name: &str) -> Election {
-        let connection = match name.is_empty() {
-            true => Err(Error::misuse("an election or a lock needs a name")),
-            false => connection,
+        let connection = if name.is_empty() {
+            Err(Error::misuse("an election or a lock needs a name"))
+        } else {
+            connection
         };
         Election { connection, prefix: format!("{name}/") }
     }
@@ -86,14 +87,17 @@ impl Election {
             let grant = self.await_lease(&connection, ttl_seconds, withdrawn);
             let lease = withdrawn.run_until_cancelled(grant).await.ok_or(Error::Closed)??;
             let lost = lease.tenure.lost.clone();
+
             let place = self.new_candidate(lease.id)?;
             let won =
                 lost.run_until_cancelled(Box::pin(place.join_and_await_election(leader_id))).await;
-            if let Some(won) = won.filter(|_| !lost.is_cancelled())
+            if let Some(won) = won
+                && !lost.is_cancelled()
                 && let Some((leader, read_at)) = won?
             {
                 return Ok(place.into_leadership(leader, read_at, lease));
             }
+
             tracing::debug!(lease = %lease.id, "the candidacy has ended");
             // The process of a withdrawn candidate may end now, and must not leave its key.
             lease.release().await.ok();
@@ -114,6 +118,7 @@ impl Election {
                 Err(error) if error.is_unavailable() => error,
                 done => return done,
             };
+
             if !connection.has_tls_mismatch(&error) {
                 refused_since = Instant::now();
             } else if CERTIFICATE_REFUSAL_TIMEOUT < refused_since.elapsed() {
@@ -126,6 +131,7 @@ impl Election {
                 tracing::warn!(event, queue = self.prefix, %error, "{text}");
                 refused_since = Instant::now();
             }
+
             backoff.wait().await;
         }
     }
@@ -138,15 +144,17 @@ impl Election {
         if self.leader().await?.is_some() {
             return Ok(None);
         }
+
         let lease = Lease::grant(&connection, ttl_seconds, connection.shutdown_token()).await?;
         let place = self.new_candidate(lease.id)?;
         place.join_queue("").await?;
+
         let queue =
             CandidateQueue::fetch_at_revision(&connection, &self.prefix, Revision(0)).await?;
         match queue.leader() {
             _ if lease.tenure.lost.is_cancelled() => Err(Error::timed_out("take a lock", false)),
-            Some(it) if it.key == place.key => {
-                Ok(Some(place.into_leadership(it, queue.revision, lease)))
+            Some(leader) if leader.key == place.key => {
+                Ok(Some(place.into_leadership(leader, queue.revision, lease)))
             }
             _ => lease.release().await.map(|()| None),
         }
@@ -189,6 +197,7 @@ impl Candidate {
             if self.prefix.strip_suffix('/') == Some(LEADER_ELECTION) {
                 retry_until_available(|| queue.delete_non_candidate_keys(&self.connection)).await?;
             }
+
             let Some(own) = queue.get(&self.key) else { return Ok(None) };
             let Some(rival) = queue.predecessor_of(own) else {
                 return Ok(Some((own.clone(), queue.revision)));
@@ -252,6 +261,7 @@ impl Candidate {
                     backoff.wait().await;
                 }
             }
+
             let Ok(queue) = self.read_queue().await else { continue };
             // After a restore, earlier candidates may be back.
             if queue.leader().is_none_or(|leader| leader.key != self.key) {
@@ -259,9 +269,9 @@ impl Candidate {
             }
             read_at = queue.revision;
         }
-        match timeout(LOSS_REASON_LOOKUP_TIMEOUT, lease_exists(&self.connection, self.lease_id))
-            .await
-        {
+
+        let exists = lease_exists(&self.connection, self.lease_id);
+        match timeout(LOSS_REASON_LOOKUP_TIMEOUT, exists).await {
             Ok(Ok(false)) => LostReason::LeaseExpired,
             _ => LostReason::KeyDeleted,
         }

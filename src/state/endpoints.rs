@@ -63,14 +63,16 @@ pub(crate) fn build_dialers(
     }
     let urls = endpoints
         .iter()
-        .map(|it| normalize_endpoint_url(it, files.is_some()))
+        .map(|endpoint| normalize_endpoint_url(endpoint, files.is_some()))
         .collect::<Result<Vec<_>>>()?;
+
     let is_secure = |url: &String| url.starts_with("https:") || url.starts_with("unixs:");
     let tls = match urls.iter().any(is_secure) {
         true => Some(files.cloned().unwrap_or_default().load()?),
         false if files.is_some() => return Err(Error::misuse("no endpoint begins with https://")),
         false => None,
     };
+
     let dialer = |(endpoint, url): (&String, String)| {
         let dialer =
             Dialer::new(&url, tls.as_ref()).map_err(|why| invalid_endpoint_error(endpoint, why))?;
@@ -95,6 +97,7 @@ fn normalize_endpoint_url(endpoint: &str, has_files: bool) -> Result<String> {
     if let Some((scheme @ ("unix" | "unixs"), path)) = endpoint.split_once(':') {
         return Ok(format!("{scheme}://{}", path.strip_prefix("//").unwrap_or(path)));
     }
+
     let (scheme, rest) = endpoint.split_once("://").unwrap_or(("", endpoint));
     let uri: Uri =
         format!("http://{rest}").parse().map_err(|why| invalid_endpoint_error(endpoint, why))?;
@@ -103,13 +106,14 @@ fn normalize_endpoint_url(endpoint: &str, has_files: bool) -> Result<String> {
         ("http", _) | (_, false) => ("http", 80),
         _ => return Err(invalid_endpoint_error(endpoint, "unknown scheme")),
     };
+
     let host = uri.host().unwrap_or_default();
-    let is_bare = uri.authority().is_some_and(|it| it.as_str().rsplit('@').next() == Some(host));
+    let is_bare = uri
+        .authority()
+        .is_some_and(|authority| authority.as_str().rsplit('@').next() == Some(host));
     let port = if is_bare { Some(port) } else { uri.port_u16() };
-    Ok(format!(
-        "{scheme}://{host}:{}",
-        port.ok_or_else(|| invalid_endpoint_error(endpoint, "invalid port"))?
-    ))
+    let port = port.ok_or_else(|| invalid_endpoint_error(endpoint, "invalid port"))?;
+    Ok(format!("{scheme}://{host}:{port}"))
 }
 
 fn invalid_endpoint_error(endpoint: &str, why: impl std::fmt::Display) -> Error {

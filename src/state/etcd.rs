@@ -110,12 +110,8 @@ impl EtcdStore {
     pub async fn count(&self, prefix: &str) -> Result<u64> {
         let call = |mut clients: EndpointClients| async move {
             let options = GetOptions::new().with_range(prefix_range_end(prefix)).with_count_only();
-            Ok(clients
-                .kv
-                .get(prefix_start_key(prefix), Some(options))
-                .await?
-                .count()
-                .unsigned_abs())
+            let response = clients.kv.get(prefix_start_key(prefix), Some(options)).await?;
+            Ok(response.count().unsigned_abs())
         };
         self.connection()?.send_read(&format!("count {prefix:?}"), call).await
     }
@@ -155,6 +151,7 @@ impl EtcdStore {
             let unchanged = Compare { key: key.into(), expected_version };
             let put = [Op::put(key, value)];
             let mut result = self.do_transaction(&[unchanged], &put, &[Op::get(key)]).await?;
+
             let [Op { key, value, .. }] = put;
             current = match result.results.pop() {
                 _ if result.committed => {
@@ -207,7 +204,9 @@ impl EtcdStore {
     /// Gives later leases consecutive IDs from `first` on. Only the low 16 bits of the ID change.
     #[doc(hidden)]
     pub fn number_leases(&self, first: LeaseId) {
-        self.connection().iter().for_each(|connection| connection.set_next_lease_id(first));
+        if let Ok(connection) = self.connection() {
+            connection.set_next_lease_id(first);
+        }
     }
 
     fn new(
@@ -226,7 +225,7 @@ impl EtcdStore {
 
     fn begin_candidacy(&self, connection: &Connection) -> Result<CancellationToken> {
         let mut candidacy = self.0.candidacy.lock();
-        if candidacy.as_ref().is_some_and(|it| !it.ended.is_cancelled()) {
+        if candidacy.as_ref().is_some_and(|current| !current.ended.is_cancelled()) {
             return Err(Error::misuse("this store already has a candidacy"));
         }
         let ended = connection.shutdown_token().child_token();
@@ -288,13 +287,17 @@ impl StateStore for EtcdStore {
         if leader_id.is_empty() || lease_ttl_seconds < 1 {
             return Err(Error::misuse("a candidate needs a name and a lease of at least a second"));
         }
+
         let connection = self.connection()?;
         let withdrawn = self.begin_candidacy(&connection)?;
+        // If this future is dropped or fails, the guard withdraws the candidacy.
         let waiting = withdrawn.clone().drop_guard();
         let won = self
             .election(LEADER_ELECTION)
             .campaign_until_elected(leader_id, lease_ttl_seconds, &withdrawn)
             .await;
+
+        // `resign` cancels under this lock, so it either prevents the leadership or finds it.
         let mut candidacy = self.0.candidacy.lock();
         if withdrawn.is_cancelled() && !connection.shutdown_token().is_cancelled() {
             return Err(Error::misuse("the candidacy was withdrawn"));
@@ -309,9 +312,12 @@ impl StateStore for EtcdStore {
         self.connection()?;
         let candidacy = {
             let mut current = self.0.candidacy.lock();
-            current.take().inspect(|it| it.ended.cancel())
+            let Some(candidacy) = current.take() else { return Ok(()) };
+            candidacy.ended.cancel();
+            candidacy
         };
-        match candidacy.and_then(|it| it.leadership) {
+
+        match candidacy.leadership {
             Some(leadership) => leadership.resign().await,
             None => Ok(()),
         }

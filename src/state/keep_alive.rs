@@ -127,12 +127,14 @@ impl LeaseRenewer {
     /// Keeps an idle keep-alive stream open to a standby endpoint, for a fast failover. All leases
     /// together open at most one such stream per quarter of the TTL.
     pub(crate) fn ensure_standby_stream(&self, at: &KeepAliveStreams, token: Option<HeaderValue>) {
-        let (mut primary, mut opened) = (at.primary.lock(), at.standby_opened.lock());
-        if let Some(stream) = primary.upgrade().filter(|it| it.is_open()) {
+        let mut primary = at.primary.lock();
+        let mut opened = at.standby_opened.lock();
+        if let Some(stream) = primary.upgrade().filter(|stream| stream.is_open()) {
             self.retain_stream(stream);
         } else if opened.is_none_or(|opened| self.ttl / 4 < opened.elapsed()) {
             let stream = KeepAliveStream::open(at.leases.clone(), false, token, &self.scope);
-            (*primary, *opened) = (Arc::downgrade(&stream), Some(Instant::now()));
+            *primary = Arc::downgrade(&stream);
+            *opened = Some(Instant::now());
             self.retain_stream(stream);
         }
     }
@@ -144,31 +146,38 @@ impl LeaseRenewer {
     ) -> Option<KeepAliveAckReceiver> {
         let mut primary = at.primary.lock();
         let mut spares = at.spares.lock();
+
+        // If a keep-alive of this lease is unanswered, only connections that are newer than it
+        // count.
         let used = self.streams.lock().clone();
         let of_endpoint = used.iter().filter(|used| {
-            spares.iter().chain([&*primary]).any(|it| it.as_ptr() == Arc::as_ptr(used))
+            spares.iter().chain([&*primary]).any(|known| known.as_ptr() == Arc::as_ptr(used))
         });
         let silent_since =
-            of_endpoint.filter_map(|it| it.check_unanswered(self.lease, self.ttl)).max();
-        let is_responsive = |it: &Arc<KeepAliveStream>| silent_since < Some(it.connection.dialled);
+            of_endpoint.filter_map(|stream| stream.check_unanswered(self.lease, self.ttl)).max();
+        let is_responsive =
+            |stream: &Arc<KeepAliveStream>| silent_since < Some(stream.connection.dialled);
 
-        let Some(first) = primary.upgrade().filter(|it| it.is_open()) else {
+        let Some(first) = primary.upgrade().filter(|stream| stream.is_open()) else {
             let stream = KeepAliveStream::open(at.leases.clone(), false, token, &self.scope);
             *primary = Arc::downgrade(&stream);
             return self.send_on_stream(stream);
         };
         let streams = std::iter::once(first).chain(spares.iter().filter_map(Weak::upgrade));
-        if let Some(sent) = streams.filter(is_responsive).find_map(|it| self.send_on_stream(it)) {
-            return Some(sent);
+        for stream in streams.filter(is_responsive) {
+            if let Some(sent) = self.send_on_stream(stream) {
+                return Some(sent);
+            }
         }
 
         // Grants need the primary connection, so no spare stream counts against its limit.
-        spares.retain(|it| it.strong_count() > 0);
+        spares.retain(|spare| spare.strong_count() > 0);
         let mut newest_first = spares.iter().rev().filter_map(Weak::upgrade).filter(is_responsive);
-        let connection = match newest_first
-            .find(|it| it.connection.streams.len() < STREAMS_PER_CONNECTION_MAX)
-        {
-            Some(it) => Arc::clone(&it.connection),
+        let has_room = |spare: &Arc<KeepAliveStream>| {
+            spare.connection.streams.len() < STREAMS_PER_CONNECTION_MAX
+        };
+        let connection = match newest_first.find(has_room) {
+            Some(spare) => Arc::clone(&spare.connection),
             None => LeaseConnection::new(at.dial.plain()),
         };
         let stream = KeepAliveStream::open(connection, true, token, &self.scope);
@@ -184,16 +193,16 @@ impl LeaseRenewer {
 
     /// Keeps `stream` open. Of its idle spare streams, a lease keeps only the last one.
     fn retain_stream(&self, stream: Arc<KeepAliveStream>) {
-        let is_needed = |it: &KeepAliveStream| {
-            let is_open = it.is_open();
-            match it.unanswered.lock().as_ref().and_then(|all| all.get(&self.lease.0)) {
+        let is_needed = |other: &KeepAliveStream| {
+            let is_open = other.is_open();
+            match other.unanswered.lock().as_ref().and_then(|all| all.get(&self.lease.0)) {
                 // A closed stream may still answer an earlier attempt.
                 Some(pending) => is_open || !pending.recipient.is_closed(),
-                None => is_open && !(it.is_spare && stream.is_spare),
+                None => is_open && !(other.is_spare && stream.is_spare),
             }
         };
         let mut used = self.streams.lock();
-        used.retain(|it| is_needed(it) && !Arc::ptr_eq(it, &stream));
+        used.retain(|other| is_needed(other) && !Arc::ptr_eq(other, &stream));
         used.push(stream);
     }
 }
@@ -209,15 +218,16 @@ impl KeepAliveStream {
             duplex::open_keep_alive_stream(connection.channel.clone(), token);
         let unused = CancellationToken::new();
         let entered = scope.register_task();
-        let requests = Mutex::new(Some(requests));
-        let unanswered = Mutex::new(Some(BTreeMap::new()));
         let stream = Arc::new(KeepAliveStream {
             connection,
             is_spare,
-            requests,
-            unanswered,
+            requests: Mutex::new(Some(requests)),
+            unanswered: Mutex::new(Some(BTreeMap::new())),
             _in_use: unused.clone().drop_guard(),
         });
+
+        // The task holds the stream only weakly, so the last lease closes it. The server then
+        // gets a moment to end it.
         let receiving = dispatch_responses(Arc::downgrade(&stream), responses);
         stream.connection.streams.spawn(async move {
             tokio::select! {
@@ -253,6 +263,7 @@ impl KeepAliveStream {
         if queue.contains_key(&id) || ttl.as_secs().max(1) <= queue.len() as u64 {
             return None;
         }
+
         self.requests.lock().as_ref()?.send(LeaseKeepAliveRequest { id }).ok()?;
         let (recipient, acknowledgement) = oneshot::channel();
         unanswered.as_mut()?.insert(id, PendingKeepAlive { sent: Instant::now(), recipient });
@@ -276,15 +287,17 @@ async fn dispatch_responses(
         else {
             continue;
         };
+
         let ttl = Duration::from_secs(ttl.try_into().unwrap_or(0));
         if ttl <= SHORT_LEASE_TTL_MAX && LATE_RESPONSE_THRESHOLD < renewal.sent.elapsed() {
             *stream.requests.lock() = None;
         }
         renewal.recipient.send(Ok(ttl)).ok();
     };
+
     let unanswered =
-        stream.upgrade().and_then(|it| it.unanswered.lock().take()).unwrap_or_default();
-    let oldest = unanswered.values().map(|it| it.sent).min();
+        stream.upgrade().and_then(|stream| stream.unanswered.lock().take()).unwrap_or_default();
+    let oldest = unanswered.values().map(|pending| pending.sent).min();
     for PendingKeepAlive { sent, recipient } in unanswered.into_values() {
         // A denial concerns only the oldest request. The other leases try again at once.
         if failure.code() != Code::PermissionDenied || Some(sent) == oldest {

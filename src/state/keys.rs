@@ -44,25 +44,30 @@ pub(crate) async fn run_transaction(
     lease: LeaseId,
 ) -> Result<TxnResult> {
     check_transaction(checks, branches)?;
+
     // etcd and kat 0.5.0 answer a txn without operations from one member's state, which may be old.
     let is_bare = branches.iter().all(|ops| ops.is_empty());
-    let padding = checks.first().filter(|_| is_bare).map(|check| Op::get(&check.key));
+    let padding = if is_bare { checks.first().map(|check| Op::get(&check.key)) } else { None };
     let branches = if is_bare { [&[][..], padding.as_slice()] } else { branches };
+
     let call = |mut clients: EndpointClients| async move {
         clients.kv.txn(build_etcd_txn(checks, branches, lease)).await
     };
+
     // A read-only transaction is safe to send twice.
     let is_read = branches.into_iter().flatten().all(|op| op.op_type == OpType::Get);
-    let answer = match is_read {
-        true => connection.send_read("transaction", call).await?,
-        false => connection.send_write("transaction", call).await?,
+    let answer = if is_read {
+        connection.send_read("transaction", call).await?
+    } else {
+        connection.send_write("transaction", call).await?
     };
-    let results = answer
-        .op_responses()
-        .iter()
-        .filter(|_| !is_bare)
-        .map(convert_op_response)
-        .collect::<Result<_>>()?;
+
+    // The caller has not asked for the padding's result.
+    let results = if is_bare {
+        Vec::new()
+    } else {
+        answer.op_responses().iter().map(convert_op_response).collect::<Result<_>>()?
+    };
     let revision = header_revision(answer.header());
     Ok(TxnResult { committed: answer.succeeded(), revision, results })
 }

@@ -94,11 +94,12 @@ impl LeaseLiveness {
     }
 
     pub(crate) fn lost_reason(&self) -> Option<LostReason> {
-        let by_caller = || match self.closed.is_cancelled() {
-            true => LostReason::Shutdown,
-            false => LostReason::Resigned,
-        };
-        self.lost.is_cancelled().then(|| *self.reason.get_or_init(by_caller))
+        if !self.lost.is_cancelled() {
+            return None;
+        }
+        let by_caller =
+            || if self.closed.is_cancelled() { LostReason::Shutdown } else { LostReason::Resigned };
+        Some(*self.reason.get_or_init(by_caller))
     }
 }
 
@@ -130,6 +131,9 @@ impl Lease {
         if parent.is_cancelled() {
             return Err(Error::Closed);
         }
+
+        // A task makes the grant, so that a lease is revoked even if the caller drops this
+        // future. `held` then ends it.
         let tenure = LeaseLiveness::new(parent, connection.shutdown_token());
         let held = Arc::new(tenure.lost.clone().drop_guard());
         let (on_granted, granted) = oneshot::channel();
@@ -137,6 +141,7 @@ impl Lease {
         let keeper =
             LeaseTask { connection: connection.clone(), tenure: tenure.clone(), on_revoked };
         tokio::spawn(keeper.run(ttl_seconds, on_granted));
+
         let granted = parent.run_until_cancelled(granted).await.and_then(Result::ok);
         Ok(Lease { id: granted.ok_or(Error::Closed)??, tenure, revoked, _held: held })
     }
@@ -148,6 +153,7 @@ impl Lease {
         if !matches!(self.tenure.lost_reason(), Some(LostReason::Resigned | LostReason::Shutdown)) {
             return Ok(());
         }
+
         let mut revoked = self.revoked.clone();
         let first = revoked.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
         first.unwrap_or(Err(Error::Closed))
@@ -187,9 +193,11 @@ impl LeaseTask {
             Ok(granted) => granted,
             Err(error) => return drop(on_granted.send(Err(error))),
         };
+
         let lease = LeaseId(granted.id());
         let entered = connection.shutdown_scope().register_task();
         on_granted.send(Ok(lease)).ok();
+
         let ttl = Duration::from_secs(granted.ttl().unsigned_abs());
         let lost = tenure.lost.run_until_cancelled(self.renew_until_lost(lease, ttl, sent)).await;
         tenure.mark_lost(lost.unwrap_or(LostReason::Resigned));
@@ -200,6 +208,7 @@ impl LeaseTask {
             connection.shutdown_scope().record_failed_revocation(&revoked);
         }
         drop(entered);
+
         if let Err(error) = revoked {
             tracing::debug!(%lease, %error, "the lease may be left to expire");
             let repeated =
@@ -221,15 +230,18 @@ impl LeaseTask {
             for route in self.connection.standby_endpoints() {
                 renewer.ensure_standby_stream(&route.keep_alives, route.auth_token());
             }
+
             let expiry = sent + ttl - EXPIRY_MARGIN_MAX.min(ttl / 10);
             let renewed = tokio::select! {
                 biased;
                 () = sleep_until_boot_time(expiry) => return LostReason::ConnectionLost,
                 renewed = self.renew_when_due(&renewer, due, expiry) => renewed,
             };
+
             match renewed {
                 Ok(Some(at)) => {
-                    (sent, due) = (at, (at + ttl / 3).max(due + KEEP_ALIVE_RETRY_DELAY));
+                    sent = at;
+                    due = (at + ttl / 3).max(due + KEEP_ALIVE_RETRY_DELAY);
                 }
                 Ok(None) => return LostReason::LeaseExpired,
                 Err(error) => {
@@ -252,8 +264,11 @@ impl LeaseTask {
         let call = |EndpointClients { route, .. }| async move {
             let sent = time_since_boot();
             let left = renewer.renew(&route.keep_alives, route.auth_token()).await?;
+            if left.is_zero() {
+                return Ok(None);
+            }
             // etcd's gRPC proxy can report the remaining TTL without having renewed the lease.
-            Ok((!left.is_zero()).then(|| sent.saturating_sub(renewer.ttl.saturating_sub(left))))
+            Ok(Some(sent.saturating_sub(renewer.ttl.saturating_sub(left))))
         };
         self.connection.send_keep_alive(expiry.saturating_sub(time_since_boot()), call).await
     }

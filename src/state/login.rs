@@ -122,10 +122,12 @@ impl SharedLogin {
             Ok(Err(error)) => Err(Error::from_etcd_client_error(&error, &doing, false)),
             Err(_) => Err(Error::timed_out(&doing, false)),
         };
+
         let mut state = self.state.lock();
         state.running.remove(&name);
         state.token = token?;
-        (state.number, state.is_valid) = (state.number + 1, true);
+        state.number += 1;
+        state.is_valid = true;
         Ok(state.number)
     }
 }

@@ -121,11 +121,10 @@ impl WatchMultiplexer {
         token: Option<&HeaderValue>,
         late_after: Duration,
     ) -> Result<(Watcher, WatchResponse), Status> {
-        let mut first = Box::pin(self.await_confirmation(
-            self.send_create_request(request, token),
-            request,
-            token,
-        ));
+        let watcher = self.send_create_request(request, token);
+        let mut first = Box::pin(self.await_confirmation(watcher, request, token));
+
+        // A new connection helps only if other watchers' events are the cause of the delay.
         let received = Arc::clone(&self.state.lock().received_bytes);
         let before = received.load(Ordering::Relaxed);
         loop {
@@ -136,12 +135,10 @@ impl WatchMultiplexer {
                 break;
             }
         }
+
         self.switch_to_new_connection(&received);
-        let second = Box::pin(self.await_confirmation(
-            self.send_create_request(request, token),
-            request,
-            token,
-        ));
+        let watcher = self.send_create_request(request, token);
+        let second = Box::pin(self.await_confirmation(watcher, request, token));
         select_ok([first, second]).await.map(|(confirmed, _)| confirmed)
     }
 
@@ -168,7 +165,8 @@ impl WatchMultiplexer {
     fn switch_to_new_connection(&self, received_bytes: &Arc<AtomicUsize>) {
         let mut state = self.state.lock();
         if Arc::ptr_eq(&state.received_bytes, received_bytes) {
-            (state.channel, state.streams) = (self.dial.monitored(), Vec::new());
+            state.channel = self.dial.monitored();
+            state.streams = Vec::new();
             state.received_bytes = Arc::default();
         }
     }
@@ -180,6 +178,7 @@ impl WatchMultiplexer {
     ) -> Watcher {
         let mut state = self.state.lock();
         let open = state.streams.last().and_then(WeakUnboundedSender::upgrade);
+        // Each watcher holds one sender, and `open` is one more.
         let live = open.as_ref().map_or(0, |stream| stream.strong_count() - 1);
         let cancelled = state.created.saturating_sub(live);
         let is_retired =
@@ -189,16 +188,13 @@ impl WatchMultiplexer {
             // A stream with an old token keeps its watchers, but gets no new ones.
             _ => self.open_stream(&mut state, token.cloned()),
         };
+
         state.created += 1;
         state.next_id += 1;
         let id = state.next_id;
         let (recipient, responses) = mpsc::unbounded_channel();
-        commands
-            .send(WatchStreamCommand::Create(
-                WatchCreateRequest { watch_id: id, ..request.clone() },
-                recipient,
-            ))
-            .ok();
+        let request = WatchCreateRequest { watch_id: id, ..request.clone() };
+        commands.send(WatchStreamCommand::Create(request, recipient)).ok();
         Watcher { id, commands, responses }
     }
 
@@ -209,26 +205,27 @@ impl WatchMultiplexer {
     ) -> UnboundedSender<WatchStreamCommand> {
         state.streams.retain(|stream| stream.strong_count() > 0);
         if STREAMS_PER_CONNECTION_MAX <= state.streams.len() {
-            (state.channel, state.streams) = (self.dial.monitored(), Vec::new());
+            state.channel = self.dial.monitored();
+            state.streams = Vec::new();
         }
+
         state.received_bytes = Arc::default();
         let counter = Arc::clone(&state.received_bytes);
         let (requests, responses) =
             duplex::open_watch_stream(state.channel.clone(), token.clone(), counter);
         let (commands, received) = mpsc::unbounded_channel();
-        let (unsent, unconfirmed, watchers, server_ids, awaiting_progress) = Default::default();
-        let ignores_ids = Arc::clone(&self.ignores_ids);
         let stream = WatchStreamTask {
             has_pipelined: false,
             requests,
-            ignores_ids,
-            unsent,
-            unconfirmed,
-            watchers,
-            server_ids,
-            awaiting_progress,
+            ignores_ids: Arc::clone(&self.ignores_ids),
+            unsent: VecDeque::new(),
+            unconfirmed: VecDeque::new(),
+            watchers: BTreeMap::new(),
+            server_ids: BTreeMap::new(),
+            awaiting_progress: BTreeMap::new(),
         };
         tokio::spawn(stream.run(received, responses));
+
         state.streams.push(commands.downgrade());
         state.created = 0;
         state.token = token;
@@ -291,13 +288,14 @@ impl WatchStreamTask {
                 },
                 response = responses.next() => {
                     let response = response.unwrap_or_else(|| Err(duplex::stream_ended_status()));
-                    if let Err(failure) = response.and_then(|it| self.on_response(it)) {
+                    if let Err(failure) = response.and_then(|response| self.on_response(response)) {
                         break failure;
                     }
                 }
             }
             self.send_queued_create_requests();
         };
+
         commands.close();
         let unconfirmed = self.unconfirmed.iter().map(|(_, recipient)| recipient);
         let unsent = self.unsent.iter().map(|(_, recipient)| recipient);
@@ -320,7 +318,9 @@ impl WatchStreamTask {
             // etcd's gRPC proxy would log an error, and not respond.
             WatchStreamCommand::RequestProgress(_) if self.ignores_ids.load(Ordering::Relaxed) => {}
             WatchStreamCommand::RequestProgress(id) => {
-                self.awaiting_progress.extend(self.watchers.get(&id).map(|it| (id, it.clone())));
+                if let Some(recipient) = self.watchers.get(&id) {
+                    self.awaiting_progress.insert(id, recipient.clone());
+                }
                 self.send_request(RequestUnion::ProgressRequest(WatchProgressRequest {}));
             }
         }
@@ -354,6 +354,8 @@ impl WatchStreamTask {
     fn on_created(&mut self, response: WatchResponse) -> Result<(), Status> {
         let Some((id, recipient)) = self.unconfirmed.pop_front() else { return Ok(()) };
         if !response.canceled {
+            // A server that ignores IDs also confirms in any order, so this response may belong
+            // to another pending watcher.
             if response.watch_id != id {
                 self.ignores_ids.store(true, Ordering::Relaxed);
                 if self.has_pipelined {
@@ -363,6 +365,8 @@ impl WatchStreamTask {
             self.server_ids.insert(id, response.watch_id);
             self.watchers.insert(response.watch_id, recipient.clone());
         }
+
+        // The watcher may have been dropped before the server confirmed it.
         if recipient.send(Ok(response)).is_err() {
             self.on_command(WatchStreamCommand::Cancel(id));
         }

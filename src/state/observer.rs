@@ -39,13 +39,14 @@ pub(crate) async fn open_leader_stream(
     connection: Connection,
     prefix: &str,
 ) -> Result<LeaderStream> {
-    let begun = read_and_watch_queue(&connection, prefix, Revision(0)).await?;
+    let (queue, source) = read_and_watch_queue(&connection, prefix, Revision(0)).await?;
+
     let (sender, receiver) = mpsc::channel(BUFFERED_LEADER_CHANGES_MAX);
     tokio::spawn(async move {
         let error = tokio::select! {
             () = sender.closed() => return,
             () = connection.shutdown_token().cancelled() => Error::Closed,
-            Err(error) = forward_leader_changes(&connection, begun, &sender) => error,
+            Err(error) = forward_leader_changes(&connection, queue, source, &sender) => error,
         };
         drop(connection);
         // This fails only if the reader has gone.
@@ -74,7 +75,8 @@ async fn read_and_watch_queue(
 /// Sends each change of leader to `leaders`, until an error that a retry cannot fix.
 async fn forward_leader_changes(
     connection: &Connection,
-    (mut queue, source): (CandidateQueue, RawWatch),
+    mut queue: CandidateQueue,
+    source: RawWatch,
     leaders: &mpsc::Sender<Result<Option<Leader>>>,
 ) -> Result<Infallible> {
     let mut reported = None;
@@ -82,21 +84,27 @@ async fn forward_leader_changes(
     let mut source = Some(source);
     loop {
         for leader in std::mem::take(&mut found) {
-            if reported.replace(leader.clone()) != reported {
-                source.take_if(|_| leaders.capacity() == 0);
-                leaders.send(Ok(leader)).await.ok();
+            if reported.as_ref() == Some(&leader) {
+                continue;
             }
+            reported = Some(leader.clone());
+            // The watch's responses would queue without a limit while the send waits.
+            if leaders.capacity() == 0 {
+                source = None;
+            }
+            leaders.send(Ok(leader)).await.ok();
         }
+
         let Some(watch) = &mut source else {
             Backoff::new().wait().await;
-            let again = retry_until_available(|| {
-                read_and_watch_queue(connection, &queue.prefix, queue.revision)
-            })
-            .await?;
-            (queue, source) = (again.0, Some(again.1));
+            let reopen = || read_and_watch_queue(connection, &queue.prefix, queue.revision);
+            let (new_queue, new_source) = retry_until_available(reopen).await?;
+            queue = new_queue;
+            source = Some(new_source);
             found.push(queue.leader());
             continue;
         };
+
         match watch.next_response().await {
             Ok(response) => {
                 let keys = Vec::from_iter(response.events.into_iter().filter_map(|event| event.kv));

@@ -39,12 +39,15 @@ impl Pages {
         prefix: &str,
         each: KeyValueConverter,
     ) -> Pages {
-        let from = Some(prefix_start_key(prefix).to_vec());
-        let prefix = prefix.to_owned();
-        let revision = Revision(0);
-        let keys_max = FIRST_PAGE_KEYS_MAX;
-        let page_bytes = PAGE_TARGET_BYTES;
-        Pages { connection, prefix, each, from, revision, keys_max, page_bytes }
+        Pages {
+            connection,
+            prefix: prefix.to_owned(),
+            each,
+            from: Some(prefix_start_key(prefix).to_vec()),
+            revision: Revision(0),
+            keys_max: FIRST_PAGE_KEYS_MAX,
+            page_bytes: PAGE_TARGET_BYTES,
+        }
     }
 
     /// Reads the next page, of at most 1,000 keys; `None` after the last one. A prefix without keys
@@ -59,12 +62,14 @@ impl Pages {
         let end = &prefix_range_end(&self.prefix)[..];
         let connection = self.connection.clone()?;
         let at = self.revision.0;
+
         let page = loop {
             let count = self.keys_max;
             let call = |mut clients: EndpointClients| async move {
                 let options = GetOptions::new().with_range(end).with_limit(count as i64);
                 clients.kv.get(from, Some(options.with_revision(at))).await
             };
+
             let before = connection.received_bytes();
             // A first page without any response shows an outage, which fewer keys would not help.
             let may_shrink = || 1 < count && (at != 0 || before < connection.received_bytes());
@@ -76,16 +81,24 @@ impl Pages {
                 }
                 // The link may be slow, or the values much larger than those of the page before.
                 Err(Error::Unavailable { why: Obstacle::TimedOut, .. }) if may_shrink() => {
-                    (self.keys_max, self.page_bytes) = (count.div_ceil(16), self.page_bytes / 2);
+                    self.keys_max = count.div_ceil(16);
+                    self.page_bytes /= 2;
                 }
                 page => break page?,
             }
         };
+
         if at == 0 {
             self.revision = header_revision(page.header());
         }
         let items = page.kvs().iter().filter_map(self.each).collect::<Result<_>>()?;
-        self.from = page.kvs().last().filter(|_| page.more()).map(|kv| [kv.key(), &[0]].concat());
+        self.from = match page.kvs().last() {
+            Some(last) if page.more() => Some([last.key(), &[0]].concat()),
+            _ => None,
+        };
+
+        // The next page's limit follows the size of this page's values, but grows at most
+        // eightfold.
         let bytes: usize = page.kvs().iter().map(|kv| kv.key().len() + kv.value().len()).sum();
         let fitting = self.page_bytes / bytes.div_ceil(self.keys_max).max(1);
         self.keys_max = fitting.clamp(1, PAGE_KEYS_MAX.min(8 * self.keys_max));

@@ -49,18 +49,20 @@ impl CandidateQueue {
         };
         let mut response =
             connection.send_read(&format!("read the queue {prefix:?}"), call).await?;
+
         let revision = if at.0 == 0 { header_revision(response.header()) } else { at };
         let mut queue =
             CandidateQueue { prefix: prefix.to_owned(), revision, ..CandidateQueue::default() };
         for kv in response.take_kvs() {
-            match kv.lease() == 0 || kv.key_str().is_err() {
-                true => queue.strays.push(kv),
-                false => queue.apply_key_change(
+            if kv.lease() == 0 || kv.key_str().is_err() {
+                queue.strays.push(kv);
+            } else {
+                queue.apply_key_change(
                     kv.key(),
                     kv.value(),
                     LeaseId(kv.lease()),
                     Revision(kv.create_revision()),
-                ),
+                );
             }
         }
         Ok(queue)

@@ -24,9 +24,10 @@ const STREAMING_RPC_PATHS: [&str; 3] = [
 
 pub(crate) fn build_raw_client(connection: Connection) -> Client {
     client_from_service(GrpcService::new(tower::service_fn(move |request: Request<Body>| {
-        let sending = match STREAMING_RPC_PATHS.contains(&request.uri().path()) {
-            true => open_stream(connection.clone(), request).boxed(),
-            false => send_at_most_once(connection.clone(), request).boxed(),
+        let sending = if STREAMING_RPC_PATHS.contains(&request.uri().path()) {
+            open_stream(connection.clone(), request).boxed()
+        } else {
+            send_at_most_once(connection.clone(), request).boxed()
         };
         sending.map(|sent| sent.map_err(BoxError::from))
     })))
@@ -46,6 +47,7 @@ async fn send_at_most_once(
         let response = fail_on_grpc_error(call_service(route.raw.clone(), request).await?).await;
         Ok(response.inspect_err(|status| *last.lock() = Some(status.clone()))?)
     };
+
     connection.send_write_without_timeout(head.uri.path(), call).await.map_err(|error| {
         let is_its_cause = |status: &Status| {
             matches!(error, Error::Compacted { .. }) || error.to_string().contains(status.message())

@@ -62,18 +62,15 @@ impl EndpointConnections {
     ) -> EndpointConnections {
         let (calls, reconnect) = reconnectable_service(dial.clone());
         let traffic = Arc::<TrafficMeter>::default();
-        let metered = client_from_service(with_traffic_metering(
-            with_token_and_write_guard(calls.clone(), login.clone()),
-            &traffic,
-            reconnect,
-        ));
+        let guarded = with_token_and_write_guard(calls.clone(), login.clone());
+        let metered = client_from_service(with_traffic_metering(guarded, &traffic, reconnect));
+
         let leases = dial.monitored();
+        let guarded_leases =
+            with_token_and_write_guard(boxed_service(leases.clone()), login.clone());
+
         EndpointConnections {
-            lease: client_from_service(with_token_and_write_guard(
-                boxed_service(leases.clone()),
-                login.clone(),
-            ))
-            .lease_client(),
+            lease: client_from_service(guarded_leases).lease_client(),
             name,
             index,
             auth: client_from_service(calls).auth_client(),
@@ -85,7 +82,7 @@ impl EndpointConnections {
                 WatchGroup::Resumed,
                 WatchGroup::Elections,
             ]
-            .map(|it| WatchMultiplexer::new(dial.clone(), it)),
+            .map(|group| WatchMultiplexer::new(dial.clone(), group)),
             keep_alives: KeepAliveStreams::new(leases, dial),
             // As in etcd's own client, a response may be of any size.
             kv: metered.kv_client().max_decoding_message_size(usize::MAX),

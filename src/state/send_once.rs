@@ -66,9 +66,10 @@ pub(crate) fn guard_write_body(body: Body) -> Body {
     let Ok((write, number)) = CURRENT_WRITE_ATTEMPT.try_with(Clone::clone) else { return body };
     Body::new(StreamBody::new(BodyStream::new(body).map(move |frame| {
         let mut state = write.0.lock();
-        match state.is_running[number] && *state.sender.get_or_insert(number) == number {
-            true => frame,
-            false => Err(Status::cancelled("the write was sent to another endpoint")),
+        if state.is_running[number] && *state.sender.get_or_insert(number) == number {
+            frame
+        } else {
+            Err(Status::cancelled("the write was sent to another endpoint"))
         }
     })))
 }

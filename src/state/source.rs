@@ -74,14 +74,8 @@ impl RawWatch {
         start: Revision,
     ) -> Result<RawWatch> {
         let timeout = connection.request_timeout();
-        RawWatch::open_with_timeout(
-            connection,
-            target,
-            start,
-            timeout,
-            WATCH_CONFIRMATION_WAIT_MIN.max(timeout / 5),
-        )
-        .await
+        let late_after = WATCH_CONFIRMATION_WAIT_MIN.max(timeout / 5);
+        RawWatch::open_with_timeout(connection, target, start, timeout, late_after).await
     }
 
     /// Opens a watch, and retries with a growing timeout. The server's confirmation queues after
@@ -116,19 +110,17 @@ impl RawWatch {
         late_after: Duration,
     ) -> Result<RawWatch> {
         let create = |EndpointClients { route, .. }| async move {
+            let range_end =
+                if target.is_prefix { prefix_range_end(&target.key) } else { Vec::new() };
             let request = WatchCreateRequest {
                 key: prefix_start_key(&target.key).to_vec().into(),
-                range_end: if target.is_prefix {
-                    prefix_range_end(&target.key)
-                } else {
-                    Vec::new()
-                }
-                .into(),
+                range_end: range_end.into(),
                 start_revision: start.0,
                 prev_kv: target.has_previous_values,
                 progress_notify: true,
                 ..WatchCreateRequest::default()
             };
+
             let watches = &route.watches[target.group as usize];
             let token = route.auth_token();
             let (watcher, first) =
@@ -153,14 +145,17 @@ impl RawWatch {
         if let Ok(WatchResponse { compact_revision: compacted @ 1.., .. }) = response {
             return Err(Error::Compacted { compact_revision: Revision(compacted) });
         }
+
         response.and_then(fail_if_cancelled).map_err(|status| {
             let is_replaced = status.message() == STREAM_REPLACED_MESSAGE;
             let error = Error::from_etcd_client_error(&status.into(), &self.doing, false);
             if is_stale_token(&error) {
                 // The next watch logs in, or is refused.
-                let why = Obstacle::Unreachable;
-                let detail = error.to_string();
-                return Error::Unavailable { why, maybe_applied: false, detail };
+                return Error::Unavailable {
+                    why: Obstacle::Unreachable,
+                    maybe_applied: false,
+                    detail: error.to_string(),
+                };
             }
             if !is_replaced {
                 self.connection.fail_over_from(self.endpoint);

@@ -35,9 +35,10 @@ pub trait StateStore: Send + Sync {
 
     /// Watches a prefix if `key_or_prefix` ends with a slash, else one key.
     async fn watch(&self, key_or_prefix: &str, start: Revision) -> Result<WatchStream> {
-        match key_or_prefix.ends_with('/') {
-            true => self.watch_prefix(key_or_prefix, start).await,
-            false => self.watch_key(key_or_prefix, start).await,
+        if key_or_prefix.ends_with('/') {
+            self.watch_prefix(key_or_prefix, start).await
+        } else {
+            self.watch_key(key_or_prefix, start).await
         }
     }
 

@@ -65,7 +65,9 @@ impl TrafficMeter {
         self.0.lock().latency = latency;
         let mut download = MeteredDownload { traffic: self, reconnect, missing_bytes: None };
         Body::new(body.map_frame(move |frame| {
-            frame.data_ref().inspect(|chunk| download.on_chunk(chunk));
+            if let Some(chunk) = frame.data_ref() {
+                download.on_chunk(chunk);
+            }
             frame
         }))
     }
@@ -96,6 +98,7 @@ impl MeteredDownload {
             total.missing_bytes += announced;
             announced
         });
+
         let arrived = (*missing).min(chunk.len() as u64);
         *missing -= arrived;
         total.missing_bytes -= arrived;
@@ -123,6 +126,7 @@ pub(crate) async fn await_attempts_to_cancel(
     if attempts.len() < 2 {
         return std::future::pending().await;
     }
+
     let mut since = Instant::now();
     let mut before = Vec::<(usize, TrafficSample)>::new();
     loop {
@@ -133,8 +137,11 @@ pub(crate) async fn await_attempts_to_cancel(
         let rivals = samples.iter().zip(&before).map(|((_, now), (_, before))| {
             (now.missing_bytes, now.received_bytes - before.received_bytes)
         });
+
+        // Rates are comparable only over a period in which the same responses were arriving.
         if samples.len() < 2 || !positions.clone().eq(before.iter().map(|(at, _)| *at)) {
-            (since, before) = (now, samples);
+            since = now;
+            before = samples;
         } else if let Some(best) =
             response_to_prioritize(&Vec::from_iter(rivals), now - since, deadline - now)
         {
@@ -157,6 +164,7 @@ fn response_to_prioritize(
             .checked_div(received.into())
             .unwrap_or(u128::MAX)
     };
+
     let best = (0..rivals.len()).min_by_key(|at| micros(rivals[*at]))?;
     let alone = (rivals[best].0, rivals.iter().map(|(_, received)| received).sum());
     let left = left.as_micros();

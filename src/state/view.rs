@@ -162,7 +162,10 @@ impl View {
 
     fn lock_state(&self) -> Result<MutexGuard<'_, ViewState>> {
         let state = self.shared.state.lock();
-        state.error.clone().or_else(|| state.certificate_refusal()).map_or(Ok(state), Err)
+        if let Some(error) = state.error.clone().or_else(|| state.certificate_refusal()) {
+            return Err(error);
+        }
+        Ok(state)
     }
 }
 
@@ -223,7 +226,8 @@ impl SharedView {
             tokio::select! {
                 response = source.next_response() => {
                     let response = response?;
-                    (*backoff, requested_at) = (Backoff::new(), None);
+                    *backoff = Backoff::new();
+                    requested_at = None;
                     self.update_and_notify(|state| {
                         state.apply_events(convert_events(&response), progress_revision(&response));
                     });
@@ -241,26 +245,38 @@ impl SharedView {
 
 impl ViewState {
     fn certificate_refusal(&self) -> Option<Error> {
-        let outage =
-            self.outage.as_ref().filter(|_| CERTIFICATE_REFUSALS_TO_FAIL <= self.refusals)?;
+        if self.refusals < CERTIFICATE_REFUSALS_TO_FAIL {
+            return None;
+        }
+        let outage = self.outage.as_ref()?;
         let is_certain = !outage.is_certificate_refusal_suspected()
             || SUSPECTED_REFUSALS_TO_FAIL <= self.refusals;
         is_certain.then(|| outage.clone())
     }
 
     fn replace_with_listing(&mut self, Listing { items, revision }: Listing) {
-        (self.applied, self.revision) = (revision, revision);
-        (self.outage, self.refusals, self.has_reported_refusal) = (None, 0, false);
+        self.applied = revision;
+        self.revision = revision;
+        self.outage = None;
+        self.refusals = 0;
+        self.has_reported_refusal = false;
+
         let is_gone = |key: &&String| items.binary_search_by(|kv| kv.key.cmp(key)).is_err();
         let gone = Vec::from_iter(self.items.keys().filter(is_gone).cloned());
-        gone.into_iter().for_each(|key| self.set_key(key, None));
-        items.into_iter().for_each(|kv| self.set_key(kv.key.clone(), Some(kv)));
+        for key in gone {
+            self.set_key(key, None);
+        }
+        for kv in items {
+            self.set_key(kv.key.clone(), Some(kv));
+        }
     }
 
     fn apply_events(&mut self, events: Vec<WatchEvent>, up_to: Revision) {
         let known = self.applied;
         self.revision = self.revision.max(up_to);
-        for WatchEvent { kind, kv, .. } in events.into_iter().filter(|it| known < it.kv.version) {
+        for WatchEvent { kind, kv, .. } in
+            events.into_iter().filter(|event| known < event.kv.version)
+        {
             self.applied = kv.version;
             self.set_key(kv.key.clone(), (kind == EventKind::Put).then_some(kv));
         }
@@ -270,20 +286,26 @@ impl ViewState {
         if self.items.get(&key) == new.as_ref() {
             return;
         }
+
         let old = self.items.remove(&key);
         let reported = self.unreported.remove(&key).map_or(old, |(reported, _)| reported);
         if reported != new {
             self.unreported.insert(key.clone(), (reported, self.applied));
         }
-        self.items.extend(new.map(|kv| (key, kv)));
+        if let Some(kv) = new {
+            self.items.insert(key, kv);
+        }
         self.has_changed = true;
     }
 
     /// Returns the result for [`View::changed`], or `None` if there is nothing to report yet.
     fn take_changes_or_error(&mut self) -> Result<Option<Vec<WatchEvent>>> {
-        let refusal = self.certificate_refusal().filter(|_| !self.has_reported_refusal);
+        let refusal = if self.has_reported_refusal { None } else { self.certificate_refusal() };
         self.has_reported_refusal |= refusal.is_some();
-        self.error.clone().or(refusal).map_or_else(|| Ok(self.take_events()), Err)
+        match self.error.clone().or(refusal) {
+            Some(error) => Err(error),
+            None => Ok(self.take_events()),
+        }
     }
 
     fn take_events(&mut self) -> Option<Vec<WatchEvent>> {

@@ -77,10 +77,12 @@ pub(crate) async fn open_resumable_watch(
     let source = RawWatch::open(connection, &target, start).await?;
     let RawWatch { created, reached, .. } = source;
     let next = if start.0 == 0 { Revision(created.0 + 1) } else { start };
+
     let backlog = Arc::new(connection.new_watch_backlog());
     let ended = connection.shutdown_token().clone();
     let connection = connection.clone();
     let mut pump = WatchTask { connection, target, backlog: Arc::clone(&backlog), next, reached };
+
     let task = tokio::spawn(async move {
         if let Some(Err(error)) = ended.run_until_cancelled(pump.run(source)).await {
             pump.backlog.end_with_error(error);
@@ -124,6 +126,7 @@ impl WatchTask {
                 }
                 Err(error) => return Err(error),
             }
+
             source = retry_until_available(|| self.resume()).await?;
         }
     }
@@ -137,6 +140,7 @@ impl WatchTask {
             let last = progress_revision(&response);
             events.retain(|event| self.next <= event.kv.version);
             self.reached = self.reached.max(last);
+
             if let Some(left_out) = self.backlog.extend(events).await {
                 // Earlier revisions are delivered or empty, so they may be compacted in the pause.
                 self.next = left_out;
@@ -156,9 +160,8 @@ impl WatchTask {
                 let options = Some(GetOptions::new().with_count_only());
                 clients.kv.get(prefix_start_key(&self.target.key), options).await
             };
-            let current = header_revision(
-                self.connection.send_read("read the revision", call).await?.header(),
-            );
+            let response = self.connection.send_read("read the revision", call).await?;
+            let current = header_revision(response.header());
             if current < self.reached {
                 return Err(Error::Compacted { compact_revision: current });
             }
