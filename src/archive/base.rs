@@ -39,6 +39,7 @@ pub(crate) fn is_store_readable(archive: &Archive, replica: &Replica) -> bool {
     let paced = archive.clone();
     let mut is_read = false;
     let reader = replica.reader().paced(Arc::new(move || paced.check_not_cancelled().is_ok()));
+
     let read = |_: &_| {
         reader.scheduled_snapshot(false, &mut |_, snapshot| {
             is_read = snapshot(&mut io::sink()).is_ok();
@@ -59,9 +60,11 @@ impl BaseUpload {
         let host = &*archive.host;
         let began = archive.host.now();
         let (sender, cut) = sync_channel(1);
+
         let archive = archive.clone();
         let replica = replica.clone();
         let timeline = timeline.clone();
+
         let work = move || {
             let paced = archive.clone();
             let reader =
@@ -74,11 +77,15 @@ impl BaseUpload {
                     outcome = upload_base_and_state(&archive, &replica, &timeline, &cut, snapshot);
                 });
             };
+
             match replica.contain(|| replica.read_whole(write)) {
                 Some(Err(why)) => Err(Error::io("read the store", &why)),
                 _ => outcome,
             }
         };
+
+        // The caller needs the snapshot's revision to continue with changes, but does not wait
+        // for the upload.
         let base = BaseUpload { job: BackgroundJob::spawn(host, "archive-base", work)?, began };
         Ok((base, cut.recv().map_err(|_ended| Error::interrupted())?))
     }
@@ -97,14 +104,13 @@ fn upload_base_and_state(
     cut: &UnversionedState,
     snapshot: &mut WriteSnapshot<'_>,
 ) -> Result<[Entry; 2]> {
-    let name = timeline.with_time_after_equal_names(archive.new_object_name(
-        &timeline.name,
-        ObjectKind::Base,
-        cut.revision,
-        cut.index,
-    ));
+    let name = archive.new_object_name(&timeline.name, ObjectKind::Base, cut.revision, cut.index);
+    let name = timeline.with_time_after_equal_names(name);
     let state = Some(full_lease_and_auth_state(cut));
     let lineage = Some(lineage::member_lineage(replica, cut.revision));
+
+    // The state object has the base's checksum, so it is written last: a base without it is
+    // incomplete.
     let (base, base_sha256) = archive.write_base(name.clone(), snapshot)?;
     let object = Object { state, lineage, base_sha256, ..Object::default() };
     Ok([base, archive.write_object(name.with_kind(ObjectKind::State), object)?])

@@ -50,11 +50,13 @@ impl RestoreTarget {
         archive: &Archive,
         all: &'a [Timeline],
     ) -> Result<Vec<&'a Timeline>> {
-        let is_named = |it: &&Timeline| {
-            let has_name = |name: &str| *it.name == *name || name.parse() == Ok(it.number());
+        let is_named = |timeline: &&Timeline| {
+            let has_name =
+                |name: &str| *timeline.name == *name || name.parse() == Ok(timeline.number());
             self.timeline.as_deref().is_none_or(has_name)
         };
         let found: Vec<_> = all.iter().rev().filter(is_named).collect();
+
         let place = &archive.settings.location;
         let fix = "check the URL, or: kat-agent archive status";
         match &self.timeline {
@@ -88,20 +90,22 @@ impl RestoreTarget {
         let Some(moment) = self.moment else {
             return newest_restore_point(self.current(archive, all)?);
         };
+
         let timelines = self.timelines(archive, all)?;
         let heads = unreplaced_timelines(&timelines);
-        let could_have = |it: &&Timeline| match moment {
+        let could_have = |timeline: &&Timeline| match moment {
             // An idle cluster uploads nothing, so a current timeline also covers later times.
             Moment::Time(time) => {
-                let is_head = heads.iter().any(|head| head.name == it.name);
-                it.upload_names().any(|name| name.time <= time)
-                    && (is_head || it.upload_names().any(|name| name.time >= time))
+                let is_head = heads.iter().any(|head| head.name == timeline.name);
+                timeline.upload_names().any(|name| name.time <= time)
+                    && (is_head || timeline.upload_names().any(|name| name.time >= time))
             }
-            Moment::Revision(revision) => has_revision(it, revision),
+            Moment::Revision(revision) => has_revision(timeline, revision),
         };
         let candidates: Vec<_> = timelines.iter().copied().filter(could_have).collect();
         let candidates = if candidates.is_empty() { &heads[..1] } else { &candidates };
         let timeline = require_single_timeline(archive, "have that point", candidates)?;
+
         match moment {
             Moment::Time(time) => restore_point_at_time(archive, timeline, time),
             Moment::Revision(revision) if has_revision(timeline, revision) => Ok(RestorePoint {
@@ -120,14 +124,14 @@ pub(crate) fn has_revision(timeline: &Timeline, revision: i64) -> bool {
     timeline
         .restorable_spans()
         .iter()
-        .any(|it| (it.from_revision..=it.to_revision).contains(&revision))
+        .any(|span| (span.from_revision..=span.to_revision).contains(&revision))
 }
 
 /// Returns the timelines that no other of `timelines` has replaced. The result is never empty.
 fn unreplaced_timelines<'a>(timelines: &[&'a Timeline]) -> Vec<&'a Timeline> {
-    let has_data = |it: &Timeline| it.newest_upload().is_some();
-    let is_head =
-        |it: &&Timeline| has_data(it) && !timelines.iter().any(|new| replaces_timeline(new, it));
+    let is_head = |old: &&Timeline| {
+        old.newest_upload().is_some() && !timelines.iter().any(|new| replaces_timeline(new, old))
+    };
     let heads: Vec<_> = timelines.iter().copied().filter(is_head).collect();
     if heads.is_empty() { timelines[..1].to_vec() } else { heads }
 }
@@ -136,20 +140,22 @@ fn replaces_timeline(new: &Timeline, old: &Timeline) -> bool {
     let (Some(base), Some(tip)) = (new.complete_bases().next(), old.newest_upload()) else {
         return false;
     };
+
     if new.number() <= old.number()
-        || old.markers_of_kind(ObjectKind::Outlived).any(|it| it.index == new.number())
+        || old.markers_of_kind(ObjectKind::Outlived).any(|marker| marker.index == new.number())
     {
         return false;
     }
     if new.markers_of_kind(ObjectKind::Origin).next().is_some() {
         return new
             .markers_of_kind(ObjectKind::Origin)
-            .any(|it| it.index == old.number() && it.to >= tip.name.to);
+            .any(|origin| origin.index == old.number() && origin.to >= tip.name.to);
     }
+
     // kat 0.3.0 wrote no origin marker. A restore raises the revision, and follows the last upload.
     let is_before = |name: &Name| name.time <= base.name.time;
     base.name.to >= tip.name.to + TIMELINE_GAP_OF_0_3
-        && old.entries.iter().all(|it| is_before(&it.name))
+        && old.entries.iter().all(|entry| is_before(&entry.name))
 }
 
 /// Returns the only one of `timelines`. If there are several, the error says "several timelines",
@@ -159,17 +165,20 @@ fn require_single_timeline<'a>(
     why: &str,
     timelines: &[&'a Timeline],
 ) -> Result<&'a Timeline> {
-    let line = |it: &&Timeline| {
-        let keys = it.newest_upload().and_then(|tip| archive.read_object(tip).ok()?.lineage?.keys);
+    let line = |timeline: &&Timeline| {
+        let keys =
+            timeline.newest_upload().and_then(|tip| archive.read_object(tip).ok()?.lineage?.keys);
         let keys = keys.map_or("an unknown number of".to_owned(), |keys| keys.to_string());
-        let [first, last] = [it.upload_names().next(), it.upload_names().next_back()]
+        let [first, last] = [timeline.upload_names().next(), timeline.upload_names().next_back()]
             .map(|name| name.map_or("never".to_owned(), |name| show_time(name.time)));
-        let name = &it.name;
-        let summary = it.summary();
-        let origin = summary.continues.map(|it| format!("; continues {it}")).unwrap_or_default();
+        let name = &timeline.name;
+        let summary = timeline.summary();
+        let origin =
+            summary.continues.map(|origin| format!("; continues {origin}")).unwrap_or_default();
         let revision = summary.revision;
         format!("\n  {name}: {keys} keys at revision {revision}, from {first} to {last}{origin}")
     };
+
     if let [timeline] = timelines {
         return Ok(timeline);
     }
@@ -209,17 +218,16 @@ pub(crate) fn restore_point_at_time<'a>(
     timeline: &'a Timeline,
     time: i64,
 ) -> Result<RestorePoint<'a>> {
-    let place = times::estimate_revision_at(
-        times::collect_timestamps(archive, timeline, time)?,
-        time,
-        archive.host.unix_millis(),
-    );
+    let timestamps = times::collect_timestamps(archive, timeline, time)?;
+    let place = times::estimate_revision_at(timestamps, time, archive.host.unix_millis());
+
     let revision = place.low;
     let is_exact = place.low == place.high;
     let is_gap = !is_exact
         && !timeline
             .objects_of_kind(ObjectKind::Changes)
-            .any(|it| it.name.contains_revision(revision + 1));
+            .any(|changes| changes.name.contains_revision(revision + 1));
+
     match &place.fit {
         TimePosition::Ambiguous(crossings) => {
             Err(times::ambiguous_time_error(time, &place, crossings))

@@ -23,7 +23,11 @@ const AGE_HEADER_BYTES_MAX: u64 = 16 << 10;
 pub(crate) struct Codec(Vec<KeyPair>);
 
 /// An age secret key, its public key, and the public key as text.
-type KeyPair = (Box<dyn Identity>, Box<dyn Recipient>, String);
+struct KeyPair {
+    secret: Box<dyn Identity>,
+    public: Box<dyn Recipient>,
+    public_text: String,
+}
 
 /// Returns the text of a new key file, as `age-keygen` writes it.
 #[expect(deprecated, reason = "age opens post-quantum keys only from 1.3 on, and Debian has 1.1")]
@@ -36,8 +40,8 @@ pub fn new_key() -> Option<String> {
 /// themselves are not shown, because they suffice to forge objects.
 pub fn key_fingerprints(key: &Key) -> Vec<String> {
     let Ok(Codec(pairs)) = Codec::of(key) else { return Vec::new() };
-    let fingerprint = |(.., public): &KeyPair| {
-        let hash = Sha256::digest(public);
+    let fingerprint = |pair: &KeyPair| {
+        let hash = Sha256::digest(&pair.public_text);
         format!("{:08x}", u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]))
     };
     pairs.iter().map(fingerprint).collect()
@@ -54,7 +58,7 @@ impl Codec {
 
     /// Returns a fingerprint of the keys: all public keys, concatenated.
     pub(crate) fn id(&self) -> String {
-        self.0.iter().map(|(.., public)| &**public).collect()
+        self.0.iter().map(|pair| &*pair.public_text).collect()
     }
 
     /// Parses the text of a key file. The error never quotes the text, which is secret.
@@ -85,8 +89,9 @@ impl Codec {
             fill(&mut encoder)?;
             encoder.finish().map(drop)
         };
-        let Some((_, recipient, _)) = self.0.first() else { return compress(sink) };
-        let encryptor = Encryptor::with_recipients(iter::once(&**recipient));
+
+        let Some(pair) = self.0.first() else { return compress(sink) };
+        let encryptor = Encryptor::with_recipients(iter::once(&*pair.public));
         // `age` turns a failure to write its header into text, which would hide a full disk.
         let sink = io::BufWriter::new(sink);
         let mut encrypted = encryptor.map_err(io::Error::other)?.wrap_output(sink)?;
@@ -121,6 +126,7 @@ impl Codec {
         if self.0.is_empty() {
             return Err(Fault::Key.error("the archive is encrypted, and no key file is set", fix));
         }
+
         // The `age` crate would read a header of any length.
         let mut head = Vec::new();
         let read = source.by_ref().take(AGE_HEADER_BYTES_MAX).read_to_end(&mut head);
@@ -128,9 +134,11 @@ impl Codec {
         if !head.windows(5).any(|bytes| bytes == b"\n--- ") {
             return Err(Error::damaged_object(name, "its header is invalid"));
         }
+
         let source = io::Cursor::new(head).chain(source);
         let decryptor = Decryptor::new_buffered(BufReader::with_capacity(128 << 10, source));
-        match decryptor.and_then(|it| it.decrypt(self.0.iter().map(|(key, ..)| &**key))) {
+        let secrets = self.0.iter().map(|pair| &*pair.secret);
+        match decryptor.and_then(|decryptor| decryptor.decrypt(secrets)) {
             Ok(reader) => Ok(Box::new(reader)),
             Err(DecryptError::NoMatchingKeys) => {
                 let what = format!("the key is wrong for {name}, or its header is damaged");
@@ -149,8 +157,7 @@ fn key_pair(
     public: impl Recipient + ToString + 'static,
     secret: impl Identity + 'static,
 ) -> KeyPair {
-    let text = public.to_string();
-    (Box::new(secret), Box::new(public), text)
+    KeyPair { public_text: public.to_string(), secret: Box::new(secret), public: Box::new(public) }
 }
 
 fn key_file_error(path: &Path, why: impl std::fmt::Display) -> Error {

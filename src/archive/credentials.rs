@@ -30,7 +30,9 @@ pub(crate) fn read_env_variable(name: &str) -> Option<String> {
 pub(crate) fn s3_builder_from_env(credentials: &Credentials) -> Result<AmazonS3Builder> {
     let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
     // Sorted, so that if a setting has two names, the same name wins at each start.
-    let names: std::collections::BTreeSet<_> = names.filter(|it| it.starts_with("AWS_")).collect();
+    let names: std::collections::BTreeSet<_> =
+        names.filter(|name| name.starts_with("AWS_")).collect();
+
     let mut builder = AmazonS3Builder::new();
     for name in names {
         if let (Ok(key), Some(value)) =
@@ -44,25 +46,29 @@ pub(crate) fn s3_builder_from_env(credentials: &Credentials) -> Result<AmazonS3B
                 .with_config(key, if is_endpoint { value.trim_end_matches('/') } else { &value });
         }
     }
+
     let profile = read_env_variable("AWS_PROFILE").unwrap_or_else(|| "default".to_owned());
     let file = match credentials {
         Credentials::File(path) => Some(path.clone()),
         _ => aws_file_path("AWS_SHARED_CREDENTIALS_FILE", "credentials"),
     };
+
     if builder.get_config_value(&Variable::Region).is_none() {
         let files = file.iter().cloned().chain(aws_file_path("AWS_CONFIG_FILE", "config"));
         if let Some(region) = find_profile_region(files, &profile)? {
             builder = builder.with_region(region);
         }
     }
+
     let has = |key: Variable| builder.get_config_value(&key).is_some();
     // In these cases `object_store` does not fall back to the metadata service.
     let is_configured = has(Variable::AccessKeyId)
         || has(Variable::SecretAccessKey)
-        || has(Variable::WebIdentityTokenFile) && has(Variable::RoleArn)
+        || (has(Variable::WebIdentityTokenFile) && has(Variable::RoleArn))
         || has(Variable::ContainerCredentialsRelativeUri)
-        || has(Variable::ContainerCredentialsFullUri)
-            && has(Variable::ContainerAuthorizationTokenFile);
+        || (has(Variable::ContainerCredentialsFullUri)
+            && has(Variable::ContainerAuthorizationTokenFile));
+
     // As in AWS's SDKs, a file without the profile's keys does not hide a credential agent.
     let has_keys = |path: &Path| {
         let text = read_text(path, SECRET_BYTES_MAX).unwrap_or_default();
@@ -70,6 +76,7 @@ pub(crate) fn s3_builder_from_env(credentials: &Credentials) -> Result<AmazonS3B
     };
     let uses_agent =
         has(Variable::ContainerCredentialsFullUri) && !file.as_deref().is_some_and(has_keys);
+
     let path = match credentials {
         Credentials::Metadata => return Ok(builder),
         Credentials::Environment if is_configured => return Ok(builder),
@@ -110,10 +117,8 @@ fn find_profile_region(
     profile: &str,
 ) -> Result<Option<String>> {
     for path in files {
-        let mut values = parse_profile_settings(
-            &read_text(&path, SECRET_BYTES_MAX).unwrap_or_default(),
-            profile,
-        );
+        let text = read_text(&path, SECRET_BYTES_MAX).unwrap_or_default();
+        let mut values = parse_profile_settings(&text, profile);
         let names = ["region", "aws_region", "aws_default_region"];
         if let Some(region) = names.into_iter().find_map(|name| values.remove(name)) {
             let what = |why| format!("the region of [{profile}] in {} {why}", path.display());
@@ -129,10 +134,12 @@ fn find_profile_region(
 fn validate_aws_setting(key: Variable, value: &str) -> std::result::Result<(), &'static str> {
     let is_header = |text: &str| text.bytes().all(|byte| byte.is_ascii_graphic());
     let is_url = |text: &str, schemes: &[&str]| {
-        let uri = text.parse::<http::Uri>().ok().filter(|_| !text.contains(['@', '#']));
-        uri.is_some_and(|uri| schemes.contains(&uri.scheme_str().unwrap_or_default()))
+        let Ok(uri) = text.parse::<http::Uri>() else { return false };
+        !text.contains(['@', '#'])
+            && schemes.contains(&uri.scheme_str().unwrap_or_default())
             && url::Url::parse(text).is_ok()
     };
+
     let (is_valid, rule) = match key {
         Variable::Endpoint
         | Variable::S3Endpoint
@@ -158,6 +165,7 @@ fn validate_aws_setting(key: Variable, value: &str) -> std::result::Result<(), &
         }
         _ => (true, ""),
     };
+
     if is_valid { Ok(()) } else { Err(rule) }
 }
 
@@ -176,24 +184,28 @@ fn parse_profile_settings(text: &str, profile: &str) -> BTreeMap<String, String>
     let mut is_wanted = true;
     // The indentation of a name without a value, such as `s3 =`. Deeper lines belong to it.
     let mut parent = usize::MAX;
+
     for line in text.lines() {
         let depth = line.len() - line.trim_start().len();
         let line = line.trim();
-        if let Some((section, _)) = line.strip_prefix('[').and_then(|it| it.split_once(']')) {
+        if let Some((section, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
             let name = section.trim().trim_start_matches("profile ");
-            (is_wanted, parent) = (kat_core::store::unquoted(name.trim()) == profile, usize::MAX);
+            is_wanted = kat_core::store::unquoted(name.trim()) == profile;
+            parent = usize::MAX;
         } else if let Some((name, value)) = line.split_once(['=', ':'])
             && is_wanted
             && depth <= parent
             && !line.starts_with(['#', ';'])
         {
             let name = name.trim_start_matches("export ").trim().to_ascii_lowercase();
-            let comment = [" #", "\t#", " ;", "\t;"].iter().filter_map(|it| value.find(it)).min();
+            let comment =
+                [" #", "\t#", " ;", "\t;"].iter().filter_map(|start| value.find(start)).min();
             let value = kat_core::store::unquoted(&value[..comment.unwrap_or(value.len())]);
             parent = if value.is_empty() { depth } else { usize::MAX };
             values.insert(name, value.to_owned());
         }
     }
+
     values.retain(|_, value| !value.is_empty());
     values
 }

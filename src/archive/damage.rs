@@ -21,7 +21,8 @@ const DAMAGE_MARKERS_MAX: usize = 100;
 /// `Some`. An error that names no object is returned as `Err`.
 fn mark_unreadable_object(timeline: &mut Timeline, outcome: Result<()>) -> Result<Option<Error>> {
     let Err(why) = outcome else { return Ok(None) };
-    timeline.marks.insert(why.object.as_ref().ok_or_else(|| why.clone())?.damage_marker());
+    let Some(object) = &why.object else { return Err(why) };
+    timeline.marks.insert(object.damage_marker());
     Ok(Some(why))
 }
 
@@ -36,10 +37,13 @@ fn intact_bases(timeline: &Timeline) -> Vec<Entry> {
 /// # Errors
 /// Fails if the archive does not answer.
 pub fn probe(archive: &Archive, timeline: &mut Timeline) -> Result<Option<Error>> {
-    let files =
-        timeline.objects_of_kind(ObjectKind::Files).next_back().filter(|it| timeline.is_intact(it));
-    let outcome = files.map_or(Ok(()), |files| archive.check_object_opens(files));
+    let files = timeline.objects_of_kind(ObjectKind::Files).next_back();
+    let outcome = match files {
+        Some(files) if timeline.is_intact(files) => archive.check_object_opens(files),
+        _ => Ok(()),
+    };
     let mut first = mark_unreadable_object(timeline, outcome)?;
+
     let mut bases = intact_bases(timeline);
     for _ in ["newest", "oldest"] {
         while let Some(base) = bases.pop() {
@@ -64,8 +68,9 @@ fn read_base_or_mark_damage(
     let state = timeline
         .find_object(&base.name.with_kind(ObjectKind::State))
         .expect("the base is complete");
-    let read =
-        archive.read_object(state).and_then(|it| archive.read_base(base, &it, &mut io::sink()));
+    let read = archive
+        .read_object(state)
+        .and_then(|state| archive.read_base(base, &state, &mut io::sink()));
     mark_unreadable_object(timeline, read)
 }
 
@@ -80,6 +85,7 @@ pub(crate) fn verify_base(
     if read_base_or_mark_damage(archive, timeline, base)?.is_none() {
         return Ok(true);
     }
+
     // The damage may be in the base's state object.
     timeline.marks.insert(base.name.damage_marker());
     // An error is ignored: the disk may have no space for the markers.
@@ -95,12 +101,15 @@ pub(crate) fn find_damaged_objects(
 ) -> Result<Option<Error>> {
     let known = timeline.clone();
     let mut first = None;
+
+    // The marker of an object that is gone stays, because no read can find that damage again.
     let is_there =
         |mark: &Name| known.find_object(&Name { is_damage: false, ..mark.clone() }).is_some();
     timeline.marks.retain(|mark| !mark.is_damage || !is_there(mark));
     for base in known.complete_bases() {
         first = first.or(read_base_or_mark_damage(archive, timeline, base)?);
     }
+
     let files = known.objects_of_kind(ObjectKind::Files).next_back();
     let mut others: Vec<_> = known.objects_of_kind(ObjectKind::Changes).chain(files).collect();
     let bases = intact_bases(timeline);
@@ -116,13 +125,15 @@ pub(crate) fn find_damaged_objects(
             Ok(ControlFlow::Continue(()))
         });
         let Some(why) = mark_unreadable_object(timeline, read)? else { return Ok(first) };
+
+        // Continue after the damaged object.
         index = why.object.as_ref().map_or(index, |name| name.index.max(index));
-        let damaged = others.iter().position(|it| Some(&it.name) == why.object.as_deref());
+        let damaged = others.iter().position(|entry| Some(&entry.name) == why.object.as_deref());
         others.drain(..=damaged.unwrap_or(others.len() - 1));
         if timeline.marks.len() > DAMAGE_MARKERS_MAX {
             // One marker already rules out all states up to the next base.
-            let next = bases.iter().find(|it| Some(&it.name) > why.object.as_deref());
-            others.retain(|it| Some(*it) == files || next.is_some_and(|next| *it > next));
+            let next = bases.iter().find(|base| Some(&base.name) > why.object.as_deref());
+            others.retain(|entry| Some(*entry) == files || next.is_some_and(|next| *entry > next));
         }
         first.get_or_insert(why);
     }
@@ -141,6 +152,7 @@ pub(crate) fn sync_damage_markers(
         tracing::warn!(event, %object, hint, "an object of the archive cannot be read");
         archive.write_marker(mark.clone())?;
     }
+
     let mended: Vec<_> = known.difference(&timeline.marks).cloned().collect();
     if mended.is_empty() { Ok(()) } else { archive.storage.delete(&mended) }
 }

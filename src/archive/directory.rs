@@ -107,15 +107,24 @@ impl DirectoryStorage {
             let _pin = self.pin_directory()?;
             synced::create_dir_all(&directory)?;
         }
+
         let _pin = self.pin_directory()?;
         let timeline = pinned::inside(&directory)?;
         let created = tempfile::Builder::new().prefix(PARTIAL_FILE_PREFIX).tempfile_in(&*timeline);
         let (file, temporary) = created.map_err(|why| timeline.explain(why))?.into_parts();
         let file = SpaceLimitedFile::new(file, self.reserve.load(Ordering::Relaxed));
+
         let path = self.path.join(name.to_string());
-        let archive = self;
         let is_shared = name.kind > ObjectKind::State || name.is_damage;
-        Ok(PartialFile { file, temporary, _timeline: timeline, archive, path, is_shared, bytes: 0 })
+        Ok(PartialFile {
+            file,
+            temporary,
+            _timeline: timeline,
+            archive: self,
+            path,
+            is_shared,
+            bytes: 0,
+        })
     }
 
     fn io_error(&self, action: &str, why: &io::Error) -> Error {
@@ -147,8 +156,9 @@ impl Storage for DirectoryStorage {
             }
             Ok(())
         })?;
-        let newest = entries.iter().max_by_key(|it| (&it.name.timeline, it.name.index));
-        *self.newest.lock() = newest.map(|it| self.path.join(it.name.to_string()));
+
+        let newest = entries.iter().max_by_key(|entry| (&entry.name.timeline, entry.name.index));
+        *self.newest.lock() = newest.map(|entry| self.path.join(entry.name.to_string()));
         Ok(entries)
     }
 
@@ -182,22 +192,28 @@ impl Storage for DirectoryStorage {
     /// Deletes objects, and also the partial files that crashes have left.
     fn delete(&self, names: &[Name]) -> Result<()> {
         let _pin = self.pin_directory().map_err(|why| self.io_error("delete from", &why))?;
-        let modified = |file: &DirEntry| file.metadata().ok()?.modified().ok();
+
         let mut partial = Vec::new();
         let note = |name: &str, file| {
-            partial.extend(name.contains(PARTIAL_FILE_PREFIX).then_some(file));
+            if name.contains(PARTIAL_FILE_PREFIX) {
+                partial.push(file);
+            }
             Ok(())
         };
         self.visit_files(note).ok();
+
         // Use the file system's clock, which may differ from this member's clock.
         let now = || {
             let file = tempfile::tempfile_in(&*pinned::inside(&self.path).ok()?).ok()?;
             file.metadata().ok()?.modified().ok()
         };
+        let modified = |file: &DirEntry| file.metadata().ok()?.modified().ok();
         let partial = partial.iter().filter(|file| {
-            let age = now().zip(modified(file)).and_then(|(now, it)| now.duration_since(it).ok());
+            let age =
+                now().zip(modified(file)).and_then(|(now, then)| now.duration_since(then).ok());
             age.is_some_and(|age| age > PARTIAL_FILE_AGE_MAX)
         });
+
         let paths = names.iter().map(|name| self.path.join(name.to_string()));
         for path in paths.chain(partial.map(DirEntry::path)) {
             unless_missing(pinned::remove_file(path))
@@ -227,6 +243,9 @@ impl Write for PartialFile<'_> {
 impl Upload for PartialFile<'_> {
     fn finish(self: Box<Self>) -> Result<u64> {
         let PartialFile { file, temporary, _timeline, archive, path, is_shared, mut bytes } = *self;
+
+        // The content is synced before the file gets its name, so that a crash leaves no listed
+        // object that is incomplete. Syncing the directory then makes the name durable.
         let publish = || {
             synced::sync_all(&file.file)?;
             match temporary.persist_noclobber(&*pinned::resolve(&path)?) {
@@ -237,6 +256,7 @@ impl Upload for PartialFile<'_> {
             }
             path.parent().map_or(Ok(()), sync_directory)
         };
+
         publish().map_err(|why| Error::io(format_args!("write {}", path.display()), &why))?;
         *archive.newest.lock() = Some(path);
         Ok(bytes)

@@ -26,9 +26,11 @@ pub fn run(data: &[u8]) {
     let Some((choice, data)) = data.split_first() else { return };
     let text = String::from_utf8_lossy(data);
     match choice % 4 {
-        0 => Object::decode(Bytes::copy_from_slice(data))
-            .into_iter()
-            .for_each(verify_archive_with_object),
+        0 => {
+            if let Ok(object) = Object::decode(Bytes::copy_from_slice(data)) {
+                verify_archive_with_object(object);
+            }
+        }
         1 => {
             let name = Name::parse(&text);
             assert!(name.is_none_or(|name| name.to_string() == text));
@@ -67,6 +69,7 @@ fn verify_archive_with_object(object: Object) {
     let settings = Settings::parse([&folder.path().to_string_lossy(), "", "", ""]);
     let settings = settings.ok().flatten().expect("the path is absolute");
     let archive = Archive::open(&settings, CancellationToken::new()).expect("it needs no key");
+
     let base =
         Name { to: 1, index: 1, time: 1000, kind: ObjectKind::Base, ..sample_changes_name() };
     let empty = |file: &mut bolt::Writer<'_>| file.bucket(b"key", |_| io::Result::Ok(()));
@@ -75,10 +78,12 @@ fn verify_archive_with_object(object: Object) {
     let state = Object { base_sha256: written.expect("the disk works").1, ..Object::default() };
     archive.write_object(base.with_kind(ObjectKind::State), state).expect("the disk works");
     archive.write_object(sample_changes_name(), object).expect("the disk works");
+
     let scratch = Scratch { directory: folder.path().to_owned(), reserve: 0 };
     for moment in [None, Some(Moment::Time(1500))] {
         verify::alone(&archive, &RestoreTarget { moment, timeline: None }, &scratch, false).ok();
     }
+
     let past = HistoryReader::of_archive(archive, (None, ListingDepth::All), scratch)
         .expect("it has a timeline");
     let arguments = history::Arguments { prefix: true, diff: true, limit: 9, ..Default::default() };
@@ -105,6 +110,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let state =
         Some(State { granted: vec![Lease { id: 7, ttl: 9 }], accounts, ..State::default() });
     let object = Object { revisions: vec![revision(2), revision(4)], state, ..Object::default() };
+
     let texts = [
         (1, sample_changes_name().to_string()),
         (1, "2026-12-26 14:02:00".to_owned()),

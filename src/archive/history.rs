@@ -13,7 +13,7 @@ use crate::error::{Fault, Result};
 use crate::listing::ListingDepth;
 use crate::moment::Moment;
 use crate::past::{HistoryReader, parse_key_range};
-use crate::times::TimePosition;
+use crate::times::{RevisionEstimate, TimePosition};
 use kat_core::store::{KeyRange, key_text};
 use kat_proto::kat::archive::{Cause, Revision};
 use kat_proto::mvccpb::KeyValue;
@@ -100,61 +100,44 @@ pub fn history(past: &HistoryReader, arguments: &Arguments) -> Result<Report> {
             Fault::Usage.error("the key is empty", "name a key, or add --prefix for all keys")
         );
     }
+
     let range = parse_key_range(key, *prefix);
     let began = Instant::now();
     let mut report = Report::default();
-    let mut shown = Vec::new();
-    let mut bytes = 0;
     past.is_impatient.set(true);
-    let mut bound = |moment: Option<Moment>, shift: i64| match moment {
-        None => Ok((0, i64::MAX)),
-        Some(Moment::Revision(revision)) => Ok((revision, revision)),
-        Some(Moment::Time(time)) => past.estimate_revision_at(time - shift).map(|place| {
-            if matches!(place.fit, TimePosition::Ambiguous(_)) {
-                let low = place.low;
-                let high = place.high;
-                let note = format!(
-                    "A clock was wrong: the time may be any revision from {low} to {high}."
-                );
-                report.notes.push(note);
-            }
-            (
-                place.low + shift,
-                if place.fit == TimePosition::After { i64::MAX } else { place.high },
-            )
-        }),
-    };
-    let (first, _) = bound(*since, 1)?;
-    let (_, last) = bound(*until, 0)?;
-    let gaps = past.walk_revisions(
-        &range,
-        (first, last.min(past.newest_revision())),
-        true,
-        &mut |revision, _| {
-            let row = (!revision.keys.is_empty()).then(|| history_row(&revision));
-            let row =
-                row.filter(|row| client.as_deref().is_none_or(|client| is_written_by(row, client)));
-            let is_full = report.rows.len() >= (*limit).clamp(1, REPORT_ROWS_MAX)
-                || bytes > DIFF_TOTAL_BYTES_MAX;
-            if is_full && row.is_some() || began.elapsed() > HISTORY_SEARCH_TIMEOUT {
-                report.more_until = Some(revision.revision);
-                return ControlFlow::Break(());
-            }
-            if *diff && row.is_some() {
-                let keys: Vec<_> = revision
-                    .keys
-                    .iter()
-                    .take(DIFF_KEYS_MAX)
-                    .map(DiffValue::with_key_from)
-                    .collect();
-                bytes +=
-                    keys.iter().map(|(key, value)| key.len() + value.text_bytes()).sum::<usize>();
-                shown.push(keys);
-            }
-            report.rows.extend(row);
-            ControlFlow::Continue(())
-        },
-    )?;
+
+    let (first, _) = revision_bounds(past, *since, 1, &mut report.notes)?;
+    let (_, last) = revision_bounds(past, *until, 0, &mut report.notes)?;
+    let bounds = (first, last.min(past.newest_revision()));
+
+    let rows_max = (*limit).clamp(1, REPORT_ROWS_MAX);
+    let mut shown = Vec::new();
+    let mut diff_bytes = 0;
+    let gaps = past.walk_revisions(&range, bounds, true, &mut |revision, _| {
+        let row = if revision.keys.is_empty() { None } else { Some(history_row(&revision)) };
+        let row =
+            row.filter(|row| client.as_deref().is_none_or(|client| is_written_by(row, client)));
+
+        // A full report ends only at a further match, so that it does not promise more in vain.
+        let is_full = report.rows.len() >= rows_max || diff_bytes > DIFF_TOTAL_BYTES_MAX;
+        if (is_full && row.is_some()) || began.elapsed() > HISTORY_SEARCH_TIMEOUT {
+            report.more_until = Some(revision.revision);
+            return ControlFlow::Break(());
+        }
+
+        let Some(row) = row else { return ControlFlow::Continue(()) };
+        if *diff {
+            let keys: Vec<_> =
+                revision.keys.iter().take(DIFF_KEYS_MAX).map(DiffValue::with_key_from).collect();
+            diff_bytes +=
+                keys.iter().map(|(key, value)| key.len() + value.text_bytes()).sum::<usize>();
+            shown.push(keys);
+        }
+        report.rows.push(row);
+        ControlFlow::Continue(())
+    })?;
+
+    // The walk goes from the newest revision to the oldest.
     report.rows.reverse();
     shown.reverse();
     if *diff && let Err(why) = add_diffs(past, &range, &mut report.rows, &shown) {
@@ -162,6 +145,29 @@ pub fn history(past: &HistoryReader, arguments: &Arguments) -> Result<Report> {
     }
     report.notes.extend(missing_history_notes(past, &report, &gaps));
     Ok(report)
+}
+
+/// Returns the lowest and the highest revision that `moment` may mean, and notes a wrong clock.
+/// A `shift` of 1 makes the lowest one the first revision at or after a time.
+fn revision_bounds(
+    past: &HistoryReader,
+    moment: Option<Moment>,
+    shift: i64,
+    notes: &mut Vec<String>,
+) -> Result<(i64, i64)> {
+    let time = match moment {
+        None => return Ok((0, i64::MAX)),
+        Some(Moment::Revision(revision)) => return Ok((revision, revision)),
+        Some(Moment::Time(time)) => time,
+    };
+
+    let RevisionEstimate { low, high, fit } = past.estimate_revision_at(time - shift)?;
+    if matches!(fit, TimePosition::Ambiguous(_)) {
+        notes
+            .push(format!("A clock was wrong: the time may be any revision from {low} to {high}."));
+    }
+    let high = if fit == TimePosition::After { i64::MAX } else { high };
+    Ok((low + shift, high))
 }
 
 fn missing_history_notes(
@@ -177,6 +183,7 @@ fn missing_history_notes(
         .missing_archive_reason()
         .map(|why| format!("{why}: this is what the store still has."));
     let mut notes: Vec<_> = lack.iter().cloned().chain(gaps.iter().take(10).map(gap)).collect();
+
     if lack.is_none() && report.rows.iter().any(|row| row.millis.is_none()) {
         let unknown = "Time and author are unknown before the archive began, during a migration, \
                        and for writes through a member without an archive.";
@@ -188,13 +195,15 @@ fn missing_history_notes(
 fn is_written_by(row: &Row, client: &str) -> bool {
     row.by == client
         || row.user.as_deref() == Some(client)
-        || row.address.is_some() && client.parse().ok() == row.address
+        || (row.address.is_some() && client.parse().ok() == row.address)
 }
 
 pub(crate) fn history_row(revision: &Revision) -> Row {
     let keys = &revision.keys;
     let deletes = keys.iter().filter(|kv| kv.version == 0).count();
     let puts = keys.len() - deletes;
+
+    // Several keys are shown as their common prefix, up to its last slash.
     let first = keys.first().map_or(&[][..], |kv| &kv.key);
     let common = |kv: &KeyValue| first.iter().zip(&kv.key).take_while(|(a, b)| a == b).count();
     let mut key = &first[..keys.iter().map(common).min().unwrap_or(0)];
@@ -202,6 +211,7 @@ pub(crate) fn history_row(revision: &Revision) -> Row {
         key = key.iter().rposition(|byte| *byte == b'/').map_or(key, |slash| &key[..=slash]);
     }
     let key = key_text(&key[..key.len().min(2048)]);
+
     let change = match (puts, deletes) {
         (1, 0) => format!("put {key}"),
         (0, 1) => format!("delete {key}"),
@@ -209,12 +219,14 @@ pub(crate) fn history_row(revision: &Revision) -> Row {
         (0, _) => format!("delete {key}, {deletes} keys"),
         _ => format!("txn {key}, {puts} put, {deletes} deleted"),
     };
+
     let bytes = &revision.address[..];
     let v4 = <[u8; 4]>::try_from(bytes).ok().map(IpAddr::from);
     let address = v4.or_else(|| <[u8; 16]>::try_from(bytes).ok().map(IpAddr::from));
     let user = Some(key_text(revision.user.as_bytes())).filter(|user| !user.is_empty());
     let names =
-        user.iter().cloned().chain(address.map(|it| it.to_string())).collect::<Vec<_>>().join(" ");
+        user.iter().cloned().chain(address.map(|ip| ip.to_string())).collect::<Vec<_>>().join(" ");
+
     let by = match revision.cause() {
         _ if revision.millis == 0 => "unknown".to_owned(),
         Cause::LeaseExpired => "(lease expired)".to_owned(),
@@ -223,6 +235,7 @@ pub(crate) fn history_row(revision: &Revision) -> Row {
         Cause::Client if names.is_empty() => "(a local client)".to_owned(),
         Cause::Client => names,
     };
+
     let millis = Some(revision.millis).filter(|millis| *millis != 0);
     Row {
         revision: revision.revision,
@@ -251,15 +264,13 @@ enum DiffValue {
 impl DiffValue {
     fn with_key_from(kv: &KeyValue) -> (Bytes, DiffValue) {
         let is_text =
-            |text: &&str| !text.contains(|c: char| c.is_control() && !"\n\r\t".contains(c));
-        let value = match str::from_utf8(&kv.value)
-            .ok()
-            .filter(|it| it.len() <= DIFF_VALUE_BYTES_MAX)
-            .filter(is_text)
-        {
+            |text: &str| !text.contains(|c: char| c.is_control() && !"\n\r\t".contains(c));
+        let value = match str::from_utf8(&kv.value) {
             _ if kv.version == 0 => DiffValue::Absent,
-            Some(text) => DiffValue::Text(text.to_owned()),
-            None => DiffValue::Other(kv.value.len()),
+            Ok(text) if text.len() <= DIFF_VALUE_BYTES_MAX && is_text(text) => {
+                DiffValue::Text(text.to_owned())
+            }
+            _ => DiffValue::Other(kv.value.len()),
         };
         (Bytes::copy_from_slice(&kv.key), value)
     }
@@ -292,17 +303,17 @@ fn add_diffs(
     let last = last.revision;
     let places: BTreeMap<_, _> =
         rows.iter().zip(shown).map(|(row, keys)| (row.revision, keys)).collect();
+
     // For each key, the revision whose diff still needs the key's previous value.
     let mut waiting: BTreeMap<Bytes, i64> = BTreeMap::new();
     let mut before = BTreeMap::new();
     let gaps = past.visit_revisions_newest_first(range, (first, last), &mut |revision, _| {
         for kv in revision.keys.iter().rev() {
-            before.extend(
-                waiting
-                    .remove_entry(&kv.key)
-                    .map(|(key, of)| ((of, key), DiffValue::with_key_from(kv).1)),
-            );
+            if let Some((key, needed_by)) = waiting.remove_entry(&kv.key) {
+                before.insert((needed_by, key), DiffValue::with_key_from(kv).1);
+            }
         }
+
         let keys = places.get(&revision.revision).into_iter().flat_map(|keys| keys.iter());
         let older = keys.zip(&revision.keys).filter(|(_, kv)| kv.version != 1);
         waiting.extend(older.map(|((key, _), _)| (key.clone(), revision.revision)));
@@ -311,9 +322,12 @@ fn add_diffs(
     if !gaps.is_empty() {
         return Err(Fault::NotCovered.error("the changes span a gap; narrow them with --since", ""));
     }
+
+    // The keys that still wait were last written before the first row.
     for (key, kv) in past.values_at_revision(&waiting, first - 1)? {
         before.insert((waiting[&key], key), DiffValue::with_key_from(&kv).1);
     }
+
     for (row, keys) in rows.iter_mut().zip(shown) {
         let diff = |(key, new): &(Bytes, DiffValue)| {
             let old = before.get(&(row.revision, key.clone())).cloned().unwrap_or_default();

@@ -25,7 +25,8 @@ pub trait Host: Clock {
             let path = std::path::absolute(path).ok()?;
             path.ancestors().find_map(|at| Some(at.metadata().ok()?.dev()))
         };
-        Space::at(data_dir).ok().filter(|_| device(data_dir) == device(archive))
+        let space = Space::at(data_dir).ok()?;
+        (device(data_dir) == device(archive)).then_some(space)
     }
 }
 
@@ -73,6 +74,8 @@ impl<T: Send + 'static> BackgroundJob<T> {
 
     /// Waits for the end of the thread.
     pub(crate) fn join(&mut self) {
-        self.thread.take().map(JoinHandle::join);
+        if let Some(thread) = self.thread.take() {
+            thread.join().ok();
+        }
     }
 }

@@ -141,9 +141,8 @@ impl ObjectMetadata {
     /// as an encrypted object.
     pub(crate) fn parse(value: &[u8]) -> Option<ObjectMetadata> {
         if let Some(envelope) = value.strip_prefix(PROTOBUF_MAGIC) {
-            let meta = ObjectWithMetadata::decode(ProtobufEnvelope::decode(envelope).ok()?.object)
-                .ok()?
-                .metadata?;
+            let envelope = ProtobufEnvelope::decode(envelope).ok()?;
+            let meta = ObjectWithMetadata::decode(envelope.object).ok()?.metadata?;
             return Some(ObjectMetadata {
                 uid: meta.uid,
                 is_terminating: meta.deletion_timestamp.is_some(),
@@ -151,6 +150,7 @@ impl ObjectMetadata {
                 labels: meta.labels,
             });
         }
+
         let object: serde_json::Value = serde_json::from_slice(value).ok()?;
         let meta = object.get("metadata")?;
         Some(ObjectMetadata {
@@ -177,7 +177,8 @@ pub(crate) fn is_recreated_by_controller(resource: &str, value: &[u8]) -> bool {
             labels.iter().any(|(name, value)| DERIVED_ENDPOINT_LABELS.contains(&(name, value)))
         }
         "pods" => {
-            owners.iter().filter(|it| it.controller).any(|it| match (&*it.api_version, &*it.kind) {
+            let mut controllers = owners.iter().filter(|owner| owner.controller);
+            controllers.any(|owner| match (&*owner.api_version, &*owner.kind) {
                 ("batch/v1", "Job") => {
                     !matches!(pod_phase(value).as_deref(), Some("Succeeded" | "Failed"))
                 }
@@ -206,6 +207,7 @@ pub(crate) fn resource_in_namespace<'a>(key: &'a [u8], namespace: &str) -> Optio
     if first == "namespaces" {
         return (rest == namespace).then_some(first);
     }
+
     // The keys of services and of other API groups have one more path segment.
     let has_group = first.contains('.') || first == "services";
     let (second, rest) = if has_group { rest.split_once('/')? } else { ("", rest) };

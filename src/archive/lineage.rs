@@ -55,7 +55,7 @@ pub(crate) enum HistoryRelation {
 /// Returns the facts that identify a member's history, as of a revision that it has applied.
 pub(crate) fn member_lineage(replica: &Replica, revision: i64) -> Lineage {
     replica.complete_history();
-    let history = replica.history().map(|it| vec![it.revision, it.checksum, it.run]);
+    let history = replica.history().map(|own| vec![own.revision, own.checksum, own.run]);
     Lineage {
         cluster: replica.identity().cluster.0,
         history: history.unwrap_or_default(),
@@ -71,8 +71,8 @@ pub(crate) fn member_lineage(replica: &Replica, revision: i64) -> Lineage {
 fn recent_revision_checksums(reader: &Reader, last: i64) -> BTreeMap<i64, u64> {
     let checksum = |revision: i64| {
         let history = reader.history(&all_keys_range(), ids::Revision(revision), 1).ok()?;
-        let changes = history.changes.iter().filter(|it| it.revision.0 == revision);
-        let puts = changes.flat_map(|it| &it.events).filter(|event| !event.deleted);
+        let changes = history.changes.iter().filter(|change| change.revision.0 == revision);
+        let puts = changes.flat_map(|change| &change.events).filter(|event| !event.deleted);
         let hash = puts.fold(Sha256::new(), |hash, put| hash.chain_update(put.kv.encode_to_vec()));
         Some((revision, u64::from_be_bytes(*hash.finalize().first_chunk()?)))
     };
@@ -93,25 +93,27 @@ pub(crate) fn compare_with_lineage(
         _ => None,
     };
     let histories = history(&own.history).zip(history(&archived.history));
+
     let differs = |(revision, sum)| own.checksums.get(revision).is_some_and(|own| own != sum);
     let is_same_run = histories.is_some_and(|(own, archived)| own.run != 0 && own == archived);
     let is_older = replica.reader().revision() < revision;
     let has_others = archived.checksums.iter().any(differs);
     // A restore that can keep the ids leaves a row without a key where it raises the revision.
     let is_raised = replica.reader().versions(b"", 1).iter().any(|(at, _)| revision < at.0);
+
     // Unless `run` matches, this may be another cluster with the same flags, or a restore.
     let is_unproven = match (history(&own.history), history(&archived.history)) {
         (None, None) => is_raised,
         (Some(own), None) if own.revision > 0 => true,
         _ => !is_same_run && (is_older || has_others || is_raised),
     };
+
     let has_removed = |id: &u64| archived.removed.contains(id) && !own.removed.contains(id);
     let is_kin =
         is_same_run || own.cluster == archived.cluster || archived.voters.contains(&member);
-    if !is_kin
-        || is_unproven
-        || histories.is_some_and(|(own, archived)| own.conflicts_with(archived))
-    {
+    let conflicts = histories.is_some_and(|(own, archived)| own.conflicts_with(archived));
+
+    if !is_kin || is_unproven || conflicts {
         HistoryRelation::Foreign
     } else if own.voters.iter().chain([&member]).any(has_removed) {
         HistoryRelation::Diverged("that cluster has removed members of this one")
@@ -138,25 +140,33 @@ fn compare_with_timeline(
     let is_own = timeline.name.ends_with(&own_timeline_name(replica, 0)[4..]);
     let Some(tip) = timeline.newest_upload().cloned() else {
         // The timeline has no data yet: another member has just begun it.
-        let origin = timeline.origin.as_ref().filter(|_| is_own).map(|it| archive.read_object(it));
-        let origin = match origin.transpose() {
+        if !is_own {
+            return Ok(HistoryRelation::Foreign);
+        }
+        let origin = timeline.origin.as_ref().map(|origin| archive.read_object(origin));
+        let lineage = match origin.transpose() {
             Err(why) if why.fault == Fault::Damaged => None,
-            read => read?.and_then(|it| it.lineage),
+            read => read?.and_then(|origin| origin.lineage),
         };
-        let is_own = is_own
-            && origin.is_none_or(|it| {
-                compare_with_lineage(replica, &it, replica.reader().revision())
-                    == HistoryRelation::Same
-            });
-        return Ok(if is_own { HistoryRelation::Same } else { HistoryRelation::Foreign });
+        let is_same = lineage.is_none_or(|lineage| {
+            compare_with_lineage(replica, &lineage, replica.reader().revision())
+                == HistoryRelation::Same
+        });
+        return Ok(if is_same { HistoryRelation::Same } else { HistoryRelation::Foreign });
     };
+
     let mut reader = archive.clone();
     if !tip.name.is_encrypted {
         reader.settings.key = Key::None;
     }
+
+    // If the newest upload is damaged, the last base's state object has a lineage too.
     let has_all = replica.reader().revision() >= tip.name.to;
-    let state =
-        timeline.objects_of_kind(ObjectKind::State).next_back().filter(|it| **it != tip).cloned();
+    let state = timeline
+        .objects_of_kind(ObjectKind::State)
+        .next_back()
+        .filter(|state| **state != tip)
+        .cloned();
     for Entry { name, bytes } in [Some(tip.clone()), state].into_iter().flatten() {
         let lineage = match reader.read_object(&Entry { name: name.clone(), bytes }) {
             Ok(object) => object.lineage.unwrap_or_default(),
@@ -176,6 +186,7 @@ fn compare_with_timeline(
             relation => relation,
         });
     }
+
     let may_continue = is_own && has_all && replica.status().applied.0 >= tip.name.index;
     Ok(if may_continue {
         HistoryRelation::Continues("the last one cannot be read")
@@ -192,12 +203,15 @@ fn compare_with_timeline(
 pub(crate) fn choose_timeline(
     archive: &Archive,
     replica: &Replica,
-    (all, cause): (&[Timeline], Option<NewTimelineReason>),
+    all: &[Timeline],
+    cause: Option<NewTimelineReason>,
     scratch: &Scratch,
 ) -> Result<Timeline> {
+    // After a fork, the new timeline continues none of the others.
+    let candidates = if cause == Some(NewTimelineReason::Forked) { &[] } else { all };
     let mut kin = Vec::new();
     let mut locked = None;
-    for timeline in all.iter().filter(|_| cause != Some(NewTimelineReason::Forked)) {
+    for timeline in candidates {
         let mut timeline = timeline.clone();
         let is_last = all.last().is_some_and(|last| last.name == timeline.name);
         match compare_with_timeline(archive, replica, &mut timeline) {
@@ -211,6 +225,7 @@ pub(crate) fn choose_timeline(
             Err(error) => return Err(error),
         }
     }
+
     // After a compaction, a copy's timeline may match too. The member's own has the highest
     // revision.
     let best = kin.iter().max_by_key(|(relation, timeline)| {
@@ -218,6 +233,7 @@ pub(crate) fn choose_timeline(
             (*relation == HistoryRelation::Same, matches!(relation, HistoryRelation::Continues(_)));
         (fit, timeline.newest_upload().map(|tip| tip.name.to))
     });
+
     let (parent, why) = match (cause, best, all.last()) {
         (None, Some((HistoryRelation::Same, own)), _) => return Ok(own.clone()),
         // A later timeline with another key may be the member's own.
@@ -231,7 +247,7 @@ pub(crate) fn choose_timeline(
         (_, Some((HistoryRelation::Continues(how), old)), _) => (Some(old), *how),
         (_, Some((HistoryRelation::Diverged(how), _)), _) => (None, *how),
         (.., None) => (None, "the archive is empty"),
-        (.., Some(last)) if replica.history().is_some_and(|it| it.revision == 0) => {
+        (.., Some(last)) if replica.history().is_some_and(|own| own.revision == 0) => {
             return Err(locked.unwrap_or_else(|| foreign_archive_error(archive, last)));
         }
         _ => match (find_restore_source_timeline(archive, replica, all, scratch)?, locked) {
@@ -240,19 +256,20 @@ pub(crate) fn choose_timeline(
             (parent, _) => (parent, "it was restored"),
         },
     };
-    let last =
-        all.iter().filter_map(|it| parse_timeline_name(&it.name)).map(|(number, _)| number).max();
+
+    let last = all
+        .iter()
+        .filter_map(|timeline| parse_timeline_name(&timeline.name))
+        .map(|(number, _)| number)
+        .max();
     let mut own = Timeline::new(own_timeline_name(replica, last.unwrap_or(0) + 1));
     let end = parent.and_then(Timeline::newest_upload).map_or(1, |tip| tip.name.to);
-    own.marks.insert(archive.new_object_name(
-        &own.name,
-        ObjectKind::Origin,
-        end,
-        parent.map_or(0, Timeline::number),
-    ));
+    let parent_number = parent.map_or(0, Timeline::number);
+    own.marks.insert(archive.new_object_name(&own.name, ObjectKind::Origin, end, parent_number));
+
     let event = "archive_timeline";
     let timeline = &*own.name;
-    let continues = parent.map(|it| &*it.name);
+    let continues = parent.map(|parent| &*parent.name);
     tracing::info!(event, timeline, continues, why, "the archive begins a timeline");
     Ok(own)
 }
@@ -277,9 +294,10 @@ fn find_restore_source_timeline<'a>(
     all: &'a [Timeline],
     scratch: &Scratch,
 ) -> Result<Option<&'a Timeline>> {
-    let restored = replica.history().and_then(|it| i64::try_from(it.revision).ok());
+    let restored = replica.history().and_then(|own| i64::try_from(own.revision).ok());
     let highest = all.iter().map(Timeline::highest_known_revision).max().unwrap_or(0);
     let bound = restored.unwrap_or(highest);
+
     let mut last = KeyValue::default();
     scan_store(replica.reader(), &all_keys_range(), 0, &mut |kv| {
         if (last.mod_revision..=bound).contains(&kv.mod_revision) {
@@ -287,18 +305,19 @@ fn find_restore_source_timeline<'a>(
         }
         archive.check_not_cancelled()
     })?;
-    let holds = |name: &Name| name.contains_revision(last.mod_revision);
-    let has_write = |timeline: &Timeline| match timeline.entries.iter().find(|it| holds(&it.name)) {
+
+    let holds = |entry: &&Entry| entry.name.contains_revision(last.mod_revision);
+    let has_write = |timeline: &Timeline| match timeline.entries.iter().find(holds) {
         Some(changes) => {
-            Ok(archive.read_object(changes)?.revisions.iter().any(|it| it.keys.contains(&last)))
+            let revisions = archive.read_object(changes)?.revisions;
+            Ok(revisions.iter().any(|revision| revision.keys.contains(&last)))
         }
         // A base has the writes of earlier timelines too.
         None if all.len() > 1 => Ok(false),
         None => {
             let base = timeline.complete_bases().find(|base| base.name.to >= last.mod_revision);
             let Some(base) = base else { return Ok(false) };
-            let replay =
-                Replay::download_base(archive, timeline, (base.name.to, i64::MAX), scratch)?;
+            let replay = Replay::download_base(archive, timeline, base.name.to, i64::MAX, scratch)?;
             let row = last.encode_to_vec();
             let mut is_found = false;
             replay.scan_base(&mut |_, _, value| {
@@ -308,9 +327,10 @@ fn find_restore_source_timeline<'a>(
             Ok(is_found)
         }
     };
+
     for timeline in archive.list(ListingDepth::Revision(last.mod_revision))?.iter().rev() {
         match has_write(timeline) {
-            Ok(true) => return Ok(all.iter().find(|it| it.name == timeline.name)),
+            Ok(true) => return Ok(all.iter().find(|known| known.name == timeline.name)),
             Err(why @ Error { fault: Fault::Unreachable | Fault::Interrupted, .. }) => {
                 return Err(why);
             }

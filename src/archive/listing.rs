@@ -40,12 +40,14 @@ impl Archive {
         let mut skip = |page: &[Entry]| {
             let names = page.iter().map(|entry| &entry.name).filter(|name| !name.is_marker());
             bases.extend(names.filter(|name| name.kind == ObjectKind::Base).cloned());
+
             let first = &page.first()?.name;
             let last = &page.last()?.name;
             let Name { timeline, from, to, .. } = last;
             if reach == ListingDepth::All || last.kind != ObjectKind::Changes || last.is_marker() {
                 return None;
             }
+
             bases.retain(|base| base.timeline == *timeline);
             // An object may begin before the base that it follows, so one more base is listed.
             let needed = &bases[..count_bases_older_than(&bases, reach)];
@@ -60,8 +62,11 @@ impl Archive {
             *known = floor.max(*known);
             Some(format!("{timeline}/changes-{text}"))
         };
+
         let mut all = Timeline::group_by_timeline(self.storage.list(&mut skip)?);
-        all.iter_mut().for_each(|it| it.listed_after = floors.get(&it.name).copied());
+        for timeline in &mut all {
+            timeline.listed_after = floors.get(&timeline.name).copied();
+        }
         Ok(all)
     }
 }

@@ -37,10 +37,13 @@ impl Moment {
         if let Some(age) = parse_age_millis(text.strip_suffix("ago").unwrap_or(text).trim()) {
             return Ok(Moment::Time((now.timestamp().as_millisecond() - age).max(0)));
         }
-        let with_offset = text.strip_suffix(" UTC").map_or(text.to_owned(), |it| format!("{it}Z"));
+
+        let with_offset =
+            text.strip_suffix(" UTC").map_or(text.to_owned(), |time| format!("{time}Z"));
         if let Ok(time) = with_offset.parse::<Timestamp>() {
             return Ok(Moment::Time(time.as_millisecond()));
         }
+
         let local = parse_local_time(text, now)
             .ok_or_else(|| format!("this is no time: {TIME_FORMATS_HINT}"))?;
         let zoned = now.time_zone().to_ambiguous_zoned_datetime(local).unambiguous().ok().ok_or(
@@ -54,25 +57,32 @@ impl Moment {
 /// Parses an age such as `90s`, `2h` or `1d12h` into milliseconds.
 fn parse_age_millis(text: &str) -> Option<i64> {
     // Without a unit, `14:02:00` is a time of the day.
-    let age = parse_duration(text).filter(|_| text.ends_with(char::is_alphabetic))?;
+    if !text.ends_with(char::is_alphabetic) {
+        return None;
+    }
+    let age = parse_duration(text)?;
     age.as_millis().try_into().ok()
 }
 
 /// Parses a local date and time. The year or the date may be omitted, as in kat's own output.
 fn parse_local_time(text: &str, now: &ZonedDateTime) -> Option<DateTime> {
     // The parser would drop an offset, and the name of a time zone.
-    let clock = text.rsplit([' ', 'T']).next().filter(|_| text.contains(':'));
+    let clock = if text.contains(':') { text.rsplit([' ', 'T']).next() } else { None };
     if text.contains('[') || clock.is_some_and(|clock| clock.contains(['+', '-', 'Z', 'z'])) {
         return None;
     }
+
     let in_year = |year: i16| format!("{year}-{text}").parse::<DateTime>().ok();
     let without_year = || {
         let this_year = in_year(now.year()).filter(|time| time.date() <= now.date());
         this_year.or_else(|| in_year(now.year() - 1))
     };
     let today = || {
-        let time = text.parse::<Time>().or_else(|_| format!("0{text}").parse()).ok();
-        time.filter(|_| clock == Some(text)).map(|time| now.date().to_datetime(time))
+        if clock != Some(text) {
+            return None;
+        }
+        let time = text.parse::<Time>().or_else(|_| format!("0{text}").parse()).ok()?;
+        Some(now.date().to_datetime(time))
     };
     today().or_else(|| text.parse().ok()).or_else(without_year)
 }

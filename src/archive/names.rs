@@ -100,26 +100,38 @@ impl Name {
     /// Parses an object's name. Returns `None` for any file that is not an archive object.
     pub fn parse(text: &str) -> Option<Name> {
         let (timeline, file) =
-            text.split_once('/').filter(|(it, _)| parse_timeline_name(it).is_some())?;
+            text.split_once('/').filter(|(timeline, _)| parse_timeline_name(timeline).is_some())?;
         let is_damage = file.starts_with(DAMAGE_MARKER_PREFIX);
         let file = file.trim_start_matches(DAMAGE_MARKER_PREFIX);
+
         let mut parts = file.split_inclusive('Z').next()?.split('-');
         let word = parts.next()?;
         let (kind, _) = OBJECT_KIND_NAMES.into_iter().find(|(_, name)| *name == word)?;
         let mut revision =
-            || parts.next()?.parse().ok().filter(|it| (1..REVISION_MAX).contains(it));
+            || parts.next()?.parse().ok().filter(|number| (1..REVISION_MAX).contains(number));
         let from = if kind == ObjectKind::Changes { Some(revision()?) } else { None };
         let to = revision()?;
         let from = from.unwrap_or(to + 1);
+
         let index = parts.next()?.parse().ok()?;
         let time = DateTime::strptime(NAME_TIME_FORMAT, parts.next()?)
             .ok()?
             .to_zoned_datetime(TimeZone::UTC)
             .ok()?;
         let time = time.timestamp().as_millisecond();
+
         let is_encrypted = text.ends_with(".age");
-        let timeline = timeline.into();
-        let name = Name { timeline, to, index, time, kind, from, is_encrypted, is_damage };
+        let name = Name {
+            timeline: timeline.into(),
+            to,
+            index,
+            time,
+            kind,
+            from,
+            is_encrypted,
+            is_damage,
+        };
+        // Formatting the name again checks the parts that were not parsed, such as the suffix.
         (from <= to + 1 && name.to_string() == text).then_some(name)
     }
 

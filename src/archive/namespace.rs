@@ -86,21 +86,29 @@ impl ExpectedObjects {
             let request = RangeRequest { key: old.key.clone(), revision, ..Default::default() };
             reader.range(&request).ok()?.kvs.pop()
         };
+
         let resource = resource_in_namespace(&old.key, &self.namespace).unwrap_or_default();
         let is_readable = ObjectMetadata::parse(&old.value).is_some();
         let Some(now) = get(0) else {
             // An encrypted EndpointSlice may be a controller's, and is deleted with its pods.
             return (is_readable || resource != "endpointslices").then_some("deleted");
         };
+
         // An updated, encrypted object is recognised by its first value, if the store has that.
         let is_updated = || {
             now.version > 1 && get(now.create_revision).is_none_or(|first| first.value == old.value)
         };
         let is_fine = is_same_object(old, &now)
-            || !is_readable && is_updated()
+            || (!is_readable && is_updated())
             || REPLACEABLE_RESOURCES.contains(&resource)
-            || resource == "configmaps" && old.key.ends_with(b"/kube-root-ca.crt");
-        if is_terminating(&now) { Some("terminating") } else { (!is_fine).then_some("replaced") }
+            || (resource == "configmaps" && old.key.ends_with(b"/kube-root-ca.crt"));
+        if is_terminating(&now) {
+            Some("terminating")
+        } else if is_fine {
+            None
+        } else {
+            Some("replaced")
+        }
     }
 }
 
@@ -114,49 +122,46 @@ impl UndoPlanner<'_> {
         if name.is_empty() || !name.chars().all(is_plain) {
             return Err(Fault::Usage.error("this is no name of a namespace", "use a-z, 0-9 and -"));
         }
+
         let own = parse_key_range(&format!("{REGISTRY_KEY_PREFIX}namespaces/{name}"), false);
         let current = self.past.range_at_revision(&own, self.now, &|_| true)?.remove(&own.from);
         if current.as_ref().is_some_and(is_terminating) {
             let fix = "wait until it is gone; its controller would delete the objects again";
             return Err(Fault::Unsafe.error(format!("namespace {name} is still terminating"), fix));
         }
+
         let last = current.as_ref().map_or(self.now, |kv| kv.create_revision);
         let ended = self.namespace_deletion_revision(&own, name, last)?;
         let to = self.revision_before_deletion(&own, name, to, ended)?;
-        let mut objects = self.past.range_at_revision(
-            &parse_key_range(REGISTRY_KEY_PREFIX, true),
-            to,
-            &|key| resource_in_namespace(key, name).is_some(),
-        )?;
+        let registry = parse_key_range(REGISTRY_KEY_PREFIX, true);
+        let is_inside = |key: &[u8]| resource_in_namespace(key, name).is_some();
+        let mut objects = self.past.range_at_revision(&registry, to, &is_inside)?;
         let old = objects.get(&own.from).ok_or_else(|| unknown_prior_state_error(name))?;
         if !current.is_none_or(|current| is_same_object(old, &current)) {
             let fix = format!("wait until it is gone, or delete the new one; then add --to {to}");
             return Err(Fault::Unsafe.error(format!("namespace {name} was created again"), fix));
         }
-        self.note_recent_deletions(
-            name,
-            (old.create_revision.max(to - RECENT_DELETION_REVISIONS), to),
-        );
+
+        let recent = old.create_revision.max(to - RECENT_DELETION_REVISIONS);
+        self.note_recent_deletions(name, (recent, to));
         self.skip_recreated_objects(&mut objects, name);
-        self.plan_steps_for_keys(
-            &keys_in_restore_order(&objects, name),
-            &mut objects,
-            (to, ended),
-        )?;
+        let keys = keys_in_restore_order(&objects, name);
+        self.plan_steps_for_keys(&keys, &mut objects, to, ended)?;
+
         let report = &mut self.report;
         for resource in self.steps.iter().filter_map(|step| resource_in_namespace(&step.key, name))
         {
             *report.resources.entry(resource.to_owned()).or_default() += 1;
         }
-        let notes = NOTES_BY_RESOURCE
-            .iter()
-            .filter(|(resource, _)| report.resources.contains_key(*resource));
-        report.notes.extend(
-            notes
-                .map(|(_, note)| *note)
-                .chain([EXTERNAL_DATA_NOTE, RESTART_CONTROLLER_MANAGER_NOTE])
-                .map(str::to_owned),
-        );
+        for (resource, note) in NOTES_BY_RESOURCE {
+            if report.resources.contains_key(resource) {
+                report.notes.push(note.to_owned());
+            }
+        }
+        report.notes.push(EXTERNAL_DATA_NOTE.to_owned());
+        report.notes.push(RESTART_CONTROLLER_MANAGER_NOTE.to_owned());
+
+        // An undo skips keys with a lease, so those are not expected.
         objects.retain(|_, kv| kv.lease == 0);
         Ok(ExpectedObjects { namespace: name.to_owned(), objects })
     }
@@ -164,10 +169,14 @@ impl UndoPlanner<'_> {
     /// Returns the last revision up to `last` that deleted the namespace's own key.
     fn namespace_deletion_revision(&self, own: &KeyRange, name: &str, last: i64) -> Result<i64> {
         let mut ended = None;
-        self.past.visit_revisions_newest_first(own, (0, last), &mut |it, _| {
-            ended = it.keys.last().filter(|kv| kv.version == 0).map(|_| it.revision);
-            if ended.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        self.past.visit_revisions_newest_first(own, (0, last), &mut |revision, _| {
+            if revision.keys.last().is_some_and(|kv| kv.version == 0) {
+                ended = Some(revision.revision);
+                return ControlFlow::Break(());
+            }
+            ControlFlow::Continue(())
         })?;
+
         let what = format!("neither the store nor an archive has a deletion of namespace {name}");
         let fix = format!(
             "check the name with: kat-agent history {REGISTRY_KEY_PREFIX}namespaces/ --prefix"
@@ -186,10 +195,9 @@ impl UndoPlanner<'_> {
     ) -> Result<i64> {
         let last = to.map_or(Ok(ended), |to| self.revision_at(to))?.min(ended - 1);
         let mut values = self.past.values_at_revision(&[(own.from.clone(), ())].into(), last)?;
-        match self
-            .rewind_terminating_objects(std::slice::from_ref(&own.from), &mut values)?
-            .remove(&own.from)
-        {
+        let mut began =
+            self.rewind_terminating_objects(std::slice::from_ref(&own.from), &mut values)?;
+        match began.remove(&own.from) {
             Some(began) => Ok(began - 1),
             None if to.is_some() && !values.values().any(is_terminating) => Ok(last),
             None => Err(unknown_prior_state_error(name)),
@@ -201,16 +209,16 @@ impl UndoPlanner<'_> {
     fn skip_recreated_objects(&mut self, objects: &mut KeyValueMap, name: &str) {
         let mut left = BTreeSet::new();
         let mut dependents = Vec::new();
+
+        // Leaving an object out can orphan its dependents, so each round follows one more level.
         for _ in 0..OWNER_DEPTH_MAX {
             let count = objects.len();
             objects.retain(|key, kv| {
                 let ObjectMetadata { uid, owners, .. } =
                     ObjectMetadata::parse(&kv.value).unwrap_or_default();
-                if !is_recreated_by_controller(
-                    resource_in_namespace(key, name).unwrap_or_default(),
-                    &kv.value,
-                ) {
-                    if owners.is_empty() || !owners.iter().all(|it| left.contains(&it.uid)) {
+                let resource = resource_in_namespace(key, name).unwrap_or_default();
+                if !is_recreated_by_controller(resource, &kv.value) {
+                    if owners.is_empty() || !owners.iter().all(|owner| left.contains(&owner.uid)) {
                         return true;
                     }
                     dependents.push(key_text(key));
@@ -223,6 +231,7 @@ impl UndoPlanner<'_> {
                 break;
             }
         }
+
         if !dependents.is_empty() {
             let note = "Left out, because their owners are created anew, with other UIDs";
             self.report.notes.push(format!("{note}: {}.", join_with_limit(dependents.into_iter())));
@@ -232,46 +241,57 @@ impl UndoPlanner<'_> {
     /// Adds a note if the namespace had more objects shortly before its deletion, with that
     /// revision: `helm uninstall` and `kubectl delete -f` delete objects before their namespace.
     fn note_recent_deletions(&mut self, name: &str, revisions: (i64, i64)) {
+        /// The creation or deletion of an object.
+        struct Change {
+            revision: i64,
+            key: String,
+            is_deletion: bool,
+        }
+
+        let registry = parse_key_range(REGISTRY_KEY_PREFIX, true);
         let mut changes = Vec::new();
         let mut matters = BTreeMap::new();
-        let read = self.past.visit_revisions_newest_first(
-            &parse_key_range(REGISTRY_KEY_PREFIX, true),
-            revisions,
-            &mut |it, _| {
-                for kv in &it.keys {
-                    let Some(resource) = resource_in_namespace(&kv.key, name) else { continue };
-                    let key = key_text(&kv.key);
-                    // A deletion has no value, so judge by the resource until an older write is
-                    // found.
-                    let is_routine = match kv.version {
-                        0 => ["events", "pods", "endpointslices"].contains(&resource),
-                        _ => is_recreated_by_controller(resource, &kv.value),
-                    };
-                    changes.extend(
-                        (kv.version <= 1).then(|| (it.revision, key.clone(), kv.version == 0)),
-                    );
-                    matters.insert(key, !is_routine);
+        let read = self.past.visit_revisions_newest_first(&registry, revisions, &mut |found, _| {
+            for kv in &found.keys {
+                let Some(resource) = resource_in_namespace(&kv.key, name) else { continue };
+                let key = key_text(&kv.key);
+                // A deletion has no value, so judge by the resource until an older write is found.
+                let is_routine = match kv.version {
+                    0 => ["events", "pods", "endpointslices"].contains(&resource),
+                    _ => is_recreated_by_controller(resource, &kv.value),
+                };
+                if kv.version <= 1 {
+                    changes.push(Change {
+                        revision: found.revision,
+                        key: key.clone(),
+                        is_deletion: kv.version == 0,
+                    });
                 }
-                ControlFlow::Continue(())
-            },
-        );
+                matters.insert(key, !is_routine);
+            }
+            ControlFlow::Continue(())
+        });
         if let Err(why) = read {
             self.report.notes.push(format!("Earlier deletions in it are not known: {why}."));
         }
-        changes.retain(|(_, key, _)| matters[key]);
+        changes.retain(|change| matters[&change.key]);
+
+        // Going backwards, find the revision before which the namespace had the most objects.
         let mut surplus = 0;
         let mut most = 0;
         let mut first = i64::MAX;
-        for (revision, _, is_deletion) in &changes {
-            surplus += if *is_deletion { 1 } else { -1 };
+        for change in &changes {
+            surplus += if change.is_deletion { 1 } else { -1 };
             if most < surplus {
-                (most, first) = (surplus, *revision);
+                most = surplus;
+                first = change.revision;
             }
         }
+
         // The oldest change of each key counts.
-        let since = changes.into_iter().take_while(|(revision, ..)| first <= *revision);
+        let since = changes.into_iter().take_while(|change| first <= change.revision);
         let mut deleted: BTreeMap<_, _> =
-            since.map(|(_, key, is_deletion)| (key, is_deletion)).collect();
+            since.map(|change| (change.key, change.is_deletion)).collect();
         deleted.retain(|_, is_deletion| *is_deletion);
         if !deleted.is_empty() {
             let keys = join_with_limit(deleted.into_keys());
@@ -286,6 +306,7 @@ impl UndoPlanner<'_> {
 
 /// Returns the keys of a namespace in the order in which they are restored.
 fn keys_in_restore_order(objects: &KeyValueMap, namespace: &str) -> Vec<Bytes> {
+    // An object's place sorts by its rank, then its creation, then its depth below its owners.
     let mut places = Vec::new();
     let mut owners = Vec::new();
     let mut by_uid = BTreeMap::new();
@@ -302,6 +323,7 @@ fn keys_in_restore_order(objects: &KeyValueMap, namespace: &str) -> Vec<Bytes> {
             unreadable.entry(name).or_default().push((resource, at));
         }
     }
+
     // An encrypted owner shows only its key, which has the plural of its kind.
     let find = |OwnerReference { uid, kind, name, .. }: &OwnerReference| {
         let kind = kind.to_lowercase();
@@ -310,10 +332,13 @@ fn keys_in_restore_order(objects: &KeyValueMap, namespace: &str) -> Vec<Bytes> {
         by_uid.get(uid).or(found.map(|(_, at)| at)).copied()
     };
     let edges: Vec<_> = owners.iter().filter_map(|(at, owner)| Some((*at, find(owner)?))).collect();
+
+    // An object must follow its owners. Each round moves it past one more level of them.
     for (object, owner) in (0..OWNER_DEPTH_MAX).flat_map(|_| &edges) {
         let (stage, revision, depth) = places[*owner];
         places[*object] = places[*object].max((stage, revision, depth + 1));
     }
+
     let mut keys: Vec<_> = places.into_iter().zip(objects.keys().cloned()).collect();
     keys.sort_unstable();
     keys.into_iter().map(|(_, key)| key).collect()
@@ -335,7 +360,7 @@ fn restore_rank(resource: &str, is_readable: bool) -> u8 {
 /// encrypted object has no readable UID.
 fn is_same_object(old: &KeyValue, new: &KeyValue) -> bool {
     let uid = |kv: &KeyValue| {
-        ObjectMetadata::parse(&kv.value).map(|it| it.uid).filter(|it| !it.is_empty())
+        ObjectMetadata::parse(&kv.value).map(|metadata| metadata.uid).filter(|uid| !uid.is_empty())
     };
     old.value == new.value || uid(old).is_some_and(|old| Some(old) == uid(new))
 }

@@ -68,6 +68,7 @@ impl Archive {
     pub fn open_as(settings: &Settings, role: Role, stop: CancellationToken) -> Result<Archive> {
         Codec::of(&settings.key)?;
         let reserve = Arc::new(AtomicU64::new(0));
+
         let storage: Arc<dyn Storage> = match &settings.location {
             Location::Local => {
                 let what = "a local archive is in a data directory, and none is known";
@@ -77,19 +78,17 @@ impl Archive {
                 Arc::new(DirectoryStorage::new(path.clone(), Arc::clone(&reserve)))
             }
             #[cfg(feature = "full")]
-            Location::Bucket { name, prefix } => {
-                let credentials = &settings.credentials;
-                let stop = stop.clone();
-                Arc::new(crate::bucket::BucketStorage::new(
-                    (name, prefix),
-                    credentials,
-                    role,
-                    stop,
-                )?)
-            }
+            Location::Bucket { name, prefix } => Arc::new(crate::bucket::BucketStorage::new(
+                name,
+                prefix,
+                &settings.credentials,
+                role,
+                stop.clone(),
+            )?),
             #[cfg(not(feature = "full"))]
             Location::Bucket { .. } => return Err(crate::codec::absent()),
         };
+
         Ok(Archive {
             settings: settings.clone(),
             storage,
@@ -119,7 +118,10 @@ impl Archive {
     /// # Errors
     /// Fails if the key is wrong, or if the archive cannot be read.
     pub fn check_access(&self, timeline: &Timeline) -> Result<()> {
-        timeline.newest_upload().map_or(Ok(()), |tip| self.read_object(tip).map(drop))
+        if let Some(tip) = timeline.newest_upload() {
+            self.read_object(tip)?;
+        }
+        Ok(())
     }
 
     /// Checks that the start of an object can be read, and that the archive key decrypts it.
@@ -203,9 +205,12 @@ impl Archive {
             hash.update(&chunk);
             sink.write_all(&chunk)
         });
-        fill(&mut chunks).and_then(|()| chunks.flush())?;
+        fill(&mut chunks)?;
+        chunks.flush()?;
+
         let hash = Bytes::copy_from_slice(&hash.finish());
-        sink.write_all(&hash).map(|()| hash)
+        sink.write_all(&hash)?;
+        Ok(hash)
     }
 
     fn encode_and_upload(
@@ -218,6 +223,9 @@ impl Archive {
         let encoded = codec.encode(&mut upload, fill);
         let place = &self.settings.location;
         encoded.map_err(|why| Error::io(format_args!("write to the archive {place}"), &why))?;
+
+        // The object exists only after `finish`, so an error above leaves nothing for a reader
+        // to find.
         Ok(Entry { name, bytes: upload.finish()? })
     }
 
@@ -239,6 +247,7 @@ impl Archive {
     ) -> Result<()> {
         let codec = Codec::of(&self.settings.key)?;
         while !entries.is_empty() {
+            // A batch has at least one object, whatever its size.
             let mut bytes = 0_u64;
             let fits = |entry: &&&Entry| {
                 bytes = bytes.saturating_add(entry.bytes);
@@ -250,23 +259,23 @@ impl Archive {
                 return Err(Error::damaged_object(&batch[0].name, "it is too large")
                     .with_unreadable_object(&batch[0].name));
             }
+
             let mut fetched = match self.storage.read_all(batch) {
                 // One object of the batch is gone, but may not be needed: fetch them one by one.
                 Err(why) if why.fault == Fault::Damaged => Vec::new().into_iter(),
                 fetched => fetched?.into_iter(),
             };
+
             for entry in batch {
                 self.check_not_cancelled()?;
-                let alone = || Ok(self.storage.read_all(&[entry])?.concat().into());
-                let object = fetched.next().map_or_else(alone, Ok);
-                let object = object.and_then(|bytes| decode_object(&codec, &entry.name, &bytes));
+                let bytes = match fetched.next() {
+                    Some(bytes) => Ok(bytes),
+                    None => self.storage.read_all(&[entry]).map(|alone| alone.concat().into()),
+                };
+                let object = bytes.and_then(|bytes| decode_object(&codec, &entry.name, &bytes));
                 self.progress[1].fetch_add(entry.bytes, Ordering::Relaxed);
-                if visit(
-                    &entry.name,
-                    object.map_err(|why| why.with_unreadable_object(&entry.name))?,
-                )?
-                .is_break()
-                {
+                let object = object.map_err(|why| why.with_unreadable_object(&entry.name))?;
+                if visit(&entry.name, object)?.is_break() {
                     return Ok(());
                 }
             }
@@ -297,6 +306,7 @@ impl Archive {
     ) -> Result<()> {
         let source = CountingReader(self.storage.open(base)?, &self.progress[1]);
         let mut source = codec.decode(&base.name, Box::new(source))?;
+
         let mut buffer = vec![0; 256 << 10];
         let mut tail = Vec::new();
         loop {
@@ -304,13 +314,12 @@ impl Archive {
             let count =
                 source.read(&mut buffer).map_err(|why| object_read_error(&base.name, &why))?;
             if count == 0 {
-                let is_named = tail == state.base_sha256;
-                return if is_named {
-                    Ok(())
-                } else {
-                    Err(Error::damaged_object(&base.name, WRONG_CONTENT_REASON))
-                };
+                if tail != state.base_sha256 {
+                    return Err(Error::damaged_object(&base.name, WRONG_CONTENT_REASON));
+                }
+                return Ok(());
             }
+
             sink.write_all(&buffer[..count]).map_err(|why| Error::io("copy a base", &why))?;
             tail.extend_from_slice(&buffer[count.saturating_sub(SHA256_BYTES)..count]);
             tail.drain(..tail.len().saturating_sub(SHA256_BYTES));
@@ -339,9 +348,11 @@ pub(crate) fn decode_object(codec: &Codec, name: &Name, bytes: &[u8]) -> Result<
 
 /// Decodes an object, and checks it against its name.
 pub(crate) fn parse_and_validate_object(name: &Name, plain: Bytes) -> Result<Object> {
+    // A field takes far more memory than its encoding, so the fields are counted before decoding.
     if count_protobuf_fields(&plain, &[]) > OBJECT_FIELDS_MAX {
         return Err(Error::damaged_object(name, "it is too large"));
     }
+
     let object = Object::decode(plain).map_err(|why| Error::damaged_object(name, why))?;
     if object.format > OBJECT_FORMAT_VERSION {
         let what = format!("a newer release of kat wrote the object {name}");
@@ -350,11 +361,12 @@ pub(crate) fn parse_and_validate_object(name: &Name, plain: Bytes) -> Result<Obj
     if object.name != name.to_string() {
         return Err(Error::damaged_object(name, WRONG_CONTENT_REASON));
     }
+
     let revisions = &object.revisions;
-    let mut keys = revisions.iter().flat_map(|it| &it.keys);
+    let mut keys = revisions.iter().flat_map(|revision| &revision.keys);
     let is_count = |count: &i64| (0..REVISION_MAX).contains(count);
     let is_valid = revisions.is_sorted_by(|a, b| a.revision < b.revision)
-        && revisions.iter().all(|it| (name.from..=name.to).contains(&it.revision))
+        && revisions.iter().all(|revision| name.contains_revision(revision.revision))
         && keys.all(|kv| [kv.create_revision, kv.mod_revision, kv.version].iter().all(is_count));
     if is_valid {
         Ok(object)

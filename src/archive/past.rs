@@ -15,7 +15,7 @@ use crate::choice::{RestoreTarget, has_revision};
 use crate::error::{Error, Fault, Result};
 use crate::listing::ListingDepth;
 use crate::moment::{CLOCK_TOLERANCE_MILLIS, Moment, now_millis, show_time};
-use crate::names::{Entry, ObjectKind};
+use crate::names::{Entry, Name, ObjectKind};
 use crate::objects::Archive;
 use crate::replay::{KeyAndLease, REVISION_KEY_BYTES, Replay};
 use crate::room::Scratch;
@@ -112,8 +112,15 @@ impl HistoryReader {
         scratch: Scratch,
         stop: CancellationToken,
     ) -> HistoryReader {
-        let (listed, problem, is_impatient) = Default::default();
-        HistoryReader { open, listed, problem, is_impatient, replica, scratch, stop }
+        HistoryReader {
+            open,
+            listed: RefCell::default(),
+            problem: RefCell::default(),
+            is_impatient: Cell::new(false),
+            replica,
+            scratch,
+            stop,
+        }
     }
 
     /// Creates a reader of an archive without its cluster, and lists the archive back to `reach`.
@@ -139,14 +146,19 @@ impl HistoryReader {
 
     pub(crate) fn newest_revision(&self) -> i64 {
         let archived = || Some(self.listed.borrow().as_ref()?.own.newest_upload()?.name.to);
-        self.replica.as_ref().map(|it| it.reader().revision()).or_else(archived).unwrap_or(0)
+        self.replica
+            .as_ref()
+            .map(|replica| replica.reader().revision())
+            .or_else(archived)
+            .unwrap_or(0)
     }
 
     /// Returns why the query ran without an archive, if it did.
     pub(crate) fn missing_archive_reason(&self) -> Option<String> {
-        let problem = self.problem.borrow();
-        let problem = problem.as_ref().map(|why| format!("The archive cannot be read ({why})"));
-        problem.or(self.open.is_none().then(|| "There is no archive".to_owned()))
+        if let Some(why) = &*self.problem.borrow() {
+            return Some(format!("The archive cannot be read ({why})"));
+        }
+        self.open.is_none().then(|| "There is no archive".to_owned())
     }
 
     fn check_not_cancelled(&self) -> Result<()> {
@@ -160,14 +172,16 @@ impl HistoryReader {
         reach: ListingDepth,
         is_needed: bool,
     ) -> Result<Option<Rc<ArchiveListing>>> {
-        let is_needed = is_needed && !self.is_impatient.get() || self.replica.is_none();
-        let Some(open) =
-            self.open.as_ref().filter(|_| is_needed || self.problem.borrow().is_none())
-        else {
+        let is_needed = (is_needed && !self.is_impatient.get()) || self.replica.is_none();
+        let Some(open) = &self.open else { return Ok(None) };
+        // An archive that has failed once is tried again only if the query needs it.
+        if !is_needed && self.problem.borrow().is_some() {
             return Ok(None);
-        };
+        }
+
         let known = self.listed.borrow().clone();
-        let reach = match (known.as_ref().map(|it| (&it.own, it.own.listed_after)), reach) {
+        let reach = match (known.as_ref().map(|known| (&known.own, known.own.listed_after)), reach)
+        {
             (None, _) => reach,
             // The member may have dropped revisions that were uploaded after the listing.
             (Some((own, _)), ListingDepth::Revision(at))
@@ -184,6 +198,7 @@ impl HistoryReader {
             }
             _ => ListingDepth::All,
         };
+
         let listed =
             self.tolerate_archive_error(open(reach, is_needed || known.is_some()), is_needed)?;
         self.listed.borrow_mut().clone_from(&listed.map(Rc::new));
@@ -194,10 +209,16 @@ impl HistoryReader {
     /// archive, records the error and returns `None`.
     fn tolerate_archive_error<T>(&self, outcome: Result<T>, is_needed: bool) -> Result<Option<T>> {
         self.check_not_cancelled()?;
-        if is_needed && !self.is_impatient.get() || self.replica.is_none() {
+        if (is_needed && !self.is_impatient.get()) || self.replica.is_none() {
             return outcome.map(Some);
         }
-        Ok(outcome.map_err(|why| self.problem.replace(Some(why))).ok())
+        match outcome {
+            Ok(value) => Ok(Some(value)),
+            Err(why) => {
+                self.problem.replace(Some(why));
+                Ok(None)
+            }
+        }
     }
 
     /// Visits the revisions within `bounds` that change a key range, the newest first. Returns the
@@ -216,62 +237,71 @@ impl HistoryReader {
     pub(crate) fn walk_revisions(
         &self,
         range: &KeyRange,
-        (first, mut next): (i64, i64),
+        bounds: (i64, i64),
         wants_times: bool,
         visit: &mut RevisionVisitor<'_>,
     ) -> Result<Vec<(i64, i64)>> {
+        let (first, mut next) = bounds;
+        // Revision 1 is the empty store.
         let first = first.max(2);
         let mut gaps = Vec::new();
         let mut lost = 0;
         let mut bad = BTreeSet::new();
         while next >= first {
             self.check_not_cancelled()?;
-            let journal = self.replica.as_ref().map(|it| (it.journal(), it.reader()));
-            let stored = journal.map_or(i64::MAX, |(it, reader)| it.oldest(reader)).max(lost + 1);
+
+            // The member has the revisions from `stored` on, and is the better source from
+            // `preferred` on.
+            let journal =
+                self.replica.as_ref().map(|replica| (replica.journal(), replica.reader()));
+            let stored =
+                journal.map_or(i64::MAX, |(journal, reader)| journal.oldest(reader)).max(lost + 1);
             let timed = journal.and_then(|(journal, _)| journal.oldest_time());
             let preferred =
                 if wants_times { stored.max(timed.unwrap_or(i64::MAX)) } else { stored };
-            let listed = match next < preferred {
-                true => self.listing_back_to(ListingDepth::Revision(next), next < stored)?,
-                false => None,
+
+            // `archived` is the last revision of the objects that begin at or before `next`.
+            let listed = if next < preferred {
+                self.listing_back_to(ListingDepth::Revision(next), next < stored)?
+            } else {
+                None
             };
-            let own = listed.as_ref().map(|it| &it.own);
-            let changes = own.into_iter().flat_map(|own| own.objects_of_kind(ObjectKind::Changes));
-            let changes =
-                changes.filter(|it| it.name.from <= it.name.to && !bad.contains(&it.name));
-            let mut objects: Vec<_> = changes.filter(|it| it.name.from <= next).collect();
-            objects.sort_by_key(|it| it.name.from);
+            let own = listed.as_ref().map(|listed| &listed.own);
+            let objects = own.map(|own| usable_changes(own, next, &bad)).unwrap_or_default();
+            let ends = objects.iter().map(|entry| entry.name.to);
             let archived =
-                objects.iter().map(|it| it.name.to).chain(own.and_then(|it| it.listed_after));
-            let archived = archived.fold(first - 1, i64::max);
-            let before = next;
-            let flow = match listed.as_ref().filter(|_| archived >= next) {
-                Some(listed) => {
+                ends.chain(own.and_then(|own| own.listed_after)).fold(first - 1, i64::max);
+
+            let flow = match &listed {
+                Some(listed) if archived >= next => {
                     let archive = &listed.archive;
-                    let revisions = (first, &mut next);
-                    let read = visit_archived_revisions(archive, &objects, range, revisions, visit);
+                    let read =
+                        visit_archived_revisions(archive, &objects, range, first, &mut next, visit);
+
                     // Damage that is already marked counts as a gap, as it does in the status.
                     let blamed = read.as_ref().err().and_then(|why| why.object.clone());
-                    let known =
-                        blamed.filter(|name| listed.own.marks.contains(&name.damage_marker()));
-                    let read = if known.is_some() {
-                        None
-                    } else {
-                        self.tolerate_archive_error(read, next < stored)?
-                    };
-                    bad.extend(known.map(|name| *name));
-                    read.unwrap_or(ControlFlow::Continue(()))
+                    if let Some(name) = blamed
+                        && listed.own.marks.contains(&name.damage_marker())
+                    {
+                        bad.insert(*name);
+                        continue;
+                    }
+                    let flow = self.tolerate_archive_error(read, next < stored)?;
+                    flow.unwrap_or(ControlFlow::Continue(()))
                 }
-                None if next >= stored => {
+                _ if next >= stored => {
+                    let before = next;
                     let until =
                         if next >= preferred { preferred } else { stored.max(archived + 1) };
                     let flow =
-                        self.visit_store_revisions(range, (first.max(until), &mut next), visit)?;
+                        self.visit_store_revisions(range, first.max(until), &mut next, visit)?;
                     // A compaction or an upload may have dropped the member's next revision.
-                    lost = if next == before { next } else { lost };
+                    if next == before {
+                        lost = next;
+                    }
                     flow
                 }
-                None => {
+                _ => {
                     gaps.push((archived + 1, next));
                     next = archived;
                     ControlFlow::Continue(())
@@ -289,12 +319,16 @@ impl HistoryReader {
     fn visit_store_revisions(
         &self,
         range: &KeyRange,
-        (first, last): (i64, &mut i64),
+        first: i64,
+        last: &mut i64,
         visit: &mut RevisionVisitor<'_>,
     ) -> Result<ControlFlow<()>> {
         let replica = self.replica.as_ref().expect("only a member has revisions in a store");
         let journal = replica.journal();
         let reader = replica.reader();
+
+        // The journal reads forwards, so the revisions are read in windows, which are visited
+        // backwards.
         let mut window = INITIAL_READ_REVISIONS;
         'windows: while *last >= first {
             let from = first.max(*last - window + 1);
@@ -308,12 +342,15 @@ impl HistoryReader {
                         next = after;
                     }
                     None if window == 1 => break 'windows,
+                    // The start of the window is gone. Later revisions may remain, so try them
+                    // one at a time.
                     None => {
                         window = 1;
                         continue 'windows;
                     }
                 }
             }
+
             // Adapt the window, so that a quiet range needs few reads, and a busy one little
             // memory.
             window = if found.len() < 16 {
@@ -321,6 +358,7 @@ impl HistoryReader {
             } else {
                 INITIAL_READ_REVISIONS
             };
+
             for revision in found.into_iter().rev() {
                 let time = Some(revision.millis).filter(|millis| *millis != 0);
                 if visit(revision, time).is_break() {
@@ -334,19 +372,21 @@ impl HistoryReader {
 
     /// Finds the revisions that may have been current at `time`, from the archive and the member.
     pub(crate) fn estimate_revision_at(&self, time: i64) -> Result<RevisionEstimate> {
-        let times = self.replica.iter().flat_map(|it| it.journal().times());
+        let times = self.replica.iter().flat_map(|replica| replica.journal().times());
         let mut stamps: Vec<_> =
             times.map(|(at, millis)| RevisionTimestamp::of_write(at, millis)).collect();
-        let is_needed = !stamps.iter().any(|it| it.millis() <= time);
+
+        // The archive is needed only if the member's timestamps do not reach back to `time`.
+        let is_needed = !stamps.iter().any(|stamp| stamp.millis() <= time);
         let listed = self.listing_back_to(ListingDepth::Time(time), is_needed)?;
-        let read = listed.as_ref().map(|it| times::collect_timestamps(&it.archive, &it.own, time));
-        stamps.extend(
-            self.tolerate_archive_error(read.transpose(), is_needed)?
-                .flatten()
-                .into_iter()
-                .flatten(),
-        );
-        let now = listed.map_or_else(now_millis, |it| it.archive.host.unix_millis());
+        let read = listed
+            .as_ref()
+            .map(|listed| times::collect_timestamps(&listed.archive, &listed.own, time));
+        if let Some(Some(archived)) = self.tolerate_archive_error(read.transpose(), is_needed)? {
+            stamps.extend(archived);
+        }
+
+        let now = listed.map_or_else(now_millis, |listed| listed.archive.host.unix_millis());
         let mut place = times::estimate_revision_at(stamps, time, now);
         if place.fit == TimePosition::After
             && self.replica.is_some()
@@ -365,10 +405,12 @@ impl HistoryReader {
             Moment::Revision(revision) => return Ok((revision, true)),
             Moment::Time(time) => time,
         };
+
         let fix = "name a revision in place of the time; kat-agent history KEY   shows them";
         if self.open.is_none() {
             return Err(Fault::NotCovered.error("without an archive, revisions have no times", fix));
         }
+
         let place = self.estimate_revision_at(time)?;
         let shown = show_time(time);
         let next = place.low + 1;
@@ -380,6 +422,7 @@ impl HistoryReader {
                 });
             gaps.map(|gaps| gaps.is_empty())
         };
+
         let what = match &place.fit {
             TimePosition::Inside if is_exact || has_next()? => return Ok((place.low, is_exact)),
             TimePosition::Ambiguous(crossings) => {
@@ -397,18 +440,21 @@ impl HistoryReader {
 
     /// Extends a `NotCovered` error with the name of another timeline that has the moment, if any.
     pub(crate) fn suggest_other_timeline(&self, moment: Moment, why: Error) -> Error {
-        let has_it = |it: &&Timeline| match moment {
-            Moment::Revision(revision) => has_revision(it, revision),
-            Moment::Time(time) => it
+        if why.fault != Fault::NotCovered {
+            return why;
+        }
+        let Ok(Some(listed)) = self.listing_back_to(ListingDepth::All, false) else { return why };
+
+        let has_moment = |timeline: &&Timeline| match moment {
+            Moment::Revision(revision) => has_revision(timeline, revision),
+            Moment::Time(time) => timeline
                 .restorable_spans()
                 .iter()
-                .any(|it| (it.from_millis..=it.to_millis).contains(&time)),
+                .any(|span| (span.from_millis..=span.to_millis).contains(&time)),
         };
-        let listed = (why.fault == Fault::NotCovered)
-            .then(|| self.listing_back_to(ListingDepth::All, false));
-        let Some(Ok(Some(listed))) = listed else { return why };
-        let mut others = listed.others.iter().filter(|it| it.name != listed.own.name);
-        let Some(other) = others.rfind(has_it) else { return why };
+        let mut others = listed.others.iter().filter(|other| other.name != listed.own.name);
+        let Some(other) = others.rfind(has_moment) else { return why };
+
         let name = &other.name;
         let number = other.number();
         let what =
@@ -441,8 +487,10 @@ impl HistoryReader {
                 return Ok(state.keys);
             }
         }
+
+        // The store has compacted the revision, so the state is replayed from the archive.
         let mut listed = self.listing_back_to(ListingDepth::Revision(revision), true)?;
-        if listed.as_ref().is_some_and(|it| !has_revision(&it.own, revision)) {
+        if listed.as_ref().is_some_and(|listed| !has_revision(&listed.own, revision)) {
             // The listing may begin at a base that was never completed.
             listed = self.listing_back_to(ListingDepth::All, true)?;
         }
@@ -453,9 +501,10 @@ impl HistoryReader {
                 Fault::NotCovered.error(what, "restore a snapshot; an archive would keep it")
             );
         };
+
         let mut state = CollectedKeys::default();
         let mut replay =
-            Replay::download_base(archive, timeline, (revision, i64::MAX), &self.scratch)?;
+            Replay::download_base(archive, timeline, revision, i64::MAX, &self.scratch)?;
         replay.scan_base(&mut |bucket, key, value| {
             if bucket == b"key" && is_wanted(&KeyAndLease::decode(value)?.key) {
                 let kv = KeyValue::decode(value)?;
@@ -464,8 +513,11 @@ impl HistoryReader {
             }
             Ok(())
         })?;
-        replay.apply_changes(&mut |it| {
-            it.keys.iter().filter(|kv| is_wanted(&kv.key)).try_for_each(|kv| state.apply_change(kv))
+        replay.apply_changes(&mut |change| {
+            for kv in change.keys.iter().filter(|kv| is_wanted(&kv.key)) {
+                state.apply_change(kv)?;
+            }
+            Ok(())
         })?;
         Ok(state.keys)
     }
@@ -486,15 +538,28 @@ impl HistoryReader {
             };
             let mut read = 0;
             for found in names.keys().map_while(get) {
-                found.kvs.iter().try_for_each(|kv| state.apply_change(kv))?;
+                for kv in &found.kvs {
+                    state.apply_change(kv)?;
+                }
                 read += 1;
             }
             if read == names.len() {
                 return Ok(state.keys);
             }
         }
+
         self.range_at_revision(&range, revision, &|key| names.contains_key(key))
     }
+}
+
+/// Returns the objects with revisions that begin at or before `last` and are not `bad`, in the
+/// order of their first revisions.
+fn usable_changes<'a>(own: &'a Timeline, last: i64, bad: &BTreeSet<Name>) -> Vec<&'a Entry> {
+    let is_usable = |name: &Name| name.from <= name.to && name.from <= last && !bad.contains(name);
+    let changes = own.objects_of_kind(ObjectKind::Changes);
+    let mut objects: Vec<_> = changes.filter(|entry| is_usable(&entry.name)).collect();
+    objects.sort_by_key(|entry| entry.name.from);
+    objects
 }
 
 /// Visits the revisions of contiguous objects from `next` downwards, and lowers `next` past them.
@@ -502,20 +567,24 @@ fn visit_archived_revisions(
     archive: &Archive,
     objects: &[&Entry],
     range: &KeyRange,
-    (first, next): (i64, &mut i64),
+    first: i64,
+    next: &mut i64,
     visit: &mut RevisionVisitor<'_>,
 ) -> Result<ControlFlow<()>> {
+    // Objects may overlap, so only those that continue the chain downwards are read.
+    let mut chain = Vec::new();
     let mut wanted = *next;
-    let joins = |it: &&Entry| {
-        let has_it = wanted >= first && it.name.contains_revision(wanted);
-        wanted = if has_it { it.name.from - 1 } else { wanted };
-        has_it
-    };
-    let (chain, mut flow): (Vec<_>, _) =
-        (objects.iter().rev().copied().filter(joins).collect(), ControlFlow::Continue(()));
+    for &entry in objects.iter().rev() {
+        if wanted >= first && entry.name.contains_revision(wanted) {
+            chain.push(entry);
+            wanted = entry.name.from - 1;
+        }
+    }
+
+    let mut flow = ControlFlow::Continue(());
     archive.read_each_object(&chain, &mut |name, object| {
         let inside =
-            object.revisions.into_iter().filter(|it| (first..=*next).contains(&it.revision));
+            object.revisions.into_iter().filter(|found| (first..=*next).contains(&found.revision));
         flow = inside.rev().try_for_each(|mut revision| {
             revision.keys.retain(|kv| range.holds(&kv.key));
             let time = if revision.millis == 0 { name.time } else { revision.millis };
@@ -545,8 +614,9 @@ impl CollectedKeys {
             self.bytes += weight(kv);
             self.keys.insert(key.clone(), KeyValue { key, value, ..*kv });
         }
-        let limit =
-            budget::limit().map_or(usize::MAX, |it| usize::try_from(it / 16).unwrap_or(usize::MAX));
+
+        let limit = budget::limit()
+            .map_or(usize::MAX, |memory| usize::try_from(memory / 16).unwrap_or(usize::MAX));
         let limit = limit.min(PAST_STATE_BYTES_MAX);
         if self.bytes > limit {
             let what = format!("the keys and their values exceed {}", size(limit as u64));

@@ -54,33 +54,43 @@ impl<'a> Replay<'a> {
     pub(crate) fn download_base(
         archive: &'a Archive,
         timeline: &'a Timeline,
-        (revision, until): (i64, i64),
+        revision: i64,
+        until: i64,
         scratch: &Scratch,
     ) -> Result<Replay<'a>> {
+        // An intact span is preferred. A marked object is still tried, because it may have been
+        // put back.
         let spans = [timeline.intact_spans(), timeline.restorable_spans()].concat();
-        let span = spans.iter().find(|it| (it.from_revision..=it.to_revision).contains(&revision));
-        let first =
+        let span =
+            spans.iter().find(|span| (span.from_revision..=span.to_revision).contains(&revision));
+        let span =
             span.ok_or_else(|| not_archived_error(timeline, &format!("revision {revision}")))?;
+
+        // The newest base needs the fewest changes, but its leases and users should not be
+        // later than `until`.
         let bases = || {
             timeline
                 .complete_bases()
-                .filter(|it| (first.from_revision..=revision).contains(&it.name.to))
+                .filter(|base| (span.from_revision..=revision).contains(&base.name.to))
         };
-        let is_early = |it: &&Entry| it.name.to < revision || it.name.time <= until;
-        let intact = || bases().filter(|it| timeline.is_intact(it));
+        let is_early = |base: &&Entry| base.name.to < revision || base.name.time <= until;
+        let intact = || bases().filter(|base| timeline.is_intact(base));
         let base = intact().rfind(is_early).or(intact().next()).or(bases().next_back());
         let base = base.expect("a span begins with a base");
+
         // If the base has the revision, damage to an upload after `until` prevents no restore.
-        let is_optional = |it: &Entry| base.name.to == revision && until < it.name.time;
-        let is_needed = |it: &&Entry| {
-            (it.name.to, it.name.index) > (base.name.to, base.name.index)
-                && (it.name.from <= revision || it.name.to == revision)
-                && (!is_optional(it) || timeline.is_intact(it))
+        let is_optional = |entry: &Entry| base.name.to == revision && until < entry.name.time;
+        let is_needed = |entry: &&Entry| {
+            let name = &entry.name;
+            (name.to, name.index) > (base.name.to, base.name.index)
+                && (name.from <= revision || name.to == revision)
+                && (!is_optional(entry) || timeline.is_intact(entry))
         };
         let changes: Vec<_> =
             timeline.objects_of_kind(ObjectKind::Changes).filter(is_needed).collect();
-        let total = changes.iter().fold(base.bytes, |sum, it| sum.saturating_add(it.bytes));
+        let total = changes.iter().fold(base.bytes, |sum, entry| sum.saturating_add(entry.bytes));
         archive.progress[0].store(total, Ordering::Relaxed);
+
         let state = timeline
             .find_object(&base.name.with_kind(ObjectKind::State))
             .expect("the base is complete");
@@ -90,6 +100,7 @@ impl<'a> Replay<'a> {
         let mut held = LeasesAndAuth::default();
         held.apply(&base.name, state.state.unwrap_or_default())?;
         let file = scratch.flush_into_file(file)?;
+
         let has_all = timeline.listed_after.is_none();
         Ok(Replay { archive, base, changes, file, revision, until, has_all, held })
     }
@@ -119,22 +130,31 @@ impl<'a> Replay<'a> {
         let held = &mut self.held;
         let has_all = self.has_all;
         let mut seen = OverlapChecksums::for_changes(reached, &self.changes);
+
         self.archive.read_each_object(&self.changes, &mut |name, object| {
             let Object { revisions, used, state, .. } = object;
             // An object that does not continue from `reached` is covered by a later object.
             if name.from <= reached + 1 {
                 seen.check_revisions_match(name, &revisions)?;
-                let is_new = |it: &Revision| (reached + 1..=last).contains(&it.revision);
-                revisions.into_iter().filter(is_new).try_for_each(&mut *visit)?;
+                for revision in revisions {
+                    if (reached + 1..=last).contains(&revision.revision) {
+                        visit(revision)?;
+                    }
+                }
                 reached = name.to;
             }
+
             held.ttls.extend(used.iter().map(|lease| (lease.id, lease.ttl)));
-            let is_due = has_all && (name.to < last || name.to == last && name.time <= until);
-            if let Some(state) = state.filter(|_| is_due && name.index > held.index) {
+            let is_due = has_all && (name.to < last || (name.to == last && name.time <= until));
+            if let Some(state) = state
+                && is_due
+                && name.index > held.index
+            {
                 held.apply(name, state)?;
             }
             Ok(ControlFlow::Continue(()))
         })?;
+
         assert!(reached >= last, "the span has revision {last}, and its objects end at {reached}");
         Ok(())
     }
@@ -159,7 +179,9 @@ impl OverlapChecksums {
         for Revision { revision, keys, .. } in revisions {
             let Ok(place) = usize::try_from(revision - self.base - 1) else { continue };
             let sum = self.hasher.hash_one(keys);
-            sums.extend((place == sums.len()).then_some(sum));
+            if place == sums.len() {
+                sums.push(sum);
+            }
             if sums.get(place).is_some_and(|known| *known != sum) {
                 let what =
                     format!("two clusters have written revision {revision} of this timeline");
@@ -186,6 +208,7 @@ pub(crate) fn check_state_continuity(name: &Name, state: &State, index: u64) -> 
 impl LeasesAndAuth {
     fn apply(&mut self, name: &Name, state: State) -> Result<()> {
         check_state_continuity(name, &state, self.index)?;
+
         if state.since == 0 {
             self.leases.clear();
         }
@@ -196,7 +219,10 @@ impl LeasesAndAuth {
             self.leases.insert(lease.id, lease.ttl);
             self.ttls.insert(lease.id, lease.ttl);
         }
-        self.accounts = state.accounts.unwrap_or_else(|| std::mem::take(&mut self.accounts));
+
+        if let Some(accounts) = state.accounts {
+            self.accounts = accounts;
+        }
         self.index = name.index;
         Ok(())
     }
@@ -216,11 +242,13 @@ pub(crate) fn not_archived_error(timeline: &Timeline, wanted: &str) -> Error {
     const SHOWN_SPANS_MAX: usize = 5;
     let show = crate::moment::show_time;
     let spans = timeline.intact_spans();
-    let spans = spans[spans.len().saturating_sub(SHOWN_SPANS_MAX)..].iter().map(|it| {
-        let from = show(it.from_millis + 999);
-        let to = show(it.to_millis);
-        format!("\n  revisions {} to {}, from {from} to {to}", it.from_revision, it.to_revision)
+    let spans = spans[spans.len().saturating_sub(SHOWN_SPANS_MAX)..].iter().map(|span| {
+        // Times are shown in seconds, so the start is rounded up to lie inside the span.
+        let from = show(span.from_millis + 999);
+        let to = show(span.to_millis);
+        format!("\n  revisions {} to {}, from {from} to {to}", span.from_revision, span.to_revision)
     });
+
     let fix = match spans.collect::<String>() {
         none if none.is_empty() => "wait for its first base, or name another timeline".to_owned(),
         spans => format!("choose from what timeline {} has:{spans}", timeline.name),

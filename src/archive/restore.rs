@@ -45,8 +45,10 @@ pub struct RestoreSummary {
 /// # Errors
 /// Fails if the object with the files cannot be read.
 pub fn files(archive: &Archive, timeline: &Timeline) -> Result<Vec<Row>> {
-    let newest = timeline.objects_of_kind(ObjectKind::Files).rfind(|it| it.name.is_encrypted);
-    newest.map_or(Ok(Vec::new()), |entry| Ok(archive.read_object(entry)?.files))
+    match timeline.objects_of_kind(ObjectKind::Files).rfind(|entry| entry.name.is_encrypted) {
+        Some(newest) => Ok(archive.read_object(newest)?.files),
+        None => Ok(Vec::new()),
+    }
 }
 
 /// Tracks the latest row of each live key during a restore, by a hash of the key.
@@ -105,7 +107,10 @@ pub fn restore_raised(
 ) -> Result<RestoreSummary> {
     let until = point.millis.unwrap_or(i64::MAX);
     let mut replay =
-        Replay::download_base(archive, point.timeline, (point.revision, until), scratch)?;
+        Replay::download_base(archive, point.timeline, point.revision, until, scratch)?;
+
+    // Only the end of the replay shows which rows are the latest, so the changes wait in a
+    // temporary file.
     let mut live = LiveKeys::default();
     let mut buckets = collect_base_rows(&replay, &mut live)?;
     let mut spool = scratch.create_temporary_file()?;
@@ -118,34 +123,44 @@ pub fn restore_raised(
                 &length.to_be_bytes(),
                 &kv.encode_to_vec(),
             ];
-            parts
-                .iter()
-                .try_for_each(|it| spool.write_all(it))
-                .map_err(|why| scratch.write_error(&why))?;
+            for part in parts {
+                spool.write_all(part).map_err(|why| scratch.write_error(&why))?;
+            }
         }
         Ok(())
     })?;
     let spool = scratch.flush_into_file(spool)?;
     let keys = live.keys.len();
+
+    // The new revision must exceed those of all timelines, because clients may have seen any of
+    // them.
     let highest = all.iter().map(Timeline::highest_known_revision).max();
     let revision_after = raise(highest.unwrap_or(0).max(point.revision));
     let is_live = add_leases_and_auth(&mut buckets, live, &replay.held, revision_after);
+
     let fill = |file: &mut bolt::Writer<'_>| {
-        buckets.iter().try_for_each(|(name, rows)| {
+        for (name, rows) in &buckets {
             file.bucket(name, |file| {
                 if name == b"key" {
                     write_live_keys(&replay, &spool, &is_live, file)?;
                 }
                 rows.iter().try_for_each(|(key, value)| file.put(key, value))
-            })
-        })
+            })?;
+        }
+        io::Result::Ok(())
     };
     let written = archive.write_with_hash(sink, &mut |sink| bolt::write(fill, |_| sink).map(drop));
     written.map_err(|why| Error::io("write the snapshot", &why))?;
-    let timeline = point.timeline.name.to_string();
-    let revision = point.revision;
+
     let [leases, users] = [&b"lease"[..], b"authUsers"].map(|name| buckets[name].len());
-    Ok(RestoreSummary { timeline, revision, revision_after, keys, leases, users })
+    Ok(RestoreSummary {
+        timeline: point.timeline.name.to_string(),
+        revision: point.revision,
+        revision_after,
+        keys,
+        leases,
+        users,
+    })
 }
 
 /// Adds the base's keys to `live`, and returns the bbolt buckets that a restore copies unchanged.
@@ -159,6 +174,7 @@ fn collect_base_rows(
     let last = encode_revision_key(replay.base.name.to, u64::MAX);
     let mut bytes = 0;
     let mut previous = [0; REVISION_KEY_BYTES];
+
     replay.scan_base(&mut |bucket, key, value| {
         if bucket == b"key" {
             let place = key.first_chunk().filter(|place| previous < **place && **place <= last);
@@ -187,12 +203,13 @@ fn add_leases_and_auth(
 ) -> Vec<bool> {
     let mut is_live = vec![false; live.rows];
     let mut leases = held.leases.clone();
-    live.keys.into_values().for_each(|(row, lease)| {
+    for (row, lease) in live.keys.into_values() {
         is_live[row] = true;
         // A key whose lease is missing would never expire.
         leases.insert(lease, held.ttls.get(&lease).copied().unwrap_or(FALLBACK_LEASE_TTL_SECONDS));
-    });
+    }
     leases.remove(&0);
+
     // Our `Lease` is etcd's message without the remaining TTL, so each lease gets its full TTL.
     let lease =
         |(id, ttl): (i64, i64)| (id.to_be_bytes().to_vec(), Lease { id, ttl }.encode_to_vec());
@@ -200,6 +217,7 @@ fn add_leases_and_auth(
         let named = rows.iter().filter(|row| !row.key.is_empty());
         named.map(|row| (row.key.to_vec(), row.value.to_vec())).collect()
     };
+
     // As after `etcdutl snapshot restore --bump-revision --mark-compacted`.
     let raised = encode_revision_key(raised, 0).to_vec();
     let meta = buckets.entry(b"meta".to_vec()).or_default();
@@ -223,23 +241,26 @@ fn write_live_keys(
     file: &mut bolt::Writer<'_>,
 ) -> io::Result<()> {
     let mut is_live = is_live.iter().copied();
-    replay.scan_base(&mut |bucket, key, value| match bucket == b"key"
-        && is_live.next() == Some(true)
-    {
-        true => file.put(key, value).map_err(|why| Error::io("write the snapshot", &why).into()),
-        false => Ok(()),
+    replay.scan_base(&mut |bucket, key, value| {
+        if bucket == b"key" && is_live.next() == Some(true) {
+            file.put(key, value).map_err(|why| Error::io("write the snapshot", &why))?;
+        }
+        Ok(())
     })?;
+
     spool.rewind()?;
     let mut spool = BufReader::with_capacity(256 << 10, spool);
     let mut value = Vec::new();
     while !spool.fill_buf()?.is_empty() {
         let mut key = [0; REVISION_KEY_BYTES];
         let mut length = [0; 4];
-        spool.read_exact(&mut key).and_then(|()| spool.read_exact(&mut length))?;
+        spool.read_exact(&mut key)?;
+        spool.read_exact(&mut length)?;
         let length = u32::from_be_bytes(length);
         if is_live.next() == Some(true) {
             value.resize(length as usize, 0);
-            spool.read_exact(&mut value).and_then(|()| file.put(&key, &value))?;
+            spool.read_exact(&mut value)?;
+            file.put(&key, &value)?;
         } else {
             spool.seek_relative(length.into())?;
         }

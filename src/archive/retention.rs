@@ -39,15 +39,19 @@ fn newest_base_older_than(timeline: &Timeline, wanted: i64, now: i64) -> Option<
         // A verification has its base's index, so it may be newer than changes that sort after it.
         if kind < ObjectKind::Verified {
             later = Some((to, index));
-        } else if later.is_some_and(|later| later.0 == to && later.1 > index) {
+        } else if later.is_some_and(|(later_to, later_index)| later_to == to && later_index > index)
+        {
             return false;
         }
+
         // A time that is after a later object's time is wrong, and adds nothing.
         let step = (earliest - entry.name.time).max(0);
         earliest -= step;
         if step <= COUNTED_GAP_MILLIS_MAX {
-            (age, longest) = (age + step, longest.max(step));
+            age += step;
+            longest = longest.max(step);
         }
+
         // The longest step is subtracted: a clock jump of under 26 hours lies within one step.
         age - longest >= wanted
             && kind == ObjectKind::Base

@@ -32,9 +32,8 @@ const UNREADABLE_BASE_BACKOFF: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
 pub(crate) struct BaseSnapshotSchedule {
-    /// The newest base, with the wall-clock time (in milliseconds) and uptime from which its age
-    /// counts.
-    newest: Option<(Name, i64, Duration)>,
+    /// The newest base that the writer has seen.
+    newest: Option<NewestBase>,
     /// The bytes of changes that were uploaded since the newest base.
     pub(crate) bytes: u64,
     pub(crate) is_demanded: bool,
@@ -42,6 +41,13 @@ pub(crate) struct BaseSnapshotSchedule {
     /// The number of consecutive bases that could not be read.
     wasted: u32,
     not_before: Duration,
+}
+
+/// A base, with the wall-clock time (in milliseconds) and uptime from which its age counts.
+struct NewestBase {
+    name: Name,
+    millis: i64,
+    uptime: Duration,
 }
 
 impl BaseSnapshotSchedule {
@@ -53,15 +59,14 @@ impl BaseSnapshotSchedule {
         let Some(base) = own.complete_bases().next_back() else {
             return BaseSnapshotSchedule::default();
         };
-        let after = own.objects_of_kind(ObjectKind::Changes).filter(|it| it.name.to > base.name.to);
+
+        let after =
+            own.objects_of_kind(ObjectKind::Changes).filter(|entry| entry.name.to > base.name.to);
         let is_future = base.name.time > host.unix_millis() + CLOCK_SKEW_MILLIS_MAX;
+        let millis = if is_future { 0 } else { base.name.time };
         BaseSnapshotSchedule {
-            newest: Some((
-                base.name.clone(),
-                if is_future { 0 } else { base.name.time },
-                host.now(),
-            )),
-            bytes: after.fold(0, |sum, it| sum.saturating_add(it.bytes)),
+            newest: Some(NewestBase { name: base.name.clone(), millis, uptime: host.now() }),
+            bytes: after.fold(0, |sum, entry| sum.saturating_add(entry.bytes)),
             ..BaseSnapshotSchedule::default()
         }
     }
@@ -73,17 +78,18 @@ impl BaseSnapshotSchedule {
         own: &Timeline,
         host: &(dyn Host + 'static),
     ) -> bool {
-        let known = self.newest.as_ref().map(|(name, ..)| name);
-        let Some(base) = own.complete_bases().next_back().filter(|it| Some(&it.name) != known)
-        else {
+        let Some(base) = own.complete_bases().next_back() else { return false };
+        if self.newest.as_ref().is_some_and(|known| known.name == base.name) {
             return false;
-        };
+        }
+
         // Use the base's own time if this writer's clock could have produced it.
-        let earliest = self.newest.as_ref().map_or(0, |it| it.1);
+        let earliest = self.newest.as_ref().map_or(0, |known| known.millis);
         let now = host.unix_millis();
         let is_plausible = (earliest - CLOCK_SKEW_MILLIS_MAX..=now).contains(&base.name.time);
         let millis = if is_plausible { base.name.time } else { now };
-        (self.newest, self.bytes) = (Some((base.name.clone(), millis, host.now())), 0);
+        self.newest = Some(NewestBase { name: base.name.clone(), millis, uptime: host.now() });
+        self.bytes = 0;
         true
     }
 
@@ -94,14 +100,18 @@ impl BaseSnapshotSchedule {
         host: &(dyn Host + 'static),
         store_bytes: u64,
     ) -> bool {
-        let is_due = self.newest.as_ref().is_none_or(|(base, millis, uptime)| {
-            let by_day = Duration::from_millis(host.unix_millis().abs_diff(*millis));
-            let is_old = by_day.max(host.now().saturating_sub(*uptime)) > BASE_SNAPSHOT_INTERVAL;
-            is_old && own.newest_upload().is_some_and(|tip| tip.name.index > base.index)
-                || own
-                    .objects_of_kind(ObjectKind::Failed)
-                    .any(|it| it.name.index == base.index && it.name > *base)
-        });
+        let is_due =
+            self.newest.as_ref().is_none_or(|NewestBase { name: base, millis, uptime }| {
+                let by_day = Duration::from_millis(host.unix_millis().abs_diff(*millis));
+                let is_old =
+                    by_day.max(host.now().saturating_sub(*uptime)) > BASE_SNAPSHOT_INTERVAL;
+                let has_changed =
+                    own.newest_upload().is_some_and(|tip| tip.name.index > base.index);
+                let mut failed_checks = own.objects_of_kind(ObjectKind::Failed);
+                (is_old && has_changed)
+                    || failed_checks
+                        .any(|check| check.name.index == base.index && check.name > *base)
+            });
         let is_large = self.bytes > (2 * store_bytes).max(EARLY_BASE_CHANGED_BYTES_MIN);
         if !(is_due || is_large || self.is_demanded || !own.is_whole()) {
             self.failure = None;
@@ -110,11 +120,13 @@ impl BaseSnapshotSchedule {
         if self.is_backing_off(host.now()) {
             return false;
         }
+
+        // If new bases keep turning out unreadable, the pause after each one doubles.
         let is_wasted = own.complete_bases().next_back().is_some_and(|base| !own.is_intact(base));
         self.wasted = if is_wasted { self.wasted + 1 } else { 0 };
         let pause = UNREADABLE_BASE_BACKOFF * ((1 << self.wasted.saturating_sub(1).min(10)) - 1);
-        (self.not_before, self.is_demanded) =
-            (host.now() + pause.min(BASE_SNAPSHOT_INTERVAL), false);
+        self.not_before = host.now() + pause.min(BASE_SNAPSHOT_INTERVAL);
+        self.is_demanded = false;
         true
     }
 
@@ -133,7 +145,8 @@ impl BaseSnapshotSchedule {
                 false if is_first && failure.is_some_and(Error::is_out_of_space) => Duration::ZERO,
                 false => FAILED_BASE_BACKOFF_MAX.min(4 * took),
             };
-            (self.not_before, self.is_demanded) = (now + pause, true);
+            self.not_before = now + pause;
+            self.is_demanded = true;
             self.wasted = self.wasted.saturating_sub(1);
         }
     }

@@ -62,11 +62,17 @@ impl Settings {
         if url.is_empty() || url == "off" {
             return Ok(None);
         }
-        let parsed = days.parse().ok().filter(|days| (1..=RETENTION_DAYS_MAX).contains(days));
-        let retention_days =
-            parsed.or(days.is_empty().then_some(DEFAULT_RETENTION_DAYS)).ok_or_else(|| {
-                format!("the retention is {days:?}: it must be 1 to {RETENTION_DAYS_MAX} days")
-            })?;
+
+        let retention_days = match days.parse() {
+            Ok(number @ 1..=RETENTION_DAYS_MAX) => number,
+            _ if days.is_empty() => DEFAULT_RETENTION_DAYS,
+            _ => {
+                return Err(format!(
+                    "the retention is {days:?}: it must be 1 to {RETENTION_DAYS_MAX} days"
+                ));
+            }
+        };
+
         if key.contains("AGE-SECRET-KEY-") {
             return Err("the key file is set to a key: put the key into a file".to_owned());
         }
@@ -75,6 +81,7 @@ impl Settings {
             _ if key.eq_ignore_ascii_case("none") => Key::None,
             path => Key::File(path.into()),
         };
+
         let credentials = match credentials {
             "" | "environment" => Credentials::Environment,
             "metadata" => Credentials::Metadata,
@@ -123,6 +130,7 @@ impl FromStr for Location {
     fn from_str(text: &str) -> Result<Location, String> {
         const LOCATION_FORMS_HINT: &str =
             "the archive must be s3://BUCKET/PREFIX, a directory, or local";
+
         let scheme = text.split_once(':').filter(|(scheme, _)| !scheme.contains('/'));
         let Some((scheme, rest)) = scheme else {
             return match text {
@@ -134,6 +142,7 @@ impl FromStr for Location {
                 _ => Ok(Location::Directory(Path::new(text).components().collect())),
             };
         };
+
         match (&*scheme.to_ascii_lowercase(), rest.strip_prefix("//")) {
             ("file", Some(path)) if path.starts_with('/') => path.parse(),
             ("s3", Some(rest)) => {

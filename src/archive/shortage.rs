@@ -65,6 +65,7 @@ impl DiskShortage {
     ) -> Result<()> {
         let WriterActivity { store_bytes, is_writing_base, base_overflowed, is_listing } = activity;
         let Location::Directory(path) = &archive.settings.location else { return Ok(()) };
+
         let space = || archive.host.shared_disk(data_dir, path);
         let free = || space().map_or(u64::MAX, |space| space.free);
         let reserve =
@@ -72,29 +73,32 @@ impl DiskShortage {
         // A base is at most a little larger than the store.
         let floor = reserve / 2;
         let base_max = store_bytes + store_bytes / 16;
+
         let now = archive.host.now();
         let target = reserve.max(floor + base_max);
-        self.since = (free() < target).then(|| self.since.unwrap_or(now));
+        self.since = if free() < target { Some(self.since.unwrap_or(now)) } else { None };
         let lasts = self.since.is_some_and(|since| now > since + SHORTAGE_GRACE_PERIOD);
         let may_delete = (lasts || base_overflowed || free() < reserve / 4 * 3)
             && timeline_bytes(own) >= DELETABLE_ARCHIVE_BYTES_MIN.min(reserve / 16);
+
+        // The oldest base goes first, and only after the next one has been read back, unless
+        // the store is about to fail.
         while may_delete && free() < target {
             let Some(second) = intact_bases(own).nth(1).cloned() else { break };
             if free() < reserve / 4 || damage::verify_base(archive, own, &second)? {
-                delete_objects_for_space(
-                    archive,
-                    own,
-                    &retention::objects_before_base(own, &second),
-                )?;
+                let names = retention::objects_before_base(own, &second);
+                delete_objects_for_space(archive, own, &names)?;
             }
         }
+
         // A base that is being written fails first, and frees its own space.
         if may_delete && free() < reserve / 4 && !is_writing_base {
-            let all = own.entries.iter().map(|it| &it.name).chain(&own.marks);
+            let all = own.entries.iter().map(|entry| &entry.name).chain(&own.marks);
             delete_objects_for_space(archive, own, &all.cloned().collect::<Vec<_>>())?;
         }
+
         let last = intact_bases(own).next_back().or(own.complete_bases().next_back()).cloned();
-        let last_bytes = last.as_ref().map_or(0, |it| it.bytes);
+        let last_bytes = last.as_ref().map_or(0, |last| last.bytes);
         let total = timeline_bytes(own);
         // A new base must fit beside the last one, and leave the reserve once it is alone.
         let room = free().saturating_add(total);
@@ -105,6 +109,8 @@ impl DiskShortage {
             && total >= base + reserve / 4
             && intact_bases(own).nth(1).is_none();
         self.wants_base = !is_writing_base && (is_crowded || base_overflowed);
+
+        // The newest changes go only if a base fits without them, and can follow at once.
         if self.wants_base
             && may_delete
             && !is_listing
@@ -117,16 +123,25 @@ impl DiskShortage {
                 delete_objects_for_space(archive, own, &names)?;
             }
         }
+
+        // The archive may use half of the reserve for a base that will replace the older objects.
         let may_borrow = is_writing_base || missing(base) == 0;
         archive.reserve.store(if may_borrow { floor } else { reserve }, Ordering::Relaxed);
-        self.lack = (!may_borrow).then(|| space_needed_error(reserve, missing(base_max)));
+        self.lack =
+            if may_borrow { None } else { Some(space_needed_error(reserve, missing(base_max))) };
         self.has_room_for_base = reserve > 0 && !is_writing_base && may_borrow;
-        self.lack.clone().filter(|_| free() < reserve).map_or(Ok(()), Err)
+        match &self.lack {
+            Some(lack) if free() < reserve => Err(lack.clone()),
+            _ => Ok(()),
+        }
     }
 
     /// Replaces an out-of-space error with one that says how much space to free.
     pub(crate) fn explain_out_of_space(&self, why: &Error) -> Error {
-        self.lack.as_ref().filter(|_| why.is_out_of_space()).unwrap_or(why).clone()
+        match &self.lack {
+            Some(lack) if why.is_out_of_space() => lack.clone(),
+            _ => why.clone(),
+        }
     }
 }
 
@@ -142,15 +157,18 @@ fn timeline_bytes(own: &Timeline) -> u64 {
 /// first, so an interrupted deletion leaves no gap.
 fn newest_objects_to_delete(own: &Timeline, kept: Option<&Entry>, mut wanted: u64) -> Vec<Name> {
     let is_kept =
-        |it: &Entry| kept.is_some_and(|base| it.name.with_kind(ObjectKind::Base) == base.name);
-    let spare =
-        own.entries.iter().rev().filter(|it| it.name.kind <= ObjectKind::Changes && !is_kept(it));
-    let needed = |it: &Entry| {
-        let left = wanted;
-        wanted = left.saturating_sub(it.bytes);
-        (left > 0).then(|| it.name.clone())
-    };
-    spare.map_while(needed).collect()
+        |name: &Name| kept.is_some_and(|base| name.with_kind(ObjectKind::Base) == base.name);
+    let mut names = Vec::new();
+    for entry in own.entries.iter().rev() {
+        if wanted == 0 {
+            break;
+        }
+        if entry.name.kind <= ObjectKind::Changes && !is_kept(&entry.name) {
+            wanted = wanted.saturating_sub(entry.bytes);
+            names.push(entry.name.clone());
+        }
+    }
+    names
 }
 
 fn delete_objects_for_space(archive: &Archive, own: &mut Timeline, names: &[Name]) -> Result<()> {

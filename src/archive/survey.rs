@@ -23,7 +23,7 @@ impl ListingJob {
         let known = own.clone();
         let work = move || {
             let mut all = archive.timelines()?;
-            if let Some(own) = all.iter_mut().find(|it| it.name == known.name) {
+            if let Some(own) = all.iter_mut().find(|timeline| timeline.name == known.name) {
                 delete_expired_objects(&archive, own);
                 let marks = own.marks.clone();
                 own.marks.extend(markers_for_vanished_objects(&archive, &known, own));
@@ -47,21 +47,30 @@ impl ListingJob {
         own: &mut Timeline,
     ) -> (Vec<Entry>, bool) {
         let known = &self.known;
-        let listed = all.iter().find(|it| it.name == own.name).cloned();
+        let listed = all.iter().find(|timeline| timeline.name == own.name).cloned();
         let mut listed = listed.unwrap_or_else(|| Timeline::new(own.name.clone()));
+
         let base = known.complete_bases().next_back();
-        let needed = known.entries.iter().filter(|it| base.is_none_or(|base| *it >= base));
-        let is_needed = |it: &&Entry| it.name.kind <= ObjectKind::Changes;
-        let is_whole = needed.filter(is_needed).all(|entry| listed.entries.contains(entry))
-            // Another member that shares the directory may have deleted them after a newer base.
-            || listed.complete_bases().next_back() > base;
+        let since_base =
+            known.entries.iter().filter(|entry| base.is_none_or(|base| *entry >= base));
+        let mut needed = since_base.filter(|entry| entry.name.kind <= ObjectKind::Changes);
+        let is_whole = needed.all(|entry| listed.entries.contains(entry))
+// Another member that shares the directory may have deleted them after a newer base.
+|| listed.complete_bases().next_back() > base;
+
+        // The listing may still show objects that the writer has deleted meanwhile.
         let deleted: BTreeSet<&Entry> = known.entries.difference(&own.entries).collect();
         listed.entries.retain(|entry| !deleted.contains(entry));
+
         // After a partial listing, older objects and those without revisions only seem new.
         let is_news =
-            |it: &&Entry| known.listed_after.is_none() || Some(*it) > known.entries.last();
+            |entry: &&Entry| known.listed_after.is_none() || Some(*entry) > known.entries.last();
         let arrived = listed.entries.difference(&own.entries).filter(is_news).cloned().collect();
-        own.entries.difference(&known.entries).for_each(|it| listed.entries.insert(it.clone()));
+
+        // The listing may lack objects that the writer has uploaded meanwhile.
+        for entry in own.entries.difference(&known.entries) {
+            listed.entries.insert(entry.clone());
+        }
         listed.marks.extend(own.marks.difference(&known.marks).cloned());
         *own = listed;
         (arrived, is_whole)
@@ -80,12 +89,12 @@ fn markers_for_vanished_objects(
     let expired = BTreeSet::from_iter(objects_past_retention(archive, known));
     let bases: Vec<_> = listed.complete_bases().collect();
     let mut gone: Vec<_> = known.entries.difference(&listed.entries).collect();
-    gone.retain(|it| !expired.contains(&it.name));
-    gone.retain(|it| {
-        it.name.kind == ObjectKind::Changes && bases.first().is_some_and(|base| it > base)
+    gone.retain(|entry| !expired.contains(&entry.name));
+    gone.retain(|entry| {
+        entry.name.kind == ObjectKind::Changes && bases.first().is_some_and(|base| entry > base)
     });
-    gone.dedup_by_key(|it| bases.partition_point(|base| base < it));
-    gone.into_iter().map(|it| it.name.damage_marker()).collect()
+    gone.dedup_by_key(|entry| bases.partition_point(|base| base < entry));
+    gone.into_iter().map(|entry| entry.name.damage_marker()).collect()
 }
 
 fn objects_past_retention(archive: &Archive, own: &Timeline) -> Vec<Name> {

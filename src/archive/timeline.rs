@@ -80,23 +80,34 @@ impl Timeline {
     pub(crate) fn group_by_timeline(mut entries: Vec<Entry>) -> Vec<Timeline> {
         entries.sort_unstable();
         entries.dedup();
+
         let mut all = Vec::new();
         while let Some(name) = entries.last().map(|last| Arc::clone(&last.name.timeline)) {
-            let mut own = match entries.partition_point(|it| it.name.timeline < name) {
+            let mut own = match entries.partition_point(|entry| entry.name.timeline < name) {
                 0 => std::mem::take(&mut entries),
                 at => entries.split_off(at),
             };
             let mut timeline = Timeline::new(name);
-            own.extract_if(.., |it| it.name.is_marker()).for_each(|mark| timeline.add_object(mark));
+            for mark in own.extract_if(.., |entry| entry.name.is_marker()) {
+                timeline.add_object(mark);
+            }
             all.push(Timeline { entries: SortedObjectSet::from_sorted(own), ..timeline });
         }
-        all.sort_by_key(|it| (parse_timeline_name(&it.name), Arc::clone(&it.name)));
+
+        all.sort_by_key(|timeline| {
+            (parse_timeline_name(&timeline.name), Arc::clone(&timeline.name))
+        });
         all
     }
 
     pub(crate) fn new(name: Arc<str>) -> Timeline {
-        let (entries, marks, origin, listed_after) = Default::default();
-        Timeline { name, entries, marks, origin, listed_after }
+        Timeline {
+            name,
+            entries: SortedObjectSet::default(),
+            marks: BTreeSet::new(),
+            origin: None,
+            listed_after: None,
+        }
     }
 
     pub(crate) fn number(&self) -> u64 {
@@ -128,8 +139,8 @@ impl Timeline {
     /// Raises a new name's time so that it sorts after all names with the same revision and index.
     pub(crate) fn with_time_after_equal_names(&self, name: Name) -> Name {
         let names = self.entries.iter().map(|entry| &entry.name).chain(&self.marks);
-        let equal = names.filter(|it| (it.to, it.index) == (name.to, name.index));
-        Name { time: equal.map(|it| it.time + 1).fold(name.time, i64::max), ..name }
+        let equal = names.filter(|other| (other.to, other.index) == (name.to, name.index));
+        Name { time: equal.map(|other| other.time + 1).fold(name.time, i64::max), ..name }
     }
 
     pub(crate) fn markers_of_kind(&self, kind: ObjectKind) -> impl Iterator<Item = &Name> {
@@ -193,17 +204,18 @@ impl Timeline {
     /// Returns the spans that need no `damaged` object, and whether later changes could extend the
     /// last span.
     fn spans_without<'a>(&'a self, damaged: impl Iterator<Item = &'a Name>) -> (Vec<Span>, bool) {
-        let is_complete =
-            |name: &Name| self.find_object(&name.with_kind(ObjectKind::State)).is_some();
+        let is_data = |name: &&Name| match name.kind {
+            ObjectKind::Changes => true,
+            ObjectKind::Base => self.find_object(&name.with_kind(ObjectKind::State)).is_some(),
+            _ => false,
+        };
         let names = self.entries.iter().map(|entry| &entry.name);
-        let names = names.filter(|it| it.to >= self.listed_after.unwrap_or(0));
-        let names =
-            names.filter(|it| it.kind == ObjectKind::Changes || it.kind == ObjectKind::Base);
-        let mut names: Vec<_> =
-            names.filter(|it| it.kind != ObjectKind::Base || is_complete(it)).collect();
+        let names = names.filter(|name| name.to >= self.listed_after.unwrap_or(0));
+        let mut names: Vec<_> = names.filter(is_data).collect();
         names.extend(damaged);
         // A damage marker sorts right after its object.
         names.sort();
+
         // The spans before `closed` end at damage.
         let mut spans = Vec::<Span>::new();
         let mut closed = 0;
@@ -212,36 +224,45 @@ impl Timeline {
                 // An object without revisions is still needed for the state at its revision.
                 let last = name.from.min(name.to) - 1;
                 spans.retain(|span| span.from_revision <= last);
-                let before = names[..names.partition_point(|it| it.to <= last)].last();
+                let before = names[..names.partition_point(|name| name.to <= last)].last();
                 for span in spans.iter_mut().filter(|span| span.to_revision > last) {
                     span.to_revision = last;
-                    span.to_millis = before.map_or(span.from_millis, |it| it.time);
+                    span.to_millis = before.map_or(span.from_millis, |before| before.time);
                 }
                 closed = spans.len();
                 continue;
             }
+
             if name.kind == ObjectKind::Base {
-                let from_revision = name.to;
-                let from_millis = name.time;
-                let to_revision = from_revision;
-                let to_millis = from_millis;
-                spans.push(Span { from_revision, from_millis, to_revision, to_millis });
+                spans.push(Span {
+                    from_revision: name.to,
+                    from_millis: name.time,
+                    to_revision: name.to,
+                    to_millis: name.time,
+                });
             }
+
             // An object that does not extend a span yet is covered by a later one that will.
             let joins = |span: &Span| name.from <= span.to_revision + 1;
             let Some(first) = spans[closed..].iter().position(joins) else { continue };
             spans.truncate(closed + first + 1);
             let span = &mut spans[closed + first];
             span.to_revision = name.to;
+            // A small step back is only the skew of timestamps. A larger one is a change of the
+            // clock.
             if name.time > span.to_millis || name.time < span.to_millis - CLOCK_TOLERANCE_MILLIS {
                 span.to_millis = name.time;
             }
         }
+
+        // A span must not end before it begins, as it would after the clock was set back.
         for span in spans.iter_mut().filter(|span| span.from_millis > span.to_millis) {
-            let inside = names.iter().filter(|it| it.to >= span.from_revision).map(|it| it.time);
+            let inside =
+                names.iter().filter(|name| name.to >= span.from_revision).map(|name| name.time);
             let mut earlier = inside.filter(|time| *time <= span.to_millis);
             span.from_millis = earlier.next().unwrap_or(span.to_millis);
         }
+
         let is_open = closed < spans.len();
         (spans, is_open)
     }
@@ -285,17 +306,18 @@ impl Timeline {
                 ClockStep { revision: name.to, from_millis: before.time, to_millis: name.time };
             (name.time < before.time - CLOCK_TOLERANCE_MILLIS).then_some(step)
         };
+
         let spans = self.intact_spans();
-        let mut damaged = self.marks.iter().filter(|it| it.is_damage);
+        let mut damaged = self.marks.iter().filter(|mark| mark.is_damage);
         let first = spans.first().map_or(0, |span| span.from_revision);
         Summary {
             timeline: self.name.to_string(),
             continues: self
                 .markers_of_kind(ObjectKind::Origin)
-                .map(|it| it.index)
+                .map(|origin| origin.index)
                 .find(|number| *number > 0),
             damaged: damaged.clone().count(),
-            lacks_beginning: damaged.any(|it| it.kind == ObjectKind::Base && it.to <= first),
+            lacks_beginning: damaged.any(|mark| mark.kind == ObjectKind::Base && mark.to <= first),
             clock_step: self
                 .upload_names()
                 .rev()

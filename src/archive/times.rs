@@ -107,30 +107,38 @@ pub(crate) fn collect_timestamps(
             undated.push(name);
         } else {
             stamps.push(RevisionTimestamp::of_upload(name));
-            before = if name.time <= time { name.time } else { before };
+            if name.time <= time {
+                before = name.time;
+            }
         }
     }
+
+    // Only the objects around `time` are read, for the timestamps of their writes.
     let first = stamps.first().filter(|first| first.millis > time).map(|first| first.revision);
     let near = pairs_enclosing_time(&stamps, time).into_iter().map(|[before, _]| before.revision);
     let near: Vec<_> = near.chain(first).collect();
     let is_near = |name: &Name| {
-        name.from <= name.to && (name.time - time).abs() <= 2 * CLOCK_TOLERANCE_MILLIS
+        (name.from <= name.to && (name.time - time).abs() <= 2 * CLOCK_TOLERANCE_MILLIS)
             || near.iter().any(|revision| {
                 name.contains_revision(*revision) || name.contains_revision(revision + 1)
             })
     };
     let is_dated = |name: &Name| undated.binary_search(&name).is_err();
-    for entry in timeline
-        .objects_of_kind(ObjectKind::Changes)
-        .filter(|it| is_near(&it.name) && is_dated(&it.name))
-    {
+    let changes = timeline.objects_of_kind(ObjectKind::Changes);
+    for entry in changes.filter(|entry| is_near(&entry.name) && is_dated(&entry.name)) {
         let read = archive.read_each_object(&[entry], &mut |_, object| {
-            let stamped = object.revisions.iter().filter(|it| it.millis != 0);
-            stamps.extend(stamped.map(|it| RevisionTimestamp::of_write(it.revision, it.millis)));
+            let stamped = object.revisions.iter().filter(|write| write.millis != 0);
+            stamps.extend(
+                stamped.map(|write| RevisionTimestamp::of_write(write.revision, write.millis)),
+            );
             Ok(ControlFlow::Continue(()))
         });
         // The revisions of an object with known damage count as a gap.
-        read.or_else(|why| if timeline.is_intact(entry) { Err(why) } else { Ok(()) })?;
+        if let Err(why) = read
+            && timeline.is_intact(entry)
+        {
+            return Err(why);
+        }
     }
     Ok(stamps)
 }
@@ -152,35 +160,49 @@ pub(crate) fn estimate_revision_at(
 ) -> RevisionEstimate {
     stamps.sort_unstable();
     let newest = stamps.last().map_or(0, |last| last.revision);
-    let Some(any) = stamps.iter().rposition(|it| it.millis <= time) else {
-        let high = stamps.first().map_or(i64::MAX, |it| it.revision - i64::from(!it.is_upload));
+    let Some(last_early) = stamps.iter().rposition(|stamp| stamp.millis <= time) else {
+        let high =
+            stamps.first().map_or(i64::MAX, |first| first.revision - i64::from(!first.is_upload));
         return RevisionEstimate { low: 0, high, fit: TimePosition::Before };
     };
+
     // Skip leading timestamps from a clock that was in the future from the beginning.
-    let start =
-        stamps.iter().take_while(|it| it.millis > time.max(now + CLOCK_TOLERANCE_MILLIS)).count();
-    let high = stamps[any].revision;
+    let future = time.max(now + CLOCK_TOLERANCE_MILLIS);
+    let start = stamps.iter().take_while(|stamp| stamp.millis > future).count();
+    let high = stamps[last_early].revision;
     let stamps = &stamps[start..];
-    let first = stamps.iter().take_while(|it| it.millis > time).count();
-    if stamps[..first].iter().any(|it| it.millis > stamps[first].millis + CLOCK_TOLERANCE_MILLIS) {
+
+    // Other leading timestamps after `time` are harmless only within the tolerance.
+    let first = stamps.iter().take_while(|stamp| stamp.millis > time).count();
+    if stamps[..first]
+        .iter()
+        .any(|stamp| stamp.millis > stamps[first].millis + CLOCK_TOLERANCE_MILLIS)
+    {
         return RevisionEstimate {
             low: 1,
             high,
             fit: TimePosition::Ambiguous(pairs_enclosing_time(stamps, time)),
         };
     }
+
+    // Split the sequence where it first crosses `time`. `behind` is an earlier timestamp that
+    // contradicts the last one before the crossing.
     let stamps = &stamps[first..];
-    let (before, after) = stamps.split_at(stamps.iter().take_while(|it| it.millis <= time).count());
+    let (before, after) =
+        stamps.split_at(stamps.iter().take_while(|stamp| stamp.millis <= time).count());
     let last = before[before.len() - 1];
-    let latest = before.iter().max_by_key(|it| it.millis);
+    let latest = before.iter().max_by_key(|stamp| stamp.millis);
     let behind = latest.filter(|latest| latest.millis > last.millis + CLOCK_TOLERANCE_MILLIS);
+
+    // `ahead` is a later timestamp that contradicts the first one after the crossing.
     let present =
         RevisionTimestamp { revision: newest, is_upload: true, index: u64::MAX, millis: now };
     // If `time` is in the reader's future too, the reader's clock is the wrong one.
     let mut later = after.iter().chain((time <= now + CLOCK_TOLERANCE_MILLIS).then_some(&present));
     let next = after.first();
-    let ahead =
-        next.and_then(|next| later.rfind(|it| it.millis < next.millis - CLOCK_TOLERANCE_MILLIS));
+    let ahead = next
+        .and_then(|next| later.rfind(|stamp| stamp.millis < next.millis - CLOCK_TOLERANCE_MILLIS));
+
     let high = next.map_or(newest, |next| next.revision - i64::from(!next.is_upload));
     let fit = match (behind, ahead, next) {
         (None, None, Some(_)) => TimePosition::Inside,
@@ -191,9 +213,10 @@ pub(crate) fn estimate_revision_at(
             TimePosition::Ambiguous(pairs_enclosing_time(&[stamps, &[end]].concat(), time))
         }
     };
+
     let is_open = start > 0 && matches!(fit, TimePosition::Ambiguous(_));
     let low = if is_open { 1 } else { behind.unwrap_or(&last).revision };
-    RevisionEstimate { low, high: ahead.map_or(high, |it| it.revision.max(high)), fit }
+    RevisionEstimate { low, high: ahead.map_or(high, |ahead| ahead.revision.max(high)), fit }
 }
 
 /// Returns the error for an ambiguous time, which lists the candidate revisions.

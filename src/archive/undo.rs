@@ -145,12 +145,12 @@ impl Report {
     /// A key in `lost` counts as `ChangedSince`.
     pub fn count(&mut self, steps: &[Step], response: Option<&TxnResponse>) {
         for (at, step) in steps.iter().enumerate() {
-            let has_failed = response.is_some_and(|it| {
-                let inner = it.responses.get(at).and_then(|op| op.response.as_ref());
+            let has_failed = response.is_some_and(|response| {
+                let inner = response.responses.get(at).and_then(|op| op.response.as_ref());
                 !matches!(inner, Some(Response::ResponseTxn(inner)) if inner.succeeded)
             });
             let is_lost =
-                self.lost.as_ref().is_some_and(|it| it.contains_key(&key_text(&step.key)));
+                self.lost.as_ref().is_some_and(|lost| lost.contains_key(&key_text(&step.key)));
             let outcome = match (&step.value, step.mod_revision) {
                 _ if has_failed || is_lost => Outcome::ChangedSince,
                 (None, _) => Outcome::Removed,
@@ -216,8 +216,15 @@ pub fn txn(steps: &[Step]) -> TxnRequest {
 /// Fails if the earlier state is not known, or if it is that of a terminating Kubernetes object.
 pub fn plan(past: &HistoryReader, target: &Target, internal: Option<&str>) -> Result<Plan> {
     let now = past.newest_revision();
-    let (report, steps, refused) = Default::default();
-    let mut planner = UndoPlanner { past, now, internal, report, steps, refused };
+    let mut planner = UndoPlanner {
+        past,
+        now,
+        internal,
+        report: Report::default(),
+        steps: Vec::new(),
+        refused: BTreeMap::new(),
+    };
+
     let mut expected = None;
     let refer = |moment: Moment| move |why| past.suggest_other_timeline(moment, why);
     match target {
@@ -236,9 +243,14 @@ pub fn plan(past: &HistoryReader, target: &Target, internal: Option<&str>) -> Re
         }
         Target::Namespace { name, to } => {
             let planned = planner.plan_namespace_undo(name, *to);
-            expected = Some(planned.map_err(|why| to.iter().fold(why, |why, to| refer(*to)(why)))?);
+            let planned = match to {
+                Some(to) => planned.map_err(refer(*to)),
+                None => planned,
+            };
+            expected = Some(planned?);
         }
     }
+
     // One terminating object must not block the undo of a whole namespace; it counts as lost there.
     if let Some(refusal) = planner.terminating_objects_error() {
         if expected.is_none() {
@@ -246,18 +258,20 @@ pub fn plan(past: &HistoryReader, target: &Target, internal: Option<&str>) -> Re
         }
         planner.report.notes.push(format!("Left out, because {refusal}."));
     }
+
     // Kubernetes expects a revision for each object. But encrypted objects hide their owners, and
     // the garbage collector would delete one that came first: they share a txn with the rest.
     let is_readable = |step: &Step| step.value.as_deref().and_then(ObjectMetadata::parse).is_some();
     let has_room =
         |txn: &[Step]| txn.len() < TXN_KEYS_MAX && (expected.is_none() || !is_readable(&txn[0]));
-    let (mut txns, mut bytes): (Vec<Vec<Step>>, _) = (Vec::new(), 0);
+    let mut txns = Vec::<Vec<Step>>::new();
+    let mut bytes = 0;
     for step in planner.steps {
         let weight = 2 * step.key.len() + step.value.as_ref().map_or(0, Bytes::len) + 32;
         bytes += weight;
-        match txns.last_mut().filter(|last| has_room(last) && bytes <= TXN_BYTES_MAX) {
-            Some(last) => last.push(step),
-            None => {
+        match txns.last_mut() {
+            Some(last) if has_room(last) && bytes <= TXN_BYTES_MAX => last.push(step),
+            _ => {
                 txns.push(vec![step]);
                 bytes = weight;
             }
@@ -297,28 +311,32 @@ impl UndoPlanner<'_> {
 
     fn plan_revision_undo(&mut self, revision: i64) -> Result<()> {
         self.revision_at(Moment::Revision(revision))?;
+
         let mut found = None;
-        self.past.walk_revisions(&all_keys_range(), (revision, revision), true, &mut |it, _| {
-            found = Some(it);
-            ControlFlow::Break(())
-        })?;
+        self.past.walk_revisions(
+            &all_keys_range(),
+            (revision, revision),
+            true,
+            &mut |change, _| {
+                found = Some(change);
+                ControlFlow::Break(())
+            },
+        )?;
         let found = found.ok_or_else(|| {
             let what =
                 format!("neither the store nor an archive has the changes of revision {revision}");
             Fault::NotCovered
                 .error(what, "kat-agent history KEY   shows the revisions that are kept")
         })?;
+
         self.report.change = Some(history_row(&found));
         let changed: KeyValueMap = found.keys.into_iter().map(|kv| (kv.key.clone(), kv)).collect();
         // A key that the revision has created needs no earlier state.
         let older =
             changed.iter().filter(|(_, kv)| kv.version != 1).map(|(key, _)| (key.clone(), ()));
         let mut before = self.past.values_at_revision(&older.collect(), revision - 1)?;
-        self.plan_steps_for_keys(
-            &changed.into_keys().collect::<Vec<_>>(),
-            &mut before,
-            (revision - 1, revision),
-        )
+        let keys: Vec<_> = changed.into_keys().collect();
+        self.plan_steps_for_keys(&keys, &mut before, revision - 1, revision)
     }
 
     fn plan_range_undo(
@@ -332,14 +350,16 @@ impl UndoPlanner<'_> {
         if until < to {
             return Err(Fault::Usage.error("--until is before --to", "swap them"));
         }
+
         let mut before = self.past.range_at_revision(range, to, &|_| true)?;
         let after = self.past.range_at_revision(range, until, &|_| true)?;
         let revision = |keys: &KeyValueMap, key: &Bytes| keys.get(key).map(|kv| kv.mod_revision);
         let all: BTreeSet<_> = before.keys().chain(after.keys()).cloned().collect();
         let changed: Vec<_> =
-            all.into_iter().filter(|it| revision(&before, it) != revision(&after, it)).collect();
+            all.into_iter().filter(|key| revision(&before, key) != revision(&after, key)).collect();
         drop(after);
-        self.plan_steps_for_keys(&changed, &mut before, (to, until))
+
+        self.plan_steps_for_keys(&changed, &mut before, to, until)
     }
 
     /// Plans a write, or records why it is skipped, for each of `keys` in order. The keys changed
@@ -349,28 +369,34 @@ impl UndoPlanner<'_> {
         &mut self,
         keys: &[Bytes],
         before: &mut KeyValueMap,
-        (to, until): (i64, i64),
+        to: i64,
+        until: i64,
     ) -> Result<()> {
         let began = self.rewind_terminating_objects(keys, before)?;
-        (self.report.to_revision, self.report.until_revision) = (to, until);
+        self.report.to_revision = to;
+        self.report.until_revision = until;
+
         let mut is_touched: BTreeMap<_, _> = keys.iter().map(|key| (key.clone(), false)).collect();
         let current = self.past.values_at_revision(&is_touched, self.now)?;
         // A key that was written and deleted again has no `mod_revision` that shows it.
         if let Some(range) = covering_key_range(&is_touched) {
-            let gaps = self.past.visit_revisions_newest_first(
-                &range,
-                (until + 1, self.now),
-                &mut |revision, _| {
+            let later = (until + 1, self.now);
+            let gaps =
+                self.past.visit_revisions_newest_first(&range, later, &mut |revision, _| {
                     for kv in &revision.keys {
-                        is_touched.get_mut(&kv.key).into_iter().for_each(|it| *it = true);
+                        if let Some(is_touched) = is_touched.get_mut(&kv.key) {
+                            *is_touched = true;
+                        }
                     }
                     ControlFlow::Continue(())
-                },
-            )?;
-            let note =
-                "Some later changes are not kept: a key that was deleted again there comes back.";
-            self.report.notes.extend((!gaps.is_empty()).then(|| note.to_owned()));
+                })?;
+            if !gaps.is_empty() {
+                let note = "Some later changes are not kept: a key that was deleted again there \
+                            comes back.";
+                self.report.notes.push(note.to_owned());
+            }
         }
+
         for key in keys {
             let before = before.get(key);
             let current = current.get(key);
@@ -397,6 +423,7 @@ impl UndoPlanner<'_> {
             };
             self.report.record_key_outcome(skipped, key);
         }
+
         self.note_terminating_objects(before, &began);
         Ok(())
     }
@@ -407,12 +434,13 @@ impl UndoPlanner<'_> {
             Some(format!("{} (revision {})", key_text(&kv.key), began.get(&kv.key)? - 1))
         });
         let rewound = join_with_limit(rewound.collect::<Vec<_>>().into_iter());
-        // A deletion begins with an update, so a first version is not terminating.
-        let is_opaque = |kv: &KeyValue| kv.version > 1 && kv.value.starts_with(b"k8s:enc:");
         if !rewound.is_empty() {
             let note = "Already terminating, so the value from before the deletion returns";
             self.report.notes.push(format!("{note}: {rewound}."));
         }
+
+        // A deletion begins with an update, so a first version is not terminating.
+        let is_opaque = |kv: &KeyValue| kv.version > 1 && kv.value.starts_with(b"k8s:enc:");
         if values().any(is_opaque) {
             let note = "Encrypted objects do not show whether they were terminating. If Kubernetes \
                         deletes one again, choose an earlier revision with --to.";
@@ -448,6 +476,7 @@ impl UndoPlanner<'_> {
             .collect();
         let mut began = BTreeMap::new();
         let mut window = DELETION_SEARCH_REVISIONS;
+
         let mut offer = |open: &mut BTreeMap<Bytes, i64>, kv: KeyValue| {
             let Some(known) = values.get_mut(&kv.key) else { return };
             // The versions show whether a gap hides a value.
@@ -462,26 +491,37 @@ impl UndoPlanner<'_> {
                 *known = kv;
             }
         };
-        while let Some((range, last)) = covering_key_range(&open).zip(open.values().copied().max())
+
+        while let Some(range) = covering_key_range(&open)
+            && let Some(last) = open.values().copied().max()
         {
             let first = last.saturating_sub(window);
             self.past.visit_revisions_newest_first(
                 &range,
                 (first, last - 1),
                 &mut |revision, _| {
-                    revision.keys.into_iter().for_each(|kv| offer(&mut open, kv));
+                    for kv in revision.keys {
+                        offer(&mut open, kv);
+                    }
                     if open.is_empty() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
                 },
             )?;
+
             // A value may be far older than the deletion. One read of a past state gets them all.
             let mut reached = open.clone();
             reached.retain(|_, revision| first <= *revision);
             if let Some(oldest) = reached.values().min() {
                 match self.past.values_at_revision(&reached, oldest - 1) {
                     Err(why) if why.fault == Fault::NotCovered => {}
-                    found => found?.into_values().for_each(|kv| offer(&mut open, kv)),
+                    found => {
+                        for kv in found?.into_values() {
+                            offer(&mut open, kv);
+                        }
+                    }
                 }
             }
+
+            // A key without progress has no known earlier value, so its search ends.
             open.retain(|key, revision| reached.get(key) != Some(revision));
             window = window.saturating_mul(2);
         }

@@ -57,8 +57,8 @@ struct KeysChecksum {
 impl KeysChecksum {
     fn add(&mut self, kv: KeyVersion<'_>) {
         let fields = (kv.key, kv.value, kv.create_revision, kv.version, kv.lease);
-        (self.total, self.keys) =
-            (self.total.wrapping_add(self.hasher.hash_one(fields)), self.keys + 1);
+        self.total = self.total.wrapping_add(self.hasher.hash_one(fields));
+        self.keys += 1;
     }
 }
 
@@ -96,17 +96,21 @@ pub fn against(
     // Read the store first: a compaction may remove the revision at any time.
     let live = checksum_store_keys(archive, expected)?;
     let timelines = archive.timelines()?;
-    let timeline = timelines.iter().find(|it| *it.name == *expected.timeline);
+    let timeline = timelines.iter().find(|timeline| *timeline.name == *expected.timeline);
     let gone =
         || Fault::Damaged.error("the objects of this cluster are gone", "check who deletes them");
     let timeline = timeline.ok_or_else(gone)?;
+
     // A wrong key on one member does not mean that the archive is damaged.
-    archive
-        .check_access(timeline)
-        .or_else(|why| if why.fault == Fault::Key { Err(why) } else { Ok(()) })?;
+    if let Err(why) = archive.check_access(timeline)
+        && why.fault == Fault::Key
+    {
+        return Err(why);
+    }
+
     let mut checked = timeline.clone();
     let mut outcome =
-        compare_restore_with_store(archive, (&timelines, timeline), expected, live, scratch);
+        compare_restore_with_store(archive, &timelines, timeline, expected, live, scratch);
     let blamed =
         outcome.as_ref().err().and_then(|why| why.object.as_deref().map(Name::damage_marker));
     if all {
@@ -116,6 +120,7 @@ pub fn against(
     }
     checked.marks.extend(blamed);
     let recorded = damage::sync_damage_markers(archive, &timeline.marks, &checked);
+
     let kind = match &outcome {
         Ok(_) => ObjectKind::Verified,
         Err(why) if matches!(why.fault, Fault::Damaged | Fault::Key | Fault::Denied) => {
@@ -124,18 +129,17 @@ pub fn against(
         // Not recorded as a failed verification, because a new base would not help.
         Err(why) => return Err(why.clone()),
     };
+
     let base = timeline.complete_bases().rfind(|base| base.name.to <= expected.revision);
     let earlier = timeline.last_verification().filter(|check| check.to == expected.revision);
-    let index = base.map(|it| it.name.index).max(earlier.map(|it| it.index)).unwrap_or(0);
-    let name = timeline.with_time_after_equal_names(archive.new_object_name(
-        &timeline.name,
-        kind,
-        expected.revision,
-        index,
-    ));
-    let recorded = archive.write_marker(name).and(recorded);
-    let verified = |restored| VerifyReport { restored, compared: true, all, lost_until: None };
-    outcome.and_then(|restored| recorded.map(|()| verified(restored)))
+    let index = base.map(|base| base.name.index).max(earlier.map(|check| check.index)).unwrap_or(0);
+    let name = archive.new_object_name(&timeline.name, kind, expected.revision, index);
+    let recorded = archive.write_marker(timeline.with_time_after_equal_names(name)).and(recorded);
+
+    // The verification's own failure matters more than a failure to record it.
+    let restored = outcome?;
+    recorded?;
+    Ok(VerifyReport { restored, compared: true, all, lost_until: None })
 }
 
 fn comparison_interrupted_error() -> Error {
@@ -146,12 +150,13 @@ fn comparison_interrupted_error() -> Error {
 fn checksum_store_keys(archive: &Archive, expected: &ExpectedState<'_>) -> Result<KeysChecksum> {
     let mut live = KeysChecksum { hasher: RandomState::new(), total: 0, keys: 0 };
     let is_read = scan_store(expected.reader, &all_keys_range(), expected.revision, &mut |kv| {
-        let key = &*kv.key;
-        let value = &*kv.value;
-        let lease = kv.lease;
-        let create_revision = kv.create_revision;
-        let version = kv.version;
-        live.add(KeyVersion { key, value, create_revision, version, lease });
+        live.add(KeyVersion {
+            key: &kv.key,
+            value: &kv.value,
+            create_revision: kv.create_revision,
+            version: kv.version,
+            lease: kv.lease,
+        });
         archive.check_not_cancelled()
     })?;
     if is_read { Ok(live) } else { Err(comparison_interrupted_error()) }
@@ -159,7 +164,8 @@ fn checksum_store_keys(archive: &Archive, expected: &ExpectedState<'_>) -> Resul
 
 fn compare_restore_with_store(
     archive: &Archive,
-    (timelines, timeline): (&[Timeline], &Timeline),
+    timelines: &[Timeline],
+    timeline: &Timeline,
     expected: &ExpectedState<'_>,
     live: KeysChecksum,
     scratch: &Scratch,
@@ -170,6 +176,7 @@ fn compare_restore_with_store(
     if before.accounts != after.accounts {
         return Err(comparison_interrupted_error());
     }
+
     let mut archived = KeysChecksum { hasher: live.hasher, total: 0, keys: 0 };
     let differs = |what: &str| {
         let what = format!("the archive differs from the store at revision {revision}: {what}");
@@ -188,11 +195,15 @@ fn compare_restore_with_store(
             archived.keys, live.keys
         )));
     }
+
+    // Leases have no revisions, so all of them can be compared only if no entry was applied
+    // meanwhile.
     let (leases, accounts) =
         read_leases_and_auth(&file).map_err(|why| scratch.write_error(&why))?;
     let mut lasting = before.leases.iter().filter(|(id, ttl)| after.leases.get(id) == Some(ttl));
     let is_still = before.index == after.index;
-    if !lasting.all(|(id, ttl)| leases.get(id) == Some(ttl)) || is_still && leases != after.leases {
+    if !lasting.all(|(id, ttl)| leases.get(id) == Some(ttl)) || (is_still && leases != after.leases)
+    {
         return Err(differs("it has other leases"));
     }
     if accounts == after.accounts {
@@ -227,7 +238,10 @@ pub(crate) fn read_leases_and_auth(file: &File) -> io::Result<(BTreeMap<i64, i64
             b"auth" => accounts.auth.push(row()),
             b"authRoles" => accounts.roles.push(row()),
             b"authUsers" => accounts.users.push(row()),
-            b"lease" => leases.extend([Lease::decode(value).map(|it| (it.id, it.ttl))?]),
+            b"lease" => {
+                let lease = Lease::decode(value)?;
+                leases.insert(lease.id, lease.ttl);
+            }
             _ => {}
         }
         Ok(())
@@ -239,7 +253,7 @@ pub(crate) fn read_leases_and_auth(file: &File) -> io::Result<(BTreeMap<i64, i64
 fn verify_all_objects(archive: &Archive, timeline: &mut Timeline) -> Result<()> {
     let Some(why) = damage::find_damaged_objects(archive, timeline)? else { return Ok(()) };
     // The oldest objects may have expired meanwhile.
-    let now = archive.timelines()?.into_iter().find(|it| it.name == timeline.name);
+    let now = archive.timelines()?.into_iter().find(|listed| listed.name == timeline.name);
     let Some(shorter) = now.filter(|now| now.entries.first() != timeline.entries.first()) else {
         return Err(why);
     };

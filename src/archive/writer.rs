@@ -84,7 +84,7 @@ impl Writer {
         is_forced: bool,
     ) -> Writer {
         Writer {
-            files: files.filter(|_| archive.is_encrypted()),
+            files: if archive.is_encrypted() { files } else { None },
             archive,
             replica,
             data_dir: data_dir.to_owned(),
@@ -115,16 +115,14 @@ impl Writer {
     /// Returns whether the last uploaded revision can be restored, so that no new base snapshot has
     /// to close a gap.
     pub fn is_whole(&self) -> bool {
-        let reaches = |(own, revision): (&Timeline, i64)| {
-            own.newest_upload().is_some_and(|tip| tip.name.to >= revision) && own.is_whole()
-        };
-        self.timeline.as_ref().zip(self.revision).is_some_and(reaches)
+        let (Some(own), Some(revision)) = (&self.timeline, self.revision) else { return false };
+        own.newest_upload().is_some_and(|tip| tip.name.to >= revision) && own.is_whole()
     }
 
     /// Returns the last uploaded revision, if it can be restored and no upload of changes has
     /// failed.
     pub fn restorable(&self) -> Option<i64> {
-        self.revision.filter(|_| !self.is_behind && self.is_whole())
+        if !self.is_behind && self.is_whole() { self.revision } else { None }
     }
 
     /// Returns the raft index of the last upload, or 0.
@@ -148,14 +146,19 @@ impl Writer {
     }
 
     fn forget_timeline(&mut self) {
-        (self.timeline, self.listing, self.survey, self.arrived) = Default::default();
-        (self.revision, self.cut) = (None, None);
+        self.timeline = None;
+        self.listing = None;
+        self.survey = None;
+        self.arrived = Vec::new();
+        self.revision = None;
+        self.cut = None;
     }
 
     /// Forgets the last uploaded revision, so that uploads of changes continue only after a new
     /// base snapshot.
     fn reset_upload_position(&mut self) {
-        (self.revision, self.cut) = (None, None);
+        self.revision = None;
+        self.cut = None;
         self.retain_revisions_from(None);
     }
 
@@ -170,18 +173,24 @@ impl Writer {
     /// Fails if the key file cannot be read, or if the archive cannot be listed.
     pub fn survey(&mut self, is_demanded: bool) -> Result<()> {
         self.collect_finished_base();
+
         let key_id = self.archive.key_fingerprint()?;
         if self.key_id.replace(key_id.clone()).is_some_and(|known| known != key_id) {
             // The key file has changed, and the old key may be gone: write a new base.
-            (self.schedule.is_demanded, self.listed) = (true, None);
+            self.schedule.is_demanded = true;
+            self.listed = None;
         }
+
+        // Choosing a timeline needs only its newest objects, and must wait for the listing.
         if self.timeline.is_none() {
             self.listing = Some(self.archive.list(ListingDepth::Revision(i64::MAX))?);
             return Ok(());
         }
+
         let limit = if is_demanded { REQUESTED_LISTING_TIMEOUT } else { Duration::ZERO };
         let was_running = self.survey.is_some();
         self.collect_finished_listing(limit);
+
         let objects = u32::try_from(self.own_timeline().entries.len()).unwrap_or(u32::MAX);
         let every = LISTING_INTERVAL_MIN.max(LISTING_INTERVAL_PER_OBJECT * objects);
         let now = self.archive.host.now();
@@ -189,6 +198,7 @@ impl Writer {
             Some(Ok(listed)) => now < *listed + every,
             _ => was_running,
         };
+
         // A listing that has just ended may have begun before the demand.
         if self.survey.is_none() && (is_demanded || !is_fresh) {
             self.survey = Some(ListingJob::spawn(&self.archive, self.own_timeline())?);
@@ -198,11 +208,10 @@ impl Writer {
     }
 
     fn collect_finished_listing(&mut self, limit: Duration) {
-        let Some(listing) = self.survey.as_ref().and_then(|it| it.job.wait_for_result(limit))
-        else {
-            return;
-        };
+        let Some(survey) = &self.survey else { return };
+        let Some(listing) = survey.job.wait_for_result(limit) else { return };
         let (Some(survey), Some(own)) = (self.survey.take(), &mut self.timeline) else { return };
+
         if let Ok(all) = &listing {
             let (arrived, is_whole) = survey.merge_listing_into_timeline(all, own);
             self.arrived.extend(arrived);
@@ -213,11 +222,12 @@ impl Writer {
             }
             self.summarize_other_timelines(all);
         }
+
         self.listed = Some(listing.map(|_| self.archive.host.now()));
     }
 
     fn summarize_other_timelines(&mut self, all: &[Timeline]) {
-        let others = all.iter().filter(|it| it.name != self.own_timeline().name);
+        let others = all.iter().filter(|other| other.name != self.own_timeline().name);
         self.others = others.map(Timeline::summary).collect();
     }
 
@@ -228,17 +238,25 @@ impl Writer {
     /// # Errors
     /// Fails if the archive is not up to date with the member after the round.
     pub fn turn(&mut self, is_current: bool) -> Result<()> {
+        // Both steps compare the member's history with the archive's. A member that lags would
+        // seem to have an older or another one.
         if self.timeline.is_none() {
-            let all = self.listing.take().filter(|_| is_current).ok_or_else(no_quorum_error)?;
+            let listing = self.listing.take();
+            let Some(all) = listing else { return Err(no_quorum_error()) };
+            if !is_current {
+                return Err(no_quorum_error());
+            }
             self.resume_or_begin_timeline(&all)?;
         }
         if is_current {
             self.detect_cluster_copies()?;
         }
+
         let uploaded = self.upload_pending_objects(is_current);
         // While the archive fails, the store must not retain revisions for it.
-        let next = self.revision.filter(|_| uploaded.is_ok()).map(|revision| revision + 1);
+        let next = if uploaded.is_ok() { self.revision.map(|revision| revision + 1) } else { None };
         self.retain_revisions_from(next);
+
         match (uploaded.as_ref().err().or(self.schedule.last_upload_error()), &self.listed) {
             (Some(why), _) | (_, Some(Err(why))) => Err(self.shortage.explain_out_of_space(why)),
             _ if is_current => Ok(()),
@@ -260,27 +278,37 @@ impl Writer {
             base_overflowed: self.schedule.last_upload_error().is_some_and(Error::is_out_of_space),
             is_listing: self.survey.is_some(),
         };
+
         let may_begin = self.may_begin_base(is_current);
         let can_write = || may_begin && is_store_readable(&self.archive, &self.replica);
         let own = self.timeline.as_mut().expect("a turn has a timeline");
         let tip = own.newest_upload().cloned();
         let room =
             self.shortage.free_disk_space(&self.archive, own, &self.data_dir, activity, can_write);
+
+        // If the newest changes were deleted, the next ones would follow a gap.
         if own.newest_upload() != tip.as_ref() {
             self.reset_upload_position();
         }
-        room.map(|()| self.schedule.is_demanded |= self.shortage.wants_base)
+        room?;
+        self.schedule.is_demanded |= self.shortage.wants_base;
+        Ok(())
     }
 
     fn upload_pending_objects(&mut self, is_current: bool) -> Result<()> {
         self.free_disk_space(is_current)?;
+
+        // Markers precede the changes: the origin identifies a new timeline's cluster before
+        // any other object exists.
         for mark in self.marks.difference(&self.own_timeline().marks).cloned().collect::<Vec<_>>() {
-            let lineage = (mark.kind == ObjectKind::Origin)
-                .then(|| lineage::member_lineage(&self.replica, 1));
+            let is_origin = mark.kind == ObjectKind::Origin;
+            let lineage =
+                if is_origin { Some(lineage::member_lineage(&self.replica, 1)) } else { None };
             let entry = self.archive.write_object(mark, Object { lineage, ..Object::default() })?;
             self.add_to_timeline(entry);
         }
         self.marks.retain(|mark| !mark.is_damage);
+
         let reached = self.revision;
         match self.upload_changes(is_current) {
             // The next changes exceed the space that was just freed, so a base replaces them.
@@ -291,17 +319,18 @@ impl Writer {
                     && self.revision == reached =>
             {
                 let event = "archive_gap";
-                let after = reached;
-                tracing::warn!(event, after, "the archive has a gap: {why}");
+                tracing::warn!(event, after = reached, "the archive has a gap: {why}");
                 self.replica.journal().forget_through(self.replica.reader().revision(), 0);
                 self.reset_upload_position();
             }
             uploaded => uploaded?,
         }
+
         // The base of a member that lags would date an old revision with the present time.
         if is_current || !self.own_timeline().is_whole() {
             self.maybe_begin_base()?;
         }
+
         self.upload_certificate_files()
     }
 
@@ -314,31 +343,38 @@ impl Writer {
     }
 
     fn add_to_timeline(&mut self, entry: Entry) {
-        if let Some(timeline) = self.timeline.as_mut().filter(|it| it.name == entry.name.timeline) {
+        if let Some(timeline) = &mut self.timeline
+            && timeline.name == entry.name.timeline
+        {
             timeline.add_object(entry);
         }
     }
 
     /// Continues the timeline that has the history of this member, or begins one.
     fn resume_or_begin_timeline(&mut self, all: &[Timeline]) -> Result<()> {
-        let mut own = lineage::choose_timeline(
-            &self.archive,
-            &self.replica,
-            (all, self.cause),
-            &self.temporary_file_space(),
-        )?;
-        let listed = all.iter().find(|it| it.name == own.name).map(|it| it.marks.clone());
+        let scratch = self.temporary_file_space();
+        let mut own =
+            lineage::choose_timeline(&self.archive, &self.replica, all, self.cause, &scratch)?;
+
+        // The timeline gets back its listed markers, so that the new ones are uploaded.
+        let listed =
+            all.iter().find(|listed| listed.name == own.name).map(|listed| listed.marks.clone());
         self.marks = std::mem::replace(&mut own.marks, listed.unwrap_or_default());
+
         // A base may be ahead of the changes.
         let oldest = self.replica.journal().oldest(self.replica.reader());
         let changes = own
             .objects_of_kind(ObjectKind::Changes)
             .next_back()
-            .filter(|it| it.name.to + 1 >= oldest);
+            .filter(|changes| changes.name.to + 1 >= oldest);
         self.revision = changes.or(own.newest_upload()).map(|last| last.name.to);
         self.schedule = BaseSnapshotSchedule::for_existing_timeline(&own, &*self.archive.host);
+
         // The first `ListingJob` completes the listing, and probes the bases.
-        (self.timeline, self.listed, self.cut, self.cause) = (Some(own), None, None, None);
+        self.timeline = Some(own);
+        self.listed = None;
+        self.cut = None;
+        self.cause = None;
         self.uploaded_files.clear();
         self.summarize_other_timelines(all);
         Ok(())
@@ -348,22 +384,28 @@ impl Writer {
     /// timeline continues this one as if this cluster were lost.
     fn detect_cluster_copies(&mut self) -> Result<()> {
         let own = self.timeline.as_ref().expect("a turn has a timeline");
-        let children = self.others.iter().filter(|it| it.continues == Some(own.number()));
+        // Record that this cluster still runs, so that a restore does not take the copy's
+        // timeline for its replacement.
+        let children = self.others.iter().filter(|other| other.continues == Some(own.number()));
         for number in children.map(Summary::timeline_number) {
             let name = self.archive.new_object_name(&own.name, ObjectKind::Outlived, 1, number);
-            let is_it = |it: &Name| (it.kind, it.index) == (name.kind, number);
-            if !own.markers_of_kind(ObjectKind::Outlived).chain(&self.marks).any(is_it) {
+            let is_same = |mark: &Name| (mark.kind, mark.index) == (name.kind, number);
+            if !own.markers_of_kind(ObjectKind::Outlived).chain(&self.marks).any(is_same) {
                 self.marks.insert(name);
             }
         }
-        self.arrived.retain(|it| matches!(it.name.kind, ObjectKind::Changes | ObjectKind::State));
+
+        // Another writer is normally another member of this cluster. Its lineage shows whether
+        // it is.
+        self.arrived
+            .retain(|entry| matches!(entry.name.kind, ObjectKind::Changes | ObjectKind::State));
         let Some((first, last)) = self.arrived.first().zip(self.arrived.last()) else {
             return Ok(());
         };
         let relation = match self.archive.read_object(last) {
-            Ok(it) => lineage::compare_with_lineage(
+            Ok(object) => lineage::compare_with_lineage(
                 &self.replica,
-                &it.lineage.unwrap_or_default(),
+                &object.lineage.unwrap_or_default(),
                 last.name.to,
             ),
             // An unreadable object is left to the verification.
@@ -373,11 +415,15 @@ impl Writer {
             self.arrived.clear();
             return Ok(());
         }
+
+        // From the other cluster's first object on, the timeline mixes two histories, so the
+        // status must offer none of it.
         let mixed =
             own.complete_bases().filter(|base| base.name.to >= first.name.from).chain([first]);
-        mixed
-            .into_iter()
-            .try_for_each(|it| self.archive.write_marker(it.name.damage_marker()).map(drop))?;
+        for entry in mixed {
+            self.archive.write_marker(entry.name.damage_marker())?;
+        }
+
         let what = format!("another cluster writes to timeline {}", own.name);
         let fix = "give each cluster its own archive, or set KAT_ARCHIVE=off for a copy";
         tracing::error!(event = "archive_forked", hint = fix, "{what}");
@@ -389,47 +435,64 @@ impl Writer {
     fn upload_changes(&mut self, is_current: bool) -> Result<()> {
         let applied = self.replica.status().applied.0;
         let is_idle = self.cut.as_ref().is_some_and(|cut| cut.index == applied);
-        let Some(mut reached) = self.revision.filter(|_| !is_idle) else { return Ok(()) };
+        let Some(mut reached) = self.revision else { return Ok(()) };
+        if is_idle {
+            return Ok(());
+        }
+
+        // The cut fixes the revision, the leases and the users of this upload at one raft
+        // index. The engine has an entry before the applier has finished it, so the journal
+        // is read only after the wait.
         let cut = self.replica.reader().cut();
         let time = self.archive.host.unix_millis();
         block_on(self.replica.applied(LogIndex(cut.index)));
         let grants = self.replica.journal().grants();
-        let state = self.cut.as_ref().map_or_else(
-            || full_lease_and_auth_state(&cut),
-            |last| lease_and_auth_changes(last, &cut, &grants),
-        );
+        let state = match &self.cut {
+            Some(last) => lease_and_auth_changes(last, &cut, &grants),
+            None => full_lease_and_auth_state(&cut),
+        };
+
+        // The flag stays set if an upload below fails, so that the archive does not count as up
+        // to date.
         let voters = self.replica.reader().voters();
-        self.is_behind = (reached, &voters) != (cut.revision, &self.voters)
-            || state != (State { since: state.since, ..State::default() });
+        let has_state = state != (State { since: state.since, ..State::default() });
+        self.is_behind = reached != cut.revision || voters != self.voters || has_state;
         if !self.is_behind {
             return Ok(());
         }
+
+        // A restored key needs its lease's TTL, even if the lease has ended since.
         let mut ttls: std::collections::BTreeMap<_, _> = grants.into_iter().collect();
         ttls.extend(&cut.leases);
+
+        // The leases and users belong to the cut's revision, so only the last object carries
+        // them. The loop ends when it has taken them.
         let mut state = Some(state);
         while state.is_some() {
             let Some((revisions, to)) = self.read_changes(reached + 1, cut.revision) else {
                 let event = "archive_gap";
-                let after = reached;
                 tracing::warn!(
                     event,
-                    after,
+                    after = reached,
                     "the archive has a gap: the store has lost its history"
                 );
                 self.reset_upload_position();
                 return Ok(());
             };
             let state = state.take_if(|_| to == cut.revision);
+
             // The cluster may be ahead of this object or this member: then use the last write's
             // time.
             let last = revisions.last().map_or(0, |last| last.millis);
-            let time = if state.is_some() && is_current || last == 0 { time } else { last };
+            let time = if (state.is_some() && is_current) || last == 0 { time } else { last };
+
             let used: BTreeSet<_> =
-                revisions.iter().flat_map(|it| &it.keys).map(|kv| kv.lease).collect();
+                revisions.iter().flat_map(|revision| &revision.keys).map(|kv| kv.lease).collect();
             let used = used.into_iter().filter_map(|id| Some(Lease { id, ttl: *ttls.get(&id)? }));
             let lineage = Some(lineage::member_lineage(&self.replica, to));
             let object =
                 Object { revisions, used: used.collect(), state, lineage, ..Object::default() };
+
             let name = self.archive.new_object_name(
                 &self.own_timeline().name,
                 ObjectKind::Changes,
@@ -441,11 +504,20 @@ impl Writer {
                 self.archive.write_object(Name { from: reached + 1, time, ..name }, object)?;
             self.add_to_timeline(entry);
             self.schedule.bytes += bytes;
-            (reached, self.revision) = (to, Some(to));
+
+            // The position advances with each stored object, so that a later failure repeats
+            // none, and the store can release those revisions.
+            reached = to;
+            self.revision = Some(to);
             self.retain_revisions_from(Some(to + 1));
         }
+
+        // The next changes of leases and users are relative to this cut, which is right only
+        // now that the archive has it.
         self.replica.journal().forget_through(reached, cut.index);
-        (self.cut, self.voters, self.is_behind) = (Some(cut), voters, false);
+        self.cut = Some(cut);
+        self.voters = voters;
+        self.is_behind = false;
         Ok(())
     }
 
@@ -454,6 +526,7 @@ impl Writer {
     fn read_changes(&self, from: i64, last: i64) -> Option<(Vec<Revision>, i64)> {
         let journal = self.replica.journal();
         let reader = self.replica.reader();
+
         let mut revisions = Vec::new();
         let mut next = from;
         let mut bytes = 0;
@@ -462,13 +535,16 @@ impl Writer {
                 break;
             };
             bytes += more.iter().map(Revision::encoded_len).sum::<usize>();
-            let keys: usize = more.iter().map(|it| it.keys.len()).sum();
+
+            // A reader rejects an object above these limits, so the batch ends well below them.
+            let keys: usize = more.iter().map(|revision| revision.keys.len()).sum();
             if bytes as u64 > OBJECT_BYTES_MAX / 4 * 3 || keys > OBJECT_FIELDS_MAX / 4 * 3 {
                 break;
             }
             revisions.extend(more);
             next = after;
         }
+
         (next > from || from > last).then_some((revisions, next - 1))
     }
 
@@ -479,11 +555,13 @@ impl Writer {
             // Upload the CA files again: the new base's key may be the only one that is kept.
             self.uploaded_files.clear();
         }
+
         let store_bytes = self.replica.reader().sizes().in_use.unsigned_abs();
         self.schedule.is_demanded |= self.revision.is_none() && self.base.is_none();
         if self.base.is_some() || !self.schedule.should_begin_base(own, host, store_bytes) {
             return Ok(());
         }
+
         // A base on the store's disk stops before the disk is full, and may be what frees space.
         let may_postpone = !self.schedule.was_postponed() && !self.shortage.has_room_for_base;
         let (base, cut) = BaseUpload::begin(&self.archive, &self.replica, own, may_postpone)?;
@@ -492,7 +570,8 @@ impl Writer {
             // Start before the base, so that the writes just before it keep their history.
             let first = self.replica.journal().first_before(cut.revision);
             // The first changes then carry all leases and users, because this base may fail.
-            (self.revision, self.cut) = (Some((first - 1).max(1)), None);
+            self.revision = Some((first - 1).max(1));
+            self.cut = None;
         }
         Ok(())
     }
@@ -500,35 +579,35 @@ impl Writer {
     fn collect_finished_base(&mut self) {
         let Some(base) = &self.base else { return };
         let Some(outcome) = base.job.wait_for_result(Duration::ZERO) else { return };
+
         let now = self.archive.host.now();
         let took = now.saturating_sub(base.began);
         self.base = None;
         self.schedule.on_upload_ended(outcome.as_ref().err(), now, took);
+
         let Ok(entries) = outcome else { return };
         let event = "archive_base";
         let revision = entries[0].name.to;
         let bytes = entries[0].bytes;
         tracing::info!(event, revision, bytes, ?took, "the archive has a new base");
-        entries.into_iter().for_each(|entry| self.add_to_timeline(entry));
+        for entry in entries {
+            self.add_to_timeline(entry);
+        }
     }
 
     fn upload_certificate_files(&mut self) -> Result<()> {
+        let Some((directory, read)) = &self.files else { return Ok(()) };
+        let Some(files) = read(directory) else { return Ok(()) };
         let own = self.own_timeline();
-        let files = self.files.as_ref();
-        let is_there =
-            own.objects_of_kind(ObjectKind::Files).next_back().is_some_and(|it| own.is_intact(it));
-        let files = files.and_then(|(directory, read)| read(directory));
-        let Some(files) = files.filter(|files| !is_there || *files != self.uploaded_files) else {
+        let newest = own.objects_of_kind(ObjectKind::Files).next_back();
+        if newest.is_some_and(|newest| own.is_intact(newest)) && files == self.uploaded_files {
             return Ok(());
-        };
+        }
+
         let revision = self.replica.reader().revision();
         let index = self.replica.status().applied.0;
-        let name = own.with_time_after_equal_names(self.archive.new_object_name(
-            &own.name,
-            ObjectKind::Files,
-            revision,
-            index,
-        ));
+        let name = self.archive.new_object_name(&own.name, ObjectKind::Files, revision, index);
+        let name = own.with_time_after_equal_names(name);
         let entry = self
             .archive
             .write_object(name, Object { files: files.clone(), ..Object::default() })?;

@@ -74,7 +74,8 @@ impl ListingPage {
 /// Lists the archive objects below a prefix, which is empty or ends in a slash. Stops early once it
 /// has `enough` objects.
 pub(super) fn list_all_pages(
-    (url, prefix): (&str, &str),
+    url: &str,
+    prefix: &str,
     fetch: impl Fn(PageStart) -> Result<ListingPage>,
     skip: &mut SkipAhead<'_>,
     enough: usize,
@@ -87,6 +88,7 @@ pub(super) fn list_all_pages(
     let mut objects = 0;
     let mut empty_pages = 0;
     let mut is_ordered = true;
+
     while objects < LISTED_OBJECTS_MAX && empty_pages < EMPTY_PAGES_MAX {
         let has_skipped = matches!(start, PageStart::After(_));
         let page = fetch(start)?;
@@ -94,29 +96,35 @@ pub(super) fn list_all_pages(
         is_ordered &= keys().is_sorted() && keys().next().is_none_or(|first| reached <= *first);
         if has_skipped && !is_ordered {
             // The server ignores `start-after`, and has begun again.
-            (tokens, last_keys) = Default::default();
+            tokens.clear();
+            last_keys.clear();
         }
+
         objects += page.contents.len();
         empty_pages += usize::from(page.contents.is_empty());
         let known = entries.len();
-        page.archive_entries(prefix)
-            .into_iter()
-            .for_each(|entry| entry.append_to_listing(&mut entries));
+        for entry in page.archive_entries(prefix) {
+            entry.append_to_listing(&mut entries);
+        }
+
+        // Not every server sends `IsTruncated`, so a token, a marker or a full page also shows
+        // that more follows.
         let token = page.next_continuation_token.clone().filter(|token| !token.is_empty());
         let marker = page.next_marker.as_ref().filter(|marker| !marker.is_empty());
         let seems_truncated = token.is_some() || marker.is_some() || FULL_PAGE_KEYS <= keys().len();
         let has_new_token = token.clone().is_some_and(|token| tokens.insert(token));
-        if !(page.is_truncated.unwrap_or(seems_truncated) || has_new_token)
-            || enough <= entries.len()
-        {
+        let has_more = page.is_truncated.unwrap_or(seems_truncated) || has_new_token;
+        if !has_more || enough <= entries.len() {
             return Ok(entries);
         }
+
         let last = keys().next_back().or(marker);
-        if token.is_some() != has_new_token || last.is_some_and(|it| !last_keys.insert(it.clone()))
-        {
+        let repeats_token = token.is_some() && !has_new_token;
+        if repeats_token || last.is_some_and(|key| !last_keys.insert(key.clone())) {
             return Err(truncated_listing_error(url, "repeats a page"));
         }
         reached = last.cloned().unwrap_or(reached);
+
         // Skipping ahead is safe only if the server lists in the order of the names.
         let target = skip(&entries[known..]).map(|text| format!("{prefix}{text}"));
         let target = target.filter(|target| is_ordered && reached < *target);

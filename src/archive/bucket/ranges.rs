@@ -40,7 +40,7 @@ pub(super) fn extract(response: &Response<Bytes>, wanted: &Range<u64>) -> Result
         // The page of a gateway must not count as a damaged object.
         let begins_with = |prefix: &&[u8]| prefix.iter().zip(body).all(|(a, b)| a == b);
         let is_object = 0 < wanted.start || OBJECT_PREFIXES.iter().any(begins_with);
-        is_object.then(|| wanted.clone())
+        if is_object { Some(wanted.clone()) } else { None }
     } else {
         parse_header(response.headers(), &CONTENT_RANGE)
     };

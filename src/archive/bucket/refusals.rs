@@ -56,14 +56,20 @@ pub(super) fn response_error(response: &Response<Bytes>, read: Option<&Name>) ->
         "" => format!("the server answers {status}"),
         code => format!("{code}: {}", tag("Message").unwrap_or_default()),
     };
-    let region = response.headers().get("x-amz-bucket-region").and_then(|it| it.to_str().ok());
+
     let region =
-        region.or_else(|| tag("Region")).filter(|it| !it.is_empty()).map(sanitize_server_text);
+        response.headers().get("x-amz-bucket-region").and_then(|value| value.to_str().ok());
+    let region = region
+        .or_else(|| tag("Region"))
+        .filter(|region| !region.is_empty())
+        .map(sanitize_server_text);
     let reason = sanitize_server_text(&reason);
+
     let has = |word: &str| code.contains(word);
     // S3 names the region in other refusals too.
     let is_elsewhere = status.is_redirection()
         || ["AuthorizationHeaderMalformed", "LocationConstraint", "Region"].into_iter().any(has);
+
     let (fault, fix) = match (status.as_u16(), read, region) {
         _ if has("NoSuchBucket") => (Fault::Usage, "create the bucket, or correct its name"),
         (_, Some(name), _) if has("InvalidObjectState") => {

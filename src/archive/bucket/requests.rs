@@ -132,6 +132,7 @@ impl RetryingHttpClient {
     ) -> Result<Response<Bytes>> {
         let mut parts = Vec::new();
         let mut left = wanted.clone();
+
         while !left.is_empty() {
             ranges::request(&mut request, left.clone());
             let response = self.send_with_retries(&request).await?;
@@ -139,6 +140,7 @@ impl RetryingHttpClient {
             left.start += response.body().len() as u64;
             parts.push(response.into_body());
         }
+
         let body = if let [whole] = &parts[..] { whole.clone() } else { parts.concat().into() };
         Ok(ranges::response(wanted, body))
     }
@@ -156,7 +158,7 @@ impl RetryingHttpClient {
             // signed.
             next.headers_mut().insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
             let sent = self.outside.send(next.clone(), timeouts).await;
-            let redirected = sent.as_ref().ok().and_then(|it| redirect(&next, it));
+            let redirected = sent.as_ref().ok().and_then(|response| redirect(&next, response));
             next = match redirected {
                 Some(redirected) if redirects < REDIRECTS_MAX => redirected,
                 _ => return Ok(sent),
@@ -164,7 +166,7 @@ impl RetryingHttpClient {
             redirects += 1;
 
             // Another host gets no credentials, and S3 refuses a second signature.
-            let is_presigned = next.uri().query().is_some_and(|it| it.contains("Signature="));
+            let is_presigned = next.uri().query().is_some_and(|query| query.contains("Signature="));
             if next.headers()["host"] == request.headers()["host"] && !is_presigned {
                 next = self.sign(next).await?;
             }
@@ -172,51 +174,53 @@ impl RetryingHttpClient {
     }
 
     async fn send_with_retries(&self, request: &Request<Bytes>) -> Result<Response<Bytes>> {
-        let drain = u32::try_from(request.body().len() / DRAIN_BYTES_PER_TIMEOUT);
-        let timeouts = match request.method() == Method::POST && !request.body().is_empty() {
-            true => MULTIPART_COMPLETION_TIMEOUT_FACTOR,
-            false => 1 + drain.unwrap_or(u32::MAX).min(DRAIN_TIMEOUT_FACTOR_MAX),
-        };
-        let (slow, retry) = match self.role {
+        let body_factor = body_timeout_factor(request);
+        let (slow_factor, retry_factor) = match self.role {
             Role::Reader => READER_TIMEOUT_FACTORS,
             Role::Writer => WRITER_TIMEOUT_FACTORS,
         };
+
         let mut first_failure = None;
         let mut pause = self.timeout / 100;
         let mut timed_out = 0;
         let mut broken = 0;
         loop {
-            let (began, last_success) = (Instant::now(), *self.last_success.lock());
+            // A first attempt ends early, because its connection may be dead. A server that is
+            // known to be slow gets longer.
+            let began = Instant::now();
+            let last_success = *self.last_success.lock();
             let is_slow = timed_out > 0 || last_success > Some(self.timeout);
-            let factor = if is_slow && request.body().is_empty() { slow } else { 1 };
+            let factor = if is_slow && request.body().is_empty() { slow_factor } else { 1 };
             let timeout = self.timeout * factor;
-            let sent = self.attempt(request, (timeout, timeout * timeouts));
-            let (error, asked, is_doubtful) = match sent.await? {
-                Ok(response) => match error_in_response(request, &response) {
-                    Some(error) => {
-                        (error, retry_after(&response), refusals::may_be_transient(&response))
+
+            let sent = self.attempt(request, (timeout, timeout * body_factor));
+            let FailedAttempt { error, asked_pause, is_doubtful } = match sent.await? {
+                Ok(response) => match accept_response(request, response) {
+                    Ok(response) => {
+                        *self.last_success.lock() = Some(began.elapsed());
+                        return Ok(response);
                     }
-                    None => match parse_body(request, response) {
-                        Ok(response) => {
-                            *self.last_success.lock() = Some(began.elapsed());
-                            return Ok(response);
-                        }
-                        Err(error) => (error, None, true),
-                    },
+                    Err(failed) => failed,
                 },
                 Err(failure) => {
-                    // A long wait uses up more attempts, so that the caller learns of it soon.
-                    timed_out +=
-                        timeouts.min(2) * u32::from(matches!(failure, Failure::TimedOut(_)));
-                    broken += u32::from(matches!(failure, Failure::Broken(_)));
+                    match failure {
+                        // A long wait uses up more attempts, so that the caller learns of it soon.
+                        Failure::TimedOut(_) => timed_out += body_factor.min(2),
+                        Failure::Broken(_) => broken += 1,
+                        _ => {}
+                    }
                     let error = refusals::transport_error(failure);
+                    // An earlier success shows that the settings are right.
                     let is_doubtful = error.fault == Fault::Usage && last_success.is_some();
-                    (error, None, is_doubtful)
+                    FailedAttempt { error, asked_pause: None, is_doubtful }
                 }
             };
-            broken += u32::from(is_doubtful);
+            if is_doubtful {
+                broken += 1;
+            }
+
             let spent = first_failure.get_or_insert_with(Instant::now).elapsed();
-            let left = (self.timeout * retry).saturating_sub(spent);
+            let left = (self.timeout * retry_factor).saturating_sub(spent);
             let has_attempts = match self.role {
                 Role::Reader => {
                     broken < FAILED_CONNECTION_ATTEMPTS_MAX
@@ -231,9 +235,10 @@ impl RetryingHttpClient {
             if !may_pass || left.is_zero() || !has_attempts {
                 return Err(error);
             }
+
             // Add jitter, so that parallel requests do not all retry at once.
             let jittered = pause / 2 + pause * (getrandom::u32().unwrap_or(0) % 64) / 128;
-            tokio::time::sleep(jittered.max(asked.unwrap_or_default()).min(left)).await;
+            tokio::time::sleep(jittered.max(asked_pause.unwrap_or_default()).min(left)).await;
             pause = self.timeout.min(pause * 2);
         }
     }
@@ -261,6 +266,44 @@ impl RetryingHttpClient {
         request.headers_mut().extend(signed.into_parts().0.headers);
         Ok(request)
     }
+}
+
+/// An attempt that has failed, with the facts that decide on the next one.
+struct FailedAttempt {
+    error: Error,
+    /// The pause that the server has asked for with `Retry-After`.
+    asked_pause: Option<Duration>,
+    /// Whether the error looks permanent, but may pass.
+    is_doubtful: bool,
+}
+
+/// Returns how many timeouts a request may seem stalled, while its body drains or while the
+/// server completes a multipart upload.
+fn body_timeout_factor(request: &Request<Bytes>) -> u32 {
+    if request.method() == Method::POST && !request.body().is_empty() {
+        return MULTIPART_COMPLETION_TIMEOUT_FACTOR;
+    }
+    let drain = u32::try_from(request.body().len() / DRAIN_BYTES_PER_TIMEOUT);
+    1 + drain.unwrap_or(u32::MAX).min(DRAIN_TIMEOUT_FACTOR_MAX)
+}
+
+/// Returns the response for `object_store`, unless it reports an error or has a malformed body.
+fn accept_response(
+    request: &Request<Bytes>,
+    response: Response<Bytes>,
+) -> std::result::Result<Response<Bytes>, FailedAttempt> {
+    if let Some(error) = error_in_response(request, &response) {
+        return Err(FailedAttempt {
+            error,
+            asked_pause: retry_after(&response),
+            is_doubtful: refusals::may_be_transient(&response),
+        });
+    }
+    parse_body(request, response).map_err(|error| FailedAttempt {
+        error,
+        asked_pause: None,
+        is_doubtful: true,
+    })
 }
 
 /// Returns the request, without credentials, to which a response redirects a read. S3's redirect
@@ -312,15 +355,18 @@ async fn add_missing_request_parts(
         url.query_pairs_mut().append_pair("marker", &key);
         *request.uri_mut() = url.as_str().parse()?;
     }
+
     let (mut head, body) = request.into_parts();
     let body = HttpResponseBody::new(body).bytes().await?;
     // The signature covers the host in lower case, and without a default port.
     head.headers.insert("host", url[Position::BeforeHost..Position::AfterPort].parse()?);
+
     // The empty token of a container's credential agent is a placeholder (`credentials.rs`).
     if head.headers.get(AUTHORIZATION).is_some_and(HeaderValue::is_empty) {
         head.headers.remove(AUTHORIZATION);
         head.headers.extend(container_token()?.map(|token| (AUTHORIZATION, token)));
     }
+
     // Object Lock needs a checksum. Unlike `x-amz-checksum-*`, this one is known to all servers.
     if head.method == Method::PUT && is_signed_here {
         let checksum = HeaderValue::try_from(BASE64_STANDARD.encode(Md5::digest(&body)))?;
@@ -340,14 +386,19 @@ fn error_in_response(request: &Request<Bytes>, response: &Response<Bytes>) -> Op
     let path = request.uri().path();
     let status = response.status();
     let name = path.rmatch_indices('/').nth(1).and_then(|(at, _)| Name::parse(&path[at + 1..]));
-    let read = name.as_ref().filter(|_| method == Method::GET);
+    let read = if method == Method::GET { name.as_ref() } else { None };
+
     // S3 may fail after it has sent the status 200.
-    let has_error = || read.is_none() && response.body().windows(7).any(|it| it == b"<Error>");
-    let is_expected = status.is_success() && !has_error()
-        || status == StatusCode::NOT_FOUND && method == Method::DELETE
-        // `object_store` needs to see this 403, for `AWS_IMDSV1_FALLBACK`.
-        || status == StatusCode::FORBIDDEN && path.ends_with("/latest/api/token");
-    (!is_expected).then(|| refusals::response_error(response, read))
+    let has_error =
+        || read.is_none() && response.body().windows(7).any(|bytes| bytes == b"<Error>");
+    let is_success = status.is_success() && !has_error();
+    let is_already_deleted = status == StatusCode::NOT_FOUND && method == Method::DELETE;
+    // `object_store` needs to see this 403, for `AWS_IMDSV1_FALLBACK`.
+    let is_token_refused = status == StatusCode::FORBIDDEN && path.ends_with("/latest/api/token");
+    if is_success || is_already_deleted || is_token_refused {
+        return None;
+    }
+    Some(refusals::response_error(response, read))
 }
 
 fn retry_after(response: &Response<Bytes>) -> Option<Duration> {

@@ -52,7 +52,8 @@ pub(crate) struct BucketStorage {
 
 impl BucketStorage {
     pub(crate) fn new(
-        (name, prefix): (&str, &str),
+        name: &str,
+        prefix: &str,
         credentials: &Credentials,
         role: Role,
         stop: CancellationToken,
@@ -64,20 +65,23 @@ impl BucketStorage {
             proxies,
         );
         let http = RetryingHttpClient::new(outside, role, REQUEST_IDLE_TIMEOUT);
-        BucketStorage::with_http(http, builder, (name, prefix), stop)
+        BucketStorage::with_http(http, builder, name, prefix, stop)
     }
 
     pub(super) fn with_http(
         http: RetryingHttpClient,
         builder: AmazonS3Builder,
-        (name, prefix): (&str, &str),
+        name: &str,
+        prefix: &str,
         stop: CancellationToken,
     ) -> Result<BucketStorage> {
-        let is_set = |key| builder.get_config_value(&key).is_some_and(|it| is_truthy_setting(&it));
+        let is_set =
+            |key| builder.get_config_value(&key).is_some_and(|value| is_truthy_setting(&value));
         // The sessions of S3 Express have their own signatures, and no Object Lock.
         let signs = !is_set(Variable::SkipSignature) && !is_set(Variable::S3Express);
         let pays = is_set(Variable::RequestPayer);
         let region = builder.get_config_value(&Variable::Region);
+
         // `RetryingHttpClient` does the retries.
         let retry = RetryConfig { max_retries: 0, ..RetryConfig::default() };
         // Not all servers support bulk deletion.
@@ -87,6 +91,7 @@ impl BucketStorage {
             let store = builder.with_http_connector(http).build();
             store.map_err(|why| Fault::Usage.error(why.to_string(), "correct the variables AWS_*"))
         };
+
         let ignores_ranges = Arc::clone(&http.ignores_ranges);
         let mut store = build(builder.clone(), http.clone())?;
         if signs {
@@ -97,6 +102,7 @@ impl BucketStorage {
             let http = RetryingHttpClient { signer, last_success: Arc::default(), ..http };
             store = build(builder.with_skip_signature(true), http)?;
         }
+
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = Some(runtime.map_err(|why| Error::io("start a runtime", &why))?);
         let url = format!("s3://{name}/{prefix}");
@@ -128,7 +134,7 @@ impl BucketStorage {
 
     fn list_until_enough(&self, enough: usize, skip: &mut SkipAhead<'_>) -> Result<Vec<Entry>> {
         let fetch = |start| self.block_on_request("list", self.fetch_listing_page(start));
-        listing::list_all_pages((&self.url, &self.prefix), fetch, skip, enough)
+        listing::list_all_pages(&self.url, &self.prefix, fetch, skip, enough)
     }
 
     async fn fetch_listing_page(&self, start: PageStart) -> object_store::Result<ListingPage> {
@@ -142,15 +148,19 @@ impl BucketStorage {
                 options.extensions.insert(ListingMarker(key));
             }
         }
+
         let prefix = Some(&*self.prefix).filter(|prefix| !prefix.is_empty());
         let mut listed = self.store.list_paginated(prefix, options).await?.result;
         Ok(listed.extensions.remove().expect("`Http` has parsed the page"))
     }
 
     fn read_ranges(&self, ranges: Vec<(Path, Range<u64>)>) -> Result<Vec<Bytes>> {
-        let read = async |(path, range): (Path, Range<u64>)| match range.is_empty() {
-            true => Ok(Bytes::new()),
-            false => self.store.get_range(&path, range).await,
+        let read = async |(path, range): (Path, Range<u64>)| {
+            if range.is_empty() {
+                Ok(Bytes::new())
+            } else {
+                self.store.get_range(&path, range).await
+            }
         };
         self.block_on_request("read", try_join_all(ranges.into_iter().map(read)))
     }
@@ -164,7 +174,9 @@ fn is_truthy_setting(value: &str) -> bool {
 impl Drop for BucketStorage {
     fn drop(&mut self) {
         // A plain drop would panic in a task of another runtime.
-        self.runtime.take().into_iter().for_each(Runtime::shutdown_background);
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
     }
 }
 
@@ -192,7 +204,7 @@ impl Storage for BucketStorage {
             return Ok(vec![bytes.into()]);
         }
         self.read_ranges(
-            entries.iter().map(|it| (self.object_path(&it.name), 0..it.bytes)).collect(),
+            entries.iter().map(|entry| (self.object_path(&entry.name), 0..entry.bytes)).collect(),
         )
     }
 
@@ -206,10 +218,11 @@ impl Storage for BucketStorage {
             Err(object_store::Error::NotFound { .. }) => Ok(()),
             outcome => outcome,
         };
-        let mut groups = names.chunk_by(|a, b| a.kind == b.kind).flat_map(|it| it.chunks(16));
-        groups.try_for_each(|it| {
-            self.block_on_request("delete from", try_join_all(it.iter().map(delete))).map(drop)
-        })
+        let groups = names.chunk_by(|a, b| a.kind == b.kind).flat_map(|of_kind| of_kind.chunks(16));
+        for group in groups {
+            self.block_on_request("delete from", try_join_all(group.iter().map(delete)))?;
+        }
+        Ok(())
     }
 }
 
@@ -224,16 +237,17 @@ impl Read for ObjectDownload<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.chunks.retain(|chunk| !chunk.is_empty());
         if self.chunks.is_empty() {
-            let (count, bytes) = match self.bucket.ignores_ranges.load(Ordering::Relaxed) {
-                true => (1, IGNORED_RANGE_BYTES),
-                false => (PARALLEL_RANGE_DOWNLOADS, DOWNLOAD_RANGE_BYTES),
+            let (count, bytes) = if self.bucket.ignores_ranges.load(Ordering::Relaxed) {
+                (1, IGNORED_RANGE_BYTES)
+            } else {
+                (PARALLEL_RANGE_DOWNLOADS, DOWNLOAD_RANGE_BYTES)
             };
-            let next = |_| {
+            let mut ranges = Vec::with_capacity(count);
+            for _ in 0..count {
                 let start = self.left.start;
                 self.left.start = self.left.end.min(start + bytes);
-                (self.path.clone(), start..self.left.start)
-            };
-            let ranges = (0..count).map(next).collect();
+                ranges.push((self.path.clone(), start..self.left.start));
+            }
             self.chunks = self.bucket.read_ranges(ranges)?.into();
         }
         self.chunks.front_mut().map_or(Ok(0), |chunk| chunk.reader().read(buffer))
@@ -289,6 +303,7 @@ impl Upload for ObjectUpload<'_> {
             bucket.block_on_request("write to", bucket.store.put(&self.path, whole.into()))?;
             return Ok(self.bytes);
         }
+
         self.send_part()?;
         if let Some(upload) = &mut self.upload {
             bucket.block_on_request("write to", upload.complete())?;

@@ -29,7 +29,7 @@ fn open(builder: AmazonS3Builder, role: Role, timeout: Duration) -> BucketStorag
         role,
         timeout,
     );
-    BucketStorage::with_http(http, builder, ("b", "p"), CancellationToken::new()).unwrap()
+    BucketStorage::with_http(http, builder, "b", "p", CancellationToken::new()).unwrap()
 }
 
 fn bucket_at(address: &str, role: Role, timeout: Duration) -> BucketStorage {
