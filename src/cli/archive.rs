@@ -189,15 +189,17 @@ async fn run_status(args: &ReadArchiveArgs, global: &GlobalArgs) -> Result<(), F
             ArchiveSource::Member(target) => {
                 query_member(&target, STATUS, &(), STATUS_QUERY_TIMEOUT).await?
             }
-            ArchiveSource::Archive(settings) => (
-                block_in_place(|| {
-                    read_archive_status(&settings, args.source.within.timeline.clone())
-                })?,
-                None,
-            ),
+            ArchiveSource::Archive(settings) => {
+                let timeline = args.source.within.timeline.clone();
+                (block_in_place(|| read_archive_status(&settings, timeline))?, None)
+            }
         };
+
     global.print_query_result(asked.as_ref(), &standing, &status_lines(&standing).join("\n"));
-    standing.problem.clone().or(standing.failed_check()).map_or(Ok(()), |why| Err(why.into()))
+    match standing.problem.clone().or(standing.failed_check()) {
+        Some(why) => Err(why.into()),
+        None => Ok(()),
+    }
 }
 
 /// Reads the status of an archive directly, without a member. The result includes the reason if the
@@ -211,23 +213,27 @@ fn read_archive_status(
     let wanted = RestoreTarget { moment: None, timeline };
     let newest = wanted.timelines(&archive, &all)?[0];
     let mut own = wanted.current(&archive, &all).unwrap_or(newest).clone();
+
     let mut problem = wanted.find(&archive, &all).err();
     if settings.key != Key::Unset {
         let damage = damage::probe(&archive, &mut own)?;
-        problem =
-            problem.or(archive.check_access(&own).err()).or(damage.filter(|_| !own.is_whole()));
+        problem = problem.or(archive.check_access(&own).err());
+        if !own.is_whole() {
+            problem = problem.or(damage);
+        }
     }
-    let fix = "restore one of the offered states, or put the object or its key back";
-    let damaged = Fault::Damaged.error("the newest state needs an object that cannot be read", fix);
-    let problem = problem.or((!own.is_whole()).then_some(damaged));
-    let others = all.iter().filter(|it| it.name != own.name).map(Timeline::summary).collect();
-    let url = settings.location.to_string();
-    let summary = Some(own.summary());
+    if problem.is_none() && !own.is_whole() {
+        let what = "the newest state needs an object that cannot be read";
+        let fix = "restore one of the offered states, or put the object or its key back";
+        problem = Some(Fault::Damaged.error(what, fix));
+    }
+
+    let others = all.iter().filter(|other| other.name != own.name).map(Timeline::summary).collect();
     Ok(ArchiveState {
-        url,
+        url: settings.location.to_string(),
         is_whole: problem.is_none(),
         problem,
-        summary,
+        summary: Some(own.summary()),
         others,
         ..ArchiveState::default()
     })
@@ -235,17 +241,20 @@ fn read_archive_status(
 
 fn status_lines(standing: &ArchiveState) -> Vec<String> {
     let Some(summary) = &standing.summary else { return Vec::new() };
-    let timeline = |heading: &str, it: &Summary| {
-        let ends = it.spans.first().zip(it.spans.last());
-        let ends = ends.map(|(first, last)| {
-            format!("revisions {} to {}, ", first.from_revision, last.to_revision)
-        });
-        let name = &it.timeline;
-        let ends = ends.unwrap_or_default();
-        let bytes = size(it.bytes);
-        let origin = it.continues.map(|it| format!("; continues {it}")).unwrap_or_default();
+    let timeline = |heading: &str, summary: &Summary| {
+        let ends = match summary.spans.first().zip(summary.spans.last()) {
+            Some((first, last)) => {
+                format!("revisions {} to {}, ", first.from_revision, last.to_revision)
+            }
+            None => String::new(),
+        };
+        let name = &summary.timeline;
+        let bytes = size(summary.bytes);
+        let origin =
+            summary.continues.map(|origin| format!("; continues {origin}")).unwrap_or_default();
         format!("{heading:<10}{name}, {ends}{bytes}{origin}")
     };
+
     let mut lines = vec![
         standing.line().unwrap_or_default(),
         format!("Archive   {}", printable(&standing.url)),
@@ -259,6 +268,7 @@ fn status_lines(standing: &ArchiveState) -> Vec<String> {
             pair[0].to_revision, pair[1].from_revision
         ));
     }
+
     if summary.damaged > 0 {
         lines.push(format!(
             "Damaged   objects: {}; a member checks them again in: kat-agent archive verify --all",
@@ -272,6 +282,7 @@ fn status_lines(standing: &ArchiveState) -> Vec<String> {
         lines
             .push("          times between those two may be ambiguous; revisions never are".into());
     }
+
     for other in standing.others.iter().rev() {
         lines.extend([timeline("Other", other), format!("          {}", describe(other, None))]);
     }
@@ -286,6 +297,7 @@ async fn run_verify(args: &VerifyArgs, global: &GlobalArgs) -> Result<(), Failur
         Some(_) => ArchiveSource::Archive(source.archive_settings(global)?),
         None => source.choose_source(endpoints, global).await?,
     };
+
     if global.format() == OutputFormat::Text {
         print_error("Restoring the archive");
     }
@@ -295,25 +307,22 @@ async fn run_verify(args: &VerifyArgs, global: &GlobalArgs) -> Result<(), Failur
         }
         ArchiveSource::Archive(settings) => {
             let work = move |progress: &Progress| {
-                Ok(verify::alone(
-                    &open_archive(&settings, progress)?,
-                    &wanted,
-                    &scratch_directory(),
-                    all,
-                )?)
+                let archive = open_archive(&settings, progress)?;
+                Ok(verify::alone(&archive, &wanted, &scratch_directory(), all)?)
             };
             (progress::run_blocking_with_progress(&Progress::default(), work).await?, None)
         }
     };
+
     warn_of_missing_writes(verified.lost_until);
-    let it = &verified.restored;
+    let RestoreSummary { revision, keys, leases, users, .. } = &verified.restored;
     let outcome = if verified.compared {
         "equal to the cluster"
     } else {
         "restorable; not compared with a cluster"
     };
-    let counts = format!("{} keys, {} leases, {} users", it.keys, it.leases, it.users);
-    let text = format!("revision {} is {outcome}: {counts}", it.revision);
+    let text =
+        format!("revision {revision} is {outcome}: {keys} keys, {leases} leases, {users} users");
     global.print_query_result(asked.as_ref(), &verified, &text);
     Ok(())
 }
@@ -326,14 +335,15 @@ async fn run_restore(args: &RestoreArgs, global: &GlobalArgs) -> Result<(), Fail
     let settings = source.archive_settings(global)?;
     let wanted = args.point.restore_target(&source.within);
     let url = settings.location.to_string();
-    let to = args.to.clone().filter(|_| !args.dry_run);
+    let to = if args.dry_run { None } else { args.to.clone() };
     let path = to.clone();
+
+    let work =
+        move |progress: &Progress| restore_to_file(&settings, &wanted, path.as_deref(), progress);
     let (chosen, restored) =
-        progress::run_blocking_with_progress(&Progress::default(), move |progress| {
-            restore_to_file(&settings, &wanted, path.as_deref(), progress)
-        })
-        .await?;
+        progress::run_blocking_with_progress(&Progress::default(), work).await?;
     warn_of_missing_writes(chosen.lost_until);
+
     if global.format() == OutputFormat::Json {
         let mut all = json!(chosen);
         for (name, value) in json!(restored).as_object().into_iter().flatten() {
@@ -343,12 +353,14 @@ async fn run_restore(args: &RestoreArgs, global: &GlobalArgs) -> Result<(), Fail
         print(all);
         return Ok(());
     }
+
     let contents =
         format!("{} keys, {} leases, {} users", restored.keys, restored.leases, restored.users);
     let Some(file) = to else {
         print(format!("Would restore {}: {contents}", chosen.summary_line()));
         return Ok(());
     };
+
     let file = printable(&quoted(&file)).into_owned();
     print(format!("Restored  {}", chosen.summary_line()));
     print(format!("Saved     {file}: {contents}"));
@@ -363,6 +375,7 @@ async fn run_restore(args: &RestoreArgs, global: &GlobalArgs) -> Result<(), Fail
             "          the file lacks the CA; to keep it: kat-agent snapshot restore {url}"
         ));
     }
+
     print(format!("Archive   with the same settings, the new cluster writes a timeline to {url}"));
     print("          for a trial, set KAT_ARCHIVE=off for every start of its members");
     Ok(())
@@ -380,11 +393,13 @@ fn restore_to_file(
     let archive = open_archive(settings, progress)?;
     let all = archive.timelines()?;
     let point = wanted.find(&archive, &all)?;
+
     let Some((partial, path)) = partial.zip(path) else {
         let restored =
             kat_archive::restore(&archive, &all, point, &scratch_directory(), &mut io::sink())?;
         return Ok((SelectedRestorePoint::from_restore_point(point), restored));
     };
+
     let directory = path.parent().filter(|it| *it != Path::new("")).unwrap_or(Path::new("."));
     let scratch = Scratch { directory: directory.to_owned(), reserve: 0 };
     let restored = kat_archive::restore(&archive, &all, point, &scratch, &mut partial.file())?;
@@ -406,6 +421,7 @@ pub(crate) fn restore_to_temporary_file(
     let all = archive.timelines()?;
     let point = wanted.find(&archive, &all)?;
     let certificates = files(&archive, point.timeline)?;
+
     let file = tempfile::tempfile_in(&scratch.directory)
         .map_err(|why| cannot_write(&scratch.directory, &why))?;
     if bump.is_some() {
@@ -427,6 +443,7 @@ fn run_keygen(file: &Path, global: &GlobalArgs) -> Result<(), Failure> {
     let partial = create_partial_file(file)?;
     partial.file().write_all(key.as_bytes()).map_err(|why| cannot_write(file, &why))?;
     partial.publish(file).map_err(|why| cannot_write(file, &why))?;
+
     match global.format() {
         OutputFormat::Json => print(json!({ "file": file.to_string_lossy() })),
         OutputFormat::Text => {

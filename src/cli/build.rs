@@ -22,6 +22,7 @@ fn checked_out_commit() -> Option<String> {
     if !run_git(&["rev-parse", "--show-prefix"])?.is_empty() {
         return None;
     }
+
     let mut watched = SOURCE_PATHS.map(str::to_owned).to_vec();
     // Each commit and each checkout appends to the reflog. A dev build keeps the commit at which
     // its sources last changed, or every commit would compile the tests again.
@@ -30,6 +31,7 @@ fn checked_out_commit() -> Option<String> {
             watched.extend(run_git(&["rev-parse", "--git-path", file]));
         }
     }
+
     // A missing file would make cargo run this script in every build.
     for path in watched
         .iter()
@@ -38,6 +40,7 @@ fn checked_out_commit() -> Option<String> {
     {
         println!("cargo::rerun-if-changed={}", path.display());
     }
+
     let commit = run_git(&["rev-parse", "--short", "HEAD"])?;
     let changes = run_git(&[&["status", "--porcelain", "--"], &SOURCE_PATHS[..]].concat())?;
     Some(if changes.is_empty() { commit } else { format!("{commit}-modified") })

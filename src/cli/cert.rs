@@ -152,6 +152,7 @@ fn run_issue(
     let issued =
         issue_certificate(global.config_inputs(), name, out.unwrap_or(Path::new(".")), ttl)?;
     let is_serving = block_on(publish_certificates(global.config_inputs()))?;
+
     let ClientFiles { authority, certificate, key, endpoint, days } = &issued.files;
     if global.format() == OutputFormat::Json {
         let row = json!({
@@ -167,6 +168,7 @@ fn run_issue(
     if is_serving && let Ok(all) = block_on(endpoints_of_members(global.config_inputs()))? {
         endpoints = all.join(",");
     }
+
     let [authority, certificate, key] = [authority, certificate, key].map(|path| quoted(path));
     let time = ttl.map_or(format!("{days} days"), |ttl| units::duration(ttl.as_secs()));
     print(format_args!("Wrote     {certificate}, {key} and {authority}"));
@@ -184,10 +186,12 @@ fn run_list(global: &GlobalArgs) -> Result<(), Failure> {
     if !is_current {
         print_error("This may be outdated: the node does not run, or has no quorum.");
     }
+
     if global.format() == OutputFormat::Json {
         print(json!(rows));
         return Ok(());
     }
+
     let cells = rows.iter().map(|row| {
         let expires = row.expires.map_or("-".to_owned(), |time| time.to_string());
         let serial = row.serial.as_deref().unwrap_or("-");
@@ -217,6 +221,7 @@ fn run_revoke(name: &str, global: &GlobalArgs) -> Result<(), Failure> {
     let revoked: RevocationResult =
         block_on(local_node(global.config_inputs())?.post("/certs/revoke", &name))??;
     let name = name.escape_debug();
+
     if revoked.pending.iter().any(|laggard| laggard.cause != LagCause::Silent) {
         let what = format!("{name} is revoked, but not every node refuses it yet");
         let fix = "a node enforces it once it runs this version and has caught up; run the same \
@@ -224,10 +229,12 @@ fn run_revoke(name: &str, global: &GlobalArgs) -> Result<(), Failure> {
         let why = LaggingMember::lines(&revoked.pending);
         return Err(Kind::INCOMPLETE.report(what, fix).because(why).into());
     }
+
     if global.format() == OutputFormat::Json {
         print(json!(revoked));
         return Ok(());
     }
+
     print(format_args!("Revoked   all certificates of {name}; their connections are closed"));
     if revoked.recorded == 0 {
         print("Note      no client of that name is on record; older versions kept none. Check the");

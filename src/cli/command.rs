@@ -177,7 +177,9 @@ fn print_usage(help: &clap::Error, words: &[String]) -> ExitCode {
         // An error means that the terminal is closed.
         help.print().ok();
     }
-    if let Some(command) = suggest_command(words).filter(|_| help.use_stderr()) {
+    if help.use_stderr()
+        && let Some(command) = suggest_command(words)
+    {
         print_error(format!("\ntip: the command for that is: {command}"));
     }
     ExitCode::from(u8::try_from(help.exit_code()).unwrap_or(2))
@@ -188,6 +190,7 @@ pub fn main() -> ExitCode {
     exit_on_panic();
     exit_on_signals();
     raise_open_files();
+
     let words: Vec<String> =
         std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
     let program = words.first().map_or("kat-agent", String::as_str);
@@ -199,10 +202,12 @@ pub fn main() -> ExitCode {
     if words.get(1).is_some_and(|word| word == "etcd") {
         return etcd::run(&words[2..]);
     }
+
     let command_line = match parse(&words) {
         Ok(command_line) => command_line,
         Err(help) => return print_usage(&help, &words),
     };
+
     let global = command_line.global;
     let result = match command_line.command {
         Command::Init(args) => init::run(&args, &global),
@@ -240,6 +245,7 @@ pub fn main() -> ExitCode {
             Ok(())
         }
     };
+
     let Err(failure) = result else { return ExitCode::SUCCESS };
     print_fatal(global.format().format_failure(&failure));
     ExitCode::from(failure.exit())

@@ -170,13 +170,10 @@ fn run_validate(
     let config = load(&inputs.of_file(file.map(ConfigSource::of_flag)))?;
     let Some(source) = &config.source else {
         let fix = "kat-agent config example > cluster.kat   writes a file to start from";
-        return Err(InvalidConfig::from(Problem::new(
-            ProblemKind::NOTHING,
-            "no cluster.kat was found",
-            fix,
-        ))
-        .into());
+        let problem = Problem::new(ProblemKind::NOTHING, "no cluster.kat was found", fix);
+        return Err(InvalidConfig::from(problem).into());
     };
+
     if format == OutputFormat::Json {
         let notes = &config.notes;
         let reserved = config.reserved();
@@ -185,6 +182,7 @@ fn run_validate(
         });
         return Ok(success_output(format!("{output}\n")));
     }
+
     let name = if source == Path::new("-") { Path::new("<stdin>") } else { source };
     let mut text = format!("{}: valid\n", name.display());
     for note in &config.notes {
@@ -223,6 +221,7 @@ fn changes_text(applied: &AppliedConfig, is_dry_run: bool) -> String {
     let AppliedConfig { changes: Changes { changed, refused }, kept } = applied;
     let mut text = String::new();
     let mut line = |line: String| writeln!(text, "{line}").expect("memory takes any text");
+
     if changed.is_empty() && kept.is_empty() {
         line("Nothing changes: the cluster has these values already.".to_owned());
         line(
@@ -230,6 +229,7 @@ fn changes_text(applied: &AppliedConfig, is_dry_run: bool) -> String {
                 .to_owned(),
         );
     }
+
     for Change { field, from, to, effect } in changed {
         let change = format!("{from} -> {to}");
         let when = effect.to_string();
@@ -241,12 +241,14 @@ fn changes_text(applied: &AppliedConfig, is_dry_run: bool) -> String {
     for refused in refused {
         line(format!("refused: {}: {}", refused.field, refused.why));
     }
+
     if !refused.is_empty() && !changed.is_empty() && !is_dry_run {
         line("The other changes were applied.".to_owned());
     }
     if changed.iter().any(|change| change.field == "prefixQuotas") {
         line("Nodes of 0.2.0 enforce no quotas of prefixes; the status names them.".to_owned());
     }
+
     let needs_restart = changed.iter().any(|change| change.effect == ChangeTiming::Restart);
     if is_dry_run {
         line("Nothing was changed: this was a dry run.".to_owned());
@@ -266,10 +268,12 @@ fn run_print(
         inputs.flags.push(Override::set(set)?);
     }
     inputs.purpose = Purpose::Look;
+
     let config = load(&inputs)?;
     let paths = choose_paths(&config, Purpose::Look, &inputs.environment)?;
     let mut derived = config.derived_urls();
     derived.extend(default_path_fields(&config, &paths));
+
     let out = match format {
         OutputFormat::Json => config.json(show_origin, &derived),
         OutputFormat::Text => config.yaml(show_origin, &derived),
@@ -285,6 +289,7 @@ fn stored_values_note(config: &Config, paths: &Paths) -> Option<String> {
     if !is_given || !config.is_of_node() {
         return None;
     }
+
     let mut note = format!(
         "note: these are the values of the node in {}, not those of the file alone: its cluster \
          {} has stored the fields that all nodes share",

@@ -35,6 +35,7 @@ pub(crate) async fn confirm_name(
         }
         None => return Err(Report::unconfirmed("nothing was changed", expected).into()),
     };
+
     if typed == expected {
         return Ok(());
     }

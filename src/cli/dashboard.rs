@@ -44,11 +44,13 @@ pub(crate) fn run(args: &DashboardArgs, global: &GlobalArgs) -> Result<(), Failu
         }
         OutputFormat::Json => print(json!({ "url": url })),
     };
+
     let credentials = args.endpoints.non_secret_credential_variables();
     let own = global.clone();
     let direct = Arc::new(move |verdict: &mut Verdict| {
         direct_fixes(verdict, &credentials, &|all| env::etcdctl_variables(all, &own).ok());
     });
+
     block_on(async {
         let stop = StopSignal::listen(SecondSignal::Exits)?;
         serve_dashboard(target, direct, args.listen, stop.token.clone(), on_ready).await
@@ -65,6 +67,7 @@ fn parse_listen_address(text: &str) -> Result<SocketAddr, &'static str> {
         ("localhost", rest) => format!("{ip}{rest}"),
         _ => text.to_owned(),
     };
+
     let only_port = format!("{ip}:{}", text.strip_prefix(':').unwrap_or(&text));
     let forms = [format!("{text}:{port}"), format!("[{text}]:{port}"), only_port, text];
     let found = forms.iter().find_map(|form| form.parse().ok());

@@ -81,39 +81,43 @@ fn format_report(report: &Report) -> String {
         rows.push(table_cells("(total)", &report.total));
     }
     let mut parts = vec![format_table(["PREFIX", "KEYS", "LIVE", "HISTORY", "LAST HOUR"], &rows)];
-    let histories = report.long_histories.iter();
-    let histories = histories
-        .map(|it| [escape_key_name(&it.key), format_count(it.versions), size(it.history_bytes)]);
+
     if !report.long_histories.is_empty() {
-        parts.push(format_table(
-            ["KEY WITH A LONG HISTORY", "VERSIONS", "HISTORY"],
-            &Vec::from_iter(histories),
-        ));
+        let rows = report.long_histories.iter().map(|history| {
+            [
+                escape_key_name(&history.key),
+                format_count(history.versions),
+                size(history.history_bytes),
+            ]
+        });
+        let headings = ["KEY WITH A LONG HISTORY", "VERSIONS", "HISTORY"];
+        parts.push(format_table(headings, &Vec::from_iter(rows)));
     }
-    let quotas = report.quotas.iter().map(|it| {
-        let quota = if it.auto { "auto".to_owned() } else { size(it.quota_bytes) };
-        let state = if it.closed { "closed" } else { "open" };
-        [escape_key_name(&it.prefix), size(it.live_bytes), quota, state.to_owned()]
-    });
+
     if !report.quotas.is_empty() {
-        parts.push(format_table(
-            ["PREFIX WITH A QUOTA", "LIVE", "QUOTA", "STATE"],
-            &Vec::from_iter(quotas),
-        ));
+        let rows = report.quotas.iter().map(|quota| {
+            let limit = if quota.auto { "auto".to_owned() } else { size(quota.quota_bytes) };
+            let state = if quota.closed { "closed" } else { "open" };
+            [escape_key_name(&quota.prefix), size(quota.live_bytes), limit, state.to_owned()]
+        });
+        let headings = ["PREFIX WITH A QUOTA", "LIVE", "QUOTA", "STATE"];
+        parts.push(format_table(headings, &Vec::from_iter(rows)));
     }
+
     parts.push(report_footnotes(report).join("\n"));
     parts.join("\n")
 }
 
 fn report_footnotes(report: &Report) -> Vec<String> {
-    let closed = report.quotas.iter().filter(|it| it.closed).map(|it| {
-        let (problem, fix) = it.explain();
-        format!("!  {problem}. {fix}")
-    });
-    let mut notes: Vec<_> = closed.collect();
+    let mut notes = Vec::new();
+    for quota in report.quotas.iter().filter(|quota| quota.closed) {
+        let (problem, fix) = quota.explain();
+        notes.push(format!("!  {problem}. {fix}"));
+    }
     if !report.quotas.is_empty() {
         notes.push(format!("The quotas are those of the member {}.", printable(&report.member)));
     }
+
     if report.growth_seconds < HOUR_SECONDS {
         let time = duration(report.growth_seconds);
         notes.push(format!("LAST HOUR covers the {time} since this member started."));

@@ -145,10 +145,8 @@ impl EndpointArgs {
 
     /// Returns the member on etcdctl's default endpoint.
     pub(crate) fn default_endpoint_target(&self) -> Result<QueryTarget, Report> {
-        Ok(QueryTarget::Remote(Arc::new(
-            self.merge_with_environment(&self.environment_with_pod_defaults()?)?
-                .to_remote_cluster()?,
-        )))
+        let settings = self.merge_with_environment(&self.environment_with_pod_defaults()?)?;
+        Ok(QueryTarget::Remote(Arc::new(settings.to_remote_cluster()?)))
     }
 
     /// Returns the members that the connection flags or `ETCDCTL_*` variables name; `None` means
@@ -158,24 +156,27 @@ impl EndpointArgs {
         global: &GlobalArgs,
     ) -> Result<Option<RemoteCluster>, Failure> {
         let environment = self.environment_with_pod_defaults()?;
-        let variable = |name: &str| environment.get(name).filter(|it| !it.is_empty());
+        let variable = |name: &str| environment.get(name).filter(|value| !value.is_empty());
+
         let means_node = || {
             let inputs = global.config_inputs();
             // A configuration is not read twice: it may be standard input.
-            let is_named = global.data_dir().is_some() || inputs.config.is_some();
-            is_named
-                || match place_of(inputs) {
-                    Ok(place) if place.node().is_err() => false,
-                    Ok(_) if variable("KAT_DATA_DIR").is_some() => true,
-                    Ok(place) => variable("ETCDCTL_ENDPOINTS").is_none_or(|endpoints| {
-                        leads_to_node(endpoints, &place.config, &place.paths.data_dir)
-                    }),
-                    // There is no data directory, or no configuration that names one.
-                    Err(Failure::Config(_)) => false,
-                    // The command reports a damaged node, unless another user owns it.
-                    Err(Failure::Other(report)) => !report.is(Kind::NO_ACCESS),
-                }
+            if global.data_dir().is_some() || inputs.config.is_some() {
+                return true;
+            }
+            match place_of(inputs) {
+                Ok(place) if place.node().is_err() => false,
+                Ok(_) if variable("KAT_DATA_DIR").is_some() => true,
+                Ok(place) => variable("ETCDCTL_ENDPOINTS").is_none_or(|endpoints| {
+                    leads_to_node(endpoints, &place.config, &place.paths.data_dir)
+                }),
+                // There is no data directory, or no configuration that names one.
+                Err(Failure::Config(_)) => false,
+                // The command reports a damaged node, unless another user owns it.
+                Err(Failure::Other(report)) => !report.is(Kind::NO_ACCESS),
+            }
         };
+
         if !self.is_remote(&environment, means_node) {
             return Ok(None);
         }
@@ -191,10 +192,12 @@ impl EndpointArgs {
             environment.remove(&etcdctl_variable_name(name));
         }
         let mut values = self.merge_with_environment(&environment)?;
+
         // Earlier releases also accepted a host without a port.
         let scheme = if values.uses_tls()? { "https" } else { "http" };
         let as_url = |host: &str| {
-            let (host, url) = (host.trim(), format!("{scheme}://{}", host.trim()));
+            let host = host.trim();
+            let url = format!("{scheme}://{host}");
             let is_bare = !host.contains(':') || host.starts_with('[');
             if is_bare && Endpoint::parse_or_port(&url, 80).is_ok() { url } else { host.to_owned() }
         };
@@ -209,17 +212,19 @@ impl EndpointArgs {
     fn environment_with_pod_defaults(&self) -> Result<BTreeMap<String, String>, Report> {
         let mut environment = environment_variables();
         let flags = self.flag_values();
+
         let is_set = |name: &&str| {
             flags.iter().any(|(flag, value)| flag == name && value.is_some())
                 || environment
                     .get(&etcdctl_variable_name(name))
                     .is_some_and(|value| !value.is_empty())
         };
+
         if !is_set(&"endpoints") {
             let has_login =
                 self.password_file.is_some() || ["password", "auth-jwt-token"].iter().any(is_set);
             let mut own = client_variables(&environment)?;
-            own.retain(|(name, _)| !(is_set(name) || *name == "user" && has_login));
+            own.retain(|(name, _)| !(is_set(name) || (*name == "user" && has_login)));
             environment
                 .extend(own.into_iter().map(|(name, value)| (etcdctl_variable_name(name), value)));
         }
@@ -261,9 +266,10 @@ impl EndpointArgs {
         means_node: impl Fn() -> bool,
     ) -> bool {
         let is_set = |name: &str| {
-            environment.get(&etcdctl_variable_name(name)).is_some_and(|it| !it.is_empty())
+            environment.get(&etcdctl_variable_name(name)).is_some_and(|value| !value.is_empty())
         };
-        self.has_flags() || self.flag_values().iter().any(|(name, _)| is_set(name)) && !means_node()
+        let has_variables = self.flag_values().iter().any(|(name, _)| is_set(name));
+        self.has_flags() || (has_variables && !means_node())
     }
 
     /// Returns whether `--endpoints` names the local node, running or not.
@@ -281,6 +287,7 @@ impl EndpointArgs {
         environment: &BTreeMap<String, String>,
     ) -> Result<ConnectionSettings, Report> {
         let mut values = BTreeMap::new();
+
         for (name, flag) in self.flag_values() {
             let variable = etcdctl_variable_name(name);
             let inherited = environment.get(&variable).filter(|value| !value.is_empty());
@@ -288,22 +295,27 @@ impl EndpointArgs {
                 let what = format!("--{name} and the variable {variable} have different values");
                 return Err(Report::usage(what, format!("omit the flag, or: unset {variable}")));
             }
+
             if flag.as_ref().is_some_and(String::is_empty)
                 && ["cacert", "cert", "key"].contains(&name)
             {
                 return Err(Report::usage(format!("--{name} is empty"), "name a file, or omit it"));
             }
-            let value = flag.or_else(|| inherited.cloned());
-            values.extend(
-                value.filter(|it| name == "endpoints" || !it.is_empty()).map(|it| (name, it)),
-            );
+
+            if let Some(value) = flag.or_else(|| inherited.cloned())
+                && (name == "endpoints" || !value.is_empty())
+            {
+                values.insert(name, value);
+            }
         }
+
         let has_domain =
             environment.get(DISCOVERY_SRV_VARIABLE).is_some_and(|domain| !domain.is_empty());
         if has_domain && !values.contains_key("endpoints") {
             let what = format!("{DISCOVERY_SRV_VARIABLE} is not supported");
             return Err(Report::usage(what, "name a member of that cluster with --endpoints"));
         }
+
         if let Some(file) = &self.password_file {
             if !values.contains_key("user") {
                 return Err(Report::usage("--password-file has no user", "add --user NAME"));
@@ -311,6 +323,7 @@ impl EndpointArgs {
             values.remove("auth-jwt-token");
             values.insert("password", password::read_first_line(file)?);
         }
+
         Ok(ConnectionSettings(values))
     }
 }
@@ -342,6 +355,7 @@ impl ConnectionSettings {
         let dial = self.parse_flag_or_default("dial-timeout", parse_duration, DIAL_TIMEOUT)?;
         let command =
             self.parse_flag_or_default("command-timeout", parse_duration, COMMAND_TIMEOUT)?;
+
         let path = |name: &str| self.0.get(name).map(PathBuf::from);
         let certificate = path("cert");
         let key = path("key");
@@ -351,6 +365,7 @@ impl ConnectionSettings {
         let has_certificate = certificate.is_some();
         let files = TlsFiles { authority: path("cacert"), certificate, key };
         let options = TlsOptions { trusts_all, ..files.options() };
+
         let urls = self.endpoint_urls()?;
         let tls = match ClientTls::new(&options) {
             Ok(tls) => Some(tls),
@@ -363,13 +378,9 @@ impl ConnectionSettings {
                     .because(why));
             }
         };
-        Ok(RemoteCluster::new(
-            urls,
-            tls,
-            self.login_credentials(password::prompt_for_password)?,
-            has_certificate,
-            dial.saturating_add(command),
-        ))
+
+        let login = self.login_credentials(password::prompt_for_password)?;
+        Ok(RemoteCluster::new(urls, tls, login, has_certificate, dial.saturating_add(command)))
     }
 
     fn parse_flag_or_default<T>(
@@ -395,6 +406,7 @@ impl ConnectionSettings {
         let is_secure = self.uses_tls()?;
         let fix =
             "name client URLs such as https://10.0.0.1:2379 in --endpoints or ETCDCTL_ENDPOINTS";
+
         let mut urls = Vec::new();
         let listed = self.0.get("endpoints").map_or(DEFAULT_ENDPOINT, String::as_str);
         for endpoint in listed.split(',').map(str::trim).filter(|it| !it.is_empty()) {
@@ -409,9 +421,10 @@ impl ConnectionSettings {
                 Some(path) if is_secure => format!("unixs:{path}"),
                 _ => url,
             };
+
             // A URL may omit the port, which then follows from its scheme.
             let is_url = endpoint.contains("://") && Endpoint::parse_or_port(&url, 80).is_ok();
-            if let (Err(why), false) = (Endpoint::parse(&url), is_url) {
+            if !is_url && let Err(why) = Endpoint::parse(&url) {
                 return Err(
                     Report::usage(format!("{endpoint:?} is not an endpoint"), fix).because(why)
                 );

@@ -56,6 +56,7 @@ pub(crate) fn run(args: &EnvArgs, global: &GlobalArgs) -> Result<(), Failure> {
         print(args.shell.unset_variables_command());
         return Ok(());
     }
+
     let values = etcdctl_variables(args.all, global)?;
     if args.all
         && let Ok(asked) = block_on(local_node(global.config_inputs())?.asked())?
@@ -63,11 +64,12 @@ pub(crate) fn run(args: &EnvArgs, global: &GlobalArgs) -> Result<(), Failure> {
     {
         print_error(format!("warning: the list of members is from {asked}"));
     }
+
     match global.format() {
         OutputFormat::Text => {
-            values.iter().for_each(|(name, value)| {
+            for (name, value) in &values {
                 print_for_shell(&args.shell.set_variable_command(name, value));
-            });
+            }
         }
         OutputFormat::Json => print(json!(BTreeMap::from_iter(values))),
     }
@@ -80,9 +82,10 @@ pub(crate) fn etcdctl_variables(
     all: bool,
     global: &GlobalArgs,
 ) -> Result<Vec<(&'static str, String)>, Failure> {
-    let endpoints = match all {
-        false => endpoint(global.config_inputs())?,
-        true => block_on(endpoints_of_members(global.config_inputs()))??.join(","),
+    let endpoints = if all {
+        block_on(endpoints_of_members(global.config_inputs()))??.join(",")
+    } else {
+        endpoint(global.config_inputs())?
     };
     let mut values = vec![(ENDPOINTS_VARIABLE, endpoints)];
     if values[0].1.contains("https://") {

@@ -61,6 +61,7 @@ pub(crate) fn run(arguments: &[String]) -> ExitCode {
             }
         };
     }
+
     let flags = match Flags::parse(arguments) {
         Ok(flags) => flags,
         Err(error) => return report_flag_error(&error),
@@ -73,6 +74,7 @@ pub(crate) fn run(arguments: &[String]) -> ExitCode {
         print(version::etcd_version_text().trim_end());
         return ExitCode::SUCCESS;
     }
+
     let settings = flags.complete(&environment_variables()).and_then(|flags| {
         start_etcd_log(&flags)?;
         Settings::from_flags(&flags)
@@ -81,6 +83,7 @@ pub(crate) fn run(arguments: &[String]) -> ExitCode {
         Ok(settings) => settings,
         Err(error) => return report_flag_error(&error),
     };
+
     allow_restart(std::env::args_os().skip(1).collect());
     match block_on(serve_etcd(settings)) {
         Ok(ProcessExit::Failed(exit)) => ExitCode::from(exit),

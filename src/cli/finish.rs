@@ -42,6 +42,7 @@ pub(crate) struct FinishArgs {
 pub(crate) fn run(args: &FinishArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let FinishResponse { cluster_id, was_finished } = block_on(finish_migration(args))??;
     let cluster = ClusterId(cluster_id);
+
     let text = if was_finished {
         format!("Cluster {cluster} was finished already.")
     } else if args.dry_run {
@@ -52,6 +53,7 @@ pub(crate) fn run(args: &FinishArgs, global: &GlobalArgs) -> Result<(), Failure>
     } else {
         format!("The migration of cluster {cluster} is finished.")
     };
+
     let changed = !was_finished && !args.dry_run;
     global.print_result(&json!({"cluster_id": cluster.to_string(), "changed": changed}), text);
     Ok(())
@@ -62,11 +64,13 @@ pub(crate) fn run(args: &FinishArgs, global: &GlobalArgs) -> Result<(), Failure>
 async fn finish_migration(args: &FinishArgs) -> Result<FinishResponse, Report> {
     // Scripts expect the exit code 2 from this command for unusable TLS files.
     let remote = args.endpoints.explicit_remote_cluster().map_err(|why| {
-        match why.is(Kind::CERTIFICATES) {
-            true => Report { why: why.why, ..Report::usage(why.what, why.fix) },
-            false => why,
+        if why.is(Kind::CERTIFICATES) {
+            Report { why: why.why, ..Report::usage(why.what, why.fix) }
+        } else {
+            why
         }
     })?;
+
     let mut failure = Report::usage("there is no endpoint", "name a member with --endpoints");
     for member in &remote.connections {
         let endpoint = &member.url;
@@ -142,7 +146,7 @@ async fn retry_while_transient<T, F: Future<Output = Result<T, Status>>>(
 fn finish_error_report(endpoint: &str, why: &Status) -> Report {
     let what = "cannot finish the migration";
     let text = why.message();
-    let is = |refusal: refusals::Refusal| text == refusal.text();
+    let is_refusal = |refusal: refusals::Refusal| text == refusal.text();
     let (kind, fix) = match why.code() {
         Code::Unimplemented => {
             let fix = "nothing was changed: start kat in place of etcd on every member first";
@@ -150,14 +154,14 @@ fn finish_error_report(endpoint: &str, why: &Status) -> Report {
                 .report(what, fix)
                 .because(format!("{endpoint} runs stock etcd"));
         }
-        _ if is(refusals::AUTH_FAILED) => (
+        _ if is_refusal(refusals::AUTH_FAILED) => (
             Kind::IDENTITY,
             "check --user, and the password or the first line of --password-file; spaces count",
         ),
         Code::PermissionDenied | Code::Unauthenticated | Code::InvalidArgument => {
             (Kind::DENIED, "name a user with the root role: --user and --password-file, or --cert")
         }
-        Code::FailedPrecondition if !is(refusals::NOT_FOR_LEARNER) => {
+        Code::FailedPrecondition if !is_refusal(refusals::NOT_FOR_LEARNER) => {
             let fix = "every member must run kat, answer, and have the same data. Start kat on \
                        that member, and repeat the command. Remove a member only if it is gone \
                        for good, or has other keys, leases or users than a quorum";
@@ -169,6 +173,7 @@ fn finish_error_report(endpoint: &str, why: &Status) -> Report {
              off, members may have lost their way back: the next failure lists them",
         ),
     };
+
     let cause = Some(cause(why)).filter(|cause| !text.contains(cause));
     let text = if text == "timed out" { "no answer in time" } else { text };
     let cause = cause.map(|cause| format!(": {cause}")).unwrap_or_default();

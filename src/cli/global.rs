@@ -113,7 +113,10 @@ impl GlobalArgs {
             |(name, value): (&str, &Option<String>)| Some(format!("{name}={}", value.as_ref()?));
         let mut arguments: Vec<_> =
             texts.into_iter().filter_map(flag).map(OsString::from).collect();
-        arguments.extend((self.format() == OutputFormat::Json).then(|| "--json".into()));
+        if self.format() == OutputFormat::Json {
+            arguments.push("--json".into());
+        }
+
         match self.config.as_deref() {
             Some(path) if ConfigSource::of_flag(path) == ConfigSource::Stdin => return None,
             Some(path) => arguments.extend(["--config".into(), path.into()]),
@@ -169,9 +172,10 @@ pub(crate) fn print(text: impl Display) {
 /// Prints a line for a shell to `eval`. Control characters are escaped only if standard output is a
 /// terminal.
 pub(crate) fn print_for_shell(text: &str) {
-    match io::stdout().is_terminal() {
-        true => print(text),
-        false => drop(writeln!(io::stdout(), "{text}")),
+    if io::stdout().is_terminal() {
+        print(text);
+    } else {
+        writeln!(io::stdout(), "{text}").ok();
     }
 }
 

@@ -67,28 +67,21 @@ pub(crate) fn run(args: &HistoryArgs, global: &GlobalArgs) -> Result<(), Failure
     let key = escape_non_utf8_argument(&args.target);
     let client = args.client.clone();
     let arguments = Arguments { key, prefix, since, until, client, diff, limit: limit.into() };
-    let (report, asked) = block_on(async {
-        Ok::<(Report, _), Failure>(
-            match args.source.choose_source(&args.endpoints, global).await? {
-                ArchiveSource::Member(target) => {
-                    query_member(&target, QUERY, &arguments, HISTORY_QUERY_TIMEOUT).await?
-                }
-                ArchiveSource::Archive(settings) => block_in_place(|| {
-                    let archive = open_archive(&settings, &Progress::default())?;
-                    let timeline = args.source.within.timeline.clone();
-                    history(
-                        &HistoryReader::of_archive(
-                            archive,
-                            (timeline, arguments.reach()),
-                            scratch_directory(),
-                        )?,
-                        &arguments,
-                    )
-                    .map(|report| (report, None))
-                })?,
-            },
-        )
+
+    let (report, asked): (Report, _) = block_on(async {
+        match args.source.choose_source(&args.endpoints, global).await? {
+            ArchiveSource::Member(target) => {
+                query_member(&target, QUERY, &arguments, HISTORY_QUERY_TIMEOUT).await
+            }
+            ArchiveSource::Archive(settings) => block_in_place(|| {
+                let archive = open_archive(&settings, &Progress::default())?;
+                let listing = (args.source.within.timeline.clone(), arguments.reach());
+                let past = HistoryReader::of_archive(archive, listing, scratch_directory())?;
+                Ok((history(&past, &arguments)?, None))
+            }),
+        }
     })??;
+
     global.print_query_result(asked.as_ref(), &report, &format_report(&report, diff).join("\n"));
     Ok(())
 }
@@ -106,23 +99,30 @@ fn format_report(report: &Report, has_diffs: bool) -> Vec<String> {
     let table = format_revision_table(&report.rows);
     let mut table = table.lines().map(str::to_owned);
     let mut lines = Vec::from_iter(table.next());
+
     for (row, line) in report.rows.iter().zip(table) {
         lines.push(line);
         let keys = row.puts + row.deletes;
         for diff in &row.diffs {
-            lines.extend((keys > 1).then(|| format!("  {}", diff.key)));
+            if keys > 1 {
+                lines.push(format!("  {}", diff.key));
+            }
             lines.extend(diff.lines.iter().map(|line| format!("    {line}")));
-            lines.extend(diff.lines.is_empty().then(|| "    (the same value)".to_owned()));
+            if diff.lines.is_empty() {
+                lines.push("    (the same value)".to_owned());
+            }
         }
         if has_diffs && (1..keys).contains(&row.diffs.len()) {
             lines.push(format!("  and {} more keys", keys - row.diffs.len()));
         }
     }
+
     if report.rows.is_empty() {
         lines = vec!["No change is found.".to_owned()];
     }
-    lines
-        .extend(report.more_until.map(|it| format!("For older changes, repeat with --until {it}")));
+    if let Some(revision) = report.more_until {
+        lines.push(format!("For older changes, repeat with --until {revision}"));
+    }
     lines.extend(report.notes.iter().cloned());
     lines
 }

@@ -36,8 +36,9 @@ pub(crate) fn run(args: &InitArgs, global: &GlobalArgs) -> Result<(), Failure> {
         print(text.trim_end());
         return Ok(());
     }
-    match args.node.endpoints.is_empty() {
-        true => block_on(init(inputs, ready_banner_printer()))?,
-        false => args.node.run_with_external_store(Purpose::Init, inputs),
+    if args.node.endpoints.is_empty() {
+        block_on(init(inputs, ready_banner_printer()))?
+    } else {
+        args.node.run_with_external_store(Purpose::Init, inputs)
     }
 }

@@ -64,6 +64,7 @@ pub(crate) struct JoinArgs {
 pub(crate) fn run(args: &JoinArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let mut inputs = args.node.config_inputs(global)?;
     inputs.port_offset = args.port_offset;
+
     let token = match (&args.token, &args.token_file) {
         (Some(token), _) => token.clone(),
         (None, Some(file)) => {
@@ -77,6 +78,7 @@ pub(crate) fn run(args: &JoinArgs, global: &GlobalArgs) -> Result<(), Failure> {
         allow_degraded: args.allow_degraded,
         is_dry_run: args.dry_run,
     };
+
     if args.exit && !args.dry_run {
         return block_on(join_and_exit(inputs, request, progress_printer()))?;
     }

@@ -68,6 +68,7 @@ fn describe(plan: &Departure) -> String {
         }
         None => format!("{node} is no longer a member"),
     };
+
     let mut lines = vec![format!("Cluster   {cluster}"), format!("Member    {member}")];
     if plan.disables_service {
         lines.push("Service   stop and disable kat-agent.service".to_owned());

@@ -68,6 +68,7 @@ pub(crate) fn probe_default_endpoint(global: &GlobalArgs) -> Option<LocalNode> {
     if inputs.environment.get("ETCDCTL_ENDPOINTS").is_some_and(|it| !it.is_empty()) {
         return None;
     }
+
     let node = match place_of(inputs).and_then(|place| place.node().map(|_| place)) {
         Ok(place) if is_running(&place.paths.data_dir) => return None,
         Ok(_) => LocalNode::Stopped,

@@ -47,6 +47,7 @@ pub(crate) fn run(args: &MemberArgs, global: &GlobalArgs) -> Result<(), Failure>
         print_removal(&plan, false, global.format());
         return Ok(());
     }
+
     let about = format!("Remove {}", removal_summary(&plan));
     let given = name_given.as_deref();
     block_on(confirm_cluster_name(given, &plan.cluster, &about, async || read_line()))??;
@@ -66,12 +67,12 @@ fn print_removal(removal: &Removal, is_removed: bool, format: OutputFormat) {
         });
         return print(row);
     }
-    print(format_args!(
-        "{}{}",
-        if is_removed { "Removed " } else { "Would remove " },
-        removal_summary(removal)
-    ));
-    remaining_access_lines(removal, is_removed).into_iter().for_each(print);
+
+    let verb = if is_removed { "Removed" } else { "Would remove" };
+    print(format_args!("{verb} {}", removal_summary(removal)));
+    for line in remaining_access_lines(removal, is_removed) {
+        print(line);
+    }
     if is_removed {
         print("Next      kat-agent token create   prints the join command for a new node");
     }
@@ -87,14 +88,14 @@ fn remaining_access_lines(removal: &Removal, is_removed: bool) -> Vec<String> {
         lines.push(format!("Access    the certificate of {name} {state}"));
         lines.extend(removal.pending.iter().map(|it| format!("Pending   {it}")));
     }
-    let (key, advice) = match removal.deletes_key {
-        true => (
+
+    let (key, advice) = if removal.deletes_key {
+        (
             "sets its copy of the CA's key aside: delete pki/ there when the removal is final",
             "if the machine or a copy may be misused",
-        ),
-        false => {
-            ("is down or runs an older version, and keeps the key of the CA", "to lock it out")
-        }
+        )
+    } else {
+        ("is down or runs an older version, and keeps the key of the CA", "to lock it out")
     };
     lines.push(format!("CA        {name} {key}"));
     lines.push(format!("          kat-agent cert rotate-ca   {advice}"));

@@ -131,6 +131,7 @@ fn print_takeover_check(checked: &TakeoverCheck, format: OutputFormat) {
     } = checked;
     let cluster = identity.cluster.to_string();
     let member = identity.member.to_string();
+
     if format == OutputFormat::Json {
         let others = others.iter().map(|(id, name, program)| {
             json!({"member_id": id.to_string(), "name": name, "program": program})
@@ -141,6 +142,7 @@ fn print_takeover_check(checked: &TakeoverCheck, format: OutputFormat) {
             "seconds": seconds, "other_members": others.collect::<Vec<_>>(),
         }));
     }
+
     let version = printable(cluster_version.as_deref().unwrap_or("not decided"));
     let free = if *free_bytes == u64::MAX { "no limit".to_owned() } else { size(*free_bytes) };
     print("kat can take over this data directory. Nothing was changed.");
@@ -148,6 +150,7 @@ fn print_takeover_check(checked: &TakeoverCheck, format: OutputFormat) {
     print(format!("Member    {member}, at revision {revision} or later"));
     print(format!("Disk      needs {}; free: {free}", size(*disk_bytes)));
     print(format!("Time      about {} until the first read", duration(*seconds)));
+
     for (id, name, program) in others {
         let program = program.as_deref().unwrap_or("does not answer: its version is not checked");
         print(format!("Other     {id} ({}): {}", printable(name), printable(program)));

@@ -108,12 +108,16 @@ impl NodeArgs {
     ) -> Result<(), Failure> {
         let password =
             self.password_file.as_deref().map(password::read_password_file).transpose()?;
-        let user = self.user.clone().zip(password);
-        let endpoints = self.endpoints.clone();
-        let remote = RemoteStore { endpoints, user, allow_plaintext: self.insecure_plaintext };
-        let authority = self.cacert.clone();
-        let certificate = self.cert.clone();
-        let files = TlsFiles { authority, certificate, key: self.key.clone() };
+        let remote = RemoteStore {
+            endpoints: self.endpoints.clone(),
+            user: self.user.clone().zip(password),
+            allow_plaintext: self.insecure_plaintext,
+        };
+        let files = TlsFiles {
+            authority: self.cacert.clone(),
+            certificate: self.cert.clone(),
+            key: self.key.clone(),
+        };
         block_on(with_external_store(purpose, inputs, remote, files, ready_banner_printer()))?
     }
 }
@@ -138,12 +142,18 @@ fn ready_banner(ready: &ReadyInfo, program: &Path, path: &OsStr) -> String {
     if client_urls.is_empty() {
         return text;
     }
-    let find = |name| env::split_paths(path).find_map(|it| it.join(name).canonicalize().ok());
-    let own = program.parent().filter(|_| find("kat-agent").as_deref() != Some(program));
-    let mut next = Vec::from_iter(own.map(|it| format!("export PATH={}:\"$PATH\"", quoted(it))));
+
+    let find = |name| env::split_paths(path).find_map(|dir| dir.join(name).canonicalize().ok());
+    let is_in_path = find("kat-agent").as_deref() == Some(program);
+    let missing_dir = if is_in_path { None } else { program.parent() };
+    let mut next = Vec::new();
+    if let Some(dir) = missing_dir {
+        next.push(format!("export PATH={}:\"$PATH\"", quoted(dir)));
+    }
+
     let flag =
-        data_dir.as_ref().map(|it| format!(" --data-dir {}", quoted(it))).unwrap_or_default();
-    if find("etcdctl").is_some() || own.is_some_and(|it| it.join("etcdctl").exists()) {
+        data_dir.as_ref().map(|dir| format!(" --data-dir {}", quoted(dir))).unwrap_or_default();
+    if find("etcdctl").is_some() || missing_dir.is_some_and(|dir| dir.join("etcdctl").exists()) {
         let variables = "kat-agent env".to_owned() + &flag;
         next.push(format!("eval \"$({variables})\""));
         next.push("etcdctl get /kat --prefix".to_owned());
@@ -151,6 +161,7 @@ fn ready_banner(ready: &ReadyInfo, program: &Path, path: &OsStr) -> String {
     } else {
         next.push("kat-agent status".to_owned() + &flag);
     }
+
     let clients = client_urls.join(", ");
     let next = next.join("\n          ");
     format!("{text}Clients   {clients}\n\nNext      {next}\n")

@@ -17,10 +17,12 @@ pub(crate) fn read_password_file(file: &Path) -> Result<String, Report> {
     if file == Path::new("-") && io::stdin().is_terminal() {
         return prompt_for_password();
     }
+
     let text = read_secret(file).map_err(|why| {
         let what = format!("cannot read the password from {}: {why}", file.display());
         Report::usage(what, "correct --password-file")
     })?;
+
     if text.contains('\u{a0}') {
         let file = file.display();
         print_error(format!(
@@ -32,21 +34,20 @@ pub(crate) fn read_password_file(file: &Path) -> Result<String, Report> {
 
 /// Returns the first line of `--password-file`. Spaces may be a part of the password.
 pub(crate) fn read_first_line(file: &Path) -> Result<String, Report> {
-    read_password_file(file)?
-        .lines()
-        .next()
-        .filter(|line| !line.is_empty())
-        .map(str::to_owned)
-        .ok_or_else(|| {
+    let text = read_password_file(file)?;
+    match text.lines().next() {
+        Some(line) if !line.is_empty() => Ok(line.to_owned()),
+        _ => {
             let what = format!("the first line of {} has no password", file.display());
-            Report::usage(what, "correct --password-file")
-        })
+            Err(Report::usage(what, "correct --password-file"))
+        }
+    }
 }
 
 /// Reads a password from standard input, without echo on a terminal.
 pub(crate) fn prompt_for_password() -> Result<String, Report> {
     let stdin = io::stdin();
-    let before = stdin.is_terminal().then(|| tcgetattr(&stdin).ok()).flatten();
+    let before = if stdin.is_terminal() { tcgetattr(&stdin).ok() } else { None };
     if let Some(before) = &before {
         // Treat Ctrl-C as the end of the line: as a signal it would leave the echo turned off.
         let mut silent = before.clone();
@@ -55,11 +56,13 @@ pub(crate) fn prompt_for_password() -> Result<String, Report> {
         tcsetattr(&stdin, OptionalActions::Flush, &silent).ok();
         eprint!("Password: ");
     }
+
     let line = read_line_until_interrupt(&stdin);
     if let Some(before) = &before {
         tcsetattr(&stdin, OptionalActions::Now, before).ok();
         eprintln!();
     }
+
     if line.last() == Some(&CTRL_C_BYTE) {
         return Err(Kind::INTERRUPTED.report("the login was interrupted", "run the command again"));
     }

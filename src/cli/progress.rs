@@ -32,6 +32,7 @@ pub(crate) async fn run_with_progress<T: Send + 'static>(
 ) -> Result<T, Failure> {
     let mut signals = StopSignalReceiver::install()
         .map_err(|why| Report::system(format!("no signals: {why}"), "try again"))?;
+
     let mut work = tokio::spawn(work);
     let mut line = ProgressLine::new();
     let mut ended_by = None;
@@ -49,6 +50,7 @@ pub(crate) async fn run_with_progress<T: Send + 'static>(
             () = tokio::time::sleep(line.refresh_interval()) => line.draw(progress),
         }
     };
+
     line.clear();
     let outcome = outcome.unwrap_or_else(|why| {
         Err(Report::system(format!("the command has failed: {why}"), "try again").into())
@@ -109,8 +111,11 @@ impl ProgressLine {
     fn draw(&mut self, progress: &Progress) {
         let Some((step, done, total)) = progress.now() else { return };
         if step != self.step {
-            (self.step, self.begin, self.before) = (step, Instant::now(), done);
+            self.step = step;
+            self.begin = Instant::now();
+            self.before = done;
         }
+
         let recent = done.saturating_sub(self.before);
         let text = describe_progress(step, done, total, recent, self.begin.elapsed());
         // The terminal may have been closed.

@@ -29,6 +29,7 @@ pub(crate) fn run(args: &ReconnectArgs, global: &GlobalArgs) -> Result<(), Failu
         print(json!(found));
         return Ok(());
     }
+
     for node in &found.nodes {
         let name = node.name.escape_debug();
         match &node.url {
@@ -36,13 +37,16 @@ pub(crate) fn run(args: &ReconnectArgs, global: &GlobalArgs) -> Result<(), Failu
             None => print(format_args!("Missing   {name}")),
         }
     }
-    print(match found.has_majority {
-        true => "Voters    a majority answers, and can elect a raft leader",
-        false => "Voters    too few answer for a quorum",
+
+    print(if found.has_majority {
+        "Voters    a majority answers, and can elect a raft leader"
+    } else {
+        "Voters    too few answer for a quorum"
     });
-    print(match found.nodes.iter().all(|node| node.url.is_some()) {
-        true => "Next      kat-agent status",
-        false => "Next      kat-agent reconnect ADDRESS   with the address of a missing node",
+    print(if found.nodes.iter().all(|node| node.url.is_some()) {
+        "Next      kat-agent status"
+    } else {
+        "Next      kat-agent reconnect ADDRESS   with the address of a missing node"
     });
     Ok(())
 }

@@ -65,11 +65,13 @@ async fn recover_node(
     node.choose_revision(revision);
     let next = format!("Next         {}", node.next);
     print(&node.summary);
+
     if !node.has_other_members {
         print("This node is the only member: there is nothing to recover.");
         print(next);
         return Ok(());
     }
+
     print("Recovery keeps what this node has, and removes all other members permanently.");
     print("What only they have is lost: choose the node whose store has the highest term and, of");
     print("those with the same term, the highest index. The time of the last write says nothing.");
@@ -81,6 +83,7 @@ async fn recover_node(
     if args.dry_run {
         return Ok(());
     }
+
     node.check(args.allow_older)?;
     confirm_cluster_name(args.confirm.as_deref(), &node.cluster, "", async || read_line()).await?;
     node.remove_other_members().await?;

@@ -68,6 +68,7 @@ fn argument_row(argument: &Arg) -> [String; 2] {
     let short = argument.get_short().map(|short| format!("-{short},"));
     let long = argument.get_long().map(|long| format!("--{long}"));
     let name: Vec<_> = [short, long, value].into_iter().flatten().collect();
+
     let mut text = argument.get_help().map(ToString::to_string).unwrap_or_default();
     let values = argument.get_possible_values();
     if argument.get_action().takes_values() {
@@ -144,6 +145,7 @@ fn error_code_table() -> String {
 /// Returns the table of metrics. In the source, each metric's name is followed by its help text.
 fn metrics_table() -> String {
     let mut rows = Vec::new();
+
     for file in files(&repository_path("src"))
         .iter()
         .filter(|it| it.extension().is_some_and(|it| it == "rs"))
@@ -159,6 +161,7 @@ fn metrics_table() -> String {
             }
         }
     }
+
     rows.sort();
     markdown_table(["metric", "members", "value"], rows)
 }
@@ -209,6 +212,7 @@ fn check_generated_tables(page: &str, tables: &[(&str, String)]) {
         let (_, after) = rest.split_once("<!-- end -->").unwrap();
         wanted = format!("{before}{mark}\n{}\n\n<!-- end -->{after}", table.trim());
     }
+
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
         return fs::write(repository_path(page), wanted).unwrap();
     }

@@ -82,14 +82,12 @@ pub(crate) fn archive_to_restore(
         if wanted.moment.is_some() || wanted.timeline.is_some() || args.within.key_file.is_some() {
             let what =
                 "--at, --revision, --timeline and --key-file are for an archive, and this is none";
-            return Err(Report::usage(
-                what,
-                "name s3://BUCKET/PREFIX, or the directory of an archive",
-            )
-            .into());
+            let fix = "name s3://BUCKET/PREFIX, or the directory of an archive";
+            return Err(Report::usage(what, fix).into());
         }
         return Ok(None);
     }
+
     let url = if text.contains('/') { text.into_owned() } else { format!("./{text}") };
     let source = ArchiveSourceArgs { archive: Some(url), within: args.within.clone() };
     Ok(Some((source.archive_settings(global)?, wanted)))

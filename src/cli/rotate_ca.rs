@@ -62,6 +62,7 @@ pub(crate) fn run(args: &RotateCaArgs, global: &GlobalArgs) -> Result<(), Failur
         print_rotation_state(&state, false, global.format());
         return Ok(());
     }
+
     check_node_version(&state)?;
     let is_decided = state.finishes || state.is_unreported;
     if args.confirm.is_some() || !(args.keep_old || is_decided) {
@@ -69,6 +70,7 @@ pub(crate) fn run(args: &RotateCaArgs, global: &GlobalArgs) -> Result<(), Failur
             "Replace the CA for good? Clients that trust only the old CA cannot connect then.";
         confirm_unless_scripted(args.confirm.as_deref(), about, global)?;
     }
+
     let report_end = |state: &RotationState| {
         print_rotation_state(state, true, global.format());
         // If this fails, the next command reports the same end again.
@@ -79,6 +81,7 @@ pub(crate) fn run(args: &RotateCaArgs, global: &GlobalArgs) -> Result<(), Failur
         report_end(&state);
         return Ok(check_key_not_exposed(&state)?);
     }
+
     let state = if state.finishes { state } else { go(RotationGoal::TrustBoth)? };
     let needs_old = !state.clients.is_empty() && args.confirm.is_none() && !state.finishes;
     if args.keep_old {
@@ -95,6 +98,7 @@ pub(crate) fn run(args: &RotateCaArgs, global: &GlobalArgs) -> Result<(), Failur
         let fix = format!("give them new certificates, or lock them out: {}", report.fix);
         return Err(Report { fix, ..report }.into());
     }
+
     let done = go(RotationGoal::DropOld)?;
     report_end(&RotationState { clients: state.clients, is_unreported: false, ..done });
     Ok(())
@@ -124,21 +128,24 @@ async fn advance_rotation(inputs: Inputs, goal: RotationGoal) -> Result<Rotation
         if is_reached {
             return Ok(state);
         }
-        let is_absent = |it: &LaggingMember| {
-            matches!(it.cause, LagCause::Silent | LagCause::OldVersion | LagCause::Stuck)
+
+        let is_absent = |member: &LaggingMember| {
+            matches!(member.cause, LagCause::Silent | LagCause::OldVersion | LagCause::Stuck)
         };
         let is_held_up = !state.waiting.is_empty() && state.waiting.iter().all(is_absent);
-        if begin.elapsed() >= if is_held_up { STUCK_MEMBER_TIMEOUT } else { ROTATION_STEP_TIMEOUT }
-        {
+        let limit = if is_held_up { STUCK_MEMBER_TIMEOUT } else { ROTATION_STEP_TIMEOUT };
+        if begin.elapsed() >= limit {
             let what = "the rotation of the CA is not complete: the old CA is still trusted";
             let fix = "the cluster works meanwhile. When all members are up with this version, \
                        kat-agent cert rotate-ca --dry-run   shows what is left to do";
-            let why = match state.waiting.is_empty() {
-                true => "the next step was not committed: is there a quorum?".to_owned(),
-                false => LaggingMember::lines(&state.waiting),
+            let why = if state.waiting.is_empty() {
+                "the next step was not committed: is there a quorum?".to_owned()
+            } else {
+                LaggingMember::lines(&state.waiting)
             };
             return Err(Kind::INCOMPLETE.report(what, fix).because(why).into());
         }
+
         sleep(ROTATION_POLL_EVERY).await;
         state = node.post("/certs/rotate", &RotationGoal::Look).await?;
     }
@@ -178,6 +185,7 @@ fn print_rotation_state(state: &RotationState, is_done: bool, format: OutputForm
         (_, _, _, false) => ("trusted", "all nodes trust both CAs; the new one signs for clients"),
         _ => ("switching", "the nodes get new certificates, and then drop the old CA"),
     };
+
     let is_repeated = is_done && state.is_unreported;
     if format == OutputFormat::Json {
         return print(json!({
@@ -185,12 +193,15 @@ fn print_rotation_state(state: &RotationState, is_done: bool, format: OutputForm
             "exposedTo": exposed_to, "keptKeys": state.kept_keys, "repeated": is_repeated,
         }));
     }
+
     print(format_args!("Rotation  {text}"));
     if is_repeated {
         print("Repeated  the interrupted rotation had ended by itself, and no CA was made now;");
         print("          to replace the present CA too, run the same command again");
     }
-    waiting.iter().for_each(|laggard| print(format_args!("Waiting   {laggard}")));
+    for laggard in waiting {
+        print(format_args!("Waiting   {laggard}"));
+    }
     if !state.kept_keys.is_empty() {
         let nodes = join_escaped_names(&state.kept_keys);
         print(format_args!("Old keys  still work until these nodes run this version: {nodes}"));
@@ -199,6 +210,7 @@ fn print_rotation_state(state: &RotationState, is_done: bool, format: OutputForm
         let verb = if is_done { "locked out" } else { "need a certificate of the new CA" };
         print(format_args!("Clients   {verb}: {}", join_escaped_names(clients)));
     }
+
     match phase {
         "trusted" => {
             print("Next      kat-agent cert issue NAME --out DIR   for each client, with ca.crt");

@@ -66,8 +66,15 @@ struct ClusterScrubProgress {
     members: Vec<MemberScrubResult>,
     /// The arguments of the query, which name the members that have no result yet.
     arguments: Arguments,
-    /// For each member that scrubs: the time of its last response, its bytes read, and its total.
-    seen: BTreeMap<String, (Instant, u64, u64)>,
+    /// The progress of each member that scrubs.
+    seen: BTreeMap<String, MemberProgress>,
+}
+
+/// The time of a scrubbing member's last response, and how far it has read.
+struct MemberProgress {
+    answered_at: Instant,
+    done_bytes: u64,
+    total_bytes: u64,
 }
 
 /// Runs a scrub, and prints the result of each member.
@@ -81,15 +88,11 @@ pub(crate) fn run(args: &ScrubArgs, global: &GlobalArgs) -> Result<(), Failure> 
     if global.format() == OutputFormat::Text {
         print_error("Scrubbing all members");
     }
-    let (members, asked) = block_on(progress::run_with_progress(
-        &progress,
-        scrub_all_members(target, progress.clone()),
-    ))??;
-    global.print_query_result(
-        Some(&asked),
-        &serde_json::json!({ "members": members }),
-        format_results(&members).trim_end(),
-    );
+    let work = scrub_all_members(target, progress.clone());
+    let (members, asked) = block_on(progress::run_with_progress(&progress, work))??;
+
+    let json = serde_json::json!({ "members": members });
+    global.print_query_result(Some(&asked), &json, format_results(&members).trim_end());
     Ok(check_results(&members)?)
 }
 
@@ -105,18 +108,21 @@ async fn scrub_all_members(
         round.record_first_answers(
             target.ask_all(QUERY, &Arguments::default(), QUERY_TIMEOUT).await?,
         );
+
         while !round.arguments.since.is_empty() {
             // The queried member may itself be down for a repair.
             let answers = target.ask_all(QUERY, &round.arguments, QUERY_TIMEOUT).await;
             round.record_poll_answers(answers.unwrap_or_default());
-            let (done, total) =
-                round.seen.values().fold((0, 0), |sum, it| (sum.0 + it.1, sum.1 + it.2));
+
+            let done: u64 = round.seen.values().map(|member| member.done_bytes).sum();
+            let total = round.seen.values().map(|member| member.total_bytes).sum();
             progress.begin("Scrubbing", total);
             progress.advance(usize::try_from(done).unwrap_or(usize::MAX)).ok();
             sleep(SCRUB_POLL_EVERY).await;
         }
         Ok::<_, Failure>((round.members, asked))
     };
+
     tokio::select! {
         members = work => members,
         () = progress.stopped() => {
@@ -133,7 +139,12 @@ impl ClusterScrubProgress {
             match answer {
                 Ok(standing) => {
                     self.arguments.since.insert(id.clone(), standing.now);
-                    self.seen.insert(id.clone(), (Instant::now(), 0, 0));
+                    let progress = MemberProgress {
+                        answered_at: Instant::now(),
+                        done_bytes: 0,
+                        total_bytes: 0,
+                    };
+                    self.seen.insert(id.clone(), progress);
                 }
                 Err(QueryError::Unsupported) => {}
                 Err(why) => error = Some(why.to_string()),
@@ -144,24 +155,27 @@ impl ClusterScrubProgress {
     }
 
     fn record_poll_answers(&mut self, answers: Vec<MemberAnswer<ScrubStatus>>) {
-        let standings = answers.into_iter().filter_map(|it| Some((it.member, it.answer.ok()?)));
+        let standings =
+            answers.into_iter().filter_map(|reply| Some((reply.member, reply.answer.ok()?)));
         let mut standings: BTreeMap<_, _> = standings.collect();
         for member in &mut self.members {
-            let since = self.arguments.since.get(&member.id);
-            let seen = self.seen.get_mut(&member.id);
-            let (Some(since), Some((at, done, total))) = (since, seen) else { continue };
+            let Some(since) = self.arguments.since.get(&member.id) else { continue };
+            let Some(seen) = self.seen.get_mut(&member.id) else { continue };
+
             if let Some(ScrubStatus { running, last, .. }) = standings.remove(&member.id) {
-                *at = Instant::now();
+                seen.answered_at = Instant::now();
+                // A scrub that began before this command is not its result.
                 member.outcome = last.filter(|last| last.began >= *since);
                 if let Some(running) = running {
-                    *total = running.total_bytes;
-                    *done = running.done_bytes.min(*total);
+                    seen.total_bytes = running.total_bytes;
+                    seen.done_bytes = running.done_bytes.min(running.total_bytes);
                 }
-            } else if at.elapsed() > UNREACHABLE_MEMBER_TIMEOUT {
+            } else if seen.answered_at.elapsed() > UNREACHABLE_MEMBER_TIMEOUT {
                 member.error = Some("it has stopped answering".to_owned());
             }
+
             if member.outcome.is_some() || member.error.is_some() {
-                *done = *total;
+                seen.done_bytes = seen.total_bytes;
                 self.arguments.since.remove(&member.id);
             }
         }
@@ -171,12 +185,18 @@ impl ClusterScrubProgress {
 /// Fails unless all members that can scrub have finished, and have found their data intact.
 fn check_results(members: &[MemberScrubResult]) -> Result<(), Report> {
     let has = |member: &MemberScrubResult, least: FindingKind| {
-        member.outcome.as_ref().and_then(Outcome::gravest).is_some_and(|it| it.kind <= least)
+        member
+            .outcome
+            .as_ref()
+            .and_then(Outcome::gravest)
+            .is_some_and(|finding| finding.kind <= least)
     };
     let names = |selects: &dyn Fn(&MemberScrubResult) -> bool| {
-        let names: Vec<_> = members.iter().filter(|it| selects(it)).map(|it| &*it.name).collect();
-        Some(names.join(", ")).filter(|_| !names.is_empty())
+        let selected = members.iter().filter(|member| selects(member));
+        let names: Vec<_> = selected.map(|member| &*member.name).collect();
+        if names.is_empty() { None } else { Some(names.join(", ")) }
     };
+
     if let Some(names) = names(&|member| has(member, FindingKind::PeerDiffers)) {
         let what = format!("the scrub has found damage or differences on {names}");
         let fix = "kat-agent status   shows whether a repair follows, or else what to do";
@@ -195,7 +215,11 @@ fn format_results(members: &[MemberScrubResult]) -> String {
     let rows: Vec<_> = members.iter().map(result_row).collect();
     let mut text = format_table(["NAME", "READ", "TOOK", "COMPARED WITH", "RESULT"], &rows);
     for member in members {
-        let findings = member.outcome.iter().flat_map(|it| &it.findings).map(|it| &it.text);
+        let findings = member
+            .outcome
+            .iter()
+            .flat_map(|outcome| &outcome.findings)
+            .map(|finding| &finding.text);
         for detail in findings.chain(&member.error) {
             text += &format!("!  {}: {}\n", printable(&member.name), printable(detail));
         }
@@ -210,6 +234,7 @@ fn result_row(member: &MemberScrubResult) -> [String; 5] {
         let result = if member.error.is_some() { "no result" } else { "does not scrub" };
         return [name, none(), none(), none(), result.to_owned()];
     };
+
     let seconds = outcome.ended.duration_since(outcome.began).as_secs().max(0).unsigned_abs();
     let peers = outcome.compared_with.join(", ");
     let peers = if peers.is_empty() { none() } else { peers };

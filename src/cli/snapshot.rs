@@ -170,6 +170,7 @@ async fn run_save(
         Some(file) => SnapshotTarget::File(file.to_owned()),
         None => SnapshotTarget::Backups,
     };
+
     let progress = Progress::default();
     // Like --data-dir, this variable names the directory of a stopped member.
     let is_local = !endpoints.has_flags() && environment_variables().contains_key("KAT_DATA_DIR");
@@ -184,9 +185,11 @@ async fn run_save(
         let work = save_with_warning(inputs, target, progress.clone());
         progress::run_with_progress(&progress, work).await.map_err(with_endpoints_hint)?
     };
+
     for line in notes.warning.iter().flat_map(|it| it.lines()) {
         print_error(format!("warning: {line}"));
     }
+
     if is_transfer {
         let ended = GzipStdout::lock_encoder().try_finish().and_then(|()| stdout().flush());
         let fix = "run the command again";
@@ -209,6 +212,7 @@ async fn run_save_to_series(
         let fix = "add --endpoints URL; a node saves and deletes its own backups";
         return Err(Report::usage("--keep needs the endpoint of a running member", fix).into());
     };
+
     let progress = Progress::default();
     let directory = directory.to_owned();
     let reporter = progress.clone();
@@ -228,6 +232,7 @@ fn print_saved(
     let source_line = format!("Source    {}", printable(source));
     let may_be_drop_in = is_remote || warning.is_some();
     let other = if may_be_drop_in { "as docs/backups.md says; on a node: " } else { "" };
+
     let Some(SavedSnapshot { file, bytes, revision }) = saved else {
         // Standard output may have the snapshot.
         return print_error(source_line);
@@ -266,6 +271,7 @@ async fn run_list(global: &GlobalArgs) -> Result<(), Failure> {
         };
         Ok((list_snapshots(&inputs, progress, &mut show)?, found))
     };
+
     let (directory, found) =
         progress::run_blocking_with_progress(&Progress::default(), work).await?;
     match format {
@@ -289,6 +295,7 @@ fn format_snapshot_row(snapshot: &ListedSnapshot, now: Timestamp) -> String {
         }
         Err(report) => ("UNCHECKED".to_owned(), format!("  {}", unverified_reason(report))),
     };
+
     let size = size(*bytes);
     let node = node.as_deref().unwrap_or("-");
     let file = file.display();
@@ -316,6 +323,7 @@ fn snapshot_to_json(snapshot: &ListedSnapshot) -> Value {
         Err(report) if report.is(Kind::BAD_SNAPSHOT) => (None, Some(damage_reason(report)), None),
         Err(report) => (None, None, Some(unverified_reason(report))),
     };
+
     let saved = snapshot.saved();
     json!({
         "file": file.to_string_lossy(),
@@ -355,6 +363,7 @@ async fn restore_node(
     let mut inputs = global.config_inputs();
     inputs.node_name.clone_from(&args.node_name);
     inputs.port_offset = args.port_offset;
+
     let progress = Progress::default();
     let archive = archive_to_restore(args, global)?;
     let planning = move |progress: &Progress| {
@@ -369,16 +378,20 @@ async fn restore_node(
     };
     let (mut planned, chosen) = progress::run_blocking_with_progress(&progress, planning).await?;
     planned.raise(args.above_revision, args.bump_revision)?;
+
     let mut plan = plan_to_json(&planned.plan);
     if let Some(chosen) = &chosen {
         plan["archive"] = json!(chosen);
     }
     plan["writesArchive"] = json!(planned.archive());
+
     match global.format() {
         OutputFormat::Json if dry_run => print(&plan),
         OutputFormat::Json => {}
         OutputFormat::Text => {
-            chosen.iter().for_each(|it| print(format!("Archive      {}", it.summary_line())));
+            if let Some(chosen) = &chosen {
+                print(format!("Archive      {}", chosen.summary_line()));
+            }
             print(describe_restore_plan(&planned.plan, Timestamp::now()));
         }
     }
@@ -386,19 +399,25 @@ async fn restore_node(
         OutputFormat::Json => print_error(planned.warning()),
         OutputFormat::Text => print(planned.warning()),
     }
-    chosen.iter().for_each(|it| warn_of_missing_writes(it.lost_until));
-    if let Some(url) = planned.archive().filter(|_| global.format() == OutputFormat::Text) {
+    if let Some(chosen) = &chosen {
+        warn_of_missing_writes(chosen.lost_until);
+    }
+    if let Some(url) = planned.archive()
+        && global.format() == OutputFormat::Text
+    {
         print(format!("Writes to    the archive {}, as a new timeline", printable(&url)));
         print("             for a trial, set KAT_ARCHIVE=off for every start of this node");
     }
+
     if dry_run {
         return Ok(());
     }
-    let given = args.confirm.as_deref();
     let cluster = &planned.plan.cluster;
-    confirm_cluster_name(given, cluster, "", progress::read_line).await?;
+    confirm_cluster_name(args.confirm.as_deref(), cluster, "", progress::read_line).await?;
     let restored =
-        progress::run_blocking_with_progress(&progress, |it| planned.carry_out(it)).await?;
+        progress::run_blocking_with_progress(&progress, |progress| planned.carry_out(progress))
+            .await?;
+
     if global.format() == OutputFormat::Json {
         print(json!({ "restored": plan, "oldDataDir": restored.old }));
         return Ok(());
@@ -425,6 +444,7 @@ async fn upload_to_pod_member(
         let fix = "name only a snapshot; for an archive, set the chart's archive.restore";
         return Err(Report::usage("a pod takes no archive and no revision here", fix).into());
     }
+
     let work = move |progress: &Progress| Ok(upload_snapshot(&options, &path, progress)?);
     let revision = progress::run_blocking_with_progress(&Progress::default(), work).await?;
     let next = if args.dry_run { "" } else { ". This pod restores it now, and the others join" };
@@ -469,6 +489,7 @@ fn describe_restore_plan(plan: &RestorePlan, now: Timestamp) -> String {
     if let (None, Some(time)) = (plan.saved, plan.modified) {
         line("", format!("the file was written or copied at {time:.0}"));
     }
+
     line("Revision", format!("{}, raised to {}", plan.revision, plan.revision_after));
     if plan.revision_known > plan.revision {
         line("", format!("the cluster had reached {}", plan.revision_known));
@@ -477,6 +498,7 @@ fn describe_restore_plan(plan: &RestorePlan, now: Timestamp) -> String {
         let after = plan.revision_after;
         line("", format!("if clients have seen {after} or more, give --above-revision"));
     }
+
     line("Keys", plan.keys.to_string());
     let users = match plan.users.len() {
         0 => "none".to_owned(),
@@ -484,11 +506,13 @@ fn describe_restore_plan(plan: &RestorePlan, now: Timestamp) -> String {
         count => count.to_string(),
     };
     line("Users", users);
+
     line("Cluster", format!("{}  (uid {})", plan.cluster, plan.uid));
     line("Node", format!("{}, in {}", plan.node, plan.data_dir.display()));
     if plan.has_old_store {
         line("Replaced", "the store of this node, which is kept beside the new one".to_owned());
     }
+
     let text = lines.join("\n");
     format!("{text}\n\nThis node becomes a cluster of one. Other nodes have to join it again.")
 }

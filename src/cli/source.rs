@@ -75,9 +75,8 @@ impl ArchiveSourceArgs {
     /// Returns the archive's settings from the flags, the environment or the node, in that order.
     pub(crate) fn archive_settings(&self, global: &GlobalArgs) -> Result<Settings, Failure> {
         let fix = "name it with --archive URL or KAT_ARCHIVE";
-        Ok(self
-            .find_archive_settings(global)?
-            .ok_or_else(|| Report::usage("no archive is configured here", fix))?)
+        let settings = self.find_archive_settings(global)?;
+        Ok(settings.ok_or_else(|| Report::usage("no archive is configured here", fix))?)
     }
 
     fn find_archive_settings(&self, global: &GlobalArgs) -> Result<Option<Settings>, Failure> {
@@ -95,9 +94,13 @@ impl ArchiveSourceArgs {
             }
             (None, None) => return Ok(None),
         };
+
         let data_dir =
             global.data_dir().map(Into::into).or(place.map(|place| place.paths.data_dir));
-        Ok(Some(data_dir.into_iter().fold(settings, |it, data_dir| it.in_data_dir(&data_dir))))
+        Ok(Some(match data_dir {
+            Some(data_dir) => settings.in_data_dir(&data_dir),
+            None => settings,
+        }))
     }
 
     fn explicit_archive_settings(&self) -> Result<Option<Settings>, Report> {
@@ -126,6 +129,7 @@ impl ArchiveSourceArgs {
             Ok(target) => return Ok(target),
             Err(failure) => failure,
         };
+
         let Some(named) = self.explicit_archive_settings()? else { return Err(no_target) };
         let Ok(target) = endpoints.default_endpoint_target() else { return Err(no_target) };
         let standing = target.ask::<_, ArchiveState>(STANDING, &(), ARCHIVE_QUERY_TIMEOUT).await;
@@ -146,6 +150,7 @@ impl ArchiveSourceArgs {
         if self.archive.is_some() || self.within.timeline.is_some() {
             return self.archive_settings(global).map(ArchiveSource::Archive);
         }
+
         let failure = match self.member_to_query(endpoints, global).await {
             Ok(target) => {
                 // The local node's archive may belong to another cluster than a named member.
@@ -162,6 +167,7 @@ impl ArchiveSourceArgs {
             Err(failure) if endpoints.remote_cluster(global).is_err() => return Err(failure),
             Err(failure) => failure,
         };
+
         let Some(settings) = self.find_archive_settings(global)? else {
             if endpoints.has_flags() || probe_default_endpoint(global).is_none() {
                 return Err(failure);
@@ -196,7 +202,7 @@ pub(crate) fn open_archive(settings: &Settings, progress: &Progress) -> Result<A
 /// Chooses the directory for temporary files, which are as large as a store. `/var/tmp` is
 /// preferred, because `/tmp` is often in memory.
 pub(crate) fn scratch_directory() -> Scratch {
-    let large =
-        Some(PathBuf::from("/var/tmp")).filter(|it| env::var_os("TMPDIR").is_none() && it.is_dir());
-    Scratch { directory: large.unwrap_or_else(env::temp_dir), reserve: 0 }
+    let large = PathBuf::from("/var/tmp");
+    let is_usable = env::var_os("TMPDIR").is_none() && large.is_dir();
+    Scratch { directory: if is_usable { large } else { env::temp_dir() }, reserve: 0 }
 }

@@ -54,6 +54,7 @@ pub(crate) fn elide_middle(text: &str, columns: usize) -> String {
             used <= room
         }
     };
+
     let room = columns.saturating_sub(2);
     let head: String = text.chars().take_while(within(room / 3)).collect();
     let tail = text.chars().rev().take_while(within(room - display_width(&head)));

@@ -102,9 +102,10 @@ pub(crate) fn run(args: &TokenArgs, global: &GlobalArgs) -> Result<(), Failure> 
             let about = format!("Delete token {id}, and undo any join that is using it?");
             confirm_unless_scripted(confirm.as_deref(), &about, global)?;
             let existed = block_on(delete_token(inputs, id))??;
-            match existed {
-                true => print(format_args!("No node can use token {id} any more.")),
-                false => print(format_args!("There is no token {id}.")),
+            if existed {
+                print(format_args!("No node can use token {id} any more."));
+            } else {
+                print(format_args!("There is no token {id}."));
             }
         }
     }

@@ -75,17 +75,22 @@ pub(crate) fn run(args: &UndoArgs, global: &GlobalArgs) -> Result<(), Failure> {
     };
     let is_open = matches!(target, Target::Keys { .. });
     let is_namespace = matches!(target, Target::Namespace { .. });
+
     let (mut report, asked): (Report, _) = block_on(async {
         let member = ArchiveSourceArgs::default().member_to_query(&args.endpoints, global).await?;
         let arguments = Arguments { target, confirm, reads_lost: true };
         query_member(&member, QUERY, &arguments, UNDO_QUERY_TIMEOUT).await
     })??;
+
     if is_namespace && report.done && report.lost.is_none() {
         let note = "This member is too old to check that the objects stay: check with kubectl.";
         report.notes.push(note.to_owned());
     }
     global.print_query_result(asked.as_ref(), &report, &format_report(&report, is_open).join("\n"));
-    report.loss().map_or(Ok(()), |loss| Err(loss.into()))
+    match report.loss() {
+        Some(loss) => Err(loss.into()),
+        None => Ok(()),
+    }
 }
 
 /// Returns a phrase such as `3 keys came back` for `count` keys with this undo outcome. It is in
@@ -119,28 +124,24 @@ fn format_report(report: &Report, is_open: bool) -> Vec<String> {
         Some(change) => format_revision_table(std::slice::from_ref(change)).trim_end().to_owned(),
         None => format!("Back to the state of revision {to}, from that of {until}"),
     }];
-    lines.extend(
-        report
-            .resources
-            .iter()
-            .map(|(resource, count)| format!("  {count} {}", printable(resource))),
-    );
-    for (outcome, reason) in
-        [(Outcome::ChangedSince, "changed since"), (Outcome::Leased, "has a lease")]
-    {
-        let keys = report
-            .outcomes
-            .get(&outcome)
-            .into_iter()
-            .flat_map(|it| it.keys.iter().take(LISTED_KEYS_MAX));
-        lines.extend(keys.map(|key| format!("  {reason}: {key}")));
+    for (resource, count) in &report.resources {
+        lines.push(format!("  {count} {}", printable(resource)));
+    }
+
+    let listed = [(Outcome::ChangedSince, "changed since"), (Outcome::Leased, "has a lease")];
+    for (outcome, reason) in listed {
+        let Some(skipped) = report.outcomes.get(&outcome) else { continue };
+        for key in skipped.keys.iter().take(LISTED_KEYS_MAX) {
+            lines.push(format!("  {reason}: {key}"));
+        }
     }
     lines.extend(report.lost.iter().flatten().map(|(key, why)| format!("  {why}: {key}")));
     lines.extend(report.notes.iter().cloned());
+
     let phrases = report
         .outcomes
         .iter()
-        .map(|(outcome, it)| describe_outcome(*outcome, it.count, report.done));
+        .map(|(outcome, keys)| describe_outcome(*outcome, keys.count, report.done));
     let phrases = phrases.collect::<Vec<_>>().join("; ");
     let has_work = report.outcomes.keys().any(|outcome| *outcome <= Outcome::Removed);
     let next = match report.revision_after {

@@ -21,10 +21,12 @@ pub(crate) async fn recover_member(
     print_member(member);
     await_stopped(member).await?;
     let survivor = Survivor::examine(member).await?;
+
     print_row("Store", survivor.position);
     for other in &survivor.removed {
         print_row("To remove", other);
     }
+
     print("\nWrites that only other members have are lost: recover the member with the highest");
     print("term and then the highest index. The revision is raised, so that watchers begin anew.");
     survivor.check(member, allow_older)?;
@@ -53,6 +55,7 @@ pub(crate) async fn join_member(
     if !dry_run {
         await_stopped(member).await?;
     }
+
     let remote = EndpointArgs::for_url(url).explicit_remote_cluster()?;
     let report_wait = |reason: String| print_error(format!("Waiting {}", printable(&reason)));
     let rejoin = Rejoin::plan(member, &remote, report_wait).await?;
@@ -61,6 +64,7 @@ pub(crate) async fn join_member(
             if other.name.is_empty() { "a member that has not started" } else { &other.name };
         print_row("Joins", format!("{name} ({})", other.peer_ur_ls.join(", ")));
     }
+
     print("\nThis member gets the data of that cluster. Its own data is set aside.");
     if rejoin.others.len() == 1 {
         print("The cluster then accepts no writes until this member has started.");

@@ -32,7 +32,10 @@ pub(crate) async fn restore_member(
     let is_text = global.format() == OutputFormat::Text;
     let (restore, point) = plan(member, args, options, global).await?;
     let new_id = || restore.new_id(args.above_revision, args.bump_revision);
-    let mut id = args.restore_id.clone().map_or_else(new_id, Ok)?;
+    let mut id = match &args.restore_id {
+        Some(id) => id.clone(),
+        None => new_id()?,
+    };
     let members = format_initial_cluster(&restore.members);
     if is_text {
         print_plan(&restore, &args.file, point.as_ref());
@@ -47,6 +50,7 @@ pub(crate) async fn restore_member(
         // The old cluster may have continued during the prompt.
         id = new_id()?;
     }
+
     let mut result = json!({
         "member": member.name, "dataDir": member.data_dir.to_string_lossy(), "archive": point,
         "initialCluster": members, "keys": restore.keys, "revision": restore.revision,
@@ -78,6 +82,7 @@ pub(crate) async fn restore_member(
         print(result);
         return Ok(());
     }
+
     print(format!("\nThis member is restored. Its revision is raised to {}.", id.revision));
     print_next_step(member, old.as_deref());
     if let Some(command) = command {
@@ -104,7 +109,7 @@ async fn print_warnings(restore: &MemberRestore, member: &InstalledMember, args:
         return;
     }
     let mut warnings = restore.warnings().await;
-    let is_in_data_dir = absolute(&args.file).is_ok_and(|it| it.starts_with(&member.data_dir));
+    let is_in_data_dir = absolute(&args.file).is_ok_and(|file| file.starts_with(&member.data_dir));
     if is_in_data_dir && args.file.is_dir() && restore.members.len() > 1 {
         let text = "this archive ends where this member stopped, and another host's may be newer: \
                     compare --dry-run on each";
@@ -124,6 +129,7 @@ async fn plan(
     let members = args.initial_cluster.as_deref().map(parse_initial_cluster).transpose();
     let members =
         members.map_err(|why| Report::usage(why.to_string(), "write NAME=URL,NAME=URL"))?;
+
     let archive = archive_to_restore(args, global)?;
     if archive.is_some() {
         inherit_archive_variables(member)?;
@@ -174,9 +180,10 @@ fn inherit_archive_variables(member: &InstalledMember) -> Result<(), Report> {
         let is_for_network =
             name.to_uppercase().ends_with("_PROXY") || name.starts_with("SSL_CERT_");
         let is_wanted =
-            name == "KAT_ARCHIVE_KEY_FILE" || is_for_network || is_for_bucket && !has_login;
+            name == "KAT_ARCHIVE_KEY_FILE" || is_for_network || (is_for_bucket && !has_login);
         is_wanted && !is_set(name)
     });
+
     if variables.is_empty() {
         return Ok(());
     }

@@ -34,6 +34,7 @@ impl MemberArgs {
             let fix = "name it with --member, or end the command with -- and its flags";
             InstalledMember::find()?.ok_or_else(|| Report::usage("found no drop-in member", fix))?
         };
+
         if !matches_data_dir(&member, global) {
             let what = format!("the member's data directory is {}", member.data_dir.display());
             return Err(Report::usage(what, "omit --data-dir, or put it after --"));
@@ -60,17 +61,20 @@ impl MemberArgs {
         if global.config_inputs().config.is_some() || is_node_selected() {
             return Ok(None);
         }
+
         let found = InstalledMember::find().unwrap_or_else(|report| {
             print_error(format!("note: {}: {}", report.what, report.why.unwrap_or_default()));
             print_error(format!("note: this acts on a node; for that member, {}", report.fix));
             None
         });
-        let Some(member) = found.filter(|it| matches_data_dir(it, global)) else { return Ok(None) };
+        let Some(member) = found.filter(|member| matches_data_dir(member, global)) else {
+            return Ok(None);
+        };
 
         // A script that turns a host of etcd into a node confirms with the name of its cluster.
         let node = || place_of(global.config_inputs()).and_then(|place| place.node());
         let has_node =
-            global.data_dir().is_none() && !node().is_err_and(|it| is_absent_or_forbidden(&it));
+            global.data_dir().is_none() && !node().is_err_and(|why| is_absent_or_forbidden(&why));
         if has_node || member.launch.is_stock || confirmed.is_some_and(|name| name != member.name) {
             let source = member.launch.source.unwrap_or_default();
             print_error(format!(
@@ -90,6 +94,7 @@ pub(crate) fn with_member_hint(failure: Failure) -> Failure {
         Failure::Other(report) if report.is(Kind::UNCONFIRMED) => *report,
         other => return other,
     };
+
     let for_member = match InstalledMember::find() {
         Ok(None) => return report.into(),
         Ok(Some(InstalledMember { name, launch, .. })) => {
@@ -97,6 +102,7 @@ pub(crate) fn with_member_hint(failure: Failure) -> Failure {
         }
         Err(unreadable) => unreadable.fix,
     };
+
     let fix = format!("for this host's etcd member: {for_member}\nfor a node: {}", report.fix);
     Report { fix, ..report }.into()
 }

@@ -107,11 +107,14 @@ pub(crate) fn run(args: &StatusArgs, global: &GlobalArgs) -> Result<ExitCode, Fa
             (format_cluster_status(&verdict, width), json, exit)
         }
     };
+
     match (global.format(), is_check) {
         (OutputFormat::Json, _) => print(json),
         (OutputFormat::Text, true) => print(text.lines().next().unwrap_or_default()),
         (OutputFormat::Text, false) => {
-            text.lines().for_each(|it| print(wrap::wrap_line(it, width)));
+            for line in text.lines() {
+                print(wrap::wrap_line(line, width));
+            }
         }
     }
     Ok(ExitCode::from(exit))
@@ -120,14 +123,16 @@ pub(crate) fn run(args: &StatusArgs, global: &GlobalArgs) -> Result<ExitCode, Fa
 fn format_cluster_status(status: &Verdict, width: usize) -> String {
     let mut text = String::new();
     let has_nodes = status.setup == ClusterSetup::Nodes;
-    let title = match has_nodes {
-        true => cluster_title(&status.cluster, &status.uid),
-        false => format!("Cluster  {}", status.cluster),
+    let title = if has_nodes {
+        cluster_title(&status.cluster, &status.uid)
+    } else {
+        format!("Cluster  {}", status.cluster)
     };
     push_escaped_line(
         &mut text,
         &format!("{title}   {} (asked {})", status.summary, status.seen_by),
     );
+
     let kat_leader = match &status.kat_leader {
         Some(leader) => match leader.since {
             Some(since) => {
@@ -144,6 +149,7 @@ fn format_cluster_status(status: &Verdict, width: usize) -> String {
         if has_nodes { format!("KAT Leader   {kat_leader}      ") } else { String::new() };
     push_escaped_line(&mut text, &format!("{kat_leader}Raft leader  {raft_leader}  (term {term})"));
     text += &format_member_table(status, width);
+
     let backups: Vec<_> =
         status.nodes.iter().filter_map(|node| describe_last_backup(node, status)).collect();
     if !backups.is_empty() {
@@ -168,7 +174,9 @@ fn format_member_table(status: &Verdict, width: usize) -> String {
     for at in (SHOWN_COLUMNS_MIN..MEMBER_TABLE_HEADINGS.len()).rev() {
         if format_table(columns, &rows).lines().any(|line| width < line.width()) {
             columns[at] = "";
-            rows.iter_mut().for_each(|row| row[at].clear());
+            for row in &mut rows {
+                row[at].clear();
+            }
         }
     }
     format_table(columns, &rows)
@@ -194,12 +202,13 @@ fn capitalize_first_letter(text: &str) -> String {
 fn member_row(node: &NodeStatus, status: &Verdict) -> MemberRow {
     let is_up = node.state == MemberState::Up;
     let name = if node.name.is_empty() { &node.member } else { &node.name };
-    let own = node.facts.as_ref().filter(|_| is_up);
+    let own = if is_up { node.facts.as_ref() } else { None };
     let of_own = |show: &dyn Fn(&NodeFacts) -> Option<String>| match own {
         Some(facts) => show(facts).unwrap_or_else(|| UNKNOWN_CELL.to_owned()),
         None if is_up => UNKNOWN_CELL.to_owned(),
         None => NO_VALUE_CELL.to_owned(),
     };
+
     let state = match (node.state, node.down_seconds) {
         (MemberState::Up, _) if node.reason.is_some() => "STUCK".to_owned(),
         (MemberState::Up, _) if node.fault == Some(Fault::Behind) => "BEHIND".to_owned(),
@@ -209,11 +218,13 @@ fn member_row(node: &NodeStatus, status: &Verdict) -> MemberRow {
         (MemberState::Down, Some(seconds)) => format!("DOWN {}", duration(seconds)),
         (MemberState::Down, None) => "DOWN".to_owned(),
     };
+
     let log = node.log_index.map_or(UNKNOWN_CELL.to_owned(), |index| {
         format!("{index} ({})", node.lag.map_or("?".to_owned(), |lag| lag.to_string()))
     });
     let certificate = node.facts.as_ref().and_then(|facts| facts.certificate_ends);
     let days = |ends: jiff::Timestamp| (ends.as_second() - status.now.as_second()) / 86_400;
+
     [
         format!("{name}{}", if node.is_this { "*" } else { "" }),
         match node.role {
@@ -225,7 +236,7 @@ fn member_row(node: &NodeStatus, status: &Verdict) -> MemberRow {
         of_own(&|facts| facts.sync_p99_millis.map(|millis| format!("{millis:.1}ms"))),
         of_own(&|facts| {
             let [used, quota] =
-                [facts.store_bytes, facts.quota_bytes].map(|it| size(it.unsigned_abs()));
+                [facts.store_bytes, facts.quota_bytes].map(|bytes| size(bytes.unsigned_abs()));
             Some(if facts.quota_bytes > 0 { format!("{used} of {quota}") } else { used })
         }),
         certificate.map_or(NO_VALUE_CELL.to_owned(), |ends| format!("{}d", days(ends))),
@@ -251,32 +262,31 @@ fn format_stopped_node(status: &StoppedStatus) -> String {
     let StoppedStatus { cluster, uid, node, data_dir, cause, store, next, warning } = status;
     let reason = cause.as_ref().map_or("nothing prevents it from starting", |cause| &cause.what);
     let mut text = String::new();
-    let is_in_repair = cause.as_ref().is_some_and(|it| it.is(Kind::REPAIR_DUE));
+    let is_in_repair = cause.as_ref().is_some_and(|cause| cause.is(Kind::REPAIR_DUE));
     let state = if is_in_repair { "IN REPAIR" } else { "NOT RUNNING" };
     push_escaped_line(
         &mut text,
         &format!("{}   {state}: {node}: {reason}", cluster_title(cluster, uid)),
     );
+
     push_escaped_line(&mut text, &format!("Directory  {}", data_dir.display()));
     let store = store.map_or(UNKNOWN_CELL.to_owned(), |store| store.to_string());
     push_escaped_line(&mut text, &format!("Store      {store}"));
+
     if let Some(cause) = cause {
         for (heading, lines) in [("Why", cause.why.as_deref()), ("Fix", Some(&cause.fix))] {
             for (at, each) in lines.unwrap_or_default().lines().enumerate() {
-                push_escaped_line(
-                    &mut text,
-                    &format!("{:<11}{each}", if at == 0 { heading } else { "" }),
-                );
+                let heading = if at == 0 { heading } else { "" };
+                push_escaped_line(&mut text, &format!("{heading:<11}{each}"));
             }
         }
     }
+
     if is_in_repair {
         return text;
     }
-    push_escaped_line(
-        &mut text,
-        &format!("{}{next}", if cause.is_some() { "Then       " } else { "Next       " }),
-    );
+    let heading = if cause.is_some() { "Then" } else { "Next" };
+    push_escaped_line(&mut text, &format!("{heading:<11}{next}"));
     if let (None, Some(warning)) = (cause, warning) {
         push_escaped_line(&mut text, &format!("But        {warning}"));
     }

@@ -11,6 +11,7 @@ pub(crate) fn wrap_line(text: &str, width: usize) -> String {
     }
     let commands = text.find(": (export ");
     let (words, commands) = text.split_at(commands.map_or(text.len(), |at| at + 2));
+
     let mut lines: Vec<String> = Vec::new();
     for word in words.split_inclusive(' ') {
         match lines.last_mut() {
@@ -21,6 +22,8 @@ pub(crate) fn wrap_line(text: &str, width: usize) -> String {
             Some(_) => lines.push([CONTINUATION_INDENT, word].concat()),
         }
     }
-    lines.extend((!commands.is_empty()).then(|| [CONTINUATION_INDENT, commands].concat()));
+    if !commands.is_empty() {
+        lines.push([CONTINUATION_INDENT, commands].concat());
+    }
     Vec::from_iter(lines.iter().map(|line| line.trim_end())).join("\n")
 }

@@ -197,8 +197,9 @@ pub(super) fn format_view_table(
 fn fit_to_width(columns: &mut Vec<(&Column, Vec<String>)>, kept: [&str; 2], width: usize) {
     // The column widths if each column may exceed its minimum width by `more`.
     let widths = |columns: &[(&Column, Vec<String>)], more: usize| -> Vec<usize> {
-        let widest =
-            |cells: &[String]| cells.iter().map(|it| table::display_width(it)).max().unwrap_or(0);
+        let widest = |cells: &[String]| {
+            cells.iter().map(|cell| table::display_width(cell)).max().unwrap_or(0)
+        };
         let most = |column: &Column| (column.width_min + more).min(COLUMN_WIDTH_MAX);
         columns.iter().map(|(column, cells)| widest(cells).min(most(column))).collect()
     };
@@ -206,16 +207,22 @@ fn fit_to_width(columns: &mut Vec<(&Column, Vec<String>)>, kept: [&str; 2], widt
         (widths.iter().sum::<usize>() + COLUMN_GAP_SPACES * (widths.len() - 1))
             .saturating_sub(width)
     };
+
     for heading in COLUMN_DROP_ORDER.into_iter().filter(|heading| !kept.contains(heading)) {
         if excess(&widths(columns, 0)) > 0 {
             columns.retain(|(column, _)| column.heading != heading);
         }
     }
+
+    // All columns get the largest allowance that fits. If even the minimum does not, the first
+    // column shrinks further.
     let fits = |more: &usize| excess(&widths(columns, *more)) == 0;
     let mut widths = widths(columns, Vec::from_iter(1..COLUMN_WIDTH_MAX).partition_point(fits));
     widths[0] = widths[0].saturating_sub(excess(&widths));
     for ((_, cells), width) in columns.iter_mut().zip(widths) {
-        cells.iter_mut().for_each(|cell| *cell = elide_middle(cell, width));
+        for cell in cells {
+            *cell = elide_middle(cell, width);
+        }
     }
 }
 

@@ -61,6 +61,7 @@ pub(crate) fn run(args: &TopArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let is_dumb = std::env::var_os("TERM").is_some_and(|name| name == "dumb");
     let is_once = args.once || is_dumb || width.is_none() || global.format() == OutputFormat::Json;
     let limit = args.limit.map(usize::from).or((!is_once).then_some(INTERACTIVE_ROWS_DEFAULT));
+
     block_on(async {
         let answer = query_top(target.clone(), view, limit).await?;
         if is_once {
@@ -96,28 +97,35 @@ fn run_interactive_view(
     let mut asked_at = Instant::now();
     let mut drawn = None;
     let start = Instant::now();
+
     while screen.mode != InputMode::Quit {
         let view = screen.view;
         if let Some(key) = terminal.poll_key(INPUT_POLL_EVERY)? {
             screen.on_key(key);
             drawn = None;
         }
-        if screen.view != view || screen.is_paused && screen.answer.is_some() {
+
+        // The answer to a running query would be for the previous view, or would change a
+        // paused one.
+        if screen.view != view || (screen.is_paused && screen.answer.is_some()) {
             query = JoinSet::new();
         } else if let Some(answer) = query.try_join_next() {
             let answer: Result<_, Failure> = answer?;
-            (screen.answer, drawn) = (Some(answer.map_err(|failure| failure.to_string())), None);
+            screen.answer = Some(answer.map_err(|failure| failure.to_string()));
+            drawn = None;
         }
+
         let is_due =
-            screen.answer.is_none() || !screen.is_paused && QUERY_EVERY <= asked_at.elapsed();
+            screen.answer.is_none() || (!screen.is_paused && QUERY_EVERY <= asked_at.elapsed());
         if is_due && query.is_empty() {
             query.spawn(query_top(target.clone(), screen.view, limit));
             asked_at = Instant::now();
         }
         screen.is_late = !query.is_empty() && MEMBER_TIMEOUT + QUERY_EVERY < asked_at.elapsed();
+
         // Redrawing every second also repairs the screen after a suspend, or after other output.
-        let frame @ ((width, height), _) =
-            (terminal::columns_and_lines(), start.elapsed().as_secs());
+        let (width, height) = terminal::columns_and_lines();
+        let frame = ((width, height), start.elapsed().as_secs());
         if drawn.replace(frame) != Some(frame) {
             terminal.draw(&screen.render_lines(width, height))?;
         }

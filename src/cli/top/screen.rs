@@ -76,6 +76,7 @@ impl Screen {
             (_, true) => return,
             (code, false) => code,
         };
+
         let is_typing = self.mode == InputMode::Filter;
         match code {
             Char(letter) if is_typing => self.filter.push(letter),
@@ -84,9 +85,13 @@ impl Screen {
             _ if self.mode == InputMode::Help || code == KeyCode::Enter => {
                 self.mode = InputMode::Table;
             }
-            KeyCode::Escape => (self.mode, self.filter) = (InputMode::Table, String::new()),
+            KeyCode::Escape => {
+                self.mode = InputMode::Table;
+                self.filter = String::new();
+            }
             Char('/' | '\\') | Function(3 | 4) => {
-                (self.mode, self.selected) = (InputMode::Filter, 0);
+                self.mode = InputMode::Filter;
+                self.selected = 0;
             }
             Char('?' | 'h') | Function(1) => self.mode = InputMode::Help,
             Char('p' | ' ' | 'Z') => self.is_paused = !self.is_paused,
@@ -95,8 +100,14 @@ impl Screen {
             KeyCode::BackTab | KeyCode::Left => {
                 self.switch_view((self.view + VIEWS.len() - 1) % VIEWS.len());
             }
-            Char('s' | '>') | Function(6) => (self.sort, self.selected) = (self.sort + 1, 0),
-            Char('<') => (self.sort, self.selected) = (self.sort - 1, 0),
+            Char('s' | '>') | Function(6) => {
+                self.sort += 1;
+                self.selected = 0;
+            }
+            Char('<') => {
+                self.sort -= 1;
+                self.selected = 0;
+            }
             Char('j') | KeyCode::Down => self.selected = self.selected.saturating_add(1),
             Char('k') | KeyCode::Up => self.selected = self.selected.saturating_sub(1),
             KeyCode::PageDown => self.selected = self.selected.saturating_add(self.page),
@@ -115,9 +126,10 @@ impl Screen {
         let text = |text: &str| {
             text.lines()
                 .flat_map(|line| escape_and_wrap(line, width))
-                .map(|it| (it, false))
+                .map(|line| (line, false))
                 .collect()
         };
+
         let answer = self.answer.take();
         let mut lines = match &answer {
             _ if self.mode == InputMode::Help => text(KEY_BINDINGS_HELP),
@@ -126,8 +138,11 @@ impl Screen {
             Some(Ok(answer)) => self.render_table(answer, width, room),
         };
         self.answer = answer;
+
         lines.resize(room, ScreenLine::default());
-        lines.extend(has_footer.then(|| (self.render_footer(width), false)));
+        if has_footer {
+            lines.push((self.render_footer(width), false));
+        }
         lines
             .into_iter()
             .map(|(text, mark)| (elide_middle(&printable(&text), width), mark))
@@ -152,13 +167,20 @@ impl Screen {
         if height < 6 * above.len() {
             above = Vec::from_iter((height > 3).then(|| answer.data_source_line()));
         }
-        above.extend((height > 6).then(|| self.render_tab_bar(rows.len(), width)));
+        if height > 6 {
+            above.push(self.render_tab_bar(rows.len(), width));
+        }
+
         let mut below = answer.footnotes();
         below.truncate(height.saturating_sub(4) / 3);
-        if let Some(row) = rows.get(self.selected).filter(|_| height > 15) {
+        if height > 15
+            && let Some(row) = rows.get(self.selected)
+        {
             below.push(format!("> {}", columns::format_operation(row)));
             below.push(format!("> by {} at {}", row.client, row.members.join(", ")));
         }
+
+        // Scroll only as far as the selected row requires.
         self.page = (height - above.len() - below.len()).saturating_sub(1).max(1);
         let first = self.first.min(self.selected).min(rows.len().saturating_sub(self.page));
         self.first = first.max((self.selected + 1).saturating_sub(self.page));
@@ -205,16 +227,22 @@ impl Screen {
     fn render_footer(&self, width: usize) -> String {
         let filter = &self.filter;
         let is_typing = self.mode == InputMode::Filter;
-        let states = [
-            self.is_paused.then(|| "PAUSED  ".to_owned()),
-            self.is_late.then(|| "NO ANSWER YET  ".to_owned()),
-            is_typing.then(|| format!("Filter: {filter}_  ")),
-            (!is_typing && !filter.is_empty()).then(|| format!("Filter: {filter}  ")),
-        ];
-        let mut line: String = states.into_iter().flatten().collect();
-        for hint in
-            if is_typing { "Enter keep  Esc clear" } else { FOOTER_KEY_HINTS }.split_inclusive("  ")
-        {
+
+        let mut line = String::new();
+        if self.is_paused {
+            line += "PAUSED  ";
+        }
+        if self.is_late {
+            line += "NO ANSWER YET  ";
+        }
+        if is_typing {
+            line += &format!("Filter: {filter}_  ");
+        } else if !filter.is_empty() {
+            line += &format!("Filter: {filter}  ");
+        }
+
+        let hints = if is_typing { "Enter keep  Esc clear" } else { FOOTER_KEY_HINTS };
+        for hint in hints.split_inclusive("  ") {
             if line.len() + hint.trim_end().len() <= width {
                 line += hint;
             }

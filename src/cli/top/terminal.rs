@@ -63,16 +63,27 @@ impl Terminal {
 
     /// Handles signals, which may end the process, and waits up to `limit` for a key.
     pub(super) fn poll_key(&mut self, limit: Duration) -> io::Result<Option<KeyEvent>> {
-        self.signals.pending().try_for_each(|signal| self.on_signal(signal))?;
+        for signal in self.signals.pending() {
+            self.on_signal(signal)?;
+        }
         if !self.is_raw && is_foreground() {
             self.is_raw = self.enter_raw_mode().is_ok();
         }
-        let Some(keyboard) = self.keyboard.as_ref().filter(|_| self.is_raw) else {
-            std::thread::sleep(limit);
-            return Ok(None);
+
+        let keyboard = match &self.keyboard {
+            Some(keyboard) if self.is_raw => keyboard,
+            _ => {
+                std::thread::sleep(limit);
+                return Ok(None);
+            }
         };
-        let event = keyboard.poll(|_| true, Some(limit))?.then(|| keyboard.read(|_| true));
-        Ok(if let Some(Event::Key(key)) = event.transpose()? { Some(key) } else { None })
+        if !keyboard.poll(|_| true, Some(limit))? {
+            return Ok(None);
+        }
+        match keyboard.read(|_| true)? {
+            Event::Key(key) => Ok(Some(key)),
+            _ => Ok(None),
+        }
     }
 
     fn on_signal(&mut self, signal: i32) -> io::Result<()> {
@@ -98,6 +109,7 @@ impl Terminal {
                 keyboard
             }
         };
+
         keyboard.enter_raw_mode()?;
         // Ctrl-C and Ctrl-Z stay signals, so that they also reach a script that runs the command.
         let mut modes = tcgetattr(stdout())?;
@@ -110,7 +122,9 @@ impl Terminal {
         if std::mem::take(&mut self.is_entered) {
             write_to_stdout(LEAVE_ALTERNATE_SCREEN).ok();
         }
-        if let Some(keyboard) = self.keyboard.as_mut().filter(|_| is_foreground()) {
+        if let Some(keyboard) = &mut self.keyboard
+            && is_foreground()
+        {
             keyboard.enter_cooked_mode().ok();
         }
         self.is_raw = false;
