@@ -26,6 +26,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // Git clones share a build directory (see `Makefile`). All crates of kat depend on this crate,
     // so a change of checkout rebuilds them all.
     println!("cargo::rerun-if-env-changed=KAT_CHECKOUT");
+
     let files = Vec::from_iter(PROTO_FILES.iter().map(|file| Path::new("files").join(file)));
     let folders = Vec::from_iter(PROTO_FOLDERS.iter().map(PathBuf::from));
     tonic_prost_build::configure()

@@ -114,13 +114,15 @@ fn parse_url(url: &str, port_default: Option<u16>) -> Result<Endpoint, BadUrl> {
 }
 
 fn parse_tcp_socket(rest: &str, port_default: Option<u16>) -> Result<Socket, BadUrl> {
-    let (address, has_path) = rest.split_once('/').map_or((rest, false), |(it, _)| (it, true));
+    let (address, has_path) =
+        rest.split_once('/').map_or((rest, false), |(address, _)| (address, true));
     let port = match address.rsplit_once(':') {
         // A colon inside the brackets of an IPv6 address is not the port separator.
         Some((_, port)) if !port.ends_with(']') => port.parse().ok(),
         _ => port_default,
     };
-    let authority = address.parse::<Authority>().ok().filter(|_| !address.contains('@'));
+
+    let authority = if address.contains('@') { None } else { address.parse::<Authority>().ok() };
     let (Some(authority), Some(port)) = (authority, port) else { return Err(BadUrl::Address) };
     if has_path {
         return Err(BadUrl::Path);

@@ -66,11 +66,12 @@ fn decode_utf8(bytes: &[u8]) -> io::Result<String> {
 fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> io::Result<String> {
     let (pairs, rest) = bytes.as_chunks::<2>();
     let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();
-    text.ok().filter(|_| rest.is_empty()).ok_or_else(|| {
-        invalid_data_error(
+    match text {
+        Ok(text) if rest.is_empty() => Ok(text),
+        _ => Err(invalid_data_error(
             "the file begins as UTF-16 text, but is not valid UTF-16: save it as UTF-8",
-        )
-    })
+        )),
+    }
 }
 
 fn invalid_data_error(text: &str) -> io::Error {

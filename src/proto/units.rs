@@ -20,12 +20,14 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
         let unit_at = rest.find(char::is_alphabetic).unwrap_or(rest.len());
         let (number, tail) = rest.split_at(unit_at);
         rest = tail.trim_start_matches(char::is_alphabetic);
+
         // jiff refuses days, whose length depends on the date, and a number that begins with a dot.
         let (unit, factor) = match &tail[..tail.len() - rest.len()] {
             "d" | "day" | "days" => ("h", 24),
             "w" | "week" | "weeks" => ("h", 7 * 24),
             unit => (unit, 1),
         };
+
         let number = number.trim_start_matches([',', ' ']);
         let zero = if number.starts_with('.') { "0" } else { "" };
         let term = SpanParser::new().parse_unsigned_duration(format!("{zero}{number}{unit}"));
