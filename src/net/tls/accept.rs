@@ -383,6 +383,8 @@ mod tests {
     use rustls::Error;
 
     use super::*;
+    use crate::tls::samples::{CA, der, pem_block, revocation_list, sign, take_log, unsigned};
+    use crate::tls::{Authority, ClientTls};
 
     #[test]
     fn a_client_that_disconnects_is_no_warning() {
@@ -393,5 +395,124 @@ mod tests {
         let other = RejectedHandshake::from_io_error(&other, "");
         assert!(!other.is_end);
         assert_eq!(other.why, "peer sent no certificates");
+    }
+
+    /// Returns the server's side of a handshake with a client at 127.0.0.1.
+    async fn accept_from(
+        client: &ClientTls,
+        server: &Tls,
+    ) -> Option<Handshake<tokio::io::DuplexStream>> {
+        let (near, far) = tokio::io::duplex(64 << 10);
+        let address = Some(IpAddr::from([127, 0, 0, 1]));
+        tokio::join!(client.connect(near, "server"), server.accept(far, "remote", address)).1
+    }
+
+    #[test]
+    fn only_a_handshake_record_begins_tls() {
+        assert_eq!([21, 22, 23, b'G'].map(is_handshake), [false, true, false, false]);
+    }
+
+    #[tokio::test]
+    async fn a_handshake_yields_the_client_and_its_protocol() {
+        let authority = Authority::new();
+        let options = authority.member("server", "server");
+        let own = authority.member("client", "127.0.0.1");
+        let client_pair = (own.cert_file, own.key_file);
+        let client = ClientTls::new(&TlsOptions { client_pair, ..options.clone() }).unwrap();
+        let cases = [(client.for_grpc(), true, Some(ALPN_HTTP2)), (client, false, None)];
+        for (client, client_cert_auth, protocol) in cases {
+            let server = Tls::new(TlsOptions { client_cert_auth, ..options.clone() }).unwrap();
+            assert!(server.needs_certificate());
+            let handshake = accept_from(&client, &server).await.unwrap();
+            assert_eq!(handshake.common_name.as_deref(), client_cert_auth.then_some("client"));
+            assert_eq!(handshake.certificate().unwrap().common_name, "client");
+            assert_eq!(handshake.stream.get_ref().1.alpn_protocol(), protocol);
+
+            assert!(matches!(server.admit(&handshake.stream, "remote"), Verdict::Unchecked));
+            server.enforce(&Revocations::default(), OnRevoked::Close);
+            assert!(matches!(server.admit(&handshake.stream, "remote"), Verdict::Accepted(_)));
+        }
+    }
+
+    #[test]
+    fn the_first_usable_group_of_the_client_is_chosen() {
+        let authority = Authority::new();
+        let server = Tls::new(authority.member("server", "server")).unwrap();
+        let offered = [NamedGroup::X448, NamedGroup::secp256r1, NamedGroup::X25519];
+        assert_eq!(server.preferred_kx_groups(&offered), [NamedGroup::secp256r1; 2]);
+    }
+
+    #[tokio::test]
+    async fn the_address_and_the_revocation_list_are_checked_if_configured() {
+        let authority = Authority::new();
+        let strict = authority.member("server", "server");
+        let client = ClientTls::new(&authority.member("client", "127.0.0.2")).unwrap();
+        let lax = TlsOptions { checks_address: false, ..strict.clone() };
+        let listed = TlsOptions { crl_file: Some("nowhere".into()), ..lax.clone() };
+        let open = TlsOptions { ca_file: None, client_cert_auth: false, ..listed.clone() };
+        assert!(!Tls::new(open.clone()).unwrap().needs_certificate());
+        take_log();
+        let cases = [
+            (strict, Some("ip-addresses=\"127.0.0.2\"")),
+            (lax, None),
+            (listed, Some("open nowhere")),
+            (open, None),
+        ];
+        for (options, refusal) in cases {
+            let accepted = accept_from(&client, &Tls::new(options).unwrap()).await;
+            let log = take_log();
+            assert_eq!(accepted.is_some(), refusal.is_none(), "{log}");
+            assert!(log.contains(refusal.unwrap_or_default()), "{log}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_rejection_is_logged_with_its_reason() {
+        let authority = Authority::new();
+        let options = authority.member("server", "server");
+        let server = Tls::new(options.clone()).unwrap();
+        take_log();
+        server.log_rejected("remote", "too slow");
+        let log = take_log();
+        assert!(log.starts_with("WARN") && log.contains("error=\"too slow\""), "{log}");
+
+        assert!(server.accept(tokio::io::empty(), "remote", None).await.is_none());
+        assert!(take_log().starts_with("DEBUG"));
+
+        std::fs::remove_file(&options.key_file).unwrap();
+        assert!(accept_from(&ClientTls::anonymous(None).unwrap(), &server).await.is_none());
+        let log = take_log();
+        assert!(log.contains("server-name=\"server\" error=\"open "), "{log}");
+    }
+
+    #[test]
+    fn each_file_can_be_the_obstacle_to_handshakes() {
+        let authority = Authority::new();
+        let options = authority.member("server", "server");
+        let list = options.cert_file.with_extension("crl");
+        let server =
+            Tls::new(TlsOptions { crl_file: Some(list.clone()), ..options.clone() }).unwrap();
+        assert!(server.obstacle().unwrap().0.contains("server.crl"));
+        std::fs::write(list, der(&revocation_list("ca", "01"))).unwrap();
+        assert_eq!(server.obstacle(), None);
+
+        let expired = sign(&unsigned("ca", "ca", CA).replace("18'2120", "18'2021"));
+        std::fs::write(options.ca_file.unwrap(), pem_block("CERTIFICATE", &expired)).unwrap();
+        assert_eq!(server.obstacle().unwrap().0, "no trusted CA is valid at this time");
+        std::fs::remove_file(options.key_file).unwrap();
+        assert!(server.obstacle().unwrap().0.contains("server.key"));
+    }
+
+    #[test]
+    fn an_outgoing_certificate_needs_its_key() {
+        let authority = Authority::new();
+        let options = authority.member("server", "server");
+        let TlsOptions { cert_file, key_file, .. } = authority.member("client", "client");
+        let open = |client_pair| Tls::new(TlsOptions { client_pair, ..options.clone() });
+        assert!(open((cert_file.clone(), PathBuf::new())).is_err());
+        assert!(open((cert_file.clone(), options.key_file.clone())).is_err());
+        let server = open((cert_file, key_file)).unwrap();
+        assert_eq!(server.certificate().unwrap().common_name, "server");
+        assert_eq!(server.outgoing_certificate().unwrap().common_name, "client");
     }
 }

@@ -96,3 +96,75 @@ pub(crate) fn explain_certificate_alert(error: io::Error) -> io::Error {
         _ => error,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::pin::Pin;
+    use std::task::{Context, Poll};
+
+    use tokio::io::{AsyncRead, AsyncReadExt as _, ReadBuf};
+
+    use super::*;
+
+    fn alert(alert: Alert) -> io::Error {
+        io::Error::new(io::ErrorKind::InvalidData, rustls::Error::AlertReceived(alert))
+    }
+
+    /// A reader that fails with this kind of error.
+    struct FailingReader(io::ErrorKind);
+
+    impl AsyncRead for FailingReader {
+        fn poll_read(
+            self: Pin<&mut Self>,
+            _: &mut Context<'_>,
+            _: &mut ReadBuf<'_>,
+        ) -> Poll<io::Result<()>> {
+            Poll::Ready(Err(self.0.into()))
+        }
+    }
+
+    #[tokio::test]
+    async fn the_preface_is_sent_once_and_the_first_frame_is_kept() {
+        let (near, mut far) = tokio::io::duplex(100);
+        far.write_all(b"frame").await.unwrap();
+        let mut io = await_certificate_acceptance(Box::new(near)).await.unwrap();
+        assert!(!io.is_write_vectored());
+        assert_eq!(io.write(&HTTP2_PREFACE[..10]).await.unwrap(), 10);
+        io.write_all(&[&HTTP2_PREFACE[10..], b"more"].concat()).await.unwrap();
+        assert!(io.is_write_vectored());
+        assert_eq!(io.read_u8().await.unwrap(), b'f');
+
+        drop(io);
+        let mut sent = Vec::new();
+        far.read_to_end(&mut sent).await.unwrap();
+        assert_eq!(sent, [HTTP2_PREFACE, b"more"].concat());
+    }
+
+    #[tokio::test]
+    async fn a_connection_that_ends_without_an_alert_suggests_a_refused_certificate() {
+        for (kind, expected) in
+            [(io::ErrorKind::InvalidData, false), (io::ErrorKind::ConnectionReset, true)]
+        {
+            let io = tokio::io::join(FailingReader(kind), tokio::io::sink());
+            let why = await_certificate_acceptance(Box::new(io)).await.err().unwrap();
+            assert_eq!(why.to_string().ends_with(CERTIFICATE_REFUSED), expected, "{why}");
+        }
+    }
+
+    #[test]
+    fn an_alert_is_about_the_certificate_or_the_link_or_neither() {
+        let cases = [
+            (Alert::UnknownCA, CERTIFICATE_REFUSED, false),
+            (Alert::HandshakeFailure, "may need a client certificate", false),
+            (Alert::InternalError, "InternalError", true),
+            (Alert::ProtocolVersion, "ProtocolVersion", false),
+        ];
+        for (received, ending, transient) in cases {
+            assert!(
+                explain_certificate_alert(alert(received)).to_string().ends_with(ending),
+                "{ending}"
+            );
+            assert_eq!(is_transient(&alert(received)), transient, "{received:?}");
+        }
+    }
+}

@@ -231,3 +231,43 @@ fn load_system_cas() -> CaCertificates {
     trusted.extend(variable("SSL_CERT_FILE").and_then(|it| read(it.as_ref())).unwrap_or(bundle));
     CaCertificates::from_certificates(trusted.into_iter().map(CertificateDer::from).collect())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tls::samples::{CA, certificate, der, name, pem_block, take_log};
+
+    #[test]
+    fn only_a_bundle_may_have_blocks_that_are_no_certificates() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let junk = pem_block("A", &[1]);
+        std::fs::write(&file, pem_block("B", &certificate("a", "b", CA)) + &junk).unwrap();
+        let why = TrustStore::open(Some(file.path())).unwrap_err();
+        assert!(why.0.ends_with("holds no usable certificate in block 2 (\"A\")"), "{why}");
+        let cas = TrustStore::open_bundle(Some(file.path())).unwrap().current_cas();
+        assert_eq!(
+            Vec::from_iter(cas.subjects().iter().map(|it| it.as_ref().to_vec())),
+            [der(&name("a"))]
+        );
+
+        std::fs::write(&file, junk).unwrap();
+        assert!(TrustStore::open_bundle(Some(file.path())).is_err());
+    }
+
+    #[test]
+    fn each_change_of_the_ca_file_is_logged_once() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let ca = certificate("a", "a", CA);
+        let good = pem_block("CERTIFICATE", &ca);
+        std::fs::write(&file, &good).unwrap();
+        let trust = TrustStore::open(Some(file.path())).unwrap();
+        take_log();
+        let changes =
+            [(String::new(), "failed to reload"), (good + "-----BEGIN A-----", "is ignored")];
+        for (content, expected) in changes {
+            std::fs::write(&file, content).unwrap();
+            assert!(trust.current_cas().contains(&ca) && trust.current_cas().contains(&ca));
+            assert_eq!(take_log().matches(expected).count(), 1, "{expected}");
+        }
+    }
+}

@@ -93,4 +93,32 @@ mod tests {
             host_pattern_matches("a.test", "a.test") && !host_pattern_matches("*a.test", "ba.test")
         );
     }
+
+    /// The host names here are numeric or wildcards, and the hosts file has 127.0.0.1. So no query
+    /// reaches a name server.
+    #[tokio::test]
+    async fn a_peer_needs_one_name_or_address_that_fits() {
+        let hosts_file = std::fs::read_to_string("/etc/hosts").unwrap();
+        assert!(hosts_file.lines().any(|line| line.starts_with("127.0.0.1")));
+        let cases = [
+            ("", "", true),
+            ("", "127.0.0.1", true),
+            ("", "127.0.0.2", false),
+            ("*.test", "127.0.0.1", true),
+            ("*.test", "", false),
+            ("127.0.0.2", "", false),
+            ("127.0.0.2 127.0.0.1", "127.0.0.2", true),
+        ];
+        for (hosts, address, expected) in cases {
+            let names = CertificateNames {
+                hosts: hosts.split_whitespace().map(str::to_owned).collect(),
+                addresses: address.parse().into_iter().collect(),
+                ..CertificateNames::default()
+            };
+            let verdict = check_peer_address(&names, "::ffff:127.0.0.1".parse().unwrap()).await;
+            assert_eq!(verdict.is_ok(), expected, "{names:?}");
+        }
+        let loopback = IpAddr::from([127, 0, 0, 1]);
+        assert_eq!(check_reverse_lookup(&["localhost".to_owned()], loopback).await, Ok(()));
+    }
 }

@@ -175,3 +175,51 @@ pub(super) fn pair_chain_with_key(
     }
     Ok(CertifiedKey::new(chain, key))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tls::Authority;
+    use crate::tls::samples::{PRIVATE_KEY, der, pem_block, public_key, sign, unsigned};
+
+    #[test]
+    fn a_pair_is_parsed_again_if_either_file_changes() {
+        let authority = Authority::new();
+        let [a, b, c] = ["a", "b", "c"].map(|name| authority.member(name, "host"));
+        let pair = CertKeyPair::open(&a.cert_file, &a.key_file).unwrap();
+        let first = pair.load().unwrap();
+        assert!(Arc::ptr_eq(&first, &pair.load().unwrap()));
+        assert!(ResolvesClientCert::has_certs(&pair));
+
+        let mismatch = "tls: private key does not match public key";
+        std::fs::copy(&b.cert_file, &a.cert_file).unwrap();
+        assert_eq!(pair.load().unwrap_err().0, mismatch);
+        std::fs::copy(&b.key_file, &a.key_file).unwrap();
+        assert_ne!(pair.load().unwrap().cert, first.cert);
+        std::fs::copy(&c.key_file, &a.key_file).unwrap();
+        assert_eq!(pair.load().unwrap_err().0, mismatch);
+        std::fs::write(&a.key_file, pem_block("EC PRIVATE KEY", &der(PRIVATE_KEY))).unwrap();
+        assert_eq!(
+            pair.load().unwrap_err().0,
+            "tls: private key type does not match public key type"
+        );
+    }
+
+    #[test]
+    fn an_unusable_certificate_or_key_is_explained() {
+        let file = TlsFile::from_path(Path::new("file"));
+        let unknown =
+            sign(&unsigned("a", "b", "").replace(&public_key(), "30(30(06(2a03)) 03(00))"));
+        let why = parse_chain(file, pem_block("CERTIFICATE", &unknown).as_bytes()).unwrap_err();
+        assert!(why.0.starts_with("tls: unknown public key algorithm: file holds"), "{why}");
+        let cases = [
+            ("PUBLIC KEY", "any PEM data"),
+            ("PRIVATE KEY", "not a supported key"),
+            ("ENCRYPTED PRIVATE KEY", "an encrypted key"),
+        ];
+        for (label, expected) in cases {
+            let why = parse_private_key(file, pem_block(label, &[1]).as_bytes()).unwrap_err();
+            assert!(why.0.contains(expected), "{why}");
+        }
+    }
+}

@@ -272,6 +272,7 @@ mod tests {
     };
 
     use super::*;
+    use crate::tls::samples::{CA, certificate, extension, sign, unsigned};
 
     const NOW: i64 = 1_767_225_600;
 
@@ -415,5 +416,57 @@ mod tests {
 
         assert_eq!(ask_with(ISSUER_CANDIDATES_MAX), Ok(()));
         assert_eq!(ask_with(ISSUER_CANDIDATES_MAX + 1), Err(BAD_CERTIFICATE_ALERT));
+    }
+
+    /// Returns the reason why a sample is refused; empty if it is accepted.
+    fn refusal(
+        leaf: &[u8],
+        roots: &[CertificateDer<'static>],
+        purpose: CertificatePurpose,
+        now: i64,
+    ) -> String {
+        let authorities = CaCertificates::from_certificates(roots.to_vec());
+        verify(leaf, purpose, &[], &authorities, now).err().map(|it| it.text).unwrap_or_default()
+    }
+
+    #[test]
+    fn the_first_and_the_last_second_of_validity_count() {
+        let own = [certificate("a", "b", "")];
+        let at = |now| refusal(&own[0], &own, CertificatePurpose::Client, now);
+        let first = 1_577_836_800;
+        let last = 4_733_510_400;
+        assert_eq!([at(first), at(last)], ["", ""]);
+        assert!(at(first - 1).ends_with("is valid from 2020-01-01T00:00:00Z"));
+        assert!(at(last + 1).ends_with("expired at 2120-01-01T00:00:00Z"));
+    }
+
+    #[test]
+    fn a_refusal_names_the_extension_that_causes_it() {
+        let roots = [certificate("root", "root", CA)];
+        let only = |arc: u8| extension(37, &format!("30(06(2b060105050703{arc:02x}))"));
+        let cases = [
+            (only(1), CertificatePurpose::Client, "lacks clientAuth"),
+            (only(2), CertificatePurpose::Server, "lacks serverAuth"),
+            (extension(36, "30(80(00))"), CertificatePurpose::Client, "lacks a certificate policy"),
+            (
+                "30(06(2a03) 01(ff) 04())".to_owned(),
+                CertificatePurpose::Client,
+                "critical extension 1.2.3",
+            ),
+        ];
+        for (extension, purpose, expected) in cases {
+            let why = refusal(&certificate("a", "root", &extension), &roots, purpose, NOW);
+            assert!(why.contains(expected), "{why}");
+        }
+    }
+
+    #[test]
+    fn the_refusal_is_about_the_issuer_that_has_signed() {
+        let leaf = certificate("a", "root", "");
+        let expired = sign(&unsigned("root", "root", CA).replace("18'2120", "18'2021"));
+        let namesake = certificate("root", "root", "");
+        for roots in [[expired.clone(), namesake.clone()], [namesake, expired]] {
+            assert!(refusal(&leaf, &roots, CertificatePurpose::Client, NOW).contains("expired at"));
+        }
     }
 }

@@ -104,3 +104,6 @@ fn uri_host_name(uri: &str) -> Option<&str> {
     let is_plain = !host.is_empty() && !host.contains(['[', ']', '%', ':']);
     (is_plain && host.parse::<IpAddr>().is_err()).then_some(host)
 }
+
+#[cfg(test)]
+mod tests;

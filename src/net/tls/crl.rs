@@ -76,6 +76,7 @@ mod tests {
     use std::path::Path;
 
     use super::*;
+    use crate::tls::samples::{certificate, der, pem_block, revocation_list};
 
     #[test]
     fn a_list_that_cannot_be_read_refuses_all_clients() {
@@ -92,5 +93,27 @@ mod tests {
     fn leading_zeros_of_serial_numbers_are_ignored() {
         assert_eq!(strip_leading_zeros(&[0, 0, 1, 0]), [1, 0]);
         assert!(strip_leading_zeros(&[0]).is_empty());
+    }
+
+    #[test]
+    fn the_first_list_is_for_all_issuers_and_the_others_for_their_own() {
+        let list = |issuer, serial| pem_block("X509 CRL", &der(&revocation_list(issuer, serial)));
+        let cases = [
+            (der(&revocation_list("ca", "07")), true),
+            (der(&revocation_list("ca", "0700")), false),
+            (list("other", "07").into(), true),
+            ((list("other", "08") + &list("ca", "07")).into(), true),
+            ((list("ca", "08") + &list("other", "07")).into(), false),
+            ((pem_block("A", &[1]) + &list("ca", "08")).into(), false),
+        ];
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for (at, (content, is_revoked)) in cases.into_iter().enumerate() {
+            std::fs::write(&file, content).unwrap();
+            let verdict =
+                check_not_revoked(TlsFile::from_path(file.path()), &[certificate("a", "ca", "")]);
+            let expected =
+                is_revoked.then(|| "transport: certificate serial 07 revoked".to_owned());
+            assert_eq!(verdict.err().map(|why| why.0), expected, "case {at}");
+        }
     }
 }

@@ -148,3 +148,6 @@ impl<'a> DerReader<'a> {
 fn oid_arcs(oid: &[u8]) -> impl Iterator<Item = &[u8]> {
     oid.split_inclusive(|byte| *byte < 0x80)
 }
+
+#[cfg(test)]
+mod tests;

@@ -92,6 +92,7 @@ pub fn certified_key(der: &[u8]) -> Option<Vec<u8>> {
 mod tests {
     use super::*;
     use crate::tls::Authority;
+    use crate::tls::samples::{PRIVATE_KEY, certificate, der, extension};
 
     #[test]
     fn a_certificate_is_told_from_that_of_another_authority() {
@@ -113,5 +114,25 @@ mod tests {
         let expected = rcgen::PublicKeyData::subject_public_key_info(&key);
         assert_eq!(certified_key(&expected), None);
         assert_eq!(certified_key(certificate.der()), Some(expected));
+    }
+
+    #[test]
+    fn the_facts_are_those_of_the_encoding() {
+        let facts = |subject, issuer, extensions| {
+            CertificateFacts::from_der(&certificate(subject, issuer, extensions)).unwrap()
+        };
+        let names = extension(17, "30(87(0a000001) 82'b')");
+        let leaf = facts("a", "ca", &names);
+        assert_eq!(leaf.hosts, ["b", "10.0.0.1"]);
+        assert_eq!(leaf.serial(), [7]);
+        assert_eq!(
+            leaf.public_key(),
+            rcgen::KeyPair::try_from(der(PRIVATE_KEY)).unwrap().public_key_raw()
+        );
+        // All samples have one key, so only the name differs.
+        assert!(
+            leaf.is_signed_by(&facts("ca", "ca", "")) && !leaf.is_signed_by(&facts("b", "ca", ""))
+        );
+        assert_eq!(certified_key(&[&leaf.der[..], &[0]].concat()), None);
     }
 }

@@ -68,4 +68,12 @@ mod tests {
         let why = TlsFile { flag: "--cert", path: Path::new("/dev/zero") }.read().unwrap_err();
         assert!(why.0.starts_with("--cert /dev/zero: the file is larger than"), "{why}");
     }
+
+    #[test]
+    fn a_directory_is_refused_with_the_words_of_go() {
+        assert_eq!(
+            TlsFile::from_path(Path::new(".")).read().unwrap_err().0,
+            "open .: is a directory"
+        );
+    }
 }

@@ -97,3 +97,49 @@ impl fmt::Display for BadFile {
         if why.0.contains(files) { write!(f, "{why}") } else { write!(f, "{files}: {why}") }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tls::Authority;
+    use crate::tls::samples::take_log;
+
+    #[test]
+    fn an_error_names_the_flag_of_the_bad_file_once() {
+        let authority = Authority::new();
+        let good = authority.member("a", "a");
+        let other = authority.member("b", "b").key_file;
+        let cases = [
+            (TlsOptions { cert_file: other.clone(), ..good.clone() }, "--peer-cert-file", "--cert"),
+            (TlsOptions { key_file: "nowhere".into(), ..good.clone() }, "--peer-key-file", "--key"),
+            (
+                TlsOptions { key_file: other.clone(), ..good.clone() },
+                "with --peer-key-file",
+                "with --key",
+            ),
+            (
+                TlsOptions { ca_file: Some(other), ..good.clone() },
+                "--peer-trusted-ca-file",
+                "--cacert",
+            ),
+        ];
+        for (options, server, client) in cases {
+            let errors = [options.check_server_files("peer-"), options.check_client_files("")];
+            for (error, flag) in errors.into_iter().zip([server, client]) {
+                assert_eq!(error.unwrap_err().to_string().matches(flag).count(), 1, "{flag}");
+            }
+        }
+        good.check_client_files("").unwrap();
+        TlsOptions { key_file: "".into(), ..good }.check_client_files("").unwrap();
+    }
+
+    #[test]
+    fn a_missing_revocation_list_is_only_a_warning() {
+        let options = TlsOptions { crl_file: Some("nowhere".into()), ..TlsOptions::default() };
+        take_log();
+        for (prefix, flag) in [("", "--client-crl-file"), ("peer-", "--peer-crl-file")] {
+            options.check_server_files(prefix).unwrap();
+            assert!(take_log().contains(flag), "{flag}");
+        }
+    }
+}

@@ -320,4 +320,14 @@ mod tests {
             assert_eq!(verify(parameters), Err("x509: RSA key missing NULL parameters".to_owned()));
         }
     }
+
+    #[test]
+    fn the_target_runs_on_its_seeds_and_on_their_halves() {
+        let seeds = seeds();
+        assert_eq!(seeds.len(), 2);
+        for seed in seeds {
+            run(&seed);
+            run(&seed[..seed.len() / 2]);
+        }
+    }
 }

@@ -113,4 +113,10 @@ mod tests {
             assert!(X25519MlKem768.start().unwrap().complete(&share).is_err(), "{}", share.len());
         }
     }
+
+    #[test]
+    fn the_group_exists_only_in_tls_1_3() {
+        assert!(X25519MlKem768.usable_for_version(ProtocolVersion::TLSv1_3));
+        assert!(!X25519MlKem768.usable_for_version(ProtocolVersion::TLSv1_2));
+    }
 }

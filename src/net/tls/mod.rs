@@ -47,6 +47,8 @@ mod policies;
 mod private_key;
 mod reverse;
 mod revocations;
+#[cfg(test)]
+mod samples;
 mod signature;
 mod structure;
 mod syntax;

@@ -161,6 +161,7 @@ fn is_host_name(name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tls::samples::{certificate, der, extension};
 
     #[test]
     fn a_wildcard_matches_one_label() {
@@ -191,5 +192,82 @@ mod tests {
         assert!(!names.matches_host("127.0.0.2") && !names.matches_host("c"));
         assert_eq!(CertificateNames::from_der(b"no certificate"), CertificateNames::default());
         assert_eq!(parse_ip_address(&[1, 2, 3]), None);
+    }
+
+    #[test]
+    fn a_malformed_host_name_matches_only_itself() {
+        let cases = [
+            ("*.a-b_c", "d.a-b_c", true),
+            ("*.a", "-b.a", false),
+            ("*.a", "b!.a", false),
+            ("*.-a", "b.-a", false),
+            ("a!", "A!", true),
+            ("a!", "a!.", false),
+            ("a.", "a.", true),
+            (".", ".", false),
+        ];
+        for (name, host, expected) in cases {
+            assert_eq!(dns_name_matches(name, host), expected, "{name} {host}");
+        }
+    }
+
+    #[test]
+    fn each_string_type_has_its_own_characters() {
+        let cases = [
+            ("0c'ä'", Some("ä")),
+            ("0c(ff)", None),
+            ("16'a@'", Some("a@")),
+            ("16'ä'", None),
+            ("12'1 2'", Some("1 2")),
+            ("12'a'", None),
+            ("13'a1 *&'", Some("a1 *&")),
+            ("13'@'", None),
+            ("14(e4)", Some("ä")),
+            ("1e(00e4 0000)", Some("ä")),
+            ("1e(00)", None),
+            ("1e(d800)", None),
+            ("1e(fdd0)", None),
+            ("1e(fffe)", None),
+            ("04'a'", None),
+        ];
+        for (value, expected) in cases {
+            let bytes = der(value);
+            assert_eq!(
+                decode_attribute(&Any::from_der(&bytes).unwrap().1).as_deref(),
+                expected,
+                "{value}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_certificate_needs_one_allowed_name_of_either_kind() {
+        let der = certificate("a", "ca", &extension(17, "30(82'b' 87(0a000001))"));
+        let cases = [
+            ("", "", true),
+            ("x a", "", true),
+            ("b", "", false),
+            ("", "x b", true),
+            ("", "a", false),
+            ("x", "10.0.0.1", true),
+        ];
+        for (common, hosts, expected) in cases {
+            let list = |names: &str| names.split_whitespace().map(str::to_owned).collect();
+            let allowed = AllowedNames { common: list(common), hosts: list(hosts) };
+            assert_eq!(allowed.allows_certificate(&der), expected, "{allowed:?}");
+        }
+        let message = CertificateNames::from_der(&der).mismatch_message("c");
+        assert_eq!(message, "x509: certificate is valid for 10.0.0.1, b, not c");
+        assert!(CertificateNames::default().mismatch_message("c").contains("no subjectAltName"));
+    }
+
+    #[test]
+    fn the_common_name_is_read_from_a_file() {
+        let authority = crate::tls::Authority::new();
+        let member = authority.member("a", "b");
+        assert_eq!(common_name(&member.cert_file).unwrap(), "a");
+        assert!(
+            common_name(&member.key_file).unwrap_err().0.starts_with("there is no certificate")
+        );
     }
 }

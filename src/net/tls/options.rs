@@ -222,4 +222,18 @@ mod tests {
         assert_eq!(TlsVersion::read(""), Ok(None));
         assert!(TlsVersion::read("TLS1.1").unwrap_err().0.contains("\"TLS1.1\" (must be one of"));
     }
+
+    #[test]
+    fn both_versions_have_their_go_names() {
+        assert_eq!(TlsVersion::read("TLS1.2"), Ok(Some(TlsVersion::V12)));
+        assert_eq!(TlsVersion::read("TLS1.3"), Ok(Some(TlsVersion::V13)));
+    }
+
+    #[test]
+    fn the_fastest_key_exchange_is_offered_first() {
+        let groups =
+            Vec::from_iter(ring_provider().kx_groups.iter().map(|it| u16::from(it.name())));
+        // X25519, P-256 and P-384.
+        assert_eq!(groups, [29, 23, 24]);
+    }
 }

@@ -171,6 +171,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::tls::samples::{certificate, der, pem_block, revocation_list};
 
     const ONE: &str = "-----BEGIN A-----\nAQID\n-----END A-----\n";
 
@@ -195,5 +196,70 @@ mod tests {
             prop_assert_eq!(&blocks(&file).pop().unwrap().der, &[1, 2, 3]);
             prop_assert!(!describe_content(&[&[0x30][..], &before[..]].concat()).is_empty());
         }
+    }
+
+    #[test]
+    fn headers_and_white_space_are_not_part_of_a_block() {
+        let cases = [
+            ("A", "AQ \tI\r\nD\r", Some(false)),
+            ("ENCRYPTED A", "Note: a\nAQID", Some(true)),
+            ("A", "Proc-Type: 4,ENCRYPTED\nDEK-Info: a\n\nAQID", Some(true)),
+            ("A", "Note: a\nAQID", Some(false)),
+            ("A", "AQID\nNote: a", None),
+            ("A", "AQID\n-----END B-----", None),
+        ];
+        for (label, body, is_encrypted) in cases {
+            let file = format!("-----BEGIN {label}-----\n{body}\n-----END {label}-----");
+            let found = blocks(file.as_bytes()).pop().map(|it| (it.der, it.is_encrypted));
+            assert_eq!(found, is_encrypted.map(|it| (vec![1, 2, 3], it)), "{body}");
+        }
+        let file = format!("{ONE}{}", pem_block("CERTIFICATE", &[4]));
+        assert_eq!(Vec::from_iter(certificates(file.as_bytes())), [[4]]);
+    }
+
+    #[test]
+    fn the_damage_to_a_pem_file_is_named() {
+        let cases = [
+            (format!("\u{feff}{ONE}"), "byte order mark"),
+            (ONE.replace('\n', "\r"), "has CR line ends"),
+            (ONE.replace('\n', "\r\n").replace('Q', "!"), "truncated"),
+            (ONE.replace('\n', "\\n"), "the two characters"),
+            (ONE.replace('\n', "\\r\\n"), "the two characters"),
+            (ONE.trim().repeat(2), "lacks a line end"),
+            (ONE.replace("\nAQ", " MI"), "single line"),
+            (ONE.replace("\nAQ", "MI"), "single line"),
+            (format!(" {ONE}"), "indented"),
+            (format!("\t{ONE}"), "indented"),
+        ];
+        for (file, expected) in cases {
+            assert!(describe_content(file.as_bytes()).contains(expected), "{file:?}");
+        }
+    }
+
+    #[test]
+    fn the_format_of_another_file_is_named() {
+        let cases = [
+            (b" \n".to_vec(), "is empty"),
+            (der("fffe2d00"), "UTF-16"),
+            (der("002d"), "UTF-16"),
+            (der("feedfeed"), "Java key store"),
+            (b" LS0tLS1CRUdJTiB".to_vec(), "base64 once more"),
+            (certificate("a", "b", "").to_vec(), "DER certificate"),
+            (der(&revocation_list("a", "01")), "DER revocation list"),
+            (der("30(02(03))"), "PKCS#12"),
+            (der("30820100 02(00)"), "DER private key"),
+            (der("308180 02(01)"), "DER private key"),
+            (der("30(06(2a))"), "DER data"),
+            (b"text".to_vec(), "no PEM block"),
+        ];
+        for (file, expected) in cases {
+            assert!(describe_content(&file).contains(expected), "{expected}");
+        }
+        let file = ["A", "A", "B", "C", "D", "E"].map(|label| pem_block(label, &[1])).concat();
+        assert_eq!(
+            describe_content(file.as_bytes()),
+            r#"holds only PEM blocks of type "A", "B", "C", "D""#
+        );
+        assert_eq!(quote_label(&"A".repeat(41)), format!("\"{}\"", "A".repeat(40)));
     }
 }

@@ -103,3 +103,6 @@ fn policy_extensions<'a>(certificate: &'a Certificate<'_>) -> PolicyExtensions<'
     }
     found
 }
+
+#[cfg(test)]
+mod tests;

@@ -161,3 +161,53 @@ fn sign_rsa(key: &rsa::PrivateKey, scheme: SigningScheme, message: &[u8]) -> Opt
         SigningScheme::Ecdsa(_) | SigningScheme::Ed25519 => None,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use rsa::pkcs1::EncodeRsaPrivateKey as _;
+    use x509_parser::prelude::FromDer as _;
+    use x509_parser::x509::SubjectPublicKeyInfo;
+
+    use super::*;
+    use crate::tls::samples::{PRIVATE_KEY, der, rsa_key};
+    use crate::tls::signature::PublicKey;
+
+    /// Checks that a key signs with exactly the schemes in this range of `HANDSHAKE_SCHEMES`.
+    fn check(der: &[u8], algorithm: SignatureAlgorithm, expected: std::ops::Range<usize>) {
+        let key = load(der).unwrap();
+        assert_eq!(key.algorithm(), algorithm);
+        let info = key.public_key().unwrap();
+        let public =
+            PublicKey::parse(&SubjectPublicKeyInfo::from_der(&info).unwrap().1).unwrap().unwrap();
+        for (at, (name, scheme)) in HANDSHAKE_SCHEMES.into_iter().enumerate() {
+            let signer = key.choose_scheme(&[name]);
+            assert_eq!(
+                signer.as_ref().map(|it| it.scheme()),
+                expected.contains(&at).then_some(name)
+            );
+            if let Some(signer) = signer {
+                let signature = signer.sign(b"message").unwrap();
+                assert!(public.is_valid_signature(scheme, b"message", &signature), "{name:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn an_elliptic_curve_key_needs_no_public_point() {
+        let curves = [("2a8648ce3d030107", 32), ("2b81040022", 48), ("2b81040023", 66)];
+        for (at, (curve, bytes)) in curves.into_iter().enumerate() {
+            let sec1 = der(&format!("30(02(01) 04({}) a0(06({curve})))", "01".repeat(bytes)));
+            check(&sec1, SignatureAlgorithm::ECDSA, at..at + 1);
+        }
+        check(&der(PRIVATE_KEY), SignatureAlgorithm::ED25519, 3..4);
+        assert!(load(&der("30(02(00))")).is_none());
+    }
+
+    #[test]
+    fn an_rsa_key_of_any_supported_size_signs_with_all_rsa_schemes() {
+        let short = rsa_key(1280).to_pkcs1_der().unwrap();
+        check(short.as_bytes(), SignatureAlgorithm::RSA, 4..10);
+        check(rsa_key(2048).to_pkcs8_der().unwrap().as_bytes(), SignatureAlgorithm::RSA, 4..10);
+        assert!(format!("{:?}", load(short.as_bytes())).contains("secret: <redacted>"));
+    }
+}

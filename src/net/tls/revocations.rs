@@ -179,3 +179,54 @@ impl Filter for Registration {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+    use tokio::io::AsyncWriteExt as _;
+
+    use super::*;
+    use crate::tls::samples::{certificate, sign, take_log, unsigned};
+
+    fn admit(revocations: &Revocations, name: &str) -> Verdict {
+        revocations.admit_connection(&certificate(name, "ca", ""), "remote", OnRevoked::Explain)
+    }
+
+    #[test]
+    fn a_new_rule_ends_the_open_connections_that_it_revokes() {
+        let revocations = Revocations::default();
+        let [mut first, mut second, closed, mut other] = ["a", "a", "a", "b"].map(|name| {
+            let Verdict::Accepted(registration) = admit(&revocations, name) else {
+                panic!("{name}")
+            };
+            registration.guard(Vec::<u8>::new())
+        });
+        drop(closed);
+        take_log();
+        for _ in 0..2 {
+            revocations.set(|it| (it.common_name == "a").then_some("removed"));
+            assert!(matches!(admit(&revocations, "a"), Verdict::Revoked(OnRevoked::Explain)));
+        }
+        let writes = [&mut first, &mut second, &mut other]
+            .map(|io| io.write(b"a").now_or_never().unwrap().is_ok());
+        assert_eq!(writes, [false, false, true]);
+        let log = take_log();
+        assert_eq!(log.matches("connection_revoked").count(), 2, "{log}");
+        assert_eq!(log.matches("certificate_refused").count(), 1, "{log}");
+        let malformed = revocations.admit_connection(b"", "remote", OnRevoked::Explain);
+        assert!(matches!(malformed, Verdict::Revoked(OnRevoked::Close)));
+    }
+
+    #[test]
+    fn accepted_certificates_are_recorded_up_to_a_limit() {
+        let revocations = Revocations::default();
+        let mut der = sign(&unsigned("a", "ca", "").replace("02(07)", "02'serial'")).to_vec();
+        let at = der.windows(6).position(|it| it == b"serial").unwrap() + 1;
+        for serial in 0..=1000_u16 {
+            der[at..at + 2].copy_from_slice(&serial.to_be_bytes());
+            revocations.admit_connection(&der, "remote", OnRevoked::Close);
+        }
+        assert_eq!(revocations.take_seen().len(), 1000);
+        assert_eq!(revocations.take_seen(), []);
+    }
+}

@@ -302,3 +302,6 @@ fn verify_rsa(key: &[u8], scheme: SigningScheme, message: &[u8], signature: &[u8
         SigningScheme::Ecdsa(_) | SigningScheme::Ed25519 => None,
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -252,3 +252,6 @@ fn read_name_constraint<'a>(subtrees: &mut DerReader<'a>) -> Option<NameConstrai
         _ => Some(NameConstraint::Other),
     }
 }
+
+#[cfg(test)]
+mod tests;

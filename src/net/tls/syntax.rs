@@ -138,4 +138,76 @@ mod tests {
             assert_eq!(split_email_address(address), None, "{address}");
         }
     }
+
+    #[test]
+    fn only_a_constraint_may_begin_with_a_dot() {
+        let cases = [
+            ("", true, true),
+            ("a", true, true),
+            ("*.a_b.test", true, true),
+            (".a", false, true),
+            (".", false, false),
+            ("..a", false, false),
+            ("a.", false, false),
+            ("a..b", false, false),
+            ("a b", false, false),
+            ("ä", false, false),
+        ];
+        for (name, is_domain, is_constraint) in cases {
+            assert_eq!(is_valid_domain(name), is_domain, "{name}");
+            assert_eq!(is_valid_constraint_domain(name), is_constraint, "{name}");
+        }
+    }
+
+    #[test]
+    fn quotes_and_escapes_allow_more_characters_in_a_mailbox() {
+        let cases = [
+            ("a+b@c", Some("a+b")),
+            ("a\\ b@c", Some("a b")),
+            ("\"a @b\"@c", Some("a @b")),
+            ("\"a\\\tb\"@c", Some("a\tb")),
+            ("\"a\\\"\"@c", Some("a\"")),
+            ("\"a\tb\"@c", None),
+            ("\"a\nb\"@c", None),
+            ("\"a\\\rb\"@c", None),
+            ("\"ä\"@c", None),
+            ("a(b@c", None),
+        ];
+        for (address, user) in cases {
+            assert_eq!(
+                split_email_address(address),
+                user.map(|it| (it.to_owned(), "c")),
+                "{address}"
+            );
+        }
+    }
+
+    #[test]
+    fn each_part_of_a_uri_has_its_own_rules() {
+        let cases = [
+            ("a+1://b", Some("b")),
+            ("a_b://c", None),
+            ("1a://b", None),
+            ("a:/b", Some("")),
+            ("a:/%zz", None),
+            ("%zz", None),
+            ("///a b", Some("")),
+            ("a:///b", Some("")),
+            ("a://%41@b", Some("b")),
+            ("a://%4@b", None),
+            ("a://b:1:2", Some("b:1:2")),
+            ("HTTPS://b:1:2", None),
+            ("a://b^c", None),
+            ("a://b-c", Some("b-c")),
+            ("a://[::1]", Some("[::1]")),
+            ("a://[::1]1", None),
+            ("a://[::1]:x", None),
+            ("a://[::1%25]", None),
+            ("a://[::1%25^]", None),
+            ("a://[b]", None),
+        ];
+        for (uri, host) in cases {
+            assert_eq!(uri_host(uri), host, "{uri}");
+        }
+    }
 }

@@ -192,3 +192,57 @@ impl ServerCertVerifier for HandshakeVerifier {
         HANDSHAKE_SCHEMES.map(|(name, _)| name).to_vec()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use rsa::pkcs8::EncodePublicKey as _;
+    use rustls::internal::msgs::codec::Codec as _;
+    use sha2::Sha256;
+
+    use super::*;
+    use crate::tls::TlsOptions;
+    use crate::tls::samples::{CA, certificate, der, name, public_key, rsa_key, sign, unsigned};
+
+    fn verifier(authorities: Option<CaCertificates>) -> HandshakeVerifier {
+        HandshakeVerifier::new(
+            authorities.map(Arc::new),
+            AllowedNames::from_options(&TlsOptions::default()),
+        )
+    }
+
+    #[test]
+    fn a_client_learns_the_subjects_of_the_trusted_cas() {
+        let verifier =
+            verifier(Some(CaCertificates::from_certificates(vec![certificate("a", "b", CA)])));
+        let subjects = ClientCertVerifier::root_hint_subjects(&verifier);
+        assert_eq!(subjects[0].as_ref(), der(&name("a")));
+    }
+
+    #[test]
+    fn a_handshake_signature_must_fit_the_message_and_the_version() {
+        let key = rsa_key(1280);
+        let info = hex::encode(key.to_public_key().to_public_key_der().unwrap().as_bytes());
+        let leaf = sign(&unsigned("a", "b", "").replace(&public_key(), &info));
+        let pkcs1 = key.pkcs1v15_sign::<Sha256>(b"message").unwrap();
+        let pss = key.pss_sign::<Sha256>(b"message").unwrap();
+        let cases = [
+            ([8, 4], &pss, "message", [true, true]),
+            ([8, 4], &pss, "other", [false, false]),
+            ([4, 1], &pkcs1, "message", [true, false]),
+            ([2, 1], &pkcs1, "message", [false, false]),
+        ];
+        for (scheme, signature, message, expected) in cases {
+            let encoded = [&scheme[..], &[0, 160], signature].concat();
+            let signed = DigitallySignedStruct::read_bytes(&encoded).unwrap();
+            let verifier = verifier(None);
+            let message = message.as_bytes();
+            let verdicts = [
+                ClientCertVerifier::verify_tls12_signature(&verifier, message, &leaf, &signed),
+                ClientCertVerifier::verify_tls13_signature(&verifier, message, &leaf, &signed),
+                ServerCertVerifier::verify_tls12_signature(&verifier, message, &leaf, &signed),
+                ServerCertVerifier::verify_tls13_signature(&verifier, message, &leaf, &signed),
+            ];
+            assert_eq!(verdicts.map(|it| it.is_ok())[..], expected.repeat(2), "{scheme:?}");
+        }
+    }
+}

@@ -51,4 +51,24 @@ mod tests {
         assert_eq!(alert(AlertDescription::RecordOverflow), "remote error: tls: alert(22)");
         assert_eq!(say(Error::NoCertificatesPresented), "peer sent no certificates");
     }
+
+    #[test]
+    fn the_alerts_about_certificates_and_versions_have_go_texts() {
+        let texts = [
+            (40, "handshake failure"),
+            (43, "unsupported certificate"),
+            (44, "revoked certificate"),
+            (45, "expired certificate"),
+            (46, "unknown certificate"),
+            (48, "unknown certificate authority"),
+            (49, "access denied"),
+            (70, "protocol version not supported"),
+            (80, "internal error"),
+            (116, "certificate required"),
+            (120, "no application protocol"),
+        ];
+        for (code, text) in texts {
+            assert_eq!(alert_text(AlertDescription::from(code)), Some(text));
+        }
+    }
 }

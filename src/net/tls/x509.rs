@@ -214,3 +214,6 @@ fn is_handled_extension(extension: &X509Extension<'_>) -> bool {
         _ => is_enforced_extension(extension),
     }
 }
+
+#[cfg(test)]
+mod tests;
