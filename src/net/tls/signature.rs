@@ -19,7 +19,7 @@ use x509_parser::public_key::RSAPublicKey;
 use x509_parser::signature_algorithm::RsaSsaPssParams;
 use x509_parser::x509::{AlgorithmIdentifier, SubjectPublicKeyInfo};
 
-use super::der::{DerReader, INTEGER, SEQUENCE};
+use super::der::{DerReader, INTEGER, NULL, OID, SEQUENCE};
 use super::options::ring_provider;
 
 /// The supported sizes of RSA keys, in bits.
@@ -142,6 +142,14 @@ fn pss_hash_algorithm(algorithm: &AlgorithmIdentifier<'_>) -> Option<HashAlgorit
     (*parameters.hash_algorithm_oid() == oid && is_usual).then_some(hash)
 }
 
+/// Returns the DER tag of a key's algorithm parameters. `x509-parser` reads an element of any tag
+/// as an OID, and ignores the tag class of a NULL.
+fn parameters_tag(info: &SubjectPublicKeyInfo<'_>) -> Option<u8> {
+    let mut algorithm = DerReader(info.raw).read(SEQUENCE)?.read(SEQUENCE)?;
+    algorithm.read_oid()?;
+    algorithm.0.first().copied()
+}
+
 /// Returns the modulus (without its sign byte) and exponent of an RSA key; both must be positive.
 fn rsa_modulus_and_exponent(key: &[u8]) -> Option<(&[u8], i64)> {
     let mut numbers = DerReader(key).read(SEQUENCE)?;
@@ -169,7 +177,8 @@ impl PublicKey {
         let bytes = info.subject_public_key.data.to_vec();
         let AlgorithmIdentifier { algorithm, parameters } = &info.algorithm;
         let algorithm = if *algorithm == oid::OID_PKCS1_RSAENCRYPTION {
-            if parameters.as_ref().is_none_or(|value| value.as_null().is_err()) {
+            let is_empty = parameters.as_ref().is_some_and(|it| it.data.is_empty());
+            if !is_empty || parameters_tag(info) != Some(NULL) {
                 return Err("RSA key missing NULL parameters");
             }
             let (_, exponent) = rsa_modulus_and_exponent(&bytes).ok_or("invalid RSA public key")?;
@@ -184,6 +193,7 @@ impl PublicKey {
             alg_id::ED25519
         } else if *algorithm == oid::OID_KEY_TYPE_EC_PUBLIC_KEY {
             let curve = parameters.as_ref().and_then(|curve| curve.as_oid().ok());
+            let curve = curve.filter(|_| parameters_tag(info) == Some(OID));
             let curve = curve.ok_or("invalid ECDSA parameters (the curve must be named)")?;
             if bytes.first() != Some(&4) {
                 return Err("invalid ECDSA public key (the point must not be compressed)");

@@ -86,6 +86,22 @@ fn a_key_is_usable_or_tolerated_or_malformed() {
     }
 }
 
+#[test]
+fn the_parameters_of_a_key_need_their_exact_tag() {
+    let rsa = |null| format!("30(30(06(2a864886f70d010101) {null}) 03(00 30(02(7f) 02(03))))");
+    for null in ["85()", "25()", "05(00)"] {
+        assert_eq!(parse(&der(&rsa(null))).err(), Some("RSA key missing NULL parameters"));
+    }
+
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
+    let point = hex::encode(key.public_key_raw());
+    let unnamed = Some("invalid ECDSA parameters (the curve must be named)");
+    for (tag, expected) in [("06", None), ("04", unnamed), ("86", unnamed), ("30", unnamed)] {
+        let info = format!("30(30(06(2a8648ce3d0201) {tag}(2a8648ce3d030107)) 03(00 {point}))");
+        assert_eq!(parse(&der(&info)).err(), expected, "{tag}");
+    }
+}
+
 /// Returns a curve's public key, and its signature of `message` with SHA-512.
 macro_rules! sign_with_curve {
     ($curve:ident, $bytes:expr) => {{
