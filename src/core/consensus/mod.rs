@@ -81,6 +81,8 @@ mod rows;
 mod stalls;
 mod stock_reads;
 mod succession;
+#[cfg(test)]
+mod tests;
 pub(crate) mod transfer;
 mod turn;
 mod write;
