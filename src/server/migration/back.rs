@@ -24,7 +24,7 @@ use crate::member::{
 };
 use kat_core::engine::{pinned, synced};
 use kat_core::replica::Identity;
-use kat_core::replica::stock::{EtcdExport, NoWayBack};
+use kat_core::replica::stock::{EtcdExport, NoWayBack, wal_owner};
 use kat_proto::ids::LogIndex;
 
 /// The name of the first file of a WAL: its sequence number, and the index that it begins with.
@@ -181,8 +181,7 @@ pub(super) fn recover_interrupted_revert(files: &MigrationPaths) -> Result<(), R
         // The command may have seen the directory under another path than the member does.
         let written = files.read_recorded_path(MIGRATE_BACK_FILE);
         for wal_dir in written.iter().flat_map(|it| [it, &files.wal_dir]).filter(|it| it.is_dir()) {
-            remove_if_exists(&wal_dir.join(FIRST_WAL_FILE))?;
-            fsync_directory(wal_dir)?;
+            remove_unfinished_wal(&files.member_dir, wal_dir)?;
         }
         pinned::remove_dir(files.member_path(ETCD_WAL_DIR)).ok();
         marker::ensure_marker(&files.member_dir);
@@ -191,6 +190,33 @@ pub(super) fn recover_interrupted_revert(files: &MigrationPaths) -> Result<(), R
     fsync_directory(&files.member_dir)?;
     remove_if_exists(&files.member_path(MIGRATE_BACK_FILE))?;
     fsync_directory(&files.member_dir)
+}
+
+/// Removes the WAL that an interrupted `migrate back` has written into `wal_dir`, if any.
+fn remove_unfinished_wal(member_dir: &Path, wal_dir: &Path) -> Result<(), Report> {
+    let path = wal_dir.join(FIRST_WAL_FILE);
+    let owner = match File::open(&path).and_then(|mut file| wal_owner(&mut file)) {
+        Err(why) if why.kind() == io::ErrorKind::NotFound => None,
+        read => read.map_err(|why| disk("read", &path, &why))?,
+    };
+
+    // The path may be mistyped, or lead elsewhere on this machine, and the first file of every
+    // member's WAL has this name. So the file stays unless it is known to be this member's.
+    if owner.is_some() && owner != read_identity(member_dir) {
+        return Ok(());
+    }
+
+    remove_if_exists(&path)?;
+    fsync_directory(wal_dir)
+}
+
+/// Returns the IDs of a stopped member that can go back, or `None` if its files cannot be read.
+fn read_identity(member_dir: &Path) -> Option<Identity> {
+    let identity = with_engines(member_dir.parent()?, |engines| {
+        let member = EtcdExport::new(engines).map_err(|why| cannot_revert_error(&why))?;
+        Ok(member.identity())
+    });
+    identity.ok()
 }
 
 /// The user ID and group ID that own the data directory. New files get this owner, so that etcd can

@@ -2,17 +2,20 @@
 
 use std::fs;
 use std::os::unix::fs::symlink;
+use std::path::Path;
 use std::process::Command;
 
 use super::api::{Api, ask};
 use super::commands::{Migrate, assert_takeover_refused, finish, go_back};
-use super::files::{list, path, replace};
-use super::members::{member, quick, serve, start_alone};
+use super::files::{copy, list, path, replace, restore, unchanged_by};
+use super::members::{member, quick, serve, start, start_alone};
 use super::state::{State, fill};
 use super::wal::Wal;
 use crate::support::process::peer;
 use crate::support::server::{Builder, PEER, Program, Server};
 use crate::support::wait::until;
+
+const FIRST_WAL: &str = "0000000000000000-0000000000000000.wal";
 
 #[test]
 fn a_linked_wal_and_a_stray_file_stay_where_they_are() {
@@ -36,6 +39,46 @@ fn a_linked_wal_and_a_stray_file_stay_where_they_are() {
     go_back(setup);
     assert_eq!(wal_files(), 1);
     expected.assert_at(&serve(setup, Program::Etcd), "after the way back");
+}
+
+#[test]
+fn an_interrupted_way_back_removes_only_its_own_wal() {
+    let [(member, expected), (neighbour, _)] = [(); 2].map(|()| {
+        let mut etcd =
+            start(Program::Etcd, 1, |it| quick(it).default_flag("--wal-dir=log")).remove(0);
+        fill(&etcd);
+        let state = State::of(&etcd);
+        etcd.terminate();
+        (etcd.setup().clone(), state)
+    });
+    serve(&member, Program::Kat).terminate();
+
+    // An interruption just before the commit leaves kat's files, the marker and the new WAL.
+    let before = copy(&member, "before");
+    go_back(&member);
+    fs::rename(member.path("log"), member.path("written")).unwrap();
+    let interrupt = |recorded: &Path| {
+        restore(&member, &before);
+        fs::copy(member.path("written").join(FIRST_WAL), member.path("log").join(FIRST_WAL))
+            .unwrap();
+        fs::write(path(&member, "back"), recorded.as_os_str().as_encoded_bytes()).unwrap();
+    };
+    let back_into = |wal_dir: &Path| {
+        let mut back = Migrate::back(&member);
+        back.command.arg("--wal-dir").arg(wal_dir);
+        back
+    };
+
+    // The operator mistypes the directory of the repeated command.
+    interrupt(&member.path("log"));
+    unchanged_by(&neighbour, || back_into(&neighbour.path("log")).refused("another member"));
+    back_into(&member.path("log")).text();
+    expected.assert_at(&serve(&member, Program::Etcd), "after the mistake");
+
+    // The first command ran in a container, where the directory had the path of the neighbour's.
+    interrupt(&neighbour.path("log"));
+    unchanged_by(&neighbour, || back_into(&member.path("log")).text());
+    expected.assert_at(&serve(&member, Program::Etcd), "after the change of the path");
 }
 
 #[test]

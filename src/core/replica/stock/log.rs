@@ -3,7 +3,7 @@
 //! The WAL is append-only, so an entry replaces those at and after its index. Only the positions
 //! of entries stay in memory.
 
-use std::io::{Read, Seek};
+use std::io::{self, Read, Seek};
 
 use prost::Message;
 
@@ -273,6 +273,24 @@ impl<F: Read + Seek> EtcdLog<F> {
             }
         }
         Ok(entries)
+    }
+}
+
+/// Returns the member that the first file of a WAL belongs to. Returns `None` if a crash has torn
+/// the file before that record.
+pub fn wal_owner(file: &mut (impl Read + Seek)) -> io::Result<Option<Identity>> {
+    let mut owner = None;
+    let visited = WalReader::default().visit_records(file, true, |_offset, record| {
+        if record.kind() == Kind::Identity {
+            let etcd_log::Identity { member, cluster } = decode_record_data(record)?;
+            owner = Some(Identity { cluster: ClusterId(cluster), member: MemberId(member) });
+        }
+        Ok(())
+    });
+
+    match visited {
+        Err(TakeoverError::Io(why)) => Err(why),
+        _ => Ok(owner),
     }
 }
 

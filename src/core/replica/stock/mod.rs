@@ -26,7 +26,7 @@ mod unfit;
 mod wal;
 
 pub use self::back::{EtcdExport, NoWayBack};
-pub use self::log::EtcdLog;
+pub use self::log::{EtcdLog, wal_owner};
 pub use self::members::SnapMembership;
 #[cfg(any(test, feature = "testing"))]
 pub use self::snap::read_snap;
