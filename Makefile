@@ -2,7 +2,7 @@
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help deps libraries env run dist dist-etcd quick test suites robustness kubernetes bench fuzz lint
+.PHONY: help deps libraries env run dist dist-etcd quick test suites robustness kubernetes bench fuzz mutants lint
 .PHONY: clippy deny minimums peers clients buckets rocksdb image chart helm systemd release test-more doctests previous go etcdctl crates
 
 ifneq ($(shell uname -s),Linux)
@@ -74,6 +74,7 @@ help:
 	@echo 'make kubernetes  a real kube-apiserver through a migration, a runaway resource and an undo'
 	@echo 'make bench   measure kat and stock etcd in the same run (BENCH=--quick: small loads)'
 	@echo 'make fuzz    fuzz the parsers of requests and files (FUZZ_SECONDS=60 each)'
+	@echo 'make mutants list changes of the code that no unit test notices (FILES=paths or DIFF=revision)'
 	@echo 'make lint    check format, lints and documentation'
 	@echo 'make deny    check the dependencies: advisories, bans, licences (needs the network)'
 	@echo 'make minimums  check the libraries with the oldest dependencies allowed (needs the network)'
@@ -261,6 +262,9 @@ fuzz: libraries
 		echo "  { od -An -v -tx1 '$$found' | tr -d '[:space:]'; echo; } >>$(CORPUS)/$$target.hex" >&2; \
 		exit 1; }; \
 	done
+
+mutants: libraries
+	@$(LINKED) bash tests/mutants/run.sh '$(TARGET)/mutants'
 
 # --all-targets would leave out the tests that a plain `cargo test` does.
 clippy: libraries
