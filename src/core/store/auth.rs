@@ -507,3 +507,35 @@ fn write_user(name: &str, user: &User, batch: &mut Batch) {
 fn write_role(name: &str, role: &Role, batch: &mut Batch) {
     batch.put(AUTH_FAMILY, &account_row_key(ROLE_KEY_PREFIX, name), &role.encode_to_vec());
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_change_names_the_users_who_may_lose_read_access() {
+        let name = || "ann".to_owned();
+        let grant = |kind: Type| {
+            let perm = Some(Permission { perm_type: kind.into(), ..Permission::default() });
+            Change::RoleGrantPermission(pb::AuthRoleGrantPermissionRequest { name: name(), perm })
+        };
+        let password = pb::AuthUserChangePasswordRequest { name: name(), ..Default::default() };
+        let revocation = pb::AuthUserRevokeRoleRequest { name: name(), role: "a".to_owned() };
+        let ann = Some(ReducedAccess::Of(name()));
+
+        for (change, expected) in [
+            (Change::UserChangePassword(password), ann.clone()),
+            (Change::UserDelete(pb::AuthUserDeleteRequest { name: name() }), ann.clone()),
+            (Change::UserRevokeRole(revocation), ann),
+            (Change::Enable(<_>::default()), Some(ReducedAccess::OfAll)),
+            (Change::RoleDelete(<_>::default()), Some(ReducedAccess::OfAll)),
+            (Change::RoleRevokePermission(<_>::default()), Some(ReducedAccess::OfAll)),
+            (grant(Type::Write), Some(ReducedAccess::OfAll)),
+            (grant(Type::Read), None),
+            (grant(Type::Readwrite), None),
+            (Change::UserGrantRole(<_>::default()), None),
+        ] {
+            assert_eq!(ReducedAccess::from_change(&change), expected, "{change:?}");
+        }
+    }
+}

@@ -240,3 +240,6 @@ impl SegmentedLog {
         files.iter().filter_map(|(_, path)| Some(path.metadata().ok()?.len())).sum()
     }
 }
+
+#[cfg(test)]
+mod tests;

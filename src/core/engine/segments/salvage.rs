@@ -216,3 +216,6 @@ fn read_or_empty_on_eio(path: &Path) -> Option<Vec<u8>> {
         read => read.ok(),
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -12,11 +12,11 @@ use super::recovery::read_segment;
 use super::{InspectedSegments, SegmentedLog, names};
 use crate::engine::{Batch, Damage, Engine, Family, Memory, Options};
 
-const SMALL: Family = Family(1);
+pub(super) const SMALL: Family = Family(1);
 
-type Rows = Vec<(Vec<u8>, Vec<u8>)>;
+pub(super) type Rows = Vec<(Vec<u8>, Vec<u8>)>;
 
-fn create(segment_bytes: usize) -> (TempDir, SegmentedLog) {
+pub(super) fn create(segment_bytes: usize) -> (TempDir, SegmentedLog) {
     let folder = tempfile::tempdir().unwrap();
     let mut segments = SegmentedLog::create(folder.path()).unwrap();
     segments.segment_bytes = segment_bytes;
@@ -24,7 +24,7 @@ fn create(segment_bytes: usize) -> (TempDir, SegmentedLog) {
 }
 
 /// Opens segments that have no damage.
-fn open(folder: &Path) -> Result<SegmentedLog, Damage> {
+pub(super) fn open(folder: &Path) -> Result<SegmentedLog, Damage> {
     let found = InspectedSegments::read(folder, None, false)?;
     match found.skipped_damage() {
         Some(gap) => Err(Damage::Corrupt(gap.damage)),
@@ -32,14 +32,14 @@ fn open(folder: &Path) -> Result<SegmentedLog, Damage> {
     }
 }
 
-fn entry(index: u64, bytes: usize) -> Batch {
+pub(super) fn entry(index: u64, bytes: usize) -> Batch {
     let mut batch = Batch::default();
     batch.put(ENTRIES_FAMILY, &index.to_be_bytes(), &vec![b'x'; bytes]);
     batch.put(SMALL, b"last", &index.to_be_bytes());
     batch
 }
 
-fn rows(segments: &SegmentedLog, family: Family) -> Rows {
+pub(super) fn rows(segments: &SegmentedLog, family: Family) -> Rows {
     let mut rows = Vec::new();
     let scanned = segments.scan(family, &[], None, &mut |key, value| {
         rows.push((key.to_vec(), value.to_vec()));
@@ -48,7 +48,7 @@ fn rows(segments: &SegmentedLog, family: Family) -> Rows {
     scanned.map(|()| rows).unwrap()
 }
 
-fn files(folder: &Path) -> Vec<PathBuf> {
+pub(super) fn files(folder: &Path) -> Vec<PathBuf> {
     names::list_segments(folder).unwrap().into_iter().map(|(_, path)| path).collect()
 }
 

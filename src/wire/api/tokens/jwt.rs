@@ -299,4 +299,10 @@ mod tests {
     fn keys_are_never_printed() {
         assert!(!format!("{:?}", jwt("hush", HOUR)).contains("hush"));
     }
+
+    #[test]
+    fn the_fingerprint_of_a_password_is_the_start_of_its_sha_256() {
+        // The digest of "abc" begins with ba7816bf 8f01cfea 414140de (FIPS 180-2, appendix B.1).
+        assert_eq!(password_fingerprint(b"abc"), "ungWv48Bz-pBQUDe");
+    }
 }
