@@ -16,7 +16,7 @@ use sha2::{Digest as _, Sha256};
 
 use crate::error::{Error, Fault, Result};
 use crate::listing::ListingDepth;
-use crate::names::{Entry, Name, ObjectKind, parse_timeline_name, timeline_name};
+use crate::names::{Entry, ObjectKind, parse_timeline_name, timeline_name};
 use crate::objects::Archive;
 use crate::past::{all_keys_range, scan_store};
 use crate::replay::Replay;

@@ -9,6 +9,7 @@ use crate::statefulset::{KubernetesError, StatefulSet};
 use crate::states::{PeerRepairState, query_repair_states};
 use crate::turns::State;
 use kat_core::replica::Replica;
+use kat_proto::etcdserverpb::Member;
 use kat_proto::ids::MemberId;
 
 /// The longest that a pod within the replica count delays its shutdown for the other members.

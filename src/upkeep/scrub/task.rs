@@ -115,7 +115,7 @@ impl ScrubTask<'_> {
 
         let proposed = match replica.ready().await {
             Ok(()) => replica.propose_mark().await,
-            Err(why) => Err(why),
+            Err(why) => Err(why.into()),
         };
 
         // Another member's mark serves as well, even if this proposal has failed.

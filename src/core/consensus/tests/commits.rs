@@ -2,7 +2,7 @@
 
 use super::cluster::{Cluster, ELECTION_TICKS, Member, OPTIONS, append};
 use crate::consensus::rows::{read_hard_state, read_meta_pair};
-use crate::consensus::{Change, Log, Turn, persist};
+use crate::consensus::{Change, Log, LogWrite, Turn, persist};
 use kat_proto::ids::{LogIndex, MemberId};
 
 fn commit_on_disk(member: &Member) -> u64 {
@@ -103,7 +103,7 @@ fn a_follower_acknowledges_entries_only_after_their_write() {
     let mut turn = Turn::default();
     turn.append(follower.core.turn());
     assert_eq!((turn.messages.len(), follower.core.written()), (0, LogIndex(1)));
-    let bytes: usize = turn.writes.iter().map(|write| write.bytes()).sum();
+    let bytes: usize = turn.writes.iter().map(LogWrite::bytes).sum();
     assert_eq!(bytes, 2 * (1 + 48));
 
     let persisted = persist(&*follower.engine, turn.writes);

@@ -142,7 +142,7 @@ impl SegmentedLog {
         visit: &mut Visit<'_>,
     ) -> io::Result<()> {
         let restore = || self.last.lock().check_and_restore(&self.directory).map(drop);
-        scan_rows(&self.directory, &self.rows, family, from, to, visit, &restore)
+        scan_rows(&self.directory, &self.rows, family, (from, to), visit, &restore)
     }
 
     /// Returns the synced end of the log. Its last key and metadata rows may come from later,

@@ -93,7 +93,7 @@ impl InspectedSegments {
         to: Option<&[u8]>,
         visit: &mut Visit<'_>,
     ) -> io::Result<()> {
-        scan_rows(&self.directory, &self.rows, family, from, to, visit, &|| Ok(()))
+        scan_rows(&self.directory, &self.rows, family, (from, to), visit, &|| Ok(()))
     }
 
     /// Makes the log writable: removes a torn write or the damaged segments, and writes `batch`,

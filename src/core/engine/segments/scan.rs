@@ -18,11 +18,11 @@ pub(super) fn scan_rows(
     directory: &Path,
     all: &RwLock<RowIndex>,
     family: Family,
-    from: &[u8],
-    to: Option<&[u8]>,
+    bounds: (&[u8], Option<&[u8]>),
     visit: &mut Visit<'_>,
     restore: &dyn Fn() -> io::Result<()>,
 ) -> io::Result<()> {
+    let (from, to) = bounds;
     if family != ENTRIES_FAMILY {
         let rows = all.read().metadata_in_range(family, from, to);
         for (key, value) in &rows {
