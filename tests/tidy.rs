@@ -49,8 +49,8 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("proto", &[]),
 ];
 
-/// The modules that every layer may import. The last two exist only in tests.
-const OPEN_TO_ALL: [&str; 4] = ["budget", "tasks", "properties", "seed"];
+/// The modules that every layer may import. The last three exist only in tests.
+const OPEN_TO_ALL: [&str; 5] = ["budget", "tasks", "properties", "rng", "seed"];
 
 /// The facade, the roots of two crates, and a test that serves the transport on listeners of the
 /// API.

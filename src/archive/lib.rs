@@ -73,6 +73,10 @@ pub mod verify;
 mod writer;
 
 #[cfg(test)]
+#[path = "../../tests/support/rng.rs"]
+mod rng;
+
+#[cfg(test)]
 #[path = "../../tests/seed.rs"]
 mod seed;
 

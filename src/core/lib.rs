@@ -25,5 +25,9 @@ pub mod tasks;
 mod properties;
 
 #[cfg(test)]
+#[path = "../../tests/support/rng.rs"]
+mod rng;
+
+#[cfg(test)]
 #[path = "../../tests/seed.rs"]
 mod seed;

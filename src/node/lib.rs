@@ -50,6 +50,10 @@ mod survivors;
 mod systemctl;
 
 #[cfg(test)]
+#[path = "../../tests/support/rng.rs"]
+mod rng;
+
+#[cfg(test)]
 #[path = "../../tests/seed.rs"]
 mod seed;
 

@@ -35,5 +35,9 @@ pub mod process;
 mod properties;
 
 #[cfg(test)]
+#[path = "../../tests/support/rng.rs"]
+mod rng;
+
+#[cfg(test)]
 #[path = "../../tests/seed.rs"]
 mod seed;

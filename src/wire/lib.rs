@@ -19,5 +19,8 @@ pub mod transport;
 #[path = "../../tests/properties.rs"]
 mod properties;
 #[cfg(test)]
+#[path = "../../tests/support/rng.rs"]
+mod rng;
+#[cfg(test)]
 #[path = "../../tests/seed.rs"]
 mod seed;

@@ -21,6 +21,7 @@ use tonic::transport::Channel;
 
 use crate::clients::load_of;
 use crate::load::Load;
+use crate::rng::Rng;
 use crate::servers::Group;
 use crate::tls;
 
@@ -37,12 +38,13 @@ const PATIENCE: Duration = Duration::from_secs(120);
 
 /// Returns the value of an object: field names that repeat, and ids that do not.
 pub(crate) fn object(seed: usize, bytes: usize) -> Bytes {
-    let (mut value, mut state) = (Vec::with_capacity(bytes + 64), seed as u64);
+    let names = ["f:metadata", "containerStatuses", "app.kubernetes.io/name", "volumeMounts"];
+    let mut value = Vec::with_capacity(bytes + 64);
+    let mut rng = Rng::new(seed as u64);
     while value.len() < bytes {
-        state = state.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
-        let names = ["f:metadata", "containerStatuses", "app.kubernetes.io/name", "volumeMounts"];
-        let name = names[usize::from(state.to_be_bytes()[0] % 4)];
-        value.extend(format!("\"{name}\":{{\"uid\":\"{state:016x}\"}},").bytes());
+        let name = rng.pick(&names);
+        let uid = rng.next_u64();
+        value.extend(format!("\"{name}\":{{\"uid\":\"{uid:016x}\"}},").bytes());
     }
     value.truncate(bytes);
     value.into()

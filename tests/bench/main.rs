@@ -44,6 +44,8 @@ mod read_limit;
 mod reads;
 mod repair;
 mod report;
+#[path = "../support/rng.rs"]
+mod rng;
 mod rows;
 mod servers;
 mod stalls;

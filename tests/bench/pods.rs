@@ -13,9 +13,9 @@ use pb::request_op::Request as Op;
 use prost::Message as _;
 
 use crate::light::{self, Shape};
+use crate::rng::Rng;
 use crate::rows::{Bench, Life, Measure, Metric, Row, Sample, Target, first_read, stores};
 use crate::servers::{Bottleneck, Group, Member, Members, Setup, Side, rest};
-use crate::volumes::Random;
 use crate::{cloud, repair};
 
 /// The beginning of the titles.
@@ -90,34 +90,33 @@ pub(crate) fn key(number: usize) -> String {
 
 /// Returns a value in the shape of a stored Pod: its managed fields, its spec and its status.
 pub(crate) fn pod(workload: usize) -> Result<Bytes> {
-    let (words, mut random) = (Vec::from_iter(WORDS.split(' ')), Random(workload as u64));
-    let name = |random: &mut Random, between| {
-        [(); 3].map(|()| words[random.next() as usize % words.len()]).join(between)
-    };
-    let id = |random: &mut Random| [(); 8].map(|()| format!("{:08x}", random.next())).concat();
+    let words = Vec::from_iter(WORDS.split(' '));
+    let mut rng = Rng::new(workload as u64);
+    let name = |rng: &mut Rng, between| [(); 3].map(|()| rng.pick(&words)).join(between);
+    let id = |rng: &mut Rng| [(); 4].map(|()| format!("{:016x}", rng.next_u64())).concat();
     let [mut fields, mut spec, mut status] = [(); 3].map(|()| String::new());
-    for _ in 0..3 + random.next() % 3 {
-        let (container, digest) = (name(&mut random, "-"), id(&mut random));
+    for _ in 0..rng.between(3, 5) {
+        let (container, digest) = (name(&mut rng, "-"), id(&mut rng));
         write!(spec, "\x12{container}\x12registry.example/{container}@sha256:{digest}")?;
         write!(fields, r#""k:{{\"name\":\"{container}\"}}":{{".":{{}},"f:image":{{}},"#)?;
         fields += r#""f:resources":{"f:limits":{"f:cpu":{},"f:memory":{}}},"f:env":{"#;
         for _ in 0..20 {
-            let (variable, host) = (name(&mut random, "_").to_uppercase(), name(&mut random, "."));
-            write!(spec, ":\n{variable}\x12{host}:{}", random.next() % 9999)?;
+            let (variable, host) = (name(&mut rng, "_").to_uppercase(), name(&mut rng, "."));
+            write!(spec, ":\n{variable}\x12{host}:{}", rng.below(9999))?;
             write!(fields, r#""k:{{\"name\":\"{variable}\"}}":"#)?;
             fields += r#"{".":{},"f:name":{},"f:value":{}},"#;
         }
         for _ in 0..7 {
-            let path = name(&mut random, "/");
-            write!(spec, "J\n{}\x1a/var/run/{path}", name(&mut random, "-"))?;
+            let path = name(&mut rng, "/");
+            write!(spec, "J\n{}\x1a/var/run/{path}", name(&mut rng, "-"))?;
             write!(fields, r#""k:{{\"mountPath\":\"/var/run/{path}\"}}":"#)?;
             fields += r#"{".":{},"f:mountPath":{},"f:name":{}},"#;
         }
-        let (nanos, runtime_id) = (1_800_000_000, id(&mut random));
-        write!(status, "B{container}\x12{nanos}{:09} ", random.next() % 1_000_000_000)?;
+        let (nanos, runtime_id) = (1_800_000_000, id(&mut rng));
+        write!(status, "B{container}\x12{nanos}{:09} ", rng.below(1_000_000_000))?;
         write!(status, "sha256:{digest} containerd://{runtime_id}")?;
     }
-    let uid = id(&mut random);
+    let uid = id(&mut rng);
     Ok(format!("k8s\0v1Pod{}{}{fields}{spec}{status}", key(workload), &uid[..32]).into())
 }
 

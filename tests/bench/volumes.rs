@@ -11,6 +11,7 @@ use tokio::time::{Instant, interval};
 use crate::clients::{connect, key, load_of};
 use crate::cloud::{CHEAP, REGIONS, ZONES};
 use crate::kubernetes::object;
+use crate::rng::Rng;
 use crate::rows::{Bench, Life, Measure, Metric, Row, Sample, Target, stores};
 use crate::servers::{Group, Members, Setup, rest};
 
@@ -75,18 +76,18 @@ impl Puts {
         let (before, begin) = (volume.writes()?, Instant::now());
         let end = begin + bench.span() * self.spans;
         let clients = (0..self.clients).map(async |seed| {
-            let (mut client, mut random) = (KvClient::new(channel.clone()), Random(seed.into()));
+            let mut client = KvClient::new(channel.clone());
+            let mut rng = Rng::new(seed.into());
             let (value, mut due, mut times) =
                 (object(seed as usize, self.bytes), begin, Vec::new());
             let mut ticker = interval(bench.span());
             loop {
                 if let Some(rate) = self.per_second {
-                    due += random.pause(f64::from(self.clients) / rate);
+                    due += pause(&mut rng, f64::from(self.clients) / rate);
                     ticker.reset_at(due.min(end));
                     ticker.tick().await;
                 }
-                let (key, value, sent) =
-                    (key(random.next() as usize % KEYS), value.clone(), Instant::now());
+                let (key, value, sent) = (key(rng.place(KEYS)), value.clone(), Instant::now());
                 if sent >= end {
                     return anyhow::Ok(times);
                 }
@@ -105,18 +106,8 @@ impl Puts {
     }
 }
 
-/// The same numbers for each side.
-pub(crate) struct Random(pub(crate) u64);
-
-impl Random {
-    pub(crate) fn next(&mut self) -> u32 {
-        self.0 = (self.0 ^ self.0 >> 29).wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        (self.0 >> 32) as u32
-    }
-
-    /// The time between independent arrivals.
-    fn pause(&mut self, mean_seconds: f64) -> Duration {
-        let odds = f64::from(u32::MAX) / f64::from(self.next().max(1));
-        Duration::from_secs_f64(odds.ln() * mean_seconds)
-    }
+/// Returns the time between independent arrivals.
+fn pause(rng: &mut Rng, mean_seconds: f64) -> Duration {
+    let odds = u64::MAX as f64 / rng.next_u64().max(1) as f64;
+    Duration::from_secs_f64(odds.ln() * mean_seconds)
 }

@@ -46,6 +46,7 @@ mod operator;
 mod plan;
 mod record;
 mod requests;
+#[path = "../support/rng.rs"]
 mod rng;
 #[path = "../seed.rs"]
 mod seed;

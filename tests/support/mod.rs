@@ -11,6 +11,7 @@
 //! | damage a store | [`harm`] |
 //! | delay or lose packets | [`network::Network`] |
 //! | check a history as the simulator does | [`simulator`] |
+//! | draw numbers from a seed | [`rng::Rng`] |
 //! | skip a test, or lengthen it | [`skip`], [`slow`] |
 //!
 //! `tests/wire` includes the whole folder. Other test programs include single files with `#[path]`.
@@ -21,6 +22,7 @@ pub(crate) mod harm;
 pub(crate) mod network;
 pub(crate) mod power;
 pub(crate) mod process;
+pub(crate) mod rng;
 pub(crate) mod server;
 pub(crate) mod simulator;
 pub(crate) mod skip;

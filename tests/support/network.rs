@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use tappers::{Interface, Tap};
 
-use crate::support::simulator::Rng;
+use crate::support::rng::Rng;
 use relay::{DIRECT, RELAYED};
 pub(crate) use relay::{Link, Relay};
 

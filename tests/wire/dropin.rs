@@ -34,6 +34,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::support::process::{Folder, peer};
+use crate::support::rng::Rng;
 use crate::support::server::{Builder, CLIENT, PEER, Program, Server, connect, value};
 use crate::support::wait::{block_on, until_async};
 
@@ -324,14 +325,8 @@ fn garbage_ends_its_connection_and_nothing_else() {
         vec![0; 64 << 10],
     ];
     // Pseudorandom bytes, the same in each run.
-    let mut state = 1_u64;
-    garbage.extend((0..50).map(|_| {
-        let next = |_| {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            state.to_be_bytes()[0]
-        };
-        (0..512).map(next).collect()
-    }));
+    let mut rng = Rng::new(1);
+    garbage.extend((0..50).map(|_| (0..512).map(|_| rng.byte()).collect()));
     for bytes in &garbage {
         let mut stream = TcpStream::connect(&address).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(15))).unwrap();

@@ -22,8 +22,8 @@ mod ranges;
 mod reads;
 
 use crate::seed::seed;
+use crate::support::rng::Rng;
 use crate::support::server::{Program, Server};
-use crate::support::simulator::Rng;
 
 /// The program that is checked.
 fn program() -> Program {

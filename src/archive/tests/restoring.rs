@@ -4,21 +4,12 @@ use std::collections::BTreeMap;
 
 use super::site::{Site, instant};
 use crate::error::Result;
+use crate::rng::Rng;
 use crate::verify::{ExpectedState, VerifyReport, against};
 use crate::{Fault, Moment, Writer};
 use kat_core::store::{AccountChange, Request, UnversionedState};
 use kat_proto::etcdserverpb as pb;
 use kat_proto::kat::log::Accounts;
-
-/// A seeded generator (xorshift).
-fn dice(mut seed: u64) -> impl FnMut(u64) -> u64 {
-    move |sides| {
-        seed ^= seed << 13;
-        seed ^= seed >> 7;
-        seed ^= seed << 17;
-        seed % sides
-    }
-}
 
 #[test]
 fn every_revision_and_time_equals_the_model_or_lies_in_a_gap() {
@@ -27,17 +18,17 @@ fn every_revision_and_time_equals_the_model_or_lies_in_a_gap() {
     let first = crate::seed::seed(1);
     for seed in first..first + 3 {
         let mut site = Site::new();
-        let mut roll = dice(seed * 0x9e37_79b9);
+        let mut rng = Rng::new(seed);
         // Two writers overlap, as two leaders may.
         let mut other: Writer = site.another_writer(false);
         let mut model = BTreeMap::new();
         let mut leases = Vec::new();
         let mut times = Vec::new();
         for step in 1..=150 {
-            let key = format!("/{}/{}", roll(3), roll(6));
-            match roll(20) {
+            let key = format!("/{}/{}", rng.below(3), rng.below(6));
+            match rng.below(20) {
                 0 => site.compact(),
-                1 if roll(2) == 0 => site.forget(),
+                1 if rng.flip() => site.forget(),
                 1..=3 => site.turn(),
                 4 => std::mem::swap(&mut site.writer, &mut other),
                 5 => _ = site.delete(&key[..3]),

@@ -19,6 +19,7 @@ use super::{
     NewClientCertificate, NodeTls, Pki, RemovedNode,
 };
 use super::{copy_certificates, endorsed_cas_pem};
+use crate::rng::Rng;
 use kat_wire::api::{ClientTls, TlsOptions};
 use kat_wire::net::tls::Verdict;
 
@@ -92,7 +93,7 @@ struct Known {
 
 struct World {
     folder: TempDir,
-    random: u64,
+    rng: Rng,
     count: usize,
     nodes: Vec<Node>,
     /// What each node has seen of the store, in the order of `nodes`.
@@ -112,7 +113,7 @@ impl World {
         let first = Node::start("a", "a".to_owned(), folder.path().join("a"));
         World {
             folder,
-            random: seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1,
+            rng: Rng::new(seed),
             count: 0,
             nodes: vec![first],
             seen: vec![Known::default()],
@@ -122,13 +123,6 @@ impl World {
             copies: Vec::new(),
             loot: Vec::new(),
         }
-    }
-
-    fn below(&mut self, bound: usize) -> usize {
-        self.random ^= self.random << 13;
-        self.random ^= self.random >> 7;
-        self.random ^= self.random << 17;
-        usize::try_from(self.random >> 40).unwrap() % bound
     }
 
     fn path(&mut self) -> PathBuf {
@@ -195,7 +189,7 @@ impl World {
     }
 
     async fn issue(&mut self) {
-        let name = format!("client-{}", self.below(2));
+        let name = format!("client-{}", self.rng.place(2));
         let cert = self.path();
         let key = self.path();
         let owner = CertificateSubject { hosts: Vec::new(), ..subject(&name) };
@@ -282,7 +276,7 @@ impl World {
     }
 
     async fn step(&mut self) {
-        let at = self.below(self.nodes.len());
+        let at = self.rng.place(self.nodes.len());
         let name = self.nodes[at].name.clone();
         let own = self.nodes[at].dir.clone();
         let own = (own, self.seen[at].clone());
@@ -291,7 +285,7 @@ impl World {
             self.nodes.swap(0, at);
             self.seen.swap(0, at);
         }
-        match self.below(20) {
+        match self.rng.place(20) {
             0..3 => self.back_up().await,
             3..5 => self.issue().await,
             5..7 => self.revoke("client-0", |ledger, now| ledger.revoke("client-0", true, now)),
@@ -302,12 +296,12 @@ impl World {
             11..16 if at > 0 => self.nodes[at].is_up ^= true,
             16 => self.replace(&name, own.clone(), own.1),
             17 | 18 if !self.snapshots.is_empty() && !self.copies.is_empty() => {
-                let snapshot = self.below(self.snapshots.len());
-                let copy = self.below(self.copies.len());
+                let snapshot = self.rng.place(self.snapshots.len());
+                let copy = self.rng.place(self.copies.len());
                 let (from, known) = self.copies[copy].clone();
                 let dir = self.path();
                 copy_certificates(&from, &dir).unwrap();
-                let files = if self.below(2) == 0 { own } else { (dir, known) };
+                let files = if self.rng.flip() { own } else { (dir, known) };
                 self.replace(&name, files, self.snapshots[snapshot].clone());
             }
             _ => self.snapshots.push(self.store.clone()),

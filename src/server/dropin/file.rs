@@ -363,13 +363,9 @@ mod tests {
                              *a |<<: |!!str |!x |>|'|\"|---\n|...\n|~|é|\u{85}|\0|0x|1e9|_|\\"
             .split('|')
             .collect();
-        let mut state = crate::seed::seed(21);
-        let mut mark = |_| {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            marks[usize::from(state.to_be_bytes()[0]) % marks.len()]
-        };
+        let mut rng = crate::rng::Rng::new(crate::seed::seed(21));
         for round in 0..5000 {
-            let text: String = (0..round % 16).map(&mut mark).collect();
+            let text: String = (0..round % 16).map(|_| rng.pick(&marks)).collect();
             match parse_config_text(&text) {
                 Ok(contents) => assert!(contents.given.keys().all(|flag| text.contains(flag))),
                 Err(refused) => assert_eq!(refused.exit, 1, "{text:?}"),

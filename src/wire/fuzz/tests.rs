@@ -1,6 +1,7 @@
 //! Runs every target on its known inputs, and on simple changes of its seeds.
 
 use super::TARGETS;
+use crate::rng::Rng;
 
 #[test]
 fn every_known_input_is_handled() {
@@ -47,21 +48,15 @@ fn any_byte_may_be_another() {
 
 #[test]
 fn certificates_and_peer_streams_may_change_in_several_places() {
-    let mut random = 0x9e37_79b9_7f4a_7c15 ^ crate::seed::seed(0);
-    let mut below = |bound: usize| {
-        random ^= random << 13;
-        random ^= random >> 7;
-        random ^= random << 17;
-        usize::try_from(random >> 40).unwrap() % bound
-    };
+    let mut rng = Rng::new(crate::seed::seed(0));
     for target in TARGETS.iter().filter(|target| ["certificate", "peer"].contains(&target.name)) {
         let corpus = target.corpus();
         for _ in 0..4000 {
-            let mut bytes = corpus[below(corpus.len())].clone();
-            for _ in 0..=below(3) {
-                let at = below(bytes.len());
-                let byte = u8::try_from(below(256)).unwrap();
-                match below(8) {
+            let mut bytes = corpus[rng.place(corpus.len())].clone();
+            for _ in 0..=rng.place(3) {
+                let at = rng.place(bytes.len());
+                let byte = rng.byte();
+                match rng.place(8) {
                     0 => bytes.insert(at, byte),
                     1..4 => bytes[at] = byte,
                     _ => bytes[at] ^= 1 << (byte % 8),

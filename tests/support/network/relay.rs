@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use tappers::Tap;
 
-use crate::support::simulator::Rng;
+use crate::support::rng::Rng;
 
 /// The hardware addresses of hosts begin so, and end with the number of the host.
 pub(super) const DIRECT: [u8; 5] = [2, 0, 0, 0, 1];

@@ -18,6 +18,7 @@ use tokio::time::timeout;
 use super::limit::limited;
 use super::{MIB, OtherClient, TIMEOUT, channel, framed, head, raw};
 use crate::seed::seeds;
+use crate::support::rng::Rng;
 use crate::support::server::{Server, connect};
 use crate::support::slow::is_slow;
 use crate::support::wait::block_on;
@@ -62,78 +63,62 @@ pub(super) fn assert_below(limit_mib: u64, server: &Server, load: &str) {
     assert!(peak <= limit_mib, "{peak} MiB: {load}");
 }
 
-struct Dice(u64);
-
-impl Dice {
-    fn pick<T: Copy>(&mut self, all: &[T]) -> T {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        all[usize::try_from(self.0 >> 33).unwrap() % all.len()]
+fn random_range(rng: &mut Rng, prefix: usize) -> pb::RangeRequest {
+    let end = format!("{}{}", PREFIXES[prefix].0, rng.pick(&["9", "9", "00012", "00001"]));
+    let is_sorted = i32::from(rng.flip());
+    pb::RangeRequest {
+        key: key(prefix, 0).into(),
+        range_end: if rng.pick(&[0, 1, 2, 3]) == 0 { Bytes::new() } else { end.into() },
+        limit: rng.pick(&[0, 0, 3, 500]),
+        revision: rng.pick(&[0, 0, 300]),
+        sort_order: 2 * is_sorted,
+        sort_target: rng.pick(&[0, 1, 2, 3, 4]) * is_sorted,
+        keys_only: rng.pick(&[false, false, true]),
+        ..Default::default()
     }
+}
 
-    fn flip(&mut self) -> bool {
-        self.pick(&[false, true])
-    }
-
-    fn range(&mut self, prefix: usize) -> pb::RangeRequest {
-        let end = format!("{}{}", PREFIXES[prefix].0, self.pick(&["9", "9", "00012", "00001"]));
-        let is_sorted = i32::from(self.flip());
-        pb::RangeRequest {
-            key: key(prefix, 0).into(),
-            range_end: if self.pick(&[0, 1, 2, 3]) == 0 { Bytes::new() } else { end.into() },
-            limit: self.pick(&[0, 0, 3, 500]),
-            revision: self.pick(&[0, 0, 300]),
-            sort_order: 2 * is_sorted,
-            sort_target: self.pick(&[0, 1, 2, 3, 4]) * is_sorted,
-            keys_only: self.pick(&[false, false, true]),
-            ..Default::default()
+/// A method, and its messages.
+fn random_call(rng: &mut Rng, prefix: usize) -> (&'static str, Bytes) {
+    let (range, prev_kv, count) = (random_range(rng, prefix), rng.flip(), rng.pick(&[1, 5, 40]));
+    let (key, range_end) = (range.key.clone(), range.range_end.clone());
+    let txn = |op: &dyn Fn(usize) -> Op| {
+        let success = (0..count).map(|at| pb::RequestOp { request: Some(op(at)) }).collect();
+        ("KV/Txn", framed(&pb::TxnRequest { success, ..Default::default() }))
+    };
+    let put = |at| pb::PutRequest { key: self::key(prefix, at).into(), prev_kv, ..<_>::default() };
+    match rng.pick(&[0, 0, 1, 2, 3, 4, 4, 5, 6, 6, 6, 7, 8, 9]) {
+        0 => ("KV/Range", framed(&range)),
+        1 => ("KV/RangeStream", framed(&pb::RangeRequest { sort_order: 0, ..range })),
+        2 => txn(&|_| Op::RequestRange(range.clone())),
+        3 => txn(&|at| Op::RequestPut(pb::PutRequest { ignore_value: true, ..put(at) })),
+        4 => (
+            "KV/Put",
+            framed(&pb::PutRequest { value: vec![1; PREFIXES[prefix].3].into(), ..put(0) }),
+        ),
+        5 => ("KV/DeleteRange", framed(&pb::DeleteRangeRequest { key, range_end, prev_kv })),
+        6 => {
+            let (start_revision, fragment) = (rng.pick(&[0, 1]), rng.flip());
+            let watch = pb::WatchCreateRequest {
+                key,
+                range_end,
+                start_revision,
+                prev_kv,
+                fragment,
+                ..Default::default()
+            };
+            let create = framed(&pb::WatchRequest { request_union: Some(CreateRequest(watch)) });
+            ("Watch/Watch", create.repeat(count * count).into())
         }
-    }
-
-    /// A method, and its messages.
-    fn call(&mut self, prefix: usize) -> (&'static str, Bytes) {
-        let (range, prev_kv, count) = (self.range(prefix), self.flip(), self.pick(&[1, 5, 40]));
-        let (key, range_end) = (range.key.clone(), range.range_end.clone());
-        let txn = |op: &dyn Fn(usize) -> Op| {
-            let success = (0..count).map(|at| pb::RequestOp { request: Some(op(at)) }).collect();
-            ("KV/Txn", framed(&pb::TxnRequest { success, ..Default::default() }))
-        };
-        let put =
-            |at| pb::PutRequest { key: self::key(prefix, at).into(), prev_kv, ..<_>::default() };
-        match self.pick(&[0, 0, 1, 2, 3, 4, 4, 5, 6, 6, 6, 7, 8, 9]) {
-            0 => ("KV/Range", framed(&range)),
-            1 => ("KV/RangeStream", framed(&pb::RangeRequest { sort_order: 0, ..range })),
-            2 => txn(&|_| Op::RequestRange(range.clone())),
-            3 => txn(&|at| Op::RequestPut(pb::PutRequest { ignore_value: true, ..put(at) })),
-            4 => (
-                "KV/Put",
-                framed(&pb::PutRequest { value: vec![1; PREFIXES[prefix].3].into(), ..put(0) }),
-            ),
-            5 => ("KV/DeleteRange", framed(&pb::DeleteRangeRequest { key, range_end, prev_kv })),
-            6 => {
-                let (start_revision, fragment) = (self.pick(&[0, 1]), self.flip());
-                let watch = pb::WatchCreateRequest {
-                    key,
-                    range_end,
-                    start_revision,
-                    prev_kv,
-                    fragment,
-                    ..Default::default()
-                };
-                let create =
-                    framed(&pb::WatchRequest { request_union: Some(CreateRequest(watch)) });
-                ("Watch/Watch", create.repeat(count * count).into())
-            }
-            7 => (
-                "Lease/LeaseTimeToLive",
-                framed(&pb::LeaseTimeToLiveRequest { id: LEASE, keys: true }),
-            ),
-            8 => ("Maintenance/Snapshot", framed(&pb::SnapshotRequest {})),
-            _ => (self.pick(&["watch", "kv/range"]), {
-                let text = |bytes| base64::engine::general_purpose::STANDARD.encode(bytes);
-                let keys = format!(r#""key":"{}","range_end":"{}""#, text(key), text(range_end));
-                format!(r#"{{{keys},"create_request":{{{keys},"start_revision":1}}}}"#).into()
-            }),
+        7 => {
+            ("Lease/LeaseTimeToLive", framed(&pb::LeaseTimeToLiveRequest { id: LEASE, keys: true }))
         }
+        8 => ("Maintenance/Snapshot", framed(&pb::SnapshotRequest {})),
+        _ => (rng.pick(&["watch", "kv/range"]), {
+            let text = |bytes| base64::engine::general_purpose::STANDARD.encode(bytes);
+            let keys = format!(r#""key":"{}","range_end":"{}""#, text(key), text(range_end));
+            format!(r#"{{{keys},"create_request":{{{keys},"start_revision":1}}}}"#).into()
+        }),
     }
 }
 
@@ -147,13 +132,13 @@ fn compressed(message: &[u8]) -> Bytes {
 /// Starts the clients of a random load, and describes it.
 async fn start(
     server: &Server,
-    dice: &mut Dice,
+    rng: &mut Rng,
     prefix: usize,
     clients: &mut JoinSet<Option<()>>,
 ) -> String {
-    let (method, mut body) = dice.call(prefix);
-    let (connections, calls) = dice.pick(&[(1, 1), (1, 400), (8, 30), (150, 1)]);
-    let (reads, gzip) = (dice.flip(), method.starts_with("KV") && dice.pick(&[0, 1, 2]) == 0);
+    let (method, mut body) = random_call(rng, prefix);
+    let (connections, calls) = rng.pick(&[(1, 1), (1, 400), (8, 30), (150, 1)]);
+    let (reads, gzip) = (rng.flip(), method.starts_with("KV") && rng.pick(&[0, 1, 2]) == 0);
     body = if gzip { compressed(&body) } else { body };
     for _ in 0..connections {
         if body[0] == b'{' {
@@ -209,13 +194,13 @@ fn random_requests_of_all_kinds_keep_a_member_below_its_limit() {
         let server = limited("128MiB");
         (0..4).for_each(|prefix| block_on(fill(&server, prefix)));
         for seed in seeds {
-            let (mut dice, mut load) =
-                (Dice(0x9e37_79b9_7f4a_7c15_u64.wrapping_mul(*seed)), format!("SEED={seed}: "));
-            let prefix = dice.pick(&[0, 0, 1, 2, 3]);
+            let mut rng = Rng::new(*seed);
+            let mut load = format!("SEED={seed}: ");
+            let prefix = rng.pick(&[0, 0, 1, 2, 3]);
             block_on(async {
                 let (other, mut clients) = (OtherClient::at(&server).await, JoinSet::new());
-                for prefix in [prefix, prefix, dice.pick(&[0, 1, 2, 3])] {
-                    load += &start(&server, &mut dice, prefix, &mut clients).await;
+                for prefix in [prefix, prefix, rng.pick(&[0, 1, 2, 3])] {
+                    load += &start(&server, &mut rng, prefix, &mut clients).await;
                 }
                 timeout(MIX, clients.join_all()).await.ok();
                 other.stop().await;

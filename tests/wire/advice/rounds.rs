@@ -15,8 +15,8 @@ use crate::cluster::replacing::copy;
 use crate::cluster::spreading::cut_logs;
 use crate::seed::seed;
 use crate::support::process::Folder;
+use crate::support::rng::Rng;
 use crate::support::server::connect;
-use crate::support::simulator::Rng;
 use crate::support::slow::is_slow;
 use crate::support::wait::{block_on, until};
 

@@ -13,8 +13,8 @@
 //! makes a difference is run again with fewer and fewer steps, until each step matters.
 
 mod accounts;
+mod generator;
 mod mixed;
-mod rng;
 mod session;
 mod shrink;
 mod streams;

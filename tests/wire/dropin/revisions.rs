@@ -14,7 +14,7 @@ use super::pods::Pods;
 use crate::seed::seeds;
 use crate::support::network::PROGRAMS;
 use crate::support::process::{Process, confine, peer};
-use crate::support::simulator::Rng;
+use crate::support::rng::Rng;
 use crate::support::wait::until;
 
 const CLUSTER_FILE: &str = "apiVersion: kat.dws.rip/v1alpha1

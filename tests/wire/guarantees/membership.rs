@@ -17,8 +17,8 @@ use super::calls::{Connection, or_done, retry};
 use super::{program, seeded};
 use crate::cluster::{Cluster, READY};
 use crate::support::process::free_ports;
+use crate::support::rng::Rng;
 use crate::support::server::{PEER, Server};
-use crate::support::simulator::Rng;
 use crate::support::wait::{block_on, until};
 use roster::{Change, Roster};
 

@@ -14,8 +14,8 @@ use super::models::keyspace::holds;
 use super::models::{Role, random_permission};
 use super::{seeded, single_member};
 use crate::differences::rights::{enforce, log_in, with};
+use crate::support::rng::Rng;
 use crate::support::server::Server;
-use crate::support::simulator::Rng;
 use crate::support::wait::{block_on, until_async};
 
 const CHANGES: usize = 400;

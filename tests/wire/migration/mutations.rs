@@ -15,6 +15,7 @@ use super::api::{Api, PASSWORD, ask, or_done, retry};
 use super::members::{lead, start, swap};
 use super::state::{assert_agree, enable_auth};
 use crate::seed::seed;
+use crate::support::rng::Rng;
 use crate::support::server::{Program, Server};
 use crate::support::slow::is_slow;
 
@@ -63,24 +64,16 @@ fn number(field: u32, value: u64) -> Vec<u8> {
     out
 }
 
-/// Makes requests from a seed, with a linear congruential generator (Knuth's MMIX).
-struct Mutator(u64);
+/// Makes requests from a seed.
+struct Mutator {
+    rng: Rng,
+}
 
 impl Mutator {
-    fn below(&mut self, end: u32) -> u32 {
-        self.0 =
-            self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        u32::try_from(self.0 >> 33).unwrap() % end
-    }
-
-    fn pick<T: Copy>(&mut self, from: &[T]) -> T {
-        from[self.below(from.len().try_into().unwrap()) as usize]
-    }
-
     /// Joins fields to a message, and sometimes adds one that etcd skips or refuses.
     fn message(&mut self, fields: &[Vec<u8>]) -> Vec<u8> {
-        let known = self.pick(&[0x08, 0x10, 0x18]);
-        let noise = match self.below(24) {
+        let known = self.rng.pick(&[0x08, 0x10, 0x18]);
+        let noise = match self.rng.below(24) {
             0 => number(15, u64::MAX),
             1 => bytes(2000, b"\xff\x0a"),
             2 => [[0x7b].repeat(300), bytes(1, b"hidden"), [0x7c].repeat(300)].concat(),
@@ -91,21 +84,21 @@ impl Mutator {
             7 => vec![known | 3, known | 4],
             _ => Vec::new(),
         };
-        let at = self.below(u32::try_from(fields.len()).unwrap() + 1) as usize;
+        let at = self.rng.place(fields.len() + 1);
         [fields[..at].concat(), noise, fields[at..].concat()].concat()
     }
 
     fn key(&mut self, field: u32) -> Vec<u8> {
-        bytes(field, self.pick(&KEYS))
+        bytes(field, self.rng.pick(&KEYS))
     }
 
     fn name(&mut self, field: u32) -> Vec<u8> {
-        bytes(field, self.pick(&NAMES))
+        bytes(field, self.rng.pick(&NAMES))
     }
 
     fn put(&mut self) -> Vec<u8> {
-        let (lease, previous) = (self.pick(&[0, 0, 0, 1, 2]), self.pick(&[0, 0, 2]));
-        let value = bytes(2, &self.0.to_be_bytes());
+        let (lease, previous) = (self.rng.pick(&[0, 0, 0, 1, 2]), self.rng.pick(&[0, 0, 2]));
+        let value = bytes(2, &self.rng.next_u64().to_be_bytes());
         let fields = [self.key(1), value, number(3, lease), number(4, previous)];
         self.message(&fields)
     }
@@ -113,13 +106,13 @@ impl Mutator {
     /// A deletion or a range, whose end may be before its key.
     fn keys(&mut self) -> Vec<u8> {
         let fields = [self.key(1), self.key(2)];
-        let count = self.pick(&[1, 2, 2]);
+        let count = self.rng.pick(&[1, 2, 2]);
         self.message(&fields[..count])
     }
 
     /// The operation of a txn. Ranges are nested: at the top, they would split etcd itself.
     fn op(&mut self) -> Vec<u8> {
-        let request = match self.below(5) {
+        let request = match self.rng.below(5) {
             0 => bytes(3, &self.keys()),
             1 => bytes(4, &bytes(2, &bytes(1, &self.keys()))),
             _ => bytes(2, &self.put()),
@@ -129,21 +122,21 @@ impl Mutator {
 
     /// A txn with some levels of compares, below many levels without.
     fn txn(&mut self, levels: u32) -> Vec<u8> {
-        let (result, target) = (self.below(5).into(), self.below(6).into());
+        let (result, target) = (self.rng.below(5), self.rng.below(6));
         let compare = [number(1, result), number(2, target), self.key(3), number(4, 1)];
         let mut fields = vec![bytes(1, &self.message(&compare)), bytes(3, &self.op())];
         fields.push(match levels {
             0 => bytes(2, &self.op()),
             _ => bytes(2, &bytes(4, &self.txn(levels - 1))),
         });
-        let depth = self.pick(&[0, 0, 0, 47, 60, 600]);
+        let depth = self.rng.pick(&[0, 0, 0, 47, 60, 600]);
         (0..depth).fold(self.message(&fields), |txn, _| bytes(2, &bytes(4, &txn)))
     }
 
     fn request(&mut self) -> (&'static str, Vec<u8>) {
         let hashes: [&[u8]; 4] = [b"YQ==", b"YR==\n", b"YQ", b"\xff"];
-        let lease = self.pick(&[1, 2]);
-        let (method, fields) = match self.below(22) {
+        let lease = self.rng.pick(&[1, 2]);
+        let (method, fields) = match self.rng.below(22) {
             0..3 => return ("KV/Put", self.put()),
             3 => return ("KV/DeleteRange", self.keys()),
             4..9 => return ("KV/Txn", self.txn(0)),
@@ -154,29 +147,29 @@ impl Mutator {
             }
             13 => ("Lease/LeaseGrant", vec![number(1, 3600), number(2, lease)]),
             14 => ("Lease/LeaseRevoke", vec![number(1, lease)]),
-            15 => ("Auth/UserAdd", vec![self.name(1), bytes(2, self.pick(&NAMES))]),
-            16 => ("Auth/UserChangePassword", vec![self.name(1), bytes(3, self.pick(&hashes))]),
+            15 => ("Auth/UserAdd", vec![self.name(1), bytes(2, self.rng.pick(&NAMES))]),
+            16 => ("Auth/UserChangePassword", vec![self.name(1), bytes(3, self.rng.pick(&hashes))]),
             17 => ("Auth/RoleAdd", vec![self.name(1)]),
             18 => ("Auth/UserGrantRole", vec![self.name(1), self.name(2)]),
             19 => {
-                let permission = [number(1, self.below(5).into()), self.key(2)];
+                let permission = [number(1, self.rng.below(5)), self.key(2)];
                 (
                     "Auth/RoleGrantPermission",
                     vec![self.name(1), bytes(2, &self.message(&permission))],
                 )
             }
-            20 => (self.pick(&["Auth/UserDelete", "Auth/RoleDelete"]), vec![self.name(1)]),
-            _ => (self.pick(&["Auth/UserGet", "Auth/RoleGet"]), vec![self.name(1)]),
+            20 => (self.rng.pick(&["Auth/UserDelete", "Auth/RoleDelete"]), vec![self.name(1)]),
+            _ => (self.rng.pick(&["Auth/UserGet", "Auth/RoleGet"]), vec![self.name(1)]),
         };
         (method, self.message(&fields))
     }
 }
 
 /// Gives `alice` permissions that make a tree of some depth in etcd.
-fn grant_ranges(member: &Server, mutator: &mut Mutator) {
+fn grant_ranges(member: &Server, rng: &mut Rng) {
     for _ in 0..9 {
-        let key = mutator.pick(&KEYS[2..]);
-        let end = [key[0] + mutator.pick(&[1, 1, 3])];
+        let key = rng.pick(&KEYS[2..]);
+        let end = [key[0] + rng.pick(&[1, 1, 3])];
         let permission = [number(1, 2), bytes(2, key), bytes(3, &end)];
         let request = [bytes(1, b"own"), bytes(2, &permission.concat())].concat();
         ask(member, "a permission is granted", |api| {
@@ -199,12 +192,13 @@ fn delete_odd_names(member: &Server) {
 versions!(members_agree_after_mutated_requests: etcd_3_7, etcd_3_6, etcd_3_5);
 fn members_agree_after_mutated_requests(stock: Program) {
     let seed = seed(1);
-    let (mut mutator, count) = (Mutator(seed), if is_slow() { 1500 } else { 200 });
+    let (mut mutator, count) =
+        (Mutator { rng: Rng::new(seed) }, if is_slow() { 1500 } else { 200 });
     // Without snapshots, the kat member applies each entry, and again after its crash.
     let flags = ["--max-txn-ops=4000", "--snapshot-count=10000", "--snapshot-catchup-entries=5000"];
     let mut cluster = start(stock, 3, |builder| builder.flags(&flags));
     enable_auth(&cluster[1]);
-    grant_ranges(&cluster[1], &mut mutator);
+    grant_ranges(&cluster[1], &mut mutator.rng);
     swap(&mut cluster[0], Program::Kat);
     let (endpoint, mut applied) = (cluster[1].endpoint(), 0);
     for leader in [1, 0] {
@@ -212,7 +206,8 @@ fn members_agree_after_mutated_requests(stock: Program) {
         let log_in = |user| retry(user, || Api::log_in(&endpoint, user, PASSWORD));
         let users = [log_in("root"), log_in("alice"), Api::connect(&endpoint, None)];
         for step in 0..count {
-            let (user, (method, request)) = (mutator.pick(&[0, 0, 0, 1, 1, 2]), mutator.request());
+            let (user, (method, request)) =
+                (mutator.rng.pick(&[0, 0, 0, 1, 1, 2]), mutator.request());
             let outcome = users[user].call(method, Raw(request));
             applied += usize::from(outcome.is_ok());
             let report = format!("seed {seed}, step {step}: {method} of user {user}: {outcome:?}");

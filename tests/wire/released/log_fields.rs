@@ -37,7 +37,7 @@
 //!    `random_op` in `store/tests/effort.rs`. Add a filter to `store/tests/lists.rs`.
 //! 6. If the field is newer than the etcd in `tests/peers/go.mod`, raise that version first,
 //!    wherever `git grep` finds it. If etcd has the field, compare it in `tests/wire/comparison/`,
-//!    also in `random/rng.rs`. Otherwise, test it in `wire/differences.rs`, and list it in
+//!    also in `random/generator.rs`. Otherwise, test it in `wire/differences.rs`, and list it in
 //!    `docs/compatibility.md`. In both cases, add a row to `rows.md`.
 
 use std::collections::BTreeSet;

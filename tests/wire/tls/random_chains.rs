@@ -15,7 +15,7 @@ use super::client::{Client, with};
 use super::compare;
 use crate::seed::seeds;
 use crate::support::certificates::{Certificates, Issuer, named};
-use crate::support::simulator::Rng;
+use crate::support::rng::Rng;
 use crate::support::slow::is_full;
 use Name::{Dns, Email, Ip, Uri};
 use Property::{

@@ -1,6 +1,7 @@
 //! Estimates of the work of requests, and compares of many values.
 
 use super::corners::{Fixture, compact, delete, put};
+use crate::rng::Rng;
 use crate::store::{Cost, Operation, Options, Reply, Request};
 use kat_proto::etcdserverpb as pb;
 use kat_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -95,7 +96,8 @@ fn a_compare_sees_every_value_of_its_range_also_those_of_its_own_entry() {
 }
 
 /// A random range, put or deletion among a hundred keys.
-fn random_op(below: &mut impl FnMut(i64) -> i64, revision: i64) -> Op {
+fn random_op(rng: &mut Rng, revision: i64) -> Op {
+    let mut below = |end: i64| rng.below(end.cast_unsigned()).cast_signed();
     let first = below(100);
     let key = format!("k{first:03}").into();
     let end = if below(3) == 0 { String::new() } else { format!("k{:03}", first + below(60)) };
@@ -124,14 +126,10 @@ fn random_op(below: &mut impl FnMut(i64) -> i64, revision: i64) -> Op {
 fn no_response_and_no_deletion_is_larger_than_its_estimate() {
     use pb::response_op::Response;
     let mut fixture = Fixture::new(&Options::default());
-    let mut seed = crate::seed::seed(1);
-    let mut below = |bound: i64| {
-        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-        (seed >> 33).cast_signed() % bound
-    };
+    let mut rng = Rng::new(crate::seed::seed(1));
     for _ in 0..3000 {
         let reader = fixture.store.reader();
-        let [first, second] = [(); 2].map(|()| random_op(&mut below, reader.revision()));
+        let [first, second] = [(); 2].map(|()| random_op(&mut rng, reader.revision()));
         // The API refuses a txn that writes a key twice.
         let ops = [Some(first), Some(second).filter(|op| matches!(op, Op::RequestRange(_)))];
         let success = ops.into_iter().flatten().map(|op| pb::RequestOp { request: Some(op) });

@@ -4,6 +4,7 @@
 use bytes::Bytes;
 
 use super::corners::{Fixture, compact, delete, put};
+use crate::rng::Rng;
 use crate::store::{Changes, KeyRange, Options, Reader, Request};
 use kat_proto::ids::Revision;
 
@@ -45,12 +46,11 @@ fn a_quiet_range_takes_one_look_however_much_was_written() {
 #[test]
 fn busy_and_quiet_ranges_have_the_same_history() {
     let mut fixture = Fixture::new(&Options::default());
-    let mut chance = crate::seed::seed(7);
+    let mut rng = Rng::new(crate::seed::seed(7));
     let mut change = || -> Request {
-        chance = chance.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         // A few keys change all the time, most hardly ever.
-        let key = format!("{:03}", ((chance >> 33) % 300).min((chance >> 43) % 400));
-        if chance >> 62 == 0 { delete(&key) } else { put(&key, "value") }
+        let key = format!("{:03}", rng.below(300).min(rng.below(400)));
+        if rng.chance(250) { delete(&key) } else { put(&key, "value") }
     };
     for _ in 0..300 {
         fixture.apply((0..8).map(|_| change()).collect());

@@ -9,6 +9,7 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 
 use super::*;
+use crate::rng::Rng;
 use kat_core::engine::bolt::{self, Writer};
 
 fn database() -> Vec<u8> {
@@ -93,17 +94,13 @@ fn endless_inputs_end_with_an_error() {
 fn a_damaged_layer_never_yields_other_bytes() {
     let database = database();
     let inputs = [gzip(&database), gzip(&tar(&[("a", &database)])), zip("a", &gzip(&database))];
-    let mut state = usize::try_from(crate::seed::seed(21) % 0x7fff_ffff).unwrap().max(1);
-    let mut random = |below: usize| {
-        state = (state * 48_271) % 0x7fff_ffff;
-        state % below
-    };
+    let mut rng = Rng::new(crate::seed::seed(21));
     for round in 0..3000 {
         let mut input = inputs[round % inputs.len()].clone();
-        let at = random(input.len());
-        match random(4) {
+        let at = rng.place(input.len());
+        match rng.place(4) {
             0 => input.truncate(at),
-            _ => input[at] ^= 1 << random(8),
+            _ => input[at] ^= 1 << rng.place(8),
         }
         if let Ok((bytes, _)) = unpack(&*input) {
             assert!(bytes == database, "round {round}");

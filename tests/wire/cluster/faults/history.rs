@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 
 use kat::proto::mvccpb::KeyValue;
 
-use crate::support::simulator::{Answer, Call, Linear, Order, Rng, Value, Watches};
+use crate::support::rng::Rng;
+use crate::support::simulator::{Answer, Call, Linear, Order, Value, Watches};
 
 /// All keys of the clients begin with this.
 pub(super) const PREFIX: &str = "register/";

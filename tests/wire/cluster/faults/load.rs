@@ -19,8 +19,9 @@ use tokio::task::JoinHandle;
 use tokio::time::{interval, timeout};
 
 use super::history::{Held, History, Operation, PREFIX, Reply};
+use crate::support::rng::Rng;
 use crate::support::server::connect;
-use crate::support::simulator::{Answer, Call, Rng, Value};
+use crate::support::simulator::{Answer, Call, Value};
 use crate::support::wait::{in_time, until, until_async};
 
 /// Clients that write and read at each member.

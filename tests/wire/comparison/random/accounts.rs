@@ -7,7 +7,7 @@ use kat::proto::etcdserverpb::{
     AuthUserDeleteRequest, AuthUserGetRequest, AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest,
 };
 
-use super::rng::{ENDS, KEYS, Rng};
+use super::generator::{ENDS, Generator, KEYS};
 use super::session::Session;
 use super::streams::MARKER;
 use crate::differences::faults::EtcdFault;
@@ -21,8 +21,8 @@ const FORGED: &str = "aaaaaaaaaaaaaaaa.1";
 
 impl Session {
     /// Chooses the user of the next requests; `root` most often.
-    pub(super) fn choose_user(&mut self, rng: &mut Rng) {
-        let name = rng.pick(&["root", "root", "root", "alice", "alice", "bob", "", "forged"]);
+    pub(super) fn choose_user(&mut self, random: &mut Generator) {
+        let name = random.pick(&["root", "root", "root", "alice", "alice", "bob", "", "forged"]);
         self.wire.token = match name {
             "forged" => Some(FORGED.to_owned()),
             name => self.tokens.get(name).cloned().flatten(),
@@ -80,7 +80,7 @@ impl Session {
     }
 
     /// Creates users and roles; authentication is on in most sequences.
-    pub(super) async fn open_accounts(&mut self, mut rng: Rng) {
+    pub(super) async fn open_accounts(&mut self, mut random: Generator) {
         self.wire.token = None;
         self.add_user("root", "1", false).await;
         self.grant_role("root", "root").await;
@@ -89,14 +89,14 @@ impl Session {
             let marker = Permission { perm_type: 0, key: MARKER.into(), range_end: "".into() };
             self.permit(role, marker).await;
             for _ in 0..3 {
-                self.permit(role, permission(&mut rng)).await;
+                self.permit(role, permission(&mut random)).await;
             }
         }
         for (user, role) in [("alice", "a"), ("bob", "b")] {
             self.add_user(user, "1", false).await;
             self.grant_role(user, role).await;
         }
-        if rng.chance(80) {
+        if random.percent(80) {
             self.wire.auth_enable(Default::default()).await;
             for user in ["alice", "bob", "root"] {
                 self.log_in(user, "1").await;
@@ -105,15 +105,15 @@ impl Session {
     }
 
     /// Changes or reads accounts.
-    pub(super) async fn administer(&mut self, rng: &mut Rng) {
-        self.choose_user(rng);
-        if rng.chance(50) {
+    pub(super) async fn administer(&mut self, random: &mut Generator) {
+        self.choose_user(random);
+        if random.percent(50) {
             self.wire.token = self.tokens.get("root").cloned().flatten();
         }
-        let (user, role) = (rng.pick(&USERS), rng.pick(&ROLES));
-        let (name, password) = (user.to_owned(), rng.pick(&PASSWORDS));
-        match rng.below(100) {
-            0..8 => self.add_user(user, password, user != "root" && rng.chance(15)).await,
+        let (user, role) = (random.pick(&USERS), random.pick(&ROLES));
+        let (name, password) = (user.to_owned(), random.pick(&PASSWORDS));
+        match random.below(100) {
+            0..8 => self.add_user(user, password, user != "root" && random.percent(15)).await,
             8..13 => {
                 self.end_streams_of(&[user]).await;
                 self.wire.user_delete(AuthUserDeleteRequest { name }).await;
@@ -128,10 +128,10 @@ impl Session {
                 let request = AuthUserRevokeRoleRequest { name, role };
                 self.wire.user_revoke_role(request).await;
             }
-            44..73 => self.change_roles(rng, role).await,
+            44..73 => self.change_roles(random, role).await,
             73..76 => drop(self.wire.auth_status(Default::default()).await),
             76..92 => {
-                let password = if rng.chance(80) { "1" } else { password };
+                let password = if random.percent(80) { "1" } else { password };
                 self.log_in(user, password).await;
             }
             92..97 => {
@@ -142,10 +142,10 @@ impl Session {
         }
     }
 
-    async fn change_roles(&mut self, rng: &mut Rng, role: &str) {
+    async fn change_roles(&mut self, random: &mut Generator, role: &str) {
         let name = role.to_owned();
         let holders = Vec::from_iter(self.grants.iter().filter(|it| it.1 == role).map(|it| it.0));
-        match rng.below(30) {
+        match random.below(30) {
             0..5 => drop(self.wire.role_add(AuthRoleAddRequest { name }).await),
             5..8 => {
                 self.end_streams_of(&holders).await;
@@ -156,10 +156,10 @@ impl Session {
             }
             8..13 => drop(self.wire.role_get(AuthRoleGetRequest { role: name }).await),
             13..15 => drop(self.wire.role_list(Default::default()).await),
-            15..25 => self.permit(role, permission(rng)).await,
+            15..25 => self.permit(role, permission(random)).await,
             _ => {
                 self.end_streams_of(&holders).await;
-                let Permission { key, range_end, .. } = permission(rng);
+                let Permission { key, range_end, .. } = permission(random);
                 let request = AuthRoleRevokePermissionRequest { role: name, key, range_end };
                 if self.wire.role_revoke_permission(request.clone()).await.is_some() {
                     let held = self.permissions.entry(request.role).or_default();
@@ -212,9 +212,9 @@ impl Session {
     }
 }
 
-fn permission(rng: &mut Rng) -> Permission {
-    let perm_type = rng.pick(&[0, 1, 2, 2, 2]);
+fn permission(random: &mut Generator) -> Permission {
+    let perm_type = random.pick(&[0, 1, 2, 2, 2]);
     let (key, range_end) =
-        if rng.chance(20) { ("\0", "\0") } else { (rng.pick(&KEYS), rng.pick(&ENDS)) };
+        if random.percent(20) { ("\0", "\0") } else { (random.pick(&KEYS), random.pick(&ENDS)) };
     Permission { perm_type, key: key.into(), range_end: range_end.into() }
 }

@@ -13,7 +13,7 @@ use super::super::Server;
 use super::super::requests::{ON, all, compact, delete_range, put, watch};
 use super::super::wire::{Exchange, Wire};
 use super::super::workarounds::executed;
-use super::rng::{LEASES, Rng};
+use super::generator::{Generator, LEASES};
 use super::streams::{MARKER, Stream};
 use super::tested::Tested;
 use crate::differences::faults::EtcdFault;
@@ -36,9 +36,9 @@ pub(super) struct Sequence {
 
 impl Sequence {
     pub(super) fn new(seed: u64, steps: usize) -> Sequence {
-        let mut rng = Rng::new(seed);
-        let (has_accounts, draws_leases) = (rng.chance(35), rng.chance(25));
-        let steps = (0..steps).map(|_| rng.next_u64()).collect();
+        let mut random = Generator::new(seed);
+        let (has_accounts, draws_leases) = (random.percent(35), random.percent(25));
+        let steps = (0..steps).map(|_| random.next_u64()).collect();
         Sequence { seed, has_accounts, draws_leases, steps }
     }
 }
@@ -121,11 +121,11 @@ impl Session {
         (self.granted, self.opened) = (0, 0);
         if self.has_accounts {
             self.section(sequence.seed, "accounts");
-            self.open_accounts(Rng::new(!sequence.seed)).await;
+            self.open_accounts(Generator::new(!sequence.seed)).await;
         }
         for (place, number) in sequence.steps.iter().enumerate() {
             self.section(sequence.seed, &format!("step {place} (0x{number:x})"));
-            self.step(Rng::new(*number)).await;
+            self.step(Generator::new(*number)).await;
         }
         self.section(sequence.seed, "the end");
         self.end().await;
@@ -159,28 +159,28 @@ impl Session {
         self.now = header.map_or(self.now, |header| header.revision.max(self.now));
     }
 
-    async fn step(&mut self, mut rng: Rng) {
+    async fn step(&mut self, mut random: Generator) {
         // These faults also end or split a mixed cluster, whose answers are not compared.
         let etcd_has = |fault: EtcdFault| fault.affects(Program::Etcd);
-        rng.has_ordered_ends = self.has_accounts && etcd_has(EtcdFault::EmptyRangeIsDenied);
-        rng.has_bounded_deletions =
+        random.has_ordered_ends = self.has_accounts && etcd_has(EtcdFault::EmptyRangeIsDenied);
+        random.has_bounded_deletions =
             etcd_has(EtcdFault::KeptValueCrashes) || etcd_has(EtcdFault::CompactionLosesKey);
-        rng.has_known_compares = self.wire.avoids(EtcdFault::UnknownCompareHolds);
-        rng.has_known_kinds = self.is_older();
+        random.has_known_compares = self.wire.avoids(EtcdFault::UnknownCompareHolds);
+        random.has_known_kinds = self.is_older();
         if self.has_accounts {
-            if rng.chance(35) {
-                return self.administer(&mut rng).await;
+            if random.percent(35) {
+                return self.administer(&mut random).await;
             }
-            self.choose_user(&mut rng);
+            self.choose_user(&mut random);
         }
-        match rng.below(1000) {
-            0..560 => self.use_keys(&mut rng).await,
-            560..620 => self.read_on(&mut rng).await,
-            620..780 => self.use_leases(&mut rng).await,
-            780..960 if self.is_older() => self.use_keys(&mut rng).await,
-            780..960 => self.use_streams(&mut rng).await,
-            960..985 => self.use_maintenance(&mut rng).await,
-            985..998 => self.use_alarms(&mut rng).await,
+        match random.below(1000) {
+            0..560 => self.use_keys(&mut random).await,
+            560..620 => self.read_on(&mut random).await,
+            620..780 => self.use_leases(&mut random).await,
+            780..960 if self.is_older() => self.use_keys(&mut random).await,
+            780..960 => self.use_streams(&mut random).await,
+            960..985 => self.use_maintenance(&mut random).await,
+            985..998 => self.use_alarms(&mut random).await,
             _ => self.crash().await,
         }
     }
@@ -191,22 +191,22 @@ impl Session {
     }
 
     /// The id of a lease that may exist.
-    fn lease(&self, rng: &mut Rng) -> i64 {
-        let id = rng.pick(&LEASES);
+    fn lease(&self, random: &mut Generator) -> i64 {
+        let id = random.pick(&LEASES);
         if id == 0 { self.drawn.last().copied().unwrap_or(NO_LEASE) } else { id }
     }
 
-    async fn use_keys(&mut self, rng: &mut Rng) {
+    async fn use_keys(&mut self, random: &mut Generator) {
         let (now, leases) = (self.now, self.leases());
-        let header = match rng.below(100) {
-            0..30 => self.wire.put(rng.put(&leases)).await.and_then(|answer| answer.header),
-            30..55 => self.wire.range(rng.range(now)).await.and_then(|answer| answer.header),
+        let header = match random.below(100) {
+            0..30 => self.wire.put(random.put(&leases)).await.and_then(|answer| answer.header),
+            30..55 => self.wire.range(random.range(now)).await.and_then(|answer| answer.header),
             55..68 => {
-                let answer = self.wire.delete_range(rng.delete()).await;
+                let answer = self.wire.delete_range(random.delete()).await;
                 answer.and_then(|answer| answer.header)
             }
             _ => {
-                let mut txn = rng.txn(now, &leases, 0);
+                let mut txn = random.txn(now, &leases, 0);
                 if self.is_older() {
                     remove_ranges_that_may_fail(&mut txn, self.has_accounts);
                 }
@@ -221,15 +221,15 @@ impl Session {
     }
 
     /// Streams of a range, compactions and hashes.
-    async fn read_on(&mut self, rng: &mut Rng) {
-        match rng.below(100) {
-            0..40 => self.wire.range_stream(rng.streamed_range(self.now)).await,
+    async fn read_on(&mut self, random: &mut Generator) {
+        match random.below(100) {
+            0..40 => self.wire.range_stream(random.streamed_range(self.now)).await,
             40..75 => {
-                let revision = rng.revision(self.now).wrapping_sub(rng.pick(&[0, 3, 6, 9]));
-                self.compact(CompactionRequest { revision, physical: rng.chance(80) }).await;
+                let revision = random.revision(self.now).wrapping_sub(random.pick(&[0, 3, 6, 9]));
+                self.compact(CompactionRequest { revision, physical: random.percent(80) }).await;
             }
             _ => {
-                let revision = rng.revision(self.now);
+                let revision = random.revision(self.now);
                 self.hash(revision).await;
             }
         }
@@ -260,17 +260,17 @@ impl Session {
         }
     }
 
-    async fn use_leases(&mut self, rng: &mut Rng) {
-        match rng.below(100) {
-            0..30 => self.grant(rng).await,
+    async fn use_leases(&mut self, random: &mut Generator) {
+        match random.below(100) {
+            0..30 => self.grant(random).await,
             30..50 => {
-                let request = LeaseRevokeRequest { id: self.lease(rng) };
+                let request = LeaseRevokeRequest { id: self.lease(random) };
                 let answer = self.wire.lease_revoke(request).await;
                 self.later(answer.and_then(|answer| answer.header));
             }
-            50..70 => self.wire.lease_time_to_live(self.lease(rng), rng.chance(70)).await,
+            50..70 => self.wire.lease_time_to_live(self.lease(random), random.percent(70)).await,
             70..85 => {
-                let ids: Vec<_> = (0..1 + rng.below(3)).map(|_| self.lease(rng)).collect();
+                let ids: Vec<_> = (0..1 + random.below(3)).map(|_| self.lease(random)).collect();
                 self.wire.keep_alive(&ids).await;
             }
             _ => drop(self.wire.lease_leases(Default::default()).await),
@@ -279,13 +279,13 @@ impl Session {
 
     /// Leases are listed in the order in which they expire, so each lives much longer than
     /// the last.
-    async fn grant(&mut self, rng: &mut Rng) {
+    async fn grant(&mut self, random: &mut Generator) {
         self.granted += 1;
-        let ttl = match rng.below(20) {
-            0 => rng.pick(&[9_000_000_001, i64::MAX]),
+        let ttl = match random.below(20) {
+            0 => random.pick(&[9_000_000_001, i64::MAX]),
             _ => 1000 * self.granted,
         };
-        let mut id = rng.pick(&LEASES);
+        let mut id = random.pick(&LEASES);
         if id == 0 && !self.draws_leases {
             id = 1;
         }
@@ -297,8 +297,8 @@ impl Session {
         }
     }
 
-    async fn use_streams(&mut self, rng: &mut Rng) {
-        if self.streams.is_empty() || self.streams.len() < STREAMS_MAX && rng.chance(10) {
+    async fn use_streams(&mut self, random: &mut Generator) {
+        if self.streams.is_empty() || self.streams.len() < STREAMS_MAX && random.percent(10) {
             self.opened += 1;
             let opened = Stream::open(&mut self.wire, self.opened).await;
             let token = &self.wire.token;
@@ -308,11 +308,11 @@ impl Session {
         if self.streams.is_empty() {
             return;
         }
-        let place = rng.below(self.streams.len() as u64);
+        let place = random.below(self.streams.len() as u64);
         let place = usize::try_from(place).expect("a place in a list");
-        let mut request = rng.watcher(self.now);
+        let mut request = random.watcher(self.now);
         request.start_revision = self.comparable_start(request.start_revision);
-        let what = rng.below(100);
+        let what = random.below(100);
         if what < 65 && !(1..=self.now).contains(&request.start_revision) {
             return self.create(place, request).await;
         }
@@ -326,7 +326,7 @@ impl Session {
             65..82 => {
                 let mut watchers = self.streams[place].watchers();
                 watchers.push(55);
-                self.streams[place].cancel(&mut self.wire, rng.pick(&watchers)).await;
+                self.streams[place].cancel(&mut self.wire, random.pick(&watchers)).await;
             }
             82..92 => self.streams[place].progress(&mut self.wire, self.now).await,
             _ => self.streams.remove(place).close(&mut self.wire),
@@ -366,8 +366,8 @@ impl Session {
         true
     }
 
-    async fn use_maintenance(&mut self, rng: &mut Rng) {
-        match rng.below(4) {
+    async fn use_maintenance(&mut self, random: &mut Generator) {
+        match random.below(4) {
             0 => drop(self.wire.member_list(Default::default()).await),
             1 => drop(self.wire.status(Default::default()).await),
             2 => drop(self.wire.defragment(Default::default()).await),
@@ -376,16 +376,16 @@ impl Session {
     }
 
     /// Raises an alarm, makes requests, and disarms it.
-    async fn use_alarms(&mut self, rng: &mut Rng) {
-        let member_id = rng.pick(&[0, 5]);
-        let alarm = rng.pick(&[1, 1, 2]);
+    async fn use_alarms(&mut self, random: &mut Generator) {
+        let member_id = random.pick(&[0, 5]);
+        let alarm = random.pick(&[1, 1, 2]);
         self.wire.alarm(AlarmRequest { action: 1, alarm, member_id }).await;
         for _ in 0..4 {
-            match rng.below(100) {
-                0..60 => self.use_keys(rng).await,
-                60..75 => self.read_on(rng).await,
-                75..95 => self.use_leases(rng).await,
-                _ => self.use_maintenance(rng).await,
+            match random.below(100) {
+                0..60 => self.use_keys(random).await,
+                60..75 => self.read_on(random).await,
+                75..95 => self.use_leases(random).await,
+                _ => self.use_maintenance(random).await,
             }
         }
         self.disarm().await;

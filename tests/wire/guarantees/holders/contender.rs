@@ -13,7 +13,7 @@ use tonic::Status;
 
 use super::queue::Queue;
 use crate::guarantees::calls::{CALL_TIMEOUT, Connection};
-use crate::support::simulator::Rng;
+use crate::support::rng::Rng;
 use crate::support::wait::{POLL_INTERVAL, latency};
 
 const TIMEOUT_MIN: Duration = Duration::from_millis(4);

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 
 use super::world::{World, ask_progress, cancel, create, delete, on, poll, put, txn};
 use crate::replica::watchers::WatchStream;
+use crate::rng::Rng;
 use crate::store::{AppliedEntry, KeyRange, Request};
 use kat_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use kat_proto::mvccpb::KeyValue;
@@ -17,22 +18,6 @@ const KEYS: [&str; 8] = ["a", "b", "b1", "c", "d", "e", "f", "g"];
 const RANGES: [(&str, &str); 7] =
     [("a", ""), ("b", ""), ("b", "c"), ("a", "\0"), ("c", "g"), ("e", "\0"), ("", "b1")];
 const ENTRIES: usize = 2000;
-
-/// A seeded random number generator (xorshift64*).
-struct Rng(u64);
-
-impl Rng {
-    fn below(&mut self, limit: u64) -> u64 {
-        self.0 ^= self.0 >> 12;
-        self.0 ^= self.0 << 25;
-        self.0 ^= self.0 >> 27;
-        self.0.wrapping_mul(0x2545_f491_4f6c_dd1d) % limit
-    }
-
-    fn pick<T: Copy>(&mut self, of: &[T]) -> T {
-        of[usize::try_from(self.below(of.len() as u64)).unwrap()]
-    }
-}
 
 /// An event as a watcher should hear of it.
 #[derive(Clone, Debug, PartialEq)]
@@ -239,7 +224,7 @@ async fn run(seed: u64) {
     let clients = (1..=6).map(|number| {
         let client = Client {
             stream: world.stream(),
-            rng: Rng(seed * 100 + number),
+            rng: Rng::new(seed * 100 + number),
             truth: Arc::clone(&truth),
             asked: Vec::new(),
             seen: BTreeMap::new(),
@@ -250,7 +235,7 @@ async fn run(seed: u64) {
     let clients: Vec<_> = clients.collect();
     let hub = Arc::clone(&world.hub);
     let writer = tokio::task::spawn_blocking(move || {
-        let mut rng = Rng(seed);
+        let mut rng = Rng::new(seed);
         let mut model = BTreeMap::new();
         let mut write = |requests, is_swallowed| {
             // The model is updated before any stream can read this history.

@@ -1,7 +1,9 @@
-//! [`Rng`]: random requests, each determined by a number.
+//! [`Generator`]: random requests, each determined by a number.
 //!
 //! There are few keys, values and leases, so that requests affect each other. Revisions are
 //! drawn around the current one, which is the same on both servers.
+
+use std::ops::{Deref, DerefMut};
 
 use kat::proto::etcdserverpb::compare::{CompareResult, TargetUnion};
 use kat::proto::etcdserverpb::{
@@ -10,6 +12,7 @@ use kat::proto::etcdserverpb::{
 };
 
 use super::super::requests::{Operation, check, delete, get, put, watch};
+use crate::support::rng::Rng;
 
 /// With the marker key there are at most eleven keys: etcd keeps equal keys in order when
 /// it sorts so few, and guarantees nothing for more.
@@ -20,9 +23,9 @@ const VALUES: [&str; 5] = ["", "1", "2", "2", "three"];
 /// Lease ids that a client chooses; for 0 the server chooses.
 pub(super) const LEASES: [i64; 7] = [0, 1, 2, 3, 4, -5, i64::MIN];
 
-/// SplitMix64 (Steele, Lea and Flood, 2014).
-pub(super) struct Rng {
-    state: u64,
+/// A source of random requests, and of the numbers that choose between them.
+pub(super) struct Generator {
+    rng: Rng,
     /// Whether all ranges end after their keys. With permissions, stock etcd allows or
     /// denies other ranges by chance.
     pub(super) has_ordered_ends: bool,
@@ -34,10 +37,24 @@ pub(super) struct Rng {
     pub(super) has_bounded_deletions: bool,
 }
 
-impl Rng {
-    pub(super) fn new(seed: u64) -> Rng {
-        Rng {
-            state: seed,
+impl Deref for Generator {
+    type Target = Rng;
+
+    fn deref(&self) -> &Rng {
+        &self.rng
+    }
+}
+
+impl DerefMut for Generator {
+    fn deref_mut(&mut self) -> &mut Rng {
+        &mut self.rng
+    }
+}
+
+impl Generator {
+    pub(super) fn new(seed: u64) -> Generator {
+        Generator {
+            rng: Rng::new(seed),
             has_ordered_ends: false,
             has_known_kinds: false,
             has_known_compares: false,
@@ -45,31 +62,14 @@ impl Rng {
         }
     }
 
-    pub(super) fn next_u64(&mut self) -> u64 {
-        self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.state;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    pub(super) fn below(&mut self, end: u64) -> u64 {
-        self.next_u64() % end
-    }
-
     /// True in so many of a hundred calls.
-    pub(super) fn chance(&mut self, percent: u64) -> bool {
+    pub(super) fn percent(&mut self, percent: u64) -> bool {
         self.below(100) < percent
-    }
-
-    pub(super) fn pick<T: Copy>(&mut self, from: &[T]) -> T {
-        let place = self.below(from.len() as u64);
-        from[usize::try_from(place).expect("a place in a list")]
     }
 
     /// Zero in most calls, otherwise a small number.
     pub(super) fn seldom(&mut self, percent: u64, end: u64) -> i64 {
-        if self.chance(percent) { i64::try_from(self.below(end)).expect("small") } else { 0 }
+        if self.percent(percent) { i64::try_from(self.below(end)).expect("small") } else { 0 }
     }
 
     /// A revision near the current one, sometimes in the future or compacted, rarely
@@ -83,12 +83,12 @@ impl Rng {
     }
 
     fn maybe_revision(&mut self, percent: u64, now: i64) -> i64 {
-        if self.chance(percent) { self.revision(now) } else { 0 }
+        if self.percent(percent) { self.revision(now) } else { 0 }
     }
 
     /// A key; sometimes none, which is refused.
     fn key(&mut self) -> &'static str {
-        if self.chance(2) { "" } else { self.pick(&KEYS) }
+        if self.percent(2) { "" } else { self.pick(&KEYS) }
     }
 
     /// An end of a range that begins with `key`.
@@ -99,7 +99,7 @@ impl Rng {
 
     /// A value of an enum, sometimes an unknown one.
     fn kind(&mut self, percent: u64, end: u64) -> i32 {
-        let is_unknown = self.chance(1) && !self.has_known_kinds;
+        let is_unknown = self.percent(1) && !self.has_known_kinds;
         let kind = if is_unknown { self.pick(&[-1, 7]) } else { self.seldom(percent, end) };
         i32::try_from(kind).expect("small")
     }
@@ -108,13 +108,13 @@ impl Rng {
         let key = self.key();
         RangeRequest {
             range_end: self.end(key).into(),
-            limit: if self.chance(2) { -1 } else { self.seldom(30, 5) },
+            limit: if self.percent(2) { -1 } else { self.seldom(30, 5) },
             revision: self.maybe_revision(30, now),
             sort_order: self.kind(40, 3),
             sort_target: self.kind(40, 5),
-            serializable: self.chance(30),
-            keys_only: self.chance(15),
-            count_only: self.chance(15),
+            serializable: self.percent(30),
+            keys_only: self.percent(15),
+            count_only: self.percent(15),
             min_mod_revision: self.maybe_revision(10, now),
             max_mod_revision: self.maybe_revision(10, now),
             min_create_revision: self.maybe_revision(10, now),
@@ -126,7 +126,7 @@ impl Rng {
     /// A range that can be streamed; sometimes one that is refused.
     pub(super) fn streamed_range(&mut self, now: i64) -> RangeRequest {
         let mut request = self.range(now);
-        if self.chance(80) {
+        if self.percent(80) {
             (request.sort_order, request.sort_target) = (0, 0);
             (request.min_mod_revision, request.max_mod_revision) = (0, 0);
             (request.min_create_revision, request.max_create_revision) = (0, 0);
@@ -135,13 +135,13 @@ impl Rng {
     }
 
     pub(super) fn put(&mut self, leases: &[i64]) -> PutRequest {
-        let ignore_value = self.chance(10);
-        let value = if ignore_value && self.chance(80) { "" } else { self.pick(&VALUES) };
+        let ignore_value = self.percent(10);
+        let value = if ignore_value && self.percent(80) { "" } else { self.pick(&VALUES) };
         PutRequest {
-            lease: if self.chance(25) { self.pick(leases) } else { 0 },
-            prev_kv: self.chance(30),
+            lease: if self.percent(25) { self.pick(leases) } else { 0 },
+            prev_kv: self.percent(30),
             ignore_value,
-            ignore_lease: self.chance(10),
+            ignore_lease: self.percent(10),
             ..put(self.key(), value)
         }
     }
@@ -149,8 +149,8 @@ impl Rng {
     pub(super) fn delete(&mut self) -> DeleteRangeRequest {
         let key = self.key();
         DeleteRangeRequest {
-            range_end: if self.chance(35) { self.end(key) } else { "" }.into(),
-            prev_kv: self.chance(30),
+            range_end: if self.percent(35) { self.end(key) } else { "" }.into(),
+            prev_kv: self.percent(30),
             ..delete(key)
         }
     }
@@ -177,15 +177,15 @@ impl Rng {
         }
         let key = self.key();
         let mut compare = check(key, result, union);
-        if self.chance(3) {
+        if self.percent(3) {
             compare.target_union = None;
         }
-        if self.chance(3) {
+        if self.percent(3) {
             let targets = [0, 1, 2, 3, 4, 9, -1];
-            compare.target =
-                self.pick(if self.has_known_compares { &targets[..5] } else { &targets });
+            let allowed = if self.has_known_compares { &targets[..5] } else { &targets };
+            compare.target = self.pick(allowed);
         }
-        let range_end = if self.chance(25) { self.end(key) } else { "" };
+        let range_end = if self.percent(25) { self.end(key) } else { "" };
         Compare { range_end: range_end.into(), ..compare }
     }
 
@@ -206,8 +206,8 @@ impl Rng {
     }
 
     pub(super) fn txn(&mut self, now: i64, leases: &[i64], depth: u32) -> TxnRequest {
-        let operations = |rng: &mut Rng| -> Vec<RequestOp> {
-            (0..rng.below(4)).map(|_| rng.operation(now, leases, depth)).collect()
+        let operations = |random: &mut Generator| -> Vec<RequestOp> {
+            (0..random.below(4)).map(|_| random.operation(now, leases, depth)).collect()
         };
         TxnRequest {
             compare: (0..self.below(3)).map(|_| self.compare(now, leases)).collect(),
@@ -226,11 +226,11 @@ impl Rng {
             // Stock etcd may send old events of watcher -1 before the response that creates
             // it.
             start_revision: if watch_id == -1 { 0 } else { start_revision },
-            progress_notify: self.chance(10),
+            progress_notify: self.percent(10),
             filters: filters.to_vec(),
-            prev_kv: self.chance(40),
+            prev_kv: self.percent(40),
             watch_id,
-            fragment: self.chance(20),
+            fragment: self.percent(20),
             ..watch(key, self.end(key))
         }
     }
