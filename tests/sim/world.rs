@@ -519,7 +519,7 @@ impl World {
     fn cut(&mut self, from: usize, to: usize) {
         self.network.cut(self.members[from].id().0, self.members[to].id().0);
         if self.plan.has_upkeep() {
-            let urls = [from, to].map(|at| self.repairs.sites[at].machine.url.clone());
+            let urls = [from, to].map(|at| self.repairs.instances[at].machine.url.clone());
             self.repairs.switch.cut.lock().insert(urls);
         }
     }
@@ -559,9 +559,9 @@ impl World {
         if self.plan.resize_every.is_some() {
             return self.launch_pod(at);
         }
-        if let Some(site) = self.repairs.sites.get(at) {
-            if site.process.is_none() {
-                self.repairs.sites[at].process = Some(self.launch(&site.machine, at));
+        if let Some(instance) = self.repairs.instances.get(at) {
+            if instance.process.is_none() {
+                self.repairs.instances[at].process = Some(self.launch(&instance.machine, at));
             }
             return;
         }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::site::{Site, instant};
+use super::fixture::{Fixture, instant};
 use crate::error::Result;
 use crate::rng::Rng;
 use crate::verify::{ExpectedState, VerifyReport, against};
@@ -17,44 +17,44 @@ fn every_revision_and_time_equals_the_model_or_lies_in_a_gap() {
     let mut in_gaps = 0;
     let first = crate::seed::seed(1);
     for seed in first..first + 3 {
-        let mut site = Site::new();
+        let mut fixture = Fixture::new();
         let mut rng = Rng::new(seed);
         // Two writers overlap, as two leaders may.
-        let mut other: Writer = site.another_writer(false);
+        let mut other: Writer = fixture.another_writer(false);
         let mut model = BTreeMap::new();
         let mut leases = Vec::new();
         let mut times = Vec::new();
         for step in 1..=150 {
             let key = format!("/{}/{}", rng.below(3), rng.below(6));
             match rng.below(20) {
-                0 => site.compact(),
-                1 if rng.flip() => site.forget(),
-                1..=3 => site.turn(),
-                4 => std::mem::swap(&mut site.writer, &mut other),
-                5 => _ = site.delete(&key[..3]),
+                0 => fixture.compact(),
+                1 if rng.flip() => fixture.forget(),
+                1..=3 => fixture.turn(),
+                4 => std::mem::swap(&mut fixture.writer, &mut other),
+                5 => _ = fixture.delete(&key[..3]),
                 6 | 7 => {
-                    site.grant(step, 1000 + step);
+                    fixture.grant(step, 1000 + step);
                     leases.push(step);
                 }
                 8 if !leases.is_empty() => {
-                    site.propose(Request::LeaseRevoke(pb::LeaseRevokeRequest {
+                    fixture.propose(Request::LeaseRevoke(pb::LeaseRevokeRequest {
                         id: leases.remove(0),
                     }));
                 }
-                9..=12 if !leases.is_empty() => _ = site.put_leased(&key, "leased", leases[0]),
-                _ => _ = site.put(&key, &step.to_string()),
+                9..=12 if !leases.is_empty() => _ = fixture.put_leased(&key, "leased", leases[0]),
+                _ => _ = fixture.put(&key, &step.to_string()),
             }
-            model.insert(site.revision(), site.keys());
-            times.push((instant(), site.revision()));
+            model.insert(fixture.revision(), fixture.keys());
+            times.push((instant(), fixture.revision()));
         }
-        site.turn();
-        assert_eq!(site.archive.timelines().unwrap().len(), 1, "seed {seed}");
-        assert_eq!(Vec::from_iter(site.restore(None).unwrap().leases.into_keys()), leases);
-        let spans = site.timeline().restorable_spans();
+        fixture.turn();
+        assert_eq!(fixture.archive.timelines().unwrap().len(), 1, "seed {seed}");
+        assert_eq!(Vec::from_iter(fixture.restore(None).unwrap().leases.into_keys()), leases);
+        let spans = fixture.timeline().restorable_spans();
         for (&revision, keys) in &model {
             let is_covered =
                 spans.iter().any(|it| (it.from_revision..=it.to_revision).contains(&revision));
-            match site.restore(Some(Moment::Revision(revision))) {
+            match fixture.restore(Some(Moment::Revision(revision))) {
                 Ok(snapshot) => {
                     assert_eq!(&snapshot.keys, keys, "seed {seed}, revision {revision}");
                     assert!(
@@ -69,9 +69,9 @@ fn every_revision_and_time_equals_the_model_or_lies_in_a_gap() {
                 }
             }
         }
-        let all = site.archive.timelines().unwrap();
+        let all = fixture.archive.timelines().unwrap();
         for (time, revision) in times {
-            match crate::choice::restore_point_at_time(&site.archive, &all[0], time) {
+            match crate::choice::restore_point_at_time(&fixture.archive, &all[0], time) {
                 Ok(point) if point.is_exact => assert_eq!(point.revision, revision, "seed {seed}"),
                 Ok(point) => assert!(point.revision <= revision, "seed {seed}"),
                 Err(why) => assert_eq!(why.fault, Fault::NotCovered),
@@ -83,113 +83,119 @@ fn every_revision_and_time_equals_the_model_or_lies_in_a_gap() {
 
 #[test]
 fn a_compaction_before_the_upload_makes_a_gap_only_after_a_restart() {
-    let mut site = Site::new();
-    let first = site.put("/a", "1");
+    let mut fixture = Fixture::new();
+    let first = fixture.put("/a", "1");
     let before = instant();
-    site.delete("/a");
-    site.compact();
-    site.turn();
-    assert_eq!(site.restore(Some(Moment::Time(before))).unwrap().revision, first);
-    let lost = site.put("/a", "2");
+    fixture.delete("/a");
+    fixture.compact();
+    fixture.turn();
+    assert_eq!(fixture.restore(Some(Moment::Time(before))).unwrap().revision, first);
+    let lost = fixture.put("/a", "2");
     let during = instant();
-    site.put("/a", "3");
-    site.compact();
-    site.forget();
-    site.turn();
-    assert_eq!(site.timeline().summary().gaps(), 1);
+    fixture.put("/a", "3");
+    fixture.compact();
+    fixture.forget();
+    fixture.turn();
+    assert_eq!(fixture.timeline().summary().gaps(), 1);
     for moment in
         [Moment::Revision(lost), Moment::Time(during), Moment::Time(1), Moment::Time(instant())]
     {
-        assert_eq!(site.restore(Some(moment)).unwrap_err().fault, Fault::NotCovered, "{moment:?}");
+        assert_eq!(
+            fixture.restore(Some(moment)).unwrap_err().fault,
+            Fault::NotCovered,
+            "{moment:?}"
+        );
     }
-    assert_eq!(site.restore(None).unwrap().keys, site.keys());
+    assert_eq!(fixture.restore(None).unwrap().keys, fixture.keys());
 }
 
 #[test]
 fn a_compaction_of_more_than_the_journal_holds_makes_no_gap() {
-    let mut site = Site::new();
-    let first = site.put("/small", "1");
+    let mut fixture = Fixture::new();
+    let first = fixture.put("/small", "1");
     let value = "v".repeat(7 << 20);
-    (0..5).for_each(|_| _ = site.put("/large", &value));
-    let revision = site.delete("/");
+    (0..5).for_each(|_| _ = fixture.put("/large", &value));
+    let revision = fixture.delete("/");
     // It returns when the rows are purged.
-    site.compact();
-    site.put("/large", &value);
-    site.delete("/");
-    site.compact();
-    site.turn();
-    assert_eq!(site.timeline().summary().gaps(), 0);
+    fixture.compact();
+    fixture.put("/large", &value);
+    fixture.delete("/");
+    fixture.compact();
+    fixture.turn();
+    assert_eq!(fixture.timeline().summary().gaps(), 0);
     for (revision, keys) in [(first, 1), (revision - 1, 2), (revision, 0)] {
-        assert_eq!(site.restore(Some(Moment::Revision(revision))).unwrap().keys.len(), keys);
+        assert_eq!(fixture.restore(Some(Moment::Revision(revision))).unwrap().keys.len(), keys);
     }
-    let journal = site.replica.journal();
-    let reader = site.replica.reader();
-    assert_eq!(journal.oldest(reader), site.revision() + 1, "nothing is held after the upload");
+    let journal = fixture.replica.journal();
+    let reader = fixture.replica.reader();
+    assert_eq!(journal.oldest(reader), fixture.revision() + 1, "nothing is held after the upload");
 }
 
 #[test]
 fn a_lease_that_has_ended_comes_back_with_its_ttl_and_users_as_they_were() {
-    let mut site = Site::new();
-    let change =
-        |site: &Site, change| site.propose(Request::Accounts(Accounts { change: Some(change) }));
+    let mut fixture = Fixture::new();
+    let change = |fixture: &Fixture, change| {
+        fixture.propose(Request::Accounts(Accounts { change: Some(change) }))
+    };
     change(
-        &site,
+        &fixture,
         AccountChange::UserAdd(pb::AuthUserAddRequest { name: "bob".into(), ..Default::default() }),
     );
-    site.turn();
-    site.grant(7, 777);
-    let revision = site.put_leased("/a", "1", 7);
+    fixture.turn();
+    fixture.grant(7, 777);
+    let revision = fixture.put_leased("/a", "1", 7);
     let time = instant();
-    site.propose(Request::LeaseRevoke(pb::LeaseRevokeRequest { id: 7 }));
-    change(&site, AccountChange::UserDelete(pb::AuthUserDeleteRequest { name: "bob".into() }));
-    site.turn();
-    let then = site.restore(Some(Moment::Time(time))).unwrap();
+    fixture.propose(Request::LeaseRevoke(pb::LeaseRevokeRequest { id: 7 }));
+    change(&fixture, AccountChange::UserDelete(pb::AuthUserDeleteRequest { name: "bob".into() }));
+    fixture.turn();
+    let then = fixture.restore(Some(Moment::Time(time))).unwrap();
     assert_eq!(
         (then.revision, then.leases, then.users),
         (revision, [(7, 777)].into(), vec!["bob".into()])
     );
-    let now = site.restore(None).unwrap();
+    let now = fixture.restore(None).unwrap();
     assert!(now.leases.is_empty() && now.users.is_empty() && now.keys.is_empty());
 }
 
 /// Compares the archive with a member, which had the leases and users `before` at the last upload.
-fn verify_since(site: &Site, before: &UnversionedState) -> Result<VerifyReport> {
-    let reader = site.replica.reader();
-    let timeline = site.timeline().name;
-    let expected = ExpectedState { reader, before, timeline: &timeline, revision: site.revision() };
-    against(&site.archive, &expected, &site.scratch(), true)
+fn verify_since(fixture: &Fixture, before: &UnversionedState) -> Result<VerifyReport> {
+    let reader = fixture.replica.reader();
+    let timeline = fixture.timeline().name;
+    let expected =
+        ExpectedState { reader, before, timeline: &timeline, revision: fixture.revision() };
+    against(&fixture.archive, &expected, &fixture.scratch(), true)
 }
 
 #[test]
 fn a_verification_notices_other_keys_and_is_followed_by_a_base() {
-    let mut site = Site::new();
-    site.put("/a", "1");
-    site.grant(7, 777);
-    site.turn();
-    let twin = Site::with(&site.folder);
+    let mut fixture = Fixture::new();
+    fixture.put("/a", "1");
+    fixture.grant(7, 777);
+    fixture.turn();
+    let twin = Fixture::with(&fixture.folder);
     twin.put("/a", "2");
-    let verify = |site: &Site| verify_since(site, &site.replica.reader().cut());
-    assert_eq!(verify(&site).map(|it| (it.restored.keys, it.restored.leases)), Ok((1, 1)));
+    let verify = |fixture: &Fixture| verify_since(fixture, &fixture.replica.reader().cut());
+    assert_eq!(verify(&fixture).map(|it| (it.restored.keys, it.restored.leases)), Ok((1, 1)));
     instant();
     assert!(verify(&twin).unwrap_err().what.contains("differs from the store"));
-    assert!(site.timeline().summary().last_check.is_some_and(|check| !check.passed));
+    assert!(fixture.timeline().summary().last_check.is_some_and(|check| !check.passed));
     instant();
-    site.turn();
-    assert_eq!(site.timeline().complete_bases().count(), 2);
+    fixture.turn();
+    assert_eq!(fixture.timeline().complete_bases().count(), 2);
 }
 
 #[test]
 fn a_verification_notices_other_leases_and_ignores_a_later_grant() {
-    let mut site = Site::new();
-    site.put("/a", "1");
-    site.grant(7, 777);
-    site.turn();
-    let before = site.replica.reader().cut();
-    site.grant(8, 888);
-    verify_since(&site, &before).unwrap();
+    let mut fixture = Fixture::new();
+    fixture.put("/a", "1");
+    fixture.grant(7, 777);
+    fixture.turn();
+    let before = fixture.replica.reader().cut();
+    fixture.grant(8, 888);
+    verify_since(&fixture, &before).unwrap();
 
     // The archive has a lease that an idle store lacks.
-    let twin = Site::with(&site.folder);
+    let twin = Fixture::with(&fixture.folder);
     twin.put("/a", "1");
     let surplus = verify_since(&twin, &twin.replica.reader().cut());
 
@@ -206,14 +212,14 @@ fn a_verification_notices_other_leases_and_ignores_a_later_grant() {
 
 #[test]
 fn a_change_of_the_users_interrupts_a_verification_and_records_no_failure() {
-    let mut site = Site::new();
-    let before = site.replica.reader().cut();
+    let mut fixture = Fixture::new();
+    let before = fixture.replica.reader().cut();
     let add = pb::AuthUserAddRequest { name: "bob".into(), ..Default::default() };
-    site.propose(Request::Accounts(Accounts { change: Some(AccountChange::UserAdd(add)) }));
-    assert_eq!(verify_since(&site, &before).unwrap_err().fault, Fault::Interrupted);
-    assert!(site.timeline().summary().last_check.is_none());
+    fixture.propose(Request::Accounts(Accounts { change: Some(AccountChange::UserAdd(add)) }));
+    assert_eq!(verify_since(&fixture, &before).unwrap_err().fault, Fault::Interrupted);
+    assert!(fixture.timeline().summary().last_check.is_none());
 
-    let before = site.replica.reader().cut();
-    site.turn();
-    assert_eq!(verify_since(&site, &before).unwrap().restored.users, 1);
+    let before = fixture.replica.reader().cut();
+    fixture.turn();
+    assert_eq!(verify_since(&fixture, &before).unwrap().restored.users, 1);
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use super::site::{Site, instant};
+use super::fixture::{Fixture, instant};
 use crate::error::Result;
 use crate::history::{Arguments, history};
 use crate::undo::{Outcome, Plan, Target, plan, txn};
@@ -12,68 +12,75 @@ use crate::{Error, Fault, HistoryReader, ListingDepth, Moment};
 use kat_core::store::{Reply, Request};
 
 /// Carries out an undo; `meanwhile` runs between the plan and the txns.
-fn undo(site: &Site, target: &Target, meanwhile: impl Fn()) -> Result<BTreeMap<Outcome, usize>> {
-    let plan = carry_out(site, target, meanwhile)?;
+fn undo(
+    fixture: &Fixture,
+    target: &Target,
+    meanwhile: impl Fn(),
+) -> Result<BTreeMap<Outcome, usize>> {
+    let plan = carry_out(fixture, target, meanwhile)?;
     Ok(plan.report.outcomes.into_iter().map(|(outcome, it)| (outcome, it.count)).collect())
 }
 
-fn carry_out(site: &Site, target: &Target, meanwhile: impl Fn()) -> Result<Plan> {
-    let mut plan = plan(&site.past(), target, Some("/kat/"))?;
+fn carry_out(fixture: &Fixture, target: &Target, meanwhile: impl Fn()) -> Result<Plan> {
+    let mut plan = plan(&fixture.past(), target, Some("/kat/"))?;
     meanwhile();
     for steps in &plan.txns {
-        let Reply::Txn(response) = site.propose(Request::Txn(txn(steps))) else { panic!("a txn") };
+        let Reply::Txn(response) = fixture.propose(Request::Txn(txn(steps))) else {
+            panic!("a txn")
+        };
         plan.report.count(steps, Some(&response));
     }
     Ok(plan)
 }
 
-fn values(site: &Site) -> String {
-    let pairs = site.keys().into_iter().map(|(key, (value, _))| [key, value].join(&b'='));
+fn values(fixture: &Fixture) -> String {
+    let pairs = fixture.keys().into_iter().map(|(key, (value, _))| [key, value].join(&b'='));
     String::from_utf8(pairs.collect::<Vec<_>>().join(&b' ')).unwrap()
 }
 
 #[test]
 fn an_undone_deletion_keeps_later_writes_and_can_be_repeated() {
-    let mut site = Site::new();
-    ["/a", "/b", "/c", "/d", "/kat/x"].into_iter().for_each(|key| _ = site.put(key, "old"));
-    site.grant(7, 777);
-    site.put_leased("/l", "old", 7);
-    let target = Target::Revision(site.delete("/"));
-    site.put("/b", "new");
-    site.put("/c", "new");
-    site.delete("/c");
-    site.compact();
-    site.turn();
-    let done = undo(&site, &target, || _ = site.put("/d", "racing")).unwrap();
+    let mut fixture = Fixture::new();
+    ["/a", "/b", "/c", "/d", "/kat/x"].into_iter().for_each(|key| _ = fixture.put(key, "old"));
+    fixture.grant(7, 777);
+    fixture.put_leased("/l", "old", 7);
+    let target = Target::Revision(fixture.delete("/"));
+    fixture.put("/b", "new");
+    fixture.put("/c", "new");
+    fixture.delete("/c");
+    fixture.compact();
+    fixture.turn();
+    let done = undo(&fixture, &target, || _ = fixture.put("/d", "racing")).unwrap();
     let skipped = [(Outcome::ChangedSince, 3), (Outcome::Leased, 1), (Outcome::Internal, 1)];
     assert_eq!(done, skipped.into_iter().chain([(Outcome::Restored, 1)]).collect());
-    assert_eq!(values(&site), "/a=old /b=new /d=racing");
-    let revision = site.revision();
-    assert_eq!(undo(&site, &target, || {}).unwrap()[&Outcome::Unchanged], 1);
-    assert_eq!(site.revision(), revision);
+    assert_eq!(values(&fixture), "/a=old /b=new /d=racing");
+    let revision = fixture.revision();
+    assert_eq!(undo(&fixture, &target, || {}).unwrap()[&Outcome::Unchanged], 1);
+    assert_eq!(fixture.revision(), revision);
 }
 
 #[test]
 fn a_prefix_goes_back_to_a_time_before_and_after_the_upload() {
     for is_uploaded in [false, true] {
-        let mut site = Site::new();
-        ["/p/a", "/p/b", "/p/kept", "/q"].into_iter().for_each(|key| _ = site.put(key, "old"));
+        let mut fixture = Fixture::new();
+        ["/p/a", "/p/b", "/p/kept", "/q"].into_iter().for_each(|key| _ = fixture.put(key, "old"));
         let to = Moment::Time(instant());
-        ["/p/a", "/p/new", "/p/kept", "/q"].into_iter().for_each(|key| _ = site.put(key, "bad"));
-        let until = Some(Moment::Revision(site.delete("/p/b")));
-        site.put("/p/kept", "later");
+        ["/p/a", "/p/new", "/p/kept", "/q"].into_iter().for_each(|key| _ = fixture.put(key, "bad"));
+        let until = Some(Moment::Revision(fixture.delete("/p/b")));
+        fixture.put("/p/kept", "later");
         if is_uploaded {
-            site.compact();
-            site.turn();
+            fixture.compact();
+            fixture.turn();
         }
-        undo(&site, &Target::Keys { key: "/p/".into(), prefix: true, to, until }, || {}).unwrap();
-        assert_eq!(values(&site), "/p/a=old /p/b=old /p/kept=later /q=bad");
+        undo(&fixture, &Target::Keys { key: "/p/".into(), prefix: true, to, until }, || {})
+            .unwrap();
+        assert_eq!(values(&fixture), "/p/a=old /p/b=old /p/kept=later /q=bad");
     }
 }
 
 #[test]
 fn a_namespace_comes_back_as_before_its_deletion_began() {
-    let mut site = Site::new();
+    let mut fixture = Fixture::new();
     let live = r#"{"metadata":{"uid":"1"}}"#;
     let owned = r#"{"metadata":{"uid":"2","ownerReferences":[{"uid":"4"}]}}"#;
     let ending = r#"{"metadata":{"uid":"1","deletionTimestamp":"2026-01-01T00:00:00Z"}}"#;
@@ -83,38 +90,40 @@ fn a_namespace_comes_back_as_before_its_deletion_began() {
         ("deployments/web/d", r#"{"metadata":{"uid":"4"}}"#),
         ("events/web/e", r#"{"metadata":{"uid":"3"}}"#),
     ];
-    site.put("/registry/namespaces/web", live);
-    objects.iter().for_each(|(key, value)| _ = site.put(&format!("/registry/{key}"), value));
+    fixture.put("/registry/namespaces/web", live);
+    objects.iter().for_each(|(key, value)| _ = fixture.put(&format!("/registry/{key}"), value));
     let target = Target::Namespace { name: "web".into(), to: None };
-    assert_eq!(undo(&site, &target, || {}).unwrap_err().fault, Fault::NotCovered);
-    site.put("/registry/namespaces/web", ending);
-    objects.iter().for_each(|(key, _)| _ = site.delete(&format!("/registry/{key}")));
-    site.put("/registry/namespaces/web", ending);
-    assert_eq!(undo(&site, &target, || {}).unwrap_err().fault, Fault::Unsafe);
-    let deleted = site.delete("/registry/namespaces/web");
-    site.compact();
-    site.turn();
+    assert_eq!(undo(&fixture, &target, || {}).unwrap_err().fault, Fault::NotCovered);
+    fixture.put("/registry/namespaces/web", ending);
+    objects.iter().for_each(|(key, _)| _ = fixture.delete(&format!("/registry/{key}")));
+    fixture.put("/registry/namespaces/web", ending);
+    assert_eq!(undo(&fixture, &target, || {}).unwrap_err().fault, Fault::Unsafe);
+    let deleted = fixture.delete("/registry/namespaces/web");
+    fixture.compact();
+    fixture.turn();
     assert_eq!(
-        undo(&site, &target, || {}),
+        undo(&fixture, &target, || {}),
         Ok([(Outcome::Restored, 4), (Outcome::Recreated, 1)].into())
     );
     let since = Some(Moment::Revision(deleted + 1));
-    let rows =
-        history(&site.past(), &Arguments { prefix: true, since, limit: 9, ..Arguments::default() });
+    let rows = history(
+        &fixture.past(),
+        &Arguments { prefix: true, since, limit: 9, ..Arguments::default() },
+    );
     let order: Vec<_> =
         rows.unwrap().rows.into_iter().map(|row| row.key[10..].to_owned()).collect();
     assert_eq!(
         order,
         ["deployments/web/d", "secrets/web/adopted", "secrets/web/deeper", "namespaces/web"]
     );
-    assert!(values(&site).contains(&format!("namespaces/web={live}")));
-    assert_eq!(undo(&site, &target, || {}).unwrap()[&Outcome::Unchanged], 4);
+    assert!(values(&fixture).contains(&format!("namespaces/web={live}")));
+    assert_eq!(undo(&fixture, &target, || {}).unwrap()[&Outcome::Unchanged], 4);
 }
 
 const ENCRYPTED: &str = "k8s:enc:aescbc:v1:a:secret";
 
 /// The namespace `web`, whose objects have their keys as UIDs.
-struct Web(Site);
+struct Web(Fixture);
 
 fn object(path: &str, mut metadata: Value) -> String {
     metadata["uid"] = path.into();
@@ -135,7 +144,7 @@ fn terminating() -> Value {
 
 impl Web {
     fn new() -> Web {
-        let web = Web(Site::new());
+        let web = Web(Fixture::new());
         web.add("namespaces/web");
         web
     }
@@ -363,15 +372,15 @@ fn objects_that_kubernetes_deletes_or_replaces_after_the_undo_are_lost() {
 
 #[test]
 fn history_joins_the_archive_and_the_store_and_shows_diffs() {
-    let mut site = Site::new();
-    site.put("/app/a", "1\n2\n");
+    let mut fixture = Fixture::new();
+    fixture.put("/app/a", "1\n2\n");
     let since = Some(Moment::Time(instant()));
-    site.put("/app/a", "1\n3\n");
-    site.put("/other", "x");
-    site.compact();
-    site.turn();
-    site.put("/app/b", "\u{1}");
-    site.delete("/app/");
+    fixture.put("/app/a", "1\n3\n");
+    fixture.put("/other", "x");
+    fixture.compact();
+    fixture.turn();
+    fixture.put("/app/b", "\u{1}");
+    fixture.delete("/app/");
     let arguments = Arguments {
         key: "/app/".into(),
         prefix: true,
@@ -391,30 +400,33 @@ fn history_joins_the_archive_and_the_store_and_shows_diffs() {
         "put /app/b alice +(1B, binary or too large to show)",
         "delete /app/, 2 keys alice -1|-3",
     ];
-    assert_eq!(shown(&site.past(), &arguments), expected);
-    let alone =
-        HistoryReader::of_archive(site.archive.clone(), (None, ListingDepth::All), site.scratch())
-            .unwrap();
+    assert_eq!(shown(&fixture.past(), &arguments), expected);
+    let alone = HistoryReader::of_archive(
+        fixture.archive.clone(),
+        (None, ListingDepth::All),
+        fixture.scratch(),
+    )
+    .unwrap();
     assert_eq!(shown(&alone, &arguments), expected[..1]);
-    assert_eq!(shown(&site.past_with(None), &arguments), expected[1..]);
+    assert_eq!(shown(&fixture.past_with(None), &arguments), expected[1..]);
     assert_eq!(
-        shown(&site.past(), &Arguments { client: Some("bob".into()), ..arguments.clone() }),
+        shown(&fixture.past(), &Arguments { client: Some("bob".into()), ..arguments.clone() }),
         [""; 0]
     );
     assert_eq!(
-        history(&site.past(), &Arguments { limit: 2, ..arguments }).unwrap().more_until,
+        history(&fixture.past(), &Arguments { limit: 2, ..arguments }).unwrap().more_until,
         Some(3)
     );
 }
 
 #[test]
 fn the_store_answers_while_the_archive_does_not() {
-    let site = Site::new();
-    let before = (site.put("/a", "1"), instant()).1;
-    let target = Target::Revision(site.delete("/a"));
-    site.forget();
+    let fixture = Fixture::new();
+    let before = (fixture.put("/a", "1"), instant()).1;
+    let target = Target::Revision(fixture.delete("/a"));
+    fixture.forget();
     let silent = || {
-        site.past_with(Some(Box::new(|_, waits| {
+        fixture.past_with(Some(Box::new(|_, waits| {
             assert!(!waits, "the query waits for the archive");
             Err(Fault::Unreachable.error("it does not answer", ""))
         })))
@@ -428,22 +440,22 @@ fn the_store_answers_while_the_archive_does_not() {
 
 #[test]
 fn a_time_in_the_future_is_an_error() {
-    let site = Site::new();
-    site.put("/a", "1");
+    let fixture = Fixture::new();
+    fixture.put("/a", "1");
     let to = Moment::Time(instant() + 3_600_000);
     let target = Target::Keys { key: "/a".into(), prefix: false, to, until: None };
-    assert!(plan(&site.past(), &target, None).err().unwrap().what.contains("in the future"));
+    assert!(plan(&fixture.past(), &target, None).err().unwrap().what.contains("in the future"));
 }
 
-fn refusal(site: &Site, target: &Target) -> Error {
-    plan(&site.past(), target, None).err().expect("the undo is refused")
+fn refusal(fixture: &Fixture, target: &Target) -> Error {
+    plan(&fixture.past(), target, None).err().expect("the undo is refused")
 }
 
 #[test]
 fn history_takes_an_empty_key_only_as_a_prefix() {
-    let site = Site::new();
-    site.put("/a", "1");
-    let ask = |prefix| history(&site.past(), &Arguments { prefix, ..Arguments::default() });
+    let fixture = Fixture::new();
+    fixture.put("/a", "1");
+    let ask = |prefix| history(&fixture.past(), &Arguments { prefix, ..Arguments::default() });
     assert_eq!(ask(true).unwrap().rows.len(), 1);
 
     let why = ask(false).unwrap_err();
@@ -452,20 +464,20 @@ fn history_takes_an_empty_key_only_as_a_prefix() {
 
 #[test]
 fn history_shows_no_diffs_across_a_gap() {
-    let mut site = Site::new();
-    site.put("/a", "before");
-    site.turn();
-    site.put("/a", "lost");
-    site.put("/a", "base");
-    site.put("/other", "");
-    site.compact();
-    site.forget();
-    site.turn();
-    let last = site.put("/a", "after");
+    let mut fixture = Fixture::new();
+    fixture.put("/a", "before");
+    fixture.turn();
+    fixture.put("/a", "lost");
+    fixture.put("/a", "base");
+    fixture.put("/other", "");
+    fixture.compact();
+    fixture.forget();
+    fixture.turn();
+    let last = fixture.put("/a", "after");
     let ask = |since| {
         let arguments =
             Arguments { key: "/a".into(), since, diff: true, limit: 9, ..Arguments::default() };
-        history(&site.past(), &arguments).unwrap()
+        history(&fixture.past(), &arguments).unwrap()
     };
 
     let report = ask(None);
@@ -476,22 +488,22 @@ fn history_shows_no_diffs_across_a_gap() {
 
 #[test]
 fn an_undo_cannot_end_before_it_begins() {
-    let site = Site::new();
-    let first = Moment::Revision(site.put("/a", "1"));
-    let second = Moment::Revision(site.put("/a", "2"));
+    let fixture = Fixture::new();
+    let first = Moment::Revision(fixture.put("/a", "1"));
+    let second = Moment::Revision(fixture.put("/a", "2"));
     let target =
         |to, until| Target::Keys { key: "/a".into(), prefix: false, to, until: Some(until) };
-    assert!(plan(&site.past(), &target(second, second), None).unwrap().txns.is_empty());
+    assert!(plan(&fixture.past(), &target(second, second), None).unwrap().txns.is_empty());
 
-    let why = refusal(&site, &target(second, first));
+    let why = refusal(&fixture, &target(second, first));
     assert_eq!((why.fault, &*why.what), (Fault::Usage, "--until is before --to"));
 }
 
 #[test]
 fn an_invalid_name_of_a_namespace_is_refused() {
-    let site = Site::new();
+    let fixture = Fixture::new();
     let fault =
-        |name: &str| refusal(&site, &Target::Namespace { name: name.into(), to: None }).fault;
+        |name: &str| refusal(&fixture, &Target::Namespace { name: name.into(), to: None }).fault;
     for name in ["", "Web", "web/a", "w\\x65b"] {
         assert_eq!(fault(name), Fault::Usage, "{name}");
     }

@@ -30,7 +30,8 @@ fn subject(name: &str) -> CertificateSubject {
     CertificateSubject { name: name.to_owned(), hosts: vec![NODE_DNS_NAME.to_owned()], days: 90 }
 }
 
-struct Node {
+/// The certificates of a node, without its agent.
+struct PkiNode {
     name: String,
     id: String,
     dir: PathBuf,
@@ -42,12 +43,12 @@ struct Node {
 /// Returns whether an open connection still works.
 type Connection = Box<dyn FnMut() -> bool>;
 
-impl Node {
-    fn start(name: &str, id: String, dir: PathBuf) -> Node {
+impl PkiNode {
+    fn start(name: &str, id: String, dir: PathBuf) -> PkiNode {
         let tls =
             Pki::create_or_renew(&dir, "home", &subject(name), true).unwrap().load_tls().unwrap();
         let access = CertificateState::open(&dir, Some(&tls));
-        Node { name: name.to_owned(), id, dir, tls, access, is_up: true }
+        PkiNode { name: name.to_owned(), id, dir, tls, access, is_up: true }
     }
 
     fn pki(&self) -> Pki {
@@ -95,7 +96,7 @@ struct World {
     folder: TempDir,
     rng: Rng,
     count: usize,
-    nodes: Vec<Node>,
+    nodes: Vec<PkiNode>,
     /// What each node has seen of the store, in the order of `nodes`.
     seen: Vec<Known>,
     /// The directories of former members.
@@ -110,7 +111,7 @@ impl World {
     fn new(seed: u64) -> World {
         // Most of the time would be spent in syncs.
         let folder = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
-        let first = Node::start("a", "a".to_owned(), folder.path().join("a"));
+        let first = PkiNode::start("a", "a".to_owned(), folder.path().join("a"));
         World {
             folder,
             rng: Rng::new(seed),
@@ -249,12 +250,12 @@ impl World {
             pki.sign_request(&new.signing_request().unwrap(), &subject(&name)).unwrap();
         new.write_key(&dir, &authority).unwrap();
         new.write_certificate(&dir, &certificate, &key).unwrap();
-        self.nodes.push(Node::start(&name, name.clone(), dir));
+        self.nodes.push(PkiNode::start(&name, name.clone(), dir));
         self.seen.push(Known::default());
     }
 
     fn remove(&mut self, at: usize) {
-        let Node { name, id, dir, .. } = self.nodes.remove(at);
+        let PkiNode { name, id, dir, .. } = self.nodes.remove(at);
         self.seen.remove(at);
         self.former.push(dir);
         self.revoke(&name, |ledger, now| {
@@ -270,7 +271,7 @@ impl World {
         let others = self.nodes.drain(..).map(|node| node.dir).filter(|other| *other != dir);
         self.former.extend(others);
         self.count += 1;
-        self.nodes = vec![Node::start(name, format!("id-{}", self.count), dir)];
+        self.nodes = vec![PkiNode::start(name, format!("id-{}", self.count), dir)];
         self.seen = vec![seen];
         self.store = store;
     }

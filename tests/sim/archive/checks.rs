@@ -11,14 +11,14 @@ use kat_archive::{
 use kat_core::store::examine_snapshot;
 
 use super::cluster::Keys;
-use super::world::{BEGIN, HOUR, Site, World};
+use super::world::{BEGIN, Deployment, HOUR, World};
 
 impl World {
     /// Restores the ends of each offered span, and so many other revisions and times.
-    pub fn check(&mut self, site: usize, count: usize) -> Result<(), String> {
-        let summary = self.in_calm(|world| world.status(site))?;
+    pub fn check(&mut self, deployment: usize, count: usize) -> Result<(), String> {
+        let summary = self.in_calm(|world| world.status(deployment))?;
         let all = self.archive(None).timelines().map_err(|why| why.what)?;
-        let record = self.sites[site].cluster.lock().record.clone();
+        let record = self.deployments[deployment].cluster.lock().record.clone();
         let inside = summary.spans.iter().flat_map(|it| it.from_revision..=it.to_revision);
         let inside: Vec<_> = inside.collect();
         let mut chosen: BTreeSet<_> =
@@ -58,15 +58,16 @@ impl World {
     }
 
     /// Returns the status, after the members have had the chance to notice all damage.
-    fn status(&mut self, site: usize) -> Result<Summary, String> {
-        self.catch_up(site)?;
-        let leader = self.leader(site);
-        let outcome = self.verify(site, leader, self.has_unseen_damage);
+    fn status(&mut self, deployment: usize) -> Result<Summary, String> {
+        self.catch_up(deployment)?;
+        let leader = self.leader(deployment);
+        let outcome = self.verify(deployment, leader, self.has_unseen_damage);
         if let Some(Err(why)) = outcome.as_ref().filter(|_| !self.has_unseen_damage) {
             return Err(format!("the verification fails without damage: {why}"));
         }
         // The status from before the next base must be true as well.
-        let writer = self.sites[site].writers[leader].as_mut().expect("it has caught up");
+        let writer =
+            self.deployments[deployment].writers[leader].as_mut().expect("it has caught up");
         writer.survey(true).map_err(|why| why.what)?;
         let summary = writer.timeline().expect("it has caught up").summary();
         let has_passed = summary.last_check.is_some_and(|check| check.passed);
@@ -132,17 +133,21 @@ impl World {
     }
 
     /// Lets seven hours pass, and checks that a write is then followed by a base.
-    pub fn check_next_base(&mut self, site: usize) -> Result<(), String> {
-        self.catch_up(site)?;
+    pub fn check_next_base(&mut self, deployment: usize) -> Result<(), String> {
+        self.catch_up(deployment)?;
         let now = self.truth.fetch_add(7 * HOUR, Ordering::Relaxed) + 7 * HOUR;
-        self.sites[site].cluster.lock().put();
-        self.catch_up(site)?;
+        self.deployments[deployment].cluster.lock().put();
+        self.catch_up(deployment)?;
         let is_own =
-            |name: &str| self.owners.get(&name[..name.find('/').unwrap_or(0)]) == Some(&site);
+            |name: &str| self.owners.get(&name[..name.find('/').unwrap_or(0)]) == Some(&deployment);
         let contents = self.contents.lock();
         let mut new = contents.objects.iter().filter(|(_, (_, began))| *began >= now);
         let has_base = new.any(|(name, _)| name.contains("/state-") && is_own(name));
-        if has_base { Ok(()) } else { Err(format!("site {site} gets no base after seven hours")) }
+        if has_base {
+            Ok(())
+        } else {
+            Err(format!("deployment {deployment} gets no base after seven hours"))
+        }
     }
 
     /// Checks that a restore takes no timeline by default while another cluster is known to run.
@@ -156,9 +161,10 @@ impl World {
         };
         let (owner, number) =
             (self.owners[&*chosen.name], self.owners.keys().position(|it| **it == *chosen.name));
-        let ran_on =
-            |(at, site): (usize, &Site)| at != owner && Some(site.has_seen) > number && site.runs;
-        if self.sites.iter().enumerate().any(ran_on) {
+        let ran_on = |(at, deployment): (usize, &Deployment)| {
+            at != owner && Some(deployment.has_seen) > number && deployment.runs
+        };
+        if self.deployments.iter().enumerate().any(ran_on) {
             return Err(format!("a restore takes {}, although another cluster runs", chosen.name));
         }
         if owner > 0 {

@@ -26,7 +26,7 @@ const MONTH: i64 = 720 * HOUR;
 const STEPS: usize = 120;
 
 /// A cluster, and the writer of each member.
-pub struct Site {
+pub struct Deployment {
     /// The members.
     pub cluster: Arc<Mutex<Cluster>>,
     /// Their writers, from the first turn of each process on.
@@ -46,8 +46,8 @@ pub struct World {
     /// The bucket.
     pub contents: Arc<Mutex<Contents>>,
     /// The clusters in the order of their beginning.
-    pub sites: Vec<Site>,
-    /// The site that has written each timeline.
+    pub deployments: Vec<Deployment>,
+    /// The deployment that has written each timeline.
     pub owners: BTreeMap<String, usize>,
     /// Whether an object was lost or changed, which no member may know yet.
     pub has_unseen_damage: bool,
@@ -72,7 +72,7 @@ pub fn run(seed: u64) -> (Vec<String>, Result<Sum, String>) {
         rng,
         truth,
         contents: Arc::new(Mutex::new(contents)),
-        sites: Vec::new(),
+        deployments: Vec::new(),
         owners: BTreeMap::new(),
         has_unseen_damage: false,
         had_wrong_clock: false,
@@ -89,37 +89,42 @@ impl World {
     fn live(&mut self) -> Result<(), String> {
         // Each kind of accident is absent from a third of the seeds.
         let kinds: Vec<_> = (0..20).filter(|kind| *kind < 12 || self.rng.chance(667)).collect();
-        self.add_site(None);
-        (0..3).for_each(|_| self.sites[0].cluster.lock().put());
+        self.deploy(None);
+        (0..3).for_each(|_| self.deployments[0].cluster.lock().put());
         self.catch_up(0)?;
         for _ in 0..STEPS {
-            let running: Vec<_> = (0..self.sites.len()).filter(|it| self.sites[*it].runs).collect();
-            let (site, member) =
+            let running: Vec<_> =
+                (0..self.deployments.len()).filter(|it| self.deployments[*it].runs).collect();
+            let (deployment, member) =
                 (running[self.rng.place(running.len())], self.rng.place(self.size));
             let kind = kinds[self.rng.place(kinds.len())];
             self.pass(20_000);
-            self.trace.push(format!("{}: site {site}, member {member}, kind {kind}", self.now()));
-            self.happen(kind, site, member)?;
+            self.trace.push(format!(
+                "{}: deployment {deployment}, member {member}, kind {kind}",
+                self.now()
+            ));
+            self.happen(kind, deployment, member)?;
         }
-        let running: Vec<_> = (0..self.sites.len()).filter(|it| self.sites[*it].runs).collect();
-        for site in running {
-            self.catch_up(site)?;
-            self.check(site, usize::MAX)?;
+        let running: Vec<_> =
+            (0..self.deployments.len()).filter(|it| self.deployments[*it].runs).collect();
+        for deployment in running {
+            self.catch_up(deployment)?;
+            self.check(deployment, usize::MAX)?;
         }
         self.check_default()
     }
 
-    fn happen(&mut self, kind: usize, site: usize, member: usize) -> Result<(), String> {
-        let cluster = Arc::clone(&self.sites[site].cluster);
+    fn happen(&mut self, kind: usize, deployment: usize, member: usize) -> Result<(), String> {
+        let cluster = Arc::clone(&self.deployments[deployment].cluster);
         match kind {
             0..=5 => cluster.lock().write(),
-            6..=9 => _ = self.turn(site, false)?,
-            10 => self.check_next_base(site)?,
-            11 if self.rng.chance(400) => self.check(site, 4)?,
-            11 => _ = self.verify(site, member, false),
+            6..=9 => _ = self.turn(deployment, false)?,
+            10 => self.check_next_base(deployment)?,
+            11 if self.rng.chance(400) => self.check(deployment, 4)?,
+            11 => _ = self.verify(deployment, member, false),
             12 => cluster.lock().transfer(member),
             13 if self.rng.chance(500) => {
-                self.sites[site].writers[member] = None;
+                self.deployments[deployment].writers[member] = None;
                 cluster.lock().restart(member);
             }
             14 => {
@@ -132,7 +137,7 @@ impl World {
             }
             15 => self.contents.lock().refusals = Some([0, 0, 100, 1000][self.rng.place(4)]),
             16 if self.rng.chance(300) => self.damage(),
-            17 if self.sites.len() < 3 && self.rng.chance(200) => self.restore(site)?,
+            17 if self.deployments.len() < 3 && self.rng.chance(200) => self.restore(deployment)?,
             18 if self.rng.chance(200) => self.start_stranger()?,
             19 => self.check_default()?,
             _ => {}
@@ -166,37 +171,44 @@ impl World {
         let mut archive = Archive::open(&settings, <_>::default()).expect("it needs no key");
         let (contents, truth) = (Arc::clone(&self.contents), Arc::clone(&self.truth));
         let host: Arc<dyn Host> = match on {
-            Some((site, member)) => self.sites[site].cluster.lock().machines[member].clone(),
+            Some((deployment, member)) => {
+                self.deployments[deployment].cluster.lock().machines[member].clone()
+            }
             None => Arc::new(Machine { truth: Arc::clone(&truth), offset: AtomicI64::new(0) }),
         };
-        let cluster = on.map(|(site, _)| Arc::clone(&self.sites[site].cluster));
+        let cluster = on.map(|(deployment, _)| Arc::clone(&self.deployments[deployment].cluster));
         archive.settings.location = Location::Bucket { name: "b".into(), prefix: String::new() };
         (archive.storage, archive.host) = (Arc::new(Bucket { contents, truth, cluster }), host);
         archive
     }
 
-    fn add_site(&mut self, from: Option<&std::fs::File>) -> usize {
+    fn deploy(&mut self, from: Option<&std::fs::File>) -> usize {
         let cluster = Cluster::new(self.size, &self.truth, from, self.rng.fork());
         let (cluster, writers) = (Arc::new(Mutex::new(cluster)), (0..self.size).map(|_| None));
-        self.sites.push(Site { cluster, writers: writers.collect(), runs: true, has_seen: 0 });
-        self.sites.len() - 1
+        self.deployments.push(Deployment {
+            cluster,
+            writers: writers.collect(),
+            runs: true,
+            has_seen: 0,
+        });
+        self.deployments.len() - 1
     }
 
     /// The member whose status counts.
-    pub fn leader(&self, site: usize) -> usize {
-        self.sites[site].cluster.lock().leader().expect("the cluster has settled")
+    pub fn leader(&self, deployment: usize) -> usize {
+        self.deployments[deployment].cluster.lock().leader().expect("the cluster has settled")
     }
 
-    /// Lets the members of a site take a turn, the leader last, and returns the leader's outcome.
-    pub fn turn(&mut self, site: usize, lists: bool) -> Result<Result<(), Error>, String> {
-        let (leader, mut outcome) = (self.leader(site), Ok(()));
+    /// Gives each member of a deployment a turn, the leader last, and returns the leader's outcome.
+    pub fn turn(&mut self, deployment: usize, lists: bool) -> Result<Result<(), Error>, String> {
+        let (leader, mut outcome) = (self.leader(deployment), Ok(()));
         for member in (0..self.size).filter(|it| *it != leader).chain([leader]) {
             let (archive, replica) = (
-                self.archive(Some((site, member))),
-                self.sites[site].cluster.lock().replica(member),
+                self.archive(Some((deployment, member))),
+                self.deployments[deployment].cluster.lock().replica(member),
             );
             let new = || Writer::new(archive, replica, &World::scratch().directory, None, false);
-            let writer = self.sites[site].writers[member].get_or_insert_with(new);
+            let writer = self.deployments[deployment].writers[member].get_or_insert_with(new);
             if member != leader && !self.all_write {
                 writer.resign();
                 continue;
@@ -205,8 +217,9 @@ impl World {
             self.trace.push(format!("  turn of {member}: {outcome:?}"));
             self.contents.lock().early.clone().map_or(Ok(()), Err)?;
             let name = writer.timeline().map(|it| it.name.to_string());
-            if name.is_some_and(|name| *self.owners.entry(name).or_insert(site) != site) {
-                return Err(format!("site {site} writes to the timeline of another"));
+            if name.is_some_and(|name| *self.owners.entry(name).or_insert(deployment) != deployment)
+            {
+                return Err(format!("deployment {deployment} writes to the timeline of another"));
             }
         }
         Ok(outcome)
@@ -221,35 +234,41 @@ impl World {
     }
 
     /// Takes turns until the newest state can be restored.
-    pub fn catch_up(&mut self, site: usize) -> Result<(), String> {
+    pub fn catch_up(&mut self, deployment: usize) -> Result<(), String> {
         self.in_calm(|world| {
             for round in 0..8 {
-                let outcome = world.turn(site, true)?;
-                let writer = world.sites[site].writers[world.leader(site)].as_ref();
+                let outcome = world.turn(deployment, true)?;
+                let writer =
+                    world.deployments[deployment].writers[world.leader(deployment)].as_ref();
                 let is_done = writer.is_some_and(|it| it.is_whole() && !it.is_writing_base());
                 if round > 0 && outcome.is_ok() && is_done {
-                    world.sites[site].has_seen = world.owners.len();
+                    world.deployments[deployment].has_seen = world.owners.len();
                     return Ok(());
                 }
                 // A base may wait for its turn.
                 world.truth.fetch_add(if round > 2 { HOUR } else { 5000 }, Ordering::Relaxed);
             }
-            Err(format!("the archive of site {site} does not recover"))
+            Err(format!("the archive of deployment {deployment} does not recover"))
         })
     }
 
     /// Has a member verify the archive.
-    pub fn verify(&mut self, site: usize, member: usize, all: bool) -> Option<Result<(), Error>> {
-        let reader = self.sites[site].cluster.lock().replica(member).reader().clone();
+    pub fn verify(
+        &mut self,
+        deployment: usize,
+        member: usize,
+        all: bool,
+    ) -> Option<Result<(), Error>> {
+        let reader = self.deployments[deployment].cluster.lock().replica(member).reader().clone();
         let before = reader.cut();
-        self.turn(site, false).ok()?.ok()?;
-        let writer = self.sites[site].writers[self.leader(site)].as_ref()?;
+        self.turn(deployment, false).ok()?.ok()?;
+        let writer = self.deployments[deployment].writers[self.leader(deployment)].as_ref()?;
         let summary =
             writer.timeline().filter(|_| writer.is_whole() || !writer.is_writing_base())?;
         let summary = summary.summary();
         let (timeline, revision) = (&*summary.timeline, summary.revision);
         let expected = ExpectedState { reader: &reader, before: &before, timeline, revision };
-        let archive = self.archive(Some((site, member)));
+        let archive = self.archive(Some((deployment, member)));
         let outcome = verify::against(&archive, &expected, &World::scratch(), all).map(drop);
         self.trace.push(format!("  verification: {outcome:?}"));
         Some(outcome)
@@ -272,12 +291,12 @@ impl World {
         self.has_unseen_damage = true;
     }
 
-    /// Restores the timeline of a site to a new cluster: for a trial, or because it is lost.
-    fn restore(&mut self, site: usize) -> Result<(), String> {
+    /// Restores the timeline of a deployment to a new cluster: for a trial, or because it is lost.
+    fn restore(&mut self, deployment: usize) -> Result<(), String> {
         let archive = self.archive(None);
         let all = archive.timelines().map_err(|why| why.what)?;
         let timeline =
-            self.owners.iter().rfind(|(_, owner)| **owner == site).map(|it| it.0.clone());
+            self.owners.iter().rfind(|(_, owner)| **owner == deployment).map(|it| it.0.clone());
         let mut file = tempfile::tempfile().expect("there is a temporary directory");
         let point = RestoreTarget { moment: None, timeline }.find(&archive, &all);
         let scratch = World::scratch();
@@ -285,8 +304,8 @@ impl World {
             .and_then(|it| kat_archive::restore(&archive, &all, it, &scratch, &mut file))
             .is_ok()
         {
-            self.sites[site].runs = self.rng.chance(500);
-            self.add_site(Some(&file));
+            self.deployments[deployment].runs = self.rng.chance(500);
+            self.deploy(Some(&file));
             self.count("restores");
         }
         Ok(())
@@ -294,11 +313,11 @@ impl World {
 
     /// Starts an empty cluster that could not look at the archive.
     fn start_stranger(&mut self) -> Result<(), String> {
-        let site = self.add_site(None);
-        self.sites[site].cluster.lock().put();
+        let deployment = self.deploy(None);
+        self.deployments[deployment].cluster.lock().put();
         let before = self.contents.lock().objects.clone();
-        let outcome = self.in_calm(|world| world.turn(site, true))?;
-        self.sites.pop();
+        let outcome = self.in_calm(|world| world.turn(deployment, true))?;
+        self.deployments.pop();
         let is_refused = outcome.is_err_and(|why| why.fault == Fault::Unsafe);
         if !is_refused || self.contents.lock().objects != before {
             return Err("an empty cluster writes to the archive of another".to_owned());

@@ -15,7 +15,7 @@ use kat_proto::ids::{LogIndex, MemberId, Term};
 use kat_upkeep::{Host as _, MemberPath};
 
 use super::World;
-use super::repairs::Site;
+use super::repairs::Instance;
 use crate::upkeep::row::{self, RIGHT, WRONG};
 use crate::upkeep::{Machine, Process, Room, Stage};
 use crate::volume::Volume;
@@ -103,7 +103,7 @@ impl World {
             let accident = ACCIDENTS[self.rng.place(ACCIDENTS.len())];
             if self.try_accident(at, accident).is_some() {
                 let (id, room) =
-                    (self.members[at].id(), self.repairs.sites[at].machine.state().room);
+                    (self.members[at].id(), self.repairs.instances[at].machine.state().room);
                 self.record.trace.note(self.now, || format!("{id} has {accident:?} with {room:?}"));
                 self.repairs.count(&format!("{accident:?}"));
             }
@@ -115,10 +115,10 @@ impl World {
                 self.repairs.cases.remove(&at);
             }
         }
-        for site in
-            self.repairs.sites.iter().filter(|_| !has_faults && self.repairs.cases.len() < 2)
+        for instance in
+            self.repairs.instances.iter().filter(|_| !has_faults && self.repairs.cases.len() < 2)
         {
-            site.machine.state().hangs_until = Duration::ZERO;
+            instance.machine.state().hangs_until = Duration::ZERO;
         }
         self.step_stranger()
     }
@@ -130,7 +130,7 @@ impl World {
 
     /// Tells whether a machine has a store with the right contents.
     pub(super) fn has_right_store(&self, at: usize) -> bool {
-        let Some(volume) = self.repairs.sites[at].machine.volume() else { return false };
+        let Some(volume) = self.repairs.instances[at].machine.volume() else { return false };
         let is_hit =
             |case: &Case| case.accident.hits_log() || volume.generation() == Some(case.before.1);
         let store = volume.generation().and_then(|generation| volume.store(generation));
@@ -139,15 +139,15 @@ impl World {
     }
 
     fn try_accident(&mut self, at: usize, accident: Accident) -> Option<()> {
-        let (id, site) = (self.members[at].id(), &self.repairs.sites[at]);
+        let (id, instance) = (self.members[at].id(), &self.repairs.instances[at]);
         let rooms = [Room::OneStore, Room::Full, Room::ReadOnly];
         let room = rooms.get(self.rng.place(10)).copied().unwrap_or(Room::Plenty);
-        let (machine, replica) = (site.machine.clone(), self.members[at].replica());
+        let (machine, replica) = (instance.machine.clone(), self.members[at].replica());
         replica.map(|it| {
             it.submit(&Caller::default(), Request::Txn(requests::swap(row::KEY, None, RIGHT)))
         });
         match accident {
-            Accident::Greedy => site.process.as_ref()?.overload(),
+            Accident::Greedy => instance.process.as_ref()?.overload(),
             Accident::EarlierCluster => {
                 self.start_stranger(at, self.earlier_member(), BTreeMap::new());
             }
@@ -176,7 +176,7 @@ impl World {
     }
 
     fn try_damage(&mut self, at: usize, accident: Accident) -> Option<()> {
-        let (id, machine) = (self.members[at].id(), self.repairs.sites[at].machine.clone());
+        let (id, machine) = (self.members[at].id(), self.repairs.instances[at].machine.clone());
         let (volume, generation) =
             (machine.volume()?, self.members[at].replica()?.store_generation());
         (!accident.hits_log() || self.may_lose_log()).then_some(())?;
@@ -221,7 +221,7 @@ impl World {
             return;
         }
         let is_late = backup.due + INTERVAL_MAX < self.now;
-        if self.repairs.sites[at].process.is_some() {
+        if self.repairs.instances[at].process.is_some() {
             self.crash(at);
         }
         self.fates[at].restarts = Some(self.now + INTERVAL_MAX / 10);
@@ -235,7 +235,7 @@ impl World {
         let is_safe = self.places().into_iter().all(has_all);
         let case = self.repairs.cases.get_mut(&at).expect("it has a backup");
         if let Some(backup) = case.backup.take_if(|_| is_safe || is_late).filter(|_| is_safe) {
-            let mut state = self.repairs.sites[at].machine.state();
+            let mut state = self.repairs.instances[at].machine.state();
             (state.volume, state.files, case.last) = (Some(backup.volume), backup.files, last);
             drop(state);
             self.repairs.count("backup put back");
@@ -250,7 +250,7 @@ impl World {
             _ => replica.store_generation() != case.before.1,
         };
         // Recorded damage of the log makes the next start replace the member.
-        let is_pending = self.repairs.sites[at].machine.exists(MemberPath::Pending);
+        let is_pending = self.repairs.instances[at].machine.exists(MemberPath::Pending);
         is_renewed && !(is_pending && case.accident.hits_log())
     }
 
@@ -279,10 +279,10 @@ impl World {
 
     /// Takes back the damage of the members that still run. Their next scrub must notice that.
     pub(super) fn undo_accidents(&mut self) {
-        for (at, site) in self.repairs.sites.iter().enumerate() {
+        for (at, instance) in self.repairs.instances.iter().enumerate() {
             let Some(replica) = self.members[at].replica() else { continue };
             let store = self.members[at].volume().store(replica.store_generation());
-            let had_bad_block = site.machine.state().bad_block.take().is_some();
+            let had_bad_block = instance.machine.state().bad_block.take().is_some();
             if store.is_some_and(|it| row::change(&*it, WRONG, RIGHT)) || had_bad_block {
                 self.repairs.cases.remove(&at);
             }
@@ -308,12 +308,14 @@ impl World {
         let machine = Machine::new(url, clock, volume, self.rng.fork());
         machine.state().files = files;
         let process = Some(self.launch(&machine, at));
-        self.repairs.stranger = Some(Site { machine, process, awake: self.now });
+        self.repairs.stranger = Some(Instance { machine, process, awake: self.now });
     }
 
     /// Runs the process of the stranger. The transport keeps its raft apart from the cluster's.
     fn step_stranger(&mut self) -> Result<(), String> {
-        let Some(Site { machine, process, .. }) = &mut self.repairs.stranger else { return Ok(()) };
+        let Some(Instance { machine, process, .. }) = &mut self.repairs.stranger else {
+            return Ok(());
+        };
         for stage in process.as_mut().and_then(Process::step).unwrap_or_default() {
             match stage {
                 Stage::Opened(it) => {
@@ -323,8 +325,9 @@ impl World {
             }
         }
         if let Some(process) = process.as_ref().filter(|_| self.rng.chance(20)) {
-            process
-                .call(self.repairs.sites[self.rng.place(self.members.len())].machine.url.clone());
+            process.call(
+                self.repairs.instances[self.rng.place(self.members.len())].machine.url.clone(),
+            );
         }
         let action = machine.state().actions.pop();
         action.map_or(Ok(()), |it| Err(format!("a copy on another host has got so far: {it:?}")))

@@ -35,9 +35,9 @@ const OPERATE_AFTER: Duration = Duration::from_secs(40);
 #[derive(Default)]
 pub(super) struct Repairs {
     /// The machines of the members, by their places.
-    pub(super) sites: Vec<Site>,
+    pub(super) instances: Vec<Instance>,
     /// A copy of a member, or a member of an earlier cluster.
-    pub(super) stranger: Option<Site>,
+    pub(super) stranger: Option<Instance>,
     pub(super) switch: Arc<Switch>,
     /// The accidents that are not repaired, by the place of the member.
     pub(super) cases: BTreeMap<usize, Case>,
@@ -50,7 +50,7 @@ pub(super) struct Repairs {
 }
 
 /// A machine and its process.
-pub(super) struct Site {
+pub(super) struct Instance {
     pub(super) machine: Arc<Machine>,
     pub(super) process: Option<Process>,
     /// The last time at which the process was not paused.
@@ -64,12 +64,12 @@ impl Repairs {
 
     /// Describes the repairs, for a failed run.
     pub(super) fn describe(&self) -> String {
-        let line = |(at, site): (usize, &Site)| {
+        let line = |(at, instance): (usize, &Instance)| {
             let accident = self.cases.get(&at).map(|case| case.accident);
-            let process = site.process.as_ref().map(Process::describe).unwrap_or_default();
+            let process = instance.process.as_ref().map(Process::describe).unwrap_or_default();
             format!("\n    place {at}: {accident:?} {process}")
         };
-        self.sites.iter().enumerate().map(line).collect()
+        self.instances.iter().enumerate().map(line).collect()
     }
 }
 
@@ -83,7 +83,7 @@ impl World {
             if self.plan.has_small_disks {
                 machine.state().room = Room::OneStore;
             }
-            self.repairs.sites.push(Site { machine, process: None, awake: self.now });
+            self.repairs.instances.push(Instance { machine, process: None, awake: self.now });
             self.start(at);
         }
     }
@@ -115,22 +115,26 @@ impl World {
         self.step_accidents()?;
         if self.repairs.is_reckless && !self.repairs.cases.is_empty() {
             for at in self.places().into_iter().filter(|at| !self.repairs.cases.contains_key(at)) {
-                self.repairs.sites[at].machine.set_aside(Files::Member, 0).ok();
+                self.repairs.instances[at].machine.set_aside(Files::Member, 0).ok();
             }
             self.places().into_iter().try_for_each(|at| self.check_actions(at))?;
         }
-        for at in 0..self.repairs.sites.len() {
+        for at in 0..self.repairs.instances.len() {
             if !self.members[at].is_paused(self.now) {
                 self.step_process(at)?;
                 self.check_actions(at)?;
-                self.repairs.sites[at].awake = self.now;
+                self.repairs.instances[at].awake = self.now;
             }
         }
         if self.repairs.next_scrub <= self.now && !self.is_repaired() {
             // No store is a source while it is compared, so scrubs without a pause hold up repairs.
             let pause = if self.now < self.plan.trouble { Duration::ZERO } else { 2 * SCRUB_EVERY };
             self.repairs.next_scrub = self.now + pause + self.rng.time(SCRUB_EVERY);
-            self.repairs.sites.iter().flat_map(|it| &it.process).for_each(Process::request_scrub);
+            self.repairs
+                .instances
+                .iter()
+                .flat_map(|it| &it.process)
+                .for_each(Process::request_scrub);
         }
         if self.plan.trouble.max(self.repairs.next_operation) + OPERATE_AFTER <= self.now {
             self.repairs.next_operation = self.now;
@@ -142,7 +146,7 @@ impl World {
 
     fn step_process(&mut self, at: usize) -> Result<(), String> {
         let has_faults = self.now < self.plan.trouble && self.repairs.cases.contains_key(&at);
-        let Site { machine, process, awake } = &mut self.repairs.sites[at];
+        let Instance { machine, process, awake } = &mut self.repairs.instances[at];
         machine.state().has_faults = has_faults;
         let Some(stages) = process.as_mut().and_then(Process::step) else { return Ok(()) };
         let (machine, awake) = (machine.clone(), *awake);
@@ -190,7 +194,7 @@ impl World {
     }
 
     fn check_actions(&mut self, at: usize) -> Result<(), String> {
-        let actions = std::mem::take(&mut self.repairs.sites[at].machine.state().actions);
+        let actions = std::mem::take(&mut self.repairs.instances[at].machine.state().actions);
         for action in actions {
             let id = self.members[at].id();
             self.record.trace.note(self.now, || format!("{id} acts: {action:?}"));
@@ -207,7 +211,7 @@ impl World {
                     self.repairs.count("replaced");
                 }
                 Action::Fetched(url)
-                    if self.repairs.sites.iter().all(|it| it.machine.url != url) =>
+                    if self.repairs.instances.iter().all(|it| it.machine.url != url) =>
                 {
                     return Err(format!("{id} has fetched the store of an earlier cluster"));
                 }
@@ -221,7 +225,7 @@ impl World {
 
     /// Returns the store of a leader for a snapshot, unless the leader withholds it.
     pub(super) fn export(&self, at: usize, replica: &Replica, to: MemberId) -> Option<Vec<u8>> {
-        let Site { machine, process, .. } = &self.repairs.sites[at];
+        let Instance { machine, process, .. } = &self.repairs.instances[at];
         let stream = machine.export(replica);
         process.iter().filter(|_| stream.is_none()).for_each(|process| process.on_withheld(to));
         stream
@@ -230,9 +234,10 @@ impl World {
     /// Does what the transport does if a snapshot fits only in place of an intact store. Returns
     /// whether that is the case.
     pub(super) fn refuse_snapshot(&self, at: usize) -> bool {
-        let site = self.repairs.sites.get(at).filter(|_| !self.repairs.cases.contains_key(&at));
-        let site = site.filter(|site| site.machine.state().room == Room::OneStore);
-        let process = self.members[at].replica().and(site.and_then(|it| it.process.as_ref()));
+        let instance =
+            self.repairs.instances.get(at).filter(|_| !self.repairs.cases.contains_key(&at));
+        let instance = instance.filter(|instance| instance.machine.state().room == Room::OneStore);
+        let process = self.members[at].replica().and(instance.and_then(|it| it.process.as_ref()));
         process.inspect(|process| process.repairer().report_stale()).is_some()
     }
 
@@ -243,7 +248,7 @@ impl World {
         if panic.cause != Cause::EntriesLost || !is_expected {
             return Err(format!("{} panics: {}", self.members[at].id(), panic.text));
         }
-        self.repairs.sites[at].process.as_ref().expect("it has run").repairer().on_panic(panic);
+        self.repairs.instances[at].process.as_ref().expect("it has run").repairer().on_panic(panic);
         self.restart(at);
         Ok(())
     }
@@ -256,9 +261,9 @@ impl World {
 
     /// Ends the process of a machine whose power goes.
     pub(super) fn kill(&mut self, at: usize) {
-        let Some(site) = self.repairs.sites.get_mut(at) else { return };
-        site.process = None;
-        let mut state = site.machine.state();
+        let Some(instance) = self.repairs.instances.get_mut(at) else { return };
+        instance.process = None;
+        let mut state = instance.machine.state();
         (state.is_off, state.hangs_until) = (false, Duration::ZERO);
         match self.members[at].replica() {
             Some(replica) => self.record.harm.on_crash(replica.identity().member, self.now),
@@ -269,14 +274,14 @@ impl World {
     /// Ends the faults of the machines. Among five members, one closed member keeps hanging until
     /// the other damaged one is repaired: it must not hold the turn for ever.
     pub(super) fn heal_machines(&mut self) {
-        let Repairs { sites, cases, switch, stranger, .. } = &mut self.repairs;
+        let Repairs { instances, cases, switch, stranger, .. } = &mut self.repairs;
         switch.cut.lock().clear();
         *stranger = None;
-        let mut may_hang = sites.len() == 5 && cases.len() == 2;
-        for (site, member) in sites.iter().zip(&self.members) {
-            let mut state = site.machine.state();
+        let mut may_hang = instances.len() == 5 && cases.len() == 2;
+        for (instance, member) in instances.iter().zip(&self.members) {
+            let mut state = instance.machine.state();
             let is_stuck =
-                site.machine.clock.now() < state.hangs_until && member.replica().is_none();
+                instance.machine.clock.now() < state.hangs_until && member.replica().is_none();
             let hangs = is_stuck && std::mem::take(&mut may_hang);
             state.hangs_until = if hangs { Duration::MAX } else { Duration::ZERO };
             state.room = Room::Plenty;
@@ -296,7 +301,7 @@ impl World {
             return Ok(());
         }
         for at in self.places() {
-            let machine = &self.repairs.sites[at].machine;
+            let machine = &self.repairs.instances[at].machine;
             let doubt = self.members[at].replica().and_then(Replica::doubt);
             if doubt == Some(Doubt::Disputed) && self.has_right_store(at) {
                 if self.plan.members / 2 < sources {
@@ -323,7 +328,7 @@ impl World {
             return self.has_declared_size();
         }
         let is_sound = |at: usize| self.members[at].replica().is_some_and(|it| !it.is_suspect());
-        self.repairs.cases.is_empty() && (0..self.repairs.sites.len()).all(is_sound)
+        self.repairs.cases.is_empty() && (0..self.repairs.instances.len()).all(is_sound)
     }
 
     /// Checks that the cluster has as many voters as at its beginning, and no other member.

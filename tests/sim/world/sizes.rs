@@ -13,7 +13,7 @@ use kat_upkeep::{Host as _, KubernetesError, MemberPath};
 use parking_lot::Mutex;
 
 use super::World;
-use super::repairs::Site;
+use super::repairs::Instance;
 use crate::upkeep::{Action, Machine, Objects, Process, Stage, pod_url, statefulset};
 
 /// The outcome of a run in which a voter lost its volume while a change made it one of two.
@@ -60,7 +60,7 @@ impl World {
             let (member, rng) = (&self.members[at], self.rng.fork());
             let machine = Machine::new(pod_url(at), member.clock(), member.volume().clone(), rng);
             machine.state().volume = None;
-            self.repairs.sites.push(Site { machine, process: None, awake: self.now });
+            self.repairs.instances.push(Instance { machine, process: None, awake: self.now });
             self.pods.phases.push(Phase::Absent);
         }
         self.pods.declared = [1, 3, 3, 5][self.rng.place(4)];
@@ -70,7 +70,7 @@ impl World {
     /// Starts the container of a pod, unless the pod is ending or gone.
     pub(super) fn launch_pod(&mut self, at: usize) {
         let is_running = matches!(self.pods.phases[at], Phase::Running | Phase::Deleted(_));
-        let Site { machine, process, .. } = &mut self.repairs.sites[at];
+        let Instance { machine, process, .. } = &mut self.repairs.instances[at];
         if !is_running || process.is_some() {
             return;
         }
@@ -184,7 +184,7 @@ impl World {
         self.crash(at);
         self.pods.phases[at] = Phase::Absent;
         self.pods.objects.lock().claims.remove(&at);
-        let mut state = self.repairs.sites[at].machine.state();
+        let mut state = self.repairs.instances[at].machine.state();
         state.files.clear();
         if state.volume.take().is_some() {
             drop(state);
@@ -195,7 +195,7 @@ impl World {
 
     /// Does what the controller and the kubelet do.
     fn step_phase(&mut self, at: usize, is_wanted: bool, has_faults: bool) {
-        let (now, runs) = (self.now, self.repairs.sites[at].process.is_some());
+        let (now, runs) = (self.now, self.repairs.instances[at].process.is_some());
         let phase = match self.pods.phases[at] {
             Phase::Absent if is_wanted => {
                 let is_late = has_faults && self.rng.chance(120);
@@ -215,7 +215,7 @@ impl World {
         };
         self.record.trace.note(now, || format!("pod {at} is {phase:?}"));
         self.pods.phases[at] = phase;
-        match (phase, &self.repairs.sites[at].process) {
+        match (phase, &self.repairs.instances[at].process) {
             (Phase::Running, _) => {
                 self.pods.objects.lock().claims.insert(at);
                 self.launch_pod(at);
@@ -229,7 +229,7 @@ impl World {
     }
 
     fn step_pod(&mut self, at: usize, has_faults: bool) -> Result<(), String> {
-        let Site { machine, process, .. } = &mut self.repairs.sites[at];
+        let Instance { machine, process, .. } = &mut self.repairs.instances[at];
         let Some(stages) = process.as_mut().and_then(Process::step) else { return Ok(()) };
         let machine = machine.clone();
         machine.state().has_faults = has_faults && self.plan.crash_after_vote > 0;
@@ -281,7 +281,7 @@ impl World {
 
     /// Scales as a pod advises, and back to the declared size once the members have followed.
     fn follow_advice(&mut self, size: usize) {
-        let processes = self.repairs.sites.iter().flat_map(|site| &site.process);
+        let processes = self.repairs.instances.iter().flat_map(|instance| &instance.process);
         let hints = processes.filter_map(Process::wait).map(|wait| wait.hint);
         let advised = hints.filter_map(|it| it.split_once("--replicas ")?.1[..1].parse().ok());
         match advised.max().filter(|advised| size < *advised) {
@@ -319,8 +319,10 @@ impl World {
     /// Loses the volumes of all pods below a size, while a pod above it has one. The pods must not
     /// bootstrap, and must name a size that includes that volume.
     pub(super) fn lose_first_volumes(&mut self) -> Result<(), String> {
-        let has_data = |site: &Site| site.machine.exists(MemberPath::Log);
-        let Some(last @ 1..) = self.repairs.sites.iter().rposition(has_data) else { return Ok(()) };
+        let has_data = |instance: &Instance| instance.machine.exists(MemberPath::Log);
+        let Some(last @ 1..) = self.repairs.instances.iter().rposition(has_data) else {
+            return Ok(());
+        };
         let size = 1 + self.rng.place(last);
         for at in self.places() {
             self.crash(at);
@@ -331,7 +333,7 @@ impl World {
         self.scale(size);
         self.repairs.count("first volumes lost");
         self.until("an empty pod names no size", &|world| {
-            let wait = world.repairs.sites[0].process.as_ref().and_then(Process::wait);
+            let wait = world.repairs.instances[0].process.as_ref().and_then(Process::wait);
             wait.is_some_and(|wait| wait.reason.contains("it needs a size of"))
         })
     }

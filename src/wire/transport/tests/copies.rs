@@ -5,7 +5,9 @@ use http::{Method, StatusCode};
 use prost::Message as _;
 use tokio::net::TcpListener;
 
-use super::nodes::{Node, PATIENCE, found, has, join, leader, propose, put, start, stop, until};
+use super::nodes::{
+    PATIENCE, TransportNode, found, has, join, leader, propose, put, start, stop, until,
+};
 use crate::net::client::{Client, request_builder};
 use crate::transport::identity::ProcessIdentity;
 use crate::transport::known::{PeerRecord, verify_member_process};
@@ -19,7 +21,7 @@ use kat_proto::kat::log::{MemberAdd, MemberAttributes, MemberRemove};
 use kat_proto::kat::peer::{Message, MessageType};
 
 /// Why the other members refuse a node.
-async fn refusal(node: &Node) -> Exclusion {
+async fn refusal(node: &TransportNode) -> Exclusion {
     tokio::time::timeout(PATIENCE, node.transport.excluded()).await.unwrap()
 }
 

@@ -1,4 +1,4 @@
-//! [`Node`]: a member that a test starts, stops and starts again.
+//! [`TransportNode`]: a member that a test starts, stops and starts again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +32,7 @@ pub(super) struct Machine {
 }
 
 /// A running member.
-pub(super) struct Node {
+pub(super) struct TransportNode {
     pub(super) replica: Replica,
     pub(super) transport: Transport,
     pub(super) address: String,
@@ -95,20 +95,21 @@ impl Machine {
         self
     }
 
-    pub(super) async fn start(self) -> Node {
+    pub(super) async fn start(self) -> TransportNode {
         let tls = self.tls.as_ref().map(|tls| ClientTls::new(tls).unwrap());
         let transport = Transport::new(TransportOptions { tls, local: None }).unwrap();
         let running = start_in_memory(self.engines.clone(), Arc::new(transport.clone()));
         let replica = running.replica();
         let address = self.address.clone();
         transport.attach(replica.clone());
-        let mut node = Node { replica, transport, address, machine: self, running, serving: None };
+        let mut node =
+            TransportNode { replica, transport, address, machine: self, running, serving: None };
         node.open_port().await;
         node
     }
 }
 
-impl Node {
+impl TransportNode {
     pub(super) fn id(&self) -> MemberId {
         self.replica.identity().member
     }
@@ -153,14 +154,14 @@ impl Node {
     pub(super) async fn stop(mut self) -> Machine {
         self.transport.stop().await;
         self.close_port().await;
-        let Node { machine, running, .. } = self;
+        let TransportNode { machine, running, .. } = self;
         tokio::task::spawn_blocking(|| running.stop()).await.unwrap();
         machine
     }
 }
 
 /// Starts all members.
-pub(super) async fn start(machines: Vec<Machine>) -> Vec<Node> {
+pub(super) async fn start(machines: Vec<Machine>) -> Vec<TransportNode> {
     let mut nodes = Vec::new();
     for machine in machines {
         nodes.push(machine.start().await);
@@ -169,8 +170,8 @@ pub(super) async fn start(machines: Vec<Machine>) -> Vec<Node> {
 }
 
 /// Stops all members.
-pub(super) async fn stop(nodes: Vec<Node>) {
-    futures::future::join_all(nodes.into_iter().map(Node::stop)).await;
+pub(super) async fn stop(nodes: Vec<TransportNode>) {
+    futures::future::join_all(nodes.into_iter().map(TransportNode::stop)).await;
 }
 
 /// Waits until it is so.
@@ -185,7 +186,7 @@ pub(super) async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
 }
 
 /// What a member counts under this name.
-pub(super) fn metric(node: &Node, name: &str) -> f64 {
+pub(super) fn metric(node: &TransportNode, name: &str) -> f64 {
     let families = node.transport.gather_metrics();
     let family = families.iter().filter(|family| family.name() == name);
     let metrics = family.flat_map(MetricFamily::get_metric);
@@ -219,7 +220,7 @@ pub(super) fn has(replica: &Replica, key: &str) -> bool {
 }
 
 /// The place of the raft leader, once there is one that all know.
-pub(super) async fn leader(nodes: &[Node]) -> usize {
+pub(super) async fn leader(nodes: &[TransportNode]) -> usize {
     let mut found = None;
     until("a leader", || {
         found = nodes.iter().position(|node| node.replica.status().is_leader);

@@ -19,7 +19,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::nodes::{
-    Machine, Node, PATIENCE, found, found_with, has, leader, metric, put, start, stop, until,
+    Machine, PATIENCE, TransportNode, found, found_with, has, leader, metric, put, start, stop,
+    until,
 };
 use crate::net::client::{Client, request_builder};
 use crate::net::tls::{Authority, ClientTls, TlsOptions};
@@ -37,7 +38,7 @@ use kat_proto::kat::peer::{Entry, Message, MessageType, Snapshot};
 /// Sends a request to a route of a member as this member of this cluster, and returns the
 /// status and the text.
 async fn ask(
-    node: &Node,
+    node: &TransportNode,
     method: Method,
     path: &str,
     (cluster, from): (ClusterId, u64),
@@ -55,7 +56,7 @@ async fn ask(
 }
 
 /// Posts a message to a member with these headers, and returns the status and the text.
-async fn send(node: &Node, headers: HeaderMap, message: Vec<u8>) -> (StatusCode, String) {
+async fn send(node: &TransportNode, headers: HeaderMap, message: Vec<u8>) -> (StatusCode, String) {
     let mut head = request_builder(Method::POST);
     head.headers_mut().unwrap().extend(headers);
     let url = format!("http://{}", node.address);
@@ -66,7 +67,7 @@ async fn send(node: &Node, headers: HeaderMap, message: Vec<u8>) -> (StatusCode,
 }
 
 /// The headers of a member with this URL, which do not say that it runs kat.
-fn unnamed(to: &Node, from: u64, url: &str) -> HeaderMap {
+fn unnamed(to: &TransportNode, from: u64, url: &str) -> HeaderMap {
     let cluster = to.replica.identity().cluster;
     let mut headers = identity::identity_headers(cluster, MemberId(from), &[url.to_owned()]);
     headers.remove(crate::net::version::KAT_VERSION_HEADER);
@@ -394,7 +395,7 @@ async fn a_removed_member_is_told_so() {
 }
 
 /// Sends the head of a request as a member, and nothing more.
-async fn open_request(node: &Node, from: u64, line: &str) -> TcpStream {
+async fn open_request(node: &TransportNode, from: u64, line: &str) -> TcpStream {
     let mut stream = TcpStream::connect(&node.address).await.unwrap();
     let cluster = node.replica.identity().cluster;
     let mut request = format!("{line}\r\nHost: a\r\n");

@@ -1,4 +1,4 @@
-//! [`Site`]: a member in memory, and a writer that takes a turn when the test says so.
+//! [`Fixture`]: a member in memory, and a writer that takes a turn when the test says so.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -28,7 +28,7 @@ use kat_proto::ids::MemberId;
 /// The value and the lease of each key.
 pub(super) type Keys = BTreeMap<Vec<u8>, (Vec<u8>, i64)>;
 
-pub(super) struct Site {
+pub(super) struct Fixture {
     pub(super) writer: Writer,
     pub(super) archive: Archive,
     pub(super) replica: Replica,
@@ -46,7 +46,7 @@ pub(super) struct Snapshot {
     pub(super) users: Vec<String>,
 }
 
-impl Drop for Site {
+impl Drop for Fixture {
     fn drop(&mut self) {
         self.running.take().into_iter().for_each(RunningMember::stop);
     }
@@ -60,25 +60,25 @@ pub(super) fn instant() -> i64 {
     time
 }
 
-impl Site {
+impl Fixture {
     /// A new member, whose encrypted archive has its first base.
-    pub(super) fn new() -> Site {
+    pub(super) fn new() -> Fixture {
         let folder = Arc::new(tempfile::tempdir().unwrap());
         std::fs::write(folder.path().join("key"), new_key().unwrap()).unwrap();
-        let mut site = Site::with(&folder);
-        site.turn();
-        site
+        let mut fixture = Fixture::with(&folder);
+        fixture.turn();
+        fixture
     }
 
     /// A new member with the same ids, for the archive of a folder.
-    pub(super) fn with(folder: &Arc<TempDir>) -> Site {
+    pub(super) fn with(folder: &Arc<TempDir>) -> Fixture {
         let member =
             pb::Member { id: 1, peer_ur_ls: vec!["http://a:1".into()], ..pb::Member::default() };
-        Site::start(folder, found_in_memory(MemberId(1), vec![member]))
+        Fixture::start(folder, found_in_memory(MemberId(1), vec![member]))
     }
 
     /// A member with the same ids and no known origin, restored from a snapshot of this one.
-    pub(super) fn restored(&self, revisions_skipped: u64) -> Site {
+    pub(super) fn restored(&self, revisions_skipped: u64) -> Fixture {
         let file = Cursor::new(self.replica.reader().snapshot(|_| Vec::new()).unwrap());
         let log = Memory::new(engine::Options { families: replica::LOG_FAMILIES, wal: true });
         let states = MemoryGenerations::new(store::ENGINE);
@@ -95,10 +95,10 @@ impl Site {
             keeps_alarms: false,
         };
         replica::found_from(&engines, identity, file, &import).unwrap();
-        Site::start(&self.folder, engines)
+        Fixture::start(&self.folder, engines)
     }
 
-    fn start(folder: &Arc<TempDir>, engines: Engines) -> Site {
+    fn start(folder: &Arc<TempDir>, engines: Engines) -> Fixture {
         let running = start_in_memory(engines, Arc::new(NoPeers));
         let replica = running.replica();
         replica.journal().set_on(true);
@@ -108,7 +108,7 @@ impl Site {
         let settings = Settings::parse([&url, &key, "", ""]).unwrap().unwrap();
         let archive = Archive::open(&settings, CancellationToken::new()).unwrap();
         let writer = Writer::new(archive.clone(), replica.clone(), folder.path(), None, false);
-        Site { writer, archive, replica, folder: Arc::clone(folder), running: Some(running) }
+        Fixture { writer, archive, replica, folder: Arc::clone(folder), running: Some(running) }
     }
 
     pub(super) fn another_writer(&self, is_forced: bool) -> Writer {
