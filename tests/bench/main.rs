@@ -38,6 +38,8 @@ mod kubernetes;
 mod large;
 mod light;
 mod load;
+#[path = "../support/metrics.rs"]
+mod metrics;
 mod migration;
 mod pods;
 mod read_limit;

@@ -20,6 +20,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
 use crate::cloud::{Cloud, GIGABIT, Volume, pause_until};
+use crate::metrics::Metrics;
 use crate::{cores, tls};
 
 /// How long a start or a stop may take.
@@ -303,18 +304,17 @@ impl Member {
 
     /// The value of a metric without labels; `None` if the member does not answer.
     pub(crate) fn metric(&self, name: &str) -> Option<f64> {
-        let text =
-            self.child.as_ref().and_then(|_| http_get(self.status_port, "/metrics", true))?;
-        text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
+        self.child.as_ref()?;
+        self.metrics()?.value(name)
     }
 
     /// The sum of all series of a metric with labels; `None` if the member does not answer.
     pub(crate) fn metric_sum(&self, name: &str) -> Option<f64> {
-        let text = http_get(self.status_port, "/metrics", true)?;
-        let value = |line: &str| -> Option<f64> {
-            line.strip_prefix(name)?.strip_prefix('{')?.rsplit_once(' ')?.1.parse().ok()
-        };
-        Some(text.lines().filter_map(value).sum())
+        Some(self.metrics()?.select(name).map(|sample| sample.value).sum())
+    }
+
+    fn metrics(&self) -> Option<Metrics> {
+        Metrics::scrape(([127, 0, 0, 1], self.status_port))
     }
 
     /// The CPU time of each thread so far, in microseconds, by the thread's name and path.

@@ -5,6 +5,7 @@
 //! | start stock etcd or `kat-agent etcd` | [`server::Server`] |
 //! | start any other program, get a folder or a port | [`process`] |
 //! | wait for a condition | [`wait::until`] |
+//! | read `/metrics` | [`metrics::Metrics`] |
 //! | issue certificates | [`certificates::Certificates`] |
 //! | fill, slow down or hang a disk | [`disk`] |
 //! | cut the power | [`power`] |
@@ -19,6 +20,7 @@
 pub(crate) mod certificates;
 pub(crate) mod disk;
 pub(crate) mod harm;
+pub(crate) mod metrics;
 pub(crate) mod network;
 pub(crate) mod power;
 pub(crate) mod process;

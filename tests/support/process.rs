@@ -61,6 +61,13 @@ pub(crate) fn confine<'a>(command: &'a mut Command, root: &Path) -> &'a mut Comm
         .env("CONFIGURATION_DIRECTORY", root.join("etc"))
 }
 
+/// Runs a command that must succeed, and returns its standard output.
+pub(crate) fn run(command: &mut Command) -> String {
+    let output = command.output().expect("the program can be started");
+    assert!(output.status.success(), "{command:?}: {output:?}");
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
 /// A running process, which is killed with the value, and the log that it writes to
 /// standard error.
 pub(crate) struct Process {

@@ -20,6 +20,7 @@ use std::time::Duration;
 use etcd_client::Client;
 
 use crate::support::certificates::Certificates;
+use crate::support::metrics::Metrics;
 use crate::support::network::{Host, PROGRAMS};
 use crate::support::process::{Folder, Process, free_ports, peer, release};
 use crate::support::wait::until;
@@ -437,10 +438,14 @@ impl Server {
         Some(answer)
     }
 
-    /// Returns the value of an integer metric; `None` if the server does not export it.
-    pub(crate) fn metric(&self, name: &str) -> Option<u64> {
-        let page = self.http_get("/metrics")?;
-        page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
+    /// Reads the metrics of the client port; `None` if the server does not answer.
+    pub(crate) fn metrics(&self) -> Option<Metrics> {
+        Metrics::scrape((self.builder.address(), self.port(CLIENT)))
+    }
+
+    /// Returns the integer value of a series; `None` if the server does not export it.
+    pub(crate) fn metric(&self, series: &str) -> Option<u64> {
+        self.metrics()?.integer(series)
     }
 
     /// Sends a request: a method and a path, further header lines, a body. The

@@ -58,6 +58,7 @@ use std::process::{Command, Output};
 use etcd_client::{Client, GetOptions};
 use serde_json::Value;
 
+use crate::support::metrics::Metrics;
 use crate::support::process::{Folder, Process, free_ports};
 use crate::support::server::{connect, value};
 use crate::support::wait::{block_on, until};
@@ -148,6 +149,10 @@ impl Host {
 
     async fn client(&self) -> Client {
         connect(&self.endpoint()).await
+    }
+
+    fn metrics(&self) -> Metrics {
+        Metrics::scrape(([127, 0, 0, 1], self.client_port)).expect("the first node serves metrics")
     }
 
     /// What `kat-state.json` holds.

@@ -85,8 +85,8 @@ fn du_agrees_with_a_scan_and_shows_keys_as_text() {
     assert!(String::from_utf8_lossy(&raw.stdout).contains(r"\xff/lock"), "{raw:?}");
     let table = text(&server, &["du"]);
     assert!(table.contains(r"/\x1b[2J\xff/lock") && !table.contains("secret"), "{table}");
-    let metrics = server.http_get("/metrics").unwrap();
-    assert!(metrics.contains(&format!("kat_prefix_keys{{prefix=\"/registry/pods/\"}} {keys}\n")));
+    let exported = server.metric(r#"kat_prefix_keys{prefix="/registry/pods/"}"#);
+    assert_eq!(exported, Some(keys as u64));
     server.start_again();
     let after = du(&server, "");
     for field in ["keys", "liveBytes", "historyBytes"] {
@@ -219,6 +219,6 @@ fn auto_closes_a_runaway_prefix_before_the_store_is_full() {
         assert!(refusal.contains("/registry/a.io/reports/default/ fills the store"), "{refusal}");
         client.put("/registry/leases/kube-node-lease/a", "", None).await.unwrap();
     });
-    let closed = "kat_prefix_closed{by=\"auto\",prefix=\"/registry/a.io/reports/default/\"} 1";
-    until("the metric names it", || server.http_get("/metrics")?.contains(closed).then_some(()));
+    let closed = r#"kat_prefix_closed{by="auto",prefix="/registry/a.io/reports/default/"}"#;
+    until("the metric names it", || server.metric(closed).filter(|value| *value == 1));
 }

@@ -3,8 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
+use std::io::Read as _;
 use std::path::Path;
 
 use etcd_client::{
@@ -14,55 +13,45 @@ use etcd_client::{
 use crate::support::server::{Server, connect};
 use crate::support::wait::block_on;
 
-/// A metric: its type, the names of its labels, and its values.
+/// A metric family: its type, the names of its labels, the bounds of its buckets, and its values.
 #[derive(Debug, Default)]
-struct Metric {
+struct Family {
     kind: String,
     labels: BTreeSet<String>,
+    bounds: BTreeSet<String>,
     values: BTreeMap<String, f64>,
 }
 
-type Metrics = BTreeMap<String, Metric>;
+type Families = BTreeMap<String, Family>;
 
-fn metrics(server: &Server) -> Metrics {
-    // HTTP/1.0 gets the page in one part.
-    let mut stream = TcpStream::connect(server.endpoint().trim_start_matches("http://")).unwrap();
-    stream.write_all(b"GET /metrics HTTP/1.0\r\nHost: wire\r\n\r\n").unwrap();
-    let mut page = String::new();
-    stream.read_to_string(&mut page).unwrap();
-    let mut metrics = Metrics::new();
-    for line in page.lines() {
-        if let Some(rest) = line.strip_prefix("# TYPE ") {
-            let (name, kind) = rest.split_once(' ').unwrap();
-            metrics.entry(name.to_owned()).or_default().kind = kind.to_owned();
-            continue;
-        }
-        let Some((series, value)) = line.rsplit_once(' ').filter(|_| !line.starts_with('#')) else {
-            continue;
-        };
-        let series = &plain_bound(series);
-        let (name, labels) = series.split_once('{').unwrap_or((series, ""));
-        let of_histogram = ["_bucket", "_sum", "_count"].iter().find_map(|end| {
-            let family = name.strip_suffix(end)?;
-            (metrics.get(family)?.kind == "histogram").then_some(family)
-        });
-        let family = of_histogram.unwrap_or(name).to_owned();
-        let Some(metric) = metrics.get_mut(&family) else { continue };
-        for label in labels.split("\",").filter_map(|label| label.split_once('=')) {
-            metric.labels.insert(label.0.to_owned());
-        }
-        if !series.contains("grpc.health.v1") {
-            metric.values.insert(series.to_owned(), value.parse().unwrap());
-        }
+fn families(server: &Server) -> Families {
+    let metrics = server.metrics().unwrap();
+    let mut families = Families::new();
+    for (name, kind) in metrics.types() {
+        families.entry(name.to_owned()).or_default().kind = kind.to_owned();
     }
-    metrics
-}
 
-/// A series whose bucket has its bound without an exponent, which etcd writes.
-fn plain_bound(series: &str) -> String {
-    let Some((before, rest)) = series.split_once("le=\"") else { return series.to_owned() };
-    let (bound, after) = rest.split_once('"').unwrap();
-    format!("{before}le=\"{}\"{after}", bound.parse::<f64>().unwrap())
+    for sample in metrics.samples() {
+        let histogram = ["_bucket", "_sum", "_count"].iter().find_map(|end| {
+            let name = sample.name.strip_suffix(end)?;
+            (families.get(name)?.kind == "histogram").then_some(name)
+        });
+        let Some(family) = families.get_mut(histogram.unwrap_or(sample.name)) else { continue };
+        family.labels.extend(sample.labels.keys().map(|label| (*label).to_owned()));
+        if sample.series.contains("grpc.health.v1") {
+            continue;
+        }
+
+        let mut series = sample.series.to_owned();
+        if let Some(written) = sample.labels.get("le") {
+            // etcd writes some bounds with an exponent.
+            let bound = written.parse::<f64>().unwrap().to_string();
+            series = series.replace(&format!("le=\"{written}\""), &format!("le=\"{bound}\""));
+            family.bounds.insert(bound);
+        }
+        family.values.insert(series, sample.value);
+    }
+    families
 }
 
 /// Makes the same requests on every server.
@@ -122,7 +111,7 @@ fn metric_names_types_and_labels_are_those_of_etcd() {
     let table = left_out();
     let [theirs, ours] = [Server::etcd(), Server::kat()].map(|server| {
         live(&server);
-        metrics(&server)
+        families(&server)
     });
     let mut wrong = Vec::new();
     let page = include_str!("../../docs/monitoring.md");
@@ -138,15 +127,10 @@ fn metric_names_types_and_labels_are_those_of_etcd() {
             Some(own) if own.labels != metric.labels => {
                 wrong.push(format!("{name} has {:?}, not {:?}", own.labels, metric.labels));
             }
-            Some(own) => {
-                let bounds = |metric: &Metric| -> BTreeSet<String> {
-                    let values = metric.values.keys();
-                    values.filter_map(|series| bound(series)).collect()
-                };
-                if bounds(own) != bounds(metric) {
-                    wrong.push(format!("{name}: {:?}, not {:?}", bounds(own), bounds(metric)));
-                }
+            Some(own) if own.bounds != metric.bounds => {
+                wrong.push(format!("{name}: {:?}, not {:?}", own.bounds, metric.bounds));
             }
+            Some(_) => {}
         }
     }
     let more = ours.keys().filter(|name| !theirs.contains_key(*name) && !is_left_out(name, &table));
@@ -161,12 +145,6 @@ fn metric_names_types_and_labels_are_those_of_etcd() {
         let values = ours.get(name).map(|metric| metric.values.values().sum::<f64>());
         assert_eq!(values.unwrap_or(0.0), 0.0, "{name} is measured, and stands in the table");
     }
-}
-
-/// The upper bound of a bucket.
-fn bound(series: &str) -> Option<String> {
-    let (_, rest) = series.split_once("le=\"")?;
-    rest.split('"').next().map(str::to_owned)
 }
 
 /// Metrics whose values follow from the requests.
@@ -213,11 +191,11 @@ const EQUAL: &[&str] = &[
 fn the_same_history_makes_the_same_numbers() {
     let [theirs, ours] = [Server::etcd(), Server::kat()].map(|server| {
         live(&server);
-        metrics(&server)
+        families(&server)
     });
     let mut wrong = Vec::new();
     for name in EQUAL {
-        let values = |metrics: &Metrics| metrics.get(*name).map(|metric| metric.values.clone());
+        let values = |metrics: &Families| metrics.get(*name).map(|metric| metric.values.clone());
         if values(&ours) != values(&theirs) {
             wrong.push(format!("{name}: {:?}, not {:?}", values(&ours), values(&theirs)));
         }
@@ -229,7 +207,7 @@ fn the_same_history_makes_the_same_numbers() {
         ("grpc_server_msg_received_total", "Watch"),
         ("grpc_server_msg_sent_total", "Watch"),
     ] {
-        let some = |metrics: &Metrics| -> BTreeMap<String, f64> {
+        let some = |metrics: &Families| -> BTreeMap<String, f64> {
             let values = metrics[name].values.clone().into_iter();
             let is_one = |(series, value): &(String, f64)| {
                 *value > 0.0 && !series.contains(&format!("\"{without}\""))
@@ -246,7 +224,7 @@ fn the_same_history_makes_the_same_numbers() {
         ("etcd_server_apply_duration_seconds", "op"),
         ("etcd_server_request_duration_seconds", "type"),
     ] {
-        let count = |metrics: &Metrics, kind: &str| {
+        let count = |metrics: &Families, kind: &str| {
             let values = metrics[name].values.iter();
             let one = values.filter(|(series, _)| {
                 series.contains("_count{")
@@ -263,11 +241,9 @@ fn the_same_history_makes_the_same_numbers() {
 
 /// The bytes that a server has received and sent as gRPC messages.
 fn traffic(server: &Server) -> [f64; 2] {
-    let metrics = metrics(server);
-    ["received", "sent"].map(|way| {
-        let name = format!("etcd_network_client_grpc_{way}_bytes_total");
-        metrics[&name].values[&name]
-    })
+    let metrics = server.metrics().unwrap();
+    ["received", "sent"]
+        .map(|way| metrics.value(&format!("etcd_network_client_grpc_{way}_bytes_total")).unwrap())
 }
 
 #[test]
@@ -303,18 +279,18 @@ fn extensive_metrics_have_the_duration_of_calls() {
     let [theirs, ours] =
         [Server::etcd_with(&extensive), Server::kat_with(&extensive)].map(|server| {
             live(&server);
-            metrics(&server)
+            families(&server)
         });
     let name = "grpc_server_handling_seconds";
     assert_eq!(ours[name].labels, theirs[name].labels);
-    let puts = |metrics: &Metrics| {
+    let puts = |metrics: &Families| {
         let series = "_count{grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",\
                       grpc_type=\"unary\"}";
         metrics[name].values[&format!("{name}{series}")]
     };
     assert_eq!(puts(&ours), puts(&theirs));
     let basic = Server::kat();
-    assert!(!metrics(&basic).contains_key(name));
+    assert!(!families(&basic).contains_key(name));
 }
 
 /// Metrics in the dashboards and alert rules of etcd, and in `etcdctl check`.
@@ -352,7 +328,7 @@ fn metrics_of_dashboards_and_alerts_exist() {
     let [theirs, ours] =
         [Server::etcd_with(&extensive), Server::kat_with(&extensive)].map(|server| {
             live(&server);
-            metrics(&server)
+            families(&server)
         });
     let table = left_out();
     for name in LOOKED_AT {

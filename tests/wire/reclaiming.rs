@@ -121,7 +121,7 @@ fn a_defragmentation_waits_for_the_snapshot_that_keeps_deleted_rows() {
         delete_all(&mut client).await;
         let mut other = client.clone();
         let defragmented = tokio::spawn(async move { other.defragment().await });
-        let runs = || server.http_get("/metrics")?.find("\netcd_disk_defrag_inflight 1");
+        let runs = || server.metric("etcd_disk_defrag_inflight").filter(|runs| *runs == 1);
         until_async("the defragmentation has begun", async || runs()).await;
         while let Some(chunk) = snapshot.message().await.unwrap() {
             bytes += chunk.blob().len();

@@ -22,6 +22,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::peak::assert_below;
 use super::{everything, fill};
+use crate::support::metrics::Metrics;
 use crate::support::server::{CLIENT, EXTRA, Program, Server};
 use crate::support::skip::skip;
 use crate::support::wait::{block_on, in_time};
@@ -227,7 +228,6 @@ fn at_the_limit_idle_connections_give_way_and_a_probe_is_answered() {
 }
 
 async fn is_full(dialler: &Dialler) -> bool {
-    ask(&mut dialler.http().await, "/metrics", "")
-        .await
-        .contains("\nkat_client_connections_free 0\n")
+    let metrics = Metrics::new(ask(&mut dialler.http().await, "/metrics", "").await);
+    metrics.integer("kat_client_connections_free") == Some(0)
 }

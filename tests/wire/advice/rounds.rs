@@ -163,7 +163,7 @@ fn a_member_without_room_for_two_stores_gives_up_its_stale_one() {
     site.write_junk(1);
     site.check_keys();
     assert_eq!(site.cluster[2].log().matches("damaged_store_deleted").count(), 1);
-    assert!(site.cluster[2].http_get("/metrics").unwrap().contains("\nkat_repairs_last_day 0"));
+    assert_eq!(site.cluster[2].metric("kat_repairs_last_day"), Some(0));
     site.heal();
 }
 

@@ -46,10 +46,7 @@ fn http(host: &Host, what: &str, head: &str, body: &str) -> (u16, String) {
 
 /// The number of renewals; only the leader of the test has a lease.
 fn renewals(host: &Host) -> u64 {
-    let (_, metrics) = http(host, "GET /metrics", "Host: localhost\r\n", "");
-    let name = "\netcd_debugging_lease_renewed_total ";
-    let (_, rest) = metrics.split_once(name).expect("renewals are counted");
-    rest.lines().next().unwrap().parse().unwrap()
+    host.metrics().integer("etcd_debugging_lease_renewed_total").expect("renewals are counted")
 }
 
 #[test]

@@ -2,8 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
 
@@ -32,10 +30,7 @@ fn alerts_are_about_metrics_that_an_agent_exports() {
     });
     // The node takes the status by itself, too, but perhaps has not yet.
     assert!(host.output(&["status"]).status.success());
-    let mut stream = TcpStream::connect(("127.0.0.1", host.client_port)).unwrap();
-    stream.write_all(b"GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n").unwrap();
-    let mut page = String::new();
-    stream.read_to_string(&mut page).unwrap();
+    let metrics = host.metrics();
     agent.stop();
 
     let rules = rules();
@@ -46,14 +41,12 @@ fn alerts_are_about_metrics_that_an_agent_exports() {
         .collect();
     assert!(names.len() > 5, "{names:?}");
     for name in names {
-        let exists = page
-            .lines()
-            .any(|line| line.strip_prefix(name).is_some_and(|rest| rest.starts_with(['{', ' '])));
-        assert!(exists, "{name} is not exported");
+        assert!(metrics.select(name).next().is_some(), "{name} is not exported");
     }
     // Prometheus adds the first two labels itself.
     for label in rules.split("$labels.").skip(1).filter_map(|it| it.split(' ').next()) {
-        let exists = ["job", "instance"].contains(&label) || page.contains(&format!("{label}=\""));
+        let exists = ["job", "instance"].contains(&label)
+            || metrics.samples().any(|sample| sample.labels.contains_key(label));
         assert!(exists, "no metric has the label {label}");
     }
 }

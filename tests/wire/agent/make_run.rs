@@ -4,8 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
-use super::packages::run;
-use crate::support::process::Folder;
+use crate::support::process::{Folder, run};
 
 /// A mock of cargo. It prints the protoc that it finds, and its program prints its profile.
 const CARGO: &str = r#"

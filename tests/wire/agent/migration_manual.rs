@@ -12,9 +12,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::machine::Machine;
-use super::packages::run;
+use crate::support::metrics::Metrics;
 use crate::support::network::Network;
-use crate::support::process::{Folder, Process, peer};
+use crate::support::process::{Folder, Process, peer, run};
 use crate::support::skip::skip;
 use crate::support::wait::until;
 
@@ -207,10 +207,10 @@ fn get(machine: &Machine, path: &str) -> Option<String> {
 }
 
 fn state(machine: &Machine) -> Option<State> {
-    let metrics = get(machine, "metrics")?;
-    Some(match metrics.lines().find_map(|line| line.strip_prefix("kat_migration_compatible ")) {
+    let metrics = Metrics::new(get(machine, "metrics")?);
+    Some(match metrics.integer("kat_migration_compatible") {
         None => State::Stock,
-        Some("1") => State::Compatible,
+        Some(1) => State::Compatible,
         Some(_) => State::Finished,
     })
 }

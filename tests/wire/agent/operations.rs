@@ -12,9 +12,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::machine::Machine;
-use super::packages::{pack, run};
+use super::packages::pack;
 use crate::support::network::Network;
-use crate::support::process::Folder;
+use crate::support::process::{Folder, run};
 use crate::support::skip::skip;
 
 /// Answers for the operator. The machines have no connection to Debian's packages.

@@ -3,17 +3,11 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::process::Command;
 
 use super::Host;
-use crate::support::process::Folder;
+use crate::support::process::{Folder, run};
 use crate::support::skip::skip;
-
-pub(super) fn run(command: &mut Command) -> String {
-    let Output { status, stdout, stderr } = command.output().expect("the program can be started");
-    assert!(status.success(), "{command:?}: {}", String::from_utf8_lossy(&stderr));
-    String::from_utf8_lossy(&stdout).into_owned()
-}
 
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))

@@ -4,8 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
-use super::packages::run;
-use crate::support::process::Folder;
+use crate::support::process::{Folder, run};
 
 /// A mock step. It logs its name, fails if that is `FAILING`, and edits the checkout if it is
 /// `EDITING`. As `make image`, it also writes the shipped program and a package.

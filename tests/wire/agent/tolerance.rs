@@ -3,13 +3,12 @@
 //!
 //! The tests with a network or a small disk need root; without it they are skipped, with a message.
 
-use std::io::{self, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
-use std::{fs, thread};
+use std::{fs, io, thread};
 
 use rustix::process::Signal;
 
@@ -29,14 +28,6 @@ pub(super) fn running<'a>(host: &'a Host, processes: &[&'a Process]) -> Vec<Runn
     let places = [("kat-agent/etcd", 0), ("node-b", 4), ("node-c", 8)];
     let nodes = processes.iter().zip(places);
     nodes.map(|(process, (data, offset))| Running::on(host, process, data, offset)).collect()
-}
-
-fn metrics(host: &Host) -> String {
-    let mut stream = TcpStream::connect(("127.0.0.1", host.client_port)).unwrap();
-    stream.write_all(b"GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n").unwrap();
-    let mut text = String::new();
-    stream.read_to_string(&mut text).unwrap();
-    text
 }
 
 #[test]
@@ -62,7 +53,7 @@ fn a_stuck_voter_does_not_count_and_reports_that_it_has_started() {
     let text = nodes[0].await_status(summary);
     assert!(text.contains("STUCK") && !text.to_lowercase().contains("start it"), "{text}");
     assert_eq!(check_invariant(&nodes), 0);
-    assert!(metrics(&host).contains("\nkat_cluster_failures_tolerated 0\n"));
+    assert_eq!(host.metrics().integer("kat_cluster_failures_tolerated"), Some(0));
     let (exit, said) = host.refused(&["member", "remove", "node-b", "--dry-run"]);
     assert!(exit == 12 && said.contains("node-c runs, but is behind"), "{exit}: {said}");
     assert!(host.output(&["member", "remove", "node-c", "--dry-run"]).status.success());

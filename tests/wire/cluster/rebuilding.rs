@@ -173,9 +173,9 @@ fn a_running_leader_that_reads_damage_repairs_itself_and_reports_it() {
     let place = cluster[at].line(REPAIRED)["kept"].as_str().unwrap().to_owned();
     assert_eq!(kept(&data), [cluster[at].path(&place)]);
     assert!(cluster[at].path(&place).join("state/CURRENT").exists());
-    let metrics = cluster[at].http_get("/metrics").unwrap();
-    assert!(metrics.contains("\nkat_repairs_last_day 1\n"), "{metrics}");
-    assert!(!metrics.contains("CORRUPT"));
+    let metrics = cluster[at].metrics().unwrap();
+    assert_eq!(metrics.integer("kat_repairs_last_day"), Some(1), "{metrics}");
+    assert!(!metrics.to_string().contains("CORRUPT"));
 }
 
 #[test]
@@ -230,7 +230,7 @@ fn without_a_majority_the_member_is_alive_is_not_ready_and_changes_nothing() {
     cluster[0].wait_for("only 1 of 3 voters answer");
     let probes = ["/livez", "/health?serializable=true", "/readyz", "/health"];
     assert_eq!(probes.map(|path| status_of(&cluster[0], path)), ["200", "200", "503", "503"]);
-    assert!(cluster[0].http_get("/metrics").unwrap().contains("\nkat_repair_active 1\n"));
+    assert_eq!(cluster[0].metric("kat_repair_active"), Some(1));
     assert!(store_files(&data, "") == files && !data.join("member/repairs.json").exists());
     cluster[0].signal(Signal::TERM);
     cluster[0].end();

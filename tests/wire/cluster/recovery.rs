@@ -200,8 +200,8 @@ fn the_first_proposal_of_a_new_member_reaches_the_leader() {
     for _ in 0..4 {
         let mut member = cluster.add(true).1.flags(&["--max-learners=4"]).spawn();
         member.wait_for(READY);
-        let metrics = member.http_get("/metrics").unwrap();
-        assert!(metrics.contains("\netcd_server_proposals_failed_total 0\n"), "{}", member.log());
+        let failed = member.metric("etcd_server_proposals_failed_total");
+        assert_eq!(failed, Some(0), "{}", member.log());
         cluster.push(member);
     }
 }

@@ -329,20 +329,22 @@ async fn reading_health_pages(wire: &mut Wire) {
         lines.sort_unstable();
         wire.write(format!("GET {path}"), format!("{status} {lines:?}"));
     }
-    let has = |text: &str, name: &str| text.lines().any(|line| line.starts_with(name));
-    let metrics = wire.server.http_get("/metrics").unwrap_or_default();
+    let metrics = wire.server.metrics().unwrap_or_default();
+    for name in ["etcd_server_has_leader", "etcd_server_is_leader"] {
+        wire.write(format!("what is {name}?"), format!("{:?}", metrics.value(name)));
+    }
     for name in [
-        "etcd_server_has_leader 1",
-        "etcd_server_is_leader 1",
-        "etcd_server_version{",
-        "etcd_server_proposals_committed_total ",
-        "etcd_mvcc_db_total_size_in_bytes ",
-        "etcd_debugging_mvcc_keys_total ",
-        "etcd_disk_wal_fsync_duration_seconds_bucket{",
-        "process_resident_memory_bytes ",
-        "grpc_server_handled_total{",
+        "etcd_server_version",
+        "etcd_server_proposals_committed_total",
+        "etcd_mvcc_db_total_size_in_bytes",
+        "etcd_debugging_mvcc_keys_total",
+        "etcd_disk_wal_fsync_duration_seconds_bucket",
+        "process_resident_memory_bytes",
+        "grpc_server_handled_total",
     ] {
-        wire.write(format!("is {name} among the metrics?"), has(&metrics, name).to_string());
+        let labels = metrics.select(name).next().map(|sample| sample.labels.into_keys());
+        let labels = labels.map(Vec::from_iter);
+        wire.write(format!("which labels does the metric {name} have?"), format!("{labels:?}"));
     }
 }
 

@@ -10,6 +10,8 @@ use crate::support::server::{Program, Server, connect};
 use crate::support::wait::{block_on, until};
 
 const GATES: &str = "--feature-gates=LeaseCheckpoint=true,LeaseCheckpointPersist=true";
+const CHECKPOINTS_APPLIED: &str =
+    r#"etcd_server_apply_duration_seconds_count{op="LeaseCheckpoint",success="true"}"#;
 
 /// The shortest TTL that gets checkpoints, one every three seconds.
 const TTL: i64 = 301;
@@ -19,9 +21,7 @@ fn aged_lease(server: &Server) -> i64 {
     let grant = async { connect(&server.endpoint()).await.lease_grant(TTL, None).await };
     let lease = block_on(grant).unwrap().id();
     until("two checkpoints are applied", || {
-        let metrics = server.http_get("/metrics")?;
-        let is_count = |line: &&str| line.contains(r#"_count{op="LeaseCheckpoint",success="true""#);
-        let count: u64 = metrics.lines().find(is_count)?.rsplit(' ').next()?.parse().ok()?;
+        let count: u64 = server.metrics()?.select(CHECKPOINTS_APPLIED).next()?.integer()?;
         (count >= 2).then_some(lease)
     })
 }

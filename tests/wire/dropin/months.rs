@@ -7,6 +7,7 @@ use std::path::Path;
 use etcd_client::{GetOptions, MemberAddOptions, PutOptions, WatchOptions};
 
 use super::kat;
+use crate::support::metrics::Metrics;
 use crate::support::server::{CLIENT, EXTRA, Server, connect};
 use crate::support::wait::{block_on, in_time, until};
 
@@ -24,12 +25,12 @@ struct Footprint {
 
 impl Footprint {
     fn of(server: &Server) -> Footprint {
-        let page = server.http_get("/metrics").unwrap();
+        let metrics = server.metrics().unwrap();
         Footprint {
             files: count_files(&server.path("data")),
             descriptors: fs::read_dir(format!("/proc/{}/fd", server.id())).unwrap().count(),
             memory: server.reset_memory_peak(),
-            series: page.lines().filter(|line| line.starts_with("etcd_network_")).count(),
+            series: metrics.samples().filter(|it| it.name.starts_with("etcd_network_")).count(),
         }
     }
 }
@@ -123,11 +124,9 @@ fn a_member_that_restarts_all_the_time_compacts_in_both_modes() {
 fn the_alert_on_open_files_fires_when_clients_have_to_wait() {
     let mut server = kat(&["--listen-metrics-urls=EXTRA_URL"]).files_max(256).start();
     let share = |server: &Server| {
-        let page = super::page(&server.url(EXTRA), "/metrics");
-        let value = |name: &str| {
-            page.lines().find_map(|line| line.strip_prefix(name)).unwrap().parse::<f64>().unwrap()
-        };
-        1.0 - value("kat_client_connections_free ") / value("kat_client_connections_max ")
+        let metrics = Metrics::scrape(([127, 0, 0, 1], server.port(EXTRA))).unwrap();
+        let value = |name| metrics.value(name).unwrap();
+        1.0 - value("kat_client_connections_free") / value("kat_client_connections_max")
     };
     assert!(share(&server) < 0.5);
     let address = ("127.0.0.1", server.port(CLIENT));

@@ -13,7 +13,7 @@ use super::READY;
 use super::pods::Pods;
 use crate::seed::seeds;
 use crate::support::network::PROGRAMS;
-use crate::support::process::{Process, confine, peer};
+use crate::support::process::{Process, confine, peer, run};
 use crate::support::rng::Rng;
 use crate::support::wait::until;
 
@@ -223,12 +223,6 @@ impl Site {
         let mut watch = self.command(peer("etcdctl"), &words);
         Process::start(&mut watch, self.pods.folder.path("watch")).wait_for("compacted");
     }
-}
-
-fn run(command: &mut Command) -> String {
-    let output = command.output().unwrap();
-    assert!(output.status.success(), "{command:?}: {output:?}");
-    String::from_utf8(output.stdout).unwrap()
 }
 
 /// Returns every kind of restore once. Each mode is recovered at least once.

@@ -11,7 +11,8 @@ use kat::state::StateStore as _;
 use crate::cluster::READY;
 use crate::support::disk::{SmallDisk, noise};
 use crate::support::harm::{MARK, flip_marked, flip_table, kept};
-use crate::support::process::{Folder, free_ports, peer};
+use crate::support::metrics::Metrics;
+use crate::support::process::{Folder, free_ports, peer, run};
 use crate::support::server::{PEER, Program, Server};
 use crate::support::wait::{block_on, in_time, until_async};
 
@@ -49,11 +50,11 @@ fn the_cluster_example_fails_over_and_leaves_signals_alone() {
 }
 
 /// Returns the metrics of the member at `url`, which trusts the certificates in `folder`.
-fn metrics_over_tls(folder: &Folder, url: &str) -> String {
+fn metrics_over_tls(folder: &Folder, url: &str) -> Metrics {
     let mut curl = Command::new("curl");
     curl.args(["--cacert", "ca.pem", "--cert", "server.pem", "--key", "server.key"]);
     curl.args(["--noproxy", "*", &format!("{url}/metrics")]);
-    String::from_utf8(curl.current_dir(folder.path("")).output().unwrap().stdout).unwrap()
+    Metrics::new(run(curl.current_dir(folder.path(""))))
 }
 
 /// Reads the key `after` with stock etcdctl and further `flags`, and returns what it prints.
@@ -128,7 +129,8 @@ fn an_embedded_member_and_two_processes_fail_over_with_tls() {
         assert_eq!(get(&["--dial-timeout=1s", "--command-timeout=1s"]), b"");
 
         let metrics = metrics_over_tls(&folder, &own.client_urls()[0]);
-        assert!(metrics.contains("\nkat_certificate_expiration_timestamp_seconds "), "{metrics}");
+        let expiry = metrics.value("kat_certificate_expiration_timestamp_seconds");
+        assert!(expiry.is_some(), "{metrics}");
         server.stop().await.unwrap();
     });
 }

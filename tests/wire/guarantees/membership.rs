@@ -199,8 +199,7 @@ async fn await_stable_connections(server: &Server) {
 }
 
 fn active_peers(member: &Server) -> Option<usize> {
-    let is_active = |it: &&str| it.starts_with("etcd_network_active_peers{") && it.ends_with(" 1");
-    Some(member.http_get("/metrics")?.lines().filter(is_active).count())
+    Some(member.metrics()?.select("etcd_network_active_peers").filter(|it| it.value == 1.0).count())
 }
 
 /// Sends a first batch and then random ones: in one cluster to one member, in another to several.

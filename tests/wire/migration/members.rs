@@ -139,19 +139,8 @@ pub(super) fn remove(through: &Server, id: u64) {
 /// Waits until the first sample of a metric has an accepted value.
 pub(super) fn await_metric(member: &Server, name: &str, accepts: impl Fn(i64) -> bool) {
     retry(&format!("{name} at {}", member.endpoint()), || {
-        let text = body(&member.http_get("/metrics").ok_or("no response")?);
-        let sample = text.lines().find(|line| line.split([' ', '{']).next() == Some(name));
-        let sample = sample.ok_or("no such metric")?;
-        let value = sample.rsplit(' ').next().and_then(|value| value.parse().ok());
-        value.filter(|value| accepts(*value)).ok_or_else(|| sample.to_owned())
+        let metrics = member.metrics().ok_or("no response")?;
+        let sample = metrics.select(name).next().ok_or("no such metric")?;
+        sample.integer().filter(|value| accepts(*value)).ok_or_else(|| sample.value.to_string())
     });
-}
-
-/// The body of an HTTP response, without the sizes of its chunks.
-fn body(response: &str) -> String {
-    let (head, body) = response.split_once("\r\n\r\n").unwrap_or_default();
-    if !head.to_lowercase().contains("transfer-encoding: chunked") {
-        return body.to_owned();
-    }
-    body.split("\r\n").skip(1).step_by(2).collect()
 }

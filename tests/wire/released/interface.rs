@@ -11,6 +11,7 @@ use std::process::Command;
 use serde_json::Value;
 
 use super::{RELEASES, command, kat, printed};
+use crate::support::metrics::Metrics;
 use crate::support::process::{Folder, Process, free_ports};
 use crate::support::wait::until;
 
@@ -146,10 +147,9 @@ impl Subject {
                 found.insert((*route).to_owned());
             }
         }
-        let (_, metrics) = self.request("metrics", "/metrics");
-        let types = metrics.lines().filter_map(|line| line.strip_prefix("# TYPE "));
-        let own = types.filter(|line| line.starts_with("kat_"));
-        found.extend(own.map(|line| format!("metric {line}")));
+        let metrics = Metrics::new(self.request("metrics", "/metrics").1);
+        let own = metrics.types().filter(|(name, _)| name.starts_with("kat_"));
+        found.extend(own.map(|(name, kind)| format!("metric {name} {kind}")));
     }
 
     fn interface(&self, routes: &[&str]) -> Lines {

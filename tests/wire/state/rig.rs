@@ -6,12 +6,12 @@ use std::process::{Command, Stdio};
 use etcd_client::Client;
 use kat::embed::{self, Builder};
 use kat::state::{EtcdStore, Options, StateStore as _, TlsFiles};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
+use tokio::task::spawn_blocking;
 
 use super::proxy::Proxy;
 use crate::cluster::{Cluster, READY, found_on};
 use crate::support::certificates::Certificates;
+use crate::support::metrics::Metrics;
 use crate::support::process::{Folder, Process, free_ports, peer};
 use crate::support::server::{CLIENT, EXTRA, Program, Server, connect};
 use crate::support::wait::{in_time, until_async};
@@ -145,17 +145,14 @@ impl Rig {
 
     /// Counts the logins at the first member.
     pub(super) async fn logins(&self) -> u32 {
-        self.metric(r#"grpc_server_started_total{grpc_method="Authenticate""#).await
+        self.metric(r#"grpc_server_started_total{grpc_method="Authenticate"}"#).await
     }
 
-    /// Returns the first member's value of the series that begins with this text.
-    pub(super) async fn metric(&self, series: &str) -> u32 {
-        let (mut text, address) = (String::new(), ("127.0.0.1", self.port));
-        let mut stream = TcpStream::connect(address).await.unwrap();
-        stream.write_all(b"GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n").await.unwrap();
-        stream.read_to_string(&mut text).await.unwrap();
-        let line = text.lines().find(|line| line.starts_with(series)).unwrap();
-        line.rsplit(' ').next().unwrap().parse().unwrap()
+    /// Returns the first member's value of the first series that a selector matches.
+    pub(super) async fn metric(&self, selector: &str) -> u32 {
+        let address = ([127, 0, 0, 1], self.port);
+        let metrics = spawn_blocking(move || Metrics::scrape(address)).await.unwrap().unwrap();
+        metrics.select(selector).next().expect(selector).integer().unwrap()
     }
 
     /// Replaces the cluster with an empty one that has the same ids, as an early snapshot would.

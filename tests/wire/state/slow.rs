@@ -67,7 +67,7 @@ everywhere!(a_lease_moves_to_an_endpoint_that_takes_a_quarter_of_its_ttl: three_
 async fn a_lease_moves_to_an_endpoint_that_takes_a_quarter_of_its_ttl(rig: &mut Rig) {
     let endpoints = Vec::from_iter(rig.addresses().into_iter().rev());
     let session = rig.connect_to(&endpoints, Options::default()).session(12).await.unwrap();
-    let streams = r#"grpc_server_started_total{grpc_method="LeaseKeepAlive""#;
+    let streams = r#"grpc_server_started_total{grpc_method="LeaseKeepAlive"}"#;
     let has_stream = async || (rig.metric(streams).await > 0).then_some(());
     until_async("the last endpoint has a stream", has_stream).await;
     for (proxy, seconds) in rig.proxies.iter().zip([3, 600, 600]) {

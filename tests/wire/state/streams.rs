@@ -25,7 +25,8 @@ async fn watches_take_one_stream(rig: &mut Rig) {
     let state = rig.connect_to(&rig.addresses()[..1], Options::default());
     let _stays = state.watch("a", Revision(0)).await.unwrap();
     check_watches(&state, 300).await;
-    let streams = r#"grpc_server_started_total{grpc_method="Watch",grpc_service="etcd"#;
+    let streams =
+        r#"grpc_server_started_total{grpc_method="Watch",grpc_service="etcdserverpb.Watch"}"#;
     assert_eq!(rig.metric(streams).await, 1);
     await_watchers(rig, 1).await;
 }
@@ -56,7 +57,7 @@ everywhere!(slow_readers_do_not_move_the_client_to_another_endpoint: three_over_
 async fn slow_readers_do_not_move_the_client_to_another_endpoint(rig: &mut Rig) {
     let state =
         rig.connect(Options { request_timeout: Duration::from_secs(60), credentials: None });
-    let puts = async || rig.metric(r#"grpc_server_started_total{grpc_method="Put""#).await;
+    let puts = async || rig.metric(r#"grpc_server_started_total{grpc_method="Put"}"#).await;
     let mut watches = try_join_all((0..20).map(|_| state.watch("a", Revision(0)))).await.unwrap();
     // All watches pause and resume. Dropping most of them then retires their stream.
     let mut written = Vec::new();
@@ -94,7 +95,8 @@ async fn a_quiet_watch_outlives_the_pauses_of_another(rig: &mut Rig) {
     }
     let written = state.put("quiet", b"").await.unwrap();
     assert_eq!(next(&mut watches[0]).await.kv.version, written);
-    let streams = r#"grpc_server_started_total{grpc_method="Watch",grpc_service="etcd"#;
+    let streams =
+        r#"grpc_server_started_total{grpc_method="Watch",grpc_service="etcdserverpb.Watch"}"#;
     assert!(2 < rig.metric(streams).await, "etcd frees the events of a pause only with its stream");
 }
 
@@ -105,7 +107,8 @@ async fn a_quiet_watch_resumes_after_a_compaction_that_it_has_seen(rig: &mut Rig
     let mut client = rig.client().await;
     try_join_all((0..3).map(|_| state.put("other", b""))).await.unwrap();
     client.compact(4, None).await.unwrap();
-    let sent = r#"grpc_server_msg_sent_total{grpc_method="Watch",grpc_service="etcd"#;
+    let sent =
+        r#"grpc_server_msg_sent_total{grpc_method="Watch",grpc_service="etcdserverpb.Watch"}"#;
     until_async("the progress is sent", async || (rig.metric(sent).await == 2).then_some(())).await;
     // The confirmation of another watch follows that notification on their stream.
     drop(state.watch("later", Revision(0)).await.unwrap());
@@ -135,15 +138,16 @@ everywhere!(keep_alives_share_a_stream_that_ends_with_success);
 async fn keep_alives_share_a_stream_that_ends_with_success(rig: &mut Rig) {
     let state = rig.connect_to(&rig.addresses()[..1], Options::default());
     let sessions = try_join_all((0..15).map(|_| state.session(15))).await.unwrap();
-    let metric = async |name: &str| {
-        rig.metric(&format!("grpc_server_{name}grpc_method=\"LeaseKeepAlive")).await
+    let metric = async |name: &str, labels: &str| {
+        let labels = format!(r#"grpc_method="LeaseKeepAlive"{labels}"#);
+        rig.metric(&format!("grpc_server_{name}_total{{{labels}}}")).await
     };
-    let renewed = async || (metric("msg_sent_total{").await >= 15).then_some(());
+    let renewed = async || (metric("msg_sent", "").await >= 15).then_some(());
     until_async("all leases are renewed", renewed).await;
     assert!(sessions.iter().all(|session| session.lost_reason().is_none()));
     state.close().await.unwrap();
-    assert_eq!(metric("started_total{").await, 1);
-    let has_ended = async || (metric("handled_total{grpc_code=\"OK\",").await == 1).then_some(());
+    assert_eq!(metric("started", "").await, 1);
+    let has_ended = async || (metric("handled", r#",grpc_code="OK""#).await == 1).then_some(());
     until_async("the stream has succeeded", has_ended).await;
 }
 

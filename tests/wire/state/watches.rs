@@ -197,12 +197,7 @@ fn a_dropped_watch_is_cancelled_in_the_store() {
     block_on(async {
         let server = Server::etcd();
         let store = store(&server);
-        let watchers = || {
-            let metrics = server.http_get("/metrics")?;
-            let line =
-                metrics.lines().find(|l| l.starts_with("etcd_debugging_mvcc_watcher_total"))?;
-            line.rsplit(' ').next()?.parse::<u32>().ok()
-        };
+        let watchers = || server.metric("etcd_debugging_mvcc_watcher_total");
         let watch = store.watch_key("a", Revision(0)).await.unwrap();
         assert_eq!(watchers(), Some(1));
         drop(watch);
