@@ -3,6 +3,7 @@
 //! | To | use |
 //! |---|---|
 //! | start stock etcd or `kat-agent etcd` | [`server::Server`] |
+//! | start an agent, or several | [`host::Host`], [`node::Node`] |
 //! | start any other program, get a folder or a port | [`process`] |
 //! | wait for a condition | [`wait::until`] |
 //! | read `/metrics` | [`metrics::Metrics`] |
@@ -20,8 +21,10 @@
 pub(crate) mod certificates;
 pub(crate) mod disk;
 pub(crate) mod harm;
+pub(crate) mod host;
 pub(crate) mod metrics;
 pub(crate) mod network;
+pub(crate) mod node;
 pub(crate) mod power;
 pub(crate) mod process;
 pub(crate) mod rng;

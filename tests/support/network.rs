@@ -20,6 +20,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use tappers::{Interface, Tap};
 
 use crate::support::rng::Rng;
+use crate::support::skip::skip;
 use relay::{DIRECT, RELAYED};
 pub(crate) use relay::{Link, Relay};
 
@@ -73,6 +74,11 @@ impl Network {
         let network = Network { name, hosts };
         network.connect(Ipv4Addr::from(first))?;
         Ok(network)
+    }
+
+    /// Connects new hosts, or reports the test as skipped.
+    pub(crate) fn or_skip(count: u32) -> Option<Network> {
+        Network::new(count).map_err(skip).ok()
     }
 
     fn connect(&self, own: Ipv4Addr) -> Result<(), String> {

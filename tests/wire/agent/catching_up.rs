@@ -8,9 +8,9 @@ use etcd_client::{DeleteOptions, PutOptions};
 use serde_json::Value;
 
 use super::access::{etcdctl, must};
-use super::joining::{B, C, node};
 use super::{Host, Process, block_on, until};
 use crate::support::disk::{SmallDisk, noise};
+use crate::support::node::{B, C, node, token};
 
 const VALUE_BYTES: usize = 512 << 10;
 
@@ -28,7 +28,7 @@ fn join_on(host: &Host, disk: &SmallDisk, which: (&'static str, u16)) -> Process
     fs::create_dir(disk.path("etcd")).unwrap();
     let node = node(host, which);
     std::os::unix::fs::symlink(disk.path("etcd"), node.data_dir()).unwrap();
-    let arguments = node.arguments(&super::joining::token(host, &[]));
+    let arguments = node.arguments(&token(host, &[]));
     let mut agent = start_on(host, disk, &arguments.iter().map(String::as_str).collect::<Vec<_>>());
     agent.wait_for("Successfully initialized etcd");
     agent

@@ -9,8 +9,9 @@ use std::path::{Path, PathBuf};
 
 use super::access::{etcdctl, must};
 use super::examples::commands_below;
-use super::joining::{B, members, node, token};
+use super::joining::members;
 use super::{Host, block_on, until};
+use crate::support::node::{B, node, token};
 
 /// The type and the mode of a file, and its content.
 type File = (u32, Vec<u8>);

@@ -2,9 +2,9 @@
 
 use std::fs;
 
-use super::joining::{B, node, token};
 use super::reporting::{await_status, run};
 use super::{Host, until};
+use crate::support::node::{B, node, token};
 
 fn edit(host: &Host, file: &str, from: &str, to: &str) {
     let text = fs::read_to_string(host.path(file)).unwrap();

@@ -6,8 +6,8 @@ use futures::StreamExt as _;
 use kat::state::{Compare, EtcdStore, EventKind, Op, Options, Revision, StateStore as _};
 
 use super::access::{etcdctl, must};
-use super::joining::{B, C, node};
 use super::{Host, Process, UID, block_on, candidates, until};
+use crate::support::node::{B, C, node};
 use crate::support::wait::until_async;
 
 fn await_candidates(host: &Host, count: usize) {

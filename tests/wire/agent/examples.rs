@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use super::machine::Machine;
 use crate::support::network::Network;
 use crate::support::process::Process;
-use crate::support::skip::skip;
 
 /// What an example needs, and when it is done.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -104,10 +103,7 @@ fn run_archived(machine: &Machine, example: &str) {
 
 #[test]
 fn every_example_in_the_help_works() {
-    let network = match Network::new(1) {
-        Ok(network) => network,
-        Err(reason) => return skip(reason),
-    };
+    let Some(network) = Network::or_skip(1) else { return };
     let mut machine = Machine::new(&network.hosts()[0], "node-a");
     let examples = examples(&machine, "kat-agent");
     // Some commands below others have the same examples.

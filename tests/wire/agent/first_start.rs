@@ -8,7 +8,6 @@ use super::Host;
 use super::machine::Machine;
 use crate::support::network::Network;
 use crate::support::process::await_free;
-use crate::support::skip::skip;
 
 const INSTALL: &str = "set -e
 mkdir -p /run/systemd/system /usr/lib/systemd/system /etc/systemd/system/a.target.wants /etc/kat
@@ -25,10 +24,7 @@ fn with_service(network: &Network, number: usize) -> Machine {
 
 #[test]
 fn the_printed_join_command_leaves_a_voter_that_starts_at_boot() {
-    let network = match Network::new(2) {
-        Ok(network) => network,
-        Err(reason) => return skip(reason),
-    };
+    let Some(network) = Network::or_skip(2) else { return };
     let [first, second] = [0, 1].map(|number| with_service(&network, number));
     let said = first.run("systemctl start kat-agent && kat-agent status");
     assert!(said.contains("the service of node-0 is not enabled"), "{said}");
@@ -60,10 +56,7 @@ fn the_printed_join_command_leaves_a_voter_that_starts_at_boot() {
 
 #[test]
 fn no_cluster_is_started_or_advised_beside_a_stopped_etcd() {
-    let network = match Network::new(1) {
-        Ok(network) => network,
-        Err(reason) => return skip(reason),
-    };
+    let Some(network) = Network::or_skip(1) else { return };
     let machine = with_service(&network, 0);
     for (set_up, named) in [
         ("mkdir -p /var/lib/etcd/default/member", "/var/lib/etcd/default"),

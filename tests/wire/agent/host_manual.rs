@@ -39,7 +39,7 @@ fn new_machine(network: &Network, place: usize, package: &Path) -> Machine {
 
 impl Site {
     fn bootstrap() -> Option<Site> {
-        let network = Network::new(3).map_err(skip).ok()?;
+        let network = Network::or_skip(3)?;
         let folder = Folder::new();
         let [package, _] = make_packages(&folder);
         let machines = (0..3).map(|place| new_machine(&network, place, &package)).collect();

@@ -3,55 +3,36 @@
 //!
 //! Nodes are stopped with SIGSTOP and then continued, so the cluster is the same afterwards.
 
-use std::process::Output;
-
 use rustix::process::Signal;
 use serde_json::Value;
 
-use super::access::etcdctl;
-use super::{Host, Process, until};
-
-/// Runs a program with these arguments, on the machine of a node and for that node.
-pub(super) type Run<'a> = Box<dyn Fn(&[&str]) -> Output + 'a>;
+use super::{Process, until};
+use crate::support::node::Node;
 
 /// A node that runs.
 pub(super) struct Running<'a> {
+    pub(super) node: Node<'a>,
     pub(super) process: &'a Process,
-    /// Runs `kat-agent` with the node's data directory.
-    pub(super) agent: Run<'a>,
-    /// Runs `etcdctl` with the node's client endpoint.
-    pub(super) etcdctl: Run<'a>,
 }
 
-impl<'a> Running<'a> {
-    /// A node on loopback, with its data directory in the host's folder and its port offset.
-    pub(super) fn on(host: &'a Host, process: &'a Process, data: &str, offset: u16) -> Running<'a> {
-        let data = host.path(data).display().to_string();
-        let endpoint = format!("http://127.0.0.1:{}", host.client_port + offset);
-        Running {
-            process,
-            agent: Box::new(move |words| host.output(&[words, &["--data-dir", &data]].concat())),
-            etcdctl: Box::new(move |words| etcdctl(&endpoint, words)),
-        }
-    }
-
+impl Running<'_> {
     /// The output of `status -o json`.
     pub(super) fn status(&self) -> Value {
-        let output = (self.agent)(&["status", "-o", "json"]);
+        let output = self.node.output(&["status", "-o", "json"]);
         serde_json::from_slice(&output.stdout).unwrap_or_else(|why| panic!("{why}: {output:?}"))
     }
 
     /// Waits until the text of `status` contains these words, and returns it.
     pub(super) fn await_status(&self, words: &str) -> String {
         until(words, || {
-            let text = String::from_utf8((self.agent)(&["status"]).stdout).unwrap();
+            let text = String::from_utf8(self.node.output(&["status"]).stdout).unwrap();
             text.contains(words).then_some(text)
         })
     }
 
     pub(super) fn takes_write(&self) -> bool {
         let put = ["--command-timeout=1s", "put", "invariant", "1"];
-        (self.etcdctl)(&put).status.success()
+        self.node.etcdctl(&put).status.success()
     }
 }
 

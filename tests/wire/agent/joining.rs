@@ -10,85 +10,21 @@ use serde_json::Value;
 
 use super::access::{etcdctl, must};
 use super::{Host, Process, block_on, change_record, connect, until};
+use crate::support::node::{B, C, Node, PORT_STEP, node, token};
 
-/// Between the ports of one node and those of the next: each has four.
-const STEP: u16 = 4;
-
-/// A new node on the machine of the first one.
-pub(super) struct Node<'a> {
-    host: &'a Host,
-    name: &'static str,
-    number: u16,
+/// Follows an advice to join again, which names the command without URL and token.
+fn join_as_advised(host: &Host, node: &Node<'_>, advice: &str) -> Process {
+    let data = node.data_dir().display().to_string();
+    let command = format!("kat-agent join URL --token TOKEN --data-dir {data}");
+    assert!(advice.contains(&command), "{advice}");
+    let token = token(host, &[]);
+    let [url, secret] = ["url", "token"].map(|name| token[name].as_str().unwrap());
+    node.start(&["join", url, "--token", secret])
 }
 
-impl Node<'_> {
-    pub(super) fn data_dir(&self) -> PathBuf {
-        self.host.path(self.name)
-    }
-
-    pub(super) fn endpoint(&self) -> String {
-        format!("http://127.0.0.1:{}", self.host.client_port + STEP * self.number)
-    }
-
-    /// The arguments with which the node joins.
-    pub(super) fn arguments(&self, token: &Value) -> Vec<String> {
-        let text = |name: &str| token[name].as_str().unwrap().to_owned();
-        let mut arguments = vec!["join".to_owned(), text("url"), "--token".to_owned()];
-        let offset = (STEP * self.number).to_string();
-        let data = self.data_dir().display().to_string();
-        arguments.push(text("token"));
-        for (flag, value) in
-            [("--node-name", self.name), ("--data-dir", &data), ("--port-offset", &offset)]
-        {
-            arguments.extend([flag.to_owned(), value.to_owned()]);
-        }
-        arguments
-    }
-
-    /// Starts to join.
-    fn start(&self, token: &Value) -> Process {
-        let arguments = self.arguments(token);
-        let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-        self.host.start(&format!("{}.log", self.name), &arguments)
-    }
-
-    /// Joins, and returns when the node takes part in the election.
-    pub(super) fn join(&self) -> Process {
-        let mut agent = self.start(&token(self.host, &[]));
-        agent.wait_for("observing leader");
-        agent
-    }
-
-    /// Starts the node again.
-    pub(super) fn run(&self) -> Process {
-        let data = self.data_dir().display().to_string();
-        self.host.start(&format!("{}.log", self.name), &["run", "--data-dir", &data])
-    }
-
-    /// Follows an advice to join again, which names the command without URL and token.
-    fn join_as_advised(&self, advice: &str) -> Process {
-        let data = self.data_dir().display().to_string();
-        let command = format!("kat-agent join URL --token TOKEN --data-dir {data}");
-        assert!(advice.contains(&command), "{advice}");
-        let token = token(self.host, &[]);
-        let [url, secret] = ["url", "token"].map(|name| token[name].as_str().unwrap());
-        let arguments = ["join", url, "--token", secret, "--data-dir", &data];
-        self.host.start(&format!("{}.log", self.name), &arguments)
-    }
-
-    /// Tries to join; returns the exit code and the error.
-    fn refused(&self, token: &Value, more: &[&str]) -> (i32, String) {
-        let arguments = self.arguments(token);
-        let arguments = arguments.iter().map(String::as_str).chain(more.iter().copied());
-        self.host.refused(&arguments.collect::<Vec<_>>())
-    }
-}
-
-/// Makes a token on the first node.
-pub(super) fn token(host: &Host, more: &[&str]) -> Value {
-    let output = host.output(&[&["token", "create", "--json"], more].concat());
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    serde_json::from_slice(&output.stdout).unwrap()
+/// Tries to join; returns the exit code and the error.
+fn refused_join(host: &Host, node: &Node<'_>, token: &Value) -> (i32, String) {
+    host.refused(&Vec::from_iter(node.arguments(token).iter().map(String::as_str)))
 }
 
 /// The members as `name` or `name*`, if it is a learner, sorted.
@@ -104,13 +40,6 @@ pub(super) fn members(endpoint: &str) -> Vec<String> {
 
 fn put(endpoint: &str, key: &str) {
     must(&etcdctl(endpoint, &["put", key, "value"]));
-}
-
-pub(super) const B: (&str, u16) = ("node-b", 1);
-pub(super) const C: (&str, u16) = ("node-c", 2);
-
-pub(super) fn node<'a>(host: &'a Host, (name, number): (&'static str, u16)) -> Node<'a> {
-    Node { host, name, number }
 }
 
 #[test]
@@ -178,12 +107,12 @@ fn a_join_that_is_refused_leaves_the_members_alone() {
         (brief, 9, "the token has expired"),
         (with("url", "https://127.0.0.1:1"), 3, "no node answers at https://127.0.0.1:1"),
     ] {
-        let refused = b.refused(&token, &[]);
+        let refused = refused_join(&host, &b, &token);
         assert!(refused.0 == exit && refused.1.contains(said), "{refused:?}");
         assert!(!b.data_dir().exists(), "{said}");
     }
-    let namesake = Node { host: &host, name: "node-a", number: 1 };
-    let (exit, said) = namesake.refused(&right, &[]);
+    let namesake = node(&host, ("node-a", 1));
+    let (exit, said) = refused_join(&host, &namesake, &right);
     assert!(exit == 8 && said.contains("has a node node-a already"), "{said}");
     let dry = b.arguments(&right).into_iter().chain(["--dry-run".to_owned()]);
     let dry = dry.collect::<Vec<_>>();
@@ -193,9 +122,9 @@ fn a_join_that_is_refused_leaves_the_members_alone() {
     assert!(!b.data_dir().exists());
     assert_eq!(members(&host.endpoint()), ["node-a"]);
 
-    let mut second = b.start(&right);
+    let mut second = b.start_join(&right);
     second.wait_for("observing leader");
-    let (exit, said) = c.refused(&right, &[]);
+    let (exit, said) = refused_join(&host, &c, &right);
     assert!(exit == 9 && said.contains("the token is used"), "{said}");
     assert_eq!(members(&host.endpoint()), ["node-a", "node-b"]);
     // A client of the store cannot make the token valid again.
@@ -219,7 +148,7 @@ fn an_interrupted_join_is_undone_and_can_be_repeated() {
         for name in ["reserve", "agent.sock"] {
             fs::write(b.data_dir().join(name), "").unwrap();
         }
-        let mut second = b.start(&token);
+        let mut second = b.start_join(&token);
         until("the node is a learner", || (members(&host.endpoint()).len() == 2).then_some(()));
         second.signal(signal);
         let exit = second.end().code();
@@ -234,7 +163,7 @@ fn an_interrupted_join_is_undone_and_can_be_repeated() {
     assert!(said.contains("has tried to join"), "{said}");
     must(&host.output(&["leave", "--dry-run", "--data-dir", &data]));
     // The node that joins with a token is removed with it.
-    let mut second = b.start(&token);
+    let mut second = b.start_join(&token);
     until("the node has the store", || {
         (members(&host.endpoint()) == ["node-a", "node-b*"]).then_some(())
     });
@@ -245,10 +174,10 @@ fn an_interrupted_join_is_undone_and_can_be_repeated() {
     assert_eq!(members(&host.endpoint()), ["node-a"]);
     // After a crash the node goes on as the same member.
     let token = self::token(&host, &[]);
-    let mut second = b.start(&token);
+    let mut second = b.start_join(&token);
     until("the node is a learner", || (members(&host.endpoint()).len() == 2).then_some(()));
     second.kill();
-    let mut second = b.start(&token);
+    let mut second = b.start_join(&token);
     second.wait_for("observing leader");
     assert_eq!(members(&host.endpoint()), ["node-a", "node-b"]);
     second.kill();
@@ -260,7 +189,7 @@ fn a_join_that_crashed_is_a_problem_until_it_is_repeated() {
     let host = Host::for_nodes("home");
     let mut first = host.init();
     let (b, token) = (node(&host, B), token(&host, &[]));
-    let mut second = b.start(&token);
+    let mut second = b.start_join(&token);
     until("the node has the store", || {
         (members(&host.endpoint()) == ["node-a", "node-b*"]).then_some(())
     });
@@ -272,11 +201,11 @@ fn a_join_that_crashed_is_a_problem_until_it_is_repeated() {
     let said = String::from_utf8_lossy(&check.stdout).into_owned();
     let problem = "node-b has not finished joining, and has no vote";
     assert!(check.status.code() == Some(20) && said.contains(problem), "{said}");
-    let (exit, said) = b.refused(&token, &[]);
+    let (exit, said) = refused_join(&host, &b, &token);
     assert!(exit == 8 && said.contains("in use by process"), "{exit}: {said}");
 
     second.stop();
-    let mut second = b.start(&token);
+    let mut second = b.start_join(&token);
     second.wait_for("observing leader");
     assert_eq!(members(&host.endpoint()), ["node-a", "node-b"]);
     let said = String::from_utf8(host.output(&["status"]).stdout).unwrap();
@@ -292,8 +221,8 @@ fn a_dead_node_is_replaced_under_its_name() {
     let (b, c) = (node(&host, B), node(&host, C));
     let (second, mut third) = (b.join(), c.join());
     third.kill();
-    let other = Node { host: &host, name: "node-d", number: 3 };
-    let (exit, said) = other.refused(&token(&host, &[]), &[]);
+    let other = node(&host, ("node-d", 3));
+    let (exit, said) = refused_join(&host, &other, &token(&host, &[]));
     assert!(exit == 12 && said.contains("node-c is down"), "{said}");
     assert_eq!(members(&host.endpoint()), ["node-a", "node-b", "node-c"]);
 
@@ -325,20 +254,17 @@ fn a_node_with_old_or_damaged_data_joins_again_as_it_is_told() {
     fs::rename(&old, &data).unwrap();
     let mut third = c.run();
     assert_eq!(third.end().code(), Some(8), "{}", third.log());
-    let status = || {
-        let found = host.output(&["status", "--data-dir", data.to_str().unwrap()]);
-        String::from_utf8(found.stdout).unwrap()
-    };
+    let status = || String::from_utf8(c.output(&["status"]).stdout).unwrap();
     let advice = status();
     assert!(advice.contains("have refused this one") && third.log().contains("kat-agent join"));
 
     // A join that is undone leaves the node as it was.
-    let mut third = c.join_as_advised(&advice);
+    let mut third = join_as_advised(&host, &c, &advice);
     until("the node is a learner", || (members(&host.endpoint()).len() == 4).then_some(()));
     third.signal(Signal::INT);
     assert_eq!(third.end().code(), Some(130), "{}", third.log());
     assert_eq!(members(&host.endpoint()), all);
-    let mut third = c.join_as_advised(&status());
+    let mut third = join_as_advised(&host, &c, &status());
     third.wait_for("observing leader");
     assert_eq!(members(&host.endpoint()), all);
     third.stop();
@@ -353,11 +279,10 @@ fn a_node_with_old_or_damaged_data_joins_again_as_it_is_told() {
     let mut bytes = fs::read(&table).unwrap();
     bytes[10] ^= 1;
     fs::write(&table, bytes).unwrap();
-    let mut run = host.command(&["run", "--data-dir", data.to_str().unwrap()]);
-    let mut third = host.start_command("node-c.log", run.env("KAT_REPAIR", "off"));
+    let mut third = c.spawn(c.agent(&["run"]).env("KAT_REPAIR", "off"));
     assert_eq!(third.end().code(), Some(11), "{}", third.log());
     assert!(status().contains("kat-agent join URL"), "{}", status());
-    let mut third = c.join_as_advised(&third.log());
+    let mut third = join_as_advised(&host, &c, &third.log());
     third.wait_for("observing leader");
     assert_eq!(members(&host.endpoint()), all);
     let found = etcdctl(&c.endpoint(), &["get", "later"]);
@@ -391,17 +316,17 @@ fn a_removed_node_ends_once_and_can_come_back() {
     put(&host.endpoint(), "alone");
 
     // It keeps its name and its ports, also after two interruptions.
-    let (token, data) = (token(&host, &[]), b.data_dir().display().to_string());
+    let token = token(&host, &[]);
     let [url, secret] = ["url", "token"].map(|name| token[name].as_str().unwrap());
-    let join = ["join", url, "--token", secret, "--data-dir", &data];
-    let mut second = host.start("node-b.log", &join);
+    let join = ["join", url, "--token", secret];
+    let mut second = b.start(&join);
     until("the node is a learner", || (members(&host.endpoint()).len() == 2).then_some(()));
     second.kill();
-    let mut second = host.start("node-b.log", &join);
+    let mut second = b.start(&join);
     second.wait_for("Using configuration file");
     second.signal(Signal::INT);
     assert_eq!(second.end().code(), Some(130), "{}", second.log());
-    let mut second = host.start("node-b.log", &join);
+    let mut second = b.start(&join);
     second.wait_for("observing leader");
     assert_eq!(members(&host.endpoint()), ["node-a", "node-b"]);
     put(&b.endpoint(), "back");
@@ -409,8 +334,7 @@ fn a_removed_node_ends_once_and_can_come_back() {
 
     let mut second = b.run();
     second.wait_for("observing leader");
-    let remove = ["member", "remove", "node-a", "--confirm", "home", "--data-dir", &data];
-    must(&host.output(&remove));
+    must(&b.output(&["member", "remove", "node-a", "--confirm", "home"]));
     second.wait_for("Became leader: node-b");
     assert_eq!(first.end().code(), Some(13), "{}", first.log());
     second.kill();
@@ -423,20 +347,18 @@ fn the_last_copy_of_the_data_is_recovered_from_a_node_that_joins() {
     let mut first = host.init();
     put(&host.endpoint(), "kept");
     let b = node(&host, B);
-    let mut second = b.start(&token(&host, &["--learner"]));
+    let mut second = b.start_join(&token(&host, &["--learner"]));
     second.wait_for("observing leader");
     second.stop();
     let path = b.data_dir().join("kat-state.json");
     let record = || fs::read_to_string(&path).unwrap();
     change_record(&b.data_dir(), "state", "join.in-progress");
-    let data = b.data_dir().display().to_string();
-    let command = |arguments: &[&str]| host.output(&[arguments, &["--data-dir", &data]].concat());
 
-    let dry = command(&["recover", "--dry-run"]);
+    let dry = b.output(&["recover", "--dry-run"]);
     let said = String::from_utf8_lossy(&dry.stdout).into_owned();
     must(&dry);
     assert!(said.matches(", last write ").count() == 2, "the first node has answered: {said}");
-    let refused = command(&["recover", "--confirm", "home", "--allow-older"]);
+    let refused = b.output(&["recover", "--confirm", "home", "--allow-older"]);
     let said = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert!(
         refused.status.code() == Some(12) && said.contains("has not lost its quorum"),
@@ -444,9 +366,9 @@ fn the_last_copy_of_the_data_is_recovered_from_a_node_that_joins() {
     );
 
     first.kill();
-    let status = String::from_utf8(command(&["status"]).stdout).unwrap();
+    let status = String::from_utf8(b.output(&["status"]).stdout).unwrap();
     assert!(status.contains("kat-agent recover --data-dir "), "{status}");
-    let done = command(&["recover", "--confirm", "home"]);
+    let done = b.output(&["recover", "--confirm", "home"]);
     must(&done);
     let said = String::from_utf8_lossy(&done.stdout).into_owned();
     assert!(said.contains("not reachable: connection refused"), "{said}");
@@ -455,7 +377,7 @@ fn the_last_copy_of_the_data_is_recovered_from_a_node_that_joins() {
     // A recovery that was killed before it raised the revision leaves this file.
     fs::write(b.data_dir().join("member/recovering"), "").unwrap();
     assert_eq!(b.run().end().code(), Some(12));
-    must(&command(&["recover", "--confirm", "home"]));
+    must(&b.output(&["recover", "--confirm", "home"]));
 
     let mut second = b.run();
     second.wait_for("Became leader: node-b");
@@ -470,16 +392,16 @@ fn a_learner_stays_one_if_its_token_says_so() {
     let host = Host::for_nodes("home");
     let mut first = host.init();
     let b = node(&host, B);
-    let mut second = b.start(&token(&host, &["--learner"]));
+    let mut second = b.start_join(&token(&host, &["--learner"]));
     second.wait_for("observing leader");
     assert_eq!(members(&host.endpoint()), ["node-a", "node-b*"]);
 
     // A node that joins through another one does not need it to the end.
     let (c, mut token) = (node(&host, C), token(&host, &[]));
     let port = token["url"].as_str().unwrap().rsplit(':').next().unwrap();
-    let port = port.parse::<u16>().unwrap() + STEP;
+    let port = port.parse::<u16>().unwrap() + PORT_STEP;
     token["url"] = format!("https://127.0.0.1:{port}").into();
-    let mut third = c.start(&token);
+    let mut third = c.start_join(&token);
     until("the third node has the store", || {
         (members(&host.endpoint()) == ["node-a", "node-b*", "node-c*"]).then_some(())
     });

@@ -7,9 +7,9 @@ use std::process::Command;
 use etcd_client::{DeleteOptions, PutOptions};
 
 use super::access::{etcdctl, must};
-use super::joining::{B, node};
 use super::{Host, Process, UID, block_on, candidates, change_record};
 use crate::support::disk::noise;
+use crate::support::node::{B, node};
 use crate::support::process::peer;
 use crate::support::wait::until;
 

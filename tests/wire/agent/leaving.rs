@@ -5,8 +5,9 @@ use std::fs;
 use serde_json::Value;
 
 use super::access::{etcdctl, must};
-use super::joining::{B, C, members, node};
+use super::joining::members;
 use super::{Host, change_record, until};
+use crate::support::node::{B, C, node};
 
 const LEAVE: [&str; 3] = ["leave", "--confirm", "home"];
 

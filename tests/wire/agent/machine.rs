@@ -13,7 +13,6 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::support::network::{Host, Network, PROGRAMS};
 use crate::support::process::{Folder, Process, peer};
-use crate::support::skip::skip;
 use crate::support::wait::until;
 
 /// Holds the namespaces and the mounts, until it is killed.
@@ -62,7 +61,7 @@ impl Machine {
 
     /// A machine that is alone in its network, and has the `cluster.kat` of a new cluster.
     pub(super) fn alone() -> Option<(Machine, Network)> {
-        let network = Network::new(1).map_err(skip).ok()?;
+        let network = Network::or_skip(1)?;
         let machine = Machine::new(&network.hosts()[0], "node-a");
         machine.run("rm -rf /var/lib/etcd /etc/systemd/system/* /etc/fstab; mkdir /etc/kat");
         machine.run("kat-agent config example >/etc/kat/cluster.kat");

@@ -15,7 +15,6 @@ use super::machine::Machine;
 use crate::support::metrics::Metrics;
 use crate::support::network::Network;
 use crate::support::process::{Folder, Process, peer, run};
-use crate::support::skip::skip;
 use crate::support::wait::until;
 
 const NAMES: [&str; 3] = ["node-a", "node-b", "node-c"];
@@ -92,7 +91,7 @@ struct Site {
 impl Site {
     /// Starts stock etcd as the section expects it. `None` if this machine has no namespaces.
     fn new(section: &str) -> Option<Site> {
-        let network = Network::new(3).map_err(skip).ok()?;
+        let network = Network::or_skip(3)?;
         let (tool, scheme) =
             if section == SYSTEMD { ("systemd", "http") } else { ("kubeadm", "https") };
         let addresses: Vec<_> = network.hosts().iter().map(|it| it.address.to_string()).collect();

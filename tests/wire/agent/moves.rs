@@ -5,35 +5,36 @@
 use std::fs;
 use std::net::Ipv4Addr;
 use std::path::Path;
-use std::process::{Command, Output};
+use std::process::Output;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
 use super::access::{etcdctl, must};
-use super::joining::{B, C, node};
-use super::{DIRECTORIES, Host, Process, block_on, until};
+use super::{Host, Process, block_on, until};
 use crate::support::disk::{SmallDisk, noise};
-use crate::support::network::{Network, PROGRAMS};
-use crate::support::process::peer;
+use crate::support::network::Network;
+use crate::support::node::{B, C, NAMES, Node, node};
+use crate::support::process::run;
 use crate::support::skip::skip;
 
-const NAMES: [&str; 3] = ["node-a", "node-b", "node-c"];
-
-/// Machines whose nodes choose their own addresses.
-struct Site {
+/// A network on which a test assigns the addresses. Its nodes choose theirs without flags.
+struct Subnet {
     network: Network,
     host: Host,
 }
 
-impl Site {
-    fn new(machines: u32) -> Option<Site> {
-        let network = Network::new(machines).map_err(skip).ok()?;
-        let host = Host::new("home");
-        let text = fs::read_to_string(host.path("cluster.kat")).unwrap();
-        let text = text.replace("  advertiseAddress: 127.0.0.1\n", "");
-        fs::write(host.path("cluster.kat"), text).unwrap();
-        Some(Site { network, host })
+fn words(line: &str) -> Vec<&str> {
+    line.split_whitespace().collect()
+}
+
+impl Subnet {
+    fn new(machines: u32) -> Option<Subnet> {
+        Some(Subnet { network: Network::or_skip(machines)?, host: Host::without_address("home") })
+    }
+
+    fn node(&self, at: usize) -> Node<'_> {
+        Node::on(&self.host, &self.network, at)
     }
 
     /// Returns an address of the network. The machines begin with the numbers 0, 1 and 2.
@@ -41,50 +42,39 @@ impl Site {
         Ipv4Addr::from(u32::from(self.network.hosts()[0].address) + number).to_string()
     }
 
-    fn command(&self, at: usize, program: &Path, line: &str) -> Command {
-        let mut command = self.network.hosts()[at].command(program);
-        let state = self.host.path(NAMES[at]);
-        command.args(line.split_whitespace()).env_clear().env("PATH", PROGRAMS);
-        command.envs(DIRECTORIES.map(|name| (name, &state)));
-        command.env("KAT_NODE_NAME", NAMES[at]);
-        command.current_dir(self.host.path(""));
-        command
-    }
-
-    fn ip(&self, at: usize, line: &str) {
-        must(&self.command(at, Path::new("ip"), line).output().unwrap());
+    fn ip(&self, at: usize, line: &str) -> String {
+        run(&mut self.node(at).command("ip", &words(line)))
     }
 
     fn sysctl(&self, at: usize, setting: &str, value: u8) {
-        let mut command = self.command(at, Path::new("sh"), "-c");
-        must(&command.arg(format!("echo {value} >/proc/sys/net/{setting}")).output().unwrap());
+        let line = format!("echo {value} >/proc/sys/net/{setting}");
+        run(&mut self.node(at).command("sh", &["-c", &line]));
     }
 
     /// Replaces the address of a machine, as DHCP does.
     fn assign(&self, at: usize, number: u32) {
         self.ip(at, "-4 address flush dev eth0");
         self.ip(at, &format!("address add {}/28 dev eth0", self.address(number)));
-        (0..self.network.hosts().len()).for_each(|at| self.ip(at, "neighbour flush all"));
-    }
-
-    fn agent(&self, at: usize, line: &str) -> Output {
-        self.command(at, Path::new(env!("CARGO_BIN_EXE_kat-agent")), line).output().unwrap()
+        for at in 0..self.network.hosts().len() {
+            self.ip(at, "neighbour flush all");
+        }
     }
 
     /// Returns all that a command of the agent prints.
     fn said(&self, at: usize, line: &str) -> String {
-        let Output { stdout, stderr, .. } = self.agent(at, line);
+        let Output { stdout, stderr, .. } = self.node(at).output(&words(line));
         String::from_utf8([stdout, stderr].concat()).unwrap()
     }
 
-    fn start(&self, at: usize, line: &str) -> Process {
-        let mut command = self.command(at, Path::new(env!("CARGO_BIN_EXE_kat-agent")), line);
-        Process::start(&mut command, self.host.path(&format!("{}.log", NAMES[at])))
+    fn etcdctl(&self, at: usize, line: &str) -> Output {
+        self.node(at).etcdctl(&words(&format!("--command-timeout=2s {line}")))
     }
 
-    fn etcdctl(&self, at: usize, line: &str) -> Output {
-        let line = format!("--endpoints={} --command-timeout=2s {line}", self.host.endpoint());
-        self.command(at, &peer("etcdctl"), &line).output().unwrap()
+    /// Runs etcdctl with alice's certificate on the second machine, against an address.
+    fn etcdctl_as_alice(&self, number: u32, line: &str) -> Output {
+        let endpoint = format!("https://{}:{}", self.address(number), self.host.client_port);
+        let line = format!("--cacert=ca.crt --cert=alice.crt --key=alice.key {line}");
+        self.node(1).etcdctl_at(&endpoint, &words(&line))
     }
 
     fn wait_for_write(&self, at: usize) {
@@ -109,7 +99,7 @@ impl Site {
 
     /// Starts a cluster of all machines.
     fn cluster(&self) -> Vec<Process> {
-        let mut first = self.start(0, "init");
+        let mut first = self.node(0).start(&["init"]);
         first.wait_for("Became leader");
         let mut nodes: Vec<_> = (1..self.network.hosts().len()).map(|at| self.join(at)).collect();
         nodes.iter_mut().for_each(|node| drop(node.wait_for("observing leader")));
@@ -118,55 +108,54 @@ impl Site {
     }
 
     fn join(&self, at: usize) -> Process {
-        let command = String::from_utf8(self.agent(0, "token create").stdout).unwrap();
-        self.start(at, command.trim_start_matches("kat-agent "))
+        let node = self.node(at);
+        node.spawn(&mut node.printed_join(&self.node(0)))
     }
 }
 
 #[test]
 fn running_nodes_follow_their_addresses() {
-    let Some(site) = Site::new(2) else { return };
+    let Some(subnet) = Subnet::new(2) else { return };
     // The test of an address must not depend on whether it can be bound.
-    site.sysctl(0, "ipv4/ip_nonlocal_bind", 1);
-    site.ip(0, "link add containers type bridge");
-    site.ip(0, "link set containers up");
-    site.ip(0, "address add 192.0.2.1/24 dev containers");
-    let mut first = site.start(0, "init");
+    subnet.sysctl(0, "ipv4/ip_nonlocal_bind", 1);
+    subnet.ip(0, "link add containers type bridge");
+    subnet.ip(0, "link set containers up");
+    subnet.ip(0, "address add 192.0.2.1/24 dev containers");
+    let mut first = subnet.node(0).start(&["init"]);
     first.wait_for("Became leader");
 
     // A link that is down for a while does not send the node to another interface, also right
     // after its start.
-    site.ip(0, "-4 address flush dev eth0");
-    let lost = format!("listens on {}, which its machine does not have", site.address(0));
+    subnet.ip(0, "-4 address flush dev eth0");
+    let lost = format!("listens on {}, which its machine does not have", subnet.address(0));
     until("the status names the lost address", || {
-        site.said(0, "status").contains(&lost).then_some(())
+        subnet.said(0, "status").contains(&lost).then_some(())
     });
     let noticed = Instant::now();
     until("the node has checked its address several times", || {
         assert!(!first.log().contains("address_changed"), "{}", first.log());
         (noticed.elapsed() > Duration::from_secs(3)).then_some(())
     });
-    assert_eq!(site.agent(0, "status --check").status.code(), Some(20));
-    site.assign(0, 6);
-    site.wait_for_list(0, &[6]);
+    assert_eq!(subnet.node(0).output(&["status", "--check"]).status.code(), Some(20));
+    subnet.assign(0, 6);
+    subnet.wait_for_list(0, &[6]);
     assert_eq!(first.log().matches("the address of this node has changed").count(), 1);
 
     // New nodes and clients find it there, and its certificate has the address.
-    let mut second = site.join(1);
+    let mut second = subnet.join(1);
     second.wait_for("observing leader");
-    must(&site.agent(1, "cert alice --out ."));
-    let (ip, port) = (site.address(6), site.host.client_port);
-    let files = "--cacert=ca.crt --cert=alice.crt --key=alice.key";
-    let line = format!("--endpoints=https://{ip}:{port} {files} put key value");
-    must(&site.command(1, &peer("etcdctl"), &line).output().unwrap());
+    must(&subnet.node(1).output(&["cert", "alice", "--out", "."]));
+    must(&subnet.etcdctl_as_alice(6, "put key value"));
 
     // Each of two voters is needed for the write that publishes its address.
-    site.assign(1, 7);
-    site.wait_for_list(0, &[6, 7]);
-    site.wait_for_write(1);
-    until("the status is good", || site.agent(1, "status --check").status.success().then_some(()));
+    subnet.assign(1, 7);
+    subnet.wait_for_list(0, &[6, 7]);
+    subnet.wait_for_write(1);
+    until("the status is good", || {
+        subnet.node(1).output(&["status", "--check"]).status.success().then_some(())
+    });
     until("each node has the figures of the other", || {
-        [0, 1].iter().all(|at| !site.said(*at, "status").contains("unknown")).then_some(())
+        [0, 1].iter().all(|at| !subnet.said(*at, "status").contains("unknown")).then_some(())
     });
     first.stop();
     second.stop();
@@ -174,62 +163,60 @@ fn running_nodes_follow_their_addresses() {
 
 #[test]
 fn a_client_on_loopback_can_use_the_listed_urls() {
-    let Some(site) = Site::new(2) else { return };
-    let _nodes = site.cluster();
+    let Some(subnet) = Subnet::new(2) else { return };
+    let _nodes = subnet.cluster();
     for at in [0, 1] {
-        must(&site.etcdctl(at, "endpoint health --cluster"));
-        let list = String::from_utf8(site.etcdctl(at, "member list").stdout).unwrap();
-        assert!(list.lines().count() == 2 && list.contains(&site.host.endpoint()), "{list}");
+        must(&subnet.etcdctl(at, "endpoint health --cluster"));
+        let list = String::from_utf8(subnet.etcdctl(at, "member list").stdout).unwrap();
+        assert!(list.lines().count() == 2 && list.contains(&subnet.host.endpoint()), "{list}");
     }
-    let example = site.said(1, "cert alice --out .");
+    let example = subnet.said(1, "cert alice --out .");
     assert_eq!(example.matches("https://").count(), 2, "{example}");
-    let (ip, port) = (site.address(0), site.host.client_port);
-    let files = "--cacert=ca.crt --cert=alice.crt --key=alice.key";
-    let line = format!("--endpoints=https://{ip}:{port} {files} endpoint status --cluster");
-    let output = site.command(1, &peer("etcdctl"), &line).output().unwrap();
+    let output = subnet.etcdctl_as_alice(0, "endpoint status --cluster");
     must(&output);
     assert_eq!(String::from_utf8_lossy(&output.stdout).matches("https://").count(), 2);
 }
 
 #[test]
 fn nodes_find_each_other_after_a_swap_and_with_one_address_after_all_have_moved() {
-    let Some(site) = Site::new(3) else { return };
-    let mut nodes = site.cluster();
+    let Some(subnet) = Subnet::new(3) else { return };
+    let mut nodes = subnet.cluster();
     nodes.iter_mut().for_each(Process::kill);
 
     // The third node is off, so it cannot tell the two where the other one is.
-    site.assign(1, 2);
-    site.assign(2, 1);
-    let mut nodes = vec![site.start(1, "run"), site.start(2, "run")];
-    site.wait_for_write(1);
-    nodes.push(site.start(0, "run"));
-    site.wait_for_list(0, &[0, 2, 1]);
-    must(&site.etcdctl(0, "put kept value"));
+    subnet.assign(1, 2);
+    subnet.assign(2, 1);
+    let mut nodes = vec![subnet.node(1).run(), subnet.node(2).run()];
+    subnet.wait_for_write(1);
+    nodes.push(subnet.node(0).run());
+    subnet.wait_for_list(0, &[0, 2, 1]);
+    must(&subnet.etcdctl(0, "put kept value"));
     nodes.iter_mut().for_each(Process::kill);
 
-    [6, 7, 8].into_iter().enumerate().for_each(|(at, number)| site.assign(at, number));
-    let _nodes = [0, 1, 2].map(|at| site.start(at, "run"));
+    [6, 7, 8].into_iter().enumerate().for_each(|(at, number)| subnet.assign(at, number));
+    let _nodes = [0, 1, 2].map(|at| subnet.node(at).run());
     for (at, number) in [(0, 6), (1, 7), (2, 8)] {
         let status = until("the status says that the node has moved", || {
-            Some(site.said(at, "status")).filter(|it| it.contains("kat-agent reconnect"))
+            Some(subnet.said(at, "status")).filter(|it| it.contains("kat-agent reconnect"))
         });
-        assert!(status.contains(&site.address(number)), "{status}");
+        assert!(status.contains(&subnet.address(number)), "{status}");
         assert!(!status.contains("systemctl start") && !status.contains("recover"), "{status}");
     }
-    for (wrong, exit) in [(site.address(9), 3), (site.address(6), 3), ("b:port".to_owned(), 2)] {
-        assert_eq!(site.agent(0, &format!("reconnect {wrong}")).status.code(), Some(exit));
+    for (wrong, exit) in [(subnet.address(9), 3), (subnet.address(6), 3), ("b:port".to_owned(), 2)]
+    {
+        assert_eq!(subnet.node(0).output(&["reconnect", &wrong]).status.code(), Some(exit));
     }
-    let found = site.agent(0, &format!("reconnect --json {}", site.address(7)));
+    let found = subnet.node(0).output(&["reconnect", "--json", &subnet.address(7)]);
     must(&found);
     let found: Value = serde_json::from_slice(&found.stdout).unwrap();
     assert!(found["hasMajority"] == true && found["nodes"][1]["url"].is_null(), "{found}");
-    site.wait_for_write(0);
+    subnet.wait_for_write(0);
 
     // One address is enough for the last node to find both others.
-    let said = site.said(2, &format!("reconnect {}", site.address(7)));
+    let said = subnet.said(2, &format!("reconnect {}", subnet.address(7)));
     assert_eq!(said.matches("Found ").count(), 2, "{said}");
-    site.wait_for_list(2, &[6, 7, 8]);
-    assert_eq!(site.etcdctl(2, "get kept --print-value-only").stdout, b"value\n");
+    subnet.wait_for_list(2, &[6, 7, 8]);
+    assert_eq!(subnet.etcdctl(2, "get kept --print-value-only").stdout, b"value\n");
 }
 
 #[test]
@@ -254,9 +241,7 @@ fn a_node_that_has_moved_while_the_log_was_cut_gets_a_snapshot() {
         }
     });
     must(&etcdctl(&host.endpoint(), &["put", "last", "write"]));
-    let data = c.data_dir().display().to_string();
-    let run = ["run", "--data-dir", &data, "--advertise-address", "127.0.0.3"];
-    let mut third = host.start("node-c.log", &run);
+    let mut third = c.start(&["run", "--advertise-address", "127.0.0.3"]);
     assert!(third.wait_for("observing leader").contains("applied snapshot"));
     assert_eq!(etcdctl(&c.endpoint(), &["get", "last"]).stdout, b"last\nwrite\n");
     let list = String::from_utf8(etcdctl(&c.endpoint(), &["member", "list"]).stdout).unwrap();
@@ -265,26 +250,25 @@ fn a_node_that_has_moved_while_the_log_was_cut_gets_a_snapshot() {
 
 #[test]
 fn auto_chooses_a_stable_ipv6_address() {
-    let Some(site) = Site::new(1) else { return };
+    let Some(subnet) = Subnet::new(1) else { return };
     if !Path::new("/proc/net/if_inet6").exists() {
         return skip("this kernel has no IPv6");
     }
     let assert_chosen = |ip: &str| {
-        let plan = site.said(0, "init --dry-run");
+        let plan = subnet.said(0, "init --dry-run");
         assert!(plan.contains(&format!("peers         https://[{ip}]:")), "{plan}");
     };
-    site.ip(0, "-4 address flush dev eth0");
-    site.ip(0, "link add containers type bridge");
-    site.ip(0, "link set containers up");
-    site.ip(0, "address add 192.0.2.1/24 dev containers");
-    site.sysctl(0, "ipv6/conf/eth0/use_tempaddr", 2);
-    site.sysctl(0, "ipv6/conf/eth0/accept_dad", 0);
-    site.ip(0, "address add fd77::5/64 dev eth0 mngtmpaddr nodad");
+    subnet.ip(0, "-4 address flush dev eth0");
+    subnet.ip(0, "link add containers type bridge");
+    subnet.ip(0, "link set containers up");
+    subnet.ip(0, "address add 192.0.2.1/24 dev containers");
+    subnet.sysctl(0, "ipv6/conf/eth0/use_tempaddr", 2);
+    subnet.sysctl(0, "ipv6/conf/eth0/accept_dad", 0);
+    subnet.ip(0, "address add fd77::5/64 dev eth0 mngtmpaddr nodad");
     until("the kernel has made a temporary address", || {
-        let mut show = site.command(0, Path::new("ip"), "-6 address show temporary -tentative");
-        (!show.output().unwrap().stdout.is_empty()).then_some(())
+        (!subnet.ip(0, "-6 address show temporary -tentative").is_empty()).then_some(())
     });
     assert_chosen("fd77::5");
-    site.ip(0, "-6 route add default via fd77::1");
+    subnet.ip(0, "-6 route add default via fd77::1");
     assert_chosen("fd77::5");
 }

@@ -15,7 +15,6 @@ use super::machine::Machine;
 use super::packages::pack;
 use crate::support::network::Network;
 use crate::support::process::{Folder, run};
-use crate::support::skip::skip;
 
 /// Answers for the operator. The machines have no connection to Debian's packages.
 pub(super) const APT: &str = "#!/bin/sh\nexec apt-get --yes --no-install-recommends \"$@\"\n";
@@ -190,10 +189,7 @@ impl Site {
 
 #[test]
 fn every_line_of_the_operations_page_works() {
-    let network = match Network::new(3) {
-        Ok(network) => network,
-        Err(reason) => return skip(reason),
-    };
+    let Some(network) = Network::or_skip(3) else { return };
     let folder = Folder::new();
     let [package, newer] = make_packages(&folder);
     fs::write(folder.path("apt"), APT).unwrap();

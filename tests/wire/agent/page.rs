@@ -27,23 +27,21 @@ const FILES: [&str; 7] = [
     "/page/elements.js",
 ];
 
-/// A node with a status page.
-struct Node {
-    host: Host,
-    agent: Process,
+/// Starts a node with a status page.
+fn start() -> (Host, Process, Page) {
+    let host = Host::new("home");
+    let [port] = free_ports();
+    let listen = format!("telemetry.metricsListen=http://127.0.0.1:{port}");
+    let agent = host.init_with(&["--set", &listen]);
+    (host, agent, Page { port })
+}
+
+/// A client of a node's status page.
+struct Page {
     port: u16,
 }
 
-impl Node {
-    fn start() -> Node {
-        let (host, [port]) = (Host::new("home"), free_ports());
-        let listen = format!("telemetry.metricsListen=http://127.0.0.1:{port}");
-        let arguments = ["init", "--node-name", "node-a", "--set", &listen];
-        let mut agent = host.start("init.log", &arguments);
-        agent.wait_for("Became leader: node-a");
-        Node { host, agent, port }
-    }
-
+impl Page {
     fn ask(&self, what: &str, head: &str) -> (u16, String, String) {
         ask(self.port, what, head)
     }
@@ -100,9 +98,9 @@ fn hex(text: &str) -> String {
 
 #[test]
 fn the_page_is_served_to_this_machine_and_changes_nothing() {
-    let mut node = Node::start();
+    let (_host, mut agent, page) = start();
     for path in FILES {
-        let (status, head, body) = node.ask(&format!("GET {path}"), "");
+        let (status, head, body) = page.ask(&format!("GET {path}"), "");
         assert_eq!(status, 200, "{path}");
         for header in ["default-src 'none'; script-src 'self'", "nosniff", "no-referrer"] {
             assert!(head.contains(header), "{path}: {head}");
@@ -119,29 +117,29 @@ fn the_page_is_served_to_this_machine_and_changes_nothing() {
             ("Origin: http://a.example\r\n", 403),
             ("Host: localhost\r\n", 200),
         ] {
-            assert_eq!(node.ask(&format!("GET {path}"), head).0, expected, "{path}: {head}");
+            assert_eq!(page.ask(&format!("GET {path}"), head).0, expected, "{path}: {head}");
         }
         for method in ["POST", "PUT", "DELETE"] {
-            assert_eq!(node.ask(&format!("{method} {path}"), "").0, 405, "{method} {path}");
+            assert_eq!(page.ask(&format!("{method} {path}"), "").0, 405, "{method} {path}");
         }
     }
     // A page of another site may link to this page, and read nothing.
     let other = "Sec-Fetch-Site: cross-site\r\n";
-    assert_eq!(node.ask("GET /", other).0, 200);
-    assert_eq!(node.ask("GET /page/keys?prefix=&from=", other).0, 403);
+    assert_eq!(page.ask("GET /", other).0, 200);
+    assert_eq!(page.ask("GET /page/keys?prefix=&from=", other).0, 403);
     for malformed in ["/page/keys", "/page/keys?prefix=2&from=", "/page/key?key=&revision=0"] {
-        assert_eq!(node.ask(&format!("GET {malformed}"), "").0, 400, "{malformed}");
+        assert_eq!(page.ask(&format!("GET {malformed}"), "").0, 400, "{malformed}");
     }
     // Monitoring still finds its pages.
-    assert_eq!(node.ask("GET /readyz", "").0, 200);
-    node.agent.stop();
+    assert_eq!(page.ask("GET /readyz", "").0, 200);
+    agent.stop();
 }
 
 #[test]
 fn keys_are_shown_as_folders_in_pages_of_limited_size() {
-    let mut node = Node::start();
+    let (host, mut agent, page) = start();
     block_on(async {
-        let mut client = node.host.client().await;
+        let mut client = host.client().await;
         for (key, value) in [("/app/a/b/c", "1"), ("/app/a", "2")] {
             client.put(key, value, None).await.unwrap();
         }
@@ -150,59 +148,59 @@ fn keys_are_shown_as_folders_in_pages_of_limited_size() {
             client.txn(Txn::new().and_then(part)).await.unwrap();
         }
     });
-    let (root, _) = node.list("", "");
+    let (root, _) = page.list("", "");
     assert!(root.contains(&"/app/ 2".to_owned()) && root.contains(&"/many/ 450".to_owned()));
-    assert_eq!(node.list("/app/", "").0, ["a", "a/ 1"]);
-    assert_eq!(node.list("/app/a/", "").0, ["b/ 1"]);
+    assert_eq!(page.list("/app/", "").0, ["a", "a/ 1"]);
+    assert_eq!(page.list("/app/a/", "").0, ["b/ 1"]);
 
     let (mut names, mut from) = (Vec::new(), Value::from(""));
     while let Some(next) = from.as_str() {
-        let (page, next) = node.list("/many/", next);
-        assert!(page.len() <= 200);
-        names.extend(page);
+        let (entries, next) = page.list("/many/", next);
+        assert!(entries.len() <= 200);
+        names.extend(entries);
         from = next;
     }
     assert_eq!(names, (0..450).map(|n| format!("{n:03}")).collect::<Vec<_>>());
 
     // The tokens with which nodes join are in no response.
-    let created = node.host.output(&["token", "create", "--json"]);
+    let created = host.output(&["token", "create", "--json"]);
     let token: Value = serde_json::from_slice(&created.stdout).expect("a token");
     let id = token["token"].as_str().unwrap().split('.').nth(1).unwrap();
     let row = format!("/kat/join/tokens/{id}");
-    let tokens = etcdctl(&node.host.endpoint(), &["get", &row, "--keys-only"]);
+    let tokens = etcdctl(&host.endpoint(), &["get", &row, "--keys-only"]);
     assert!(String::from_utf8_lossy(&tokens.stdout).contains(&row), "{tokens:?}");
-    assert!(!node.list("/kat/", "").0.iter().any(|name| name.starts_with("join")));
-    assert!(node.list("/kat/join/", "").0.is_empty());
-    assert!(node.list("/kat/jo", "").0.is_empty());
-    let key = node.read(&format!("/page/key?key={}&revision=0", hex(&row)));
+    assert!(!page.list("/kat/", "").0.iter().any(|name| name.starts_with("join")));
+    assert!(page.list("/kat/join/", "").0.is_empty());
+    assert!(page.list("/kat/jo", "").0.is_empty());
+    let key = page.read(&format!("/page/key?key={}&revision=0", hex(&row)));
     assert_eq!((&key["value"], &key["versions"]), (&Value::Null, &serde_json::json!([])));
     for (prefix, key) in [("/app/", "/app/a/b/c"), ("/kat/", "/kat/config/cluster_uid")] {
         let path = format!("/page/events?prefix={}&from=1", hex(prefix));
-        let events = node.read(&path).to_string();
+        let events = page.read(&path).to_string();
         assert!(events.contains(key) && !events.contains("/kat/join"), "{events}");
     }
-    node.agent.stop();
+    agent.stop();
 }
 
 #[test]
 fn a_key_has_its_history_and_changes_appear_as_events() {
-    let mut node = Node::start();
-    let start = node.read("/page/events?prefix=6b&from=0")["next"].as_i64().unwrap();
+    let (host, mut agent, page) = start();
+    let start = page.read("/page/events?prefix=6b&from=0")["next"].as_i64().unwrap();
     block_on(async {
-        let mut client = node.host.client().await;
+        let mut client = host.client().await;
         client.put("key", "one", None).await.unwrap();
         client.put("key", "two", None).await.unwrap();
         client.delete("key", None).await.unwrap();
         client.put("other", "", None).await.unwrap();
         client.put("key", "three", None).await.unwrap();
     });
-    let found = node.read(&format!("/page/events?prefix=6b&from={start}"));
+    let found = page.read(&format!("/page/events?prefix=6b&from={start}"));
     let events = found["events"].as_array().unwrap();
     let previews: Vec<_> = events.iter().map(|it| it["preview"].as_str().unwrap()).collect();
     assert_eq!(previews, ["one", "two", "", "three"]);
     assert_eq!(found["has_missed"], false);
 
-    let read = |revision: i64| node.read(&format!("/page/key?key=6b6579&revision={revision}"));
+    let read = |revision: i64| page.read(&format!("/page/key?key=6b6579&revision={revision}"));
     let now = read(0);
     let versions = now["versions"].as_array().unwrap();
     let revisions: Vec<_> = versions.iter().map(|it| it["revision"].as_i64().unwrap()).collect();
@@ -214,19 +212,19 @@ fn a_key_has_its_history_and_changes_appear_as_events() {
 
     // A page that was away for long misses events, and reads few revisions.
     block_on(async {
-        let mut client = node.host.client().await;
+        let mut client = host.client().await;
         for _ in 0..300 {
             client.put("key", "again", None).await.unwrap();
         }
     });
-    let found = node.read(&format!("/page/events?prefix=6b&from={start}"));
+    let found = page.read(&format!("/page/events?prefix=6b&from={start}"));
     assert_eq!(found["events"].as_array().unwrap().len(), 200);
     assert_eq!(found["has_missed"], true);
 
     // Of changes that are too long to read them all, it gets the newest ones.
     let next = found["next"].as_i64().unwrap();
     let last = block_on(async {
-        let mut client = node.host.client().await;
+        let mut client = host.client().await;
         for first in ["a", "b", "c"] {
             client.put("key", first.repeat(700_000), None).await.unwrap();
         }
@@ -234,36 +232,36 @@ fn a_key_has_its_history_and_changes_appear_as_events() {
         client.compact(last, None).await.unwrap();
         last
     });
-    let found = node.read(&format!("/page/events?prefix=6b&from={next}"));
+    let found = page.read(&format!("/page/events?prefix=6b&from={next}"));
     assert_eq!((&found["next"], &found["has_missed"]), (&(last + 1).into(), &true.into()));
 
     // A compacted version is not mistaken for the one that is left.
     assert_eq!(read(last)["value"]["bytes"], "bmV3");
     assert_eq!((&read(last - 1)["value"], &read(0)["compacted"]), (&Value::Null, &last.into()));
-    node.agent.stop();
+    agent.stop();
 }
 
 #[test]
 fn with_authentication_the_page_shows_no_keys() {
-    let mut node = Node::start();
-    let issued = node.host.output(&["cert", "carol", "--ttl", "24h", "--out", "carol"]);
+    let (host, mut agent, page) = start();
+    let issued = host.output(&["cert", "carol", "--ttl", "24h", "--out", "carol"]);
     assert!(issued.status.success(), "{issued:?}");
-    assert!(node.read("/status").to_string().contains("certificate of carol expires"));
+    assert!(page.read("/status").to_string().contains("certificate of carol expires"));
     for arguments in GUIDE {
-        must(&etcdctl(&node.host.endpoint(), arguments));
+        must(&etcdctl(&host.endpoint(), arguments));
     }
     for path in
         ["/page/keys?prefix=&from=", "/page/key?key=2f&revision=0", "/page/events?prefix=&from=1"]
     {
-        let (status, _, body) = node.ask(&format!("GET {path}"), "");
+        let (status, _, body) = page.ask(&format!("GET {path}"), "");
         assert!(status == 403 && body.contains("etcdctl --user"), "{path}: {body}");
     }
-    let status = node.read("/status").to_string();
+    let status = page.read("/status").to_string();
     assert!(status.contains("of a client expires") && !status.contains("carol"), "{status}");
-    assert!(node.read("/page/samples?after=0").is_array());
+    assert!(page.read("/page/samples?after=0").is_array());
 
     // The command has the permissions of root, and passes them on only with its secret.
-    let (folder, endpoint) = (Folder::new(), node.host.endpoint());
+    let (folder, endpoint) = (Folder::new(), host.endpoint());
     let command = |more: &[&str]| {
         let mut command = folder.command(env!("CARGO_BIN_EXE_kat-agent"));
         command.args(["dashboard", "--endpoints", &endpoint]).args(more);
@@ -274,7 +272,7 @@ fn with_authentication_the_page_shows_no_keys() {
     let (mut process, url, port) = dashboard(command(&["--user", "root:secret"]), &folder);
     let (_, secret) = url.split_once('#').unwrap();
     for path in ["/page/du?prefix=", "/page/top?by=prefix"] {
-        let (status, _, body) = node.ask(&format!("GET {path}"), "");
+        let (status, _, body) = page.ask(&format!("GET {path}"), "");
         assert!(status == 403 && body.contains("kat-agent dashboard"), "{path}: {body}");
         for (secret, expected) in [("", 403), ("0123", 403), (secret, 200)] {
             assert_eq!(ask(port, &format!("GET {path}&secret={secret}"), "").0, expected);
@@ -287,13 +285,13 @@ fn with_authentication_the_page_shows_no_keys() {
     assert_eq!(ask(port, "GET /status", "Host: a.example\r\n").0, 421);
     assert_eq!(ask(port, "GET /page/keys?prefix=&from=", "").0, 404);
     assert!(process.terminate().success());
-    node.agent.stop();
+    agent.stop();
 }
 
 #[test]
 fn the_commands_on_each_page_name_the_cluster_that_it_shows() {
-    let mut node = Node::start();
-    let (folder, endpoint) = (Folder::new(), node.host.endpoint());
+    let (host, mut agent, page) = start();
+    let (folder, endpoint) = (Folder::new(), host.endpoint());
     block_on(async {
         let mut client = connect(&endpoint).await;
         let member = client.status().await.unwrap().header().unwrap().member_id();
@@ -307,15 +305,15 @@ fn the_commands_on_each_page_name_the_cluster_that_it_shows() {
             status.contains("(export ETCDCTL_ENDPOINTS=http").then_some(())
         });
     };
-    await_commands(node.port, "");
-    let data_dir = node.host.data_dir().display().to_string();
+    await_commands(page.port, "");
+    let data_dir = host.data_dir().display().to_string();
     for flags in [["--endpoints", &endpoint], ["--data-dir", &data_dir]] {
         let mut command = folder.command(env!("CARGO_BIN_EXE_kat-agent"));
         command.arg("dashboard").args(flags);
         let (_process, url, port) = dashboard(command, &folder);
         await_commands(port, url.split_once('#').unwrap_or_default().1);
     }
-    node.agent.stop();
+    agent.stop();
 }
 
 /// A prefix that a careless page would turn into an element.
@@ -373,16 +371,16 @@ fn a_browser_shows_cluster_and_keys() {
     if !has_browser() {
         return;
     }
-    let mut node = Node::start();
+    let (host, mut agent, page) = start();
     let parts = [("nodes", "node-a (this node)"), ("legend", "node-a"), ("tree", "/kat/")];
-    let url = format!("http://127.0.0.1:{}/", node.port);
-    let page = await_page(&url, &node.host.endpoint(), &parts);
-    assert!(page.contains(r##"href="#keys">Keys"##), "{page}");
+    let url = format!("http://127.0.0.1:{}/", page.port);
+    let html = await_page(&url, &host.endpoint(), &parts);
+    assert!(html.contains(r##"href="#keys">Keys"##), "{html}");
 
-    etcdctl(&node.host.endpoint(), &["put", "/a b#%ü", "the linked value"]);
+    etcdctl(&host.endpoint(), &["put", "/a b#%ü", "the linked value"]);
     let link = "#key=/a%20b%23%25%c3%bc";
-    await_page(&(url + link), &node.host.endpoint(), &[("key", link), ("value", "linked value")]);
-    node.agent.stop();
+    await_page(&(url + link), &host.endpoint(), &[("key", link), ("value", "linked value")]);
+    agent.stop();
 }
 
 #[test]

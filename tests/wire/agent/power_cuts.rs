@@ -5,9 +5,10 @@ use std::fs::{self, File};
 use std::path::Path;
 
 use super::access::{etcdctl, must};
-use super::joining::{B, members, node, token};
+use super::joining::members;
 use super::restores::save_and_stop;
 use super::{Host, Process, UID, block_on, connect, until, value};
+use crate::support::node::{B, node, token};
 use crate::support::power::{Cut, VolatileDisk, with_power_cuts};
 
 const LEADS: &str = "Became leader: node-a";

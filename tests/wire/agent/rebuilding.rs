@@ -7,10 +7,11 @@ use std::time::Duration;
 use rustix::process::{Pid, getpriority_process};
 
 use super::access::{etcdctl, must};
-use super::joining::{B, C, members, node};
+use super::joining::members;
 use super::{Host, Process, until};
 use crate::cluster::replacing::{await_whole, id, set_role, writing};
 use crate::support::harm::{Harm, MARK, cases, flip_marked, flip_table, store_files};
+use crate::support::node::{B, C, node};
 
 const REPAIRED: &str = "repair_finished";
 

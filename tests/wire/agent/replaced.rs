@@ -5,9 +5,10 @@ use std::fs;
 use rustix::process::Signal;
 
 use super::access::must;
-use super::joining::{B, C, members, node};
+use super::joining::members;
 use super::tolerance::running;
 use super::{Host, Process};
+use crate::support::node::{B, C, node};
 
 /// The exit code of a node whose cluster was replaced; the service is not restarted after it.
 const REPLACED: i32 = 13;

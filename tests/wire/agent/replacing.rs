@@ -4,9 +4,10 @@ use std::fs;
 use std::process::Command;
 
 use super::access::must;
-use super::joining::{B, C, members, node};
+use super::joining::members;
 use super::{Host, Process, until};
 use crate::cluster::replacing::{Loss, await_whole, id, lose, losses, rounds, set_role, writing};
+use crate::support::node::{B, C, node};
 
 const SERVES: &str = "Successfully initialized etcd";
 

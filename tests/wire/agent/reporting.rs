@@ -4,8 +4,9 @@ use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt as _;
 
 use super::Host;
-use super::joining::{B, node, token};
 use crate::migration::retry;
+use crate::support::node::{B, node, token};
+use crate::support::process::free_ports;
 
 /// Runs a command, and returns its exit code and all that it prints.
 pub(super) fn run(host: &Host, line: &str) -> (i32, String) {
@@ -78,7 +79,7 @@ fn a_fatal_error_has_the_priority_of_an_error_only_in_the_journal() {
     let host = Host::new("home");
     let stream = File::create(host.path("journal")).unwrap().metadata().unwrap();
     let url = host.endpoint();
-    let [peer] = super::free_ports();
+    let [peer] = free_ports();
     let unusable_dir = format!(
         "etcd --data-dir cluster.kat/data --listen-client-urls {url} --advertise-client-urls {url} \
          --listen-peer-urls http://127.0.0.1:{peer}"

@@ -7,75 +7,12 @@ mod revocation;
 
 use std::fs;
 use std::path::Path;
-use std::process::{Command, Output};
 
 use super::access::must;
-use super::{DIRECTORIES, Host, Process, until};
-use crate::support::network::{self, Network, PROGRAMS};
-use crate::support::process::peer;
-use crate::support::skip::skip;
-
-/// Hosts on a network, or `None` and a message.
-fn network(count: u32) -> Option<Network> {
-    Network::new(count).map_err(skip).ok()
-}
-
-/// A folder whose `cluster.kat` leaves the address to each node.
-fn folder() -> Host {
-    let host = Host::new("home");
-    let text = fs::read_to_string(host.path("cluster.kat")).unwrap();
-    let text = text.replace("  advertiseAddress: 127.0.0.1\n", "");
-    fs::write(host.path("cluster.kat"), text).unwrap();
-    host
-}
-
-/// A node on a host of its own, with its data in a folder of its own.
-struct Node<'a> {
-    host: &'a Host,
-    at: &'a network::Host,
-    name: &'static str,
-}
-
-impl Node<'_> {
-    fn command(&self, program: &Path, arguments: &[&str]) -> Command {
-        let mut command = self.at.command(program);
-        let state = self.host.path(self.name);
-        command.args(arguments).env_clear().env("PATH", PROGRAMS);
-        command.envs(DIRECTORIES.map(|name| (name, &state)));
-        command.current_dir(self.host.path(""));
-        command
-    }
-
-    fn agent(&self, arguments: &[&str]) -> Command {
-        self.command(Path::new(env!("CARGO_BIN_EXE_kat-agent")), arguments)
-    }
-
-    fn start(&self, arguments: &[&str]) -> Process {
-        let log = self.host.path(&format!("{}.log", self.name));
-        Process::start(&mut self.agent(arguments), log)
-    }
-
-    fn output(&self, arguments: &[&str]) -> String {
-        let output = self.agent(arguments).output().unwrap();
-        must(&output);
-        String::from_utf8(output.stdout).unwrap()
-    }
-
-    /// Runs etcdctl on this host.
-    fn etcdctl(&self, arguments: &[&str]) -> Output {
-        self.command(&peer("etcdctl"), arguments).output().unwrap()
-    }
-
-    fn join(&self, first: &Node<'_>) -> Process {
-        let command = first.output(&["token", "create"]);
-        let words: Vec<&str> = command.split_whitespace().skip(1).collect();
-        let address = self.at.address.to_string();
-        let more = ["--node-name", self.name, "--advertise-address", &address];
-        let mut agent = self.start(&[&words[..], &more].concat());
-        agent.wait_for("observing leader");
-        agent
-    }
-}
+use super::{Host, Process, until};
+use crate::support::network::Network;
+use crate::support::node::Node;
+use crate::support::process::run;
 
 /// Makes a certificate of a node as old as after so many days, and restarts nothing.
 fn age(pki: &Path, days: i64) {
@@ -99,49 +36,36 @@ fn age(pki: &Path, days: i64) {
 
 #[test]
 fn nodes_on_a_network_use_certificates() {
-    let Some(network) = network(3) else { return };
-    let host = folder();
-    let names = ["node-a", "node-b", "node-c"];
-    let nodes: Vec<_> = names
-        .iter()
-        .zip(network.hosts())
-        .map(|(name, at)| Node { host: &host, at, name })
-        .collect();
-    let address = nodes[0].at.address.to_string();
-    let init = ["init", "--node-name", "node-a", "--advertise-address", &address];
-    let mut first = nodes[0].start(&init);
-    first.wait_for("Became leader: node-a");
-    let mut second = nodes[1].join(&nodes[0]);
-    let third = nodes[2].join(&nodes[0]);
+    let Some(network) = Network::or_skip(3) else { return };
+    let host = Host::without_address("home");
+    let nodes = [0, 1, 2].map(|at| Node::on(&host, &network, at));
+    let first = nodes[0].init(&[]);
+    let mut second = nodes[1].join_through(&nodes[0]);
+    let third = nodes[2].join_through(&nodes[0]);
 
     // Clients on a node need no certificate, those elsewhere do.
-    let local = format!("--endpoints=http://127.0.0.1:{}", host.client_port);
-    must(&nodes[1].etcdctl(&[&local, "put", "key", "value"]));
-    let remote = format!("--endpoints=https://{address}:{}", host.client_port);
-    let refused = nodes[1].etcdctl(&[&remote, "--command-timeout=2s", "get", "key"]);
+    must(&nodes[1].etcdctl(&["put", "key", "value"]));
+    let remote = format!("https://{}:{}", network.hosts()[0].address, host.client_port);
+    let refused = nodes[1].etcdctl_at(&remote, &["--command-timeout=2s", "get", "key"]);
     assert!(!refused.status.success());
-    nodes[1].output(&["cert", "alice", "--out", "."]);
-    let path = |name: &str| host.path(name).display().to_string();
-    let files = [path("ca.crt"), path("alice.crt"), path("alice.key")];
-    let [ca, cert, key] = ["--cacert", "--cert", "--key"].map(str::to_owned);
-    let tls = [&remote, &ca, &files[0], &cert, &files[1], &key, &files[2]];
-    let tls: Vec<&str> = tls.iter().map(|word| word.as_str()).collect();
-    let found = nodes[2].etcdctl(&[&tls[..], &["get", "key"]].concat());
+    must(&nodes[1].output(&["cert", "alice", "--out", "."]));
+    let get = ["--cacert=ca.crt", "--cert=alice.crt", "--key=alice.key", "get", "key"];
+    let found = nodes[2].etcdctl_at(&remote, &get);
     must(&found);
     assert!(String::from_utf8_lossy(&found.stdout).contains("value"));
-    let every = nodes[2].output(&["env", "--all"]);
+    let every = run(&mut nodes[2].agent(&["env", "--all"]));
     assert!(every.matches("https://").count() == 3 && every.contains("ETCDCTL_CERT="), "{every}");
 
     // A node that was off until its certificate expired renews it at its start.
-    let pki = host.path("node-b/etcd/pki");
+    let pki = nodes[1].data_dir().join("pki");
     second.stop();
     age(&pki, 120);
     // Before that, it can ask the others.
-    let said = nodes[1].output(&["recover", "--dry-run"]);
+    let said = run(&mut nodes[1].agent(&["recover", "--dry-run"]));
     assert!(said.matches(", last write ").count() == 3 && said.contains("no recovery"), "{said}");
-    let mut second = nodes[1].start(&["run"]);
+    let mut second = nodes[1].run();
     second.wait_for("observing leader");
-    must(&nodes[1].etcdctl(&[&local, "put", "key", "again"]));
+    must(&nodes[1].etcdctl(&["put", "key", "again"]));
 
     // A running node renews it, too, when it is due.
     age(&pki, 61);
@@ -152,30 +76,26 @@ fn nodes_on_a_network_use_certificates() {
     until("the certificate is renewed", || {
         (fs::read(pki.join("node.crt")).unwrap() != old).then_some(())
     });
-    must(&nodes[1].etcdctl(&[&local, "get", "key"]));
+    must(&nodes[1].etcdctl(&["get", "key"]));
     assert_eq!([&first, &second, &third].map(lost), before, "no connection is dropped");
     [first, second, third].iter_mut().for_each(Process::kill);
 }
 
 #[test]
 fn a_cluster_of_one_moves_to_an_address_that_others_reach() {
-    let Some(network) = network(2) else { return };
-    let host = folder();
-    let [a, b] = [("node-a", 0), ("node-b", 1)].map(|(name, at)| Node {
-        host: &host,
-        at: &network.hosts()[at],
-        name,
-    });
+    let Some(network) = Network::or_skip(2) else { return };
+    let host = Host::without_address("home");
+    let [a, b] = [0, 1].map(|at| Node::on(&host, &network, at));
     let mut first = a.start(&["init", "--node-name", "node-a"]);
     first.wait_for("Became leader: node-a");
     first.stop();
-    let address = a.at.address.to_string();
+    let address = network.hosts()[0].address.to_string();
     let mut first = a.start(&["run", "--advertise-address", &address]);
     first.wait_for("Became leader: node-a");
-    let mut second = b.join(&a);
+    let mut second = b.join_through(&a);
     first.stop();
     // The address is remembered.
-    let mut first = a.start(&["run"]);
+    let mut first = a.run();
     first.wait_for("Successfully initialized etcd");
     second.stop();
     first.kill();

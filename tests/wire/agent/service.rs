@@ -10,7 +10,6 @@ use std::time::Duration;
 use super::Host;
 use super::machine::Machine;
 use crate::support::network::Network;
-use crate::support::skip::skip;
 
 /// Where the package installs the program.
 const INSTALLED: &str = "/usr/bin/kat-agent";
@@ -110,10 +109,7 @@ chown -R 65534 /srv/kim"#;
 
 #[test]
 fn a_user_beside_the_service_makes_no_second_node() {
-    let network = match Network::new(1) {
-        Ok(network) => network,
-        Err(reason) => return skip(reason),
-    };
+    let Some(network) = Network::or_skip(1) else { return };
     let machine = Machine::new(&network.hosts()[0], "node-a");
     machine.run(SERVICE);
     let as_kim = |arguments: &str| {

@@ -6,9 +6,9 @@ use etcd_client::{AlarmAction, AlarmType};
 use rustix::process::Signal;
 
 use super::invariant::Running;
-use super::joining::{B, C, node};
 use super::{Host, block_on, until};
 use crate::support::disk::SlowDisk;
+use crate::support::node::{B, C, Node, node};
 
 #[test]
 fn a_closed_terminal_does_not_end_an_agent() {
@@ -73,7 +73,7 @@ fn a_node_whose_disk_hangs_ends_on_sigterm() {
         });
         fs::write(host.path("hangs"), "yes").unwrap();
         if !is_idle {
-            let node = Running::on(&host, &agent, "kat-agent/etcd", 0);
+            let node = Running { node: Node::first(&host, host.data_dir()), process: &agent };
             assert!(!node.takes_write());
             node.await_status("node-a is stuck: a write to the raft log has not returned");
         }
@@ -93,7 +93,7 @@ fn a_kat_leader_whose_disk_hangs_resigns_and_observes_its_successor_later() {
     a.wait_for("Became leader: node-a");
     let (b, c) = (node(&host, B).join(), node(&host, C).join());
     fs::write(host.path("hangs"), "yes").unwrap();
-    let writer = Running::on(&host, &b, "node-b", 4);
+    let writer = Running { node: node(&host, B), process: &b };
     until("the others take a write", || writer.takes_write().then_some(()));
     until("another node leads", || {
         [&b, &c].iter().any(|other| other.log().contains("Became leader")).then_some(())

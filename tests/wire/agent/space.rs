@@ -15,6 +15,7 @@ use super::restores::shell;
 use super::{Host, Process, block_on};
 use crate::support::disk::{HangingDisk, SmallDisk, noise};
 use crate::support::network::PROGRAMS;
+use crate::support::node::Node;
 use crate::support::wait::{until, within};
 
 /// The error of a write that is refused for want of space.
@@ -78,10 +79,8 @@ fn apply(host: &Host, quota: &str, more: &[&str]) -> (i32, String) {
 fn a_node_has_quotas_for_prefixes_and_a_memory_limit() {
     let host = Host::new("home");
     let settings = ["--set", "prefixQuotas=old/=1MiB,/kat/=0", "--set", "memoryLimit=512MiB"];
-    let mut agent =
-        host.start("init.log", &[&["init", "--node-name", "node-a"], &settings[..]].concat());
     // The agent's own keys pass every quota.
-    agent.wait_for("Became leader: node-a");
+    let _agent = host.init_with(&settings);
     let (written, why) = block_on(async { fill(host.client().await, "old").await });
     assert!(written.len() < 8 && why.contains("prefix quota exceeded: old/"), "{why}");
     let text = |words| String::from_utf8(host.output(words).stdout).unwrap();
@@ -98,9 +97,7 @@ fn a_node_has_quotas_for_prefixes_and_a_memory_limit() {
 #[test]
 fn writes_resume_by_themselves_when_a_store_has_space_again() {
     let host = Host::new("home");
-    let mut agent =
-        host.start("init.log", &["init", "--node-name", "node-a", "--set", "storeQuotaMiB=16"]);
-    agent.wait_for("Became leader: node-a");
+    let mut agent = host.init_with(&["--set", "storeQuotaMiB=16"]);
     let endpoint = host.endpoint();
     let fill = |prefix| block_on(async { fill(host.client().await, prefix).await });
     let (written, why) = fill("old");
@@ -190,35 +187,32 @@ fn a_first_start_on_a_full_disk_can_be_repeated() {
     agent.stop();
 }
 
-/// A node on a small disk, and a supervisor that starts it again after exit code 14.
-struct Node<'a> {
-    host: &'a Host,
-    data_dir: String,
+/// The first node on a small disk, and a supervisor that starts it again after exit code 14.
+struct Supervisor<'a> {
+    node: Node<'a>,
     agent: Process,
 }
 
-impl Drop for Node<'_> {
-    #[allow(clippy::print_stderr, reason = "the reason is in the logs, which are deleted")]
+impl Drop for Supervisor<'_> {
+    #[allow(clippy::print_stderr, reason = "the reason is in the log, which is deleted")]
     fn drop(&mut self) {
         if std::thread::panicking() {
-            for log in ["init.log", "run.log"] {
-                let text = fs::read_to_string(self.host.path(log)).unwrap_or_default();
-                eprintln!("{log}:\n{text}");
-            }
+            eprintln!("{}", self.node.whole_log());
         }
     }
 }
 
-impl<'a> Node<'a> {
+impl<'a> Supervisor<'a> {
     /// Makes a cluster of one node, whose data directory is on the disk.
-    fn init(host: &'a Host, disk: &SmallDisk) -> Node<'a> {
-        let data_dir = disk.path("etcd").display().to_string();
+    fn init(host: &'a Host, disk: &SmallDisk) -> Supervisor<'a> {
+        let node = Node::first(host, disk.path("etcd"));
         // With the default quota, the store could not fill the disk.
-        let quota = "--set=storeQuotaMiB=160";
-        let init = ["init", "--node-name", "node-a", "--data-dir", &data_dir, quota];
-        let mut agent = host.start("init.log", &init);
-        agent.wait_for("Became leader: node-a");
-        Node { host, data_dir, agent }
+        let agent = node.init(&["--set=storeQuotaMiB=160"]);
+        Supervisor { node, agent }
+    }
+
+    fn start_again(&mut self) {
+        self.agent = self.node.run();
     }
 
     /// Starts the agent again if its disk was full.
@@ -226,8 +220,7 @@ impl<'a> Node<'a> {
         if self.agent.has_ended() {
             let code = self.agent.end().code();
             assert_eq!(code, Some(DISK_FULL), "{}", self.agent.log());
-            let run = ["run", "--data-dir", &self.data_dir];
-            self.agent = self.host.start("run.log", &run);
+            self.start_again();
         }
     }
 
@@ -235,7 +228,7 @@ impl<'a> Node<'a> {
     fn must_soon(&mut self, arguments: &[&str]) {
         until(&arguments.join(" "), || {
             self.revive();
-            etcdctl(&self.host.endpoint(), arguments).status.success().then_some(())
+            self.node.etcdctl(arguments).status.success().then_some(())
         });
     }
 }
@@ -253,17 +246,17 @@ fn await_reserve(disk: &SmallDisk) {
 }
 
 /// A defragmentation that would take the last space is refused, and the status names the disk.
-fn refuse_to_defragment(node: &mut Node<'_>, disk: &SmallDisk) {
+fn refuse_to_defragment(supervisor: &mut Supervisor<'_>, disk: &SmallDisk) {
     let foreign = disk.fill_up_to(16 << 20);
     until("the defragmentation is refused", || {
-        node.revive();
-        let output = etcdctl(&node.host.endpoint(), &["defrag"]);
+        supervisor.revive();
+        let output = supervisor.node.etcdctl(&["defrag"]);
         assert!(!output.status.success(), "it takes the last space");
         String::from_utf8_lossy(&output.stderr).contains("too little space").then_some(())
     });
     until("the status names the disk", || {
-        node.revive();
-        let status = node.host.output(&["status", "--data-dir", &node.data_dir]);
+        supervisor.revive();
+        let status = supervisor.node.output(&["status"]);
         let said = String::from_utf8_lossy(&status.stdout).into_owned();
         said.contains("the disk of node-a is nearly full").then_some(())
     });
@@ -276,7 +269,7 @@ fn refuse_to_start(node: &Node<'_>, disk: &SmallDisk) {
     let [member, links] = ["etcd/member", "links"].map(|below| disk.path(below));
     must(&Command::new("cp").arg("-al").args([&member, &links]).output().unwrap());
     disk.fill();
-    let mut agent = node.host.start("refused.log", &["run", "--data-dir", &node.data_dir]);
+    let mut agent = node.run();
     let (exit, said) = (agent.end(), agent.log());
     assert!(exit.code() == Some(DISK_FULL) && said.contains("pace"), "{exit}: {said}");
     fs::remove_dir_all(links).unwrap();
@@ -286,65 +279,63 @@ fn refuse_to_start(node: &Node<'_>, disk: &SmallDisk) {
 fn a_node_survives_a_full_disk() {
     let host = Host::new("home");
     let Some(disk) = small_disk(&host) else { return };
-    let mut node = Node::init(&host, &disk);
+    let mut supervisor = Supervisor::init(&host, &disk);
     must(&etcdctl(&host.endpoint(), &["put", "kept", "1"]));
 
     // The store itself fills the disk.
     let (written, why) = block_on(async { fill(host.client().await, "large").await });
-    assert!(written.len() > 100, "{}: {why}\n{}", written.len(), node.agent.log());
-    node.must_soon(&["get", "kept"]);
+    assert!(written.len() > 100, "{}: {why}\n{}", written.len(), supervisor.agent.log());
+    supervisor.must_soon(&["get", "kept"]);
     let found = block_on(async { keys(&mut host.client().await, "large").await });
     // The last write has no answer if the disk was full first, and may have happened.
     let unanswered = usize::from(!why.contains(NO_SPACE));
     assert!(written.is_subset(&found), "{written:?}\n{found:?}");
     assert!(found.len() <= written.len() + unanswered, "{why}: {written:?}\n{found:?}");
-    refuse_to_defragment(&mut node, &disk);
-    node.must_soon(&["del", "large", "--prefix"]);
+    refuse_to_defragment(&mut supervisor, &disk);
+    supervisor.must_soon(&["del", "large", "--prefix"]);
     let revision = block_on(async {
         let found = host.client().await.get("kept", None).await.unwrap();
         found.header().unwrap().revision().to_string()
     });
-    node.must_soon(&["compact", &revision]);
+    supervisor.must_soon(&["compact", &revision]);
     until("the compaction is complete", || {
-        node.revive();
-        let logs = ["init.log", "run.log"].map(|log| fs::read_to_string(host.path(log)));
-        let mut logs = logs.into_iter().flatten();
-        logs.any(|log| log.contains("finished scheduled compaction")).then_some(())
+        supervisor.revive();
+        supervisor.node.whole_log().contains("finished scheduled compaction").then_some(())
     });
     // The next process has to give back the space that this one does not.
-    node.agent.kill();
-    node.agent = host.start("run.log", &["run", "--data-dir", &node.data_dir]);
-    node.must_soon(&["put", "after", "1"]);
+    supervisor.agent.kill();
+    supervisor.start_again();
+    supervisor.must_soon(&["put", "after", "1"]);
 
     // Another program fills it, and deletions still work.
     let foreign = disk.fill();
     until("the reserve is released", || {
-        node.revive();
+        supervisor.revive();
         (!disk.path("etcd/reserve").exists()).then_some(())
     });
-    node.must_soon(&["del", "after"]);
+    supervisor.must_soon(&["del", "after"]);
     fs::remove_file(&foreign).unwrap();
-    node.must_soon(&["put", "after", "2"]);
+    supervisor.must_soon(&["put", "after", "2"]);
     await_reserve(&disk);
 
     // A start on a full disk releases the reserve.
-    node.agent.stop();
+    supervisor.agent.stop();
     let foreign = disk.fill();
-    node.agent = host.start("run.log", &["run", "--data-dir", &node.data_dir]);
-    node.must_soon(&["del", "after"]);
+    supervisor.start_again();
+    supervisor.must_soon(&["del", "after"]);
     // Without one it fails, and harms nothing.
-    node.agent.kill();
-    refuse_to_start(&node, &disk);
+    supervisor.agent.kill();
+    refuse_to_start(&supervisor.node, &disk);
     fs::remove_file(&foreign).unwrap();
-    node.agent = host.start("run.log", &["run", "--data-dir", &node.data_dir]);
-    node.must_soon(&["put", "after", "3"]);
+    supervisor.start_again();
+    supervisor.must_soon(&["put", "after", "3"]);
     must(&etcdctl(&host.endpoint(), &["get", "kept"]));
-    node.agent.stop();
+    supervisor.agent.stop();
 
     // A disk that has failed is often read-only, and its store can still be saved.
     disk.make_read_only(true);
     let file = host.path("saved.db").display().to_string();
-    must(&host.output(&["snapshot", "save", &file, "--data-dir", &node.data_dir]));
+    must(&supervisor.node.output(&["snapshot", "save", &file]));
     disk.make_read_only(false);
 }
 
@@ -354,66 +345,66 @@ fn has_partial_backup(host: &Host) -> bool {
 }
 
 /// Starts a node with 60 MiB of keys on a nearly full disk. Its backup hangs at the first write.
-fn hang_backup<'a>(host: &'a Host, disk: &SmallDisk, hanging: &HangingDisk) -> Node<'a> {
-    let mut node = Node::init(host, disk);
+fn hang_backup<'a>(host: &'a Host, disk: &SmallDisk, hanging: &HangingDisk) -> Supervisor<'a> {
+    let mut supervisor = Supervisor::init(host, disk);
     block_on(async {
         let mut client = host.client().await;
         for count in 0..240 {
             client.put(format!("large/{count}"), noise(count, VALUE_BYTES), None).await.unwrap();
         }
     });
-    node.agent.stop();
+    supervisor.agent.stop();
     // Without a backup, the next start begins one.
     fs::remove_dir_all(host.path(BACKUPS)).ok();
     fs::write(host.path(HANGS), "w.part").unwrap();
-    let mut run = host.command(&["run", "--data-dir", &node.data_dir]);
-    node.agent = host.start_command("run.log", run.envs(hanging.variables(HANGS)));
+    let mut run = supervisor.node.agent(&["run"]);
+    supervisor.agent = supervisor.node.spawn(run.envs(hanging.variables(HANGS)));
     until("a backup has begun", || has_partial_backup(host).then_some(()));
     await_reserve(disk);
     disk.fill_up_to(8 << 20);
-    node.agent.wait_for("released the reserve");
+    supervisor.agent.wait_for("released the reserve");
     disk.fill_up_to(20 << 20);
-    node
+    supervisor
 }
 
 #[test]
 fn a_backup_gives_way_to_a_store_that_has_filled_its_disk() {
     let (host, hanging) = (Host::new("home"), HangingDisk::new());
     let Some(disk) = small_disk(&host) else { return };
-    let mut node = hang_backup(&host, &disk, &hanging);
+    let mut supervisor = hang_backup(&host, &disk, &hanging);
     block_on(async { delete(&mut host.client().await, "large").await });
     fs::remove_file(host.path(HANGS)).unwrap();
-    node.agent.wait_for("A backup is postponed");
+    supervisor.agent.wait_for("A backup is postponed");
     until("the space is free", || (disk.free() > 60 << 20).then_some(()));
     assert!(!has_partial_backup(&host));
-    node.agent.stop();
+    supervisor.agent.stop();
 }
 
 #[test]
 fn a_postponed_backup_is_saved_although_a_client_keeps_the_disk_full() {
     let (host, hanging) = (Host::new("home"), HangingDisk::new());
     let Some(disk) = small_disk(&host) else { return };
-    let mut node = hang_backup(&host, &disk, &hanging);
+    let mut supervisor = hang_backup(&host, &disk, &hanging);
     block_on(async {
         let mut snapshot = host.client().await.snapshot().await.unwrap();
         snapshot.message().await.unwrap();
         delete(&mut host.client().await, "large").await;
         fs::remove_file(host.path(HANGS)).unwrap();
-        node.agent.wait_for("A backup is postponed");
+        supervisor.agent.wait_for("A backup is postponed");
         within(Duration::from_secs(120), "the second attempt succeeds", || {
-            node.agent.log().contains("Saved a backup").then_some(())
+            supervisor.agent.log().contains("Saved a backup").then_some(())
         });
         assert!(disk.free() < 40 << 20, "the snapshot has ended early");
     });
     until("the space is free", || (disk.free() > 60 << 20).then_some(()));
-    node.agent.stop();
+    supervisor.agent.stop();
 }
 
 #[test]
 fn writes_resume_when_another_program_gives_its_space_back() {
     let host = Host::new("home");
     let Some(disk) = small_disk(&host) else { return };
-    let mut node = Node::init(&host, &disk);
+    let mut supervisor = Supervisor::init(&host, &disk);
     await_reserve(&disk);
     block_on(async {
         let mut client = host.client().await;
@@ -428,25 +419,25 @@ fn writes_resume_when_another_program_gives_its_space_back() {
     until("the reserve is released", || {
         // The store may still delete files after the puts, as much as half of the reserve.
         disk.fill();
-        node.revive();
+        supervisor.revive();
         (!disk.path("etcd/reserve").exists()).then_some(())
     });
     disk.make_room();
-    node.must_soon(&["put", "after", "1"]);
+    supervisor.must_soon(&["put", "after", "1"]);
     await_reserve(&disk);
-    node.agent.stop();
+    supervisor.agent.stop();
 }
 
 #[test]
 fn what_a_killed_restore_has_left_takes_no_space_for_long() {
     let host = Host::new("home");
     let Some(disk) = small_disk(&host) else { return };
-    let mut node = Node::init(&host, &disk);
+    let mut supervisor = Supervisor::init(&host, &disk);
     must(&etcdctl(&host.endpoint(), &["put", "kept", "1"]));
     await_reserve(&disk);
-    node.agent.stop();
+    supervisor.agent.stop();
     let file = host.path("home.db").display().to_string();
-    must(&host.output(&["snapshot", "save", &file, "--data-dir", &node.data_dir]));
+    must(&supervisor.node.output(&["snapshot", "save", &file]));
     let left = disk.path("etcd-restoring");
     let leave = || {
         fs::create_dir(&left).unwrap();
@@ -454,8 +445,7 @@ fn what_a_killed_restore_has_left_takes_no_space_for_long() {
         fs::write(left.join("table"), vec![1; bytes]).unwrap();
     };
     leave();
-    let restore = ["snapshot", "restore", &file, "--confirm", "home", "--data-dir", &node.data_dir];
-    must(&host.output(&restore));
+    must(&supervisor.node.output(&["snapshot", "restore", &file, "--confirm", "home"]));
     assert!(!left.exists());
     let names = fs::read_dir(disk.path("")).unwrap().map(|entry| entry.unwrap().path());
     let old: Vec<_> = names.filter(|path| path.display().to_string().contains("-old-")).collect();
@@ -463,10 +453,10 @@ fn what_a_killed_restore_has_left_takes_no_space_for_long() {
 
     // The node does not wait for another restore.
     leave();
-    node.agent = host.start("run.log", &["run", "--data-dir", &node.data_dir]);
-    node.must_soon(&["put", "after", "1"]);
+    supervisor.start_again();
+    supervisor.must_soon(&["put", "after", "1"]);
     assert!(!left.exists());
-    node.agent.stop();
+    supervisor.agent.stop();
 }
 
 #[test]

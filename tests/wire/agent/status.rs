@@ -11,10 +11,10 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use super::Host;
-use super::joining::{B, C, node};
 use super::quorum::lose_quorum;
 use crate::cluster::Cluster;
 use crate::support::disk::SlowDisk;
+use crate::support::node::{B, C, node};
 use crate::support::process::{await_free, free_ports};
 use crate::support::server::{PEER, Program};
 use crate::support::wait::{block_on, until};

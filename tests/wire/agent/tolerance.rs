@@ -5,8 +5,6 @@
 
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::net::UnixDatagram;
-use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 use std::{fs, io, thread};
 
@@ -14,20 +12,17 @@ use rustix::process::Signal;
 
 use super::access::must;
 use super::invariant::{Running, check_invariant};
-use super::joining::{B, C, node};
-use super::{DIRECTORIES, Host, Process, until};
+use super::{Host, Process, until};
 use crate::support::disk::{SlowDisk, SmallDisk};
-use crate::support::network::{Network, PROGRAMS};
-use crate::support::process::peer;
-use crate::support::skip::skip;
+use crate::support::network::Network;
+use crate::support::node::{B, C, Node, node};
 
 const HEALTHY: &str = "OK: 3 of 3 voters up, tolerates 1 more failure";
 
 /// The nodes `a`, `b` and `c` on loopback, as far as their processes are given.
 pub(super) fn running<'a>(host: &'a Host, processes: &[&'a Process]) -> Vec<Running<'a>> {
-    let places = [("kat-agent/etcd", 0), ("node-b", 4), ("node-c", 8)];
-    let nodes = processes.iter().zip(places);
-    nodes.map(|(process, (data, offset))| Running::on(host, process, data, offset)).collect()
+    let nodes = [Node::first(host, host.data_dir()), node(host, B), node(host, C)];
+    nodes.into_iter().zip(processes).map(|(node, process)| Running { node, process }).collect()
 }
 
 #[test]
@@ -40,10 +35,9 @@ fn a_stuck_voter_does_not_count_and_reports_that_it_has_started() {
     [&a, &b].iter().for_each(|process| process.signal(Signal::STOP));
     let manager = UnixDatagram::bind(host.path("notify")).unwrap();
     manager.set_read_timeout(Some(Duration::from_secs(90))).unwrap();
-    let data = host.path("node-c").display().to_string();
-    let mut command = host.command(&["run", "--data-dir", &data]);
+    let mut command = node(&host, C).agent(&["run"]);
     command.envs(disk.variables("hangs")).env("NOTIFY_SOCKET", host.path("notify"));
-    let c = host.start_command("node-c.log", &mut command);
+    let c = node(&host, C).spawn(&mut command);
     let nodes = running(&host, &[&a, &b, &c]);
     nodes[2].await_status("NO QUORUM");
     fs::write(host.path("hangs"), "yes").unwrap();
@@ -137,41 +131,12 @@ fn a_voter_with_a_full_disk_is_not_relied_on() {
 
 #[test]
 fn voters_that_cannot_reach_each_other_count_as_one() {
-    let network = match Network::new(3) {
-        Ok(network) => network,
-        Err(why) => return skip(why),
-    };
+    let Some(network) = Network::or_skip(3) else { return };
     let host = Host::new("home");
-    let names = ["node-a", "node-b", "node-c"];
-    let command = |at: usize, program: &Path, words: &[&str]| -> Command {
-        let (mut command, state) = (network.hosts()[at].command(program), host.path(names[at]));
-        command.args(words).env_clear().env("PATH", PROGRAMS).current_dir(host.path(""));
-        command.envs(DIRECTORIES.map(|name| (name, &state)));
-        command.env("ETCDCTL_ENDPOINTS", host.endpoint());
-        command
-    };
-    let agent = |at, words: &[&str]| command(at, Path::new(env!("CARGO_BIN_EXE_kat-agent")), words);
-    let start = |at: usize, words: &[&str], ready: &str| {
-        let address = network.hosts()[at].address.to_string();
-        let words = [words, &["--node-name", names[at], "--advertise-address", &address]].concat();
-        let mut process = host.start_command(&format!("{at}.log"), &mut agent(at, &words));
-        process.wait_for(ready);
-        process
-    };
-    let mut processes = vec![start(0, &["init"], "Became leader")];
-    for at in 1..3 {
-        let invitation = agent(0, &["token", "create"]).output().unwrap();
-        must(&invitation);
-        let invitation = String::from_utf8(invitation.stdout).unwrap();
-        let words: Vec<_> = invitation.split_whitespace().skip(1).collect();
-        processes.push(start(at, &words, "observing leader"));
-    }
-    let (agent, command) = (&agent, &command);
-    let nodes = [0, 1, 2].map(|at| Running {
-        process: &processes[at],
-        agent: Box::new(move |words| agent(at, words).output().unwrap()),
-        etcdctl: Box::new(move |words| command(at, &peer("etcdctl"), words).output().unwrap()),
-    });
+    let node = |at| Node::on(&host, &network, at);
+    let first = node(0).init(&[]);
+    let processes = [first, node(1).join_through(&node(0)), node(2).join_through(&node(0))];
+    let nodes = [0, 1, 2].map(|at| Running { node: node(at), process: &processes[at] });
     nodes[0].await_status(HEALTHY);
 
     // The first node still reaches both, and no connection has timed out yet.
@@ -190,15 +155,15 @@ fn text_from_the_store_stays_text() {
     let host = Host::new("home");
     let a = host.init();
     let nodes = running(&host, &[&a]);
-    let keys = (nodes[0].etcdctl)(&["get", "/kat/leader_election/", "--prefix", "--keys-only"]);
+    let keys = nodes[0].node.etcdctl(&["get", "/kat/leader_election/", "--prefix", "--keys-only"]);
     let key = String::from_utf8(keys.stdout).unwrap();
     let forged = "x\u{1b}[31m\u{9b}\nOK: all is well";
-    must(&(nodes[0].etcdctl)(&["put", "/kat/leader_election/rival", forged]));
-    must(&(nodes[0].etcdctl)(&["del", key.trim()]));
+    must(&nodes[0].node.etcdctl(&["put", "/kat/leader_election/rival", forged]));
+    must(&nodes[0].node.etcdctl(&["del", key.trim()]));
     let text = nodes[0].await_status(r"KAT Leader   x\u001b[31m\u009b\nOK: all is well");
     assert_eq!(nodes[0].status()["katLeader"]["name"], forged);
-    let json = (nodes[0].agent)(&["status", "-o", "json"]).stdout;
-    let error = (nodes[0].agent)(&["member", "remove", "x\u{1b}[2J", "--dry-run"]).stderr;
+    let json = nodes[0].node.output(&["status", "-o", "json"]).stdout;
+    let error = nodes[0].node.output(&["member", "remove", "x\u{1b}[2J", "--dry-run"]).stderr;
     assert!(String::from_utf8_lossy(&error).contains(r"x\u001b[2J"));
     for output in [text, String::from_utf8(json).unwrap(), a.log()] {
         assert!(!output.contains(|c: char| c.is_control() && c != '\n'), "{output:?}");

@@ -8,8 +8,9 @@ use std::time::Duration;
 use rustix::process::Signal;
 
 use super::access::{etcdctl, must};
-use super::joining::{B, C, members, node, token};
+use super::joining::members;
 use super::{Host, Process, until};
+use crate::support::node::{B, C, node, token};
 
 /// Writes the configuration of a second machine, which has another loopback address.
 fn configure(host: &Host, join: &str) {

@@ -4,9 +4,9 @@ use std::fs;
 
 use super::revocation::{etcdctl, is_served, must_write, secured};
 use crate::agent::access::must;
-use crate::agent::joining::{B, C, node, token};
 use crate::agent::{Host, until};
 use crate::archiving::bucket::{Bucket, URL};
+use crate::support::node::{B, C, node, token};
 
 #[test]
 fn a_cluster_comes_back_from_its_bucket_and_a_revoked_client_stays_out() {

@@ -16,8 +16,8 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use serde_json::Value;
 
 use crate::agent::access::must;
-use crate::agent::joining::{B, C, node, token};
 use crate::agent::{Host, Process, block_on, connect, until};
+use crate::support::node::{B, C, node, token};
 use crate::support::process::peer;
 
 /// The key of the ledger in the store.
