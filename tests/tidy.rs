@@ -352,7 +352,8 @@ fn sleeps(files: &[File]) -> Vec<Finding> {
     for file in files.iter().filter(|file| !file.path.starts_with("tests/sim/")) {
         for word in ["sleep(", "sleep_until("] {
             for at in words(&file.code, word).into_iter().filter(|at| file.is_test(*at)) {
-                let program = file.path.strip_prefix("tests/").and_then(|p| p.split('/').next());
+                let folder = file.path.strip_prefix("tests/").and_then(|p| p.split('/').next());
+                let program = folder.map(|it| if it == "support" { "wire" } else { it });
                 if let Some(program) = program.filter(|program| !pollers.contains(program)) {
                     pollers.push(program);
                 } else {

@@ -4,6 +4,8 @@
 //! |---|---|
 //! | start stock etcd or `kat-agent etcd` | [`server::Server`] |
 //! | start an agent, or several | [`host::Host`], [`node::Node`] |
+//! | run a shell as root on a machine, or on three | [`machine::Machine`], [`site::Site`] |
+//! | find the commands of the manual | [`manual`] |
 //! | start any other program, get a folder or a port | [`process`] |
 //! | wait for a condition | [`wait::until`] |
 //! | read `/metrics` | [`metrics::Metrics`] |
@@ -22,6 +24,8 @@ pub(crate) mod certificates;
 pub(crate) mod disk;
 pub(crate) mod harm;
 pub(crate) mod host;
+pub(crate) mod machine;
+pub(crate) mod manual;
 pub(crate) mod metrics;
 pub(crate) mod network;
 pub(crate) mod node;
@@ -30,6 +34,7 @@ pub(crate) mod process;
 pub(crate) mod rng;
 pub(crate) mod server;
 pub(crate) mod simulator;
+pub(crate) mod site;
 pub(crate) mod skip;
 pub(crate) mod slow;
 pub(crate) mod wait;

@@ -1,4 +1,4 @@
-//! [`Site`]: three members on small disks, and an operator who does only what kat prints.
+//! [`AdvisedOperator`]: runs three members on small disks, and does only what kat prints.
 //!
 //! Mounting the disks takes root.
 
@@ -24,7 +24,7 @@ const NEEDED_KEYS: usize = 8;
 const OWN_FILES: [&str; 7] =
     ["log", "lock", "snap/.touch", "peers.json", "repairs.json", "scrub.json", "revision-times"];
 
-pub(super) struct Site {
+pub(super) struct AdvisedOperator {
     pub(super) cluster: Cluster,
     pub(super) disks: Vec<SmallDisk>,
     /// The numbers of the acknowledged keys that the operator may delete, and has not.
@@ -36,8 +36,8 @@ fn key(prefix: &str, number: usize) -> String {
     format!("{prefix}/{number:06}")
 }
 
-impl Site {
-    pub(super) fn start(disk_mib: u32, flags: &[&str]) -> Option<Site> {
+impl AdvisedOperator {
+    pub(super) fn start(disk_mib: u32, flags: &[&str]) -> Option<AdvisedOperator> {
         let folder = Folder::new();
         let mount = |at| SmallDisk::mount_mib(folder.path(&format!("disk{at}")), disk_mib);
         let disks = (0..3).map(mount).collect::<Option<Vec<_>>>()?;
@@ -47,12 +47,14 @@ impl Site {
         };
         let founders = found_on(disks.iter().map(builder).collect(), flags);
         let cluster = Cluster::found(Program::Kat, &founders);
-        let site = Site { cluster, disks, junk: 0..0, folder };
+        let operator = AdvisedOperator { cluster, disks, junk: 0..0, folder };
         for number in 0..NEEDED_KEYS {
             let (key, value) = (key("needed", number), noise(number, VALUE_BYTES));
-            until("a put succeeds", || site.call(async |it| it.put(&*key, &*value, None).await));
+            until("a put succeeds", || {
+                operator.call(async |it| it.put(&*key, &*value, None).await)
+            });
         }
-        Some(site)
+        Some(operator)
     }
 
     /// Makes a call on the first member that is ready.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::machine::Machine;
+use crate::support::machine::Machine;
 use crate::support::network::Network;
 use crate::support::process::Process;
 

@@ -5,7 +5,7 @@ use std::net::TcpListener;
 use std::path::Path;
 
 use super::Host;
-use super::machine::Machine;
+use crate::support::machine::Machine;
 use crate::support::network::Network;
 use crate::support::process::await_free;
 

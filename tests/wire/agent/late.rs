@@ -4,8 +4,8 @@
 
 use std::collections::BTreeSet;
 
-use super::machine::Machine;
 use super::until;
+use crate::support::machine::Machine;
 
 const LEADS: &str = "Became leader";
 const VPN: &str = "192.0.2.1";

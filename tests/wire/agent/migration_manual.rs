@@ -1,23 +1,21 @@
 //! Executes every command of `docs/migration.md`, in its order, on three members of stock etcd.
 //!
-//! After `sh`, the first line of a block names the machines on which an operator types its
-//! commands. An exported variable lasts to the end of the section. The scripts in
-//! `migration_manual/` set the machines up, and stand in for systemd and the kubelet.
+//! An exported variable lasts to the end of the section. The scripts in `migration_manual/` set the
+//! machines up, and stand in for systemd and the kubelet.
 
 mod backups;
 
-use std::fs;
 use std::os::unix::fs::symlink;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
-use super::machine::Machine;
+use crate::support::machine::Machine;
+use crate::support::manual::{Block, blocks, page, source};
 use crate::support::metrics::Metrics;
-use crate::support::network::Network;
+use crate::support::node::NAMES;
 use crate::support::process::{Folder, Process, peer, run};
+use crate::support::site::Site;
 use crate::support::wait::until;
-
-const NAMES: [&str; 3] = ["node-a", "node-b", "node-c"];
 
 /// The placeholder of the page for the cluster id, which the command before it prints.
 const CLUSTER_ID: &str = "cdf818194e3a8c32";
@@ -34,67 +32,43 @@ enum State {
     Finished,
 }
 
-/// Commands for the shell, and the machines on which they are typed.
-struct Block {
-    section: String,
-    step: String,
-    machines: Vec<usize>,
-    commands: Vec<String>,
-}
-
-pub(super) fn source(path: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join(path)
-}
-
 pub(super) fn script(name: &str) -> PathBuf {
     source("tests/wire/agent/migration_manual").join(name)
 }
 
-fn blocks() -> Vec<Block> {
-    let page = fs::read_to_string(source("docs/migration.md")).unwrap().replace("\\\n", "");
-    let page = page.replace("&&\n", "&&");
-    let (mut section, mut step, mut blocks) = ("", "", Vec::new());
-    let mut lines = page.lines();
-    while let Some(line) = lines.next() {
-        if let Some(title) = line.strip_prefix("## ") {
-            section = title;
-        } else if let Some(title) = line.strip_prefix("### ") {
-            step = title;
-        } else if let Some(names) = line.strip_prefix("```sh") {
-            let place = |name| NAMES.iter().position(|known| *known == name).expect("a machine");
-            let machines: Vec<_> = names.split_whitespace().map(place).collect();
-            assert!(!machines.is_empty(), "{step}: a block without machines");
-            assert!([SYSTEMD, KUBEADM].contains(&section), "no test runs {section}");
-            let commands = lines.by_ref().take_while(|line| *line != "```").map(Into::into);
-            let commands = commands.collect();
-            blocks.push(Block { section: section.into(), step: step.into(), machines, commands });
-        }
+/// Returns the blocks of a section, with each command on one line.
+fn section_blocks(section: &str) -> Vec<Block> {
+    let text = page("migration.md").replace("\\\n", "").replace("&&\n", "&&");
+    let mut blocks = blocks(&text);
+    blocks.retain(|block| block.language == "sh");
+    for block in &blocks {
+        let step = &block.heading;
+        assert!(!block.machines.is_empty(), "{step}: a block without machines");
+        assert_eq!(block.places(&NAMES).len(), block.machines.len(), "{step}: an unknown machine");
+        assert!([SYSTEMD, KUBEADM].contains(&&*block.section), "no test runs {}", block.section);
     }
+    blocks.retain(|block| block.section == section);
     blocks
 }
 
-/// Three machines with a cluster, and an operator who follows one section of the page.
-struct Site {
-    // The kubelets end before their machines, and those before the network.
+/// The progress of an operator who follows one section of the page.
+struct Migration {
+    // The kubelets end before their machines.
     _kubelets: Vec<Process>,
-    machines: Vec<Machine>,
-    _network: Network,
+    site: Site,
     /// The blocks of the section, each with whether it was run.
     blocks: Vec<(Block, bool)>,
-    addresses: Vec<String>,
-    /// The `export` commands that were typed, as a prefix for further commands.
-    exports: String,
     /// The number of keys that were written, one after each step.
     keys: usize,
 }
 
-impl Site {
+impl Migration {
     /// Starts stock etcd as the section expects it. `None` if this machine has no namespaces.
-    fn new(section: &str) -> Option<Site> {
-        let network = Network::or_skip(3)?;
+    fn new(section: &str) -> Option<Migration> {
+        let mut site = Site::new(NAMES)?;
         let (tool, scheme) =
             if section == SYSTEMD { ("systemd", "http") } else { ("kubeadm", "https") };
-        let addresses: Vec<_> = network.hosts().iter().map(|it| it.address.to_string()).collect();
+        let addresses = [0, 1, 2].map(|place| site.address(place));
         let url = |(name, address)| format!("{name}={scheme}://{address}:2380");
         let cluster = NAMES.iter().zip(&addresses).map(url).collect::<Vec<_>>().join(",");
         let folder = Folder::new();
@@ -102,35 +76,24 @@ impl Site {
         symlink(env!("CARGO_BIN_EXE_kat-agent"), folder.path("kat-agent")).unwrap();
         symlink(source("deploy/etcd.conf"), folder.path("etcd.conf")).unwrap();
         run(Command::new(script("certificates.sh")).args(&addresses).current_dir(folder.path("")));
-        let (mut machines, mut kubelets) = (Vec::new(), Vec::new());
-        for (host, name) in network.hosts().iter().zip(NAMES) {
-            let mut machine = Machine::new(host, name);
+
+        let set_up = script("set_up.sh").display().to_string();
+        let files = folder.path("").display().to_string();
+        let mut kubelets = Vec::new();
+        for (machine, address) in site.machines.iter_mut().zip(&addresses) {
             for name in ["systemctl", "kubelet", "crictl"] {
                 machine.install(&script("stand_ins.sh"), name);
             }
-            let (set_up, files) = (script("set_up.sh"), folder.path(""));
-            let (set_up, files, address) = (set_up.display(), files.display(), host.address);
             machine.run(&format!("'{set_up}' {tool} {address} {cluster} {files}"));
             if section == KUBEADM {
                 kubelets.push(machine.start("kubelet", "watching the manifests"));
             }
-            machines.push(machine);
         }
-        for machine in &machines {
+        for machine in &site.machines {
             until("etcd is ready", || get(machine, "readyz"));
         }
-        let blocks = blocks().into_iter().filter(|block| block.section == section);
-        let blocks = blocks.map(|block| (block, false)).collect();
-        let exports = String::new();
-        Some(Site {
-            _kubelets: kubelets,
-            machines,
-            _network: network,
-            blocks,
-            addresses,
-            exports,
-            keys: 0,
-        })
+        let blocks = section_blocks(section).into_iter().map(|block| (block, false)).collect();
+        Some(Migration { _kubelets: kubelets, site, blocks, keys: 0 })
     }
 
     /// Types the blocks of a step, and checks the members' states and data afterwards.
@@ -141,10 +104,10 @@ impl Site {
     /// The same on some of the machines that the blocks name.
     fn follow_on(&mut self, places: &[usize], step: &str, states: [State; 3]) {
         let mut typed = Vec::new();
-        for (block, was_run) in self.blocks.iter_mut().filter(|(block, _)| block.step == step) {
+        for (block, was_run) in self.blocks.iter_mut().filter(|(block, _)| block.heading == step) {
             *was_run = true;
-            let machines = block.machines.iter().filter(|place| places.contains(place));
-            typed.extend(machines.map(|place| (*place, block.commands.clone())));
+            let machines = block.places(&NAMES).into_iter().filter(|place| places.contains(place));
+            typed.extend(machines.map(|place| (place, block.lines.clone())));
         }
         assert!(!typed.is_empty(), "the page has no commands under {step}");
         for (place, commands) in typed {
@@ -152,39 +115,29 @@ impl Site {
         }
         for (place, wanted) in states.into_iter().enumerate() {
             let what = format!("{} is {wanted:?} after {step}", NAMES[place]);
-            until(&what, || state(&self.machines[place]).filter(|state| *state == wanted));
+            until(&what, || state(&self.site.machines[place]).filter(|state| *state == wanted));
         }
         self.check_data();
     }
 
-    fn type_commands(&mut self, place: usize, commands: &[String]) {
+    fn type_commands(&mut self, place: usize, commands: &str) {
         let mut printed = String::new();
-        for command in commands {
+        for command in commands.lines() {
             if command.starts_with("export ") {
-                self.exports += &format!("{command}; ");
+                self.site.exports += &format!("{command}\n");
             } else {
-                // The page waits for minutes; a test that fails should say so sooner.
-                let command = command
-                    .replace("timeout 300", "timeout 60")
-                    .replace("status --wait", "status --wait=60s");
                 let last_word = printed.split_whitespace().last().unwrap_or_default();
-                printed = self.run(place, &command.replace(CLUSTER_ID, last_word));
+                printed = self.site.run(place, &command.replace(CLUSTER_ID, last_word));
             }
         }
-    }
-
-    /// Runs a command that must succeed. A failure shows the end of the member's log.
-    fn run(&self, place: usize, command: &str) -> String {
-        let or_log = "{ tail -n 20 /var/log/etcd.log >&2; false; }";
-        self.machines[place].run(&format!("{}{{ {command}; }} || {or_log}", self.exports))
     }
 
     /// Writes another key, and checks that each member has those of all steps.
     fn check_data(&mut self) {
         self.keys += 1;
-        self.run(self.keys % NAMES.len(), &format!("etcdctl put step/{} written", self.keys));
+        self.site.run(self.keys % NAMES.len(), &format!("etcdctl put step/{} written", self.keys));
         for (place, name) in NAMES.iter().enumerate() {
-            let values = self.run(place, "etcdctl get --prefix step/ --print-value-only");
+            let values = self.site.run(place, "etcdctl get --prefix step/ --print-value-only");
             assert_eq!(values, "written\n".repeat(self.keys), "{name}");
         }
     }
@@ -192,8 +145,8 @@ impl Site {
     fn assert_all_blocks_ran(&self) {
         for (block, was_run) in &self.blocks {
             // `tests/systemd/scenarios/removal.sh` has the real package.
-            let needs_package = block.step == "Remove Debian's package";
-            assert!(*was_run || needs_package, "the test skips {}", block.step);
+            let needs_package = block.heading == "Remove Debian's package";
+            assert!(*was_run || needs_package, "the test skips {}", block.heading);
         }
     }
 }
@@ -216,38 +169,42 @@ fn state(machine: &Machine) -> Option<State> {
 
 #[test]
 fn every_command_for_systemd_works() {
-    let Some(mut site) = Site::new(SYSTEMD) else { return };
-    site.follow("Prepare", [State::Stock; 3]);
+    let Some(mut migration) = Migration::new(SYSTEMD) else { return };
+    migration.follow("Prepare", [State::Stock; 3]);
     let swap = "Swap one member at a time";
-    let (block, _) = site.blocks.iter().find(|(block, _)| block.step == swap).unwrap();
+    let (block, _) = migration.blocks.iter().find(|(block, _)| block.heading == swap).unwrap();
     let refused = "migrate check --data-dir /var/lib/refused";
-    let pasted = block.commands.join("; ").replace("migrate check", refused);
-    site.run(0, &format!("{pasted}; test ! -e /etc/systemd/system/etcd.service.d/kat.conf"));
-    assert_eq!(state(&site.machines[0]), Some(State::Stock));
-    site.follow(swap, [State::Compatible; 3]);
-    site.follow("Go back", [State::Stock; 3]);
-    site.follow("Swap the whole cluster at once", [State::Compatible; 3]);
-    site.follow("Finish", [State::Finished; 3]);
-    site.assert_all_blocks_ran();
-    site.run(2, "systemctl stop etcd");
-    let refusal = site.run(2, "! kat-agent migrate back --data-dir /var/lib/etcd/default 2>&1");
+    let pasted = block.lines.replace("migrate check", refused);
+    migration
+        .site
+        .run(0, &format!("set +e\n{pasted}test ! -e /etc/systemd/system/etcd.service.d/kat.conf"));
+    assert_eq!(state(&migration.site.machines[0]), Some(State::Stock));
+    migration.follow(swap, [State::Compatible; 3]);
+    migration.follow("Go back", [State::Stock; 3]);
+    migration.follow("Swap the whole cluster at once", [State::Compatible; 3]);
+    migration.follow("Finish", [State::Finished; 3]);
+    migration.assert_all_blocks_ran();
+    migration.site.run(2, "systemctl stop etcd");
+    let refusal =
+        migration.site.run(2, "! kat-agent migrate back --data-dir /var/lib/etcd/default 2>&1");
     assert!(refusal.contains("no way back"), "{refusal}");
 }
 
 #[test]
 fn every_command_for_kubeadm_works() {
-    let Some(mut site) = Site::new(KUBEADM) else { return };
-    site.follow("Prepare the nodes", [State::Stock; 3]);
-    site.follow("Swap the pods", [State::Compatible; 3]);
-    site.follow("Swap a pod back", [State::Compatible, State::Compatible, State::Stock]);
-    site.follow_on(&[2], "Swap the pods", [State::Compatible; 3]);
-    site.follow("Finish with client certificates", [State::Finished; 3]);
-    site.assert_all_blocks_ran();
+    let Some(mut migration) = Migration::new(KUBEADM) else { return };
+    migration.follow("Prepare the nodes", [State::Stock; 3]);
+    migration.follow("Swap the pods", [State::Compatible; 3]);
+    migration.follow("Swap a pod back", [State::Compatible, State::Compatible, State::Stock]);
+    migration.follow_on(&[2], "Swap the pods", [State::Compatible; 3]);
+    migration.follow("Finish with client certificates", [State::Finished; 3]);
+    migration.assert_all_blocks_ran();
 }
 
 #[test]
 fn a_check_without_flags_uses_the_settings_of_the_member() {
-    let Some(site) = Site::new(KUBEADM) else { return };
+    let Some(migration) = Migration::new(KUBEADM) else { return };
+    let site = &migration.site;
     site.run(0, "mv /etc/kubernetes/manifests/etcd.yaml /etc/kubernetes");
     until("etcd has stopped", || site.run(0, "crictl ps").is_empty().then_some(()));
     site.run(0, "mv /var/lib/etcd/member/wal /var/lib/etcd/own-wal");

@@ -2,7 +2,6 @@
 //!
 //! The machines are network namespaces. Without root those tests are skipped, with a message.
 
-use std::fs;
 use std::net::Ipv4Addr;
 use std::path::Path;
 use std::process::Output;

@@ -2,7 +2,7 @@
 //!
 //! These tests use etcdctl's default endpoint, so each has a [`Machine`] with its own loopback.
 
-use super::machine::Machine;
+use crate::support::machine::Machine;
 
 const DROP_IN: &str = "kat-agent etcd --name shop --data-dir /var/lib/etcd/shop";
 const SAVE: &str = "kat-agent snapshot save $(mktemp -u)";

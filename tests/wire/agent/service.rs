@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use super::Host;
-use super::machine::Machine;
+use crate::support::machine::Machine;
 use crate::support::network::Network;
 
 /// Where the package installs the program.

@@ -49,7 +49,7 @@ struct Step {
 }
 
 /// A cluster of one member, and the backups of all its predecessors.
-struct Site {
+struct Lineage {
     process: Option<Process>,
     pods: Pods,
     mode: Mode,
@@ -60,16 +60,16 @@ struct Site {
     seen: i64,
 }
 
-impl Site {
-    fn new() -> Option<Site> {
+impl Lineage {
+    fn new() -> Option<Lineage> {
         let pods = Pods::new()?;
         fs::write(pods.folder.path("cluster.kat"), CLUSTER_FILE).unwrap();
         let archive = pods.folder.path("Archive-0").display().to_string();
-        let mut site =
-            Site { process: None, pods, mode: Mode::DropIn, generation: 0, archive, seen: 0 };
-        site.start();
-        site.write();
-        Some(site)
+        let mut lineage =
+            Lineage { process: None, pods, mode: Mode::DropIn, generation: 0, archive, seen: 0 };
+        lineage.start();
+        lineage.write();
+        Some(lineage)
     }
 
     fn machine(&self) -> PathBuf {
@@ -244,20 +244,20 @@ fn all_steps(rng: &mut Rng) -> Vec<Step> {
 #[test]
 fn a_watcher_notices_every_restore_and_recovery_in_any_order() {
     for seed in seeds(3..5) {
-        let Some(mut site) = Site::new() else { return };
-        site.back_up();
+        let Some(mut lineage) = Lineage::new() else { return };
+        lineage.back_up();
         let mut rng = Rng::new(seed);
         let mut steps = all_steps(&mut rng);
         while !steps.is_empty() {
             let step = steps.swap_remove(rng.place(steps.len()));
-            let generation = rng.place(site.generation + 1);
+            let generation = rng.place(lineage.generation + 1);
             println!("seed {seed}: {step:?}, from generation {generation}");
-            site.restore(step, generation);
-            site.assert_watcher_notices();
-            site.back_up();
+            lineage.restore(step, generation);
+            lineage.assert_watcher_notices();
+            lineage.back_up();
             if step.recovers {
-                site.recover("");
-                site.assert_watcher_notices();
+                lineage.recover("");
+                lineage.assert_watcher_notices();
             }
         }
     }
@@ -265,40 +265,40 @@ fn a_watcher_notices_every_restore_and_recovery_in_any_order() {
 
 #[test]
 fn a_recovery_under_a_corrupt_alarm_raises_the_revision_and_keeps_the_alarm() {
-    let Some(mut site) = Site::new() else { return };
+    let Some(mut lineage) = Lineage::new() else { return };
     let alarm = json!({ "action": "ACTIVATE", "memberID": 7, "alarm": "CORRUPT" });
-    let post = format!("--fail --data {alarm} {}/v3/maintenance/alarm", site.endpoint());
-    run(&mut site.command("curl".into(), &post));
-    site.recover("");
-    assert!(site.etcdctl("alarm disarm").contains("CORRUPT"));
-    site.assert_watcher_notices();
+    let post = format!("--fail --data {alarm} {}/v3/maintenance/alarm", lineage.endpoint());
+    run(&mut lineage.command("curl".into(), &post));
+    lineage.recover("");
+    assert!(lineage.etcdctl("alarm disarm").contains("CORRUPT"));
+    lineage.assert_watcher_notices();
 }
 
 #[test]
 fn an_exact_increase_keeps_the_clock_out_of_a_restore_from_the_archive() {
-    let Some(mut site) = Site::new() else { return };
-    site.back_up();
-    site.process = None;
-    let flags = format!("--bump-revision=1000 --confirm=home -- {}", site.etcd_flags());
-    run(&mut site.kat(&format!("snapshot restore {} {flags}", site.archive)));
-    site.start();
-    site.assert_watcher_notices();
-    assert!(site.seen < 2000, "the revision is {}", site.seen);
+    let Some(mut lineage) = Lineage::new() else { return };
+    lineage.back_up();
+    lineage.process = None;
+    let flags = format!("--bump-revision=1000 --confirm=home -- {}", lineage.etcd_flags());
+    run(&mut lineage.kat(&format!("snapshot restore {} {flags}", lineage.archive)));
+    lineage.start();
+    lineage.assert_watcher_notices();
+    assert!(lineage.seen < 2000, "the revision is {}", lineage.seen);
 }
 
 #[test]
 fn a_recovery_takes_the_revision_flags_of_a_restore() {
-    let Some(mut site) = Site::new() else { return };
-    site.back_up();
-    site.recover("--bump-revision=1000");
-    site.assert_watcher_notices();
-    assert!(site.seen < 2000, "the revision is {}", site.seen);
+    let Some(mut lineage) = Lineage::new() else { return };
+    lineage.back_up();
+    lineage.recover("--bump-revision=1000");
+    lineage.assert_watcher_notices();
+    assert!(lineage.seen < 2000, "the revision is {}", lineage.seen);
 
     let step =
         Step { mode: Mode::Node, source: Source::Snapshot, is_new_machine: true, recovers: true };
-    site.restore(step, 0);
+    lineage.restore(step, 0);
     // An earlier restore had a clock that was ten years ahead.
-    site.seen = 40_000_000_000_000;
-    site.recover(&format!("--above-revision={}", site.seen));
-    site.assert_watcher_notices();
+    lineage.seen = 40_000_000_000_000;
+    lineage.recover(&format!("--above-revision={}", lineage.seen));
+    lineage.assert_watcher_notices();
 }

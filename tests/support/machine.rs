@@ -25,7 +25,7 @@ mount -t tmpfs tmpfs root/run
 echo ready
 exec chroot root sleep infinity";
 
-pub(super) struct Machine {
+pub(crate) struct Machine {
     keeper: Child,
     folder: Folder,
     starts: usize,
@@ -33,7 +33,7 @@ pub(super) struct Machine {
 
 impl Machine {
     /// A machine with this name, and with `kat-agent` and `etcdctl`.
-    pub(super) fn new(host: &Host, name: &str) -> Machine {
+    pub(crate) fn new(host: &Host, name: &str) -> Machine {
         let folder = Folder::new();
         for below in ["upper/usr/local/bin", "work", "root"] {
             fs::create_dir_all(folder.path(below)).unwrap();
@@ -60,7 +60,7 @@ impl Machine {
     }
 
     /// A machine that is alone in its network, and has the `cluster.kat` of a new cluster.
-    pub(super) fn alone() -> Option<(Machine, Network)> {
+    pub(crate) fn alone() -> Option<(Machine, Network)> {
         let network = Network::or_skip(1)?;
         let machine = Machine::new(&network.hosts()[0], "node-a");
         machine.run("rm -rf /var/lib/etcd /etc/systemd/system/* /etc/fstab; mkdir /etc/kat");
@@ -69,25 +69,25 @@ impl Machine {
     }
 
     /// Repeats a line until it prints a text, as a result or as an error.
-    pub(super) fn wait_for(&self, line: &str, text: &str) {
+    pub(crate) fn wait_for(&self, line: &str, text: &str) {
         until(text, || self.run(&format!("({line}) 2>&1 || true")).contains(text).then_some(()));
     }
 
     /// Runs a command that must exit with this code, and returns all that it prints.
-    pub(super) fn refused(&self, command: &str, code: i32) -> String {
+    pub(crate) fn refused(&self, command: &str, code: i32) -> String {
         let said = self.run(&format!("timeout 30 {command} 2>&1; echo exit $?"));
         assert!(said.ends_with(&format!("exit {code}\n")), "{command}: {said}");
         said
     }
 
     /// Puts a program where the shell finds it.
-    pub(super) fn install(&self, program: &Path, name: &str) {
+    pub(crate) fn install(&self, program: &Path, name: &str) {
         let (from, to) = (program.display(), format!("/usr/local/bin/{name}"));
         self.run(&format!("ln -sf '{from}' {to}"));
     }
 
     /// A line for bash, in the home directory of root.
-    pub(super) fn command(&self, line: &str) -> Command {
+    pub(crate) fn command(&self, line: &str) -> Command {
         let mut command = Command::new("nsenter");
         let namespaces = ["--mount", "--uts", "--net", "--root", "--wd"];
         command
@@ -102,7 +102,7 @@ impl Machine {
     }
 
     /// Runs a line to its end, and returns what it prints. It must succeed.
-    pub(super) fn run(&self, line: &str) -> String {
+    pub(crate) fn run(&self, line: &str) -> String {
         let Output { status, stdout, stderr } = self.command(line).output().unwrap();
         let said = String::from_utf8_lossy(&stderr);
         assert!(status.success(), "{line}: {status}: {said}");
@@ -110,7 +110,7 @@ impl Machine {
     }
 
     /// Starts a command that stays in the foreground, and waits until it has logged a text.
-    pub(super) fn start(&mut self, line: &str, text: &str) -> Process {
+    pub(crate) fn start(&mut self, line: &str, text: &str) -> Process {
         self.starts += 1;
         let log: PathBuf = self.folder.path(&format!("{}.log", self.starts));
         let mut process = Process::start(&mut self.command(&format!("exec {line}")), log);
