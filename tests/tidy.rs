@@ -145,7 +145,8 @@ const BANS: &[Ban] = &[
     Ban {
         words: &["allow(dead_code", "expect(dead_code"],
         inside: ALL,
-        except: &[],
+        // Several test programs include these files, and each calls only some of the methods.
+        except: &["tests/support/metrics.rs", "tests/support/rng.rs"],
         instead: "code that nobody calls goes",
     },
 ];

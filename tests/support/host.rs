@@ -1,4 +1,4 @@
-//! [`Host`]: a folder that is all an agent sees of the machine, with a `cluster.kat` and free ports.
+//! [`Host`]: the folder that agents see as their machine, with a `cluster.kat` and free ports.
 //!
 //! A host's commands address its first node. `node.rs` has the other nodes.
 
