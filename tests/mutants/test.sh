@@ -4,6 +4,11 @@
 set -uo pipefail
 program=$1
 
+# Mutated code may send packets anywhere. As root, it gets a network that has only loopback.
+if [ -z "${KAT_ISOLATED:-}" ] && unshare --net ip link set lo up 2>/dev/null; then
+	KAT_ISOLATED=1 exec unshare --net sh -c 'ip link set lo up && exec bash "$@"' sh "$0" "$@"
+fi
+
 # A mutated loop may allocate without end. The limit is in KiB.
 ulimit -d $((6 << 20))
 
