@@ -7,7 +7,7 @@
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, BufWriter, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, chown};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, chown, fchown};
 use std::path::{Path, PathBuf};
 
 use super::files::{
@@ -24,7 +24,7 @@ use crate::member::{
 };
 use kat_core::engine::{pinned, synced};
 use kat_core::replica::Identity;
-use kat_core::replica::stock::{EtcdExport, NoWayBack, wal_owner};
+use kat_core::replica::stock::{EtcdExport, NoWayBack, TakeoverError, wal_owner};
 use kat_proto::ids::LogIndex;
 
 /// The name of the first file of a WAL: its sequence number, and the index that it begins with.
@@ -68,6 +68,11 @@ pub fn back(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<RevertedMe
         }
         files.wal_dir = known;
     }
+
+    // Completing an interrupted takeover renames all WAL files there, and they are deleted later.
+    if !files.has_etcd_database() && has_foreign_wal(&files.member_dir, &files.wal_dir)? {
+        return Err(foreign_wal_error(&files.wal_dir).into());
+    }
     recover_interrupted_revert(&files)?;
     takeover::complete_committed_takeover(&files)?;
     let mut returned = None;
@@ -99,8 +104,7 @@ fn convert_to_etcd_format(
     let member_dir = &files.member_dir;
     let wal_dir = &files.wal_dir;
     if !wal_files(wal_dir).map_err(|why| disk("read", wal_dir, &why))?.is_empty() {
-        let what = format!("{} holds the WAL of another member", wal_dir.display());
-        return Err(Report::usage(what, "nothing was changed: check --wal-dir"));
+        return Err(foreign_wal_error(wal_dir));
     }
     let (store_bytes, log_bytes) = member.bytes();
     let database = store_bytes + store_bytes / 4;
@@ -152,7 +156,8 @@ fn correct_bitnami_files(member_dir: &Path, identity: Identity) -> Result<(), Re
     let written = synced::write(&recorded, identity.member.to_string().as_bytes(), 0o644);
     written.map_err(|why| disk("write", &recorded, &why))?;
     let data_dir = member_dir.parent().unwrap_or(member_dir);
-    remove_if_exists(&data_dir.with_file_name("member_removal.log"))
+    let removal = data_dir.with_file_name("member_removal.log");
+    synced::remove_file(&removal).map_err(|why| disk("remove", &removal, &why))
 }
 
 /// Completes an interrupted `migrate back` that was committed, and discards one that was not.
@@ -194,15 +199,11 @@ pub(super) fn recover_interrupted_revert(files: &MigrationPaths) -> Result<(), R
 
 /// Removes the WAL that an interrupted `migrate back` has written into `wal_dir`, if any.
 fn remove_unfinished_wal(member_dir: &Path, wal_dir: &Path) -> Result<(), Report> {
+    // The path may be mistyped, or lead elsewhere on this machine. The command writes one file,
+    // whose name is that of every member's first file.
     let path = wal_dir.join(FIRST_WAL_FILE);
-    let owner = match File::open(&path).and_then(|mut file| wal_owner(&mut file)) {
-        Err(why) if why.kind() == io::ErrorKind::NotFound => None,
-        read => read.map_err(|why| disk("read", &path, &why))?,
-    };
-
-    // The path may be mistyped, or lead elsewhere on this machine, and the first file of every
-    // member's WAL has this name. So the file stays unless it is known to be this member's.
-    if owner.is_some() && owner != read_identity(member_dir) {
+    let found = wal_files(wal_dir).map_err(|why| disk("read", wal_dir, &why))?;
+    if found.iter().any(|file| *file != path) || has_foreign_wal(member_dir, wal_dir)? {
         return Ok(());
     }
 
@@ -210,13 +211,28 @@ fn remove_unfinished_wal(member_dir: &Path, wal_dir: &Path) -> Result<(), Report
     fsync_directory(wal_dir)
 }
 
-/// Returns the IDs of a stopped member that can go back, or `None` if its files cannot be read.
-fn read_identity(member_dir: &Path) -> Option<Identity> {
-    let identity = with_engines(member_dir.parent()?, |engines| {
+/// Returns whether a WAL file in `wal_dir` names another member, or is too damaged to tell.
+fn has_foreign_wal(member_dir: &Path, wal_dir: &Path) -> Result<bool, Report> {
+    let found = wal_files(wal_dir).map_err(|why| disk("read", wal_dir, &why))?;
+    let Some(path) = found.first() else { return Ok(false) };
+    let mut file = File::open(path).map_err(|why| disk("read", path, &why))?;
+    let owner = match wal_owner(&mut file) {
+        Ok(Some(owner)) => owner,
+        Ok(None) => return Ok(false),
+        Err(TakeoverError::Io(why)) => return Err(disk("read", path, &why)),
+        Err(_) => return Ok(true),
+    };
+
+    let data_dir = member_dir.parent().unwrap_or(member_dir);
+    with_engines(data_dir, |engines| {
         let member = EtcdExport::new(engines).map_err(|why| cannot_revert_error(&why))?;
-        Ok(member.identity())
-    });
-    identity.ok()
+        Ok(member.identity() != owner)
+    })
+}
+
+fn foreign_wal_error(wal_dir: &Path) -> Report {
+    let what = format!("{} holds the WAL of another member", wal_dir.display());
+    Report::usage(what, "nothing was changed: check --wal-dir")
 }
 
 /// The user ID and group ID that own the data directory. New files get this owner, so that etcd can
@@ -248,6 +264,11 @@ impl FileOwner {
             let mut file = BufWriter::with_capacity(1 << 20, file);
             fill(&mut file)?;
             let file = file.into_inner().map_err(io::IntoInnerError::into_error)?;
+
+            // The owner is part of the file, so only the file's own sync makes it durable.
+            if file.metadata()?.uid() != self.0 {
+                fchown(&file, Some(self.0), Some(self.1))?;
+            }
             Ok(synced::sync_all(&file)?)
         };
         write().map_err(|why| match why {

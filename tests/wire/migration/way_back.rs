@@ -1,7 +1,7 @@
 //! The way back in unusual directories, near the quota, and by a snapshot after the finish.
 
-use std::fs;
-use std::os::unix::fs::symlink;
+use std::fs::{self, File};
+use std::os::unix::fs::{FileExt as _, symlink};
 use std::path::Path;
 use std::process::Command;
 
@@ -69,6 +69,11 @@ fn an_interrupted_way_back_removes_only_its_own_wal() {
         back
     };
 
+    // The operator mistypes the directory, after a takeover that has yet to rename etcd's WAL.
+    restore(&member, &before);
+    fs::create_dir(path(&member, "import")).unwrap();
+    unchanged_by(&neighbour, || back_into(&neighbour.path("log")).refused("another member"));
+
     // The operator mistypes the directory of the repeated command.
     interrupt(&member.path("log"));
     unchanged_by(&neighbour, || back_into(&neighbour.path("log")).refused("another member"));
@@ -79,6 +84,12 @@ fn an_interrupted_way_back_removes_only_its_own_wal() {
     interrupt(&neighbour.path("log"));
     unchanged_by(&neighbour, || back_into(&member.path("log")).text());
     expected.assert_at(&serve(&member, Program::Etcd), "after the change of the path");
+
+    // A WAL that is damaged before its member's ID may be the neighbour's too.
+    let damaged = neighbour.path("log").join(FIRST_WAL);
+    File::options().write(true).open(damaged).unwrap().write_all_at(b"damage", 26).unwrap();
+    interrupt(&neighbour.path("log"));
+    unchanged_by(&neighbour, || back_into(&member.path("log")).text());
 }
 
 #[test]

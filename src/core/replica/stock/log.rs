@@ -3,7 +3,7 @@
 //! The WAL is append-only, so an entry replaces those at and after its index. Only the positions
 //! of entries stay in memory.
 
-use std::io::{self, Read, Seek};
+use std::io::{Read, Seek};
 
 use prost::Message;
 
@@ -276,9 +276,12 @@ impl<F: Read + Seek> EtcdLog<F> {
     }
 }
 
-/// Returns the member that the first file of a WAL belongs to. Returns `None` if a crash has torn
-/// the file before that record.
-pub fn wal_owner(file: &mut (impl Read + Seek)) -> io::Result<Option<Identity>> {
+/// Returns the member that a file of a WAL belongs to. Returns `None` if a crash has torn the file
+/// before that record.
+///
+/// # Errors
+/// Fails if the file cannot be read up to that record.
+pub fn wal_owner(file: &mut (impl Read + Seek)) -> Result<Option<Identity>, TakeoverError> {
     let mut owner = None;
     let visited = WalReader::default().visit_records(file, true, |_offset, record| {
         if record.kind() == Kind::Identity {
@@ -288,10 +291,7 @@ pub fn wal_owner(file: &mut (impl Read + Seek)) -> io::Result<Option<Identity>> 
         Ok(())
     });
 
-    match visited {
-        Err(TakeoverError::Io(why)) => Err(why),
-        _ => Ok(owner),
-    }
+    if owner.is_some() { Ok(owner) } else { visited.map(|()| None) }
 }
 
 /// Returns the entry with `index` in a slice of consecutive entries.
