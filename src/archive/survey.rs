@@ -54,9 +54,9 @@ impl ListingJob {
         let since_base =
             known.entries.iter().filter(|entry| base.is_none_or(|base| *entry >= base));
         let mut needed = since_base.filter(|entry| entry.name.kind <= ObjectKind::Changes);
+        // Another member that shares the directory may have deleted them after a newer base.
         let is_whole = needed.all(|entry| listed.entries.contains(entry))
-// Another member that shares the directory may have deleted them after a newer base.
-|| listed.complete_bases().next_back() > base;
+            || listed.complete_bases().next_back() > base;
 
         // The listing may still show objects that the writer has deleted meanwhile.
         let deleted: BTreeSet<&Entry> = known.entries.difference(&own.entries).collect();

@@ -91,8 +91,8 @@ impl Settings {
         let pod =
             PodSettings::from_variables(&flags.variables, &settings, &name, &urls.advertise_peers);
         let is_pod = matches!(pod, Ok(Some(_)));
-        // The operator has declared the other pods lost.
         let pod = pod.map_err(FlagError::new)?;
+        // The operator has declared the other pods lost.
         let pod = if replica.force_new_cluster && has_data { None } else { pod };
 
         let bootstrap = if has_data || pod.is_some() {

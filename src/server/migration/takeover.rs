@@ -117,8 +117,8 @@ fn import_etcd_member(plan: &mut TakeoverPlan, is_compatible: bool) -> Result<i6
         let imported = stock::import(&*state, database, plan.takeover.source());
         let imported = imported.map_err(unreadable_database_error)?;
 
-        // A compatible member continues etcd's raft log, as the same member of the same cluster. A
-        // restored one begins a new log.
+        // A compatible member continues etcd's raft log, as the same member of the same cluster.
+        // Any other member was restored, and begins a new log.
         if is_compatible {
             stock::begin_compatible(&*state);
             if let Some(release) = plan.stock_release.get() {
