@@ -10,7 +10,7 @@
 #     DIFF    a git revision: only what has changed since then, committed or not
 #     SAMPLE  the number of mutants to try, instead of all
 #     SEED    chooses the sample
-#     AGAIN   1: only the mutants that the last run has missed
+#     AGAIN   1: only the mutants that the last finished run has missed
 #     TESTS   words: only the unit tests with one of them in their names
 set -euo pipefail
 work=$1
@@ -24,6 +24,8 @@ refuse() {
 # Prints the names of all mutants in FILES and DIFF. Test support and fuzz targets are left out.
 list_mutants() {
 	local options=(--exclude fuzz.rs --exclude testing.rs --exclude '**/fuzz/**' --exclude 'tests/**')
+	# The tests are built with all features, which leave this file out.
+	options+=(--exclude no_codec.rs)
 	for path in ${FILES:-}; do
 		path=$(realpath --relative-to . "$path")
 		if [ -d "$path" ]; then options+=(--file "$path/**"); else options+=(--file "$path"); fi
@@ -78,8 +80,8 @@ exec 9>"$work/lock"
 flock --nonblock 9 || refuse "another run uses $work" 'wait for it, or set CARGO_TARGET_DIR'
 
 if [ -n "${AGAIN:-}" ]; then
-	[ -f "$results/missed.txt" ] || refuse 'AGAIN needs an earlier run' 'name FILES or DIFF instead'
-	cp "$results/missed.txt" "$work/chosen.txt"
+	[ -f "$work/missed.txt" ] || refuse 'AGAIN needs a finished run' 'name FILES or DIFF instead'
+	cp "$work/missed.txt" "$work/chosen.txt"
 else
 	list_mutants | draw_sample >"$work/chosen.txt"
 fi
@@ -104,11 +106,14 @@ echo "==> trying $(wc -l <"$work/chosen.txt") mutants"
 status=0
 env -u SEED CARGO_TARGET_DIR="$work/target" TMPDIR="$work/tmp" KAT_COMMIT=test \
 	cargo mutants --in-place --workspace --iterate "${files[@]}" --output "$work" \
-	--profile quick --cargo-arg=--lib --timeout-multiplier 3 \
+	--profile quick --all-features --cargo-arg=--lib --timeout-multiplier 5 \
 	--cargo-arg=--config="target.'cfg(unix)'.runner=['bash', '$PWD/tests/mutants/test.sh']" \
 	9>&- || status=$?
 
 echo "==> the lists, and a diff and a log of each mutant, are in $results"
-# A mutant that makes a test hang is noticed too. cargo-mutants exits with 3 then.
-[ $status != 3 ] || [ -s "$results/missed.txt" ] || status=0
-exit $status
+# cargo-mutants exits with 2 if a mutant is missed, and with 3 if one has made a test hang.
+case $status in 0 | 2 | 3) ;; *) exit $status ;; esac
+cp "$results/missed.txt" "$work/missed.txt"
+[ ! -s "$results/missed.txt" ] || exit 2
+[ -s "$results/caught.txt" ] || [ -s "$results/timeout.txt" ] ||
+	refuse 'no mutant compiles, so nothing was tested' "read the logs, or choose more mutants"

@@ -42,4 +42,9 @@ while read -r name _; do
 	esac
 done < <("$program" --list --format terse ${TESTS:-})
 
+if [ $((${#own[@]} + ${#layer[@]} + ${#others[@]})) = 0 ]; then
+	echo "error: $PWD has no unit test${TESTS:+ that matches TESTS=$TESTS}" >&2
+	exit 1
+fi
+
 run_until_failure "${own[@]}" && run_until_failure "${layer[@]}" && run_until_failure "${others[@]}"
