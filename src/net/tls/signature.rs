@@ -192,8 +192,10 @@ impl PublicKey {
             }
             alg_id::ED25519
         } else if *algorithm == oid::OID_KEY_TYPE_EC_PUBLIC_KEY {
-            let curve = parameters.as_ref().and_then(|curve| curve.as_oid().ok());
-            let curve = curve.filter(|_| parameters_tag(info) == Some(OID));
+            let curve = match parameters {
+                Some(curve) if parameters_tag(info) == Some(OID) => curve.as_oid().ok(),
+                _ => None,
+            };
             let curve = curve.ok_or("invalid ECDSA parameters (the curve must be named)")?;
             if bytes.first() != Some(&4) {
                 return Err("invalid ECDSA public key (the point must not be compressed)");

@@ -60,7 +60,9 @@ pub fn back(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<RevertedMe
     }
     let lock = Lock::hold(data_dir)?.pin(data_dir)?.pin(&files.member_dir)?;
     files.refuse_diverged()?;
-    if let Some(known) = files.read_recorded_path(WAL_DIR_RECORD_FILE).filter(|_| wal_dir.is_none())
+
+    if wal_dir.is_none()
+        && let Some(known) = files.read_recorded_path(WAL_DIR_RECORD_FILE)
     {
         if !known.parent().is_some_and(Path::is_dir) {
             let what = format!("the member's --wal-dir is {}, which is not here", known.display());
