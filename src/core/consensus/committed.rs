@@ -37,6 +37,7 @@ impl CommittedEntry {
                 CommittedEntry { index, term, data: entry.data, change: None }
             }
             EntryType::EntryConfChangeV2 => {
+                // The context is the store's command. In etcd's format, it contains the change too.
                 let change = match entry.context.split_first() {
                     Some((&CONF_CHANGE_TAG, etcd)) => {
                         Change::decode_etcd_conf_change(etcd).map(|(change, _)| change)

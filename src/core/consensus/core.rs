@@ -174,10 +174,12 @@ impl Core {
         }
 
         self.followers.save_recent_activity(raft);
+        // The result is false while this member is stuck and delays its campaign.
         if self.stalls.handle_stall_before_tick(&mut self.node, &self.followers) {
             self.node.tick();
         }
 
+        // A leader that was removed still reports the commit index to the remaining members.
         if let Some(departure) = &self.departure {
             self.messages.extend(departure.commit_heartbeats(self.role()));
         }
@@ -194,6 +196,7 @@ impl Core {
             return;
         }
         let is_asked_to_lead = message.r#type() == peer::MessageType::MsgTimeoutNow;
+        // A member that is stuck or installs a snapshot does not accept a leadership transfer.
         if is_asked_to_lead && (self.is_restoring || self.stalls.condition == StallLevel::Stuck) {
             return;
         }
@@ -217,9 +220,11 @@ impl Core {
         }
 
         if self.node.raft.state == StateRole::Leader {
+            // The prefix makes the context of a read from stock etcd unique, as `Core` requires.
             self.stock_reads.add_context_prefix(self.asker, &mut message);
         }
         match codec::message_to_raft(message) {
+            // raft would move back before entries that the follower has accepted since.
             Ok(message) if is_stale_rejection(&self.node.raft, &message) => {}
             Ok(message) => {
                 if let Err(why) = self.node.step(message) {
@@ -272,12 +277,14 @@ impl Core {
 
         self.restoring = Some(generation);
         self.is_restoring = true;
+        // The snapshot replaces the entries that may have differed from the leader's.
         self.fork = ForkDetector::default();
         // A pending truncation refers to the log that the snapshot replaces.
         self.cut = None;
         self.restored = index;
         // The store will not apply the membership changes that the snapshot covers.
         self.changing.retain(|(at, _)| *at > index);
+        // The recorded flushes belong to the store that the snapshot replaces.
         self.durable.clear(self.node.store().appended_bytes());
         self.committed.clear();
         self.refresh_members();
@@ -471,12 +478,15 @@ impl Core {
             return;
         }
 
+        // A restart forgets all flushes. Without a first point, a member that restarts often would
+        // never truncate its log.
         self.durable.seed_initial_point(index, cut, |earlier| self.node.store().term(earlier).ok());
         // Read the term now, while the entry is in memory.
         let term = self.node.store().term(index).expect("what is applied is in the log");
         self.durable.record_flush((index, term), bytes);
 
         let raft = &self.node.raft;
+        // The log is kept for the slowest member that still responds.
         let needed =
             if self.is_only_member { None } else { Some(self.followers.lowest_match_index(raft)) };
         let sends_store = is_sending_snapshot(raft);

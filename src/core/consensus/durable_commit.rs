@@ -49,6 +49,7 @@ impl CommitSyncPolicy {
 
         let leads = (raft.state == StateRole::Leader).then_some(raft.term);
         let led = std::mem::replace(&mut self.led, leads);
+        // After a step-down, `abandoned` is the final commit index of the term, if it is known.
         let abandoned = match led {
             Some(term) if led != leads => final_commit_of_term(raft, term),
             _ => None,

@@ -53,6 +53,8 @@ impl Fetch {
         let to = high.to_be_bytes();
         engine.scan(ENTRIES_FAMILY, &from, Some(&to), &mut |key, value| {
             let entry = decode_entry(key, value).unwrap_or_else(|why| panic!("raft log: {why}"));
+            // A truncation since the request may have deleted rows, and the result must have no
+            // hole.
             if entry.index != low + entries.len() as u64 {
                 return ControlFlow::Break(());
             }

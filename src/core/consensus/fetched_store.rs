@@ -24,6 +24,7 @@ pub(super) fn maybe_acknowledge_fetched_store(
     let log = &raft.raft_log;
     let &Message { from, term, commit, .. } = message;
     let index = log.first_index() - 1;
+    // A heartbeat's commit index is at most the match index that the leader knows.
     let should_report = commit < index && index <= log.persisted && log.match_term(index, term);
     if !should_report {
         return None;

@@ -15,6 +15,7 @@ use kat_proto::kat::peer::{Message, MessageType};
 /// Returns the response to a follower's ReadIndex request, if this leader may answer without a
 /// round of heartbeats; `None` for any other message.
 pub(super) fn maybe_answer_read_index(raft: &Raft<Log>, request: &Message) -> Option<Message> {
+    // Only a request from kat has a context that parses. raft handles those from stock etcd.
     let is_request = request.r#type() == MessageType::MsgReadIndex
         && request.term <= raft.term
         && matches!(&request.entries[..],

@@ -55,6 +55,7 @@ impl ForkDetector {
         };
 
         match message.r#type() {
+            // The sender reports an entry beyond the end of this log.
             _ if last < held_by_sender(message) => {
                 // A response of an earlier term may name entries that were overwritten since.
                 let is_own = raft.state == StateRole::Leader && term == raft.term;
@@ -68,6 +69,7 @@ impl ForkDetector {
                 }
                 false
             }
+            // A message of an earlier term proves nothing about the current leader's log.
             _ if term < raft.term => true,
             MessageType::MsgHeartbeat if self.is_found => {
                 out.push(refusal());

@@ -65,6 +65,7 @@ impl History {
     /// Computes the checksum of the cluster's first command, for [`History::run`]; `None` unless
     /// that command is applied and still in the log.
     pub(crate) fn first_command_checksum(log: &dyn Engine, applied: LogIndex) -> Option<u64> {
+        // The row begins with the index before the cluster's first entry, or 0 if that is unknown.
         let (mut last, _) = read_meta_pair(log, b"run").ok().filter(|(start, _)| *start > 0)?;
         let mut run = None;
         log.scan(ENTRIES_FAMILY, &(last + 1).to_be_bytes(), None, &mut |key, row| {

@@ -128,6 +128,7 @@ impl Log {
             engine,
         };
 
+        // A gap is damage that the engine has skipped when it read its files.
         match log.engine.gap() {
             Some(gap) => log.load_entries_after_gap(&gap, term)?,
             None => log.load_entries()?,
@@ -165,6 +166,7 @@ impl Log {
     ) -> Result<(), RaftLogError> {
         let applied = self.applied;
         let last = gap.last_key.max(self.cut.0);
+        // The store replaces the entries up to `applied`, so only the later ones must be readable.
         if self.cut.0 <= applied
             && let Some(term) = term
         {
@@ -182,6 +184,8 @@ impl Log {
         )))
     }
 
+    /// Reads the entries after the truncation point, and checks that their indexes are consecutive
+    /// and their terms never decrease.
     fn load_entries(&mut self) -> Result<(), RaftLogError> {
         let mut failure = None;
         let engine = self.engine.clone();
@@ -521,6 +525,7 @@ impl Storage for Log {
 
         let max = max_size.into().unwrap_or(u64::MAX);
         let tail_first = self.tail_first_index();
+        // raft allows a delayed answer only for entries that it sends to a follower.
         if low < tail_first && context.can_async() {
             let mut fetches = self.fetches.borrow_mut();
             if let Some(cached) = fetches.get(low, high, max) {
@@ -536,6 +541,7 @@ impl Storage for Log {
         for index in low..high {
             let entry = self.entry_at(index);
             bytes = bytes.saturating_add(entry_memory_bytes(&entry) as u64);
+            // raft expects at least one entry, even if that entry exceeds the limit.
             if bytes > max && !entries.is_empty() {
                 break;
             }

@@ -23,6 +23,7 @@ impl Core {
             self.process_ready(&mut turn);
         }
 
+        // `unwritten` has a commit index that is not on disk yet.
         // After a restart without a quorum, the member applies entries up to this index.
         if !self.is_sole_voter()
             && let Some(hard_state) = self.unwritten.take()
@@ -56,6 +57,8 @@ impl Core {
         }
     }
 
+    /// Adds the messages, reads and log write of one raft `Ready` to `turn`, and queues its
+    /// committed entries.
     fn process_ready(&mut self, turn: &mut Turn) {
         let mut ready = self.node.ready();
         let messages = ready.take_messages().into_iter().map(codec::message_from_raft);
@@ -93,6 +96,7 @@ impl Core {
         // A commit index alone is not worth a write, because a restarted member can learn it again.
         // It is stored with the next write.
         self.unwritten = write.hard_state;
+        // Equal numbers mean that the writer has completed every `Ready` that it was handed.
         if self.handed == self.reported {
             // raft keeps each `Ready` until it is reported, and the writer never sees this one.
             self.node.on_persist_ready(write.number);

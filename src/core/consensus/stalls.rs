@@ -68,8 +68,11 @@ impl StallPolicy {
         !self.maybe_delay_campaign(&mut node.raft)
     }
 
+    /// Makes one tick's attempt to transfer the leadership of a stuck leader, and steps down after
+    /// an election timeout.
     fn yield_leadership(&mut self, node: &mut RawNode<Log>, followers: &FollowerHealth) {
         let well = healthy_voters(&node.raft, followers);
+        // Another leader does better only if the other healthy voters are a majority.
         if well.len() <= voter_count(&node.raft) / 2 {
             return;
         }
@@ -77,6 +80,7 @@ impl StallPolicy {
         let timeout = node.raft.election_timeout();
         if self.yielding >= timeout {
             let term = node.raft.term;
+            // The id 0 means that no leader is known.
             node.raft.become_follower(term, 0);
         } else if self.yielding.is_multiple_of(timeout.div_ceil(2)) {
             // The second attempt, after half a timeout, goes to another voter.

@@ -89,6 +89,7 @@ pub fn persist(engine: &dyn Engine, writes: Vec<LogWrite>) -> PersistedWrites {
             batch.put(META_FAMILY, b"cut", &encode_u64_pair(index, term));
             batch.put(META_FAMILY, GENERATION_ROW, &generation.to_be_bytes());
             persisted.is_restored = true;
+            // The snapshot has replaced the entries of the earlier writes in this batch.
             persisted.last = None;
         }
 

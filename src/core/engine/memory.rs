@@ -77,6 +77,7 @@ impl MemoryState {
     }
 }
 
+/// Applies the changes of a batch to `rows`, in order.
 fn apply_batch(rows: &mut RowsByFamily, batch: &Batch) {
     for (family, change) in batch.changes() {
         let rows = &mut rows[usize::from(family.0)];

@@ -156,6 +156,8 @@ impl Rocks {
             && self.may_delete_sst_files()
     }
 
+    /// Runs a limited number of manual compactions. Returns whether another call may free more
+    /// space. `live_bytes` is the size of the rows that are not deleted.
     fn run_manual_compactions(&self, steps: &mut ManualCompactions, live_bytes: u64) -> bool {
         let ManualCompactions { compactions, unfit, headroom } = steps;
         let before = self.live_sst_bytes();
@@ -176,6 +178,7 @@ impl Rocks {
             }
 
             let tables = self.live_sst_files();
+            // The output of a step may use three quarters of the free space.
             let room = self.free_bytes_after_flush() / 4 * 3;
             let due = tables.iter().filter(|table| {
                 !unfit.contains(table) && self.needs_compaction(table, &tables, reclaims)
@@ -208,13 +211,17 @@ impl Rocks {
                 if must_stay_whole {
                     self.set_compaction_options(&table.family, *compactions, read);
                 }
+                // RocksDB rewrites a table that is already on the last level only on request.
                 self.compact_range(&table.family, Some(span), table.level == LAST_LEVEL);
                 if must_stay_whole {
+                    // A size of 0 restores the normal limit of a compaction.
                     self.set_compaction_options(&table.family, *compactions, 0);
                 }
                 work += read;
             } else {
                 unfit.insert(table.clone());
+                // A failed search counts as work too, so that it brings the end of this call
+                // nearer.
                 work += room;
             }
             if DEFAULT_SST_FILE_BYTES < work {
@@ -252,6 +259,7 @@ impl Rocks {
         loop {
             let inputs = compaction_inputs(&tables, self.base_level(table), span);
             let read = inputs.iter().map(|input| input.bytes).sum();
+            // `widest` covers all inputs, and `wider` only those on the last level.
             let widest = widen_span(span, &inputs);
             let wider = widen_span(span, &overlapping_tables(&inputs, LAST_LEVEL, widest));
             if read <= room
@@ -272,6 +280,7 @@ impl Rocks {
 
     /// Returns whether the output of compacting `inputs` over `span` fits in `room` bytes.
     fn compaction_output_fits(&self, inputs: &[&SstFile], span: KeySpan<'_>, room: u64) -> bool {
+        // This estimates the output of an input, apart from the live rows of the span.
         let bytes_beside_span = |input: &&SstFile| {
             let is_inside_span = widen_span(span, &[input]) == span;
             if is_inside_span {
@@ -340,6 +349,7 @@ impl Rocks {
 
         let mut tables = self.live_sst_files();
         tables.retain(|table| self.family_by_name(&table.family) == family);
+        // `first_level` is the level that level 0 compacts into, but never the last level.
         let first_level =
             tables.first().map_or(0, |table| self.base_level(table).min(LAST_LEVEL - 1));
         let upper_levels = tables.iter().filter(|table| table.level <= first_level);

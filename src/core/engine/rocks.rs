@@ -88,6 +88,7 @@ impl Rocks {
         }
 
         let directory = open_directory(path)?;
+        // An engine with a write-ahead log is the raft log. Only a store compacts in steps.
         let mut compactions = if options.wal {
             CompactionMode::Automatic
         } else {
@@ -100,6 +101,7 @@ impl Rocks {
         pinned::remove_file(path.join(SUSPECT_MARKER_FILE)).ok();
 
         let rocks = Rocks::new(db, directory, options, lock);
+        // The size of the tables, which decides the mode, is known only now.
         if compactions == CompactionMode::Suspended {
             rocks.update_compaction_mode(&mut compactions);
         }
@@ -131,6 +133,7 @@ impl Rocks {
     ) -> Result<Rocks, Damage> {
         let lost =
             |file: PathBuf| Damage::Corrupt(format!("{} is {LOST_FILE_TEXT}", file.display()));
+        // The list of SST files is empty, so this checks only `CURRENT` and the MANIFEST.
         if let Some(file) = rocks_files::first_lost_file(path, []) {
             return Err(lost(file));
         }
@@ -290,6 +293,7 @@ impl Rocks {
         self.compact();
     }
 
+    /// Wraps an open database, and prepares its write options and its sync mark.
     fn new(db: DB, directory: Directory, options: Options, lock: Option<File>) -> Rocks {
         let mut buffered = WriteOptions::default();
         buffered.disable_wal(!options.wal);
@@ -331,6 +335,8 @@ impl Rocks {
             .collect()
     }
 
+    /// Writes a batch atomically, and panics on an error. `mark` goes only into the write-ahead
+    /// log.
     fn write_batch(&self, batch: Batch, options: &WriteOptions, mark: Option<SyncMark>) {
         let families = self.family_handles();
         let mut rows = WriteBatch::with_capacity_bytes(batch.bytes() + 8 * batch.len() + 64);

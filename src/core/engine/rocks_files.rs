@@ -50,6 +50,7 @@ pub(super) fn first_lost_file(
 
     if let Ok(name) = fs::read_to_string(current) {
         let manifest = directory.join(name.trim_end());
+        // A file that was emptied while open starts with zeros after RocksDB's next write.
         if is_missing_or_shorter(&manifest, 1) || starts_with_zeros(&manifest) {
             return Some(manifest);
         }

@@ -30,6 +30,7 @@ impl Rocks {
         evict_matching_files(path, |name| {
             name == rocks_files::CURRENT_FILE || name.starts_with("MANIFEST-")
         });
+        // The first attempt uses direct I/O. Its error counts only if a buffered read fails too.
         let read = read_all_rows(path, options, true, throttle).or_else(|_unconfirmed| {
             // Some file systems have no direct reads.
             evict_matching_files(path, |name| name.ends_with(".sst"));
@@ -38,7 +39,9 @@ impl Rocks {
 
         match read.map_err(|why| to_open_error(&directory, &why)) {
             Ok(true) => Ok(()),
+            // The throttle has stopped the read.
             Ok(false) => Err(ScrubError::stopped()),
+            // If the directory was replaced, the error says nothing about this engine's files.
             Err(why) if is_data_loss(&why) && directory.check().is_ok() => {
                 Err(ScrubError::Damaged(why.to_string()))
             }
@@ -59,6 +62,7 @@ fn read_all_rows(
     tuning.set_use_direct_reads(is_direct);
     tuning.set_max_open_files(SCRUB_OPEN_FILES_MAX);
     tuning.set_max_file_opening_threads(1);
+    // The two flags turn off compactions, and the error for an existing write-ahead log.
     let db = DB::open_cf_descriptors_read_only(
         &tuning,
         path,

@@ -150,12 +150,14 @@ pub(super) fn find_torn_writes(folder: &Path, has_wal: bool) -> Result<Vec<TornW
     let failed = |why: io::Error| Damage::Io(format!("{}: {why}", folder.display()));
     let manifest = match fs::read(folder.join(CURRENT_FILE)) {
         Ok(name) => folder.join(String::from_utf8_lossy(&name).trim_end()),
+        // An engine that was never created has no `CURRENT` file.
         Err(why) if why.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         Err(why) => return Err(failed(why)),
     };
 
     let mut torn = Vec::new();
     if manifest.is_file() {
+        // The records of a MANIFEST have no sync marks, and those of a write-ahead log do.
         torn.extend(find_torn_write_in(&[manifest], false)?);
     }
 
@@ -221,6 +223,7 @@ fn find_torn_write_in(paths: &[PathBuf], has_marks: bool) -> Result<Option<TornW
 
         let later = &paths[number + 1..];
         let behind = &bytes[end..];
+        // Only a later record can prove that the invalid one was synced.
         let mut was_synced =
             if has_marks { has_proof_of_sync(behind, known) } else { spans_several_syncs(behind) };
         for path in later {
@@ -302,6 +305,7 @@ fn read_record(bytes: &[u8], start: usize) -> Result<Option<RecordPrefix<'_>>, b
     let mut head = Cow::Borrowed(data);
     match kind {
         FIRST_FRAGMENT => {}
+        // A power cut cannot leave a valid continuation without its first fragment.
         MIDDLE_FRAGMENT | LAST_FRAGMENT => return Err(false),
         FULL_FRAGMENT => return Ok(Some((head, end))),
         // RocksDB's own records.
@@ -309,10 +313,12 @@ fn read_record(bytes: &[u8], start: usize) -> Result<Option<RecordPrefix<'_>>, b
     }
 
     loop {
+        // The file ends inside the record, as after a power cut.
         let Some(next) = read_fragment(bytes, end)? else { return Err(true) };
         if !matches!(next.kind, MIDDLE_FRAGMENT | LAST_FRAGMENT) {
             return Err(false);
         }
+        // The caller needs only the batch's header and mark, which may span two fragments.
         if head.len() < BATCH_PREFIX_BYTES {
             head.to_mut().extend(next.data.iter().take(BATCH_PREFIX_BYTES));
         }
@@ -338,6 +344,7 @@ fn read_fragment(bytes: &[u8], start: usize) -> Result<Option<Fragment<'_>>, boo
         return Err(true);
     };
 
+    // A header has a checksum (4 bytes), the length of the data (2) and the kind (1).
     let end =
         start + FRAGMENT_HEADER_BYTES + usize::from(u16::from_le_bytes([header[4], header[5]]));
     if end > limit {

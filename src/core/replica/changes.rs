@@ -99,6 +99,7 @@ impl MembershipChangeQueue {
         shared: &ReplicaState,
     ) {
         let role = core.role();
+        // `count` is the local proposal id under which the caller waits.
         let count = proposal.count;
         let is_settled = role.is_leader && core.may_change();
         if is_settled
@@ -122,6 +123,7 @@ impl MembershipChangeQueue {
         // A repeated change replaces its earlier attempt.
         self.waiting.retain(|waiting| waiting.count.is_some() || waiting.entry != entry);
 
+        // Only a change of a caller on this member can still have the same entry.
         let is_own = self.waiting.iter().any(|waiting| waiting.entry == entry);
         if !is_own && self.waiting.len() < QUEUED_CHANGES_MAX {
             let attempt = Some(ProposalAttempt {
@@ -181,6 +183,7 @@ impl MembershipChangeQueue {
         let applied = shared.reader.applied();
         self.skip_unseen_entries(applied);
         self.drop_outdated_changes(shared, now);
+        // The entry that finishes a migration blocks changes until it is applied or its term ends.
         self.finishing
             .take_if(|(term, at)| *term != role.term || *at <= shared.progress.applied_index());
 
@@ -215,6 +218,7 @@ impl MembershipChangeQueue {
             {
                 return;
             }
+            // A former leader needs its connections a little longer, to forward proposals.
             if role.is_leader
                 && let Some((former_leader, led_until)) = self.other_leader
                 && next.change == Some(Change::Leave(former_leader))
@@ -225,6 +229,7 @@ impl MembershipChangeQueue {
 
             let is_taken = match next.change {
                 Some(change) => core.propose_checked_change(change, next.entry.clone(), applied),
+                // For raft, an update of peer URLs is a normal entry.
                 None => core.propose(next.entry.clone()),
             };
             next.attempt = Some(ProposalAttempt {
@@ -232,6 +237,7 @@ impl MembershipChangeQueue {
                 term: Some(role.term),
                 deadline: now + CHANGE_RETRY_AFTER,
             });
+            // A leader on etcd or kat 0.5.0 does not drop an attempt whose check is outdated.
             next.is_in_doubt |= !role.is_leader && shared.reader.format() < GRANTS_FORMAT;
             if !is_taken && let Some(count) = next.count {
                 shared.counters.proposals_failed.inc();

@@ -67,6 +67,7 @@ impl Compactor {
     /// Deletes a batch of compacted rows, if one is due. Returns true if that batch was the last.
     pub(super) fn maybe_purge(&mut self, store: &mut Store, shared: &ReplicaState) -> bool {
         let began = shared.now();
+        // Rows that were kept for range reads in progress are purged in a later pass.
         if self.repeat_at.is_some_and(|at| at <= began) {
             self.is_behind |= store.maybe_repeat_purge();
             self.repeat_at = store.has_unpurged_rows().then_some(began + REPEAT_PURGE_AFTER);
@@ -75,6 +76,7 @@ impl Compactor {
             return false;
         }
 
+        // `purge` deletes one batch, and returns whether rows remain.
         self.is_behind = store.purge();
         let now = shared.now();
         self.due = now + self.pause.unwrap_or_default();
@@ -83,6 +85,7 @@ impl Compactor {
         let took = now.saturating_sub(began);
         shared.counters.purge_slices.observe(took.as_secs_f64() * 1000.0);
         if let Some(purged) = store.take_purged() {
+            // `self.began` is the start of the whole purge, and `began` that of this batch.
             let since = self.began.take().unwrap_or(began);
             self.began = self.is_behind.then_some(now);
             report_finished_purge(purged, now.saturating_sub(since), shared);

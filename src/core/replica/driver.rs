@@ -89,6 +89,7 @@ pub struct Driver {
 }
 
 impl Driver {
+    /// Creates the driver of `core`, with empty queues.
     pub(super) fn new(core: Core, shared: Arc<ReplicaState>) -> Driver {
         let now = shared.now();
         let heartbeat = shared.timings.heartbeat;
@@ -171,6 +172,7 @@ impl Driver {
         self.changes.maybe_propose_next(&mut self.core, &self.shared, now);
 
         // Proposals that had to wait for a leader go before this turn's own proposals.
+        // `held` has this member's waiting proposals, and `forwarded` those of other members.
         if self.accepts_forwarded_proposals(now) {
             let since = now.saturating_sub(self.shared.timings.request_timeout);
             for message in self.forwarded.take_arrived_since(since) {
@@ -248,6 +250,7 @@ impl Driver {
             all.append(turn);
 
             if !self.reads.should_start_round() {
+                // During a round, new reads need not wake the driver, because its response will.
                 self.shared.inbox.set_read_wakeups_deferred(self.reads.is_in_flight());
                 return all;
             }
@@ -362,6 +365,7 @@ impl Driver {
         self.may_propose() && !(is_behind && self.core.role().is_leader)
     }
 
+    /// Passes a peer's message to raft, unless it must be dropped or wait in a queue.
     fn on_message(&mut self, message: peer::Message, now: Duration) {
         if !proposes_only_known_commands(&message) {
             let from = MemberId(message.from);
@@ -413,6 +417,7 @@ impl Driver {
         }
     }
 
+    /// Runs raft's tick if it is due, and expires the proposals and reads that have timed out.
     fn maybe_tick(&mut self, now: Duration) {
         if now < self.next_tick {
             return;
@@ -531,9 +536,11 @@ impl Driver {
     /// Publishes the status of the member, and logs a change of the leader.
     fn publish_status(&mut self) {
         let Role { term, leader, is_leader, commit, last, .. } = self.core.role();
+        // The applied index is a placeholder: readers of the status take it from the applier.
         let status = Status { term, leader, is_leader, last, commit, applied: LogIndex::default() };
         let before = std::mem::replace(&mut *self.shared.status.lock(), status);
 
+        // A new commit without a conflict shows that this log agrees with the leader's.
         if before.commit < commit && !self.core.has_diverged_from_leader() {
             self.shared.scrubs.set_forked(false);
         }

@@ -48,6 +48,8 @@ impl Driver {
             self.reads.retry_round();
         }
         let (_, term_start) = *self.leads_since.get_or_insert((role.term, role.commit));
+        // The only member reads without raft once it has applied `floor`. Another member may have
+        // acknowledged writes up to that index.
         if self.core.is_only_member() {
             let floor = *self.alone_since.get_or_insert(role.commit);
             self.shared.only_member.set(Some(floor));
@@ -57,6 +59,7 @@ impl Driver {
             if self.shared.progress.applied_index() < term_start {
                 return;
             }
+            // Each lease gets one more election timeout, in which its client can find this leader.
             lessor.promote(now, self.shared.timings.election_timeout());
             self.shared.progress.notify_all();
             // An expiry entry of an earlier term may never be applied.
@@ -64,6 +67,7 @@ impl Driver {
             self.checkpoints = LeaseCheckpointProposer::default();
         }
 
+        // `expiry` is the index of the last expiry entry, which must be applied before the next.
         if now >= self.next_expiry && self.shared.progress.applied_index() >= self.expiry {
             self.expire_leases(now);
         }

@@ -105,6 +105,7 @@ impl Flusher {
     /// format if that is due, and deletes old stores that snapshots have replaced.
     pub(super) fn flush_and_clean_up(&mut self) {
         let shared = Arc::clone(&self.shared);
+        // A nearly full disk shortens the pause, which then doubles back to its maximum.
         self.pause = FLUSH_INTERVAL_MAX.min(2 * self.pause);
 
         // Read first: the flush then covers the entry that has set the format.

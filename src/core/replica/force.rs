@@ -57,6 +57,7 @@ pub(super) fn force_new_cluster(
         own = MemberId::derived(&[removed.to_string()], &format!("forced after {}", position.0));
         tracing::warn!(%removed, new = %own, "this member was removed: it continues with a new id");
         let member = Some(Member { id: own.0, ..Member::default() });
+        // The limit of learners does not concern a voter, and no member is replaced.
         let add = MemberAdd { member, learners_max: 0, replaces: 0 };
         changes.push((Change::Vote(own), Request::MemberAdd(add)));
     }

@@ -380,6 +380,7 @@ impl Inbox {
         let is_proposal = message.r#type() == MessageType::MsgPropose;
         let queued_bytes =
             if is_proposal { waiting.forwarded_bytes } else { waiting.message_bytes };
+        // After a shutdown the driver makes no more room, so the sender must not wait for it.
         if queued_bytes > budget::scaled(QUEUED_MESSAGE_BYTES_MAX) && !waiting.has_ended {
             return Some(message);
         }
@@ -436,6 +437,7 @@ impl Inbox {
         let mut waiting = self.lock();
         waiting.is_writing = false;
         loop {
+            // `gathers` means that proposals are held back to form a larger batch.
             let has_proposals = self.is_leader() && waiting.has_proposals() && !waiting.gathers;
             if !waiting.writes.is_empty() || (has_proposals && !waiting.has_ended) {
                 waiting.is_writing = true;

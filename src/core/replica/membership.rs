@@ -78,6 +78,8 @@ impl Replica {
         self.submit_membership_change(caller, request, None)
     }
 
+    /// Queues a membership change with an optional precondition, and returns the receiver of its
+    /// outcome.
     fn submit_membership_change(
         &self,
         caller: &Caller,
@@ -98,6 +100,7 @@ impl Replica {
         };
 
         let (answer, outcome) = oneshot::channel();
+        // `count` is the local proposal id, under which the caller waits.
         let count = shared.pending.register_without_deadline(answer)?;
         let proposal = Proposal { check, ..shared.encode_proposal(count, caller, request)? };
 

@@ -216,6 +216,8 @@ pub fn check_engines(engines: &Engines) -> Result<(), UnusableMember> {
     inspect_log_and_store(engines, &store::Options::default(), u64::MAX).map(drop)
 }
 
+/// Loads and checks the store and the log, and changes no file. Also returns the store's
+/// generation. Large values are verified if they total at most `checked_max` bytes.
 fn inspect_log_and_store(
     engines: &Engines,
     options: &store::Options,
@@ -235,6 +237,7 @@ fn inspect_log_and_store(
 
     let store =
         Store::load_and_check(&*state, options, run_on_all_cores).map_err(damaged_member_error)?;
+    // If the last run has read damage, all large values are verified, whatever their size.
     let checked_max = if state.has_read_damage() { u64::MAX } else { checked_max };
     store.verify_large_values(&*state, checked_max).map_err(damaged_member_error)?;
     drop(state);
@@ -347,6 +350,7 @@ pub fn read_stopped(
     engines: &Engines,
     options: &store::Options,
 ) -> Result<StoppedMemberData, UnusableMember> {
+    // The limit `u64::MAX` verifies all large values.
     let LoadedMember { mut log, mut store, applied, .. } =
         open_and_replay(engines, options, Limits::default(), u64::MAX)?;
 

@@ -372,6 +372,8 @@ impl Replica {
             self.await_applied_within(commit, shared.timings.heartbeat).await.ok();
             let waited = shared.now().saturating_sub(began).min(shared.timings.heartbeat);
             let mut next = shared.next_renewal_wait.lock();
+            // The next wait is postponed in proportion to this one, which limits their share of
+            // time.
             *next = (*next).max(began + waited * RENEWAL_WAIT_SHARE_DIVISOR);
         }
 

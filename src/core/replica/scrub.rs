@@ -104,6 +104,7 @@ impl Replica {
         })
     }
 
+    /// Verifies the store and then the log, and tries to truncate the log past a damaged segment.
     fn scrub_files(&self, throttle: &mut Throttle<'_>) -> ScrubResult {
         let mut scrubbed = ScrubResult {
             store: self.reader().verify_files_and_values(throttle).err(),
@@ -117,6 +118,7 @@ impl Replica {
         // The store is intact, so a damaged segment can be dropped once the store has its entries.
         scrubbed.log = log.scrub(throttle).err();
         for _ in 0..SEGMENT_DROP_ATTEMPTS {
+            // `last` is the index of the last entry in the damaged segment or an earlier one.
             let Some(ScrubError::Segment(why, last)) = scrubbed.log else { break };
             self.request_log_truncation_past(LogIndex(last));
             std::thread::sleep(SEGMENT_DROP_RETRY_PAUSE);

@@ -126,10 +126,13 @@ impl Replica {
     ) -> Result<(), UnusableMember> {
         let old = self.reader();
         let revision = self.reader().revision();
+        // An empty store has no write to lose.
         if 0 < old.applied().0 && old.applied() < new.applied() {
             let compare =
                 || Some(writes_at_revision(old, revision)? != writes_at_revision(new, revision)?);
+            // Revision 1 has no writes, and a damaged store is no evidence.
             let is_comparable = 1 < revision && self.known_damage().is_none();
+            // `tolerate` turns a read of damaged data into an error, instead of a crash.
             if is_comparable && let Ok(Some(differs)) = tolerate(compare) {
                 self.shared_state().scrubs.set_forked(differs);
             }

@@ -45,6 +45,7 @@ impl RaftLogWriter {
         while let Some(write) = waiting.front() {
             bytes += write.bytes();
             if bytes > SYNC_BATCH_BYTES_MAX && !batch.is_empty() {
+                // This write stays queued, so the metric must not count its bytes yet.
                 bytes -= write.bytes();
                 break;
             }

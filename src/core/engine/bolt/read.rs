@@ -94,6 +94,7 @@ fn visit_items(
 
     let mut walk =
         TreeWalker { file, page_bytes, skipped, met, depth: 0, bytes: 0, take: &mut *take };
+    // The empty vector is the last key visited, which every key must exceed.
     walk.visit_tree(meta.root, &mut Vec::new())
 }
 
@@ -312,6 +313,7 @@ impl<R: Read + Seek> TreeWalker<'_, R> {
         run.fill(true);
 
         let length = run.len().saturating_mul(self.page_bytes);
+        // `self.bytes` counts the pages above this one, which are still in memory.
         if length > LOADED_PAGE_BYTES_MAX - self.bytes {
             return Err(bad("exceeds the size limit"));
         }
@@ -320,7 +322,9 @@ impl<R: Read + Seek> TreeWalker<'_, R> {
         Ok(bytes)
     }
 
+    /// Visits the rows and buckets of a leaf page. `last` is the last key visited in its bucket.
     fn visit_leaf(&mut self, page: &Page<'_>, last: &mut Vec<u8>) -> io::Result<()> {
+        // The keys and values begin after the table of elements, and must not overlap it.
         let mut end = PAGE_HEADER_BYTES + page.count * ELEMENT_BYTES;
         for element in 0..page.count {
             let LeafElement { flags, key, value } = page.leaf_element(element, &mut end)?;
@@ -330,6 +334,7 @@ impl<R: Read + Seek> TreeWalker<'_, R> {
             key.clone_into(last);
 
             match flags {
+                // An element without flags is a plain row.
                 0 => (self.take)(Item::Row(key, value))?,
                 BUCKET_ELEMENT_FLAG if self.skipped.contains(&key) => {}
                 BUCKET_ELEMENT_FLAG => {

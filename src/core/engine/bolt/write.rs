@@ -157,6 +157,7 @@ impl UnfinishedPage {
         let mut head = Vec::with_capacity(bytes - data);
         put_page_header(&mut head, number, kind, count, overflow_pages);
 
+        // `place` is the offset of the next key in the page. The first follows the descriptors.
         let mut place = bytes - data;
         for element in elements {
             // bbolt's offset is relative to the element itself.

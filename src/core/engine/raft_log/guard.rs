@@ -28,6 +28,7 @@ impl RaftLog {
     /// Checks for log files that another program has deleted or emptied, and rewrites them where
     /// possible.
     pub fn guard(&self) -> LogFileState {
+        // A log that has already failed accepts no write, so no file is restored.
         if self.failure.get().is_some() {
             return LogFileState::Whole;
         }
@@ -43,6 +44,7 @@ impl RaftLog {
                     return Ok(LogFileState::Broken(why));
                 }
                 if rocks.has_lost_wal() {
+                    // The memtables still hold the rows of the lost file, and a flush saves them.
                     rocks.flush_memtables();
                     let directory = self.path.display().to_string();
                     let text = "another program has deleted or emptied a file of the raft log; \

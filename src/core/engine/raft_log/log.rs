@@ -118,6 +118,8 @@ impl RaftLog {
         });
     }
 
+    /// Appends a batch to the segments. If the batch names another store, also records that name in
+    /// the stub, the RocksDB database that remains beside the segments.
     fn append_to_segments(
         &self,
         segments: &SegmentedLog,
@@ -180,6 +182,7 @@ impl RaftLog {
         copy: io::Result<SegmentedLog>,
     ) -> io::Result<ReplacedBackend<'_>> {
         let mut writing = self.writing.lock();
+        // This ends the collecting of batches, so it comes before a failed copy returns.
         let collected = writing.take().unwrap_or_default();
         let segments = copy?;
         for batch in &collected {

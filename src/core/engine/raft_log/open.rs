@@ -63,11 +63,13 @@ impl RaftLog {
         let lock = rocks_files::lock_directory(path)?;
         let SyncedEndFile { sequence, position, stopped, summary } =
             SyncedEndFile::read(path).unwrap_or_default();
+        // The log is final if it was shut down cleanly, and not opened for writing since.
         let is_final =
             stopped.is_some() && stopped == rocks_files::manifest_generation_checksum(path);
         let is_copying = path.join(COPYING_MARKER_FILE).exists();
         let is_moved = (position.is_some() || segments::has_segments(path)) && !is_copying;
 
+        // `Ok(None)` means that the log is in segments.
         let rocks = if is_moved { Ok(None) } else { inspect_rocks(path, options, sequence) };
         let backend = match (rocks, summary) {
             (Ok(Some(rocks)), _) => LogBackend::Rocks(rocks.into()),
@@ -96,6 +98,7 @@ impl RaftLog {
         visit: &mut dyn FnMut(&dyn Engine),
     ) -> Option<u64> {
         if !segments::has_segments(path) || path.join(COPYING_MARKER_FILE).exists() {
+            // The log is read as if it ended at its first invalid record, synced or not.
             let flaw = wal::tail_from_first_damage(path);
             if let Ok(rocks) = Rocks::open_without_torn_writes(path, options, flaw.as_slice())
                 && rocks.verify_all_rows().is_ok()
@@ -109,6 +112,7 @@ impl RaftLog {
         position.map(|position| position.last_key)
     }
 
+    /// Creates a log on `backend` that accepts no write yet.
     fn new(
         path: &Path,
         lock: File,
@@ -141,6 +145,7 @@ impl RaftLog {
             // Segments first: opening RocksDB invalidates the record of a clean shutdown, which
             // skipping the damage may need.
             let segments = found.make_writable(&batch).map_err(failed)?;
+            // The stub is the RocksDB database that remains beside the segments.
             stub::mark_and_clear_entries(
                 &stub::open_or_recreate(path, self.options)?,
                 self.store_row,

@@ -106,6 +106,7 @@ impl SegmentedLog {
         names::remove_segments_before(&self.directory, oldest)
     }
 
+    /// Continues the log in a new segment, and seals the current one.
     fn start_next_segment(&self, last: &mut OpenSegment) -> io::Result<()> {
         // Only the last segment may have a torn write, so this one is synced before it gets a
         // successor.
@@ -113,6 +114,7 @@ impl SegmentedLog {
         last.check_and_restore(&self.directory)?;
 
         let number = last.preamble.number;
+        // Each segment begins with all metadata rows, so that earlier segments can be deleted.
         let head = self.rows.read().metadata_batch();
         let mut next = OpenSegment::create_temporary(
             &self.directory,

@@ -139,9 +139,11 @@ impl InspectedSegments {
     /// one. Renaming that segment is the commit point.
     fn rewrite_into_new_segment(&self, number: u64, batch: &Batch) -> io::Result<()> {
         let marks = SyncMarks { synced: 0, oldest: number };
+        // The record only updates the index and is never written, so it needs no salt or offset.
         let encoded = record::encode_header_and_table(batch, marks, 0, 0);
         self.rows.write().apply_record(number, &Record::from_batch(&encoded, batch, marks, 0));
 
+        // The segment has no predecessor (the 0), and is itself the oldest one that is needed.
         let mut last = OpenSegment::create_temporary(
             &self.directory,
             number,
@@ -150,6 +152,7 @@ impl InspectedSegments {
             &self.rows.read().metadata_batch(),
         )?;
 
+        // Each append passes a limit of 0, which preallocates no space.
         let mut copied = Batch::default();
         let mut written = Ok(());
         self.scan(ENTRIES_FAMILY, &[], None, &mut |key, value| {

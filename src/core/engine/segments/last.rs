@@ -76,6 +76,7 @@ impl OpenSegment {
             checked: 0,
             was_torn: false,
         };
+        // A limit of 0 preallocates no space.
         last.append(head, 0)?;
         last.checked = last.end;
         Ok(last)
@@ -166,6 +167,7 @@ impl OpenSegment {
         self.checked = self.end;
 
         let path = names::segment_path(directory, self.preamble.number, OPEN_SEGMENT_EXTENSION);
+        // Only a missing file or another inode proves that the open file has lost its name.
         let is_named = match path.metadata() {
             Ok(found) => (found.dev(), found.ino()) == (own.dev(), own.ino()),
             Err(why) => why.kind() != io::ErrorKind::NotFound,

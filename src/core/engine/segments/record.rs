@@ -182,6 +182,7 @@ impl<'a> Record<'a> {
 
         let mut at = data_at;
         for row in table.as_chunks::<ROW_DESCRIPTOR_BYTES>().0 {
+            // A row's data has two parts: key and value, or the two bounds of a range.
             let first = u32_at(row, 2) as usize;
             let second = u32_at(row, 6) as usize;
             let place = at..at + first + second;

@@ -64,6 +64,7 @@ pub(super) fn read_all_segments(
     let files = names::list_segments(directory).map_err(|why| io(directory, why))?;
     let (number, path) =
         files.last().ok_or_else(|| corrupt(directory, "all segments are missing"))?;
+    // A segment is sealed only after its successor exists.
     if !is_unsealed(path) || position.is_some_and(|synced| synced.segment > *number) {
         return Err(missing(number.saturating_add(1)));
     }
@@ -71,6 +72,7 @@ pub(super) fn read_all_segments(
     // The last segment is read first, because its last record names the oldest needed segment.
     let bytes = fs::read(path).map_err(|why| io(path, why))?;
     let last = read_segment(&bytes, *number, &mut |_| ()).map_err(|why| corrupt(path, &why))?;
+    // Another salt means that the position was recorded for another file with this number.
     if let Some(position) = position
         && position.segment == *number
         && position.salt == last.preamble.salt
@@ -144,6 +146,7 @@ pub(super) fn read_records_from(
     };
 
     let written = end + length_without_trailing_zeros(&bytes[end..]);
+    // A later header whose synced offset is beyond `end` proves that the record was durable.
     let covers =
         |at| sync_marks_at(bytes, preamble.salt, at).is_some_and(|later| later.synced > end);
     // A damaged header hides where the next record begins, so every position is tried.
@@ -151,6 +154,7 @@ pub(super) fn read_records_from(
         Some(marks) if !(end..written).any(covers) => marks,
         _ => return Err(format!("synced data is damaged at byte {end}")),
     };
+    // A torn write reaches the end of the data, or leaves a sector of zeros.
     if invalid.end <= written && !touches_unwritten_sector(bytes, end, &invalid) {
         return Err(format!("a record is damaged at byte {end}"));
     }

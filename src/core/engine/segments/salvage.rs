@@ -50,10 +50,12 @@ pub(super) fn salvage_segments(
     };
 
     let mut rows = RowIndex::default();
+    // `before` is the number of the last earlier segment, and the end of its valid records.
     let before = visit_records_in_files(&files, None, &mut |number, record, follows_damage| {
         apply_record(&mut rows, number, record, follows_damage);
     })?;
     let preamble = SegmentPreamble::decode(&bytes, newest);
+    // Records between the segments were lost, and may have replaced any earlier entry.
     if !follows_previous_segment(preamble, before) {
         rows.clear_entries();
     }
@@ -102,6 +104,7 @@ fn salvage_last_segment(
     // The position has the metadata rows as of its time, and only later records can change them.
     rows.set_metadata_rows(&position.small);
     if !is_final {
+        // The read uses only the salt; the other fields of the preamble are placeholders.
         let preamble = SegmentPreamble { number, previous_end: 0, salt };
         let marks = Some(SyncMarks { synced, oldest: number });
         read_records_from(bytes, preamble, synced, marks, &mut |record| {
@@ -176,6 +179,7 @@ fn visit_records_in_files(
             (None, _) => continue,
         };
         let end = visit_valid_records(&bytes, salt, usize::MAX, &mut |record, follows_damage| {
+            // A break between segments counts as damage before the first record only.
             visit(*number, record, std::mem::take(&mut is_broken) || follows_damage);
         });
         if end > PREAMBLE_BYTES {

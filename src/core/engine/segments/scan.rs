@@ -23,6 +23,7 @@ pub(super) fn scan_rows(
     restore: &dyn Fn() -> io::Result<()>,
 ) -> io::Result<()> {
     let (from, to) = bounds;
+    // The metadata rows are all in memory.
     if family != ENTRIES_FAMILY {
         let rows = all.read().metadata_in_range(family, from, to);
         for (key, value) in &rows {
@@ -38,6 +39,7 @@ pub(super) fn scan_rows(
     let mut rewrites = None;
     loop {
         let rows = all.read();
+        // `rows.rewrites` counts the changes that have replaced or deleted entries.
         if *rewrites.get_or_insert(rows.rewrites) != rows.rewrites {
             return Ok(());
         }
@@ -69,6 +71,7 @@ pub(super) fn scan_rows(
                 return Ok(());
             }
         }
+        // A key followed by a zero byte is the smallest key after it.
         from = [&last.key[..], &[0]].concat();
     }
 }

@@ -32,6 +32,7 @@ pub(super) fn verify_segment(
         Err(why) if is_lost(&why) => return Err(ScrubError::Damaged(text(&why.to_string()))),
         Err(why) => return Err(ScrubError::Unread(text(&why.to_string()))),
     };
+    // The writer may be appending to the last segment, so only its synced part is checked.
     if is_last {
         bytes.truncate(end);
     }

@@ -125,6 +125,7 @@ impl<T> FairScheduler<T> {
         }
 
         let is_first = self.waiting.range((flow, 0)..=(flow, u64::MAX)).next().is_none();
+        // A connection without waiters may run one job in the reserve, although the window is full.
         if is_first && cost <= self.reserve_left && self.in_reserve.insert(flow) {
             self.reserve_left -= cost;
             return ScheduledWork { flow, cost, entry: AdmissionPath::Reserve };
@@ -178,10 +179,12 @@ impl<T> FairScheduler<T> {
 
         while self.running < self.window {
             let Some((end, number, flow)) = self.order.pop_first() else {
+                // No work waits, so the virtual time can start again.
                 self.now = 0;
                 break;
             };
             let waiter = self.waiting.remove(&(flow, number)).expect("the order has only waiters");
+            // `end` is the waiter's virtual finish time, from which its flow's next waiter starts.
             self.now = self.now.max(end);
             self.running += waiter.cost;
             self.schedule_first_waiter(flow, self.now);

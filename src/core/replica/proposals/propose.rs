@@ -42,6 +42,8 @@ impl Replica {
         self.submit_with_ticket(caller, request, None, None)
     }
 
+    /// Queues a proposal like `submit`. Its waiter keeps the admission `ticket` and the call's
+    /// `meter`.
     fn submit_with_ticket(
         &self,
         caller: &Caller,
@@ -109,6 +111,7 @@ impl Replica {
             Box::pin(self.check_safe_for_etcd(caller, request)).await?;
         }
 
+        // A request without a price bypasses admission control.
         let Some(cost) = shared.reader.estimate_command_price(request) else { return Ok(None) };
         let progress = &shared.progress;
         let limit = shared.timings.request_timeout;

@@ -63,6 +63,8 @@ impl EtcdExport {
         }
     }
 
+    /// Opens the store, and checks that the migration is unfinished and that etcd can read every
+    /// entry after the applied index.
     fn check_and_prepare(engines: &Engines) -> Result<EtcdExport, NoWayBack> {
         let log = Arc::clone(&engines.log);
         let generation = consensus::generation(&*engines.log)?;
@@ -137,6 +139,7 @@ impl EtcdExport {
         let identity = etcd_log::Identity { member: member.0, cluster: cluster.0 };
         wal.write_record(file, Kind::Identity, &identity)?;
 
+        // etcd begins each new WAL with a snapshot record at index 0.
         let start = SnapshotRecord { index: Some(0), term: Some(0), conf_state: None };
         wal.write_record(file, Kind::Snapshot, &start)?;
         if let Some(snapshot) = self.view.raft_snapshot().metadata

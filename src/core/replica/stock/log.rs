@@ -89,6 +89,8 @@ impl<F: Read + Seek> EtcdLog<F> {
         Ok(log)
     }
 
+    /// Notes the contents of the record at `offset` in the file being read, and checks the range of
+    /// its index and term.
     fn add_record(&mut self, offset: u64, record: Record) -> Result<(), TakeoverError> {
         let index_and_term = match record.kind() {
             Kind::Identity => {
@@ -106,6 +108,7 @@ impl<F: Read + Seek> EtcdLog<F> {
                 let entry: peer::Entry = decode_record_data(record)?;
                 let index = entry.index;
                 let term = entry.term;
+                // `is_restored` needs this: a snapshot restore writes only membership changes.
                 self.has_commands |= entry.r#type() != EntryType::ConfChange;
                 self.events.push(WalEvent::Entry(WalEntryLocation {
                     index,
@@ -197,6 +200,7 @@ impl<F: Read + Seek> EtcdLog<F> {
         let term = match (applied_snapshot, applied_entry, database.term.0) {
             _ if applied == 0 => 0,
             (Some((_, term)), _, _) => term.0,
+            // The term 0 means unknown. An uncommitted entry may differ from the applied one.
             (None, Some(entry), term) if term == 0 || applied <= self.hard_state.commit => {
                 entry.term
             }
@@ -228,7 +232,9 @@ impl<F: Read + Seek> EtcdLog<F> {
                 last_index + 1
             )));
         }
+        // etcd writes its commit index late, but an applied entry was committed.
         hard_state.commit = hard_state.commit.max(applied);
+        // No log may be ahead of its term, and the recorded vote belongs to the earlier term.
         if last_term > hard_state.term {
             hard_state.term = last_term;
             hard_state.vote = 0;

@@ -28,6 +28,7 @@ pub(super) fn find_release_dependent_entry<F: Read + Seek>(
     // Only the newest such entry is marked, because the new log begins after it.
     for entry in applied.iter_mut().rev().filter(|entry| is_request(entry.subject)) {
         if !review.is_safe_to_replicate(&log.read_entry(entry)?.data) {
+            // An entry without a subject counts as unreadable, and is not copied to the new log.
             entry.subject = None;
             break;
         }

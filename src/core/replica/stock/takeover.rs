@@ -68,6 +68,8 @@ impl<F: Read + Seek> Takeover<F> {
         // kat may have to apply any of the later entries, so it must be able to read all of them.
         for entry in after {
             log.check_entry_readable(entry)?;
+            // Such an entry changes state like the alarms, which `database` must show as of the
+            // end.
             if entry.subject == Some(EtcdEntryKind::Condition) {
                 database.apply_wal_entry(&log.read_entry(entry)?.data);
             }

@@ -109,6 +109,7 @@ impl WalReader {
 
         let bytes = read_frame_body(file, length, padding)?;
         let frame = match Record::decode(bytes.clone()) {
+            // Only a sector of zeros tells a torn write from damage.
             Ok(record) if self.verify_running_checksum(&record) => FrameReadResult::Intact(record),
             _ if has_zeroed_sector(offset + LENGTH_FIELD_BYTES as u64, &bytes) => {
                 FrameReadResult::Torn
@@ -179,6 +180,7 @@ fn has_later_synced_writes(file: &mut (impl Read + Seek), offset: u64) -> io::Re
     let mut at = LENGTH_FIELD_BYTES;
     let mut tried = 0;
     let mut checksum = None;
+    // `awaited` lists the kinds of records that the proof of a sync still lacks, in order.
     let mut awaited = &[Kind::Entry, Kind::HardState][..];
     while at < rest.len() && tried < TAIL_SEARCH_FRAMES_MAX {
         let Some((body, next)) = parse_frame_at(&rest, at) else {
@@ -236,6 +238,7 @@ impl Writer {
         self.write_data(file, kind, message.encode_to_vec())
     }
 
+    /// Writes one record with the already encoded `data`, as a padded frame.
     #[allow(unreachable_pub, reason = "exported with the feature `testing`")]
     pub fn write_data(
         &mut self,
@@ -252,6 +255,7 @@ impl Writer {
         bytes.resize(bytes.len().next_multiple_of(LENGTH_FIELD_BYTES), 0);
         let head = match bytes.len() as u64 - length {
             0 => length,
+            // The highest bit says that there is padding, and the rest of the top byte how much.
             padding => length | (0x80 | padding) << 56,
         };
         file.write_all(&head.to_le_bytes())?;

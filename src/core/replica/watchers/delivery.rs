@@ -23,6 +23,7 @@ impl WatchStream {
         }
 
         // A watcher that has read this revision from the history must not get it twice.
+        // `changes` is `None` if the ring buffer has evicted the revision.
         let changes = note.changes.upgrade();
         if changes.is_some() && note.revision < watcher.next {
             return;
@@ -41,6 +42,7 @@ impl WatchStream {
                     own_bytes += built.prev_kv.as_ref().map_or(0, KeyValue::encoded_len);
                 }
                 common_bytes += store_event_memory_bytes(event);
+                // `common` is the revision's reservation, and `share` is this stream's own.
                 if common_bytes > memory.free_bytes && self.common.is_none() {
                     self.common = changes.shared_memory_reservation(memory);
                 }
@@ -132,6 +134,7 @@ impl WatchStream {
         let Some(current) = self.add_slice_to_batch(number, slice) else { return };
 
         let watcher = &self.watchers[&number];
+        // The watcher is still behind. With a partial batch it keeps its turn to read history.
         if watcher.next <= current {
             if !watcher.batch.is_empty() {
                 self.turn = number;
@@ -185,9 +188,11 @@ impl WatchStream {
             return None;
         };
 
+        // `long` has the fragments of a single revision that does not fit into memory.
         if !slice.long.is_empty() {
             self.send_oversized_revision(number, slice.long);
         }
+        // The memory reservation (`share`) moves to the batch with the events.
         self.watchers.get_mut(&number).expect("it has just read").batch.share.merge(slice.share);
 
         // A response ends only between revisions, so that a client gets each revision whole.

@@ -97,6 +97,8 @@ impl Watchers {
         if !inner.index.is_empty() {
             if are_consecutive_revisions(&changes, before, revision) {
                 for changes in changes {
+                    // The store has not kept this revision's events, so their watchers must read
+                    // history.
                     if changes.events.is_empty() {
                         let keys = self.reader.dropped_events_key_range();
                         inner.index.mark_watchers_unsynced(
@@ -108,6 +110,7 @@ impl Watchers {
                     inner.notify_and_buffer(changes, &mut woken);
                 }
             } else {
+                // Revisions are missing, so the watchers of all keys (`None`) read history.
                 inner.index.mark_watchers_unsynced(Revision(before + 1), None, &mut woken);
             }
         }

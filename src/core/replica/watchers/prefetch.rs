@@ -37,6 +37,8 @@ impl WatchStream {
         is_ready
     }
 
+    /// Starts a task that reads the `prev_kv` values of the next notifications into the engine's
+    /// cache, and then wakes the stream.
     fn start_prev_kv_prefetch(&mut self) {
         let mut keys = Vec::new();
         for note in self.notes.iter().take(PREFETCH_NOTIFICATIONS_MAX) {
@@ -67,6 +69,7 @@ impl WatchStream {
 
         is_running.store(true, Ordering::Release);
         runtime.spawn(boxed(async move {
+            // The lane's permit limits the concurrent prefetches of all streams.
             let _held = (lane.enter(flow, 1).await, meter);
             spawn_blocking(read).await.ok();
             is_running.store(false, Ordering::Release);

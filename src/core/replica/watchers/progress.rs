@@ -98,6 +98,7 @@ impl ProgressRequests {
         }
 
         self.told = at;
+        // A response for the whole stream has no watch id.
         let id = request.whom.and_then(|number| watchers.get(&number)).map(|watcher| watcher.id);
         Some(Some(empty_response(id.unwrap_or(NO_WATCH_ID), at)))
     }

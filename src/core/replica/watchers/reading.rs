@@ -60,8 +60,10 @@ impl HistorySlice {
     ) -> Result<HistorySlice, Rejection> {
         let current = Revision(reader.revision());
         let room = memory.available_bytes();
+        // The pair is the target size of the slice, and the limit of its memory.
         let bytes_max = (HISTORY_SLICE_BYTES.min(room / 2).max(1), room);
         let history = reader.history_with_memory_limit(&interest.range, from, bytes_max)?;
+        // The engine's cache is cold, so the previous values are read ahead together.
         if reader.is_cold() {
             let events = history.changes.iter().flat_map(|changes| &changes.events);
             reader.prefetch_previous_versions(interest.missing_prev_kvs(events));
@@ -94,6 +96,7 @@ impl HistorySlice {
                 break;
             }
         }
+        // No event was kept, so the memory that was reserved for a partial revision is released.
         if slice.revisions.is_empty() {
             slice.share = MemoryReservation::default();
         }

@@ -101,6 +101,7 @@ impl Watchers {
 }
 
 impl WatchStream {
+    /// Creates a stream without watchers, and registers its mailbox with the hub.
     fn new(hub: Arc<Watchers>, options: WatchOptions) -> WatchStream {
         let mailbox = Arc::<StreamMailbox>::default();
         let number = hub.add_stream(Arc::clone(&mailbox));
@@ -240,6 +241,7 @@ impl WatchStream {
 
 // Requests.
 impl WatchStream {
+    /// Creates a watcher and queues its `created` response, or queues a refusal.
     fn create_watcher(&mut self, mut request: WatchCreateRequest) {
         if request.key.is_empty() {
             // The smallest possible key.
@@ -261,6 +263,7 @@ impl WatchStream {
             return self.refuse(DUPLICATE_ID_CANCEL_REASON.into());
         }
 
+        // `id` is the client's name for the watcher, and `number` is unique in the whole hub.
         let number = self.hub.next_unique_number();
         let mut watcher = Watcher::new(id, range, &request, self.options.fragment_bytes);
         let current = self.try_register_watcher(number, &mut watcher);
@@ -349,6 +352,8 @@ impl WatchStream {
 
 // Events.
 impl WatchStream {
+    /// Does one step of work: takes a finished history read, answers a progress request, or
+    /// delivers one revision to one watcher.
     fn run_delivery_step(&mut self) -> StepOutcome {
         if let Some((number, reading)) = self.reading.take_if(|(_, reading)| reading.is_finished())
         {
@@ -453,6 +458,7 @@ impl WatchStream {
             self.cancel_watcher(id, (self.options.reason)(rejection));
         }
 
+        // The check of all watchers follows in batches, from the lowest hub-wide id.
         self.check_from = Some(0);
     }
 
