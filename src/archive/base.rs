@@ -69,15 +69,18 @@ impl BaseUpload {
             let paced = archive.clone();
             let reader =
                 replica.reader().paced(Arc::new(move || paced.check_not_cancelled().is_ok()));
+            // This error remains if a crash of the member keeps the upload from ending.
             let mut outcome = Err(Error::interrupted());
             let write = |_: &_| {
                 reader.scheduled_snapshot(may_postpone, &mut |cut, snapshot| {
+                    // The engine has an entry before the applier has finished it.
                     block_on(replica.applied(LogIndex(cut.index)));
                     sender.send(cut.clone()).ok();
                     outcome = upload_base_and_state(&archive, &replica, &timeline, &cut, snapshot);
                 });
             };
 
+            // A damaged store fails only this upload. `None` means that the member has crashed.
             match replica.contain(|| replica.read_whole(write)) {
                 Some(Err(why)) => Err(Error::io("read the store", &why)),
                 _ => outcome,

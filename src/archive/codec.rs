@@ -90,6 +90,7 @@ impl Codec {
             encoder.finish().map(drop)
         };
 
+        // Only the first key encrypts. The other keys serve to decrypt.
         let Some(pair) = self.0.first() else { return compress(sink) };
         let encryptor = Encryptor::with_recipients(iter::once(&*pair.public));
         // `age` turns a failure to write its header into text, which would hide a full disk.
@@ -116,6 +117,7 @@ impl Codec {
         Ok(Box::new(decoder))
     }
 
+    /// Returns a reader of the plaintext of the object `name`, with any key that fits its header.
     fn decrypt<'a>(
         &self,
         name: &Name,
@@ -131,6 +133,7 @@ impl Codec {
         let mut head = Vec::new();
         let read = source.by_ref().take(AGE_HEADER_BYTES_MAX).read_to_end(&mut head);
         read.map_err(|why| Error::io(format_args!("read {name}"), &why))?;
+        // The last line of an `age` header begins with `---`.
         if !head.windows(5).any(|bytes| bytes == b"\n--- ") {
             return Err(Error::damaged_object(name, "its header is invalid"));
         }

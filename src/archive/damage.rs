@@ -37,6 +37,7 @@ fn intact_bases(timeline: &Timeline) -> Vec<Entry> {
 /// # Errors
 /// Fails if the archive does not answer.
 pub fn probe(archive: &Archive, timeline: &mut Timeline) -> Result<Option<Error>> {
+    // An object of the kind `Files` holds the CA's files.
     let files = timeline.objects_of_kind(ObjectKind::Files).next_back();
     let outcome = match files {
         Some(files) if timeline.is_intact(files) => archive.check_object_opens(files),
@@ -47,6 +48,7 @@ pub fn probe(archive: &Archive, timeline: &mut Timeline) -> Result<Option<Error>
     let mut bases = intact_bases(timeline);
     for _ in ["newest", "oldest"] {
         while let Some(base) = bases.pop() {
+            // `None` means that the base opens.
             let Some(why) = mark_unreadable_object(timeline, archive.check_object_opens(&base))?
             else {
                 break;
@@ -113,6 +115,7 @@ pub(crate) fn find_damaged_objects(
     let files = known.objects_of_kind(ObjectKind::Files).next_back();
     let mut others: Vec<_> = known.objects_of_kind(ObjectKind::Changes).chain(files).collect();
     let bases = intact_bases(timeline);
+    // The raft index up to which the changes of leases and users are accounted for.
     let mut index = 0;
     loop {
         // The loss of an object without revisions shows only in the next object.

@@ -101,9 +101,11 @@ impl DirectoryStorage {
         Ok(())
     }
 
+    /// Creates the temporary file that becomes the object `name` when it is finished.
     fn create_partial_file(&self, name: &Name) -> io::Result<PartialFile<'_>> {
         let directory = self.path.join(&*name.timeline);
         if !directory.exists() {
+            // The pin fails if the archive's path now names a different directory.
             let _pin = self.pin_directory()?;
             synced::create_dir_all(&directory)?;
         }
@@ -115,6 +117,7 @@ impl DirectoryStorage {
         let file = SpaceLimitedFile::new(file, self.reserve.load(Ordering::Relaxed));
 
         let path = self.path.join(name.to_string());
+        // Except for a base and its state, another member's object of this name is equivalent.
         let is_shared = name.kind > ObjectKind::State || name.is_damage;
         Ok(PartialFile {
             file,
@@ -157,6 +160,7 @@ impl Storage for DirectoryStorage {
             Ok(())
         })?;
 
+        // `pin_directory` recognises a remounted archive by this object.
         let newest = entries.iter().max_by_key(|entry| (&entry.name.timeline, entry.name.index));
         *self.newest.lock() = newest.map(|entry| self.path.join(entry.name.to_string()));
         Ok(entries)

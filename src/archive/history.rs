@@ -104,15 +104,19 @@ pub fn history(past: &HistoryReader, arguments: &Arguments) -> Result<Report> {
     let range = parse_key_range(key, *prefix);
     let began = Instant::now();
     let mut report = Report::default();
+    // The query skips an archive that does not answer, even if revisions are then missing.
     past.is_impatient.set(true);
 
+    // The shift of 1 selects the first revision at or after a time, not the last one before it.
     let (first, _) = revision_bounds(past, *since, 1, &mut report.notes)?;
     let (_, last) = revision_bounds(past, *until, 0, &mut report.notes)?;
     let bounds = (first, last.min(past.newest_revision()));
 
     let rows_max = (*limit).clamp(1, REPORT_ROWS_MAX);
+    // The keys and new values of each row, for the diffs.
     let mut shown = Vec::new();
     let mut diff_bytes = 0;
+    // `true` also reads the archive for times and authors that the member no longer has.
     let gaps = past.walk_revisions(&range, bounds, true, &mut |revision, _| {
         let row = if revision.keys.is_empty() { None } else { Some(history_row(&revision)) };
         let row =
@@ -166,16 +170,19 @@ fn revision_bounds(
         notes
             .push(format!("A clock was wrong: the time may be any revision from {low} to {high}."));
     }
+    // A time after the last known write sets no upper bound.
     let high = if fit == TimePosition::After { i64::MAX } else { high };
     Ok((low + shift, high))
 }
 
+/// Returns the notes that explain missing revisions, times and authors in a report.
 fn missing_history_notes(
     past: &HistoryReader,
     report: &Report,
     gaps: &[(i64, i64)],
 ) -> Vec<String> {
     let gap = |(from, to): &(i64, i64)| match from {
+        // Revision 1 is the empty store, so this gap starts at the first change.
         2 => format!("The changes up to revision {to} are not kept."),
         _ => format!("The changes of revisions {from} to {to} are not kept."),
     };
@@ -198,8 +205,10 @@ fn is_written_by(row: &Row, client: &str) -> bool {
         || (row.address.is_some() && client.parse().ok() == row.address)
 }
 
+/// Summarizes a revision as a row of the history, without diffs.
 pub(crate) fn history_row(revision: &Revision) -> Row {
     let keys = &revision.keys;
+    // Version 0 marks a deletion.
     let deletes = keys.iter().filter(|kv| kv.version == 0).count();
     let puts = keys.len() - deletes;
 
@@ -315,6 +324,7 @@ fn add_diffs(
         }
 
         let keys = places.get(&revision.revision).into_iter().flat_map(|keys| keys.iter());
+        // A key of version 1 was just created, and has no previous value.
         let older = keys.zip(&revision.keys).filter(|(_, kv)| kv.version != 1);
         waiting.extend(older.map(|((key, _), _)| (key.clone(), revision.revision)));
         ControlFlow::Continue(())

@@ -95,8 +95,10 @@ pub(crate) fn compare_with_lineage(
     let histories = history(&own.history).zip(history(&archived.history));
 
     let differs = |(revision, sum)| own.checksums.get(revision).is_some_and(|own| own != sum);
+    // `run` is a checksum of a cluster's first command, or 0 while that is unknown.
     let is_same_run = histories.is_some_and(|(own, archived)| own.run != 0 && own == archived);
     let is_older = replica.reader().revision() < revision;
+    // Whether the store has other writes than the archive at the same revisions.
     let has_others = archived.checksums.iter().any(differs);
     // A restore that can keep the ids leaves a row without a key where it raises the revision.
     let is_raised = replica.reader().versions(b"", 1).iter().any(|(at, _)| revision < at.0);
@@ -137,6 +139,7 @@ fn compare_with_timeline(
     replica: &Replica,
     timeline: &mut Timeline,
 ) -> Result<HistoryRelation> {
+    // The comparison omits the timeline's number, and keeps the cluster and its history.
     let is_own = timeline.name.ends_with(&own_timeline_name(replica, 0)[4..]);
     let Some(tip) = timeline.newest_upload().cloned() else {
         // The timeline has no data yet: another member has just begun it.
@@ -155,6 +158,7 @@ fn compare_with_timeline(
         return Ok(if is_same { HistoryRelation::Same } else { HistoryRelation::Foreign });
     };
 
+    // An unencrypted timeline is read without a key, even if the member has one now.
     let mut reader = archive.clone();
     if !tip.name.is_encrypted {
         reader.settings.key = Key::None;
@@ -187,6 +191,7 @@ fn compare_with_timeline(
         });
     }
 
+    // No lineage could be read, so only the names show whether this is the member's timeline.
     let may_continue = is_own && has_all && replica.status().applied.0 >= tip.name.index;
     Ok(if may_continue {
         HistoryRelation::Continues("the last one cannot be read")
@@ -209,6 +214,8 @@ pub(crate) fn choose_timeline(
 ) -> Result<Timeline> {
     // After a fork, the new timeline continues none of the others.
     let candidates = if cause == Some(NewTimelineReason::Forked) { &[] } else { all };
+    // `kin` has the timelines that are not foreign. `locked` is the key error of a timeline that is
+    // later than all of them.
     let mut kin = Vec::new();
     let mut locked = None;
     for timeline in candidates {
@@ -216,6 +223,7 @@ pub(crate) fn choose_timeline(
         let is_last = all.last().is_some_and(|last| last.name == timeline.name);
         match compare_with_timeline(archive, replica, &mut timeline) {
             Ok(HistoryRelation::Foreign) => {}
+            // A timeline without data is used only if it is the last, and no new one is required.
             Ok(_) if timeline.newest_upload().is_none() && (cause.is_some() || !is_last) => {}
             Ok(relation) => {
                 kin.push((relation, timeline));
@@ -247,6 +255,7 @@ pub(crate) fn choose_timeline(
         (_, Some((HistoryRelation::Continues(how), old)), _) => (Some(old), *how),
         (_, Some((HistoryRelation::Diverged(how), _)), _) => (None, *how),
         (.., None) => (None, "the archive is empty"),
+        // A cluster that began without data was not restored, so the archive is another cluster's.
         (.., Some(last)) if replica.history().is_some_and(|own| own.revision == 0) => {
             return Err(locked.unwrap_or_else(|| foreign_archive_error(archive, last)));
         }
@@ -265,6 +274,7 @@ pub(crate) fn choose_timeline(
     let mut own = Timeline::new(own_timeline_name(replica, last.unwrap_or(0) + 1));
     let end = parent.and_then(Timeline::newest_upload).map_or(1, |tip| tip.name.to);
     let parent_number = parent.map_or(0, Timeline::number);
+    // An origin marker has the parent's last revision, and the parent's number as its index.
     own.marks.insert(archive.new_object_name(&own.name, ObjectKind::Origin, end, parent_number));
 
     let event = "archive_timeline";
@@ -298,6 +308,7 @@ fn find_restore_source_timeline<'a>(
     let highest = all.iter().map(Timeline::highest_known_revision).max().unwrap_or(0);
     let bound = restored.unwrap_or(highest);
 
+    // Find the last write up to `bound` among the current keys, which revision 0 selects.
     let mut last = KeyValue::default();
     scan_store(replica.reader(), &all_keys_range(), 0, &mut |kv| {
         if (last.mod_revision..=bound).contains(&kv.mod_revision) {

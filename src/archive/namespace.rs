@@ -81,6 +81,7 @@ impl ExpectedObjects {
         self.objects.values().filter_map(lost).collect()
     }
 
+    /// Returns why the store no longer has the restored object `old`; `None` if nothing is lost.
     fn loss_reason(&self, old: &KeyValue, reader: &Reader) -> Option<&'static str> {
         let get = |revision| {
             let request = RangeRequest { key: old.key.clone(), revision, ..Default::default() };
@@ -89,6 +90,7 @@ impl ExpectedObjects {
 
         let resource = resource_in_namespace(&old.key, &self.namespace).unwrap_or_default();
         let is_readable = ObjectMetadata::parse(&old.value).is_some();
+        // Revision 0 reads the current value.
         let Some(now) = get(0) else {
             // An encrypted EndpointSlice may be a controller's, and is deleted with its pods.
             return (is_readable || resource != "endpointslices").then_some("deleted");
@@ -113,6 +115,8 @@ impl ExpectedObjects {
 }
 
 impl UndoPlanner<'_> {
+    /// Plans the writes that bring back a deleted namespace, and returns the objects that the store
+    /// should have afterwards.
     pub(crate) fn plan_namespace_undo(
         &mut self,
         name: &str,
@@ -130,6 +134,7 @@ impl UndoPlanner<'_> {
             return Err(Fault::Unsafe.error(format!("namespace {name} is still terminating"), fix));
         }
 
+        // If the namespace exists, the deletion to undo precedes its creation.
         let last = current.as_ref().map_or(self.now, |kv| kv.create_revision);
         let ended = self.namespace_deletion_revision(&own, name, last)?;
         let to = self.revision_before_deletion(&own, name, to, ended)?;
@@ -207,6 +212,7 @@ impl UndoPlanner<'_> {
     /// Removes from `objects` those that controllers recreate, and those that only such objects
     /// own.
     fn skip_recreated_objects(&mut self, objects: &mut KeyValueMap, name: &str) {
+        // The UIDs of the objects that are left out.
         let mut left = BTreeSet::new();
         let mut dependents = Vec::new();
 
@@ -250,6 +256,7 @@ impl UndoPlanner<'_> {
 
         let registry = parse_key_range(REGISTRY_KEY_PREFIX, true);
         let mut changes = Vec::new();
+        // For each key, whether its loss matters, as no controller recreates the object.
         let mut matters = BTreeMap::new();
         let read = self.past.visit_revisions_newest_first(&registry, revisions, &mut |found, _| {
             for kv in &found.keys {
@@ -260,6 +267,7 @@ impl UndoPlanner<'_> {
                     0 => ["events", "pods", "endpointslices"].contains(&resource),
                     _ => is_recreated_by_controller(resource, &kv.value),
                 };
+                // Version 1 is a creation, and version 0 a deletion.
                 if kv.version <= 1 {
                     changes.push(Change {
                         revision: found.revision,
@@ -328,6 +336,7 @@ fn keys_in_restore_order(objects: &KeyValueMap, namespace: &str) -> Vec<Bytes> {
     let find = |OwnerReference { uid, kind, name, .. }: &OwnerReference| {
         let kind = kind.to_lowercase();
         let mut named = unreadable.get(name.as_bytes()).into_iter().flatten();
+        // A final `y` changes in the plural, as in `networkpolicies`.
         let found = named.find(|(resource, _)| resource.contains(kind.trim_end_matches('y')));
         by_uid.get(uid).or(found.map(|(_, at)| at)).copied()
     };

@@ -66,6 +66,7 @@ impl Archive {
     /// # Errors
     /// Fails if the key or the credentials are missing.
     pub fn open_as(settings: &Settings, role: Role, stop: CancellationToken) -> Result<Archive> {
+        // An unusable key fails here, and not at the first read or write.
         Codec::of(&settings.key)?;
         let reserve = Arc::new(AtomicU64::new(0));
 
@@ -273,6 +274,7 @@ impl Archive {
                     None => self.storage.read_all(&[entry]).map(|alone| alone.concat().into()),
                 };
                 let object = bytes.and_then(|bytes| decode_object(&codec, &entry.name, &bytes));
+                // The second counter has the bytes read so far.
                 self.progress[1].fetch_add(entry.bytes, Ordering::Relaxed);
                 let object = object.map_err(|why| why.with_unreadable_object(&entry.name))?;
                 if visit(&entry.name, object)?.is_break() {
@@ -297,6 +299,7 @@ impl Archive {
             .map_err(|why| why.with_unreadable_object(&base.name))
     }
 
+    /// Decodes a base snapshot into `sink`, and checks that it ends with the hash in `state`.
     fn copy_base(
         &self,
         codec: &Codec,
@@ -308,6 +311,7 @@ impl Archive {
         let mut source = codec.decode(&base.name, Box::new(source))?;
 
         let mut buffer = vec![0; 256 << 10];
+        // A snapshot ends with its SHA-256 hash, so `tail` keeps the last bytes that were read.
         let mut tail = Vec::new();
         loop {
             self.check_not_cancelled()?;

@@ -80,6 +80,7 @@ impl<'a> Replay<'a> {
 
         // If the base has the revision, damage to an upload after `until` prevents no restore.
         let is_optional = |entry: &Entry| base.name.to == revision && until < entry.name.time;
+        // An object without revisions has `from == to + 1`, and may still change leases and users.
         let is_needed = |entry: &&Entry| {
             let name = &entry.name;
             (name.to, name.index) > (base.name.to, base.name.index)
@@ -89,6 +90,7 @@ impl<'a> Replay<'a> {
         let changes: Vec<_> =
             timeline.objects_of_kind(ObjectKind::Changes).filter(is_needed).collect();
         let total = changes.iter().fold(base.bytes, |sum, entry| sum.saturating_add(entry.bytes));
+        // The first counter has the total bytes to read.
         archive.progress[0].store(total, Ordering::Relaxed);
 
         let state = timeline
@@ -101,6 +103,7 @@ impl<'a> Replay<'a> {
         held.apply(&base.name, state.state.unwrap_or_default())?;
         let file = scratch.flush_into_file(file)?;
 
+        // A partial listing may lack changes of leases and users, so the replay then applies none.
         let has_all = timeline.listed_after.is_none();
         Ok(Replay { archive, base, changes, file, revision, until, has_all, held })
     }
@@ -124,6 +127,7 @@ impl<'a> Replay<'a> {
         &mut self,
         visit: &mut dyn FnMut(Revision) -> Result<()>,
     ) -> Result<()> {
+        // The revision up to which the base and the objects so far have no gap.
         let mut reached = self.base.name.to;
         let last = self.revision;
         let until = self.until;
@@ -144,6 +148,7 @@ impl<'a> Replay<'a> {
                 reached = name.to;
             }
 
+            // `used` has the leases of this object's keys, which may have ended since.
             held.ttls.extend(used.iter().map(|lease| (lease.id, lease.ttl)));
             let is_due = has_all && (name.to < last || (name.to == last && name.time <= until));
             if let Some(state) = state
@@ -206,9 +211,11 @@ pub(crate) fn check_state_continuity(name: &Name, state: &State, index: u64) -> 
 }
 
 impl LeasesAndAuth {
+    /// Applies the changes of leases and users that the object `name` carries.
     fn apply(&mut self, name: &Name, state: State) -> Result<()> {
         check_state_continuity(name, &state, self.index)?;
 
+        // Such a state lists all leases, and not the changes since an earlier raft index.
         if state.since == 0 {
             self.leases.clear();
         }

@@ -141,6 +141,7 @@ pub fn restore_raised(
     let fill = |file: &mut bolt::Writer<'_>| {
         for (name, rows) in &buckets {
             file.bucket(name, |file| {
+                // The only row of this bucket in `rows` has the raised revision, and so sorts last.
                 if name == b"key" {
                     write_live_keys(&replay, &spool, &is_live, file)?;
                 }
@@ -177,9 +178,11 @@ fn collect_base_rows(
 
     replay.scan_base(&mut |bucket, key, value| {
         if bucket == b"key" {
+            // The rows must ascend, and must not be later than the base's revision.
             let place = key.first_chunk().filter(|place| previous < **place && **place <= last);
             previous = *place.ok_or_else(|| io::Error::other("it has an invalid revision"))?;
             let KeyAndLease { key: name, lease } = KeyAndLease::decode(value)?;
+            // The row of a deletion has a marker after its revision.
             live.record_row(&name, lease, key.len() > REVISION_KEY_BYTES);
         } else if let Some(rows) = buckets.get_mut(bucket) {
             bytes += key.len() + value.len();
@@ -208,6 +211,7 @@ fn add_leases_and_auth(
         // A key whose lease is missing would never expire.
         leases.insert(lease, held.ttls.get(&lease).copied().unwrap_or(FALLBACK_LEASE_TTL_SECONDS));
     }
+    // The loop has also added ID 0, which means that a key has no lease.
     leases.remove(&0);
 
     // Our `Lease` is etcd's message without the remaining TTL, so each lease gets its full TTL.
@@ -234,6 +238,7 @@ fn add_leases_and_auth(
     is_live
 }
 
+/// Writes the rows that `is_live` selects: first those of the base, then those of `spool`.
 fn write_live_keys(
     replay: &Replay<'_>,
     mut spool: &File,
@@ -251,6 +256,7 @@ fn write_live_keys(
     spool.rewind()?;
     let mut spool = BufReader::with_capacity(256 << 10, spool);
     let mut value = Vec::new();
+    // A record of the spool has a revision key, a length, and an encoded key-value.
     while !spool.fill_buf()?.is_empty() {
         let mut key = [0; REVISION_KEY_BYTES];
         let mut length = [0; 4];

@@ -66,8 +66,10 @@ impl DiskShortage {
         let WriterActivity { store_bytes, is_writing_base, base_overflowed, is_listing } = activity;
         let Location::Directory(path) = &archive.settings.location else { return Ok(()) };
 
+        // `None` means that the archive is not known to share the store's disk.
         let space = || archive.host.shared_disk(data_dir, path);
         let free = || space().map_or(u64::MAX, |space| space.free);
+        // `reserve` is the space that should stay free for the store.
         let reserve =
             space().map_or(0, |space| room::store_reserve_bytes(space.total, store_bytes));
         // A base is at most a little larger than the store.
@@ -76,8 +78,10 @@ impl DiskShortage {
 
         let now = archive.host.now();
         let target = reserve.max(floor + base_max);
+        // `since` is the time at which the free space fell below the target.
         self.since = if free() < target { Some(self.since.unwrap_or(now)) } else { None };
         let lasts = self.since.is_some_and(|since| now > since + SHORTAGE_GRACE_PERIOD);
+        // A brief shortage deletes nothing, unless it is severe or a base has run out of space.
         let may_delete = (lasts || base_overflowed || free() < reserve / 4 * 3)
             && timeline_bytes(own) >= DELETABLE_ARCHIVE_BYTES_MIN.min(reserve / 16);
 
@@ -105,6 +109,7 @@ impl DiskShortage {
         let missing = |base: u64| (base + reserve.max(floor + last_bytes)).saturating_sub(room);
         // The store may compress well, so the last base is the estimate until an attempt fails.
         let base = if base_overflowed { base_max } else { base_max.min(last_bytes) };
+        // With at most one intact base, only a new base lets the older objects be deleted.
         let is_crowded = free() < reserve + base_max
             && total >= base + reserve / 4
             && intact_bases(own).nth(1).is_none();

@@ -17,6 +17,8 @@ pub(crate) struct ListingJob {
 }
 
 impl ListingJob {
+    /// Starts a job that lists the archive, deletes the expired objects of the timeline `own`, and
+    /// updates its damage markers.
     pub(crate) fn spawn(archive: &Archive, own: &Timeline) -> Result<ListingJob> {
         let host = &*archive.host;
         let archive = archive.clone();
@@ -53,6 +55,7 @@ impl ListingJob {
         let base = known.complete_bases().next_back();
         let since_base =
             known.entries.iter().filter(|entry| base.is_none_or(|base| *entry >= base));
+        // A restore needs only the kinds `Base`, `State` and `Changes`, which sort first.
         let mut needed = since_base.filter(|entry| entry.name.kind <= ObjectKind::Changes);
         // Another member that shares the directory may have deleted them after a newer base.
         let is_whole = needed.all(|entry| listed.entries.contains(entry))

@@ -225,6 +225,7 @@ pub fn plan(past: &HistoryReader, target: &Target, internal: Option<&str>) -> Re
         refused: BTreeMap::new(),
     };
 
+    // Only the undo of a namespace has objects that are expected to exist afterwards.
     let mut expected = None;
     let refer = |moment: Moment| move |why| past.suggest_other_timeline(moment, why);
     match target {
@@ -267,6 +268,7 @@ pub fn plan(past: &HistoryReader, target: &Target, internal: Option<&str>) -> Re
     let mut txns = Vec::<Vec<Step>>::new();
     let mut bytes = 0;
     for step in planner.steps {
+        // The txn has each key twice: in the comparison and in the write.
         let weight = 2 * step.key.len() + step.value.as_ref().map_or(0, Bytes::len) + 32;
         bytes += weight;
         match txns.last_mut() {
@@ -309,9 +311,12 @@ impl UndoPlanner<'_> {
         Ok(revision)
     }
 
+    /// Plans the writes that revert the changes of one revision.
     fn plan_revision_undo(&mut self, revision: i64) -> Result<()> {
+        // The call only checks that the revision exists.
         self.revision_at(Moment::Revision(revision))?;
 
+        // The walk's `true` also asks for the revision's time and author, which the report shows.
         let mut found = None;
         self.past.walk_revisions(
             &all_keys_range(),
@@ -339,6 +344,8 @@ impl UndoPlanner<'_> {
         self.plan_steps_for_keys(&keys, &mut before, revision - 1, revision)
     }
 
+    /// Plans the writes that revert the changes in `range` after `to`, up to `until` or the
+    /// present.
     fn plan_range_undo(
         &mut self,
         range: &KeyRange,
@@ -411,6 +418,7 @@ impl UndoPlanner<'_> {
             } else if before.into_iter().chain(current).any(|kv| kv.lease != 0) {
                 Outcome::Leased
             } else if let Some(kv) = before.filter(|kv| is_terminating(kv)) {
+                // No value from before this object's deletion is known. `plan` reports such keys.
                 self.refused.insert(key.clone(), kv.mod_revision);
                 continue;
             } else {
@@ -477,6 +485,8 @@ impl UndoPlanner<'_> {
         let mut began = BTreeMap::new();
         let mut window = DELETION_SEARCH_REVISIONS;
 
+        // Takes `kv` if it directly precedes the known value. The search for its key continues if
+        // `kv` is terminating too.
         let mut offer = |open: &mut BTreeMap<Bytes, i64>, kv: KeyValue| {
             let Some(known) = values.get_mut(&kv.key) else { return };
             // The versions show whether a gap hides a value.

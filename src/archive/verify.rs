@@ -111,6 +111,7 @@ pub fn against(
     let mut checked = timeline.clone();
     let mut outcome =
         compare_restore_with_store(archive, &timelines, timeline, expected, live, scratch);
+    // The damage marker for the object that made the restore fail, if the error names one.
     let blamed =
         outcome.as_ref().err().and_then(|why| why.object.as_deref().map(Name::damage_marker));
     if all {
@@ -130,6 +131,8 @@ pub fn against(
         Err(why) => return Err(why.clone()),
     };
 
+    // The marker's index lets it sort after the base, and after an earlier result for this
+    // revision.
     let base = timeline.complete_bases().rfind(|base| base.name.to <= expected.revision);
     let earlier = timeline.last_verification().filter(|check| check.to == expected.revision);
     let index = base.map(|base| base.name.index).max(earlier.map(|check| check.index)).unwrap_or(0);
@@ -162,6 +165,8 @@ fn checksum_store_keys(archive: &Archive, expected: &ExpectedState<'_>) -> Resul
     if is_read { Ok(live) } else { Err(comparison_interrupted_error()) }
 }
 
+/// Restores the expected revision, and compares its keys, leases and users with the store's. `live`
+/// is the checksum of the store's keys.
 fn compare_restore_with_store(
     archive: &Archive,
     timelines: &[Timeline],
@@ -177,6 +182,7 @@ fn compare_restore_with_store(
         return Err(comparison_interrupted_error());
     }
 
+    // The hasher has a random seed, so both checksums must share it.
     let mut archived = KeysChecksum { hasher: live.hasher, total: 0, keys: 0 };
     let differs = |what: &str| {
         let what = format!("the archive differs from the store at revision {revision}: {what}");

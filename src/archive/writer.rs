@@ -76,6 +76,8 @@ pub struct Writer {
 }
 
 impl Writer {
+    /// Creates a writer that has no timeline yet. `is_forced` means that the member has forced a
+    /// new cluster, which needs a new timeline.
     pub fn new(
         archive: Archive,
         replica: Replica,
@@ -187,6 +189,7 @@ impl Writer {
             return Ok(());
         }
 
+        // Only a demanded listing is awaited. A periodic one is collected by a later call.
         let limit = if is_demanded { REQUESTED_LISTING_TIMEOUT } else { Duration::ZERO };
         let was_running = self.survey.is_some();
         self.collect_finished_listing(limit);
@@ -196,6 +199,7 @@ impl Writer {
         let now = self.archive.host.now();
         let is_fresh = match &self.listed {
             Some(Ok(listed)) => now < *listed + every,
+            // After a failed listing, the next call starts another, and not this one.
             _ => was_running,
         };
 
@@ -271,6 +275,8 @@ impl Writer {
             && !self.schedule.is_backing_off(self.archive.host.now())
     }
 
+    /// Frees disk space for the store, and demands a base if that lets older objects be deleted.
+    /// Fails if the archive has to pause.
     fn free_disk_space(&mut self, is_current: bool) -> Result<()> {
         let activity = WriterActivity {
             store_bytes: self.replica.reader().stored_bytes(),
@@ -295,6 +301,8 @@ impl Writer {
         Ok(())
     }
 
+    /// Uploads the missing markers, the new changes and the CA's files, and starts a base if one is
+    /// due.
     fn upload_pending_objects(&mut self, is_current: bool) -> Result<()> {
         self.free_disk_space(is_current)?;
 
@@ -307,6 +315,7 @@ impl Writer {
             let entry = self.archive.write_object(mark, Object { lineage, ..Object::default() })?;
             self.add_to_timeline(entry);
         }
+        // A damage marker is uploaded only once, so that a later verification can remove it.
         self.marks.retain(|mark| !mark.is_damage);
 
         let reached = self.revision;
@@ -363,6 +372,7 @@ impl Writer {
 
         // A base may be ahead of the changes.
         let oldest = self.replica.journal().oldest(self.replica.reader());
+        // The uploads resume after the last changes, if the journal can still read what follows.
         let changes = own
             .objects_of_kind(ObjectKind::Changes)
             .next_back()
@@ -388,6 +398,7 @@ impl Writer {
         // timeline for its replacement.
         let children = self.others.iter().filter(|other| other.continues == Some(own.number()));
         for number in children.map(Summary::timeline_number) {
+            // The index of this marker holds the number of the copy's timeline.
             let name = self.archive.new_object_name(&own.name, ObjectKind::Outlived, 1, number);
             let is_same = |mark: &Name| (mark.kind, mark.index) == (name.kind, number);
             if !own.markers_of_kind(ObjectKind::Outlived).chain(&self.marks).any(is_same) {
@@ -432,9 +443,11 @@ impl Writer {
         Err(Fault::Unsafe.error(what, fix))
     }
 
+    /// Uploads the changes of keys, leases and users since the last upload, in one or more objects.
     fn upload_changes(&mut self, is_current: bool) -> Result<()> {
         let applied = self.replica.status().applied.0;
         let is_idle = self.cut.as_ref().is_some_and(|cut| cut.index == applied);
+        // `reached` is the last uploaded revision. Without one, a base must come first.
         let Some(mut reached) = self.revision else { return Ok(()) };
         if is_idle {
             return Ok(());
@@ -456,6 +469,7 @@ impl Writer {
         // to date.
         let voters = self.replica.reader().voters();
         let has_state = state != (State { since: state.since, ..State::default() });
+        // A change of the voters alone needs an object too, because its lineage records them.
         self.is_behind = reached != cut.revision || voters != self.voters || has_state;
         if !self.is_behind {
             return Ok(());
@@ -545,9 +559,11 @@ impl Writer {
             next = after;
         }
 
+        // With `from > last`, the object has no revisions, which is no failure.
         (next > from || from > last).then_some((revisions, next - 1))
     }
 
+    /// Starts the upload of a base snapshot, if one is due and none is running.
     fn maybe_begin_base(&mut self) -> Result<()> {
         let own = self.timeline.as_ref().expect("a turn has one");
         let host = &*self.archive.host;
@@ -557,6 +573,7 @@ impl Writer {
         }
 
         let store_bytes = self.replica.reader().sizes().in_use.unsigned_abs();
+        // Without an upload position, the changes can continue only after a new base.
         self.schedule.is_demanded |= self.revision.is_none() && self.base.is_none();
         if self.base.is_some() || !self.schedule.should_begin_base(own, host, store_bytes) {
             return Ok(());
@@ -595,6 +612,8 @@ impl Writer {
         }
     }
 
+    /// Uploads the CA's files, unless this writer has uploaded the same ones and the newest copy is
+    /// intact.
     fn upload_certificate_files(&mut self) -> Result<()> {
         let Some((directory, read)) = &self.files else { return Ok(()) };
         let Some(files) = read(directory) else { return Ok(()) };

@@ -215,6 +215,7 @@ fn read_archive_status(
     let mut own = wanted.current(&archive, &all).unwrap_or(newest).clone();
 
     let mut problem = wanted.find(&archive, &all).err();
+    // Without a key setting, encrypted objects would fail the probe although they are intact.
     if settings.key != Key::Unset {
         let damage = damage::probe(&archive, &mut own)?;
         problem = problem.or(archive.check_access(&own).err());
@@ -239,6 +240,7 @@ fn read_archive_status(
     })
 }
 
+/// Formats the status of an archive as lines of text; none if it has no timeline.
 fn status_lines(standing: &ArchiveState) -> Vec<String> {
     let Some(summary) = &standing.summary else { return Vec::new() };
     let timeline = |heading: &str, summary: &Summary| {
@@ -262,6 +264,7 @@ fn status_lines(standing: &ArchiveState) -> Vec<String> {
     ];
     for pair in summary.spans.windows(2) {
         let from = short_time(pair[0].to_millis, true);
+        // The end is rounded up to a second, so that the printed times enclose the gap.
         let to = short_time(pair[1].from_millis + 999, true);
         lines.push(format!(
             "Gap       between revisions {} and {}, from {from} to {to}",
@@ -289,10 +292,12 @@ fn status_lines(standing: &ArchiveState) -> Vec<String> {
     lines
 }
 
+/// Runs `kat-agent archive verify`, through a member or directly on the archive.
 async fn run_verify(args: &VerifyArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let ReadArchiveArgs { source, endpoints } = &args.read;
     let all = args.all;
     let wanted = args.point.restore_target(&source.within);
+    // A member verifies only the newest state, so a chosen moment is read from the archive.
     let source = match wanted.moment {
         Some(_) => ArchiveSource::Archive(source.archive_settings(global)?),
         None => source.choose_source(endpoints, global).await?,
@@ -327,6 +332,7 @@ async fn run_verify(args: &VerifyArgs, global: &GlobalArgs) -> Result<(), Failur
     Ok(())
 }
 
+/// Runs `kat-agent archive restore`: writes a state of the archive to a snapshot file.
 async fn run_restore(args: &RestoreArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let source = ArchiveSourceArgs {
         archive: args.url.clone().or(args.source.archive.clone()),
@@ -400,6 +406,7 @@ fn restore_to_file(
         return Ok((SelectedRestorePoint::from_restore_point(point), restored));
     };
 
+    // The temporary files go beside the result. A bare file name has an empty parent.
     let directory = path.parent().filter(|it| *it != Path::new("")).unwrap_or(Path::new("."));
     let scratch = Scratch { directory: directory.to_owned(), reserve: 0 };
     let restored = kat_archive::restore(&archive, &all, point, &scratch, &mut partial.file())?;

@@ -258,6 +258,7 @@ fn changes_text(applied: &AppliedConfig, is_dry_run: bool) -> String {
     text
 }
 
+/// Prints the effective configuration, with the overrides in `sets` and the derived values.
 fn run_print(
     show_origin: bool,
     sets: &[String],
@@ -267,6 +268,7 @@ fn run_print(
     for set in sets {
         inputs.flags.push(Override::set(set)?);
     }
+    // With this purpose, loading needs no file and no cluster.
     inputs.purpose = Purpose::Look;
 
     let config = load(&inputs)?;

@@ -58,6 +58,7 @@ pub(crate) fn run(args: &EnvArgs, global: &GlobalArgs) -> Result<(), Failure> {
     }
 
     let values = etcdctl_variables(args.all, global)?;
+    // The node's answer shows whether its list of members may be out of date.
     if args.all
         && let Ok(asked) = block_on(local_node(global.config_inputs())?.asked())?
         && !asked.is_current

@@ -95,9 +95,11 @@ pub(crate) fn format_revision_table(rows: &[Row]) -> String {
     format_table(["REVISION", "TIME", "CHANGE", "BY"], &rows.iter().map(cells).collect::<Vec<_>>())
 }
 
+/// Formats the history as a table, with each row's diffs below the row, and then the notes.
 fn format_report(report: &Report, has_diffs: bool) -> Vec<String> {
     let table = format_revision_table(&report.rows);
     let mut table = table.lines().map(str::to_owned);
+    // The table's first line is its heading.
     let mut lines = Vec::from_iter(table.next());
 
     for (row, line) in report.rows.iter().zip(table) {
@@ -112,6 +114,7 @@ fn format_report(report: &Report, has_diffs: bool) -> Vec<String> {
                 lines.push("    (the same value)".to_owned());
             }
         }
+        // A row has diffs for only a limited number of its keys.
         if has_diffs && (1..keys).contains(&row.diffs.len()) {
             lines.push(format!("  and {} more keys", keys - row.diffs.len()));
         }

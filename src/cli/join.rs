@@ -87,6 +87,7 @@ pub(crate) fn run(args: &JoinArgs, global: &GlobalArgs) -> Result<(), Failure> {
         block_on(join_for_service(inputs.clone(), request, progress_printer()))??;
         return block_on(start_joined_service(inputs, progress_printer()))?;
     }
+    // This process runs the node, and re-executes itself to repair a damaged store.
     args.node.allow_restart(global);
     block_on(join_cluster(inputs, request, progress_printer(), ready_banner_printer()))?
 }
@@ -99,6 +100,7 @@ fn progress_printer() -> OnJoinProgress {
     let last: Mutex<Option<Instant>> = Mutex::default();
     Arc::new(move |news| {
         let mut last = last.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        // The escape sequence erases the last progress line.
         if is_terminal && last.is_some() {
             write!(stdout(), "\r\x1b[K").ok();
         }

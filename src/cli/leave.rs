@@ -57,6 +57,7 @@ pub(crate) fn run(args: &LeaveArgs, global: &GlobalArgs) -> Result<(), Failure> 
     Ok(())
 }
 
+/// Describes what leaving does to the member, the service and the data.
 fn describe(plan: &Departure) -> String {
     let Departure { cluster, node, .. } = plan;
     let member = match &plan.removal {

@@ -56,6 +56,7 @@ pub(crate) fn run(args: &RecoverArgs, global: &GlobalArgs) -> Result<(), Failure
     }
 }
 
+/// Makes this node the only member of its cluster, after the operator has confirmed.
 async fn recover_node(
     args: &RecoverArgs,
     global: &GlobalArgs,

@@ -88,6 +88,7 @@ pub(crate) fn archive_to_restore(
         return Ok(None);
     }
 
+    // A bare directory name becomes a path, so that it is not read as a keyword such as `local`.
     let url = if text.contains('/') { text.into_owned() } else { format!("./{text}") };
     let source = ArchiveSourceArgs { archive: Some(url), within: args.within.clone() };
     Ok(Some((source.archive_settings(global)?, wanted)))

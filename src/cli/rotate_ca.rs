@@ -64,6 +64,7 @@ pub(crate) fn run(args: &RotateCaArgs, global: &GlobalArgs) -> Result<(), Failur
     }
 
     check_node_version(&state)?;
+    // An earlier command has already told the nodes to drop the old CA.
     let is_decided = state.finishes || state.is_unreported;
     if args.confirm.is_some() || !(args.keep_old || is_decided) {
         let about =
@@ -76,6 +77,7 @@ pub(crate) fn run(args: &RotateCaArgs, global: &GlobalArgs) -> Result<(), Failur
         // If this fails, the next command reports the same end again.
         go(RotationGoal::Reported).ok();
     };
+    // The rotation ended after its command was interrupted: report it, and begin no new one.
     if state.is_unreported && !args.keep_old {
         let state = RotationState { clients: Vec::new(), ..state };
         report_end(&state);
@@ -83,6 +85,7 @@ pub(crate) fn run(args: &RotateCaArgs, global: &GlobalArgs) -> Result<(), Failur
     }
 
     let state = if state.finishes { state } else { go(RotationGoal::TrustBoth)? };
+    // `clients` have valid certificates only from the old CA. `--confirm` locks them out.
     let needs_old = !state.clients.is_empty() && args.confirm.is_none() && !state.finishes;
     if args.keep_old {
         print_rotation_state(&state, false, global.format());
@@ -120,6 +123,7 @@ async fn advance_rotation(inputs: Inputs, goal: RotationGoal) -> Result<Rotation
     let begin = Instant::now();
     let mut state: RotationState = node.post("/certs/rotate", &goal).await?;
     loop {
+        // `is_open` means that a rotation has begun, and that some node still trusts the old CA.
         let is_reached = match goal {
             RotationGoal::Look | RotationGoal::Reported => true,
             RotationGoal::TrustBoth => !state.is_open || state.is_trusted,
@@ -175,6 +179,7 @@ fn check_key_not_exposed(state: &RotationState) -> Result<(), Report> {
     Err(Kind::INCOMPLETE.report(what, fix))
 }
 
+/// Prints the phase of the CA rotation and the next steps. With `is_done`, reports its end.
 fn print_rotation_state(state: &RotationState, is_done: bool, format: OutputFormat) {
     let RotationState { is_open, is_trusted, finishes, waiting, clients, exposed_to, .. } = state;
     let (phase, text) = match (is_done, is_open, is_trusted, finishes) {

@@ -109,6 +109,7 @@ async fn scrub_all_members(
             target.ask_all(QUERY, &Arguments::default(), QUERY_TIMEOUT).await?,
         );
 
+        // `since` names the members that have no result yet.
         while !round.arguments.since.is_empty() {
             // The queried member may itself be down for a repair.
             let answers = target.ask_all(QUERY, &round.arguments, QUERY_TIMEOUT).await;
@@ -116,6 +117,7 @@ async fn scrub_all_members(
 
             let done: u64 = round.seen.values().map(|member| member.done_bytes).sum();
             let total = round.seen.values().map(|member| member.total_bytes).sum();
+            // `begin` resets the count, so `advance` gets the whole sum.
             progress.begin("Scrubbing", total);
             progress.advance(usize::try_from(done).unwrap_or(usize::MAX)).ok();
             sleep(SCRUB_POLL_EVERY).await;
@@ -133,11 +135,14 @@ async fn scrub_all_members(
 }
 
 impl ClusterScrubProgress {
+    /// Records the members, and which of them can scrub.
     fn record_first_answers(&mut self, answers: Vec<MemberAnswer<ScrubStatus>>) {
         for MemberAnswer { member: id, name, answer } in answers {
             let mut error = None;
             match answer {
                 Ok(standing) => {
+                    // The next query makes the member start a scrub, unless one has begun since
+                    // this time on its own clock.
                     self.arguments.since.insert(id.clone(), standing.now);
                     let progress = MemberProgress {
                         answered_at: Instant::now(),
@@ -154,6 +159,8 @@ impl ClusterScrubProgress {
         }
     }
 
+    /// Records each member's progress, and stops waiting for those that have finished or are
+    /// silent.
     fn record_poll_answers(&mut self, answers: Vec<MemberAnswer<ScrubStatus>>) {
         let standings =
             answers.into_iter().filter_map(|reply| Some((reply.member, reply.answer.ok()?)));
@@ -184,6 +191,7 @@ impl ClusterScrubProgress {
 
 /// Fails unless all members that can scrub have finished, and have found their data intact.
 fn check_results(members: &[MemberScrubResult]) -> Result<(), Report> {
+    // The kinds sort with the most severe first, so this means `least` or worse.
     let has = |member: &MemberScrubResult, least: FindingKind| {
         member
             .outcome

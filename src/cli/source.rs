@@ -79,6 +79,8 @@ impl ArchiveSourceArgs {
         Ok(settings.ok_or_else(|| Report::usage("no archive is configured here", fix))?)
     }
 
+    /// Returns the settings of the archive that the operator names, or else of the local node's.
+    /// The node's key is the default for both.
     fn find_archive_settings(&self, global: &GlobalArgs) -> Result<Option<Settings>, Failure> {
         let global = global.with_absolute_data_dir();
         let place = place_of(global.config_inputs()).ok();
@@ -168,6 +170,8 @@ impl ArchiveSourceArgs {
             Err(failure) => failure,
         };
 
+        // No member has answered. Without archive settings, only a server at the default endpoint
+        // is left to try.
         let Some(settings) = self.find_archive_settings(global)? else {
             if endpoints.has_flags() || probe_default_endpoint(global).is_none() {
                 return Err(failure);

@@ -37,7 +37,9 @@ pub(crate) async fn run(
     target: &QueryTarget,
     global: &GlobalArgs,
 ) -> Result<(), Failure> {
+    // The ping only fetches the cluster's ID, for the confirmation.
     let (IgnoredAny, asked) = target.ask_named("ping", &(), QUERY_TIMEOUT).await?;
+    // Without arguments, the query starts no scrub, and returns each member's last result.
     let answers = target.ask_all(QUERY, &Arguments::default(), QUERY_TIMEOUT).await?;
     let (id, status) = answer_of::<ScrubStatus>(name, answers)?;
     let print = |changed: bool, text: String| {

@@ -73,11 +73,13 @@ pub(crate) fn run(args: &UndoArgs, global: &GlobalArgs) -> Result<(), Failure> {
         }
         (None, None, None) => unreachable!("the parser requires one of them"),
     };
+    // A later run could select other revisions for keys, so the suggested command names them.
     let is_open = matches!(target, Target::Keys { .. });
     let is_namespace = matches!(target, Target::Namespace { .. });
 
     let (mut report, asked): (Report, _) = block_on(async {
         let member = ArchiveSourceArgs::default().member_to_query(&args.endpoints, global).await?;
+        // With `reads_lost`, the member lists lost objects in the report, and does not fail.
         let arguments = Arguments { target, confirm, reads_lost: true };
         query_member(&member, QUERY, &arguments, UNDO_QUERY_TIMEOUT).await
     })??;
@@ -143,6 +145,7 @@ fn format_report(report: &Report, is_open: bool) -> Vec<String> {
         .iter()
         .map(|(outcome, keys)| describe_outcome(*outcome, keys.count, report.done));
     let phrases = phrases.collect::<Vec<_>>().join("; ");
+    // `Restored`, `Reverted` and `Removed` sort first, and are the outcomes that write.
     let has_work = report.outcomes.keys().any(|outcome| *outcome <= Outcome::Removed);
     let next = match report.revision_after {
         _ if report.loss().is_some() => "The namespace is not complete".to_owned(),

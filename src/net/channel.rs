@@ -102,6 +102,8 @@ pub fn lazy_channel(builder: &Endpoint, connect: Connect) -> Channel {
     }))
 }
 
+/// Connects to `uri`, with the timeout `limit`. After a TLS handshake faster than `slow_after`,
+/// also waits until the server has accepted the client certificate.
 async fn open_connection(
     connector: Connector,
     uri: Uri,

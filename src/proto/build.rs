@@ -19,6 +19,7 @@ const PROTO_FILES: &[&str] = &[
 ];
 const PROTO_FOLDERS: &[&str] = &["files/etcd", "files/grpc", "files/kat"];
 
+/// Generates the Rust code and the descriptor set from the `.proto` files.
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     for folder in PROTO_FOLDERS {
         println!("cargo::rerun-if-changed={folder}");

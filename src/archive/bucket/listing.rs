@@ -82,7 +82,9 @@ pub(super) fn list_all_pages(
 ) -> Result<Vec<Entry>> {
     let mut entries = Vec::new();
     let mut start = PageStart::First;
+    // The key after which the next page should begin.
     let mut reached = String::new();
+    // A token or a last key that comes twice shows that the server repeats a page.
     let mut tokens = BTreeSet::new();
     let mut last_keys = BTreeSet::new();
     let mut objects = 0;
@@ -129,6 +131,7 @@ pub(super) fn list_all_pages(
         let target = skip(&entries[known..]).map(|text| format!("{prefix}{text}"));
         let target = target.filter(|target| is_ordered && reached < *target);
         reached = target.clone().unwrap_or(reached);
+        // A server that sends no token may know only ListObjects v1, and so gets a marker.
         start = match (token, target) {
             (Some(_), Some(target)) => PageStart::After(target),
             (Some(token), None) => PageStart::Token(token),

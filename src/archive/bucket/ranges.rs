@@ -36,6 +36,7 @@ pub(super) fn is_ignored(response: &Response<Bytes>) -> bool {
 /// Returns the first bytes of `wanted`, and at least one, from a successful response.
 pub(super) fn extract(response: &Response<Bytes>, wanted: &Range<u64>) -> Result<Bytes> {
     let body = response.body();
+    // `found` is the range of the object that the body holds.
     let found = if is_ignored(response) {
         // The page of a gateway must not count as a damaged object.
         let begins_with = |prefix: &&[u8]| prefix.iter().zip(body).all(|(a, b)| a == b);

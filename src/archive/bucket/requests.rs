@@ -173,8 +173,10 @@ impl RetryingHttpClient {
         }
     }
 
+    /// Sends a request, and repeats it after transient failures, within the limits of the role.
     async fn send_with_retries(&self, request: &Request<Bytes>) -> Result<Response<Bytes>> {
         let body_factor = body_timeout_factor(request);
+        // Multiples of `timeout`: how long a slow server may be silent, and how long retries last.
         let (slow_factor, retry_factor) = match self.role {
             Role::Reader => READER_TIMEOUT_FACTORS,
             Role::Writer => WRITER_TIMEOUT_FACTORS,
@@ -188,6 +190,7 @@ impl RetryingHttpClient {
             // A first attempt ends early, because its connection may be dead. A server that is
             // known to be slow gets longer.
             let began = Instant::now();
+            // The duration of the last successful attempt, if there was one.
             let last_success = *self.last_success.lock();
             let is_slow = timed_out > 0 || last_success > Some(self.timeout);
             let factor = if is_slow && request.body().is_empty() { slow_factor } else { 1 };
@@ -215,6 +218,7 @@ impl RetryingHttpClient {
                     FailedAttempt { error, asked_pause: None, is_doubtful }
                 }
             };
+            // An error that looks permanent is retried, but only as often as a broken connection.
             if is_doubtful {
                 broken += 1;
             }
@@ -252,6 +256,7 @@ impl RetryingHttpClient {
         // `object_store` parses a credential server's answer, after our own retries have ended.
         let mut credential = credentials.get_credential().await;
         for attempt in 1..FAILED_CONNECTION_ATTEMPTS_MAX {
+            // Only an error of `object_store` itself has not been retried yet.
             if !credential.as_ref().is_err_and(|why| refusals::own_error(why).is_none()) {
                 break;
             }
@@ -315,6 +320,7 @@ fn redirect(request: &Request<Bytes>, response: &Response<Bytes>) -> Option<Requ
     }
     let from = Url::parse(&request.uri().to_string()).ok()?;
     let to = from.join(response.headers().get(LOCATION)?.to_str().ok()?).ok()?;
+    // A redirect must not downgrade HTTPS to plain HTTP.
     if to.scheme() != "https" && to.scheme() != from.scheme() {
         return None;
     }

@@ -68,6 +68,7 @@ impl BucketStorage {
         BucketStorage::with_http(http, builder, name, prefix, stop)
     }
 
+    /// Creates the storage for `prefix` in the bucket `name`, which sends its requests with `http`.
     pub(super) fn with_http(
         http: RetryingHttpClient,
         builder: AmazonS3Builder,
@@ -94,6 +95,8 @@ impl BucketStorage {
 
         let ignores_ranges = Arc::clone(&http.ignores_ranges);
         let mut store = build(builder.clone(), http.clone())?;
+        // The first store only supplies the credentials. In the second, our client signs each
+        // attempt in place of `object_store`.
         if signs {
             let credentials = Arc::clone(store.credentials());
             let region = region.unwrap_or_else(|| "us-east-1".to_owned());

@@ -68,7 +68,9 @@ pub(crate) async fn restore_member(
         return Ok(());
     }
 
+    // The first host prints the command for the other members' hosts.
     let has_followers = args.restore_id.is_none() && restore.members.len() > 1;
+    // Those hosts need the same snapshot as a file, which an archive or a pipe does not give.
     let needs_copy = has_followers && (point.is_some() || !args.file.is_file());
     let copy = needs_copy.then(|| PathBuf::from(format!("restore-{}.db", id.revision)));
     let file = copy.clone().unwrap_or_else(|| args.file.clone());
@@ -120,6 +122,8 @@ async fn print_warnings(restore: &MemberRestore, member: &InstalledMember, args:
     }
 }
 
+/// Plans a member's restore from a snapshot file or an archive. For an archive, also returns the
+/// selected state.
 async fn plan(
     member: &InstalledMember,
     args: &RestoreArgs,
@@ -172,6 +176,7 @@ async fn carry_out(
 /// them. The bucket client reads the environment, which a process cannot safely change.
 fn inherit_archive_variables(member: &InstalledMember) -> Result<(), Report> {
     let is_set = |name: &str| env::var_os(name).is_some();
+    // If the shell has its own login, none of the member's bucket settings are mixed with it.
     let has_login =
         ["AWS_ACCESS_KEY_ID", "AWS_PROFILE", "KAT_ARCHIVE_CREDENTIALS"].into_iter().any(is_set);
     let mut variables = member.launch.environment.clone();
@@ -188,11 +193,13 @@ fn inherit_archive_variables(member: &InstalledMember) -> Result<(), Report> {
         return Ok(());
     }
     let mut command = Command::new("/proc/self/exe");
+    // `exec` returns only if it fails.
     let why = command.arg0("kat-agent").args(env::args_os().skip(1)).envs(variables).exec();
     let fix = "export its AWS_* and KAT_ARCHIVE_* variables";
     Err(Report::system("cannot use the member's archive settings", fix).because(why))
 }
 
+/// Returns the shell command that restores the same snapshot on the other members' hosts.
 fn command_for_others(
     member: &InstalledMember,
     args: &RestoreArgs,
@@ -210,6 +217,7 @@ fn command_for_others(
     if let Some(source) = &args.member.member {
         words.extend(["--member", source]);
     }
+    // The operator has typed this member's flags, and must type each other member's own.
     if member.launch.source.is_none() {
         words.extend(["--", "ITS_FLAGS"]);
     }

@@ -91,6 +91,7 @@ pub(crate) fn run(args: &StatusArgs, global: &GlobalArgs) -> Result<ExitCode, Fa
     let columns = tcgetwinsize(std::io::stdout()).map_or(0, |size| size.ws_col);
     let width = if columns == 0 { usize::MAX } else { columns.into() };
     let (text, json, exit) = match found {
+        // This is no failure of the command: the local node does not run.
         Err(status) => {
             (format_stopped_node(&status), json!(Status::Stopped(status)), EXIT_NODE_STOPPED)
         }
@@ -120,6 +121,7 @@ pub(crate) fn run(args: &StatusArgs, global: &GlobalArgs) -> Result<ExitCode, Fa
     Ok(ExitCode::from(exit))
 }
 
+/// Formats the status of a cluster: the verdict, the leaders, the members and the problems.
 fn format_cluster_status(status: &Verdict, width: usize) -> String {
     let mut text = String::new();
     let has_nodes = status.setup == ClusterSetup::Nodes;
@@ -203,6 +205,7 @@ fn member_row(node: &NodeStatus, status: &Verdict) -> MemberRow {
     let is_up = node.state == MemberState::Up;
     let name = if node.name.is_empty() { &node.member } else { &node.name };
     let own = if is_up { node.facts.as_ref() } else { None };
+    // Formats a cell from the facts that a member reports about itself while it is up.
     let of_own = |show: &dyn Fn(&NodeFacts) -> Option<String>| match own {
         Some(facts) => show(facts).unwrap_or_else(|| UNKNOWN_CELL.to_owned()),
         None if is_up => UNKNOWN_CELL.to_owned(),
@@ -258,6 +261,7 @@ fn describe_last_backup(node: &NodeStatus, status: &Verdict) -> Option<String> {
     Some(format!("{} {} ago", node.name, duration(age.max(0).unsigned_abs())))
 }
 
+/// Formats the status of a node that does not run: the cause, and what to do next.
 fn format_stopped_node(status: &StoppedStatus) -> String {
     let StoppedStatus { cluster, uid, node, data_dir, cause, store, next, warning } = status;
     let reason = cause.as_ref().map_or("nothing prevents it from starting", |cause| &cause.what);

@@ -9,6 +9,7 @@ pub(crate) fn wrap_line(text: &str, width: usize) -> String {
     if text.width() <= width {
         return text.to_owned();
     }
+    // The commands begin at the parenthesis, two bytes after the colon.
     let commands = text.find(": (export ");
     let (words, commands) = text.split_at(commands.map_or(text.len(), |at| at + 2));
 

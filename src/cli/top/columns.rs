@@ -194,6 +194,8 @@ pub(super) fn format_view_table(
     table::align_columns(&(0..=rows.len()).map(line).collect::<Vec<_>>())
 }
 
+/// Drops columns and shortens cells until the table fits `width`. Columns with a heading in `kept`
+/// are not dropped.
 fn fit_to_width(columns: &mut Vec<(&Column, Vec<String>)>, kept: [&str; 2], width: usize) {
     // The column widths if each column may exceed its minimum width by `more`.
     let widths = |columns: &[(&Column, Vec<String>)], more: usize| -> Vec<usize> {

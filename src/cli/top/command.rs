@@ -93,8 +93,10 @@ fn run_interactive_view(
     limit: Option<usize>,
 ) -> io::Result<()> {
     let mut terminal = Terminal::open()?;
+    // The set has at most one query. Replacing the set cancels it.
     let mut query = JoinSet::new();
     let mut asked_at = Instant::now();
+    // The size and the second of the last drawing. `None` forces the next one.
     let mut drawn = None;
     let start = Instant::now();
 

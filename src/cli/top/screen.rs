@@ -65,6 +65,7 @@ impl Screen {
         Screen { view, answer: Some(Ok(answer)), ..Screen::default() }
     }
 
+    /// Applies a key press to the mode, the view, the filter, the order or the selection.
     pub(super) fn on_key(&mut self, key: KeyEvent) {
         use KeyCode::{Char, Function};
         let code = match (key.code, key.modifiers.contains(Modifiers::CONTROL)) {
@@ -113,6 +114,7 @@ impl Screen {
             KeyCode::PageDown => self.selected = self.selected.saturating_add(self.page),
             KeyCode::PageUp => self.selected = self.selected.saturating_sub(self.page),
             Char('g') | KeyCode::Home => self.selected = 0,
+            // `render_table` limits the selection to the last row.
             Char('G') | KeyCode::End => self.selected = usize::MAX,
             _ => {}
         }
@@ -123,6 +125,7 @@ impl Screen {
     pub(super) fn render_lines(&mut self, width: usize, height: usize) -> Vec<ScreenLine> {
         let has_footer = height > 4 || self.mode == InputMode::Filter;
         let room = height - usize::from(has_footer);
+        // `false` means that a line is not highlighted.
         let text = |text: &str| {
             text.lines()
                 .flat_map(|line| escape_and_wrap(line, width))
@@ -130,6 +133,7 @@ impl Screen {
                 .collect()
         };
 
+        // The answer is taken out and put back, because `render_table` borrows `self` mutably.
         let answer = self.answer.take();
         let mut lines = match &answer {
             _ if self.mode == InputMode::Help => text(KEY_BINDINGS_HELP),
@@ -156,6 +160,8 @@ impl Screen {
         }
     }
 
+    /// Renders the table with its headers and notes in `height` lines, and scrolls to the selected
+    /// row.
     fn render_table(&mut self, answer: &TopAnswer, width: usize, height: usize) -> Vec<ScreenLine> {
         let order = self.sort_column();
         let mut rows: Vec<_> =
@@ -164,6 +170,7 @@ impl Screen {
         self.selected = self.selected.min(rows.len().saturating_sub(1));
 
         let mut above = escape_and_wrap(&answer.data_source_line(), width);
+        // A wrapped header may take a sixth of the height. Otherwise it gets one line, or none.
         if height < 6 * above.len() {
             above = Vec::from_iter((height > 3).then(|| answer.data_source_line()));
         }
@@ -187,6 +194,7 @@ impl Screen {
 
         let visible = &rows[self.first..rows.len().min(self.first + self.page)];
         let table = columns::format_view_table(VIEWS[self.view].0, visible, order, Some(width));
+        // Line 0 of the table is its heading, which a height of one line omits.
         let marked =
             |(at, line): (usize, &str)| (line.into(), self.first + at == self.selected + 1);
         let mut lines: Vec<_> = above.into_iter().map(|line| (line, false)).collect();
@@ -224,6 +232,7 @@ impl Screen {
         format!("{tabs}  by {}, row {row} of {rows}", self.sort_column().heading)
     }
 
+    /// Renders the last line: the state, the filter, and the key hints that fit.
     fn render_footer(&self, width: usize) -> String {
         let filter = &self.filter;
         let is_typing = self.mode == InputMode::Filter;

@@ -66,6 +66,7 @@ impl Terminal {
         for signal in self.signals.pending() {
             self.on_signal(signal)?;
         }
+        // A signal restores the normal mode, and the process may continue in the background.
         if !self.is_raw && is_foreground() {
             self.is_raw = self.enter_raw_mode().is_ok();
         }

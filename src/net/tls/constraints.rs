@@ -28,11 +28,13 @@ pub(super) fn check_name_constraints(chain: &[&Certificate<'_>]) -> Result<(), S
     Ok(())
 }
 
+/// Whether a CA's name constraints allow `name`.
 fn constraints_permit(constraints: &CaNameConstraints<'_>, name: &GeneralName<'_>) -> bool {
     let domain = match name {
         GeneralName::DNSName(host) => Some(*host),
         GeneralName::RFC822Name(address) => split_email_address(address).map(|(_, domain)| domain),
         GeneralName::URI(uri) => uri_host_name(uri),
+        // Other kinds of name, such as an IP address, have no domain to check.
         _ => Some(""),
     };
     let Some(domain) = domain.filter(|domain| is_valid_domain(domain)) else { return false };

@@ -26,6 +26,7 @@ impl<'a> DerReader<'a> {
         let (&[tag, first], rest) = self.0.split_first_chunk()?;
         let (length, rest) = match first {
             0..=0x7f => (usize::from(first), rest),
+            // In the long form, the low bits count the bytes of the length.
             0x81..=0x84 => {
                 let (bytes, rest) = rest.split_at_checked(usize::from(first - 0x80))?;
                 let length = bytes.iter().fold(0, |sum, byte| (sum << 8) | usize::from(*byte));
@@ -118,6 +119,7 @@ impl<'a> DerReader<'a> {
         let (tag, DerReader(text)) = self.read_any_element()?;
         let (digits, zone) = text.split_at(text.iter().position(|byte| !byte.is_ascii_digit())?);
         let digits = str::from_utf8(digits).ok()?;
+        // A two-digit year means 1950 to 2049 (RFC 5280 §4.1.2.5.1).
         let century = if digits < "50" { "20" } else { "19" };
         let full = match (tag, digits.len()) {
             (UTC_TIME, 10) => format!("{century}{digits}00"),
@@ -139,6 +141,7 @@ impl<'a> DerReader<'a> {
                     return None;
                 }
                 let number = offset.parse::<u16>().ok()?;
+                // The offset is `hhmm`. An offset of zero must be written as `Z`.
                 ((1..2500).contains(&number) && number % 100 < 60).then_some(())
             }
             _ => None,

@@ -81,6 +81,7 @@ pub(super) fn chain_meets_policies(chain: &[&Certificate<'_>]) -> bool {
     true
 }
 
+/// Collects a certificate's policies, policy mappings and limits from its extensions.
 fn policy_extensions<'a>(certificate: &'a Certificate<'_>) -> PolicyExtensions<'a> {
     let mut found = PolicyExtensions::default();
     for extension in certificate.extensions() {

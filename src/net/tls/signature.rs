@@ -197,6 +197,7 @@ impl PublicKey {
                 _ => None,
             };
             let curve = curve.ok_or("invalid ECDSA parameters (the curve must be named)")?;
+            // The byte 4 begins an uncompressed point (SEC 1 §2.3.3).
             if bytes.first() != Some(&4) {
                 return Err("invalid ECDSA public key (the point must not be compressed)");
             }
@@ -263,6 +264,7 @@ impl PublicKey {
         });
         match (by_ring, scheme) {
             (Some(ring), _) => ring.verify_signature(bytes, message, signature).is_ok(),
+            // ring lacks P-521, and some pairs of a curve and a hash.
             (None, SigningScheme::Ecdsa(hash)) => match *algorithm {
                 id if id == alg_id::ECDSA_P256 => {
                     ecdsa!(p256, bytes, &hash.digest(message), signature)
@@ -280,9 +282,11 @@ impl PublicKey {
     }
 }
 
+/// Verifies an RSA signature without ring, for the key sizes that ring lacks. `None` means invalid.
 fn verify_rsa(key: &[u8], scheme: SigningScheme, message: &[u8], signature: &[u8]) -> Option<()> {
     let (_, key) = RSAPublicKey::from_der(key).ok()?;
     let number = |bytes: &[u8]| {
+        // DER puts a zero byte before a positive number whose highest bit is set.
         let bytes = bytes.strip_prefix(&[0]).unwrap_or(bytes);
         let fits = (1..=SUPPORTED_RSA_KEY_BITS.end() / 8).contains(&bytes.len());
         fits.then(|| BoxedUint::from_be_slice_vartime(bytes))

@@ -68,6 +68,7 @@ pub(super) fn check_and_count_extensions(certificate: &[u8]) -> Option<usize> {
     // The unique ids of the issuer and the subject.
     signed.read_optional(0x81).and(signed.read_optional(0x82))?;
 
+    // The tag `0xa3` holds the extensions.
     if !signed.next_has_tag(0xa3) {
         return Some(0);
     }
@@ -84,6 +85,8 @@ pub(super) struct RevocationList<'a> {
 /// Parses a DER revocation list of any version; `None` if it is malformed.
 pub(super) fn parse_revocation_list(list: &[u8]) -> Option<RevocationList<'_>> {
     let mut signed = DerReader(list).read(SEQUENCE)?.read(SEQUENCE)?;
+    // The fields follow in the order of RFC 5280 §5.1: version, algorithm, issuer, the times of
+    // this and the next update, and the revoked certificates.
     signed.read_optional(INTEGER)?;
     check_algorithm_id(&mut signed)?;
     let DerReader(issuer) = signed.read(SEQUENCE)?;
@@ -134,11 +137,13 @@ pub(super) fn check_extension_value(oid: &[u8], is_critical: bool, value: &[u8])
         [0x55, 0x1d, 14 | 35] | AUTHORITY_INFO_ACCESS_OID if is_critical => None,
         [0x55, 0x1d, 14] => value.read(OCTET_STRING).map(drop),
         [0x55, 0x1d, 35] => value.read(SEQUENCE)?.read_optional(0x80).map(drop),
+        // Key usage.
         [0x55, 0x1d, 15] => value.read_bit_string().map(drop),
         [0x55, 0x1d, 17] => value.read(SEQUENCE)?.read_all(check_alternative_name).map(drop),
         [0x55, 0x1d, 19] => check_basic_constraints(value.read(SEQUENCE)?),
         [0x55, 0x1d, 30] => parse_name_constraints(value.0).map(drop),
         [0x55, 0x1d, 31] => value.read(SEQUENCE)?.read_all(check_distribution_point).map(drop),
+        // Certificate policies, of which none may repeat.
         [0x55, 0x1d, 32] => {
             let policies =
                 value.read(SEQUENCE)?.read_all(|list| list.read(SEQUENCE)?.read_unbounded_oid())?;
@@ -146,7 +151,9 @@ pub(super) fn check_extension_value(oid: &[u8], is_critical: bool, value: &[u8])
         }
         [0x55, 0x1d, 33] => value.read(SEQUENCE)?.read_all(check_policy_mapping).map(drop),
         [0x55, 0x1d, 36] => check_policy_constraints(value.read(SEQUENCE)?),
+        // Extended key usage.
         [0x55, 0x1d, 37] => value.read(SEQUENCE)?.read_all(DerReader::read_oid).map(drop),
+        // Inhibit anyPolicy.
         [0x55, 0x1d, 54] => value.read_i64(INTEGER).map(drop),
         AUTHORITY_INFO_ACCESS_OID => {
             value.read(SEQUENCE)?.read_all(check_access_description).map(drop)
@@ -224,6 +231,7 @@ pub(super) fn parse_name_constraints(value: &[u8]) -> Option<CaNameConstraints<'
         .then_some(CaNameConstraints { permitted, excluded })
 }
 
+/// Reads one subtree of a name constraints extension; `None` if it is malformed.
 fn read_name_constraint<'a>(subtrees: &mut DerReader<'a>) -> Option<NameConstraint<'a>> {
     let (tag, DerReader(base)) = subtrees.read(SEQUENCE)?.read_any_element()?;
     let is_email = |text: &&str| {
@@ -243,6 +251,7 @@ fn read_name_constraint<'a>(subtrees: &mut DerReader<'a>) -> Option<NameConstrai
             .filter(|host| is_valid_constraint_domain(host) && host.parse::<IpAddr>().is_err())
             .map(NameConstraint::Uri),
         IP_ADDRESS_TAG => {
+            // The value is an IPv4 or IPv6 address and its mask, whose ones must precede its zeros.
             let (network, mask) = base.split_at(base.len() / 2);
             let bits = mask.iter().flat_map(|byte| (0..8).map(move |at| (byte << at) & 0x80));
             let is_prefix = bits.skip_while(|bit| *bit != 0).all(|bit| bit == 0);

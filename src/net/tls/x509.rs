@@ -143,12 +143,14 @@ fn has_strict_outer_tags(der: &[u8], signed: &[u8]) -> bool {
         && signed.windows(algorithm.len()).any(|window| window == algorithm)
 }
 
+/// Checks a certificate's version, serial number, signature fields and names.
 fn check_certificate_fields(x509: &X509Certificate<'_>) -> Result<(), &'static str> {
     let version = x509.version();
     let has_stray_extensions = version != X509Version::V3 && !x509.extensions().is_empty();
     if version.0 > X509Version::V3.0 || has_stray_extensions {
         return Err("invalid version");
     }
+    // The highest bit of a DER integer is its sign.
     if x509.raw_serial().first().is_some_and(|first| first & 0x80 != 0) {
         return Err("negative serial number");
     }
@@ -165,6 +167,7 @@ fn check_certificate_fields(x509: &X509Certificate<'_>) -> Result<(), &'static s
     Ok(())
 }
 
+/// Checks that an extension is well formed, and is not critical where that is forbidden.
 fn check_extension(extension: &X509Extension<'_>) -> Result<(), &'static str> {
     let is_malformed = match extension.parsed_extension() {
         ParsedExtension::ParseError { .. } => is_enforced_extension(extension),
