@@ -140,6 +140,7 @@ impl DesiredFields {
         // them.
         let spec = Spec::new(spec.values);
         let stored = StoredConfig { name: self.cluster.clone(), cluster_json: spec.cluster_json() };
+        // The merge runs only for its checks, so its result is dropped.
         let inputs = Inputs {
             purpose: Purpose::Look,
             stored: Some(stored),

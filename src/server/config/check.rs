@@ -46,6 +46,7 @@ impl ConfigLayers<'_> {
         }
     }
 
+    /// Reports ports that are used twice, contradict their URLs, or overflow with the port offset.
     fn check_port_conflicts(&mut self, spec: &Spec) {
         let mut ports = vec![("apiPort", spec.api_port)];
         for (field, port_field, port, urls) in [
@@ -72,7 +73,9 @@ impl ConfigLayers<'_> {
 
         let metrics = spec.metrics_url().and_then(|url| url.port());
         ports.extend(metrics.map(|port| ("telemetry.metricsListen", port)));
+        // A broken field has an invalid value, which is reported already.
         ports.retain(|(field, _)| !self.broken.contains(field));
+        // The URLs of one field are adjacent, and may share a port, which then counts once.
         ports.dedup();
 
         let mut holders = BTreeMap::<u16, &str>::new();
@@ -92,6 +95,7 @@ impl ConfigLayers<'_> {
         }
     }
 
+    /// Reports a listen URL of `field` whose scheme or address is not allowed.
     fn check_listen_url(&mut self, field: &str, url: &Endpoint) {
         let is_wildcard = url.socket_addr().is_some_and(|address| address.ip().is_unspecified());
         if url.is_secure && field == "telemetry.metricsListen" {

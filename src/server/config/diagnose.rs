@@ -159,6 +159,7 @@ impl InvalidConfig {
     /// Returns the error as `-o json` prints it: the first problem, then a list of all problems.
     pub fn to_json(&self) -> serde_json::Value {
         let one = |problem: &Problem| {
+            // A label is a position in the file with its hint, and the first is the primary one.
             let (place, hint) = problem.labels.first().cloned().unzip();
             let hint = hint.filter(|hint: &String| !hint.is_empty());
             let ProblemKind((code, exit)) = problem.kind;
@@ -176,6 +177,7 @@ impl InvalidConfig {
         let mut error = one(&self.problems[0]);
         error["file"] = json!(self.file);
         error["problems"] = self.problems.iter().map(one).collect();
+        // `hidden` counts the problems that did not fit into the list.
         error["hidden"] = json!(self.hidden);
         json!({ "error": error })
     }
@@ -221,6 +223,7 @@ impl fmt::Display for InvalidConfig {
     }
 }
 
+/// Writes the labelled lines of the file, with marks and a hint under each label.
 fn write_labeled_excerpt(
     f: &mut fmt::Formatter<'_>,
     labels: &[(SourceSpan, String)],
@@ -232,6 +235,7 @@ fn write_labeled_excerpt(
 
     let mut before = None;
     for line in shown {
+        // A dot stands for the lines that are left out.
         if before.is_some_and(|before| before + 1 < line) {
             writeln!(f, " {:gutter$} .", "")?;
         }
@@ -247,6 +251,7 @@ fn write_labeled_excerpt(
         writeln!(f, " {line:gutter$} | {}", replace_unprintable(&excerpt).trim_end())?;
 
         for (place, hint) in here() {
+            // The first label is the primary one.
             let mark = if *place == labels[0].0 { "^" } else { "-" };
             let indent = place.column.saturating_sub(1 + skipped);
             let carets =

@@ -24,6 +24,7 @@ impl ConfigLayers<'_> {
     /// Reads all fields of the file, and returns the position of the key `metadata`, if present.
     pub(super) fn read_document(&mut self, root: &YamlValue) -> Option<SourceSpan> {
         let known = ["apiVersion", "kind", "metadata", "spec"];
+        // The empty name stands for the top level of the file.
         let entries = self.read_known_entries(root, "", &known)?;
         for (name, accepted) in [("apiVersion", DOCUMENT_API_VERSION), ("kind", DOCUMENT_KIND)] {
             let Some(YamlMapEntry { value, .. }) = entries.get(name) else {
@@ -50,6 +51,7 @@ impl ConfigLayers<'_> {
         }
 
         if let Some(entry) = entries.get("spec") {
+            // The paths of the fields in `spec` have no prefix, unlike those in `metadata`.
             self.read_field_group(&entry.value, "spec", "");
         }
         let metadata = entries.get("metadata")?;
@@ -139,6 +141,7 @@ impl ConfigLayers<'_> {
             }
         }
 
+        // Unknown keys were inserted only to find their duplicates.
         entries.retain(|name, _| known.contains(name));
         Some(entries)
     }

@@ -209,6 +209,7 @@ impl Field {
             Err(refused(ProblemKind::WRONG_TYPE, value, &ending, hint))
         };
 
+        // `subject` continues the message, as in "must be X, and an item is a number".
         let text = |value: &YamlValue, subject: &str| match value.typed_value() {
             TypedValue::Text(text) => self
                 .shape
@@ -237,6 +238,7 @@ impl Field {
             (Quotas, TypedValue::List(list)) => {
                 list.iter().try_for_each(|item| text(item, "an item is").map(drop))?;
                 let items: Vec<_> = list.iter().map(YamlValue::scalar_text).collect();
+                // The text counts as quoted, so it is read as a string whatever it looks like.
                 let joined = YamlValue::scalar(&items.join(","), true);
                 text(&YamlValue { place: value.place, ..joined }, "is")
             }

@@ -58,6 +58,7 @@ impl<'a> ConfigLayers<'a> {
     ) {
         match field.validate_value(value) {
             Err(mut problem) => {
+                // A value from outside the file has no position, so its hint becomes the reason.
                 if !matches!(origin, ValueOrigin::File(_)) {
                     let hint = problem.labels.pop().map(|(_, hint)| hint);
                     problem.why = hint.filter(|hint| !hint.is_empty());

@@ -101,6 +101,7 @@ fn indent_continuation_lines(mut text: String) -> String {
         let mut lines: Vec<_> = text.split('\n').map(str::to_owned).collect();
         let at = error.marker().line().saturating_sub(1);
         let column = error.marker().col();
+        // The lines to indent are the `count` lines after the first `skipped` ones.
         let (skipped, count) = match error.info() {
             "invalid indentation" | "invalid indentation in flow construct" => (at, 1),
             "invalid indentation in quoted scalar" => {
@@ -135,6 +136,7 @@ fn count_quoted_line_breaks(text: impl Iterator<Item = char>) -> usize {
 }
 
 impl YamlTreeBuilder {
+    /// Adds one event of the parser to the tree, and sets `root` when the document is complete.
     fn on_event(&mut self, event: Event<'_>) -> Result<(), String> {
         let (value, anchor) = match event {
             Event::Scalar(text, style, anchor, tag) => {
@@ -157,6 +159,7 @@ impl YamlTreeBuilder {
             _ => return Ok(()),
         };
 
+        // The anchor ID 0 means that the value has no anchor.
         if anchor > 0 {
             self.anchors.insert(anchor, value.clone());
         }
@@ -192,6 +195,7 @@ impl YamlTreeBuilder {
     /// merged list wins.
     fn build_map_entries(&mut self, items: Vec<YamlValue>) -> Result<Vec<YamlMapEntry>, String> {
         let mut entries = BTreeMap::new();
+        // Only keys that are written out count as repeated, and merged ones do not.
         let mut written = BTreeSet::new();
         let mut items = items.into_iter();
         while let (Some(key), Some(value)) = (items.next(), items.next()) {

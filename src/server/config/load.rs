@@ -114,6 +114,7 @@ pub(super) fn merge_config(
         layers.problems.push(problem);
         Vec::new()
     });
+    // For these fields, an environment variable overrides even the stored value.
     for path in ARCHIVE_FIELDS.into_iter().chain(["repair"]) {
         layers.apply_node_override(path);
     }
@@ -249,6 +250,7 @@ impl ConfigLayers<'_> {
         }
     }
 
+    /// Reports a missing cluster name, if the purpose of the load needs one.
     fn require_cluster_name(&mut self, metadata: Option<SourceSpan>, has_file: bool) {
         let field = "metadata.name";
         let is_needed = match self.inputs.purpose {
@@ -256,6 +258,7 @@ impl ConfigLayers<'_> {
             Purpose::Look => has_file,
             Purpose::Run | Purpose::Join => false,
         };
+        // A broken field has an invalid value, which is reported already.
         if !is_needed || !self.values[field].is_null() || self.broken.contains(field) {
             return;
         }

@@ -75,6 +75,7 @@ impl Config {
 
             let (group, name) = field.path.rsplit_once('.').unwrap_or(("spec", field.path));
             let indent = if ["metadata", "spec"].contains(&group) { "" } else { "  " };
+            // The first field of a group also writes the heading of the group.
             if begun.insert(group) {
                 text += &format!("{indent}{group}:\n");
             }

@@ -159,6 +159,7 @@ impl FieldShape {
                 let path: PathBuf = PathBuf::from(text).components().collect();
                 return Ok(json!(path.to_string_lossy()));
             }
+            // Only the URL is checked here, so the other archive settings take their defaults.
             FieldShape::Archive => return Settings::parse([text, "", "", ""]).map(|_| json!(text)),
             FieldShape::FileOr(_) if text.contains("AGE-SECRET-KEY-") => "put the key into a file",
             FieldShape::Level => return validate_log_filter(text),
@@ -219,6 +220,7 @@ fn validate_listen_url(text: &str) -> Result<Json, String> {
     }
 }
 
+/// Validates a log filter such as `info,store=debug`. The error is a hint for the operator.
 fn validate_log_filter(text: &str) -> Result<Json, String> {
     let mut defaults = 0;
     for part in text.split(',') {

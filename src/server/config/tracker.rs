@@ -128,6 +128,7 @@ impl AddressTracker {
         }
 
         self.maybe_look_up(&now.host);
+        // The node stays while its advertised name has never resolved.
         let given = self.given.clone()?;
         if let Some(ip) = given.iter().copied().find(|ip| is_local_address(*ip)) {
             return (ip != now.ip).then(|| Address { ip, ..now.clone() });
@@ -137,6 +138,7 @@ impl AddressTracker {
         }
 
         let toward_others = || others.iter().find_map(Address::toward);
+        // The node prefers an address that it lost earlier, once the machine has it again.
         let ip = if let Some(back) = self.lost.returned() {
             back
         } else if is_local_address(now.ip) {
@@ -154,6 +156,7 @@ impl AddressTracker {
         };
 
         let host = if self.is_auto { ip.to_string() } else { now.host.clone() };
+        // A public address never replaces a private one that the operator has given.
         (ip != now.ip && may_substitute(ip, &given)).then_some(Address { host, ip })
     }
 

@@ -89,6 +89,7 @@ pub(super) fn await_peer_dns_names(flags: &Flags, advertised: &[String]) -> Resu
     let is_compared = flags.is_given("initial-cluster")
         && flags.string_value("initial-cluster-state") == "new"
         && flags.string_value("discovery-srv").is_empty();
+    // Equal lists match without a lookup, and lists of different lengths never match.
     if !is_compared || own == advertised || own.len() != advertised.len() {
         return Ok(());
     }

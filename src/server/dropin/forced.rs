@@ -48,6 +48,7 @@ pub(super) async fn must_force(settings: &Settings, transport: &Transport, has_d
 /// Returns whether `--force-new-cluster` would remove members that have joined since it was set.
 async fn is_force_flag_forgotten(settings: &Settings, transport: &Transport) -> bool {
     let member_dir = settings.data_dir.join(MEMBER);
+    // The file records that the flag has already done its work at an earlier start.
     let is_spent = member_dir.join(SPENT_FLAG_FILE).exists();
     let options = settings.replica.clone();
     let read = open_blocking(move || read_members(&member_dir, &options)).await;
@@ -66,6 +67,7 @@ async fn is_force_flag_forgotten(settings: &Settings, transport: &Transport) -> 
     let urls = &settings.urls.advertise_peers;
     let is_in_place =
         own.iter().flat_map(|member| &member.peer_ur_ls).any(|url| urls.contains(url));
+    // A cluster's ID derives from its initial members, so an equal ID means the same members.
     let has_initial_members = ClusterId::derived(&ids) == identity.cluster;
     if !is_in_place || has_initial_members {
         return false;

@@ -30,6 +30,7 @@ pub(super) fn bind_client_listeners(settings: &Settings) -> Result<ClientListene
     }
 
     let tls = settings.tls.client.load_server_tls(&settings.data_dir, &all)?;
+    // If HTTP has listeners of its own, the other client listeners serve only gRPC.
     let serves = if listen_http.is_empty() { Protocols::All } else { Protocols::Grpc };
     let mut clients = bind_listeners(settings, "clients", listen_clients, tls.as_ref(), serves)?;
     let http_only =

@@ -57,6 +57,7 @@ pub(super) async fn detect_own_data_loss(
         let lists =
             join_all(others.iter().map(|(_, urls)| query_peer_cluster(transport, urls, founds)));
         let empty = join_all(others.iter().map(|(_, urls)| is_empty_at(transport, urls)));
+        // Callers are the members that have sent requests to this member while it waits.
         let callers = transport.beacon().callers();
         let of_callers =
             join_all(callers.chunks(1).map(|url| query_peer_cluster(transport, url, founds)));
@@ -70,6 +71,8 @@ pub(super) async fn detect_own_data_loss(
         let is_own = |peer: &PeerClusterInfo| {
             founds.is_none_or(|own| own == peer.list.cluster) && lost_id(peer).is_some()
         };
+        // The peer that has applied the most decides. Callers count only if no named peer has a
+        // list.
         let newest = lists.max_by_key(|(_, peer)| peer.list.applied).or_else(|| {
             of_callers.filter(|(_, peer)| is_own(peer)).max_by_key(|(_, peer)| peer.list.applied)
         });
@@ -79,6 +82,7 @@ pub(super) async fn detect_own_data_loss(
                 return Ok(Some((newest.list, own)));
             }
             let is_added = unstarted_member_id(&newest.list, &members[name]).is_some();
+            // A foreign cluster was restored, or has another ID than this member would bootstrap.
             if !newest.is_foreign || (is_added && founds == Some(newest.list.cluster)) {
                 return Ok(None);
             }
@@ -134,6 +138,7 @@ async fn query_peer_cluster(
     let origins =
         join_all(urls.iter().map(|url| transport.identify(url, PEER_IDENTIFY_TIMEOUT))).await;
     let history = origins.into_iter().flatten().next()?.history;
+    // The history's revision is that of the restored snapshot, or 0 without a restore.
     let is_restored = history.is_some_and(|history| history.revision != 0);
     Some(PeerClusterInfo { is_foreign: is_restored || list.cluster != founds, is_restored, list })
 }

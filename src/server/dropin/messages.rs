@@ -76,6 +76,7 @@ pub(super) fn log_flag_notes(settings: &Settings) {
         tracing::warn!("--logger=capnslog has no effect any more: the log has the format of zap");
     }
 
+    // A member that has data ignores the flags that a new member refuses.
     let without_effect =
         [FlagSupport::HasNone, FlagSupport::Refused].map(|it| flags.non_default_flags(it)).concat();
     if !without_effect.is_empty() {

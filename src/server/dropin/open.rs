@@ -113,6 +113,7 @@ async fn prepare_and_open_member(
     let stand_by = || {
         if bound.is_none() && waiting.is_none() {
             let peers = waiting.insert(bind_peer_listeners(settings, server_tls)?);
+            // The standby server starts only for a closed member. `None` stands for unknown IDs.
             repairs.close(&transport, None);
             repairs.maybe_start_standby_server(Sockets { peers, ..sockets }, &transport);
         }
@@ -157,7 +158,9 @@ async fn open_locked_member(
     let was_initialized = member_exists(data_dir)?;
     log_startup_settings(settings, was_initialized);
 
+    // A member that joins a cluster has no initial members.
     let is_joining = origin.as_ref().is_some_and(|origin| origin.genesis.members.is_empty());
+    // A spent flag has no more work to do; its record lets a later start see that it was forgotten.
     let is_flag_spent = settings.replica.force_new_cluster && (was_initialized || is_joining);
     let is_forced = must_force(settings, transport, was_initialized).await;
     let mut settings = settings.clone();
@@ -167,6 +170,7 @@ async fn open_locked_member(
     let member_transport = transport.clone();
     open_blocking(move || create_or_take_over(&settings, origin, takeover, was_initialized))
         .await?;
+    // A newly created member ends the repair that was pending for this directory.
     if !was_initialized && repairs.unfinished().is_some() {
         repairs.finish()?;
     }
@@ -188,6 +192,7 @@ async fn check_foreign_files(settings: &Settings) -> Result<(), Report> {
     let lock = Lock::wait_and_acquire(&settings.data_dir).await?;
     let settings = settings.clone();
     let set_aside = move || {
+        // The closure takes the lock along, so that it is held until the blocking work ends.
         let _lock = lock;
         let Settings { data_dir, replica, api, .. } = &settings;
         migration::set_aside_for_copied_restore(
@@ -273,9 +278,11 @@ async fn plan_takeover(
     };
     let Some(plan) = open_blocking(read).await? else { return Ok(None) };
 
+    // `pod` never changes: a pod loops until the `break`, and other members skip the loop.
     while let Some(pod) = pod {
         // The volume may be left from a scale-down under etcd, if the migration finished without
         // it.
+        // The replica count is unknown here, so the first pods are asked, and no further URLs.
         if scale::is_removed(&pod.set, transport, plan.identity(), (FIRST_PODS, Vec::new())).await {
             return Err(scale::on_removed(repairs, plan.identity()));
         }
@@ -329,5 +336,6 @@ async fn refuse_old_archive(
             return Ok(());
         }
     }
+    // `false` selects the advice for a member that is not a node.
     Err(old.refusal(false))
 }

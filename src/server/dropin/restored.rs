@@ -50,6 +50,7 @@ pub(super) async fn await_first_host(
 ) -> Result<(), Report> {
     let member_dir = settings.data_dir.join(MEMBER);
     let marker = member_dir.join(FIRST_HOST_FILE);
+    // The marker holds the name of the host that began the restore.
     let first = match fs::read(&marker) {
         Ok(name) => String::from_utf8_lossy(&name).into_owned(),
         // Either the file is missing, or the member will fail to open its directory.
@@ -80,6 +81,7 @@ pub(super) async fn await_first_host(
             break;
         }
 
+        // Each reason is logged only when it differs from the previous one.
         if logged.replace(reason) != Some(reason) {
             let hint = "start that host. If it has printed a newer line, stop this member, and run \
                         that line here. If it is lost, begin a new restore on another host";

@@ -58,6 +58,7 @@ pub async fn serve(settings: Settings) -> ProcessExit {
     }
 }
 
+/// Runs the member as the whole process, and returns how the process must exit.
 async fn run_until_exit(settings: &Settings) -> Result<ProcessExit, Report> {
     log_flag_notes(settings);
     let stop = StopSignal::listen(SecondSignal::IsIgnored)?;
@@ -67,6 +68,7 @@ async fn run_until_exit(settings: &Settings) -> Result<ProcessExit, Report> {
         MemberStage::Stopping => notify(&[NotifyState::Stopping]),
     };
 
+    // `true` lets the member restart the process for a repair.
     let repairs = create_repairer(settings, true);
     let was_removed =
         run_member(settings, &repairs, &stop.token, EXIT_FLUSH_TIMEOUT, on_stage).await;
@@ -75,6 +77,7 @@ async fn run_until_exit(settings: &Settings) -> Result<ProcessExit, Report> {
         if stop.token.is_cancelled() {
             return Ok(exit_by_stop_signal(&stop));
         }
+        // This call returns only if the process cannot restart; the error is then returned below.
         restart();
     }
     Ok(if was_removed? { ProcessExit::Removed } else { exit_by_stop_signal(&stop) })
@@ -316,6 +319,7 @@ async fn serve_clients(
         lifecycle.repairs.on_serving_clients();
     }
 
+    // `is_called` is true if a cluster that had this member earlier has sent it a request.
     if !was_initialized && is_called(member.peers(), member.replica(), began.elapsed()).await {
         // The member is being stopped.
         return std::future::pending().await;

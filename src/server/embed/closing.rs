@@ -70,6 +70,7 @@ impl DataDirReservation {
 
         let stop = CancellationToken::new();
         let scope = Scope::default();
+        // As a child token, `dropped` is also cancelled when the member is told to stop.
         let dropped = stop.child_token();
         let claim =
             Arc::new(DataDirReservation { data_dir: data_dir.to_owned(), dropped, stop, scope });

@@ -52,6 +52,7 @@ impl Server {
         Builder::new(name.into(), data_dir.as_ref())
     }
 
+    /// Spawns the task of the member, and waits until the member's IDs are known.
     pub(super) async fn start(
         settings: Settings,
         claim: Arc<DataDirReservation>,
@@ -80,6 +81,7 @@ impl Server {
             outlets.phases.send_replace(ServerPhase::Stopped(outcome));
         }));
 
+        // The wait fails if the task has ended before it knew the IDs.
         if identity.wait_for(Option::is_some).await.is_err() {
             let failure = await_stop_result(phase).await.err().unwrap_or_else(task_ended_error);
             return Err(failure.into());
@@ -184,7 +186,9 @@ async fn run_member_once(
         }
     };
 
+    // `false` forbids a restart of the process, which belongs to the host program.
     let repairs = create_repairer(settings, false);
+    // The process does not exit afterwards, so the last flush gets no time limit.
     let was_removed = run_member(settings, &repairs, stop, Duration::MAX, on_stage).await;
     // A pod that a scale-down drops waits for its removal when it stops, so that is no failure.
     let has_left = stop.is_cancelled() && repairs.host().exists(MemberPath::Removed);

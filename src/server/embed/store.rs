@@ -148,7 +148,9 @@ async fn spawn_store_task(
     let stop = claim.stop.clone();
     let scope = claim.scope.clone();
     let link = HostLink::default();
+    // The handle and its in-memory clients share this guard, and the last of them stops the store.
     let users = Arc::new(stop.clone().drop_guard());
+    // Only the handle has this guard. Once it is dropped, a new store may stop this one.
     let owner = claim.dropped.clone().drop_guard();
 
     let (on_started, started) = oneshot::channel();
@@ -196,6 +198,7 @@ impl RunningStore {
     }
 }
 
+/// Opens and starts the only member, and returns it with its client address, if it listens.
 async fn start_member(builder: StoreBuilder) -> Result<(Lifecycle, Option<SocketAddr>), Failure> {
     let StoreBuilder { data_dir, options, given } = builder;
     let settings = given.validate()?;
@@ -208,6 +211,7 @@ async fn start_member(builder: StoreBuilder) -> Result<(Lifecycle, Option<Socket
     if !member_exists(&data_dir)?
         && let Some(old) = old_archive(settings.archive.as_ref(), &data_dir).await?
     {
+        // `false` selects the advice for a member that is not a node.
         return Err(old.refusal(false).into());
     }
 
@@ -229,7 +233,9 @@ async fn start_member(builder: StoreBuilder) -> Result<(Lifecycle, Option<Socket
     let history = options.keep_history.map_or(HistoryRetention::All, HistoryRetention::Period);
     let upkeep = UpkeepSettings::new(history, &data_dir, settings);
     member.connect();
+    // `false` says that the member does not own the process.
     let repairs = Repairs::new(&data_dir, false, Setup { setting: Repair::Off, ..<_>::default() });
+    // The only member needs no listeners for peers, and has none for metrics.
     let lifecycle =
         Lifecycle::start((member, repairs), lock, vec![], vec![], &Routes::default(), &upkeep);
 

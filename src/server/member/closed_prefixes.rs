@@ -66,10 +66,12 @@ impl Quota {
     }
 }
 
+/// Logs each prefix that its quota closes for new keys, or that opens again. Never returns.
 async fn log_closed_prefix_changes(reader: Reader, load: Arc<Load>) {
     let mut known: Vec<Quota> = Vec::new();
     loop {
         sleep(QUOTA_POLL_INTERVAL).await;
+        // The empty prefix overlaps every quota.
         let closed = Vec::from_iter(
             quotas_overlapping_prefix(&reader, &[]).into_iter().filter(|it| it.closed),
         );
@@ -79,6 +81,7 @@ async fn log_closed_prefix_changes(reader: Reader, load: Arc<Load>) {
             let prefix = &quota.prefix;
             let live = quota.live_bytes;
             let (problem, hint) = quota.explain();
+            // The log names the client that has lately written the most bytes under the prefix.
             let client = load.writer(&parse_key_text(prefix)).map(|writer| writer.client);
             tracing::warn!(event = "prefix_closed", prefix, live, client, hint, "{problem}");
         }

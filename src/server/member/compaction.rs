@@ -67,6 +67,7 @@ pub(crate) async fn run_auto_compaction(
             HistoryRetention::All => None,
             HistoryRetention::Revisions(count) => Some(revision - count),
             HistoryRetention::Period(period) => {
+                // The file of samples is opened once, when the member is first ready.
                 let file = match samples.take() {
                     Some(file) => file,
                     None => RevisionSampleFile::open(&data_dir, &replica).await,

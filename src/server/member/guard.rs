@@ -84,6 +84,7 @@ impl FileGuard {
             is_failing: false,
         };
 
+        // This channel carries no message: it closes when the thread ends.
         let (running, ended) = mpsc::channel();
         let thread = Builder::new().name("kat-guard".to_owned()).spawn(move || {
             files.run_check_loop(&received);
@@ -119,6 +120,7 @@ impl FileGuard {
 }
 
 impl GuardedFiles {
+    /// Checks the files periodically and for each request, until the member stops or crashes.
     fn run_check_loop(mut self, requests: &Receiver<GuardRequest>) {
         let replica = self.replica.clone();
         let mut request = None;
@@ -135,6 +137,7 @@ impl GuardedFiles {
                 None => {}
             }
 
+            // The log records its synced position in the file `durable`.
             self.warn_on_record_failure(self.log.record());
             request = match requests.recv_timeout(FILE_CHECK_INTERVAL) {
                 Ok(request) => Some(request),
@@ -144,6 +147,7 @@ impl GuardedFiles {
         }
     }
 
+    /// Checks for replaced directories and lost files, and panics if the member cannot go on.
     fn check_for_lost_files(&mut self) {
         self.log.require(&self.directories);
 
@@ -154,6 +158,7 @@ impl GuardedFiles {
             self.warn_on_record_failure(self.log.record());
         }
 
+        // If a file of the store is lost, this saves a rescue copy of its rows, and panics.
         self.states.guard();
 
         // The second flush covers the entries that were not yet applied at the first.

@@ -268,6 +268,7 @@ impl Lifecycle {
         for listener in metrics {
             let api = api.clone();
             let stop = stop_others.clone();
+            // Only a local listener also serves the local routes.
             let more = if listener.is_local() { routes.local.clone() } else { Router::new() };
             tasks.spawn(boxed(async move { api.serve_metrics(listener, more, stop).await }));
         }
@@ -312,6 +313,7 @@ impl Lifecycle {
     pub async fn ended(&self) -> StopReason {
         let Lifecycle { member, repairs, .. } = self;
         let replica = self.member.replica();
+        // The beacon has a StatefulSet only if this member is a pod.
         let set = member.peers().beacon().statefulset.get();
 
         let resized = async {
@@ -347,6 +349,8 @@ impl Lifecycle {
                     StopReason::Failed(scale::on_removed(repairs, replica.identity()))
                 }
                 Ok(()) => StopReason::Removed,
+                // An outdated directory is repaired only if the start has removed a torn write from
+                // its log.
                 Err(why @ Exclusion::Outdated) => match repair::on_outdated(repairs, replica) {
                     Some(report) => StopReason::Failed(report),
                     None => StopReason::Excluded(why),

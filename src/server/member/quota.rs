@@ -68,6 +68,8 @@ pub async fn record(replica: &Replica, data_dir: &Path, copies: u64, quota: i64)
 /// Lowers etcd's default quota of a pod to what fits on its volume, which may grow. Never returns.
 pub(crate) async fn fit_quota_to_volume(replica: Replica, data_dir: PathBuf) {
     let reader = replica.reader();
+    // `copies` is the number of store copies that the quota allows for; `None` until it is
+    // recorded.
     let mut copies = recorded(&data_dir);
     let default = reader.sizes().quota;
     let first_bytes = reader.sizes().total;

@@ -57,8 +57,10 @@ pub async fn raise_revision(replica: &Replica, choice: RevisionChoice) -> Result
 
     let revision = choice.next_after(replica.reader().revision());
     let compact = Request::Compact(CompactionRequest { revision, physical: false });
+    // Only this caller may compact at a future revision, which raises the store's revision.
     let raised = replica.propose(&Caller::recovery(), compact).await;
 
+    // The alarms return even if the compaction has failed.
     change_alarms(replica, &alarms, AlarmAction::Activate).await?;
     raised.map(drop).map_err(unfinished_error)
 }

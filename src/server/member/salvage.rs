@@ -66,11 +66,13 @@ impl SalvagedStore {
         // If only the log is damaged, the store can be read as it is.
         let read_whole = |generation| {
             let mut store = Store::open(states.open_copy(generation).ok()?, options).ok()?;
+            // The callback is a throttle, and this one never stops the check.
             store.reader().check_values(&mut |_| true).ok()?;
             let missing = replay_remaining_log(&mut store, &place, &mut Losses::default())?;
             Some(Salvage { reader: store.reader(), missing, lost: String::new() })
         };
 
+        // Otherwise the readable rows are copied into a new store.
         let read_intact = |generation| {
             let damaged = states.inspect(generation).ok()?;
             let engine = copies.open(generation).ok()?;
@@ -80,10 +82,12 @@ impl SalvagedStore {
             let missing = replay_remaining_log(&mut store, &place, &mut losses)?;
             let lost = describe_losses(&losses.delete_keys(store), &losses, flushed);
             let missing = missing + &describe_lost_history(&losses);
+            // The lost rows were removed from the engine, so the store must be opened again.
             Some(Salvage { reader: Store::open(engine, options).ok()?.reader(), missing, lost })
         };
 
         for generation in states.found().into_iter().rev() {
+            // An engine panics when it meets damage, and `catch` turns that into an error.
             let whole = catch(|| read_whole(generation)).ok().flatten();
             let salvage =
                 if whole.is_some() { Ok(whole) } else { catch(|| read_intact(generation)) };
@@ -122,6 +126,7 @@ fn replay_remaining_log(
         RaftLog::visit_remains(&member_dir.join(LOG), LOG_ENGINE_OPTIONS, from, &mut |writes| {
             apply_remains(store, writes, losses);
         });
+    // This ends the replay, as at the start of a member.
     store.catch_up();
 
     let applied = store.reader().applied().0;

@@ -64,6 +64,7 @@ fn stock_etcd_data_error(member_dir: &Path) -> Report {
 /// because etcd has run there while kat's marker was missing.
 fn both_stores_error(member_dir: &Path) -> Report {
     let mut aside = member_dir.with_file_name("stock-etcd");
+    // The advice must name a directory that has no files of etcd yet.
     while aside.join(MEMBER).join(ETCD_SNAP_DIR).exists()
         || aside.join(MEMBER).join(ETCD_WAL_DIR).exists()
     {

@@ -33,6 +33,7 @@ pub(super) async fn monitor_peer_metadata(replica: &Replica, peers: &Transport) 
     tokio::join!(run_metadata_comparison(replica, peers), run_role_correction(replica, peers));
 }
 
+/// Compares members, leases and users with each peer periodically, and logs any difference.
 async fn run_metadata_comparison(replica: &Replica, peers: &Transport) {
     let own = replica.identity().member.0;
     let mut differing = BTreeSet::new();
@@ -42,10 +43,12 @@ async fn run_metadata_comparison(replica: &Replica, peers: &Transport) {
         let others: Vec<_> = members.iter().filter(|member| member.id != own).collect();
         let answers = join_all(others.iter().map(|member| peers.compare_state(member))).await;
 
+        // A member that has left the cluster no longer counts as differing.
         differing.retain(|id| others.iter().any(|member| member.id == *id));
         let compared = answers.iter().flatten().count();
         for (member, answer) in others.iter().zip(answers) {
             match answer {
+                // The answer is the first difference, so `None` means that both members agree.
                 Ok(None) => drop(differing.remove(&member.id)),
                 Ok(Some(why)) => {
                     differing.insert(member.id);
@@ -69,16 +72,20 @@ async fn run_metadata_comparison(replica: &Replica, peers: &Transport) {
         } else {
             COMPARE_RETRY_INTERVAL
         };
+        // A change of the member list ends the pause early.
         timeout(pause, replica.members_changed(&members)).await.ok();
     }
 }
 
+/// Corrects the member lists of older stock etcd members that take a learner for a voter.
 async fn run_role_correction(replica: &Replica, peers: &Transport) {
     let reader = replica.reader();
     let mut examined = Vec::new();
     let mut next_question = Instant::now();
     loop {
         let members = reader.members();
+        // These are the learners that older releases list as voters after an update of their peer
+        // URLs.
         let mislisted = reader.mislisted_members();
         let may_be_wrong = !mislisted.is_empty() || members.iter().any(|member| member.is_learner);
         let is_new = mislisted.iter().any(|id| !examined.contains(id));
@@ -89,6 +96,7 @@ async fn run_role_correction(replica: &Replica, peers: &Transport) {
             }
         }
 
+        // A learner that became mislisted during this round stays new for the next one.
         examined = reader.mislisted_members();
         examined.retain(|id| mislisted.contains(id));
 

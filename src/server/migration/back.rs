@@ -51,6 +51,7 @@ pub struct RevertedMember {
 pub fn back(data_dir: &Path, wal_dir: Option<&Path>) -> Result<Option<RevertedMember>, Failure> {
     refuse_node(data_dir).map_err(|_node| cannot_revert_error(&NoWayBack::Finished))?;
     let mut files = MigrationPaths::new(data_dir, wal_dir);
+    // `MIGRATE_BACK_FILE` exists while an earlier run is incomplete, which this run then continues.
     if files.belongs_to_etcd() && !files.exists(MIGRATE_BACK_FILE) {
         return Ok(None);
     }
@@ -112,6 +113,7 @@ fn convert_to_etcd_format(
     let database = store_bytes + store_bytes / 4;
     let wal = log_bytes + WAL_PREALLOCATED_BYTES;
     let device = |path: &Path| path.metadata().map(|metadata| metadata.dev()).ok();
+    // A WAL directory on another device needs free space of its own.
     match device(wal_dir).is_some_and(|it| Some(it) != device(member_dir)) {
         true => require_free_space(wal_dir, wal)?,
         // The preallocated files fit where kat's were.
@@ -119,6 +121,7 @@ fn convert_to_etcd_format(
     }
     require_free_space(member_dir, database + FREE_SPACE_MARGIN_BYTES)?;
     let absolute = std::path::absolute(wal_dir).unwrap_or_else(|_| wal_dir.clone());
+    // This file comes first, so that the next run can clean up after an interruption.
     files.write_synced_file(MIGRATE_BACK_FILE, absolute.as_os_str().as_bytes())?;
     let owner = FileOwner::of_path(member_dir)?;
     let snap = files.member_path(STAGED_SNAP_DIR);
@@ -167,6 +170,7 @@ pub(super) fn recover_interrupted_revert(files: &MigrationPaths) -> Result<(), R
     if !files.exists(MIGRATE_BACK_FILE) {
         return Ok(());
     }
+    // The conversion is committed once etcd's database is in place, so kat's files can go.
     if files.has_etcd_database() {
         let entries = fs::read_dir(&files.member_dir).into_iter().flatten().flatten();
         let mut stores =
@@ -256,6 +260,7 @@ impl FileOwner {
         self.chown_and_sync_parent(path)
     }
 
+    /// Creates a file that `fill` writes, gives it to this owner, and syncs it and its directory.
     fn create_file(
         &self,
         path: &Path,
@@ -291,6 +296,7 @@ impl FileOwner {
     }
 }
 
+/// Returns the error for a member that cannot go back to etcd, with the advice for `why`.
 fn cannot_revert_error(why: &NoWayBack) -> Report {
     let fix = match why {
         NoWayBack::Finished => {

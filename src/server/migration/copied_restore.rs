@@ -105,6 +105,8 @@ fn move_parts(files: &MigrationPaths, parts: &[PathBuf], aside: &Path) -> io::Re
     synced::rename(&staged, aside)
 }
 
+/// Returns the error for a copied restore that kat does not finish by itself, with the commands
+/// that keep either store.
 fn unfinished_restore_error(
     files: &MigrationPaths,
     parts: &[PathBuf],

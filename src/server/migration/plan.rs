@@ -81,9 +81,12 @@ impl TakeoverPlan {
         let installed = if is_restored { None } else { newest };
         let (database, mut facts) = open_etcd_database(&files, installed)?;
         if !is_restored {
+            // A database may hold values of a newer release, which its etcd has not kept up to
+            // date.
             facts.forget_outdated();
         }
 
+        // The roster is the member list of the v2 store, needed if the database's may be outdated.
         let mut needs_roster = facts.needs_roster();
         if is_restored && let Some((index, term)) = newest {
             // etcd 3.4's restore leaves the old cluster's term and members in the database.
@@ -115,6 +118,7 @@ impl TakeoverPlan {
             plan.check_version_and_state()?;
             let review = WalReview::new(&plan.database, plan.facts.cluster_version.as_ref());
             let mut review = review.map_err(unreadable_database_error)?;
+            // `disputed` is the first unapplied entry whose result depends on the release of etcd.
             let disputed = plan.takeover.review(&mut review).map_err(takeover_refusal)?;
             super::releases::refuse_release_dependent_data(disputed, &review)?;
         }
@@ -178,6 +182,7 @@ fn open_etcd_file(path: &Path) -> Result<File, Report> {
     File::open(path).map_err(|why| disk("read", path, &why))
 }
 
+/// Locks one of etcd's files with `take`, and reports a running etcd if the lock is held.
 fn lock_etcd_file(
     files: &MigrationPaths,
     file: &File,
@@ -188,6 +193,7 @@ fn lock_etcd_file(
             let what = format!("etcd is running on {}", files.member_dir.display());
             let bytes = files.member_path(DATABASE).metadata().map_or(0, |metadata| metadata.len());
             let needed = size(bytes + bytes / 10 + FREE_SPACE_MARGIN_BYTES);
+            // The number of key versions is unknown here, so only the size counts.
             let seconds = estimate_takeover_seconds(bytes, 0);
             let why = format!(
                 "its files are locked. By the size of its database, a takeover needs up to \
@@ -277,6 +283,7 @@ fn read_locked_wal_files(
 /// to a snapshot, the member needs no older files, and the error advises to move those aside.
 fn unreadable_wal_error(files: &MigrationPaths, paths: &[PathBuf], why: TakeoverError) -> Report {
     let text = why.to_string();
+    // The error names the damaged file only in its text.
     let damaged = paths.iter().position(|path| text.contains(&path.display().to_string()));
 
     let is_enough = |first: &usize| {
@@ -370,6 +377,7 @@ fn read_snap_membership(
     Ok(SnapMembership::empty(needs_roster))
 }
 
+/// Returns the error that refuses a takeover, with the advice for `why`.
 pub(super) fn takeover_refusal(why: TakeoverError) -> Report {
     let fix = match why {
         TakeoverError::Damaged(_) => DAMAGED_FILES_HINT,

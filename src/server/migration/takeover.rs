@@ -42,6 +42,7 @@ pub(crate) fn take_over_data_dir(
     plan: Option<(TakeoverPlan, bool)>,
 ) -> Result<(), Report> {
     let files = MigrationPaths::new(data_dir, wal_dir);
+    // While the pin lives, writes fail if the WAL's path comes to name another directory.
     let _wal = files.pin_wal_dir()?;
 
     let Some((mut plan, is_compatible)) = plan else {
@@ -129,6 +130,8 @@ fn import_etcd_member(plan: &mut TakeoverPlan, is_compatible: bool) -> Result<i6
             begin_restored(&*engines.log, state, plan.takeover.identity(), &imported)?;
         }
 
+        // A random boot number sets this member's entries apart from an earlier member's with its
+        // IDs.
         randomize_boot(&engines);
         Ok(imported.revision)
     })
@@ -137,6 +140,7 @@ fn import_etcd_member(plan: &mut TakeoverPlan, is_compatible: bool) -> Result<i6
 /// Moves the rest of etcd's files aside, if a takeover is committed and not complete.
 pub(super) fn complete_committed_takeover(files: &MigrationPaths) -> Result<(), Report> {
     if files.exists(LOG) && !files.has_etcd_database() {
+        // The takeover of release 0.2.0 renamed the link `member/wal`.
         restore_wal_symlink(files)?;
     }
 

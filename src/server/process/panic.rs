@@ -169,6 +169,7 @@ pub fn exit_on_panic() {
             None => tracing::error!(target: FATAL, event = "panic", place, "{text}"),
         }
 
+        // Without a subscriber, the log lines above went nowhere.
         if !tracing::dispatcher::has_been_set() {
             let line = log::fatal_text(&format!("kat-agent: {text} ({place})"));
             writeln!(std::io::stderr(), "{line}").ok();

@@ -81,6 +81,7 @@ impl StopSignal {
         let catch = |kind| signal(kind).map_err(failed);
         let mut signals = StopSignalReceiver::install().map_err(failed)?;
 
+        // The drop-in does not exit at a second signal, so `second` also sets it apart here.
         let hangup = if second == SecondSignal::Exits { Some(SignalKind::hangup()) } else { None };
         // After a handler is installed, the default action stays off even if the handler is
         // dropped.
@@ -110,6 +111,8 @@ impl StopSignal {
                 if second == SecondSignal::Exits {
                     tracing::warn!(event = "shutdown", "second signal: skipping graceful shutdown");
                     log::flush();
+                    // By the shell's convention, the exit code is 128 plus the number of the
+                    // signal.
                     exit(128 + again);
                 }
             }
@@ -175,6 +178,7 @@ fn start_stop_watchdog(second: SecondSignal) -> io::Result<()> {
         while since.elapsed() < GRACEFUL_STOP_TIMEOUT && signalled.elapsed() < DELAYED_STOP_TIMEOUT
         {
             thread::sleep(STOP_WATCHDOG_INTERVAL);
+            // The timeout begins again while a request runs that the stop must not cut off.
             if STOP_DELAY_GUARD_COUNT.load(Ordering::SeqCst) > 0 {
                 since = Instant::now();
             }

@@ -82,6 +82,7 @@ impl InstalledMember {
         })
     }
 
+    /// Reads the settings of a member from its command line and its environment.
     fn from_launch(launch: Launch) -> Result<InstalledMember, Report> {
         let source = launch.source.as_deref().unwrap_or("its flags");
         let invalid = |why| unreadable_settings_error(source, why);
@@ -96,6 +97,7 @@ impl InstalledMember {
 
         let path = launch.host_path(&data_dir(&flags));
         let data_dir = absolute(path.components()).map_err(|why| disk("find", &path, &why))?;
+        // For a pod, `host_paths` lists the directories of the host that it mounts.
         if let Some(mounted) = &launch.host_paths
             && !mounted.iter().any(|path| data_dir.starts_with(path))
         {

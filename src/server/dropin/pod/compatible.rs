@@ -42,9 +42,11 @@ pub(super) async fn join_via_etcd_api(
     let stock_release = answered.iter().filter_map(|(_, program)| program.stock_release()).min();
     let compatible = |origin| Origin { is_compatible: true, stock_release, ..origin };
 
+    // An operator has added this pod as the second voter, so the first has no quorum to admit it.
     if let Some(member) = set.awaited_voter(members)
         && !answered.is_empty()
     {
+        // This path does not log in, so the check assumes that authentication is off.
         check_stock_etcd_versions(&answered, false)?;
         return Ok(Ok(compatible(Origin::joined(member, cluster))));
     }
@@ -111,6 +113,7 @@ async fn add_pod_as_learner(
     let list = connection.call("/etcdserverpb.Cluster/MemberList", request, ETCD_RPC_TIMEOUT).await;
     let pb::MemberListResponse { header, members } =
         list.map_err(|why| rpc_failure_wait_reason(&why))?;
+    // An outdated DNS record can lead to an unrelated cluster.
     if !set.is_among(&members) {
         return Err(rpc_failure_wait_reason(&Status::unavailable(
             "a client URL leads to another cluster",
@@ -133,6 +136,7 @@ async fn add_pod_as_learner(
     };
 
     let member = MemberId(own.id);
+    // A member gets its name at its first start, so a named one has had data.
     if !own.name.is_empty() {
         let reason =
             "this pod has lost its data, and no member is replaced before `migrate finish`";

@@ -63,6 +63,7 @@ fn add_available_snapshots(report: Report, path: &Path) -> Report {
     Report { fix: lines.join("\n"), ..report }
 }
 
+/// Creates the first member from a snapshot file, or from the newest one in a directory.
 async fn restore_from_file(
     settings: &Settings,
     pod: &PodSettings,
@@ -71,6 +72,7 @@ async fn restore_from_file(
 ) -> Result<(), Report> {
     let data_dir = settings.data_dir.clone();
     let uid = pod.api.stateful_set_uid();
+    // A random token gives the new cluster other IDs than any earlier one.
     let token = getrandom::u64().expect("the system has random numbers").to_string();
     let Origin { identity, genesis, .. } = Origin::alone(&settings.name, pod.set.urls(0), &token);
 
@@ -78,6 +80,7 @@ async fn restore_from_file(
         let is_series = path.is_dir();
         let record =
             if is_series { path.join("newest.restored") } else { with_suffix(&path, ".restored") };
+        // The record holds the UID of the StatefulSet that has restored from this source.
         if fs::read_to_string(&record).is_ok_and(|restorer| restorer == uid) {
             return Err(already_restored_error());
         }
@@ -85,6 +88,7 @@ async fn restore_from_file(
         let path = if is_series { newest_in_series(&path)? } else { path };
         tracing::info!(event = "restore_started", file = %path.display(), "restoring a snapshot");
         let revision = verify_snapshot_file(&path, is_upload)?;
+        // The new cluster continues above the revisions that clients of the old one may have seen.
         let raised = revision_after_loss(revision, Timestamp::now());
         let revisions_skipped = (raised - revision).unsigned_abs();
         let import = ImportAs::NewCluster {
@@ -131,6 +135,7 @@ fn open_snapshot_file(path: &Path) -> Result<File, Report> {
     File::open(path).map_err(|why| disk("read", path, &why))
 }
 
+/// Creates the first member from the point `wanted` of the archive, which `text` spells.
 async fn restore_from_archive(
     settings: &Settings,
     pod: &PodSettings,
@@ -140,10 +145,12 @@ async fn restore_from_archive(
     let data_dir = settings.data_dir.clone();
     let wanted = wanted.clone();
     let archive = settings.upkeep.settings.archive.clone().expect("the variables were checked");
+    // The token decides the cluster ID, so a repeated restore finds its own ID in the archive.
     let token = format!("{} {text}", pod.api.stateful_set_uid());
     let Origin { identity, genesis, .. } = Origin::alone(&settings.name, pod.set.urls(0), &token);
 
     let stop = CancellationToken::new();
+    // The guard interrupts the blocking restore if this future is dropped.
     let _guard = stop.clone().drop_guard();
     tracing::info!(event = "restore_started", point = text, "restoring from the archive");
     let restored = open_blocking(move || {
@@ -160,10 +167,12 @@ async fn restore_from_archive(
 
         let failed = |why| disk("write into", &data_dir, &why);
         let mut file = tempfile::tempfile_in(&data_dir).map_err(failed)?;
+        // No store runs yet, so the temporary files need not leave any disk space free.
         let scratch = Scratch { directory: data_dir.clone(), reserve: 0 };
         let restored = kat_archive::restore(&archive, &all, point, &scratch, &mut file)?;
         file.rewind().map_err(failed)?;
 
+        // The restore has raised the revision already, so the import skips none.
         let import = ImportAs::NewCluster {
             genesis,
             revisions_skipped: 0,

@@ -26,8 +26,10 @@ pub(crate) async fn await_pod_origin(
     let set = &*pod.set;
     let network: &dyn Network = transport;
 
+    // The standby server starts only for a closed member. `None` stands for unknown IDs.
     repairs.close(transport, None);
     repairs.maybe_start_standby_server(sockets, transport);
+    // A pod whose member was removed waits here until the replica count includes it again.
     scale::await_return(set, repairs, network).await?;
     if member_exists(&settings.data_dir)? {
         return Ok(None);
@@ -38,6 +40,7 @@ pub(crate) async fn await_pod_origin(
             StartMode::Join(identity) => {
                 return Ok(Some(Origin::joined(identity.member, identity.cluster)));
             }
+            // The cluster has not finished its migration from etcd.
             StartMode::Compatible(cluster, list) => {
                 let joined =
                     compatible::join_via_etcd_api(settings, set, transport, cluster, &list);

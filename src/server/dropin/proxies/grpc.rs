@@ -43,10 +43,12 @@ pub(super) async fn bind_grpc_proxy(flags: &ProxyFlags) -> Result<GrpcProxy, Fla
         }
     }
 
+    // The proxy's TLS flags, such as `--cert`, have no prefix.
     upstream_tls_options(flags).check_client_files("").map_err(FlagError::new)?;
     let every = flags.duration_value("endpoints-auto-sync-interval")?;
     let has_tls = flags.skips_tls_verify()
         || ["cert", "key", "cacert"].iter().any(|flag| flags.path_value(flag).is_some());
+    // Without SRV records, the proxy uses `--endpoints`.
     let endpoints = match &discover_endpoints(flags).await?[..] {
         [] => flags
             .list_value("endpoints")
@@ -85,6 +87,7 @@ fn advertised_member_list(flags: &ProxyFlags) -> Result<Option<ProxyMemberList>,
     let ttl = flags.string_value("resolver-ttl");
     let invalid =
         |flag: &str| FlagError::new(format!("invalid {flag} {:?}", flags.string_value(flag)));
+    // The prefix and a positive TTL are valid only together.
     let registry = match (prefix, ttl.parse::<i64>()) {
         ("", Ok(..=0)) => None,
         ("", Ok(_)) => return Err(invalid("resolver-prefix")),

@@ -47,6 +47,7 @@ pub async fn run_proxy_until_signal(arguments: &[String]) -> Result<i32, FlagErr
     Ok(stop.signal().unwrap_or(SIGTERM))
 }
 
+/// Runs the gateway or the gRPC proxy, as the first argument says, until `stop` is cancelled.
 async fn run_proxy_until_cancelled(
     arguments: &[String],
     stop: &CancellationToken,

@@ -73,6 +73,7 @@ struct ArchiverState {
 }
 
 impl Archiver {
+    /// Creates the archiver of a member. Without `settings`, the member has no archive.
     pub(in crate::member) fn new(
         settings: Option<&Settings>,
         replica: &Replica,
@@ -82,6 +83,7 @@ impl Archiver {
         is_forced: bool,
     ) -> Arc<Archiver> {
         replica.journal().set_on(settings.is_some());
+        // It is not known yet what the archive has, so it may need every revision.
         retain_revisions_from(replica, settings.map(|_| 1));
 
         let is_local = settings.is_some_and(|it| it.location == Location::Local);
@@ -131,8 +133,10 @@ impl Archiver {
             sleep(UPLOAD_PAUSE_MIN).await;
         }
         loop {
+            // The ID 0 stands for no leader, so that any new leader ends the pause below.
             let leader = self.replica.status().leader.unwrap_or(MemberId(0));
             self.choose_writer().await;
+            // The round demands no new listing, and may wait for a quorum.
             let standing = self.run_upload_round(false, true).await;
             sleep(UPLOAD_PAUSE_MIN).await;
 
@@ -142,6 +146,7 @@ impl Archiver {
             tokio::select! {
                 () = sleep(pause - UPLOAD_PAUSE_MIN) => {}
                 () = self.replica.led_by_other(leader) => {}
+                // The journal asks for an upload before the regular interval is over.
                 () = self.replica.journal().due(), if may_hurry => {}
             }
         }
@@ -151,6 +156,7 @@ impl Archiver {
     /// they keep the store open.
     pub(in crate::member) async fn flush_and_stop(self: &Arc<Self>) {
         let is_bucket = self.settings.as_ref().is_some_and(|it| it.location.is_bucket());
+        // With a bucket, even a member that does not write it waits for the writer's upload.
         if !self.stop.is_cancelled() && (is_bucket || self.state.lock().own.writes) {
             let revision = self.replica.reader().revision();
             let uploaded =
@@ -247,6 +253,7 @@ impl Archiver {
         limit: Duration,
     ) -> Result<ArchiveState, Error> {
         self.choose_writer().await;
+        // `other` is the member that writes the archive, unless this one does.
         let other = self.state.lock().other.as_ref().map(|(member, _)| *member);
         let standing = match other {
             None => timeout(limit, self.run_upload_round(relist, true))
@@ -303,6 +310,7 @@ impl Archiver {
                 Ok(standing) if standing.url == url => {
                     return self.set_writer_role(false, Some((member, standing)));
                 }
+                // A leader that does not answer may be the writer, so the role stays as it is.
                 Err(why) if member == leader && why.code() != Code::Unimplemented => return,
                 Ok(_) | Err(_) => {}
             }
@@ -310,7 +318,9 @@ impl Archiver {
         self.set_writer_role(true, None);
     }
 
+    /// Records whether this member writes the archive. `other` is the member that writes instead.
     fn set_writer_role(&self, writes: bool, other: Option<(MemberId, ArchiveState)>) {
+        // This member's journal need not keep what the other member has uploaded.
         if let Some((_, ArchiveState { summary: Some(summary), index, .. })) = &other {
             self.replica.journal().forget_through(summary.revision, *index);
         }
@@ -351,6 +361,8 @@ impl Archiver {
         let writes = self.state.lock().own.writes && !self.stop.is_cancelled();
 
         if !writes || (!has_timeline && !may_wait) {
+            // This member was the writer: it uploads its remaining changes, and leaves the
+            // timeline.
             if has_timeline {
                 let resign =
                     move || this.set_archived_revision(slot.as_mut().and_then(Writer::resign));
@@ -367,6 +379,8 @@ impl Archiver {
 
         let this = Arc::clone(self);
         let began = Instant::now();
+        // A linearizable read proves that this member has applied all that was committed at the
+        // listing.
         let is_current =
             may_wait && timeout(PEER_RESPONSE_TIMEOUT, self.replica.probe_read()).await == Ok(true);
         let turn = move || {
@@ -391,6 +405,8 @@ impl Archiver {
         self.state.lock().archived = revision.unwrap_or(0);
     }
 
+    /// Opens the writer if needed, and lists the archive if that is due or `relist` is set. Records
+    /// a failure, and then returns `None`.
     fn open_writer_and_list(&self, mut slot: WriterGuard, relist: bool) -> Option<WriterGuard> {
         let settings = self.settings.as_ref()?;
         let open = || {
@@ -415,8 +431,11 @@ impl Archiver {
         }
     }
 
+    /// Updates the archive state after an upload round, and logs when uploads fail or resume. A
+    /// successful `outcome` is the time at which the round began.
     fn record_upload_outcome(&self, writer: Option<&Writer>, outcome: Result<Instant, Error>) {
         let summary = writer.and_then(Writer::timeline).map(Timeline::summary);
+        // Without a timeline or a usable key, the member stops holding revisions for the archive.
         if outcome.as_ref().is_err_and(|why| summary.is_none() || why.fault == Fault::Key) {
             retain_revisions_from(&self.replica, None);
         }
@@ -444,6 +463,7 @@ impl Archiver {
         }
 
         state.turned = Instant::now();
+        // The archive is whole if its newest upload can be restored.
         if is_whole && let Ok(began) = &outcome {
             state.caught_up = *began;
         }

@@ -60,6 +60,7 @@ impl Archiver {
 
         let this = Arc::clone(self);
         async move {
+            // The guard tells the archive's threads to stop when this task is dropped.
             let _stop = this.stop.clone().drop_guard();
             match this.settings {
                 Some(_) => drop(tokio::join!(this.run_upload_loop(), this.run_verification_loop())),
@@ -144,6 +145,7 @@ impl Archiver {
         runtime: Handle,
         stop: CancellationToken,
     ) -> ListArchive {
+        // `reach` says how far back to list. Unless `waits` is set, a slow archive is an error.
         Box::new(move |reach, waits| {
             let this = Arc::clone(&self);
             let limit = if waits { QUERY_UPLOAD_TIMEOUT } else { OPTIONAL_ARCHIVE_TIMEOUT };
@@ -152,6 +154,7 @@ impl Archiver {
 
             let stop = stop.child_token();
             let archive = Archive::open(&settings, stop.clone())?;
+            // One request with a time limit shows whether the archive answers at all.
             if !waits {
                 let timer = runtime.spawn(async move {
                     sleep(limit).await;
@@ -164,6 +167,7 @@ impl Archiver {
             }
 
             let others = archive.list(reach)?;
+            // The writer's summary names this cluster's timeline among all that were listed.
             let own = writer
                 .summary
                 .and_then(|own| others.iter().find(|other| *other.name == *own.timeline));

@@ -52,11 +52,13 @@ enum Detail {
     Brief,
 }
 
+/// Describes in one line which period the archive can restore, and its last verification.
 fn describe_with(detail: Detail, summary: &Summary, behind_seconds: Option<u64>) -> String {
     let Some((first, last)) = summary.spans.first().zip(summary.spans.last()) else {
         let base = if summary.damaged == 0 { "the first" } else { "a new" };
         return format!("nothing is restorable before {base} base is complete");
     };
+    // The time is rounded up, so that the printed second is restorable. `true` adds the date.
     let from = short_time((first.from_millis + 999).min(last.to_millis), true);
 
     let behind = behind_seconds.map(|it| format!(", {} behind", duration(it))).unwrap_or_default();
@@ -108,6 +110,7 @@ impl ArchiveState {
         Some(describe_with(detail, &summary, self.writes.then_some(self.behind_seconds)))
     }
 
+    /// Adds the archive's lines and problems to the status of a member.
     pub(super) fn add_to_status(&self, notes: &mut Notes) {
         let name = notes.name();
         notes.fact("archive", self);
@@ -115,6 +118,7 @@ impl ArchiveState {
             notes.line("Archive", line);
         }
 
+        // The other timelines belong to other clusters, such as this one before a restore.
         for Summary { timeline, bytes, .. } in &self.others {
             let url = &self.url;
             let size = size(*bytes);
@@ -162,6 +166,7 @@ impl ArchiveState {
         self.has_failed_check().then(|| Fault::Damaged.error(what, fix))
     }
 
+    /// Returns the metrics of the archive, each with its name and its help text.
     pub(super) fn gauges(&self) -> Vec<Gauge> {
         let summary = self.summary.clone().unwrap_or_default();
         let number = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);

@@ -33,11 +33,13 @@ pub async fn old_archive(
 
     let url = settings.location.to_string();
     let stop = CancellationToken::new();
+    // The guard interrupts the blocking listing after a timeout.
     let _guard = stop.clone().drop_guard();
     let key = settings.key.clone();
     let list =
         spawn_blocking(move || Archive::open_as(&settings, Role::Writer, stop)?.has_objects());
 
+    // From the outside in, the results are those of the timeout, the thread and the listing.
     let why = match timeout(ARCHIVE_LISTING_TIMEOUT, list).await {
         Ok(Ok(Ok(has_objects))) => return Ok(has_objects.then_some(OldArchive { url, key })),
         Ok(Ok(Err(why))) if !matches!(why.fault, Fault::Unreachable | Fault::Interrupted) => {

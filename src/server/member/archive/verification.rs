@@ -56,14 +56,19 @@ impl Archiver {
         outcome
     }
 
+    /// Has the writer upload, and then compares the archive's newest state with the store. With
+    /// `all`, it also reads every other object of the timeline.
     async fn verify_once(
         self: &Arc<Self>,
         settings: Settings,
         all: bool,
     ) -> Result<VerifyReport, Error> {
         let reader = self.replica.reader().clone();
+        // Leases and users have no revisions, so they are read before the upload for the
+        // comparison.
         let (before, reader) = self.run_blocking(move || (reader.cut(), reader)).await?;
 
+        // An archive that is not whole becomes restorable when its base snapshot is complete.
         let writer = loop {
             let writer = self.request_upload(false, PRE_VERIFY_UPLOAD_TIMEOUT).await?;
             match writer.problem {
@@ -73,6 +78,7 @@ impl Archiver {
             }
         };
 
+        // This member must have applied the revision that the writer has uploaded.
         let caught_up = self.replica.linearize().await;
         caught_up.map_err(|why| {
             Fault::Unreachable.error(format!("the member cannot read: {why}"), "try again")
@@ -110,6 +116,7 @@ impl Archiver {
 
             if next_verify <= Instant::now() && self.is_verification_due() {
                 let has_passed = self.run_scheduled_verification().await;
+                // The pause doubles after each failure, up to an hour.
                 pause = if has_passed { SCHEDULE_CHECK_INTERVAL } else { HOUR.min(2 * pause) };
                 next_verify = Instant::now() + if has_passed { HOUR } else { pause };
             }
@@ -165,6 +172,7 @@ impl Archiver {
         let is_leader = self.replica.status().leader.is_some_and(|leader| leader.0 == me);
         let members = self.replica.reader().members();
         let is_before = |id: u64| id != me && (is_leader || id < me);
+        // Each member waits one step longer than the one before it, so that they take turns.
         let rank: u64 = members.iter().map(|member| u64::from(is_before(member.id))).sum();
 
         let (since, pause) = match summary.last_check {
@@ -178,6 +186,7 @@ impl Archiver {
 
         // A timestamp in the future is wrong, and must not delay the verification.
         let is_late = now_millis().abs_diff(since) > pause + rank * VERIFICATION_STAGGER_MILLIS;
+        // A member whose own last verification has failed does not wait for its turn.
         is_late || self.local_archive_state().unverified.is_some()
     }
 }

@@ -73,6 +73,7 @@ impl StandbyServer {
         }
 
         let mut metrics = String::new();
+        // `true` reports the member as closed for a repair.
         for (name, help, value) in repairer.gauges(true) {
             writeln!(metrics, "# HELP {name} {help}\n# TYPE {name} gauge\n{name} {value}").ok();
         }

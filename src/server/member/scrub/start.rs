@@ -41,6 +41,7 @@ pub(in crate::member) fn start_scrub_service(
     let own_id = replica.identity().member.to_string();
     transport.queries().register(TRUST_QUERY, move |trusted: String| {
         let scrubs = Arc::clone(&for_trust);
+        // The argument is the ID of the member to trust, and all other members ignore the query.
         let is_trusted = trusted == own_id;
         async move {
             if is_trusted {

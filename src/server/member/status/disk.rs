@@ -120,9 +120,11 @@ impl DiskUsageMonitor {
         measured.await.ok();
     }
 
+    /// Measures the store, the raft log and the set-aside files. This blocks.
     fn read_file_sizes(&self, conversion_waits: bool) -> DiskMeasurement {
         let patterns = self.patterns.lock().clone();
         let mut found = BTreeMap::new();
+        // `until` is the status text that says how long the matching files are kept.
         for (pattern, until) in patterns {
             for path in list_matching_paths(&pattern) {
                 // Through a link, two patterns may reach the same file.
@@ -135,6 +137,7 @@ impl DiskUsageMonitor {
             path: path.display().to_string(),
             until,
         };
+        // A second store directory exists while a snapshot is received.
         let stores = list_matching_paths(&self.member_dir.join(format!("{STATE}*")));
         DiskMeasurement {
             store_bytes: stores.iter().map(|store| path_size_bytes(store)).sum(),

@@ -70,11 +70,13 @@ pub(super) async fn collect_report(observer: &Arc<Observer>) -> MemberStatusRepo
     facts.disk = free_bytes
         .map(|free_bytes| DiskSpace { free_bytes, is_short: free_bytes < DISK_FREE_BYTES_MIN });
     let room = free_bytes.map(Transport::largest_snapshot);
+    // A snapshot's size is counted uncompressed, so the room is scaled by the compression ratio.
     facts.snapshot_room_bytes = room.map(|room| observer.replica.reader().fitting_into(room));
     if let Some((begins, ends)) = certificate {
         facts.certificate_ends = Timestamp::from_second(ends).ok();
         facts.certificate_days = u32::try_from((ends - begins) / (24 * 3600)).unwrap_or(0);
     }
+    // `completion` is the hook with which a node adds its own facts.
     if let Some(complete) = completion {
         facts = complete(facts).await;
     }
@@ -116,11 +118,13 @@ impl Observer {
     }
 }
 
+/// Collects the facts about this member that need no access to its disk.
 async fn collect_in_memory_facts(observer: &Observer) -> NodeFacts {
     let Observer { replica, timeline, heartbeat, .. } = observer;
     let reader = replica.reader();
     let raft = replica.status();
     let me = replica.identity().member;
+    // Only the raft leader knows how far the log of each member matches its own.
     let matched = async { if raft.is_leader { replica.matched().await } else { None } };
     let matched = timeout(LOCAL_READ_TIMEOUT, matched).await.ok().flatten().unwrap_or_default();
     let listed = reader.members().into_iter().find(|member| member.id == me.0).unwrap_or_default();

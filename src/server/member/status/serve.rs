@@ -128,6 +128,7 @@ pub(in crate::member) async fn run_read_probes(observer: Arc<Observer>) {
             last_progress = Instant::now();
         }
         let is_stranded = ELECTION_MAX <= last_progress.elapsed().as_secs();
+        // A stranded member hears its leader, but gets no entries after its commit index.
         observer.replica.set_stranded_at(is_stranded.then_some(raft.commit));
 
         let has_lasted =

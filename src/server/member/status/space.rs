@@ -75,6 +75,7 @@ impl FullStoreUsage {
             }
             is_logged = is_full;
 
+            // The empty prefix asks for the client that writes the most to all keys.
             *self.0.lock() = usage.map(|usage| (usage, load.writer(b"")));
             sleep(USAGE_CHECK_INTERVAL).await;
         }
@@ -89,6 +90,7 @@ impl FullStoreUsage {
         let (usage, writer) = self.0.lock().clone().unwrap_or_default();
 
         let shown = |prefix: &[u8], bytes| LargePrefix { prefix: key_text(prefix), bytes };
+        // A prefix is listed only if it takes at least 1% of the quota.
         let least = facts.quota_bytes.max(0).unsigned_abs() / 100;
         let largest = usage.largest.iter().filter(|it| least <= it.bytes);
         facts.large_prefixes = largest.map(|it| shown(&it.prefix, it.bytes)).collect();
@@ -98,6 +100,7 @@ impl FullStoreUsage {
             let client = &writer.client;
             let rate = size(writer.bytes_per_second);
             let text = format!("gets most from {client} ({rate}/s to {})", writer.prefix);
+            // These notes name a client and a prefix, so only administrators see them.
             notes.private().line("Writes", text);
             notes.private().fact("writer", &writer);
         }
